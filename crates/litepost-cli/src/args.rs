@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use litepost_relay::config::{database_path, is_pattern};
-use litepost_relay::stores::{Location, PostgresUrl};
+use litepost_relay::stores::{OutboxLocation, PostgresUrl};
 
 /// The hint for something that an outbox in PostgreSQL does not support.
 pub(crate) const SQLITE_ONLY: &str =
@@ -20,7 +20,7 @@ const PLACEHOLDERS: [&str; 3] = ["FILE", "URL", "FILE_OR_URL"];
 pub(crate) struct Where {
     /// The outbox database (a file or a postgres:// URL), or a directory of outbox files
     #[arg(long, short = 'd', value_name = "FILE", value_parser = OutboxName)]
-    pub(crate) database: Option<Location>,
+    pub(crate) database: Option<OutboxLocation>,
     /// An app's directory of outbox files
     #[arg(long, value_name = "DIR", conflicts_with = "database", value_parser = DatabaseName)]
     pub(crate) db_dir: Option<PathBuf>,
@@ -81,17 +81,17 @@ impl TypedValueParser for DatabaseName {
 pub(crate) struct OutboxName;
 
 impl TypedValueParser for OutboxName {
-    type Value = Location;
+    type Value = OutboxLocation;
 
     fn parse_ref(
         &self,
         command: &clap::Command,
         arg: Option<&clap::Arg>,
         value: &OsStr,
-    ) -> Result<Location, clap::Error> {
+    ) -> Result<OutboxLocation, clap::Error> {
         match postgres_url(value) {
             Some(url) => url.map(|url| url.register()).map_err(|why| invalid(arg, &why)),
-            None => DatabaseName.parse_ref(command, arg, value).map(Location::File),
+            None => DatabaseName.parse_ref(command, arg, value).map(OutboxLocation::File),
         }
     }
 }
@@ -106,15 +106,15 @@ fn pattern(value: &OsStr) -> Option<PathBuf> {
 struct OutboxOrPattern;
 
 impl TypedValueParser for OutboxOrPattern {
-    type Value = Location;
+    type Value = OutboxLocation;
 
     fn parse_ref(
         &self,
         command: &clap::Command,
         arg: Option<&clap::Arg>,
         value: &OsStr,
-    ) -> Result<Location, clap::Error> {
-        pattern(value).map_or_else(|| OutboxName.parse_ref(command, arg, value), |path| Ok(Location::File(path)))
+    ) -> Result<OutboxLocation, clap::Error> {
+        pattern(value).map_or_else(|| OutboxName.parse_ref(command, arg, value), |path| Ok(OutboxLocation::File(path)))
     }
 }
 

@@ -3,7 +3,7 @@
 //! An id may be a number too. Invariant: a number is given its second meaning only if the first one names no event.
 
 use litepost_core::Seq;
-use litepost_relay::stores::Location;
+use litepost_relay::stores::OutboxLocation;
 use litepost_store::operations::{self, positions_of};
 use litepost_store::{Snapshot, StoreError};
 
@@ -13,7 +13,11 @@ use crate::store;
 
 /// The outbox and position of the event `name`, for a command that reads numbers as positions. Of several events with one id,
 /// it takes the one that is pending at `pending_at`, or without that the first.
-pub(crate) fn resolve(name: &str, files: &[Location], pending_at: Option<&str>) -> Result<(Location, Seq), Failure> {
+pub(crate) fn resolve(
+    name: &str,
+    files: &[OutboxLocation],
+    pending_at: Option<&str>,
+) -> Result<(OutboxLocation, Seq), Failure> {
     match (find_id(name, files, pending_at)?, name.parse(), files) {
         (Some(found), ..) => Ok(found),
         (None, Ok(seq), [location]) => Ok((location.clone(), Seq(seq))),
@@ -28,9 +32,9 @@ pub(crate) fn resolve(name: &str, files: &[Location], pending_at: Option<&str>) 
 /// As [`resolve`], if `name` is an id. A number is one only if no outbox has reached that position.
 pub(crate) fn find_id(
     name: &str,
-    files: &[Location],
+    files: &[OutboxLocation],
     pending_at: Option<&str>,
-) -> Result<Option<(Location, Seq)>, Failure> {
+) -> Result<Option<(OutboxLocation, Seq)>, Failure> {
     let mut found = Vec::new();
     for location in files {
         store::try_sequence(location);

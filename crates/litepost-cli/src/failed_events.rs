@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use comfy_table::{ContentArrangement, Table};
-use litepost_relay::config::Purpose;
-use litepost_relay::stores::Location;
+use litepost_relay::config::LoadPurpose;
+use litepost_relay::stores::OutboxLocation;
 use litepost_store::browse::EventPreview;
 use litepost_store::text::clip;
 
@@ -22,7 +22,7 @@ pub(crate) struct AttemptLimits(HashMap<PathBuf, HashMap<Arc<str>, u32>>);
 
 impl AttemptLimits {
     pub(crate) fn load(place: &Where) -> Result<Self, Failure> {
-        let outboxes = place.load(Purpose::Look)?.outboxes().into_iter().map(|outbox| {
+        let outboxes = place.load(LoadPurpose::Look)?.outboxes().into_iter().map(|outbox| {
             let routes = outbox.routes.iter();
             let limits = routes.filter_map(|(to, policy)| Some((Arc::clone(&to.name), policy.retry.max_attempts?)));
             let limits = limits.collect();
@@ -31,7 +31,7 @@ impl AttemptLimits {
         Ok(Self(outboxes.collect()))
     }
 
-    pub(crate) fn of(&self, location: &Location, destination: &str) -> Option<u32> {
+    pub(crate) fn of(&self, location: &OutboxLocation, destination: &str) -> Option<u32> {
         self.0.get(location.name())?.get(destination).copied()
     }
 }
@@ -67,7 +67,11 @@ impl Listing {
 }
 
 /// The JSON of a row, with its preview and its outbox.
-pub(crate) fn document(row: &impl serde::Serialize, preview: &EventPreview, location: &Location) -> serde_json::Value {
+pub(crate) fn document(
+    row: &impl serde::Serialize,
+    preview: &EventPreview,
+    location: &OutboxLocation,
+) -> serde_json::Value {
     let mut document = serde_json::json!(row);
     document["payload_start"] = preview.payload_start.as_str().into();
     document["max_attempts"] = preview.max_attempts.into();

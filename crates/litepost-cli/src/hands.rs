@@ -7,8 +7,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
-use litepost_relay::config::Purpose;
-use litepost_relay::stores::Location;
+use litepost_relay::config::LoadPurpose;
+use litepost_relay::stores::OutboxLocation;
 use litepost_store::StoreError;
 use litepost_store::operations::{
     self, AuditAttribution, CommandSelector, Operation, OperationError, OperationOutcome, OperationScope, Operator,
@@ -51,14 +51,14 @@ impl Taking {
 }
 
 /// Names the outbox in errors that depend on which one it is.
-fn failure(error: OperationError, location: &Location) -> Failure {
+fn failure(error: OperationError, location: &OutboxLocation) -> Failure {
     let names_outbox = matches!(error, OperationError::Store(_) | OperationError::NotACopy);
     if names_outbox { Failure::from(error).about(location) } else { error.into() }
 }
 
 impl Hands {
     /// Connects to one outbox.
-    pub(crate) fn open(&self, location: &Location, taking: Taking) -> Result<Operator, Failure> {
+    pub(crate) fn open(&self, location: &OutboxLocation, taking: Taking) -> Result<Operator, Failure> {
         let who = AuditAttribution { actor: self.actor(), reason: self.reason.clone() };
         let operator = Operator::open(&*location.store(), who).map_err(|error| Failure::from(error).about(location))?;
         let operator = operator.dry_run(self.dry_run).on_progress(crate::listing::progress()).force(taking.force);
@@ -71,7 +71,7 @@ impl Hands {
     /// Runs `operation` on one outbox; see [`Operator::run`] for `each`.
     pub(crate) fn run(
         &self,
-        location: &Location,
+        location: &OutboxLocation,
         taking: Taking,
         operation: &Operation,
         each: impl FnMut(OperationOutcome),
@@ -85,7 +85,7 @@ impl Hands {
     /// Runs `operation` on each outbox. A refusal is an error only if all of them refuse.
     pub(crate) fn run_where_possible(
         &self,
-        locations: &[Location],
+        locations: &[OutboxLocation],
         taking: Taking,
         operation: &Operation,
         mut each: impl FnMut(OperationOutcome),
@@ -149,8 +149,8 @@ impl Of {
 }
 
 /// The outbox files that a command is about and that are there.
-pub(crate) fn files(place: &Where) -> Result<Vec<Location>, Failure> {
-    let files = place.load_usable(Purpose::Look)?.files();
+pub(crate) fn files(place: &Where) -> Result<Vec<OutboxLocation>, Failure> {
+    let files = place.load_usable(LoadPurpose::Look)?.files();
     let several = files.len() > 1;
     Ok(files.into_iter().filter(|location| !several || location.exists()).collect())
 }
@@ -161,7 +161,7 @@ pub(crate) fn check(place: &Where, selector: CommandSelector<'_>) -> Result<(), 
         CommandSelector::Events(_) => "the command continues, but no current event is affected",
         _ => "this filter matches nothing now",
     };
-    let stores: Vec<_> = files(place)?.iter().map(Location::store).collect();
+    let stores: Vec<_> = files(place)?.iter().map(OutboxLocation::store).collect();
     match selector.check(&stores.iter().map(AsRef::as_ref).collect::<Vec<_>>()) {
         Ok(warnings) => {
             for warning in warnings {
@@ -182,8 +182,8 @@ pub(crate) fn check_operation(place: &Where, operation: &Operation) -> Result<()
 
 /// The outbox files that know a destination; it is an error when none does. For a configured destination, only those of its app
 /// are opened.
-pub(crate) fn files_of(place: &Where, destination: &str) -> Result<Vec<Location>, Failure> {
-    let outboxes = place.load(Purpose::Look)?.outboxes();
+pub(crate) fn files_of(place: &Where, destination: &str) -> Result<Vec<OutboxLocation>, Failure> {
+    let outboxes = place.load(LoadPurpose::Look)?.outboxes();
     let own = outboxes.iter().find(|outbox| outbox.routes.iter().any(|(route, _)| *route.name == *destination));
     let others: BTreeSet<&Path> = outboxes
         .iter()

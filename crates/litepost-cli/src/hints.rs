@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use clap::{ArgMatches, Command};
-use litepost_relay::stores::Location;
+use litepost_relay::stores::OutboxLocation;
 use litepost_store::StoreError;
 pub(crate) use litepost_store::text::quoted;
 
@@ -40,13 +40,13 @@ pub(crate) fn remember(matches: &ArgMatches, parser: Parser) {
     }
     for (id, flag) in FLAGS {
         let value = match (
-            matches.try_get_one::<Location>(id),
+            matches.try_get_one::<OutboxLocation>(id),
             matches.try_get_one::<PathBuf>(id),
             matches.try_get_one::<Side>(id),
         ) {
-            (Ok(Some(Location::File(path))), ..) | (_, Ok(Some(path)), _) | (.., Ok(Some(Side::Source(path)))) => {
-                path.display().to_string()
-            }
+            (Ok(Some(OutboxLocation::File(path))), ..)
+            | (_, Ok(Some(path)), _)
+            | (.., Ok(Some(Side::Source(path)))) => path.display().to_string(),
             // The name of an outbox in PostgreSQL lacks the password and options that a command needs.
             #[cfg(feature = "postgres")]
             (Ok(Some(_)), ..) => "postgres://...".to_owned(),
@@ -64,7 +64,7 @@ pub(crate) fn complete(hint: &str) -> String {
 /// Returns `hint` with each of its commands restricted to one `database`, if that is a file.
 pub(crate) fn for_database(hint: &str, database: &str) -> String {
     // The name of an outbox in PostgreSQL lacks its password, and parsing it would replace the registered URL.
-    let parser = PARSER.get().filter(|_| Location::of(Path::new(database)).file().is_some());
+    let parser = PARSER.get().filter(|_| OutboxLocation::of(Path::new(database)).file().is_some());
     parser.map_or_else(|| hint.to_owned(), |parser| with_flag(hint, "--database", database, *parser))
 }
 
@@ -75,7 +75,7 @@ pub(crate) fn of(error: &StoreError) -> String {
 
 fn with_flag(hint: &str, flag: &str, value: &str, parser: Parser) -> String {
     // With a mistyped path, `migrate` would create a database that nothing uses.
-    let is_missing_file = flag == "--database" && !Location::of(Path::new(value)).exists();
+    let is_missing_file = flag == "--database" && !OutboxLocation::of(Path::new(value)).exists();
     let accepts = |text: &str| {
         let words: Vec<&str> = text.split(' ').collect();
         // The flags of `init` describe the file to write.

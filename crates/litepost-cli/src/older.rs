@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use litepost_relay::config::OnCopy;
-use litepost_relay::config::{Config, OutboxFile, Problem, SuccessionPolicy};
+use litepost_relay::config::{Config, ConfigProblem, OutboxFile, SuccessionPolicy};
 use litepost_store::lanes::StartPosition;
 use litepost_store::routing::{older_events, would_continue};
 use serde::Serialize;
@@ -61,7 +61,7 @@ impl Older {
         self.events > 0
     }
 
-    pub(crate) fn warning(&self) -> Problem {
+    pub(crate) fn warning(&self) -> ConfigProblem {
         let Self { destination, events, is_new, should_continue } = self;
         let key = format!("app.{}", destination.replacen('.', ".sink.", 1));
         let events = output::count(*events, "older event");
@@ -69,15 +69,18 @@ impl Older {
             let app = destination.split('.').next().unwrap_or_default();
             let repeats = if self.has_events() { format!(", and will receive {events}") } else { String::new() };
             let message = format!("{destination} is a new destination that takes a topic from another sink{repeats}");
-            return Problem::warning(key, message).hint(format!(
+            return ConfigProblem::warning(key, message).hint(format!(
                 "set start = \"continue\" in [app.{app}], and no other start in the sink, before a relay reads this \
                  configuration; it then gets the pending and scheduled events, and no finished ones"
             ));
         }
         if !is_new {
-            return Problem::warning(key, format!("{destination} will receive {events} under its changed filter"));
+            return ConfigProblem::warning(
+                key,
+                format!("{destination} will receive {events} under its changed filter"),
+            );
         }
-        Problem::warning(key, format!("{destination} is a new destination and will receive {events}")).hint(
+        ConfigProblem::warning(key, format!("{destination} is a new destination and will receive {events}")).hint(
             "to avoid that, set start = \"now\" or run `litepost rename OLD NEW` before a relay reads this configuration",
         )
     }

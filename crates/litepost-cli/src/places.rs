@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use litepost::StoreError;
 use litepost::location::PathPattern;
-use litepost_relay::config::{Config, Outbox, OutboxFile, Purpose};
-use litepost_relay::stores::Location;
+use litepost_relay::config::{AppOutbox, Config, LoadPurpose, OutboxFile};
+use litepost_relay::stores::OutboxLocation;
 
 use crate::args::Where;
 use crate::failure::Failure;
@@ -17,7 +17,7 @@ use crate::report;
 /// What was named.
 pub(crate) enum Place {
     /// One database.
-    Database(Location),
+    Database(OutboxLocation),
     /// The outbox files of a folder, and its databases that cannot be read.
     Folder(Vec<PathBuf>, Vec<PathBuf>),
     /// A configuration.
@@ -32,7 +32,7 @@ impl Where {
 
     /// As [`Where::load`], for the commands of sqloutbox that know `--db-dir`: beside a configuration a folder is not looked at,
     /// which is told. A file is refused: it is what somebody means.
-    pub(crate) fn load_as_sqloutbox(&self, purpose: Purpose) -> Result<Place, Failure> {
+    pub(crate) fn load_as_sqloutbox(&self, purpose: LoadPurpose) -> Result<Place, Failure> {
         match (&self.config, self.directory_or_file()) {
             (Some(config), Some(folder)) if !folder.is_file() => {
                 report::say(&format!("note: {} is ignored because --config is given", folder.display()));
@@ -43,14 +43,14 @@ impl Where {
     }
 
     /// As [`Where::load`], without the files that [`Place::skip_unusable`] leaves out.
-    pub(crate) fn load_usable(&self, purpose: Purpose) -> Result<Place, Failure> {
+    pub(crate) fn load_usable(&self, purpose: LoadPurpose) -> Result<Place, Failure> {
         let mut place = self.load(purpose)?;
         place.skip_unusable();
         Ok(place)
     }
 
     /// Loads what was named; without arguments the configuration in the working folder.
-    pub(crate) fn load(&self, purpose: Purpose) -> Result<Place, Failure> {
+    pub(crate) fn load(&self, purpose: LoadPurpose) -> Result<Place, Failure> {
         if self.config.is_some() && (self.database.is_some() || self.db_dir.is_some()) {
             return Err(Failure::user(
                 "--config cannot be used with --database or --db-dir",
@@ -67,7 +67,7 @@ impl Where {
             return outboxes_in(folder);
         }
         match &self.database {
-            Some(Location::File(folder)) if folder.is_dir() => outboxes_in(folder),
+            Some(OutboxLocation::File(folder)) if folder.is_dir() => outboxes_in(folder),
             Some(database) => Ok(Place::Database(database.clone())),
             None => Ok(Place::Config(Box::new(config(self.config.as_deref(), purpose)?))),
         }
@@ -109,7 +109,7 @@ pub(crate) fn may_hold_password(value: &std::ffi::OsStr) -> bool {
 }
 
 /// Loads a configuration; without a name the one in the working folder.
-pub(crate) fn config(named: Option<&Path>, purpose: Purpose) -> Result<Config, Failure> {
+pub(crate) fn config(named: Option<&Path>, purpose: LoadPurpose) -> Result<Config, Failure> {
     let path = match named {
         Some(path) if may_hold_password(path.as_os_str()) && !path.exists() => {
             return Err(Failure::user("--config names a file, not a URL", "set the URL as `database` in that file"));
@@ -128,7 +128,7 @@ impl Place {
         let mut unreadable = false;
         for app in config.apps.iter_mut().filter(|app| app.is_pattern()) {
             for path in app.candidates() {
-                let Err(error) = Location::of(&path).store().read(|_| Ok(())) else { continue };
+                let Err(error) = OutboxLocation::of(&path).store().read(|_| Ok(())) else { continue };
                 if !error.is_transient() {
                     unreadable |= !matches!(error, StoreError::NotMigrated | StoreError::Missing { .. });
                     report::say(&format!("warning: skipping {}: {error}", path.display()));
@@ -141,7 +141,7 @@ impl Place {
 
     /// The files that match, if `--database` is a pattern. It is an error if there are none.
     pub(crate) fn matches(&self) -> Result<Option<Vec<PathBuf>>, Failure> {
-        let Self::Database(Location::File(path)) = self else { return Ok(None) };
+        let Self::Database(OutboxLocation::File(path)) = self else { return Ok(None) };
         let files = PathPattern::new(Path::new(""), path).map(|pattern| pattern.files());
         if files.as_ref().is_some_and(Vec::is_empty) {
             return Err(Failure::user(format!("no file matches {}", path.display()), "check the pattern"));
@@ -153,18 +153,18 @@ impl Place {
     pub(crate) fn patterns(&self) -> impl Iterator<Item = (&str, &Path)> {
         let apps = if let Self::Config(config) = self { &config.apps[..] } else { &[] };
         apps.iter().filter_map(|app| match &app.outbox {
-            Outbox::Database(pattern) if app.is_pattern() => Some((app.name.as_str(), pattern.as_path())),
+            AppOutbox::Database(pattern) if app.is_pattern() => Some((app.name.as_str(), pattern.as_path())),
             _ => None,
         })
     }
 
     /// The outbox files.
-    pub(crate) fn files(&self) -> Vec<Location> {
+    pub(crate) fn files(&self) -> Vec<OutboxLocation> {
         match self {
             Self::Database(outbox) => vec![outbox.clone()],
-            Self::Folder(paths, _) => paths.iter().cloned().map(Location::File).collect(),
+            Self::Folder(paths, _) => paths.iter().cloned().map(OutboxLocation::File).collect(),
             Self::Config(config) => {
-                let mut outboxes: Vec<Location> = config.files().iter().map(OutboxFile::location).collect();
+                let mut outboxes: Vec<OutboxLocation> = config.files().iter().map(OutboxFile::location).collect();
                 outboxes.dedup();
                 outboxes
             }
@@ -172,7 +172,7 @@ impl Place {
     }
 
     /// The outbox files, each with its destinations if they are known.
-    pub(crate) fn each_outbox(&self) -> Vec<(Location, Option<OutboxFile>)> {
+    pub(crate) fn each_outbox(&self) -> Vec<(OutboxLocation, Option<OutboxFile>)> {
         match self {
             Self::Config(config) => config.files().into_iter().map(|file| (file.location(), Some(file))).collect(),
             _ => self.files().into_iter().map(|location| (location, None)).collect(),

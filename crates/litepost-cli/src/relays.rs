@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use litepost_relay::stores::Location;
+use litepost_relay::stores::OutboxLocation;
 use litepost_store::lanes::HolderInfo;
 use litepost_store::{Snapshot, StoreError, relays};
 
@@ -12,20 +12,20 @@ use crate::{platform, store};
 const AUDIT_ENTRIES: u32 = 200;
 
 /// The name under which a relay registers an outbox. It does not depend on the working directory.
-pub(crate) fn outbox_name(location: &Location) -> String {
+pub(crate) fn outbox_name(location: &OutboxLocation) -> String {
     let real = location.file().and_then(|path| std::fs::canonicalize(path).ok());
     real.map_or_else(|| location.to_string(), |path| path.display().to_string())
 }
 
 /// The process ids of the relays that accept a reload request. An outbox that cannot be read contributes none.
-pub(crate) fn reloadable(outboxes: &[Location]) -> BTreeSet<u32> {
+pub(crate) fn reloadable(outboxes: &[OutboxLocation]) -> BTreeSet<u32> {
     let found =
         outboxes.iter().filter_map(|location| store::read(location, |snapshot| candidates(snapshot, location)).ok());
     let pids: BTreeSet<u32> = found.flatten().filter(HolderInfo::runs_here).map(|process| process.pid).collect();
     pids.into_iter().filter(|&pid| platform::may_request_reload(pid)).collect()
 }
 
-fn candidates(snapshot: &dyn Snapshot, location: &Location) -> Result<Vec<HolderInfo>, StoreError> {
+fn candidates(snapshot: &dyn Snapshot, location: &OutboxLocation) -> Result<Vec<HolderInfo>, StoreError> {
     let name = outbox_name(location);
     let (own, copied): (Vec<_>, Vec<_>) =
         relays::registered(snapshot)?.into_iter().partition(|relay| relay.outbox == name);

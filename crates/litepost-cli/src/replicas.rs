@@ -5,7 +5,7 @@ use std::path::Path;
 use litepost::connection::{self, AccessMode};
 use litepost::incarnation::{self, CopyStatus};
 use litepost_relay::replica::{self, ReplicaProgress};
-use litepost_relay::stores::Location;
+use litepost_relay::stores::OutboxLocation;
 use litepost_store::status::DestinationCondition;
 
 use crate::failure::Failure;
@@ -25,7 +25,7 @@ pub(crate) fn is_copy(file: &Path) -> bool {
 }
 
 /// The replicas whose triggers write to the log while no relay reads it for them.
-pub(crate) fn unconsumed(database: &Location) -> Vec<ReplicaProgress> {
+pub(crate) fn unconsumed(database: &OutboxLocation) -> Vec<ReplicaProgress> {
     let mut replicas = replica::progress(database.name()).unwrap_or_default();
     replicas.retain(|replica| !is_cut_over(database, replica));
     if !replicas.is_empty()
@@ -38,7 +38,7 @@ pub(crate) fn unconsumed(database: &Location) -> Vec<ReplicaProgress> {
 }
 
 /// Whether a cutover has made the replica's tables read-only, so that its triggers log nothing.
-pub(crate) fn is_cut_over(database: &Location, replica: &ReplicaProgress) -> bool {
+pub(crate) fn is_cut_over(database: &OutboxLocation, replica: &ReplicaProgress) -> bool {
     litepost_replicate::is_fenced(database.name(), &replica.destination).unwrap_or(false)
 }
 

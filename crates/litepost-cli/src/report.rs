@@ -5,7 +5,7 @@
 use std::fmt::Write as _;
 use std::io::{IsTerminal as _, Write as _};
 
-use litepost_relay::config::{ConfigError, Problem, Severity, Source};
+use litepost_relay::config::{ConfigError, ConfigProblem, ConfigSource, Severity};
 use litepost_relay::sinks::terminal::escape;
 use miette::{GraphicalReportHandler, GraphicalTheme, LabeledSpan, NamedSource};
 
@@ -34,7 +34,7 @@ pub(crate) fn error(message: &str, hint: &str) {
 }
 
 /// Shows findings of a configuration, each with its line.
-pub(crate) fn findings(source: &Source, problems: &[Problem]) {
+pub(crate) fn findings(source: &ConfigSource, problems: &[ConfigProblem]) {
     let file = NamedSource::new(source.name(), source.shown());
     for problem in problems {
         // Colours would be escaped too, so only a finding that needs no escapes gets them.
@@ -70,7 +70,7 @@ fn plain(word: &str, message: &str, hint: Option<&str>) -> String {
 const LINE_BYTES_MAX: usize = 500;
 
 /// The longest of the lines that would be shown: the one with the place, and its neighbours.
-fn longest_line(source: &Source, span: &std::ops::Range<usize>) -> usize {
+fn longest_line(source: &ConfigSource, span: &std::ops::Range<usize>) -> usize {
     let (before, after) = source.text.split_at_checked(span.start).unwrap_or((&source.text, ""));
     let above = before.rsplit('\n').take(2).map(str::len);
     let below = after.split('\n').take(2).map(str::len);
@@ -78,7 +78,7 @@ fn longest_line(source: &Source, span: &std::ops::Range<usize>) -> usize {
 }
 
 /// A finding as text.
-fn render(source: &Source, file: &NamedSource<String>, problem: &Problem, colours: bool) -> String {
+fn render(source: &ConfigSource, file: &NamedSource<String>, problem: &ConfigProblem, colours: bool) -> String {
     let word = match problem.severity {
         Severity::Error => "error",
         Severity::Warning => "warning",
@@ -115,7 +115,7 @@ fn theme(colours: bool) -> GraphicalTheme {
 /// A finding as miette wants it.
 #[derive(Debug)]
 struct Shown<'a> {
-    problem: &'a Problem,
+    problem: &'a ConfigProblem,
     span: std::ops::Range<usize>,
     file: &'a NamedSource<String>,
 }

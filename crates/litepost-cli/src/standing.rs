@@ -8,7 +8,7 @@ pub(crate) mod sources;
 use litepost_core::Millis;
 use litepost_relay::config::OutboxFile;
 use litepost_relay::replica::{self, ReplicaProgress, ReplicaSummary};
-use litepost_relay::stores::Location;
+use litepost_relay::stores::OutboxLocation;
 use litepost_store::breaker::BreakerState;
 use litepost_store::browse::{self, WaitReason, WaitingEvent, WaitingListPosition};
 use litepost_store::health::{DEFAULT_FRESHNESS_MS, HealthFinding, HealthProblem};
@@ -104,7 +104,7 @@ impl Row {
         problem.merge_into(&mut self.assessed);
     }
 
-    fn add_replica(&mut self, location: &Location, summary: &ReplicaSummary) {
+    fn add_replica(&mut self, location: &OutboxLocation, summary: &ReplicaSummary) {
         self.cut_over = summary.is_cut_over;
         if self.replica.is_none() || summary.progress.copying {
             self.phase = summary.phase();
@@ -137,7 +137,7 @@ pub(crate) struct Unserved {
 #[derive(Debug, Serialize)]
 pub(crate) struct OutboxRow {
     #[serde(skip)]
-    pub(crate) location: Location,
+    pub(crate) location: OutboxLocation,
     pub(crate) database: String,
     pub(crate) pending: i64,
     pub(crate) head: i64,
@@ -173,7 +173,7 @@ pub(crate) fn look(place: &Place) -> Result<Vec<Row>, Failure> {
 }
 
 /// The destinations of the outbox files that can be read, and why the others cannot.
-pub(crate) fn look_at_readable(place: &Place) -> (Vec<Row>, Vec<(Location, Failure)>) {
+pub(crate) fn look_at_readable(place: &Place) -> (Vec<Row>, Vec<(OutboxLocation, Failure)>) {
     let mut survey = Survey::new(place);
     for (location, configured) in place.each_outbox() {
         survey.add(&ReadOnly::new(location), configured.as_ref());
@@ -186,7 +186,7 @@ pub(crate) fn look_at_readable(place: &Place) -> (Vec<Row>, Vec<(Location, Failu
 #[derive(Default)]
 pub(crate) struct Survey {
     pub(crate) rows: Vec<Row>,
-    pub(crate) failures: Vec<(Location, Failure)>,
+    pub(crate) failures: Vec<(OutboxLocation, Failure)>,
     /// Only files that were named without a configuration.
     pub(crate) unserved: Vec<Unserved>,
     freshness_ms: i64,
@@ -347,7 +347,7 @@ fn row<'a>(rows: &'a mut Vec<Row>, app: &str, name: &str, configured: Option<boo
 
 fn add<'a>(
     rows: &'a mut Vec<Row>,
-    location: &Location,
+    location: &OutboxLocation,
     file: &FileStatus,
     found: &DestinationStatus,
     configured: Option<bool>,

@@ -5,7 +5,7 @@ use std::cell::OnceCell;
 use litepost::SqliteStore;
 use litepost::connection::{self, AccessMode};
 use litepost_core::Millis;
-use litepost_relay::stores::Location;
+use litepost_relay::stores::OutboxLocation;
 use litepost_store::status::{self, FileStatus};
 use litepost_store::{Snapshot, StoreError};
 use rusqlite::Connection;
@@ -15,12 +15,12 @@ use crate::failure::Failure;
 
 /// An outbox whose file is opened once, for any number of reads.
 pub(crate) struct ReadOnly {
-    pub(crate) location: Location,
+    pub(crate) location: OutboxLocation,
     connection: OnceCell<Connection>,
 }
 
 impl ReadOnly {
-    pub(crate) fn new(location: Location) -> Self {
+    pub(crate) fn new(location: OutboxLocation) -> Self {
         Self { location, connection: OnceCell::new() }
     }
 
@@ -48,36 +48,36 @@ impl ReadOnly {
 
 /// Runs `read` in one snapshot. A failure names the outbox.
 pub(crate) fn read<T>(
-    outbox: &Location,
+    outbox: &OutboxLocation,
     read: impl FnOnce(&dyn Snapshot) -> Result<T, StoreError>,
 ) -> Result<T, Failure> {
     outbox.store().read(read).map_err(|error| Failure::from(error).about(outbox))
 }
 
 /// The current delivery status.
-pub(crate) fn status(outbox: &Location) -> Result<FileStatus, Failure> {
+pub(crate) fn status(outbox: &OutboxLocation) -> Result<FileStatus, Failure> {
     read(outbox, |snapshot| status::read(snapshot, Millis(clock::wall_ms())))
 }
 
 /// Gives a position to every committed event, so that a command that names positions includes them.
-pub(crate) fn sequence(outbox: &Location) -> Result<(), Failure> {
+pub(crate) fn sequence(outbox: &OutboxLocation) -> Result<(), Failure> {
     let sequenced: Result<(), StoreError> = match outbox {
-        Location::File(_) => Ok(()),
+        OutboxLocation::File(_) => Ok(()),
         #[cfg(feature = "postgres")]
-        Location::Postgres(server) => server.store().browse().and_then(|log| log.sequence()),
+        OutboxLocation::Postgres(server) => server.store().browse().and_then(|log| log.sequence()),
     };
     sequenced.map_err(|error| Failure::from(error).about(outbox))
 }
 
 /// As [`sequence`], for a command that also works with a read-only role or on a standby.
-pub(crate) fn try_sequence(outbox: &Location) {
+pub(crate) fn try_sequence(outbox: &OutboxLocation) {
     if sequence(outbox).is_err() && outbox.store().read(|_| Ok(())).is_ok() {
         crate::report::say(&format!("warning: {outbox}: events that no relay has moved to the log yet are left out"));
     }
 }
 
 /// The outbox's file, or the error for `what` on an outbox in PostgreSQL.
-pub(crate) fn require_sqlite<'a>(outbox: &'a Location, what: &str) -> Result<&'a std::path::Path, Failure> {
+pub(crate) fn require_sqlite<'a>(outbox: &'a OutboxLocation, what: &str) -> Result<&'a std::path::Path, Failure> {
     let refusal = || Failure::user(format!("{what} needs an outbox in SQLite"), crate::args::SQLITE_ONLY);
     outbox.file().ok_or_else(|| refusal().about(outbox))
 }

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use litepost::connection::{self, AccessMode, ConnectionOptions};
 use litepost::{NewEvent, enqueue, schema};
-use litepost_relay::config::{Config, Purpose};
+use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::relay::Relay;
 use litepost_testkit::measure::{Rounds, Samples, Targets, figure, named, quick};
 use rusqlite::TransactionBehavior;
@@ -99,7 +99,7 @@ fn outbox(destination: &str) -> tempfile::TempDir {
 
 /// Runs a relay during `work`, which can see when each event was confirmed.
 fn with_relay<T>(folder: &Path, work: impl FnOnce(&Mutex<Vec<(i64, u64)>>) -> T) -> T {
-    let mut config = Config::load(&folder.join("litepost.toml"), Purpose::Deliver).unwrap().relay();
+    let mut config = Config::load(&folder.join("litepost.toml"), LoadPurpose::Deliver).unwrap().relay();
     let confirmed = Arc::new(Mutex::new(Vec::new()));
     let seen = Arc::clone(&confirmed);
     watched::watch(&mut config, move |seqs| {

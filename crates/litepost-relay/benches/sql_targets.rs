@@ -29,7 +29,7 @@ use litepost::connection::{AccessMode, ConnectionOptions};
 use litepost::{NewEvent, enqueue_many, schema};
 use litepost_core::BindValue;
 use litepost_core::statement::{BindArgs, Statement};
-use litepost_relay::config::{Config, Purpose};
+use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::relay::Relay;
 use litepost_testkit::measure::{Rounds, Targets, argument, figure, quick};
 use litepost_testkit::servers::{MariaDb, PgBouncer, Postgres};
@@ -253,7 +253,7 @@ fn relay(server: &Server, folder: &Path, url: &str) -> Duration {
         batch_size()
     );
     std::fs::write(folder.join("litepost.toml"), config).unwrap();
-    let mut config = Config::load(&folder.join("litepost.toml"), Purpose::Deliver).unwrap().relay();
+    let mut config = Config::load(&folder.join("litepost.toml"), LoadPurpose::Deliver).unwrap().relay();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let start = Instant::now();
     let last = Arc::new(Mutex::new(start));

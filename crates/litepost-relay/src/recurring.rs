@@ -13,17 +13,21 @@ use litepost_store::operations::RecurringOccurrence;
 use litepost_store::{Snapshot, StoreError, locate, meta};
 use serde::{Deserialize, Serialize};
 
-pub use self::calendar::Expression;
+pub use self::calendar::CronExpression;
+
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::{CronExpression as Expression, RecurringEvent as Recurring, RecurringStatus as Outlook};
 
 /// A stored time that is further ahead of the clock was written by a wrong clock.
 const AHEAD_MS_MAX: i64 = 86_400_000;
 
 /// `[app.NAME.recurring.R]`.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Recurring {
+pub struct RecurringEvent {
     pub(crate) app: String,
     pub(crate) name: String,
-    pub(crate) cron: Expression,
+    pub(crate) cron: CronExpression,
     pub(crate) zone: TimeZone,
     pub(crate) topic: String,
     pub(crate) kind: String,
@@ -35,7 +39,7 @@ pub struct Recurring {
 
 /// The row of one name.
 #[derive(Serialize, Deserialize)]
-struct Row {
+struct ScheduleRow {
     cron: String,
     time_zone: String,
     /// No occurrence up to this time is enqueued any more.
@@ -68,7 +72,7 @@ pub(crate) struct ScheduleState {
 /// What `status` shows of a recurring event.
 #[derive(Debug, Serialize)]
 #[non_exhaustive]
-pub struct Outlook {
+pub struct RecurringStatus {
     /// The name of its app.
     pub app: String,
     /// Its name within the app.
@@ -95,7 +99,7 @@ pub struct Outlook {
     pub warning: Option<String>,
 }
 
-impl Recurring {
+impl RecurringEvent {
     /// Its name within the app.
     #[must_use]
     pub fn name(&self) -> &str {
@@ -109,13 +113,13 @@ impl Recurring {
     }
 
     /// Reads when it occurs next. `snapshot` is `None` for an outbox that does not exist yet.
-    pub fn outlook(&self, snapshot: Option<&dyn Snapshot>, now: Millis) -> Result<Outlook, StoreError> {
-        let Row { cron, time_zone, time, last_at, last_seq } =
+    pub fn outlook(&self, snapshot: Option<&dyn Snapshot>, now: Millis) -> Result<RecurringStatus, StoreError> {
+        let ScheduleRow { cron, time_zone, time, last_at, last_seq } =
             self.registered(snapshot.map(|state| self.read(state)).transpose()?.flatten(), now);
         let time = Millis(time);
         let next_at = self.cron.latest(&self.zone, time, now).or_else(|| self.next(time)).filter(|_| self.enabled);
         let if_due = snapshot.filter(|_| next_at.is_some_and(|at| at <= now));
-        Ok(Outlook {
+        Ok(RecurringStatus {
             app: self.app.clone(),
             name: self.name.clone(),
             kind: self.kind.clone(),
@@ -184,7 +188,7 @@ impl Recurring {
         Ok(ScheduleState { time: Millis(row.time), waiting_for })
     }
 
-    fn read(&self, snapshot: &dyn Snapshot) -> Result<Option<Row>, StoreError> {
+    fn read(&self, snapshot: &dyn Snapshot) -> Result<Option<ScheduleRow>, StoreError> {
         let row = snapshot
             .stored()
             .setting(&meta::recurring(&self.name))?
@@ -194,12 +198,12 @@ impl Recurring {
     }
 
     /// The row after a relay has started with this definition.
-    fn registered(&self, stored: Option<Row>, now: Millis) -> Row {
+    fn registered(&self, stored: Option<ScheduleRow>, now: Millis) -> ScheduleRow {
         let (cron, time_zone) = (self.cron.text(), self.zone.iana_name().unwrap_or("UTC").to_owned());
         match stored {
             Some(row) if row.cron == cron && row.time_zone == time_zone => row,
-            Some(row) => Row { cron, time_zone, time: row.time.max(now.0), ..row },
-            None => Row { cron, time_zone, time: now.0, last_at: None, last_seq: None },
+            Some(row) => ScheduleRow { cron, time_zone, time: row.time.max(now.0), ..row },
+            None => ScheduleRow { cron, time_zone, time: now.0, last_at: None, last_seq: None },
         }
     }
 

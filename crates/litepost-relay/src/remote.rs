@@ -16,11 +16,15 @@ use litepost_store::snapshot::OutboxIdentity;
 use crate::config::{Destination, OutboxFile};
 use crate::sink::LedgerSelector;
 
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::RemoteLoss as Loss;
+
 /// What does not fit together between `outbox` and the ledgers of its destinations.
 pub async fn compare(outbox: &OutboxFile) -> Result<Vec<VerifyProblem>, StoreError> {
     let (store, mut problems) = (outbox.location().store(), Vec::new());
     for (destination, _) in &outbox.routes {
-        let before = store.read(|snapshot| Known::read(snapshot, destination))?;
+        let before = store.read(|snapshot| DestinationRecords::read(snapshot, destination))?;
         let found = match before.ask(destination, true).await {
             Ok(Some(ledger)) => {
                 let conflicts = store.read(|snapshot| conflicts(&before, &ledger, snapshot, destination))?;
@@ -41,7 +45,7 @@ pub async fn compare(outbox: &OutboxFile) -> Result<Vec<VerifyProblem>, StoreErr
 
 /// What the destination lacks of the state `before` its ledger was read, then what the outbox lacks in the later `snapshot`.
 fn conflicts(
-    before: &Known,
+    before: &DestinationRecords,
     ledger: &Ledger,
     snapshot: &dyn Snapshot,
     destination: &Destination,
@@ -52,7 +56,7 @@ fn conflicts(
     if conflicts.len() > 1 {
         conflicts.retain(|conflict| !matches!(conflict, LedgerConflict::LostRetries { .. }));
     }
-    let after = Known::read(snapshot, destination)?;
+    let after = DestinationRecords::read(snapshot, destination)?;
     let log = recovery::read_log(snapshot, &after.outbox(), ledger)?;
     conflicts.extend(
         decide(&after.outbox(), ledger, Some(&log)).conflicts().into_iter().filter(|conflict| !conflict.is_loss()),
@@ -60,9 +64,9 @@ fn conflicts(
     Ok(conflicts)
 }
 
-/// What a destination has lost of what it had confirmed.
+/// The confirmed events that a destination has lost.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Loss {
+pub enum RemoteLoss {
     /// It keeps no ledger that could be asked.
     NoLedger,
     /// It does not answer; why.
@@ -74,20 +78,20 @@ pub enum Loss {
 }
 
 /// Asks a destination of `outbox` what it has lost.
-pub async fn lost(outbox: &OutboxFile, destination: &Destination) -> Result<Loss, StoreError> {
+pub async fn lost(outbox: &OutboxFile, destination: &Destination) -> Result<RemoteLoss, StoreError> {
     let store = outbox.location().store();
-    let known = store.read(|snapshot| Known::read(snapshot, destination))?;
+    let known = store.read(|snapshot| DestinationRecords::read(snapshot, destination))?;
     let ledger = match known.ask(destination, false).await {
         Ok(Some(ledger)) => ledger,
-        Ok(None) => return Ok(Loss::NoLedger),
-        Err(unavailable) => return Ok(Loss::Unreachable(unavailable.message)),
+        Ok(None) => return Ok(RemoteLoss::NoLedger),
+        Err(unavailable) => return Ok(RemoteLoss::Unreachable(unavailable.message)),
     };
     let log = store.read(|snapshot| recovery::read_log(snapshot, &known.outbox(), &ledger))?;
-    Ok(recovery::lost(&known.outbox(), &ledger, &log).map_or(Loss::TooOld, Loss::Of))
+    Ok(recovery::lost(&known.outbox(), &ledger, &log).map_or(RemoteLoss::TooOld, RemoteLoss::Of))
 }
 
-/// What the outbox knows about a destination at one moment.
-struct Known {
+/// The outbox's records of a destination at one moment.
+struct DestinationRecords {
     who: LedgerSelector,
     lineage: OutboxLineage,
     history: LaneHistory,
@@ -96,7 +100,7 @@ struct Known {
     slowest: (Seq, u32),
 }
 
-impl Known {
+impl DestinationRecords {
     fn read(snapshot: &dyn Snapshot, destination: &Destination) -> Result<Self, StoreError> {
         let (OutboxIdentity { origin, epoch }, name) = (snapshot.identity()?, &*destination.name);
         let lanes = snapshot.cursors()?.into_iter().filter(|lane| lane.destination == name);

@@ -1,7 +1,7 @@
 //! Where an outbox is, and the store for it.
 //!
 //! Released structs name an outbox by a `PathBuf`: the path of a SQLite file, or a PostgreSQL URL without its password and
-//! options. [`Location::of`] converts such a name. Invariant: the rest of a URL is kept only in a type that cannot be printed.
+//! options. [`OutboxLocation::of`] converts such a name. Invariant: the rest of a URL is kept only in a type that cannot be printed.
 
 #[cfg(feature = "postgres")]
 mod server;
@@ -21,9 +21,13 @@ use litepost_store::Store;
 #[cfg(feature = "postgres")]
 pub use self::server::{PostgresOutbox, set_byte_limit};
 
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::OutboxLocation as Location;
+
 /// Where an outbox is. It is not a path, so only [`Self::file`] can lead to a file operation.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Location {
+pub enum OutboxLocation {
     /// A SQLite database.
     File(PathBuf),
     /// A schema on a PostgreSQL server.
@@ -31,7 +35,7 @@ pub enum Location {
     Postgres(PostgresOutbox),
 }
 
-impl Location {
+impl OutboxLocation {
     /// The outbox that a released struct names.
     #[must_use]
     pub fn of(name: &Path) -> Self {
@@ -101,13 +105,13 @@ impl Location {
     }
 }
 
-impl fmt::Display for Location {
+impl fmt::Display for OutboxLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.name().display().fmt(f)
     }
 }
 
-impl AsRef<OsStr> for Location {
+impl AsRef<OsStr> for OutboxLocation {
     fn as_ref(&self) -> &OsStr {
         self.name().as_os_str()
     }
@@ -161,10 +165,10 @@ impl PostgresUrl {
 
     /// Makes new connections to the outbox of this name use this URL.
     #[must_use = "the outbox is opened through its location"]
-    pub fn register(&self) -> Location {
+    pub fn register(&self) -> OutboxLocation {
         #[cfg(feature = "postgres")]
         PostgresOutbox::named(&self.name).set_url(self);
-        Location::of(Path::new(&self.name))
+        OutboxLocation::of(Path::new(&self.name))
     }
 }
 
@@ -177,8 +181,8 @@ mod tests {
         let url = PostgresUrl::parse("postgresql://app:hunter2@127.0.0.1:1/shop", Path::new("")).unwrap().unwrap();
         let location = url.register();
         assert_eq!((location.file(), location.exists()), (None, true));
-        assert_eq!(Location::of(location.name()), location);
+        assert_eq!(OutboxLocation::of(location.name()), location);
         assert!(!format!("{location} {location:?}").contains("hunter2"));
-        assert_eq!(Location::of(Path::new("postgres.db")).file(), Some(Path::new("postgres.db")));
+        assert_eq!(OutboxLocation::of(Path::new("postgres.db")).file(), Some(Path::new("postgres.db")));
     }
 }

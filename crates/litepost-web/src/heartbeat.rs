@@ -53,7 +53,7 @@ impl Heartbeat {
     }
 
     /// Applies the heartbeat keys of `[admin]`. Unchanged keys leave the schedule alone.
-    pub fn configure(&self, admin: &config::Admin) {
+    pub fn configure(&self, admin: &config::AdminConfig) {
         let interval = Duration::from_millis(admin.heartbeat_interval_ms.unwrap_or(INTERVAL_MS).max(1).unsigned_abs());
         let settings = admin.heartbeat_url.clone().map(|url| Settings { url, interval });
         self.0.send_if_modified(|current| std::mem::replace(current, settings) != *current);

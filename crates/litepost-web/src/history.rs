@@ -7,7 +7,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use litepost_relay::stores::stamps::Stamps;
+use litepost_relay::stores::stamps::FileStamps;
 use litepost_store::clock::wall;
 use litepost_store::status;
 use serde::Serialize;
@@ -90,7 +90,7 @@ impl History {
 struct Backlog {
     counts: Vec<(String, i64)>,
     /// The file is not read again while it has these.
-    stamps: Option<Stamps>,
+    stamps: Option<FileStamps>,
 }
 
 /// Reads the files' backlogs in turn.
@@ -113,7 +113,7 @@ impl Backlogs {
             }
             let (at, began) = (self.next % sources.len(), Instant::now());
             // The overview reports files that cannot be read.
-            let stamps = sources[at].location().file().and_then(|path| Stamps::settled(path, wall()));
+            let stamps = sources[at].location().file().and_then(|path| FileStamps::settled(path, wall()));
             if !sources[at].is_asleep()
                 && (stamps.is_none() || stamps != self.files[at].stamps)
                 && let Ok(counts) = sources[at].store().read(status::pending)

@@ -12,7 +12,7 @@ use std::time::Duration;
 use axum::extract::State;
 use axum::http::header;
 use axum::response::IntoResponse;
-use litepost_relay::recurring::Recurring;
+use litepost_relay::recurring::RecurringEvent;
 use litepost_relay::relay::meter;
 use litepost_relay::replica::ReplicaProgress;
 use litepost_store::breaker::BreakerState;
@@ -162,7 +162,7 @@ async fn set_recurring(shown: &Shown) {
     let set = |name: String, seconds: f64| gauge!(RECURRING_NEXT, "recurring" => name).set(seconds);
     let mut names = BTreeSet::new();
     for (file, source) in shown.sources().iter().enumerate() {
-        names.extend(shown.details(file).recurring.iter().map(Recurring::full_name));
+        names.extend(shown.details(file).recurring.iter().map(RecurringEvent::full_name));
         if !source.is_asleep() {
             for found in crate::recurring::outlooks(shown, file).await.unwrap_or_default() {
                 set(

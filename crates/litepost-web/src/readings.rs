@@ -1,6 +1,6 @@
 //! The last reading of each outbox file, so that monitoring does not open a file that has not changed.
 //!
-//! Invariants: a reading is used again only under the same settled [`Stamps`], so a commit shows at the next request. Requests that
+//! Invariants: a reading is used again only under the same settled [`FileStamps`], so a commit shows at the next request. Requests that
 //! need the same file at once share one read.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,7 +9,7 @@ use litepost::SqliteStore;
 use litepost::connection::{self, AccessMode};
 use litepost_core::Millis;
 use litepost_relay::replica;
-use litepost_relay::stores::stamps::Stamps;
+use litepost_relay::stores::stamps::FileStamps;
 use litepost_store::aside::{self, AsideSummary};
 use litepost_store::clock::wall;
 use litepost_store::dead::DeadCount;
@@ -51,7 +51,7 @@ impl Reading {
 
 #[derive(Debug)]
 struct Entry {
-    stamps: Stamps,
+    stamps: FileStamps,
     /// The configuration that it was read for.
     source: Source,
     reading: Reading,
@@ -83,7 +83,7 @@ impl Readings {
         let Some(path) = location.file() else { return Ok(show(&Reading::of(source, with_dead)?)) };
         let slot = self.slot(index);
         let (mut slot, now) = (lock(&slot), wall());
-        let Some(stamps) = Stamps::settled(path, now) else {
+        let Some(stamps) = FileStamps::settled(path, now) else {
             *slot = None;
             drop(slot);
             return Ok(show(&Reading::of(source, with_dead)?));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
-use litepost_relay::recurring::Outlook;
+use litepost_relay::recurring::RecurringStatus;
 use litepost_store::clock::wall;
 use litepost_store::operations::RecurringOccurrence;
 use serde_json::{Value, json};
@@ -15,7 +15,7 @@ use crate::shown::Shown;
 use crate::state::Admin;
 
 /// The recurring events of one outbox, in the order of the configuration. An outbox without any is not opened.
-pub(crate) async fn outlooks(shown: &Shown, file: usize) -> Result<Vec<Outlook>, Refusal> {
+pub(crate) async fn outlooks(shown: &Shown, file: usize) -> Result<Vec<RecurringStatus>, Refusal> {
     let details = shown.details(file);
     if details.recurring.is_empty() {
         return Ok(Vec::new());

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::{Arc, PoisonError, RwLock};
 
-use litepost_relay::recurring::Recurring;
+use litepost_relay::recurring::RecurringEvent;
 use litepost_relay::relay::{RelayConfig, SourceConfig};
 
 use crate::readings::Readings;
@@ -30,7 +30,7 @@ struct View {
 /// The settings of one outbox for which the released [`Source`] has no field.
 #[derive(Debug, Default)]
 pub(crate) struct OutboxDetails {
-    pub(crate) recurring: Vec<Recurring>,
+    pub(crate) recurring: Vec<RecurringEvent>,
     /// Whether a pattern has matched the file.
     pub(crate) is_tenant: bool,
     /// The destinations whose running calls are listed.

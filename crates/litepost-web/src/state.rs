@@ -40,8 +40,8 @@ pub struct Source {
 
 impl Source {
     /// Converts the released field `path`, which may name an outbox in PostgreSQL.
-    pub(crate) fn location(&self) -> stores::Location {
-        stores::Location::of(&self.path)
+    pub(crate) fn location(&self) -> stores::OutboxLocation {
+        stores::OutboxLocation::of(&self.path)
     }
 
     pub(crate) fn store(&self) -> Box<dyn Store> {

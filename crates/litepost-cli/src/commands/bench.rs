@@ -121,7 +121,7 @@ fn look(path: &Path) -> Result<Database, Failure> {
     let page_bytes = u32::try_from(connection::page_bytes(&connection)?).unwrap_or(u32::MAX);
     let journal_mode = connection::journal_mode(&connection)?;
     // A database without an outbox is measured as well.
-    let newest = store::read(&litepost_relay::stores::Location::File(path.into()), |snapshot| {
+    let newest = store::read(&litepost_relay::stores::OutboxLocation::File(path.into()), |snapshot| {
         search(snapshot, &SearchQuery::newest(1_000))
     });
     #[allow(clippy::cast_precision_loss, reason = "an average")]

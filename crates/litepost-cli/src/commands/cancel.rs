@@ -4,7 +4,7 @@
 
 use clap::Args;
 use litepost_core::Seq;
-use litepost_relay::stores::Location;
+use litepost_relay::stores::OutboxLocation;
 use litepost_store::operations::{Operation, OperationOutcome, positions_of};
 use litepost_store::{Cancellation, Snapshot, StoreError};
 
@@ -94,7 +94,7 @@ pub(crate) fn run(command: &Cancel) -> Result<(), Failure> {
 }
 
 /// The id that the arguments name; `None` if they give none, or a position without a scheduled event.
-fn id_in(location: &Location, command: &Cancel) -> Result<Option<String>, Failure> {
+fn id_in(location: &OutboxLocation, command: &Cancel) -> Result<Option<String>, Failure> {
     let name = command.event_id.as_deref().unwrap_or_default();
     if command.seq.is_none() && name.parse::<i64>().is_err() {
         return Ok(command.event_id.clone());

@@ -11,9 +11,11 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use litepost::connection::{self, AccessMode};
 use litepost::schema::SchemaState;
-use litepost_relay::config::{Config, ConfigError, OnCopy, OutboxFile, Problem, Purpose, Severity, Source};
+use litepost_relay::config::{
+    Config, ConfigError, ConfigProblem, ConfigSource, LoadPurpose, OnCopy, OutboxFile, Severity,
+};
 use litepost_relay::inspect::FindingKind;
-use litepost_relay::stores::Location;
+use litepost_relay::stores::OutboxLocation;
 use serde::Serialize;
 
 use self::connect::Looked;
@@ -95,7 +97,7 @@ struct DestinationRow {
 
 /// Checks it.
 pub(crate) fn run(command: &Check) -> Result<(), Failure> {
-    let config = match places::config(command.config.as_deref(), Purpose::Deliver) {
+    let config = match places::config(command.config.as_deref(), LoadPurpose::Deliver) {
         Ok(config) => config,
         Err(Failure::Config(error)) if command.json => return invalid(&error),
         Err(failure) => return Err(failure),
@@ -112,7 +114,7 @@ pub(crate) fn run(command: &Check) -> Result<(), Failure> {
     // After the verdict: a rolling upgrade has to run on format 1, also with --strict, and a new sink may want history.
     for file in config.files().iter().filter(|file| outdated::is_format_1(&file.location())) {
         let message = format!("{}: {}", file.path.display(), outdated::RISK);
-        problems.push(Problem::warning(format!("app.{}", file.app), message).hint(outdated::FIX));
+        problems.push(ConfigProblem::warning(format!("app.{}", file.app), message).hint(outdated::FIX));
     }
     problems.extend(older::count(&config, command.connect).iter().map(older::Older::warning));
     if command.json {
@@ -133,7 +135,7 @@ pub(crate) fn run(command: &Check) -> Result<(), Failure> {
 }
 
 /// Warns of the wildcards of MQTT, AMQP and NATS in `topics`, where they are ordinary characters.
-fn foreign_wildcards(config: &Config) -> Vec<Problem> {
+fn foreign_wildcards(config: &Config) -> Vec<ConfigProblem> {
     let mut problems = Vec::new();
     for app in &config.apps {
         for destination in &app.destinations {
@@ -143,7 +145,7 @@ fn foreign_wildcards(config: &Config) -> Vec<Problem> {
                 if let Some(wildcard) = topic.split(['.', '/']).find(|part| ["#", "+", ">"].contains(part)) {
                     let message = format!("{wildcard:?} in {topic:?} is not a wildcard and matches only itself");
                     let hint = format!("use \"*\", which matches any characters: {:?}", topic.replace(wildcard, "*"));
-                    problems.push(Problem::warning(&key, message).hint(hint));
+                    problems.push(ConfigProblem::warning(&key, message).hint(hint));
                 }
             }
         }
@@ -181,7 +183,7 @@ fn invalid(error: &ConfigError) -> Result<(), Failure> {
     Err(Failure::Finding)
 }
 
-fn found(source: &Source, problem: &Problem) -> Found {
+fn found(source: &ConfigSource, problem: &ConfigProblem) -> Found {
     let place = problem.span.as_ref().map(|span| source.line_column(span.start));
     Found {
         severity: match problem.severity {
@@ -225,7 +227,7 @@ fn destinations(config: &Config) -> Vec<DestinationRow> {
 }
 
 /// The outbox files as they are, and what is wrong with them.
-fn outboxes(config: &Config, connects: bool) -> (Vec<OutboxRow>, Vec<Problem>) {
+fn outboxes(config: &Config, connects: bool) -> (Vec<OutboxRow>, Vec<ConfigProblem>) {
     let mut problems = Vec::new();
     let rows = config
         .files()
@@ -244,13 +246,13 @@ fn outboxes(config: &Config, connects: bool) -> (Vec<OutboxRow>, Vec<Problem>) {
         .collect();
     for app in config.apps.iter().filter(|app| app.is_pattern() && app.candidates().is_empty()) {
         let key = format!("app.{}.database", app.name);
-        problems.push(Problem::warning(&key, format!("{key} matches no file yet")).hint("check the pattern"));
+        problems.push(ConfigProblem::warning(&key, format!("{key} matches no file yet")).hint("check the pattern"));
     }
     (rows, problems)
 }
 
 /// An alarm for each destination with more dead letters than `max_dead`.
-fn too_many_dead(file: &OutboxFile, problems: &mut Vec<Problem>) {
+fn too_many_dead(file: &OutboxFile, problems: &mut Vec<ConfigProblem>) {
     if file.routes.iter().all(|(_, policy)| policy.max_dead.is_none()) {
         return;
     }
@@ -268,7 +270,7 @@ fn too_many_dead(file: &OutboxFile, problems: &mut Vec<Problem>) {
                 output::count(dead, "dead letter"),
                 file.path.display()
             );
-            problems.push(Problem::warning(key, message).hint(format!(
+            problems.push(ConfigProblem::warning(key, message).hint(format!(
                 "run `litepost dead list --destination {name}`, then replay or discard them; delivery \
                          continues"
             )));
@@ -276,14 +278,14 @@ fn too_many_dead(file: &OutboxFile, problems: &mut Vec<Problem>) {
     }
 }
 
-fn look(file: &OutboxFile, on_copy: OnCopy, key: &str, problems: &mut Vec<Problem>) -> (String, Option<String>) {
+fn look(file: &OutboxFile, on_copy: OnCopy, key: &str, problems: &mut Vec<ConfigProblem>) -> (String, Option<String>) {
     let (outbox, own_file) = (&file.location(), file.table.is_some());
     let Some(path) = outbox.file() else { return (server_state(outbox).into(), None) };
     let name = path.display();
     if !path.exists() {
         if !own_file {
             problems.push(
-                Problem::warning(key, format!("{name} does not exist yet"))
+                ConfigProblem::warning(key, format!("{name} does not exist yet"))
                     .hint(hints::complete("start the application, or run `litepost migrate` to create it")),
             );
         }
@@ -298,7 +300,7 @@ fn look(file: &OutboxFile, on_copy: OnCopy, key: &str, problems: &mut Vec<Proble
         Err(error) => {
             let message = error.to_string();
             let message = if message.contains(&name.to_string()) { message } else { format!("{name}: {message}") };
-            problems.push(Problem::error(key, message).hint(error.hint()));
+            problems.push(ConfigProblem::error(key, message).hint(error.hint()));
             return ("unreadable".into(), None);
         }
     };
@@ -306,7 +308,7 @@ fn look(file: &OutboxFile, on_copy: OnCopy, key: &str, problems: &mut Vec<Proble
         SchemaState::Current(_) | SchemaState::Older(_) if is_copy(outbox) => {
             let error = litepost::StoreError::CopiedFile { path: path.to_owned() };
             if on_copy == OnCopy::Stop {
-                problems.push(Problem::error(key, error.to_string()).hint(error.hint()));
+                problems.push(ConfigProblem::error(key, error.to_string()).hint(error.hint()));
             }
             "copied".into()
         }
@@ -315,28 +317,28 @@ fn look(file: &OutboxFile, on_copy: OnCopy, key: &str, problems: &mut Vec<Proble
         SchemaState::Absent if old => "sqloutbox's".into(),
         SchemaState::Absent => {
             problems.push(
-                Problem::warning(key, format!("{name} has no current litepost tables"))
+                ConfigProblem::warning(key, format!("{name} has no current litepost tables"))
                     .hint(hints::complete("run `litepost migrate`")),
             );
             "needs migrate".into()
         }
         SchemaState::Newer(version) => {
             problems.push(
-                Problem::error(key, format!("{name} was written by a newer litepost (schema version {version})"))
+                ConfigProblem::error(key, format!("{name} was written by a newer litepost (schema version {version})"))
                     .hint("use the litepost that wrote it, or a newer one"),
             );
             format!("schema version {version}")
         }
         SchemaState::Foreign { object } => {
             problems.push(
-                Problem::error(key, format!("{name} has an object named {object} that litepost did not create"))
+                ConfigProblem::error(key, format!("{name} has an object named {object} that litepost did not create"))
                     .hint("rename that object, or give litepost a database file of its own"),
             );
             "foreign".into()
         }
         SchemaState::Damaged { missing } => {
             problems.push(
-                Problem::error(key, format!("{name}: the litepost schema is incomplete: {missing} is missing"))
+                ConfigProblem::error(key, format!("{name}: the litepost schema is incomplete: {missing} is missing"))
                     .hint(hints::complete("run `litepost migrate` to repair it, or restore a backup")),
             );
             "damaged".into()
@@ -348,7 +350,7 @@ fn look(file: &OutboxFile, on_copy: OnCopy, key: &str, problems: &mut Vec<Proble
 }
 
 /// The plan of `--connect` reports what is wrong in full.
-fn server_state(outbox: &Location) -> &'static str {
+fn server_state(outbox: &OutboxLocation) -> &'static str {
     match outbox.store().read(|snapshot| Ok(snapshot.is_copy())) {
         Ok(false) => "ready",
         Ok(true) => "copied",
@@ -357,20 +359,23 @@ fn server_state(outbox: &Location) -> &'static str {
     }
 }
 
-fn is_copy(outbox: &Location) -> bool {
+fn is_copy(outbox: &OutboxLocation) -> bool {
     store::read(outbox, |snapshot| Ok(snapshot.is_copy())).unwrap_or(false)
 }
 
-fn without_wal(path: &Path, key: &str, journal_mode: &str) -> Option<Problem> {
+fn without_wal(path: &Path, key: &str, journal_mode: &str) -> Option<ConfigProblem> {
     let name = path.display();
     (journal_mode != "wal").then(|| {
-        Problem::warning(key, format!("{name} is in journal mode {journal_mode}: the relay's reads block writers"))
-            .hint("run `PRAGMA journal_mode = WAL` once, if the application supports it")
+        ConfigProblem::warning(
+            key,
+            format!("{name} is in journal mode {journal_mode}: the relay's reads block writers"),
+        )
+        .hint("run `PRAGMA journal_mode = WAL` once, if the application supports it")
     })
 }
 
 /// Sums up the configuration's problems and the findings of `--connect`. It says "good" only if the command succeeds.
-fn verdict(problems: &[Problem], plan: &[Looked], ok: bool) -> String {
+fn verdict(problems: &[ConfigProblem], plan: &[Looked], ok: bool) -> String {
     let found = |kind| plan.iter().map(|place| place.count(kind)).sum::<usize>();
     let errors = problems.iter().filter(|problem| problem.severity == Severity::Error).count();
     match (errors + found(FindingKind::Broken), problems.len() - errors) {

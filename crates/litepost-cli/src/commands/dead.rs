@@ -9,7 +9,7 @@ mod select;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use clap::{Args, Subcommand};
-use litepost_relay::stores::Location;
+use litepost_relay::stores::OutboxLocation;
 use litepost_store::StoredValue;
 use litepost_store::browse::EventPreview;
 use litepost_store::dead::{self, DeadEvent, DeadFilter, DeadSummary};
@@ -122,7 +122,7 @@ fn list_all(list: &List) -> Result<(), Failure> {
     let files = files(&list.place)?;
     let several = files.len() > 1;
     let limits = AttemptLimits::load(&list.place)?;
-    let mut found: Vec<(&Location, DeadSummary, EventPreview)> = Vec::new();
+    let mut found: Vec<(&OutboxLocation, DeadSummary, EventPreview)> = Vec::new();
     for location in &files {
         let filter = DeadFilter {
             done: if list.done_too { None } else { Some(false) },
@@ -176,7 +176,7 @@ fn show_one(show: &Show) -> Result<(), Failure> {
 }
 
 /// The dead letter with this ID or event id, and the one outbox that has it.
-fn find(place: &Where, name: &str) -> Result<(Location, DeadEvent), Failure> {
+fn find(place: &Where, name: &str) -> Result<(OutboxLocation, DeadEvent), Failure> {
     let (files, dead_id) =
         if let Ok(dead_id) = name.parse() { (files(place)?, dead_id) } else { only_of_event(place, name)? };
     let mut found = Vec::new();
@@ -194,7 +194,7 @@ fn find(place: &Where, name: &str) -> Result<(Location, DeadEvent), Failure> {
 }
 
 /// The event's open dead letter, or else its newest one.
-fn only_of_event(place: &Where, id: &str) -> Result<(Vec<Location>, i64), Failure> {
+fn only_of_event(place: &Where, id: &str) -> Result<(Vec<OutboxLocation>, i64), Failure> {
     let (location, newest, open) = select::of_event(place, id)?;
     match open[..] {
         [] => Ok((vec![location], newest)),

@@ -7,8 +7,8 @@
 use clap::{Args, ValueEnum};
 use litepost::connection::{self, AccessMode};
 use litepost::sqloutbox::{self, SqloutboxDeadLetter};
-use litepost_relay::config::Purpose;
-use litepost_relay::stores::Location;
+use litepost_relay::config::LoadPurpose;
+use litepost_relay::stores::OutboxLocation;
 use litepost_store::StoredValue;
 use litepost_store::dead::{self, DeadEvent, DeadFilter};
 use litepost_store::operations::{DeadLetters, Operation, OperationOutcome};
@@ -58,7 +58,7 @@ enum Action {
 
 /// A dead letter, as sqloutbox tells it.
 struct Letter {
-    location: Location,
+    location: OutboxLocation,
     /// litepost's number and destination; none for one that has not been taken over.
     taken: Option<(i64, String)>,
     /// Whether its number is sqloutbox's own, and not the log's.
@@ -105,14 +105,14 @@ pub(crate) fn run(command: &DeadLetter) -> Result<(), Failure> {
 }
 
 /// The outbox files that are there: one of a db_dir is made by its first event.
-fn files(place: &Where) -> Result<Vec<Location>, Failure> {
-    let mut files = place.load_usable(Purpose::Look)?.files();
-    files.retain(Location::exists);
+fn files(place: &Where) -> Result<Vec<OutboxLocation>, Failure> {
+    let mut files = place.load_usable(LoadPurpose::Look)?.files();
+    files.retain(OutboxLocation::exists);
     Ok(files)
 }
 
 /// The letters that wait for somebody, by table and number: those with the number `seq`, or else all, without their bodies.
-fn letters(files: &[Location], namespace: Option<&str>, seq: Option<i64>) -> Result<Vec<Letter>, Failure> {
+fn letters(files: &[OutboxLocation], namespace: Option<&str>, seq: Option<i64>) -> Result<Vec<Letter>, Failure> {
     let mut found = Vec::new();
     for location in files {
         of_file(location, namespace, seq, &mut found).map_err(|error| Failure::from(error).about(location))?;
@@ -122,7 +122,7 @@ fn letters(files: &[Location], namespace: Option<&str>, seq: Option<i64>) -> Res
 }
 
 fn of_file(
-    location: &Location,
+    location: &OutboxLocation,
     namespace: Option<&str>,
     seq: Option<i64>,
     found: &mut Vec<Letter>,

@@ -12,8 +12,8 @@ use std::path::Path;
 use clap::Args;
 use litepost::connection::{self, AccessMode};
 use litepost::schema;
-use litepost_relay::config::{App, Purpose};
-use litepost_relay::stores::Location;
+use litepost_relay::config::{App, LoadPurpose};
+use litepost_relay::stores::OutboxLocation;
 use litepost_replicate::changes::IncompleteReason;
 use litepost_store::health::Severity;
 use litepost_store::lanes::DestinationFilter;
@@ -103,7 +103,7 @@ pub(crate) fn run(command: &Doctor) -> Result<(), Failure> {
         let found = "long readers and duplicate SQLite libraries are not checked: that needs Linux's /proc";
         chart.add("processes", Level::Fine, found, "");
     }
-    let place = command.place.load(Purpose::Look)?;
+    let place = command.place.load(LoadPurpose::Look)?;
     if let Place::Config(config) = &place {
         chart.about = "the configuration".into();
         for warning in &config.warnings {
@@ -138,7 +138,7 @@ pub(crate) fn run(command: &Doctor) -> Result<(), Failure> {
     }
     destinations(&mut chart, &place);
     let there: Vec<_> =
-        files.iter().filter_map(Location::file).filter(|path| path.exists()).map(Path::to_path_buf).collect();
+        files.iter().filter_map(OutboxLocation::file).filter(|path| path.exists()).map(Path::to_path_buf).collect();
     for (path, held, engines) in engines::several(&there) {
         chart.about = path.display().to_string();
         let names: Vec<String> = engines.iter().map(|engine| harmless(&engine.display().to_string())).collect();
@@ -196,11 +196,11 @@ fn clock_of(chart: &mut Chart) {
     chart.add("clock", level, shown, "set the clock; deliver_after, expires_at and retention depend on it");
 }
 
-fn examine(chart: &mut Chart, location: &Location) {
+fn examine(chart: &mut Chart, location: &OutboxLocation) {
     let path = match location {
-        Location::File(path) => path,
+        OutboxLocation::File(path) => path,
         #[cfg(feature = "postgres")]
-        Location::Postgres(outbox) => return postgres::examine(chart, &outbox.store()),
+        OutboxLocation::Postgres(outbox) => return postgres::examine(chart, &outbox.store()),
     };
     file_system(chart, path);
     let metadata = match std::fs::metadata(path) {
@@ -243,7 +243,7 @@ fn destinations(chart: &mut Chart, place: &Place) {
 }
 
 /// Reports triggers that fill the log for a replica that is neither running nor configured.
-fn replicas(chart: &mut Chart, location: &Location, place: &Place) {
+fn replicas(chart: &mut Chart, location: &OutboxLocation, place: &Place) {
     let is_configured = |name: &str| {
         let Place::Config(config) = place else { return false };
         config.apps.iter().flat_map(App::replicas).any(|replica| *replica.name == *name)
@@ -351,7 +351,7 @@ fn inside(chart: &mut Chart, path: &Path) -> Result<(), litepost::StoreError> {
     if let Err(error) = litepost::export::require_open(&connection) {
         chart.add("identity", Level::Error, error.to_string(), error.hint());
     }
-    Location::File(path.into()).store().read(|snapshot| delivery(chart, snapshot))
+    OutboxLocation::File(path.into()).store().read(|snapshot| delivery(chart, snapshot))
 }
 
 /// The checks that apply to every store.

@@ -8,8 +8,8 @@ use std::time::Duration;
 use clap::Args;
 use litepost::connection::{self, AccessMode};
 use litepost_core::{Millis, Seq};
-use litepost_relay::config::Purpose;
-use litepost_relay::stores::Location;
+use litepost_relay::config::LoadPurpose;
+use litepost_relay::stores::OutboxLocation;
 use litepost_replicate::changes;
 use litepost_store::health::HealthFinding;
 use litepost_store::operations::{self, DeliveryProgress, DestinationBacklog, Operation, OperationScope};
@@ -65,16 +65,16 @@ pub(crate) struct Drain {
 /// Waits.
 pub(crate) fn run(command: &Drain) -> Result<(), Failure> {
     let began = clock::start();
-    let (due_by, outboxes) = (Millis(clock::wall_ms()), command.place.load(Purpose::Look)?.outboxes());
+    let (due_by, outboxes) = (Millis(clock::wall_ms()), command.place.load(LoadPurpose::Look)?.outboxes());
     let is_late = || began.elapsed() >= command.timeout;
-    let read = |location: &Location, until: Option<Seq>| {
+    let read = |location: &OutboxLocation, until: Option<Seq>| {
         let configured = super::locate::routing_at(&outboxes, location);
         read_when_unlocked(location, is_late, |snapshot| {
             let until = until.map_or_else(|| operations::head(snapshot), Ok)?;
             operations::backlog(snapshot, &command.destination, (until, due_by), &configured)
         })
     };
-    let mut files: Vec<(Location, DestinationBacklog)> = Vec::new();
+    let mut files: Vec<(OutboxLocation, DestinationBacklog)> = Vec::new();
     for location in hands::files_of(&command.place, &command.destination)? {
         store::sequence(&location)?;
         if let Some(path) = location.file().filter(|_| !command.hands.dry_run) {
@@ -132,7 +132,7 @@ pub(crate) fn run(command: &Drain) -> Result<(), Failure> {
 
 /// As [`store::read`], but outlasts a lock such as a migration's.
 fn read_when_unlocked<T>(
-    location: &Location,
+    location: &OutboxLocation,
     is_late: impl Fn() -> bool,
     read: impl Fn(&dyn Snapshot) -> Result<T, StoreError>,
 ) -> Result<T, Failure> {
@@ -164,7 +164,7 @@ fn wait_for_capture(path: &Path, is_late: impl Fn() -> bool) -> Result<(), Failu
 
 /// Why the destination is in this condition, if it is.
 fn problem_of(
-    files: &[(Location, DestinationBacklog)],
+    files: &[(OutboxLocation, DestinationBacklog)],
     destination: &str,
     condition: DestinationCondition,
 ) -> Result<Option<HealthFinding>, Failure> {
@@ -180,7 +180,7 @@ fn problem_of(
 
 /// Fails if the destination lacks what it has confirmed, and warns if that was accepted. One that cannot be asked from here is left
 /// to the relay.
-fn require_no_loss(command: &Drain, location: &Location, is_file: bool) -> Result<(), Failure> {
+fn require_no_loss(command: &Drain, location: &OutboxLocation, is_file: bool) -> Result<(), Failure> {
     if is_file || lost::has_ledger(location, &command.destination)? {
         match lost::ask(&command.place, location, &command.destination)? {
             Answer::Lost(failure) => return Err(failure),
@@ -192,7 +192,10 @@ fn require_no_loss(command: &Drain, location: &Location, is_file: bool) -> Resul
 }
 
 /// Why it may take for ever.
-fn nobody_delivers(files: &[(Location, DestinationBacklog)], destination: &str) -> Result<Option<String>, Failure> {
+fn nobody_delivers(
+    files: &[(OutboxLocation, DestinationBacklog)],
+    destination: &str,
+) -> Result<Option<String>, Failure> {
     let name = harmless(destination);
     for (location, backlog) in files.iter().filter(|(_, backlog)| !backlog.is_done()) {
         let (pauses, (_, row)) =
@@ -212,7 +215,12 @@ fn nobody_delivers(files: &[(Location, DestinationBacklog)], destination: &str) 
     Ok(None)
 }
 
-fn tell(command: &Drain, files: &[(Location, DestinationBacklog)], done: bool, paused: bool) -> Result<(), Failure> {
+fn tell(
+    command: &Drain,
+    files: &[(OutboxLocation, DestinationBacklog)],
+    done: bool,
+    paused: bool,
+) -> Result<(), Failure> {
     if command.json {
         let backlog: Vec<_> = files
             .iter()

@@ -8,8 +8,8 @@ use std::path::PathBuf;
 use clap::Args;
 use litepost::{NewEvent, NewPayload};
 use litepost_core::Millis;
-use litepost_relay::config::{Config, Outbox, Purpose};
-use litepost_relay::stores::Location;
+use litepost_relay::config::{AppOutbox, Config, LoadPurpose};
+use litepost_relay::stores::OutboxLocation;
 use opentelemetry::KeyValue;
 use opentelemetry::trace::SpanKind;
 
@@ -129,7 +129,7 @@ fn header(text: &str) -> Result<(String, String), String> {
 
 /// Writes what was given.
 pub(crate) fn run(command: &Enqueue) -> Result<(), Failure> {
-    let place = command.place.load(Purpose::Look)?;
+    let place = command.place.load(LoadPurpose::Look)?;
     if let Some(file) = &command.jsonl {
         return lines::run(command, &place, file);
     }
@@ -227,11 +227,11 @@ impl Enqueue {
 impl Place {
     /// Whether outbox files that do not exist are made: those of a `db_dir` belong to litepost alone.
     fn makes_files(&self) -> bool {
-        matches!(self, Self::Config(config) if config.apps.iter().any(|app| matches!(app.outbox, Outbox::Folder(_))))
+        matches!(self, Self::Config(config) if config.apps.iter().any(|app| matches!(app.outbox, AppOutbox::Folder(_))))
     }
 
     /// The file that events of `topic` are written to.
-    fn outbox_for(&self, app: Option<&str>, topic: &str) -> Result<Location, Failure> {
+    fn outbox_for(&self, app: Option<&str>, topic: &str) -> Result<OutboxLocation, Failure> {
         match self {
             Self::Database(location) => Ok(location.clone()),
             Self::Config(config) => outbox_of(config, app, topic),
@@ -243,7 +243,7 @@ impl Place {
     }
 }
 
-fn outbox_of(config: &Config, app: Option<&str>, topic: &str) -> Result<Location, Failure> {
+fn outbox_of(config: &Config, app: Option<&str>, topic: &str) -> Result<OutboxLocation, Failure> {
     let names = || config.apps.iter().map(|app| app.name.as_str()).collect::<Vec<_>>().join(", ");
     let app = match (app, config.apps.as_slice()) {
         (None, [only]) => only,
@@ -258,19 +258,19 @@ fn outbox_of(config: &Config, app: Option<&str>, topic: &str) -> Result<Location
         })?,
     };
     match &app.outbox {
-        Outbox::Database(path) if app.is_pattern() => Err(Failure::user(
+        AppOutbox::Database(path) if app.is_pattern() => Err(Failure::user(
             format!("cannot choose an outbox file from the pattern {}", path.display()),
             "name one with --database FILE",
         )),
-        Outbox::Database(name) => Ok(Location::of(name)),
-        Outbox::Folder(folder) => {
+        AppOutbox::Database(name) => Ok(OutboxLocation::of(name)),
+        AppOutbox::Folder(folder) => {
             litepost_relay::config::table_name(topic).map_err(|why| {
                 Failure::user(
                     format!("{topic:?} is not a valid table name: it {why}"),
                     "use a topic that is a valid table name; with db_dir, each topic has its own file",
                 )
             })?;
-            Ok(Location::File(folder.join(format!("{topic}.db"))))
+            Ok(OutboxLocation::File(folder.join(format!("{topic}.db"))))
         }
     }
 }

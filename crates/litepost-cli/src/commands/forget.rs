@@ -5,9 +5,9 @@
 use clap::Args;
 
 use litepost_core::Seq;
-use litepost_relay::config::{OutboxFile, Purpose};
+use litepost_relay::config::{LoadPurpose, OutboxFile};
 use litepost_relay::rename::{former_taker, last_applied};
-use litepost_relay::stores::Location;
+use litepost_relay::stores::OutboxLocation;
 use litepost_store::health::HealthFinding;
 use litepost_store::lanes::DestinationFilter;
 use litepost_store::operations::{Operation, OperationOutcome};
@@ -60,9 +60,9 @@ pub(crate) struct Forget {
 pub(crate) fn run(command: &Forget) -> Result<(), Failure> {
     let name = &command.destination;
     let files = hands::files_of(&command.place, name)?;
-    let place = command.place.load_usable(Purpose::Look)?;
+    let place = command.place.load_usable(LoadPurpose::Look)?;
     let outboxes = place.outboxes();
-    let has_it = |location: &Location| {
+    let has_it = |location: &OutboxLocation| {
         let of_file = outboxes.iter().filter(|outbox| outbox.location() == *location);
         of_file.flat_map(|outbox| &outbox.routes).any(|(destination, _)| *destination.name == **name)
     };
@@ -188,7 +188,7 @@ fn has_yet_to_inherit(old: &str, successor: &DestinationFilter, outbox: &OutboxF
 
 /// How far the forgotten destination has applied events in the database of `successor`. Only this step reads secrets.
 fn ledger_position(command: &Forget, outbox: &OutboxFile, successor: &str) -> Result<Option<Seq>, Failure> {
-    let files = command.place.load_usable(Purpose::Deliver)?.outboxes();
+    let files = command.place.load_usable(LoadPurpose::Deliver)?.outboxes();
     let mut routes = files.iter().filter(|file| file.location() == outbox.location()).flat_map(|file| &file.routes);
     let Some((successor, _)) = routes.find(|(destination, _)| *destination.name == *successor) else { return Ok(None) };
     hands::asking(last_applied(outbox, &command.destination, successor))?

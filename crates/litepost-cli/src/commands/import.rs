@@ -15,7 +15,7 @@ use litepost::sqloutbox::{
     ChainBreak, ChainBreakKind, DrainLock, NamespaceRoute, NamespaceSurvey, SqloutboxBridge, SqloutboxSurvey, survey,
 };
 use litepost_core::TopicFilter;
-use litepost_relay::config::{self, OutboxFile, Purpose};
+use litepost_relay::config::{self, LoadPurpose, OutboxFile};
 use serde::Serialize;
 
 use crate::clock;
@@ -101,7 +101,7 @@ pub(crate) fn run(command: &Import) -> Result<(), Failure> {
         return table::run(command);
     }
     let outboxes = match &command.config {
-        Some(path) => places::config(Some(path), Purpose::Look)?.files(),
+        Some(path) => places::config(Some(path), LoadPurpose::Look)?.files(),
         None => Vec::new(),
     };
     let (folder, files) = files(&command.from)?;
@@ -211,9 +211,9 @@ fn register(path: &Path, outboxes: &[OutboxFile]) -> Result<(), litepost::StoreE
     let mut store = LaneStore::open(path)?;
     for (destination, policy) in takers(path, outboxes).flat_map(|outbox| &outbox.routes) {
         let start = match policy.start {
-            config::Start::Earliest => StartPosition::Earliest,
-            config::Start::Now => StartPosition::Now,
-            config::Start::At(ms) => StartPosition::At(litepost_core::Millis(ms)),
+            config::StartSetting::Earliest => StartPosition::Earliest,
+            config::StartSetting::Now => StartPosition::Now,
+            config::StartSetting::At(ms) => StartPosition::At(litepost_core::Millis(ms)),
         };
         store.register(&destination.name, policy.split(), start)?;
     }

@@ -7,8 +7,8 @@ mod pattern;
 use std::path::Path;
 
 use clap::Args;
-use litepost_relay::config::Purpose;
-use litepost_relay::stores::Location;
+use litepost_relay::config::LoadPurpose;
+use litepost_relay::stores::OutboxLocation;
 use litepost_store::operations::{EpochChangeReport, Operation, OperationOutcome};
 use serde::Serialize;
 
@@ -100,7 +100,7 @@ struct Done {
 /// Adopts.
 pub(crate) fn adopt(Adopt { place, how }: &Adopt) -> Result<(), Failure> {
     let in_directory = place.directory_or_file().map(|directory| directory.join("*.db"));
-    let place = place.load(Purpose::Look)?;
+    let place = place.load(LoadPurpose::Look)?;
     if let Some(files) = place.matches()? {
         return pattern::adopt(&files, how);
     }
@@ -117,14 +117,14 @@ pub(crate) fn adopt(Adopt { place, how }: &Adopt) -> Result<(), Failure> {
 
 /// Fast-forwards.
 pub(crate) fn fast_forward(command: &FastForward) -> Result<(), Failure> {
-    let files = [only(&command.place.load(Purpose::Look)?, NAME_ONE)?];
+    let files = [only(&command.place.load(LoadPurpose::Look)?, NAME_ONE)?];
     let to = command.to.as_deref().map(|name| crate::event_name::resolve(name, &files, None)).transpose()?;
     let (destination, to) = (command.destination.clone(), to.map(|(_, seq)| seq));
     run(&files[0], &command.how, &Operation::FastForward { destination, to, in_place: command.how.in_place })
 }
 
 /// The only outbox of `place`. Among several, only the operator knows which one was restored.
-fn only(place: &Place, hint: &str) -> Result<Location, Failure> {
+fn only(place: &Place, hint: &str) -> Result<OutboxLocation, Failure> {
     let mut files = place.files();
     let subject = if matches!(place, Place::Config(_)) { "the configuration names" } else { "the directory has" };
     match files.pop() {
@@ -134,7 +134,7 @@ fn only(place: &Place, hint: &str) -> Result<Location, Failure> {
     }
 }
 
-fn run(location: &Location, how: &How, operation: &Operation) -> Result<(), Failure> {
+fn run(location: &OutboxLocation, how: &How, operation: &Operation) -> Result<(), Failure> {
     match how.apply(location, operation)? {
         Some(done) if how.json => output::json(&done),
         Some(done) => done.print(),
@@ -143,7 +143,7 @@ fn run(location: &Location, how: &How, operation: &Operation) -> Result<(), Fail
 }
 
 impl How {
-    fn apply(&self, location: &Location, operation: &Operation) -> Result<Option<Done>, Failure> {
+    fn apply(&self, location: &OutboxLocation, operation: &Operation) -> Result<Option<Done>, Failure> {
         let (mut done, dry_run) = (None, self.hands.dry_run);
         self.hands.run(location, self.taking, operation, |outcome| {
             let (what, verb) = match outcome {

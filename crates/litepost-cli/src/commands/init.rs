@@ -10,7 +10,7 @@ use std::io::{BufRead as _, IsTerminal as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
-use litepost_relay::config::{Config, Purpose};
+use litepost_relay::config::{Config, LoadPurpose};
 
 use crate::failure::Failure;
 use crate::output::Out;
@@ -129,7 +129,7 @@ pub(crate) fn run(command: &Init) -> Result<(), Failure> {
         compose::write(&command.folder, &answers, &mut out)?;
     }
     // What is written must pass, whatever was answered.
-    Config::load(&command.folder.join("litepost.toml"), Purpose::Deliver)?;
+    Config::load(&command.folder.join("litepost.toml"), LoadPurpose::Deliver)?;
     if answers.may_have_secret() {
         out.line(
             "litepost.toml holds a URL, so keep it private: if the relay runs as another user, make that user its owner",

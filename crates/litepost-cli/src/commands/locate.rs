@@ -6,8 +6,8 @@ use clap::Args;
 use litepost::connection::{self, AccessMode};
 use litepost::sqloutbox::{SqloutboxRowStatus, sightings};
 use litepost_core::{Seq, TopicFilter};
-use litepost_relay::config::{OutboxFile, Purpose};
-use litepost_relay::stores::Location;
+use litepost_relay::config::{LoadPurpose, OutboxFile};
+use litepost_relay::stores::OutboxLocation;
 use litepost_store::lanes::DestinationFilter;
 use litepost_store::locate::{self, DeliveryState, EventStatus, LookupMethod};
 
@@ -56,7 +56,7 @@ pub(crate) fn run(command: &Locate) -> Result<(), Failure> {
     if let (Some(namespace), Some(seq)) = (&command.namespace, command.seq) {
         return of_sqloutbox(command, namespace, seq);
     }
-    let place = command.place.load_usable(Purpose::Look)?;
+    let place = command.place.load_usable(LoadPurpose::Look)?;
     let (outboxes, mut files) = (place.outboxes(), Vec::new());
     for location in place.files() {
         let outbox = outboxes.iter().find(|outbox| outbox.location() == location);
@@ -107,7 +107,10 @@ pub(crate) fn run(command: &Locate) -> Result<(), Failure> {
 }
 
 /// The event in each outbox that has it, or else the outboxes that may have pruned it.
-fn by_id(files: &[(Location, Vec<DestinationFilter>)], id: &str) -> Result<Vec<(Location, EventStatus)>, Failure> {
+fn by_id(
+    files: &[(OutboxLocation, Vec<DestinationFilter>)],
+    id: &str,
+) -> Result<Vec<(OutboxLocation, EventStatus)>, Failure> {
     let mut lives = Vec::new();
     for (location, routing) in files {
         let progress = |read, of| {
@@ -129,7 +132,7 @@ fn by_id(files: &[(Location, Vec<DestinationFilter>)], id: &str) -> Result<Vec<(
 /// sqloutbox's row, wherever it is: its own tables are asked, too, and its sync log says what it has delivered itself.
 fn of_sqloutbox(command: &Locate, namespace: &str, seq: i64) -> Result<(), Failure> {
     let mut found: Vec<(String, SqloutboxRowStatus)> = Vec::new();
-    for location in command.place.load_usable(Purpose::Look)?.files().into_iter().filter(Location::exists) {
+    for location in command.place.load_usable(LoadPurpose::Look)?.files().into_iter().filter(OutboxLocation::exists) {
         let connection = connection::open(store::require_sqlite(&location, "--namespace")?, AccessMode::ReadOnly)?;
         let seen = sightings(&connection, namespace, seq).map_err(|error| Failure::from(error).about(&location))?;
         found.extend(seen.into_iter().map(|sighting| (location.to_string(), sighting)));
@@ -190,8 +193,8 @@ fn of_sqloutbox(command: &Locate, namespace: &str, seq: i64) -> Result<(), Failu
 }
 
 pub(crate) fn routing(outbox: &OutboxFile) -> Vec<DestinationFilter> {
-    let one =
-        |(destination, _): &(litepost_relay::config::Destination, litepost_relay::config::Policy)| DestinationFilter {
+    let one = |(destination, _): &(litepost_relay::config::Destination, litepost_relay::config::DeliveryPolicy)| {
+        DestinationFilter {
             destination: destination.name.to_string(),
             topics: match &outbox.table {
                 Some(table) => TopicFilter::exact([table]),
@@ -199,12 +202,13 @@ pub(crate) fn routing(outbox: &OutboxFile) -> Vec<DestinationFilter> {
             },
             headers: destination.header_filter(),
             statements_only: destination.takes_statements(),
-        };
+        }
+    };
     outbox.routes.iter().map(one).collect()
 }
 
 /// The configured filters of the outbox at `location`.
-pub(crate) fn routing_at(outboxes: &[OutboxFile], location: &Location) -> Vec<DestinationFilter> {
+pub(crate) fn routing_at(outboxes: &[OutboxFile], location: &OutboxLocation) -> Vec<DestinationFilter> {
     outboxes.iter().filter(|outbox| outbox.path == location.name()).flat_map(routing).collect()
 }
 

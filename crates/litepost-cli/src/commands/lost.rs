@@ -4,9 +4,9 @@
 
 use litepost::{LedgerProblem, VerifyProblem};
 use litepost_core::{DeliveryStop, Seq};
-use litepost_relay::config::{Destination, OutboxFile, Purpose};
-use litepost_relay::remote::{self, Loss};
-use litepost_relay::stores::Location;
+use litepost_relay::config::{Destination, LoadPurpose, OutboxFile};
+use litepost_relay::remote::{self, RemoteLoss};
+use litepost_relay::stores::OutboxLocation;
 use litepost_store::ledger::LaneHistory;
 use litepost_store::lineage::{self, OutboxLineage};
 use litepost_store::routing::undelivered;
@@ -29,14 +29,14 @@ pub(super) enum Answer {
 }
 
 /// Whether the destination keeps a ledger for this outbox.
-pub(super) fn has_ledger(location: &Location, destination: &str) -> Result<bool, Failure> {
+pub(super) fn has_ledger(location: &OutboxLocation, destination: &str) -> Result<bool, Failure> {
     let lanes = store::read(location, |snapshot| snapshot.cursors())?;
     Ok(lanes.iter().any(|lane| lane.destination == destination && lane.ledger))
 }
 
 /// Asks `destination` about the events of the outbox at `location`.
-pub(super) fn ask(place: &Where, location: &Location, destination: &str) -> Result<Answer, Failure> {
-    let Ok(loaded) = place.load(Purpose::Deliver) else { return Ok(Answer::Unknown) };
+pub(super) fn ask(place: &Where, location: &OutboxLocation, destination: &str) -> Result<Answer, Failure> {
+    let Ok(loaded) = place.load(LoadPurpose::Deliver) else { return Ok(Answer::Unknown) };
     let (outboxes, name) = (loaded.outboxes(), harmless(destination));
     let Some(outbox) = outboxes.iter().find(|outbox| outbox.path == location.name()) else {
         return Ok(Answer::Unknown);
@@ -45,7 +45,7 @@ pub(super) fn ask(place: &Where, location: &Location, destination: &str) -> Resu
         return Ok(Answer::Unknown);
     };
     Ok(match hands::asking(remote::lost(outbox, route))?? {
-        Loss::NoLedger => match recheck(outbox, route)? {
+        RemoteLoss::NoLedger => match recheck(outbox, route)? {
             Rechecked::Intact => Answer::Intact,
             Rechecked::Unknown | Rechecked::Failed(..) => Answer::Unknown,
             Rechecked::Lost(_, loss) => match DeliveryStop::read(&loss) {
@@ -55,9 +55,9 @@ pub(super) fn ask(place: &Where, location: &Location, destination: &str) -> Resu
                 None => Answer::Accepted(harmless(&format!("{name}: {loss}"))),
             },
         },
-        Loss::Unreachable(_) => Answer::Unknown,
-        Loss::Of(lost) if lost.is_empty() => Answer::Intact,
-        Loss::Of(_) | Loss::TooOld => Answer::Lost(Failure::user(
+        RemoteLoss::Unreachable(_) => Answer::Unknown,
+        RemoteLoss::Of(lost) if lost.is_empty() => Answer::Intact,
+        RemoteLoss::Of(_) | RemoteLoss::TooOld => Answer::Lost(Failure::user(
             format!("{name} has lost events that it had confirmed; it may have been restored from a backup"),
             format!("restore its data, or run `litepost rewind {name} --lost` or `litepost skip {name} --lost`"),
         )),
@@ -65,7 +65,7 @@ pub(super) fn ask(place: &Where, location: &Location, destination: &str) -> Resu
 }
 
 /// Warns if the outbox records that `destination` has continued without some events.
-pub(super) fn warn_of_earlier_loss(location: &Location, destination: &str) -> Result<(), Failure> {
+pub(super) fn warn_of_earlier_loss(location: &OutboxLocation, destination: &str) -> Result<(), Failure> {
     let last = location.store().stored_state().and_then(|state| undelivered::last_possibly_lost(&*state, destination));
     if let Some(last) = last.map_err(|error| Failure::from(error).about(location))? {
         let name = harmless(destination);
@@ -77,7 +77,7 @@ pub(super) fn warn_of_earlier_loss(location: &Location, destination: &str) -> Re
 }
 
 /// The finding for a destination that has stopped because the outbox lacks data. Only its relay can compare all of that.
-pub(super) fn disputed(location: &Location, destination: &str) -> Result<Option<VerifyProblem>, Failure> {
+pub(super) fn disputed(location: &OutboxLocation, destination: &str) -> Result<Option<VerifyProblem>, Failure> {
     let lanes = store::read(location, |snapshot| snapshot.cursors())?;
     Ok(lanes.iter().filter(|cursor| cursor.destination == destination).find_map(|cursor| {
         let DeliveryStop { cause, remedy, .. } = lineage::dispute_of(cursor)?;

@@ -13,8 +13,8 @@ use litepost::connection::{self, AccessMode};
 use litepost::lanes::LaneStore;
 use litepost::limits::ByteLimit;
 use litepost::schema::RepairReport;
-use litepost_relay::config::Purpose;
-use litepost_relay::stores::Location;
+use litepost_relay::config::LoadPurpose;
+use litepost_relay::stores::OutboxLocation;
 use litepost_replicate::changes::{self, CaptureDeclaration, CaptureReport};
 use serde::Serialize;
 
@@ -96,7 +96,7 @@ struct Done {
 
 /// Migrates everything that was named; what cannot be is told, and the others are migrated all the same.
 pub(crate) fn run(command: &Migrate) -> Result<(), Failure> {
-    let place = command.place.load_as_sqloutbox(Purpose::Look).map_err(Failure::of_deployment)?;
+    let place = command.place.load_as_sqloutbox(LoadPurpose::Look).map_err(Failure::of_deployment)?;
     if let (Some(folder), []) = (&command.place.database, place.files().as_slice()) {
         return Err(Failure::user(
             format!("{folder} contains no outbox file"),
@@ -159,7 +159,7 @@ pub(crate) fn run(command: &Migrate) -> Result<(), Failure> {
 
 fn one(
     command: &Migrate,
-    location: &Location,
+    location: &OutboxLocation,
     limit: Option<Limit>,
     bytes: &[(ByteLimit, Option<i64>)],
     declaration: Option<&CaptureDeclaration>,
@@ -178,9 +178,9 @@ fn one(
         crate::store::require_sqlite(location, "--snapshot")?;
     }
     let path = match location {
-        Location::File(path) => path,
+        OutboxLocation::File(path) => path,
         #[cfg(feature = "postgres")]
-        Location::Postgres(outbox) => return Ok(postgres::migrate(&outbox.store(), limit, bytes)?),
+        OutboxLocation::Postgres(outbox) => return Ok(postgres::migrate(&outbox.store(), limit, bytes)?),
     };
     let done = migrate(path, !command.no_create, limit, command.views)?;
     for (limit, bytes) in bytes {

@@ -3,7 +3,7 @@
 //! Invariant: when `pause` has answered, nothing of what it names leaves until `resume`, whatever restarts in between.
 
 use clap::Args;
-use litepost_relay::config::Purpose;
+use litepost_relay::config::LoadPurpose;
 use litepost_store::operations::{Operation, OperationOutcome, OperationScope};
 
 use crate::args::Where;
@@ -61,7 +61,7 @@ pub(crate) fn pause(Pause { flow: command }: &Pause) -> Result<(), Failure> {
     let (place, scope) = (&command.place, command.of.scope());
     let new = pause_everywhere(place, &command.destination, &scope, &command.hands, command.taking)?;
     let own_app = command.destination.split_once('.').map(|(app, _)| app);
-    if let Some((_, pattern)) = place.load(Purpose::Look)?.patterns().find(|(app, _)| Some(*app) == own_app) {
+    if let Some((_, pattern)) = place.load(LoadPurpose::Look)?.patterns().find(|(app, _)| Some(*app) == own_app) {
         report::say(&format!("note: files of {} that are created later are not paused", pattern.display()));
     }
     if command.json {

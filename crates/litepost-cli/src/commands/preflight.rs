@@ -7,8 +7,8 @@ use clap::Args;
 use litepost::StoreError;
 use litepost::connection::{self, AccessMode};
 use litepost::schema::{self, SchemaState};
-use litepost_relay::config::Purpose;
-use litepost_relay::stores::Location;
+use litepost_relay::config::LoadPurpose;
+use litepost_relay::stores::OutboxLocation;
 use serde::Serialize;
 
 use crate::args::Where;
@@ -52,13 +52,13 @@ struct Row {
 
 /// Looks at every file.
 pub(crate) fn run(command: &Preflight) -> Result<(), Failure> {
-    let place = command.place.load_as_sqloutbox(Purpose::Look).map_err(Failure::of_deployment)?;
+    let place = command.place.load_as_sqloutbox(LoadPurpose::Look).map_err(Failure::of_deployment)?;
     // A file that is not there yet is made by its first event.
     let rows: Vec<Row> = place
         .files()
         .into_iter()
-        .filter(Location::exists)
-        .chain(place.unreadable().iter().cloned().map(Location::File))
+        .filter(OutboxLocation::exists)
+        .chain(place.unreadable().iter().cloned().map(OutboxLocation::File))
         .map(|location| look(&location))
         .collect();
     if command.json {
@@ -82,7 +82,7 @@ pub(crate) fn run(command: &Preflight) -> Result<(), Failure> {
     }
 }
 
-fn look(location: &Location) -> Row {
+fn look(location: &OutboxLocation) -> Row {
     let read = || -> Result<(Verdict, String), StoreError> {
         let Some(path) = location.file() else {
             return match location.store().read(|_| Ok(())) {

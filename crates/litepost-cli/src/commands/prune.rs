@@ -9,8 +9,8 @@ use std::path::PathBuf;
 use clap::Args;
 use litepost::lanes::{CheckpointMode, LaneStore, RetentionPolicy};
 use litepost_core::Millis;
-use litepost_relay::config::Purpose;
-use litepost_relay::stores::Location;
+use litepost_relay::config::LoadPurpose;
+use litepost_relay::stores::OutboxLocation;
 use litepost_store::{LaneWrite, StoreError};
 use serde::Serialize;
 
@@ -69,7 +69,7 @@ struct Done {
 
 /// Prunes every file that was named.
 pub(crate) fn run(command: &Prune) -> Result<(), Failure> {
-    let place = command.place.load_usable(Purpose::Look)?;
+    let place = command.place.load_usable(LoadPurpose::Look)?;
     let outboxes = place.outboxes();
     let unrouted = if let Place::Config(config) = &place { config.retain_unrouted() } else { HashMap::new() };
     let mut all = Vec::new();
@@ -106,7 +106,7 @@ pub(crate) fn run(command: &Prune) -> Result<(), Failure> {
 }
 
 fn one(
-    location: &Location,
+    location: &OutboxLocation,
     keep: RetentionPolicy,
     unrouted: &HashMap<PathBuf, Option<i64>>,
     vacuum: bool,
@@ -117,9 +117,9 @@ fn one(
     let database = location.to_string();
     let unrouted = unrouted.get(location.name());
     let mut store = match location {
-        Location::File(path) => LaneStore::open(path)?,
+        OutboxLocation::File(path) => LaneStore::open(path)?,
         #[cfg(feature = "postgres")]
-        Location::Postgres(outbox) => {
+        OutboxLocation::Postgres(outbox) => {
             let store = outbox.store();
             let mut lanes = litepost_store::Store::lanes(&store)?;
             unrouted.map_or(Ok(()), |keep_ms| store.set_retain_unrouted(*keep_ms))?;

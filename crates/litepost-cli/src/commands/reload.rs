@@ -10,8 +10,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use litepost_relay::config::Purpose;
-use litepost_relay::stores::Location;
+use litepost_relay::config::LoadPurpose;
+use litepost_relay::stores::OutboxLocation;
 use litepost_store::health::{HealthFinding, HealthProblem};
 use litepost_store::operations::AuditEntry;
 use litepost_store::status::DestinationCondition;
@@ -67,15 +67,15 @@ struct Answer {
 
 /// Checks the file, tells the relay, waits for its answer.
 pub(crate) fn run(command: &Reload) -> Result<(), Failure> {
-    let config = places::config(command.config.as_deref(), Purpose::Deliver)?;
+    let config = places::config(command.config.as_deref(), LoadPurpose::Deliver)?;
     report::findings(&config.source, &config.warnings);
-    let mut files: Vec<Location> =
-        config.files().into_iter().map(|file| file.location()).filter(Location::exists).collect();
+    let mut files: Vec<OutboxLocation> =
+        config.files().into_iter().map(|file| file.location()).filter(OutboxLocation::exists).collect();
     files.dedup();
     let pids = find_relays(command.pid, &files, command.timeout)?;
     let older = older::count(&config, true);
     report::findings(&config.source, &older.iter().map(older::Older::warning).collect::<Vec<_>>());
-    let before: BTreeMap<&Location, i64> = files.iter().filter_map(|file| Some((file, newest(file)?))).collect();
+    let before: BTreeMap<&OutboxLocation, i64> = files.iter().filter_map(|file| Some((file, newest(file)?))).collect();
     for &pid in &pids {
         signal(pid)?;
     }
@@ -133,7 +133,7 @@ fn served<'a>(details: impl IntoIterator<Item = &'a serde_json::Value>) -> BTree
 }
 
 /// The relay's destinations that wait for an operator, and why.
-fn stalled(files: &[Location], detail: &serde_json::Value) -> Vec<serde_json::Value> {
+fn stalled(files: &[OutboxLocation], detail: &serde_json::Value) -> Vec<serde_json::Value> {
     let (own, kept, began) = (served([detail]), distinct(&detail["kept"]), clock::start());
     loop {
         let statuses = files.iter().filter_map(|file| store::status(file).ok());
@@ -226,7 +226,7 @@ fn distinct(names: &serde_json::Value) -> Vec<&str> {
 }
 
 /// The processes to signal: `pid` if it is a relay, or else the relays of `files`. Waits briefly for a relay that is starting.
-fn find_relays(pid: Option<u32>, files: &[Location], timeout: Duration) -> Result<BTreeSet<u32>, Failure> {
+fn find_relays(pid: Option<u32>, files: &[OutboxLocation], timeout: Duration) -> Result<BTreeSet<u32>, Failure> {
     let began = clock::start();
     loop {
         let found = match pid {
@@ -255,13 +255,13 @@ fn find_relays(pid: Option<u32>, files: &[Location], timeout: Duration) -> Resul
     ))
 }
 
-fn audit_entries(file: &Location) -> Vec<AuditEntry> {
+fn audit_entries(file: &OutboxLocation) -> Vec<AuditEntry> {
     // A file that is locked or being made is looked at again.
     store::read(file, |snapshot| snapshot.audit_entries(None, None, AUDIT_ROWS)).unwrap_or_default()
 }
 
 /// `None` if the outbox cannot be read for now: an earlier reload in its audit trail would later pass for this one.
-fn newest(file: &Location) -> Option<i64> {
+fn newest(file: &OutboxLocation) -> Option<i64> {
     match file.store().read(|snapshot| snapshot.audit_entries(None, None, AUDIT_ROWS)) {
         Err(error) if error.is_transient() => None,
         entries => Some(entries.unwrap_or_default().last().map_or(0, |entry| entry.audit_id)),

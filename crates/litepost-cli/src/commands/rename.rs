@@ -3,7 +3,7 @@
 //! Invariant: only files are changed whose configuration lists the new name and no longer the old one.
 
 use clap::Args;
-use litepost_relay::config::{Destination, OutboxFile, Purpose};
+use litepost_relay::config::{Destination, LoadPurpose, OutboxFile};
 use litepost_relay::rename::{RenameError, rename};
 use litepost_store::operations::{Operator, destinations};
 use serde_json::json;
@@ -44,7 +44,7 @@ pub(crate) struct Rename {
 
 /// Renames.
 pub(crate) fn run(command: &Rename) -> Result<(), Failure> {
-    let files = places::config(command.config.as_deref(), Purpose::Deliver)?.files();
+    let files = places::config(command.config.as_deref(), LoadPurpose::Deliver)?.files();
     let routes = files.iter().flat_map(|file| file.routes.iter().map(move |(to, _)| (file, to)));
     let routes: Vec<_> = routes.filter_map(|(file, to)| Some((file, old_name(command, to)?, to))).collect();
     if routes.is_empty() {

@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
-use litepost_relay::config::Replica;
+use litepost_relay::config::ConfiguredReplica;
 use litepost_replicate::{Error, Replication, TimeZones};
 use serde::Serialize;
 
@@ -227,7 +227,7 @@ pub(crate) fn run(command: &Replicate) -> Result<(), Failure> {
 }
 
 /// The operations on a replica whose connection was loaded.
-fn operations(replica: &Replica) -> Result<&Replication, Failure> {
+fn operations(replica: &ConfiguredReplica) -> Result<&Replication, Failure> {
     replica.replication.as_ref().ok_or_else(|| Failure::unexpected("the replica has no connection", Failure::OURS))
 }
 
@@ -242,13 +242,13 @@ struct Named<T> {
 }
 
 impl<T> Named<T> {
-    fn new(replica: &Replica, result: T) -> Self {
+    fn new(replica: &ConfiguredReplica, result: T) -> Self {
         Self { name: replica.name.to_string(), source: replica.source.clone(), result }
     }
 }
 
 /// The replica's name in messages, with that of its source if it is one of many.
-fn label(replica: &Replica) -> String {
+fn label(replica: &ConfiguredReplica) -> String {
     replica
         .source
         .as_ref()
@@ -258,8 +258,8 @@ fn label(replica: &Replica) -> String {
 /// Runs `action` on each replica and prints the results, as JSON or through `show`.
 fn each<T: Serialize>(
     command: &Replicate,
-    replicas: &[Replica],
-    action: impl Fn(&Replica) -> Result<T, Failure>,
+    replicas: &[ConfiguredReplica],
+    action: impl Fn(&ConfiguredReplica) -> Result<T, Failure>,
     show: impl Fn(&mut Out, &str, &T) -> Result<(), Failure>,
 ) -> Result<Vec<Named<T>>, Failure> {
     let (mut results, mut failed) = (Vec::new(), Vec::new());

@@ -2,9 +2,9 @@
 
 use clap::Args;
 use litepost_core::Seq;
-use litepost_relay::config::Purpose;
-use litepost_relay::remote::{self, Loss};
-use litepost_relay::stores::Location;
+use litepost_relay::config::LoadPurpose;
+use litepost_relay::remote::{self, RemoteLoss};
+use litepost_relay::stores::OutboxLocation;
 use litepost_store::operations::{self, DestinationLoss, Operation, OperationOutcome, RewindReport, RewindTo};
 
 use crate::args::Where;
@@ -53,7 +53,7 @@ pub(crate) struct Rewind {
 }
 
 /// Reads `--to`. An event's id also narrows `files` to its outbox.
-fn target(text: &str, files: &mut Vec<Location>) -> Result<RewindTo, Failure> {
+fn target(text: &str, files: &mut Vec<OutboxLocation>) -> Result<RewindTo, Failure> {
     let parsed = match text.parse::<i64>() {
         Ok(seq) if seq > 0 => Ok(RewindTo::Seq(Seq(seq))),
         Ok(_) => Err("a seq must be 1 or more".into()),
@@ -76,7 +76,7 @@ fn target(text: &str, files: &mut Vec<Location>) -> Result<RewindTo, Failure> {
 
 /// Reads a number as a Unix time only if it is over ten times the newest position, so no position, even a slightly
 /// wrong one, is taken for a time.
-fn resolve_number(to: RewindTo, files: &[Location]) -> Result<RewindTo, Failure> {
+fn resolve_number(to: RewindTo, files: &[OutboxLocation]) -> Result<RewindTo, Failure> {
     let RewindTo::Seq(Seq(number)) = to else { return Ok(to) };
     let Ok(time) = litepost_relay::parse::time(&number.to_string()) else { return Ok(to) };
     // Eight digits would be read as a date.
@@ -132,8 +132,8 @@ pub(crate) fn run(command: &Rewind) -> Result<(), Failure> {
 }
 
 /// What the destination says that it has lost of the events of the outbox file at `path`.
-fn lost(command: &Rewind, location: &Location) -> Result<DestinationLoss, Failure> {
-    let (destination, outboxes) = (&command.destination, command.place.load_usable(Purpose::Deliver)?.outboxes());
+fn lost(command: &Rewind, location: &OutboxLocation) -> Result<DestinationLoss, Failure> {
+    let (destination, outboxes) = (&command.destination, command.place.load_usable(LoadPurpose::Deliver)?.outboxes());
     let routes = outboxes.iter().filter(|outbox| outbox.path == location.name());
     let mut routes = routes.flat_map(|outbox| outbox.routes.iter().map(move |(route, _)| (outbox, route)));
     let Some((outbox, route)) = routes.find(|(_, route)| route.name.to_string() == *destination) else {
@@ -144,18 +144,18 @@ fn lost(command: &Rewind, location: &Location) -> Result<DestinationLoss, Failur
     };
     let by_number = "use --to SEQ --reapply with the event after the newest one that it has, or `litepost skip DESTINATION --lost` if there is none";
     match hands::asking(remote::lost(outbox, route))?.map_err(|error| Failure::from(error).about(location))? {
-        Loss::Of(lost) => Ok(lost),
-        Loss::NoLedger => {
+        RemoteLoss::Of(lost) => Ok(lost),
+        RemoteLoss::NoLedger => {
             Err(Failure::user(format!("{} has no ledger to compare with", harmless(destination)), by_number))
         }
-        Loss::TooOld => Err(Failure::user(
+        RemoteLoss::TooOld => Err(Failure::user(
             format!(
                 "{} was restored from a backup older than its current lane assignment, name or history",
                 harmless(destination)
             ),
             by_number,
         )),
-        Loss::Unreachable(why) => Err(Failure::user(
+        RemoteLoss::Unreachable(why) => Err(Failure::user(
             format!("cannot query {}: {}", harmless(destination), harmless(&why)),
             "run `litepost check --connect` to test the destinations",
         )),

@@ -24,9 +24,9 @@ use litepost::StoreError;
 use litepost::connection::{self, AccessMode};
 use litepost::schema::SchemaState;
 use litepost::sqloutbox::{ChainBreakKind, DrainLock};
-use litepost_relay::config::{Config, Outbox, Purpose};
+use litepost_relay::config::{AppOutbox, Config, LoadPurpose};
 use litepost_relay::relay::{DrainOutcome, LaneDetails, LaneReport, Relay, RelayConfig, RunReport};
-use litepost_relay::stores::Location;
+use litepost_relay::stores::OutboxLocation;
 use litepost_store::lanes::HolderInfo;
 
 use self::again::Files;
@@ -126,7 +126,7 @@ fn deliver(command: &Run, others: Others) -> Result<(), Failure> {
     if command.watch && command.until_idle && !command.supervised {
         return Err(Failure::user("--watch cannot be used with --until-idle", "give only one of them"));
     }
-    let config = places::config(command.config.as_deref(), Purpose::Deliver)?;
+    let config = places::config(command.config.as_deref(), LoadPurpose::Deliver)?;
     report::findings(&config.source, &config.warnings);
     let relay = config.relay();
     if names_nobody(&config) {
@@ -227,7 +227,7 @@ fn check_files(
         config
             .apps
             .iter()
-            .any(|app| !app.is_pattern() && matches!(&app.outbox, Outbox::Database(named) if named == path))
+            .any(|app| !app.is_pattern() && matches!(&app.outbox, AppOutbox::Database(named) if named == path))
     };
     let mut directories = BTreeSet::new();
     for source in &relay.sources {
@@ -329,11 +329,12 @@ async fn verify_when_asked(files: Files) {
     let Ok(mut asked) = platform::requests(Request::Verify) else { return };
     while asked.recv().await.is_some() {
         let files = files.get();
-        let _ = tokio::task::spawn_blocking(move || files.iter().for_each(|file| verify(&Location::of(file)))).await;
+        let _ =
+            tokio::task::spawn_blocking(move || files.iter().for_each(|file| verify(&OutboxLocation::of(file)))).await;
     }
 }
 
-fn verify(file: &Location) {
+fn verify(file: &OutboxLocation) {
     if !file.exists() {
         return;
     }

@@ -9,7 +9,7 @@ mod postgres;
 use std::path::PathBuf;
 
 use clap::Args;
-use litepost_relay::config::{self, Config, Purpose};
+use litepost_relay::config::{self, Config, LoadPurpose};
 use litepost_relay::sinks;
 
 use self::format::{Format, Migration};
@@ -66,7 +66,7 @@ fn plain_name(text: &str) -> Result<String, &'static str> {
 pub(crate) fn run(command: &Schema) -> Result<(), Failure> {
     let mut out = Out::new();
     if let Some(name) = &command.target {
-        let config = places::config(command.config.as_deref(), Purpose::Look)?;
+        let config = places::config(command.config.as_deref(), LoadPurpose::Look)?;
         let (create, drop) = ledger(&config, name)?;
         out.line(if command.drop { drop } else { create }.trim_end())?;
     } else if command.postgres {

@@ -11,8 +11,8 @@ use litepost::connection::{self, AccessMode};
 use litepost::schema::SchemaState;
 use litepost::sqloutbox::SqloutboxRowStatus;
 use litepost_core::Seq;
-use litepost_relay::config::Purpose;
-use litepost_relay::stores::Location;
+use litepost_relay::config::LoadPurpose;
+use litepost_relay::stores::OutboxLocation;
 use litepost_store::operations::{Operation, OperationOutcome};
 
 use super::lost::{self, Answer};
@@ -159,14 +159,14 @@ fn accept_loss(command: &Skip) -> Result<(), Failure> {
 }
 
 /// Whether no loss is stored, and the destination shows none. If it cannot be asked, the operator is believed.
-fn is_intact(command: &Skip, location: &Location, destination: &str) -> Result<bool, Failure> {
+fn is_intact(command: &Skip, location: &OutboxLocation, destination: &str) -> Result<bool, Failure> {
     Ok(lost::has_ledger(location, destination)?
         && !crate::store::read(location, |snapshot| snapshot.has_lost_data(destination))?
         && matches!(lost::ask(&command.place, location, destination)?, Answer::Intact))
 }
 
 /// The operation for each file; `named` is the one that the arguments give.
-fn meant(command: &Skip, named: &Operation, stuck: &[StuckRow]) -> Result<Vec<(Location, Operation)>, Failure> {
+fn meant(command: &Skip, named: &Operation, stuck: &[StuckRow]) -> Result<Vec<(OutboxLocation, Operation)>, Failure> {
     if let (Some(namespace), Some(seq)) = (&command.namespace, command.seq) {
         return if stuck.is_empty() { of_namespace(command, namespace, seq) } else { of_stuck(command, stuck) };
     }
@@ -190,7 +190,7 @@ fn meant(command: &Skip, named: &Operation, stuck: &[StuckRow]) -> Result<Vec<(L
     if command.seqs.is_empty() {
         return Ok(files.into_iter().map(|location| (location, named.clone())).collect());
     }
-    let mut positions: BTreeMap<Location, Vec<Seq>> = BTreeMap::new();
+    let mut positions: BTreeMap<OutboxLocation, Vec<Seq>> = BTreeMap::new();
     for name in &command.seqs {
         let (location, seq) = event_name::resolve(name, &files, Some(destination))?;
         positions.entry(location).or_default().push(seq);
@@ -205,7 +205,7 @@ fn meant(command: &Skip, named: &Operation, stuck: &[StuckRow]) -> Result<Vec<(L
 /// the log and the tables of other apps can all coincide.
 fn stuck_rows(command: &Skip) -> Result<Vec<StuckRow>, Failure> {
     let (Some(namespace), Some(seq)) = (&command.namespace, command.seq) else { return Ok(Vec::new()) };
-    let place = command.place.load_usable(Purpose::Look)?;
+    let place = command.place.load_usable(LoadPurpose::Look)?;
     let others =
         place.outboxes().into_iter().filter(|file| file.table.as_ref().is_some_and(|table| table != namespace));
     let others: Vec<PathBuf> = others.map(|file| file.path).collect();
@@ -215,14 +215,14 @@ fn stuck_rows(command: &Skip) -> Result<Vec<StuckRow>, Failure> {
 }
 
 /// Skips stuck rows of the log where they are stuck, and at every other configured destination of their table.
-fn of_stuck(command: &Skip, stuck: &[StuckRow]) -> Result<Vec<(Location, Operation)>, Failure> {
-    let outboxes = command.place.load_usable(Purpose::Look)?.outboxes();
+fn of_stuck(command: &Skip, stuck: &[StuckRow]) -> Result<Vec<(OutboxLocation, Operation)>, Failure> {
+    let outboxes = command.place.load_usable(LoadPurpose::Look)?.outboxes();
     let mut meant = BTreeSet::new();
     for StuckRow { database, row } in stuck {
         let routes = outboxes.iter().filter(|outbox| outbox.path == *database).flat_map(|outbox| &outbox.routes);
         let takers = routes.filter(|(destination, _)| destination.takes(&row.namespace));
         for name in takers.map(|(destination, _)| destination.name.to_string()).chain(row.destination.clone()) {
-            meant.extend(row.position.map(|position| (Location::File(database.clone()), name.clone(), position)));
+            meant.extend(row.position.map(|position| (OutboxLocation::File(database.clone()), name.clone(), position)));
         }
     }
     Ok(meant
@@ -235,7 +235,7 @@ fn of_stuck(command: &Skip, stuck: &[StuckRow]) -> Result<Vec<(Location, Operati
 fn at_sqloutbox(command: &Skip, stuck: &[StuckRow]) -> Result<bool, Failure> {
     let (Some(namespace), Some(seq)) = (&command.namespace, command.seq) else { return Ok(false) };
     let paths: Vec<PathBuf> = if stuck.is_empty() {
-        let outboxes = command.place.load_usable(Purpose::Look)?.outboxes().into_iter();
+        let outboxes = command.place.load_usable(LoadPurpose::Look)?.outboxes().into_iter();
         outboxes
             .filter(|file| file.table.as_ref().is_none_or(|table| table == namespace))
             .map(|file| file.path)
@@ -275,8 +275,8 @@ fn at_sqloutbox(command: &Skip, stuck: &[StuckRow]) -> Result<bool, Failure> {
 }
 
 /// sqloutbox names a table and a number; its rows carry that number in a header.
-fn of_namespace(command: &Skip, namespace: &str, seq: i64) -> Result<Vec<(Location, Operation)>, Failure> {
-    let outboxes = command.place.load_usable(Purpose::Look)?.outboxes();
+fn of_namespace(command: &Skip, namespace: &str, seq: i64) -> Result<Vec<(OutboxLocation, Operation)>, Failure> {
+    let outboxes = command.place.load_usable(LoadPurpose::Look)?.outboxes();
     let mut meant = Vec::new();
     for outbox in outboxes.iter().filter(|outbox| outbox.table.as_deref().is_none_or(|table| table == namespace)) {
         let takers = outbox.routes.iter().filter(|(destination, _)| destination.takes(namespace));

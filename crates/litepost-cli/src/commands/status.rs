@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use litepost::sqloutbox::StuckReason;
-use litepost_relay::config::{OutboxFile, Purpose};
-use litepost_relay::stores::Location;
+use litepost_relay::config::{LoadPurpose, OutboxFile};
+use litepost_relay::stores::OutboxLocation;
 use litepost_replicate::changes::IncompleteReason;
 use litepost_store::status::{DestinationCondition, OutboxSize};
 
@@ -64,7 +64,7 @@ pub(crate) fn run(command: &Status) -> Result<(), Failure> {
     if let Some(url) = &command.target {
         return target::run(&url.0, command.json);
     }
-    let mut place = command.place.load_as_sqloutbox(Purpose::Look)?;
+    let mut place = command.place.load_as_sqloutbox(LoadPurpose::Look)?;
     let mut patterns = Patterns::expand(&mut place)?;
     let (mut survey, mut notes) = (Survey::new(&place), Notes::default());
     let (mut has_read, mut failed_apps) = (false, Vec::new());
@@ -117,7 +117,7 @@ struct Notes {
     stuck: Vec<StuckRow>,
     unimported: Vec<Unimported>,
     capture: Vec<Incomplete>,
-    recurring: Vec<litepost_relay::recurring::Outlook>,
+    recurring: Vec<litepost_relay::recurring::RecurringStatus>,
 }
 
 impl Notes {
@@ -180,7 +180,7 @@ impl Notes {
 }
 
 /// Returns the last failure, and shows the others.
-fn report_all(mut failures: Vec<(Location, Failure)>) -> Result<(), Failure> {
+fn report_all(mut failures: Vec<(OutboxLocation, Failure)>) -> Result<(), Failure> {
     let last = failures.pop();
     for (_, failure) in &failures {
         report::failure(failure);

@@ -7,9 +7,9 @@ mod preview;
 
 use clap::Args;
 use litepost_core::{Event, Seq, TopicFilter};
-use litepost_relay::config::Purpose;
-use litepost_relay::relay::Commits;
-use litepost_relay::stores::Location;
+use litepost_relay::config::LoadPurpose;
+use litepost_relay::relay::CommitWatcher;
+use litepost_relay::stores::OutboxLocation;
 
 use self::log::Log;
 use self::preview::{Previewer, Route};
@@ -73,9 +73,10 @@ const CHUNK_BYTES: usize = 4 << 20;
 
 /// Shows them.
 pub(crate) fn run(command: &Tail) -> Result<(), Failure> {
-    let place = command.place.load_usable(if command.preview.is_some() { Purpose::Deliver } else { Purpose::Look })?;
+    let place =
+        command.place.load_usable(if command.preview.is_some() { LoadPurpose::Deliver } else { LoadPurpose::Look })?;
     let routes = command.preview.as_deref().map(|name| Route::all(&place, name)).transpose()?;
-    let route_in = |location: &Location| routes.iter().flatten().find(|route| route.location == *location);
+    let route_in = |location: &OutboxLocation| routes.iter().flatten().find(|route| route.location == *location);
     let mut files = place.files();
     files.retain(|location| routes.is_none() || route_in(location).is_some());
     let from = command.from.as_deref().map(|name| start(name, &mut files)).transpose()?;
@@ -85,8 +86,8 @@ pub(crate) fn run(command: &Tail) -> Result<(), Failure> {
         crate::hands::check(&command.place, litepost_store::operations::CommandSelector::Pattern(pattern))?;
     }
     // Before the first look: what is written after it is heard of.
-    let watched: Vec<_> = files.iter().filter_map(Location::file).map(ToOwned::to_owned).collect();
-    let commits = command.follow.then(|| Commits::watch(&watched));
+    let watched: Vec<_> = files.iter().filter_map(OutboxLocation::file).map(ToOwned::to_owned).collect();
+    let commits = command.follow.then(|| CommitWatcher::watch(&watched));
     let mut logs = Vec::new();
     for location in &files {
         // Of the files of a db_dir some are only made by their first event.
@@ -118,14 +119,14 @@ pub(crate) fn run(command: &Tail) -> Result<(), Failure> {
 }
 
 /// Reads `--from`. An event's id also narrows `files` to its outbox.
-fn start(name: &str, files: &mut Vec<Location>) -> Result<Seq, Failure> {
+fn start(name: &str, files: &mut Vec<OutboxLocation>) -> Result<Seq, Failure> {
     if let Ok(seq) = name.parse()
         && files.len() != 1
     {
         return Ok(Seq(seq));
     }
     if files.len() > 1 {
-        files.retain(Location::exists);
+        files.retain(OutboxLocation::exists);
     }
     let (location, seq) = crate::event_name::resolve(name, files, None)?;
     *files = vec![location];

@@ -15,7 +15,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
 use clap::Args;
-use litepost_relay::config::Purpose;
+use litepost_relay::config::LoadPurpose;
 use litepost_store::operations::OperationScope;
 use ratatui::crossterm::event::{self, Event, KeyEventKind};
 
@@ -70,7 +70,7 @@ pub(crate) fn run(command: &Top) -> Result<(), Failure> {
             "use `litepost status`, or `litepost status --json` in scripts",
         ));
     }
-    let place = command.place.load_usable(Purpose::Look)?;
+    let place = command.place.load_usable(LoadPurpose::Look)?;
     // A mistake is told before the screen is taken.
     let rows = standing::look(&place)?;
     let quiet = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());

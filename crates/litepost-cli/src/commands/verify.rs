@@ -8,9 +8,9 @@ use litepost::connection::{self, AccessMode};
 use litepost::schema::{self, SchemaState};
 use litepost::sqloutbox::{ChainBreakKind, NamespaceSurvey, survey};
 use litepost::{VerifyProblem, VerifyReport};
-use litepost_relay::config::Purpose;
+use litepost_relay::config::LoadPurpose;
 use litepost_relay::remote;
-use litepost_relay::stores::Location;
+use litepost_relay::stores::OutboxLocation;
 use litepost_store::verify::verify;
 use serde::Serialize;
 
@@ -69,11 +69,11 @@ struct Row {
 
 /// Checks every file.
 pub(crate) fn run(command: &Verify) -> Result<(), Failure> {
-    let purpose = if command.remote { Purpose::Deliver } else { Purpose::Look };
+    let purpose = if command.remote { LoadPurpose::Deliver } else { LoadPurpose::Look };
     let place = command.place.load_as_sqloutbox(purpose)?;
     let (mut rows, mut failed) = (Vec::new(), false);
     // A file that cannot be read is one whose events are lost, until somebody has looked.
-    for location in files(&place).into_iter().chain(place.unreadable().iter().cloned().map(Location::File)) {
+    for location in files(&place).into_iter().chain(place.unreadable().iter().cloned().map(OutboxLocation::File)) {
         match look(command, &place, &location) {
             Ok(row) => rows.push(row),
             Err(failure) if matches!(place, Place::Database(_)) => return Err(failure),
@@ -93,7 +93,7 @@ pub(crate) fn run(command: &Verify) -> Result<(), Failure> {
     if ok { Ok(()) } else { Err(Failure::Finding) }
 }
 
-fn look(command: &Verify, place: &Place, location: &Location) -> Result<Row, Failure> {
+fn look(command: &Verify, place: &Place, location: &OutboxLocation) -> Result<Row, Failure> {
     let about = |error: litepost::StoreError| Failure::from(error).about(location);
     let (old, alone) = old(location).map_err(about)?;
     let mut found = if alone { None } else { Some(verify(&*location.store()).map_err(about)?) };
@@ -113,7 +113,7 @@ fn look(command: &Verify, place: &Place, location: &Location) -> Result<Row, Fai
 }
 
 /// What sqloutbox has left in a file, and whether litepost has nothing in it yet.
-pub(super) fn old(location: &Location) -> Result<(Vec<NamespaceSurvey>, bool), litepost::StoreError> {
+pub(super) fn old(location: &OutboxLocation) -> Result<(Vec<NamespaceSurvey>, bool), litepost::StoreError> {
     let Some(path) = location.file() else { return Ok((Vec::new(), false)) };
     // Damage is what `verify` tells, and how.
     let Ok(connection) = connection::open(path, AccessMode::ReadOnly) else { return Ok((Vec::new(), false)) };
@@ -133,15 +133,20 @@ fn is_broken(namespace: &NamespaceSurvey) -> bool {
 }
 
 /// The files that are there; a file of a db_dir is made by its first event.
-fn files(place: &Place) -> Vec<Location> {
+fn files(place: &Place) -> Vec<OutboxLocation> {
     let outboxes = place.outboxes();
-    let may_be_missing =
-        |location: &Location| outboxes.iter().any(|outbox| outbox.path == location.name() && outbox.table.is_some());
+    let may_be_missing = |location: &OutboxLocation| {
+        outboxes.iter().any(|outbox| outbox.path == location.name() && outbox.table.is_some())
+    };
     place.files().into_iter().filter(|location| location.exists() || !may_be_missing(location)).collect()
 }
 
 /// Adds the disagreements with the destinations to `problems`, and returns the destinations that cannot be compared.
-fn compare(place: &Place, location: &Location, problems: &mut Vec<VerifyProblem>) -> Result<Vec<String>, Failure> {
+fn compare(
+    place: &Place,
+    location: &OutboxLocation,
+    problems: &mut Vec<VerifyProblem>,
+) -> Result<Vec<String>, Failure> {
     let mut unchecked = Vec::new();
     for outbox in place.outboxes().iter().filter(|outbox| outbox.path == location.name()) {
         let found = hands::asking(remote::compare(outbox))?;

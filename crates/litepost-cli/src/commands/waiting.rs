@@ -1,7 +1,7 @@
 //! `litepost blocked` and `litepost scheduled`: list the events that a relay has read and not delivered.
 
 use clap::Args;
-use litepost_relay::stores::Location;
+use litepost_relay::stores::OutboxLocation;
 use litepost_store::browse::{self, EventPreview, WaitReason, WaitingEvent, WaitingListPosition};
 
 use super::locate::time;
@@ -85,9 +85,9 @@ pub(crate) fn run(command: &List, wait: WaitReason) -> Result<(), Failure> {
     Ok(())
 }
 
-type Row<'a> = (&'a Location, WaitingEvent, EventPreview);
+type Row<'a> = (&'a OutboxLocation, WaitingEvent, EventPreview);
 
-fn position(location: &Location, row: &WaitingEvent, names_outbox: bool) -> String {
+fn position(location: &OutboxLocation, row: &WaitingEvent, names_outbox: bool) -> String {
     if names_outbox { format!("{location} {}", row.seq) } else { row.seq.to_string() }
 }
 

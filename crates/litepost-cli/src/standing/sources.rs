@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use litepost_relay::replica::ReplicaSummary;
-use litepost_relay::stores::Location;
+use litepost_relay::stores::OutboxLocation;
 use litepost_store::StoreError;
 use litepost_store::health::{HealthFinding, HealthProblem, Severity};
 use serde::Serialize;
@@ -32,7 +32,7 @@ pub(crate) struct SourceRow {
 }
 
 impl SourceRow {
-    pub(super) fn new(location: &Location, destination: &str, problems: &[HealthProblem]) -> Self {
+    pub(super) fn new(location: &OutboxLocation, destination: &str, problems: &[HealthProblem]) -> Self {
         let database = location.to_string();
         let finding = |problem: &HealthProblem| {
             let mut finding = HealthFinding::of(problem, destination);

@@ -189,14 +189,14 @@ fn a_reload_follows_a_moved_link_unless_the_new_release_is_invalid() {
 }
 
 mod receivers {
-    use litepost_relay::config::{Config, Purpose};
+    use litepost_relay::config::{Config, LoadPurpose};
 
     fn receiver(sink: &str, variable: &str) -> Option<String> {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("litepost.toml");
         std::fs::write(folder.path().join(".env"), format!("HOOK_PATH={variable}\n")).unwrap();
         std::fs::write(&path, format!("[app.a]\ndatabase = 'a.db'\n[app.a.sink.s]\n{sink}\n")).unwrap();
-        Config::load(&path, Purpose::Deliver).unwrap().apps[0].destinations[0].factory.extra_settings().receiver
+        Config::load(&path, LoadPurpose::Deliver).unwrap().apps[0].destinations[0].factory.extra_settings().receiver
     }
 
     #[test]

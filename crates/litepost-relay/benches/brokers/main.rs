@@ -37,7 +37,7 @@ use std::time::{Duration, Instant};
 
 use litepost::connection::{AccessMode, ConnectionOptions};
 use litepost::schema;
-use litepost_relay::config::{Config, Purpose};
+use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::relay::Relay;
 use litepost_testkit::measure::{Rounds, Targets, argument, figure, quick};
 use rusqlite::{Connection, params};
@@ -168,7 +168,7 @@ impl Bench {
 
     fn drain(&self, backlog: &Backlog, events: i64) -> Duration {
         let start = Instant::now();
-        let mut config = Config::load(&backlog.path("litepost.toml"), Purpose::Deliver).unwrap().relay();
+        let mut config = Config::load(&backlog.path("litepost.toml"), LoadPurpose::Deliver).unwrap().relay();
         let last = Arc::new(Mutex::new(start));
         let confirmed = Arc::clone(&last);
         watched::watch(&mut config, move |_| *confirmed.lock().unwrap() = Instant::now());

@@ -15,7 +15,7 @@ use futures_util::future::BoxFuture;
 use litepost::connection::{self, AccessMode, ConnectionOptions};
 use litepost::schema;
 use litepost_core::{Outcome, Rejection, Unavailable};
-use litepost_relay::config::{Config, Purpose};
+use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::relay::{Relay, RelayConfig};
 use litepost_relay::sink::{Batch, Sink, SinkContext, SinkFactory};
 use litepost_testkit::measure::{Rounds, Targets, figure, quick};
@@ -122,7 +122,7 @@ impl Backlog {
         };
         let path = self.folder.path().join("litepost.toml");
         std::fs::write(&path, (0..self.shape.files).map(app).collect::<String>()).unwrap();
-        Config::load(&path, Purpose::Deliver).unwrap().relay()
+        Config::load(&path, LoadPurpose::Deliver).unwrap().relay()
     }
 
     /// Deliveries per second.

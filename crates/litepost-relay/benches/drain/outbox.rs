@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use litepost::connection::{self, AccessMode, ConnectionOptions};
 use litepost::schema;
-use litepost_relay::config::{Config, Purpose};
+use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::relay::Relay;
 use litepost_testkit::measure::{seed, written_bytes};
 use rusqlite::{Connection, params};
@@ -126,7 +126,7 @@ pub(crate) struct Drained {
 
 /// Runs a relay until everything is delivered, which must be `events`.
 pub(crate) fn drain(config: &Path, events: i64) -> Drained {
-    let mut config = Config::load(config, Purpose::Deliver).unwrap().relay();
+    let mut config = Config::load(config, LoadPurpose::Deliver).unwrap().relay();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let (before, start) = (written_bytes(), Instant::now());
     let told = Arc::new(Mutex::new((None, start)));

@@ -7,7 +7,7 @@ use std::io::{BufRead as _, BufReader, Read as _};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use litepost_relay::config::{Config, Purpose};
+use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::relay::Relay;
 use tokio_util::sync::CancellationToken;
 
@@ -31,7 +31,7 @@ pub(crate) fn played() -> bool {
 
 /// Returns the number of delivered events.
 fn relay(config: &Path, until_idle: bool) -> i64 {
-    let config = Config::load(config, Purpose::Deliver).unwrap().relay();
+    let config = Config::load(config, LoadPurpose::Deliver).unwrap().relay();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     if until_idle {
         return runtime.block_on(Relay::new(config).run_until_idle(future::pending())).delivered();

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use litepost::connection::{self, AccessMode};
 use litepost::{NewEvent, enqueue};
 use litepost_core::BindValue;
-use litepost_relay::config::{Config, Purpose};
+use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::relay::Relay;
 use rusqlite::TransactionBehavior;
 use tokio_util::sync::CancellationToken;
@@ -52,7 +52,7 @@ fn now_ns() -> u64 {
 
 /// Until its standard input ends.
 fn relay(config: &Path, acknowledged: &Path) {
-    let mut config = Config::load(config, Purpose::Deliver).unwrap().relay();
+    let mut config = Config::load(config, LoadPurpose::Deliver).unwrap().relay();
     let file = Mutex::new((File::create(acknowledged).unwrap(), Vec::new()));
     watched::watch(&mut config, move |confirmed| {
         let at = now_ns().to_le_bytes();

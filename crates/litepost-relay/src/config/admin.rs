@@ -4,20 +4,20 @@
 
 use std::net::SocketAddr;
 
-use super::admin_values::{Address, HeartbeatUrl, Token};
-use super::keys::{AdminKeys, AdminLimitKeys, Given, HeartbeatKeys};
-use super::problem::Problem;
-use super::reader::Entry;
+use super::admin_values::{AdminToken, HeartbeatUrl, ListenAddress};
+use super::keys::{AdminKeys, AdminLimitKeys, ConfiguredValue, HeartbeatKeys};
+use super::problem::ConfigProblem;
+use super::reader::TomlEntry;
 use super::spec;
 
-/// What `[admin]` says.
+/// The settings of `[admin]`.
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
-pub struct Admin {
+pub struct AdminConfig {
     /// Where to listen; `None` when the file does not say.
     pub listen: Option<SocketAddr>,
     /// What every request must carry.
-    pub token: Option<Token>,
+    pub token: Option<AdminToken>,
     /// How long an event may wait before `/ready` says no, milliseconds.
     pub freshness_ms: Option<i64>,
     /// The largest request body.
@@ -31,16 +31,16 @@ pub struct Admin {
 }
 
 /// Reads only `freshness`, for commands that serve nothing and resolve no secret. `litepost check` reports an invalid value.
-pub(crate) fn read_freshness(entry: &Entry) -> Admin {
+pub(crate) fn read_freshness(entry: &TomlEntry) -> AdminConfig {
     let mut keys = AdminKeys::default();
     for entry in spec::table_entries(entry, "admin", "[admin]", &mut Vec::new()) {
         keys.take(entry, "admin", &mut Vec::new());
     }
-    Admin { freshness_ms: keys.freshness.map(|given| given.value.0), ..Admin::default() }
+    AdminConfig { freshness_ms: keys.freshness.map(|given| given.value.0), ..AdminConfig::default() }
 }
 
 /// Reads the table; what is wrong goes to `problems`.
-pub(crate) fn read(entry: &Entry, problems: &mut Vec<Problem>) -> Admin {
+pub(crate) fn read(entry: &TomlEntry, problems: &mut Vec<ConfigProblem>) -> AdminConfig {
     const PATH: &str = "admin";
     let (mut keys, mut limits) = (AdminKeys::default(), AdminLimitKeys::default());
     let mut heartbeat = HeartbeatKeys::default();
@@ -56,7 +56,7 @@ pub(crate) fn read(entry: &Entry, problems: &mut Vec<Problem>) -> Admin {
             spec::unknown(entry, PATH, &[AdminKeys::KEYS, AdminLimitKeys::KEYS, HeartbeatKeys::KEYS], &[], problems);
         }
     }
-    let admin = Admin {
+    let admin = AdminConfig {
         listen: keys.listen.as_ref().map(|given| given.value.0),
         token: keys.token.as_ref().map(|given| given.value.clone()),
         freshness_ms: keys.freshness.as_ref().map(|given| given.value.0),
@@ -72,20 +72,27 @@ pub(crate) fn read(entry: &Entry, problems: &mut Vec<Problem>) -> Admin {
         // What cannot be used was reported where it stands.
         return admin;
     }
-    if let Some(Given { key, span, .. }) = heartbeat.heartbeat_interval.filter(|_| admin.heartbeat_url.is_none()) {
-        let problem = Problem::warning(&key, format!("{key} has no effect without heartbeat_url"));
+    if let Some(ConfiguredValue { key, span, .. }) =
+        heartbeat.heartbeat_interval.filter(|_| admin.heartbeat_url.is_none())
+    {
+        let problem = ConfigProblem::warning(&key, format!("{key} has no effect without heartbeat_url"));
         problems.push(problem.at(span).label("needs heartbeat_url"));
     }
     match &keys.listen {
-        Some(Given { value: Address(address), key, span }) if !address.ip().is_loopback() && keys.token.is_none() => {
+        Some(ConfiguredValue { value: ListenAddress(address), key, span })
+            if !address.ip().is_loopback() && keys.token.is_none() =>
+        {
             let message = format!("{key}: {address} is reachable from other machines, but no token is set");
             let hint = "add token = \"${LITEPOST_ADMIN_TOKEN}\" to [admin], or listen on 127.0.0.1";
-            problems.push(Problem::error(key, message).at(span.clone()).label("needs a token").hint(hint));
+            problems.push(ConfigProblem::error(key, message).at(span.clone()).label("needs a token").hint(hint));
         }
         None if admin.heartbeat_url.is_none() => problems.push(
-            Problem::warning(PATH, "[admin] has no listen address; the admin server starts only if `--admin` is given")
-                .at(entry.key_span.clone())
-                .label("needs listen = \"127.0.0.1:8765\""),
+            ConfigProblem::warning(
+                PATH,
+                "[admin] has no listen address; the admin server starts only if `--admin` is given",
+            )
+            .at(entry.key_span.clone())
+            .label("needs listen = \"127.0.0.1:8765\""),
         ),
         _ => {}
     }
@@ -96,7 +103,7 @@ pub(crate) fn read(entry: &Entry, problems: &mut Vec<Problem>) -> Admin {
 mod tests {
     use crate::config::{AdminBuilder, AdminOptions as _, AppBuilder, AppOptions as _, ConfigBuilder, ConfigError};
 
-    fn built(admin: AdminBuilder) -> Result<super::Admin, Vec<String>> {
+    fn built(admin: AdminBuilder) -> Result<super::AdminConfig, Vec<String>> {
         let app = AppBuilder::new("shop").database("shop.db");
         match ConfigBuilder::new().admin(admin).app(app).build("/nowhere") {
             Ok(config) => Ok(config.admin),

@@ -4,20 +4,20 @@ use std::net::SocketAddr;
 
 use secrecy::{ExposeSecret as _, SecretString};
 
-use super::reader::{Node, Value};
-use super::values::{Kind, expected};
+use super::reader::{TomlNode, TomlValue};
+use super::values::{ValueKind, expected};
 
 /// A shorter token could be guessed.
 const TOKEN_CHARACTERS_MIN: usize = 16;
 
 /// An address and a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Address(pub SocketAddr);
+pub struct ListenAddress(pub SocketAddr);
 
-impl Kind for Address {
-    fn read(node: &Node) -> Result<Self, String> {
+impl ValueKind for ListenAddress {
+    fn read(node: &TomlNode) -> Result<Self, String> {
         match &node.value {
-            Value::Text(text) => text.parse().map(Self).or_else(|_| expected(&Self::describe(), node)),
+            TomlValue::Text(text) => text.parse().map(Self).or_else(|_| expected(&Self::describe(), node)),
             _ => expected(&Self::describe(), node),
         }
     }
@@ -28,9 +28,9 @@ impl Kind for Address {
 
 /// The token of `[admin]`.
 #[derive(Clone, Debug)]
-pub struct Token(SecretString);
+pub struct AdminToken(SecretString);
 
-impl Token {
+impl AdminToken {
     /// The token, for comparison.
     #[must_use]
     pub fn expose(&self) -> &str {
@@ -39,20 +39,22 @@ impl Token {
 }
 
 /// Detects a change at reload. Not constant-time, so not for checking a client's token.
-impl PartialEq for Token {
+impl PartialEq for AdminToken {
     fn eq(&self, other: &Self) -> bool {
         self.expose() == other.expose()
     }
 }
 
-impl Kind for Token {
-    fn read(node: &Node) -> Result<Self, String> {
+impl ValueKind for AdminToken {
+    fn read(node: &TomlNode) -> Result<Self, String> {
         // The value may be a secret, so no message quotes it.
         match &node.value {
-            Value::Text(text) if text.chars().count() >= TOKEN_CHARACTERS_MIN && !text.contains(char::is_control) => {
+            TomlValue::Text(text)
+                if text.chars().count() >= TOKEN_CHARACTERS_MIN && !text.contains(char::is_control) =>
+            {
                 Ok(Self(text.clone().into()))
             }
-            Value::Text(_) => Err(format!(
+            TomlValue::Text(_) => Err(format!(
                 "expected a token of at least {TOKEN_CHARACTERS_MIN} characters; generate one with `openssl rand -hex \
                  32`"
             )),
@@ -82,11 +84,11 @@ impl PartialEq for HeartbeatUrl {
     }
 }
 
-impl Kind for HeartbeatUrl {
-    fn read(node: &Node) -> Result<Self, String> {
+impl ValueKind for HeartbeatUrl {
+    fn read(node: &TomlNode) -> Result<Self, String> {
         let is_http = |text| reqwest::Url::parse(text).is_ok_and(|url| matches!(url.scheme(), "http" | "https"));
         match &node.value {
-            Value::Text(text) if is_http(text) => Ok(Self(text.clone().into())),
+            TomlValue::Text(text) if is_http(text) => Ok(Self(text.clone().into())),
             _ => Err(format!("expected {}", Self::describe())),
         }
     }

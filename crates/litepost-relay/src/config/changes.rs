@@ -7,19 +7,19 @@ use litepost_replicate::changes::{CaptureDeclaration, DeclaredTable};
 use serde_json::json;
 
 use super::Config;
-use super::problem::{Problem, quoted};
-use super::reader::{Node, Value};
-use super::resolve::Outbox;
+use super::problem::{ConfigProblem, quoted};
+use super::reader::{TomlNode, TomlValue};
+use super::resolve::AppOutbox;
 use super::spec::AppSpec;
-use super::values::{Kind, expected};
+use super::values::{ValueKind, expected};
 
 /// The entries of `changes`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Changes(pub(super) Vec<DeclaredTable>);
+pub struct DeclaredTables(pub(super) Vec<DeclaredTable>);
 
-impl Kind for Changes {
-    fn read(node: &Node) -> Result<Self, String> {
-        let Value::Array(items) = &node.value else { return expected(&Self::describe(), node) };
+impl ValueKind for DeclaredTables {
+    fn read(node: &TomlNode) -> Result<Self, String> {
+        let TomlValue::Array(items) = &node.value else { return expected(&Self::describe(), node) };
         let mut tables: Vec<DeclaredTable> = Vec::new();
         for item in items {
             let table = table(item)?;
@@ -44,7 +44,7 @@ impl Kind for Changes {
     }
 }
 
-fn table(item: &Node) -> Result<DeclaredTable, String> {
+fn table(item: &TomlNode) -> Result<DeclaredTable, String> {
     let Some(entries) = item.entries() else {
         return Ok(DeclaredTable { name: text(item, "a table's name")?, ..DeclaredTable::default() });
     };
@@ -54,7 +54,7 @@ fn table(item: &Node) -> Result<DeclaredTable, String> {
         match (entry.key.as_str(), &node.value) {
             ("name", _) => table.name = text(node, "a table's name")?,
             ("topic", _) => table.topic = Some(text(node, "a topic")?),
-            ("exclude", Value::Array(columns)) => {
+            ("exclude", TomlValue::Array(columns)) => {
                 table.exclude =
                     columns.iter().map(|column| text(column, "a column's name")).collect::<Result<_, _>>()?;
             }
@@ -71,20 +71,20 @@ fn table(item: &Node) -> Result<DeclaredTable, String> {
     Ok(table)
 }
 
-fn text(node: &Node, what: &str) -> Result<String, String> {
+fn text(node: &TomlNode, what: &str) -> Result<String, String> {
     match &node.value {
-        Value::Text(text) if !text.is_empty() && !text.contains('\0') => Ok(text.clone()),
+        TomlValue::Text(text) if !text.is_empty() && !text.contains('\0') => Ok(text.clone()),
         _ => expected(what, node),
     }
 }
 
 /// Only an application's own SQLite database has tables to capture.
-pub(super) fn check(spec: &AppSpec, problems: &mut Vec<Problem>) {
+pub(super) fn check(spec: &AppSpec, problems: &mut Vec<ConfigProblem>) {
     if let Some(changes) =
         spec.changes.changes.as_ref().filter(|_| spec.keys.db_dir.is_some() || spec.postgres.is_some())
     {
         problems.push(
-            Problem::error(&changes.key, format!("{} needs database to be a SQLite file", changes.key))
+            ConfigProblem::error(&changes.key, format!("{} needs database to be a SQLite file", changes.key))
                 .at(changes.span.clone())
                 .label("these tables")
                 .hint("set database to the file that has the tables"),
@@ -97,7 +97,8 @@ impl Config {
     #[must_use]
     pub fn changes(&self) -> HashMap<PathBuf, CaptureDeclaration> {
         let mut all = HashMap::new();
-        for app in self.apps.iter().filter(|app| matches!(app.outbox, Outbox::Database(_)) && app.postgres.is_none()) {
+        for app in self.apps.iter().filter(|app| matches!(app.outbox, AppOutbox::Database(_)) && app.postgres.is_none())
+        {
             let tables = app.changes.changes.as_ref().map_or(&[][..], |given| &given.value.0);
             let format = app.change_format.changes_format.as_ref().map(|given| given.value).unwrap_or_default();
             let snapshots_after_gap = app.change_format.snapshot_after_gap.as_ref().is_some_and(|given| given.value);

@@ -7,22 +7,22 @@
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
-use super::keys::{Delivery, Given, RetryKeys, Scope};
-use super::policy::{FilePolicy, Policy};
-use super::problem::{Problem, Span, quoted};
-use super::reader::{Value, nearest};
+use super::keys::{ConfiguredValue, DeliveryKeys, KeyScope, RetryKeys};
+use super::policy::{DeliveryPolicy, FilePolicy};
+use super::problem::{ConfigProblem, Span, quoted};
+use super::reader::{TomlValue, nearest};
 use super::spec::{AppSpec, TargetSpec};
 use super::values::InjectOutboxSeq;
 use litepost::location::database_path;
 use litepost::location::{PathPattern, real};
 
 /// What is wrong with an app beside its targets.
-pub(crate) fn app(spec: &AppSpec, problems: &mut Vec<Problem>) {
+pub(crate) fn app(spec: &AppSpec, problems: &mut Vec<ConfigProblem>) {
     let mut named: HashMap<&str, &TargetSpec> = HashMap::new();
     for target in &spec.targets {
         if let Some(first) = named.insert(&target.name, target) {
             problems.push(
-                Problem::error(
+                ConfigProblem::error(
                     &target.path,
                     format!("{} and {} are both named {}.{}", first.path, target.path, spec.name, target.name),
                 )
@@ -35,9 +35,12 @@ pub(crate) fn app(spec: &AppSpec, problems: &mut Vec<Problem>) {
     }
     if spec.targets.is_empty() && !spec.broken_targets {
         problems.push(
-            Problem::warning(&spec.path, format!("{} has no destination, so its events are not delivered", spec.path))
-                .at(spec.span.clone())
-                .label("needs a [….sink.S] or a [….db.D]"),
+            ConfigProblem::warning(
+                &spec.path,
+                format!("{} has no destination, so its events are not delivered", spec.path),
+            )
+            .at(spec.span.clone())
+            .label("needs a [….sink.S] or a [….db.D]"),
         );
     }
     super::changes::check(spec, problems);
@@ -47,7 +50,7 @@ pub(crate) fn app(spec: &AppSpec, problems: &mut Vec<Problem>) {
 }
 
 /// What is wrong with a target beside its connection.
-pub(crate) fn target(app: &AppSpec, target: &TargetSpec, problems: &mut Vec<Problem>) {
+pub(crate) fn target(app: &AppSpec, target: &TargetSpec, problems: &mut Vec<ConfigProblem>) {
     super::events_table::check(target, problems);
     if let Some(period) = target.ledger.retain_ledger.as_ref().filter(|_| target.writer_class.is_some()) {
         problems.push(period.error(format!("{}: a writer_class keeps no ledger", period.key)).hint("remove it"));
@@ -58,9 +61,9 @@ pub(crate) fn target(app: &AppSpec, target: &TargetSpec, problems: &mut Vec<Prob
         tables(target, problems);
     } else {
         for (name, scope, key, span) in target.level.delivery.given() {
-            if scope == Scope::Statements && !target.statements {
+            if scope == KeyScope::Statements && !target.statements {
                 problems.push(
-                    Problem::error(key, format!("{key}: {name} applies only to SQL destinations"))
+                    ConfigProblem::error(key, format!("{key}: {name} applies only to SQL destinations"))
                         .at(span)
                         .label("for [app.NAME.db.D] only")
                         .hint("remove the key, and have the consumer detect duplicates by event id"),
@@ -77,9 +80,10 @@ pub(crate) fn target(app: &AppSpec, target: &TargetSpec, problems: &mut Vec<Prob
 }
 
 /// An MQTT broker ends a connection when another one has the same client ID.
-pub(crate) fn single_connection(app: &AppSpec, target: &TargetSpec, folder: &Path, problems: &mut Vec<Problem>) {
+pub(crate) fn single_connection(app: &AppSpec, target: &TargetSpec, folder: &Path, problems: &mut Vec<ConfigProblem>) {
     let Some(entry) = target.connection.iter().find(|entry| entry.key == "exact_client_id") else { return };
-    let policy = Policy::of(&target.level.delivery.clone().or(&app.level.delivery), &RetryKeys::default(), false);
+    let policy =
+        DeliveryPolicy::of(&target.level.delivery.clone().or(&app.level.delivery), &RetryKeys::default(), false);
     let is_pattern =
         app.database_file().is_some_and(|given| PathPattern::new(folder, Path::new(&given.value)).is_some());
     let causes = [
@@ -93,12 +97,13 @@ pub(crate) fn single_connection(app: &AppSpec, target: &TargetSpec, folder: &Pat
     let mut earlier = app.targets.iter().take_while(|other| other.path != target.path);
     if let Some(other) = earlier.find(|other| broker_and_id(other) == broker_and_id(target)) {
         let message = format!("{key} is also that of {}, so they would disconnect each other", other.path);
-        problems
-            .push(Problem::error(&key, message).at(entry.key_span.clone()).hint("give each destination its own id"));
+        problems.push(
+            ConfigProblem::error(&key, message).at(entry.key_span.clone()).hint("give each destination its own id"),
+        );
     }
     if let Some((_, cause)) = causes.into_iter().find(|(applies, _)| *applies) {
         problems.push(
-            Problem::error(&key, format!("{key} requires a single connection, but {cause} opens several"))
+            ConfigProblem::error(&key, format!("{key} requires a single connection, but {cause} opens several"))
                 .at(entry.key_span.clone())
                 .label("allows one connection")
                 .hint(format!("remove {cause}, or use client_id, which is a prefix")),
@@ -109,25 +114,26 @@ pub(crate) fn single_connection(app: &AppSpec, target: &TargetSpec, folder: &Pat
 fn broker_and_id(target: &TargetSpec) -> [Option<&str>; 2] {
     ["url", "exact_client_id"].map(|key| {
         match &target.connection.iter().find(|entry| entry.key == key)?.node.as_ref()?.value {
-            Value::Text(text) => Some(text.as_str()),
+            TomlValue::Text(text) => Some(text.as_str()),
             _ => None,
         }
     })
 }
 
-fn nobody(target: &TargetSpec, span: Option<Span>, list: &str, problems: &mut Vec<Problem>) {
+fn nobody(target: &TargetSpec, span: Option<Span>, list: &str, problems: &mut Vec<ConfigProblem>) {
     problems.push(
-        Problem::warning(&target.path, format!("{} receives no events: its {list} list is empty", target.path))
+        ConfigProblem::warning(&target.path, format!("{} receives no events: its {list} list is empty", target.path))
             .at(span.or_else(|| target.span.clone()))
             .label("empty"),
     );
 }
 
-fn tables(target: &TargetSpec, problems: &mut Vec<Problem>) {
+fn tables(target: &TargetSpec, problems: &mut Vec<ConfigProblem>) {
     if target.tables.is_empty() && !target.broken {
         nobody(target, None, "tables", problems);
     }
-    let Some(Given { value: InjectOutboxSeq::Tables(names), key, span }) = &target.level.delivery.inject_outbox_seq
+    let Some(ConfiguredValue { value: InjectOutboxSeq::Tables(names), key, span }) =
+        &target.level.delivery.inject_outbox_seq
     else {
         return;
     };
@@ -135,9 +141,12 @@ fn tables(target: &TargetSpec, problems: &mut Vec<Problem>) {
         if target.tables.iter().all(|table| table.name != *name) {
             let near = nearest(name, target.tables.iter().map(|table| table.name.as_str()));
             problems.push(
-                Problem::error(key, format!("{key} names {}, which is not a table of {}", quoted(name), target.path))
-                    .at(span.clone())
-                    .label(near.map_or_else(|| "not in tables".into(), |near| format!("did you mean {near}?"))),
+                ConfigProblem::error(
+                    key,
+                    format!("{key} names {}, which is not a table of {}", quoted(name), target.path),
+                )
+                .at(span.clone())
+                .label(near.map_or_else(|| "not in tables".into(), |near| format!("did you mean {near}?"))),
             );
         }
     }
@@ -145,10 +154,11 @@ fn tables(target: &TargetSpec, problems: &mut Vec<Problem>) {
 
 /// In an app with `database` all tables share one file and a target has one cursor, so some keys have no place at
 /// target or table level.
-fn levels_of_a_database(app: &AppSpec, target: &TargetSpec, problems: &mut Vec<Problem>) {
+fn levels_of_a_database(app: &AppSpec, target: &TargetSpec, problems: &mut Vec<ConfigProblem>) {
     let mut refuse = |key: &str, span: Option<Span>, what: &str, hint: String| {
-        problems
-            .push(Problem::error(key, format!("{key}: {what}")).at(span).label("not allowed at this level").hint(hint));
+        problems.push(
+            ConfigProblem::error(key, format!("{key}: {what}")).at(span).label("not allowed at this level").hint(hint),
+        );
     };
     for (name, key, span) in file_keys(&target.level.delivery) {
         // sqloutbox has it at every level of a database; the longest time given holds for the file.
@@ -163,7 +173,7 @@ fn levels_of_a_database(app: &AppSpec, target: &TargetSpec, problems: &mut Vec<P
     }
     for table in &target.tables {
         for (name, scope, key, span) in table.level.delivery.given() {
-            if scope != Scope::Statements && name != "retain_log_days" {
+            if scope != KeyScope::Statements && name != "retain_log_days" {
                 refuse(
                     key,
                     span,
@@ -184,7 +194,7 @@ fn levels_of_a_database(app: &AppSpec, target: &TargetSpec, problems: &mut Vec<P
 }
 
 /// In an app with `db_dir`, two targets that name one table must agree about its file.
-fn one_policy_per_file(spec: &AppSpec, problems: &mut Vec<Problem>) {
+fn one_policy_per_file(spec: &AppSpec, problems: &mut Vec<ConfigProblem>) {
     let effective = |target: &TargetSpec, at: usize| {
         let near = target.tables[at].level.delivery.clone();
         near.or(&target.level.delivery).or(&spec.level.delivery)
@@ -203,7 +213,7 @@ fn one_policy_per_file(spec: &AppSpec, problems: &mut Vec<Problem>) {
                     spec.path
                 );
                 problems.push(
-                    Problem::error(
+                    ConfigProblem::error(
                         &table.path,
                         format!("{} and {} have conflicting settings for {}.db", other.path, target.path, table.name),
                     )
@@ -218,9 +228,9 @@ fn one_policy_per_file(spec: &AppSpec, problems: &mut Vec<Problem>) {
 }
 
 /// Two apps on one file would deliver each other's events.
-pub(crate) fn shared_files(specs: &[AppSpec], folder: &Path, problems: &mut Vec<Problem>) {
-    type Seen<'a> = HashMap<PathBuf, (&'a AppSpec, &'a Given<String>)>;
-    let (mut files, mut folders, mut parents) = (Seen::new(), Seen::new(), Seen::new());
+pub(crate) fn shared_files(specs: &[AppSpec], folder: &Path, problems: &mut Vec<ConfigProblem>) {
+    type AppsByPath<'a> = HashMap<PathBuf, (&'a AppSpec, &'a ConfiguredValue<String>)>;
+    let (mut files, mut folders, mut parents) = (AppsByPath::new(), AppsByPath::new(), AppsByPath::new());
     for spec in specs {
         for (given, is_folder) in [(spec.database_file(), false), (spec.keys.db_dir.as_ref(), true)] {
             let Some(given) = given else { continue };
@@ -255,7 +265,7 @@ fn patterns<'a>(specs: &'a [AppSpec], folder: &'a Path) -> impl Iterator<Item = 
 }
 
 /// A pattern must not match another app's files.
-pub(crate) fn patterns_apart(specs: &[AppSpec], folder: &Path, problems: &mut Vec<Problem>) {
+pub(crate) fn patterns_apart(specs: &[AppSpec], folder: &Path, problems: &mut Vec<ConfigProblem>) {
     for (spec, pattern) in patterns(specs, folder) {
         for other in specs.iter().filter(|other| other.path != spec.path) {
             let (given, path) = match (other.database_file(), &other.keys.db_dir) {
@@ -277,8 +287,8 @@ pub(crate) fn patterns_apart(specs: &[AppSpec], folder: &Path, problems: &mut Ve
 }
 
 /// A destination that is an outbox itself would be written over, or have its statements run beside the log.
-pub(crate) fn targets_apart(specs: &[AppSpec], folder: &Path, problems: &mut Vec<Problem>) {
-    let place = |given: Option<&Given<String>>| given.map(|given| real(&folder.join(&given.value)));
+pub(crate) fn targets_apart(specs: &[AppSpec], folder: &Path, problems: &mut Vec<ConfigProblem>) {
+    let place = |given: Option<&ConfiguredValue<String>>| given.map(|given| real(&folder.join(&given.value)));
     let outboxes: Vec<PathBuf> = specs.iter().filter_map(|spec| place(spec.database_file())).collect();
     let folders: Vec<(PathBuf, &AppSpec)> =
         specs.iter().filter_map(|spec| Some((place(spec.keys.db_dir.as_ref())?, spec))).collect();
@@ -290,7 +300,7 @@ pub(crate) fn targets_apart(specs: &[AppSpec], folder: &Path, problems: &mut Vec
         else {
             continue;
         };
-        let Value::Text(text) = &node.value else { continue };
+        let TomlValue::Text(text) = &node.value else { continue };
         let Ok(text) = database_path(text) else { continue };
         let path = real(&folder.join(text));
         // Another database may stand in the folder, as long as no table of the app has its name.
@@ -303,7 +313,7 @@ pub(crate) fn targets_apart(specs: &[AppSpec], folder: &Path, problems: &mut Vec
         if among || outboxes.contains(&path) || patterns(specs, folder).any(|(_, pattern)| pattern.covers(&path)) {
             let key = format!("{}.connection.path", target.path);
             problems.push(
-                Problem::error(&key, format!("{} writes into an outbox file", target.path))
+                ConfigProblem::error(&key, format!("{} writes into an outbox file", target.path))
                     .at(node.span.clone())
                     .label(if among { "files in db_dir are outbox files" } else { "this is an outbox file" })
                     .hint("choose a different path for the destination"),
@@ -323,7 +333,7 @@ fn takes(target: &TargetSpec, table: &str) -> bool {
 }
 
 /// Files in a `db_dir` that no target takes: their events would wait for ever.
-pub(crate) fn unlisted_tables(specs: &[AppSpec], folder: &Path, problems: &mut Vec<Problem>) {
+pub(crate) fn unlisted_tables(specs: &[AppSpec], folder: &Path, problems: &mut Vec<ConfigProblem>) {
     for spec in specs {
         let Some(given) = &spec.keys.db_dir else { continue };
         if spec.targets.iter().any(|target| target.broken) {
@@ -366,10 +376,10 @@ pub(crate) fn files_in(folder: &Path) -> Vec<String> {
 }
 
 /// The keys of a level that belong to the outbox file.
-fn file_keys(keys: &Delivery) -> Vec<(&'static str, String, Option<Span>)> {
+fn file_keys(keys: &DeliveryKeys) -> Vec<(&'static str, String, Option<Span>)> {
     keys.given()
         .into_iter()
-        .filter(|(_, scope, ..)| *scope == Scope::File)
+        .filter(|(_, scope, ..)| *scope == KeyScope::File)
         .map(|(name, _, key, span)| (name, key.to_owned(), span))
         .collect()
 }

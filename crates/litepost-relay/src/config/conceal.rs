@@ -10,7 +10,7 @@ use litepost_connect::mask::{self, HIDDEN, SecretMasks};
 use litepost_core::{Outcome, Rejection, Seq, Unavailable};
 use litepost_engine::recovery::Ledger;
 
-use super::reader::{Entry, Node, Value};
+use super::reader::{TomlEntry, TomlNode, TomlValue};
 use super::secrets::{REFERENCES, is_secret};
 use crate::inspect::InspectionFinding;
 use crate::sink::{Batch, LedgerRow, LedgerSelector, Sink, SinkContext, SinkFactory};
@@ -21,7 +21,7 @@ const URL_PATH: &str = "url_path";
 /// `factory` with masked messages; itself if the connection has no secret.
 pub(super) fn wrap(
     destination: &Arc<str>,
-    connection: &[Entry],
+    connection: &[TomlEntry],
     factory: Arc<dyn SinkFactory>,
 ) -> Arc<dyn SinkFactory> {
     let mut secrets = SecretMasks::default();
@@ -30,15 +30,15 @@ pub(super) fn wrap(
         return factory;
     }
     mask::register(destination, secrets);
-    Arc::new(Masked { inner: factory, destination: Arc::clone(destination) })
+    Arc::new(SecretMasker { inner: factory, destination: Arc::clone(destination) })
 }
 
-fn add_entries(entries: &[Entry], secrets: &mut SecretMasks) {
-    fn add_node(key: &str, node: &Node, secrets: &mut SecretMasks) {
+fn add_entries(entries: &[TomlEntry], secrets: &mut SecretMasks) {
+    fn add_node(key: &str, node: &TomlNode, secrets: &mut SecretMasks) {
         match &node.value {
-            Value::Text(text) => add_text(key, text, &node.inserted, secrets),
-            Value::Array(items) => items.iter().for_each(|item| add_node(key, item, secrets)),
-            Value::Table(entries) => {
+            TomlValue::Text(text) => add_text(key, text, &node.inserted, secrets),
+            TomlValue::Array(items) => items.iter().for_each(|item| add_node(key, item, secrets)),
+            TomlValue::Table(entries) => {
                 add_entries(entries, secrets);
                 // Unlike a file's path, that of a request is part of a URL.
                 let paths = entries.iter().filter(|entry| key == "requests" && entry.key == "path");
@@ -84,12 +84,12 @@ pub(super) fn add_text(key: &str, text: &str, inserted: &[(String, String)], sec
 }
 
 /// A factory or a connection whose messages are masked.
-struct Masked<T> {
+struct SecretMasker<T> {
     inner: T,
     destination: Arc<str>,
 }
 
-impl<T> Masked<T> {
+impl<T> SecretMasker<T> {
     fn mask(&self, text: &mut String) {
         *text = mask::apply(&self.destination, text);
     }
@@ -100,7 +100,7 @@ impl<T> Masked<T> {
     }
 }
 
-impl SinkFactory for Masked<Arc<dyn SinkFactory>> {
+impl SinkFactory for SecretMasker<Arc<dyn SinkFactory>> {
     fn wrapped_factory(&self) -> Option<Arc<dyn SinkFactory>> {
         Some(Arc::clone(&self.inner))
     }
@@ -108,7 +108,7 @@ impl SinkFactory for Masked<Arc<dyn SinkFactory>> {
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
             let inner = self.inner.connect(context).await.map_err(|error| self.error(error))?;
-            Ok(Box::new(Masked { inner, destination: Arc::clone(&self.destination) }) as Box<dyn Sink>)
+            Ok(Box::new(SecretMasker { inner, destination: Arc::clone(&self.destination) }) as Box<dyn Sink>)
         })
     }
 
@@ -151,7 +151,7 @@ impl SinkFactory for Masked<Arc<dyn SinkFactory>> {
     }
 }
 
-impl Sink for Masked<Box<dyn Sink>> {
+impl Sink for SecretMasker<Box<dyn Sink>> {
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
         Box::pin(async move {
             let mut outcomes = self.inner.deliver(batch).await;

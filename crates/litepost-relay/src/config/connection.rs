@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use super::build_context::BuildContext;
 use super::interpolate::mask;
-use super::keys::{Delivery, RetryKeys};
+use super::keys::{DeliveryKeys, RetryKeys};
 use super::masked;
-use super::policy::{self, Policy};
-use super::problem::{Problem, Span, quoted};
-use super::reader::{Entry, Value, nearest, table_of};
+use super::policy::{self, DeliveryPolicy};
+use super::problem::{ConfigProblem, Span, quoted};
+use super::reader::{TomlEntry, TomlValue, nearest, table_of};
 use super::rotation;
 use super::spec::{AppSpec, TargetSpec};
 use super::words::Dedupe;
@@ -21,11 +21,11 @@ use crate::sink::{SinkConfigError, SinkFactory, SinkSettings, SinkType};
 use crate::sinks;
 
 /// The sink type a target names.
-pub(crate) fn kind(target: &TargetSpec, problems: &mut Vec<Problem>) -> Option<&'static SinkType> {
+pub(crate) fn kind(target: &TargetSpec, problems: &mut Vec<ConfigProblem>) -> Option<&'static SinkType> {
     let Some(given) = &target.kind else {
         if !target.broken {
             problems.push(
-                Problem::error(&target.path, format!("{} has no type", target.path))
+                ConfigProblem::error(&target.path, format!("{} has no type", target.path))
                     .at(target.span.clone())
                     .label("needs type = \"…\"")
                     .hint(format!("set type to one of: {}", names(target.statements).join(", "))),
@@ -78,10 +78,10 @@ pub(crate) fn build(
     app: &AppSpec,
     target: &TargetSpec,
     context: &BuildContext<'_>,
-    problems: &mut Vec<Problem>,
+    problems: &mut Vec<ConfigProblem>,
 ) -> Option<(Arc<dyn SinkFactory>, u64)> {
     if context.skip {
-        return Some((Arc::new(Unbuilt), 0));
+        return Some((Arc::new(PlaceholderFactory), 0));
     }
     if is_unusable(kind, target, problems) {
         return None;
@@ -99,7 +99,8 @@ pub(crate) fn build(
     };
     if kind.name == "handler" {
         settings.options.insert("environment".into(), context.environment.clone().into());
-        let policy = Policy::of(&target.level.delivery.clone().or(&app.level.delivery), &RetryKeys::default(), false);
+        let policy =
+            DeliveryPolicy::of(&target.level.delivery.clone().or(&app.level.delivery), &RetryKeys::default(), false);
         let workers = i64::try_from(policy.concurrency).unwrap_or(1) * i64::from(policy.split().lanes);
         settings.options.insert("workers".into(), workers.into());
         let has_default_retry = [&target.level, &app.level].iter().all(|level| level.retry == RetryKeys::default());
@@ -130,13 +131,13 @@ pub(crate) fn build(
 }
 
 /// Whether `connection` has unknown keys, which are reported, or values that could not be read.
-pub(super) fn is_unusable(kind: &SinkType, target: &TargetSpec, problems: &mut Vec<Problem>) -> bool {
+pub(super) fn is_unusable(kind: &SinkType, target: &TargetSpec, problems: &mut Vec<ConfigProblem>) -> bool {
     let unreadable = target.connection_broken || target.connection.iter().any(|entry| entry.node.is_none());
     unknown_keys(kind, target, problems) || unreadable
 }
 
 /// MQTT 3.1.1 cannot report that a message is too large, so only the configuration can prevent its loss.
-fn unknown_message_limit(kind: &SinkType, settings: &SinkSettings, target: &TargetSpec) -> Option<Problem> {
+fn unknown_message_limit(kind: &SinkType, settings: &SinkSettings, target: &TargetSpec) -> Option<ConfigProblem> {
     let version = settings.connection.get("version").and_then(toml::Value::as_str);
     if kind.name != "mqtt" || version != Some("3.1.1") || settings.connection.contains_key("packet_bytes_max") {
         return None;
@@ -145,7 +146,7 @@ fn unknown_message_limit(kind: &SinkType, settings: &SinkSettings, target: &Targ
     let message = format!(
         "{key}: if the broker speaks only MQTT 3.1.1, events above its size limit can be lost without an error"
     );
-    let problem = Problem::warning(&key, message)
+    let problem = ConfigProblem::warning(&key, message)
         .at(place_of(&target.connection, "version"))
         .label("packet_bytes_max is not set")
         .hint(
@@ -175,7 +176,7 @@ fn without_outbox_seq(
     settings: &mut SinkSettings,
     app: &AppSpec,
     target: &TargetSpec,
-    problems: &mut Vec<Problem>,
+    problems: &mut Vec<ConfigProblem>,
 ) -> Option<()> {
     let column = |options: &toml::Table| options.get("dedupe").and_then(toml::Value::as_str) == Some("outbox_seq");
     if !column(&settings.options) && !settings.tables.values().any(column) {
@@ -221,7 +222,7 @@ fn without_outbox_seq(
 }
 
 /// Keys of `connection` that the sink type does not know; true when there are any.
-fn unknown_keys(kind: &SinkType, target: &TargetSpec, problems: &mut Vec<Problem>) -> bool {
+fn unknown_keys(kind: &SinkType, target: &TargetSpec, problems: &mut Vec<ConfigProblem>) -> bool {
     let schema = kind.schema();
     let Some(known) = schema.as_value().get("properties").and_then(|p| p.as_object()) else {
         return false;
@@ -233,7 +234,7 @@ fn unknown_keys(kind: &SinkType, target: &TargetSpec, problems: &mut Vec<Problem
         let near = nearest(&entry.key, list.iter().copied());
         let key = super::reader::join(&format!("{}.connection", target.path), &entry.key);
         problems.push(
-            Problem::error(
+            ConfigProblem::error(
                 &key,
                 format!("unknown key {} in the connection of a {:?} destination", quoted(&entry.key), kind.name),
             )
@@ -250,12 +251,13 @@ fn unknown_keys(kind: &SinkType, target: &TargetSpec, problems: &mut Vec<Problem
 }
 
 /// Where the value of `key` stands, or of as much of it as is there: `headers.a` is looked for below `headers`.
-fn place_of(entries: &[Entry], key: &str) -> Option<Span> {
+fn place_of(entries: &[TomlEntry], key: &str) -> Option<Span> {
     let entry = entries
         .iter()
         .find(|entry| key == entry.key || key.strip_prefix(&*entry.key).is_some_and(|k| k.starts_with(['.', '['])))?;
     let (mut node, mut rest) = (entry.node.as_ref()?, key.strip_prefix(&*entry.key)?);
-    if let (Value::Array(items), Some((index, after))) = (&node.value, rest.trim_start_matches('[').split_once(']')) {
+    if let (TomlValue::Array(items), Some((index, after))) = (&node.value, rest.trim_start_matches('[').split_once(']'))
+    {
         (node, rest) = (items.get(index.parse::<usize>().ok()?)?, after);
     }
     let deeper = rest.strip_prefix('.').and_then(|below| place_of(node.entries()?, below));
@@ -263,7 +265,7 @@ fn place_of(entries: &[Entry], key: &str) -> Option<Span> {
 }
 
 /// What a sink type said about the settings, at the key it named.
-pub(super) fn refused(error: &SinkConfigError, target: &TargetSpec, masks: &[(String, String)]) -> Problem {
+pub(super) fn refused(error: &SinkConfigError, target: &TargetSpec, masks: &[(String, String)]) -> ConfigProblem {
     let mut masks = masks.to_vec();
     masked::literals(&target.connection, "target.connection", false, &mut masks);
     let key = if error.key.is_empty() { target.path.clone() } else { format!("{}.{}", target.path, error.key) };
@@ -273,7 +275,7 @@ pub(super) fn refused(error: &SinkConfigError, target: &TargetSpec, masks: &[(St
         .or_else(|| error.key.strip_prefix("connection.").and_then(|key| place_of(&target.connection, key)))
         .or_else(|| target.connection_span.clone())
         .or_else(|| target.span.clone());
-    Problem::error(&key, format!("{key}: {}", mask(&error.message, &masks))).at(span)
+    ConfigProblem::error(&key, format!("{key}: {}", mask(&error.message, &masks))).at(span)
 }
 
 /// The target's own options for SQL destinations: only what somebody has said.
@@ -298,11 +300,11 @@ fn options(app: &AppSpec, target: &TargetSpec) -> toml::Table {
     words
 }
 
-pub(super) fn table_options(app: &AppSpec, target: &TargetSpec, table: &str, own: &Delivery) -> toml::Table {
+pub(super) fn table_options(app: &AppSpec, target: &TargetSpec, table: &str, own: &DeliveryKeys) -> toml::Table {
     words(&[own, &target.level.delivery, &app.level.delivery], Some(table))
 }
 
-fn words(levels: &[&Delivery], table: Option<&str>) -> toml::Table {
+fn words(levels: &[&DeliveryKeys], table: Option<&str>) -> toml::Table {
     let mut words = toml::Table::new();
     if let Some(schema) = levels.iter().find_map(|keys| keys.auto_schema.as_ref()) {
         words.insert("auto_schema".into(), schema.value.into());
@@ -322,10 +324,10 @@ fn words(levels: &[&Delivery], table: Option<&str>) -> toml::Table {
     words
 }
 
-/// Stands for a destination whose connection nobody needs (`status` only reads the outbox).
-pub(super) struct Unbuilt;
+/// Replaces the factory in commands that do not connect, such as `status`.
+pub(super) struct PlaceholderFactory;
 
-impl SinkFactory for Unbuilt {
+impl SinkFactory for PlaceholderFactory {
     fn connect<'a>(
         &'a self,
         _: &'a crate::sink::SinkContext,

@@ -25,8 +25,7 @@ const PAUSES_MAX: Duration = Duration::from_secs(65);
 /// No set of secrets is larger.
 const BYTES_MAX: usize = 8 << 20;
 
-/// What to fetch.
-pub(crate) struct Request {
+pub(crate) struct DopplerRequest {
     /// The service token.
     pub(crate) token: SecretString,
     /// Another base URL.
@@ -38,7 +37,7 @@ pub(crate) struct Request {
 }
 
 /// Fetches all secrets.
-pub(crate) fn fetch(request: &Request) -> Result<BTreeMap<String, String>, ConfigError> {
+pub(crate) fn fetch(request: &DopplerRequest) -> Result<BTreeMap<String, String>, ConfigError> {
     let host = request.host.as_deref().unwrap_or(HOST).trim_end_matches('/');
     let fault = |what: String| ConfigError::Variables {
         message: format!(
@@ -65,7 +64,7 @@ pub(crate) fn fetch(request: &Request) -> Result<BTreeMap<String, String>, Confi
     read(&body).map_err(fault)
 }
 
-async fn ask(request: &Request, host: &str) -> Result<Vec<u8>, String> {
+async fn ask(request: &DopplerRequest, host: &str) -> Result<Vec<u8>, String> {
     // Another provider may be installed already; either serves.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let client = reqwest::Client::builder()

@@ -6,15 +6,15 @@
 use std::collections::BTreeMap;
 
 /// A variable's value, or the number of its malformed line.
-pub(super) type Entries = BTreeMap<String, Result<String, usize>>;
+pub(super) type DotenvEntries = BTreeMap<String, Result<String, usize>>;
 
 /// References can double a value on every line.
 const VALUE_BYTES_MAX: usize = 1 << 20;
 
 /// Parses a file. In references, `environment` overrides earlier lines.
-pub(super) fn parse(bytes: &[u8], environment: impl Fn(&str) -> Option<String>) -> Entries {
+pub(super) fn parse(bytes: &[u8], environment: impl Fn(&str) -> Option<String>) -> DotenvEntries {
     let text = decode(bytes).replace("\r\n", "\n").replace('\r', "\n");
-    let (mut entries, mut rest, mut number) = (Entries::new(), text.trim_start_matches('\u{feff}'), 1);
+    let (mut entries, mut rest, mut number) = (DotenvEntries::new(), text.trim_start_matches('\u{feff}'), 1);
     while !rest.is_empty() {
         let mut end = rest;
         if let Some((name, start)) = assignment(rest) {
@@ -60,10 +60,10 @@ fn assignment(text: &str) -> Option<(&str, &str)> {
     exported.and_then(plain).or_else(|| plain(text))
 }
 
-type Lookup<'a> = dyn Fn(&str) -> Option<Result<String, usize>> + 'a;
+type VariableLookup<'a> = dyn Fn(&str) -> Option<Result<String, usize>> + 'a;
 
 /// The value at the start of `text`, and the text after it.
-fn value<'a>(text: &'a str, lookup: &Lookup<'_>) -> Option<(String, &'a str)> {
+fn value<'a>(text: &'a str, lookup: &VariableLookup<'_>) -> Option<(String, &'a str)> {
     let start = text.trim_start_matches(is_blank);
     if let Some(inner) = start.strip_prefix('\'') {
         let literal = quoted(inner, '\'', false).map(|(raw, after)| (raw.to_owned(), after));
@@ -91,7 +91,7 @@ fn quoted(text: &str, quote: char, escapes: bool) -> Option<(&str, &str)> {
 }
 
 /// Replaces references and escapes. `None` if a referenced variable is malformed or the result is too long.
-fn expand(mut rest: &str, escapes: bool, lookup: &Lookup<'_>) -> Option<String> {
+fn expand(mut rest: &str, escapes: bool, lookup: &VariableLookup<'_>) -> Option<String> {
     let mut value = String::new();
     while let Some(at) = rest.find(['\\', '$']) {
         value.push_str(&rest[..at]);
@@ -117,7 +117,7 @@ fn escape(text: &str, is_quoted: bool) -> Option<char> {
 }
 
 /// The value of the reference after a `$`, and the text after it. `None` if the `$` is an ordinary character.
-fn reference<'a>(text: &'a str, lookup: &Lookup<'_>) -> Option<(Result<String, usize>, &'a str)> {
+fn reference<'a>(text: &'a str, lookup: &VariableLookup<'_>) -> Option<(Result<String, usize>, &'a str)> {
     if let Some(braced) = text.strip_prefix('{') {
         let (inner, after) = braced.split_once('}')?;
         let (name, default) = inner.split_once(":-").unwrap_or((inner, ""));

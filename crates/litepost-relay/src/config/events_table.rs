@@ -2,12 +2,12 @@
 //!
 //! Invariant: a destination either executes statements or stores events, and one that stores events keeps a ledger.
 
-use super::problem::{Problem, Span};
+use super::problem::{ConfigProblem, Span};
 use super::spec::TargetSpec;
 use super::words::Dedupe;
 
 /// Reports the keys that conflict with `events_table`, and an unusable name.
-pub(super) fn check(target: &TargetSpec, problems: &mut Vec<Problem>) {
+pub(super) fn check(target: &TargetSpec, problems: &mut Vec<ConfigProblem>) {
     let Some(table) = &target.events.events_table else { return };
     let mut conflict = |key: &str, span: Option<Span>, hint: &str| {
         problems.push(

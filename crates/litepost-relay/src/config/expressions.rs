@@ -9,34 +9,34 @@ use std::sync::Arc;
 use litepost_connect::mask::{self, SecretMasks};
 use litepost_sinks::expression::{self, EventExpression};
 
-use super::keys::{ExpressionKeys, Given};
-use super::problem::Problem;
-use super::reader::{Entry, Node, Value};
-use super::values::Kind;
+use super::keys::{ConfiguredValue, ExpressionKeys};
+use super::problem::ConfigProblem;
+use super::reader::{TomlEntry, TomlNode, TomlValue};
+use super::values::ValueKind;
 use crate::sink::SinkFactory;
 
 /// The text of a SQLite expression. `Debug` does not show it.
 #[derive(Clone, PartialEq, Eq, Hash)]
-pub struct Expression {
+pub struct ExpressionText {
     text: String,
-    /// See [`Node::inserted`].
+    /// See [`TomlNode::inserted`].
     inserted: Vec<(String, String)>,
 }
 
-impl Expression {
+impl ExpressionText {
     pub(super) fn text(&self) -> &str {
         &self.text
     }
 }
 
-impl fmt::Debug for Expression {
+impl fmt::Debug for ExpressionText {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Expression").finish_non_exhaustive()
+        f.debug_struct("ExpressionText").finish_non_exhaustive()
     }
 }
 
-impl Kind for Expression {
-    fn read(node: &Node) -> Result<Self, String> {
+impl ValueKind for ExpressionText {
+    fn read(node: &TomlNode) -> Result<Self, String> {
         Ok(Self { text: String::read(node)?, inserted: node.inserted.clone() })
     }
 
@@ -50,7 +50,7 @@ pub(super) fn apply(
     (factory, fingerprint): (Arc<dyn SinkFactory>, u64),
     destination: &Arc<str>,
     keys: &ExpressionKeys,
-    problems: &mut Vec<Problem>,
+    problems: &mut Vec<ConfigProblem>,
 ) -> (Arc<dyn SinkFactory>, u64) {
     let given = [&keys.r#where, &keys.body].map(Option::as_ref);
     if given == [None, None] {
@@ -62,8 +62,12 @@ pub(super) fn apply(
     (expression::attach(factory, Arc::clone(destination), condition, body), hasher.finish())
 }
 
-fn compile(destination: &str, given: &Given<Expression>, problems: &mut Vec<Problem>) -> Option<EventExpression> {
-    let (Expression { text, inserted }, mut secrets) = (&given.value, SecretMasks::default());
+fn compile(
+    destination: &str,
+    given: &ConfiguredValue<ExpressionText>,
+    problems: &mut Vec<ConfigProblem>,
+) -> Option<EventExpression> {
+    let (ExpressionText { text, inserted }, mut secrets) = (&given.value, SecretMasks::default());
     super::conceal::add_text(&given.key, text, inserted, &mut secrets);
     mask::register(destination, secrets.clone());
     let report = |why: String| {
@@ -83,18 +87,18 @@ fn add_words(text: &str, inserted: &[(String, String)], secrets: &mut SecretMask
 }
 
 /// Masks the variables of a webhook's `when` and `delivered_if` in an error about its connection.
-pub(super) fn mask_error(connection: &[Entry], message: &str) -> String {
-    fn add(entries: &[Entry], in_expression: bool, secrets: &mut SecretMasks) {
+pub(super) fn mask_error(connection: &[TomlEntry], message: &str) -> String {
+    fn add(entries: &[TomlEntry], in_expression: bool, secrets: &mut SecretMasks) {
         for (key, node) in entries.iter().filter_map(|entry| Some((&entry.key, entry.node.as_ref()?))) {
             let is_expression = in_expression || key == "when" || key == "delivered_if";
             match &node.value {
-                Value::Text(text) if is_expression => {
+                TomlValue::Text(text) if is_expression => {
                     super::conceal::add_text(key, text, &node.inserted, secrets);
                     add_words(text, &node.inserted, secrets);
                 }
-                Value::Table(entries) => add(entries, is_expression, secrets),
-                Value::Array(items) => {
-                    items.iter().filter_map(Node::entries).for_each(|entries| add(entries, false, secrets));
+                TomlValue::Table(entries) => add(entries, is_expression, secrets),
+                TomlValue::Array(items) => {
+                    items.iter().filter_map(TomlNode::entries).for_each(|entries| add(entries, false, secrets));
                 }
                 _ => {}
             }

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use litepost::location::PathPattern;
 
 use super::checks;
-use super::policy::{FilePolicy, Policy};
-use super::replica::Replica;
-use super::resolve::{App, Destination, Outbox, Table};
+use super::policy::{DeliveryPolicy, FilePolicy};
+use super::replica::ConfiguredReplica;
+use super::resolve::{App, AppOutbox, ConfiguredTable, Destination};
 
 /// An outbox file and what is delivered from it.
 #[derive(Clone)]
@@ -22,14 +22,14 @@ pub struct OutboxFile {
     /// What holds for it.
     pub policy: FilePolicy,
     /// What is delivered from it, with the policy that holds for this file.
-    pub routes: Vec<(Destination, Policy)>,
+    pub routes: Vec<(Destination, DeliveryPolicy)>,
 }
 
 impl OutboxFile {
     #[doc(hidden)]
     #[must_use]
-    pub fn location(&self) -> crate::stores::Location {
-        crate::stores::Location::of(&self.path)
+    pub fn location(&self) -> crate::stores::OutboxLocation {
+        crate::stores::OutboxLocation::of(&self.path)
     }
 }
 
@@ -39,7 +39,7 @@ impl App {
     #[must_use]
     pub fn files(&self) -> Vec<OutboxFile> {
         match &self.outbox {
-            Outbox::Database(path) => {
+            AppOutbox::Database(path) => {
                 let file = |path| OutboxFile {
                     app: self.name.clone(),
                     path,
@@ -54,8 +54,8 @@ impl App {
                     .map(file)
                     .collect()
             }
-            Outbox::Folder(folder) => {
-                let lookup: Vec<Lookup<'_>> = self.destinations.iter().map(Lookup::new).collect();
+            AppOutbox::Folder(folder) => {
+                let lookup: Vec<DestinationLookup<'_>> = self.destinations.iter().map(DestinationLookup::new).collect();
                 self.tables(folder).into_iter().map(|table| self.table_file(folder, table, &lookup)).collect()
             }
         }
@@ -63,7 +63,7 @@ impl App {
 
     /// Those of its destinations that are replicas.
     #[must_use]
-    pub fn replicas(&self) -> &[Replica] {
+    pub fn replicas(&self) -> &[ConfiguredReplica] {
         &self.replicas
     }
 
@@ -129,14 +129,14 @@ impl App {
     #[must_use]
     pub fn candidates(&self) -> Vec<PathBuf> {
         match &self.outbox {
-            Outbox::Database(_) => self.pattern.as_ref().map(PathPattern::files).unwrap_or_default(),
-            Outbox::Folder(folder) => {
+            AppOutbox::Database(_) => self.pattern.as_ref().map(PathPattern::files).unwrap_or_default(),
+            AppOutbox::Folder(folder) => {
                 self.matching(folder).into_iter().map(|name| folder.join(format!("{name}.db"))).collect()
             }
         }
     }
 
-    fn table_file(&self, folder: &Path, table: String, lookup: &[Lookup<'_>]) -> OutboxFile {
+    fn table_file(&self, folder: &Path, table: String, lookup: &[DestinationLookup<'_>]) -> OutboxFile {
         let listed = lookup.iter().find_map(|found| found.tables.get(&*table));
         let routes = lookup
             .iter()
@@ -156,14 +156,14 @@ impl App {
     }
 }
 
-/// A destination with what is looked up in it for every table.
-struct Lookup<'a> {
+/// A destination, indexed for matching against many tables.
+struct DestinationLookup<'a> {
     destination: &'a Destination,
     filter: litepost_core::TopicFilter,
-    tables: HashMap<&'a str, &'a Table>,
+    tables: HashMap<&'a str, &'a ConfiguredTable>,
 }
 
-impl<'a> Lookup<'a> {
+impl<'a> DestinationLookup<'a> {
     fn new(destination: &'a Destination) -> Self {
         let tables = destination.tables.iter().map(|table| (&*table.name, table)).collect();
         Self { destination, filter: destination.filter(), tables }

@@ -4,9 +4,9 @@
 
 use litepost_core::RetryPolicy;
 
-use super::interpolate::Resolver;
-use super::keys::{Delivery, RetryKeys, Scope};
-use super::{Config, Purpose, Variables, connection, reader, spec};
+use super::interpolate::VariableResolver;
+use super::keys::{DeliveryKeys, KeyScope, RetryKeys};
+use super::{Config, LoadPurpose, VariableSources, connection, reader, spec};
 
 /// Each key with two values that mean different things.
 const DELIVERY: [(&str, &str, &str); 29] = [
@@ -64,7 +64,7 @@ fn policies(text: &str) -> String {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("litepost.toml");
     std::fs::write(&path, text).unwrap();
-    let config = Config::load_with(&path, Variables::of([("A", "b")]), Purpose::Deliver)
+    let config = Config::load_with(&path, VariableSources::of([("A", "b")]), LoadPurpose::Deliver)
         .unwrap_or_else(|error| panic!("{error}\n{text}"));
     let [file] = &config.files()[..] else { panic!("{text}") };
     format!("{:?} {:?}", file.policy, file.routes[0].1)
@@ -73,9 +73,10 @@ fn policies(text: &str) -> String {
 /// What the destination is told of the table's statements.
 fn options(text: &str) -> String {
     let mut problems = Vec::new();
-    let mut variables = Variables::of([("A", "b")]);
+    let mut variables = VariableSources::of([("A", "b")]);
     let folder = std::path::Path::new(".");
-    let mut resolver = Resolver { variables: &mut variables, folder, skip_connections: false, masks: Vec::new() };
+    let mut resolver =
+        VariableResolver { variables: &mut variables, folder, skip_connections: false, masks: Vec::new() };
     let root = reader::parse(text, &mut resolver, &mut problems);
     let specs = spec::read(&root, &mut problems);
     assert!(problems.is_empty(), "{problems:?}\n{text}");
@@ -111,19 +112,20 @@ const CLASS: &str = "writer_class = 'a:B'";
 
 #[test]
 fn every_key_at_every_level() {
-    let known: Vec<&str> = Delivery::KEYS.iter().map(|key| key.name).chain(["retry"]).collect();
+    let known: Vec<&str> = DeliveryKeys::KEYS.iter().map(|key| key.name).chain(["retry"]).collect();
     let listed: Vec<&str> = DELIVERY.iter().map(|(key, ..)| *key).collect();
     assert_eq!(listed, known, "each key, in the order of keys.rs, needs two values above");
     for (key, near, far) in DELIVERY {
-        let scope = Delivery::KEYS.iter().find(|known| known.name == key).map_or(Scope::Delivery, |key| key.scope);
+        let scope =
+            DeliveryKeys::KEYS.iter().find(|known| known.name == key).map_or(KeyScope::Delivery, |key| key.scope);
         let lines = || [format!("{key} = {near}"), format!("{key} = {far}")];
         match scope {
-            Scope::Statements => {
+            KeyScope::Statements => {
                 for outbox in ["db_dir = 'data'", "database = 'a.db'"] {
                     the_nearest_holds(outbox, "type = 'sqlite'", true, lines(), options);
                 }
             }
-            Scope::File => the_nearest_holds("db_dir = 'data'", CLASS, true, lines(), policies),
+            KeyScope::File => the_nearest_holds("db_dir = 'data'", CLASS, true, lines(), policies),
             _ => {
                 the_nearest_holds("db_dir = 'data'", CLASS, true, lines(), policies);
                 // All tables of a target share its cursor there.
@@ -148,7 +150,7 @@ fn retry(levels: [&str; 3]) -> RetryPolicy {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("litepost.toml");
     std::fs::write(&path, text("db_dir = 'data'", CLASS, levels)).unwrap();
-    let config = Config::load_with(&path, Variables::of([("A", "b")]), Purpose::Deliver).unwrap();
+    let config = Config::load_with(&path, VariableSources::of([("A", "b")]), LoadPurpose::Deliver).unwrap();
     config.files()[0].routes[0].1.retry
 }
 

@@ -3,14 +3,14 @@
 //! Called by the reader for every string of the file. Invariant: a value that was resolved is remembered, so that no
 //! message ever shows it.
 
-use super::problem::{Problem, Span};
+use super::problem::{ConfigProblem, Span};
 use super::secrets::{self, REFERENCES, is_secret};
-use super::variables::Variables;
+use super::variables::VariableSources;
 
-/// What resolving needs, and what it has resolved so far.
-pub(crate) struct Resolver<'a> {
+/// Substitutes variables, and collects their values for masking.
+pub(crate) struct VariableResolver<'a> {
     /// Where variables come from.
-    pub(crate) variables: &'a mut Variables,
+    pub(crate) variables: &'a mut VariableSources,
     /// Folder of the configuration file.
     pub(crate) folder: &'a std::path::Path,
     /// Leave `connection` tables as they are: whoever only looks at files needs no secrets.
@@ -19,23 +19,22 @@ pub(crate) struct Resolver<'a> {
     pub(crate) masks: Vec<(String, String)>,
 }
 
-/// Why a string could not be resolved.
 #[derive(Debug)]
-pub(crate) struct Fault {
+pub(crate) struct InterpolationError {
     message: String,
     label: String,
     hint: Option<String>,
 }
 
-impl Fault {
+impl InterpolationError {
     fn new(message: impl Into<String>, label: impl Into<String>, hint: impl Into<String>) -> Self {
         Self { message: message.into(), label: label.into(), hint: Some(hint.into()) }
     }
 
-    pub(crate) fn into_problem(self, path: &str, span: Span) -> Problem {
-        Problem {
+    pub(crate) fn into_problem(self, path: &str, span: Span) -> ConfigProblem {
+        ConfigProblem {
             hint: self.hint,
-            ..Problem::error(path, format!("{path}: {}", self.message)).at(Some(span)).label(self.label)
+            ..ConfigProblem::error(path, format!("{path}: {}", self.message)).at(Some(span)).label(self.label)
         }
     }
 }
@@ -45,8 +44,8 @@ pub(crate) fn resolve_text(
     text: &str,
     path: &str,
     connection: bool,
-    resolver: &mut Resolver<'_>,
-) -> Result<(String, bool), Fault> {
+    resolver: &mut VariableResolver<'_>,
+) -> Result<(String, bool), InterpolationError> {
     if connection && resolver.skip_connections {
         return Ok((text.to_owned(), false));
     }
@@ -69,7 +68,11 @@ pub(crate) fn resolve_text(
         }
         out.push_str(&rest[..at]);
         let Some(end) = closing(&rest[at..]) else {
-            return Err(Fault::new("a ${ is never closed", "no } follows", "write ${NAME}, or $${ for a literal ${"));
+            return Err(InterpolationError::new(
+                "a ${ is never closed",
+                "no } follows",
+                "write ${NAME}, or $${ for a literal ${",
+            ));
         };
         out.push_str(&reference(&rest[at + 2..at + end], resolver)?);
         resolved = true;
@@ -95,19 +98,24 @@ fn closing(text: &str) -> Option<usize> {
 }
 
 /// Resolves what stands between the braces.
-fn reference(inner: &str, resolver: &mut Resolver<'_>) -> Result<String, Fault> {
+fn reference(inner: &str, resolver: &mut VariableResolver<'_>) -> Result<String, InterpolationError> {
     let show = format!("${{{inner}}}");
     let value = if let Some(file) = inner.strip_prefix("file:") {
         secrets::from_file(&resolver.folder.join(file.trim())).map_err(|why| {
-            Fault::new(why, "this file", "give the path of a readable file; its trailing newline is ignored")
+            InterpolationError::new(
+                why,
+                "this file",
+                "give the path of a readable file; its trailing newline is ignored",
+            )
         })?
     } else if let Some(command) = inner.strip_prefix("cmd:") {
         secrets::from_command(command.trim(), resolver.folder).map_err(|why| {
-            Fault::new(why, "this command", "make the command print the secret and exit with status 0")
+            InterpolationError::new(why, "this command", "make the command print the secret and exit with status 0")
         })?
     } else if let Some(name) = inner.strip_prefix("credential:") {
-        secrets::from_credential(name.trim(), resolver.variables.get("CREDENTIALS_DIRECTORY").as_deref())
-            .map_err(|why| Fault::new(why, "this credential", "pass it with LoadCredential= in the systemd unit"))?
+        secrets::from_credential(name.trim(), resolver.variables.get("CREDENTIALS_DIRECTORY").as_deref()).map_err(
+            |why| InterpolationError::new(why, "this credential", "pass it with LoadCredential= in the systemd unit"),
+        )?
     } else {
         return variable(inner, &show, resolver);
     };
@@ -115,7 +123,7 @@ fn reference(inner: &str, resolver: &mut Resolver<'_>) -> Result<String, Fault> 
     Ok(value)
 }
 
-fn variable(inner: &str, show: &str, resolver: &mut Resolver<'_>) -> Result<String, Fault> {
+fn variable(inner: &str, show: &str, resolver: &mut VariableResolver<'_>) -> Result<String, InterpolationError> {
     let (name, default) = match inner.split_once(":-") {
         Some((name, default)) => (name, Some(default)),
         None => (inner, None),
@@ -123,14 +131,14 @@ fn variable(inner: &str, show: &str, resolver: &mut Resolver<'_>) -> Result<Stri
     let legal = name.chars().next().is_some_and(|c| c.is_ascii_alphabetic() || c == '_')
         && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
     if !legal {
-        return Err(Fault::new(
+        return Err(InterpolationError::new(
             format!("{show} is not a valid variable reference"),
             "invalid variable name",
             "use only letters, digits and _ in the name, or write $${ for a literal ${",
         ));
     }
     let found = resolver.variables.lookup(name).map_err(|why| {
-        Fault::new(
+        InterpolationError::new(
             format!("cannot look up the variable {name}: {why}"),
             "this variable",
             "fix the cause above, or set the variable in the environment",
@@ -144,7 +152,7 @@ fn variable(inner: &str, show: &str, resolver: &mut Resolver<'_>) -> Result<Stri
             Ok(value)
         }
         (None, Some(default)) => Ok(resolve_text(default, "", false, resolver)?.0),
-        (None, None) => Err(Fault::new(
+        (None, None) => Err(InterpolationError::new(
             format!("the variable {name} is not set"),
             "needs this variable",
             format!(
@@ -172,8 +180,8 @@ mod tests {
     use super::*;
 
     fn resolve(text: &str) -> Result<String, String> {
-        let mut variables = Variables::of([("HOST", "db.example"), ("EMPTY", ""), ("PASS", "hunter22")]);
-        let mut resolver = Resolver {
+        let mut variables = VariableSources::of([("HOST", "db.example"), ("EMPTY", ""), ("PASS", "hunter22")]);
+        let mut resolver = VariableResolver {
             variables: &mut variables,
             folder: std::path::Path::new("."),
             skip_connections: false,

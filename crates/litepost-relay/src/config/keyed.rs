@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use litepost_engine::extra::ExtraSettings;
 
-use super::problem::Problem;
+use super::problem::ConfigProblem;
 use super::spec::{AppSpec, TargetSpec};
 use crate::sink::SinkFactory;
 
@@ -13,7 +13,7 @@ pub(super) fn apply(
     (factory, fingerprint): (Arc<dyn SinkFactory>, u64),
     app: &AppSpec,
     target: &TargetSpec,
-    problems: &mut Vec<Problem>,
+    problems: &mut Vec<ConfigProblem>,
 ) -> (Arc<dyn SinkFactory>, u64) {
     let nearest = [&target.level, &app.level].into_iter().find(|level| level.delivery.ordering.is_some());
     let mut levels = target.tables.iter().map(|table| &table.level).chain(nearest);

@@ -6,19 +6,24 @@
 use litepost_core::Ordering;
 use litepost_core::pipeline::OnDead;
 
-use super::admin_values::{Address, HeartbeatUrl, Token};
-use super::changes::Changes;
-use super::problem::{Problem, Span};
-use super::reader::{Entry, join};
-use super::replica::{ColumnTypes, Columns, TableNames};
+use super::admin_values::{AdminToken, HeartbeatUrl, ListenAddress};
+use super::changes::DeclaredTables;
+use super::problem::{ConfigProblem, Span};
+use super::reader::{TomlEntry, join};
+use super::replica::{ColumnTypes, ExcludedNames, TableNames};
 use super::values::{
-    Bytes, BytesOrNever, Count, Factor, Headers, InjectOutboxSeq, KeepFor, Kind, Limit, Time, TimeOrNever, Topics,
+    BackoffFactor, BoundedCount, ByteSize, BytesOrNever, CountOrNever, DurationMs, HeaderPatterns, InjectOutboxSeq,
+    RetentionPeriod, TimeOrNever, TopicPatterns, ValueKind,
 };
-use super::words::{Dedupe, Start};
+use super::words::{Dedupe, StartSetting};
 
-/// A value with the place it was given at.
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::{ConfiguredValue as Given, DeliveryKeys as Delivery, KeyScope as Scope};
+
+/// A value with its key and its position in the file.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Given<T> {
+pub struct ConfiguredValue<T> {
     /// The value.
     pub value: T,
     /// The key it was given under, from the top.
@@ -27,21 +32,21 @@ pub struct Given<T> {
     pub span: Option<Span>,
 }
 
-impl<T> Given<T> {
+impl<T> ConfiguredValue<T> {
     /// An error at this value.
-    pub(crate) fn error(&self, message: impl Into<String>) -> Problem {
-        Problem::error(&self.key, message).at(self.span.clone())
+    pub(crate) fn error(&self, message: impl Into<String>) -> ConfigProblem {
+        ConfigProblem::error(&self.key, message).at(self.span.clone())
     }
 
     /// A warning at this value.
-    pub(crate) fn warning(&self, message: impl Into<String>) -> Problem {
-        Problem::warning(&self.key, message).at(self.span.clone())
+    pub(crate) fn warning(&self, message: impl Into<String>) -> ConfigProblem {
+        ConfigProblem::warning(&self.key, message).at(self.span.clone())
     }
 }
 
 /// What a key belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Scope {
+pub enum KeyScope {
     /// The table it stands in.
     Own,
     /// Delivery to one destination.
@@ -62,7 +67,7 @@ pub struct KeySpec {
     /// What holds without it.
     pub default: &'static str,
     /// What it belongs to.
-    pub scope: Scope,
+    pub scope: KeyScope,
     /// What values it takes, in words.
     pub values: fn() -> String,
     /// What values it takes, as JSON Schema.
@@ -79,10 +84,10 @@ pub trait SetKey: Sized {
 /// The scope of a key: its own table, unless it says otherwise.
 macro_rules! scope {
     () => {
-        Scope::Own
+        KeyScope::Own
     };
     ($scope:ident) => {
-        Scope::$scope
+        KeyScope::$scope
     };
 }
 
@@ -109,7 +114,7 @@ macro_rules! keys {
         pub struct $name {
             $(
                 $(#[doc = $doc])+
-                pub $key: Option<Given<$kind>>,
+                pub $key: Option<ConfiguredValue<$kind>>,
             )+
         }
 
@@ -120,12 +125,12 @@ macro_rules! keys {
                 doc: concat!($($doc, "\n"),+),
                 default: $default,
                 scope: scope!($($scope)?),
-                values: <$kind as Kind>::describe,
-                schema: <$kind as Kind>::schema,
+                values: <$kind as ValueKind>::describe,
+                schema: <$kind as ValueKind>::schema,
             }),+];
 
             /// Takes `entry` when its key is one of these.
-            pub(crate) fn take(&mut self, entry: &Entry, path: &str, problems: &mut Vec<Problem>) -> bool {
+            pub(crate) fn take(&mut self, entry: &TomlEntry, path: &str, problems: &mut Vec<ConfigProblem>) -> bool {
                 match entry.key.as_str() {
                     $(name if name == key_name(stringify!($key)) => {
                         if let Some(value) = read_key::<$kind>(entry, path, problems) {
@@ -148,7 +153,7 @@ macro_rules! keys {
 
             #[allow(dead_code, reason = "not every table of keys is walked")]
             /// Every key that is given, with its scope.
-            pub(crate) fn given(&self) -> Vec<(&'static str, Scope, &str, Option<Span>)> {
+            pub(crate) fn given(&self) -> Vec<(&'static str, KeyScope, &str, Option<Span>)> {
                 let mut list = Vec::new();
                 $(if let Some(given) = &self.$key {
                     list.push((key_name(stringify!($key)), scope!($($scope)?), given.key.as_str(), given.span.clone()));
@@ -174,13 +179,18 @@ mod extensible;
 
 pub use self::extensible::*;
 
-pub(super) fn read_key<T: Kind>(entry: &Entry, path: &str, problems: &mut Vec<Problem>) -> Option<Given<T>> {
+pub(super) fn read_key<T: ValueKind>(
+    entry: &TomlEntry,
+    path: &str,
+    problems: &mut Vec<ConfigProblem>,
+) -> Option<ConfiguredValue<T>> {
     let key = join(path, &entry.key);
     let node = entry.node.as_ref()?;
     match T::read(node) {
-        Ok(value) => Some(Given { value, key, span: node.span.clone() }),
+        Ok(value) => Some(ConfiguredValue { value, key, span: node.span.clone() }),
         Err(why) => {
-            problems.push(Problem::error(&key, format!("{key}: {why}")).at(node.span.clone()).label("this value"));
+            problems
+                .push(ConfigProblem::error(&key, format!("{key}: {why}")).at(node.span.clone()).label("this value"));
             None
         }
     }
@@ -192,15 +202,15 @@ keys! {
         /// Address on which `litepost run` serves the dashboard, the API, `/metrics`, `/live` and `/ready`. An address
         /// reachable from other machines requires `token`. `--admin` overrides this key.
         #[default = "none (no admin server)"]
-        listen: Address,
+        listen: ListenAddress,
         /// Token that requests must present. Also accepts `"file:PATH"`, `"cmd:COMMAND"` or `"credential:NAME"`.
         /// `--admin-token-file` and `LITEPOST_ADMIN_TOKEN` override this key.
         #[default = "none (any local user has access)"]
-        token: Token,
+        token: AdminToken,
         /// Maximum time an event may be pending before `/ready` fails, for destinations that do not set `freshness`.
         /// `--freshness` overrides this key.
         #[default = "\"5m\""]
-        freshness: Time<1>,
+        freshness: DurationMs<1>,
     }
 }
 
@@ -209,11 +219,11 @@ keys! {
     pub struct AdminLimitKeys / AdminLimitOptions {
         /// Maximum size of a request body. A larger request gets status 413.
         #[default = "\"1MiB\""]
-        max_request_bytes: Bytes,
+        max_request_bytes: ByteSize,
         /// Wrong tokens that one address may send per minute. Further ones get status 429, and the relay logs a
         /// warning. The right token is always accepted.
         #[default = "10"]
-        max_failed_logins: Count<1, 1_000_000>,
+        max_failed_logins: BoundedCount<1, 1_000_000>,
     }
 }
 
@@ -236,7 +246,7 @@ keys! {
         /// How long to keep events that match no destination. If a destination starts to match them within this time,
         /// it receives them in order. `"0s"` drops them; `"never"` keeps them indefinitely.
         #[default = "\"7d\""]
-        retain_unrouted: KeepFor,
+        retain_unrouted: RetentionPeriod,
     }
 }
 
@@ -246,7 +256,7 @@ keys! {
         /// Tables whose inserts, updates and deletes become events on the topic `NAME.table`. An entry may set another
         /// `topic` and `exclude` columns. The relay and `litepost migrate` install and remove the triggers.
         #[default = "none"]
-        changes: Changes,
+        changes: DeclaredTables,
     }
 }
 
@@ -271,11 +281,11 @@ keys! {
     pub struct SinkKeys / SinkOptions {
         /// Topics to deliver: exact names, or patterns in which `*` matches any characters.
         #[default = "[\"*\"]"]
-        topics: Topics,
+        topics: TopicPatterns,
         /// Delivers only events that have all of these headers with matching values. In a pattern, `*` matches any
         /// characters. Non-string values are compared in their JSON form.
         #[default = "none (no header filter)"]
-        headers: Headers,
+        headers: HeaderPatterns,
     }
 }
 
@@ -297,7 +307,7 @@ keys! {
         tables: TableNames,
         /// Tables to leave out, and columns as `table.column`. A column of the primary key cannot be excluded.
         #[default = "none"]
-        exclude: Columns,
+        exclude: ExcludedNames,
         /// Column types in the target that replace those of the [type map](replication.md#types).
         #[default = "none"]
         types: ColumnTypes,
@@ -312,7 +322,7 @@ keys! {
 
 keys! {
     /// The keys that may stand at table, target and app level; the nearest wins.
-    pub struct Delivery / DeliveryOptions {
+    pub struct DeliveryKeys / DeliveryOptions {
         /// Delivery order. `key`: events with the same key are delivered in order, and a failure blocks only that key;
         /// events without a key are ordered per topic. `keyed` (sinks only): the same, but events without a key are
         /// not ordered, which suits jobs. `strict`: all events of a topic are delivered in order. `none`: no order is
@@ -324,45 +334,45 @@ keys! {
         /// lanes let several relays share an outbox and let SQL destinations apply batches in parallel.
         #[default = "1"]
         #[scope = Delivery]
-        lanes: Count<1, 256>,
+        lanes: BoundedCount<1, 256>,
         /// Topics delivered in an extra lane, so that other events cannot delay them: exact names, or patterns in which
         /// `*` matches any characters. A key's priority events are not ordered relative to its other events. A change
         /// is refused while a failed or paused event blocks others.
         #[default = "none"]
         #[scope = Delivery]
-        priority: Topics,
+        priority: TopicPatterns,
         /// Maximum number of concurrent deliveries per lane. A key is never split across concurrent deliveries.
         #[default = "1"]
         #[scope = Delivery]
-        concurrency: Count<1, 1_024>,
+        concurrency: BoundedCount<1, 1_024>,
         /// Maximum number of events per batch. PostgreSQL receives up to four batches in a row, each in its own
         /// transaction.
         #[default = "500"]
         #[scope = Delivery]
-        batch_size: Count<1, 100_000>,
+        batch_size: BoundedCount<1, 100_000>,
         /// Maximum size of a batch. A larger event is sent alone.
         #[default = "\"4MiB\""]
         #[scope = Delivery]
-        max_batch_bytes: Bytes,
+        max_batch_bytes: ByteSize,
         /// Maximum size, per lane, of the events read from the log but not yet settled. Must be at least
         /// `max_batch_bytes`.
         #[default = "\"16MiB\""]
         #[scope = Delivery]
-        max_in_flight_bytes: Bytes,
+        max_in_flight_bytes: ByteSize,
         /// Maximum number of events per second that one relay sends to the destination, across all lanes. After an idle
         /// period, a burst of up to this many events is allowed.
         #[default = "none (unlimited)"]
         #[scope = Delivery]
-        rate_limit: Count<1, 1_000_000>,
+        rate_limit: BoundedCount<1, 1_000_000>,
         /// Number of attempts before a rejected event becomes a dead letter. Same as `retry.max_attempts`.
         #[default = "10"]
         #[scope = Delivery]
-        max_attempts: Limit,
+        max_attempts: CountOrNever,
         /// Retries within 2, 4, 8 … minutes, up to this many minutes. Shorthand for `retry = { first = "2m", factor = 2,
         /// cap = "…m" }`.
         #[default = "64 with `db_dir`; otherwise `retry` applies"]
         #[scope = Delivery]
-        backoff_cap_minutes: Count<1, 525_600>,
+        backoff_cap_minutes: BoundedCount<1, 525_600>,
         /// What happens to a key's later events when one becomes a dead letter: `continue` delivers them; `hold` blocks
         /// them until an operator releases the key.
         #[default = "\"continue\""]
@@ -372,44 +382,44 @@ keys! {
         /// Delivery continues and nothing is deleted.
         #[default = "\"never\""]
         #[scope = Delivery]
-        max_dead: Limit,
+        max_dead: CountOrNever,
         /// Where a new destination starts in the log: at the oldest event (`earliest`), at the next event (`now`), or
         /// at the first event written at or after a given time. `continue` is `earliest`, except that a sink
         /// [skips what another one has settled](../operate/changing-the-configuration.md#move-a-topic) of a topic that it takes over.
         #[default = "\"earliest\""]
         #[scope = Delivery]
-        start: Start,
+        start: StartSetting,
         /// How long an unresponsive relay keeps its lanes before another relay can take them over.
         #[default = "\"15s\""]
         #[scope = Delivery]
-        lease: Time<1_000>,
+        lease: DurationMs<1_000>,
         /// Maximum duration of one delivery. After it the destination counts as unavailable; a handler call counts as failed.
         #[default = "\"30s\""]
         #[scope = Delivery]
-        timeout: Time<1>,
+        timeout: DurationMs<1>,
         /// Maximum time an event may be pending for this destination before `/ready` fails.
         #[default = "`--freshness`, then `admin.freshness`, then \"5m\""]
         #[scope = Delivery]
-        freshness: Time<1>,
+        freshness: DurationMs<1>,
         /// Pause between reads of a busy outbox. A longer pause makes larger batches and reduces contention with
         /// producers. The first event after an idle period is sent immediately. `0` disables the pause, as does setting
         /// `max_pending`. With `table_max_wait`, this sets how often the relay checks whether the batch is full.
         #[default = "none beyond the relay's own delay of at most 10 ms"]
         #[scope = Delivery]
-        flush_interval: Time<0>,
+        flush_interval: DurationMs<0>,
         /// Number of pending events in a topic that triggers delivery before `table_max_wait` expires.
         #[default = "none (no wait); 15 if `table_max_wait` is set"]
         #[scope = Delivery]
-        table_flush_threshold: Count<1, 1_000_000_000>,
+        table_flush_threshold: BoundedCount<1, 1_000_000_000>,
         /// Maximum time an event waits for a batch to reach `table_flush_threshold` events.
         #[default = "none (no wait); 6 s if `table_flush_threshold` is set"]
         #[scope = Delivery]
-        table_max_wait: Time<0>,
+        table_max_wait: DurationMs<0>,
         /// Maximum number of undelivered events in an outbox file. At the limit, the producer's INSERT fails with an
         /// "outbox is full" error.
         #[default = "\"never\""]
         #[scope = File]
-        max_pending: Limit,
+        max_pending: CountOrNever,
         /// Syncs events to disk before delivering them, so that a power failure cannot roll back an event that was
         /// already sent.
         #[default = "true"]
@@ -418,21 +428,21 @@ keys! {
         /// How long events are kept after the last destination has settled them.
         #[default = "\"0s\""]
         #[scope = File]
-        retain: KeepFor,
+        retain: RetentionPeriod,
         /// Number of delivered events kept in the log regardless of age.
         #[default = "0"]
         #[scope = File]
-        retain_rows: Count<0, { i64::MAX }>,
+        retain_rows: BoundedCount<0, { i64::MAX }>,
         /// Number of days to keep delivery receipts; 0 disables them. A receipt records a range of events, their count,
         /// the delivery time and a digest that `litepost verify` checks against the log.
         #[default = "30"]
         #[scope = File]
-        retain_log_days: Count<0, 36_500>,
+        retain_log_days: BoundedCount<0, 36_500>,
         /// Number of settled events that triggers pruning of delivered events. Pruning also runs every two seconds
         /// during delivery and every ten seconds when idle.
         #[default = "10000"]
         #[scope = File]
-        cleanup_every: Count<1, 1_000_000_000>,
+        cleanup_every: BoundedCount<1, 1_000_000_000>,
         /// How a SQL destination avoids applying a statement twice. `ledger`: records progress in the same transaction,
         /// so any SQL is applied exactly once. `outbox_seq`: also stores the event's sequence number in each inserted
         /// row ([details](../switch-to-litepost/outbox-seq.md)). `none`: sends statements unchanged, at least once.
@@ -460,19 +470,19 @@ keys! {
         /// maximum.
         #[default = "\"5s\""]
         #[scope = Delivery]
-        first: Time<1>,
+        first: DurationMs<1>,
         /// Multiplier applied to the maximum retry delay after each attempt.
         #[default = "2"]
         #[scope = Delivery]
-        factor: Factor,
+        factor: BackoffFactor,
         /// Upper limit for the delay between attempts.
         #[default = "\"10m\""]
         #[scope = Delivery]
-        cap: Time<1>,
+        cap: DurationMs<1>,
         /// Number of attempts before a rejected event becomes a dead letter.
         #[default = "10"]
         #[scope = Delivery]
-        max_attempts: Limit,
+        max_attempts: CountOrNever,
         /// Time after its first rejection at which an event becomes a dead letter, regardless of the number of
         /// attempts.
         #[default = "\"never\""]

@@ -5,14 +5,14 @@
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
-use super::admin::{self, Admin};
+use super::admin::{self, AdminConfig};
 use super::files::OutboxFile;
-use super::interpolate::{Resolver, mask};
-use super::problem::{ConfigError, FINDINGS_MAX, Problem, Severity, Source, folder_of};
-use super::reader::{self, Node};
+use super::interpolate::{VariableResolver, mask};
+use super::problem::{ConfigError, ConfigProblem, ConfigSource, FINDINGS_MAX, Severity, folder_of};
+use super::reader::{self, TomlNode};
 use super::resolve::{self, App};
-use super::values::{Bytes, Kind as _, show_bytes};
-use super::variables::Variables;
+use super::values::{ByteSize, ValueKind as _, show_bytes};
+use super::variables::VariableSources;
 use super::{masked, spec};
 
 /// The names that are looked for, in this order.
@@ -26,20 +26,20 @@ const BYTES_MAX_VARIABLE: &str = "LITEPOST_MAX_CONFIG_BYTES";
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The file and its text.
-    pub source: Source,
+    pub source: ConfigSource,
     /// The folder that its relative paths start from.
     pub folder: PathBuf,
     /// Where operators look.
-    pub admin: Admin,
+    pub admin: AdminConfig,
     /// The applications.
     pub apps: Vec<App>,
     /// What is probably not meant.
-    pub warnings: Vec<Problem>,
+    pub warnings: Vec<ConfigProblem>,
 }
 
 /// How much of a configuration is needed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Purpose {
+pub enum LoadPurpose {
     /// To deliver: every variable must resolve, every destination must be possible.
     #[default]
     Deliver,
@@ -60,7 +60,7 @@ impl Config {
     /// Loads a file with the variables of this process, `.env` beside the file, and Doppler.
     ///
     /// ```
-    /// use litepost_relay::config::{AppBuilder, AppOptions as _, Config, ConfigBuilder, Purpose, TargetBuilder};
+    /// use litepost_relay::config::{AppBuilder, AppOptions as _, Config, ConfigBuilder, LoadPurpose, TargetBuilder};
     ///
     /// # let folder = tempfile::tempdir()?;
     /// let path = folder.path().join("litepost.toml");
@@ -72,7 +72,7 @@ impl Config {
     ///      type = 'file'\n\
     ///      connection = { path = 'events.jsonl' }\n",
     /// )?;
-    /// let loaded = Config::load(&path, Purpose::Deliver)?;
+    /// let loaded = Config::load(&path, LoadPurpose::Deliver)?;
     ///
     /// // The same in code: what is a table in the file is a builder, what is a key is a method of its name.
     /// let audit = TargetBuilder::new("audit", "file").connection("path", "events.jsonl");
@@ -84,24 +84,24 @@ impl Config {
     /// assert_eq!(*relay.sources[0].destinations[0].name, *"shop.audit");
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    pub fn load(path: &Path, purpose: Purpose) -> Result<Self, ConfigError> {
-        Self::load_with(path, Variables::from_process(), purpose)
+    pub fn load(path: &Path, purpose: LoadPurpose) -> Result<Self, ConfigError> {
+        Self::load_with(path, VariableSources::from_process(), purpose)
     }
 
     /// As [`Config::load`], with other variables.
-    pub fn load_with(path: &Path, mut variables: Variables, purpose: Purpose) -> Result<Self, ConfigError> {
+    pub fn load_with(path: &Path, mut variables: VariableSources, purpose: LoadPurpose) -> Result<Self, ConfigError> {
         let text = read_file(path, &variables)?;
         let folder = folder_of(path);
         variables.read_dotenv(&folder)?;
-        if purpose == Purpose::Deliver {
+        if purpose == LoadPurpose::Deliver {
             variables.read_doppler()?;
         }
-        let source = Source { path: Some(path.to_path_buf()), text };
+        let source = ConfigSource { path: Some(path.to_path_buf()), text };
         let mut problems = Vec::new();
-        let mut resolver = Resolver {
+        let mut resolver = VariableResolver {
             variables: &mut variables,
             folder: &folder,
-            skip_connections: purpose == Purpose::Look,
+            skip_connections: purpose == LoadPurpose::Look,
             masks: Vec::new(),
         };
         let root = reader::parse(&source.text, &mut resolver, &mut problems);
@@ -112,7 +112,15 @@ impl Config {
     /// A configuration built in code.
     pub(crate) fn from_table(table: toml::Table, folder: &Path) -> Result<Self, ConfigError> {
         let root = reader::from_toml(&toml::Value::Table(table));
-        finish(Source::default(), folder.to_path_buf(), &root, &[], &Variables::default(), Purpose::Deliver, Vec::new())
+        finish(
+            ConfigSource::default(),
+            folder.to_path_buf(),
+            &root,
+            &[],
+            &VariableSources::default(),
+            LoadPurpose::Deliver,
+            Vec::new(),
+        )
     }
 
     /// Every outbox file, with what is delivered from it.
@@ -130,12 +138,13 @@ impl Config {
     }
 }
 
-fn read_file(path: &Path, variables: &Variables) -> Result<String, ConfigError> {
+fn read_file(path: &Path, variables: &VariableSources) -> Result<String, ConfigError> {
     let fault = |error: std::io::Error| ConfigError::Read { path: path.to_path_buf(), error };
     let limit = match variables.get(BYTES_MAX_VARIABLE).filter(|text| !text.is_empty()) {
-        Some(text) => Bytes::read(&reader::from_toml(&toml::Value::String(text)))
-            .map_err(|_| fault(std::io::Error::other(format!("{BYTES_MAX_VARIABLE} must be {}", Bytes::describe()))))?,
-        None => Bytes(BYTES_MAX),
+        Some(text) => ByteSize::read(&reader::from_toml(&toml::Value::String(text))).map_err(|_| {
+            fault(std::io::Error::other(format!("{BYTES_MAX_VARIABLE} must be {}", ByteSize::describe())))
+        })?,
+        None => ByteSize(BYTES_MAX),
     };
     let (limit, mut bytes) = (limit.0.unsigned_abs(), Vec::new());
     // A device has no size and no end.
@@ -153,20 +162,20 @@ fn read_file(path: &Path, variables: &Variables) -> Result<String, ConfigError> 
 }
 
 fn finish(
-    source: Source,
+    source: ConfigSource,
     folder: PathBuf,
-    root: &Node,
+    root: &TomlNode,
     masks: &[(String, String)],
-    variables: &Variables,
-    purpose: Purpose,
-    mut problems: Vec<Problem>,
+    variables: &VariableSources,
+    purpose: LoadPurpose,
+    mut problems: Vec<ConfigProblem>,
 ) -> Result<Config, ConfigError> {
     let syntax_errors = !problems.is_empty() && problems.iter().any(|problem| problem.key.is_empty());
     let specs = spec::read(root, &mut problems);
     let table = root.entries().unwrap_or_default().iter().find(|entry| entry.key == "admin");
     let admin = table.map(|entry| match purpose {
-        Purpose::Deliver => admin::read(entry, &mut problems),
-        Purpose::Look => admin::read_freshness(entry),
+        LoadPurpose::Deliver => admin::read(entry, &mut problems),
+        LoadPurpose::Look => admin::read_freshness(entry),
     });
     if syntax_errors {
         // What the parser has made up in place of a broken value has no place in the file.
@@ -180,14 +189,14 @@ fn finish(
     } else {
         if specs.is_empty() && problems.is_empty() {
             problems.push(
-                Problem::error("app", "there is no app")
+                ConfigProblem::error("app", "there is no app")
                     .hint("add [app.NAME] with database = \"…\", and a destination such as [app.NAME.sink.S]"),
             );
         }
         if admin.as_ref().is_none_or(|admin| admin.freshness_ms.is_none()) {
             problems.extend(specs.iter().flat_map(super::traps::long_timeouts));
         }
-        resolve::resolve(specs, &folder, masks, &variables.additions(), purpose == Purpose::Look, &mut problems)
+        resolve::resolve(specs, &folder, masks, &variables.additions(), purpose == LoadPurpose::Look, &mut problems)
     };
     problems.sort_by_key(|problem| problem.span.as_ref().map_or(usize::MAX, |span| span.start));
     few(&mut problems);
@@ -203,13 +212,16 @@ fn finish(
 }
 
 /// Keeps the first findings, errors before warnings, and says how many there are beside them.
-fn few(problems: &mut Vec<Problem>) {
+fn few(problems: &mut Vec<ConfigProblem>) {
     let more = problems.len().saturating_sub(FINDINGS_MAX);
     if more > 0 {
         problems.sort_by_key(|problem| problem.severity);
         problems.truncate(FINDINGS_MAX);
         // A warning when all of them are.
         let severity = problems.first().map_or(Severity::Warning, |first| first.severity);
-        problems.push(Problem { severity, ..Problem::error("", format!("{more} more findings are not shown")) });
+        problems.push(ConfigProblem {
+            severity,
+            ..ConfigProblem::error("", format!("{more} more findings are not shown"))
+        });
     }
 }

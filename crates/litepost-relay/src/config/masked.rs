@@ -7,8 +7,8 @@
 use toml::de::{DeTable, DeValue};
 use toml::{Table, Value};
 
-use super::problem::{Source, Span};
-use super::reader::{self, Entry};
+use super::problem::{ConfigSource, Span};
+use super::reader::{self, TomlEntry};
 use super::secrets::{REFERENCES, is_secret};
 
 const HIDDEN: &str = "***";
@@ -52,7 +52,7 @@ fn hide(value: &mut Value) {
     }
 }
 
-impl Source {
+impl ConfigSource {
     /// The text with every secret that stands in it replaced by as many `*`: places in it stay where they are. What is
     /// written `${…}` stays as it is; what a terminal would obey is a question mark.
     #[must_use]
@@ -164,7 +164,7 @@ fn in_lines(text: &str, broken: bool, spans: &mut Vec<Span>) {
 }
 
 /// The texts of a connection that are secrets and stand in the file by themselves.
-pub(super) fn literals(entries: &[Entry], path: &str, secret: bool, masks: &mut Vec<(String, String)>) {
+pub(super) fn literals(entries: &[TomlEntry], path: &str, secret: bool, masks: &mut Vec<(String, String)>) {
     for entry in entries {
         let path = reader::join(path, &entry.key);
         let below = secret || SECRET_TABLES.iter().any(|name| path.ends_with(&format!(".connection.{name}")));
@@ -175,9 +175,9 @@ pub(super) fn literals(entries: &[Entry], path: &str, secret: bool, masks: &mut 
     }
 }
 
-fn literal_of(node: &reader::Node, path: &str, secret: bool, masks: &mut Vec<(String, String)>) {
+fn literal_of(node: &reader::TomlNode, path: &str, secret: bool, masks: &mut Vec<(String, String)>) {
     match &node.value {
-        reader::Value::Text(text) => {
+        reader::TomlValue::Text(text) => {
             let mut spans = Vec::new();
             if secret {
                 spans.push(0..text.len());
@@ -189,8 +189,8 @@ fn literal_of(node: &reader::Node, path: &str, secret: bool, masks: &mut Vec<(St
             let parts = found.flat_map(|found| [Some(found), found.split_once(':').map(|(_, password)| password)]);
             masks.extend(parts.flatten().map(|found| (found.to_owned(), HIDDEN.to_owned())));
         }
-        reader::Value::Array(items) => items.iter().for_each(|item| literal_of(item, path, secret, masks)),
-        reader::Value::Table(entries) => literals(entries, path, secret, masks),
+        reader::TomlValue::Array(items) => items.iter().for_each(|item| literal_of(item, path, secret, masks)),
+        reader::TomlValue::Table(entries) => literals(entries, path, secret, masks),
         _ => {}
     }
 }
@@ -200,7 +200,7 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::config::{Config, Purpose};
+    use crate::config::{Config, LoadPurpose};
 
     const TEXT: &str = r#"
 # the password is hunter2
@@ -223,14 +223,14 @@ signing_secrets = ["hunter2", "file:hook.key"]
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("litepost.toml");
         std::fs::write(&path, TEXT).unwrap();
-        let shown = Config::load(Path::new(&path), Purpose::Look).unwrap().masked();
+        let shown = Config::load(Path::new(&path), LoadPurpose::Look).unwrap().masked();
         assert!(!shown.contains("hunter2") && !shown.contains("example.org"), "{shown}");
         assert!(shown.contains("database = \"shop.db\"") && shown.contains("url = \"***\""), "{shown}");
         assert!(shown.contains("listen = \"127.0.0.1:1\"") && shown.contains("token = \"***\""), "{shown}");
     }
 
     fn shown(text: &str) -> String {
-        Source { path: None, text: text.to_owned() }.shown()
+        ConfigSource { path: None, text: text.to_owned() }.shown()
     }
 
     #[test]

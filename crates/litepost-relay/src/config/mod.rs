@@ -49,8 +49,8 @@ pub use litepost_engine::extra::OnCopy;
 #[doc(hidden)]
 pub use litepost_engine::extra::SuccessionPolicy;
 
-pub use admin::Admin;
-pub use admin_values::{Address, HeartbeatUrl, Token};
+pub use admin::AdminConfig;
+pub use admin_values::{AdminToken, HeartbeatUrl, ListenAddress};
 pub use build::{AdminBuilder, AppBuilder, ConfigBuilder, ReplicaBuilder, RetryBuilder, TableBuilder, TargetBuilder};
 pub use files::OutboxFile;
 pub use keys::{
@@ -59,23 +59,29 @@ pub use keys::{
     ReplicaOptions, RetryOptions, ServerOptions, SetKey, SinkOptions, SourceOptions, UnroutedOptions,
 };
 pub use litepost::location::{database_path, is_pattern};
-pub use load::{Config, FILE_NAMES, Purpose};
-pub use policy::{FilePolicy, Pace, Policy};
+pub use load::{Config, FILE_NAMES, LoadPurpose};
+pub use policy::{BatchingPolicy, DeliveryPolicy, FilePolicy};
 #[doc(hidden)]
 pub use preview::preview;
-pub use problem::{ConfigError, Problem, Severity, Source, Span, one_line};
+pub use problem::{ConfigError, ConfigProblem, ConfigSource, Severity, Span, one_line};
 pub use reference::reference;
-pub use replica::{Replica, replica_types};
-pub use resolve::{App, Destination, Outbox, Table};
+pub use replica::{ConfiguredReplica, replica_types};
+pub use resolve::{App, AppOutbox, ConfiguredTable, Destination};
 pub use schema::json_schema;
 pub use spec::table_name;
 pub use values::{InjectOutboxSeq, parse_duration};
-pub use variables::Variables;
-pub use words::{Dedupe, Start};
+pub use variables::VariableSources;
+pub use words::{Dedupe, StartSetting};
 
 // Names from earlier releases.
 #[doc(hidden)]
 pub use self::SuccessionPolicy as Succession;
+#[doc(no_inline)]
+pub use self::{
+    AdminConfig as Admin, AdminToken as Token, AppOutbox as Outbox, BatchingPolicy as Pace, ConfigProblem as Problem,
+    ConfigSource as Source, ConfiguredReplica as Replica, ConfiguredTable as Table, DeliveryPolicy as Policy,
+    ListenAddress as Address, LoadPurpose as Purpose, StartSetting as Start, VariableSources as Variables,
+};
 
 #[cfg(test)]
 mod inheritance;

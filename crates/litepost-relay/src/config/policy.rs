@@ -7,15 +7,18 @@ use litepost::lanes::RetentionPolicy;
 use litepost_core::pipeline::OnDead;
 use litepost_core::{LaneAssignment, Ordering, RetryPolicy, TopicFilter};
 
-use super::keys::{Delivery, Given, RetryKeys};
-use super::problem::Problem;
-use super::spec::Level;
-use super::values::{Count, Factor, InjectOutboxSeq, KeepFor, Limit, Time, TimeOrNever, show_bytes, show_duration};
-use super::words::{Dedupe, Start};
+use super::keys::{ConfiguredValue, DeliveryKeys, RetryKeys};
+use super::problem::ConfigProblem;
+use super::spec::InheritableKeys;
+use super::values::{
+    BackoffFactor, BoundedCount, CountOrNever, DurationMs, InjectOutboxSeq, RetentionPeriod, TimeOrNever, show_bytes,
+    show_duration,
+};
+use super::words::{Dedupe, StartSetting};
 
-/// Everything that holds for delivery to one destination.
+/// The effective delivery settings of one destination.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Policy {
+pub struct DeliveryPolicy {
     /// What order is kept.
     pub ordering: Ordering,
     /// How many lanes the keys are split into, beside the one of `priority`.
@@ -37,7 +40,7 @@ pub struct Policy {
     /// Dead letters of a file beyond which an alarm is raised; `None` for no limit.
     pub max_dead: Option<i64>,
     /// Where a new destination begins.
-    pub start: Start,
+    pub start: StartSetting,
     /// How long a dead relay keeps its lanes, milliseconds.
     pub lease_ms: i64,
     /// How long one delivery may take, milliseconds.
@@ -45,14 +48,14 @@ pub struct Policy {
     /// How long an event may wait before `/ready` says no, milliseconds; `None` for what holds for all destinations.
     pub freshness_ms: Option<i64>,
     /// How often the log is looked at, and whether an event waits for company.
-    pub pace: Pace,
+    pub pace: BatchingPolicy,
     /// Most events per second; `None` for no limit.
     pub rate_limit: Option<u32>,
 }
 
-/// sqloutbox's pace: events wait for others to share their delivery.
+/// How long events wait to share a delivery, as in sqloutbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Pace {
+pub struct BatchingPolicy {
     /// From one look at a busy outbox to the next, milliseconds.
     pub rest_ms: i64,
     /// Events a second from which on it is a busy one.
@@ -85,7 +88,7 @@ pub struct FilePolicy {
 }
 
 /// What nobody has said.
-fn or<T: Copy, U>(given: Option<&Given<T>>, default: U, take: impl Fn(T) -> U) -> U {
+fn or<T: Copy, U>(given: Option<&ConfiguredValue<T>>, default: U, take: impl Fn(T) -> U) -> U {
     given.map_or(default, |given| take(given.value))
 }
 
@@ -93,26 +96,26 @@ fn size(number: i64) -> usize {
     usize::try_from(number).unwrap_or(usize::MAX)
 }
 
-impl Policy {
+impl DeliveryPolicy {
     /// What holds for `keys` and `retry`, both inherited already.
-    pub(crate) fn of(keys: &Delivery, retry: &RetryKeys, minutes: bool) -> Self {
+    pub(crate) fn of(keys: &DeliveryKeys, retry: &RetryKeys, minutes: bool) -> Self {
         Self {
             ordering: or(keys.ordering.as_ref(), Ordering::Key, |v| v),
-            lanes: or(keys.lanes.as_ref(), 1, |Count(n)| u32::try_from(n).unwrap_or(1)),
+            lanes: or(keys.lanes.as_ref(), 1, |BoundedCount(n)| u32::try_from(n).unwrap_or(1)),
             priority: keys.priority.as_ref().map_or_else(Vec::new, |given| given.value.0.clone()),
-            concurrency: or(keys.concurrency.as_ref(), 1, |Count(n)| size(n)),
-            batch_size: or(keys.batch_size.as_ref(), 500, |Count(n)| size(n)),
+            concurrency: or(keys.concurrency.as_ref(), 1, |BoundedCount(n)| size(n)),
+            batch_size: or(keys.batch_size.as_ref(), 500, |BoundedCount(n)| size(n)),
             max_batch_bytes: or(keys.max_batch_bytes.as_ref(), 4 << 20, |v| size(v.0)),
             max_in_flight_bytes: or(keys.max_in_flight_bytes.as_ref(), 16 << 20, |v| size(v.0)),
             retry: retry_policy(retry, minutes),
             on_dead: or(keys.on_dead.as_ref(), OnDead::Continue, |v| v),
-            max_dead: or(keys.max_dead.as_ref(), None, |Limit(n)| n),
-            start: or(keys.start.as_ref(), Start::Earliest, |v| v),
-            lease_ms: or(keys.lease.as_ref(), 15_000, |Time(ms)| ms),
-            timeout_ms: or(keys.timeout.as_ref(), 30_000, |Time(ms)| ms),
-            freshness_ms: or(keys.freshness.as_ref(), None, |Time(ms)| Some(ms)),
+            max_dead: or(keys.max_dead.as_ref(), None, |CountOrNever(n)| n),
+            start: or(keys.start.as_ref(), StartSetting::Earliest, |v| v),
+            lease_ms: or(keys.lease.as_ref(), 15_000, |DurationMs(ms)| ms),
+            timeout_ms: or(keys.timeout.as_ref(), 30_000, |DurationMs(ms)| ms),
+            freshness_ms: or(keys.freshness.as_ref(), None, |DurationMs(ms)| Some(ms)),
             pace: pace(keys),
-            rate_limit: or(keys.rate_limit.as_ref(), None, |Count(n)| u32::try_from(n).ok()),
+            rate_limit: or(keys.rate_limit.as_ref(), None, |BoundedCount(n)| u32::try_from(n).ok()),
         }
     }
 
@@ -126,30 +129,30 @@ impl Policy {
     }
 }
 
-fn pace(keys: &Delivery) -> Pace {
+fn pace(keys: &DeliveryKeys) -> BatchingPolicy {
     let (interval, threshold, wait) = (&keys.flush_interval, &keys.table_flush_threshold, &keys.table_max_wait);
     if interval.is_none() && threshold.is_none() && wait.is_none() {
-        return Pace { rest_ms: 0, rest_from: 0, interval_ms: 0, threshold: 1, max_wait_ms: 0 };
+        return BatchingPolicy { rest_ms: 0, rest_from: 0, interval_ms: 0, threshold: 1, max_wait_ms: 0 };
     }
     // sqloutbox's own defaults complete what is given. An interval alone has no event wait for
     // company: it has the relay rest between two looks.
     let waits = threshold.is_some() || wait.is_some();
-    Pace {
-        rest_ms: if waits { 0 } else { or(interval.as_ref(), 0, |Time(ms)| ms) },
+    BatchingPolicy {
+        rest_ms: if waits { 0 } else { or(interval.as_ref(), 0, |DurationMs(ms)| ms) },
         rest_from: 0,
-        interval_ms: or(interval.as_ref(), 1_000, |Time(ms)| ms),
-        threshold: or(threshold.as_ref(), if waits { 15 } else { 1 }, |Count(n)| n),
-        max_wait_ms: or(wait.as_ref(), if waits { 6_000 } else { 0 }, |Time(ms)| ms),
+        interval_ms: or(interval.as_ref(), 1_000, |DurationMs(ms)| ms),
+        threshold: or(threshold.as_ref(), if waits { 15 } else { 1 }, |BoundedCount(n)| n),
+        max_wait_ms: or(wait.as_ref(), if waits { 6_000 } else { 0 }, |DurationMs(ms)| ms),
     }
 }
 
 fn retry_policy(keys: &RetryKeys, minutes: bool) -> RetryPolicy {
     let default = if minutes { RetryPolicy::sqloutbox(64, Some(10)) } else { RetryPolicy::default() };
     RetryPolicy {
-        first_ms: or(keys.first.as_ref(), default.first_ms, |Time(ms)| ms),
-        factor: or(keys.factor.as_ref(), default.factor, |Factor(f)| f),
-        cap_ms: or(keys.cap.as_ref(), default.cap_ms, |Time(ms)| ms),
-        max_attempts: or(keys.max_attempts.as_ref(), default.max_attempts, |Limit(n)| {
+        first_ms: or(keys.first.as_ref(), default.first_ms, |DurationMs(ms)| ms),
+        factor: or(keys.factor.as_ref(), default.factor, |BackoffFactor(f)| f),
+        cap_ms: or(keys.cap.as_ref(), default.cap_ms, |DurationMs(ms)| ms),
+        max_attempts: or(keys.max_attempts.as_ref(), default.max_attempts, |CountOrNever(n)| {
             n.map(|n| u32::try_from(n).unwrap_or(u32::MAX))
         }),
         max_age_ms: or(keys.max_age.as_ref(), default.max_age_ms, |TimeOrNever(ms)| ms),
@@ -158,15 +161,15 @@ fn retry_policy(keys: &RetryKeys, minutes: bool) -> RetryPolicy {
 
 impl FilePolicy {
     /// What holds for `keys`, inherited already.
-    pub(crate) fn of(keys: &Delivery) -> Self {
+    pub(crate) fn of(keys: &DeliveryKeys) -> Self {
         Self {
-            max_pending: or(keys.max_pending.as_ref(), None, |Limit(n)| n),
-            unlimited: or(keys.max_pending.as_ref(), false, |Limit(n)| n.is_none()),
+            max_pending: or(keys.max_pending.as_ref(), None, |CountOrNever(n)| n),
+            unlimited: or(keys.max_pending.as_ref(), false, |CountOrNever(n)| n.is_none()),
             durable_reads: or(keys.durable_reads.as_ref(), true, |v| v),
-            retain_ms: or(keys.retain.as_ref(), Some(0), |KeepFor(ms)| ms),
-            retain_rows: or(keys.retain_rows.as_ref(), 0, |Count(n)| n),
-            retain_log_days: or(keys.retain_log_days.as_ref(), 30, |Count(n)| n),
-            cleanup_every: or(keys.cleanup_every.as_ref(), 10_000, |Count(n)| n),
+            retain_ms: or(keys.retain.as_ref(), Some(0), |RetentionPeriod(ms)| ms),
+            retain_rows: or(keys.retain_rows.as_ref(), 0, |BoundedCount(n)| n),
+            retain_log_days: or(keys.retain_log_days.as_ref(), 30, |BoundedCount(n)| n),
+            cleanup_every: or(keys.cleanup_every.as_ref(), 10_000, |BoundedCount(n)| n),
         }
     }
 
@@ -187,7 +190,7 @@ const FOR_EVER_MS: i64 = 100 * 365 * 86_400_000;
 
 /// How `table` is deduplicated: the nearest level that says anything; within one level `dedupe` and
 /// `inject_outbox_seq` agree (see [`normalise`]).
-pub(crate) fn dedupe(table: &str, levels: &[&Delivery]) -> Option<Dedupe> {
+pub(crate) fn dedupe(table: &str, levels: &[&DeliveryKeys]) -> Option<Dedupe> {
     levels.iter().find_map(|keys| match (&keys.inject_outbox_seq, &keys.dedupe) {
         (Some(inject), _) if inject.value.covers(table) => Some(Dedupe::OutboxSeq),
         // False says that the SQL is sent as it is, and the ledger does that.
@@ -199,8 +202,8 @@ pub(crate) fn dedupe(table: &str, levels: &[&Delivery]) -> Option<Dedupe> {
 
 /// Turns a level's second spellings (`max_attempts`, `backoff_cap_minutes`) into its `retry` keys, and reports what
 /// contradicts itself within the level.
-pub(crate) fn normalise(level: &mut Level, problems: &mut Vec<Problem>) {
-    let Level { delivery, retry, .. } = level;
+pub(crate) fn normalise(level: &mut InheritableKeys, problems: &mut Vec<ConfigProblem>) {
+    let InheritableKeys { delivery, retry, .. } = level;
     if let Some(short) = &delivery.max_attempts {
         match &retry.max_attempts {
             Some(long) => twice(short, long, problems),
@@ -215,7 +218,7 @@ pub(crate) fn normalise(level: &mut Level, problems: &mut Vec<Problem>) {
         ];
         if let Some((key, span)) = given.into_iter().flatten().next() {
             problems.push(
-                Problem::error(key, format!("{key} and {} both set the retry schedule", minutes.key))
+                ConfigProblem::error(key, format!("{key} and {} both set the retry schedule", minutes.key))
                     .at(span.clone())
                     .label("this one")
                     .also(minutes.span.clone(), "and this one")
@@ -225,10 +228,18 @@ pub(crate) fn normalise(level: &mut Level, problems: &mut Vec<Problem>) {
                     ),
             );
         } else {
-            let at = |value: i64| Given { value: Time(value), key: minutes.key.clone(), span: minutes.span.clone() };
+            let at = |value: i64| ConfiguredValue {
+                value: DurationMs(value),
+                key: minutes.key.clone(),
+                span: minutes.span.clone(),
+            };
             retry.first = Some(at(120_000));
             retry.cap = Some(at(minutes.value.0 * 60_000));
-            retry.factor = Some(Given { value: Factor(2.0), key: minutes.key.clone(), span: minutes.span.clone() });
+            retry.factor = Some(ConfiguredValue {
+                value: BackoffFactor(2.0),
+                key: minutes.key.clone(),
+                span: minutes.span.clone(),
+            });
             // A cap below two minutes is a cap on the first wait too.
             if minutes.value.0 < 2 {
                 retry.first = Some(at(minutes.value.0 * 60_000));
@@ -238,7 +249,11 @@ pub(crate) fn normalise(level: &mut Level, problems: &mut Vec<Problem>) {
     contradiction(delivery, problems);
 }
 
-fn twice(short: &Given<Limit>, long: &Given<Limit>, problems: &mut Vec<Problem>) {
+fn twice(
+    short: &ConfiguredValue<CountOrNever>,
+    long: &ConfiguredValue<CountOrNever>,
+    problems: &mut Vec<ConfigProblem>,
+) {
     problems.push(
         short
             .error(format!("{} and {} are the same setting", short.key, long.key))
@@ -248,7 +263,7 @@ fn twice(short: &Given<Limit>, long: &Given<Limit>, problems: &mut Vec<Problem>)
     );
 }
 
-fn contradiction(keys: &Delivery, problems: &mut Vec<Problem>) {
+fn contradiction(keys: &DeliveryKeys, problems: &mut Vec<ConfigProblem>) {
     let (Some(inject), Some(dedupe)) = (&keys.inject_outbox_seq, &keys.dedupe) else { return };
     let wants_column = inject.value != InjectOutboxSeq::All(false);
     let agree = wants_column == (dedupe.value == Dedupe::OutboxSeq);
@@ -264,13 +279,13 @@ fn contradiction(keys: &Delivery, problems: &mut Vec<Problem>) {
 }
 
 /// Values that are legal alone and impossible together.
-pub(crate) fn impossible(keys: &Delivery, retry: &RetryKeys, minutes: bool, problems: &mut Vec<Problem>) {
-    let policy = Policy::of(keys, retry, minutes);
+pub(crate) fn impossible(keys: &DeliveryKeys, retry: &RetryKeys, minutes: bool, problems: &mut Vec<ConfigProblem>) {
+    let policy = DeliveryPolicy::of(keys, retry, minutes);
     if policy.retry.first_ms > policy.retry.cap_ms {
         let place = retry.first.as_ref().or(retry.cap.as_ref());
         let key = place.map_or("retry", |given| given.key.as_str());
         problems.push(
-            Problem::error(
+            ConfigProblem::error(
                 key,
                 format!(
                     "{key}: the first delay ({}) is longer than the cap ({})",

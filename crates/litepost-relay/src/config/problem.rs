@@ -32,9 +32,9 @@ pub enum Severity {
     Warning,
 }
 
-/// One finding.
+/// An error or a warning about the configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Problem {
+pub struct ConfigProblem {
     /// Whether it stops the start.
     pub severity: Severity,
     /// What is wrong; lower case, no full stop.
@@ -51,10 +51,10 @@ pub struct Problem {
     pub hint: Option<String>,
 }
 
-/// Marks a [`Problem::advice`]. Programs build the struct with literals, so it can get no field for that.
+/// Marks a [`ConfigProblem::advice`]. Programs build the struct with literals, so it can get no field for that.
 const ADVICE_LABEL: &str = "valid, but may be a mistake";
 
-impl Problem {
+impl ConfigProblem {
     /// A warning about a setting that may be intended.
     pub(super) fn advice(key: &str, message: String) -> Self {
         Self::warning(key, message).label(ADVICE_LABEL)
@@ -116,20 +116,20 @@ impl Problem {
 
 /// Where a configuration came from, and its text.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub struct Source {
+pub struct ConfigSource {
     /// The file; `None` when it was built in code.
     pub path: Option<PathBuf>,
-    /// Its text as it stands on disk, `${VAR}` unresolved; [`Source::shown`] is for people.
+    /// Its text as it stands on disk, `${VAR}` unresolved; [`ConfigSource::shown`] is for people.
     pub text: String,
 }
 
-impl fmt::Debug for Source {
+impl fmt::Debug for ConfigSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Source").field("path", &self.path).field("bytes", &self.text.len()).finish()
+        f.debug_struct("ConfigSource").field("path", &self.path).field("bytes", &self.text.len()).finish()
     }
 }
 
-impl Source {
+impl ConfigSource {
     /// The file's name for messages.
     #[must_use]
     pub fn name(&self) -> String {
@@ -176,9 +176,9 @@ pub enum ConfigError {
     #[error("{}", listed(source_file, problems))]
     Invalid {
         /// The file and its text.
-        source_file: Source,
+        source_file: ConfigSource,
         /// Everything that was found, warnings included.
-        problems: Vec<Problem>,
+        problems: Vec<ConfigProblem>,
     },
 }
 
@@ -199,7 +199,7 @@ impl ConfigError {
 }
 
 /// The number of errors, and a line for each finding.
-fn listed(source: &Source, problems: &[Problem]) -> String {
+fn listed(source: &ConfigSource, problems: &[ConfigProblem]) -> String {
     let errors = problems.iter().filter(|p| p.severity == Severity::Error).count();
     let head = format!("{}: {}", source.name(), litepost_store::text::agreeing(errors, "error", "errors"));
     problems.iter().fold(head, |text, problem| text + "\n" + &one_line(source, problem))
@@ -207,7 +207,7 @@ fn listed(source: &Source, problems: &[Problem]) -> String {
 
 /// A finding as one line: `litepost.toml:4:1: error: app.shop: …`.
 #[must_use]
-pub fn one_line(source: &Source, problem: &Problem) -> String {
+pub fn one_line(source: &ConfigSource, problem: &ConfigProblem) -> String {
     let place = problem.span.as_ref().map_or_else(String::new, |span| {
         let (line, column) = source.line_column(span.start);
         format!(":{line}:{column}")

@@ -7,30 +7,29 @@ use std::sync::Arc;
 
 use toml::de::{DeTable, DeValue};
 
-use super::interpolate::{Resolver, resolve_text};
-use super::problem::{Problem, Span, quoted};
-use super::secret_source::Reference;
+use super::interpolate::{VariableResolver, resolve_text};
+use super::problem::{ConfigProblem, Span, quoted};
+use super::secret_source::SecretReference;
 
-/// A value and where it stands.
+/// A value and its position in the file.
 #[derive(Clone, Debug)]
-pub(crate) struct Node {
+pub(crate) struct TomlNode {
     /// Where; `None` when the configuration was built in code.
     pub(crate) span: Option<Span>,
     /// What.
-    pub(crate) value: Value,
+    pub(crate) value: TomlValue,
     /// Whether the text came out of a `${…}`: then it is never shown, and may stand for a number or a bool.
     pub(crate) resolved: bool,
     /// How to read the text again, when it came from a file or a command.
-    pub(crate) reference: Option<Arc<Reference>>,
+    pub(crate) reference: Option<Arc<SecretReference>>,
     /// The values that were inserted into the text, each with the reference that it replaced.
     pub(crate) inserted: Vec<(String, String)>,
     /// The text as it is in the file, if it had anything to resolve.
     pub(crate) written: Option<String>,
 }
 
-/// A TOML value.
 #[derive(Clone, Debug)]
-pub(crate) enum Value {
+pub(crate) enum TomlValue {
     /// Text.
     Text(String),
     /// A whole number.
@@ -42,27 +41,26 @@ pub(crate) enum Value {
     /// A date or time, as written.
     Datetime(String),
     /// A list.
-    Array(Vec<Node>),
+    Array(Vec<TomlNode>),
     /// A table, in the order of the file.
-    Table(Vec<Entry>),
+    Table(Vec<TomlEntry>),
 }
 
-/// A key and its value.
 #[derive(Clone, Debug)]
-pub(crate) struct Entry {
+pub(crate) struct TomlEntry {
     /// The key.
     pub(crate) key: String,
     /// Where the key stands.
     pub(crate) key_span: Option<Span>,
     /// The value; `None` when it was reported as unreadable already.
-    pub(crate) node: Option<Node>,
+    pub(crate) node: Option<TomlNode>,
 }
 
-impl Node {
+impl TomlNode {
     /// The entries, when this is a table.
-    pub(crate) fn entries(&self) -> Option<&[Entry]> {
+    pub(crate) fn entries(&self) -> Option<&[TomlEntry]> {
         match &self.value {
-            Value::Table(entries) => Some(entries),
+            TomlValue::Table(entries) => Some(entries),
             _ => None,
         }
     }
@@ -70,26 +68,26 @@ impl Node {
     /// As a plain TOML value, for a sink's `connection`.
     pub(crate) fn to_toml(&self) -> toml::Value {
         match &self.value {
-            Value::Text(text) => toml::Value::String(text.clone()),
-            Value::Integer(number) => toml::Value::Integer(*number),
-            Value::Float(number) => toml::Value::Float(*number),
-            Value::Bool(word) => toml::Value::Boolean(*word),
-            Value::Datetime(text) => {
+            TomlValue::Text(text) => toml::Value::String(text.clone()),
+            TomlValue::Integer(number) => toml::Value::Integer(*number),
+            TomlValue::Float(number) => toml::Value::Float(*number),
+            TomlValue::Bool(word) => toml::Value::Boolean(*word),
+            TomlValue::Datetime(text) => {
                 text.parse().map_or_else(|_| toml::Value::String(text.clone()), toml::Value::Datetime)
             }
-            Value::Array(items) => toml::Value::Array(items.iter().map(Self::to_toml).collect()),
-            Value::Table(entries) => toml::Value::Table(table_of(entries)),
+            TomlValue::Array(items) => toml::Value::Array(items.iter().map(Self::to_toml).collect()),
+            TomlValue::Table(entries) => toml::Value::Table(table_of(entries)),
         }
     }
 }
 
 /// Entries as a plain TOML table.
-pub(crate) fn table_of(entries: &[Entry]) -> toml::Table {
+pub(crate) fn table_of(entries: &[TomlEntry]) -> toml::Table {
     entries.iter().filter_map(|entry| Some((entry.key.clone(), entry.node.as_ref()?.to_toml()))).collect()
 }
 
 /// Parses `text`; every syntax error and every unresolvable `${…}` goes to `problems`.
-pub(crate) fn parse(text: &str, resolver: &mut Resolver<'_>, problems: &mut Vec<Problem>) -> Node {
+pub(crate) fn parse(text: &str, resolver: &mut VariableResolver<'_>, problems: &mut Vec<ConfigProblem>) -> TomlNode {
     let (table, errors) = DeTable::parse_recoverable(text);
     let mut last_duplicate: Option<usize> = None;
     let mut last_line: Option<usize> = None;
@@ -104,7 +102,7 @@ pub(crate) fn parse(text: &str, resolver: &mut Resolver<'_>, problems: &mut Vec<
             last_duplicate = Some(at);
             let key = span.clone().and_then(|span| text.get(span)).unwrap_or_default();
             problems.push(
-                Problem::error("", format!("duplicate key {}", quoted(key)))
+                ConfigProblem::error("", format!("duplicate key {}", quoted(key)))
                     .at(span)
                     .label("already defined")
                     .hint("define each key and table only once"),
@@ -119,17 +117,17 @@ pub(crate) fn parse(text: &str, resolver: &mut Resolver<'_>, problems: &mut Vec<
         last_line = line;
         let is_odd_space = |c: &char| !c.is_ascii() && (c.is_whitespace() || *c == '\u{200b}');
         let space = line.and_then(|line| text.lines().nth(line)?.chars().find(is_odd_space));
-        let problem = Problem::error("", message).at(span).label("not valid TOML");
+        let problem = ConfigProblem::error("", message).at(span).label("not valid TOML");
         problems.push(match space.map(u32::from) {
             Some(code) => problem.hint(format!("the line has the invisible character U+{code:04X}; use a plain space")),
             None => problem,
         });
     }
-    let mut convert = Convert { resolver, problems };
+    let mut convert = TomlConverter { resolver, problems };
     let entries = convert.table(table.get_ref(), "", false);
-    Node {
+    TomlNode {
         span: Some(table.span()),
-        value: Value::Table(entries),
+        value: TomlValue::Table(entries),
         resolved: false,
         reference: None,
         inserted: Vec::new(),
@@ -138,38 +136,38 @@ pub(crate) fn parse(text: &str, resolver: &mut Resolver<'_>, problems: &mut Vec<
 }
 
 /// The same tree from values made in code: nothing to resolve, no places.
-pub(crate) fn from_toml(value: &toml::Value) -> Node {
+pub(crate) fn from_toml(value: &toml::Value) -> TomlNode {
     let value = match value {
-        toml::Value::String(text) => Value::Text(text.clone()),
-        toml::Value::Integer(number) => Value::Integer(*number),
-        toml::Value::Float(number) => Value::Float(*number),
-        toml::Value::Boolean(word) => Value::Bool(*word),
-        toml::Value::Datetime(time) => Value::Datetime(time.to_string()),
-        toml::Value::Array(items) => Value::Array(items.iter().map(from_toml).collect()),
-        toml::Value::Table(table) => Value::Table(
+        toml::Value::String(text) => TomlValue::Text(text.clone()),
+        toml::Value::Integer(number) => TomlValue::Integer(*number),
+        toml::Value::Float(number) => TomlValue::Float(*number),
+        toml::Value::Boolean(word) => TomlValue::Bool(*word),
+        toml::Value::Datetime(time) => TomlValue::Datetime(time.to_string()),
+        toml::Value::Array(items) => TomlValue::Array(items.iter().map(from_toml).collect()),
+        toml::Value::Table(table) => TomlValue::Table(
             table
                 .iter()
-                .map(|(key, value)| Entry { key: key.clone(), key_span: None, node: Some(from_toml(value)) })
+                .map(|(key, value)| TomlEntry { key: key.clone(), key_span: None, node: Some(from_toml(value)) })
                 .collect(),
         ),
     };
-    Node { span: None, value, resolved: false, reference: None, inserted: Vec::new(), written: None }
+    TomlNode { span: None, value, resolved: false, reference: None, inserted: Vec::new(), written: None }
 }
 
-struct Convert<'a, 'r> {
-    resolver: &'a mut Resolver<'r>,
-    problems: &'a mut Vec<Problem>,
+struct TomlConverter<'a, 'r> {
+    resolver: &'a mut VariableResolver<'r>,
+    problems: &'a mut Vec<ConfigProblem>,
 }
 
-impl Convert<'_, '_> {
-    fn table(&mut self, table: &DeTable<'_>, path: &str, connection: bool) -> Vec<Entry> {
-        let mut entries: Vec<Entry> = table
+impl TomlConverter<'_, '_> {
+    fn table(&mut self, table: &DeTable<'_>, path: &str, connection: bool) -> Vec<TomlEntry> {
+        let mut entries: Vec<TomlEntry> = table
             .iter()
             .map(|(key, value)| {
                 let name = key.get_ref().to_string();
                 let path = join(path, &name);
                 let connection = connection || keeps_secrets(&path);
-                Entry {
+                TomlEntry {
                     node: self.value(value.get_ref(), value.span(), &path, connection),
                     key: name,
                     key_span: Some(key.span()),
@@ -180,15 +178,15 @@ impl Convert<'_, '_> {
         entries
     }
 
-    fn value(&mut self, value: &DeValue<'_>, span: Span, path: &str, connection: bool) -> Option<Node> {
+    fn value(&mut self, value: &DeValue<'_>, span: Span, path: &str, connection: bool) -> Option<TomlNode> {
         let (mut resolved, mut reference, first_mask) = (false, None, self.resolver.masks.len());
         let text = value.as_str();
         let value = match value {
             DeValue::String(text) => match resolve_text(text, path, connection, self.resolver) {
                 Ok((value, changed)) => {
                     resolved = changed;
-                    reference = Reference::of(text, path, self.resolver, first_mask);
-                    Value::Text(value)
+                    reference = SecretReference::of(text, path, self.resolver, first_mask);
+                    TomlValue::Text(value)
                 }
                 Err(fault) => {
                     self.problems.push(fault.into_problem(path, span));
@@ -197,17 +195,17 @@ impl Convert<'_, '_> {
             },
             DeValue::Integer(number) => {
                 if let Ok(number) = i64::from_str_radix(number.as_str(), number.radix()) {
-                    Value::Integer(number)
+                    TomlValue::Integer(number)
                 } else {
                     let message = format!("the number at {path:?} does not fit in 64 bits");
-                    self.problems.push(Problem::error(path, message).at(Some(span)).label("too large"));
+                    self.problems.push(ConfigProblem::error(path, message).at(Some(span)).label("too large"));
                     return None;
                 }
             }
-            DeValue::Float(number) => Value::Float(number.as_str().parse().unwrap_or(f64::NAN)),
-            DeValue::Boolean(word) => Value::Bool(*word),
-            DeValue::Datetime(time) => Value::Datetime(time.to_string()),
-            DeValue::Array(items) => Value::Array(
+            DeValue::Float(number) => TomlValue::Float(number.as_str().parse().unwrap_or(f64::NAN)),
+            DeValue::Boolean(word) => TomlValue::Bool(*word),
+            DeValue::Datetime(time) => TomlValue::Datetime(time.to_string()),
+            DeValue::Array(items) => TomlValue::Array(
                 items
                     .iter()
                     .enumerate()
@@ -216,10 +214,10 @@ impl Convert<'_, '_> {
                     })
                     .collect(),
             ),
-            DeValue::Table(table) => Value::Table(self.table(table, path, connection)),
+            DeValue::Table(table) => TomlValue::Table(self.table(table, path, connection)),
         };
         let inserted = if resolved { self.resolver.masks[first_mask..].to_vec() } else { Vec::new() };
-        Some(Node {
+        Some(TomlNode {
             span: Some(span),
             value,
             resolved,

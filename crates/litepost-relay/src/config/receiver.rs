@@ -8,9 +8,9 @@ use std::sync::Arc;
 use litepost_engine::extra::{ExtraSettings, SuccessionPolicy};
 use serde_json::{Value as Json, json};
 
-use super::reader::{Node, Value};
+use super::reader::{TomlNode, TomlValue};
 use super::spec::{AppSpec, TargetSpec};
-use super::words::Start;
+use super::words::StartSetting;
 use crate::sink::{SinkFactory, SinkType};
 
 /// The keys of `connection` that say where events go.
@@ -52,9 +52,9 @@ pub(super) fn attach(
         Some(level) => (level.delivery.start.as_ref().map(|given| given.value), None),
     };
     let start = start.map(|start| match start {
-        Start::Earliest => json!("earliest"),
-        Start::Now => json!("now"),
-        Start::At(time) => json!(time),
+        StartSetting::Earliest => json!("earliest"),
+        StartSetting::Now => json!("now"),
+        StartSetting::At(time) => json!(time),
     });
     let value = |key: &str| target.connection.iter().find(|entry| entry.key == key)?.node.as_ref().map(as_written);
     let address: Vec<Json> = ADDRESS.iter().filter_map(|key| Some(json!([key, value(key)?]))).collect();
@@ -67,14 +67,14 @@ pub(super) fn attach(
     (ExtraSettings::attach(factory, |extra| (extra.receiver, extra.succession) = (Some(hash), succession)), fingerprint)
 }
 
-fn as_written(node: &Node) -> Json {
+fn as_written(node: &TomlNode) -> Json {
     match &node.value {
-        Value::Text(text) => without_credentials(node.written.as_ref().unwrap_or(text)).into(),
-        Value::Array(items) => items.iter().map(as_written).collect(),
+        TomlValue::Text(text) => without_credentials(node.written.as_ref().unwrap_or(text)).into(),
+        TomlValue::Array(items) => items.iter().map(as_written).collect(),
         // An entry of a webhook's `requests`.
-        Value::Table(entries) => {
+        TomlValue::Table(entries) => {
             let path = entries.iter().find(|entry| entry.key == "path").and_then(|entry| entry.node.as_ref());
-            let Some(Node { value: Value::Text(text), written, .. }) = path else { return Json::Null };
+            let Some(TomlNode { value: TomlValue::Text(text), written, .. }) = path else { return Json::Null };
             without_credentials(&format!("://{}", written.as_ref().unwrap_or(text))).into()
         }
         _ => Json::Null,

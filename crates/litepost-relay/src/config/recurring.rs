@@ -4,17 +4,17 @@ use jiff::tz::TimeZone;
 use serde_json::{Value as Json, json};
 
 use super::keys::RecurringKeys;
-use super::problem::Problem;
-use super::reader::{Entry, Node, Value};
+use super::problem::ConfigProblem;
+use super::reader::{TomlEntry, TomlNode, TomlValue};
 use super::spec::{AppSpec, table_entries, unknown};
-use super::values::{Kind, expected};
-use crate::recurring::{Expression, Recurring};
+use super::values::{ValueKind, expected};
+use crate::recurring::{CronExpression, RecurringEvent};
 
 pub(super) const FORM: &str = "[app.NAME.recurring.R]";
 
-impl Kind for Expression {
-    fn read(node: &Node) -> Result<Self, String> {
-        let Value::Text(text) = &node.value else { return expected(&Self::describe(), node) };
+impl ValueKind for CronExpression {
+    fn read(node: &TomlNode) -> Result<Self, String> {
+        let TomlValue::Text(text) = &node.value else { return expected(&Self::describe(), node) };
         // The parser's message quotes the text.
         let invalid = |why: String| if node.resolved { expected(&Self::describe(), node) } else { Err(why) };
         let parsed = Self::parse(text).or_else(|why| invalid(format!("expected {}: {why}", Self::describe())))?;
@@ -29,15 +29,14 @@ impl Kind for Expression {
     }
 }
 
-/// The text of a payload.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Payload(String);
+pub struct PayloadText(String);
 
-impl Kind for Payload {
-    fn read(node: &Node) -> Result<Self, String> {
+impl ValueKind for PayloadText {
+    fn read(node: &TomlNode) -> Result<Self, String> {
         match &node.value {
-            Value::Text(text) => Ok(Self(text.clone())),
-            Value::Table(_) | Value::Array(_) => to_json(node).map(|json| Self(json.to_string())),
+            TomlValue::Text(text) => Ok(Self(text.clone())),
+            TomlValue::Table(_) | TomlValue::Array(_) => to_json(node).map(|json| Self(json.to_string())),
             _ => expected(&Self::describe(), node),
         }
     }
@@ -51,15 +50,15 @@ impl Kind for Payload {
     }
 }
 
-fn to_json(node: &Node) -> Result<Json, String> {
+fn to_json(node: &TomlNode) -> Result<Json, String> {
     match &node.value {
-        Value::Text(text) | Value::Datetime(text) => Ok(json!(text)),
-        Value::Integer(number) => Ok(json!(number)),
-        Value::Float(number) if number.is_finite() => Ok(json!(number)),
-        Value::Float(_) => expected("a number that JSON can hold", node),
-        Value::Bool(word) => Ok(json!(word)),
-        Value::Array(items) => items.iter().map(to_json).collect(),
-        Value::Table(entries) => {
+        TomlValue::Text(text) | TomlValue::Datetime(text) => Ok(json!(text)),
+        TomlValue::Integer(number) => Ok(json!(number)),
+        TomlValue::Float(number) if number.is_finite() => Ok(json!(number)),
+        TomlValue::Float(_) => expected("a number that JSON can hold", node),
+        TomlValue::Bool(word) => Ok(json!(word)),
+        TomlValue::Array(items) => items.iter().map(to_json).collect(),
+        TomlValue::Table(entries) => {
             let readable = entries.iter().filter_map(|entry| Some((&entry.key, entry.node.as_ref()?)));
             readable.map(|(key, node)| Ok((key.clone(), to_json(node)?))).collect()
         }
@@ -70,10 +69,10 @@ fn to_json(node: &Node) -> Result<Json, String> {
 pub(super) fn read(
     app: &str,
     name: String,
-    entry: &Entry,
+    entry: &TomlEntry,
     path: &str,
-    problems: &mut Vec<Problem>,
-) -> Option<Recurring> {
+    problems: &mut Vec<ConfigProblem>,
+) -> Option<RecurringEvent> {
     let (mut keys, found_before) = (RecurringKeys::default(), problems.len());
     for entry in table_entries(entry, path, FORM, problems) {
         if !keys.take(entry, path, problems) {
@@ -87,7 +86,7 @@ pub(super) fn read(
     else {
         let key = if keys.cron.is_none() { "cron" } else { "topic" };
         problems.push(
-            Problem::error(path, format!("{path} has no {key}"))
+            ConfigProblem::error(path, format!("{path} has no {key}"))
                 .at(entry.key_span.clone())
                 .label(format!("needs {key}")),
         );
@@ -105,9 +104,9 @@ pub(super) fn read(
             format!("{}: this runs when either day field matches, but Vixie cron requires both after a */", cron.key);
         let hint =
             "for either day, write a range such as 1-31/2; for both, put + before the day of the week, as in +MON";
-        problems.push(Problem::advice(&cron.key, message).at(cron.span.clone()).hint(hint));
+        problems.push(ConfigProblem::advice(&cron.key, message).at(cron.span.clone()).hint(hint));
     }
-    Some(Recurring {
+    Some(RecurringEvent {
         app: app.to_owned(),
         name,
         cron: cron.value,
@@ -126,11 +125,11 @@ pub(super) fn check(
     spec: &AppSpec,
     is_pattern: bool,
     destinations: &[super::Destination],
-    problems: &mut Vec<Problem>,
+    problems: &mut Vec<ConfigProblem>,
 ) {
     let Some((key, span)) = &spec.recurring_at else { return };
     let is_complete = destinations.len() == spec.targets.len();
-    for Recurring { name, topic, wait_for, .. } in spec.recurring.iter().filter(|_| is_complete) {
+    for RecurringEvent { name, topic, wait_for, .. } in spec.recurring.iter().filter(|_| is_complete) {
         let key = format!("{}.recurring.{name}", spec.path);
         let takers: Vec<_> = destinations.iter().filter(|destination| destination.takes(topic)).collect();
         if let Some(wanted) = wait_for.as_deref().filter(|wanted| takers.iter().all(|taker| *taker.name != **wanted)) {
@@ -143,10 +142,10 @@ pub(super) fn check(
             } else {
                 format!("write {}", names.join(" or "))
             };
-            problems.push(Problem::error(format!("{key}.wait_for"), format!("{key}.wait_for: {why}")).hint(hint));
+            problems.push(ConfigProblem::error(format!("{key}.wait_for"), format!("{key}.wait_for: {why}")).hint(hint));
         } else if takers.is_empty() {
             problems.push(
-                Problem::warning(&key, format!("no destination takes the topic of {key}"))
+                ConfigProblem::warning(&key, format!("no destination takes the topic of {key}"))
                     .hint("add it to the topics of a sink"),
             );
         }
@@ -154,7 +153,7 @@ pub(super) fn check(
     if is_pattern || spec.keys.db_dir.is_some() {
         let place = if is_pattern { "a pattern in database" } else { "db_dir" };
         problems.push(
-            Problem::error(key, format!("{key} cannot be used with {place}"))
+            ConfigProblem::error(key, format!("{key} cannot be used with {place}"))
                 .at(span.clone())
                 .label("needs a single outbox")
                 .hint("move it to an app with one database, and let its handler visit the files"),

@@ -5,8 +5,8 @@
 use std::fmt::Write as _;
 
 use super::keys::{
-    AdminKeys, AdminLimitKeys, AppKeys, ChangeFormatKeys, ChangeKeys, ConversionKeys, CopyKeys, Delivery,
-    EventsTableKeys, ExpressionKeys, HeartbeatKeys, KeySpec, LedgerKeys, LimitKeys, ReplicaKeys, RetryKeys, Scope,
+    AdminKeys, AdminLimitKeys, AppKeys, ChangeFormatKeys, ChangeKeys, ConversionKeys, CopyKeys, DeliveryKeys,
+    EventsTableKeys, ExpressionKeys, HeartbeatKeys, KeyScope, KeySpec, LedgerKeys, LimitKeys, ReplicaKeys, RetryKeys,
     ServerKeys, SinkKeys, UnroutedKeys,
 };
 use litepost_sinks::unwrapped;
@@ -79,15 +79,15 @@ pub fn reference() -> String {
 
 fn inherited_keys(page: &mut String) {
     let groups = [
-        (Scope::Delivery, "Delivery", "These keys control how events are delivered to a destination."),
+        (KeyScope::Delivery, "Delivery", "These keys control how events are delivered to a destination."),
         (
-            Scope::File,
+            KeyScope::File,
             "The outbox file",
             "With `database`, set these keys in `[app.NAME]`, because all destinations share one file. With `db_dir`, \
              each table has its own file, and destinations that list the same table must use the same values.",
         ),
         (
-            Scope::Statements,
+            KeyScope::Statements,
             "SQL databases",
             "These keys apply to `[app.NAME.db.D]` and its tables. Set them in `[app.NAME]` to cover all SQL \
              destinations.",
@@ -99,7 +99,7 @@ fn inherited_keys(page: &mut String) {
     );
     for (scope, title, about) in groups {
         heading(page, "###", title, about);
-        rows(page, Delivery::KEYS.iter().filter(|key| key.scope == scope));
+        rows(page, DeliveryKeys::KEYS.iter().filter(|key| key.scope == scope));
     }
 }
 

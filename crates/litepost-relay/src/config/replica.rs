@@ -12,13 +12,13 @@ use litepost::location::PathPattern;
 use litepost_replicate::{Replication, ReplicationOptions};
 
 pub(super) use self::kinds::{KINDS, is_kind};
-pub(super) use self::values::{ColumnTypes, ColumnZones, Columns, TableNames, ZoneName};
+pub(super) use self::values::{ColumnTypes, ColumnZones, ExcludedNames, TableNames, ZoneName};
 use super::build_context::BuildContext;
 use super::connection;
-use super::keys::{ConversionKeys, Delivery, ReplicaKeys, RetryKeys, SourceKeys, read_key};
-use super::policy::Policy;
-use super::problem::{Problem, quoted};
-use super::reader::{Entry, join, table_of};
+use super::keys::{ConversionKeys, DeliveryKeys, ReplicaKeys, RetryKeys, SourceKeys, read_key};
+use super::policy::DeliveryPolicy;
+use super::problem::{ConfigProblem, quoted};
+use super::reader::{TomlEntry, join, table_of};
 use super::resolve::Destination;
 use super::rotation;
 use super::spec::{self, AppSpec, TargetSpec};
@@ -34,10 +34,10 @@ pub(super) const DELIVERY_KEYS: [&str; 3] = ["lease", "timeout", "freshness"];
 /// A replica that a configuration declares.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub struct Replica {
+pub struct ConfiguredReplica {
     /// Its full name, `app.name`.
     pub name: Arc<str>,
-    /// The database whose tables are replicated, or a pattern; see [`Replica::sources`].
+    /// The database whose tables are replicated, or a pattern; see [`ConfiguredReplica::sources`].
     pub database: std::path::PathBuf,
     /// Which tables and columns are replicated.
     pub options: ReplicationOptions,
@@ -50,8 +50,8 @@ pub struct Replica {
     pattern: Option<PathPattern>,
 }
 
-impl Replica {
-    /// Whether it stands for the files of a pattern. Only its [`Replica::sources`] can then be operated on.
+impl ConfiguredReplica {
+    /// Whether it stands for the files of a pattern. Only its [`ConfiguredReplica::sources`] can then be operated on.
     #[must_use]
     pub fn is_pattern(&self) -> bool {
         self.pattern.is_some()
@@ -82,7 +82,7 @@ pub fn replica_types() -> impl Iterator<Item = &'static str> {
 }
 
 /// Reads the table of one replica.
-pub(super) fn read(name: String, entry: &Entry, path: String, problems: &mut Vec<Problem>) -> TargetSpec {
+pub(super) fn read(name: String, entry: &TomlEntry, path: String, problems: &mut Vec<ConfigProblem>) -> TargetSpec {
     let mut spec = TargetSpec { span: entry.key_span.clone(), name, ..TargetSpec::default() };
     let (mut keys, found_before) = (ReplicaKeys::default(), problems.len());
     for entry in spec::table_entries(entry, &path, FORM, problems) {
@@ -95,7 +95,7 @@ pub(super) fn read(name: String, entry: &Entry, path: String, problems: &mut Vec
             spec.level.delivery.take(entry, &path, problems);
         } else if let Some(hint) = why_not(key) {
             let key = join(&path, key);
-            let problem = Problem::error(&key, format!("{key}: {} does not apply to a replica", entry.key));
+            let problem = ConfigProblem::error(&key, format!("{key}: {} does not apply to a replica", entry.key));
             problems.push(problem.at(entry.key_span.clone()).label("not allowed here").hint(hint));
         } else if !keys.take(entry, &path, problems)
             && !spec.conversion.take(entry, &path, problems)
@@ -117,7 +117,7 @@ pub(super) fn read(name: String, entry: &Entry, path: String, problems: &mut Vec
 
 /// The hint for a key that other destinations have and a replica cannot have.
 fn why_not(key: &str) -> Option<&'static str> {
-    let delivery = Delivery::KEYS.iter().find(|known| known.name == key);
+    let delivery = DeliveryKeys::KEYS.iter().find(|known| known.name == key);
     Some(match key {
         "topics" | "headers" | "events_table" | "writer_class" => {
             "remove it; use `tables` to choose what is replicated"
@@ -125,7 +125,7 @@ fn why_not(key: &str) -> Option<&'static str> {
         "retry" | "max_attempts" | "backoff_cap_minutes" | "on_dead" | "max_dead" => {
             "remove it; a replica retries until it succeeds, and has no dead letters"
         }
-        _ if delivery?.scope == super::keys::Scope::File => "set it in [app.NAME]; it applies to the outbox file",
+        _ if delivery?.scope == super::keys::KeyScope::File => "set it in [app.NAME]; it applies to the outbox file",
         _ => "remove it; a replica applies whole transactions of the source, one after another",
     })
 }
@@ -136,8 +136,8 @@ pub(super) fn resolve(
     target: &TargetSpec,
     keys: &ReplicaKeys,
     context: &BuildContext<'_>,
-    problems: &mut Vec<Problem>,
-) -> Option<(Destination, Replica)> {
+    problems: &mut Vec<ConfigProblem>,
+) -> Option<(Destination, ConfiguredReplica)> {
     let (database, kind) = (sources::database(app, target, context, problems), kind(target, problems)?);
     let ((database, pattern), options) = (database?, options(keys));
     let found = sources::problems(&target.sources, keys, kind.name, pattern.is_some());
@@ -147,7 +147,7 @@ pub(super) fn resolve(
     }
     let name: Arc<str> = format!("{}.{}", app.name, target.name).into();
     let (mut factory, mut fingerprint, mut replication) =
-        (Arc::new(connection::Unbuilt) as Arc<dyn SinkFactory>, 0, None);
+        (Arc::new(connection::PlaceholderFactory) as Arc<dyn SinkFactory>, 0, None);
     if !context.skip {
         if connection::is_unusable(kind, target, problems) {
             return None;
@@ -180,14 +180,14 @@ pub(super) fn resolve(
     let [source_column, source] =
         [&target.sources.source_column, &target.sources.source].map(|given| Some(given.as_ref()?.value.clone()));
     let database = context.folder.join(database);
-    Some((destination, Replica { name, database, options, replication, source_column, source, pattern }))
+    Some((destination, ConfiguredReplica { name, database, options, replication, source_column, source, pattern }))
 }
 
-fn kind(target: &TargetSpec, problems: &mut Vec<Problem>) -> Option<&'static SinkType> {
+fn kind(target: &TargetSpec, problems: &mut Vec<ConfigProblem>) -> Option<&'static SinkType> {
     let hint = format!("set type to one of: {}", replica_types().collect::<Vec<_>>().join(", "));
     let Some(given) = &target.kind else {
         if !target.broken {
-            let problem = Problem::error(&target.path, format!("{} has no type", target.path));
+            let problem = ConfigProblem::error(&target.path, format!("{} has no type", target.path));
             problems.push(problem.at(target.span.clone()).label("needs type = \"…\"").hint(hint));
         }
         return None;
@@ -213,8 +213,11 @@ fn options(keys: &ReplicaKeys) -> ReplicationOptions {
 }
 
 /// The app's other delivery keys are meant for its destinations for events.
-fn policy(app: &AppSpec, target: &TargetSpec) -> Policy {
-    let Delivery { lease, timeout, freshness, .. } = target.level.delivery.clone().or(&app.level.delivery);
-    let keys = Delivery { lease, timeout, freshness, ..Delivery::default() };
-    Policy { ordering: litepost_core::Ordering::Strict, ..Policy::of(&keys, &RetryKeys::default(), false) }
+fn policy(app: &AppSpec, target: &TargetSpec) -> DeliveryPolicy {
+    let DeliveryKeys { lease, timeout, freshness, .. } = target.level.delivery.clone().or(&app.level.delivery);
+    let keys = DeliveryKeys { lease, timeout, freshness, ..DeliveryKeys::default() };
+    DeliveryPolicy {
+        ordering: litepost_core::Ordering::Strict,
+        ..DeliveryPolicy::of(&keys, &RetryKeys::default(), false)
+    }
 }

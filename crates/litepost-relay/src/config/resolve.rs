@@ -10,11 +10,11 @@ use std::sync::Arc;
 use super::build_context::BuildContext;
 use super::checks;
 use super::connection;
-use super::keys::{Delivery, RetryKeys};
-use super::policy::{self, Policy};
-use super::problem::Problem;
-use super::replica::{self, Replica};
-use super::spec::{AppSpec, Level, TargetSpec};
+use super::keys::{DeliveryKeys, RetryKeys};
+use super::policy::{self, DeliveryPolicy};
+use super::problem::ConfigProblem;
+use super::replica::{self, ConfiguredReplica};
+use super::spec::{AppSpec, InheritableKeys, TargetSpec};
 use crate::sink::{SinkFactory, SinkType};
 use litepost::location::PathPattern;
 use litepost::location::database_path;
@@ -25,10 +25,10 @@ pub struct App {
     /// Its name.
     pub name: String,
     /// Where its events are.
-    pub outbox: Outbox,
+    pub outbox: AppOutbox,
     /// Where they go.
     pub destinations: Vec<Destination>,
-    pub(crate) level: Level,
+    pub(crate) level: InheritableKeys,
     pub(crate) changes: super::keys::ChangeKeys,
     pub(crate) change_format: super::keys::ChangeFormatKeys,
     /// Set if `database` has wildcards.
@@ -39,18 +39,18 @@ pub struct App {
     pub(crate) file_sleep_ms: Option<i64>,
     pub(crate) unrouted: super::keys::UnroutedKeys,
     pub(crate) limits: super::keys::LimitKeys,
-    pub(crate) replicas: Vec<Replica>,
+    pub(crate) replicas: Vec<ConfiguredReplica>,
     /// Its `on_copy`.
     #[doc(hidden)]
     pub on_copy: super::OnCopy,
     /// Its recurring events.
     #[doc(hidden)]
-    pub recurring: Vec<crate::recurring::Recurring>,
+    pub recurring: Vec<crate::recurring::RecurringEvent>,
 }
 
 /// Where an application keeps its events.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outbox {
+pub enum AppOutbox {
     /// In its own database, or in each database that a pattern matches; see [`App::is_pattern`]. For PostgreSQL, the
     /// "path" is the URL without its password.
     Database(PathBuf),
@@ -76,22 +76,22 @@ pub struct Destination {
     /// The names and patterns of `headers`; empty when it takes any.
     pub headers: Vec<(String, String)>,
     /// The tables of a database; empty for a sink.
-    pub tables: Arc<[Table]>,
+    pub tables: Arc<[ConfiguredTable]>,
     /// What holds for it.
-    pub policy: Policy,
+    pub policy: DeliveryPolicy,
 }
 
 /// A table of a database target.
 #[derive(Clone, Debug)]
-pub struct Table {
+pub struct ConfiguredTable {
     /// Its name, which is the topic of its events.
     pub name: String,
     /// What holds for its events; differs from the target's only in an app with `db_dir`.
-    pub policy: Policy,
-    pub(crate) file: Delivery,
+    pub policy: DeliveryPolicy,
+    pub(crate) file: DeliveryKeys,
 }
 
-impl Table {
+impl ConfiguredTable {
     /// False if `inject_outbox_seq` is false, or a list without this table.
     pub(crate) fn allows_outbox_seq(&self) -> bool {
         self.file.inject_outbox_seq.as_ref().is_none_or(|given| given.value.covers(&self.name))
@@ -116,7 +116,7 @@ pub(crate) fn resolve(
     masks: &[(String, String)],
     environment: &BTreeMap<String, String>,
     skip_connections: bool,
-    problems: &mut Vec<Problem>,
+    problems: &mut Vec<ConfigProblem>,
 ) -> Vec<App> {
     for spec in &mut specs {
         super::postgres::take_url(spec, folder, problems);
@@ -126,7 +126,7 @@ pub(crate) fn resolve(
                 Ok(path) => given.value = path,
                 // Without a span: the quoted line could show a password.
                 Err(why) => {
-                    problems.push(Problem::error(&given.key, format!("{}: {why}", given.key)));
+                    problems.push(ConfigProblem::error(&given.key, format!("{}: {why}", given.key)));
                     given.value.clone_from(&given.key);
                 }
             }
@@ -140,7 +140,7 @@ pub(crate) fn resolve(
         }
     }
     let context = BuildContext { folder, masks, skip: skip_connections, environment };
-    let placed = told_of_place(problems);
+    let placed = apps_with_outbox_errors(problems);
     let apps: Vec<App> = specs.iter().filter_map(|spec| app(spec, &placed, &context, problems)).collect();
     super::postgres::check(&specs, problems);
     checks::shared_files(&specs, folder, problems);
@@ -151,7 +151,7 @@ pub(crate) fn resolve(
 }
 
 /// The apps whose `database` or `db_dir` cannot be read, or has a slip in its key: that was reported where it stands.
-fn told_of_place(problems: &[Problem]) -> HashSet<String> {
+fn apps_with_outbox_errors(problems: &[ConfigProblem]) -> HashSet<String> {
     let told = problems.iter().filter_map(|problem| {
         let (app, key) = problem.key.rsplit_once('.')?;
         let slip = matches!(&*problem.label, "did you mean database?" | "did you mean db_dir?");
@@ -164,13 +164,13 @@ fn app(
     spec: &AppSpec,
     placed: &HashSet<String>,
     context: &BuildContext<'_>,
-    problems: &mut Vec<Problem>,
+    problems: &mut Vec<ConfigProblem>,
 ) -> Option<App> {
     checks::app(spec, problems);
     let outbox = match (&spec.keys.database, &spec.keys.db_dir) {
-        (Some(database), None) if spec.postgres.is_some() => Some(Outbox::Database(PathBuf::from(&database.value))),
-        (Some(database), None) => Some(Outbox::Database(context.folder.join(&database.value))),
-        (None, Some(folder)) => Some(Outbox::Folder(context.folder.join(&folder.value))),
+        (Some(database), None) if spec.postgres.is_some() => Some(AppOutbox::Database(PathBuf::from(&database.value))),
+        (Some(database), None) => Some(AppOutbox::Database(context.folder.join(&database.value))),
+        (None, Some(folder)) => Some(AppOutbox::Folder(context.folder.join(&folder.value))),
         (Some(database), Some(folder)) => {
             problems.push(
                 folder
@@ -187,7 +187,7 @@ fn app(
         (None, None) => {
             if !placed.contains(&spec.path) {
                 problems.push(
-                    Problem::error(&spec.path, format!("{} has no outbox location", spec.path))
+                    ConfigProblem::error(&spec.path, format!("{} has no outbox location", spec.path))
                         .at(spec.span.clone())
                         .label("needs database or db_dir")
                         .hint("add database = \"shop.db\", or db_dir = \"data\" for one file per table"),
@@ -224,8 +224,8 @@ fn destinations(
     app: &AppSpec,
     minutes: bool,
     context: &BuildContext<'_>,
-    problems: &mut Vec<Problem>,
-) -> (Vec<Destination>, Vec<Replica>) {
+    problems: &mut Vec<ConfigProblem>,
+) -> (Vec<Destination>, Vec<ConfiguredReplica>) {
     let (mut destinations, mut replicas) = (Vec::new(), Vec::new());
     for target in &app.targets {
         let Some(keys) = &target.replica else {
@@ -245,7 +245,7 @@ fn destination(
     target: &TargetSpec,
     minutes: bool,
     context: &BuildContext<'_>,
-    problems: &mut Vec<Problem>,
+    problems: &mut Vec<ConfigProblem>,
 ) -> Option<Destination> {
     checks::target(app, target, problems);
     checks::single_connection(app, target, context.folder, problems);
@@ -258,19 +258,25 @@ fn destination(
         .tables
         .iter()
         .map(|table| {
-            let (delivery, retry) =
-                inherit(&table.level, &Level { delivery: delivery.clone(), retry: retry.clone(), ..Level::default() });
+            let (delivery, retry) = inherit(
+                &table.level,
+                &InheritableKeys { delivery: delivery.clone(), retry: retry.clone(), ..InheritableKeys::default() },
+            );
             if !table.level.delivery.given().is_empty() || table.level.retry != RetryKeys::default() {
                 policy::impossible(&delivery, &retry, minutes, problems);
             }
-            Table { name: table.name.clone(), policy: Policy::of(&delivery, &retry, minutes), file: delivery }
+            ConfiguredTable {
+                name: table.name.clone(),
+                policy: DeliveryPolicy::of(&delivery, &retry, minutes),
+                file: delivery,
+            }
         })
         .collect();
     let name: Arc<str> = format!("{}.{}", app.name, target.name).into();
     let built = connection::build(kind, &name, app, target, context, problems)?;
     let (factory, settings) =
         super::receiver::attach(super::keyed::apply(built, app, target, problems), kind, app, target);
-    let mut policy = Policy::of(&delivery, &retry, minutes);
+    let mut policy = DeliveryPolicy::of(&delivery, &retry, minutes);
     super::webhook::extend_timeout(target, &delivery, &mut policy);
     if factory.needs_watermark()
         && policy.concurrency > 1
@@ -296,7 +302,7 @@ fn topics(target: &TargetSpec) -> Vec<String> {
 }
 
 /// The nearest wins, key by key.
-fn inherit(near: &Level, far: &Level) -> (Delivery, RetryKeys) {
+fn inherit(near: &InheritableKeys, far: &InheritableKeys) -> (DeliveryKeys, RetryKeys) {
     (near.delivery.clone().or(&far.delivery), near.retry.clone().or(&far.retry))
 }
 

@@ -10,8 +10,8 @@ use futures_util::future::BoxFuture;
 use litepost_connect::mask;
 use litepost_core::{Millis, Outcome, Unavailable, UnavailableKind};
 
-use super::reader::{Entry, Node, Value, table_of};
-use super::secret_source::Reference;
+use super::reader::{TomlEntry, TomlNode, TomlValue, table_of};
+use super::secret_source::SecretReference;
 use crate::clock;
 use crate::sink::{Batch, Sink, SinkContext, SinkFactory, SinkSettings, SinkType};
 
@@ -21,12 +21,12 @@ const AFTER_DENIAL_MS: i64 = 1_000;
 const AFTER_FAILURE_MS: i64 = 30_000;
 
 /// The strings of `entries` that come from files and commands.
-fn references(entries: &mut [Entry]) -> Vec<(&Reference, &mut String)> {
-    fn of_node(node: &mut Node) -> Vec<(&Reference, &mut String)> {
+fn references(entries: &mut [TomlEntry]) -> Vec<(&SecretReference, &mut String)> {
+    fn of_node(node: &mut TomlNode) -> Vec<(&SecretReference, &mut String)> {
         match &mut node.value {
-            Value::Text(text) => node.reference.as_deref().map(|reference| (reference, text)).into_iter().collect(),
-            Value::Array(items) => items.iter_mut().flat_map(of_node).collect(),
-            Value::Table(entries) => references(entries),
+            TomlValue::Text(text) => node.reference.as_deref().map(|reference| (reference, text)).into_iter().collect(),
+            TomlValue::Array(items) => items.iter_mut().flat_map(of_node).collect(),
+            TomlValue::Table(entries) => references(entries),
             _ => Vec::new(),
         }
     }
@@ -37,7 +37,7 @@ fn references(entries: &mut [Entry]) -> Vec<(&Reference, &mut String)> {
 pub(super) fn follow(
     kind: &'static SinkType,
     settings: SinkSettings,
-    connection: &[Entry],
+    connection: &[TomlEntry],
     factory: Arc<dyn SinkFactory>,
 ) -> Arc<dyn SinkFactory> {
     let mut entries = connection.to_vec();
@@ -45,17 +45,17 @@ pub(super) fn follow(
     if factory.is_exclusive() || references(&mut entries).is_empty() {
         return factory;
     }
-    let state = State { factory, settings, interval_ms: None, read_at: None, reading: false };
-    Arc::new(Rotating(Arc::new(Secrets { kind, entries, state: Mutex::new(state) })))
+    let state = RotationState { factory, settings, interval_ms: None, read_at: None, reading: false };
+    Arc::new(RotatingFactory(Arc::new(RotatingSecrets { kind, entries, state: Mutex::new(state) })))
 }
 
-struct Secrets {
+struct RotatingSecrets {
     kind: &'static SinkType,
-    entries: Vec<Entry>,
-    state: Mutex<State>,
+    entries: Vec<TomlEntry>,
+    state: Mutex<RotationState>,
 }
 
-struct State {
+struct RotationState {
     factory: Arc<dyn SinkFactory>,
     /// What `factory` was made from.
     settings: SinkSettings,
@@ -65,8 +65,8 @@ struct State {
     reading: bool,
 }
 
-impl Secrets {
-    fn state(&self) -> MutexGuard<'_, State> {
+impl RotatingSecrets {
+    fn state(&self) -> MutexGuard<'_, RotationState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -80,7 +80,7 @@ impl Secrets {
         state.interval_ms = Some(state.interval_ms.map_or(interval, |before| before.min(interval)));
     }
 
-    /// Whether a read is due. The caller must then call [`Secrets::read`].
+    /// Whether a read is due. The caller must then call [`RotatingSecrets::read`].
     fn begin_read(&self) -> bool {
         let mut state = self.state();
         let is_due = |interval| state.read_at.is_none_or(|at| clock::mono().since(at) >= interval);
@@ -132,9 +132,9 @@ impl Secrets {
     }
 }
 
-struct Rotating(Arc<Secrets>);
+struct RotatingFactory(Arc<RotatingSecrets>);
 
-impl SinkFactory for Rotating {
+impl SinkFactory for RotatingFactory {
     fn wrapped_factory(&self) -> Option<Arc<dyn SinkFactory>> {
         Some(self.0.factory())
     }
@@ -147,27 +147,27 @@ impl SinkFactory for Rotating {
                 let reading = tokio::task::spawn_blocking(move || secrets.read());
                 let _ = tokio::time::timeout(context.deadline / 4, reading).await;
             }
-            let mut call = Call::begin(&self.0);
+            let mut call = CallFailureGuard::begin(&self.0);
             let connected = self.0.factory().connect(context).await;
             call.failure = connected.as_ref().err().map(|trouble| trouble.kind);
-            Ok(Box::new(Watched { sink: connected?, secrets: Arc::clone(&self.0) }) as Box<dyn Sink>)
+            Ok(Box::new(RotatingSink { sink: connected?, secrets: Arc::clone(&self.0) }) as Box<dyn Sink>)
         })
     }
 }
 
 /// Reports the failure of a call to the destination, also of one that is dropped at its deadline.
-struct Call<'a> {
-    secrets: &'a Secrets,
+struct CallFailureGuard<'a> {
+    secrets: &'a RotatingSecrets,
     failure: Option<UnavailableKind>,
 }
 
-impl<'a> Call<'a> {
-    fn begin(secrets: &'a Secrets) -> Self {
+impl<'a> CallFailureGuard<'a> {
+    fn begin(secrets: &'a RotatingSecrets) -> Self {
         Self { secrets, failure: Some(UnavailableKind::Timeout) }
     }
 }
 
-impl Drop for Call<'_> {
+impl Drop for CallFailureGuard<'_> {
     fn drop(&mut self) {
         if let Some(kind) = self.failure {
             self.secrets.failed(kind);
@@ -176,15 +176,15 @@ impl Drop for Call<'_> {
 }
 
 /// A connection whose failures are noticed: over HTTP, every request is a login.
-struct Watched {
+struct RotatingSink {
     sink: Box<dyn Sink>,
-    secrets: Arc<Secrets>,
+    secrets: Arc<RotatingSecrets>,
 }
 
-impl Sink for Watched {
+impl Sink for RotatingSink {
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
         Box::pin(async move {
-            let mut call = Call::begin(&self.secrets);
+            let mut call = CallFailureGuard::begin(&self.secrets);
             let outcomes = self.sink.deliver(batch).await;
             call.failure = outcomes.iter().find_map(|outcome| match outcome {
                 Outcome::Unavailable(trouble) => Some(trouble.kind),

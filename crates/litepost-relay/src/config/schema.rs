@@ -5,7 +5,7 @@
 use serde_json::{Map, Value, json};
 
 use super::keys::{
-    AdminKeys, AdminLimitKeys, ConversionKeys, Delivery, EventsTableKeys, HeartbeatKeys, KeySpec, ReplicaKeys,
+    AdminKeys, AdminLimitKeys, ConversionKeys, DeliveryKeys, EventsTableKeys, HeartbeatKeys, KeySpec, ReplicaKeys,
     RetryKeys, SinkKeys,
 };
 use super::replica;
@@ -106,7 +106,7 @@ fn retry() -> Map<String, Value> {
 fn table() -> Value {
     let mut own = retry();
     own.insert("name".into(), json!({ "type": "string", "minLength": 1 }));
-    let mut table = object(&[Delivery::KEYS], own);
+    let mut table = object(&[DeliveryKeys::KEYS], own);
     table["required"] = json!(["name"]);
     table
 }
@@ -147,9 +147,9 @@ fn family(statements: bool) -> Value {
                 "items": { "anyOf": [{ "type": "string", "minLength": 1 }, { "$ref": "#/definitions/table" }] },
             }),
         );
-        &[EventsTableKeys::KEYS, super::keys::LedgerKeys::KEYS, SinkKeys::KEYS, Delivery::KEYS]
+        &[EventsTableKeys::KEYS, super::keys::LedgerKeys::KEYS, SinkKeys::KEYS, DeliveryKeys::KEYS]
     } else {
-        &[SinkKeys::KEYS, super::keys::ExpressionKeys::KEYS, Delivery::KEYS]
+        &[SinkKeys::KEYS, super::keys::ExpressionKeys::KEYS, DeliveryKeys::KEYS]
     };
     let mut target = object(groups, own);
     if statements {
@@ -163,7 +163,7 @@ fn family(statements: bool) -> Value {
 
 fn replicas() -> Value {
     let mut own = Map::new();
-    properties(Delivery::KEYS, &mut own);
+    properties(DeliveryKeys::KEYS, &mut own);
     own.retain(|key, _| replica::DELIVERY_KEYS.contains(&key.as_str()));
     let names: Vec<&str> = replica::replica_types().collect();
     own.insert("type".into(), json!({ "enum": names, "description": "The type of the target database." }));

@@ -5,21 +5,21 @@ use std::sync::Arc;
 
 use litepost_connect::mask::SecretMasks;
 
-use super::interpolate::{Resolver, resolve_text};
+use super::interpolate::{VariableResolver, resolve_text};
 use super::secrets::REFERENCES;
-use super::variables::Variables;
+use super::variables::VariableSources;
 
 /// The unresolved string, with what is needed to resolve it.
 #[derive(Debug)]
-pub(crate) struct Reference {
+pub(crate) struct SecretReference {
     text: String,
     path: String,
-    variables: Variables,
+    variables: VariableSources,
 }
 
-impl Reference {
+impl SecretReference {
     /// `None` unless resolving `text` has read a file or run a command. It added the masks from `first_mask` on.
-    pub(super) fn of(text: &str, path: &str, resolver: &Resolver<'_>, first_mask: usize) -> Option<Arc<Self>> {
+    pub(super) fn of(text: &str, path: &str, resolver: &VariableResolver<'_>, first_mask: usize) -> Option<Arc<Self>> {
         let is_external =
             |shown: &str| shown.strip_prefix("${").is_some_and(|rest| REFERENCES.iter().any(|w| rest.starts_with(w)));
         let external = resolver.masks.iter().skip(first_mask).any(|(_, shown)| is_external(shown));
@@ -29,7 +29,7 @@ impl Reference {
     /// The current value. Paths are relative to `folder`. Its secret parts are added to `secrets`.
     pub(super) fn resolve(&self, folder: &Path, secrets: &mut SecretMasks) -> Result<String, String> {
         let variables = &mut self.variables.clone();
-        let mut resolver = Resolver { variables, folder, skip_connections: false, masks: Vec::new() };
+        let mut resolver = VariableResolver { variables, folder, skip_connections: false, masks: Vec::new() };
         match resolve_text(&self.text, &self.path, true, &mut resolver) {
             Ok((text, _)) => {
                 super::conceal::add_text(&self.path, &text, &resolver.masks, secrets);

@@ -5,11 +5,12 @@
 use std::collections::HashMap;
 
 use super::keys::{
-    AppKeys, ChangeFormatKeys, ChangeKeys, ConversionKeys, CopyKeys, Delivery, EventsTableKeys, ExpressionKeys, Given,
-    KeySpec, LedgerKeys, LimitKeys, ReplicaKeys, RetryKeys, ServerKeys, SinkKeys, UnroutedKeys, read_key,
+    AppKeys, ChangeFormatKeys, ChangeKeys, ConfiguredValue, ConversionKeys, CopyKeys, DeliveryKeys, EventsTableKeys,
+    ExpressionKeys, KeySpec, LedgerKeys, LimitKeys, ReplicaKeys, RetryKeys, ServerKeys, SinkKeys, UnroutedKeys,
+    read_key,
 };
-use super::problem::{FINDINGS_MAX, Problem, Span, quoted};
-use super::reader::{Entry, Node, Value, join, nearest};
+use super::problem::{ConfigProblem, FINDINGS_MAX, Span, quoted};
+use super::reader::{TomlEntry, TomlNode, TomlValue, join, nearest};
 use super::{recurring, replica, values};
 
 /// The tables of keys that `[app.NAME]` accepts.
@@ -19,7 +20,7 @@ pub(super) const APP_KEYS: &[&[KeySpec]] = &[
     CopyKeys::KEYS,
     UnroutedKeys::KEYS,
     LimitKeys::KEYS,
-    Delivery::KEYS,
+    DeliveryKeys::KEYS,
     ChangeKeys::KEYS,
     ChangeFormatKeys::KEYS,
 ];
@@ -39,9 +40,9 @@ pub(crate) struct AppSpec {
     pub(crate) change_format: ChangeFormatKeys,
     pub(crate) unrouted: UnroutedKeys,
     pub(crate) limits: LimitKeys,
-    pub(crate) level: Level,
+    pub(crate) level: InheritableKeys,
     pub(crate) targets: Vec<TargetSpec>,
-    pub(crate) recurring: Vec<crate::recurring::Recurring>,
+    pub(crate) recurring: Vec<crate::recurring::RecurringEvent>,
     /// The key of the first recurring event, and where it is.
     pub(crate) recurring_at: Option<(String, Option<Span>)>,
     /// Some that are not among them were reported.
@@ -50,8 +51,8 @@ pub(crate) struct AppSpec {
 
 /// The keys that every level may have.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Level {
-    pub(crate) delivery: Delivery,
+pub(crate) struct InheritableKeys {
+    pub(crate) delivery: DeliveryKeys,
     pub(crate) retry: RetryKeys,
     /// Whether `ordering` is `keyed`.
     pub(crate) keyed: bool,
@@ -67,9 +68,9 @@ pub(crate) struct TargetSpec {
     pub(crate) path: String,
     pub(crate) span: Option<Span>,
     /// `type`; `writer_class` implies `python`.
-    pub(crate) kind: Option<Given<String>>,
+    pub(crate) kind: Option<ConfiguredValue<String>>,
     /// `writer_class`, of sqloutbox.
-    pub(crate) writer_class: Option<Given<String>>,
+    pub(crate) writer_class: Option<ConfiguredValue<String>>,
     pub(crate) keys: SinkKeys,
     pub(crate) expressions: ExpressionKeys,
     pub(crate) events: EventsTableKeys,
@@ -79,11 +80,11 @@ pub(crate) struct TargetSpec {
     pub(crate) conversion: ConversionKeys,
     pub(crate) sources: super::keys::SourceKeys,
     pub(crate) tables: Vec<TableSpec>,
-    pub(crate) connection: Vec<Entry>,
+    pub(crate) connection: Vec<TomlEntry>,
     pub(crate) connection_span: Option<Span>,
     /// `connection` is no table, and that was reported.
     pub(crate) connection_broken: bool,
-    pub(crate) level: Level,
+    pub(crate) level: InheritableKeys,
     /// Something in it was reported already, so that its absence is no second finding.
     pub(crate) broken: bool,
 }
@@ -94,7 +95,7 @@ impl TargetSpec {
         self.statements && self.events.events_table.is_none()
     }
 
-    pub(super) fn take_connection(&mut self, entry: &Entry, path: &str, problems: &mut Vec<Problem>) {
+    pub(super) fn take_connection(&mut self, entry: &TomlEntry, path: &str, problems: &mut Vec<ConfigProblem>) {
         self.connection = table_entries(entry, &join(path, "connection"), "[….connection]", problems).to_vec();
         self.connection_span.clone_from(&entry.key_span);
         self.connection_broken = entry.node.as_ref().is_none_or(|node| node.entries().is_none());
@@ -107,11 +108,11 @@ pub(crate) struct TableSpec {
     pub(crate) name: String,
     pub(crate) path: String,
     pub(crate) span: Option<Span>,
-    pub(crate) level: Level,
+    pub(crate) level: InheritableKeys,
 }
 
 /// Reads all apps; `[admin]` is read in `admin.rs`.
-pub(crate) fn read(root: &Node, problems: &mut Vec<Problem>) -> Vec<AppSpec> {
+pub(crate) fn read(root: &TomlNode, problems: &mut Vec<ConfigProblem>) -> Vec<AppSpec> {
     let mut apps = Vec::new();
     for entry in root.entries().unwrap_or_default() {
         if entry.key == "app" {
@@ -125,8 +126,11 @@ pub(crate) fn read(root: &Node, problems: &mut Vec<Problem>) -> Vec<AppSpec> {
     apps
 }
 
-fn has_db_dir(app: &Entry) -> bool {
-    app.node.as_ref().and_then(Node::entries).is_some_and(|entries| entries.iter().any(|entry| entry.key == "db_dir"))
+fn has_db_dir(app: &TomlEntry) -> bool {
+    app.node
+        .as_ref()
+        .and_then(TomlNode::entries)
+        .is_some_and(|entries| entries.iter().any(|entry| entry.key == "db_dir"))
 }
 
 /// `key` with `_` in place of each character that a name cannot have. `litepost.compat` has the same rule.
@@ -138,21 +142,21 @@ fn legal_name(key: &str) -> String {
 /// The named tables below `entry` (`app`, `sink`, `db`). sqloutbox accepts any name, so those for which `is_sqloutbox` holds
 /// are made legal instead of being refused.
 fn named<'a>(
-    entry: &'a Entry,
+    entry: &'a TomlEntry,
     path: &str,
     form: &str,
-    is_sqloutbox: impl Fn(&Entry) -> bool,
-    problems: &mut Vec<Problem>,
-) -> Vec<(String, &'a Entry, String)> {
+    is_sqloutbox: impl Fn(&TomlEntry) -> bool,
+    problems: &mut Vec<ConfigProblem>,
+) -> Vec<(String, &'a TomlEntry, String)> {
     let path = join(path, &entry.key);
     let mut list = Vec::new();
-    let mut taken: HashMap<String, &Entry> = HashMap::new();
+    let mut taken: HashMap<String, &TomlEntry> = HashMap::new();
     for entry in table_entries(entry, &path, form, problems) {
         let path = join(&path, &entry.key);
         let name = legal_name(&entry.key);
         if name != entry.key && !is_sqloutbox(entry) {
             problems.push(
-                Problem::error(&path, format!("{} is not a valid name for {form}", quoted(&entry.key)))
+                ConfigProblem::error(&path, format!("{} is not a valid name for {form}", quoted(&entry.key)))
                     .at(entry.key_span.clone())
                     .label("this name")
                     .hint("use only letters, digits, _ and - in the name"),
@@ -162,7 +166,7 @@ fn named<'a>(
         if let Some(first) = taken.insert(name.clone(), entry) {
             let both = format!("{} and {}", quoted(&first.key), quoted(&entry.key));
             problems.push(
-                Problem::error(&path, format!("{both} both become the name {}", quoted(&name)))
+                ConfigProblem::error(&path, format!("{both} both become the name {}", quoted(&name)))
                     .at(entry.key_span.clone())
                     .label("this name")
                     .also(first.key_span.clone(), "and this one")
@@ -176,13 +180,18 @@ fn named<'a>(
 }
 
 /// The entries of a table; anything else is reported.
-pub(crate) fn table_entries<'a>(entry: &'a Entry, path: &str, form: &str, problems: &mut Vec<Problem>) -> &'a [Entry] {
+pub(crate) fn table_entries<'a>(
+    entry: &'a TomlEntry,
+    path: &str,
+    form: &str,
+    problems: &mut Vec<ConfigProblem>,
+) -> &'a [TomlEntry] {
     let Some(node) = &entry.node else { return &[] };
     if let Some(entries) = node.entries() {
         return entries;
     }
     problems.push(
-        Problem::error(path, format!("{path}: expected a table, found {}", values::found(node)))
+        ConfigProblem::error(path, format!("{path}: expected a table, found {}", values::found(node)))
             .at(node.span.clone())
             .label("this value")
             .hint(format!("write {form}")),
@@ -190,7 +199,7 @@ pub(crate) fn table_entries<'a>(entry: &'a Entry, path: &str, form: &str, proble
     &[]
 }
 
-fn app(name: String, entry: &Entry, path: String, problems: &mut Vec<Problem>) -> AppSpec {
+fn app(name: String, entry: &TomlEntry, path: String, problems: &mut Vec<ConfigProblem>) -> AppSpec {
     let mut spec = AppSpec { span: entry.key_span.clone(), name, ..AppSpec::default() };
     let in_db_dir = has_db_dir(entry);
     for entry in table_entries(entry, &path, "[app.NAME]", problems) {
@@ -236,7 +245,13 @@ fn app(name: String, entry: &Entry, path: String, problems: &mut Vec<Problem>) -
     spec
 }
 
-fn target(statements: bool, name: String, entry: &Entry, path: String, problems: &mut Vec<Problem>) -> TargetSpec {
+fn target(
+    statements: bool,
+    name: String,
+    entry: &TomlEntry,
+    path: String,
+    problems: &mut Vec<ConfigProblem>,
+) -> TargetSpec {
     let mut spec = TargetSpec { statements, span: entry.key_span.clone(), name, ..TargetSpec::default() };
     let found_before = problems.len();
     let form = if statements { "[app.NAME.db.D]" } else { "[app.NAME.sink.S]" };
@@ -272,7 +287,7 @@ fn target(statements: bool, name: String, entry: &Entry, path: String, problems:
                     unknown(
                         entry,
                         &path,
-                        &[own, ledger, routing, Delivery::KEYS],
+                        &[own, ledger, routing, DeliveryKeys::KEYS],
                         &["type", "connection", "retry", list, "writer_class"][..if statements { 5 } else { 4 }],
                         problems,
                     );
@@ -288,14 +303,17 @@ fn target(statements: bool, name: String, entry: &Entry, path: String, problems:
 }
 
 /// `writer_class` says that the type is `python`.
-fn implied(spec: &mut TargetSpec, path: &str, problems: &mut Vec<Problem>) {
+fn implied(spec: &mut TargetSpec, path: &str, problems: &mut Vec<ConfigProblem>) {
     const TYPE: &str = "python";
     let Some(class) = &spec.writer_class else { return };
     match &spec.kind {
-        None => spec.kind = Some(Given { value: TYPE.to_owned(), key: join(path, "type"), span: class.span.clone() }),
+        None => {
+            spec.kind =
+                Some(ConfiguredValue { value: TYPE.to_owned(), key: join(path, "type"), span: class.span.clone() });
+        }
         Some(kind) if kind.value != TYPE => {
             problems.push(
-                Problem::error(&class.key, format!("{path} has a writer_class, but its type is not {TYPE:?}"))
+                ConfigProblem::error(&class.key, format!("{path} has a writer_class, but its type is not {TYPE:?}"))
                     .at(class.span.clone())
                     .label("selects a Python writer")
                     .also(kind.span.clone(), "conflicts with this type")
@@ -324,21 +342,21 @@ fn accept_writer_arguments(spec: &mut TargetSpec) {
     }
 }
 
-fn wrong_list(entry: &Entry, path: &str, key: &str, hint: &str, problems: &mut Vec<Problem>) {
+fn wrong_list(entry: &TomlEntry, path: &str, key: &str, hint: &str, problems: &mut Vec<ConfigProblem>) {
     problems.push(
-        Problem::error(join(path, key), format!("{key:?} is not allowed in {path}"))
+        ConfigProblem::error(join(path, key), format!("{key:?} is not allowed in {path}"))
             .at(entry.key_span.clone())
             .label("not allowed here")
             .hint(hint),
     );
 }
 
-fn tables(entry: &Entry, path: &str, problems: &mut Vec<Problem>) -> Vec<TableSpec> {
+fn tables(entry: &TomlEntry, path: &str, problems: &mut Vec<ConfigProblem>) -> Vec<TableSpec> {
     let path = join(path, "tables");
     let Some(node) = &entry.node else { return Vec::new() };
-    let Value::Array(items) = &node.value else {
+    let TomlValue::Array(items) = &node.value else {
         problems.push(
-            Problem::error(&path, format!("{path}: expected a list of tables, found {}", values::found(node)))
+            ConfigProblem::error(&path, format!("{path}: expected a list of tables, found {}", values::found(node)))
                 .at(node.span.clone())
                 .label("this value")
                 .hint("write tables = [\"orders\", { name = \"api_calls\", retain_log_days = 7 }]"),
@@ -352,10 +370,13 @@ fn tables(entry: &Entry, path: &str, problems: &mut Vec<Problem>) -> Vec<TableSp
         let place = *places.entry(table.name.clone()).or_insert(list.len());
         if let Some(first) = list.get(place) {
             problems.push(
-                Problem::error(&table.path, format!("the table {} is listed twice in {path}", quoted(&table.name)))
-                    .at(table.span.clone())
-                    .label("again")
-                    .also(first.span.clone(), "first listed here"),
+                ConfigProblem::error(
+                    &table.path,
+                    format!("the table {} is listed twice in {path}", quoted(&table.name)),
+                )
+                .at(table.span.clone())
+                .label("again")
+                .also(first.span.clone(), "first listed here"),
             );
             continue;
         }
@@ -364,24 +385,24 @@ fn tables(entry: &Entry, path: &str, problems: &mut Vec<Problem>) -> Vec<TableSp
     list
 }
 
-fn table(item: &Node, path: &str, problems: &mut Vec<Problem>) -> Option<TableSpec> {
+fn table(item: &TomlNode, path: &str, problems: &mut Vec<ConfigProblem>) -> Option<TableSpec> {
     let mut spec = TableSpec { path: path.to_owned(), span: item.span.clone(), ..TableSpec::default() };
     let mut name = None;
     match &item.value {
-        Value::Text(text) => name = Some((text.clone(), item.span.clone())),
-        Value::Table(entries) => {
+        TomlValue::Text(text) => name = Some((text.clone(), item.span.clone())),
+        TomlValue::Table(entries) => {
             for entry in entries {
                 if entry.key == "name" {
                     let given = read_key::<String>(entry, path, problems)?;
                     name = Some((given.value, given.span));
                 } else if !spec.level.take(entry, path, problems) {
-                    unknown(entry, path, &[Delivery::KEYS], &["name", "retry"], problems);
+                    unknown(entry, path, &[DeliveryKeys::KEYS], &["name", "retry"], problems);
                 }
             }
         }
         _ => {
             problems.push(
-                Problem::error(
+                ConfigProblem::error(
                     path,
                     format!("{path}: expected a table name or {{ name = … }}, found {}", values::found(item)),
                 )
@@ -393,13 +414,13 @@ fn table(item: &Node, path: &str, problems: &mut Vec<Problem>) -> Option<TableSp
     }
     let Some((name, span)) = name else {
         problems.push(
-            Problem::error(path, format!("{path} has no name")).at(item.span.clone()).label("needs name = \"…\""),
+            ConfigProblem::error(path, format!("{path} has no name")).at(item.span.clone()).label("needs name = \"…\""),
         );
         return None;
     };
     if let Err(why) = table_name(&name) {
         problems.push(
-            Problem::error(path, format!("{} is not a valid table name: it {why}", quoted(&name)))
+            ConfigProblem::error(path, format!("{} is not a valid table name: it {why}", quoted(&name)))
                 .at(span)
                 .label("this name")
                 .hint("use a name that is also a valid file name; with db_dir, each table is stored in TABLE.db"),
@@ -425,10 +446,10 @@ pub fn table_name(name: &str) -> Result<(), &'static str> {
     }
 }
 
-impl Level {
-    fn take(&mut self, entry: &Entry, path: &str, problems: &mut Vec<Problem>) -> bool {
+impl InheritableKeys {
+    fn take(&mut self, entry: &TomlEntry, path: &str, problems: &mut Vec<ConfigProblem>) -> bool {
         let is = |wanted: &str| {
-            entry.node.as_ref().is_some_and(|node| matches!(&node.value, Value::Text(word) if word == wanted))
+            entry.node.as_ref().is_some_and(|node| matches!(&node.value, TomlValue::Text(word) if word == wanted))
         };
         match &*entry.key {
             "ordering" => self.keyed = is(super::words::KEYED),
@@ -449,12 +470,18 @@ impl Level {
 }
 
 /// Reports a key that means nothing, with the nearest that does.
-pub(crate) fn unknown(entry: &Entry, path: &str, specs: &[&[KeySpec]], others: &[&str], problems: &mut Vec<Problem>) {
+pub(crate) fn unknown(
+    entry: &TomlEntry,
+    path: &str,
+    specs: &[&[KeySpec]],
+    others: &[&str],
+    problems: &mut Vec<ConfigProblem>,
+) {
     let key = join(path, &entry.key);
     let known = || specs.iter().flat_map(|list| list.iter().map(|spec| spec.name)).chain(others.iter().copied());
     let place = if path.is_empty() { "at the top level".to_owned() } else { format!("in {path}") };
     let mut problem =
-        Problem::error(&key, format!("unknown key {} {place}", quoted(&entry.key))).at(entry.key_span.clone());
+        ConfigProblem::error(&key, format!("unknown key {} {place}", quoted(&entry.key))).at(entry.key_span.clone());
     // Beyond those that are shown, nobody reads the suggestion.
     let near = if problems.len() < FINDINGS_MAX { nearest(&entry.key, known()) } else { None };
     problem = match near {

@@ -16,7 +16,7 @@ fn try_load(text: &str, variables: &[(&str, &str)]) -> Result<Config, ConfigErro
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("litepost.toml");
     std::fs::write(&path, text).unwrap();
-    Config::load_with(&path, Variables::of(variables.iter().copied()), Purpose::Deliver)
+    Config::load_with(&path, VariableSources::of(variables.iter().copied()), LoadPurpose::Deliver)
 }
 
 fn errors(text: &str) -> Vec<String> {
@@ -52,7 +52,7 @@ fn the_fixed_example_with_every_default() {
     assert!(audit.takes("orders") && audit.takes("payments.card") && !audit.takes("payment"));
     assert_eq!((&*warehouse.name, warehouse.kind.name), ("shop.warehouse", "sqlite"));
     assert!(warehouse.takes("orders") && !warehouse.takes("orders2"));
-    let policy = Policy {
+    let policy = DeliveryPolicy {
         ordering: Ordering::Key,
         lanes: 1,
         priority: Vec::new(),
@@ -63,11 +63,11 @@ fn the_fixed_example_with_every_default() {
         retry: RetryPolicy::default(),
         on_dead: OnDead::Continue,
         max_dead: None,
-        start: Start::Earliest,
+        start: StartSetting::Earliest,
         lease_ms: 15_000,
         timeout_ms: 30_000,
         freshness_ms: None,
-        pace: Pace { rest_ms: 0, rest_from: 0, interval_ms: 0, threshold: 1, max_wait_ms: 0 },
+        pace: BatchingPolicy { rest_ms: 0, rest_from: 0, interval_ms: 0, threshold: 1, max_wait_ms: 0 },
         rate_limit: None,
     };
     assert_eq!(audit.policy, policy);
@@ -136,7 +136,7 @@ path = "${TURSO_URL}"
     assert_eq!(analytics.policy.retry, RetryPolicy::sqloutbox(64, Some(10)));
     assert_eq!(
         analytics.policy.pace,
-        Pace { rest_ms: 1_000, rest_from: 0, interval_ms: 1_000, threshold: 1, max_wait_ms: 0 }
+        BatchingPolicy { rest_ms: 1_000, rest_from: 0, interval_ms: 1_000, threshold: 1, max_wait_ms: 0 }
     );
 }
 
@@ -171,7 +171,10 @@ connection = { path = "x.db" }
     let days: Vec<i64> = config.files().iter().map(|f| f.policy.retain_log_days).collect();
     assert_eq!(days, [30, 30, 30, 7]);
     let pace = config.apps[0].destinations[0].policy.pace;
-    assert_eq!(pace, Pace { rest_ms: 0, rest_from: 0, interval_ms: 1_000, threshold: 15, max_wait_ms: 6_000 });
+    assert_eq!(
+        pace,
+        BatchingPolicy { rest_ms: 0, rest_from: 0, interval_ms: 1_000, threshold: 15, max_wait_ms: 6_000 }
+    );
 }
 
 #[test]
@@ -247,7 +250,7 @@ fn an_app_with_db_dir_finds_the_files_its_sinks_take() {
     let path = folder.path().join("litepost.toml");
     let text = "[app.a]\ndb_dir = \"data\"\n[app.a.sink.s]\ntype = \"file\"\ntopics = [\"payments_*\", \"refunds\"]\nconnection = { path = \"x\" }";
     std::fs::write(&path, text).unwrap();
-    let config = Config::load_with(&path, Variables::of([("A", "b")]), Purpose::Deliver).unwrap();
+    let config = Config::load_with(&path, VariableSources::of([("A", "b")]), LoadPurpose::Deliver).unwrap();
     let tables: Vec<Option<String>> = config.files().into_iter().map(|f| f.table).collect();
     assert_eq!(tables, [Some("refunds".into()), Some("payments_card".into())]);
     let warnings: Vec<&str> = config.warnings.iter().map(|w| w.message.as_str()).collect();
@@ -265,9 +268,9 @@ fn looking_needs_no_secrets() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("litepost.toml");
     std::fs::write(&path, SHOP.replace("events.jsonl", "${NOT_SET}")).unwrap();
-    let none = || Variables::of([("A", "b")]);
-    assert!(Config::load_with(&path, none(), Purpose::Deliver).is_err());
-    let config = Config::load_with(&path, none(), Purpose::Look).unwrap();
+    let none = || VariableSources::of([("A", "b")]);
+    assert!(Config::load_with(&path, none(), LoadPurpose::Deliver).is_err());
+    let config = Config::load_with(&path, none(), LoadPurpose::Look).unwrap();
     assert_eq!(config.files()[0].routes.len(), 2);
 }
 
@@ -364,7 +367,7 @@ fn no_debug_and_no_panic_shows_a_secret() {
         format!("{bad:?} {bad}"),
         format!("{target:?} {app:?} {admin:?} {builder:?}"),
         format!("{:?}", refused.unwrap_err()),
-        format!("{:?}", Variables::of([("PASS", SECRET)])),
+        format!("{:?}", VariableSources::of([("PASS", SECRET)])),
     ] {
         assert!(!shown.contains(SECRET), "{shown}");
         assert!(!shown.is_empty());

@@ -6,13 +6,13 @@
 use serde_json::json;
 
 use super::problem::quoted;
-use super::reader::{Node, Value};
+use super::reader::{TomlNode, TomlValue};
 use crate::parse;
 
-/// A kind of value.
-pub(crate) trait Kind: Sized {
+/// A type that a configuration key can have.
+pub(crate) trait ValueKind: Sized {
     /// Reads it; the error says what was expected and found.
-    fn read(node: &Node) -> Result<Self, String>;
+    fn read(node: &TomlNode) -> Result<Self, String>;
     /// Its JSON Schema; by default that of a non-empty string.
     fn schema() -> serde_json::Value {
         json!({"type": "string", "minLength": 1})
@@ -22,39 +22,39 @@ pub(crate) trait Kind: Sized {
 }
 
 /// What is there, for a message: never the value of a variable.
-pub(crate) fn found(node: &Node) -> String {
+pub(crate) fn found(node: &TomlNode) -> String {
     match &node.value {
         _ if node.resolved => "a value from a variable".into(),
-        Value::Text(text) => format!("the string {}", quoted(text)),
-        Value::Integer(number) => format!("the number {number}"),
-        Value::Float(number) => format!("the number {number}"),
-        Value::Bool(word) => format!("{word}"),
-        Value::Datetime(text) => format!("the time {text}"),
-        Value::Array(_) => "a list".into(),
-        Value::Table(_) => "a table".into(),
+        TomlValue::Text(text) => format!("the string {}", quoted(text)),
+        TomlValue::Integer(number) => format!("the number {number}"),
+        TomlValue::Float(number) => format!("the number {number}"),
+        TomlValue::Bool(word) => format!("{word}"),
+        TomlValue::Datetime(text) => format!("the time {text}"),
+        TomlValue::Array(_) => "a list".into(),
+        TomlValue::Table(_) => "a table".into(),
     }
 }
 
 /// The answer for a value of the wrong kind.
-pub(crate) fn expected<T>(what: &str, node: &Node) -> Result<T, String> {
+pub(crate) fn expected<T>(what: &str, node: &TomlNode) -> Result<T, String> {
     Err(format!("expected {what}, found {}", found(node)))
 }
 
 /// A whole number, also from a variable's text.
-fn whole(node: &Node) -> Option<i64> {
+fn whole(node: &TomlNode) -> Option<i64> {
     match &node.value {
-        Value::Integer(number) => Some(*number),
-        Value::Text(text) if node.resolved => text.trim().parse().ok(),
+        TomlValue::Integer(number) => Some(*number),
+        TomlValue::Text(text) if node.resolved => text.trim().parse().ok(),
         _ => None,
     }
 }
 
 /// A whole number within limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Count<const MIN: i64, const MAX: i64>(pub i64);
+pub struct BoundedCount<const MIN: i64, const MAX: i64>(pub i64);
 
-impl<const MIN: i64, const MAX: i64> Kind for Count<MIN, MAX> {
-    fn read(node: &Node) -> Result<Self, String> {
+impl<const MIN: i64, const MAX: i64> ValueKind for BoundedCount<MIN, MAX> {
+    fn read(node: &TomlNode) -> Result<Self, String> {
         match whole(node) {
             Some(number) if (MIN..=MAX).contains(&number) => Ok(Self(number)),
             _ => expected(&Self::describe(), node),
@@ -70,12 +70,12 @@ impl<const MIN: i64, const MAX: i64> Kind for Count<MIN, MAX> {
 
 /// A whole number from 1 on, or `"never"`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Limit(pub Option<i64>);
+pub struct CountOrNever(pub Option<i64>);
 
-impl Kind for Limit {
-    fn read(node: &Node) -> Result<Self, String> {
+impl ValueKind for CountOrNever {
+    fn read(node: &TomlNode) -> Result<Self, String> {
         match (&node.value, whole(node)) {
-            (Value::Text(word), _) if word == "never" => Ok(Self(None)),
+            (TomlValue::Text(word), _) if word == "never" => Ok(Self(None)),
             (_, Some(number)) if number >= 1 => Ok(Self(Some(number))),
             _ => expected(&Self::describe(), node),
         }
@@ -90,17 +90,17 @@ impl Kind for Limit {
 
 /// A duration in milliseconds: a number of seconds, or text such as `"250ms"`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Time<const MIN_MS: i64>(pub i64);
+pub struct DurationMs<const MIN_MS: i64>(pub i64);
 
 /// The longest duration a key accepts: 100 years, far from any overflow.
 const LONGEST_MS: i64 = 100 * 365 * 86_400_000;
 
-impl<const MIN_MS: i64> Kind for Time<MIN_MS> {
-    fn read(node: &Node) -> Result<Self, String> {
+impl<const MIN_MS: i64> ValueKind for DurationMs<MIN_MS> {
+    fn read(node: &TomlNode) -> Result<Self, String> {
         let ms = match &node.value {
-            Value::Integer(seconds) => seconds.checked_mul(1_000),
-            Value::Float(seconds) => parse::rounded(*seconds * 1_000.0),
-            Value::Text(text) => parse_duration(text),
+            TomlValue::Integer(seconds) => seconds.checked_mul(1_000),
+            TomlValue::Float(seconds) => parse::rounded(*seconds * 1_000.0),
+            TomlValue::Text(text) => parse_duration(text),
             _ => None,
         };
         match ms {
@@ -124,15 +124,15 @@ impl<const MIN_MS: i64> Kind for Time<MIN_MS> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimeOrNever(pub Option<i64>);
 
-impl Kind for TimeOrNever {
-    fn read(node: &Node) -> Result<Self, String> {
+impl ValueKind for TimeOrNever {
+    fn read(node: &TomlNode) -> Result<Self, String> {
         match &node.value {
-            Value::Text(word) if word == "never" => Ok(Self(None)),
-            _ => Time::<1>::read(node).map(|time| Self(Some(time.0))),
+            TomlValue::Text(word) if word == "never" => Ok(Self(None)),
+            _ => DurationMs::<1>::read(node).map(|time| Self(Some(time.0))),
         }
     }
     fn schema() -> serde_json::Value {
-        Time::<0>::schema()
+        DurationMs::<0>::schema()
     }
     fn describe() -> String {
         "a duration such as \"10m\" or \"7d\", or \"never\"".into()
@@ -141,13 +141,13 @@ impl Kind for TimeOrNever {
 
 /// A duration that may be zero, or `"never"`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct KeepFor(pub Option<i64>);
+pub struct RetentionPeriod(pub Option<i64>);
 
-impl Kind for KeepFor {
-    fn read(node: &Node) -> Result<Self, String> {
+impl ValueKind for RetentionPeriod {
+    fn read(node: &TomlNode) -> Result<Self, String> {
         match &node.value {
-            Value::Text(word) if word == "never" => Ok(Self(None)),
-            _ => Time::<0>::read(node).map(|time| Self(Some(time.0))),
+            TomlValue::Text(word) if word == "never" => Ok(Self(None)),
+            _ => DurationMs::<0>::read(node).map(|time| Self(Some(time.0))),
         }
     }
     fn schema() -> serde_json::Value {
@@ -174,14 +174,14 @@ pub(crate) fn show_duration(ms: i64) -> String {
 
 /// A number of bytes: a whole number, or text such as `"4MiB"`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Bytes(pub i64);
+pub struct ByteSize(pub i64);
 
-impl Kind for Bytes {
-    fn read(node: &Node) -> Result<Self, String> {
+impl ValueKind for ByteSize {
+    fn read(node: &TomlNode) -> Result<Self, String> {
         const MOST: i64 = 1 << 40;
         let bytes = match &node.value {
-            Value::Integer(bytes) => Some(*bytes),
-            Value::Text(text) => parse::size(text),
+            TomlValue::Integer(bytes) => Some(*bytes),
+            TomlValue::Text(text) => parse::size(text),
             _ => None,
         };
         match bytes {
@@ -201,11 +201,11 @@ impl Kind for Bytes {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BytesOrNever(pub Option<i64>);
 
-impl Kind for BytesOrNever {
-    fn read(node: &Node) -> Result<Self, String> {
-        match (&node.value, Bytes::read(node)) {
-            (Value::Text(text), _) if text == "never" => Ok(Self(None)),
-            (_, Ok(Bytes(bytes))) if bytes >= litepost::limits::BYTES_MIN => Ok(Self(Some(bytes))),
+impl ValueKind for BytesOrNever {
+    fn read(node: &TomlNode) -> Result<Self, String> {
+        match (&node.value, ByteSize::read(node)) {
+            (TomlValue::Text(text), _) if text == "never" => Ok(Self(None)),
+            (_, Ok(ByteSize(bytes))) if bytes >= litepost::limits::BYTES_MIN => Ok(Self(Some(bytes))),
             _ => expected(&Self::describe(), node),
         }
     }
@@ -228,15 +228,15 @@ pub(crate) fn show_bytes(bytes: usize) -> String {
 
 /// A factor of at least 1.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Factor(pub f64);
+pub struct BackoffFactor(pub f64);
 
-impl Kind for Factor {
-    fn read(node: &Node) -> Result<Self, String> {
+impl ValueKind for BackoffFactor {
+    fn read(node: &TomlNode) -> Result<Self, String> {
         #[allow(clippy::cast_precision_loss, reason = "a factor above 2^53 is refused anyway")]
         let factor = match &node.value {
-            Value::Integer(number) => *number as f64,
-            Value::Float(number) => *number,
-            Value::Text(text) if node.resolved => text.trim().parse().unwrap_or(f64::NAN),
+            TomlValue::Integer(number) => *number as f64,
+            TomlValue::Float(number) => *number,
+            TomlValue::Text(text) if node.resolved => text.trim().parse().unwrap_or(f64::NAN),
             _ => f64::NAN,
         };
         if (1.0..=100.0).contains(&factor) { Ok(Self(factor)) } else { expected(&Self::describe(), node) }
@@ -249,12 +249,12 @@ impl Kind for Factor {
     }
 }
 
-impl Kind for bool {
-    fn read(node: &Node) -> Result<Self, String> {
+impl ValueKind for bool {
+    fn read(node: &TomlNode) -> Result<Self, String> {
         match &node.value {
-            Value::Bool(word) => Ok(*word),
-            Value::Text(text) if node.resolved && text == "true" => Ok(true),
-            Value::Text(text) if node.resolved && text == "false" => Ok(false),
+            TomlValue::Bool(word) => Ok(*word),
+            TomlValue::Text(text) if node.resolved && text == "true" => Ok(true),
+            TomlValue::Text(text) if node.resolved && text == "false" => Ok(false),
             _ => expected("true or false", node),
         }
     }
@@ -266,12 +266,12 @@ impl Kind for bool {
     }
 }
 
-impl Kind for String {
-    fn read(node: &Node) -> Result<Self, String> {
+impl ValueKind for String {
+    fn read(node: &TomlNode) -> Result<Self, String> {
         match &node.value {
-            Value::Text(text) if text.is_empty() => Err("expected a non-empty string".into()),
-            Value::Text(text) if text.contains('\0') => Err("expected a string without a NUL character".into()),
-            Value::Text(text) => Ok(text.clone()),
+            TomlValue::Text(text) if text.is_empty() => Err("expected a non-empty string".into()),
+            TomlValue::Text(text) if text.contains('\0') => Err("expected a string without a NUL character".into()),
+            TomlValue::Text(text) => Ok(text.clone()),
             _ => expected("a string", node),
         }
     }
@@ -300,11 +300,11 @@ impl InjectOutboxSeq {
     }
 }
 
-impl Kind for InjectOutboxSeq {
-    fn read(node: &Node) -> Result<Self, String> {
+impl ValueKind for InjectOutboxSeq {
+    fn read(node: &TomlNode) -> Result<Self, String> {
         match &node.value {
-            Value::Array(items) => items.iter().map(String::read).collect::<Result<_, _>>().map(Self::Tables),
-            Value::Bool(word) => Ok(Self::All(*word)),
+            TomlValue::Array(items) => items.iter().map(String::read).collect::<Result<_, _>>().map(Self::Tables),
+            TomlValue::Bool(word) => Ok(Self::All(*word)),
             _ => expected(&Self::describe(), node),
         }
     }
@@ -318,17 +318,17 @@ impl Kind for InjectOutboxSeq {
 
 /// The patterns of `topics`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Topics(pub Vec<String>);
+pub struct TopicPatterns(pub Vec<String>);
 
-impl Kind for Topics {
-    fn read(node: &Node) -> Result<Self, String> {
-        let Value::Array(items) = &node.value else {
+impl ValueKind for TopicPatterns {
+    fn read(node: &TomlNode) -> Result<Self, String> {
+        let TomlValue::Array(items) = &node.value else {
             return expected(&Self::describe(), node);
         };
         let mut patterns = Vec::with_capacity(items.len());
         let mut seen = std::collections::HashSet::new();
         for item in items {
-            let Value::Text(text) = &item.value else {
+            let TomlValue::Text(text) = &item.value else {
                 return expected("every topic to be a string", item);
             };
             litepost_core::TopicPattern::parse(text).map_err(|e| e.to_string())?;
@@ -349,17 +349,17 @@ impl Kind for Topics {
 
 /// The names and patterns of `headers`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Headers(pub Vec<(String, String)>);
+pub struct HeaderPatterns(pub Vec<(String, String)>);
 
-impl Kind for Headers {
-    fn read(node: &Node) -> Result<Self, String> {
-        let Value::Table(entries) = &node.value else {
+impl ValueKind for HeaderPatterns {
+    fn read(node: &TomlNode) -> Result<Self, String> {
+        let TomlValue::Table(entries) = &node.value else {
             return expected(&Self::describe(), node);
         };
         let mut pairs = Vec::with_capacity(entries.len());
         for entry in entries {
             let Some(node) = &entry.node else { continue };
-            let Value::Text(pattern) = &node.value else {
+            let TomlValue::Text(pattern) = &node.value else {
                 return expected("every header pattern to be a string", node);
             };
             litepost_core::TopicPattern::parse(pattern).map_err(|_| {

@@ -11,14 +11,14 @@ use super::{doppler, dotenv};
 
 /// The sources of variables, in order of precedence.
 #[derive(Clone, Default)]
-pub struct Variables {
+pub struct VariableSources {
     given: BTreeMap<String, String>,
     process: bool,
-    dotenv: dotenv::Entries,
+    dotenv: dotenv::DotenvEntries,
     doppler: Option<BTreeMap<String, String>>,
 }
 
-impl std::fmt::Debug for Variables {
+impl std::fmt::Debug for VariableSources {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let names =
             self.given.keys().chain(self.dotenv.keys()).chain(self.doppler.iter().flatten().map(|(name, _)| name));
@@ -26,7 +26,7 @@ impl std::fmt::Debug for Variables {
     }
 }
 
-impl Variables {
+impl VariableSources {
     /// The environment of this process.
     #[must_use]
     pub fn from_process() -> Self {
@@ -55,7 +55,7 @@ impl Variables {
         Ok(())
     }
 
-    /// Like [`Variables::get`], but fails if the variable's line in `.env` is malformed.
+    /// Like [`VariableSources::get`], but fails if the variable's line in `.env` is malformed.
     fn require_valid(&self, name: &str) -> Result<Option<String>, ConfigError> {
         match (self.get(name), self.dotenv.get(name)) {
             (None, Some(Err(line))) => Err(ConfigError::Variables {
@@ -74,7 +74,7 @@ impl Variables {
             return Ok(());
         }
         self.doppler = Some(match self.require_valid("DOPPLER_TOKEN")? {
-            Some(token) if !token.is_empty() => doppler::fetch(&doppler::Request {
+            Some(token) if !token.is_empty() => doppler::fetch(&doppler::DopplerRequest {
                 token: token.into(),
                 host: self.require_valid("DOPPLER_API_HOST")?,
                 project: self.require_valid("DOPPLER_PROJECT")?,
@@ -120,7 +120,7 @@ mod tests {
     fn the_environment_goes_before_dotenv() {
         let folder = tempfile::tempdir().unwrap();
         std::fs::write(folder.path().join(".env"), "# c\nA=file\nexport B=\"from file\"\nB=later\nC='x y'\n").unwrap();
-        let mut variables = Variables::of([("A", "environment")]);
+        let mut variables = VariableSources::of([("A", "environment")]);
         variables.read_dotenv(folder.path()).unwrap();
         assert_eq!(variables.lookup("A").unwrap().as_deref(), Some("environment"));
         assert_eq!(variables.lookup("B").unwrap().as_deref(), Some("later"));
@@ -133,7 +133,7 @@ mod tests {
     fn a_malformed_line_fails_on_use_without_showing_the_value() {
         let folder = tempfile::tempdir().unwrap();
         std::fs::write(folder.path().join(".env"), "PASSWORD='hunter22\n").unwrap();
-        let mut variables = Variables::of([("A", "b")]);
+        let mut variables = VariableSources::of([("A", "b")]);
         variables.read_dotenv(folder.path()).unwrap();
         let error = variables.lookup("PASSWORD").unwrap_err().to_string();
         assert!(error.contains("line 1 of .env, which sets PASSWORD, is malformed"), "{error}");

@@ -1,9 +1,9 @@
 //! The keys of a sink that are easily confused with those of a webhook's `connection`: `headers` and `timeout`.
 
-use super::keys::Delivery;
-use super::policy::Policy;
-use super::problem::{Problem, quoted};
-use super::reader::Value;
+use super::keys::DeliveryKeys;
+use super::policy::DeliveryPolicy;
+use super::problem::{ConfigProblem, quoted};
+use super::reader::TomlValue;
 use super::spec::TargetSpec;
 
 /// Parts of the names of headers that carry credentials, in lower case and without separators.
@@ -25,7 +25,7 @@ pub(super) fn is_webhook(target: &TargetSpec) -> bool {
 }
 
 /// Warns if the `headers` filter looks like headers to send, because no event would pass it.
-pub(super) fn check_headers(target: &TargetSpec, problems: &mut Vec<Problem>) {
+pub(super) fn check_headers(target: &TargetSpec, problems: &mut Vec<ConfigProblem>) {
     let Some(given) = &target.keys.headers else { return };
     // Someone who sets both keys knows the difference.
     let may_be_confused = is_webhook(target) && target.connection.iter().all(|entry| entry.key != "headers");
@@ -46,13 +46,13 @@ pub(super) fn check_headers(target: &TargetSpec, problems: &mut Vec<Problem>) {
     );
     // Without a place in the file, whose line would be shown with the credential.
     let hint = format!("to send headers, move them to [{}.connection]", target.path);
-    problems.push(Problem::advice(&given.key, message).hint(hint));
+    problems.push(ConfigProblem::advice(&given.key, message).hint(hint));
 }
 
 /// Raises the default of `timeout` to a webhook's `timeout_ms`, which it would otherwise cut short.
-pub(super) fn extend_timeout(target: &TargetSpec, keys: &Delivery, policy: &mut Policy) {
+pub(super) fn extend_timeout(target: &TargetSpec, keys: &DeliveryKeys, policy: &mut DeliveryPolicy) {
     let node = target.connection.iter().find(|entry| entry.key == "timeout_ms").and_then(|entry| entry.node.as_ref());
-    if let Some(Value::Integer(ms)) = node.map(|node| &node.value)
+    if let Some(TomlValue::Integer(ms)) = node.map(|node| &node.value)
         && is_webhook(target)
         && keys.timeout.is_none()
     {

@@ -8,12 +8,12 @@ use litepost_engine::extra::OnCopy;
 use litepost_replicate::changes::ChangeFormat;
 use serde_json::json;
 
-use super::reader::{Node, Value};
-use super::values::{Kind, expected, found};
+use super::reader::{TomlNode, TomlValue};
+use super::values::{ValueKind, expected, found};
 
 /// One of a few words; the nearest is suggested.
-fn word<T: Copy>(node: &Node, words: &[(&str, T)]) -> Result<T, String> {
-    let Value::Text(text) = &node.value else {
+fn word<T: Copy>(node: &TomlNode, words: &[(&str, T)]) -> Result<T, String> {
+    let TomlValue::Text(text) = &node.value else {
         return expected(&one_of(words), node);
     };
     if let Some((_, value)) = words.iter().find(|(word, _)| word == text) {
@@ -34,8 +34,8 @@ fn one_of<T>(words: &[(&str, T)]) -> String {
 
 macro_rules! words {
     ($type:ty, $words:expr) => {
-        impl Kind for $type {
-            fn read(node: &Node) -> Result<Self, String> {
+        impl ValueKind for $type {
+            fn read(node: &TomlNode) -> Result<Self, String> {
                 word(node, &$words)
             }
             fn schema() -> serde_json::Value {
@@ -90,7 +90,7 @@ pub(super) const CONTINUE: &str = "continue";
 
 /// Where a new destination begins.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Start {
+pub enum StartSetting {
     /// With the oldest event the log still has.
     #[default]
     Earliest,
@@ -100,12 +100,12 @@ pub enum Start {
     At(i64),
 }
 
-impl Kind for Start {
-    fn read(node: &Node) -> Result<Self, String> {
+impl ValueKind for StartSetting {
+    fn read(node: &TomlNode) -> Result<Self, String> {
         let text = match &node.value {
-            Value::Text(word) if word == "earliest" || word == CONTINUE => return Ok(Self::Earliest),
-            Value::Text(word) if word == "now" => return Ok(Self::Now),
-            Value::Text(text) | Value::Datetime(text) => text,
+            TomlValue::Text(word) if word == "earliest" || word == CONTINUE => return Ok(Self::Earliest),
+            TomlValue::Text(word) if word == "now" => return Ok(Self::Now),
+            TomlValue::Text(text) | TomlValue::Datetime(text) => text,
             _ => return expected(&Self::describe(), node),
         };
         crate::parse::time(text).map(|time| Self::At(time.0)).or_else(|_| expected(&Self::describe(), node))

@@ -6,8 +6,8 @@ use litepost_core::Ordering;
 use litepost_core::pipeline::OnDead;
 
 use super::build_context::BuildContext;
-use super::keys::Delivery;
-use super::problem::Problem;
+use super::keys::DeliveryKeys;
+use super::problem::ConfigProblem;
 use super::spec::{AppSpec, TableSpec, TargetSpec};
 use super::words::Dedupe;
 use crate::sink::SinkSettings;
@@ -18,10 +18,10 @@ pub(super) fn complete(
     app: &AppSpec,
     target: &TargetSpec,
     context: &BuildContext<'_>,
-    problems: &mut Vec<Problem>,
+    problems: &mut Vec<ConfigProblem>,
 ) -> Option<()> {
     let tables = target.tables.iter().map(|table| &table.level.delivery);
-    let levels: Vec<&Delivery> = tables.chain([&target.level.delivery, &app.level.delivery]).collect();
+    let levels: Vec<&DeliveryKeys> = tables.chain([&target.level.delivery, &app.level.delivery]).collect();
     let mut dedupes = levels.iter().filter_map(|keys| keys.dedupe.as_ref());
     if let Some(given) = dedupes.find(|given| given.value == Dedupe::Ledger) {
         problems.push(

@@ -12,9 +12,9 @@ use litepost_core::Millis;
 
 /// A parsed cron expression.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Expression(Cron);
+pub struct CronExpression(Cron);
 
-impl Expression {
+impl CronExpression {
     /// Reads five fields, or six with the seconds first.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         // As in Vixie cron, lists and ranges of times are fixed times too.
@@ -43,7 +43,7 @@ impl Expression {
 
     /// The first occurrence after `after`.
     pub(crate) fn next(&self, zone: &TimeZone, after: Millis) -> Option<Millis> {
-        let start = Local(Timestamp::from_second(after.0.div_euclid(1_000)).ok()?.to_zoned(zone.clone()));
+        let start = ZonedCronTime(Timestamp::from_second(after.0.div_euclid(1_000)).ok()?.to_zoned(zone.clone()));
         Some(Millis(self.0.find_next_occurrence(&start, false).ok()?.0.timestamp().as_millisecond()))
     }
 
@@ -62,9 +62,9 @@ impl Expression {
 
 /// Lets croner search with our version of jiff.
 #[derive(Clone)]
-struct Local(Zoned);
+struct ZonedCronTime(Zoned);
 
-impl CronDateTime for Local {
+impl CronDateTime for ZonedCronTime {
     fn to_civil(&self) -> CivilDateTime {
         let (at, part) = (&self.0, |value: i8| u32::from(value.unsigned_abs()));
         let date = croner::CivilDate::from_parts_unchecked(at.year().into(), part(at.month()), part(at.day()));
@@ -111,7 +111,7 @@ mod tests {
     }
 
     fn occurrences(cron: &str, zone: &TimeZone, after: Millis, until: Millis) -> Vec<Millis> {
-        let cron = Expression::parse(cron).unwrap();
+        let cron = CronExpression::parse(cron).unwrap();
         std::iter::successors(cron.next(zone, after), |last| cron.next(zone, *last))
             .take_while(|at| *at <= until)
             .collect()
@@ -146,7 +146,7 @@ mod tests {
             let (zone, start) = (TimeZone::get(zone).unwrap(), at(start));
             let (after, now) = (start.plus(offset), start.plus(offset + downtime));
             let expected = occurrences(cron, &zone, start, now).pop().filter(|last| *last > after);
-            proptest::prop_assert_eq!(Expression::parse(cron).unwrap().latest(&zone, after, now), expected);
+            proptest::prop_assert_eq!(CronExpression::parse(cron).unwrap().latest(&zone, after, now), expected);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Takes over what sqloutbox left in a file, and what its producers go on pushing: the bridge, driven by the relay.
 //!
-//! The writer thread owns the [`OldQueue`] and does the moving; a task per file ([`Bridging`]) says when. Invariant:
+//! The writer thread owns the [`SqloutboxQueue`] and does the moving; a task per file ([`BridgeTask`]) says when. Invariant:
 //! nothing is moved without sqloutbox's lock on the folder, and nothing for which no destination has a use.
 
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::connection::FileConnection;
-use super::notifier::Notifier;
+use super::notifier::FileNotifier;
 use super::sqlite::SqliteLanes;
 use crate::clock;
 
@@ -32,7 +32,7 @@ const LOOK_FOR_QUEUE: Duration = Duration::from_secs(2);
 const GATHER: Duration = Duration::from_millis(2);
 
 /// sqloutbox's queue in one file, as far as the writer is concerned.
-pub(super) struct OldQueue {
+pub(super) struct SqloutboxQueue {
     bridge: SqloutboxBridge,
     path: PathBuf,
     lock: Option<DrainLock>,
@@ -41,7 +41,7 @@ pub(super) struct OldQueue {
     pub(super) bases: Vec<(String, i64)>,
 }
 
-impl OldQueue {
+impl SqloutboxQueue {
     /// Connects to a file unless `connection` is given, and looks for a queue. A file that holds one gets litepost's tables; an error
     /// while sqloutbox's own daemon drains the folder.
     pub(super) fn open(
@@ -94,8 +94,7 @@ impl OldQueue {
     }
 }
 
-/// What a round came to.
-enum Round {
+enum BridgeRoundOutcome {
     /// The file has no queue.
     NoQueue,
     /// Nothing is left in it.
@@ -104,17 +103,17 @@ enum Round {
     Full,
 }
 
-/// Asks the writer to take over, whenever a file with a queue has been written to.
-pub(super) struct Bridging {
+/// Asks the writer to move sqloutbox's rows whenever their file changes.
+pub(super) struct BridgeTask {
     writer: WriterHandle,
     path: PathBuf,
-    notifier: Arc<Notifier>,
+    notifier: Arc<FileNotifier>,
     written: Arc<Notify>,
 }
 
-impl Bridging {
+impl BridgeTask {
     /// Watches nothing yet.
-    pub(super) fn new(writer: WriterHandle, path: &Path, notifier: Arc<Notifier>) -> Self {
+    pub(super) fn new(writer: WriterHandle, path: &Path, notifier: Arc<FileNotifier>) -> Self {
         Self { writer, path: path.to_owned(), notifier, written: Arc::default() }
     }
 
@@ -128,9 +127,9 @@ impl Bridging {
                 Ok((round, _)) => {
                     told.clear();
                     match round {
-                        Round::NoQueue => queue = false,
-                        Round::Empty => {}
-                        Round::Full => tokio::time::sleep(REST).await,
+                        BridgeRoundOutcome::NoQueue => queue = false,
+                        BridgeRoundOutcome::Empty => {}
+                        BridgeRoundOutcome::Full => tokio::time::sleep(REST).await,
                     }
                 }
                 Err(error) => {
@@ -171,15 +170,15 @@ impl Bridging {
     }
 
     /// Until nothing is left, or the log is full; with the rows that are in the log now.
-    async fn round(&self) -> Result<(Round, u64), String> {
+    async fn round(&self) -> Result<(BridgeRoundOutcome, u64), String> {
         let mut all = BridgeStepReport::default();
         loop {
             let began = clock::instant();
             let Some(step) = self.writer.call_as(SqliteLanes::import).await? else {
-                return Ok((Round::NoQueue, all.moved));
+                return Ok((BridgeRoundOutcome::NoQueue, all.moved));
             };
             let held = began.elapsed();
-            self.tell(&step);
+            self.log_step(&step);
             all.moved += step.moved;
             all.leftovers += step.leftovers;
             all.dead += step.dead;
@@ -192,14 +191,14 @@ impl Bridging {
                 } else if moved > 0 {
                     tracing::debug!(%file, moved, "imported rows from sqloutbox");
                 }
-                return Ok((if step.full { Round::Full } else { Round::Empty }, moved));
+                return Ok((if step.full { BridgeRoundOutcome::Full } else { BridgeRoundOutcome::Empty }, moved));
             }
             // Producers write meanwhile: the file is theirs for as long as it was ours.
             tokio::time::sleep(held.min(REST)).await;
         }
     }
 
-    fn tell(&self, step: &BridgeStepReport) {
+    fn log_step(&self, step: &BridgeStepReport) {
         let file = self.path.display();
         for finding in &step.findings {
             if finding.kind == ChainBreakKind::Missing {

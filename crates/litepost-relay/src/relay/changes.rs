@@ -43,11 +43,11 @@ pub(super) struct ChangeCapture {
     settings: UnroutedRetention,
     applied: AppliedChanges,
     declaration: Option<CaptureDeclaration>,
-    state: State,
+    state: CapturePhase,
     last_error: String,
 }
 
-enum State {
+enum CapturePhase {
     Unopened,
     /// An earlier turn has applied the declaration, so no connection is needed until the schema changes.
     Applied,
@@ -60,9 +60,9 @@ impl ChangeCapture {
     pub(super) fn new(path: &Path, settings: UnroutedRetention, applied: AppliedChanges, schema: &SchemaMark) -> Self {
         let declaration = settings.changes(path);
         let state = match declaration.as_ref().filter(|declaration| applied.covers(declaration, schema)) {
-            Some(declaration) if declaration.tables.is_empty() => State::Unused,
-            Some(_) => State::Applied,
-            None => State::Unopened,
+            Some(declaration) if declaration.tables.is_empty() => CapturePhase::Unused,
+            Some(_) => CapturePhase::Applied,
+            None => CapturePhase::Unopened,
         };
         Self { path: path.to_owned(), settings, applied, declaration, state, last_error: String::new() }
     }
@@ -71,7 +71,7 @@ impl ChangeCapture {
     pub(super) fn poll(&mut self, opened: &FileConnection) -> bool {
         let declaration = self.settings.changes(&self.path);
         if declaration != self.declaration {
-            (self.declaration, self.state) = (declaration, State::Unopened);
+            (self.declaration, self.state) = (declaration, CapturePhase::Unopened);
         }
         match self.follow(opened) {
             Ok(report) => {
@@ -85,39 +85,39 @@ impl ChangeCapture {
                 tracing::warn!(%database, %error, hint, "cannot update the capture of changes; retrying");
             }
         }
-        self.last_error.is_empty() && matches!(self.state, State::Following(_) | State::Applied)
+        self.last_error.is_empty() && matches!(self.state, CapturePhase::Following(_) | CapturePhase::Applied)
     }
 
     /// Appends the next rows of an unfinished snapshot.
     pub(super) fn continue_snapshot(&mut self, opened: &mut FileConnection) -> Result<SnapshotStepOutcome, Error> {
-        if matches!(self.state, State::Applied) && !snapshot::unfinished(opened.store.connection())?.is_empty() {
-            self.state = State::Unopened;
+        if matches!(self.state, CapturePhase::Applied) && !snapshot::unfinished(opened.store.connection())?.is_empty() {
+            self.state = CapturePhase::Unopened;
             self.poll(opened);
         }
         match &mut self.state {
-            State::Following(follower) => follower.continue_snapshot(),
-            State::Unopened | State::Applied | State::Unused => Ok(SnapshotStepOutcome::Idle),
+            CapturePhase::Following(follower) => follower.continue_snapshot(),
+            CapturePhase::Unopened | CapturePhase::Applied | CapturePhase::Unused => Ok(SnapshotStepOutcome::Idle),
         }
     }
 
     fn follow(&mut self, opened: &FileConnection) -> Result<CaptureReport, Error> {
         let Some(declaration) = &self.declaration else { return Ok(CaptureReport::default()) };
-        if matches!(self.state, State::Applied) && opened.store.schema_version()? != opened.schema.version {
-            self.state = State::Unopened;
+        if matches!(self.state, CapturePhase::Applied) && opened.store.schema_version()? != opened.schema.version {
+            self.state = CapturePhase::Unopened;
         }
-        if matches!(self.state, State::Unopened) {
+        if matches!(self.state, CapturePhase::Unopened) {
             let connection = connection::ConnectionOptions::new(AccessMode::ReadWrite)
                 .busy_timeout_ms(BUSY_TIMEOUT_MS)
                 .open(&self.path)?;
-            self.state = State::Following(Box::new(SchemaFollower::new(connection, declaration.clone())));
+            self.state = CapturePhase::Following(Box::new(SchemaFollower::new(connection, declaration.clone())));
         }
-        let State::Following(follower) = &mut self.state else { return Ok(CaptureReport::default()) };
+        let CapturePhase::Following(follower) = &mut self.state else { return Ok(CaptureReport::default()) };
         let report = follower.poll()?;
         if !self.applied.covers(declaration, &opened.schema) {
             *self.applied.lock() = Some((declaration.clone(), opened.schema.clone()));
         }
         if declaration.tables.is_empty() {
-            self.state = State::Unused;
+            self.state = CapturePhase::Unused;
         }
         Ok(report)
     }

@@ -8,10 +8,10 @@ use std::sync::{Arc, mpsc};
 
 use litepost_engine::{HintSubscription, RecheckBackoff};
 
-use super::notifier::Notifier;
+use super::notifier::FileNotifier;
 
 /// Waits for commits of other connections to some outbox files.
-pub struct Commits {
+pub struct CommitWatcher {
     /// The lock only keeps the type `Sync`.
     hints: std::sync::Mutex<(mpsc::Receiver<()>, Vec<HintSubscription>)>,
     /// Keeps the channel open when nothing is watched.
@@ -19,17 +19,20 @@ pub struct Commits {
     recheck: RecheckBackoff,
 }
 
-impl Commits {
+impl CommitWatcher {
     /// Watches the folders of these databases. Where the system offers no watch, every wait lasts half a second.
     #[must_use]
     pub fn watch(databases: &[PathBuf]) -> Self {
-        let (notifier, (sender, hints)) = (Arc::<Notifier>::default(), mpsc::sync_channel(1));
+        let (notifier, (sender, hints)) = (Arc::<FileNotifier>::default(), mpsc::sync_channel(1));
         let subscribe = |database: &PathBuf| {
             let sender = sender.clone();
             notifier.watch(database, Arc::new(move || sender.try_send(()).unwrap_or_default()))
         };
-        let subscriptions =
-            databases.iter().filter(|name| crate::stores::Location::of(name).file().is_some()).map(subscribe).collect();
+        let subscriptions = databases
+            .iter()
+            .filter(|name| crate::stores::OutboxLocation::of(name).file().is_some())
+            .map(subscribe)
+            .collect();
         Self { hints: (hints, subscriptions).into(), _sender: sender, recheck: RecheckBackoff::IDLE }
     }
 
@@ -62,7 +65,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let files: Vec<PathBuf> = ["a.db", "b.db"].map(|name| folder.path().join(name)).to_vec();
         for watched in [&files[..1], &files[..]] {
-            let mut commits = Commits::watch(watched);
+            let mut commits = CommitWatcher::watch(watched);
             for file in watched {
                 std::fs::write(file, "x").unwrap();
                 let mut looks = 0;
@@ -81,7 +84,7 @@ mod tests {
     fn behind_a_commit_that_was_found_looks_go_on() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("a.db");
-        let mut commits = Commits::watch(std::slice::from_ref(&file));
+        let mut commits = CommitWatcher::watch(std::slice::from_ref(&file));
         std::fs::write(&file, "x").unwrap();
         while !commits.wait(|| Ok::<_, std::convert::Infallible>(true)).unwrap() {}
         // Nothing is written any more; what is looked for can be seen at the third look.
@@ -96,7 +99,7 @@ mod tests {
     #[test]
     fn an_error_of_the_look_is_the_answer() {
         let folder = tempfile::tempdir().unwrap();
-        let mut commits = Commits::watch(&[folder.path().join("a.db")]);
+        let mut commits = CommitWatcher::watch(&[folder.path().join("a.db")]);
         assert_eq!(commits.wait(|| Err::<bool, _>("gone")), Err("gone"));
     }
 }

@@ -8,9 +8,9 @@ use litepost_engine::DestinationConfig;
 use litepost_engine::extra::{ExtraSettings, OnCopy};
 use litepost_replicate::changes::CaptureDeclaration;
 
-use super::Stored;
-use crate::recurring::Recurring;
-use crate::stores::Location;
+use super::StoredSettings;
+use crate::recurring::RecurringEvent;
+use crate::stores::OutboxLocation;
 
 /// What a relay delivers.
 #[derive(Clone, Default)]
@@ -24,7 +24,7 @@ impl RelayConfig {
     #[doc(hidden)]
     #[must_use]
     pub fn descriptors_wanted(&self) -> Option<u64> {
-        super::source::Turns::descriptors_wanted(&self.sources)
+        super::source::TurnLimits::descriptors_wanted(&self.sources)
     }
 }
 
@@ -53,8 +53,8 @@ pub struct SourceConfig {
 impl SourceConfig {
     #[doc(hidden)]
     #[must_use]
-    pub fn location(&self) -> Location {
-        Location::of(&self.path)
+    pub fn location(&self) -> OutboxLocation {
+        OutboxLocation::of(&self.path)
     }
 
     /// The filters of its destinations, as the relay gives them to the outbox.
@@ -67,11 +67,11 @@ impl SourceConfig {
     /// Its recurring events, including the disabled ones.
     #[doc(hidden)]
     #[must_use]
-    pub fn recurring(&self) -> Vec<Recurring> {
+    pub fn recurring(&self) -> Vec<RecurringEvent> {
         self.carried().live.recurring
     }
 
-    fn carried(&self) -> Carried {
+    fn carried(&self) -> ExtraOutboxSettings {
         let carried =
             |destination: &DestinationConfig| destination.factory.extra_settings().outbox?.downcast_ref().cloned();
         self.destinations.iter().find_map(carried).unwrap_or_default()
@@ -89,9 +89,9 @@ impl SourceConfig {
     }
 
     /// Separates the settings of the outbox from its destinations.
-    pub(super) fn unpack(self) -> Unpacked {
+    pub(super) fn unpack(self) -> UnpackedSourceConfig {
         let extras = || self.destinations.iter().map(|destination| destination.factory.extra_settings());
-        let Carried { on_copy, sleep_ms, live } = self.carried();
+        let ExtraOutboxSettings { on_copy, sleep_ms, live } = self.carried();
         let (tenant, may_be_closed) = (extras().next().and_then(|extra| extra.tenant), self.may_be_closed());
         let Self {
             path,
@@ -116,7 +116,7 @@ impl SourceConfig {
             on_copy,
             sleep_ms: sleep_ms.filter(|_| may_be_closed),
         };
-        Unpacked { outbox, live, destinations }
+        UnpackedSourceConfig { outbox, live, destinations }
     }
 }
 
@@ -128,13 +128,13 @@ pub(super) fn start_from_earliest(destinations: &mut [DestinationConfig]) {
 
 /// The settings of an outbox for which the released [`SourceConfig`] has no field. Its destinations carry them.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Carried {
+pub(crate) struct ExtraOutboxSettings {
     pub(crate) on_copy: OnCopy,
     pub(crate) sleep_ms: Option<i64>,
     pub(crate) live: LiveSettings,
 }
 
-impl Carried {
+impl ExtraOutboxSettings {
     pub(crate) fn attach(self, destinations: &mut [DestinationConfig]) {
         if self == Self::default() {
             return;
@@ -148,7 +148,7 @@ impl Carried {
 
 /// A [`SourceConfig`] as a running relay uses it.
 #[derive(Clone)]
-pub(super) struct Unpacked {
+pub(super) struct UnpackedSourceConfig {
     pub(super) outbox: OutboxConfig,
     pub(super) live: LiveSettings,
     pub(super) destinations: Vec<DestinationConfig>,
@@ -174,15 +174,15 @@ pub(crate) struct OutboxConfig {
 }
 
 impl OutboxConfig {
-    pub(super) fn location(&self) -> Location {
-        Location::of(&self.path)
+    pub(super) fn location(&self) -> OutboxLocation {
+        OutboxLocation::of(&self.path)
     }
 }
 
 /// The settings that a reload changes while the outbox stays open.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct LiveSettings {
-    pub(crate) stored: Stored,
+    pub(crate) stored: StoredSettings,
     pub(crate) changes: Option<CaptureDeclaration>,
-    pub(crate) recurring: Vec<Recurring>,
+    pub(crate) recurring: Vec<RecurringEvent>,
 }

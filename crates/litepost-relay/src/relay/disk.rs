@@ -15,12 +15,12 @@ use crate::clock;
 /// Between two warnings. A disk that drains is full again and again.
 const WARN_EVERY_MS: i64 = 600_000;
 
-pub(super) struct Disk {
+pub(super) struct DiskMonitor {
     database: PathBuf,
     warn_at: Millis,
 }
 
-impl Disk {
+impl DiskMonitor {
     pub(super) fn of(database: &Path) -> Self {
         Self { database: database.to_owned(), warn_at: Millis(0) }
     }

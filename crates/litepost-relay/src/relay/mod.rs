@@ -35,33 +35,36 @@ pub use litepost_engine::{
 pub use litepost_engine::{log_scope::OUTBOX_SPAN, running};
 use tokio_util::sync::CancellationToken;
 
-pub use commits::Commits;
-pub(crate) use config::{Carried, LiveSettings, OutboxConfig};
+pub use commits::CommitWatcher;
+pub(crate) use config::{ExtraOutboxSettings, LiveSettings, OutboxConfig};
 pub use config::{RelayConfig, SourceConfig};
 #[doc(hidden)]
 pub use reload::LaneDetails;
-use reload::{Fleet, Inbox};
-pub use reload::{Reloaded, Reloader};
-pub(crate) use unrouted::Stored;
+use reload::{ReloadReceiver, SourceSupervisor};
+pub use reload::{ReloadReport, Reloader};
+pub(crate) use unrouted::StoredSettings;
 pub use unrouted::UnroutedRetention;
 
 // Names from earlier releases.
 #[doc(no_inline)]
-pub use self::{DrainOutcome as Drained, PollingPolicy as Pace, RelayHeartbeats as Pulse, StartPosition as Start};
+pub use self::{
+    CommitWatcher as Commits, DrainOutcome as Drained, PollingPolicy as Pace, RelayHeartbeats as Pulse,
+    ReloadReport as Reloaded, StartPosition as Start,
+};
 
 /// A relay that is ready to run.
 pub struct Relay {
     config: RelayConfig,
-    reloads: Option<Inbox>,
+    reloads: Option<ReloadReceiver>,
     pulse: RelayHeartbeats,
     unrouted: UnroutedRetention,
-    when_ready: Option<WhenReady>,
+    when_ready: Option<ReadyCallback>,
     final_drain: Option<Duration>,
     enqueues_recurring: bool,
 }
 
-/// What is called once everything is under way.
-type WhenReady = Box<dyn FnOnce() + Send>;
+/// Called once the relay has started.
+type ReadyCallback = Box<dyn FnOnce() + Send>;
 
 impl Relay {
     /// Takes the configuration; nothing is opened yet. (In a process that does nothing else, [`litepost::process::tune`] first
@@ -146,7 +149,8 @@ impl Relay {
     ) -> (RunReport, Vec<LaneDetails>) {
         litepost::connection::on_busy_timeout(litepost_sinks::release_handler_locks);
         let stop = CancellationToken::new();
-        let mut fleet = Fleet::new(stop.clone(), until_idle, self.reloads.is_some(), self.pulse, self.unrouted);
+        let mut fleet =
+            SourceSupervisor::new(stop.clone(), until_idle, self.reloads.is_some(), self.pulse, self.unrouted);
         fleet.final_drain = self.final_drain.filter(|_| until_idle);
         fleet.enqueues_recurring = self.enqueues_recurring;
         let started = fleet.start(self.config.sources);

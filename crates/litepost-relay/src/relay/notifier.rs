@@ -14,11 +14,11 @@ use notify::{Event, EventKind, RecommendedWatcher, RecursiveMode, Watcher, Watch
 
 /// The subscribers by directory, then by file name.
 #[derive(Default)]
-struct Routes(HashMap<PathBuf, HashMap<OsString, Vec<WriteHint>>>);
+struct WatchSubscribers(HashMap<PathBuf, HashMap<OsString, Vec<WriteHint>>>);
 
 #[derive(Default)]
-pub(super) struct Notifier {
-    routes: Arc<Mutex<Routes>>,
+pub(super) struct FileNotifier {
+    routes: Arc<Mutex<WatchSubscribers>>,
     watcher: OnceLock<Mutex<Option<RecommendedWatcher>>>,
     /// The identity of each watched directory: one that is created again needs a new watch. Locked for a whole change of the
     /// watches; `routes` is not, since the watcher's thread needs it to answer.
@@ -26,14 +26,14 @@ pub(super) struct Notifier {
     warned: OnceLock<()>,
 }
 
-struct Watch {
-    notifier: Arc<Notifier>,
+struct FileWatch {
+    notifier: Arc<FileNotifier>,
     directory: PathBuf,
     names: [OsString; 3],
     hint: WriteHint,
 }
 
-impl Notifier {
+impl FileNotifier {
     /// Calls `hint` whenever the database at `path` may have been written to.
     pub(super) fn watch(self: &Arc<Self>, path: &Path, hint: WriteHint) -> HintSubscription {
         let Some((directory, names)) = place(path) else { return Box::new(()) };
@@ -51,7 +51,7 @@ impl Notifier {
             let directory = directory.display();
             tracing::warn!(%directory, %error, "cannot watch the directory; polling for commits every {IDLE_POLL:?}");
         }
-        Box::new(Watch { notifier: Arc::clone(self), directory, names, hint })
+        Box::new(FileWatch { notifier: Arc::clone(self), directory, names, hint })
     }
 
     /// Whether every write has a notification, so that polling is only a precaution.
@@ -64,7 +64,7 @@ impl Notifier {
     }
 }
 
-impl Drop for Watch {
+impl Drop for FileWatch {
     fn drop(&mut self) {
         let mut watched = lock(&self.notifier.watched);
         if lock(&self.notifier.routes).remove(&self.directory, &self.names, &self.hint) {
@@ -77,7 +77,7 @@ impl Drop for Watch {
     }
 }
 
-impl Routes {
+impl WatchSubscribers {
     /// True if the directory has no subscriber left.
     fn remove(&mut self, directory: &Path, names: &[OsString], hint: &WriteHint) -> bool {
         let Some(files) = self.0.get_mut(directory) else { return false };
@@ -110,7 +110,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Where the system offers no watcher, subscribers only poll.
-fn start(routes: Arc<Mutex<Routes>>) -> Option<RecommendedWatcher> {
+fn start(routes: Arc<Mutex<WatchSubscribers>>) -> Option<RecommendedWatcher> {
     // kqueue opens the files that it watches. Another crate in the same program can select it on macOS.
     if RecommendedWatcher::kind() == WatcherKind::Kqueue {
         return None;
@@ -149,7 +149,7 @@ mod tests {
     #[test]
     fn a_write_reaches_the_subscribers_of_its_database_until_they_unsubscribe() {
         let folder = tempfile::tempdir().unwrap();
-        let (notifier, (send, hints)) = (Arc::<Notifier>::default(), mpsc::channel());
+        let (notifier, (send, hints)) = (Arc::<FileNotifier>::default(), mpsc::channel());
         let subscribe = |name: &'static str| {
             let send = send.clone();
             notifier.watch(&folder.path().join(name), Arc::new(move || send.send(name).unwrap_or_default()))

@@ -17,11 +17,11 @@ use litepost_store::{LaneWrite, Store, StoreError};
 use tokio_util::sync::CancellationToken;
 
 use super::config::OutboxConfig;
-use super::unrouted::{Stored, UnroutedRetention};
-use crate::stores::{self, Location};
+use super::unrouted::{StoredSettings, UnroutedRetention};
+use crate::stores::{self, OutboxLocation};
 
-/// An outbox that is open. Dropping it waits for its threads.
-pub(super) struct Opened {
+/// Dropping it waits for its threads.
+pub(super) struct OpenPostgresOutbox {
     pub(super) outbox: OpenOutbox,
     /// The random id of the outbox when it was opened.
     pub(super) origin: String,
@@ -41,7 +41,7 @@ pub(super) fn open(
     unrouted: UnroutedRetention,
     stop: CancellationToken,
     until_idle: bool,
-) -> Result<Opened, StoreError> {
+) -> Result<OpenPostgresOutbox, StoreError> {
     let (name, lanes) = (config.path.clone(), store.lanes()?);
     // A restored or promoted database may reuse positions that were delivered.
     config.claim(|| store.claim())?;
@@ -49,7 +49,7 @@ pub(super) fn open(
     if config.max_pending.is_some() || config.unlimited {
         store.set_limit(EnqueueLimit::Pending, config.max_pending)?;
     }
-    let mut lanes = PostgresLanes { store: store.clone(), lanes, name, unrouted, stored: Stored::default() };
+    let mut lanes = PostgresLanes { store: store.clone(), lanes, name, unrouted, stored: StoredSettings::default() };
     lanes.before_housekeeping()?;
 
     // A new destination may start at the head, so it must include every committed event.
@@ -71,7 +71,7 @@ pub(super) fn open(
         |error: std::io::Error| StoreError::Unavailable { doing: "starting a thread", reason: error.to_string() };
     let writer = WriterThread::start(Box::new(lanes), Arc::clone(&outbox), house, stop).map_err(no_thread)?;
     let reader = ReaderThread::start(log, Arc::clone(&outbox), config.durable_reads, share).map_err(no_thread)?;
-    Ok(Opened {
+    Ok(OpenPostgresOutbox {
         outbox: OpenOutbox { reader, writer, coverage, outbox },
         origin,
         term,
@@ -83,12 +83,12 @@ pub(super) fn open(
 /// Wakes the reader after a change. Logs each error once, and keeps it for the health check until a poll succeeds.
 fn on_sequenced(
     outbox: Arc<PostgresOutbox>,
-    location: Location,
+    location: OutboxLocation,
 ) -> impl FnMut(Result<Seq, &StoreError>) + Send + 'static {
     let mut logged = None;
     move |head| {
         let error = head.err().map(explain);
-        if let Location::Postgres(shared) = &location {
+        if let OutboxLocation::Postgres(shared) = &location {
             shared.state().trouble = head.err().map(StoreError::to_string);
         }
         match &error {
@@ -147,7 +147,7 @@ struct PostgresLanes {
     name: PathBuf,
     unrouted: UnroutedRetention,
     /// What this relay stored last. Writing only changes keeps relays with different configurations from alternating.
-    stored: Stored,
+    stored: StoredSettings,
 }
 
 impl LaneConnection for PostgresLanes {

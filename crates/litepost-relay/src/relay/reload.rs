@@ -20,9 +20,9 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
-use super::config::{RelayConfig, SourceConfig, Unpacked};
-use super::notifier::Notifier;
-use super::source::{Awakened, Between, Scheduler, Source, Turns};
+use super::config::{RelayConfig, SourceConfig, UnpackedSourceConfig};
+use super::notifier::FileNotifier;
+use super::source::{RecurringScheduler, ReplicaWakeState, SourceTask, StateBetweenTurns, TurnLimits};
 use super::starts;
 use super::unrouted::UnroutedRetention;
 use crate::sink::SinkFactory;
@@ -30,9 +30,9 @@ use crate::sink::SinkFactory;
 /// A stop waits for the deliveries in flight, and a start may ask another relay for its lanes. Both go on after this time.
 const SETTLED_WITHIN: Duration = Duration::from_secs(30);
 
-/// What a reload has come to. Destinations are named in full, once for each outbox file.
+/// The result of a reload. Destinations are named in full, once for each outbox file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Reloaded {
+pub struct ReloadReport {
     /// Not there before.
     pub started: Vec<String>,
     /// Not there any more.
@@ -45,91 +45,90 @@ pub struct Reloaded {
     pub settled: bool,
 }
 
-pub(super) struct Request {
+pub(super) struct ReloadRequest {
     config: RelayConfig,
     /// See [`DestinationUpdate::is_reload`].
     is_reload: bool,
-    answer: oneshot::Sender<Reloaded>,
+    answer: oneshot::Sender<ReloadReport>,
 }
 
-pub(super) type Inbox = mpsc::Receiver<Request>;
+pub(super) type ReloadReceiver = mpsc::Receiver<ReloadRequest>;
 
 /// Gives a running relay another configuration. Cheap to clone.
 #[derive(Clone)]
 pub struct Reloader {
-    requests: mpsc::Sender<Request>,
+    requests: mpsc::Sender<ReloadRequest>,
 }
 
 impl Reloader {
     /// Has the relay carry out `config` from now on; waits until it does. `None` when the relay has ended.
-    pub async fn reload(&self, config: RelayConfig) -> Option<Reloaded> {
+    pub async fn reload(&self, config: RelayConfig) -> Option<ReloadReport> {
         self.request(config, true).await
     }
 
     /// As [`Reloader::reload`]. Without `is_reload` only the files differ, so no other relay is asked for its lanes again.
     #[doc(hidden)]
-    pub async fn request(&self, config: RelayConfig, is_reload: bool) -> Option<Reloaded> {
+    pub async fn request(&self, config: RelayConfig, is_reload: bool) -> Option<ReloadReport> {
         let (answer, reloaded) = oneshot::channel();
-        self.requests.send(Request { config, is_reload, answer }).await.ok()?;
+        self.requests.send(ReloadRequest { config, is_reload, answer }).await.ok()?;
         reloaded.await.ok()
     }
 }
 
-pub(super) fn channel() -> (Reloader, Inbox) {
+pub(super) fn channel() -> (Reloader, ReloadReceiver) {
     let (requests, inbox) = mpsc::channel(1);
     (Reloader { requests }, inbox)
 }
 
 /// The next request; for ever when none can come, `None` when no reloader is left.
-pub(super) async fn next(inbox: &mut Option<Inbox>) -> Option<Request> {
+pub(super) async fn next(inbox: &mut Option<ReloadReceiver>) -> Option<ReloadRequest> {
     match inbox {
         Some(inbox) => inbox.recv().await,
         None => future::pending().await,
     }
 }
 
-/// A file that is worked on.
-struct Running {
+struct RunningSource {
     id: usize,
-    config: Unpacked,
+    config: UnpackedSourceConfig,
     stop: CancellationToken,
     orders: Option<mpsc::UnboundedSender<DestinationUpdate>>,
-    scheduler: Scheduler,
+    scheduler: RecurringScheduler,
     /// Dropped, and so answered, when its task has ended.
     ended: Vec<oneshot::Sender<()>>,
 }
 
-impl Running {
+impl RunningSource {
     /// Whether its task is still there.
     fn works(&self) -> bool {
         self.orders.as_ref().is_none_or(|orders| !orders.is_closed())
     }
 }
 
-/// All files.
-pub(super) struct Fleet {
+/// Starts and stops the tasks of all outboxes.
+pub(super) struct SourceSupervisor {
     stop: CancellationToken,
     until_idle: bool,
     pub(super) final_drain: Option<Duration>,
     pub(super) enqueues_recurring: bool,
     reloads: bool,
     owner: String,
-    notifier: Arc<Notifier>,
+    notifier: Arc<FileNotifier>,
     shares: Arc<SharedBudget>,
-    turns: Arc<Turns>,
+    turns: Arc<TurnLimits>,
     pulse: RelayHeartbeats,
     unrouted: UnroutedRetention,
     tasks: JoinSet<(usize, Vec<DetailedReport>)>,
-    running: Vec<Running>,
+    running: Vec<RunningSource>,
     /// Files that begin when the tasks that still work on them have ended.
-    waiting: Vec<(Unpacked, oneshot::Sender<()>)>,
+    waiting: Vec<(UnpackedSourceConfig, oneshot::Sender<()>)>,
     next_id: usize,
     reports: Vec<(usize, Vec<DetailedReport>)>,
     /// One for each destination.
     factories: Vec<Arc<dyn SinkFactory>>,
 }
 
-impl Fleet {
+impl SourceSupervisor {
     pub(super) fn new(
         stop: CancellationToken,
         until_idle: bool,
@@ -146,7 +145,7 @@ impl Fleet {
             owner: rng::identity(),
             notifier: Arc::default(),
             shares: Arc::default(),
-            turns: Arc::new(Turns::new()),
+            turns: Arc::new(TurnLimits::new()),
             pulse,
             unrouted,
             tasks: JoinSet::new(),
@@ -175,7 +174,7 @@ impl Fleet {
         }
     }
 
-    fn configure(&mut self, sources: &[Unpacked]) {
+    fn configure(&mut self, sources: &[UnpackedSourceConfig]) {
         self.turns.count(sources);
         self.unrouted.configure(sources);
         let destinations = sources.iter().flat_map(|source| &source.destinations);
@@ -184,16 +183,16 @@ impl Fleet {
         self.factories = by_name.into_values().cloned().collect();
     }
 
-    fn spawn(&mut self, config: Unpacked, waiting: Vec<oneshot::Sender<()>>) {
+    fn spawn(&mut self, config: UnpackedSourceConfig, waiting: Vec<oneshot::Sender<()>>) {
         let id = self.next_id;
         self.next_id += 1;
         let stop = self.stop.child_token();
         let (sender, receiver) = mpsc::unbounded_channel();
-        let scheduler = Scheduler::new(config.outbox.location());
+        let scheduler = RecurringScheduler::new(config.outbox.location());
         if self.enqueues_recurring {
             scheduler.configure(&config.live.recurring);
         }
-        let source = Source {
+        let source = SourceTask {
             config: config.outbox.clone(),
             destinations: config.destinations.clone(),
             owner: self.owner.clone(),
@@ -212,9 +211,9 @@ impl Fleet {
                 intermittent: self.turns.limited_for(&config.outbox),
                 sleeps: config.outbox.sleep_ms.is_some(),
             },
-            woken: Awakened::default(),
+            woken: ReplicaWakeState::default(),
             memory: LaneMemory::new(self.turns.limited_for(&config.outbox)),
-            between: Between::default(),
+            between: StateBetweenTurns::default(),
             scheduler: scheduler.clone(),
         };
         let memory = source.memory.clone();
@@ -226,7 +225,7 @@ impl Fleet {
         self.tasks
             .spawn(async move { (id, source.run().await.into_iter().map(with_details).collect()) }.instrument(span));
         let orders = self.reloads.then_some(sender);
-        self.running.push(Running { id, config, stop, orders, scheduler, ended: Vec::new() });
+        self.running.push(RunningSource { id, config, stop, orders, scheduler, ended: Vec::new() });
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -242,7 +241,7 @@ impl Fleet {
             }
             Some(Err(error)) => {
                 tracing::error!(%error, "a source ended unexpectedly");
-                self.running.retain(Running::works);
+                self.running.retain(RunningSource::works);
             }
             None => {}
         }
@@ -263,9 +262,9 @@ impl Fleet {
     }
 
     /// Carries out another configuration; the answer comes when it is under way.
-    pub(super) fn apply(&mut self, Request { mut config, is_reload, answer }: Request) {
+    pub(super) fn apply(&mut self, ReloadRequest { mut config, is_reload, answer }: ReloadRequest) {
         // A task that broke down takes no more orders: its file begins anew.
-        self.running.retain(Running::works);
+        self.running.retain(RunningSource::works);
         let paths: HashSet<&Path> = self.running.iter().map(|running| &*running.config.outbox.path).collect();
         starts::backdate(&mut config.sources, |path| paths.contains(path));
         let sources: Vec<_> = config.sources.into_iter().map(SourceConfig::unpack).collect();
@@ -323,8 +322,8 @@ impl Fleet {
         });
     }
 
-    fn compare(&self, sources: &[Unpacked]) -> Reloaded {
-        let mut reloaded = Reloaded::default();
+    fn compare(&self, sources: &[UnpackedSourceConfig]) -> ReloadReport {
+        let mut reloaded = ReloadReport::default();
         let before = || self.running.iter().filter(|running| !running.stop.is_cancelled()).map(|r| &r.config);
         let (old, new) = (by_path(before()), by_path(sources.iter()));
         for source in before() {
@@ -372,6 +371,6 @@ pub struct LaneDetails {
 
 type DetailedReport = (LaneDetails, LaneReport);
 
-fn by_path<'a>(sources: impl Iterator<Item = &'a Unpacked>) -> HashMap<&'a Path, &'a Unpacked> {
+fn by_path<'a>(sources: impl Iterator<Item = &'a UnpackedSourceConfig>) -> HashMap<&'a Path, &'a UnpackedSourceConfig> {
     sources.map(|source| (&*source.outbox.path, source)).collect()
 }

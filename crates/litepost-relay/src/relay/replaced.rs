@@ -17,7 +17,7 @@ use litepost::platform::{self, FileId, file_id};
 use litepost::wal_sharing::{self, WalConflictWatch};
 use tokio_util::sync::CancellationToken;
 
-use crate::stores::stamps::{Stamp, stamp};
+use crate::stores::stamps::{FileStamp, stamp};
 
 /// How long a name must stay vacant before its -wal is set aside, so that `mv acme.db* archive/` can finish.
 const VACANT_FOR: Duration = Duration::from_secs(2);
@@ -221,13 +221,13 @@ impl OpenFile {
     }
 
     /// The old file's -wal, if it still has its name now that the connections are closed.
-    pub(super) fn leftover(&self) -> Stamp {
+    pub(super) fn leftover(&self) -> FileStamp {
         let ours = self.wal_ids.get().filter(|_| self.has_lost(&self.path))?[0];
         stamp(&self.wal_files[0]).filter(|(id, ..)| *id == ours)
     }
 
     /// Removes the [`OpenFile::leftover`] if another file has taken the name, unless it has been written to since.
-    pub(super) fn clear_leftover(&self, leftover: Stamp) {
+    pub(super) fn clear_leftover(&self, leftover: FileStamp) {
         if self.path.exists()
             && self.has_lost(&self.path)
             && leftover.is_some()

@@ -17,13 +17,13 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// Between two attempts while a snapshot waits for room.
 const RETRY_EVERY: Duration = Duration::from_millis(100);
 
-pub(super) struct Snapshots {
+pub(super) struct SnapshotTask {
     writer: WriterHandle,
     path: PathBuf,
     stop: CancellationToken,
 }
 
-impl Snapshots {
+impl SnapshotTask {
     pub(super) fn new(writer: WriterHandle, path: &Path, stop: CancellationToken) -> Self {
         Self { writer, path: path.to_owned(), stop }
     }

@@ -27,27 +27,27 @@ use litepost_engine::{
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
-pub(super) use self::replicas::Awakened;
-pub(super) use self::scheduler::Scheduler;
-pub(super) use self::session::Between;
-pub(super) use self::turns::Turns;
-use super::bridge::Bridging;
+pub(super) use self::replicas::ReplicaWakeState;
+pub(super) use self::scheduler::RecurringScheduler;
+pub(super) use self::session::StateBetweenTurns;
+pub(super) use self::turns::TurnLimits;
+use super::bridge::BridgeTask;
 use super::config::OutboxConfig;
-use super::notifier::Notifier;
-use super::snapshots::Snapshots;
+use super::notifier::FileNotifier;
+use super::snapshots::SnapshotTask;
 use super::unrouted::UnroutedRetention;
 
-/// The task of one file.
-pub(super) struct Source {
+/// Delivers from one outbox.
+pub(super) struct SourceTask {
     pub(super) config: OutboxConfig,
     pub(super) destinations: Vec<DestinationConfig>,
     pub(super) owner: String,
-    pub(super) notifier: Arc<Notifier>,
+    pub(super) notifier: Arc<FileNotifier>,
     /// What the file may keep in memory.
     pub(super) share: BudgetShare,
     pub(super) pulse: RelayHeartbeats,
     pub(super) unrouted: UnroutedRetention,
-    pub(super) turns: Arc<Turns>,
+    pub(super) turns: Arc<TurnLimits>,
     /// Ends the task.
     pub(super) end: CancellationToken,
     /// Closes the file; a child of `end`.
@@ -55,13 +55,13 @@ pub(super) struct Source {
     pub(super) until_idle: bool,
     pub(super) final_drain: Option<std::time::Duration>,
     pub(super) orders: DestinationUpdates,
-    pub(super) woken: Awakened,
+    pub(super) woken: ReplicaWakeState,
     pub(super) memory: LaneMemory,
-    pub(super) between: Between,
-    pub(super) scheduler: Scheduler,
+    pub(super) between: StateBetweenTurns,
+    pub(super) scheduler: RecurringScheduler,
 }
 
-impl Source {
+impl SourceTask {
     /// Whether the file is closed while it is idle.
     fn closes_when_idle(&self) -> bool {
         self.orders.closes_when_idle()
@@ -106,8 +106,8 @@ impl Source {
             Err(error) => return self.failed(&error),
         };
         // After registration, so that a destination that starts with the next event gets sqloutbox's pending rows.
-        let bridging = Bridging::new(open.writer.handle(), &self.config.path, Arc::clone(&self.notifier));
-        let snapshots = Snapshots::new(open.writer.handle(), &self.config.path, self.stop.clone());
+        let bridging = BridgeTask::new(open.writer.handle(), &self.config.path, Arc::clone(&self.notifier));
+        let snapshots = SnapshotTask::new(open.writer.handle(), &self.config.path, self.stop.clone());
         if self.until_idle {
             bridging.once().await;
             self.scheduler.drain(&open.outbox, &mut lanes).await;
@@ -133,7 +133,7 @@ impl Source {
 async fn drain_old_queue(
     file: &Path,
     open: &OpenOutbox,
-    bridging: &Bridging,
+    bridging: &BridgeTask,
     lanes: &mut Dispatcher<'_>,
     stop: &CancellationToken,
 ) {
@@ -170,7 +170,7 @@ mod tests {
     use litepost_core::Lane;
     use litepost_engine::pipeline_of;
 
-    use crate::config::{Config, Purpose};
+    use crate::config::{Config, LoadPurpose};
 
     #[test]
     fn where_only_so_many_may_wait_what_was_delivered_is_saved_at_once() {
@@ -178,7 +178,7 @@ mod tests {
         let file = folder.path().join("litepost.toml");
         let text = "[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.none]\ntype = 'blackhole'\nconnection = {}\n";
         std::fs::write(&file, text).unwrap();
-        let source = Config::load(&file, Purpose::Deliver).unwrap().relay().sources.remove(0);
+        let source = Config::load(&file, LoadPurpose::Deliver).unwrap().relay().sources.remove(0);
         let saved = |max_pending| {
             let pipeline = pipeline_of(&source.destinations[0], Lane::ONLY, max_pending);
             (pipeline.save_after_events, pipeline.save_pause_ms)

@@ -20,23 +20,22 @@ use litepost_replicate::changes::snapshot;
 use litepost_store::{LaneWrite, Store};
 use tokio_util::sync::CancellationToken;
 
-use super::bridge::OldQueue;
+use super::bridge::SqloutboxQueue;
 use super::capture::ReplicaCapture;
 use super::changes::{AppliedChanges, ChangeCapture};
 use super::config::OutboxConfig;
 use super::connection::FileConnection;
-use super::disk::Disk;
-use super::notifier::Notifier;
+use super::disk::DiskMonitor;
+use super::notifier::FileNotifier;
 use super::replaced::OpenFile;
 use super::unrouted::UnroutedRetention;
-use super::wal::Wal;
+use super::wal::WalCheckpointer;
 use super::writer_journal;
 
 /// The reader's page cache. The log is read once from end to end, so a larger one would not be used.
 const READER_PAGES_KIB: usize = 256;
 
-/// A file that is open.
-pub(super) struct Opened {
+pub(super) struct OpenSqliteOutbox {
     pub(super) outbox: OpenOutbox,
     pub(super) file: Arc<OpenFile>,
     pub(super) origin: Option<String>,
@@ -44,7 +43,7 @@ pub(super) struct Opened {
     pub(super) captures: bool,
 }
 
-impl Opened {
+impl OpenSqliteOutbox {
     /// Waits for the threads. Returns the writing connection if it can be used again. Blocks.
     pub(super) fn close(self) -> Option<(FileConnection, HousekeepingCarryover)> {
         let OpenOutbox { reader, writer, .. } = self.outbox;
@@ -62,7 +61,7 @@ impl Opened {
 }
 
 /// What is needed to open a file.
-pub(super) struct Opening {
+pub(super) struct OpenRequest {
     pub(super) config: OutboxConfig,
     pub(super) destinations: Vec<DestinationConfig>,
     /// The connection that has found work, if there was one.
@@ -71,7 +70,7 @@ pub(super) struct Opening {
     pub(super) unpruned: HousekeepingCarryover,
     pub(super) withdrawn: WithdrawnSinks,
     pub(super) migrations: Arc<MigrationGuard>,
-    pub(super) notifier: Arc<Notifier>,
+    pub(super) notifier: Arc<FileNotifier>,
     pub(super) share: BudgetShare,
     pub(super) unrouted: UnroutedRetention,
     /// Stops the relay.
@@ -81,9 +80,9 @@ pub(super) struct Opening {
     pub(super) until_idle: bool,
 }
 
-impl Opening {
+impl OpenRequest {
     /// Opens the file and starts its threads. Blocks.
-    pub(super) fn open(self) -> Result<Opened, StoreError> {
+    pub(super) fn open(self) -> Result<OpenSqliteOutbox, StoreError> {
         let Self {
             config, destinations, connection, applied, unpruned, notifier, share, unrouted, stop, session, ..
         } = self;
@@ -92,8 +91,8 @@ impl Opening {
         if connection.is_none() && destinations.iter().any(crate::replica::is_replica) {
             crate::replica::create_outbox(&config)?;
         }
-        let (queue, mut opened) = OldQueue::open(path, connection, config.may_be_missing, coverage.clone())?;
-        let (file, mut disk) = (Arc::clone(&opened.file), Disk::of(path));
+        let (queue, mut opened) = SqloutboxQueue::open(path, connection, config.may_be_missing, coverage.clone())?;
+        let (file, mut disk) = (Arc::clone(&opened.file), DiskMonitor::of(path));
         file.begin(session);
         self.migrations.watch(opened.store.connection());
         let is_disk_low = disk.keep_reserve(&mut opened.store);
@@ -111,7 +110,7 @@ impl Opening {
         let lanes = SqliteLanes {
             changes,
             queue,
-            wal: Wal::of(path),
+            wal: WalCheckpointer::of(path),
             disk,
             unrouted,
             path: path.clone(),
@@ -127,7 +126,7 @@ impl Opening {
         let writer = WriterThread::start(Box::new(lanes), Arc::clone(&outbox), house, stop).map_err(no_thread)?;
         let reader =
             ReaderThread::start(Box::new(log), Arc::clone(&outbox), config.durable_reads, share).map_err(no_thread)?;
-        Ok(Opened { outbox: OpenOutbox { reader, writer, coverage, outbox }, file, origin, captures })
+        Ok(OpenSqliteOutbox { outbox: OpenOutbox { reader, writer, coverage, outbox }, file, origin, captures })
     }
 }
 
@@ -149,7 +148,7 @@ fn claim(config: &OutboxConfig, store: &mut LaneStore) -> Result<(), StoreError>
 struct SqliteOutbox {
     store: SqliteStore,
     file: Arc<OpenFile>,
-    notifier: Arc<Notifier>,
+    notifier: Arc<FileNotifier>,
 }
 
 impl Outbox for SqliteOutbox {
@@ -177,9 +176,9 @@ impl Outbox for SqliteOutbox {
 /// The relay's only writing connection to the file, with the state of its maintenance.
 pub(super) struct SqliteLanes {
     changes: ChangeCapture,
-    queue: OldQueue,
-    wal: Wal,
-    disk: Disk,
+    queue: SqloutboxQueue,
+    wal: WalCheckpointer,
+    disk: DiskMonitor,
     unrouted: UnroutedRetention,
     path: PathBuf,
     coverage: TopicCoverage,

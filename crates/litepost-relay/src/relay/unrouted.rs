@@ -12,15 +12,15 @@ use litepost::lanes::LaneStore;
 use litepost::limits::ByteLimit;
 use litepost_replicate::changes::CaptureDeclaration;
 
-use super::config::{LiveSettings, Unpacked};
+use super::config::{LiveSettings, UnpackedSourceConfig};
 
 /// The retention of unrouted events by file. Clones share their values, so a running relay follows changes.
 #[derive(Clone, Debug, Default)]
-pub struct UnroutedRetention(Arc<Mutex<Values>>);
+pub struct UnroutedRetention(Arc<Mutex<RetentionSettings>>);
 
 /// Once a setter has been called, its field replaces that part of `configured`.
 #[derive(Debug, Default)]
-struct Values {
+struct RetentionSettings {
     configured: HashMap<PathBuf, LiveSettings>,
     keep_ms: Option<HashMap<PathBuf, Option<i64>>>,
     limits: Option<Vec<(PathBuf, ByteLimit, Option<i64>)>>,
@@ -46,12 +46,12 @@ impl UnroutedRetention {
         self.values().changes = Some(by_file);
     }
 
-    fn values(&self) -> MutexGuard<'_, Values> {
+    fn values(&self) -> MutexGuard<'_, RetentionSettings> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Takes the settings that come with `sources`.
-    pub(super) fn configure(&self, sources: &[Unpacked]) {
+    pub(super) fn configure(&self, sources: &[UnpackedSourceConfig]) {
         self.values().configured =
             sources.iter().map(|source| (source.outbox.path.clone(), source.live.clone())).collect();
     }
@@ -65,7 +65,7 @@ impl UnroutedRetention {
     }
 
     /// The values for the outbox `name`.
-    pub(super) fn of(&self, name: &Path) -> Stored {
+    pub(super) fn of(&self, name: &Path) -> StoredSettings {
         let values = self.values();
         let mut stored = values.configured.get(name).map(|settings| settings.stored.clone()).unwrap_or_default();
         if let Some(by_file) = &values.keep_ms {
@@ -85,17 +85,17 @@ impl UnroutedRetention {
 
     /// Stores the values for `path` in that file.
     pub(super) fn apply(&self, path: &Path, store: &mut LaneStore) -> Result<(), StoreError> {
-        let Stored { keep_ms, limits } = self.of(path);
+        let StoredSettings { keep_ms, limits } = self.of(path);
         limits.into_iter().try_for_each(|(limit, bytes)| store.set_byte_limit(limit, bytes))?;
         keep_ms.map_or(Ok(()), |keep_ms| store.set_retain_unrouted(keep_ms))
     }
 }
 
-pub(super) type FileSettings = (Stored, Option<CaptureDeclaration>);
+pub(super) type FileSettings = (StoredSettings, Option<CaptureDeclaration>);
 
 /// The settings that a relay stores in an outbox. What is absent is left as it is.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Stored {
+pub(crate) struct StoredSettings {
     #[allow(clippy::option_option, reason = "absent, unlimited or a time")]
     pub(crate) keep_ms: Option<Option<i64>>,
     pub(crate) limits: Vec<(ByteLimit, Option<i64>)>,

@@ -25,7 +25,7 @@ const SHRINK_EVERY_MS: i64 = 1_000;
 /// A file is idle after this long without a commit, apart from renewals of leases.
 const IDLE_AFTER_MS: i64 = 2_000;
 
-pub(super) struct Wal {
+pub(super) struct WalCheckpointer {
     path: PathBuf,
     /// The -wal's size and time of change at the last look.
     seen: Option<(u64, SystemTime)>,
@@ -40,7 +40,7 @@ pub(super) struct Wal {
     idle_at: Option<Millis>,
 }
 
-impl Wal {
+impl WalCheckpointer {
     pub(super) fn of(database: &Path) -> Self {
         let path = litepost::location::beside(database, "-wal");
         Self { path, seen: None, left: false, shrink_at: Millis(0), pinned_at: None, commit_mark: None, idle_at: None }
@@ -159,7 +159,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let database = folder.path().join("shop.db");
         let (app, reader) = (application(&database), application(&database));
-        let (mut store, mut wal) = (LaneStore::open(&database).unwrap(), Wal::of(&database));
+        let (mut store, mut wal) = (LaneStore::open(&database).unwrap(), WalCheckpointer::of(&database));
         let write = || app.execute("INSERT INTO litepost_outbox (topic, payload) VALUES ('t', 'p')", []).unwrap();
         write();
         reader.execute_batch("BEGIN").unwrap();
@@ -179,7 +179,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let database = folder.path().join("shop.db");
         let (app, file) = (application(&database), OpenFile::new(&database));
-        let (mut store, mut wal) = (LaneStore::open(&database).unwrap(), Wal::of(&database));
+        let (mut store, mut wal) = (LaneStore::open(&database).unwrap(), WalCheckpointer::of(&database));
         file.note_wal();
         LaneWrite::register(&mut store, "shop.hook", 1.into(), StartPosition::Earliest).unwrap();
         let claim = LeaseClaim { owner: "a".into(), holder_json: "{}".into(), lease_ms: 15_000 };
@@ -203,7 +203,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let database = folder.path().join("shop.db");
         let _app = application(&database);
-        let (mut store, mut wal) = (LaneStore::open(&database).unwrap(), Wal::of(&database));
+        let (mut store, mut wal) = (LaneStore::open(&database).unwrap(), WalCheckpointer::of(&database));
         std::fs::File::options().write(true).open(&wal.path).unwrap().set_len(BYTES_MAX + 1).unwrap();
         for (shrink_at, bytes) in [(Millis(i64::MAX), BYTES_MAX + 1), (Millis(0), 0)] {
             wal.shrink_at = shrink_at;
@@ -217,7 +217,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let database = folder.path().join("shop.db");
         let app = application(&database);
-        let (mut store, mut wal) = (LaneStore::open(&database).unwrap(), Wal::of(&database));
+        let (mut store, mut wal) = (LaneStore::open(&database).unwrap(), WalCheckpointer::of(&database));
         assert!(!wal.look(&mut store), "nothing was written");
         let write = |times: i64| {
             for _ in 0..times {

@@ -14,15 +14,15 @@ use litepost_store::operations::{RenameCandidate, delivered_with_ledger};
 use litepost_store::routing::first_era;
 use litepost_store::snapshot::OutboxIdentity;
 
-use crate::config::{Config, Destination, OutboxFile, Policy, Start};
+use crate::config::{Config, DeliveryPolicy, Destination, OutboxFile, StartSetting};
 use crate::inspect::InspectionFinding;
 use crate::sink::{LedgerRow, LedgerSelector, SinkFactory};
-use crate::stores::Location;
+use crate::stores::OutboxLocation;
 
 /// The detection for one destination of one outbox file.
 #[derive(Clone)]
-pub(crate) struct Detector {
-    outbox: Location,
+pub(crate) struct RenameDetector {
+    outbox: OutboxLocation,
     name: Arc<str>,
     factory: Arc<dyn SinkFactory>,
     topics: TopicFilter,
@@ -30,22 +30,22 @@ pub(crate) struct Detector {
     /// The destinations that the configuration lists for the app. One that has left this file gave up its table.
     configured: Vec<Arc<str>>,
     /// Set for a destination that begins at the start of a file of a `db_dir`.
-    table: Option<Table>,
+    table: Option<FolderTable>,
     /// ` --config PATH`, quoted for a shell; empty for a configuration without a file.
     config_flag: String,
 }
 
 /// The table of a file in a `db_dir`.
 #[derive(Clone)]
-struct Table {
+struct FolderTable {
     /// The destinations that take it.
     takers: Vec<Arc<str>>,
     /// Whether the detector's destination is a `writer_class`.
     to_writer: bool,
 }
 
-/// What the outbox file knows.
-struct Known {
+/// The outbox's side of the evidence.
+struct RenameEvidence {
     origin: String,
     epoch: i64,
     /// The destination's own lane assignments.
@@ -58,7 +58,7 @@ struct Known {
 pub fn findings(config: &Config, destination: &Destination) -> impl Future<Output = Vec<InspectionFinding>> + use<> {
     let files = config.files();
     let files = files.iter().filter(|file| file.routes.iter().any(|(route, _)| route.name == destination.name));
-    let detectors: Vec<Detector> = files.map(|file| Detector::new(config, file, destination)).collect();
+    let detectors: Vec<RenameDetector> = files.map(|file| RenameDetector::new(config, file, destination)).collect();
     async move {
         let mut found = Vec::new();
         for detector in detectors {
@@ -81,18 +81,18 @@ pub fn former_taker(
     file: &OutboxFile,
     destination: &Destination,
 ) -> Result<Option<String>, StoreError> {
-    let detector = Detector::new(config, file, destination);
+    let detector = RenameDetector::new(config, file, destination);
     file.location().store().read(|snapshot| detector.former_taker(snapshot))
 }
 
-impl Detector {
+impl RenameDetector {
     pub(crate) fn new(config: &Config, file: &OutboxFile, destination: &Destination) -> Self {
         let path = config.source.path.as_ref().map(|path| std::path::absolute(path).unwrap_or_else(|_| path.clone()));
         let destinations = config.apps.iter().filter(|app| app.name == file.app).flat_map(|app| &app.destinations);
-        let replays = |(route, policy): &(Destination, Policy)| {
-            route.name == destination.name && route.takes_statements() && matches!(policy.start, Start::Earliest)
+        let replays = |(route, policy): &(Destination, DeliveryPolicy)| {
+            route.name == destination.name && route.takes_statements() && matches!(policy.start, StartSetting::Earliest)
         };
-        let table = file.table.as_ref().filter(|_| file.routes.iter().any(replays)).map(|_| Table {
+        let table = file.table.as_ref().filter(|_| file.routes.iter().any(replays)).map(|_| FolderTable {
             takers: file.routes.iter().map(|(route, _)| Arc::clone(&route.name)).collect(),
             to_writer: destination.kind.name == "python",
         });
@@ -178,7 +178,7 @@ impl Detector {
     }
 
     /// Whether `old` has a ledger in this target, and has applied events that this destination takes.
-    async fn would_repeat(&self, known: &Known, old: &RenameCandidate) -> Result<bool, Unavailable> {
+    async fn would_repeat(&self, known: &RenameEvidence, old: &RenameCandidate) -> Result<bool, Unavailable> {
         let name = old.destination.clone();
         let first = self.in_file(move |this, _| first_era(&*this.outbox.store().stored_state()?, &name)).await?;
         // After `litepost adopt` its rows are those of an earlier epoch.
@@ -207,17 +207,17 @@ impl Detector {
         Ok(false)
     }
 
-    async fn rows(&self, known: &Known, destination: &str, epoch: i64) -> Result<Vec<LedgerRow>, Unavailable> {
+    async fn rows(&self, known: &RenameEvidence, destination: &str, epoch: i64) -> Result<Vec<LedgerRow>, Unavailable> {
         let who = LedgerSelector { origin: known.origin.clone(), epoch, destination: destination.to_owned() };
         Ok(self.factory.ledger(&who).await?.unwrap_or_default())
     }
 
-    fn known(&self, snapshot: &dyn Snapshot) -> Result<Known, StoreError> {
+    fn known(&self, snapshot: &dyn Snapshot) -> Result<RenameEvidence, StoreError> {
         let mut candidates = delivered_with_ledger(snapshot)?;
         candidates.retain(|old| !self.configured.iter().any(|name| **name == old.destination));
         let OutboxIdentity { origin, epoch } = snapshot.identity()?;
         let splits = LaneHistory::read(snapshot, &self.name)?.splits_that_count();
-        Ok(Known { origin, epoch, splits, unfinished: snapshot.unfinished_renames()?, candidates })
+        Ok(RenameEvidence { origin, epoch, splits, unfinished: snapshot.unfinished_renames()?, candidates })
     }
 
     /// Reads the outbox file on a thread that may block.

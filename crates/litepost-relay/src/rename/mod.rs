@@ -14,7 +14,7 @@ use litepost_store::ledger::LaneHistory;
 use litepost_store::operations::Operator;
 use litepost_store::snapshot::OutboxIdentity;
 
-pub(crate) use detect::Detector;
+pub(crate) use detect::RenameDetector;
 pub use detect::{findings, former_taker};
 
 use crate::config::{Destination, OutboxFile};

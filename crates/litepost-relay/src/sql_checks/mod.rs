@@ -20,19 +20,19 @@ use litepost::locate::DestinationFilter;
 use litepost_core::{Event, OrderingGroup, Outcome, Rejection, RetryHint, Seq, StopReason, Unavailable};
 use litepost_store::earlier;
 
-use self::moved::{Found, Moved};
-use self::parents::Parents;
+use self::moved::{MovedEventMatches, MovedTableCheck};
+use self::parents::ParentTables;
 use self::uncertain::UncertainEvents;
 use crate::inspect::InspectionFinding;
-use crate::rename::Detector;
+use crate::rename::RenameDetector;
 use crate::sink::{Batch, Sink, SinkContext, SinkFactory};
-use crate::stores::Location;
+use crate::stores::OutboxLocation;
 
 /// A SQL destination's factory, for one outbox file.
-pub(crate) struct Checked {
+pub(crate) struct CheckedFactory {
     pub(crate) inner: Arc<dyn SinkFactory>,
-    pub(crate) outbox: Location,
-    pub(crate) renames: Detector,
+    pub(crate) outbox: OutboxLocation,
+    pub(crate) renames: RenameDetector,
     /// The filters of the file's other SQL destinations; `None` if this one executes no statements.
     pub(crate) others: Option<Arc<[DestinationFilter]>>,
     /// In a `db_dir`, the files of the tables that the destination lists before this one.
@@ -41,7 +41,7 @@ pub(crate) struct Checked {
     pub(crate) drops_bad_rows: bool,
 }
 
-impl SinkFactory for Checked {
+impl SinkFactory for CheckedFactory {
     fn wrapped_factory(&self) -> Option<Arc<dyn SinkFactory>> {
         Some(Arc::clone(&self.inner))
     }
@@ -56,13 +56,18 @@ impl SinkFactory for Checked {
                 return Err(Unavailable::stopped(StopReason::Renamed, &message, &hint));
             }
             let inner = self.inner.connect(context).await?;
-            let moved = Moved::new(Arc::clone(&self.inner), self.outbox.clone(), self.others.clone(), context.clone());
+            let moved = MovedTableCheck::new(
+                Arc::clone(&self.inner),
+                self.outbox.clone(),
+                self.others.clone(),
+                context.clone(),
+            );
             let uncertain = UncertainEvents::new(self.outbox.clone(), context.clone());
             Ok(Box::new(CheckedSink {
                 inner,
                 moved,
                 uncertain,
-                parents: Parents::new(Arc::clone(&self.earlier_files), Arc::clone(&context.destination)),
+                parents: ParentTables::new(Arc::clone(&self.earlier_files), Arc::clone(&context.destination)),
                 drops_bad_rows: self.drops_bad_rows,
                 outbox: self.outbox.clone(),
                 context: context.clone(),
@@ -72,18 +77,19 @@ impl SinkFactory for Checked {
 
     fn inherited<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Seq>, Unavailable>> {
         Box::pin(
-            Moved::new(Arc::clone(&self.inner), self.outbox.clone(), self.others.clone(), context.clone()).expiring(),
+            MovedTableCheck::new(Arc::clone(&self.inner), self.outbox.clone(), self.others.clone(), context.clone())
+                .expiring(),
         )
     }
 }
 
 struct CheckedSink {
     inner: Box<dyn Sink>,
-    moved: Moved,
+    moved: MovedTableCheck,
     uncertain: UncertainEvents,
-    parents: Parents,
+    parents: ParentTables,
     drops_bad_rows: bool,
-    outbox: Location,
+    outbox: OutboxLocation,
     context: SinkContext,
 }
 
@@ -93,7 +99,7 @@ impl CheckedSink {
         let mut refused = self.uncertain.first(batch).await?;
         let certain = &batch.events[..refused.as_ref().map_or(batch.events.len(), |(at, _)| *at)];
         let events: Vec<&Event> = certain.iter().map(|event| &**event).collect();
-        let Found { applied, superseded } = self.moved.find(&events, || batch.is_late()).await?;
+        let MovedEventMatches { applied, superseded } = self.moved.find(&events, || batch.is_late()).await?;
         for at in superseded {
             if !self.uncertain.was_put_back(batch, at, moved::SUPERSEDED).await? {
                 refused = Some((at, moved::rejection()));
@@ -188,7 +194,7 @@ impl Sink for CheckedSink {
 
 /// For each event, whether it may depend on an earlier one that is not delivered yet.
 fn dependents(
-    outbox: &Location,
+    outbox: &OutboxLocation,
     context: &SinkContext,
     events: &[(Seq, OrderingGroup)],
 ) -> Result<Vec<bool>, StoreError> {

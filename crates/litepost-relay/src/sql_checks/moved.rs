@@ -15,7 +15,7 @@ use litepost_store::ledger::LaneHistory;
 use litepost_store::routing::{PredecessorDestination, predecessors, undelivered};
 
 use crate::sink::{LedgerRow, LedgerSelector, SinkContext, SinkFactory};
-use crate::stores::Location;
+use crate::stores::OutboxLocation;
 
 /// Both destinations start at the same time, so the other one's new filter is expected in a moment.
 const POLL_EVERY: Duration = Duration::from_millis(50);
@@ -35,7 +35,7 @@ pub(super) fn rejection() -> Rejection {
 
 /// Indexes of events, ascending.
 #[derive(Default)]
-pub(super) struct Found {
+pub(super) struct MovedEventMatches {
     /// The database has them.
     pub(super) applied: Vec<usize>,
     /// The database may have later statements of their tables, so they get a [`rejection`].
@@ -43,16 +43,16 @@ pub(super) struct Found {
 }
 
 /// The check for one connection.
-pub(super) struct Moved {
+pub(super) struct MovedTableCheck {
     factory: Arc<dyn SinkFactory>,
-    outbox: Location,
+    outbox: OutboxLocation,
     others: Arc<[DestinationFilter]>,
     context: SinkContext,
     /// `None` until the file is read.
-    known: Option<Vec<Other>>,
+    known: Option<Vec<PredecessorLedger>>,
 }
 
-struct Other {
+struct PredecessorLedger {
     predecessor: PredecessorDestination,
     /// Lane, lane assignment and position that its database has confirmed.
     confirmed: Vec<(u32, i64, Seq)>,
@@ -60,10 +60,10 @@ struct Other {
     rows: Option<Vec<LedgerRow>>,
 }
 
-impl Moved {
+impl MovedTableCheck {
     pub(super) fn new(
         factory: Arc<dyn SinkFactory>,
-        outbox: Location,
+        outbox: OutboxLocation,
         others: Option<Arc<[DestinationFilter]>>,
         context: SinkContext,
     ) -> Self {
@@ -94,7 +94,11 @@ impl Moved {
     }
 
     /// The events that must not be applied.
-    pub(super) async fn find(&mut self, events: &[&Event], is_late: impl Fn() -> bool) -> Result<Found, Unavailable> {
+    pub(super) async fn find(
+        &mut self,
+        events: &[&Event],
+        is_late: impl Fn() -> bool,
+    ) -> Result<MovedEventMatches, Unavailable> {
         let began = clock::instant();
         let mut held_at = began;
         loop {
@@ -118,12 +122,12 @@ impl Moved {
         }
     }
 
-    /// As [`Moved::find`], or the name of a destination that has not given up the events yet.
-    async fn check(&mut self, events: &[&Event]) -> Result<Result<Found, String>, Unavailable> {
+    /// As [`MovedTableCheck::find`], or the name of a destination that has not given up the events yet.
+    async fn check(&mut self, events: &[&Event]) -> Result<Result<MovedEventMatches, String>, Unavailable> {
         if self.known.is_none() {
             self.known = Some(self.read().await?);
         }
-        let Found { mut applied, mut superseded } = Found::default();
+        let MovedEventMatches { mut applied, mut superseded } = MovedEventMatches::default();
         for other in self.known.iter_mut().flatten() {
             let before = applied.len();
             for (at, event) in events.iter().enumerate() {
@@ -158,10 +162,10 @@ impl Moved {
         applied.dedup();
         superseded.retain(|at| applied.binary_search(at).is_err());
         superseded.sort_unstable();
-        Ok(Ok(Found { applied, superseded }))
+        Ok(Ok(MovedEventMatches { applied, superseded }))
     }
 
-    fn read(&self) -> impl Future<Output = Result<Vec<Other>, Unavailable>> + use<> {
+    fn read(&self) -> impl Future<Output = Result<Vec<PredecessorLedger>, Unavailable>> + use<> {
         let (outbox, others, name) =
             (self.outbox.clone(), Arc::clone(&self.others), Arc::clone(&self.context.destination));
         in_outbox(move || {
@@ -170,7 +174,7 @@ impl Moved {
             let other = |predecessor: PredecessorDestination| {
                 let confirmed =
                     store.read(|snapshot| LaneHistory::read(snapshot, predecessor.destination()))?.confirmed();
-                Ok(Other { predecessor, confirmed, rows: None })
+                Ok(PredecessorLedger { predecessor, confirmed, rows: None })
             };
             found.into_iter().map(other).collect()
         })
@@ -186,7 +190,7 @@ pub(super) async fn in_outbox<T: Send + 'static>(
     read.unwrap_or_else(|error| Err(error.to_string())).map_err(failed)
 }
 
-impl Other {
+impl PredecessorLedger {
     /// Whether this database has an event that the destination settled in `lane`.
     fn has_applied(&self, event: &Event, lane: u32) -> bool {
         let rows = self.rows.as_deref().unwrap_or_default();

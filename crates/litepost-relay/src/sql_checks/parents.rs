@@ -11,7 +11,7 @@ use litepost::StoreError;
 use litepost::connection::{self, AccessMode};
 use litepost_core::{Event, Millis, Seq};
 
-use crate::stores::Location;
+use crate::stores::OutboxLocation;
 
 /// A parent may be this much newer than its child: sqloutbox collects rows for as long, and then sends them table by table.
 const NEWER_BY_MS: i64 = 6_000;
@@ -21,14 +21,14 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 const STOPPED_AFTER: Duration = Duration::from_secs(60);
 
 /// The earlier tables of one lane.
-pub(super) struct Parents {
+pub(super) struct ParentTables {
     files: Arc<[PathBuf]>,
     destination: Arc<str>,
-    wait: Option<Wait>,
+    wait: Option<ParentWait>,
 }
 
 /// The wait of one event.
-struct Wait {
+struct ParentWait {
     seq: Seq,
     /// The cursors of the earlier tables that were behind before its last attempt.
     behind: Vec<Seq>,
@@ -36,7 +36,7 @@ struct Wait {
     idle: Duration,
 }
 
-impl Parents {
+impl ParentTables {
     pub(super) fn new(files: Arc<[PathBuf]>, destination: Arc<str>) -> Self {
         Self { files, destination, wait: None }
     }
@@ -57,7 +57,7 @@ impl Parents {
         let idle = last.filter(|wait| wait.behind == behind).map_or(Duration::ZERO, |wait| wait.idle);
         let pause = if behind.is_empty() { Duration::ZERO } else { idle.clamp(PAUSE_MIN, PAUSE_MAX) };
         tokio::time::sleep(pause).await;
-        self.wait = Some(Wait { seq: event.seq, behind, idle: idle + pause });
+        self.wait = Some(ParentWait { seq: event.seq, behind, idle: idle + pause });
         true
     }
 }
@@ -66,7 +66,7 @@ impl Parents {
 fn cursor_if_behind(file: &Path, destination: &str, until: Millis) -> Result<Option<Seq>, StoreError> {
     // Asked first, because its rows move to the log.
     let is_importing = litepost::sqloutbox::newest_waiting(&connection::open(file, AccessMode::ReadOnly)?)? > 0;
-    let in_log = Location::of(file).store().read(|snapshot| {
+    let in_log = OutboxLocation::of(file).store().read(|snapshot| {
         let mut cursors = snapshot.cursors()?;
         cursors.retain(|cursor| cursor.destination == destination);
         let is_stopped = cursors.iter().any(|cursor| cursor.state == "stalled")

@@ -13,7 +13,7 @@ use litepost_store::{Snapshot, StoreError, operations};
 
 use super::moved::in_outbox;
 use crate::sink::{Batch, SinkContext};
-use crate::stores::Location;
+use crate::stores::OutboxLocation;
 
 const CODE: &str = OperatorDecisions::MAY_BE_APPLIED;
 
@@ -25,7 +25,7 @@ const MESSAGE: &str = "the destination may have applied this event before the ou
 
 /// The check for one connection.
 pub(super) struct UncertainEvents {
-    outbox: Location,
+    outbox: OutboxLocation,
     context: SinkContext,
     /// By the position of a replay: that of its dead letter, and whether the letter was in doubt.
     replays: HashMap<Seq, (Seq, bool)>,
@@ -34,7 +34,7 @@ pub(super) struct UncertainEvents {
 }
 
 impl UncertainEvents {
-    pub(super) fn new(outbox: Location, context: SinkContext) -> Self {
+    pub(super) fn new(outbox: OutboxLocation, context: SinkContext) -> Self {
         Self { outbox, context, replays: HashMap::new(), followed: None }
     }
 

@@ -24,16 +24,16 @@ static BY_NAME: Mutex<BTreeMap<Arc<str>, PostgresOutbox>> = Mutex::new(BTreeMap:
 #[derive(Clone, Debug)]
 pub struct PostgresOutbox {
     name: Arc<str>,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<ServerOutboxState>>,
 }
 
 /// What this process knows of an outbox.
 #[derive(Debug, Default)]
-pub(crate) struct State {
+pub(crate) struct ServerOutboxState {
     url: Option<PostgresUrl>,
-    /// See [`super::Location::trouble`].
+    /// See [`super::OutboxLocation::trouble`].
     pub(crate) trouble: Option<String>,
-    /// See [`super::Location::is_asleep`].
+    /// See [`super::OutboxLocation::is_asleep`].
     pub(crate) is_asleep: bool,
 }
 
@@ -44,7 +44,7 @@ impl PostgresOutbox {
         known.entry(name.into()).or_insert_with_key(new).clone()
     }
 
-    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+    pub(crate) fn state(&self) -> MutexGuard<'_, ServerOutboxState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -7,25 +7,29 @@ use litepost::ownership::wal_files;
 use litepost::platform::{FileId, file_id};
 use litepost_core::Millis;
 
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::FileStamps as Stamps;
+
 /// A commit can become visible this long after its last write, and a modification time can be as coarse.
 const SETTLED_AFTER: Duration = Duration::from_secs(2);
 
 /// The identity, size and modification time of a file that has content.
-pub(crate) type Stamp = Option<(FileId, u64, SystemTime)>;
+pub(crate) type FileStamp = Option<(FileId, u64, SystemTime)>;
 
-pub(crate) fn stamp(path: &Path) -> Stamp {
+pub(crate) fn stamp(path: &Path) -> FileStamp {
     let found = path.metadata().ok().filter(|found| found.len() > 0)?;
     Some((file_id(path).ok()?, found.len(), found.modified().ok()?))
 }
 
 /// The metadata of a database and of its -wal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Stamps {
-    pub(crate) database: Stamp,
-    pub(crate) wal: Stamp,
+pub struct FileStamps {
+    pub(crate) database: FileStamp,
+    pub(crate) wal: FileStamp,
 }
 
-impl Stamps {
+impl FileStamps {
     pub(crate) fn of(database: &Path) -> Self {
         Self::with_wal(database, &wal_of(database))
     }

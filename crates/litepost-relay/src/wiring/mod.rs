@@ -14,11 +14,13 @@ use litepost_core::{BreakerPolicy, LaneAssignment, PipelineConfig, TopicFilter};
 use litepost_engine::extra::ExtraSettings;
 use litepost_replicate::changes::CaptureDeclaration;
 
-use crate::config::{self, Config, Destination, OutboxFile, Policy, Start};
-use crate::relay::{self, Carried, DestinationConfig, LiveSettings, RelayConfig, SourceConfig, Stored};
-use crate::rename::Detector;
+use crate::config::{self, Config, DeliveryPolicy, Destination, OutboxFile, StartSetting};
+use crate::relay::{
+    self, DestinationConfig, ExtraOutboxSettings, LiveSettings, RelayConfig, SourceConfig, StoredSettings,
+};
+use crate::rename::RenameDetector;
 use crate::sink::SinkFactory;
-use crate::sql_checks::Checked;
+use crate::sql_checks::CheckedFactory;
 
 impl Config {
     /// What a relay needs to know to deliver everything this configuration names.
@@ -60,13 +62,13 @@ impl Config {
 }
 
 /// The values that `app` sets explicitly.
-fn stored(app: &config::App) -> Stored {
+fn stored(app: &config::App) -> StoredSettings {
     let limits = [
         (ByteLimit::Payload, &app.limits.max_payload_bytes),
         (ByteLimit::Headers, &app.limits.max_header_bytes),
         (ByteLimit::Pending, &app.limits.max_pending_bytes),
     ];
-    Stored {
+    StoredSettings {
         keep_ms: app.unrouted.retain_unrouted.as_ref().map(|given| given.value.0),
         limits: limits.into_iter().filter_map(|(limit, given)| Some((limit, given.as_ref()?.value.0))).collect(),
     }
@@ -117,7 +119,7 @@ fn source(config: &Config, file: &OutboxFile, changes: Option<CaptureDeclaration
         changes: changes.filter(|declared| !declared.tables.is_empty()),
     };
     let (on_copy, sleep_ms) = app.map(|app| (app.on_copy, app.file_sleep_ms)).unwrap_or_default();
-    Carried { on_copy, sleep_ms, live }.attach(&mut destinations);
+    ExtraOutboxSettings { on_copy, sleep_ms, live }.attach(&mut destinations);
     SourceConfig {
         path: file.path.clone(),
         may_be_missing: file.table.is_some(),
@@ -130,11 +132,11 @@ fn source(config: &Config, file: &OutboxFile, changes: Option<CaptureDeclaration
     }
 }
 
-fn one(config: &Config, file: &OutboxFile, destination: &Destination, policy: &Policy) -> DestinationConfig {
+fn one(config: &Config, file: &OutboxFile, destination: &Destination, policy: &DeliveryPolicy) -> DestinationConfig {
     let start = match policy.start {
-        Start::Earliest => relay::StartPosition::Earliest,
-        Start::Now => relay::StartPosition::Now,
-        Start::At(time) => relay::StartPosition::At(litepost_core::Millis(time)),
+        StartSetting::Earliest => relay::StartPosition::Earliest,
+        StartSetting::Now => relay::StartPosition::Now,
+        StartSetting::At(time) => relay::StartPosition::At(litepost_core::Millis(time)),
     };
     let topics = topics(file, destination);
     let LaneAssignment { lanes, ordering, priority } = policy.split();
@@ -179,7 +181,7 @@ fn one(config: &Config, file: &OutboxFile, destination: &Destination, policy: &P
 
 /// The files of a `writer_class` share one process, so they also share the read-ahead. Each keeps room for two batches of
 /// small events.
-fn window_bytes(file: &OutboxFile, destination: &Destination, policy: &Policy) -> usize {
+fn window_bytes(file: &OutboxFile, destination: &Destination, policy: &DeliveryPolicy) -> usize {
     const EVENT_BYTES: usize = 512;
     let whole = policy.max_in_flight_bytes;
     if destination.kind.name != "python" || file.table.is_none() {
@@ -217,17 +219,17 @@ fn factory(config: &Config, file: &OutboxFile, destination: &Destination) -> Arc
     let rank = destination.tables.iter().position(|table| file.table.as_ref() == Some(&table.name));
     // A writer's host keeps the order of the tables itself.
     let earlier = &destination.tables[..rank.filter(|_| !inner.orders_lanes()).unwrap_or(0)];
-    Arc::new(Checked {
+    Arc::new(CheckedFactory {
         inner,
         outbox: file.location(),
-        renames: Detector::new(config, file, destination),
+        renames: RenameDetector::new(config, file, destination),
         others,
         earlier_files: earlier.iter().map(|table| file.path.with_file_name(format!("{}.db", table.name))).collect(),
         drops_bad_rows: rank.is_some_and(|rank| destination.tables[rank].allows_outbox_seq()),
     })
 }
 
-fn pace(pace: config::Pace) -> relay::PollingPolicy {
+fn pace(pace: config::BatchingPolicy) -> relay::PollingPolicy {
     relay::PollingPolicy {
         rest: milliseconds(pace.rest_ms),
         rest_from: pace.rest_from,

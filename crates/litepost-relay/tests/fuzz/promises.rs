@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use litepost_relay::config::{Config, ConfigError, Purpose, Variables, one_line};
+use litepost_relay::config::{Config, ConfigError, LoadPurpose, VariableSources, one_line};
 
 /// The value of every variable.
 const SECRET: &str = "zq7Xplanted9Wk";
@@ -22,17 +22,17 @@ pub(crate) fn reaches_out(text: &[u8]) -> bool {
 pub(crate) fn load(folder: &Path, text: &[u8]) {
     let path = folder.join("litepost.toml");
     std::fs::write(&path, text).unwrap();
-    for purpose in [Purpose::Deliver, Purpose::Look] {
+    for purpose in [LoadPurpose::Deliver, LoadPurpose::Look] {
         let began = Instant::now();
         let names = ["PASS", "SECRET", "DB", "NOT_SET", "TOKEN", "HOME"];
-        let variables = Variables::of(names.map(|name| (name, SECRET)));
+        let variables = VariableSources::of(names.map(|name| (name, SECRET)));
         let loaded = Config::load_with(&path, variables, purpose);
         assert!(began.elapsed() < PATIENCE, "took {:?}", began.elapsed());
         let (source, problems) = match loaded {
             Ok(config) => {
                 let files = config.files();
                 assert!(!config.masked().contains(SECRET), "the value of a variable is shown");
-                if purpose == Purpose::Deliver {
+                if purpose == LoadPurpose::Deliver {
                     let _ = config.relay();
                 }
                 assert!(files.iter().all(|file| file.path.starts_with(folder) || file.path.is_absolute()));

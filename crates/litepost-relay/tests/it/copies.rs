@@ -8,7 +8,7 @@ use litepost::connection::{self, AccessMode};
 use litepost::incarnation;
 use litepost::operate::{AuditAttribution, EpochChangeReport, Operator};
 use litepost_core::{Outcome, Seq, Unavailable};
-use litepost_relay::config::{Config, Purpose};
+use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::relay::{DrainOutcome, Relay, RunReport};
 use litepost_relay::sink::{Batch, Sink, SinkContext, SinkFactory};
 use rusqlite::Connection;
@@ -268,7 +268,7 @@ impl Sink for Holding {
 async fn what_was_under_way_when_a_file_was_restored_in_place_is_not_booked_on_what_took_its_position() {
     let mut desk = Desk::new();
     desk.config("", Some(""), None);
-    let mut config = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).unwrap().relay();
+    let mut config = Config::load(&desk.path("litepost.toml"), LoadPurpose::Deliver).unwrap().relay();
     let (had, came, may) = (Arc::new(Mutex::new(Vec::new())), Arc::new(Notify::new()), Arc::new(Notify::new()));
     let holding = Holding { held: "2", had: Arc::clone(&had), came: Arc::clone(&came), may: Arc::clone(&may) };
     let destination = &mut config.sources[0].destinations[0];

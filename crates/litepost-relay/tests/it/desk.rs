@@ -8,7 +8,7 @@ use std::time::Duration;
 use litepost::connection::{AccessMode, ConnectionOptions};
 use litepost::{NewEvent, enqueue, schema};
 use litepost_core::BindValue;
-use litepost_relay::config::{Config, Purpose};
+use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::relay::{DrainOutcome, Relay, RunReport};
 use litepost_testkit::Patience;
 use rusqlite::Connection;
@@ -116,13 +116,13 @@ impl Desk {
     }
 
     pub(crate) fn relay(&self) -> Relay {
-        let config = Config::load(&self.path("litepost.toml"), Purpose::Deliver).unwrap();
+        let config = Config::load(&self.path("litepost.toml"), LoadPurpose::Deliver).unwrap();
         Relay::new(config.relay())
     }
 
     /// The messages of what the only destination's inspection finds broken.
     pub(crate) async fn broken(&self) -> Vec<String> {
-        let config = Config::load(&self.path("litepost.toml"), Purpose::Deliver).unwrap();
+        let config = Config::load(&self.path("litepost.toml"), LoadPurpose::Deliver).unwrap();
         let context = crate::lanes::context(0, litepost_core::Lane::ONLY, 0, &[]);
         let found = config.apps[0].destinations[0].factory.inspect(&context).await.unwrap();
         found

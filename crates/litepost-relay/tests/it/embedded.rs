@@ -1,6 +1,6 @@
 //! A relay in another program honours the whole configuration, also with a destination of that program's own.
 
-use litepost_relay::config::{Config, Purpose};
+use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::relay::{Relay, RelayConfig};
 use tokio_util::sync::CancellationToken;
 
@@ -11,7 +11,7 @@ fn replaced(desk: &Desk, keys: &str, file: &str) -> RelayConfig {
     let load = |sink: &str| {
         let text = format!("[app.shop]\ndatabase = 'shop.db'\n{keys}\n[app.shop.sink.out]\n{sink}");
         std::fs::write(desk.path("litepost.toml"), text).unwrap();
-        Config::load(&desk.path("litepost.toml"), Purpose::Deliver).unwrap().relay()
+        Config::load(&desk.path("litepost.toml"), LoadPurpose::Deliver).unwrap().relay()
     };
     let own = load(&format!("type = 'file'\nconnection.path = '{file}'")).sources.remove(0).destinations.remove(0);
     let mut config = load("type = 'blackhole'\nordering = 'keyed'");

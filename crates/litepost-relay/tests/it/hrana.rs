@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use litepost_core::BindValue;
-use litepost_relay::config::{Config, Purpose};
+use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::relay::DrainOutcome;
 use litepost_testkit::hrana::{HranaFault, HranaOptions, HranaServer};
 use litepost_testkit::servers::Turso;
@@ -305,7 +305,7 @@ fn a_token_in_the_url_is_a_secret_and_a_mistake_is_named() {
         ("https://me:pw@db.turso.io", "", "must not contain a user or password"),
     ] {
         config(&desk, url, "", connection);
-        let error = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).unwrap_err().to_string();
+        let error = Config::load(&desk.path("litepost.toml"), LoadPurpose::Deliver).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
     }
 }

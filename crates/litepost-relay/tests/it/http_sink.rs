@@ -10,7 +10,7 @@ use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
-use litepost_relay::config::{Config, Purpose};
+use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::relay::DrainOutcome;
 
 use crate::desk::{Desk, only};
@@ -220,7 +220,7 @@ async fn a_server_that_hangs_costs_no_attempt_and_is_told() {
 fn the_default_of_timeout_does_not_shorten_timeout_ms() {
     for (keys, timeout_ms, seconds) in [("", 500, 30), ("", 45_000, 45), ("timeout = '2s'", 45_000, 2)] {
         let desk = desk("http://127.0.0.1/", keys, &format!("timeout_ms = {timeout_ms}"));
-        let relay = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).unwrap().relay();
+        let relay = Config::load(&desk.path("litepost.toml"), LoadPurpose::Deliver).unwrap().relay();
         assert_eq!(relay.sources[0].destinations[0].deadline, Duration::from_secs(seconds));
     }
 }
@@ -318,7 +318,7 @@ async fn what_is_committed_within_a_flush_interval_leaves_together() {
 fn only_flush_interval_adds_a_fixed_pause() {
     let pause = |keys: &str| {
         let desk = desk("http://127.0.0.1:1", keys, "");
-        let config = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).unwrap();
+        let config = Config::load(&desk.path("litepost.toml"), LoadPurpose::Deliver).unwrap();
         let pace = config.relay().sources[0].destinations[0].pace.unwrap();
         (pace.rest, pace.rest_from)
     };

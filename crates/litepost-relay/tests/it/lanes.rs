@@ -9,7 +9,7 @@ use litepost::lanes::FormerAssignment;
 use litepost::operate::RewindTo;
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Event, EventRef, Lane, LogChunk, Ordering, Outcome, Seq, UnavailableKind};
-use litepost_relay::config::{Config, Purpose};
+use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::sink::{Batch, LogPeek, SinkContext};
 use rusqlite::Connection;
 
@@ -300,7 +300,7 @@ pub(crate) fn batch(seqs: std::ops::RangeInclusive<i64>) -> Batch {
 /// A relay that is still connected under the split of before, or that connects late, when a new one has begun.
 async fn only_the_newest_split_commits(desk: Desk, target: &dyn Target) {
     configure(&desk, target, "");
-    let config = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).unwrap();
+    let config = Config::load(&desk.path("litepost.toml"), LoadPurpose::Deliver).unwrap();
     let factory = config.apps[0].destinations[0].factory.clone();
     let before = [FormerAssignment { generation: 0, split: 1.into(), counts: true, reached: Vec::new() }];
     let mut old = factory.connect(&context(0, Lane::ONLY, 1, &[])).await.unwrap();

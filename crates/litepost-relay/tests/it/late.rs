@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use litepost_core::{Outcome, Unavailable};
-use litepost_relay::config::{Config, Purpose};
+use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::relay::Relay;
 use litepost_relay::sink::{Batch, Sink, SinkContext, SinkFactory};
 
@@ -47,7 +47,7 @@ async fn more_than_a_delivery_has_time_for_is_delivered_once() {
     for n in 1..=EVENTS {
         desk.event("orders", "k", &n.to_string());
     }
-    let mut config = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).unwrap().relay();
+    let mut config = Config::load(&desk.path("litepost.toml"), LoadPurpose::Deliver).unwrap().relay();
     let had = Arc::new(Mutex::new(Vec::new()));
     config.sources[0].destinations[0].factory = Arc::new(Slow(Arc::clone(&had)));
     let report = Relay::new(config).run_until_idle(std::future::pending()).await;

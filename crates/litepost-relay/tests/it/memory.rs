@@ -6,7 +6,7 @@ use std::sync::Arc;
 use litepost::lanes::FormerAssignment;
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{EventRef, Lane, LogChunk, Outcome, Seq, Unavailable, UnavailableKind};
-use litepost_relay::config::{Config, Purpose};
+use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::sink::{Batch, LedgerSelector, LogPeek, Sink, SinkContext, SinkFactory};
 use litepost_relay::sinks::ledger_ddl;
 
@@ -29,7 +29,7 @@ fn targets() -> impl Iterator<Item = (Target, Arc<dyn SinkFactory>)> {
 pub(crate) fn factory(target: &Target, keys: &str) -> Arc<dyn SinkFactory> {
     let desk = Desk::new();
     target.config(&desk, keys);
-    Config::load(&desk.path("litepost.toml"), Purpose::Deliver).unwrap().apps[0].destinations[0].factory.clone()
+    Config::load(&desk.path("litepost.toml"), LoadPurpose::Deliver).unwrap().apps[0].destinations[0].factory.clone()
 }
 
 /// The event of `batch` at `seq`, or another one in its place.

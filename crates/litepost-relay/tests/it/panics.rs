@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use futures_util::future::BoxFuture;
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{AppliedEvents, Outcome, Unavailable};
-use litepost_relay::config::{Config, Purpose};
+use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::relay::Relay;
 use litepost_relay::sink::{Batch, Sink, SinkContext, SinkFactory};
 use tokio_util::sync::CancellationToken;
@@ -69,7 +69,7 @@ async fn deliver(sink: Fragile, keys: [&str; 3]) -> (Vec<i64>, String) {
     for key in keys {
         desk.event("orders", key, "{}");
     }
-    let mut config = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).unwrap().relay();
+    let mut config = Config::load(&desk.path("litepost.toml"), LoadPurpose::Deliver).unwrap().relay();
     config.sources[0].destinations[0].factory = Arc::new(sink.clone());
     let stop = CancellationToken::new();
     let relay = tokio::spawn(Relay::new(config).run(stop.clone().cancelled_owned()));

@@ -3,7 +3,7 @@
 use std::fs;
 
 use litepost::NewEvent;
-use litepost_relay::config::{Config, Purpose};
+use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::relay::DrainOutcome;
 use litepost_testkit::conformance::{Desk, consume_with};
 use litepost_testkit::http::{HttpServer, Taken};
@@ -221,7 +221,8 @@ mod system {
             ("claim_check = { folder = \"a\", beyond = 1 }", "unknown field `beyond`"),
         ] {
             let desk = Desk::new("file", "", &format!("{{ path = \"out.jsonl\", {connection} }}"));
-            let error = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).map(drop).expect_err(connection);
+            let error =
+                Config::load(&desk.path("litepost.toml"), LoadPurpose::Deliver).map(drop).expect_err(connection);
             let error = error.to_string();
             assert!(error.contains(why) && !error.contains("hunter2"), "{connection}: {error}");
         }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use litepost_core::{BindValue, Lane};
-use litepost_relay::config::{Config, Purpose};
+use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::inspect::FindingKind;
 use litepost_testkit::hrana::{HranaFault, HranaOptions, HranaServer};
 
@@ -89,7 +89,7 @@ async fn a_result_that_is_not_utf8_holds_only_its_key_after_a_timeout() {
 #[tokio::test(flavor = "multi_thread")]
 async fn inspection_finds_a_server_that_does_not_sync_its_commits() {
     let (desk, _server) = start(HranaOptions::default());
-    let config = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).unwrap();
+    let config = Config::load(&desk.path("litepost.toml"), LoadPurpose::Deliver).unwrap();
     let context = crate::lanes::context(0, Lane::ONLY, 0, &[]);
     let found = config.apps[0].destinations[0].factory.inspect(&context).await.unwrap();
     assert!(found.iter().any(|f| f.kind == FindingKind::Weaker && f.hint.contains("durability_mode")), "{found:?}");

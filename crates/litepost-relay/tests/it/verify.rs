@@ -6,7 +6,7 @@ use litepost::connection::{self, AccessMode};
 use litepost::lanes::RetentionPolicy;
 use litepost::{LedgerProblem, NewEvent, VerifyProblem, enqueue, verify_file};
 use litepost_core::{Millis, Seq};
-use litepost_relay::config::{Config, Purpose};
+use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::remote;
 use rusqlite::{Connection, TransactionBehavior};
 
@@ -106,7 +106,7 @@ async fn a_ledger_that_disagrees_is_named() {
         desk.statement("k", "INSERT INTO stock VALUES (?, ?)", &[n, 1]);
     }
     let compare = || async {
-        let config = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).unwrap();
+        let config = Config::load(&desk.path("litepost.toml"), LoadPurpose::Deliver).unwrap();
         let found = remote::compare(&config.files()[0]).await.unwrap();
         let told: Vec<LedgerProblem> = found
             .into_iter()
@@ -181,7 +181,7 @@ mod system {
             let path = path.clone();
             let found = tokio::task::spawn_blocking(move || verify_file(path).unwrap()).await.unwrap();
             assert!(found.is_healthy(), "look {looks}: {:?}", found.problems);
-            let config = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).unwrap();
+            let config = Config::load(&desk.path("litepost.toml"), LoadPurpose::Deliver).unwrap();
             assert_eq!(remote::compare(&config.files()[0]).await.unwrap(), [], "look {looks}");
             looks += 1;
             receipts += found.receipts;

@@ -4,7 +4,7 @@ use std::cell::RefMut;
 
 use litepost_core::Seq;
 use litepost_relay::relay::{DrainOutcome, RunReport};
-use litepost_relay::remote::{self, Loss};
+use litepost_relay::remote::{self, RemoteLoss};
 use litepost_relay::rename::rename;
 use litepost_store::dead::DeadFilter;
 use litepost_store::lanes::DestinationFilter;
@@ -134,8 +134,8 @@ fn lose_database(world: &mut World<'_>, slot: usize, reapplies: bool) {
     let (name, file, lost) = (world.layout.name(slot), world.config().files().remove(0), world.places.restore(slot));
     let (destination, _) = file.routes.iter().find(|(destination, _)| *destination.name == name).unwrap();
     let loss = match runtime().block_on(remote::lost(&file, destination)).unwrap() {
-        Loss::Of(loss) => Some(loss),
-        Loss::TooOld if world.oracle.has_new_epoch => None,
+        RemoteLoss::Of(loss) => Some(loss),
+        RemoteLoss::TooOld if world.oracle.has_new_epoch => None,
         other => panic!("{other:?}"),
     };
     // Only the events that were confirmed in this epoch and under the current filter, are applied again.

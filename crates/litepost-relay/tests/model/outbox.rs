@@ -37,14 +37,16 @@ enum Client {
 pub(crate) struct Outbox {
     /// The value of `database` in the configuration.
     pub(crate) database: String,
-    /// Its name for [`stores::Location::of`].
+    /// Its name for [`stores::OutboxLocation::of`].
     pub(crate) name: PathBuf,
     client: Client,
 }
 
 #[cfg(feature = "postgres")]
 fn on_server(name: &Path) -> stores::PostgresOutbox {
-    let stores::Location::Postgres(outbox) = stores::Location::of(name) else { panic!("not a server's outbox") };
+    let stores::OutboxLocation::Postgres(outbox) = stores::OutboxLocation::of(name) else {
+        panic!("not a server's outbox")
+    };
     outbox
 }
 

@@ -5,7 +5,7 @@ use std::future;
 use std::time::Duration;
 
 use litepost_core::{BreakerPolicy, RetryPolicy};
-use litepost_relay::config::{Config, Purpose};
+use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::relay::{DrainOutcome, Relay, RelayConfig, RunReport};
 use litepost_relay::stores;
 use litepost_store::operations::{AuditAttribution, Operator};
@@ -40,7 +40,7 @@ pub(crate) struct World<'a> {
 
 impl<'a> World<'a> {
     pub(crate) fn new(plan: &'a Plan, folder: TempDir, outbox: Outbox) -> Self {
-        let store = stores::Location::of(&outbox.name).store();
+        let store = stores::OutboxLocation::of(&outbox.name).store();
         Self {
             relays: Vec::new(),
             plan,
@@ -196,7 +196,7 @@ impl<'a> World<'a> {
     pub(crate) fn config(&self) -> Config {
         let path = self.folder.path().join("litepost.toml");
         std::fs::write(&path, self.layout.toml(&self.outbox.database, self.plan)).unwrap();
-        Config::load(&path, Purpose::Deliver).unwrap()
+        Config::load(&path, LoadPurpose::Deliver).unwrap()
     }
 
     /// With `saves_late`, cursors are saved only where the pipeline must do so.

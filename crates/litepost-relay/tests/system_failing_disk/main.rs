@@ -15,7 +15,7 @@ use futures_util::future::BoxFuture;
 use litepost::connection::{AccessMode, ConnectionOptions};
 use litepost::{NewEvent, enqueue, schema};
 use litepost_core::{Outcome, Unavailable};
-use litepost_relay::config::{Config, Purpose};
+use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::relay::{Relay, RelayConfig};
 use litepost_relay::sink::{Batch, Sink, SinkContext, SinkFactory};
 use litepost_testkit::disk::{self, Failure, Refusal};
@@ -58,7 +58,7 @@ fn open(path: &Path) -> Connection {
 }
 
 fn config(folder: &Path, arrived: &Arrived) -> RelayConfig {
-    let mut config = Config::load(&folder.join("litepost.toml"), Purpose::Deliver).unwrap().relay();
+    let mut config = Config::load(&folder.join("litepost.toml"), LoadPurpose::Deliver).unwrap().relay();
     for destination in config.sources.iter_mut().flat_map(|source| &mut source.destinations) {
         destination.factory = Arc::new(Telling(Arc::clone(arrived)));
     }

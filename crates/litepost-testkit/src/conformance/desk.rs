@@ -10,7 +10,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use litepost::NewEvent;
-use litepost_relay::config::{Config, Purpose};
+use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::relay::{Relay, RunReport};
 use litepost_relay::sink::{SinkFactory, SinkSettings, SinkType};
 use rusqlite::Connection;
@@ -248,7 +248,7 @@ impl Desk {
     }
 
     fn relay(&self) -> Relay {
-        let config = Config::load(&self.path("litepost.toml"), Purpose::Deliver).unwrap_or_else(|e| panic!("{e}"));
+        let config = Config::load(&self.path("litepost.toml"), LoadPurpose::Deliver).unwrap_or_else(|e| panic!("{e}"));
         let mut relay = config.relay();
         let (kind, connection) = self.configured.lock().expect("no test has panicked here").clone();
         if let Some(factory) = custom_factory(&kind, &connection, self.folder.path()) {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use litepost_core::Seq;
-use litepost_relay::recurring::Outlook;
+use litepost_relay::recurring::RecurringStatus;
 use litepost_store::Snapshot;
 use litepost_store::operations::journeys;
 use maud::{Markup, html};
@@ -81,7 +81,7 @@ async fn last_event(admin: &Admin, file: usize, seq: Seq) -> Result<Markup, Refu
     })
 }
 
-fn next(file: usize, found: &Outlook) -> Markup {
+fn next(file: usize, found: &RecurringStatus) -> Markup {
     html! {
         @if !found.enabled { (badge("", "disabled")) }
         @else if let Some(last) = &found.waiting_for {

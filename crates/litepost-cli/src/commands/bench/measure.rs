@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use litepost::connection::{self, AccessMode, ConnectionOptions};
 use litepost::{Durability, GroupWriter, NewEvent, enqueue, enqueue_many, schema};
-use litepost_relay::config::{Config, Purpose};
+use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::relay::Relay;
 use rusqlite::{Connection, TransactionBehavior};
 use serde::Serialize;
@@ -143,7 +143,7 @@ impl Scratch {
             "[app.bench]\ndatabase = \"drain.db\"\n[app.bench.sink.none]\ntype = \"blackhole\"\nconnection = {}\n";
         std::fs::write(&toml, text)
             .map_err(|error| Failure::user(format!("{}: {error}", toml.display()), "free some disk space"))?;
-        let config = Config::load(&toml, Purpose::Deliver)?;
+        let config = Config::load(&toml, LoadPurpose::Deliver)?;
         let relay = config.relay();
         let began = clock::start();
         let report = runtime()?.block_on(Relay::new(relay).run_until_idle(std::future::pending()));

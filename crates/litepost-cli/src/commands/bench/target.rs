@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::BoxFuture;
 use litepost::{Durability, enqueue};
 use litepost_core::{HeaderFilter, Outcome, Seq, TopicFilter, Unavailable};
-use litepost_relay::config::Purpose;
+use litepost_relay::config::LoadPurpose;
 use litepost_relay::relay::{DestinationConfig, Relay, RelayConfig, SourceConfig, StartPosition};
 use litepost_relay::sink::{Batch, Sink, SinkContext, SinkFactory};
 use rusqlite::TransactionBehavior;
@@ -45,7 +45,7 @@ pub(crate) struct Target {
 
 /// The destination of this name: `app.name`.
 pub(crate) fn find(config: Option<&Path>, name: &str) -> Result<Target, Failure> {
-    let config = places::config(config, Purpose::Deliver)?;
+    let config = places::config(config, LoadPurpose::Deliver)?;
     let relay = config.relay();
     let mut known = Vec::new();
     for source in relay.sources {

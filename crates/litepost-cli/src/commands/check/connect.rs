@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use litepost::connection::{self, AccessMode};
 use litepost_relay::config::OnCopy;
-use litepost_relay::stores::Location;
+use litepost_relay::stores::OutboxLocation;
 
 use litepost::schema::SchemaState;
 use litepost_core::Lane;
-use litepost_relay::config::{Config, Destination, OutboxFile, Start};
+use litepost_relay::config::{Config, Destination, OutboxFile, StartSetting};
 use litepost_relay::inspect::{FindingKind, InspectionFinding};
 use litepost_relay::replica::ReplicaProgress;
 use litepost_relay::sink::{LogPeek, SinkContext};
@@ -159,7 +159,7 @@ async fn target(destination: &Destination, context: &SinkContext, files: &[Outbo
     }
 }
 
-fn status(location: &Location) -> Option<FileStatus> {
+fn status(location: &OutboxLocation) -> Option<FileStatus> {
     store::status(location).ok()
 }
 
@@ -202,9 +202,9 @@ fn cursors(file: &OutboxFile, status: &FileStatus, findings: &mut Vec<Inspection
         let name = &destination.name;
         let Some(known) = status.destinations.iter().find(|known| *known.destination == **name) else {
             let from = match policy.start {
-                Start::Now => "the next event".to_owned(),
-                Start::At(_) => "the configured start time".to_owned(),
-                Start::Earliest => match status.tail {
+                StartSetting::Now => "the next event".to_owned(),
+                StartSetting::At(_) => "the configured start time".to_owned(),
+                StartSetting::Earliest => match status.tail {
                     Some(tail) => format!("event {tail}, the oldest in the log ({} is the newest)", status.head),
                     None => "the first event".to_owned(),
                 },
@@ -253,7 +253,7 @@ pub(super) fn tell(out: &mut Out, looked: &[Looked]) -> Result<(), Failure> {
         let word = match (place.reachable, nothing) {
             (true, true) => ": nothing to do",
             (true, false) => ":",
-            (false, _) if place.kind.is_none() && Location::of(Path::new(&place.place)).file().is_some() => {
+            (false, _) if place.kind.is_none() && OutboxLocation::of(Path::new(&place.place)).file().is_some() => {
                 ": does not exist yet"
             }
             (false, _) => ": cannot be used",

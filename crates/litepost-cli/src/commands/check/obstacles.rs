@@ -11,10 +11,10 @@ use litepost::schema::{self, SchemaState};
 use litepost::sqloutbox::{self, DrainLock, LOCK_FILE};
 use litepost::{LedgerProblem, StoreError, VerifyProblem, lanes, wal_sharing};
 use litepost_relay::config::{Config, OnCopy};
-use litepost_relay::config::{Destination, OutboxFile, Policy, Start};
+use litepost_relay::config::{DeliveryPolicy, Destination, OutboxFile, StartSetting};
 use litepost_relay::inspect::InspectionFinding;
 use litepost_relay::remote;
-use litepost_relay::stores::Location;
+use litepost_relay::stores::OutboxLocation;
 use litepost_store::ledger::LaneHistory;
 use litepost_store::operations::{self, RoutingForecast};
 use litepost_store::routing::{ConfiguredDestination, DestinationProfile, check_routing};
@@ -95,7 +95,7 @@ fn of_state(file: &OutboxFile, on_copy: OnCopy) -> Result<Vec<InspectionFinding>
     }
     // With `retain_unrouted = "0s"` in the file, which a relay stores at its start, this finds nothing.
     let (configured, state) = (crate::commands::locate::routing(file), file.location().store().stored_state()?);
-    let to_wanted = |(routing, (_, policy)): (_, &(Destination, Policy))| ConfiguredDestination {
+    let to_wanted = |(routing, (_, policy)): (_, &(Destination, DeliveryPolicy))| ConfiguredDestination {
         routing,
         start: lanes::StartPosition::Earliest,
         continues: false,
@@ -111,14 +111,14 @@ fn of_state(file: &OutboxFile, on_copy: OnCopy) -> Result<Vec<InspectionFinding>
 }
 
 pub(super) fn outlook(
-    location: &Location,
+    location: &OutboxLocation,
     destination: &Destination,
-    policy: &Policy,
+    policy: &DeliveryPolicy,
 ) -> Result<RoutingForecast, StoreError> {
     let start = match policy.start {
-        Start::Earliest => lanes::StartPosition::Earliest,
-        Start::Now => lanes::StartPosition::Now,
-        Start::At(time) => lanes::StartPosition::At(litepost_core::Millis(time)),
+        StartSetting::Earliest => lanes::StartPosition::Earliest,
+        StartSetting::Now => lanes::StartPosition::Now,
+        StartSetting::At(time) => lanes::StartPosition::At(litepost_core::Millis(time)),
     };
     location.store().read(|snapshot| operations::outlook(snapshot, &destination.name, &policy.split(), start))
 }
@@ -199,6 +199,6 @@ pub(super) fn confirmed(file: &OutboxFile, destination: &Destination) -> Option<
 }
 
 /// Whether the outbox's server does not answer, or refuses the login.
-pub(super) fn is_unreachable(name: &Location) -> bool {
+pub(super) fn is_unreachable(name: &OutboxLocation) -> bool {
     matches!(name.store().reader(), Err(StoreError::Unavailable { .. }))
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use litepost_relay::stores::Location;
+use litepost_relay::stores::OutboxLocation;
 use litepost_store::dead::{DeadEvent, DeadFilter, ReplayPreview};
 use litepost_store::operations::{Operation, OperationOutcome, OperationScope, ReplayedDeadLetter, has_dead_letters};
 use litepost_store::search::with_headers;
@@ -110,7 +110,7 @@ struct Replays {
 }
 
 impl Replays {
-    fn add(&mut self, command: &Replay, location: &Location, replayed: &[ReplayedDeadLetter]) {
+    fn add(&mut self, command: &Replay, location: &OutboxLocation, replayed: &[ReplayedDeadLetter]) {
         if command.hands.dry_run && !command.json && self.printed.is_ok() {
             self.printed =
                 store::read(location, |state| self.preview.add(state, replayed.iter().map(|one| one.dead_id)));
@@ -175,7 +175,11 @@ fn replay_in_files(command: &Replay, replays: &mut Replays) -> Result<(), Failur
 }
 
 /// The destination's outboxes that have dead letters in `scope`. If none has, one of them, which refuses the replay.
-fn files_with_letters(place: &Where, destination: &str, scope: &OperationScope) -> Result<Vec<Location>, Failure> {
+fn files_with_letters(
+    place: &Where,
+    destination: &str,
+    scope: &OperationScope,
+) -> Result<Vec<OutboxLocation>, Failure> {
     let (mut found, mut other) = (Vec::new(), None);
     for location in hands::files_of(place, destination)? {
         if store::read(&location, |state| has_dead_letters(state, destination, scope))? {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use clap::Args;
 use litepost_core::Millis;
-use litepost_relay::stores::Location;
+use litepost_relay::stores::OutboxLocation;
 use litepost_store::dead::DeadFilter;
 use litepost_store::operations::{CommandSelector, DeadLetters};
 
@@ -85,7 +85,7 @@ impl By {
 
 impl Select {
     /// The selected dead letters, and the outboxes to look in.
-    pub(super) fn resolve(&self, place: &Where) -> Result<(DeadLetters, Vec<Location>), Failure> {
+    pub(super) fn resolve(&self, place: &Where) -> Result<(DeadLetters, Vec<OutboxLocation>), Failure> {
         let (mut ids, mut locations) = (Vec::new(), BTreeSet::new());
         for name in &self.ids {
             if let Ok(dead_id) = name.parse() {
@@ -113,7 +113,7 @@ fn several_outboxes() -> Failure {
 }
 
 /// The one outbox with dead letters of the event `id`, the ID of the newest one, and the IDs of those that are open.
-pub(super) fn of_event(place: &Where, id: &str) -> Result<(Location, i64, Vec<i64>), Failure> {
+pub(super) fn of_event(place: &Where, id: &str) -> Result<(OutboxLocation, i64, Vec<i64>), Failure> {
     const PAGE: u32 = 1_000;
     let mut found = Vec::new();
     for location in hands::files(place)? {

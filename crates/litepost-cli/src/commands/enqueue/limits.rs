@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use litepost::StoreError;
 use litepost::connection::{self, AccessMode};
 use litepost::limits::{BYTES_MIN, DEFAULT_MAX_HEADER_BYTES, DEFAULT_MAX_PAYLOAD_BYTES};
-use litepost_relay::stores::Location;
+use litepost_relay::stores::OutboxLocation;
 
 use crate::events::Sizes;
 
@@ -15,7 +15,7 @@ pub(super) const HINT: &str =
 
 /// `max_payload_bytes` and `max_header_bytes` of the outboxes that have been read.
 #[derive(Default)]
-pub(super) struct Limits(BTreeMap<Location, [i64; 2]>);
+pub(super) struct Limits(BTreeMap<OutboxLocation, [i64; 2]>);
 
 impl Limits {
     /// Whether any limit could refuse an event of these sizes.
@@ -24,7 +24,7 @@ impl Limits {
     }
 
     /// Reads the limits of `outbox`. If that fails, the earlier ones stay, and writing the event reports the failure.
-    pub(super) fn read(&mut self, outbox: &Location) -> [i64; 2] {
+    pub(super) fn read(&mut self, outbox: &OutboxLocation) -> [i64; 2] {
         let known = self.0.entry(outbox.to_owned()).or_insert([i64::MAX; 2]);
         if !outbox.exists() {
             *known = [DEFAULT_MAX_PAYLOAD_BYTES, DEFAULT_MAX_HEADER_BYTES];
@@ -37,7 +37,7 @@ impl Limits {
     }
 
     /// The limits are read again before a refusal, because they may have been raised while a pipe was open.
-    pub(super) fn check(&mut self, outbox: &Location, sizes: Sizes) -> Result<(), String> {
+    pub(super) fn check(&mut self, outbox: &OutboxLocation, sizes: Sizes) -> Result<(), String> {
         let fits = |[payload, headers]: [i64; 2]| {
             if is_above(sizes.payload, payload) {
                 Err(format!("the payload is larger than max_payload_bytes ({payload} bytes)"))
@@ -56,11 +56,11 @@ fn is_above(bytes: usize, limit: i64) -> bool {
 }
 
 /// `max_payload_bytes` and `max_header_bytes`.
-pub(super) fn stored(outbox: &Location) -> Result<[i64; 2], StoreError> {
+pub(super) fn stored(outbox: &OutboxLocation) -> Result<[i64; 2], StoreError> {
     let connection = match outbox {
-        Location::File(path) => connection::open(path, AccessMode::ReadOnly)?,
+        OutboxLocation::File(path) => connection::open(path, AccessMode::ReadOnly)?,
         #[cfg(feature = "postgres")]
-        Location::Postgres(outbox) => {
+        OutboxLocation::Postgres(outbox) => {
             use litepost_postgres::EnqueueLimit;
             let store = outbox.store();
             let limits = [store.limit(EnqueueLimit::Payload)?, store.limit(EnqueueLimit::Headers)?];

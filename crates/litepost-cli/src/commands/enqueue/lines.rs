@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use litepost::{EnqueueError, NewEvent};
-use litepost_relay::stores::Location;
+use litepost_relay::stores::OutboxLocation;
 
 use super::input::{Input, Next};
 use super::limits::{self, Limits};
@@ -33,7 +33,7 @@ const SPOOL_HINT: &str = "check the free space and permissions of the database's
 /// Events with the numbers of their lines.
 type Numbered = Vec<(u64, NewEvent)>;
 /// Lines and the outbox file that each is for.
-type ByFile = Vec<(Location, Numbered)>;
+type ByFile = Vec<(OutboxLocation, Numbered)>;
 
 #[derive(Default, serde::Serialize)]
 struct Totals {
@@ -117,7 +117,7 @@ fn progress(size: Option<u64>) -> ProgressBar {
 struct Writer<'a> {
     command: &'a Enqueue,
     place: &'a Place,
-    connections: BTreeMap<Location, Box<dyn Producer>>,
+    connections: BTreeMap<OutboxLocation, Box<dyn Producer>>,
     totals: Totals,
     /// Events of the open batch with their line numbers.
     batch: Numbered,
@@ -221,7 +221,7 @@ impl Writer<'_> {
     fn spooled(
         &mut self,
         mut input: Input,
-        database: &Location,
+        database: &OutboxLocation,
         stop: &AtomicBool,
         bar: &ProgressBar,
     ) -> Result<Input, Failure> {
@@ -303,7 +303,7 @@ impl Writer<'_> {
             }
             // A topic without an outbox gets the default limits here, and is reported by `by_file`.
             let outbox = self.place.outbox_for(self.command.app.as_deref(), topic);
-            let outbox = outbox.unwrap_or_else(|_| Location::File(PathBuf::new()));
+            let outbox = outbox.unwrap_or_else(|_| OutboxLocation::File(PathBuf::new()));
             self.limits.check(&outbox, sizes).inspect_err(|_| hint = limits::HINT)
         };
         let event = events::parse(text, self.command.topic.as_deref(), self.command.max_nesting, &mut admit);

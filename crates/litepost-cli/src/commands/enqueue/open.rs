@@ -3,24 +3,24 @@
 use std::path::Path;
 
 use litepost::connection::{self, AccessMode};
-use litepost_relay::stores::Location;
+use litepost_relay::stores::OutboxLocation;
 use rusqlite::Connection;
 
 use super::producer::Producer;
 use crate::failure::Failure;
 
 /// A connection that may enqueue. With `make`, a file of a `db_dir` that does not exist is made, as producers do.
-pub(super) fn writer(location: &Location, make: bool) -> Result<Box<dyn Producer>, Failure> {
+pub(super) fn writer(location: &OutboxLocation, make: bool) -> Result<Box<dyn Producer>, Failure> {
     let open = || -> Result<Box<dyn Producer>, Failure> {
         match location {
-            Location::File(path) if make && !path.exists() => Ok(Box::new(new_file(path)?)),
-            Location::File(path) => {
+            OutboxLocation::File(path) if make && !path.exists() => Ok(Box::new(new_file(path)?)),
+            OutboxLocation::File(path) => {
                 let connection = connection::open(path, AccessMode::ReadWrite)?;
                 litepost::schema::require_current(&connection)?;
                 Ok(Box::new(connection))
             }
             #[cfg(feature = "postgres")]
-            Location::Postgres(outbox) => Ok(Box::new(super::postgres::connect(outbox)?)),
+            OutboxLocation::Postgres(outbox) => Ok(Box::new(super::postgres::connect(outbox)?)),
         }
     };
     open().map_err(|failure| failure.about(location))

@@ -5,12 +5,12 @@ use std::path::Path;
 
 use litepost::NewPayload;
 use litepost::limits::DEFAULT_MAX_PAYLOAD_BYTES;
-use litepost_relay::stores::Location;
+use litepost_relay::stores::OutboxLocation;
 
 use crate::failure::Failure;
 
 /// Reads a payload for `outbox` from `file`, or from standard input if that is `-`.
-pub(super) fn read(file: &Path, outbox: &Location) -> Result<NewPayload, Failure> {
+pub(super) fn read(file: &Path, outbox: &OutboxLocation) -> Result<NewPayload, Failure> {
     // If the outbox cannot be opened, writing the event reports that.
     let limit = super::limits::stored(outbox).map(|[payload, _]| payload);
     // Neither database stores a larger value.

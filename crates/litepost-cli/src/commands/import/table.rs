@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use litepost::connection::{self, AccessMode};
 use litepost::schema::{self, SchemaState};
-use litepost_relay::config::{Config, OutboxFile, Purpose};
+use litepost_relay::config::{Config, LoadPurpose, OutboxFile};
 use litepost_store::meta;
 use rusqlite::Connection;
 use serde::Serialize;
@@ -127,7 +127,7 @@ fn real(path: &Path) -> PathBuf {
 fn choose_outbox(command: &Import) -> Result<(PathBuf, Destinations), Failure> {
     let has_config = command.config.is_some() || Config::find(Path::new(".")).is_ok();
     let mut outboxes =
-        if has_config { places::config(command.config.as_deref(), Purpose::Look)?.files() } else { Vec::new() };
+        if has_config { places::config(command.config.as_deref(), LoadPurpose::Look)?.files() } else { Vec::new() };
     let is_at = |outbox: &OutboxFile, path: &Path| real(&outbox.path) == real(path);
     let path = match (&command.database, outboxes.first()) {
         (Some(path), _) => path.clone(),

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use litepost_relay::stores::Location;
+use litepost_relay::stores::OutboxLocation;
 use litepost_store::StoreError;
 use litepost_store::operations::Operation;
 use serde::Serialize;
@@ -56,7 +56,7 @@ pub(super) fn adopt(files: &[PathBuf], how: &How) -> Result<(), Failure> {
     for Match { path, origin, .. } in matches.iter().filter(|found| found.is_copy) {
         let adopted = match by_origin[origin.as_str()].iter().find(|other| *other != path) {
             Some(other) => Err(same_origin(path, other)),
-            None => how.apply(&Location::File(path.into()), &Operation::Adopt { in_place: false }),
+            None => how.apply(&OutboxLocation::File(path.into()), &Operation::Adopt { in_place: false }),
         };
         match adopted {
             Ok(done) => report.adopted.extend(done),
@@ -74,7 +74,7 @@ fn read(path: &Path) -> Result<Option<Match<'_>>, StoreError> {
     if path.metadata().is_ok_and(|found| found.len() == 0) {
         return Ok(None);
     }
-    let store = Location::File(path.into()).store();
+    let store = OutboxLocation::File(path.into()).store();
     match store.read(|outbox| Ok(Match { path, origin: outbox.identity()?.origin, is_copy: outbox.is_copy() })) {
         Err(StoreError::NotMigrated) => Ok(None),
         found => found.map(Some),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use litepost_relay::config::Config;
-use litepost_relay::stores::Location;
+use litepost_relay::stores::OutboxLocation;
 use litepost_store::lanes::DestinationFilter;
 use litepost_store::routing::{ConfiguredDestination, renames};
 use litepost_store::{Snapshot, StoreError};
@@ -33,7 +33,7 @@ enum State {
 
 /// Returns the changes of the `served` destinations that are unfinished at `deadline_ms`, or that wait for an operator.
 pub(super) fn wait(config: &Config, served: &BTreeSet<&str>, deadline_ms: i64) -> Vec<Waiting> {
-    let mut pending: Vec<(Location, DestinationFilter, Arc<[ConfiguredDestination]>)> = Vec::new();
+    let mut pending: Vec<(OutboxLocation, DestinationFilter, Arc<[ConfiguredDestination]>)> = Vec::new();
     let filters: BTreeMap<_, _> =
         config.relay().sources.iter().map(|source| (source.path.clone(), source.filters())).collect();
     for file in config.files().iter().filter(|file| file.location().exists()) {

@@ -1,6 +1,6 @@
 //! `--cutover`: makes the target ready for the application, which must have stopped writing to the source.
 
-use litepost_relay::config::Replica;
+use litepost_relay::config::ConfiguredReplica;
 use litepost_replicate::destination::CutoverReport;
 use serde::Serialize;
 
@@ -32,9 +32,9 @@ struct CutOver {
     diverged: Vec<String>,
 }
 
-pub(super) fn run(command: &Replicate, replicas: &[Replica]) -> Result<(), Failure> {
+pub(super) fn run(command: &Replicate, replicas: &[ConfiguredReplica]) -> Result<(), Failure> {
     let dry_run = command.dry_run;
-    let action = |replica: &Replica| {
+    let action = |replica: &ConfiguredReplica| {
         let is_repeated = litepost_replicate::is_fenced(&replica.database, &replica.name)?;
         let done = cut_over(command, replica)?;
         // The cutover itself does not compare the tables that are already the application's.
@@ -60,7 +60,7 @@ pub(super) fn run(command: &Replicate, replicas: &[Replica]) -> Result<(), Failu
 }
 
 /// All steps of one cutover, in order. Each can be repeated, so an interrupted cutover is simply run again.
-fn cut_over(command: &Replicate, replica: &Replica) -> Result<CutOver, Failure> {
+fn cut_over(command: &Replicate, replica: &ConfiguredReplica) -> Result<CutOver, Failure> {
     let (replication, dry_run) =
         (operations(replica)?.clone().with_sequences(command.sequence.clone()), command.dry_run);
     let tables = || -> Result<CutOver, Failure> {

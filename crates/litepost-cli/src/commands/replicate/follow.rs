@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use litepost::connection::{self, AccessMode};
-use litepost_relay::config::{Config, Replica};
+use litepost_relay::config::{Config, ConfiguredReplica};
 use litepost_relay::relay::{DrainOutcome, Relay, RelayConfig, RunReport};
-use litepost_relay::stores::Location;
+use litepost_relay::stores::OutboxLocation;
 use litepost_replicate::catalog::SkippedTable;
 use serde::Serialize;
 
@@ -45,7 +45,7 @@ struct Prepared {
     skipped: Vec<SkippedTable>,
 }
 
-pub(super) fn run(command: &Replicate, config: &Config, replicas: &[Replica]) -> Result<(), Failure> {
+pub(super) fn run(command: &Replicate, config: &Config, replicas: &[ConfiguredReplica]) -> Result<(), Failure> {
     if command.source.is_some() && replicas.iter().any(|replica| replica.source != command.source) {
         let hint = "leave it out, or add --verify, --repair, --take-over, --remove or --dry-run";
         return Err(Failure::user(
@@ -68,7 +68,7 @@ pub(super) fn run(command: &Replicate, config: &Config, replicas: &[Replica]) ->
     let (lanes, files) = (lanes(&sources), discovery::files(&sources));
     crate::commands::run::allow_warm_files(&sources);
     let mut relay = Relay::new(sources).enqueues_recurring(false).when_ready(systemd::ready);
-    if !command.until_idle && replicas.iter().any(Replica::is_pattern) {
+    if !command.until_idle && replicas.iter().any(ConfiguredReplica::is_pattern) {
         runtime.spawn(discovery::follow(config.clone(), files, relay.reloader(), listening.monitoring()));
     }
     // Change events are left to `litepost run`.
@@ -105,7 +105,7 @@ fn lanes(relay: &RelayConfig) -> Vec<(PathBuf, Arc<str>)> {
 }
 
 /// Fails for one of many sources that is a copy. The relay's own error is about events.
-fn require_original(file: &Replica) -> Result<(), Failure> {
+fn require_original(file: &ConfiguredReplica) -> Result<(), Failure> {
     if file.source.is_some() && replicas::is_copy(&file.database) {
         let message = format!("{} is a copy of another file, or a restored backup", file.database.display());
         return Err(Failure::user(message, replicas::ADOPT_SOURCE));
@@ -118,18 +118,19 @@ pub(super) fn print_note(name: &str, note: &str) {
 }
 
 /// Fails if no file of a pattern can be replicated. The relay prepares each file in its turn, so that none delays another.
-fn announce(command: &Replicate, replica: &Replica) -> Result<Prepared, Failure> {
+fn announce(command: &Replicate, replica: &ConfiguredReplica) -> Result<Prepared, Failure> {
     let (name, pattern) = (&replica.name, replica.database.display());
     operations(replica)?.print_notes(print_note);
     let mut files = replica.sources();
     files.retain(|file| has_content(&file.database));
-    let is_started =
-        |file: &Replica| select::installed(&file.database).is_ok_and(|names| names.iter().any(|own| **own == **name));
+    let is_started = |file: &ConfiguredReplica| {
+        select::installed(&file.database).is_ok_and(|names| names.iter().any(|own| **own == **name))
+    };
     let is_first_start = !files.iter().any(is_started);
     if is_first_start {
         operations(replica)?.target().sources()?;
     }
-    let check = |file: &Replica| -> Result<(), Failure> {
+    let check = |file: &ConfiguredReplica| -> Result<(), Failure> {
         operations(file)?.check_names()?;
         if is_first_start {
             operations(file)?.plan()?;
@@ -147,7 +148,7 @@ fn announce(command: &Replicate, replica: &Replica) -> Result<Prepared, Failure>
 }
 
 /// Installs the triggers, and reports what is replicated and what is not.
-fn prepare(replica: &Replica, all: &[Replica]) -> Result<Prepared, Failure> {
+fn prepare(replica: &ConfiguredReplica, all: &[ConfiguredReplica]) -> Result<Prepared, Failure> {
     let (name, source) = (&replica.name, replica.database.display());
     let is_installed = select::installed(&replica.database)?.iter().any(|installed| **installed == **name);
     let notes = if is_installed { Vec::new() } else { operations(replica)?.plan()?.notes };
@@ -170,7 +171,7 @@ fn prepare(replica: &Replica, all: &[Replica]) -> Result<Prepared, Failure> {
         ));
     }
     warn_of_locks(&replica.database)?;
-    let unconsumed = replicas::unconsumed(&Location::File(replica.database.clone()));
+    let unconsumed = replicas::unconsumed(&OutboxLocation::File(replica.database.clone()));
     for other in
         unconsumed.iter().map(|other| &other.destination).filter(|other| all.iter().all(|own| *own.name != **other))
     {
@@ -205,7 +206,7 @@ fn warn_of_locks(database: &Path) -> Result<(), Failure> {
 
 fn conclude(
     command: &Replicate,
-    replicas: &[Replica],
+    replicas: &[ConfiguredReplica],
     prepared: &[Prepared],
     lanes: &[(PathBuf, Arc<str>)],
     done: &RunReport,
@@ -220,11 +221,11 @@ fn conclude(
                 .insert(*lane, if reports.len() == own.len() { &reports[at].drained } else { &DrainOutcome::Stopped });
         }
     }
-    let result = |file: &Replica| results.get(&(file.database.clone(), Arc::clone(&file.name))).copied();
+    let result = |file: &ConfiguredReplica| results.get(&(file.database.clone(), Arc::clone(&file.name))).copied();
     let mut files = select::sources(command, replicas)?;
     // A file that has appeared meanwhile is left to the next run.
     files.retain(|file| file.source.is_none() || result(file).is_some());
-    let ended = |replica: &Replica| {
+    let ended = |replica: &ConfiguredReplica| {
         let drained = result(replica).cloned().unwrap_or(DrainOutcome::Stopped);
         if matches!(drained, DrainOutcome::Failed { .. }) {
             require_original(replica)?;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use litepost_relay::config::{Purpose, Replica};
+use litepost_relay::config::{ConfiguredReplica, LoadPurpose};
 use litepost_replicate::destination::TargetAddress;
 use serde::Serialize;
 use serde_json::json;
@@ -18,13 +18,13 @@ struct TakenOver {
     taken_over: bool,
 }
 
-pub(super) fn take_over(command: &Replicate, sources: &[Replica]) -> Result<(), Failure> {
+pub(super) fn take_over(command: &Replicate, sources: &[ConfiguredReplica]) -> Result<(), Failure> {
     const UNCHANGED: &str = "no other file had the name";
     if sources.iter().any(|source| source.source.is_none()) {
         let hint = "give --source-column and --source, or select such a replica with --name";
         return Err(Failure::user("--take-over needs a replica with a source column", hint));
     }
-    let take = |source: &Replica| {
+    let take = |source: &ConfiguredReplica| {
         let taken_over = operations(source)?.take_over()?;
         if command.until_idle {
             operations(source)?.repair()?;
@@ -77,7 +77,7 @@ fn target(command: &Replicate) -> Result<TargetAddress, Failure> {
     if command.database().is_some() {
         return Err(select::no_target());
     }
-    let mut replicas = select::replicas(&select::declared(command, Purpose::Deliver)?);
+    let mut replicas = select::replicas(&select::declared(command, LoadPurpose::Deliver)?);
     replicas.retain(|replica| replica.source_column.is_some());
     match &replicas[..] {
         [replica] => Ok(operations(replica)?.target().clone()),
@@ -87,7 +87,7 @@ fn target(command: &Replicate) -> Result<TargetAddress, Failure> {
 }
 
 /// Names the sources that a comparison of all files leaves out.
-pub(super) fn note_without_file(command: &Replicate, replicas: &[Replica]) -> Result<(), Failure> {
+pub(super) fn note_without_file(command: &Replicate, replicas: &[ConfiguredReplica]) -> Result<(), Failure> {
     for replica in replicas.iter().filter(|replica| replica.is_pattern() && command.source.is_none()) {
         let files: BTreeSet<String> = replica.sources().into_iter().filter_map(|file| file.source).collect();
         let known = operations(replica)?.target().sources()?.into_iter().map(|source| source.name);

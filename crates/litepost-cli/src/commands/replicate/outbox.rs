@@ -11,7 +11,7 @@ use litepost::connection::{self, AccessMode};
 use litepost::export::{self, OutboxExport};
 use litepost_core::Seq;
 use litepost_postgres::{OutboxImport, PostgresStore};
-use litepost_relay::stores::Location;
+use litepost_relay::stores::OutboxLocation;
 use litepost_replicate::destination::TargetAddress;
 use litepost_replicate::{Error, changes};
 use litepost_store::operations::{AuditAttribution, OperationScope, Operator};
@@ -50,8 +50,9 @@ impl<'a> Move<'a> {
             answer => answer?,
         };
         let newest = export::newest_event(&file)?;
-        let (identity, is_copy) =
-            store::read(&Location::File(source.into()), |snapshot| Ok((snapshot.identity()?, snapshot.is_copy())))?;
+        let (identity, is_copy) = store::read(&OutboxLocation::File(source.into()), |snapshot| {
+            Ok((snapshot.identity()?, snapshot.is_copy()))
+        })?;
         if is_copy {
             return Err(StoreError::CopiedFile { path: source.to_owned() }.into());
         }
@@ -82,7 +83,7 @@ impl<'a> Move<'a> {
 
     fn operator(&self) -> Result<Operator, StoreError> {
         Operator::open(
-            &*Location::File(self.source.into()).store(),
+            &*OutboxLocation::File(self.source.into()).store(),
             AuditAttribution { actor: "cutover".into(), reason: Some(REASON.into()) },
         )
     }

@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-use litepost_relay::config::Replica;
+use litepost_relay::config::ConfiguredReplica;
 use litepost_replicate::destination::CompatibilityProblem;
 use litepost_replicate::{Error, ReplicationPlan};
 use serde::Serialize;
@@ -20,7 +20,7 @@ struct DryRun {
     problems: Vec<CompatibilityProblem>,
 }
 
-pub(super) fn run(command: &Replicate, replicas: &[Replica]) -> Result<(), Failure> {
+pub(super) fn run(command: &Replicate, replicas: &[ConfiguredReplica]) -> Result<(), Failure> {
     // Of many sources, the first shows the plan.
     let has_shown = Cell::new(false);
     let is_plain = |found: &DryRun| has_shown.replace(true) && found.problems.is_empty();
@@ -38,7 +38,7 @@ pub(super) fn run(command: &Replicate, replicas: &[Replica]) -> Result<(), Failu
     }
 }
 
-fn examine(replica: &Replica) -> Result<DryRun, Failure> {
+fn examine(replica: &ConfiguredReplica) -> Result<DryRun, Failure> {
     let problems = operations(replica)?.scan()?;
     let plan = match operations(replica)?.plan() {
         Err(Error::Refused { message, .. }) if problems.iter().any(|known| known.reason.starts_with(&message)) => None,

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use litepost::connection::{self, AccessMode};
 use litepost::platform::{FileId, file_id};
-use litepost_relay::config::Replica;
+use litepost_relay::config::ConfiguredReplica;
 use litepost_relay::replica::ReplicaProgress;
 use rusqlite::Connection;
 
@@ -51,8 +51,8 @@ struct Watched {
 }
 
 impl Reporter {
-    pub(super) fn new(replicas: &[Replica], json: bool) -> Self {
-        let watch = |replica: &Replica| Watched {
+    pub(super) fn new(replicas: &[ConfiguredReplica], json: bool) -> Self {
+        let watch = |replica: &ConfiguredReplica| Watched {
             name: Arc::clone(&replica.name),
             database: replica.database.clone(),
             open: None,

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use litepost::location::{PathPattern, real};
-use litepost_relay::config::Purpose;
+use litepost_relay::config::LoadPurpose;
 use litepost_relay::replica;
-use litepost_relay::stores::Location;
+use litepost_relay::stores::OutboxLocation;
 use litepost_replicate::UninstallOutcome;
 use litepost_store::operations::{self, AuditAttribution, Operator};
 use serde_json::json;
@@ -128,7 +128,7 @@ fn uninstall(command: &Replicate, database: &Path) -> Result<bool, Failure> {
 /// Each file, and the name of the replica to remove from it, unless that is its only one.
 fn files(command: &Replicate) -> Result<Vec<(PathBuf, Option<String>)>, Failure> {
     let Some(source) = command.database() else {
-        let declared = select::sources(command, &select::replicas(&select::declared(command, Purpose::Look)?))?;
+        let declared = select::sources(command, &select::replicas(&select::declared(command, LoadPurpose::Look)?))?;
         return Ok(declared.into_iter().map(|replica| (replica.database, Some(replica.name.to_string()))).collect());
     };
     let files = match PathPattern::new(Path::new(""), source) {
@@ -167,7 +167,9 @@ fn require_unmatched(database: &Path, name: Option<&str>) -> Result<(), Failure>
         let (own, matched) = (found.progress.destination, found.member.and_then(|member| member.matched));
         if name.is_none_or(|name| name == own)
             && matched == Some(real(database))
-            && replicas::unconsumed(&Location::File(database.into())).iter().all(|stopped| stopped.destination != own)
+            && replicas::unconsumed(&OutboxLocation::File(database.into()))
+                .iter()
+                .all(|stopped| stopped.destination != own)
         {
             return Err(Failure::user(
                 format!("{} matches the pattern of a running replica, which would add it again", database.display()),
@@ -193,7 +195,7 @@ fn remove(database: &Path, name: String, dry_run: bool) -> Result<Removed, Failu
 
 fn forget(database: &Path, name: &str) -> Result<(), Failure> {
     // First the cursor: a running relay hands over its lane, and without one it cannot install the triggers again.
-    let outbox = Location::File(database.into());
+    let outbox = OutboxLocation::File(database.into());
     if store::read(&outbox, operations::destinations)?.iter().any(|known| known == name) {
         let who = AuditAttribution {
             actor: platform::user_name().unwrap_or_else(|| "unknown".into()),

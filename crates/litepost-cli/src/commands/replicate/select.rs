@@ -5,10 +5,10 @@
 use std::path::Path;
 
 use litepost_relay::config::{
-    App, AppBuilder, AppOptions as _, Config, ConfigBuilder, ConfigError, Purpose, is_pattern,
+    App, AppBuilder, AppOptions as _, Config, ConfigBuilder, ConfigError, LoadPurpose, is_pattern,
 };
 use litepost_relay::config::{
-    ConversionOptions as _, Replica, ReplicaBuilder, ReplicaOptions as _, SourceOptions as _,
+    ConfiguredReplica, ConversionOptions as _, ReplicaBuilder, ReplicaOptions as _, SourceOptions as _,
 };
 use litepost_relay::replica::{self, ReplicationOptions};
 use litepost_replicate::destination::TargetAddress;
@@ -31,13 +31,14 @@ const TARGET_VARIABLE: &str = "LITEPOST_TARGET";
 pub(super) fn config(command: &Replicate) -> Result<Config, Failure> {
     match command.database() {
         Some(source) => from_arguments(command, source),
-        None => declared(command, Purpose::Deliver),
+        None => declared(command, LoadPurpose::Deliver),
     }
 }
 
 /// The replicas that are among the destinations of `config`.
-pub(super) fn replicas(config: &Config) -> Vec<Replica> {
-    let is_kept = |app: &App, replica: &Replica| app.destinations.iter().any(|kept| kept.name == replica.name);
+pub(super) fn replicas(config: &Config) -> Vec<ConfiguredReplica> {
+    let is_kept =
+        |app: &App, replica: &ConfiguredReplica| app.destinations.iter().any(|kept| kept.name == replica.name);
     config
         .apps
         .iter()
@@ -47,7 +48,7 @@ pub(super) fn replicas(config: &Config) -> Vec<Replica> {
 }
 
 /// One replica for each file that an action applies to: all, or the one that `--source` names.
-pub(super) fn sources(command: &Replicate, replicas: &[Replica]) -> Result<Vec<Replica>, Failure> {
+pub(super) fn sources(command: &Replicate, replicas: &[ConfiguredReplica]) -> Result<Vec<ConfiguredReplica>, Failure> {
     let mut sources = Vec::new();
     for replica in replicas {
         let files = replica.sources().into_iter().filter(|file| !replica.is_pattern() || has_content(&file.database));
@@ -88,7 +89,7 @@ pub(super) fn no_target() -> Failure {
 }
 
 /// Applies `--overwrite` to a declared replica, for this command only.
-pub(super) fn overwrite(command: &Replicate, replicas: &mut [Replica]) -> Result<(), Failure> {
+pub(super) fn overwrite(command: &Replicate, replicas: &mut [ConfiguredReplica]) -> Result<(), Failure> {
     if !(command.repair || command.cutover) {
         return Err(Failure::user(
             "with a configuration, --overwrite works only with --repair or --cutover",
@@ -111,7 +112,7 @@ fn matches_name(command: &Replicate, full: &str) -> bool {
 }
 
 /// The configuration file, without its other destinations.
-pub(super) fn declared(command: &Replicate, purpose: Purpose) -> Result<Config, Failure> {
+pub(super) fn declared(command: &Replicate, purpose: LoadPurpose) -> Result<Config, Failure> {
     let mut config = match places::config(command.config.as_deref(), purpose) {
         Err(Failure::Config(error)) if matches!(*error, ConfigError::NotFound { .. }) => {
             return Err(Failure::user(

@@ -4,7 +4,7 @@
 
 use std::cell::Cell;
 
-use litepost_relay::config::Replica;
+use litepost_relay::config::ConfiguredReplica;
 use serde::Serialize;
 
 use super::{Named, Replicate, label};
@@ -18,12 +18,16 @@ pub(super) struct Failed {
     error: String,
 }
 
-fn is_many(replicas: &[Replica]) -> bool {
+fn is_many(replicas: &[ConfiguredReplica]) -> bool {
     replicas.iter().filter(|replica| replica.source.is_some()).nth(1).is_some()
 }
 
 /// Reports the failure of one of many sources, and returns any other.
-pub(super) fn tolerate(replica: &Replica, all: &[Replica], failure: Failure) -> Result<Failed, Failure> {
+pub(super) fn tolerate(
+    replica: &ConfiguredReplica,
+    all: &[ConfiguredReplica],
+    failure: Failure,
+) -> Result<Failed, Failure> {
     match failure {
         Failure::User { message, hint } | Failure::Unexpected { message, hint } if is_many(all) => {
             let hint = hints::for_database(&hint, &replica.database.display().to_string());
@@ -37,8 +41,8 @@ pub(super) fn tolerate(replica: &Replica, all: &[Replica], failure: Failure) -> 
 /// As [`super::each`]. Among many sources, the results that pass `is_plain` are only counted, as `plain`.
 pub(super) fn each<T: Serialize>(
     command: &Replicate,
-    replicas: &[Replica],
-    action: impl Fn(&Replica) -> Result<T, Failure>,
+    replicas: &[ConfiguredReplica],
+    action: impl Fn(&ConfiguredReplica) -> Result<T, Failure>,
     show: impl Fn(&mut Out, &str, &T) -> Result<(), Failure>,
     (plain, is_plain): (&str, impl Fn(&T) -> bool),
 ) -> Result<Vec<Named<T>>, Failure> {

@@ -1,6 +1,6 @@
 //! `--verify` and `--repair`: compares every row of the target with the source.
 
-use litepost_relay::config::Replica;
+use litepost_relay::config::ConfiguredReplica;
 use litepost_replicate::{ReplicaComparison, TableComparison};
 use serde::Serialize;
 
@@ -20,7 +20,7 @@ struct Compared {
 }
 
 /// The tables that differ from a source which a cutover has made read-only. Catching up does not correct them.
-pub(super) fn diverged(replica: &Replica) -> Result<Vec<TableComparison>, Failure> {
+pub(super) fn diverged(replica: &ConfiguredReplica) -> Result<Vec<TableComparison>, Failure> {
     if !litepost_replicate::is_fenced(&replica.database, &replica.name)? {
         return Ok(Vec::new());
     }
@@ -36,9 +36,9 @@ fn has_differences(comparison: &ReplicaComparison) -> bool {
     comparison.tables.iter().any(|table| differing(table) > 0) || !comparison.is_repairable()
 }
 
-pub(super) fn run(command: &Replicate, replicas: &[Replica]) -> Result<(), Failure> {
+pub(super) fn run(command: &Replicate, replicas: &[ConfiguredReplica]) -> Result<(), Failure> {
     let repairs = command.repair && !command.dry_run;
-    let compare = |replica: &Replica| {
+    let compare = |replica: &ConfiguredReplica| {
         operations(replica)?.print_notes(print_note);
         let comparison = if repairs { operations(replica)?.repair() } else { operations(replica)?.verify() }?;
         Ok(Compared { equal: comparison.is_verified(), repaired: repairs && !comparison.is_equal(), comparison })

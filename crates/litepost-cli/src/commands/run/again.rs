@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
-use litepost_relay::config::{App, Config, ConfigError, Purpose, Severity, one_line};
-use litepost_relay::relay::{RelayConfig, Reloaded, Reloader, SourceConfig};
-use litepost_relay::stores::Location;
+use litepost_relay::config::{App, Config, ConfigError, LoadPurpose, Severity, one_line};
+use litepost_relay::relay::{RelayConfig, ReloadReport, Reloader, SourceConfig};
+use litepost_relay::stores::OutboxLocation;
 use litepost_store::operations::{AuditAttribution, Operator};
 use serde_json::{Value as Json, json};
 
@@ -100,9 +100,10 @@ pub(super) async fn reload_when_asked(mut asked: Requests, mut asked_for: Asked,
         detail["config"] = json!(path.display().to_string());
         concerned.sort();
         concerned.dedup();
-        let _ =
-            tokio::task::spawn_blocking(move || concerned.iter().for_each(|file| record(&Location::of(file), &detail)))
-                .await;
+        let _ = tokio::task::spawn_blocking(move || {
+            concerned.iter().for_each(|file| record(&OutboxLocation::of(file), &detail))
+        })
+        .await;
     }
 }
 
@@ -124,7 +125,7 @@ impl Asked {
         is_reload: bool,
         reloader: &Reloader,
         files: &Files,
-    ) -> Option<Reloaded> {
+    ) -> Option<ReloadReport> {
         files.set(&relay);
         super::allow_warm_files(&relay);
         self.unrouted.set(self.config.retain_unrouted());
@@ -191,7 +192,7 @@ fn load_release(path: &Path, any_file_system: bool, known: &[PathBuf]) -> Result
 
 /// The configuration, or everything that is wrong with it.
 fn load(path: &Path, any_file_system: bool, known: &[PathBuf]) -> Result<(RelayConfig, Config), String> {
-    let config = Config::load(path, Purpose::Deliver).map_err(|error| match &error {
+    let config = Config::load(path, LoadPurpose::Deliver).map_err(|error| match &error {
         ConfigError::Invalid { source_file, problems } => {
             let errors = problems.iter().filter(|problem| problem.severity == Severity::Error);
             errors.map(|problem| one_line(source_file, problem)).collect::<Vec<_>>().join("; ")
@@ -214,7 +215,7 @@ fn load(path: &Path, any_file_system: bool, known: &[PathBuf]) -> Result<(RelayC
     Ok((relay, config))
 }
 
-fn record(file: &Location, detail: &Json) {
+fn record(file: &OutboxLocation, detail: &Json) {
     if !file.exists() {
         return;
     }

@@ -7,7 +7,7 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::Duration;
 
 use litepost_relay::config::Config;
-use litepost_relay::stores::Location;
+use litepost_relay::stores::OutboxLocation;
 use litepost_store::lanes::HolderInfo;
 use litepost_store::relays::set_registration;
 
@@ -21,7 +21,7 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 
 struct Update {
     /// The outboxes of each app.
-    apps: Vec<Vec<Location>>,
+    apps: Vec<Vec<OutboxLocation>>,
     /// Dropped after the first attempt.
     attempted: tokio::sync::oneshot::Sender<()>,
 }
@@ -62,7 +62,7 @@ fn maintain(updates: &Receiver<Update>) {
     }
 }
 
-fn reconcile(apps: &[Vec<Location>], registered: &mut BTreeSet<Location>) {
+fn reconcile(apps: &[Vec<OutboxLocation>], registered: &mut BTreeSet<OutboxLocation>) {
     registered.retain(|location| {
         apps.iter().any(|app| app.contains(location)) || (location.exists() && !write(location, None))
     });
@@ -76,7 +76,7 @@ fn reconcile(apps: &[Vec<Location>], registered: &mut BTreeSet<Location>) {
 }
 
 /// Returns whether it succeeded. The relay itself reports an outbox that it cannot use.
-fn write(location: &Location, name: Option<&str>) -> bool {
+fn write(location: &OutboxLocation, name: Option<&str>) -> bool {
     set_registration(&*location.store(), &HolderInfo::current(), name)
         .inspect_err(|error| tracing::debug!(file = %location, %error, "cannot update the relay's registration"))
         .is_ok()

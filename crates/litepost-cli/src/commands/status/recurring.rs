@@ -1,7 +1,7 @@
 //! The configured recurring events, and when each occurs next.
 
 use litepost_relay::config::OutboxFile;
-use litepost_relay::recurring::{Outlook, rfc_3339};
+use litepost_relay::recurring::{RecurringStatus, rfc_3339};
 use litepost_store::clock;
 
 use crate::failure::Failure;
@@ -10,7 +10,7 @@ use crate::places::Place;
 use crate::store::ReadOnly;
 
 /// Those of the app that `outbox` belongs to.
-pub(super) fn of(place: &Place, file: &ReadOnly, outbox: Option<&OutboxFile>) -> Result<Vec<Outlook>, Failure> {
+pub(super) fn of(place: &Place, file: &ReadOnly, outbox: Option<&OutboxFile>) -> Result<Vec<RecurringStatus>, Failure> {
     let (Place::Config(config), Some(outbox)) = (place, outbox) else { return Ok(Vec::new()) };
     let (now, mut rows) = (clock::wall(), Vec::new());
     for recurring in config.apps.iter().filter(|app| app.name == outbox.app).flat_map(|app| &app.recurring) {
@@ -24,19 +24,19 @@ pub(super) fn of(place: &Place, file: &ReadOnly, outbox: Option<&OutboxFile>) ->
     Ok(rows)
 }
 
-pub(super) fn print(rows: &[Outlook], out: &mut Out) -> Result<(), Failure> {
+pub(super) fn print(rows: &[RecurringStatus], out: &mut Out) -> Result<(), Failure> {
     if rows.is_empty() {
         return Ok(());
     }
     let (mut table, now) = (output::table(["RECURRING", "CRON", "TIME ZONE", "NEXT"]), clock::wall());
-    for Outlook { app, name, cron, time_zone, enabled, next_at, .. } in rows {
+    for RecurringStatus { app, name, cron, time_zone, enabled, next_at, .. } in rows {
         let next = next_at.map(|at| rfc_3339(at) + if at <= now { " (due)" } else { "" });
         let next = if *enabled { next } else { Some("disabled".into()) };
         table.add_row([format!("{app}.{name}"), cron.clone(), time_zone.clone(), next.unwrap_or_else(|| "-".into())]);
     }
     out.line(format_args!("\n{}", output::trimmed(&table)))?;
     let mut notes = String::new();
-    for Outlook { app, name, last_at, waiting_for, warning, .. } in rows {
+    for RecurringStatus { app, name, last_at, waiting_for, warning, .. } in rows {
         let last = last_at.map(|at| format!("the last occurrence was {}", rfc_3339(at)));
         let wait =
             waiting_for.as_ref().map(|last| format!("waits until {} has settled event {}", last.destination, last.seq));

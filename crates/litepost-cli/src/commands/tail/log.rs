@@ -5,7 +5,7 @@ use std::sync::Arc;
 use litepost::StoreError;
 use litepost::log::LogReader;
 use litepost_core::{LogChunk, Seq};
-use litepost_relay::stores::Location;
+use litepost_relay::stores::OutboxLocation;
 
 use crate::failure::Failure;
 
@@ -17,15 +17,15 @@ pub(super) trait Log {
     fn dedup_key(&self, seq: Seq) -> Result<Option<String>, StoreError>;
 }
 
-pub(super) fn open(location: &Location) -> Result<Box<dyn Log>, Failure> {
+pub(super) fn open(location: &OutboxLocation) -> Result<Box<dyn Log>, Failure> {
     let about = |error| Failure::from(error).about(location);
     Ok(match location {
         // A user who may not write to the file may still read it.
-        Location::File(path) => {
+        OutboxLocation::File(path) => {
             Box::new(LogReader::open(path).or_else(|error| LogReader::look(path).map_err(|_| error)).map_err(about)?)
         }
         #[cfg(feature = "postgres")]
-        Location::Postgres(outbox) => {
+        OutboxLocation::Postgres(outbox) => {
             crate::store::try_sequence(location);
             Box::new(outbox.store().browse().map_err(about)?)
         }

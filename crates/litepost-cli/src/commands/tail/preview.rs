@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use litepost_core::{Event, Rejection};
 use litepost_relay::config::{self, Destination, OutboxFile};
 use litepost_relay::sink::DeliveryPreview;
-use litepost_relay::stores::Location;
+use litepost_relay::stores::OutboxLocation;
 use litepost_store::lanes::DestinationFilter;
 use serde_json::{Value, json};
 
@@ -19,7 +19,7 @@ use crate::places::Place;
 
 /// A sink, and its filter in one outbox.
 pub(super) struct Route {
-    pub(super) location: Location,
+    pub(super) location: OutboxLocation,
     destination: Destination,
     routing: DestinationFilter,
 }

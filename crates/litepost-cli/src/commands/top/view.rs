@@ -238,7 +238,7 @@ pub(super) mod tests {
             webhook.note(HealthProblem::Unavailable { error: "connection\u{1b}[31m refused".into() });
             let growth = OutboxSize { log_rows: 130_600, file_bytes: 73_400_320, free_bytes: 0, wal_bytes: 4_194_304 };
             webhook.outboxes = vec![OutboxRow {
-                location: litepost_relay::stores::Location::File("shop.db".into()),
+                location: litepost_relay::stores::OutboxLocation::File("shop.db".into()),
                 database: "shop.db".into(),
                 pending: 130_412,
                 head: 131_012,

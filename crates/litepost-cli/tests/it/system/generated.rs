@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
-use litepost_relay::config::{Config, Purpose, Variables, json_schema, reference};
+use litepost_relay::config::{Config, LoadPurpose, VariableSources, json_schema, reference};
 use litepost_store::meta::{FAMILIES, MetaMovePolicy, MetaRowFamily};
 
 use crate::support::{Answer, Place};
@@ -134,8 +134,8 @@ fn every_example_loads_without_a_warning_and_fits_the_schema() {
         }
         count += 1;
         let given = [("WEBHOOK_TOKEN", "secret"), ("WAREHOUSE_DB", "warehouse.db"), ("BILLING_DB", "billing.db")];
-        let config =
-            Config::load_with(&path, Variables::of(given), Purpose::Deliver).unwrap_or_else(|error| panic!("{error}"));
+        let config = Config::load_with(&path, VariableSources::of(given), LoadPurpose::Deliver)
+            .unwrap_or_else(|error| panic!("{error}"));
         assert!(config.warnings.is_empty(), "{}: {:?}", path.display(), config.warnings);
         let text = std::fs::read_to_string(&path).unwrap();
         let document: serde_json::Value = toml::from_str(&text).unwrap();

@@ -12,7 +12,7 @@ keys! {
         heartbeat_url: HeartbeatUrl,
         /// Time between two requests to `heartbeat_url`.
         #[default = "\"30s\""]
-        heartbeat_interval: Time<100>,
+        heartbeat_interval: DurationMs<100>,
     }
 }
 
@@ -78,7 +78,7 @@ keys! {
         /// How long the destination keeps the hashes of applied events. An outbox that is [restored](../operate/backup-and-restore.md) from a younger
         /// backup leaves no event in doubt. `"0s"` keeps none.
         #[default = "\"2d\""]
-        retain_ledger: Time<0>,
+        retain_ledger: DurationMs<0>,
     }
 }
 
@@ -99,10 +99,10 @@ keys! {
         /// Delivers only the events for which this [expression](../deliver-events/filter-and-reshape.md) is true. An event for which it fails or is NULL
         /// becomes a dead letter.
         #[default = "none (every event of `topics`)"]
-        r#where: crate::config::expressions::Expression,
+        r#where: crate::config::expressions::ExpressionText,
         /// Replaces the payload with the result of this [expression](../deliver-events/filter-and-reshape.md).
         #[default = "none (the payload is unchanged)"]
-        body: crate::config::expressions::Expression,
+        body: crate::config::expressions::ExpressionText,
     }
 }
 
@@ -111,7 +111,7 @@ keys! {
     pub #[non_exhaustive] struct RecurringKeys / RecurringOptions {
         /// When the event occurs: minute, hour, day of the month, month and day of the week. Six fields start with the second.
         #[default = "none (required)"]
-        cron: crate::recurring::Expression,
+        cron: crate::recurring::CronExpression,
         /// The time zone of `cron`.
         #[default = "\"UTC\""]
         time_zone: crate::config::replica::ZoneName,
@@ -123,7 +123,7 @@ keys! {
         r#type: String,
         /// The event's payload. A table or a list becomes JSON, and a string is used unchanged.
         #[default = "{}"]
-        payload: crate::config::recurring::Payload,
+        payload: crate::config::recurring::PayloadText,
         /// A destination of this app. While the last occurrence is pending there, no other one is enqueued.
         #[default = "none"]
         wait_for: String,

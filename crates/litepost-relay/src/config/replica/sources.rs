@@ -4,8 +4,8 @@ use litepost::location::PathPattern;
 use litepost_replicate::destination::SourceTag;
 
 use crate::config::build_context::BuildContext;
-use crate::config::keys::{Given, ReplicaKeys, SourceKeys};
-use crate::config::problem::Problem;
+use crate::config::keys::{ConfiguredValue, ReplicaKeys, SourceKeys};
+use crate::config::problem::ConfigProblem;
 use crate::config::spec::{AppSpec, TargetSpec};
 
 /// The app's `database` and its pattern, if the replica can read that.
@@ -13,7 +13,7 @@ pub(super) fn database<'a>(
     app: &'a AppSpec,
     target: &TargetSpec,
     context: &BuildContext<'_>,
-    problems: &mut Vec<Problem>,
+    problems: &mut Vec<ConfigProblem>,
 ) -> Option<(&'a str, Option<PathPattern>)> {
     let hint = match (&app.keys.database, &app.keys.db_dir) {
         (Some(given), _) if app.postgres.is_none() => {
@@ -30,13 +30,13 @@ pub(super) fn database<'a>(
         (None, None) => return None,
     };
     let message = format!("{}: a replica needs a single SQLite database as its source", target.path);
-    problems.push(Problem::error(&target.path, message).at(target.span.clone()).label("this replica").hint(hint));
+    problems.push(ConfigProblem::error(&target.path, message).at(target.span.clone()).label("this replica").hint(hint));
     None
 }
 
 /// What is wrong with `source_column` and `source`, for a replica of the type `kind`.
-pub(super) fn problems(sources: &SourceKeys, keys: &ReplicaKeys, kind: &str, is_pattern: bool) -> Vec<Problem> {
-    fn error<T>(given: &Given<T>, message: &str, hint: &str) -> Problem {
+pub(super) fn problems(sources: &SourceKeys, keys: &ReplicaKeys, kind: &str, is_pattern: bool) -> Vec<ConfigProblem> {
+    fn error<T>(given: &ConfiguredValue<T>, message: &str, hint: &str) -> ConfigProblem {
         given.error(format!("{}: {message}", given.key)).hint(hint)
     }
     let Some(column) = &sources.source_column else {

@@ -4,20 +4,20 @@ use litepost_replicate::TimeZones;
 use serde_json::json;
 
 use crate::config::problem::quoted;
-use crate::config::reader::{Node, Value};
-use crate::config::values::{Kind, expected};
+use crate::config::reader::{TomlNode, TomlValue};
+use crate::config::values::{ValueKind, expected};
 
 /// One or more table names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TableNames(pub Vec<String>);
 
-impl Kind for TableNames {
-    fn read(node: &Node) -> Result<Self, String> {
+impl ValueKind for TableNames {
+    fn read(node: &TomlNode) -> Result<Self, String> {
         match &node.value {
-            Value::Array(items) if items.is_empty() => {
+            TomlValue::Array(items) if items.is_empty() => {
                 Err("the list is empty; remove it to replicate every table".into())
             }
-            Value::Array(items) => items.iter().map(String::read).collect::<Result<_, _>>().map(Self),
+            TomlValue::Array(items) => items.iter().map(String::read).collect::<Result<_, _>>().map(Self),
             _ => expected(&Self::describe(), node),
         }
     }
@@ -31,11 +31,11 @@ impl Kind for TableNames {
 
 /// Tables, and columns as `table.column`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Columns(pub Vec<String>);
+pub struct ExcludedNames(pub Vec<String>);
 
-impl Kind for Columns {
-    fn read(node: &Node) -> Result<Self, String> {
-        let Value::Array(items) = &node.value else { return expected(&Self::describe(), node) };
+impl ValueKind for ExcludedNames {
+    fn read(node: &TomlNode) -> Result<Self, String> {
+        let TomlValue::Array(items) = &node.value else { return expected(&Self::describe(), node) };
         items.iter().map(String::read).collect::<Result<_, _>>().map(Self)
     }
     fn schema() -> serde_json::Value {
@@ -50,8 +50,8 @@ impl Kind for Columns {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ColumnTypes(pub Vec<(String, String)>);
 
-impl Kind for ColumnTypes {
-    fn read(node: &Node) -> Result<Self, String> {
+impl ValueKind for ColumnTypes {
+    fn read(node: &TomlNode) -> Result<Self, String> {
         let Some(entries) = node.entries() else { return expected(&Self::describe(), node) };
         let mut types = Vec::new();
         for (key, node) in entries.iter().filter_map(|entry| Some((&entry.key, entry.node.as_ref()?))) {
@@ -86,9 +86,9 @@ fn column(name: String) -> Result<String, String> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ZoneName(pub(in crate::config) String);
 
-impl Kind for ZoneName {
-    fn read(node: &Node) -> Result<Self, String> {
-        let Value::Text(name) = &node.value else { return expected(&Self::describe(), node) };
+impl ValueKind for ZoneName {
+    fn read(node: &TomlNode) -> Result<Self, String> {
+        let TomlValue::Text(name) = &node.value else { return expected(&Self::describe(), node) };
         TimeZones::check(name).map(|()| Self(name.clone()))
     }
     fn schema() -> serde_json::Value {
@@ -103,8 +103,8 @@ impl Kind for ZoneName {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ColumnZones(pub(in crate::config) Vec<(String, String)>);
 
-impl Kind for ColumnZones {
-    fn read(node: &Node) -> Result<Self, String> {
+impl ValueKind for ColumnZones {
+    fn read(node: &TomlNode) -> Result<Self, String> {
         if node.entries().is_none() {
             return expected(&Self::describe(), node);
         }

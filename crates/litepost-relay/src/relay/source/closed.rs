@@ -12,13 +12,13 @@ use litepost_engine::TopicCoverage;
 use litepost_engine::log_scope::in_current_span;
 use tokio::sync::{Notify, Semaphore};
 
-use super::Source;
-use super::probe::{Probe, Work};
-use super::turns::{Place, Queued};
+use super::SourceTask;
+use super::probe::{ClosedFileProbe, ClosedFileWork};
+use super::turns::{QueuedAcquire, TurnPermit};
 use crate::clock;
 use crate::relay::connection::FileConnection;
 use crate::relay::unrouted::FileSettings;
-use crate::stores::stamps::{Stamps, wal_of};
+use crate::stores::stamps::{FileStamps, wal_of};
 
 /// Between two checks of the metadata, without and with notifications.
 const POLL_MS: i64 = 250;
@@ -46,9 +46,8 @@ pub(super) async fn read_closed<T: Send + 'static>(read: impl FnOnce() -> T + Se
     tokio::task::spawn_blocking(in_current_span(read)).await.ok()
 }
 
-/// Why waiting ended.
 #[derive(PartialEq, Eq)]
-pub(super) enum Woken {
+pub(super) enum WakeReason {
     Changed,
     Due,
     /// The relay stops, or the file has other destinations or settings.
@@ -57,18 +56,18 @@ pub(super) enum Woken {
 
 /// What a file brings to its next turn.
 #[derive(Default)]
-pub(super) struct Call {
+pub(super) struct TurnRequest {
     /// Set if only the lanes have work. Otherwise the file is opened for another reason, or for an unknown one.
     pub(super) demand: Option<LaneDemand>,
     /// A new connection that has found this, and a place that was free.
-    pub(super) opened: Option<(FileConnection, Place)>,
+    pub(super) opened: Option<(FileConnection, TurnPermit)>,
     /// Set if the turn only retries.
-    pub(super) retry: Option<Place>,
+    pub(super) retry: Option<TurnPermit>,
 }
 
-impl Source {
+impl SourceTask {
     /// Waits until the file may be opened; `None` if it needs no turn, or the relay stops.
-    pub(super) async fn wait_for_turn(&mut self) -> Option<Place> {
+    pub(super) async fn wait_for_turn(&mut self) -> Option<TurnPermit> {
         if self.config.may_be_missing {
             return None;
         }
@@ -85,15 +84,15 @@ impl Source {
     }
 
     /// Waits until the file differs from `seen`, at most until `until` on the monotonic clock.
-    pub(super) async fn wait_for_change(&mut self, seen: &Stamps, until: Millis) -> Woken {
+    pub(super) async fn wait_for_change(&mut self, seen: &FileStamps, until: Millis) -> WakeReason {
         let (written, watched) = (Arc::new(Notify::new()), self.closes_when_idle());
         let hint = Arc::clone(&written);
         let _subscription =
             watched.then(|| self.notifier.watch(&self.config.path, Arc::new(move || hint.notify_one())));
         let (wal, settings) = (wal_of(&self.config.path), self.unrouted.all_of(&self.config.path));
-        if watched && Stamps::with_wal(&self.config.path, &wal) != *seen {
+        if watched && FileStamps::with_wal(&self.config.path, &wal) != *seen {
             tokio::time::sleep(COMMIT_DELAY).await;
-            return Woken::Changed;
+            return WakeReason::Changed;
         }
         let polls =
             if watched && self.notifier.is_reliable() { self.turns.files().div_ceil(FILES_PER_POLL) } else { 1 };
@@ -102,34 +101,34 @@ impl Source {
             // All files check at the same moments, which wakes the process once.
             let poll_at = Millis((clock::mono().0 / every + 1) * every);
             tokio::select! {
-                () = self.end.cancelled() => return Woken::Interrupted,
+                () = self.end.cancelled() => return WakeReason::Interrupted,
                 order = self.orders.next() => {
                     if self.take_while_closed(order) || self.unrouted.all_of(&self.config.path) != settings {
-                        return Woken::Interrupted;
+                        return WakeReason::Interrupted;
                     }
                 }
                 () = written.notified() => tokio::time::sleep(COMMIT_DELAY).await,
                 () = tokio::time::sleep_until(clock::timer(poll_at.min(until))) => {}
             }
-            if Stamps::with_wal(&self.config.path, &wal) != *seen {
-                return Woken::Changed;
+            if FileStamps::with_wal(&self.config.path, &wal) != *seen {
+                return WakeReason::Changed;
             }
             if clock::mono() >= until {
-                return Woken::Due;
+                return WakeReason::Due;
             }
         }
     }
 
     /// Waits until the file has work or an occurrence, or cannot be read. `settings` are those that it was last opened with.
-    pub(super) async fn wait_while_closed(&mut self, settings: &FileSettings) -> Call {
+    pub(super) async fn wait_while_closed(&mut self, settings: &FileSettings) -> TurnRequest {
         let scheduler = self.scheduler.clone();
         tokio::select! {
             call = self.wait_for_demand(settings) => call,
-            () = scheduler.due() => Call::default(),
+            () = scheduler.due() => TurnRequest::default(),
         }
     }
 
-    async fn wait_for_demand(&mut self, settings: &FileSettings) -> Call {
+    async fn wait_for_demand(&mut self, settings: &FileSettings) -> TurnRequest {
         let closed = clock::mono();
         let idle_ms = self.config.sleep_ms.map_or(HOUSEKEEPING_MS, |sleep_ms| sleep_ms.max(SLEEP_MS_MIN));
         let (unpruned, again_at) = (self.between.unpruned, closed.plus(OBSTRUCTED_MS));
@@ -140,12 +139,12 @@ impl Source {
         self.memory.follow(&self.destinations);
         while self.closes_when_idle() && self.unrouted.all_of(&self.config.path) == *settings {
             // The probe leaves out the lanes that are not due yet, and one of them may fall due before it returns.
-            let (seen, probed_at) = (Stamps::of(&self.config.path), clock::mono());
+            let (seen, probed_at) = (FileStamps::of(&self.config.path), clock::mono());
             let Some(work) = self.probe(&seen).await else { break };
             let (demand, now) = (work.demand, clock::mono());
             if work.has_only_events() && !self.woken.has_failed {
                 self.between.queued = queued;
-                return Call { demand: Some(demand), opened: work.opened, retry: None };
+                return TurnRequest { demand: Some(demand), opened: work.opened, retry: None };
             }
             let open_at = if work.has_chores || self.woken.has_failed { again_at } else { idle_at };
             if demand.ready || work.is_outdated || now >= open_at {
@@ -160,24 +159,24 @@ impl Source {
             let until = retry_at.filter(|_| !is_due).into_iter().fold(open_at.min(now.plus(due_ms)), Millis::min);
             let woken = tokio::select! {
                 biased;
-                retry = granted(&mut queued) => return Call { demand: Some(demand), opened: None, retry },
+                retry = granted(&mut queued) => return TurnRequest { demand: Some(demand), opened: None, retry },
                 woken = self.wait_for_change(&seen, until) => woken,
             };
             recheck_ms = match woken {
-                Woken::Interrupted => break,
-                Woken::Changed => RECHECK_MS,
+                WakeReason::Interrupted => break,
+                WakeReason::Changed => RECHECK_MS,
                 // Without a -wal, a read waits for a commit in progress.
-                Woken::Due if seen.wal.is_none() => RECHECK_MS_MAX,
+                WakeReason::Due if seen.wal.is_none() => RECHECK_MS_MAX,
                 // Another deadline has cut the pause short, so a slow commit may still be invisible.
-                Woken::Due if until < now.plus(recheck_ms) => recheck_ms,
-                Woken::Due => (recheck_ms * 8).min(RECHECK_MS_MAX),
+                WakeReason::Due if until < now.plus(recheck_ms) => recheck_ms,
+                WakeReason::Due => (recheck_ms * 8).min(RECHECK_MS_MAX),
             };
         }
-        Call::default()
+        TurnRequest::default()
     }
 
     /// A place for the retries that are due in a turn that has other work, if one is free.
-    pub(super) fn try_retry(&mut self) -> Option<Place> {
+    pub(super) fn try_retry(&mut self) -> Option<TurnPermit> {
         self.memory.next_attempt(Millis(0)).filter(|at| *at <= clock::mono())?;
         let Some(queued) = &mut self.between.queued else { return self.turns.retrying.try_take() };
         let place = queued.now_or_never()?;
@@ -185,9 +184,9 @@ impl Source {
         place
     }
 
-    async fn probe(&self, seen: &Stamps) -> Option<Work> {
+    async fn probe(&self, seen: &FileStamps) -> Option<ClosedFileWork> {
         seen.database?;
-        let probe = Probe {
+        let probe = ClosedFileProbe {
             path: self.config.path.clone(),
             coverage: TopicCoverage::default(),
             owner: self.owner.clone(),
@@ -198,12 +197,12 @@ impl Source {
             turns: Arc::clone(&self.turns),
         };
         probe.coverage.set(&self.destinations);
-        let warm = self.between.warm.as_ref().map(super::warm::Warm::slot);
+        let warm = self.between.warm.as_ref().map(super::warm::IdleConnectionGuard::slot);
         read_closed(move || probe.run(warm.map(tokio::sync::Mutex::blocking_lock_owned))).await?
     }
 }
 
-async fn granted(queued: &mut Option<Queued>) -> Option<Place> {
+async fn granted(queued: &mut Option<QueuedAcquire>) -> Option<TurnPermit> {
     match queued {
         Some(queued) => queued.await,
         None => std::future::pending().await,

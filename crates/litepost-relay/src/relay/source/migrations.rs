@@ -11,10 +11,10 @@ use litepost::incarnation::{CopyStatus, marked};
 use litepost::write_lock::MigrationGuard;
 use litepost_replicate::SchemaWatcher;
 
-use super::Source;
+use super::SourceTask;
 use super::closed::read_closed;
 use crate::relay::unrouted::UnroutedRetention;
-use crate::stores::stamps::Stamps;
+use crate::stores::stamps::FileStamps;
 
 /// A migration seems over after this long without a write.
 const QUIET: Duration = Duration::from_millis(500);
@@ -23,7 +23,7 @@ const QUIET_WAITS_MAX: u32 = 10;
 /// A new file that was written this recently may be in its first migration.
 const RECENT: Duration = Duration::from_secs(1);
 
-impl Source {
+impl SourceTask {
     /// Delays writes while the file is open. It remembers the schema between turns.
     pub(super) fn migration_guard(&mut self) -> Arc<MigrationGuard> {
         Arc::clone(self.between.migrations.get_or_insert_with(|| {
@@ -37,7 +37,7 @@ impl Source {
         if self.until_idle || self.config.tenant.is_none() {
             return;
         }
-        let (path, mut seen) = (self.config.path.clone(), Stamps::of(&self.config.path));
+        let (path, mut seen) = (self.config.path.clone(), FileStamps::of(&self.config.path));
         let has_replica = self.replicas().next().is_some();
         let is_recent = seen.database.iter().chain(&seen.wal).any(|(.., at)| at.elapsed().unwrap_or_default() < RECENT);
         let may_be_new = is_recent && !has_captured_tables(&self.unrouted, &path);
@@ -56,7 +56,7 @@ impl Source {
         }
         for _ in 0..QUIET_WAITS_MAX {
             self.end.run_until_cancelled(tokio::time::sleep(QUIET)).await;
-            if std::mem::replace(&mut seen, Stamps::of(&self.config.path)) == seen {
+            if std::mem::replace(&mut seen, FileStamps::of(&self.config.path)) == seen {
                 return;
             }
         }

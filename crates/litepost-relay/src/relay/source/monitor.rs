@@ -12,7 +12,7 @@ use litepost_store::failpoint::timer_ms;
 use tokio_util::sync::CancellationToken;
 
 use super::turn_end::TurnEnd;
-use super::turns::{Place, Turns};
+use super::turns::{TurnLimits, TurnPermit};
 use crate::clock;
 use crate::relay::replaced::OpenFile;
 use crate::relay::sqlite::SqliteLanes;
@@ -34,7 +34,7 @@ const BUSY_TURN_MS: i64 = 3_000;
 /// The same if it has settled nothing yet: a slow delivery must be able to finish.
 const TURN_MS_MAX: i64 = 60_000;
 
-pub(super) struct Monitor {
+pub(super) struct OpenFileMonitor {
     pub(super) path: PathBuf,
     pub(super) file: Arc<OpenFile>,
     pub(super) writer: WriterHandle,
@@ -43,16 +43,16 @@ pub(super) struct Monitor {
     pub(super) owner: String,
     pub(super) origin: Option<String>,
     pub(super) captures: bool,
-    pub(super) turns: Option<Arc<Turns>>,
-    pub(super) turn: Turn,
+    pub(super) turns: Option<Arc<TurnLimits>>,
+    pub(super) turn: FileTurn,
     /// Whether `on_copy` applies when the file is opened again.
     pub(super) settles_copies: bool,
     pub(super) session: CancellationToken,
 }
 
-/// What one check has found. A file that cannot be read has no demand, so that it does not keep its turn.
+/// A file that cannot be read has no demand, so that it does not keep its turn.
 #[derive(Default)]
-struct Check {
+struct FileCheckResult {
     captures: bool,
     origin: Option<String>,
     /// Whether another file's backup was restored into this one.
@@ -61,7 +61,7 @@ struct Check {
     replicas: LaneDemand,
 }
 
-impl Monitor {
+impl OpenFileMonitor {
     /// True if the file, or the outbox in it, was replaced.
     pub(super) async fn run(&mut self) -> bool {
         let (mut soon, mut end) = (CHECK_SOON.0, TurnEnd::default());
@@ -84,7 +84,7 @@ impl Monitor {
                 continue;
             }
             let awaits_replica = self.turn.awaits_replica(found.replicas) || is_connecting;
-            let lanes = Lanes { demand: found.demand, has_waiting, is_trying: self.memory.is_trying() };
+            let lanes = LaneActivitySummary { demand: found.demand, has_waiting, is_trying: self.memory.is_trying() };
             let is_over = self.turn.is_over(lanes, turns.as_deref(), clock::mono()) && !awaits_replica;
             if end.is_in_overtime() && found.demand.ready {
                 // Overtime has no limit, and other files need this place to retry.
@@ -141,7 +141,7 @@ impl Monitor {
         }
     }
 
-    async fn check(&self, with_demand: bool) -> Check {
+    async fn check(&self, with_demand: bool) -> FileCheckResult {
         let (path, settles_copies, owner) = (self.path.clone(), self.settles_copies, self.owner.clone());
         let wanted = with_demand.then(|| (self.coverage.wanted(), self.coverage.of(TOPIC).0, self.memory.waiting()));
         let memory = self.memory.clone();
@@ -153,7 +153,7 @@ impl Monitor {
             });
             let (demand, replicas) = demands.unwrap_or_default();
             let is_copy = settles_copies && store.is_copy(&path).unwrap_or(false);
-            Ok(Check { captures, origin: store.origin().ok(), is_copy, demand, replicas })
+            Ok(FileCheckResult { captures, origin: store.origin().ok(), is_copy, demand, replicas })
         };
         self.writer.call_as(read).await.unwrap_or_default()
     }
@@ -161,7 +161,7 @@ impl Monitor {
 
 /// What the lanes of an open file are doing.
 #[derive(Clone, Copy)]
-struct Lanes {
+struct LaneActivitySummary {
     demand: LaneDemand,
     /// See [`LaneMemory::waiting`]. Such lanes have no demand.
     has_waiting: bool,
@@ -169,7 +169,7 @@ struct Lanes {
 }
 
 /// The time for which one file has been open.
-pub(super) struct Turn {
+pub(super) struct FileTurn {
     began: Millis,
     sleeps: bool,
     /// Whether the file is closed as soon as it is idle.
@@ -177,7 +177,7 @@ pub(super) struct Turn {
     /// What has opened the file, if that was only work for its lanes.
     cause: Option<LaneDemand>,
     /// Its place among the files that only retry.
-    retry: Option<Place>,
+    retry: Option<TurnPermit>,
     active_at: Millis,
     progress: Option<i64>,
     has_progressed: bool,
@@ -185,8 +185,8 @@ pub(super) struct Turn {
     replicated: Option<i64>,
 }
 
-impl Turn {
-    pub(super) fn new(demand: Option<LaneDemand>, is_brief: bool, sleeps: bool, retry: Option<Place>) -> Self {
+impl FileTurn {
+    pub(super) fn new(demand: Option<LaneDemand>, is_brief: bool, sleeps: bool, retry: Option<TurnPermit>) -> Self {
         let now = clock::mono();
         Self {
             began: now,
@@ -206,7 +206,7 @@ impl Turn {
         self.cause.is_some_and(|demand| demand.ready)
     }
 
-    fn is_contended(&self, turns: &Turns) -> bool {
+    fn is_contended(&self, turns: &TurnLimits) -> bool {
         turns.open.is_contended() || (self.retry.is_some() && turns.retrying.is_contended())
     }
 
@@ -217,7 +217,12 @@ impl Turn {
     }
 
     /// `turns` is `None` if there are places for all files.
-    fn is_over(&mut self, Lanes { demand, has_waiting, is_trying }: Lanes, turns: Option<&Turns>, now: Millis) -> bool {
+    fn is_over(
+        &mut self,
+        LaneActivitySummary { demand, has_waiting, is_trying }: LaneActivitySummary,
+        turns: Option<&TurnLimits>,
+        now: Millis,
+    ) -> bool {
         let progressed = self.progress.replace(demand.progress).is_some_and(|before| before != demand.progress);
         self.has_progressed |= progressed;
         if progressed || demand.ready || demand.obstructed {

@@ -11,13 +11,13 @@ use litepost_replicate::changes::CaptureDeclaration;
 use litepost_replicate::{ReplicaBacklogs, SchemaWatcher};
 use tokio::sync::OwnedMutexGuard;
 
-use super::turns::{Place, Turns};
-use super::warm::Kept;
+use super::turns::{TurnLimits, TurnPermit};
+use super::warm::IdleConnection;
 use crate::clock;
 use crate::relay::changes::AppliedChanges;
 use crate::relay::connection::FileConnection;
 
-pub(super) struct Probe {
+pub(super) struct ClosedFileProbe {
     pub(super) path: PathBuf,
     pub(super) coverage: TopicCoverage,
     pub(super) owner: String,
@@ -26,33 +26,32 @@ pub(super) struct Probe {
     pub(super) applied: AppliedChanges,
     /// Whether the file has replicas, and the last attempt to wake them has not failed.
     pub(super) checks_replicas: bool,
-    pub(super) turns: Arc<Turns>,
+    pub(super) turns: Arc<TurnLimits>,
 }
 
-/// The work of a closed file.
-pub(super) struct Work {
+pub(super) struct ClosedFileWork {
     pub(super) demand: LaneDemand,
     /// The triggers of a capture or a replica must be installed, or a snapshot written.
     pub(super) is_outdated: bool,
     /// The file must be opened regularly, to import sqloutbox's rows or to limit a replica's backlog.
     pub(super) has_chores: bool,
     /// Set if the lanes have work and a place was free: the new connection, and that place.
-    pub(super) opened: Option<(FileConnection, Place)>,
+    pub(super) opened: Option<(FileConnection, TurnPermit)>,
 }
 
-impl Work {
+impl ClosedFileWork {
     /// Whether the lanes can deliver, and nothing else is to be done.
     pub(super) fn has_only_events(&self) -> bool {
         self.demand.ready && !self.is_outdated && !self.has_chores
     }
 }
 
-impl Probe {
+impl ClosedFileProbe {
     /// `None` if the file cannot be read. Blocks.
-    pub(super) fn run(self, mut warm: Option<OwnedMutexGuard<Option<Kept>>>) -> Option<Work> {
+    pub(super) fn run(self, mut warm: Option<OwnedMutexGuard<Option<IdleConnection>>>) -> Option<ClosedFileWork> {
         if let Some(slot) = warm.as_deref_mut() {
             drop(slot.take_if(|kept| !kept.is_reusable()));
-            if let Some(Kept { connection, .. }) = slot {
+            if let Some(IdleConnection { connection, .. }) = slot {
                 let work = self.read(connection);
                 let is_idle = work.as_ref().is_none_or(|work| !work.demand.ready);
                 if is_idle && (connection.file.keeps_wal_alone() || connection.store.reset().is_err()) {
@@ -64,10 +63,10 @@ impl Probe {
         let mut connection = FileConnection::open(&self.path).ok()?;
         let work = self.read(&mut connection)?;
         let place = work.has_only_events().then(|| self.turns.open.try_take()).flatten();
-        Some(Work { opened: place.map(|place| (connection, place)), ..work })
+        Some(ClosedFileWork { opened: place.map(|place| (connection, place)), ..work })
     }
 
-    fn read(&self, connection: &mut FileConnection) -> Option<Work> {
+    fn read(&self, connection: &mut FileConnection) -> Option<ClosedFileWork> {
         let mut is_outdated = self.applied.is_outdated(connection, self.declaration.clone());
         let store = &mut connection.store;
         self.memory.refresh(store, store.head().ok()?).ok()?;
@@ -82,6 +81,6 @@ impl Probe {
             has_chores = ReplicaBacklogs::open(&self.path).and_then(|backlogs| backlogs.need_relay()).unwrap_or(false);
         }
         litepost_store::failpoint::delay_probe();
-        Some(Work { demand, is_outdated, has_chores, opened: None })
+        Some(ClosedFileWork { demand, is_outdated, has_chores, opened: None })
     }
 }

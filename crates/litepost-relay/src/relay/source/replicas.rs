@@ -7,17 +7,17 @@ use litepost::lanes::LaneStore;
 use litepost_engine::{DestinationConfig, WriterHandle};
 use litepost_replicate::{Error, SchemaWatcher};
 
-use super::Source;
+use super::SourceTask;
 use crate::relay::sqlite::SqliteLanes;
 
 /// What the replicas of a file were last woken for.
 #[derive(Default)]
-pub(in crate::relay) struct Awakened {
+pub(in crate::relay) struct ReplicaWakeState {
     replicas: Vec<DestinationConfig>,
     pub(super) has_failed: bool,
 }
 
-impl Source {
+impl SourceTask {
     pub(super) fn replicas(&self) -> impl Iterator<Item = &DestinationConfig> {
         self.destinations.iter().filter(|destination| destination.pipeline.topics.is_internal())
     }
@@ -26,7 +26,7 @@ impl Source {
     pub(super) async fn wake_replicas(&mut self, writer: &WriterHandle, is_beginning: bool) {
         let replicas: Vec<DestinationConfig> = self.replicas().cloned().collect();
         if replicas.is_empty() || !self.closes_when_idle() || self.until_idle {
-            self.woken = Awakened::default();
+            self.woken = ReplicaWakeState::default();
             return;
         }
         let is_new = !replicas.iter().all(|replica| self.woken.replicas.iter().any(|known| known.is_same(replica)));
@@ -35,7 +35,7 @@ impl Source {
         }
         let wake = move |lanes: &mut SqliteLanes| Ok(wake(lanes.store(), is_new).map_err(|error| error.to_string()));
         match writer.call_as(wake).await.flatten() {
-            Ok(()) => self.woken = Awakened { replicas, has_failed: false },
+            Ok(()) => self.woken = ReplicaWakeState { replicas, has_failed: false },
             Err(error) if self.woken.has_failed => tracing::debug!(%error, "cannot wake the replicas"),
             Err(error) => {
                 tracing::warn!(database = %self.config.path.display(), %error, "cannot wake the replicas; retrying");

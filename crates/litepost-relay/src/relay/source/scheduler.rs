@@ -12,8 +12,8 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock;
-use crate::recurring::{PendingOccurrence, Recurring, ScheduleState, clock_warning};
-use crate::stores::Location;
+use crate::recurring::{PendingOccurrence, RecurringEvent, ScheduleState, clock_warning};
+use crate::stores::OutboxLocation;
 
 /// The longest wait before the wall clock is read again, because it may jump.
 const CLOCK_CHECK_MS: i64 = 5_000;
@@ -23,14 +23,14 @@ const NEVER: Millis = Millis(i64::MAX);
 
 /// It outlives the sessions of its outbox. A clone shares its state.
 #[derive(Clone)]
-pub(in crate::relay) struct Scheduler {
-    entries: watch::Sender<Vec<Entry>>,
-    outbox: Location,
+pub(in crate::relay) struct RecurringScheduler {
+    entries: watch::Sender<Vec<ScheduleEntry>>,
+    outbox: OutboxLocation,
 }
 
 #[derive(Clone)]
-struct Entry {
-    recurring: Recurring,
+struct ScheduleEntry {
+    recurring: RecurringEvent,
     /// The stored time after the last successful attempt.
     time: Option<Millis>,
     try_at: Millis,
@@ -41,22 +41,22 @@ struct Entry {
     has_warned: bool,
 }
 
-impl Scheduler {
-    pub(in crate::relay) fn new(outbox: Location) -> Self {
+impl RecurringScheduler {
+    pub(in crate::relay) fn new(outbox: OutboxLocation) -> Self {
         Self { entries: watch::Sender::default(), outbox }
     }
 
     /// Replaces the definitions. One with a known name, expression and zone keeps its state.
-    pub(in crate::relay) fn configure(&self, wanted: &[Recurring]) {
+    pub(in crate::relay) fn configure(&self, wanted: &[RecurringEvent]) {
         self.entries.send_modify(|entries| {
-            let entry = |new: &Recurring| {
-                let is_same = |Entry { recurring: old, .. }: &&Entry| {
+            let entry = |new: &RecurringEvent| {
+                let is_same = |ScheduleEntry { recurring: old, .. }: &&ScheduleEntry| {
                     (&old.name, &old.cron, &old.zone) == (&new.name, &new.cron, &new.zone)
                 };
                 let recurring = new.clone();
                 match entries.iter().find(is_same) {
-                    Some(known) => Entry { recurring, ..known.clone() },
-                    None => Entry {
+                    Some(known) => ScheduleEntry { recurring, ..known.clone() },
+                    None => ScheduleEntry {
                         recurring,
                         time: None,
                         try_at: Millis(0),
@@ -102,12 +102,12 @@ impl Scheduler {
         }
     }
 
-    fn select(&self, is_wanted: impl Fn(&Entry) -> bool) -> Vec<Entry> {
+    fn select(&self, is_wanted: impl Fn(&ScheduleEntry) -> bool) -> Vec<ScheduleEntry> {
         self.entries.borrow().iter().filter(|entry| is_wanted(entry)).cloned().collect()
     }
 
     /// Does nothing if a reload has replaced the entry meanwhile.
-    fn update(&self, entry: &Entry, change: impl FnOnce(&mut Entry)) {
+    fn update(&self, entry: &ScheduleEntry, change: impl FnOnce(&mut ScheduleEntry)) {
         self.entries.send_modify(|entries| {
             if let Some(current) = entries.iter_mut().find(|current| current.recurring == entry.recurring) {
                 change(current);
@@ -136,7 +136,7 @@ impl Scheduler {
         };
         self.enqueue(outbox, |_| true).await;
         lanes.drain().await;
-        let is_late = |entry: &Entry| entry.error.is_some() || entry.waiting_for.is_some();
+        let is_late = |entry: &ScheduleEntry| entry.error.is_some() || entry.waiting_for.is_some();
         let late = self.select(is_late).len();
         self.enqueue(outbox, is_late).await;
         if self.select(is_late).len() < late {
@@ -149,7 +149,7 @@ impl Scheduler {
         }
     }
 
-    async fn enqueue(&self, outbox: &Arc<dyn Outbox>, is_wanted: impl Fn(&Entry) -> bool) {
+    async fn enqueue(&self, outbox: &Arc<dyn Outbox>, is_wanted: impl Fn(&ScheduleEntry) -> bool) {
         for entry in self.select(is_wanted) {
             let (outbox, recurring, is_first) = (Arc::clone(outbox), entry.recurring.clone(), entry.time.is_none());
             let attempt = tokio::task::spawn_blocking(move || {
@@ -180,14 +180,14 @@ impl Scheduler {
     }
 }
 
-impl Entry {
+impl ScheduleEntry {
     fn record(&mut self, result: Result<ScheduleState, String>) {
         match result {
             Ok(ScheduleState { time, waiting_for }) => {
                 if let Some(PendingOccurrence { destination, seq }) =
                     waiting_for.as_ref().filter(|_| waiting_for != self.waiting_for)
                 {
-                    let Recurring { app, name, .. } = &self.recurring;
+                    let RecurringEvent { app, name, .. } = &self.recurring;
                     tracing::info!(
                         app,
                         recurring = name,

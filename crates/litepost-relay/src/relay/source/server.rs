@@ -13,9 +13,9 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::session::merge;
-use super::{Source, sleep};
+use super::{SourceTask, sleep};
 use crate::relay::config::start_from_earliest;
-use crate::relay::postgres::{self, Opened};
+use crate::relay::postgres::{self, OpenPostgresOutbox};
 use crate::stores::PostgresOutbox;
 
 /// Between two attempts to open the outbox: at first, and at most.
@@ -24,14 +24,14 @@ const OPEN_AGAIN: (Duration, Duration) = (Duration::from_millis(250), Duration::
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// Why delivery from an open outbox has ended.
-enum Closed {
+enum CloseReason {
     Finished,
     Replaced,
     /// It is opened again at this time.
     Asleep(Millis),
 }
 
-impl Source {
+impl SourceTask {
     pub(super) async fn run_on_server(mut self, outbox: &PostgresOutbox) -> Vec<LaneReport> {
         let (mut reports, mut pause, mut logged) = (Vec::new(), OPEN_AGAIN.0, String::new());
         self.orders.fix_start(&mut self.destinations);
@@ -42,12 +42,12 @@ impl Source {
                 Some(Ok(opened)) => {
                     (pause, logged) = (OPEN_AGAIN.0, String::new());
                     match self.serve(outbox, store, opened, &mut reports).await {
-                        Closed::Asleep(until) => self.sleep_until(outbox, until).await,
-                        Closed::Replaced if !self.end.is_cancelled() => tracing::warn!(
+                        CloseReason::Asleep(until) => self.sleep_until(outbox, until).await,
+                        CloseReason::Replaced if !self.end.is_cancelled() => tracing::warn!(
                             database = store.id(),
                             "the outbox was dropped or restored, or its server has changed; opening it again"
                         ),
-                        Closed::Replaced | Closed::Finished => return reports,
+                        CloseReason::Replaced | CloseReason::Finished => return reports,
                     }
                     if self.end.is_cancelled() {
                         return reports;
@@ -72,7 +72,7 @@ impl Source {
     }
 
     /// `None` if the relay stops first.
-    async fn connect(&self, store: &PostgresStore) -> Option<Result<Opened, StoreError>> {
+    async fn connect(&self, store: &PostgresStore) -> Option<Result<OpenPostgresOutbox, StoreError>> {
         let (store, config, unrouted) = (store.clone(), self.config.clone(), self.unrouted.clone());
         let (destinations, share, end, until_idle) =
             (self.destinations.clone(), self.share.clone(), self.end.clone(), self.until_idle);
@@ -91,9 +91,9 @@ impl Source {
         &mut self,
         outbox: &PostgresOutbox,
         store: &PostgresStore,
-        opened: Opened,
+        opened: OpenPostgresOutbox,
         reports: &mut Vec<LaneReport>,
-    ) -> Closed {
+    ) -> CloseReason {
         let replaced = opened.replaced.clone();
         let watching = watch_identity(store.clone(), (opened.origin.clone(), opened.term), replaced, self.stop.clone());
         let watching = (!self.until_idle).then(|| tokio::spawn(watching));
@@ -115,7 +115,7 @@ impl Source {
         };
         let _ = tokio::task::spawn_blocking(close).await;
         self.orders.waiting.clear();
-        if is_replaced { Closed::Replaced } else { wake_at.map_or(Closed::Finished, Closed::Asleep) }
+        if is_replaced { CloseReason::Replaced } else { wake_at.map_or(CloseReason::Finished, CloseReason::Asleep) }
     }
 
     async fn dispatch(&mut self, open: &OpenOutbox) -> Vec<LaneReport> {

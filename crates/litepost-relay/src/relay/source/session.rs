@@ -15,19 +15,19 @@ use litepost_engine::log_scope::in_current_span;
 use litepost_engine::{HousekeepingCarryover, LaneReport, WithdrawnSinks, explain};
 use tracing::Instrument as _;
 
-use super::Source;
+use super::SourceTask;
 use super::backlogs::BacklogLimiter;
-use super::closed::Call;
-use super::monitor::{LINGER_MS, Monitor, Turn};
-use super::turns::Queued;
-use super::warm::{Kept, WARM_MS, Warm};
+use super::closed::TurnRequest;
+use super::monitor::{FileTurn, LINGER_MS, OpenFileMonitor};
+use super::turns::QueuedAcquire;
+use super::warm::{IdleConnection, IdleConnectionGuard, WARM_MS};
 use crate::clock;
 use crate::relay::changes::AppliedChanges;
 use crate::relay::config::start_from_earliest;
 use crate::relay::connection::FileConnection;
 use crate::relay::replaced::OpenFile;
-use crate::relay::sqlite::{Opened, Opening, SqliteLanes};
-use crate::stores::stamps::{Stamp, Stamps};
+use crate::relay::sqlite::{OpenRequest, OpenSqliteOutbox, SqliteLanes};
+use crate::stores::stamps::{FileStamp, FileStamps};
 
 /// Between two attempts to open a file that has not changed: at first, at most, and at most among many files.
 const OPEN_AGAIN_MS: (i64, i64, i64) = (500, 10_000, 300_000);
@@ -36,12 +36,12 @@ const FAILED_PAUSE: Duration = Duration::from_millis(200);
 
 /// What a file keeps from one turn to the next, apart from the memory of its lanes.
 #[derive(Default)]
-pub(in crate::relay) struct Between {
-    pub(super) warm: Option<Warm>,
+pub(in crate::relay) struct StateBetweenTurns {
+    pub(super) warm: Option<IdleConnectionGuard>,
     /// Until when the file may stay warm.
     warm_until: Millis,
     /// Its position in the queue of files that retry.
-    pub(super) queued: Option<Queued>,
+    pub(super) queued: Option<QueuedAcquire>,
     /// When the last turn began that could retry.
     pub(super) retried_at: Millis,
     /// When the last turn with events ended.
@@ -52,10 +52,10 @@ pub(in crate::relay) struct Between {
     pub(super) migrations: Option<Arc<MigrationGuard>>,
 }
 
-impl Source {
+impl SourceTask {
     pub(in crate::relay) async fn run(mut self) -> Vec<LaneReport> {
         #[cfg(feature = "postgres")]
-        if let crate::stores::Location::Postgres(outbox) = self.config.location() {
+        if let crate::stores::OutboxLocation::Postgres(outbox) = self.config.location() {
             return self.run_on_server(&outbox).boxed().await;
         }
         let reports = self.run_on_file().await;
@@ -64,8 +64,8 @@ impl Source {
     }
 
     async fn run_on_file(&mut self) -> Vec<LaneReport> {
-        let (mut reports, mut previous) = (Vec::<LaneReport>::new(), None::<(Arc<OpenFile>, Stamp)>);
-        let (mut pause_ms, mut told, mut next) = (OPEN_AGAIN_MS.0, String::new(), Call::default());
+        let (mut reports, mut previous) = (Vec::<LaneReport>::new(), None::<(Arc<OpenFile>, FileStamp)>);
+        let (mut pause_ms, mut told, mut next) = (OPEN_AGAIN_MS.0, String::new(), TurnRequest::default());
         self.orders.fix_start(&mut self.destinations);
         loop {
             let clear_leftover = || previous.iter().for_each(|(file, leftover)| file.clear_leftover(*leftover));
@@ -82,7 +82,7 @@ impl Source {
             }
             clear_leftover();
             self.stop = self.end.child_token();
-            let (seen, settings) = (Stamps::of(&self.config.path), self.unrouted.all_of(&self.config.path));
+            let (seen, settings) = (FileStamps::of(&self.config.path), self.unrouted.all_of(&self.config.path));
             // Boxed, so that a closed file does not hold the memory of an open one.
             match self.open(&seen, connection).boxed().await {
                 Ok(opened) => {
@@ -119,7 +119,7 @@ impl Source {
     }
 
     /// A turn is brief unless the file has just had events: lingering pays only if more follow soon.
-    fn begin_turn(&mut self, Call { demand, retry, .. }: Call) -> Turn {
+    fn begin_turn(&mut self, TurnRequest { demand, retry, .. }: TurnRequest) -> FileTurn {
         let (now, sleeps) = (clock::mono(), self.orders.sleeps);
         let is_busy = self.between.active_at.is_some_and(|at| now.since(at) < LINGER_MS);
         let is_brief = demand.is_some() && self.orders.is_intermittent() && !sleeps && !is_busy;
@@ -133,7 +133,7 @@ impl Source {
             // A place that is granted during a long turn would go unused.
             self.between.queued = None;
         }
-        Turn::new(demand, is_brief, sleeps, retry)
+        FileTurn::new(demand, is_brief, sleeps, retry)
     }
 
     async fn close_warm(&mut self) {
@@ -168,13 +168,13 @@ impl Source {
     }
 
     /// Delivers, then closes the file. True if it was replaced.
-    async fn session(&mut self, opened: Opened, turn: Turn, reports: &mut Vec<LaneReport>) -> bool {
+    async fn session(&mut self, opened: OpenSqliteOutbox, turn: FileTurn, reports: &mut Vec<LaneReport>) -> bool {
         let (writer, is_brief, has_events) = (opened.outbox.writer.handle(), turn.is_brief, turn.has_events());
         self.wake_replicas(&writer, true).await;
         let mut limiter = BacklogLimiter::new(writer.clone(), &self.config.path);
         limiter.check().await;
         let limiter = tokio::spawn(limiter.run().in_current_span());
-        let mut monitor = Monitor {
+        let mut monitor = OpenFileMonitor {
             path: self.config.path.clone(),
             file: Arc::clone(&opened.file),
             writer: writer.clone(),
@@ -215,22 +215,27 @@ impl Source {
     }
 
     /// With `may_keep`, a recently active file stays warm if there is room.
-    async fn close(&mut self, opened: Opened, may_keep: bool) {
+    async fn close(&mut self, opened: OpenSqliteOutbox, may_keep: bool) {
         let is_recent = may_keep && clock::mono() < self.between.warm_until;
         let (path, place) = (self.config.path.clone(), is_recent.then(|| self.turns.try_keep_warm()).flatten());
         // That waits for its threads, and housekeeping may take a while.
         let close = move || {
             let (connection, unpruned) = opened.close()?;
-            Some((place.and_then(|place| Kept::new(connection, &path, place)), unpruned))
+            Some((place.and_then(|place| IdleConnection::new(connection, &path, place)), unpruned))
         };
         let (kept, unpruned) =
             tokio::task::spawn_blocking(in_current_span(close)).await.ok().flatten().unwrap_or_default();
         self.between.unpruned = if may_keep { unpruned } else { HousekeepingCarryover::default() };
-        self.between.warm = kept.map(|kept| Warm::start(kept, &self.notifier, clock::timer(self.between.warm_until)));
+        self.between.warm =
+            kept.map(|kept| IdleConnectionGuard::start(kept, &self.notifier, clock::timer(self.between.warm_until)));
     }
 
     /// Uses `connection` or the warm one, if there is either.
-    async fn open(&mut self, seen: &Stamps, connection: Option<FileConnection>) -> Result<Opened, StoreError> {
+    async fn open(
+        &mut self,
+        seen: &FileStamps,
+        connection: Option<FileConnection>,
+    ) -> Result<OpenSqliteOutbox, StoreError> {
         let warm = self.between.warm.take();
         // SQLite deletes the -wal of an empty file, which its creator may be about to use.
         if seen.database.is_none() && self.config.path.is_file() {
@@ -240,7 +245,7 @@ impl Source {
             Some(warm) => warm.take().await,
             None => None,
         };
-        let mut opening = Opening {
+        let mut opening = OpenRequest {
             config: self.config.clone(),
             destinations: self.destinations.clone(),
             connection,
@@ -256,7 +261,7 @@ impl Source {
             until_idle: self.until_idle,
         };
         let open = move || {
-            opening.connection = opening.connection.or(kept.and_then(Kept::reuse));
+            opening.connection = opening.connection.or(kept.and_then(IdleConnection::reuse));
             opening.open()
         };
         match tokio::task::spawn_blocking(in_current_span(open)).await {

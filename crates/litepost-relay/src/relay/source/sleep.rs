@@ -12,7 +12,7 @@ use litepost_store::relays::{SleepAnnouncement, set_sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::monitor::SLEEP_AFTER_MS;
-use super::{Scheduler, Source};
+use super::{RecurringScheduler, SourceTask};
 use crate::clock;
 use crate::stores::PostgresOutbox;
 
@@ -27,7 +27,7 @@ pub(super) async fn stop_when_idle(
     outbox: PostgresOutbox,
     store: PostgresStore,
     coverage: TopicCoverage,
-    scheduler: Scheduler,
+    scheduler: RecurringScheduler,
     session: CancellationToken,
 ) -> Millis {
     loop {
@@ -57,7 +57,7 @@ async fn announce(store: PostgresStore, sleep: Option<SleepAnnouncement>) {
     }
 }
 
-impl Source {
+impl SourceTask {
     /// Also returns when the relay stops or is reloaded.
     pub(super) async fn sleep_until(&mut self, outbox: &PostgresOutbox, wake_at: Millis) {
         let pause_ms = u64::try_from(wake_at.since(clock::wall())).unwrap_or(0);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use litepost_engine::CallGate;
 
-use super::turns::{Place, Places};
+use super::turns::{TurnPermit, TurnSemaphore};
 
 const LONG_CALL: Duration = Duration::from_secs(2);
 
@@ -16,12 +16,18 @@ pub(super) struct TurnEnd {
     gate_closed_at: Option<Instant>,
     /// Whether a long call has outlasted an attempt to end the turn.
     needs_overtime: bool,
-    overtime: Option<Place>,
+    overtime: Option<TurnPermit>,
 }
 
 impl TurnEnd {
     /// Takes the next step, and returns whether the file can be closed now. `overtime` is `None` if no other file waits.
-    pub(super) fn advance(&mut self, gate: &CallGate, is_over: bool, overtime: Option<&Places>, now: Instant) -> bool {
+    pub(super) fn advance(
+        &mut self,
+        gate: &CallGate,
+        is_over: bool,
+        overtime: Option<&TurnSemaphore>,
+        now: Instant,
+    ) -> bool {
         let is_long = |since| now.saturating_duration_since(since) >= LONG_CALL;
         self.needs_overtime = gate.oldest_call().is_some_and(is_long)
             && (self.needs_overtime || self.gate_closed_at.is_some_and(is_long));

@@ -11,7 +11,7 @@ use litepost::platform::descriptor_limit;
 use litepost_store::failpoint::closes_idle_files;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
-use crate::relay::config::{OutboxConfig, SourceConfig, Unpacked};
+use crate::relay::config::{OutboxConfig, SourceConfig, UnpackedSourceConfig};
 
 const OPEN_FILES_MAX: usize = 16;
 /// Those of the open files that only retry an unavailable destination.
@@ -24,44 +24,43 @@ const DESCRIPTOR_PARTS: u64 = 4;
 /// The database, its -wal and -shm, and its pin. SQLite keeps those of the reader and the pruner open too, to keep its locks.
 const DESCRIPTORS_PER_FILE: u64 = 6;
 
-/// One of a limited number of places.
-pub(super) type Place = OwnedSemaphorePermit;
+pub(super) type TurnPermit = OwnedSemaphorePermit;
 
-/// A position in the queue for a place, which is kept until this is dropped.
-pub(super) type Queued = Pin<Box<dyn Future<Output = Option<Place>> + Send + Sync>>;
+/// Keeps its position in the queue for a permit until it is dropped.
+pub(super) type QueuedAcquire = Pin<Box<dyn Future<Output = Option<TurnPermit>> + Send + Sync>>;
 
-/// A limited number of places, and the files that wait for one.
-pub(super) struct Places {
+/// A limited number of permits, and a count of the files that wait for one.
+pub(super) struct TurnSemaphore {
     free: Arc<Semaphore>,
     waiting: watch::Sender<usize>,
 }
 
-struct Waiting(watch::Sender<usize>);
+struct WaiterGuard(watch::Sender<usize>);
 
-impl Drop for Waiting {
+impl Drop for WaiterGuard {
     fn drop(&mut self) {
         self.0.send_modify(|count| *count -= 1);
     }
 }
 
-impl Places {
+impl TurnSemaphore {
     fn new(count: usize) -> Self {
         Self { free: Arc::new(Semaphore::new(count)), waiting: watch::Sender::new(0) }
     }
 
     /// Never overtakes a file that waits.
-    pub(super) fn try_take(&self) -> Option<Place> {
+    pub(super) fn try_take(&self) -> Option<TurnPermit> {
         Arc::clone(&self.free).try_acquire_owned().ok()
     }
 
-    pub(super) fn take(&self) -> Queued {
+    pub(super) fn take(&self) -> QueuedAcquire {
         let (free, waiting) = (Arc::clone(&self.free), self.waiting.clone());
         Box::pin(async move {
             if let Ok(place) = Arc::clone(&free).try_acquire_owned() {
                 return Some(place);
             }
             waiting.send_modify(|count| *count += 1);
-            let _waiting = Waiting(waiting);
+            let _waiting = WaiterGuard(waiting);
             free.acquire_owned().await.ok()
         })
     }
@@ -78,24 +77,24 @@ impl Places {
 }
 
 /// Shared by all files of a relay.
-pub(in crate::relay) struct Turns {
-    pub(super) open: Places,
+pub(in crate::relay) struct TurnLimits {
+    pub(super) open: TurnSemaphore,
     /// Taken before a place in `open`.
-    pub(super) retrying: Places,
+    pub(super) retrying: TurnSemaphore,
     /// Taken in addition to a place in `open`.
-    pub(super) overtime: Places,
+    pub(super) overtime: TurnSemaphore,
     files: AtomicUsize,
     limited: Arc<AtomicBool>,
     /// Each warm file holds a permit.
     warm: Arc<Semaphore>,
 }
 
-impl Turns {
+impl TurnLimits {
     pub(in crate::relay) fn new() -> Self {
         Self {
-            open: Places::new(OPEN_FILES_MAX),
-            retrying: Places::new(RETRYING_MAX),
-            overtime: Places::new(OVERTIME_MAX),
+            open: TurnSemaphore::new(OPEN_FILES_MAX),
+            retrying: TurnSemaphore::new(RETRYING_MAX),
+            overtime: TurnSemaphore::new(OVERTIME_MAX),
             files: AtomicUsize::new(0),
             limited: Arc::default(),
             warm: Arc::new(Semaphore::new(WARM_FILES_MAX)),
@@ -103,7 +102,7 @@ impl Turns {
     }
 
     /// Decides whether `sources` have to take turns.
-    pub(in crate::relay) fn count(&self, sources: &[Unpacked]) {
+    pub(in crate::relay) fn count(&self, sources: &[UnpackedSourceConfig]) {
         let databases = sources.iter().filter(|source| source.outbox.may_be_closed).count();
         self.files.store(databases, Ordering::Relaxed);
         self.limited.store(databases > OPEN_FILES_MAX || closes_idle_files(), Ordering::Relaxed);
@@ -131,7 +130,7 @@ impl Turns {
     }
 
     /// The right to keep a connection between turns. Windows has none, because it cannot delete or replace an open file.
-    pub(super) fn try_keep_warm(&self) -> Option<Place> {
+    pub(super) fn try_keep_warm(&self) -> Option<TurnPermit> {
         let allowed = descriptor_limit()? / DESCRIPTOR_PARTS / DESCRIPTORS_PER_FILE;
         let place = Arc::clone(&self.warm).try_acquire_owned().ok()?;
         ((WARM_FILES_MAX - self.warm.available_permits()) as u64 <= allowed).then_some(place)

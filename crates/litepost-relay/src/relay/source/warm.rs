@@ -12,11 +12,11 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::closed::read_closed;
-use super::turns::Place;
+use super::turns::TurnPermit;
 use crate::clock;
 use crate::relay::connection::FileConnection;
-use crate::relay::notifier::Notifier;
-use crate::stores::stamps::{Stamp, stamp};
+use crate::relay::notifier::FileNotifier;
+use crate::stores::stamps::{FileStamp, stamp};
 
 /// How long a file stays warm after a turn with events.
 pub(super) const WARM_MS: i64 = 60_000;
@@ -24,18 +24,18 @@ pub(super) const WARM_MS: i64 = 60_000;
 const POLL_MS: i64 = 5_000;
 
 /// A connection between two turns.
-pub(super) struct Kept {
+pub(super) struct IdleConnection {
     pub(super) connection: FileConnection,
     path: PathBuf,
-    database: Stamp,
+    database: FileStamp,
     /// As last seen while the file had its name.
-    wal: Stamp,
-    _place: Place,
+    wal: FileStamp,
+    _place: TurnPermit,
 }
 
-impl Kept {
+impl IdleConnection {
     /// Does what closing would do. `None` if the connection cannot be kept. Blocks.
-    pub(super) fn new(mut connection: FileConnection, path: &Path, place: Place) -> Option<Self> {
+    pub(super) fn new(mut connection: FileConnection, path: &Path, place: TurnPermit) -> Option<Self> {
         connection.file.note_wal();
         if connection.file.has_lost(path) {
             return None;
@@ -77,15 +77,15 @@ impl Kept {
     }
 }
 
-/// Holds a [`Kept`] connection until that expires or its file changes. Dropping it closes the connection.
-pub(super) struct Warm {
-    slot: Arc<Mutex<Option<Kept>>>,
+/// Holds an [`IdleConnection`] until that expires or its file changes. Dropping it closes the connection.
+pub(super) struct IdleConnectionGuard {
+    slot: Arc<Mutex<Option<IdleConnection>>>,
     guard: JoinHandle<()>,
     close: DropGuard,
 }
 
-impl Warm {
-    pub(super) fn start(kept: Kept, notifier: &Arc<Notifier>, until: tokio::time::Instant) -> Self {
+impl IdleConnectionGuard {
+    pub(super) fn start(kept: IdleConnection, notifier: &Arc<FileNotifier>, until: tokio::time::Instant) -> Self {
         let (written, close) = (Arc::new(Notify::new()), CancellationToken::new());
         let hint = Arc::clone(&written);
         let subscription = notifier.watch(&kept.path, Arc::new(move || hint.notify_one()));
@@ -96,11 +96,11 @@ impl Warm {
         let guard = tokio::spawn(async move {
             let watching = tokio::time::timeout_at(until, watch(&guarded, &written));
             closed.run_until_cancelled(watching).await;
-            let is_intact = guarded.lock().await.as_mut().map(Kept::is_intact);
+            let is_intact = guarded.lock().await.as_mut().map(IdleConnection::is_intact);
             let close = move || {
                 // The lock is held until the connection is closed.
                 let mut slot = guarded.blocking_lock();
-                slot.take().as_mut().map(Kept::is_intact);
+                slot.take().as_mut().map(IdleConnection::is_intact);
             };
             match is_intact {
                 Some(true) => drop(read_closed(close).await),
@@ -113,12 +113,12 @@ impl Warm {
     }
 
     /// The connection, which is gone once it was closed.
-    pub(super) fn slot(&self) -> Arc<Mutex<Option<Kept>>> {
+    pub(super) fn slot(&self) -> Arc<Mutex<Option<IdleConnection>>> {
         Arc::clone(&self.slot)
     }
 
     /// Takes the connection for a turn.
-    pub(super) async fn take(self) -> Option<Kept> {
+    pub(super) async fn take(self) -> Option<IdleConnection> {
         self.slot.lock().await.take()
     }
 
@@ -130,8 +130,8 @@ impl Warm {
 }
 
 /// Returns when the connection is gone, or is to be closed.
-async fn watch(slot: &Mutex<Option<Kept>>, written: &Notify) {
-    let mut polled: Stamp = None;
+async fn watch(slot: &Mutex<Option<IdleConnection>>, written: &Notify) {
+    let mut polled: FileStamp = None;
     loop {
         // All files check at the same moments, which wakes the process once.
         let poll_at = clock::timer(clock::next_tick(clock::mono(), POLL_MS));

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use litepost::NewEvent;
-use litepost_relay::config::{Config, Purpose};
+use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::relay::DrainOutcome;
 use litepost_testkit::conformance::{
     Desk, Duplicates, Harness, MIB, Received, Target, Traits, WRONG_PASSWORD, consume_with,
@@ -195,7 +195,7 @@ fn names_that_lead_inside_are_refused_when_they_are_resolved() {
     // An address is refused before anything runs, in every spelling.
     for host in ["127.0.0.1", "2130706433", "0x7f.1", "[::1]", "[::ffff:10.0.0.1]", "169.254.169.254", "[fd00::1]"] {
         desk.configure("webhook", "", &format!("{{ url = \"http://{host}/\" }}"));
-        let error = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).map(drop);
+        let error = Config::load(&desk.path("litepost.toml"), LoadPurpose::Deliver).map(drop);
         let error = error.expect_err(host).to_string();
         assert!(error.contains("is not a public address"), "{host}: {error}");
     }
@@ -266,7 +266,7 @@ fn settings_that_cannot_work_are_told_at_start() {
         ("host_per_second = 0", "must be at least 1"),
     ] {
         let desk = Desk::new("webhook", "", &format!("{{ url = \"https://example.com/\", {connection} }}"));
-        let error = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).map(drop);
+        let error = Config::load(&desk.path("litepost.toml"), LoadPurpose::Deliver).map(drop);
         let error = error.expect_err(connection).to_string();
         assert!(error.contains(why), "{connection}: {error}");
     }

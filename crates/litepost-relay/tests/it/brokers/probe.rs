@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Event, EventRef, Lane, LogChunk, Outcome, Seq, Unavailable, UnavailableKind};
-use litepost_relay::config::{Config, Purpose};
+use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::inspect::{FindingKind, InspectionFinding};
 use litepost_relay::sink::{Batch, SinkContext, SinkFactory};
 use litepost_testkit::conformance::Desk;
 
 fn with_factory<T>(desk: &Desk, run: impl AsyncFnOnce(&dyn SinkFactory, &SinkContext) -> T) -> T {
-    let config = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).unwrap();
+    let config = Config::load(&desk.path("litepost.toml"), LoadPurpose::Deliver).unwrap();
     let destination = &config.apps[0].destinations[0];
     let topics = destination.topics.iter().filter(|topic| !topic.contains('*')).cloned().collect();
     let deadline = std::time::Duration::from_secs(60);

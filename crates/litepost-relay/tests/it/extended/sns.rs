@@ -1,7 +1,7 @@
 //! AWS SNS on moto's server: a queue subscribes to each topic, with raw delivery, and boto3 consumes it.
 
 use litepost::NewEvent;
-use litepost_relay::config::{Config, Purpose};
+use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::relay::DrainOutcome;
 use litepost_testkit::conformance::{Desk, Harness as _, Target, WRONG_PASSWORD};
 use litepost_testkit::http::{HttpServer, Reply};
@@ -139,7 +139,7 @@ fn settings_that_cannot_work_are_told_at_start() {
         (&format!("{arn}, endpoint = \"https://user:{WRONG_PASSWORD}@host\""), "is not a URL such as"),
     ] {
         let desk = Desk::new("sns", "", &format!("{{ {connection} }}"));
-        let error = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).map(drop);
+        let error = Config::load(&desk.path("litepost.toml"), LoadPurpose::Deliver).map(drop);
         let error = error.expect_err(connection).to_string();
         assert!(error.contains(why) && !error.contains(WRONG_PASSWORD), "{connection}: {error}");
     }

@@ -1,7 +1,7 @@
 //! AWS SQS on moto's server, consumed by boto3; and the server for SNS, which is read through a queue.
 
 use litepost::NewEvent;
-use litepost_relay::config::{Config, Purpose};
+use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::relay::DrainOutcome;
 use litepost_testkit::conformance::{Desk, Duplicates, Harness, Received, Target, Traits, WRONG_PASSWORD};
 use litepost_testkit::http::{HttpServer, Reply};
@@ -272,7 +272,7 @@ fn settings_that_cannot_work_are_told_at_start() {
         (&format!("{url}, headers = {{ litepost-id = \"x\" }}"), "is reserved by the broker or by litepost"),
     ] {
         let desk = Desk::new("sqs", "", &format!("{{ {connection} }}"));
-        let error = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).map(drop);
+        let error = Config::load(&desk.path("litepost.toml"), LoadPurpose::Deliver).map(drop);
         let error = error.expect_err(connection).to_string();
         assert!(error.contains(why) && !error.contains(WRONG_PASSWORD), "{connection}: {error}");
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use litepost::{NewEvent, enqueue};
 use litepost_core::statement::BindArgs;
 use litepost_core::{BindValue, Statement};
-use litepost_relay::config::{Config, Purpose};
+use litepost_relay::config::{Config, LoadPurpose};
 use rusqlite::Connection;
 
 use super::IMPATIENT;
@@ -248,7 +248,7 @@ async fn fault_19_a_name_is_a_name(target: &Target) {
     target.config(&escaping, "");
     let text = std::fs::read_to_string(escaping.path("litepost.toml")).unwrap();
     std::fs::write(escaping.path("litepost.toml"), text.replace("[\"stock\"]", "[\"../escaped\"]")).unwrap();
-    let refused = Config::load(&escaping.path("litepost.toml"), Purpose::Deliver).unwrap_err().to_string();
+    let refused = Config::load(&escaping.path("litepost.toml"), LoadPurpose::Deliver).unwrap_err().to_string();
     assert!(refused.contains("a path separator"), "{refused}");
     // Dots are a path for PostgreSQL and MySQL in our own look-ups, and a letter here.
     for name in [

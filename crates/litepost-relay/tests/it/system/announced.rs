@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Event, EventRef, Lane, LogChunk, Ordering, Outcome, Seq};
-use litepost_relay::config::{Config, Purpose};
+use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::sink::{Batch, LogPeek, Sink, SinkContext};
 use litepost_testkit::conformance::consume_with;
 use litepost_testkit::servers::Redis;
@@ -18,7 +18,7 @@ const EVENTS: i64 = 20;
 
 async fn connect(desk: &Desk, destination: &str) -> Box<dyn Sink> {
     std::fs::write(desk.path("litepost.toml"), format!("[app.shop]\ndatabase = \"shop.db\"\n{destination}\n")).unwrap();
-    let config = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).unwrap();
+    let config = Config::load(&desk.path("litepost.toml"), LoadPurpose::Deliver).unwrap();
     let context = SinkContext {
         destination: "shop.copy".into(),
         origin: "o".into(),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{BindValue, Event, EventRef, Lane, LogChunk, Outcome, Seq, Statement};
-use litepost_relay::config::{Config, Purpose};
+use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::sink::{Batch, SinkContext};
 use litepost_testkit::servers::{MariaDb, Postgres};
 use proptest::prelude::{Strategy, any};
@@ -22,7 +22,7 @@ async fn deliver(kind: &str, url: &str, combine: bool, origin: &str, statements:
          connection = {{ url = '{url}', combine_statements = {combine} }}\n"
     );
     std::fs::write(desk.path("litepost.toml"), text).unwrap();
-    let config = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).unwrap();
+    let config = Config::load(&desk.path("litepost.toml"), LoadPurpose::Deliver).unwrap();
     let lane = SinkContext {
         origin: origin.into(),
         deadline: std::time::Duration::from_secs(30),

@@ -2,7 +2,7 @@
 //! that asking makes nothing.
 
 use litepost_core::{Lane, Ordering};
-use litepost_relay::config::{Config, Purpose, Variables};
+use litepost_relay::config::{Config, LoadPurpose, VariableSources};
 use litepost_relay::sink::{LogPeek, SinkContext};
 use litepost_testkit::conformance::{Desk, consume_with};
 use litepost_testkit::servers::{Kafka, Mosquitto, RabbitMq};
@@ -15,7 +15,7 @@ fn look(kind: &str, topics: &[&str], connection: &str) -> Vec<String> {
         "[app.a]\ndatabase = 'a.db'\n[app.a.sink.s]\ntype = '{kind}'\ntopics = {topics:?}\nconnection = {{ {connection} }}\n"
     );
     std::fs::write(&path, text).unwrap();
-    let config = Config::load_with(&path, Variables::of([("A", "b")]), Purpose::Deliver).unwrap();
+    let config = Config::load_with(&path, VariableSources::of([("A", "b")]), LoadPurpose::Deliver).unwrap();
     let destination = &config.apps[0].destinations[0];
     let context = SinkContext {
         destination: destination.name.clone(),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{BindValue, Event, EventRef, Lane, LogChunk, Outcome, Seq, Statement};
-use litepost_relay::config::{Config, Purpose};
+use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::sink::{Batch, Sink, SinkContext};
 
 use crate::desk::Desk;
@@ -58,7 +58,7 @@ fn sequence(seed: u64) -> Vec<Statement> {
 async fn connect(target: &Target) -> Box<dyn Sink> {
     let desk = Desk::new();
     target.config(&desk, "dedupe = 'none'");
-    let config = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).unwrap();
+    let config = Config::load(&desk.path("litepost.toml"), LoadPurpose::Deliver).unwrap();
     let lane = SinkContext { deadline: Duration::from_secs(120), ..context(0, Lane::ONLY, 1, &[]) };
     config.apps[0].destinations[0].factory.connect(&lane).await.unwrap()
 }

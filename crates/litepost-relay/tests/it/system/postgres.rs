@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use litepost_core::BindValue;
-use litepost_relay::config::{Config, Purpose};
+use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::relay::DrainOutcome;
 use litepost_relay::remote;
 use litepost_testkit::servers::Postgres;
@@ -81,7 +81,7 @@ async fn the_ledger_is_compared_with_the_file_and_nothing_is_changed() {
     let mut desk = Desk::new();
     config(&desk, &server, "");
     let compare = || async {
-        let config = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).unwrap();
+        let config = Config::load(&desk.path("litepost.toml"), LoadPurpose::Deliver).unwrap();
         let found = remote::compare(&config.files()[0]).await.unwrap();
         found.iter().map(ToString::to_string).collect::<Vec<_>>()
     };
@@ -90,7 +90,7 @@ async fn the_ledger_is_compared_with_the_file_and_nothing_is_changed() {
     desk.statement("a", "INSERT INTO stock VALUES (?, ?)", &[1, 1]);
     desk.drain_everything().await;
     let compare = || async {
-        let config = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).unwrap();
+        let config = Config::load(&desk.path("litepost.toml"), LoadPurpose::Deliver).unwrap();
         let found = remote::compare(&config.files()[0]).await.unwrap();
         found.iter().map(ToString::to_string).collect::<Vec<_>>()
     };

@@ -1,7 +1,7 @@
 //! A renamed SQL destination stops, and continues after its state and its ledger have moved.
 
 use litepost::SqliteStore;
-use litepost_relay::config::{Config, Purpose};
+use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::relay::DrainOutcome;
 use litepost_relay::rename::{findings, rename};
 use litepost_store::operations::{AuditAttribution, Operator};
@@ -20,7 +20,7 @@ fn configure(desk: &Desk, target: &Target, name: &str, table: &str) -> Config {
         target.connection()
     );
     std::fs::write(desk.path("litepost.toml"), text).unwrap();
-    Config::load(&desk.path("litepost.toml"), Purpose::Deliver).unwrap()
+    Config::load(&desk.path("litepost.toml"), LoadPurpose::Deliver).unwrap()
 }
 
 async fn stops_with(desk: &Desk, words: &str) {

@@ -2,9 +2,9 @@
 
 use litepost::operate::OperationScope;
 use litepost_core::Seq;
-use litepost_relay::config::{Config, OutboxFile, Purpose};
+use litepost_relay::config::{Config, LoadPurpose, OutboxFile};
 use litepost_relay::relay::{DrainOutcome, RunReport};
-use litepost_relay::remote::{self, Loss};
+use litepost_relay::remote::{self, RemoteLoss};
 
 use crate::desk::{Desk, errors, only};
 use crate::operate::operator;
@@ -12,14 +12,14 @@ use crate::system::ledgers::{STOCK, with_lanes};
 use crate::targets::Target;
 
 fn outbox(desk: &Desk) -> OutboxFile {
-    Config::load(&desk.path("litepost.toml"), Purpose::Deliver).unwrap().files().remove(0)
+    Config::load(&desk.path("litepost.toml"), LoadPurpose::Deliver).unwrap().files().remove(0)
 }
 
 /// As `litepost rewind --lost` does.
 async fn apply_what_is_lost(desk: &Desk) {
     let outbox = outbox(desk);
     let lost = match remote::lost(&outbox, &outbox.routes[0].0).await.unwrap() {
-        Loss::Of(lost) => lost,
+        RemoteLoss::Of(lost) => lost,
         other => panic!("{other:?}"),
     };
     let mut operator = operator(&desk.path("shop.db"));

@@ -9,7 +9,7 @@ use std::time::{Instant, SystemTime};
 
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use litepost::location::{PathPattern, beside};
-use litepost_relay::config::Replica;
+use litepost_relay::config::ConfiguredReplica;
 use litepost_relay::replica::{self, ReplicaProgress};
 
 use super::super::stored::has_content;
@@ -52,7 +52,7 @@ pub(super) struct PatternProgress {
 }
 
 impl PatternProgress {
-    pub(super) fn new(replica: &Replica) -> Option<Self> {
+    pub(super) fn new(replica: &ConfiguredReplica) -> Option<Self> {
         let pattern = PathPattern::new(Path::new(""), &replica.database)?;
         Some(Self { name: Arc::clone(&replica.name), pattern, files: HashMap::new(), reported: None, bar: None })
     }

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use litepost::NewEvent;
-use litepost_relay::config::{Config, Purpose};
+use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::relay::DrainOutcome;
 use litepost_testkit::conformance::{
     Desk, Duplicates, Harness, MIB, Received, Target, Traits, WRONG_PASSWORD, consume_with, judge,
@@ -276,7 +276,7 @@ fn version_3_1_1_is_warned_about_until_the_limit_is_configured() {
         [("version = '5'", 0), ("version = '3.1.1'", 1), ("version = '3.1.1', packet_bytes_max = 1000", 0)]
     {
         desk.configure("mqtt", "", &format!("{{ url = '{url}', topic = 'ready/{{id}}/{{key}}', {keys} }}"));
-        let config = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).unwrap();
+        let config = Config::load(&desk.path("litepost.toml"), LoadPurpose::Deliver).unwrap();
         let about_loss = config.warnings.iter().filter(|warning| warning.message.contains("can be lost"));
         assert_eq!(about_loss.count(), warnings, "{keys}");
     }

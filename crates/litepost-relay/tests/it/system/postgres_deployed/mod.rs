@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{BindValue, Event, EventRef, Lane, LogChunk, Outcome, Seq, Statement, Unavailable};
-use litepost_relay::config::{Config, Purpose};
+use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::inspect::{FindingKind, InspectionFinding};
 use litepost_relay::sink::{Batch, Sink, SinkContext, SinkFactory};
 
@@ -34,7 +34,7 @@ fn factory(url: &str) -> Arc<dyn SinkFactory> {
         "[app.shop]\ndatabase = 'shop.db'\n[app.shop.db.copy]\ntype = 'postgres'\ntables = ['stock']\nconnection.url = '{url}'\n"
     );
     std::fs::write(desk.path("litepost.toml"), text).unwrap();
-    Config::load(&desk.path("litepost.toml"), Purpose::Deliver).unwrap().apps[0].destinations[0].factory.clone()
+    Config::load(&desk.path("litepost.toml"), LoadPurpose::Deliver).unwrap().apps[0].destinations[0].factory.clone()
 }
 
 /// The messages of the findings of one kind.
