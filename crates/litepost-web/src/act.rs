@@ -7,28 +7,28 @@ use axum::http::StatusCode;
 use litepost_store::operations::{AuditAttribution, EditReport, OperationOutcome, Operator};
 use serde_json::{Value, json};
 
-use crate::error::Refusal;
+use crate::error::ApiError;
 use crate::events::pretty;
-use crate::operations::{OperationRoute, Request};
+use crate::operations::{OperationRequest, OperationRoute};
 use crate::selectors::with_warnings;
-use crate::state::Admin;
+use crate::state::AdminState;
 
 /// A relay is given less time than a response may take.
 const WAIT_MS_MAX: u64 = 25_000;
 
 /// `actor` is recorded in the audit log unless the request names one.
 pub(crate) async fn perform(
-    admin: &Arc<Admin>,
+    admin: &Arc<AdminState>,
     route: &'static OperationRoute,
-    mut request: Request,
+    mut request: OperationRequest,
     actor: &str,
-) -> Result<Value, Refusal> {
+) -> Result<Value, ApiError> {
     if let Some(name) = &request.name {
         (request.file, request.occurrence) = crate::recurring::extra_occurrence(&admin.shown, request.file, name)?;
     }
     let sources = admin.shown.sources();
     let Some(source) = sources.get(request.file) else {
-        return Err(Refusal::not_found(format!("there is no outbox {}", request.file)));
+        return Err(ApiError::not_found(format!("there is no outbox {}", request.file)));
     };
     let store = source.store();
     let actor = request.actor.clone().filter(|name| !name.is_empty()).unwrap_or_else(|| actor.to_owned());
@@ -45,7 +45,7 @@ pub(crate) async fn perform(
     };
     match tokio::task::spawn_blocking(work).await {
         Ok(done) => done,
-        Err(error) => Err(Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string(), "report this as a bug")),
+        Err(error) => Err(ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string(), "report this as a bug")),
     }
 }
 

@@ -23,11 +23,11 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::auth::{ACTOR, actor};
-use crate::error::{Asked, Placed, Refusal};
-use crate::events::{Query, dead_document, document, position};
+use crate::error::{ApiError, PathParams, QueryParams};
+use crate::events::{EventSearchParams, dead_document, document, position};
 use crate::operations::{OPERATION_ROUTES, OperationRoute};
-use crate::selectors::{Filter, with_warnings};
-use crate::state::Admin;
+use crate::selectors::{ListFilter, with_warnings};
+use crate::state::AdminState;
 
 /// Between two looks of a stream.
 const STREAM_EVERY: Duration = Duration::from_secs(1);
@@ -84,7 +84,7 @@ pub(crate) const ROUTES: &[(&str, &str, &[&str], &[&str])] = &[
     ("/api/openapi.json", "This document", &[], &[]),
 ];
 
-pub(crate) fn routes() -> Router<Arc<Admin>> {
+pub(crate) fn routes() -> Router<Arc<AdminState>> {
     let mut router = Router::new();
     for route in OPERATION_ROUTES {
         let act = move |state, headers, body| act(route, state, headers, body);
@@ -106,21 +106,24 @@ pub(crate) fn routes() -> Router<Arc<Admin>> {
 }
 
 /// Routes whose answers have no end.
-pub(crate) fn streams() -> Router<Arc<Admin>> {
+pub(crate) fn streams() -> Router<Arc<AdminState>> {
     Router::new().route("/api/stream", get(stream))
 }
 
-async fn status(State(admin): State<Arc<Admin>>) -> Json<Value> {
+async fn status(State(admin): State<Arc<AdminState>>) -> Json<Value> {
     Json(status_document(&admin).await)
 }
 
-pub(crate) async fn status_document(admin: &Arc<Admin>) -> Value {
+pub(crate) async fn status_document(admin: &Arc<AdminState>) -> Value {
     let files = admin.look().await;
     let trouble = crate::health::trouble(&files, admin.freshness_ms);
     json!({ "version": admin.version, "ready": trouble.is_empty(), "trouble": trouble, "files": files })
 }
 
-async fn events(State(admin): State<Arc<Admin>>, Asked(query): Asked<Query>) -> Result<Json<Value>, Refusal> {
+async fn events(
+    State(admin): State<Arc<AdminState>>,
+    QueryParams(query): QueryParams<EventSearchParams>,
+) -> Result<Json<Value>, ApiError> {
     let search = query.search()?;
     let results = admin.read(query.file, move |snapshot| litepost_store::search::search(snapshot, &search)).await?;
     let warnings = query.warnings(&admin, &results).await;
@@ -128,12 +131,12 @@ async fn events(State(admin): State<Arc<Admin>>, Asked(query): Asked<Query>) -> 
 }
 
 async fn event(
-    State(admin): State<Arc<Admin>>,
-    Placed((file, name)): Placed<(usize, String)>,
-) -> Result<impl IntoResponse, Refusal> {
+    State(admin): State<Arc<AdminState>>,
+    PathParams((file, name)): PathParams<(usize, String)>,
+) -> Result<impl IntoResponse, ApiError> {
     let seq = position(&admin, file, name).await?;
     let body = admin.read(file, move |snapshot| litepost_store::search::body(snapshot, Seq(seq), usize::MAX)).await?;
-    let body = body.ok_or_else(|| Refusal::not_found(format!("event {seq} is not in the log")))?;
+    let body = body.ok_or_else(|| ApiError::not_found(format!("event {seq} is not in the log")))?;
     Ok(Json(with_headers(&document(&body), body.headers.as_deref())))
 }
 
@@ -148,8 +151,11 @@ struct DeadQuery {
     limit: Option<u32>,
 }
 
-async fn dead(State(admin): State<Arc<Admin>>, Asked(query): Asked<DeadQuery>) -> Result<Json<Value>, Refusal> {
-    let filter = Filter::Destination(query.destination.clone().unwrap_or_default());
+async fn dead(
+    State(admin): State<Arc<AdminState>>,
+    QueryParams(query): QueryParams<DeadQuery>,
+) -> Result<Json<Value>, ApiError> {
+    let filter = ListFilter::Destination(query.destination.clone().unwrap_or_default());
     let list = move |snapshot: &dyn Snapshot| {
         let limit = query.limit.unwrap_or(100).clamp(1, 1_000);
         let filter = DeadFilter { destination: query.destination, after: query.after, limit, ..DeadFilter::default() };
@@ -161,11 +167,11 @@ async fn dead(State(admin): State<Arc<Admin>>, Asked(query): Asked<DeadQuery>) -
 }
 
 async fn dead_letter(
-    State(admin): State<Arc<Admin>>,
-    Placed((file, dead_id)): Placed<(usize, i64)>,
-) -> Result<impl IntoResponse, Refusal> {
+    State(admin): State<Arc<AdminState>>,
+    PathParams((file, dead_id)): PathParams<(usize, i64)>,
+) -> Result<impl IntoResponse, ApiError> {
     let letter = admin.read(file, move |snapshot| litepost_store::dead::show(snapshot, dead_id)).await?;
-    let letter = letter.ok_or_else(|| Refusal::not_found(format!("there is no dead letter {dead_id}")))?;
+    let letter = letter.ok_or_else(|| ApiError::not_found(format!("there is no dead letter {dead_id}")))?;
     let mut document = dead_document(&letter);
     if let Some(traceback) =
         admin.read(file, move |snapshot| litepost_store::dead::traceback(snapshot, dead_id)).await?
@@ -176,9 +182,9 @@ async fn dead_letter(
 }
 
 async fn timeline(
-    State(admin): State<Arc<Admin>>,
-    Placed((file, name)): Placed<(usize, String)>,
-) -> Result<Json<Value>, Refusal> {
+    State(admin): State<Arc<AdminState>>,
+    PathParams((file, name)): PathParams<(usize, String)>,
+) -> Result<Json<Value>, ApiError> {
     let seq = position(&admin, file, name).await?;
     let routing = admin.shown.sources().get(file).map(|source| Arc::clone(&source.routing)).unwrap_or_default();
     let look = move |snapshot: &dyn Snapshot| {
@@ -186,7 +192,7 @@ async fn timeline(
         was_written.then(|| operations::journeys(snapshot, Seq(seq), &routing)).transpose()
     };
     let found = admin.read(file, look).await?;
-    let found = found.ok_or_else(|| Refusal::not_found(format!("no event {seq} was written")))?;
+    let found = found.ok_or_else(|| ApiError::not_found(format!("no event {seq} was written")))?;
     Ok(Json(json!({ "seq": seq, "destinations": found })))
 }
 
@@ -199,7 +205,10 @@ struct ProgressQuery {
     until_seq: Option<i64>,
 }
 
-async fn progress(State(admin): State<Arc<Admin>>, Asked(query): Asked<ProgressQuery>) -> Result<Json<Value>, Refusal> {
+async fn progress(
+    State(admin): State<Arc<AdminState>>,
+    QueryParams(query): QueryParams<ProgressQuery>,
+) -> Result<Json<Value>, ApiError> {
     let routing = admin.shown.sources().get(query.file).map(|source| Arc::clone(&source.routing)).unwrap_or_default();
     let look = move |snapshot: &dyn Snapshot| {
         let until = query.until_seq.map_or_else(|| operations::head(snapshot), |seq| Ok(Seq(seq)))?;
@@ -219,9 +228,12 @@ struct AuditQuery {
     limit: Option<u32>,
 }
 
-async fn audit(State(admin): State<Arc<Admin>>, Asked(query): Asked<AuditQuery>) -> Result<Json<Value>, Refusal> {
+async fn audit(
+    State(admin): State<Arc<AdminState>>,
+    QueryParams(query): QueryParams<AuditQuery>,
+) -> Result<Json<Value>, ApiError> {
     let limit = query.limit.unwrap_or(100).clamp(1, 1_000);
-    let filter = Filter::Destination(query.destination.clone().unwrap_or_default());
+    let filter = ListFilter::Destination(query.destination.clone().unwrap_or_default());
     let look = move |snapshot: &dyn Snapshot| snapshot.audit_entries(query.destination.as_deref(), None, limit);
     let audit = admin.read(query.file, look).await?;
     let warnings = filter.warnings(&admin, query.file, audit.len()).await;
@@ -231,30 +243,30 @@ async fn audit(State(admin): State<Arc<Admin>>, Asked(query): Asked<AuditQuery>)
 /// Runs an operation. The JSON content type is required because a form on another site cannot send it.
 async fn act(
     route: &'static OperationRoute,
-    State(admin): State<Arc<Admin>>,
+    State(admin): State<Arc<AdminState>>,
     headers: HeaderMap,
     body: Bytes,
-) -> Result<Json<Value>, Refusal> {
+) -> Result<Json<Value>, ApiError> {
     let kind = headers.get(header::CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
     if !kind.split(';').next().unwrap_or_default().trim().eq_ignore_ascii_case("application/json") {
-        return Err(Refusal::new(
+        return Err(ApiError::new(
             StatusCode::UNSUPPORTED_MEDIA_TYPE,
             "the body must be application/json",
             "send Content-Type: application/json",
         ));
     }
     let body = serde_json::from_slice(&body).map_err(|error| {
-        Refusal::new(StatusCode::BAD_REQUEST, format!("the body is not valid JSON: {error}"), "see /api/openapi.json")
+        ApiError::new(StatusCode::BAD_REQUEST, format!("the body is not valid JSON: {error}"), "see /api/openapi.json")
     })?;
     let request = route.read(body)?;
     Ok(Json(crate::act::perform(&admin, route, request, &actor(&headers)).await?))
 }
 
-async fn config(State(admin): State<Arc<Admin>>) -> Json<Value> {
+async fn config(State(admin): State<Arc<AdminState>>) -> Json<Value> {
     Json(json!({ "config": &*admin.shown.config() }))
 }
 
-async fn stream(State(admin): State<Arc<Admin>>) -> Sse<impl Stream<Item = Result<Event, Infallible>>> {
+async fn stream(State(admin): State<Arc<AdminState>>) -> Sse<impl Stream<Item = Result<Event, Infallible>>> {
     let looks = stream::unfold((admin, false), |(admin, waited)| async move {
         if waited {
             tokio::time::sleep(STREAM_EVERY).await;

@@ -16,7 +16,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use subtle::ConstantTimeEq as _;
 
-use crate::error::Refusal;
+use crate::error::ApiError;
 use crate::limits::{FailedLogins, LOGIN_WINDOW};
 
 /// The shortest token that is accepted.
@@ -29,9 +29,9 @@ const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; i
 /// A secret that an operator's client sends: `Authorization: Bearer …`, or as the password of Basic, which browsers ask
 /// for.
 #[derive(Clone)]
-pub struct Token(Arc<str>);
+pub struct AccessToken(Arc<str>);
 
-impl Token {
+impl AccessToken {
     /// Takes a token of at least 16 characters.
     pub fn new(text: &str) -> Result<Self, &'static str> {
         let text = text.trim_start_matches('\u{feff}').trim();
@@ -46,33 +46,33 @@ impl Token {
     }
 }
 
-impl fmt::Debug for Token {
+impl fmt::Debug for AccessToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Token(…)")
     }
 }
 
-/// What is compared.
-pub(crate) struct Guard {
+/// The allowed hosts and the token that requests are checked against.
+pub(crate) struct AccessGuard {
     /// `Host` headers that mean this listener; checked only without a token. A token replaces the check: a proxy or a
     /// tunnel has its own name, and a browser sends no saved token to a rebound one.
     hosts: HashSet<String>,
-    token: Option<Token>,
+    token: Option<AccessToken>,
     failed: FailedLogins,
 }
 
-impl Guard {
-    pub(crate) fn new(address: SocketAddr, token: Option<Token>, failed_logins_max: u32) -> Self {
+impl AccessGuard {
+    pub(crate) fn new(address: SocketAddr, token: Option<AccessToken>, failed_logins_max: u32) -> Self {
         let port = address.port();
         let names = ["127.0.0.1", "localhost", "[::1]"].map(|name| format!("{name}:{port}"));
         let hosts = names.into_iter().chain([address.to_string()]).collect();
         Self { hosts, token, failed: FailedLogins::new(failed_logins_max) }
     }
 
-    fn refuses(&self, client: IpAddr, headers: &HeaderMap, uri_host: Option<&str>) -> Option<Refusal> {
+    fn refuses(&self, client: IpAddr, headers: &HeaderMap, uri_host: Option<&str>) -> Option<ApiError> {
         let host = uri_host.or_else(|| text(headers.get(header::HOST))).unwrap_or_default().to_ascii_lowercase();
         if self.token.is_none() && !self.hosts.contains(&host) {
-            return Some(Refusal::new(
+            return Some(ApiError::new(
                 StatusCode::FORBIDDEN,
                 "the Host header names another machine",
                 "use http://127.0.0.1 or http://localhost with the listener's port, or set a token to use a proxy or a tunnel",
@@ -80,7 +80,7 @@ impl Guard {
         }
         if !self.is_same_origin(headers, &host) {
             let hint = "a proxy must pass on the browser's Host, or send it as X-Forwarded-Host";
-            return Some(Refusal::new(StatusCode::FORBIDDEN, "the request comes from another site", hint));
+            return Some(ApiError::new(StatusCode::FORBIDDEN, "the request comes from another site", hint));
         }
         let (token, given) = (self.token.as_ref()?, credentials(headers).map(|(_, token)| token));
         if given.as_ref().is_some_and(|given| token.is(given)) {
@@ -91,7 +91,7 @@ impl Guard {
         let navigating = text(headers.get("sec-fetch-mode")) == Some("navigate");
         limited.filter(|_| !navigating).or_else(|| {
             let hint = "send Authorization: Bearer TOKEN";
-            Some(Refusal::new(StatusCode::UNAUTHORIZED, "the token is missing or wrong", hint))
+            Some(ApiError::new(StatusCode::UNAUTHORIZED, "the token is missing or wrong", hint))
         })
     }
 
@@ -143,7 +143,7 @@ fn credentials(headers: &HeaderMap) -> Option<(String, Vec<u8>)> {
 
 /// Lets a request through or refuses it, and puts the headers on that keep a page from being framed or guessed.
 pub(crate) async fn check(
-    State(guard): State<Arc<Guard>>,
+    State(guard): State<Arc<AccessGuard>>,
     ConnectInfo(client): ConnectInfo<SocketAddr>,
     request: Request,
     next: Next,
@@ -179,7 +179,7 @@ mod tests {
 
     use super::*;
 
-    fn asked(guard: &Guard, headers: &[(&str, &str)]) -> Option<StatusCode> {
+    fn asked(guard: &AccessGuard, headers: &[(&str, &str)]) -> Option<StatusCode> {
         let mut map = HeaderMap::new();
         for (name, value) in headers {
             map.insert(header::HeaderName::from_bytes(name.as_bytes()).unwrap(), value.parse().unwrap());
@@ -187,8 +187,8 @@ mod tests {
         guard.refuses([127, 0, 0, 1].into(), &map, None).map(|refusal| refusal.status)
     }
 
-    fn loopback() -> Guard {
-        Guard::new("127.0.0.1:8765".parse().unwrap(), None, 10)
+    fn loopback() -> AccessGuard {
+        AccessGuard::new("127.0.0.1:8765".parse().unwrap(), None, 10)
     }
 
     #[test]
@@ -210,8 +210,11 @@ mod tests {
 
     #[test]
     fn a_token_is_asked_for_in_both_shapes() {
-        let guard =
-            Guard::new("0.0.0.0:8765".parse().unwrap(), Some(Token::new("\u{feff}0123456789abcdef\r\n").unwrap()), 10);
+        let guard = AccessGuard::new(
+            "0.0.0.0:8765".parse().unwrap(),
+            Some(AccessToken::new("\u{feff}0123456789abcdef\r\n").unwrap()),
+            10,
+        );
         let basic = format!("Basic {}", BASE64.encode("operator:0123456789abcdef"));
         for good in ["Bearer 0123456789abcdef", "bearer 0123456789abcdef", &basic] {
             assert_eq!(asked(&guard, &[("host", "relay.example"), ("authorization", good)]), None, "{good}");
@@ -225,8 +228,8 @@ mod tests {
 
     #[test]
     fn a_token_is_not_short_and_not_shown() {
-        assert!(Token::new("short").is_err());
-        assert_eq!(format!("{:?}", Token::new("0123456789abcdef").unwrap()), "Token(…)");
+        assert!(AccessToken::new("short").is_err());
+        assert_eq!(format!("{:?}", AccessToken::new("0123456789abcdef").unwrap()), "Token(…)");
     }
 
     #[test]

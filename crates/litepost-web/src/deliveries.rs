@@ -13,15 +13,15 @@ const LATENCY: &str = "litepost_commit_to_ack_seconds";
 
 /// The totals by destination, shared by its clones.
 #[derive(Clone, Default)]
-pub(crate) struct Deliveries(Arc<Mutex<HashMap<String, Arc<Totals>>>>);
+pub(crate) struct DeliveryStats(Arc<Mutex<HashMap<String, Arc<DeliveryTotals>>>>);
 
 #[derive(Default)]
-struct Totals {
+struct DeliveryTotals {
     events: AtomicU64,
     latency_ms: AtomicU64,
 }
 
-impl Deliveries {
+impl DeliveryStats {
     /// The events delivered to `destination` since the last call, and the sum of their latencies in milliseconds.
     pub(crate) fn take(&self, destination: &str) -> (u64, u64) {
         let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -31,17 +31,17 @@ impl Deliveries {
     }
 
     /// A recorder that feeds both these totals and `inner`.
-    pub(crate) fn around<R>(&self, inner: R) -> Counting<R> {
-        Counting { inner, deliveries: self.clone() }
+    pub(crate) fn around<R>(&self, inner: R) -> DeliveryRecorder<R> {
+        DeliveryRecorder { inner, deliveries: self.clone() }
     }
 }
 
-pub(crate) struct Counting<R> {
+pub(crate) struct DeliveryRecorder<R> {
     inner: R,
-    deliveries: Deliveries,
+    deliveries: DeliveryStats,
 }
 
-impl<R: Recorder> Recorder for Counting<R> {
+impl<R: Recorder> Recorder for DeliveryRecorder<R> {
     fn describe_counter(&self, key: KeyName, unit: Option<Unit>, description: SharedString) {
         self.inner.describe_counter(key, unit, description);
     }
@@ -69,16 +69,16 @@ impl<R: Recorder> Recorder for Counting<R> {
         };
         let mut all = self.deliveries.0.lock().unwrap_or_else(PoisonError::into_inner);
         let totals = Arc::clone(all.entry(destination.value().to_owned()).or_default());
-        Histogram::from_arc(Arc::new(Latency { inner, totals }))
+        Histogram::from_arc(Arc::new(LatencyHistogram { inner, totals }))
     }
 }
 
-struct Latency {
+struct LatencyHistogram {
     inner: Histogram,
-    totals: Arc<Totals>,
+    totals: Arc<DeliveryTotals>,
 }
 
-impl HistogramFn for Latency {
+impl HistogramFn for LatencyHistogram {
     fn record(&self, seconds: f64) {
         self.record_many(seconds, 1);
     }

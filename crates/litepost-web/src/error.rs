@@ -53,15 +53,15 @@ impl WebError {
     }
 }
 
-/// Why a request was not answered as asked.
+/// Why a request failed.
 #[derive(Debug)]
-pub(crate) struct Refusal {
+pub(crate) struct ApiError {
     pub(crate) status: StatusCode,
     pub(crate) message: String,
     pub(crate) hint: String,
 }
 
-impl Refusal {
+impl ApiError {
     pub(crate) fn new(status: StatusCode, message: impl Into<String>, hint: impl Into<String>) -> Self {
         Self { status, message: message.into(), hint: hint.into() }
     }
@@ -71,7 +71,7 @@ impl Refusal {
     }
 }
 
-impl From<StoreError> for Refusal {
+impl From<StoreError> for ApiError {
     fn from(error: StoreError) -> Self {
         let status = match &error {
             StoreError::UnknownDestination { .. }
@@ -96,7 +96,7 @@ impl From<StoreError> for Refusal {
     }
 }
 
-impl From<OperationError> for Refusal {
+impl From<OperationError> for ApiError {
     fn from(error: OperationError) -> Self {
         let message = error.to_string();
         let (status, hint) = match error {
@@ -114,37 +114,37 @@ impl From<OperationError> for Refusal {
     }
 }
 
-impl IntoResponse for Refusal {
+impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let body = serde_json::json!({ "error": self.message, "hint": self.hint });
         (self.status, Json(body)).into_response()
     }
 }
 
-/// The query of a request. One that cannot be read is refused in the form of every other refusal.
-pub(crate) struct Asked<T>(pub(crate) T);
+/// Extracts the query string, and reports an invalid one as an [`ApiError`].
+pub(crate) struct QueryParams<T>(pub(crate) T);
 
-impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Asked<T> {
-    type Rejection = Refusal;
+impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for QueryParams<T> {
+    type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Refusal> {
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
         match Query::from_request_parts(parts, state).await {
             Ok(Query(query)) => Ok(Self(query)),
-            Err(error) => Err(Refusal::new(error.status(), error.body_text(), "see /api/openapi.json")),
+            Err(error) => Err(ApiError::new(error.status(), error.body_text(), "see /api/openapi.json")),
         }
     }
 }
 
-/// What stands in the path of a request, likewise.
-pub(crate) struct Placed<T>(pub(crate) T);
+/// Extracts path parameters, and reports invalid ones as an [`ApiError`].
+pub(crate) struct PathParams<T>(pub(crate) T);
 
-impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for Placed<T> {
-    type Rejection = Refusal;
+impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for PathParams<T> {
+    type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Refusal> {
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
         match Path::from_request_parts(parts, state).await {
             Ok(Path(place)) => Ok(Self(place)),
-            Err(error) => Err(Refusal::new(error.status(), error.body_text(), "see /api/openapi.json")),
+            Err(error) => Err(ApiError::new(error.status(), error.body_text(), "see /api/openapi.json")),
         }
     }
 }
@@ -167,7 +167,7 @@ mod tests {
             (StoreError::Busy { doing: "asking" }, StatusCode::SERVICE_UNAVAILABLE),
             (StoreError::Corrupt { doing: "asking", code: 11 }, StatusCode::INTERNAL_SERVER_ERROR),
         ] {
-            assert_eq!(Refusal::from(error).status, status);
+            assert_eq!(ApiError::from(error).status, status);
         }
     }
 }

@@ -11,9 +11,9 @@ use litepost_store::StoredValue;
 use litepost_store::search::{EventWithBody, SearchQuery, SearchResults};
 use serde::Deserialize;
 
-use crate::error::Refusal;
-use crate::selectors::Filter;
-use crate::state::Admin;
+use crate::error::ApiError;
+use crate::selectors::ListFilter;
+use crate::state::AdminState;
 
 /// Events of one answer.
 const LIMIT_MAX: usize = 1_000;
@@ -24,10 +24,10 @@ const ROWS_MAX: i64 = 200_000;
 /// Deeper JSON is not indented further, because the text would grow with the square of its depth.
 const INDENT_LEVELS_MAX: usize = 12;
 
-/// The query of a search. Empty texts are as if they were not there: forms send them.
+/// Empty values count as absent, because forms send them.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(crate) struct Query {
+pub(crate) struct EventSearchParams {
     pub(crate) file: usize,
     pub(crate) id: String,
     pub(crate) key: String,
@@ -41,16 +41,16 @@ pub(crate) struct Query {
     pub(crate) limit: Option<usize>,
 }
 
-impl Query {
+impl EventSearchParams {
     /// A search that stopped at its row limit is not checked, because that would scan the whole log.
-    pub(crate) async fn warnings(&self, admin: &Admin, results: &SearchResults) -> Vec<String> {
-        let filter = Filter::Events { pattern: self.topic.clone(), key: self.key.clone() };
+    pub(crate) async fn warnings(&self, admin: &AdminState, results: &SearchResults) -> Vec<String> {
+        let filter = ListFilter::Events { pattern: self.topic.clone(), key: self.key.clone() };
         filter.warnings(admin, self.file, results.events.len() + usize::from(results.next_before.is_some())).await
     }
 
-    pub(crate) fn search(&self) -> Result<SearchQuery, Refusal> {
+    pub(crate) fn search(&self) -> Result<SearchQuery, ApiError> {
         let given = |text: &str| (!text.is_empty()).then(|| text.to_owned());
-        let wrong = |what: &str, why: String| Refusal::new(StatusCode::BAD_REQUEST, format!("{what}: {why}"), "");
+        let wrong = |what: &str, why: String| ApiError::new(StatusCode::BAD_REQUEST, format!("{what}: {why}"), "");
         // `*` leaves out the internal events of replicas, which are found by their id or topic.
         let topic = given(&self.topic).or_else(|| self.id.is_empty().then(|| "*".to_owned()));
         let topics = topic.map(|topic| TopicFilter::parse(&[topic])).transpose();
@@ -69,13 +69,13 @@ impl Query {
 }
 
 /// The position that a path names: a number, or else an event's id.
-pub(crate) async fn position(admin: &Admin, file: usize, name: String) -> Result<i64, Refusal> {
+pub(crate) async fn position(admin: &AdminState, file: usize, name: String) -> Result<i64, ApiError> {
     if let Ok(seq) = name.parse() {
         return Ok(seq);
     }
     let found =
         admin.read(file, move |snapshot| litepost_store::operations::positions_of(snapshot, &name, None)).await?;
-    found.first().map(|seq| seq.0).ok_or_else(|| Refusal::not_found("no event in the log has this id".to_owned()))
+    found.first().map(|seq| seq.0).ok_or_else(|| ApiError::not_found("no event in the log has this id".to_owned()))
 }
 
 /// A time of a form or a program; empty is none.

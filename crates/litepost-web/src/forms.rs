@@ -19,40 +19,40 @@ use similar::{ChangeTag, TextDiff};
 use subtle::ConstantTimeEq as _;
 
 use crate::auth::{actor, csrf};
-use crate::error::Refusal;
+use crate::error::ApiError;
 use crate::events::{compact, pretty};
-use crate::operations::{Kind, LIMIT_MAX, OperationRoute};
+use crate::operations::{FieldType, LIMIT_MAX, OperationRoute};
 use crate::pages::parts::{clip, count, link, notices};
-use crate::pages::{Trouble, page};
-use crate::state::Admin;
+use crate::pages::{ErrorPage, page};
+use crate::state::AdminState;
 
 /// Rows of a list that are shown.
 const SHOWN: usize = 100;
 
-pub(crate) fn routes() -> Router<Arc<Admin>> {
+pub(crate) fn routes() -> Router<Arc<AdminState>> {
     Router::new().route("/act/{*operation}", post(act))
 }
 
-type Fields = Vec<(String, String)>;
+type FormFields = Vec<(String, String)>;
 
 async fn act(
-    State(admin): State<Arc<Admin>>,
+    State(admin): State<Arc<AdminState>>,
     Path(name): Path<String>,
     headers: HeaderMap,
     body: Bytes,
-) -> Result<Response, Trouble> {
-    let mut fields: Fields = form_urlencoded::parse(&body).into_owned().collect();
-    let take = |fields: &mut Fields, name: &str| {
+) -> Result<Response, ErrorPage> {
+    let mut fields: FormFields = form_urlencoded::parse(&body).into_owned().collect();
+    let take = |fields: &mut FormFields, name: &str| {
         let at = fields.iter().position(|(found, _)| found == name)?;
         Some(fields.remove(at).1)
     };
     let given = take(&mut fields, "csrf").unwrap_or_default();
     if !bool::from(given.as_bytes().ct_eq(csrf().as_bytes())) {
         let hint = "reload the page; the relay may have restarted";
-        return Err(Refusal::new(StatusCode::FORBIDDEN, "this form was not issued by this relay", hint).into());
+        return Err(ApiError::new(StatusCode::FORBIDDEN, "this form was not issued by this relay", hint).into());
     }
     let route =
-        OperationRoute::named(&name).ok_or_else(|| Refusal::not_found(format!("there is no operation {name}")))?;
+        OperationRoute::named(&name).ok_or_else(|| ApiError::not_found(format!("there is no operation {name}")))?;
     let confirmed = take(&mut fields, "confirmed").is_some();
     // The list of blocked keys to return to, named by its destination filter.
     let back = take(&mut fields, "back");
@@ -66,7 +66,7 @@ async fn act(
     // The event may have become due since the preview.
     if confirmed && answer["cancelled"] == false {
         let message = "nothing was cancelled: the event is due or cancelled already";
-        return Err(Refusal::new(StatusCode::CONFLICT, message, "open the event to see its state").into());
+        return Err(ApiError::new(StatusCode::CONFLICT, message, "open the event to see its state").into());
     }
     if let Some(event) = answer["link"].as_str() {
         return Ok(Redirect::to(event).into_response());
@@ -81,7 +81,7 @@ async fn act(
 }
 
 /// What a replay would send, by reason and topic.
-async fn replay_groups(admin: &Arc<Admin>, file: usize, answer: &Value) -> Result<Markup, Refusal> {
+async fn replay_groups(admin: &Arc<AdminState>, file: usize, answer: &Value) -> Result<Markup, ApiError> {
     let ids: Vec<i64> =
         answer["replayed"].as_array().into_iter().flatten().filter_map(|one| one["dead_id"].as_i64()).collect();
     if ids.is_empty() {
@@ -96,7 +96,7 @@ async fn replay_groups(admin: &Arc<Admin>, file: usize, answer: &Value) -> Resul
 }
 
 /// What is confirmed is what was shown: a letter that dies between the two is not meant, nor is an event that is written.
-fn only_what_was_shown(route: &OperationRoute, mut fields: Fields, answer: &Value) -> Fields {
+fn only_what_was_shown(route: &OperationRoute, mut fields: FormFields, answer: &Value) -> FormFields {
     let shown = answer["replayed"].as_array().or(answer["discarded"].as_array());
     if let Some(shown) = shown.filter(|_| route.fields().any(|known| known == "ids")) {
         let ids: Vec<String> = shown.iter().map(|letter| letter["dead_id"].to_string()).collect();
@@ -111,22 +111,22 @@ fn only_what_was_shown(route: &OperationRoute, mut fields: Fields, answer: &Valu
 }
 
 /// The fields of a form as the body that the API takes.
-fn body_of(fields: &Fields) -> Result<Value, Refusal> {
+fn body_of(fields: &FormFields) -> Result<Value, ApiError> {
     let wrong =
-        |name: &str, what: &str| Refusal::new(StatusCode::BAD_REQUEST, format!("{name} is not a valid {what}"), "");
+        |name: &str, what: &str| ApiError::new(StatusCode::BAD_REQUEST, format!("{name} is not a valid {what}"), "");
     let mut body = Map::new();
     for (name, text) in fields {
-        let kind = Kind::of(name).unwrap_or(Kind::Text);
+        let kind = FieldType::of(name).unwrap_or(FieldType::Text);
         // An empty field of a form is one that was not filled in; an empty payload is a payload.
         if text.trim().is_empty() && name != "payload" {
             continue;
         }
         let value = match kind {
-            Kind::Text | Kind::Time => Value::from(text.as_str()),
-            Kind::Number => text.trim().parse::<i64>().map_err(|_| wrong(name, "integer"))?.into(),
-            Kind::Flag => Value::from(text == "true" || text == "on"),
-            Kind::Object => serde_json::from_str(text).map_err(|_| wrong(name, "JSON object"))?,
-            Kind::Numbers => {
+            FieldType::Text | FieldType::Time => Value::from(text.as_str()),
+            FieldType::Number => text.trim().parse::<i64>().map_err(|_| wrong(name, "integer"))?.into(),
+            FieldType::Flag => Value::from(text == "true" || text == "on"),
+            FieldType::Object => serde_json::from_str(text).map_err(|_| wrong(name, "JSON object"))?,
+            FieldType::Numbers => {
                 let list = body.entry(name.clone()).or_insert_with(|| Value::Array(Vec::new()));
                 for word in text.split([',', ' ']).filter(|word| !word.is_empty()) {
                     let number: i64 = word.parse().map_err(|_| wrong(name, "list of integers"))?;
@@ -143,13 +143,13 @@ fn body_of(fields: &Fields) -> Result<Value, Refusal> {
 }
 
 /// A form shows JSON indented and sends lines as browsers do; what differs only in that was not changed.
-async fn only_what_changed(admin: &Arc<Admin>, fields: Fields) -> Result<Fields, Refusal> {
+async fn only_what_changed(admin: &Arc<AdminState>, fields: FormFields) -> Result<FormFields, ApiError> {
     let of = |name: &str| fields.iter().find(|(found, _)| found == name).map(|(_, text)| text.as_str());
     let number = |name: &str| of(name).and_then(|text| text.parse::<i64>().ok()).unwrap_or_default();
     let (file, dead_id) = (usize::try_from(number("file")).unwrap_or_default(), number("dead_id"));
     let letter = admin.read(file, move |snapshot| litepost_store::dead::show(snapshot, dead_id)).await?;
-    let letter = letter.ok_or_else(|| Refusal::not_found(format!("there is no dead letter {dead_id}")))?;
-    let mut left = Fields::new();
+    let letter = letter.ok_or_else(|| ApiError::not_found(format!("there is no dead letter {dead_id}")))?;
+    let mut left = FormFields::new();
     for (name, text) in fields {
         let text = text.replace("\r\n", "\n");
         match name.as_str() {
@@ -178,7 +178,7 @@ fn changed_payload(letter: &DeadEvent, text: &str) -> Option<String> {
     }
 }
 
-fn preview(route: &OperationRoute, fields: &Fields, answer: &Value, groups: &Markup) -> Markup {
+fn preview(route: &OperationRoute, fields: &FormFields, answer: &Value, groups: &Markup) -> Markup {
     let affects = ["replayed", "discarded", "skipped"].iter().find_map(|name| answer[*name].as_array()).map(Vec::len);
     let warnings: Vec<String> = serde_json::from_value(answer["warnings"].clone()).unwrap_or_default();
     let nothing = affects == Some(0) || answer["paused"] == false || answer["cancelled"] == false;
@@ -194,7 +194,7 @@ fn preview(route: &OperationRoute, fields: &Fields, answer: &Value, groups: &Mar
                 p class="notice warn" { "This is the most that one action covers. Repeat it for any that remain." }
             }
             @if let Some(diff) = answer["diff"].as_object() { @for (name, both) in diff { (difference(name, both)) } }
-            @if affects.is_none() { (told(answer)) }
+            @if affects.is_none() { (result_details(answer)) }
             @if nothing { p role="status" { "There is nothing to do." } } @else {
                 form method="post" action={ "/act/" (route.name) } {
                     input type="hidden" name="csrf" value=(csrf());
@@ -203,7 +203,7 @@ fn preview(route: &OperationRoute, fields: &Fields, answer: &Value, groups: &Mar
                     label class="wide" { "Reason (for the audit log) " input type="text" name="reason" maxlength="500"; }
                     button type="submit" class="go" { "Confirm" }
                 }
-                @if affects.is_some() { (told(answer)) }
+                @if affects.is_some() { (result_details(answer)) }
             }
         },
     )
@@ -228,7 +228,7 @@ fn difference(name: &str, both: &Value) -> Markup {
 }
 
 /// What the answer lists.
-fn told(answer: &Value) -> Markup {
+fn result_details(answer: &Value) -> Markup {
     let Some(answer) = answer.as_object() else { return html! {} };
     html! {
         @for (name, value) in answer.iter().filter(|(name, _)| !matches!(name.as_str(), "dry_run" | "diff" | "warnings")) {

@@ -9,7 +9,7 @@ use litepost_relay::config::{self, HeartbeatUrl};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use crate::shown::Shown;
+use crate::config_view::ConfigView;
 use crate::{health, state};
 
 /// The default of `admin.heartbeat_interval`.
@@ -19,24 +19,24 @@ const FIRST_WAIT: Duration = Duration::from_secs(3);
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug, PartialEq)]
-struct Settings {
+struct HeartbeatSettings {
     url: HeartbeatUrl,
     interval: Duration,
 }
 
 /// The heartbeat of a relay. It ends when the last clone is dropped.
 #[derive(Clone, Debug)]
-pub struct Heartbeat(watch::Sender<Option<Settings>>);
+pub struct Heartbeat(watch::Sender<Option<HeartbeatSettings>>);
 
 impl Heartbeat {
     /// Starts a task that is idle until [`Heartbeat::configure`] gives it a URL. The arguments are those of the listener's
-    /// [`Admin`](crate::Admin).
+    /// [`AdminState`](crate::AdminState).
     #[must_use]
-    pub fn spawn(shown: Shown, freshness_ms: i64) -> Self {
+    pub fn spawn(shown: ConfigView, freshness_ms: i64) -> Self {
         let (sender, mut receiver) = watch::channel(None);
         tokio::spawn(async move {
             loop {
-                let settings: Option<Settings> = receiver.borrow_and_update().clone();
+                let settings: Option<HeartbeatSettings> = receiver.borrow_and_update().clone();
                 let sending = async {
                     match settings {
                         Some(settings) => send_regularly(&settings, &shown, freshness_ms).await,
@@ -55,13 +55,13 @@ impl Heartbeat {
     /// Applies the heartbeat keys of `[admin]`. Unchanged keys leave the schedule alone.
     pub fn configure(&self, admin: &config::AdminConfig) {
         let interval = Duration::from_millis(admin.heartbeat_interval_ms.unwrap_or(INTERVAL_MS).max(1).unsigned_abs());
-        let settings = admin.heartbeat_url.clone().map(|url| Settings { url, interval });
+        let settings = admin.heartbeat_url.clone().map(|url| HeartbeatSettings { url, interval });
         self.0.send_if_modified(|current| std::mem::replace(current, settings) != *current);
     }
 }
 
 /// Never returns. Logs each change between sending, failing and not being ready.
-async fn send_regularly(settings: &Settings, shown: &Shown, freshness_ms: i64) {
+async fn send_regularly(settings: &HeartbeatSettings, shown: &ConfigView, freshness_ms: i64) {
     let mut ticks = tokio::time::interval_at(Instant::now() + settings.interval.min(FIRST_WAIT), settings.interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut was_ready, mut last_error) = (true, None);

@@ -7,6 +7,7 @@
 mod act;
 mod api;
 mod auth;
+mod config_view;
 mod deliveries;
 mod error;
 mod events;
@@ -26,7 +27,6 @@ mod readings;
 mod recurring;
 mod running;
 mod selectors;
-mod shown;
 mod state;
 mod totals;
 
@@ -41,30 +41,37 @@ use axum::routing::get;
 use axum::{Extension, Router};
 use tower_http::timeout::TimeoutLayer;
 
-pub use auth::Token;
+pub use auth::AccessToken;
+pub use config_view::ConfigView;
 pub use error::WebError;
 #[doc(hidden)]
 pub use events::dead_document;
 pub use heartbeat::Heartbeat;
-pub use metrics::{Recorder, measure};
-pub use shown::Shown;
-pub use state::{Admin, Source};
+pub use metrics::{MetricsRecorder, measure};
+pub use state::{AdminState, ServedOutbox};
+
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::{
+    AccessToken as Token, AdminListener as Listener, AdminState as Admin, ConfigView as Shown,
+    MetricsRecorder as Recorder, ServedOutbox as Source,
+};
 
 /// No answer takes longer, streams aside.
 const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 
 /// A listener that is bound and not serving yet.
-pub struct Listener {
+pub struct AdminListener {
     socket: tokio::net::TcpListener,
     address: SocketAddr,
-    admin: Arc<Admin>,
+    admin: Arc<AdminState>,
     request_bytes_max: usize,
     failed_logins_max: u32,
 }
 
-impl Listener {
+impl AdminListener {
     /// Binds `address`. Without a token only a loopback address is accepted.
-    pub async fn bind(address: SocketAddr, admin: Admin) -> Result<Self, WebError> {
+    pub async fn bind(address: SocketAddr, admin: AdminState) -> Result<Self, WebError> {
         if !address.ip().is_loopback() && admin.token.is_none() {
             return Err(WebError::Exposed { address });
         }
@@ -98,8 +105,8 @@ impl Listener {
     /// Serves until `shutdown` completes. Streams are cut then.
     pub async fn serve(self, shutdown: impl Future<Output = ()> + Send + 'static) -> Result<(), WebError> {
         let address = self.address;
-        let guard = auth::Guard::new(address, self.admin.token.clone(), self.failed_logins_max);
-        let history = Arc::new(history::History::default());
+        let guard = auth::AccessGuard::new(address, self.admin.token.clone(), self.failed_logins_max);
+        let history = Arc::new(history::ThroughputHistory::default());
         let sampling = history::sample(Arc::clone(&self.admin), Arc::clone(&history));
         let router = router(self.admin, Arc::new(guard), self.request_bytes_max).layer(Extension(history));
         let serving = axum::serve(self.socket, router.into_make_service_with_connect_info::<SocketAddr>());
@@ -110,7 +117,7 @@ impl Listener {
     }
 }
 
-fn router(admin: Arc<Admin>, guard: Arc<auth::Guard>, request_bytes_max: usize) -> Router {
+fn router(admin: Arc<AdminState>, guard: Arc<auth::AccessGuard>, request_bytes_max: usize) -> Router {
     let bounded = Router::new()
         .route("/metrics", get(metrics::show))
         .route("/ready", get(health::ready))

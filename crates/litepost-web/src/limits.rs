@@ -15,7 +15,7 @@ use axum::middleware::Next;
 use axum::response::Response;
 use tokio::time::Instant;
 
-use crate::error::Refusal;
+use crate::error::ApiError;
 
 /// The default of `admin.max_request_bytes`.
 pub(crate) const REQUEST_BYTES_MAX: usize = 1 << 20;
@@ -31,10 +31,10 @@ pub(crate) async fn limit_body(
     State(bytes_max): State<usize>,
     request: Request,
     next: Next,
-) -> Result<Response, Refusal> {
+) -> Result<Response, ApiError> {
     let too_large = || {
         let message = format!("the request body is larger than {bytes_max} bytes");
-        Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, message, "send less, or raise admin.max_request_bytes")
+        ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, message, "send less, or raise admin.max_request_bytes")
     };
     if request.body().size_hint().lower() > bytes_max as u64 {
         return Err(too_large());
@@ -43,7 +43,7 @@ pub(crate) async fn limit_body(
     match Bytes::from_request(Request::from_parts(parts.clone(), body), &()).await {
         Ok(bytes) => Ok(next.run(Request::from_parts(parts, Body::from(bytes))).await),
         Err(error) if error.status() == StatusCode::PAYLOAD_TOO_LARGE => Err(too_large()),
-        Err(_) => Err(Refusal::new(StatusCode::BAD_REQUEST, "the request body is incomplete", "send it again")),
+        Err(_) => Err(ApiError::new(StatusCode::BAD_REQUEST, "the request body is incomplete", "send it again")),
     }
 }
 
@@ -59,7 +59,7 @@ impl FailedLogins {
     }
 
     /// Counts one failure. Returns the refusal for an address that is over the limit.
-    pub(crate) fn record(&self, address: IpAddr, now: Instant) -> Option<Refusal> {
+    pub(crate) fn record(&self, address: IpAddr, now: Instant) -> Option<ApiError> {
         let mut window = self.window.lock().unwrap_or_else(PoisonError::into_inner);
         let (start, counts) = &mut *window;
         if counts.is_empty() || now.duration_since(*start) >= LOGIN_WINDOW {
@@ -76,7 +76,7 @@ impl FailedLogins {
                 tracing::warn!(client = %address, "too many failed logins to the admin listener");
             }
         }
-        Some(Refusal::new(
+        Some(ApiError::new(
             StatusCode::TOO_MANY_REQUESTS,
             format!(
                 "too many failed logins from this address; admin.max_failed_logins allows {} a minute",

@@ -16,15 +16,15 @@ use litepost_store::dead::DeadFilter;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::error::{Asked, Refusal};
-use crate::history::{History, INTERVAL_S};
-use crate::selectors::{Filter, with_warnings};
-use crate::state::Admin;
+use crate::error::{ApiError, QueryParams};
+use crate::history::{INTERVAL_S, ThroughputHistory};
+use crate::selectors::{ListFilter, with_warnings};
+use crate::state::AdminState;
 
 const LIMIT: u32 = 50;
 const LIMIT_MAX: u32 = 1_000;
 
-pub(crate) fn routes() -> Router<Arc<Admin>> {
+pub(crate) fn routes() -> Router<Arc<AdminState>> {
     Router::new()
         .route("/api/blocked", get(|admin, query| waiting(WaitReason::Blocked, admin, query)))
         .route("/api/scheduled", get(|admin, query| waiting(WaitReason::Scheduled, admin, query)))
@@ -52,19 +52,21 @@ pub(crate) struct WaitingQuery {
 impl WaitingQuery {
     pub(crate) async fn read(
         &self,
-        admin: &Admin,
+        admin: &AdminState,
         wait: WaitReason,
-    ) -> Result<ListPage<WaitingEvent, WaitingListPosition>, Refusal> {
+    ) -> Result<ListPage<WaitingEvent, WaitingListPosition>, ApiError> {
         let after = if self.cursor.is_empty() {
             Some(WaitingListPosition::default())
         } else {
             WaitingListPosition::parse(&self.cursor)
         };
         let after = after.ok_or_else(|| {
-            Refusal::new(StatusCode::BAD_REQUEST, "the cursor is not valid", "pass next_cursor of the previous page")
+            ApiError::new(StatusCode::BAD_REQUEST, "the cursor is not valid", "pass next_cursor of the previous page")
         })?;
-        if let Some(unknown) = Filter::Destination(self.destination.clone()).warnings(admin, self.file, 0).await.pop() {
-            return Err(Refusal::not_found(unknown));
+        if let Some(unknown) =
+            ListFilter::Destination(self.destination.clone()).warnings(admin, self.file, 0).await.pop()
+        {
+            return Err(ApiError::not_found(unknown));
         }
         let (destination, limit) = (given(&self.destination), self.limit.unwrap_or(LIMIT).clamp(1, LIMIT_MAX));
         admin
@@ -90,7 +92,7 @@ pub(crate) struct UnroutedQuery {
 }
 
 impl UnroutedQuery {
-    pub(crate) async fn read(&self, admin: &Admin) -> Result<ListPage<UnroutedListEntry, Seq>, Refusal> {
+    pub(crate) async fn read(&self, admin: &AdminState) -> Result<ListPage<UnroutedListEntry, Seq>, ApiError> {
         let (topic, after) = (given(&self.topic), Seq(self.after));
         let limit = self.limit.unwrap_or(LIMIT).clamp(1, LIMIT_MAX);
         admin.read(self.file, move |snapshot| browse::unrouted(snapshot, topic.as_deref(), after, limit)).await
@@ -99,16 +101,19 @@ impl UnroutedQuery {
 
 async fn waiting(
     wait: WaitReason,
-    State(admin): State<Arc<Admin>>,
-    Asked(query): Asked<WaitingQuery>,
-) -> Result<Json<Value>, Refusal> {
+    State(admin): State<Arc<AdminState>>,
+    QueryParams(query): QueryParams<WaitingQuery>,
+) -> Result<Json<Value>, ApiError> {
     let page = query.read(&admin, wait).await?;
     Ok(Json(json!({ "events": page.rows, "total": page.total, "next_cursor": page.next.map(|at| at.to_string()) })))
 }
 
-async fn unrouted(State(admin): State<Arc<Admin>>, Asked(query): Asked<UnroutedQuery>) -> Result<Json<Value>, Refusal> {
+async fn unrouted(
+    State(admin): State<Arc<AdminState>>,
+    QueryParams(query): QueryParams<UnroutedQuery>,
+) -> Result<Json<Value>, ApiError> {
     let page = query.read(&admin).await?;
-    let warnings = Filter::Topic(query.topic).warnings(&admin, query.file, page.rows.len()).await;
+    let warnings = ListFilter::Topic(query.topic).warnings(&admin, query.file, page.rows.len()).await;
     Ok(Json(with_warnings(json!({ "events": page.rows, "total": page.total, "next_after": page.next }), warnings)))
 }
 
@@ -120,13 +125,13 @@ struct GroupsQuery {
 }
 
 async fn dead_groups(
-    State(admin): State<Arc<Admin>>,
-    Asked(query): Asked<GroupsQuery>,
-) -> Result<Json<Value>, Refusal> {
+    State(admin): State<Arc<AdminState>>,
+    QueryParams(query): QueryParams<GroupsQuery>,
+) -> Result<Json<Value>, ApiError> {
     let filter = DeadFilter { destination: given(&query.destination), done: Some(false), ..DeadFilter::default() };
     let selection = DeadSelection { filter, same_error_as: None };
     let found = admin.read(query.file, move |snapshot| selection.groups(snapshot)).await?;
-    let warnings = Filter::Destination(query.destination).warnings(&admin, query.file, found.groups.len()).await;
+    let warnings = ListFilter::Destination(query.destination).warnings(&admin, query.file, found.groups.len()).await;
     Ok(Json(with_warnings(json!(found), warnings)))
 }
 
@@ -136,6 +141,9 @@ struct HistoryQuery {
     destination: Option<String>,
 }
 
-async fn history(Extension(history): Extension<Arc<History>>, Asked(query): Asked<HistoryQuery>) -> Json<Value> {
+async fn history(
+    Extension(history): Extension<Arc<ThroughputHistory>>,
+    QueryParams(query): QueryParams<HistoryQuery>,
+) -> Json<Value> {
     Json(json!({ "interval_seconds": INTERVAL_S, "points": history.points(query.destination.as_deref()) }))
 }

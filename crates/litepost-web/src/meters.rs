@@ -21,14 +21,14 @@ const CONVENTIONS: [(&str, &str); 2] = [
     ("messaging_client_operation_duration_seconds", "messaging.client.operation.duration"),
 ];
 
-/// A recorder and a meter.
-pub(crate) struct Both<R> {
+/// Sends each metric to a recorder and to an OpenTelemetry meter.
+pub(crate) struct TeeRecorder<R> {
     first: R,
     meter: Meter,
     descriptions: Mutex<HashMap<String, String>>,
 }
 
-impl<R> Both<R> {
+impl<R> TeeRecorder<R> {
     pub(crate) fn new(first: R, meter: Meter) -> Self {
         Self { first, meter, descriptions: Mutex::default() }
     }
@@ -60,7 +60,7 @@ fn attributes(key: &Key) -> Vec<KeyValue> {
     key.labels().map(|label| KeyValue::new(label.key().to_owned(), label.value().to_owned())).collect()
 }
 
-impl<R: Recorder> Recorder for Both<R> {
+impl<R: Recorder> Recorder for TeeRecorder<R> {
     fn describe_counter(&self, key: KeyName, unit: Option<Unit>, description: SharedString) {
         self.describe(&key, &description);
         self.first.describe_counter(key, unit, description);
@@ -80,14 +80,14 @@ impl<R: Recorder> Recorder for Both<R> {
         let (name, unit) = spelled(key.name());
         let theirs = self.meter.u64_counter(name).with_unit(unit).with_description(self.description(key)).build();
         let first = self.first.register_counter(key, metadata);
-        Counter::from_arc(Arc::new(Count { first, theirs, attributes: attributes(key), most: AtomicU64::new(0) }))
+        Counter::from_arc(Arc::new(TeeCounter { first, theirs, attributes: attributes(key), most: AtomicU64::new(0) }))
     }
 
     fn register_gauge(&self, key: &Key, metadata: &Metadata<'_>) -> Gauge {
         let (name, unit) = spelled(key.name());
         let theirs = self.meter.f64_gauge(name).with_unit(unit).with_description(self.description(key)).build();
         let first = self.first.register_gauge(key, metadata);
-        Gauge::from_arc(Arc::new(Level { first, theirs, attributes: attributes(key), now: Mutex::new(0.0) }))
+        Gauge::from_arc(Arc::new(TeeGauge { first, theirs, attributes: attributes(key), now: Mutex::new(0.0) }))
     }
 
     fn register_histogram(&self, key: &Key, metadata: &Metadata<'_>) -> Histogram {
@@ -95,11 +95,11 @@ impl<R: Recorder> Recorder for Both<R> {
         let theirs = self.meter.f64_histogram(name).with_unit(unit).with_description(self.description(key));
         let theirs = theirs.with_boundaries(BUCKETS_SECONDS.to_vec()).build();
         let first = self.first.register_histogram(key, metadata);
-        Histogram::from_arc(Arc::new(Spread { first, theirs, attributes: attributes(key) }))
+        Histogram::from_arc(Arc::new(TeeHistogram { first, theirs, attributes: attributes(key) }))
     }
 }
 
-struct Count {
+struct TeeCounter {
     first: Counter,
     theirs: opentelemetry::metrics::Counter<u64>,
     attributes: Vec<KeyValue>,
@@ -107,7 +107,7 @@ struct Count {
     most: AtomicU64,
 }
 
-impl CounterFn for Count {
+impl CounterFn for TeeCounter {
     fn increment(&self, value: u64) {
         self.first.increment(value);
         self.theirs.add(value, &self.attributes);
@@ -120,14 +120,14 @@ impl CounterFn for Count {
     }
 }
 
-struct Level {
+struct TeeGauge {
     first: Gauge,
     theirs: opentelemetry::metrics::Gauge<f64>,
     attributes: Vec<KeyValue>,
     now: Mutex<f64>,
 }
 
-impl Level {
+impl TeeGauge {
     fn change(&self, to: impl Fn(f64) -> f64) {
         let mut now = self.now.lock().unwrap_or_else(PoisonError::into_inner);
         *now = to(*now);
@@ -135,7 +135,7 @@ impl Level {
     }
 }
 
-impl GaugeFn for Level {
+impl GaugeFn for TeeGauge {
     fn increment(&self, value: f64) {
         self.first.increment(value);
         self.change(|now| now + value);
@@ -152,13 +152,13 @@ impl GaugeFn for Level {
     }
 }
 
-struct Spread {
+struct TeeHistogram {
     first: Histogram,
     theirs: opentelemetry::metrics::Histogram<f64>,
     attributes: Vec<KeyValue>,
 }
 
-impl HistogramFn for Spread {
+impl HistogramFn for TeeHistogram {
     fn record(&self, value: f64) {
         self.first.record(value);
         self.theirs.record(value, &self.attributes);

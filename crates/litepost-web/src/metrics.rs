@@ -20,12 +20,12 @@ use metrics::{Unit, counter, describe_counter, describe_gauge, gauge};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use opentelemetry::metrics::Meter;
 
-use crate::deliveries::Deliveries;
-use crate::meters::Both;
+use crate::config_view::ConfigView;
+use crate::deliveries::DeliveryStats;
+use crate::meters::TeeRecorder;
 use crate::readers;
-use crate::shown::Shown;
-use crate::state::{self, Admin, Looked};
-use crate::totals::{CONDITIONS, Total};
+use crate::state::{self, AdminState, OutboxStatus};
+use crate::totals::{CONDITIONS, DestinationTotal};
 
 /// How often what was counted is added up, so that memory stays small between scrapes.
 const UPKEEP_EVERY: Duration = Duration::from_secs(5);
@@ -37,21 +37,21 @@ const RECURRING_NEXT: &str = "litepost_recurring_next_timestamp_seconds";
 
 /// The process's recorder of metrics.
 #[derive(Clone)]
-pub struct Recorder(PrometheusHandle, Deliveries);
+pub struct MetricsRecorder(PrometheusHandle, DeliveryStats);
 
-impl Recorder {
+impl MetricsRecorder {
     /// Installs the recorder of this process. There can be one. With `beside` that meter gets the same figures.
     pub fn install(beside: Option<Meter>) -> Result<Self, String> {
         let builder = PrometheusBuilder::new()
             .set_buckets_for_metric(Matcher::Suffix("_seconds".into()), &meter::BUCKETS_SECONDS);
         let recorder = builder.map(PrometheusBuilder::build_recorder).map_err(|error| error.to_string())?;
         let handle = recorder.handle();
-        let deliveries = Deliveries::default();
+        let deliveries = DeliveryStats::default();
         let recorder = deliveries.around(recorder);
         match beside {
             None => metrics::set_global_recorder(recorder).map_err(|error| error.to_string())?,
             Some(meter) => {
-                metrics::set_global_recorder(Both::new(recorder, meter)).map_err(|error| error.to_string())?;
+                metrics::set_global_recorder(TeeRecorder::new(recorder, meter)).map_err(|error| error.to_string())?;
             }
         }
         meter::describe();
@@ -59,7 +59,7 @@ impl Recorder {
         Ok(Self(handle, deliveries))
     }
 
-    pub(crate) fn deliveries(&self) -> &Deliveries {
+    pub(crate) fn deliveries(&self) -> &DeliveryStats {
         &self.1
     }
 
@@ -73,9 +73,9 @@ impl Recorder {
     }
 }
 
-impl fmt::Debug for Recorder {
+impl fmt::Debug for MetricsRecorder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Recorder")
+        f.write_str("MetricsRecorder")
     }
 }
 
@@ -125,12 +125,12 @@ fn describe() {
 }
 
 /// Looks into the outbox files and sets what they say.
-pub async fn measure(shown: &Shown) {
+pub async fn measure(shown: &ConfigView) {
     set_recurring(shown).await;
     let pinned = pinned(shown).await;
-    let (mut totals, mut dead) = (BTreeMap::<String, Total>::new(), BTreeMap::new());
+    let (mut totals, mut dead) = (BTreeMap::<String, DestinationTotal>::new(), BTreeMap::new());
     let mut replicas = BTreeMap::<String, ReplicaProgress>::new();
-    for file in state::look_with_dead_letters(shown).await {
+    for file in state::statuses_with_dead_letters(shown).await {
         set_file(&file);
         for replica in &file.replicas {
             replicas.entry(replica.progress.destination.clone()).or_default().add(&replica.progress);
@@ -157,7 +157,7 @@ pub async fn measure(shown: &Shown) {
 }
 
 /// A gauge cannot be removed. So that of a schedule which a reload has removed or disabled becomes NaN, and raises no alert.
-async fn set_recurring(shown: &Shown) {
+async fn set_recurring(shown: &ConfigView) {
     static CONFIGURED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     let set = |name: String, seconds: f64| gauge!(RECURRING_NEXT, "recurring" => name).set(seconds);
     let mut names = BTreeSet::new();
@@ -178,14 +178,14 @@ async fn set_recurring(shown: &Shown) {
 }
 
 /// The file of each reader that stays.
-async fn pinned(shown: &Shown) -> Vec<PathBuf> {
+async fn pinned(shown: &ConfigView) -> Vec<PathBuf> {
     let files: Vec<PathBuf> =
         shown.sources().iter().filter_map(|source| Some(source.location().file()?.to_owned())).collect();
     let look = move || readers::long(&files, READERS_WATCHED).into_iter().map(|(path, _)| path).collect();
     tokio::task::spawn_blocking(look).await.unwrap_or_default()
 }
 
-pub(crate) async fn show(State(admin): State<Arc<Admin>>) -> impl IntoResponse {
+pub(crate) async fn show(State(admin): State<Arc<AdminState>>) -> impl IntoResponse {
     measure(&admin.shown).await;
     let is_current = |line: &&str| !(line.starts_with(RECURRING_NEXT) && line.ends_with(" NaN\n"));
     let text: String = admin.recorder.0.render().split_inclusive('\n').filter(is_current).collect();
@@ -197,7 +197,7 @@ fn dead_letters(destination: &str, reason: &str, count: i64) {
         .set(float(count));
 }
 
-fn set_file(file: &Looked) {
+fn set_file(file: &OutboxStatus) {
     let database = file.database.clone();
     let set = |name: &'static str, value: f64| gauge!(name, "database" => database.clone()).set(value);
     set("litepost_outbox_readable", f64::from(u8::from(file.error.is_none())));
@@ -224,7 +224,7 @@ fn set_replica(replica: &ReplicaProgress) {
     set("litepost_replica_expected_rows", unsigned(replica.rows_total));
 }
 
-fn set_destination(name: &str, total: &Total) {
+fn set_destination(name: &str, total: &DestinationTotal) {
     let set = |metric: &'static str, value: f64| gauge!(metric, "destination" => name.to_owned()).set(value);
     set("litepost_pending_events", float(total.pending));
     set("litepost_oldest_pending_age_seconds", float(total.oldest_age_ms) / 1_000.0);

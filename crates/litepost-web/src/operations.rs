@@ -10,12 +10,11 @@ use litepost_store::Cancellation;
 use litepost_store::operations::Operation;
 use serde_json::{Value, json};
 
-pub(crate) use self::request::{LIMIT_MAX, Request};
-use crate::error::Refusal;
+pub(crate) use self::request::{LIMIT_MAX, OperationRequest};
+use crate::error::ApiError;
 
-/// The type of a field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum FieldType {
     Text,
     Time,
     Number,
@@ -35,7 +34,7 @@ pub(crate) struct OperationRoute {
     /// Fields that may be there, beside those that all take.
     pub(crate) takes: &'static [&'static [&'static str]],
     /// Builds the operation from a body that [`OperationRoute::read`] has accepted.
-    pub(crate) parse: fn(&Request) -> Result<Operation, Refusal>,
+    pub(crate) parse: fn(&OperationRequest) -> Result<Operation, ApiError>,
 }
 
 /// Which dead letters.
@@ -195,41 +194,61 @@ pub(crate) const OPERATION_ROUTES: &[OperationRoute] = &[
 ];
 
 /// Every field: name, type, what it means.
-pub(crate) const FIELDS: &[(&str, Kind, &str)] = &[
-    ("file", Kind::Number, "Index of the outbox file in /api/status; default 0"),
-    ("actor", Kind::Text, "Name to record in the audit log; default: the Basic authentication user"),
-    ("reason", Kind::Text, "Reason to record in the audit log"),
-    ("dry_run", Kind::Flag, "Return what would be done, without changing anything"),
-    ("ids", Kind::Numbers, "Dead letter IDs"),
-    ("all", Kind::Flag, "Select all dead letters or pending events; required if nothing else is selected"),
-    ("destination", Kind::Text, "Full name, app.name"),
-    ("topic", Kind::Text, "Only this topic"),
-    ("key", Kind::Text, "Only this key"),
-    ("id", Kind::Text, "The id of a scheduled event"),
-    ("name", Kind::Text, "The name of a recurring event of this outbox, or app.name"),
-    ("dedup_key", Kind::Text, "With a topic: the deduplication key of a scheduled event"),
-    ("type", Kind::Text, "Only this type"),
-    ("dead_reason", Kind::Text, "Filter by reason: max_attempts, max_age, permanent, expired, malformed or skipped"),
-    ("error_code", Kind::Text, "Filter by the destination's error code"),
-    ("same_error_as", Kind::Number, "Only the group of this dead letter ID; see /api/dead/groups"),
-    ("since", Kind::Time, "Dead-lettered since this time: RFC 3339, an age such as 2h, or a Unix time"),
-    ("until", Kind::Time, "Dead-lettered before this time"),
-    ("limit", Kind::Number, "Maximum number of dead letters; default 1000, at most 10000"),
-    ("dead_id", Kind::Number, "Dead letter ID"),
-    ("payload", Kind::Text, "The new payload as text; unchanged by default"),
-    ("payload_base64", Kind::Text, "The new payload as bytes"),
-    ("headers", Kind::Object, "The new headers; unchanged by default"),
-    ("remove_headers", Kind::Flag, "Send no headers"),
-    ("in_order", Kind::Flag, "Replay it with the other dead letters of its key, before the key's held events"),
-    ("older_than_ms", Kind::Number, "Only events dead-lettered more than this many milliseconds ago"),
-    ("seqs", Kind::Numbers, "Positions of events"),
-    ("up_to", Kind::Number, "With a topic, a key or all: skip no event after this position. Fast-forward: stop here"),
-    ("seq", Kind::Number, "Rewind: the first event to be delivered again. Retry: only the key that this event blocks"),
-    ("time", Kind::Time, "Deliver again the events written since this time"),
-    ("reapply", Kind::Flag, "Also apply events that a SQL destination or Redis stream has already applied"),
-    ("in_place", Kind::Flag, "Also accept an outbox that is not detected as a copy, such as one restored in place"),
-    ("wait_ms", Kind::Number, "Milliseconds to wait for a relay to hand over its lanes; default 10000, at most 25000"),
-    ("force", Kind::Flag, "Take lanes that are not handed over in time; in-flight events may be delivered twice"),
+pub(crate) const FIELDS: &[(&str, FieldType, &str)] = &[
+    ("file", FieldType::Number, "Index of the outbox file in /api/status; default 0"),
+    ("actor", FieldType::Text, "Name to record in the audit log; default: the Basic authentication user"),
+    ("reason", FieldType::Text, "Reason to record in the audit log"),
+    ("dry_run", FieldType::Flag, "Return what would be done, without changing anything"),
+    ("ids", FieldType::Numbers, "Dead letter IDs"),
+    ("all", FieldType::Flag, "Select all dead letters or pending events; required if nothing else is selected"),
+    ("destination", FieldType::Text, "Full name, app.name"),
+    ("topic", FieldType::Text, "Only this topic"),
+    ("key", FieldType::Text, "Only this key"),
+    ("id", FieldType::Text, "The id of a scheduled event"),
+    ("name", FieldType::Text, "The name of a recurring event of this outbox, or app.name"),
+    ("dedup_key", FieldType::Text, "With a topic: the deduplication key of a scheduled event"),
+    ("type", FieldType::Text, "Only this type"),
+    (
+        "dead_reason",
+        FieldType::Text,
+        "Filter by reason: max_attempts, max_age, permanent, expired, malformed or skipped",
+    ),
+    ("error_code", FieldType::Text, "Filter by the destination's error code"),
+    ("same_error_as", FieldType::Number, "Only the group of this dead letter ID; see /api/dead/groups"),
+    ("since", FieldType::Time, "Dead-lettered since this time: RFC 3339, an age such as 2h, or a Unix time"),
+    ("until", FieldType::Time, "Dead-lettered before this time"),
+    ("limit", FieldType::Number, "Maximum number of dead letters; default 1000, at most 10000"),
+    ("dead_id", FieldType::Number, "Dead letter ID"),
+    ("payload", FieldType::Text, "The new payload as text; unchanged by default"),
+    ("payload_base64", FieldType::Text, "The new payload as bytes"),
+    ("headers", FieldType::Object, "The new headers; unchanged by default"),
+    ("remove_headers", FieldType::Flag, "Send no headers"),
+    ("in_order", FieldType::Flag, "Replay it with the other dead letters of its key, before the key's held events"),
+    ("older_than_ms", FieldType::Number, "Only events dead-lettered more than this many milliseconds ago"),
+    ("seqs", FieldType::Numbers, "Positions of events"),
+    (
+        "up_to",
+        FieldType::Number,
+        "With a topic, a key or all: skip no event after this position. Fast-forward: stop here",
+    ),
+    (
+        "seq",
+        FieldType::Number,
+        "Rewind: the first event to be delivered again. Retry: only the key that this event blocks",
+    ),
+    ("time", FieldType::Time, "Deliver again the events written since this time"),
+    ("reapply", FieldType::Flag, "Also apply events that a SQL destination or Redis stream has already applied"),
+    (
+        "in_place",
+        FieldType::Flag,
+        "Also accept an outbox that is not detected as a copy, such as one restored in place",
+    ),
+    (
+        "wait_ms",
+        FieldType::Number,
+        "Milliseconds to wait for a relay to hand over its lanes; default 10000, at most 25000",
+    ),
+    ("force", FieldType::Flag, "Take lanes that are not handed over in time; in-flight events may be delivered twice"),
 ];
 
 impl OperationRoute {
@@ -243,8 +262,8 @@ impl OperationRoute {
     }
 
     /// Reads a body.
-    pub(crate) fn read(&self, body: Value) -> Result<Request, Refusal> {
-        let wrong = |message: String| Refusal::new(StatusCode::BAD_REQUEST, message, "see /api/openapi.json");
+    pub(crate) fn read(&self, body: Value) -> Result<OperationRequest, ApiError> {
+        let wrong = |message: String| ApiError::new(StatusCode::BAD_REQUEST, message, "see /api/openapi.json");
         let Value::Object(fields) = &body else { return Err(wrong("the body is not a JSON object".into())) };
         if let Some(unknown) = fields.keys().find(|name| self.fields().all(|known| known != name.as_str())) {
             return Err(wrong(format!("{} takes no field {unknown:?}", self.name)));
@@ -266,7 +285,7 @@ impl OperationRoute {
     }
 }
 
-impl Kind {
+impl FieldType {
     pub(crate) fn of(field: &str) -> Option<Self> {
         FIELDS.iter().find(|(name, ..)| *name == field).map(|(_, kind, _)| *kind)
     }
@@ -294,12 +313,12 @@ mod tests {
         for route in OPERATION_ROUTES {
             let mut body = serde_json::Map::new();
             for field in route.fields() {
-                let value = match Kind::of(field).unwrap() {
-                    Kind::Text => json!("x"),
-                    Kind::Number | Kind::Time => json!(1),
-                    Kind::Numbers => json!([1]),
-                    Kind::Flag => json!(true),
-                    Kind::Object => json!({}),
+                let value = match FieldType::of(field).unwrap() {
+                    FieldType::Text => json!("x"),
+                    FieldType::Number | FieldType::Time => json!(1),
+                    FieldType::Numbers => json!([1]),
+                    FieldType::Flag => json!(true),
+                    FieldType::Object => json!({}),
                 };
                 body.insert(field.to_owned(), value);
             }
@@ -351,7 +370,10 @@ mod tests {
         assert_eq!(offered.len(), OPERATION_ROUTES.len());
         for (name, is_variant) in offered {
             let parse = OperationRoute::named(name).unwrap().parse;
-            assert!(is_variant(&parse(&Request { seq: Some(1), ..Request::default() }).unwrap()), "{name}");
+            assert!(
+                is_variant(&parse(&OperationRequest { seq: Some(1), ..OperationRequest::default() }).unwrap()),
+                "{name}"
+            );
         }
     }
 

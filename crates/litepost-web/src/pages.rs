@@ -34,8 +34,8 @@ use litepost_store::text::size;
 use maud::{DOCTYPE, Markup, html};
 
 use crate::auth::csrf;
-use crate::error::Refusal;
-use crate::state::Admin;
+use crate::error::ApiError;
+use crate::state::AdminState;
 
 const STYLE: &str = include_str!("assets/style.css");
 const SCRIPT: &str = include_str!("assets/app.js");
@@ -55,7 +55,7 @@ const PAGES: [(&str, &str); 9] = [
     ("/config", "Configuration"),
 ];
 
-pub(crate) fn routes() -> Router<Arc<Admin>> {
+pub(crate) fn routes() -> Router<Arc<AdminState>> {
     Router::new()
         .route("/", get(overview::overview))
         .route("/unrouted", get(unrouted::unrouted))
@@ -76,16 +76,15 @@ fn asset(kind: &'static str, text: &'static str) -> ([(HeaderName, &'static str)
     ([(header::CONTENT_TYPE, kind)], text)
 }
 
-/// A page that could not be made, as a page.
-pub(crate) struct Trouble(Refusal);
+pub(crate) struct ErrorPage(ApiError);
 
-impl From<Refusal> for Trouble {
-    fn from(refusal: Refusal) -> Self {
+impl From<ApiError> for ErrorPage {
+    fn from(refusal: ApiError) -> Self {
         Self(refusal)
     }
 }
 
-impl IntoResponse for Trouble {
+impl IntoResponse for ErrorPage {
     fn into_response(self) -> axum::response::Response {
         let found = self.0.status != axum::http::StatusCode::NOT_FOUND;
         let title = if found { "Request failed" } else { "Not found" };
@@ -130,7 +129,7 @@ pub(crate) fn page(path: &str, title: &str, body: &Markup) -> Markup {
     }
 }
 
-async fn leases(State(admin): State<Arc<Admin>>) -> Markup {
+async fn leases(State(admin): State<Arc<AdminState>>) -> Markup {
     let files = admin.look().await;
     let now = wall().0;
     page(
@@ -160,7 +159,7 @@ async fn leases(State(admin): State<Arc<Admin>>) -> Markup {
     )
 }
 
-async fn config(State(admin): State<Arc<Admin>>) -> Markup {
+async fn config(State(admin): State<Arc<AdminState>>) -> Markup {
     page(
         "/config",
         "Configuration",
@@ -172,7 +171,7 @@ async fn config(State(admin): State<Arc<Admin>>) -> Markup {
 }
 
 /// Which file, when there are several.
-fn files(admin: &Admin, chosen: usize) -> Markup {
+fn files(admin: &AdminState, chosen: usize) -> Markup {
     let sources = admin.shown.sources();
     html! {
         @if sources.len() > 1 {
@@ -186,7 +185,7 @@ fn files(admin: &Admin, chosen: usize) -> Markup {
 }
 
 /// A choice among the destinations of one file.
-fn destinations(admin: &Admin, file: usize, chosen: &str) -> Markup {
+fn destinations(admin: &AdminState, file: usize, chosen: &str) -> Markup {
     let sources = admin.shown.sources();
     let mut names: Vec<&str> =
         sources.get(file).iter().flat_map(|source| &source.destinations).map(|name| &**name).collect();

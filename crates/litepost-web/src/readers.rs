@@ -14,14 +14,18 @@ use std::time::Duration;
 
 use litepost::platform::{FileId, file_id};
 
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::ReaderProcess as Reader;
+
 /// Looks while watching.
 const LOOKS: u32 = 20;
 /// The bytes of the readers' locks.
 const READ_LOCKS: std::ops::RangeInclusive<u64> = 123..=127;
 
-/// A process that reads.
+/// A process that reads the database.
 #[derive(Clone, Debug)]
-pub struct Reader {
+pub struct ReaderProcess {
     /// Its number.
     pub pid: u32,
     /// Its command, when it may be known.
@@ -30,7 +34,7 @@ pub struct Reader {
 
 /// The readers that were there at every look within `watch`.
 #[must_use]
-pub fn long(files: &[PathBuf], watch: Duration) -> Vec<(PathBuf, Reader)> {
+pub fn long(files: &[PathBuf], watch: Duration) -> Vec<(PathBuf, ReaderProcess)> {
     let shms: Vec<(usize, FileId)> = files
         .iter()
         .enumerate()
@@ -39,7 +43,7 @@ pub fn long(files: &[PathBuf], watch: Duration) -> Vec<(PathBuf, Reader)> {
     if shms.is_empty() {
         return Vec::new();
     }
-    let (mut always, closed) = first_look(&shms);
+    let (mut always, closed) = scan_processes(&shms);
     for _ in 1..LOOKS {
         if always.is_empty() {
             return Vec::new();
@@ -51,11 +55,11 @@ pub fn long(files: &[PathBuf], watch: Duration) -> Vec<(PathBuf, Reader)> {
         });
     }
     let name = |pid: u32| std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default().trim().to_owned();
-    always.into_iter().map(|(at, pid)| (files[at].clone(), Reader { pid, name: name(pid) })).collect()
+    always.into_iter().map(|(at, pid)| (files[at].clone(), ReaderProcess { pid, name: name(pid) })).collect()
 }
 
 /// Who reads which file now, and the processes that may not be looked into.
-fn first_look(shms: &[(usize, FileId)]) -> (BTreeSet<(usize, u32)>, BTreeSet<u32>) {
+fn scan_processes(shms: &[(usize, FileId)]) -> (BTreeSet<(usize, u32)>, BTreeSet<u32>) {
     let (mut found, mut closed) = (BTreeSet::new(), BTreeSet::new());
     let Ok(processes) = std::fs::read_dir("/proc") else { return (found, closed) };
     for pid in processes.flatten().filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok()) {

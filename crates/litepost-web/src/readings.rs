@@ -16,11 +16,10 @@ use litepost_store::dead::DeadCount;
 use litepost_store::status::RecordedStatus;
 use litepost_store::{Snapshot, StoreError};
 
-use crate::state::Source;
+use crate::state::ServedOutbox;
 
-/// What was read from one outbox.
 #[derive(Debug)]
-pub(crate) struct Reading {
+pub(crate) struct OutboxReading {
     pub(crate) recorded: RecordedStatus,
     pub(crate) set_aside: AsideSummary,
     pub(crate) replicas: Vec<replica::ReplicaSummary>,
@@ -28,8 +27,8 @@ pub(crate) struct Reading {
     pub(crate) dead: Option<Vec<DeadCount>>,
 }
 
-impl Reading {
-    fn of(source: &Source, with_dead: bool) -> Result<Self, StoreError> {
+impl OutboxReading {
+    fn of(source: &ServedOutbox, with_dead: bool) -> Result<Self, StoreError> {
         let read = |snapshot: &dyn Snapshot| {
             let mut recorded = RecordedStatus::read(snapshot, wall())?;
             for routing in source.routing.iter() {
@@ -50,15 +49,15 @@ impl Reading {
 }
 
 #[derive(Debug)]
-struct Entry {
+struct CachedReading {
     stamps: FileStamps,
     /// The configuration that it was read for.
-    source: Source,
-    reading: Reading,
+    source: ServedOutbox,
+    reading: OutboxReading,
 }
 
-impl Entry {
-    fn serves(&self, source: &Source, with_dead: bool, now: Millis) -> bool {
+impl CachedReading {
+    fn serves(&self, source: &ServedOutbox, with_dead: bool, now: Millis) -> bool {
         let (old, new) = (&self.source.routing, &source.routing);
         old.iter().map(|to| (&to.destination, &to.topics)).eq(new.iter().map(|to| (&to.destination, &to.topics)))
             && (self.reading.dead.is_some() || !with_dead)
@@ -68,25 +67,25 @@ impl Entry {
 
 /// By the index of the file.
 #[derive(Debug, Default)]
-pub(crate) struct Readings(Mutex<Vec<Arc<Mutex<Option<Entry>>>>>);
+pub(crate) struct ReadingCache(Mutex<Vec<Arc<Mutex<Option<CachedReading>>>>>);
 
-impl Readings {
+impl ReadingCache {
     /// Calls `show` with a current reading of `source`, which has this `index`. Blocks.
     pub(crate) fn with<T>(
         &self,
         index: usize,
-        source: &Source,
+        source: &ServedOutbox,
         with_dead: bool,
-        show: impl FnOnce(&Reading) -> T,
+        show: impl FnOnce(&OutboxReading) -> T,
     ) -> Result<T, StoreError> {
         let location = source.location();
-        let Some(path) = location.file() else { return Ok(show(&Reading::of(source, with_dead)?)) };
+        let Some(path) = location.file() else { return Ok(show(&OutboxReading::of(source, with_dead)?)) };
         let slot = self.slot(index);
         let (mut slot, now) = (lock(&slot), wall());
         let Some(stamps) = FileStamps::settled(path, now) else {
             *slot = None;
             drop(slot);
-            return Ok(show(&Reading::of(source, with_dead)?));
+            return Ok(show(&OutboxReading::of(source, with_dead)?));
         };
         let entry = match slot.take().filter(|entry| entry.stamps == stamps && entry.serves(source, with_dead, now)) {
             Some(mut entry) => {
@@ -95,12 +94,12 @@ impl Readings {
                 entry.reading.recorded.set_free_disk_bytes(free);
                 entry
             }
-            None => Entry { stamps, source: source.clone(), reading: Reading::of(source, with_dead)? },
+            None => CachedReading { stamps, source: source.clone(), reading: OutboxReading::of(source, with_dead)? },
         };
         Ok(show(&slot.insert(entry).reading))
     }
 
-    fn slot(&self, index: usize) -> Arc<Mutex<Option<Entry>>> {
+    fn slot(&self, index: usize) -> Arc<Mutex<Option<CachedReading>>> {
         let mut slots = lock(&self.0);
         if slots.len() <= index {
             slots.resize_with(index + 1, Arc::default);

@@ -10,12 +10,12 @@ use litepost_store::clock::wall;
 use litepost_store::operations::RecurringOccurrence;
 use serde_json::{Value, json};
 
-use crate::error::Refusal;
-use crate::shown::Shown;
-use crate::state::Admin;
+use crate::config_view::ConfigView;
+use crate::error::ApiError;
+use crate::state::AdminState;
 
 /// The recurring events of one outbox, in the order of the configuration. An outbox without any is not opened.
-pub(crate) async fn outlooks(shown: &Shown, file: usize) -> Result<Vec<RecurringStatus>, Refusal> {
+pub(crate) async fn outlooks(shown: &ConfigView, file: usize) -> Result<Vec<RecurringStatus>, ApiError> {
     let details = shown.details(file);
     if details.recurring.is_empty() {
         return Ok(Vec::new());
@@ -27,7 +27,7 @@ pub(crate) async fn outlooks(shown: &Shown, file: usize) -> Result<Vec<Recurring
 }
 
 /// `GET /api/recurring`.
-pub(crate) async fn list(State(admin): State<Arc<Admin>>) -> Result<Json<Value>, Refusal> {
+pub(crate) async fn list(State(admin): State<Arc<AdminState>>) -> Result<Json<Value>, ApiError> {
     let mut rows = Vec::new();
     for file in 0..admin.shown.sources().len() {
         rows.extend(outlooks(&admin.shown, file).await?);
@@ -37,10 +37,10 @@ pub(crate) async fn list(State(admin): State<Arc<Admin>>) -> Result<Json<Value>,
 
 /// An extra occurrence, and the index of its outbox. `name` is either `app.name`, or a name in the outbox `file`.
 pub(crate) fn extra_occurrence(
-    shown: &Shown,
+    shown: &ConfigView,
     file: usize,
     name: &str,
-) -> Result<(usize, RecurringOccurrence), Refusal> {
+) -> Result<(usize, RecurringOccurrence), ApiError> {
     let find = |at: usize| {
         let details = shown.details(at);
         let found =
@@ -49,12 +49,12 @@ pub(crate) fn extra_occurrence(
     };
     match (0..shown.sources().len()).find_map(find) {
         Some((at, Some(occurrence))) => Ok((at, occurrence)),
-        Some((_, None)) => Err(Refusal::new(
+        Some((_, None)) => Err(ApiError::new(
             StatusCode::CONFLICT,
             format!("the recurring event {name} is disabled"),
             "set `enabled`, and reload the relay",
         )),
-        None => Err(Refusal::new(
+        None => Err(ApiError::new(
             StatusCode::NOT_FOUND,
             format!("outbox {file} has no recurring event {name:?}"),
             "write APP.NAME; /api/recurring lists them",

@@ -13,14 +13,14 @@ use litepost_store::operations::DeliveryHistory;
 use litepost_store::status::DestinationStatus;
 use serde_json::{Value, json};
 
-use crate::shown::Shown;
-use crate::state::Admin;
+use crate::config_view::ConfigView;
+use crate::state::AdminState;
 
 /// The calls at one moment, longest first, each with the index of its outbox.
 pub(crate) struct RunningCalls(Vec<(usize, RunningCall)>);
 
 impl RunningCalls {
-    pub(crate) fn now(shown: &Shown) -> Self {
+    pub(crate) fn now(shown: &ConfigView) -> Self {
         let files: HashMap<String, usize> = shown.sources().iter().map(|source| source.store().id()).zip(0..).collect();
         Self(running_calls().into_iter().filter_map(|call| Some((*files.get(&*call.outbox)?, call))).collect())
     }
@@ -51,7 +51,7 @@ pub(crate) fn other_relays(destination: &DestinationStatus) -> BTreeSet<String> 
 }
 
 /// `GET /api/running`.
-pub(crate) async fn list(State(admin): State<Arc<Admin>>) -> Json<Value> {
+pub(crate) async fn list(State(admin): State<Arc<AdminState>>) -> Json<Value> {
     let row = |(file, RunningCall { outbox, destination, event, others, attempt, started, .. }): (
         usize,
         RunningCall,

@@ -7,20 +7,20 @@ use litepost_store::operations::{CommandSelector, OperationScope};
 use litepost_store::{Store, StoreError};
 use serde_json::Value;
 
-use crate::state::{Admin, Source};
+use crate::state::{AdminState, ServedOutbox};
 
-/// What a list was filtered by. Empty texts are absent.
-pub(crate) enum Filter {
+/// Empty values count as absent.
+pub(crate) enum ListFilter {
     Events { pattern: String, key: String },
     Topic(String),
     Destination(String),
     Dead(Box<DeadFilter>),
 }
 
-impl Filter {
+impl ListFilter {
     /// The warnings for a list of `rows` rows. Only an empty list is checked, because the check may scan a table.
-    pub(crate) async fn warnings(self, admin: &Admin, file: usize, rows: usize) -> Vec<String> {
-        let Some(store) = admin.shown.sources().get(file).filter(|_| rows == 0).map(Source::store) else {
+    pub(crate) async fn warnings(self, admin: &AdminState, file: usize, rows: usize) -> Vec<String> {
+        let Some(store) = admin.shown.sources().get(file).filter(|_| rows == 0).map(ServedOutbox::store) else {
             return Vec::new();
         };
         tokio::task::spawn_blocking(move || self.check(&*store)).await.unwrap_or_default()

@@ -19,15 +19,15 @@ use litepost_store::status::{DestinationStatus, FileStatus, ProcessLivenessCache
 use litepost_store::{Snapshot, Store, StoreError};
 use serde::Serialize;
 
-use crate::auth::Token;
-use crate::error::Refusal;
-use crate::metrics::Recorder;
-use crate::readings::Reading;
-use crate::shown::{OutboxDetails, Shown};
+use crate::auth::AccessToken;
+use crate::config_view::{ConfigView, OutboxDetails};
+use crate::error::ApiError;
+use crate::metrics::MetricsRecorder;
+use crate::readings::OutboxReading;
 
 /// One outbox file.
 #[derive(Clone, Debug)]
-pub struct Source {
+pub struct ServedOutbox {
     /// The database.
     pub path: PathBuf,
     /// The destinations that this relay delivers to.
@@ -38,7 +38,7 @@ pub struct Source {
     pub freshness_ms: Arc<[(Arc<str>, i64)]>,
 }
 
-impl Source {
+impl ServedOutbox {
     /// Converts the released field `path`, which may name an outbox in PostgreSQL.
     pub(crate) fn location(&self) -> stores::OutboxLocation {
         stores::OutboxLocation::of(&self.path)
@@ -56,22 +56,22 @@ impl Source {
 
 /// What the listener serves.
 #[derive(Debug)]
-pub struct Admin {
+pub struct AdminState {
     /// The outbox files, and the configuration as text.
-    pub shown: Shown,
+    pub shown: ConfigView,
     /// Asked for with every request when there is one.
-    pub token: Option<Token>,
+    pub token: Option<AccessToken>,
     /// `/ready` fails when a destination's oldest event has waited longer, milliseconds; some say a time of their own.
     pub freshness_ms: i64,
     /// The program's version.
     pub version: String,
     /// Where the relay's own counters are.
-    pub recorder: Recorder,
+    pub recorder: MetricsRecorder,
 }
 
 /// One replica of a file.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct Replica {
+pub(crate) struct ReplicaStatus {
     #[serde(flatten)]
     pub(crate) progress: ReplicaProgress,
     /// Whether a cutover has ended it; absent otherwise.
@@ -86,7 +86,7 @@ pub(crate) struct Replica {
 
 /// The status of one file, or why there is none.
 #[derive(Clone, Debug, Default, Serialize)]
-pub(crate) struct Looked {
+pub(crate) struct OutboxStatus {
     pub(crate) database: String,
     #[serde(flatten)]
     pub(crate) status: Option<FileStatus>,
@@ -97,7 +97,7 @@ pub(crate) struct Looked {
     pub(crate) set_aside: Option<AsideSummary>,
     /// The progress of this relay's replicas; absent when there are none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) replicas: Vec<Replica>,
+    pub(crate) replicas: Vec<ReplicaStatus>,
     /// Bytes of the -wal file.
     pub(crate) wal_bytes: u64,
     /// Bytes of the database file.
@@ -114,14 +114,14 @@ pub(crate) struct Looked {
     pub(crate) replicated_by: Vec<String>,
     #[serde(skip)]
     pub(crate) details: Arc<OutboxDetails>,
-    /// Only from [`look_with_dead_letters`].
+    /// Only from [`statuses_with_dead_letters`].
     #[serde(skip)]
     pub(crate) dead: Vec<DeadCount>,
 }
 
-impl Looked {
+impl OutboxStatus {
     /// Takes what `reading` says of this relay's destinations, as of now.
-    fn add(&mut self, source: &Source, reading: &Reading, holders: &ProcessLivenessCache) {
+    fn add(&mut self, source: &ServedOutbox, reading: &OutboxReading, holders: &ProcessLivenessCache) {
         let (now, is_ours) = (wall(), |name: &str| source.destinations.iter().any(|ours| **ours == *name));
         let status = self.status.insert(reading.recorded.status(now, holders));
         status.destinations.retain(|found| is_ours(&found.destination));
@@ -134,7 +134,12 @@ impl Looked {
                 progress.lag_ms += now.since(reading.recorded.read_at());
             }
             let source = summary.member.as_ref().map(|member| member.tag.name.clone());
-            self.replicas.push(Replica { phase: summary.phase(), cut_over: summary.is_cut_over, source, progress });
+            self.replicas.push(ReplicaStatus {
+                phase: summary.phase(),
+                cut_over: summary.is_cut_over,
+                source,
+                progress,
+            });
         }
     }
 
@@ -163,18 +168,20 @@ impl Looked {
     }
 }
 
-impl Admin {
+impl AdminState {
     /// Looks at every file. One that cannot be read stops no other.
-    pub(crate) async fn look(&self) -> Vec<Looked> {
-        look_where(&self.shown, |_| true, false).await
+    pub(crate) async fn look(&self) -> Vec<OutboxStatus> {
+        statuses_where(&self.shown, |_| true, false).await
     }
 
     /// The status of the file at `index`, if there is one.
-    pub(crate) async fn file_status(&self, index: usize) -> Option<Looked> {
+    pub(crate) async fn file_status(&self, index: usize) -> Option<OutboxStatus> {
         let (source, shown) = (self.shown.sources().get(index)?.clone(), self.shown.clone());
-        tokio::task::spawn_blocking(move || looked(&shown, index, &source, false, &ProcessLivenessCache::default()))
-            .await
-            .ok()
+        tokio::task::spawn_blocking(move || {
+            read_status(&shown, index, &source, false, &ProcessLivenessCache::default())
+        })
+        .await
+        .ok()
     }
 
     /// Runs `work` in one snapshot of the file at `index`.
@@ -182,56 +189,62 @@ impl Admin {
         &self,
         index: usize,
         work: impl FnOnce(&dyn Snapshot) -> Result<T, StoreError> + Send + 'static,
-    ) -> Result<T, Refusal> {
+    ) -> Result<T, ApiError> {
         read(&self.shown, index, work).await
     }
 }
 
-/// As [`Admin::look`], for periodic checks: it wakes no database.
-pub(crate) async fn look(shown: &Shown) -> Vec<Looked> {
-    look_where(shown, |source| !source.is_asleep(), false).await
+/// As [`AdminState::look`], for periodic checks: it wakes no database.
+pub(crate) async fn look(shown: &ConfigView) -> Vec<OutboxStatus> {
+    statuses_where(shown, |source| !source.is_asleep(), false).await
 }
 
 /// As [`look`], and counts the dead letters by reason.
-pub(crate) async fn look_with_dead_letters(shown: &Shown) -> Vec<Looked> {
-    look_where(shown, |source| !source.is_asleep(), true).await
+pub(crate) async fn statuses_with_dead_letters(shown: &ConfigView) -> Vec<OutboxStatus> {
+    statuses_where(shown, |source| !source.is_asleep(), true).await
 }
 
-async fn look_where(shown: &Shown, wanted: fn(&Source) -> bool, with_dead: bool) -> Vec<Looked> {
+async fn statuses_where(shown: &ConfigView, wanted: fn(&ServedOutbox) -> bool, with_dead: bool) -> Vec<OutboxStatus> {
     let (sources, shown) = (shown.sources(), shown.clone());
     let look = move || {
         let (wanted, holders) =
             (sources.iter().enumerate().filter(|(_, source)| wanted(source)), ProcessLivenessCache::default());
-        wanted.map(|(index, source)| looked(&shown, index, source, with_dead, &holders)).collect()
+        wanted.map(|(index, source)| read_status(&shown, index, source, with_dead, &holders)).collect()
     };
     tokio::task::spawn_blocking(look).await.unwrap_or_default()
 }
 
-/// As [`Admin::read`].
+/// As [`AdminState::read`].
 pub(crate) async fn read<T: Send + 'static>(
-    shown: &Shown,
+    shown: &ConfigView,
     index: usize,
     work: impl FnOnce(&dyn Snapshot) -> Result<T, StoreError> + Send + 'static,
-) -> Result<T, Refusal> {
+) -> Result<T, ApiError> {
     let sources = shown.sources();
     let Some(source) = sources.get(index) else {
-        return Err(Refusal::not_found(format!("there is no outbox file {index}")));
+        return Err(ApiError::not_found(format!("there is no outbox file {index}")));
     };
     let store = source.store();
     match tokio::task::spawn_blocking(move || store.read(work)).await {
         Ok(done) => Ok(done?),
-        Err(error) => Err(Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string(), "report this as a bug")),
+        Err(error) => Err(ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string(), "report this as a bug")),
     }
 }
 
-fn looked(shown: &Shown, index: usize, source: &Source, with_dead: bool, holders: &ProcessLivenessCache) -> Looked {
+fn read_status(
+    shown: &ConfigView,
+    index: usize,
+    source: &ServedOutbox,
+    with_dead: bool,
+    holders: &ProcessLivenessCache,
+) -> OutboxStatus {
     let replicas = source.routing.iter().filter(|routing| routing.topics.is_internal());
-    let mut looked = Looked {
+    let mut looked = OutboxStatus {
         database: source.path.display().to_string(),
         freshness_ms: Arc::clone(&source.freshness_ms),
         replicated_by: replicas.map(|routing| routing.destination.clone()).collect(),
         details: shown.details(index),
-        ..Looked::default()
+        ..OutboxStatus::default()
     };
     // A file that is not delivered from any more is nobody's trouble.
     if !source.destinations.is_empty() {

@@ -7,7 +7,7 @@ use litepost_store::status::{DestinationCondition, DestinationStatus};
 
 /// A destination in all its files.
 #[derive(Default)]
-pub(crate) struct Total {
+pub(crate) struct DestinationTotal {
     pub(crate) pending: i64,
     pub(crate) oldest_age_ms: i64,
     pub(crate) blocked_keys: i64,
@@ -33,7 +33,7 @@ pub(crate) const CONDITIONS: [(DestinationCondition, &str); 7] = [
     (DestinationCondition::Stopped, "stopped"),
 ];
 
-impl Total {
+impl DestinationTotal {
     pub(crate) fn add(&mut self, found: &DestinationStatus) {
         self.pending += found.pending;
         self.oldest_age_ms = self.oldest_age_ms.max(found.oldest_age_ms.unwrap_or(0));

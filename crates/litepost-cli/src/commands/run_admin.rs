@@ -14,7 +14,7 @@ use litepost::locate::DestinationFilter;
 use litepost_relay::config::{Config, parse_duration};
 use litepost_relay::relay::{DestinationConfig, RelayConfig, SourceConfig};
 use litepost_store::health::DEFAULT_FRESHNESS_MS;
-use litepost_web::{Heartbeat, Listener, Recorder, Shown, Source, Token, WebError};
+use litepost_web::{AccessToken, AdminListener, ConfigView, Heartbeat, MetricsRecorder, ServedOutbox, WebError};
 use opentelemetry::metrics::Meter;
 use tokio::task::JoinHandle;
 
@@ -63,7 +63,7 @@ impl Listening {
 /// The part of [`Listening`] that follows a reload.
 #[derive(Clone)]
 pub(crate) struct Monitoring {
-    shown: Shown,
+    shown: ConfigView,
     heartbeat: Heartbeat,
 }
 
@@ -98,7 +98,7 @@ pub(crate) async fn start(
             "add --admin ADDRESS, or [admin] listen",
         ));
     }
-    let shown = Shown::new(sources(relay, config), &config.masked());
+    let shown = ConfigView::new(sources(relay, config), &config.masked());
     shown.set_attempt_limits(relay);
     shown.set_details(relay);
     let monitoring =
@@ -108,7 +108,7 @@ pub(crate) async fn start(
         return Ok(Listening { tasks: Vec::new(), monitoring });
     }
     let collected = meter.is_some();
-    let recorder = Recorder::install(meter)
+    let recorder = MetricsRecorder::install(meter)
         .map_err(|error| Failure::unexpected(format!("metrics cannot be recorded: {error}"), "report this as a bug"))?;
     let mut tasks = vec![tokio::spawn(recorder.clone().upkeep())];
     if collected {
@@ -120,7 +120,7 @@ pub(crate) async fn start(
     Ok(Listening { tasks, monitoring })
 }
 
-async fn measure(shown: Shown) {
+async fn measure(shown: ConfigView) {
     let mut every = tokio::time::interval(MEASURE_EVERY);
     loop {
         every.tick().await;
@@ -132,17 +132,17 @@ async fn listen(
     address: SocketAddr,
     asked: &Admin,
     config: &Config,
-    shown: Shown,
-    recorder: Recorder,
+    shown: ConfigView,
+    recorder: MetricsRecorder,
 ) -> Result<JoinHandle<()>, Failure> {
-    let admin = litepost_web::Admin {
+    let admin = litepost_web::AdminState {
         shown,
         token: token(asked.token_file.as_deref(), config)?,
         freshness_ms: asked.freshness_ms(config),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         recorder,
     };
-    let mut listener = Listener::bind(address, admin).await?;
+    let mut listener = AdminListener::bind(address, admin).await?;
     if let Some(bytes) = config.admin.max_request_bytes {
         listener = listener.max_request_bytes(bytes);
     }
@@ -158,12 +158,12 @@ async fn listen(
 }
 
 /// The outbox files of a configuration, as they are shown.
-pub(crate) fn sources(relay: &RelayConfig, config: &Config) -> Vec<Source> {
+pub(crate) fn sources(relay: &RelayConfig, config: &Config) -> Vec<ServedOutbox> {
     let files: HashMap<_, _> = config.files().into_iter().map(|file| (file.path, file.routes)).collect();
     let source = |source: &SourceConfig| {
         let routes = files.get(&source.path).into_iter().flatten();
         let own = routes.filter_map(|(to, policy)| Some((Arc::from(&*to.name), policy.freshness_ms?)));
-        Source {
+        ServedOutbox {
             path: source.path.clone(),
             destinations: source.destinations.iter().map(|destination| destination.name.clone()).collect(),
             routing: source.destinations.iter().map(routing).collect(),
@@ -182,7 +182,7 @@ fn routing(destination: &DestinationConfig) -> DestinationFilter {
     }
 }
 
-fn token(file: Option<&Path>, config: &Config) -> Result<Option<Token>, Failure> {
+fn token(file: Option<&Path>, config: &Config) -> Result<Option<AccessToken>, Failure> {
     let text = if let Some(path) = file {
         Some(std::fs::read_to_string(path).map_err(|error| {
             Failure::user(format!("{}: {error}", path.display()), "name a file that holds the token")
@@ -191,8 +191,10 @@ fn token(file: Option<&Path>, config: &Config) -> Result<Option<Token>, Failure>
         let given = std::env::var("LITEPOST_ADMIN_TOKEN").ok().filter(|text| !text.is_empty());
         given.or_else(|| config.admin.token.as_ref().map(|token| token.expose().to_owned()))
     };
-    text.map(|text| Token::new(&text).map_err(|why| Failure::user(why, "generate one with `openssl rand -hex 32`")))
-        .transpose()
+    text.map(|text| {
+        AccessToken::new(&text).map_err(|why| Failure::user(why, "generate one with `openssl rand -hex 32`"))
+    })
+    .transpose()
 }
 
 impl From<WebError> for Failure {

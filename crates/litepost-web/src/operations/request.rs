@@ -10,7 +10,7 @@ use litepost_store::operations::{DeadLetters, NewBody, OperationScope, Recurring
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::error::Refusal;
+use crate::error::ApiError;
 use crate::events::time;
 
 /// The default number of dead letters in one request.
@@ -21,7 +21,7 @@ pub(crate) const LIMIT_MAX: u32 = 10_000;
 #[derive(Clone, Debug, Default, Deserialize)]
 #[allow(clippy::struct_excessive_bools, reason = "the flags are fields of a JSON body, independent of each other")]
 #[serde(default, deny_unknown_fields)]
-pub(crate) struct Request {
+pub(crate) struct OperationRequest {
     pub(crate) file: usize,
     pub(crate) actor: Option<String>,
     pub(crate) reason: Option<String>,
@@ -73,13 +73,13 @@ fn time_text<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option
     }
 }
 
-impl Request {
+impl OperationRequest {
     /// For routes that require the field.
     pub(super) fn destination(&self) -> String {
         self.destination.clone().unwrap_or_default()
     }
 
-    pub(super) fn filter(&self) -> Result<DeadFilter, Refusal> {
+    pub(super) fn filter(&self) -> Result<DeadFilter, ApiError> {
         let at = |text: &Option<String>| time(text.as_deref().unwrap_or_default()).map_err(|why| bad(&why, ""));
         Ok(DeadFilter {
             ids: self.ids.clone(),
@@ -96,11 +96,11 @@ impl Request {
         })
     }
 
-    pub(super) fn letters(&self) -> Result<DeadLetters, Refusal> {
+    pub(super) fn letters(&self) -> Result<DeadLetters, ApiError> {
         Ok(DeadLetters { filter: self.filter()?, same_error_as: self.same_error_as, all: self.all })
     }
 
-    pub(super) fn scope(&self) -> Result<OperationScope, Refusal> {
+    pub(super) fn scope(&self) -> Result<OperationScope, ApiError> {
         match (&self.topic, &self.key) {
             (None, None) => Ok(OperationScope::Destination),
             (Some(topic), None) => Ok(OperationScope::Topic(topic.clone())),
@@ -109,7 +109,7 @@ impl Request {
         }
     }
 
-    pub(super) fn rewind_to(&self) -> Result<RewindTo, Refusal> {
+    pub(super) fn rewind_to(&self) -> Result<RewindTo, ApiError> {
         match (self.seq, self.time.as_deref().map(time)) {
             (Some(seq), None) => Ok(RewindTo::Seq(Seq(seq))),
             (None, Some(Ok(Some(at)))) => Ok(RewindTo::Time(at)),
@@ -118,7 +118,7 @@ impl Request {
         }
     }
 
-    pub(super) fn new_body(&self) -> Result<NewBody, Refusal> {
+    pub(super) fn new_body(&self) -> Result<NewBody, ApiError> {
         let payload = match (&self.payload, &self.payload_base64) {
             (Some(_), Some(_)) => return Err(bad("give payload or payload_base64, not both", "")),
             (Some(text), None) => Some(StoredValue::Text(text.clone())),
@@ -136,6 +136,6 @@ impl Request {
     }
 }
 
-fn bad(message: &str, hint: &str) -> Refusal {
-    Refusal::new(StatusCode::BAD_REQUEST, message, hint)
+fn bad(message: &str, hint: &str) -> ApiError {
+    ApiError::new(StatusCode::BAD_REQUEST, message, hint)
 }

@@ -7,12 +7,12 @@ use litepost_store::status::DestinationStatus;
 use maud::{Markup, html};
 
 use super::parts::{clip, count, destination_link, link};
-use crate::state::Looked;
+use crate::state::OutboxStatus;
 
 /// Problems that are listed; the most severe come first.
 const SHOWN_MAX: usize = 12;
 
-pub(super) struct Problem {
+pub(super) struct AttentionItem {
     /// Whether it makes `/ready` fail.
     severe: bool,
     title: String,
@@ -23,18 +23,18 @@ pub(super) struct Problem {
 }
 
 /// The problems of one outbox file and its destinations.
-pub(super) fn of_file(index: usize, file: &Looked, freshness_ms: i64) -> Vec<Problem> {
+pub(super) fn of_file(index: usize, file: &OutboxStatus, freshness_ms: i64) -> Vec<AttentionItem> {
     let mut problems = Vec::new();
     if let Some(error) = &file.error {
         let title = format!("{} cannot be read", file.database);
-        problems.push(Problem { severe: true, title, details: vec![error.clone()], action: None });
+        problems.push(AttentionItem { severe: true, title, details: vec![error.clone()], action: None });
     }
     for found in file.destinations() {
         problems.extend(of_destination(index, file, found, freshness_ms));
     }
     if let Some(summary) = file.set_aside.as_ref().filter(|summary| !summary.unrouted.is_empty()) {
         let topics: Vec<_> = summary.unrouted.iter().take(10).map(|topic| clip(&topic.topic)).collect();
-        problems.push(Problem {
+        problems.push(AttentionItem {
             severe: false,
             title: format!("{} has {}", file.database, count(summary.unrouted_events(), "unrouted event")),
             details: vec![format!("No destination takes: {}", topics.join(", "))],
@@ -46,10 +46,10 @@ pub(super) fn of_file(index: usize, file: &Looked, freshness_ms: i64) -> Vec<Pro
 
 pub(super) fn of_destination(
     index: usize,
-    file: &Looked,
+    file: &OutboxStatus,
     found: &DestinationStatus,
     freshness_ms: i64,
-) -> Vec<Problem> {
+) -> Vec<AttentionItem> {
     let name = found.destination.as_str();
     let list = |text, path| Some((text, link(path, index, &[("destination", name)])));
     let problem = |HealthFinding { kind, severity, summary, cause, next_step, .. }| {
@@ -61,7 +61,7 @@ pub(super) fn of_destination(
             _ => Some(("Open destination", destination_link(index, name))),
         };
         let details = cause.into_iter().chain([next_step]).collect();
-        Problem {
+        AttentionItem {
             severe: severity == Severity::Error,
             title: format!("{}: {summary}", file.label(name)),
             details,
@@ -72,7 +72,7 @@ pub(super) fn of_destination(
 }
 
 /// Lists the problems. Links to `here`, the current page, are left out.
-pub(super) fn list(mut problems: Vec<Problem>, here: &str) -> Markup {
+pub(super) fn list(mut problems: Vec<AttentionItem>, here: &str) -> Markup {
     problems.sort_by_key(|problem| !problem.severe);
     let more = i64::try_from(problems.len().saturating_sub(SHOWN_MAX)).unwrap_or(0);
     html! {

@@ -10,31 +10,31 @@ use maud::{Markup, html};
 use serde::Deserialize;
 
 use super::parts::{clip, notices};
-use super::{Trouble, field, files, page, when};
-use crate::selectors::Filter;
-use crate::state::Admin;
+use super::{ErrorPage, field, files, page, when};
+use crate::selectors::ListFilter;
+use crate::state::AdminState;
 
 /// Entries on the page.
 const PAGE: u32 = 200;
 
-pub(super) fn routes() -> Router<Arc<Admin>> {
+pub(super) fn routes() -> Router<Arc<AdminState>> {
     Router::new().route("/audit", get(audit))
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-struct Query {
+struct AuditPageQuery {
     file: usize,
     destination: String,
     /// Set by the redirect after an operation.
     done: bool,
 }
 
-async fn audit(State(admin): State<Arc<Admin>>, Asked(query): Asked<Query>) -> Result<Markup, Trouble> {
+async fn audit(State(admin): State<Arc<AdminState>>, Asked(query): Asked<AuditPageQuery>) -> Result<Markup, ErrorPage> {
     let destination = (!query.destination.is_empty()).then(|| query.destination.clone());
     let look = move |snapshot: &dyn Snapshot| snapshot.audit_entries(destination.as_deref(), None, PAGE);
     let entries = admin.read(query.file, look).await?;
-    let warnings = Filter::Destination(query.destination.clone()).warnings(&admin, query.file, entries.len()).await;
+    let warnings = ListFilter::Destination(query.destination.clone()).warnings(&admin, query.file, entries.len()).await;
     Ok(page(
         "/audit",
         "Audit log",

@@ -8,14 +8,14 @@ use maud::{Markup, html};
 
 use super::age;
 use super::parts::number;
-use crate::history::{INTERVAL_S, Point};
+use crate::history::{ChartPoint, INTERVAL_S};
 
 /// A chart spans at least this many intervals, and widens as samples arrive.
 const INTERVALS_MIN: usize = 6;
 
 /// Throughput, backlog and latency side by side.
-pub(super) fn charts(points: &[Point]) -> Markup {
-    let series = |value: fn(&Point) -> Option<f32>| points.iter().map(value).collect::<Vec<_>>();
+pub(super) fn charts(points: &[ChartPoint]) -> Markup {
+    let series = |value: fn(&ChartPoint) -> Option<f32>| points.iter().map(value).collect::<Vec<_>>();
     html! {
         div class="charts" {
             (chart("Throughput", &series(|point| Some(point.delivered_per_second)), rate))

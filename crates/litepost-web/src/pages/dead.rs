@@ -15,14 +15,14 @@ use maud::{Markup, html};
 use serde::Deserialize;
 
 use super::dead_letter::is_done;
-use super::parts::{Table, badge, count, event_summary, link, notices, number, optional, pager, relative};
-use super::{Trouble, destinations, field, files, operation_form, page};
+use super::parts::{HtmlTable, badge, count, event_summary, link, notices, number, optional, pager, relative};
+use super::{ErrorPage, destinations, field, files, operation_form, page};
 use crate::auth::csrf;
-use crate::error::Refusal;
+use crate::error::ApiError;
 use crate::events::time;
 use crate::operations::LIMIT_MAX;
-use crate::selectors::Filter;
-use crate::state::Admin;
+use crate::selectors::ListFilter;
+use crate::state::AdminState;
 
 /// Letters of one page.
 const PAGE: u32 = 50;
@@ -31,23 +31,23 @@ const GROUPS_MAX: usize = 20;
 /// See [`litepost_core::DeadReason`].
 const REASONS: [&str; 6] = ["max_attempts", "max_age", "permanent", "expired", "malformed", "skipped"];
 
-const GROUPS: Table<5> = Table(
+const GROUPS: HtmlTable<5> = HtmlTable(
     "Dead letters by error",
     [("Error", "wide"), ("Destination", ""), ("Count", "number"), ("Newest", ""), ("Actions", "actions")],
 );
-const LETTERS: Table<6> = Table(
+const LETTERS: HtmlTable<6> = HtmlTable(
     "Dead letters",
     [("Number", ""), ("Destination", ""), ("Key", "text"), ("Event", "wide"), ("Error", "wide"), ("When", "")],
 );
 
-pub(super) fn routes() -> Router<Arc<Admin>> {
+pub(super) fn routes() -> Router<Arc<AdminState>> {
     Router::new().route("/dead", get(dead))
 }
 
 /// The names are those of the operations' fields.
 #[derive(Clone, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-struct Query {
+struct DeadPageQuery {
     file: usize,
     destination: String,
     topic: String,
@@ -66,7 +66,7 @@ struct Query {
     _after: i64,
 }
 
-impl Query {
+impl DeadPageQuery {
     /// What says which letters, for forms.
     fn fields(&self) -> Vec<(&'static str, &str)> {
         let all = [
@@ -90,9 +90,9 @@ impl Query {
         link("/dead", self.file, &fields)
     }
 
-    fn filter(&self) -> Result<DeadFilter, Refusal> {
+    fn filter(&self) -> Result<DeadFilter, ApiError> {
         let given = |text: &str| (!text.is_empty()).then(|| text.to_owned());
-        let at = |text: &str| time(text).map_err(|why| Refusal::new(StatusCode::BAD_REQUEST, why, ""));
+        let at = |text: &str| time(text).map_err(|why| ApiError::new(StatusCode::BAD_REQUEST, why, ""));
         Ok(DeadFilter {
             destination: given(&self.destination),
             topic: given(&self.topic),
@@ -109,7 +109,7 @@ impl Query {
     }
 }
 
-async fn dead(State(admin): State<Arc<Admin>>, Asked(query): Asked<Query>) -> Result<Markup, Trouble> {
+async fn dead(State(admin): State<Arc<AdminState>>, Asked(query): Asked<DeadPageQuery>) -> Result<Markup, ErrorPage> {
     let selection = DeadSelection { filter: query.filter()?, same_error_as: query.same_error_as };
     let before = query.before.unwrap_or(i64::MAX);
     let limits = admin.shown.attempt_limits(query.file);
@@ -121,7 +121,7 @@ async fn dead(State(admin): State<Arc<Admin>>, Asked(query): Asked<Query>) -> Re
         Ok((selection.groups(snapshot)?, letters, previews))
     };
     let (found, letters, previews) = admin.read(query.file, read).await?;
-    let warnings = Filter::Dead(Box::new(query.filter()?)).warnings(&admin, query.file, letters.len()).await;
+    let warnings = ListFilter::Dead(Box::new(query.filter()?)).warnings(&admin, query.file, letters.len()).await;
     let last = letters.last().filter(|_| letters.len() == PAGE as usize && found.total > i64::from(PAGE));
     let next = last.map(|last| query.link(query.same_error_as, Some(last.dead_id)));
     let elsewhere = other_files(&admin, query.file).await;
@@ -149,7 +149,7 @@ async fn dead(State(admin): State<Arc<Admin>>, Asked(query): Asked<Query>) -> Re
 }
 
 /// Links to the other outboxes that have dead letters, because the page shows one.
-async fn other_files(admin: &Admin, shown: usize) -> Markup {
+async fn other_files(admin: &AdminState, shown: usize) -> Markup {
     const LINKS_MAX: usize = 20;
     let files = if admin.shown.sources().len() > 1 { admin.look().await } else { Vec::new() };
     let counts = files.iter().map(|file| file.destinations().map(|found| found.dead).sum::<i64>());
@@ -166,7 +166,7 @@ async fn other_files(admin: &Admin, shown: usize) -> Markup {
     } }
 }
 
-fn groups(query: &Query, found: &DeadGroups) -> Markup {
+fn groups(query: &DeadPageQuery, found: &DeadGroups) -> Markup {
     let partial = found.grouped < found.total;
     let cells = |group: &DeadGroup| {
         let error = optional(group.error.as_deref().or(group.error_code.as_deref()).or(Some(&group.reason)));
@@ -189,7 +189,7 @@ fn groups(query: &Query, found: &DeadGroups) -> Markup {
     }
 }
 
-fn search(admin: &Admin, query: &Query) -> Markup {
+fn search(admin: &AdminState, query: &DeadPageQuery) -> Markup {
     html! {
         form method="get" role="search" aria-label="Filter dead letters" {
             (files(admin, query.file))
@@ -209,7 +209,7 @@ fn search(admin: &Admin, query: &Query) -> Markup {
     }
 }
 
-fn table(query: &Query, letters: &[DeadSummary], previews: &[EventPreview]) -> Markup {
+fn table(query: &DeadPageQuery, letters: &[DeadSummary], previews: &[EventPreview]) -> Markup {
     let cells = |(letter, preview): (&DeadSummary, &EventPreview)| {
         let id = letter.dead_id;
         LETTERS.cells([
@@ -244,7 +244,7 @@ fn table(query: &Query, letters: &[DeadSummary], previews: &[EventPreview]) -> M
 }
 
 /// The forms that replay or discard everything that matches, on all pages. `label` follows the verb on their buttons.
-fn bulk(query: &Query, same_error_as: Option<i64>, label: &str) -> Markup {
+fn bulk(query: &DeadPageQuery, same_error_as: Option<i64>, label: &str) -> Markup {
     let (file, limit) = (query.file.to_string(), LIMIT_MAX.to_string());
     let group = same_error_as.map(|id| id.to_string()).unwrap_or_default();
     let mut hidden = query.fields();

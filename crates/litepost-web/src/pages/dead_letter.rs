@@ -12,12 +12,12 @@ use litepost_store::dead::{DeadEvent, DeadSummary};
 use maud::{Markup, html};
 
 use super::payload::{self, SHOWN_BYTES_MAX};
-use super::{Trouble, facts, operation_form, page, when};
-use crate::error::Refusal;
+use super::{ErrorPage, facts, operation_form, page, when};
+use crate::error::ApiError;
 use crate::events::pretty;
-use crate::state::Admin;
+use crate::state::AdminState;
 
-pub(super) fn routes() -> Router<Arc<Admin>> {
+pub(super) fn routes() -> Router<Arc<AdminState>> {
     Router::new().route("/dead/{file}/{dead_id}", get(dead_letter))
 }
 
@@ -26,11 +26,11 @@ pub(super) fn is_done(letter: &DeadSummary) -> bool {
 }
 
 async fn dead_letter(
-    State(admin): State<Arc<Admin>>,
+    State(admin): State<Arc<AdminState>>,
     Path((file, dead_id)): Path<(usize, i64)>,
-) -> Result<Markup, Trouble> {
+) -> Result<Markup, ErrorPage> {
     let letter = admin.read(file, move |snapshot| snapshot.dead_letter(dead_id, SHOWN_BYTES_MAX)).await?;
-    let (letter, bytes) = letter.ok_or_else(|| Refusal::not_found(format!("there is no dead letter {dead_id}")))?;
+    let (letter, bytes) = letter.ok_or_else(|| ApiError::not_found(format!("there is no dead letter {dead_id}")))?;
     let traceback = admin.read(file, move |snapshot| litepost_store::dead::traceback(snapshot, dead_id)).await?;
     let summary = &letter.summary;
     let rows: Vec<(&str, String)> = vec![
@@ -58,12 +58,12 @@ async fn dead_letter(
             @if let Some(traceback) = traceback { h2 { "Traceback" } pre tabindex="0" { (traceback) } }
             p { a href={ "/events/" (file) "/" (summary.seq) } { "Delivery history of event " (summary.seq) " at all destinations" } }
             (payload::section(&format!("/dead/{file}/{dead_id}"), &letter.payload, bytes as u64))
-            @if !is_done(summary) { (hands(file, &letter, bytes)) }
+            @if !is_done(summary) { (action_forms(file, &letter, bytes)) }
         },
     ))
 }
 
-fn hands(file: usize, letter: &DeadEvent, bytes: usize) -> Markup {
+fn action_forms(file: usize, letter: &DeadEvent, bytes: usize) -> Markup {
     let (file, number) = (file.to_string(), letter.summary.dead_id.to_string());
     let this = [("file", file.as_str()), ("ids", number.as_str())];
     let edited = [("file", file.as_str()), ("dead_id", number.as_str())];

@@ -15,26 +15,26 @@ use super::charts::charts;
 use super::parts::{badge, clip, destination_link, link, number, relative, state};
 use super::running::DestinationCalls;
 use super::waiting::blocked_table;
-use super::{Trouble, age, attention, facts, field, operation_form, page, replicas, when};
-use crate::error::Refusal;
-use crate::history::History;
+use super::{ErrorPage, age, attention, facts, field, operation_form, page, replicas, when};
+use crate::error::ApiError;
+use crate::history::ThroughputHistory;
 use crate::lists::WaitingQuery;
 use crate::running::RunningCalls;
-use crate::state::Admin;
+use crate::state::AdminState;
 
 /// Blocked keys shown here; the rest have their own page.
 const BLOCKED_MAX: u32 = 5;
 
-pub(super) fn routes() -> Router<Arc<Admin>> {
+pub(super) fn routes() -> Router<Arc<AdminState>> {
     Router::new().route("/destinations/{file}/{name}", get(destination))
 }
 
 async fn destination(
-    State(admin): State<Arc<Admin>>,
-    Extension(history): Extension<Arc<History>>,
+    State(admin): State<Arc<AdminState>>,
+    Extension(history): Extension<Arc<ThroughputHistory>>,
     Path((file, name)): Path<(usize, String)>,
-) -> Result<Markup, Trouble> {
-    let missing = || Refusal::not_found(format!("there is no destination {name} in outbox {file}"));
+) -> Result<Markup, ErrorPage> {
+    let missing = || ApiError::not_found(format!("there is no destination {name} in outbox {file}"));
     let looked = admin.file_status(file).await.ok_or_else(missing)?;
     let status = looked.status.as_ref().ok_or_else(missing)?;
     let found = status.destinations.iter().find(|found| found.destination == name).ok_or_else(missing)?;

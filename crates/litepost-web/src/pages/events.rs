@@ -11,18 +11,18 @@ use litepost_store::operations::{self, DeliveryHistory};
 use litepost_store::search::SearchHit;
 use maud::{Markup, html};
 
-use super::parts::{Table, badge, clip, destination_link, event_link, link, notices, optional, pager, relative};
+use super::parts::{HtmlTable, badge, clip, destination_link, event_link, link, notices, optional, pager, relative};
 use super::payload::{self, SHOWN_BYTES_MAX};
-use super::{Trouble, facts, field, files, page, size, when};
-use crate::error::Refusal;
-use crate::events::Query;
+use super::{ErrorPage, facts, field, files, page, size, when};
+use crate::error::ApiError;
+use crate::events::EventSearchParams;
 use crate::running::RunningCalls;
-use crate::state::Admin;
+use crate::state::AdminState;
 
 /// Events on one page unless the query gives a limit.
 const PAGE: usize = 50;
 
-const EVENTS: Table<7> = Table(
+const EVENTS: HtmlTable<7> = HtmlTable(
     "Events",
     [
         ("Event", ""),
@@ -35,11 +35,14 @@ const EVENTS: Table<7> = Table(
     ],
 );
 
-pub(super) fn routes() -> Router<Arc<Admin>> {
+pub(super) fn routes() -> Router<Arc<AdminState>> {
     Router::new().route("/events", get(events)).route("/events/{file}/{seq}", get(event))
 }
 
-async fn events(State(admin): State<Arc<Admin>>, Asked(mut query): Asked<Query>) -> Result<Markup, Trouble> {
+async fn events(
+    State(admin): State<Arc<AdminState>>,
+    Asked(mut query): Asked<EventSearchParams>,
+) -> Result<Markup, ErrorPage> {
     query.limit.get_or_insert(PAGE);
     let (search, file) = (query.search()?, query.file);
     let routing = admin.shown.sources().get(file).map(|source| Arc::clone(&source.routing)).unwrap_or_default();
@@ -66,7 +69,7 @@ async fn events(State(admin): State<Arc<Admin>>, Asked(mut query): Asked<Query>)
         ])
     };
     let at = |before: &str| {
-        let Query { id, key, topic, kind, since, until, .. } = &query;
+        let EventSearchParams { id, key, topic, kind, since, until, .. } = &query;
         let filters: [(&str, &str); 7] = [
             ("id", id),
             ("key", key),
@@ -110,7 +113,7 @@ pub(super) fn delivery(journeys: &[DeliveryHistory]) -> Markup {
             "backoff" | "releasing" => ("warn", "retrying"),
             "behind" => ("warn", "blocked"),
             "held" => ("bad", "held"),
-            other => standing(other),
+            other => state_label(other),
         };
         match states.iter_mut().find(|(known, _)| *known == state) {
             Some((_, names)) => names.push(&journey.destination),
@@ -127,7 +130,10 @@ pub(super) fn delivery(journeys: &[DeliveryHistory]) -> Markup {
     }
 }
 
-async fn event(State(admin): State<Arc<Admin>>, Path((file, name)): Path<(usize, String)>) -> Result<Markup, Trouble> {
+async fn event(
+    State(admin): State<Arc<AdminState>>,
+    Path((file, name)): Path<(usize, String)>,
+) -> Result<Markup, ErrorPage> {
     let seq = crate::events::position(&admin, file, name).await?;
     let read = move |snapshot: &dyn Snapshot| litepost_store::search::body(snapshot, Seq(seq), SHOWN_BYTES_MAX);
     let body = admin.read(file, read).await?;
@@ -160,9 +166,9 @@ async fn event(State(admin): State<Arc<Admin>>, Path((file, name)): Path<(usize,
 }
 
 /// An event that the log does not hold any more may still be a dead letter.
-fn gone(seq: i64, file: usize, journeys: &[DeliveryHistory]) -> Result<Markup, Trouble> {
+fn gone(seq: i64, file: usize, journeys: &[DeliveryHistory]) -> Result<Markup, ErrorPage> {
     if journeys.iter().all(|journey| journey.moments.is_empty()) {
-        return Err(Refusal::not_found(format!("event {seq} is not in the log")).into());
+        return Err(ApiError::not_found(format!("event {seq} is not in the log")).into());
     }
     let body = html! {
         p { "This event was settled by every destination and has been pruned." }
@@ -180,7 +186,7 @@ fn timeline(file: usize, journeys: &[DeliveryHistory]) -> Markup {
                     thead { tr { th scope="col" { "Destination" } th scope="col" { "Status" } th scope="col" { "Timeline" } } }
                     tbody { @for journey in journeys { tr {
                         th scope="row" { a href=(destination_link(file, &journey.destination)) { (journey.destination) } }
-                        @let (class, text) = standing(&journey.standing);
+                        @let (class, text) = state_label(&journey.standing);
                         td { (badge(class, text)) }
                         td class="wide" {
                             @if journey.moments.is_empty() { "-" } @else {
@@ -197,7 +203,7 @@ fn timeline(file: usize, journeys: &[DeliveryHistory]) -> Markup {
 }
 
 /// The CSS class and the text of a state.
-fn standing(word: &str) -> (&'static str, &str) {
+fn state_label(word: &str) -> (&'static str, &str) {
     match word {
         "delivered" => ("good", "delivered"),
         "not_for_it" => ("", "not for this destination"),

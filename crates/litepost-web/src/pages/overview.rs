@@ -11,18 +11,18 @@ use maud::{Markup, html};
 use serde::Deserialize;
 
 use super::charts::{charts, rate};
-use super::parts::{Table, badge, destination_link, link, number, pager, state};
+use super::parts::{HtmlTable, badge, destination_link, link, number, pager, state};
 use super::running::DestinationCalls;
-use super::sources::{Totals, needs_attention};
+use super::sources::{ReplicaTotals, needs_attention};
 use super::{age, attention, page, replicas, size};
-use crate::history::History;
+use crate::history::ThroughputHistory;
 use crate::running::RunningCalls;
-use crate::state::{Admin, Looked};
+use crate::state::{AdminState, OutboxStatus};
 
 /// Destinations, and outbox files, on one page.
 const PAGE: usize = 100;
 
-const DESTINATIONS: Table<10> = Table(
+const DESTINATIONS: HtmlTable<10> = HtmlTable(
     "Destinations",
     [
         ("Destination", ""),
@@ -37,21 +37,21 @@ const DESTINATIONS: Table<10> = Table(
         ("Rate", "number"),
     ],
 );
-const FILES: Table<5> = Table(
+const FILES: HtmlTable<5> = HtmlTable(
     "Outboxes",
     [("Outbox", "text"), ("Newest event", "number"), ("Size", "number"), ("WAL", "number"), ("Free space", "number")],
 );
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Paging {
+pub(super) struct PagingQuery {
     skip: usize,
 }
 
 pub(super) async fn overview(
-    State(admin): State<Arc<Admin>>,
-    Extension(history): Extension<Arc<History>>,
-    Query(Paging { skip }): Query<Paging>,
+    State(admin): State<Arc<AdminState>>,
+    Extension(history): Extension<Arc<ThroughputHistory>>,
+    Query(PagingQuery { skip }): Query<PagingQuery>,
 ) -> Markup {
     let files = admin.look().await;
     let (mut problems, mut destinations) = (Vec::new(), Vec::new());
@@ -59,10 +59,11 @@ pub(super) async fn overview(
         problems.extend(attention::of_file(index, file, admin.freshness_ms));
         destinations.extend(file.status.iter().flat_map(|status| &status.destinations).map(|found| (index, found)));
     }
-    let totals = Totals::of(&files, admin.freshness_ms);
-    let is_listed = |file: &Looked, name: &str| !totals.has(name) || needs_attention(file, name, admin.freshness_ms);
+    let totals = ReplicaTotals::of(&files, admin.freshness_ms);
+    let is_listed =
+        |file: &OutboxStatus, name: &str| !totals.has(name) || needs_attention(file, name, admin.freshness_ms);
     destinations.retain(|(index, found)| is_listed(&files[*index], &found.destination));
-    let outboxes: Vec<&Looked> =
+    let outboxes: Vec<&OutboxStatus> =
         files.iter().filter(|file| file.replicated_by.iter().all(|name| is_listed(file, name))).collect();
     let single =
         files.iter().enumerate().flat_map(|(index, file)| file.replicas.iter().map(move |found| (index, found)));
@@ -97,9 +98,9 @@ pub(super) async fn overview(
 
 fn destination(
     file: usize,
-    looked: &Looked,
+    looked: &OutboxStatus,
     found: &DestinationStatus,
-    history: &History,
+    history: &ThroughputHistory,
     running: &RunningCalls,
 ) -> Markup {
     let name = found.destination.as_str();
@@ -123,7 +124,7 @@ fn destination(
     html! { tr data-destination=(name) { (DESTINATIONS.cells(cells)) } }
 }
 
-fn outbox(file: &Looked) -> Markup {
+fn outbox(file: &OutboxStatus) -> Markup {
     let cells = [
         html! { code { (file.database) } },
         html! { (file.status.as_ref().map_or_else(|| "-".to_owned(), |status| number(status.head.0))) },

@@ -18,9 +18,9 @@ const CELL_CHARACTERS_MAX: usize = 300;
 const WARNING_CHARACTERS_MAX: usize = 2_000;
 
 /// A table with an accessible name and columns of (heading, CSS class). On a phone each row becomes a card.
-pub(super) struct Table<const N: usize>(pub(super) &'static str, pub(super) [(&'static str, &'static str); N]);
+pub(super) struct HtmlTable<const N: usize>(pub(super) &'static str, pub(super) [(&'static str, &'static str); N]);
 
-impl<const N: usize> Table<N> {
+impl<const N: usize> HtmlTable<N> {
     pub(super) fn render(&self, rows: &Markup) -> Markup {
         html! {
             div class="scroll" tabindex="0" role="region" aria-label=(self.0) {

@@ -13,15 +13,15 @@ use litepost_core::Seq;
 use litepost_store::StoredValue;
 use maud::{Markup, html};
 
-use super::{Trouble, size};
-use crate::error::Refusal;
+use super::{ErrorPage, size};
+use crate::error::ApiError;
 use crate::events::pretty;
-use crate::state::Admin;
+use crate::state::AdminState;
 
 /// Bytes of a payload that a page shows.
 pub(super) const SHOWN_BYTES_MAX: usize = 64 << 10;
 
-pub(super) fn routes() -> Router<Arc<Admin>> {
+pub(super) fn routes() -> Router<Arc<AdminState>> {
     Router::new()
         .route("/events/{file}/{seq}/payload", get(of_event))
         .route("/dead/{file}/{dead_id}/payload", get(of_dead_letter))
@@ -40,18 +40,21 @@ pub(super) fn section(path: &str, start: &StoredValue, bytes: u64) -> Markup {
     }
 }
 
-async fn of_event(State(admin): State<Arc<Admin>>, Path((file, seq)): Path<(usize, i64)>) -> Result<Response, Trouble> {
+async fn of_event(
+    State(admin): State<Arc<AdminState>>,
+    Path((file, seq)): Path<(usize, i64)>,
+) -> Result<Response, ErrorPage> {
     let body = admin.read(file, move |snapshot| litepost_store::search::body(snapshot, Seq(seq), usize::MAX)).await?;
-    let body = body.ok_or_else(|| Refusal::not_found(format!("event {seq} is not in the log")))?;
+    let body = body.ok_or_else(|| ApiError::not_found(format!("event {seq} is not in the log")))?;
     Ok(download(&format!("event-{seq}"), body.payload))
 }
 
 async fn of_dead_letter(
-    State(admin): State<Arc<Admin>>,
+    State(admin): State<Arc<AdminState>>,
     Path((file, dead_id)): Path<(usize, i64)>,
-) -> Result<Response, Trouble> {
+) -> Result<Response, ErrorPage> {
     let letter = admin.read(file, move |snapshot| litepost_store::dead::show(snapshot, dead_id)).await?;
-    let letter = letter.ok_or_else(|| Refusal::not_found(format!("there is no dead letter {dead_id}")))?;
+    let letter = letter.ok_or_else(|| ApiError::not_found(format!("there is no dead letter {dead_id}")))?;
     Ok(download(&format!("dead-letter-{dead_id}"), letter.payload))
 }
 

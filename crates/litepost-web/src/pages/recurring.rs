@@ -9,13 +9,13 @@ use litepost_store::operations::journeys;
 use maud::{Markup, html};
 
 use super::events::delivery;
-use super::parts::{Table, badge, clip, destination_link, event_link, optional, relative};
+use super::parts::{HtmlTable, badge, clip, destination_link, event_link, optional, relative};
 use super::{operation_form, when};
-use crate::error::Refusal;
+use crate::error::ApiError;
 use crate::running::RunningCalls;
-use crate::state::Admin;
+use crate::state::AdminState;
 
-const RECURRING: Table<6> = Table(
+const RECURRING: HtmlTable<6> = HtmlTable(
     "Recurring events",
     [
         ("Name", "text"),
@@ -28,7 +28,7 @@ const RECURRING: Table<6> = Table(
 );
 
 /// Those of all outboxes. One that cannot be read hides no other.
-pub(super) async fn section(admin: &Admin) -> Markup {
+pub(super) async fn section(admin: &AdminState) -> Markup {
     let (mut rows, mut errors) = (Vec::new(), Vec::new());
     for (file, source) in admin.shown.sources().iter().enumerate() {
         match rows_of(admin, file).await {
@@ -49,7 +49,7 @@ pub(super) async fn section(admin: &Admin) -> Markup {
     } }
 }
 
-async fn rows_of(admin: &Admin, file: usize) -> Result<Vec<Markup>, Refusal> {
+async fn rows_of(admin: &AdminState, file: usize) -> Result<Vec<Markup>, ApiError> {
     let mut rows = Vec::new();
     for found in crate::recurring::outlooks(&admin.shown, file).await? {
         let last = html! {
@@ -70,7 +70,7 @@ async fn rows_of(admin: &Admin, file: usize) -> Result<Vec<Markup>, Refusal> {
 }
 
 /// The event's badges, and a link while it has a page.
-async fn last_event(admin: &Admin, file: usize, seq: Seq) -> Result<Markup, Refusal> {
+async fn last_event(admin: &AdminState, file: usize, seq: Seq) -> Result<Markup, ApiError> {
     let routing = admin.shown.sources().get(file).map(|source| Arc::clone(&source.routing)).unwrap_or_default();
     let read = move |state: &dyn Snapshot| Ok((state.envelope(seq)?.is_some(), journeys(state, seq, &routing)?));
     let (is_stored, found) = admin.read(file, read).await?;

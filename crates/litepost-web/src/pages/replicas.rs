@@ -3,10 +3,10 @@
 use maud::{Markup, html};
 
 use super::age;
-use super::parts::{Table, badge, destination_link, number};
-use crate::state::Replica;
+use super::parts::{HtmlTable, badge, destination_link, number};
+use crate::state::ReplicaStatus;
 
-const REPLICAS: Table<6> = Table(
+const REPLICAS: HtmlTable<6> = HtmlTable(
     "Replicas",
     [
         ("Replica", ""),
@@ -19,7 +19,7 @@ const REPLICAS: Table<6> = Table(
 );
 
 /// A section for these replicas, each with the index of its outbox file; empty if there are none.
-pub(super) fn section<'a>(replicas: impl Iterator<Item = (usize, &'a Replica)>) -> Markup {
+pub(super) fn section<'a>(replicas: impl Iterator<Item = (usize, &'a ReplicaStatus)>) -> Markup {
     let rows: Vec<Markup> = replicas.map(|(file, replica)| row(file, replica)).collect();
     html! {
         div id="replicas" data-live {
@@ -28,7 +28,7 @@ pub(super) fn section<'a>(replicas: impl Iterator<Item = (usize, &'a Replica)>) 
     }
 }
 
-fn row(file: usize, Replica { progress: replica, phase, .. }: &Replica) -> Markup {
+fn row(file: usize, ReplicaStatus { progress: replica, phase, .. }: &ReplicaStatus) -> Markup {
     let count = |value: u64| number(i64::try_from(value).unwrap_or(i64::MAX));
     let of = |done: u64, total: u64| html! { @if replica.copying { (count(done)) " of " } (count(total)) };
     let cells = [

@@ -10,13 +10,15 @@ use litepost_store::status::DestinationStatus;
 use maud::{Markup, html};
 
 use super::age;
-use super::parts::{Table, clip, count, event_link, optional};
+use super::parts::{HtmlTable, clip, count, event_link, optional};
 use crate::running::{RunningCalls, other_relays};
-use crate::state::Looked;
+use crate::state::OutboxStatus;
 
 const ROWS_MAX: usize = 50;
-const RUNNING: Table<5> =
-    Table("Running", [("Event", ""), ("Type", "text"), ("Key", "text"), ("Attempt", "number"), ("Duration", "number")]);
+const RUNNING: HtmlTable<5> = HtmlTable(
+    "Running",
+    [("Event", ""), ("Type", "text"), ("Key", "text"), ("Attempt", "number"), ("Duration", "number")],
+);
 
 pub(super) struct DestinationCalls<'a> {
     file: usize,
@@ -29,7 +31,7 @@ impl<'a> DestinationCalls<'a> {
     pub(super) fn of(
         running: &'a RunningCalls,
         file: usize,
-        looked: &Looked,
+        looked: &OutboxStatus,
         found: &DestinationStatus,
     ) -> Option<Self> {
         let has_calls = looked.details.calling.iter().any(|name| **name == found.destination);

@@ -6,10 +6,10 @@ use litepost_relay::replica::ReplicaProgress;
 use maud::{Markup, html};
 
 use super::age;
-use super::parts::{Table, number};
-use crate::state::Looked;
+use super::parts::{HtmlTable, number};
+use crate::state::OutboxStatus;
 
-const TOTALS: Table<8> = Table(
+const TOTALS: HtmlTable<8> = HtmlTable(
     "Sources",
     [
         ("Replica", ""),
@@ -24,7 +24,7 @@ const TOTALS: Table<8> = Table(
 );
 
 #[derive(Default)]
-struct Total {
+struct ReplicaTotal {
     sources: i64,
     following: i64,
     troubled: i64,
@@ -32,17 +32,17 @@ struct Total {
 }
 
 /// By the replica's name.
-pub(super) struct Totals<'a>(BTreeMap<&'a str, Total>);
+pub(super) struct ReplicaTotals<'a>(BTreeMap<&'a str, ReplicaTotal>);
 
 /// Whether a file cannot be read, or its `replica` has a problem.
-pub(super) fn needs_attention(file: &Looked, replica: &str, freshness_ms: i64) -> bool {
+pub(super) fn needs_attention(file: &OutboxStatus, replica: &str, freshness_ms: i64) -> bool {
     let mut own = file.destinations().filter(|found| found.destination == replica);
     file.error.is_some() || own.any(|found| !file.findings(found, freshness_ms).is_empty())
 }
 
-impl<'a> Totals<'a> {
-    pub(super) fn of(files: &'a [Looked], freshness_ms: i64) -> Self {
-        let mut totals = BTreeMap::<&str, Total>::new();
+impl<'a> ReplicaTotals<'a> {
+    pub(super) fn of(files: &'a [OutboxStatus], freshness_ms: i64) -> Self {
+        let mut totals = BTreeMap::<&str, ReplicaTotal>::new();
         for (file, name) in files.iter().flat_map(|file| file.replicated_by.iter().map(move |name| (file, name))) {
             let (total, is_troubled) = (totals.entry(name).or_default(), needs_attention(file, name, freshness_ms));
             total.sources += 1;
@@ -70,7 +70,7 @@ impl<'a> Totals<'a> {
     }
 }
 
-fn row(name: &str, Total { sources, following, troubled, progress }: &Total) -> Markup {
+fn row(name: &str, ReplicaTotal { sources, following, troubled, progress }: &ReplicaTotal) -> Markup {
     let count = |value: u64| number(i64::try_from(value).unwrap_or(i64::MAX));
     let cells = [
         name.to_owned(),

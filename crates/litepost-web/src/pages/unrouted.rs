@@ -10,27 +10,27 @@ use litepost_store::aside::{self, UnroutedTopic};
 use litepost_store::browse::UnroutedListEntry;
 use maud::{Markup, html};
 
-use super::parts::{Table, clip, count, event_link, link, notices, number, optional, pager, relative};
-use super::{Trouble, field, files, page};
+use super::parts::{HtmlTable, clip, count, event_link, link, notices, number, optional, pager, relative};
+use super::{ErrorPage, field, files, page};
 use crate::lists::UnroutedQuery;
-use crate::selectors::Filter;
-use crate::state::Admin;
+use crate::selectors::ListFilter;
+use crate::state::AdminState;
 
 /// Topics that are summarised; the largest come first.
 const TOPICS_MAX: usize = 20;
 
-const TOPICS: Table<3> =
-    Table("Unrouted topics", [("Topic", "text"), ("Events", "number"), ("First deleted", "number")]);
-const EVENTS: Table<5> =
-    Table("Unrouted events", [("Event", ""), ("Topic", "text"), ("Key", "text"), ("Found", ""), ("Deleted", "")]);
+const TOPICS: HtmlTable<3> =
+    HtmlTable("Unrouted topics", [("Topic", "text"), ("Events", "number"), ("First deleted", "number")]);
+const EVENTS: HtmlTable<5> =
+    HtmlTable("Unrouted events", [("Event", ""), ("Topic", "text"), ("Key", "text"), ("Found", ""), ("Deleted", "")]);
 
 pub(super) async fn unrouted(
-    State(admin): State<Arc<Admin>>,
+    State(admin): State<Arc<AdminState>>,
     Query(query): Query<UnroutedQuery>,
-) -> Result<Markup, Trouble> {
+) -> Result<Markup, ErrorPage> {
     let (file, found) = (query.file, query.read(&admin).await?);
     let mut summary = admin.read(file, aside::summary).await?;
-    let warnings = Filter::Topic(query.topic.clone()).warnings(&admin, file, found.rows.len()).await;
+    let warnings = ListFilter::Topic(query.topic.clone()).warnings(&admin, file, found.rows.len()).await;
     summary.unrouted.sort_by_key(|topic| -topic.events);
     let deleted = |at: Option<Millis>| at.map_or_else(|| html! { "never" }, |at| relative(at.0));
     let topic = |row: &UnroutedTopic| {

@@ -12,13 +12,13 @@ use litepost_store::browse::{EventPreview, ListPage, WaitReason, WaitingEvent, W
 use maud::{Markup, html};
 
 use super::parts::{
-    Table, badge, clip, count, destination_link, event_link, event_summary, link, optional, pager, relative,
+    HtmlTable, badge, clip, count, destination_link, event_link, event_summary, link, optional, pager, relative,
 };
-use super::{Trouble, destinations, files, operation_form, page, when};
+use super::{ErrorPage, destinations, files, operation_form, page, when};
 use crate::lists::WaitingQuery;
-use crate::state::Admin;
+use crate::state::AdminState;
 
-const BLOCKED: Table<6> = Table(
+const BLOCKED: HtmlTable<6> = HtmlTable(
     "Blocked keys",
     [
         ("Key", "text"),
@@ -29,7 +29,7 @@ const BLOCKED: Table<6> = Table(
         ("Actions", "actions"),
     ],
 );
-const SCHEDULED: Table<7> = Table(
+const SCHEDULED: HtmlTable<7> = HtmlTable(
     "Scheduled events",
     [
         ("Event", ""),
@@ -42,11 +42,11 @@ const SCHEDULED: Table<7> = Table(
     ],
 );
 
-pub(super) fn routes() -> Router<Arc<Admin>> {
+pub(super) fn routes() -> Router<Arc<AdminState>> {
     Router::new().route("/blocked", get(blocked)).route("/scheduled", get(scheduled))
 }
 
-async fn blocked(State(admin): State<Arc<Admin>>, Query(query): Query<WaitingQuery>) -> Result<Markup, Trouble> {
+async fn blocked(State(admin): State<Arc<AdminState>>, Query(query): Query<WaitingQuery>) -> Result<Markup, ErrorPage> {
     let found = query.read(&admin, WaitReason::Blocked).await?;
     let table = blocked_table(&admin, &query, &found.rows).await?;
     let file = query.file.to_string();
@@ -74,10 +74,10 @@ async fn blocked(State(admin): State<Arc<Admin>>, Query(query): Query<WaitingQue
 }
 
 pub(super) async fn blocked_table(
-    admin: &Admin,
+    admin: &AdminState,
     query: &WaitingQuery,
     rows: &[WaitingEvent],
-) -> Result<Markup, Trouble> {
+) -> Result<Markup, ErrorPage> {
     let (limits, listed) = (admin.shown.attempt_limits(query.file), rows.to_vec());
     let read = move |snapshot: &dyn Snapshot| {
         listed
@@ -142,7 +142,10 @@ fn skip_form(file: usize, row: &WaitingEvent) -> Markup {
     )
 }
 
-async fn scheduled(State(admin): State<Arc<Admin>>, Query(query): Query<WaitingQuery>) -> Result<Markup, Trouble> {
+async fn scheduled(
+    State(admin): State<Arc<AdminState>>,
+    Query(query): Query<WaitingQuery>,
+) -> Result<Markup, ErrorPage> {
     let found = query.read(&admin, WaitReason::Scheduled).await?;
     let cells = |row: &WaitingEvent| {
         SCHEDULED.cells([
@@ -175,7 +178,7 @@ async fn scheduled(State(admin): State<Arc<Admin>>, Query(query): Query<WaitingQ
     Ok(page("/scheduled", "Scheduled events", &body))
 }
 
-fn filter(admin: &Admin, query: &WaitingQuery) -> Markup {
+fn filter(admin: &AdminState, query: &WaitingQuery) -> Markup {
     html! {
         form method="get" role="search" aria-label="Filter the list" {
             (files(admin, query.file))

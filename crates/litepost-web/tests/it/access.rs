@@ -1,6 +1,6 @@
 //! The listener behind a proxy or a tunnel, and its limits.
 
-use litepost_web::{Listener, Token};
+use litepost_web::{AccessToken, AdminListener};
 use reqwest::{Client, StatusCode};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -10,7 +10,7 @@ use super::{TOKEN, admin, outbox, served};
 async fn with_a_token_a_proxy_is_served_and_another_site_is_not() {
     let folder = tempfile::tempdir().unwrap();
     let path = outbox(folder.path());
-    let guarded = served(admin(path.clone(), Some(Token::new(TOKEN).unwrap()), 60_000)).await;
+    let guarded = served(admin(path.clone(), Some(AccessToken::new(TOKEN).unwrap()), 60_000)).await;
     let open = served(admin(path, None, 60_000)).await;
     let origin = ("origin", "https://outbox.example");
     for (headers, with_token) in [
@@ -32,7 +32,7 @@ async fn with_a_token_a_proxy_is_served_and_another_site_is_not() {
 #[tokio::test]
 async fn failed_logins_are_limited_and_the_right_token_still_works() {
     let folder = tempfile::tempdir().unwrap();
-    let base = served(admin(outbox(folder.path()), Some(Token::new(TOKEN).unwrap()), 60_000)).await;
+    let base = served(admin(outbox(folder.path()), Some(AccessToken::new(TOKEN).unwrap()), 60_000)).await;
     let request = || Client::new().get(format!("{base}/api/status"));
     for _ in 0..10 {
         assert_eq!(request().bearer_auth("wrong").send().await.unwrap().status(), StatusCode::UNAUTHORIZED);
@@ -52,7 +52,7 @@ async fn failed_logins_are_limited_and_the_right_token_still_works() {
 async fn an_oversized_request_is_refused_before_its_end() {
     let folder = tempfile::tempdir().unwrap();
     let admin = admin(outbox(folder.path()), None, 60_000);
-    let listener = Listener::bind("127.0.0.1:0".parse().unwrap(), admin).await.unwrap().max_request_bytes(3 << 20);
+    let listener = AdminListener::bind("127.0.0.1:0".parse().unwrap(), admin).await.unwrap().max_request_bytes(3 << 20);
     let address = listener.address();
     tokio::spawn(listener.serve(std::future::pending()));
     let chunked = format!("Transfer-Encoding: chunked\r\n\r\n400000\r\n{}", " ".repeat((3 << 20) + 1));

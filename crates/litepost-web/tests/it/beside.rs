@@ -9,14 +9,14 @@ use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
 
 use litepost::{NewEvent, Outbox};
-use litepost_web::{Admin, Listener, Recorder, Shown, Source, Token};
+use litepost_web::{AccessToken, AdminListener, AdminState, ConfigView, MetricsRecorder, ServedOutbox};
 
 /// One recorder per process.
-pub(crate) fn recorder() -> Recorder {
-    static ONE: OnceLock<Recorder> = OnceLock::new();
+pub(crate) fn recorder() -> MetricsRecorder {
+    static ONE: OnceLock<MetricsRecorder> = OnceLock::new();
     ONE.get_or_init(|| {
         let _ = rustls::crypto::ring::default_provider().install_default();
-        Recorder::install(None).unwrap()
+        MetricsRecorder::install(None).unwrap()
     })
     .clone()
 }
@@ -42,10 +42,10 @@ pub(crate) fn outbox(folder: &Path) -> PathBuf {
     path
 }
 
-pub(crate) fn admin(path: PathBuf, token: Option<Token>, freshness_ms: i64) -> Admin {
-    Admin {
-        shown: Shown::new(
-            vec![Source {
+pub(crate) fn admin(path: PathBuf, token: Option<AccessToken>, freshness_ms: i64) -> AdminState {
+    AdminState {
+        shown: ConfigView::new(
+            vec![ServedOutbox {
                 path,
                 destinations: vec!["shop.hook".into()],
                 routing: Arc::new([]),
@@ -74,7 +74,7 @@ static SERVED: LazyLock<Served> = LazyLock::new(|| {
     std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         runtime.block_on(async {
-            let listener = Listener::bind("127.0.0.1:0".parse().unwrap(), admin).await.unwrap();
+            let listener = AdminListener::bind("127.0.0.1:0".parse().unwrap(), admin).await.unwrap();
             send.send(listener.address().to_string()).unwrap();
             listener.serve(std::future::pending()).await.unwrap();
         });

@@ -15,13 +15,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use beside::{admin, outbox};
-use litepost_web::{Admin, Listener, Source, Token};
+use litepost_web::{AccessToken, AdminListener, AdminState, ServedOutbox};
 use reqwest::StatusCode;
 
 const TOKEN: &str = "0123456789abcdef0123";
 
-async fn served(admin: Admin) -> String {
-    let listener = Listener::bind("127.0.0.1:0".parse().unwrap(), admin).await.unwrap();
+async fn served(admin: AdminState) -> String {
+    let listener = AdminListener::bind("127.0.0.1:0".parse().unwrap(), admin).await.unwrap();
     let address = listener.address();
     tokio::spawn(listener.serve(std::future::pending()));
     format!("http://{address}")
@@ -111,7 +111,7 @@ async fn ready_means_that_delivery_moves() {
     // Its own time goes before that of all, whichever is longer.
     for (all, own, status) in [(-1, 3_600_000, StatusCode::OK), (3_600_000, -1, StatusCode::SERVICE_UNAVAILABLE)] {
         let admin = admin(path.clone(), None, all);
-        let source = |path: &Path| Source {
+        let source = |path: &Path| ServedOutbox {
             path: path.into(),
             destinations: vec!["shop.hook".into()],
             routing: Arc::new([]),
@@ -149,9 +149,9 @@ async fn without_a_token_other_machines_cannot_reach_it_and_with_one_nobody_else
     let folder = tempfile::tempdir().unwrap();
     let path = outbox(folder.path());
     let everywhere: SocketAddr = "0.0.0.0:0".parse().unwrap();
-    let refused = Listener::bind(everywhere, admin(path.clone(), None, 1)).await.err().unwrap();
+    let refused = AdminListener::bind(everywhere, admin(path.clone(), None, 1)).await.err().unwrap();
     assert!(refused.to_string().contains("can be reached from other machines"), "{refused}");
-    let base = served(admin(path, Some(Token::new(TOKEN).unwrap()), 60_000)).await;
+    let base = served(admin(path, Some(AccessToken::new(TOKEN).unwrap()), 60_000)).await;
     assert_eq!(get(&format!("{base}/live")).await.0, StatusCode::OK, "a probe needs no token");
     for path in ["/", "/metrics", "/ready", "/api/status", "/api/stream", "/nothing"] {
         let answer = reqwest::get(format!("{base}{path}")).await.unwrap();

@@ -9,14 +9,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use litepost::platform::{FileId, file_id};
-use litepost_web::readers::Reader;
+use litepost_web::readers::ReaderProcess;
 
 /// Texts that stand in every engine, and hardly elsewhere together: the head of a database file, and the schema's table.
 const MARKS: [&[u8]; 2] =
     [b"SQLite format 3\0", b"CREATE TABLE x(type text,name text,tbl_name text,rootpage int,sql text)"];
 
 /// Processes that have a file open and hold more than one engine, with the files that bring them.
-pub(super) fn several(files: &[PathBuf]) -> Vec<(PathBuf, Reader, Vec<PathBuf>)> {
+pub(super) fn several(files: &[PathBuf]) -> Vec<(PathBuf, ReaderProcess, Vec<PathBuf>)> {
     let known: Vec<Option<FileId>> = files.iter().map(|path| file_id(path).ok()).collect();
     let Ok(processes) = std::fs::read_dir("/proc") else { return Vec::new() };
     let mut seen = BTreeMap::new();
@@ -28,7 +28,7 @@ pub(super) fn several(files: &[PathBuf]) -> Vec<(PathBuf, Reader, Vec<PathBuf>)>
             mapped(&process).into_iter().filter(|path| engine(&process, path, &mut seen)).collect();
         if engines.len() > 1 {
             let name = std::fs::read_to_string(process.join("comm")).unwrap_or_default().trim().to_owned();
-            found.push((files[at].clone(), Reader { pid, name }, engines));
+            found.push((files[at].clone(), ReaderProcess { pid, name }, engines));
         }
     }
     found

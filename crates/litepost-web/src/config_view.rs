@@ -11,23 +11,23 @@ use std::sync::{Arc, PoisonError, RwLock};
 use litepost_relay::recurring::RecurringEvent;
 use litepost_relay::relay::{RelayConfig, SourceConfig};
 
-use crate::readings::Readings;
-use crate::state::Source;
+use crate::readings::ReadingCache;
+use crate::state::ServedOutbox;
 
-/// The files and the text, shared by its clones.
+/// The outboxes and the configuration text that the dashboard shows. Clones share them.
 #[derive(Clone, Debug)]
-pub struct Shown(Arc<RwLock<View>>);
+pub struct ConfigView(Arc<RwLock<ConfigViewState>>);
 
 #[derive(Debug)]
-struct View {
-    sources: Arc<[Source]>,
-    readings: Arc<Readings>,
+struct ConfigViewState {
+    sources: Arc<[ServedOutbox]>,
+    readings: Arc<ReadingCache>,
     config: Arc<str>,
     max_attempts: HashMap<PathBuf, AttemptLimits>,
     details: HashMap<PathBuf, Arc<OutboxDetails>>,
 }
 
-/// The settings of one outbox for which the released [`Source`] has no field.
+/// The settings of one outbox for which the released [`ServedOutbox`] has no field.
 #[derive(Debug, Default)]
 pub(crate) struct OutboxDetails {
     pub(crate) recurring: Vec<RecurringEvent>,
@@ -51,11 +51,11 @@ impl OutboxDetails {
 /// `max_attempts` of the destinations of one outbox that have a limit.
 pub(crate) type AttemptLimits = HashMap<Arc<str>, u32>;
 
-impl Shown {
+impl ConfigView {
     /// What is shown from the start.
     #[must_use]
-    pub fn new(sources: Vec<Source>, config: &str) -> Self {
-        Self(Arc::new(RwLock::new(View {
+    pub fn new(sources: Vec<ServedOutbox>, config: &str) -> Self {
+        Self(Arc::new(RwLock::new(ConfigViewState {
             sources: sources.into(),
             readings: Arc::default(),
             config: config.into(),
@@ -65,15 +65,15 @@ impl Shown {
     }
 
     /// What is shown from now on.
-    pub fn replace(&self, sources: Vec<Source>, config: &str) {
+    pub fn replace(&self, sources: Vec<ServedOutbox>, config: &str) {
         let mut view = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        let gone = |known: &Source| Source {
+        let gone = |known: &ServedOutbox| ServedOutbox {
             path: known.path.clone(),
             destinations: Vec::new(),
             routing: Arc::new([]),
             freshness_ms: Arc::new([]),
         };
-        let mut kept: Vec<Source> = view.sources.iter().map(gone).collect();
+        let mut kept: Vec<ServedOutbox> = view.sources.iter().map(gone).collect();
         let indexes: HashMap<&PathBuf, usize> = view.sources.iter().map(|known| &known.path).zip(0..).collect();
         for source in sources {
             match indexes.get(&source.path) {
@@ -114,11 +114,11 @@ impl Shown {
         view.sources.get(file).and_then(|source| view.max_attempts.get(&source.path)).cloned().unwrap_or_default()
     }
 
-    pub(crate) fn sources(&self) -> Arc<[Source]> {
+    pub(crate) fn sources(&self) -> Arc<[ServedOutbox]> {
         Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner).sources)
     }
 
-    pub(crate) fn readings(&self) -> Arc<Readings> {
+    pub(crate) fn readings(&self) -> Arc<ReadingCache> {
         Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner).readings)
     }
 
@@ -133,15 +133,15 @@ mod tests {
 
     #[test]
     fn a_file_keeps_its_number_whatever_comes_and_goes() {
-        let source = |path: &str| Source {
+        let source = |path: &str| ServedOutbox {
             path: path.into(),
             destinations: vec!["a.b".into()],
             routing: Arc::new([]),
             freshness_ms: Arc::new([]),
         };
-        let shown = Shown::new(vec![source("one"), source("two")], "old");
+        let shown = ConfigView::new(vec![source("one"), source("two")], "old");
         shown.replace(vec![source("three"), source("two")], "new");
-        let paths = |shown: &Shown| -> Vec<(String, usize)> {
+        let paths = |shown: &ConfigView| -> Vec<(String, usize)> {
             let sources = shown.sources();
             sources.iter().map(|s| (s.path.display().to_string(), s.destinations.len())).collect()
         };
