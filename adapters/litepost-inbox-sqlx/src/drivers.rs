@@ -5,8 +5,10 @@
 
 #![allow(unused_macros, unused_imports, dead_code, reason = "without any database's feature nothing uses them")]
 
-use litepost_inbox::driver::{Batch, ClaimDriver, CleanDriver, Filter, Marker, Page, Seen, Totals};
-use litepost_inbox::{Dialect, Inbox, InboxError, Moment};
+use litepost_inbox::driver::{
+    ClaimDriver, CleanDriver, DeletedBatch, ExistingMarker, Marker, MarkerPage, MarkerTotals, ScopeFilter,
+};
+use litepost_inbox::{DatabaseTime, Dialect, Inbox, InboxError};
 use sqlx::{AssertSqlSafe, Connection as _, Row as _};
 
 use crate::{Connection, InboxDatabase, error};
@@ -82,12 +84,15 @@ macro_rules! database {
                 inbox: &Inbox,
                 marker: &Marker<'_>,
                 protect: bool,
-            ) -> Result<Option<Seen>, InboxError> {
+            ) -> Result<Option<ExistingMarker>, InboxError> {
                 let sql = inbox.sql($dialect);
                 let text = if protect { &sql.seen_protected } else { &sql.seen };
                 let query = statement(text.as_str()).bind($key(marker.scope.as_str())).bind($key(marker.id.as_str()));
                 let Some(row) = query.fetch_optional(&mut *self.0).await.map_err(error)? else { return Ok(None) };
-                Ok(Some(Seen { result: row.try_get(0).map_err(error)?, digest: row.try_get(1).map_err(error)? }))
+                Ok(Some(ExistingMarker {
+                    result: row.try_get(0).map_err(error)?,
+                    digest: row.try_get(1).map_err(error)?,
+                }))
             }
 
             async fn record(&mut self, inbox: &Inbox, marker: &Marker<'_>, result: &[u8]) -> Result<u64, InboxError> {
@@ -103,8 +108,8 @@ macro_rules! database {
             connection: &mut $connection,
             text: &str,
             scope: Option<&str>,
-            bounds: &[Moment],
-        ) -> Result<Option<Moment>, InboxError> {
+            bounds: &[DatabaseTime],
+        ) -> Result<Option<DatabaseTime>, InboxError> {
             let mut query = statement(text);
             if let Some(scope) = scope {
                 query = query.bind($key(scope));
@@ -113,7 +118,7 @@ macro_rules! database {
                 query = query.bind(bound.micros());
             }
             let row = first_row(connection, query).await.map_err(error)?;
-            row.map(|row| row.try_get(0).map(Moment::from_micros).map_err(error)).transpose()
+            row.map(|row| row.try_get(0).map(DatabaseTime::from_micros).map_err(error)).transpose()
         }
 
         impl CleanDriver for Connection<'_, $connection> {
@@ -124,8 +129,8 @@ macro_rules! database {
                 row.map(|row| row.try_get(0).map_err(error)).transpose()
             }
 
-            async fn now(&mut self, inbox: &Inbox) -> Result<Moment, InboxError> {
-                Ok(moment(self.0, &inbox.sql($dialect).now, None, &[]).await?.unwrap_or(Moment::MIN))
+            async fn now(&mut self, inbox: &Inbox) -> Result<DatabaseTime, InboxError> {
+                Ok(moment(self.0, &inbox.sql($dialect).now, None, &[]).await?.unwrap_or(DatabaseTime::MIN))
             }
 
             async fn next_scope(&mut self, inbox: &Inbox, after: &str) -> Result<Option<String>, InboxError> {
@@ -138,9 +143,9 @@ macro_rules! database {
                 &mut self,
                 inbox: &Inbox,
                 scope: &str,
-                from: Moment,
-                to: Moment,
-            ) -> Result<Option<Moment>, InboxError> {
+                from: DatabaseTime,
+                to: DatabaseTime,
+            ) -> Result<Option<DatabaseTime>, InboxError> {
                 moment(self.0, &inbox.sql($dialect).earliest, Some(scope), &[from, to]).await
             }
 
@@ -148,12 +153,12 @@ macro_rules! database {
                 &mut self,
                 inbox: &Inbox,
                 scope: &str,
-                before: Moment,
-            ) -> Result<Option<Moment>, InboxError> {
+                before: DatabaseTime,
+            ) -> Result<Option<DatabaseTime>, InboxError> {
                 moment(self.0, &inbox.sql($dialect).latest, Some(scope), &[before]).await
             }
 
-            async fn delete(&mut self, inbox: &Inbox, page: Page<'_>) -> Result<Batch, InboxError> {
+            async fn delete(&mut self, inbox: &Inbox, page: MarkerPage<'_>) -> Result<DeletedBatch, InboxError> {
                 let text = inbox.sql($dialect).doomed.text(page.filter);
                 let mut query = statement(&text).bind(page.low.micros()).bind(page.cutoff.micros());
                 for scope in page.filter.scopes() {
@@ -162,7 +167,12 @@ macro_rules! database {
                 $doomed(self.0, inbox, query.bind(i64::from(page.limit))).await
             }
 
-            async fn count(&mut self, inbox: &Inbox, before: Moment, filter: Filter<'_>) -> Result<u64, InboxError> {
+            async fn count(
+                &mut self,
+                inbox: &Inbox,
+                before: DatabaseTime,
+                filter: ScopeFilter<'_>,
+            ) -> Result<u64, InboxError> {
                 let text = inbox.sql($dialect).count_before.text(filter);
                 let mut query = statement(&text).bind(before.micros());
                 for scope in filter.scopes() {
@@ -175,7 +185,7 @@ macro_rules! database {
                 Ok(unsigned(row.try_get(0).map_err(error)?))
             }
 
-            async fn totals(&mut self, inbox: &Inbox, scope: Option<&str>) -> Result<Totals, InboxError> {
+            async fn totals(&mut self, inbox: &Inbox, scope: Option<&str>) -> Result<MarkerTotals, InboxError> {
                 let sql = inbox.sql($dialect);
                 let text = if scope.is_some() { &sql.scope_totals } else { &sql.totals };
                 let mut query = statement(text.as_str());
@@ -187,9 +197,13 @@ macro_rules! database {
                     .and_then(|row| row.ok_or(sqlx::Error::RowNotFound))
                     .map_err(error)?;
                 let date = |column: usize| {
-                    row.try_get::<Option<i64>, _>(column).map(|date| date.map(Moment::from_micros)).map_err(error)
+                    row.try_get::<Option<i64>, _>(column).map(|date| date.map(DatabaseTime::from_micros)).map_err(error)
                 };
-                Ok(Totals { markers: unsigned(row.try_get(0).map_err(error)?), earliest: date(1)?, latest: date(2)? })
+                Ok(MarkerTotals {
+                    markers: unsigned(row.try_get(0).map_err(error)?),
+                    earliest: date(1)?,
+                    latest: date(2)?,
+                })
             }
 
             async fn forget(&mut self, inbox: &Inbox, scope: &str, id: &str) -> Result<u64, InboxError> {
@@ -221,13 +235,17 @@ mod postgres {
         Ok(query.execute(connection).await.map_err(error)?.rows_affected() == 1)
     }
 
-    async fn doomed(connection: &mut PgConnection, _inbox: &Inbox, query: Asked<'_>) -> Result<Batch, InboxError> {
+    async fn doomed(
+        connection: &mut PgConnection,
+        _inbox: &Inbox,
+        query: Asked<'_>,
+    ) -> Result<DeletedBatch, InboxError> {
         let mut tx = connection.begin_with("BEGIN ISOLATION LEVEL READ COMMITTED").await.map_err(error)?;
         let row = query.fetch_one(&mut *tx).await.map_err(error)?;
         let latest: Option<i64> = row.try_get(1).map_err(error)?;
         let deleted = unsigned(row.try_get(0).map_err(error)?);
         tx.commit().await.map_err(error)?;
-        Ok(Batch { deleted, latest: latest.map(Moment::from_micros) })
+        Ok(DeletedBatch { deleted, latest: latest.map(DatabaseTime::from_micros) })
     }
 }
 
@@ -252,12 +270,16 @@ mod sqlite {
         Ok(query.execute(connection).await.map_err(error)?.rows_affected() == 1)
     }
 
-    async fn doomed(connection: &mut SqliteConnection, _inbox: &Inbox, query: Asked<'_>) -> Result<Batch, InboxError> {
+    async fn doomed(
+        connection: &mut SqliteConnection,
+        _inbox: &Inbox,
+        query: Asked<'_>,
+    ) -> Result<DeletedBatch, InboxError> {
         let mut tx = connection.begin_with("BEGIN IMMEDIATE").await.map_err(error)?;
-        let mut batch = Batch { deleted: 0, latest: None };
+        let mut batch = DeletedBatch { deleted: 0, latest: None };
         for row in query.fetch_all(&mut *tx).await.map_err(error)? {
             batch.deleted += 1;
-            batch.latest = batch.latest.max(Some(Moment::from_micros(row.try_get(0).map_err(error)?)));
+            batch.latest = batch.latest.max(Some(DatabaseTime::from_micros(row.try_get(0).map_err(error)?)));
         }
         tx.commit().await.map_err(error)?;
         Ok(batch)
@@ -286,14 +308,18 @@ mod mysql {
         Ok(true)
     }
 
-    async fn doomed(connection: &mut MySqlConnection, inbox: &Inbox, query: Asked<'_>) -> Result<Batch, InboxError> {
+    async fn doomed(
+        connection: &mut MySqlConnection,
+        inbox: &Inbox,
+        query: Asked<'_>,
+    ) -> Result<DeletedBatch, InboxError> {
         let level = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED";
         sqlx::query(level).execute(&mut *connection).await.map_err(error)?;
         let mut tx = connection.begin().await.map_err(error)?;
         let (mut keys, mut latest) = (Vec::new(), None);
         for row in query.fetch_all(&mut *tx).await.map_err(error)? {
             let (scope, id): (Vec<u8>, Vec<u8>) = (row.try_get(0).map_err(error)?, row.try_get(1).map_err(error)?);
-            latest = latest.max(Some(Moment::from_micros(row.try_get(2).map_err(error)?)));
+            latest = latest.max(Some(DatabaseTime::from_micros(row.try_get(2).map_err(error)?)));
             keys.push(format!(r#"["{}","{}"]"#, hex::encode(scope), hex::encode(id)));
         }
         let mut deleted = 0;
@@ -303,6 +329,6 @@ mod mysql {
             deleted = delete.execute(&mut *tx).await.map_err(error)?.rows_affected();
         }
         tx.commit().await.map_err(error)?;
-        Ok(Batch { deleted, latest })
+        Ok(DeletedBatch { deleted, latest })
     }
 }

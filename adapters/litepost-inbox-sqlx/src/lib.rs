@@ -27,9 +27,14 @@ mod errors;
 pub use errors::error;
 use litepost_inbox::driver::{self, Marker};
 pub use litepost_inbox::{
-    Answer, Claim, Cleaner, CleanupResult, Dialect, Digest, Horizon, Inbox, InboxError, InboxOptions, MessageId, Scope,
+    Claim, ClaimWithResult, Cleaner, CleanupResult, Dialect, Digest, Inbox, InboxError, InboxOptions, MessageId,
+    RedeliveryHorizon, Scope,
 };
 use sqlx::Transaction;
+
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::{ClaimWithResult as Answer, RedeliveryHorizon as Horizon};
 
 /// A database with an inbox. Implemented for sqlx's `Postgres`, `MySql` and `Sqlite`, as their features say.
 pub trait InboxDatabase: sqlx::Database {
@@ -75,7 +80,7 @@ pub async fn claim_or_answer<D: InboxDatabase>(
     scope: &Scope,
     id: &MessageId,
     digest: Option<&Digest>,
-) -> Result<Answer, InboxError> {
+) -> Result<ClaimWithResult, InboxError> {
     let mut marker = Marker::new(scope, id);
     (marker.digest, marker.wants_result) = (digest, true);
     Ok(driver::claim(&mut D::claims(&mut *tx), inbox, &marker).await?.into())

@@ -20,8 +20,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use litepost_inbox_sqlx::{
-    Answer, Claim, Cleaner, Connection, Dialect, Digest, Horizon, Inbox, InboxDatabase, InboxError, InboxOptions,
-    MessageId, Scope, claim, claim_or_answer, claim_payload, record,
+    Claim, ClaimWithResult, Cleaner, Connection, Dialect, Digest, Inbox, InboxDatabase, InboxError, InboxOptions,
+    MessageId, RedeliveryHorizon, Scope, claim, claim_or_answer, claim_payload, record,
 };
 use sqlx::mysql::{MySqlPool, MySqlPoolOptions};
 use sqlx::postgres::{PgConnectOptions, PgPool, PgPoolOptions};
@@ -91,11 +91,11 @@ async fn contract<D: InboxDatabase>(pool: Pool<D>, inbox: Inbox) {
     let (ours, theirs) = (Digest::from_bytes([1; 32]), Digest::from_bytes([2; 32]));
     let mut tx = pool.begin().await.unwrap();
     let first = claim_or_answer(&mut tx, &inbox, &scope(), &id("r"), Some(&ours)).await.unwrap();
-    assert_eq!(first, Answer::First);
+    assert_eq!(first, ClaimWithResult::First);
     record(&mut tx, &inbox, &scope(), &id("r"), b"\0answer").await.unwrap();
     record(&mut tx, &inbox, &scope(), &id("r"), b"\0answer").await.unwrap();
     let second = claim_or_answer(&mut tx, &inbox, &scope(), &id("r"), None).await.unwrap();
-    assert_eq!(second, Answer::Duplicate(Some(b"\0answer".to_vec())));
+    assert_eq!(second, ClaimWithResult::Duplicate(Some(b"\0answer".to_vec())));
     assert_eq!(claim_payload(&mut tx, &inbox, &scope(), &id("r"), &ours).await.unwrap(), Claim::Duplicate);
     let error = claim_payload(&mut tx, &inbox, &scope(), &id("r"), &theirs).await.unwrap_err();
     assert!(matches!(error, InboxError::PayloadMismatch { .. }), "{error}");
@@ -130,7 +130,7 @@ where
 const DAY: Duration = Duration::from_secs(86_400);
 
 fn cleaner(inbox: &Inbox) -> Cleaner {
-    let horizon = Horizon::new(Duration::ZERO, Duration::ZERO);
+    let horizon = RedeliveryHorizon::new(Duration::ZERO, Duration::ZERO);
     Cleaner::new(inbox, 7 * DAY, horizon).unwrap().batch_size(100).unwrap()
 }
 

@@ -4,7 +4,7 @@
 //! only when this transaction has inserted the marker.
 
 use crate::digest::Digest;
-use crate::driver::{ClaimDriver, Marker, Seen};
+use crate::driver::{ClaimDriver, ExistingMarker, Marker};
 use crate::error::InboxError;
 use crate::inbox::Inbox;
 
@@ -28,39 +28,39 @@ impl Claim {
     }
 }
 
-/// Whose the message is, with the answer that the first handler recorded.
+/// Whether the message is new, or else the result that its first handler recorded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use = "a duplicate must not be handled again"]
-pub enum Answer {
+pub enum ClaimWithResult {
     /// This transaction inserted the marker: handle the message and record its result.
     First,
     /// The message was handled before, with this result, if it recorded one.
     Duplicate(Option<Vec<u8>>),
 }
 
-/// What the steps found, before it takes the caller's shape.
+/// Whether a claim inserted its marker or found one.
 #[derive(Debug)]
-pub enum Outcome {
+pub enum ClaimOutcome {
     /// The marker is new.
     Inserted,
     /// The marker was there. What it holds is known only when the claim had a reason to look.
-    Found(Option<Seen>),
+    Found(Option<ExistingMarker>),
 }
 
-impl From<Outcome> for Claim {
-    fn from(outcome: Outcome) -> Self {
+impl From<ClaimOutcome> for Claim {
+    fn from(outcome: ClaimOutcome) -> Self {
         match outcome {
-            Outcome::Inserted => Self::First,
-            Outcome::Found(_) => Self::Duplicate,
+            ClaimOutcome::Inserted => Self::First,
+            ClaimOutcome::Found(_) => Self::Duplicate,
         }
     }
 }
 
-impl From<Outcome> for Answer {
-    fn from(outcome: Outcome) -> Self {
+impl From<ClaimOutcome> for ClaimWithResult {
+    fn from(outcome: ClaimOutcome) -> Self {
         match outcome {
-            Outcome::Inserted => Self::First,
-            Outcome::Found(seen) => Self::Duplicate(seen.and_then(|seen| seen.result)),
+            ClaimOutcome::Inserted => Self::First,
+            ClaimOutcome::Found(seen) => Self::Duplicate(seen.and_then(|seen| seen.result)),
         }
     }
 }
@@ -69,7 +69,11 @@ impl From<Outcome> for Answer {
 ///
 /// It looks after the insert, which waits for its locks as every other claim's does: a look before it would begin a snapshot
 /// that the insert may then be refused for.
-pub async fn claim<D: ClaimDriver>(driver: &mut D, inbox: &Inbox, marker: &Marker<'_>) -> Result<Outcome, InboxError> {
+pub async fn claim<D: ClaimDriver>(
+    driver: &mut D,
+    inbox: &Inbox,
+    marker: &Marker<'_>,
+) -> Result<ClaimOutcome, InboxError> {
     let outcome = take(driver, inbox, marker).await;
     // A marker that is refused again and again and never there: the table may drop what comes in.
     let vanishes = matches!(outcome, Err(InboxError::Contended { .. }));
@@ -80,7 +84,7 @@ pub async fn claim<D: ClaimDriver>(driver: &mut D, inbox: &Inbox, marker: &Marke
     outcome
 }
 
-async fn take<D: ClaimDriver>(driver: &mut D, inbox: &Inbox, marker: &Marker<'_>) -> Result<Outcome, InboxError> {
+async fn take<D: ClaimDriver>(driver: &mut D, inbox: &Inbox, marker: &Marker<'_>) -> Result<ClaimOutcome, InboxError> {
     let options = inbox.options();
     if marker.digest.is_some() && !options.digests {
         return Err(InboxError::NotEnabled { option: "digests" });
@@ -91,24 +95,24 @@ async fn take<D: ClaimDriver>(driver: &mut D, inbox: &Inbox, marker: &Marker<'_>
     let look = options.protect_duplicates || marker.wants_result || marker.digest.is_some();
     for _ in 0..LOOKS_MAX {
         match driver.insert(inbox, marker).await {
-            Ok(true) => return Ok(Outcome::Inserted),
+            Ok(true) => return Ok(ClaimOutcome::Inserted),
             Ok(false) => {}
             // MySQL names the key that was met twice in words alone, and a trigger that writes elsewhere may have met one
             // of the same name: only the marker itself tells.
             Err(error) if error.is_mysql_duplicate() => {
                 let Some(seen) = driver.seen(inbox, marker, true).await? else { return Err(error) };
                 check_digest(marker, seen.digest.as_deref())?;
-                return Ok(Outcome::Found(Some(seen)));
+                return Ok(ClaimOutcome::Found(Some(seen)));
             }
             Err(error) => return Err(error),
         }
         if !look {
-            return Ok(Outcome::Found(None));
+            return Ok(ClaimOutcome::Found(None));
         }
         // A cleaner may delete the marker between the two statements: then it is ours to insert.
         if let Some(seen) = driver.seen(inbox, marker, options.protect_duplicates).await? {
             check_digest(marker, seen.digest.as_deref())?;
-            return Ok(Outcome::Found(Some(seen)));
+            return Ok(ClaimOutcome::Found(Some(seen)));
         }
     }
     Err(InboxError::Contended { id: marker.id.clone() })

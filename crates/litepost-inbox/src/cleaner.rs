@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
-use crate::driver::{CleanDriver, Filter, Page};
+use crate::database_time::DatabaseTime;
+use crate::driver::{CleanDriver, MarkerPage, ScopeFilter};
 use crate::error::InboxError;
-use crate::horizon::{Horizon, cutoff_of};
+use crate::horizon::{RedeliveryHorizon, cutoff_of};
 use crate::ident::Scope;
 use crate::inbox::Inbox;
-use crate::moment::Moment;
 use crate::sql::Dialect;
 
 /// Markers per transaction, unless the caller says otherwise.
@@ -61,10 +61,10 @@ pub struct CleanPlan {
     pub own: Vec<ScopePlan>,
 }
 
-/// Told after each batch has committed.
+/// Reported after each batch has committed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Progress {
+pub struct CleanupProgress {
     /// Markers deleted by this batch.
     pub batch: u64,
     /// Markers deleted so far.
@@ -72,14 +72,14 @@ pub struct Progress {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Rule {
+struct RetentionRule {
     retention: Duration,
-    horizon: Horizon,
+    horizon: RedeliveryHorizon,
 }
 
-struct Cutoffs {
-    cutoff: Moment,
-    own: Vec<(String, Moment, Duration)>,
+struct ScopeCutoffs {
+    cutoff: DatabaseTime,
+    own: Vec<(String, DatabaseTime, Duration)>,
 }
 
 /// Deletes old markers in batches. Several may run at once and share the work.
@@ -87,25 +87,25 @@ struct Cutoffs {
 /// Dropping the future of a run stops it: the batch under way is rolled back, committed ones stay.
 pub struct Cleaner {
     inbox: Inbox,
-    rule: Rule,
-    scopes: BTreeMap<Scope, Rule>,
+    rule: RetentionRule,
+    scopes: BTreeMap<Scope, RetentionRule>,
     batch: u32,
-    progress: Option<Box<dyn FnMut(Progress) + Send>>,
+    progress: Option<Box<dyn FnMut(CleanupProgress) + Send>>,
 }
 
 impl Cleaner {
     /// A cleaner that keeps markers for `retention`. `horizon` is that of every scope that is not
     /// declared with [`Cleaner::scope`]; a retention below it is refused.
-    pub fn new(inbox: &Inbox, retention: Duration, horizon: Horizon) -> Result<Self, InboxError> {
+    pub fn new(inbox: &Inbox, retention: Duration, horizon: RedeliveryHorizon) -> Result<Self, InboxError> {
         horizon.check("the default scope rule", retention)?;
-        let rule = Rule { retention, horizon };
+        let rule = RetentionRule { retention, horizon };
         Ok(Self { inbox: inbox.clone(), rule, scopes: BTreeMap::new(), batch: BATCH, progress: None })
     }
 
     /// Declares one scope's own retention and horizon. A retention below the horizon is refused.
-    pub fn scope(mut self, scope: Scope, retention: Duration, horizon: Horizon) -> Result<Self, InboxError> {
+    pub fn scope(mut self, scope: Scope, retention: Duration, horizon: RedeliveryHorizon) -> Result<Self, InboxError> {
         horizon.check(scope.as_str(), retention)?;
-        self.scopes.insert(scope, Rule { retention, horizon });
+        self.scopes.insert(scope, RetentionRule { retention, horizon });
         Ok(self)
     }
 
@@ -120,7 +120,7 @@ impl Cleaner {
 
     /// Is called after each committed batch.
     #[must_use]
-    pub fn on_progress(mut self, progress: impl FnMut(Progress) + Send + 'static) -> Self {
+    pub fn on_progress(mut self, progress: impl FnMut(CleanupProgress) + Send + 'static) -> Self {
         self.progress = Some(Box::new(progress));
         self
     }
@@ -129,9 +129,9 @@ impl Cleaner {
     pub async fn run<D: CleanDriver>(&mut self, connection: &mut D) -> Result<CleanupResult, InboxError> {
         let cutoffs = self.cutoffs(connection).await?;
         let names: Vec<String> = cutoffs.own.iter().map(|(scope, ..)| scope.clone()).collect();
-        let mut deleted = self.pass(connection, cutoffs.cutoff, Filter::Except(&names), 0).await?;
+        let mut deleted = self.pass(connection, cutoffs.cutoff, ScopeFilter::Except(&names), 0).await?;
         for (scope, cutoff, _) in &cutoffs.own {
-            deleted = self.pass(connection, *cutoff, Filter::Only(scope), deleted).await?;
+            deleted = self.pass(connection, *cutoff, ScopeFilter::Only(scope), deleted).await?;
         }
         tracing::info!(table = %self.inbox.table(), deleted, "inbox cleaned");
         Ok(CleanupResult { cutoff: cutoffs.cutoff.into(), deleted, own: plans(&cutoffs) })
@@ -141,9 +141,9 @@ impl Cleaner {
     pub async fn plan<D: CleanDriver>(&self, connection: &mut D) -> Result<CleanPlan, InboxError> {
         let cutoffs = self.cutoffs(connection).await?;
         let names: Vec<String> = cutoffs.own.iter().map(|(scope, ..)| scope.clone()).collect();
-        let mut doomed = connection.count(&self.inbox, cutoffs.cutoff, Filter::Except(&names)).await?;
+        let mut doomed = connection.count(&self.inbox, cutoffs.cutoff, ScopeFilter::Except(&names)).await?;
         for (scope, cutoff, _) in &cutoffs.own {
-            doomed += connection.count(&self.inbox, *cutoff, Filter::Only(scope)).await?;
+            doomed += connection.count(&self.inbox, *cutoff, ScopeFilter::Only(scope)).await?;
         }
         Ok(CleanPlan { cutoff: cutoffs.cutoff.into(), doomed, own: plans(&cutoffs) })
     }
@@ -165,15 +165,15 @@ impl Cleaner {
     async fn pass<D: CleanDriver>(
         &mut self,
         driver: &mut D,
-        cutoff: Moment,
-        filter: Filter<'_>,
+        cutoff: DatabaseTime,
+        filter: ScopeFilter<'_>,
         before: u64,
     ) -> Result<u64, InboxError> {
         let mut deleted = before;
-        let mut low = Moment::MIN;
+        let mut low = DatabaseTime::MIN;
         loop {
-            let page = Page { low, cutoff, filter, limit: self.batch };
-            let (mut conflicts, began) = (Conflicts::default(), crate::clock::mono());
+            let page = MarkerPage { low, cutoff, filter, limit: self.batch };
+            let (mut conflicts, began) = (ConflictCounter::default(), crate::clock::mono());
             let batch = loop {
                 match driver.delete(&self.inbox, page).await {
                     Err(error) => conflicts.pass(error)?,
@@ -182,7 +182,9 @@ impl Cleaner {
             };
             if batch.deleted == 0 {
                 // InnoDB may lock more markers than a batch deletes, so two cleaners can each pass over the other's.
-                if matches!(D::DIALECT, Dialect::MySql) && std::mem::replace(&mut low, Moment::MIN) != Moment::MIN {
+                if matches!(D::DIALECT, Dialect::MySql)
+                    && std::mem::replace(&mut low, DatabaseTime::MIN) != DatabaseTime::MIN
+                {
                     continue;
                 }
                 return Ok(deleted);
@@ -192,7 +194,7 @@ impl Cleaner {
             low = batch.latest.unwrap_or(low);
             tracing::debug!(table = %self.inbox.table(), batch = batch.deleted, deleted, "inbox batch cleaned");
             if let Some(progress) = &mut self.progress {
-                progress(Progress { batch: batch.deleted, deleted });
+                progress(CleanupProgress { batch: batch.deleted, deleted });
             }
             // A waiting consumer polls for the write lock, and would never find it free.
             if matches!(D::DIALECT, Dialect::Sqlite) {
@@ -202,11 +204,11 @@ impl Cleaner {
     }
 
     /// The common cutoff and the scopes that differ from it, all by one look at the clock.
-    async fn cutoffs<D: CleanDriver>(&self, driver: &mut D) -> Result<Cutoffs, InboxError> {
+    async fn cutoffs<D: CleanDriver>(&self, driver: &mut D) -> Result<ScopeCutoffs, InboxError> {
         let now = driver.now(&self.inbox).await?;
         let cutoff = now.back(self.rule.retention);
         let mut own = Vec::new();
-        for scope in self.scopes_to_look_at(driver).await? {
+        for scope in self.scopes_to_check(driver).await? {
             let rule =
                 Scope::new(scope.clone()).ok().and_then(|scope| self.scopes.get(&scope)).copied().unwrap_or(self.rule);
             let theirs = cutoff_of(driver, &self.inbox, &scope, now, rule.retention, rule.horizon.downtime()).await?;
@@ -214,11 +216,11 @@ impl Cleaner {
                 own.push((scope, theirs, now.back(rule.retention).since(theirs)));
             }
         }
-        Ok(Cutoffs { cutoff, own })
+        Ok(ScopeCutoffs { cutoff, own })
     }
 
     /// Every scope when silence is counted, otherwise the declared ones.
-    async fn scopes_to_look_at<D: CleanDriver>(&self, driver: &mut D) -> Result<Vec<String>, InboxError> {
+    async fn scopes_to_check<D: CleanDriver>(&self, driver: &mut D) -> Result<Vec<String>, InboxError> {
         if self.rule.horizon.downtime().is_zero() {
             return Ok(self.scopes.keys().map(|scope| scope.as_str().to_owned()).collect());
         }
@@ -226,12 +228,12 @@ impl Cleaner {
     }
 }
 
-/// Batches that the server has ended in favour of another transaction (a deadlock, a serialization failure): rolled back,
-/// and to be run again. Two cleaners that share the work, or one beside claims, meet that now and then.
+/// Counts batches that were rolled back by a deadlock or a serialization failure, and must be retried. They occur when
+/// a cleaner runs beside another one or beside claims.
 #[derive(Debug, Default)]
-pub(crate) struct Conflicts(u32);
+pub(crate) struct ConflictCounter(u32);
 
-impl Conflicts {
+impl ConflictCounter {
     /// The error, unless the batch may be run again.
     pub(crate) fn pass(&mut self, error: InboxError) -> Result<(), InboxError> {
         self.0 += 1;
@@ -254,8 +256,8 @@ pub(crate) async fn all_scopes<D: CleanDriver>(driver: &mut D, inbox: &Inbox) ->
     Ok(scopes)
 }
 
-fn plans(cutoffs: &Cutoffs) -> Vec<ScopePlan> {
-    let plan = |(scope, cutoff, silence): &(String, Moment, Duration)| ScopePlan {
+fn plans(cutoffs: &ScopeCutoffs) -> Vec<ScopePlan> {
+    let plan = |(scope, cutoff, silence): &(String, DatabaseTime, Duration)| ScopePlan {
         scope: scope.clone(),
         cutoff: (*cutoff).into(),
         silence: *silence,
@@ -277,7 +279,7 @@ impl fmt::Debug for Cleaner {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::driver::{Batch, Totals};
+    use crate::driver::{DeletedBatch, MarkerTotals};
 
     /// A database that answers each batch with so many deadlocks first.
     struct Deadlocks {
@@ -299,36 +301,42 @@ mod tests {
             Ok(None)
         }
 
-        async fn now(&mut self, _: &Inbox) -> Result<Moment, InboxError> {
-            Ok(Moment::from_micros(1_000_000))
+        async fn now(&mut self, _: &Inbox) -> Result<DatabaseTime, InboxError> {
+            Ok(DatabaseTime::from_micros(1_000_000))
         }
 
         async fn next_scope(&mut self, _: &Inbox, _: &str) -> Result<Option<String>, InboxError> {
             Ok(None)
         }
 
-        async fn earliest(&mut self, _: &Inbox, _: &str, _: Moment, _: Moment) -> Result<Option<Moment>, InboxError> {
+        async fn earliest(
+            &mut self,
+            _: &Inbox,
+            _: &str,
+            _: DatabaseTime,
+            _: DatabaseTime,
+        ) -> Result<Option<DatabaseTime>, InboxError> {
             Ok(None)
         }
 
-        async fn latest(&mut self, _: &Inbox, _: &str, _: Moment) -> Result<Option<Moment>, InboxError> {
+        async fn latest(&mut self, _: &Inbox, _: &str, _: DatabaseTime) -> Result<Option<DatabaseTime>, InboxError> {
             Ok(None)
         }
 
-        async fn delete(&mut self, _: &Inbox, page: Page<'_>) -> Result<Batch, InboxError> {
+        async fn delete(&mut self, _: &Inbox, page: MarkerPage<'_>) -> Result<DeletedBatch, InboxError> {
             let mut deleted = self.answer()?;
-            if deleted == 0 && page.low == Moment::MIN {
+            if deleted == 0 && page.low == DatabaseTime::MIN {
                 deleted = std::mem::take(&mut self.locked);
             }
-            Ok(Batch { deleted, latest: Some(Moment::from_micros(1)) })
+            Ok(DeletedBatch { deleted, latest: Some(DatabaseTime::from_micros(1)) })
         }
 
-        async fn count(&mut self, _: &Inbox, _: Moment, _: Filter<'_>) -> Result<u64, InboxError> {
+        async fn count(&mut self, _: &Inbox, _: DatabaseTime, _: ScopeFilter<'_>) -> Result<u64, InboxError> {
             Ok(0)
         }
 
-        async fn totals(&mut self, _: &Inbox, _: Option<&str>) -> Result<Totals, InboxError> {
-            Ok(Totals::default())
+        async fn totals(&mut self, _: &Inbox, _: Option<&str>) -> Result<MarkerTotals, InboxError> {
+            Ok(MarkerTotals::default())
         }
 
         async fn forget(&mut self, _: &Inbox, _: &str, _: &str) -> Result<u64, InboxError> {
@@ -360,7 +368,7 @@ mod tests {
     async fn a_batch_that_loses_a_deadlock_is_run_again_and_not_for_ever() {
         let inbox = Inbox::new("inbox").unwrap();
         let week = Duration::from_secs(7 * 24 * 3_600);
-        let horizon = Horizon::new(Duration::from_secs(60), Duration::ZERO);
+        let horizon = RedeliveryHorizon::new(Duration::from_secs(60), Duration::ZERO);
         let mut cleaner = Cleaner::new(&inbox, week, horizon).unwrap();
         let scope = Scope::new("orders").unwrap();
         for each in [0, 1, CONFLICTS_MAX] {
@@ -376,7 +384,7 @@ mod tests {
     #[tokio::test]
     async fn markers_that_were_locked_when_the_run_passed_them_are_deleted_at_its_end() {
         let inbox = Inbox::new("inbox").unwrap();
-        let horizon = Horizon::new(Duration::from_secs(60), Duration::ZERO);
+        let horizon = RedeliveryHorizon::new(Duration::from_secs(60), Duration::ZERO);
         let mut cleaner = Cleaner::new(&inbox, Duration::from_secs(3_600), horizon).unwrap();
         assert_eq!(cleaner.run(&mut Deadlocks { locked: 7, ..Deadlocks::new(0) }).await.unwrap().deleted, 37);
     }
@@ -384,9 +392,9 @@ mod tests {
     #[test]
     fn another_error_ends_the_run_at_once() {
         let lost = InboxError::from_driver(std::io::Error::other("x"), Some("57P01"), None, true);
-        assert!(Conflicts::default().pass(lost).is_err());
+        assert!(ConflictCounter::default().pass(lost).is_err());
         // A lock that was waited for until the server's timeout would be waited for again, twenty times.
         let waited = InboxError::from_driver(std::io::Error::other("x"), Some("HY000"), Some(1205), false);
-        assert!(Conflicts::default().pass(waited).is_err());
+        assert!(ConflictCounter::default().pass(waited).is_err());
     }
 }

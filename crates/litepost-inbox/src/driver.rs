@@ -7,15 +7,21 @@
 //! An adapter implements [`ClaimDriver`] for a transaction and [`CleanDriver`] for a connection, and
 //! wraps them with [`claim`], [`record`] and `Cleaner::run_on`.
 
-use crate::claim::Outcome;
+use crate::database_time::DatabaseTime;
 use crate::digest::Digest;
 use crate::error::InboxError;
 use crate::ident::{MessageId, Scope};
 use crate::inbox::Inbox;
-use crate::moment::Moment;
 
-pub use crate::claim::{Outcome as ClaimOutcome, claim, record};
-pub use crate::sql::{Dialect, Filter, FilteredSql, Sql};
+pub use crate::claim::{ClaimOutcome, claim, record};
+pub use crate::sql::{Dialect, FilteredSql, InboxSql, ScopeFilter};
+
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::{
+    DeletedBatch as Batch, ExistingMarker as Seen, InboxSql as Sql, MarkerPage as Page, MarkerTotals as Totals,
+    ScopeFilter as Filter,
+};
 
 /// What a claim is about.
 #[derive(Debug, Clone, Copy)]
@@ -40,7 +46,7 @@ impl<'a> Marker<'a> {
 
 /// What an existing marker holds.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Seen {
+pub struct ExistingMarker {
     /// The recorded result.
     pub result: Option<Vec<u8>>,
     /// The recorded digest.
@@ -51,7 +57,7 @@ pub struct Seen {
 pub trait ClaimDriver {
     /// Whose statements these are.
     const DIALECT: Dialect;
-    /// What keeps the table from being an inbox: the row of [`Sql::flaw`], if there is one.
+    /// What keeps the table from being an inbox: the row of [`InboxSql::flaw`], if there is one.
     fn flaw(&mut self, inbox: &Inbox) -> impl Future<Output = Result<Option<String>, InboxError>>;
     /// Inserts the marker; false when it exists, or MySQL's error 1062 as it is. Waits for a transaction that holds it.
     fn insert(&mut self, inbox: &Inbox, marker: &Marker<'_>) -> impl Future<Output = Result<bool, InboxError>>;
@@ -61,7 +67,7 @@ pub trait ClaimDriver {
         inbox: &Inbox,
         marker: &Marker<'_>,
         protect: bool,
-    ) -> impl Future<Output = Result<Option<Seen>, InboxError>>;
+    ) -> impl Future<Output = Result<Option<ExistingMarker>, InboxError>>;
     /// Stores a result, and answers how many markers took it.
     fn record(
         &mut self,
@@ -73,23 +79,23 @@ pub trait ClaimDriver {
 
 /// What one batch deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Batch {
+pub struct DeletedBatch {
     /// How many markers.
     pub deleted: u64,
     /// The latest date among them.
-    pub latest: Option<Moment>,
+    pub latest: Option<DatabaseTime>,
 }
 
 /// One page of markers to delete: dated in [low, cutoff), of the filter's scopes, at most `limit`.
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
-pub struct Page<'a> {
+pub struct MarkerPage<'a> {
     /// The earliest date that is looked at.
-    pub low: Moment,
+    pub low: DatabaseTime,
     /// The first date that is kept.
-    pub cutoff: Moment,
+    pub cutoff: DatabaseTime,
     /// Which scopes.
-    pub filter: Filter<'a>,
+    pub filter: ScopeFilter<'a>,
     /// The size of a batch.
     pub limit: u32,
 }
@@ -101,7 +107,7 @@ pub trait CleanDriver {
     /// As [`ClaimDriver::flaw`].
     fn flaw(&mut self, inbox: &Inbox) -> impl Future<Output = Result<Option<String>, InboxError>>;
     /// The database's clock.
-    fn now(&mut self, inbox: &Inbox) -> impl Future<Output = Result<Moment, InboxError>>;
+    fn now(&mut self, inbox: &Inbox) -> impl Future<Output = Result<DatabaseTime, InboxError>>;
     /// The first scope after `after` in the table's order.
     fn next_scope(&mut self, inbox: &Inbox, after: &str) -> impl Future<Output = Result<Option<String>, InboxError>>;
     /// The earliest marker of a scope in [from, to).
@@ -109,18 +115,19 @@ pub trait CleanDriver {
         &mut self,
         inbox: &Inbox,
         scope: &str,
-        from: Moment,
-        to: Moment,
-    ) -> impl Future<Output = Result<Option<Moment>, InboxError>>;
+        from: DatabaseTime,
+        to: DatabaseTime,
+    ) -> impl Future<Output = Result<Option<DatabaseTime>, InboxError>>;
     /// The latest marker of a scope before a moment.
     fn latest(
         &mut self,
         inbox: &Inbox,
         scope: &str,
-        before: Moment,
-    ) -> impl Future<Output = Result<Option<Moment>, InboxError>>;
+        before: DatabaseTime,
+    ) -> impl Future<Output = Result<Option<DatabaseTime>, InboxError>>;
     /// Deletes one page in a transaction of its own, READ COMMITTED, skipping locked markers.
-    fn delete(&mut self, inbox: &Inbox, page: Page<'_>) -> impl Future<Output = Result<Batch, InboxError>>;
+    fn delete(&mut self, inbox: &Inbox, page: MarkerPage<'_>)
+    -> impl Future<Output = Result<DeletedBatch, InboxError>>;
     /// Waits between two batches. Only called for SQLite.
     fn pause(&mut self, time: std::time::Duration) -> impl Future<Output = ()> {
         crate::clock::sleep(time)
@@ -129,11 +136,11 @@ pub trait CleanDriver {
     fn count(
         &mut self,
         inbox: &Inbox,
-        before: Moment,
-        filter: Filter<'_>,
+        before: DatabaseTime,
+        filter: ScopeFilter<'_>,
     ) -> impl Future<Output = Result<u64, InboxError>>;
     /// (markers, earliest, latest) of one scope, or of the table.
-    fn totals(&mut self, inbox: &Inbox, scope: Option<&str>) -> impl Future<Output = Result<Totals, InboxError>>;
+    fn totals(&mut self, inbox: &Inbox, scope: Option<&str>) -> impl Future<Output = Result<MarkerTotals, InboxError>>;
     /// Deletes one marker.
     fn forget(&mut self, inbox: &Inbox, scope: &str, id: &str) -> impl Future<Output = Result<u64, InboxError>>;
     /// Deletes up to `limit` markers of a scope, in a transaction of its own.
@@ -141,15 +148,15 @@ pub trait CleanDriver {
     -> impl Future<Output = Result<u64, InboxError>>;
 }
 
-/// Markers counted, with the dates of the first and the last.
+/// The number of markers, with the dates of the first and the last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Totals {
+pub struct MarkerTotals {
     /// How many.
     pub markers: u64,
     /// The date of the earliest.
-    pub earliest: Option<Moment>,
+    pub earliest: Option<DatabaseTime>,
     /// The date of the latest.
-    pub latest: Option<Moment>,
+    pub latest: Option<DatabaseTime>,
 }
 
 /// A transaction that a message can be claimed in: what [`Inbox::claim`] takes.
@@ -162,7 +169,11 @@ pub trait InboxTransaction: Sized {
     where
         Self: 'a;
     /// Claims a marker.
-    fn claim_marker<'a, T: From<Outcome> + Send + 'a>(self, inbox: &'a Inbox, marker: Marker<'a>) -> Self::Reply<'a, T>
+    fn claim_marker<'a, T: From<ClaimOutcome> + Send + 'a>(
+        self,
+        inbox: &'a Inbox,
+        marker: Marker<'a>,
+    ) -> Self::Reply<'a, T>
     where
         Self: 'a;
     /// Records a marker's result.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::ident::{MessageId, Scope};
 
-type Source = Box<dyn StdError + Send + Sync + 'static>;
+type BoxedError = Box<dyn StdError + Send + Sync + 'static>;
 
 /// Why a text cannot be a scope or a message id.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -144,7 +144,7 @@ pub enum InboxError {
         /// True when the connection is gone.
         disconnected: bool,
         /// The driver's own error.
-        source: Source,
+        source: BoxedError,
     },
 }
 

@@ -6,10 +6,10 @@
 
 use std::time::Duration;
 
+use crate::database_time::DatabaseTime;
 use crate::driver::CleanDriver;
 use crate::error::InboxError;
 use crate::inbox::Inbox;
-use crate::moment::Moment;
 
 /// How many looks at a scope's markers one cleanup may take.
 const LOOKS_MAX: u64 = 20_000;
@@ -24,12 +24,12 @@ const LOOKS_MAX: u64 = 20_000;
 /// `downtime`, the rest of that silence does not age its markers. A consumer that was down for a month
 /// finds its markers when it returns. A quiet scope keeps markers longer than it needs to, never shorter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Horizon {
+pub struct RedeliveryHorizon {
     redelivery: Duration,
     downtime: Duration,
 }
 
-impl Horizon {
+impl RedeliveryHorizon {
     /// A horizon. With a `downtime` of zero, silence is not looked at.
     pub const fn new(redelivery: Duration, downtime: Duration) -> Self {
         Self { redelivery, downtime }
@@ -74,10 +74,10 @@ pub(crate) async fn cutoff_of<D: CleanDriver>(
     driver: &mut D,
     inbox: &Inbox,
     scope: &str,
-    now: Moment,
+    now: DatabaseTime,
     retention: Duration,
     downtime: Duration,
-) -> Result<Moment, InboxError> {
+) -> Result<DatabaseTime, InboxError> {
     let mut silence = Duration::ZERO;
     let mut at = now;
     if downtime.is_zero() {
@@ -98,5 +98,5 @@ pub(crate) async fn cutoff_of<D: CleanDriver>(
             return Ok(cutoff);
         }
     }
-    Ok(Moment::MIN)
+    Ok(DatabaseTime::MIN)
 }

@@ -5,12 +5,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::claim::{Answer, Claim};
+use crate::claim::{Claim, ClaimWithResult};
 use crate::digest::Digest;
 use crate::driver::{CleanDriver, InboxTransaction, Marker};
 use crate::error::InboxError;
 use crate::ident::{MessageId, Scope};
-use crate::sql::{Dialect, Sql, Texts};
+use crate::sql::{Dialect, InboxSql, SqlByDialect};
 use crate::table::TableName;
 
 /// What an inbox does beyond the plain contract. Each is off by default.
@@ -37,7 +37,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(10);
 pub struct Inbox {
     table: TableName,
     options: InboxOptions,
-    texts: Arc<Texts>,
+    texts: Arc<SqlByDialect>,
     check_every: Duration,
 }
 
@@ -50,7 +50,7 @@ impl Inbox {
     /// An inbox with options. The table must have their columns: see [`Inbox::schema`].
     pub fn with_options(table: &str, options: InboxOptions) -> Result<Self, InboxError> {
         let table = TableName::new(table)?;
-        let texts = Arc::new(Texts::new(&table, options));
+        let texts = Arc::new(SqlByDialect::new(&table, options));
         Ok(Self { table, options, texts, check_every: CHECK_EVERY })
     }
 
@@ -104,7 +104,7 @@ impl Inbox {
         scope: &'a Scope,
         id: &'a MessageId,
         digest: Option<&'a Digest>,
-    ) -> X::Reply<'a, Answer> {
+    ) -> X::Reply<'a, ClaimWithResult> {
         tx.claim_marker(self, Marker { digest, wants_result: true, ..Marker::new(scope, id) })
     }
 
@@ -142,7 +142,7 @@ impl Inbox {
         self.texts.is_sound(dialect, self.check_every)
     }
 
-    /// What follows from the row of [`Sql::flaw`].
+    /// What follows from the row of [`InboxSql::flaw`].
     pub(crate) fn judge(&self, dialect: Dialect, flaw: Option<String>) -> Result<(), InboxError> {
         match flaw {
             None => {}
@@ -168,7 +168,7 @@ impl Inbox {
     }
 
     /// The statements in one dialect, for adapters.
-    pub fn sql(&self, dialect: Dialect) -> &Sql {
+    pub fn sql(&self, dialect: Dialect) -> &InboxSql {
         match dialect {
             Dialect::Postgres => &self.texts.postgres,
             Dialect::MySql => &self.texts.mysql,

@@ -49,13 +49,13 @@ mod cleaner;
 mod clock;
 #[cfg(feature = "consume")]
 pub mod consume;
+mod database_time;
 mod digest;
 mod drivers;
 mod error;
 mod horizon;
 mod ident;
 mod inbox;
-mod moment;
 mod ready;
 mod sql;
 mod status;
@@ -63,16 +63,26 @@ mod table;
 
 pub mod driver;
 
-pub use claim::{Answer, Claim};
-pub use cleaner::{CleanPlan, Cleaner, CleanupResult, Progress, ScopePlan};
+pub use claim::{Claim, ClaimWithResult};
+pub use cleaner::{CleanPlan, Cleaner, CleanupProgress, CleanupResult, ScopePlan};
+pub use database_time::DatabaseTime;
 pub use digest::Digest;
 #[cfg(feature = "tokio-postgres")]
-pub use drivers::{Prepared, PreparedTransaction};
+pub use drivers::{PreparedClaim, PreparedTransaction};
 pub use error::{IdentError, InboxError};
-pub use horizon::Horizon;
+pub use horizon::RedeliveryHorizon;
 pub use ident::{LENGTH_MAX, MessageId, Scope};
 pub use inbox::{Inbox, InboxOptions};
-pub use moment::Moment;
 pub use sql::Dialect;
-pub use status::{ScopeStatus, Status};
+pub use status::{InboxStatus, ScopeStatus};
 pub use table::TableName;
+
+// Names from earlier releases.
+#[cfg(feature = "tokio-postgres")]
+#[doc(no_inline)]
+pub use self::PreparedClaim as Prepared;
+#[doc(no_inline)]
+pub use self::{
+    ClaimWithResult as Answer, CleanupProgress as Progress, DatabaseTime as Moment, InboxStatus as Status,
+    RedeliveryHorizon as Horizon,
+};

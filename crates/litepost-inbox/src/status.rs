@@ -4,8 +4,8 @@
 
 use std::time::{Duration, SystemTime};
 
-use crate::cleaner::{Conflicts, all_scopes};
-use crate::driver::{CleanDriver, Totals};
+use crate::cleaner::{ConflictCounter, all_scopes};
+use crate::driver::{CleanDriver, MarkerTotals};
 use crate::error::InboxError;
 use crate::ident::{MessageId, Scope};
 use crate::inbox::Inbox;
@@ -16,7 +16,7 @@ const FORGET_BATCH: u32 = 1_000;
 /// The state of an inbox.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Status {
+pub struct InboxStatus {
     /// The database's clock.
     pub now: SystemTime,
     /// How many markers there are.
@@ -47,9 +47,9 @@ pub struct ScopeStatus {
 
 impl Inbox {
     /// Counts the markers, in all and per scope. It reads the whole table.
-    pub async fn status<D: CleanDriver>(&self, connection: &mut D) -> Result<Status, InboxError> {
+    pub async fn status<D: CleanDriver>(&self, connection: &mut D) -> Result<InboxStatus, InboxError> {
         let now = connection.now(self).await?;
-        let Totals { markers, earliest, latest } = connection.totals(self, None).await?;
+        let MarkerTotals { markers, earliest, latest } = connection.totals(self, None).await?;
         let mut scopes = Vec::new();
         for scope in all_scopes(connection, self).await? {
             let totals = connection.totals(self, Some(&scope)).await?;
@@ -60,7 +60,7 @@ impl Inbox {
                 newest: totals.latest.map(SystemTime::from),
             });
         }
-        Ok(Status {
+        Ok(InboxStatus {
             now: now.into(),
             markers,
             oldest: earliest.map(SystemTime::from),
@@ -83,13 +83,13 @@ impl Inbox {
 
     /// Deletes every marker of a scope, in batches: for a consumer that is gone for good.
     pub async fn forget_scope<D: CleanDriver>(&self, connection: &mut D, scope: &Scope) -> Result<u64, InboxError> {
-        let (mut forgotten, mut conflicts) = (0, Conflicts::default());
+        let (mut forgotten, mut conflicts) = (0, ConflictCounter::default());
         loop {
             match connection.forget_scope(self, scope.as_str(), FORGET_BATCH).await {
                 Ok(0) => return Ok(forgotten),
                 Ok(batch) => {
                     forgotten += batch;
-                    conflicts = Conflicts::default();
+                    conflicts = ConflictCounter::default();
                 }
                 Err(error) => conflicts.pass(error)?,
             }
@@ -101,12 +101,12 @@ impl Inbox {
 mod blocking {
     //! The same for a driver that blocks.
 
-    use super::{Inbox, InboxError, MessageId, Scope, Status};
+    use super::{Inbox, InboxError, InboxStatus, MessageId, Scope};
     use crate::ready::ready;
 
     impl Inbox {
         /// [`Inbox::status`] for a driver that blocks.
-        pub fn status_blocking(&self, connection: &mut rusqlite::Connection) -> Result<Status, InboxError> {
+        pub fn status_blocking(&self, connection: &mut rusqlite::Connection) -> Result<InboxStatus, InboxError> {
             ready(self.status(connection))
         }
 

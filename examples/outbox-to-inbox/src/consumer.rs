@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use async_nats::jetstream::{self, consumer::AckPolicy, consumer::pull};
-use litepost_inbox::consume::{Consumer, HandlerError, Message, Nats, Policy, Postgres};
+use litepost_inbox::consume::{Consumer, FailurePolicy, HandlerError, Message, Nats, Postgres};
 use litepost_inbox::{Inbox, Scope};
 use tokio_postgres::{NoTls, Transaction};
 
@@ -37,7 +37,7 @@ pub(crate) async fn run(nats: &str, postgres: &str) -> anyhow::Result<()> {
     let source = Nats::new(context, subscription);
     let mut consumer = Consumer::new(Inbox::new("inbox")?, Scope::new("shipping.v1")?, source, database)
         // Whoever is killed on purpose needs more than the usual number of attempts.
-        .policy(Policy::default().attempts_max(1_000));
+        .policy(FailurePolicy::default().attempts_max(1_000));
     let stop = async { drop(tokio::signal::ctrl_c().await) };
     consumer.run(stop, ship).await?;
     Ok(())

@@ -11,7 +11,7 @@ mod sqlite;
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use litepost_inbox::{Horizon, Inbox, MessageId, Scope};
+use litepost_inbox::{Inbox, MessageId, RedeliveryHorizon, Scope};
 use litepost_testkit::measure::Samples;
 
 pub(crate) use mariadb::MariaDb;
@@ -57,5 +57,5 @@ fn text(number: u64) -> String {
 /// The cleaner keeps a week.
 fn cleaner(table: &str) -> litepost_inbox::Cleaner {
     let week = Duration::from_secs(7 * 86_400);
-    litepost_inbox::Cleaner::new(&inbox(table), week, Horizon::new(Duration::ZERO, Duration::ZERO)).unwrap()
+    litepost_inbox::Cleaner::new(&inbox(table), week, RedeliveryHorizon::new(Duration::ZERO, Duration::ZERO)).unwrap()
 }

@@ -5,7 +5,7 @@
 
 use std::time::Instant;
 
-use litepost_inbox::{Claim, Dialect, Inbox, Prepared, Scope};
+use litepost_inbox::{Claim, Dialect, Inbox, PreparedClaim, Scope};
 use litepost_testkit::measure::Samples;
 use tokio_postgres::{Client, NoTls, Statement};
 
@@ -16,7 +16,7 @@ pub(crate) struct Postgres {
     inbox: Inbox,
     scope: Scope,
     client: Client,
-    prepared: Prepared,
+    prepared: PreparedClaim,
     bare: Statement,
     url: String,
 }

@@ -13,11 +13,11 @@ use crate::table::TableName;
 /// Without it, attempts at messages whose broker does not count them are known for as long as the consumer lives, and a
 /// message that ends every process which handles it is never a dead letter.
 #[derive(Debug, Clone)]
-pub struct Attempts {
+pub struct AttemptsTable {
     texts: Box<[AttemptsSql; 3]>,
 }
 
-impl Attempts {
+impl AttemptsTable {
     /// A table `table` or `schema.table`, beside the inbox: `inbox_attempts` for example.
     pub fn new(table: &str) -> Result<Self, InboxError> {
         let table = TableName::new(table)?;

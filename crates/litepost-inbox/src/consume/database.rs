@@ -5,15 +5,14 @@
 
 use std::pin::Pin;
 
-use super::attempts::Attempts;
+use super::attempts::AttemptsTable;
 use crate::claim::Claim;
 use crate::error::InboxError;
 use crate::ident::{MessageId, Scope};
 use crate::inbox::Inbox;
 
-/// What a database promises: boxed, so that the compiler sees that the loop's future is `Send`, whatever borrows whom in
-/// it (rust-lang/rust#100013).
-pub type Promise<'a, T> = Pin<Box<dyn Future<Output = Result<T, InboxError>> + Send + 'a>>;
+/// Boxed, so that the compiler can prove that the loop's future is `Send` (rust-lang/rust#100013).
+pub type DatabaseFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, InboxError>> + Send + 'a>>;
 
 /// A database with transactions that a message can be claimed in.
 pub trait Database: 'static {
@@ -23,13 +22,13 @@ pub trait Database: 'static {
     type Claims: Send + Sync;
 
     /// Connects, unless it is connected.
-    fn connect(&mut self) -> Promise<'_, ()>;
+    fn connect(&mut self) -> DatabaseFuture<'_, ()>;
     /// Forgets the connection.
     fn disconnect(&mut self);
     /// What has been prepared on the connection for the claims of this inbox.
-    fn claims<'a>(&'a mut self, inbox: &'a Inbox) -> Promise<'a, Self::Claims>;
+    fn claims<'a>(&'a mut self, inbox: &'a Inbox) -> DatabaseFuture<'a, Self::Claims>;
     /// Begins a transaction on the connection.
-    fn begin(&mut self) -> Promise<'_, Self::Tx<'_>>;
+    fn begin(&mut self) -> DatabaseFuture<'_, Self::Tx<'_>>;
     /// Claims a message in the transaction.
     fn claim<'a>(
         tx: &'a mut Self::Tx<'_>,
@@ -37,29 +36,33 @@ pub trait Database: 'static {
         inbox: &'a Inbox,
         scope: &'a Scope,
         id: &'a MessageId,
-    ) -> Promise<'a, Claim>;
+    ) -> DatabaseFuture<'a, Claim>;
     /// Whether the claim still stands in the transaction. A server that has rolled it back, for a statement whose error the handler
     /// has passed over, may say nothing of that at the commit.
-    fn stands<'a>(tx: &'a mut Self::Tx<'_>, inbox: &'a Inbox, scope: &'a Scope, id: &'a MessageId)
-    -> Promise<'a, bool>;
+    fn stands<'a>(
+        tx: &'a mut Self::Tx<'_>,
+        inbox: &'a Inbox,
+        scope: &'a Scope,
+        id: &'a MessageId,
+    ) -> DatabaseFuture<'a, bool>;
     /// Counts an attempt at a message, forgets those that are long past, and says how many there are now.
     fn count<'a>(
         tx: &'a mut Self::Tx<'_>,
-        attempts: &'a Attempts,
+        attempts: &'a AttemptsTable,
         scope: &'a Scope,
         id: &'a MessageId,
-    ) -> Promise<'a, u32>;
+    ) -> DatabaseFuture<'a, u32>;
     /// Forgets the attempts at a message.
     fn forget<'a>(
         tx: &'a mut Self::Tx<'_>,
-        attempts: &'a Attempts,
+        attempts: &'a AttemptsTable,
         scope: &'a Scope,
         id: &'a MessageId,
-    ) -> Promise<'a, ()>;
+    ) -> DatabaseFuture<'a, ()>;
     /// Commits.
-    fn commit(tx: Self::Tx<'_>) -> Promise<'_, ()>;
+    fn commit(tx: Self::Tx<'_>) -> DatabaseFuture<'_, ()>;
     /// Rolls back.
-    fn rollback(tx: Self::Tx<'_>) -> Promise<'_, ()>;
+    fn rollback(tx: Self::Tx<'_>) -> DatabaseFuture<'_, ()>;
 }
 
 /// A call on a connection that is not there.
@@ -74,8 +77,8 @@ mod postgres {
     use tokio_postgres::types::Type;
     use tokio_postgres::{Client, Error, Transaction};
 
-    use super::{Attempts, Claim, Database, Inbox, MessageId, Promise, Scope, not_connected};
-    use crate::drivers::Prepared;
+    use super::{AttemptsTable, Claim, Database, DatabaseFuture, Inbox, MessageId, Scope, not_connected};
+    use crate::drivers::PreparedClaim;
     use crate::sql::Dialect;
 
     /// PostgreSQL by tokio-postgres, in READ COMMITTED unless the session says otherwise.
@@ -84,7 +87,7 @@ mod postgres {
         client: Option<Client>,
         prepares: bool,
         /// On this client.
-        prepared: Option<Prepared>,
+        prepared: Option<PreparedClaim>,
     }
 
     impl<C> std::fmt::Debug for Postgres<C> {
@@ -118,9 +121,9 @@ mod postgres {
         F: Future<Output = Result<Client, Error>> + Send + 'static,
     {
         type Tx<'t> = Transaction<'t>;
-        type Claims = Option<Prepared>;
+        type Claims = Option<PreparedClaim>;
 
-        fn connect(&mut self) -> Promise<'_, ()> {
+        fn connect(&mut self) -> DatabaseFuture<'_, ()> {
             Box::pin(async move {
                 if self.client.as_ref().is_none_or(Client::is_closed) {
                     self.disconnect();
@@ -134,7 +137,7 @@ mod postgres {
             (self.client, self.prepared) = (None, None);
         }
 
-        fn claims<'a>(&'a mut self, inbox: &'a Inbox) -> Promise<'a, Option<Prepared>> {
+        fn claims<'a>(&'a mut self, inbox: &'a Inbox) -> DatabaseFuture<'a, Option<PreparedClaim>> {
             Box::pin(async move {
                 if self.prepares && self.prepared.is_none() {
                     let client = self.client.as_ref().ok_or_else(not_connected)?;
@@ -144,17 +147,17 @@ mod postgres {
             })
         }
 
-        fn begin(&mut self) -> Promise<'_, Transaction<'_>> {
+        fn begin(&mut self) -> DatabaseFuture<'_, Transaction<'_>> {
             Box::pin(async move { Ok(self.client.as_mut().ok_or_else(not_connected)?.transaction().await?) })
         }
 
         fn claim<'a>(
             tx: &'a mut Transaction<'_>,
-            prepared: &'a Option<Prepared>,
+            prepared: &'a Option<PreparedClaim>,
             inbox: &'a Inbox,
             scope: &'a Scope,
             id: &'a MessageId,
-        ) -> Promise<'a, Claim> {
+        ) -> DatabaseFuture<'a, Claim> {
             match prepared {
                 Some(prepared) => inbox.claim(prepared.on(tx), scope, id),
                 None => inbox.claim(&*tx, scope, id),
@@ -166,7 +169,7 @@ mod postgres {
             inbox: &'a Inbox,
             scope: &'a Scope,
             id: &'a MessageId,
-        ) -> Promise<'a, bool> {
+        ) -> DatabaseFuture<'a, bool> {
             Box::pin(async move {
                 let (scope, id) = (scope.as_str(), id.as_str());
                 let seen = &inbox.sql(Dialect::Postgres).seen;
@@ -176,10 +179,10 @@ mod postgres {
 
         fn count<'a>(
             tx: &'a mut Transaction<'_>,
-            attempts: &'a Attempts,
+            attempts: &'a AttemptsTable,
             scope: &'a Scope,
             id: &'a MessageId,
-        ) -> Promise<'a, u32> {
+        ) -> DatabaseFuture<'a, u32> {
             Box::pin(async move {
                 let texts = attempts.sql(Dialect::Postgres);
                 let (scope, id) = (scope.as_str(), id.as_str());
@@ -191,10 +194,10 @@ mod postgres {
 
         fn forget<'a>(
             tx: &'a mut Transaction<'_>,
-            attempts: &'a Attempts,
+            attempts: &'a AttemptsTable,
             scope: &'a Scope,
             id: &'a MessageId,
-        ) -> Promise<'a, ()> {
+        ) -> DatabaseFuture<'a, ()> {
             Box::pin(async move {
                 let (scope, id) = (scope.as_str(), id.as_str());
                 let forget = &attempts.sql(Dialect::Postgres).forget;
@@ -203,11 +206,11 @@ mod postgres {
             })
         }
 
-        fn commit(tx: Self::Tx<'_>) -> Promise<'_, ()> {
+        fn commit(tx: Self::Tx<'_>) -> DatabaseFuture<'_, ()> {
             Box::pin(async move { Ok(tx.commit().await?) })
         }
 
-        fn rollback(tx: Self::Tx<'_>) -> Promise<'_, ()> {
+        fn rollback(tx: Self::Tx<'_>) -> DatabaseFuture<'_, ()> {
             Box::pin(async move { Ok(tx.rollback().await?) })
         }
     }
@@ -220,7 +223,7 @@ mod mysql {
     use mysql_async::prelude::Queryable as _;
     use mysql_async::{Conn, Opts, Transaction, TxOpts};
 
-    use super::{Attempts, Claim, Database, Inbox, MessageId, Promise, Scope, not_connected};
+    use super::{AttemptsTable, Claim, Database, DatabaseFuture, Inbox, MessageId, Scope, not_connected};
     use crate::sql::Dialect;
 
     /// MySQL and MariaDB by mysql_async.
@@ -247,7 +250,7 @@ mod mysql {
         type Tx<'t> = Transaction<'t>;
         type Claims = ();
 
-        fn connect(&mut self) -> Promise<'_, ()> {
+        fn connect(&mut self) -> DatabaseFuture<'_, ()> {
             Box::pin(async move {
                 // A future that was dropped half-way has left an answer unread: the next one would be taken for another's.
                 if self.conn.as_ref().is_none_or(Conn::is_disconnected) {
@@ -264,11 +267,11 @@ mod mysql {
             self.conn = None;
         }
 
-        fn claims<'a>(&'a mut self, _inbox: &'a Inbox) -> Promise<'a, ()> {
+        fn claims<'a>(&'a mut self, _inbox: &'a Inbox) -> DatabaseFuture<'a, ()> {
             Box::pin(std::future::ready(Ok(())))
         }
 
-        fn begin(&mut self) -> Promise<'_, Transaction<'_>> {
+        fn begin(&mut self) -> DatabaseFuture<'_, Transaction<'_>> {
             Box::pin(async move {
                 Ok(self.conn.as_mut().ok_or_else(not_connected)?.start_transaction(TxOpts::new()).await?)
             })
@@ -280,7 +283,7 @@ mod mysql {
             inbox: &'a Inbox,
             scope: &'a Scope,
             id: &'a MessageId,
-        ) -> Promise<'a, Claim> {
+        ) -> DatabaseFuture<'a, Claim> {
             inbox.claim(tx, scope, id)
         }
 
@@ -289,7 +292,7 @@ mod mysql {
             inbox: &'a Inbox,
             scope: &'a Scope,
             id: &'a MessageId,
-        ) -> Promise<'a, bool> {
+        ) -> DatabaseFuture<'a, bool> {
             Box::pin(async move {
                 let key = (scope.as_str().as_bytes(), id.as_str().as_bytes());
                 let row: Option<mysql_async::Row> = tx.exec_first(inbox.sql(Dialect::MySql).seen.as_str(), key).await?;
@@ -299,10 +302,10 @@ mod mysql {
 
         fn count<'a>(
             tx: &'a mut Transaction<'_>,
-            attempts: &'a Attempts,
+            attempts: &'a AttemptsTable,
             scope: &'a Scope,
             id: &'a MessageId,
-        ) -> Promise<'a, u32> {
+        ) -> DatabaseFuture<'a, u32> {
             Box::pin(async move {
                 let texts = attempts.sql(Dialect::MySql);
                 let key = (scope.as_str().as_bytes(), id.as_str().as_bytes());
@@ -314,21 +317,21 @@ mod mysql {
 
         fn forget<'a>(
             tx: &'a mut Transaction<'_>,
-            attempts: &'a Attempts,
+            attempts: &'a AttemptsTable,
             scope: &'a Scope,
             id: &'a MessageId,
-        ) -> Promise<'a, ()> {
+        ) -> DatabaseFuture<'a, ()> {
             Box::pin(async move {
                 let key = (scope.as_str().as_bytes(), id.as_str().as_bytes());
                 Ok(tx.exec_drop(attempts.sql(Dialect::MySql).forget.as_str(), key).await?)
             })
         }
 
-        fn commit(tx: Self::Tx<'_>) -> Promise<'_, ()> {
+        fn commit(tx: Self::Tx<'_>) -> DatabaseFuture<'_, ()> {
             Box::pin(async move { Ok(tx.commit().await?) })
         }
 
-        fn rollback(tx: Self::Tx<'_>) -> Promise<'_, ()> {
+        fn rollback(tx: Self::Tx<'_>) -> DatabaseFuture<'_, ()> {
             Box::pin(async move { Ok(tx.rollback().await?) })
         }
     }
@@ -342,7 +345,7 @@ mod sqlite {
 
     use rusqlite::{Connection, Transaction, TransactionBehavior};
 
-    use super::{Attempts, Claim, Database, Inbox, InboxError, MessageId, Promise, Scope, not_connected};
+    use super::{AttemptsTable, Claim, Database, DatabaseFuture, Inbox, InboxError, MessageId, Scope, not_connected};
     use crate::sql::Dialect;
 
     thread_local! {
@@ -351,7 +354,7 @@ mod sqlite {
     }
 
     /// What has been done already, as everything that blocks.
-    fn done<'a, T: Send + 'a>(result: Result<T, InboxError>) -> Promise<'a, T> {
+    fn done<'a, T: Send + 'a>(result: Result<T, InboxError>) -> DatabaseFuture<'a, T> {
         Box::pin(std::future::ready(result))
     }
 
@@ -379,7 +382,7 @@ mod sqlite {
         type Tx<'t> = Transaction<'t>;
         type Claims = ();
 
-        fn connect(&mut self) -> Promise<'_, ()> {
+        fn connect(&mut self) -> DatabaseFuture<'_, ()> {
             if self.connection.is_none() {
                 // Behind an `ON CONFLICT ROLLBACK` there is no transaction any more: what a handler writes then must not stay by itself.
                 let opened = (self.open)().and_then(|mut connection| {
@@ -398,11 +401,11 @@ mod sqlite {
             self.connection = None;
         }
 
-        fn claims<'a>(&'a mut self, _inbox: &'a Inbox) -> Promise<'a, ()> {
+        fn claims<'a>(&'a mut self, _inbox: &'a Inbox) -> DatabaseFuture<'a, ()> {
             Box::pin(std::future::ready(Ok(())))
         }
 
-        fn begin(&mut self) -> Promise<'_, Transaction<'_>> {
+        fn begin(&mut self) -> DatabaseFuture<'_, Transaction<'_>> {
             // The transaction itself is not `Send`, the connection is.
             let connection = self.connection.as_mut();
             Box::pin(async move {
@@ -417,7 +420,7 @@ mod sqlite {
             inbox: &'a Inbox,
             scope: &'a Scope,
             id: &'a MessageId,
-        ) -> Promise<'a, Claim> {
+        ) -> DatabaseFuture<'a, Claim> {
             done(inbox.claim(&*tx, scope, id))
         }
 
@@ -426,7 +429,7 @@ mod sqlite {
             inbox: &'a Inbox,
             scope: &'a Scope,
             id: &'a MessageId,
-        ) -> Promise<'a, bool> {
+        ) -> DatabaseFuture<'a, bool> {
             let seen = tx
                 .prepare_cached(&inbox.sql(Dialect::Sqlite).seen)
                 .and_then(|mut statement| statement.exists((scope.as_str(), id.as_str())));
@@ -435,10 +438,10 @@ mod sqlite {
 
         fn count<'a>(
             tx: &'a mut Transaction<'_>,
-            attempts: &'a Attempts,
+            attempts: &'a AttemptsTable,
             scope: &'a Scope,
             id: &'a MessageId,
-        ) -> Promise<'a, u32> {
+        ) -> DatabaseFuture<'a, u32> {
             let texts = attempts.sql(Dialect::Sqlite);
             let counted = tx
                 .execute(&texts.expire, [scope.as_str()])
@@ -448,22 +451,22 @@ mod sqlite {
 
         fn forget<'a>(
             tx: &'a mut Transaction<'_>,
-            attempts: &'a Attempts,
+            attempts: &'a AttemptsTable,
             scope: &'a Scope,
             id: &'a MessageId,
-        ) -> Promise<'a, ()> {
+        ) -> DatabaseFuture<'a, ()> {
             let forgotten = tx.execute(&attempts.sql(Dialect::Sqlite).forget, (scope.as_str(), id.as_str()));
             done(forgotten.map(drop).map_err(InboxError::from))
         }
 
-        fn commit(tx: Self::Tx<'_>) -> Promise<'_, ()> {
+        fn commit(tx: Self::Tx<'_>) -> DatabaseFuture<'_, ()> {
             COMMITS.set(true);
             let committed = tx.commit();
             COMMITS.set(false);
             done(committed.map_err(InboxError::from))
         }
 
-        fn rollback(tx: Self::Tx<'_>) -> Promise<'_, ()> {
+        fn rollback(tx: Self::Tx<'_>) -> DatabaseFuture<'_, ()> {
             done(tx.rollback().map_err(InboxError::from))
         }
     }

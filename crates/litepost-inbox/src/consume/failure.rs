@@ -7,7 +7,7 @@ use std::error::Error as StdError;
 
 use crate::error::InboxError;
 
-type Source = Box<dyn StdError + Send + Sync + 'static>;
+type BoxedError = Box<dyn StdError + Send + Sync + 'static>;
 
 /// Why a handler did not handle a message. Errors of the drivers become one with `?`.
 #[derive(Debug, thiserror::Error)]
@@ -18,20 +18,20 @@ pub enum HandlerError {
     Database(#[from] InboxError),
     /// Not now: the message comes again after a delay.
     #[error("{0}")]
-    Failed(Source),
+    Failed(BoxedError),
     /// Never: the message becomes a dead letter at once.
     #[error("{0}")]
-    Reject(Source),
+    Reject(BoxedError),
 }
 
 impl HandlerError {
     /// The message is to come again after a delay.
-    pub fn failed(error: impl Into<Source>) -> Self {
+    pub fn failed(error: impl Into<BoxedError>) -> Self {
         Self::Failed(error.into())
     }
 
     /// The message is to become a dead letter at once.
-    pub fn reject(error: impl Into<Source>) -> Self {
+    pub fn reject(error: impl Into<BoxedError>) -> Self {
         Self::Reject(error.into())
     }
 }
@@ -62,7 +62,7 @@ impl From<rusqlite::Error> for HandlerError {
 #[error("{doing}: {source}")]
 pub struct SourceError {
     doing: &'static str,
-    source: Source,
+    source: BoxedError,
     /// The subscription is set up wrongly, so that retrying would not help.
     pub(super) is_permanent: bool,
 }
@@ -74,7 +74,7 @@ impl SourceError {
     }
 
     /// What was being done, and what the client library said.
-    pub fn new(doing: &'static str, source: impl Into<Source>) -> Self {
+    pub fn new(doing: &'static str, source: impl Into<BoxedError>) -> Self {
         Self { doing, source: source.into(), is_permanent: false }
     }
 }

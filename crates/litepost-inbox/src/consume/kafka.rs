@@ -22,10 +22,10 @@ use rdkafka::topic_partition_list::TopicPartitionListElem;
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 use tokio::time::{Instant, sleep_until};
 
-use self::member::Member;
+use self::member::GroupMember;
 use super::failure::SourceError;
 use super::message::Message;
-use super::source::Source;
+use super::source::MessageSource;
 
 /// How long a seek and a dead letter may take.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
@@ -35,9 +35,8 @@ const LOOK_MAX: Duration = Duration::from_secs(2);
 /// How long a partition waits after a dead letter could not be sent.
 const DEAD_LETTER_PAUSE: Duration = Duration::from_secs(1);
 
-/// A message's place.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Place {
+pub struct MessagePosition {
     topic: String,
     partition: i32,
     offset: i64,
@@ -46,7 +45,7 @@ pub struct Place {
 
 /// A subscribed (or assigned) consumer as a source.
 pub struct Kafka<C: ConsumerContext + 'static = rdkafka::consumer::DefaultConsumerContext> {
-    consumer: Member<C>,
+    consumer: GroupMember<C>,
     producer: FutureProducer,
     dead_letters: String,
     /// The next offset of each partition, for the last commit.
@@ -54,9 +53,9 @@ pub struct Kafka<C: ConsumerContext + 'static = rdkafka::consumer::DefaultConsum
     /// The offset that follows the last one received, by partition.
     expected: BTreeMap<(String, i32), i64>,
     /// Messages to seek back to, and when.
-    held: Vec<(Instant, Place)>,
+    held: Vec<(Instant, MessagePosition)>,
     /// Handed out, and without a verdict yet.
-    in_hand: Option<Place>,
+    in_hand: Option<MessagePosition>,
 }
 
 impl<C: ConsumerContext + 'static> std::fmt::Debug for Kafka<C> {
@@ -82,7 +81,7 @@ impl<C: ConsumerContext + 'static> Kafka<C> {
         let dead_letters = dead_letter_topic.into();
         let (done, expected) = (BTreeMap::new(), BTreeMap::new());
         Self {
-            consumer: Member::new(consumer),
+            consumer: GroupMember::new(consumer),
             producer,
             dead_letters,
             done,
@@ -99,7 +98,7 @@ impl<C: ConsumerContext + 'static> Kafka<C> {
     }
 
     /// Commits asynchronously: a commit that does not arrive brings the message again, as a duplicate.
-    fn commit(&mut self, place: Place) -> Result<(), KafkaError> {
+    fn commit(&mut self, place: MessagePosition) -> Result<(), KafkaError> {
         if !self.has(&place.topic, place.partition)? {
             tracing::debug!(
                 topic = place.topic,
@@ -133,7 +132,7 @@ impl<C: ConsumerContext + 'static> Kafka<C> {
 
     /// The next offset of a partition as its group has committed it: beyond a held message when that was handled by another
     /// member, which had the partition meanwhile.
-    fn committed(&self, place: &Place) -> Option<i64> {
+    fn committed(&self, place: &MessagePosition) -> Option<i64> {
         let committed = self.consumer.committed_offsets(partition(place), LOOK_MAX).ok()?;
         match committed.find_partition(&place.topic, place.partition)?.offset() {
             Offset::Offset(offset) => Some(offset),
@@ -167,7 +166,7 @@ impl<C: ConsumerContext + 'static> Kafka<C> {
     }
 }
 
-fn partition(place: &Place) -> TopicPartitionList {
+fn partition(place: &MessagePosition) -> TopicPartitionList {
     let mut list = TopicPartitionList::new();
     list.add_partition(&place.topic, place.partition);
     list
@@ -181,10 +180,10 @@ async fn until(due: Option<Instant>) {
     }
 }
 
-impl<C: ConsumerContext + 'static> Source for Kafka<C> {
-    type Token = Place;
+impl<C: ConsumerContext + 'static> MessageSource for Kafka<C> {
+    type Token = MessagePosition;
 
-    async fn next(&mut self) -> Result<(Message, Place), SourceError> {
+    async fn next(&mut self) -> Result<(Message, MessagePosition), SourceError> {
         // Whoever had it was dropped: the next message's offset would step over it.
         self.held.extend(self.in_hand.take().map(|place| (Instant::now(), place)));
         let received = loop {
@@ -205,7 +204,7 @@ impl<C: ConsumerContext + 'static> Source for Kafka<C> {
         };
         let headers = received.headers().into_iter().flat_map(|headers| headers.iter());
         let headers = headers.map(|Header { key, value }| (key.to_owned(), value.unwrap_or_default().to_vec()));
-        let place = Place {
+        let place = MessagePosition {
             topic: received.topic().to_owned(),
             partition: received.partition(),
             offset: received.offset(),
@@ -221,19 +220,24 @@ impl<C: ConsumerContext + 'static> Source for Kafka<C> {
         Ok((message.identified(), place))
     }
 
-    async fn ack(&mut self, token: Place) -> Result<(), SourceError> {
+    async fn ack(&mut self, token: MessagePosition) -> Result<(), SourceError> {
         self.in_hand = None;
         self.commit(token).map_err(|e| SourceError::new("committing an offset to Kafka", e))
     }
 
-    async fn nack(&mut self, token: Place, delay: Duration) -> Result<(), SourceError> {
+    async fn nack(&mut self, token: MessagePosition, delay: Duration) -> Result<(), SourceError> {
         self.in_hand = None;
         let paused = self.consumer.pause(&partition(&token));
         self.held.push((Instant::now() + delay, token));
         paused.map_err(|e| SourceError::new("pausing a Kafka partition", e))
     }
 
-    async fn dead_letter(&mut self, token: Place, message: &Message, reason: &str) -> Result<(), SourceError> {
+    async fn dead_letter(
+        &mut self,
+        token: MessagePosition,
+        message: &Message,
+        reason: &str,
+    ) -> Result<(), SourceError> {
         let doing = "sending a dead letter to Kafka";
         let mut headers = OwnedHeaders::new();
         for (key, value) in &message.headers {

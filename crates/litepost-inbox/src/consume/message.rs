@@ -22,7 +22,7 @@ pub struct Message {
     /// Which delivery of this message it is, as far as the broker counts them; the first is 1.
     pub attempt: u32,
     /// The broker does not count deliveries, and this may be one more of a message that was delivered before: with
-    /// [`super::Attempts`] the loop counts it before the handler begins.
+    /// [`super::AttemptsTable`] the loop counts it before the handler begins.
     pub suspect: bool,
 }
 

@@ -1,6 +1,6 @@
 //! The loop around a claim: receive, begin, claim, handle, commit, and only then acknowledge.
 //!
-//! Called by consumers. A [`Source`] is a broker's subscription, a [`Database`] the consumer's own database;
+//! Called by consumers. A [`MessageSource`] is a broker's subscription, a [`Database`] the consumer's own database;
 //! [`Consumer::run`] puts the steps in the one order that loses nothing and repeats no effect. Invariant: a message is
 //! acknowledged only after the transaction that claimed it has committed, or after another one was found to have.
 //!
@@ -35,15 +35,16 @@
 //!
 //! | what failed | what happens |
 //! |---|---|
-//! | the database, retryably (serialization, deadlock, busy) | the transaction again, in place, up to [`Policy::retries_max`] times; then as a failed handler |
+//! | the database, retryably (serialization, deadlock, busy) | the transaction again, in place, up to [`FailurePolicy::retries_max`] times; then as a failed handler |
 //! | the connection to the database | connect anew with growing pauses, then the transaction again; the claim tells whether the commit had landed |
-//! | the handler | roll back; back to the broker with a growing delay; a dead letter after [`Policy::attempts_max`] attempts |
+//! | the handler | roll back; back to the broker with a growing delay; a dead letter after [`FailurePolicy::attempts_max`] attempts |
 //! | the handler, with [`HandlerError::Reject`] | roll back; a dead letter at once |
 //! | the message has no usable id | a dead letter at once |
-//! | no attempt of [`Policy::attempts_max`] has ended, as the broker counts deliveries, or [`Attempts`] | a dead letter, unhandled: the message ends its handlers |
+//! | no attempt of [`FailurePolicy::attempts_max`] has ended, as the broker counts deliveries, or [`AttemptsTable`] | a dead letter, unhandled: the message ends its handlers |
 //! | the claim, not retryably (no table, no privilege) | [`Consumer::run`] ends with the error; it checks this before it receives anything |
 //! | the acknowledgement | a warning; the message comes again, is a duplicate, and is acknowledged then |
 
+mod attempt_failure;
 mod attempts;
 mod database;
 mod failure;
@@ -52,7 +53,6 @@ mod policy;
 mod run;
 mod source;
 mod trace;
-mod trouble;
 
 #[cfg(feature = "kafka")]
 mod kafka;
@@ -63,24 +63,31 @@ mod rabbitmq;
 #[cfg(feature = "redis")]
 mod redis_streams;
 
-pub use attempts::Attempts;
+pub use attempts::AttemptsTable;
 #[cfg(feature = "mysql")]
 pub use database::MySql;
 #[cfg(feature = "tokio-postgres")]
 pub use database::Postgres;
 #[cfg(feature = "rusqlite")]
 pub use database::Sqlite;
-pub use database::{Database, Promise};
+pub use database::{Database, DatabaseFuture};
 pub use failure::{ConsumeError, HandlerError, SourceError};
 #[cfg(feature = "kafka")]
 pub use kafka::{Kafka, kafka_config};
 pub use message::{ID_HEADER, Message};
 #[cfg(feature = "nats")]
 pub use nats::Nats;
-pub use policy::Policy;
+pub use policy::FailurePolicy;
 #[cfg(feature = "amqp")]
 pub use rabbitmq::RabbitMq;
 #[cfg(feature = "redis")]
 pub use redis_streams::{RedisStreams, RedisStreamsOptions};
-pub use run::{Consumer, Summary};
-pub use source::Source;
+pub use run::{Consumer, ConsumerSummary};
+pub use source::MessageSource;
+
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::{
+    AttemptsTable as Attempts, ConsumerSummary as Summary, DatabaseFuture as Promise, FailurePolicy as Policy,
+    MessageSource as Source,
+};

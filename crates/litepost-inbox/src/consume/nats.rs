@@ -19,11 +19,11 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::failure::SourceError;
 use super::message::Message;
-use super::source::Source;
+use super::source::MessageSource;
 
 /// A JetStream consumer as a source. Its `ack_policy` must be explicit.
 ///
-/// [`Policy::attempts_max`](super::Policy::attempts_max) limits the attempts, so leave `max_deliver` unlimited. If it is set,
+/// [`Policy::attempts_max`](super::FailurePolicy::attempts_max) limits the attempts, so leave `max_deliver` unlimited. If it is set,
 /// nothing is prefetched and later messages wait for a failed one. The server still skips a message whose last delivery ends in
 /// a crash or a stop.
 pub struct Nats {
@@ -188,7 +188,7 @@ fn message(delivery: &Delivery, retries: u32) -> Message {
     .identified()
 }
 
-impl Source for Nats {
+impl MessageSource for Nats {
     type Token = Delivery;
 
     async fn next(&mut self) -> Result<(Message, Delivery), SourceError> {

@@ -7,10 +7,10 @@ use std::time::Duration;
 /// The longest pause between two attempts to reach a database or a broker: after a long outage work begins again soon.
 const CONNECT_PAUSE_MAX: Duration = Duration::from_secs(30);
 
-/// What is done about failures. See the table in [`crate::consume`].
+/// How failures are handled. See the table in [`crate::consume`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Policy {
+pub struct FailurePolicy {
     /// How often a transaction is run again in place after a retryable database error. 10 unless set.
     pub retries_max: u32,
     /// The pause before the first retry in place; it doubles. 20 ms unless set.
@@ -23,7 +23,7 @@ pub struct Policy {
     pub delay_max: Duration,
 }
 
-impl Default for Policy {
+impl Default for FailurePolicy {
     fn default() -> Self {
         Self {
             retries_max: 10,
@@ -35,7 +35,7 @@ impl Default for Policy {
     }
 }
 
-impl Policy {
+impl FailurePolicy {
     /// The same with another number of attempts before a dead letter, at least 1.
     #[must_use]
     pub fn attempts_max(mut self, attempts: u32) -> Self {
@@ -78,11 +78,11 @@ mod tests {
 
     #[test]
     fn delays_double_up_to_their_limit() {
-        let policy = Policy::default().delays(Duration::from_secs(1), Duration::from_secs(5));
+        let policy = FailurePolicy::default().delays(Duration::from_secs(1), Duration::from_secs(5));
         let seen = [1, 2, 3, 4, 100, u32::MAX].map(|attempt| policy.delay_after(attempt).as_secs());
         assert_eq!(seen, [1, 2, 4, 5, 5, 5]);
         assert_eq!(policy.pause_before(1), Duration::from_millis(40));
-        assert_eq!(Policy::default().pause_before(u32::MAX), CONNECT_PAUSE_MAX);
+        assert_eq!(FailurePolicy::default().pause_before(u32::MAX), CONNECT_PAUSE_MAX);
         assert_eq!(policy.attempts_max(0).attempts_max, 1);
     }
 }

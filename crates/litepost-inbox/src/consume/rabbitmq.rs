@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 
 use super::failure::SourceError;
 use super::message::Message;
-use super::source::Source;
+use super::source::MessageSource;
 
 /// How long connecting may take, a server that accepts and says nothing included.
 const CONNECT_MAX: Duration = Duration::from_secs(30);
@@ -50,7 +50,7 @@ pub struct RabbitMq {
     queue: String,
     prefetch: u16,
     has_dead_letter_exchange: bool,
-    session: Option<Session>,
+    session: Option<AmqpSession>,
 }
 
 impl std::fmt::Debug for RabbitMq {
@@ -63,7 +63,7 @@ impl std::fmt::Debug for RabbitMq {
     }
 }
 
-struct Session {
+struct AmqpSession {
     connection: Connection,
     channel: Channel,
     consumer: lapin::Consumer,
@@ -75,7 +75,7 @@ struct Session {
     retries: u32,
 }
 
-impl Session {
+impl AmqpSession {
     fn is_connected(&self) -> bool {
         self.connection.status().connected() && self.channel.status().connected()
     }
@@ -103,7 +103,7 @@ impl RabbitMq {
     /// not write to the default exchange, it stays unacknowledged.
     ///
     /// A quorum queue counts deliveries in its header `x-delivery-count`, across consumers; for another one the loop
-    /// counts failures for as long as it runs, or in the database: [`super::Attempts`].
+    /// counts failures for as long as it runs, or in the database: [`super::AttemptsTable`].
     pub fn new(url: impl Into<String>, queue: impl Into<String>) -> Self {
         Self { url: url.into(), queue: queue.into(), prefetch: 1, has_dead_letter_exchange: false, session: None }
     }
@@ -122,14 +122,14 @@ impl RabbitMq {
         self
     }
 
-    async fn connect(&self) -> Result<Session, SourceError> {
+    async fn connect(&self) -> Result<AmqpSession, SourceError> {
         let doing = "consuming from RabbitMQ";
         let failed = |error| SourceError::new(doing, error);
         let connection = Connection::connect(&self.url, ConnectionProperties::default()).await.map_err(failed)?;
         let channel = connection.create_channel().await.map_err(failed)?;
         channel.basic_qos(self.prefetch, BasicQosOptions::default()).await.map_err(failed)?;
         let consumer = subscribe(&channel, &self.queue).await.map_err(failed)?;
-        Ok(Session { connection, channel, consumer, successor: None, failed: None, retries: 0 })
+        Ok(AmqpSession { connection, channel, consumer, successor: None, failed: None, retries: 0 })
     }
 
     async fn receive(&mut self) -> Result<Delivery, SourceError> {
@@ -192,14 +192,14 @@ impl RabbitMq {
     async fn hold(&mut self) -> Result<(), SourceError> {
         let Some(mut session) = self.session.take() else { return Ok(()) };
         let queue = self.queue.clone();
-        self.told("subscribing again to RabbitMQ", session.resubscribe(&queue)).await?;
+        self.handle_ack_result("subscribing again to RabbitMQ", session.resubscribe(&queue)).await?;
         self.session = Some(session);
         Ok(())
     }
 
     /// A verdict on a channel that is gone reaches nobody: the server requeues the message by itself, and the next message
     /// comes over a connection made anew.
-    async fn told(
+    async fn handle_ack_result(
         &mut self,
         doing: &'static str,
         verdict: impl Future<Output = lapin::Result<bool>>,
@@ -233,7 +233,7 @@ async fn publish(
 
 /// The properties of a copy. It is persistent, does not expire, and goes to no other queue.
 fn of_copy(original: &BasicProperties, message: &Message, reason: Option<&str>) -> BasicProperties {
-    type Setter = fn(BasicProperties, ShortString) -> BasicProperties;
+    type PropertySetter = fn(BasicProperties, ShortString) -> BasicProperties;
     let headers = original.headers().iter().flat_map(FieldTable::inner);
     let headers = headers.filter(|(name, _)| !["CC", "BCC", QUEUE_COUNT].contains(&name.as_str()));
     let mut kept =
@@ -244,7 +244,7 @@ fn of_copy(original: &BasicProperties, message: &Message, reason: Option<&str>) 
         None => kept.insert(EARLIER_COUNT.into(), AMQPValue::LongLongInt(message.attempt.saturating_sub(1).into())),
     };
     let mut copy = BasicProperties::default().with_delivery_mode(2).with_headers(kept);
-    let texts: [(_, Setter); 7] = [
+    let texts: [(_, PropertySetter); 7] = [
         (original.message_id(), BasicProperties::with_message_id),
         (original.correlation_id(), BasicProperties::with_correlation_id),
         (original.content_type(), BasicProperties::with_content_type),
@@ -302,7 +302,7 @@ fn message(delivery: &Delivery, retries: u32) -> Message {
     message
 }
 
-impl Source for RabbitMq {
+impl MessageSource for RabbitMq {
     type Token = Delivery;
 
     async fn next(&mut self) -> Result<(Message, Delivery), SourceError> {
@@ -325,7 +325,7 @@ impl Source for RabbitMq {
     }
 
     async fn ack(&mut self, token: Delivery) -> Result<(), SourceError> {
-        self.told("acknowledging to RabbitMQ", token.ack(BasicAckOptions::default())).await
+        self.handle_ack_result("acknowledging to RabbitMQ", token.ack(BasicAckOptions::default())).await
     }
 
     async fn nack(&mut self, token: Delivery, delay: Duration) -> Result<(), SourceError> {
@@ -355,7 +355,8 @@ impl Source for RabbitMq {
             }
             return Err(error);
         }
-        self.told("rejecting a message in RabbitMQ", token.reject(BasicRejectOptions { requeue: false })).await
+        self.handle_ack_result("rejecting a message in RabbitMQ", token.reject(BasicRejectOptions { requeue: false }))
+            .await
     }
 
     async fn close(&mut self) -> Result<(), SourceError> {

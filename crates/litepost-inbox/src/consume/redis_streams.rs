@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout};
 
 use super::failure::SourceError;
 use super::message::Message;
-use super::source::Source;
+use super::source::MessageSource;
 
 /// The longest wait for an answer beyond what the command itself waits.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
@@ -94,11 +94,11 @@ impl RedisStreams {
     ) -> Result<T, SourceError> {
         let Some(connection) = &mut self.connection else { return Err(SourceError::new(doing, "not connected")) };
         let answered = timeout(waits + ANSWER_MAX, command.query_async(connection)).await;
-        self.answered(doing, answered)
+        self.handle_reply(doing, answered)
     }
 
     /// An answer, or why there is none: then the connection may be gone.
-    fn answered<T>(
+    fn handle_reply<T>(
         &mut self,
         doing: &'static str,
         answered: Result<Result<T, RedisError>, Elapsed>,
@@ -140,7 +140,7 @@ impl RedisStreams {
         let connection = self.connection.as_mut().ok_or_else(|| SourceError::new(doing, "not connected"))?;
         match timeout(ANSWER_MAX, create.query_async::<()>(connection)).await {
             Ok(Err(error)) if error.code() == Some("BUSYGROUP") => {}
-            made => self.answered(doing, made).inspect_err(|_| self.connection = None)?,
+            made => self.handle_reply(doing, made).inspect_err(|_| self.connection = None)?,
         }
         self.ready.clear();
         self.look = None;
@@ -238,7 +238,7 @@ fn is_lost(error: &RedisError) -> bool {
     error.is_unrecoverable_error() || error.is_io_error() || error.is_timeout() || error.code() == Some("NOGROUP")
 }
 
-impl Source for RedisStreams {
+impl MessageSource for RedisStreams {
     type Token = StreamId;
 
     async fn next(&mut self) -> Result<(Message, StreamId), SourceError> {

@@ -1,6 +1,6 @@
 //! The loop: one message at a time, in the order that loses nothing and repeats no effect.
 //!
-//! Called by [`Consumer::run`]. Invariant: `Source::ack` follows a commit of this loop, or a claim that was answered
+//! Called by [`Consumer::run`]. Invariant: `MessageSource::ack` follows a commit of this loop, or a claim that was answered
 //! `Duplicate`; every other end of a message is a negative acknowledgement or a dead letter.
 
 use std::collections::HashMap;
@@ -11,14 +11,17 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::attempts::Attempts;
+use super::attempt_failure::{
+    AttemptFailure, classify_commit_error, classify_connect_error, classify_handler_error, classify_inbox_error,
+    does_not_fit,
+};
+use super::attempts::AttemptsTable;
 use super::database::Database;
 use super::failure::{ConsumeError, HandlerError};
 use super::message::Message;
-use super::policy::Policy;
-use super::source::Source;
-use super::trace::Handling;
-use super::trouble::{Trouble, commit_trouble, connect_trouble, does_not_fit, handler_trouble, own_trouble};
+use super::policy::FailurePolicy;
+use super::source::MessageSource;
+use super::trace::HandlerSpan;
 use crate::claim::Claim;
 use crate::ident::{LENGTH_MAX, MessageId, Scope};
 use crate::inbox::Inbox;
@@ -29,10 +32,10 @@ const FAILED_MAX: usize = 10_000;
 /// So many attempts begin at a message that its broker has delivered more often than it may be tried.
 const LAST_ATTEMPTS: u32 = 3;
 
-/// What a consumer has done since it was made.
+/// A consumer's totals since it was created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
-pub struct Summary {
+pub struct ConsumerSummary {
     /// Messages that were handled and committed.
     pub handled: u64,
     /// Messages that had been handled before.
@@ -52,21 +55,21 @@ pub struct Consumer<S, D> {
     scope: Scope,
     source: S,
     database: D,
-    policy: Policy,
-    summary: Summary,
+    policy: FailurePolicy,
+    summary: ConsumerSummary,
     /// Failed attempts by message id.
     failed: HashMap<String, u32>,
     /// Where attempts are counted beyond this process.
-    attempts: Option<Attempts>,
+    attempts: Option<AttemptsTable>,
 }
 
-/// The caller's wish to stop. It can be asked again after it was ready.
-struct Stop<'f, F> {
+/// The caller's request to stop. It can be polled again after it has completed.
+struct StopSignal<'f, F> {
     asked: Pin<&'f mut F>,
     seen: bool,
 }
 
-impl<F: Future<Output = ()>> Future for Stop<'_, F> {
+impl<F: Future<Output = ()>> Future for StopSignal<'_, F> {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
@@ -75,8 +78,7 @@ impl<F: Future<Output = ()>> Future for Stop<'_, F> {
     }
 }
 
-/// What becomes of a message.
-enum Verdict {
+enum MessageVerdict {
     Handled,
     Duplicate,
     Return(Duration),
@@ -84,9 +86,9 @@ enum Verdict {
     Fatal(ConsumeError),
 }
 
-impl Verdict {
+impl MessageVerdict {
     /// In a word, and whether that is well.
-    fn told(&self) -> (&'static str, bool) {
+    fn span_status(&self) -> (&'static str, bool) {
         match self {
             Self::Handled => ("handled", true),
             Self::Duplicate => ("duplicate", true),
@@ -97,16 +99,16 @@ impl Verdict {
     }
 }
 
-impl<S: Source, D: Database> Consumer<S, D> {
-    /// A consumer with the default [`Policy`].
+impl<S: MessageSource, D: Database> Consumer<S, D> {
+    /// A consumer with the default [`FailurePolicy`].
     pub fn new(inbox: Inbox, scope: Scope, source: S, database: D) -> Self {
         Self {
             inbox,
             scope,
             source,
             database,
-            policy: Policy::default(),
-            summary: Summary::default(),
+            policy: FailurePolicy::default(),
+            summary: ConsumerSummary::default(),
             failed: HashMap::new(),
             attempts: None,
         }
@@ -115,20 +117,20 @@ impl<S: Source, D: Database> Consumer<S, D> {
     /// The same with attempts counted in a table of the database, for brokers that do not count deliveries. It costs a
     /// transaction for each failure, and for each message that may have been delivered before.
     #[must_use]
-    pub fn attempts(mut self, attempts: Attempts) -> Self {
+    pub fn attempts(mut self, attempts: AttemptsTable) -> Self {
         self.attempts = Some(attempts);
         self
     }
 
     /// The same with another policy.
     #[must_use]
-    pub fn policy(mut self, policy: Policy) -> Self {
+    pub fn policy(mut self, policy: FailurePolicy) -> Self {
         self.policy = policy;
         self
     }
 
     /// What has been done so far.
-    pub fn summary(&self) -> Summary {
+    pub fn summary(&self) -> ConsumerSummary {
         self.summary
     }
 
@@ -141,12 +143,16 @@ impl<S: Source, D: Database> Consumer<S, D> {
     /// In `tokio::spawn` the handler is an `async fn` or an `async move` closure that owns what it uses: of one that
     /// borrows, the compiler cannot show that its future is `Send` (rust-lang/rust#100013). With SQLite the future is not
     /// `Send`, and blocks: give it a thread of its own.
-    pub async fn run<H, E>(&mut self, stop: impl Future<Output = ()>, mut handler: H) -> Result<Summary, ConsumeError>
+    pub async fn run<H, E>(
+        &mut self,
+        stop: impl Future<Output = ()>,
+        mut handler: H,
+    ) -> Result<ConsumerSummary, ConsumeError>
     where
         H: for<'a, 't, 'm> AsyncFnMut(&'a mut D::Tx<'t>, &'m Message) -> Result<(), E>,
         E: Into<HandlerError>,
     {
-        let mut stop = Stop { asked: pin!(stop), seen: false };
+        let mut stop = StopSignal { asked: pin!(stop), seen: false };
         let mut ended = self.check_inbox(&mut stop).await;
         let mut troubles = 0;
         while ended.is_ok() {
@@ -177,12 +183,12 @@ impl<S: Source, D: Database> Consumer<S, D> {
 
     /// Waits until a claim succeeds, and rolls it back. Brokers count every delivery against a message, so nothing is received
     /// before that.
-    async fn check_inbox(&mut self, stop: &mut Stop<'_, impl Future<Output = ()>>) -> Result<(), ConsumeError> {
+    async fn check_inbox(&mut self, stop: &mut StopSignal<'_, impl Future<Output = ()>>) -> Result<(), ConsumeError> {
         let mut retries = 0;
         loop {
             let error = match self.others_fit().await {
-                Err(Trouble::Fatal(error)) => return Err(error),
-                Err(Trouble::Retry(error) | Trouble::Lost(error)) => error,
+                Err(AttemptFailure::Fatal(error)) => return Err(error),
+                Err(AttemptFailure::Retry(error) | AttemptFailure::Lost(error)) => error,
                 _ => return Ok(()),
             };
             self.database.disconnect();
@@ -199,29 +205,30 @@ impl<S: Source, D: Database> Consumer<S, D> {
         message: &Message,
         token: S::Token,
         handler: &mut H,
-        stop: &mut Stop<'_, impl Future<Output = ()>>,
+        stop: &mut StopSignal<'_, impl Future<Output = ()>>,
     ) -> Result<(), ConsumeError>
     where
         H: for<'a, 't, 'm> AsyncFnMut(&'a mut D::Tx<'t>, &'m Message) -> Result<(), E>,
         E: Into<HandlerError>,
     {
         let mut counted = None;
-        let handling = Handling::of(&self.scope, message);
+        let handling = HandlerSpan::of(&self.scope, message);
         let mut keep_alive = JoinSet::new();
         if let Some(task) = self.source.keep_alive(&token) {
             keep_alive.spawn(task);
         }
-        let verdict = handling.around(self.judge(message, handler, stop, &mut counted)).await;
+        let verdict = handling.around(self.process_message(message, handler, stop, &mut counted)).await;
         // Progress that followed a negative acknowledgement would replace its delay.
         keep_alive.shutdown().await;
-        let (outcome, well) = verdict.told();
+        let (outcome, well) = verdict.span_status();
         handling.end(outcome, well);
         let id = message.id.as_deref().unwrap_or_default();
-        let ends = matches!(verdict, Verdict::Handled | Verdict::Duplicate | Verdict::DeadLetter(_));
+        let ends =
+            matches!(verdict, MessageVerdict::Handled | MessageVerdict::Duplicate | MessageVerdict::DeadLetter(_));
         let mut fatal = None;
         let told = match verdict {
-            Verdict::Handled | Verdict::Duplicate => {
-                let count = if matches!(verdict, Verdict::Handled) {
+            MessageVerdict::Handled | MessageVerdict::Duplicate => {
+                let count = if matches!(verdict, MessageVerdict::Handled) {
                     &mut self.summary.handled
                 } else {
                     &mut self.summary.duplicates
@@ -229,7 +236,7 @@ impl<S: Source, D: Database> Consumer<S, D> {
                 *count += 1;
                 self.source.ack(token).await
             }
-            Verdict::DeadLetter(reason) => {
+            MessageVerdict::DeadLetter(reason) => {
                 tracing::warn!(id, reason, channel = message.channel, "dead-lettering the message");
                 let told = self.source.dead_letter(token, message, &reason).await;
                 if told.is_ok() {
@@ -237,12 +244,12 @@ impl<S: Source, D: Database> Consumer<S, D> {
                 }
                 told
             }
-            Verdict::Return(delay) => {
+            MessageVerdict::Return(delay) => {
                 self.summary.returned += 1;
                 // A source may have to wait out the delay itself.
                 tokio::select! { () = stop => Ok(()), told = self.source.nack(token, delay) => told }
             }
-            Verdict::Fatal(error) => {
+            MessageVerdict::Fatal(error) => {
                 fatal = Some(error);
                 self.source.nack(token, Duration::ZERO).await
             }
@@ -257,45 +264,45 @@ impl<S: Source, D: Database> Consumer<S, D> {
     }
 
     /// Runs the message's transaction until there is a verdict.
-    async fn judge<H, E>(
+    async fn process_message<H, E>(
         &mut self,
         message: &Message,
         handler: &mut H,
-        stop: &mut Stop<'_, impl Future<Output = ()>>,
+        stop: &mut StopSignal<'_, impl Future<Output = ()>>,
         counted: &mut Option<u32>,
-    ) -> Verdict
+    ) -> MessageVerdict
     where
         H: for<'a, 't, 'm> AsyncFnMut(&'a mut D::Tx<'t>, &'m Message) -> Result<(), E>,
         E: Into<HandlerError>,
     {
         let id = match message.id.as_deref().map(MessageId::new) {
             Some(Ok(id)) => id,
-            Some(Err(error)) => return Verdict::DeadLetter(error.to_string()),
-            None => return Verdict::DeadLetter("the message has no id".into()),
+            Some(Err(error)) => return MessageVerdict::DeadLetter(error.to_string()),
+            None => return MessageVerdict::DeadLetter("the message has no id".into()),
         };
         let (mut retries, mut losses, mut in_hand, mut begun) = (0, 0, 0, None);
         loop {
             let pause = match self.counted_attempt(&id, message, counted, &mut begun, handler).await {
-                Ok(Claim::First) => return Verdict::Handled,
-                Ok(Claim::Duplicate) => return Verdict::Duplicate,
-                Err(Trouble::Reject(reason)) => return Verdict::DeadLetter(reason),
-                Err(Trouble::Fatal(error)) => return Verdict::Fatal(error),
-                Err(Trouble::Failed(reason)) => return self.failed(&id, message, reason, counted).await,
-                Err(Trouble::Retry(error)) if retries >= self.policy.retries_max => {
-                    return self.failed(&id, message, error.to_string(), counted).await;
+                Ok(Claim::First) => return MessageVerdict::Handled,
+                Ok(Claim::Duplicate) => return MessageVerdict::Duplicate,
+                Err(AttemptFailure::Reject(reason)) => return MessageVerdict::DeadLetter(reason),
+                Err(AttemptFailure::Fatal(error)) => return MessageVerdict::Fatal(error),
+                Err(AttemptFailure::Failed(reason)) => return self.handle_failure(&id, message, reason, counted).await,
+                Err(AttemptFailure::Retry(error)) if retries >= self.policy.retries_max => {
+                    return self.handle_failure(&id, message, error.to_string(), counted).await;
                 }
-                Err(Trouble::Retry(error)) => {
+                Err(AttemptFailure::Retry(error)) => {
                     tracing::debug!(%id, %error, "retrying the transaction");
                     retries += 1;
                     self.policy.pause_before(retries - 1)
                 }
-                Err(Trouble::LostInHand(error)) if in_hand >= self.policy.retries_max => {
+                Err(AttemptFailure::LostInHand(error)) if in_hand >= self.policy.retries_max => {
                     self.database.disconnect();
-                    return self.failed(&id, message, error.to_string(), counted).await;
+                    return self.handle_failure(&id, message, error.to_string(), counted).await;
                 }
-                Err(trouble @ (Trouble::Lost(_) | Trouble::LostInHand(_))) => {
-                    in_hand += u32::from(matches!(trouble, Trouble::LostInHand(_)));
-                    let (Trouble::Lost(error) | Trouble::LostInHand(error)) = trouble else { continue };
+                Err(trouble @ (AttemptFailure::Lost(_) | AttemptFailure::LostInHand(_))) => {
+                    in_hand += u32::from(matches!(trouble, AttemptFailure::LostInHand(_)));
+                    let (AttemptFailure::Lost(error) | AttemptFailure::LostInHand(error)) = trouble else { continue };
                     self.database.disconnect();
                     losses += 1;
                     let pause = self.policy.pause_before(losses - 1);
@@ -305,20 +312,20 @@ impl<S: Source, D: Database> Consumer<S, D> {
             };
             self.summary.retries += 1;
             tokio::select! {
-                () = &mut *stop => return Verdict::Return(Duration::ZERO),
+                () = &mut *stop => return MessageVerdict::Return(Duration::ZERO),
                 () = sleep(pause) => {}
             }
         }
     }
 
     /// The verdict about a message whose handler failed.
-    async fn failed(
+    async fn handle_failure(
         &mut self,
         id: &MessageId,
         message: &Message,
         reason: String,
         counted: &mut Option<u32>,
-    ) -> Verdict {
+    ) -> MessageVerdict {
         if counted.is_none() {
             *counted = self.count(id).await.unwrap_or_else(|_| {
                 tracing::warn!(%id, "cannot record the attempt in the database");
@@ -331,11 +338,11 @@ impl<S: Source, D: Database> Consumer<S, D> {
         let count = self.failed.entry(id.as_str().to_owned()).or_default();
         *count = count.saturating_add(1).max(message.attempt).max(counted.unwrap_or_default());
         if *count >= self.policy.attempts_max {
-            return Verdict::DeadLetter(reason);
+            return MessageVerdict::DeadLetter(reason);
         }
         let delay = self.policy.delay_after(*count);
         tracing::warn!(%id, attempt = *count, ?delay, reason, "the message failed and will be retried");
-        Verdict::Return(delay)
+        MessageVerdict::Return(delay)
     }
 
     /// An attempt that is counted before it begins when its broker does not count and it may not be the first. A transaction that
@@ -347,7 +354,7 @@ impl<S: Source, D: Database> Consumer<S, D> {
         counted: &mut Option<u32>,
         begun: &mut Option<bool>,
         handler: &mut H,
-    ) -> Result<Claim, Trouble>
+    ) -> Result<Claim, AttemptFailure>
     where
         H: for<'a, 't, 'm> AsyncFnMut(&'a mut D::Tx<'t>, &'m Message) -> Result<(), E>,
         E: Into<HandlerError>,
@@ -369,22 +376,22 @@ impl<S: Source, D: Database> Consumer<S, D> {
     ///
     /// Brokers count what they deliver and not what is tried: a message that ends its consumer has those counted that were received
     /// in advance behind it. So it is tried a few times more, of which nothing can be lost: each has a marker of its own.
-    async fn begins(&mut self, id: &MessageId) -> Result<bool, Trouble> {
+    async fn begins(&mut self, id: &MessageId) -> Result<bool, AttemptFailure> {
         for nth in 1..=LAST_ATTEMPTS {
             let scope: String = format!("attempt {nth} of {}", self.scope.as_str()).chars().take(LENGTH_MAX).collect();
-            let scope = Scope::new(scope).map_err(|error| Trouble::Reject(error.to_string()))?;
-            self.database.connect().await.map_err(connect_trouble)?;
-            let claims = self.database.claims(&self.inbox).await.map_err(own_trouble)?;
-            let mut tx = self.database.begin().await.map_err(own_trouble)?;
+            let scope = Scope::new(scope).map_err(|error| AttemptFailure::Reject(error.to_string()))?;
+            self.database.connect().await.map_err(classify_connect_error)?;
+            let claims = self.database.claims(&self.inbox).await.map_err(classify_inbox_error)?;
+            let mut tx = self.database.begin().await.map_err(classify_inbox_error)?;
             match D::claim(&mut tx, &claims, &self.inbox, &scope, id).await {
                 Ok(Claim::First) => {
-                    D::commit(tx).await.map_err(own_trouble)?;
+                    D::commit(tx).await.map_err(classify_inbox_error)?;
                     return Ok(true);
                 }
                 Ok(Claim::Duplicate) => {}
                 // The attempt itself says whose fault that is.
                 Err(error) if does_not_fit(&error) => return Ok(true),
-                Err(error) => return Err(own_trouble(error)),
+                Err(error) => return Err(classify_inbox_error(error)),
             }
             let _ = D::rollback(tx).await;
         }
@@ -392,12 +399,12 @@ impl<S: Source, D: Database> Consumer<S, D> {
     }
 
     /// Counts an attempt in the database, if it has a table for that.
-    async fn count(&mut self, id: &MessageId) -> Result<Option<u32>, Trouble> {
+    async fn count(&mut self, id: &MessageId) -> Result<Option<u32>, AttemptFailure> {
         let Some(attempts) = &self.attempts else { return Ok(None) };
-        self.database.connect().await.map_err(connect_trouble)?;
-        let mut tx = self.database.begin().await.map_err(own_trouble)?;
-        let count = D::count(&mut tx, attempts, &self.scope, id).await.map_err(own_trouble)?;
-        D::commit(tx).await.map_err(own_trouble)?;
+        self.database.connect().await.map_err(classify_connect_error)?;
+        let mut tx = self.database.begin().await.map_err(classify_inbox_error)?;
+        let count = D::count(&mut tx, attempts, &self.scope, id).await.map_err(classify_inbox_error)?;
+        D::commit(tx).await.map_err(classify_inbox_error)?;
         Ok(Some(count))
     }
 
@@ -416,14 +423,14 @@ impl<S: Source, D: Database> Consumer<S, D> {
 
     /// An error when no other id can be claimed either: the scope or the table is at fault then, and every message would end as a dead
     /// letter.
-    async fn others_fit(&mut self) -> Result<(), Trouble> {
-        let other = MessageId::new("0").map_err(|error| Trouble::Reject(error.to_string()))?;
-        self.database.connect().await.map_err(connect_trouble)?;
-        let claims = self.database.claims(&self.inbox).await.map_err(own_trouble)?;
-        let mut tx = self.database.begin().await.map_err(own_trouble)?;
+    async fn others_fit(&mut self) -> Result<(), AttemptFailure> {
+        let other = MessageId::new("0").map_err(|error| AttemptFailure::Reject(error.to_string()))?;
+        self.database.connect().await.map_err(classify_connect_error)?;
+        let claims = self.database.claims(&self.inbox).await.map_err(classify_inbox_error)?;
+        let mut tx = self.database.begin().await.map_err(classify_inbox_error)?;
         let fits = D::claim(&mut tx, &claims, &self.inbox, &self.scope, &other).await;
         let _ = D::rollback(tx).await;
-        fits.map(|_| ()).map_err(own_trouble)
+        fits.map(|_| ()).map_err(classify_inbox_error)
     }
 
     /// One transaction: begin, claim, handle, commit.
@@ -433,14 +440,14 @@ impl<S: Source, D: Database> Consumer<S, D> {
         message: &Message,
         given_up: Option<u32>,
         handler: &mut H,
-    ) -> Result<Claim, Trouble>
+    ) -> Result<Claim, AttemptFailure>
     where
         H: for<'a, 't, 'm> AsyncFnMut(&'a mut D::Tx<'t>, &'m Message) -> Result<(), E>,
         E: Into<HandlerError>,
     {
-        self.database.connect().await.map_err(connect_trouble)?;
-        let claims = self.database.claims(&self.inbox).await.map_err(own_trouble)?;
-        let mut tx = self.database.begin().await.map_err(own_trouble)?;
+        self.database.connect().await.map_err(classify_connect_error)?;
+        let claims = self.database.claims(&self.inbox).await.map_err(classify_inbox_error)?;
+        let mut tx = self.database.begin().await.map_err(classify_inbox_error)?;
         let claimed = D::claim(&mut tx, &claims, &self.inbox, &self.scope, id).await;
         if let Err(error) = &claimed
             && does_not_fit(error)
@@ -448,26 +455,26 @@ impl<S: Source, D: Database> Consumer<S, D> {
             let why = format!("cannot claim the message id: {error}");
             let _ = D::rollback(tx).await;
             self.others_fit().await?;
-            return Err(Trouble::Reject(why));
+            return Err(AttemptFailure::Reject(why));
         }
-        if claimed.map_err(own_trouble)? == Claim::Duplicate {
+        if claimed.map_err(classify_inbox_error)? == Claim::Duplicate {
             // The marker is another transaction's, committed: what becomes of this one does not matter.
             let _ = D::rollback(tx).await;
             return Ok(Claim::Duplicate);
         }
         if let Some(number) = given_up {
             let _ = D::rollback(tx).await;
-            return Err(Trouble::Reject(format!("this is delivery {number}, and no earlier attempt finished")));
+            return Err(AttemptFailure::Reject(format!("this is delivery {number}, and no earlier attempt finished")));
         }
         let handled = match handler(&mut tx, message).await {
             Ok(()) => match D::stands(&mut tx, &self.inbox, &self.scope, id).await {
-                Ok(true) => return D::commit(tx).await.map(|()| Claim::First).map_err(commit_trouble),
-                Ok(false) => Trouble::Failed(
+                Ok(true) => return D::commit(tx).await.map(|()| Claim::First).map_err(classify_commit_error),
+                Ok(false) => AttemptFailure::Failed(
                     "the database rolled back the transaction after an error that the handler ignored".into(),
                 ),
-                Err(error) => commit_trouble(error),
+                Err(error) => classify_commit_error(error),
             },
-            Err(error) => handler_trouble(error.into()),
+            Err(error) => classify_handler_error(error.into()),
         };
         // An error here says that the connection is gone; the next begin will find out.
         let _ = D::rollback(tx).await;

@@ -9,10 +9,10 @@ use std::time::Duration;
 use super::failure::SourceError;
 use super::message::Message;
 
-/// A subscription that knows deliveries one by one.
+/// A subscription whose messages are acknowledged individually.
 ///
 /// After an error the loop pauses and calls again: a source whose connection is gone connects anew in `next`.
-pub trait Source {
+pub trait MessageSource {
     /// What a verdict about a delivery needs.
     type Token;
 

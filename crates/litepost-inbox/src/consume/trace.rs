@@ -5,20 +5,20 @@
 //! and how it ended, and nothing of what it says.
 
 #[cfg(not(feature = "opentelemetry"))]
-pub(super) use without::Handling;
+pub(super) use without::HandlerSpan;
 
 #[cfg(feature = "opentelemetry")]
-pub(super) use with::Handling;
+pub(super) use with::HandlerSpan;
 
 #[cfg(not(feature = "opentelemetry"))]
 mod without {
     use crate::consume::Message;
     use crate::ident::Scope;
 
-    /// Nothing.
-    pub(in crate::consume) struct Handling;
+    /// Does nothing without OpenTelemetry.
+    pub(in crate::consume) struct HandlerSpan;
 
-    impl Handling {
+    impl HandlerSpan {
         pub(in crate::consume) fn of(_scope: &Scope, _message: &Message) -> Self {
             Self
         }
@@ -44,13 +44,13 @@ mod with {
     use crate::consume::Message;
     use crate::ident::Scope;
 
-    /// A message that is being handled.
-    pub(in crate::consume) struct Handling(Context);
+    /// The span of a message that is being handled.
+    pub(in crate::consume) struct HandlerSpan(Context);
 
     /// The message's headers, for the propagator.
-    struct Headers<'a>(&'a Message);
+    struct HeaderExtractor<'a>(&'a Message);
 
-    impl Extractor for Headers<'_> {
+    impl Extractor for HeaderExtractor<'_> {
         fn get(&self, key: &str) -> Option<&str> {
             self.0.header(key)
         }
@@ -60,9 +60,9 @@ mod with {
         }
     }
 
-    impl Handling {
+    impl HandlerSpan {
         pub(in crate::consume) fn of(scope: &Scope, message: &Message) -> Self {
-            let parent = global::get_text_map_propagator(|propagator| propagator.extract(&Headers(message)));
+            let parent = global::get_text_map_propagator(|propagator| propagator.extract(&HeaderExtractor(message)));
             let tracer = global::tracer("litepost-inbox");
             let builder = tracer.span_builder(format!("claim {scope}")).with_kind(SpanKind::Consumer);
             let builder = builder.with_attributes([

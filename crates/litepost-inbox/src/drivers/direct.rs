@@ -16,7 +16,7 @@ use tokio_postgres::{Client, Error};
 
 /// Whether the process that runs the client's statements is the one that it logged in to.
 pub(super) async fn is_direct(client: &Client) -> Result<bool, Error> {
-    let recorder = Recorder::default();
+    let recorder = RecordingStream::default();
     client.cancel_token().cancel_query_raw(recorder.clone(), recorder.clone()).await?;
     let request = recorder.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
     let serving: i32 = client.query_typed_one("SELECT pg_catalog.pg_backend_pid()", &[]).await?.try_get(0)?;
@@ -26,16 +26,16 @@ pub(super) async fn is_direct(client: &Client) -> Result<bool, Error> {
 
 /// A stream that records what is written and agrees to TLS.
 #[derive(Clone, Default)]
-struct Recorder(Arc<Mutex<Vec<u8>>>);
+struct RecordingStream(Arc<Mutex<Vec<u8>>>);
 
-impl AsyncRead for Recorder {
+impl AsyncRead for RecordingStream {
     fn poll_read(self: Pin<&mut Self>, _: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         buffer.put_slice(b"S");
         Poll::Ready(Ok(()))
     }
 }
 
-impl AsyncWrite for Recorder {
+impl AsyncWrite for RecordingStream {
     fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).extend_from_slice(bytes);
         Poll::Ready(Ok(bytes.len()))
@@ -50,13 +50,13 @@ impl AsyncWrite for Recorder {
     }
 }
 
-impl TlsStream for Recorder {
+impl TlsStream for RecordingStream {
     fn channel_binding(&self) -> ChannelBinding {
         ChannelBinding::none()
     }
 }
 
-impl TlsConnect<Self> for Recorder {
+impl TlsConnect<Self> for RecordingStream {
     type Stream = Self;
     type Error = Infallible;
     type Future = Ready<Result<Self, Infallible>>;

@@ -13,7 +13,7 @@ mod postgres;
 mod sqlite;
 
 #[cfg(feature = "tokio-postgres")]
-pub use postgres::{Prepared, PreparedTransaction};
+pub use postgres::{PreparedClaim, PreparedTransaction};
 
 #[cfg(any(feature = "mysql", feature = "tokio-postgres"))]
-pub(crate) type Boxed<'a, T> = std::pin::Pin<Box<dyn Future<Output = Result<T, crate::InboxError>> + Send + 'a>>;
+pub(crate) type DriverFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = Result<T, crate::InboxError>> + Send + 'a>>;

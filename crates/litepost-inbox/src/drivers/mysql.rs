@@ -6,13 +6,16 @@
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Error, IsolationLevel, Params, Transaction, TxOpts, Value};
 
-use super::Boxed;
-use crate::claim::Outcome;
-use crate::driver::{Batch, ClaimDriver, CleanDriver, Filter, InboxTransaction, Marker, Page, Seen, Totals};
+use super::DriverFuture;
+use crate::claim::ClaimOutcome;
+use crate::database_time::DatabaseTime;
+use crate::driver::{
+    ClaimDriver, CleanDriver, DeletedBatch, ExistingMarker, InboxTransaction, Marker, MarkerPage, MarkerTotals,
+    ScopeFilter,
+};
 use crate::error::InboxError;
 use crate::inbox::Inbox;
-use crate::moment::Moment;
-use crate::sql::{Dialect, Sql};
+use crate::sql::{Dialect, InboxSql};
 
 impl From<Error> for InboxError {
     fn from(error: Error) -> Self {
@@ -25,7 +28,7 @@ impl From<Error> for InboxError {
     }
 }
 
-fn sql(inbox: &Inbox) -> &Sql {
+fn sql(inbox: &Inbox) -> &InboxSql {
     inbox.sql(Dialect::MySql)
 }
 
@@ -38,7 +41,7 @@ fn positional(values: Vec<Value>) -> Params {
 }
 
 /// A marker's result and digest.
-type Columns = (Option<Vec<u8>>, Option<Vec<u8>>);
+type MarkerColumns = (Option<Vec<u8>>, Option<Vec<u8>>);
 
 struct Driver<'t, 'c>(&'t mut Transaction<'c>);
 
@@ -61,10 +64,15 @@ impl ClaimDriver for Driver<'_, '_> {
         Ok(true)
     }
 
-    async fn seen(&mut self, inbox: &Inbox, marker: &Marker<'_>, _protect: bool) -> Result<Option<Seen>, InboxError> {
+    async fn seen(
+        &mut self,
+        inbox: &Inbox,
+        marker: &Marker<'_>,
+        _protect: bool,
+    ) -> Result<Option<ExistingMarker>, InboxError> {
         let values = vec![bytes(marker.scope.as_str()), bytes(marker.id.as_str())];
-        let row: Option<Columns> = self.0.exec_first(sql(inbox).seen.as_str(), positional(values)).await?;
-        Ok(row.map(|(result, digest)| Seen { result, digest }))
+        let row: Option<MarkerColumns> = self.0.exec_first(sql(inbox).seen.as_str(), positional(values)).await?;
+        Ok(row.map(|(result, digest)| ExistingMarker { result, digest }))
     }
 
     async fn record(&mut self, inbox: &Inbox, marker: &Marker<'_>, result: &[u8]) -> Result<u64, InboxError> {
@@ -80,18 +88,22 @@ impl ClaimDriver for Driver<'_, '_> {
 
 impl InboxTransaction for &mut Transaction<'_> {
     type Reply<'a, T: Send + 'a>
-        = Boxed<'a, T>
+        = DriverFuture<'a, T>
     where
         Self: 'a;
 
-    fn claim_marker<'a, T: From<Outcome> + Send + 'a>(self, inbox: &'a Inbox, marker: Marker<'a>) -> Boxed<'a, T>
+    fn claim_marker<'a, T: From<ClaimOutcome> + Send + 'a>(
+        self,
+        inbox: &'a Inbox,
+        marker: Marker<'a>,
+    ) -> DriverFuture<'a, T>
     where
         Self: 'a,
     {
         Box::pin(async move { Ok(crate::claim::claim(&mut Driver(self), inbox, &marker).await?.into()) })
     }
 
-    fn record_result<'a>(self, inbox: &'a Inbox, marker: Marker<'a>, result: &'a [u8]) -> Boxed<'a, ()>
+    fn record_result<'a>(self, inbox: &'a Inbox, marker: Marker<'a>, result: &'a [u8]) -> DriverFuture<'a, ()>
     where
         Self: 'a,
     {
@@ -99,8 +111,8 @@ impl InboxTransaction for &mut Transaction<'_> {
     }
 }
 
-async fn moment(conn: &mut Conn, text: &str, values: Vec<Value>) -> Result<Option<Moment>, InboxError> {
-    Ok(conn.exec_first::<i64, _, _>(text, positional(values)).await?.map(Moment::from_micros))
+async fn moment(conn: &mut Conn, text: &str, values: Vec<Value>) -> Result<Option<DatabaseTime>, InboxError> {
+    Ok(conn.exec_first::<i64, _, _>(text, positional(values)).await?.map(DatabaseTime::from_micros))
 }
 
 /// The keys as the statement takes them. Hexadecimal digits need no escaping in JSON.
@@ -117,8 +129,8 @@ impl CleanDriver for Conn {
         Ok(self.query_first(sql(inbox).flaw.as_str()).await?)
     }
 
-    async fn now(&mut self, inbox: &Inbox) -> Result<Moment, InboxError> {
-        Ok(moment(self, &sql(inbox).now, Vec::new()).await?.unwrap_or(Moment::MIN))
+    async fn now(&mut self, inbox: &Inbox) -> Result<DatabaseTime, InboxError> {
+        Ok(moment(self, &sql(inbox).now, Vec::new()).await?.unwrap_or(DatabaseTime::MIN))
     }
 
     async fn next_scope(&mut self, inbox: &Inbox, after: &str) -> Result<Option<String>, InboxError> {
@@ -129,17 +141,22 @@ impl CleanDriver for Conn {
         &mut self,
         inbox: &Inbox,
         scope: &str,
-        from: Moment,
-        to: Moment,
-    ) -> Result<Option<Moment>, InboxError> {
+        from: DatabaseTime,
+        to: DatabaseTime,
+    ) -> Result<Option<DatabaseTime>, InboxError> {
         moment(self, &sql(inbox).earliest, vec![bytes(scope), from.micros().into(), to.micros().into()]).await
     }
 
-    async fn latest(&mut self, inbox: &Inbox, scope: &str, before: Moment) -> Result<Option<Moment>, InboxError> {
+    async fn latest(
+        &mut self,
+        inbox: &Inbox,
+        scope: &str,
+        before: DatabaseTime,
+    ) -> Result<Option<DatabaseTime>, InboxError> {
         moment(self, &sql(inbox).latest, vec![bytes(scope), before.micros().into()]).await
     }
 
-    async fn delete(&mut self, inbox: &Inbox, page: Page<'_>) -> Result<Batch, InboxError> {
+    async fn delete(&mut self, inbox: &Inbox, page: MarkerPage<'_>) -> Result<DeletedBatch, InboxError> {
         let mut values: Vec<Value> = vec![page.low.micros().into(), page.cutoff.micros().into()];
         values.extend(page.filter.scopes().into_iter().map(bytes));
         values.push(page.limit.into());
@@ -148,28 +165,32 @@ impl CleanDriver for Conn {
         let mut tx = self.start_transaction(options).await?;
         let selected: Vec<(Vec<u8>, Vec<u8>, i64)> =
             tx.exec(sql(inbox).doomed.text(page.filter), positional(values)).await?;
-        let latest = selected.iter().map(|marker| Moment::from_micros(marker.2)).max();
+        let latest = selected.iter().map(|marker| DatabaseTime::from_micros(marker.2)).max();
         let mut deleted = 0;
         if !selected.is_empty() {
             tx.exec_drop(sql(inbox).delete.as_str(), (keys(&selected),)).await?;
             deleted = tx.affected_rows();
         }
         tx.commit().await?;
-        Ok(Batch { deleted, latest })
+        Ok(DeletedBatch { deleted, latest })
     }
 
-    async fn count(&mut self, inbox: &Inbox, before: Moment, filter: Filter<'_>) -> Result<u64, InboxError> {
+    async fn count(&mut self, inbox: &Inbox, before: DatabaseTime, filter: ScopeFilter<'_>) -> Result<u64, InboxError> {
         let mut values: Vec<Value> = vec![before.micros().into()];
         values.extend(filter.scopes().into_iter().map(bytes));
         Ok(self.exec_first(sql(inbox).count_before.text(filter), positional(values)).await?.unwrap_or(0))
     }
 
-    async fn totals(&mut self, inbox: &Inbox, scope: Option<&str>) -> Result<Totals, InboxError> {
+    async fn totals(&mut self, inbox: &Inbox, scope: Option<&str>) -> Result<MarkerTotals, InboxError> {
         let text = if scope.is_some() { &sql(inbox).scope_totals } else { &sql(inbox).totals };
         let values: Vec<Value> = scope.into_iter().map(bytes).collect();
         let row: Option<(u64, Option<i64>, Option<i64>)> = self.exec_first(text.as_str(), positional(values)).await?;
         let (markers, earliest, latest) = row.unwrap_or_default();
-        Ok(Totals { markers, earliest: earliest.map(Moment::from_micros), latest: latest.map(Moment::from_micros) })
+        Ok(MarkerTotals {
+            markers,
+            earliest: earliest.map(DatabaseTime::from_micros),
+            latest: latest.map(DatabaseTime::from_micros),
+        })
     }
 
     async fn forget(&mut self, inbox: &Inbox, scope: &str, id: &str) -> Result<u64, InboxError> {

@@ -7,16 +7,19 @@
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, IsolationLevel, Row, Statement, Transaction};
 
-use super::Boxed;
-use crate::claim::Outcome;
-use crate::driver::{Batch, ClaimDriver, CleanDriver, Filter, InboxTransaction, Marker, Page, Seen, Totals};
+use super::DriverFuture;
+use crate::claim::ClaimOutcome;
+use crate::database_time::DatabaseTime;
+use crate::driver::{
+    ClaimDriver, CleanDriver, DeletedBatch, ExistingMarker, InboxTransaction, Marker, MarkerPage, MarkerTotals,
+    ScopeFilter,
+};
 use crate::error::InboxError;
 use crate::inbox::Inbox;
-use crate::moment::Moment;
-use crate::sql::{Dialect, Sql};
+use crate::sql::{Dialect, InboxSql};
 use crate::table::TableName;
 
-type Typed<'a> = (&'a (dyn ToSql + Sync), Type);
+type TypedParam<'a> = (&'a (dyn ToSql + Sync), Type);
 
 impl From<tokio_postgres::Error> for InboxError {
     fn from(error: tokio_postgres::Error) -> Self {
@@ -27,13 +30,13 @@ impl From<tokio_postgres::Error> for InboxError {
     }
 }
 
-fn sql(inbox: &Inbox) -> &Sql {
+fn sql(inbox: &Inbox) -> &InboxSql {
     inbox.sql(Dialect::Postgres)
 }
 
 /// The claim, prepared on one connection: the server then neither parses nor plans it. See [`Inbox::prepare`].
 #[derive(Clone)]
-pub struct Prepared {
+pub struct PreparedClaim {
     table: TableName,
     /// `None` behind a pooler.
     claim: Option<Statement>,
@@ -44,12 +47,12 @@ pub struct Prepared {
 #[derive(Clone, Copy)]
 pub struct PreparedTransaction<'a> {
     tx: &'a Transaction<'a>,
-    prepared: &'a Prepared,
+    prepared: &'a PreparedClaim,
 }
 
-impl std::fmt::Debug for Prepared {
+impl std::fmt::Debug for PreparedClaim {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.debug_struct("Prepared").field("table", &self.table).finish_non_exhaustive()
+        out.debug_struct("PreparedClaim").field("table", &self.table).finish_non_exhaustive()
     }
 }
 
@@ -59,7 +62,7 @@ impl std::fmt::Debug for PreparedTransaction<'_> {
     }
 }
 
-impl Prepared {
+impl PreparedClaim {
     /// A transaction of the same connection, to claim in.
     pub fn on<'a>(&'a self, tx: &'a Transaction<'a>) -> PreparedTransaction<'a> {
         PreparedTransaction { tx, prepared: self }
@@ -72,10 +75,10 @@ impl Inbox {
     /// Without it a claim is parsed and planned each time, in the same single round trip, and leaves nothing on the
     /// connection. That is also what happens behind a pooler: nothing is prepared unless the connection is proven to be direct.
     /// The table is looked at as by [`Inbox::check`].
-    pub async fn prepare(&self, client: &Client) -> Result<Prepared, InboxError> {
+    pub async fn prepare(&self, client: &Client) -> Result<PreparedClaim, InboxError> {
         self.judge(Dialect::Postgres, flaw(&client.query_typed(&sql(self).flaw, &[]).await?)?)?;
         if !super::direct::is_direct(client).await? {
-            return Ok(Prepared { table: self.table().clone(), claim: None, claim_digest: None });
+            return Ok(PreparedClaim { table: self.table().clone(), claim: None, claim_digest: None });
         }
         let claim = Some(client.prepare_typed(&sql(self).claim, &[Type::TEXT, Type::TEXT]).await?);
         let claim_digest = if self.options().digests {
@@ -84,11 +87,11 @@ impl Inbox {
         } else {
             None
         };
-        Ok(Prepared { table: self.table().clone(), claim, claim_digest })
+        Ok(PreparedClaim { table: self.table().clone(), claim, claim_digest })
     }
 }
 
-struct Driver<'t, 'c>(&'t Transaction<'c>, Option<&'t Prepared>);
+struct Driver<'t, 'c>(&'t Transaction<'c>, Option<&'t PreparedClaim>);
 
 /// The one row of a look at the table.
 fn flaw(rows: &[Row]) -> Result<Option<String>, InboxError> {
@@ -125,35 +128,44 @@ impl ClaimDriver for Driver<'_, '_> {
         Ok(rows == 1)
     }
 
-    async fn seen(&mut self, inbox: &Inbox, marker: &Marker<'_>, protect: bool) -> Result<Option<Seen>, InboxError> {
+    async fn seen(
+        &mut self,
+        inbox: &Inbox,
+        marker: &Marker<'_>,
+        protect: bool,
+    ) -> Result<Option<ExistingMarker>, InboxError> {
         let (scope, id) = (marker.scope.as_str(), marker.id.as_str());
         let text = if protect { &sql(inbox).seen_protected } else { &sql(inbox).seen };
         let rows = self.0.query_typed(text, &[(&scope, Type::TEXT), (&id, Type::TEXT)]).await?;
         let Some(row) = rows.first() else { return Ok(None) };
-        Ok(Some(Seen { result: row.try_get(0)?, digest: row.try_get(1)? }))
+        Ok(Some(ExistingMarker { result: row.try_get(0)?, digest: row.try_get(1)? }))
     }
 
     async fn record(&mut self, inbox: &Inbox, marker: &Marker<'_>, result: &[u8]) -> Result<u64, InboxError> {
         let (scope, id) = (marker.scope.as_str(), marker.id.as_str());
-        let params: [Typed<'_>; 3] = [(&result, Type::BYTEA), (&scope, Type::TEXT), (&id, Type::TEXT)];
+        let params: [TypedParam<'_>; 3] = [(&result, Type::BYTEA), (&scope, Type::TEXT), (&id, Type::TEXT)];
         Ok(self.0.execute_typed(&sql(inbox).record, &params).await?)
     }
 }
 
 impl InboxTransaction for &Transaction<'_> {
     type Reply<'a, T: Send + 'a>
-        = Boxed<'a, T>
+        = DriverFuture<'a, T>
     where
         Self: 'a;
 
-    fn claim_marker<'a, T: From<Outcome> + Send + 'a>(self, inbox: &'a Inbox, marker: Marker<'a>) -> Boxed<'a, T>
+    fn claim_marker<'a, T: From<ClaimOutcome> + Send + 'a>(
+        self,
+        inbox: &'a Inbox,
+        marker: Marker<'a>,
+    ) -> DriverFuture<'a, T>
     where
         Self: 'a,
     {
         Box::pin(async move { Ok(crate::claim::claim(&mut Driver(self, None), inbox, &marker).await?.into()) })
     }
 
-    fn record_result<'a>(self, inbox: &'a Inbox, marker: Marker<'a>, result: &'a [u8]) -> Boxed<'a, ()>
+    fn record_result<'a>(self, inbox: &'a Inbox, marker: Marker<'a>, result: &'a [u8]) -> DriverFuture<'a, ()>
     where
         Self: 'a,
     {
@@ -163,11 +175,15 @@ impl InboxTransaction for &Transaction<'_> {
 
 impl InboxTransaction for PreparedTransaction<'_> {
     type Reply<'a, T: Send + 'a>
-        = Boxed<'a, T>
+        = DriverFuture<'a, T>
     where
         Self: 'a;
 
-    fn claim_marker<'a, T: From<Outcome> + Send + 'a>(self, inbox: &'a Inbox, marker: Marker<'a>) -> Boxed<'a, T>
+    fn claim_marker<'a, T: From<ClaimOutcome> + Send + 'a>(
+        self,
+        inbox: &'a Inbox,
+        marker: Marker<'a>,
+    ) -> DriverFuture<'a, T>
     where
         Self: 'a,
     {
@@ -176,7 +192,7 @@ impl InboxTransaction for PreparedTransaction<'_> {
         })
     }
 
-    fn record_result<'a>(self, inbox: &'a Inbox, marker: Marker<'a>, result: &'a [u8]) -> Boxed<'a, ()>
+    fn record_result<'a>(self, inbox: &'a Inbox, marker: Marker<'a>, result: &'a [u8]) -> DriverFuture<'a, ()>
     where
         Self: 'a,
     {
@@ -188,18 +204,22 @@ impl InboxTransaction for PreparedTransaction<'_> {
 
 impl InboxTransaction for &mut Transaction<'_> {
     type Reply<'a, T: Send + 'a>
-        = Boxed<'a, T>
+        = DriverFuture<'a, T>
     where
         Self: 'a;
 
-    fn claim_marker<'a, T: From<Outcome> + Send + 'a>(self, inbox: &'a Inbox, marker: Marker<'a>) -> Boxed<'a, T>
+    fn claim_marker<'a, T: From<ClaimOutcome> + Send + 'a>(
+        self,
+        inbox: &'a Inbox,
+        marker: Marker<'a>,
+    ) -> DriverFuture<'a, T>
     where
         Self: 'a,
     {
         (&*self).claim_marker(inbox, marker)
     }
 
-    fn record_result<'a>(self, inbox: &'a Inbox, marker: Marker<'a>, result: &'a [u8]) -> Boxed<'a, ()>
+    fn record_result<'a>(self, inbox: &'a Inbox, marker: Marker<'a>, result: &'a [u8]) -> DriverFuture<'a, ()>
     where
         Self: 'a,
     {
@@ -208,17 +228,18 @@ impl InboxTransaction for &mut Transaction<'_> {
 }
 
 /// A page's parameters in the statement's order.
-fn typed<'a>(numbers: &'a [i64], scopes: &'a [&'a str], last: Option<&'a i64>) -> Vec<Typed<'a>> {
-    let mut params: Vec<Typed<'_>> = numbers.iter().map(|number| (number as &(dyn ToSql + Sync), Type::INT8)).collect();
+fn typed<'a>(numbers: &'a [i64], scopes: &'a [&'a str], last: Option<&'a i64>) -> Vec<TypedParam<'a>> {
+    let mut params: Vec<TypedParam<'_>> =
+        numbers.iter().map(|number| (number as &(dyn ToSql + Sync), Type::INT8)).collect();
     params.extend(scopes.iter().map(|scope| (scope as &(dyn ToSql + Sync), Type::TEXT)));
     params.extend(last.map(|last| (last as &(dyn ToSql + Sync), Type::INT8)));
     params
 }
 
-async fn moment(client: &Client, text: &str, params: &[Typed<'_>]) -> Result<Option<Moment>, InboxError> {
+async fn moment(client: &Client, text: &str, params: &[TypedParam<'_>]) -> Result<Option<DatabaseTime>, InboxError> {
     let rows = client.query_typed(text, params).await?;
     let Some(row) = rows.first() else { return Ok(None) };
-    Ok(Some(Moment::from_micros(row.try_get(0)?)))
+    Ok(Some(DatabaseTime::from_micros(row.try_get(0)?)))
 }
 
 fn unsigned(number: i64) -> u64 {
@@ -232,8 +253,8 @@ impl CleanDriver for Client {
         flaw(&self.query_typed(&sql(inbox).flaw, &[]).await?)
     }
 
-    async fn now(&mut self, inbox: &Inbox) -> Result<Moment, InboxError> {
-        Ok(moment(self, &sql(inbox).now, &[]).await?.unwrap_or(Moment::MIN))
+    async fn now(&mut self, inbox: &Inbox) -> Result<DatabaseTime, InboxError> {
+        Ok(moment(self, &sql(inbox).now, &[]).await?.unwrap_or(DatabaseTime::MIN))
     }
 
     async fn next_scope(&mut self, inbox: &Inbox, after: &str) -> Result<Option<String>, InboxError> {
@@ -245,45 +266,52 @@ impl CleanDriver for Client {
         &mut self,
         inbox: &Inbox,
         scope: &str,
-        from: Moment,
-        to: Moment,
-    ) -> Result<Option<Moment>, InboxError> {
-        let params: [Typed<'_>; 3] = [(&scope, Type::TEXT), (&from.micros(), Type::INT8), (&to.micros(), Type::INT8)];
+        from: DatabaseTime,
+        to: DatabaseTime,
+    ) -> Result<Option<DatabaseTime>, InboxError> {
+        let params: [TypedParam<'_>; 3] =
+            [(&scope, Type::TEXT), (&from.micros(), Type::INT8), (&to.micros(), Type::INT8)];
         moment(self, &sql(inbox).earliest, &params).await
     }
 
-    async fn latest(&mut self, inbox: &Inbox, scope: &str, before: Moment) -> Result<Option<Moment>, InboxError> {
+    async fn latest(
+        &mut self,
+        inbox: &Inbox,
+        scope: &str,
+        before: DatabaseTime,
+    ) -> Result<Option<DatabaseTime>, InboxError> {
         moment(self, &sql(inbox).latest, &[(&scope, Type::TEXT), (&before.micros(), Type::INT8)]).await
     }
 
-    async fn delete(&mut self, inbox: &Inbox, page: Page<'_>) -> Result<Batch, InboxError> {
+    async fn delete(&mut self, inbox: &Inbox, page: MarkerPage<'_>) -> Result<DeletedBatch, InboxError> {
         let text = sql(inbox).doomed.text(page.filter);
         let (bounds, scopes, limit) =
             ([page.low.micros(), page.cutoff.micros()], page.filter.scopes(), i64::from(page.limit));
         let tx = self.build_transaction().isolation_level(IsolationLevel::ReadCommitted).start().await?;
         let row = tx.query_typed_one(&text, &typed(&bounds, &scopes, Some(&limit))).await?;
-        let batch = Batch {
+        let batch = DeletedBatch {
             deleted: unsigned(row.try_get(0)?),
-            latest: row.try_get::<_, Option<i64>>(1)?.map(Moment::from_micros),
+            latest: row.try_get::<_, Option<i64>>(1)?.map(DatabaseTime::from_micros),
         };
         tx.commit().await?;
         Ok(batch)
     }
 
-    async fn count(&mut self, inbox: &Inbox, before: Moment, filter: Filter<'_>) -> Result<u64, InboxError> {
+    async fn count(&mut self, inbox: &Inbox, before: DatabaseTime, filter: ScopeFilter<'_>) -> Result<u64, InboxError> {
         let (bounds, scopes) = ([before.micros()], filter.scopes());
         let row = self.query_typed_one(&sql(inbox).count_before.text(filter), &typed(&bounds, &scopes, None)).await?;
         Ok(unsigned(row.try_get(0)?))
     }
 
-    async fn totals(&mut self, inbox: &Inbox, scope: Option<&str>) -> Result<Totals, InboxError> {
+    async fn totals(&mut self, inbox: &Inbox, scope: Option<&str>) -> Result<MarkerTotals, InboxError> {
         let row = match scope {
             Some(scope) => self.query_typed_one(&sql(inbox).scope_totals, &[(&scope, Type::TEXT)]).await?,
             None => self.query_typed_one(&sql(inbox).totals, &[]).await?,
         };
-        let date =
-            |column| Ok::<_, tokio_postgres::Error>(row.try_get::<_, Option<i64>>(column)?.map(Moment::from_micros));
-        Ok(Totals { markers: unsigned(row.try_get(0)?), earliest: date(1)?, latest: date(2)? })
+        let date = |column| {
+            Ok::<_, tokio_postgres::Error>(row.try_get::<_, Option<i64>>(column)?.map(DatabaseTime::from_micros))
+        };
+        Ok(MarkerTotals { markers: unsigned(row.try_get(0)?), earliest: date(1)?, latest: date(2)? })
     }
 
     async fn forget(&mut self, inbox: &Inbox, scope: &str, id: &str) -> Result<u64, InboxError> {

@@ -7,13 +7,16 @@ use rusqlite::{
     Connection, OptionalExtension as _, Savepoint, ToSql, Transaction, TransactionBehavior, params_from_iter,
 };
 
-use crate::claim::Outcome;
-use crate::driver::{Batch, ClaimDriver, CleanDriver, Filter, InboxTransaction, Marker, Page, Seen, Totals};
+use crate::claim::ClaimOutcome;
+use crate::database_time::DatabaseTime;
+use crate::driver::{
+    ClaimDriver, CleanDriver, DeletedBatch, ExistingMarker, InboxTransaction, Marker, MarkerPage, MarkerTotals,
+    ScopeFilter,
+};
 use crate::error::InboxError;
 use crate::inbox::Inbox;
-use crate::moment::Moment;
 use crate::ready::ready;
-use crate::sql::{Dialect, Sql};
+use crate::sql::{Dialect, InboxSql};
 
 impl From<rusqlite::Error> for InboxError {
     fn from(error: rusqlite::Error) -> Self {
@@ -27,7 +30,7 @@ impl From<rusqlite::Error> for InboxError {
     }
 }
 
-fn sql(inbox: &Inbox) -> &Sql {
+fn sql(inbox: &Inbox) -> &InboxSql {
     inbox.sql(Dialect::Sqlite)
 }
 
@@ -57,10 +60,15 @@ impl ClaimDriver for Driver<'_> {
         Ok(rows == 1)
     }
 
-    async fn seen(&mut self, inbox: &Inbox, marker: &Marker<'_>, _protect: bool) -> Result<Option<Seen>, InboxError> {
+    async fn seen(
+        &mut self,
+        inbox: &Inbox,
+        marker: &Marker<'_>,
+        _protect: bool,
+    ) -> Result<Option<ExistingMarker>, InboxError> {
         let mut statement = self.0.prepare_cached(&sql(inbox).seen)?;
         let seen = statement.query_row((marker.scope.as_str(), marker.id.as_str()), |row| {
-            Ok(Seen { result: row.get(0)?, digest: row.get(1)? })
+            Ok(ExistingMarker { result: row.get(0)?, digest: row.get(1)? })
         });
         Ok(seen.optional()?)
     }
@@ -80,7 +88,7 @@ macro_rules! claims_on {
             where
                 Self: 'a;
 
-            fn claim_marker<'a, T: From<Outcome> + Send + 'a>(
+            fn claim_marker<'a, T: From<ClaimOutcome> + Send + 'a>(
                 self,
                 inbox: &'a Inbox,
                 marker: Marker<'a>,
@@ -105,8 +113,12 @@ claims_on!(&mut Transaction<'_>);
 claims_on!(&Savepoint<'_>);
 claims_on!(&mut Savepoint<'_>);
 
-fn moment(connection: &Connection, text: &str, params: impl rusqlite::Params) -> Result<Option<Moment>, InboxError> {
-    Ok(connection.prepare_cached(text)?.query_row(params, |row| row.get(0)).optional()?.map(Moment::from_micros))
+fn moment(
+    connection: &Connection,
+    text: &str,
+    params: impl rusqlite::Params,
+) -> Result<Option<DatabaseTime>, InboxError> {
+    Ok(connection.prepare_cached(text)?.query_row(params, |row| row.get(0)).optional()?.map(DatabaseTime::from_micros))
 }
 
 fn unsigned(number: i64) -> u64 {
@@ -124,8 +136,8 @@ impl CleanDriver for Connection {
         flaw(self, inbox)
     }
 
-    async fn now(&mut self, inbox: &Inbox) -> Result<Moment, InboxError> {
-        Ok(moment(self, &sql(inbox).now, ())?.unwrap_or(Moment::MIN))
+    async fn now(&mut self, inbox: &Inbox) -> Result<DatabaseTime, InboxError> {
+        Ok(moment(self, &sql(inbox).now, ())?.unwrap_or(DatabaseTime::MIN))
     }
 
     async fn next_scope(&mut self, inbox: &Inbox, after: &str) -> Result<Option<String>, InboxError> {
@@ -136,37 +148,42 @@ impl CleanDriver for Connection {
         &mut self,
         inbox: &Inbox,
         scope: &str,
-        from: Moment,
-        to: Moment,
-    ) -> Result<Option<Moment>, InboxError> {
+        from: DatabaseTime,
+        to: DatabaseTime,
+    ) -> Result<Option<DatabaseTime>, InboxError> {
         moment(self, &sql(inbox).earliest, (scope, from.micros(), to.micros()))
     }
 
-    async fn latest(&mut self, inbox: &Inbox, scope: &str, before: Moment) -> Result<Option<Moment>, InboxError> {
+    async fn latest(
+        &mut self,
+        inbox: &Inbox,
+        scope: &str,
+        before: DatabaseTime,
+    ) -> Result<Option<DatabaseTime>, InboxError> {
         moment(self, &sql(inbox).latest, (scope, before.micros()))
     }
 
-    async fn delete(&mut self, inbox: &Inbox, page: Page<'_>) -> Result<Batch, InboxError> {
+    async fn delete(&mut self, inbox: &Inbox, page: MarkerPage<'_>) -> Result<DeletedBatch, InboxError> {
         let text = sql(inbox).doomed.text(page.filter);
         let (low, cutoff, scopes) = (page.low.micros(), page.cutoff.micros(), page.filter.scopes());
         let mut params: Vec<&dyn ToSql> = vec![&low, &cutoff];
         params.extend(scopes.iter().map(|scope| scope as &dyn ToSql));
         params.push(&page.limit);
         let tx = self.transaction_with_behavior(TransactionBehavior::Immediate)?;
-        let mut batch = Batch { deleted: 0, latest: None };
+        let mut batch = DeletedBatch { deleted: 0, latest: None };
         {
             let mut statement = tx.prepare_cached(&text)?;
             let mut rows = statement.query(params_from_iter(params))?;
             while let Some(row) = rows.next()? {
                 batch.deleted += 1;
-                batch.latest = batch.latest.max(Some(Moment::from_micros(row.get(0)?)));
+                batch.latest = batch.latest.max(Some(DatabaseTime::from_micros(row.get(0)?)));
             }
         }
         tx.commit()?;
         Ok(batch)
     }
 
-    async fn count(&mut self, inbox: &Inbox, before: Moment, filter: Filter<'_>) -> Result<u64, InboxError> {
+    async fn count(&mut self, inbox: &Inbox, before: DatabaseTime, filter: ScopeFilter<'_>) -> Result<u64, InboxError> {
         let (before, scopes) = (before.micros(), filter.scopes());
         let mut params: Vec<&dyn ToSql> = vec![&before];
         params.extend(scopes.iter().map(|scope| scope as &dyn ToSql));
@@ -176,15 +193,15 @@ impl CleanDriver for Connection {
         Ok(unsigned(count))
     }
 
-    async fn totals(&mut self, inbox: &Inbox, scope: Option<&str>) -> Result<Totals, InboxError> {
+    async fn totals(&mut self, inbox: &Inbox, scope: Option<&str>) -> Result<MarkerTotals, InboxError> {
         let text = if scope.is_some() { &sql(inbox).scope_totals } else { &sql(inbox).totals };
         let (markers, earliest, latest) = self.prepare(text)?.query_row(params_from_iter(scope), |row| {
             Ok((row.get(0)?, row.get::<_, Option<i64>>(1)?, row.get::<_, Option<i64>>(2)?))
         })?;
-        Ok(Totals {
+        Ok(MarkerTotals {
             markers: unsigned(markers),
-            earliest: earliest.map(Moment::from_micros),
-            latest: latest.map(Moment::from_micros),
+            earliest: earliest.map(DatabaseTime::from_micros),
+            latest: latest.map(DatabaseTime::from_micros),
         })
     }
 

@@ -1,6 +1,6 @@
 //! The table of attempts, in each dialect.
 //!
-//! Called by `consume::Attempts`. Invariant: keys are compared as in the inbox table; rows that nothing has touched for a
+//! Called by `consume::AttemptsTable`. Invariant: keys are compared as in the inbox table; rows that nothing has touched for a
 //! month are forgotten, so that what a crash leaves behind does not stay.
 
 use super::Dialect;

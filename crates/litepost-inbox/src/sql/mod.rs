@@ -42,12 +42,12 @@ impl fmt::Display for Dialect {
     }
 }
 
-/// The texts for one table in one dialect. Parameters are listed in the order in which they are bound.
+/// The statements for one table in one dialect. Parameters are listed in the order in which they are bound.
 ///
 /// Moments are microseconds since the epoch wherever they enter or leave SQL.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
-pub struct Sql {
+pub struct InboxSql {
     /// The DDL: several statements, each ended by a semicolon.
     pub schema: String,
     /// Inserts a marker (scope, id). Touches no row when the marker exists, or fails with a duplicate key
@@ -73,12 +73,12 @@ pub struct Sql {
     /// The latest marker of (scope) dated before (moment).
     pub latest: String,
     /// Deletes markers dated in [low, cutoff), at most `limit`, oldest first, and answers (how many, the
-    /// latest date among them): (low, cutoff, [`Filter`]'s scopes, limit). On MySQL it selects and locks
-    /// (scope, id, date) instead; [`Sql::delete`] follows.
+    /// latest date among them): (low, cutoff, [`ScopeFilter`]'s scopes, limit). On MySQL it selects and locks
+    /// (scope, id, date) instead; [`InboxSql::delete`] follows.
     pub doomed: FilteredSql,
     /// MySQL only: deletes markers by their keys, (a JSON array of `[scope, id]`, each in hexadecimal).
     pub delete: String,
-    /// Counts markers dated before (cutoff, [`Filter`]'s scopes).
+    /// Counts markers dated before (cutoff, [`ScopeFilter`]'s scopes).
     pub count_before: FilteredSql,
     /// (markers, earliest, latest) of the whole table ().
     pub totals: String,
@@ -90,17 +90,17 @@ pub struct Sql {
     pub forget_scope: String,
 }
 
-/// Which scopes a deletion is about.
+/// The scopes that a deletion applies to.
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
-pub enum Filter<'a> {
+pub enum ScopeFilter<'a> {
     /// Every scope but these.
     Except(&'a [String]),
     /// This one.
     Only(&'a str),
 }
 
-impl<'a> Filter<'a> {
+impl<'a> ScopeFilter<'a> {
     /// The scopes, in the order of their parameters.
     pub fn scopes(self) -> Vec<&'a str> {
         match self {
@@ -110,7 +110,7 @@ impl<'a> Filter<'a> {
     }
 }
 
-/// A statement that takes a [`Filter`] between two halves.
+/// A statement that takes a [`ScopeFilter`] between two halves.
 #[derive(Debug, Clone)]
 pub struct FilteredSql {
     before: String,
@@ -125,27 +125,27 @@ impl FilteredSql {
     }
 
     /// The text for one filter. `{last}` in the second half is the parameter after the filter's, `{filter}` the filter once more.
-    pub fn text(&self, filter: Filter<'_>) -> String {
+    pub fn text(&self, filter: ScopeFilter<'_>) -> String {
         let count = filter.scopes().len();
         let mark =
             |index: usize| if self.numbered { format!("${}", self.first_parameter + index) } else { "?".to_owned() };
         let marks: Vec<String> = (0..count).map(mark).collect();
         let condition = match filter {
-            Filter::Except([]) => String::new(),
-            Filter::Except(_) => format!(" AND scope NOT IN ({})", marks.join(", ")),
-            Filter::Only(_) => format!(" AND scope = {}", mark(0)),
+            ScopeFilter::Except([]) => String::new(),
+            ScopeFilter::Except(_) => format!(" AND scope NOT IN ({})", marks.join(", ")),
+            ScopeFilter::Only(_) => format!(" AND scope = {}", mark(0)),
         };
         let after = self.after.replace("{last}", &mark(count)).replace("{filter}", &condition);
         format!("{}{condition}{after}", self.before)
     }
 }
 
-/// The texts of one table in each dialect, and when the table was found to be in order.
+/// One table's statements in each dialect, and when the table was last found valid.
 #[derive(Debug)]
-pub(crate) struct Texts {
-    pub(crate) postgres: Sql,
-    pub(crate) mysql: Sql,
-    pub(crate) sqlite: Sql,
+pub(crate) struct SqlByDialect {
+    pub(crate) postgres: InboxSql,
+    pub(crate) mysql: InboxSql,
+    pub(crate) sqlite: InboxSql,
     /// Milliseconds of [`clock::mono`], and one; 0 when it was not.
     sound: [AtomicU64; 3],
 }
@@ -160,7 +160,7 @@ const HIDES: &str = "hides markers from this user based on columns outside the k
 /// What is wrong with a column that takes two keys for one.
 const NOT_EXACT: &str = "which can treat different keys as equal";
 
-impl Texts {
+impl SqlByDialect {
     pub(crate) fn new(table: &TableName, options: InboxOptions) -> Self {
         Self {
             postgres: postgres::sql(table, options),

@@ -1,13 +1,13 @@
 //! The inbox in the SQL that MySQL and MariaDB share.
 //!
-//! Called by [`super::Texts`]. Invariant: keys are compared byte for byte. They are binary columns,
+//! Called by [`super::SqlByDialect`]. Invariant: keys are compared byte for byte. They are binary columns,
 //! because the two servers share no collation that tells `a` from `a ` and from `A`.
 //!
 //! The claim is a plain INSERT that fails with error 1062 on a duplicate. `INSERT IGNORE` would swallow
 //! other errors, and the row count of `ON DUPLICATE KEY UPDATE` depends on a flag of the connection. A
 //! failed INSERT also leaves a shared lock on the marker it met, until the transaction ends.
 
-use super::{Dialect, FilteredSql, Sql};
+use super::{Dialect, FilteredSql, InboxSql};
 use crate::inbox::InboxOptions;
 use crate::table::TableName;
 
@@ -22,7 +22,7 @@ fn micros(column: &str) -> String {
 const MOMENT: &str = "CAST(TIMESTAMPADD(MICROSECOND, ?, '1970-01-01 00:00:00') AS DATETIME(6))";
 const SCOPE: &str = "CONVERT(scope USING utf8mb4)";
 
-pub(super) fn sql(table: &TableName, options: InboxOptions) -> Sql {
+pub(super) fn sql(table: &TableName, options: InboxOptions) -> InboxSql {
     let name = table.quoted(D);
     let date = micros("processed_at");
     let one = "WHERE scope = ? AND message_id = ?";
@@ -32,7 +32,7 @@ pub(super) fn sql(table: &TableName, options: InboxOptions) -> Sql {
     let seen = format!("SELECT {result}, {digest} FROM {name} {one} LOCK IN SHARE MODE");
     let totals =
         format!("SELECT COUNT(*), {}, {} FROM {name}", micros("MIN(processed_at)"), micros("MAX(processed_at)"));
-    Sql {
+    InboxSql {
         schema: schema(table, options),
         claim: format!("INSERT INTO {name} (scope, message_id) VALUES (?, ?)"),
         claim_digest: format!("INSERT INTO {name} (scope, message_id, digest) VALUES (?, ?, ?)"),

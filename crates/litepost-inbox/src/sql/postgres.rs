@@ -1,10 +1,10 @@
 //! The inbox in PostgreSQL's SQL.
 //!
-//! Called by [`super::Texts`]. Invariant: the three-column table is the one of sqlalchemy-inbox, so both
+//! Called by [`super::SqlByDialect`]. Invariant: the three-column table is the one of sqlalchemy-inbox, so both
 //! can share it; `ON CONFLICT` names the key, so that no other constraint's violation is swallowed; whoever deletes by `ctid` says
 //! again what is to go, since each partition of a table has rows of the same `ctid`.
 
-use super::{Dialect, FilteredSql, Sql};
+use super::{Dialect, FilteredSql, InboxSql};
 use crate::inbox::InboxOptions;
 use crate::table::TableName;
 
@@ -20,7 +20,7 @@ fn moment(parameter: &str) -> String {
     format!("(timestamptz 'epoch' + {parameter}::bigint * interval '1 microsecond')")
 }
 
-pub(super) fn sql(table: &TableName, options: InboxOptions) -> Sql {
+pub(super) fn sql(table: &TableName, options: InboxOptions) -> InboxSql {
     let name = table.quoted(D);
     let date = micros("processed_at");
     let (at1, at2, at3) = (moment("$1"), moment("$2"), moment("$3"));
@@ -35,7 +35,7 @@ pub(super) fn sql(table: &TableName, options: InboxOptions) -> Sql {
     let seen = super::seen(result, digest, &name, one);
     let totals =
         format!("SELECT count(*), {}, {} FROM {name}", micros("min(processed_at)"), micros("max(processed_at)"));
-    Sql {
+    InboxSql {
         schema: schema(table, options),
         claim: claim("", ""),
         claim_digest: claim(", digest", ", $3"),

@@ -1,9 +1,9 @@
 //! The inbox in SQLite's SQL.
 //!
-//! Called by [`super::Texts`]. Invariant: it runs on SQLite 3.37, and dates are whole milliseconds since
+//! Called by [`super::SqlByDialect`]. Invariant: it runs on SQLite 3.37, and dates are whole milliseconds since
 //! the epoch, as in `litepost_outbox`. (`unixepoch('subsec')` needs 3.42, so the day number is used.)
 
-use super::{Dialect, FilteredSql, Sql};
+use super::{Dialect, FilteredSql, InboxSql};
 use crate::inbox::InboxOptions;
 use crate::table::TableName;
 
@@ -11,7 +11,7 @@ const D: Dialect = Dialect::Sqlite;
 /// Milliseconds since the epoch by SQLite's clock.
 const NOW: &str = "CAST(round((julianday('now') - 2440587.5) * 86400000.0) AS INTEGER)";
 
-pub(super) fn sql(table: &TableName, options: InboxOptions) -> Sql {
+pub(super) fn sql(table: &TableName, options: InboxOptions) -> InboxSql {
     let name = table.quoted(D);
     let one = "WHERE scope = ? AND message_id = ?";
     let result = if options.results { "result" } else { "NULL" };
@@ -26,7 +26,7 @@ pub(super) fn sql(table: &TableName, options: InboxOptions) -> Sql {
     let totals = format!("SELECT count(*), min(processed_at) * 1000, max(processed_at) * 1000 FROM {name}");
     // A moment between two milliseconds is rounded up on both sides of [from, to).
     let moment = "((? + 999) / 1000)";
-    Sql {
+    InboxSql {
         schema: schema(table, options),
         claim: claim("", ""),
         claim_digest: claim(", digest", ", ?"),

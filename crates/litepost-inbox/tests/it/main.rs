@@ -14,7 +14,7 @@ use std::future::Future;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use litepost_inbox::{Digest, Horizon, MessageId, Scope};
+use litepost_inbox::{Digest, MessageId, RedeliveryHorizon, Scope};
 use litepost_testkit::Patience;
 
 /// A table name that no other test uses.
@@ -40,7 +40,7 @@ const fn hours(count: u64) -> Duration {
 }
 
 /// A horizon of no length, for tests that are about something else.
-const NO_HORIZON: Horizon = Horizon::new(Duration::ZERO, Duration::ZERO);
+const NO_HORIZON: RedeliveryHorizon = RedeliveryHorizon::new(Duration::ZERO, Duration::ZERO);
 
 /// Waits until `ready` answers true.
 async fn eventually<F: Future<Output = bool>>(what: &str, mut ready: impl FnMut() -> F) {

@@ -4,7 +4,9 @@ use std::path::Path;
 use std::sync::{Arc, Barrier};
 use std::time::Duration;
 
-use litepost_inbox::{Answer, Claim, Cleaner, Dialect, Horizon, Inbox, InboxError, InboxOptions, MessageId, Scope};
+use litepost_inbox::{
+    Claim, ClaimWithResult, Cleaner, Dialect, Inbox, InboxError, InboxOptions, MessageId, RedeliveryHorizon, Scope,
+};
 use rusqlite::{Connection, TransactionBehavior};
 
 use crate::{NO_HORIZON, digest, hours, id, scope, table_name};
@@ -160,11 +162,11 @@ fn the_options_hold() {
     let mut connection = database.connect();
     let inbox = &database.inbox;
     let tx = connection.transaction().unwrap();
-    assert_eq!(inbox.claim_or_answer(&tx, &scope(), &id("m"), Some(&digest("a"))).unwrap(), Answer::First);
+    assert_eq!(inbox.claim_or_answer(&tx, &scope(), &id("m"), Some(&digest("a"))).unwrap(), ClaimWithResult::First);
     inbox.record(&tx, &scope(), &id("m"), b"\0answer").unwrap();
     assert_eq!(
         inbox.claim_or_answer(&tx, &scope(), &id("m"), None).unwrap(),
-        Answer::Duplicate(Some(b"\0answer".to_vec()))
+        ClaimWithResult::Duplicate(Some(b"\0answer".to_vec()))
     );
     assert_eq!(inbox.claim_payload(&tx, &scope(), &id("m"), &digest("a")).unwrap(), Claim::Duplicate);
     let error = inbox.claim_payload(&tx, &scope(), &id("m"), &digest("b")).unwrap_err();
@@ -241,7 +243,7 @@ fn downtime_is_counted_and_forget_ends_it() {
         database.markers("busy", 1, day);
     }
     let mut connection = database.connect();
-    let horizon = Horizon::new(hours(5 * 24), hours(48));
+    let horizon = RedeliveryHorizon::new(hours(5 * 24), hours(48));
     let mut cleaner = Cleaner::new(&database.inbox, hours(7 * 24), horizon).unwrap();
     let result = cleaner.run_blocking(&mut connection).unwrap();
     assert_eq!((result.deleted, result.own[0].scope.as_str(), result.own.len()), (23, "down", 1));

@@ -8,7 +8,9 @@ use std::time::{Duration, SystemTime};
 use clap::{Args, ValueEnum};
 use indicatif::{ProgressBar, ProgressStyle};
 use litepost_inbox::driver::CleanDriver;
-use litepost_inbox::{CleanPlan, Cleaner, CleanupResult, Dialect, Horizon, Inbox, InboxOptions, MessageId, Scope};
+use litepost_inbox::{
+    CleanPlan, Cleaner, CleanupResult, Dialect, Inbox, InboxOptions, MessageId, RedeliveryHorizon, Scope,
+};
 
 use super::Place;
 use super::connect::{self, Database};
@@ -169,7 +171,7 @@ pub(super) async fn status(status: &Status) -> Result<(), Failure> {
 
 pub(super) async fn clean(clean: &Clean) -> Result<(), Failure> {
     let inbox = clean.place.inbox()?;
-    let horizon = Horizon::new(clean.redelivery, clean.downtime);
+    let horizon = RedeliveryHorizon::new(clean.redelivery, clean.downtime);
     let mut cleaner = Cleaner::new(&inbox, clean.retention, horizon)?.batch_size(clean.batch)?;
     let mut database = Database::open(&clean.place.url).await?;
     if clean.dry_run {

@@ -12,22 +12,22 @@ use rdkafka::consumer::{ConsumerContext, StreamConsumer};
 const CLOSE_MAX: Duration = Duration::from_secs(10);
 
 /// A consumer that is closed on a thread of its own.
-pub(super) struct Member<C: ConsumerContext + 'static> {
+pub(super) struct GroupMember<C: ConsumerContext + 'static> {
     consumer: Arc<StreamConsumer<C>>,
     /// After `consumer`, so that it holds the last reference when it is dropped.
-    _closer: Closer<C>,
+    _closer: ConsumerCloser<C>,
 }
 
-struct Closer<C: ConsumerContext + 'static>(Option<Arc<StreamConsumer<C>>>);
+struct ConsumerCloser<C: ConsumerContext + 'static>(Option<Arc<StreamConsumer<C>>>);
 
-impl<C: ConsumerContext + 'static> Member<C> {
+impl<C: ConsumerContext + 'static> GroupMember<C> {
     pub(super) fn new(consumer: StreamConsumer<C>) -> Self {
         let consumer = Arc::new(consumer);
-        Self { _closer: Closer(Some(Arc::clone(&consumer))), consumer }
+        Self { _closer: ConsumerCloser(Some(Arc::clone(&consumer))), consumer }
     }
 }
 
-impl<C: ConsumerContext + 'static> Deref for Member<C> {
+impl<C: ConsumerContext + 'static> Deref for GroupMember<C> {
     type Target = StreamConsumer<C>;
 
     fn deref(&self) -> &StreamConsumer<C> {
@@ -35,7 +35,7 @@ impl<C: ConsumerContext + 'static> Deref for Member<C> {
     }
 }
 
-impl<C: ConsumerContext + 'static> Drop for Closer<C> {
+impl<C: ConsumerContext + 'static> Drop for ConsumerCloser<C> {
     fn drop(&mut self) {
         let (consumer, (closing, closed)) = (self.0.take(), mpsc::channel::<()>());
         // Without a thread, the closure is dropped here, and so is the consumer.

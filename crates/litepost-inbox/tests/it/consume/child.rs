@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use litepost_inbox::consume::{HandlerError, Message, Policy, Source, SourceError};
+use litepost_inbox::consume::{FailurePolicy, HandlerError, Message, MessageSource, SourceError};
 use tokio_postgres::Transaction;
 
 use super::Broker;
@@ -31,7 +31,7 @@ struct Late<S> {
     log: std::fs::File,
 }
 
-impl<S: Source> Source for Late<S> {
+impl<S: MessageSource> MessageSource for Late<S> {
     type Token = S::Token;
 
     async fn next(&mut self) -> Result<(Message, S::Token), SourceError> {
@@ -64,7 +64,7 @@ async fn consume<B: Broker>(url: &str, table: &str, postgres: &str, log: &str) {
     let inbox = litepost_inbox::Inbox::new(&format!("inbox_{table}")).unwrap();
     let scope = litepost_inbox::Scope::new("effects.v1").unwrap();
     // Kills count as deliveries.
-    let policy = Policy::default().attempts_max(u32::MAX);
+    let policy = FailurePolicy::default().attempts_max(u32::MAX);
     let mut consumer =
         litepost_inbox::consume::Consumer::new(inbox, scope, source, super::database(postgres)).policy(policy);
     let handle = async |tx: &mut Transaction<'_>, message: &Message| {

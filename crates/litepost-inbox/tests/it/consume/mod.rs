@@ -9,7 +9,7 @@ use std::pin::Pin;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use litepost_inbox::consume::{Policy, Postgres, Source};
+use litepost_inbox::consume::{FailurePolicy, MessageSource, Postgres};
 use litepost_testkit::servers::Postgres as Server;
 use tokio_postgres::{Client, NoTls};
 
@@ -17,7 +17,7 @@ use tokio_postgres::{Client, NoTls};
 trait Broker: Sized {
     /// What the children's environment names it.
     const NAME: &'static str;
-    type Source: Source;
+    type Source: MessageSource;
     /// The broker at a URL; `name` keeps tests apart.
     async fn at(url: &str, name: &str) -> Self;
     async fn publish(&self, id: Option<&str>, payload: &str);
@@ -67,6 +67,6 @@ fn random() -> u64 {
     std::hash::RandomState::new().build_hasher().finish()
 }
 
-fn quick() -> Policy {
-    Policy::default().delays(Duration::from_millis(50), Duration::from_millis(200))
+fn quick() -> FailurePolicy {
+    FailurePolicy::default().delays(Duration::from_millis(50), Duration::from_millis(200))
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use litepost_inbox::consume::{Attempts, Consumer, Database, HandlerError, Message, Source};
+use litepost_inbox::consume::{AttemptsTable, Consumer, Database, HandlerError, Message, MessageSource};
 use litepost_inbox::{Dialect, Inbox, Scope};
 use litepost_testkit::Patience;
 use tokio::sync::{Notify, oneshot};
@@ -13,7 +13,7 @@ use tokio_postgres::{Client, Transaction};
 
 use super::{Broker, database, effects, ids, postgres_url, quick, random};
 
-pub(super) fn consumer<S: Source>(
+pub(super) fn consumer<S: MessageSource>(
     table: &str,
     source: S,
 ) -> Consumer<S, impl for<'t> Database<Tx<'t> = Transaction<'t>> + use<S>> {
@@ -280,7 +280,7 @@ pub(super) async fn neighbours<B: Broker>(broker: B) {
 /// attempts are in the database.
 pub(super) async fn remembered<B: Broker>(broker: B) {
     let (client, table) = effects().await;
-    let attempts = Attempts::new(&format!("attempts_{table}")).unwrap();
+    let attempts = AttemptsTable::new(&format!("attempts_{table}")).unwrap();
     client.batch_execute(&attempts.schema(Dialect::Postgres)).await.unwrap();
     for id in ["killer", "last"] {
         broker.publish(Some(id), "x").await;

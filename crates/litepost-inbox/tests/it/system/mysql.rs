@@ -4,7 +4,9 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use litepost_inbox::{Answer, Claim, Cleaner, Dialect, Horizon, Inbox, InboxError, InboxOptions, MessageId, Scope};
+use litepost_inbox::{
+    Claim, ClaimWithResult, Cleaner, Dialect, Inbox, InboxError, InboxOptions, MessageId, RedeliveryHorizon, Scope,
+};
 use litepost_testkit::servers::MariaDb;
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, IsolationLevel, Opts, Transaction, TxOpts};
@@ -277,11 +279,14 @@ async fn a_seen_marker_is_kept_and_the_options_hold() {
         tx.rollback().await.unwrap();
     }
     let mut tx = conn.start_transaction(TxOpts::new()).await.unwrap();
-    assert_eq!(inbox.claim_or_answer(&mut tx, &scope(), &id("m"), Some(&digest("a"))).await.unwrap(), Answer::First);
+    assert_eq!(
+        inbox.claim_or_answer(&mut tx, &scope(), &id("m"), Some(&digest("a"))).await.unwrap(),
+        ClaimWithResult::First
+    );
     inbox.record(&mut tx, &scope(), &id("m"), b"\0answer").await.unwrap();
     inbox.record(&mut tx, &scope(), &id("m"), b"\0answer").await.expect("the same result again");
     let answer = inbox.claim_or_answer(&mut tx, &scope(), &id("m"), None).await.unwrap();
-    assert_eq!(answer, Answer::Duplicate(Some(b"\0answer".to_vec())));
+    assert_eq!(answer, ClaimWithResult::Duplicate(Some(b"\0answer".to_vec())));
     let error = inbox.claim_payload(&mut tx, &scope(), &id("m"), &digest("b")).await.unwrap_err();
     assert!(matches!(error, InboxError::PayloadMismatch { .. }));
     assert!(matches!(inbox.record(&mut tx, &scope(), &id("n"), b"x").await, Err(InboxError::NotClaimed { .. })));
@@ -321,7 +326,7 @@ async fn downtime_is_counted_and_status_shows_it() {
     for day in 0..30 {
         markers(&inbox, "busy", 1, day).await;
     }
-    let mut cleaner = Cleaner::new(&inbox, hours(7 * 24), Horizon::new(hours(5 * 24), hours(48))).unwrap();
+    let mut cleaner = Cleaner::new(&inbox, hours(7 * 24), RedeliveryHorizon::new(hours(5 * 24), hours(48))).unwrap();
     let result = cleaner.run(&mut conn).await.unwrap();
     assert_eq!((result.deleted, result.own[0].scope.as_str(), result.own.len()), (23, "down", 1));
     let status = inbox.status(&mut conn).await.unwrap();

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use litepost_inbox::consume::{
-    Attempts, ConsumeError, Consumer, Database, HandlerError, Message, MySql, Policy, Source, SourceError, Sqlite,
-    Summary,
+    AttemptsTable, ConsumeError, Consumer, ConsumerSummary, Database, FailurePolicy, HandlerError, Message,
+    MessageSource, MySql, SourceError, Sqlite,
 };
 use litepost_inbox::{Dialect, Inbox, Scope};
 use litepost_testkit::servers::MariaDb;
@@ -269,7 +269,7 @@ async fn a_scope_that_no_row_can_hold_ends_the_consumer_and_not_its_messages() {
 /// A source of one message that the broker has delivered too often. Notifies when that message is settled.
 struct Worn(Option<&'static str>, Arc<tokio::sync::Notify>);
 
-impl Source for Worn {
+impl MessageSource for Worn {
     type Token = ();
 
     async fn next(&mut self) -> Result<(Message, ()), SourceError> {
@@ -309,7 +309,7 @@ async fn a_message_that_ends_its_handlers_becomes_a_dead_letter_unless_it_was_ha
         }
         let settled = Arc::new(tokio::sync::Notify::new());
         let source = Worn(broker, Arc::clone(&settled));
-        let mut consumer = suite::consumer(&table, source).policy(Policy::default().attempts_max(3));
+        let mut consumer = suite::consumer(&table, source).policy(FailurePolicy::default().attempts_max(3));
         let run = consumer.run(settled.notified(), async |_: &mut Transaction<'_>, _: &Message| {
             Err::<(), _>(HandlerError::failed("it must not be handled"))
         });
@@ -321,7 +321,7 @@ async fn a_message_that_ends_its_handlers_becomes_a_dead_letter_unless_it_was_ha
 /// A source of one message, again and again, whose broker does not count.
 struct Again;
 
-impl Source for Again {
+impl MessageSource for Again {
     type Token = ();
 
     async fn next(&mut self) -> Result<(Message, ()), SourceError> {
@@ -346,7 +346,7 @@ impl Source for Again {
 }
 
 /// Three consumers, one after the other, see one attempt each, and the third gives up.
-async fn attempts_are_counted<D: Database>(inbox: &Inbox, attempts: &Attempts, database: impl Fn() -> D) {
+async fn attempts_are_counted<D: Database>(inbox: &Inbox, attempts: &AttemptsTable, database: impl Fn() -> D) {
     for number in 1..=3 {
         let stop = tokio::sync::Notify::new();
         let mut consumer = Consumer::new(inbox.clone(), scope(), Again, database())
@@ -362,7 +362,7 @@ async fn attempts_are_counted<D: Database>(inbox: &Inbox, attempts: &Attempts, d
     }
 }
 
-fn once(summary: Summary) {
+fn once(summary: ConsumerSummary) {
     assert_eq!((summary.handled, summary.duplicates), (3, 1));
 }
 
@@ -389,7 +389,7 @@ async fn on_mariadb() {
     let effects: Vec<String> = conn.query("SELECT id FROM effects ORDER BY id").await.unwrap();
     assert_eq!(effects, ["a", "b", "last"]);
 
-    let (inbox, attempts) = (Inbox::new("inbox").unwrap(), Attempts::new("inbox_attempts").unwrap());
+    let (inbox, attempts) = (Inbox::new("inbox").unwrap(), AttemptsTable::new("inbox_attempts").unwrap());
     conn.query_drop(attempts.schema(Dialect::MySql)).await.unwrap();
     let database = || MySql::new(mysql_async::Opts::from_url(&server.url()).unwrap());
     attempts_are_counted(&inbox, &attempts, database).await;
@@ -425,7 +425,7 @@ async fn on_sqlite() {
     };
     assert_eq!(count("effects"), 3);
 
-    let (inbox, attempts) = (Inbox::new("inbox").unwrap(), Attempts::new("inbox_attempts").unwrap());
+    let (inbox, attempts) = (Inbox::new("inbox").unwrap(), AttemptsTable::new("inbox_attempts").unwrap());
     observer.execute_batch(&attempts.schema(Dialect::Sqlite)).unwrap();
     let database = || {
         let path = path.clone();

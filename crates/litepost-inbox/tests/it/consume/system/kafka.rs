@@ -3,7 +3,7 @@
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use litepost_inbox::consume::{Kafka, Message, Source, kafka_config};
+use litepost_inbox::consume::{Kafka, Message, MessageSource, kafka_config};
 use litepost_testkit::servers::Kafka as Server;
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
 use rdkafka::client::DefaultClientContext;
@@ -32,7 +32,7 @@ async fn new() -> Topic {
 }
 
 /// The next message. Errors are retried, as in the loop: a new broker has no group coordinator yet.
-async fn received(source: &mut Kafka) -> (Message, <Kafka as Source>::Token) {
+async fn received(source: &mut Kafka) -> (Message, <Kafka as MessageSource>::Token) {
     loop {
         let next = tokio::time::timeout(Duration::from_secs(60), source.next()).await.expect("the consumer is stalled");
         match next {

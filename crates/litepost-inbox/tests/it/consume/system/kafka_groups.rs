@@ -10,7 +10,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use litepost_inbox::consume::{ConsumeError, HandlerError, Kafka, Message, Source, Summary, kafka_config};
+use litepost_inbox::consume::{
+    ConsumeError, ConsumerSummary, HandlerError, Kafka, Message, MessageSource, kafka_config,
+};
 use litepost_testkit::servers::Kafka as Server;
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
 use rdkafka::client::{ClientContext, DefaultClientContext};
@@ -58,7 +60,7 @@ struct Stage {
 struct Member {
     stop: Arc<Notify>,
     begun: Arc<AtomicUsize>,
-    task: JoinHandle<Result<Summary, ConsumeError>>,
+    task: JoinHandle<Result<ConsumerSummary, ConsumeError>>,
 }
 
 impl Stage {
@@ -133,7 +135,7 @@ impl Member {
     }
 
     /// In good order.
-    async fn leave(self) -> Summary {
+    async fn leave(self) -> ConsumerSummary {
         self.stop.notify_one();
         self.task.await.unwrap().unwrap()
     }
@@ -324,7 +326,10 @@ async fn members_that_are_killed_as_processes_leave_each_effect_once_and_in_orde
 }
 
 /// Polls a source whose messages do not matter now, so that its group can be rebalanced, until `ready` says so.
-async fn polled(source: &mut Kafka, mut ready: impl FnMut(&Message) -> bool) -> (Message, <Kafka as Source>::Token) {
+async fn polled(
+    source: &mut Kafka,
+    mut ready: impl FnMut(&Message) -> bool,
+) -> (Message, <Kafka as MessageSource>::Token) {
     loop {
         let (message, token) = in_time(source.next()).await.unwrap();
         if ready(&message) {

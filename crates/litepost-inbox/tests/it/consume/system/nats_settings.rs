@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use async_nats::jetstream::consumer::AckPolicy;
 use async_nats::jetstream::consumer::pull::Config;
-use litepost_inbox::consume::{ConsumeError, HandlerError, Message, Source as _};
+use litepost_inbox::consume::{ConsumeError, HandlerError, Message, MessageSource as _};
 use tokio::time::{sleep, timeout};
 use tokio_postgres::Transaction;
 

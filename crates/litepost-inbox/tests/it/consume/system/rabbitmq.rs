@@ -8,7 +8,7 @@ use lapin::options::{
 };
 use lapin::types::{AMQPValue, FieldTable, ShortString};
 use lapin::{BasicProperties, Channel, Connection, ConnectionProperties};
-use litepost_inbox::consume::{HandlerError, Message, RabbitMq, Source as _};
+use litepost_inbox::consume::{HandlerError, Message, MessageSource as _, RabbitMq};
 use litepost_testkit::servers::{RabbitMq as Server, VirtualHost};
 use tokio::time::timeout;
 use tokio_postgres::Transaction;

@@ -2,7 +2,7 @@
 
 use std::sync::OnceLock;
 
-use litepost_inbox::consume::{Message, RedisStreams, RedisStreamsOptions, Source as _};
+use litepost_inbox::consume::{Message, MessageSource as _, RedisStreams, RedisStreamsOptions};
 use litepost_testkit::servers::Redis as Server;
 use redis::streams::StreamRangeReply;
 use redis::{Client, cmd};

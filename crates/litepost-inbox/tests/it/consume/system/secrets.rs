@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use litepost_inbox::consume::{MySql, RabbitMq, RedisStreams, RedisStreamsOptions, Source, SourceError};
+use litepost_inbox::consume::{MessageSource, MySql, RabbitMq, RedisStreams, RedisStreamsOptions, SourceError};
 use litepost_inbox::{Inbox, InboxError};
 
 const SECRET: &str = "s3cr3t";
 
-async fn told(mut source: impl Source + std::fmt::Debug) {
+async fn told(mut source: impl MessageSource + std::fmt::Debug) {
     let said = format!("{source:?}");
     assert!(!said.contains(SECRET), "{said}");
     let failed = tokio::time::timeout(Duration::from_secs(30), source.next()).await.expect("nobody listens there");

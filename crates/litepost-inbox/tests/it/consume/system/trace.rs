@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use litepost_inbox::consume::{Consumer, HandlerError, Message, Source, SourceError, Sqlite};
+use litepost_inbox::consume::{Consumer, HandlerError, Message, MessageSource, SourceError, Sqlite};
 use litepost_inbox::{Dialect, Inbox, Scope};
 use opentelemetry::global;
 use opentelemetry::trace::{Status, Tracer as _};
@@ -13,7 +13,7 @@ use opentelemetry_sdk::trace::{InMemorySpanExporter, SdkTracerProvider};
 /// A source of these messages and then of no more.
 struct Few(VecDeque<Message>);
 
-impl Source for Few {
+impl MessageSource for Few {
     type Token = ();
 
     async fn next(&mut self) -> Result<(Message, ()), SourceError> {

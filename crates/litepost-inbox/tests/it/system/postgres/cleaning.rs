@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
-use litepost_inbox::{Claim, Cleaner, Horizon, Inbox, InboxError, Scope};
+use litepost_inbox::{Claim, Cleaner, Inbox, InboxError, RedeliveryHorizon, Scope};
 use tokio_postgres::Client;
 
 use super::{connect, count, inbox, quoted};
@@ -157,11 +157,11 @@ async fn a_cancelled_run_keeps_its_batches_and_holds_no_lock() {
 #[tokio::test]
 async fn a_retention_below_the_redelivery_horizon_is_refused() {
     let inbox = Inbox::new("inbox").unwrap();
-    let week = Horizon::new(hours(7 * 24), hours(72));
+    let week = RedeliveryHorizon::new(hours(7 * 24), hours(72));
     let error = Cleaner::new(&inbox, hours(9 * 24), week).unwrap_err();
     assert!(matches!(error, InboxError::RetentionTooShort { .. }), "downtime is part of the horizon: {error}");
     let cleaner = Cleaner::new(&inbox, hours(10 * 24), week).unwrap();
-    let error = cleaner.scope(scope(), hours(24), Horizon::new(hours(25), Duration::ZERO)).unwrap_err();
+    let error = cleaner.scope(scope(), hours(24), RedeliveryHorizon::new(hours(25), Duration::ZERO)).unwrap_err();
     assert!(error.to_string().contains("orders.ship.v1"), "{error}");
     let error = Cleaner::new(&inbox, hours(24), NO_HORIZON).unwrap().batch_size(0).unwrap_err();
     assert!(matches!(error, InboxError::OutOfRange { .. }));
@@ -173,7 +173,7 @@ async fn a_retention_below_the_redelivery_horizon_is_refused() {
 async fn downtime_of_a_consumer_does_not_age_its_markers() {
     let inbox = inbox().await;
     let mut client = connect().await;
-    let horizon = Horizon::new(hours(5 * 24), hours(48));
+    let horizon = RedeliveryHorizon::new(hours(5 * 24), hours(48));
     markers(&client, &inbox, "down", 10, "20 days").await;
     for age in 0..30 {
         markers(&client, &inbox, "busy", 1, &format!("{age} days")).await;
@@ -212,7 +212,7 @@ async fn a_scope_can_have_its_own_retention() {
     markers(&client, &inbox, "long", 4, "80 days").await;
     let mut cleaner = Cleaner::new(&inbox, hours(24), NO_HORIZON)
         .unwrap()
-        .scope(Scope::new("long").unwrap(), hours(30 * 24), Horizon::new(hours(30 * 24), Duration::ZERO))
+        .scope(Scope::new("long").unwrap(), hours(30 * 24), RedeliveryHorizon::new(hours(30 * 24), Duration::ZERO))
         .unwrap();
     assert_eq!(cleaner.plan(&mut client).await.unwrap().doomed, 7);
     assert_eq!(cleaner.run(&mut client).await.unwrap().deleted, 7);

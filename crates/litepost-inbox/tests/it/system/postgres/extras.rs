@@ -1,6 +1,6 @@
 //! The options: protected markers, stored results, payload digests.
 
-use litepost_inbox::{Answer, Claim, Cleaner, InboxError, InboxOptions};
+use litepost_inbox::{Claim, ClaimWithResult, Cleaner, InboxError, InboxOptions};
 
 use super::{LEVELS, begin, connect, inbox, inbox_with, quoted};
 use crate::{NO_HORIZON, digest, hours, id, scope};
@@ -46,13 +46,13 @@ async fn a_duplicate_is_answered_what_the_first_recorded() {
     let inbox = inbox_with(InboxOptions { results: true, ..InboxOptions::default() }).await;
     let mut client = connect().await;
     let tx = client.transaction().await.unwrap();
-    assert_eq!(inbox.claim_or_answer(&tx, &scope(), &id("m"), None).await.unwrap(), Answer::First);
-    assert_eq!(inbox.claim_or_answer(&tx, &scope(), &id("m"), None).await.unwrap(), Answer::Duplicate(None));
+    assert_eq!(inbox.claim_or_answer(&tx, &scope(), &id("m"), None).await.unwrap(), ClaimWithResult::First);
+    assert_eq!(inbox.claim_or_answer(&tx, &scope(), &id("m"), None).await.unwrap(), ClaimWithResult::Duplicate(None));
     inbox.record(&tx, &scope(), &id("m"), b"receipt \0 7").await.unwrap();
     tx.commit().await.unwrap();
     let tx = client.transaction().await.unwrap();
     let answer = inbox.claim_or_answer(&tx, &scope(), &id("m"), None).await.unwrap();
-    assert_eq!(answer, Answer::Duplicate(Some(b"receipt \0 7".to_vec())));
+    assert_eq!(answer, ClaimWithResult::Duplicate(Some(b"receipt \0 7".to_vec())));
     let error = inbox.record(&tx, &scope(), &id("never claimed"), b"x").await.unwrap_err();
     assert!(matches!(error, InboxError::NotClaimed { .. }));
 }

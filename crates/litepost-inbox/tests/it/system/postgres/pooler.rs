@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use litepost_inbox::{Claim, Cleaner, Dialect, Horizon, Inbox};
+use litepost_inbox::{Claim, Cleaner, Dialect, Inbox, RedeliveryHorizon};
 use litepost_testkit::servers::{PgBouncer, Postgres};
 use tokio_postgres::NoTls;
 
@@ -23,7 +23,8 @@ async fn a_claim_is_prepared_on_a_direct_connection_only() {
             assert_eq!(inbox.claim(prepared.on(&tx), &scope(), &id("m")).await.unwrap(), expected);
             tx.commit().await.unwrap();
         }
-        let mut cleaner = Cleaner::new(&inbox, Duration::ZERO, Horizon::new(Duration::ZERO, Duration::ZERO)).unwrap();
+        let mut cleaner =
+            Cleaner::new(&inbox, Duration::ZERO, RedeliveryHorizon::new(Duration::ZERO, Duration::ZERO)).unwrap();
         assert_eq!(cleaner.run(&mut client).await.unwrap().deleted, 1);
         let found = client.query_typed("SELECT name FROM pg_prepared_statements", &[]).await.unwrap();
         assert_eq!(found.len(), statements, "{url}");

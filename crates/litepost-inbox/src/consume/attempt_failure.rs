@@ -5,8 +5,7 @@
 use super::failure::{ConsumeError, HandlerError};
 use crate::error::InboxError;
 
-/// How an attempt at a message failed.
-pub(super) enum Trouble {
+pub(super) enum AttemptFailure {
     /// The transaction may be run again.
     Retry(InboxError),
     /// The connection is gone.
@@ -22,11 +21,11 @@ pub(super) enum Trouble {
 }
 
 /// An error of the loop's own statements: no fault of the message.
-pub(super) fn own_trouble(error: InboxError) -> Trouble {
+pub(super) fn classify_inbox_error(error: InboxError) -> AttemptFailure {
     match error {
-        error if error.is_disconnected() => Trouble::Lost(error),
-        error if error.is_retryable() => Trouble::Retry(error),
-        error => Trouble::Fatal(ConsumeError::Claim(error)),
+        error if error.is_disconnected() => AttemptFailure::Lost(error),
+        error if error.is_retryable() => AttemptFailure::Retry(error),
+        error => AttemptFailure::Fatal(ConsumeError::Claim(error)),
     }
 }
 
@@ -36,26 +35,26 @@ pub(super) fn does_not_fit(error: &InboxError) -> bool {
 }
 
 /// A deferred constraint fails in the commit: that is a fault of what the handler wrote.
-pub(super) fn commit_trouble(error: InboxError) -> Trouble {
-    match own_trouble(error) {
-        Trouble::Fatal(error) => Trouble::Failed(error.to_string()),
-        Trouble::Lost(error) => Trouble::LostInHand(error),
+pub(super) fn classify_commit_error(error: InboxError) -> AttemptFailure {
+    match classify_inbox_error(error) {
+        AttemptFailure::Fatal(error) => AttemptFailure::Failed(error.to_string()),
+        AttemptFailure::Lost(error) => AttemptFailure::LostInHand(error),
         other => other,
     }
 }
 
-pub(super) fn handler_trouble(error: HandlerError) -> Trouble {
+pub(super) fn classify_handler_error(error: HandlerError) -> AttemptFailure {
     match error {
-        HandlerError::Database(error) => commit_trouble(error),
-        HandlerError::Failed(error) => Trouble::Failed(error.to_string()),
-        HandlerError::Reject(error) => Trouble::Reject(error.to_string()),
+        HandlerError::Database(error) => classify_commit_error(error),
+        HandlerError::Failed(error) => AttemptFailure::Failed(error.to_string()),
+        HandlerError::Reject(error) => AttemptFailure::Reject(error.to_string()),
     }
 }
 
 /// A server that is down or starting comes back; one that lets nobody in needs its operator.
-pub(super) fn connect_trouble(error: InboxError) -> Trouble {
+pub(super) fn classify_connect_error(error: InboxError) -> AttemptFailure {
     /// PostgreSQL's and MySQL's SQLSTATE classes: invalid authorization, unknown database.
     const REFUSED: [&str; 3] = ["28", "3D", "42"];
     let refused = error.sqlstate().is_some_and(|state| REFUSED.iter().any(|class| state.starts_with(class)));
-    if refused { Trouble::Fatal(ConsumeError::Connect(error)) } else { Trouble::Lost(error) }
+    if refused { AttemptFailure::Fatal(ConsumeError::Connect(error)) } else { AttemptFailure::Lost(error) }
 }

@@ -7,9 +7,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Microseconds since the Unix epoch, UTC, by the database's clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Moment(i64);
+pub struct DatabaseTime(i64);
 
-impl Moment {
+impl DatabaseTime {
     /// The beginning of everything a marker can be dated with.
     pub const MIN: Self = Self(0);
 
@@ -35,9 +35,9 @@ impl Moment {
     }
 }
 
-impl From<Moment> for SystemTime {
-    fn from(moment: Moment) -> Self {
-        UNIX_EPOCH + moment.since(Moment::MIN)
+impl From<DatabaseTime> for SystemTime {
+    fn from(moment: DatabaseTime) -> Self {
+        UNIX_EPOCH + moment.since(DatabaseTime::MIN)
     }
 }
 
