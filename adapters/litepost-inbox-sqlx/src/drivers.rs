@@ -22,16 +22,16 @@ macro_rules! database {
     ($database:ty, $connection:ty, $dialect:expr, $key:expr, $insert:path, $doomed:path) => {
         impl InboxDatabase for $database {
             fn claims(connection: &mut $connection) -> impl ClaimDriver {
-                Claims(connection)
+                SqlxClaimDriver(connection)
             }
         }
 
-        struct Claims<'c>(&'c mut $connection);
+        struct SqlxClaimDriver<'c>(&'c mut $connection);
 
         /// Behind a pooler, PostgreSQL's named statements belong to whichever client used the server connection before.
         const POOLABLE: bool = matches!($dialect, Dialect::Postgres);
 
-        fn statement(text: &str) -> Asked<'static> {
+        fn statement(text: &str) -> BoundQuery<'static> {
             sqlx::query::<$database>(AssertSqlSafe(text)).persistent(!POOLABLE)
         }
 
@@ -39,7 +39,7 @@ macro_rules! database {
         /// keeps on one server connection.
         async fn first_row(
             connection: &mut $connection,
-            query: Asked<'_>,
+            query: BoundQuery<'_>,
         ) -> Result<Option<<$database as sqlx::Database>::Row>, sqlx::Error> {
             if !POOLABLE {
                 return query.fetch_optional(connection).await;
@@ -50,7 +50,7 @@ macro_rules! database {
         }
 
         /// The same for a statement: the number of rows that it has changed.
-        async fn changed(connection: &mut $connection, query: Asked<'_>) -> Result<u64, sqlx::Error> {
+        async fn changed(connection: &mut $connection, query: BoundQuery<'_>) -> Result<u64, sqlx::Error> {
             if !POOLABLE {
                 return Ok(query.execute(connection).await?.rows_affected());
             }
@@ -59,7 +59,7 @@ macro_rules! database {
             tx.commit().await.map(|()| done.rows_affected())
         }
 
-        impl ClaimDriver for Claims<'_> {
+        impl ClaimDriver for SqlxClaimDriver<'_> {
             const DIALECT: Dialect = $dialect;
 
             async fn flaw(&mut self, inbox: &Inbox) -> Result<Option<String>, InboxError> {
@@ -229,16 +229,16 @@ mod postgres {
 
     database!(Postgres, PgConnection, Dialect::Postgres, str::to_owned, insert, doomed);
 
-    type Asked<'q> = Query<'q, Postgres, PgArguments>;
+    type BoundQuery<'q> = Query<'q, Postgres, PgArguments>;
 
-    async fn insert(connection: &mut PgConnection, query: Asked<'_>) -> Result<bool, InboxError> {
+    async fn insert(connection: &mut PgConnection, query: BoundQuery<'_>) -> Result<bool, InboxError> {
         Ok(query.execute(connection).await.map_err(error)?.rows_affected() == 1)
     }
 
     async fn doomed(
         connection: &mut PgConnection,
         _inbox: &Inbox,
-        query: Asked<'_>,
+        query: BoundQuery<'_>,
     ) -> Result<DeletedBatch, InboxError> {
         let mut tx = connection.begin_with("BEGIN ISOLATION LEVEL READ COMMITTED").await.map_err(error)?;
         let row = query.fetch_one(&mut *tx).await.map_err(error)?;
@@ -258,9 +258,9 @@ mod sqlite {
 
     database!(Sqlite, SqliteConnection, Dialect::Sqlite, str::to_owned, insert, doomed);
 
-    type Asked<'q> = Query<'q, Sqlite, SqliteArguments>;
+    type BoundQuery<'q> = Query<'q, Sqlite, SqliteArguments>;
 
-    async fn insert(connection: &mut SqliteConnection, query: Asked<'_>) -> Result<bool, InboxError> {
+    async fn insert(connection: &mut SqliteConnection, query: BoundQuery<'_>) -> Result<bool, InboxError> {
         // SQLite rolls back by itself after a full disk, which sqlx does not notice: the marker would then commit
         // alone. Inside a transaction, and only there, SQLite refuses another one.
         if sqlx::query("BEGIN").execute(&mut *connection).await.is_ok() {
@@ -273,7 +273,7 @@ mod sqlite {
     async fn doomed(
         connection: &mut SqliteConnection,
         _inbox: &Inbox,
-        query: Asked<'_>,
+        query: BoundQuery<'_>,
     ) -> Result<DeletedBatch, InboxError> {
         let mut tx = connection.begin_with("BEGIN IMMEDIATE").await.map_err(error)?;
         let mut batch = DeletedBatch { deleted: 0, latest: None };
@@ -300,9 +300,9 @@ mod mysql {
 
     database!(MySql, MySqlConnection, Dialect::MySql, key, insert, doomed);
 
-    type Asked<'q> = Query<'q, MySql, MySqlArguments>;
+    type BoundQuery<'q> = Query<'q, MySql, MySqlArguments>;
 
-    async fn insert(connection: &mut MySqlConnection, query: Asked<'_>) -> Result<bool, InboxError> {
+    async fn insert(connection: &mut MySqlConnection, query: BoundQuery<'_>) -> Result<bool, InboxError> {
         // A duplicate key stays an error: whether it was the marker's own, the look at the marker tells.
         query.execute(connection).await.map_err(error)?;
         Ok(true)
@@ -311,7 +311,7 @@ mod mysql {
     async fn doomed(
         connection: &mut MySqlConnection,
         inbox: &Inbox,
-        query: Asked<'_>,
+        query: BoundQuery<'_>,
     ) -> Result<DeletedBatch, InboxError> {
         let level = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED";
         sqlx::query(level).execute(&mut *connection).await.map_err(error)?;
