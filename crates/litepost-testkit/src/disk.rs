@@ -13,8 +13,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use litepost_torture::disk::{Ask, Counter, Watcher};
-pub use litepost_torture::disk::{Failure, Refusal};
+pub use litepost_torture::disk::{DiskFault, DiskFaultKind};
+use litepost_torture::disk::{DiskFaultCounter, DiskObserver, DiskOperation};
+
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::{DiskFault as Failure, DiskFaultKind as Refusal};
 
 /// What was asked of the disk, in order; and what the test says in between.
 #[derive(Clone, Debug)]
@@ -33,27 +37,27 @@ pub enum Op {
     Mark(String),
 }
 
-struct Recorder(Mutex<(Vec<Op>, Counter)>);
+struct Recorder(Mutex<(Vec<Op>, DiskFaultCounter)>);
 
-static RECORDER: Recorder = Recorder(Mutex::new((Vec::new(), Counter::new(None))));
+static RECORDER: Recorder = Recorder(Mutex::new((Vec::new(), DiskFaultCounter::new(None))));
 
 impl Recorder {
-    fn lock(&self) -> MutexGuard<'_, (Vec<Op>, Counter)> {
+    fn lock(&self) -> MutexGuard<'_, (Vec<Op>, DiskFaultCounter)> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Watcher for Recorder {
-    fn asked(&self, path: &Path, ask: &Ask<'_>) -> Result<(), Refusal> {
+impl DiskObserver for Recorder {
+    fn asked(&self, path: &Path, ask: &DiskOperation<'_>) -> Result<(), DiskFaultKind> {
         let (ops, counter) = &mut *self.lock();
         counter.count(ask)?;
         let path = path.to_owned();
         // Noted before it can be seen by others, who might act on it. What is written while the system syncs may be safe or
         // not; counted is what came before.
         ops.push(match *ask {
-            Ask::Write(at, bytes) => Op::Write(path, at, bytes.to_vec()),
-            Ask::Truncate(len) => Op::Truncate(path, len),
-            Ask::Sync => Op::Sync(path),
+            DiskOperation::Write(at, bytes) => Op::Write(path, at, bytes.to_vec()),
+            DiskOperation::Truncate(len) => Op::Truncate(path, len),
+            DiskOperation::Sync => Op::Sync(path),
         });
         Ok(())
     }
@@ -83,8 +87,8 @@ pub fn take() -> Vec<Op> {
 }
 
 /// From now on this fails; `None`: nothing does.
-pub fn fail(failure: Option<Failure>) {
-    RECORDER.lock().1 = Counter::new(failure);
+pub fn fail(failure: Option<DiskFault>) {
+    RECORDER.lock().1 = DiskFaultCounter::new(failure);
 }
 
 /// How many calls that it is about came since the failure was set.

@@ -10,10 +10,10 @@ use serde::Serialize;
 
 use crate::TortureError;
 use crate::producer::{is_poison, key};
-use crate::timeouts::Timeouts;
+use crate::timeouts::TimeoutCounts;
 
-/// An event: its producer and its number.
-pub(crate) type Name = (u64, u64);
+/// An event's producer and number.
+pub(crate) type EventName = (u64, u64);
 
 /// A promise that was broken.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -90,15 +90,15 @@ pub enum Violation {
     },
 }
 
-/// What one producer knows.
+/// The events that one producer has attempted, committed and rolled back.
 #[derive(Debug, Default)]
-pub(crate) struct Journal {
+pub(crate) struct ProducerJournal {
     pub(crate) tried: BTreeSet<u64>,
     pub(crate) committed: BTreeSet<u64>,
     pub(crate) undone: BTreeSet<u64>,
 }
 
-impl Journal {
+impl ProducerJournal {
     /// Reads a journal; a line that a kill has cut tells nothing.
     pub(crate) fn read(path: &Path) -> Result<Self, TortureError> {
         match std::fs::read_to_string(path) {
@@ -131,27 +131,27 @@ impl Journal {
 
 /// Whether a destination takes every event, or refuses the poisoned ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Takes {
+pub(crate) enum AcceptedEvents {
     Everything,
     WhatIsGood,
 }
 
-/// What operators have done to the file, as far as a check has to know.
+/// The losses and repeats that operators have caused on purpose.
 #[derive(Debug, Default)]
-pub(crate) struct Permitted {
+pub(crate) struct PermittedDeviations {
     /// Committed, and gone with a file that was replaced by an older one.
-    pub(crate) gone: BTreeSet<Name>,
+    pub(crate) gone: BTreeSet<EventName>,
     /// How often more a SQL target may get an event: it was pending in a file that was put in the place of the one from which
     /// it was delivered.
-    pub(crate) again: BTreeMap<&'static str, BTreeMap<Name, usize>>,
+    pub(crate) again: BTreeMap<&'static str, BTreeMap<EventName, usize>>,
 }
 
 /// Holds the journals against the application's own rows, which were written in the events' transactions: what is left open
 /// is known afterwards, and what is gone with a file need not arrive.
 pub(crate) fn resolve(
-    journals: &mut BTreeMap<u64, Journal>,
-    rows: &BTreeSet<Name>,
-    gone: &BTreeSet<Name>,
+    journals: &mut BTreeMap<u64, ProducerJournal>,
+    rows: &BTreeSet<EventName>,
+    gone: &BTreeSet<EventName>,
 ) -> Vec<Violation> {
     let destination = || "the application's rows".to_owned();
     let mut found = Vec::new();
@@ -171,7 +171,7 @@ pub(crate) fn resolve(
             }
         }
     }
-    let unknown = |event: &&Name| journals.get(&event.0).is_none_or(|journal| !journal.tried.contains(&event.1));
+    let unknown = |event: &&EventName| journals.get(&event.0).is_none_or(|journal| !journal.tried.contains(&event.1));
     found.extend(
         rows.iter().filter(unknown).map(|&event| Violation::NotCommitted { destination: destination(), event }),
     );
@@ -181,16 +181,16 @@ pub(crate) fn resolve(
 /// Checks one destination: `got` in the order in which it has them, `dead` as litepost kept them.
 pub(crate) fn destination(
     name: &str,
-    takes: Takes,
-    journals: &BTreeMap<u64, Journal>,
-    got: &[Name],
-    dead: &BTreeSet<Name>,
-    permitted: &Permitted,
+    takes: AcceptedEvents,
+    journals: &BTreeMap<u64, ProducerJournal>,
+    got: &[EventName],
+    dead: &BTreeSet<EventName>,
+    permitted: &PermittedDeviations,
 ) -> Vec<Violation> {
     let destination = || name.to_owned();
     let mut found = Vec::new();
     let mut seen = BTreeSet::new();
-    let mut more: BTreeMap<Name, usize> = permitted.again.get(name).cloned().unwrap_or_default();
+    let mut more: BTreeMap<EventName, usize> = permitted.again.get(name).cloned().unwrap_or_default();
     let mut last: BTreeMap<(u64, u64), u64> = BTreeMap::new();
     for &event in got {
         let (producer, n) = event;
@@ -212,7 +212,7 @@ pub(crate) fn destination(
     for (&producer, journal) in journals {
         for &n in &journal.committed {
             let event = (producer, n);
-            let there = if takes == Takes::WhatIsGood && is_poison(n) { dead } else { &seen };
+            let there = if takes == AcceptedEvents::WhatIsGood && is_poison(n) { dead } else { &seen };
             if !there.contains(&event) {
                 found.push(Violation::Lost { destination: destination(), event });
             }
@@ -222,13 +222,13 @@ pub(crate) fn destination(
     found
 }
 
-/// What a receiver got, once.
+/// One arrival of an event at a receiver.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Receipt {
+pub(crate) struct ReceivedEvent {
     /// When, milliseconds after the beginning.
     pub(crate) at_ms: u64,
     /// Which event.
-    pub(crate) event: Name,
+    pub(crate) event: EventName,
     /// The id it came under.
     pub(crate) id: String,
     /// The answer has arrived: the connection was used again. Otherwise nobody knows.
@@ -237,20 +237,20 @@ pub(crate) struct Receipt {
     pub(crate) network: bool,
 }
 
-/// What may make a relay send again what was confirmed: from when until when, milliseconds.
-pub(crate) type Disturbed = (u64, u64);
+/// The start and end, in milliseconds, of a fault that may make a relay resend confirmed events.
+pub(crate) type FaultPeriod = (u64, u64);
 
 /// Checks what is delivered at least once: each event under one id of its own, and again only where a lost answer, a timeout or a
 /// disturbance of the relays explains it. The other promises are [`destination`]'s, for what came [`first`].
 pub(crate) fn again(
     name: &str,
-    receipts: &[Receipt],
-    disturbed: &[Disturbed],
-    mut timeouts: Timeouts,
+    receipts: &[ReceivedEvent],
+    disturbed: &[FaultPeriod],
+    mut timeouts: TimeoutCounts,
 ) -> Vec<Violation> {
     let mut found = Vec::new();
-    let mut ids: BTreeMap<&str, Name> = BTreeMap::new();
-    let mut last: BTreeMap<Name, &Receipt> = BTreeMap::new();
+    let mut ids: BTreeMap<&str, EventName> = BTreeMap::new();
+    let mut last: BTreeMap<EventName, &ReceivedEvent> = BTreeMap::new();
     for receipt in receipts {
         let (destination, event, id) = (name.to_owned(), receipt.event, receipt.id.clone());
         let of_id = *ids.entry(&receipt.id).or_insert(event);
@@ -277,7 +277,7 @@ pub(crate) fn again(
 }
 
 /// Each event once, where it came first.
-pub(crate) fn first(receipts: &[Receipt]) -> Vec<Name> {
+pub(crate) fn first(receipts: &[ReceivedEvent]) -> Vec<EventName> {
     let mut seen = BTreeSet::new();
     receipts.iter().map(|receipt| receipt.event).filter(|&event| seen.insert(event)).collect()
 }
@@ -289,12 +289,21 @@ mod tests {
     fn check(got: &[u64], dead: &[u64]) -> Vec<Violation> {
         // The disk was full when half of `no 17;` stood there.
         let text = "try 1;\nok 1;\ntry 9;\nok 9;\ntry 17;\nno 1\nno 17;\n\ntry 25;\ntry 97;\nok 97;\ntry 9";
-        let journals = BTreeMap::from([(3, Journal::parse(text))]);
+        let journals = BTreeMap::from([(3, ProducerJournal::parse(text))]);
         let name = |&n: &u64| (3, n);
         let dead = dead.iter().map(name).collect();
-        let permitted =
-            Permitted { again: BTreeMap::from([("d", BTreeMap::from([((3, 1), 1)]))]), ..Permitted::default() };
-        destination("d", Takes::WhatIsGood, &journals, &got.iter().map(name).collect::<Vec<_>>(), &dead, &permitted)
+        let permitted = PermittedDeviations {
+            again: BTreeMap::from([("d", BTreeMap::from([((3, 1), 1)]))]),
+            ..PermittedDeviations::default()
+        };
+        destination(
+            "d",
+            AcceptedEvents::WhatIsGood,
+            &journals,
+            &got.iter().map(name).collect::<Vec<_>>(),
+            &dead,
+            &permitted,
+        )
     }
 
     fn kinds(found: &[Violation]) -> Vec<String> {
@@ -320,8 +329,8 @@ mod tests {
     fn the_applications_rows_tell_what_was_committed_and_what_is_gone() {
         let text = "try 1;\nok 1;\ntry 2;\ntry 3;\nno 3;\ntry 4;\ntry 5;\nok 5;\n";
         let told = |rows: &[u64], gone: &[u64]| {
-            let mut journals = BTreeMap::from([(3, Journal::parse(text))]);
-            let names = |all: &[u64]| all.iter().map(|&n| (3, n)).collect::<BTreeSet<Name>>();
+            let mut journals = BTreeMap::from([(3, ProducerJournal::parse(text))]);
+            let names = |all: &[u64]| all.iter().map(|&n| (3, n)).collect::<BTreeSet<EventName>>();
             let found = resolve(&mut journals, &names(rows), &names(gone));
             let journal = journals.remove(&3).unwrap();
             (
@@ -341,21 +350,24 @@ mod tests {
 
     #[test]
     fn a_logged_timeout_explains_one_repeat_of_its_event() {
-        let mut timeouts = Timeouts::default();
+        let mut timeouts = TimeoutCounts::default();
         timeouts.read(
             br#"{"target":"litepost_timeouts","destination":"torture.webhook","event_id":"1"}
                 {"target":"litepost_timeouts","destination":"torture.postgres","event_id":"2"}"#,
         );
-        let receipt = |n: u64| Receipt { at_ms: 0, event: (3, n), id: n.to_string(), sure: true, network: false };
+        let receipt = |n: u64| ReceivedEvent { at_ms: 0, event: (3, n), id: n.to_string(), sure: true, network: false };
         let repeated = |n| Violation::Repeated { destination: "d".to_owned(), event: (3, n), first_ms: 0, again_ms: 0 };
         assert_eq!(again("d", &[2, 2, 1, 1, 1].map(receipt), &[], timeouts), [2, 1].map(repeated));
     }
 
     #[test]
     fn what_comes_again_needs_a_reason_and_the_same_id() {
-        let one = |at_ms, n, id: &str| Receipt { at_ms, event: (3, n), id: id.to_owned(), sure: true, network: false };
-        let unsure = |receipt: Receipt| Receipt { sure: false, ..receipt };
-        let told = |receipts: &[Receipt]| kinds(&again("d", receipts, &[(100, 200), (900, 900)], Timeouts::default()));
+        let one =
+            |at_ms, n, id: &str| ReceivedEvent { at_ms, event: (3, n), id: id.to_owned(), sure: true, network: false };
+        let unsure = |receipt: ReceivedEvent| ReceivedEvent { sure: false, ..receipt };
+        let told = |receipts: &[ReceivedEvent]| {
+            kinds(&again("d", receipts, &[(100, 200), (900, 900)], TimeoutCounts::default()))
+        };
         let none: [&str; 0] = [];
         assert_eq!(told(&[one(1, 1, "a"), one(2, 9, "b")]), none);
         assert_eq!(told(&[one(1, 1, "a"), one(2, 1, "a")]), ["repeated"], "nothing had happened");
@@ -366,7 +378,7 @@ mod tests {
         assert_eq!(told(&[one(1, 1, "a"), unsure(one(2, 1, "a"))]), none, "the older request came later");
         assert_eq!(told(&[unsure(one(1, 1, "a")), one(2, 1, "b")]), ["other_id"], "the receiver cannot recognise it");
         assert_eq!(told(&[one(1, 1, "a"), one(2, 9, "a")]), ["other_id"], "two events under one id");
-        let doubled = Receipt { network: true, ..one(1, 1, "a") };
+        let doubled = ReceivedEvent { network: true, ..one(1, 1, "a") };
         assert_eq!(told(&[one(1, 1, "a"), doubled.clone(), one(2, 9, "b")]), none, "the network's doing");
         assert_eq!(told(&[one(1, 1, "a"), doubled, one(2, 1, "a")]), ["repeated"], "and nobody's excuse");
         assert_eq!(first(&[one(1, 9, "b"), one(2, 1, "a"), one(3, 9, "b")]), [(3, 9), (3, 1)]);

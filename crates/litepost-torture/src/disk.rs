@@ -5,21 +5,28 @@
 //! what they see on a real disk.
 
 #[cfg(feature = "disk")]
-mod told;
+mod file_controlled;
 #[cfg(feature = "disk")]
 mod vfs;
 
 use serde::{Deserialize, Serialize};
 
 #[cfg(feature = "disk")]
-pub use told::{Counter, obey};
+pub use file_controlled::{DiskFaultCounter, obey};
 #[cfg(feature = "disk")]
-pub use vfs::{Ask, Watcher, install};
+pub use vfs::{DiskObserver, DiskOperation, install};
 
-/// What a disk says no to.
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::{DiskFault as Failure, DiskFaultKind as Refusal};
+#[cfg(feature = "disk")]
+#[doc(no_inline)]
+pub use self::{DiskFaultCounter as Counter, DiskObserver as Watcher, DiskOperation as Ask};
+
+/// The operation that a disk fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Refusal {
+pub enum DiskFaultKind {
     /// To a write (`SQLITE_IOERR_WRITE`).
     Write,
     /// To a sync (`SQLITE_IOERR_FSYNC`).
@@ -28,11 +35,11 @@ pub enum Refusal {
     Full,
 }
 
-/// Which of the calls a disk refuses.
+/// Which calls a disk fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Failure {
+pub struct DiskFault {
     /// How.
-    pub refusal: Refusal,
+    pub refusal: DiskFaultKind,
     /// The number of the call among those that can be refused so, from 1, counted from when the disk began to fail.
     pub nth: u64,
     /// Every later one as well.

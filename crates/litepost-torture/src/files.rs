@@ -13,9 +13,9 @@ use rusqlite::Connection;
 use rusqlite::backup::{Backup, StepResult};
 
 use crate::TortureError;
-use crate::check::{Name, Violation};
-use crate::deeds::Undo;
-use crate::run::Run;
+use crate::check::{EventName, Violation};
+use crate::fault_actions::FaultRecovery;
+use crate::run::TortureRun;
 use crate::stage::event_of;
 
 /// The last backup.
@@ -25,16 +25,16 @@ const SQL: [&str; 2] = ["sqlite", "postgres"];
 /// How long the operator's word may be refused, since a relay does not hand its lanes over.
 const ADOPT_AGAIN_MS: u64 = 500;
 
-/// A file in the place of another one, until somebody says how to go on with it.
+/// A file that has replaced the outbox, until an operator adopts it.
 #[derive(Debug)]
-pub(crate) struct Unadopted {
+pub(crate) struct UnadoptedFile {
     /// What the application had written when it was put there.
-    rows: BTreeSet<Name>,
+    rows: BTreeSet<EventName>,
     /// It is another file, which every destination refuses; not the same one with an older content.
     another: bool,
 }
 
-impl Run<'_> {
+impl TortureRun<'_> {
     /// Copies the outbox while everybody works on it.
     pub(crate) fn back_up(&mut self, vacuum: bool) {
         let kept = self.stage.folder.join(KEPT);
@@ -50,7 +50,7 @@ impl Run<'_> {
             self.operate(&["backup", "--database", "outbox.db", KEPT, "--replace"])
         };
         self.kept = done.is_ok();
-        self.tell(done);
+        self.record_failure(done);
     }
 
     /// Stops everybody, and goes back to the last backup as the pages say: `litepost restore`.
@@ -76,7 +76,7 @@ impl Run<'_> {
         self.stop_producers();
         let copied = copy(&outbox, &part).map_err(|error| error.to_string());
         if copied.is_err() {
-            self.tell(copied);
+            self.record_failure(copied);
             return;
         }
         let kept = self.stage.folder.join(KEPT);
@@ -97,8 +97,8 @@ impl Run<'_> {
         let prepared = copy(&self.stage.outbox(), &clone).and_then(|()| marked(&clone)).map_err(|e| e.to_string());
         match prepared {
             Ok(true) => {}
-            Ok(false) => return self.tell(Err("no relay has delivered from it yet".to_owned())),
-            Err(error) => return self.tell(Err(error)),
+            Ok(false) => return self.record_failure(Err("no relay has delivered from it yet".to_owned())),
+            Err(error) => return self.record_failure(Err(error)),
         }
         let config = self.stage.config().replace("'outbox.db'", "'clone.db'");
         let written = std::fs::write(self.stage.folder.join("clone.toml"), config).map_err(|error| error.to_string());
@@ -133,18 +133,18 @@ impl Run<'_> {
         self.disturbed.push((before, self.now() + ADOPT_AGAIN_MS));
         if done.is_err() {
             self.unadopted = Some(unadopted);
-            self.undo.push((self.now() + ADOPT_AGAIN_MS, Undo::Adopt));
+            self.undo.push((self.now() + ADOPT_AGAIN_MS, FaultRecovery::Adopt));
         }
-        self.tell(done);
+        self.record_failure(done);
     }
 
     /// Whether nothing was delivered that was written after the file was replaced.
-    fn nothing_left(&mut self, unadopted: &Unadopted) -> Result<(), TortureError> {
+    fn nothing_left(&mut self, unadopted: &UnadoptedFile) -> Result<(), TortureError> {
         if !unadopted.another {
             return Ok(());
         }
         let rows = self.stage.rows()?;
-        let receipts = self.network.as_ref().map(crate::network::Network::receipts).unwrap_or_default();
+        let receipts = self.network.as_ref().map(crate::network::FaultyNetwork::receipts).unwrap_or_default();
         let left =
             receipts.iter().find(|receipt| rows.contains(&receipt.event) && !unadopted.rows.contains(&receipt.event));
         self.found.extend(left.map(|receipt| Violation::Books {
@@ -155,10 +155,10 @@ impl Run<'_> {
 
     fn adopt_later(&mut self, until: u64, another: bool) {
         match self.stage.rows() {
-            Ok(rows) => self.unadopted = Some(Unadopted { rows, another }),
+            Ok(rows) => self.unadopted = Some(UnadoptedFile { rows, another }),
             Err(error) => self.history.push(format!("{} cannot read the rows: {error}", self.now())),
         }
-        self.undo.push((until, Undo::Adopt));
+        self.undo.push((until, FaultRecovery::Adopt));
     }
 
     /// Does `deed`, which leaves what [`KEPT`] holds in the outbox, with nobody writing; and notes what that takes away, and
@@ -233,7 +233,7 @@ impl Run<'_> {
         Err(format!("{}: {}", output.status, String::from_utf8_lossy(&said).trim()))
     }
 
-    fn tell(&mut self, done: Result<(), String>) {
+    fn record_failure(&mut self, done: Result<(), String>) {
         if let Err(error) = done {
             self.history.push(format!("{} not done: {error}", self.now()));
         }
@@ -266,7 +266,7 @@ fn marked(file: &Path) -> rusqlite::Result<bool> {
 }
 
 /// What a destination has still to get of a file, as its cursors say. Of several lanes the one that is furthest behind counts.
-fn pending(file: &Path, destination: &str) -> Result<BTreeSet<Name>, TortureError> {
+fn pending(file: &Path, destination: &str) -> Result<BTreeSet<EventName>, TortureError> {
     let outbox = Connection::open(file)?;
     let mut statement = outbox.prepare("SELECT acked, acked_above FROM litepost_cursor WHERE destination = ?1")?;
     let cursors = statement

@@ -1,6 +1,6 @@
 //! Breaks a litepost installation on purpose, and checks from outside that nothing is lost.
 //!
-//! Called by `litepost torture`. Producers and relays are processes of the real binary; a [`Plan`] that follows from a
+//! Called by `litepost torture`. Producers and relays are processes of the real binary; a [`TorturePlan`] that follows from a
 //! seed kills, freezes and starves them, and breaks the network and the servers behind them. Invariant: what was committed is known only from the producers' own journals
 //! and what was delivered only from the destinations; litepost's tables are asked for nothing but dead letters and its
 //! own books.
@@ -8,8 +8,8 @@
 
 mod check;
 mod clock;
-mod deeds;
 pub mod disk;
+mod fault_actions;
 mod files;
 mod network;
 mod plan;
@@ -27,14 +27,24 @@ mod stage;
 mod timeouts;
 
 pub use check::Violation;
-pub use network::Troubles;
-pub use plan::{Deed, Fault, Link, Pace, Plan, Reach};
+pub use network::NetworkFaultCounts;
+pub use plan::{FaultAction, FaultTargets, ProducerRate, RemoteDestination, ScheduledFault, TorturePlan};
 pub use producer::produce;
-pub use run::{Postgres, Setup, Verdict, torture, torture_postgres};
+pub use run::{PostgresTarget, TortureReport, TortureSetup, torture, torture_postgres};
 pub use shrink::shortest;
-pub use soak::{Sample, Soaked, soak};
+pub use soak::{SoakReport, SoakSample, soak};
 #[doc(hidden)]
-pub use {plan::Chance, shrink::shortest_list};
+pub use {plan::SeededRng, shrink::shortest_list};
+
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::SeededRng as Chance;
+#[doc(no_inline)]
+pub use self::{
+    FaultAction as Deed, FaultTargets as Reach, NetworkFaultCounts as Troubles, PostgresTarget as Postgres,
+    ProducerRate as Pace, RemoteDestination as Link, ScheduledFault as Fault, SoakReport as Soaked,
+    SoakSample as Sample, TorturePlan as Plan, TortureReport as Verdict, TortureSetup as Setup,
+};
 
 /// Why a run could not be carried out; not that it found something.
 #[derive(Debug, thiserror::Error)]

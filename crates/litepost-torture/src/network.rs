@@ -8,23 +8,23 @@ use std::time::{Duration, Instant};
 use serde::Serialize;
 
 use crate::TortureError;
-use crate::check::Receipt;
-use crate::plan::{Deed, Link};
+use crate::check::ReceivedEvent;
+use crate::plan::{FaultAction, RemoteDestination};
 use crate::proxy::{self, Proxy};
-use crate::receiver::{Counts, Receiver};
-use crate::run::Postgres;
-use crate::server::Server;
-use crate::session::Session;
+use crate::receiver::{RequestFaultCounts, WebhookReceiver};
+use crate::run::PostgresTarget;
+use crate::server::PostgresServer;
+use crate::session::PostgresSession;
 
 /// How long a server may take to recover from its last crash.
 const RECOVERS: Duration = Duration::from_secs(60);
 
-/// What is at the other end, and what stands between.
+/// The remote destinations and their proxies.
 #[derive(Debug)]
-pub(crate) struct Network {
-    receiver: Receiver,
+pub(crate) struct FaultyNetwork {
+    receiver: WebhookReceiver,
     proxy: Option<Proxy>,
-    server: Option<Server>,
+    server: Option<PostgresServer>,
     kills: u64,
     /// The database as the check reaches it.
     database: Option<String>,
@@ -32,10 +32,10 @@ pub(crate) struct Network {
     relays: Option<String>,
 }
 
-/// What the network did.
+/// The network faults that a run has injected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
-pub struct Troubles {
+pub struct NetworkFaultCounts {
     /// Webhooks that were kept and never answered.
     pub lost: u64,
     /// Webhooks that were answered late.
@@ -50,28 +50,27 @@ pub struct Troubles {
     pub server_kills: u64,
 }
 
-/// A deed of the network that is undone later.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Broken {
-    Cut(Link),
-    Lost(Link),
-    Late(Link),
+pub(crate) enum ActiveNetworkFault {
+    Cut(RemoteDestination),
+    Lost(RemoteDestination),
+    Late(RemoteDestination),
     Doubled,
     Refused,
     Killed,
     Frozen,
 }
 
-impl Network {
-    pub(crate) fn start(postgres: &Postgres, began: Instant) -> Result<Self, TortureError> {
+impl FaultyNetwork {
+    pub(crate) fn start(postgres: &PostgresTarget, began: Instant) -> Result<Self, TortureError> {
         let server = match postgres {
-            Postgres::Own => Some(Server::start()?),
-            Postgres::None | Postgres::Theirs(_) => None,
+            PostgresTarget::Own => Some(PostgresServer::start()?),
+            PostgresTarget::None | PostgresTarget::Theirs(_) => None,
         };
         let database = match postgres {
-            Postgres::None => None,
-            Postgres::Theirs(url) => Some(url.clone()),
-            Postgres::Own => server.as_ref().map(Server::url),
+            PostgresTarget::None => None,
+            PostgresTarget::Theirs(url) => Some(url.clone()),
+            PostgresTarget::Own => server.as_ref().map(PostgresServer::url),
         };
         let mut proxy = None;
         let mut relays = database.clone();
@@ -80,7 +79,7 @@ impl Network {
             relays = database.as_deref().and_then(|url| proxy::through(url, standing.port())).map(|(url, _)| url);
             proxy = Some(standing);
         }
-        let network = Self { receiver: Receiver::start(began)?, proxy, server, kills: 0, database, relays };
+        let network = Self { receiver: WebhookReceiver::start(began)?, proxy, server, kills: 0, database, relays };
         if network.server.is_some() {
             network.wait()?;
         }
@@ -102,58 +101,58 @@ impl Network {
         self.receiver.port()
     }
 
-    pub(crate) fn receipts(&self) -> Vec<Receipt> {
+    pub(crate) fn receipts(&self) -> Vec<ReceivedEvent> {
         self.receiver.receipts()
     }
 
     /// What was done so far.
-    pub(crate) fn troubles(&self) -> Troubles {
-        let Counts { lost, late, doubled, refused } = self.receiver.counts();
+    pub(crate) fn troubles(&self) -> NetworkFaultCounts {
+        let RequestFaultCounts { lost, late, doubled, refused } = self.receiver.counts();
         let commits_lost = self.proxy.as_ref().map_or(0, Proxy::lost);
-        Troubles { lost, late, doubled, refused, commits_lost, server_kills: self.kills }
+        NetworkFaultCounts { lost, late, doubled, refused, commits_lost, server_kills: self.kills }
     }
 
     /// Does it, when it is a deed of the network's: how it is undone, or that there is nothing to do it to.
-    pub(crate) fn break_it(&mut self, deed: &Deed) -> Result<(u64, Broken), &'static str> {
+    pub(crate) fn break_it(&mut self, deed: &FaultAction) -> Result<(u64, ActiveNetworkFault), &'static str> {
         let broken = match *deed {
-            Deed::CutLink { link, ms } => (ms, Broken::Cut(link)),
-            Deed::LoseReplies { link, ms } => (ms, Broken::Lost(link)),
-            Deed::DelayReplies { link, ms, .. } => (ms, Broken::Late(link)),
-            Deed::DoubleRequests { ms } => (ms, Broken::Doubled),
-            Deed::RefuseRequests { ms } => (ms, Broken::Refused),
-            Deed::KillServer { ms } => (ms, Broken::Killed),
-            Deed::FreezeServer { ms } => (ms, Broken::Frozen),
+            FaultAction::CutLink { link, ms } => (ms, ActiveNetworkFault::Cut(link)),
+            FaultAction::LoseReplies { link, ms } => (ms, ActiveNetworkFault::Lost(link)),
+            FaultAction::DelayReplies { link, ms, .. } => (ms, ActiveNetworkFault::Late(link)),
+            FaultAction::DoubleRequests { ms } => (ms, ActiveNetworkFault::Doubled),
+            FaultAction::RefuseRequests { ms } => (ms, ActiveNetworkFault::Refused),
+            FaultAction::KillServer { ms } => (ms, ActiveNetworkFault::Killed),
+            FaultAction::FreezeServer { ms } => (ms, ActiveNetworkFault::Frozen),
             _ => return Err("not a network fault"),
         };
-        let by_ms = if let Deed::DelayReplies { by_ms, .. } = deed { *by_ms } else { 0 };
+        let by_ms = if let FaultAction::DelayReplies { by_ms, .. } = deed { *by_ms } else { 0 };
         self.set(broken.1, true, by_ms)?;
         Ok(broken)
     }
 
-    pub(crate) fn mend(&mut self, broken: Broken) {
+    pub(crate) fn mend(&mut self, broken: ActiveNetworkFault) {
         // What could be broken can be mended.
         let _ = self.set(broken, false, 0);
     }
 
-    fn set(&mut self, what: Broken, yes: bool, by_ms: u64) -> Result<(), &'static str> {
+    fn set(&mut self, what: ActiveNetworkFault, yes: bool, by_ms: u64) -> Result<(), &'static str> {
         const NO_SERVER: &str = "this run did not start its own PostgreSQL server";
         let proxy = || self.proxy.as_ref().ok_or("there is no proxy in front of PostgreSQL");
         match what {
-            Broken::Cut(Link::Webhook) => self.receiver.away(yes),
-            Broken::Cut(Link::Postgres) => proxy()?.away(yes),
-            Broken::Lost(Link::Webhook) => self.receiver.lose(yes),
-            Broken::Lost(Link::Postgres) => proxy()?.lose(yes),
-            Broken::Late(Link::Webhook) => self.receiver.late(by_ms),
-            Broken::Late(Link::Postgres) => proxy()?.late(by_ms),
-            Broken::Doubled => self.receiver.double(yes),
-            Broken::Refused => self.receiver.refuse(yes),
-            Broken::Killed if yes => {
+            ActiveNetworkFault::Cut(RemoteDestination::Webhook) => self.receiver.away(yes),
+            ActiveNetworkFault::Cut(RemoteDestination::Postgres) => proxy()?.away(yes),
+            ActiveNetworkFault::Lost(RemoteDestination::Webhook) => self.receiver.lose(yes),
+            ActiveNetworkFault::Lost(RemoteDestination::Postgres) => proxy()?.lose(yes),
+            ActiveNetworkFault::Late(RemoteDestination::Webhook) => self.receiver.late(by_ms),
+            ActiveNetworkFault::Late(RemoteDestination::Postgres) => proxy()?.late(by_ms),
+            ActiveNetworkFault::Doubled => self.receiver.double(yes),
+            ActiveNetworkFault::Refused => self.receiver.refuse(yes),
+            ActiveNetworkFault::Killed if yes => {
                 self.server.as_mut().ok_or(NO_SERVER)?.kill();
                 self.kills += 1;
             }
-            Broken::Killed => self.server.as_mut().ok_or(NO_SERVER)?.start_again(),
-            Broken::Frozen if yes => self.server.as_ref().ok_or(NO_SERVER)?.freeze(),
-            Broken::Frozen => self.server.as_ref().ok_or(NO_SERVER)?.thaw(),
+            ActiveNetworkFault::Killed => self.server.as_mut().ok_or(NO_SERVER)?.start_again(),
+            ActiveNetworkFault::Frozen if yes => self.server.as_ref().ok_or(NO_SERVER)?.freeze(),
+            ActiveNetworkFault::Frozen => self.server.as_ref().ok_or(NO_SERVER)?.thaw(),
         }
         Ok(())
     }
@@ -163,7 +162,7 @@ impl Network {
         let Some(url) = &self.database else { return Ok(()) };
         let began = crate::clock::start();
         loop {
-            match Session::open(url).and_then(|session| session.execute("SELECT 1")) {
+            match PostgresSession::open(url).and_then(|session| session.execute("SELECT 1")) {
                 Err(_) if began.elapsed() < RECOVERS => std::thread::sleep(Duration::from_millis(50)),
                 answered => return answered,
             }

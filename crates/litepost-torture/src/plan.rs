@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::disk::{Failure, Refusal};
+use crate::disk::{DiskFault, DiskFaultKind};
 
 /// Milliseconds between two deeds, on average.
 const BETWEEN_MS: u64 = 700;
@@ -16,11 +16,11 @@ pub(crate) const PATIENCE_MS: u64 = 1_000;
 /// The lease of the run's relays, milliseconds: freezes go past it.
 pub(crate) const LEASE_MS: u64 = 1_000;
 
-/// A sequence of numbers that a seed repeats (SplitMix64).
+/// A SplitMix64 generator.
 #[derive(Debug)]
-pub struct Chance(pub u64);
+pub struct SeededRng(pub u64);
 
-impl Chance {
+impl SeededRng {
     /// The next number, which is less than `n`.
     pub fn below(&mut self, n: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -39,16 +39,16 @@ impl Chance {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
-pub enum Link {
+pub enum RemoteDestination {
     /// The receiver of webhooks: it keeps what it got, and is the one that breaks.
     Webhook,
     /// PostgreSQL, behind a proxy.
     Postgres,
 }
 
-/// What a run can reach, and so break.
+/// The components that a run can inject faults into.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Reach {
+pub struct FaultTargets {
     /// A receiver of webhooks.
     pub webhook: bool,
     /// A PostgreSQL behind a proxy.
@@ -57,11 +57,11 @@ pub struct Reach {
     pub server: bool,
 }
 
-/// One thing that is broken.
+/// A fault to inject.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "deed", rename_all = "kebab-case")]
 #[non_exhaustive]
-pub enum Deed {
+pub enum FaultAction {
     /// SIGKILL; it is started again.
     KillProducer {
         /// Which.
@@ -105,7 +105,7 @@ pub enum Deed {
         /// Which relay.
         relay: usize,
         /// What it refuses.
-        failure: Failure,
+        failure: DiskFault,
         /// How long, milliseconds.
         ms: u64,
     },
@@ -114,7 +114,7 @@ pub enum Deed {
         /// Which.
         producer: usize,
         /// What it refuses.
-        failure: Failure,
+        failure: DiskFault,
         /// How long, milliseconds.
         ms: u64,
     },
@@ -131,7 +131,7 @@ pub enum Deed {
     /// Every connection is cut, and none is let through for so long.
     CutLink {
         /// Between the relays and what.
-        link: Link,
+        link: RemoteDestination,
         /// How long, milliseconds.
         ms: u64,
     },
@@ -139,14 +139,14 @@ pub enum Deed {
     /// COMMIT.
     LoseReplies {
         /// Between the relays and what.
-        link: Link,
+        link: RemoteDestination,
         /// How long, milliseconds.
         ms: u64,
     },
     /// What was asked for is done, and the answer held back.
     DelayReplies {
         /// Between the relays and what.
-        link: Link,
+        link: RemoteDestination,
         /// How long, milliseconds.
         ms: u64,
         /// By how much, milliseconds.
@@ -205,7 +205,7 @@ pub enum Deed {
     },
 }
 
-impl Deed {
+impl FaultAction {
     /// Whether this fault applies only to an outbox in SQLite.
     pub fn needs_sqlite(&self) -> bool {
         matches!(
@@ -224,28 +224,28 @@ impl Deed {
     pub(crate) fn hits_postgres(&self) -> bool {
         match self {
             Self::CutLink { link, .. } | Self::LoseReplies { link, .. } | Self::DelayReplies { link, .. } => {
-                *link == Link::Postgres
+                *link == RemoteDestination::Postgres
             }
             _ => matches!(self, Self::KillServer { .. } | Self::FreezeServer { .. }),
         }
     }
 }
 
-/// A deed and its time.
+/// A fault and its time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fault {
+pub struct ScheduledFault {
     /// Milliseconds after the beginning.
     pub at_ms: u64,
     /// What is done.
     #[serde(flatten)]
-    pub deed: Deed,
+    pub deed: FaultAction,
 }
 
 /// How fast a producer writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
-pub enum Pace {
+pub enum ProducerRate {
     /// With rests of random length.
     #[default]
     Resting,
@@ -257,7 +257,7 @@ pub enum Pace {
 
 /// Everything that a run does.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Plan {
+pub struct TorturePlan {
     /// Where it came from; also the producers' seed.
     pub seed: u64,
     /// Producer processes.
@@ -268,36 +268,41 @@ pub struct Plan {
     pub ms: u64,
     /// How fast each producer writes.
     #[serde(default)]
-    pub pace: Pace,
+    pub pace: ProducerRate,
     /// What happens, in the order of time.
-    pub faults: Vec<Fault>,
+    pub faults: Vec<ScheduledFault>,
 }
 
-impl Plan {
+impl TorturePlan {
     /// The plan of a seed.
-    pub fn new(seed: u64, producers: usize, relays: usize, ms: u64, reach: Reach) -> Self {
+    pub fn new(seed: u64, producers: usize, relays: usize, ms: u64, reach: FaultTargets) -> Self {
         let faults = faults(seed, ms, BETWEEN_MS, |chance| match chance.below(if reach.webhook { 24 } else { 1 }) {
             0..13 => deed(chance, producers, relays),
             13..20 => network(chance, reach),
             _ => file(chance),
         });
-        Self { seed, producers, relays, ms, pace: Pace::Resting, faults }
+        Self { seed, producers, relays, ms, pace: ProducerRate::Resting, faults }
     }
 
     /// The plan of a soak: the first relay is frozen, starved and locked out and never ended, so that what it holds can be
     /// watched over the whole run; the second has all the rest.
-    pub fn soak(seed: u64, producers: usize, ms: u64, pace: Pace) -> Self {
-        let spared = |chance: &mut Chance| match deed(chance, producers, 2) {
-            Deed::KillRelay { .. } => Deed::KillRelay { relay: 1 },
-            Deed::Failpoint { arm, .. } => Deed::Failpoint { relay: 1, arm },
+    pub fn soak(seed: u64, producers: usize, ms: u64, pace: ProducerRate) -> Self {
+        let spared = |chance: &mut SeededRng| match deed(chance, producers, 2) {
+            FaultAction::KillRelay { .. } => FaultAction::KillRelay { relay: 1 },
+            FaultAction::Failpoint { arm, .. } => FaultAction::Failpoint { relay: 1, arm },
             other => other,
         };
         Self { seed, producers, relays: 2, ms, pace, faults: faults(seed, ms, BETWEEN_SOAKING_MS, spared) }
     }
 }
 
-fn faults(seed: u64, ms: u64, between_ms: u64, mut deed: impl FnMut(&mut Chance) -> Deed) -> Vec<Fault> {
-    let mut chance = Chance(seed);
+fn faults(
+    seed: u64,
+    ms: u64,
+    between_ms: u64,
+    mut deed: impl FnMut(&mut SeededRng) -> FaultAction,
+) -> Vec<ScheduledFault> {
+    let mut chance = SeededRng(seed);
     let mut faults = Vec::new();
     let mut at_ms = 0;
     loop {
@@ -305,75 +310,76 @@ fn faults(seed: u64, ms: u64, between_ms: u64, mut deed: impl FnMut(&mut Chance)
         if at_ms >= ms {
             return faults;
         }
-        faults.push(Fault { at_ms, deed: deed(&mut chance) });
+        faults.push(ScheduledFault { at_ms, deed: deed(&mut chance) });
     }
 }
 
-fn deed(chance: &mut Chance, producers: usize, relays: usize) -> Deed {
+fn deed(chance: &mut SeededRng, producers: usize, relays: usize) -> FaultAction {
     let (producer, relay) = (chance.one_of(producers), chance.one_of(relays));
     let short = 50 + chance.below(1_500);
     let long = LEASE_MS / 2 + chance.below(LEASE_MS * 2);
     match chance.below(100) {
-        0..14 => Deed::KillProducer { producer },
-        14..40 => Deed::KillRelay { relay },
-        40..46 => Deed::FreezeProducer { producer, ms: short },
-        46..62 => Deed::FreezeRelay { relay, ms: long },
-        62..70 => Deed::FullDisk { relay, ms: short },
-        70..74 => Deed::FullDiskProducer { producer, ms: short },
-        74..80 => Deed::LockOutbox { ms: short },
-        80..86 => Deed::LockTarget { ms: short },
-        _ if !cfg!(feature = "failpoints") => Deed::KillRelay { relay },
+        0..14 => FaultAction::KillProducer { producer },
+        14..40 => FaultAction::KillRelay { relay },
+        40..46 => FaultAction::FreezeProducer { producer, ms: short },
+        46..62 => FaultAction::FreezeRelay { relay, ms: long },
+        62..70 => FaultAction::FullDisk { relay, ms: short },
+        70..74 => FaultAction::FullDiskProducer { producer, ms: short },
+        74..80 => FaultAction::LockOutbox { ms: short },
+        80..86 => FaultAction::LockTarget { ms: short },
+        _ if !cfg!(feature = "failpoints") => FaultAction::KillRelay { relay },
         86..92 => failpoint(chance, relay),
-        92..97 => Deed::FailDisk { relay, failure: failure(chance), ms: long },
-        _ => Deed::FailDiskProducer { producer, failure: failure(chance), ms: short },
+        92..97 => FaultAction::FailDisk { relay, failure: failure(chance), ms: long },
+        _ => FaultAction::FailDiskProducer { producer, failure: failure(chance), ms: short },
     }
 }
 
-fn failpoint(chance: &mut Chance, relay: usize) -> Deed {
+fn failpoint(chance: &mut SeededRng, relay: usize) -> FaultAction {
     let all = litepost::failpoint::Failpoint::ALL;
     let point = all[chance.one_of(all.len())].name();
     let deed = ["abort", "abort", "error", "delay"][chance.one_of(4)];
-    Deed::Failpoint { relay, arm: format!("{point}:{}={deed}", 1 + chance.below(20)) }
+    FaultAction::Failpoint { relay, arm: format!("{point}:{}={deed}", 1 + chance.below(20)) }
 }
 
 /// One call, or all from one on.
-fn failure(chance: &mut Chance) -> Failure {
-    let refusal = [Refusal::Write, Refusal::Sync, Refusal::Full][chance.one_of(3)];
-    Failure { refusal, nth: 1 + chance.below(20), from_then_on: chance.below(2) == 0 }
+fn failure(chance: &mut SeededRng) -> DiskFault {
+    let refusal = [DiskFaultKind::Write, DiskFaultKind::Sync, DiskFaultKind::Full][chance.one_of(3)];
+    DiskFault { refusal, nth: 1 + chance.below(20), from_then_on: chance.below(2) == 0 }
 }
 
 /// What operators do to the file: most often they make a backup.
-fn file(chance: &mut Chance) -> Deed {
+fn file(chance: &mut SeededRng) -> FaultAction {
     let ms = 300 + chance.below(1_500);
     match chance.below(if cfg!(feature = "failpoints") { 13 } else { 10 }) {
         10.. => clock(chance),
-        vacuum @ 0..4 => Deed::Backup { vacuum: vacuum == 0 },
-        4..6 => Deed::Restore,
-        6..8 => Deed::RestoreInPlace { ms },
-        8 => Deed::ReplaceFile { ms },
-        _ => Deed::RunClone,
+        vacuum @ 0..4 => FaultAction::Backup { vacuum: vacuum == 0 },
+        4..6 => FaultAction::Restore,
+        6..8 => FaultAction::RestoreInPlace { ms },
+        8 => FaultAction::ReplaceFile { ms },
+        _ => FaultAction::RunClone,
     }
 }
 
 /// A second to a day, both ways.
-fn clock(chance: &mut Chance) -> Deed {
+fn clock(chance: &mut SeededRng) -> FaultAction {
     let by_ms = [1_000, 90_000, 3_600_000, 86_400_000][chance.one_of(4)];
-    Deed::SetClock { by_ms: if chance.below(2) == 0 { by_ms } else { -by_ms } }
+    FaultAction::SetClock { by_ms: if chance.below(2) == 0 { by_ms } else { -by_ms } }
 }
 
 /// A third of the deeds, where there is a network.
-fn network(chance: &mut Chance, reach: Reach) -> Deed {
-    let link = if reach.postgres && chance.below(2) == 0 { Link::Postgres } else { Link::Webhook };
+fn network(chance: &mut SeededRng, reach: FaultTargets) -> FaultAction {
+    let link =
+        if reach.postgres && chance.below(2) == 0 { RemoteDestination::Postgres } else { RemoteDestination::Webhook };
     let ms = 50 + chance.below(1_500);
     match chance.below(if reach.server { 14 } else { 11 }) {
         // After a loss PostgreSQL is asked again a while later.
-        0..5 => Deed::LoseReplies { link, ms: ms + 500 },
-        5..7 => Deed::DelayReplies { link, ms, by_ms: 1 + chance.below(PATIENCE_MS * 3) },
-        7..9 => Deed::CutLink { link, ms: chance.below(ms) },
-        9 => Deed::DoubleRequests { ms },
-        10 => Deed::RefuseRequests { ms },
-        11..13 => Deed::KillServer { ms },
-        _ => Deed::FreezeServer { ms: ms * 2 },
+        0..5 => FaultAction::LoseReplies { link, ms: ms + 500 },
+        5..7 => FaultAction::DelayReplies { link, ms, by_ms: 1 + chance.below(PATIENCE_MS * 3) },
+        7..9 => FaultAction::CutLink { link, ms: chance.below(ms) },
+        9 => FaultAction::DoubleRequests { ms },
+        10 => FaultAction::RefuseRequests { ms },
+        11..13 => FaultAction::KillServer { ms },
+        _ => FaultAction::FreezeServer { ms: ms * 2 },
     }
 }
 
@@ -383,10 +389,10 @@ mod tests {
 
     #[test]
     fn a_seed_is_a_plan_and_a_plan_survives_json() {
-        let reach = Reach { webhook: true, postgres: true, server: true };
-        let plan = Plan::new(7, 2, 3, 300_000, reach);
-        assert_eq!(plan, Plan::new(7, 2, 3, 300_000, reach));
-        assert_ne!(plan.faults, Plan::new(8, 2, 3, 300_000, reach).faults);
+        let reach = FaultTargets { webhook: true, postgres: true, server: true };
+        let plan = TorturePlan::new(7, 2, 3, 300_000, reach);
+        assert_eq!(plan, TorturePlan::new(7, 2, 3, 300_000, reach));
+        assert_ne!(plan.faults, TorturePlan::new(8, 2, 3, 300_000, reach).faults);
         let text = serde_json::to_string(&plan).unwrap();
         let all = [
             "cut-link",
@@ -407,22 +413,24 @@ mod tests {
             assert_eq!(text.contains(&format!("\"{deed}\"")), cfg!(feature = "failpoints"), "{deed}");
         }
         assert!(plan.faults.len() > 40 && plan.faults.windows(2).all(|pair| pair[0].at_ms < pair[1].at_ms));
-        let read: Plan = serde_json::from_str(&text).unwrap();
+        let read: TorturePlan = serde_json::from_str(&text).unwrap();
         assert_eq!(read, plan);
-        let alone = serde_json::to_string(&Plan::new(7, 2, 3, 300_000, Reach::default())).unwrap();
+        let alone = serde_json::to_string(&TorturePlan::new(7, 2, 3, 300_000, FaultTargets::default())).unwrap();
         assert!(!all.iter().any(|deed| alone.contains(deed)), "there is no network: {alone}");
     }
 
     #[test]
     fn a_soak_never_ends_its_first_relay() {
-        let plan = Plan::soak(7, 2, 3_600_000, Pace::PerSecond(9));
-        let ends = |deed: &Deed| matches!(deed, Deed::KillRelay { relay: 0 } | Deed::Failpoint { relay: 0, .. });
+        let plan = TorturePlan::soak(7, 2, 3_600_000, ProducerRate::PerSecond(9));
+        let ends = |deed: &FaultAction| {
+            matches!(deed, FaultAction::KillRelay { relay: 0 } | FaultAction::Failpoint { relay: 0, .. })
+        };
         assert!(plan.faults.len() > 500 && !plan.faults.iter().any(|fault| ends(&fault.deed)));
-        let freezes = |fault: &&Fault| matches!(fault.deed, Deed::FreezeRelay { relay: 0, .. });
+        let freezes = |fault: &&ScheduledFault| matches!(fault.deed, FaultAction::FreezeRelay { relay: 0, .. });
         assert!(plan.faults.iter().filter(freezes).count() > 20);
-        let starves = |fault: &&Fault| matches!(fault.deed, Deed::FailDisk { relay: 0, .. });
+        let starves = |fault: &&ScheduledFault| matches!(fault.deed, FaultAction::FailDisk { relay: 0, .. });
         assert_eq!(plan.faults.iter().filter(starves).count() > 5, cfg!(feature = "failpoints"));
-        let read: Plan = serde_json::from_str(&serde_json::to_string(&plan).unwrap()).unwrap();
+        let read: TorturePlan = serde_json::from_str(&serde_json::to_string(&plan).unwrap()).unwrap();
         assert_eq!(read, plan);
     }
 }

@@ -11,9 +11,9 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crate::TortureError;
-use crate::check::{Disturbed, Name};
+use crate::check::{EventName, FaultPeriod};
 use crate::run::HANDS_MS;
-use crate::session::Session;
+use crate::session::PostgresSession;
 use crate::stage::event_of;
 
 const SCHEMA: &str = "litepost_torture_outbox";
@@ -29,7 +29,7 @@ pub(crate) struct PostgresOutbox {
     /// The URL for producers and relays.
     proxied: String,
     /// The thread of [`watch_takeovers`], which ends when the sender is dropped.
-    watcher: Option<(mpsc::Sender<()>, JoinHandle<Vec<Disturbed>>)>,
+    watcher: Option<(mpsc::Sender<()>, JoinHandle<Vec<FaultPeriod>>)>,
 }
 
 impl PostgresOutbox {
@@ -63,8 +63,8 @@ impl PostgresOutbox {
     }
 
     /// A connection that bypasses the proxy.
-    pub(crate) fn connect(&self) -> Result<Session, TortureError> {
-        Session::open(&self.direct)
+    pub(crate) fn connect(&self) -> Result<PostgresSession, TortureError> {
+        PostgresSession::open(&self.direct)
     }
 
     /// Blocks the sequencer and all changes of the delivery state for `ms`, if the server can be reached.
@@ -74,18 +74,18 @@ impl PostgresOutbox {
             "BEGIN; SET LOCAL lock_timeout = '200ms'; LOCK TABLE litepost_cursor, litepost_head IN EXCLUSIVE MODE; \
              SELECT pg_sleep({ms} / 1000.0); COMMIT"
         );
-        std::thread::spawn(move || Session::open(&url).and_then(|session| session.execute(&sql)));
+        std::thread::spawn(move || PostgresSession::open(&url).and_then(|session| session.execute(&sql)));
     }
 
     /// Waits for the last transactions of the killed producers, and returns when the webhook's lanes were taken over.
-    pub(crate) fn finish(&mut self) -> Result<Vec<Disturbed>, TortureError> {
+    pub(crate) fn finish(&mut self) -> Result<Vec<FaultPeriod>, TortureError> {
         self.connect()?.execute("BEGIN; LOCK TABLE torture_rows; COMMIT")?;
         let Some((stop, watcher)) = self.watcher.take() else { return Ok(Vec::new()) };
         drop(stop);
         Ok(watcher.join().unwrap_or_default())
     }
 
-    /// The webhook's [`crate::stage::Stage::lease_steps`].
+    /// The webhook's [`crate::stage::TortureInstallation::lease_steps`].
     pub(crate) fn lease_steps(&self) -> Result<Vec<i64>, TortureError> {
         let sql = "SELECT token + (owner IS NULL)::int FROM litepost_cursor WHERE destination = 'torture.webhook' ORDER BY lane";
         self.connect()?.query(sql)?.iter().map(|row| Ok(row.try_get(0)?)).collect()
@@ -103,7 +103,7 @@ impl PostgresOutbox {
     }
 
     /// The dead letters of a destination.
-    pub(crate) fn dead(&self, destination: &str) -> Result<BTreeSet<Name>, TortureError> {
+    pub(crate) fn dead(&self, destination: &str) -> Result<BTreeSet<EventName>, TortureError> {
         let mut dead = BTreeSet::new();
         for row in self.connect()?.query("SELECT destination, convert_from(payload, 'UTF8') FROM litepost_dead")? {
             if row.try_get::<_, &str>(0)? == destination {
@@ -124,7 +124,7 @@ fn in_schema(url: &str) -> Result<String, TortureError> {
 }
 
 /// Returns the periods in which a lane of the webhook changed its owner, who may repeat what was not saved.
-fn watch_takeovers(url: &str, began: Instant, stopped: &mpsc::Receiver<()>) -> Vec<Disturbed> {
+fn watch_takeovers(url: &str, began: Instant, stopped: &mpsc::Receiver<()>) -> Vec<FaultPeriod> {
     const TOKENS: &str = "SELECT lane, token FROM litepost_cursor WHERE destination = 'torture.webhook' ORDER BY lane";
     let now = || u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
     let (mut periods, mut seen_at, mut seen) = (Vec::new(), 0, Vec::new());
@@ -132,7 +132,7 @@ fn watch_takeovers(url: &str, began: Instant, stopped: &mpsc::Receiver<()>) -> V
     while running {
         running = stopped.recv_timeout(Duration::from_millis(HANDS_MS)) == Err(RecvTimeoutError::Timeout);
         let asked_at = now();
-        let Ok(session) = kept.take().map_or_else(|| Session::open(url), Ok) else { continue };
+        let Ok(session) = kept.take().map_or_else(|| PostgresSession::open(url), Ok) else { continue };
         let Ok(tokens) = session.names(TOKENS) else { continue };
         if tokens != seen {
             periods.push((seen_at, now()));

@@ -14,8 +14,8 @@ use litepost::{NewEvent, enqueue};
 use litepost_core::BindValue;
 use rusqlite::{Connection, TransactionBehavior};
 
-use crate::check::Journal;
-use crate::plan::{Chance, Pace};
+use crate::check::ProducerJournal;
+use crate::plan::{ProducerRate, SeededRng};
 use crate::{TortureError, clock};
 
 /// Keys per producer.
@@ -51,8 +51,14 @@ pub(crate) const fn key(n: u64) -> u64 {
 /// Writes until it is killed: one event a transaction, some rolled back. Goes on where its journal ends.
 ///
 /// `database` is a SQLite file, or the `.toml` configuration of a run whose outbox is in PostgreSQL.
-pub fn produce(database: &Path, journal: &Path, producer: u64, seed: u64, pace: Pace) -> Result<(), TortureError> {
-    let begun = Journal::read(journal)?.last();
+pub fn produce(
+    database: &Path,
+    journal: &Path,
+    producer: u64,
+    seed: u64,
+    pace: ProducerRate,
+) -> Result<(), TortureError> {
+    let begun = ProducerJournal::read(journal)?.last();
     let mut told = OpenOptions::new()
         .create(true)
         .append(true)
@@ -60,16 +66,16 @@ pub fn produce(database: &Path, journal: &Path, producer: u64, seed: u64, pace: 
         .map_err(TortureError::io(format!("the journal {}", journal.display())))?;
     // A kill may have cut a line; its number is used again by nobody.
     told.write_all(b"\n").map_err(TortureError::io("the journal"))?;
-    let steady = pace != Pace::Resting;
-    let mut outbox = Outbox::open(database, steady)?;
-    let mut chance = Chance(seed ^ begun.wrapping_mul(31) ^ (producer << 48));
+    let steady = pace != ProducerRate::Resting;
+    let mut outbox = ProducerConnection::open(database, steady)?;
+    let mut chance = SeededRng(seed ^ begun.wrapping_mul(31) ^ (producer << 48));
     let mut due = clock::start();
     for n in (begun + 2..).filter(|&n| !steady || !is_poison(n) || n.is_multiple_of(POISON_EVERY * RARELY)) {
         let roll_back = chance.below(7) == 0;
-        tell(&mut told, "try", n)?;
+        append_to_journal(&mut told, "try", n)?;
         match outbox.write(producer, n, roll_back) {
-            Ok(true) => tell(&mut told, "ok", n)?,
-            Ok(false) => tell(&mut told, "no", n)?,
+            Ok(true) => append_to_journal(&mut told, "ok", n)?,
+            Ok(false) => append_to_journal(&mut told, "no", n)?,
             // Whether it is committed is not known from an error: the try stays open. A new connection knows no more.
             Err(error) => {
                 // Into its log, for whoever asks what the run's faults came to.
@@ -79,27 +85,26 @@ pub fn produce(database: &Path, journal: &Path, producer: u64, seed: u64, pace: 
             }
         }
         match pace {
-            Pace::Resting => std::thread::sleep(Duration::from_millis(chance.below(REST_MS))),
-            Pace::PerSecond(events) => {
+            ProducerRate::Resting => std::thread::sleep(Duration::from_millis(chance.below(REST_MS))),
+            ProducerRate::PerSecond(events) => {
                 due = wait(due + Duration::from_secs(1) / u32::try_from(events).unwrap_or(1).max(1));
             }
-            Pace::Full => {}
+            ProducerRate::Full => {}
         }
     }
     Ok(())
 }
 
-/// A producer's connection.
-enum Outbox {
+enum ProducerConnection {
     /// With whether the application's table exists.
     Sqlite(Connection, bool),
-    Postgres(Box<postgres::Writer>),
+    Postgres(Box<postgres::PostgresProducer>),
 }
 
-impl Outbox {
+impl ProducerConnection {
     fn open(database: &Path, steady: bool) -> Result<Self, TortureError> {
         if database.extension().is_some_and(|extension| extension == "toml") {
-            return Ok(Self::Postgres(Box::new(postgres::Writer::open(database)?)));
+            return Ok(Self::Postgres(Box::new(postgres::PostgresProducer::open(database)?)));
         }
         let connection = open(database, steady)?;
         let rows = connection.table_exists(None, "torture_rows")?;
@@ -142,7 +147,7 @@ fn open(database: &Path, steady: bool) -> Result<Connection, TortureError> {
     Ok(outbox)
 }
 
-fn tell(journal: &mut File, word: &str, n: u64) -> Result<(), TortureError> {
+fn append_to_journal(journal: &mut File, word: &str, n: u64) -> Result<(), TortureError> {
     // A disk that is full for a while: the journal must not lie, so it waits. The semicolon tells a whole line: what is left
     // of `no 627647;` must not be read as another number.
     let mut line = format!("{word} {n};\n");

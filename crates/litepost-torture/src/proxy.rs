@@ -20,11 +20,11 @@ const PIECE_BYTES: usize = 4_096;
 #[derive(Debug)]
 pub(crate) struct Proxy {
     port: u16,
-    state: Arc<State>,
+    state: Arc<ProxyState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct ProxyState {
     target: (String, u16),
     open: Mutex<BTreeMap<u64, [TcpStream; 2]>>,
     next: AtomicU64,
@@ -59,8 +59,8 @@ pub(crate) fn listen<S: Send + Sync + 'static>(
 impl Proxy {
     /// Stands in front of `target`, a host and a port.
     pub(crate) fn start(target: (String, u16)) -> Result<Self, TortureError> {
-        let state = Arc::new(State { target, ..State::default() });
-        let port = listen(&state, |state| &state.closed, State::serve)
+        let state = Arc::new(ProxyState { target, ..ProxyState::default() });
+        let port = listen(&state, |state| &state.closed, ProxyState::serve)
             .map_err(TortureError::io("opening a port for the proxy"))?;
         Ok(Self { port, state })
     }
@@ -104,7 +104,7 @@ impl Drop for Proxy {
     }
 }
 
-impl State {
+impl ProxyState {
     /// One connection to its end.
     fn serve(self: &Arc<Self>, client: TcpStream) {
         if self.away.load(Ordering::SeqCst) {

@@ -1,7 +1,7 @@
 //! Processes of the real binary that do not outlive the run.
 //!
 //! Called by the run. Invariant: a process that was frozen is woken before it is told anything else, and every one is
-//! dead and waited for when its `Process` is dropped.
+//! dead and waited for when its `ChildProcess` is dropped.
 
 use std::fs::File;
 use std::io;
@@ -11,19 +11,19 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process, prlimit};
 
-use crate::disk::Failure;
+use crate::disk::DiskFault;
 use crate::{TortureError, clock};
 
 /// Starts the program with SIGXFSZ ignored, so that a write beyond the limit fails instead of killing.
 const START: &str = "trap '' XFSZ; exec \"$0\" \"$@\"";
 
-pub(crate) struct Process {
+pub(crate) struct ChildProcess {
     child: Child,
     /// The file that tells it what its disk refuses.
     disk: PathBuf,
 }
 
-impl Process {
+impl ChildProcess {
     pub(crate) fn start(
         program: &Path,
         arguments: &[String],
@@ -77,7 +77,7 @@ impl Process {
     }
 
     /// What its disk refuses from now on, and when it is started again meanwhile; `None`: nothing.
-    pub(crate) fn fail_disk(&self, failure: Option<Failure>) -> io::Result<()> {
+    pub(crate) fn fail_disk(&self, failure: Option<DiskFault>) -> io::Result<()> {
         match failure {
             Some(failure) => write_whole(&self.disk, &serde_json::to_string(&failure)?),
             None => std::fs::remove_file(&self.disk),
@@ -119,7 +119,7 @@ pub(crate) fn write_whole(file: &Path, text: &str) -> io::Result<()> {
     std::fs::rename(&new, file)
 }
 
-impl Drop for Process {
+impl Drop for ChildProcess {
     fn drop(&mut self) {
         self.kill();
     }

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value as Json;
 
 use crate::TortureError;
-use crate::check::{Name, Receipt};
+use crate::check::{EventName, ReceivedEvent};
 use crate::producer::is_poison;
 use crate::proxy::{listen, lock};
 use crate::stage::name_in;
@@ -21,17 +21,17 @@ use crate::stage::name_in;
 /// No request of a run is longer.
 const BODY_MAX: usize = 1 << 20;
 
-/// The receiver, on a port of 127.0.0.1. It takes nothing any more when this is dropped.
+/// Listens on a port of 127.0.0.1 until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Receiver {
+pub(crate) struct WebhookReceiver {
     port: u16,
-    shared: Arc<Shared>,
+    shared: Arc<ReceiverState>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct ReceiverState {
     began: Instant,
-    receipts: Mutex<Vec<Receipt>>,
+    receipts: Mutex<Vec<ReceivedEvent>>,
     open: Mutex<BTreeMap<u64, TcpStream>>,
     /// Numbers connections, and the requests whose answers may be lost.
     turn: AtomicU64,
@@ -41,12 +41,11 @@ struct Shared {
     lose: AtomicBool,
     double: AtomicBool,
     late_ms: AtomicU64,
-    counts: Mutex<Counts>,
+    counts: Mutex<RequestFaultCounts>,
 }
 
-/// What was done to requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Counts {
+pub(crate) struct RequestFaultCounts {
     /// Kept, and never answered.
     pub(crate) lost: u64,
     /// Answered late.
@@ -57,10 +56,10 @@ pub(crate) struct Counts {
     pub(crate) refused: u64,
 }
 
-impl Receiver {
+impl WebhookReceiver {
     /// Listens; times are counted from `began`.
     pub(crate) fn start(began: Instant) -> Result<Self, TortureError> {
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(ReceiverState {
             began,
             receipts: Mutex::default(),
             open: Mutex::default(),
@@ -82,11 +81,11 @@ impl Receiver {
     }
 
     /// Everything that was kept so far, in its order.
-    pub(crate) fn receipts(&self) -> Vec<Receipt> {
+    pub(crate) fn receipts(&self) -> Vec<ReceivedEvent> {
         lock(&self.shared.receipts).clone()
     }
 
-    pub(crate) fn counts(&self) -> Counts {
+    pub(crate) fn counts(&self) -> RequestFaultCounts {
         *lock(&self.shared.counts)
     }
 
@@ -121,7 +120,7 @@ impl Receiver {
     }
 }
 
-impl Drop for Receiver {
+impl Drop for WebhookReceiver {
     fn drop(&mut self) {
         self.shared.closed.store(true, Ordering::SeqCst);
         // Wakes the thread that accepts.
@@ -130,7 +129,7 @@ impl Drop for Receiver {
     }
 }
 
-impl Shared {
+impl ReceiverState {
     /// One connection to its end.
     fn serve(&self, mut stream: &TcpStream) {
         let _ = stream.set_nodelay(true);
@@ -172,9 +171,9 @@ impl Shared {
         }
         let id = if id == named { named } else { format!("{id} in the header, {named} in the body") };
         let at_ms = u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX);
-        kept.push(self.keep(Receipt { at_ms, event, id: id.clone(), sure: false, network: false }));
+        kept.push(self.keep(ReceivedEvent { at_ms, event, id: id.clone(), sure: false, network: false }));
         if self.double.load(Ordering::SeqCst) {
-            self.keep(Receipt { at_ms, event, id, sure: false, network: true });
+            self.keep(ReceivedEvent { at_ms, event, id, sure: false, network: true });
             lock(&self.counts).doubled += 1;
         }
         if self.lose.load(Ordering::SeqCst) {
@@ -192,7 +191,7 @@ impl Shared {
         Some("204 No Content")
     }
 
-    fn keep(&self, receipt: Receipt) -> usize {
+    fn keep(&self, receipt: ReceivedEvent) -> usize {
         let mut receipts = lock(&self.receipts);
         receipts.push(receipt);
         receipts.len() - 1
@@ -200,7 +199,7 @@ impl Shared {
 }
 
 /// The event of a body: its id and its name.
-fn event(body: &[u8]) -> Option<(String, Name)> {
+fn event(body: &[u8]) -> Option<(String, EventName)> {
     let event: Json = serde_json::from_slice(body).ok()?;
     Some((event.get("id")?.as_str()?.to_owned(), name_in(event.get("payload")?)?))
 }

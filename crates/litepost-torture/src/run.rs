@@ -10,16 +10,16 @@ use std::time::{Duration, Instant};
 use rusqlite::Connection;
 use serde::Serialize;
 
-use crate::check::{self, Disturbed, Journal, Permitted, Takes, Violation};
-use crate::deeds::Undo;
-use crate::files::Unadopted;
-use crate::network::{Network, Troubles};
-use crate::plan::{Plan, Reach};
+use crate::check::{self, AcceptedEvents, FaultPeriod, PermittedDeviations, ProducerJournal, Violation};
+use crate::fault_actions::FaultRecovery;
+use crate::files::UnadoptedFile;
+use crate::network::{FaultyNetwork, NetworkFaultCounts};
+use crate::plan::{FaultTargets, TorturePlan};
 use crate::postgres_outbox::PostgresOutbox;
 use crate::producer::SOON_MS;
-use crate::reap::Process;
-use crate::stage::Stage;
-use crate::timeouts::{LOG_FILTER, Timeouts};
+use crate::reap::ChildProcess;
+use crate::stage::TortureInstallation;
+use crate::timeouts::{LOG_FILTER, TimeoutCounts};
 use crate::{TortureError, clock};
 
 /// Between two looks at the processes.
@@ -33,9 +33,9 @@ const ENDED_MS: u64 = 1_000;
 /// Attempts of the last drain; each waits for leases by itself.
 const DRAINS: u32 = 20;
 
-/// Where and with what a run is made.
+/// The programs, directory and server of a run.
 #[derive(Clone, Debug)]
-pub struct Setup {
+pub struct TortureSetup {
     /// The binary `litepost`.
     pub program: PathBuf,
     /// The hidden command of the binary that calls [`crate::produce`].
@@ -43,12 +43,12 @@ pub struct Setup {
     /// A folder; each run makes one of its own in it.
     pub folder: PathBuf,
     /// A PostgreSQL database to deliver to as well. Its table `litepost_torture` is made anew.
-    pub postgres: Postgres,
+    pub postgres: PostgresTarget,
 }
 
 /// Which PostgreSQL is delivered to.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Postgres {
+pub enum PostgresTarget {
     /// None.
     None,
     /// A database that is there: its network is broken, and never the server.
@@ -57,21 +57,21 @@ pub enum Postgres {
     Own,
 }
 
-impl Postgres {
+impl PostgresTarget {
     /// What a run with it can break.
-    pub fn reach(&self) -> Reach {
+    pub fn reach(&self) -> FaultTargets {
         let postgres = match self {
             Self::None => false,
             Self::Theirs(url) => crate::proxy::through(url, 0).is_some(),
             Self::Own => true,
         };
-        Reach { webhook: true, postgres, server: *self == Self::Own }
+        FaultTargets { webhook: true, postgres, server: *self == Self::Own }
     }
 }
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Clone, Debug, Serialize)]
-pub struct Verdict {
+pub struct TortureReport {
     /// Nothing is wrong.
     pub ok: bool,
     /// Events known to be committed.
@@ -87,7 +87,7 @@ pub struct Verdict {
     /// Webhooks that came again, each with a reason.
     pub repeated: usize,
     /// What the network did.
-    pub network: Troubles,
+    pub network: NetworkFaultCounts,
     /// Faults carried out.
     pub faults: usize,
     /// Processes that had to be started again.
@@ -101,35 +101,35 @@ pub struct Verdict {
 }
 
 /// Carries `plan` out in a folder of its own, which is left behind.
-pub fn torture(setup: &Setup, plan: &Plan) -> Result<Verdict, TortureError> {
+pub fn torture(setup: &TortureSetup, plan: &TorturePlan) -> Result<TortureReport, TortureError> {
     let began = clock::start();
-    let network = Network::start(&setup.postgres, began)?;
+    let network = FaultyNetwork::start(&setup.postgres, began)?;
     let postgres = network.database().zip(network.for_relays());
-    let stage = Stage::set(&folder(setup)?, postgres, Some(network.webhook()))?;
-    let mut run = Run::start(setup, plan, stage, Some(network), began)?;
+    let stage = TortureInstallation::set(&folder(setup)?, postgres, Some(network.webhook()))?;
+    let mut run = TortureRun::start(setup, plan, stage, Some(network), began)?;
     run.go(&mut |_, _| {})?;
-    run.judge()
+    run.into_report()
 }
 
 /// Like [`torture`], with the outbox in the PostgreSQL database of `setup`.
 ///
-/// The schema `litepost_torture_outbox` is dropped and created again. Faults that [need SQLite](crate::Deed::needs_sqlite) are
+/// The schema `litepost_torture_outbox` is dropped and created again. Faults that [need SQLite](crate::FaultAction::needs_sqlite) are
 /// not applied, and the history says so.
-pub fn torture_postgres(setup: &Setup, plan: &Plan) -> Result<Verdict, TortureError> {
+pub fn torture_postgres(setup: &TortureSetup, plan: &TorturePlan) -> Result<TortureReport, TortureError> {
     let began = clock::start();
-    let network = Network::start(&setup.postgres, began)?;
+    let network = FaultyNetwork::start(&setup.postgres, began)?;
     let urls = network.database().zip(network.for_relays());
     let urls = urls.ok_or(TortureError::PostgresOutbox("the run has no PostgreSQL database"))?;
     let folder = folder(setup)?;
     let outbox = PostgresOutbox::create(&setup.program, &folder, urls, began)?;
-    let stage = Stage::around(outbox, &folder, urls, network.webhook())?;
-    let mut run = Run::start(setup, plan, stage, Some(network), began)?;
+    let stage = TortureInstallation::around(outbox, &folder, urls, network.webhook())?;
+    let mut run = TortureRun::start(setup, plan, stage, Some(network), began)?;
     run.go(&mut |_, _| {})?;
-    run.judge()
+    run.into_report()
 }
 
 /// A folder for one run.
-pub(crate) fn folder(setup: &Setup) -> Result<PathBuf, TortureError> {
+pub(crate) fn folder(setup: &TortureSetup) -> Result<PathBuf, TortureError> {
     std::fs::create_dir_all(&setup.folder).map_err(TortureError::io("preparing the working directory"))?;
     let folder = tempfile::Builder::new().prefix("run-").tempdir_in(&setup.folder);
     Ok(folder.map_err(TortureError::io("creating a temporary directory"))?.keep())
@@ -142,13 +142,13 @@ pub(crate) fn settled(outbox: &Path) -> rusqlite::Result<u64> {
     outbox.query_row("SELECT coalesce(min(acked), 0) FROM litepost_cursor", [], |row| row.get(0)).map(i64::unsigned_abs)
 }
 
-/// Compares two results of [`Stage::lease_steps`]. If the relays were too slow to register the lanes, `before` is empty.
+/// Compares two results of [`TortureInstallation::lease_steps`]. If the relays were too slow to register the lanes, `before` is empty.
 fn has_lost_a_lease(before: &[i64], after: &[i64]) -> bool {
     const NEVER_TAKEN: i64 = 1;
     after.iter().enumerate().any(|(lane, after)| after - before.get(lane).unwrap_or(&NEVER_TAKEN) > 1)
 }
 
-impl Verdict {
+impl TortureReport {
     /// More that is wrong.
     pub(crate) fn add(&mut self, found: impl Iterator<Item = Violation>) {
         self.violations.extend(found);
@@ -156,9 +156,8 @@ impl Verdict {
     }
 }
 
-/// A process of the run.
-pub(crate) struct Role {
-    pub(crate) process: Process,
+pub(crate) struct SupervisedProcess {
+    pub(crate) process: ChildProcess,
     arguments: Vec<String>,
     log: String,
     ended_at: Option<Instant>,
@@ -168,27 +167,27 @@ pub(crate) struct Role {
     armed: Option<usize>,
 }
 
-pub(crate) struct Run<'a> {
-    pub(crate) setup: &'a Setup,
-    plan: &'a Plan,
-    pub(crate) stage: Stage,
+pub(crate) struct TortureRun<'a> {
+    pub(crate) setup: &'a TortureSetup,
+    plan: &'a TorturePlan,
+    pub(crate) stage: TortureInstallation,
     /// What is reached over a network; none in a soak.
-    pub(crate) network: Option<Network>,
+    pub(crate) network: Option<FaultyNetwork>,
     began: Instant,
     /// Producers, then relays.
-    pub(crate) roles: Vec<Role>,
-    pub(crate) undo: Vec<(u64, Undo)>,
+    pub(crate) roles: Vec<SupervisedProcess>,
+    pub(crate) undo: Vec<(u64, FaultRecovery)>,
     /// What may make a relay send again what was confirmed.
-    pub(crate) disturbed: Vec<Disturbed>,
+    pub(crate) disturbed: Vec<FaultPeriod>,
     /// How far the wall clock is set, and was at the most, milliseconds.
     pub(crate) clock_ms: i64,
     pub(crate) furthest_ms: i64,
     /// There is a backup.
     pub(crate) kept: bool,
     /// The file in the outbox's place that nobody has adopted yet.
-    pub(crate) unadopted: Option<Unadopted>,
+    pub(crate) unadopted: Option<UnadoptedFile>,
     /// What operators have taken away, and let come again.
-    pub(crate) permitted: Permitted,
+    pub(crate) permitted: PermittedDeviations,
     /// What was found on the way.
     pub(crate) found: Vec<Violation>,
     /// When the lanes of webhooks were last seen, and with which tokens.
@@ -198,13 +197,13 @@ pub(crate) struct Run<'a> {
     pub(crate) history: Vec<String>,
 }
 
-impl<'a> Run<'a> {
+impl<'a> TortureRun<'a> {
     /// Starts everything. The network, if there is one, counts its times from `began` as well.
     pub(crate) fn start(
-        setup: &'a Setup,
-        plan: &'a Plan,
-        stage: Stage,
-        network: Option<Network>,
+        setup: &'a TortureSetup,
+        plan: &'a TorturePlan,
+        stage: TortureInstallation,
+        network: Option<FaultyNetwork>,
         began: Instant,
     ) -> Result<Self, TortureError> {
         let mut run = Self {
@@ -220,7 +219,7 @@ impl<'a> Run<'a> {
             furthest_ms: 0,
             kept: false,
             unadopted: None,
-            permitted: Permitted::default(),
+            permitted: PermittedDeviations::default(),
             found: Vec::new(),
             hands: (0, Vec::new()),
             faults: 0,
@@ -247,8 +246,8 @@ impl<'a> Run<'a> {
     }
 
     fn add(&mut self, arguments: Vec<String>, log: String) -> Result<(), TortureError> {
-        let process = Process::start(&self.setup.program, &arguments, &self.stage.folder, &log, None)?;
-        self.roles.push(Role { process, arguments, log, ended_at: None, failpoint: None, armed: None });
+        let process = ChildProcess::start(&self.setup.program, &arguments, &self.stage.folder, &log, None)?;
+        self.roles.push(SupervisedProcess { process, arguments, log, ended_at: None, failpoint: None, armed: None });
         Ok(())
     }
 
@@ -268,7 +267,7 @@ impl<'a> Run<'a> {
                 break;
             }
             self.revive()?;
-            self.look_at_hands();
+            self.record_lease_changes();
             watch(self, now);
             std::thread::sleep(TICK);
         }
@@ -280,13 +279,13 @@ impl<'a> Run<'a> {
                 self.disturbed.push((now, u64::MAX));
             }
         }
-        self.look_at_hands();
+        self.record_lease_changes();
         Ok(())
     }
 
     /// A lane that changes hands may be sent again from where its cursor was last saved. (A relay that is too slow loses
     /// its lanes without any fault of the plan.)
-    fn look_at_hands(&mut self) {
+    fn record_lease_changes(&mut self) {
         let now = self.now();
         let (seen, tokens) = &self.hands;
         if self.network.is_none() || self.stage.server.is_some() || now < seen + HANDS_MS {
@@ -328,7 +327,7 @@ impl<'a> Run<'a> {
             let failpoint = role.failpoint.take();
             let folder = &self.stage.folder;
             role.process =
-                Process::start(&self.setup.program, &role.arguments, folder, &role.log, failpoint.as_deref())?;
+                ChildProcess::start(&self.setup.program, &role.arguments, folder, &role.log, failpoint.as_deref())?;
             role.ended_at = None;
             if !role.log.starts_with("relay") {
                 continue;
@@ -352,7 +351,7 @@ impl<'a> Run<'a> {
     }
 
     /// Delivers what is left, undisturbed.
-    fn drain(&mut self, timeouts: &mut Timeouts) -> Result<Option<String>, TortureError> {
+    fn drain(&mut self, timeouts: &mut TimeoutCounts) -> Result<Option<String>, TortureError> {
         let arguments = ["run", "--config", "litepost.toml", "--until-idle"];
         let mut said = String::new();
         for attempt in 1..=DRAINS {
@@ -381,8 +380,8 @@ impl<'a> Run<'a> {
         Ok(Some(format!("never drained: {}", said.trim())))
     }
 
-    pub(crate) fn judge(mut self) -> Result<Verdict, TortureError> {
-        self.network.as_ref().map_or(Ok(()), Network::wait)?;
+    pub(crate) fn into_report(mut self) -> Result<TortureReport, TortureError> {
+        self.network.as_ref().map_or(Ok(()), FaultyNetwork::wait)?;
         if let Some(outbox) = &mut self.stage.server {
             self.disturbed.extend(outbox.finish()?);
         }
@@ -395,16 +394,16 @@ impl<'a> Run<'a> {
         // Refused while a relay did not give its lanes away; now nobody has any.
         self.adopt();
         self.undo.clear();
-        let mut timeouts = Timeouts::default();
+        let mut timeouts = TimeoutCounts::default();
         let stuck = self.drain(&mut timeouts)?;
         for role in std::mem::take(&mut self.roles) {
             timeouts.read(&std::fs::read(self.stage.folder.join(&role.log)).unwrap_or_default());
         }
         let mut journals = BTreeMap::new();
         for producer in 0..self.plan.producers {
-            journals.insert(producer as u64, Journal::read(&self.stage.journal(producer))?);
+            journals.insert(producer as u64, ProducerJournal::read(&self.stage.journal(producer))?);
         }
-        let counted = |count: fn(&Journal) -> usize| journals.values().map(count).sum::<usize>();
+        let counted = |count: fn(&ProducerJournal) -> usize| journals.values().map(count).sum::<usize>();
         let tried = counted(|journal| journal.tried.len());
         let (committed, rolled_back) =
             (counted(|journal| journal.committed.len()), counted(|journal| journal.undone.len()));
@@ -416,9 +415,9 @@ impl<'a> Run<'a> {
             violations.extend(check::resolve(&mut journals, &self.stage.rows()?, &self.permitted.gone));
         }
         let mut deliveries = self.stage.deliveries()?;
-        let receipts = self.network.as_ref().map(Network::receipts).unwrap_or_default();
+        let receipts = self.network.as_ref().map(FaultyNetwork::receipts).unwrap_or_default();
         if self.network.is_some() {
-            deliveries.push(("webhook", Takes::WhatIsGood, check::first(&receipts)));
+            deliveries.push(("webhook", AcceptedEvents::WhatIsGood, check::first(&receipts)));
         }
         violations.extend(self.stage.violations(&journals, &deliveries, &self.permitted)?);
         violations.extend(check::again("webhook", &receipts, &self.disturbed, timeouts));
@@ -428,7 +427,7 @@ impl<'a> Run<'a> {
         }
         let ok = violations.is_empty();
         violations.truncate(100);
-        Ok(Verdict {
+        Ok(TortureReport {
             ok,
             committed,
             rolled_back,
@@ -436,7 +435,7 @@ impl<'a> Run<'a> {
             repeated: receipts.iter().filter(|receipt| !receipt.network).count() - check::first(&receipts).len(),
             gone: self.permitted.gone.len(),
             delivered: deliveries.into_iter().map(|(name, _, got)| (name, got.len())).collect(),
-            network: self.network.as_ref().map(Network::troubles).unwrap_or_default(),
+            network: self.network.as_ref().map(FaultyNetwork::troubles).unwrap_or_default(),
             faults: self.faults,
             restarts: self.restarts,
             violations,

@@ -31,9 +31,8 @@ const TICK: Duration = Duration::from_millis(10);
 /// A server that is killed is gone by then, and one that is started answers.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The server.
 #[derive(Debug)]
-pub(crate) struct Server {
+pub(crate) struct PostgresServer {
     guard: Child,
     folder: PathBuf,
     port: u16,
@@ -41,7 +40,7 @@ pub(crate) struct Server {
     down: bool,
 }
 
-impl Server {
+impl PostgresServer {
     /// Makes a cluster and starts it; it may not answer yet.
     pub(crate) fn start() -> Result<Self, TortureError> {
         let bin = programs().ok_or(TortureError::NoPostgres)?;
@@ -142,7 +141,7 @@ fn quiet_port() -> Option<u16> {
     (from..outgoing).find(|&port| TcpListener::bind(("127.0.0.1", port)).is_ok())
 }
 
-impl Drop for Server {
+impl Drop for PostgresServer {
     fn drop(&mut self) {
         self.thaw();
         drop(self.guard.stdin.take());

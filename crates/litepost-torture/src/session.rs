@@ -4,15 +4,15 @@ use tokio::runtime::Runtime;
 use tokio_postgres::{Client, Row};
 
 use crate::TortureError;
-use crate::check::Name;
+use crate::check::EventName;
 
 /// The socket closes when this is dropped.
-pub(crate) struct Session {
+pub(crate) struct PostgresSession {
     pub(crate) client: Client,
     pub(crate) runtime: Runtime,
 }
 
-impl Session {
+impl PostgresSession {
     pub(crate) fn open(url: &str) -> Result<Self, TortureError> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(TortureError::io("starting the runtime"))?;
@@ -30,7 +30,7 @@ impl Session {
     }
 
     /// The rows of a query for a producer and a number.
-    pub(crate) fn names(&self, sql: &str) -> Result<Vec<Name>, TortureError> {
+    pub(crate) fn names(&self, sql: &str) -> Result<Vec<EventName>, TortureError> {
         let number = |row: &Row, at: usize| row.try_get(at).map(i64::unsigned_abs);
         self.query(sql)?.iter().map(|row| Ok((number(row, 0)?, number(row, 1)?))).collect()
     }

@@ -2,12 +2,17 @@
 //!
 //! Called after a failure. Invariant: what is returned has failed itself; the search ends when its tries are used up.
 
-use crate::plan::Plan;
+use crate::plan::TorturePlan;
 
 /// The shortest plan found that `fails`, with at most `tries` attempts. A plan without the faults that matter not.
-pub fn shortest<E>(plan: &Plan, tries: usize, mut fails: impl FnMut(&Plan) -> Result<bool, E>) -> Result<Plan, E> {
-    let faults = shortest_list(&plan.faults, tries, |faults| fails(&Plan { faults: faults.to_vec(), ..plan.clone() }))?;
-    Ok(Plan { faults, ..plan.clone() })
+pub fn shortest<E>(
+    plan: &TorturePlan,
+    tries: usize,
+    mut fails: impl FnMut(&TorturePlan) -> Result<bool, E>,
+) -> Result<TorturePlan, E> {
+    let faults =
+        shortest_list(&plan.faults, tries, |faults| fails(&TorturePlan { faults: faults.to_vec(), ..plan.clone() }))?;
+    Ok(TorturePlan { faults, ..plan.clone() })
 }
 
 /// The shortest selection of `steps` found that `fails`, with at most `tries` attempts.
@@ -47,17 +52,18 @@ pub fn shortest_list<T: Clone, E>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plan::{Deed, Fault, Reach};
+    use crate::plan::{FaultAction, FaultTargets, ScheduledFault};
 
     #[test]
     fn only_the_faults_that_matter_are_left() {
-        let plan = Plan::new(1, 2, 2, 60_000, Reach::default());
+        let plan = TorturePlan::new(1, 2, 2, 60_000, FaultTargets::default());
         let matter = [plan.faults[5].clone(), plan.faults[40].clone()];
-        let fails = |plan: &Plan| Ok::<_, ()>(matter.iter().all(|fault| plan.faults.contains(fault)));
+        let fails = |plan: &TorturePlan| Ok::<_, ()>(matter.iter().all(|fault| plan.faults.contains(fault)));
         assert_eq!(shortest(&plan, 1_000, fails).unwrap().faults, matter);
         let first = shortest(&plan, 1, fails).unwrap();
         assert!(fails(&first).unwrap(), "the search may end early, with a plan that fails");
-        let one = Plan { faults: vec![Fault { at_ms: 1, deed: Deed::LockOutbox { ms: 1 } }], ..plan };
+        let one =
+            TorturePlan { faults: vec![ScheduledFault { at_ms: 1, deed: FaultAction::LockOutbox { ms: 1 } }], ..plan };
         assert_eq!(shortest(&one, 10, |_| Ok::<_, ()>(true)).unwrap(), one);
     }
 }

@@ -9,9 +9,9 @@ use rusqlite::Connection;
 use serde::Serialize;
 
 use crate::check::Violation;
-use crate::plan::{Pace, Plan};
-use crate::run::{Postgres, Run, Setup, Verdict, settled};
-use crate::stage::Stage;
+use crate::plan::{ProducerRate, TorturePlan};
+use crate::run::{PostgresTarget, TortureReport, TortureRun, TortureSetup, settled};
+use crate::stage::TortureInstallation;
 use crate::{TortureError, clock, run};
 
 /// How many samples a run has.
@@ -30,10 +30,10 @@ const WAL_BYTES: u64 = 128 << 20;
 const FILE_BYTES: u64 = 2 << 20;
 const DEAD_LETTER_BYTES: u64 = 2 << 10;
 
-/// One look.
+/// One measurement of the relay's resources.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
-pub struct Sample {
+pub struct SoakSample {
     /// Milliseconds after the beginning.
     pub at_ms: u64,
     /// Memory of the first relay (VmRSS), bytes.
@@ -48,37 +48,37 @@ pub struct Sample {
     pub behind: u64,
 }
 
-/// What came of it.
+/// The result of a soak run.
 #[derive(Clone, Debug, Serialize)]
 #[non_exhaustive]
-pub struct Soaked {
+pub struct SoakReport {
     /// What the destinations took together while producers wrote as fast as they could, events per second.
     pub most_per_second: u64,
     /// What they were asked to take.
     pub per_second: u64,
     /// What was seen.
-    pub samples: Vec<Sample>,
+    pub samples: Vec<SoakSample>,
     /// Pages in use at the end, everything delivered and pruned, bytes.
     pub left: u64,
     /// Dead letters among it.
     pub dead: u64,
     /// The run itself, with what grew among the violations.
     #[serde(flatten)]
-    pub verdict: Verdict,
+    pub verdict: TortureReport,
 }
 
 /// Measures what can be done, and then asks for half of it for `ms`; each sample is told as it is taken.
 pub fn soak(
-    setup: &Setup,
+    setup: &TortureSetup,
     seed: u64,
     producers: usize,
     ms: u64,
-    mut told: impl FnMut(&Sample),
-) -> Result<Soaked, TortureError> {
-    let probe = Plan {
-        pace: Pace::Full,
+    mut told: impl FnMut(&SoakSample),
+) -> Result<SoakReport, TortureError> {
+    let probe = TorturePlan {
+        pace: ProducerRate::Full,
         faults: Vec::new(),
-        ..Plan::soak(seed, producers, (ms / 30).clamp(3_000, 30_000), Pace::Full)
+        ..TorturePlan::soak(seed, producers, (ms / 30).clamp(3_000, 30_000), ProducerRate::Full)
     };
     let folder = run::folder(setup)?;
     let mut run = begin(setup, &probe, &folder)?;
@@ -90,44 +90,44 @@ pub fn soak(
 
     let per_second = most_per_second / 2;
     let each = (per_second / producers.max(1) as u64).max(1);
-    let plan = Plan::soak(seed, producers, ms, Pace::PerSecond(each));
+    let plan = TorturePlan::soak(seed, producers, ms, ProducerRate::PerSecond(each));
     let folder = run::folder(setup)?;
     let mut run = begin(setup, &plan, &folder)?;
-    let mut samples: Vec<Sample> = Vec::new();
+    let mut samples: Vec<SoakSample> = Vec::new();
     run.go(&mut |run, now| {
         if now >= samples.len() as u64 * (ms / SAMPLES)
-            && let Some(sample) = look(run, now)
+            && let Some(sample) = take_sample(run, now)
         {
             told(&sample);
             samples.push(sample);
         }
     })?;
-    let mut verdict = run.judge()?;
+    let mut verdict = run.into_report()?;
     let outbox = Connection::open(verdict.folder.join("outbox.db"))?;
     let number = |sql: &str| outbox.query_row(sql, [], |row| row.get::<_, i64>(0)).map(i64::unsigned_abs);
     let left = (number("PRAGMA page_count")? - number("PRAGMA freelist_count")?) * number("PRAGMA page_size")?;
     let dead = number("SELECT count(*) FROM litepost_dead")?;
     let filling = if ms < SHORT_MS { FILLING_BYTES } else { 0 };
     verdict.add(grew(&samples, filling).into_iter().chain(kept(left, dead)));
-    Ok(Soaked { most_per_second, per_second, samples, left, dead, verdict })
+    Ok(SoakReport { most_per_second, per_second, samples, left, dead, verdict })
 }
 
 /// Without a network: one request for each event would be all that a soak measures.
-fn begin<'a>(setup: &'a Setup, plan: &'a Plan, folder: &Path) -> Result<Run<'a>, TortureError> {
+fn begin<'a>(setup: &'a TortureSetup, plan: &'a TorturePlan, folder: &Path) -> Result<TortureRun<'a>, TortureError> {
     let postgres = match &setup.postgres {
-        Postgres::Theirs(url) => Some((url.as_str(), url.as_str())),
-        Postgres::None | Postgres::Own => None,
+        PostgresTarget::Theirs(url) => Some((url.as_str(), url.as_str())),
+        PostgresTarget::None | PostgresTarget::Own => None,
     };
-    Run::start(setup, plan, Stage::set(folder, postgres, None)?, None, clock::start())
+    TortureRun::start(setup, plan, TortureInstallation::set(folder, postgres, None)?, None, clock::start())
 }
 
 /// The first relay and the files now; nothing when it cannot be seen in this moment.
-fn look(run: &mut Run<'_>, at_ms: u64) -> Option<Sample> {
+fn take_sample(run: &mut TortureRun<'_>, at_ms: u64) -> Option<SoakSample> {
     let pid = run.first_relay()?;
     let outbox = run.stage.outbox();
     let size = |end: &str| std::fs::metadata(format!("{}{end}", outbox.display())).map_or(0, |meta| meta.len());
     let (settled, head) = (settled(&outbox).ok()?, head(&outbox).ok()?);
-    Some(Sample {
+    Some(SoakSample {
         at_ms,
         memory: resident(pid)?,
         descriptors: std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?.count() as u64,
@@ -149,14 +149,14 @@ fn head(outbox: &Path) -> rusqlite::Result<u64> {
 }
 
 /// What grew, of what must not: the first sixth is warm-up, then the last third is held against the first.
-fn grew(samples: &[Sample], filling: u64) -> Vec<Violation> {
+fn grew(samples: &[SoakSample], filling: u64) -> Vec<Violation> {
     let warm = samples.get(samples.len() / 6..).unwrap_or_default();
     let third = warm.len() / 3;
     let (Some(first), Some(last)) = (warm.get(..third.max(1)), warm.get(warm.len().saturating_sub(third.max(1))..))
     else {
         return vec![Violation::Books { problem: "no measurements were collected from the first relay".to_owned() }];
     };
-    let compare = |what: &str, of: fn(&Sample) -> u64, percent: u64, more: u64| {
+    let compare = |what: &str, of: fn(&SoakSample) -> u64, percent: u64, more: u64| {
         let (before, after) = (median(first, of), median(last, of));
         let (what, most) = (what.to_owned(), before + before * percent / 100 + more);
         (after > most).then_some(Violation::Grew { what, before, after, most })
@@ -178,7 +178,7 @@ fn kept(left: u64, dead: u64) -> Option<Violation> {
     (left > most).then(|| Violation::Grew { what: "database".to_owned(), before: 0, after: left, most })
 }
 
-fn median(samples: &[Sample], of: fn(&Sample) -> u64) -> u64 {
+fn median(samples: &[SoakSample], of: fn(&SoakSample) -> u64) -> u64 {
     let mut all: Vec<u64> = samples.iter().map(of).collect();
     all.sort_unstable();
     all.get(all.len() / 2).copied().unwrap_or(0)
@@ -190,9 +190,9 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    fn samples(change: impl Fn(u64, &mut Sample)) -> Vec<Sample> {
+    fn samples(change: impl Fn(u64, &mut SoakSample)) -> Vec<SoakSample> {
         let one = |n| {
-            let mut sample = Sample { memory: 30 * MIB, descriptors: 40, wal: 5 * MIB, ..Sample::default() };
+            let mut sample = SoakSample { memory: 30 * MIB, descriptors: 40, wal: 5 * MIB, ..SoakSample::default() };
             change(n, &mut sample);
             sample
         };

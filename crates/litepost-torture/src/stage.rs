@@ -12,10 +12,10 @@ use rusqlite::Connection;
 use serde_json::Value as Json;
 
 use crate::TortureError;
-use crate::check::{self, Journal, Name, Permitted, Takes, Violation};
+use crate::check::{self, AcceptedEvents, EventName, PermittedDeviations, ProducerJournal, Violation};
 use crate::plan::{LEASE_MS, PATIENCE_MS};
 use crate::postgres_outbox::PostgresOutbox;
-use crate::session::Session;
+use crate::session::PostgresSession;
 
 const TABLE: &str = "CREATE TABLE litepost_torture (at INTEGER PRIMARY KEY AUTOINCREMENT, p INTEGER NOT NULL, \
     n INTEGER NOT NULL, good INTEGER NOT NULL CHECK (good > 0)) STRICT";
@@ -27,10 +27,10 @@ const ROWS: &str =
 const READ: &str = "SELECT p, n FROM litepost_torture ORDER BY at";
 const READ_ROWS: &str = "SELECT p, n FROM torture_rows";
 
-/// A destination's name, what it takes, and what it has, in its order.
-pub(crate) type Delivery = (&'static str, Takes, Vec<Name>);
+/// A destination's name, the events that it accepts, and those that it has received, in order.
+pub(crate) type DestinationContents = (&'static str, AcceptedEvents, Vec<EventName>);
 
-pub(crate) struct Stage {
+pub(crate) struct TortureInstallation {
     pub(crate) folder: PathBuf,
     /// The database that is checked, and as the relays reach it.
     postgres: Option<(String, String)>,
@@ -40,7 +40,7 @@ pub(crate) struct Stage {
     pub(crate) server: Option<PostgresOutbox>,
 }
 
-impl Stage {
+impl TortureInstallation {
     /// Prepares an empty folder.
     pub(crate) fn set(
         folder: &Path,
@@ -75,7 +75,7 @@ impl Stage {
         let target = Connection::open(self.target())?;
         target.execute_batch(&format!("PRAGMA journal_mode = WAL; {TABLE}"))?;
         if let Some((url, _)) = &self.postgres {
-            Session::open(url)?.execute(TABLE_POSTGRES)?;
+            PostgresSession::open(url)?.execute(TABLE_POSTGRES)?;
         }
         std::fs::write(self.config_file(), self.config()).map_err(TortureError::io("writing the configuration"))?;
         Ok(self)
@@ -155,7 +155,7 @@ impl Stage {
     }
 
     /// What the application has in its own table: each row's event was committed with it.
-    pub(crate) fn rows(&self) -> Result<BTreeSet<Name>, TortureError> {
+    pub(crate) fn rows(&self) -> Result<BTreeSet<EventName>, TortureError> {
         if let Some(outbox) = &self.server {
             return Ok(outbox.connect()?.names(READ_ROWS)?.into_iter().collect());
         }
@@ -167,9 +167,9 @@ impl Stage {
     /// Everything that is not as it was promised.
     pub(crate) fn violations(
         &self,
-        journals: &BTreeMap<u64, Journal>,
-        deliveries: &[Delivery],
-        permitted: &Permitted,
+        journals: &BTreeMap<u64, ProducerJournal>,
+        deliveries: &[DestinationContents],
+        permitted: &PermittedDeviations,
     ) -> Result<Vec<Violation>, TortureError> {
         let file = || litepost::connection::open(self.outbox(), litepost::connection::AccessMode::ReadOnly);
         let problems: Vec<String> = match &self.server {
@@ -191,25 +191,25 @@ impl Stage {
     }
 
     /// What each destination has, in its order.
-    pub(crate) fn deliveries(&self) -> Result<Vec<Delivery>, TortureError> {
+    pub(crate) fn deliveries(&self) -> Result<Vec<DestinationContents>, TortureError> {
         let mut all = vec![
-            ("file", Takes::Everything, lines(&self.folder.join("events.jsonl"))?),
-            ("sqlite", Takes::WhatIsGood, names(&Connection::open(self.target())?, READ)?),
+            ("file", AcceptedEvents::Everything, lines(&self.folder.join("events.jsonl"))?),
+            ("sqlite", AcceptedEvents::WhatIsGood, names(&Connection::open(self.target())?, READ)?),
         ];
         if let Some((url, _)) = &self.postgres {
-            all.push(("postgres", Takes::WhatIsGood, Session::open(url)?.names(READ)?));
+            all.push(("postgres", AcceptedEvents::WhatIsGood, PostgresSession::open(url)?.names(READ)?));
         }
         Ok(all)
     }
 }
 
-fn names(connection: &Connection, sql: &str) -> Result<Vec<Name>, TortureError> {
+fn names(connection: &Connection, sql: &str) -> Result<Vec<EventName>, TortureError> {
     let mut statement = connection.prepare(sql)?;
     let rows = statement.query_map([], |row| Ok((row.get::<_, i64>(0)?, row.get::<_, i64>(1)?)))?;
     Ok(rows.map(|row| row.map(|(p, n)| (p.unsigned_abs(), n.unsigned_abs()))).collect::<Result<_, _>>()?)
 }
 
-fn lines(path: &Path) -> Result<Vec<Name>, TortureError> {
+fn lines(path: &Path) -> Result<Vec<EventName>, TortureError> {
     let file = match File::open(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
         opened => opened.map_err(TortureError::io("reading the event file"))?,
@@ -229,18 +229,18 @@ fn lines(path: &Path) -> Result<Vec<Name>, TortureError> {
 }
 
 /// The event that the text of a payload names.
-pub(crate) fn event_of(payload: &str) -> Option<Name> {
+pub(crate) fn event_of(payload: &str) -> Option<EventName> {
     serde_json::from_str::<Json>(payload).ok().as_ref().and_then(name_in)
 }
 
 /// The event that a statement's payload names.
-pub(crate) fn name_in(payload: &Json) -> Option<Name> {
+pub(crate) fn name_in(payload: &Json) -> Option<EventName> {
     let args = payload.get("args")?;
     Some((args.get(0)?.as_u64()?, args.get(1)?.as_u64()?))
 }
 
 /// The dead letters that the destination may have applied before a restore, or all others.
-fn dead(outbox: &Connection, destination: &str, uncertain: bool) -> Result<BTreeSet<Name>, TortureError> {
+fn dead(outbox: &Connection, destination: &str, uncertain: bool) -> Result<BTreeSet<EventName>, TortureError> {
     let sql = "SELECT payload FROM litepost_dead WHERE destination = ?1 AND (error_code IS 'may_be_applied') = ?2";
     let mut statement = outbox.prepare(sql)?;
     let payloads = statement.query_map((destination, uncertain), |row| row.get::<_, String>(0))?;

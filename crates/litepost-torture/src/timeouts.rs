@@ -12,9 +12,9 @@ pub(crate) const LOG_FILTER: &str = "warn,litepost_timeouts=debug";
 
 /// The number of timeouts, by event id.
 #[derive(Debug, Default)]
-pub(crate) struct Timeouts(BTreeMap<String, usize>);
+pub(crate) struct TimeoutCounts(BTreeMap<String, usize>);
 
-impl Timeouts {
+impl TimeoutCounts {
     pub(crate) fn read(&mut self, log: &[u8]) {
         for line in log.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice::<Json>(line).ok()) {
             if line["target"] == "litepost_timeouts"

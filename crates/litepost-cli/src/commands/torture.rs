@@ -7,8 +7,8 @@ use std::path::PathBuf;
 
 use clap::Args;
 use litepost_torture::{
-    Pace, Plan, Postgres, Sample, Setup, Soaked, TortureError, Troubles, Verdict, shortest, soak, torture,
-    torture_postgres,
+    NetworkFaultCounts, PostgresTarget, ProducerRate, SoakReport, SoakSample, TortureError, TorturePlan, TortureReport,
+    TortureSetup, shortest, soak, torture, torture_postgres,
 };
 use serde::Serialize;
 
@@ -87,7 +87,7 @@ pub(crate) struct TortureProducer {
     seed: u64,
     /// How fast it writes (JSON)
     #[arg(value_parser = pace)]
-    pace: Pace,
+    pace: ProducerRate,
 }
 
 /// The name of that command.
@@ -96,9 +96,9 @@ const PRODUCER: &str = "torture-producer";
 #[derive(Serialize)]
 struct Answer<'a> {
     #[serde(flatten)]
-    verdict: &'a Verdict,
-    plan: &'a Plan,
-    shortest: Option<&'a Plan>,
+    verdict: &'a TortureReport,
+    plan: &'a TorturePlan,
+    shortest: Option<&'a TorturePlan>,
 }
 
 /// Runs it.
@@ -111,12 +111,12 @@ pub(crate) fn run(command: &Torture) -> Result<(), Failure> {
         .clone()
         .unwrap_or_else(|| std::env::temp_dir().join(format!("litepost-torture-{}", std::process::id())));
     let postgres = match &command.postgres {
-        _ if command.own_postgres => Postgres::Own,
-        Some(url) => Postgres::Theirs(url.clone()),
-        None if command.postgres_outbox => Postgres::Own,
-        None => Postgres::None,
+        _ if command.own_postgres => PostgresTarget::Own,
+        Some(url) => PostgresTarget::Theirs(url.clone()),
+        None if command.postgres_outbox => PostgresTarget::Own,
+        None => PostgresTarget::None,
     };
-    let setup = Setup { program, producer_command: PRODUCER, folder, postgres };
+    let setup = TortureSetup { program, producer_command: PRODUCER, folder, postgres };
     let ok = if command.soak { soaked(command, &setup)? } else { tortured(command, &setup)? };
     if ok && command.folder.is_none() {
         // A temporary folder that cannot be removed is the system's to remove.
@@ -126,7 +126,7 @@ pub(crate) fn run(command: &Torture) -> Result<(), Failure> {
 }
 
 /// Whether nothing was wrong.
-fn tortured(command: &Torture, setup: &Setup) -> Result<bool, Failure> {
+fn tortured(command: &Torture, setup: &TortureSetup) -> Result<bool, Failure> {
     let plan = plan(command, setup)?;
     report::say(&format!(
         "seed {}: {} producers, {} relays, {} faults in {} seconds",
@@ -146,12 +146,12 @@ fn tortured(command: &Torture, setup: &Setup) -> Result<bool, Failure> {
     Ok(verdict.ok)
 }
 
-fn carry_out(command: &Torture, setup: &Setup, plan: &Plan) -> Result<Verdict, TortureError> {
+fn carry_out(command: &Torture, setup: &TortureSetup, plan: &TorturePlan) -> Result<TortureReport, TortureError> {
     if command.postgres_outbox { torture_postgres(setup, plan) } else { torture(setup, plan) }
 }
 
 /// The same for a soak.
-fn soaked(command: &Torture, setup: &Setup) -> Result<bool, Failure> {
+fn soaked(command: &Torture, setup: &TortureSetup) -> Result<bool, Failure> {
     let (seed, ms) = (seed(command), ms(command));
     report::say(&format!("seed {seed}: {} producers, {} seconds", command.producers, ms / 1_000));
     let json = command.json;
@@ -164,7 +164,7 @@ fn soaked(command: &Torture, setup: &Setup) -> Result<bool, Failure> {
         output::json(&found)?;
         return Ok(found.verdict.ok);
     }
-    let Soaked { most_per_second, per_second, left, dead, verdict, .. } = &found;
+    let SoakReport { most_per_second, per_second, left, dead, verdict, .. } = &found;
     let mut out = Out::new();
     out.line(format_args!("capacity {most_per_second} events/s, tested at {per_second}"))?;
     out.line(format_args!("left when everything was delivered and pruned: {left} bytes, {dead} dead letters"))?;
@@ -179,7 +179,7 @@ fn soaked(command: &Torture, setup: &Setup) -> Result<bool, Failure> {
     Ok(verdict.ok)
 }
 
-fn line(sample: &Sample) -> String {
+fn line(sample: &SoakSample) -> String {
     let mib = |bytes: u64| bytes >> 20;
     format!(
         "{:>6} s  memory {:>4} MiB  descriptors {:>3}  wal {:>3} MiB  database {:>4} MiB  behind {}",
@@ -193,7 +193,7 @@ fn line(sample: &Sample) -> String {
 }
 
 /// What was done, and that nothing is wrong if so.
-fn summary(out: &mut Out, verdict: &Verdict) -> Result<(), Failure> {
+fn summary(out: &mut Out, verdict: &TortureReport) -> Result<(), Failure> {
     out.line(format_args!(
         "{} committed, {} rolled back, {} open when their producer was killed; {} faults, {} restarts",
         verdict.committed, verdict.rolled_back, verdict.open, verdict.faults, verdict.restarts
@@ -202,7 +202,7 @@ fn summary(out: &mut Out, verdict: &Verdict) -> Result<(), Failure> {
         out.line(format_args!("{destination}: {count} events"))?;
     }
     let network = &verdict.network;
-    if network != &Troubles::default() {
+    if network != &NetworkFaultCounts::default() {
         out.line(format_args!(
             "webhooks: {} responses lost, {} late, {} requests duplicated, {} refused; {} repeats, all explained",
             network.lost, network.late, network.doubled, network.refused, verdict.repeated
@@ -223,10 +223,10 @@ pub(crate) fn produce(command: &TortureProducer) -> Result<(), Failure> {
     Ok(litepost_torture::produce(&command.database, &command.journal, command.producer, command.seed, command.pace)?)
 }
 
-fn plan(command: &Torture, setup: &Setup) -> Result<Plan, Failure> {
+fn plan(command: &Torture, setup: &TortureSetup) -> Result<TorturePlan, Failure> {
     let Some(path) = &command.plan else {
         let (producers, relays) = (command.producers.into(), command.relays.into());
-        return Ok(Plan::new(seed(command), producers, relays, ms(command), setup.postgres.reach()));
+        return Ok(TorturePlan::new(seed(command), producers, relays, ms(command), setup.postgres.reach()));
     };
     let wrong = |why: String| {
         Failure::user(format!("the plan {}: {why}", path.display()), "use a plan printed by an earlier run")
@@ -244,7 +244,7 @@ fn ms(command: &Torture) -> u64 {
     (command.minutes * 60_000.0) as u64
 }
 
-fn shorten(command: &Torture, setup: &Setup, plan: &Plan) -> Result<Plan, Failure> {
+fn shorten(command: &Torture, setup: &TortureSetup, plan: &TorturePlan) -> Result<TorturePlan, Failure> {
     report::say("it failed; looking for a shorter plan that fails too");
     Ok(shortest(plan, command.shrink, |plan| carry_out(command, setup, plan).map(|verdict| !verdict.ok))?)
 }
@@ -265,7 +265,7 @@ fn tell(command: &Torture, answer: &Answer<'_>) -> Result<(), Failure> {
     for violation in &verdict.violations {
         out.line(format_args!("{violation:?}"))?;
     }
-    let json = |plan: &Plan| serde_json::to_string(plan).unwrap_or_default();
+    let json = |plan: &TorturePlan| serde_json::to_string(plan).unwrap_or_default();
     out.line(format_args!("files: {}", verdict.folder.display()))?;
     out.line(format_args!("plan: {}", json(answer.plan)))?;
     if let Some(shortest) = answer.shortest {
@@ -274,7 +274,7 @@ fn tell(command: &Torture, answer: &Answer<'_>) -> Result<(), Failure> {
     out.flush()
 }
 
-fn pace(text: &str) -> Result<Pace, String> {
+fn pace(text: &str) -> Result<ProducerRate, String> {
     serde_json::from_str(text).map_err(|error| error.to_string())
 }
 

@@ -3,7 +3,7 @@
 //! Invariant: any list of steps is a valid plan, because a step that does not apply is left out. So a plan can be shrunk.
 
 use litepost_core::Ordering;
-use litepost_torture::Chance;
+use litepost_torture::SeededRng;
 
 use crate::layout::SHARING;
 
@@ -134,11 +134,11 @@ impl Plan {
     }
 
     pub(crate) fn random(seed: u64) -> Self {
-        let mut choice = Choice { chance: Chance(seed), slots: Vec::new(), topics: 0 };
+        let mut choice = Choice { chance: SeededRng(seed), slots: Vec::new(), topics: 0 };
         // Few destinations and topics, so that the steps meet each other.
         let casts: [&[usize]; 6] = [&[0, 1], &[0, 1, 2], &[3, 4], &[0, 3, 4], &[0, 3, 5], &[0, 1, 3, 4, 5]];
         (choice.slots, choice.topics) = (choice.one_of(&casts).to_vec(), 2 + choice.below(2));
-        let (mut steps, mut after) = (Vec::new(), Choice { chance: Chance(!seed), slots: Vec::new(), topics: 0 });
+        let (mut steps, mut after) = (Vec::new(), Choice { chance: SeededRng(!seed), slots: Vec::new(), topics: 0 });
         for _ in 0..=choice.below(4) {
             steps.push(Step::Add(choice.slot(), choice.topic()));
         }
@@ -176,7 +176,7 @@ impl Plan {
             Add, BackUp, Crash, Drain, Lanes, LoseAnswer, PauseKey, ReapplyLost, Reject, Repair, Resume, Write,
         };
         let (mut choice, mut steps) =
-            (Choice { chance: Chance(seed), slots: vec![5], topics: 1 }, vec![Add(5, 0), Drain]);
+            (Choice { chance: SeededRng(seed), slots: vec![5], topics: 1 }, vec![Add(5, 0), Drain]);
         for _ in 0..14 + choice.below(10) {
             let (key, lanes) = (choice.below(KEYS), choice.one_of(&[1, 2, 3]));
             steps.extend((0..choice.below(4)).map(|_| Write(0, choice.below(KEYS + 1), Kind::Plain)));
@@ -202,7 +202,7 @@ impl Plan {
     /// Sinks with one receiver that are renamed, split and rolled back. No relay is killed, so nothing may repeat.
     pub(crate) fn with_edits(seed: u64) -> Self {
         use Step::{Add, Drain, Move, NewName, OldName, Reject, Repair, Replace, Start, Write};
-        let mut choice = Choice { chance: Chance(seed), slots: SHARING.to_vec(), topics: 3 };
+        let mut choice = Choice { chance: SeededRng(seed), slots: SHARING.to_vec(), topics: 3 };
         let mut steps = vec![Add(0, 0), Add(0, 1), Add(0, 2), Add(1, 0), Drain];
         let (mut owners, mut undo) = ([0; 3], Vec::new());
         for _ in 0..5 + choice.below(4) {
@@ -253,7 +253,7 @@ impl Plan {
 
     /// As [`Plan::with_edits`], between sinks that only `start = "continue"` relates. Some stay removed while others are pruned.
     pub(crate) fn with_successors(seed: u64) -> Self {
-        let (mut plan, mut chance) = (Self { continues: true, ..Self::with_edits(seed) }, Chance(!seed));
+        let (mut plan, mut chance) = (Self { continues: true, ..Self::with_edits(seed) }, SeededRng(!seed));
         let pruned = [Step::Write(2, 0, Kind::Plain), Step::Write(1, 1, Kind::Plain), Step::Drain, Step::Prune];
         let after = |step| if matches!(step, Step::Replace(..)) && chance.below(2) == 0 { &pruned[..] } else { &[] };
         let insertions: Vec<_> = plan.steps.iter().copied().map(after).collect();
@@ -264,7 +264,7 @@ impl Plan {
     /// A SQL destination with a paused key and a pending replay changes its lanes, drops a table, and regains it before a kill.
     pub(crate) fn with_regained_table(seed: u64) -> Self {
         use Step::{Add, Crash, Drain, Kill, Lanes, PauseKey, Reject, Repair, ReplayInOrder, Start, Wait, Write};
-        let mut choice = Choice { chance: Chance(seed), slots: vec![5], topics: 2 };
+        let mut choice = Choice { chance: SeededRng(seed), slots: vec![5], topics: 2 };
         let (key, table, mut steps) = (choice.below(KEYS), choice.topic(), vec![Add(5, 0), Add(5, 1), Drain]);
         let rejected = choice.one_of(&[key, key, (key + 1) % KEYS]);
         steps.extend([Reject(5, rejected), Write(choice.topic(), rejected, Kind::Plain), Drain, Repair]);
@@ -312,7 +312,7 @@ impl Plan {
 }
 
 struct Choice {
-    chance: Chance,
+    chance: SeededRng,
     slots: Vec<usize>,
     topics: usize,
 }

@@ -18,7 +18,7 @@ use litepost_core::{Outcome, Unavailable};
 use litepost_relay::config::{Config, LoadPurpose};
 use litepost_relay::relay::{Relay, RelayConfig};
 use litepost_relay::sink::{Batch, Sink, SinkContext, SinkFactory};
-use litepost_testkit::disk::{self, Failure, Refusal};
+use litepost_testkit::disk::{self, DiskFault, DiskFaultKind};
 use litepost_testkit::until;
 use rusqlite::Connection;
 use tokio::runtime::Runtime;
@@ -85,7 +85,7 @@ fn produce(outbox: &mut Connection) -> BTreeSet<usize> {
 
 /// Producer and relay beside each other while the fault lasts, and a relay that nobody disturbs at the end. How many calls
 /// of the kind there were.
-fn run(runtime: &Runtime, fault: Failure) -> u64 {
+fn run(runtime: &Runtime, fault: DiskFault) -> u64 {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("shop.db");
     let mut outbox = open(&path);
@@ -120,7 +120,7 @@ fn run(runtime: &Runtime, fault: Failure) -> u64 {
     calls
 }
 
-fn judge(outbox: &Connection, committed: &BTreeSet<usize>, arrived: &[usize], fault: Failure) {
+fn judge(outbox: &Connection, committed: &BTreeSet<usize>, arrived: &[usize], fault: DiskFault) {
     let mut log = outbox.prepare("SELECT id FROM litepost_outbox").unwrap();
     let log = log.query_map([], |row| row.get::<_, String>(0)).unwrap();
     let log: BTreeSet<usize> = log.map(|id| number(&id.unwrap())).collect();
@@ -143,16 +143,16 @@ fn whatever_write_or_sync_fails_nothing_is_lost() {
     disk::install();
     let every = if std::env::var("LITEPOST_FAILING_DISK").is_ok_and(|all| all == "all") { 1 } else { 6 };
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    for refusal in [Refusal::Write, Refusal::Full, Refusal::Sync] {
-        let undisturbed = run(&runtime, Failure { refusal, nth: u64::MAX, from_then_on: false });
+    for refusal in [DiskFaultKind::Write, DiskFaultKind::Full, DiskFaultKind::Sync] {
+        let undisturbed = run(&runtime, DiskFault { refusal, nth: u64::MAX, from_then_on: false });
         // One sync makes durable whatever was committed before it: there are fewer of them than commits.
-        let least = if refusal == Refusal::Sync { 4 } else { 10 };
+        let least = if refusal == DiskFaultKind::Sync { 4 } else { 10 };
         assert!(undisturbed > least, "{refusal:?}: only {undisturbed}");
         let (mut runs, mut met) = (0, 0);
         for from_then_on in [false, true] {
             for nth in (1..=undisturbed).step_by(every) {
                 runs += 1;
-                met += u64::from(run(&runtime, Failure { refusal, nth, from_then_on }) >= nth);
+                met += u64::from(run(&runtime, DiskFault { refusal, nth, from_then_on }) >= nth);
             }
         }
         println!("{refusal:?}: {undisturbed} calls, {runs} runs, {met} with the fault met");

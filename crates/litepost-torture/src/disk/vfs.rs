@@ -14,11 +14,11 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 
 use rusqlite::ffi::{self, sqlite3_file, sqlite3_io_methods, sqlite3_vfs};
 
-use super::Refusal;
+use super::DiskFaultKind;
 
-/// What SQLite asks of an open file.
+/// An operation of SQLite on an open file.
 #[derive(Debug)]
-pub enum Ask<'a> {
+pub enum DiskOperation<'a> {
     /// Bytes at a place.
     Write(u64, &'a [u8]),
     /// A new length.
@@ -27,10 +27,10 @@ pub enum Ask<'a> {
     Sync,
 }
 
-/// Hears what is asked of the disk, from any thread.
-pub trait Watcher: Sync {
+/// Called for each disk operation, from any thread.
+pub trait DiskObserver: Sync {
     /// Before it is done. What is refused is not done, and SQLite is told so.
-    fn asked(&self, path: &Path, ask: &Ask<'_>) -> Result<(), Refusal>;
+    fn asked(&self, path: &Path, ask: &DiskOperation<'_>) -> Result<(), DiskFaultKind>;
 
     /// A journal or a WAL was opened, made if need be; the system's VFS syncs its directory with its first sync.
     fn opened(&self, _: &Path) {}
@@ -39,30 +39,30 @@ pub trait Watcher: Sync {
     fn deleted(&self, _: &Path, _synced: bool) {}
 }
 
-type Open = unsafe extern "C" fn(*mut sqlite3_vfs, *const c_char, *mut sqlite3_file, c_int, *mut c_int) -> c_int;
-type Delete = unsafe extern "C" fn(*mut sqlite3_vfs, *const c_char, c_int) -> c_int;
+type VfsOpenFn = unsafe extern "C" fn(*mut sqlite3_vfs, *const c_char, *mut sqlite3_file, c_int, *mut c_int) -> c_int;
+type VfsDeleteFn = unsafe extern "C" fn(*mut sqlite3_vfs, *const c_char, c_int) -> c_int;
 
-/// What SQLite calls, and the system's own behind it: whoever has the address of the first has the second, too.
+/// The methods that SQLite calls, followed by the system's, so that a pointer to the first also reaches the second.
 #[repr(C)]
-struct Methods {
+struct WrappedIoMethods {
     ours: sqlite3_io_methods,
     theirs: &'static sqlite3_io_methods,
 }
 
-struct Disk {
-    watcher: &'static dyn Watcher,
+struct ObservedVfs {
+    watcher: &'static dyn DiskObserver,
     /// The system's.
-    open: Open,
-    delete: Delete,
+    open: VfsOpenFn,
+    delete: VfsDeleteFn,
     /// Where the address of its name stands in a file's object: behind what the system keeps there.
     name_at: usize,
     /// One for each kind of file that the system has. Leaked: SQLite keeps pointers to them.
-    methods: Mutex<Vec<&'static Methods>>,
+    methods: Mutex<Vec<&'static WrappedIoMethods>>,
 }
 
-static DISK: OnceLock<Disk> = OnceLock::new();
+static DISK: OnceLock<ObservedVfs> = OnceLock::new();
 
-impl Refusal {
+impl DiskFaultKind {
     const fn code(self) -> c_int {
         match self {
             Self::Write => ffi::SQLITE_IOERR_WRITE,
@@ -76,13 +76,13 @@ impl Refusal {
 ///
 /// # Panics
 /// When SQLite has no VFS to copy.
-pub fn install(watcher: &'static dyn Watcher) {
+pub fn install(watcher: &'static dyn DiskObserver) {
     // SAFETY: asks for the default VFS, which lives as long as the process.
     let system = unsafe { ffi::sqlite3_vfs_find(ptr::null()).as_ref() }.expect("SQLite has a default VFS");
     let (open_theirs, delete_theirs) = system.xOpen.zip(system.xDelete).expect("the VFS opens and deletes");
     let room = usize::try_from(system.szOsFile).expect("a file has a size").next_multiple_of(align_of::<usize>());
     let methods = Mutex::default();
-    let disk = Disk { watcher, open: open_theirs, delete: delete_theirs, name_at: room, methods };
+    let disk = ObservedVfs { watcher, open: open_theirs, delete: delete_theirs, name_at: room, methods };
     if DISK.set(disk).is_err() {
         return;
     }
@@ -99,14 +99,14 @@ pub fn install(watcher: &'static dyn Watcher) {
     assert_eq!(code, ffi::SQLITE_OK, "the VFS could not be registered");
 }
 
-impl Disk {
-    fn methods(&self, theirs: &'static sqlite3_io_methods) -> &'static Methods {
+impl ObservedVfs {
+    fn methods(&self, theirs: &'static sqlite3_io_methods) -> &'static WrappedIoMethods {
         let mut known = self.methods.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(methods) = known.iter().find(|methods| ptr::eq(methods.theirs, theirs)) {
             return methods;
         }
         let ours = sqlite3_io_methods { xWrite: Some(write), xTruncate: Some(truncate), xSync: Some(sync), ..*theirs };
-        let methods: &'static _ = Box::leak(Box::new(Methods { ours, theirs }));
+        let methods: &'static _ = Box::leak(Box::new(WrappedIoMethods { ours, theirs }));
         known.push(methods);
         methods
     }
@@ -120,12 +120,12 @@ unsafe fn path<'a>(name: *const c_char) -> &'a Path {
 /// The system's methods for the file, unless the watcher refuses.
 ///
 /// SAFETY: `file` was opened by [`open`], which gave it a name and methods of ours; SQLite keeps the name until it is closed.
-unsafe fn ask(file: *mut sqlite3_file, ask: &Ask<'_>) -> Result<&'static sqlite3_io_methods, c_int> {
+unsafe fn ask(file: *mut sqlite3_file, ask: &DiskOperation<'_>) -> Result<&'static sqlite3_io_methods, c_int> {
     let disk = DISK.get().ok_or(ffi::SQLITE_IOERR)?;
     unsafe {
         let name = file.byte_add(disk.name_at).cast::<*const c_char>().read();
-        disk.watcher.asked(path(name), ask).map_err(Refusal::code)?;
-        Ok((*(*file).pMethods.cast::<Methods>()).theirs)
+        disk.watcher.asked(path(name), ask).map_err(DiskFaultKind::code)?;
+        Ok((*(*file).pMethods.cast::<WrappedIoMethods>()).theirs)
     }
 }
 
@@ -160,7 +160,7 @@ unsafe extern "C" fn open(
 unsafe extern "C" fn write(file: *mut sqlite3_file, bytes: *const c_void, count: c_int, at: i64) -> c_int {
     unsafe {
         let all = std::slice::from_raw_parts(bytes.cast::<u8>(), usize::try_from(count).unwrap_or(0));
-        match ask(file, &Ask::Write(u64::try_from(at).unwrap_or(0), all)) {
+        match ask(file, &DiskOperation::Write(u64::try_from(at).unwrap_or(0), all)) {
             Ok(theirs) => theirs.xWrite.map_or(ffi::SQLITE_IOERR, |write| write(file, bytes, count, at)),
             Err(code) => code,
         }
@@ -170,7 +170,7 @@ unsafe extern "C" fn write(file: *mut sqlite3_file, bytes: *const c_void, count:
 /// SAFETY: an open file of ours.
 unsafe extern "C" fn truncate(file: *mut sqlite3_file, len: i64) -> c_int {
     unsafe {
-        match ask(file, &Ask::Truncate(u64::try_from(len).unwrap_or(0))) {
+        match ask(file, &DiskOperation::Truncate(u64::try_from(len).unwrap_or(0))) {
             Ok(theirs) => theirs.xTruncate.map_or(ffi::SQLITE_IOERR, |truncate| truncate(file, len)),
             Err(code) => code,
         }
@@ -180,7 +180,7 @@ unsafe extern "C" fn truncate(file: *mut sqlite3_file, len: i64) -> c_int {
 /// SAFETY: an open file of ours.
 unsafe extern "C" fn sync(file: *mut sqlite3_file, flags: c_int) -> c_int {
     unsafe {
-        match ask(file, &Ask::Sync) {
+        match ask(file, &DiskOperation::Sync) {
             Ok(theirs) => theirs.xSync.map_or(ffi::SQLITE_IOERR, |sync| sync(file, flags)),
             Err(code) => code,
         }

@@ -11,18 +11,18 @@ use litepost_postgres::{enqueue, refusal};
 
 use super::{event, key};
 use crate::TortureError;
-use crate::session::Session;
+use crate::session::PostgresSession;
 
 const RECONNECT_EVERY: Duration = Duration::from_millis(50);
 /// A transaction stays open for less than this many milliseconds, so that producers commit out of order.
 const OPEN_MS: u64 = 13;
 
-pub(super) struct Writer {
+pub(super) struct PostgresProducer {
     url: String,
-    session: Session,
+    session: PostgresSession,
 }
 
-impl Writer {
+impl PostgresProducer {
     /// Connects to the outbox that a run's configuration names.
     pub(super) fn open(config: &Path) -> Result<Self, TortureError> {
         let text = std::fs::read_to_string(config).map_err(TortureError::io("reading the configuration"))?;
@@ -39,7 +39,7 @@ impl Writer {
 
     /// Whether the event was committed. After an error, that is unknown.
     pub(super) fn write(&mut self, producer: u64, n: u64, roll_back: bool) -> Result<bool, EnqueueError> {
-        let Session { client, runtime } = &mut self.session;
+        let PostgresSession { client, runtime } = &mut self.session;
         let rows = format!(
             "INSERT INTO torture_keys VALUES ({producer}, {}, {n}) ON CONFLICT (p, key) DO UPDATE SET n = excluded.n; \
              INSERT INTO torture_rows VALUES ({producer}, {n})",
@@ -57,9 +57,9 @@ impl Writer {
 }
 
 /// Waits until the server can be reached.
-fn connect(url: &str) -> Session {
+fn connect(url: &str) -> PostgresSession {
     loop {
-        match Session::open(url) {
+        match PostgresSession::open(url) {
             Ok(session) => return session,
             Err(_) => std::thread::sleep(RECONNECT_EVERY),
         }

@@ -9,11 +9,11 @@ use std::time::Duration;
 use rusqlite::Connection;
 use rustix::process::Signal;
 
-use crate::disk::Failure;
-use crate::network::Broken;
-use crate::plan::{Deed, LEASE_MS};
+use crate::disk::DiskFault;
+use crate::network::ActiveNetworkFault;
+use crate::plan::{FaultAction, LEASE_MS};
 use crate::reap::write_whole;
-use crate::run::Run;
+use crate::run::TortureRun;
 
 /// How far a full disk lets files grow, bytes.
 const FULL_BYTES: u64 = 24 << 10;
@@ -21,18 +21,18 @@ const FULL_BYTES: u64 = 24 << 10;
 /// it has found that its lease is gone.
 const AFTERMATH_MS: u64 = LEASE_MS;
 
-/// What is undone later.
-pub(crate) enum Undo {
+/// The action that ends a fault.
+pub(crate) enum FaultRecovery {
     Wake(usize),
     Lift(usize),
     Heal(usize),
     Unlock(Connection),
-    Mend(Broken),
+    Mend(ActiveNetworkFault),
     Adopt,
 }
 
-impl Run<'_> {
-    pub(crate) fn carry_out(&mut self, deed: &Deed) {
+impl TortureRun<'_> {
+    pub(crate) fn carry_out(&mut self, deed: &FaultAction) {
         let now = self.now();
         self.history.push(format!("{now} {}", serde_json::to_string(deed).unwrap_or_default()));
         if self.stage.server.is_some() && deed.needs_sqlite() {
@@ -41,40 +41,40 @@ impl Run<'_> {
         }
         self.faults += 1;
         match deed {
-            Deed::KillProducer { producer } => self.kill(*producer),
-            Deed::KillRelay { relay } => self.kill(self.relay(*relay)),
-            Deed::FreezeProducer { producer, ms } => self.freeze(*producer, now + ms),
-            Deed::FreezeRelay { relay, ms } => self.freeze(self.relay(*relay), now + ms),
-            Deed::FullDisk { relay, ms } => self.fill(self.relay(*relay), now + ms, 0),
-            Deed::FullDiskProducer { producer, ms } => {
+            FaultAction::KillProducer { producer } => self.kill(*producer),
+            FaultAction::KillRelay { relay } => self.kill(self.relay(*relay)),
+            FaultAction::FreezeProducer { producer, ms } => self.freeze(*producer, now + ms),
+            FaultAction::FreezeRelay { relay, ms } => self.freeze(self.relay(*relay), now + ms),
+            FaultAction::FullDisk { relay, ms } => self.fill(self.relay(*relay), now + ms, 0),
+            FaultAction::FullDiskProducer { producer, ms } => {
                 // The journal stands outside what is tested.
                 let journal = std::fs::metadata(self.stage.journal(*producer)).map_or(0, |meta| meta.len());
                 self.fill(*producer, now + ms, journal);
             }
-            Deed::FailDisk { relay, failure, ms } => self.fail_disk(self.relay(*relay), *failure, now + ms),
-            Deed::FailDiskProducer { producer, failure, ms } => self.fail_disk(*producer, *failure, now + ms),
-            Deed::LockOutbox { ms } => {
+            FaultAction::FailDisk { relay, failure, ms } => self.fail_disk(self.relay(*relay), *failure, now + ms),
+            FaultAction::FailDiskProducer { producer, failure, ms } => self.fail_disk(*producer, *failure, now + ms),
+            FaultAction::LockOutbox { ms } => {
                 self.disturb(now + ms);
                 match &self.stage.server {
                     Some(outbox) => outbox.lock(*ms),
                     None => self.lock(&self.stage.outbox(), now + ms),
                 }
             }
-            Deed::LockTarget { ms } => self.lock(&self.stage.target(), now + ms),
-            Deed::CutLink { .. }
-            | Deed::LoseReplies { .. }
-            | Deed::DelayReplies { .. }
-            | Deed::DoubleRequests { .. }
-            | Deed::RefuseRequests { .. }
-            | Deed::KillServer { .. }
-            | Deed::FreezeServer { .. } => self.break_network(deed),
-            Deed::Backup { .. }
-            | Deed::Restore
-            | Deed::RestoreInPlace { .. }
-            | Deed::ReplaceFile { .. }
-            | Deed::RunClone => self.work_on_file(deed),
-            Deed::SetClock { by_ms } => self.set_clock(self.clock_ms.saturating_add(*by_ms)),
-            Deed::Failpoint { relay, arm } => {
+            FaultAction::LockTarget { ms } => self.lock(&self.stage.target(), now + ms),
+            FaultAction::CutLink { .. }
+            | FaultAction::LoseReplies { .. }
+            | FaultAction::DelayReplies { .. }
+            | FaultAction::DoubleRequests { .. }
+            | FaultAction::RefuseRequests { .. }
+            | FaultAction::KillServer { .. }
+            | FaultAction::FreezeServer { .. } => self.break_network(deed),
+            FaultAction::Backup { .. }
+            | FaultAction::Restore
+            | FaultAction::RestoreInPlace { .. }
+            | FaultAction::ReplaceFile { .. }
+            | FaultAction::RunClone => self.work_on_file(deed),
+            FaultAction::SetClock { by_ms } => self.set_clock(self.clock_ms.saturating_add(*by_ms)),
+            FaultAction::Failpoint { relay, arm } => {
                 let at = self.relay(*relay);
                 if let Some(role) = self.roles.get_mut(at) {
                     role.failpoint = Some(arm.clone());
@@ -101,7 +101,7 @@ impl Run<'_> {
         }
     }
 
-    fn work_on_file(&mut self, deed: &Deed) {
+    fn work_on_file(&mut self, deed: &FaultAction) {
         if self.network.is_none() {
             return;
         }
@@ -113,26 +113,26 @@ impl Run<'_> {
             return;
         }
         match deed {
-            Deed::Backup { vacuum } => self.back_up(*vacuum),
-            Deed::RunClone => self.run_clone(),
-            Deed::ReplaceFile { ms } => self.replace_file(until + ms),
+            FaultAction::Backup { vacuum } => self.back_up(*vacuum),
+            FaultAction::RunClone => self.run_clone(),
+            FaultAction::ReplaceFile { ms } => self.replace_file(until + ms),
             _ if !self.kept => self.history.push(format!("{until} not done: there is no backup")),
-            Deed::RestoreInPlace { ms } => self.restore_in_place(until + ms),
+            FaultAction::RestoreInPlace { ms } => self.restore_in_place(until + ms),
             _ => self.restore(),
         }
     }
 
-    fn break_network(&mut self, deed: &Deed) {
+    fn break_network(&mut self, deed: &FaultAction) {
         let now = self.now();
         let done = self.network.as_mut().ok_or("this run has no network").and_then(|network| network.break_it(deed));
         match done {
             Ok((ms, broken)) => {
                 if self.stage.server.is_some() && deed.hits_postgres() {
                     // Relays cannot save their progress until the last delayed reply has arrived.
-                    let late = if let Deed::DelayReplies { by_ms, .. } = deed { *by_ms } else { 0 };
+                    let late = if let FaultAction::DelayReplies { by_ms, .. } = deed { *by_ms } else { 0 };
                     self.disturbed.push((now, self.now() + ms + late + AFTERMATH_MS));
                 }
-                self.undo.push((now + ms, Undo::Mend(broken)));
+                self.undo.push((now + ms, FaultRecovery::Mend(broken)));
             }
             Err(why) => self.history.push(format!("{now} not done: {why}")),
         }
@@ -155,7 +155,7 @@ impl Run<'_> {
         }
         if let Some(role) = self.roles.get_mut(at) {
             role.process.signal(Signal::STOP);
-            self.undo.push((until, Undo::Wake(at)));
+            self.undo.push((until, FaultRecovery::Wake(at)));
         }
     }
 
@@ -165,11 +165,11 @@ impl Run<'_> {
         }
         if let Some(role) = self.roles.get_mut(at) {
             role.process.limit_files(Some(FULL_BYTES + spare));
-            self.undo.push((until, Undo::Lift(at)));
+            self.undo.push((until, FaultRecovery::Lift(at)));
         }
     }
 
-    fn fail_disk(&mut self, at: usize, failure: Failure, until: u64) {
+    fn fail_disk(&mut self, at: usize, failure: DiskFault, until: u64) {
         if !cfg!(feature = "failpoints") {
             self.history.push(format!("{} not done: this build cannot simulate disk failures", self.now()));
             return;
@@ -179,7 +179,7 @@ impl Run<'_> {
         }
         let told = self.roles.get(at).map_or(Ok(()), |role| role.process.fail_disk(Some(failure)));
         match told {
-            Ok(()) => self.undo.push((until, Undo::Heal(at))),
+            Ok(()) => self.undo.push((until, FaultRecovery::Heal(at))),
             Err(error) => self.history.push(format!("{} not done: {error}", self.now())),
         }
     }
@@ -194,7 +194,7 @@ impl Run<'_> {
             Ok(connection)
         };
         match take() {
-            Ok(connection) => self.undo.push((until, Undo::Unlock(connection))),
+            Ok(connection) => self.undo.push((until, FaultRecovery::Unlock(connection))),
             Err(error) => self.history.push(format!("{} cannot acquire the lock: {error}", self.now())),
         }
     }
@@ -204,25 +204,25 @@ impl Run<'_> {
         self.undo = later;
         for (_, undo) in due {
             match undo {
-                Undo::Wake(at) => {
+                FaultRecovery::Wake(at) => {
                     if let Some(role) = self.roles.get_mut(at) {
                         role.process.signal(Signal::CONT);
                     }
                 }
-                Undo::Lift(at) => {
+                FaultRecovery::Lift(at) => {
                     if let Some(role) = self.roles.get_mut(at) {
                         role.process.limit_files(None);
                     }
                 }
-                Undo::Heal(at) => {
+                FaultRecovery::Heal(at) => {
                     if let Some(role) = self.roles.get(at) {
                         // Two failures of one disk end with the first.
                         let _ = role.process.fail_disk(None);
                     }
                 }
-                Undo::Unlock(connection) => drop(connection),
-                Undo::Adopt => self.adopt(),
-                Undo::Mend(broken) => {
+                FaultRecovery::Unlock(connection) => drop(connection),
+                FaultRecovery::Adopt => self.adopt(),
+                FaultRecovery::Mend(broken) => {
                     if let Some(network) = &mut self.network {
                         network.mend(broken);
                     }
