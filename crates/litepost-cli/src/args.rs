@@ -17,12 +17,12 @@ const PLACEHOLDERS: [&str; 3] = ["FILE", "URL", "FILE_OR_URL"];
 
 /// Which outbox files a command is about.
 #[derive(Clone, Debug, Default, Args)]
-pub(crate) struct Where {
+pub(crate) struct OutboxArgs {
     /// The outbox database (a file or a postgres:// URL), or a directory of outbox files
-    #[arg(long, short = 'd', value_name = "FILE", value_parser = OutboxName)]
+    #[arg(long, short = 'd', value_name = "FILE", value_parser = OutboxNameParser)]
     pub(crate) database: Option<OutboxLocation>,
     /// An app's directory of outbox files
-    #[arg(long, value_name = "DIR", conflicts_with = "database", value_parser = DatabaseName)]
+    #[arg(long, value_name = "DIR", conflicts_with = "database", value_parser = DatabaseNameParser)]
     pub(crate) db_dir: Option<PathBuf>,
     /// Configuration file [default: litepost.toml or outbox.toml in the working directory]
     #[arg(long, short = 'c', value_name = "FILE")]
@@ -42,9 +42,9 @@ pub(crate) fn number(text: &str) -> Result<i64, String> {
 
 /// Parses a path or a SQLite URL. Unlike clap's own errors, its errors do not repeat the value, which may hold a password.
 #[derive(Clone)]
-pub(crate) struct DatabaseName;
+pub(crate) struct DatabaseNameParser;
 
-impl TypedValueParser for DatabaseName {
+impl TypedValueParser for DatabaseNameParser {
     type Value = PathBuf;
 
     fn parse_ref(
@@ -76,11 +76,11 @@ impl TypedValueParser for DatabaseName {
     }
 }
 
-/// As [`DatabaseName`], and also accepts a PostgreSQL URL.
+/// As [`DatabaseNameParser`], and also accepts a PostgreSQL URL.
 #[derive(Clone)]
-pub(crate) struct OutboxName;
+pub(crate) struct OutboxNameParser;
 
-impl TypedValueParser for OutboxName {
+impl TypedValueParser for OutboxNameParser {
     type Value = OutboxLocation;
 
     fn parse_ref(
@@ -91,7 +91,7 @@ impl TypedValueParser for OutboxName {
     ) -> Result<OutboxLocation, clap::Error> {
         match postgres_url(value) {
             Some(url) => url.map(|url| url.register()).map_err(|why| invalid(arg, &why)),
-            None => DatabaseName.parse_ref(command, arg, value).map(OutboxLocation::File),
+            None => DatabaseNameParser.parse_ref(command, arg, value).map(OutboxLocation::File),
         }
     }
 }
@@ -101,11 +101,11 @@ fn pattern(value: &OsStr) -> Option<PathBuf> {
     database_path(value.to_str()?).ok().map(PathBuf::from).filter(|path| is_pattern(path))
 }
 
-/// As [`OutboxName`], and also accepts a pattern.
+/// As [`OutboxNameParser`], and also accepts a pattern.
 #[derive(Clone)]
-struct OutboxOrPattern;
+struct OutboxPatternParser;
 
-impl TypedValueParser for OutboxOrPattern {
+impl TypedValueParser for OutboxPatternParser {
     type Value = OutboxLocation;
 
     fn parse_ref(
@@ -114,26 +114,27 @@ impl TypedValueParser for OutboxOrPattern {
         arg: Option<&clap::Arg>,
         value: &OsStr,
     ) -> Result<OutboxLocation, clap::Error> {
-        pattern(value).map_or_else(|| OutboxName.parse_ref(command, arg, value), |path| Ok(OutboxLocation::File(path)))
+        pattern(value)
+            .map_or_else(|| OutboxNameParser.parse_ref(command, arg, value), |path| Ok(OutboxLocation::File(path)))
     }
 }
 
-/// Lets the `--database` of a flattened [`Where`] be a pattern.
+/// Lets the `--database` of a flattened [`OutboxArgs`] be a pattern.
 pub(crate) fn accept_pattern(arg: clap::Arg) -> clap::Arg {
-    if arg.get_id() == "database" { arg.value_parser(OutboxOrPattern) } else { arg }
+    if arg.get_id() == "database" { arg.value_parser(OutboxPatternParser) } else { arg }
 }
 
 /// An argument that may hold a password.
 #[derive(Clone)]
-pub(crate) struct Secret(pub(crate) String);
+pub(crate) struct SecretArg(pub(crate) String);
 
-impl From<String> for Secret {
+impl From<String> for SecretArg {
     fn from(text: String) -> Self {
         Self(text)
     }
 }
 
-impl std::fmt::Debug for Secret {
+impl std::fmt::Debug for SecretArg {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("***")
     }
@@ -141,25 +142,29 @@ impl std::fmt::Debug for Secret {
 
 /// The first argument of `replicate`.
 #[derive(Clone, Debug)]
-pub(crate) enum Side {
+pub(crate) enum SourceOrTarget {
     /// A file or a pattern.
     Source(PathBuf),
     /// A PostgreSQL URL, for an action that needs no source.
-    Target(Secret),
+    Target(SecretArg),
 }
 
-/// Parses a [`Side`].
 #[derive(Clone)]
-pub(crate) struct SideName;
+pub(crate) struct SourceOrTargetParser;
 
-impl TypedValueParser for SideName {
-    type Value = Side;
+impl TypedValueParser for SourceOrTargetParser {
+    type Value = SourceOrTarget;
 
-    fn parse_ref(&self, command: &clap::Command, arg: Option<&clap::Arg>, value: &OsStr) -> Result<Side, clap::Error> {
+    fn parse_ref(
+        &self,
+        command: &clap::Command,
+        arg: Option<&clap::Arg>,
+        value: &OsStr,
+    ) -> Result<SourceOrTarget, clap::Error> {
         if postgres_url(value).is_some() {
-            return Ok(Side::Target(value.to_string_lossy().into_owned().into()));
+            return Ok(SourceOrTarget::Target(value.to_string_lossy().into_owned().into()));
         }
-        pattern(value).map_or_else(|| DatabaseName.parse_ref(command, arg, value), Ok).map(Side::Source)
+        pattern(value).map_or_else(|| DatabaseNameParser.parse_ref(command, arg, value), Ok).map(SourceOrTarget::Source)
     }
 }
 

@@ -5,11 +5,10 @@ use serde::Serialize;
 
 use crate::hints;
 use crate::output::harmless;
-use crate::store::ReadOnly;
+use crate::store::ReadOnlyStore;
 
-/// One such table.
 #[derive(Serialize)]
-pub(crate) struct Incomplete {
+pub(crate) struct IncompleteCapture {
     pub(crate) database: String,
     table: String,
     pub(crate) summary: String,
@@ -19,7 +18,7 @@ pub(crate) struct Incomplete {
 }
 
 /// A file that cannot be read is reported with its destinations.
-pub(crate) fn incomplete(file: &ReadOnly) -> Vec<Incomplete> {
+pub(crate) fn incomplete(file: &ReadOnlyStore) -> Vec<IncompleteCapture> {
     let lacks = file.connection().ok().flatten().and_then(|open| changes::lacks(open).ok()).unwrap_or_default();
     let describe = |(table, lack): (String, IncompleteReason)| {
         let database = file.location.to_string();
@@ -32,7 +31,7 @@ pub(crate) fn incomplete(file: &ReadOnly) -> Vec<Incomplete> {
         } else {
             "a running relay continues it".to_owned()
         };
-        Incomplete { database, summary: lack.describe(&table), table, next_step, lack }
+        IncompleteCapture { database, summary: lack.describe(&table), table, next_step, lack }
     };
     lacks.into_iter().map(describe).collect()
 }

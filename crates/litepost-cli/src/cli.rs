@@ -8,7 +8,7 @@ use clap::{CommandFactory as _, Parser, Subcommand};
 use litepost_store::browse::WaitReason;
 
 use crate::commands;
-use crate::failure::Failure;
+use crate::failure::CommandError;
 
 const EXIT_CODES: &str = "\
 Exit codes:
@@ -32,101 +32,101 @@ pub(crate) struct Cli {
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Create or upgrade the outbox tables
-    Migrate(commands::migrate::Migrate),
+    Migrate(commands::migrate::MigrateCommand),
     /// Add events to an outbox
-    Enqueue(Box<commands::enqueue::Enqueue>),
+    Enqueue(Box<commands::enqueue::EnqueueCommand>),
     /// Run the relay, which delivers events
-    Run(commands::run::Run),
+    Run(commands::run::RunCommand),
     /// Like `run`, but exit if another relay locked the directory
-    Runservice(commands::run::Run),
+    Runservice(commands::run::RunCommand),
     /// Replicate SQLite tables to another database
-    Replicate(Box<commands::replicate::Replicate>),
+    Replicate(Box<commands::replicate::ReplicateCommand>),
     /// Make the running relay reload its configuration
-    Reload(commands::reload::Reload),
+    Reload(commands::reload::ReloadCommand),
     /// Show the delivery status of each destination
-    Status(commands::status::Status),
+    Status(commands::status::StatusCommand),
     /// Watch delivery live in the terminal
-    Top(commands::top::Top),
+    Top(commands::top::TopCommand),
     /// Show the events in the log
-    Tail(commands::tail::Tail),
+    Tail(commands::tail::TailCommand),
     /// List, replay, edit, discard or export dead letters
-    Dead(commands::dead::Dead),
+    Dead(commands::dead::DeadCommand),
     /// List, show or replay dead letters by table and number
-    DeadLetter(commands::dead_letter::DeadLetter),
+    DeadLetter(commands::dead_letter::DeadLetterCommand),
     /// Deduplicate messages in a consumer's database
-    Inbox(commands::inbox::Inbox),
+    Inbox(commands::inbox::InboxCommand),
     /// Pause delivery to a destination, topic or key
-    Pause(commands::pause::Pause),
+    Pause(commands::pause::PauseCommand),
     /// Resume paused delivery, or keys held by a dead letter
-    Resume(commands::pause::Resume),
+    Resume(commands::pause::ResumeCommand),
     /// Retry blocked keys and an unavailable destination now
-    Retry(commands::retry::Retry),
+    Retry(commands::retry::RetryCommand),
     /// Cancel a scheduled event before it is due
-    Cancel(commands::cancel::Cancel),
+    Cancel(commands::cancel::CancelCommand),
     /// Wait until all current events are delivered
-    Drain(commands::drain::Drain),
+    Drain(commands::drain::DrainCommand),
     /// Move pending events to the dead letters
-    Skip(commands::skip::Skip),
+    Skip(commands::skip::SkipCommand),
     /// Deliver events again from an earlier position
-    Rewind(commands::rewind::Rewind),
+    Rewind(commands::rewind::RewindCommand),
     /// Delete the delivery state of a removed destination
-    Forget(commands::forget::Forget),
+    Forget(commands::forget::ForgetCommand),
     /// Move a destination's delivery state to its new name
-    Rename(commands::rename::Rename),
+    Rename(commands::rename::RenameCommand),
     /// Show the audit log of operator commands
-    Audit(commands::audit::Audit),
+    Audit(commands::audit::AuditCommand),
     /// Take over a status-column outbox, or the files of sqloutbox
-    Import(commands::import::Import),
+    Import(commands::import::ImportCommand),
     /// Check schema versions before a deployment
-    Preflight(commands::preflight::Preflight),
+    Preflight(commands::preflight::PreflightCommand),
     /// Check for lost, duplicated or modified events
-    Verify(commands::verify::Verify),
+    Verify(commands::verify::VerifyCommand),
     /// Show the delivery status of one event
-    Where(commands::locate::Locate),
+    Where(commands::locate::LocateCommand),
     /// List the keys that are failing, held or paused
     #[command(after_help = commands::waiting::BLOCKED)]
-    Blocked(commands::waiting::List),
+    Blocked(commands::waiting::WaitingListArgs),
     /// List the events that are scheduled for later
     #[command(after_help = commands::waiting::SCHEDULED)]
-    Scheduled(commands::waiting::List),
+    Scheduled(commands::waiting::WaitingListArgs),
     /// Delete delivered events now
-    Prune(commands::prune::Prune),
+    Prune(commands::prune::PruneCommand),
     /// Resume delivery from a restored or copied outbox
-    Adopt(commands::incarnation::Adopt),
+    Adopt(commands::incarnation::AdoptCommand),
     /// Adopt a restored outbox and mark its events as delivered
-    FastForward(commands::incarnation::FastForward),
+    FastForward(commands::incarnation::FastForwardCommand),
     /// Back up an outbox database while it is in use
-    Backup(commands::backup::Backup),
+    Backup(commands::backup::BackupCommand),
     /// Restore an outbox database from a backup
-    Restore(commands::backup::Restore),
+    Restore(commands::backup::RestoreCommand),
     /// Check for risks to durability and delivery
-    Doctor(commands::doctor::Doctor),
+    Doctor(commands::doctor::DoctorCommand),
     /// Measure commit and delivery speed on this machine
-    Bench(commands::bench::Bench),
+    Bench(commands::bench::BenchCommand),
     /// Validate the configuration, and optionally the destinations
-    Check(commands::check::Check),
+    Check(commands::check::CheckCommand),
     /// Decrypt an encrypted payload
-    Decrypt(commands::decrypt::Decrypt),
+    Decrypt(commands::decrypt::DecryptCommand),
     /// Create a starter configuration
-    Init(commands::init::Init),
+    Init(commands::init::InitCommand),
     /// Run an example application and verify its delivery
-    Demo(commands::demo::Demo),
+    Demo(commands::demo::DemoCommand),
     /// Inject faults and verify that no event is lost
-    Torture(commands::torture::Torture),
+    Torture(commands::torture::TortureCommand),
     /// Print the SQL that creates the tables
-    Schema(commands::schema::Schema),
+    Schema(commands::schema::SchemaCommand),
     /// List the destination types
-    Sinks(commands::sinks::Sinks),
+    Sinks(commands::sinks::SinksCommand),
     /// Print completions for a shell
-    Completions(commands::completions::Completions),
+    Completions(commands::completions::CompletionsCommand),
     /// Print the manual page
-    Man(commands::man::Man),
+    Man(commands::man::ManCommand),
     /// Producer process for `torture`
     #[command(hide = true)]
-    TortureProducer(commands::torture::TortureProducer),
+    TortureProducer(commands::torture::TortureProducerCommand),
     /// Application process for `demo`
     #[command(hide = true)]
-    DemoApp(commands::demo_app::DemoApp),
+    DemoApp(commands::demo_app::DemoAppCommand),
 }
 
 impl Command {
@@ -142,12 +142,12 @@ impl Command {
 }
 
 /// Runs the command that was asked for.
-pub(crate) fn run(cli: Cli) -> Result<(), Failure> {
+pub(crate) fn run(cli: Cli) -> Result<(), CommandError> {
     match cli.command {
         Command::Migrate(command) => commands::migrate::run(&command),
         Command::Enqueue(command) => commands::enqueue::run(&command),
-        Command::Run(command) => commands::run::run(&command, commands::run::Others::StandBy),
-        Command::Runservice(command) => commands::run::run(&command, commands::run::Others::End),
+        Command::Run(command) => commands::run::run(&command, commands::run::OnRunningRelay::StandBy),
+        Command::Runservice(command) => commands::run::run(&command, commands::run::OnRunningRelay::End),
         Command::Replicate(command) => commands::replicate::run(&command),
         Command::Status(command) => commands::status::run(&command),
         Command::Top(command) => commands::top::run(&command),

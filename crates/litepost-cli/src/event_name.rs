@@ -7,7 +7,7 @@ use litepost_relay::stores::OutboxLocation;
 use litepost_store::operations::{self, positions_of};
 use litepost_store::{Snapshot, StoreError};
 
-use crate::failure::Failure;
+use crate::failure::CommandError;
 use crate::output::harmless;
 use crate::store;
 
@@ -17,12 +17,12 @@ pub(crate) fn resolve(
     name: &str,
     files: &[OutboxLocation],
     pending_at: Option<&str>,
-) -> Result<(OutboxLocation, Seq), Failure> {
+) -> Result<(OutboxLocation, Seq), CommandError> {
     match (find_id(name, files, pending_at)?, name.parse(), files) {
         (Some(found), ..) => Ok(found),
         (None, Ok(seq), [location]) => Ok((location.clone(), Seq(seq))),
         (None, Ok(_), _) => Err(ambiguous_position()),
-        (None, Err(_), _) => Err(Failure::user(
+        (None, Err(_), _) => Err(CommandError::user(
             format!("no stored event has the id {}", harmless(name)),
             "give an event's id or position; `litepost tail --json` shows both",
         )),
@@ -34,7 +34,7 @@ pub(crate) fn find_id(
     name: &str,
     files: &[OutboxLocation],
     pending_at: Option<&str>,
-) -> Result<Option<(OutboxLocation, Seq)>, Failure> {
+) -> Result<Option<(OutboxLocation, Seq)>, CommandError> {
     let mut found = Vec::new();
     for location in files {
         store::try_sequence(location);
@@ -49,7 +49,7 @@ pub(crate) fn find_id(
     }
     if let [(location, seq), (other_location, other), ..] = &found[..] {
         let (location, other_location) = (location, other_location);
-        return Err(Failure::user(
+        return Err(CommandError::user(
             format!(
                 "several events have the id {}, such as {seq} in {location} and {other} in {other_location}",
                 harmless(name)
@@ -61,8 +61,8 @@ pub(crate) fn find_id(
 }
 
 /// The error for a position where there are several outboxes.
-pub(crate) fn ambiguous_position() -> Failure {
-    Failure::user(
+pub(crate) fn ambiguous_position() -> CommandError {
+    CommandError::user(
         "there are several outboxes, and each has its own positions",
         "give the event's id, or name the outbox with --database",
     )

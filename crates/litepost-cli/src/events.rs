@@ -24,27 +24,26 @@ const FIELDS_MAX: usize = 100_000;
 
 /// Lower bounds for the stored size of an event's parts, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Sizes {
+pub(crate) struct EventSizes {
     pub(crate) payload: usize,
     pub(crate) headers: usize,
 }
 
 /// Accepts or refuses an event by its topic and sizes, before its payload is copied or its headers are parsed.
-type Admit<'a> = &'a mut dyn FnMut(&str, Sizes) -> Result<(), String>;
+type SizeCheck<'a> = &'a mut dyn FnMut(&str, EventSizes) -> Result<(), String>;
 
-/// One line of input.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Line<'a> {
+pub(crate) struct InputLine<'a> {
     topic: Option<String>,
     #[serde(default, deserialize_with = "scalar")]
-    key: Option<Key>,
+    key: Option<InputKey>,
     #[serde(default, rename = "type")]
     kind: Option<String>,
     #[serde(borrow, default, deserialize_with = "present")]
     payload: Option<&'a RawValue>,
     #[serde(borrow, default)]
-    payload_base64: Option<Text<'a>>,
+    payload_base64: Option<BorrowedText<'a>>,
     /// The payload is a JSON string whose quotes belong to it.
     #[serde(default)]
     payload_quoted: bool,
@@ -54,7 +53,7 @@ pub(crate) struct Line<'a> {
     #[serde(borrow, default)]
     headers: Option<&'a RawValue>,
     #[serde(default)]
-    version: Option<Version>,
+    version: Option<InputVersion>,
     #[serde(default)]
     dedup_key: Option<String>,
     #[serde(default)]
@@ -62,9 +61,9 @@ pub(crate) struct Line<'a> {
     #[serde(default)]
     id: Option<String>,
     #[serde(default, deserialize_with = "scalar")]
-    deliver_after: Option<Time>,
+    deliver_after: Option<InputTime>,
     #[serde(default, deserialize_with = "scalar")]
-    expires_at: Option<Time>,
+    expires_at: Option<InputTime>,
     /// What `tail --json` prints and the log decides.
     #[serde(default, rename = "seq")]
     _seq: Option<i64>,
@@ -74,7 +73,7 @@ pub(crate) struct Line<'a> {
     _defect: Option<IgnoredAny>,
 }
 
-impl Line<'_> {
+impl InputLine<'_> {
     fn payload_bytes_min(&self) -> usize {
         match (&self.payload_base64, self.payload.map_or("", RawValue::get)) {
             (Some(encoded), _) => (encoded.0.len() / 4 * 3).saturating_sub(2),
@@ -122,24 +121,24 @@ fn scalar<'de, T: DeserializeOwned, D: serde::Deserializer<'de>>(deserializer: D
 /// A string that is copied only if it has escapes.
 #[derive(Debug, Deserialize)]
 #[serde(transparent)]
-struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
+struct BorrowedText<'a>(#[serde(borrow)] Cow<'a, str>);
 
 /// A key may be written as a number.
 #[derive(Debug, Deserialize)]
 #[serde(untagged, expecting = "key must be a string or an integer")]
-enum Key {
+enum InputKey {
     Text(String),
     Number(i64),
 }
 
 /// A version is a number, or `next`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Version {
+pub(crate) enum InputVersion {
     Given(i64),
     Next,
 }
 
-impl Version {
+impl InputVersion {
     /// The event as this version of its aggregate.
     pub(crate) fn of(self, event: NewEvent) -> NewEvent {
         match self {
@@ -149,7 +148,7 @@ impl Version {
     }
 }
 
-impl FromStr for Version {
+impl FromStr for InputVersion {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -162,48 +161,48 @@ impl FromStr for Version {
     }
 }
 
-impl<'de> Deserialize<'de> for Version {
+impl<'de> Deserialize<'de> for InputVersion {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Visit;
-        impl serde::de::Visitor<'_> for Visit {
-            type Value = Version;
+        struct VersionVisitor;
+        impl serde::de::Visitor<'_> for VersionVisitor {
+            type Value = InputVersion;
 
             fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
                 f.write_str("a version: a positive integer or \"next\"")
             }
 
-            fn visit_i64<E: serde::de::Error>(self, number: i64) -> Result<Version, E> {
-                Ok(Version::Given(number))
+            fn visit_i64<E: serde::de::Error>(self, number: i64) -> Result<InputVersion, E> {
+                Ok(InputVersion::Given(number))
             }
 
-            fn visit_u64<E: serde::de::Error>(self, number: u64) -> Result<Version, E> {
+            fn visit_u64<E: serde::de::Error>(self, number: u64) -> Result<InputVersion, E> {
                 i64::try_from(number)
-                    .map(Version::Given)
+                    .map(InputVersion::Given)
                     .map_err(|_| E::custom(format!("version {number} is too large")))
             }
 
-            fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<Version, E> {
+            fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<InputVersion, E> {
                 // A number in quotes is a mistake that a reader of the log would trip over.
                 if text == "next" {
-                    Ok(Version::Next)
+                    Ok(InputVersion::Next)
                 } else {
                     Err(E::invalid_value(serde::de::Unexpected::Str(text), &self))
                 }
             }
         }
-        deserializer.deserialize_any(Visit)
+        deserializer.deserialize_any(VersionVisitor)
     }
 }
 
 /// A Unix time as the log stores it, or text.
 #[derive(Debug, Deserialize)]
 #[serde(untagged, expecting = "a time must be milliseconds since 1970 or RFC 3339")]
-enum Time {
+enum InputTime {
     Stored(i64),
     Text(String),
 }
 
-impl Time {
+impl InputTime {
     fn stored(time: Option<Self>, name: &str) -> Result<Option<i64>, String> {
         match time {
             Some(Self::Stored(time)) => Ok(Some(time)),
@@ -216,7 +215,12 @@ impl Time {
 }
 
 /// Reads one line; `topic` stands in for a line that has none.
-pub(crate) fn parse(line: &[u8], topic: Option<&str>, nesting_max: u16, admit: Admit<'_>) -> Result<NewEvent, String> {
+pub(crate) fn parse(
+    line: &[u8],
+    topic: Option<&str>,
+    nesting_max: u16,
+    admit: SizeCheck<'_>,
+) -> Result<NewEvent, String> {
     if matches!(line, [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [b'{', 0, ..] | [0, b'{', ..]) {
         return Err("the input is UTF-16; save it as UTF-8".into());
     }
@@ -235,7 +239,12 @@ pub(crate) fn parse(line: &[u8], topic: Option<&str>, nesting_max: u16, admit: A
     }
 }
 
-fn to_event(line: Line<'_>, topic: Option<&str>, nesting_max: u16, admit: Admit<'_>) -> Result<NewEvent, String> {
+fn to_event(
+    line: InputLine<'_>,
+    topic: Option<&str>,
+    nesting_max: u16,
+    admit: SizeCheck<'_>,
+) -> Result<NewEvent, String> {
     let payload_bytes = line.payload_bytes_min();
     let topic =
         line.topic.or_else(|| topic.map(str::to_owned)).ok_or("no topic; add one, or give --topic for all lines")?;
@@ -243,7 +252,7 @@ fn to_event(line: Line<'_>, topic: Option<&str>, nesting_max: u16, admit: Admit<
     if headers.depth > usize::from(nesting_max) {
         return Err(format!("the headers are nested deeper than --max-nesting ({nesting_max})"));
     }
-    admit(&topic, Sizes { payload: payload_bytes, headers: headers.bytes_min })?;
+    admit(&topic, EventSizes { payload: payload_bytes, headers: headers.bytes_min })?;
     // Ignored if `payload` was edited since.
     let exact = line.payload_text.filter(|text| line.payload.is_some_and(|raw| raw.get() == text.trim_ascii()));
     let payload = match (line.payload, line.payload_base64) {
@@ -261,8 +270,8 @@ fn to_event(line: Line<'_>, topic: Option<&str>, nesting_max: u16, admit: Admit<
     let mut event = NewEvent::new(topic, payload);
     if let Some(key) = line.key {
         event = event.key(match key {
-            Key::Text(text) => text,
-            Key::Number(number) => number.to_string(),
+            InputKey::Text(text) => text,
+            InputKey::Number(number) => number.to_string(),
         });
     }
     if let Some(kind) = line.kind {
@@ -283,10 +292,10 @@ fn to_event(line: Line<'_>, topic: Option<&str>, nesting_max: u16, admit: Admit<
     if let Some(id) = line.id {
         event = event.id(id);
     }
-    if let Some(time) = Time::stored(line.deliver_after, "deliver_after")? {
+    if let Some(time) = InputTime::stored(line.deliver_after, "deliver_after")? {
         event = event.deliver_after(time);
     }
-    if let Some(time) = Time::stored(line.expires_at, "expires_at")? {
+    if let Some(time) = InputTime::stored(line.expires_at, "expires_at")? {
         event = event.expires_at(time);
     }
     Ok(event)
@@ -310,7 +319,7 @@ fn json_fault(error: &serde_json::Error) -> String {
 
 /// One event as JSON, for `tail` and `dead show`.
 #[derive(Serialize)]
-pub(crate) struct Shown<'a> {
+pub(crate) struct EventJson<'a> {
     id: &'a str,
     seq: i64,
     topic: &'a str,
@@ -318,7 +327,7 @@ pub(crate) struct Shown<'a> {
     key: Option<&'a str>,
     #[serde(rename = "type")]
     kind: &'a str,
-    payload: Payload<'a>,
+    payload: PayloadJson<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
     payload_base64: Option<String>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -342,25 +351,24 @@ pub(crate) struct Shown<'a> {
     defect: Option<&'a str>,
 }
 
-/// A payload in a JSON document.
 #[derive(Serialize)]
 #[serde(untagged)]
-enum Payload<'a> {
+enum PayloadJson<'a> {
     Json(&'a RawValue),
     Text(&'a str),
     Bytes(Option<()>),
 }
 
-impl<'a> Shown<'a> {
+impl<'a> EventJson<'a> {
     /// The event as it is printed.
     pub(crate) fn new(event: &'a Event, dedup_key: Option<&'a str>) -> Self {
         let (payload, payload_base64) = match event.payload.as_str() {
             // A document may hold line breaks, and a line is one event.
             Some(text) => match serde_json::from_str::<&RawValue>(text) {
-                Ok(raw) if !text.contains(['\n', '\r']) => (Payload::Json(raw), None),
-                _ => (Payload::Text(text), None),
+                Ok(raw) if !text.contains(['\n', '\r']) => (PayloadJson::Json(raw), None),
+                _ => (PayloadJson::Text(text), None),
             },
-            None => (Payload::Bytes(None), Some(BASE64.encode(event.payload.bytes()))),
+            None => (PayloadJson::Bytes(None), Some(BASE64.encode(event.payload.bytes()))),
         };
         Self {
             id: &event.id,
@@ -368,11 +376,11 @@ impl<'a> Shown<'a> {
             topic: &event.topic,
             key: event.key.as_deref(),
             kind: &event.kind,
-            payload_quoted: matches!(payload, Payload::Json(raw) if raw.get().starts_with('"')),
+            payload_quoted: matches!(payload, PayloadJson::Json(raw) if raw.get().starts_with('"')),
             payload_text: event
                 .payload
                 .as_str()
-                .filter(|text| matches!(payload, Payload::Json(raw) if raw.get() != *text)),
+                .filter(|text| matches!(payload, PayloadJson::Json(raw) if raw.get() != *text)),
             payload,
             payload_base64,
             created_at: event.created_at.0,
@@ -482,7 +490,7 @@ mod tests {
     fn what_is_shown_can_be_read_again() {
         let mut event = Event::new(Seq(3), "id", "orders", "{\"a\": 1.0}");
         event.key = Some("501".into());
-        let line = serde_json::to_string(&Shown::new(&event, None)).unwrap();
+        let line = serde_json::to_string(&EventJson::new(&event, None)).unwrap();
         assert_eq!(
             line,
             r#"{"id":"id","seq":3,"topic":"orders","key":"501","type":"","payload":{"a": 1.0},"created_at":0}"#

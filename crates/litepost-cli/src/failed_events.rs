@@ -10,8 +10,8 @@ use litepost_relay::stores::OutboxLocation;
 use litepost_store::browse::EventPreview;
 use litepost_store::text::clip;
 
-use crate::args::Where;
-use crate::failure::Failure;
+use crate::args::OutboxArgs;
+use crate::failure::CommandError;
 use crate::output::{self, harmless};
 
 /// Characters of a topic, key or type in a row. One long key would widen every row.
@@ -21,7 +21,7 @@ const CELL_CHARS_MAX: usize = 100;
 pub(crate) struct AttemptLimits(HashMap<PathBuf, HashMap<Arc<str>, u32>>);
 
 impl AttemptLimits {
-    pub(crate) fn load(place: &Where) -> Result<Self, Failure> {
+    pub(crate) fn load(place: &OutboxArgs) -> Result<Self, CommandError> {
         let outboxes = place.load(LoadPurpose::Look)?.outboxes().into_iter().map(|outbox| {
             let routes = outbox.routes.iter();
             let limits = routes.filter_map(|(to, policy)| Some((Arc::clone(&to.name), policy.retry.max_attempts?)));
@@ -37,12 +37,12 @@ impl AttemptLimits {
 }
 
 /// A table whose rows are not wrapped, so that lines can follow each.
-pub(crate) struct Listing {
+pub(crate) struct DetailTable {
     table: Table,
     details: Vec<String>,
 }
 
-impl Listing {
+impl DetailTable {
     pub(crate) fn new<const N: usize>(head: [&str; N]) -> Self {
         let mut table = output::table(head);
         table.set_content_arrangement(ContentArrangement::Disabled);

@@ -6,9 +6,8 @@ use litepost::{EnqueueError, StoreError};
 use litepost_relay::config::ConfigError;
 use litepost_store::operations::OperationError;
 
-/// Why a command did not do what was asked.
 #[derive(Debug)]
-pub(crate) enum Failure {
+pub(crate) enum CommandError {
     /// Something was found and has been shown already.
     Finding,
     /// The user can put it right.
@@ -33,7 +32,7 @@ pub(crate) enum Failure {
     BrokenPipe,
 }
 
-impl Failure {
+impl CommandError {
     /// The exit code of a finding or the user's error.
     pub(crate) const USER: u8 = 1;
     /// The exit code of something unexpected.
@@ -83,7 +82,7 @@ impl Failure {
     }
 }
 
-impl From<StoreError> for Failure {
+impl From<StoreError> for CommandError {
     fn from(error: StoreError) -> Self {
         let (message, hint) = (error.to_string(), crate::hints::of(&error));
         match error {
@@ -116,7 +115,7 @@ impl From<StoreError> for Failure {
     }
 }
 
-impl From<OperationError> for Failure {
+impl From<OperationError> for CommandError {
     fn from(error: OperationError) -> Self {
         let message = error.to_string();
         let hint = match error {
@@ -142,7 +141,7 @@ impl From<OperationError> for Failure {
     }
 }
 
-impl From<EnqueueError> for Failure {
+impl From<EnqueueError> for CommandError {
     fn from(error: EnqueueError) -> Self {
         let (message, hint) = (error.to_string(), error.hint().to_owned());
         match error {
@@ -160,13 +159,13 @@ impl From<EnqueueError> for Failure {
     }
 }
 
-impl From<rusqlite::Error> for Failure {
+impl From<rusqlite::Error> for CommandError {
     fn from(error: rusqlite::Error) -> Self {
         EnqueueError::from(error).into()
     }
 }
 
-impl From<ConfigError> for Failure {
+impl From<ConfigError> for CommandError {
     fn from(error: ConfigError) -> Self {
         Self::Config(Box::new(error))
     }

@@ -6,11 +6,10 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::failure::Failure;
+use crate::failure::CommandError;
 
-/// What is known of a file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Trust {
+pub(crate) enum FileSystemSafety {
     /// Nothing speaks against it.
     Fine,
     /// Locks or syncs are known not to hold.
@@ -67,28 +66,27 @@ const BROKEN_FUSE: [&str; 16] = [
     "juicefs",
 ];
 
-/// A mounted file system.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Mounted {
+pub(crate) struct MountedFileSystem {
     /// Its type, `ext4` or `fuse.sshfs` for example.
     pub(crate) kind: String,
     /// Where it is mounted.
     pub(crate) at: PathBuf,
 }
 
-impl Mounted {
-    pub(crate) fn trust(&self) -> Trust {
+impl MountedFileSystem {
+    pub(crate) fn trust(&self) -> FileSystemSafety {
         match self.kind.strip_prefix("fuse.") {
-            Some(program) if BROKEN_FUSE.contains(&program) => Trust::Broken,
-            None if BROKEN.contains(&self.kind.as_str()) => Trust::Broken,
-            None if matches!(self.kind.as_str(), "tmpfs" | "ramfs" | "overlay") => Trust::Forgets,
-            _ => Trust::Fine,
+            Some(program) if BROKEN_FUSE.contains(&program) => FileSystemSafety::Broken,
+            None if BROKEN.contains(&self.kind.as_str()) => FileSystemSafety::Broken,
+            None if matches!(self.kind.as_str(), "tmpfs" | "ramfs" | "overlay") => FileSystemSafety::Forgets,
+            _ => FileSystemSafety::Fine,
         }
     }
 }
 
 /// The file system of a path; `None` where the system does not tell.
-pub(crate) fn of(path: &Path) -> Option<Mounted> {
+pub(crate) fn of(path: &Path) -> Option<MountedFileSystem> {
     // A file that does not exist yet lies where its folder is.
     let folder = litepost::location::directory(path);
     let real = path.canonicalize().or_else(|_| folder.canonicalize()).ok()?;
@@ -98,11 +96,11 @@ pub(crate) fn of(path: &Path) -> Option<Mounted> {
 /// The mount of `path` in a text as `/proc/self/mountinfo` has it (proc(5)): the longest that is a parent, and of several at
 /// one place the last.
 #[cfg(any(test, not(any(windows, target_os = "macos"))))]
-pub(crate) fn find(mounts: &str, path: &Path) -> Option<Mounted> {
+pub(crate) fn find(mounts: &str, path: &Path) -> Option<MountedFileSystem> {
     let mounted = |line: &str| {
         let (place, kind) = line.split_once(" - ")?;
         let at = PathBuf::from(unescaped(place.split(' ').nth(4)?));
-        Some(Mounted { kind: kind.split(' ').next()?.to_owned(), at })
+        Some(MountedFileSystem { kind: kind.split(' ').next()?.to_owned(), at })
     };
     mounts
         .lines()
@@ -121,15 +119,15 @@ fn unescaped(text: &str) -> String {
 }
 
 /// An error when the file lies where SQLite's locks do not hold.
-pub(crate) fn refuse_broken(path: &Path) -> Result<(), Failure> {
+pub(crate) fn refuse_broken(path: &Path) -> Result<(), CommandError> {
     match of(path) {
-        Some(found) if found.trust() == Trust::Broken => Err(refusal(path, &found)),
+        Some(found) if found.trust() == FileSystemSafety::Broken => Err(refusal(path, &found)),
         _ => Ok(()),
     }
 }
 
-fn refusal(path: &Path, found: &Mounted) -> Failure {
-    Failure::user(
+fn refusal(path: &Path, found: &MountedFileSystem) -> CommandError {
+    CommandError::user(
         format!(
             "{} is on {} (mounted at {}), where SQLite's locks are unreliable: two processes can corrupt the file",
             path.display(),
@@ -158,14 +156,14 @@ mod tests {
     #[test]
     fn the_innermost_and_last_mount_counts() {
         for (path, kind, trust) in [
-            ("/var/shop.db", "ext4", Trust::Fine),
-            ("/srv/shop.db", "nfs4", Trust::Broken),
-            ("/srv/local disk/shop.db", "xfs", Trust::Fine),
-            ("/srvother/shop.db", "ext4", Trust::Fine),
-            ("/media/ada/s3/shop.db", "fuse.s3fs", Trust::Broken),
-            ("/media/ada/crypt/shop.db", "fuse.gocryptfs", Trust::Fine),
-            ("/data/shop.db", "cifs", Trust::Broken),
-            ("/run/shop.db", "tmpfs", Trust::Forgets),
+            ("/var/shop.db", "ext4", FileSystemSafety::Fine),
+            ("/srv/shop.db", "nfs4", FileSystemSafety::Broken),
+            ("/srv/local disk/shop.db", "xfs", FileSystemSafety::Fine),
+            ("/srvother/shop.db", "ext4", FileSystemSafety::Fine),
+            ("/media/ada/s3/shop.db", "fuse.s3fs", FileSystemSafety::Broken),
+            ("/media/ada/crypt/shop.db", "fuse.gocryptfs", FileSystemSafety::Fine),
+            ("/data/shop.db", "cifs", FileSystemSafety::Broken),
+            ("/run/shop.db", "tmpfs", FileSystemSafety::Forgets),
         ] {
             let found = find(MOUNTS, Path::new(path)).unwrap();
             assert_eq!((found.kind.as_str(), found.trust()), (kind, trust), "{path}");
@@ -176,7 +174,7 @@ mod tests {
     #[test]
     fn the_refusal_says_what_to_do() {
         let found = find(MOUNTS, Path::new("/srv/shop.db")).unwrap();
-        let Failure::User { message, hint } = refusal(Path::new("/srv/shop.db"), &found) else {
+        let CommandError::User { message, hint } = refusal(Path::new("/srv/shop.db"), &found) else {
             panic!("a user's error")
         };
         assert!(message.contains("nfs4 (mounted at /srv)") && hint.contains("--any-file-system"));

@@ -13,24 +13,24 @@ use litepost_relay::stores::OutboxLocation;
 use litepost_store::StoreError;
 pub(crate) use litepost_store::text::quoted;
 
-use crate::args::Side;
+use crate::args::SourceOrTarget;
 
 /// Builds the parser that validates suggestions.
-type Parser = fn() -> Command;
+type ParserFactory = fn() -> Command;
 
 /// The arguments that select outbox files: clap's id, and the flag.
 const FLAGS: [(&str, &str); 3] = [("config", "--config"), ("database", "--database"), ("db_dir", "--db-dir")];
 
 /// The flag that the user gave, its value, and the parser.
-static GIVEN: OnceLock<(&str, String, Parser)> = OnceLock::new();
+static GIVEN: OnceLock<(&str, String, ParserFactory)> = OnceLock::new();
 
-static PARSER: OnceLock<Parser> = OnceLock::new();
+static PARSER: OnceLock<ParserFactory> = OnceLock::new();
 
 /// The destination that the command line names.
 static DESTINATION: OnceLock<String> = OnceLock::new();
 
 /// Records the destination and which of the flags the command line has.
-pub(crate) fn remember(matches: &ArgMatches, parser: Parser) {
+pub(crate) fn remember(matches: &ArgMatches, parser: ParserFactory) {
     if let Some((_, inner)) = matches.subcommand() {
         return remember(inner, parser);
     }
@@ -42,11 +42,11 @@ pub(crate) fn remember(matches: &ArgMatches, parser: Parser) {
         let value = match (
             matches.try_get_one::<OutboxLocation>(id),
             matches.try_get_one::<PathBuf>(id),
-            matches.try_get_one::<Side>(id),
+            matches.try_get_one::<SourceOrTarget>(id),
         ) {
             (Ok(Some(OutboxLocation::File(path))), ..)
             | (_, Ok(Some(path)), _)
-            | (.., Ok(Some(Side::Source(path)))) => path.display().to_string(),
+            | (.., Ok(Some(SourceOrTarget::Source(path)))) => path.display().to_string(),
             // The name of an outbox in PostgreSQL lacks the password and options that a command needs.
             #[cfg(feature = "postgres")]
             (Ok(Some(_)), ..) => "postgres://...".to_owned(),
@@ -73,7 +73,7 @@ pub(crate) fn of(error: &StoreError) -> String {
     DESTINATION.get().map_or_else(|| error.hint().to_owned(), |name| error.hint_for(name))
 }
 
-fn with_flag(hint: &str, flag: &str, value: &str, parser: Parser) -> String {
+fn with_flag(hint: &str, flag: &str, value: &str, parser: ParserFactory) -> String {
     // With a mistyped path, `migrate` would create a database that nothing uses.
     let is_missing_file = flag == "--database" && !OutboxLocation::of(Path::new(value)).exists();
     let accepts = |text: &str| {

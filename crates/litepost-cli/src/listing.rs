@@ -7,8 +7,8 @@ use std::io::{IsTerminal as _, Write as _};
 
 use serde_json::Value;
 
-use crate::failure::Failure;
-use crate::output::{self, Out};
+use crate::failure::CommandError;
+use crate::output::{self, BufferedStdout};
 
 /// A longer list is printed as it grows, and so is not indented on a terminal.
 const BUFFERED_MAX: usize = 1_000;
@@ -31,7 +31,7 @@ pub(crate) struct JsonList {
     name: &'static str,
     buffered: Vec<Value>,
     is_streaming: bool,
-    printed: Result<(), Failure>,
+    printed: Result<(), CommandError>,
 }
 
 impl JsonList {
@@ -49,8 +49,8 @@ impl JsonList {
         }
     }
 
-    fn print(&mut self, items: &[Value]) -> Result<(), Failure> {
-        let mut out = Out::new();
+    fn print(&mut self, items: &[Value]) -> Result<(), CommandError> {
+        let mut out = BufferedStdout::new();
         for item in items {
             let text = if self.is_streaming { format!(",{item}") } else { format!("{{\"{}\":[{item}", self.name) };
             self.is_streaming = true;
@@ -60,7 +60,7 @@ impl JsonList {
     }
 
     /// Ends the list, and adds the fields of the object `rest`, which must not be empty.
-    pub(crate) fn finish(mut self, mut rest: Value) -> Result<(), Failure> {
+    pub(crate) fn finish(mut self, mut rest: Value) -> Result<(), CommandError> {
         let items = std::mem::take(&mut self.buffered);
         if !self.is_streaming {
             rest[self.name] = items.into();

@@ -19,14 +19,14 @@ pub(crate) fn start(default: &str) {
     let builder = tracing_subscriber::fmt().with_env_filter(filter).log_internal_errors(false);
     // A program that embeds this binary's code may have set its own.
     let _ = if std::io::stderr().is_terminal() {
-        builder.with_writer(std::io::stderr).fmt_fields(escaped::Fields).with_target(false).try_init()
+        builder.with_writer(std::io::stderr).fmt_fields(escaped::EscapedFields).with_target(false).try_init()
     } else {
         builder
-            .with_writer(|| escaped::Stderr)
+            .with_writer(|| escaped::EscapedStderr)
             .json()
             .flatten_event(true)
             .with_ansi(false)
-            .map_event_format(json::WithDatabase)
+            .map_event_format(json::DatabaseFieldFormat)
             .try_init()
     };
     if let Some(complaint) = complaint {

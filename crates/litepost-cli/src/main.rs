@@ -15,12 +15,12 @@ mod failed_events;
 mod failure;
 mod filesystem;
 mod flags;
-mod hands;
 mod help;
 mod hints;
 mod listing;
 mod logging;
 mod older;
+mod operation_args;
 mod outdated;
 mod output;
 mod places;
@@ -30,9 +30,9 @@ mod relays;
 mod released;
 mod replicas;
 mod report;
-mod standing;
 #[cfg(all(target_os = "linux", target_env = "gnu", target_feature = "crt-static"))]
 mod static_glibc;
+mod status_rows;
 mod stop;
 mod store;
 mod table_import;
@@ -47,7 +47,7 @@ use clap::error::ErrorKind;
 use litepost_relay::sinks::terminal;
 
 use crate::cli::Cli;
-use crate::failure::Failure;
+use crate::failure::CommandError;
 
 fn main() -> ExitCode {
     #[cfg(all(target_os = "linux", target_env = "gnu", target_feature = "crt-static"))]
@@ -76,8 +76,8 @@ fn run() -> ExitCode {
             ExitCode::from(failure.exit_code())
         }
         Err(_) => {
-            report::say(&format!("  hint: {}", Failure::OURS));
-            ExitCode::from(Failure::UNEXPECTED)
+            report::say(&format!("  hint: {}", CommandError::OURS));
+            ExitCode::from(CommandError::UNEXPECTED)
         }
     }
 }
@@ -111,7 +111,7 @@ fn usage(error: &clap::Error) -> ExitCode {
     let unexpected = command.is_some_and(|command| UNEXPECTED_USAGE.iter().any(|&name| command == name));
     match (error.use_stderr(), unexpected) {
         (false, _) => ExitCode::SUCCESS,
-        (true, false) => ExitCode::from(Failure::USER),
-        (true, true) => ExitCode::from(Failure::UNEXPECTED),
+        (true, false) => ExitCode::from(CommandError::USER),
+        (true, true) => ExitCode::from(CommandError::UNEXPECTED),
     }
 }

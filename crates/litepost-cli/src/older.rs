@@ -13,7 +13,7 @@ use crate::output;
 
 /// The older events of one sink, in all of its outboxes.
 #[derive(Serialize)]
-pub(crate) struct Older {
+pub(crate) struct OlderEventTotals {
     pub(crate) destination: String,
     events: u64,
     #[serde(skip)]
@@ -24,8 +24,8 @@ pub(crate) struct Older {
 }
 
 /// Reads the outboxes of `config`; those in PostgreSQL only if `connects`. Callers report one that cannot be read.
-pub(crate) fn count(config: &Config, connects: bool) -> Vec<Older> {
-    let mut all = BTreeMap::<String, Older>::new();
+pub(crate) fn count(config: &Config, connects: bool) -> Vec<OlderEventTotals> {
+    let mut all = BTreeMap::<String, OlderEventTotals>::new();
     let is_readable = |file: &OutboxFile| file.location().file().map_or(connects, Path::exists);
     // The destinations of a copy that becomes independent get no older event.
     let is_detaching = |file: &OutboxFile| {
@@ -36,7 +36,7 @@ pub(crate) fn count(config: &Config, connects: bool) -> Vec<Older> {
         let (outbox, filters) = (source.location().store(), source.filters());
         let Ok(state) = outbox.stored_state() else { continue };
         for one in older_events(&*state, &filters, &|_| true).unwrap_or_default() {
-            let older = all.entry(one.destination).or_insert_with_key(|name| Older::none(name));
+            let older = all.entry(one.destination).or_insert_with_key(|name| OlderEventTotals::none(name));
             older.events += one.events;
             older.is_new |= one.is_new;
         }
@@ -45,14 +45,16 @@ pub(crate) fn count(config: &Config, connects: bool) -> Vec<Older> {
             if sink.start == StartPosition::Now
                 || sink.factory.extra_settings().succession == Some(SuccessionPolicy::Unspecified)
             {
-                all.entry(sink.name.to_string()).or_insert_with_key(|name| Older::none(name)).should_continue = true;
+                all.entry(sink.name.to_string())
+                    .or_insert_with_key(|name| OlderEventTotals::none(name))
+                    .should_continue = true;
             }
         }
     }
     all.into_values().collect()
 }
 
-impl Older {
+impl OlderEventTotals {
     fn none(destination: &str) -> Self {
         Self { destination: destination.to_owned(), events: 0, is_new: false, should_continue: false }
     }

@@ -10,16 +10,15 @@ use litepost_relay::sinks::terminal;
 pub(crate) use litepost_store::text::{age, agreeing, size};
 use serde::Serialize;
 
-use crate::failure::Failure;
+use crate::failure::CommandError;
 
-/// Buffered stdout.
-pub(crate) struct Out {
+pub(crate) struct BufferedStdout {
     inner: BufWriter<io::StdoutLock<'static>>,
     has_lines: bool,
     is_terminal: bool,
 }
 
-impl Out {
+impl BufferedStdout {
     /// Takes stdout.
     pub(crate) fn new() -> Self {
         let inner = BufWriter::with_capacity(1 << 16, io::stdout().lock());
@@ -27,25 +26,25 @@ impl Out {
     }
 
     /// One line, escaped. Text from an event or a destination needs [`harmless`] too, which also escapes line breaks.
-    pub(crate) fn line(&mut self, text: impl std::fmt::Display) -> Result<(), Failure> {
+    pub(crate) fn line(&mut self, text: impl std::fmt::Display) -> Result<(), CommandError> {
         self.has_lines = true;
         writeln!(self.inner, "{}", terminal::escape(&text.to_string())).map_err(|error| fault(&error))
     }
 
     /// A line that a program must get byte for byte. It is escaped only on a terminal.
-    pub(crate) fn exact_line(&mut self, text: &str) -> Result<(), Failure> {
+    pub(crate) fn exact_line(&mut self, text: &str) -> Result<(), CommandError> {
         self.has_lines = true;
         self.bytes(text.as_bytes())?;
         self.bytes(b"\n")
     }
 
-    /// Whether [`Out::line`] was called.
+    /// Whether [`BufferedStdout::line`] was called.
     pub(crate) fn has_lines(&self) -> bool {
         self.has_lines
     }
 
     /// Bytes as they are, except that a terminal gets them as escaped text.
-    pub(crate) fn bytes(&mut self, bytes: &[u8]) -> Result<(), Failure> {
+    pub(crate) fn bytes(&mut self, bytes: &[u8]) -> Result<(), CommandError> {
         let written = if self.is_terminal {
             self.inner.write_all(terminal::escape(&String::from_utf8_lossy(bytes)).as_bytes())
         } else {
@@ -55,47 +54,47 @@ impl Out {
     }
 
     /// A document, indented on a terminal and on one line elsewhere.
-    pub(crate) fn json(&mut self, document: &impl Serialize) -> Result<(), Failure> {
+    pub(crate) fn json(&mut self, document: &impl Serialize) -> Result<(), CommandError> {
         let text =
             if self.is_terminal { serde_json::to_string_pretty(document) } else { serde_json::to_string(document) };
         let text = text.map_err(|error| {
-            Failure::unexpected(format!("cannot serialize the output: {error}"), "report this as a bug")
+            CommandError::unexpected(format!("cannot serialize the output: {error}"), "report this as a bug")
         })?;
         self.line(text)
     }
 
     /// What was written so far goes out now.
-    pub(crate) fn flush(&mut self) -> Result<(), Failure> {
+    pub(crate) fn flush(&mut self) -> Result<(), CommandError> {
         self.inner.flush().map_err(|error| fault(&error))
     }
 }
 
 /// Prints one document and nothing else.
-pub(crate) fn json(document: &impl Serialize) -> Result<(), Failure> {
-    let mut out = Out::new();
+pub(crate) fn json(document: &impl Serialize) -> Result<(), CommandError> {
+    let mut out = BufferedStdout::new();
     out.json(document)?;
     out.flush()
 }
 
 /// Prints one line and nothing else.
-pub(crate) fn line(text: impl std::fmt::Display) -> Result<(), Failure> {
-    let mut out = Out::new();
+pub(crate) fn line(text: impl std::fmt::Display) -> Result<(), CommandError> {
+    let mut out = BufferedStdout::new();
     out.line(text)?;
     out.flush()
 }
 
 /// Prints bytes and nothing else.
-pub(crate) fn bytes(bytes: &[u8]) -> Result<(), Failure> {
-    let mut out = Out::new();
+pub(crate) fn bytes(bytes: &[u8]) -> Result<(), CommandError> {
+    let mut out = BufferedStdout::new();
     out.bytes(bytes)?;
     out.flush()
 }
 
-fn fault(error: &io::Error) -> Failure {
+fn fault(error: &io::Error) -> CommandError {
     if error.kind() == io::ErrorKind::BrokenPipe {
-        Failure::BrokenPipe
+        CommandError::BrokenPipe
     } else {
-        Failure::unexpected(
+        CommandError::unexpected(
             format!("stdout cannot be written: {error}"),
             "check where the output goes (is the disk full?)",
         )

@@ -10,12 +10,12 @@ use litepost::location::PathPattern;
 use litepost_relay::config::{AppOutbox, Config, LoadPurpose, OutboxFile};
 use litepost_relay::stores::OutboxLocation;
 
-use crate::args::Where;
-use crate::failure::Failure;
+use crate::args::OutboxArgs;
+use crate::failure::CommandError;
 use crate::report;
 
-/// What was named.
-pub(crate) enum Place {
+/// The outboxes that the arguments name.
+pub(crate) enum OutboxSelection {
     /// One database.
     Database(OutboxLocation),
     /// The outbox files of a folder, and its databases that cannot be read.
@@ -24,15 +24,15 @@ pub(crate) enum Place {
     Config(Box<Config>),
 }
 
-impl Where {
+impl OutboxArgs {
     /// The value of `--db-dir`, or that of `--database` unless it names a server.
     pub(crate) fn directory_or_file(&self) -> Option<&Path> {
         self.db_dir.as_deref().or_else(|| self.database.as_ref()?.file())
     }
 
-    /// As [`Where::load`], for the commands of sqloutbox that know `--db-dir`: beside a configuration a folder is not looked at,
+    /// As [`OutboxArgs::load`], for the commands of sqloutbox that know `--db-dir`: beside a configuration a folder is not looked at,
     /// which is told. A file is refused: it is what somebody means.
-    pub(crate) fn load_as_sqloutbox(&self, purpose: LoadPurpose) -> Result<Place, Failure> {
+    pub(crate) fn load_as_sqloutbox(&self, purpose: LoadPurpose) -> Result<OutboxSelection, CommandError> {
         match (&self.config, self.directory_or_file()) {
             (Some(config), Some(folder)) if !folder.is_file() => {
                 report::say(&format!("note: {} is ignored because --config is given", folder.display()));
@@ -42,24 +42,24 @@ impl Where {
         }
     }
 
-    /// As [`Where::load`], without the files that [`Place::skip_unusable`] leaves out.
-    pub(crate) fn load_usable(&self, purpose: LoadPurpose) -> Result<Place, Failure> {
+    /// As [`OutboxArgs::load`], without the files that [`OutboxSelection::skip_unusable`] leaves out.
+    pub(crate) fn load_usable(&self, purpose: LoadPurpose) -> Result<OutboxSelection, CommandError> {
         let mut place = self.load(purpose)?;
         place.skip_unusable();
         Ok(place)
     }
 
     /// Loads what was named; without arguments the configuration in the working folder.
-    pub(crate) fn load(&self, purpose: LoadPurpose) -> Result<Place, Failure> {
+    pub(crate) fn load(&self, purpose: LoadPurpose) -> Result<OutboxSelection, CommandError> {
         if self.config.is_some() && (self.database.is_some() || self.db_dir.is_some()) {
-            return Err(Failure::user(
+            return Err(CommandError::user(
                 "--config cannot be used with --database or --db-dir",
                 "give only one of them; --config selects all of its outbox files",
             ));
         }
         if let Some(folder) = &self.db_dir {
             if !folder.is_dir() {
-                return Err(Failure::user(
+                return Err(CommandError::user(
                     format!("{} is not a directory", folder.display()),
                     "give the db_dir of an app, or a file with --database",
                 ));
@@ -68,17 +68,20 @@ impl Where {
         }
         match &self.database {
             Some(OutboxLocation::File(folder)) if folder.is_dir() => outboxes_in(folder),
-            Some(database) => Ok(Place::Database(database.clone())),
-            None => Ok(Place::Config(Box::new(config(self.config.as_deref(), purpose)?))),
+            Some(database) => Ok(OutboxSelection::Database(database.clone())),
+            None => Ok(OutboxSelection::Config(Box::new(config(self.config.as_deref(), purpose)?))),
         }
     }
 }
 
 /// The databases of a folder that hold an outbox, litepost's or sqloutbox's, and those that cannot be read, which may hold one;
 /// other files are nobody's business here. There is none before the first event.
-fn outboxes_in(folder: &Path) -> Result<Place, Failure> {
+fn outboxes_in(folder: &Path) -> Result<OutboxSelection, CommandError> {
     let listed = std::fs::read_dir(folder).map_err(|error| {
-        Failure::user(format!("{} cannot be read: {error}", folder.display()), "check the path and the permissions")
+        CommandError::user(
+            format!("{} cannot be read: {error}", folder.display()),
+            "check the path and the permissions",
+        )
     })?;
     let mut databases: Vec<PathBuf> = listed
         .filter_map(|entry| Some(entry.ok()?.path()))
@@ -93,7 +96,7 @@ fn outboxes_in(folder: &Path) -> Result<Place, Failure> {
             Err(_) => unreadable.push(path),
         }
     }
-    Ok(Place::Folder(files, unreadable))
+    Ok(OutboxSelection::Folder(files, unreadable))
 }
 
 /// The pause between two listings of patterns that match so many files.
@@ -109,10 +112,13 @@ pub(crate) fn may_hold_password(value: &std::ffi::OsStr) -> bool {
 }
 
 /// Loads a configuration; without a name the one in the working folder.
-pub(crate) fn config(named: Option<&Path>, purpose: LoadPurpose) -> Result<Config, Failure> {
+pub(crate) fn config(named: Option<&Path>, purpose: LoadPurpose) -> Result<Config, CommandError> {
     let path = match named {
         Some(path) if may_hold_password(path.as_os_str()) && !path.exists() => {
-            return Err(Failure::user("--config names a file, not a URL", "set the URL as `database` in that file"));
+            return Err(CommandError::user(
+                "--config names a file, not a URL",
+                "set the URL as `database` in that file",
+            ));
         }
         Some(path) => path.to_path_buf(),
         // `./` would only lengthen every message.
@@ -121,7 +127,7 @@ pub(crate) fn config(named: Option<&Path>, purpose: LoadPurpose) -> Result<Confi
     Ok(Config::load(&path, purpose)?)
 }
 
-impl Place {
+impl OutboxSelection {
     /// Leaves out, with a warning, the files of a pattern that have no outbox or cannot be read. True if one cannot be read.
     pub(crate) fn skip_unusable(&mut self) -> bool {
         let Self::Config(config) = self else { return false };
@@ -140,11 +146,11 @@ impl Place {
     }
 
     /// The files that match, if `--database` is a pattern. It is an error if there are none.
-    pub(crate) fn matches(&self) -> Result<Option<Vec<PathBuf>>, Failure> {
+    pub(crate) fn matches(&self) -> Result<Option<Vec<PathBuf>>, CommandError> {
         let Self::Database(OutboxLocation::File(path)) = self else { return Ok(None) };
         let files = PathPattern::new(Path::new(""), path).map(|pattern| pattern.files());
         if files.as_ref().is_some_and(Vec::is_empty) {
-            return Err(Failure::user(format!("no file matches {}", path.display()), "check the pattern"));
+            return Err(CommandError::user(format!("no file matches {}", path.display()), "check the pattern"));
         }
         Ok(files)
     }

@@ -8,9 +8,9 @@ use litepost_relay::replica::{self, ReplicaProgress};
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::status::DestinationCondition;
 
-use crate::failure::Failure;
-use crate::output::{self, Out, harmless};
-use crate::standing::{Row, sources};
+use crate::failure::CommandError;
+use crate::output::{self, BufferedStdout, harmless};
+use crate::status_rows::{StatusRow, sources};
 use crate::{hints, store};
 
 /// What to do about one of many sources that is a copy of another file.
@@ -61,7 +61,7 @@ pub(crate) fn some_of(names: &[impl AsRef<str>]) -> String {
 }
 
 /// Prints a table of the rows that are replicas, if there are any.
-pub(crate) fn table(rows: &[Row], out: &mut Out) -> Result<(), Failure> {
+pub(crate) fn table(rows: &[StatusRow], out: &mut BufferedStdout) -> Result<(), CommandError> {
     let mut table = output::table(["REPLICA", "PHASE", "TABLES", "ROWS COPIED", "LAG"]);
     for (row, replica) in rows.iter().filter_map(|row| Some((row, row.replica.as_ref()?))) {
         let of = |done: String, total: String| if replica.copying { format!("{done} of {total}") } else { total };

@@ -9,14 +9,14 @@ use litepost_relay::config::{ConfigError, ConfigProblem, ConfigSource, Severity}
 use litepost_relay::sinks::terminal::escape;
 use miette::{GraphicalReportHandler, GraphicalTheme, LabeledSpan, NamedSource};
 
-use crate::failure::Failure;
+use crate::failure::CommandError;
 
 /// Shows a failure.
-pub(crate) fn failure(failure: &Failure) {
+pub(crate) fn failure(failure: &CommandError) {
     match failure {
-        Failure::Finding | Failure::BrokenPipe => {}
-        Failure::User { message, hint } | Failure::Unexpected { message, hint } => error(message, hint),
-        Failure::Config(config) | Failure::Deployment(config) => match &**config {
+        CommandError::Finding | CommandError::BrokenPipe => {}
+        CommandError::User { message, hint } | CommandError::Unexpected { message, hint } => error(message, hint),
+        CommandError::Config(config) | CommandError::Deployment(config) => match &**config {
             ConfigError::Invalid { source_file, problems } => {
                 findings(source_file, problems);
                 let count = problems.iter().filter(|problem| problem.severity == Severity::Error).count();
@@ -90,7 +90,7 @@ fn render(source: &ConfigSource, file: &NamedSource<String>, problem: &ConfigPro
     if longest_line(source, span) > LINE_BYTES_MAX {
         return format!("{}\n", litepost_relay::config::one_line(source, problem));
     }
-    let diagnostic = Shown { problem, span: span.clone(), file };
+    let diagnostic = ConfigDiagnostic { problem, span: span.clone(), file };
     let mut text = String::new();
     let handler =
         GraphicalReportHandler::new_themed(theme(colours)).with_width(100).with_wrap_lines(false).with_links(false);
@@ -112,23 +112,23 @@ fn theme(colours: bool) -> GraphicalTheme {
     theme
 }
 
-/// A finding as miette wants it.
+/// A configuration problem, adapted for miette.
 #[derive(Debug)]
-struct Shown<'a> {
+struct ConfigDiagnostic<'a> {
     problem: &'a ConfigProblem,
     span: std::ops::Range<usize>,
     file: &'a NamedSource<String>,
 }
 
-impl std::fmt::Display for Shown<'_> {
+impl std::fmt::Display for ConfigDiagnostic<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.problem.message)
     }
 }
 
-impl std::error::Error for Shown<'_> {}
+impl std::error::Error for ConfigDiagnostic<'_> {}
 
-impl miette::Diagnostic for Shown<'_> {
+impl miette::Diagnostic for ConfigDiagnostic<'_> {
     fn severity(&self) -> Option<miette::Severity> {
         Some(match self.problem.severity {
             Severity::Error => miette::Severity::Error,

@@ -11,15 +11,15 @@ use litepost_store::{Snapshot, StoreError};
 use rusqlite::Connection;
 
 use crate::clock;
-use crate::failure::Failure;
+use crate::failure::CommandError;
 
 /// An outbox whose file is opened once, for any number of reads.
-pub(crate) struct ReadOnly {
+pub(crate) struct ReadOnlyStore {
     pub(crate) location: OutboxLocation,
     connection: OnceCell<Connection>,
 }
 
-impl ReadOnly {
+impl ReadOnlyStore {
     pub(crate) fn new(location: OutboxLocation) -> Self {
         Self { location, connection: OnceCell::new() }
     }
@@ -41,7 +41,7 @@ impl ReadOnly {
     }
 
     /// A failure that names the outbox.
-    pub(crate) fn failure(&self, error: impl Into<Failure>) -> Failure {
+    pub(crate) fn failure(&self, error: impl Into<CommandError>) -> CommandError {
         error.into().about(&self.location)
     }
 }
@@ -50,23 +50,23 @@ impl ReadOnly {
 pub(crate) fn read<T>(
     outbox: &OutboxLocation,
     read: impl FnOnce(&dyn Snapshot) -> Result<T, StoreError>,
-) -> Result<T, Failure> {
-    outbox.store().read(read).map_err(|error| Failure::from(error).about(outbox))
+) -> Result<T, CommandError> {
+    outbox.store().read(read).map_err(|error| CommandError::from(error).about(outbox))
 }
 
 /// The current delivery status.
-pub(crate) fn status(outbox: &OutboxLocation) -> Result<FileStatus, Failure> {
+pub(crate) fn status(outbox: &OutboxLocation) -> Result<FileStatus, CommandError> {
     read(outbox, |snapshot| status::read(snapshot, Millis(clock::wall_ms())))
 }
 
 /// Gives a position to every committed event, so that a command that names positions includes them.
-pub(crate) fn sequence(outbox: &OutboxLocation) -> Result<(), Failure> {
+pub(crate) fn sequence(outbox: &OutboxLocation) -> Result<(), CommandError> {
     let sequenced: Result<(), StoreError> = match outbox {
         OutboxLocation::File(_) => Ok(()),
         #[cfg(feature = "postgres")]
         OutboxLocation::Postgres(server) => server.store().browse().and_then(|log| log.sequence()),
     };
-    sequenced.map_err(|error| Failure::from(error).about(outbox))
+    sequenced.map_err(|error| CommandError::from(error).about(outbox))
 }
 
 /// As [`sequence`], for a command that also works with a read-only role or on a standby.
@@ -77,7 +77,7 @@ pub(crate) fn try_sequence(outbox: &OutboxLocation) {
 }
 
 /// The outbox's file, or the error for `what` on an outbox in PostgreSQL.
-pub(crate) fn require_sqlite<'a>(outbox: &'a OutboxLocation, what: &str) -> Result<&'a std::path::Path, Failure> {
-    let refusal = || Failure::user(format!("{what} needs an outbox in SQLite"), crate::args::SQLITE_ONLY);
+pub(crate) fn require_sqlite<'a>(outbox: &'a OutboxLocation, what: &str) -> Result<&'a std::path::Path, CommandError> {
+    let refusal = || CommandError::user(format!("{what} needs an outbox in SQLite"), crate::args::SQLITE_ONLY);
     outbox.file().ok_or_else(|| refusal().about(outbox))
 }

@@ -10,19 +10,19 @@ use opentelemetry::metrics::Meter;
 use opentelemetry::trace::{Span as _, SpanKind, Status, TraceContextExt as _, Tracer as _};
 use opentelemetry::{Context, KeyValue};
 
-use crate::failure::Failure;
+use crate::failure::CommandError;
 
 /// The only protocol that the exporters speak.
 const PROTOCOL: &str = "http/protobuf";
 
-/// What is sent while this lives; the rest goes out when it is dropped.
+/// Exports telemetry while it exists, and flushes it when dropped.
 #[derive(Default)]
-pub(crate) struct Telemetry {
+pub(crate) struct TelemetryGuard {
     #[cfg(feature = "otlp")]
-    providers: otlp::Providers,
+    providers: otlp::TelemetryProviders,
 }
 
-fn said(name: &str) -> Option<String> {
+fn non_empty_variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.trim().is_empty())
 }
 
@@ -35,7 +35,7 @@ fn is_exported(signal: &str) -> bool {
         );
     };
     let variable = format!("OTEL_{signal}_EXPORTER");
-    let exporters = said(&variable).map_or_else(|| "otlp".to_owned(), |names| names.to_lowercase());
+    let exporters = non_empty_variable(&variable).map_or_else(|| "otlp".to_owned(), |names| names.to_lowercase());
     let exporters = || exporters.split(',').map(str::trim);
     for name in exporters().filter(|name| !matches!(*name, "otlp" | "none" | "")) {
         unsupported(&variable, name, "otlp");
@@ -46,7 +46,7 @@ fn is_exported(signal: &str) -> bool {
     // The variable of one signal overrides that of all.
     let setting = |name: &str| {
         let variables = [format!("OTEL_EXPORTER_OTLP_{signal}_{name}"), format!("OTEL_EXPORTER_OTLP_{name}")];
-        variables.into_iter().find_map(|variable| Some((said(&variable)?, variable)))
+        variables.into_iter().find_map(|variable| Some((non_empty_variable(&variable)?, variable)))
     };
     match setting("PROTOCOL") {
         Some((protocol, variable)) if !protocol.trim().eq_ignore_ascii_case(PROTOCOL) => {
@@ -57,15 +57,15 @@ fn is_exported(signal: &str) -> bool {
     }
 }
 
-impl Telemetry {
+impl TelemetryGuard {
     /// Starts what the environment asks for, as far as it is supported.
     pub(crate) fn start() -> Self {
-        if said("OTEL_SDK_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
+        if non_empty_variable("OTEL_SDK_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
             return Self::default();
         }
         let (traces, metrics) = (is_exported("TRACES"), is_exported("METRICS"));
         #[cfg(feature = "otlp")]
-        return Self { providers: otlp::Providers::start(traces, metrics) };
+        return Self { providers: otlp::TelemetryProviders::start(traces, metrics) };
         #[cfg(not(feature = "otlp"))]
         {
             if traces || metrics {
@@ -85,7 +85,7 @@ impl Telemetry {
         None
     }
 
-    /// A span that ends with [`Underway::end`]. It belongs to the trace of `parent` (a traceparent), else to that of the
+    /// A span that ends with [`ActiveSpan::end`]. It belongs to the trace of `parent` (a traceparent), else to that of the
     /// variable `TRACEPARENT`, else it begins one.
     #[allow(clippy::unused_self, reason = "without telemetry that was started there are no spans")]
     pub(crate) fn span(
@@ -94,20 +94,19 @@ impl Telemetry {
         kind: SpanKind,
         parent: Option<&str>,
         attributes: impl IntoIterator<Item = KeyValue>,
-    ) -> Underway {
-        let outer = said("TRACEPARENT");
+    ) -> ActiveSpan {
+        let outer = non_empty_variable("TRACEPARENT");
         let parent = parent.or(outer.as_deref()).and_then(|text| trace::remote(text.trim()));
         let context = parent.map_or_else(Context::new, |parent| Context::new().with_remote_span_context(parent));
         let tracer = global::tracer("litepost");
         let builder = tracer.span_builder(name).with_kind(kind).with_attributes(attributes);
-        Underway(builder.start_with_context(&tracer, &context))
+        ActiveSpan(builder.start_with_context(&tracer, &context))
     }
 }
 
-/// A span under way.
-pub(crate) struct Underway(BoxedSpan);
+pub(crate) struct ActiveSpan(BoxedSpan);
 
-impl Underway {
+impl ActiveSpan {
     /// What carries the trace on; `None` when there is no trace.
     pub(crate) fn traceparent(&self) -> Option<String> {
         let context = self.0.span_context();
@@ -115,7 +114,7 @@ impl Underway {
     }
 
     /// It is done, or has failed. Why is not said: a message may repeat what was to be written.
-    pub(crate) fn end<T>(mut self, done: &Result<T, Failure>, outcome: impl Into<opentelemetry::StringValue>) {
+    pub(crate) fn end<T>(mut self, done: &Result<T, CommandError>, outcome: impl Into<opentelemetry::StringValue>) {
         if done.is_err() {
             self.0.set_status(Status::error("failed"));
         } else {
@@ -139,19 +138,18 @@ mod otlp {
     use opentelemetry_sdk::metrics::SdkMeterProvider;
     use opentelemetry_sdk::trace::SdkTracerProvider;
 
-    use super::said;
+    use super::non_empty_variable;
 
     /// What the last spans and figures may cost a command at its end.
     const LAST_WORDS: Duration = Duration::from_secs(3);
 
-    /// What sends.
     #[derive(Default)]
-    pub(super) struct Providers {
+    pub(super) struct TelemetryProviders {
         traces: Option<SdkTracerProvider>,
         metrics: Option<SdkMeterProvider>,
     }
 
-    impl Providers {
+    impl TelemetryProviders {
         pub(super) fn start(with_traces: bool, with_metrics: bool) -> Self {
             Self {
                 traces: with_traces.then(traces).and_then(|built| built.inspect_err(|e| warn("traces", e)).ok()),
@@ -164,7 +162,7 @@ mod otlp {
         }
     }
 
-    impl Drop for Providers {
+    impl Drop for TelemetryProviders {
         fn drop(&mut self) {
             // A collector that is gone has been told of in the log.
             if let Some(traces) = self.traces.take() {
@@ -178,7 +176,7 @@ mod otlp {
 
     fn resource() -> Resource {
         let builder = Resource::builder().with_attribute(KeyValue::new("service.version", env!("CARGO_PKG_VERSION")));
-        match said("OTEL_SERVICE_NAME") {
+        match non_empty_variable("OTEL_SERVICE_NAME") {
             Some(_) => builder.build(),
             None => builder.with_service_name("litepost").build(),
         }

@@ -8,16 +8,15 @@ use litepost_store::routing::FilterChange;
 use litepost_store::{Snapshot, StoreError};
 use serde::Serialize;
 
-use crate::failure::Failure;
-use crate::store::ReadOnly;
+use crate::failure::CommandError;
+use crate::store::ReadOnlyStore;
 use crate::{clock, output};
 
 /// Topics named in one sentence.
 const TOPICS_MAX: usize = 10;
 
-/// The summary of one file.
 #[derive(Debug, Serialize)]
-pub(crate) struct SetAside {
+pub(crate) struct FileAsideSummary {
     pub(crate) database: String,
     #[serde(flatten)]
     pub(crate) summary: AsideSummary,
@@ -27,11 +26,14 @@ pub(crate) struct SetAside {
 }
 
 /// The file's events that are set aside, unrouted or cancelled, if it has any.
-pub(crate) fn look(file: &ReadOnly, configured: &[DestinationFilter]) -> Result<Option<SetAside>, Failure> {
+pub(crate) fn read_summary(
+    file: &ReadOnlyStore,
+    configured: &[DestinationFilter],
+) -> Result<Option<FileAsideSummary>, CommandError> {
     let read = file.read(|snapshot| {
         let summary = aside::summary(snapshot)?;
         let unrouted = describe(snapshot, &summary, configured)?;
-        Ok(SetAside { database: file.location.to_string(), summary, unrouted })
+        Ok(FileAsideSummary { database: file.location.to_string(), summary, unrouted })
     });
     match read {
         Ok(aside) => Ok(Some(aside).filter(|aside| !aside.summary.is_empty())),

@@ -1,10 +1,10 @@
 //! Stand-ins for what this build's Cargo features leave out. Each fails with the name of the missing feature.
 
-use crate::failure::Failure;
+use crate::failure::CommandError;
 
 /// The error for something that needs `feature`.
-pub(super) fn missing(what: &str, feature: &str) -> Failure {
-    Failure::user(
+pub(super) fn missing(what: &str, feature: &str) -> CommandError {
+    CommandError::user(
         format!("{what} needs the Cargo feature \"{feature}\", which this build does not have"),
         litepost_relay::sinks::rebuild_hint(feature),
     )
@@ -20,9 +20,9 @@ pub(crate) struct AnyArguments {
 
 #[cfg(not(feature = "top"))]
 pub(crate) mod top {
-    pub(crate) use super::AnyArguments as Top;
+    pub(crate) use super::AnyArguments as TopCommand;
 
-    pub(crate) fn run(_: &Top) -> Result<(), super::Failure> {
+    pub(crate) fn run(_: &TopCommand) -> Result<(), super::CommandError> {
         Err(super::missing("litepost top", "top"))
     }
 }
@@ -30,13 +30,13 @@ pub(crate) mod top {
 #[cfg(not(all(feature = "torture", target_os = "linux")))]
 pub(crate) mod torture {
     pub(crate) use self::run as produce;
-    pub(crate) use super::{AnyArguments as Torture, AnyArguments as TortureProducer};
+    pub(crate) use super::{AnyArguments as TortureCommand, AnyArguments as TortureProducerCommand};
 
-    pub(crate) fn run(_: &Torture) -> Result<(), super::Failure> {
+    pub(crate) fn run(_: &TortureCommand) -> Result<(), super::CommandError> {
         // Its faults need `prlimit` and `/proc`.
         if !cfg!(target_os = "linux") {
             let hint = "run `litepost demo` for a short crash test";
-            return Err(super::Failure::user("litepost torture is only available on Linux", hint));
+            return Err(super::CommandError::user("litepost torture is only available on Linux", hint));
         }
         Err(super::missing("litepost torture", "torture"))
     }

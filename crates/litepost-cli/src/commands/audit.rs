@@ -3,10 +3,10 @@
 use clap::Args;
 use litepost_store::operations::{AuditEntry, CommandSelector};
 
-use crate::args::Where;
-use crate::failure::Failure;
-use crate::output::{self, Out, harmless};
-use crate::{hands, store};
+use crate::args::OutboxArgs;
+use crate::failure::CommandError;
+use crate::output::{self, BufferedStdout, harmless};
+use crate::{operation_args, store};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -17,7 +17,7 @@ Examples:
 /// Show who did what to delivery, and why.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Audit {
+pub(crate) struct AuditCommand {
     /// Show only operations on this destination
     #[arg(long, value_name = "APP.NAME")]
     destination: Option<String>,
@@ -25,19 +25,19 @@ pub(crate) struct Audit {
     #[arg(long, short = 'n', value_name = "N", default_value_t = 50)]
     limit: u32,
     #[command(flatten)]
-    place: Where,
+    place: OutboxArgs,
     /// Print JSON
     #[arg(long)]
     json: bool,
 }
 
 /// Shows it.
-pub(crate) fn run(command: &Audit) -> Result<(), Failure> {
+pub(crate) fn run(command: &AuditCommand) -> Result<(), CommandError> {
     if let Some(destination) = &command.destination {
-        hands::check(&command.place, CommandSelector::Audit(destination))?;
+        operation_args::check(&command.place, CommandSelector::Audit(destination))?;
     }
     let mut entries: Vec<AuditEntry> = Vec::new();
-    for location in hands::files(&command.place)? {
+    for location in operation_args::files(&command.place)? {
         let destination = command.destination.as_deref();
         entries.extend(store::read(&location, |snapshot| snapshot.audit_entries(destination, None, command.limit))?);
     }
@@ -45,7 +45,7 @@ pub(crate) fn run(command: &Audit) -> Result<(), Failure> {
     if command.json {
         return output::json(&serde_json::json!({ "audit": entries }));
     }
-    let mut out = Out::new();
+    let mut out = BufferedStdout::new();
     if entries.is_empty() {
         out.line("the audit log is empty")?;
     }

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use litepost::operate::AuditAttribution;
 
-use crate::failure::Failure;
-use crate::output::{self, Out};
+use crate::failure::CommandError;
+use crate::output::{self, BufferedStdout};
 
 const BACKUP: &str = "\
 Examples:
@@ -29,12 +29,12 @@ destinations already have them, run `litepost fast-forward --in-place` afterward
 /// Copy an outbox file while it is in use.
 #[derive(Debug, Args)]
 #[command(after_help = BACKUP)]
-pub(crate) struct Backup {
+pub(crate) struct BackupCommand {
     /// The database that holds the outbox
-    #[arg(long, short = 'd', value_name = "FILE", value_parser = crate::args::DatabaseName)]
+    #[arg(long, short = 'd', value_name = "FILE", value_parser = crate::args::DatabaseNameParser)]
     database: PathBuf,
     /// Path of the backup to write
-    #[arg(value_parser = crate::args::DatabaseName)]
+    #[arg(value_parser = crate::args::DatabaseNameParser)]
     to: PathBuf,
     /// Overwrite an existing file
     #[arg(long)]
@@ -47,12 +47,12 @@ pub(crate) struct Backup {
 /// Make an outbox file from a backup.
 #[derive(Debug, Args)]
 #[command(after_help = RESTORE)]
-pub(crate) struct Restore {
+pub(crate) struct RestoreCommand {
     /// The backup to restore
-    #[arg(value_parser = crate::args::DatabaseName)]
+    #[arg(value_parser = crate::args::DatabaseNameParser)]
     from: PathBuf,
     /// The database to create
-    #[arg(long, short = 'd', value_name = "FILE", value_parser = crate::args::DatabaseName)]
+    #[arg(long, short = 'd', value_name = "FILE", value_parser = crate::args::DatabaseNameParser)]
     database: PathBuf,
     /// Overwrite an existing database; no program may have it open
     #[arg(long)]
@@ -69,9 +69,9 @@ pub(crate) struct Restore {
 }
 
 /// Copies.
-pub(crate) fn backup(command: &Backup) -> Result<(), Failure> {
+pub(crate) fn backup(command: &BackupCommand) -> Result<(), CommandError> {
     let saved = litepost::backup::backup(&command.database, &command.to, command.replace)
-        .map_err(|error| Failure::from(error).about(&command.database))?;
+        .map_err(|error| CommandError::from(error).about(&command.database))?;
     if command.json {
         return output::json(&saved);
     }
@@ -80,15 +80,15 @@ pub(crate) fn backup(command: &Backup) -> Result<(), Failure> {
 }
 
 /// Goes back.
-pub(crate) fn restore(command: &Restore) -> Result<(), Failure> {
+pub(crate) fn restore(command: &RestoreCommand) -> Result<(), CommandError> {
     let actor = command.actor.clone().or_else(crate::platform::user_name).unwrap_or_else(|| "unknown".into());
     let who = AuditAttribution { actor, reason: command.reason.clone() };
     let (saved, lanes) = litepost::backup::restore(&command.from, &command.database, who, command.replace)
-        .map_err(|error| Failure::from(error).about(&command.from))?;
+        .map_err(|error| CommandError::from(error).about(&command.from))?;
     if command.json {
         return output::json(&serde_json::json!({ "restored": saved, "lanes": lanes.lanes }));
     }
-    let mut out = Out::new();
+    let mut out = BufferedStdout::new();
     let file = shown(&saved.file);
     out.line(format_args!("{file} is epoch {} now, with events up to {}", saved.epoch, saved.head))?;
     out.line("events that were pending in the backup may be delivered again")?;

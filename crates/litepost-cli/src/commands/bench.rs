@@ -15,10 +15,10 @@ use litepost::connection::{self, AccessMode};
 use litepost_store::search::{SearchQuery, search};
 use serde::Serialize;
 
-use self::measure::{Commits, Scratch};
-use self::target::Delivered;
-use crate::failure::Failure;
-use crate::output::{self, Out};
+use self::measure::{CommitTimings, ScratchOutbox};
+use self::target::DeliveryTimings;
+use crate::failure::CommandError;
+use crate::output::{self, BufferedStdout};
 use crate::store;
 
 const EXAMPLES: &str = "\
@@ -35,9 +35,9 @@ or table that nothing consumes. A destination with a ledger keeps one ledger row
 /// Measure this machine and a destination.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Bench {
+pub(crate) struct BenchCommand {
     /// The application's database; the benchmark writes temporary files next to it
-    #[arg(long, short = 'd', value_name = "FILE", value_parser = crate::args::DatabaseName)]
+    #[arg(long, short = 'd', value_name = "FILE", value_parser = crate::args::DatabaseNameParser)]
     database: PathBuf,
     /// Configuration that defines --sink [default: litepost.toml or outbox.toml in the working directory]
     #[arg(long, short = 'c', value_name = "FILE", requires = "sink")]
@@ -65,9 +65,9 @@ pub(crate) struct Bench {
     json: bool,
 }
 
-/// What the application's database is like.
+/// The settings of the application's database.
 #[derive(Serialize)]
-struct Database {
+struct DatabaseProfile {
     path: String,
     journal_mode: String,
     page_bytes: u32,
@@ -75,29 +75,28 @@ struct Database {
     payload_bytes: Option<f64>,
 }
 
-/// Everything that was found.
 #[derive(Serialize)]
-struct Report {
-    database: Database,
+struct BenchReport {
+    database: DatabaseProfile,
     payload_bytes: usize,
-    bare: Commits,
-    normal: Commits,
-    full: Commits,
+    bare: CommitTimings,
+    normal: CommitTimings,
+    full: CommitTimings,
     grouped_per_s: f64,
     drain_per_s: f64,
     #[serde(skip_serializing_if = "Option::is_none")]
-    destination: Option<Delivered>,
+    destination: Option<DeliveryTimings>,
     advice: Vec<String>,
 }
 
 /// Measures and prints.
-pub(crate) fn run(command: &Bench) -> Result<(), Failure> {
+pub(crate) fn run(command: &BenchCommand) -> Result<(), CommandError> {
     let target = command.sink.as_deref().map(|sink| target::find(command.config.as_deref(), sink)).transpose()?;
-    let database = look(&command.database)?;
+    let database = read_profile(&command.database)?;
     let payload = command.payload.clone().unwrap_or_else(|| format!("{{\"bench\":\"{}\"}}", "x".repeat(244)));
-    let scratch = Scratch::beside(&command.database, database.page_bytes, payload, command.kind.clone())?;
+    let scratch = ScratchOutbox::beside(&command.database, database.page_bytes, payload, command.kind.clone())?;
     let time = command.time;
-    let mut report = Report {
+    let mut report = BenchReport {
         payload_bytes: scratch.payload.len(),
         bare: scratch.bare(time)?,
         normal: scratch.commits(time, litepost::Durability::Normal)?,
@@ -116,7 +115,7 @@ pub(crate) fn run(command: &Bench) -> Result<(), Failure> {
 }
 
 /// Journal mode, page size, and what an event weighs there.
-fn look(path: &Path) -> Result<Database, Failure> {
+fn read_profile(path: &Path) -> Result<DatabaseProfile, CommandError> {
     let connection = connection::open(path, AccessMode::ReadOnly)?;
     let page_bytes = u32::try_from(connection::page_bytes(&connection)?).unwrap_or(u32::MAX);
     let journal_mode = connection::journal_mode(&connection)?;
@@ -130,25 +129,25 @@ fn look(path: &Path) -> Result<Database, Failure> {
         .map(|found| found.events)
         .filter(|events| !events.is_empty())
         .map(|events| events.iter().map(|event| event.payload_bytes).sum::<i64>() as f64 / events.len() as f64);
-    Ok(Database { path: path.display().to_string(), journal_mode, page_bytes, payload_bytes })
+    Ok(DatabaseProfile { path: path.display().to_string(), journal_mode, page_bytes, payload_bytes })
 }
 
-fn page(report: &Report) -> Result<(), Failure> {
-    let mut out = Out::new();
-    let Database { path, journal_mode, page_bytes, .. } = &report.database;
+fn page(report: &BenchReport) -> Result<(), CommandError> {
+    let mut out = BufferedStdout::new();
+    let DatabaseProfile { path, journal_mode, page_bytes, .. } = &report.database;
     out.line(format_args!("{path}: journal mode {journal_mode}, pages of {page_bytes} bytes"))?;
     out.line(format_args!("temporary outbox, events of {} bytes, one commit each:", report.payload_bytes))?;
     let ours =
         [("bare INSERT, NORMAL", &report.bare), ("event, NORMAL", &report.normal), ("event, FULL", &report.full)];
     for (name, commits) in ours {
-        let Commits { p50_us, p99_us, per_s } = commits;
+        let CommitTimings { p50_us, p99_us, per_s } = commits;
         out.line(format_args!("  {name:<34} p50 {p50_us:>9.1} us   p99 {p99_us:>9.1} us   {per_s:>9.0}/s"))?;
     }
     let grouped = format!("GroupWriter, FULL, {} threads", measure::THREADS);
     out.line(format_args!("  {grouped:<34} {:>41.0}/s", report.grouped_per_s))?;
     out.line(format_args!("  {:<34} {:>41.0}/s", "relay, discarding events", report.drain_per_s))?;
     if let Some(delivered) = &report.destination {
-        let Delivered { destination, events, per_s, p50_us, p99_us } = delivered;
+        let DeliveryTimings { destination, events, per_s, p50_us, p99_us } = delivered;
         out.line(format_args!("{destination}: {events} events"))?;
         out.line(format_args!("  {:<34} {per_s:>41.0}/s", "backlog delivered and settled"))?;
         out.line(format_args!(

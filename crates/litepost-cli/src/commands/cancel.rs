@@ -8,10 +8,10 @@ use litepost_relay::stores::OutboxLocation;
 use litepost_store::operations::{Operation, OperationOutcome, positions_of};
 use litepost_store::{Cancellation, Snapshot, StoreError};
 
-use crate::args::Where;
-use crate::failure::Failure;
-use crate::hands::{self, Hands, Taking};
-use crate::output::{self, Out, harmless};
+use crate::args::OutboxArgs;
+use crate::failure::CommandError;
+use crate::operation_args::{self, AuditArgs, HandoverArgs};
+use crate::output::{self, BufferedStdout, harmless};
 use crate::{clock, event_name, store};
 
 const EXAMPLES: &str = "\
@@ -27,7 +27,7 @@ A number is an ID if an event has it; --seq always names a position.";
 /// Cancel a scheduled event before it is due.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Cancel {
+pub(crate) struct CancelCommand {
     /// The event's id or position
     #[arg(required_unless_present_any = ["dedup_key", "seq"], conflicts_with_all = ["topic", "dedup_key"], value_name = "EVENT")]
     event_id: Option<String>,
@@ -41,17 +41,17 @@ pub(crate) struct Cancel {
     #[arg(long, value_name = "KEY", requires = "topic", allow_hyphen_values = true)]
     dedup_key: Option<String>,
     #[command(flatten)]
-    place: Where,
+    place: OutboxArgs,
     #[command(flatten)]
-    hands: Hands,
+    hands: AuditArgs,
     /// Print JSON
     #[arg(long)]
     json: bool,
 }
 
 /// Cancels the event in each outbox that has it.
-pub(crate) fn run(command: &Cancel) -> Result<(), Failure> {
-    let mut files = hands::files(&command.place)?;
+pub(crate) fn run(command: &CancelCommand) -> Result<(), CommandError> {
+    let mut files = operation_args::files(&command.place)?;
     let id = match (&files[..], command.seq) {
         ([location], _) => id_in(location, command)?,
         (_, Some(_)) => return Err(event_name::ambiguous_position()),
@@ -62,10 +62,10 @@ pub(crate) fn run(command: &Cancel) -> Result<(), Failure> {
     }
     let cancellation = Cancellation::from_columns(id, command.topic.clone(), command.dedup_key.clone());
     let operation = Operation::Cancel { cancellation };
-    let (mut databases, mut out) = (Vec::new(), Out::new());
+    let (mut databases, mut out) = (Vec::new(), BufferedStdout::new());
     for location in files {
         let mut cancelled = false;
-        command.hands.run(&location, Taking::NONE, &operation, |outcome| {
+        command.hands.run(&location, HandoverArgs::NONE, &operation, |outcome| {
             cancelled = matches!(outcome, OperationOutcome::Cancelled(true));
         })?;
         let database = location.to_string();
@@ -85,8 +85,8 @@ pub(crate) fn run(command: &Cancel) -> Result<(), Failure> {
     }
     match (cancelled, command.json) {
         (true, _) => Ok(()),
-        (false, true) => Err(Failure::Finding),
-        (false, false) => Err(Failure::user(
+        (false, true) => Err(CommandError::Finding),
+        (false, false) => Err(CommandError::user(
             "nothing was cancelled: there is no such scheduled event, or it is due or cancelled already",
             "run `litepost where ID` to see the event's state",
         )),
@@ -94,7 +94,7 @@ pub(crate) fn run(command: &Cancel) -> Result<(), Failure> {
 }
 
 /// The id that the arguments name; `None` if they give none, or a position without a scheduled event.
-fn id_in(location: &OutboxLocation, command: &Cancel) -> Result<Option<String>, Failure> {
+fn id_in(location: &OutboxLocation, command: &CancelCommand) -> Result<Option<String>, CommandError> {
     let name = command.event_id.as_deref().unwrap_or_default();
     if command.seq.is_none() && name.parse::<i64>().is_err() {
         return Ok(command.event_id.clone());

@@ -18,10 +18,10 @@ use litepost_relay::inspect::FindingKind;
 use litepost_relay::stores::OutboxLocation;
 use serde::Serialize;
 
-use self::connect::Looked;
+use self::connect::ConnectionReport;
 pub(super) use self::connect::context;
-use crate::failure::Failure;
-use crate::output::{self, Out};
+use crate::failure::CommandError;
+use crate::output::{self, BufferedStdout};
 use crate::{hints, older, outdated, places, report, store};
 
 const EXAMPLES: &str = "\
@@ -36,7 +36,7 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 #[allow(clippy::struct_excessive_bools, reason = "independent command-line flags")]
-pub(crate) struct Check {
+pub(crate) struct CheckCommand {
     /// Configuration file [default: litepost.toml or outbox.toml in the working directory]
     #[arg(long, short = 'c', value_name = "FILE")]
     config: Option<PathBuf>,
@@ -55,20 +55,20 @@ pub(crate) struct Check {
 }
 
 #[derive(Serialize)]
-struct Answer {
+struct CheckReport {
     config: String,
     ok: bool,
-    problems: Vec<Found>,
+    problems: Vec<ProblemRow>,
     outboxes: Vec<OutboxRow>,
     destinations: Vec<DestinationRow>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     notes: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    plan: Option<Vec<Looked>>,
+    plan: Option<Vec<ConnectionReport>>,
 }
 
 #[derive(Serialize)]
-struct Found {
+struct ProblemRow {
     severity: &'static str,
     key: String,
     message: String,
@@ -96,19 +96,20 @@ struct DestinationRow {
 }
 
 /// Checks it.
-pub(crate) fn run(command: &Check) -> Result<(), Failure> {
+pub(crate) fn run(command: &CheckCommand) -> Result<(), CommandError> {
     let config = match places::config(command.config.as_deref(), LoadPurpose::Deliver) {
         Ok(config) => config,
-        Err(Failure::Config(error)) if command.json => return invalid(&error),
+        Err(CommandError::Config(error)) if command.json => return invalid(&error),
         Err(failure) => return Err(failure),
     };
     let (outboxes, mut problems) = outboxes(&config, command.connect);
     problems.splice(0..0, config.warnings.iter().cloned());
     problems.extend(foreign_wildcards(&config));
-    let plan = if command.connect { Some(connect::look(&config, command.any_file_system)?) } else { None };
+    let plan = if command.connect { Some(connect::inspect_all(&config, command.any_file_system)?) } else { None };
     let strict = command.strict;
-    let unsound =
-        |place: &Looked| place.count(FindingKind::Broken) > 0 || strict && place.count(FindingKind::Weaker) > 0;
+    let unsound = |place: &ConnectionReport| {
+        place.count(FindingKind::Broken) > 0 || strict && place.count(FindingKind::Weaker) > 0
+    };
     let ok = problems.iter().all(|problem| problem.severity == Severity::Warning && (!strict || problem.is_advice()))
         && !plan.iter().flatten().any(unsound);
     // After the verdict: a rolling upgrade has to run on format 1, also with --strict, and a new sink may want history.
@@ -116,9 +117,9 @@ pub(crate) fn run(command: &Check) -> Result<(), Failure> {
         let message = format!("{}: {}", file.path.display(), outdated::RISK);
         problems.push(ConfigProblem::warning(format!("app.{}", file.app), message).hint(outdated::FIX));
     }
-    problems.extend(older::count(&config, command.connect).iter().map(older::Older::warning));
+    problems.extend(older::count(&config, command.connect).iter().map(older::OlderEventTotals::warning));
     if command.json {
-        output::json(&Answer {
+        output::json(&CheckReport {
             config: config.source.name(),
             ok,
             problems: problems.iter().map(|problem| found(&config.source, problem)).collect(),
@@ -129,9 +130,14 @@ pub(crate) fn run(command: &Check) -> Result<(), Failure> {
         })?;
     } else {
         report::findings(&config.source, &problems);
-        tell(&config, &outboxes, &verdict(&problems, plan.as_deref().unwrap_or_default(), ok), plan.as_deref())?;
+        print_report(
+            &config,
+            &outboxes,
+            &verdict(&problems, plan.as_deref().unwrap_or_default(), ok),
+            plan.as_deref(),
+        )?;
     }
-    if ok { Ok(()) } else { Err(Failure::Finding) }
+    if ok { Ok(()) } else { Err(CommandError::Finding) }
 }
 
 /// Warns of the wildcards of MQTT, AMQP and NATS in `topics`, where they are ordinary characters.
@@ -153,13 +159,13 @@ fn foreign_wildcards(config: &Config) -> Vec<ConfigProblem> {
     problems
 }
 
-fn invalid(error: &ConfigError) -> Result<(), Failure> {
+fn invalid(error: &ConfigError) -> Result<(), CommandError> {
     let (name, problems) = match error {
         ConfigError::Invalid { source_file, problems } => {
             (source_file.name(), problems.iter().map(|problem| found(source_file, problem)).collect())
         }
         other => {
-            let problem = Found {
+            let problem = ProblemRow {
                 severity: "error",
                 key: String::new(),
                 message: other.to_string(),
@@ -170,7 +176,7 @@ fn invalid(error: &ConfigError) -> Result<(), Failure> {
             (String::new(), vec![problem])
         }
     };
-    let answer = Answer {
+    let answer = CheckReport {
         config: name,
         ok: false,
         problems,
@@ -180,12 +186,12 @@ fn invalid(error: &ConfigError) -> Result<(), Failure> {
         plan: None,
     };
     output::json(&answer)?;
-    Err(Failure::Finding)
+    Err(CommandError::Finding)
 }
 
-fn found(source: &ConfigSource, problem: &ConfigProblem) -> Found {
+fn found(source: &ConfigSource, problem: &ConfigProblem) -> ProblemRow {
     let place = problem.span.as_ref().map(|span| source.line_column(span.start));
-    Found {
+    ProblemRow {
         severity: match problem.severity {
             Severity::Error => "error",
             Severity::Warning => "warning",
@@ -239,7 +245,7 @@ fn outboxes(config: &Config, connects: bool) -> (Vec<OutboxRow>, Vec<ConfigProbl
                 let (database, state) = (file.path.display().to_string(), "not checked without --connect".into());
                 return OutboxRow { app: file.app, database, state, journal_mode: None };
             }
-            let (state, journal_mode) = look(&file, obstacles::on_copy(config, &file), &key, &mut problems);
+            let (state, journal_mode) = inspect_outbox(&file, obstacles::on_copy(config, &file), &key, &mut problems);
             too_many_dead(&file, &mut problems);
             OutboxRow { app: file.app, database: file.path.display().to_string(), state, journal_mode }
         })
@@ -278,7 +284,12 @@ fn too_many_dead(file: &OutboxFile, problems: &mut Vec<ConfigProblem>) {
     }
 }
 
-fn look(file: &OutboxFile, on_copy: OnCopy, key: &str, problems: &mut Vec<ConfigProblem>) -> (String, Option<String>) {
+fn inspect_outbox(
+    file: &OutboxFile,
+    on_copy: OnCopy,
+    key: &str,
+    problems: &mut Vec<ConfigProblem>,
+) -> (String, Option<String>) {
     let (outbox, own_file) = (&file.location(), file.table.is_some());
     let Some(path) = outbox.file() else { return (server_state(outbox).into(), None) };
     let name = path.display();
@@ -375,7 +386,7 @@ fn without_wal(path: &Path, key: &str, journal_mode: &str) -> Option<ConfigProbl
 }
 
 /// Sums up the configuration's problems and the findings of `--connect`. It says "good" only if the command succeeds.
-fn verdict(problems: &[ConfigProblem], plan: &[Looked], ok: bool) -> String {
+fn verdict(problems: &[ConfigProblem], plan: &[ConnectionReport], ok: bool) -> String {
     let found = |kind| plan.iter().map(|place| place.count(kind)).sum::<usize>();
     let errors = problems.iter().filter(|problem| problem.severity == Severity::Error).count();
     match (errors + found(FindingKind::Broken), problems.len() - errors) {
@@ -388,8 +399,13 @@ fn verdict(problems: &[ConfigProblem], plan: &[Looked], ok: bool) -> String {
     }
 }
 
-fn tell(config: &Config, outboxes: &[OutboxRow], verdict: &str, plan: Option<&[Looked]>) -> Result<(), Failure> {
-    let mut out = Out::new();
+fn print_report(
+    config: &Config,
+    outboxes: &[OutboxRow],
+    verdict: &str,
+    plan: Option<&[ConnectionReport]>,
+) -> Result<(), CommandError> {
+    let mut out = BufferedStdout::new();
     out.line(format_args!("{}: {verdict}\n", config.source.name()))?;
     let mut table = output::table(["APP", "OUTBOX", "STATE", "JOURNAL"]);
     for row in outboxes {
@@ -413,7 +429,7 @@ fn tell(config: &Config, outboxes: &[OutboxRow], verdict: &str, plan: Option<&[L
         out.line(output::trimmed(&table))?;
     }
     if let Some(plan) = plan {
-        connect::tell(&mut out, plan)?;
+        connect::print_reports(&mut out, plan)?;
     }
     notes::all(config).iter().try_for_each(|note| out.line(format_args!("\nnote: {note}")))?;
     out.flush()

@@ -3,7 +3,7 @@
 use clap::Args;
 use clap_complete::Shell;
 
-use crate::failure::Failure;
+use crate::failure::CommandError;
 use crate::output;
 
 const EXAMPLES: &str = "\
@@ -14,13 +14,13 @@ Examples:
 /// Print completions for a shell.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Completions {
+pub(crate) struct CompletionsCommand {
     /// The shell
     shell: Shell,
 }
 
 /// Prints them.
-pub(crate) fn run(command: &Completions, mut root: clap::Command) -> Result<(), Failure> {
+pub(crate) fn run(command: &CompletionsCommand, mut root: clap::Command) -> Result<(), CommandError> {
     let mut text = Vec::new();
     clap_complete::generate(command.shell, &mut root, "litepost", &mut text);
     output::bytes(&text)

@@ -17,11 +17,11 @@ use litepost_store::operations::OperationError;
 use litepost_store::search::with_headers;
 
 use super::locate::time;
-use crate::args::Where;
-use crate::failed_events::{self, AttemptLimits, Listing};
-use crate::failure::Failure;
-use crate::hands::files;
-use crate::output::{self, Out, harmless};
+use crate::args::OutboxArgs;
+use crate::failed_events::{self, AttemptLimits, DetailTable};
+use crate::failure::CommandError;
+use crate::operation_args::files;
+use crate::output::{self, BufferedStdout, harmless};
 use crate::store;
 
 const EXAMPLES: &str = "\
@@ -41,43 +41,43 @@ Examples:
 /// Look at the events that could not be delivered; replay, edit, discard, export them.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Dead {
+pub(crate) struct DeadCommand {
     #[command(subcommand)]
-    action: Action,
+    action: DeadSubcommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Action {
+enum DeadSubcommand {
     /// List dead letters, oldest first
     #[command(after_help = EXAMPLES)]
-    List(List),
+    List(DeadListCommand),
     /// Show one dead letter in full
     #[command(after_help = EXAMPLES)]
-    Show(Show),
+    Show(DeadShowCommand),
     /// Send dead letters to their destination again
     #[command(after_help = EXAMPLES)]
-    Replay(Box<act::Replay>),
+    Replay(Box<act::ReplayCommand>),
     /// Replay one dead letter with a new payload or headers
     #[command(after_help = EXAMPLES)]
-    Edit(edit::Edit),
+    Edit(edit::EditCommand),
     /// Mark dead letters as discarded, without deleting them
     #[command(after_help = EXAMPLES)]
-    Discard(Box<act::Discard>),
+    Discard(Box<act::DiscardCommand>),
     /// Delete dead letters that were replayed or discarded
     #[command(after_help = EXAMPLES)]
-    Purge(Box<act::Purge>),
+    Purge(Box<act::PurgeCommand>),
     /// Print complete dead letters as JSON lines
     #[command(after_help = EXAMPLES)]
-    Export(act::Export),
+    Export(act::ExportCommand),
 }
 
 /// List dead letters.
 #[derive(Debug, Args)]
-struct List {
+struct DeadListCommand {
     #[command(flatten)]
-    place: Where,
+    place: OutboxArgs,
     #[command(flatten)]
-    by: select::By,
+    by: select::DeadFilterArgs,
     /// Include replayed and discarded dead letters
     #[arg(long)]
     done_too: bool,
@@ -94,30 +94,30 @@ struct List {
 
 /// Show one dead letter.
 #[derive(Debug, Args)]
-struct Show {
+struct DeadShowCommand {
     /// Dead letter ID, from `litepost dead list`, or the event's id
     dead_id: String,
     #[command(flatten)]
-    place: Where,
+    place: OutboxArgs,
     /// Print JSON
     #[arg(long)]
     json: bool,
 }
 
 /// Looks.
-pub(crate) fn run(command: &Dead) -> Result<(), Failure> {
+pub(crate) fn run(command: &DeadCommand) -> Result<(), CommandError> {
     match &command.action {
-        Action::List(list) => list_all(list),
-        Action::Show(show) => show_one(show),
-        Action::Replay(replay) => act::replay(replay),
-        Action::Edit(edit) => edit::edit(edit),
-        Action::Discard(discard) => act::discard(discard),
-        Action::Purge(purge) => act::purge(purge),
-        Action::Export(export) => act::export(export),
+        DeadSubcommand::List(list) => list_all(list),
+        DeadSubcommand::Show(show) => show_one(show),
+        DeadSubcommand::Replay(replay) => act::replay(replay),
+        DeadSubcommand::Edit(edit) => edit::edit(edit),
+        DeadSubcommand::Discard(discard) => act::discard(discard),
+        DeadSubcommand::Purge(purge) => act::purge(purge),
+        DeadSubcommand::Export(export) => act::export(export),
     }
 }
 
-fn list_all(list: &List) -> Result<(), Failure> {
+fn list_all(list: &DeadListCommand) -> Result<(), CommandError> {
     list.by.check(&list.place)?;
     let files = files(&list.place)?;
     let several = files.len() > 1;
@@ -147,7 +147,7 @@ fn list_all(list: &List) -> Result<(), Failure> {
     if found.is_empty() {
         return output::line("no dead letters");
     }
-    let mut listing = Listing::new(["ID", "DESTINATION", "SEQ", "TOPIC", "KEY", "REASON", "TYPE"]);
+    let mut listing = DetailTable::new(["ID", "DESTINATION", "SEQ", "TOPIC", "KEY", "REASON", "TYPE"]);
     for (location, letter, preview) in &found {
         let id = if several { format!("{location} {}", letter.dead_id) } else { letter.dead_id.to_string() };
         let (seq, key) = (letter.seq.to_string(), letter.key.as_deref().unwrap_or_default());
@@ -157,7 +157,7 @@ fn list_all(list: &List) -> Result<(), Failure> {
     output::line(listing.text())
 }
 
-fn show_one(show: &Show) -> Result<(), Failure> {
+fn show_one(show: &DeadShowCommand) -> Result<(), CommandError> {
     let (location, letter) = find(&show.place, &show.dead_id)?;
     let traceback = store::read(&location, |snapshot| dead::traceback(snapshot, letter.summary.dead_id))?;
     if show.json {
@@ -167,8 +167,8 @@ fn show_one(show: &Show) -> Result<(), Failure> {
         }
         return output::json(&with_headers(&document, letter.headers.as_deref()));
     }
-    tell(&letter)?;
-    let mut out = Out::new();
+    print_dead_letter(&letter)?;
+    let mut out = BufferedStdout::new();
     for line in traceback.iter().flat_map(|text| std::iter::once("").chain(text.lines())) {
         out.line(harmless(line))?;
     }
@@ -176,7 +176,7 @@ fn show_one(show: &Show) -> Result<(), Failure> {
 }
 
 /// The dead letter with this ID or event id, and the one outbox that has it.
-fn find(place: &Where, name: &str) -> Result<(OutboxLocation, DeadEvent), Failure> {
+fn find(place: &OutboxArgs, name: &str) -> Result<(OutboxLocation, DeadEvent), CommandError> {
     let (files, dead_id) =
         if let Ok(dead_id) = name.parse() { (files(place)?, dead_id) } else { only_of_event(place, name)? };
     let mut found = Vec::new();
@@ -185,7 +185,7 @@ fn find(place: &Where, name: &str) -> Result<(OutboxLocation, DeadEvent), Failur
         found.extend(letter.map(|letter| (location, letter)));
     }
     if found.len() > 1 {
-        return Err(Failure::user(
+        return Err(CommandError::user(
             format!("several outboxes have a dead letter {dead_id}"),
             "name the outbox with --database",
         ));
@@ -194,18 +194,19 @@ fn find(place: &Where, name: &str) -> Result<(OutboxLocation, DeadEvent), Failur
 }
 
 /// The event's open dead letter, or else its newest one.
-fn only_of_event(place: &Where, id: &str) -> Result<(Vec<OutboxLocation>, i64), Failure> {
+fn only_of_event(place: &OutboxArgs, id: &str) -> Result<(Vec<OutboxLocation>, i64), CommandError> {
     let (location, newest, open) = select::of_event(place, id)?;
     match open[..] {
         [] => Ok((vec![location], newest)),
         [only] => Ok((vec![location], only)),
-        _ => {
-            Err(Failure::user(format!("event {} has the dead letters {open:?}", harmless(id)), "give one of these IDs"))
-        }
+        _ => Err(CommandError::user(
+            format!("event {} has the dead letters {open:?}", harmless(id)),
+            "give one of these IDs",
+        )),
     }
 }
 
-fn tell(letter: &DeadEvent) -> Result<(), Failure> {
+fn print_dead_letter(letter: &DeadEvent) -> Result<(), CommandError> {
     let summary = &letter.summary;
     let mut lines = vec![
         ("dead letter", summary.dead_id.to_string()),
@@ -227,7 +228,7 @@ fn tell(letter: &DeadEvent) -> Result<(), Failure> {
         ("headers", letter.headers.clone().unwrap_or_default()),
     ];
     lines.retain(|(_, value)| !value.is_empty());
-    let mut out = Out::new();
+    let mut out = BufferedStdout::new();
     for (name, value) in lines {
         out.line(format_args!("{name:<12} {}", harmless(&value)))?;
     }

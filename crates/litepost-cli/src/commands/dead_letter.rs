@@ -13,10 +13,10 @@ use litepost_store::StoredValue;
 use litepost_store::dead::{self, DeadEvent, DeadFilter};
 use litepost_store::operations::{DeadLetters, Operation, OperationOutcome};
 
-use crate::args::Where;
-use crate::failure::Failure;
-use crate::hands::{Hands, Taking};
-use crate::output::{Out, harmless};
+use crate::args::OutboxArgs;
+use crate::failure::CommandError;
+use crate::operation_args::{AuditArgs, HandoverArgs};
+use crate::output::{BufferedStdout, harmless};
 use crate::store;
 
 const EXAMPLES: &str = "\
@@ -31,11 +31,11 @@ edit, discard or export dead letters, see `litepost dead --help`.";
 /// sqloutbox's dead-letter command.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES, infer_long_args = true, args_override_self = true)]
-pub(crate) struct DeadLetter {
+pub(crate) struct DeadLetterCommand {
     /// What to do
-    action: Action,
+    action: DeadLetterSubcommand,
     #[command(flatten)]
-    place: Where,
+    place: OutboxArgs,
     /// The table; required by show and replay
     #[arg(long, short = 'n', value_name = "TABLE")]
     namespace: Option<String>,
@@ -43,11 +43,11 @@ pub(crate) struct DeadLetter {
     #[arg(long, short = 's', value_name = "SEQ", allow_negative_numbers = true, value_parser = crate::args::number)]
     seq: Option<i64>,
     #[command(flatten)]
-    hands: Hands,
+    hands: AuditArgs,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Action {
+enum DeadLetterSubcommand {
     /// List them all
     List,
     /// Show one
@@ -56,8 +56,8 @@ enum Action {
     Replay,
 }
 
-/// A dead letter, as sqloutbox tells it.
-struct Letter {
+/// A dead letter in sqloutbox's format.
+struct NumberedDeadLetter {
     location: OutboxLocation,
     /// litepost's number and destination; none for one that has not been taken over.
     taken: Option<(i64, String)>,
@@ -67,22 +67,22 @@ struct Letter {
 }
 
 /// Looks or replays.
-pub(crate) fn run(command: &DeadLetter) -> Result<(), Failure> {
-    let mut out = Out::new();
+pub(crate) fn run(command: &DeadLetterCommand) -> Result<(), CommandError> {
+    let mut out = BufferedStdout::new();
     let files = files(&command.place)?;
     if files.is_empty() {
         out.line("no .db files found - nothing to inspect")?;
         return out.flush();
     }
     let named = match command.action {
-        Action::List => {
+        DeadLetterSubcommand::List => {
             list(&mut out, &letters(&files, command.namespace.as_deref(), None)?)?;
             return out.flush();
         }
-        Action::Show | Action::Replay => command.namespace.as_ref().zip(command.seq),
+        DeadLetterSubcommand::Show | DeadLetterSubcommand::Replay => command.namespace.as_ref().zip(command.seq),
     };
     let (namespace, seq) = named.ok_or_else(|| {
-        Failure::user(
+        CommandError::user(
             "--namespace and --seq are required for show and replay",
             "run `litepost dead-letter list` to see both",
         )
@@ -92,30 +92,34 @@ pub(crate) fn run(command: &DeadLetter) -> Result<(), Failure> {
     let numbered = found.iter().any(|letter| letter.numbered);
     found.retain(|letter| letter.numbered == numbered);
     if found.is_empty() {
-        return Err(Failure::user(
+        return Err(CommandError::user(
             format!("no dead letter {seq} of {namespace:?}"),
             "run `litepost dead-letter list` to see the dead letters",
         ));
     }
     match command.action {
-        Action::Replay => replay(command, &mut out, &found)?,
+        DeadLetterSubcommand::Replay => replay(command, &mut out, &found)?,
         _ => found.iter().try_for_each(|letter| show(&mut out, letter))?,
     }
     out.flush()
 }
 
 /// The outbox files that are there: one of a db_dir is made by its first event.
-fn files(place: &Where) -> Result<Vec<OutboxLocation>, Failure> {
+fn files(place: &OutboxArgs) -> Result<Vec<OutboxLocation>, CommandError> {
     let mut files = place.load_usable(LoadPurpose::Look)?.files();
     files.retain(OutboxLocation::exists);
     Ok(files)
 }
 
 /// The letters that wait for somebody, by table and number: those with the number `seq`, or else all, without their bodies.
-fn letters(files: &[OutboxLocation], namespace: Option<&str>, seq: Option<i64>) -> Result<Vec<Letter>, Failure> {
+fn letters(
+    files: &[OutboxLocation],
+    namespace: Option<&str>,
+    seq: Option<i64>,
+) -> Result<Vec<NumberedDeadLetter>, CommandError> {
     let mut found = Vec::new();
     for location in files {
-        of_file(location, namespace, seq, &mut found).map_err(|error| Failure::from(error).about(location))?;
+        of_file(location, namespace, seq, &mut found).map_err(|error| CommandError::from(error).about(location))?;
     }
     found.sort_by(|a, b| (&a.told.namespace, a.told.seq).cmp(&(&b.told.namespace, b.told.seq)));
     Ok(found)
@@ -125,7 +129,7 @@ fn of_file(
     location: &OutboxLocation,
     namespace: Option<&str>,
     seq: Option<i64>,
-    found: &mut Vec<Letter>,
+    found: &mut Vec<NumberedDeadLetter>,
 ) -> Result<(), litepost::StoreError> {
     let keep = |told: SqloutboxDeadLetter| match seq {
         Some(seq) => (told.seq == seq).then_some(told),
@@ -134,7 +138,7 @@ fn of_file(
     if let Some(path) = location.file() {
         let connection = connection::open(path, AccessMode::ReadOnly)?;
         let old = sqloutbox::dead_log_with(&connection, namespace, keep)?;
-        found.extend(old.into_iter().map(|told| Letter {
+        found.extend(old.into_iter().map(|told| NumberedDeadLetter {
             location: location.clone(),
             taken: None,
             numbered: true,
@@ -150,7 +154,12 @@ fn of_file(
             if let Some(letter) = dead::show(snapshot, summary.dead_id)? {
                 let taken = Some((summary.dead_id, summary.destination));
                 let (numbered, told) = as_sqloutbox_tells(letter);
-                found.extend(keep(told).map(|told| Letter { location: location.clone(), taken, numbered, told }));
+                found.extend(keep(told).map(|told| NumberedDeadLetter {
+                    location: location.clone(),
+                    taken,
+                    numbered,
+                    told,
+                }));
             }
         }
         Ok(())
@@ -168,7 +177,7 @@ fn as_sqloutbox_tells(letter: DeadEvent) -> (bool, SqloutboxDeadLetter) {
     };
     // Of a statement, its SQL and its values apart; anything else is its type and its payload.
     let statement = (letter.summary.kind == litepost_core::statement::STATEMENT_KIND)
-        .then(|| serde_json::from_str::<Statement>(&body).ok())
+        .then(|| serde_json::from_str::<StatementPayload>(&body).ok())
         .flatten();
     let (tag, payload) = match statement {
         Some(statement) => (statement.sql, statement.args.get().to_owned()),
@@ -200,16 +209,16 @@ fn as_sqloutbox_tells(letter: DeadEvent) -> (bool, SqloutboxDeadLetter) {
 }
 
 #[derive(serde::Deserialize)]
-struct Statement {
+struct StatementPayload {
     sql: String,
     args: Box<serde_json::value::RawValue>,
 }
 
-fn list(out: &mut Out, letters: &[Letter]) -> Result<(), Failure> {
+fn list(out: &mut BufferedStdout, letters: &[NumberedDeadLetter]) -> Result<(), CommandError> {
     if letters.is_empty() {
         return out.line("  (none)");
     }
-    for Letter { taken, told, .. } in letters {
+    for NumberedDeadLetter { taken, told, .. } in letters {
         let taken = taken.as_ref().map(|(id, destination)| format!("  dead letter {id} of {}", harmless(destination)));
         out.line(format_args!(
             "  {:<20}  seq={:<8}  reason={:<14}  attempts={}  class={}{}",
@@ -224,7 +233,10 @@ fn list(out: &mut Out, letters: &[Letter]) -> Result<(), Failure> {
     Ok(())
 }
 
-fn show(out: &mut Out, Letter { taken, told, .. }: &Letter) -> Result<(), Failure> {
+fn show(
+    out: &mut BufferedStdout,
+    NumberedDeadLetter { taken, told, .. }: &NumberedDeadLetter,
+) -> Result<(), CommandError> {
     let text = |text: &Option<String>| text.as_deref().map_or_else(|| "None".into(), harmless);
     let place = match taken {
         Some((id, destination)) => format!("dead letter {id} of {}", harmless(destination)),
@@ -248,17 +260,21 @@ fn show(out: &mut Out, Letter { taken, told, .. }: &Letter) -> Result<(), Failur
     out.line("")
 }
 
-fn replay(command: &DeadLetter, out: &mut Out, letters: &[Letter]) -> Result<(), Failure> {
-    for Letter { location, taken, told, .. } in letters {
+fn replay(
+    command: &DeadLetterCommand,
+    out: &mut BufferedStdout,
+    letters: &[NumberedDeadLetter],
+) -> Result<(), CommandError> {
+    for NumberedDeadLetter { location, taken, told, .. } in letters {
         let Some((id, destination)) = taken else {
-            let about = |error: litepost::StoreError| Failure::from(error).about(location);
+            let about = |error: litepost::StoreError| CommandError::from(error).about(location);
             let path = store::require_sqlite(location, "a dead letter of sqloutbox")?;
             let mut connection = connection::open(path, AccessMode::ReadWrite).map_err(about)?;
-            let deed = command.hands.deed();
+            let deed = command.hands.operation_context();
             let new = sqloutbox::replay_dead(&mut connection, &told.namespace, told.seq, &deed).map_err(about)?;
             // The relay may have taken it over this very moment.
             let new = new.ok_or_else(|| {
-                Failure::user(
+                CommandError::user(
                     format!("no dead letter {} of {:?}", told.seq, told.namespace),
                     "run `litepost dead-letter list` to see the dead letters",
                 )
@@ -274,7 +290,7 @@ fn replay(command: &DeadLetter, out: &mut Out, letters: &[Letter]) -> Result<(),
         let filter = DeadFilter { ids: vec![*id], ..DeadFilter::default() };
         let letters = DeadLetters { filter, same_error_as: None, all: false };
         let mut replayed = Vec::new();
-        command.hands.run(location, Taking::NONE, &Operation::Replay { letters, interval: None }, |outcome| {
+        command.hands.run(location, HandoverArgs::NONE, &Operation::Replay { letters, interval: None }, |outcome| {
             if let OperationOutcome::Replayed(chunk) = outcome {
                 replayed.extend(chunk);
             }

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use clap::Args;
 use litepost_relay::seal::{self, EncryptionKey};
 
-use crate::failure::Failure;
+use crate::failure::CommandError;
 use crate::output;
 
 const EXAMPLES: &str = "\
@@ -19,7 +19,7 @@ Examples:
 /// Open a payload that was encrypted for a destination.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Decrypt {
+pub(crate) struct DecryptCommand {
     /// A key ID and the file with its key (32 bytes in base64); repeat during key rotation
     #[arg(long = "key", value_name = "ID=FILE", required = true, value_parser = key_file)]
     keys: Vec<(String, PathBuf)>,
@@ -39,27 +39,27 @@ fn key_file(text: &str) -> Result<(String, PathBuf), String> {
 }
 
 /// Reads stdin, writes stdout.
-pub(crate) fn run(command: &Decrypt) -> Result<(), Failure> {
+pub(crate) fn run(command: &DecryptCommand) -> Result<(), CommandError> {
     let mut keys = BTreeMap::new();
     for (id, file) in &command.keys {
         let text = std::fs::read_to_string(file).map_err(|error| {
-            Failure::user(format!("{} cannot be read: {error}", file.display()), "check the path after the =")
+            CommandError::user(format!("{} cannot be read: {error}", file.display()), "check the path after the =")
         })?;
         let key = EncryptionKey::parse(&text.trim_start_matches('\u{feff}').into()).map_err(|error| {
-            Failure::user(format!("{}: {error}", file.display()), "check the contents of the key file")
+            CommandError::user(format!("{}: {error}", file.display()), "check the contents of the key file")
         })?;
         keys.insert(id.clone(), key);
     }
     let mut token = String::new();
     std::io::stdin().lock().read_to_string(&mut token).map_err(|error| {
-        Failure::user(format!("cannot read stdin as text: {error}"), "pass the payload exactly as it was received")
+        CommandError::user(format!("cannot read stdin as text: {error}"), "pass the payload exactly as it was received")
     })?;
     let (header, payload) = seal::open(&keys, &token).map_err(|error| {
-        Failure::user(error.to_string(), "pass the payload exactly as it was received, with the key that it names")
+        CommandError::user(error.to_string(), "pass the payload exactly as it was received, with the key that it names")
     })?;
     if let Some(id) = command.event_id.as_ref().filter(|id| **id != header.id) {
         let message = format!("the payload belongs to the event {:?}, not to {id:?}", header.id);
-        return Err(Failure::user(message, "do not trust this message: its payload was taken from another event"));
+        return Err(CommandError::user(message, "do not trust this message: its payload was taken from another event"));
     }
     if command.header {
         return output::json(&header);

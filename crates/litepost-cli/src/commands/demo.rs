@@ -14,8 +14,8 @@ use litepost::connection::{self, AccessMode};
 use serde::{Deserialize, Serialize};
 
 use super::demo_app::ROLLED_BACK_EVERY;
-use crate::failure::Failure;
-use crate::output::{self, Out};
+use crate::failure::CommandError;
+use crate::output::{self, BufferedStdout};
 use crate::{clock, report};
 
 const EXAMPLES: &str = "\
@@ -27,7 +27,7 @@ Examples:
 /// Run the whole journey on this machine and prove it.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Demo {
+pub(crate) struct DemoCommand {
     /// How many orders the application attempts
     #[arg(long, value_name = "N", default_value_t = 2_000, value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
     orders: u32,
@@ -61,7 +61,7 @@ path = "warehouse.db"
 "#;
 
 #[derive(Debug, Serialize)]
-struct Verdict {
+struct DemoReport {
     ok: bool,
     orders_attempted: u32,
     orders_committed: usize,
@@ -75,10 +75,10 @@ struct Verdict {
 }
 
 /// Runs it.
-pub(crate) fn run(command: &Demo) -> Result<(), Failure> {
-    let stage = Stage::set(command.folder.as_deref())?;
+pub(crate) fn run(command: &DemoCommand) -> Result<(), CommandError> {
+    let stage = DemoFolder::set(command.folder.as_deref())?;
     let started = clock::start();
-    say(command, format_args!("working in {}", stage.folder.display()));
+    print_progress(command, format_args!("working in {}", stage.folder.display()));
     let outcome = perform(command, &stage);
     let kills = match outcome {
         Ok(kills) => kills,
@@ -94,68 +94,74 @@ pub(crate) fn run(command: &Demo) -> Result<(), Failure> {
     if verdict.ok {
         stage.clear();
     }
-    tell(command, &verdict, &stage)?;
-    if verdict.ok { Ok(()) } else { Err(Failure::Finding) }
+    print_report(command, &verdict, &stage)?;
+    if verdict.ok { Ok(()) } else { Err(CommandError::Finding) }
 }
 
 /// Runs the application and the relay beside each other; returns how often the relay was killed.
-fn perform(command: &Demo, stage: &Stage) -> Result<u32, Failure> {
+fn perform(command: &DemoCommand, stage: &DemoFolder) -> Result<u32, CommandError> {
     // With kills the application takes its time, so that they fall into the middle of its work.
     let rate = if command.kills == 0 { 0 } else { (command.orders / (command.kills + 1)).max(1) * 2 };
-    let mut app = Guard::start(
+    let mut app = ChildGuard::start(
         &["demo-app", "shop.db", &command.orders.to_string(), &rate.to_string()],
         &stage.folder,
         "the application",
     )?;
-    say(command, format_args!("the application writes {} orders (process {})", command.orders, app.id()));
+    print_progress(command, format_args!("the application writes {} orders (process {})", command.orders, app.id()));
     let run = ["run", "--config", "litepost.toml"];
-    let mut relay = Guard::start(&run, &stage.folder, "the relay")?;
-    say(command, format_args!("the relay delivers (process {})", relay.id()));
+    let mut relay = ChildGuard::start(&run, &stage.folder, "the relay")?;
+    print_progress(command, format_args!("the relay delivers (process {})", relay.id()));
     let mut kills = 0;
     while kills < command.kills {
         std::thread::sleep(Duration::from_millis(150 + u64::from(kills % 7) * 60));
         relay.must_live()?;
         relay.kill();
         kills += 1;
-        relay = Guard::start(&run, &stage.folder, "the relay")?;
-        say(command, format_args!("killed the relay with SIGKILL ({kills} of {}) and restarted it", command.kills));
+        relay = ChildGuard::start(&run, &stage.folder, "the relay")?;
+        print_progress(
+            command,
+            format_args!("killed the relay with SIGKILL ({kills} of {}) and restarted it", command.kills),
+        );
     }
     app.finish()?;
-    say(command, format_args!("the application finished; stopping the relay and delivering the remaining events"));
+    print_progress(
+        command,
+        format_args!("the application finished; stopping the relay and delivering the remaining events"),
+    );
     relay.must_live()?;
     relay.stop()?;
-    let mut drain = Guard::start(&["run", "--config", "litepost.toml", "--until-idle"], &stage.folder, "the relay")?;
+    let mut drain =
+        ChildGuard::start(&["run", "--config", "litepost.toml", "--until-idle"], &stage.folder, "the relay")?;
     drain.finish()?;
     Ok(kills)
 }
 
-fn say(command: &Demo, text: std::fmt::Arguments<'_>) {
+fn print_progress(command: &DemoCommand, text: std::fmt::Arguments<'_>) {
     if !command.json {
         report::say(&text.to_string());
     }
 }
 
-/// The folder with its databases.
-struct Stage {
+struct DemoFolder {
     folder: PathBuf,
     keep: bool,
 }
 
-impl Stage {
-    fn set(folder: Option<&Path>) -> Result<Self, Failure> {
+impl DemoFolder {
+    fn set(folder: Option<&Path>) -> Result<Self, CommandError> {
         let keep = folder.is_some();
         let folder = match folder {
             Some(folder) => folder.to_path_buf(),
             None => std::env::temp_dir().join(format!("litepost-demo-{}", std::process::id())),
         };
         let fault = |error: std::io::Error| {
-            Failure::user(format!("{} cannot be used: {error}", folder.display()), "name another with --folder")
+            CommandError::user(format!("{} cannot be used: {error}", folder.display()), "name another with --folder")
         };
         std::fs::create_dir_all(&folder).map_err(fault)?;
         let folder = folder.canonicalize().map_err(fault)?;
         for name in ["shop.db", "warehouse.db", "events.jsonl", "litepost.toml"] {
             if folder.join(name).exists() {
-                return Err(Failure::user(
+                return Err(CommandError::user(
                     format!("{} already exists", folder.join(name).display()),
                     "choose an empty directory with --folder",
                 ));
@@ -185,15 +191,15 @@ impl Stage {
 }
 
 /// A process that does not outlive the demo.
-struct Guard {
+struct ChildGuard {
     child: Child,
     what: &'static str,
 }
 
-impl Guard {
-    fn start(arguments: &[&str], folder: &Path, what: &'static str) -> Result<Self, Failure> {
+impl ChildGuard {
+    fn start(arguments: &[&str], folder: &Path, what: &'static str) -> Result<Self, CommandError> {
         let fault = |error: std::io::Error| {
-            Failure::unexpected(format!("{what} cannot be started: {error}"), "check the limits of this account")
+            CommandError::unexpected(format!("{what} cannot be started: {error}"), "check the limits of this account")
         };
         let child = Command::new(std::env::current_exe().map_err(fault)?)
             .args(arguments)
@@ -212,25 +218,25 @@ impl Guard {
     }
 
     /// Fails when it has ended by itself.
-    fn must_live(&mut self) -> Result<(), Failure> {
+    fn must_live(&mut self) -> Result<(), CommandError> {
         match self.child.try_wait() {
             Ok(None) => Ok(()),
             Ok(Some(status)) => Err(self.ended(status)),
-            Err(error) => Err(Failure::unexpected(format!("{}: {error}", self.what), "report this as a bug")),
+            Err(error) => Err(CommandError::unexpected(format!("{}: {error}", self.what), "report this as a bug")),
         }
     }
 
     /// Waits for a good end.
-    fn finish(&mut self) -> Result<(), Failure> {
+    fn finish(&mut self) -> Result<(), CommandError> {
         match self.child.wait() {
             Ok(status) if status.success() => Ok(()),
             Ok(status) => Err(self.ended(status)),
-            Err(error) => Err(Failure::unexpected(format!("{}: {error}", self.what), "report this as a bug")),
+            Err(error) => Err(CommandError::unexpected(format!("{}: {error}", self.what), "report this as a bug")),
         }
     }
 
-    fn ended(&self, status: std::process::ExitStatus) -> Failure {
-        Failure::unexpected(format!("{} failed with {status}", self.what), "see its error message above")
+    fn ended(&self, status: std::process::ExitStatus) -> CommandError {
+        CommandError::unexpected(format!("{} failed with {status}", self.what), "see its error message above")
     }
 
     /// SIGKILL.
@@ -241,15 +247,15 @@ impl Guard {
     }
 
     /// SIGTERM, and a good end.
-    fn stop(&mut self) -> Result<(), Failure> {
+    fn stop(&mut self) -> Result<(), CommandError> {
         let status = crate::platform::terminate(&mut self.child).map_err(|error| {
-            Failure::unexpected(format!("{} cannot be stopped: {error}", self.what), "report this as a bug")
+            CommandError::unexpected(format!("{} cannot be stopped: {error}", self.what), "report this as a bug")
         })?;
         status.filter(|status| !status.success()).map_or(Ok(()), |status| Err(self.ended(status)))
     }
 }
 
-impl Drop for Guard {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         if matches!(self.child.try_wait(), Ok(None)) {
             self.kill();
@@ -257,22 +263,21 @@ impl Drop for Guard {
     }
 }
 
-/// A line of the audit file.
 #[derive(Deserialize)]
-struct Line {
+struct AuditLine {
     id: String,
     seq: i64,
     key: String,
-    payload: Order,
+    payload: OrderPayload,
 }
 
 #[derive(Deserialize)]
-struct Order {
+struct OrderPayload {
     order: u32,
 }
 
 /// Compares what was delivered with what was committed.
-fn check(folder: &Path, attempted: u32) -> Result<Verdict, Failure> {
+fn check(folder: &Path, attempted: u32) -> Result<DemoReport, CommandError> {
     let shop = connection::open(folder.join("shop.db"), AccessMode::ReadOnly)?;
     let committed = rows(&shop, "SELECT id, customer, total FROM orders ORDER BY id")?;
     let warehouse = connection::open(folder.join("warehouse.db"), AccessMode::ReadOnly)?;
@@ -290,11 +295,11 @@ fn check(folder: &Path, attempted: u32) -> Result<Verdict, Failure> {
     violate(&mut violations, "rolled-back orders are in the database", wrong);
 
     let text = std::fs::read_to_string(folder.join("events.jsonl")).map_err(|error| {
-        Failure::unexpected(format!("events.jsonl cannot be read: {error}"), "check the relay's messages above")
+        CommandError::unexpected(format!("events.jsonl cannot be read: {error}"), "check the relay's messages above")
     })?;
     let delivered = text.lines().count();
     events(&text, &committed, &mut violations);
-    Ok(Verdict {
+    Ok(DemoReport {
         ok: violations.is_empty(),
         orders_attempted: attempted,
         orders_committed: committed.len(),
@@ -316,7 +321,7 @@ fn events(text: &str, committed: &[(u32, String, i64)], violations: &mut Vec<Str
     let mut last: BTreeMap<String, i64> = BTreeMap::new();
     let mut orders = BTreeSet::new();
     for line in text.lines() {
-        let Ok(line) = serde_json::from_str::<Line>(line) else {
+        let Ok(line) = serde_json::from_str::<AuditLine>(line) else {
             torn += 1;
             continue;
         };
@@ -342,17 +347,17 @@ fn violate(violations: &mut Vec<String>, what: &str, count: usize) {
     }
 }
 
-fn rows(connection: &rusqlite::Connection, sql: &str) -> Result<Vec<(u32, String, i64)>, Failure> {
+fn rows(connection: &rusqlite::Connection, sql: &str) -> Result<Vec<(u32, String, i64)>, CommandError> {
     let mut statement = connection.prepare(sql)?;
     let rows = statement.query_map([], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?)))?;
     Ok(rows.collect::<Result<_, _>>()?)
 }
 
-fn tell(command: &Demo, verdict: &Verdict, stage: &Stage) -> Result<(), Failure> {
+fn print_report(command: &DemoCommand, verdict: &DemoReport, stage: &DemoFolder) -> Result<(), CommandError> {
     if command.json {
         return output::json(verdict);
     }
-    let mut out = Out::new();
+    let mut out = BufferedStdout::new();
     out.line(format_args!("orders attempted    {:>9}", verdict.orders_attempted))?;
     out.line(format_args!("orders committed    {:>9}", verdict.orders_committed))?;
     out.line(format_args!("orders rolled back  {:>9}", verdict.orders_rolled_back))?;

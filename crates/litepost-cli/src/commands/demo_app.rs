@@ -12,11 +12,11 @@ use litepost::connection::{self, AccessMode};
 use litepost_core::BindValue;
 use rusqlite::TransactionBehavior;
 
-use crate::failure::Failure;
+use crate::failure::CommandError;
 
 /// The application of the demo.
 #[derive(Debug, Args)]
-pub(crate) struct DemoApp {
+pub(crate) struct DemoAppCommand {
     /// Its database
     database: PathBuf,
     /// How many orders to attempt
@@ -31,7 +31,7 @@ pub(crate) const ROLLED_BACK_EVERY: u32 = 7;
 pub(crate) const CUSTOMERS: u32 = 20;
 
 /// Writes the orders.
-pub(crate) fn run(command: &DemoApp) -> Result<(), Failure> {
+pub(crate) fn run(command: &DemoAppCommand) -> Result<(), CommandError> {
     let mut connection = connection::open(&command.database, AccessMode::ReadWrite)?;
     connection.execute_batch(
         "CREATE TABLE IF NOT EXISTS orders (id INTEGER PRIMARY KEY, customer TEXT NOT NULL, total INTEGER NOT NULL) STRICT",

@@ -22,13 +22,13 @@ use litepost_store::{Snapshot, aside};
 use litepost_web::readers;
 use serde::Serialize;
 
-use crate::args::Where;
-use crate::failure::Failure;
-use crate::filesystem::{self, Trust};
-use crate::output::{self, Out, harmless};
-use crate::places::Place;
+use crate::args::OutboxArgs;
+use crate::failure::CommandError;
+use crate::filesystem::{self, FileSystemSafety};
+use crate::output::{self, BufferedStdout, harmless};
+use crate::places::OutboxSelection;
 use crate::table_import::unimported;
-use crate::{clock, platform, standing};
+use crate::{clock, platform, status_rows};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -49,9 +49,9 @@ const CLOCK_MS_MIN: i64 = 1_735_689_600_000;
 /// Look for what threatens durability or progress.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Doctor {
+pub(crate) struct DoctorCommand {
     #[command(flatten)]
-    place: Where,
+    place: OutboxArgs,
     /// How long a read transaction must last to be reported, in milliseconds
     #[arg(long, value_name = "MS", default_value = "1000", value_parser = |text: &str| crate::flags::within(text, 1, 100, 60_000))]
     watch: std::time::Duration,
@@ -62,54 +62,53 @@ pub(crate) struct Doctor {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-enum Level {
+enum CheckLevel {
     Fine,
     Warning,
     Error,
 }
 
-/// What was looked at, and how it is.
 #[derive(Clone, Debug, Serialize)]
 #[allow(clippy::struct_field_names, reason = "the names are those of the JSON")]
-struct Check {
+struct CheckResult {
     about: String,
     check: &'static str,
-    level: Level,
+    level: CheckLevel,
     found: String,
     #[serde(skip_serializing_if = "str::is_empty")]
     hint: String,
 }
 
 /// The checks so far.
-struct Chart {
+struct DoctorReport {
     about: String,
-    checks: Vec<Check>,
+    checks: Vec<CheckResult>,
     /// The configured filters of the outbox that is being examined.
     configured: Vec<DestinationFilter>,
 }
 
-impl Chart {
-    fn add(&mut self, check: &'static str, level: Level, found: impl Into<String>, hint: &str) {
-        let hint = if level == Level::Fine { "" } else { hint }.to_owned();
-        self.checks.push(Check { about: self.about.clone(), check, level, found: found.into(), hint });
+impl DoctorReport {
+    fn add(&mut self, check: &'static str, level: CheckLevel, found: impl Into<String>, hint: &str) {
+        let hint = if level == CheckLevel::Fine { "" } else { hint }.to_owned();
+        self.checks.push(CheckResult { about: self.about.clone(), check, level, found: found.into(), hint });
     }
 }
 
 /// Examines everything.
-pub(crate) fn run(command: &Doctor) -> Result<(), Failure> {
-    let mut chart = Chart { about: "this machine".into(), checks: Vec::new(), configured: Vec::new() };
+pub(crate) fn run(command: &DoctorCommand) -> Result<(), CommandError> {
+    let mut chart = DoctorReport { about: "this machine".into(), checks: Vec::new(), configured: Vec::new() };
     clock_of(&mut chart);
     if !platform::has_procfs() {
         let found = "long readers and duplicate SQLite libraries are not checked: that needs Linux's /proc";
-        chart.add("processes", Level::Fine, found, "");
+        chart.add("processes", CheckLevel::Fine, found, "");
     }
     let place = command.place.load(LoadPurpose::Look)?;
-    if let Place::Config(config) = &place {
+    if let OutboxSelection::Config(config) = &place {
         chart.about = "the configuration".into();
         for warning in &config.warnings {
             chart.add(
                 "configuration",
-                Level::Warning,
+                CheckLevel::Warning,
                 warning.message.clone(),
                 "run `litepost check` to see the location",
             );
@@ -123,17 +122,17 @@ pub(crate) fn run(command: &Doctor) -> Result<(), Failure> {
         chart.configured = super::locate::routing_at(&outboxes, location);
         examine(&mut chart, location);
         replicas(&mut chart, location, &place);
-        let file = crate::store::ReadOnly::new(location.clone());
+        let file = crate::store::ReadOnlyStore::new(location.clone());
         for table in crate::capture::incomplete(&file) {
             let level = if table.lack == (IncompleteReason::Snapshot { after_gap: false }) {
-                Level::Fine
+                CheckLevel::Fine
             } else {
-                Level::Warning
+                CheckLevel::Warning
             };
             chart.add("change events", level, table.summary, &table.next_step);
         }
         for table in unimported::find(&file) {
-            chart.add("import", Level::Error, table.found(), &table.hint());
+            chart.add("import", CheckLevel::Error, table.found(), &table.hint());
         }
     }
     destinations(&mut chart, &place);
@@ -145,7 +144,7 @@ pub(crate) fn run(command: &Doctor) -> Result<(), Failure> {
         let found = format!("process {} ({}) holds {}", held.pid, harmless(&held.name), names.join(" and "));
         chart.add(
             "SQLite",
-            Level::Error,
+            CheckLevel::Error,
             found,
             "two SQLite libraries in one process release each other's locks on a file; use only one",
         );
@@ -155,21 +154,21 @@ pub(crate) fn run(command: &Doctor) -> Result<(), Failure> {
         let found = format!("process {} ({}) holds a long read transaction", held.pid, harmless(&held.name));
         chart.add(
             "readers",
-            Level::Warning,
+            CheckLevel::Warning,
             found,
             "end or shorten the read transaction; the WAL grows while it is open",
         );
     }
-    let ill = chart.checks.iter().any(|check| check.level != Level::Fine);
-    tell(&chart.checks, command.json)?;
-    if ill { Err(Failure::Finding) } else { Ok(()) }
+    let ill = chart.checks.iter().any(|check| check.level != CheckLevel::Fine);
+    print_checks(&chart.checks, command.json)?;
+    if ill { Err(CommandError::Finding) } else { Ok(()) }
 }
 
-fn tell(checks: &[Check], json: bool) -> Result<(), Failure> {
+fn print_checks(checks: &[CheckResult], json: bool) -> Result<(), CommandError> {
     if json {
         return output::json(&serde_json::json!({ "sqlite": rusqlite::version(), "checks": checks }));
     }
-    let mut out = Out::new();
+    let mut out = BufferedStdout::new();
     let mut about = "";
     for check in checks {
         if check.about != about {
@@ -177,9 +176,9 @@ fn tell(checks: &[Check], json: bool) -> Result<(), Failure> {
             out.line(harmless(about))?;
         }
         let mark = match check.level {
-            Level::Fine => "ok",
-            Level::Warning => "warning",
-            Level::Error => "ERROR",
+            CheckLevel::Fine => "ok",
+            CheckLevel::Warning => "warning",
+            CheckLevel::Error => "ERROR",
         };
         out.line(format_args!("  {mark:<8} {:<14} {}", check.check, harmless(&check.found)))?;
         if !check.hint.is_empty() {
@@ -189,14 +188,14 @@ fn tell(checks: &[Check], json: bool) -> Result<(), Failure> {
     out.flush()
 }
 
-fn clock_of(chart: &mut Chart) {
+fn clock_of(chart: &mut DoctorReport) {
     let now = clock::wall_ms();
     let shown = jiff::Timestamp::from_millisecond(now).map_or_else(|_| now.to_string(), |at| at.to_string());
-    let level = if now < CLOCK_MS_MIN { Level::Error } else { Level::Fine };
+    let level = if now < CLOCK_MS_MIN { CheckLevel::Error } else { CheckLevel::Fine };
     chart.add("clock", level, shown, "set the clock; deliver_after, expires_at and retention depend on it");
 }
 
-fn examine(chart: &mut Chart, location: &OutboxLocation) {
+fn examine(chart: &mut DoctorReport, location: &OutboxLocation) {
     let path = match location {
         OutboxLocation::File(path) => path,
         #[cfg(feature = "postgres")]
@@ -206,36 +205,36 @@ fn examine(chart: &mut Chart, location: &OutboxLocation) {
     let metadata = match std::fs::metadata(path) {
         Ok(metadata) => metadata,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            chart.add("file", Level::Warning, "does not exist yet", "run `litepost migrate` to create it");
+            chart.add("file", CheckLevel::Warning, "does not exist yet", "run `litepost migrate` to create it");
             return;
         }
         Err(error) => {
-            return chart.add("file", Level::Error, error.to_string(), "check the permissions of its directory");
+            return chart.add("file", CheckLevel::Error, error.to_string(), "check the permissions of its directory");
         }
     };
     permissions(chart, path, &metadata);
     wal(chart, path, metadata.len());
     if let Err(error) = inside(chart, path) {
-        chart.add("database", Level::Error, error.to_string(), error.hint());
+        chart.add("database", CheckLevel::Error, error.to_string(), error.hint());
     }
 }
 
 /// Reports the problems of each destination. An outbox that cannot be read has been reported already.
-fn destinations(chart: &mut Chart, place: &Place) {
-    let (mut rows, _) = standing::look_at_readable(place);
+fn destinations(chart: &mut DoctorReport, place: &OutboxSelection) {
+    let (mut rows, _) = status_rows::read_available(place);
     // Without the details of a hold, its finding still stands.
-    standing::find_holds(&mut rows).ok();
+    status_rows::find_holds(&mut rows).ok();
     for row in rows {
         chart.about = row.full_name();
         // Without a condition, its outbox cannot be read or has no cursor, which is reported for the outbox.
         if row.findings.is_empty() && row.condition.is_some() {
-            chart.add("delivery", Level::Fine, row.label(), "");
+            chart.add("delivery", CheckLevel::Fine, row.label(), "");
         }
         for finding in &row.findings {
             let level = match finding.severity {
-                Severity::Notice => Level::Fine,
-                Severity::Warning => Level::Warning,
-                Severity::Error => Level::Error,
+                Severity::Notice => CheckLevel::Fine,
+                Severity::Warning => CheckLevel::Warning,
+                Severity::Error => CheckLevel::Error,
             };
             chart.add("delivery", level, finding.statement(), &harmless(&finding.next_step));
         }
@@ -243,38 +242,40 @@ fn destinations(chart: &mut Chart, place: &Place) {
 }
 
 /// Reports triggers that fill the log for a replica that is neither running nor configured.
-fn replicas(chart: &mut Chart, location: &OutboxLocation, place: &Place) {
+fn replicas(chart: &mut DoctorReport, location: &OutboxLocation, place: &OutboxSelection) {
     let is_configured = |name: &str| {
-        let Place::Config(config) = place else { return false };
+        let OutboxSelection::Config(config) = place else { return false };
         config.apps.iter().flat_map(App::replicas).any(|replica| *replica.name == *name)
     };
     for replica in crate::replicas::unconsumed(location).iter().filter(|replica| !is_configured(&replica.destination)) {
         let pending = output::agreeing(replica.pending_changes, "change is", "changes are");
         let found = format!("{} has triggers here and is not running; {pending} pending", replica.destination);
         let hint = "start it again, or remove its triggers with `litepost replicate SOURCE --name NAME --remove`";
-        chart.add("replica", Level::Warning, found, hint);
+        chart.add("replica", CheckLevel::Warning, found, hint);
     }
 }
 
-fn file_system(chart: &mut Chart, path: &Path) {
+fn file_system(chart: &mut DoctorReport, path: &Path) {
     match filesystem::of(path) {
         Some(found) => {
             let (level, hint) = match found.trust() {
-                Trust::Fine => (Level::Fine, ""),
-                Trust::Broken => {
-                    (Level::Error, "move the file to a local disk; locks are unreliable here, which can corrupt it")
-                }
-                Trust::Forgets => {
-                    (Level::Warning, "use a disk or a volume; events here are lost on reboot or with the container")
-                }
+                FileSystemSafety::Fine => (CheckLevel::Fine, ""),
+                FileSystemSafety::Broken => (
+                    CheckLevel::Error,
+                    "move the file to a local disk; locks are unreliable here, which can corrupt it",
+                ),
+                FileSystemSafety::Forgets => (
+                    CheckLevel::Warning,
+                    "use a disk or a volume; events here are lost on reboot or with the container",
+                ),
             };
             chart.add("file system", level, format!("{} at {}", found.kind, found.at.display()), hint);
         }
-        None => chart.add("file system", Level::Fine, "unknown here", ""),
+        None => chart.add("file system", CheckLevel::Fine, "unknown here", ""),
     }
     let folder = litepost::location::directory(path);
     if let Some(free) = litepost::platform::free_bytes(folder) {
-        let level = if free < FREE_BYTES_MIN { Level::Warning } else { Level::Fine };
+        let level = if free < FREE_BYTES_MIN { CheckLevel::Warning } else { CheckLevel::Fine };
         chart.add(
             "free disk",
             level,
@@ -284,14 +285,14 @@ fn file_system(chart: &mut Chart, path: &Path) {
     }
 }
 
-fn permissions(chart: &mut Chart, path: &Path, file: &std::fs::Metadata) {
+fn permissions(chart: &mut DoctorReport, path: &Path, file: &std::fs::Metadata) {
     let hint = "make the application's and relay's user the owner of the database, -wal and -shm files, with mode 0600 \
          or 0660";
     let Some((mode, owner)) = platform::mode_and_owner(file) else {
-        return chart.add("permissions", Level::Fine, "not checked on Windows", "");
+        return chart.add("permissions", CheckLevel::Fine, "not checked on Windows", "");
     };
     if mode & 0o002 != 0 {
-        chart.add("permissions", Level::Warning, format!("mode {mode:04o}: any user can write events"), hint);
+        chart.add("permissions", CheckLevel::Warning, format!("mode {mode:04o}: any user can write events"), hint);
         return;
     }
     for suffix in ["-wal", "-shm"] {
@@ -301,43 +302,43 @@ fn permissions(chart: &mut Chart, path: &Path, file: &std::fs::Metadata) {
         };
         if other != owner {
             let text = format!("the {suffix} file belongs to user {other}, the database to user {owner}");
-            chart.add("permissions", Level::Warning, text, hint);
+            chart.add("permissions", CheckLevel::Warning, text, hint);
             return;
         }
     }
-    chart.add("permissions", Level::Fine, format!("mode {mode:04o}"), "");
+    chart.add("permissions", CheckLevel::Fine, format!("mode {mode:04o}"), "");
 }
 
-fn wal(chart: &mut Chart, path: &Path, database_bytes: u64) {
+fn wal(chart: &mut DoctorReport, path: &Path, database_bytes: u64) {
     let bytes = std::fs::metadata(litepost::location::beside(path, "-wal")).map_or(0, |found| found.len());
-    let level = if bytes > WAL_BYTES_MAX.max(database_bytes / 2) { Level::Warning } else { Level::Fine };
+    let level = if bytes > WAL_BYTES_MAX.max(database_bytes / 2) { CheckLevel::Warning } else { CheckLevel::Fine };
     let found = format!("{} MiB, the database {} MiB", bytes >> 20, database_bytes >> 20);
     chart.add("WAL", level, found, "checkpoints are not completing: end long read transactions, and run a relay");
 }
 
-fn inside(chart: &mut Chart, path: &Path) -> Result<(), litepost::StoreError> {
+fn inside(chart: &mut DoctorReport, path: &Path) -> Result<(), litepost::StoreError> {
     let connection = connection::open(path, AccessMode::ReadOnly)?;
     let mode = connection::journal_mode(&connection)?;
     let (level, hint) = match mode.as_str() {
-        "wal" => (Level::Fine, ""),
-        "off" | "memory" => (Level::Error, "a crash can damage the file; set PRAGMA journal_mode = WAL"),
-        _ => (Level::Warning, "readers and writers block each other; set PRAGMA journal_mode = WAL"),
+        "wal" => (CheckLevel::Fine, ""),
+        "off" | "memory" => (CheckLevel::Error, "a crash can damage the file; set PRAGMA journal_mode = WAL"),
+        _ => (CheckLevel::Warning, "readers and writers block each other; set PRAGMA journal_mode = WAL"),
     };
     chart.add("journal mode", level, mode, hint);
     if litepost::wal_sharing::is_mounted_alone(&connection, path) {
-        chart.add("mount", Level::Warning, litepost::wal_sharing::MOUNTED_ALONE, litepost::wal_sharing::HINT);
+        chart.add("mount", CheckLevel::Warning, litepost::wal_sharing::MOUNTED_ALONE, litepost::wal_sharing::HINT);
     }
     // What an application sets on its own connections cannot be seen from here.
     let synchronous = connection::synchronous(&connection).unwrap_or(-1);
-    let level = if synchronous >= 1 { Level::Fine } else { Level::Warning };
+    let level = if synchronous >= 1 { CheckLevel::Fine } else { CheckLevel::Warning };
     let found = format!("{synchronous} unless a connection sets its own");
     chart.add("synchronous", level, found, "set PRAGMA synchronous = NORMAL or FULL on every connection that enqueues");
     if litepost::sqloutbox::is_present(&connection)? && schema::version(&connection)? == schema::SchemaState::Absent {
-        chart.add("schema", Level::Fine, "a sqloutbox queue, which the relay will import", "");
+        chart.add("schema", CheckLevel::Fine, "a sqloutbox queue, which the relay will import", "");
         return Ok(());
     }
     if let Err(error) = schema::require_known(&connection) {
-        chart.add("schema", Level::Error, error.to_string(), error.hint());
+        chart.add("schema", CheckLevel::Error, error.to_string(), error.hint());
         return Ok(());
     }
     let version =
@@ -347,30 +348,36 @@ fn inside(chart: &mut Chart, path: &Path) -> Result<(), litepost::StoreError> {
         1 => format!("; {}; {}", crate::outdated::RISK, crate::hints::complete(crate::outdated::FIX)),
         _ => String::new(),
     };
-    chart.add("schema", Level::Fine, format!("version {version}{notice}"), "");
+    chart.add("schema", CheckLevel::Fine, format!("version {version}{notice}"), "");
     if let Err(error) = litepost::export::require_open(&connection) {
-        chart.add("identity", Level::Error, error.to_string(), error.hint());
+        chart.add("identity", CheckLevel::Error, error.to_string(), error.hint());
     }
     OutboxLocation::File(path.into()).store().read(|snapshot| delivery(chart, snapshot))
 }
 
 /// The checks that apply to every store.
-fn delivery(chart: &mut Chart, snapshot: &dyn Snapshot) -> Result<(), litepost::StoreError> {
+fn delivery(chart: &mut DoctorReport, snapshot: &dyn Snapshot) -> Result<(), litepost::StoreError> {
     for (found, hint) in crate::unrouted::describe(snapshot, &aside::summary(snapshot)?, &chart.configured)? {
-        chart.add("unrouted", Level::Warning, found, hint);
+        chart.add("unrouted", CheckLevel::Warning, found, hint);
     }
     if snapshot.is_copy() {
         chart.add(
             "identity",
-            Level::Error,
+            CheckLevel::Error,
             "a copy of another outbox, so delivery is stopped",
             "run `litepost adopt` to deliver its pending events (duplicates are possible), or `litepost \
              fast-forward` to mark them delivered without sending them",
         );
     }
     match versions::skews(snapshot) {
-        Ok(skews) => skews.into_iter().for_each(|skew| chart.add("versions", Level::Warning, skew.found, skew.hint)),
-        Err(error) => chart.add("database", Level::Error, error.to_string(), "run `litepost verify` for a full check"),
+        Ok(skews) => {
+            for skew in skews {
+                chart.add("versions", CheckLevel::Warning, skew.found, skew.hint);
+            }
+        }
+        Err(error) => {
+            chart.add("database", CheckLevel::Error, error.to_string(), "run `litepost verify` for a full check");
+        }
     }
     let newest = search(snapshot, &SearchQuery::newest(1)).ok().and_then(|mut found| found.events.pop());
     let ahead = newest.map_or(0, |event| event.created_at.0.saturating_sub(clock::wall_ms()));
@@ -378,7 +385,7 @@ fn delivery(chart: &mut Chart, snapshot: &dyn Snapshot) -> Result<(), litepost::
         let found = format!("the newest event was written {} s in the future", ahead / 1_000);
         chart.add(
             "clock",
-            Level::Warning,
+            CheckLevel::Warning,
             found,
             "the clock was set back, or the application sets created_at: check both",
         );

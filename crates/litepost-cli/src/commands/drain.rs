@@ -16,11 +16,11 @@ use litepost_store::operations::{self, DeliveryProgress, DestinationBacklog, Ope
 use litepost_store::status::DestinationCondition;
 use litepost_store::{Snapshot, StoreError};
 
-use super::lost::{self, Answer};
-use crate::args::Where;
-use crate::failure::Failure;
-use crate::hands::{self, Hands, Taking};
-use crate::output::{self, Out, harmless};
+use super::lost::{self, LossCheckOutcome};
+use crate::args::OutboxArgs;
+use crate::failure::CommandError;
+use crate::operation_args::{self, AuditArgs, HandoverArgs};
+use crate::output::{self, BufferedStdout, harmless};
 use crate::{clock, report, store};
 
 const EXAMPLES: &str = "\
@@ -42,7 +42,7 @@ const CONNECT_EVERY: Duration = Duration::from_millis(250);
 /// Wait until what is there now is delivered.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Drain {
+pub(crate) struct DrainCommand {
     /// The destination, as APP.NAME
     destination: String,
     /// Maximum time to wait
@@ -52,18 +52,18 @@ pub(crate) struct Drain {
     #[arg(long)]
     then_pause: bool,
     #[command(flatten)]
-    place: Where,
+    place: OutboxArgs,
     #[command(flatten)]
-    taking: Taking,
+    taking: HandoverArgs,
     #[command(flatten)]
-    hands: Hands,
+    hands: AuditArgs,
     /// Print JSON
     #[arg(long)]
     json: bool,
 }
 
 /// Waits.
-pub(crate) fn run(command: &Drain) -> Result<(), Failure> {
+pub(crate) fn run(command: &DrainCommand) -> Result<(), CommandError> {
     let began = clock::start();
     let (due_by, outboxes) = (Millis(clock::wall_ms()), command.place.load(LoadPurpose::Look)?.outboxes());
     let is_late = || began.elapsed() >= command.timeout;
@@ -75,7 +75,7 @@ pub(crate) fn run(command: &Drain) -> Result<(), Failure> {
         })
     };
     let mut files: Vec<(OutboxLocation, DestinationBacklog)> = Vec::new();
-    for location in hands::files_of(&command.place, &command.destination)? {
+    for location in operation_args::files_of(&command.place, &command.destination)? {
         store::sequence(&location)?;
         if let Some(path) = location.file().filter(|_| !command.hands.dry_run) {
             wait_for_capture(path, is_late)?;
@@ -116,10 +116,10 @@ pub(crate) fn run(command: &Drain) -> Result<(), Failure> {
         files.iter().try_for_each(|(location, _)| command.hands.run(location, command.taking, &pause, drop))?;
     }
     if command.json || stop.is_none() {
-        tell(command, &files, done, pauses)?;
+        print_backlogs(command, &files, done, pauses)?;
     }
     if let Some(stop) = stop {
-        return Err(Failure::user(
+        return Err(CommandError::user(
             harmless(&format!("{}: {}", command.destination, stop.statement())),
             harmless(&stop.next_step),
         ));
@@ -127,7 +127,7 @@ pub(crate) fn run(command: &Drain) -> Result<(), Failure> {
     if !done && let Some(outage) = problem_of(&files, &command.destination, DestinationCondition::Unavailable)? {
         report::say(&harmless(&format!("{}: {}", command.destination, outage.statement())));
     }
-    if done && held == 0 { Ok(()) } else { Err(Failure::Finding) }
+    if done && held == 0 { Ok(()) } else { Err(CommandError::Finding) }
 }
 
 /// As [`store::read`], but outlasts a lock such as a migration's.
@@ -135,27 +135,27 @@ fn read_when_unlocked<T>(
     location: &OutboxLocation,
     is_late: impl Fn() -> bool,
     read: impl Fn(&dyn Snapshot) -> Result<T, StoreError>,
-) -> Result<T, Failure> {
+) -> Result<T, CommandError> {
     loop {
         match location.store().read(&read) {
             Err(StoreError::Locked { .. }) if !is_late() => {}
-            read => return read.map_err(|error| Failure::from(error).about(location)),
+            read => return read.map_err(|error| CommandError::from(error).about(location)),
         }
     }
 }
 
 /// Waits until snapshots and the notices of migrations are in the log, so that they count as pending.
-fn wait_for_capture(path: &Path, is_late: impl Fn() -> bool) -> Result<(), Failure> {
+fn wait_for_capture(path: &Path, is_late: impl Fn() -> bool) -> Result<(), CommandError> {
     let connection = connection::open(path, AccessMode::ReadOnly)?;
     let unfinished =
-        || changes::unfinished(&connection).map_err(|error| Failure::user(error.to_string(), error.hint()));
+        || changes::unfinished(&connection).map_err(|error| CommandError::user(error.to_string(), error.hint()));
     if let Some(work) = unfinished()?.first() {
         report::say(&format!("waiting for a relay: {}", harmless(work)));
     }
     while let Some(work) = unfinished()?.first() {
         if is_late() {
             let hint = "check that a relay runs and logs no error, and that the outbox is less than half full";
-            return Err(Failure::user(harmless(work), hint));
+            return Err(CommandError::user(harmless(work), hint));
         }
         std::thread::sleep(CONNECT_EVERY);
     }
@@ -167,7 +167,7 @@ fn problem_of(
     files: &[(OutboxLocation, DestinationBacklog)],
     destination: &str,
     condition: DestinationCondition,
-) -> Result<Option<HealthFinding>, Failure> {
+) -> Result<Option<HealthFinding>, CommandError> {
     for (location, _) in files {
         let found = store::status(location)?.destinations.into_iter().filter(|found| found.destination == destination);
         let mut problems = found.flat_map(|found| found.assess(i64::MAX));
@@ -180,12 +180,12 @@ fn problem_of(
 
 /// Fails if the destination lacks what it has confirmed, and warns if that was accepted. One that cannot be asked from here is left
 /// to the relay.
-fn require_no_loss(command: &Drain, location: &OutboxLocation, is_file: bool) -> Result<(), Failure> {
+fn require_no_loss(command: &DrainCommand, location: &OutboxLocation, is_file: bool) -> Result<(), CommandError> {
     if is_file || lost::has_ledger(location, &command.destination)? {
         match lost::ask(&command.place, location, &command.destination)? {
-            Answer::Lost(failure) => return Err(failure),
-            Answer::Accepted(loss) => report::say(&format!("warning: {loss}")),
-            Answer::Intact | Answer::Unknown => {}
+            LossCheckOutcome::Lost(failure) => return Err(failure),
+            LossCheckOutcome::Accepted(loss) => report::say(&format!("warning: {loss}")),
+            LossCheckOutcome::Intact | LossCheckOutcome::Unknown => {}
         }
     }
     lost::warn_of_earlier_loss(location, &command.destination)
@@ -195,7 +195,7 @@ fn require_no_loss(command: &Drain, location: &OutboxLocation, is_file: bool) ->
 fn nobody_delivers(
     files: &[(OutboxLocation, DestinationBacklog)],
     destination: &str,
-) -> Result<Option<String>, Failure> {
+) -> Result<Option<String>, CommandError> {
     let name = harmless(destination);
     for (location, backlog) in files.iter().filter(|(_, backlog)| !backlog.is_done()) {
         let (pauses, (_, row)) =
@@ -215,12 +215,12 @@ fn nobody_delivers(
     Ok(None)
 }
 
-fn tell(
-    command: &Drain,
+fn print_backlogs(
+    command: &DrainCommand,
     files: &[(OutboxLocation, DestinationBacklog)],
     done: bool,
     paused: bool,
-) -> Result<(), Failure> {
+) -> Result<(), CommandError> {
     if command.json {
         let backlog: Vec<_> = files
             .iter()
@@ -233,7 +233,7 @@ fn tell(
         return output::json(&serde_json::json!({ "done": done, "paused": paused, "outboxes": backlog }));
     }
     let name = harmless(&command.destination);
-    let mut out = Out::new();
+    let mut out = BufferedStdout::new();
     for (_, backlog) in files {
         let DeliveryProgress { until, acked, retrying, waiting } = backlog.progress;
         if backlog.is_done() && waiting == 0 {

@@ -13,13 +13,13 @@ use litepost_relay::stores::OutboxLocation;
 use opentelemetry::KeyValue;
 use opentelemetry::trace::SpanKind;
 
-use self::producer::{Enqueued, Producer};
-use crate::args::Where;
-use crate::events::Version;
-use crate::failure::Failure;
+use self::producer::{EnqueueOutcome, Producer};
+use crate::args::OutboxArgs;
+use crate::events::InputVersion;
+use crate::failure::CommandError;
 use crate::output;
-use crate::places::Place;
-use crate::telemetry::Telemetry;
+use crate::places::OutboxSelection;
+use crate::telemetry::TelemetryGuard;
 
 mod input;
 mod limits;
@@ -53,9 +53,9 @@ const TRACEPARENT: &str = "traceparent";
 /// Write events.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Enqueue {
+pub(crate) struct EnqueueCommand {
     #[command(flatten)]
-    place: Where,
+    place: OutboxArgs,
     /// The app to write to, if the configuration has several
     #[arg(long, value_name = "NAME")]
     app: Option<String>,
@@ -79,7 +79,7 @@ pub(crate) struct Enqueue {
     headers: Vec<(String, String)>,
     /// Aggregate version: at least 1 and above all earlier ones, or "next" to assign it; requires --key
     #[arg(long, value_name = "N|next")]
-    aggregate_version: Option<Version>,
+    aggregate_version: Option<InputVersion>,
     /// Skip the event if this topic had the same dedup key within the last day
     #[arg(long, allow_hyphen_values = true)]
     dedup_key: Option<String>,
@@ -128,13 +128,13 @@ fn header(text: &str) -> Result<(String, String), String> {
 }
 
 /// Writes what was given.
-pub(crate) fn run(command: &Enqueue) -> Result<(), Failure> {
+pub(crate) fn run(command: &EnqueueCommand) -> Result<(), CommandError> {
     let place = command.place.load(LoadPurpose::Look)?;
     if let Some(file) = &command.jsonl {
         return lines::run(command, &place, file);
     }
     let mut event = command.event(&place)?;
-    let telemetry = Telemetry::start();
+    let telemetry = TelemetryGuard::start();
     let given = command.headers.iter().find(|(name, _)| name == TRACEPARENT).map(|(_, value)| value.as_str());
     let attributes = [
         KeyValue::new("messaging.system", "litepost"),
@@ -148,8 +148,8 @@ pub(crate) fn run(command: &Enqueue) -> Result<(), Failure> {
         event = event.header(TRACEPARENT, traceparent);
     }
     let done = written(command, &place, &event);
-    span.end(&done, if matches!(done, Ok(Enqueued::Duplicate)) { "duplicate" } else { "written" });
-    let Enqueued::Written { seq, id, version } = done? else {
+    span.end(&done, if matches!(done, Ok(EnqueueOutcome::Duplicate)) { "duplicate" } else { "written" });
+    let EnqueueOutcome::Written { seq, id, version } = done? else {
         if command.json {
             return output::json(&serde_json::json!({ "duplicate": true }));
         }
@@ -166,30 +166,33 @@ pub(crate) fn run(command: &Enqueue) -> Result<(), Failure> {
     }
 }
 
-fn written(command: &Enqueue, place: &Place, event: &NewEvent) -> Result<Enqueued, Failure> {
+fn written(
+    command: &EnqueueCommand,
+    place: &OutboxSelection,
+    event: &NewEvent,
+) -> Result<EnqueueOutcome, CommandError> {
     let location = place.outbox_for(command.app.as_deref(), event.topic())?;
     let mut producer = open::writer(&location, place.makes_files())?;
     one(&mut *producer, event).map_err(|failure| failure.about(&location))
 }
 
-fn one(producer: &mut dyn Producer, event: &NewEvent) -> Result<Enqueued, Failure> {
+fn one(producer: &mut dyn Producer, event: &NewEvent) -> Result<EnqueueOutcome, CommandError> {
     let mut tx = producer.begin()?;
     let written = tx.enqueue(event)?;
     producer::commit(tx)?;
     Ok(written)
 }
 
-impl Enqueue {
-    fn event(&self, place: &Place) -> Result<NewEvent, Failure> {
-        let topic = self
-            .topic
-            .clone()
-            .ok_or_else(|| Failure::user("no topic", "give --topic NAME, or --jsonl FILE for events from a file"))?;
+impl EnqueueCommand {
+    fn event(&self, place: &OutboxSelection) -> Result<NewEvent, CommandError> {
+        let topic = self.topic.clone().ok_or_else(|| {
+            CommandError::user("no topic", "give --topic NAME, or --jsonl FILE for events from a file")
+        })?;
         let payload = match (&self.payload, &self.payload_file) {
             (Some(text), _) => NewPayload::Text(text.clone()),
             (None, Some(file)) => payload::read(file, &place.outbox_for(self.app.as_deref(), &topic)?)?,
             (None, None) => {
-                return Err(Failure::user(
+                return Err(CommandError::user(
                     "no payload",
                     "give --payload TEXT (it may be empty: --payload ''), or --payload-file FILE",
                 ));
@@ -224,18 +227,18 @@ impl Enqueue {
     }
 }
 
-impl Place {
+impl OutboxSelection {
     /// Whether outbox files that do not exist are made: those of a `db_dir` belong to litepost alone.
     fn makes_files(&self) -> bool {
         matches!(self, Self::Config(config) if config.apps.iter().any(|app| matches!(app.outbox, AppOutbox::Folder(_))))
     }
 
     /// The file that events of `topic` are written to.
-    fn outbox_for(&self, app: Option<&str>, topic: &str) -> Result<OutboxLocation, Failure> {
+    fn outbox_for(&self, app: Option<&str>, topic: &str) -> Result<OutboxLocation, CommandError> {
         match self {
             Self::Database(location) => Ok(location.clone()),
             Self::Config(config) => outbox_of(config, app, topic),
-            Self::Folder(..) => Err(Failure::user(
+            Self::Folder(..) => Err(CommandError::user(
                 "cannot choose an outbox file from a directory",
                 "name one with --database FILE, or the app with --config and --app",
             )),
@@ -243,29 +246,29 @@ impl Place {
     }
 }
 
-fn outbox_of(config: &Config, app: Option<&str>, topic: &str) -> Result<OutboxLocation, Failure> {
+fn outbox_of(config: &Config, app: Option<&str>, topic: &str) -> Result<OutboxLocation, CommandError> {
     let names = || config.apps.iter().map(|app| app.name.as_str()).collect::<Vec<_>>().join(", ");
     let app = match (app, config.apps.as_slice()) {
         (None, [only]) => only,
         (None, _) => {
-            return Err(Failure::user(
+            return Err(CommandError::user(
                 "the configuration has several apps",
                 format!("choose one with --app NAME: {}", names()),
             ));
         }
         (Some(name), apps) => apps.iter().find(|app| app.name == name).ok_or_else(|| {
-            Failure::user(format!("the configuration has no app {name:?}"), format!("use one of: {}", names()))
+            CommandError::user(format!("the configuration has no app {name:?}"), format!("use one of: {}", names()))
         })?,
     };
     match &app.outbox {
-        AppOutbox::Database(path) if app.is_pattern() => Err(Failure::user(
+        AppOutbox::Database(path) if app.is_pattern() => Err(CommandError::user(
             format!("cannot choose an outbox file from the pattern {}", path.display()),
             "name one with --database FILE",
         )),
         AppOutbox::Database(name) => Ok(OutboxLocation::of(name)),
         AppOutbox::Folder(folder) => {
             litepost_relay::config::table_name(topic).map_err(|why| {
-                Failure::user(
+                CommandError::user(
                     format!("{topic:?} is not a valid table name: it {why}"),
                     "use a topic that is a valid table name; with db_dir, each topic has its own file",
                 )

@@ -14,11 +14,11 @@ use litepost_store::operations::{Operation, OperationOutcome};
 use litepost_store::routing::is_taking_over;
 use litepost_store::status::{self, DestinationCondition};
 
-use crate::args::Where;
-use crate::failure::Failure;
-use crate::hands::{self, Hands, Taking};
-use crate::output::{self, Out, harmless};
-use crate::places::Place;
+use crate::args::OutboxArgs;
+use crate::failure::CommandError;
+use crate::operation_args::{self, AuditArgs, HandoverArgs};
+use crate::output::{self, BufferedStdout, harmless};
+use crate::places::OutboxSelection;
 use crate::report;
 
 const EXAMPLES: &str = "\
@@ -39,15 +39,15 @@ statements that are already applied.";
 /// Forget a destination that was taken out of the configuration.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Forget {
+pub(crate) struct ForgetCommand {
     /// The destination, as APP.NAME
     destination: String,
     #[command(flatten)]
-    place: Where,
+    place: OutboxArgs,
     #[command(flatten)]
-    taking: Taking,
+    taking: HandoverArgs,
     #[command(flatten)]
-    hands: Hands,
+    hands: AuditArgs,
     /// Forget it even if another destination would then apply its statements again
     #[arg(long)]
     reapply: bool,
@@ -57,9 +57,9 @@ pub(crate) struct Forget {
 }
 
 /// Forgets.
-pub(crate) fn run(command: &Forget) -> Result<(), Failure> {
+pub(crate) fn run(command: &ForgetCommand) -> Result<(), CommandError> {
     let name = &command.destination;
-    let files = hands::files_of(&command.place, name)?;
+    let files = operation_args::files_of(&command.place, name)?;
     let place = command.place.load_usable(LoadPurpose::Look)?;
     let outboxes = place.outboxes();
     let has_it = |location: &OutboxLocation| {
@@ -68,7 +68,7 @@ pub(crate) fn run(command: &Forget) -> Result<(), Failure> {
     };
     let (taken, files): (Vec<_>, Vec<_>) = files.into_iter().partition(has_it);
     if let Some(location) = taken.first().filter(|_| files.is_empty()) {
-        return Err(Failure::user(
+        return Err(CommandError::user(
             format!("{} is still in the configuration", harmless(name)),
             "remove it and run `litepost reload`; otherwise the relay would register it again",
         )
@@ -94,7 +94,7 @@ pub(crate) fn run(command: &Forget) -> Result<(), Failure> {
     if command.json {
         return output::json(&serde_json::json!({ "dry_run": command.hands.dry_run, "forgotten": done }));
     }
-    let mut out = Out::new();
+    let mut out = BufferedStdout::new();
     for gone in done {
         out.line(format_args!(
             "{} {}, which had settled events up to {}; up to {} later events will not be delivered to it",
@@ -108,11 +108,11 @@ pub(crate) fn run(command: &Forget) -> Result<(), Failure> {
 }
 
 /// Fails if the table has moved between a `writer_class` and a built-in type, where no ledger prevents repeats.
-fn check_moved_table(old: &str, place: &Place, outbox: &OutboxFile) -> Result<(), Failure> {
-    let Place::Config(config) = place else { return Ok(()) };
+fn check_moved_table(old: &str, place: &OutboxSelection, outbox: &OutboxFile) -> Result<(), CommandError> {
+    let OutboxSelection::Config(config) = place else { return Ok(()) };
     for (new, _) in &outbox.routes {
         if former_taker(config, outbox, new)?.is_some_and(|taker| taker == old) {
-            return Err(Failure::user(
+            return Err(CommandError::user(
                 format!("{} would receive statements that {} may have delivered", new.name, harmless(old)),
                 "if both use the same database, see `litepost rename --help`; otherwise add --reapply",
             ));
@@ -122,7 +122,7 @@ fn check_moved_table(old: &str, place: &Place, outbox: &OutboxFile) -> Result<()
 }
 
 /// Fails if a configured destination would apply statements that the forgotten one has applied to the same database.
-fn check_successors(command: &Forget, outbox: &OutboxFile) -> Result<(), Failure> {
+fn check_successors(command: &ForgetCommand, outbox: &OutboxFile) -> Result<(), CommandError> {
     let (old, state) = (&command.destination, outbox.location().store().stored_state()?);
     for successor in super::locate::routing(outbox).iter().filter(|routing| routing.statements_only) {
         if !is_taking_over(&*state, old, successor, Seq(i64::MAX))? {
@@ -130,7 +130,7 @@ fn check_successors(command: &Forget, outbox: &OutboxFile) -> Result<(), Failure
         }
         let (old_name, new) = (harmless(old), &successor.destination);
         if has_yet_to_inherit(old, successor, outbox)? {
-            return Err(Failure::user(
+            return Err(CommandError::user(
                 format!("{new} has not taken over from {old_name} yet, and would repeat its statements"),
                 format!(
                     "{}; to apply the statements again, add --reapply",
@@ -140,7 +140,7 @@ fn check_successors(command: &Forget, outbox: &OutboxFile) -> Result<(), Failure
         }
         match ledger_position(command, outbox, new) {
             Ok(Some(last)) if is_taking_over(&*state, old, successor, last)? => {
-                return Err(Failure::user(
+                return Err(CommandError::user(
                     format!("{new} has not caught up, and would reapply statements of {old_name} to the same database"),
                     format!(
                         "{}; for a renamed destination see `litepost rename --help`; to apply the statements again, add --reapply",
@@ -159,7 +159,7 @@ fn check_successors(command: &Forget, outbox: &OutboxFile) -> Result<(), Failure
 }
 
 /// What makes `successor` deliver: `usual`, unless it is stopped or paused, when a relay alone changes nothing.
-fn first_step(outbox: &OutboxFile, successor: &str, usual: &str) -> Result<String, Failure> {
+fn first_step(outbox: &OutboxFile, successor: &str, usual: &str) -> Result<String, CommandError> {
     let found =
         outbox.location().store().read(|state| status::read(state, litepost_core::Millis(crate::clock::wall_ms())))?;
     let own = found.destinations.iter().filter(|found| found.destination == successor);
@@ -173,7 +173,7 @@ fn first_step(outbox: &OutboxFile, successor: &str, usual: &str) -> Result<Strin
 
 /// Whether a table moves to or from a destination without a ledger, and the relay has yet to make that change. Only the state
 /// of `old` tells it which statements to leave out.
-fn has_yet_to_inherit(old: &str, successor: &DestinationFilter, outbox: &OutboxFile) -> Result<bool, Failure> {
+fn has_yet_to_inherit(old: &str, successor: &DestinationFilter, outbox: &OutboxFile) -> Result<bool, CommandError> {
     let new = &*successor.destination;
     let is_writer = outbox.routes.iter().any(|(route, _)| *route.name == *new && route.kind.name == "python");
     let is_pending = outbox.location().store().read(|state| {
@@ -187,10 +187,10 @@ fn has_yet_to_inherit(old: &str, successor: &DestinationFilter, outbox: &OutboxF
 }
 
 /// How far the forgotten destination has applied events in the database of `successor`. Only this step reads secrets.
-fn ledger_position(command: &Forget, outbox: &OutboxFile, successor: &str) -> Result<Option<Seq>, Failure> {
+fn ledger_position(command: &ForgetCommand, outbox: &OutboxFile, successor: &str) -> Result<Option<Seq>, CommandError> {
     let files = command.place.load_usable(LoadPurpose::Deliver)?.outboxes();
     let mut routes = files.iter().filter(|file| file.location() == outbox.location()).flat_map(|file| &file.routes);
     let Some((successor, _)) = routes.find(|(destination, _)| *destination.name == *successor) else { return Ok(None) };
-    hands::asking(last_applied(outbox, &command.destination, successor))?
-        .map_err(|error| Failure::user(error.to_string(), "repair the destination"))
+    operation_args::asking(last_applied(outbox, &command.destination, successor))?
+        .map_err(|error| CommandError::user(error.to_string(), "repair the destination"))
 }

@@ -19,8 +19,8 @@ use litepost_relay::config::{self, LoadPurpose, OutboxFile};
 use serde::Serialize;
 
 use crate::clock;
-use crate::failure::Failure;
-use crate::output::{self, Out, harmless};
+use crate::failure::CommandError;
+use crate::output::{self, BufferedStdout, harmless};
 use crate::places;
 use crate::table_import::mapping::MappingArgs;
 
@@ -45,9 +45,9 @@ automatically. Exits with status 1 if rows were not imported, or are missing wit
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 #[allow(clippy::struct_excessive_bools, reason = "flags of a command line are independent of each other")]
-pub(crate) struct Import {
+pub(crate) struct ImportCommand {
     /// A sqloutbox directory or file, or a SQLite file with an outbox table
-    #[arg(long, value_name = "DIR", value_parser = crate::args::DatabaseName)]
+    #[arg(long, value_name = "DIR", value_parser = crate::args::DatabaseNameParser)]
     from: PathBuf,
     /// Configuration whose destinations select the namespaces and receive the dead letters
     #[arg(long, short = 'c', value_name = "FILE")]
@@ -68,14 +68,14 @@ pub(crate) struct Import {
     #[arg(long)]
     json: bool,
     /// The outbox that receives a table's rows; by default the configured one, or the table's own file
-    #[arg(long, value_name = "FILE", value_parser = crate::args::DatabaseName)]
+    #[arg(long, value_name = "FILE", value_parser = crate::args::DatabaseNameParser)]
     database: Option<PathBuf>,
     #[command(flatten)]
     mapping: MappingArgs,
 }
 
 #[derive(Serialize)]
-struct Report {
+struct ImportReport {
     dry_run: bool,
     files: Vec<FileReport>,
 }
@@ -96,7 +96,7 @@ struct FileReport {
 }
 
 /// Imports, or says what an import would do.
-pub(crate) fn run(command: &Import) -> Result<(), Failure> {
+pub(crate) fn run(command: &ImportCommand) -> Result<(), CommandError> {
     if is_for_table(command)? {
         return table::run(command);
     }
@@ -106,7 +106,7 @@ pub(crate) fn run(command: &Import) -> Result<(), Failure> {
     };
     let (folder, files) = files(&command.from)?;
     let _alone = if command.dry_run { None } else { Some(DrainLock::exclusive(&folder)?) };
-    let mut report = Report { dry_run: command.dry_run, files: Vec::new() };
+    let mut report = ImportReport { dry_run: command.dry_run, files: Vec::new() };
     for path in files {
         match one(command, &path, &outboxes) {
             Ok(None) => {}
@@ -122,10 +122,10 @@ pub(crate) fn run(command: &Import) -> Result<(), Failure> {
     if command.json {
         output::json(&report)?;
     } else {
-        told(&report)?;
+        print_report(&report)?;
     }
     if report.files.is_empty() {
-        return Err(Failure::user(
+        return Err(CommandError::user(
             format!("no sqloutbox queue was found in {}", command.from.display()),
             "give sqloutbox's db_dir, or the SQLite file that has your outbox table",
         ));
@@ -135,15 +135,15 @@ pub(crate) fn run(command: &Import) -> Result<(), Failure> {
             || (!command.accept_missing && file.findings.iter().any(|finding| finding.kind == ChainBreakKind::Missing))
             || (!command.dry_run && !file.left.is_empty())
     };
-    if report.files.iter().any(wrong) { Err(Failure::Finding) } else { Ok(()) }
+    if report.files.iter().any(wrong) { Err(CommandError::Finding) } else { Ok(()) }
 }
 
 /// Whether the flags describe a table, or name a database without a sqloutbox queue.
-fn is_for_table(command: &Import) -> Result<bool, Failure> {
+fn is_for_table(command: &ImportCommand) -> Result<bool, CommandError> {
     let for_sqloutbox = command.all_namespaces || command.accept_missing || !command.namespace.is_empty();
     let for_table = command.database.is_some() || command.mapping != MappingArgs::default();
     if for_sqloutbox && for_table {
-        return Err(Failure::user(
+        return Err(CommandError::user(
             "--namespace, --all-namespaces and --accept-missing apply only to sqloutbox",
             "leave them out to import a table",
         ));
@@ -153,13 +153,13 @@ fn is_for_table(command: &Import) -> Result<bool, Failure> {
 }
 
 /// The folder, and its databases.
-fn files(from: &Path) -> Result<(PathBuf, Vec<PathBuf>), Failure> {
+fn files(from: &Path) -> Result<(PathBuf, Vec<PathBuf>), CommandError> {
     if from.is_file() {
         let folder = litepost::location::directory(from);
         return Ok((folder.to_path_buf(), vec![from.to_path_buf()]));
     }
     let listed = std::fs::read_dir(from).map_err(|error| {
-        Failure::user(format!("{} cannot be read: {error}", from.display()), "give sqloutbox's db_dir")
+        CommandError::user(format!("{} cannot be read: {error}", from.display()), "give sqloutbox's db_dir")
     })?;
     let mut files: Vec<PathBuf> = listed
         .filter_map(|entry| Some(entry.ok()?.path()))
@@ -169,7 +169,11 @@ fn files(from: &Path) -> Result<(PathBuf, Vec<PathBuf>), Failure> {
     Ok((from.to_path_buf(), files))
 }
 
-fn one(command: &Import, path: &Path, outboxes: &[OutboxFile]) -> Result<Option<FileReport>, litepost::StoreError> {
+fn one(
+    command: &ImportCommand,
+    path: &Path,
+    outboxes: &[OutboxFile],
+) -> Result<Option<FileReport>, litepost::StoreError> {
     let Some(before) = survey(&connection::open(path, AccessMode::ReadOnly)?)? else { return Ok(None) };
     let mut done = FileReport { file: path.display().to_string(), ..FileReport::default() };
     if command.dry_run {
@@ -229,7 +233,7 @@ fn takers<'a>(path: &Path, outboxes: &'a [OutboxFile]) -> impl Iterator<Item = &
 
 /// Which namespaces of a file are taken, and by whom.
 fn routes(
-    command: &Import,
+    command: &ImportCommand,
     path: &Path,
     outboxes: &[OutboxFile],
 ) -> impl Fn(&str) -> Option<NamespaceRoute> + Send + 'static + use<> {
@@ -260,8 +264,8 @@ fn routes(
     }
 }
 
-fn told(report: &Report) -> Result<(), Failure> {
-    let mut out = Out::new();
+fn print_report(report: &ImportReport) -> Result<(), CommandError> {
+    let mut out = BufferedStdout::new();
     for file in &report.files {
         out.line(harmless(&file.file))?;
         for n in &file.before {

@@ -12,12 +12,12 @@ use litepost_relay::stores::OutboxLocation;
 use litepost_store::operations::{EpochChangeReport, Operation, OperationOutcome};
 use serde::Serialize;
 
-use crate::args::{Where, accept_pattern};
-use crate::failure::Failure;
-use crate::hands::{Hands, Taking};
+use crate::args::{OutboxArgs, accept_pattern};
+use crate::failure::CommandError;
 use crate::hints::quoted;
-use crate::output::{self, Out, harmless};
-use crate::places::Place;
+use crate::operation_args::{AuditArgs, HandoverArgs};
+use crate::output::{self, BufferedStdout, harmless};
+use crate::places::OutboxSelection;
 
 const ADOPT: &str = "\
 Examples:
@@ -49,19 +49,19 @@ const NAME_ONE: &str = "name only the restored one, with --database FILE";
 /// Go on with a restored or copied file, delivered from its cursors on.
 #[derive(Debug, Args)]
 #[command(after_help = ADOPT, mut_args = accept_pattern)]
-pub(crate) struct Adopt {
+pub(crate) struct AdoptCommand {
     #[command(flatten)]
-    place: Where,
+    place: OutboxArgs,
     #[command(flatten)]
-    how: How,
+    how: EpochChangeArgs,
 }
 
 /// Go on with a restored or copied file, taking what it holds for delivered.
 #[derive(Debug, Args)]
 #[command(after_help = FAST_FORWARD)]
-pub(crate) struct FastForward {
+pub(crate) struct FastForwardCommand {
     #[command(flatten)]
-    place: Where,
+    place: OutboxArgs,
     /// Only for this destination, app.name
     #[arg(long, value_name = "APP.NAME")]
     destination: Option<String>,
@@ -69,15 +69,15 @@ pub(crate) struct FastForward {
     #[arg(long, value_name = "EVENT")]
     to: Option<String>,
     #[command(flatten)]
-    how: How,
+    how: EpochChangeArgs,
 }
 
 #[derive(Debug, Args)]
-struct How {
+struct EpochChangeArgs {
     #[command(flatten)]
-    taking: Taking,
+    taking: HandoverArgs,
     #[command(flatten)]
-    hands: Hands,
+    hands: AuditArgs,
     /// Also accept a file that is not detected as a copy, such as one restored in place
     #[arg(long)]
     in_place: bool,
@@ -87,7 +87,7 @@ struct How {
 }
 
 #[derive(Serialize)]
-struct Done {
+struct EpochChangeOutput {
     database: String,
     dry_run: bool,
     /// What precedes "adopted" in the text output.
@@ -98,7 +98,7 @@ struct Done {
 }
 
 /// Adopts.
-pub(crate) fn adopt(Adopt { place, how }: &Adopt) -> Result<(), Failure> {
+pub(crate) fn adopt(AdoptCommand { place, how }: &AdoptCommand) -> Result<(), CommandError> {
     let in_directory = place.directory_or_file().map(|directory| directory.join("*.db"));
     let place = place.load(LoadPurpose::Look)?;
     if let Some(files) = place.matches()? {
@@ -116,7 +116,7 @@ pub(crate) fn adopt(Adopt { place, how }: &Adopt) -> Result<(), Failure> {
 }
 
 /// Fast-forwards.
-pub(crate) fn fast_forward(command: &FastForward) -> Result<(), Failure> {
+pub(crate) fn fast_forward(command: &FastForwardCommand) -> Result<(), CommandError> {
     let files = [only(&command.place.load(LoadPurpose::Look)?, NAME_ONE)?];
     let to = command.to.as_deref().map(|name| crate::event_name::resolve(name, &files, None)).transpose()?;
     let (destination, to) = (command.destination.clone(), to.map(|(_, seq)| seq));
@@ -124,17 +124,18 @@ pub(crate) fn fast_forward(command: &FastForward) -> Result<(), Failure> {
 }
 
 /// The only outbox of `place`. Among several, only the operator knows which one was restored.
-fn only(place: &Place, hint: &str) -> Result<OutboxLocation, Failure> {
+fn only(place: &OutboxSelection, hint: &str) -> Result<OutboxLocation, CommandError> {
     let mut files = place.files();
-    let subject = if matches!(place, Place::Config(_)) { "the configuration names" } else { "the directory has" };
+    let subject =
+        if matches!(place, OutboxSelection::Config(_)) { "the configuration names" } else { "the directory has" };
     match files.pop() {
         Some(location) if files.is_empty() => Ok(location),
-        Some(_) => Err(Failure::user(format!("{subject} several outboxes"), hint)),
-        None => Err(Failure::user(format!("{subject} no outbox"), "name the restored one with --database FILE")),
+        Some(_) => Err(CommandError::user(format!("{subject} several outboxes"), hint)),
+        None => Err(CommandError::user(format!("{subject} no outbox"), "name the restored one with --database FILE")),
     }
 }
 
-fn run(location: &OutboxLocation, how: &How, operation: &Operation) -> Result<(), Failure> {
+fn run(location: &OutboxLocation, how: &EpochChangeArgs, operation: &Operation) -> Result<(), CommandError> {
     match how.apply(location, operation)? {
         Some(done) if how.json => output::json(&done),
         Some(done) => done.print(),
@@ -142,8 +143,12 @@ fn run(location: &OutboxLocation, how: &How, operation: &Operation) -> Result<()
     }
 }
 
-impl How {
-    fn apply(&self, location: &OutboxLocation, operation: &Operation) -> Result<Option<Done>, Failure> {
+impl EpochChangeArgs {
+    fn apply(
+        &self,
+        location: &OutboxLocation,
+        operation: &Operation,
+    ) -> Result<Option<EpochChangeOutput>, CommandError> {
         let (mut done, dry_run) = (None, self.hands.dry_run);
         self.hands.run(location, self.taking, operation, |outcome| {
             let (what, verb) = match outcome {
@@ -151,15 +156,15 @@ impl How {
                 OperationOutcome::AlreadyAdopted(what) => (what, "was already"),
                 _ => return,
             };
-            done = Some(Done { database: location.to_string(), dry_run, verb, what });
+            done = Some(EpochChangeOutput { database: location.to_string(), dry_run, verb, what });
         })?;
         Ok(done)
     }
 }
 
-impl Done {
-    fn print(&self) -> Result<(), Failure> {
-        let mut out = Out::new();
+impl EpochChangeOutput {
+    fn print(&self) -> Result<(), CommandError> {
+        let mut out = BufferedStdout::new();
         out.line(format_args!("{}: {} adopted as epoch {}", self.database, self.verb, self.what.epoch))?;
         for lane in &self.what.lanes {
             out.line(format_args!(

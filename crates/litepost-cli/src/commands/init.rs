@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 use clap::{Args, ValueEnum};
 use litepost_relay::config::{Config, LoadPurpose};
 
-use crate::failure::Failure;
-use crate::output::Out;
+use crate::failure::CommandError;
+use crate::output::BufferedStdout;
 use crate::{platform, workdir};
 
 const EXAMPLES: &str = "\
@@ -29,7 +29,7 @@ const DEFAULT_URL: &str = "http://127.0.0.1:8080/events";
 /// Write a configuration to start from.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES, infer_long_args = true, args_override_self = true)]
-pub(crate) struct Init {
+pub(crate) struct InitCommand {
     /// The directory to write to
     #[arg(default_value = ".")]
     folder: PathBuf,
@@ -74,7 +74,7 @@ enum SinkKind {
     Stdout,
 }
 
-struct Answers {
+struct InitAnswers {
     app: String,
     outbox: (&'static str, String),
     is_postgres: bool,
@@ -83,7 +83,7 @@ struct Answers {
     topics: Vec<String>,
 }
 
-impl Answers {
+impl InitAnswers {
     /// A webhook's URL can have a token in any part.
     fn may_have_secret(&self) -> bool {
         self.is_postgres || self.sink == SinkKind::Http
@@ -91,11 +91,11 @@ impl Answers {
 }
 
 /// Writes the files and checks them.
-pub(crate) fn run(command: &Init) -> Result<(), Failure> {
+pub(crate) fn run(command: &InitCommand) -> Result<(), CommandError> {
     let answers = answers(command)?;
     let is_handler = answers.sink == SinkKind::Handler;
     if is_handler && command.compose {
-        return Err(Failure::user(
+        return Err(CommandError::user(
             "--compose uses the relay's own image, which has no interpreter for a handler",
             "start the application in its image with `litepost run -- COMMAND`; see docs/start/deploy.md",
         ));
@@ -112,12 +112,12 @@ pub(crate) fn run(command: &Init) -> Result<(), Failure> {
     if !command.force
         && let Some(name) = names.find(|name| command.folder.join(name).exists())
     {
-        return Err(Failure::user(
+        return Err(CommandError::user(
             format!("{} already exists", command.folder.join(name).display()),
             "nothing was written; --force overwrites it",
         ));
     }
-    let mut out = Out::new();
+    let mut out = BufferedStdout::new();
     for (name, text) in &files {
         let path = command.folder.join(name);
         let is_private = *name == "litepost.toml" && answers.may_have_secret();
@@ -146,11 +146,11 @@ pub(crate) fn run(command: &Init) -> Result<(), Failure> {
     out.flush()
 }
 
-fn cannot_write(path: &Path, error: &std::io::Error) -> Failure {
-    Failure::user(format!("{} cannot be written: {error}", path.display()), "check the path and the permissions")
+fn cannot_write(path: &Path, error: &std::io::Error) -> CommandError {
+    CommandError::user(format!("{} cannot be written: {error}", path.display()), "check the path and the permissions")
 }
 
-fn answers(command: &Init) -> Result<Answers, Failure> {
+fn answers(command: &InitCommand) -> Result<InitAnswers, CommandError> {
     let ask = std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
     let outbox = match (&command.database, &command.db_dir) {
         (_, Some(folder)) => ("db_dir", folder.clone()),
@@ -158,7 +158,7 @@ fn answers(command: &Init) -> Result<Answers, Failure> {
         (None, None) => ("database", question(ask, "The application's database", "app.db")?),
     };
     let url = crate::args::postgres_url(outbox.1.as_ref()).transpose();
-    let url = url.map_err(|why| Failure::user(why, "nothing was written"))?;
+    let url = url.map_err(|why| CommandError::user(why, "nothing was written"))?;
     let name = url.as_ref().map_or(&*outbox.1, |url| url.name().split('?').next().unwrap_or_default());
     let default_app = Path::new(name).file_stem().and_then(|stem| stem.to_str()).unwrap_or("app");
     let default_app: String = default_app.chars().filter(|c| c.is_alphanumeric() || "_-".contains(*c)).collect();
@@ -175,7 +175,7 @@ fn answers(command: &Init) -> Result<Answers, Failure> {
             "http" => SinkKind::Http,
             "stdout" => SinkKind::Stdout,
             other => {
-                return Err(Failure::user(
+                return Err(CommandError::user(
                     format!("{other:?} is not one of handler, file, http, stdout"),
                     "see `litepost sinks`",
                 ));
@@ -190,16 +190,16 @@ fn answers(command: &Init) -> Result<Answers, Failure> {
         (None, SinkKind::Stdout) => String::new(),
     };
     let topics = if command.topic.is_empty() { vec!["*".to_owned()] } else { command.topic.clone() };
-    Ok(Answers { app, outbox, is_postgres: url.is_some(), sink, to, topics })
+    Ok(InitAnswers { app, outbox, is_postgres: url.is_some(), sink, to, topics })
 }
 
 /// Asks on a terminal; elsewhere the default holds.
-fn question(ask: bool, text: &str, default: &str) -> Result<String, Failure> {
+fn question(ask: bool, text: &str, default: &str) -> Result<String, CommandError> {
     if !ask {
         return Ok(default.to_owned());
     }
     let fault = |error: std::io::Error| {
-        Failure::unexpected(format!("the terminal cannot be used: {error}"), "give the settings as flags")
+        CommandError::unexpected(format!("the terminal cannot be used: {error}"), "give the settings as flags")
     };
     let mut stderr = std::io::stderr();
     write!(stderr, "{text} [{default}]: ").and_then(|()| stderr.flush()).map_err(fault)?;
@@ -220,8 +220,8 @@ fn table_name(name: &str) -> String {
     if bare { name.to_owned() } else { quoted(name) }
 }
 
-fn configuration(answers: &Answers) -> String {
-    let Answers { app, outbox: (key, place), is_postgres, sink, to, topics } = answers;
+fn configuration(answers: &InitAnswers) -> String {
+    let InitAnswers { app, outbox: (key, place), is_postgres, sink, to, topics } = answers;
     let app = table_name(app);
     let topics: Vec<String> = topics.iter().map(|topic| quoted(topic)).collect();
     let (name, kind, connection) = match sink {
@@ -283,14 +283,14 @@ fn systemd_word(path: &Path) -> String {
 }
 
 /// The folders that the relay writes to: a path with `..` in it is none for systemd.
-fn writable(folder: &Path, answers: &Answers) -> Vec<PathBuf> {
+fn writable(folder: &Path, answers: &InitAnswers) -> Vec<PathBuf> {
     let written = paths::written_files(answers);
     paths::outermost(
         std::iter::once(paths::normalize(folder)).chain(written.iter().map(|file| paths::directory(folder, file))),
     )
 }
 
-fn unit(folder: &Path, answers: &Answers) -> Result<String, Failure> {
+fn unit(folder: &Path, answers: &InitAnswers) -> Result<String, CommandError> {
     let folder = workdir::absolute(folder).map_err(|error| cannot_write(folder, &error))?;
     // systemd's PATH has none of the directories into which pip, npm and cargo install.
     let program = workdir::program().map_or_else(|| "/usr/bin/env litepost".into(), |path| systemd_word(&path));

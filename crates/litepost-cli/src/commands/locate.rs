@@ -11,10 +11,10 @@ use litepost_relay::stores::OutboxLocation;
 use litepost_store::lanes::DestinationFilter;
 use litepost_store::locate::{self, DeliveryState, EventStatus, LookupMethod};
 
-use crate::args::Where as Files;
+use crate::args::OutboxArgs;
 use crate::event_name::as_position;
-use crate::failure::Failure;
-use crate::output::{self, Out, harmless};
+use crate::failure::CommandError;
+use crate::output::{self, BufferedStdout, harmless};
 use crate::{report, store};
 
 const EXAMPLES: &str = "\
@@ -34,7 +34,7 @@ pub(super) const KEEP_HISTORY: &str =
 /// Show where an event is.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Locate {
+pub(crate) struct LocateCommand {
     /// The event's id or position
     #[arg(required_unless_present_any = ["namespace", "seq"], conflicts_with = "seq", value_name = "EVENT")]
     event_id: Option<String>,
@@ -45,14 +45,14 @@ pub(crate) struct Locate {
     #[arg(long, short = 's', value_name = "SEQ")]
     seq: Option<i64>,
     #[command(flatten)]
-    place: Files,
+    place: OutboxArgs,
     /// Print JSON
     #[arg(long)]
     json: bool,
 }
 
 /// Looks in every file that was named.
-pub(crate) fn run(command: &Locate) -> Result<(), Failure> {
+pub(crate) fn run(command: &LocateCommand) -> Result<(), CommandError> {
     if let (Some(namespace), Some(seq)) = (&command.namespace, command.seq) {
         return of_sqloutbox(command, namespace, seq);
     }
@@ -92,25 +92,25 @@ pub(crate) fn run(command: &Locate) -> Result<(), Failure> {
         output::json(&serde_json::json!({ "events": list }))?;
     } else {
         for (location, life) in &lives {
-            tell(&location.to_string(), life)?;
+            print_status(&location.to_string(), life)?;
         }
     }
     if lives.is_empty() && !command.json {
-        return Err(Failure::user(
+        return Err(CommandError::user(
             format!("no outbox here has an event {}", harmless(&name)),
             format!(
                 "give the event's id, or its position with --seq (`litepost tail --json` shows both); {KEEP_HISTORY}"
             ),
         ));
     }
-    if lives.iter().any(|(_, life)| life.seq.is_some()) { Ok(()) } else { Err(Failure::Finding) }
+    if lives.iter().any(|(_, life)| life.seq.is_some()) { Ok(()) } else { Err(CommandError::Finding) }
 }
 
 /// The event in each outbox that has it, or else the outboxes that may have pruned it.
 fn by_id(
     files: &[(OutboxLocation, Vec<DestinationFilter>)],
     id: &str,
-) -> Result<Vec<(OutboxLocation, EventStatus)>, Failure> {
+) -> Result<Vec<(OutboxLocation, EventStatus)>, CommandError> {
     let mut lives = Vec::new();
     for (location, routing) in files {
         let progress = |read, of| {
@@ -130,11 +130,12 @@ fn by_id(
 }
 
 /// sqloutbox's row, wherever it is: its own tables are asked, too, and its sync log says what it has delivered itself.
-fn of_sqloutbox(command: &Locate, namespace: &str, seq: i64) -> Result<(), Failure> {
+fn of_sqloutbox(command: &LocateCommand, namespace: &str, seq: i64) -> Result<(), CommandError> {
     let mut found: Vec<(String, SqloutboxRowStatus)> = Vec::new();
     for location in command.place.load_usable(LoadPurpose::Look)?.files().into_iter().filter(OutboxLocation::exists) {
         let connection = connection::open(store::require_sqlite(&location, "--namespace")?, AccessMode::ReadOnly)?;
-        let seen = sightings(&connection, namespace, seq).map_err(|error| Failure::from(error).about(&location))?;
+        let seen =
+            sightings(&connection, namespace, seq).map_err(|error| CommandError::from(error).about(&location))?;
         found.extend(seen.into_iter().map(|sighting| (location.to_string(), sighting)));
     }
     if command.json {
@@ -147,15 +148,15 @@ fn of_sqloutbox(command: &Locate, namespace: &str, seq: i64) -> Result<(), Failu
             })
             .collect();
         output::json(&serde_json::json!({ "namespace": namespace, "seq": seq, "sightings": list }))?;
-        return if list.is_empty() { Err(Failure::Finding) } else { Ok(()) };
+        return if list.is_empty() { Err(CommandError::Finding) } else { Ok(()) };
     }
     if found.is_empty() {
-        return Err(Failure::user(
+        return Err(CommandError::user(
             format!("no outbox here has row {seq} of {namespace:?}"),
             "its receipt may have been pruned after retain_log_days; run `litepost tail` to list events",
         ));
     }
-    let mut out = Out::new();
+    let mut out = BufferedStdout::new();
     for (location, sighting) in &found {
         let told = match sighting {
             SqloutboxRowStatus::Waiting => "pending in sqloutbox's queue; the relay will import it".into(),
@@ -216,8 +217,8 @@ pub(crate) fn time(ms: i64) -> String {
     jiff::Timestamp::from_millisecond(ms).map_or_else(|_| ms.to_string(), |at| at.strftime("%F %T%.3fZ").to_string())
 }
 
-fn tell(database: &str, life: &EventStatus) -> Result<(), Failure> {
-    let mut out = Out::new();
+fn print_status(database: &str, life: &EventStatus) -> Result<(), CommandError> {
+    let mut out = BufferedStdout::new();
     let Some(seq) = life.seq else {
         out.line(format_args!(
             "{database}: {} is not in the log. Its id is older than the oldest kept event: if it was written \

@@ -11,53 +11,56 @@ use litepost_store::ledger::LaneHistory;
 use litepost_store::lineage::{self, OutboxLineage};
 use litepost_store::routing::undelivered;
 
-use crate::args::Where;
-use crate::failure::Failure;
+use crate::args::OutboxArgs;
+use crate::failure::CommandError;
 use crate::output::harmless;
-use crate::{hands, report, store};
+use crate::{operation_args, report, store};
 
-/// What a destination has answered.
-pub(super) enum Answer {
+pub(super) enum LossCheckOutcome {
     /// No loss was found.
     Intact,
     /// It cannot be asked from here.
     Unknown,
     /// It has lost events.
-    Lost(Failure),
+    Lost(CommandError),
     /// It has lost events, and its configuration lets delivery continue.
     Accepted(String),
 }
 
 /// Whether the destination keeps a ledger for this outbox.
-pub(super) fn has_ledger(location: &OutboxLocation, destination: &str) -> Result<bool, Failure> {
+pub(super) fn has_ledger(location: &OutboxLocation, destination: &str) -> Result<bool, CommandError> {
     let lanes = store::read(location, |snapshot| snapshot.cursors())?;
     Ok(lanes.iter().any(|lane| lane.destination == destination && lane.ledger))
 }
 
 /// Asks `destination` about the events of the outbox at `location`.
-pub(super) fn ask(place: &Where, location: &OutboxLocation, destination: &str) -> Result<Answer, Failure> {
-    let Ok(loaded) = place.load(LoadPurpose::Deliver) else { return Ok(Answer::Unknown) };
+pub(super) fn ask(
+    place: &OutboxArgs,
+    location: &OutboxLocation,
+    destination: &str,
+) -> Result<LossCheckOutcome, CommandError> {
+    let Ok(loaded) = place.load(LoadPurpose::Deliver) else { return Ok(LossCheckOutcome::Unknown) };
     let (outboxes, name) = (loaded.outboxes(), harmless(destination));
     let Some(outbox) = outboxes.iter().find(|outbox| outbox.path == location.name()) else {
-        return Ok(Answer::Unknown);
+        return Ok(LossCheckOutcome::Unknown);
     };
     let Some((route, _)) = outbox.routes.iter().find(|(route, _)| *route.name == *destination) else {
-        return Ok(Answer::Unknown);
+        return Ok(LossCheckOutcome::Unknown);
     };
-    Ok(match hands::asking(remote::lost(outbox, route))?? {
+    Ok(match operation_args::asking(remote::lost(outbox, route))?? {
         RemoteLoss::NoLedger => match recheck(outbox, route)? {
-            Rechecked::Intact => Answer::Intact,
-            Rechecked::Unknown | Rechecked::Failed(..) => Answer::Unknown,
-            Rechecked::Lost(_, loss) => match DeliveryStop::read(&loss) {
+            RecheckOutcome::Intact => LossCheckOutcome::Intact,
+            RecheckOutcome::Unknown | RecheckOutcome::Failed(..) => LossCheckOutcome::Unknown,
+            RecheckOutcome::Lost(_, loss) => match DeliveryStop::read(&loss) {
                 Some(DeliveryStop { cause, remedy, .. }) => {
-                    Answer::Lost(Failure::user(harmless(&format!("{name}: {cause}")), harmless(remedy)))
+                    LossCheckOutcome::Lost(CommandError::user(harmless(&format!("{name}: {cause}")), harmless(remedy)))
                 }
-                None => Answer::Accepted(harmless(&format!("{name}: {loss}"))),
+                None => LossCheckOutcome::Accepted(harmless(&format!("{name}: {loss}"))),
             },
         },
-        RemoteLoss::Unreachable(_) => Answer::Unknown,
-        RemoteLoss::Of(lost) if lost.is_empty() => Answer::Intact,
-        RemoteLoss::Of(_) | RemoteLoss::TooOld => Answer::Lost(Failure::user(
+        RemoteLoss::Unreachable(_) => LossCheckOutcome::Unknown,
+        RemoteLoss::Of(lost) if lost.is_empty() => LossCheckOutcome::Intact,
+        RemoteLoss::Of(_) | RemoteLoss::TooOld => LossCheckOutcome::Lost(CommandError::user(
             format!("{name} has lost events that it had confirmed; it may have been restored from a backup"),
             format!("restore its data, or run `litepost rewind {name} --lost` or `litepost skip {name} --lost`"),
         )),
@@ -65,9 +68,9 @@ pub(super) fn ask(place: &Where, location: &OutboxLocation, destination: &str) -
 }
 
 /// Warns if the outbox records that `destination` has continued without some events.
-pub(super) fn warn_of_earlier_loss(location: &OutboxLocation, destination: &str) -> Result<(), Failure> {
+pub(super) fn warn_of_earlier_loss(location: &OutboxLocation, destination: &str) -> Result<(), CommandError> {
     let last = location.store().stored_state().and_then(|state| undelivered::last_possibly_lost(&*state, destination));
-    if let Some(last) = last.map_err(|error| Failure::from(error).about(location))? {
+    if let Some(last) = last.map_err(|error| CommandError::from(error).about(location))? {
         let name = harmless(destination);
         report::say(&format!(
             "warning: {location}: {name} lost data earlier, so events up to {last} may be missing there"
@@ -77,7 +80,7 @@ pub(super) fn warn_of_earlier_loss(location: &OutboxLocation, destination: &str)
 }
 
 /// The finding for a destination that has stopped because the outbox lacks data. Only its relay can compare all of that.
-pub(super) fn disputed(location: &OutboxLocation, destination: &str) -> Result<Option<VerifyProblem>, Failure> {
+pub(super) fn disputed(location: &OutboxLocation, destination: &str) -> Result<Option<VerifyProblem>, CommandError> {
     let lanes = store::read(location, |snapshot| snapshot.cursors())?;
     Ok(lanes.iter().filter(|cursor| cursor.destination == destination).find_map(|cursor| {
         let DeliveryStop { cause, remedy, .. } = lineage::dispute_of(cursor)?;
@@ -86,8 +89,8 @@ pub(super) fn disputed(location: &OutboxLocation, destination: &str) -> Result<O
     }))
 }
 
-/// The answer of a destination that is not a SQL database.
-pub(super) enum Rechecked {
+/// The result for a destination that is not a SQL database.
+pub(super) enum RecheckOutcome {
     Intact,
     /// It was not asked.
     Unknown,
@@ -97,7 +100,7 @@ pub(super) enum Rechecked {
     Lost(u32, String),
 }
 
-impl Rechecked {
+impl RecheckOutcome {
     /// The finding for `verify`.
     pub(super) fn problem(self, destination: &str) -> Option<VerifyProblem> {
         let (lane, found) = match self {
@@ -116,30 +119,30 @@ impl Rechecked {
 }
 
 /// Asks a destination that is not a SQL database, as each of its idle lanes would.
-pub(super) fn recheck(outbox: &OutboxFile, route: &Destination) -> Result<Rechecked, Failure> {
+pub(super) fn recheck(outbox: &OutboxFile, route: &Destination) -> Result<RecheckOutcome, CommandError> {
     let mut lanes = store::read(&outbox.location(), |snapshot| LaneHistory::read(snapshot, &route.name))?.confirmed();
     let mut context = super::check::context(route, std::slice::from_ref(outbox));
     // The outbox could not be read just now, so the context names another one.
     if context.epoch == 0 {
-        return Ok(Rechecked::Unknown);
+        return Ok(RecheckOutcome::Unknown);
     }
     if lanes.is_empty() {
         lanes.push((0, context.generation, Seq::ZERO));
     }
     let location = outbox.location();
     let lineage = location.store().stored_state().and_then(|state| OutboxLineage::read(&*state, &route.name));
-    context.set_lineage(lineage.map_err(|error| Failure::from(error).about(&location))?);
-    hands::asking(async {
+    context.set_lineage(lineage.map_err(|error| CommandError::from(error).about(&location))?);
+    operation_args::asking(async {
         for (lane, generation, confirmed) in lanes {
             (context.lane.index, context.generation, context.confirmed) = (lane, generation, confirmed.0);
             match route.factory.recheck(&context).await {
                 Ok(None) => {}
                 Ok(Some(loss)) if route.factory.remembers() || DeliveryStop::read(&loss.message).is_some() => {
-                    return Rechecked::Lost(lane, loss.message);
+                    return RecheckOutcome::Lost(lane, loss.message);
                 }
-                Ok(Some(error)) | Err(error) => return Rechecked::Failed(lane, error.message),
+                Ok(Some(error)) | Err(error) => return RecheckOutcome::Failed(lane, error.message),
             }
         }
-        Rechecked::Intact
+        RecheckOutcome::Intact
     })
 }

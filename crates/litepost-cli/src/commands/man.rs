@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use crate::failure::Failure;
+use crate::failure::CommandError;
 use crate::output;
 
 const EXAMPLES: &str = "\
@@ -13,20 +13,20 @@ Examples:
 /// Print the manual page.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Man {
+pub(crate) struct ManCommand {
     /// Print the page for this command
     command: Option<String>,
 }
 
 /// Prints it.
-pub(crate) fn run(command: &Man, mut root: clap::Command) -> Result<(), Failure> {
+pub(crate) fn run(command: &ManCommand, mut root: clap::Command) -> Result<(), CommandError> {
     root.build();
     let page = match &command.command {
         None => root,
         Some(name) => match root.find_subcommand(name).filter(|found| !found.is_hide_set()) {
             Some(found) => found.clone(),
             None => {
-                return Err(Failure::user(
+                return Err(CommandError::user(
                     format!("there is no command {name:?}"),
                     "run `litepost --help` to list the commands",
                 ));
@@ -35,7 +35,7 @@ pub(crate) fn run(command: &Man, mut root: clap::Command) -> Result<(), Failure>
     };
     let mut text = Vec::new();
     clap_mangen::Man::new(page).render(&mut text).map_err(|error| {
-        Failure::unexpected(format!("cannot render the manual page: {error}"), "report this as a bug")
+        CommandError::unexpected(format!("cannot render the manual page: {error}"), "report this as a bug")
     })?;
     output::bytes(&text)
 }

@@ -18,10 +18,10 @@ use litepost_relay::stores::OutboxLocation;
 use litepost_replicate::changes::{self, CaptureDeclaration, CaptureReport};
 use serde::Serialize;
 
-use crate::args::Where;
-use crate::failure::Failure;
-use crate::output::{self, Out};
-use crate::places::Place;
+use crate::args::OutboxArgs;
+use crate::failure::CommandError;
+use crate::output::{self, BufferedStdout};
+use crate::places::OutboxSelection;
 use crate::report;
 
 const EXAMPLES: &str = "\
@@ -39,9 +39,9 @@ Exit codes: 0 every file is up to date, 1 one could not be migrated, 2 the confi
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES, infer_long_args = true, args_override_self = true)]
 #[allow(clippy::struct_excessive_bools, reason = "flags of a command line are independent of each other")]
-pub(crate) struct Migrate {
+pub(crate) struct MigrateCommand {
     #[command(flatten)]
-    place: Where,
+    place: OutboxArgs,
     /// Fail if the file does not exist
     #[arg(long, conflicts_with = "create")]
     no_create: bool,
@@ -50,7 +50,7 @@ pub(crate) struct Migrate {
     create: bool,
     /// Maximum number of pending events, above which the producer's INSERT fails; "never" removes the limit
     #[arg(long, value_name = "N|never", value_parser = limit)]
-    max_pending: Option<Limit>,
+    max_pending: Option<PendingLimit>,
     /// Also create the OutboxEvents view (pending, published, failed) for monitoring queries
     #[arg(long)]
     views: bool,
@@ -66,18 +66,18 @@ pub(crate) struct Migrate {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Limit(Option<i64>);
+struct PendingLimit(Option<i64>);
 
-fn limit(text: &str) -> Result<Limit, String> {
+fn limit(text: &str) -> Result<PendingLimit, String> {
     match text.parse::<i64>() {
-        _ if text == "never" => Ok(Limit(None)),
-        Ok(number) if number >= 1 => Ok(Limit(Some(number))),
+        _ if text == "never" => Ok(PendingLimit(None)),
+        Ok(number) if number >= 1 => Ok(PendingLimit(Some(number))),
         _ => Err("expected a positive integer or \"never\"".into()),
     }
 }
 
 #[derive(Serialize)]
-struct Done {
+struct MigrateOutput {
     database: String,
     created: bool,
     from: Option<u32>,
@@ -95,10 +95,10 @@ struct Done {
 }
 
 /// Migrates everything that was named; what cannot be is told, and the others are migrated all the same.
-pub(crate) fn run(command: &Migrate) -> Result<(), Failure> {
-    let place = command.place.load_as_sqloutbox(LoadPurpose::Look).map_err(Failure::of_deployment)?;
+pub(crate) fn run(command: &MigrateCommand) -> Result<(), CommandError> {
+    let place = command.place.load_as_sqloutbox(LoadPurpose::Look).map_err(CommandError::of_deployment)?;
     if let (Some(folder), []) = (&command.place.database, place.files().as_slice()) {
-        return Err(Failure::user(
+        return Err(CommandError::user(
             format!("{folder} contains no outbox file"),
             "give the db_dir of an app, or a database file",
         ));
@@ -112,13 +112,13 @@ pub(crate) fn run(command: &Migrate) -> Result<(), Failure> {
         failed = true;
     }
     let outboxes = place.outboxes();
-    let byte_limits = if let Place::Config(config) = &place { config.byte_limits() } else { Vec::new() };
-    let declared = if let Place::Config(config) = &place { config.changes() } else { HashMap::new() };
-    let is_database = !matches!(place, Place::Config(_));
+    let byte_limits = if let OutboxSelection::Config(config) = &place { config.byte_limits() } else { Vec::new() };
+    let declared = if let OutboxSelection::Config(config) = &place { config.changes() } else { HashMap::new() };
+    let is_database = !matches!(place, OutboxSelection::Config(_));
     if let Some(table) =
         command.snapshot.iter().find(|table| !is_database && !declared.values().any(|all| declares(all, table)))
     {
-        return Err(Failure::user(
+        return Err(CommandError::user(
             format!("no app captures the table {table}"),
             "name a table that is listed in `changes`",
         ));
@@ -127,14 +127,14 @@ pub(crate) fn run(command: &Migrate) -> Result<(), Failure> {
         let policy = outboxes.iter().find(|outbox| outbox.location() == location).map(|outbox| outbox.policy);
         // A configuration without the key leaves the limit of the file as it is.
         let configured = policy.filter(|policy| policy.max_pending.is_some() || policy.unlimited);
-        let limit = command.max_pending.or(configured.map(|policy| Limit(policy.max_pending)));
+        let limit = command.max_pending.or(configured.map(|policy| PendingLimit(policy.max_pending)));
         let bytes: Vec<_> =
             byte_limits.iter().filter(|of| of.0 == location.name()).map(|(_, limit, bytes)| (*limit, *bytes)).collect();
         match one(command, &location, limit, &bytes, declared.get(location.name()), is_database)
             .map_err(|failure| failure.about(&location))
         {
             Ok(done) => all.push(done),
-            Err(failure) if matches!(place, Place::Database(_)) => return Err(failure),
+            Err(failure) if matches!(place, OutboxSelection::Database(_)) => return Err(failure),
             // The other files are none of this one's business.
             Err(failure) => {
                 report::failure(&failure);
@@ -143,7 +143,7 @@ pub(crate) fn run(command: &Migrate) -> Result<(), Failure> {
         }
     }
     if command.json || !all.is_empty() || !failed {
-        tell(command, &all)?;
+        print_results(command, &all)?;
     }
     for done in &all {
         for warning in &done.changes.warnings {
@@ -154,17 +154,17 @@ pub(crate) fn run(command: &Migrate) -> Result<(), Failure> {
             failed = true;
         }
     }
-    if failed { Err(Failure::Finding) } else { Ok(()) }
+    if failed { Err(CommandError::Finding) } else { Ok(()) }
 }
 
 fn one(
-    command: &Migrate,
+    command: &MigrateCommand,
     location: &OutboxLocation,
-    limit: Option<Limit>,
+    limit: Option<PendingLimit>,
     bytes: &[(ByteLimit, Option<i64>)],
     declaration: Option<&CaptureDeclaration>,
     is_database: bool,
-) -> Result<Done, Failure> {
+) -> Result<MigrateOutput, CommandError> {
     if command.views {
         crate::store::require_sqlite(location, "--views")?;
     }
@@ -189,18 +189,18 @@ fn one(
     let changes = capture(path, declaration, command.remove_changes)?;
     for table in &snapshots {
         changes::snapshot::request(&mut connection::open(path, AccessMode::ReadWrite)?, table)
-            .map_err(|error| Failure::user(error.to_string(), error.hint()))?;
+            .map_err(|error| CommandError::user(error.to_string(), error.hint()))?;
     }
     // The disk may fill before a relay first runs. The migration has succeeded without a reserve too.
     let _ = LaneStore::open(path).and_then(|mut store| store.keep_reserve());
-    Ok(Done { changes, snapshots, ..done })
+    Ok(MigrateOutput { changes, snapshots, ..done })
 }
 
 fn declares(declaration: &CaptureDeclaration, table: &str) -> bool {
     declaration.tables.iter().any(|captured| captured.name.eq_ignore_ascii_case(table))
 }
 
-fn capture(path: &Path, declaration: Option<&CaptureDeclaration>, remove: bool) -> Result<CaptureReport, Failure> {
+fn capture(path: &Path, declaration: Option<&CaptureDeclaration>, remove: bool) -> Result<CaptureReport, CommandError> {
     let open = || connection::open(path, AccessMode::ReadWrite);
     let done = match declaration {
         _ if remove => {
@@ -209,14 +209,14 @@ fn capture(path: &Path, declaration: Option<&CaptureDeclaration>, remove: bool) 
         Some(declaration) => changes::apply(&mut open()?, declaration),
         None => Ok(CaptureReport::default()),
     };
-    done.map_err(|error| Failure::user(error.to_string(), error.hint()))
+    done.map_err(|error| CommandError::user(error.to_string(), error.hint()))
 }
 
-fn tell(command: &Migrate, all: &[Done]) -> Result<(), Failure> {
+fn print_results(command: &MigrateCommand, all: &[MigrateOutput]) -> Result<(), CommandError> {
     if command.json {
         return output::json(&serde_json::json!({ "databases": all }));
     }
-    let mut out = Out::new();
+    let mut out = BufferedStdout::new();
     if all.is_empty() {
         out.line("there is no outbox file yet")?;
     }
@@ -249,11 +249,11 @@ fn tell(command: &Migrate, all: &[Done]) -> Result<(), Failure> {
     out.flush()
 }
 
-fn migrate(path: &Path, create: bool, limit: Option<Limit>, views: bool) -> Result<Done, Failure> {
+fn migrate(path: &Path, create: bool, limit: Option<PendingLimit>, views: bool) -> Result<MigrateOutput, CommandError> {
     let created = create && !path.exists();
     if created && let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty()) {
         litepost::ownership::create_directories(folder).map_err(|error| {
-            Failure::user(
+            CommandError::user(
                 format!("cannot create the directory {}: {error}", folder.display()),
                 "check the path and the permissions",
             )
@@ -268,14 +268,14 @@ fn migrate(path: &Path, create: bool, limit: Option<Limit>, views: bool) -> Resu
         connection::journal_mode(&connection)?
     };
     let (migrated, repair) = litepost::schema::repair(&mut connection)?;
-    if let Some(Limit(limit)) = limit {
+    if let Some(PendingLimit(limit)) = limit {
         litepost::schema::set_max_pending(&mut connection, limit)?;
     }
     // The view of an older format would miss the events that are set aside.
     if views || (migrated.from != Some(migrated.to) && litepost::views::exists(&connection)?) {
         litepost::views::create(&mut connection)?;
     }
-    Ok(Done {
+    Ok(MigrateOutput {
         database: path.display().to_string(),
         created,
         from: migrated.from,

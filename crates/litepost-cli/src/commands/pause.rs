@@ -6,9 +6,9 @@ use clap::Args;
 use litepost_relay::config::LoadPurpose;
 use litepost_store::operations::{Operation, OperationOutcome, OperationScope};
 
-use crate::args::Where;
-use crate::failure::Failure;
-use crate::hands::{self, Hands, Of, Taking};
+use crate::args::OutboxArgs;
+use crate::failure::CommandError;
+use crate::operation_args::{self, AuditArgs, HandoverArgs, ScopeArgs};
 use crate::{output, report};
 
 const PAUSE: &str = "\
@@ -26,38 +26,38 @@ Examples:
 /// Stop delivering to a destination, or a topic or key of it.
 #[derive(Debug, Args)]
 #[command(after_help = PAUSE)]
-pub(crate) struct Pause {
+pub(crate) struct PauseCommand {
     #[command(flatten)]
-    flow: Flow,
+    flow: PauseArgs,
 }
 
 /// Deliver again what was paused, or is held behind a dead letter.
 #[derive(Debug, Args)]
 #[command(after_help = RESUME)]
-pub(crate) struct Resume {
+pub(crate) struct ResumeCommand {
     #[command(flatten)]
-    flow: Flow,
+    flow: PauseArgs,
 }
 
 #[derive(Debug, Args)]
-struct Flow {
+struct PauseArgs {
     /// The destination, as APP.NAME
     destination: String,
     #[command(flatten)]
-    of: Of,
+    of: ScopeArgs,
     #[command(flatten)]
-    place: Where,
+    place: OutboxArgs,
     #[command(flatten)]
-    taking: Taking,
+    taking: HandoverArgs,
     #[command(flatten)]
-    hands: Hands,
+    hands: AuditArgs,
     /// Print JSON
     #[arg(long)]
     json: bool,
 }
 
 /// Pauses.
-pub(crate) fn pause(Pause { flow: command }: &Pause) -> Result<(), Failure> {
+pub(crate) fn pause(PauseCommand { flow: command }: &PauseCommand) -> Result<(), CommandError> {
     let (place, scope) = (&command.place, command.of.scope());
     let new = pause_everywhere(place, &command.destination, &scope, &command.hands, command.taking)?;
     let own_app = command.destination.split_once('.').map(|(app, _)| app);
@@ -77,23 +77,23 @@ pub(crate) fn pause(Pause { flow: command }: &Pause) -> Result<(), Failure> {
 
 /// Pauses in every outbox file that knows the destination; whether anything was not paused before.
 pub(crate) fn pause_everywhere(
-    place: &Where,
+    place: &OutboxArgs,
     destination: &str,
     scope: &OperationScope,
-    hands: &Hands,
-    taking: Taking,
-) -> Result<bool, Failure> {
+    hands: &AuditArgs,
+    taking: HandoverArgs,
+) -> Result<bool, CommandError> {
     let operation = Operation::Pause { destination: destination.into(), scope: scope.clone() };
-    hands::check_operation(place, &operation)?;
+    operation_args::check_operation(place, &operation)?;
     let mut new = false;
-    for location in hands::files_of(place, destination)? {
+    for location in operation_args::files_of(place, destination)? {
         hands.run(&location, taking, &operation, |outcome| new |= matches!(outcome, OperationOutcome::Paused(true)))?;
     }
     Ok(new)
 }
 
 /// Resumes.
-pub(crate) fn resume(Resume { flow: command }: &Resume) -> Result<(), Failure> {
+pub(crate) fn resume(ResumeCommand { flow: command }: &ResumeCommand) -> Result<(), CommandError> {
     let (place, scope) = (&command.place, command.of.scope());
     let lines = resume_everywhere(place, &command.destination, &scope, &command.hands, command.taking)?;
     if command.json {
@@ -108,15 +108,15 @@ pub(crate) fn resume(Resume { flow: command }: &Resume) -> Result<(), Failure> {
 
 /// Resumes in every outbox file where it is paused; it is an error when it is in none. Answers how many lines flow again.
 pub(crate) fn resume_everywhere(
-    place: &Where,
+    place: &OutboxArgs,
     destination: &str,
     scope: &OperationScope,
-    hands: &Hands,
-    taking: Taking,
-) -> Result<usize, Failure> {
+    hands: &AuditArgs,
+    taking: HandoverArgs,
+) -> Result<usize, CommandError> {
     let operation = Operation::Resume { destination: destination.into(), scope: scope.clone() };
     let mut lines = 0;
-    hands.run_where_possible(&hands::files_of(place, destination)?, taking, &operation, |outcome| {
+    hands.run_where_possible(&operation_args::files_of(place, destination)?, taking, &operation, |outcome| {
         if let OperationOutcome::Resumed(resumed) = outcome {
             lines += resumed.lines;
         }

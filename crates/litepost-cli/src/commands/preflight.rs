@@ -11,9 +11,9 @@ use litepost_relay::config::LoadPurpose;
 use litepost_relay::stores::OutboxLocation;
 use serde::Serialize;
 
-use crate::args::Where;
-use crate::failure::Failure;
-use crate::output::{self, Out, harmless};
+use crate::args::OutboxArgs;
+use crate::failure::CommandError;
+use crate::output::{self, BufferedStdout, harmless};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -26,45 +26,45 @@ from a newer litepost. sqloutbox files need no migration: the relay adds its own
 /// Check the files' schema before a deployment.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES, infer_long_args = true, args_override_self = true)]
-pub(crate) struct Preflight {
+pub(crate) struct PreflightCommand {
     #[command(flatten)]
-    place: Where,
+    place: OutboxArgs,
     /// Print JSON
     #[arg(long)]
     json: bool,
 }
 
-/// How bad a file's state is; the worst is the exit code.
+/// The worst verdict of all files decides the exit status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
-enum Verdict {
+enum SchemaVerdict {
     Current,
     NeedsMigration,
     Incompatible,
 }
 
 #[derive(Serialize)]
-struct Row {
+struct PreflightRow {
     database: String,
-    verdict: Verdict,
+    verdict: SchemaVerdict,
     state: String,
 }
 
 /// Looks at every file.
-pub(crate) fn run(command: &Preflight) -> Result<(), Failure> {
-    let place = command.place.load_as_sqloutbox(LoadPurpose::Look).map_err(Failure::of_deployment)?;
+pub(crate) fn run(command: &PreflightCommand) -> Result<(), CommandError> {
+    let place = command.place.load_as_sqloutbox(LoadPurpose::Look).map_err(CommandError::of_deployment)?;
     // A file that is not there yet is made by its first event.
-    let rows: Vec<Row> = place
+    let rows: Vec<PreflightRow> = place
         .files()
         .into_iter()
         .filter(OutboxLocation::exists)
         .chain(place.unreadable().iter().cloned().map(OutboxLocation::File))
-        .map(|location| look(&location))
+        .map(|location| check_schema(&location))
         .collect();
     if command.json {
         output::json(&serde_json::json!({ "databases": rows }))?;
     } else {
-        let mut out = Out::new();
+        let mut out = BufferedStdout::new();
         for row in &rows {
             out.line(format_args!("{}: {}", harmless(&row.database), harmless(&row.state)))?;
         }
@@ -73,52 +73,55 @@ pub(crate) fn run(command: &Preflight) -> Result<(), Failure> {
         }
         out.flush()?;
     }
-    match rows.iter().map(|row| row.verdict).max().unwrap_or(Verdict::Current) {
-        Verdict::Current => Ok(()),
-        Verdict::NeedsMigration => Err(Failure::Finding),
-        Verdict::Incompatible => {
-            Err(Failure::unexpected("an outbox cannot be used by this litepost", "use a newer litepost; see above"))
-        }
+    match rows.iter().map(|row| row.verdict).max().unwrap_or(SchemaVerdict::Current) {
+        SchemaVerdict::Current => Ok(()),
+        SchemaVerdict::NeedsMigration => Err(CommandError::Finding),
+        SchemaVerdict::Incompatible => Err(CommandError::unexpected(
+            "an outbox cannot be used by this litepost",
+            "use a newer litepost; see above",
+        )),
     }
 }
 
-fn look(location: &OutboxLocation) -> Row {
-    let read = || -> Result<(Verdict, String), StoreError> {
+fn check_schema(location: &OutboxLocation) -> PreflightRow {
+    let read = || -> Result<(SchemaVerdict, String), StoreError> {
         let Some(path) = location.file() else {
             return match location.store().read(|_| Ok(())) {
                 Err(
                     error @ (StoreError::NotMigrated
                     | StoreError::SchemaOlder { .. }
                     | StoreError::SchemaDamaged { .. }),
-                ) => Ok((Verdict::NeedsMigration, format!("needs `litepost migrate`: {error}"))),
+                ) => Ok((SchemaVerdict::NeedsMigration, format!("needs `litepost migrate`: {error}"))),
                 Err(StoreError::Refused { message, way_out }) if way_out == StoreError::NotMigrated.hint() => {
-                    Ok((Verdict::NeedsMigration, format!("needs `litepost migrate`: {message}")))
+                    Ok((SchemaVerdict::NeedsMigration, format!("needs `litepost migrate`: {message}")))
                 }
-                read => read.map(|()| (Verdict::Current, "up to date".into())),
+                read => read.map(|()| (SchemaVerdict::Current, "up to date".into())),
             };
         };
         let connection = connection::open(path, AccessMode::ReadOnly)?;
         Ok(match schema::version(&connection)? {
-            SchemaState::Current(version) => (Verdict::Current, format!("up to date, schema version {version}")),
+            SchemaState::Current(version) => (SchemaVerdict::Current, format!("up to date, schema version {version}")),
             SchemaState::Older(version) => {
-                (Verdict::Current, format!("usable, schema version {version}; `litepost migrate` upgrades it"))
+                (SchemaVerdict::Current, format!("usable, schema version {version}; `litepost migrate` upgrades it"))
             }
             SchemaState::Absent if litepost::sqloutbox::is_newer(&connection)? => {
-                (Verdict::Incompatible, "written by an unsupported newer sqloutbox".into())
+                (SchemaVerdict::Incompatible, "written by an unsupported newer sqloutbox".into())
             }
             SchemaState::Absent if litepost::sqloutbox::is_present(&connection)? => {
-                (Verdict::Current, "sqloutbox's; the relay will import it".into())
+                (SchemaVerdict::Current, "sqloutbox's; the relay will import it".into())
             }
-            SchemaState::Absent => (Verdict::NeedsMigration, "needs `litepost migrate`: no litepost tables".into()),
+            SchemaState::Absent => {
+                (SchemaVerdict::NeedsMigration, "needs `litepost migrate`: no litepost tables".into())
+            }
             SchemaState::Newer(version) => {
-                (Verdict::Incompatible, format!("written by a newer litepost: schema version {version}"))
+                (SchemaVerdict::Incompatible, format!("written by a newer litepost: schema version {version}"))
             }
             SchemaState::Damaged { missing } => {
-                (Verdict::NeedsMigration, format!("needs `litepost migrate`: {missing} is missing"))
+                (SchemaVerdict::NeedsMigration, format!("needs `litepost migrate`: {missing} is missing"))
             }
-            state => (Verdict::Incompatible, format!("cannot be used: {state:?}")),
+            state => (SchemaVerdict::Incompatible, format!("cannot be used: {state:?}")),
         })
     };
-    let (verdict, state) = read().unwrap_or_else(|error| (Verdict::Incompatible, error.to_string()));
-    Row { database: location.to_string(), verdict, state }
+    let (verdict, state) = read().unwrap_or_else(|error| (SchemaVerdict::Incompatible, error.to_string()));
+    PreflightRow { database: location.to_string(), verdict, state }
 }

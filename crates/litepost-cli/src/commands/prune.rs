@@ -14,11 +14,11 @@ use litepost_relay::stores::OutboxLocation;
 use litepost_store::{LaneWrite, StoreError};
 use serde::Serialize;
 
-use crate::args::Where;
+use crate::args::OutboxArgs;
 use crate::clock;
-use crate::failure::Failure;
-use crate::output::{self, Out};
-use crate::places::Place;
+use crate::failure::CommandError;
+use crate::output::{self, BufferedStdout};
+use crate::places::OutboxSelection;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -41,9 +41,9 @@ const CHECKPOINT_EVERY: u32 = 20;
 /// Delete delivered events now.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Prune {
+pub(crate) struct PruneCommand {
     #[command(flatten)]
-    place: Where,
+    place: OutboxArgs,
     /// Delete all settled events, ignoring `retain` and `retain_rows`
     #[arg(long)]
     now: bool,
@@ -56,7 +56,7 @@ pub(crate) struct Prune {
 }
 
 #[derive(Serialize)]
-struct Done {
+struct PruneOutput {
     database: String,
     pruned: i64,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -68,10 +68,10 @@ struct Done {
 }
 
 /// Prunes every file that was named.
-pub(crate) fn run(command: &Prune) -> Result<(), Failure> {
+pub(crate) fn run(command: &PruneCommand) -> Result<(), CommandError> {
     let place = command.place.load_usable(LoadPurpose::Look)?;
     let outboxes = place.outboxes();
-    let unrouted = if let Place::Config(config) = &place { config.retain_unrouted() } else { HashMap::new() };
+    let unrouted = if let OutboxSelection::Config(config) = &place { config.retain_unrouted() } else { HashMap::new() };
     let mut all = Vec::new();
     for location in place.files() {
         let outbox = outboxes.iter().find(|outbox| outbox.location() == location);
@@ -89,7 +89,7 @@ pub(crate) fn run(command: &Prune) -> Result<(), Failure> {
     if command.json {
         return output::json(&serde_json::json!({ "databases": all }));
     }
-    let mut out = Out::new();
+    let mut out = BufferedStdout::new();
     for done in all {
         let pruned = format!("{}: {} pruned", done.database, output::count(done.pruned, "event"));
         let room = match (done.can_shrink, done.freed_bytes, done.free_bytes) {
@@ -110,7 +110,7 @@ fn one(
     keep: RetentionPolicy,
     unrouted: &HashMap<PathBuf, Option<i64>>,
     vacuum: bool,
-) -> Result<Done, Failure> {
+) -> Result<PruneOutput, CommandError> {
     if vacuum {
         crate::store::require_sqlite(location, "--vacuum")?;
     }
@@ -125,7 +125,7 @@ fn one(
             unrouted.map_or(Ok(()), |keep_ms| store.set_retain_unrouted(*keep_ms))?;
             let pruned = prune(&mut *lanes, keep, |_| Ok(()))?;
             store.reclaim()?;
-            return Ok(Done { database, pruned, freed_bytes: None, free_bytes: None, can_shrink: None });
+            return Ok(PruneOutput { database, pruned, freed_bytes: None, free_bytes: None, can_shrink: None });
         }
     };
     store.keep_reserve()?;
@@ -134,7 +134,7 @@ fn one(
     let pruned = prune(&mut store, keep, |store| store.checkpoint(CheckpointMode::Passive).map(drop))?;
     let vacuumed = if vacuum { Some(store.vacuum()?) } else { None };
     store.keep_reserve()?;
-    Ok(Done {
+    Ok(PruneOutput {
         database,
         pruned,
         freed_bytes: vacuumed.map(|done| done.freed_bytes),

@@ -18,7 +18,7 @@ use litepost_store::status::DestinationCondition;
 use serde::Serialize;
 
 use super::run::RELOAD;
-use crate::failure::Failure;
+use crate::failure::CommandError;
 use crate::{clock, older, output, places, platform, relays, report, store};
 
 const EXAMPLES: &str = "\
@@ -43,7 +43,7 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Have the relay read its configuration again.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Reload {
+pub(crate) struct ReloadCommand {
     /// Configuration file [default: litepost.toml or outbox.toml in the working directory]
     #[arg(long, short = 'c', value_name = "FILE")]
     config: Option<PathBuf>,
@@ -59,14 +59,14 @@ pub(crate) struct Reload {
 }
 
 #[derive(Serialize)]
-struct Answer {
+struct ReloadOutput {
     pid: u32,
     #[serde(flatten)]
     detail: serde_json::Value,
 }
 
 /// Checks the file, tells the relay, waits for its answer.
-pub(crate) fn run(command: &Reload) -> Result<(), Failure> {
+pub(crate) fn run(command: &ReloadCommand) -> Result<(), CommandError> {
     let config = places::config(command.config.as_deref(), LoadPurpose::Deliver)?;
     report::findings(&config.source, &config.warnings);
     let mut files: Vec<OutboxLocation> =
@@ -74,7 +74,7 @@ pub(crate) fn run(command: &Reload) -> Result<(), Failure> {
     files.dedup();
     let pids = find_relays(command.pid, &files, command.timeout)?;
     let older = older::count(&config, true);
-    report::findings(&config.source, &older.iter().map(older::Older::warning).collect::<Vec<_>>());
+    report::findings(&config.source, &older.iter().map(older::OlderEventTotals::warning).collect::<Vec<_>>());
     let before: BTreeMap<&OutboxLocation, i64> = files.iter().filter_map(|file| Some((file, newest(file)?))).collect();
     for &pid in &pids {
         signal(pid)?;
@@ -96,7 +96,7 @@ pub(crate) fn run(command: &Reload) -> Result<(), Failure> {
         if answers.len() < pids.len() && clock::wall_ms() > deadline {
             let missing: Vec<String> =
                 pids.iter().filter(|pid| !answers.contains_key(pid)).map(u32::to_string).collect();
-            return Err(Failure::user(
+            return Err(CommandError::user(
                 format!("process {} has not confirmed within {} s", missing.join(", "), command.timeout.as_secs_f64()),
                 "check the relay's log; the reload may still complete",
             ));
@@ -117,10 +117,10 @@ pub(crate) fn run(command: &Reload) -> Result<(), Failure> {
         }
         let stalled = stalled(&files, &detail);
         detail.as_object_mut().map(|detail| detail.insert("stalled".into(), stalled.into()));
-        Answer { pid, detail }
+        ReloadOutput { pid, detail }
     };
-    let answers: Vec<Answer> = answers.into_iter().map(answer).collect();
-    tell(&answers, command.json)
+    let answers: Vec<ReloadOutput> = answers.into_iter().map(answer).collect();
+    print_results(&answers, command.json)
 }
 
 /// The destinations that relays run after their reload.
@@ -155,12 +155,12 @@ fn stalled(files: &[OutboxLocation], detail: &serde_json::Value) -> Vec<serde_js
     }
 }
 
-fn tell(answers: &[Answer], json: bool) -> Result<(), Failure> {
+fn print_results(answers: &[ReloadOutput], json: bool) -> Result<(), CommandError> {
     if json {
         output::json(&answers)?;
     }
     let mut all = true;
-    for Answer { pid, detail } in answers {
+    for ReloadOutput { pid, detail } in answers {
         let names = |key: &str| distinct(&detail[key]);
         if let Some(error) = detail["error"].as_str() {
             all = false;
@@ -169,7 +169,7 @@ fn tell(answers: &[Answer], json: bool) -> Result<(), Failure> {
                 "fix the configuration and run `litepost reload` again",
             );
         } else if !json {
-            let mut out = output::Out::new();
+            let mut out = output::BufferedStdout::new();
             out.line(format_args!("relay {pid} reloaded {}", detail["config"].as_str().unwrap_or_default()))?;
             for key in ["started", "stopped", "restarted", "kept"] {
                 if !names(key).is_empty() {
@@ -199,7 +199,7 @@ fn tell(answers: &[Answer], json: bool) -> Result<(), Failure> {
             );
         }
     }
-    if all { Ok(()) } else { Err(Failure::Finding) }
+    if all { Ok(()) } else { Err(CommandError::Finding) }
 }
 
 fn report_unfinished(pid: u32, waiting: &serde_json::Value) {
@@ -226,7 +226,7 @@ fn distinct(names: &serde_json::Value) -> Vec<&str> {
 }
 
 /// The processes to signal: `pid` if it is a relay, or else the relays of `files`. Waits briefly for a relay that is starting.
-fn find_relays(pid: Option<u32>, files: &[OutboxLocation], timeout: Duration) -> Result<BTreeSet<u32>, Failure> {
+fn find_relays(pid: Option<u32>, files: &[OutboxLocation], timeout: Duration) -> Result<BTreeSet<u32>, CommandError> {
     let began = clock::start();
     loop {
         let found = match pid {
@@ -242,14 +242,14 @@ fn find_relays(pid: Option<u32>, files: &[OutboxLocation], timeout: Duration) ->
         std::thread::sleep(START_POLL_INTERVAL);
     }
     if let Some(pid) = pid {
-        return Err(Failure::user(
+        return Err(CommandError::user(
             format!("process {pid} is not litepost's relay, or cannot reload"),
             "name a `litepost run` process without --until-idle; see `pgrep -a litepost`",
         ));
     }
     // An unreadable outbox hides its relay.
     files.iter().try_for_each(|file| store::read(file, |_| Ok(())))?;
-    Err(Failure::user(
+    Err(CommandError::user(
         "no relay on this machine runs with these outboxes",
         "start one with `litepost run`; if you changed `database`, name the relay with --pid",
     ))
@@ -268,9 +268,12 @@ fn newest(file: &OutboxLocation) -> Option<i64> {
     }
 }
 
-fn signal(pid: u32) -> Result<(), Failure> {
+fn signal(pid: u32) -> Result<(), CommandError> {
     platform::request_reload(pid).map_err(|error| {
-        Failure::user(format!("cannot signal process {pid}: {error}"), "run this as the relay's user, on its machine")
+        CommandError::user(
+            format!("cannot signal process {pid}: {error}"),
+            "run this as the relay's user, on its machine",
+        )
     })
 }
 

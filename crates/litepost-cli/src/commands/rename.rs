@@ -8,9 +8,9 @@ use litepost_relay::rename::{RenameError, rename};
 use litepost_store::operations::{Operator, destinations};
 use serde_json::json;
 
-use crate::failure::Failure;
-use crate::hands::{self, Hands, Taking};
-use crate::output::{self, Out, harmless};
+use crate::failure::CommandError;
+use crate::operation_args::{self, AuditArgs, HandoverArgs};
+use crate::output::{self, BufferedStdout, harmless};
 use crate::places;
 
 const EXAMPLES: &str = "\
@@ -25,7 +25,7 @@ and so does the ledger in a SQL destination. If the command is interrupted, run 
 /// Move a destination's delivery state to its new name.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Rename {
+pub(crate) struct RenameCommand {
     /// The old name: app.name, or an app
     old: String,
     /// The new name, as it is in the configuration
@@ -34,22 +34,22 @@ pub(crate) struct Rename {
     #[arg(long, short = 'c', value_name = "FILE")]
     config: Option<std::path::PathBuf>,
     #[command(flatten)]
-    taking: Taking,
+    taking: HandoverArgs,
     #[command(flatten)]
-    hands: Hands,
+    hands: AuditArgs,
     /// Print JSON
     #[arg(long)]
     json: bool,
 }
 
 /// Renames.
-pub(crate) fn run(command: &Rename) -> Result<(), Failure> {
+pub(crate) fn run(command: &RenameCommand) -> Result<(), CommandError> {
     let files = places::config(command.config.as_deref(), LoadPurpose::Deliver)?.files();
     let routes = files.iter().flat_map(|file| file.routes.iter().map(move |(to, _)| (file, to)));
     let routes: Vec<_> = routes.filter_map(|(file, to)| Some((file, old_name(command, to)?, to))).collect();
     if routes.is_empty() {
         let message = format!("the configuration has no destination {}", harmless(&command.new));
-        return Err(Failure::user(
+        return Err(CommandError::user(
             message,
             "change the name in the configuration first; give two app.name, or two apps",
         ));
@@ -57,10 +57,10 @@ pub(crate) fn run(command: &Rename) -> Result<(), Failure> {
     if let Some((_, from, _)) = routes.iter().find(|(file, from, _)| file.routes.iter().any(|(d, _)| *d.name == **from))
     {
         let message = format!("{} is still in the configuration", harmless(from));
-        return Err(Failure::user(message, "remove the old name; otherwise the relay would register it again"));
+        return Err(CommandError::user(message, "remove the old name; otherwise the relay would register it again"));
     }
     if let Some((_, from, to)) = routes.iter().find(|(.., to)| to.is_replica()) {
-        return Err(Failure::user(
+        return Err(CommandError::user(
             format!("{} is a replica, which cannot be renamed", to.name),
             format!("keep its name, or run `litepost forget {}`; the tables are then copied again", harmless(from)),
         ));
@@ -72,7 +72,7 @@ pub(crate) fn run(command: &Rename) -> Result<(), Failure> {
     }
     if done.is_empty() {
         let message = format!("no outbox of {} knows {}", harmless(&command.new), harmless(&command.old));
-        return Err(Failure::user(message, "check the old name; `litepost status` lists the destinations"));
+        return Err(CommandError::user(message, "check the old name; `litepost status` lists the destinations"));
     }
     if command.json {
         let entries = done.iter().map(|(file, from, to, changed)| {
@@ -80,7 +80,7 @@ pub(crate) fn run(command: &Rename) -> Result<(), Failure> {
         });
         return output::json(&json!({ "dry_run": command.hands.dry_run, "renamed": entries.collect::<Vec<_>>() }));
     }
-    let mut out = Out::new();
+    let mut out = BufferedStdout::new();
     for (file, from, to, changed) in done {
         let verb = if changed { command.hands.would("renamed", "would rename") } else { "already renamed" };
         out.line(format_args!("{verb} {} to {to} in {}", harmless(from), file.path.display()))?;
@@ -89,7 +89,7 @@ pub(crate) fn run(command: &Rename) -> Result<(), Failure> {
 }
 
 /// The old name of `to`, if the command is about it.
-fn old_name(command: &Rename, to: &Destination) -> Option<String> {
+fn old_name(command: &RenameCommand, to: &Destination) -> Option<String> {
     if *to.name == command.new {
         return Some(command.old.clone());
     }
@@ -97,7 +97,12 @@ fn old_name(command: &Rename, to: &Destination) -> Option<String> {
 }
 
 /// Whether the file was changed; `None` if it has never known `from`.
-fn in_file(command: &Rename, file: &OutboxFile, from: &str, to: &Destination) -> Result<Option<bool>, Failure> {
+fn in_file(
+    command: &RenameCommand,
+    file: &OutboxFile,
+    from: &str,
+    to: &Destination,
+) -> Result<Option<bool>, CommandError> {
     let mut operator = command.hands.open(&file.location(), command.taking)?;
     if !knows(&operator, from)? {
         return Ok(operator.has_renamed(from, &to.name)?.then_some(false));
@@ -108,16 +113,16 @@ fn in_file(command: &Rename, file: &OutboxFile, from: &str, to: &Destination) ->
     }
     // A relay that was killed holds its lanes until its lease has run out.
     operator = operator.outlast_leases(from)?;
-    match hands::asking(rename(&mut operator, file, from, to, command.hands.dry_run))? {
+    match operation_args::asking(rename(&mut operator, file, from, to, command.hands.dry_run))? {
         Ok(()) => Ok(Some(true)),
         Err(RenameError::Store(error)) => Err(error.into()),
         Err(other) => {
-            Err(Failure::user(harmless(&other.to_string()), "repair the destination and run this command again"))
+            Err(CommandError::user(harmless(&other.to_string()), "repair the destination and run this command again"))
         }
     }
 }
 
-fn knows(operator: &Operator, name: &str) -> Result<bool, Failure> {
+fn knows(operator: &Operator, name: &str) -> Result<bool, CommandError> {
     let (registered, unfinished) =
         operator.read(|snapshot| Ok((destinations(snapshot)?, snapshot.unfinished_renames()?)))?;
     Ok(registered.iter().any(|known| known == name) || unfinished.iter().any(|(old, _)| old == name))

@@ -26,10 +26,10 @@ use litepost_relay::config::ConfiguredReplica;
 use litepost_replicate::{Error, Replication, TimeZones};
 use serde::Serialize;
 
-use super::run_admin::Admin;
-use crate::args::{SQLITE_ONLY, Secret, Side, SideName};
-use crate::failure::Failure;
-use crate::output::{self, Out, harmless};
+use super::run_admin::AdminArgs;
+use crate::args::{SQLITE_ONLY, SecretArg, SourceOrTarget, SourceOrTargetParser};
+use crate::failure::CommandError;
+use crate::output::{self, BufferedStdout, harmless};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -60,16 +60,16 @@ const MANY: &str = "Many sources";
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES, group = ArgGroup::new("action").conflicts_with("until_idle"))]
 #[allow(clippy::struct_excessive_bools, reason = "independent command-line flags")]
-pub(crate) struct Replicate {
+pub(crate) struct ReplicateCommand {
     /// The SQLite database to replicate, or with --source-column a quoted pattern such as 'tenants/*.db'
-    #[arg(id = "database", value_name = "SOURCE", value_parser = SideName)]
-    first: Option<Side>,
+    #[arg(id = "database", value_name = "SOURCE", value_parser = SourceOrTargetParser)]
+    first: Option<SourceOrTarget>,
     /// A postgres://, mysql:// or libsql:// URL, or a SQLite file [default: the variable LITEPOST_TARGET]
     #[arg(value_name = "TARGET")]
-    target: Option<Secret>,
+    target: Option<SecretArg>,
     /// Caught here, because clap's error would repeat a misplaced URL.
     #[arg(hide = true)]
-    surplus: Vec<Secret>,
+    surplus: Vec<SecretArg>,
     /// Configuration file that declares the replicas [default: litepost.toml or outbox.toml in the working directory]
     #[arg(long, short = 'c', value_name = "FILE", conflicts_with = "database")]
     config: Option<PathBuf>,
@@ -95,7 +95,7 @@ pub(crate) struct Replicate {
     #[arg(long, value_name = "SIZE", requires = "database", conflicts_with = "config")]
     max_backlog: Option<String>,
     #[command(flatten)]
-    admin: Admin,
+    admin: AdminArgs,
     /// Replicate only these tables [default: all, including those created later]
     #[arg(long, value_name = "TABLE,…", value_delimiter = ',', requires = "database", conflicts_with = "config", help_heading = SELECTION)]
     tables: Vec<String>,
@@ -152,10 +152,10 @@ pub(crate) struct Replicate {
     remove_source: Vec<String>,
 }
 
-impl Replicate {
+impl ReplicateCommand {
     /// SOURCE: a file or a pattern.
     fn database(&self) -> Option<&Path> {
-        if let Some(Side::Source(path)) = &self.first { Some(path) } else { None }
+        if let Some(SourceOrTarget::Source(path)) = &self.first { Some(path) } else { None }
     }
 }
 
@@ -184,17 +184,18 @@ fn sequence(text: &str) -> Result<(String, String), String> {
 }
 
 /// Replicates, or does what a flag asks for.
-pub(crate) fn run(command: &Replicate) -> Result<(), Failure> {
+pub(crate) fn run(command: &ReplicateCommand) -> Result<(), CommandError> {
     if !command.surplus.is_empty() {
-        return Err(Failure::user(
+        return Err(CommandError::user(
             "too many arguments",
             "give SOURCE and TARGET; separate table names with commas, and quote a pattern",
         ));
     }
-    if matches!(command.first, Some(Side::Target(_))) && (command.remove_source.is_empty() || command.target.is_some())
+    if matches!(command.first, Some(SourceOrTarget::Target(_)))
+        && (command.remove_source.is_empty() || command.target.is_some())
     {
         let message = "a postgres: URL does not name a SQLite file, which SOURCE must be";
-        return Err(Failure::user(message, format!("give the file first, and then the target; {SQLITE_ONLY}")));
+        return Err(CommandError::user(message, format!("give the file first, and then the target; {SQLITE_ONLY}")));
     }
     if !command.remove_source.is_empty() {
         return names::remove(command);
@@ -227,13 +228,16 @@ pub(crate) fn run(command: &Replicate) -> Result<(), Failure> {
 }
 
 /// The operations on a replica whose connection was loaded.
-fn operations(replica: &ConfiguredReplica) -> Result<&Replication, Failure> {
-    replica.replication.as_ref().ok_or_else(|| Failure::unexpected("the replica has no connection", Failure::OURS))
+fn operations(replica: &ConfiguredReplica) -> Result<&Replication, CommandError> {
+    replica
+        .replication
+        .as_ref()
+        .ok_or_else(|| CommandError::unexpected("the replica has no connection", CommandError::OURS))
 }
 
 /// The result of an action on one replica.
 #[derive(Serialize)]
-struct Named<T> {
+struct ReplicaResult<T> {
     name: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     source: Option<String>,
@@ -241,7 +245,7 @@ struct Named<T> {
     result: T,
 }
 
-impl<T> Named<T> {
+impl<T> ReplicaResult<T> {
     fn new(replica: &ConfiguredReplica, result: T) -> Self {
         Self { name: replica.name.to_string(), source: replica.source.clone(), result }
     }
@@ -257,23 +261,23 @@ fn label(replica: &ConfiguredReplica) -> String {
 
 /// Runs `action` on each replica and prints the results, as JSON or through `show`.
 fn each<T: Serialize>(
-    command: &Replicate,
+    command: &ReplicateCommand,
     replicas: &[ConfiguredReplica],
-    action: impl Fn(&ConfiguredReplica) -> Result<T, Failure>,
-    show: impl Fn(&mut Out, &str, &T) -> Result<(), Failure>,
-) -> Result<Vec<Named<T>>, Failure> {
+    action: impl Fn(&ConfiguredReplica) -> Result<T, CommandError>,
+    show: impl Fn(&mut BufferedStdout, &str, &T) -> Result<(), CommandError>,
+) -> Result<Vec<ReplicaResult<T>>, CommandError> {
     let (mut results, mut failed) = (Vec::new(), Vec::new());
     for replica in replicas {
         match action(replica) {
             Ok(result) => {
                 if !command.json {
-                    let mut out = Out::new();
+                    let mut out = BufferedStdout::new();
                     show(&mut out, &label(replica), &result)?;
                     out.flush()?;
                 }
-                results.push(Named::new(replica, result));
+                results.push(ReplicaResult::new(replica, result));
             }
-            Err(failure) => failed.push(Named::new(replica, totals::tolerate(replica, replicas, failure)?)),
+            Err(failure) => failed.push(ReplicaResult::new(replica, totals::tolerate(replica, replicas, failure)?)),
         }
     }
     if command.json {
@@ -283,11 +287,11 @@ fn each<T: Serialize>(
         }
         output::json(&all)?;
     }
-    if failed.is_empty() { Ok(results) } else { Err(Failure::Finding) }
+    if failed.is_empty() { Ok(results) } else { Err(CommandError::Finding) }
 }
 
 /// Prints SQL, indented and with its line breaks.
-fn statements(out: &mut Out, statements: &[String]) -> Result<(), Failure> {
+fn statements(out: &mut BufferedStdout, statements: &[String]) -> Result<(), CommandError> {
     for statement in statements {
         for line in format!("{statement};").lines() {
             out.line(format_args!("    {}", harmless(line)))?;
@@ -296,7 +300,7 @@ fn statements(out: &mut Out, statements: &[String]) -> Result<(), Failure> {
     Ok(())
 }
 
-impl From<Error> for Failure {
+impl From<Error> for CommandError {
     fn from(error: Error) -> Self {
         let (message, hint) = (harmless(&error.to_string()), error.hint().to_owned());
         match error {

@@ -5,11 +5,11 @@
 use clap::Args;
 use litepost_store::operations::{Operation, OperationOutcome, RetryReport};
 
-use crate::args::Where;
+use crate::args::OutboxArgs;
 use crate::event_name;
-use crate::failure::Failure;
-use crate::hands::{self, Hands, Taking};
-use crate::output::{self, Out, harmless};
+use crate::failure::CommandError;
+use crate::operation_args::{self, AuditArgs, HandoverArgs};
+use crate::output::{self, BufferedStdout, harmless};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -22,7 +22,7 @@ of its attempts.";
 /// Retry blocked keys and an unavailable destination now.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Retry {
+pub(crate) struct RetryCommand {
     /// The destination, as APP.NAME
     destination: String,
     /// Only this key
@@ -32,19 +32,19 @@ pub(crate) struct Retry {
     #[arg(long, value_name = "EVENT")]
     seq: Option<String>,
     #[command(flatten)]
-    place: Where,
+    place: OutboxArgs,
     #[command(flatten)]
-    taking: Taking,
+    taking: HandoverArgs,
     #[command(flatten)]
-    hands: Hands,
+    hands: AuditArgs,
     /// Print JSON
     #[arg(long)]
     json: bool,
 }
 
 /// Makes the blocked keys due.
-pub(crate) fn run(command: &Retry) -> Result<(), Failure> {
-    let (mut files, mut seq) = (hands::files_of(&command.place, &command.destination)?, None);
+pub(crate) fn run(command: &RetryCommand) -> Result<(), CommandError> {
+    let (mut files, mut seq) = (operation_args::files_of(&command.place, &command.destination)?, None);
     if let Some(name) = &command.seq {
         let (location, found) = event_name::resolve(name, &files, Some(&command.destination))?;
         (files, seq) = (vec![location], Some(found));
@@ -68,7 +68,7 @@ pub(crate) fn run(command: &Retry) -> Result<(), Failure> {
         return output::json(&serde_json::json!({ "dry_run": command.hands.dry_run, "retried": total }));
     }
     let name = harmless(&command.destination);
-    let mut out = Out::new();
+    let mut out = BufferedStdout::new();
     let verb = command.hands.would("retrying", "would retry");
     out.line(format_args!("{verb} {name}; blocked keys that are due now: {}", total.keys))?;
     if total.held > 0 {

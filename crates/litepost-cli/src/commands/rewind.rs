@@ -7,10 +7,10 @@ use litepost_relay::remote::{self, RemoteLoss};
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::operations::{self, DestinationLoss, Operation, OperationOutcome, RewindReport, RewindTo};
 
-use crate::args::Where;
-use crate::failure::Failure;
-use crate::hands::{self, Hands, Taking};
-use crate::output::{self, Out, harmless};
+use crate::args::OutboxArgs;
+use crate::failure::CommandError;
+use crate::operation_args::{self, AuditArgs, HandoverArgs};
+use crate::output::{self, BufferedStdout, harmless};
 use crate::{event_name, store};
 
 const EXAMPLES: &str = "\
@@ -29,7 +29,7 @@ nothing twice. NATS and FIFO queues drop repeats within their duplicate window."
 /// Move a destination's cursor back.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Rewind {
+pub(crate) struct RewindCommand {
     /// The destination, as APP.NAME
     destination: String,
     /// The first event to deliver again: its position or id, a time, or an age
@@ -42,18 +42,18 @@ pub(crate) struct Rewind {
     #[arg(long, conflicts_with = "reapply")]
     lost: bool,
     #[command(flatten)]
-    place: Where,
+    place: OutboxArgs,
     #[command(flatten)]
-    taking: Taking,
+    taking: HandoverArgs,
     #[command(flatten)]
-    hands: Hands,
+    hands: AuditArgs,
     /// Print JSON
     #[arg(long)]
     json: bool,
 }
 
 /// Reads `--to`. An event's id also narrows `files` to its outbox.
-fn target(text: &str, files: &mut Vec<OutboxLocation>) -> Result<RewindTo, Failure> {
+fn target(text: &str, files: &mut Vec<OutboxLocation>) -> Result<RewindTo, CommandError> {
     let parsed = match text.parse::<i64>() {
         Ok(seq) if seq > 0 => Ok(RewindTo::Seq(Seq(seq))),
         Ok(_) => Err("a seq must be 1 or more".into()),
@@ -66,7 +66,7 @@ fn target(text: &str, files: &mut Vec<OutboxLocation>) -> Result<RewindTo, Failu
         return Ok(RewindTo::Seq(seq));
     }
     let invalid = |why: String| {
-        Failure::user(
+        CommandError::user(
             format!("--to is not the id of a stored event, and {why}"),
             "give a position, an id, a time or an age",
         )
@@ -76,7 +76,7 @@ fn target(text: &str, files: &mut Vec<OutboxLocation>) -> Result<RewindTo, Failu
 
 /// Reads a number as a Unix time only if it is over ten times the newest position, so no position, even a slightly
 /// wrong one, is taken for a time.
-fn resolve_number(to: RewindTo, files: &[OutboxLocation]) -> Result<RewindTo, Failure> {
+fn resolve_number(to: RewindTo, files: &[OutboxLocation]) -> Result<RewindTo, CommandError> {
     let RewindTo::Seq(Seq(number)) = to else { return Ok(to) };
     let Ok(time) = litepost_relay::parse::time(&number.to_string()) else { return Ok(to) };
     // Eight digits would be read as a date.
@@ -92,8 +92,8 @@ fn resolve_number(to: RewindTo, files: &[OutboxLocation]) -> Result<RewindTo, Fa
 }
 
 /// Rewinds.
-pub(crate) fn run(command: &Rewind) -> Result<(), Failure> {
-    let mut files = hands::files_of(&command.place, &command.destination)?;
+pub(crate) fn run(command: &RewindCommand) -> Result<(), CommandError> {
+    let mut files = operation_args::files_of(&command.place, &command.destination)?;
     let to = command.to.as_deref().map(|text| target(text, &mut files)).transpose()?;
     if files.len() > 1 && matches!(to, Some(RewindTo::Seq(_))) {
         return Err(event_name::ambiguous_position());
@@ -117,7 +117,7 @@ pub(crate) fn run(command: &Rewind) -> Result<(), Failure> {
     if command.json {
         return output::json(&serde_json::json!({ "dry_run": command.hands.dry_run, "rewound": done }));
     }
-    let mut out = Out::new();
+    let mut out = BufferedStdout::new();
     for rewound in done {
         out.line(format_args!(
             "{} {} from event {} to before event {}: {} will be read again",
@@ -132,30 +132,32 @@ pub(crate) fn run(command: &Rewind) -> Result<(), Failure> {
 }
 
 /// What the destination says that it has lost of the events of the outbox file at `path`.
-fn lost(command: &Rewind, location: &OutboxLocation) -> Result<DestinationLoss, Failure> {
+fn lost(command: &RewindCommand, location: &OutboxLocation) -> Result<DestinationLoss, CommandError> {
     let (destination, outboxes) = (&command.destination, command.place.load_usable(LoadPurpose::Deliver)?.outboxes());
     let routes = outboxes.iter().filter(|outbox| outbox.path == location.name());
     let mut routes = routes.flat_map(|outbox| outbox.routes.iter().map(move |(route, _)| (outbox, route)));
     let Some((outbox, route)) = routes.find(|(_, route)| route.name.to_string() == *destination) else {
-        return Err(Failure::user(
+        return Err(CommandError::user(
             format!("the connection settings of {} are unknown", harmless(destination)),
             "name the configuration that delivers to it, with --config FILE",
         ));
     };
     let by_number = "use --to SEQ --reapply with the event after the newest one that it has, or `litepost skip DESTINATION --lost` if there is none";
-    match hands::asking(remote::lost(outbox, route))?.map_err(|error| Failure::from(error).about(location))? {
+    match operation_args::asking(remote::lost(outbox, route))?
+        .map_err(|error| CommandError::from(error).about(location))?
+    {
         RemoteLoss::Of(lost) => Ok(lost),
         RemoteLoss::NoLedger => {
-            Err(Failure::user(format!("{} has no ledger to compare with", harmless(destination)), by_number))
+            Err(CommandError::user(format!("{} has no ledger to compare with", harmless(destination)), by_number))
         }
-        RemoteLoss::TooOld => Err(Failure::user(
+        RemoteLoss::TooOld => Err(CommandError::user(
             format!(
                 "{} was restored from a backup older than its current lane assignment, name or history",
                 harmless(destination)
             ),
             by_number,
         )),
-        RemoteLoss::Unreachable(why) => Err(Failure::user(
+        RemoteLoss::Unreachable(why) => Err(CommandError::user(
             format!("cannot query {}: {}", harmless(destination), harmless(&why)),
             "run `litepost check --connect` to test the destinations",
         )),

@@ -29,13 +29,13 @@ use litepost_relay::relay::{DrainOutcome, LaneDetails, LaneReport, Relay, RelayC
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::lanes::HolderInfo;
 
-use self::again::Files;
 pub(crate) use self::again::RELOAD;
-use self::registration::Registrar;
-use super::run_admin::{self, Admin};
-use crate::failure::Failure;
-use crate::platform::{self, Request, Requests, StopSignals};
-use crate::telemetry::Telemetry;
+use self::again::ServedFiles;
+use self::registration::RelayRegistrar;
+use super::run_admin::{self, AdminArgs};
+use crate::failure::CommandError;
+use crate::platform::{self, ControlRequest, ControlRequests, StopSignals};
+use crate::telemetry::TelemetryGuard;
 use crate::{filesystem, outdated, output, places, report};
 
 const EXAMPLES: &str = "\
@@ -59,7 +59,7 @@ It is 2 if the relay fails meanwhile, and 126 or 127 if the command cannot be st
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES, infer_long_args = true, args_override_self = true)]
 #[allow(clippy::struct_excessive_bools, reason = "they are independent flags")]
-pub(crate) struct Run {
+pub(crate) struct RunCommand {
     /// Configuration file [default: litepost.toml or outbox.toml in the working directory]
     #[arg(long, short = 'c', value_name = "FILE")]
     config: Option<PathBuf>,
@@ -70,7 +70,7 @@ pub(crate) struct Run {
     #[arg(long)]
     watch: bool,
     #[command(flatten)]
-    admin: Admin,
+    admin: AdminArgs,
     /// Allow a network file system, where SQLite's locks are unreliable; safe only if no other machine opens the file
     #[arg(long)]
     any_file_system: bool,
@@ -91,9 +91,9 @@ pub(crate) struct Run {
     application: Vec<OsString>,
 }
 
-/// What is done when another relay is at work.
+/// What to do if another relay is already running.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Others {
+pub(crate) enum OnRunningRelay {
     /// Wait for its lanes.
     StandBy,
     /// End with an error, as sqloutbox's daemon does.
@@ -101,7 +101,7 @@ pub(crate) enum Others {
 }
 
 /// Runs the relay, and the application if there is one.
-pub(crate) fn run(command: &Run, others: Others) -> Result<(), Failure> {
+pub(crate) fn run(command: &RunCommand, others: OnRunningRelay) -> Result<(), CommandError> {
     crate::workdir::remember();
     match command.application.split_first() {
         None => deliver(command, others),
@@ -110,7 +110,7 @@ pub(crate) fn run(command: &Run, others: Others) -> Result<(), Failure> {
         #[cfg(not(unix))]
         Some(_) => {
             let _ = command.drain_timeout;
-            Err(Failure::user(
+            Err(CommandError::user(
                 "`run -- COMMAND` needs Linux or macOS",
                 "start the relay and the application separately",
             ))
@@ -118,33 +118,33 @@ pub(crate) fn run(command: &Run, others: Others) -> Result<(), Failure> {
     }
 }
 
-fn deliver(command: &Run, others: Others) -> Result<(), Failure> {
+fn deliver(command: &RunCommand, others: OnRunningRelay) -> Result<(), CommandError> {
     if command.supervised {
         supervised::ignore_stop_signals();
     }
     // The drain of `run -- COMMAND` gets both flags.
     if command.watch && command.until_idle && !command.supervised {
-        return Err(Failure::user("--watch cannot be used with --until-idle", "give only one of them"));
+        return Err(CommandError::user("--watch cannot be used with --until-idle", "give only one of them"));
     }
     let config = places::config(command.config.as_deref(), LoadPurpose::Deliver)?;
     report::findings(&config.source, &config.warnings);
     let relay = config.relay();
     if names_nobody(&config) {
-        return Err(Failure::user(
+        return Err(CommandError::user(
             "the configuration names no destination, so there is nothing to deliver",
             "add [app.NAME.sink.S] or [app.NAME.db.D]; `litepost init` writes an example",
         ));
     }
-    let _alone = if others == Others::End { alone(&relay)? } else { Vec::new() };
+    let _alone = if others == OnRunningRelay::End { alone(&relay)? } else { Vec::new() };
     check_files(&config, &relay, command.any_file_system, |_| !command.until_idle)?;
     if command.supervised && !command.until_idle {
         supervised::settle_copies(&relay)?;
     }
     warn_of_format_1(&relay);
-    let writers = if others == Others::End { writers::of(&config) } else { Vec::new() };
-    let telemetry = Telemetry::start();
-    let runtime = crate::hands::runtime(tokio::runtime::Builder::new_multi_thread(), "restart the relay")?;
-    let files = Files::default();
+    let writers = if others == OnRunningRelay::End { writers::of(&config) } else { Vec::new() };
+    let telemetry = TelemetryGuard::start();
+    let runtime = crate::operation_args::runtime(tokio::runtime::Builder::new_multi_thread(), "restart the relay")?;
+    let files = ServedFiles::default();
     files.set(&relay);
     allow_warm_files(&relay);
     let reloads = match config.source.path.clone().filter(|_| !command.until_idle) {
@@ -164,8 +164,8 @@ fn deliver(command: &Run, others: Others) -> Result<(), Failure> {
         let any_file_system = command.any_file_system;
         let monitoring = listening.monitoring();
         let unrouted = relay.unrouted_retention();
-        let watch = watch::Watch::new(&config, command.watch)?;
-        let asked = again::Asked { path, any_file_system, config, monitoring, unrouted, registrar, watch };
+        let watch = watch::CodeWatcher::new(&config, command.watch)?;
+        let asked = again::ReloadContext { path, any_file_system, config, monitoring, unrouted, registrar, watch };
         runtime.spawn(again::reload_when_asked(requests, asked, relay.reloader(), files));
     }
     let stop = async {
@@ -183,17 +183,18 @@ fn deliver(command: &Run, others: Others) -> Result<(), Failure> {
     runtime.shutdown_timeout(Duration::from_millis(500));
     drop(telemetry);
     match drained.map(|sources| remaining::has_events(&sources, &done)) {
-        Some(true) => told(&done, &details, command).and(Err(Failure::Finding)),
-        None if command.until_idle => told(&done, &details, command),
+        Some(true) => print_report(&done, &details, command).and(Err(CommandError::Finding)),
+        None if command.until_idle => print_report(&done, &details, command),
         _ => Ok(()),
     }
 }
 
 /// Listens for reload requests, and only then registers in the outboxes: an earlier SIGHUP would end the process.
-async fn accept_reloads(config: &Config) -> Result<(Requests, Registrar), Failure> {
-    let failed = |error| Failure::unexpected(format!("cannot accept reload requests: {error}"), "restart the relay");
-    let requests = platform::requests(Request::Reload).map_err(failed)?;
-    let registrar = Registrar::start().map_err(failed)?;
+async fn accept_reloads(config: &Config) -> Result<(ControlRequests, RelayRegistrar), CommandError> {
+    let failed =
+        |error| CommandError::unexpected(format!("cannot accept reload requests: {error}"), "restart the relay");
+    let requests = platform::requests(ControlRequest::Reload).map_err(failed)?;
+    let registrar = RelayRegistrar::start().map_err(failed)?;
     registrar.update(config).await;
     Ok((requests, registrar))
 }
@@ -205,14 +206,14 @@ fn names_nobody(config: &Config) -> bool {
 
 /// sqloutbox's lock on each `db_dir`: refused while another daemon has it, be it sqloutbox's or a relay that was started as
 /// `runservice`; and then shared, as every relay has it that moves rows of sqloutbox.
-fn alone(relay: &RelayConfig) -> Result<Vec<DrainLock>, Failure> {
+fn alone(relay: &RelayConfig) -> Result<Vec<DrainLock>, CommandError> {
     let of_tables = relay.sources.iter().filter(|source| source.may_be_missing);
     let here = |folder| if folder == Path::new("") { Path::new(".") } else { folder };
     let folders: BTreeSet<&Path> = of_tables.filter_map(|source| source.path.parent()).map(here).collect();
     // One that is not there is made with its first event, and nobody drains it yet.
     let held = |folder: &Path| DrainLock::exclusive(folder).and_then(DrainLock::into_shared);
     let found = folders.into_iter().filter(|folder| folder.is_dir());
-    found.map(|folder| held(folder).map_err(Failure::from)).collect()
+    found.map(|folder| held(folder).map_err(CommandError::from)).collect()
 }
 
 /// Checks the files before a relay gets them. It reports the faults of a pattern's files itself, and waits for a file for
@@ -222,7 +223,7 @@ fn check_files(
     relay: &RelayConfig,
     any_file_system: bool,
     waits: impl Fn(&Path) -> bool,
-) -> Result<(), Failure> {
+) -> Result<(), CommandError> {
     let single = |path: &Path| {
         config
             .apps
@@ -269,7 +270,7 @@ fn warn_of_format_1(relay: &RelayConfig) {
 }
 
 /// A file that cannot be delivered from is told at once, and not in a log that nobody reads.
-fn ready(path: &Path, may_be_missing: bool, waits: bool) -> Result<(), Failure> {
+fn ready(path: &Path, may_be_missing: bool, waits: bool) -> Result<(), CommandError> {
     if may_be_missing && !path.exists() {
         return Ok(());
     }
@@ -288,11 +289,11 @@ fn ready(path: &Path, may_be_missing: bool, waits: bool) -> Result<(), Failure> 
 }
 
 /// Fails unless the relay can deliver from the outbox, or may wait for it.
-fn usable(path: &Path, looked: Result<(), StoreError>, waits: bool) -> Result<(), Failure> {
+fn usable(path: &Path, looked: Result<(), StoreError>, waits: bool) -> Result<(), CommandError> {
     match looked {
         Err(StoreError::Missing { .. } | StoreError::NotMigrated) if waits => Ok(()),
         // A lock or a full disk passes; the relay tries again by itself.
-        Err(error) if !error.is_transient() => Err(Failure::from(error).about(path)),
+        Err(error) if !error.is_transient() => Err(CommandError::from(error).about(path)),
         _ => Ok(()),
     }
 }
@@ -305,7 +306,7 @@ pub(super) async fn stopped(timeout: Option<Duration>) {
         tracing::info!("stopping after in-flight deliveries; signal again to stop immediately");
         tokio::spawn(async {
             signal().await;
-            std::process::exit(i32::from(Failure::USER));
+            std::process::exit(i32::from(CommandError::USER));
         });
     };
     match timeout {
@@ -325,8 +326,8 @@ async fn signal() {
 }
 
 /// SIGUSR1 has the files verified, as with sqloutbox's daemon; the answer is in the log, and delivery goes on.
-async fn verify_when_asked(files: Files) {
-    let Ok(mut asked) = platform::requests(Request::Verify) else { return };
+async fn verify_when_asked(files: ServedFiles) {
+    let Ok(mut asked) = platform::requests(ControlRequest::Verify) else { return };
     while asked.recv().await.is_some() {
         let files = files.get();
         let _ =
@@ -356,7 +357,7 @@ fn verify(file: &OutboxLocation) {
     }
 }
 
-fn told(done: &RunReport, details: &[LaneDetails], command: &Run) -> Result<(), Failure> {
+fn print_report(done: &RunReport, details: &[LaneDetails], command: &RunCommand) -> Result<(), CommandError> {
     if command.json {
         output::json(done)?;
     } else {
@@ -370,7 +371,7 @@ fn told(done: &RunReport, details: &[LaneDetails], command: &Run) -> Result<(), 
             report::say(&(file.unwrap_or_default() + &crate::hints::complete(&line(lane, details.left_out, is_split))));
         }
     }
-    if done.drained_everything() { Ok(()) } else { Err(Failure::Finding) }
+    if done.drained_everything() { Ok(()) } else { Err(CommandError::Finding) }
 }
 
 fn line(lane: &LaneReport, left_out: usize, is_split: bool) -> String {

@@ -18,11 +18,11 @@ use litepost_web::{AccessToken, AdminListener, ConfigView, Heartbeat, MetricsRec
 use opentelemetry::metrics::Meter;
 use tokio::task::JoinHandle;
 
-use crate::failure::Failure;
+use crate::failure::CommandError;
 
 /// Where operators look.
 #[derive(Debug, Args)]
-pub(crate) struct Admin {
+pub(crate) struct AdminArgs {
     /// Serve the dashboard, API, /metrics, /live and /ready at this address, such as 127.0.0.1:8765; overrides
     /// admin.listen
     #[arg(long = "admin", value_name = "ADDRESS", env = "LITEPOST_ADMIN")]
@@ -35,7 +35,7 @@ pub(crate) struct Admin {
     freshness: Option<i64>,
 }
 
-impl Admin {
+impl AdminArgs {
     fn freshness_ms(&self, config: &Config) -> i64 {
         self.freshness.or(config.admin.freshness_ms).unwrap_or(DEFAULT_FRESHNESS_MS)
     }
@@ -48,26 +48,26 @@ fn milliseconds(text: &str) -> Result<i64, String> {
 /// How often what the files say is measured for a collector; it asks in longer steps as a rule.
 const MEASURE_EVERY: Duration = Duration::from_secs(2);
 
-/// The listener, the measuring and the heartbeat; they end when this and its [`Monitoring`] are dropped.
-pub(crate) struct Listening {
+/// The listener, the metrics and the heartbeat. They end when this and its [`MonitoringHandle`] are dropped.
+pub(crate) struct AdminTasks {
     tasks: Vec<JoinHandle<()>>,
-    monitoring: Monitoring,
+    monitoring: MonitoringHandle,
 }
 
-impl Listening {
-    pub(crate) fn monitoring(&self) -> Monitoring {
+impl AdminTasks {
+    pub(crate) fn monitoring(&self) -> MonitoringHandle {
         self.monitoring.clone()
     }
 }
 
-/// The part of [`Listening`] that follows a reload.
+/// The part of [`AdminTasks`] that follows a reload.
 #[derive(Clone)]
-pub(crate) struct Monitoring {
+pub(crate) struct MonitoringHandle {
     shown: ConfigView,
     heartbeat: Heartbeat,
 }
 
-impl Monitoring {
+impl MonitoringHandle {
     pub(crate) fn update(&self, relay: &RelayConfig, config: &Config) {
         self.shown.replace(sources(relay, config), &config.masked());
         self.shown.set_attempt_limits(relay);
@@ -76,7 +76,7 @@ impl Monitoring {
     }
 }
 
-impl Drop for Listening {
+impl Drop for AdminTasks {
     fn drop(&mut self) {
         for task in &self.tasks {
             task.abort();
@@ -86,14 +86,14 @@ impl Drop for Listening {
 
 /// Listens when asked to, and measures when somebody wants to know.
 pub(crate) async fn start(
-    asked: &Admin,
+    asked: &AdminArgs,
     config: &Config,
     relay: &RelayConfig,
     meter: Option<Meter>,
-) -> Result<Listening, Failure> {
+) -> Result<AdminTasks, CommandError> {
     let address = asked.address.or(config.admin.listen);
     if address.is_none() && asked.token_file.is_some() {
-        return Err(Failure::user(
+        return Err(CommandError::user(
             "--admin-token-file requires an admin listener",
             "add --admin ADDRESS, or [admin] listen",
         ));
@@ -101,15 +101,18 @@ pub(crate) async fn start(
     let shown = ConfigView::new(sources(relay, config), &config.masked());
     shown.set_attempt_limits(relay);
     shown.set_details(relay);
-    let monitoring =
-        Monitoring { heartbeat: Heartbeat::spawn(shown.clone(), asked.freshness_ms(config)), shown: shown.clone() };
+    let monitoring = MonitoringHandle {
+        heartbeat: Heartbeat::spawn(shown.clone(), asked.freshness_ms(config)),
+        shown: shown.clone(),
+    };
     monitoring.heartbeat.configure(&config.admin);
     if address.is_none() && meter.is_none() {
-        return Ok(Listening { tasks: Vec::new(), monitoring });
+        return Ok(AdminTasks { tasks: Vec::new(), monitoring });
     }
     let collected = meter.is_some();
-    let recorder = MetricsRecorder::install(meter)
-        .map_err(|error| Failure::unexpected(format!("metrics cannot be recorded: {error}"), "report this as a bug"))?;
+    let recorder = MetricsRecorder::install(meter).map_err(|error| {
+        CommandError::unexpected(format!("metrics cannot be recorded: {error}"), "report this as a bug")
+    })?;
     let mut tasks = vec![tokio::spawn(recorder.clone().upkeep())];
     if collected {
         tasks.push(tokio::spawn(measure(shown.clone())));
@@ -117,7 +120,7 @@ pub(crate) async fn start(
     if let Some(address) = address {
         tasks.push(listen(address, asked, config, shown, recorder).await?);
     }
-    Ok(Listening { tasks, monitoring })
+    Ok(AdminTasks { tasks, monitoring })
 }
 
 async fn measure(shown: ConfigView) {
@@ -130,11 +133,11 @@ async fn measure(shown: ConfigView) {
 
 async fn listen(
     address: SocketAddr,
-    asked: &Admin,
+    asked: &AdminArgs,
     config: &Config,
     shown: ConfigView,
     recorder: MetricsRecorder,
-) -> Result<JoinHandle<()>, Failure> {
+) -> Result<JoinHandle<()>, CommandError> {
     let admin = litepost_web::AdminState {
         shown,
         token: token(asked.token_file.as_deref(), config)?,
@@ -182,22 +185,22 @@ fn routing(destination: &DestinationConfig) -> DestinationFilter {
     }
 }
 
-fn token(file: Option<&Path>, config: &Config) -> Result<Option<AccessToken>, Failure> {
+fn token(file: Option<&Path>, config: &Config) -> Result<Option<AccessToken>, CommandError> {
     let text = if let Some(path) = file {
         Some(std::fs::read_to_string(path).map_err(|error| {
-            Failure::user(format!("{}: {error}", path.display()), "name a file that holds the token")
+            CommandError::user(format!("{}: {error}", path.display()), "name a file that holds the token")
         })?)
     } else {
         let given = std::env::var("LITEPOST_ADMIN_TOKEN").ok().filter(|text| !text.is_empty());
         given.or_else(|| config.admin.token.as_ref().map(|token| token.expose().to_owned()))
     };
     text.map(|text| {
-        AccessToken::new(&text).map_err(|why| Failure::user(why, "generate one with `openssl rand -hex 32`"))
+        AccessToken::new(&text).map_err(|why| CommandError::user(why, "generate one with `openssl rand -hex 32`"))
     })
     .transpose()
 }
 
-impl From<WebError> for Failure {
+impl From<WebError> for CommandError {
     fn from(error: WebError) -> Self {
         Self::user(error.to_string(), error.hint())
     }

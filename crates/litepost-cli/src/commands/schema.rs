@@ -12,9 +12,9 @@ use clap::Args;
 use litepost_relay::config::{self, Config, LoadPurpose};
 use litepost_relay::sinks;
 
-use self::format::{Format, Migration};
-use crate::failure::Failure;
-use crate::output::Out;
+use self::format::{Migration, MigrationFormat};
+use crate::failure::CommandError;
+use crate::output::BufferedStdout;
 use crate::places;
 
 const EXAMPLES: &str = "\
@@ -31,10 +31,10 @@ Examples:
 /// Print the SQL that makes the tables.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Schema {
+pub(crate) struct SchemaCommand {
     /// Print a migration file for this tool
     #[arg(long, value_enum, default_value = "sql", conflicts_with_all = ["of_config", "target"])]
-    format: Format,
+    format: MigrationFormat,
     /// Print the SQL for an outbox in PostgreSQL, to be run in one transaction
     #[arg(long, conflicts_with_all = ["of_config", "target"])]
     postgres: bool,
@@ -63,8 +63,8 @@ fn plain_name(text: &str) -> Result<String, &'static str> {
 }
 
 /// Prints it.
-pub(crate) fn run(command: &Schema) -> Result<(), Failure> {
-    let mut out = Out::new();
+pub(crate) fn run(command: &SchemaCommand) -> Result<(), CommandError> {
+    let mut out = BufferedStdout::new();
     if let Some(name) = &command.target {
         let config = places::config(command.config.as_deref(), LoadPurpose::Look)?;
         let (create, drop) = ledger(&config, name)?;
@@ -76,7 +76,7 @@ pub(crate) fn run(command: &Schema) -> Result<(), Failure> {
         return Err(super::absent::missing("litepost schema --postgres", "postgres"));
     } else if command.of_config {
         let text = serde_json::to_string_pretty(&config::json_schema()).map_err(|error| {
-            Failure::unexpected(format!("cannot serialize the schema: {error}"), "report this as a bug")
+            CommandError::unexpected(format!("cannot serialize the schema: {error}"), "report this as a bug")
         })?;
         out.line(text)?;
     } else {
@@ -86,7 +86,7 @@ pub(crate) fn run(command: &Schema) -> Result<(), Failure> {
 }
 
 /// The SQL that makes and that drops the ledger of the target `name`.
-fn ledger(config: &Config, name: &str) -> Result<(&'static str, &'static str), Failure> {
+fn ledger(config: &Config, name: &str) -> Result<(&'static str, &'static str), CommandError> {
     let all = || config.apps.iter().flat_map(|app| &app.destinations).filter(|target| !target.is_replica());
     let mut found: Vec<_> = all().filter(|target| *target.name == *name).collect();
     if found.is_empty() {
@@ -97,16 +97,16 @@ fn ledger(config: &Config, name: &str) -> Result<(&'static str, &'static str), F
     };
     match found[..] {
         [target] => sinks::ledger_ddl(target.kind.name).ok_or_else(|| {
-            Failure::user(
+            CommandError::user(
                 format!("{} is of type {}, which keeps no ledger", target.name, target.kind.name),
                 format!("choose a SQL destination: {}", names(&|target| target.kind.statements)),
             )
         }),
-        [] => Err(Failure::user(
+        [] => Err(CommandError::user(
             format!("the configuration has no destination {name:?}"),
             format!("choose a SQL destination: {}", names(&|target| target.kind.statements)),
         )),
-        _ => Err(Failure::user(
+        _ => Err(CommandError::user(
             format!("several destinations are called {name:?}"),
             format!("name one in full: {}", names(&|target| target.short == name)),
         )),

@@ -4,8 +4,8 @@ use clap::Args;
 use litepost_relay::sinks;
 use serde::Serialize;
 
-use crate::failure::Failure;
-use crate::output::{self, Out};
+use crate::failure::CommandError;
+use crate::output::{self, BufferedStdout};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -16,7 +16,7 @@ Examples:
 /// List the types of destinations.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Sinks {
+pub(crate) struct SinksCommand {
     /// Show the details of this type
     name: Option<String>,
     /// Print JSON
@@ -25,7 +25,7 @@ pub(crate) struct Sinks {
 }
 
 #[derive(Serialize)]
-struct Row {
+struct SinkTypeRow {
     name: &'static str,
     family: &'static str,
     /// Whether `[app.NAME.replica.…]` can have this type too.
@@ -37,10 +37,10 @@ struct Row {
 }
 
 /// Lists them.
-pub(crate) fn run(command: &Sinks) -> Result<(), Failure> {
-    let rows: Vec<Row> = sinks::registry()
+pub(crate) fn run(command: &SinksCommand) -> Result<(), CommandError> {
+    let rows: Vec<SinkTypeRow> = sinks::registry()
         .iter()
-        .map(|kind| Row {
+        .map(|kind| SinkTypeRow {
             name: kind.name,
             family: if kind.statements { "db" } else { "sink" },
             replica: litepost_relay::config::replica_types().any(|name| name == kind.name),
@@ -58,25 +58,28 @@ pub(crate) fn run(command: &Sinks) -> Result<(), Failure> {
             return Err(super::absent::missing(&format!("the type {name:?}"), feature));
         }
         let names: Vec<&str> = rows.iter().map(|row| row.name).collect();
-        return Err(Failure::user(format!("there is no type {name:?}"), format!("known types: {}", names.join(", "))));
+        return Err(CommandError::user(
+            format!("there is no type {name:?}"),
+            format!("known types: {}", names.join(", ")),
+        ));
     };
     if command.json { output::json(row) } else { one(row) }
 }
 
-fn list(rows: &[Row]) -> Result<(), Failure> {
+fn list(rows: &[SinkTypeRow]) -> Result<(), CommandError> {
     let mut table = output::table(["TYPE", "IN", "DESCRIPTION"]);
     for row in rows {
         table.add_row([row.name, &format!("[app.NAME.{}.…]", row.family), row.summary]);
     }
-    let mut out = Out::new();
+    let mut out = BufferedStdout::new();
     out.line(output::trimmed(&table))?;
     let replicas: Vec<&str> = rows.iter().filter(|row| row.replica).map(|row| row.name).collect();
     out.line(format_args!("\nTypes of [app.NAME.replica.…]: {}", replicas.join(", ")))?;
     out.flush()
 }
 
-fn one(row: &Row) -> Result<(), Failure> {
-    let mut out = Out::new();
+fn one(row: &SinkTypeRow) -> Result<(), CommandError> {
+    let mut out = BufferedStdout::new();
     out.line(format_args!("{}: {}", row.name, row.summary))?;
     out.line(format_args!("  section       [app.NAME.{}.…]", row.family))?;
     out.line(format_args!("  acknowledged  {}", row.acknowledged))?;

@@ -15,14 +15,14 @@ use litepost_relay::config::LoadPurpose;
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::operations::{Operation, OperationOutcome};
 
-use super::lost::{self, Answer};
+use super::lost::{self, LossCheckOutcome};
 use super::status::stuck::{self, StuckRow};
-use crate::args::Where;
+use crate::args::OutboxArgs;
 use crate::event_name;
-use crate::failure::Failure;
-use crate::hands::{self, Hands, Of, Taking};
+use crate::failure::CommandError;
 use crate::listing::JsonList;
-use crate::output::{self, Out, harmless};
+use crate::operation_args::{self, AuditArgs, HandoverArgs, ScopeArgs};
+use crate::output::{self, BufferedStdout, harmless};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -37,14 +37,14 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES, infer_long_args = true, args_override_self = true)]
 #[allow(clippy::struct_excessive_bools, reason = "flags of a command line, independent of each other")]
-pub(crate) struct Skip {
+pub(crate) struct SkipCommand {
     /// The destination, as APP.NAME
     destination: Option<String>,
     /// The events, by their position or id
     #[arg(value_name = "EVENT", conflicts_with_all = ["topic", "key", "all", "hole"])]
     seqs: Vec<String>,
     #[command(flatten)]
-    of: Of,
+    of: ScopeArgs,
     /// Skip all pending events
     #[arg(long, conflicts_with_all = ["topic", "key", "hole"])]
     all: bool,
@@ -64,25 +64,25 @@ pub(crate) struct Skip {
     #[arg(long, short = 's', value_name = "SEQ", allow_negative_numbers = true, value_parser = crate::args::number)]
     seq: Option<i64>,
     #[command(flatten)]
-    place: Where,
+    place: OutboxArgs,
     #[command(flatten)]
-    taking: Taking,
+    taking: HandoverArgs,
     #[command(flatten)]
-    hands: Hands,
+    hands: AuditArgs,
     /// Print JSON
     #[arg(long)]
     json: bool,
 }
 
 /// Skips.
-pub(crate) fn run(command: &Skip) -> Result<(), Failure> {
+pub(crate) fn run(command: &SkipCommand) -> Result<(), CommandError> {
     if command.lost {
         return accept_loss(command);
     }
     // `meant` finds the positions; until then, only their presence matters.
     let seqs = vec![Seq::ZERO; command.seqs.len()];
     let named = operation(command, command.destination.clone().unwrap_or_default(), seqs);
-    hands::check_operation(&command.place, &named)?;
+    operation_args::check_operation(&command.place, &named)?;
     let stuck = stuck_rows(command)?;
     if at_sqloutbox(command, &stuck)? {
         return Ok(());
@@ -101,7 +101,7 @@ pub(crate) fn run(command: &Skip) -> Result<(), Failure> {
     if command.json {
         return list.finish(serde_json::json!({ "dry_run": command.hands.dry_run, "holes": holes }));
     }
-    let mut out = Out::new();
+    let mut out = BufferedStdout::new();
     for (first, last) in holes {
         out.line(format_args!(
             "{} the loss of events {first} to {last}",
@@ -120,19 +120,19 @@ pub(crate) fn run(command: &Skip) -> Result<(), Failure> {
     out.flush()
 }
 
-fn operation(command: &Skip, destination: String, seqs: Vec<Seq>) -> Operation {
+fn operation(command: &SkipCommand, destination: String, seqs: Vec<Seq>) -> Operation {
     if command.hole {
         return Operation::AcceptHoles { destination };
     }
     Operation::Skip { destination, seqs, scope: command.of.scope(), up_to: None, all: command.all }
 }
 
-fn accept_loss(command: &Skip) -> Result<(), Failure> {
+fn accept_loss(command: &SkipCommand) -> Result<(), CommandError> {
     let destination = command.destination.as_deref().unwrap_or_default();
     let operation = Operation::AcceptLoss { destination: destination.into() };
-    let mut out = Out::new();
+    let mut out = BufferedStdout::new();
     let mut all = Vec::new();
-    for location in hands::files_of(&command.place, destination)? {
+    for location in operation_args::files_of(&command.place, destination)? {
         if is_intact(command, &location, destination)? {
             if !command.json {
                 out.line(format_args!("nothing to accept: {} has lost no confirmed events", harmless(destination)))?;
@@ -159,26 +159,30 @@ fn accept_loss(command: &Skip) -> Result<(), Failure> {
 }
 
 /// Whether no loss is stored, and the destination shows none. If it cannot be asked, the operator is believed.
-fn is_intact(command: &Skip, location: &OutboxLocation, destination: &str) -> Result<bool, Failure> {
+fn is_intact(command: &SkipCommand, location: &OutboxLocation, destination: &str) -> Result<bool, CommandError> {
     Ok(lost::has_ledger(location, destination)?
         && !crate::store::read(location, |snapshot| snapshot.has_lost_data(destination))?
-        && matches!(lost::ask(&command.place, location, destination)?, Answer::Intact))
+        && matches!(lost::ask(&command.place, location, destination)?, LossCheckOutcome::Intact))
 }
 
 /// The operation for each file; `named` is the one that the arguments give.
-fn meant(command: &Skip, named: &Operation, stuck: &[StuckRow]) -> Result<Vec<(OutboxLocation, Operation)>, Failure> {
+fn meant(
+    command: &SkipCommand,
+    named: &Operation,
+    stuck: &[StuckRow],
+) -> Result<Vec<(OutboxLocation, Operation)>, CommandError> {
     if let (Some(namespace), Some(seq)) = (&command.namespace, command.seq) {
         return if stuck.is_empty() { of_namespace(command, namespace, seq) } else { of_stuck(command, stuck) };
     }
     if command.destination.is_none() || command.namespace.is_some() || command.seq.is_some() {
-        return Err(Failure::user(
+        return Err(CommandError::user(
             "give a destination, or both --namespace and --seq",
             "run `litepost status` to list the destinations",
         ));
     }
     named.validate()?;
     let destination = command.destination.as_deref().unwrap_or_default();
-    let files = hands::files_of(&command.place, destination)?;
+    let files = operation_args::files_of(&command.place, destination)?;
     if let Some(name) = &command.up_to {
         let (location, last) = event_name::resolve(name, &files, None)?;
         let (destination, scope) = (destination.to_owned(), command.of.scope());
@@ -203,7 +207,7 @@ fn meant(command: &Skip, named: &Operation, stuck: &[StuckRow]) -> Result<Vec<(O
 
 /// The rows that `status` shows under this table and number. They take precedence, because sqloutbox's numbers, positions in
 /// the log and the tables of other apps can all coincide.
-fn stuck_rows(command: &Skip) -> Result<Vec<StuckRow>, Failure> {
+fn stuck_rows(command: &SkipCommand) -> Result<Vec<StuckRow>, CommandError> {
     let (Some(namespace), Some(seq)) = (&command.namespace, command.seq) else { return Ok(Vec::new()) };
     let place = command.place.load_usable(LoadPurpose::Look)?;
     let others =
@@ -215,7 +219,7 @@ fn stuck_rows(command: &Skip) -> Result<Vec<StuckRow>, Failure> {
 }
 
 /// Skips stuck rows of the log where they are stuck, and at every other configured destination of their table.
-fn of_stuck(command: &Skip, stuck: &[StuckRow]) -> Result<Vec<(OutboxLocation, Operation)>, Failure> {
+fn of_stuck(command: &SkipCommand, stuck: &[StuckRow]) -> Result<Vec<(OutboxLocation, Operation)>, CommandError> {
     let outboxes = command.place.load_usable(LoadPurpose::Look)?.outboxes();
     let mut meant = BTreeSet::new();
     for StuckRow { database, row } in stuck {
@@ -232,7 +236,7 @@ fn of_stuck(command: &Skip, stuck: &[StuckRow]) -> Result<Vec<(OutboxLocation, O
 }
 
 /// A row that the relay has not taken over is skipped where it is; false when there is none.
-fn at_sqloutbox(command: &Skip, stuck: &[StuckRow]) -> Result<bool, Failure> {
+fn at_sqloutbox(command: &SkipCommand, stuck: &[StuckRow]) -> Result<bool, CommandError> {
     let (Some(namespace), Some(seq)) = (&command.namespace, command.seq) else { return Ok(false) };
     let paths: Vec<PathBuf> = if stuck.is_empty() {
         let outboxes = command.place.load_usable(LoadPurpose::Look)?.outboxes().into_iter();
@@ -244,7 +248,7 @@ fn at_sqloutbox(command: &Skip, stuck: &[StuckRow]) -> Result<bool, Failure> {
         stuck.iter().filter(|stuck| stuck.row.position.is_none()).map(|stuck| stuck.database.clone()).collect()
     };
     for path in paths.iter().filter(|path| path.exists()) {
-        let about = |error: litepost::StoreError| Failure::from(error).about(path);
+        let about = |error: litepost::StoreError| CommandError::from(error).about(path);
         let seen = connection::open(path, AccessMode::ReadOnly)
             .and_then(|connection| litepost::sqloutbox::sightings(&connection, namespace, seq))
             .map_err(about)?;
@@ -252,9 +256,9 @@ fn at_sqloutbox(command: &Skip, stuck: &[StuckRow]) -> Result<bool, Failure> {
             continue;
         }
         let mut connection = connection::open(path, AccessMode::ReadWrite).map_err(about)?;
-        let deed = command.hands.deed();
+        let deed = command.hands.operation_context();
         if !litepost::sqloutbox::skip_waiting(&mut connection, namespace, seq, &deed).map_err(about)? {
-            return Err(Failure::user(
+            return Err(CommandError::user(
                 format!("row {seq} of {namespace:?} is in a sqloutbox queue that has no dead-letter table"),
                 "start the relay or run `litepost import --from DIR --config FILE`, then skip it",
             ));
@@ -275,7 +279,11 @@ fn at_sqloutbox(command: &Skip, stuck: &[StuckRow]) -> Result<bool, Failure> {
 }
 
 /// sqloutbox names a table and a number; its rows carry that number in a header.
-fn of_namespace(command: &Skip, namespace: &str, seq: i64) -> Result<Vec<(OutboxLocation, Operation)>, Failure> {
+fn of_namespace(
+    command: &SkipCommand,
+    namespace: &str,
+    seq: i64,
+) -> Result<Vec<(OutboxLocation, Operation)>, CommandError> {
     let outboxes = command.place.load_usable(LoadPurpose::Look)?.outboxes();
     let mut meant = Vec::new();
     for outbox in outboxes.iter().filter(|outbox| outbox.table.as_deref().is_none_or(|table| table == namespace)) {
@@ -291,13 +299,14 @@ fn of_namespace(command: &Skip, namespace: &str, seq: i64) -> Result<Vec<(Outbox
         {
             continue;
         }
-        litepost::schema::require_known(&connection).map_err(|error| Failure::from(error).about(&outbox.location()))?;
+        litepost::schema::require_known(&connection)
+            .map_err(|error| CommandError::from(error).about(&outbox.location()))?;
         if let Some(found) = litepost::sqloutbox::position_of(&connection, namespace, seq)? {
             meant.extend(names.into_iter().map(|name| (outbox.location(), operation(command, name, vec![found]))));
         }
     }
     if meant.is_empty() {
-        return Err(Failure::user(
+        return Err(CommandError::user(
             format!("no event {seq} of {namespace:?} is in the log"),
             "run `litepost tail` to list events, and check that the configuration names the table",
         ));

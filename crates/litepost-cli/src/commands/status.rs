@@ -16,17 +16,17 @@ use litepost_relay::stores::OutboxLocation;
 use litepost_replicate::changes::IncompleteReason;
 use litepost_store::status::{DestinationCondition, OutboxSize};
 
-use self::patterns::Patterns;
+use self::patterns::PatternStatuses;
 use self::stuck::StuckRow;
-use crate::args::{Secret, Where, accept_pattern};
-use crate::capture::{self, Incomplete};
-use crate::failure::Failure;
-use crate::output::{self, Out};
+use crate::args::{OutboxArgs, SecretArg, accept_pattern};
+use crate::capture::{self, IncompleteCapture};
+use crate::failure::CommandError;
+use crate::output::{self, BufferedStdout};
 use crate::report;
-use crate::standing::{self, OutboxRow, Row, Survey, Unserved};
-use crate::store::ReadOnly;
-use crate::table_import::unimported::{self, Unimported};
-use crate::unrouted::{self, SetAside};
+use crate::status_rows::{self, OutboxRow, StatusCollector, StatusRow, UnservedOutbox};
+use crate::store::ReadOnlyStore;
+use crate::table_import::unimported::{self, UnimportedRows};
+use crate::unrouted::{self, FileAsideSummary};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -48,28 +48,28 @@ the text shows totals and the files that need attention, and JSON lists every fi
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES, infer_long_args = true, args_override_self = true)]
 #[command(mut_args = accept_pattern)]
-pub(crate) struct Status {
+pub(crate) struct StatusCommand {
     #[command(flatten)]
-    place: Where,
+    place: OutboxArgs,
     /// List the sources that replicate into this PostgreSQL database, and when each last wrote to it
     #[arg(long, value_name = "URL", conflicts_with_all = ["database", "db_dir", "config"])]
-    target: Option<Secret>,
+    target: Option<SecretArg>,
     /// Print JSON
     #[arg(long)]
     json: bool,
 }
 
 /// Shows it.
-pub(crate) fn run(command: &Status) -> Result<(), Failure> {
+pub(crate) fn run(command: &StatusCommand) -> Result<(), CommandError> {
     if let Some(url) = &command.target {
         return target::run(&url.0, command.json);
     }
     let mut place = command.place.load_as_sqloutbox(LoadPurpose::Look)?;
-    let mut patterns = Patterns::expand(&mut place)?;
-    let (mut survey, mut notes) = (Survey::new(&place), Notes::default());
+    let mut patterns = PatternStatuses::expand(&mut place)?;
+    let (mut survey, mut notes) = (StatusCollector::new(&place), StatusNotes::default());
     let (mut has_read, mut failed_apps) = (false, Vec::new());
     for (location, configured) in place.each_outbox() {
-        let (file, configured) = (ReadOnly::new(location), configured.as_ref());
+        let (file, configured) = (ReadOnlyStore::new(location), configured.as_ref());
         if patterns.skips(&file, configured) {
             continue;
         }
@@ -82,7 +82,7 @@ pub(crate) fn run(command: &Status) -> Result<(), Failure> {
         }
     }
     survey.describe();
-    let Survey { mut rows, failures, unserved, .. } = survey;
+    let StatusCollector { mut rows, failures, unserved, .. } = survey;
     let skipped = patterns.add_to(&mut rows);
     if !has_read && !failures.is_empty() {
         return report_all(failures);
@@ -99,31 +99,32 @@ pub(crate) fn run(command: &Status) -> Result<(), Failure> {
     if command.json {
         output::json(&notes.json(&rows))?;
     } else {
-        standing::find_holds(&mut rows)?;
-        tell(&rows, &notes, &patterns)?;
+        status_rows::find_holds(&mut rows)?;
+        print_status(&rows, &notes, &patterns)?;
     }
     for path in place.unreadable() {
         report::error(&format!("{} cannot be read", path.display()), "see `litepost verify`");
     }
     report_all(failures)?;
-    if place.unreadable().is_empty() && !skipped { Ok(()) } else { Err(Failure::Finding) }
+    if place.unreadable().is_empty() && !skipped { Ok(()) } else { Err(CommandError::Finding) }
 }
 
 /// What the files show apart from their destinations.
 #[derive(Default)]
-struct Notes {
-    unserved: Vec<Unserved>,
-    aside: Vec<SetAside>,
+struct StatusNotes {
+    unserved: Vec<UnservedOutbox>,
+    aside: Vec<FileAsideSummary>,
     stuck: Vec<StuckRow>,
-    unimported: Vec<Unimported>,
-    capture: Vec<Incomplete>,
+    unimported: Vec<UnimportedRows>,
+    capture: Vec<IncompleteCapture>,
     recurring: Vec<litepost_relay::recurring::RecurringStatus>,
 }
 
-impl Notes {
-    fn add(&mut self, file: &ReadOnly, configured: Option<&OutboxFile>) -> Result<(), Failure> {
+impl StatusNotes {
+    fn add(&mut self, file: &ReadOnlyStore, configured: Option<&OutboxFile>) -> Result<(), CommandError> {
         if file.location.exists() {
-            self.aside.extend(unrouted::look(file, &configured.map(super::locate::routing).unwrap_or_default())?);
+            self.aside
+                .extend(unrouted::read_summary(file, &configured.map(super::locate::routing).unwrap_or_default())?);
             self.stuck.extend(stuck::of(file, configured)?);
             self.unimported.extend(unimported::find(file));
             self.capture.extend(capture::incomplete(file));
@@ -131,7 +132,7 @@ impl Notes {
         Ok(())
     }
 
-    fn json(&self, rows: &[Row]) -> serde_json::Value {
+    fn json(&self, rows: &[StatusRow]) -> serde_json::Value {
         use serde_json::json;
         let (gaps, unfinished): (Vec<_>, Vec<_>) =
             self.capture.iter().partition(|table| table.lack == IncompleteReason::Gap);
@@ -161,18 +162,18 @@ impl Notes {
             with_cancelled.fold((0, 0), |(files, events), aside| (files + 1, events + aside.summary.cancelled));
         let adds_up = is_bounded && files > 1;
         let mut lines = Vec::from_iter(adds_up.then(|| cancelled(&output::count(files, "file"), events)));
-        lines.extend(self.unserved.iter().map(|Unserved { database, events }| {
+        lines.extend(self.unserved.iter().map(|UnservedOutbox { database, events }| {
             let events = output::agreeing(events, "event has", "events have");
             format!("{database}: {events} no destination yet; configure one and start `litepost run`")
         }));
-        for SetAside { database, summary, unrouted } in &self.aside {
+        for FileAsideSummary { database, summary, unrouted } in &self.aside {
             lines.extend((summary.cancelled > 0 && !adds_up).then(|| cancelled(database, summary.cancelled)));
             let line =
                 |(found, hint): &(String, &str)| format!("\n{database}: {found}; {}", crate::hints::complete(hint));
             lines.extend(unrouted.iter().map(line));
         }
         lines.extend(self.unimported.iter().map(|table| format!("\n{}", table.line())));
-        lines.extend(self.capture.iter().map(|Incomplete { database, summary, next_step, .. }| {
+        lines.extend(self.capture.iter().map(|IncompleteCapture { database, summary, next_step, .. }| {
             format!("\n{database}: {}; {next_step}", output::harmless(summary))
         }));
         if is_bounded { patterns::bounded(lines.into_iter(), patterns::JSON) } else { lines }
@@ -180,7 +181,7 @@ impl Notes {
 }
 
 /// Returns the last failure, and shows the others.
-fn report_all(mut failures: Vec<(OutboxLocation, Failure)>) -> Result<(), Failure> {
+fn report_all(mut failures: Vec<(OutboxLocation, CommandError)>) -> Result<(), CommandError> {
     let last = failures.pop();
     for (_, failure) in &failures {
         report::failure(failure);
@@ -188,8 +189,8 @@ fn report_all(mut failures: Vec<(OutboxLocation, Failure)>) -> Result<(), Failur
     last.map_or(Ok(()), |(_, failure)| Err(failure))
 }
 
-fn tell(rows: &[Row], notes: &Notes, patterns: &Patterns) -> Result<(), Failure> {
-    let mut out = Out::new();
+fn print_status(rows: &[StatusRow], notes: &StatusNotes, patterns: &PatternStatuses) -> Result<(), CommandError> {
+    let mut out = BufferedStdout::new();
     if rows.is_empty() {
         out.line("no destinations: no relay has run on this outbox yet, or the configuration names none")?;
     } else {
@@ -201,7 +202,7 @@ fn tell(rows: &[Row], notes: &Notes, patterns: &Patterns) -> Result<(), Failure>
     out.flush()
 }
 
-fn table(rows: &[Row], patterns: &Patterns, out: &mut Out) -> Result<(), Failure> {
+fn table(rows: &[StatusRow], patterns: &PatternStatuses, out: &mut BufferedStdout) -> Result<(), CommandError> {
     let header = ["DESTINATION", "STATE", "PENDING", "OLDEST", "BLOCKED", "DEAD", "DELIVERED", "LEFT OUT"];
     let columns = header.len() - usize::from(rows.iter().all(|row| row.left_out == 0));
     let mut table = output::table(header.into_iter().take(columns));
@@ -233,23 +234,24 @@ fn table(rows: &[Row], patterns: &Patterns, out: &mut Out) -> Result<(), Failure
 }
 
 /// Prints the size of each outbox. The sources of a replica are added up, and so are the files of a pattern.
-fn sizes(rows: &[Row], patterns: &Patterns, out: &mut Out) -> Result<(), Failure> {
+fn sizes(rows: &[StatusRow], patterns: &PatternStatuses, out: &mut BufferedStdout) -> Result<(), CommandError> {
     #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-    enum Group<'a> {
+    enum StatusGroup<'a> {
         File(&'a str),
         Pattern(String),
         Sources,
     }
-    let mut files = BTreeMap::<&str, (Group<'_>, &OutboxRow)>::new();
+    let mut files = BTreeMap::<&str, (StatusGroup<'_>, &OutboxRow)>::new();
     for row in rows {
-        let shared = if row.sources.len() > 1 { Some(Group::Sources) } else { patterns.of(row).map(Group::Pattern) };
+        let shared =
+            if row.sources.len() > 1 { Some(StatusGroup::Sources) } else { patterns.of(row).map(StatusGroup::Pattern) };
         for file in &row.outboxes {
-            let (group, _) = files.entry(&file.database).or_insert((Group::File(&file.database), file));
+            let (group, _) = files.entry(&file.database).or_insert((StatusGroup::File(&file.database), file));
             *group = shared.iter().fold(&*group, Ord::max).clone();
         }
     }
     let has_file = files.values().any(|(_, file)| file.location.file().is_some());
-    let mut groups = BTreeMap::<Group<'_>, Vec<&OutboxRow>>::new();
+    let mut groups = BTreeMap::<StatusGroup<'_>, Vec<&OutboxRow>>::new();
     for (group, file) in files.into_values() {
         groups.entry(group).or_default().push(file);
     }
@@ -261,7 +263,7 @@ fn sizes(rows: &[Row], patterns: &Patterns, out: &mut Out) -> Result<(), Failure
     for (group, files) in &groups {
         let name = match (group, &files[..]) {
             (_, [file]) => file.database.clone(),
-            (Group::Pattern(pattern), _) => pattern.clone(),
+            (StatusGroup::Pattern(pattern), _) => pattern.clone(),
             _ => output::count(files.len(), "source"),
         };
         let sum = |of: fn(&OutboxSize) -> i64| files.iter().map(|file| of(&file.growth)).sum::<i64>();

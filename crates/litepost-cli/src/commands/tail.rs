@@ -11,12 +11,12 @@ use litepost_relay::config::LoadPurpose;
 use litepost_relay::relay::CommitWatcher;
 use litepost_relay::stores::OutboxLocation;
 
-use self::log::Log;
-use self::preview::{Previewer, Route};
-use crate::args::Where;
-use crate::events::{Shown, preview};
-use crate::failure::Failure;
-use crate::output::{self, Out};
+use self::log::TailedLog;
+use self::preview::{PreviewPrinter, PreviewRoute};
+use crate::args::OutboxArgs;
+use crate::events::{EventJson, preview};
+use crate::failure::CommandError;
+use crate::output::{self, BufferedStdout};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -30,15 +30,15 @@ Examples:
 /// Show the events in the log.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Tail {
+pub(crate) struct TailCommand {
     #[command(flatten)]
-    place: Where,
+    place: OutboxArgs,
     /// Keep running and show new events
     #[arg(long, short)]
     follow: bool,
     /// How many events, or "all"
     #[arg(long, short = 'n', value_name = "N|all", default_value = "10", value_parser = count)]
-    lines: Count,
+    lines: LineCount,
     /// Begin at this event, by its position or id, instead of at the end
     #[arg(long, value_name = "EVENT")]
     from: Option<String>,
@@ -57,13 +57,13 @@ pub(crate) struct Tail {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Count(usize);
+struct LineCount(usize);
 
-fn count(text: &str) -> Result<Count, String> {
+fn count(text: &str) -> Result<LineCount, String> {
     if text == "all" {
-        return Ok(Count(usize::MAX));
+        return Ok(LineCount(usize::MAX));
     }
-    text.parse().map(Count).map_err(|_| "expected a number, or \"all\"".into())
+    text.parse().map(LineCount).map_err(|_| "expected a number, or \"all\"".into())
 }
 
 /// Events read in one go.
@@ -72,18 +72,18 @@ const CHUNK_EVENTS: usize = 2_000;
 const CHUNK_BYTES: usize = 4 << 20;
 
 /// Shows them.
-pub(crate) fn run(command: &Tail) -> Result<(), Failure> {
+pub(crate) fn run(command: &TailCommand) -> Result<(), CommandError> {
     let place =
         command.place.load_usable(if command.preview.is_some() { LoadPurpose::Deliver } else { LoadPurpose::Look })?;
-    let routes = command.preview.as_deref().map(|name| Route::all(&place, name)).transpose()?;
+    let routes = command.preview.as_deref().map(|name| PreviewRoute::all(&place, name)).transpose()?;
     let route_in = |location: &OutboxLocation| routes.iter().flatten().find(|route| route.location == *location);
     let mut files = place.files();
     files.retain(|location| routes.is_none() || route_in(location).is_some());
     let from = command.from.as_deref().map(|name| start(name, &mut files)).transpose()?;
     crate::platform::raise_descriptor_limit(None);
-    let filter = Filter::new(command)?;
+    let filter = TailFilter::new(command)?;
     for pattern in &command.topic {
-        crate::hands::check(&command.place, litepost_store::operations::CommandSelector::Pattern(pattern))?;
+        crate::operation_args::check(&command.place, litepost_store::operations::CommandSelector::Pattern(pattern))?;
     }
     // Before the first look: what is written after it is heard of.
     let watched: Vec<_> = files.iter().filter_map(OutboxLocation::file).map(ToOwned::to_owned).collect();
@@ -94,16 +94,16 @@ pub(crate) fn run(command: &Tail) -> Result<(), Failure> {
         if files.len() > 1 && !location.exists() {
             continue;
         }
-        let (log, previewer) = (log::open(location)?, route_in(location).map(Previewer::open).transpose()?);
-        logs.push(View { log, previewer, filter: &filter, json: command.json });
+        let (log, previewer) = (log::open(location)?, route_in(location).map(PreviewPrinter::open).transpose()?);
+        logs.push(LogPrinter { log, previewer, filter: &filter, json: command.json });
     }
     if logs.is_empty() {
-        return Err(Failure::user("there is no outbox file yet", "enqueue an event, or run `litepost migrate`"));
+        return Err(CommandError::user("there is no outbox file yet", "enqueue an event, or run `litepost migrate`"));
     }
-    let mut out = Out::new();
+    let mut out = BufferedStdout::new();
     let mut after = Vec::new();
     for reader in &mut logs {
-        after.push(reader.first_look(command.lines.0, from, &mut out)?);
+        after.push(reader.print_existing(command.lines.0, from, &mut out)?);
     }
     out.flush()?;
     let is_filtered = command.key.is_some() || !command.topic.is_empty() || command.preview.is_some();
@@ -119,7 +119,7 @@ pub(crate) fn run(command: &Tail) -> Result<(), Failure> {
 }
 
 /// Reads `--from`. An event's id also narrows `files` to its outbox.
-fn start(name: &str, files: &mut Vec<OutboxLocation>) -> Result<Seq, Failure> {
+fn start(name: &str, files: &mut Vec<OutboxLocation>) -> Result<Seq, CommandError> {
     if let Ok(seq) = name.parse()
         && files.len() != 1
     {
@@ -133,21 +133,25 @@ fn start(name: &str, files: &mut Vec<OutboxLocation>) -> Result<Seq, Failure> {
     Ok(seq)
 }
 
-/// One log, and how it is shown.
-struct View<'a> {
-    log: Box<dyn Log>,
-    previewer: Option<Previewer<'a>>,
-    filter: &'a Filter,
+struct LogPrinter<'a> {
+    log: Box<dyn TailedLog>,
+    previewer: Option<PreviewPrinter<'a>>,
+    filter: &'a TailFilter,
     json: bool,
 }
 
-impl View<'_> {
+impl LogPrinter<'_> {
     fn passes(&self, event: &Event) -> bool {
         self.filter.passes(event) && self.previewer.as_ref().is_none_or(|previewer| previewer.takes(event))
     }
 
     /// Shows what is there; returns the last position seen.
-    fn first_look(&mut self, most: usize, from: Option<Seq>, out: &mut Out) -> Result<Seq, Failure> {
+    fn print_existing(
+        &mut self,
+        most: usize,
+        from: Option<Seq>,
+        out: &mut BufferedStdout,
+    ) -> Result<Seq, CommandError> {
         let head = self.log.head()?;
         if let Some(Seq(from)) = from {
             return self.show(Seq(from.saturating_sub(1).max(0)), head, most, out);
@@ -161,7 +165,7 @@ impl View<'_> {
     }
 
     /// The position before the last `most` events that pass the filter.
-    fn begin_of_last(&mut self, head: Seq, most: usize) -> Result<Seq, Failure> {
+    fn begin_of_last(&mut self, head: Seq, most: usize) -> Result<Seq, CommandError> {
         let tail = self.log.oldest()?.unwrap_or(Seq(1));
         let mut end = head;
         let mut found = 0;
@@ -187,7 +191,7 @@ impl View<'_> {
     }
 
     /// Shows the events behind `after` up to `until`, at most `most` of them; returns the last position seen.
-    fn show(&mut self, mut after: Seq, until: Seq, most: usize, out: &mut Out) -> Result<Seq, Failure> {
+    fn show(&mut self, mut after: Seq, until: Seq, most: usize, out: &mut BufferedStdout) -> Result<Seq, CommandError> {
         let mut left = most;
         while left > 0 && after < until {
             let chunk = self.log.read_after(after, CHUNK_EVENTS, CHUNK_BYTES)?;
@@ -214,7 +218,7 @@ impl View<'_> {
 }
 
 /// Shows what is new; whether there was anything.
-fn news(views: &mut [View<'_>], after: &mut [Seq], out: &mut Out) -> Result<bool, Failure> {
+fn news(views: &mut [LogPrinter<'_>], after: &mut [Seq], out: &mut BufferedStdout) -> Result<bool, CommandError> {
     let mut any = false;
     for (view, after) in views.iter_mut().zip(after.iter_mut()) {
         let head = view.log.head()?;
@@ -227,10 +231,11 @@ fn news(views: &mut [View<'_>], after: &mut [Seq], out: &mut Out) -> Result<bool
     Ok(any)
 }
 
-fn line(reader: &dyn Log, event: &Event, json: bool, out: &mut Out) -> Result<(), Failure> {
+fn line(reader: &dyn TailedLog, event: &Event, json: bool, out: &mut BufferedStdout) -> Result<(), CommandError> {
     if json {
-        let text = serde_json::to_string(&Shown::new(event, reader.dedup_key(event.seq)?.as_deref()))
-            .map_err(|error| Failure::unexpected(format!("event {}: {error}", event.seq), "report this as a bug"))?;
+        let text = serde_json::to_string(&EventJson::new(event, reader.dedup_key(event.seq)?.as_deref())).map_err(
+            |error| CommandError::unexpected(format!("event {}: {error}", event.seq), "report this as a bug"),
+        )?;
         return out.exact_line(&text);
     }
     let time = super::locate::time(event.created_at.0);
@@ -244,18 +249,19 @@ fn line(reader: &dyn Log, event: &Event, json: bool, out: &mut Out) -> Result<()
     ))
 }
 
-struct Filter {
+struct TailFilter {
     topics: TopicFilter,
     key: Option<String>,
 }
 
-impl Filter {
-    fn new(command: &Tail) -> Result<Self, Failure> {
+impl TailFilter {
+    fn new(command: &TailCommand) -> Result<Self, CommandError> {
         let topics = if command.topic.is_empty() {
             TopicFilter::all()
         } else {
-            TopicFilter::parse(&command.topic)
-                .map_err(|error| Failure::user(format!("--topic: {error}"), "give a topic name, or a pattern with *"))?
+            TopicFilter::parse(&command.topic).map_err(|error| {
+                CommandError::user(format!("--topic: {error}"), "give a topic name, or a pattern with *")
+            })?
         };
         Ok(Self { topics, key: command.key.clone() })
     }

@@ -19,14 +19,14 @@ use litepost_relay::config::LoadPurpose;
 use litepost_store::operations::OperationScope;
 use ratatui::crossterm::event::{self, Event, KeyEventKind};
 
-use self::screen::{Deed, Effect, Input, Screen};
+use self::screen::{OperatorAction, ScreenEffect, ScreenInput, ScreenState};
 use super::pause;
-use crate::args::Where;
+use crate::args::OutboxArgs;
 use crate::clock;
-use crate::failure::Failure;
-use crate::hands::{Hands, Taking};
-use crate::places::Place;
-use crate::standing;
+use crate::failure::CommandError;
+use crate::operation_args::{AuditArgs, HandoverArgs};
+use crate::places::OutboxSelection;
+use crate::status_rows;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -43,9 +43,9 @@ const TICK: Duration = Duration::from_millis(100);
 /// Watch delivery live in the terminal.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Top {
+pub(crate) struct TopCommand {
     #[command(flatten)]
-    place: Where,
+    place: OutboxArgs,
     /// Refresh interval
     #[arg(long, short = 'n', value_name = "SECONDS", default_value = "1", value_parser = seconds)]
     every: Duration,
@@ -53,9 +53,9 @@ pub(crate) struct Top {
     #[arg(long)]
     no_color: bool,
     #[command(flatten)]
-    taking: Taking,
+    taking: HandoverArgs,
     #[command(flatten)]
-    hands: Hands,
+    hands: AuditArgs,
 }
 
 fn seconds(text: &str) -> Result<Duration, String> {
@@ -63,82 +63,88 @@ fn seconds(text: &str) -> Result<Duration, String> {
 }
 
 /// Watches until the user has seen enough.
-pub(crate) fn run(command: &Top) -> Result<(), Failure> {
+pub(crate) fn run(command: &TopCommand) -> Result<(), CommandError> {
     if !(io::stdout().is_terminal() && io::stdin().is_terminal()) {
-        return Err(Failure::user(
+        return Err(CommandError::user(
             "top requires a terminal for standard input and output",
             "use `litepost status`, or `litepost status --json` in scripts",
         ));
     }
     let place = command.place.load_usable(LoadPurpose::Look)?;
     // A mistake is told before the screen is taken.
-    let rows = standing::look(&place)?;
+    let rows = status_rows::read_all(&place)?;
     let quiet = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-    let mut screen = Screen::new(named(command, &place), command.every, !command.no_color && !quiet);
+    let mut screen = ScreenState::new(named(command, &place), command.every, !command.no_color && !quiet);
     let began = clock::start();
-    screen.take(Input::Looked { rows: Ok(rows), at: Duration::ZERO });
+    screen.take(ScreenInput::Looked { rows: Ok(rows), at: Duration::ZERO });
 
     let (inputs, inbox) = channel();
     let (deeds, todo) = channel();
     let (again, nudges) = channel();
     let stop = crate::stop::flag(crate::platform::StopSignals::listen_with_hangup);
-    let mut terminal = Raw::take()?;
+    let mut terminal = RawTerminal::take()?;
     let (every, from_looks) = (command.every, inputs.clone());
     std::thread::spawn(move || watch(&place, every, began, &nudges, &from_looks));
-    let hand = Hand { place: command.place.clone(), taking: command.taking, hands: command.hands.clone() };
+    let hand = ActionRunner { place: command.place.clone(), taking: command.taking, hands: command.hands.clone() };
     std::thread::spawn(move || hand.work(&todo, &inputs, &again));
 
     terminal.show(&mut screen, &inbox, &deeds, &stop)
 }
 
 /// What is watched, for the first line.
-fn named(command: &Top, place: &Place) -> String {
+fn named(command: &TopCommand, place: &OutboxSelection) -> String {
     let name = match place {
-        Place::Database(location) => location.to_string(),
-        Place::Folder(..) => {
+        OutboxSelection::Database(location) => location.to_string(),
+        OutboxSelection::Folder(..) => {
             command.place.directory_or_file().map(|folder| folder.display().to_string()).unwrap_or_default()
         }
-        Place::Config(config) => config.source.name(),
+        OutboxSelection::Config(config) => config.source.name(),
     };
     crate::output::harmless(&name)
 }
 
 /// Looks again and again, and at once when a deed is done.
-fn watch(place: &Place, every: Duration, began: std::time::Instant, nudges: &Receiver<()>, inputs: &Sender<Input>) {
+fn watch(
+    place: &OutboxSelection,
+    every: Duration,
+    began: std::time::Instant,
+    nudges: &Receiver<()>,
+    inputs: &Sender<ScreenInput>,
+) {
     loop {
         if nudges.recv_timeout(every) == Err(RecvTimeoutError::Disconnected) {
             return;
         }
         weak_spot("looking");
-        let rows = standing::look(place).map_err(|failure| said(&failure));
-        if inputs.send(Input::Looked { rows, at: began.elapsed() }).is_err() {
+        let rows = status_rows::read_all(place).map_err(|failure| error_line(&failure));
+        if inputs.send(ScreenInput::Looked { rows, at: began.elapsed() }).is_err() {
             return;
         }
     }
 }
 
-/// Does what was confirmed.
-struct Hand {
-    place: Where,
-    taking: Taking,
-    hands: Hands,
+/// Performs the actions that the operator has confirmed.
+struct ActionRunner {
+    place: OutboxArgs,
+    taking: HandoverArgs,
+    hands: AuditArgs,
 }
 
-impl Hand {
-    fn work(&self, todo: &Receiver<Deed>, inputs: &Sender<Input>, again: &Sender<()>) {
+impl ActionRunner {
+    fn work(&self, todo: &Receiver<OperatorAction>, inputs: &Sender<ScreenInput>, again: &Sender<()>) {
         for deed in todo {
-            let done = self.act(&deed).unwrap_or_else(|failure| said(&failure));
+            let done = self.act(&deed).unwrap_or_else(|failure| error_line(&failure));
             // The user may have left meanwhile; the deed is done all the same.
-            let _ = inputs.send(Input::Done(done));
+            let _ = inputs.send(ScreenInput::Done(done));
             let _ = again.send(());
         }
     }
 
-    fn act(&self, deed: &Deed) -> Result<String, Failure> {
+    fn act(&self, deed: &OperatorAction) -> Result<String, CommandError> {
         weak_spot("doing");
         let (whole, hands) = (OperationScope::Destination, &self.hands);
         Ok(match deed {
-            Deed::Pause(name) => {
+            OperatorAction::Pause(name) => {
                 let new = pause::pause_everywhere(&self.place, name, &whole, hands, self.taking)?;
                 if new {
                     format!("{} {name}", hands.would("paused", "would pause"))
@@ -146,7 +152,7 @@ impl Hand {
                     format!("{name} was already paused")
                 }
             }
-            Deed::Resume(name) => {
+            OperatorAction::Resume(name) => {
                 pause::resume_everywhere(&self.place, name, &whole, hands, self.taking)?;
                 format!("{} {name}", hands.would("resumed", "would resume"))
             }
@@ -155,14 +161,14 @@ impl Hand {
 }
 
 /// A failure as one line.
-fn said(failure: &Failure) -> String {
+fn error_line(failure: &CommandError) -> String {
     match failure {
-        Failure::User { message, hint } | Failure::Unexpected { message, hint } if !hint.is_empty() => {
+        CommandError::User { message, hint } | CommandError::Unexpected { message, hint } if !hint.is_empty() => {
             format!("{message} ({hint})")
         }
-        Failure::User { message, .. } | Failure::Unexpected { message, .. } => message.clone(),
-        Failure::Config(error) | Failure::Deployment(error) => error.to_string(),
-        Failure::Finding | Failure::BrokenPipe => String::new(),
+        CommandError::User { message, .. } | CommandError::Unexpected { message, .. } => message.clone(),
+        CommandError::Config(error) | CommandError::Deployment(error) => error.to_string(),
+        CommandError::Finding | CommandError::BrokenPipe => String::new(),
     }
 }
 
@@ -178,13 +184,13 @@ fn weak_spot(name: &str) {
 #[cfg(not(feature = "failpoints"))]
 fn weak_spot(_: &str) {}
 
-/// The terminal while it is ours.
-struct Raw(ratatui::DefaultTerminal);
+/// The terminal while it is in raw mode.
+struct RawTerminal(ratatui::DefaultTerminal);
 
-impl Raw {
+impl RawTerminal {
     /// Takes it. A panic in this thread gives it back as well: ratatui hooks itself into that. One in another thread is kept
     /// for this one, which would else draw on over what the other has told.
-    fn take() -> Result<Self, Failure> {
+    fn take() -> Result<Self, CommandError> {
         let terminal = ratatui::try_init().map(Self).map_err(|error| fault(&error))?;
         let (gives_back, here) = (std::panic::take_hook(), std::thread::current().id());
         std::panic::set_hook(Box::new(move |panic| {
@@ -199,25 +205,25 @@ impl Raw {
 
     fn show(
         &mut self,
-        screen: &mut Screen,
-        inbox: &Receiver<Input>,
-        deeds: &Sender<Deed>,
+        screen: &mut ScreenState,
+        inbox: &Receiver<ScreenInput>,
+        deeds: &Sender<OperatorAction>,
         stop: &AtomicBool,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), CommandError> {
         let mut stale = true;
         while !stop.load(Ordering::Relaxed) {
             if let Some(what) = FAILED.get() {
-                return Err(Failure::unexpected(what.replace('\n', " "), Failure::OURS));
+                return Err(CommandError::unexpected(what.replace('\n', " "), CommandError::OURS));
             }
             if stale {
                 self.0.draw(|frame| view::draw(frame, screen)).map_err(|error| fault(&error))?;
                 weak_spot("drawing");
             }
             stale = false;
-            let mut inputs: Vec<Input> = Vec::new();
+            let mut inputs: Vec<ScreenInput> = Vec::new();
             if event::poll(TICK).map_err(|error| fault(&error))? {
                 match event::read().map_err(|error| fault(&error))? {
-                    Event::Key(key) if key.kind == KeyEventKind::Press => inputs.push(Input::Key(key)),
+                    Event::Key(key) if key.kind == KeyEventKind::Press => inputs.push(ScreenInput::Key(key)),
                     Event::Resize(..) => stale = true,
                     _ => {}
                 }
@@ -226,10 +232,10 @@ impl Raw {
             for input in inputs {
                 stale = true;
                 match screen.take(input) {
-                    Effect::Nothing => {}
-                    Effect::Quit => return Ok(()),
+                    ScreenEffect::Nothing => {}
+                    ScreenEffect::Quit => return Ok(()),
                     // The hand works as long as the screen lives.
-                    Effect::Do(deed) => drop(deeds.send(deed)),
+                    ScreenEffect::Do(deed) => drop(deeds.send(deed)),
                 }
             }
         }
@@ -237,7 +243,7 @@ impl Raw {
     }
 }
 
-impl Drop for Raw {
+impl Drop for RawTerminal {
     fn drop(&mut self) {
         // The hook has done it: once more would put the cursor over what it has told.
         if std::thread::panicking() {
@@ -248,6 +254,6 @@ impl Drop for Raw {
     }
 }
 
-fn fault(error: &io::Error) -> Failure {
-    Failure::unexpected(format!("the terminal cannot be used: {error}"), "use `litepost status` instead")
+fn fault(error: &io::Error) -> CommandError {
+    CommandError::unexpected(format!("the terminal cannot be used: {error}"), "use `litepost status` instead")
 }

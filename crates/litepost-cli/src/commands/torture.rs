@@ -12,8 +12,8 @@ use litepost_torture::{
 };
 use serde::Serialize;
 
-use crate::failure::Failure;
-use crate::output::{self, Out};
+use crate::failure::CommandError;
+use crate::output::{self, BufferedStdout};
 use crate::report;
 
 const EXAMPLES: &str = "\
@@ -35,7 +35,7 @@ injected. Adding --postgres-outbox also recreates the schema litepost_torture_ou
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 #[allow(clippy::struct_excessive_bools, reason = "independent flags")]
-pub(crate) struct Torture {
+pub(crate) struct TortureCommand {
     /// Duration in minutes
     #[arg(long, value_name = "N", default_value_t = 1.0, value_parser = minutes)]
     minutes: f64,
@@ -76,7 +76,7 @@ pub(crate) struct Torture {
 
 /// The producer's process.
 #[derive(Debug, Args)]
-pub(crate) struct TortureProducer {
+pub(crate) struct TortureProducerCommand {
     /// The outbox
     database: PathBuf,
     /// What it tells the check
@@ -94,7 +94,7 @@ pub(crate) struct TortureProducer {
 const PRODUCER: &str = "torture-producer";
 
 #[derive(Serialize)]
-struct Answer<'a> {
+struct TortureOutput<'a> {
     #[serde(flatten)]
     verdict: &'a TortureReport,
     plan: &'a TorturePlan,
@@ -102,9 +102,9 @@ struct Answer<'a> {
 }
 
 /// Runs it.
-pub(crate) fn run(command: &Torture) -> Result<(), Failure> {
+pub(crate) fn run(command: &TortureCommand) -> Result<(), CommandError> {
     let program = std::env::current_exe().map_err(|error| {
-        Failure::unexpected(format!("cannot locate this executable: {error}"), "report this as a bug")
+        CommandError::unexpected(format!("cannot locate this executable: {error}"), "report this as a bug")
     })?;
     let folder = command
         .folder
@@ -122,11 +122,11 @@ pub(crate) fn run(command: &Torture) -> Result<(), Failure> {
         // A temporary folder that cannot be removed is the system's to remove.
         let _ = std::fs::remove_dir_all(&setup.folder);
     }
-    if ok { Ok(()) } else { Err(Failure::Finding) }
+    if ok { Ok(()) } else { Err(CommandError::Finding) }
 }
 
 /// Whether nothing was wrong.
-fn tortured(command: &Torture, setup: &TortureSetup) -> Result<bool, Failure> {
+fn tortured(command: &TortureCommand, setup: &TortureSetup) -> Result<bool, CommandError> {
     let plan = plan(command, setup)?;
     report::say(&format!(
         "seed {}: {} producers, {} relays, {} faults in {} seconds",
@@ -142,16 +142,20 @@ fn tortured(command: &Torture, setup: &TortureSetup) -> Result<bool, Failure> {
     }
     let verdict = carry_out(command, setup, &plan)?;
     let shorter = if verdict.ok { None } else { Some(shorten(command, setup, &plan)?) };
-    tell(command, &Answer { verdict: &verdict, plan: &plan, shortest: shorter.as_ref() })?;
+    print_report(command, &TortureOutput { verdict: &verdict, plan: &plan, shortest: shorter.as_ref() })?;
     Ok(verdict.ok)
 }
 
-fn carry_out(command: &Torture, setup: &TortureSetup, plan: &TorturePlan) -> Result<TortureReport, TortureError> {
+fn carry_out(
+    command: &TortureCommand,
+    setup: &TortureSetup,
+    plan: &TorturePlan,
+) -> Result<TortureReport, TortureError> {
     if command.postgres_outbox { torture_postgres(setup, plan) } else { torture(setup, plan) }
 }
 
 /// The same for a soak.
-fn soaked(command: &Torture, setup: &TortureSetup) -> Result<bool, Failure> {
+fn soaked(command: &TortureCommand, setup: &TortureSetup) -> Result<bool, CommandError> {
     let (seed, ms) = (seed(command), ms(command));
     report::say(&format!("seed {seed}: {} producers, {} seconds", command.producers, ms / 1_000));
     let json = command.json;
@@ -165,7 +169,7 @@ fn soaked(command: &Torture, setup: &TortureSetup) -> Result<bool, Failure> {
         return Ok(found.verdict.ok);
     }
     let SoakReport { most_per_second, per_second, left, dead, verdict, .. } = &found;
-    let mut out = Out::new();
+    let mut out = BufferedStdout::new();
     out.line(format_args!("capacity {most_per_second} events/s, tested at {per_second}"))?;
     out.line(format_args!("left when everything was delivered and pruned: {left} bytes, {dead} dead letters"))?;
     summary(&mut out, verdict)?;
@@ -193,7 +197,7 @@ fn line(sample: &SoakSample) -> String {
 }
 
 /// What was done, and that nothing is wrong if so.
-fn summary(out: &mut Out, verdict: &TortureReport) -> Result<(), Failure> {
+fn summary(out: &mut BufferedStdout, verdict: &TortureReport) -> Result<(), CommandError> {
     out.line(format_args!(
         "{} committed, {} rolled back, {} open when their producer was killed; {} faults, {} restarts",
         verdict.committed, verdict.rolled_back, verdict.open, verdict.faults, verdict.restarts
@@ -219,42 +223,42 @@ fn summary(out: &mut Out, verdict: &TortureReport) -> Result<(), Failure> {
 }
 
 /// Writes events until it is killed.
-pub(crate) fn produce(command: &TortureProducer) -> Result<(), Failure> {
+pub(crate) fn produce(command: &TortureProducerCommand) -> Result<(), CommandError> {
     Ok(litepost_torture::produce(&command.database, &command.journal, command.producer, command.seed, command.pace)?)
 }
 
-fn plan(command: &Torture, setup: &TortureSetup) -> Result<TorturePlan, Failure> {
+fn plan(command: &TortureCommand, setup: &TortureSetup) -> Result<TorturePlan, CommandError> {
     let Some(path) = &command.plan else {
         let (producers, relays) = (command.producers.into(), command.relays.into());
         return Ok(TorturePlan::new(seed(command), producers, relays, ms(command), setup.postgres.reach()));
     };
     let wrong = |why: String| {
-        Failure::user(format!("the plan {}: {why}", path.display()), "use a plan printed by an earlier run")
+        CommandError::user(format!("the plan {}: {why}", path.display()), "use a plan printed by an earlier run")
     };
     let text = std::fs::read_to_string(path).map_err(|error| wrong(error.to_string()))?;
     serde_json::from_str(&text).map_err(|error| wrong(error.to_string()))
 }
 
-fn seed(command: &Torture) -> u64 {
+fn seed(command: &TortureCommand) -> u64 {
     command.seed.unwrap_or_else(|| crate::clock::wall_ms().unsigned_abs() & 0xffff_ffff)
 }
 
 #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "between 0 and a month")]
-fn ms(command: &Torture) -> u64 {
+fn ms(command: &TortureCommand) -> u64 {
     (command.minutes * 60_000.0) as u64
 }
 
-fn shorten(command: &Torture, setup: &TortureSetup, plan: &TorturePlan) -> Result<TorturePlan, Failure> {
+fn shorten(command: &TortureCommand, setup: &TortureSetup, plan: &TorturePlan) -> Result<TorturePlan, CommandError> {
     report::say("it failed; looking for a shorter plan that fails too");
     Ok(shortest(plan, command.shrink, |plan| carry_out(command, setup, plan).map(|verdict| !verdict.ok))?)
 }
 
-fn tell(command: &Torture, answer: &Answer<'_>) -> Result<(), Failure> {
+fn print_report(command: &TortureCommand, answer: &TortureOutput<'_>) -> Result<(), CommandError> {
     if command.json {
         return output::json(answer);
     }
     let verdict = answer.verdict;
-    let mut out = Out::new();
+    let mut out = BufferedStdout::new();
     summary(&mut out, verdict)?;
     if verdict.ok {
         return out.flush();
@@ -285,7 +289,7 @@ fn minutes(text: &str) -> Result<f64, String> {
     }
 }
 
-impl From<TortureError> for Failure {
+impl From<TortureError> for CommandError {
     fn from(error: TortureError) -> Self {
         let (message, hint) = (error.to_string(), error.hint());
         match error {

@@ -14,14 +14,14 @@ use litepost_relay::stores::OutboxLocation;
 use litepost_store::verify::verify;
 use serde::Serialize;
 
-use super::lost::{self, Rechecked};
-use crate::args::Where;
-use crate::failure::Failure;
-use crate::hands;
-use crate::output::{self, Out, harmless};
-use crate::places::Place;
+use super::lost::{self, RecheckOutcome};
+use crate::args::OutboxArgs;
+use crate::failure::CommandError;
+use crate::operation_args;
+use crate::output::{self, BufferedStdout, harmless};
+use crate::places::OutboxSelection;
 use crate::report;
-use crate::table_import::unimported::{self, Unimported};
+use crate::table_import::unimported::{self, UnimportedRows};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -37,9 +37,9 @@ running.";
 /// Check that nothing is lost, doubled or changed.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES, infer_long_args = true, args_override_self = true)]
-pub(crate) struct Verify {
+pub(crate) struct VerifyCommand {
     #[command(flatten)]
-    place: Where,
+    place: OutboxArgs,
     /// Also compare with the records of SQL and Redis destinations
     #[arg(long, conflicts_with = "database")]
     remote: bool,
@@ -48,9 +48,8 @@ pub(crate) struct Verify {
     json: bool,
 }
 
-/// What was found in one file.
 #[derive(Serialize)]
-struct Row {
+struct FileVerification {
     database: String,
     ok: bool,
     /// None for a file that only sqloutbox has written.
@@ -60,7 +59,7 @@ struct Row {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     sqloutbox: Vec<NamespaceSurvey>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    unimported: Vec<Unimported>,
+    unimported: Vec<UnimportedRows>,
     /// The destinations that `--remote` cannot compare.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     unchecked: Vec<String>,
@@ -68,15 +67,15 @@ struct Row {
 }
 
 /// Checks every file.
-pub(crate) fn run(command: &Verify) -> Result<(), Failure> {
+pub(crate) fn run(command: &VerifyCommand) -> Result<(), CommandError> {
     let purpose = if command.remote { LoadPurpose::Deliver } else { LoadPurpose::Look };
     let place = command.place.load_as_sqloutbox(purpose)?;
     let (mut rows, mut failed) = (Vec::new(), false);
     // A file that cannot be read is one whose events are lost, until somebody has looked.
     for location in files(&place).into_iter().chain(place.unreadable().iter().cloned().map(OutboxLocation::File)) {
-        match look(command, &place, &location) {
+        match verify_outbox(command, &place, &location) {
             Ok(row) => rows.push(row),
-            Err(failure) if matches!(place, Place::Database(_)) => return Err(failure),
+            Err(failure) if matches!(place, OutboxSelection::Database(_)) => return Err(failure),
             // The other files are none of this one's business.
             Err(failure) => {
                 report::failure(&failure);
@@ -88,13 +87,17 @@ pub(crate) fn run(command: &Verify) -> Result<(), Failure> {
     if command.json {
         output::json(&serde_json::json!({ "ok": ok, "databases": rows }))?;
     } else if !failed || !rows.is_empty() {
-        tell(&rows)?;
+        print_results(&rows)?;
     }
-    if ok { Ok(()) } else { Err(Failure::Finding) }
+    if ok { Ok(()) } else { Err(CommandError::Finding) }
 }
 
-fn look(command: &Verify, place: &Place, location: &OutboxLocation) -> Result<Row, Failure> {
-    let about = |error: litepost::StoreError| Failure::from(error).about(location);
+fn verify_outbox(
+    command: &VerifyCommand,
+    place: &OutboxSelection,
+    location: &OutboxLocation,
+) -> Result<FileVerification, CommandError> {
+    let about = |error: litepost::StoreError| CommandError::from(error).about(location);
     let (old, alone) = old(location).map_err(about)?;
     let mut found = if alone { None } else { Some(verify(&*location.store()).map_err(about)?) };
     let mut unchecked = Vec::new();
@@ -106,10 +109,10 @@ fn look(command: &Verify, place: &Place, location: &OutboxLocation) -> Result<Ro
         unchecked = compare(place, location, &mut found.problems)?;
     }
     let hints = found.iter().flat_map(|found| &found.problems).map(VerifyProblem::hint).collect();
-    let mut unimported = unimported::find(&crate::store::ReadOnly::new(location.clone()));
-    unimported.retain(Unimported::has_rows);
+    let mut unimported = unimported::find(&crate::store::ReadOnlyStore::new(location.clone()));
+    unimported.retain(UnimportedRows::has_rows);
     let ok = unimported.is_empty() && found.as_ref().is_none_or(VerifyReport::is_healthy) && !old.iter().any(is_broken);
-    Ok(Row { database: location.to_string(), ok, found, sqloutbox: old, unimported, unchecked, hints })
+    Ok(FileVerification { database: location.to_string(), ok, found, sqloutbox: old, unimported, unchecked, hints })
 }
 
 /// What sqloutbox has left in a file, and whether litepost has nothing in it yet.
@@ -133,7 +136,7 @@ fn is_broken(namespace: &NamespaceSurvey) -> bool {
 }
 
 /// The files that are there; a file of a db_dir is made by its first event.
-fn files(place: &Place) -> Vec<OutboxLocation> {
+fn files(place: &OutboxSelection) -> Vec<OutboxLocation> {
     let outboxes = place.outboxes();
     let may_be_missing = |location: &OutboxLocation| {
         outboxes.iter().any(|outbox| outbox.path == location.name() && outbox.table.is_some())
@@ -143,18 +146,18 @@ fn files(place: &Place) -> Vec<OutboxLocation> {
 
 /// Adds the disagreements with the destinations to `problems`, and returns the destinations that cannot be compared.
 fn compare(
-    place: &Place,
+    place: &OutboxSelection,
     location: &OutboxLocation,
     problems: &mut Vec<VerifyProblem>,
-) -> Result<Vec<String>, Failure> {
+) -> Result<Vec<String>, CommandError> {
     let mut unchecked = Vec::new();
     for outbox in place.outboxes().iter().filter(|outbox| outbox.path == location.name()) {
-        let found = hands::asking(remote::compare(outbox))?;
-        problems.extend(found.map_err(|error| Failure::from(error).about(location))?);
+        let found = operation_args::asking(remote::compare(outbox))?;
+        problems.extend(found.map_err(|error| CommandError::from(error).about(location))?);
         for (route, _) in &outbox.routes {
             let answer = lost::recheck(outbox, route)?;
-            if matches!(answer, Rechecked::Unknown)
-                || (matches!(answer, Rechecked::Intact) && !route.factory.remembers())
+            if matches!(answer, RecheckOutcome::Unknown)
+                || (matches!(answer, RecheckOutcome::Intact) && !route.factory.remembers())
             {
                 unchecked.push(route.name.to_string());
             }
@@ -169,13 +172,13 @@ fn compare(
     Ok(unchecked)
 }
 
-fn tell(rows: &[Row]) -> Result<(), Failure> {
-    let mut out = Out::new();
+fn print_results(rows: &[FileVerification]) -> Result<(), CommandError> {
+    let mut out = BufferedStdout::new();
     if rows.is_empty() {
         out.line("there is no outbox file yet")?;
     }
-    for Row { database, found, sqloutbox, unimported, unchecked, .. } in rows {
-        tell_old(&mut out, database, sqloutbox)?;
+    for FileVerification { database, found, sqloutbox, unimported, unchecked, .. } in rows {
+        print_sqloutbox_results(&mut out, database, sqloutbox)?;
         unimported.iter().try_for_each(|table| out.line(table.line()))?;
         for name in unchecked {
             out.line(format_args!(
@@ -224,7 +227,11 @@ fn tell(rows: &[Row]) -> Result<(), Failure> {
     out.flush()
 }
 
-fn tell_old(out: &mut Out, database: &str, namespaces: &[NamespaceSurvey]) -> Result<(), Failure> {
+fn print_sqloutbox_results(
+    out: &mut BufferedStdout,
+    database: &str,
+    namespaces: &[NamespaceSurvey],
+) -> Result<(), CommandError> {
     for namespace in namespaces {
         out.line(format_args!(
             "{database}: sqloutbox's {}: {}: {} pending, {} dead, {} receipts, {} imported",

@@ -5,11 +5,11 @@ use litepost_relay::stores::OutboxLocation;
 use litepost_store::browse::{self, EventPreview, WaitReason, WaitingEvent, WaitingListPosition};
 
 use super::locate::time;
-use crate::args::Where;
-use crate::failed_events::{self, AttemptLimits, Listing};
-use crate::failure::Failure;
-use crate::output::{self, Out, harmless};
-use crate::{hands, report, store};
+use crate::args::OutboxArgs;
+use crate::failed_events::{self, AttemptLimits, DetailTable};
+use crate::failure::CommandError;
+use crate::output::{self, BufferedStdout, harmless};
+use crate::{operation_args, report, store};
 
 pub(crate) const BLOCKED: &str = "\
 Examples:
@@ -30,9 +30,9 @@ it. Pass SEQ to `where` or `cancel`.";
 
 /// The arguments of both commands.
 #[derive(Debug, Args)]
-pub(crate) struct List {
+pub(crate) struct WaitingListArgs {
     #[command(flatten)]
-    place: Where,
+    place: OutboxArgs,
     /// Filter by destination
     #[arg(long, value_name = "APP.NAME")]
     destination: Option<String>,
@@ -45,12 +45,12 @@ pub(crate) struct List {
 }
 
 /// Lists the events that wait for this reason.
-pub(crate) fn run(command: &List, wait: WaitReason) -> Result<(), Failure> {
+pub(crate) fn run(command: &WaitingListArgs, wait: WaitReason) -> Result<(), CommandError> {
     let destination = command.destination.as_deref();
-    let files =
-        destination.map_or_else(|| hands::files(&command.place), |name| hands::files_of(&command.place, name))?;
+    let files = destination
+        .map_or_else(|| operation_args::files(&command.place), |name| operation_args::files_of(&command.place, name))?;
     let limits = AttemptLimits::load(&command.place)?;
-    let (mut rows, mut total) = (Vec::<Row<'_>>::new(), 0);
+    let (mut rows, mut total) = (Vec::<WaitingRow<'_>>::new(), 0);
     for location in &files {
         let (found, count) = store::read(location, |snapshot| {
             let page = browse::waiting(snapshot, wait, destination, &WaitingListPosition::default(), command.limit)?;
@@ -67,7 +67,7 @@ pub(crate) fn run(command: &List, wait: WaitReason) -> Result<(), Failure> {
         let events = rows.iter().map(|(location, row, preview)| failed_events::document(row, preview, location));
         return output::json(&serde_json::json!({ "events": events.collect::<Vec<_>>(), "total": total }));
     }
-    let mut out = Out::new();
+    let mut out = BufferedStdout::new();
     if rows.is_empty() {
         out.line(if wait == WaitReason::Blocked {
             "no blocked events"
@@ -85,14 +85,14 @@ pub(crate) fn run(command: &List, wait: WaitReason) -> Result<(), Failure> {
     Ok(())
 }
 
-type Row<'a> = (&'a OutboxLocation, WaitingEvent, EventPreview);
+type WaitingRow<'a> = (&'a OutboxLocation, WaitingEvent, EventPreview);
 
 fn position(location: &OutboxLocation, row: &WaitingEvent, names_outbox: bool) -> String {
     if names_outbox { format!("{location} {}", row.seq) } else { row.seq.to_string() }
 }
 
-fn blocked(rows: &[Row<'_>], names_outbox: bool) -> String {
-    let mut listing = Listing::new(["SEQ", "DESTINATION", "TOPIC", "KEY", "STATE", "EVENTS", "TYPE"]);
+fn blocked(rows: &[WaitingRow<'_>], names_outbox: bool) -> String {
+    let mut listing = DetailTable::new(["SEQ", "DESTINATION", "TOPIC", "KEY", "STATE", "EVENTS", "TYPE"]);
     for (location, row, preview) in rows {
         let (key, events) = (row.key.as_deref().unwrap_or_default(), row.events.to_string());
         let cells = [&row.destination, &row.topic, key, &row.state, &events, &row.kind];
@@ -102,7 +102,7 @@ fn blocked(rows: &[Row<'_>], names_outbox: bool) -> String {
     listing.text()
 }
 
-fn scheduled(rows: &[Row<'_>], names_outbox: bool) -> String {
+fn scheduled(rows: &[WaitingRow<'_>], names_outbox: bool) -> String {
     let mut table = output::table(["SEQ", "DESTINATION", "TOPIC", "KEY", "DUE"]);
     for (location, row, _) in rows {
         let key = row.key.as_deref().map_or_else(|| "-".into(), harmless);

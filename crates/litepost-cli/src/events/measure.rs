@@ -2,7 +2,7 @@
 
 /// What one pass over the text finds.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Measure {
+pub(super) struct JsonMeasurements {
     /// The deepest nesting.
     pub(super) depth: usize,
     /// The members of the outermost object.
@@ -12,8 +12,8 @@ pub(super) struct Measure {
     pub(super) bytes_min: usize,
 }
 
-pub(super) fn measure(json: &str) -> Measure {
-    let mut found = Measure::default();
+pub(super) fn measure(json: &str) -> JsonMeasurements {
+    let mut found = JsonMeasurements::default();
     let (mut depth, mut in_string, mut in_number) = (0_usize, false, false);
     let mut bytes = json.bytes();
     while let Some(byte) = bytes.next() {
@@ -43,6 +43,6 @@ mod tests {
     fn the_size_is_never_above_that_of_the_stored_form() {
         let text = r#"{ "a\"[:" : [ 1.000000, true, {"b": "\u0041 \/"} ], "c": null }"#;
         let stored = serde_json::from_str::<serde_json::Value>(text).unwrap().to_string();
-        assert_eq!(measure(text), Measure { depth: 3, fields: 2, bytes_min: stored.len() - 3 });
+        assert_eq!(measure(text), JsonMeasurements { depth: 3, fields: 2, bytes_min: stored.len() - 3 });
     }
 }

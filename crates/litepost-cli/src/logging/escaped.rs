@@ -9,9 +9,9 @@ use tracing_subscriber::fmt::FormatFields;
 use tracing_subscriber::fmt::format::{DefaultVisitor, Writer};
 
 /// Standard error for the JSON format, which leaves most of these characters as they are. Each write is a whole line.
-pub(super) struct Stderr;
+pub(super) struct EscapedStderr;
 
-impl io::Write for Stderr {
+impl io::Write for EscapedStderr {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         io::stderr().write_all(escape(&String::from_utf8_lossy(line)).as_bytes()).map(|()| line.len())
     }
@@ -22,19 +22,19 @@ impl io::Write for Stderr {
 }
 
 /// The fields of the terminal format. Its lines contain colours, so only the values can be escaped.
-pub(super) struct Fields;
+pub(super) struct EscapedFields;
 
-impl<'w> FormatFields<'w> for Fields {
+impl<'w> FormatFields<'w> for EscapedFields {
     fn format_fields<R: RecordFields>(&self, writer: Writer<'w>, fields: R) -> fmt::Result {
-        let mut visitor = Visitor(DefaultVisitor::new(writer, true));
+        let mut visitor = EscapingVisitor(DefaultVisitor::new(writer, true));
         fields.record(&mut visitor);
         visitor.0.finish()
     }
 }
 
-struct Visitor<'w>(DefaultVisitor<'w>);
+struct EscapingVisitor<'w>(DefaultVisitor<'w>);
 
-impl Visit for Visitor<'_> {
+impl Visit for EscapingVisitor<'_> {
     /// Further lines, as of a traceback, are indented so that they cannot pass for entries of the log.
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         let text = escape(&format!("{value:?}")).replace('\n', "\n    ");
@@ -57,7 +57,8 @@ mod tests {
     #[test]
     fn a_traceback_has_real_lines_and_no_other_control_character() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let log = tracing_subscriber::fmt().with_ansi(false).with_writer(file.reopen().unwrap()).fmt_fields(Fields);
+        let log =
+            tracing_subscriber::fmt().with_ansi(false).with_writer(file.reopen().unwrap()).fmt_fields(EscapedFields);
         let text = "Traceback:\n  File \"a.py\"\u{1b}[2J\r\n";
         tracing::subscriber::with_default(log.finish(), || tracing::warn!(error = text, traceback = text, "failed"));
         let written = std::fs::read_to_string(file.path()).unwrap();

@@ -8,9 +8,9 @@ use tracing_subscriber::fmt::format::{Format, Json, JsonFields, Writer};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormattedFields};
 use tracing_subscriber::registry::LookupSpan;
 
-pub(super) struct WithDatabase(pub(super) Format<Json>);
+pub(super) struct DatabaseFieldFormat(pub(super) Format<Json>);
 
-impl<S: Subscriber + for<'a> LookupSpan<'a>> FormatEvent<S, JsonFields> for WithDatabase {
+impl<S: Subscriber + for<'a> LookupSpan<'a>> FormatEvent<S, JsonFields> for DatabaseFieldFormat {
     fn format_event(
         &self,
         context: &FmtContext<'_, S, JsonFields>,

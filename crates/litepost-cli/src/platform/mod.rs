@@ -14,17 +14,17 @@ pub(crate) use windows::*;
 
 /// A request that a running relay accepts from another process.
 #[derive(Clone, Copy)]
-pub(crate) enum Request {
+pub(crate) enum ControlRequest {
     /// Read the configuration again.
     Reload,
     /// Verify the outbox files and log the result.
     Verify,
 }
 
-/// The numeric ids of a file's owner.
+/// Numeric ids.
 #[derive(Clone, Copy)]
 #[cfg_attr(windows, allow(dead_code, reason = "Windows has no such ids"))]
-pub(crate) struct Owner {
+pub(crate) struct FileOwner {
     pub(crate) user: u32,
     pub(crate) group: u32,
 }

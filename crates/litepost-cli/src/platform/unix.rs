@@ -13,8 +13,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use sd_notify::NotifyState;
 use tokio::signal::unix::{self, SignalKind, signal};
 
-use super::{Owner, Request};
-use crate::filesystem::Mounted;
+use super::{ControlRequest, FileOwner};
+use crate::filesystem::MountedFileSystem;
 
 /// Allows `wanted` open files, or as many as the system does.
 pub(crate) fn raise_descriptor_limit(wanted: Option<u64>) {
@@ -94,13 +94,13 @@ pub(crate) fn terminate(child: &mut Child) -> io::Result<Option<ExitStatus>> {
 }
 
 /// The requests of one kind.
-pub(crate) type Requests = unix::Signal;
+pub(crate) type ControlRequests = unix::Signal;
 
 /// Receives one kind of request: SIGHUP to reload, SIGUSR1 to verify.
-pub(crate) fn requests(kind: Request) -> io::Result<Requests> {
+pub(crate) fn requests(kind: ControlRequest) -> io::Result<ControlRequests> {
     signal(match kind {
-        Request::Reload => SignalKind::hangup(),
-        Request::Verify => SignalKind::user_defined1(),
+        ControlRequest::Reload => SignalKind::hangup(),
+        ControlRequest::Verify => SignalKind::user_defined1(),
     })
 }
 
@@ -157,15 +157,15 @@ pub(crate) fn watchdog_timeout() -> Option<Duration> {
 }
 
 /// `None` if the file does not exist.
-pub(crate) fn owner(path: &Path) -> Option<Owner> {
-    path.metadata().ok().map(|file| Owner { user: file.uid(), group: file.gid() })
+pub(crate) fn owner(path: &Path) -> Option<FileOwner> {
+    path.metadata().ok().map(|file| FileOwner { user: file.uid(), group: file.gid() })
 }
 
 /// Creates a directory and its parents. If root does so, the directory gets this owner.
-pub(crate) fn create_directory_for(path: &Path, owner: Option<Owner>) -> io::Result<()> {
+pub(crate) fn create_directory_for(path: &Path, owner: Option<FileOwner>) -> io::Result<()> {
     litepost::ownership::create_directories(path)?;
     let owner = owner.filter(|_| rustix::process::geteuid().is_root());
-    owner.map_or(Ok(()), |Owner { user, group }| std::os::unix::fs::lchown(path, Some(user), Some(group)))
+    owner.map_or(Ok(()), |FileOwner { user, group }| std::os::unix::fs::lchown(path, Some(user), Some(group)))
 }
 
 /// A file's permission bits and its owner's user id.
@@ -176,17 +176,17 @@ pub(crate) fn mode_and_owner(file: &Metadata) -> Option<(u32, u32)> {
 
 /// The file system that holds a canonical path.
 #[cfg(not(target_os = "macos"))]
-pub(crate) fn mount_of(path: &Path) -> Option<Mounted> {
+pub(crate) fn mount_of(path: &Path) -> Option<MountedFileSystem> {
     crate::filesystem::find(&std::fs::read_to_string("/proc/self/mountinfo").ok()?, path)
 }
 
 /// The file system that holds a canonical path.
 #[cfg(target_os = "macos")]
-pub(crate) fn mount_of(path: &Path) -> Option<Mounted> {
+pub(crate) fn mount_of(path: &Path) -> Option<MountedFileSystem> {
     let text = |field: &[i8]| {
         let bytes: Vec<u8> = field.iter().map(|byte| byte.cast_unsigned()).take_while(|&byte| byte != 0).collect();
         String::from_utf8_lossy(&bytes).into_owned()
     };
     let found = rustix::fs::statfs(path).ok()?;
-    Some(Mounted { kind: text(&found.f_fstypename), at: text(&found.f_mntonname).into() })
+    Some(MountedFileSystem { kind: text(&found.f_fstypename), at: text(&found.f_mntonname).into() })
 }

@@ -15,8 +15,8 @@ use tokio::net::windows::named_pipe::ServerOptions;
 use tokio::signal::windows::{self, CtrlBreak, CtrlC, CtrlClose, CtrlShutdown};
 use tokio::sync::mpsc;
 
-use super::{Owner, Request};
-use crate::filesystem::{Mounted, NETWORK_SHARE};
+use super::{ControlRequest, FileOwner};
+use crate::filesystem::{MountedFileSystem, NETWORK_SHARE};
 
 /// Writes a file, which inherits the access rights of its directory.
 pub(crate) fn write_private(path: &Path, text: &str) -> io::Result<()> {
@@ -67,19 +67,19 @@ pub(crate) fn terminate(child: &mut Child) -> io::Result<Option<ExitStatus>> {
     child.wait().map(|_| None)
 }
 
-fn pipe_name(kind: Request, pid: u32) -> String {
+fn pipe_name(kind: ControlRequest, pid: u32) -> String {
     let kind = match kind {
-        Request::Reload => "reload",
-        Request::Verify => "verify",
+        ControlRequest::Reload => "reload",
+        ControlRequest::Verify => "verify",
     };
     format!(r"\\.\pipe\litepost-{kind}-{pid}")
 }
 
 /// The requests of one kind.
-pub(crate) type Requests = mpsc::Receiver<()>;
+pub(crate) type ControlRequests = mpsc::Receiver<()>;
 
 /// Receives one kind of request: a client connects to the pipe and writes a byte.
-pub(crate) fn requests(kind: Request) -> io::Result<Requests> {
+pub(crate) fn requests(kind: ControlRequest) -> io::Result<ControlRequests> {
     let name = pipe_name(kind, std::process::id());
     let create = move |first| ServerOptions::new().access_outbound(false).first_pipe_instance(first).create(&name);
     let mut listening = create(true)?;
@@ -115,7 +115,7 @@ pub(crate) fn may_request_reload(_pid: u32) -> bool {
 pub(crate) fn request_reload(pid: u32) -> io::Result<()> {
     // Keeps the pipe's owner from impersonating this user.
     const SECURITY_ANONYMOUS: u32 = 0;
-    let name = pipe_name(Request::Reload, pid);
+    let name = pipe_name(ControlRequest::Reload, pid);
     OpenOptions::new().write(true).security_qos_flags(SECURITY_ANONYMOUS).open(name)?.write_all(b"\n")
 }
 
@@ -131,12 +131,12 @@ pub(crate) fn watchdog_timeout() -> Option<Duration> {
 }
 
 /// Windows has no numeric user ids.
-pub(crate) fn owner(_path: &Path) -> Option<Owner> {
+pub(crate) fn owner(_path: &Path) -> Option<FileOwner> {
     None
 }
 
 /// Creates a directory and its parents, which inherit their access rights.
-pub(crate) fn create_directory_for(path: &Path, _owner: Option<Owner>) -> io::Result<()> {
+pub(crate) fn create_directory_for(path: &Path, _owner: Option<FileOwner>) -> io::Result<()> {
     std::fs::create_dir_all(path)
 }
 
@@ -146,10 +146,10 @@ pub(crate) fn mode_and_owner(_file: &Metadata) -> Option<(u32, u32)> {
 }
 
 /// The network share that holds a canonical path; `None` on a local drive. Canonical paths resolve mapped drives to shares.
-pub(crate) fn mount_of(path: &Path) -> Option<Mounted> {
+pub(crate) fn mount_of(path: &Path) -> Option<MountedFileSystem> {
     let Component::Prefix(prefix) = path.components().next()? else { return None };
     let remote = matches!(prefix.kind(), Prefix::UNC(..) | Prefix::VerbatimUNC(..));
-    remote.then(|| Mounted { kind: NETWORK_SHARE.into(), at: prefix.as_os_str().into() })
+    remote.then(|| MountedFileSystem { kind: NETWORK_SHARE.into(), at: prefix.as_os_str().into() })
 }
 
 /// Windows has no such limit.

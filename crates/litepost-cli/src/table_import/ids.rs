@@ -7,17 +7,17 @@ use litepost::statements::READ_SETTING;
 use litepost_store::meta;
 use rusqlite::Connection;
 
-use super::locator::Locator;
-use super::mapping::Mapping;
+use super::locator::RowLocator;
+use super::mapping::TableMapping;
 use super::sql::{identifier, is_integer};
 use super::triggers;
 
-fn list(mapping: &Mapping) -> String {
+fn list(mapping: &TableMapping) -> String {
     triggers::name(mapping, "ids")
 }
 
 /// Lists the rows that keep their ids, if nothing was imported into the outbox yet. An insert that reuses one unlists it.
-pub(super) fn list_rows(tx: &Connection, outbox: &Connection, mapping: &Mapping) -> rusqlite::Result<()> {
+pub(super) fn list_rows(tx: &Connection, outbox: &Connection, mapping: &TableMapping) -> rusqlite::Result<()> {
     if outbox.prepare(READ_SETTING)?.exists([meta::IMPORT_FIRST])? {
         return Ok(());
     }
@@ -42,13 +42,13 @@ pub(super) fn claim(outbox: &Connection, table: &str) -> rusqlite::Result<bool> 
     Ok(first == table)
 }
 
-pub(super) fn is_listed(tx: &Connection, mapping: &Mapping, row: &Locator) -> rusqlite::Result<bool> {
+pub(super) fn is_listed(tx: &Connection, mapping: &TableMapping, row: &RowLocator) -> rusqlite::Result<bool> {
     let list = list(mapping);
     Ok(tx.prepare_cached("SELECT 1 FROM main.sqlite_schema WHERE name = ?1 AND type = 'table'")?.exists([&list])?
         && tx.prepare_cached(&format!("SELECT 1 FROM {} WHERE locator = ?1", identifier(&list)))?.exists([row])?)
 }
 
-pub(super) fn drop_list(tx: &Connection, mapping: &Mapping) -> rusqlite::Result<()> {
+pub(super) fn drop_list(tx: &Connection, mapping: &TableMapping) -> rusqlite::Result<()> {
     let (trigger, list) = (identifier(&triggers::name(mapping, "reuse")), identifier(&list(mapping)));
     tx.execute_batch(&format!("DROP TRIGGER IF EXISTS {trigger}; DROP TABLE IF EXISTS {list}"))
 }

@@ -6,7 +6,7 @@ use litepost_store::meta;
 use rusqlite::{Connection, OptionalExtension as _};
 
 use super::REPEAT;
-use crate::failure::Failure;
+use crate::failure::CommandError;
 
 /// The settings that limit the payload and the headers of one event, with their defaults.
 const OF_EVENT: [(&str, i64); 2] =
@@ -35,7 +35,7 @@ pub(crate) fn of_event(outbox: Option<&Connection>) -> rusqlite::Result<[(&'stat
 }
 
 /// Refuses a backlog that does not fit. Exempting it would fill the outbox, and enqueueing would fail.
-pub(crate) fn require_room(outbox: &Connection, pending: u64, pending_bytes: i64) -> Result<(), Failure> {
+pub(crate) fn require_room(outbox: &Connection, pending: u64, pending_bytes: i64) -> Result<(), CommandError> {
     if pending == 0 {
         return Ok(());
     }
@@ -51,7 +51,7 @@ pub(crate) fn require_room(outbox: &Connection, pending: u64, pending_bytes: i64
         );
         let needed = added.saturating_add(outbox.query_row(&sql, [], |row| row.get(0))?);
         if needed > limit {
-            return Err(Failure::user(
+            return Err(CommandError::user(
                 format!(
                     "the pending rows do not fit into the outbox: {name} is {limit}, and the import needs {needed}"
                 ),

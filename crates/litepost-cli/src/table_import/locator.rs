@@ -4,16 +4,15 @@ use rusqlite::ToSql;
 use rusqlite::types::{FromSql, FromSqlError, FromSqlResult, ToSqlOutput, ValueRef};
 use serde::{Deserialize, Serialize};
 
-/// The value that finds a row again.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(untagged)]
-pub(crate) enum Locator {
+pub(crate) enum RowLocator {
     Integer(i64),
     Text(String),
     Blob(Vec<u8>),
 }
 
-impl FromSql for Locator {
+impl FromSql for RowLocator {
     fn column_result(value: ValueRef<'_>) -> FromSqlResult<Self> {
         match value {
             ValueRef::Integer(number) => Ok(Self::Integer(number)),
@@ -24,7 +23,7 @@ impl FromSql for Locator {
     }
 }
 
-impl ToSql for Locator {
+impl ToSql for RowLocator {
     fn to_sql(&self) -> rusqlite::Result<ToSqlOutput<'_>> {
         match self {
             Self::Integer(number) => number.to_sql(),

@@ -7,7 +7,7 @@ use litepost_store::quote::identifier;
 use rusqlite::{Connection, OptionalExtension as _};
 use serde::{Deserialize, Serialize};
 
-use crate::failure::Failure;
+use crate::failure::CommandError;
 use crate::hints::quoted;
 
 /// The flags that describe the table.
@@ -19,7 +19,7 @@ pub(crate) struct MappingArgs {
     table: Option<String>,
     /// Read a field from this column, or from none with FIELD=; repeatable
     #[arg(long, value_name = "FIELD=COLUMN", value_delimiter = ',', value_parser = assignment)]
-    column: Vec<(Field, String)>,
+    column: Vec<(ColumnRole, String)>,
     /// The topic of all events, instead of a column
     #[arg(long, value_name = "NAME")]
     topic: Option<String>,
@@ -59,7 +59,7 @@ impl MappingArgs {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize, Deserialize)]
 #[value(rename_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Field {
+pub(crate) enum ColumnRole {
     Id,
     Topic,
     Key,
@@ -76,7 +76,7 @@ pub(crate) enum Field {
     Error,
 }
 
-impl Field {
+impl ColumnRole {
     pub(crate) fn name(self) -> String {
         self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
     }
@@ -113,18 +113,19 @@ impl Field {
     }
 }
 
-fn assignment(text: &str) -> Result<(Field, String), String> {
-    let parsed = text.split_once('=').and_then(|(field, name)| Some((Field::from_str(field, true).ok()?, name.into())));
+fn assignment(text: &str) -> Result<(ColumnRole, String), String> {
+    let parsed =
+        text.split_once('=').and_then(|(field, name)| Some((ColumnRole::from_str(field, true).ok()?, name.into())));
     parsed.ok_or_else(|| {
-        let fields: Vec<String> = Field::value_variants().iter().map(|field| field.name()).collect();
+        let fields: Vec<String> = ColumnRole::value_variants().iter().map(|field| field.name()).collect();
         format!("expected FIELD=COLUMN, where FIELD is one of {}", fields.join(", "))
     })
 }
 
 /// A table and how to read it.
-pub(crate) struct Mapping {
+pub(crate) struct TableMapping {
     pub(crate) table: String,
-    pub(crate) columns: BTreeMap<Field, String>,
+    pub(crate) columns: BTreeMap<ColumnRole, String>,
     /// The columns that are not imported.
     pub(crate) unused: Vec<String>,
     pub(crate) topic: Option<String>,
@@ -145,8 +146,8 @@ pub(crate) struct Mapping {
     pub(crate) args: MappingArgs,
 }
 
-impl Mapping {
-    pub(crate) fn resolve(source: &Connection, args: &MappingArgs) -> Result<Self, Failure> {
+impl TableMapping {
+    pub(crate) fn resolve(source: &Connection, args: &MappingArgs) -> Result<Self, CommandError> {
         let (table, has_rowid) = find_table(source, args.table.as_deref())?;
         let declared: Vec<(String, String, bool)> = source
             .prepare("SELECT name, type, pk > 0 FROM pragma_table_xinfo(?1, 'main')")?
@@ -158,17 +159,17 @@ impl Mapping {
         let locator = match key[..] {
             [(name, ..)] => name.clone(),
             _ if has_rowid => "_rowid_".to_owned(),
-            _ => columns[&Field::Id].clone(),
+            _ => columns[&ColumnRole::Id].clone(),
         };
         let or = |given: &[String], usual: &[&str]| {
             if given.is_empty() { usual.iter().map(|&status| status.to_owned()).collect() } else { given.to_vec() }
         };
-        let published_at = declared.iter().find(|(name, ..)| columns.get(&Field::PublishedAt) == Some(name));
+        let published_at = declared.iter().find(|(name, ..)| columns.get(&ColumnRole::PublishedAt) == Some(name));
         let mapping = Self {
             published_type: published_at.map(|(_, kind, _)| kind.to_ascii_uppercase()).unwrap_or_default(),
             published_example: published_at.map_or(Ok(None), |(name, ..)| example(source, &table, name))?,
-            is_due_guessed: args.column.iter().all(|(field, _)| *field != Field::DeliverAfter)
-                && columns.get(&Field::DeliverAfter).is_some_and(|name| !is_called(name, "deliverafter")),
+            is_due_guessed: args.column.iter().all(|(field, _)| *field != ColumnRole::DeliverAfter)
+                && columns.get(&ColumnRole::DeliverAfter).is_some_and(|name| !is_called(name, "deliverafter")),
             args: args.clone(),
             unused: names.into_iter().filter(|name| !columns.values().any(|used| used == *name)).cloned().collect(),
             topic: args.topic.clone(),
@@ -186,7 +187,7 @@ impl Mapping {
             .iter()
             .find(|status| mapping.pending.iter().chain(&mapping.failed).any(|s| s == *status))
         {
-            Some(status) => Err(Failure::user(
+            Some(status) => Err(CommandError::user(
                 format!("the status {status:?} is both published and unpublished"),
                 "give each status to only one of --pending, --published and --failed",
             )),
@@ -195,7 +196,7 @@ impl Mapping {
     }
 
     /// The columns of those fields that have one.
-    pub(crate) fn columns_of<'a>(&'a self, fields: &'a [Field]) -> impl Iterator<Item = &'a String> {
+    pub(crate) fn columns_of<'a>(&'a self, fields: &'a [ColumnRole]) -> impl Iterator<Item = &'a String> {
         fields.iter().filter_map(|field| self.columns.get(field))
     }
 
@@ -203,7 +204,7 @@ impl Mapping {
     pub(crate) fn unknown_default(&self, source: &Connection) -> rusqlite::Result<Option<String>> {
         let sql = "SELECT trim(dflt_value, char(34, 39)) FROM pragma_table_xinfo(?1, 'main') \
             WHERE name = ?2 AND upper(dflt_value) <> 'NULL'";
-        let status = self.columns.get(&Field::Status);
+        let status = self.columns.get(&ColumnRole::Status);
         let default: Option<String> = source.query_row(sql, (&self.table, status), |row| row.get(0)).optional()?;
         Ok(default.filter(|status| [&self.pending, &self.published, &self.failed].iter().all(|s| !s.contains(status))))
     }
@@ -222,7 +223,7 @@ fn example(source: &Connection, table: &str, column: &str) -> rusqlite::Result<O
 }
 
 /// The table's name, and whether it has a rowid.
-fn find_table(source: &Connection, named: Option<&str>) -> Result<(String, bool), Failure> {
+fn find_table(source: &Connection, named: Option<&str>) -> Result<(String, bool), CommandError> {
     let sql = "SELECT name, NOT wr FROM pragma_table_list WHERE schema = 'main' AND type = 'table' \
         AND lower(name) NOT GLOB 'litepost_*' AND coalesce(lower(name) = lower(?1), name LIKE '%outbox%') ORDER BY name";
     let mut tables: Vec<(String, bool)> =
@@ -236,16 +237,20 @@ fn find_table(source: &Connection, named: Option<&str>) -> Result<(String, bool)
         None if names.is_empty() => "found neither a sqloutbox queue nor an outbox table".to_owned(),
         None => format!("several tables may be the outbox: {}", names.join(", ")),
     };
-    Err(Failure::user(message, "check --from, and name the table with --table"))
+    Err(CommandError::user(message, "check --from, and name the table with --table"))
 }
 
-fn find_columns(table: &str, names: &[&String], args: &MappingArgs) -> Result<BTreeMap<Field, String>, Failure> {
+fn find_columns(
+    table: &str,
+    names: &[&String],
+    args: &MappingArgs,
+) -> Result<BTreeMap<ColumnRole, String>, CommandError> {
     let refuse = |message: String, hint: &str| {
         let names: Vec<&str> = names.iter().map(|name| name.as_str()).collect();
-        Failure::user(format!("{table} {message}; its columns are {}", names.join(", ")), hint)
+        CommandError::user(format!("{table} {message}; its columns are {}", names.join(", ")), hint)
     };
     let mut columns = BTreeMap::new();
-    for &field in Field::value_variants() {
+    for &field in ColumnRole::value_variants() {
         let found = match args.column.iter().rfind(|(given, _)| *given == field) {
             Some((_, given)) if given.is_empty() => None,
             Some((_, given)) => Some(
@@ -254,7 +259,7 @@ fn find_columns(table: &str, names: &[&String], args: &MappingArgs) -> Result<BT
                     .find(|name| name.eq_ignore_ascii_case(given))
                     .ok_or_else(|| refuse(format!("has no column {given:?}"), "correct --column"))?,
             ),
-            None if field == Field::Topic && args.topic.is_some() => None,
+            None if field == ColumnRole::Topic && args.topic.is_some() => None,
             None => (field.usual_names().iter()).find_map(|usual| names.iter().find(|name| is_called(name, usual))),
         };
         columns.extend(found.map(|name| (field, (*name).clone())));
@@ -262,12 +267,16 @@ fn find_columns(table: &str, names: &[&String], args: &MappingArgs) -> Result<BT
     let has = |field| columns.contains_key(&field);
     let has_statuses = [&args.pending, &args.published, &args.failed].iter().any(|given| !given.is_empty());
     let required = [
-        (Field::Id, has(Field::Id), "pass --column id=COLUMN"),
-        (Field::Payload, has(Field::Payload), "pass --column payload=COLUMN"),
-        (Field::Topic, has(Field::Topic) || args.topic.is_some(), "pass --column topic=COLUMN or --topic NAME"),
+        (ColumnRole::Id, has(ColumnRole::Id), "pass --column id=COLUMN"),
+        (ColumnRole::Payload, has(ColumnRole::Payload), "pass --column payload=COLUMN"),
         (
-            Field::Status,
-            has(Field::Status) || has(Field::PublishedAt) && !has_statuses,
+            ColumnRole::Topic,
+            has(ColumnRole::Topic) || args.topic.is_some(),
+            "pass --column topic=COLUMN or --topic NAME",
+        ),
+        (
+            ColumnRole::Status,
+            has(ColumnRole::Status) || has(ColumnRole::PublishedAt) && !has_statuses,
             "pass --column status=COLUMN, or --column published_at=COLUMN without any status",
         ),
     ];

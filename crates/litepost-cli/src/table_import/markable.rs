@@ -3,30 +3,30 @@
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OptionalExtension as _};
 
-use super::locator::Locator;
-use super::mapping::{Field, Mapping};
+use super::locator::RowLocator;
+use super::mapping::{ColumnRole, TableMapping};
 use super::sql::{identifier, literal, status_literal};
-use crate::failure::Failure;
+use crate::failure::CommandError;
 
-pub(super) fn require(tx: &Connection, mapping: &Mapping) -> Result<(), Failure> {
+pub(super) fn require(tx: &Connection, mapping: &TableMapping) -> Result<(), CommandError> {
     let (table, locator) = (identifier(&mapping.table), identifier(&mapping.locator));
     let sql = format!("SELECT {locator} FROM main.{table} WHERE typeof({locator}) NOT IN ('null', 'real') LIMIT 1");
-    let row: Option<Locator> = tx.query_row(&sql, [], |row| row.get(0)).optional()?;
-    let reason = match (row, mapping.columns.get(&Field::Status)) {
+    let row: Option<RowLocator> = tx.query_row(&sql, [], |row| row.get(0)).optional()?;
+    let reason = match (row, mapping.columns.get(&ColumnRole::Status)) {
         (Some(row), _) => try_marking(tx, mapping, &row)?,
-        (None, Some(status)) => judge_definition(tx, mapping, status)?,
+        (None, Some(status)) => check_definition(tx, mapping, status)?,
         (None, None) => None,
     };
     reason.map_or(Ok(()), |reason| {
         let message = format!("cannot mark the rows of {} as published: {reason}", mapping.table);
-        Err(Failure::user(message, "pass the status of published rows with --published"))
+        Err(CommandError::user(message, "pass the status of published rows with --published"))
     })
 }
 
 /// Makes the row pending, marks it, and undoes both. Returns the error of the mark.
-fn try_marking(tx: &Connection, mapping: &Mapping, row: &Locator) -> rusqlite::Result<Option<String>> {
+fn try_marking(tx: &Connection, mapping: &TableMapping, row: &RowLocator) -> rusqlite::Result<Option<String>> {
     tx.execute_batch("SAVEPOINT trial")?;
-    if let Some(status) = mapping.columns.get(&Field::Status) {
+    if let Some(status) = mapping.columns.get(&ColumnRole::Status) {
         let pending = format!("{} = {}", identifier(status), status_literal(&mapping.pending[0]));
         // The application's triggers may forbid this step. If a constraint does, the row is marked as it is.
         tx.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, false)?;
@@ -41,7 +41,7 @@ fn try_marking(tx: &Connection, mapping: &Mapping, row: &Locator) -> rusqlite::R
 }
 
 /// An empty table has no row to try.
-fn judge_definition(tx: &Connection, mapping: &Mapping, status: &str) -> rusqlite::Result<Option<String>> {
+fn check_definition(tx: &Connection, mapping: &TableMapping, status: &str) -> rusqlite::Result<Option<String>> {
     let published = status_literal(&mapping.published[0]);
     let sql = "SELECT 'its CHECK constraint does not name ' || ?3 FROM main.sqlite_schema WHERE name = ?1 \
           AND instr(substr(sql, nullif(instr(upper(sql), 'CHECK'), 0)), ?2) AND NOT instr(sql, ?3) \

@@ -19,9 +19,9 @@ use litepost_relay::config::OutboxFile;
 const REPEAT: &str = "then repeat the import";
 
 /// The configuration of the outbox that receives the rows.
-pub(crate) struct Destinations(pub(crate) Vec<OutboxFile>);
+pub(crate) struct ImportDestinations(pub(crate) Vec<OutboxFile>);
 
-impl Destinations {
+impl ImportDestinations {
     /// The destinations of an event, and whether each holds a key after a dead letter.
     fn taking<'a>(&'a self, topic: &'a str, headers: Option<&'a str>) -> impl Iterator<Item = (&'a str, bool)> {
         let routes = self.0.iter().flat_map(|outbox| &outbox.routes);

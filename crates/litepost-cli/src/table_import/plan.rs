@@ -4,24 +4,24 @@ use std::collections::{HashMap, HashSet};
 
 use rusqlite::{Connection, OptionalExtension as _, Row};
 
-use super::locator::Locator;
-use super::mapping::{Field, Mapping};
+use super::locator::RowLocator;
+use super::mapping::{ColumnRole, TableMapping};
 use super::sql::identifier;
-use super::{Destinations, REPEAT, limits, sql, unimported};
-use crate::failure::Failure;
+use super::{ImportDestinations, REPEAT, limits, sql, unimported};
+use crate::failure::CommandError;
 use crate::output::{self, harmless};
 
 /// Rows that an error lists.
 const LISTED: usize = 10;
 
 /// A topic and a key.
-pub(crate) type Aggregate = (String, String);
+pub(crate) type AggregateKey = (String, String);
 
 /// A row that is pending or failed.
-struct Unpublished {
-    locator: Locator,
+struct UnpublishedRow {
+    locator: RowLocator,
     id: String,
-    aggregate: Aggregate,
+    aggregate: AggregateKey,
     version: Option<i64>,
     headers: Option<String>,
     has_failed: bool,
@@ -31,13 +31,12 @@ struct Unpublished {
     order: (i64, i64),
 }
 
-/// What an import has to do.
 #[derive(Default)]
-pub(crate) struct Plan {
+pub(crate) struct ImportPlan {
     /// The unpublished rows, in the order in which they are imported.
-    pub(crate) rows: Vec<Locator>,
+    pub(crate) rows: Vec<RowLocator>,
     /// The highest version of each aggregate.
-    pub(crate) versions: HashMap<Aggregate, i64>,
+    pub(crate) versions: HashMap<AggregateKey, i64>,
     pub(crate) pending: u64,
     pub(crate) pending_bytes: i64,
     pub(crate) failed: u64,
@@ -48,14 +47,14 @@ pub(crate) struct Plan {
 pub(crate) fn read(
     source: &Connection,
     outbox: Option<&Connection>,
-    mapping: &Mapping,
-    destinations: &Destinations,
-    copied: &[Locator],
-) -> Result<Plan, Failure> {
-    let (mut plan, mut problems) = (Plan::default(), Vec::new());
+    mapping: &TableMapping,
+    destinations: &ImportDestinations,
+    copied: &[RowLocator],
+) -> Result<ImportPlan, CommandError> {
+    let (mut plan, mut problems) = (ImportPlan::default(), Vec::new());
     let snapshot = source.unchecked_transaction()?;
     let mut rows = scan(source, mapping, &mut plan, &mut problems)?;
-    let copied: HashSet<&Locator> = copied.iter().collect();
+    let copied: HashSet<&RowLocator> = copied.iter().collect();
     rows.retain(|row| !copied.contains(&row.locator));
     sort(&mut rows);
     let (mut ids, mut versions, mut held) = (HashSet::new(), HashMap::new(), HashSet::new());
@@ -101,9 +100,9 @@ pub(crate) fn read(
     if problems.is_empty() { Ok(plan) } else { Err(refusal(mapping, &problems)) }
 }
 
-pub(crate) fn refusal(mapping: &Mapping, problems: &[String]) -> Failure {
+pub(crate) fn refusal(mapping: &TableMapping, problems: &[String]) -> CommandError {
     let listed: Vec<String> = problems.iter().take(LISTED).map(|problem| harmless(problem)).collect();
-    Failure::user(
+    CommandError::user(
         format!(
             "{} has {}:\n  {}",
             harmless(&mapping.table),
@@ -114,31 +113,31 @@ pub(crate) fn refusal(mapping: &Mapping, problems: &[String]) -> Failure {
     )
 }
 
-fn used_version(outbox: &Connection, (topic, key): &Aggregate) -> rusqlite::Result<Option<i64>> {
+fn used_version(outbox: &Connection, (topic, key): &AggregateKey) -> rusqlite::Result<Option<i64>> {
     let sql = "SELECT version FROM main.litepost_version WHERE topic = ?1 AND key = ?2";
     outbox.prepare_cached(sql)?.query_row([topic, key], |row| row.get(0)).optional()
 }
 
 fn scan(
     source: &Connection,
-    mapping: &Mapping,
-    plan: &mut Plan,
+    mapping: &TableMapping,
+    plan: &mut ImportPlan,
     problems: &mut Vec<String>,
-) -> rusqlite::Result<Vec<Unpublished>> {
+) -> rusqlite::Result<Vec<UnpublishedRow>> {
     let (state, locator) = (mapping.state(""), identifier(&mapping.locator));
     let value = |field| mapping.value("", field);
-    let order = if mapping.is_numbered { format!("CAST({locator} AS INTEGER)") } else { value(Field::CreatedAt) };
-    let details = [value(Field::Id), mapping.defect_on_import(), locator, value(Field::Headers), order]
+    let order = if mapping.is_numbered { format!("CAST({locator} AS INTEGER)") } else { value(ColumnRole::CreatedAt) };
+    let details = [value(ColumnRole::Id), mapping.defect_on_import(), locator, value(ColumnRole::Headers), order]
         .map(|detail| format!("CASE WHEN {state} IS NOT 'published' THEN {detail} END"));
-    let sizes = [Field::Payload, Field::Headers].map(|field| {
+    let sizes = [ColumnRole::Payload, ColumnRole::Headers].map(|field| {
         let value = sql::event_value(mapping, "", field, "0");
         format!("CASE WHEN {state} = 'pending' THEN coalesce(length(CAST({value} AS BLOB)), 0) ELSE 0 END")
     });
     let sql = format!(
         "SELECT {state}, {}, {}, CAST({} AS INTEGER), {}, {}, {} FROM main.{}",
-        value(Field::Topic),
-        value(Field::Key),
-        mapping.stored("", Field::Version),
+        value(ColumnRole::Topic),
+        value(ColumnRole::Key),
+        mapping.stored("", ColumnRole::Version),
         details.join(", "),
         if mapping.has_rowid { "_rowid_" } else { "0" },
         sizes.join(", "),
@@ -171,8 +170,8 @@ pub(crate) fn lossy(row: &Row<'_>, at: usize) -> rusqlite::Result<String> {
     Ok(String::from_utf8_lossy(row.get_ref(at)?.as_bytes().unwrap_or_default()).into_owned())
 }
 
-fn decode(row: &Row<'_>) -> rusqlite::Result<Unpublished> {
-    Ok(Unpublished {
+fn decode(row: &Row<'_>) -> rusqlite::Result<UnpublishedRow> {
+    Ok(UnpublishedRow {
         has_failed: lossy(row, 0)? == "failed",
         aggregate: (row.get(1)?, row.get::<_, Option<String>>(2)?.unwrap_or_default()),
         version: row.get(3)?,
@@ -185,9 +184,9 @@ fn decode(row: &Row<'_>) -> rusqlite::Result<Unpublished> {
 }
 
 /// Sorts by age. The versioned rows of an aggregate then swap places until their versions ascend, since clocks can go back.
-fn sort(rows: &mut Vec<Unpublished>) {
+fn sort(rows: &mut Vec<UnpublishedRow>) {
     rows.sort_by_key(|row| row.order);
-    let mut aggregates: HashMap<&Aggregate, Vec<usize>> = HashMap::new();
+    let mut aggregates: HashMap<&AggregateKey, Vec<usize>> = HashMap::new();
     for (place, row) in rows.iter().enumerate().filter(|(_, row)| row.version.is_some()) {
         aggregates.entry(&row.aggregate).or_default().push(place);
     }

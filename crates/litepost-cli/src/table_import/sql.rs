@@ -6,21 +6,21 @@
 use litepost_core::INTERNAL_TOPIC_PREFIX;
 pub(crate) use litepost_store::quote::{identifier, literal};
 
-use super::mapping::{Field, Mapping};
+use super::mapping::{ColumnRole, TableMapping};
 
 /// The columns of `litepost_outbox` that a row fills.
 pub(crate) const EVENT_COLUMNS: &str = "id, topic, key, type, payload, headers, version, created_at, deliver_after";
 /// The fields of [`EVENT_COLUMNS`], in the same order.
-pub(crate) const EVENT_FIELDS: [Field; 9] = [
-    Field::Id,
-    Field::Topic,
-    Field::Key,
-    Field::Type,
-    Field::Payload,
-    Field::Headers,
-    Field::Version,
-    Field::CreatedAt,
-    Field::DeliverAfter,
+pub(crate) const EVENT_FIELDS: [ColumnRole; 9] = [
+    ColumnRole::Id,
+    ColumnRole::Topic,
+    ColumnRole::Key,
+    ColumnRole::Type,
+    ColumnRole::Payload,
+    ColumnRole::Headers,
+    ColumnRole::Version,
+    ColumnRole::CreatedAt,
+    ColumnRole::DeliverAfter,
 ];
 
 const NOW_MS: &str = "CAST((julianday('now') - 2440587.5) * 86400000.0 + 0.5 AS INTEGER)";
@@ -36,11 +36,11 @@ pub(crate) fn free_version(version: &str, topic: &str, key: &str) -> String {
 }
 
 /// A field of the event. Unless the SQL condition `keeps` holds, an integer id gets a random suffix and is copied to a header.
-pub(crate) fn event_value(mapping: &Mapping, row: &str, field: Field, keeps: &str) -> String {
-    let (id, value) = (mapping.value(row, Field::Id), mapping.value(row, field));
+pub(crate) fn event_value(mapping: &TableMapping, row: &str, field: ColumnRole, keeps: &str) -> String {
+    let (id, value) = (mapping.value(row, ColumnRole::Id), mapping.value(row, field));
     let changed = match field {
-        Field::Id => format!("{id} || '-' || lower(hex(randomblob(16)))"),
-        Field::Headers => {
+        ColumnRole::Id => format!("{id} || '-' || lower(hex(randomblob(16)))"),
+        ColumnRole::Headers => {
             let space = "char(32, 9, 10, 13)";
             format!(
                 "'{{\"imported-id\":\"' || {id} || '\"' || CASE WHEN {value} IS NULL \
@@ -53,8 +53,8 @@ pub(crate) fn event_value(mapping: &Mapping, row: &str, field: Field, keeps: &st
     format!("CASE WHEN {} AND NOT {keeps} THEN {changed} ELSE {value} END", is_integer(mapping, row))
 }
 
-pub(crate) fn is_integer(mapping: &Mapping, row: &str) -> String {
-    let id = mapping.stored(row, Field::Id);
+pub(crate) fn is_integer(mapping: &TableMapping, row: &str) -> String {
+    let id = mapping.stored(row, ColumnRole::Id);
     format!(
         "typeof({id}) <> 'blob' AND CAST({id} AS TEXT) NOT GLOB '*[^0-9.-]*' AND CAST({id} AS TEXT) NOT GLOB '?*-*'"
     )
@@ -97,39 +97,39 @@ fn millis(value: &str) -> String {
     )
 }
 
-impl Mapping {
+impl TableMapping {
     /// The stored value of a field.
-    pub(crate) fn stored(&self, row: &str, field: Field) -> String {
+    pub(crate) fn stored(&self, row: &str, field: ColumnRole) -> String {
         self.columns.get(&field).map_or_else(|| "NULL".to_owned(), |name| format!("{row}{}", identifier(name)))
     }
 
     /// A field as litepost stores it.
-    pub(crate) fn value(&self, row: &str, field: Field) -> String {
+    pub(crate) fn value(&self, row: &str, field: ColumnRole) -> String {
         let stored = self.stored(row, field);
         match field {
-            Field::Topic if self.topic.is_some() => literal(self.topic.as_deref().unwrap_or_default()),
-            Field::Id | Field::Key => text(&stored),
-            Field::Type => format!("coalesce(CAST({stored} AS TEXT), '')"),
-            Field::Payload => {
+            ColumnRole::Topic if self.topic.is_some() => literal(self.topic.as_deref().unwrap_or_default()),
+            ColumnRole::Id | ColumnRole::Key => text(&stored),
+            ColumnRole::Type => format!("coalesce(CAST({stored} AS TEXT), '')"),
+            ColumnRole::Payload => {
                 format!("CASE WHEN typeof({stored}) = 'blob' THEN {stored} ELSE CAST({stored} AS TEXT) END")
             }
             // Go and PHP encode an empty map as `null` and `[]`.
-            Field::Headers => format!("nullif(nullif(nullif(CAST({stored} AS TEXT), ''), 'null'), '[]')"),
+            ColumnRole::Headers => format!("nullif(nullif(nullif(CAST({stored} AS TEXT), ''), 'null'), '[]')"),
             // litepost's versions start at 1.
-            Field::Version => format!("nullif(CAST({stored} AS INTEGER), 0)"),
-            Field::Attempts => format!("max(0, coalesce(CAST({stored} AS INTEGER), 0))"),
-            Field::CreatedAt | Field::FailedAt => format!("coalesce({}, {NOW_MS})", millis(&stored)),
-            Field::DeliverAfter if self.columns.contains_key(&field) => self.due_time(row),
+            ColumnRole::Version => format!("nullif(CAST({stored} AS INTEGER), 0)"),
+            ColumnRole::Attempts => format!("max(0, coalesce(CAST({stored} AS INTEGER), 0))"),
+            ColumnRole::CreatedAt | ColumnRole::FailedAt => format!("coalesce({}, {NOW_MS})", millis(&stored)),
+            ColumnRole::DeliverAfter if self.columns.contains_key(&field) => self.due_time(row),
             _ => format!("nullif(CAST({stored} AS TEXT), '')"),
         }
     }
 
     /// A due time takes the event out of its aggregate's order, so only a schedule is kept: no past time, and no retry's backoff.
     fn due_time(&self, row: &str) -> String {
-        let due = millis(&self.stored(row, Field::DeliverAfter));
+        let due = millis(&self.stored(row, ColumnRole::DeliverAfter));
         // Such a column often starts as the time of creation, by a clock that may be local.
         let earliest = if self.is_due_guessed {
-            format!("max({NOW_MS}, {} + 1000)", self.value(row, Field::CreatedAt))
+            format!("max({NOW_MS}, {} + 1000)", self.value(row, ColumnRole::CreatedAt))
         } else {
             NOW_MS.to_owned()
         };
@@ -139,33 +139,34 @@ impl Mapping {
     fn was_attempted(&self, row: &str) -> String {
         format!(
             "({} > 0 OR {} IS NOT NULL OR {} OR {} IS 'failed' OR coalesce(lower({}), '') IN ({ATTEMPTED}))",
-            self.value(row, Field::Attempts),
-            self.value(row, Field::Error),
-            self.is_set(row, Field::FailedAt),
+            self.value(row, ColumnRole::Attempts),
+            self.value(row, ColumnRole::Error),
+            self.is_set(row, ColumnRole::FailedAt),
             self.state(row),
-            self.stored(row, Field::Status)
+            self.stored(row, ColumnRole::Status)
         )
     }
 
-    fn is_set(&self, row: &str, field: Field) -> String {
+    fn is_set(&self, row: &str, field: ColumnRole) -> String {
         format!("coalesce(CAST({} AS TEXT), '') NOT IN ('', '0', '0.0')", self.stored(row, field))
     }
 
     /// Whether the row has the status that imported rows get.
     pub(crate) fn is_marked(&self, row: &str) -> String {
-        if !self.columns.contains_key(&Field::Status) {
-            return format!("({})", self.is_set(row, Field::PublishedAt));
+        if !self.columns.contains_key(&ColumnRole::Status) {
+            return format!("({})", self.is_set(row, ColumnRole::PublishedAt));
         }
-        format!("(CAST({} AS TEXT) IS {})", self.stored(row, Field::Status), literal(&self.published[0]))
+        format!("(CAST({} AS TEXT) IS {})", self.stored(row, ColumnRole::Status), literal(&self.published[0]))
     }
 
     /// `'pending'`, `'published'`, `'failed'`, or NULL for an unknown status.
     pub(crate) fn state(&self, row: &str) -> String {
-        if !self.columns.contains_key(&Field::Status) {
-            let (published, failed) = (self.is_set(row, Field::PublishedAt), self.is_set(row, Field::FailedAt));
+        if !self.columns.contains_key(&ColumnRole::Status) {
+            let (published, failed) =
+                (self.is_set(row, ColumnRole::PublishedAt), self.is_set(row, ColumnRole::FailedAt));
             return format!("CASE WHEN {published} THEN 'published' WHEN {failed} THEN 'failed' ELSE 'pending' END");
         }
-        let status = format!("coalesce(CAST({} AS TEXT), '')", self.stored(row, Field::Status));
+        let status = format!("coalesce(CAST({} AS TEXT), '')", self.stored(row, ColumnRole::Status));
         let cases = [("published", &self.published), ("pending", &self.pending), ("failed", &self.failed)].map(
             |(state, statuses)| {
                 let statuses: Vec<String> = statuses.iter().map(|status| literal(status)).collect();
@@ -177,10 +178,11 @@ impl Mapping {
 
     /// Why an unpublished row cannot become an event; NULL if it can.
     pub(crate) fn defect(&self, row: &str) -> String {
-        let [id, topic, key, version] =
-            [Field::Id, Field::Topic, Field::Key, Field::Version].map(|field| self.value(row, field));
+        let [id, topic, key, version] = [ColumnRole::Id, ColumnRole::Topic, ColumnRole::Key, ColumnRole::Version]
+            .map(|field| self.value(row, field));
         let [status, payload, stored_version, due] =
-            [Field::Status, Field::Payload, Field::Version, Field::DeliverAfter].map(|field| self.stored(row, field));
+            [ColumnRole::Status, ColumnRole::Payload, ColumnRole::Version, ColumnRole::DeliverAfter]
+                .map(|field| self.stored(row, field));
         let due = if self.is_due_guessed { "NULL".to_owned() } else { due };
         format!(
             "CASE WHEN {state} IS NULL THEN 'has the unknown status ' || quote({status}) WHEN {id} IS NULL THEN 'has no id' \
@@ -196,9 +198,9 @@ impl Mapping {
         )
     }
 
-    /// As [`Mapping::defect`], with the checks that a trigger leaves out.
+    /// As [`TableMapping::defect`], with the checks that a trigger leaves out.
     pub(crate) fn defect_on_import(&self) -> String {
-        let (created, headers) = (self.stored("", Field::CreatedAt), self.value("", Field::Headers));
+        let (created, headers) = (self.stored("", ColumnRole::CreatedAt), self.value("", ColumnRole::Headers));
         format!(
             "coalesce({}, CASE WHEN {created} IS NOT NULL AND {} IS NULL THEN 'has an unreadable created_at' \
              WHEN {headers} IS NOT NULL AND CASE WHEN json_valid({headers}) THEN json_type({headers}) <> 'object' ELSE 1 END \
@@ -211,7 +213,7 @@ impl Mapping {
     /// A value in the format that the application's cleanup expects in `published_at`. Without an example, it is `created_at`
     /// where that suits the declared type. NULL means Unix milliseconds.
     fn published_format(&self) -> String {
-        let created = self.stored("", Field::CreatedAt);
+        let created = self.stored("", ColumnRole::CreatedAt);
         let is_declared = |words: &[&str]| words.iter().any(|word| self.published_type.contains(word));
         match &self.published_example {
             Some(example) => example.clone(),
@@ -230,10 +232,10 @@ impl Mapping {
     /// The assignments that mark a row as published.
     pub(crate) fn marks(&self) -> String {
         let mut assignments = Vec::new();
-        if let (Some(column), Some(status)) = (self.columns.get(&Field::Status), self.published.first()) {
+        if let (Some(column), Some(status)) = (self.columns.get(&ColumnRole::Status), self.published.first()) {
             assignments.push(format!("{} = {}", identifier(column), status_literal(status)));
         }
-        if let Some(column) = self.columns.get(&Field::PublishedAt) {
+        if let Some(column) = self.columns.get(&ColumnRole::PublishedAt) {
             let like = self.published_format();
             assignments.push(format!(
                 "{} = CASE WHEN {like} GLOB '*-*T*' THEN strftime('%Y-%m-%dT%H:%M:%fZ', 'now') WHEN {like} GLOB '*-*' THEN datetime('now') \

@@ -13,19 +13,19 @@ use rusqlite::types::ToSqlOutput;
 use rusqlite::{Connection, OptionalExtension as _, Row, Transaction, TransactionBehavior, params, params_from_iter};
 use serde::{Deserialize, Serialize};
 
-use super::locator::Locator;
-use super::mapping::{Field, Mapping};
-use super::plan::{Aggregate, lossy, refusal};
+use super::locator::RowLocator;
+use super::mapping::{ColumnRole, TableMapping};
+use super::plan::{AggregateKey, lossy, refusal};
 use super::sql::{EVENT_COLUMNS, EVENT_FIELDS, free_version, identifier};
-use super::{Destinations, REPEAT, ids, markable, triggers, unimported};
+use super::{ImportDestinations, REPEAT, ids, markable, triggers, unimported};
 use crate::clock;
-use crate::failure::Failure;
+use crate::failure::CommandError;
 
 /// The most rows, and about the most bytes of payload, in one transaction.
 const ROWS_MAX: usize = 250;
 const BYTES_MAX: usize = 1 << 20;
 
-/// The columns of [`Transfer::select`]. The first nine are [`EVENT_FIELDS`], and the next three complete a dead letter.
+/// The columns of [`RowTransfer::select`]. The first nine are [`EVENT_FIELDS`], and the next three complete a dead letter.
 mod column {
     pub(crate) const ID: usize = 0;
     pub(crate) const TOPIC: usize = 1;
@@ -40,13 +40,13 @@ mod column {
 
 /// A row in the journal. The fingerprint tells it from a later row that reuses its rowid.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Copied {
-    pub(crate) locator: Locator,
+pub(crate) struct CopiedRow {
+    pub(crate) locator: RowLocator,
     fingerprint: String,
 }
 
 /// An outbox in another file than the table.
-pub(crate) struct OtherFile {
+pub(crate) struct SeparateOutbox {
     pub(crate) connection: Connection,
     /// The name of the journal in `litepost_meta`.
     pub(crate) journal: String,
@@ -54,21 +54,24 @@ pub(crate) struct OtherFile {
     pub(crate) source: PathBuf,
 }
 
-impl OtherFile {
-    pub(crate) fn read_journal(&self) -> Result<Vec<Copied>, Failure> {
+impl SeparateOutbox {
+    pub(crate) fn read_journal(&self) -> Result<Vec<CopiedRow>, CommandError> {
         let text: Option<String> =
             self.connection.query_row(READ_SETTING, [&self.journal], |row| row.get(0)).optional()?;
         text.map_or(Ok(Vec::new()), |text| serde_json::from_str(&text)).map_err(|error| {
-            Failure::unexpected(format!("the journal of an earlier import is unreadable: {error}"), Failure::OURS)
+            CommandError::unexpected(
+                format!("the journal of an earlier import is unreadable: {error}"),
+                CommandError::OURS,
+            )
         })
     }
 }
 
-pub(crate) struct Transfer<'a> {
+pub(crate) struct RowTransfer<'a> {
     source: &'a Connection,
-    other: Option<&'a OtherFile>,
-    mapping: &'a Mapping,
-    destinations: &'a Destinations,
+    other: Option<&'a SeparateOutbox>,
+    mapping: &'a TableMapping,
+    destinations: &'a ImportDestinations,
     /// Reads the row with the locator `?1`, unless it is published. `?2` says whether it keeps an integer id.
     select: String,
     mark: String,
@@ -76,16 +79,16 @@ pub(crate) struct Transfer<'a> {
     pub(crate) dead: u64,
 }
 
-impl<'a> Transfer<'a> {
+impl<'a> RowTransfer<'a> {
     pub(crate) fn new(
         source: &'a Connection,
-        other: Option<&'a OtherFile>,
-        mapping: &'a Mapping,
-        destinations: &'a Destinations,
+        other: Option<&'a SeparateOutbox>,
+        mapping: &'a TableMapping,
+        destinations: &'a ImportDestinations,
     ) -> Self {
-        let fields = EVENT_FIELDS.into_iter().chain([Field::Attempts, Field::Error, Field::FailedAt]);
+        let fields = EVENT_FIELDS.into_iter().chain([ColumnRole::Attempts, ColumnRole::Error, ColumnRole::FailedAt]);
         let values: Vec<String> = fields.map(|field| super::sql::event_value(mapping, "", field, "?2")).collect();
-        let fingerprint = [Field::Id, Field::Key, Field::Version, Field::CreatedAt]
+        let fingerprint = [ColumnRole::Id, ColumnRole::Key, ColumnRole::Version, ColumnRole::CreatedAt]
             .map(|field| format!("quote({})", mapping.stored("", field)));
         let select = format!(
             "SELECT {}, {state}, {}, {} FROM main.{} WHERE {} = ?1 AND {state} IS NOT 'published'",
@@ -101,7 +104,7 @@ impl<'a> Transfer<'a> {
     }
 
     /// Stops the old publisher, and starts to keep track of new rows.
-    pub(crate) fn prepare(&self) -> Result<(), Failure> {
+    pub(crate) fn prepare(&self) -> Result<(), CommandError> {
         let outbox = self.other.map_or(self.source, |other| &other.connection);
         let tx = self.lock_source()?;
         triggers::drop_renamed(&tx, self.mapping)?;
@@ -124,14 +127,14 @@ impl<'a> Transfer<'a> {
     }
 
     /// Gives every later integer id a suffix.
-    pub(crate) fn stop_keeping_ids(&self) -> Result<(), Failure> {
+    pub(crate) fn stop_keeping_ids(&self) -> Result<(), CommandError> {
         let tx = self.lock_source()?;
         ids::drop_list(&tx, self.mapping)?;
         Ok(tx.commit()?)
     }
 
     /// Completes an interrupted batch, and imports the rows in order.
-    pub(crate) fn copy(&mut self, mut rows: &[Locator]) -> Result<(), Failure> {
+    pub(crate) fn copy(&mut self, mut rows: &[RowLocator]) -> Result<(), CommandError> {
         // The last batch is empty, and deletes the journal.
         yielding(|| {
             let tx = self.lock_source()?;
@@ -147,7 +150,7 @@ impl<'a> Transfer<'a> {
     }
 
     /// Makes each aggregate's next version follow the table's highest. Pending rows may have lower ones, so they come first.
-    pub(crate) fn raise_versions(&self, versions: HashMap<Aggregate, i64>) -> Result<(), Failure> {
+    pub(crate) fn raise_versions(&self, versions: HashMap<AggregateKey, i64>) -> Result<(), CommandError> {
         let outbox = self.other.map_or(self.source, |other| &other.connection);
         let mut versions: Vec<_> = versions.into_iter().collect();
         versions.sort_unstable();
@@ -164,13 +167,13 @@ impl<'a> Transfer<'a> {
     }
 
     /// Imports the rows that were inserted meanwhile. The transaction that takes the last one starts the forwarding.
-    pub(crate) fn catch_up(&mut self) -> Result<(), Failure> {
+    pub(crate) fn catch_up(&mut self) -> Result<(), CommandError> {
         let queue = triggers::queue(self.mapping);
         yielding(|| {
             let (tx, mut more) = (self.lock_source()?, false);
             if !triggers::is_forwarding(&tx, self.mapping)? {
                 let first = |rows: usize| format!("FROM {queue} ORDER BY rowid LIMIT {rows}");
-                let rows: Vec<Locator> = tx
+                let rows: Vec<RowLocator> = tx
                     .prepare(&format!("SELECT locator {}", first(ROWS_MAX + 1)))?
                     .query_map([], |row| row.get(0))?
                     .collect::<Result<_, _>>()?;
@@ -194,9 +197,9 @@ impl<'a> Transfer<'a> {
     }
 
     /// Marks the rows that an interrupted batch has copied. True if there were any.
-    fn complete_marks(&self) -> Result<bool, Failure> {
+    fn complete_marks(&self) -> Result<bool, CommandError> {
         let mut marked = false;
-        for copied in self.other.map_or(Ok(Vec::new()), OtherFile::read_journal)? {
+        for copied in self.other.map_or(Ok(Vec::new()), SeparateOutbox::read_journal)? {
             let mut select = self.source.prepare_cached(&self.select)?;
             let found = select.query_row((&copied.locator, true), |row| lossy(row, column::FINGERPRINT)).optional()?;
             if found == Some(copied.fingerprint) {
@@ -207,17 +210,17 @@ impl<'a> Transfer<'a> {
         Ok(marked)
     }
 
-    fn mark(&self, locator: &Locator) -> Result<(), Failure> {
+    fn mark(&self, locator: &RowLocator) -> Result<(), CommandError> {
         self.source.prepare_cached(&self.mark)?.execute([locator])?;
         if self.source.prepare_cached(&self.select)?.exists((locator, true))? {
             let message = format!("a row of {} stays unpublished after it was marked", self.mapping.table);
-            return Err(Failure::user(message, format!("check the table's triggers and constraints; {REPEAT}")));
+            return Err(CommandError::user(message, format!("check the table's triggers and constraints; {REPEAT}")));
         }
         Ok(())
     }
 
     /// Imports the first rows within the caller's transaction of the source, and returns how many it has passed.
-    fn batch(&mut self, rows: &[Locator]) -> Result<usize, Failure> {
+    fn batch(&mut self, rows: &[RowLocator]) -> Result<usize, CommandError> {
         let other_tx = self.other.map(|other| write_lock::begin(&other.connection)).transpose()?;
         let outbox = other_tx.as_deref().unwrap_or(self.source);
         let mut select = self.source.prepare_cached(&self.select)?;
@@ -229,7 +232,7 @@ impl<'a> Transfer<'a> {
             let Some(row) = found.next()? else { continue };
             self.write(outbox, row)?;
             bytes += row.get_ref(column::PAYLOAD)?.as_bytes().map_or(0, <[u8]>::len);
-            journal.push(Copied { locator: locator.clone(), fingerprint: lossy(row, column::FINGERPRINT)? });
+            journal.push(CopiedRow { locator: locator.clone(), fingerprint: lossy(row, column::FINGERPRINT)? });
         }
         drop(select);
         journal.iter().try_for_each(|copied| self.mark(&copied.locator))?;
@@ -244,7 +247,7 @@ impl<'a> Transfer<'a> {
         Ok(done)
     }
 
-    fn write(&mut self, outbox: &Connection, row: &Row<'_>) -> Result<(), Failure> {
+    fn write(&mut self, outbox: &Connection, row: &Row<'_>) -> Result<(), CommandError> {
         let (id, defect) = (lossy(row, column::ID)?, lossy(row, column::DEFECT)?);
         if !defect.is_empty() {
             return Err(refusal(self.mapping, &[format!("row {id:?} {defect}")]));
@@ -257,7 +260,7 @@ impl<'a> Transfer<'a> {
             );
             outbox.prepare_cached(&sql)?.execute(params_from_iter(values(EVENT_FIELDS.len()))).map_err(|error| {
                 let error = EnqueueError::from(error);
-                Failure::user(format!("cannot import row {id:?}: {error}"), format!("{}; {REPEAT}", error.hint()))
+                CommandError::user(format!("cannot import row {id:?}: {error}"), format!("{}; {REPEAT}", error.hint()))
             })?;
             self.events += 1;
             return Ok(());
@@ -302,7 +305,7 @@ fn raise_version(tx: &Connection, topic: &str, key: &str, version: i64) -> rusql
 }
 
 /// Repeats a transaction while it returns true, and leaves the database to the application for half of the time.
-fn yielding(mut transaction: impl FnMut() -> Result<bool, Failure>) -> Result<(), Failure> {
+fn yielding(mut transaction: impl FnMut() -> Result<bool, CommandError>) -> Result<(), CommandError> {
     loop {
         let began = clock::start();
         if !transaction()? {

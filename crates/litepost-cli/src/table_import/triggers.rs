@@ -10,19 +10,26 @@ use litepost::statements::{DELETE_SETTING, READ_SETTING};
 use litepost_store::meta;
 use rusqlite::Connection;
 
-use super::mapping::{Field, Mapping};
+use super::mapping::{ColumnRole, TableMapping};
 use super::sql::{EVENT_COLUMNS, EVENT_FIELDS, free_version, identifier, literal};
 use super::{json, limits};
 
 /// The fields that only the application writes. The publisher's retries change the due time too.
-const CONTENT: [Field; 7] =
-    [Field::Id, Field::Topic, Field::Key, Field::Type, Field::Payload, Field::Headers, Field::Version];
+const CONTENT: [ColumnRole; 7] = [
+    ColumnRole::Id,
+    ColumnRole::Topic,
+    ColumnRole::Key,
+    ColumnRole::Type,
+    ColumnRole::Payload,
+    ColumnRole::Headers,
+    ColumnRole::Version,
+];
 
 /// Parts of the names of columns in which a publisher claims a row without changing its status.
 const CLAIM_WORDS: [&str; 12] =
     ["lease", "lock", "claim", "reserv", "owner", "worker", "token", "until", "process", "attempt", "retr", "taken"];
 
-pub(crate) fn name(mapping: &Mapping, role: &str) -> String {
+pub(crate) fn name(mapping: &TableMapping, role: &str) -> String {
     name_for(&mapping.table, role)
 }
 
@@ -31,7 +38,7 @@ pub(crate) fn name_for(table: &str, role: &str) -> String {
 }
 
 /// The queue's quoted name. Its column `locator` names the rows in the order of its rowid.
-pub(crate) fn queue(mapping: &Mapping) -> String {
+pub(crate) fn queue(mapping: &TableMapping) -> String {
     identifier(&name(mapping, "queue"))
 }
 
@@ -41,26 +48,32 @@ pub(crate) fn is_on(source: &Connection, trigger: &str, table: &str) -> rusqlite
     source.prepare_cached(sql)?.exists([trigger, table])
 }
 
-pub(crate) fn is_forwarding(source: &Connection, mapping: &Mapping) -> rusqlite::Result<bool> {
+pub(crate) fn is_forwarding(source: &Connection, mapping: &TableMapping) -> rusqlite::Result<bool> {
     is_on(source, &name(mapping, "forward"), &mapping.table)
 }
 
 /// The setting that a full outbox leaves. While it exists no row is forwarded, so that none overtakes those that found no room.
-fn full_setting(mapping: &Mapping) -> String {
+fn full_setting(mapping: &TableMapping) -> String {
     meta::import_full(&mapping.table)
 }
 
-pub(crate) fn was_full(outbox: &Connection, mapping: &Mapping) -> rusqlite::Result<bool> {
+pub(crate) fn was_full(outbox: &Connection, mapping: &TableMapping) -> rusqlite::Result<bool> {
     outbox.prepare(READ_SETTING)?.exists([full_setting(mapping)])
 }
 
-pub(crate) fn replace(tx: &Connection, mapping: &Mapping, role: &str, event: &str, body: &str) -> rusqlite::Result<()> {
+pub(crate) fn replace(
+    tx: &Connection,
+    mapping: &TableMapping,
+    role: &str,
+    event: &str,
+    body: &str,
+) -> rusqlite::Result<()> {
     let (trigger, table) = (identifier(&name(mapping, role)), identifier(&mapping.table));
     tx.execute_batch(&format!("DROP TRIGGER IF EXISTS {trigger}; CREATE TRIGGER {trigger} {event} ON {table} {body}"))
 }
 
 /// Drops the triggers that the table has from an import under an earlier name. They follow that import's flags.
-pub(crate) fn drop_renamed(tx: &Connection, mapping: &Mapping) -> rusqlite::Result<()> {
+pub(crate) fn drop_renamed(tx: &Connection, mapping: &TableMapping) -> rusqlite::Result<()> {
     let sql = "SELECT name FROM main.sqlite_schema WHERE type = 'trigger' AND tbl_name = ?1 COLLATE NOCASE \
         AND name GLOB 'litepost_import_*' AND rtrim(name, 'abcdefghijklmnopqrstuvwxyz') <> ?2";
     let names: Vec<String> = tx
@@ -81,29 +94,29 @@ fn changes<'a>(columns: impl IntoIterator<Item = &'a String>) -> String {
 ///
 /// An ORM that saves an imported row writes its stale status back, and fails if no row changes. So that UPDATE succeeds, and the
 /// row is marked again.
-pub(crate) fn fence(tx: &Connection, mapping: &Mapping) -> rusqlite::Result<()> {
+pub(crate) fn fence(tx: &Connection, mapping: &TableMapping) -> rusqlite::Result<()> {
     let (old, new) = (mapping.state("OLD."), mapping.state("NEW."));
     let unpublishes = format!("{new} IS NOT 'published' AND NOT {}", changes(mapping.columns_of(&CONTENT)));
     let leases = mapping.unused.iter().filter(|name| CLAIM_WORDS.iter().any(|word| name.to_lowercase().contains(word)));
-    let progress = [Field::Status, Field::Attempts, Field::Error, Field::FailedAt];
+    let progress = [ColumnRole::Status, ColumnRole::Attempts, ColumnRole::Error, ColumnRole::FailedAt];
     let claims = changes(mapping.columns_of(&progress).chain(leases));
     let body =
         format!("WHEN {old} IN ('pending', 'failed') AND {unpublishes} AND {claims} BEGIN SELECT RAISE(IGNORE); END");
     replace(tx, mapping, "fence", "BEFORE UPDATE", &body)?;
 
-    let marks = mapping.columns_of(&[Field::Status, Field::PublishedAt]);
+    let marks = mapping.columns_of(&[ColumnRole::Status, ColumnRole::PublishedAt]);
     let marks: Vec<String> = marks.map(|name| format!("{name} = OLD.{name}", name = identifier(name))).collect();
     let restore = mapping.update("UPDATE OR IGNORE", &marks.join(", "), &new_locator(mapping));
     let body = format!("WHEN {} AND {unpublishes} BEGIN {restore}; END", mapping.is_marked("OLD."));
     replace(tx, mapping, "keep", "AFTER UPDATE", &body)
 }
 
-fn new_locator(mapping: &Mapping) -> String {
+fn new_locator(mapping: &TableMapping) -> String {
     format!("NEW.{}", identifier(&mapping.locator))
 }
 
 /// Queues new rows instead of forwarding them.
-pub(crate) fn start_queue(tx: &Connection, mapping: &Mapping) -> rusqlite::Result<()> {
+pub(crate) fn start_queue(tx: &Connection, mapping: &TableMapping) -> rusqlite::Result<()> {
     let (queue, forward) = (queue(mapping), identifier(&name(mapping, "forward")));
     tx.execute_batch(&format!("DROP TRIGGER IF EXISTS {forward}; CREATE TABLE IF NOT EXISTS {queue} (locator)"))?;
     tx.execute(DELETE_SETTING, [full_setting(mapping)])?;
@@ -113,45 +126,45 @@ pub(crate) fn start_queue(tx: &Connection, mapping: &Mapping) -> rusqlite::Resul
 }
 
 /// An SQL condition: the UPDATE makes a draft pending, or leaves a pending row with other content or another due time.
-fn becomes_ready(mapping: &Mapping) -> String {
+fn becomes_ready(mapping: &TableMapping) -> String {
     format!(
         "{} = 'pending' AND ({} OR NOT {} AND ({} IS NOT 'pending' OR {}))",
         mapping.state("NEW."),
         changes(mapping.columns_of(&CONTENT)),
         mapping.is_marked("OLD."),
         mapping.state("OLD."),
-        changes(mapping.columns_of(&[Field::DeliverAfter]))
+        changes(mapping.columns_of(&[ColumnRole::DeliverAfter]))
     )
 }
 
-fn event_value(mapping: &Mapping, field: Field) -> String {
+fn event_value(mapping: &TableMapping, field: ColumnRole) -> String {
     let value = |field| super::sql::event_value(mapping, "NEW.", field, "0");
     match field {
-        Field::Version => free_version(&value(field), &value(Field::Topic), &value(Field::Key)),
+        ColumnRole::Version => free_version(&value(field), &value(ColumnRole::Topic), &value(ColumnRole::Key)),
         _ => value(field),
     }
 }
 
 /// An SQL condition: the outbox's insert trigger accepts the new row's event.
-fn is_acceptable(mapping: &Mapping) -> String {
+fn is_acceptable(mapping: &TableMapping) -> String {
     let [payload, headers, version] =
-        [Field::Payload, Field::Headers, Field::Version].map(|field| event_value(mapping, field));
+        [ColumnRole::Payload, ColumnRole::Headers, ColumnRole::Version].map(|field| event_value(mapping, field));
     let mut conditions = vec![
         format!("{} IS NULL", mapping.defect("NEW.")),
         // Such an id would corrupt the header that it is copied to.
-        format!("NOT instr({}, char(0))", mapping.value("NEW.", Field::Id)),
+        format!("NOT instr({}, char(0))", mapping.value("NEW.", ColumnRole::Id)),
         format!("coalesce({version}, 0) < {}", i64::MAX),
         limits::event_fits([&payload, &headers]),
     ];
-    if mapping.columns.contains_key(&Field::Headers) {
-        let given = mapping.value("NEW.", Field::Headers);
+    if mapping.columns.contains_key(&ColumnRole::Headers) {
+        let given = mapping.value("NEW.", ColumnRole::Headers);
         conditions.push(format!("({given} IS NULL OR {})", json::is_object(&given)));
     }
     conditions.join(" AND ")
 }
 
 /// Replaces the queue, which must be empty.
-pub(crate) fn start_forwarding(tx: &Connection, mapping: &Mapping) -> rusqlite::Result<()> {
+pub(crate) fn start_forwarding(tx: &Connection, mapping: &TableMapping) -> rusqlite::Result<()> {
     let (queuing, queue) = (identifier(&name(mapping, "insert")), queue(mapping));
     tx.execute_batch(&format!("DROP TRIGGER IF EXISTS {queuing}; DROP TABLE IF EXISTS {queue}"))?;
     let full = literal(&full_setting(mapping));

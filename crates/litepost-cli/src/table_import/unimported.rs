@@ -10,17 +10,17 @@ use litepost_store::meta;
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
-use super::mapping::{Field, Mapping, MappingArgs};
+use super::mapping::{ColumnRole, MappingArgs, TableMapping};
 use super::sql::identifier;
 use super::triggers;
-use crate::failure::Failure;
+use crate::failure::CommandError;
 use crate::hints::{complete, quoted};
 use crate::output::{self, harmless};
-use crate::store::ReadOnly;
+use crate::store::ReadOnlyStore;
 
 /// A taken-over table that needs another import.
 #[derive(Default, Serialize)]
-pub(crate) struct Unimported {
+pub(crate) struct UnimportedRows {
     database: String,
     table: String,
     /// `None` if the table can no longer be read with the flags of its import.
@@ -33,7 +33,7 @@ pub(crate) struct Unimported {
     triggers_dropped: bool,
 }
 
-impl Unimported {
+impl UnimportedRows {
     /// False if only the triggers are missing so far.
     pub(crate) fn has_rows(&self) -> bool {
         self.rows != Some(0)
@@ -65,34 +65,33 @@ impl Unimported {
     }
 }
 
-/// An earlier import.
 #[derive(Serialize, Deserialize)]
-struct Source {
+struct EarlierImport {
     /// `None` for the outbox's own file.
     file: Option<PathBuf>,
     table: String,
     args: MappingArgs,
 }
 
-pub(super) fn remember(tx: &Connection, mapping: &Mapping) -> rusqlite::Result<()> {
+pub(super) fn remember(tx: &Connection, mapping: &TableMapping) -> rusqlite::Result<()> {
     tx.execute(SAVE_SETTING, [meta::import_flags(&mapping.table), serde_json::json!(mapping.args).to_string()])
         .map(drop)
 }
 
-pub(super) fn is_remembered(outbox: &Connection, mapping: &Mapping) -> rusqlite::Result<bool> {
+pub(super) fn is_remembered(outbox: &Connection, mapping: &TableMapping) -> rusqlite::Result<bool> {
     outbox.prepare(READ_SETTING)?.exists([meta::import_flags(&mapping.table)])
 }
 
 /// Stores the flags of an import from another file.
-pub(super) fn remember_file(outbox: &Connection, file: &Path, mapping: &Mapping) -> rusqlite::Result<()> {
+pub(super) fn remember_file(outbox: &Connection, file: &Path, mapping: &TableMapping) -> rusqlite::Result<()> {
     let file = file.display().to_string();
     let name = meta::import_from(&file, &mapping.table);
-    let source = Source { file: Some(file.into()), table: mapping.table.clone(), args: mapping.args.clone() };
+    let source = EarlierImport { file: Some(file.into()), table: mapping.table.clone(), args: mapping.args.clone() };
     outbox.execute(SAVE_SETTING, [name, serde_json::json!(source).to_string()]).map(drop)
 }
 
 /// The tables of an outbox that need another import. Other checks report a file that is unreadable or no outbox.
-pub(crate) fn find(file: &ReadOnly) -> Vec<Unimported> {
+pub(crate) fn find(file: &ReadOnlyStore) -> Vec<UnimportedRows> {
     let Ok(Some(outbox)) = file.connection() else { return Vec::new() };
     let mut found = Vec::new();
     for source in sources(outbox).unwrap_or_default() {
@@ -102,15 +101,15 @@ pub(crate) fn find(file: &ReadOnly) -> Vec<Unimported> {
             Some(file) => format!("{} --database {}", quoted(&file.display().to_string()), quoted(&database)),
             None => quoted(&database),
         };
-        let report = |table: &str| Unimported {
+        let report = |table: &str| UnimportedRows {
             database: database.clone(),
             table: table.to_owned(),
             command: format!("litepost import --from {from} {}", source.args.clone().for_table(table).flags()),
-            ..Unimported::default()
+            ..UnimportedRows::default()
         };
         let checked = match &source.file {
             Some(file) => connection::open(file, AccessMode::ReadOnly)
-                .map_err(Failure::from)
+                .map_err(CommandError::from)
                 .and_then(|other| check(&other, &source, report)),
             None => check(outbox, &source, report),
         };
@@ -119,7 +118,7 @@ pub(crate) fn find(file: &ReadOnly) -> Vec<Unimported> {
     found
 }
 
-fn sources(outbox: &Connection) -> rusqlite::Result<Vec<Source>> {
+fn sources(outbox: &Connection) -> rusqlite::Result<Vec<EarlierImport>> {
     let sql = "SELECT name, value FROM main.litepost_meta WHERE name GLOB ?1 || '*' ORDER BY name";
     let settings: Vec<(String, String)> =
         outbox.prepare(sql)?.query_map([meta::IMPORTS], |row| row.try_into())?.collect::<Result<_, _>>()?;
@@ -128,13 +127,17 @@ fn sources(outbox: &Connection) -> rusqlite::Result<Vec<Source>> {
             return serde_json::from_str(&value).ok();
         }
         let table = meta::table_of_import_flags(&name)?.to_owned();
-        Some(Source { file: None, table, args: serde_json::from_str(&value).unwrap_or_default() })
+        Some(EarlierImport { file: None, table, args: serde_json::from_str(&value).unwrap_or_default() })
     };
     Ok(settings.into_iter().filter_map(source).collect())
 }
 
 /// Checks the table of that name, and the one that has its triggers after a rename. A dropped table needs nothing.
-fn check(db: &Connection, source: &Source, report: impl Fn(&str) -> Unimported) -> Result<Vec<Unimported>, Failure> {
+fn check(
+    db: &Connection,
+    source: &EarlierImport,
+    report: impl Fn(&str) -> UnimportedRows,
+) -> Result<Vec<UnimportedRows>, CommandError> {
     let sql = "SELECT name FROM main.sqlite_schema WHERE type = 'table' AND (name = ?1 COLLATE NOCASE \
         OR name IN (SELECT tbl_name FROM main.sqlite_schema WHERE type = 'trigger' AND name = ?2)) ORDER BY name";
     let names = [&source.table, &triggers::name_for(&source.table, "fence")];
@@ -145,7 +148,7 @@ fn check(db: &Connection, source: &Source, report: impl Fn(&str) -> Unimported) 
         let triggers_dropped = !(has("fence")? && (source.file.is_some() || has("forward")? || has("insert")?));
         let (rows, unknown_status) = count(db, &source.args.clone().for_table(&table)).ok().unzip();
         if triggers_dropped || rows != Some(0) {
-            found.push(Unimported {
+            found.push(UnimportedRows {
                 rows,
                 unknown_status: unknown_status.flatten(),
                 triggers_dropped,
@@ -157,9 +160,10 @@ fn check(db: &Connection, source: &Source, report: impl Fn(&str) -> Unimported) 
 }
 
 /// The unpublished rows, and an unknown status among them.
-fn count(db: &Connection, args: &MappingArgs) -> Result<(i64, Option<String>), Failure> {
-    let mapping = Mapping::resolve(db, args)?;
-    let (table, state, status) = (identifier(&mapping.table), mapping.state(""), mapping.stored("", Field::Status));
+fn count(db: &Connection, args: &MappingArgs) -> Result<(i64, Option<String>), CommandError> {
+    let mapping = TableMapping::resolve(db, args)?;
+    let (table, state, status) =
+        (identifier(&mapping.table), mapping.state(""), mapping.stored("", ColumnRole::Status));
     let sql = format!(
         "SELECT count(*), min(quote({status})) FILTER (WHERE {state} IS NULL) FROM main.{table} \
          WHERE {state} IS NOT 'published'"

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a sentence stands only where the figures on the same page say so.
 
-use super::Report;
+use super::BenchReport;
 use super::measure::THREADS;
 
 /// A sync is dear when a commit with one takes so many times one without.
@@ -14,7 +14,7 @@ const TAIL_LONG: f64 = 30.0;
 /// A destination below this part of the relay's own pace is what limits.
 const SLOWER: f64 = 0.5;
 
-pub(super) fn of(report: &Report) -> Vec<String> {
+pub(super) fn of(report: &BenchReport) -> Vec<String> {
     let mut all = Vec::new();
     if report.database.journal_mode != "wal" {
         all.push(format!(
@@ -69,13 +69,13 @@ pub(super) fn of(report: &Report) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Commits, Database, Delivered};
+    use super::super::{CommitTimings, DatabaseProfile, DeliveryTimings};
     use super::*;
 
-    fn report() -> Report {
-        let commits = |us: f64| Commits { p50_us: us, p99_us: us * 2.0, per_s: 1e6 / us };
-        Report {
-            database: Database {
+    fn report() -> BenchReport {
+        let commits = |us: f64| CommitTimings { p50_us: us, p99_us: us * 2.0, per_s: 1e6 / us };
+        BenchReport {
+            database: DatabaseProfile {
                 path: "shop.db".into(),
                 journal_mode: "wal".into(),
                 page_bytes: 4096,
@@ -102,9 +102,14 @@ mod tests {
         let mut report = report();
         report.database.journal_mode = "delete".into();
         report.database.payload_bytes = Some(2_000.0);
-        report.full = Commits { p50_us: 140.0, p99_us: 9_000.0, per_s: 6_000.0 };
-        report.destination =
-            Some(Delivered { destination: "shop.audit".into(), events: 1, per_s: 9_000.0, p50_us: 1.0, p99_us: 1.0 });
+        report.full = CommitTimings { p50_us: 140.0, p99_us: 9_000.0, per_s: 6_000.0 };
+        report.destination = Some(DeliveryTimings {
+            destination: "shop.audit".into(),
+            events: 1,
+            per_s: 9_000.0,
+            p50_us: 1.0,
+            p99_us: 1.0,
+        });
         let said = of(&report).join("\n");
         for part in [
             "journal mode delete",

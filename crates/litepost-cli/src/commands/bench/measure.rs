@@ -14,22 +14,21 @@ use rusqlite::{Connection, TransactionBehavior};
 use serde::Serialize;
 
 use crate::clock;
-use crate::failure::Failure;
+use crate::failure::CommandError;
 
 /// Threads that share the group writer.
 pub(crate) const THREADS: u32 = 16;
 /// Events that are drained.
 const DRAIN_EVENTS: u32 = 100_000;
 
-/// Commits of one kind.
 #[derive(Serialize)]
-pub(crate) struct Commits {
+pub(crate) struct CommitTimings {
     pub(crate) p50_us: f64,
     pub(crate) p99_us: f64,
     pub(crate) per_s: f64,
 }
 
-impl Commits {
+impl CommitTimings {
     pub(crate) fn of(mut taken: Vec<Duration>) -> Self {
         taken.sort_unstable();
         let at = |percent: usize| taken.get(taken.len() * percent / 100).map_or(0.0, |took| took.as_secs_f64() * 1e6);
@@ -43,19 +42,24 @@ pub(crate) fn rate(events: usize, took: Duration) -> f64 {
     events as f64 / took.as_secs_f64().max(1e-9)
 }
 
-/// An outbox of its own beside the application's database.
-pub(crate) struct Scratch {
+/// Created beside the application's database.
+pub(crate) struct ScratchOutbox {
     folder: tempfile::TempDir,
     page_bytes: u32,
     pub(crate) payload: String,
     pub(crate) kind: String,
 }
 
-impl Scratch {
-    pub(crate) fn beside(database: &Path, page_bytes: u32, payload: String, kind: String) -> Result<Self, Failure> {
+impl ScratchOutbox {
+    pub(crate) fn beside(
+        database: &Path,
+        page_bytes: u32,
+        payload: String,
+        kind: String,
+    ) -> Result<Self, CommandError> {
         let parent = litepost::location::directory(database);
         let folder = tempfile::Builder::new().prefix(".litepost-bench-").tempdir_in(parent).map_err(|error| {
-            Failure::user(
+            CommandError::user(
                 format!("cannot write to the directory of {}: {error}", database.display()),
                 "run the command as a user with write permission there",
             )
@@ -64,7 +68,7 @@ impl Scratch {
     }
 
     /// A new outbox of this name.
-    pub(crate) fn outbox(&self, name: &str) -> Result<PathBuf, Failure> {
+    pub(crate) fn outbox(&self, name: &str) -> Result<PathBuf, CommandError> {
         let path = self.folder.path().join(name);
         let mut connection = ConnectionOptions::new(AccessMode::ReadWrite).create(true).open(&path)?;
         connection.pragma_update(None, "page_size", self.page_bytes)?;
@@ -73,7 +77,7 @@ impl Scratch {
         Ok(path)
     }
 
-    pub(crate) fn open(path: &Path, durability: Durability) -> Result<Connection, Failure> {
+    pub(crate) fn open(path: &Path, durability: Durability) -> Result<Connection, CommandError> {
         let connection = connection::open(path, AccessMode::ReadWrite)?;
         let synchronous = if durability == Durability::Full { "FULL" } else { "NORMAL" };
         connection.pragma_update(None, "synchronous", synchronous)?;
@@ -85,7 +89,7 @@ impl Scratch {
     }
 
     /// The same body into a table of two columns: what SQLite itself takes.
-    pub(crate) fn bare(&self, time: Duration) -> Result<Commits, Failure> {
+    pub(crate) fn bare(&self, time: Duration) -> Result<CommitTimings, CommandError> {
         let path = self.outbox("bare.db")?;
         let mut connection = Self::open(&path, Durability::Normal)?;
         connection.execute_batch("CREATE TABLE events (id INTEGER PRIMARY KEY, payload TEXT NOT NULL)")?;
@@ -97,7 +101,7 @@ impl Scratch {
     }
 
     /// One event, one commit.
-    pub(crate) fn commits(&self, time: Duration, durability: Durability) -> Result<Commits, Failure> {
+    pub(crate) fn commits(&self, time: Duration, durability: Durability) -> Result<CommitTimings, CommandError> {
         let path = self.outbox(&format!("{durability:?}.db"))?;
         let mut connection = Self::open(&path, durability)?;
         for_a_while(time, |n| {
@@ -108,12 +112,12 @@ impl Scratch {
     }
 
     /// Events per second of threads that share one writer, at FULL.
-    pub(crate) fn grouped(&self, time: Duration) -> Result<f64, Failure> {
+    pub(crate) fn grouped(&self, time: Duration) -> Result<f64, CommandError> {
         let path = self.outbox("grouped.db")?;
         let writer = GroupWriter::open(&path, Durability::Full)?;
         let together = Barrier::new(usize::try_from(THREADS).unwrap_or(1));
         let began = clock::start();
-        let written: Result<Vec<usize>, Failure> = std::thread::scope(|scope| {
+        let written: Result<Vec<usize>, CommandError> = std::thread::scope(|scope| {
             let running: Vec<_> = (0..THREADS)
                 .map(|thread| {
                     let (writer, together) = (writer.clone(), &together);
@@ -124,25 +128,25 @@ impl Scratch {
                             writer.enqueue(self.event("bench", thread))?;
                             written += 1;
                         }
-                        Ok::<usize, Failure>(written)
+                        Ok::<usize, CommandError>(written)
                     })
                 })
                 .collect();
-            let gone = |_| Failure::unexpected("a benchmark thread panicked", "report this as a bug");
+            let gone = |_| CommandError::unexpected("a benchmark thread panicked", "report this as a bug");
             running.into_iter().map(|thread| thread.join().map_err(gone)?).collect()
         });
         Ok(rate(written?.into_iter().sum(), began.elapsed()))
     }
 
     /// Events per second of a relay with a destination that confirms at once and keeps nothing.
-    pub(crate) fn drain(&self) -> Result<f64, Failure> {
+    pub(crate) fn drain(&self) -> Result<f64, CommandError> {
         let path = self.outbox("drain.db")?;
         self.fill(&path, "bench", DRAIN_EVENTS)?;
         let toml = self.folder.path().join("litepost.toml");
         let text =
             "[app.bench]\ndatabase = \"drain.db\"\n[app.bench.sink.none]\ntype = \"blackhole\"\nconnection = {}\n";
         std::fs::write(&toml, text)
-            .map_err(|error| Failure::user(format!("{}: {error}", toml.display()), "free some disk space"))?;
+            .map_err(|error| CommandError::user(format!("{}: {error}", toml.display()), "free some disk space"))?;
         let config = Config::load(&toml, LoadPurpose::Deliver)?;
         let relay = config.relay();
         let began = clock::start();
@@ -152,7 +156,7 @@ impl Scratch {
     }
 
     /// Events in transactions of a thousand.
-    pub(crate) fn fill(&self, path: &Path, topic: &str, events: u32) -> Result<(), Failure> {
+    pub(crate) fn fill(&self, path: &Path, topic: &str, events: u32) -> Result<(), CommandError> {
         let mut connection = Self::open(path, Durability::Normal)?;
         let mut left = events;
         while left > 0 {
@@ -167,11 +171,14 @@ impl Scratch {
     }
 }
 
-pub(crate) fn runtime() -> Result<tokio::runtime::Runtime, Failure> {
-    crate::hands::runtime(tokio::runtime::Builder::new_multi_thread(), "restart the relay")
+pub(crate) fn runtime() -> Result<tokio::runtime::Runtime, CommandError> {
+    crate::operation_args::runtime(tokio::runtime::Builder::new_multi_thread(), "restart the relay")
 }
 
-fn for_a_while(time: Duration, mut work: impl FnMut(u32) -> Result<(), Failure>) -> Result<Commits, Failure> {
+fn for_a_while(
+    time: Duration,
+    mut work: impl FnMut(u32) -> Result<(), CommandError>,
+) -> Result<CommitTimings, CommandError> {
     // Once unmeasured: statements are prepared, the first pages are there.
     work(0)?;
     let (start, mut taken) = (clock::start(), Vec::new());
@@ -180,5 +187,5 @@ fn for_a_while(time: Duration, mut work: impl FnMut(u32) -> Result<(), Failure>)
         work(u32::try_from(taken.len()).unwrap_or(0))?;
         taken.push(began.elapsed());
     }
-    Ok(Commits::of(taken))
+    Ok(CommitTimings::of(taken))
 }

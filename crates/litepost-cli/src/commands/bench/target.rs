@@ -17,8 +17,8 @@ use rusqlite::TransactionBehavior;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
-use super::measure::{Commits, Scratch, rate, runtime};
-use crate::failure::Failure;
+use super::measure::{CommitTimings, ScratchOutbox, rate, runtime};
+use crate::failure::CommandError;
 use crate::{clock, places};
 
 /// Single events whose way is timed, and how long one of them may take.
@@ -27,9 +27,8 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// Between two of them, so that each finds a relay at rest.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// What a destination did.
 #[derive(Serialize)]
-pub(crate) struct Delivered {
+pub(crate) struct DeliveryTimings {
     pub(crate) destination: String,
     pub(crate) events: i64,
     pub(crate) per_s: f64,
@@ -38,45 +37,52 @@ pub(crate) struct Delivered {
 }
 
 /// A destination, and the file it belongs to.
-pub(crate) struct Target {
+pub(crate) struct BenchTarget {
     source: SourceConfig,
     destination: DestinationConfig,
 }
 
 /// The destination of this name: `app.name`.
-pub(crate) fn find(config: Option<&Path>, name: &str) -> Result<Target, Failure> {
+pub(crate) fn find(config: Option<&Path>, name: &str) -> Result<BenchTarget, CommandError> {
     let config = places::config(config, LoadPurpose::Deliver)?;
     let relay = config.relay();
     let mut known = Vec::new();
     for source in relay.sources {
         for destination in &source.destinations {
             if *destination.name == *name && destination.pipeline.topics.is_internal() {
-                return Err(Failure::user(format!("{name} is a replica"), "choose a destination that receives events"));
+                return Err(CommandError::user(
+                    format!("{name} is a replica"),
+                    "choose a destination that receives events",
+                ));
             }
             if *destination.name == *name {
                 let destination = destination.clone();
-                return Ok(Target { destination, source: SourceConfig { destinations: Vec::new(), ..source } });
+                return Ok(BenchTarget { destination, source: SourceConfig { destinations: Vec::new(), ..source } });
             }
             known.push(destination.name.to_string());
         }
     }
-    Err(Failure::user(
+    Err(CommandError::user(
         format!("the configuration has no destination {name}"),
         format!("use one of: {}", known.join(", ")),
     ))
 }
 
-/// When each event was confirmed.
-type Seen = Arc<Mutex<Vec<(Seq, Instant)>>>;
+type ConfirmationTimes = Arc<Mutex<Vec<(Seq, Instant)>>>;
 
-impl Target {
+impl BenchTarget {
     /// A backlog, then single events.
-    pub(crate) fn deliver(mut self, scratch: &Scratch, topic: &str, events: u32) -> Result<Delivered, Failure> {
+    pub(crate) fn deliver(
+        mut self,
+        scratch: &ScratchOutbox,
+        topic: &str,
+        events: u32,
+    ) -> Result<DeliveryTimings, CommandError> {
         let path = scratch.outbox("target.db")?;
         scratch.fill(&path, topic, events)?;
-        let seen = Seen::default();
+        let seen = ConfirmationTimes::default();
         self.destination.factory =
-            Arc::new(Watched { factory: Arc::clone(&self.destination.factory), seen: Arc::clone(&seen) });
+            Arc::new(TimingFactory { factory: Arc::clone(&self.destination.factory), seen: Arc::clone(&seen) });
         self.destination.pipeline.topics = TopicFilter::all();
         self.destination.pipeline.headers = HeaderFilter::default();
         self.destination.start = StartPosition::Earliest;
@@ -95,7 +101,7 @@ impl Target {
             .block_on(Relay::new(config.clone()).enqueues_recurring(false).run_until_idle(std::future::pending()));
         let took = began.elapsed();
         if report.delivered() < i64::from(events) {
-            return Err(Failure::user(
+            return Err(CommandError::user(
                 format!("{destination} accepted {} of {events} events", report.delivered()),
                 "run `litepost check --connect`, and check that the destination accepts --payload and --type",
             ));
@@ -107,16 +113,22 @@ impl Target {
         let single = singles(scratch, &path, topic, &seen);
         stop.cancel();
         let ended = runtime.block_on(running);
-        ended.map_err(|error| Failure::unexpected(format!("the relay failed: {error}"), "report this as a bug"))?;
-        let Commits { p50_us, p99_us, .. } = Commits::of(single?);
+        ended
+            .map_err(|error| CommandError::unexpected(format!("the relay failed: {error}"), "report this as a bug"))?;
+        let CommitTimings { p50_us, p99_us, .. } = CommitTimings::of(single?);
         let per_s = rate(usize::try_from(events).unwrap_or(0), took);
-        Ok(Delivered { destination, events: i64::from(events), per_s, p50_us, p99_us })
+        Ok(DeliveryTimings { destination, events: i64::from(events), per_s, p50_us, p99_us })
     }
 }
 
 /// One event after the other, each from its commit until it is confirmed.
-fn singles(scratch: &Scratch, path: &Path, topic: &str, seen: &Seen) -> Result<Vec<Duration>, Failure> {
-    let mut connection = Scratch::open(path, Durability::Normal)?;
+fn singles(
+    scratch: &ScratchOutbox,
+    path: &Path,
+    topic: &str,
+    seen: &ConfirmationTimes,
+) -> Result<Vec<Duration>, CommandError> {
+    let mut connection = ScratchOutbox::open(path, Durability::Normal)?;
     let mut taken = Vec::new();
     // The first finds a relay that is still starting, and is not counted.
     for n in 0..=SINGLE {
@@ -135,14 +147,14 @@ fn singles(scratch: &Scratch, path: &Path, topic: &str, seen: &Seen) -> Result<V
     Ok(taken)
 }
 
-fn confirmed(seen: &Seen, seq: Seq, began: Instant) -> Result<Instant, Failure> {
+fn confirmed(seen: &ConfirmationTimes, seq: Seq, began: Instant) -> Result<Instant, CommandError> {
     loop {
         let found = seen.lock().unwrap_or_else(PoisonError::into_inner).iter().rev().find(|one| one.0 == seq).copied();
         if let Some((_, at)) = found {
             return Ok(at);
         }
         if began.elapsed() > PATIENCE {
-            return Err(Failure::user(
+            return Err(CommandError::user(
                 format!("an event was not confirmed within {} seconds", PATIENCE.as_secs()),
                 "run `litepost check --connect` to test the destination",
             ));
@@ -151,17 +163,17 @@ fn confirmed(seen: &Seen, seq: Seq, began: Instant) -> Result<Instant, Failure> 
     }
 }
 
-/// The destination, and when it has confirmed what.
-struct Watched {
+/// Records when the destination confirms each event.
+struct TimingFactory {
     factory: Arc<dyn SinkFactory>,
-    seen: Seen,
+    seen: ConfirmationTimes,
 }
 
-impl SinkFactory for Watched {
+impl SinkFactory for TimingFactory {
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async {
             let sink = self.factory.connect(context).await?;
-            Ok(Box::new(WatchedSink { sink, seen: Arc::clone(&self.seen) }) as Box<dyn Sink>)
+            Ok(Box::new(TimingSink { sink, seen: Arc::clone(&self.seen) }) as Box<dyn Sink>)
         })
     }
 
@@ -170,12 +182,12 @@ impl SinkFactory for Watched {
     }
 }
 
-struct WatchedSink {
+struct TimingSink {
     sink: Box<dyn Sink>,
-    seen: Seen,
+    seen: ConfirmationTimes,
 }
 
-impl Sink for WatchedSink {
+impl Sink for TimingSink {
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
         Box::pin(async {
             let outcomes = self.sink.deliver(batch).await;

@@ -21,13 +21,13 @@ use serde::Serialize;
 use tokio::task::JoinSet;
 
 use super::obstacles;
-use crate::failure::Failure;
-use crate::output::{self, Out};
+use crate::failure::CommandError;
+use crate::output::{self, BufferedStdout};
 use crate::store;
 
-/// What was found at one place.
+/// The findings for one destination or outbox.
 #[derive(Serialize)]
-pub(super) struct Looked {
+pub(super) struct ConnectionReport {
     /// An outbox file or a destination.
     place: String,
     #[serde(skip_serializing_if = "Option::is_none", rename = "type")]
@@ -43,19 +43,19 @@ pub(super) struct Looked {
     findings: Vec<InspectionFinding>,
 }
 
-impl Looked {
+impl ConnectionReport {
     pub(super) fn count(&self, kind: FindingKind) -> usize {
         self.findings.iter().filter(|finding| finding.kind == kind).count()
     }
 }
 
 /// Looks at everything that the configuration names: the files first, then the destinations side by side.
-pub(super) fn look(config: &Config, any_file_system: bool) -> Result<Vec<Looked>, Failure> {
+pub(super) fn inspect_all(config: &Config, any_file_system: bool) -> Result<Vec<ConnectionReport>, CommandError> {
     let files: Arc<[OutboxFile]> = config.files().into();
-    let mut looked: Vec<Looked> =
+    let mut looked: Vec<ConnectionReport> =
         files.iter().map(|file| source(file, obstacles::on_copy(config, file), any_file_system)).collect();
     if config.apps.iter().all(|app| app.destinations.is_empty()) {
-        looked.push(Looked {
+        looked.push(ConnectionReport {
             place: config.source.name(),
             kind: None,
             reachable: true,
@@ -67,7 +67,7 @@ pub(super) fn look(config: &Config, any_file_system: bool) -> Result<Vec<Looked>
             )],
         });
     }
-    let runtime = crate::hands::runtime(tokio::runtime::Builder::new_current_thread(), "restart the relay")?;
+    let runtime = crate::operation_args::runtime(tokio::runtime::Builder::new_current_thread(), "restart the relay")?;
     let found = runtime.block_on(async {
         let mut looks = JoinSet::new();
         let destinations = config.apps.iter().flat_map(|app| app.destinations.iter().map(|one| (one, app.on_copy)));
@@ -132,7 +132,12 @@ pub(crate) fn context(destination: &Destination, files: &[OutboxFile]) -> SinkCo
     .with_state_name(state_name)
 }
 
-async fn target(destination: &Destination, context: &SinkContext, files: &[OutboxFile], on_copy: OnCopy) -> Looked {
+async fn target(
+    destination: &Destination,
+    context: &SinkContext,
+    files: &[OutboxFile],
+    on_copy: OnCopy,
+) -> ConnectionReport {
     let patience = Duration::from_millis(u64::try_from(destination.policy.timeout_ms).unwrap_or(0));
     let found = tokio::time::timeout(patience, destination.factory.inspect(context)).await;
     let (reachable, findings) = match found {
@@ -149,7 +154,7 @@ async fn target(destination: &Destination, context: &SinkContext, files: &[Outbo
             (false, vec![InspectionFinding::broken(message, "check the destination, or raise timeout")])
         }
     };
-    Looked {
+    ConnectionReport {
         place: destination.name.to_string(),
         kind: Some(destination.kind.name),
         reachable,
@@ -164,7 +169,7 @@ fn status(location: &OutboxLocation) -> Option<FileStatus> {
 }
 
 /// What a relay would do to the outbox file, and what would stop it.
-fn source(file: &OutboxFile, on_copy: OnCopy, any_file_system: bool) -> Looked {
+fn source(file: &OutboxFile, on_copy: OnCopy, any_file_system: bool) -> ConnectionReport {
     let outbox = file.location();
     let mut findings = obstacles::of_file(file, on_copy, any_file_system);
     if let Some(status) = status(&file.location()) {
@@ -186,7 +191,7 @@ fn source(file: &OutboxFile, on_copy: OnCopy, any_file_system: bool) -> Looked {
             "remove the durable_reads setting",
         ));
     }
-    Looked {
+    ConnectionReport {
         place: file.path.display().to_string(),
         kind: None,
         reachable: outbox.file().map_or_else(|| !obstacles::is_unreachable(&outbox), Path::exists),
@@ -245,7 +250,7 @@ fn is_old_queue(path: &Path) -> bool {
 }
 
 /// The plan for people.
-pub(super) fn tell(out: &mut Out, looked: &[Looked]) -> Result<(), Failure> {
+pub(super) fn print_reports(out: &mut BufferedStdout, looked: &[ConnectionReport]) -> Result<(), CommandError> {
     out.line("\nWhat a relay would do (nothing was changed):")?;
     for place in looked {
         let kind = place.kind.map(|kind| format!(" ({kind})")).unwrap_or_default();

@@ -19,7 +19,7 @@ use litepost_store::ledger::LaneHistory;
 use litepost_store::operations::{self, RoutingForecast};
 use litepost_store::routing::{ConfiguredDestination, DestinationProfile, check_routing};
 
-use crate::failure::Failure;
+use crate::failure::CommandError;
 use crate::{filesystem, store};
 
 fn broken(error: &StoreError) -> InspectionFinding {
@@ -37,7 +37,7 @@ pub(super) fn of_file(file: &OutboxFile, on_copy: OnCopy, any_file_system: bool)
             .unwrap_or_else(|error| vec![InspectionFinding::broken(error.to_string(), error.hint())]);
     }
     let mut findings = Vec::new();
-    if !any_file_system && let Err(Failure::User { message, hint }) = filesystem::refuse_broken(&file.path) {
+    if !any_file_system && let Err(CommandError::User { message, hint }) = filesystem::refuse_broken(&file.path) {
         findings.push(InspectionFinding::broken(message, hint));
     }
     findings.extend(unwritable(&file.path));

@@ -11,21 +11,21 @@ use litepost_store::{StoreError, StoreReader};
 use litepost_web::dead_document;
 use serde_json::json;
 
-use super::select::{By, Select};
-use crate::args::Where;
-use crate::failure::Failure;
-use crate::hands::{self, Hands, Taking};
+use super::select::{DeadFilterArgs, DeadSelectionArgs};
+use crate::args::OutboxArgs;
+use crate::failure::CommandError;
 use crate::listing::JsonList;
-use crate::output::{self, Out};
+use crate::operation_args::{self, AuditArgs, HandoverArgs};
+use crate::output::{self, BufferedStdout};
 use crate::store;
 
 /// Deliver dead letters again, each to the destination that did not get it.
 #[derive(Debug, Args)]
-pub(super) struct Replay {
+pub(super) struct ReplayCommand {
     #[command(flatten)]
-    which: Select,
+    which: DeadSelectionArgs,
     #[command(flatten)]
-    place: Where,
+    place: OutboxArgs,
     /// Replay all dead letters of --key at --destination before its held events; give --topic for a held topic
     #[arg(long, requires = "destination", conflicts_with = "same_error_as")]
     in_order: bool,
@@ -33,9 +33,9 @@ pub(super) struct Replay {
     #[arg(long, value_name = "N", value_parser = rate)]
     rate: Option<f64>,
     #[command(flatten)]
-    taking: Taking,
+    taking: HandoverArgs,
     #[command(flatten)]
-    hands: Hands,
+    hands: AuditArgs,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -43,13 +43,13 @@ pub(super) struct Replay {
 
 /// Mark dead letters as done with; they stay.
 #[derive(Debug, Args)]
-pub(super) struct Discard {
+pub(super) struct DiscardCommand {
     #[command(flatten)]
-    which: Select,
+    which: DeadSelectionArgs,
     #[command(flatten)]
-    place: Where,
+    place: OutboxArgs,
     #[command(flatten)]
-    hands: Hands,
+    hands: AuditArgs,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -57,16 +57,16 @@ pub(super) struct Discard {
 
 /// Delete dead letters that were replayed or discarded.
 #[derive(Debug, Args)]
-pub(super) struct Purge {
+pub(super) struct PurgeCommand {
     #[command(flatten)]
-    by: By,
+    by: DeadFilterArgs,
     #[command(flatten)]
-    place: Where,
+    place: OutboxArgs,
     /// Only events dead-lettered longer ago than this, such as 30d
     #[arg(long, value_name = "AGE", value_parser = crate::flags::age)]
     older_than: i64,
     #[command(flatten)]
-    hands: Hands,
+    hands: AuditArgs,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -74,11 +74,11 @@ pub(super) struct Purge {
 
 /// Print dead letters as JSON lines, whole.
 #[derive(Debug, Args)]
-pub(super) struct Export {
+pub(super) struct ExportCommand {
     #[command(flatten)]
-    by: By,
+    by: DeadFilterArgs,
     #[command(flatten)]
-    place: Where,
+    place: OutboxArgs,
     /// Include replayed and discarded dead letters
     #[arg(long)]
     done_too: bool,
@@ -98,19 +98,18 @@ fn rate(text: &str) -> Result<f64, String> {
     }
 }
 
-/// What a replay has done so far.
-struct Replays {
+struct ReplayProgress {
     list: JsonList,
     count: usize,
     waiting: usize,
     put_back: bool,
     /// Filled in a dry run.
     preview: ReplayPreview,
-    printed: Result<(), Failure>,
+    printed: Result<(), CommandError>,
 }
 
-impl Replays {
-    fn add(&mut self, command: &Replay, location: &OutboxLocation, replayed: &[ReplayedDeadLetter]) {
+impl ReplayProgress {
+    fn add(&mut self, command: &ReplayCommand, location: &OutboxLocation, replayed: &[ReplayedDeadLetter]) {
         if command.hands.dry_run && !command.json && self.printed.is_ok() {
             self.printed =
                 store::read(location, |state| self.preview.add(state, replayed.iter().map(|one| one.dead_id)));
@@ -125,8 +124,8 @@ impl Replays {
     }
 }
 
-pub(super) fn replay(command: &Replay) -> Result<(), Failure> {
-    let mut replays = Replays {
+pub(super) fn replay(command: &ReplayCommand) -> Result<(), CommandError> {
+    let mut replays = ReplayProgress {
         list: JsonList::new("replayed"),
         count: 0,
         waiting: 0,
@@ -141,7 +140,7 @@ pub(super) fn replay(command: &Replay) -> Result<(), Failure> {
     outcome.and(summarize(command, replays))
 }
 
-fn replay_in_files(command: &Replay, replays: &mut Replays) -> Result<(), Failure> {
+fn replay_in_files(command: &ReplayCommand, replays: &mut ReplayProgress) -> Result<(), CommandError> {
     let (by, (letters, mut locations)) = (&command.which.by, command.which.resolve(&command.place)?);
     let operation = match &by.destination {
         Some(destination) if command.in_order => {
@@ -157,7 +156,7 @@ fn replay_in_files(command: &Replay, replays: &mut Replays) -> Result<(), Failur
         },
     };
     operation.validate()?;
-    hands::check_operation(&command.place, &operation)?;
+    operation_args::check_operation(&command.place, &operation)?;
     if let (Operation::ReplayInOrder { destination, scope }, true) = (&operation, locations.len() > 1) {
         locations = files_with_letters(&command.place, destination, scope)?;
     }
@@ -176,12 +175,12 @@ fn replay_in_files(command: &Replay, replays: &mut Replays) -> Result<(), Failur
 
 /// The destination's outboxes that have dead letters in `scope`. If none has, one of them, which refuses the replay.
 fn files_with_letters(
-    place: &Where,
+    place: &OutboxArgs,
     destination: &str,
     scope: &OperationScope,
-) -> Result<Vec<OutboxLocation>, Failure> {
+) -> Result<Vec<OutboxLocation>, CommandError> {
     let (mut found, mut other) = (Vec::new(), None);
-    for location in hands::files_of(place, destination)? {
+    for location in operation_args::files_of(place, destination)? {
         if store::read(&location, |state| has_dead_letters(state, destination, scope))? {
             found.push(location);
         } else {
@@ -191,8 +190,8 @@ fn files_with_letters(
     Ok(if found.is_empty() { other.into_iter().collect() } else { found })
 }
 
-fn print_replayed(command: &Replay, replayed: &[ReplayedDeadLetter]) -> Result<(), Failure> {
-    let mut out = Out::new();
+fn print_replayed(command: &ReplayCommand, replayed: &[ReplayedDeadLetter]) -> Result<(), CommandError> {
+    let mut out = BufferedStdout::new();
     for one in replayed {
         out.line(format_args!(
             "{} dead letter {} (event {}, {}) to {} as event {}",
@@ -207,13 +206,13 @@ fn print_replayed(command: &Replay, replayed: &[ReplayedDeadLetter]) -> Result<(
     out.flush()
 }
 
-fn summarize(command: &Replay, replays: Replays) -> Result<(), Failure> {
+fn summarize(command: &ReplayCommand, replays: ReplayProgress) -> Result<(), CommandError> {
     replays.printed?;
     let groups = replays.preview.groups();
     if command.json {
         return replays.list.finish(json!({ "dry_run": command.hands.dry_run, "put_back": replays.put_back }));
     }
-    let mut out = Out::new();
+    let mut out = BufferedStdout::new();
     if !groups.is_empty() {
         let mut table = output::table(["REASON", "TOPIC", "EVENTS", "NOT DUE YET"]);
         for group in groups {
@@ -245,14 +244,14 @@ fn summarize(command: &Replay, replays: Replays) -> Result<(), Failure> {
     out.flush()
 }
 
-pub(super) fn discard(command: &Discard) -> Result<(), Failure> {
+pub(super) fn discard(command: &DiscardCommand) -> Result<(), CommandError> {
     let (letters, locations) = command.which.resolve(&command.place)?;
     let operation = Operation::Discard { letters };
     operation.validate()?;
-    hands::check_operation(&command.place, &operation)?;
+    operation_args::check_operation(&command.place, &operation)?;
     let (mut ids, mut count) = (JsonList::new("discarded"), 0);
     for location in locations {
-        command.hands.run(&location, Taking::NONE, &operation, |outcome| {
+        command.hands.run(&location, HandoverArgs::NONE, &operation, |outcome| {
             if let OperationOutcome::Discarded(chunk) = outcome {
                 count += chunk.len();
                 ids.extend(chunk.iter().filter(|_| command.json).map(|letter| letter.dead_id.into()));
@@ -269,12 +268,12 @@ pub(super) fn discard(command: &Discard) -> Result<(), Failure> {
     ))
 }
 
-pub(super) fn purge(command: &Purge) -> Result<(), Failure> {
+pub(super) fn purge(command: &PurgeCommand) -> Result<(), CommandError> {
     let operation = Operation::Purge { filter: command.by.filter(), older_than_ms: command.older_than };
-    hands::check_operation(&command.place, &operation)?;
+    operation_args::check_operation(&command.place, &operation)?;
     let mut purged = 0;
-    for location in hands::files(&command.place)? {
-        command.hands.run(&location, Taking::NONE, &operation, |outcome| {
+    for location in operation_args::files(&command.place)? {
+        command.hands.run(&location, HandoverArgs::NONE, &operation, |outcome| {
             if let OperationOutcome::Purged(count) = outcome {
                 purged += count;
             }
@@ -290,12 +289,12 @@ pub(super) fn purge(command: &Purge) -> Result<(), Failure> {
     ))
 }
 
-pub(super) fn export(command: &Export) -> Result<(), Failure> {
+pub(super) fn export(command: &ExportCommand) -> Result<(), CommandError> {
     const PAGE: u32 = 100;
     command.by.check(&command.place)?;
-    let mut out = Out::new();
-    for location in hands::files(&command.place)? {
-        let about = |error: StoreError| Failure::from(error).about(&location);
+    let mut out = BufferedStdout::new();
+    for location in operation_args::files(&command.place)? {
+        let about = |error: StoreError| CommandError::from(error).about(&location);
         let mut reader = location.store().reader().map_err(about)?;
         let mut filter =
             DeadFilter { done: if command.done_too { None } else { Some(false) }, limit: PAGE, ..command.by.filter() };
@@ -305,7 +304,9 @@ pub(super) fn export(command: &Export) -> Result<(), Failure> {
             filter.after = last.summary.dead_id;
             for letter in &letters {
                 let line = serde_json::to_string(&with_headers(&dead_document(letter), letter.headers.as_deref()));
-                out.exact_line(&line.map_err(|error| Failure::unexpected(error.to_string(), Failure::OURS))?)?;
+                out.exact_line(
+                    &line.map_err(|error| CommandError::unexpected(error.to_string(), CommandError::OURS))?,
+                )?;
             }
         }
     }

@@ -11,18 +11,18 @@ use litepost_store::StoredValue;
 use litepost_store::operations::{EditReport, NewBody, Operation, OperationOutcome};
 
 use super::find;
-use crate::args::Where;
-use crate::failure::Failure;
-use crate::hands::{Hands, Taking};
-use crate::output::{self, Out, harmless};
+use crate::args::OutboxArgs;
+use crate::failure::CommandError;
+use crate::operation_args::{AuditArgs, HandoverArgs};
+use crate::output::{self, BufferedStdout, harmless};
 
 /// Replay one dead letter with another body.
 #[derive(Debug, Args)]
-pub(super) struct Edit {
+pub(super) struct EditCommand {
     /// Dead letter ID, from `litepost dead list`, or the event's id
     dead_id: String,
     #[command(flatten)]
-    place: Where,
+    place: OutboxArgs,
     /// The new payload; without this or --headers, the current one opens in $VISUAL or $EDITOR
     #[arg(long, value_name = "TEXT")]
     payload: Option<String>,
@@ -36,15 +36,15 @@ pub(super) struct Edit {
     #[arg(long)]
     in_order: bool,
     #[command(flatten)]
-    taking: Taking,
+    taking: HandoverArgs,
     #[command(flatten)]
-    hands: Hands,
+    hands: AuditArgs,
     /// Print JSON
     #[arg(long)]
     json: bool,
 }
 
-pub(super) fn edit(command: &Edit) -> Result<(), Failure> {
+pub(super) fn edit(command: &EditCommand) -> Result<(), CommandError> {
     let (location, letter) = find(&command.place, &command.dead_id)?;
     let body = NewBody {
         payload: new_payload(command, &letter.payload)?,
@@ -60,16 +60,18 @@ pub(super) fn edit(command: &Edit) -> Result<(), Failure> {
     printed
 }
 
-fn new_payload(command: &Edit, old: &StoredValue) -> Result<Option<StoredValue>, Failure> {
+fn new_payload(command: &EditCommand, old: &StoredValue) -> Result<Option<StoredValue>, CommandError> {
     match (&command.payload, &command.payload_base64) {
         (Some(text), _) => Ok(Some(StoredValue::Text(text.clone()))),
         (None, Some(encoded)) => match BASE64.decode(encoded) {
             Ok(bytes) => Ok(Some(StoredValue::Blob(bytes))),
-            Err(_) => Err(Failure::user("--payload-base64 is not valid base64", "use the standard alphabet, padded")),
+            Err(_) => {
+                Err(CommandError::user("--payload-base64 is not valid base64", "use the standard alphabet, padded"))
+            }
         },
         (None, None) if command.headers.is_some() => Ok(None),
         (None, None) if matches!(old, StoredValue::Blob(_)) => {
-            Err(Failure::user("the payload is binary and cannot be edited as text", "give --payload TEXT"))
+            Err(CommandError::user("the payload is binary and cannot be edited as text", "give --payload TEXT"))
         }
         (None, None) => Ok(Some(StoredValue::Text(in_editor(as_text(old))?))),
     }
@@ -83,7 +85,10 @@ fn as_text(payload: &StoredValue) -> &str {
     }
 }
 
-fn print(command: &Edit, EditReport { replayed, in_order, payload, headers }: EditReport) -> Result<(), Failure> {
+fn print(
+    command: &EditCommand,
+    EditReport { replayed, in_order, payload, headers }: EditReport,
+) -> Result<(), CommandError> {
     let mut diff = Vec::new();
     match payload {
         Some((old, StoredValue::Blob(new))) => {
@@ -102,7 +107,7 @@ fn print(command: &Edit, EditReport { replayed, in_order, payload, headers }: Ed
         }
         return output::json(&answer);
     }
-    let mut out = Out::new();
+    let mut out = BufferedStdout::new();
     for line in diff {
         out.line(line)?;
     }
@@ -124,13 +129,16 @@ fn print(command: &Edit, EditReport { replayed, in_order, payload, headers }: Ed
 }
 
 /// The operator's editor on a file of its own, which is removed afterwards.
-fn in_editor(text: &str) -> Result<String, Failure> {
+fn in_editor(text: &str) -> Result<String, CommandError> {
     let of = |name: &str| std::env::var(name).ok().filter(|value| !value.trim().is_empty());
     let Some(editor) = of("VISUAL").or_else(|| of("EDITOR")) else {
-        return Err(Failure::user("no editor is configured", "set EDITOR, or give --payload TEXT or --headers JSON"));
+        return Err(CommandError::user(
+            "no editor is configured",
+            "set EDITOR, or give --payload TEXT or --headers JSON",
+        ));
     };
     let trouble = |what: &str, error: std::io::Error| {
-        Failure::user(format!("{what}: {error}"), "check EDITOR and the temporary directory")
+        CommandError::user(format!("{what}: {error}"), "check EDITOR and the temporary directory")
     };
     // Only the operator may read it: a payload can hold anything.
     let folder = tempfile::Builder::new()
@@ -147,7 +155,7 @@ fn in_editor(text: &str) -> Result<String, Failure> {
         .status()
         .map_err(|error| trouble(&format!("{program} cannot be started"), error))?;
     if !status.success() {
-        return Err(Failure::user(format!("{program} failed with {status}"), "nothing was replayed; try again"));
+        return Err(CommandError::user(format!("{program} failed with {status}"), "nothing was replayed; try again"));
     }
     let edited = std::fs::read_to_string(&file).map_err(|error| trouble("the payload cannot be read", error))?;
     // Editors end a file with a newline that the payload did not have.

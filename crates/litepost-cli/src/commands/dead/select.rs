@@ -8,19 +8,19 @@ use litepost_relay::stores::OutboxLocation;
 use litepost_store::dead::DeadFilter;
 use litepost_store::operations::{CommandSelector, DeadLetters};
 
-use crate::args::Where;
-use crate::failure::Failure;
+use crate::args::OutboxArgs;
+use crate::failure::CommandError;
 use crate::output::harmless;
-use crate::{flags, hands, store};
+use crate::{flags, operation_args, store};
 
 /// Dead letters, by number or by what they have in common.
 #[derive(Clone, Debug, Args)]
-pub(super) struct Select {
+pub(super) struct DeadSelectionArgs {
     /// Dead letter IDs, from `litepost dead list`, or event ids
     #[arg(value_name = "ID")]
     ids: Vec<String>,
     #[command(flatten)]
-    pub(super) by: By,
+    pub(super) by: DeadFilterArgs,
     /// Select only dead letters with the same error as this one
     #[arg(long, value_name = "ID")]
     same_error_as: Option<i64>,
@@ -31,7 +31,7 @@ pub(super) struct Select {
 
 /// What dead letters have in common.
 #[derive(Clone, Debug, Args)]
-pub(super) struct By {
+pub(super) struct DeadFilterArgs {
     /// Filter by destination
     #[arg(long, value_name = "APP.NAME")]
     pub(super) destination: Option<String>,
@@ -58,7 +58,7 @@ pub(super) struct By {
     until: Option<Millis>,
 }
 
-impl By {
+impl DeadFilterArgs {
     pub(super) fn filter(&self) -> DeadFilter {
         DeadFilter {
             destination: self.destination.clone(),
@@ -74,8 +74,8 @@ impl By {
     }
 
     /// Checks the filter against the stored dead letters.
-    pub(super) fn check(&self, place: &Where) -> Result<(), Failure> {
-        if self.is_empty() { Ok(()) } else { hands::check(place, CommandSelector::Dead(&self.filter())) }
+    pub(super) fn check(&self, place: &OutboxArgs) -> Result<(), CommandError> {
+        if self.is_empty() { Ok(()) } else { operation_args::check(place, CommandSelector::Dead(&self.filter())) }
     }
 
     fn is_empty(&self) -> bool {
@@ -83,9 +83,9 @@ impl By {
     }
 }
 
-impl Select {
+impl DeadSelectionArgs {
     /// The selected dead letters, and the outboxes to look in.
-    pub(super) fn resolve(&self, place: &Where) -> Result<(DeadLetters, Vec<OutboxLocation>), Failure> {
+    pub(super) fn resolve(&self, place: &OutboxArgs) -> Result<(DeadLetters, Vec<OutboxLocation>), CommandError> {
         let (mut ids, mut locations) = (Vec::new(), BTreeSet::new());
         for name in &self.ids {
             if let Ok(dead_id) = name.parse() {
@@ -98,8 +98,11 @@ impl Select {
             locations.insert(location);
         }
         let names_dead_id = self.same_error_as.is_some() || self.ids.iter().any(|name| name.parse::<i64>().is_ok());
-        let locations =
-            if names_dead_id || locations.is_empty() { hands::files(place)? } else { locations.into_iter().collect() };
+        let locations = if names_dead_id || locations.is_empty() {
+            operation_args::files(place)?
+        } else {
+            locations.into_iter().collect()
+        };
         if locations.len() > 1 && (names_dead_id || !ids.is_empty()) {
             return Err(several_outboxes());
         }
@@ -108,20 +111,23 @@ impl Select {
     }
 }
 
-fn several_outboxes() -> Failure {
-    Failure::user("there are several outboxes, and each has its own dead letter IDs", "name the outbox with --database")
+fn several_outboxes() -> CommandError {
+    CommandError::user(
+        "there are several outboxes, and each has its own dead letter IDs",
+        "name the outbox with --database",
+    )
 }
 
 /// The one outbox with dead letters of the event `id`, the ID of the newest one, and the IDs of those that are open.
-pub(super) fn of_event(place: &Where, id: &str) -> Result<(OutboxLocation, i64, Vec<i64>), Failure> {
+pub(super) fn of_event(place: &OutboxArgs, id: &str) -> Result<(OutboxLocation, i64, Vec<i64>), CommandError> {
     const PAGE: u32 = 1_000;
     let mut found = Vec::new();
-    for location in hands::files(place)? {
+    for location in operation_args::files(place)? {
         found.extend(store::read(&location, |snapshot| snapshot.newest_dead_of(id))?.map(|newest| (location, newest)));
     }
     let Some((location, newest)) = found.pop() else {
         let message = format!("no dead letter has the ID or event id {}", harmless(id));
-        return Err(Failure::user(message, "run `litepost dead list` to see the IDs"));
+        return Err(CommandError::user(message, "run `litepost dead list` to see the IDs"));
     };
     if !found.is_empty() {
         return Err(several_outboxes());

@@ -3,22 +3,22 @@
 use litepost_postgres::{PostgresStore, SchemaState, schema};
 use litepost_store::{Store, StoreError};
 
-use super::{Chart, Level, delivery};
+use super::{CheckLevel, DoctorReport, delivery};
 
-pub(super) fn examine(chart: &mut Chart, store: &PostgresStore) {
+pub(super) fn examine(chart: &mut DoctorReport, store: &PostgresStore) {
     if let Err(error) = inside(chart, store) {
-        chart.add("database", Level::Error, error.to_string(), error.hint());
+        chart.add("database", CheckLevel::Error, error.to_string(), error.hint());
     }
 }
 
-fn inside(chart: &mut Chart, store: &PostgresStore) -> Result<(), StoreError> {
+fn inside(chart: &mut DoctorReport, store: &PostgresStore) -> Result<(), StoreError> {
     let version = if let SchemaState::Older(older) = store.schema_state()? { older } else { schema::VERSION };
     (store as &dyn Store).read(|snapshot| {
-        chart.add("schema", Level::Fine, format!("version {version}"), "");
+        chart.add("schema", CheckLevel::Fine, format!("version {version}"), "");
         delivery(chart, snapshot)
     })?;
     for finding in store.health()?.findings() {
-        let level = if finding.problem { Level::Warning } else { Level::Fine };
+        let level = if finding.problem { CheckLevel::Warning } else { CheckLevel::Fine };
         chart.add(finding.check, level, finding.message, finding.hint);
     }
     Ok(())

@@ -11,9 +11,9 @@ use litepost_store::{Snapshot, StoreError};
 
 use crate::output::harmless;
 
-/// Another version than this one.
+/// A version that differs from this program's.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Skew {
+pub(super) struct VersionSkew {
     pub(super) found: String,
     pub(super) hint: &'static str,
 }
@@ -21,14 +21,14 @@ pub(super) struct Skew {
 const OWN: &str = env!("CARGO_PKG_VERSION");
 
 /// All that is found.
-pub(super) fn skews(snapshot: &dyn Snapshot) -> Result<Vec<Skew>, StoreError> {
+pub(super) fn skews(snapshot: &dyn Snapshot) -> Result<Vec<VersionSkew>, StoreError> {
     let held = snapshot.cursors()?.into_iter().filter(|lane| lane.owner.is_some());
     // Only a local registration is known to be current.
     let local = registered(snapshot)?.into_iter().map(|relay| relay.process).filter(HolderInfo::runs_here);
     let holders: BTreeSet<String> =
         held.filter_map(|lane| lane.holder).chain(local.map(|process| process.to_json())).collect();
     let makers = snapshot.schema_authors()?;
-    let mut relays: Vec<Skew> = Vec::new();
+    let mut relays: Vec<VersionSkew> = Vec::new();
     for skew in holders.iter().filter(|holder| !holder_is_gone(holder)).filter_map(|holder| relay(holder)) {
         // A relay that holds many lanes is one.
         if !relays.contains(&skew) {
@@ -39,7 +39,7 @@ pub(super) fn skews(snapshot: &dyn Snapshot) -> Result<Vec<Skew>, StoreError> {
 }
 
 /// A relay of another version.
-fn relay(holder: &str) -> Option<Skew> {
+fn relay(holder: &str) -> Option<VersionSkew> {
     let holder = HolderInfo::of(holder)?;
     let place = format!("process {} on {}", holder.pid, harmless(&holder.host));
     let found = match holder.version.as_deref() {
@@ -47,13 +47,13 @@ fn relay(holder: &str) -> Option<Skew> {
         Some(version) => format!("the relay ({place}) runs litepost {}, but this program is {OWN}", harmless(version)),
         None => format!("the relay ({place}) runs an unknown version, but this program is {OWN}"),
     };
-    Some(Skew { found, hint: "restart the relay so that it runs the installed version" })
+    Some(VersionSkew { found, hint: "restart the relay so that it runs the installed version" })
 }
 
 /// A newer program has made or migrated the tables: `litepost 0.2.0`, `litepost python 0.2.0`.
-fn made(applied_by: &str) -> Option<Skew> {
+fn made(applied_by: &str) -> Option<VersionSkew> {
     let (_, version) = applied_by.rsplit_once(' ')?;
-    (numbers(version)? > numbers(OWN)?).then(|| Skew {
+    (numbers(version)? > numbers(OWN)?).then(|| VersionSkew {
         found: format!("{} created or migrated the tables, but this program is {OWN}", harmless(applied_by)),
         hint: "upgrade this program; the schema is compatible, but the newer version may behave differently",
     })

@@ -18,8 +18,7 @@ const LINGER: Duration = Duration::from_millis(100);
 /// Blocks that are still accepted after a signal: those already read, and the contents of the pipe.
 const BLOCKS_AFTER_SIGNAL: u32 = 8;
 
-/// What the input produced.
-pub(super) enum Next<'a> {
+pub(super) enum InputItem<'a> {
     /// A line without its line feed.
     Line(&'a [u8]),
     /// A line above the limit. The next call skips the rest of it.
@@ -33,13 +32,13 @@ pub(super) enum Next<'a> {
     End,
 }
 
-pub(super) struct Input {
+pub(super) struct LineReader {
     blocks: Receiver<io::Result<Vec<u8>>>,
     block: Vec<u8>,
     position: usize,
     line: Vec<u8>,
     line_bytes_max: usize,
-    state: State,
+    state: LineReaderState,
     /// When the lines of a pipe were last due; `None` for a file.
     due: Option<Instant>,
     stop: Arc<AtomicBool>,
@@ -47,13 +46,13 @@ pub(super) struct Input {
 }
 
 #[derive(PartialEq)]
-enum State {
+enum LineReaderState {
     Reading,
     Returned,
     Skipping,
 }
 
-impl Input {
+impl LineReader {
     pub(super) fn new(
         mut source: Box<dyn Read + Send>,
         is_pipe: bool,
@@ -80,65 +79,65 @@ impl Input {
             position: 0,
             line: Vec::new(),
             line_bytes_max,
-            state: State::Reading,
+            state: LineReaderState::Reading,
             due: is_pipe.then(clock::start),
             stop,
             blocks_left: BLOCKS_AFTER_SIGNAL,
         }
     }
 
-    pub(super) fn read(&mut self) -> io::Result<Next<'_>> {
-        if self.state == State::Returned {
+    pub(super) fn read(&mut self) -> io::Result<InputItem<'_>> {
+        if self.state == LineReaderState::Returned {
             self.line.clear();
             self.line.shrink_to(KEPT_BYTES);
-            self.state = State::Reading;
+            self.state = LineReaderState::Reading;
         }
         loop {
             let rest = &self.block[self.position..];
             let end = memchr::memchr(b'\n', rest);
             let piece = &rest[..end.unwrap_or(rest.len())];
-            if self.state == State::Reading {
+            if self.state == LineReaderState::Reading {
                 if self.line.len() + piece.len() > self.line_bytes_max {
-                    (self.line, self.state) = (Vec::new(), State::Skipping);
-                    return Ok(Next::TooLong);
+                    (self.line, self.state) = (Vec::new(), LineReaderState::Skipping);
+                    return Ok(InputItem::TooLong);
                 }
                 if self.line.try_reserve(piece.len()).or_else(|_| self.line.try_reserve_exact(piece.len())).is_err() {
-                    (self.line, self.state) = (Vec::new(), State::Skipping);
-                    return Ok(Next::OutOfMemory);
+                    (self.line, self.state) = (Vec::new(), LineReaderState::Skipping);
+                    return Ok(InputItem::OutOfMemory);
                 }
                 self.line.extend_from_slice(piece);
             }
             self.position += piece.len() + usize::from(end.is_some());
             match end {
-                Some(_) if self.state == State::Skipping => self.state = State::Reading,
+                Some(_) if self.state == LineReaderState::Skipping => self.state = LineReaderState::Reading,
                 Some(_) => break,
                 None => match self.refill()? {
-                    Some(Next::End) if !self.line.is_empty() => break,
+                    Some(InputItem::End) if !self.line.is_empty() => break,
                     Some(next) => return Ok(next),
                     None => {}
                 },
             }
         }
-        self.state = State::Returned;
-        Ok(Next::Line(&self.line))
+        self.state = LineReaderState::Returned;
+        Ok(InputItem::Line(&self.line))
     }
 
     /// Waits for the next block; `None` when there is more to do.
-    fn refill(&mut self) -> io::Result<Option<Next<'static>>> {
+    fn refill(&mut self) -> io::Result<Option<InputItem<'static>>> {
         if self.due.is_some_and(|due| due.elapsed() >= LINGER) {
             self.due = Some(clock::start());
-            return Ok(Some(Next::Quiet));
+            return Ok(Some(InputItem::Quiet));
         }
         let is_stopping = self.stop.load(Ordering::Relaxed);
         if is_stopping && self.blocks_left == 0 {
-            return Ok(Some(Next::Stopped));
+            return Ok(Some(InputItem::Stopped));
         }
         self.blocks_left -= u32::from(is_stopping);
         match self.blocks.recv_timeout(if is_stopping { 4 * LINGER } else { LINGER }) {
             Ok(block) => (self.block, self.position) = (block?, 0),
             Err(RecvTimeoutError::Timeout) if !is_stopping => {}
-            Err(RecvTimeoutError::Timeout) => return Ok(Some(Next::Stopped)),
-            Err(RecvTimeoutError::Disconnected) => return Ok(Some(Next::End)),
+            Err(RecvTimeoutError::Timeout) => return Ok(Some(InputItem::Stopped)),
+            Err(RecvTimeoutError::Disconnected) => return Ok(Some(InputItem::End)),
         }
         Ok(None)
     }

@@ -7,19 +7,19 @@ use litepost::connection::{self, AccessMode};
 use litepost::limits::{BYTES_MIN, DEFAULT_MAX_HEADER_BYTES, DEFAULT_MAX_PAYLOAD_BYTES};
 use litepost_relay::stores::OutboxLocation;
 
-use crate::events::Sizes;
+use crate::events::EventSizes;
 
-/// What to do about a refusal of [`Limits::check`].
+/// What to do about a refusal of [`SizeLimitCache::check`].
 pub(super) const HINT: &str =
     "send a reference to the data, or raise the limit in the configuration and run `litepost migrate`";
 
 /// `max_payload_bytes` and `max_header_bytes` of the outboxes that have been read.
 #[derive(Default)]
-pub(super) struct Limits(BTreeMap<OutboxLocation, [i64; 2]>);
+pub(super) struct SizeLimitCache(BTreeMap<OutboxLocation, [i64; 2]>);
 
-impl Limits {
+impl SizeLimitCache {
     /// Whether any limit could refuse an event of these sizes.
-    pub(super) fn may_refuse(sizes: Sizes) -> bool {
+    pub(super) fn may_refuse(sizes: EventSizes) -> bool {
         is_above(sizes.payload.max(sizes.headers), BYTES_MIN)
     }
 
@@ -37,7 +37,7 @@ impl Limits {
     }
 
     /// The limits are read again before a refusal, because they may have been raised while a pipe was open.
-    pub(super) fn check(&mut self, outbox: &OutboxLocation, sizes: Sizes) -> Result<(), String> {
+    pub(super) fn check(&mut self, outbox: &OutboxLocation, sizes: EventSizes) -> Result<(), String> {
         let fits = |[payload, headers]: [i64; 2]| {
             if is_above(sizes.payload, payload) {
                 Err(format!("the payload is larger than max_payload_bytes ({payload} bytes)"))

@@ -12,14 +12,14 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use litepost::{EnqueueError, NewEvent};
 use litepost_relay::stores::OutboxLocation;
 
-use super::input::{Input, Next};
-use super::limits::{self, Limits};
-use super::producer::{self, Enqueued, Producer};
-use super::{Enqueue, open};
+use super::input::{InputItem, LineReader};
+use super::limits::{self, SizeLimitCache};
+use super::producer::{self, EnqueueOutcome, Producer};
+use super::{EnqueueCommand, open};
 use crate::events;
-use crate::failure::Failure;
+use crate::failure::CommandError;
 use crate::output;
-use crate::places::Place;
+use crate::places::OutboxSelection;
 use crate::report;
 
 /// Bad lines that are reported one by one; beyond, only counted.
@@ -31,12 +31,12 @@ const HEADER_GROWTH: usize = 64;
 const SPOOL_HINT: &str = "check the free space and permissions of the database's directory";
 
 /// Events with the numbers of their lines.
-type Numbered = Vec<(u64, NewEvent)>;
+type NumberedEvents = Vec<(u64, NewEvent)>;
 /// Lines and the outbox file that each is for.
-type ByFile = Vec<(OutboxLocation, Numbered)>;
+type LinesByFile = Vec<(OutboxLocation, NumberedEvents)>;
 
 #[derive(Default, serde::Serialize)]
-struct Totals {
+struct EnqueueTotals {
     lines: u64,
     written: u64,
     duplicates: u64,
@@ -44,23 +44,23 @@ struct Totals {
 }
 
 /// Writes every line of `file`.
-pub(super) fn run(command: &Enqueue, place: &Place, file: &Path) -> Result<(), Failure> {
+pub(super) fn run(command: &EnqueueCommand, place: &OutboxSelection, file: &Path) -> Result<(), CommandError> {
     let (source, size) = input(file)?;
     let stop = if command.atomic {
         crate::stop::immediate_flag()
     } else {
         crate::stop::flag(crate::platform::StopSignals::listen)
     };
-    let input = Input::new(source, size.is_none(), command.max_line_bytes, Arc::clone(&stop));
+    let input = LineReader::new(source, size.is_none(), command.max_line_bytes, Arc::clone(&stop));
     let bar = progress(size);
-    let mut writer = Writer {
+    let mut writer = LineEnqueuer {
         command,
         place,
         connections: BTreeMap::new(),
-        totals: Totals::default(),
+        totals: EnqueueTotals::default(),
         batch: Vec::new(),
         batch_bytes: 0,
-        limits: Limits::default(),
+        limits: SizeLimitCache::default(),
         spool: None,
     };
     let outcome =
@@ -81,20 +81,23 @@ pub(super) fn run(command: &Enqueue, place: &Place, file: &Path) -> Result<(), F
         }
         output::line(format_args!("{text}"))?;
     }
-    if totals.bad > 0 { Err(Failure::Finding) } else { Ok(()) }
+    if totals.bad > 0 { Err(CommandError::Finding) } else { Ok(()) }
 }
 
-fn input(file: &Path) -> Result<(Box<dyn Read + Send>, Option<u64>), Failure> {
+fn input(file: &Path) -> Result<(Box<dyn Read + Send>, Option<u64>), CommandError> {
     if file == Path::new("-") {
         return Ok((Box::new(std::io::stdin()), None));
     }
     let fault = |error: std::io::Error| {
-        Failure::user(format!("{} cannot be read: {error}", file.display()), "check the path; \"-\" reads stdin")
+        CommandError::user(format!("{} cannot be read: {error}", file.display()), "check the path; \"-\" reads stdin")
     };
     let opened = File::open(file).map_err(fault)?;
     let size = opened.metadata().map_err(fault)?;
     if size.is_dir() {
-        return Err(Failure::user(format!("{} is a directory", file.display()), "give a file with one event per line"));
+        return Err(CommandError::user(
+            format!("{} is a directory", file.display()),
+            "give a file with one event per line",
+        ));
     }
     Ok((Box::new(opened), size.is_file().then_some(size.len())))
 }
@@ -114,23 +117,23 @@ fn progress(size: Option<u64>) -> ProgressBar {
     bar
 }
 
-struct Writer<'a> {
-    command: &'a Enqueue,
-    place: &'a Place,
+struct LineEnqueuer<'a> {
+    command: &'a EnqueueCommand,
+    place: &'a OutboxSelection,
     connections: BTreeMap<OutboxLocation, Box<dyn Producer>>,
-    totals: Totals,
+    totals: EnqueueTotals,
     /// Events of the open batch with their line numbers.
-    batch: Numbered,
+    batch: NumberedEvents,
     /// An estimate of the memory that `batch` occupies.
     batch_bytes: usize,
-    limits: Limits,
+    limits: SizeLimitCache,
     /// Receives a copy of each line that is read.
     spool: Option<BufWriter<File>>,
 }
 
-/// The result of reading from the input; see [`Next`].
+/// The result of reading from the input; see [`InputItem`].
 #[derive(PartialEq)]
-enum Step {
+enum ParsedInput {
     Line,
     Quiet,
     Stopped,
@@ -142,35 +145,35 @@ struct BadLine {
     number: u64,
     why: String,
     hint: String,
-    exit: fn(String, String) -> Failure,
+    exit: fn(String, String) -> CommandError,
     /// The last of the lines, from this one on, that may be written or not.
     doubt: Option<u64>,
 }
 
 impl BadLine {
-    fn nothing_written(self) -> Failure {
+    fn nothing_written(self) -> CommandError {
         (self.exit)(format!("line {}: {}; nothing was written", self.number, self.why), self.hint)
     }
 
     /// Whether the line is at fault, and not the disk or a lock.
     fn is_users(&self) -> bool {
-        matches!((self.exit)(String::new(), String::new()), Failure::User { .. })
+        matches!((self.exit)(String::new(), String::new()), CommandError::User { .. })
     }
 }
 
-impl Writer<'_> {
+impl LineEnqueuer<'_> {
     /// Batch by batch; a bad line ends it unless it was told to go on.
-    fn batches(&mut self, mut input: Input, bar: &ProgressBar) -> Result<(), Failure> {
+    fn batches(&mut self, mut input: LineReader, bar: &ProgressBar) -> Result<(), CommandError> {
         let most = usize::try_from(self.command.batch).unwrap_or(usize::MAX);
         loop {
             match self.next(&mut input, bar) {
-                Ok(Step::Line) => {}
-                Ok(Step::Quiet) => self.flush()?,
-                Ok(Step::End) => break,
-                Ok(Step::Stopped) => {
+                Ok(ParsedInput::Line) => {}
+                Ok(ParsedInput::Quiet) => self.flush()?,
+                Ok(ParsedInput::End) => break,
+                Ok(ParsedInput::Stopped) => {
                     self.flush()?;
-                    let Totals { lines, written, .. } = self.totals;
-                    return Err(Failure::user(
+                    let EnqueueTotals { lines, written, .. } = self.totals;
+                    return Err(CommandError::user(
                         format!("stopped by a signal after line {lines}; {} written", output::count(written, "event")),
                         format!("continue with: tail -n +{}", lines + 1),
                     ));
@@ -189,18 +192,24 @@ impl Writer<'_> {
     }
 
     /// Everything in one transaction. A pipe is read to its end first, so that it cannot hold the write lock.
-    fn atomic(&mut self, mut input: Input, is_pipe: bool, stop: &AtomicBool, bar: &ProgressBar) -> Result<(), Failure> {
+    fn atomic(
+        &mut self,
+        mut input: LineReader,
+        is_pipe: bool,
+        stop: &AtomicBool,
+        bar: &ProgressBar,
+    ) -> Result<(), CommandError> {
         let location = match self.place {
-            Place::Database(location) => Some(location.clone()),
+            OutboxSelection::Database(location) => Some(location.clone()),
             // A configuration keeps the password off the command line.
             place => place.outbox_for(self.command.app.as_deref(), "").ok().filter(|name| name.file().is_none()),
         };
         let location = &location.ok_or_else(|| {
-            Failure::user("--atomic needs one database", "give --database FILE; a transaction cannot span files")
+            CommandError::user("--atomic needs one database", "give --database FILE; a transaction cannot span files")
         })?;
         let mut connection = open::writer(location, false)?;
         if is_pipe {
-            input = self.spooled(input, location, stop, bar)?;
+            input = self.validate_and_spool(input, location, stop, bar)?;
         }
         // Without WAL, the transaction can lock a second connection out.
         self.limits.read(location);
@@ -208,8 +217,8 @@ impl Writer<'_> {
         while self.next_or_abort(&mut input, stop, bar)? {
             for (number, event) in self.batch.drain(..) {
                 match tx.enqueue(&event) {
-                    Ok(Enqueued::Written { .. }) => self.totals.written += 1,
-                    Ok(Enqueued::Duplicate) => self.totals.duplicates += 1,
+                    Ok(EnqueueOutcome::Written { .. }) => self.totals.written += 1,
+                    Ok(EnqueueOutcome::Duplicate) => self.totals.duplicates += 1,
                     Err(error) => return Err(refused(number, &error).nothing_written()),
                 }
             }
@@ -218,15 +227,15 @@ impl Writer<'_> {
     }
 
     /// Validates the input and copies it to an unnamed file beside the database, because `/tmp` may be in memory.
-    fn spooled(
+    fn validate_and_spool(
         &mut self,
-        mut input: Input,
+        mut input: LineReader,
         database: &OutboxLocation,
         stop: &AtomicBool,
         bar: &ProgressBar,
-    ) -> Result<Input, Failure> {
+    ) -> Result<LineReader, CommandError> {
         let fault = |error: std::io::Error| {
-            Failure::unexpected(format!("cannot write a temporary file: {error}; nothing was written"), SPOOL_HINT)
+            CommandError::unexpected(format!("cannot write a temporary file: {error}; nothing was written"), SPOOL_HINT)
         };
         let directory = database.file().map(litepost::location::directory);
         let file = directory.map_or_else(tempfile::tempfile, tempfile::tempfile_in);
@@ -238,47 +247,52 @@ impl Writer<'_> {
         self.spool.take().map_or(Ok(()), |mut spool| spool.flush()).and_then(|()| file.rewind()).map_err(fault)?;
         self.totals.lines = 0;
         bar.reset();
-        Ok(Input::new(Box::new(file), false, self.command.max_line_bytes, Arc::default()))
+        Ok(LineReader::new(Box::new(file), false, self.command.max_line_bytes, Arc::default()))
     }
 
     /// Reads on for `--atomic`; false at the end of the input.
-    fn next_or_abort(&mut self, input: &mut Input, stop: &AtomicBool, bar: &ProgressBar) -> Result<bool, Failure> {
+    fn next_or_abort(
+        &mut self,
+        input: &mut LineReader,
+        stop: &AtomicBool,
+        bar: &ProgressBar,
+    ) -> Result<bool, CommandError> {
         let step = self.next(input, bar);
         // Also at the end of the input: the same signal may have ended the program that wrote it.
         if stop.load(Ordering::SeqCst) {
-            return Err(Failure::user(
+            return Err(CommandError::user(
                 "stopped by a signal; nothing was enqueued",
                 "run it again with the whole input",
             ));
         }
-        Ok(step.map_err(BadLine::nothing_written)? != Step::End)
+        Ok(step.map_err(BadLine::nothing_written)? != ParsedInput::End)
     }
 
     /// Reads one line into the batch, if there is one.
-    fn next(&mut self, input: &mut Input, bar: &ProgressBar) -> Result<Step, BadLine> {
+    fn next(&mut self, input: &mut LineReader, bar: &ProgressBar) -> Result<ParsedInput, BadLine> {
         let number = self.totals.lines + 1;
         let bad = |why: String, hint: &str| BadLine {
             number,
             why,
             hint: hint.to_owned(),
-            exit: |m, h| Failure::user(m, h),
+            exit: |m, h| CommandError::user(m, h),
             doubt: None,
         };
         let read = input.read().map_err(|error| BadLine {
-            exit: |m, h| Failure::unexpected(m, h),
+            exit: |m, h| CommandError::unexpected(m, h),
             ..bad(format!("the input cannot be read: {error}"), "check the file and the disk")
         })?;
         let line = match read {
-            Next::Line(line) => line,
-            Next::Quiet => return Ok(Step::Quiet),
-            Next::Stopped => return Ok(Step::Stopped),
-            Next::End => return Ok(Step::End),
-            Next::TooLong => {
+            InputItem::Line(line) => line,
+            InputItem::Quiet => return Ok(ParsedInput::Quiet),
+            InputItem::Stopped => return Ok(ParsedInput::Stopped),
+            InputItem::End => return Ok(ParsedInput::End),
+            InputItem::TooLong => {
                 self.totals.lines = number;
                 let why = format!("the line is longer than the limit of {} bytes", self.command.max_line_bytes);
                 return Err(bad(why, "write one JSON object per line, or raise --max-line-bytes"));
             }
-            Next::OutOfMemory => {
+            InputItem::OutOfMemory => {
                 self.totals.lines = number;
                 return Err(bad("the line does not fit in memory".to_owned(), "write one JSON object per line"));
             }
@@ -287,18 +301,18 @@ impl Writer<'_> {
         bar.inc(line.len() as u64 + 1);
         if let Some(spool) = &mut self.spool {
             spool.write_all(line).and_then(|()| spool.write_all(b"\n")).map_err(|error| BadLine {
-                exit: |m, h| Failure::unexpected(m, h),
+                exit: |m, h| CommandError::unexpected(m, h),
                 ..bad(format!("cannot write a temporary file: {error}"), SPOOL_HINT)
             })?;
         }
         let text = line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(line).trim_ascii();
         if text.is_empty() {
-            return Ok(Step::Line);
+            return Ok(ParsedInput::Line);
         }
         let (mut header_bytes, mut hint) = (0, "write one JSON object per line; see `litepost enqueue --help`");
-        let mut admit = |topic: &str, sizes: events::Sizes| {
+        let mut admit = |topic: &str, sizes: events::EventSizes| {
             header_bytes = sizes.headers;
-            if !Limits::may_refuse(sizes) {
+            if !SizeLimitCache::may_refuse(sizes) {
                 return Ok(());
             }
             // A topic without an outbox gets the default limits here, and is reported by `by_file`.
@@ -311,11 +325,11 @@ impl Writer<'_> {
         let bytes = size_of::<NewEvent>() + text.len() + header_bytes.saturating_mul(HEADER_GROWTH);
         self.batch_bytes = self.batch_bytes.saturating_add(bytes);
         self.batch.push((number, event));
-        Ok(Step::Line)
+        Ok(ParsedInput::Line)
     }
 
     /// Commits the batch, one transaction per outbox file. What a guard refuses is reported by its line.
-    fn flush(&mut self) -> Result<(), Failure> {
+    fn flush(&mut self) -> Result<(), CommandError> {
         let (files, stopped) = self.by_file()?;
         for (location, events) in files {
             if !self.connections.contains_key(&location) {
@@ -332,14 +346,15 @@ impl Writer<'_> {
 
     /// The batch by outbox file. Where a bad line ends the command, the lines before it must be the ones written, so
     /// files are then written in the order of the lines; the bad line comes with them, and what stands behind it is dropped.
-    fn by_file(&mut self) -> Result<(ByFile, Option<BadLine>), Failure> {
-        let mut files = ByFile::new();
+    fn by_file(&mut self) -> Result<(LinesByFile, Option<BadLine>), CommandError> {
+        let mut files = LinesByFile::new();
         self.batch_bytes = 0;
         for (number, event) in std::mem::take(&mut self.batch) {
             let location = match self.place.outbox_for(self.command.app.as_deref(), event.topic()) {
                 Ok(location) => location,
-                Err(Failure::User { message, hint }) => {
-                    let bad = BadLine { number, why: message, hint, exit: |m, h| Failure::user(m, h), doubt: None };
+                Err(CommandError::User { message, hint }) => {
+                    let bad =
+                        BadLine { number, why: message, hint, exit: |m, h| CommandError::user(m, h), doubt: None };
                     if !self.command.continue_on_error {
                         return Ok((files, Some(bad)));
                     }
@@ -362,7 +377,7 @@ impl Writer<'_> {
     }
 
     /// Reports a bad line, or ends the command with it.
-    fn bad(&mut self, bad: BadLine) -> Result<(), Failure> {
+    fn bad(&mut self, bad: BadLine) -> Result<(), CommandError> {
         let users = bad.is_users();
         let BadLine { number, why, hint, exit, doubt } = bad;
         if self.command.continue_on_error && users {
@@ -393,7 +408,12 @@ impl Writer<'_> {
 
 /// One transaction. Stops at the first event that a guard refuses unless told to go on; what came before it is
 /// committed. Any other fault (a full disk, a lock) is no event's: the whole transaction is undone.
-fn write(connection: &mut dyn Producer, events: &[(u64, NewEvent)], go_on: bool, totals: &mut Totals) -> Vec<BadLine> {
+fn write(
+    connection: &mut dyn Producer,
+    events: &[(u64, NewEvent)],
+    go_on: bool,
+    totals: &mut EnqueueTotals,
+) -> Vec<BadLine> {
     let first = events.first().map_or(0, |(number, _)| *number);
     let undone = |error: &EnqueueError| refused(first, error);
     let (mut written, mut duplicates, mut bad) = (0, 0, Vec::new());
@@ -405,8 +425,8 @@ fn write(connection: &mut dyn Producer, events: &[(u64, NewEvent)], go_on: bool,
     let results = tx.enqueue_each(&batch, &|error| go_on && refused(first, error).is_users());
     for ((number, _), result) in events.iter().zip(results) {
         match result {
-            Ok(Enqueued::Written { .. }) => written += 1,
-            Ok(Enqueued::Duplicate) => duplicates += 1,
+            Ok(EnqueueOutcome::Written { .. }) => written += 1,
+            Ok(EnqueueOutcome::Duplicate) => duplicates += 1,
             Err(error) => {
                 let line = refused(*number, &error);
                 if !line.is_users() {
@@ -427,9 +447,9 @@ fn write(connection: &mut dyn Producer, events: &[(u64, NewEvent)], go_on: bool,
 }
 
 fn refused(number: u64, error: &EnqueueError) -> BadLine {
-    let exit: fn(String, String) -> Failure = match Failure::from(error.clone()) {
-        Failure::User { .. } => |m, h| Failure::user(m, h),
-        _ => |m, h| Failure::unexpected(m, h),
+    let exit: fn(String, String) -> CommandError = match CommandError::from(error.clone()) {
+        CommandError::User { .. } => |m, h| CommandError::user(m, h),
+        _ => |m, h| CommandError::unexpected(m, h),
     };
     BadLine { number, why: error.to_string(), hint: error.hint().to_owned(), exit, doubt: None }
 }

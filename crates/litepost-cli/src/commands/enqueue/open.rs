@@ -7,11 +7,11 @@ use litepost_relay::stores::OutboxLocation;
 use rusqlite::Connection;
 
 use super::producer::Producer;
-use crate::failure::Failure;
+use crate::failure::CommandError;
 
 /// A connection that may enqueue. With `make`, a file of a `db_dir` that does not exist is made, as producers do.
-pub(super) fn writer(location: &OutboxLocation, make: bool) -> Result<Box<dyn Producer>, Failure> {
-    let open = || -> Result<Box<dyn Producer>, Failure> {
+pub(super) fn writer(location: &OutboxLocation, make: bool) -> Result<Box<dyn Producer>, CommandError> {
+    let open = || -> Result<Box<dyn Producer>, CommandError> {
         match location {
             OutboxLocation::File(path) if make && !path.exists() => Ok(Box::new(new_file(path)?)),
             OutboxLocation::File(path) => {
@@ -26,10 +26,13 @@ pub(super) fn writer(location: &OutboxLocation, make: bool) -> Result<Box<dyn Pr
     open().map_err(|failure| failure.about(location))
 }
 
-fn new_file(path: &Path) -> Result<Connection, Failure> {
+fn new_file(path: &Path) -> Result<Connection, CommandError> {
     if let Some(folder) = path.parent() {
         litepost::ownership::create_directories(folder).map_err(|error| {
-            Failure::user(format!("cannot create the directory {}: {error}", folder.display()), "check the permissions")
+            CommandError::user(
+                format!("cannot create the directory {}: {error}", folder.display()),
+                "check the permissions",
+            )
         })?;
     }
     let mut connection = connection::ConnectionOptions::new(AccessMode::ReadWrite).create(true).open(path)?;

@@ -7,10 +7,10 @@ use litepost::NewPayload;
 use litepost::limits::DEFAULT_MAX_PAYLOAD_BYTES;
 use litepost_relay::stores::OutboxLocation;
 
-use crate::failure::Failure;
+use crate::failure::CommandError;
 
 /// Reads a payload for `outbox` from `file`, or from standard input if that is `-`.
-pub(super) fn read(file: &Path, outbox: &OutboxLocation) -> Result<NewPayload, Failure> {
+pub(super) fn read(file: &Path, outbox: &OutboxLocation) -> Result<NewPayload, CommandError> {
     // If the outbox cannot be opened, writing the event reports that.
     let limit = super::limits::stored(outbox).map(|[payload, _]| payload);
     // Neither database stores a larger value.
@@ -23,10 +23,10 @@ pub(super) fn read(file: &Path, outbox: &OutboxLocation) -> Result<NewPayload, F
         std::fs::File::open(file).and_then(|mut input| read(&mut input))
     };
     read.map_err(|error| {
-        Failure::user(format!("the payload's file {} cannot be read: {error}", file.display()), "check the path")
+        CommandError::user(format!("the payload's file {} cannot be read: {error}", file.display()), "check the path")
     })?;
     if bytes.len() as u64 > limit {
-        return Err(Failure::user(
+        return Err(CommandError::user(
             format!("the payload is larger than max_payload_bytes ({limit} bytes); nothing was written"),
             "send a reference to it, or raise max_payload_bytes in the configuration and run `litepost migrate`",
         ));

@@ -7,51 +7,51 @@ use litepost_store::StoreError;
 use tokio::runtime::{Builder, Runtime};
 use tokio_postgres::{Client, IsolationLevel};
 
-use super::producer::{Enqueued, Producer, Transaction, one_by_one};
-use crate::failure::Failure;
+use super::producer::{EnqueueOutcome, Producer, ProducerTransaction, one_by_one};
+use crate::failure::CommandError;
 
-pub(super) struct Connection {
+pub(super) struct PostgresProducer {
     client: Client,
     runtime: Runtime,
 }
 
-pub(super) fn connect(outbox: &PostgresOutbox) -> Result<Connection, Failure> {
+pub(super) fn connect(outbox: &PostgresOutbox) -> Result<PostgresProducer, CommandError> {
     // Its own thread, so that a dropped transaction is rolled back while the command waits for input.
     let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let runtime = runtime
-        .map_err(|error| Failure::unexpected(format!("cannot start the async runtime: {error}"), "try again"))?;
+        .map_err(|error| CommandError::unexpected(format!("cannot start the async runtime: {error}"), "try again"))?;
     let client = runtime.block_on(outbox.connect());
-    Ok(Connection {
+    Ok(PostgresProducer {
         client: client.map_err(|reason| StoreError::Unavailable { doing: "connecting", reason })?,
         runtime,
     })
 }
 
-impl Producer for Connection {
-    fn begin(&mut self) -> Result<Box<dyn Transaction + '_>, EnqueueError> {
+impl Producer for PostgresProducer {
+    fn begin(&mut self) -> Result<Box<dyn ProducerTransaction + '_>, EnqueueError> {
         let begin = self.client.build_transaction().isolation_level(IsolationLevel::ReadCommitted).start();
-        Ok(Box::new(Open {
+        Ok(Box::new(PostgresTransaction {
             tx: self.runtime.block_on(begin).map_err(|error| refusal(&error))?,
             runtime: &self.runtime,
         }))
     }
 }
 
-struct Open<'a> {
+struct PostgresTransaction<'a> {
     tx: tokio_postgres::Transaction<'a>,
     runtime: &'a Runtime,
 }
 
-impl Open<'_> {
+impl PostgresTransaction<'_> {
     /// All of `events` or none; the transaction stays usable after a refusal.
-    fn attempt(&self, events: &[&NewEvent]) -> Result<Vec<Enqueued>, EnqueueError> {
+    fn attempt(&self, events: &[&NewEvent]) -> Result<Vec<EnqueueOutcome>, EnqueueError> {
         let results = self.runtime.block_on(litepost_postgres::enqueue_many(&self.tx, events.iter().copied()))?;
         Ok(results.into_iter().map(enqueued).collect())
     }
 }
 
-impl Transaction for Open<'_> {
-    fn enqueue(&mut self, event: &NewEvent) -> Result<Enqueued, EnqueueError> {
+impl ProducerTransaction for PostgresTransaction<'_> {
+    fn enqueue(&mut self, event: &NewEvent) -> Result<EnqueueOutcome, EnqueueError> {
         self.runtime.block_on(litepost_postgres::enqueue(&self.tx, event)).map(enqueued)
     }
 
@@ -59,7 +59,7 @@ impl Transaction for Open<'_> {
         &mut self,
         events: &[&NewEvent],
         continues: &dyn Fn(&EnqueueError) -> bool,
-    ) -> Vec<Result<Enqueued, EnqueueError>> {
+    ) -> Vec<Result<EnqueueOutcome, EnqueueError>> {
         match self.attempt(events) {
             Ok(results) => results.into_iter().map(Ok).collect(),
             Err(_) => one_by_one(events, continues, |event| Ok(self.attempt(&[event])?.remove(0))),
@@ -71,9 +71,9 @@ impl Transaction for Open<'_> {
     }
 }
 
-fn enqueued(result: litepost_postgres::Enqueued) -> Enqueued {
+fn enqueued(result: litepost_postgres::Enqueued) -> EnqueueOutcome {
     match result {
-        litepost_postgres::Enqueued::Written { id, version } => Enqueued::Written { seq: None, id, version },
-        litepost_postgres::Enqueued::Duplicate => Enqueued::Duplicate,
+        litepost_postgres::Enqueued::Written { id, version } => EnqueueOutcome::Written { seq: None, id, version },
+        litepost_postgres::Enqueued::Duplicate => EnqueueOutcome::Duplicate,
     }
 }

@@ -6,7 +6,7 @@ use litepost_core::Seq;
 use rusqlite::{Connection, TransactionBehavior};
 
 /// The result of an accepted event.
-pub(super) enum Enqueued {
+pub(super) enum EnqueueOutcome {
     /// PostgreSQL assigns the position after the commit.
     Written {
         seq: Option<Seq>,
@@ -18,13 +18,13 @@ pub(super) enum Enqueued {
 
 /// A connection that may enqueue.
 pub(super) trait Producer {
-    fn begin(&mut self) -> Result<Box<dyn Transaction + '_>, EnqueueError>;
+    fn begin(&mut self) -> Result<Box<dyn ProducerTransaction + '_>, EnqueueError>;
 }
 
 /// Rolled back when dropped.
-pub(super) trait Transaction {
+pub(super) trait ProducerTransaction {
     /// After an error, the transaction must be dropped.
-    fn enqueue(&mut self, event: &NewEvent) -> Result<Enqueued, EnqueueError>;
+    fn enqueue(&mut self, event: &NewEvent) -> Result<EnqueueOutcome, EnqueueError>;
 
     /// Returns the result of each event, up to the first error for which `continues` is false. The transaction keeps the events
     /// that were accepted.
@@ -32,19 +32,19 @@ pub(super) trait Transaction {
         &mut self,
         events: &[&NewEvent],
         continues: &dyn Fn(&EnqueueError) -> bool,
-    ) -> Vec<Result<Enqueued, EnqueueError>> {
+    ) -> Vec<Result<EnqueueOutcome, EnqueueError>> {
         one_by_one(events, continues, |event| self.enqueue(event))
     }
 
     fn commit(self: Box<Self>) -> Result<(), EnqueueError>;
 }
 
-/// See [`Transaction::enqueue_each`].
+/// See [`ProducerTransaction::enqueue_each`].
 pub(super) fn one_by_one(
     events: &[&NewEvent],
     continues: &dyn Fn(&EnqueueError) -> bool,
-    mut enqueue: impl FnMut(&NewEvent) -> Result<Enqueued, EnqueueError>,
-) -> Vec<Result<Enqueued, EnqueueError>> {
+    mut enqueue: impl FnMut(&NewEvent) -> Result<EnqueueOutcome, EnqueueError>,
+) -> Vec<Result<EnqueueOutcome, EnqueueError>> {
     let mut results = Vec::with_capacity(events.len());
     for event in events {
         let result = enqueue(event);
@@ -58,7 +58,7 @@ pub(super) fn one_by_one(
 }
 
 /// Commits. A failure that a test asks for here stands for one of the commit, or for an answer that was lost.
-pub(super) fn commit(tx: Box<dyn Transaction + '_>) -> Result<(), EnqueueError> {
+pub(super) fn commit(tx: Box<dyn ProducerTransaction + '_>) -> Result<(), EnqueueError> {
     if failpoint::hit(Failpoint::EnqueueBeforeCommit) {
         return Err(EnqueueError::Busy);
     }
@@ -75,17 +75,17 @@ pub(super) fn may_have_committed(error: &EnqueueError) -> bool {
 }
 
 impl Producer for Connection {
-    fn begin(&mut self) -> Result<Box<dyn Transaction + '_>, EnqueueError> {
+    fn begin(&mut self) -> Result<Box<dyn ProducerTransaction + '_>, EnqueueError> {
         Ok(Box::new(self.transaction_with_behavior(TransactionBehavior::Immediate)?))
     }
 }
 
 /// SQLite undoes only the statement that it refuses.
-impl Transaction for rusqlite::Transaction<'_> {
-    fn enqueue(&mut self, event: &NewEvent) -> Result<Enqueued, EnqueueError> {
+impl ProducerTransaction for rusqlite::Transaction<'_> {
+    fn enqueue(&mut self, event: &NewEvent) -> Result<EnqueueOutcome, EnqueueError> {
         Ok(match litepost::enqueue(&*self, event)? {
-            litepost::Enqueued::Written { seq, id, version } => Enqueued::Written { seq: Some(seq), id, version },
-            litepost::Enqueued::Duplicate => Enqueued::Duplicate,
+            litepost::Enqueued::Written { seq, id, version } => EnqueueOutcome::Written { seq: Some(seq), id, version },
+            litepost::Enqueued::Duplicate => EnqueueOutcome::Duplicate,
         })
     }
 

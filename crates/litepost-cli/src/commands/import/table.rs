@@ -12,20 +12,20 @@ use litepost_store::meta;
 use rusqlite::Connection;
 use serde::Serialize;
 
-use super::Import;
-use crate::failure::Failure;
-use crate::output::{self, Out, harmless};
+use super::ImportCommand;
+use crate::failure::CommandError;
+use crate::output::{self, BufferedStdout, harmless};
 use crate::places;
-use crate::table_import::mapping::{Field, Mapping};
-use crate::table_import::transfer::{OtherFile, Transfer};
-use crate::table_import::{Destinations, limits, plan, triggers};
+use crate::table_import::mapping::{ColumnRole, TableMapping};
+use crate::table_import::transfer::{RowTransfer, SeparateOutbox};
+use crate::table_import::{ImportDestinations, limits, plan, triggers};
 
 #[derive(Serialize)]
-struct Report {
+struct TableImportReport {
     file: String,
     name: String,
     outbox: String,
-    columns: BTreeMap<Field, String>,
+    columns: BTreeMap<ColumnRole, String>,
     unused_columns: Vec<String>,
     pending: u64,
     failed: u64,
@@ -36,25 +36,25 @@ struct Report {
     forwarding: bool,
 }
 
-pub(super) fn run(command: &Import) -> Result<(), Failure> {
+pub(super) fn run(command: &ImportCommand) -> Result<(), CommandError> {
     let access = if command.dry_run { AccessMode::ReadOnly } else { AccessMode::ReadWrite };
-    let open = |path: &Path| -> Result<Connection, Failure> {
+    let open = |path: &Path| -> Result<Connection, CommandError> {
         let connection = connection::open(path, access)?;
         connection.pragma_update(None, "synchronous", "FULL")?;
         Ok(connection)
     };
     let mut source = open(&command.from)?;
-    let mapping = Mapping::resolve(&source, &command.mapping).map_err(|failure| failure.about(&command.from))?;
+    let mapping = TableMapping::resolve(&source, &command.mapping).map_err(|failure| failure.about(&command.from))?;
     let (path, destinations) = choose_outbox(command)?;
     let mut other = None;
     if real(&path) != real(&command.from) {
         let journal = meta::import_journal(&real(&command.from).display().to_string(), &mapping.table);
-        other = Some(OtherFile { connection: open(&path)?, journal, source: real(&command.from) });
+        other = Some(SeparateOutbox { connection: open(&path)?, journal, source: real(&command.from) });
     }
     let was_forwarding = triggers::is_forwarding(&source, &mapping)?;
     if was_forwarding && other.is_some() {
         let message = format!("{} is already forwarded to the outbox in its own file", mapping.table);
-        return Err(Failure::user(message, "pass that file as --database"));
+        return Err(CommandError::user(message, "pass that file as --database"));
     }
     let mut plan = read_plan(&source, other.as_ref(), &mapping, &destinations)?;
     let outbox = other.as_ref().map_or(&source, |other| &other.connection);
@@ -66,7 +66,7 @@ pub(super) fn run(command: &Import) -> Result<(), Failure> {
     if !command.dry_run {
         schema::install(other.as_mut().map_or(&mut source, |other| &mut other.connection))?;
         super::register(&path, &destinations.0)?;
-        let mut transfer = Transfer::new(&source, other.as_ref(), &mapping, &destinations);
+        let mut transfer = RowTransfer::new(&source, other.as_ref(), &mapping, &destinations);
         transfer.prepare()?;
         transfer.copy(&[])?;
         // Rows may have come before the fence and the queue did.
@@ -85,7 +85,7 @@ pub(super) fn run(command: &Import) -> Result<(), Failure> {
              if it means pending, repeat the import with it in --pending"
         ));
     }
-    let report = Report {
+    let report = TableImportReport {
         file: command.from.display().to_string(),
         outbox: path.display().to_string(),
         forwarding: was_forwarding || other.is_none() && !command.dry_run,
@@ -106,15 +106,15 @@ pub(super) fn run(command: &Import) -> Result<(), Failure> {
 
 fn read_plan(
     source: &Connection,
-    other: Option<&OtherFile>,
-    mapping: &Mapping,
-    destinations: &Destinations,
-) -> Result<plan::Plan, Failure> {
+    other: Option<&SeparateOutbox>,
+    mapping: &TableMapping,
+    destinations: &ImportDestinations,
+) -> Result<plan::ImportPlan, CommandError> {
     let outbox = other.map_or(source, |other| &other.connection);
     if schema::version(outbox)? == SchemaState::Absent {
         return plan::read(source, None, mapping, destinations, &[]);
     }
-    let journal = other.map_or(Ok(Vec::new()), OtherFile::read_journal)?;
+    let journal = other.map_or(Ok(Vec::new()), SeparateOutbox::read_journal)?;
     let copied: Vec<_> = journal.into_iter().map(|copied| copied.locator).collect();
     plan::read(source, Some(outbox), mapping, destinations, &copied)
 }
@@ -124,7 +124,7 @@ fn real(path: &Path) -> PathBuf {
 }
 
 /// The table's own file, unless `--database` or the configuration names only another one.
-fn choose_outbox(command: &Import) -> Result<(PathBuf, Destinations), Failure> {
+fn choose_outbox(command: &ImportCommand) -> Result<(PathBuf, ImportDestinations), CommandError> {
     let has_config = command.config.is_some() || Config::find(Path::new(".")).is_ok();
     let mut outboxes =
         if has_config { places::config(command.config.as_deref(), LoadPurpose::Look)?.files() } else { Vec::new() };
@@ -134,18 +134,18 @@ fn choose_outbox(command: &Import) -> Result<(PathBuf, Destinations), Failure> {
         (None, Some(first)) if !outboxes.iter().any(|outbox| is_at(outbox, &command.from)) => {
             if !outboxes.iter().all(|outbox| is_at(outbox, &first.path) && outbox.table.is_none()) {
                 let message = "the configuration does not say which outbox receives the rows";
-                return Err(Failure::user(message, "name its file with --database"));
+                return Err(CommandError::user(message, "name its file with --database"));
             }
             first.path.clone()
         }
         (None, _) => command.from.clone(),
     };
     outboxes.retain(|outbox| is_at(outbox, &path));
-    Ok((path, Destinations(outboxes)))
+    Ok((path, ImportDestinations(outboxes)))
 }
 
-fn print(report: &Report, dry_run: bool) -> Result<(), Failure> {
-    let Report { file, name, outbox, pending, failed, published, .. } = report;
+fn print(report: &TableImportReport, dry_run: bool) -> Result<(), CommandError> {
+    let TableImportReport { file, name, outbox, pending, failed, published, .. } = report;
     let columns: Vec<String> =
         report.columns.iter().map(|(field, column)| format!("{}={column}", field.name())).collect();
     let mut lines = vec![
@@ -163,7 +163,7 @@ fn print(report: &Report, dry_run: bool) -> Result<(), Failure> {
         let next = if report.forwarding { "become events as they are inserted" } else { "wait for the next import" };
         lines.push(format!("  new rows {next}"));
     }
-    let mut out = Out::new();
+    let mut out = BufferedStdout::new();
     lines.iter().try_for_each(|line| out.line(harmless(line)))?;
     out.flush()
 }

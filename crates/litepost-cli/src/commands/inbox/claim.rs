@@ -10,11 +10,11 @@ use opentelemetry::KeyValue;
 use opentelemetry::trace::SpanKind;
 use tokio::process::Command;
 
-use super::Place;
-use super::connect::Database;
-use crate::failure::Failure;
+use super::InboxArgs;
+use super::connect::InboxConnection;
+use crate::failure::CommandError;
 use crate::output;
-use crate::telemetry::Telemetry;
+use crate::telemetry::TelemetryGuard;
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -33,9 +33,9 @@ should be short.";
 
 /// Claim a message.
 #[derive(Debug, Args)]
-pub(super) struct Claim {
+pub(super) struct InboxClaimCommand {
     #[command(flatten)]
-    place: Place,
+    place: InboxArgs,
     /// Consumer name, such as orders.ship.v1; each scope handles a message once
     #[arg(long, allow_hyphen_values = true)]
     scope: String,
@@ -53,26 +53,25 @@ pub(super) struct Claim {
     command: Vec<String>,
 }
 
-impl Claim {
+impl InboxClaimCommand {
     /// Whether the answer is all that is wanted, and no command follows.
     pub(super) fn is_bare(&self) -> bool {
         self.command.is_empty()
     }
 }
 
-/// How the work behind a claim ended.
-enum Work {
+enum ClaimedWorkOutcome {
     Duplicate,
     Done,
     Failed(ExitStatus),
 }
 
 /// Claims.
-pub(super) async fn run(claim: &Claim) -> Result<(), Failure> {
+pub(super) async fn run(claim: &InboxClaimCommand) -> Result<(), CommandError> {
     let (scope, id) = (Scope::new(claim.scope.as_str())?, MessageId::new(claim.id.as_str())?);
     let inbox = claim.place.inbox()?;
-    let database = Database::open(&claim.place.url).await?;
-    let telemetry = Telemetry::start();
+    let database = InboxConnection::open(&claim.place.url).await?;
+    let telemetry = TelemetryGuard::start();
     let span = telemetry.span(
         format!("claim {}", claim.scope),
         SpanKind::Consumer,
@@ -87,66 +86,66 @@ pub(super) async fn run(claim: &Claim) -> Result<(), Failure> {
     );
     let done = claimed(database, &inbox, &scope, &id, claim, span.traceparent().as_deref()).await;
     let word = match done {
-        Ok(Work::Duplicate) => "duplicate",
-        Ok(Work::Done) => "first",
-        Ok(Work::Failed(_)) | Err(_) => "failed",
+        Ok(ClaimedWorkOutcome::Duplicate) => "duplicate",
+        Ok(ClaimedWorkOutcome::Done) => "first",
+        Ok(ClaimedWorkOutcome::Failed(_)) | Err(_) => "failed",
     };
     span.end(&done, word);
     let work = done?;
     if claim.json {
-        let code = if let Work::Failed(status) = &work { status.code() } else { None };
+        let code = if let ClaimedWorkOutcome::Failed(status) = &work { status.code() } else { None };
         output::json(&serde_json::json!({ "claim": word, "scope": claim.scope, "id": claim.id, "exit_code": code }))?;
-    } else if claim.command.is_empty() || !matches!(work, Work::Done) {
+    } else if claim.command.is_empty() || !matches!(work, ClaimedWorkOutcome::Done) {
         output::line(word)?;
     }
     match work {
-        Work::Failed(status) => Err(Failure::user(
+        ClaimedWorkOutcome::Failed(status) => Err(CommandError::user(
             format!("{} failed with {status}; its claim was rolled back", claim.command[0]),
             "fix the command and try again",
         )),
-        Work::Duplicate if claim.command.is_empty() => Err(Failure::Finding),
-        Work::Duplicate | Work::Done => Ok(()),
+        ClaimedWorkOutcome::Duplicate if claim.command.is_empty() => Err(CommandError::Finding),
+        ClaimedWorkOutcome::Duplicate | ClaimedWorkOutcome::Done => Ok(()),
     }
 }
 
 async fn claimed(
-    database: Database,
+    database: InboxConnection,
     inbox: &Inbox,
     scope: &Scope,
     id: &MessageId,
-    claim: &Claim,
+    claim: &InboxClaimCommand,
     traceparent: Option<&str>,
-) -> Result<Work, Failure> {
+) -> Result<ClaimedWorkOutcome, CommandError> {
     match database {
         #[cfg(feature = "postgres")]
-        Database::Postgres(mut client) => {
+        InboxConnection::Postgres(mut client) => {
             let tx = client.transaction().await.map_err(litepost_inbox::InboxError::from)?;
             let work = act(inbox.claim(&tx, scope, id).await?, &claim.command, traceparent).await?;
-            if let Work::Done = work {
+            if let ClaimedWorkOutcome::Done = work {
                 tx.commit().await.map_err(litepost_inbox::InboxError::from)?;
             }
             Ok(work)
         }
         #[cfg(feature = "mysql")]
-        Database::MySql(mut conn) => {
+        InboxConnection::MySql(mut conn) => {
             let mut tx = conn
                 .start_transaction(mysql_async::TxOpts::default())
                 .await
                 .map_err(litepost_inbox::InboxError::from)?;
             let work = act(inbox.claim(&mut tx, scope, id).await?, &claim.command, traceparent).await?;
             match work {
-                Work::Done => tx.commit().await,
+                ClaimedWorkOutcome::Done => tx.commit().await,
                 _ => tx.rollback().await,
             }
             .map_err(litepost_inbox::InboxError::from)?;
             conn.disconnect().await.map_err(litepost_inbox::InboxError::from)?;
             Ok(work)
         }
-        Database::Sqlite(mut connection) => {
+        InboxConnection::Sqlite(mut connection) => {
             let tx = connection.transaction_with_behavior(rusqlite::TransactionBehavior::Immediate);
             let tx = tx.map_err(litepost_inbox::InboxError::from)?;
             let work = act(inbox.claim(&tx, scope, id)?, &claim.command, traceparent).await?;
-            if let Work::Done = work {
+            if let ClaimedWorkOutcome::Done = work {
                 tx.commit().map_err(litepost_inbox::InboxError::from)?;
             }
             Ok(work)
@@ -155,15 +154,19 @@ async fn claimed(
 }
 
 /// Runs the caller's command when the message is new, within the claim's trace.
-async fn act(claimed: Claimed, command: &[String], traceparent: Option<&str>) -> Result<Work, Failure> {
+async fn act(
+    claimed: Claimed,
+    command: &[String],
+    traceparent: Option<&str>,
+) -> Result<ClaimedWorkOutcome, CommandError> {
     let (Claimed::First, [program, arguments @ ..]) = (claimed, command) else {
-        return Ok(if claimed.is_first() { Work::Done } else { Work::Duplicate });
+        return Ok(if claimed.is_first() { ClaimedWorkOutcome::Done } else { ClaimedWorkOutcome::Duplicate });
     };
     let mut child = Command::new(program);
     child.args(arguments).stdin(Stdio::inherit()).envs(traceparent.map(|text| ("TRACEPARENT", text)));
     // If this process exited first, the claim would be released while the command still runs.
     let status = crate::platform::run_to_end(child).await.map_err(|error| {
-        Failure::user(format!("{program} cannot be started: {error}"), "check its name and execute permission")
+        CommandError::user(format!("{program} cannot be started: {error}"), "check its name and execute permission")
     })?;
-    Ok(if status.success() { Work::Done } else { Work::Failed(status) })
+    Ok(if status.success() { ClaimedWorkOutcome::Done } else { ClaimedWorkOutcome::Failed(status) })
 }

@@ -9,15 +9,14 @@ use litepost_inbox::Dialect;
 #[cfg(feature = "postgres")]
 use litepost_relay::sinks::PostgresAddress;
 
-use crate::failure::Failure;
+use crate::failure::CommandError;
 
 /// How long a lock of SQLite, or a server that does not answer, is waited for.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 const URLS: &str = "postgres://user:password@host/database, mysql://user:password@host/database, or sqlite:PATH";
 
-/// A connection to one of the three databases.
-pub(super) enum Database {
+pub(super) enum InboxConnection {
     #[cfg(feature = "postgres")]
     Postgres(Box<tokio_postgres::Client>),
     #[cfg(feature = "mysql")]
@@ -26,7 +25,7 @@ pub(super) enum Database {
 }
 
 /// Which database a URL is about, without connecting.
-pub(super) fn dialect(url: &str) -> Result<Dialect, Failure> {
+pub(super) fn dialect(url: &str) -> Result<Dialect, CommandError> {
     let scheme = url.split_once(':').map_or("", |(scheme, _)| scheme);
     match scheme {
         "postgres" | "postgresql" => Ok(Dialect::Postgres),
@@ -36,13 +35,13 @@ pub(super) fn dialect(url: &str) -> Result<Dialect, Failure> {
         _ if url.split_whitespace().any(|pair| pair.starts_with("host=") || pair.starts_with("hostaddr=")) => {
             Ok(Dialect::Postgres)
         }
-        _ => Err(Failure::user("the URL is not a supported database URL", format!("use {URLS}"))),
+        _ => Err(CommandError::user("the URL is not a supported database URL", format!("use {URLS}"))),
     }
 }
 
-impl Database {
+impl InboxConnection {
     /// Connects.
-    pub(super) async fn open(url: &str) -> Result<Self, Failure> {
+    pub(super) async fn open(url: &str) -> Result<Self, CommandError> {
         let opening = async {
             match dialect(url)? {
                 #[cfg(feature = "postgres")]
@@ -57,7 +56,7 @@ impl Database {
             }
         };
         tokio::time::timeout(PATIENCE, opening).await.unwrap_or_else(|_| {
-            Err(Failure::unexpected(
+            Err(CommandError::unexpected(
                 format!("the database did not answer within {} s", PATIENCE.as_secs()),
                 "check host and port, and whether the server is up",
             ))
@@ -66,31 +65,31 @@ impl Database {
 }
 
 #[cfg(feature = "postgres")]
-async fn postgres(url: &str) -> Result<Database, Failure> {
+async fn postgres(url: &str) -> Result<InboxConnection, CommandError> {
     let address = PostgresAddress::parse(url, Path::new(""), "litepost inbox")
-        .map_err(|error| Failure::user(format!("the URL cannot be read: {error}"), format!("use {URLS}")))?;
+        .map_err(|error| CommandError::user(format!("the URL cannot be read: {error}"), format!("use {URLS}")))?;
     let client = address.connect(PATIENCE).await.map_err(|error| refused(&std::io::Error::other(error.message)))?;
-    Ok(Database::Postgres(Box::new(client)))
+    Ok(InboxConnection::Postgres(Box::new(client)))
 }
 
 #[cfg(feature = "mysql")]
-async fn mysql(url: &str) -> Result<Database, Failure> {
+async fn mysql(url: &str) -> Result<InboxConnection, CommandError> {
     let url = litepost_relay::sinks::MySqlUrl::parse(url, Path::new(""))
-        .map_err(|error| Failure::user(format!("the URL cannot be read: {error}"), format!("use {URLS}")))?;
-    Ok(Database::MySql(url.connect().await.map_err(|error| refused(&error))?))
+        .map_err(|error| CommandError::user(format!("the URL cannot be read: {error}"), format!("use {URLS}")))?;
+    Ok(InboxConnection::MySql(url.connect().await.map_err(|error| refused(&error))?))
 }
 
-fn sqlite(url: &str) -> Result<Database, Failure> {
+fn sqlite(url: &str) -> Result<InboxConnection, CommandError> {
     let path = url.strip_prefix("sqlite://").or_else(|| url.strip_prefix("sqlite:")).unwrap_or(url);
     // This command has always read `sqlite:///srv/shop.db` as an absolute path, so an existing file there wins.
     let path = if Path::new(path).is_file() {
         path.to_owned()
     } else {
-        litepost_relay::config::database_path(url).map_err(|why| Failure::user(why, format!("use {URLS}")))?
+        litepost_relay::config::database_path(url).map_err(|why| CommandError::user(why, format!("use {URLS}")))?
     };
     let path = Path::new(&path);
     if !path.is_file() {
-        return Err(Failure::user(
+        return Err(CommandError::user(
             format!("{}: there is no such file", path.display()),
             "give the consumer's existing database as sqlite:PATH",
         ));
@@ -103,11 +102,11 @@ fn sqlite(url: &str) -> Result<Database, Failure> {
         connection.busy_timeout(PATIENCE)?;
         Ok(connection)
     };
-    Ok(Database::Sqlite(open().map_err(|error| refused(&error).about(path))?))
+    Ok(InboxConnection::Sqlite(open().map_err(|error| refused(&error).about(path))?))
 }
 
 /// What a database or its driver says, without what it was given.
-fn refused(error: &(dyn std::error::Error + 'static)) -> Failure {
+fn refused(error: &(dyn std::error::Error + 'static)) -> CommandError {
     let why = crate::output::harmless(&litepost_connect::one_line(error));
     // The words of rustls; its error is deep in those of others.
     let hint = if why.contains("invalid peer certificate") {
@@ -115,5 +114,5 @@ fn refused(error: &(dyn std::error::Error + 'static)) -> Failure {
     } else {
         "check host, port, user, password and database name, and whether the server is up"
     };
-    Failure::unexpected(format!("the database cannot be opened: {why}"), hint)
+    CommandError::unexpected(format!("the database cannot be opened: {why}"), hint)
 }

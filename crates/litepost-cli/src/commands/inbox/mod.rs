@@ -10,7 +10,7 @@ mod tend;
 use clap::{Args, Subcommand};
 use litepost_inbox::{InboxError, InboxOptions};
 
-use crate::failure::Failure;
+use crate::failure::CommandError;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -25,33 +25,33 @@ Set LITEPOST_INBOX_URL instead of --url to keep the URL out of the process list.
 /// Make a consumer idempotent, from the shell.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Inbox {
+pub(crate) struct InboxCommand {
     #[command(subcommand)]
-    action: Action,
+    action: InboxSubcommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Action {
+enum InboxSubcommand {
     /// Print the DDL of the table, for your own migrations
     #[command(after_help = EXAMPLES)]
-    Schema(tend::Schema),
+    Schema(tend::InboxSchemaCommand),
     /// Claim a message, optionally running a command given after --
     #[command(after_help = claim::EXAMPLES)]
-    Claim(claim::Claim),
+    Claim(claim::InboxClaimCommand),
     /// Show how many markers there are, and how old
     #[command(after_help = EXAMPLES)]
-    Status(tend::Status),
+    Status(tend::InboxStatusCommand),
     /// Delete markers older than the retention
     #[command(after_help = EXAMPLES)]
-    Clean(tend::Clean),
+    Clean(tend::InboxCleanCommand),
     /// Delete a marker, or a whole scope, so that its messages can be handled again
     #[command(after_help = EXAMPLES)]
-    Forget(tend::Forget),
+    Forget(tend::InboxForgetCommand),
 }
 
 /// Where the inbox is.
 #[derive(Debug, Args)]
-struct Place {
+struct InboxArgs {
     /// The consumer's database: postgres://…, mysql://… or sqlite:PATH
     #[arg(long, value_name = "URL", env = "LITEPOST_INBOX_URL", hide_env_values = true)]
     url: String,
@@ -60,32 +60,32 @@ struct Place {
     table: String,
 }
 
-impl Place {
-    fn inbox(&self) -> Result<litepost_inbox::Inbox, Failure> {
+impl InboxArgs {
+    fn inbox(&self) -> Result<litepost_inbox::Inbox, CommandError> {
         Ok(litepost_inbox::Inbox::with_options(&self.table, InboxOptions::default())?)
     }
 }
 
 /// Does what was asked.
-pub(crate) fn run(command: &Inbox) -> Result<(), Failure> {
+pub(crate) fn run(command: &InboxCommand) -> Result<(), CommandError> {
     match &command.action {
-        Action::Schema(schema) => tend::schema(schema),
+        InboxSubcommand::Schema(schema) => tend::schema(schema),
         // To a script, 1 means a duplicate: nothing else may end like that.
-        Action::Claim(one) if one.is_bare() => wait_for(claim::run(one)).map_err(Failure::of_deployment),
-        Action::Claim(one) => wait_for(claim::run(one)),
-        Action::Status(status) => wait_for(tend::status(status)),
-        Action::Clean(clean) => wait_for(tend::clean(clean)),
-        Action::Forget(forget) => wait_for(tend::forget(forget)),
+        InboxSubcommand::Claim(one) if one.is_bare() => wait_for(claim::run(one)).map_err(CommandError::of_deployment),
+        InboxSubcommand::Claim(one) => wait_for(claim::run(one)),
+        InboxSubcommand::Status(status) => wait_for(tend::status(status)),
+        InboxSubcommand::Clean(clean) => wait_for(tend::clean(clean)),
+        InboxSubcommand::Forget(forget) => wait_for(tend::forget(forget)),
     }
 }
 
 /// Runs to the end on one thread: these commands do one thing after the other.
-fn wait_for(work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
-    crate::hands::runtime(tokio::runtime::Builder::new_current_thread(), "check the limits of this process")?
+fn wait_for(work: impl Future<Output = Result<(), CommandError>>) -> Result<(), CommandError> {
+    crate::operation_args::runtime(tokio::runtime::Builder::new_current_thread(), "check the limits of this process")?
         .block_on(work)
 }
 
-impl From<InboxError> for Failure {
+impl From<InboxError> for CommandError {
     fn from(error: InboxError) -> Self {
         let (message, hint) = (error.to_string(), error.hint().to_owned());
         match error {
@@ -95,7 +95,7 @@ impl From<InboxError> for Failure {
     }
 }
 
-impl From<litepost_inbox::IdentError> for Failure {
+impl From<litepost_inbox::IdentError> for CommandError {
     fn from(error: litepost_inbox::IdentError) -> Self {
         InboxError::from(error).into()
     }

@@ -12,17 +12,17 @@ use litepost_inbox::{
     CleanPlan, Cleaner, CleanupResult, Dialect, Inbox, InboxOptions, MessageId, RedeliveryHorizon, Scope,
 };
 
-use super::Place;
-use super::connect::{self, Database};
-use crate::failure::Failure;
-use crate::output::{self, Out, age, harmless};
+use super::InboxArgs;
+use super::connect::{self, InboxConnection};
+use crate::failure::CommandError;
+use crate::output::{self, BufferedStdout, age, harmless};
 
 /// Print the DDL.
 #[derive(Debug, Args)]
-pub(super) struct Schema {
+pub(super) struct InboxSchemaCommand {
     /// SQL dialect
     #[arg(long, value_enum, required_unless_present = "url")]
-    dialect: Option<Kind>,
+    dialect: Option<DialectArg>,
     /// Infer the dialect from this URL, without connecting
     #[arg(long, value_name = "URL", env = "LITEPOST_INBOX_URL", hide_env_values = true, conflicts_with = "dialect")]
     url: Option<String>,
@@ -38,7 +38,7 @@ pub(super) struct Schema {
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Kind {
+enum DialectArg {
     Postgres,
     Mysql,
     Sqlite,
@@ -46,9 +46,9 @@ enum Kind {
 
 /// Show what there is.
 #[derive(Debug, Args)]
-pub(super) struct Status {
+pub(super) struct InboxStatusCommand {
     #[command(flatten)]
-    place: Place,
+    place: InboxArgs,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -56,9 +56,9 @@ pub(super) struct Status {
 
 /// Delete old markers.
 #[derive(Debug, Args)]
-pub(super) struct Clean {
+pub(super) struct InboxCleanCommand {
     #[command(flatten)]
-    place: Place,
+    place: InboxArgs,
     /// How long a marker is kept: 30d, 12h
     #[arg(long, value_name = "TIME", value_parser = crate::flags::seconds)]
     retention: Duration,
@@ -81,9 +81,9 @@ pub(super) struct Clean {
 
 /// Delete markers by name.
 #[derive(Debug, Args)]
-pub(super) struct Forget {
+pub(super) struct InboxForgetCommand {
     #[command(flatten)]
-    place: Place,
+    place: InboxArgs,
     /// The consumer
     #[arg(long, allow_hyphen_values = true)]
     scope: String,
@@ -109,22 +109,22 @@ macro_rules! on {
     ($database:expr, $connection:ident => $work:expr) => {
         match $database {
             #[cfg(feature = "postgres")]
-            Database::Postgres(boxed) => {
+            InboxConnection::Postgres(boxed) => {
                 let $connection = &mut **boxed;
                 $work
             }
             #[cfg(feature = "mysql")]
-            Database::MySql($connection) => $work,
-            Database::Sqlite($connection) => $work,
+            InboxConnection::MySql($connection) => $work,
+            InboxConnection::Sqlite($connection) => $work,
         }
     };
 }
 
-pub(super) fn schema(schema: &Schema) -> Result<(), Failure> {
+pub(super) fn schema(schema: &InboxSchemaCommand) -> Result<(), CommandError> {
     let dialect = match (schema.dialect, &schema.url) {
-        (Some(Kind::Postgres), _) => Dialect::Postgres,
-        (Some(Kind::Mysql), _) => Dialect::MySql,
-        (Some(Kind::Sqlite), _) => Dialect::Sqlite,
+        (Some(DialectArg::Postgres), _) => Dialect::Postgres,
+        (Some(DialectArg::Mysql), _) => Dialect::MySql,
+        (Some(DialectArg::Sqlite), _) => Dialect::Sqlite,
         (None, url) => connect::dialect(url.as_deref().unwrap_or_default())?,
     };
     let options = InboxOptions { results: schema.results, digests: schema.digests, ..InboxOptions::default() };
@@ -132,9 +132,9 @@ pub(super) fn schema(schema: &Schema) -> Result<(), Failure> {
     output::line(text.trim_end())
 }
 
-pub(super) async fn status(status: &Status) -> Result<(), Failure> {
+pub(super) async fn status(status: &InboxStatusCommand) -> Result<(), CommandError> {
     let inbox = status.place.inbox()?;
-    let mut database = Database::open(&status.place.url).await?;
+    let mut database = InboxConnection::open(&status.place.url).await?;
     on!(&mut database, connection => inbox.check(&mut *connection).await)?;
     let found = on!(&mut database, connection => inbox.status(&mut *connection).await)?;
     if status.json {
@@ -153,7 +153,7 @@ pub(super) async fn status(status: &Status) -> Result<(), Failure> {
             "oldest_ms": epoch_ms(found.oldest), "newest_ms": epoch_ms(found.newest), "scopes": scopes,
         }));
     }
-    let mut out = Out::new();
+    let mut out = BufferedStdout::new();
     if found.scopes.is_empty() {
         out.line("no markers")?;
         return out.flush();
@@ -169,28 +169,28 @@ pub(super) async fn status(status: &Status) -> Result<(), Failure> {
     out.flush()
 }
 
-pub(super) async fn clean(clean: &Clean) -> Result<(), Failure> {
+pub(super) async fn clean(clean: &InboxCleanCommand) -> Result<(), CommandError> {
     let inbox = clean.place.inbox()?;
     let horizon = RedeliveryHorizon::new(clean.redelivery, clean.downtime);
     let mut cleaner = Cleaner::new(&inbox, clean.retention, horizon)?.batch_size(clean.batch)?;
-    let mut database = Database::open(&clean.place.url).await?;
+    let mut database = InboxConnection::open(&clean.place.url).await?;
     if clean.dry_run {
         let plan = on!(&mut database, connection => cleaner.plan(&mut *connection).await)?;
-        return tell_plan(&plan, clean.json);
+        return print_plan(&plan, clean.json);
     }
     let bar = progress();
     let shown = bar.clone();
     cleaner = cleaner.on_progress(move |progress| shown.set_position(progress.deleted));
     let result = on!(&mut database, connection => cleaner.run(&mut *connection).await);
     bar.finish_and_clear();
-    tell_result(&result?, clean.json)
+    print_result(&result?, clean.json)
 }
 
-pub(super) async fn forget(forget: &Forget) -> Result<(), Failure> {
+pub(super) async fn forget(forget: &InboxForgetCommand) -> Result<(), CommandError> {
     let inbox = forget.place.inbox()?;
     let scope = Scope::new(forget.scope.as_str())?;
     let id = forget.id.as_deref().map(MessageId::new).transpose()?;
-    let mut database = Database::open(&forget.place.url).await?;
+    let mut database = InboxConnection::open(&forget.place.url).await?;
     let forgotten = on!(&mut database, connection => one_or_all(&inbox, &mut *connection, &scope, id.as_ref()).await)?;
     if forget.json {
         output::json(&serde_json::json!({ "forgotten": forgotten }))?;
@@ -198,7 +198,7 @@ pub(super) async fn forget(forget: &Forget) -> Result<(), Failure> {
         output::line(format_args!("{forgotten} forgotten"))?;
     }
     if forgotten == 0 && id.is_some() {
-        return Err(Failure::user(
+        return Err(CommandError::user(
             "there is no such marker",
             "run `litepost inbox status --url URL` to list the scopes",
         ));
@@ -211,14 +211,14 @@ async fn one_or_all<D: CleanDriver>(
     connection: &mut D,
     scope: &Scope,
     id: Option<&MessageId>,
-) -> Result<u64, Failure> {
+) -> Result<u64, CommandError> {
     match id {
         Some(id) => Ok(u64::from(inbox.forget(connection, scope, id).await?)),
         None => Ok(inbox.forget_scope(connection, scope).await?),
     }
 }
 
-fn tell_plan(plan: &CleanPlan, json: bool) -> Result<(), Failure> {
+fn print_plan(plan: &CleanPlan, json: bool) -> Result<(), CommandError> {
     if json {
         let own: Vec<serde_json::Value> = plan
             .own
@@ -232,7 +232,7 @@ fn tell_plan(plan: &CleanPlan, json: bool) -> Result<(), Failure> {
             "dry_run": true, "would_delete": plan.doomed, "cutoff_ms": epoch_ms(Some(plan.cutoff)), "own_cutoffs": own,
         }));
     }
-    let mut out = Out::new();
+    let mut out = BufferedStdout::new();
     out.line(format_args!("would delete {} markers from before {}", plan.doomed, when(plan.cutoff)))?;
     for own in &plan.own {
         out.line(format_args!(
@@ -245,7 +245,7 @@ fn tell_plan(plan: &CleanPlan, json: bool) -> Result<(), Failure> {
     out.flush()
 }
 
-fn tell_result(result: &CleanupResult, json: bool) -> Result<(), Failure> {
+fn print_result(result: &CleanupResult, json: bool) -> Result<(), CommandError> {
     if json {
         return output::json(
             &serde_json::json!({ "deleted": result.deleted, "cutoff_ms": epoch_ms(Some(result.cutoff)) }),

@@ -7,10 +7,10 @@ use std::path::{Component, Path, PathBuf};
 
 use litepost::location::{PathPattern, real};
 
-use super::{Answers, cannot_write, paths};
-use crate::failure::Failure;
-use crate::output::Out;
-use crate::platform::{self, Owner};
+use super::{InitAnswers, cannot_write, paths};
+use crate::failure::CommandError;
+use crate::output::BufferedStdout;
+use crate::platform::{self, FileOwner};
 
 pub(super) const FILE: &str = "compose.yaml";
 /// The image's working directory.
@@ -19,14 +19,14 @@ const READ: u32 = 0o4;
 const WRITE_AND_SEARCH: u32 = 0o3;
 
 /// Writes the file into `folder`, beside the configuration, and prints what would keep the container from delivering.
-pub(super) fn write(folder: &Path, answers: &Answers, out: &mut Out) -> Result<(), Failure> {
+pub(super) fn write(folder: &Path, answers: &InitAnswers, out: &mut BufferedStdout) -> Result<(), CommandError> {
     let (path, folder) = (folder.join(FILE), real(folder));
     let config = folder.join("litepost.toml");
     let application = database_owner(&folder, answers);
     let user = application.or_else(|| platform::owner(&config));
     let (files, unknown): (Vec<_>, Vec<_>) =
         paths::written_files(answers).into_iter().partition(|file| is_mountable(&folder, file));
-    let text = render(&answers.app, user, &Mounts::new(&folder, &files));
+    let text = render(&answers.app, user, &ContainerMounts::new(&folder, &files));
     std::fs::write(&path, text).map_err(|error| cannot_write(&path, &error))?;
     out.line(format_args!("wrote {}", path.display()))?;
 
@@ -49,7 +49,7 @@ pub(super) fn write(folder: &Path, answers: &Answers, out: &mut Out) -> Result<(
     }
     needed.dedup();
     for (path, bits, verb) in needed {
-        if let Some(Owner { user, group }) = user.filter(|user| lacks_permission(*user, &path, bits)) {
+        if let Some(FileOwner { user, group }) = user.filter(|user| lacks_permission(*user, &path, bits)) {
             out.line(format_args!(
                 "warning: the container runs as {user}:{group}, who cannot {verb} {}; `user` in {FILE} must be \
                  the application's user, and have that access",
@@ -60,14 +60,14 @@ pub(super) fn write(folder: &Path, answers: &Answers, out: &mut Out) -> Result<(
     Ok(())
 }
 
-fn database_owner(folder: &Path, answers: &Answers) -> Option<Owner> {
+fn database_owner(folder: &Path, answers: &InitAnswers) -> Option<FileOwner> {
     let outbox = paths::outbox_files(answers)?;
     let files = PathPattern::new(folder, &outbox).map_or_else(|| vec![folder.join(&outbox)], |pattern| pattern.files());
     platform::owner(files.first()?)
 }
 
 /// The container has no capabilities, so the permission bits apply to root too.
-fn lacks_permission(user: Owner, path: &Path, bits: u32) -> bool {
+fn lacks_permission(user: FileOwner, path: &Path, bits: u32) -> bool {
     let mode = path.metadata().ok().as_ref().and_then(platform::mode_and_owner);
     platform::owner(path).zip(mode).is_some_and(|(owner, (mode, _))| {
         let shift = match owner {
@@ -98,14 +98,14 @@ fn real_directory(folder: &Path, file: &Path) -> PathBuf {
 }
 
 /// Where the container sees the host's directories.
-struct Mounts {
+struct ContainerMounts {
     /// The path of the configuration's folder.
     working_dir: PathBuf,
     /// These have the same path as on the host.
     others: Vec<PathBuf>,
 }
 
-impl Mounts {
+impl ContainerMounts {
     fn new(folder: &Path, files: &[PathBuf]) -> Self {
         let outside: Vec<&PathBuf> = files.iter().filter(|file| !stays_inside(folder, file)).collect();
         let others: Vec<PathBuf> =
@@ -141,8 +141,8 @@ fn volume(source: &Path, target: &Path) -> String {
     }
 }
 
-fn render(app: &str, user: Option<Owner>, Mounts { working_dir, others }: &Mounts) -> String {
-    let user = user.map(|Owner { user, group }| {
+fn render(app: &str, user: Option<FileOwner>, ContainerMounts { working_dir, others }: &ContainerMounts) -> String {
+    let user = user.map(|FileOwner { user, group }| {
         format!("    user: \"{user}:{group}\"  # must read litepost.toml, and write the database\n")
     });
     let mut volumes = volume(Path::new("."), working_dir);

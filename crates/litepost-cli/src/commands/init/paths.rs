@@ -4,10 +4,10 @@ use std::path::{Component, Path, PathBuf};
 
 use litepost::location::{PathPattern, database_path};
 
-use super::{Answers, SinkKind};
+use super::{InitAnswers, SinkKind};
 
 /// The outbox's file or the pattern of its files, relative to the configuration. `None` for PostgreSQL.
-pub(super) fn outbox_files(answers: &Answers) -> Option<PathBuf> {
+pub(super) fn outbox_files(answers: &InitAnswers) -> Option<PathBuf> {
     match &answers.outbox {
         ("db_dir", directory) => Some(Path::new(directory).join("*.db")),
         (_, database) => database_path(database).ok().map(PathBuf::from),
@@ -15,7 +15,7 @@ pub(super) fn outbox_files(answers: &Answers) -> Option<PathBuf> {
 }
 
 /// [`outbox_files`], and the file of a `file` sink.
-pub(super) fn written_files(answers: &Answers) -> Vec<PathBuf> {
+pub(super) fn written_files(answers: &InitAnswers) -> Vec<PathBuf> {
     let sink = (answers.sink == SinkKind::File).then(|| PathBuf::from(&answers.to));
     outbox_files(answers).into_iter().chain(sink).collect()
 }

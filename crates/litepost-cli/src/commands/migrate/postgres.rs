@@ -6,13 +6,13 @@ use litepost_postgres::{PostgresStore, SchemaState, schema};
 use litepost_relay::stores;
 use litepost_store::{Store as _, StoreError};
 
-use super::{Done, Limit};
+use super::{MigrateOutput, PendingLimit};
 
 pub(super) fn migrate(
     store: &PostgresStore,
-    limit: Option<Limit>,
+    limit: Option<PendingLimit>,
     bytes: &[(ByteLimit, Option<i64>)],
-) -> Result<Done, StoreError> {
+) -> Result<MigrateOutput, StoreError> {
     let mut repair = RepairReport::default();
     match store.schema_state()? {
         SchemaState::Damaged { missing } => repair.recreated.push(missing),
@@ -20,11 +20,11 @@ pub(super) fn migrate(
         _ => {}
     }
     let migrated = store.migrate()?;
-    if let Some(Limit(limit)) = limit {
+    if let Some(PendingLimit(limit)) = limit {
         store.set_limit(litepost_postgres::EnqueueLimit::Pending, limit)?;
     }
     bytes.iter().try_for_each(|&(limit, bytes)| stores::set_byte_limit(store, limit, bytes))?;
-    Ok(Done {
+    Ok(MigrateOutput {
         database: store.id(),
         created: false,
         from: migrated.from,

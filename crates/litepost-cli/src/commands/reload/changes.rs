@@ -20,19 +20,19 @@ const OBSTACLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A destination whose filter is not in effect.
 #[derive(Serialize)]
-pub(super) struct Waiting {
+pub(super) struct PendingFilterChange {
     pub(super) destination: String,
     reason: String,
 }
 
-enum State {
+enum FilterChangeState {
     Applied,
     Applying,
     Obstructed(String),
 }
 
 /// Returns the changes of the `served` destinations that are unfinished at `deadline_ms`, or that wait for an operator.
-pub(super) fn wait(config: &Config, served: &BTreeSet<&str>, deadline_ms: i64) -> Vec<Waiting> {
+pub(super) fn wait(config: &Config, served: &BTreeSet<&str>, deadline_ms: i64) -> Vec<PendingFilterChange> {
     let mut pending: Vec<(OutboxLocation, DestinationFilter, Arc<[ConfiguredDestination]>)> = Vec::new();
     let filters: BTreeMap<_, _> =
         config.relay().sources.iter().map(|source| (source.path.clone(), source.filters())).collect();
@@ -46,14 +46,14 @@ pub(super) fn wait(config: &Config, served: &BTreeSet<&str>, deadline_ms: i64) -
         let (mut reasons, mut is_applying) = (BTreeMap::new(), false);
         pending.retain(|(location, routing, all)| {
             let reason = match location.store().read(|snapshot| state(snapshot, routing, all)) {
-                Ok(State::Applying) => {
+                Ok(FilterChangeState::Applying) => {
                     is_applying = true;
                     "a relay has not applied it; reload the relays on other machines too".to_owned()
                 }
-                Ok(State::Obstructed(reason)) => reason,
+                Ok(FilterChangeState::Obstructed(reason)) => reason,
                 Err(error) if error.is_transient() => error.to_string(),
                 // The relay waits for an outbox that it cannot use, and reports that itself.
-                Ok(State::Applied) | Err(_) => return false,
+                Ok(FilterChangeState::Applied) | Err(_) => return false,
             };
             reasons.insert(routing.destination.clone(), reason);
             true
@@ -62,7 +62,10 @@ pub(super) fn wait(config: &Config, served: &BTreeSet<&str>, deadline_ms: i64) -
             progressed = clock::start();
         }
         if pending.is_empty() || progressed.elapsed() >= OBSTACLE_TIMEOUT || clock::wall_ms() > deadline_ms {
-            return reasons.into_iter().map(|(destination, reason)| Waiting { destination, reason }).collect();
+            return reasons
+                .into_iter()
+                .map(|(destination, reason)| PendingFilterChange { destination, reason })
+                .collect();
         }
         std::thread::sleep(POLL_INTERVAL);
     }
@@ -72,21 +75,21 @@ fn state(
     snapshot: &dyn Snapshot,
     routing: &DestinationFilter,
     all: &[ConfiguredDestination],
-) -> Result<State, StoreError> {
+) -> Result<FilterChangeState, StoreError> {
     let name = &routing.destination;
     if let Some(rename) = renames(snapshot.stored(), all)?.into_iter().find(|rename| rename.to == *name) {
         let is_held = snapshot.cursors()?.iter().any(|lane| lane.destination == rename.from && lane.owner.is_some());
         let reason = format!("another relay serves it as {}; reload or stop that relay", rename.from);
-        return Ok(if is_held { State::Obstructed(reason) } else { State::Applying });
+        return Ok(if is_held { FilterChangeState::Obstructed(reason) } else { FilterChangeState::Applying });
     }
     if snapshot.filter_change(name, Some(routing))?.is_none() {
-        return Ok(State::Applied);
+        return Ok(FilterChangeState::Applied);
     }
     if snapshot.pauses()?.iter().any(|pause| pause.destination == *name && pause.kind == "destination") {
-        return Ok(State::Obstructed("it is paused".into()));
+        return Ok(FilterChangeState::Obstructed("it is paused".into()));
     }
     let mut lanes = snapshot.cursors()?.into_iter().filter(|lane| lane.destination == *name);
     Ok(lanes
         .find_map(|lane| litepost_store::breaker::message(lane.state_error.as_deref()))
-        .map_or(State::Applying, State::Obstructed))
+        .map_or(FilterChangeState::Applying, FilterChangeState::Obstructed))
 }

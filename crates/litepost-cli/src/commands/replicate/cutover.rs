@@ -4,9 +4,9 @@ use litepost_relay::config::ConfiguredReplica;
 use litepost_replicate::destination::CutoverReport;
 use serde::Serialize;
 
-use super::{Replicate, each, operations, statements, verify};
-use crate::failure::Failure;
-use crate::output::{Out, harmless};
+use super::{ReplicateCommand, each, operations, statements, verify};
+use crate::failure::CommandError;
+use crate::output::{BufferedStdout, harmless};
 use crate::report;
 
 const COPY_BY_HAND: &str =
@@ -14,7 +14,7 @@ const COPY_BY_HAND: &str =
 
 /// What a cutover did, or would do.
 #[derive(Default, Serialize)]
-struct CutOver {
+struct CutoverOutput {
     statements: Vec<String>,
     /// The parts of the source's schema that the target does not get.
     untranslated: Vec<String>,
@@ -32,7 +32,7 @@ struct CutOver {
     diverged: Vec<String>,
 }
 
-pub(super) fn run(command: &Replicate, replicas: &[ConfiguredReplica]) -> Result<(), Failure> {
+pub(super) fn run(command: &ReplicateCommand, replicas: &[ConfiguredReplica]) -> Result<(), CommandError> {
     let dry_run = command.dry_run;
     let action = |replica: &ConfiguredReplica| {
         let is_repeated = litepost_replicate::is_fenced(&replica.database, &replica.name)?;
@@ -40,7 +40,7 @@ pub(super) fn run(command: &Replicate, replicas: &[ConfiguredReplica]) -> Result
         // The cutover itself does not compare the tables that are already the application's.
         let tables = if is_repeated { verify::diverged(replica)? } else { Vec::new() };
         let diverged = tables.into_iter().filter(|table| table.is_cut_over).map(|table| table.name).collect();
-        Ok(CutOver { diverged, ..done })
+        Ok(CutoverOutput { diverged, ..done })
     };
     let results = each(command, replicas, action, |out, name, done| show(out, name, done, dry_run))?;
     let unset_sequences = results.iter().flat_map(|named| named.result.unset_sequences.clone()).collect();
@@ -56,14 +56,14 @@ pub(super) fn run(command: &Replicate, replicas: &[ConfiguredReplica]) -> Result
         ),
         "they keep their rows, which is right if the application runs on the target; --verify shows the differences",
     );
-    Err(Failure::Finding)
+    Err(CommandError::Finding)
 }
 
 /// All steps of one cutover, in order. Each can be repeated, so an interrupted cutover is simply run again.
-fn cut_over(command: &Replicate, replica: &ConfiguredReplica) -> Result<CutOver, Failure> {
+fn cut_over(command: &ReplicateCommand, replica: &ConfiguredReplica) -> Result<CutoverOutput, CommandError> {
     let (replication, dry_run) =
         (operations(replica)?.clone().with_sequences(command.sequence.clone()), command.dry_run);
-    let tables = || -> Result<CutOver, Failure> {
+    let tables = || -> Result<CutoverOutput, CommandError> {
         let done = replication.cutover(dry_run)?;
         let (mut untranslated, mut inboxes) = (done.untranslated, done.inboxes);
         if replication.target().kind() != "postgres" {
@@ -74,20 +74,20 @@ fn cut_over(command: &Replicate, replica: &ConfiguredReplica) -> Result<CutOver,
             super::inbox::copy(&replica.database, inbox, replication.target())?;
         }
         let CutoverReport { statements, notes, unset_sequences, .. } = done;
-        Ok(CutOver { statements, untranslated, notes, unset_sequences, inboxes, ..CutOver::default() })
+        Ok(CutoverOutput { statements, untranslated, notes, unset_sequences, inboxes, ..CutoverOutput::default() })
     };
     #[cfg(feature = "postgres")]
-    if let Some(outbox) = super::outbox::Move::plan(&replica.database, replication.target())? {
-        let done = if outbox.is_closed { CutOver::default() } else { tables()? };
+    if let Some(outbox) = super::outbox::OutboxMove::plan(&replica.database, replication.target())? {
+        let done = if outbox.is_closed { CutoverOutput::default() } else { tables()? };
         if !dry_run {
             outbox.run(&super::select::installed(&replica.database)?)?;
         }
-        return Ok(CutOver { moves_outbox: true, ..done });
+        return Ok(CutoverOutput { moves_outbox: true, ..done });
     }
     tables()
 }
 
-fn show(out: &mut Out, name: &str, done: &CutOver, dry_run: bool) -> Result<(), Failure> {
+fn show(out: &mut BufferedStdout, name: &str, done: &CutoverOutput, dry_run: bool) -> Result<(), CommandError> {
     if dry_run {
         out.line(format_args!("{name} would catch up, and then run (nothing was changed):"))?;
         statements(out, &done.statements)?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use litepost_relay::config::{App, Config};
 use litepost_relay::relay::{RelayConfig, Reloader};
 
-use crate::commands::run_admin::Monitoring;
+use crate::commands::run_admin::MonitoringHandle;
 use crate::{places, report};
 
 /// How long a reload is awaited.
@@ -18,7 +18,12 @@ pub(super) fn files(relay: &RelayConfig) -> BTreeSet<PathBuf> {
 }
 
 /// Runs until the relay, which was started with the files in `known`, has ended.
-pub(super) async fn follow(config: Config, mut known: BTreeSet<PathBuf>, reloader: Reloader, monitoring: Monitoring) {
+pub(super) async fn follow(
+    config: Config,
+    mut known: BTreeSet<PathBuf>,
+    reloader: Reloader,
+    monitoring: MonitoringHandle,
+) {
     let mut matched = None;
     loop {
         tokio::time::sleep(places::listing_pause(known.len())).await;

@@ -14,19 +14,19 @@ use litepost_relay::stores::OutboxLocation;
 use litepost_replicate::catalog::SkippedTable;
 use serde::Serialize;
 
-use super::progress::Reporter;
+use super::progress::ProgressReporter;
 use super::stored::has_content;
-use super::{Replicate, discovery, operations, select, totals, verify};
+use super::{ReplicateCommand, discovery, operations, select, totals, verify};
 use crate::commands::run::{stopped, systemd};
 use crate::commands::run_admin;
-use crate::failure::Failure;
-use crate::output::{self, Out, harmless};
-use crate::telemetry::Telemetry;
+use crate::failure::CommandError;
+use crate::output::{self, BufferedStdout, harmless};
+use crate::telemetry::TelemetryGuard;
 use crate::{replicas, report};
 
 /// How a run with `--until-idle` ended for one replica.
 #[derive(Serialize)]
-struct Ended {
+struct ReplicaRunReport {
     #[serde(skip)]
     replica: Arc<str>,
     up_to_date: bool,
@@ -36,19 +36,23 @@ struct Ended {
     #[serde(flatten)]
     drained: DrainOutcome,
     #[serde(flatten)]
-    prepared: Prepared,
+    prepared: PreparedTables,
 }
 
 #[derive(Clone, Default, Serialize)]
-struct Prepared {
+struct PreparedTables {
     tables: Vec<String>,
     skipped: Vec<SkippedTable>,
 }
 
-pub(super) fn run(command: &Replicate, config: &Config, replicas: &[ConfiguredReplica]) -> Result<(), Failure> {
+pub(super) fn run(
+    command: &ReplicateCommand,
+    config: &Config,
+    replicas: &[ConfiguredReplica],
+) -> Result<(), CommandError> {
     if command.source.is_some() && replicas.iter().any(|replica| replica.source != command.source) {
         let hint = "leave it out, or add --verify, --repair, --take-over, --remove or --dry-run";
-        return Err(Failure::user(
+        return Err(CommandError::user(
             "with a pattern or a configuration, --source only selects a file for an action",
             hint,
         ));
@@ -57,11 +61,11 @@ pub(super) fn run(command: &Replicate, config: &Config, replicas: &[ConfiguredRe
     if command.database().is_some() {
         replicas.iter().try_for_each(require_original)?;
     }
-    let telemetry = Telemetry::start();
-    let runtime = crate::hands::runtime(tokio::runtime::Builder::new_multi_thread(), "try again")?;
+    let telemetry = TelemetryGuard::start();
+    let runtime = crate::operation_args::runtime(tokio::runtime::Builder::new_multi_thread(), "try again")?;
     let sources = config.relay();
     let listening = runtime.block_on(run_admin::start(&command.admin, config, &sources, telemetry.meter()))?;
-    let prepared: Vec<Prepared> = replicas
+    let prepared: Vec<PreparedTables> = replicas
         .iter()
         .map(|replica| if replica.is_pattern() { announce(command, replica) } else { prepare(replica, replicas) })
         .collect::<Result<_, _>>()?;
@@ -79,7 +83,7 @@ pub(super) fn run(command: &Replicate, config: &Config, replicas: &[ConfiguredRe
         relay.unrouted_retention().set_byte_limits(config.byte_limits());
     }
     runtime.spawn(systemd::watchdog(relay.pulse()));
-    let mut reporter = Reporter::new(replicas, command.json && !command.until_idle);
+    let mut reporter = ProgressReporter::new(replicas, command.json && !command.until_idle);
     let done = runtime.block_on(async {
         let stop = async {
             tokio::select! {
@@ -105,10 +109,10 @@ fn lanes(relay: &RelayConfig) -> Vec<(PathBuf, Arc<str>)> {
 }
 
 /// Fails for one of many sources that is a copy. The relay's own error is about events.
-fn require_original(file: &ConfiguredReplica) -> Result<(), Failure> {
+fn require_original(file: &ConfiguredReplica) -> Result<(), CommandError> {
     if file.source.is_some() && replicas::is_copy(&file.database) {
         let message = format!("{} is a copy of another file, or a restored backup", file.database.display());
-        return Err(Failure::user(message, replicas::ADOPT_SOURCE));
+        return Err(CommandError::user(message, replicas::ADOPT_SOURCE));
     }
     Ok(())
 }
@@ -118,7 +122,7 @@ pub(super) fn print_note(name: &str, note: &str) {
 }
 
 /// Fails if no file of a pattern can be replicated. The relay prepares each file in its turn, so that none delays another.
-fn announce(command: &Replicate, replica: &ConfiguredReplica) -> Result<Prepared, Failure> {
+fn announce(command: &ReplicateCommand, replica: &ConfiguredReplica) -> Result<PreparedTables, CommandError> {
     let (name, pattern) = (&replica.name, replica.database.display());
     operations(replica)?.print_notes(print_note);
     let mut files = replica.sources();
@@ -130,7 +134,7 @@ fn announce(command: &Replicate, replica: &ConfiguredReplica) -> Result<Prepared
     if is_first_start {
         operations(replica)?.target().sources()?;
     }
-    let check = |file: &ConfiguredReplica| -> Result<(), Failure> {
+    let check = |file: &ConfiguredReplica| -> Result<(), CommandError> {
         operations(file)?.check_names()?;
         if is_first_start {
             operations(file)?.plan()?;
@@ -144,11 +148,11 @@ fn announce(command: &Replicate, replica: &ConfiguredReplica) -> Result<Prepared
         None if command.until_idle => {}
         None => report::say(&format!("{name}: waiting for a file that matches {pattern}")),
     }
-    Ok(Prepared::default())
+    Ok(PreparedTables::default())
 }
 
 /// Installs the triggers, and reports what is replicated and what is not.
-fn prepare(replica: &ConfiguredReplica, all: &[ConfiguredReplica]) -> Result<Prepared, Failure> {
+fn prepare(replica: &ConfiguredReplica, all: &[ConfiguredReplica]) -> Result<PreparedTables, CommandError> {
     let (name, source) = (&replica.name, replica.database.display());
     let is_installed = select::installed(&replica.database)?.iter().any(|installed| **installed == **name);
     let notes = if is_installed { Vec::new() } else { operations(replica)?.plan()?.notes };
@@ -181,11 +185,14 @@ fn prepare(replica: &ConfiguredReplica, all: &[ConfiguredReplica]) -> Result<Pre
             replicas::restart_or_remove(&replica.database, other)
         ));
     }
-    Ok(Prepared { tables: selection.tables.into_iter().map(|table| table.name).collect(), skipped: selection.skipped })
+    Ok(PreparedTables {
+        tables: selection.tables.into_iter().map(|table| table.name).collect(),
+        skipped: selection.skipped,
+    })
 }
 
 /// Says how replication can delay or fail the application's transactions.
-fn warn_of_locks(database: &Path) -> Result<(), Failure> {
+fn warn_of_locks(database: &Path) -> Result<(), CommandError> {
     let (source, file) = (database.display(), connection::open(database, AccessMode::ReadOnly)?);
     if connection::journal_mode(&file)? != "wal" {
         report::say(&format!(
@@ -205,12 +212,12 @@ fn warn_of_locks(database: &Path) -> Result<(), Failure> {
 }
 
 fn conclude(
-    command: &Replicate,
+    command: &ReplicateCommand,
     replicas: &[ConfiguredReplica],
-    prepared: &[Prepared],
+    prepared: &[PreparedTables],
     lanes: &[(PathBuf, Arc<str>)],
     done: &RunReport,
-) -> Result<(), Failure> {
+) -> Result<(), CommandError> {
     // A report does not name its file, and a file that was stopped before its turn has none.
     let mut results = HashMap::new();
     for replica in replicas {
@@ -239,13 +246,13 @@ fn conclude(
         };
         let up_to_date = drained == DrainOutcome::Everything && tables.is_empty();
         let diverged = tables.into_iter().map(|table| table.name).collect();
-        Ok(Ended { replica: Arc::clone(&replica.name), up_to_date, diverged, drained, prepared })
+        Ok(ReplicaRunReport { replica: Arc::clone(&replica.name), up_to_date, diverged, drained, prepared })
     };
     let ended = totals::each(command, &files, ended, show, ("up to date", |ended| ended.up_to_date))?;
-    if ended.iter().all(|named| named.result.up_to_date) { Ok(()) } else { Err(Failure::Finding) }
+    if ended.iter().all(|named| named.result.up_to_date) { Ok(()) } else { Err(CommandError::Finding) }
 }
 
-fn show(out: &mut Out, name: &str, ended: &Ended) -> Result<(), Failure> {
+fn show(out: &mut BufferedStdout, name: &str, ended: &ReplicaRunReport) -> Result<(), CommandError> {
     let (why, hint) = match &ended.drained {
         DrainOutcome::Everything if ended.up_to_date => return out.line(format_args!("{name}: up to date")),
         DrainOutcome::Everything => {

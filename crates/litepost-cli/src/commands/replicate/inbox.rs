@@ -12,14 +12,14 @@ use litepost_replicate::destination::TargetAddress;
 use rusqlite::{Connection, Rows};
 use tokio_postgres::types::Type;
 
-use crate::failure::Failure;
+use crate::failure::CommandError;
 use crate::output::harmless;
 
 const PAGE_ROWS: usize = 1_000;
 
 /// Some markers, column by column.
 #[derive(Default)]
-struct Page {
+struct MarkerColumns {
     scopes: Vec<String>,
     ids: Vec<String>,
     millis: Vec<i64>,
@@ -28,10 +28,10 @@ struct Page {
 }
 
 /// Creates the inbox `table` in the target if it is missing, and adds the source's markers in one transaction.
-pub(super) fn copy(source: &Path, table: &str, target: &TargetAddress) -> Result<(), Failure> {
+pub(super) fn copy(source: &Path, table: &str, target: &TargetAddress) -> Result<(), CommandError> {
     let failed = |why: &str| {
         let message = harmless(&format!("cannot copy the inbox {table}: {why}"));
-        Failure::user(message, "correct that, and run the cutover again before you start the application")
+        CommandError::user(message, "correct that, and run the cutover again before you start the application")
     };
     let refused =
         |error: tokio_postgres::Error| failed(error.as_db_error().map_or("the connection failed", |db| db.message()));
@@ -74,7 +74,7 @@ fn options(file: &Connection, table: &str) -> rusqlite::Result<InboxOptions> {
     Ok(InboxOptions { results: has("result")?, digests: has("digest")?, ..InboxOptions::default() })
 }
 
-/// The query that reads a [`Page`]'s columns, and the statement that writes them.
+/// The query that reads a [`MarkerColumns`]'s columns, and the statement that writes them.
 fn statements(table: &str, options: InboxOptions) -> (String, String) {
     let (table, optional) = (quote(table), [("result", options.results), ("digest", options.digests)]);
     let read = optional.map(|(column, exists)| if exists { column } else { "NULL" }).join(", ");
@@ -87,8 +87,8 @@ fn statements(table: &str, options: InboxOptions) -> (String, String) {
     (format!("SELECT scope, message_id, processed_at, {read} FROM main.{table}"), insert)
 }
 
-fn read_page(rows: &mut Rows<'_>) -> rusqlite::Result<Page> {
-    let mut page = Page::default();
+fn read_page(rows: &mut Rows<'_>) -> rusqlite::Result<MarkerColumns> {
+    let mut page = MarkerColumns::default();
     while page.ids.len() < PAGE_ROWS
         && let Some(row) = rows.next()?
     {

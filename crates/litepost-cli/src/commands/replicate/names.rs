@@ -7,31 +7,31 @@ use litepost_replicate::destination::TargetAddress;
 use serde::Serialize;
 use serde_json::json;
 
-use super::{Replicate, operations, select, totals};
-use crate::failure::Failure;
-use crate::output::{self, Out, harmless};
+use super::{ReplicateCommand, operations, select, totals};
+use crate::failure::CommandError;
+use crate::output::{self, BufferedStdout, harmless};
 use crate::replicas::some_of;
 use crate::report;
 
 #[derive(Serialize)]
-struct TakenOver {
+struct NameTakeoverOutput {
     taken_over: bool,
 }
 
-pub(super) fn take_over(command: &Replicate, sources: &[ConfiguredReplica]) -> Result<(), Failure> {
+pub(super) fn take_over(command: &ReplicateCommand, sources: &[ConfiguredReplica]) -> Result<(), CommandError> {
     const UNCHANGED: &str = "no other file had the name";
     if sources.iter().any(|source| source.source.is_none()) {
         let hint = "give --source-column and --source, or select such a replica with --name";
-        return Err(Failure::user("--take-over needs a replica with a source column", hint));
+        return Err(CommandError::user("--take-over needs a replica with a source column", hint));
     }
     let take = |source: &ConfiguredReplica| {
         let taken_over = operations(source)?.take_over()?;
         if command.until_idle {
             operations(source)?.repair()?;
         }
-        Ok(TakenOver { taken_over })
+        Ok(NameTakeoverOutput { taken_over })
     };
-    let show = |out: &mut Out, name: &str, result: &TakenOver| {
+    let show = |out: &mut BufferedStdout, name: &str, result: &NameTakeoverOutput| {
         let taken = if command.until_idle {
             "the name and the source's rows are now this file's"
         } else {
@@ -42,13 +42,13 @@ pub(super) fn take_over(command: &Replicate, sources: &[ConfiguredReplica]) -> R
     totals::each(command, sources, take, show, (UNCHANGED, |result| !result.taken_over)).map(drop)
 }
 
-pub(super) fn remove(command: &Replicate) -> Result<(), Failure> {
+pub(super) fn remove(command: &ReplicateCommand) -> Result<(), CommandError> {
     let (target, given) = (target(command)?, &command.remove_source);
     let mut names: Vec<String> = target.sources()?.into_iter().map(|source| source.name).collect();
     if let Some(unknown) = given.iter().find(|name| *name != "*" && !names.contains(name)) {
         let hint =
             if names.is_empty() { "it has no sources".to_owned() } else { format!("it has {}", some_of(&names)) };
-        return Err(Failure::user(format!("the target has no source {}", harmless(unknown)), hint));
+        return Err(CommandError::user(format!("the target has no source {}", harmless(unknown)), hint));
     }
     names.retain(|name| given.iter().any(|given| given == name || given == "*"));
     for name in &names {
@@ -68,7 +68,7 @@ pub(super) fn remove(command: &Replicate) -> Result<(), Failure> {
 }
 
 /// TARGET, or else that of the one declared replica with a source column.
-fn target(command: &Replicate) -> Result<TargetAddress, Failure> {
+fn target(command: &ReplicateCommand) -> Result<TargetAddress, CommandError> {
     if command.config.is_none()
         && let Some((_, address)) = select::target(command)?
     {
@@ -81,13 +81,16 @@ fn target(command: &Replicate) -> Result<TargetAddress, Failure> {
     replicas.retain(|replica| replica.source_column.is_some());
     match &replicas[..] {
         [replica] => Ok(operations(replica)?.target().clone()),
-        [] => Err(Failure::user("no declared replica has a source_column", "give the target's URL")),
-        _ => Err(Failure::user("several replicas have a source_column", "select one with --name")),
+        [] => Err(CommandError::user("no declared replica has a source_column", "give the target's URL")),
+        _ => Err(CommandError::user("several replicas have a source_column", "select one with --name")),
     }
 }
 
 /// Names the sources that a comparison of all files leaves out.
-pub(super) fn note_without_file(command: &Replicate, replicas: &[ConfiguredReplica]) -> Result<(), Failure> {
+pub(super) fn note_without_file(
+    command: &ReplicateCommand,
+    replicas: &[ConfiguredReplica],
+) -> Result<(), CommandError> {
     for replica in replicas.iter().filter(|replica| replica.is_pattern() && command.source.is_none()) {
         let files: BTreeSet<String> = replica.sources().into_iter().filter_map(|file| file.source).collect();
         let known = operations(replica)?.target().sources()?.into_iter().map(|source| source.name);

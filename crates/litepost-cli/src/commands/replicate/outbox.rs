@@ -18,14 +18,14 @@ use litepost_store::operations::{AuditAttribution, OperationScope, Operator};
 use litepost_store::transfer::TransferredRow;
 use litepost_store::{StoreError, StoredValue};
 
-use crate::failure::Failure;
+use crate::failure::CommandError;
 use crate::store;
 
 /// Marks the pauses that stop the source's relays. They are not moved.
 const REASON: &str = "the cutover moves the outbox to PostgreSQL";
 
-/// A move that nothing is known to prevent.
-pub(super) struct Move<'a> {
+/// A move that has passed its checks.
+pub(super) struct OutboxMove<'a> {
     source: &'a Path,
     target: PostgresStore,
     origin: String,
@@ -35,9 +35,9 @@ pub(super) struct Move<'a> {
     pub(super) is_closed: bool,
 }
 
-impl<'a> Move<'a> {
+impl<'a> OutboxMove<'a> {
     /// Changes nothing. `None` if the target is not PostgreSQL, or the application does not use the outbox.
-    pub(super) fn plan(source: &'a Path, target: &TargetAddress) -> Result<Option<Self>, Failure> {
+    pub(super) fn plan(source: &'a Path, target: &TargetAddress) -> Result<Option<Self>, CommandError> {
         let Some(target) = outbox_in(target) else { return Ok(None) };
         let file = connection::open(source, AccessMode::ReadOnly)?;
         let is_closed = export::is_closed(&file)?;
@@ -57,7 +57,7 @@ impl<'a> Move<'a> {
             return Err(StoreError::CopiedFile { path: source.to_owned() }.into());
         }
         if target.has_imported(&identity.origin)? && !is_closed {
-            return Err(Failure::user(
+            return Err(CommandError::user(
                 "this outbox was moved to the target before, and was opened again afterwards",
                 "move it to a database or schema that has no outbox",
             ));
@@ -68,7 +68,7 @@ impl<'a> Move<'a> {
 
     /// Pauses the destinations, so that their relays save their progress, and moves the outbox. After a failure that leaves the
     /// source open, they are resumed.
-    pub(super) fn run(&self, replicas: &[String]) -> Result<(), Failure> {
+    pub(super) fn run(&self, replicas: &[String]) -> Result<(), CommandError> {
         let moved = self.pause(replicas).and_then(|()| self.transfer(replicas));
         if moved.is_err() && !export::is_closed(&connection::open(self.source, AccessMode::ReadOnly)?)? {
             let mut operator = self.operator()?;

@@ -7,23 +7,23 @@ use litepost_replicate::destination::CompatibilityProblem;
 use litepost_replicate::{Error, ReplicationPlan};
 use serde::Serialize;
 
-use super::{Replicate, operations, statements, totals};
-use crate::failure::Failure;
-use crate::output::{Out, count, harmless};
+use super::{ReplicateCommand, operations, statements, totals};
+use crate::failure::CommandError;
+use crate::output::{BufferedStdout, count, harmless};
 use crate::report;
 
 #[derive(Serialize)]
-struct DryRun {
+struct DryRunReport {
     /// `None` if the problems prevent a start.
     #[serde(flatten)]
     plan: Option<ReplicationPlan>,
     problems: Vec<CompatibilityProblem>,
 }
 
-pub(super) fn run(command: &Replicate, replicas: &[ConfiguredReplica]) -> Result<(), Failure> {
+pub(super) fn run(command: &ReplicateCommand, replicas: &[ConfiguredReplica]) -> Result<(), CommandError> {
     // Of many sources, the first shows the plan.
     let has_shown = Cell::new(false);
-    let is_plain = |found: &DryRun| has_shown.replace(true) && found.problems.is_empty();
+    let is_plain = |found: &DryRunReport| has_shown.replace(true) && found.problems.is_empty();
     let results = totals::each(command, replicas, examine, show, ("no problems", is_plain))?;
     let problems = results.iter().flat_map(|named| &named.result.problems);
     match problems.filter(|problem| problem.stops_replication).count() {
@@ -33,21 +33,21 @@ pub(super) fn run(command: &Replicate, replicas: &[ConfiguredReplica]) -> Result
                 &format!("{} would stop replication", count(stops, "problem")),
                 "use the option that a problem names, correct the rows, or give the column another type",
             );
-            Err(Failure::Finding)
+            Err(CommandError::Finding)
         }
     }
 }
 
-fn examine(replica: &ConfiguredReplica) -> Result<DryRun, Failure> {
+fn examine(replica: &ConfiguredReplica) -> Result<DryRunReport, CommandError> {
     let problems = operations(replica)?.scan()?;
     let plan = match operations(replica)?.plan() {
         Err(Error::Refused { message, .. }) if problems.iter().any(|known| known.reason.starts_with(&message)) => None,
         plan => Some(plan?),
     };
-    Ok(DryRun { plan, problems })
+    Ok(DryRunReport { plan, problems })
 }
 
-fn show(out: &mut Out, name: &str, found: &DryRun) -> Result<(), Failure> {
+fn show(out: &mut BufferedStdout, name: &str, found: &DryRunReport) -> Result<(), CommandError> {
     match &found.plan {
         Some(plan) => show_plan(out, name, plan)?,
         None => out.line(format_args!("{name} cannot start (nothing was changed):"))?,
@@ -65,7 +65,7 @@ fn show(out: &mut Out, name: &str, found: &DryRun) -> Result<(), Failure> {
     Ok(())
 }
 
-fn show_plan(out: &mut Out, name: &str, plan: &ReplicationPlan) -> Result<(), Failure> {
+fn show_plan(out: &mut BufferedStdout, name: &str, plan: &ReplicationPlan) -> Result<(), CommandError> {
     out.line(format_args!("{name} would replicate {} (nothing was changed):", count(plan.tables.len(), "table")))?;
     if plan.migrates_outbox {
         out.line("  create or upgrade litepost's tables in the source")?;

@@ -27,32 +27,31 @@ const LINE_INTERVAL: Duration = Duration::from_secs(5);
 
 const BAR: &str = "{prefix} [{wide_bar}] {human_pos}/{human_len} rows, {msg}, {eta} left";
 
-/// Reports the progress of some replicas.
-pub(super) struct Reporter {
-    watched: Vec<Watched>,
+pub(super) struct ProgressReporter {
+    watched: Vec<WatchedReplica>,
     patterns: Vec<PatternProgress>,
-    style: Style,
+    style: ProgressOutput,
 }
 
 #[derive(Clone)]
-enum Style {
+enum ProgressOutput {
     Bars(MultiProgress),
     Lines,
     Json,
 }
 
-struct Watched {
+struct WatchedReplica {
     name: Arc<str>,
     database: PathBuf,
-    open: Option<Open>,
+    open: Option<SourceConnection>,
     /// Whether it was copying at the last report, and when that was.
     reported: Option<(bool, Instant)>,
     bar: Option<ProgressBar>,
 }
 
-impl Reporter {
+impl ProgressReporter {
     pub(super) fn new(replicas: &[ConfiguredReplica], json: bool) -> Self {
-        let watch = |replica: &ConfiguredReplica| Watched {
+        let watch = |replica: &ConfiguredReplica| WatchedReplica {
             name: Arc::clone(&replica.name),
             database: replica.database.clone(),
             open: None,
@@ -60,9 +59,9 @@ impl Reporter {
             bar: None,
         };
         let style = match (json, std::io::stderr().is_terminal()) {
-            (true, _) => Style::Json,
-            (false, true) => Style::Bars(MultiProgress::new()),
-            (false, false) => Style::Lines,
+            (true, _) => ProgressOutput::Json,
+            (false, true) => ProgressOutput::Bars(MultiProgress::new()),
+            (false, false) => ProgressOutput::Lines,
         };
         let (patterns, files): (Vec<_>, Vec<_>) = replicas.iter().partition(|replica| replica.is_pattern());
         Self {
@@ -100,9 +99,9 @@ impl Reporter {
 }
 
 /// A connection and its file. It is kept, because a new one would parse the whole schema.
-type Open = (FileId, Connection);
+type SourceConnection = (FileId, Connection);
 
-fn read(database: &Path, open: Option<Open>) -> Option<(Vec<ReplicaProgress>, Open)> {
+fn read(database: &Path, open: Option<SourceConnection>) -> Option<(Vec<ReplicaProgress>, SourceConnection)> {
     let file = file_id(database).ok()?;
     let connection = match open {
         Some((known, connection)) if known == file => connection,
@@ -111,8 +110,8 @@ fn read(database: &Path, open: Option<Open>) -> Option<(Vec<ReplicaProgress>, Op
     Some((litepost_replicate::progress(&connection).ok()?, (file, connection)))
 }
 
-impl Watched {
-    fn report(&mut self, progress: &ReplicaProgress, style: &Style) {
+impl WatchedReplica {
+    fn report(&mut self, progress: &ReplicaProgress, style: &ProgressOutput) {
         // The rows have not been counted yet.
         if progress.copying && progress.rows_total == 0 {
             return;
@@ -125,7 +124,7 @@ impl Watched {
             self.reported = Some((progress.copying, clock::start()));
         }
         match style {
-            Style::Bars(bars) if progress.copying => {
+            ProgressOutput::Bars(bars) if progress.copying => {
                 // Each setter may draw, so the first frame must be complete already.
                 let first = || bars.add(bar(&self.name, progress.rows_total).with_message(tables.clone()));
                 let bar = self.bar.get_or_insert_with(first);
@@ -135,7 +134,7 @@ impl Watched {
             }
             _ if !is_due => {}
             // Replication continues if nobody reads the output.
-            Style::Json => drop(output::json(progress)),
+            ProgressOutput::Json => drop(output::json(progress)),
             _ if progress.copying => report::say(&format!(
                 "{}: copying: {} of {} rows, {tables}",
                 self.name, progress.rows_copied, progress.rows_total
@@ -154,7 +153,7 @@ impl Watched {
     }
 }
 
-impl Drop for Watched {
+impl Drop for WatchedReplica {
     fn drop(&mut self) {
         self.clear();
     }

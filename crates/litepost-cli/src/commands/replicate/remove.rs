@@ -11,13 +11,12 @@ use litepost_replicate::UninstallOutcome;
 use litepost_store::operations::{self, AuditAttribution, Operator};
 use serde_json::json;
 
-use super::{Named, Replicate, select};
-use crate::failure::Failure;
-use crate::output::{self, Out, harmless};
+use super::{ReplicaResult, ReplicateCommand, select};
+use crate::failure::CommandError;
+use crate::output::{self, BufferedStdout, harmless};
 use crate::{platform, replicas, report, store};
 
-/// What became of one replica.
-struct Removed {
+struct RemovalReport {
     database: PathBuf,
     name: String,
     /// Its name among many sources.
@@ -28,7 +27,7 @@ struct Removed {
     pending_changes: u64,
 }
 
-pub(super) fn run(command: &Replicate) -> Result<(), Failure> {
+pub(super) fn run(command: &ReplicateCommand) -> Result<(), CommandError> {
     let (files, mut results, mut failures) = (files(command)?, Vec::new(), Vec::new());
     for (database, name) in &files {
         require_unmatched(database, name.as_deref())?;
@@ -55,7 +54,11 @@ pub(super) fn run(command: &Replicate) -> Result<(), Failure> {
 }
 
 /// Drops litepost's tables, and prints the results.
-fn finish(command: &Replicate, databases: &BTreeSet<PathBuf>, results: &[Removed]) -> Result<(), Failure> {
+fn finish(
+    command: &ReplicateCommand,
+    databases: &BTreeSet<PathBuf>,
+    results: &[RemovalReport],
+) -> Result<(), CommandError> {
     let mut dropped = Vec::new();
     for database in databases.iter().filter(|database| !command.dry_run && database.is_file()) {
         dropped.extend(uninstall(command, database)?.then_some(database));
@@ -67,7 +70,7 @@ fn finish(command: &Replicate, databases: &BTreeSet<PathBuf>, results: &[Removed
         warn(removed, command.dry_run);
     }
     if command.json {
-        let named = |one: &Removed| Named {
+        let named = |one: &RemovalReport| ReplicaResult {
             name: one.name.clone(),
             source: one.source.clone(),
             result: json!({ "removed": one.existed }),
@@ -75,11 +78,11 @@ fn finish(command: &Replicate, databases: &BTreeSet<PathBuf>, results: &[Removed
         let results: Vec<_> = results.iter().map(named).collect();
         return output::json(&json!({ "dry_run": command.dry_run, "replicas": results }));
     }
-    let mut out = Out::new();
+    let mut out = BufferedStdout::new();
     if results.is_empty() {
         out.line("there is no replica to remove")?;
     }
-    for Removed { database, name, existed, .. } in results {
+    for RemovalReport { database, name, existed, .. } in results {
         let (database, name) = (database.display(), harmless(name));
         let verb = if command.dry_run { "would remove" } else { "removed" };
         if *existed {
@@ -99,7 +102,7 @@ fn finish(command: &Replicate, databases: &BTreeSet<PathBuf>, results: &[Removed
     out.flush()
 }
 
-fn warn(removed: &Removed, dry_run: bool) {
+fn warn(removed: &RemovalReport, dry_run: bool) {
     let (database, name) = (removed.database.display(), harmless(&removed.name));
     if removed.pending_changes > 0 {
         let changes = output::count(removed.pending_changes, "change");
@@ -112,7 +115,7 @@ fn warn(removed: &Removed, dry_run: bool) {
 }
 
 /// Drops litepost's tables unless something may need them, and says why they stay. Returns whether it did.
-fn uninstall(command: &Replicate, database: &Path) -> Result<bool, Failure> {
+fn uninstall(command: &ReplicateCommand, database: &Path) -> Result<bool, CommandError> {
     let why = match litepost_replicate::uninstall(database, command.purge)? {
         UninstallOutcome::InUse(reason) => harmless(&reason),
         UninstallOutcome::Unclaimed => {
@@ -126,7 +129,7 @@ fn uninstall(command: &Replicate, database: &Path) -> Result<bool, Failure> {
 }
 
 /// Each file, and the name of the replica to remove from it, unless that is its only one.
-fn files(command: &Replicate) -> Result<Vec<(PathBuf, Option<String>)>, Failure> {
+fn files(command: &ReplicateCommand) -> Result<Vec<(PathBuf, Option<String>)>, CommandError> {
     let Some(source) = command.database() else {
         let declared = select::sources(command, &select::replicas(&select::declared(command, LoadPurpose::Look)?))?;
         return Ok(declared.into_iter().map(|replica| (replica.database, Some(replica.name.to_string()))).collect());
@@ -145,24 +148,24 @@ fn files(command: &Replicate) -> Result<Vec<(PathBuf, Option<String>)>, Failure>
 }
 
 /// The replicas to remove from one of [`files`].
-fn names(command: &Replicate, source: &Path, name: Option<String>) -> Result<Vec<String>, Failure> {
+fn names(command: &ReplicateCommand, source: &Path, name: Option<String>) -> Result<Vec<String>, CommandError> {
     let installed = select::installed(source)?;
     let choose = || format!("select one with --name: {}", harmless(&installed.join(", ")));
     match name {
         // Succeeding would suggest that the triggers are gone.
         Some(name) if command.database().is_some() && !installed.is_empty() && !installed.contains(&name) => {
-            Err(Failure::user(format!("{} has no replica {}", source.display(), harmless(&name)), choose()))
+            Err(CommandError::user(format!("{} has no replica {}", source.display(), harmless(&name)), choose()))
         }
         Some(name) => Ok(vec![name]),
         None if installed.len() > 1 => {
-            Err(Failure::user(format!("{} has several replicas", source.display()), choose()))
+            Err(CommandError::user(format!("{} has several replicas", source.display()), choose()))
         }
         None => Ok(installed),
     }
 }
 
 /// Fails if a running process would take the file for a new one of its pattern, and replicate it again.
-fn require_unmatched(database: &Path, name: Option<&str>) -> Result<(), Failure> {
+fn require_unmatched(database: &Path, name: Option<&str>) -> Result<(), CommandError> {
     for found in replica::summaries(database).unwrap_or_default() {
         let (own, matched) = (found.progress.destination, found.member.and_then(|member| member.matched));
         if name.is_none_or(|name| name == own)
@@ -171,7 +174,7 @@ fn require_unmatched(database: &Path, name: Option<&str>) -> Result<(), Failure>
                 .iter()
                 .all(|stopped| stopped.destination != own)
         {
-            return Err(Failure::user(
+            return Err(CommandError::user(
                 format!("{} matches the pattern of a running replica, which would add it again", database.display()),
                 "stop that process, or move the file out of the pattern first",
             ));
@@ -180,7 +183,7 @@ fn require_unmatched(database: &Path, name: Option<&str>) -> Result<(), Failure>
     Ok(())
 }
 
-fn remove(database: &Path, name: String, dry_run: bool) -> Result<Removed, Failure> {
+fn remove(database: &Path, name: String, dry_run: bool) -> Result<RemovalReport, CommandError> {
     let found = replica::summaries(database)?.into_iter().find(|found| found.progress.destination == name);
     let (existed, was_fenced) = (found.is_some(), found.as_ref().is_some_and(|found| found.is_cut_over));
     let (progress, member) = found.map(|found| (found.progress, found.member)).unzip();
@@ -190,10 +193,10 @@ fn remove(database: &Path, name: String, dry_run: bool) -> Result<Removed, Failu
     if existed && !dry_run {
         forget(database, &name)?;
     }
-    Ok(Removed { database: database.to_owned(), name, source, existed, was_fenced, pending_changes })
+    Ok(RemovalReport { database: database.to_owned(), name, source, existed, was_fenced, pending_changes })
 }
 
-fn forget(database: &Path, name: &str) -> Result<(), Failure> {
+fn forget(database: &Path, name: &str) -> Result<(), CommandError> {
     // First the cursor: a running relay hands over its lane, and without one it cannot install the triggers again.
     let outbox = OutboxLocation::File(database.into());
     if store::read(&outbox, operations::destinations)?.iter().any(|known| known == name) {

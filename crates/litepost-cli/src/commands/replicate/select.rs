@@ -14,10 +14,10 @@ use litepost_relay::replica::{self, ReplicationOptions};
 use litepost_replicate::destination::TargetAddress;
 use litepost_replicate::{MaxBacklog, TimeZones};
 
-use super::Replicate;
-use super::stored::{Stored, has_content};
-use crate::args::Side;
-use crate::failure::Failure;
+use super::ReplicateCommand;
+use super::stored::{StoredReplicaOptions, has_content};
+use crate::args::SourceOrTarget;
+use crate::failure::CommandError;
 use crate::output::harmless;
 use crate::replicas::some_of;
 use crate::{filesystem, places, report};
@@ -28,7 +28,7 @@ const APP: &str = "replica";
 const TARGET_VARIABLE: &str = "LITEPOST_TARGET";
 
 /// A configuration whose only destinations are the selected replicas.
-pub(super) fn config(command: &Replicate) -> Result<Config, Failure> {
+pub(super) fn config(command: &ReplicateCommand) -> Result<Config, CommandError> {
     match command.database() {
         Some(source) => from_arguments(command, source),
         None => declared(command, LoadPurpose::Deliver),
@@ -48,7 +48,10 @@ pub(super) fn replicas(config: &Config) -> Vec<ConfiguredReplica> {
 }
 
 /// One replica for each file that an action applies to: all, or the one that `--source` names.
-pub(super) fn sources(command: &Replicate, replicas: &[ConfiguredReplica]) -> Result<Vec<ConfiguredReplica>, Failure> {
+pub(super) fn sources(
+    command: &ReplicateCommand,
+    replicas: &[ConfiguredReplica],
+) -> Result<Vec<ConfiguredReplica>, CommandError> {
     let mut sources = Vec::new();
     for replica in replicas {
         let files = replica.sources().into_iter().filter(|file| !replica.is_pattern() || has_content(&file.database));
@@ -59,10 +62,10 @@ pub(super) fn sources(command: &Replicate, replicas: &[ConfiguredReplica]) -> Re
 
 /// Those of the named `sources` that `--source` selects by name or path. Fails if there are none.
 pub(super) fn chosen<T>(
-    command: &Replicate,
+    command: &ReplicateCommand,
     sources: Vec<(Option<String>, T)>,
     path: fn(&T) -> &Path,
-) -> Result<Vec<T>, Failure> {
+) -> Result<Vec<T>, CommandError> {
     let names: Vec<String> = sources.iter().filter_map(|(name, _)| name.clone()).collect();
     let selected = sources.into_iter().filter(|(name, file)| {
         command.source.as_ref().is_none_or(|given| name.as_ref() == Some(given) || path(file) == Path::new(given))
@@ -76,46 +79,50 @@ pub(super) fn chosen<T>(
             } else {
                 format!("the sources are {}", some_of(&names))
             };
-            Err(Failure::user(format!("there is no file for the source {}", harmless(name)), hint))
+            Err(CommandError::user(format!("there is no file for the source {}", harmless(name)), hint))
         }
-        None => {
-            Err(Failure::user("no database matches the pattern", "check the path; `*` matches within one directory"))
-        }
+        None => Err(CommandError::user(
+            "no database matches the pattern",
+            "check the path; `*` matches within one directory",
+        )),
     }
 }
 
-pub(super) fn no_target() -> Failure {
-    Failure::user("there is no target", format!("add a URL or a file after the source, or set {TARGET_VARIABLE}"))
+pub(super) fn no_target() -> CommandError {
+    CommandError::user("there is no target", format!("add a URL or a file after the source, or set {TARGET_VARIABLE}"))
 }
 
 /// Applies `--overwrite` to a declared replica, for this command only.
-pub(super) fn overwrite(command: &Replicate, replicas: &mut [ConfiguredReplica]) -> Result<(), Failure> {
+pub(super) fn overwrite(command: &ReplicateCommand, replicas: &mut [ConfiguredReplica]) -> Result<(), CommandError> {
     if !(command.repair || command.cutover) {
-        return Err(Failure::user(
+        return Err(CommandError::user(
             "with a configuration, --overwrite works only with --repair or --cutover",
             "set `overwrite = true` for the replica in the configuration",
         ));
     }
     let [replica] = replicas else {
-        return Err(Failure::user("--overwrite would apply to several replicas", "select one with --name"));
+        return Err(CommandError::user("--overwrite would apply to several replicas", "select one with --name"));
     };
     if replica.source_column.is_some() {
-        return Err(Failure::user("--overwrite could erase the data of other sources", "--repair needs no such flag"));
+        return Err(CommandError::user(
+            "--overwrite could erase the data of other sources",
+            "--repair needs no such flag",
+        ));
     }
     replica.replication = replica.replication.take().map(replica::Replication::overwriting);
     Ok(())
 }
 
 /// Whether `--name` selects a replica; without the flag, all are selected.
-fn matches_name(command: &Replicate, full: &str) -> bool {
+fn matches_name(command: &ReplicateCommand, full: &str) -> bool {
     command.name.as_deref().is_none_or(|name| name == full || full.split_once('.').is_some_and(|(_, own)| own == name))
 }
 
 /// The configuration file, without its other destinations.
-pub(super) fn declared(command: &Replicate, purpose: LoadPurpose) -> Result<Config, Failure> {
+pub(super) fn declared(command: &ReplicateCommand, purpose: LoadPurpose) -> Result<Config, CommandError> {
     let mut config = match places::config(command.config.as_deref(), purpose) {
-        Err(Failure::Config(error)) if matches!(*error, ConfigError::NotFound { .. }) => {
-            return Err(Failure::user(
+        Err(CommandError::Config(error)) if matches!(*error, ConfigError::NotFound { .. }) => {
+            return Err(CommandError::user(
                 "there is no source and no configuration file",
                 "run `litepost replicate SOURCE TARGET`, or pass a configuration with --config",
             ));
@@ -132,11 +139,11 @@ pub(super) fn declared(command: &Replicate, purpose: LoadPurpose) -> Result<Conf
     // These belong to `litepost run`. A second heartbeat would hide its failure.
     (config.admin.listen, config.admin.heartbeat_url) = (None, None);
     match (&command.name, known.is_empty()) {
-        (_, true) => Err(Failure::user(
+        (_, true) => Err(CommandError::user(
             format!("{} declares no replica", config.source.name()),
             "add [app.NAME.replica.R], or run `litepost replicate SOURCE TARGET`",
         )),
-        (Some(name), _) if config.apps.is_empty() => Err(Failure::user(
+        (Some(name), _) if config.apps.is_empty() => Err(CommandError::user(
             format!("the configuration has no replica {}", harmless(name)),
             format!("use one of: {}", known.join(", ")),
         )),
@@ -145,44 +152,52 @@ pub(super) fn declared(command: &Replicate, purpose: LoadPurpose) -> Result<Conf
 }
 
 /// TARGET as it was given, and parsed.
-pub(super) fn target(command: &Replicate) -> Result<Option<(String, TargetAddress)>, Failure> {
+pub(super) fn target(command: &ReplicateCommand) -> Result<Option<(String, TargetAddress)>, CommandError> {
     let variable = || std::env::var(TARGET_VARIABLE).ok().filter(|text| !text.is_empty());
-    let given = if let Some(Side::Target(url)) = &command.first { Some(url) } else { command.target.as_ref() };
+    let given =
+        if let Some(SourceOrTarget::Target(url)) = &command.first { Some(url) } else { command.target.as_ref() };
     let Some(text) = given.map(|target| target.0.clone()).or_else(variable) else { return Ok(None) };
     let address = TargetAddress::parse(&text)?;
     Ok(Some((text, address)))
 }
 
 /// The full name that `--name` gives, or else the target.
-pub(super) fn name(command: &Replicate, target: Option<&TargetAddress>) -> Option<String> {
+pub(super) fn name(command: &ReplicateCommand, target: Option<&TargetAddress>) -> Option<String> {
     let name = command.name.clone().or_else(|| target.map(replica::default_name))?;
     Some(if name.contains('.') { name } else { format!("{APP}.{name}") })
 }
 
 /// The names of the replicas that have triggers in `source`.
-pub(super) fn installed(source: &Path) -> Result<Vec<String>, Failure> {
-    let found = replica::progress(source).map_err(|error| Failure::from(error).about(source))?;
+pub(super) fn installed(source: &Path) -> Result<Vec<String>, CommandError> {
+    let found = replica::progress(source).map_err(|error| CommandError::from(error).about(source))?;
     Ok(found.into_iter().map(|progress| progress.destination).collect())
 }
 
-pub(super) fn require_source(source: &Path, any_file_system: bool) -> Result<(), Failure> {
+pub(super) fn require_source(source: &Path, any_file_system: bool) -> Result<(), CommandError> {
     if !source.exists() {
         let message = format!("the source {} does not exist", source.display());
-        return Err(Failure::user(message, "check the path; litepost never creates the source"));
+        return Err(CommandError::user(message, "check the path; litepost never creates the source"));
     }
     if any_file_system { Ok(()) } else { filesystem::refuse_broken(source) }
 }
 
-fn from_arguments(command: &Replicate, source: &Path) -> Result<Config, Failure> {
+fn from_arguments(command: &ReplicateCommand, source: &Path) -> Result<Config, CommandError> {
     if !is_pattern(source) {
         require_source(source, command.any_file_system)?;
     }
     let (text, address) = target(command)?.ok_or_else(no_target)?;
     let Some(path) = source.to_str() else {
-        return Err(Failure::user("the source's path is not valid UTF-8", "reach the file through a symbolic link"));
+        return Err(CommandError::user(
+            "the source's path is not valid UTF-8",
+            "reach the file through a symbolic link",
+        ));
     };
     let name = name(command, Some(&address)).unwrap_or_default();
-    let stored = if command.new_selection { Stored::default() } else { Stored::read(source, &name)? };
+    let stored = if command.new_selection {
+        StoredReplicaOptions::default()
+    } else {
+        StoredReplicaOptions::read(source, &name)?
+    };
     let ReplicationOptions { tables, exclude, types, overwrite, drop_removed } =
         options(command, source, &name, stored.options)?;
     let keeps_rounding = !command.round && stored.rounds;
@@ -215,7 +230,7 @@ fn from_arguments(command: &Replicate, source: &Path) -> Result<Config, Failure>
     } else if is_pattern(source) {
         let hint = "to replicate every matching file into the same PostgreSQL tables, add --source-column tenant; \
                     for a replica that was started with --name, give that again";
-        return Err(Failure::user(format!("{} is a pattern", source.display()), hint));
+        return Err(CommandError::user(format!("{} is a pattern", source.display()), hint));
     }
     if let Some(name) = command.source.clone().or(source_name).filter(|_| !is_pattern(source)) {
         replica = replica.source(name);
@@ -225,11 +240,11 @@ fn from_arguments(command: &Replicate, source: &Path) -> Result<Config, Failure>
 
 /// Adds the flags to the choices that the replica has stored, so that a forgotten flag cannot copy an excluded column.
 fn options(
-    command: &Replicate,
+    command: &ReplicateCommand,
     source: &Path,
     name: &str,
     stored: Option<ReplicationOptions>,
-) -> Result<ReplicationOptions, Failure> {
+) -> Result<ReplicationOptions, CommandError> {
     let given = ReplicationOptions {
         tables: (!command.tables.is_empty()).then(|| command.tables.iter().map(|name| name.trim().into()).collect()),
         exclude: command.exclude.iter().map(|name| name.trim().into()).collect(),
@@ -243,7 +258,7 @@ fn options(
         if others.is_empty() {
             return Ok(given);
         }
-        return Err(Failure::user(
+        return Err(CommandError::user(
             format!("{} has no replica {}", source.display(), harmless(name)),
             format!("select one with --name ({}), or replicate to this target first", harmless(&others.join(", "))),
         ));
@@ -265,7 +280,7 @@ fn options(
 }
 
 /// The stored time zones, with those of the flags in their place.
-fn time_zones(command: &Replicate, mut zones: TimeZones, name: &str) -> TimeZones {
+fn time_zones(command: &ReplicateCommand, mut zones: TimeZones, name: &str) -> TimeZones {
     if command.time_zone.is_empty() && !(command.verify || command.repair || command.cutover) {
         let own = zones.columns.iter().map(|(column, zone)| format!("{column}={zone}"));
         for kept in zones.default.iter().cloned().chain(own) {
@@ -293,7 +308,7 @@ fn as_flags(options: &ReplicationOptions) -> String {
 }
 
 /// The first problem of the generated configuration, in terms of the command line.
-fn as_flag(error: ConfigError) -> Failure {
+fn as_flag(error: ConfigError) -> CommandError {
     let ConfigError::Invalid { problems, .. } = &error else { return error.into() };
     let Some(problem) = problems.first() else { return error.into() };
     let hint = problem.hint.as_deref().unwrap_or("see `litepost replicate --help`");
@@ -307,10 +322,10 @@ fn as_flag(error: ConfigError) -> Failure {
         Some("drop_removed") => "--drop-removed",
         Some("max_backlog") => "--max-backlog",
         Some("path" | "url") if problem.message.contains("outbox file") => {
-            return Failure::user("the target is the source", "give another database as the target");
+            return CommandError::user("the target is the source", "give another database as the target");
         }
         Some("path" | "url" | "type") => "TARGET",
-        _ => return Failure::user("--name is not valid", "give NAME or APP.NAME, in letters, digits, _ and -"),
+        _ => return CommandError::user("--name is not valid", "give NAME or APP.NAME, in letters, digits, _ and -"),
     };
-    Failure::user(format!("{flag}{}", problem.message.strip_prefix(&problem.key).unwrap_or(" is not valid")), hint)
+    CommandError::user(format!("{flag}{}", problem.message.strip_prefix(&problem.key).unwrap_or(" is not valid")), hint)
 }

@@ -9,7 +9,7 @@ use litepost_replicate::{Error, MaxBacklog, TimeZones};
 
 /// The default is that of a replica that has not been started.
 #[derive(Default)]
-pub(super) struct Stored {
+pub(super) struct StoredReplicaOptions {
     pub(super) options: Option<ReplicationOptions>,
     pub(super) rounds: bool,
     pub(super) time_zones: TimeZones,
@@ -22,7 +22,7 @@ pub(super) fn has_content(file: &Path) -> bool {
     file.metadata().is_ok_and(|found| found.len() > 0)
 }
 
-impl Stored {
+impl StoredReplicaOptions {
     /// For a pattern, the choices of the first file that has the replica, with the exclusions of all.
     pub(super) fn read(source: &Path, name: &str) -> Result<Self, Error> {
         let Some(pattern) = PathPattern::new(Path::new(""), source) else { return Self::of_file(source, name) };

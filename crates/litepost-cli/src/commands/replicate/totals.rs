@@ -7,14 +7,14 @@ use std::cell::Cell;
 use litepost_relay::config::ConfiguredReplica;
 use serde::Serialize;
 
-use super::{Named, Replicate, label};
-use crate::failure::Failure;
-use crate::output::{self, Out, count};
+use super::{ReplicaResult, ReplicateCommand, label};
+use crate::failure::CommandError;
+use crate::output::{self, BufferedStdout, count};
 use crate::{hints, report};
 
 /// Why the action failed for one source.
 #[derive(Serialize)]
-pub(super) struct Failed {
+pub(super) struct SourceFailure {
     error: String,
 }
 
@@ -26,13 +26,13 @@ fn is_many(replicas: &[ConfiguredReplica]) -> bool {
 pub(super) fn tolerate(
     replica: &ConfiguredReplica,
     all: &[ConfiguredReplica],
-    failure: Failure,
-) -> Result<Failed, Failure> {
+    failure: CommandError,
+) -> Result<SourceFailure, CommandError> {
     match failure {
-        Failure::User { message, hint } | Failure::Unexpected { message, hint } if is_many(all) => {
+        CommandError::User { message, hint } | CommandError::Unexpected { message, hint } if is_many(all) => {
             let hint = hints::for_database(&hint, &replica.database.display().to_string());
             report::error(&format!("{}: {message}", label(replica)), &hint);
-            Ok(Failed { error: message })
+            Ok(SourceFailure { error: message })
         }
         other => Err(other),
     }
@@ -40,12 +40,12 @@ pub(super) fn tolerate(
 
 /// As [`super::each`]. Among many sources, the results that pass `is_plain` are only counted, as `plain`.
 pub(super) fn each<T: Serialize>(
-    command: &Replicate,
+    command: &ReplicateCommand,
     replicas: &[ConfiguredReplica],
-    action: impl Fn(&ConfiguredReplica) -> Result<T, Failure>,
-    show: impl Fn(&mut Out, &str, &T) -> Result<(), Failure>,
+    action: impl Fn(&ConfiguredReplica) -> Result<T, CommandError>,
+    show: impl Fn(&mut BufferedStdout, &str, &T) -> Result<(), CommandError>,
     (plain, is_plain): (&str, impl Fn(&T) -> bool),
-) -> Result<Vec<Named<T>>, Failure> {
+) -> Result<Vec<ReplicaResult<T>>, CommandError> {
     if command.json || !is_many(replicas) {
         return super::each(command, replicas, action, show);
     }

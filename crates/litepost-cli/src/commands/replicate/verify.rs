@@ -5,13 +5,13 @@ use litepost_replicate::{ReplicaComparison, TableComparison};
 use serde::Serialize;
 
 use super::follow::print_note;
-use super::{Replicate, operations, totals};
-use crate::failure::Failure;
-use crate::output::{Out, count, harmless};
+use super::{ReplicateCommand, operations, totals};
+use crate::failure::CommandError;
+use crate::output::{BufferedStdout, count, harmless};
 use crate::report;
 
 #[derive(Serialize)]
-struct Compared {
+struct ComparisonReport {
     /// Whether every row was verified, before any repair.
     equal: bool,
     repaired: bool,
@@ -20,7 +20,7 @@ struct Compared {
 }
 
 /// The tables that differ from a source which a cutover has made read-only. Catching up does not correct them.
-pub(super) fn diverged(replica: &ConfiguredReplica) -> Result<Vec<TableComparison>, Failure> {
+pub(super) fn diverged(replica: &ConfiguredReplica) -> Result<Vec<TableComparison>, CommandError> {
     if !litepost_replicate::is_fenced(&replica.database, &replica.name)? {
         return Ok(Vec::new());
     }
@@ -36,17 +36,21 @@ fn has_differences(comparison: &ReplicaComparison) -> bool {
     comparison.tables.iter().any(|table| differing(table) > 0) || !comparison.is_repairable()
 }
 
-pub(super) fn run(command: &Replicate, replicas: &[ConfiguredReplica]) -> Result<(), Failure> {
+pub(super) fn run(command: &ReplicateCommand, replicas: &[ConfiguredReplica]) -> Result<(), CommandError> {
     let repairs = command.repair && !command.dry_run;
     let compare = |replica: &ConfiguredReplica| {
         operations(replica)?.print_notes(print_note);
         let comparison = if repairs { operations(replica)?.repair() } else { operations(replica)?.verify() }?;
-        Ok(Compared { equal: comparison.is_verified(), repaired: repairs && !comparison.is_equal(), comparison })
+        Ok(ComparisonReport {
+            equal: comparison.is_verified(),
+            repaired: repairs && !comparison.is_equal(),
+            comparison,
+        })
     };
     let results = totals::each(command, replicas, compare, show, ("no differences", |found| found.equal))?;
     if results.iter().all(|named| !has_differences(&named.result.comparison) || named.result.repaired) {
         let is_behind =
-            |found: &Compared| found.comparison.is_stalled || !(found.comparison.is_equal() || found.repaired);
+            |found: &ComparisonReport| found.comparison.is_stalled || !(found.comparison.is_equal() || found.repaired);
         let hint = if results.iter().any(|named| is_behind(&named.result)) {
             "the replica is copying, stopped, paused or failing; catch up with --until-idle, or see `litepost status`"
         } else if results.iter().any(|named| !named.result.comparison.skipped.is_empty()) {
@@ -55,7 +59,7 @@ pub(super) fn run(command: &Replicate, replicas: &[ConfiguredReplica]) -> Result
             return Ok(());
         };
         report::error("not every row was verified", hint);
-        return Err(Failure::Finding);
+        return Err(CommandError::Finding);
     }
     let hint = if results.iter().all(|named| named.result.comparison.is_repairable()) {
         "run the command with --repair to correct it"
@@ -63,10 +67,10 @@ pub(super) fn run(command: &Replicate, replicas: &[ConfiguredReplica]) -> Result
         "the application owns the target's tables since the cutover, so its writes are differences"
     };
     report::error("the target differs from the source", hint);
-    Err(Failure::Finding)
+    Err(CommandError::Finding)
 }
 
-fn show(out: &mut Out, name: &str, compared: &Compared) -> Result<(), Failure> {
+fn show(out: &mut BufferedStdout, name: &str, compared: &ComparisonReport) -> Result<(), CommandError> {
     let tables = &compared.comparison.tables;
     for table in tables.iter().filter(|table| differing(table) > 0) {
         let (missing, changed, extra) = (table.missing, table.changed, table.extra);

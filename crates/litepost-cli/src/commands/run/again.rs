@@ -15,21 +15,21 @@ use litepost_relay::stores::OutboxLocation;
 use litepost_store::operations::{AuditAttribution, Operator};
 use serde_json::{Value as Json, json};
 
-use super::registration::Registrar;
+use super::registration::RelayRegistrar;
 use super::{check_files, names_nobody};
 use crate::commands::run_admin;
-use crate::failure::Failure;
-use crate::platform::Requests;
+use crate::failure::CommandError;
+use crate::platform::ControlRequests;
 use crate::{places, workdir};
 
 /// How the deed is called in the audit trail.
 pub(crate) const RELOAD: &str = "reload";
 
-/// The outbox files that the relay works on, as the configuration now says.
+/// The outbox files of the current configuration.
 #[derive(Clone, Default)]
-pub(super) struct Files(Arc<Mutex<Vec<PathBuf>>>);
+pub(super) struct ServedFiles(Arc<Mutex<Vec<PathBuf>>>);
 
-impl Files {
+impl ServedFiles {
     pub(super) fn set(&self, config: &RelayConfig) {
         let paths = config.sources.iter().map(|source| source.path.clone()).collect();
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = paths;
@@ -40,19 +40,24 @@ impl Files {
     }
 }
 
-/// What is read again, and what was read last.
-pub(super) struct Asked {
+/// The configuration's path, its last contents, and the parts that a reload updates.
+pub(super) struct ReloadContext {
     pub(super) path: PathBuf,
     pub(super) any_file_system: bool,
     pub(super) config: Config,
-    pub(super) monitoring: run_admin::Monitoring,
+    pub(super) monitoring: run_admin::MonitoringHandle,
     pub(super) unrouted: litepost_relay::relay::UnroutedRetention,
-    pub(super) registrar: Registrar,
-    pub(super) watch: super::watch::Watch,
+    pub(super) registrar: RelayRegistrar,
+    pub(super) watch: super::watch::CodeWatcher,
 }
 
 /// Reads the file again whenever the process gets a SIGHUP, or a watched file has changed.
-pub(super) async fn reload_when_asked(mut asked: Requests, mut asked_for: Asked, reloader: Reloader, files: Files) {
+pub(super) async fn reload_when_asked(
+    mut asked: ControlRequests,
+    mut asked_for: ReloadContext,
+    reloader: Reloader,
+    files: ServedFiles,
+) {
     let (mut looked, mut matched) = (Vec::new(), Vec::new());
     loop {
         tokio::select! {
@@ -101,13 +106,15 @@ pub(super) async fn reload_when_asked(mut asked: Requests, mut asked_for: Asked,
         concerned.sort();
         concerned.dedup();
         let _ = tokio::task::spawn_blocking(move || {
-            concerned.iter().for_each(|file| record(&OutboxLocation::of(file), &detail))
+            for file in &concerned {
+                record(&OutboxLocation::of(file), &detail);
+            }
         })
         .await;
     }
 }
 
-impl Asked {
+impl ReloadContext {
     /// A listener that moved would cut off whoever looks at that moment: it keeps what it was started with, and says so.
     fn listener_stays(&self, config: &Config) {
         let mut applied = self.config.admin.clone();
@@ -124,7 +131,7 @@ impl Asked {
         relay: RelayConfig,
         is_reload: bool,
         reloader: &Reloader,
-        files: &Files,
+        files: &ServedFiles,
     ) -> Option<ReloadReport> {
         files.set(&relay);
         super::allow_warm_files(&relay);
@@ -145,7 +152,7 @@ impl Asked {
 
     /// Whether there are other files than before that the relay does not know, or they have been written to: whether they hold an
     /// outbox is looked up only then.
-    fn has_newcomers(&self, files: &Files, looked: &mut Vec<(PathBuf, [Option<SystemTime>; 2])>) -> bool {
+    fn has_newcomers(&self, files: &ServedFiles, looked: &mut Vec<(PathBuf, [Option<SystemTime>; 2])>) -> bool {
         let known = std::cell::LazyCell::new(|| files.get());
         let folders = self.config.apps.iter().filter(|app| !app.is_pattern());
         let candidates = folders.flat_map(App::candidates).filter(|path| !known.contains(path));
@@ -162,7 +169,7 @@ impl Asked {
     }
 
     /// Has the relay deliver from new files, and drop those that are gone; `None` when it has ended.
-    async fn take_newcomers(&self, reloader: &Reloader, files: &Files) -> Option<()> {
+    async fn take_newcomers(&self, reloader: &Reloader, files: &ServedFiles) -> Option<()> {
         let known: HashSet<PathBuf> = files.get().into_iter().collect();
         let mut relay = self.config.relay();
         relay.sources.iter_mut().filter(|source| !known.contains(&source.path)).for_each(SourceConfig::begins_now);
@@ -209,7 +216,7 @@ fn load(path: &Path, any_file_system: bool, known: &[PathBuf]) -> Result<(RelayC
     // A new path that leads nowhere is more likely a mistake than a database to wait for.
     let waits = |path: &Path| known.iter().any(|known| known == path);
     check_files(&config, &relay, any_file_system, waits).map_err(|failure| match failure {
-        Failure::User { message, .. } | Failure::Unexpected { message, .. } => message,
+        CommandError::User { message, .. } | CommandError::Unexpected { message, .. } => message,
         _ => "an outbox cannot be used".to_owned(),
     })?;
     Ok((relay, config))

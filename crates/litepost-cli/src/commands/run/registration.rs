@@ -19,7 +19,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest that an attempt delays the start, or the answer to a reload.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 
-struct Update {
+struct RegistrationUpdate {
     /// The outboxes of each app.
     apps: Vec<Vec<OutboxLocation>>,
     /// Dropped after the first attempt.
@@ -27,9 +27,9 @@ struct Update {
 }
 
 /// A handle to the thread, which ends when this is dropped.
-pub(super) struct Registrar(Sender<Update>);
+pub(super) struct RelayRegistrar(Sender<RegistrationUpdate>);
 
-impl Registrar {
+impl RelayRegistrar {
     pub(super) fn start() -> std::io::Result<Self> {
         let (sender, updates) = mpsc::channel();
         std::thread::Builder::new().name("registration".into()).spawn(move || maintain(&updates))?;
@@ -41,13 +41,13 @@ impl Registrar {
         let apps =
             config.apps.iter().map(|app| app.files().into_iter().map(|file| file.location()).collect()).collect();
         let (attempted, done) = tokio::sync::oneshot::channel();
-        if self.0.send(Update { apps, attempted }).is_ok() {
+        if self.0.send(RegistrationUpdate { apps, attempted }).is_ok() {
             let _ = tokio::time::timeout(ATTEMPT_TIMEOUT, done).await;
         }
     }
 }
 
-fn maintain(updates: &Receiver<Update>) {
+fn maintain(updates: &Receiver<RegistrationUpdate>) {
     let (mut apps, mut registered) = (Vec::new(), BTreeSet::new());
     loop {
         match updates.recv_timeout(RETRY_INTERVAL) {

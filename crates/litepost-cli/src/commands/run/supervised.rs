@@ -10,7 +10,7 @@ use std::time::Duration;
 use litepost_relay::relay::RelayConfig;
 use signal_hook::consts;
 
-use crate::failure::Failure;
+use crate::failure::CommandError;
 
 /// Asks the supervisor not to start the application before the relay is ready, however long that takes.
 pub(super) const WAIT: u8 = b'w';
@@ -31,9 +31,9 @@ pub(super) fn ready() {
 }
 
 /// Makes the copies with `on_copy = "new"` independent. That skips all pending events, so the application must not write any before.
-pub(super) fn settle_copies(relay: &RelayConfig) -> Result<(), Failure> {
+pub(super) fn settle_copies(relay: &RelayConfig) -> Result<(), CommandError> {
     for source in &relay.sources {
-        source.detach_copy(|| send(WAIT)).map_err(|error| Failure::from(error).about(&source.location()))?;
+        source.detach_copy(|| send(WAIT)).map_err(|error| CommandError::from(error).about(&source.location()))?;
     }
     Ok(())
 }

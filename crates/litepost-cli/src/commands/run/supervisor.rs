@@ -18,7 +18,7 @@ use rustix::process::{Pid, Signal, WaitOptions, getpgid, getpgrp, getpid, kill_p
 use signal_hook::iterator::SignalsInfo;
 use signal_hook::iterator::exfiltrator::WithRawSiginfo;
 
-use crate::failure::Failure;
+use crate::failure::CommandError;
 use crate::{clock, platform, report, workdir};
 
 /// The longest that a slow relay delays the application's start.
@@ -35,13 +35,14 @@ const OTHER_SIGNALS: [Signal; 4] = [Signal::HUP, Signal::USR1, Signal::USR2, Sig
 const TERMINAL_SIGNALS: [Signal; 3] = [Signal::INT, Signal::QUIT, Signal::WINCH];
 
 /// Runs the application beside a relay. Returns only if the relay's process cannot be created.
-pub(super) fn run(program: &OsStr, arguments: &[OsString], drain_timeout: Duration) -> Result<(), Failure> {
-    let failed = |error| Failure::unexpected(format!("cannot start the relay: {error}"), "check the process limits");
+pub(super) fn run(program: &OsStr, arguments: &[OsString], drain_timeout: Duration) -> Result<(), CommandError> {
+    let failed =
+        |error| CommandError::unexpected(format!("cannot start the relay: {error}"), "check the process limits");
     let mut supervisor = Supervisor::new().map_err(failed)?;
     supervisor.start_relay(&[]).map_err(failed)?;
     supervisor.wait_for_start();
     match Command::new(program).args(arguments).spawn().map(|child| Pid::from_child(&child)) {
-        Ok(pid) => supervisor.application = Process::Running(pid),
+        Ok(pid) => supervisor.application = ChildState::Running(pid),
         Err(error) => {
             supervisor.stop_relay();
             let message = format!("{} cannot be started: {error}", program.display());
@@ -60,7 +61,7 @@ pub(super) fn run(program: &OsStr, arguments: &[OsString], drain_timeout: Durati
     supervisor.drain(drain_timeout);
     match own_status {
         Some(status) => exit_like(status),
-        None => exit(i32::from(Failure::UNEXPECTED)),
+        None => exit(i32::from(CommandError::UNEXPECTED)),
     }
 }
 
@@ -68,7 +69,7 @@ pub(super) fn run(program: &OsStr, arguments: &[OsString], drain_timeout: Durati
 fn exit_like(status: ExitStatus) -> ! {
     match status.signal() {
         Some(signal) => exit_by(signal),
-        None => exit(status.code().unwrap_or(i32::from(Failure::UNEXPECTED))),
+        None => exit(status.code().unwrap_or(i32::from(CommandError::UNEXPECTED))),
     }
 }
 
@@ -80,21 +81,21 @@ fn exit_by(signal: i32) -> ! {
     exit(128 + signal)
 }
 
-enum Event {
+enum SupervisorEvent {
     Signal { signal: Signal, from_terminal: bool },
     RelayBusy,
     RelayReady,
 }
 
 #[derive(Clone, Copy)]
-enum Process {
+enum ChildState {
     NotStarted,
     /// Not reaped yet, so the id cannot belong to another process.
     Running(Pid),
     Ended(ExitStatus),
 }
 
-impl Process {
+impl ChildState {
     fn is_running(self) -> bool {
         matches!(self, Self::Running(_))
     }
@@ -119,10 +120,10 @@ impl Process {
 struct Supervisor {
     /// This program, found before an upgrade can replace its file.
     litepost: PathBuf,
-    sender: Sender<Event>,
-    events: Receiver<Event>,
-    application: Process,
-    relay: Process,
+    sender: Sender<SupervisorEvent>,
+    events: Receiver<SupervisorEvent>,
+    application: ChildState,
+    relay: ChildState,
     /// The other end of the relay's standard input; see `supervised.rs`.
     link: Option<UnixStream>,
     is_ready: bool,
@@ -143,8 +144,8 @@ impl Supervisor {
             litepost: std::env::current_exe().unwrap_or_else(|_| name()),
             sender,
             events,
-            application: Process::NotStarted,
-            relay: Process::NotStarted,
+            application: ChildState::NotStarted,
+            relay: ChildState::NotStarted,
             link: None,
             is_ready: false,
             is_busy: false,
@@ -160,8 +161,11 @@ impl Supervisor {
         std::thread::Builder::new().name("relay".into()).spawn(move || {
             let mut byte = [0];
             while reader.read_exact(&mut byte).is_ok() {
-                let _ =
-                    sender.send(if byte[0] == super::supervised::WAIT { Event::RelayBusy } else { Event::RelayReady });
+                let _ = sender.send(if byte[0] == super::supervised::WAIT {
+                    SupervisorEvent::RelayBusy
+                } else {
+                    SupervisorEvent::RelayReady
+                });
             }
         })?;
         let mut relay = Command::new(&self.litepost);
@@ -172,7 +176,7 @@ impl Supervisor {
         }
         // The service is the application, so only it reports to systemd.
         relay.env_remove("NOTIFY_SOCKET").stdin(OwnedFd::from(stdin));
-        self.relay = Process::Running(Pid::from_child(&relay.spawn()?));
+        self.relay = ChildState::Running(Pid::from_child(&relay.spawn()?));
         self.link = Some(link);
         Ok(())
     }
@@ -189,7 +193,7 @@ impl Supervisor {
         }
         if let Some(status) = self.relay.status() {
             report::say(&format!("the application was not started, because the relay failed ({status})"));
-            exit(status.code().filter(|code| *code != 0).unwrap_or(i32::from(Failure::UNEXPECTED)));
+            exit(status.code().filter(|code| *code != 0).unwrap_or(i32::from(CommandError::UNEXPECTED)));
         }
     }
 
@@ -238,10 +242,10 @@ impl Supervisor {
         while !is_done(self) {
             let left = timeout.map_or(Duration::MAX, |timeout| timeout.saturating_sub(began.elapsed()));
             match self.events.recv_timeout(left) {
-                Ok(Event::RelayBusy) => self.is_busy = true,
-                Ok(Event::RelayReady) => self.is_ready = true,
-                Ok(Event::Signal { signal, .. }) if signal == Signal::CHILD => self.reap(),
-                Ok(Event::Signal { signal, from_terminal }) => self.on_signal(signal, from_terminal),
+                Ok(SupervisorEvent::RelayBusy) => self.is_busy = true,
+                Ok(SupervisorEvent::RelayReady) => self.is_ready = true,
+                Ok(SupervisorEvent::Signal { signal, .. }) if signal == Signal::CHILD => self.reap(),
+                Ok(SupervisorEvent::Signal { signal, from_terminal }) => self.on_signal(signal, from_terminal),
                 Err(_) => return false,
             }
         }
@@ -252,8 +256,8 @@ impl Supervisor {
     fn reap(&mut self) {
         while let Ok(Some((pid, status))) = rustix::process::wait(WaitOptions::NOHANG) {
             for process in [&mut self.application, &mut self.relay] {
-                if matches!(*process, Process::Running(running) if running == pid) {
-                    *process = Process::Ended(ExitStatus::from_raw(status.as_raw()));
+                if matches!(*process, ChildState::Running(running) if running == pid) {
+                    *process = ChildState::Ended(ExitStatus::from_raw(status.as_raw()));
                 }
             }
         }
@@ -279,7 +283,7 @@ impl Supervisor {
 }
 
 /// Turns signals into events from now on.
-fn listen(sender: Sender<Event>) -> io::Result<()> {
+fn listen(sender: Sender<SupervisorEvent>) -> io::Result<()> {
     /// `si_code` on Linux for a signal that no process has sent.
     const SI_KERNEL: i32 = 0x80;
     // Under `nohup`, the application must inherit that SIGHUP is ignored.
@@ -292,7 +296,7 @@ fn listen(sender: Sender<Event>) -> io::Result<()> {
             let from_kernel =
                 if cfg!(target_os = "linux") { info.si_code == SI_KERNEL } else { io::stdin().is_terminal() };
             let from_terminal = from_kernel && TERMINAL_SIGNALS.contains(&signal);
-            let _ = sender.send(Event::Signal { signal, from_terminal });
+            let _ = sender.send(SupervisorEvent::Signal { signal, from_terminal });
         }
     })?;
     Ok(())

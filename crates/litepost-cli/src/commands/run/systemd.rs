@@ -19,23 +19,23 @@ static STARTED: Once = Once::new();
 
 /// Says that delivery is under way.
 pub(crate) fn ready() {
-    STARTED.call_once(|| say("READY=1\nSTATUS=delivering"));
+    STARTED.call_once(|| notify("READY=1\nSTATUS=delivering"));
 }
 
 /// Reports readiness although files still wait for their first turn, which can take minutes. The service manager would restart the
 /// relay before it reached them.
 pub(crate) async fn ready_in_time() {
     tokio::time::sleep(Duration::from_millis(timer_ms(READY_WITHIN_MS).into())).await;
-    STARTED.call_once(|| say("READY=1"));
+    STARTED.call_once(|| notify("READY=1"));
 }
 
 /// Says that what is in flight is being settled.
 pub(crate) fn stopping() {
     STARTED.call_once(|| ());
-    say("STOPPING=1\nSTATUS=finishing in-flight deliveries");
+    notify("STOPPING=1\nSTATUS=finishing in-flight deliveries");
 }
 
-fn say(what: &str) {
+fn notify(what: &str) {
     if let Err(error) = platform::notify_service_manager(what) {
         tracing::warn!(%error, "cannot notify the service manager");
     }
@@ -51,7 +51,7 @@ pub(crate) async fn watchdog(pulse: RelayHeartbeats) {
         let silent = pulse.silent();
         if silent.is_empty() {
             told = false;
-            say("WATCHDOG=1");
+            notify("WATCHDOG=1");
         } else if !told {
             told = true;
             tracing::error!(destinations = ?silent, "a lane is stuck: watchdog heartbeats are suspended until it recovers");

@@ -12,7 +12,7 @@ use litepost_relay::config::Config;
 use tokio::sync::Notify;
 
 use crate::clock;
-use crate::failure::Failure;
+use crate::failure::CommandError;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Editors and `git checkout` write in several steps, so a reload waits until nothing has changed for this long.
@@ -25,35 +25,34 @@ const SKIPPED: [&str; 3] = ["node_modules", "__pycache__", "site-packages"];
 const SKIP_MARKERS: [&str; 2] = ["pyvenv.cfg", "CACHEDIR.TAG"];
 
 /// The time of modification and the size of each file.
-type Files = BTreeMap<PathBuf, (Option<SystemTime>, u64)>;
+type WatchedFileStamps = BTreeMap<PathBuf, (Option<SystemTime>, u64)>;
 /// The files of each watched path.
-type Scan = BTreeMap<PathBuf, Files>;
+type WatchScan = BTreeMap<PathBuf, WatchedFileStamps>;
 
-/// The watched paths.
-pub(super) struct Watch {
-    shared: Arc<Shared>,
+pub(super) struct CodeWatcher {
+    shared: Arc<CodeWatcherState>,
 }
 
 #[derive(Default)]
-struct Shared {
+struct CodeWatcherState {
     paths: Mutex<BTreeSet<PathBuf>>,
     changed: Notify,
 }
 
-impl Watch {
+impl CodeWatcher {
     /// Records the current state of the files, and polls them from now on. Unless `is_enabled`, it reports no change.
-    pub(super) fn new(config: &Config, is_enabled: bool) -> Result<Self, Failure> {
+    pub(super) fn new(config: &Config, is_enabled: bool) -> Result<Self, CommandError> {
         let watch = Self { shared: Arc::default() };
         if is_enabled {
             watch.follow(config);
             let (known, shared) = (watch.shared.scan(), Arc::downgrade(&watch.shared));
             tracing::info!(
-                files = known.values().map(Files::len).sum::<usize>(),
+                files = known.values().map(WatchedFileStamps::len).sum::<usize>(),
                 "watching the configuration and code"
             );
             let started = std::thread::Builder::new().name("watch".into()).spawn(move || poll(&shared, known));
             started.map_err(|error| {
-                Failure::unexpected(format!("cannot watch files: {error}"), "check the process limits")
+                CommandError::unexpected(format!("cannot watch files: {error}"), "check the process limits")
             })?;
         }
         Ok(watch)
@@ -75,14 +74,14 @@ impl Watch {
     }
 }
 
-impl Shared {
-    fn scan(&self) -> Scan {
+impl CodeWatcherState {
+    fn scan(&self) -> WatchScan {
         let paths = self.paths.lock().unwrap_or_else(PoisonError::into_inner).clone();
         paths.into_iter().map(|path| (path.clone(), files_of(path))).collect()
     }
 }
 
-fn poll(shared: &Weak<Shared>, mut known: Scan) {
+fn poll(shared: &Weak<CodeWatcherState>, mut known: WatchScan) {
     let (mut pause, mut first_change) = (POLL_INTERVAL, None);
     loop {
         std::thread::sleep(pause);
@@ -105,14 +104,14 @@ fn poll(shared: &Weak<Shared>, mut known: Scan) {
 }
 
 /// The files that were written, added or removed. A path that a reload has just added has no changes.
-fn changes<'a>(before: &'a Scan, after: &'a Scan) -> Vec<&'a PathBuf> {
+fn changes<'a>(before: &'a WatchScan, after: &'a WatchScan) -> Vec<&'a PathBuf> {
     let pairs = after.iter().filter_map(|(path, new)| Some((before.get(path)?, new)));
     pairs.flat_map(|(old, new)| old.keys().chain(new.keys()).filter(|file| old.get(*file) != new.get(*file))).collect()
 }
 
 /// A file itself, or the source files below a directory.
-fn files_of(path: PathBuf) -> Files {
-    let (mut files, mut pending, mut links) = (Files::new(), vec![path], BTreeSet::new());
+fn files_of(path: PathBuf) -> WatchedFileStamps {
+    let (mut files, mut pending, mut links) = (WatchedFileStamps::new(), vec![path], BTreeSet::new());
     while let Some(path) = pending.pop() {
         let Ok(metadata) = path.metadata() else { continue };
         if !metadata.is_dir() {

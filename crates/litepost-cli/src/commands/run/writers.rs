@@ -8,7 +8,7 @@ use litepost_relay::config::{Config, Destination};
 use tokio::task::JoinSet;
 
 use crate::commands::check::context;
-use crate::failure::Failure;
+use crate::failure::CommandError;
 use crate::output::harmless;
 
 /// How long a writer that waits for its database may delay the other destinations.
@@ -24,7 +24,7 @@ pub(super) fn of(config: &Config) -> Vec<Destination> {
 pub(super) async fn start(
     writers: Vec<Destination>,
     stop: impl Future<Output = ()>,
-) -> Result<impl Future<Output = ()>, Failure> {
+) -> Result<impl Future<Output = ()>, CommandError> {
     let mut stop = Box::pin(stop);
     let has_stopped = tokio::select! {
         biased;
@@ -39,11 +39,11 @@ pub(super) async fn start(
 }
 
 /// Fails with the first mistake that is found.
-async fn start_all(writers: Vec<Destination>) -> Result<(), Failure> {
+async fn start_all(writers: Vec<Destination>) -> Result<(), CommandError> {
     let mut starting: JoinSet<_> = writers.into_iter().map(start_one).collect();
     while let Some(started) = starting.join_next().await {
-        started.map_err(|error| Failure::unexpected(error.to_string(), Failure::OURS))?.map_err(|message| {
-            Failure::user(
+        started.map_err(|error| CommandError::unexpected(error.to_string(), CommandError::OURS))?.map_err(|message| {
+            CommandError::user(
                 harmless(&message),
                 "check writer_class and its connection table; LITEPOST_PYTHON names the interpreter that imports it",
             )

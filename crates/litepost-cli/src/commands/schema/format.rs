@@ -7,7 +7,7 @@ use litepost::schema;
 
 /// A migration tool's file format.
 #[derive(Clone, Copy, Debug, ValueEnum)]
-pub(super) enum Format {
+pub(super) enum MigrationFormat {
     /// A SQL script that runs inside or outside a transaction
     Sql,
     /// A JSON array of single statements
@@ -89,7 +89,7 @@ impl Migration {
     }
 }
 
-impl Format {
+impl MigrationFormat {
     /// The whole file.
     pub(super) fn render(self, migration: &Migration) -> String {
         let statements = &migration.up;

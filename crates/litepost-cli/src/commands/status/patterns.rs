@@ -9,18 +9,18 @@ use litepost::StoreError;
 use litepost_relay::config::OutboxFile;
 use litepost_store::health::{HealthProblem, Severity};
 
-use crate::failure::Failure;
-use crate::output::{self, Out, harmless};
-use crate::places::Place;
+use crate::failure::CommandError;
+use crate::output::{self, BufferedStdout, harmless};
+use crate::places::OutboxSelection;
 use crate::report;
-use crate::standing::sources::{self, SourceRow};
-use crate::standing::{OutboxRow, Row};
-use crate::store::ReadOnly;
+use crate::status_rows::sources::{self, SourceRow};
+use crate::status_rows::{OutboxRow, StatusRow};
+use crate::store::ReadOnlyStore;
 
 /// The most files that are named in one list.
 const FILES_MAX: usize = 20;
 
-struct Pattern {
+struct PatternStatus {
     /// `None` for the pattern of `--database`.
     app: Option<String>,
     text: PathBuf,
@@ -29,29 +29,29 @@ struct Pattern {
     unread: Vec<(PathBuf, StoreError)>,
 }
 
-impl Pattern {
-    fn has(&self, row: &Row) -> bool {
+impl PatternStatus {
+    fn has(&self, row: &StatusRow) -> bool {
         self.app.as_ref().is_none_or(|app| *app == row.app)
     }
 }
 
-pub(super) struct Patterns(Vec<Pattern>);
+pub(super) struct PatternStatuses(Vec<PatternStatus>);
 
-impl Patterns {
+impl PatternStatuses {
     /// Finds the patterns of `place`, and expands one that was given as `--database`.
-    pub(super) fn expand(place: &mut Place) -> Result<Self, Failure> {
-        let pattern = |app: Option<&str>, text: PathBuf, has_sources| Pattern {
+    pub(super) fn expand(place: &mut OutboxSelection) -> Result<Self, CommandError> {
+        let pattern = |app: Option<&str>, text: PathBuf, has_sources| PatternStatus {
             app: app.map(str::to_owned),
             text,
             has_sources,
             unread: Vec::new(),
         };
-        if let (Some(files), Place::Database(given)) = (place.matches()?, &*place) {
+        if let (Some(files), OutboxSelection::Database(given)) = (place.matches()?, &*place) {
             let given = pattern(None, given.name().to_owned(), true);
-            *place = Place::Folder(files, Vec::new());
+            *place = OutboxSelection::Folder(files, Vec::new());
             return Ok(Self(vec![given]));
         }
-        let apps = if let Place::Config(config) = place { &config.apps[..] } else { &[] };
+        let apps = if let OutboxSelection::Config(config) = place { &config.apps[..] } else { &[] };
         let replicated: Vec<String> =
             apps.iter().filter(|app| !app.replicas().is_empty()).map(|app| app.name.clone()).collect();
         let of_app =
@@ -59,8 +59,8 @@ impl Patterns {
         Ok(Self(place.patterns().map(of_app).collect()))
     }
 
-    /// Whether `file` is a match that has no outbox or cannot be read. It is then kept for [`Patterns::add_to`].
-    pub(super) fn skips(&mut self, file: &ReadOnly, outbox: Option<&OutboxFile>) -> bool {
+    /// Whether `file` is a match that has no outbox or cannot be read. It is then kept for [`PatternStatuses::add_to`].
+    pub(super) fn skips(&mut self, file: &ReadOnlyStore, outbox: Option<&OutboxFile>) -> bool {
         let app = outbox.map(|outbox| &outbox.app);
         let Some(pattern) = self.0.iter_mut().find(|pattern| pattern.app.as_ref() == app) else { return false };
         // SQLite deletes the -wal of an empty file, which its creator may be about to use.
@@ -72,7 +72,7 @@ impl Patterns {
     }
 
     /// Names the problems of each file, and adds the skipped files to their replicas or reports them. True if one cannot be read.
-    pub(super) fn add_to(&self, rows: &mut [Row]) -> bool {
+    pub(super) fn add_to(&self, rows: &mut [StatusRow]) -> bool {
         for pattern in &self.0 {
             for outbox in rows.iter_mut().filter(|row| pattern.has(row)).flat_map(|row| &mut row.outboxes) {
                 let problems = outbox.status.problems.iter().filter(|problem| problem.severity() > Severity::Notice);
@@ -92,7 +92,7 @@ impl Patterns {
     }
 
     /// The pattern whose files have this destination.
-    pub(super) fn of(&self, row: &Row) -> Option<String> {
+    pub(super) fn of(&self, row: &StatusRow) -> Option<String> {
         self.0.iter().find(|pattern| pattern.has(row)).map(|pattern| pattern.text.display().to_string())
     }
 
@@ -101,12 +101,12 @@ impl Patterns {
     }
 
     /// The destinations that have several files. A replica's sources are summed up with its progress.
-    fn spread<'a>(&self, rows: &'a [Row]) -> impl Iterator<Item = &'a Row> {
+    fn spread<'a>(&self, rows: &'a [StatusRow]) -> impl Iterator<Item = &'a StatusRow> {
         rows.iter().filter(|row| self.of(row).is_some() && row.outboxes.len() > 1 && row.sources.is_empty())
     }
 
     /// Prints how many files of each destination are in which state.
-    pub(super) fn print_totals(&self, rows: &[Row], out: &mut Out) -> Result<(), Failure> {
+    pub(super) fn print_totals(&self, rows: &[StatusRow], out: &mut BufferedStdout) -> Result<(), CommandError> {
         for (at, row) in self.spread(rows).enumerate() {
             let mut counts = BTreeMap::<_, usize>::new();
             row.outboxes.iter().for_each(|outbox| *counts.entry(outbox.status.condition).or_default() += 1);
@@ -120,9 +120,10 @@ impl Patterns {
     }
 
     /// Prints the files that have a problem, the most urgent first.
-    pub(super) fn print_attention(&self, rows: &[Row], out: &mut Out) -> Result<(), Failure> {
+    pub(super) fn print_attention(&self, rows: &[StatusRow], out: &mut BufferedStdout) -> Result<(), CommandError> {
         let all = self.spread(rows).flat_map(|row| row.outboxes.iter().map(move |outbox| (row, outbox)));
-        let mut troubled: Vec<(&Row, &OutboxRow)> = all.filter(|(_, outbox)| !outbox.problems.is_empty()).collect();
+        let mut troubled: Vec<(&StatusRow, &OutboxRow)> =
+            all.filter(|(_, outbox)| !outbox.problems.is_empty()).collect();
         troubled.sort_by_key(|(_, outbox)| {
             let severity = outbox.status.problems.iter().map(HealthProblem::severity).max();
             std::cmp::Reverse((severity, outbox.status.oldest_age_ms))
@@ -162,7 +163,7 @@ pub(super) fn bounded(lines: impl Iterator<Item = String>, see: &str) -> Vec<Str
 }
 
 /// Adds the skipped files to the pattern's replicas, or reports them if none has started.
-fn add_sources(pattern: &Pattern, rows: &mut [Row]) {
+fn add_sources(pattern: &PatternStatus, rows: &mut [StatusRow]) {
     let files: Vec<SourceRow> = pattern.unread.iter().map(|(path, error)| SourceRow::unread(path, error)).collect();
     if files.is_empty() {
         return;

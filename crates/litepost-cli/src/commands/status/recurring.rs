@@ -4,14 +4,18 @@ use litepost_relay::config::OutboxFile;
 use litepost_relay::recurring::{RecurringStatus, rfc_3339};
 use litepost_store::clock;
 
-use crate::failure::Failure;
-use crate::output::{self, Out};
-use crate::places::Place;
-use crate::store::ReadOnly;
+use crate::failure::CommandError;
+use crate::output::{self, BufferedStdout};
+use crate::places::OutboxSelection;
+use crate::store::ReadOnlyStore;
 
 /// Those of the app that `outbox` belongs to.
-pub(super) fn of(place: &Place, file: &ReadOnly, outbox: Option<&OutboxFile>) -> Result<Vec<RecurringStatus>, Failure> {
-    let (Place::Config(config), Some(outbox)) = (place, outbox) else { return Ok(Vec::new()) };
+pub(super) fn of(
+    place: &OutboxSelection,
+    file: &ReadOnlyStore,
+    outbox: Option<&OutboxFile>,
+) -> Result<Vec<RecurringStatus>, CommandError> {
+    let (OutboxSelection::Config(config), Some(outbox)) = (place, outbox) else { return Ok(Vec::new()) };
     let (now, mut rows) = (clock::wall(), Vec::new());
     for recurring in config.apps.iter().filter(|app| app.name == outbox.app).flat_map(|app| &app.recurring) {
         let outlook = match file.location.exists().then(|| file.read(|snapshot| recurring.outlook(Some(snapshot), now)))
@@ -24,7 +28,7 @@ pub(super) fn of(place: &Place, file: &ReadOnly, outbox: Option<&OutboxFile>) ->
     Ok(rows)
 }
 
-pub(super) fn print(rows: &[RecurringStatus], out: &mut Out) -> Result<(), Failure> {
+pub(super) fn print(rows: &[RecurringStatus], out: &mut BufferedStdout) -> Result<(), CommandError> {
     if rows.is_empty() {
         return Ok(());
     }

@@ -6,11 +6,11 @@ use litepost::sqloutbox::{self, StuckReason, StuckSqloutboxRow};
 use litepost_relay::config::OutboxFile;
 use serde::Serialize;
 
-use crate::failure::Failure;
+use crate::failure::CommandError;
 use crate::hints::{complete, quoted};
-use crate::output::{self, Out, harmless};
-use crate::places::Place;
-use crate::store::ReadOnly;
+use crate::output::{self, BufferedStdout, harmless};
+use crate::places::OutboxSelection;
+use crate::store::ReadOnlyStore;
 
 /// A stuck row and its file.
 #[derive(Debug, Serialize)]
@@ -26,18 +26,18 @@ fn lossy<S: serde::Serializer>(path: &Path, serializer: S) -> Result<S::Ok, S::E
 }
 
 /// The stuck rows of the `wanted` SQLite files of `place`.
-pub(crate) fn find(place: &Place, wanted: impl Fn(&PathBuf) -> bool) -> Result<Vec<StuckRow>, Failure> {
+pub(crate) fn find(place: &OutboxSelection, wanted: impl Fn(&PathBuf) -> bool) -> Result<Vec<StuckRow>, CommandError> {
     let mut found = Vec::new();
     for (location, configured) in place.each_outbox() {
         if location.file().is_some_and(|path| wanted(&path.to_path_buf()) && path.exists()) {
-            found.extend(of(&ReadOnly::new(location), configured.as_ref())?);
+            found.extend(of(&ReadOnlyStore::new(location), configured.as_ref())?);
         }
     }
     Ok(found)
 }
 
 /// The stuck rows of one outbox.
-pub(super) fn of(file: &ReadOnly, configured: Option<&OutboxFile>) -> Result<Vec<StuckRow>, Failure> {
+pub(super) fn of(file: &ReadOnlyStore, configured: Option<&OutboxFile>) -> Result<Vec<StuckRow>, CommandError> {
     let Some(connection) = file.connection().map_err(|error| file.failure(error))? else { return Ok(Vec::new()) };
     let (database, is_table) = (file.location.name(), configured.is_none_or(|outbox| outbox.table.is_some()));
     let stem = database.file_stem().filter(|_| is_table).unwrap_or_default();
@@ -46,7 +46,7 @@ pub(super) fn of(file: &ReadOnly, configured: Option<&OutboxFile>) -> Result<Vec
 }
 
 /// Prints each row, and how to continue.
-pub(super) fn print(rows: &[StuckRow], out: &mut Out) -> Result<(), Failure> {
+pub(super) fn print(rows: &[StuckRow], out: &mut BufferedStdout) -> Result<(), CommandError> {
     for StuckRow { database, row } in rows {
         let file = database.display().to_string();
         let attempts = match row.attempts {

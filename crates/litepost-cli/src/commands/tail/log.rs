@@ -7,9 +7,9 @@ use litepost::log::LogReader;
 use litepost_core::{LogChunk, Seq};
 use litepost_relay::stores::OutboxLocation;
 
-use crate::failure::Failure;
+use crate::failure::CommandError;
 
-pub(super) trait Log {
+pub(super) trait TailedLog {
     fn head(&self) -> Result<Seq, StoreError>;
     fn oldest(&self) -> Result<Option<Seq>, StoreError>;
     fn read_after(&mut self, after: Seq, max_events: usize, max_bytes: usize) -> Result<Arc<LogChunk>, StoreError>;
@@ -17,8 +17,8 @@ pub(super) trait Log {
     fn dedup_key(&self, seq: Seq) -> Result<Option<String>, StoreError>;
 }
 
-pub(super) fn open(location: &OutboxLocation) -> Result<Box<dyn Log>, Failure> {
-    let about = |error| Failure::from(error).about(location);
+pub(super) fn open(location: &OutboxLocation) -> Result<Box<dyn TailedLog>, CommandError> {
+    let about = |error| CommandError::from(error).about(location);
     Ok(match location {
         // A user who may not write to the file may still read it.
         OutboxLocation::File(path) => {
@@ -32,7 +32,7 @@ pub(super) fn open(location: &OutboxLocation) -> Result<Box<dyn Log>, Failure> {
     })
 }
 
-impl Log for LogReader {
+impl TailedLog for LogReader {
     fn head(&self) -> Result<Seq, StoreError> {
         self.head()
     }
@@ -51,7 +51,7 @@ impl Log for LogReader {
 }
 
 #[cfg(feature = "postgres")]
-impl Log for litepost_postgres::LogBrowser {
+impl TailedLog for litepost_postgres::LogBrowser {
     fn head(&self) -> Result<Seq, StoreError> {
         // `open` has warned if this is not possible.
         let _ = self.sequence();

@@ -13,22 +13,22 @@ use litepost_store::lanes::DestinationFilter;
 use serde_json::{Value, json};
 
 use crate::commands::locate::routing;
-use crate::failure::Failure;
-use crate::output::{self, Out, harmless};
-use crate::places::Place;
+use crate::failure::CommandError;
+use crate::output::{self, BufferedStdout, harmless};
+use crate::places::OutboxSelection;
 
 /// A sink, and its filter in one outbox.
-pub(super) struct Route {
+pub(super) struct PreviewRoute {
     pub(super) location: OutboxLocation,
     destination: Destination,
     routing: DestinationFilter,
 }
 
-impl Route {
+impl PreviewRoute {
     /// The routes of the sink `name`, one for each of its outboxes.
-    pub(super) fn all(place: &Place, name: &str) -> Result<Vec<Self>, Failure> {
-        let Place::Config(config) = place else {
-            return Err(Failure::user(
+    pub(super) fn all(place: &OutboxSelection, name: &str) -> Result<Vec<Self>, CommandError> {
+        let OutboxSelection::Config(config) = place else {
+            return Err(CommandError::user(
                 "--preview needs a configuration",
                 "give --config instead of --database or --db-dir",
             ));
@@ -41,7 +41,7 @@ impl Route {
         let Some(destination) = sinks.clone().find(|sink| *sink.name == *name) else {
             let names: Vec<_> = sinks.map(|sink| &*sink.name).collect();
             let hint = format!("name an [app.NAME.sink.S] section as NAME.S; it has: [{}]", names.join(", "));
-            return Err(Failure::user(format!("the configuration has no sink {}", harmless(name)), hint));
+            return Err(CommandError::user(format!("the configuration has no sink {}", harmless(name)), hint));
         };
         let of_file = |file: &OutboxFile| {
             let routing = routing(file).into_iter().find(|routing| routing.destination == name)?;
@@ -52,13 +52,13 @@ impl Route {
 }
 
 /// Prints the previews of one outbox.
-pub(super) struct Previewer<'a> {
-    route: &'a Route,
+pub(super) struct PreviewPrinter<'a> {
+    route: &'a PreviewRoute,
     origin: Arc<str>,
 }
 
-impl<'a> Previewer<'a> {
-    pub(super) fn open(route: &'a Route) -> Result<Self, Failure> {
+impl<'a> PreviewPrinter<'a> {
+    pub(super) fn open(route: &'a PreviewRoute) -> Result<Self, CommandError> {
         Ok(Self { route, origin: route.location.store().read(|state| state.identity())?.origin.into() })
     }
 
@@ -67,7 +67,7 @@ impl<'a> Previewer<'a> {
         self.route.routing.takes(event)
     }
 
-    pub(super) fn print(&self, event: &Event, json: bool, out: &mut Out) -> Result<(), Failure> {
+    pub(super) fn print(&self, event: &Event, json: bool, out: &mut BufferedStdout) -> Result<(), CommandError> {
         let result = config::preview(&self.route.destination, event.clone().into(), &self.origin);
         if json {
             return out.exact_line(&to_json(event, result).to_string());

@@ -8,19 +8,18 @@ use std::time::Duration;
 
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 
-use crate::standing::Row;
+use crate::status_rows::StatusRow;
 
 /// Looks that the sparkline remembers.
 const HISTORY_MAX: usize = 60;
 
-/// What can happen to the screen.
-pub(super) enum Input {
+pub(super) enum ScreenInput {
     /// A key was pressed.
     Key(KeyEvent),
     /// The files were looked at, so long after the start; or could not be.
     Looked {
         /// What they say.
-        rows: Result<Vec<Row>, String>,
+        rows: Result<Vec<StatusRow>, String>,
         /// When.
         at: Duration,
     },
@@ -30,43 +29,41 @@ pub(super) enum Input {
 
 /// What the loop must do.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Effect {
+pub(super) enum ScreenEffect {
     /// Draw.
     Nothing,
     /// End.
     Quit,
     /// Have this done.
-    Do(Deed),
+    Do(OperatorAction),
 }
 
-/// What the operator can do to a destination from here.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Deed {
+pub(super) enum OperatorAction {
     /// Stop delivering to it.
     Pause(String),
     /// Deliver again.
     Resume(String),
 }
 
-/// What the keys mean at the moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Mode {
+pub(super) enum InputMode {
     /// They watch.
     Watch,
     /// Help is shown; any key ends it.
     Help,
     /// A deed waits for `y`.
-    Confirm(Deed),
+    Confirm(OperatorAction),
 }
 
-/// How a destination's count of deliveries grew.
+/// A destination's recent delivery rates.
 #[derive(Default)]
-struct History {
+struct RateHistory {
     last: Option<(Duration, i64)>,
     rates: VecDeque<f64>,
 }
 
-impl History {
+impl RateHistory {
     fn add(&mut self, at: Duration, delivered: i64) {
         if let Some((before, count)) = self.last
             && let passed = at.saturating_sub(before).as_secs_f64()
@@ -82,8 +79,7 @@ impl History {
     }
 }
 
-/// All that is shown.
-pub(super) struct Screen {
+pub(super) struct ScreenState {
     /// What is watched.
     pub(super) title: String,
     /// How often.
@@ -91,19 +87,19 @@ pub(super) struct Screen {
     /// Whether colours are wanted.
     pub(super) colour: bool,
     /// The destinations.
-    pub(super) rows: Vec<Row>,
+    pub(super) rows: Vec<StatusRow>,
     /// Which of them is selected.
     pub(super) selected: usize,
     /// What the keys mean.
-    pub(super) mode: Mode,
+    pub(super) mode: InputMode,
     /// What became of the last deed.
     pub(super) message: Option<String>,
     /// Why the last look failed; the rows are older then.
     pub(super) trouble: Option<String>,
-    histories: HashMap<String, History>,
+    histories: HashMap<String, RateHistory>,
 }
 
-impl Screen {
+impl ScreenState {
     /// A screen that knows nothing yet.
     pub(super) fn new(title: String, every: Duration, colour: bool) -> Self {
         Self {
@@ -112,7 +108,7 @@ impl Screen {
             colour,
             rows: Vec::new(),
             selected: 0,
-            mode: Mode::Watch,
+            mode: InputMode::Watch,
             message: None,
             trouble: None,
             histories: HashMap::new(),
@@ -120,18 +116,18 @@ impl Screen {
     }
 
     /// Takes what happened.
-    pub(super) fn take(&mut self, input: Input) -> Effect {
+    pub(super) fn take(&mut self, input: ScreenInput) -> ScreenEffect {
         match input {
-            Input::Looked { rows: Ok(rows), at } => self.looked(rows, at),
-            Input::Looked { rows: Err(why), .. } => self.trouble = Some(why),
-            Input::Done(what) => self.message = Some(what),
-            Input::Key(key) => return self.key(key),
+            ScreenInput::Looked { rows: Ok(rows), at } => self.replace_rows(rows, at),
+            ScreenInput::Looked { rows: Err(why), .. } => self.trouble = Some(why),
+            ScreenInput::Done(what) => self.message = Some(what),
+            ScreenInput::Key(key) => return self.key(key),
         }
-        Effect::Nothing
+        ScreenEffect::Nothing
     }
 
     /// The selected destination stays selected, wherever its row has gone.
-    fn looked(&mut self, rows: Vec<Row>, at: Duration) {
+    fn replace_rows(&mut self, rows: Vec<StatusRow>, at: Duration) {
         let selected = self.rows.get(self.selected).map(name);
         for row in &rows {
             self.histories.entry(name(row)).or_default().add(at, row.delivered);
@@ -143,52 +139,52 @@ impl Screen {
         self.trouble = None;
     }
 
-    fn key(&mut self, key: KeyEvent) -> Effect {
+    fn key(&mut self, key: KeyEvent) -> ScreenEffect {
         if key.code == KeyCode::Char('c') && key.modifiers.contains(KeyModifiers::CONTROL) {
-            return Effect::Quit;
+            return ScreenEffect::Quit;
         }
-        match std::mem::replace(&mut self.mode, Mode::Watch) {
+        match std::mem::replace(&mut self.mode, InputMode::Watch) {
             // Any key closes the help, and does nothing else.
-            Mode::Help => return Effect::Nothing,
-            Mode::Confirm(deed) => {
+            InputMode::Help => return ScreenEffect::Nothing,
+            InputMode::Confirm(deed) => {
                 if matches!(key.code, KeyCode::Char('y' | 'Y')) {
                     self.message = Some("asking the relay ...".into());
-                    return Effect::Do(deed);
+                    return ScreenEffect::Do(deed);
                 }
                 self.message = Some("nothing was done".into());
-                return Effect::Nothing;
+                return ScreenEffect::Nothing;
             }
-            Mode::Watch => {}
+            InputMode::Watch => {}
         }
         self.message = None;
         let last = self.rows.len().saturating_sub(1);
         match key.code {
-            KeyCode::Char('q') | KeyCode::Esc => return Effect::Quit,
+            KeyCode::Char('q') | KeyCode::Esc => return ScreenEffect::Quit,
             KeyCode::Down | KeyCode::Char('j') => self.selected = (self.selected + 1).min(last),
             KeyCode::Up | KeyCode::Char('k') => self.selected = self.selected.saturating_sub(1),
             KeyCode::Home | KeyCode::Char('g') => self.selected = 0,
             KeyCode::End | KeyCode::Char('G') => self.selected = last,
-            KeyCode::Char('?' | 'h') => self.mode = Mode::Help,
-            KeyCode::Char('p') => self.confirm(Deed::Pause),
-            KeyCode::Char('r') => self.confirm(Deed::Resume),
+            KeyCode::Char('?' | 'h') => self.mode = InputMode::Help,
+            KeyCode::Char('p') => self.confirm(OperatorAction::Pause),
+            KeyCode::Char('r') => self.confirm(OperatorAction::Resume),
             _ => {}
         }
-        Effect::Nothing
+        ScreenEffect::Nothing
     }
 
-    fn confirm(&mut self, deed: impl Fn(String) -> Deed) {
+    fn confirm(&mut self, deed: impl Fn(String) -> OperatorAction) {
         if let Some(row) = self.rows.get(self.selected) {
-            self.mode = Mode::Confirm(deed(name(row)));
+            self.mode = InputMode::Confirm(deed(name(row)));
         }
     }
 
     /// Deliveries per second between the last two looks.
-    pub(super) fn rate(&self, row: &Row) -> Option<f64> {
+    pub(super) fn rate(&self, row: &StatusRow) -> Option<f64> {
         self.histories.get(&name(row))?.rates.back().copied()
     }
 
     /// The last rates as bars, newest right, at most `width` of them; the highest fills its cell.
-    pub(super) fn sparkline(&self, row: &Row, width: usize) -> String {
+    pub(super) fn sparkline(&self, row: &StatusRow, width: usize) -> String {
         const BARS: [char; 8] =
             ['\u{2581}', '\u{2582}', '\u{2583}', '\u{2584}', '\u{2585}', '\u{2586}', '\u{2587}', '\u{2588}'];
         let Some(history) = self.histories.get(&name(row)) else { return String::new() };
@@ -200,7 +196,7 @@ impl Screen {
 }
 
 /// A destination's full name.
-pub(super) fn name(row: &Row) -> String {
+pub(super) fn name(row: &StatusRow) -> String {
     if row.app.is_empty() { row.name.clone() } else { format!("{}.{}", row.app, row.name) }
 }
 
@@ -214,31 +210,34 @@ mod tests {
     use super::*;
     use crate::commands::top::view::tests::row;
 
-    fn press(screen: &mut Screen, code: KeyCode) -> Effect {
-        screen.take(Input::Key(KeyEvent::new(code, KeyModifiers::NONE)))
+    fn press(screen: &mut ScreenState, code: KeyCode) -> ScreenEffect {
+        screen.take(ScreenInput::Key(KeyEvent::new(code, KeyModifiers::NONE)))
     }
 
-    fn screen() -> Screen {
-        let mut screen = Screen::new("litepost.toml".into(), Duration::from_secs(1), false);
+    fn screen() -> ScreenState {
+        let mut screen = ScreenState::new("litepost.toml".into(), Duration::from_secs(1), false);
         let rows = vec![row("audit", "closed"), row("webhook", "open")];
-        screen.take(Input::Looked { rows: Ok(rows), at: Duration::ZERO });
+        screen.take(ScreenInput::Looked { rows: Ok(rows), at: Duration::ZERO });
         screen
     }
 
     #[test]
     fn a_deed_is_done_only_when_it_was_confirmed() {
         let mut screen = screen();
-        assert_eq!(press(&mut screen, KeyCode::Down), Effect::Nothing);
-        assert_eq!(press(&mut screen, KeyCode::Char('p')), Effect::Nothing);
-        assert_eq!(screen.mode, Mode::Confirm(Deed::Pause("shop.webhook".into())));
+        assert_eq!(press(&mut screen, KeyCode::Down), ScreenEffect::Nothing);
+        assert_eq!(press(&mut screen, KeyCode::Char('p')), ScreenEffect::Nothing);
+        assert_eq!(screen.mode, InputMode::Confirm(OperatorAction::Pause("shop.webhook".into())));
         // Enter is no yes: a key that is pressed by habit pauses nothing.
         for no in [KeyCode::Enter, KeyCode::Char('n'), KeyCode::Esc, KeyCode::Char('q')] {
             press(&mut screen, KeyCode::Char('p'));
-            assert_eq!(press(&mut screen, no), Effect::Nothing);
-            assert_eq!(screen.mode, Mode::Watch);
+            assert_eq!(press(&mut screen, no), ScreenEffect::Nothing);
+            assert_eq!(screen.mode, InputMode::Watch);
         }
         press(&mut screen, KeyCode::Char('r'));
-        assert_eq!(press(&mut screen, KeyCode::Char('y')), Effect::Do(Deed::Resume("shop.webhook".into())));
+        assert_eq!(
+            press(&mut screen, KeyCode::Char('y')),
+            ScreenEffect::Do(OperatorAction::Resume("shop.webhook".into()))
+        );
     }
 
     #[test]
@@ -247,9 +246,12 @@ mod tests {
         press(&mut screen, KeyCode::Down);
         press(&mut screen, KeyCode::Char('p'));
         let rows = vec![row("webhook", "open"), row("audit", "closed")];
-        screen.take(Input::Looked { rows: Ok(rows), at: Duration::from_secs(1) });
+        screen.take(ScreenInput::Looked { rows: Ok(rows), at: Duration::from_secs(1) });
         assert_eq!(screen.selected, 0, "the selection went with its row");
-        assert_eq!(press(&mut screen, KeyCode::Char('y')), Effect::Do(Deed::Pause("shop.webhook".into())));
+        assert_eq!(
+            press(&mut screen, KeyCode::Char('y')),
+            ScreenEffect::Do(OperatorAction::Pause("shop.webhook".into()))
+        );
     }
 
     #[test]
@@ -261,9 +263,9 @@ mod tests {
             press(&mut screen, KeyCode::Down);
         }
         assert_eq!(screen.selected, 1);
-        screen.take(Input::Looked { rows: Ok(Vec::new()), at: Duration::from_secs(1) });
-        assert_eq!((screen.selected, press(&mut screen, KeyCode::Char('p'))), (0, Effect::Nothing));
-        assert_eq!(screen.mode, Mode::Watch, "there is nothing to pause");
+        screen.take(ScreenInput::Looked { rows: Ok(Vec::new()), at: Duration::from_secs(1) });
+        assert_eq!((screen.selected, press(&mut screen, KeyCode::Char('p'))), (0, ScreenEffect::Nothing));
+        assert_eq!(screen.mode, InputMode::Watch, "there is nothing to pause");
     }
 
     #[test]
@@ -272,7 +274,7 @@ mod tests {
         for (at, delivered) in [(2, 200), (3, 600), (4, 600), (5, 0)] {
             let mut found = row("audit", "closed");
             found.delivered = delivered;
-            screen.take(Input::Looked { rows: Ok(vec![found]), at: Duration::from_secs(at) });
+            screen.take(ScreenInput::Looked { rows: Ok(vec![found]), at: Duration::from_secs(at) });
         }
         assert_eq!(screen.rate(&screen.rows[0]), Some(0.0), "a count that fell is no rate");
         assert_eq!(screen.sparkline(&screen.rows[0], 10), "\u{2583}\u{2588}  ");
@@ -282,23 +284,24 @@ mod tests {
     #[test]
     fn a_look_that_fails_keeps_the_rows() {
         let mut screen = screen();
-        screen.take(Input::Looked { rows: Err("shop.db: locked".into()), at: Duration::from_secs(1) });
+        screen.take(ScreenInput::Looked { rows: Err("shop.db: locked".into()), at: Duration::from_secs(1) });
         assert_eq!((screen.rows.len(), screen.trouble.as_deref()), (2, Some("shop.db: locked")));
-        screen.take(Input::Looked { rows: Ok(vec![row("audit", "closed")]), at: Duration::from_secs(2) });
+        screen.take(ScreenInput::Looked { rows: Ok(vec![row("audit", "closed")]), at: Duration::from_secs(2) });
         assert_eq!((screen.rows.len(), screen.trouble), (1, None));
     }
 
     #[test]
     fn keys_that_end_it() {
         let control = KeyEvent::new(KeyCode::Char('c'), KeyModifiers::CONTROL);
-        for mode in [Mode::Watch, Mode::Help, Mode::Confirm(Deed::Pause("shop.audit".into()))] {
+        for mode in [InputMode::Watch, InputMode::Help, InputMode::Confirm(OperatorAction::Pause("shop.audit".into()))]
+        {
             let mut screen = screen();
             screen.mode = mode;
-            assert_eq!(screen.take(Input::Key(control)), Effect::Quit);
+            assert_eq!(screen.take(ScreenInput::Key(control)), ScreenEffect::Quit);
         }
         let mut screen = screen();
         press(&mut screen, KeyCode::Char('?'));
-        assert_eq!(press(&mut screen, KeyCode::Char('q')), Effect::Nothing, "the help closes first");
-        assert_eq!(press(&mut screen, KeyCode::Char('q')), Effect::Quit);
+        assert_eq!(press(&mut screen, KeyCode::Char('q')), ScreenEffect::Nothing, "the help closes first");
+        assert_eq!(press(&mut screen, KeyCode::Char('q')), ScreenEffect::Quit);
     }
 }

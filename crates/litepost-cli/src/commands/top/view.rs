@@ -11,9 +11,9 @@ use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{Cell, Clear, Paragraph, Row as TableRow, Table, TableState, Wrap};
 
-use super::screen::{Deed, Mode, Screen, name};
+use super::screen::{InputMode, OperatorAction, ScreenState, name};
 use crate::output::{age, harmless, size};
-use crate::standing::Row;
+use crate::status_rows::StatusRow;
 
 /// A window that is lower has no room for details.
 const DETAILS_FROM_HEIGHT: u16 = 14;
@@ -35,25 +35,25 @@ RATE: deliveries per second.
 LAG: age of the oldest pending event.
 ! before a name: see its next step below.";
 
-/// A column: its head, its width, and from which width of the window it is shown.
-struct Column {
+/// A heading, a width, and the narrowest window that shows the column.
+struct ScreenColumn {
     head: &'static str,
     width: u16,
     from: u16,
 }
 
 /// Behind the name, in this order.
-const COLUMNS: [Column; 6] = [
-    Column { head: "STATE", width: 16, from: 0 },
-    Column { head: "PENDING", width: 8, from: 45 },
-    Column { head: "LAG", width: 7, from: 56 },
-    Column { head: "DEAD", width: 6, from: 63 },
-    Column { head: "RATE", width: 8, from: 72 },
-    Column { head: "", width: 8, from: 80 },
+const COLUMNS: [ScreenColumn; 6] = [
+    ScreenColumn { head: "STATE", width: 16, from: 0 },
+    ScreenColumn { head: "PENDING", width: 8, from: 45 },
+    ScreenColumn { head: "LAG", width: 7, from: 56 },
+    ScreenColumn { head: "DEAD", width: 6, from: 63 },
+    ScreenColumn { head: "RATE", width: 8, from: 72 },
+    ScreenColumn { head: "", width: 8, from: 80 },
 ];
 
 /// Draws it all.
-pub(super) fn draw(frame: &mut Frame<'_>, screen: &Screen) {
+pub(super) fn draw(frame: &mut Frame<'_>, screen: &ScreenState) {
     let area = frame.area();
     let details = if area.height >= DETAILS_FROM_HEIGHT { DETAILS_HEIGHT } else { 0 };
     let [title, table, below, keys] = Layout::vertical([
@@ -69,14 +69,14 @@ pub(super) fn draw(frame: &mut Frame<'_>, screen: &Screen) {
         frame.render_widget(Paragraph::new(about(screen)).wrap(Wrap { trim: false }), below);
     }
     frame.render_widget(Paragraph::new(last_line(screen)), keys);
-    if screen.mode == Mode::Help {
+    if screen.mode == InputMode::Help {
         let help = area.inner(Margin { horizontal: 0, vertical: 1 });
         frame.render_widget(Clear, help);
         frame.render_widget(Paragraph::new(HELP), help);
     }
 }
 
-fn first_line(screen: &Screen) -> Line<'static> {
+fn first_line(screen: &ScreenState) -> Line<'static> {
     let every = screen.every.as_secs_f64();
     let count = screen.rows.len();
     let noun = if count == 1 { "destination" } else { "destinations" };
@@ -87,7 +87,7 @@ fn first_line(screen: &Screen) -> Line<'static> {
     ])
 }
 
-fn destinations(frame: &mut Frame<'_>, screen: &Screen, area: Rect) {
+fn destinations(frame: &mut Frame<'_>, screen: &ScreenState, area: Rect) {
     if screen.rows.is_empty() {
         let text = "no destinations: no relay has run on this outbox yet, or the configuration names none";
         frame.render_widget(Paragraph::new(text).wrap(Wrap { trim: true }), area);
@@ -116,11 +116,11 @@ fn destinations(frame: &mut Frame<'_>, screen: &Screen, area: Rect) {
 }
 
 /// Words stand left, numbers right.
-fn cell(at: usize, column: &Column, text: String) -> Cell<'static> {
+fn cell(at: usize, column: &ScreenColumn, text: String) -> Cell<'static> {
     if at == 0 { Cell::from(text) } else { Cell::from(format!("{text:>width$}", width = usize::from(column.width))) }
 }
 
-fn value(screen: &Screen, row: &Row, column: usize, width: u16) -> String {
+fn value(screen: &ScreenState, row: &StatusRow, column: usize, width: u16) -> String {
     match column {
         0 => row.label().to_owned(),
         1 => row.pending.to_string(),
@@ -135,7 +135,7 @@ fn per_second(rate: f64) -> String {
     if rate > 0.0 && rate < 10.0 { format!("{rate:.1}/s") } else { format!("{rate:.0}/s") }
 }
 
-fn state_style(screen: &Screen, row: &Row) -> Style {
+fn state_style(screen: &ScreenState, row: &StatusRow) -> Style {
     if !screen.colour {
         return Style::new();
     }
@@ -151,7 +151,7 @@ fn state_style(screen: &Screen, row: &Row) -> Style {
 }
 
 /// The selected destination.
-fn about(screen: &Screen) -> Vec<Line<'static>> {
+fn about(screen: &ScreenState) -> Vec<Line<'static>> {
     let Some(row) = screen.rows.get(screen.selected) else { return Vec::new() };
     let bold = Style::new().add_modifier(Modifier::BOLD);
     let step = row.findings.first().map_or_else(|| "nothing to do".into(), |finding| harmless(&finding.to_string()));
@@ -178,17 +178,17 @@ fn about(screen: &Screen) -> Vec<Line<'static>> {
     lines
 }
 
-fn last_line(screen: &Screen) -> Line<'static> {
+fn last_line(screen: &ScreenState) -> Line<'static> {
     let loud = Style::new().add_modifier(Modifier::REVERSED);
     match &screen.mode {
-        Mode::Confirm(Deed::Pause(name)) => {
+        InputMode::Confirm(OperatorAction::Pause(name)) => {
             Line::styled(format!("pause {}? y: yes, any other key: no", harmless(name)), loud)
         }
-        Mode::Confirm(Deed::Resume(name)) => {
+        InputMode::Confirm(OperatorAction::Resume(name)) => {
             Line::styled(format!("resume {}? y: yes, any other key: no", harmless(name)), loud)
         }
-        Mode::Help => Line::from("press any key to go back"),
-        Mode::Watch => match (&screen.message, &screen.trouble) {
+        InputMode::Help => Line::from("press any key to go back"),
+        InputMode::Watch => match (&screen.message, &screen.trouble) {
             (Some(message), _) => Line::styled(harmless(message), loud),
             (None, Some(trouble)) => Line::styled(format!("refresh failed: {}", harmless(trouble)), loud),
             (None, None) => Line::from("q quit  ? help  p pause  r resume"),
@@ -207,13 +207,13 @@ pub(super) mod tests {
     use ratatui::Terminal;
     use ratatui::backend::TestBackend;
 
-    use super::super::screen::Input;
+    use super::super::screen::ScreenInput;
     use super::*;
-    use crate::standing::OutboxRow;
+    use crate::status_rows::OutboxRow;
 
     /// A destination of the tests.
-    pub(in crate::commands::top) fn row(name: &str, state: &str) -> Row {
-        Row {
+    pub(in crate::commands::top) fn row(name: &str, state: &str) -> StatusRow {
+        StatusRow {
             app: "shop".into(),
             name: name.into(),
             state: state.into(),
@@ -223,13 +223,13 @@ pub(super) mod tests {
                 _ => DestinationCondition::Stopped,
             }),
             configured: Some(true),
-            ..Row::default()
+            ..StatusRow::default()
         }
     }
 
     /// A shop with all kinds of trouble, seen a few times.
-    fn shop(colour: bool) -> Screen {
-        let mut screen = Screen::new("litepost.toml".into(), Duration::from_secs(1), colour);
+    fn shop(colour: bool) -> ScreenState {
+        let mut screen = ScreenState::new("litepost.toml".into(), Duration::from_secs(1), colour);
         for (at, delivered) in [(0, 0), (1, 90), (2, 270), (3, 480), (4, 600)] {
             let mut audit = row("audit", "closed");
             (audit.delivered, audit.pending, audit.oldest_age_ms) = (delivered, 12, Some(40));
@@ -247,7 +247,7 @@ pub(super) mod tests {
                 growth,
                 lanes: Vec::new(),
                 problems: Vec::new(),
-                status: crate::standing::FileState::default(),
+                status: crate::status_rows::FileState::default(),
             }];
             let mut warehouse = row("warehouse", "stalled");
             warehouse.dead = 3;
@@ -263,14 +263,14 @@ pub(super) mod tests {
             }];
             fresh.note(HealthProblem::Paused(fresh.paused.clone()));
             let mut rows = vec![audit, webhook, warehouse, fresh];
-            rows.iter_mut().for_each(Row::describe);
-            screen.take(Input::Looked { rows: Ok(rows), at: Duration::from_secs(at) });
+            rows.iter_mut().for_each(StatusRow::describe);
+            screen.take(ScreenInput::Looked { rows: Ok(rows), at: Duration::from_secs(at) });
         }
         screen.selected = 1;
         screen
     }
 
-    fn drawn(screen: &Screen, width: u16, height: u16) -> TestBackend {
+    fn drawn(screen: &ScreenState, width: u16, height: u16) -> TestBackend {
         let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
         terminal.draw(|frame| draw(frame, screen)).unwrap();
         terminal.backend().clone()
@@ -289,15 +289,15 @@ pub(super) mod tests {
     #[test]
     fn a_question_and_the_help() {
         let mut screen = shop(false);
-        screen.mode = Mode::Confirm(Deed::Pause("shop.webhook".into()));
+        screen.mode = InputMode::Confirm(OperatorAction::Pause("shop.webhook".into()));
         insta::assert_snapshot!(drawn(&screen, 80, 8));
-        screen.mode = Mode::Help;
+        screen.mode = InputMode::Help;
         insta::assert_snapshot!(drawn(&screen, 48, 20));
     }
 
     #[test]
     fn colours_only_where_they_are_wanted_and_never_alone() {
-        let coloured = |screen: &Screen| {
+        let coloured = |screen: &ScreenState| {
             let backend = drawn(screen, 80, 24);
             backend.buffer().content().iter().filter(|cell| cell.fg != Color::Reset || cell.bg != Color::Reset).count()
         };
@@ -311,9 +311,9 @@ pub(super) mod tests {
         for (width, height) in [(1, 1), (5, 3), (20, 2), (200, 3), (300, 90)] {
             drawn(&shop(true), width, height);
             let mut help = shop(true);
-            help.mode = Mode::Help;
+            help.mode = InputMode::Help;
             drawn(&help, width, height);
-            drawn(&Screen::new(String::new(), Duration::from_secs(1), true), width, height);
+            drawn(&ScreenState::new(String::new(), Duration::from_secs(1), true), width, height);
         }
     }
 
@@ -321,7 +321,7 @@ pub(super) mod tests {
     fn a_hundred_destinations_scroll_to_the_selected_one() {
         let mut screen = shop(false);
         let rows = (0..100).map(|number| row(&format!("d{number}"), "closed")).collect();
-        screen.take(Input::Looked { rows: Ok(rows), at: Duration::from_secs(9) });
+        screen.take(ScreenInput::Looked { rows: Ok(rows), at: Duration::from_secs(9) });
         screen.selected = 99;
         assert!(drawn(&screen, 80, 24).to_string().contains("shop.d99"));
     }

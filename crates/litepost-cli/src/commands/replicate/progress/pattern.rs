@@ -13,19 +13,19 @@ use litepost_relay::config::ConfiguredReplica;
 use litepost_relay::replica::{self, ReplicaProgress};
 
 use super::super::stored::has_content;
-use super::{LINE_INTERVAL, Style};
+use super::{LINE_INTERVAL, ProgressOutput};
 use crate::{clock, output, replicas, report};
 
 const BAR: &str = "{prefix} [{wide_bar}] {human_pos}/{human_len} sources, {msg}";
 
 #[derive(Default)]
-struct File {
+struct FileProgress {
     /// When the database and its -wal were last written, at the last two reads. A commit can become visible after its write.
     written: [[Option<SystemTime>; 2]; 2],
     progress: Option<ReplicaProgress>,
 }
 
-impl File {
+impl FileProgress {
     fn is_copied(&self) -> bool {
         self.progress.as_ref().is_some_and(|progress| !progress.copying)
     }
@@ -45,7 +45,7 @@ impl File {
 pub(super) struct PatternProgress {
     name: Arc<str>,
     pattern: PathPattern,
-    files: HashMap<PathBuf, File>,
+    files: HashMap<PathBuf, FileProgress>,
     /// The last line, and when it was printed.
     reported: Option<(String, Instant)>,
     bar: Option<ProgressBar>,
@@ -58,10 +58,10 @@ impl PatternProgress {
     }
 
     /// Blocks while it reads the files.
-    pub(super) fn report(mut self, style: &Style) -> Self {
+    pub(super) fn report(mut self, style: &ProgressOutput) -> Self {
         let mut known = std::mem::take(&mut self.files);
         for path in self.pattern.files() {
-            let Some(mut file) = known.remove(&path).or_else(|| has_content(&path).then(File::default)) else {
+            let Some(mut file) = known.remove(&path).or_else(|| has_content(&path).then(FileProgress::default)) else {
                 continue;
             };
             if !file.is_copied() {
@@ -75,7 +75,7 @@ impl PatternProgress {
         self
     }
 
-    fn show(&mut self, style: &Style) {
+    fn show(&mut self, style: &ProgressOutput) {
         let (sources, copied) = (self.files.len(), self.files.values().filter(|file| file.is_copied()).count());
         let mut total = ReplicaProgress {
             destination: self.name.to_string(),
@@ -84,7 +84,7 @@ impl PatternProgress {
         };
         self.files.values().filter_map(|file| file.progress.as_ref()).for_each(|progress| total.add(progress));
         let (all, rows) = (output::count(sources, "source"), output::count(total.rows_copied, "row"));
-        if let (Style::Bars(bars), true) = (style, total.copying) {
+        if let (ProgressOutput::Bars(bars), true) = (style, total.copying) {
             let bar = self.bar.get_or_insert_with(|| bars.add(bar(&self.name, sources)));
             bar.set_length(sources as u64);
             bar.set_position(copied as u64);
@@ -103,7 +103,7 @@ impl PatternProgress {
         {
             return;
         }
-        if matches!(style, Style::Json) {
+        if matches!(style, ProgressOutput::Json) {
             let json = serde_json::json!({
                 "destination": total.destination, "copying": total.copying, "rows_copied": total.rows_copied,
                 "sources": sources, "sources_copied": copied,

@@ -17,14 +17,14 @@ use litepost_store::status::{self, DestinationCondition, DestinationStatus, File
 use serde::Serialize;
 
 use self::sources::SourceRow;
-use crate::failure::Failure;
-use crate::places::Place;
-use crate::store::ReadOnly;
+use crate::failure::CommandError;
+use crate::places::OutboxSelection;
+use crate::store::ReadOnlyStore;
 use crate::{clock, store};
 
 /// One destination, all its outbox files together.
 #[derive(Debug, Default, Serialize)]
-pub(crate) struct Row {
+pub(crate) struct StatusRow {
     pub(crate) app: String,
     pub(crate) name: String,
     pub(crate) pending: i64,
@@ -49,7 +49,7 @@ pub(crate) struct Row {
     /// Its problems in all outbox files.
     #[serde(skip)]
     pub(crate) assessed: Vec<HealthProblem>,
-    /// The same in words, with those of the configuration. Set by [`Row::describe`].
+    /// The same in words, with those of the configuration. Set by [`StatusRow::describe`].
     #[serde(rename = "problems")]
     pub(crate) findings: Vec<HealthFinding>,
     pub(crate) error: Option<String>,
@@ -86,7 +86,7 @@ pub(crate) struct Row {
     pub(crate) cut_over: bool,
 }
 
-impl Row {
+impl StatusRow {
     /// The state as shown to people.
     pub(crate) fn label(&self) -> &'static str {
         self.condition.map_or("-", DestinationCondition::label)
@@ -128,7 +128,7 @@ fn is_zero(number: &i64) -> bool {
 
 /// An outbox file that no relay has served: its events wait for a destination.
 #[derive(Debug, Serialize)]
-pub(crate) struct Unserved {
+pub(crate) struct UnservedOutbox {
     pub(crate) database: String,
     pub(crate) events: i64,
 }
@@ -167,16 +167,16 @@ pub(crate) struct FileState {
 
 /// Looks at every outbox file of `place`.
 #[cfg(feature = "top")]
-pub(crate) fn look(place: &Place) -> Result<Vec<Row>, Failure> {
-    let (rows, failures) = look_at_readable(place);
+pub(crate) fn read_all(place: &OutboxSelection) -> Result<Vec<StatusRow>, CommandError> {
+    let (rows, failures) = read_available(place);
     failures.into_iter().next().map_or(Ok(rows), |(_, failure)| Err(failure))
 }
 
 /// The destinations of the outbox files that can be read, and why the others cannot.
-pub(crate) fn look_at_readable(place: &Place) -> (Vec<Row>, Vec<(OutboxLocation, Failure)>) {
-    let mut survey = Survey::new(place);
+pub(crate) fn read_available(place: &OutboxSelection) -> (Vec<StatusRow>, Vec<(OutboxLocation, CommandError)>) {
+    let mut survey = StatusCollector::new(place);
     for (location, configured) in place.each_outbox() {
-        survey.add(&ReadOnly::new(location), configured.as_ref());
+        survey.add(&ReadOnlyStore::new(location), configured.as_ref());
     }
     survey.describe();
     (survey.rows, survey.failures)
@@ -184,22 +184,22 @@ pub(crate) fn look_at_readable(place: &Place) -> (Vec<Row>, Vec<(OutboxLocation,
 
 /// Adds up the destinations of outbox files, one file at a time.
 #[derive(Default)]
-pub(crate) struct Survey {
-    pub(crate) rows: Vec<Row>,
-    pub(crate) failures: Vec<(OutboxLocation, Failure)>,
+pub(crate) struct StatusCollector {
+    pub(crate) rows: Vec<StatusRow>,
+    pub(crate) failures: Vec<(OutboxLocation, CommandError)>,
     /// Only files that were named without a configuration.
-    pub(crate) unserved: Vec<Unserved>,
+    pub(crate) unserved: Vec<UnservedOutbox>,
     freshness_ms: i64,
 }
 
-impl Survey {
-    pub(crate) fn new(place: &Place) -> Self {
-        let freshness_ms = if let Place::Config(config) = place { config.admin.freshness_ms } else { None };
+impl StatusCollector {
+    pub(crate) fn new(place: &OutboxSelection) -> Self {
+        let freshness_ms = if let OutboxSelection::Config(config) = place { config.admin.freshness_ms } else { None };
         Self { freshness_ms: freshness_ms.unwrap_or(DEFAULT_FRESHNESS_MS), ..Self::default() }
     }
 
     /// False if the file cannot be read.
-    pub(crate) fn add(&mut self, file: &ReadOnly, outbox: Option<&OutboxFile>) -> bool {
+    pub(crate) fn add(&mut self, file: &ReadOnlyStore, outbox: Option<&OutboxFile>) -> bool {
         let read = match outbox {
             Some(outbox) => configured(file, outbox, self.freshness_ms, &mut self.rows),
             None => self.add_bare(file),
@@ -220,7 +220,7 @@ impl Survey {
         }
     }
 
-    fn add_replicas(&mut self, file: &ReadOnly) -> Result<(), Failure> {
+    fn add_replicas(&mut self, file: &ReadOnlyStore) -> Result<(), CommandError> {
         if !file.location.name().is_file() {
             return Ok(());
         }
@@ -237,7 +237,7 @@ impl Survey {
         Ok(())
     }
 
-    fn add_bare(&mut self, file: &ReadOnly) -> Result<(), Failure> {
+    fn add_bare(&mut self, file: &ReadOnlyStore) -> Result<(), CommandError> {
         let old = old_queue(file)?;
         for (namespace, waiting) in &old.namespaces {
             let row = row(&mut self.rows, "sqloutbox", namespace, None);
@@ -254,37 +254,42 @@ impl Survey {
             add(&mut self.rows, &file.location, &status, found, None, DEFAULT_FRESHNESS_MS);
         }
         if status.destinations.is_empty() && status.growth.log_rows > 0 {
-            self.unserved.push(Unserved { database: file.location.to_string(), events: status.growth.log_rows });
+            self.unserved.push(UnservedOutbox { database: file.location.to_string(), events: status.growth.log_rows });
         }
         Ok(())
     }
 }
 
-fn status_of(file: &ReadOnly) -> Result<FileStatus, Failure> {
+fn status_of(file: &ReadOnlyStore) -> Result<FileStatus, CommandError> {
     file.read(|snapshot| status::read(snapshot, Millis(clock::wall_ms()))).map_err(|error| file.failure(error))
 }
 
 /// What sqloutbox's queue in a file holds.
 #[derive(Default)]
-struct OldQueue {
+struct SqloutboxBacklog {
     namespaces: Vec<(String, i64)>,
     /// There are no litepost tables yet.
     alone: bool,
 }
 
-fn old_queue(file: &ReadOnly) -> Result<OldQueue, Failure> {
-    let read = || -> Result<OldQueue, Failure> {
-        let Some(connection) = file.connection()? else { return Ok(OldQueue::default()) };
+fn old_queue(file: &ReadOnlyStore) -> Result<SqloutboxBacklog, CommandError> {
+    let read = || -> Result<SqloutboxBacklog, CommandError> {
+        let Some(connection) = file.connection()? else { return Ok(SqloutboxBacklog::default()) };
         if !litepost::sqloutbox::is_present(connection)? {
-            return Ok(OldQueue::default());
+            return Ok(SqloutboxBacklog::default());
         }
         let alone = litepost::schema::version(connection)? == litepost::schema::SchemaState::Absent;
-        Ok(OldQueue { namespaces: litepost::sqloutbox::waiting(connection)?, alone })
+        Ok(SqloutboxBacklog { namespaces: litepost::sqloutbox::waiting(connection)?, alone })
     };
     read().map_err(|failure| file.failure(failure))
 }
 
-fn configured(file: &ReadOnly, outbox: &OutboxFile, freshness_ms: i64, rows: &mut Vec<Row>) -> Result<(), Failure> {
+fn configured(
+    file: &ReadOnlyStore,
+    outbox: &OutboxFile,
+    freshness_ms: i64,
+    rows: &mut Vec<StatusRow>,
+) -> Result<(), CommandError> {
     // A file of a db_dir is made by its first event.
     if outbox.table.is_some() && !outbox.location().exists() {
         for (destination, _) in &outbox.routes {
@@ -331,13 +336,13 @@ fn configured(file: &ReadOnly, outbox: &OutboxFile, freshness_ms: i64, rows: &mu
 }
 
 /// The row of a destination, made when it is not there.
-fn row<'a>(rows: &'a mut Vec<Row>, app: &str, name: &str, configured: Option<bool>) -> &'a mut Row {
+fn row<'a>(rows: &'a mut Vec<StatusRow>, app: &str, name: &str, configured: Option<bool>) -> &'a mut StatusRow {
     let at = rows.iter().position(|row| row.app == app && row.name == name).unwrap_or_else(|| {
-        rows.push(Row {
+        rows.push(StatusRow {
             app: app.to_owned(),
             name: name.to_owned(),
             state: BreakerState::New.name().into(),
-            ..Row::default()
+            ..StatusRow::default()
         });
         rows.len() - 1
     });
@@ -346,13 +351,13 @@ fn row<'a>(rows: &'a mut Vec<Row>, app: &str, name: &str, configured: Option<boo
 }
 
 fn add<'a>(
-    rows: &'a mut Vec<Row>,
+    rows: &'a mut Vec<StatusRow>,
     location: &OutboxLocation,
     file: &FileStatus,
     found: &DestinationStatus,
     configured: Option<bool>,
     freshness_ms: i64,
-) -> &'a mut Row {
+) -> &'a mut StatusRow {
     let (app, name) = found.destination.split_once('.').unwrap_or(("", &found.destination));
     let row = row(rows, app, name, configured);
     if configured == Some(false) {
@@ -395,8 +400,8 @@ fn add<'a>(
     row
 }
 
-/// Finds the oldest hold of each destination. This can scan the log, so [`look`] leaves it out.
-pub(crate) fn find_holds(rows: &mut [Row]) -> Result<(), Failure> {
+/// Finds the oldest hold of each destination. This can scan the log, so [`read_all`] leaves it out.
+pub(crate) fn find_holds(rows: &mut [StatusRow]) -> Result<(), CommandError> {
     for row in rows {
         let name = row.full_name();
         for outbox in row.outboxes.iter().filter(|outbox| !outbox.lanes.is_empty()) {

@@ -15,14 +15,14 @@ use litepost_store::operations::{
 };
 use tokio::runtime::{Builder, Runtime};
 
-use crate::args::Where;
-use crate::failure::Failure;
+use crate::args::OutboxArgs;
+use crate::failure::CommandError;
 use crate::output::harmless;
 use crate::store;
 
 /// Who acts, and how.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct Hands {
+pub(crate) struct AuditArgs {
     /// Reason to record in the audit log
     #[arg(long, value_name = "TEXT")]
     pub(crate) reason: Option<String>,
@@ -36,7 +36,7 @@ pub(crate) struct Hands {
 
 /// How lanes are taken from a relay.
 #[derive(Clone, Copy, Debug, Args)]
-pub(crate) struct Taking {
+pub(crate) struct HandoverArgs {
     /// Maximum time to wait for a relay to hand over its lanes [default: the destination's timeout plus 10]
     #[arg(long, value_name = "SECONDS", value_parser = crate::flags::seconds)]
     pub(crate) wait: Option<Duration>,
@@ -45,22 +45,23 @@ pub(crate) struct Taking {
     pub(crate) force: bool,
 }
 
-impl Taking {
+impl HandoverArgs {
     /// For operations that take no lanes.
     pub(crate) const NONE: Self = Self { wait: None, force: false };
 }
 
 /// Names the outbox in errors that depend on which one it is.
-fn failure(error: OperationError, location: &OutboxLocation) -> Failure {
+fn failure(error: OperationError, location: &OutboxLocation) -> CommandError {
     let names_outbox = matches!(error, OperationError::Store(_) | OperationError::NotACopy);
-    if names_outbox { Failure::from(error).about(location) } else { error.into() }
+    if names_outbox { CommandError::from(error).about(location) } else { error.into() }
 }
 
-impl Hands {
+impl AuditArgs {
     /// Connects to one outbox.
-    pub(crate) fn open(&self, location: &OutboxLocation, taking: Taking) -> Result<Operator, Failure> {
+    pub(crate) fn open(&self, location: &OutboxLocation, taking: HandoverArgs) -> Result<Operator, CommandError> {
         let who = AuditAttribution { actor: self.actor(), reason: self.reason.clone() };
-        let operator = Operator::open(&*location.store(), who).map_err(|error| Failure::from(error).about(location))?;
+        let operator =
+            Operator::open(&*location.store(), who).map_err(|error| CommandError::from(error).about(location))?;
         let operator = operator.dry_run(self.dry_run).on_progress(crate::listing::progress()).force(taking.force);
         Ok(match taking.wait {
             Some(wait) => operator.patience(wait),
@@ -72,10 +73,10 @@ impl Hands {
     pub(crate) fn run(
         &self,
         location: &OutboxLocation,
-        taking: Taking,
+        taking: HandoverArgs,
         operation: &Operation,
         each: impl FnMut(OperationOutcome),
-    ) -> Result<(), Failure> {
+    ) -> Result<(), CommandError> {
         if matches!(operation, Operation::Skip { .. } | Operation::FastForward { .. }) {
             store::sequence(location)?;
         }
@@ -86,10 +87,10 @@ impl Hands {
     pub(crate) fn run_where_possible(
         &self,
         locations: &[OutboxLocation],
-        taking: Taking,
+        taking: HandoverArgs,
         operation: &Operation,
         mut each: impl FnMut(OperationOutcome),
-    ) -> Result<(), Failure> {
+    ) -> Result<(), CommandError> {
         let (mut refusal, mut done) = (None, false);
         for location in locations {
             match self.open(location, taking)?.run(operation, &mut each) {
@@ -102,7 +103,7 @@ impl Hands {
     }
 
     /// For deeds on what sqloutbox still holds.
-    pub(crate) fn deed(&self) -> litepost::sqloutbox::OperationContext {
+    pub(crate) fn operation_context(&self) -> litepost::sqloutbox::OperationContext {
         let who = AuditAttribution { actor: self.actor(), reason: self.reason.clone() };
         litepost::sqloutbox::OperationContext { who, dry_run: self.dry_run }
     }
@@ -120,7 +121,7 @@ impl Hands {
 /// What of a destination is meant.
 #[derive(Clone, Debug, Args)]
 #[group(multiple = false)]
-pub(crate) struct Of {
+pub(crate) struct ScopeArgs {
     /// Only this topic
     #[arg(long, value_name = "TOPIC")]
     topic: Option<String>,
@@ -129,7 +130,7 @@ pub(crate) struct Of {
     key: Option<String>,
 }
 
-impl Of {
+impl ScopeArgs {
     pub(crate) fn scope(&self) -> OperationScope {
         match (&self.topic, &self.key) {
             (Some(topic), _) => OperationScope::Topic(topic.clone()),
@@ -149,14 +150,14 @@ impl Of {
 }
 
 /// The outbox files that a command is about and that are there.
-pub(crate) fn files(place: &Where) -> Result<Vec<OutboxLocation>, Failure> {
+pub(crate) fn files(place: &OutboxArgs) -> Result<Vec<OutboxLocation>, CommandError> {
     let files = place.load_usable(LoadPurpose::Look)?.files();
     let several = files.len() > 1;
     Ok(files.into_iter().filter(|location| !several || location.exists()).collect())
 }
 
 /// Refuses a selector that cannot match, and warns about names that are unknown.
-pub(crate) fn check(place: &Where, selector: CommandSelector<'_>) -> Result<(), Failure> {
+pub(crate) fn check(place: &OutboxArgs, selector: CommandSelector<'_>) -> Result<(), CommandError> {
     let effect = match selector {
         CommandSelector::Events(_) => "the command continues, but no current event is affected",
         _ => "this filter matches nothing now",
@@ -176,13 +177,13 @@ pub(crate) fn check(place: &Where, selector: CommandSelector<'_>) -> Result<(), 
 }
 
 /// Applies [`check`] to what `operation` selects.
-pub(crate) fn check_operation(place: &Where, operation: &Operation) -> Result<(), Failure> {
+pub(crate) fn check_operation(place: &OutboxArgs, operation: &Operation) -> Result<(), CommandError> {
     operation.with_selector(|selector| check(place, selector)).unwrap_or(Ok(()))
 }
 
 /// The outbox files that know a destination; it is an error when none does. For a configured destination, only those of its app
 /// are opened.
-pub(crate) fn files_of(place: &Where, destination: &str) -> Result<Vec<OutboxLocation>, Failure> {
+pub(crate) fn files_of(place: &OutboxArgs, destination: &str) -> Result<Vec<OutboxLocation>, CommandError> {
     let outboxes = place.load(LoadPurpose::Look)?.outboxes();
     let own = outboxes.iter().find(|outbox| outbox.routes.iter().any(|(route, _)| *route.name == *destination));
     let others: BTreeSet<&Path> = outboxes
@@ -207,19 +208,19 @@ pub(crate) fn files_of(place: &Where, destination: &str) -> Result<Vec<OutboxLoc
         } else {
             format!("use one of {}, or start the relay to register a new destination", names.join(", "))
         };
-        return Err(Failure::user(format!("no outbox has a destination {destination}"), hint));
+        return Err(CommandError::user(format!("no outbox has a destination {destination}"), hint));
     }
     Ok(known)
 }
 
 /// Starts the async runtime that `builder` describes. `hint` is the advice if that fails.
-pub(crate) fn runtime(mut builder: Builder, hint: &'static str) -> Result<Runtime, Failure> {
+pub(crate) fn runtime(mut builder: Builder, hint: &'static str) -> Result<Runtime, CommandError> {
     let built = builder.enable_all().build();
-    built.map_err(|error| Failure::unexpected(format!("cannot start the async runtime: {error}"), hint))
+    built.map_err(|error| CommandError::unexpected(format!("cannot start the async runtime: {error}"), hint))
 }
 
 /// Asks a destination something, and does not wait for what its client still has to tidy.
-pub(crate) fn asking<T>(question: impl Future<Output = T>) -> Result<T, Failure> {
+pub(crate) fn asking<T>(question: impl Future<Output = T>) -> Result<T, CommandError> {
     let runtime = runtime(Builder::new_multi_thread(), "restart the relay")?;
     let answer = runtime.block_on(question);
     runtime.shutdown_background();

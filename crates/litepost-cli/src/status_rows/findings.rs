@@ -5,12 +5,12 @@ use litepost_store::browse::WaitingEvent;
 use litepost_store::health::{HealthFinding, HealthProblem, Severity};
 use litepost_store::operations::HeldGroup;
 
-use super::Row;
+use super::StatusRow;
 use crate::commands::locate;
 use crate::{clock, hints, output, replicas};
 
 /// The findings of a destination, the most urgent first.
-pub(super) fn of(row: &Row) -> Vec<HealthFinding> {
+pub(super) fn of(row: &StatusRow) -> Vec<HealthFinding> {
     if row.sources.len() > 1 {
         return super::sources::findings(&row.sources);
     }
@@ -43,7 +43,7 @@ pub(super) fn of(row: &Row) -> Vec<HealthFinding> {
     findings
 }
 
-fn finding(row: &Row, name: &str, problem: &HealthProblem) -> Option<HealthFinding> {
+fn finding(row: &StatusRow, name: &str, problem: &HealthProblem) -> Option<HealthFinding> {
     let mut finding = HealthFinding::of(problem, name);
     match (problem, &row.hold, &row.blocked_topic) {
         (HealthProblem::NoRelay { .. }, ..) if row.replica.is_some() && row.configured != Some(true) => {
@@ -64,7 +64,7 @@ fn finding(row: &Row, name: &str, problem: &HealthProblem) -> Option<HealthFindi
         (HealthProblem::Held { .. }, Some(hold), _) => finding.next_step = release(name, hold),
         (HealthProblem::Rejected { .. }, _, Some(first)) => explain_topic(&mut finding, first),
         (HealthProblem::DeadLetters { .. }, ..) if row.too_many_dead => {
-            finding.summary.push_str(", more than max_dead")
+            finding.summary.push_str(", more than max_dead");
         }
         _ => {}
     }
@@ -72,14 +72,14 @@ fn finding(row: &Row, name: &str, problem: &HealthProblem) -> Option<HealthFindi
 }
 
 /// Until when an unavailable destination waits.
-fn pause(row: &Row, name: &str) -> Option<String> {
+fn pause(row: &StatusRow, name: &str) -> Option<String> {
     let until = row.next_attempt?.0;
     let (time, left) = (locate::time(until), output::age(until - clock::wall_ms()));
     Some(format!("; delivery waits until {time} (in {left}), or run `litepost retry {name}`"))
 }
 
 /// Reports a replica that was cut over, or an outbox that a cutover has moved.
-fn after_cutover(row: &Row, name: &str) -> Option<HealthFinding> {
+fn after_cutover(row: &StatusRow, name: &str) -> Option<HealthFinding> {
     if row.cut_over {
         let database = &row.outboxes.first()?.database;
         let next_step = format!(
@@ -97,7 +97,7 @@ fn after_cutover(row: &Row, name: &str) -> Option<HealthFinding> {
 }
 
 /// Reports state that the configuration no longer accounts for. `litepost replicate` needs no configuration.
-fn unconfigured(row: &Row, name: &str) -> Option<HealthFinding> {
+fn unconfigured(row: &StatusRow, name: &str) -> Option<HealthFinding> {
     let file = row.left_behind.as_ref().filter(|_| row.replica.is_none())?;
     let (summary, next_step) = if row.configured == Some(false) {
         (
