@@ -192,30 +192,17 @@ async fn attempt(
 ) -> DeliveryResult {
     let Delivery { id, slot, order, events, upcoming } = delivery;
     let all = |trouble: Unavailable, count: usize| vec![Outcome::Unavailable(trouble); count];
+    let disconnected = |outcomes| DeliveryResult { slot, connection: None, id, outcomes, reached: None };
     let connection = connection.and_then(|mut sink| (!sink.is_closed()).then_some(sink));
     let is_new = connection.is_none();
     let is_withdrawn = || call.is_some_and(|call| call.is_withdrawn(&events));
-    let withdrawn = |connection| DeliveryResult {
-        slot,
-        connection,
-        id,
-        outcomes: vec![Outcome::Deferred; events.len()],
-        reached: None,
-    };
+    let withdrawn = |connection| DeliveryResult { connection, ..disconnected(vec![Outcome::Deferred; events.len()]) };
     if is_withdrawn() {
         return withdrawn(connection);
     }
     let mut sink = match connect(connection, factory, context, deadline).await {
         Ok(sink) => sink,
-        Err(trouble) => {
-            return DeliveryResult {
-                slot,
-                connection: None,
-                id,
-                outcomes: all(trouble.unsent(), events.len()),
-                reached: None,
-            };
-        }
+        Err(trouble) => return disconnected(all(trouble.unsent(), events.len())),
     };
     if let Some(call) = call {
         sink.note_retries(&call.retries);
@@ -227,13 +214,7 @@ async fn attempt(
     let batch = Batch { order, events, upcoming, begin_until: Some(clock::instant() + deadline / 2) };
     if failpoint::hit(Failpoint::DeliverBefore) {
         let trouble = Unavailable::new(UnavailableKind::Connect, Failpoint::DeliverBefore.name());
-        return DeliveryResult {
-            slot,
-            connection: None,
-            id,
-            outcomes: all(trouble, batch.events.len()),
-            reached: None,
-        };
+        return disconnected(all(trouble, batch.events.len()));
     }
     let delivering = AssertUnwindSafe(async {
         let _listed =
@@ -245,13 +226,7 @@ async fn attempt(
     let delivered = if limits_time { Ok(delivering.await) } else { tokio::time::timeout(deadline, delivering).await };
     if failpoint::hit(Failpoint::DeliverAfter) {
         let trouble = Unavailable::new(UnavailableKind::Timeout, Failpoint::DeliverAfter.name());
-        return DeliveryResult {
-            slot,
-            connection: None,
-            id,
-            outcomes: all(trouble, batch.events.len()),
-            reached: None,
-        };
+        return disconnected(all(trouble, batch.events.len()));
     }
     if let Ok(outcomes) = delivered {
         let Ok(outcomes) = outcomes else {
@@ -261,7 +236,7 @@ async fn attempt(
             } else {
                 all(Unavailable::new(UnavailableKind::Server, PANICKED), batch.events.len())
             };
-            return DeliveryResult { slot, connection: None, id, outcomes, reached: None };
+            return disconnected(outcomes);
         };
         let failed = outcomes.len() != batch.events.len()
             || (outcomes.iter().any(|outcome| matches!(outcome, Outcome::Unavailable(_)))
@@ -270,13 +245,7 @@ async fn attempt(
         return DeliveryResult { slot, connection: (!failed).then_some(sink), id, outcomes, reached };
     }
     let count = batch.events.len();
-    DeliveryResult {
-        slot,
-        connection: None,
-        id,
-        outcomes: all(timed_out(factory, deadline, count), count),
-        reached: None,
-    }
+    disconnected(all(timed_out(factory, deadline, count), count))
 }
 
 fn timed_out(factory: &dyn SinkFactory, deadline: Duration, events: usize) -> Unavailable {

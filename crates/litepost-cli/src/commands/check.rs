@@ -284,6 +284,19 @@ fn too_many_dead(file: &OutboxFile, problems: &mut Vec<ConfigProblem>) {
     }
 }
 
+/// The schema's state, whether sqloutbox's tables are present, and the journal mode.
+fn read_schema(path: &Path) -> Result<(SchemaState, bool, String), litepost::StoreError> {
+    let connection = connection::open(path, AccessMode::ReadOnly)?;
+    let has_sqloutbox = litepost::sqloutbox::is_present(&connection)?;
+    Ok((litepost::schema::version(&connection)?, has_sqloutbox, connection::journal_mode(&connection)?))
+}
+
+fn unreadable(path: &Path, key: &str, error: &litepost::StoreError) -> ConfigProblem {
+    let (name, message) = (path.display().to_string(), error.to_string());
+    let message = if message.contains(&name) { message } else { format!("{name}: {message}") };
+    ConfigProblem::error(key, message).hint(error.hint())
+}
+
 fn inspect_outbox(
     file: &OutboxFile,
     on_copy: OnCopy,
@@ -302,16 +315,10 @@ fn inspect_outbox(
         }
         return ("missing".into(), None);
     }
-    let opened = connection::open(path, AccessMode::ReadOnly).and_then(|connection| {
-        let old = litepost::sqloutbox::is_present(&connection)?;
-        Ok((litepost::schema::version(&connection)?, old, connection::journal_mode(&connection)?))
-    });
-    let (state, old, journal_mode) = match opened {
+    let (state, old, journal_mode) = match read_schema(path) {
         Ok(found) => found,
         Err(error) => {
-            let message = error.to_string();
-            let message = if message.contains(&name.to_string()) { message } else { format!("{name}: {message}") };
-            problems.push(ConfigProblem::error(key, message).hint(error.hint()));
+            problems.push(unreadable(path, key, &error));
             return ("unreadable".into(), None);
         }
     };

@@ -255,6 +255,12 @@ fn print_status(database: &str, life: &EventStatus) -> Result<(), CommandError> 
     out.flush()
 }
 
+fn describe_receipt(receipt: Option<&litepost::locate::Receipt>) -> String {
+    let Some(receipt) = receipt else { return "no receipt".into() };
+    let (from, to) = (time(receipt.from.0), time(receipt.to.0));
+    format!("receipt of events {} to {}, written between {from} and {to}", receipt.first, receipt.last)
+}
+
 fn words(state: &DeliveryState) -> String {
     let why =
         |error: &Option<String>| error.as_deref().map(|error| format!(": {}", harmless(error))).unwrap_or_default();
@@ -291,16 +297,7 @@ fn words(state: &DeliveryState) -> String {
         }
         DeliveryState::Delivered { routed, receipt } => {
             let word = if *routed { "delivered" } else { "settled" };
-            match receipt {
-                Some(receipt) => format!(
-                    "{word}; receipt of events {} to {}, written between {} and {}",
-                    receipt.first,
-                    receipt.last,
-                    time(receipt.from.0),
-                    time(receipt.to.0)
-                ),
-                None => format!("{word}; no receipt"),
-            }
+            format!("{word}; {}", describe_receipt(receipt.as_ref()))
         }
         DeliveryState::Dead {
             dead_id,

@@ -40,8 +40,6 @@ use crate::{clock, rng};
 /// How long a stop waits for a long-running delivery, which resumes later.
 const ABANDON_WITHIN_MS: i64 = 1_000;
 
-type ReadFuture = BoxFuture<'static, Result<Arc<LogChunk>, ReadError>>;
-type FetchFuture = BoxFuture<'static, Result<FetchedEvents, ReadError>>;
 type SettleFuture = BoxFuture<'static, (SettlementId, Result<SettlementOutcome, WriteError>)>;
 
 /// The state of a lane during one lease.
@@ -59,9 +57,9 @@ pub(crate) struct LeaseSession<'a> {
     contexts: Vec<Option<Arc<SinkContext>>>,
     calls: Option<CallSettings>,
     screen: Option<LaneTransform>,
-    reading: Option<ReadFuture>,
+    reading: Option<BoxFuture<'static, Result<Arc<LogChunk>, ReadError>>>,
     looked: Option<LastRead>,
-    fetching: Option<FetchFuture>,
+    fetching: Option<BoxFuture<'static, Result<FetchedEvents, ReadError>>>,
     cancellations: CancellationPoller,
     settling: Option<SettleFuture>,
     opening: Option<dispatch::ConnectFuture>,

@@ -369,7 +369,7 @@ pub(crate) fn files_in(folder: &Path) -> Vec<String> {
         .filter(|entry| entry.path().is_file())
         .filter_map(|entry| entry.file_name().into_string().ok())
         .filter_map(|name| name.strip_suffix(".db").map(str::to_owned))
-        .filter(|name| super::spec::table_name(name).is_ok())
+        .filter(|name| super::table_name(name).is_ok())
         .collect();
     names.sort();
     names

@@ -104,7 +104,7 @@ impl App {
             destination
                 .topics
                 .iter()
-                .filter(|topic| !topic.contains('*') && super::spec::table_name(topic).is_ok())
+                .filter(|topic| !topic.contains('*') && super::table_name(topic).is_ok())
                 .for_each(|topic| add(topic.clone()));
         }
         // Other databases in the folder are nobody's business here. One that cannot be read is met again, and told, by whoever uses it.

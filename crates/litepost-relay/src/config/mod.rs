@@ -17,6 +17,7 @@ mod doppler;
 mod dotenv;
 mod events_table;
 mod expressions;
+mod file_names;
 mod files;
 mod interpolate;
 mod keyed;
@@ -52,6 +53,7 @@ pub use litepost_engine::extra::SuccessionPolicy;
 pub use admin::AdminConfig;
 pub use admin_values::{AdminToken, HeartbeatUrl, ListenAddress};
 pub use build::{AdminBuilder, AppBuilder, ConfigBuilder, ReplicaBuilder, RetryBuilder, TableBuilder, TargetBuilder};
+pub use file_names::table_name;
 pub use files::OutboxFile;
 pub use keys::{
     AdminLimitOptions, AdminOptions, AppOptions, ChangeFormatOptions, ChangeOptions, ConversionOptions, CopyOptions,
@@ -68,7 +70,6 @@ pub use reference::reference;
 pub use replica::{ConfiguredReplica, replica_types};
 pub use resolve::{App, AppOutbox, ConfiguredTable, Destination};
 pub use schema::json_schema;
-pub use spec::table_name;
 pub use values::{InjectOutboxSeq, parse_duration};
 pub use variables::VariableSources;
 pub use words::{Dedupe, StartSetting};

@@ -4,6 +4,7 @@
 
 use std::collections::HashMap;
 
+use super::file_names::table_name;
 use super::keys::{
     AppKeys, ChangeFormatKeys, ChangeKeys, ConfiguredValue, ConversionKeys, CopyKeys, DeliveryKeys, EventsTableKeys,
     ExpressionKeys, KeySpec, LedgerKeys, LimitKeys, ReplicaKeys, RetryKeys, ServerKeys, SinkKeys, UnroutedKeys,
@@ -431,21 +432,6 @@ fn table(item: &TomlNode, path: &str, problems: &mut Vec<ConfigProblem>) -> Opti
     Some(spec)
 }
 
-/// Whether a table's name can be a file's name in `db_dir` and nothing else.
-pub fn table_name(name: &str) -> Result<(), &'static str> {
-    const BYTES_MAX: usize = 200;
-    match name {
-        "" => Err("is empty"),
-        _ if name.contains(['/', '\\']) => Err("contains a path separator"),
-        _ if name.contains('\0') => Err("contains a NUL character"),
-        _ if name.starts_with('.') => Err("starts with a dot"),
-        _ if name.chars().any(char::is_control) => Err("contains a control character"),
-        _ if name.contains('*') => Err("contains a *, but patterns are not supported"),
-        _ if name.len() > BYTES_MAX => Err("is longer than 200 bytes"),
-        _ => Ok(()),
-    }
-}
-
 impl InheritableKeys {
     fn take(&mut self, entry: &TomlEntry, path: &str, problems: &mut Vec<ConfigProblem>) -> bool {
         let is = |wanted: &str| {
@@ -493,19 +479,4 @@ pub(crate) fn unknown(
         problem = problem.hint(format!("valid keys: {}", list.join(", ")));
     }
     problems.push(problem);
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_table_never_leaves_its_folder() {
-        for name in ["orders", "Bestellungen 2026", "заказы", "a.b", "orders;drop"] {
-            assert_eq!(table_name(name), Ok(()), "{name}");
-        }
-        for name in ["", "../x", "a/b", "a\\b", ".", "..", ".hidden", "a\0b", "a\nb", &"x".repeat(201)] {
-            assert!(table_name(name).is_err(), "{name:?}");
-        }
-    }
 }

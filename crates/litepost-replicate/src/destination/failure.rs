@@ -64,3 +64,7 @@ pub(super) fn blamed_columns(layout: &TableLayout, code: &str, context: &str) ->
         .or_else(|| columns(&|field| field.is_key))
         .unwrap_or_default()
 }
+
+pub(super) fn misuse(message: &str) -> Error {
+    super::refused(message, "start replication again")
+}

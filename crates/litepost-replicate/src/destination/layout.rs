@@ -1,56 +1,25 @@
 //! Matches the source's tables with the target's.
 
+mod column;
+
 use std::collections::BTreeMap;
 
 use litepost_sql::dialect::{Dialect, MYSQL};
 
+pub(super) use self::column::{ColumnChange, ColumnLayout};
 use super::cutover::{self, AddedKey};
 use super::dialect::{ServerProfile, digest};
 use super::existing::{self, ExistingColumn, ExistingTable};
+use super::failure::misuse;
 use super::ledger::TableRecord;
 use super::ownership::{self, StartRefusal, TableOwnership};
 use super::session::{TargetSession, TransactionStep};
 use super::shared::{self, SourceTag};
 use super::type_map::TypeMap;
-use super::value::{ColumnCodec, TypeKind};
+use super::value::TypeKind;
 use super::{ReplicaOwner, ReplicaSchema, refused};
 use crate::table::{Column, ROWID_COLUMN, Table};
 use crate::{Error, TimeZones};
-
-/// How a source column is stored.
-#[derive(Clone, Debug)]
-pub(super) struct ColumnLayout {
-    pub(super) name: String,
-    pub(super) sql_type: String,
-    pub(super) codec: ColumnCodec,
-    pub(super) is_key: bool,
-    /// Whether the target computes the value itself.
-    pub(super) generated: bool,
-    pub(super) change: ColumnChange,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ColumnChange {
-    None,
-    Add,
-    Retype,
-}
-
-impl ColumnLayout {
-    /// Whether PostgreSQL must be asked what it stores for a value.
-    pub(super) fn needs_round_trip(&self) -> bool {
-        self.codec.needs_round_trip() && !self.generated
-    }
-
-    /// The target's own value need not be the source's.
-    pub(super) fn is_compared(&self) -> bool {
-        self.is_key || !self.generated
-    }
-
-    pub(super) fn shown_type(&self) -> &str {
-        if self.sql_type.is_empty() { "untyped" } else { &self.sql_type }
-    }
-}
 
 /// How a source table is stored.
 #[derive(Clone, Debug)]
@@ -210,6 +179,16 @@ pub(super) struct ReplicaLayout {
 }
 
 impl ReplicaLayout {
+    pub(super) fn planned(&self, table: &str) -> Result<&TableLayout, Error> {
+        self.tables.get(table).ok_or_else(|| misuse(&format!("table {table} is not part of the replica")))
+    }
+
+    /// The layout of a table that may be written.
+    pub(super) fn usable(&self, table: &str) -> Result<&TableLayout, Error> {
+        let layout = self.planned(table)?;
+        if layout.is_frozen { Err(ownership::handed_over(layout)) } else { Ok(layout) }
+    }
+
     /// Fails with the first refusal.
     pub(super) fn accepted(self) -> Result<Self, Error> {
         match self.refusals.first() {

@@ -7,7 +7,7 @@ use litepost_sql::dialect::MYSQL;
 
 use super::batch::{StatementTemplate, encode_row, key_batches, key_literals, key_text};
 use super::dialect::ServerProfile;
-use super::failure::{OperationFailure, blamed_columns};
+use super::failure::{OperationFailure, blamed_columns, misuse};
 use super::held::HeldRows;
 use super::layout::{self, ColumnChange, LayoutOptions, ReplicaLayout, TableLayout};
 use super::ledger::{ReplicaLedgerRow, ReplicaLedgerSql, TableRecord, fenced};
@@ -18,7 +18,7 @@ use super::{
     CompatibilityProblem, CutoverReport, MigrationHistory, NextRows, ReplicaOwner, ReplicaPosition, ReplicaSchema,
     ReplicaTarget, RowDifference, TargetPlan,
 };
-use super::{constraints, cutover, ddl, leftovers, notes, ownership, plan, refused, round_trip, scan, verify};
+use super::{constraints, cutover, ddl, leftovers, notes, plan, refused, round_trip, scan, verify};
 use crate::table::{RowKey, SourceRow};
 use crate::{Error, TimeZones};
 
@@ -171,7 +171,7 @@ impl SqlReplica {
         }
         let mut resets = BTreeMap::new();
         for name in reset.iter().filter(|name| !self.layouts.histories.contains_key(*name)).collect::<BTreeSet<_>>() {
-            let layout = usable(&self.layouts, name)?;
+            let layout = self.layouts.usable(name)?;
             let reset = ddl::reset(&self.engine, layout);
             if !reset.before.is_empty() {
                 // If the transaction does not follow, the record says that the table must still be copied.
@@ -211,16 +211,16 @@ impl SqlReplica {
     }
 
     fn prepare_to_write(&mut self, table: &str) -> Result<(), Error> {
-        if usable(&self.layouts, table)?.is_stale {
+        if self.layouts.usable(table)?.is_stale {
             return Err(misuse(&format!("the target's table {table} has to be copied again")));
         }
         if open(&mut self.transaction)?.owned.insert(table.to_owned()) {
-            planned(&self.layouts, table)?.hold(&self.engine).into_iter().for_each(|step| self.writer.push(step));
+            self.layouts.planned(table)?.hold(&self.engine).into_iter().for_each(|step| self.writer.push(step));
         }
         for drop in self.layouts.take_added_keys(table) {
             self.writer.push_setup(drop);
         }
-        let (layout, transaction) = (planned(&self.layouts, table)?, open(&mut self.transaction)?);
+        let (layout, transaction) = (self.layouts.planned(table)?, open(&mut self.transaction)?);
         if layout.has_side_effects() && transaction.suspended.insert(table.to_owned()) {
             self.writer.push_setup(constraints::suspend(&self.engine, &layout.written));
         }
@@ -232,7 +232,7 @@ impl SqlReplica {
             return Ok(());
         }
         self.prepare_to_write(table)?;
-        let (engine, layout, transaction) = (&self.engine, usable(&self.layouts, table)?, open(&mut self.transaction)?);
+        let (engine, layout, transaction) = (&self.engine, self.layouts.usable(table)?, open(&mut self.transaction)?);
         let holds = layout.replaces_by_deleting(engine);
         let template = match &transaction.loading {
             _ if !holds && (replace || rows.len() < COPY_ROWS_MIN) => {
@@ -269,7 +269,7 @@ impl SqlReplica {
             return Ok(());
         }
         self.prepare_to_write(table)?;
-        let (engine, layout) = (&self.engine, usable(&self.layouts, table)?);
+        let (engine, layout) = (&self.engine, self.layouts.usable(table)?);
         if let Some(held) = &open(&mut self.transaction)?.held {
             keys.iter().try_for_each(|key| held.remove(table, &held_id(key_literals(engine, layout, key.iter()))))?;
         }
@@ -290,7 +290,7 @@ impl SqlReplica {
         held.each(|table, encoded, key| {
             let current = match template.take().filter(|template| template.table == table) {
                 Some(template) => template,
-                None => StatementTemplate::load(&self.engine, usable(&self.layouts, &table)?),
+                None => StatementTemplate::load(&self.engine, self.layouts.usable(&table)?),
             };
             Ok(self.writer.push_row(template.insert(current), &encoded, key)?)
         })
@@ -419,11 +419,11 @@ impl ReplicaTarget for SqlReplica {
         if self.layouts.histories.contains_key(table) {
             return Ok(Vec::new());
         }
-        verify::compare(self.writer.session()?, planned(&self.layouts, table)?, rows)
+        verify::compare(self.writer.session()?, self.layouts.planned(table)?, rows)
     }
 
     fn compare_all(&mut self, table: &str, rows: &[SourceRow]) -> Result<(u64, u64), Error> {
-        verify::compare_all(self.writer.session()?, planned(&self.layouts, table)?, rows)
+        verify::compare_all(self.writer.session()?, self.layouts.planned(table)?, rows)
     }
 
     fn history(&mut self, table: &str) -> Result<MigrationHistory, Error> {
@@ -432,7 +432,7 @@ impl ReplicaTarget for SqlReplica {
     }
 
     fn count(&mut self, table: &str) -> Result<i64, Error> {
-        let sql = format!("SELECT count(*) FROM {}", planned(&self.layouts, table)?.own_rows(&self.engine, None));
+        let sql = format!("SELECT count(*) FROM {}", self.layouts.planned(table)?.own_rows(&self.engine, None));
         Ok(self.writer.session()?.query(&sql)?.first().map_or(0, |row| integer(row, 0)))
     }
 
@@ -440,7 +440,7 @@ impl ReplicaTarget for SqlReplica {
         if self.layouts.histories.contains_key(table) {
             return Ok(Vec::new());
         }
-        verify::keys(self.writer.session()?, planned(&self.layouts, table)?, after, limit)
+        verify::keys(self.writer.session()?, self.layouts.planned(table)?, after, limit)
     }
 
     fn require_sequences(&mut self, sequences: &BTreeMap<String, i64>) -> Result<(), Error> {
@@ -485,22 +485,8 @@ impl ReplicaTarget for SqlReplica {
 
 const NO_TRANSACTION: &str = "no transaction is open in the target";
 
-fn misuse(message: &str) -> Error {
-    refused(message, "start replication again")
-}
-
 fn open(transaction: &mut Option<ReplicaTransaction>) -> Result<&mut ReplicaTransaction, Error> {
     transaction.as_mut().ok_or_else(|| misuse(NO_TRANSACTION))
-}
-
-fn planned<'a>(layouts: &'a ReplicaLayout, table: &str) -> Result<&'a TableLayout, Error> {
-    layouts.tables.get(table).ok_or_else(|| misuse(&format!("table {table} is not part of the replica")))
-}
-
-/// The layout of a table that may be written.
-fn usable<'a>(layouts: &'a ReplicaLayout, table: &str) -> Result<&'a TableLayout, Error> {
-    let layout = planned(layouts, table)?;
-    if layout.is_frozen { Err(ownership::handed_over(layout)) } else { Ok(layout) }
 }
 
 fn held_id(literals: Option<Vec<String>>) -> String {

@@ -4,6 +4,7 @@
 //! never in a key; different source keys never become the same target key.
 
 mod array;
+mod display;
 mod key;
 mod kind;
 mod spelling;
@@ -15,12 +16,12 @@ use std::net::IpAddr;
 use jiff::tz::TimeZone;
 use litepost_sql::dialect::{Dialect, MYSQL};
 
+pub(super) use self::display::show_key;
 pub(super) use self::key::KeyForm;
 pub(super) use self::kind::{Affinity, TypeKind, split_type};
 use self::time::TimePrecision;
 pub(super) use self::time::TimeUnit;
-use super::dialect::{ServerProfile, cut};
-use crate::catalog;
+use super::dialect::ServerProfile;
 use crate::table::{Column, SourceValue};
 
 /// Why a value does not fit. It never contains the value.
@@ -332,12 +333,7 @@ impl ColumnCodec {
             TypeKind::Enum if self.labels.iter().any(|label| label == text) => {}
             TypeKind::Enum => return Err("the value is not a label of the enum".into()),
             TypeKind::SearchVector if text.is_empty() || text.starts_with('\'') => {}
-            TypeKind::SearchVector => {
-                return Err(
-                    "the value is plain text; leave the table out, and let the application rebuild its search index"
-                        .into(),
-                );
-            }
+            TypeKind::SearchVector => return Err(NOT_A_SEARCH_VECTOR.into()),
             TypeKind::Array => {
                 return Ok(TargetValue::Text(array::literal(text, self.element.as_ref().ok_or(TEXT)?)?.into()));
             }
@@ -474,6 +470,8 @@ impl ColumnCodec {
 }
 
 const ROUNDED: &str = "the number would be rounded";
+const NOT_A_SEARCH_VECTOR: &str =
+    "the value is plain text; leave the table out, and let the application rebuild its search index";
 const NOT_UTF8: &str = "the text is not valid UTF-8";
 
 fn sized(bytes: &[u8], max: usize, padded: bool) -> Result<TargetValue<'_>, ConversionError> {
@@ -488,25 +486,4 @@ fn sized(bytes: &[u8], max: usize, padded: bool) -> Result<TargetValue<'_>, Conv
 
 fn uuid(text: &str) -> Result<TargetValue<'static>, ConversionError> {
     Ok(TargetValue::Text(spelling::uuid(text).ok_or("the value is not a UUID")?.into()))
-}
-
-/// A key for a message, as SQL literals. Long values are cut.
-pub(super) fn show_key<'a>(values: impl Iterator<Item = &'a SourceValue>) -> String {
-    const SHOWN_MAX: usize = 100;
-    let more = |bytes: &[u8]| if bytes.len() > SHOWN_MAX { "…" } else { "" };
-    let mut parts: Vec<String> = values
-        .map(|value| match value {
-            SourceValue::Null => "NULL".into(),
-            SourceValue::Integer(number) => number.to_string(),
-            SourceValue::Real(number) => format!("{number:?}"),
-            SourceValue::Text(bytes) => {
-                let text = String::from_utf8_lossy(bytes);
-                catalog::literal(&cut(&text, SHOWN_MAX).replace(char::is_control, "\u{fffd}")) + more(bytes)
-            }
-            SourceValue::Blob(bytes) => {
-                format!("x'{}'{}", hex::encode(&bytes[..bytes.len().min(SHOWN_MAX)]), more(bytes))
-            }
-        })
-        .collect();
-    if parts.len() == 1 { parts.remove(0) } else { format!("({})", parts.join(", ")) }
 }

@@ -1,0 +1,37 @@
+//! How a source column is stored in the target.
+
+use crate::destination::value::ColumnCodec;
+
+#[derive(Clone, Debug)]
+pub(in crate::destination) struct ColumnLayout {
+    pub(in crate::destination) name: String,
+    pub(in crate::destination) sql_type: String,
+    pub(in crate::destination) codec: ColumnCodec,
+    pub(in crate::destination) is_key: bool,
+    /// Whether the target computes the value itself.
+    pub(in crate::destination) generated: bool,
+    pub(in crate::destination) change: ColumnChange,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::destination) enum ColumnChange {
+    None,
+    Add,
+    Retype,
+}
+
+impl ColumnLayout {
+    /// Whether PostgreSQL must be asked what it stores for a value.
+    pub(in crate::destination) fn needs_round_trip(&self) -> bool {
+        self.codec.needs_round_trip() && !self.generated
+    }
+
+    /// The target's own value need not be the source's.
+    pub(in crate::destination) fn is_compared(&self) -> bool {
+        self.is_key || !self.generated
+    }
+
+    pub(in crate::destination) fn shown_type(&self) -> &str {
+        if self.sql_type.is_empty() { "untyped" } else { &self.sql_type }
+    }
+}
