@@ -9,7 +9,7 @@ use super::keys::{DeliveryKeys, KeyScope, RetryKeys};
 use super::{Config, LoadPurpose, VariableSources, connection, reader, spec};
 
 /// Each key with two values that mean different things.
-const DELIVERY: [(&str, &str, &str); 29] = [
+pub(super) const DELIVERY: [(&str, &str, &str); 29] = [
     ("ordering", "'strict'", "'none'"),
     ("lanes", "2", "3"),
     ("priority", "['one']", "['two', 'x.*']"),
@@ -42,7 +42,7 @@ const DELIVERY: [(&str, &str, &str); 29] = [
 ];
 
 /// Likewise for the keys of `retry`.
-const RETRY: [(&str, &str, &str); 5] = [
+pub(super) const RETRY: [(&str, &str, &str); 5] = [
     ("first", "'7s'", "'9s'"),
     ("factor", "3", "5.5"),
     ("cap", "'2h'", "'3h'"),

@@ -87,4 +87,6 @@ pub use self::{
 #[cfg(test)]
 mod inheritance;
 #[cfg(test)]
+mod reload_tests;
+#[cfg(test)]
 mod tests;
