@@ -97,3 +97,43 @@ fn without_credentials(text: &str) -> String {
     let mut parts = text.split("://");
     parts.next().map(str::to_owned).into_iter().chain(parts.map(clean)).collect()
 }
+
+/// In the system tier, whose build has the brokers.
+#[cfg(test)]
+mod system {
+    use super::ADDRESS;
+
+    /// The other keys of `connection`. The hash is stored, so a released key must stay in the list that it is in.
+    const OTHER_KEYS: [&str; 5] = [
+        // Credentials and TLS.
+        "access_key_id credentials nkey_secret password profile secret_access_key session_token signing_secrets \
+         tls_client_cert tls_client_key tls_required tls_root_cert token user",
+        // The form of a message.
+        "batch claim_check compression content_type encryption format headers keyless method",
+        // What counts as delivered.
+        "create_stream delivered_if no_subscriber persistent qos retain sync unroutable",
+        // Limits and timeouts.
+        "ack_timeout_ms connect_timeout_ms delivery_timeout_ms host_parallel host_per_second keep_alive_s packet_bytes_max \
+         parallel per_key_in_flight processes record_bytes_max request_bytes_max timeout_ms window",
+        // The setup of a client or a program.
+        "allow_private_addresses client_id cwd env exact_client_id interpreter options region settings version",
+    ];
+
+    #[test]
+    fn every_connection_key_is_listed_as_an_address_or_as_another_key() {
+        let listed: Vec<&str> = OTHER_KEYS.iter().flat_map(|keys| keys.split(' ')).chain(ADDRESS).collect();
+        let mut wrong = Vec::new();
+        // SQL databases and Redis have a ledger.
+        for kind in crate::sinks::registry().iter().filter(|kind| !kind.statements && kind.name != "redis") {
+            for key in kind.schema().as_value()["properties"].as_object().unwrap().keys() {
+                if listed.iter().filter(|name| *name == key).count() != 1 {
+                    wrong.push(format!("{}: {key}", kind.name));
+                }
+            }
+        }
+        assert!(
+            wrong.is_empty(),
+            "list each in ADDRESS if it says where events go, otherwise in OTHER_KEYS: {wrong:?}"
+        );
+    }
+}
