@@ -28,7 +28,7 @@ pub(crate) enum CommandError {
         /// What to do next.
         hint: String,
     },
-    /// Whoever read stdout has gone, as `head` does: nothing is wrong.
+    /// The reader of stdout has closed it, as `head` does. This is not an error.
     BrokenPipe,
 }
 

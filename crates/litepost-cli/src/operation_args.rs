@@ -1,4 +1,4 @@
-//! What every command has in common that changes delivery: who acts and why, patience, force, dry run.
+//! The arguments shared by commands that change delivery: actor, reason, timeout, force and dry run.
 //!
 //! Used by the operator's commands. Invariant: the library runs the operations; nothing here writes to a file.
 
@@ -102,7 +102,7 @@ impl AuditArgs {
         refusal.filter(|_| !done).map_or(Ok(()), |error| Err(error.into()))
     }
 
-    /// For deeds on what sqloutbox still holds.
+    /// For operations on sqloutbox's own rows.
     pub(crate) fn operation_context(&self) -> litepost::sqloutbox::OperationContext {
         let who = AuditAttribution { actor: self.actor(), reason: self.reason.clone() };
         litepost::sqloutbox::OperationContext { who, dry_run: self.dry_run }

@@ -1,4 +1,4 @@
-//! How far delivery is, destination by destination, as the outbox files tell it.
+//! Reads each destination's delivery status from its outboxes.
 //!
 //! Called by `status`, `top` and `doctor`. Invariant: opens read-only, works beside a running relay, changes nothing.
 
@@ -33,7 +33,7 @@ pub(crate) struct StatusRow {
     /// Whether there are more of them in an outbox file than `max_dead` allows.
     pub(crate) too_many_dead: bool,
     pub(crate) blocked_keys: i64,
-    /// What the destination said of the first event that waits for another attempt.
+    /// The destination's error for the first event that awaits a retry.
     pub(crate) blocked_error: Option<String>,
     /// The oldest topic that a rejected event without a key blocks, after [`find_holds`].
     #[serde(skip)]
@@ -165,7 +165,7 @@ pub(crate) struct FileState {
     pub(crate) problems: Vec<HealthProblem>,
 }
 
-/// Looks at every outbox file of `place`.
+/// Reads the status of every outbox of `place`.
 #[cfg(feature = "top")]
 pub(crate) fn read_all(place: &OutboxSelection) -> Result<Vec<StatusRow>, CommandError> {
     let (rows, failures) = read_available(place);

@@ -43,7 +43,7 @@ pub enum ClaimWithResult {
 pub enum ClaimOutcome {
     /// The marker is new.
     Inserted,
-    /// The marker was there. What it holds is known only when the claim had a reason to look.
+    /// The marker already existed. Its contents are read only if the claim needs them.
     Found(Option<ExistingMarker>),
 }
 

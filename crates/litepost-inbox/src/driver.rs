@@ -90,7 +90,7 @@ pub struct DeletedBatch {
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct MarkerPage<'a> {
-    /// The earliest date that is looked at.
+    /// The earliest date to include.
     pub low: DatabaseTime,
     /// The first date that is kept.
     pub cutoff: DatabaseTime,

@@ -21,7 +21,7 @@ pub use self::time_limits::TimeLimits;
 /// Why a single statement failed.
 #[derive(Debug)]
 pub enum SqlFault {
-    /// The target says that the statement is wrong.
+    /// The destination has rejected the statement.
     Rejected(Rejection),
     /// The target cannot be used.
     Unavailable(Unavailable),

@@ -62,7 +62,7 @@ pub struct LeaseHeartbeat {
     pub lease_ms: i64,
     /// The holder's identity.
     pub owner: String,
-    /// Where the holder runs, as it says.
+    /// Where the holder reports that it runs.
     pub holder: Option<String>,
 }
 
@@ -81,7 +81,8 @@ pub enum LeaseResponse {
     Granted(Lease),
     /// Another process has it. Watch it for its `lease_ms` on the monotonic clock and ask again with what was seen.
     HeldBy(LeaseHeartbeat),
-    /// An operator, or another relay, asks for it. Watch the wish for its `patience_ms` on the monotonic clock; see [`crate::LaneWrite::lapse`].
+    /// An operator or another relay has requested the lane. Watch the request for its `patience_ms` on the monotonic
+    /// clock; see [`crate::LaneWrite::lapse`].
     WantedBy(HandoverRequest),
     /// An operator has paused the destination.
     Paused,
@@ -94,7 +95,7 @@ pub struct HandoverRequest {
     pub destination: Arc<str>,
     /// The lane.
     pub lane: u32,
-    /// Names this wish: whose it is.
+    /// Identifies the requester.
     pub nonce: String,
     /// Where the process runs that asks: JSON.
     pub holder: String,

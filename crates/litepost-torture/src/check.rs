@@ -231,7 +231,7 @@ pub(crate) struct ReceivedEvent {
     pub(crate) event: EventName,
     /// The id it came under.
     pub(crate) id: String,
-    /// The answer has arrived: the connection was used again. Otherwise nobody knows.
+    /// Whether the response is known to have arrived, because the connection was used again.
     pub(crate) sure: bool,
     /// The network has passed the request on twice; this is the second.
     pub(crate) network: bool,

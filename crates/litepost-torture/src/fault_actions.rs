@@ -1,6 +1,6 @@
-//! Does what a plan asks for, and undoes it when its time is over.
+//! Injects a plan's faults, and ends each after its duration.
 //!
-//! Called by the run. Invariant: everything that a deed changes for a time is undone before the run is judged, and what may
+//! Called by the run. Invariant: everything that a fault changes for a time is undone before the run is judged, and what may
 //! make a relay send again what was confirmed is written down.
 
 use std::path::Path;

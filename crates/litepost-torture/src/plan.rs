@@ -118,12 +118,12 @@ pub enum FaultAction {
         /// How long, milliseconds.
         ms: u64,
     },
-    /// Somebody holds the outbox's write lock.
+    /// Another connection holds the outbox's write lock.
     LockOutbox {
         /// How long, milliseconds.
         ms: u64,
     },
-    /// Somebody holds the SQLite target's write lock.
+    /// Another connection holds the SQLite destination's write lock.
     LockTarget {
         /// How long, milliseconds.
         ms: u64,

@@ -19,7 +19,7 @@ const START: &str = "trap '' XFSZ; exec \"$0\" \"$@\"";
 
 pub(crate) struct ChildProcess {
     child: Child,
-    /// The file that tells it what its disk refuses.
+    /// The file that controls its disk faults.
     disk: PathBuf,
 }
 

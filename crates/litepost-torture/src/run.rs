@@ -42,7 +42,7 @@ pub struct TortureSetup {
     pub producer_command: &'static str,
     /// A folder; each run makes one of its own in it.
     pub folder: PathBuf,
-    /// A PostgreSQL database to deliver to as well. Its table `litepost_torture` is made anew.
+    /// A PostgreSQL database to deliver to as well. Its table `litepost_torture` is recreated.
     pub postgres: PostgresTarget,
 }
 
@@ -184,9 +184,7 @@ pub(crate) struct TortureRun<'a> {
     pub(crate) furthest_ms: i64,
     /// There is a backup.
     pub(crate) kept: bool,
-    /// The file in the outbox's place that nobody has adopted yet.
     pub(crate) unadopted: Option<UnadoptedFile>,
-    /// What operators have taken away, and let come again.
     pub(crate) permitted: PermittedDeviations,
     /// What was found on the way.
     pub(crate) found: Vec<Violation>,
@@ -283,8 +281,8 @@ impl<'a> TortureRun<'a> {
         Ok(())
     }
 
-    /// A lane that changes hands may be sent again from where its cursor was last saved. (A relay that is too slow loses
-    /// its lanes without any fault of the plan.)
+    /// After a takeover, a lane may be resent from its last saved cursor. A slow relay can lose its lanes without an
+    /// injected fault.
     fn record_lease_changes(&mut self) {
         let now = self.now();
         let (seen, tokens) = &self.hands;

@@ -36,7 +36,7 @@ pub(crate) struct PostgresServer {
     guard: Child,
     folder: PathBuf,
     port: u16,
-    /// Killed, and not started again: nobody's process has the number in its file.
+    /// Killed and not restarted, so its pid file is stale.
     down: bool,
 }
 

@@ -121,7 +121,7 @@ fn begin<'a>(setup: &'a TortureSetup, plan: &'a TorturePlan, folder: &Path) -> R
     TortureRun::start(setup, plan, TortureInstallation::set(folder, postgres, None)?, None, clock::start())
 }
 
-/// The first relay and the files now; nothing when it cannot be seen in this moment.
+/// Measures the first relay and the files, if they can be read at this moment.
 fn take_sample(run: &mut TortureRun<'_>, at_ms: u64) -> Option<SoakSample> {
     let pid = run.first_relay()?;
     let outbox = run.stage.outbox();

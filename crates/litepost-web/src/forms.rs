@@ -227,7 +227,6 @@ fn difference(name: &str, both: &Value) -> Markup {
     }
 }
 
-/// What the answer lists.
 fn result_details(answer: &Value) -> Markup {
     let Some(answer) = answer.as_object() else { return html! {} };
     html! {

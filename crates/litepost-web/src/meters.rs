@@ -103,7 +103,7 @@ struct TeeCounter {
     first: Counter,
     theirs: opentelemetry::metrics::Counter<u64>,
     attributes: Vec<KeyValue>,
-    /// What was told as an absolute figure.
+    /// The highest absolute value reported.
     most: AtomicU64,
 }
 

@@ -58,7 +58,7 @@ pub fn long(files: &[PathBuf], watch: Duration) -> Vec<(PathBuf, ReaderProcess)>
     always.into_iter().map(|(at, pid)| (files[at].clone(), ReaderProcess { pid, name: name(pid) })).collect()
 }
 
-/// Who reads which file now, and the processes that may not be looked into.
+/// The readers of each file, and the processes that cannot be inspected.
 fn scan_processes(shms: &[(usize, FileId)]) -> (BTreeSet<(usize, u32)>, BTreeSet<u32>) {
     let (mut found, mut closed) = (BTreeSet::new(), BTreeSet::new());
     let Ok(processes) = std::fs::read_dir("/proc") else { return (found, closed) };

@@ -34,7 +34,7 @@ pub struct ServedOutbox {
     pub destinations: Vec<Arc<str>>,
     /// What each of them takes.
     pub routing: Arc<[DestinationFilter]>,
-    /// How long an event may wait for those destinations that say so themselves, milliseconds.
+    /// The `freshness` of the destinations that set their own, in milliseconds.
     pub freshness_ms: Arc<[(Arc<str>, i64)]>,
 }
 
@@ -61,7 +61,7 @@ pub struct AdminState {
     pub shown: ConfigView,
     /// Asked for with every request when there is one.
     pub token: Option<AccessToken>,
-    /// `/ready` fails when a destination's oldest event has waited longer, milliseconds; some say a time of their own.
+    /// `/ready` fails when an event has been pending for longer, in milliseconds. A destination can override it.
     pub freshness_ms: i64,
     /// The program's version.
     pub version: String,

@@ -246,7 +246,7 @@ fn publish(part: &Path, to: &Path) -> Result<(), StoreError> {
     platform::sync_directory(folder).map_err(|error| io(folder, &error))
 }
 
-/// What the copy holds. Asked through the connection that made it: another one would leave a -wal and a -shm beside it.
+/// Uses the connection that made the copy, because another one would leave a -wal and a -shm beside it.
 fn describe_backup(copied: &Connection, part: &Path, file: &Path) -> Result<BackupReport, StoreError> {
     let epoch = meta(copied, meta::EPOCH)?;
     let epoch = epoch.parse().map_err(|_| StoreError::BadState { table: "litepost_meta", column: "value" })?;

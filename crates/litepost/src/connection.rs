@@ -107,7 +107,7 @@ impl ConnectionOptions {
         Ok(connection)
     }
 
-    /// Says plainly what SQLite reports as "unable to open database file".
+    /// Gives a specific error where SQLite would report "unable to open database file".
     fn check_path(self, path: &Path, writable: bool) -> Result<(), StoreError> {
         if crate::location::is_postgres(path) {
             return Err(StoreError::Refused {

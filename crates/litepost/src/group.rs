@@ -132,7 +132,7 @@ struct SharedGroupQueue {
 struct GroupQueueState {
     /// The first is the one that is being written, or is next; the last is open to who comes.
     queue: VecDeque<CommitGroup>,
-    /// `None` while somebody writes with it.
+    /// `None` while a thread writes with it.
     connection: Option<Connection>,
     /// How many were there when the last transaction ended: those it was for, and those that waited.
     company: usize,

@@ -114,7 +114,6 @@ pub(crate) fn run(command: &BenchCommand) -> Result<(), CommandError> {
     if command.json { output::json(&report) } else { page(&report) }
 }
 
-/// Journal mode, page size, and what an event weighs there.
 fn read_profile(path: &Path) -> Result<DatabaseProfile, CommandError> {
     let connection = connection::open(path, AccessMode::ReadOnly)?;
     let page_bytes = u32::try_from(connection::page_bytes(&connection)?).unwrap_or(u32::MAX);

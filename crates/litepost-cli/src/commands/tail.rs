@@ -145,7 +145,7 @@ impl LogPrinter<'_> {
         self.filter.passes(event) && self.previewer.as_ref().is_none_or(|previewer| previewer.takes(event))
     }
 
-    /// Shows what is there; returns the last position seen.
+    /// Returns the last position seen.
     fn print_existing(
         &mut self,
         most: usize,

@@ -160,7 +160,6 @@ impl ActionRunner {
     }
 }
 
-/// A failure as one line.
 fn error_line(failure: &CommandError) -> String {
     match failure {
         CommandError::User { message, hint } | CommandError::Unexpected { message, hint } if !hint.is_empty() => {

@@ -284,11 +284,11 @@ impl Pipeline {
 pub(super) enum NotSentReason {
     /// It is dead-lettered: its row is malformed, it has expired, or an operator has skipped it.
     Buried(DeadLetter),
-    /// It waits, and its line with it, until an operator resumes it.
+    /// It blocks its ordering group until an operator resumes it.
     Paused,
 }
 
-/// Whether an event is not to be tried, and what becomes of it.
+/// `None` if the event may be sent.
 ///
 /// An event that the destination had applied when it was opened (`applied`) stays applied, even if it has since
 /// expired, or was skipped or paused.

@@ -84,7 +84,7 @@ impl Pipeline {
         scout.reading.then_some(PipelineAction::Read { after: scout.position })
     }
 
-    /// Takes the chunk if it answers the scout.
+    /// Takes the chunk if the lookahead scan requested it.
     pub(super) fn take_lookahead_chunk(&mut self, chunk: &Arc<LogChunk>) -> bool {
         let after = chunk.events().first().map(|event| event.seq.prev());
         if !std::mem::take(&mut self.scout.reading) {

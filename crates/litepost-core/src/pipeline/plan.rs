@@ -345,7 +345,7 @@ impl Pipeline {
         asks
     }
 
-    /// Dead-letters the first event of a blocked line. A line that an operator or a dead letter holds stays held when
+    /// Dead-letters the first event of a blocked group. A group that an operator or a dead letter holds stays held when
     /// its first event is skipped.
     fn dead_letter_front(&mut self, line: &OrderingGroup, mut letter: DeadLetter, now: ClockReading) {
         // An operator usually skips an event because it fails, so its dead letter keeps the failure.

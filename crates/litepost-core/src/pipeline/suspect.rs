@@ -178,7 +178,8 @@ fn troubles(outcomes: &[Outcome]) -> impl Iterator<Item = &Unavailable> {
 }
 
 impl Pipeline {
-    /// Decides who is to blame for an unavailable outcome. An event that is set aside becomes a rejection in `outcomes`.
+    /// Attributes an unavailable outcome to the destination or to an event. An event that is set aside becomes a
+    /// rejection in `outcomes`.
     ///
     /// Nothing is set aside for a destination with a ledger: it may have applied events that it has not acknowledged,
     /// and it names the failing statement anyway.

@@ -66,7 +66,7 @@ impl ThrottleState {
 }
 
 impl Pipeline {
-    /// As [`Pipeline::attribute_failure`], for a throttled delivery. An event of a blocked line is set aside at once.
+    /// As [`Pipeline::attribute_failure`], for a throttled delivery. An event of a blocked group is set aside at once.
     pub(super) fn attribute_throttling(
         &mut self,
         slot: usize,

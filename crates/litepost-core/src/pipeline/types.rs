@@ -394,7 +394,7 @@ pub enum LaneHealth {
         /// The destination's message.
         error: String,
     },
-    /// A probe is under way.
+    /// A probe is in flight.
     HalfOpen {
         /// The message that opened the breaker.
         error: String,

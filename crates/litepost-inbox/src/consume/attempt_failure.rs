@@ -20,7 +20,7 @@ pub(super) enum AttemptFailure {
     Fatal(ConsumeError),
 }
 
-/// An error of the loop's own statements: no fault of the message.
+/// An error in the loop's own statements is never the message's fault.
 pub(super) fn classify_inbox_error(error: InboxError) -> AttemptFailure {
     match error {
         error if error.is_disconnected() => AttemptFailure::Lost(error),
@@ -34,7 +34,7 @@ pub(super) fn does_not_fit(error: &InboxError) -> bool {
     error.sqlstate().is_some_and(|state| state.starts_with("22"))
 }
 
-/// A deferred constraint fails in the commit: that is a fault of what the handler wrote.
+/// A deferred constraint fails at the commit, and counts as the handler's failure.
 pub(super) fn classify_commit_error(error: InboxError) -> AttemptFailure {
     match classify_inbox_error(error) {
         AttemptFailure::Fatal(error) => AttemptFailure::Failed(error.to_string()),
@@ -51,7 +51,7 @@ pub(super) fn classify_handler_error(error: HandlerError) -> AttemptFailure {
     }
 }
 
-/// A server that is down or starting comes back; one that lets nobody in needs its operator.
+/// A server that is down or starting is retried. One that refuses the login needs an operator.
 pub(super) fn classify_connect_error(error: InboxError) -> AttemptFailure {
     /// PostgreSQL's and MySQL's SQLSTATE classes: invalid authorization, unknown database.
     const REFUSED: [&str; 3] = ["28", "3D", "42"];

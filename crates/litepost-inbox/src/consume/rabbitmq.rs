@@ -197,8 +197,8 @@ impl RabbitMq {
         Ok(())
     }
 
-    /// A verdict on a channel that is gone reaches nobody: the server requeues the message by itself, and the next message
-    /// comes over a connection made anew.
+    /// An acknowledgement on a closed channel is lost. The server then requeues the message, and the next one arrives
+    /// on a new connection.
     async fn handle_ack_result(
         &mut self,
         doing: &'static str,

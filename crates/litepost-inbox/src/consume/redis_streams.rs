@@ -97,7 +97,7 @@ impl RedisStreams {
         self.handle_reply(doing, answered)
     }
 
-    /// An answer, or why there is none: then the connection may be gone.
+    /// After an error, the connection may be closed.
     fn handle_reply<T>(
         &mut self,
         doing: &'static str,

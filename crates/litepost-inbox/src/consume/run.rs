@@ -87,7 +87,7 @@ enum MessageVerdict {
 }
 
 impl MessageVerdict {
-    /// In a word, and whether that is well.
+    /// The verdict's name, and whether it is a success.
     fn span_status(&self) -> (&'static str, bool) {
         match self {
             Self::Handled => ("handled", true),
@@ -318,7 +318,6 @@ impl<S: MessageSource, D: Database> Consumer<S, D> {
         }
     }
 
-    /// The verdict about a message whose handler failed.
     async fn handle_failure(
         &mut self,
         id: &MessageId,

@@ -27,7 +27,7 @@ pub trait MessageSource {
     fn ack(&mut self, token: Self::Token) -> impl Future<Output = Result<(), SourceError>>;
     /// The message is to come again, after `delay` at the earliest. The future may be dropped before it is ready.
     fn nack(&mut self, token: Self::Token, delay: Duration) -> impl Future<Output = Result<(), SourceError>>;
-    /// The message is not to come again; it is put where its operators look for such. An error leaves it unacknowledged.
+    /// Moves the message to the broker's dead-letter destination. An error leaves it unacknowledged.
     fn dead_letter(
         &mut self,
         token: Self::Token,

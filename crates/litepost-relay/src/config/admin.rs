@@ -14,11 +14,11 @@ use super::spec;
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct AdminConfig {
-    /// Where to listen; `None` when the file does not say.
+    /// The address to listen on, if one is configured.
     pub listen: Option<SocketAddr>,
     /// What every request must carry.
     pub token: Option<AdminToken>,
-    /// How long an event may wait before `/ready` says no, milliseconds.
+    /// How long an event may be pending before `/ready` fails, in milliseconds.
     pub freshness_ms: Option<i64>,
     /// The largest request body.
     pub max_request_bytes: Option<usize>,

@@ -13,7 +13,7 @@ pub(crate) struct VariableResolver<'a> {
     pub(crate) variables: &'a mut VariableSources,
     /// Folder of the configuration file.
     pub(crate) folder: &'a std::path::Path,
-    /// Leave `connection` tables as they are: whoever only looks at files needs no secrets.
+    /// Leaves `connection` tables unresolved, because commands that only read outboxes need no secrets.
     pub(crate) skip_connections: bool,
     /// Resolved values with the words they are shown as.
     pub(crate) masks: Vec<(String, String)>,

@@ -47,7 +47,7 @@ impl<T> ConfiguredValue<T> {
 /// What a key belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyScope {
-    /// The table it stands in.
+    /// The table that contains the key.
     Own,
     /// Delivery to one destination.
     Delivery,

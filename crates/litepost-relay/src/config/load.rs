@@ -43,7 +43,7 @@ pub enum LoadPurpose {
     /// To deliver: every variable must resolve, every destination must be possible.
     #[default]
     Deliver,
-    /// To look at outbox files: `connection` tables are left alone, so no secret is needed.
+    /// To inspect outboxes. `connection` tables stay unresolved, so no secret is needed.
     Look,
 }
 

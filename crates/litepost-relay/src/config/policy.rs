@@ -25,7 +25,7 @@ pub struct DeliveryPolicy {
     pub lanes: u32,
     /// Topics with a lane of their own.
     pub priority: Vec<String>,
-    /// Deliveries of a lane under way at once.
+    /// The most deliveries that a lane has in flight.
     pub concurrency: usize,
     /// Most events in one delivery.
     pub batch_size: usize,
@@ -45,9 +45,9 @@ pub struct DeliveryPolicy {
     pub lease_ms: i64,
     /// How long one delivery may take, milliseconds.
     pub timeout_ms: i64,
-    /// How long an event may wait before `/ready` says no, milliseconds; `None` for what holds for all destinations.
+    /// How long an event may be pending before `/ready` fails, in milliseconds; `None` for the global setting.
     pub freshness_ms: Option<i64>,
-    /// How often the log is looked at, and whether an event waits for company.
+    /// How often the log is polled, and whether events wait to fill a batch.
     pub pace: BatchingPolicy,
     /// Most events per second; `None` for no limit.
     pub rate_limit: Option<u32>,
@@ -56,11 +56,11 @@ pub struct DeliveryPolicy {
 /// How long events wait to share a delivery, as in sqloutbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchingPolicy {
-    /// From one look at a busy outbox to the next, milliseconds.
+    /// The polling interval of a busy outbox, in milliseconds.
     pub rest_ms: i64,
     /// Events a second from which on it is a busy one.
     pub rest_from: i64,
-    /// Time between two looks for company, milliseconds.
+    /// The polling interval while a batch fills, in milliseconds.
     pub interval_ms: i64,
     /// Events that end the wait early.
     pub threshold: i64,

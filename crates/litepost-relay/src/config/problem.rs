@@ -43,7 +43,7 @@ pub struct ConfigProblem {
     pub key: String,
     /// Where in the file.
     pub span: Option<Span>,
-    /// What the caret says.
+    /// The text beside the caret.
     pub label: String,
     /// A second place, and what it is.
     pub also: Option<(Span, String)>,
@@ -119,7 +119,7 @@ impl ConfigProblem {
 pub struct ConfigSource {
     /// The file; `None` when it was built in code.
     pub path: Option<PathBuf>,
-    /// Its text as it stands on disk, `${VAR}` unresolved; [`ConfigSource::shown`] is for people.
+    /// The file's text, with `${VAR}` unresolved. Use [`ConfigSource::shown`] to display it.
     pub text: String,
 }
 

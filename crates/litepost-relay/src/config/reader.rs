@@ -50,7 +50,7 @@ pub(crate) enum TomlValue {
 pub(crate) struct TomlEntry {
     /// The key.
     pub(crate) key: String,
-    /// Where the key stands.
+    /// The key's position in the file.
     pub(crate) key_span: Option<Span>,
     /// The value; `None` when it was reported as unreadable already.
     pub(crate) node: Option<TomlNode>,

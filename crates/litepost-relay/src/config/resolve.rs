@@ -150,7 +150,7 @@ pub(crate) fn resolve(
     apps
 }
 
-/// The apps whose `database` or `db_dir` cannot be read, or has a slip in its key: that was reported where it stands.
+/// The apps whose `database` or `db_dir` is invalid or misspelled, which has already been reported.
 fn apps_with_outbox_errors(problems: &[ConfigProblem]) -> HashSet<String> {
     let told = problems.iter().filter_map(|problem| {
         let (app, key) = problem.key.rsplit_once('.')?;

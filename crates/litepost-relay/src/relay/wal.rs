@@ -27,7 +27,7 @@ const IDLE_AFTER_MS: i64 = 2_000;
 
 pub(super) struct WalCheckpointer {
     path: PathBuf,
-    /// The -wal's size and time of change at the last look.
+    /// The -wal's size and modification time at the last check.
     seen: Option<(u64, SystemTime)>,
     /// Frames were left behind: a reader stood in the way.
     left: bool,

@@ -16,7 +16,7 @@ pub(super) enum DdlTokenKind<'a> {
     /// A number or a BLOB.
     Literal,
     Symbol,
-    /// What stands between a pair of parentheses.
+    /// The tokens between a pair of parentheses.
     Group(Vec<Token<'a>>),
 }
 

@@ -20,7 +20,7 @@ use crate::clock;
 pub(super) struct HostLimits {
     /// The host and its port.
     pub(super) host: String,
-    /// Requests under way at once.
+    /// The most concurrent requests.
     pub(super) parallel: Option<usize>,
     /// Requests begun per second.
     pub(super) per_second: Option<u32>,

@@ -27,7 +27,8 @@ pub(crate) struct InFlightLimits {
 struct InFlightBatch<'a, F> {
     begin: &'a F,
     depth: usize,
-    /// One for each event of the window. With a depth of 1 the number of lines under way is that bound already.
+    /// One for each event of the window. With a depth of 1, the number of ordering groups in flight is already that
+    /// bound.
     places: Semaphore,
     /// The destination is gone.
     stop: AtomicBool,

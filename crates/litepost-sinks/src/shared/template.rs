@@ -27,7 +27,7 @@ pub(crate) struct NameRules {
     pub(crate) what: &'static str,
     /// Most bytes of the result.
     pub(crate) bytes_max: usize,
-    /// Whether a character of a value may stand as it is.
+    /// Whether a character of a value needs no escaping.
     pub(crate) plain: fn(char) -> bool,
     /// What becomes of the others.
     pub(crate) otherwise: EscapePolicy,

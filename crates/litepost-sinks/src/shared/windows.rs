@@ -17,7 +17,7 @@ pub(crate) struct SendWindows {
     /// The first event of each line that failed.
     failed: Vec<Option<usize>>,
     outcomes: Vec<Option<Outcome>>,
-    /// How many events of a line may be under way at once.
+    /// The most events of one ordering group in flight.
     per_line: usize,
     /// Everything before this event is settled.
     from: usize,

@@ -29,7 +29,7 @@ pub enum DiskOperation<'a> {
 
 /// Called for each disk operation, from any thread.
 pub trait DiskObserver: Sync {
-    /// Before it is done. What is refused is not done, and SQLite is told so.
+    /// Called before the operation. A refused operation is skipped, and SQLite gets an error.
     fn asked(&self, path: &Path, ask: &DiskOperation<'_>) -> Result<(), DiskFaultKind>;
 
     /// A journal or a WAL was opened, made if need be; the system's VFS syncs its directory with its first sync.
@@ -54,7 +54,7 @@ struct ObservedVfs {
     /// The system's.
     open: VfsOpenFn,
     delete: VfsDeleteFn,
-    /// Where the address of its name stands in a file's object: behind what the system keeps there.
+    /// The offset of the name's pointer in a file object, after the system's own data.
     name_at: usize,
     /// One for each kind of file that the system has. Leaked: SQLite keeps pointers to them.
     methods: Mutex<Vec<&'static WrappedIoMethods>>,

@@ -1,7 +1,7 @@
-//! The answers of one group: left all at once, found by whoever waits.
+//! The results of one group commit.
 //!
-//! Used by the group writer. Invariant: every seat gets one answer, and all seats get theirs at the same time, so one
-//! call wakes all threads that wait; a call for each was most of what a group cost.
+//! Invariant: every slot gets exactly one result, all at the same time, so that one call wakes every waiting thread. Waking each
+//! separately would be most of a group's cost.
 
 use std::future::Future;
 use std::pin::Pin;

@@ -200,7 +200,7 @@ impl LaneStore {
     }
 }
 
-/// Forgets a wish; returns how many there were, one or none.
+/// Returns the number of deleted requests, one or none.
 fn delete_handover_request(tx: &Connection, destination: &str, lane: u32, nonce: &str) -> Result<usize, StoreError> {
     let sql = "DELETE FROM main.litepost_wanted WHERE destination = ?1 AND lane = ?2 AND nonce = ?3";
     tx.run("clearing a handover request", sql, params![destination, lane, nonce])

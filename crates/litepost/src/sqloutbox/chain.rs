@@ -86,7 +86,7 @@ impl<'a> ChainChecker<'a> {
         Self { connection, layout, namespace, passed: HashSet::new() }
     }
 
-    /// What is wrong with the link of row `seq`, if anything; the row counts as passed from then on.
+    /// Checks the link of row `seq`, which then counts as passed.
     pub(super) fn check_and_advance(
         &mut self,
         seq: i64,

@@ -49,7 +49,7 @@ impl ConnectionReport {
     }
 }
 
-/// Looks at everything that the configuration names: the files first, then the destinations side by side.
+/// Inspects the outboxes, and then the destinations concurrently.
 pub(super) fn inspect_all(config: &Config, any_file_system: bool) -> Result<Vec<ConnectionReport>, CommandError> {
     let files: Arc<[OutboxFile]> = config.files().into();
     let mut looked: Vec<ConnectionReport> =
@@ -249,7 +249,6 @@ fn is_old_queue(path: &Path) -> bool {
         })
 }
 
-/// The plan for people.
 pub(super) fn print_reports(out: &mut BufferedStdout, looked: &[ConnectionReport]) -> Result<(), CommandError> {
     out.line("\nWhat a relay would do (nothing was changed):")?;
     for place in looked {

@@ -16,14 +16,14 @@ const HISTORY_MAX: usize = 60;
 pub(super) enum ScreenInput {
     /// A key was pressed.
     Key(KeyEvent),
-    /// The files were looked at, so long after the start; or could not be.
+    /// The status of the files, or an error, with the time since the start.
     Looked {
         /// What they say.
         rows: Result<Vec<StatusRow>, String>,
         /// When.
         at: Duration,
     },
-    /// A deed has ended: what became of it.
+    /// The result of an operator's action.
     Done(String),
 }
 
@@ -52,7 +52,7 @@ pub(super) enum InputMode {
     Watch,
     /// Help is shown; any key ends it.
     Help,
-    /// A deed waits for `y`.
+    /// An action awaits confirmation with `y`.
     Confirm(OperatorAction),
 }
 
@@ -92,9 +92,9 @@ pub(super) struct ScreenState {
     pub(super) selected: usize,
     /// What the keys mean.
     pub(super) mode: InputMode,
-    /// What became of the last deed.
+    /// The result of the last action.
     pub(super) message: Option<String>,
-    /// Why the last look failed; the rows are older then.
+    /// Why the last refresh failed. The rows are then out of date.
     pub(super) trouble: Option<String>,
     histories: HashMap<String, RateHistory>,
 }

@@ -32,7 +32,7 @@ pub(super) trait BatchService: Send + Sync {
         entries: &'a [BatchEntry],
     ) -> BoxFuture<'a, Result<EntryResults, AwsFailure>>;
 
-    /// What it says of the queue or topic `target`, which stays as it is.
+    /// Inspects the queue or topic `target` without changing it.
     fn look<'a>(&'a self, target: &'a str) -> BoxFuture<'a, Result<Vec<InspectionFinding>, AwsFailure>>;
 }
 

@@ -14,7 +14,7 @@ pub(super) struct AwsFailure {
     pub(super) text: String,
     /// The status of the answer; 0 for an entry, and when there was none.
     pub(super) status: u16,
-    /// What it is when nothing else tells.
+    /// The classification to use if neither the code nor the status decides.
     pub(super) otherwise: UnavailableKind,
 }
 

@@ -108,7 +108,7 @@ pub(super) struct ServiceKind {
     pub(super) shown: &'static str,
     /// `queue` or `topic`.
     pub(super) what: &'static str,
-    /// The region that a name tells.
+    /// Extracts the region from a name.
     pub(super) region: fn(&str) -> Option<&str>,
 }
 

@@ -58,7 +58,6 @@ pub(super) fn code(error: Code) -> String {
     (error as i32).to_string()
 }
 
-/// The error for people.
 pub(super) fn error_text(error: Code) -> String {
     format!("{error} ({})", code(error))
 }

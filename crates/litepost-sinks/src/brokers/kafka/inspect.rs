@@ -23,7 +23,6 @@ struct TopicMetadata {
     copies: usize,
 }
 
-/// Looks.
 pub(super) async fn findings(
     settings: &Arc<Settings>,
     topics: &[String],

@@ -29,7 +29,7 @@ pub(super) struct ConnectedClient {
     /// The largest packet that the broker takes, bytes.
     pub(super) packet_bytes_max: usize,
     pub(super) trouble: watch::Receiver<Option<Unavailable>>,
-    /// Set before `trouble` when the connection has ended because the broker refuses one of the messages under way.
+    /// Set before `trouble` if the broker closed the connection to refuse a message in flight.
     pub(super) refusal: Arc<OnceLock<Rejection>>,
     pub(super) driver: AbortOnDropHandle<()>,
 }

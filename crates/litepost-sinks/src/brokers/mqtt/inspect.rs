@@ -7,8 +7,7 @@ use super::{NoSubscriber, Settings, Version, v3};
 use crate::inspect::InspectionFinding;
 use crate::sink::SinkContext;
 
-/// Connects, and says what the broker confirms and what is weaker than the promise. Topics need not be there: an MQTT
-/// broker makes them as they are published to.
+/// Connects, and reports the broker's guarantees. Topics need not exist, because an MQTT broker creates them on demand.
 pub(super) async fn findings(
     settings: &Settings,
     context: &SinkContext,

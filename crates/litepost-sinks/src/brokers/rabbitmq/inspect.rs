@@ -11,7 +11,6 @@ use litepost_core::Unavailable;
 use super::{Settings, Unroutable, errors};
 use crate::inspect::InspectionFinding;
 
-/// Looks.
 pub(super) async fn findings(
     settings: &Settings,
     connection: &Connection,

@@ -60,7 +60,7 @@ pub(super) struct LaneClaim {
     pub(super) reached: i64,
     /// Added out of order by this lane.
     pub(super) alone: BTreeSet<Seq>,
-    /// What lanes of earlier splits have added.
+    /// The entries added under earlier lane assignments.
     pub(super) former: FormerEntries,
     /// What the watermark has passed without adding it.
     pub(super) gaps: super::gaps::LaneGaps,

@@ -128,8 +128,8 @@ impl HranaSession {
         }
     }
 
-    /// Whose fault a failed statement is. Where the code does not say, the server is asked whether the statement
-    /// compiles: if it does, it failed at its own values; if not, it is no SQL, or something is missing in the database.
+    /// If the error code is ambiguous, asks the server to compile the statement. If it compiles, its values were at
+    /// fault; otherwise the SQL is invalid, or an object is missing.
     async fn classify_failure(&mut self, error: &HranaError, sql: &str) -> SqlFault {
         let error = self.clean(error);
         match errors::by_code(&error) {

@@ -196,7 +196,7 @@ impl<S: SqlSession> SqlSink<S> {
         }
     }
 
-    /// What is missing may be the column or the index of a table: the next attempt looks again.
+    /// The missing object may be a table's column or index, so the next attempt checks again.
     fn forget_prepared_table(&mut self, event: &EventRef, rejection: &Rejection) {
         if rejection.retry == RetryHint::Hold {
             self.numbers.forget(&event.topic);

@@ -1,8 +1,8 @@
-//! Which beginning of a batch to try next when a whole one fails at its commit and no statement is named.
+//! Which prefix of a batch to try next when a whole one fails at its commit and no statement is named.
 //!
-//! Called by the engine and by the sqlite sink. A deferred constraint speaks at the commit only, and a beginning that
+//! Called by the engine and by the sqlite sink. A deferred constraint fails at the commit only, and a prefix that
 //! fails may be healed by what follows it (a child, then its parent). Invariant: the first event is called at fault only
-//! when no beginning up to [`GROWN_MAX`] events commits, and none of the halves.
+//! when no prefix up to [`GROWN_MAX`] events commits, and none of the halves.
 
 /// Longest beginning that is looked for behind an event that does not commit alone.
 pub(super) const GROWN_MAX: usize = 32;

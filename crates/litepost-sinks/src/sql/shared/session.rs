@@ -75,7 +75,7 @@ pub(crate) trait SqlSession: Send {
         Box::pin(async { Ok(0) })
     }
 
-    /// Says good-bye.
+    /// Closes the connection cleanly.
     fn close(&mut self) -> BoxFuture<'_, ()>;
 }
 

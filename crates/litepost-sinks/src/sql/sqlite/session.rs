@@ -43,7 +43,7 @@ pub(super) struct SqliteSession {
     rows: Option<EventsTable>,
     /// The ledger as it was claimed, until it is compared with the outbox.
     claimed: Option<LedgerClaim>,
-    /// The ledger as we left it: when it has moved, somebody else moved it. `None` without one.
+    /// The ledger as this session last wrote it, so that another writer is noticed. `None` without a ledger.
     ledger: Option<LedgerState>,
     /// Whether each event has a savepoint of its own. They cost every event a part of its time, so only a batch in which
     /// one was refused is run with them, and those behind it until none is.

@@ -27,7 +27,7 @@ static WRITTEN: AtomicU64 = AtomicU64::new(0);
 #[derive(Debug)]
 pub(super) struct PayloadFolder {
     path: PathBuf,
-    /// Whether this process has looked for what crashes have left.
+    /// Whether this process has checked for files left by a crash.
     swept: Arc<AtomicBool>,
 }
 
