@@ -116,7 +116,9 @@ fn steps(part: Part, summary: &mut Summary) {
 
 fn api_documentation() -> Result<()> {
     [Build::Full, Build::Adapters].into_iter().try_for_each(|build| {
-        sh(build.cargo(&["doc", "--no-deps", "--document-private-items"]).env("RUSTDOCFLAGS", "-D warnings"))
+        sh(build
+            .cargo(&["doc", "--no-deps", "--keep-going", "--document-private-items"])
+            .env("RUSTDOCFLAGS", "-D warnings"))
     })
 }
 

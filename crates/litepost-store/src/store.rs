@@ -25,7 +25,7 @@ pub trait Store: Debug + Send + Sync {
     /// Connects for the checks in [`crate::routing`] that write nothing.
     fn stored_state(&self) -> Result<Box<dyn crate::StoredState>, StoreError>;
 
-    /// As [`Store::route_state`], for writing too.
+    /// As [`Store::stored_state`], for writing too.
     fn writable_stored_state(&self) -> Result<Box<dyn crate::StoredState>, StoreError> {
         self.stored_state()
     }
