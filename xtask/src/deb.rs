@@ -120,7 +120,10 @@ fn fill(program: &Path, tree: &Path) -> Result<()> {
     put("usr/share/doc/litepost/litepost.cdx.json", &sbom::document()?)?;
     notices::write(program, &tree.join("usr/share/doc/litepost"))?;
     dist::copy_manual(&tree.join("usr/share/doc/litepost"))?;
-    copy("LICENSE-MIT", "usr/share/doc/litepost/copyright")
+    let licence = std::fs::read_to_string(root().join("LICENSE-MIT"))?;
+    let others =
+        format!("The program contains components under other licences; see {} in this directory.", notices::FILE);
+    put("usr/share/doc/litepost/copyright", &format!("{licence}\n{others}\n"))
 }
 
 /// What dpkg is told.
