@@ -195,7 +195,8 @@ mod system {
         let (ca, leaf) = (format!("openssl req -x509 {key} -out cert.pem"), "-addext basicConstraints=CA:FALSE");
         // Newer versions of OpenSSL need the option, and older ones do not have it.
         let version_1 = format!(
-            "{ca} -x509v1 -config /dev/null || openssl req -new {key} | openssl x509 -req -signkey key.pem -out cert.pem"
+            "{ca} -x509v1 -config /dev/null || \
+             (openssl req -new {key} -out request.pem && openssl x509 -req -in request.pem -signkey key.pem -out cert.pem)"
         );
         for (make, root, words) in [
             (ca.clone(), "connection.tls_root_cert = 'cert.pem'", "CA:FALSE"),
