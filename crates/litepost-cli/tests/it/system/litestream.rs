@@ -29,11 +29,27 @@ impl Drop for Process {
     }
 }
 
-fn litestream(place: &Place, arguments: &[&str]) -> Command {
+fn conda_litestream() -> Option<PathBuf> {
     let own = std::env::current_exe().unwrap();
-    let installed =
-        own.ancestors().map(|folder| folder.join("conda-litestream-0.5.10/bin/litestream")).find(|path| path.exists());
-    let mut command = Command::new(installed.unwrap_or_else(|| PathBuf::from("litestream")));
+    own.ancestors().map(|folder| folder.join("conda-litestream-0.5.10/bin/litestream")).find(|path| path.exists())
+}
+
+/// Uses the default settings, except with 0.5.10. Its checkpoints can drop a concurrent commit from the backup, and its
+/// snapshots can include commits past their position, so neither may run under load.
+fn configure_litestream(place: &Place) {
+    let defaults = "dbs:\n  - path: shop.db\n    replica:\n      type: file\n      path: replica\n";
+    if conda_litestream().is_none() {
+        place.write("litestream.yml", defaults);
+        return;
+    }
+    let no_checkpoints = "    min-checkpoint-page-count: 1000000\n    checkpoint-interval: 0s\n";
+    place.write("litestream.yml", format!("{defaults}{no_checkpoints}"));
+    let snapshot = litestream(place, &["replicate", "-once", "-force-snapshot"]).output().unwrap();
+    assert!(snapshot.status.success(), "{snapshot:?}");
+}
+
+fn litestream(place: &Place, arguments: &[&str]) -> Command {
+    let mut command = Command::new(conda_litestream().unwrap_or_else(|| PathBuf::from("litestream")));
     command.current_dir(place.folder()).arg(arguments[0]).args(["-config", "litestream.yml"]).args(&arguments[1..]);
     command
 }
@@ -60,10 +76,10 @@ fn restore_after_each_kill(rounds: i64) {
         "litepost.toml",
         format!("[app.shop]\ndatabase = 'shop.db'\non_copy = 'continue'\n[app.shop.db.copy]\n{destination}\n"),
     );
-    place.write("litestream.yml", "dbs:\n  - path: shop.db\n    replica:\n      type: file\n      path: replica\n");
     let open = || Connection::open(place.path("shop.db")).unwrap();
     open().execute_batch("PRAGMA journal_mode = WAL; CREATE TABLE written (n INTEGER PRIMARY KEY)").unwrap();
     place.good(&["migrate"]);
+    configure_litestream(&place);
 
     let mut n = 0;
     for round in 0..rounds {
@@ -91,6 +107,8 @@ fn restore_after_each_kill(rounds: i64) {
         let _ = std::fs::remove_dir_all(place.path(".shop.db-litestream"));
         let restored = litestream(&place, &["restore", "shop.db"]).output().unwrap();
         assert!(restored.status.success(), "{restored:?}");
+        let verified = place.litepost(&["verify"]);
+        assert_eq!(verified.code, 0, "the backup of round {round} is inconsistent: {verified:?}");
     }
     until("the last backup is delivered", || place.litepost(&["run", "--until-idle"]).code == 0);
 
