@@ -13,6 +13,8 @@ use crate::sink::{Sink, SinkContext, SinkFactory};
 use crate::transform::EventTransform;
 
 // Names from earlier releases.
+#[doc(no_inline)]
+pub use self::ProgramKind as Program;
 #[doc(hidden)]
 pub use self::SuccessionPolicy as Succession;
 

@@ -12,6 +12,12 @@ use litepost_store::{LaneWrite, StoreError};
 use crate::sink::SinkContext;
 use crate::verdicts::UnwrittenVerdicts;
 
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::{
+    AppliedTransaction as Applied, LedgerStamp as Stamp, OutOfOrderRecord as Record, UnrecordedOutcomes as Unrecorded,
+};
+
 /// What the outbox must record before a lane's next settlement.
 #[derive(Clone, Debug, Default)]
 pub struct UnrecordedOutcomes(Arc<Mutex<OutcomesToRecord>>);

@@ -30,6 +30,8 @@ use crate::recovery::Ledger;
 pub use self::DeliveryPreview as Preview;
 #[doc(no_inline)]
 pub use self::LedgerSelector as LedgerOf;
+#[doc(no_inline)]
+pub use self::{PerEventSettings as PerEvent, PossiblyAppliedEvents as Uncertain, ResourceSharing as Sharing};
 
 /// Events to deliver, and what a destination may need to know about them.
 #[derive(Debug)]

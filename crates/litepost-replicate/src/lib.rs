@@ -50,4 +50,8 @@ pub use time_zones::TimeZones;
 
 // Names from earlier releases.
 #[doc(no_inline)]
-pub use self::{ReplicaProgress as Progress, ReplicaSummary as Summary, ReplicationOptions as Options};
+pub use self::{
+    ReplicaBacklogs as Backlogs, ReplicaComparison as Comparison, ReplicaProgress as Progress,
+    ReplicaSummary as Summary, ReplicationOptions as Options, ReplicationPlan as Plan, SchemaWatcher as Capture,
+    SharedTableSource as Member, TableSelection as Selection, UninstallOutcome as Uninstalled,
+};

@@ -21,6 +21,13 @@ use crate::routing::undelivered::{self, UndeliveredReason};
 use crate::snapshot::{Cursor, Snapshot};
 use crate::{Cancellation, StoreError};
 
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::{
+    AdminConnection as Admin, BlockedGroupInLane as Blocked, CommitOrder as Commit, RelayEvent as OwnEvent,
+    SelectedDeadLetters as Selection, SelectorField as Field,
+};
+
 /// Names the writes of a rename in errors.
 pub const RENAMING: &str = "renaming a destination";
 

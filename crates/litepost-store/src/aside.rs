@@ -5,6 +5,10 @@ use serde::Serialize;
 
 use crate::{Snapshot, StoreError};
 
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::AsideSummary as Summary;
+
 /// What an outbox keeps outside normal delivery.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[non_exhaustive]

@@ -9,6 +9,10 @@ use crate::meta;
 use crate::snapshot::Cursor;
 use crate::{Snapshot, StoreError};
 
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::EpochCarryover as CarriedOver;
+
 /// What a destination had confirmed when an epoch ended. Its ledger must still show that when the next epoch first connects.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[non_exhaustive]

@@ -13,6 +13,10 @@ use crate::lanes::Lease;
 use crate::lineage::state_name;
 use crate::meta;
 
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::WhereVerdict as Verdict;
+
 /// The positions in one page. Each hexadecimal digit has four, the lowest in its lowest bit.
 const PAGE_POSITIONS: i64 = 2_048;
 

@@ -4,6 +4,10 @@ use crate::StoreError;
 use crate::digest::RangeDigest;
 use crate::lanes::RetentionPolicy;
 
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::{ReceiptRow as Range, ReceiptWrite as Change, ReceiptWriteReport as Written};
+
 /// A range that has this many events is full.
 const RANGE_EVENTS: i64 = 10_000;
 /// A range that was begun this long ago is full, milliseconds: what a receipt says of the time stays useful.

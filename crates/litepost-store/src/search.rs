@@ -15,7 +15,7 @@ use crate::{Snapshot, StoreError, StoredValue};
 
 // Names from earlier releases.
 #[doc(no_inline)]
-pub use self::{SearchHit as Found, SearchQuery as Search, SearchResults as Results};
+pub use self::{EventWithBody as Body, SearchHit as Found, SearchQuery as Search, SearchResults as Results};
 
 /// The conditions of a search; all that are given must match.
 #[derive(Clone, Debug, Default)]

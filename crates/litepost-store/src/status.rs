@@ -15,7 +15,10 @@ use crate::{Snapshot, StoreError};
 
 // Names from earlier releases.
 #[doc(no_inline)]
-pub use self::OutboxSize as Growth;
+pub use self::{
+    DestinationCondition as Condition, OutboxSize as Growth, ProcessLivenessCache as Holders,
+    RecordedStatus as Recorded,
+};
 
 /// How many events are read to count the backlog of lanes at different positions.
 const SAMPLE_EVENTS: i64 = 1_000;

@@ -16,6 +16,10 @@ use crate::audit::schema_version;
 use crate::catalog::{self, quote, rows, text};
 use crate::table::Table;
 
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::SnapshotStepOutcome as Step;
+
 /// The most that one transaction appends, which bounds the time for which it holds the write lock.
 const CHUNK_ROWS: i64 = 500;
 const CHUNK_BYTES: i64 = 1 << 20;

@@ -43,6 +43,14 @@ pub use self::shared::names::KnownSource;
 use crate::table::{RowKey, SourceRow};
 use crate::{Error, TimeZones};
 
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::{
+    CompatibilityProblem as Problem, CutoverReport as Cutover, MigrationHistory as History, ReplicaOwner as Owner,
+    ReplicaPosition as Position, ReplicaSchema as Schema, ReplicaTarget as Target, RowDifference as Difference,
+    TargetAddress as Address, TargetPlan as Plan,
+};
+
 /// Whose replica a target holds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaOwner {

@@ -42,8 +42,13 @@ pub use written_row::written_row;
 // Names from earlier releases.
 #[doc(no_inline)]
 pub use self::{
-    ArgumentShape as Arguments, AssignedParameters as Assigned, ColumnRef as Column, TranslatedStatement as Translated,
+    ArgumentShape as Arguments, AssignedParameters as Assigned, ColumnRef as Column, InjectionResult as Injected,
+    StatementWrites as Writes, StoredParameter as Store, TableRef as Table, TranslatedStatement as Translated,
+    TypeClass as Class,
 };
+#[cfg(feature = "postgres")]
+#[doc(no_inline)]
+pub use self::{StatementKind as Verb, StatementOutline as Outline};
 
 /// A database's way with SQL text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

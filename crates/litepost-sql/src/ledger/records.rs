@@ -14,6 +14,10 @@ use super::statements::{WHO, key};
 use super::{LedgerStatement, integer, once};
 use crate::dialect::Dialect;
 
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::{LedgerGauge as Gauge, RecordBounds as Kept, RecordQueries as Reading};
+
 /// Its name. Older Python packages keep Alembic from dropping tables with this prefix.
 pub const TABLE: &str = "litepost_relay_applied";
 

@@ -65,10 +65,13 @@ use crate::StoreError;
 // Names from earlier releases.
 #[doc(no_inline)]
 pub use self::{
-    AuditAttribution as Who, CursorMove as Moved, DeliveryHistory as Journey, DeliveryProgress as Progress,
-    DestinationLoss as Lost, EpochChangeReport as Incarnated, ForgetReport as Forgotten, HistoryEntry as Moment,
-    InOrderReplayReport as InOrder, LaneChangeReport as LanesChanged, OperationScope as Scope, PauseRecord as Pause,
-    RenameCandidate as Delivered, ReplayedDeadLetter as Replayed, ResumeReport as Resumed, RewindReport as Rewound,
+    AuditAttribution as Who, CommandSelector as Selector, CursorMove as Moved, DeliveryHistory as Journey,
+    DeliveryProgress as Progress, DestinationBacklog as Backlog, DestinationLoss as Lost, EditReport as Edited,
+    EpochChangeReport as Incarnated, ForgetReport as Forgotten, HeldGroup as Hold, HistoryEntry as Moment,
+    InOrderReplayReport as InOrder, LaneChangeReport as LanesChanged, OperationOutcome as Outcome,
+    OperationScope as Scope, PauseRecord as Pause, RecopyRecord as Recopy, RenameCandidate as Delivered,
+    ReplayedDeadLetter as Replayed, ResumeReport as Resumed, RetryReport as Retried, RewindReport as Rewound,
+    RoutingForecast as Outlook,
 };
 
 fn refused(message: impl Into<String>, way_out: &'static str) -> StoreError {
