@@ -15,6 +15,7 @@ import litepost
 import servers
 
 ROOT = Path(__file__).resolve().parents[3]
+TARGET = ROOT / os.environ.get("CARGO_TARGET_DIR", "target")
 
 # Processes that a test starts find the package where this one did.
 os.environ["PYTHONPATH"] = os.pathsep.join(
@@ -83,7 +84,7 @@ def log(path: Path, columns: str = "seq, topic, payload") -> list[tuple]:
 @pytest.fixture
 def program() -> str:
     """The litepost program."""
-    found = os.environ.get("LITEPOST_BIN") or str(ROOT / "target" / "debug" / "litepost")
+    found = os.environ.get("LITEPOST_BIN") or str(TARGET / "debug" / "litepost")
     if not Path(found).is_file():
         pytest.fail(f"{found} is missing: run `cargo build`, or set LITEPOST_BIN", pytrace=False)
     return found

@@ -14,12 +14,12 @@ from pathlib import Path
 
 import pytest
 
-from conftest import ROOT
+from conftest import ROOT, TARGET
 from litepost import testing
 from test_django_app import EXAMPLE, Project
 from test_postgres_django import configure
 
-DJANGO_6 = ROOT / "target/venv-django-6/bin/python"
+DJANGO_6 = TARGET / "venv-django-6/bin/python"
 
 JOBS = """
 import asyncio, json, logging, os
