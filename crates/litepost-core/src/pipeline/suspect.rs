@@ -207,7 +207,12 @@ impl Pipeline {
         if troubles(outcomes).all(is_throttled) {
             return self.attribute_throttling(slot, delivery, outcomes, trouble, now);
         }
-        if !troubles(outcomes).all(can_be_its_own) {
+        // A busy SQL destination takes no statement, and a search would reorder related tables when the outage ends.
+        let takes_no_statement = self.config.statements_only && trouble.kind == UnavailableKind::Busy;
+        if takes_no_statement {
+            self.suspects.streak = 0;
+        }
+        if takes_no_statement || !troubles(outcomes).all(can_be_its_own) {
             self.suspects.early_probes = 0;
             self.suspects.credit = 0;
             return BreakerEffect::Destination;

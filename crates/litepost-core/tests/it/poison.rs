@@ -261,3 +261,24 @@ mod system {
         }
     }
 }
+
+#[test]
+fn statements_stay_in_log_order_while_their_destination_is_busy() {
+    let busy = Unavailable::new(UnavailableKind::Busy, "connection refused");
+    assert!(busy.may_have_arrived());
+
+    // The outage may first look like a statement's fault, and start a search.
+    for (unexplained_ms, busy_ms) in [(0, SECOND), (0, 10 * MINUTE), (10 * SECOND, 2 * MINUTE)] {
+        let statements = log(20, |_| false).into_iter().map(|event| Event { kind: "sql".into(), ..event });
+        let config = PipelineConfig { statements_only: true, ..PipelineConfig::default() };
+        let mut writer = Webhook::new(Vec::new(), Requests::Batched, 1);
+        writer.steps = steps(config, LaneState::default(), statements.collect());
+
+        for (outage, ms) in [(Some(error_500()), unexplained_ms), (Some(busy.clone()), busy_ms), (None, 10 * MINUTE)] {
+            writer.outage = outage;
+            writer.run_for(ms);
+        }
+
+        assert_eq!(writer.received, (1..=20).collect::<Vec<_>>(), "after {unexplained_ms} and {busy_ms} ms");
+    }
+}
