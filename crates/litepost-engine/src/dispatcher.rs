@@ -35,6 +35,7 @@ use crate::outbox::OpenOutbox;
 use crate::pace::PollingPolicy;
 use crate::pulse::RelayHeartbeats;
 use crate::report::{DrainOutcome, LaneReport};
+use crate::table_gate::TableGateFactory;
 use crate::writer::WriterHandle;
 
 /// The delay between attempts to register a destination that the outbox does not know.
@@ -87,6 +88,7 @@ pub struct Dispatcher<'a> {
     renames: RenameWatches,
     /// The filters of `destinations`, for the lanes.
     configured: watch::Sender<Arc<[ConfiguredDestination]>>,
+    table_gates: Option<TableGateFactory>,
 }
 
 impl<'a> Dispatcher<'a> {
@@ -110,6 +112,7 @@ impl<'a> Dispatcher<'a> {
             known: Vec::new(),
             renames: RenameWatches::default(),
             configured,
+            table_gates: None,
         };
         let mut tries = 0;
         loop {
@@ -125,6 +128,12 @@ impl<'a> Dispatcher<'a> {
                 () = tokio::time::sleep(REGISTER_AGAIN) => {}
             }
         }
+    }
+
+    /// Makes the lanes wait for the earlier tables of their `db_dir`.
+    #[doc(hidden)]
+    pub fn set_table_gates(&mut self, gates: TableGateFactory) {
+        self.table_gates = Some(gates);
     }
 
     /// Delivers, and applies configuration changes, until all lanes have ended.
@@ -419,6 +428,7 @@ impl<'a> Dispatcher<'a> {
             on_copy: self.settings.on_copy,
             meter: LaneMetrics::new(&destination.name, lane),
             beat: self.settings.pulse.lane(&destination.name),
+            table_gate: self.table_gates.as_ref().and_then(|gate_for| gate_for(destination, lane.index)),
             turns: LaneTurns::new(&self.settings.memory, destination, lane.index, self.orders.sleeps),
         }
     }

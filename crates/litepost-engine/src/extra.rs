@@ -10,6 +10,7 @@ use futures_util::future::BoxFuture;
 use litepost_core::Unavailable;
 
 use crate::sink::{Sink, SinkContext, SinkFactory};
+use crate::table_gate::TableOrder;
 use crate::transform::EventTransform;
 
 // Names from earlier releases.
@@ -75,6 +76,9 @@ pub struct ExtraSettings {
     pub transform: Option<Arc<dyn EventTransform>>,
     /// Whether a delivery is one call of a handler, which limits its own time, and defers a batch that fails.
     pub calls_with_batches: bool,
+    /// Set if the tables of a `db_dir` wait for each other.
+    #[doc(hidden)]
+    pub table_order: Option<TableOrder>,
     /// Carries the settings of the whole outbox from the configuration to the relay, which alone knows their type.
     pub outbox: Option<Arc<dyn Any + Send + Sync>>,
 }

@@ -51,6 +51,7 @@ use crate::rate::RateLimit;
 use crate::reader::{EpochIdentity, ReaderHandle};
 use crate::report::{DrainOutcome, LaneReport};
 use crate::sink::{ExtraContext, LogPeek, SinkContext, SinkFactory};
+use crate::table_gate::TableGate;
 use crate::writer::WriterHandle;
 use crate::{clock, slot};
 
@@ -143,6 +144,7 @@ pub(crate) struct LaneTask {
     pub(crate) meter: LaneMetrics,
     pub(crate) beat: LaneHeartbeat,
     pub(crate) turns: LaneTurns,
+    pub(crate) table_gate: Option<Arc<dyn TableGate>>,
     /// How often the lane has tried to adopt the outbox since it last connected.
     pub(crate) adoptions: AtomicU32,
 }
@@ -150,6 +152,14 @@ pub(crate) struct LaneTask {
 impl LaneTask {
     /// Runs until it is stopped or, with `until_idle`, until all pending events are delivered.
     pub(crate) async fn run(self) -> LaneReport {
+        let report = self.hold_leases().await;
+        if let Some(gate) = &self.table_gate {
+            gate.report_end(&report.drained);
+        }
+        report
+    }
+
+    async fn hold_leases(&self) -> LaneReport {
         let mut report = LaneReport::new(&self.destination, self.lane.index);
         let mut watch = HeartbeatWatch::default();
         // Whether something may have been delivered and not settled when the lane was given up.
@@ -230,6 +240,9 @@ impl LaneTask {
         let held = AssertUnwindSafe(self.hold(lease, doubt, notices, report)).catch_unwind().await;
         self.beat.within(lease.lease_ms);
         self.turns.leave();
+        if let Some(gate) = &self.table_gate {
+            gate.report_release();
+        }
         held.unwrap_or_else(|_| {
             *doubt = true;
             SessionEnd::Failed("the lane panicked; this is a bug, see the relay's standard error".to_owned())
@@ -445,6 +458,7 @@ impl LaneTask {
                     state_name: Some(Arc::clone(&standing.state_name)),
                     tenant: self.factory.extra_settings().tenant,
                     sharing: self.turns.sharing(standing),
+                    table_gate: self.table_gate.clone(),
                     restarts: standing.restarts,
                     lineage: Arc::clone(&standing.lineage),
                     passed: Arc::clone(&standing.passed),

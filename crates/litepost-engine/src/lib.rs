@@ -42,6 +42,8 @@ pub mod saved;
 mod share;
 pub mod sink;
 mod slot;
+#[doc(hidden)]
+pub mod table_gate;
 pub mod trace;
 #[doc(hidden)]
 pub mod transform;

@@ -24,6 +24,7 @@ use crate::clock;
 use crate::extra::ExtraSettings;
 use crate::inspect::InspectionFinding;
 use crate::recovery::Ledger;
+use crate::table_gate::TableGate;
 
 // Names from earlier releases.
 #[doc(hidden)]
@@ -417,6 +418,13 @@ impl SinkContext {
     #[must_use]
     pub fn sharing(&self) -> Option<ResourceSharing> {
         self.log.context.sharing
+    }
+
+    /// Set if the lane waits for the earlier tables of a `db_dir`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn table_gate(&self) -> Option<Arc<dyn TableGate>> {
+        self.log.context.table_gate.clone()
     }
 
     /// Changes when the destination is rewound or forgotten, and so is meant to get events again.

@@ -357,9 +357,21 @@ fn verify(file: &OutboxLocation) {
     }
 }
 
+#[derive(serde::Serialize)]
+struct LaneJson<'a> {
+    #[serde(flatten)]
+    report: &'a LaneReport,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    left_for_next_run: Option<i64>,
+}
+
 fn print_report(done: &RunReport, details: &[LaneDetails], command: &RunCommand) -> Result<(), CommandError> {
     if command.json {
-        output::json(done)?;
+        let lanes = done.lanes.iter().zip(details).map(|(report, details)| LaneJson {
+            report,
+            left_for_next_run: Some(details.left_for_next_run).filter(|count| *count > 0),
+        });
+        output::json(&std::collections::BTreeMap::from([("lanes", lanes.collect::<Vec<_>>())]))?;
     } else {
         // Not on stdout, which may belong to a destination of type `stdout`.
         // The counts of a final drain would omit what was delivered before it.
@@ -368,16 +380,21 @@ fn print_report(done: &RunReport, details: &[LaneDetails], command: &RunCommand)
         {
             let is_split = done.lanes.iter().any(|other| other.destination == lane.destination && other.lane > 0);
             let file = details.file.as_ref().map(|file| format!("{}: ", output::harmless(&file.to_string_lossy())));
-            report::say(&(file.unwrap_or_default() + &crate::hints::complete(&line(lane, details.left_out, is_split))));
+            report::say(&(file.unwrap_or_default() + &crate::hints::complete(&line(lane, details, is_split))));
         }
     }
     if done.drained_everything() { Ok(()) } else { Err(CommandError::Finding) }
 }
 
-fn line(lane: &LaneReport, left_out: usize, is_split: bool) -> String {
+fn line(lane: &LaneReport, details: &LaneDetails, is_split: bool) -> String {
+    let LaneDetails { left_out, left_for_next_run, .. } = *details;
     let name = if is_split { format!("{} lane {}", lane.destination, lane.lane) } else { lane.destination.clone() };
     let left_out = if left_out > 0 { format!(", {left_out} left out") } else { String::new() };
-    let delivered = format!("{name}: {} delivered, {} dead{left_out}", lane.delivered, lane.dead);
+    let waiting = match left_for_next_run {
+        0 => String::new(),
+        count => format!(", {count} left for the next run to wait for an earlier table"),
+    };
+    let delivered = format!("{name}: {} delivered, {} dead{left_out}{waiting}", lane.delivered, lane.dead);
     match &lane.drained {
         DrainOutcome::Everything => delivered,
         DrainOutcome::Blocked { lines } => format!(

@@ -1,4 +1,4 @@
-//! How a lane's deliveries reach its destination: through the sink's expressions, the rate limit, and then the connection.
+//! How a lane's deliveries reach its destination: through the table gate, the sink's expressions, the rate limit and the connection.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -6,14 +6,17 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use litepost_core::pipeline::Delivery;
+use litepost_core::pipeline::{Delivery, LaneHealth};
 use litepost_core::{Outcome, Pipeline, Seq, Unavailable, UnavailableKind};
+use tokio_util::sync::CancellationToken;
 
+use super::notices::OutageReporter;
 use super::{InitialLaneState, LaneTask};
 use crate::rate::RateLimit;
 use crate::reader::{EpochIdentity, ReadError, ReaderHandle};
 use crate::sink::{PerEventSettings, SinkContext, SinkFactory};
 use crate::slot::{self, DeliveryResult, OpenedSink, SinkCall, SlotConnection};
+use crate::table_gate::TableGate;
 use crate::transform::{LaneTransform, RepeatedEvents, WithheldEvents};
 use crate::verdicts::InheritedVerdicts;
 use crate::writer::WriterHandle;
@@ -24,6 +27,18 @@ pub(super) struct CallSettings {
     pub(super) outbox: Arc<str>,
     /// See [`PerEventSettings::limits_time`].
     pub(super) limits_time: bool,
+}
+
+impl CallSettings {
+    pub(super) fn call_for(&self, delivery: &Delivery, pipeline: &Pipeline, stopping: &CancellationToken) -> SinkCall {
+        SinkCall {
+            outbox: Arc::clone(&self.outbox),
+            attempt: pipeline.attempt_of(delivery),
+            retries: pipeline.retries_in(delivery),
+            limits_time: self.limits_time,
+            stopping: stopping.clone(),
+        }
+    }
 }
 
 /// Tells the pipeline how the destination takes events. Returns the number of connections.
@@ -46,6 +61,18 @@ pub(super) fn configure(task: &LaneTask, pipeline: &mut Pipeline) -> (usize, Opt
         pipeline.ignore_congestion();
     }
     (connections, calls)
+}
+
+/// Publishes the lane's progress at its table gate. Later tables log its error too, so the payload is masked.
+pub(super) fn report_to_later_tables(task: &LaneTask, pipeline: &Pipeline, notices: &OutageReporter) {
+    let Some(gate) = &task.table_gate else { return };
+
+    let outage = match pipeline.health() {
+        LaneHealth::Open { kind, error, .. } => Some(Unavailable::new(*kind, notices.masked(error))),
+        LaneHealth::HalfOpen { error } => Some(Unavailable::new(UnavailableKind::Server, notices.masked(error))),
+        LaneHealth::Closed | LaneHealth::Stalled { .. } => None,
+    };
+    gate.report_progress(pipeline.acked(), outage);
 }
 
 /// The lane's [`LaneTransform`], if its sink has or once had a `where` or `body`.
@@ -95,8 +122,46 @@ pub(super) struct DeliveryTask {
 }
 
 impl DeliveryTask {
+    /// `stopping` ends a wait for earlier tables.
+    pub(super) fn start(
+        self,
+        delivery: Delivery,
+        stopping: &CancellationToken,
+    ) -> BoxFuture<'static, (DeliveryResult, WithheldEvents)> {
+        match self.context.table_gate() {
+            Some(gate) => self.run_admitted(delivery, gate, stopping.clone()).boxed(),
+            None => self.run(delivery).boxed(),
+        }
+    }
+
+    /// Sends the events that the gate admits, and defers the rest.
+    async fn run_admitted(
+        self,
+        mut delivery: Delivery,
+        gate: Arc<dyn TableGate>,
+        stopping: CancellationToken,
+    ) -> (DeliveryResult, WithheldEvents) {
+        let offered = delivery.events.len();
+        let (admitted, unsent_outcome) = match gate.admit(&delivery.events, &stopping).await {
+            Ok(admitted) => (admitted, Outcome::Deferred),
+            Err(outage) => (0, Outcome::Unavailable(outage)),
+        };
+        if admitted < offered {
+            delivery.events.truncate(admitted);
+            delivery.upcoming = Arc::default();
+        }
+
+        let (mut result, withheld) = self.run(delivery).await;
+        if unsent_outcome != Outcome::Deferred {
+            // The outage has probably broken this connection too.
+            result.connection = None;
+        }
+        result.outcomes.extend(std::iter::repeat_n(unsent_outcome, offered - admitted));
+        (result, withheld)
+    }
+
     /// The answer has the outcomes of the events that were sent. Rare steps are boxed, which keeps the future of each event small.
-    pub(super) async fn run(mut self, mut delivery: Delivery) -> (DeliveryResult, WithheldEvents) {
+    async fn run(mut self, mut delivery: Delivery) -> (DeliveryResult, WithheldEvents) {
         let screened = match self.screen.take().filter(|screen| screen.affects(&delivery)) {
             Some(screen) => {
                 let (slot, id, count) = (delivery.slot, delivery.id, delivery.events.len());

@@ -32,7 +32,7 @@ use crate::pace::{self, LastRead};
 use crate::reader::{EpochIdentity, ReadError};
 use crate::report::DrainOutcome;
 use crate::sink::SinkContext;
-use crate::slot::{self, DeliveryResult, OpenedSink, SinkCall, SlotConnection};
+use crate::slot::{self, DeliveryResult, OpenedSink, SlotConnection};
 use crate::transform::{LaneTransform, WithheldEvents};
 use crate::writer::WriteError;
 use crate::{clock, rng};
@@ -207,6 +207,7 @@ impl<'a> LeaseSession<'a> {
         let has_read = self.reading.is_none() || self.pipeline.read_position() >= self.standing.head;
         self.task.turns.report(&self.pipeline, self.notices, is_busy, has_read);
         self.task.turns.report_calls(self.underway.values().map(|call| call.began));
+        dispatch::report_to_later_tables(self.task, &self.pipeline, self.notices);
     }
 
     fn start(&mut self, action: PipelineAction) {
@@ -254,16 +255,10 @@ impl<'a> LeaseSession<'a> {
         let (context, deadline) = (self.context_of(delivery.slot), self.task.deadline);
         let outbox = (connection.is_none() && slot::asks_what_is_settled(&*factory))
             .then(|| Box::new((self.task.writer.clone(), self.task.reader.of(&self.identity))));
-        let call = self.calls.clone().map(|CallSettings { outbox, limits_time }| SinkCall {
-            outbox,
-            attempt: self.pipeline.attempt_of(&delivery),
-            retries: self.pipeline.retries_in(&delivery),
-            limits_time,
-            stopping: self.stopping.clone(),
-        });
+        let call = self.calls.as_ref().map(|calls| calls.call_for(&delivery, &self.pipeline, &self.stopping));
         let (screen, rate) = (self.screen.clone(), self.task.shared.rate.clone());
         let dispatch = DeliveryTask { connection, factory, context, deadline, outbox, screen, rate, call };
-        self.deliveries.push(dispatch.run(delivery).boxed());
+        self.deliveries.push(dispatch.start(delivery, &self.stopping));
     }
 
     fn context_of(&mut self, slot: usize) -> Arc<SinkContext> {
@@ -453,6 +448,10 @@ impl<'a> LeaseSession<'a> {
 
     /// With `until_idle`: whether the lane has finished, or should give up.
     async fn has_drained(&mut self) -> Result<bool, String> {
+        if self.task.table_gate.as_ref().is_some_and(|gate| gate.ends_drain()) {
+            self.has_caught_up = true;
+            return Ok(true);
+        }
         // The stop that follows saves any unsaved progress.
         if self.pipeline.is_stalled() {
             return Ok(true);

@@ -11,6 +11,7 @@ use litepost_store::lineage::OutboxLineage;
 use super::PossiblyAppliedEvents;
 use crate::out_of_order::UnrecordedOutcomes;
 use crate::saved::SettledEvents;
+use crate::table_gate::TableGate;
 use crate::writer::WriterHandle;
 
 /// Reads single events of the log. The default value has no log, and finds nothing to compare.
@@ -31,6 +32,7 @@ pub(crate) struct ExtraContext {
     pub(crate) state_name: Option<Arc<str>>,
     pub(crate) tenant: Option<Arc<str>>,
     pub(crate) sharing: Option<ResourceSharing>,
+    pub(crate) table_gate: Option<Arc<dyn TableGate>>,
     pub(crate) restarts: i64,
     pub(crate) lineage: Arc<OutboxLineage>,
     pub(crate) passed: PassedPositions,

@@ -9,7 +9,8 @@ use std::path::Path;
 use super::keys::{
     AdminLimitOptions, AdminOptions, AppOptions, ChangeFormatOptions, ChangeOptions, ConversionOptions, CopyOptions,
     DeliveryOptions, EventsTableOptions, ExpressionOptions, HeartbeatOptions, LedgerOptions, LimitOptions,
-    ReplicaOptions, RetryOptions, ServerOptions, SetKey, SinkOptions, SourceOptions, UnroutedOptions,
+    ReplicaOptions, RetryOptions, ServerOptions, SetKey, SinkOptions, SourceOptions, TableOrderOptions,
+    UnroutedOptions,
 };
 use super::load::Config;
 use super::masked;
@@ -277,7 +278,7 @@ masked! {
 options! {
     AdminBuilder: AdminOptions, AdminLimitOptions, HeartbeatOptions;
     AppBuilder: AppOptions, CopyOptions, ServerOptions, ChangeOptions, ChangeFormatOptions, UnroutedOptions, LimitOptions, DeliveryOptions;
-    TargetBuilder: SinkOptions, ExpressionOptions, EventsTableOptions, LedgerOptions, DeliveryOptions;
+    TargetBuilder: SinkOptions, ExpressionOptions, EventsTableOptions, LedgerOptions, TableOrderOptions, DeliveryOptions;
     TableBuilder: DeliveryOptions;
     ReplicaBuilder: ReplicaOptions, ConversionOptions, SourceOptions;
     RetryBuilder: RetryOptions;

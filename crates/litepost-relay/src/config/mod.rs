@@ -39,6 +39,7 @@ mod schema;
 mod secret_source;
 mod secrets;
 mod spec;
+mod table_order;
 mod traps;
 mod values;
 mod variables;
@@ -58,7 +59,8 @@ pub use files::OutboxFile;
 pub use keys::{
     AdminLimitOptions, AdminOptions, AppOptions, ChangeFormatOptions, ChangeOptions, ConversionOptions, CopyOptions,
     DeliveryOptions, EventsTableOptions, ExpressionOptions, HeartbeatOptions, LedgerOptions, LimitOptions,
-    ReplicaOptions, RetryOptions, ServerOptions, SetKey, SinkOptions, SourceOptions, UnroutedOptions,
+    ReplicaOptions, RetryOptions, ServerOptions, SetKey, SinkOptions, SourceOptions, TableOrderOptions,
+    UnroutedOptions,
 };
 pub use litepost::location::{database_path, is_pattern};
 pub use load::{Config, FILE_NAMES, LoadPurpose};

@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 use super::keys::{
     AdminKeys, AdminLimitKeys, AppKeys, ChangeFormatKeys, ChangeKeys, ConversionKeys, CopyKeys, DeliveryKeys,
     EventsTableKeys, ExpressionKeys, HeartbeatKeys, KeyScope, KeySpec, LedgerKeys, LimitKeys, ReplicaKeys, RetryKeys,
-    ServerKeys, SinkKeys, UnroutedKeys,
+    ServerKeys, SinkKeys, TableOrderKeys, UnroutedKeys,
 };
 use litepost_sinks::unwrapped;
 
@@ -44,6 +44,7 @@ pub fn reference() -> String {
     table(&mut page, "Keys of `[app.NAME.db.D]`", "In addition to `type` and `connection`.", &[]);
     page.push_str(STATEMENT_ROWS);
     table(&mut page, "The ledger", "In `[app.NAME.db.D]`.", LedgerKeys::KEYS);
+    table(&mut page, "The order of tables", "In `[app.NAME.db.D]`.", TableOrderKeys::KEYS);
     table(&mut page, "Storing events in a SQL database", "In `[app.NAME.db.D]`.", EventsTableKeys::KEYS);
     table(
         &mut page,

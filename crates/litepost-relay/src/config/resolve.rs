@@ -274,6 +274,9 @@ fn destination(
         .collect();
     let name: Arc<str> = format!("{}.{}", app.name, target.name).into();
     let built = connection::build(kind, &name, app, target, context, problems)?;
+    let built = super::table_order::apply(built, app, target);
+    // `doctor` skips the connections, and would fail for any warning.
+    problems.extend(super::table_order::advice(app, target).filter(|_| !context.skip));
     let (factory, settings) =
         super::receiver::attach(super::keyed::apply(built, app, target, problems), kind, app, target);
     let mut policy = DeliveryPolicy::of(&delivery, &retry, minutes);

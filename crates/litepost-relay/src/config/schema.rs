@@ -147,7 +147,13 @@ fn family(statements: bool) -> Value {
                 "items": { "anyOf": [{ "type": "string", "minLength": 1 }, { "$ref": "#/definitions/table" }] },
             }),
         );
-        &[EventsTableKeys::KEYS, super::keys::LedgerKeys::KEYS, SinkKeys::KEYS, DeliveryKeys::KEYS]
+        &[
+            EventsTableKeys::KEYS,
+            super::keys::LedgerKeys::KEYS,
+            super::keys::TableOrderKeys::KEYS,
+            SinkKeys::KEYS,
+            DeliveryKeys::KEYS,
+        ]
     } else {
         &[SinkKeys::KEYS, super::keys::ExpressionKeys::KEYS, DeliveryKeys::KEYS]
     };

@@ -7,8 +7,8 @@ use std::collections::HashMap;
 use super::file_names::table_name;
 use super::keys::{
     AppKeys, ChangeFormatKeys, ChangeKeys, ConfiguredValue, ConversionKeys, CopyKeys, DeliveryKeys, EventsTableKeys,
-    ExpressionKeys, KeySpec, LedgerKeys, LimitKeys, ReplicaKeys, RetryKeys, ServerKeys, SinkKeys, UnroutedKeys,
-    read_key,
+    ExpressionKeys, KeySpec, LedgerKeys, LimitKeys, ReplicaKeys, RetryKeys, ServerKeys, SinkKeys, TableOrderKeys,
+    UnroutedKeys, read_key,
 };
 use super::problem::{ConfigProblem, FINDINGS_MAX, Span, quoted};
 use super::reader::{TomlEntry, TomlNode, TomlValue, join, nearest};
@@ -76,6 +76,7 @@ pub(crate) struct TargetSpec {
     pub(crate) expressions: ExpressionKeys,
     pub(crate) events: EventsTableKeys,
     pub(crate) ledger: LedgerKeys,
+    pub(crate) table_order: TableOrderKeys,
     /// Set for a replica.
     pub(crate) replica: Option<ReplicaKeys>,
     pub(crate) conversion: ConversionKeys,
@@ -275,20 +276,21 @@ fn target(
                 let taken = (has_topics && spec.keys.take(entry, &path, problems))
                     || (statements
                         && (spec.events.take(entry, &path, problems) || spec.ledger.take(entry, &path, problems)))
+                    || (statements && spec.table_order.take(entry, &path, problems))
                     || (!statements && spec.expressions.take(entry, &path, problems))
                     || spec.level.take(entry, &path, problems);
                 if !taken {
-                    let [own, ledger]: [&[KeySpec]; 2] = if statements {
-                        [EventsTableKeys::KEYS, LedgerKeys::KEYS]
+                    let [own, ledger, order]: [&[KeySpec]; 3] = if statements {
+                        [EventsTableKeys::KEYS, LedgerKeys::KEYS, TableOrderKeys::KEYS]
                     } else {
-                        [ExpressionKeys::KEYS, &[]]
+                        [ExpressionKeys::KEYS, &[], &[]]
                     };
                     let routing = if has_topics { SinkKeys::KEYS } else { &[] };
                     let list = if statements { "tables" } else { "topics" };
                     unknown(
                         entry,
                         &path,
-                        &[own, ledger, routing, DeliveryKeys::KEYS],
+                        &[own, ledger, order, routing, DeliveryKeys::KEYS],
                         &["type", "connection", "retry", list, "writer_class"][..if statements { 5 } else { 4 }],
                         problems,
                     );

@@ -20,6 +20,7 @@ mod snapshots;
 mod source;
 mod sqlite;
 mod starts;
+mod table_order;
 mod unrouted;
 mod wal;
 mod writer_journal;

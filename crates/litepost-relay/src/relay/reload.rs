@@ -24,6 +24,7 @@ use super::config::{RelayConfig, SourceConfig, UnpackedSourceConfig};
 use super::notifier::FileNotifier;
 use super::source::{RecurringScheduler, ReplicaWakeState, SourceTask, StateBetweenTurns, TurnLimits};
 use super::starts;
+use super::table_order::TableFiles;
 use super::unrouted::UnroutedRetention;
 use crate::sink::SinkFactory;
 
@@ -116,6 +117,7 @@ pub(super) struct SourceSupervisor {
     notifier: Arc<FileNotifier>,
     shares: Arc<SharedBudget>,
     turns: Arc<TurnLimits>,
+    table_files: TableFiles,
     pulse: RelayHeartbeats,
     unrouted: UnroutedRetention,
     tasks: JoinSet<(usize, Vec<DetailedReport>)>,
@@ -146,6 +148,7 @@ impl SourceSupervisor {
             notifier: Arc::default(),
             shares: Arc::default(),
             turns: Arc::new(TurnLimits::new()),
+            table_files: TableFiles::default(),
             pulse,
             unrouted,
             tasks: JoinSet::new(),
@@ -201,6 +204,7 @@ impl SourceSupervisor {
             pulse: self.pulse.clone(),
             unrouted: self.unrouted.clone(),
             turns: Arc::clone(&self.turns),
+            table_files: self.table_files.clone(),
             end: stop.clone(),
             stop: stop.clone(),
             until_idle: self.until_idle,
@@ -216,14 +220,9 @@ impl SourceSupervisor {
             between: StateBetweenTurns::default(),
             scheduler: scheduler.clone(),
         };
-        let memory = source.memory.clone();
         let file = config.outbox.tenant.as_ref().map(|_| config.outbox.path.clone());
         let span = file.as_deref().map_or_else(tracing::Span::none, outbox_span);
-        let with_details = move |report: LaneReport| {
-            (LaneDetails { left_out: memory.left_out(&report.destination, report.lane), file: file.clone() }, report)
-        };
-        self.tasks
-            .spawn(async move { (id, source.run().await.into_iter().map(with_details).collect()) }.instrument(span));
+        self.tasks.spawn(async move { (id, run_source(source, file).await) }.instrument(span));
         let orders = self.reloads.then_some(sender);
         self.running.push(RunningSource { id, config, stop, orders, scheduler, ended: Vec::new() });
     }
@@ -367,9 +366,33 @@ pub struct LaneDetails {
     pub left_out: usize,
     /// The lane's file, if a pattern has matched it.
     pub file: Option<PathBuf>,
+    /// The statements that a drain has left, because they wait for an earlier table. The first lane counts for all.
+    pub left_for_next_run: i64,
 }
 
 type DetailedReport = (LaneDetails, LaneReport);
+
+/// Runs the task of one outbox. `file` is its path if a pattern has matched it.
+async fn run_source(source: SourceTask, file: Option<PathBuf>) -> Vec<DetailedReport> {
+    let memory = source.memory.clone();
+    let drained_table = source.table_files.of_outbox(&source.config).filter(|_| source.until_idle);
+
+    let reports = source.run().await;
+    let mut left_statements = match drained_table {
+        Some(table) => table.finish_drain(&reports).await,
+        None => HashMap::new(),
+    };
+
+    let with_details = |report: LaneReport| {
+        let details = LaneDetails {
+            left_out: memory.left_out(&report.destination, report.lane),
+            file: file.clone(),
+            left_for_next_run: left_statements.remove(&report.destination).unwrap_or(0),
+        };
+        (details, report)
+    };
+    reports.into_iter().map(with_details).collect()
+}
 
 fn by_path<'a>(sources: impl Iterator<Item = &'a UnpackedSourceConfig>) -> HashMap<&'a Path, &'a UnpackedSourceConfig> {
     sources.map(|source| (&*source.outbox.path, source)).collect()

@@ -35,6 +35,7 @@ use super::bridge::BridgeTask;
 use super::config::OutboxConfig;
 use super::notifier::FileNotifier;
 use super::snapshots::SnapshotTask;
+use super::table_order::TableFiles;
 use super::unrouted::UnroutedRetention;
 
 /// Delivers from one outbox.
@@ -48,6 +49,7 @@ pub(super) struct SourceTask {
     pub(super) pulse: RelayHeartbeats,
     pub(super) unrouted: UnroutedRetention,
     pub(super) turns: Arc<TurnLimits>,
+    pub(super) table_files: TableFiles,
     /// Ends the task.
     pub(super) end: CancellationToken,
     /// Closes the file; a child of `end`.
@@ -105,6 +107,13 @@ impl SourceTask {
             Ok(lanes) => lanes,
             Err(error) => return self.failed(&error),
         };
+
+        let table_file = self.table_files.of_outbox(&self.config);
+        if let Some(file) = &table_file {
+            file.mark_open();
+            lanes.set_table_gates(self.table_files.gates(Arc::clone(file), self.until_idle));
+        }
+
         // After registration, so that a destination that starts with the next event gets sqloutbox's pending rows.
         let bridging = BridgeTask::new(open.writer.handle(), &self.config.path, Arc::clone(&self.notifier));
         let snapshots = SnapshotTask::new(open.writer.handle(), &self.config.path, self.stop.clone());
@@ -119,6 +128,10 @@ impl SourceTask {
             self.scheduler.beside(&open.outbox, lanes.run()).await;
             snapshots.abort();
             bridging.abort();
+        }
+
+        if let Some(file) = table_file {
+            file.close().await;
         }
         lanes.finish()
     }

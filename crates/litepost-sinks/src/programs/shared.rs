@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use litepost_core::{EventRef, Outcome, Unavailable, UnavailableKind};
+use litepost_engine::table_gate::TableGate;
 use tokio::sync::{mpsc, oneshot};
 
 use super::process::RunningProgram;
@@ -28,6 +29,8 @@ type BatchOutcomes = Result<Vec<Outcome>, Unavailable>;
 struct ProgramRequest {
     origin: Arc<str>,
     events: Vec<EventRef>,
+    /// The earlier tables that the host must not wait for, because their drain has finished.
+    finished_tables: Vec<String>,
     reply: oneshot::Sender<BatchOutcomes>,
 }
 
@@ -77,7 +80,11 @@ impl SharedProgram {
 impl SinkFactory for SharedProgram {
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
-            let handle = SharedProgramSink { jobs: self.jobs(context), origin: self.origin(context) };
+            let handle = SharedProgramSink {
+                jobs: self.jobs(context),
+                origin: self.origin(context),
+                table_gate: context.table_gate(),
+            };
             handle.ask(Vec::new()).await?;
             Ok(Box::new(handle) as Box<dyn Sink>)
         })
@@ -93,13 +100,15 @@ impl SinkFactory for SharedProgram {
 struct SharedProgramSink {
     jobs: mpsc::UnboundedSender<ProgramRequest>,
     origin: Arc<str>,
+    table_gate: Option<Arc<dyn TableGate>>,
 }
 
 impl SharedProgramSink {
     async fn ask(&self, events: Vec<EventRef>) -> BatchOutcomes {
         let (reply, answer) = oneshot::channel();
+        let finished_tables = self.table_gate.as_ref().map(|gate| gate.finished_tables()).unwrap_or_default();
         // A job that cannot be queued is dropped with its `reply`.
-        let _ = self.jobs.send(ProgramRequest { origin: Arc::clone(&self.origin), events, reply });
+        let _ = self.jobs.send(ProgramRequest { origin: Arc::clone(&self.origin), events, finished_tables, reply });
         answer.await.unwrap_or_else(|_| Err(Unavailable::new(UnavailableKind::Connect, "the writer has stopped")))
     }
 }
@@ -169,7 +178,8 @@ impl SharedProgramTask {
         if count > 0 {
             self.batch += 1;
             let parts: Vec<_> = jobs.iter().map(|job| (&*job.origin, job.events.as_slice())).collect();
-            let answer = program.ask(&wire::joined(self.batch, &parts)).await?;
+            let finished_tables: Vec<_> = jobs.iter().map(|job| job.finished_tables.as_slice()).collect();
+            let answer = program.ask(&wire::joined(self.batch, &parts, &finished_tables)).await?;
             outcomes = wire::outcomes(&answer, self.batch, count)
                 .map_err(|why| Unavailable::new(UnavailableKind::Server, program.blame(&why)))?;
             let is_outage = outcomes.iter().all(|outcome| matches!(outcome, Outcome::Unavailable(_)));

@@ -102,10 +102,14 @@ pub(super) fn cancel(number: u64) -> Vec<u8> {
     format!("{{\"cancel\":{number}}}\n").into_bytes()
 }
 
-/// One batch for the Python host, made of the deliveries of several lanes. `parts` has the origin and the length of each.
-pub(super) fn joined(number: u64, parts: &[(&str, &[EventRef])]) -> Vec<u8> {
+/// One batch for the Python host, made of the deliveries of several lanes. `parts` has the origin and the length of each, and
+/// `finished` the earlier tables that each does not wait for.
+pub(super) fn joined(number: u64, parts: &[(&str, &[EventRef])], finished_tables: &[&[String]]) -> Vec<u8> {
     let lengths: Vec<_> = parts.iter().map(|(origin, events)| (origin, events.len())).collect();
-    let mut line = format!("{{\"batch\":{number},\"parts\":{},\"events\":[", serde_json::json!(lengths)).into_bytes();
+    let lengths = serde_json::json!(lengths);
+    let finished = serde_json::json!(finished_tables);
+    let mut line =
+        format!("{{\"batch\":{number},\"parts\":{lengths},\"finished\":{finished},\"events\":[").into_bytes();
     let events = parts.iter().flat_map(|(origin, events)| events.iter().map(move |event| (origin, event)));
     for (at, (origin, event)) in events.enumerate() {
         if at > 0 {
@@ -231,9 +235,10 @@ fn outcome(said: ReportedOutcome, at: usize, number: u64) -> Result<Outcome, Str
             rejected: None,
             unavailable: Some(message),
             retry_after_ms,
+            code,
             ..
         } => {
-            let mut trouble = Unavailable::new(UnavailableKind::Server, message);
+            let mut trouble = Unavailable::new(outage_kind(code.as_deref()), message);
             trouble.retry_after_ms = retry_after_ms.map(i64::from);
             Ok(Outcome::Unavailable(trouble))
         }
@@ -257,6 +262,15 @@ fn outcome(said: ReportedOutcome, at: usize, number: u64) -> Result<Outcome, Str
              \"unavailable\": \"why\"",
             at + 1
         )),
+    }
+}
+
+/// The writer's host tests how far an outage reaches, and reports the result as a code.
+fn outage_kind(code: Option<&str>) -> UnavailableKind {
+    match code {
+        Some("destination") => UnavailableKind::Busy,
+        Some("table_refused") => UnavailableKind::Denied,
+        _ => UnavailableKind::Server,
     }
 }
 

@@ -9,6 +9,7 @@
 //! `litepost_meta`; entries of the sync log become receipts (`litepost_receipt_imported`). An entry stays while a pending row needs it
 //! to prove that no earlier row is missing. For the same purpose, a moved row gets a temporary entry in the sync log.
 
+mod backlog;
 mod chain;
 mod layout;
 mod lock;
@@ -35,6 +36,8 @@ use crate::error::{ErrorContext as _, StoreError};
 use crate::failpoint::{self, Failpoint};
 use crate::schema::{self, SchemaState};
 
+#[doc(hidden)]
+pub use backlog::{TableBacklog, TableBacklogReader};
 pub use chain::{ChainBreak, ChainBreakKind};
 use layout::SqloutboxTables;
 pub use lock::{DrainLock, LOCK_FILE};

@@ -83,6 +83,16 @@ keys! {
 }
 
 keys! {
+    /// The keys of `[app.NAME.db.D]` for the order of its tables.
+    pub #[non_exhaustive] struct TableOrderKeys / TableOrderOptions {
+        /// In a `db_dir`, makes a built-in type send a statement only after the older statements of the tables before it in `tables`. See
+        /// [Related tables](../deliver-events/sql-databases.md#related-tables).
+        #[default = "false"]
+        ordered_tables: bool,
+    }
+}
+
+keys! {
     /// The keys of `[app.NAME]` for copies of its outbox.
     pub #[non_exhaustive] struct CopyKeys / CopyOptions {
         /// What the relay does with an outbox that was moved, restored, copied or failed over. `stop`: waits for `litepost adopt`.

@@ -1,0 +1,61 @@
+//! `ordered_tables`: whether the tables of a `db_dir` are sent in their configured order.
+
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::sync::Arc;
+
+use litepost_engine::extra::ExtraSettings;
+use litepost_engine::table_gate::TableOrder;
+
+use super::problem::ConfigProblem;
+use super::spec::{AppSpec, TargetSpec};
+use crate::sink::SinkFactory;
+
+/// Adds the order to a factory and to its fingerprint.
+pub(super) fn apply(
+    (factory, fingerprint): (Arc<dyn SinkFactory>, u64),
+    app: &AppSpec,
+    target: &TargetSpec,
+) -> (Arc<dyn SinkFactory>, u64) {
+    let is_writer = target.writer_class.is_some();
+    let is_requested = target.table_order.ordered_tables.as_ref().is_some_and(|given| given.value);
+    if !is_writer && !is_requested {
+        return (factory, fingerprint);
+    }
+
+    let tables: Arc<[String]> = target.tables.iter().map(|table| table.name.clone()).collect();
+    let mut hasher = DefaultHasher::new();
+    (fingerprint, is_requested, &tables).hash(&mut hasher);
+
+    let order = has_several_files(app, target).then(|| TableOrder::new(tables, is_writer));
+    (ExtraSettings::attach(factory, |extra| extra.table_order = order), hasher.finish())
+}
+
+/// Advises setting the key where it matters, and removing it where it misleads.
+pub(super) fn advice(app: &AppSpec, target: &TargetSpec) -> Option<ConfigProblem> {
+    let is_writer = target.writer_class.is_some();
+    let Some(given) = &target.table_order.ordered_tables else {
+        return (has_several_files(app, target) && !is_writer).then(|| missing_key(target));
+    };
+
+    let hint = match given.value {
+        true if app.keys.db_dir.is_none() => "remove it: in one outbox, give related statements the same key",
+        false if is_writer => "remove it: a writer_class always gets the earlier tables of a db_dir first",
+        _ => return None,
+    };
+    let message = format!("{}: applies only to a built-in type in an app with db_dir", given.key);
+    Some(ConfigProblem::advice(&given.key, message).at(given.span.clone()).hint(hint))
+}
+
+fn has_several_files(app: &AppSpec, target: &TargetSpec) -> bool {
+    app.keys.db_dir.is_some() && target.tables.len() > 1
+}
+
+fn missing_key(target: &TargetSpec) -> ConfigProblem {
+    let message = format!(
+        "{}: ordered_tables is not set, so tables can overtake each other, and a cascade or trigger can lose data",
+        target.path
+    );
+    let hint = "set ordered_tables = true to send earlier tables first, as sqloutbox does, or false to send each table \
+                on its own; see \"Related tables\" in docs/deliver-events/sql-databases.md";
+    ConfigProblem::advice(&target.path, message).at(target.span.clone()).hint(hint)
+}

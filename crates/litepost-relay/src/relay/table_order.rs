@@ -1,0 +1,58 @@
+//! Sends the earlier tables of a `db_dir` first, although each table has a file and lanes of its own.
+//!
+//! A statement is sent once it is older than the first pending statement of every earlier table. Many pushes share a millisecond, so
+//! on a tie the earlier table goes first. The lanes of this relay publish their progress in a [`TableFile`], and those of other
+//! relays are read from the file.
+//!
+//! Invariant: a table waits only for earlier tables, so no two wait for each other.
+
+mod earlier_table;
+mod file;
+mod gate;
+
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use litepost_engine::DestinationConfig;
+use litepost_engine::table_gate::{TableGate, TableGateFactory};
+
+use self::file::TableFile;
+use self::gate::{LaneGate, WaitScope};
+use super::config::OutboxConfig;
+
+/// The table files of one relay. Cheap to clone.
+#[derive(Clone, Default)]
+pub(super) struct TableFiles(Arc<Mutex<HashMap<PathBuf, Arc<TableFile>>>>);
+
+impl TableFiles {
+    /// `None` unless the outbox is in a `db_dir`.
+    pub(super) fn of_outbox(&self, outbox: &OutboxConfig) -> Option<Arc<TableFile>> {
+        outbox.may_be_missing.then(|| self.at(&outbox.path))
+    }
+
+    fn at(&self, path: &Path) -> Arc<TableFile> {
+        let mut files = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        Arc::clone(files.entry(path.to_owned()).or_insert_with(|| Arc::new(TableFile::new(path))))
+    }
+
+    /// Creates the gates for the lanes of `file`.
+    pub(super) fn gates(&self, file: Arc<TableFile>, is_drain: bool) -> TableGateFactory {
+        let files = self.clone();
+        Box::new(move |destination: &DestinationConfig, lane| {
+            let order = destination.factory.extra_settings().table_order?;
+            let scope = match (order.is_kept_by_writer, is_drain) {
+                (false, _) => WaitScope::AllTables,
+                (true, true) => WaitScope::FinishedTables,
+                (true, false) => return None,
+            };
+
+            let rank = order.tables.iter().position(|table| *table == file.table)?;
+            let file_of = |table| files.at(&file.path.with_file_name(format!("{table}.db")));
+            let earlier_files = order.tables[..rank].iter().map(file_of).collect();
+
+            let lane = (Arc::clone(&destination.name), lane);
+            Some(Arc::new(LaneGate::new(Arc::clone(&file), lane, earlier_files, scope, is_drain)) as Arc<dyn TableGate>)
+        })
+    }
+}

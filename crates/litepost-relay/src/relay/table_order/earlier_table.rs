@@ -1,0 +1,111 @@
+//! Decides what an earlier table's pending statements mean for the later tables.
+
+use std::sync::Arc;
+
+use litepost::StoreError;
+use litepost::sqloutbox::TableBacklog;
+use litepost_core::{DeliveryStop, Millis};
+use litepost_engine::DrainOutcome;
+use litepost_store::breaker::BreakerState;
+
+use super::file::{FileProgress, TableFile};
+
+/// What is happening to an earlier table's pending statements.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum TableState {
+    /// A relay is sending them.
+    Delivering,
+    /// The destination is unavailable, with this error.
+    Unavailable(String),
+    /// The table is paused, or needs an operator.
+    Stopped,
+    /// No relay has taken them up.
+    Unserved,
+    /// They stay for the next run, because the table's drain has finished.
+    LeftForNextRun,
+    /// The table's drain has given up, because of this outage.
+    GaveUp(String),
+}
+
+/// An earlier table that has pending statements.
+pub(super) struct PendingTable {
+    /// When the first of them was created.
+    pub(super) first_created_at: Millis,
+    pub(super) state: TableState,
+}
+
+impl PendingTable {
+    /// `None` if the table holds up no other. `drained` is how its drain has ended. Blocks.
+    pub(super) fn read(
+        file: &TableFile,
+        destination: &Arc<str>,
+        progress: &FileProgress,
+        drained: Option<DrainOutcome>,
+    ) -> Option<Self> {
+        let backlog = match file.read_backlog(destination, progress) {
+            Ok(backlog) => backlog,
+            Err(error) => return Some(Self::unreadable(&error, drained.is_some())),
+        };
+
+        let first_created_at = backlog.first_in_log.or(backlog.first_unimported)?;
+        let state = match drained {
+            Some(outcome) => finished_state(outcome, &backlog)?,
+            None => running_state(&file.table, destination, &backlog, progress),
+        };
+        Some(Self { first_created_at, state })
+    }
+
+    /// The file may hold statements of any age. A lock passes, but other errors need an operator.
+    fn unreadable(error: &StoreError, has_finished: bool) -> Self {
+        let state = match error {
+            StoreError::Busy { .. } if has_finished => TableState::LeftForNextRun,
+            StoreError::Busy { .. } => TableState::Delivering,
+            _ => TableState::Stopped,
+        };
+        Self { first_created_at: Millis(i64::MIN), state }
+    }
+}
+
+fn finished_state(outcome: DrainOutcome, backlog: &TableBacklog) -> Option<TableState> {
+    match outcome {
+        DrainOutcome::Blocked { .. } | DrainOutcome::Paused | DrainOutcome::Stalled { .. } => None,
+        DrainOutcome::Unavailable { error } | DrainOutcome::Failed { error } if is_stop(&error) => None,
+        DrainOutcome::Unavailable { error } => Some(TableState::GaveUp(error)),
+        // The import has stopped at a missing row.
+        DrainOutcome::Failed { .. } if backlog.first_in_log.is_none() => None,
+        _ => Some(TableState::LeftForNextRun),
+    }
+}
+
+fn running_state(table: &str, destination: &str, backlog: &TableBacklog, progress: &FileProgress) -> TableState {
+    let has_stop = backlog
+        .cursors
+        .iter()
+        .any(|cursor| cursor.stop().is_some() || BreakerState::of(&cursor.state) == BreakerState::Stalled);
+    if backlog.is_paused || has_stop {
+        return TableState::Stopped;
+    }
+
+    // A dead owner's lease ends only if this relay has the file open, and so takes the lane over.
+    let is_served = progress.is_open && backlog.cursors.iter().any(|cursor| cursor.owner.is_some());
+    if !is_served || backlog.first_in_log.is_none() {
+        return TableState::Unserved;
+    }
+
+    let own_lanes: Vec<_> = progress.lanes_of(destination).filter(|lane| lane.cursor.is_some()).collect();
+    if let Some(outage) = own_lanes.iter().find_map(|lane| lane.outage.as_ref()) {
+        let error = outage.message.clone();
+        return if is_stop(&error) { TableState::Stopped } else { TableState::Unavailable(error) };
+    }
+
+    let has_stored_outage = backlog.cursors.iter().any(|cursor| cursor.state_error.is_some());
+    if has_stored_outage && own_lanes.len() < backlog.cursors.len() {
+        // The stored error may quote a payload, which must not reach the log.
+        return TableState::Unavailable(format!("the destination is unavailable for the earlier table {table}"));
+    }
+    TableState::Delivering
+}
+
+fn is_stop(error: &str) -> bool {
+    DeliveryStop::read(error).is_some()
+}

@@ -1,0 +1,159 @@
+//! The state that the lanes of one table's file share with the later tables.
+//!
+//! Invariant: its connection is kept only while the relay has the file open, so a replaced file is closed before its successor is opened.
+
+use std::collections::{BTreeMap, HashMap};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use litepost::StoreError;
+use litepost::sqloutbox::{TableBacklog, TableBacklogReader};
+use litepost_core::{Millis, Seq, Unavailable};
+use litepost_engine::{DrainOutcome, LaneId, LaneReport};
+use litepost_store::status;
+use tokio::sync::watch;
+
+use crate::clock;
+use crate::stores::OutboxLocation;
+
+/// A drain restarts its lanes when it has imported more of sqloutbox's queue. A lane that has ended for this long has finished, although
+/// another destination keeps the file open.
+const RESTART_WITHIN_MS: i64 = 5_000;
+
+/// What a lane of this relay has published.
+#[derive(Clone, Default, PartialEq)]
+pub(super) struct LaneProgress {
+    /// Set while the lane delivers.
+    pub(super) cursor: Option<Seq>,
+    /// Its outage when it last delivered.
+    pub(super) outage: Option<Unavailable>,
+    /// How its drain has ended, and when.
+    pub(super) end: Option<(DrainOutcome, Millis)>,
+    /// Whether its drain leaves statements that wait for a finished table.
+    pub(super) leaves_statements: bool,
+}
+
+/// What this relay is doing with a file.
+#[derive(Clone, Default)]
+pub(super) struct FileProgress {
+    pub(super) lanes: BTreeMap<LaneId, LaneProgress>,
+    pub(super) is_open: bool,
+    has_finished: bool,
+}
+
+impl FileProgress {
+    pub(super) fn lanes_of(&self, destination: &str) -> impl Iterator<Item = &LaneProgress> {
+        self.lanes.iter().filter(move |((name, _), _)| **name == *destination).map(|(_, lane)| lane)
+    }
+
+    /// How the destination's drain has ended; `None` while it may still send.
+    pub(super) fn drain_outcome(&self, destination: &str) -> Option<DrainOutcome> {
+        let mut outcome = self.has_finished.then_some(&DrainOutcome::Everything);
+        for lane in self.lanes_of(destination) {
+            let (lane_outcome, ended_at) = lane.end.as_ref()?;
+            if !self.has_finished && clock::mono().since(*ended_at) < RESTART_WITHIN_MS {
+                return None;
+            }
+            outcome = outcome.filter(|outcome| **outcome != DrainOutcome::Everything).or(Some(lane_outcome));
+        }
+        outcome.cloned()
+    }
+}
+
+/// The file of one table in a `db_dir`.
+pub(in crate::relay) struct TableFile {
+    pub(super) path: PathBuf,
+    pub(super) table: String,
+    pub(super) progress: watch::Sender<FileProgress>,
+    connection: Mutex<Option<TableBacklogReader>>,
+}
+
+impl TableFile {
+    pub(super) fn new(path: &Path) -> Self {
+        Self {
+            path: path.to_owned(),
+            table: path.file_stem().unwrap_or_default().to_string_lossy().into_owned(),
+            progress: watch::Sender::default(),
+            connection: Mutex::default(),
+        }
+    }
+
+    pub(in crate::relay) fn mark_open(&self) {
+        self.progress.send_modify(|progress| progress.is_open = true);
+    }
+
+    pub(in crate::relay) async fn close(self: Arc<Self>) {
+        self.progress.send_modify(|progress| progress.is_open = false);
+
+        let disconnect = move || *self.connection.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        let _ = tokio::task::spawn_blocking(disconnect).await;
+    }
+
+    /// Ends the file's drain. Returns how many statements each destination has left to wait for an earlier table.
+    pub(in crate::relay) async fn finish_drain(self: Arc<Self>, reports: &[LaneReport]) -> HashMap<String, i64> {
+        self.progress.send_modify(|progress| {
+            progress.has_finished = true;
+            for report in reports {
+                let lane = progress.lanes.entry((report.destination.as_str().into(), report.lane)).or_default();
+                lane.end = Some((report.drained.clone(), clock::mono()));
+            }
+        });
+
+        tokio::task::spawn_blocking(move || self.count_left_statements()).await.unwrap_or_default()
+    }
+
+    fn count_left_statements(&self) -> HashMap<String, i64> {
+        let progress = self.progress.borrow().clone();
+        if !progress.lanes.values().any(|lane| lane.leaves_statements) {
+            return HashMap::new();
+        }
+
+        let file_status = OutboxLocation::of(&self.path).store().read(|snapshot| status::read(snapshot, clock::wall()));
+        file_status
+            .into_iter()
+            .flat_map(|file_status| file_status.destinations)
+            .filter(|status| progress.lanes_of(&status.destination).any(|lane| lane.leaves_statements))
+            .map(|status| (status.destination, status.pending - status.scheduled))
+            .collect()
+    }
+
+    /// Changes a lane's progress, and wakes the tables that wait for it.
+    pub(super) fn update_lane(&self, lane: &LaneId, update: impl FnOnce(&mut LaneProgress)) {
+        self.progress.send_if_modified(|progress| {
+            let current = progress.lanes.entry(lane.clone()).or_default();
+            let previous = current.clone();
+            update(current);
+            *current != previous
+        });
+    }
+
+    /// Reads what is pending after the cursors in `progress`. Blocks.
+    pub(super) fn read_backlog(
+        &self,
+        destination: &Arc<str>,
+        progress: &FileProgress,
+    ) -> Result<TableBacklog, StoreError> {
+        let mut kept = self.connection.lock().unwrap_or_else(PoisonError::into_inner);
+        let connection = match kept.take() {
+            Some(connection) => connection,
+            // SQLite deletes the -wal of an empty file, which its creator may be about to use.
+            None if self.is_missing_or_empty() => return Ok(TableBacklog::default()),
+            None => TableBacklogReader::open(&self.path)?,
+        };
+
+        let unsaved_cursor = |lane| progress.lanes.get(&(Arc::clone(destination), lane))?.cursor;
+        let backlog = connection.read(&self.table, destination, unsaved_cursor)?;
+
+        if self.progress.borrow().is_open {
+            *kept = Some(connection);
+        }
+        Ok(backlog)
+    }
+
+    fn is_missing_or_empty(&self) -> bool {
+        match self.path.metadata() {
+            Ok(metadata) => metadata.len() == 0,
+            Err(error) => error.kind() == std::io::ErrorKind::NotFound,
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! Finds the first statement that the file of a `db_dir`'s table has yet to send. Later tables wait for it.
+//!
+//! Invariant: one transaction reads the log and sqloutbox's queue, so a row that moves between them is not missed.
+
+use std::path::Path;
+
+use litepost_core::{Millis, Seq};
+use litepost_store::snapshot::{Cursor, CursorRead as _, EventRead as _};
+use rusqlite::Connection;
+
+use super::layout::SqloutboxTables;
+use crate::cached::CachedStatements as _;
+use crate::connection::{self, AccessMode};
+use crate::error::StoreError;
+use crate::schema;
+use crate::snapshot::SqliteSnapshot;
+
+const DOING: &str = "reading an earlier table's backlog";
+
+/// A table's pending statements for one destination. Those that are blocked, held or scheduled do not count.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct TableBacklog {
+    /// When the first pending statement of the log was created.
+    pub first_in_log: Option<Millis>,
+    /// When the first row was created that is still in sqloutbox's queue.
+    pub first_unimported: Option<Millis>,
+    /// The destination's lanes.
+    pub cursors: Vec<Cursor>,
+    /// Whether the destination is paused in this file.
+    pub is_paused: bool,
+}
+
+/// A read-only connection to a table's file.
+#[derive(Debug)]
+pub struct TableBacklogReader(Connection);
+
+impl TableBacklogReader {
+    /// The file need not have litepost's tables yet.
+    pub fn open(path: &Path) -> Result<Self, StoreError> {
+        connection::open(path, AccessMode::ReadOnly).map(Self)
+    }
+
+    /// Reads the backlog. `unsaved_cursor` returns a lane's position in memory, which may be ahead of the saved one.
+    pub fn read(
+        &self,
+        table: &str,
+        destination: &str,
+        unsaved_cursor: impl Fn(u32) -> Option<Seq>,
+    ) -> Result<TableBacklog, StoreError> {
+        let connection = &self.0;
+        let snapshot = SqliteSnapshot::begin(connection)?;
+        let mut backlog =
+            TableBacklog { first_unimported: first_unimported(connection, table)?, ..TableBacklog::default() };
+        match schema::require_known(connection) {
+            Err(StoreError::NotMigrated) => return Ok(backlog),
+            checked => checked?,
+        }
+
+        backlog.cursors = snapshot.cursors()?;
+        backlog.cursors.retain(|cursor| cursor.destination == destination);
+        backlog.is_paused =
+            snapshot.pauses()?.iter().any(|pause| pause.destination == destination && pause.kind == "destination");
+
+        let position_of = |cursor: &Cursor| cursor.acked.max(unsaved_cursor(cursor.lane).unwrap_or_default());
+        let next_unsent = match backlog.cursors.iter().map(position_of).min() {
+            Some(position) => Some(position.next()),
+            None => snapshot.bounds()?.map(|(oldest, _)| oldest),
+        };
+        for seq in [first_released(connection, destination)?, next_unsent].into_iter().flatten() {
+            backlog.first_in_log = backlog.first_in_log.or(snapshot.envelope(seq)?.map(|event| event.created_at));
+        }
+
+        // `max_pending` can keep a blocked table's rows in the queue.
+        if backlog.first_unimported.is_some() && is_blocked(connection, table, destination)? {
+            backlog.first_unimported = None;
+        }
+        Ok(backlog)
+    }
+}
+
+/// The first event that is no longer blocked, and is still to be sent. The cursor has passed it.
+fn first_released(connection: &Connection, destination: &str) -> Result<Option<Seq>, StoreError> {
+    let sql = "SELECT min(first_seq) FROM main.litepost_cursor CROSS JOIN main.litepost_blocked AS blocked \
+               USING (destination, lane) WHERE destination = ?1 AND blocked.state = 'releasing' AND waiting > 0";
+    let seq: Option<i64> = connection.value(DOING, sql, [destination])?;
+    Ok(seq.map(Seq))
+}
+
+fn is_blocked(connection: &Connection, table: &str, destination: &str) -> Result<bool, StoreError> {
+    let sql = "SELECT EXISTS (SELECT 1 FROM main.litepost_blocked \
+               WHERE line_kind = 'topic' AND line = ?1 AND destination = ?2 AND state != 'releasing')";
+    connection.value(DOING, sql, [table, destination])
+}
+
+fn first_unimported(connection: &Connection, table: &str) -> Result<Option<Millis>, StoreError> {
+    if SqloutboxTables::read(connection)?.is_none() {
+        return Ok(None);
+    }
+
+    // Rounded as by the import. An invalid time counts as the oldest.
+    let sql = "SELECT coalesce(CAST((julianday(created_at) - 2440587.5) * 86400000.0 + 0.5 AS INTEGER), 0) \
+               FROM main.outbox_queue WHERE namespace = ?1 AND synced = 0 ORDER BY seq LIMIT 1";
+    connection.row(DOING, sql, [table], |row| row.get(0).map(Millis))
+}
