@@ -41,7 +41,10 @@ from .target import (
     summary,
 )
 
-__all__ = ["Delivery", "Destination"]
+__all__ = ["DESTINATION_DOWN", "Delivery", "Destination"]
+
+DESTINATION_DOWN = "destination"
+"""The code of an outage that no statement has caused. The relay then tries none out of turn."""
 
 _COLLISIONS_MAX = 10
 _CALL_MAX = 1 << 30
@@ -75,6 +78,8 @@ class Destination:
         """Until a failure is explained, calls start with one statement and double."""
         self.is_searching = False
         """Whether the writer has raised for a statement that is not known yet."""
+        self.probe = "SELECT 1"
+        """Tests an outage for a statement that has no probe of its own."""
         self._warning = ""
 
     def warn_of_repeats(self, call: list[Entry]) -> None:
@@ -97,6 +102,8 @@ class _Part:
     """One of the relay's deliveries."""
 
     entries: list[Entry]
+    finished_tables: list[str]
+    """The earlier tables that have ended their drain."""
     start: int = 0
     """Every entry before this index is settled."""
     seconds: float = 0
@@ -107,13 +114,14 @@ class _Part:
 class Delivery:
     """One batch, whose entries the journal has filled in."""
 
-    def __init__(self, destination: Destination, entries: list[Entry]) -> None:
+    def __init__(self, destination: Destination, entries: list[Entry], finished_tables: dict[int, list[str]]) -> None:
         self._destination, self._entries = destination, entries
         self._target, self._journal, self._numbers = destination.target, destination.journal, destination.numbers
         parts = destination.order.begin([list(part) for _, part in groupby(entries, attrgetter("part"))])
-        self._parts = {part[0].part: _Part(part) for part in parts}
+        self._parts = {part[0].part: _Part(part, finished_tables.get(part[0].part, [])) for part in parts}
         self._context = Context(destination.ordering)
         self._repair = Repair(self._target, self._context)
+        self._is_down = False
 
     async def run(self) -> list[dict[str, Any]]:
         """One outcome per entry."""
@@ -131,6 +139,7 @@ class Delivery:
         except Outage as outage:
             self._numbers.after_outage()
             order.outage = str(outage)
+            self._is_down = await self._test_outage()
         if all(entry.is_settled for entry in self._entries):
             self._destination.is_searching = False
         takeover.reserve_numbers(self._entries)
@@ -140,9 +149,22 @@ class Delivery:
             await asyncio.sleep(order.pause())
         return outcomes
 
+    async def _test_outage(self) -> bool:
+        """Whether the outage affects every write. In a ``db_dir``, the relay tries no other table out of turn."""
+        if self._journal.has_db_dir:
+            return False
+
+        probes = (entry.effect.probe for entry in self._entries if not entry.is_settled)
+        return await self._target.is_down(next(filter(None, probes), self._destination.probe))
+
     def _otherwise(self, entry: Entry) -> dict[str, Any]:
-        error = self._parts[entry.part].refusal or self._destination.order.outage
-        return {"unavailable": error} if error else _DEFERRED
+        outage = self._destination.order.outage
+        if self._is_down:
+            return {"unavailable": outage, "code": DESTINATION_DOWN}
+        if refusal := self._parts[entry.part].refusal:
+            # A drain then sends the later tables without this one.
+            return {"unavailable": refusal} | ({"code": "table_refused"} if self._journal.has_db_dir else {})
+        return {"unavailable": outage} if outage else _DEFERRED
 
     def _read(self, part: _Part) -> None:
         numbered, known = self._numbers.topics, None
@@ -156,6 +178,7 @@ class Delivery:
             if entry.effect is not known:
                 known = entry.effect
                 part.shapes.add(known.shape)
+                self._destination.probe = known.probe or self._destination.probe
             if entry.event["topic"] in numbered:
                 entry.insert = parse_insert(entry.sql)
 
@@ -178,12 +201,16 @@ class Delivery:
         call = Call(self._context, self._destination.is_searching)
         reached: dict[str, float] = {}
         for part in self._parts.values():
+            # An outage can end during a call, and a writer that continues would then apply only the later tables.
+            if call.entries and self._destination.order.outage:
+                break
+
             entries = part.entries
             while part.start < len(entries) and entries[part.start].is_settled:
                 part.start += 1
             topic, last = entries[0].event["topic"], 0
             if part.start < len(entries) and part.seconds < _BATCH_S / len(self._parts):
-                last = self._destination.order.admitted(entries[part.start], entries[-1], reached)
+                last = self._destination.order.admitted(entries[part.start], entries[-1], reached, part.finished_tables)
             reached[topic] = entries[-1].event["seq"]
             for at in range(part.start, len(entries)):
                 entry = entries[at]

@@ -12,7 +12,7 @@ import sqlite3
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from .delivery import Delivery, Destination
+from .delivery import DESTINATION_DOWN, Delivery, Destination
 from .entry import Entry
 from .handover import Handover
 from .journal import Journal
@@ -39,7 +39,8 @@ def read_hello(line: bytes) -> dict[str, Any]:
     return hello
 
 
-def _read_batch(line: bytes) -> tuple[int, list[Entry]]:
+def _read_batch(line: bytes) -> tuple[int, list[Entry], dict[int, list[str]]]:
+    """The batch's number, its entries, and for each part the earlier tables that have finished a drain."""
     try:
         message = json.loads(line)
     except ValueError:
@@ -49,7 +50,7 @@ def _read_batch(line: bytes) -> tuple[int, list[Entry]]:
     entries: list[Entry] = []
     for part, (origin, count) in enumerate(message.get("parts") or [("", len(events))]):
         entries += [Entry(event, origin, part) for event in events[len(entries) : len(entries) + count]]
-    return message["batch"], entries
+    return message["batch"], entries, dict(enumerate(message.get("finished", ())))
 
 
 class WriterServer:
@@ -88,19 +89,22 @@ class WriterServer:
         with contextlib.closing(journal), contextlib.closing(handover):
             send({"ready": {"protocol": PROTOCOL}})
             while (line := await receive()).endswith(b"\n"):
-                batch, entries = _read_batch(line)
+                batch, entries, finished_tables = _read_batch(line)
                 del line
                 try:
-                    answer = await self._answer(destination, handover, entries)
+                    answer = await self._answer(destination, handover, entries, finished_tables)
                 except (sqlite3.Error, OSError) as error:
-                    answer = {"unavailable": f"the writer's journal cannot be used: {error}"}
+                    outage = {"unavailable": f"the writer's journal cannot be used: {error}", "code": DESTINATION_DOWN}
+                    answer = {"outcomes": [outage] * len(entries)}
                 send({"batch": batch, **answer})
                 del entries, answer
 
-    async def _answer(self, destination: Destination, handover: Handover, entries: list[Entry]) -> dict[str, Any]:
+    async def _answer(
+        self, destination: Destination, handover: Handover, entries: list[Entry], finished_tables: dict[int, list[str]]
+    ) -> dict[str, Any]:
         await handover.begin(entries)
         async with self._busy, destination.journal.locked():
             if topic := handover.lost_topic(entries):
                 return {"unavailable": f"the table {topic} has moved to another writer; reload the configuration"}
             handover.recall(entries)
-            return {"outcomes": await Delivery(destination, entries).run()}
+            return {"outcomes": await Delivery(destination, entries, finished_tables).run()}

@@ -244,6 +244,16 @@ class Target:
         if is_refused:
             raise Refused(error)
 
+    async def is_down(self, probe: str) -> bool:
+        """Whether ``probe``, a write that affects no row, meets an outage. No statement has caused it then."""
+        try:
+            (result,) = await self.ask([(probe, [])])
+            if not result.get("ok"):
+                await self.rule_out_outage(error_of(result))
+        except Outage:
+            return True
+        return False
+
     async def key_sets(self, table: str) -> tuple[frozenset[str], ...]:
         """The ``unique_keys``, each once."""
         return tuple(dict.fromkeys(map(frozenset, await self.unique_keys(table))))
