@@ -86,7 +86,8 @@ pub(crate) fn pause_everywhere(
     let operation = Operation::Pause { destination: destination.into(), scope: scope.clone() };
     operation_args::check_operation(place, &operation)?;
     let mut new = false;
-    for location in operation_args::files_of(place, destination)? {
+    // A later table of a `db_dir` would overtake an earlier one that was paused before it.
+    for location in operation_args::files_of(place, destination)?.into_iter().rev() {
         hands.run(&location, taking, &operation, |outcome| new |= matches!(outcome, OperationOutcome::Paused(true)))?;
     }
     Ok(new)
