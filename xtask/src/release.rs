@@ -97,6 +97,9 @@ fn steps(part: Part, summary: &mut Summary) {
             summary.tests("more histories through the writer", || {
                 tee(Build::Full.pytest(&[differential[0], "-k", "test_the_host_ends"])?.env("LITEPOST_SEEDS", "0..400"))
             });
+            summary.tests("more histories of related tables", || {
+                tee(Build::Full.pytest(&["tests/system/test_related_tables.py"])?.env("LITEPOST_SEEDS", "1..6"))
+            });
             summary
                 .tests("extended Rust tests", || tee(Build::Full.nextest("extended")?.env("LITEPOST_FULL_SIZE", "1")));
         }
