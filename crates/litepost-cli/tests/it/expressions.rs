@@ -335,7 +335,7 @@ mod system {
             check(&format!("type = 'redis'\nconnection.url = '{}'", server.url()), |_| {
                 let entries = server.cli(&["XRANGE", "orders", "-", "+"]);
                 server.cli(&["FLUSHALL"]);
-                entries.lines().filter_map(|line| line.strip_suffix("-0")?.parse().ok()).collect()
+                entries.split("litepost-seq\n").skip(1).filter_map(|rest| rest.lines().next()?.parse().ok()).collect()
             });
         }
     }

@@ -25,7 +25,7 @@ async fn by_hand(url: &str, backlog: &Backlog, round: i64) {
         after = last.seq;
         let mut pipeline = ::redis::Pipeline::with_capacity(rows.len());
         for row in &rows {
-            let add = pipeline.cmd("XADD").arg(&stream).arg(format!("{}-0", row.seq));
+            let add = pipeline.cmd("XADD").arg(&stream).arg("*");
             for (header, value) in row.headers() {
                 add.arg(header).arg(value);
             }

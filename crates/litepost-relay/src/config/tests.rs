@@ -155,6 +155,7 @@ cleanup_every = 500
 retain_log_days = 30
 [app.myapp.db.mixed]
 type = "sqlite"
+ordered_tables = true
 inject_outbox_seq = true
 retain_log_days = 30
 tables = [
@@ -390,13 +391,13 @@ mod system {
     use super::*;
 
     #[test]
-    fn who_makes_the_next_batch_ready_while_one_is_on_its_way_is_told_what_it_will_be() {
+    fn a_destination_that_does_not_read_ahead_gets_no_upcoming_events() {
         let stream = "[app.shop.sink.stream]\ntype = \"redis\"\ntopics = [\"orders\"]\nconnection = { url = \"redis://127.0.0.1\" }\n";
         let config = load(&format!("{SHOP}{stream}")).relay();
         let mut told: Vec<_> =
             config.sources[0].destinations.iter().map(|d| (&*d.name, d.pipeline.names_upcoming)).collect();
         told.sort_unstable();
-        assert_eq!(told, [("shop.audit", false), ("shop.stream", true), ("shop.warehouse", false)]);
+        assert_eq!(told, [("shop.audit", false), ("shop.stream", false), ("shop.warehouse", false)]);
     }
 
     #[test]

@@ -26,7 +26,7 @@ while at <= #ARGV do
   if stopped or failed[line] then
     word = '-'
   elseif not there then
-    word = append(key, seq, at + 5, count)
+    word = append(key, at + 5, count)
     if word ~= 'ok' then
       failed[line] = true
       -- What is no fault of the one stream is one of the server.

@@ -1,7 +1,6 @@
 //! Adding a batch, and what the server's answers mean.
 //!
-//! Called by the lane loop. Invariant: delivered is what a script has added, or had added before, or a transaction that has
-//! stood as a whole (see direct.rs).
+//! Called by the lane loop. Invariant: delivered is what a script has added, or had added before.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,7 +11,6 @@ use litepost_core::{AppliedEvents, EventRef, OrderingGroup, Outcome, Rejection, 
 use redis::{Cmd, Pipeline, RedisError, Value};
 
 use super::connection::{self, RedisSession};
-use super::direct::DirectWriteState;
 use super::{PAYLOAD, Settings};
 use crate::clock;
 use crate::shared::message::{BrokerMessage, CONTENT_ENCODING, MessageEncoder};
@@ -27,11 +25,10 @@ const FIELDS_MAX: usize = 4_000;
 
 /// One connection.
 pub(super) struct RedisSink {
-    pub(super) settings: Arc<Settings>,
-    pub(super) session: RedisSession,
-    pub(super) direct: DirectWriteState,
-    pub(super) mapping: MessageEncoder,
-    pub(super) context: SinkContext,
+    settings: Arc<Settings>,
+    session: RedisSession,
+    mapping: MessageEncoder,
+    context: SinkContext,
 }
 
 /// An encoded event and its stream.
@@ -71,7 +68,7 @@ impl<'a> StreamEntry<'a> {
     }
 
     /// Fields and values: those of the headers, of the media type, of the coding and of the body.
-    pub(super) fn words(&self) -> usize {
+    fn words(&self) -> usize {
         2 * (self.message.headers.len() + usize::from(self.message.content_encoding.is_some())) + 4
     }
 
@@ -80,7 +77,7 @@ impl<'a> StreamEntry<'a> {
         headers + self.message.body.len()
     }
 
-    pub(super) fn push(&self, command: &mut Cmd) {
+    fn push(&self, command: &mut Cmd) {
         for (name, value) in &self.message.headers {
             command.arg(name.as_bytes()).arg(value.as_bytes());
         }
@@ -98,7 +95,7 @@ impl RedisSink {
         mapping: MessageEncoder,
         context: &SinkContext,
     ) -> Self {
-        Self { settings, session, direct: DirectWriteState::default(), mapping, context: context.clone() }
+        Self { settings, session, mapping, context: context.clone() }
     }
 
     async fn add(&mut self, batch: &Batch) -> Vec<Outcome> {
@@ -110,23 +107,16 @@ impl RedisSink {
         {
             return vec![Outcome::Unavailable(unavailable.unsent()); outcomes.len()];
         }
-        let mut directly = 0;
-        if in_order && let Err(unavailable) = self.add_directly(batch, &mut directly).await {
-            outcomes[..directly].fill(Outcome::Delivered);
-            outcomes[directly..].fill(Outcome::Unavailable(unavailable));
-            return outcomes;
-        }
-        outcomes[..directly].fill(Outcome::Delivered);
-        let mut entries = self.entries(batch, directly, self.session.limit.most, &mut outcomes);
+        let mut entries = self.entries(batch, self.session.limit.most, &mut outcomes);
         let unproven = self.session.limit.unproven(entries.iter());
         match self.session.limit.refused(&self.settings, unproven).await {
             Ok(None) => {}
             Ok(Some(bytes)) => {
-                outcomes[directly..].fill(Outcome::Deferred);
-                entries = self.entries(batch, directly, bytes - 1, &mut outcomes);
+                outcomes.fill(Outcome::Deferred);
+                entries = self.entries(batch, bytes - 1, &mut outcomes);
             }
             Err(unavailable) => {
-                outcomes[directly..].fill(Outcome::Unavailable(unavailable.unsent()));
+                outcomes.fill(Outcome::Unavailable(unavailable.unsent()));
                 return outcomes;
             }
         }
@@ -152,7 +142,7 @@ impl RedisSink {
         // Out of order, a run must know which lines have failed in the one before it.
         let together = if in_order { usize::MAX } else { 1 };
         let mut failed: Vec<usize> = Vec::new();
-        for group in runs(entries, RUN_EVENTS, StreamEntry::bytes).chunks(together) {
+        for group in runs(entries).chunks(together) {
             let group: Vec<Vec<&StreamEntry<'_>>> =
                 group.iter().map(|run| run.iter().filter(|entry| !failed.contains(&entry.line)).collect()).collect();
             let group: Vec<Vec<&StreamEntry<'_>>> = group.into_iter().filter(|run| !run.is_empty()).collect();
@@ -167,20 +157,14 @@ impl RedisSink {
         Ok(())
     }
 
-    /// Every event from this place on that can be an entry. In order, the first that cannot ends the batch: the position
+    /// Every event that can be an entry. In order, the first that cannot ends the batch: the position
     /// must not pass it.
-    fn entries<'a>(
-        &self,
-        batch: &'a Batch,
-        from: usize,
-        bulk_bytes: usize,
-        outcomes: &mut [Outcome],
-    ) -> Vec<StreamEntry<'a>> {
+    fn entries<'a>(&self, batch: &'a Batch, bulk_bytes: usize, outcomes: &mut [Outcome]) -> Vec<StreamEntry<'a>> {
         let in_order = batch.order == DeliveryOrder::InOrder;
         let mut lines: HashMap<OrderingGroup, usize> = HashMap::new();
-        let mut entries = Vec::with_capacity(batch.events.len() - from);
+        let mut entries = Vec::with_capacity(batch.events.len());
         let mut refused: Vec<usize> = Vec::new();
-        for (at, event) in batch.events.iter().enumerate().skip(from) {
+        for (at, event) in batch.events.iter().enumerate() {
             let next = lines.len();
             // In order, the first failure ends the batch, whatever its line.
             let line = if in_order {
@@ -216,8 +200,7 @@ impl RedisSink {
         runs: &[Vec<&StreamEntry<'_>>],
         in_order: bool,
     ) -> Result<Vec<String>, Unavailable> {
-        let mut pipeline = Pipeline::with_capacity(runs.len() + 5);
-        self.direct.abandon(&mut pipeline);
+        let mut pipeline = Pipeline::with_capacity(runs.len() + 1);
         let mut reached = self.session.claim.reached;
         for run in runs {
             pipeline.add_command(self.command(batch, run, in_order, reached));
@@ -226,17 +209,9 @@ impl RedisSink {
             }
         }
         connection::push_wait(&self.settings, &mut pipeline);
-        let streams = runs.iter().flatten().map(|entry| entry.stream.as_str());
-        let prepares = in_order && self.direct.prepares(streams);
-        if prepares {
-            self.direct.push_tail(&mut pipeline, &self.session.claim.state, self.context.token);
-        }
         let failed = |e: RedisError| connection::unavailable(&self.settings.shown, &e);
         let asking = pipeline.ignore_errors().query_async(&mut self.session.connection);
         let mut replies: Vec<Value> = asking.await.map_err(failed)?;
-        if prepares {
-            self.direct.take_tail(&mut replies);
-        }
         let waited = connection::take_wait(&self.settings, &mut replies);
         let mut words = Vec::with_capacity(batch.events.len());
         for reply in replies {
@@ -326,13 +301,13 @@ pub(super) fn outcome(shown: &str, word: &str) -> Outcome {
     }
 }
 
-/// Cuts a batch into pieces that the server works off without holding others up for long: of so many events at most.
-pub(super) fn runs<T>(entries: &[T], events_max: usize, bytes_of: impl Fn(&T) -> usize) -> Vec<&[T]> {
+/// Cuts a batch into pieces that the server works off without holding others up for long.
+fn runs<'a, 'e>(entries: &'a [StreamEntry<'e>]) -> Vec<&'a [StreamEntry<'e>]> {
     let mut runs = Vec::new();
     let (mut from, mut bytes) = (0, 0);
     for (at, entry) in entries.iter().enumerate() {
-        let size = bytes_of(entry);
-        if at > from && (at - from >= events_max || bytes + size > RUN_BYTES) {
+        let size = entry.bytes();
+        if at > from && (at - from >= RUN_EVENTS || bytes + size > RUN_BYTES) {
             runs.push(&entries[from..at]);
             (from, bytes) = (at, 0);
         }

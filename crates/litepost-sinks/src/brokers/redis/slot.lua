@@ -47,7 +47,7 @@ while at <= #ARGV do
   if failed[line] then
     word = '-'
   elseif not there then
-    word = append(key, seq, at + 5, count)
+    word = append(key, at + 5, count)
     if word == 'ok' then
       redis.call('HSET', state, 'e:' .. ARGV[at], ARGV[2] .. ' ' .. ARGV[7] .. ' ' .. id)
     else

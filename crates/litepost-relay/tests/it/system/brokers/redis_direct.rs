@@ -1,5 +1,4 @@
-//! Batches that are added without a script: whatever else happens to the lane and to the streams between two of them,
-//! each event is added once and in order.
+//! Whatever else happens to the lane and to the streams between two batches, each event is added once and in order.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,15 +7,13 @@ use std::thread::{self, JoinHandle};
 use litepost::NewEvent;
 use litepost_testkit::conformance::{Desk, Duplicates, Harness as _, Target, judge};
 use litepost_testkit::proxy::Proxy;
-use litepost_testkit::servers::Redis;
+use litepost_testkit::servers::{Redis, RedisCluster};
 use redis::{Connection, Value};
 
 use super::redis::{RedisHarness, arrived, desk};
 
 const OPEN: &str = include_str!("../../../../../litepost-sinks/src/brokers/redis/open.lua");
-const GUARD: &str = include_str!("../../../../../litepost-sinks/src/brokers/redis/guard.lua");
-const FINISH: &str = include_str!("../../../../../litepost-sinks/src/brokers/redis/finish.lua");
-/// Batches that are large enough, and not so large that there are few of them.
+/// Small enough that each test has several batches.
 const BATCHES: &str = "batch_size = 50";
 
 fn connect(server: &Redis) -> Connection {
@@ -60,20 +57,36 @@ impl Drop for Meanwhile {
     }
 }
 
+/// The lowest id that an entry of the last week can have.
+fn week_old_id() -> String {
+    (litepost_store::clock::wall().0 - 7 * 86_400_000).to_string()
+}
+
 #[test]
-fn a_backlog_goes_without_scripts_and_a_few_events_with_one() {
+fn trimming_by_age_keeps_new_entries() {
     let mut harness = super::redis::harness();
     let mut connection = connect(harness.server());
+    // Releases up to 0.1.5 used the event's position as the id.
+    let _: String = ask(&mut connection, &["XADD", "ready", "7-0", "litepost-id", "x", "payload", "x"]);
+
     let mut desk = desk(&harness, BATCHES);
-    desk.write_many(2_000, 20);
+    desk.write_many(210, 20);
     desk.drain_everything();
+
+    assert_eq!(ask::<i64>(&mut connection, &["XTRIM", "ready", "MINID", &week_old_id()]), 1);
     arrived(&mut harness, &desk);
-    // The first goes through the script, which looks at the stream for the second.
-    assert_eq!((calls(&mut connection, "evalsha"), calls(&mut connection, "exec")), (1, 39));
-    desk.write_many(10, 5);
+}
+
+#[test]
+fn trimming_by_age_keeps_new_entries_in_a_cluster() {
+    let cluster = RedisCluster::start();
+    let node = &cluster.nodes[0];
+    let mut desk = Desk::new("redis", BATCHES, &format!("{{ url = \"{}\", stream = \"ready\" }}", node.url()));
+    desk.write_many(210, 20);
     desk.drain_everything();
-    assert_eq!((calls(&mut connection, "evalsha"), calls(&mut connection, "exec")), (2, 39));
-    arrived(&mut harness, &desk);
+
+    assert_eq!(node.cli(&["-c", "XTRIM", "ready", "MINID", &week_old_id()]).trim(), "0");
+    assert_eq!(node.cli(&["-c", "XLEN", "ready"]).trim(), "210");
 }
 
 #[test]
@@ -84,7 +97,6 @@ fn a_relay_that_was_taken_over_between_two_batches_adds_nothing() {
     desk.write_many(200, 5);
     let relay = desk.start();
     desk.until_settled();
-    assert!(calls(&mut connection, "exec") >= 3, "the next transaction is begun");
     // What a relay with a newer lease does first.
     let states: Vec<String> = ask(&mut connection, &["KEYS", "litepost:*"]);
     let opened: Vec<String> =
@@ -101,26 +113,22 @@ fn a_relay_that_was_taken_over_between_two_batches_adds_nothing() {
 }
 
 #[test]
-fn an_answer_to_a_transaction_that_is_lost_adds_nothing_twice() {
+fn a_lost_answer_adds_nothing_twice() {
     let mut harness = super::redis::harness();
     let proxy = Proxy::start(harness.port());
-    let mut connection = connect(harness.server());
     let mut desk =
         Desk::new("redis", "timeout = \"2s\"\nbatch_size = 50", &harness.connection(proxy.port(), Target::Ready));
     desk.write_many(150, 5);
     let relay = desk.start();
     desk.until_settled();
     for _ in 0..3 {
-        let before = calls(&mut connection, "exec");
         proxy.swallow_replies(true);
         desk.write_many(40, 5);
         let there = i64::try_from(desk.sent().len()).unwrap();
         desk.until("the server has them", |_| ask::<i64>(&mut connect(harness.server()), &["XLEN", "ready"]) == there);
-        assert_eq!(calls(&mut connection, "exec"), before + 1);
         proxy.cut();
         proxy.swallow_replies(false);
         desk.until_settled();
-        // The next one is begun again.
         desk.write_many(100, 5);
         desk.until_settled();
     }
@@ -144,16 +152,13 @@ fn groups_that_read_and_acknowledge_do_not_disturb() {
     });
     desk.drain_everything();
     drop(reading);
-    assert_eq!(calls(&mut connection, "exec"), 59, "no transaction was in vain");
     assert!(calls(&mut connection, "xack") > 0);
     arrived(&mut harness, &desk);
 }
 
-/// Another writer, with ids of its own, far above all positions: no event is added before it is known that its id ascends.
 #[test]
 fn others_that_add_to_the_stream_at_the_same_time_cost_no_event() {
     let mut harness = super::redis::harness();
-    let mut connection = connect(harness.server());
     let mut desk = desk(&harness, BATCHES);
     desk.write_many(3_000, 20);
     let adding = Meanwhile::start(harness.server(), |connection| {
@@ -168,28 +173,24 @@ fn others_that_add_to_the_stream_at_the_same_time_cost_no_event() {
     received.retain(|message| message.id != "x");
     assert!(received.len() < all, "somebody has added something");
     judge(desk.sent(), &received, Duplicates::Never).unwrap_or_else(|wrong| panic!("{wrong}"));
-    assert!(calls(&mut connection, "exec") >= 1);
     desk.verify();
 }
 
-/// What stands in the stream already: ids in the middle of the positions that follow.
 #[test]
-fn positions_that_others_have_used_as_ids_are_no_gap() {
+fn ids_that_others_have_chosen_in_the_past_or_future_cost_no_event() {
     let mut harness = super::redis::harness();
     let mut connection = connect(harness.server());
     let mut desk = desk(&harness, BATCHES);
     let mut add = |id: &str| ask::<String>(&mut connection, &["XADD", "ready", id, "litepost-id", "x", "payload", "x"]);
-    // Seen when the second batch is prepared for, ten ids short of the first's end.
     add("60-0");
     desk.write_many(150, 5);
     desk.drain_everything();
     let relay = desk.start();
-    for id in ["275-0", "999999-0"] {
+    for id in ["99999999999990-0", "99999999999999-0"] {
         desk.write_many(50, 5);
         desk.until_settled();
         desk.write_many(50, 5);
         desk.until_settled();
-        // Between what was looked at and the next batch.
         add(id);
         desk.write_many(50, 5);
         desk.until_settled();
@@ -254,7 +255,7 @@ fn a_stream_that_goes_between_two_batches_is_made_anew_or_missed() {
 }
 
 #[test]
-fn what_was_held_back_goes_through_the_script_and_what_follows_without() {
+fn a_backlog_that_follows_held_events_is_added_once() {
     let mut harness = super::redis::harness();
     let mut connection = connect(harness.server());
     let configured =
@@ -269,14 +270,11 @@ fn what_was_held_back_goes_through_the_script_and_what_follows_without() {
     let () = ask(&mut connection, &["DEL", "busy"]);
     desk.until_settled();
     relay.stop();
-    let before = calls(&mut connection, "exec");
     desk.write_many(300, 3);
     desk.drain_everything();
-    assert!(calls(&mut connection, "exec") > before, "what was added out of order lies behind");
     arrived(&mut harness, &desk);
 }
 
-/// A server that does not allow transactions would carry out what was meant for one at once, one by one, and unfenced.
 #[test]
 fn a_user_who_may_not_use_transactions_gets_everything_by_script() {
     for missing in ["-@transaction", "-multi", "-watch"] {
@@ -298,7 +296,7 @@ fn limited(connection: &mut Connection, harness: &RedisHarness, missing: &str) -
 
 #[test]
 fn rights_that_are_taken_away_between_two_batches_add_nothing_twice() {
-    for taken in ["-multi", "-exec", "-xadd", "-eval"] {
+    for taken in ["-xadd", "-eval", "-evalsha"] {
         let mut harness = super::redis::harness();
         let mut connection = connect(harness.server());
         let mut desk = Desk::new("redis", BATCHES, &limited(&mut connection, &harness, "+@all"));
@@ -315,41 +313,6 @@ fn rights_that_are_taken_away_between_two_batches_add_nothing_twice() {
     }
 }
 
-/// What moves the position looks at the streams first.
-#[test]
-fn a_position_does_not_pass_an_entry_that_is_not_there() {
-    let server = Redis::start();
-    let mut connection = connect(&server);
-    let () = ask(&mut connection, &["HSET", "state", "token", "1", "seq", "5", "id", "e5"]);
-    let _: String = ask(&mut connection, &["XADD", "s", "7-0", "a", "b"]);
-    let mut finish = |last: &str| ask::<String>(&mut connection, &["EVAL", FINISH, "2", "state", "s", "8", "e8", last]);
-    assert_eq!(finish("8-0"), "s");
-    assert_eq!(finish("7-0"), "OK");
-    let _: i64 = ask(&mut connection, &["DEL", "s"]);
-    let answer: String = ask(&mut connection, &["EVAL", FINISH, "2", "state", "s", "9", "e9", "9-0"]);
-    assert_eq!(answer, "s");
-    let state: Vec<String> = ask(&mut connection, &["HMGET", "state", "seq", "id"]);
-    assert_eq!(state, ["8", "e8"]);
-}
-
-#[test]
-fn nothing_goes_without_a_script_where_something_was_added_ahead_of_the_position() {
-    let server = Redis::start();
-    let mut connection = connect(&server);
-    let _: Value = ask(&mut connection, &["HSET", "state", "token", "1", "seq", "5", "id", "e5"]);
-    let _: Value = ask(&mut connection, &["SET", "other", "1"]);
-    let _: String = ask(&mut connection, &["XADD", "s", "7-3", "a", "b"]);
-    let mut guard =
-        |token: &str| ask::<Vec<String>>(&mut connection, &["EVAL", GUARD, "4", "state", "s", "none", "other", token]);
-    assert_eq!(guard("1"), ["5", "7-3", "", "-"]);
-    assert!(guard("2").is_empty());
-    let mut second = connect(&server);
-    let _: Value = ask(&mut second, &["HSET", "state", "e:5", "1700000000000 e5"]);
-    assert_eq!(guard("1")[0], "5");
-    let _: Value = ask(&mut second, &["HSET", "state", "e:6", "1700000000000 e6"]);
-    assert!(guard("1").is_empty());
-}
-
 #[test]
 fn data_that_is_lost_between_two_batches_is_noticed() {
     let harness = super::redis::harness();
@@ -358,7 +321,6 @@ fn data_that_is_lost_between_two_batches_is_noticed() {
     desk.write_many(150, 5);
     let relay = desk.start();
     desk.until_settled();
-    assert!(calls(&mut connection, "exec") >= 2, "the next transaction is begun");
     let () = ask(&mut connection, &["FLUSHALL"]);
     desk.write_many(100, 5);
     desk.until("the loss is noticed", |desk| {
