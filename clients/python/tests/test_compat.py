@@ -358,7 +358,8 @@ def test_doppler(toml, monkeypatch):
             good = self.headers["Authorization"] == "Bearer dp.st.good-token-123"
             self.send_response(200 if good else 401)
             self.end_headers()
-            self.wfile.write(b'{"SECRET_URL": "from doppler", "TEST_URL": "no"}' if good else b"no")
+            refusal = b'{"messages": ["Invalid token dp.st.wrong-token-456"], "success": false}'
+            self.wfile.write(b'{"SECRET_URL": "from doppler", "TEST_URL": "no"}' if good else refusal)
 
         def log_message(self, *_):
             pass
@@ -371,7 +372,7 @@ def test_doppler(toml, monkeypatch):
     assert sqloutbox.load_config_toml(toml)[1]["a.p"].k == {"url": "from the environment from doppler/x"}
     assert seen[0][0].startswith("/v3/configs/config/secrets/download?format=json")
     monkeypatch.setenv("DOPPLER_TOKEN", "dp.st.wrong-token-456")
-    with pytest.raises(sqloutbox.ConfigError, match="the secrets cannot be fetched") as caught:
+    with pytest.raises(sqloutbox.ConfigError, match=r"the secrets cannot be fetched.*token dp\.st\.\*") as caught:
         sqloutbox.load_config_toml(toml)
     assert isinstance(caught.value, RuntimeError)
     assert "wrong-token" not in str(caught.value)

@@ -29,7 +29,7 @@ fn check_text(place: &Place, variables: &[(&str, &str)]) -> Answer {
 }
 
 /// Answers one request with `response`, and tells what was asked.
-fn server(response: Option<&'static str>) -> (String, mpsc::Receiver<String>) {
+fn server(response: &'static str) -> (String, mpsc::Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let (send, receive) = mpsc::channel();
@@ -38,11 +38,7 @@ fn server(response: Option<&'static str>) -> (String, mpsc::Receiver<String>) {
         let mut buffer = [0; 8_192];
         let read = stream.read(&mut buffer).unwrap();
         let _ = send.send(String::from_utf8_lossy(&buffer[..read]).into_owned());
-        match response {
-            Some(response) => stream.write_all(response.as_bytes()).unwrap(),
-            // Silence until the client gives up.
-            None => std::thread::sleep(std::time::Duration::from_secs(60)),
-        }
+        stream.write_all(response.as_bytes()).unwrap();
     });
     (url, receive)
 }
@@ -54,7 +50,7 @@ fn http(status: &str, body: &str) -> &'static str {
 
 const TOKEN: &str = "dp.st.prd.abcdefghijklmnopqrstuvwxyz";
 
-fn with_doppler(response: Option<&'static str>) -> (Answer, String, String) {
+fn with_doppler(response: &'static str) -> (Answer, String, String) {
     let place = Place::new();
     place.write("litepost.toml", CONFIG);
     let (url, asked) = server(response);
@@ -68,7 +64,7 @@ fn with_doppler(response: Option<&'static str>) -> (Answer, String, String) {
 fn environment_then_dotenv_then_doppler() {
     let place = Place::new();
     place.write("litepost.toml", CONFIG);
-    let (url, _asked) = server(Some(http("200 OK", "{\"DB\":\"doppler.db\"}")));
+    let (url, _asked) = server(http("200 OK", "{\"DB\":\"doppler.db\"}"));
     let doppler = [("DOPPLER_TOKEN", TOKEN), ("DOPPLER_API_HOST", &url)];
     assert_eq!(outbox(&check(&place, &doppler)), "doppler.db");
     place.write(".env", "DB=dotenv.db\n");
@@ -78,7 +74,7 @@ fn environment_then_dotenv_then_doppler() {
 
 #[test]
 fn doppler_is_asked_with_the_token_and_the_project() {
-    let (answer, asked, _) = with_doppler(Some(http("200 OK", "{\"DB\":\"d.db\",\"OTHER\":\"x\"}")));
+    let (answer, asked, _) = with_doppler(http("200 OK", "{\"DB\":\"d.db\",\"OTHER\":\"x\"}"));
     assert_eq!(answer.code, 0, "{answer:#?}");
     assert!(
         asked.starts_with("GET /v3/configs/config/secrets/download?format=json&project=shop HTTP/1.1\r\n"),
@@ -91,7 +87,7 @@ fn doppler_is_asked_with_the_token_and_the_project() {
 fn a_token_in_dotenv_counts_too() {
     let place = Place::new();
     place.write("litepost.toml", CONFIG);
-    let (url, _asked) = server(Some(http("200 OK", "{\"DB\":\"d.db\"}")));
+    let (url, _asked) = server(http("200 OK", "{\"DB\":\"d.db\"}"));
     place.write(".env", format!("DOPPLER_TOKEN={TOKEN}\nDOPPLER_API_HOST={url}\n"));
     assert_eq!(outbox(&check(&place, &[])), "d.db");
 }
@@ -106,14 +102,14 @@ fn a_fetch_that_fails_stops_the_start() {
     let hint = "  hint: check DOPPLER_TOKEN and the network, or unset DOPPLER_TOKEN to start without Doppler\n";
     let head = "error: cannot fetch secrets from Doppler at URL (token dp.st.pr***): ";
     assert_eq!(
-        message(Some(http("401 Unauthorized", "{\"messages\":[\"no\"]}"))),
-        format!("{head}the token was rejected (401 Unauthorized)\n{hint}")
+        message(http("401 Unauthorized", "{\"messages\":[\"no\"]}")),
+        format!("{head}the token was rejected (401 Unauthorized): no\n{hint}")
     );
-    assert_eq!(message(Some(http("302 Found", ""))), format!("{head}the server returned 302 Found\n{hint}"));
-    assert_eq!(message(Some(http("200 OK", ""))), format!("{head}the response is empty\n{hint}"));
-    assert_eq!(message(Some(http("200 OK", "{}"))), format!("{head}the response contains no secrets\n{hint}"));
+    assert_eq!(message(http("302 Found", "")), format!("{head}the server returned 302 Found\n{hint}"));
+    assert_eq!(message(http("200 OK", "")), format!("{head}the response is empty\n{hint}"));
+    assert_eq!(message(http("200 OK", "{}")), format!("{head}the response contains no secrets\n{hint}"));
     assert_eq!(
-        message(Some(http("200 OK", "{\"DB\":"))),
+        message(http("200 OK", "{\"DB\":")),
         format!("{head}the response is not a JSON object (line 1, column 6)\n{hint}")
     );
 }
@@ -181,13 +177,17 @@ mod system {
     }
 
     #[test]
-    fn a_doppler_that_does_not_answer_is_given_up() {
-        let (answer, _, url) = with_doppler(None);
-        assert_eq!(answer.code, 1);
-        assert!(
-            answer.stderr.replace(&url, "URL").contains("at URL (token dp.st.pr***): no response within 15 s"),
-            "{}",
-            answer.stderr
-        );
+    fn doppler_is_asked_again_after_a_timeout() {
+        let place = Place::new();
+        place.write("litepost.toml", CONFIG);
+        let server = HttpServer::start();
+        let silence = Reply { after: std::time::Duration::from_secs(3_600), ..Reply::status(200) };
+        server.answer_next(vec![silence, Reply { body: "{\"DB\":\"d.db\"}".into(), ..Reply::status(200) }]);
+
+        let url = format!("http://127.0.0.1:{}", server.port());
+        let answer = check(&place, &[("DOPPLER_TOKEN", TOKEN), ("DOPPLER_API_HOST", &url)]);
+
+        assert_eq!(outbox(&answer), "d.db");
+        assert!(answer.stderr.contains("no response within 15 s; retrying"), "{answer:#?}");
     }
 }

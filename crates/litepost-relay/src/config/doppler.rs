@@ -14,16 +14,18 @@ use super::problem::ConfigError;
 
 /// Where Doppler answers unless `DOPPLER_API_HOST` says otherwise.
 const HOST: &str = "https://api.doppler.com";
-/// The longest a request may take; the service manager tries again.
-const SECONDS_MAX: u64 = 15;
-/// How often a request that is answered with 429 or 5xx is sent.
+/// The longest a request may take.
+const TIMEOUT: Duration = Duration::from_secs(15);
+/// How often a request that times out, or is answered with 429 or 5xx, is sent.
 const ATTEMPTS: u32 = 5;
-/// The pause after the first such answer. It doubles each time.
+/// The pause after the first such failure. It doubles each time.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 /// The limit for all pauses together. Doppler's rate limits reset every minute.
 const PAUSES_MAX: Duration = Duration::from_secs(65);
 /// No set of secrets is larger.
 const BYTES_MAX: usize = 8 << 20;
+/// How much of Doppler's own error text is shown.
+const MESSAGE_CHARS_MAX: usize = 300;
 
 pub(crate) struct DopplerRequest {
     /// The service token.
@@ -55,7 +57,7 @@ pub(crate) fn fetch(request: &DopplerRequest) -> Result<BTreeMap<String, String>
                     .enable_all()
                     .build()
                     .map_err(|error| error.to_string())?
-                    .block_on(ask(request, host))
+                    .block_on(ask(request, host, TIMEOUT))
             })
             .join()
             .unwrap_or_else(|_| Err("the request ended unexpectedly".into()))
@@ -64,11 +66,11 @@ pub(crate) fn fetch(request: &DopplerRequest) -> Result<BTreeMap<String, String>
     read(&body).map_err(fault)
 }
 
-async fn ask(request: &DopplerRequest, host: &str) -> Result<Vec<u8>, String> {
+async fn ask(request: &DopplerRequest, host: &str, timeout: Duration) -> Result<Vec<u8>, String> {
     // Another provider may be installed already; either serves.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let client = reqwest::Client::builder()
-        .timeout(Duration::from_secs(SECONDS_MAX))
+        .timeout(timeout)
         // A redirect could carry the token elsewhere.
         .redirect(reqwest::redirect::Policy::none())
         .build()
@@ -79,51 +81,93 @@ async fn ask(request: &DopplerRequest, host: &str) -> Result<Vec<u8>, String> {
     let mut url = reqwest::Url::parse(&format!("{host}/v3/configs/config/secrets/download"))
         .map_err(|error| format!("DOPPLER_API_HOST is not a valid URL: {error}"))?;
     url.query_pairs_mut().extend_pairs(query);
-    let mut response = successful(|| client.get(url.clone()).bearer_auth(request.token.expose_secret())).await?;
-    let mut body = Vec::new();
-    while let Some(chunk) = response.chunk().await.map_err(describe)? {
-        body.extend_from_slice(&chunk);
-        if body.len() > BYTES_MAX {
-            return Err("the response is larger than 8 MiB".into());
-        }
-    }
-    Ok(body)
-}
 
-/// Sends the request until it succeeds, retrying when Doppler is throttling or failing.
-async fn successful(request: impl Fn() -> reqwest::RequestBuilder) -> Result<reqwest::Response, String> {
-    let (mut attempt, mut paused) = (1, Duration::ZERO);
+    let mut attempt = 1;
+    let mut paused = Duration::ZERO;
     loop {
-        let sent = request().send().await;
-        let response = sent.map_err(describe)?;
-        let status = response.status();
-        match status.as_u16() {
-            200..=299 => return Ok(response),
-            401 | 403 => return Err(format!("the token was rejected ({status})")),
-            429 | 500..=599 if attempt == ATTEMPTS => {
-                return Err(format!("the server returned {status} ({ATTEMPTS} attempts)"));
-            }
-            429 | 500..=599 => {}
-            _ => return Err(format!("the server returned {status}")),
+        let (reason, min_pause) = match download(client.get(url.clone()), request.token.expose_secret()).await {
+            Ok(body) => return Ok(body),
+            Err(RequestFailure::Permanent(reason)) => return Err(reason),
+            Err(RequestFailure::Timeout) => (format!("no response within {} s", timeout.as_secs()), Duration::ZERO),
+            Err(RequestFailure::Transient { reason, min_pause }) => (reason, min_pause),
+        };
+        if attempt == ATTEMPTS {
+            return Err(format!("{reason} ({ATTEMPTS} attempts)"));
         }
-        let asked = response.headers().get(RETRY_AFTER).and_then(|value| retry_after(value.to_str().ok()?));
-        let asked = Duration::from_millis(asked.map_or(0, i64::unsigned_abs));
-        let pause = asked.max(FIRST_PAUSE * 2_u32.pow(attempt - 1));
+
+        let pause = min_pause.max(FIRST_PAUSE * 2_u32.pow(attempt - 1));
         paused += pause;
         if paused > PAUSES_MAX {
-            return Err(format!("the server returned {status}; try again in {} s", pause.as_secs().max(1)));
+            return Err(format!("{reason}; try again in {} s", pause.as_secs().max(1)));
         }
-        tracing::warn!("Doppler returned {status}; retrying in {pause:?}");
+
+        tracing::warn!("cannot fetch secrets from Doppler: {reason}; retrying in {pause:?}");
         tokio::time::sleep(pause).await;
         attempt += 1;
     }
 }
 
-fn describe(error: reqwest::Error) -> String {
-    if error.is_timeout() {
-        return format!("no response within {SECONDS_MAX} s");
+/// Why one request returned no secrets.
+enum RequestFailure {
+    Permanent(String),
+    Timeout,
+    Transient { reason: String, min_pause: Duration },
+}
+
+impl From<reqwest::Error> for RequestFailure {
+    fn from(error: reqwest::Error) -> Self {
+        if error.is_timeout() {
+            Self::Timeout
+        } else {
+            Self::Permanent(litepost_connect::one_line(&error.without_url()))
+        }
     }
-    litepost_connect::one_line(&error.without_url())
+}
+
+/// Sends the request once.
+async fn download(request: reqwest::RequestBuilder, token: &str) -> Result<Vec<u8>, RequestFailure> {
+    let response = request.bearer_auth(token).send().await?;
+    let status = response.status();
+    if status.is_success() {
+        return read_body(response).await;
+    }
+
+    let pause_ms = response.headers().get(RETRY_AFTER).and_then(|value| retry_after(value.to_str().ok()?));
+    let body = read_body(response).await.unwrap_or_default();
+    let detail = error_text(&body, token).map(|text| format!(": {text}")).unwrap_or_default();
+
+    let reason = format!("the server returned {status}{detail}");
+    Err(match status.as_u16() {
+        401 | 403 => RequestFailure::Permanent(format!("the token was rejected ({status}){detail}")),
+        429 | 500..=599 => RequestFailure::Transient {
+            reason,
+            min_pause: Duration::from_millis(pause_ms.map_or(0, i64::unsigned_abs)),
+        },
+        _ => RequestFailure::Permanent(reason),
+    })
+}
+
+async fn read_body(mut response: reqwest::Response) -> Result<Vec<u8>, RequestFailure> {
+    let mut body = Vec::new();
+    while let Some(chunk) = response.chunk().await? {
+        body.extend_from_slice(&chunk);
+        if body.len() > BYTES_MAX {
+            return Err(RequestFailure::Permanent("the response is larger than 8 MiB".into()));
+        }
+    }
+    Ok(body)
+}
+
+/// The `messages` of an error response, on one line. Nothing else of the body is shown, because it could hold secrets.
+fn error_text(body: &[u8], token: &str) -> Option<String> {
+    let answer: serde_json::Value = serde_json::from_slice(body).ok()?;
+    let messages: Vec<&str> =
+        answer.get("messages")?.as_array()?.iter().filter_map(serde_json::Value::as_str).collect();
+
+    // A token's secret part follows its kind and config, as in `dp.st.prd.SECRET`.
+    let secret = token.trim().rsplit('.').find(|part| !part.is_empty())?;
+    let text = messages.join("; ").replace(secret, "***").replace(char::is_control, " ");
+    (!text.is_empty()).then(|| litepost_store::text::clip(&text, MESSAGE_CHARS_MAX))
 }
 
 /// Reads the answer. The text of a JSON error could repeat a secret, so only its place is told.
@@ -165,11 +209,36 @@ mod tests {
     }
 
     #[test]
+    fn only_the_messages_of_an_error_are_shown_without_the_token() {
+        let text = |body: &str| error_text(body.as_bytes(), "dp.st.prd.s3cret");
+
+        let body = r#"{"messages": ["Invalid\ntoken dp.st.prd.s3cret", "s3cret"], "DB": "hunter2"}"#;
+        assert_eq!(text(body).unwrap(), "Invalid token dp.st.prd.***; ***");
+        for body in ["", "<p>hunter2</p>", r#"{"DB": "hunter2"}"#, r#"{"messages": []}"#] {
+            assert_eq!(text(body), None, "{body}");
+        }
+    }
+
+    #[test]
     fn half_an_answer_is_none() {
         assert_eq!(read(b" ").unwrap_err(), "the response is empty");
         assert_eq!(read(b"{}").unwrap_err(), "the response contains no secrets");
         assert_eq!(read(br#"{"A": "hunter2"#).unwrap_err(), "the response is not a JSON object (line 1, column 14)");
         assert_eq!(read(br#"{"A": 5}"#).unwrap_err(), "the secret A is not a string");
         assert_eq!(read(br#"{"A": "x", "B": null}"#).unwrap()["A"], "x");
+    }
+
+    mod system {
+        use super::*;
+
+        #[tokio::test]
+        async fn a_doppler_that_never_answers_is_given_up() {
+            let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+            let host = format!("http://{}", listener.local_addr().unwrap());
+            let request = DopplerRequest { token: "token".into(), host: None, project: None, config: None };
+
+            let error = ask(&request, &host, Duration::from_secs(1)).await.unwrap_err();
+            assert_eq!(error, "no response within 1 s (5 attempts)");
+        }
     }
 }

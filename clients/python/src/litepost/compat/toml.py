@@ -8,11 +8,13 @@ for is passed over here, and such a destination has no writer.
 
 from __future__ import annotations
 
+import http.client
 import importlib
 import json
 import os
 import re
 import sys
+import urllib.error
 import urllib.request
 from collections.abc import Mapping
 from pathlib import Path
@@ -242,6 +244,20 @@ def _doppler(token: str, variables: Mapping[str, str]) -> dict[str, str]:
         return {str(name): str(value) for name, value in cast("dict[str, Any]", document).items()}
     except (OSError, ValueError) as error:
         masked = token[:6] + "..." if len(token) > 12 else "..."
-        raise _SecretsError(
-            "DOPPLER_TOKEN", masked, f"the secrets cannot be fetched from {host}: {str(error).replace(token, masked)}"
-        ) from None
+        reason = str(error).replace(token, masked)
+        if isinstance(error, urllib.error.HTTPError) and (text := _doppler_error_text(error, token)):
+            reason += f": {text}"
+        raise _SecretsError("DOPPLER_TOKEN", masked, f"the secrets cannot be fetched from {host}: {reason}") from None
+
+
+def _doppler_error_text(response: urllib.error.HTTPError, token: str) -> str:
+    """The ``messages`` of an error response. Nothing else of the body is shown, because it could hold secrets."""
+    try:
+        with response:
+            text = "; ".join(json.loads(response.read(65_536))["messages"])
+    except (OSError, ValueError, KeyError, TypeError, http.client.HTTPException):
+        return ""
+
+    # A token's secret part follows its kind and config, as in dp.st.prd.SECRET.
+    secret = token.strip().rpartition(".")[2] or token
+    return "".join(char if char.isprintable() else " " for char in text.replace(secret, "***")[:300])
