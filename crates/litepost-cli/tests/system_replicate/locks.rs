@@ -86,3 +86,14 @@ fn only_a_django_application_is_told_about_transaction_mode() {
     has(&other, &["not in WAL mode"]);
     assert!(!other.contains("transaction_mode") && !django.contains("not in WAL mode"), "{other}{django}");
 }
+
+#[test]
+fn a_dry_run_warns_that_writes_can_fail_without_wal() {
+    let place = Place::new();
+    execute(&place, "app.db", SHOP);
+    let warnings = || place.litepost(&["replicate", "app.db", "copy.db", "--dry-run"]).stderr;
+    has(&warnings(), &["not in WAL mode", "writes can fail", "busy timeout"]);
+
+    execute(&place, "app.db", "PRAGMA journal_mode = WAL");
+    assert!(!warnings().contains("WAL"));
+}

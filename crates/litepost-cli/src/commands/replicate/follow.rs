@@ -192,11 +192,12 @@ fn prepare(replica: &ConfiguredReplica, all: &[ConfiguredReplica]) -> Result<Pre
 }
 
 /// Says how replication can delay or fail the application's transactions.
-fn warn_of_locks(database: &Path) -> Result<(), CommandError> {
+pub(super) fn warn_of_locks(database: &Path) -> Result<(), CommandError> {
     let (source, file) = (database.display(), connection::open(database, AccessMode::ReadOnly)?);
     if connection::journal_mode(&file)? != "wal" {
         report::say(&format!(
-            "warning: {source} is not in WAL mode, so the application waits for replication's reads and writes\n  \
+            "warning: {source} is not in WAL mode, so the application waits for replication's reads and writes; \
+             without a busy timeout, its own writes can fail with \"database is locked\"\n  \
              hint: give it a busy timeout; to avoid most waits, run `PRAGMA journal_mode = WAL` once, and start write \
              transactions with BEGIN IMMEDIATE"
         ));

@@ -2,11 +2,13 @@
 
 use std::cell::Cell;
 
+use litepost::connection::{self, AccessMode};
 use litepost_relay::config::ConfiguredReplica;
 use litepost_replicate::destination::CompatibilityProblem;
 use litepost_replicate::{Error, ReplicationPlan};
 use serde::Serialize;
 
+use super::follow::warn_of_locks;
 use super::{ReplicateCommand, operations, statements, totals};
 use crate::failure::CommandError;
 use crate::output::{BufferedStdout, count, harmless};
@@ -25,6 +27,12 @@ pub(super) fn run(command: &ReplicateCommand, replicas: &[ConfiguredReplica]) ->
     let has_shown = Cell::new(false);
     let is_plain = |found: &DryRunReport| has_shown.replace(true) && found.problems.is_empty();
     let results = totals::each(command, replicas, examine, show, ("no problems", is_plain))?;
+
+    // One warning stands for all files of a pattern.
+    for files in replicas.chunk_by(|one, next| one.name == next.name) {
+        warn_of_locks(&files.iter().find(|file| lacks_wal(file)).unwrap_or(&files[0]).database)?;
+    }
+
     let problems = results.iter().flat_map(|named| &named.result.problems);
     match problems.filter(|problem| problem.stops_replication).count() {
         0 => Ok(()),
@@ -36,6 +44,11 @@ pub(super) fn run(command: &ReplicateCommand, replicas: &[ConfiguredReplica]) ->
             Err(CommandError::Finding)
         }
     }
+}
+
+fn lacks_wal(replica: &ConfiguredReplica) -> bool {
+    connection::open(&replica.database, AccessMode::ReadOnly)
+        .is_ok_and(|file| connection::journal_mode(&file).is_ok_and(|mode| mode != "wal"))
 }
 
 fn examine(replica: &ConfiguredReplica) -> Result<DryRunReport, CommandError> {
