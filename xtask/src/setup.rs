@@ -170,6 +170,8 @@ fn packages() -> Result<()> {
     litestream()?;
     meilisearch()?;
     crate::mysql::programs(crate::mysql::RELEASE)?;
+    conda("postgresql", "18", "initdb")
+        .context("PostgreSQL 18 is installed from conda-forge, which needs micromamba")?;
     if root().join(PYTHON_CLIENT).is_file() {
         python_client()?;
         crate::pythons::django_6()?;

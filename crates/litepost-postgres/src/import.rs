@@ -5,6 +5,7 @@
 
 use litepost::contract::millis;
 use litepost_store::digest::RangeDigest;
+use litepost_store::postgres_settings::LIFT_TRANSACTION_TIMEOUT;
 use litepost_store::transfer::{TABLES, TransferredRow};
 use litepost_store::{StoreError, StoredValue};
 use serde_json::Value as Json;
@@ -48,6 +49,7 @@ impl PostgresStore {
         self.migrate()?;
         let db = self.migrated_db()?;
         let tx = db.write(DOING)?;
+        tx.batch(DOING, LIFT_TRANSACTION_TIMEOUT)?;
         lock::state(&tx)?;
         // The source may take a while to sync. No producer may slip an event in ahead of the older ones.
         tx.batch(

@@ -35,6 +35,8 @@ pub mod operations;
 pub mod out_of_order;
 #[doc(hidden)]
 pub mod platform;
+#[doc(hidden)]
+pub mod postgres_settings;
 pub mod quote;
 pub mod receipts;
 pub mod relays;

@@ -30,6 +30,18 @@ impl Postgres {
         on_free_port(|port| Self::try_start(&bin, port, settings, None, None))
     }
 
+    /// Starts PostgreSQL 18, which `cargo xtask setup` installs, for features that Debian's version lacks.
+    ///
+    /// # Panics
+    /// As [`Postgres::start_with`].
+    pub fn start_version_18() -> Self {
+        let test_program = std::env::current_exe().expect("the test's path");
+        let mut folders = test_program.ancestors().map(|folder| folder.join("conda-postgresql-18/bin"));
+        let bin = folders.find(|bin| bin.exists()).expect("PostgreSQL 18 is not installed: run `cargo xtask setup`");
+
+        on_free_port(|port| Self::try_start(&bin, port, &["fsync=off"], None, None))
+    }
+
     /// Starts a server that speaks TLS with this certificate, and nothing else.
     ///
     /// # Panics
@@ -197,6 +209,14 @@ fn as_server(root: bool, bin: &Path, program: &str, arguments: &[&str]) -> Vec<S
     let mut command: Vec<String> = Vec::new();
     if root {
         command.extend(["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups"].map(String::from));
+
+        // A server in the build directory may be below one that only root can enter.
+        let probe = Command::new(&command[0]).args(&command[1..]).args(["test", "-x"]).arg(bin).status();
+        if probe.is_ok_and(|status| !status.success()) {
+            let flags =
+                ["--securebits=+no_setuid_fixup", "--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"];
+            command.extend(flags.map(String::from));
+        }
     }
     command.push(bin.join(program).display().to_string());
     command.extend(arguments.iter().map(|argument| (*argument).to_owned()));

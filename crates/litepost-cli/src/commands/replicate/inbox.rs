@@ -9,6 +9,7 @@ use litepost_inbox::{Dialect, Inbox, InboxOptions};
 use litepost_replicate::Error;
 use litepost_replicate::catalog::quote;
 use litepost_replicate::destination::TargetAddress;
+use litepost_store::postgres_settings::LIFT_TRANSACTION_TIMEOUT;
 use rusqlite::{Connection, Rows};
 use tokio_postgres::types::Type;
 
@@ -46,6 +47,7 @@ pub(super) fn copy(source: &Path, table: &str, target: &TargetAddress) -> Result
     runtime.map_err(|error| failed(&error.to_string()))?.block_on(async {
         let mut client = server.address.connect(server.limits.connect).await.map_err(|why| failed(&why.message))?;
         let tx = client.transaction().await.map_err(refused)?;
+        tx.batch_execute(LIFT_TRANSACTION_TIMEOUT).await.map_err(refused)?;
         tx.batch_execute(&schema).await.map_err(refused)?;
         loop {
             let page = read_page(&mut rows).map_err(Error::from)?;

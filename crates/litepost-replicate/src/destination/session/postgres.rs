@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures_util::SinkExt as _;
 use litepost_sql::dialect::Dialect;
 use litepost_sql::postgres::{Database, OpenConnection, errors, vanished};
+use litepost_store::postgres_settings::LIFT_TRANSACTION_TIMEOUT;
 use tokio_postgres::{Client, SimpleQueryMessage};
 
 use super::{
@@ -162,7 +163,10 @@ impl TargetSession for PostgresSession {
             let silence = silence_limit(self.timeout * self.timeout_factor);
             let idle = format!("SET LOCAL idle_in_transaction_session_timeout = {};", silence.as_millis());
             let detect = vanished::detect(silence);
-            format!("BEGIN ISOLATION LEVEL READ COMMITTED;{}{FORMATS}{WRITING}{idle}{detect}", self.settings)
+            format!(
+                "BEGIN ISOLATION LEVEL READ COMMITTED;{}{FORMATS}{WRITING}{LIFT_TRANSACTION_TIMEOUT}{idle}{detect}",
+                self.settings
+            )
         };
         let mut rest = steps;
         loop {

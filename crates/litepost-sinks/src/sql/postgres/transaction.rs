@@ -19,6 +19,7 @@ use futures_util::stream::{FuturesOrdered, StreamExt as _};
 use futures_util::{FutureExt as _, Stream as _};
 use litepost_sql::SqlFault;
 use litepost_sql::postgres::{errors, vanished};
+use litepost_store::postgres_settings::LIFT_TRANSACTION_TIMEOUT;
 pub(super) use litepost_store::quote::postgres_literal as literal;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Error};
@@ -104,6 +105,7 @@ pub(super) fn local(settings: &[(String, String)]) -> String {
 pub(super) fn begin(settings: &[(String, String)], timeout: Duration, read_only: bool) -> String {
     let mut sql = format!("BEGIN ISOLATION LEVEL READ COMMITTED{};", if read_only { " READ ONLY" } else { "" });
     sql.push_str(&local(settings));
+    sql.push_str(LIFT_TRANSACTION_TIMEOUT);
     let (ms, detect) = (timeout.as_millis(), vanished::detect(timeout));
     // Writing into a String cannot fail.
     let _ = write!(
