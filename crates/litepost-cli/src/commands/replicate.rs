@@ -205,7 +205,7 @@ pub(crate) fn run(command: &ReplicateCommand) -> Result<(), CommandError> {
     }
     let config = select::config(command)?;
     let mut replicas = select::replicas(&config);
-    if command.overwrite && command.database().is_none() {
+    if command.overwrite {
         select::overwrite(command, &mut replicas)?;
     }
     for replica in replicas.iter().filter_map(|replica| replica.sources().into_iter().next()) {

@@ -16,8 +16,12 @@ mod locks;
 mod many;
 #[cfg(feature = "postgres")]
 mod moving;
+#[cfg(feature = "postgres")]
+mod ownership;
 mod site;
 #[path = "../it/support.rs"]
 mod support;
 #[cfg(feature = "postgres")]
 mod to_postgres;
+#[cfg(feature = "postgres")]
+mod transaction_timeout;

@@ -46,3 +46,8 @@ impl HeldRows {
 pub(super) fn failed(error: rusqlite::Error) -> Error {
     Error::Spool(std::io::Error::other(error))
 }
+
+/// Identifies a held row by the literals of its key.
+pub(super) fn held_id(literals: Option<Vec<String>>) -> String {
+    literals.unwrap_or_default().join(",")
+}

@@ -1,12 +1,14 @@
 //! Matches the source's tables with the target's.
 
 mod column;
+mod options;
 
 use std::collections::BTreeMap;
 
 use litepost_sql::dialect::{Dialect, MYSQL};
 
 pub(super) use self::column::{ColumnChange, ColumnLayout};
+pub(super) use self::options::LayoutOptions;
 use super::cutover::{self, AddedKey};
 use super::dialect::{ServerProfile, digest};
 use super::existing::{self, ExistingColumn, ExistingTable};
@@ -170,6 +172,8 @@ pub(super) struct ReplicaLayout {
     /// The source's tables that are not copied, because the target has its own migration history in them.
     /// With the target's name and definition of each.
     pub(super) histories: BTreeMap<String, (String, ExistingTable)>,
+    /// Those of `histories` that are left alone only for their name, and hold the application's data.
+    pub(super) uncopied: Vec<String>,
     /// Says which rows `overwrite` replaces.
     pub(super) replaced: Vec<String>,
     /// Nothing may be written while there are any.
@@ -215,21 +219,6 @@ impl ReplicaLayout {
     }
 }
 
-/// What the user has chosen beside the schema. See the setters of [`super::ReplicaTarget`].
-#[derive(Default)]
-#[allow(clippy::struct_excessive_bools, reason = "independent properties")]
-pub(super) struct LayoutOptions {
-    pub(super) time_zones: TimeZones,
-    pub(super) rounding: bool,
-    pub(super) discarding: bool,
-    /// Whether `overwrite` no longer takes a table from another source.
-    pub(super) yields: bool,
-    /// Whether this epoch of the source has committed a position in the target.
-    pub(super) has_position: bool,
-    /// Set if the source is one of many.
-    pub(super) sharing: Option<shared::SharedTableAccess>,
-}
-
 pub(super) fn read(
     session: &mut dyn TargetSession,
     owner: &ReplicaOwner,
@@ -268,25 +257,23 @@ pub(super) fn read(
         let found = existing.remove(&engine.fold_table(name));
         let stored = records.get(&engine.fold_table(name));
         let record = ownership::current(stored, found.as_ref(), origin);
-        let holder = ownership::holder(session, name, found.as_ref(), record, owner, allowed.has_position)?;
+        let holder = ownership::holder(session, name, found.as_ref(), record, owner, allowed, schema.overwrite)?;
         holders.push((name.to_owned(), holder));
-        if holder == TableOwnership::MigrationHistory {
+        if matches!(holder, TableOwnership::MigrationHistory | TableOwnership::Uncopied) {
+            layouts.uncopied.extend((holder == TableOwnership::Uncopied).then(|| table.name.clone()));
             layouts.histories.insert(table.name.clone(), (name.to_owned(), found.unwrap_or_default()));
             continue;
         }
-        let mut layout = complete(start(&map, table, name, owner, found, record), &map, &allowed.time_zones)?;
+        let mut layout = complete(start(&map, table, name, owner, found, record), &map, allowed)?;
         layout.stored = stored.cloned();
         // Without a position, every table is copied anyway.
         layout.is_stale |= allowed.has_position && layout.has_other_epoch();
         freeze(&mut layout, schema.overwrite, allowed);
         layout.may_clear |= schema.overwrite && holder != TableOwnership::Free;
-        if allowed.rounding {
-            layout.fields.iter_mut().for_each(|field| field.codec.allow_rounding());
-        }
         layouts.refusals.extend((0..layout.fields.len()).filter_map(|at| unusable_type(&engine, &layout, at)));
         layouts.tables.insert(table.name.clone(), layout);
     }
-    let (refusals, replaced) = ownership::check_tables(&holders, schema, allowed.yields);
+    let (refusals, replaced) = ownership::check_tables(&holders, schema, allowed);
     layouts.refusals.splice(0..0, refusals);
     layouts.replaced = replaced;
     for (name, record) in gone {
@@ -351,10 +338,13 @@ pub(super) fn start(
     }
 }
 
-fn complete(mut layout: TableLayout, map: &TypeMap<'_>, zones: &TimeZones) -> Result<TableLayout, Error> {
+fn complete(mut layout: TableLayout, map: &TypeMap<'_>, options: &LayoutOptions) -> Result<TableLayout, Error> {
     let engine = map.engine;
     for at in 0..layout.source.columns.len() {
-        let field = field(&mut layout, at, map, zones)?;
+        let mut field = field(&mut layout, at, map, &options.time_zones)?;
+        if options.rounding {
+            field.codec.allow_rounding();
+        }
         layout.fields.push(field);
     }
     let names: Vec<&str> = layout.fields.iter().map(|field| field.name.as_str()).collect();

@@ -37,6 +37,7 @@ use std::collections::BTreeMap;
 pub use self::address::TargetAddress;
 pub use self::history::MigrationHistory;
 pub(crate) use self::notes::NOT_COMPARED;
+pub(crate) use self::ownership::{UNCOPIED_HINT, UNCOPIED_REASON};
 pub use self::schema::ReplicaSchema;
 pub use self::shared::SourceTag;
 pub use self::shared::names::KnownSource;
@@ -184,6 +185,14 @@ pub trait ReplicaTarget: Send {
 
     /// From the next plan on, `overwrite` takes back every table that was cut over, and not only those with a new column or type.
     fn allow_discarding(&mut self) {}
+
+    /// From the next plan on, refuses rows that this source is not recorded to have written, even with `overwrite`.
+    fn protect_rows(&mut self) {}
+
+    /// Those of the last plan's [`TargetPlan::histories`] that hold the application's data, so that the copy is incomplete.
+    fn uncopied_tables(&self) -> &[String] {
+        &[]
+    }
 
     /// Checks every row of `schema`'s tables against the target. Changes nothing. Not allowed inside a transaction.
     fn scan(&mut self, schema: &ReplicaSchema, next: NextRows<'_>) -> Result<Vec<CompatibilityProblem>, Error>;

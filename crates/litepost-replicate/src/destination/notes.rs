@@ -5,6 +5,7 @@ use litepost_sql::dialect::Dialect;
 use super::ReplicaSchema;
 use super::dialect::ServerProfile;
 use super::layout::{ColumnChange, ReplicaLayout, TableLayout};
+use super::ownership::{UNCOPIED_HINT, UNCOPIED_REASON};
 use super::value::TypeKind;
 use crate::table::ROWID_COLUMN;
 
@@ -34,7 +35,13 @@ pub(super) fn at_start(layouts: &ReplicaLayout, engine: &ServerProfile, schema: 
 pub(super) fn lasting(layouts: &ReplicaLayout, engine: &ServerProfile, schema: &ReplicaSchema) -> Vec<String> {
     const STALE: &str =
         "the target keeps its old data; drop it there, or use --drop-removed if litepost created the table";
-    let history = |name| format!("table {name} is not copied, because it lists the migrations of the target's schema");
+    let history = |name: &String| {
+        if layouts.uncopied.contains(name) {
+            format!("table {name} is not copied, because {UNCOPIED_REASON}; {UNCOPIED_HINT}")
+        } else {
+            format!("table {name} is not copied, because it lists the migrations of the target's schema")
+        }
+    };
     let mut notes: Vec<String> = layouts.histories.keys().map(history).collect();
     notes.extend(layouts.obsolete.iter().map(|name| format!("table {name} is no longer in the source, but {STALE}")));
     for layout in layouts.tables.values() {

@@ -3,11 +3,17 @@
 //! Invariant: `--overwrite` is never suggested for a table that another source fills, unless that has taken it from this one.
 
 use super::existing::ExistingTable;
-use super::layout::TableLayout;
+use super::layout::{LayoutOptions, TableLayout};
 use super::ledger::TableRecord;
 use super::session::{StepFault, TargetSession};
 use super::{ReplicaOwner, ReplicaSchema, refused};
 use crate::Error;
+
+/// Why a table is [`TableOwnership::Uncopied`].
+pub(crate) const UNCOPIED_REASON: &str = "the target has rows of its own in it";
+/// What to do about such a table.
+pub(crate) const UNCOPIED_HINT: &str = "start the replica again with --overwrite to replace them, or with --exclude \
+    version if the table is a migration history";
 
 /// Why a replica cannot start.
 #[derive(Clone, Debug)]
@@ -30,6 +36,8 @@ pub(super) enum TableOwnership {
     Application,
     /// It lists the migrations that built the target's schema, and is left alone.
     MigrationHistory,
+    /// It has rows, and a history's name but not its columns. Earlier releases left it alone, so it must not stop a replica.
+    Uncopied,
 }
 
 /// `record`, unless the table that it describes has been dropped or replaced since. A cutover of `origin` lasts
@@ -53,7 +61,8 @@ pub(super) fn holder(
     existing: Option<&ExistingTable>,
     record: Option<&TableRecord>,
     owner: &ReplicaOwner,
-    has_position: bool,
+    options: &LayoutOptions,
+    overwrite: bool,
 ) -> Result<TableOwnership, StepFault> {
     let Some(existing) = existing else { return Ok(TableOwnership::Free) };
     let any_row = format!("SELECT 1 FROM {} LIMIT 1", session.engine().table(name));
@@ -64,15 +73,29 @@ pub(super) fn holder(
         _ if existing.diverts_writes && record.is_none_or(|record| !record.cut_over) => TableOwnership::Diverted,
         Some(record) if record.source_column.is_some() => TableOwnership::ManySources,
         // A copy of this source was adopted, and has filled the table since.
-        Some(record) if has_position && record.epoch > Some(owner.epoch) && !record.cut_over => {
+        Some(record) if options.has_position && record.epoch > Some(owner.epoch) && !record.cut_over => {
             TableOwnership::OtherSource
         }
         Some(record) if record.origin == owner.origin => TableOwnership::Free,
         Some(_) => TableOwnership::OtherSource,
         None if session.query(&any_row)?.is_empty() => TableOwnership::Free,
-        None if is_server && !existing.has_marker && is_migration_history(name) => TableOwnership::MigrationHistory,
+        None if is_server && !existing.has_marker && is_migration_history(name) => {
+            if options.protects_rows || !is_application_version_table(name, existing) {
+                TableOwnership::MigrationHistory
+            } else if overwrite {
+                TableOwnership::Application
+            } else {
+                TableOwnership::Uncopied
+            }
+        }
         None => TableOwnership::Application,
     })
+}
+
+/// Gitea's table `version` has the schema's version in a column of that name. Trac's lists a product's releases.
+fn is_application_version_table(name: &str, table: &ExistingTable) -> bool {
+    name.eq_ignore_ascii_case("version")
+        && !table.columns.iter().any(|column| column.name.to_ascii_lowercase().contains("version"))
 }
 
 /// Whether `name` consists only of the words that migration tools use for their tables. `bird_migrations` does not.
@@ -97,7 +120,7 @@ fn is_migration_history(name: &str) -> bool {
 pub(super) fn check_tables(
     tables: &[(String, TableOwnership)],
     schema: &ReplicaSchema,
-    yields: bool,
+    options: &LayoutOptions,
 ) -> (Vec<StartRefusal>, Vec<String>) {
     let named = |wanted: TableOwnership, one: &str, many: &str| {
         let names: Vec<&str> =
@@ -126,22 +149,44 @@ pub(super) fn check_tables(
     let shared = named(TableOwnership::ManySources, "holds the rows of many sources", "hold the rows of many sources");
     let hint = "add this file as one of them with --source-column and --source, or use another database or schema";
     refusals.extend(shared.map(|message| StartRefusal { message, hint }));
+
+    if options.protects_rows {
+        refusals.extend(unrecorded_after_cutover(tables));
+    }
+    let yields = options.yields || options.protects_rows;
+    let filled = filled.filter(|_| !options.protects_rows);
     if schema.overwrite && !(yields && others.is_some()) {
         return (refusals, others.into_iter().chain(filled).map(|note| note + "; the rows are replaced").collect());
     }
-    let hint = if others.is_some() && yields {
+    let hint = if others.is_some() && options.yields && !options.protects_rows {
         "it has taken the table from this replica; give one of them another database or schema, or stop the other and \
          start this one again with --overwrite"
     } else if others.is_some() {
         "use another database or schema, or leave these tables out; drop them only if nothing uses them any more; \
          if this file filled them before a --remove, see \"Remove a replica\" in the manual"
     } else {
-        "if these are seed rows of a new schema, replace them with --overwrite; otherwise use another database, or leave these tables out"
+        "if these are seed rows of a new schema, replace them with --overwrite, but --exclude a table that holds the \
+         migration history; otherwise use another database, or leave these tables out"
     };
     refusals.extend(
         others.into_iter().chain(filled.filter(|_| !schema.overwrite)).map(|message| StartRefusal { message, hint }),
     );
     (refusals, Vec::new())
+}
+
+/// Refuses the tables that have rows and no record. The records may have been dropped after the application moved in.
+fn unrecorded_after_cutover(tables: &[(String, TableOwnership)]) -> Option<StartRefusal> {
+    let filled_tables = tables.iter().filter(|(_, holder)| *holder == TableOwnership::Application);
+    let names: Vec<&str> = filled_tables.map(|(name, _)| name.as_str()).collect();
+
+    (!names.is_empty()).then(|| StartRefusal {
+        message: format!(
+            "the replica was cut over, and the target has rows that may be the application's in these tables: {}",
+            names.join(", ")
+        ),
+        hint: "if the application runs on the target, delete this replica's service or configuration; --repair \
+               --overwrite copies the source again, which deletes everything written to the target's tables since the cutover",
+    })
 }
 
 /// Why a table that the cutover has handed to the application is not written.
@@ -160,7 +205,7 @@ pub(super) fn handed_over(layout: &TableLayout) -> Error {
     refused(
         format!("table {table} {change}, but the cutover has handed it to the application"),
         format!(
-            "{undo}end replication with --remove; to replicate again and lose the application's writes to all tables, {again}"
+            "{undo}delete this replica's service or configuration; to replicate again and lose the application's writes to all tables, {again}"
         ),
     )
 }

@@ -8,7 +8,7 @@ use litepost_sql::dialect::MYSQL;
 use super::batch::{StatementTemplate, encode_row, key_batches, key_literals, key_text};
 use super::dialect::ServerProfile;
 use super::failure::{OperationFailure, blamed_columns, misuse};
-use super::held::HeldRows;
+use super::held::{HeldRows, held_id};
 use super::layout::{self, ColumnChange, LayoutOptions, ReplicaLayout, TableLayout};
 use super::ledger::{ReplicaLedgerRow, ReplicaLedgerSql, TableRecord, fenced};
 use super::session::{StepFault, TargetSession, TransactionStep, integer};
@@ -384,6 +384,14 @@ impl ReplicaTarget for SqlReplica {
         self.allowed.discarding = true;
     }
 
+    fn protect_rows(&mut self) {
+        self.allowed.protects_rows = true;
+    }
+
+    fn uncopied_tables(&self) -> &[String] {
+        &self.layouts.uncopied
+    }
+
     fn scan(&mut self, schema: &ReplicaSchema, next: NextRows<'_>) -> Result<Vec<CompatibilityProblem>, Error> {
         let session = self.writer.session()?;
         let layouts = layout::read(session, &self.owner, schema, &self.allowed)?;
@@ -487,8 +495,4 @@ const NO_TRANSACTION: &str = "no transaction is open in the target";
 
 fn open(transaction: &mut Option<ReplicaTransaction>) -> Result<&mut ReplicaTransaction, Error> {
     transaction.as_mut().ok_or_else(|| misuse(NO_TRANSACTION))
-}
-
-fn held_id(literals: Option<Vec<String>>) -> String {
-    literals.unwrap_or_default().join(",")
 }

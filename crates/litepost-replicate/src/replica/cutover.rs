@@ -38,7 +38,9 @@ impl Replication {
 
     fn hand_over(&self, dry_run: bool) -> Result<CutoverReport, Error> {
         let source = self.open_started(if dry_run { AccessMode::ReadOnly } else { AccessMode::ReadWrite })?;
-        if !dry_run {
+        if dry_run {
+            omissions::require_copied(self, &source)?;
+        } else {
             capture::refresh(&source)?;
             lease::catch_up(self, &source)?;
             verify::require_equal(self, &source)?;

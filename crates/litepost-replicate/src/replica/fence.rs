@@ -8,7 +8,7 @@ use litepost_core::UnavailableKind::{Connect, Timeout};
 use litepost_store::meta;
 use rusqlite::Connection;
 
-use super::{Replication, capture, lease, settings};
+use super::{Replication, capture, lease, omissions, settings};
 use crate::Error;
 use crate::catalog::SkippedTable;
 
@@ -34,6 +34,12 @@ pub(super) fn around<T>(
     capture::refresh(source)?;
     // Most failures show here, while the application can still write.
     lease::catch_up(replication, source)?;
+
+    // A running relay has caught up with its own options, so this command's `overwrite` may have replaced nothing.
+    let mut without_overwrite = replication.clone();
+    without_overwrite.options.overwrite = false;
+    omissions::require_copied(&without_overwrite, source)?;
+
     let was_fenced = is_raised(source, &replication.destination)?;
     set(source, &replication.destination, true)?;
     let error = match hand_over() {

@@ -86,6 +86,8 @@ pub struct Replication {
     time_zones: TimeZones,
     max_backlog: Option<MaxBacklog>,
     is_repairing: bool,
+    /// Whether this command asks to overwrite. A configuration may still have the option from the first copy.
+    is_overwrite_explicit: bool,
     sequences: Vec<(String, String)>,
     shared: Arc<ReplicationState>,
 }
@@ -164,6 +166,7 @@ impl Replication {
             time_zones: TimeZones::default(),
             max_backlog: None,
             is_repairing: false,
+            is_overwrite_explicit: false,
             sequences: Vec::new(),
             shared: ReplicationState::new(Arc::default()),
         }
@@ -182,10 +185,11 @@ impl Replication {
         Self { max_backlog, ..self }
     }
 
-    /// Sets [`ReplicationOptions::overwrite`].
+    /// Sets [`ReplicationOptions::overwrite`]. Only this lets a repair replace rows whose records were dropped after a cutover.
     #[must_use]
     pub fn overwriting(mut self) -> Self {
         self.options.overwrite = true;
+        self.is_overwrite_explicit = true;
         self
     }
 
@@ -286,6 +290,11 @@ impl Replication {
     /// Compares both sides and changes neither. The application and the relay may keep running.
     pub fn verify(&self) -> Result<ReplicaComparison, Error> {
         verify::compare(self, &self.open_started(AccessMode::ReadOnly)?)
+    }
+
+    /// The source's tables that a comparison leaves out on purpose, each with the reason.
+    pub fn ignored_tables(&self) -> Result<Vec<SkippedTable>, Error> {
+        omissions::ignored_tables(self, &self.open_started(AccessMode::ReadOnly)?)
     }
 
     /// Writes the rows that differ, and catches up. Returns the differences that it found.
@@ -407,8 +416,13 @@ impl Replication {
         if self.rounds {
             target.allow_rounding();
         }
+
+        let is_fenced = fence::is_raised(source, &self.destination)?;
+        if is_fenced && !(self.is_repairing && self.is_overwrite_explicit) {
+            target.protect_rows();
+        }
         // Without a fence the replica is a new one, and `overwrite` asks for all of its tables.
-        if self.is_repairing || !fence::is_raised(source, &self.destination)? {
+        if self.is_repairing || !is_fenced {
             target.allow_discarding();
         }
         Ok(target)

@@ -2,7 +2,9 @@
 
 use rusqlite::Connection;
 
-use super::identity;
+use super::{Replication, identity};
+use crate::catalog::SkippedTable;
+use crate::destination::{UNCOPIED_HINT, UNCOPIED_REASON};
 use crate::table::Table;
 use crate::{Error, ReplicationOptions, catalog};
 
@@ -26,6 +28,47 @@ pub(super) fn list(
         }
     }
     Ok(omitted)
+}
+
+/// See [`Replication::ignored_tables`].
+pub(super) fn ignored_tables(replication: &Replication, source: &Connection) -> Result<Vec<SkippedTable>, Error> {
+    let ignore = |name: &String, reason: &str| SkippedTable { name: name.clone(), reason: reason.to_owned() };
+
+    let catalog = replication.catalog(source)?;
+    let shape = replication.stored_shape(source)?;
+    let names = catalog.tables.iter().map(|table| &table.name).chain(catalog.skipped.iter().map(|table| &table.name));
+    let mut tables: Vec<SkippedTable> = names
+        .filter(|name| shape.find(name).is_none() && shape.skipped.iter().all(|table| table.name != **name))
+        .map(|name| ignore(name, "it is not among the selected tables"))
+        .collect();
+
+    for name in inboxes(source)?.iter().filter(|name| name.to_ascii_lowercase().starts_with("litepost_")) {
+        tables.push(ignore(name, "litepost's own tables are not replicated"));
+    }
+
+    // A target that many sources share has no history of its own.
+    if replication.member.is_none() {
+        let mut target = replication.connect(source)?;
+        let plan = target.plan(&shape.schema)?;
+        let histories = plan.histories.iter().filter(|name| !target.uncopied_tables().contains(name));
+        tables
+            .extend(histories.map(|name| ignore(name, "it is taken for the migration history of the target's schema")));
+    }
+    Ok(tables)
+}
+
+/// Fails if the replica leaves one of the application's tables alone, because it has the name of a migration history.
+pub(super) fn require_copied(replication: &Replication, source: &Connection) -> Result<(), Error> {
+    let mut target = replication.connect(source)?;
+    target.plan(&replication.stored_shape(source)?.schema)?;
+
+    match target.uncopied_tables().first() {
+        Some(name) => Err(Error::Refused {
+            message: format!("table {name} is not copied, because {UNCOPIED_REASON}"),
+            hint: UNCOPIED_HINT.to_owned(),
+        }),
+        None => Ok(()),
+    }
 }
 
 /// The foreign keys of `replicated` that existing rows violate, as "what: why".

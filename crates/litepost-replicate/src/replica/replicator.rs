@@ -19,7 +19,7 @@ use super::rows::BYTES_MAX;
 use super::shape::SourceShape;
 use super::source::{ChangeBatch, ReadOutcome, SourceDatabase};
 use super::state::ReplicaState;
-use super::{Replication, capture, history};
+use super::{Replication, capture, fence, history};
 use crate::Error;
 use crate::catalog::SkippedTable;
 use crate::destination::{ReplicaTarget, TargetPlan};
@@ -189,7 +189,7 @@ impl Replicator {
     fn planned_session(&mut self) -> Result<ClaimedTarget, Error> {
         self.require_running()?;
         let shape = self.source.shape()?;
-        let mut session = self.session.take().map_or_else(|| self.connect(), Ok)?;
+        let mut session = self.session.take().map_or_else(|| self.connect(&shape), Ok)?;
         let options = &self.replication.options;
         if !session.planned.as_ref().is_some_and(|planned| Arc::ptr_eq(planned, &shape)) {
             let plan = session.target.plan(&shape.schema)?;
@@ -239,11 +239,15 @@ impl Replicator {
         Ok(())
     }
 
-    fn connect(&self) -> Result<ClaimedTarget, Error> {
+    fn connect(&self, shape: &SourceShape) -> Result<ClaimedTarget, Error> {
         let source = &self.source.connection;
         let mut target = self.replication.connect(source)?;
         // Before the claim, which would only report the outdated token of a restored source.
         ReplicaState::from_ledger(target.position()?.as_ref()).place.require_same_log(source)?;
+        // A start that is refused must not bring back litepost's tables, which the claim creates.
+        if fence::is_raised(source, &self.replication.destination)? {
+            target.plan(&shape.schema)?;
+        }
         self.require_running()?;
         let position = match self.token {
             Some(token) => target.claim(token)?,

@@ -17,7 +17,7 @@ use super::state::ReplicaState;
 use super::{Replication, capture, key, lease, log, settings};
 use crate::Error;
 use crate::catalog::SkippedTable;
-use crate::destination::{NOT_COMPARED, ReplicaTarget, RowDifference};
+use crate::destination::{NOT_COMPARED, ReplicaTarget, RowDifference, UNCOPIED_HINT, UNCOPIED_REASON};
 use crate::table::{RowIdentity, RowKey};
 
 const PAGE_ROWS: usize = 5_000;
@@ -30,7 +30,7 @@ const KEYLESS_ROWS_MAX: usize = 1_000_000;
 pub struct ReplicaComparison {
     /// The replicated tables.
     pub tables: Vec<TableComparison>,
-    /// The selected tables that were not compared, because they cannot be followed or have no key any more.
+    /// The selected tables that were not compared, because they cannot be followed, were not copied or have no key any more.
     pub skipped: Vec<SkippedTable>,
     /// Whether rows are pending, and no relay has applied them: it is not running, is paused or has failed.
     pub is_stalled: bool,
@@ -203,6 +203,10 @@ impl<'a> ReplicaVerifier<'a> {
         )?;
         let mut verifier = Self { source, target, logged, place: LogPosition::default() };
         let mut comparison = ReplicaComparison { skipped: shape.skipped.clone(), ..ReplicaComparison::default() };
+        for name in verifier.target.uncopied_tables() {
+            let reason = format!("{UNCOPIED_REASON}; {UNCOPIED_HINT}");
+            comparison.skipped.push(SkippedTable { name: name.clone(), reason });
+        }
         for table in shape.tables.iter().filter(|table| !plan.histories.iter().any(|name| name == table.name())) {
             let mut found = TableComparison { name: table.name().to_owned(), ..TableComparison::default() };
             found.needs_copy = !state.has_copy(table) || plan.copy.contains(&found.name);

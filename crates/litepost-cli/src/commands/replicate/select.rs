@@ -92,9 +92,9 @@ pub(super) fn no_target() -> CommandError {
     CommandError::user("there is no target", format!("add a URL or a file after the source, or set {TARGET_VARIABLE}"))
 }
 
-/// Applies `--overwrite` to a declared replica, for this command only.
+/// Applies `--overwrite` to a replica, for this command only.
 pub(super) fn overwrite(command: &ReplicateCommand, replicas: &mut [ConfiguredReplica]) -> Result<(), CommandError> {
-    if !(command.repair || command.cutover) {
+    if command.database().is_none() && !(command.repair || command.cutover) {
         return Err(CommandError::user(
             "with a configuration, --overwrite works only with --repair or --cutover",
             "set `overwrite = true` for the replica in the configuration",

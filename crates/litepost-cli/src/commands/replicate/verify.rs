@@ -1,6 +1,7 @@
 //! `--verify` and `--repair`: compares every row of the target with the source.
 
 use litepost_relay::config::ConfiguredReplica;
+use litepost_replicate::catalog::SkippedTable;
 use litepost_replicate::{ReplicaComparison, TableComparison};
 use serde::Serialize;
 
@@ -15,6 +16,9 @@ struct ComparisonReport {
     /// Whether every row was verified, before any repair.
     equal: bool,
     repaired: bool,
+    /// The tables that are left out on purpose.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    ignored: Vec<SkippedTable>,
     #[serde(flatten)]
     comparison: ReplicaComparison,
 }
@@ -41,9 +45,17 @@ pub(super) fn run(command: &ReplicateCommand, replicas: &[ConfiguredReplica]) ->
     let compare = |replica: &ConfiguredReplica| {
         operations(replica)?.print_notes(print_note);
         let comparison = if repairs { operations(replica)?.repair() } else { operations(replica)?.verify() }?;
+
+        // As notes, they are printed once for all files of a pattern.
+        let ignored = operations(replica)?.ignored_tables()?;
+        for SkippedTable { name, reason } in &ignored {
+            operations(replica)?.note(&format!("table {name} is not compared, because {reason}"));
+        }
+
         Ok(ComparisonReport {
             equal: comparison.is_verified(),
             repaired: repairs && !comparison.is_equal(),
+            ignored,
             comparison,
         })
     };

@@ -1,0 +1,21 @@
+//! The choices and facts that decide a layout, beside the two schemas.
+
+use crate::TimeZones;
+use crate::destination::shared::SharedTableAccess;
+
+/// What the user has chosen beside the schema. See the setters of [`crate::destination::ReplicaTarget`].
+#[derive(Default)]
+#[allow(clippy::struct_excessive_bools, reason = "independent properties")]
+pub(in crate::destination) struct LayoutOptions {
+    pub(in crate::destination) time_zones: TimeZones,
+    pub(in crate::destination) rounding: bool,
+    pub(in crate::destination) discarding: bool,
+    /// Whether the source is fenced, so that rows without a record may be the application's live data.
+    pub(in crate::destination) protects_rows: bool,
+    /// Whether `overwrite` no longer takes a table from another source.
+    pub(in crate::destination) yields: bool,
+    /// Whether this epoch of the source has committed a position in the target.
+    pub(in crate::destination) has_position: bool,
+    /// Set if the source is one of many.
+    pub(in crate::destination) sharing: Option<SharedTableAccess>,
+}
