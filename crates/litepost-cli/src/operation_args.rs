@@ -10,6 +10,7 @@ use clap::Args;
 use litepost_relay::config::LoadPurpose;
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::StoreError;
+use litepost_store::dead::DeadFilter;
 use litepost_store::operations::{
     self, AuditAttribution, CommandSelector, Operation, OperationError, OperationOutcome, OperationScope, Operator,
 };
@@ -77,10 +78,22 @@ impl AuditArgs {
         operation: &Operation,
         each: impl FnMut(OperationOutcome),
     ) -> Result<(), CommandError> {
+        self.run_selected(location, taking, operation, &DeadFilter::default(), each).map(drop)
+    }
+
+    /// The same with [`Operator::run_selected`].
+    pub(crate) fn run_selected(
+        &self,
+        location: &OutboxLocation,
+        taking: HandoverArgs,
+        operation: &Operation,
+        selection: &DeadFilter,
+        each: impl FnMut(OperationOutcome),
+    ) -> Result<usize, CommandError> {
         if matches!(operation, Operation::Skip { .. } | Operation::FastForward { .. }) {
             store::sequence(location)?;
         }
-        self.open(location, taking)?.run(operation, each).map_err(|error| failure(error, location))
+        self.open(location, taking)?.run_selected(operation, selection, each).map_err(|error| failure(error, location))
     }
 
     /// Runs `operation` on each outbox. A refusal is an error only if all of them refuse.

@@ -42,6 +42,9 @@ pub(crate) struct StatusRow {
     /// The oldest of them, after [`find_holds`].
     #[serde(skip)]
     pub(crate) hold: Option<HeldGroup>,
+    /// The outbox of that hold, if the destination has several.
+    #[serde(skip)]
+    pub(crate) hold_database: Option<String>,
     pub(crate) scheduled: i64,
     pub(crate) state: String,
     /// The worst of its outbox files; `None` while none of them exists.
@@ -409,6 +412,7 @@ pub(crate) fn find_holds(rows: &mut [StatusRow]) -> Result<(), CommandError> {
                 (&outbox.location, |kind| outbox.status.problems.iter().any(|own| own.kind() == kind));
             if has("held") && row.hold.is_none() {
                 row.hold = store::read(location, |state| oldest_hold(state, &name))?;
+                row.hold_database = (row.outboxes.len() > 1).then(|| outbox.database.clone());
             }
             if has("rejected") && row.blocked_topic.is_none() {
                 let oldest = store::read(location, |state| {

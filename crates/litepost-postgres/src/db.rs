@@ -236,10 +236,15 @@ impl Db {
         self.begin(doing, BEGIN_WRITE, setup)
     }
 
+    /// A handle for reads in the caller's transaction, which stays open when the handle is dropped.
+    pub(crate) fn join(&self, doing: &'static str) -> Tx<'_> {
+        Tx { db: self, doing, is_joined: true }
+    }
+
     fn begin(&self, doing: &'static str, begin: &str, setup: &str) -> Result<Tx<'_>, StoreError> {
         self.loan.replace(Some(self.borrow_connection(doing)?));
         self.in_transaction.set(true);
-        let tx = Tx { db: self, doing };
+        let tx = Tx { db: self, doing, is_joined: false };
         self.batch(doing, &format!("{begin}; {}; {setup}", self.access.settings()))?;
         Ok(tx)
     }
@@ -322,6 +327,8 @@ fn leaves_session_usable(error: &Error) -> bool {
 pub(crate) struct Tx<'a> {
     db: &'a Db,
     doing: &'static str,
+    /// See [`Db::join`].
+    is_joined: bool,
 }
 
 impl Tx<'_> {
@@ -343,7 +350,7 @@ impl std::ops::Deref for Tx<'_> {
 
 impl Drop for Tx<'_> {
     fn drop(&mut self) {
-        if self.db.in_transaction.get() {
+        if !self.is_joined && self.db.in_transaction.get() {
             self.db.end(self.db.batch(self.doing, "ROLLBACK").is_ok());
         }
     }

@@ -10,6 +10,7 @@ use serde_json::Value as Json;
 use crate::StoreError;
 use crate::lanes::{CursorRow, holder_is_gone};
 use crate::operations::AuditAttribution;
+use crate::snapshot::DeadRead;
 
 /// An open transaction of a [`StoredState`], which is rolled back when dropped.
 pub trait StateTransaction {
@@ -159,6 +160,11 @@ pub trait StoredState {
     /// The events of a range of which this destination, or any that is registered, has a dead letter. One that was put
     /// back at its own position does not count, because its event is pending again.
     fn dead_positions(&self, destination: Option<&str>, after: Seq, last: Seq) -> Result<Vec<Seq>, StoreError>;
+
+    /// Reads dead letters in the current transaction, so that a hint can name one.
+    fn dead_reader(&self) -> Option<Box<dyn DeadRead + '_>> {
+        None
+    }
 
     /// Visits the first `limit` recorded unrouted events after `after` in order: position, topic, and whether it is taken.
     fn each_unrouted(&self, after: Seq, limit: i64, visit: &mut dyn FnMut(Seq, &str, bool)) -> Result<(), StoreError>;

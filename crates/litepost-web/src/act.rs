@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use litepost_store::operations::{AuditAttribution, EditReport, OperationOutcome, Operator};
+use litepost_store::operations::{
+    AuditAttribution, CommandSelector, EditReport, Operation, OperationOutcome, Operator,
+};
 use serde_json::{Value, json};
 
 use crate::error::ApiError;
@@ -38,9 +40,18 @@ pub(crate) async fn perform(
         let operator = Operator::open(&*store, AuditAttribution { actor, reason })?;
         let mut operator = operator.patience(wait).force(request.force).dry_run(request.dry_run);
         let operation = (route.parse)(&request)?;
-        let warnings = operation.with_selector(|selector| selector.check(&[&*store])).transpose()?;
+        let selection = request.filter()?;
+        let warnings = match operation {
+            Operation::ReplayInOrder { .. } => Some(CommandSelector::Dead(&selection).check(&[&*store])?),
+            _ => operation.with_selector(|selector| selector.check(&[&*store])).transpose()?,
+        };
+
         let mut response = json!({ "dry_run": request.dry_run });
-        operator.run(&operation, |outcome| merge(&mut response, render(outcome, request.file)))?;
+        let left_open = operator
+            .run_selected(&operation, &selection, |outcome| merge(&mut response, render(outcome, request.file)))?;
+        if left_open > 0 {
+            response["left_open"] = left_open.into();
+        }
         Ok(with_warnings(response, warnings.unwrap_or_default()))
     };
     match tokio::task::spawn_blocking(work).await {

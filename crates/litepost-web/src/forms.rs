@@ -98,6 +98,8 @@ async fn replay_groups(admin: &Arc<AdminState>, file: usize, answer: &Value) -> 
 /// What is confirmed is what was shown: a letter that dies between the two is not meant, nor is an event that is written.
 fn only_what_was_shown(route: &OperationRoute, mut fields: FormFields, answer: &Value) -> FormFields {
     let shown = answer["replayed"].as_array().or(answer["discarded"].as_array());
+    // A replay in order has no limit, and more ids might not fit into a request.
+    let shown = shown.filter(|letters| letters.len() <= LIMIT_MAX as usize);
     if let Some(shown) = shown.filter(|_| route.fields().any(|known| known == "ids")) {
         let ids: Vec<String> = shown.iter().map(|letter| letter["dead_id"].to_string()).collect();
         fields.retain(|(name, _)| name != "ids" && name != "all" && name != "same_error_as");
@@ -190,6 +192,9 @@ fn preview(route: &OperationRoute, fields: &FormFields, answer: &Value, groups: 
             (notices(&warnings))
             @if let Some(events) = affects { h2 { (count(i64::try_from(events).unwrap_or(i64::MAX), "event")) } }
             (groups)
+            @if let Some(left_open) = answer["left_open"].as_i64() {
+                p { "This leaves " (count(left_open, "other dead letter")) " open (skipped earlier, or not selected)." }
+            }
             @if affects == Some(LIMIT_MAX as usize) && route.fields().any(|field| field == "limit") {
                 p class="notice warn" { "This is the most that one action covers. Repeat it for any that remain." }
             }
@@ -230,7 +235,7 @@ fn difference(name: &str, both: &Value) -> Markup {
 fn result_details(answer: &Value) -> Markup {
     let Some(answer) = answer.as_object() else { return html! {} };
     html! {
-        @for (name, value) in answer.iter().filter(|(name, _)| !matches!(name.as_str(), "dry_run" | "diff" | "warnings")) {
+        @for (name, value) in answer.iter().filter(|(name, _)| !matches!(name.as_str(), "dry_run" | "diff" | "warnings" | "left_open")) {
             @match value {
                 Value::Array(rows) if rows.iter().all(Value::is_object) => (listed(name, rows)),
                 Value::Object(fields) => dl { @for (name, value) in fields { dt { (name.replace('_', " ")) } dd { (plain(value)) } } },

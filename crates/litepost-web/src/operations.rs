@@ -7,7 +7,7 @@ mod request;
 use axum::http::StatusCode;
 use litepost_core::Seq;
 use litepost_store::Cancellation;
-use litepost_store::operations::Operation;
+use litepost_store::operations::{Operation, OperationScope};
 use serde_json::{Value, json};
 
 pub(crate) use self::request::{LIMIT_MAX, OperationRequest};
@@ -67,10 +67,17 @@ pub(crate) const OPERATION_ROUTES: &[OperationRoute] = &[
     },
     OperationRoute {
         name: "dead/replay-in-order",
-        summary: "Replay all dead letters of a key, or of a topic's ordering group, before its held events",
+        summary: "Replay dead letters of a key, or of a topic's ordering group, before its held events",
         needs: &["destination"],
-        takes: &[&["key", "topic"], LANES],
-        parse: |body| Ok(Operation::ReplayInOrder { destination: body.destination(), scope: body.scope()? }),
+        takes: &[&["key", "topic", "ids", "type", "dead_reason", "error_code", "since", "until"], LANES],
+        parse: |body| {
+            // Beside a key, the topic is one more filter.
+            let scope = match &body.key {
+                Some(key) => OperationScope::Key(key.clone()),
+                None => body.scope()?,
+            };
+            Ok(Operation::ReplayInOrder { destination: body.destination(), scope })
+        },
     },
     OperationRoute {
         name: "dead/edit",

@@ -31,7 +31,7 @@ Examples:
   litepost dead show 17 --database shop.db
   litepost dead replay 17 18 --reason 'the bug is fixed'
   litepost dead replay --destination shop.webhook --error-code 500 --since 2h --rate 50/s --dry-run
-  litepost dead replay --destination shop.webhook --key order-501 --in-order
+  litepost dead replay 17 --destination shop.webhook --key order-501 --in-order
   litepost dead edit 17 --payload '{\"total\": 10}' --reason 'the total was wrong'
   litepost dead edit 17 --payload '{\"total\": 10}' --in-order
   litepost dead discard --destination shop.webhook --until 2026-01-31
@@ -195,7 +195,7 @@ fn find(place: &OutboxArgs, name: &str) -> Result<(OutboxLocation, DeadEvent), C
 
 /// The event's open dead letter, or else its newest one.
 fn only_of_event(place: &OutboxArgs, id: &str) -> Result<(Vec<OutboxLocation>, i64), CommandError> {
-    let (location, newest, open) = select::of_event(place, id)?;
+    let (location, newest, open) = select::of_event(&files(place)?, id)?;
     match open[..] {
         [] => Ok((vec![location], newest)),
         [only] => Ok((vec![location], only)),

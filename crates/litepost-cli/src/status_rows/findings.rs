@@ -61,7 +61,13 @@ fn finding(row: &StatusRow, name: &str, problem: &HealthProblem) -> Option<Healt
             finding.summary = HealthFinding::copy_summary(&file.database);
         }
         (HealthProblem::Unavailable { .. }, ..) => finding.next_step.extend(pause(row, name)),
-        (HealthProblem::Held { .. }, Some(hold), _) => finding.next_step = release(name, hold),
+        (HealthProblem::Held { .. }, Some(hold), _) => {
+            finding.next_step = release(name, hold);
+            // Another file may have dead letters with the same key or id.
+            if let Some(database) = &row.hold_database {
+                finding.next_step = hints::for_database(&finding.next_step, database);
+            }
+        }
         (HealthProblem::Rejected { .. }, _, Some(first)) => explain_topic(&mut finding, first),
         (HealthProblem::DeadLetters { .. }, ..) if row.too_many_dead => {
             finding.summary.push_str(", more than max_dead");
@@ -131,13 +137,14 @@ fn explain_topic(finding: &mut HealthFinding, first: &WaitingEvent) {
 /// The commands that end a hold.
 fn release(name: &str, hold: &HeldGroup) -> String {
     let scope = format!(" --{}={}", hold.scope.kind(), hints::quoted(hold.scope.name()));
+    let id = hold.holding_letter.as_ref().map(|letter| format!("{} ", letter.argument)).unwrap_or_default();
     match &hold.refusal {
         None if hold.is_in_doubt => format!(
             "the destination may have applied those events, so check its data for each one in `litepost dead list \
              --destination {name}`; discard those that it has, and replay the others"
         ),
         None => format!(
-            "run `litepost dead replay --in-order --destination {name}{scope}` to resend it in order, or \
+            "run `litepost dead replay {id}--in-order --destination {name}{scope}` to resend it in order, or \
              `litepost resume {name}{scope}` to continue without it"
         ),
         Some(why) => format!(

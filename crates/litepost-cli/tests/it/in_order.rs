@@ -1,5 +1,7 @@
 //! Replays and edits in order. `system_postgres_outbox/in_order.rs` has the seeded test.
 
+mod selection;
+
 use serde_json::{Value, json};
 
 use crate::aside::{outbox, route, routed_format_1, settle, write};
@@ -152,7 +154,7 @@ mod system {
         run(&place);
         target(&place, "DELETE FROM bad");
         assert!(place.bad(1, &REPLAY).contains("dead letter 1 is malformed"));
-        assert!(!place.good(&["status"]).contains("--in-order"));
+        assert!(!place.good(&["status"]).contains("dead replay --in-order"));
         let edit = ["dead", "edit", "1", "--in-order"];
         assert!(place.bad(1, &[&edit[..], &["--payload", &statement(7)]].concat()).contains("is malformed"));
         place.good(&[&edit[..], &["--headers", "none"]].concat());

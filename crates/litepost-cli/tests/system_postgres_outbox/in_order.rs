@@ -1,7 +1,7 @@
 //! Replays in order after seeded histories, on both stores.
 //!
-//! Each seed builds one held ordering group, runs the command that `status` recommends or an edit, and compares what arrives with
-//! a list that the test keeps. `LITEPOST_SEEDS` sets the number of seeds.
+//! Each seed builds one held ordering group, runs the command that `status` recommends, with or without its id, or an edit, and
+//! compares what arrives with a list that the test keeps. `LITEPOST_SEEDS` sets the number of seeds.
 
 use std::io::Write as _;
 use std::process::{Command, Stdio};
@@ -45,6 +45,10 @@ struct Case {
     narrows: bool,
     edits: bool,
     crash: Option<&'static str>,
+    /// Whether the history starts with a skipped event, which must never arrive.
+    skips_first: bool,
+    /// Whether the recommended command keeps the id of the holding event.
+    names_holder: bool,
 }
 
 impl Case {
@@ -69,6 +73,8 @@ impl Case {
             unread: below(3),
             edits: below(3) == 0,
             crash: crashes.get(below(6)).copied().filter(|_| cfg!(feature = "failpoints")),
+            skips_first: below(3) > 0 && ordering != "none",
+            names_holder: below(2) == 0 && ordering != "none",
         }
     }
 }
@@ -82,6 +88,8 @@ struct World<'a> {
     written: i64,
     /// The numbers that must arrive after the replay, in order.
     expected: Vec<i64>,
+    /// The number of dead letters that must stay open.
+    left_open: usize,
 }
 
 fn statement(n: i64) -> String {
@@ -166,6 +174,12 @@ impl World<'_> {
     /// Builds the history, and returns the command that replays it.
     fn prepare(&mut self) -> Vec<String> {
         let case = self.case;
+        if case.skips_first {
+            self.run();
+            self.enqueue(TOPIC, case.key, &[]);
+            self.shop.good(&["skip", "shop.copy", "--topic", TOPIC]);
+            self.left_open += 1;
+        }
         for &(cause, is_followed) in &case.earlier {
             self.add_earlier(cause);
             if is_followed {
@@ -202,7 +216,17 @@ impl World<'_> {
         let unheld = "litepost dead replay --in-order --destination shop.copy --topic=a";
         let recommended = status.split('`').find(|part| part.contains("--in-order"));
         assert_eq!(recommended.is_none(), case.ordering == "none", "{status}");
-        recommended.unwrap_or(unheld).split(' ').skip(1).map(String::from).collect()
+
+        let mut command: Vec<_> = recommended.unwrap_or(unheld).split(' ').skip(1).map(String::from).collect();
+        if case.names_holder {
+            let others = holder + usize::from(case.skips);
+            self.expected.swap(holder, others);
+            self.expected.drain(..others);
+            self.left_open += others;
+        } else if command[2] != "--in-order" {
+            command.remove(2);
+        }
+        command
     }
 
     /// Runs a command that crashes if the case's failpoint starts with `step`.
@@ -219,7 +243,7 @@ impl World<'_> {
         let command: Vec<&str> = command.iter().map(String::as_str).collect();
         let before = self.applied().len();
         self.crash_in("operate", &command);
-        if !self.open_letters().is_empty() {
+        if self.open_letters().len() > self.left_open {
             self.shop.good(&command);
         }
         self.shop.good(&["verify"]);
@@ -237,7 +261,7 @@ impl World<'_> {
             self.expected.sort_unstable();
         }
         assert_eq!(arrived, self.expected);
-        assert_eq!((self.open_letters().len(), &self.shop.status("copy")["pending"]), (0, &json!(0)));
+        assert_eq!((self.open_letters().len(), &self.shop.status("copy")["pending"]), (self.left_open, &json!(0)));
         // The other destination gets no replay and no copy. It counts expired events as dead letters of its own.
         let expired = self.case.earlier.iter().filter(|(cause, _)| matches!(cause, Cause::Expired)).count();
         assert_eq!(self.shop.delivered().len() + expired, usize::try_from(self.written).unwrap());
@@ -261,7 +285,7 @@ fn run_seeds(first: u64, count: u64, reset: impl Fn(&mut Shop, u64)) {
         let tables = "CREATE TABLE applied (at INTEGER PRIMARY KEY, n INTEGER); CREATE TABLE bad (n INTEGER);
             CREATE TRIGGER reject BEFORE INSERT ON applied WHEN new.n IN bad BEGIN SELECT raise(ABORT, 'rejected'); END";
         target.execute_batch(tables).unwrap();
-        World { shop: &shop, case: &case, target, written: 0, expected: Vec::new() }.check();
+        World { shop: &shop, case: &case, target, written: 0, expected: Vec::new(), left_open: 0 }.check();
     }
 }
 
@@ -364,4 +388,28 @@ fn a_table_with_a_held_key_waits_before_it_moves_to_a_new_destination() {
 #[test]
 fn a_table_with_a_held_key_waits_before_it_leaves_a_removed_destination() {
     check_move_of_held_key(["'stock'", "'y'"], ["", "'y', 'stock'"]);
+}
+
+#[test]
+fn the_hint_of_a_waiting_move_replays_only_the_holding_event() {
+    let shop = Shop::start("");
+    shop.server.psql("CREATE TABLE stock (id serial, n bigint CONSTRAINT no CHECK (n <> 1))");
+    let settings = "on_dead = 'hold'\nmax_attempts = 1\n";
+    shop.configure(&[settings, &warehouse(&shop, "a", "'x', 'stock'")].concat());
+    // These three have the same key.
+    for number in [1, 11, 21] {
+        enqueue_statements(&shop, "stock", number..=number);
+    }
+    shop.litepost(&["run", "--until-idle"]);
+    shop.good(&["skip", "shop.a", "2"]);
+    shop.litepost(&["run", "--until-idle"]);
+
+    shop.configure(&[settings, &warehouse(&shop, "a", "'x'"), &warehouse(&shop, "b", "'stock'")].concat());
+    let output = format!("{:?}", shop.litepost(&["run", "--until-idle"]));
+    let hint = output.split('`').find(|part| part.contains("--in-order")).unwrap();
+    shop.server.psql("ALTER TABLE stock DROP CONSTRAINT no");
+    shop.good(&hint.split(' ').skip(1).collect::<Vec<_>>());
+
+    until("the table has moved", || shop.litepost(&["run", "--until-idle"]).code == 0);
+    assert_eq!(shop.server.psql("SELECT string_agg(n::text, ' ' ORDER BY id) FROM stock"), "1 21");
 }

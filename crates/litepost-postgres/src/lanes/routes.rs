@@ -7,6 +7,7 @@ use litepost_store::lanes::CursorRow;
 use litepost_store::meta;
 use litepost_store::operations::AuditAttribution;
 use litepost_store::routing::{DistinctEventKinds, EnvelopeVisitor, LanePosition, StateTransaction};
+use litepost_store::snapshot::DeadRead;
 use litepost_store::{StoreError, clock};
 use serde_json::Value as Json;
 use tokio_postgres::Row;
@@ -15,6 +16,7 @@ use super::load::{self, split_of};
 use super::{events, settle, small};
 use crate::db::{Db, Params, RowColumns as _, Tx};
 use crate::lock;
+use crate::snapshot::PostgresSnapshot;
 
 const READING: &str = "reading the routing history";
 const WRITING: &str = "applying a routing change";
@@ -158,6 +160,10 @@ impl StoredState for Db {
             AND destination = ANY(ARRAY(SELECT destination FROM litepost_cursor WHERE lane = 0 AND $3 IN (destination, '')))";
         let destination = destination.unwrap_or_default();
         self.query(READING, sql, &[&after.0, &last.0, &destination])?.iter().map(|row| row.column(0).map(Seq)).collect()
+    }
+
+    fn dead_reader(&self) -> Option<Box<dyn DeadRead + '_>> {
+        Some(Box::new(PostgresSnapshot { tx: self.join(READING) }))
     }
 
     fn each_unrouted(&self, after: Seq, limit: i64, visit: &mut dyn FnMut(Seq, &str, bool)) -> Result<(), StoreError> {

@@ -67,11 +67,10 @@ impl Operator {
             ));
         }
         let mut replayed = Vec::new();
+        let in_doubt =
+            DeadFilter { error_code: Some(OperatorDecisions::MAY_BE_APPLIED.into()), ..DeadFilter::default() };
         for doubt in chosen {
-            replayed.extend(
-                self.replay_code_in_order(&doubt.destination, &doubt.scope, OperatorDecisions::MAY_BE_APPLIED)?
-                    .replayed,
-            );
+            replayed.extend(self.replay_scope_in_order(&doubt.destination, &doubt.scope, &in_doubt)?.report.replayed);
         }
         Ok(replayed)
     }

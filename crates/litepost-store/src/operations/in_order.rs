@@ -5,21 +5,22 @@
 //! [`requeue`] in every other case. Invariant: an interruption leaves the order intact, and running the operation again finishes it.
 
 mod groups;
+mod holds;
 mod put_back;
 mod requeue;
+mod selection;
 
-use litepost_core::pipeline::{BlockedState, OperatorDecisions};
 use litepost_core::{OrderingGroup, OrderingGroupKind};
 use serde::Serialize;
 use serde_json::json;
 
 use self::groups::InOrderReplayGroup;
+pub use self::holds::{HeldGroup, HoldingLetter, oldest_hold};
 use super::chunks::{ROWS_MIN, TransactionBudget};
 use super::operator::OperationTx;
 use super::replay::{ReplayAppender, missing, unresolved};
 use super::{NewBody, OperationScope, Operator, ReplayedDeadLetter, refused};
 use crate::StoreError;
-use crate::admin::KeyFilter;
 use crate::dead::{DeadFilter, DeadSummary};
 use crate::snapshot::Snapshot;
 
@@ -32,12 +33,18 @@ pub struct InOrderReplayReport {
     pub put_back: bool,
 }
 
+/// A report, and the number of dead letters that stay open in the groups that were released.
+pub(super) struct InOrderReplayOutcome {
+    pub(super) report: InOrderReplayReport,
+    pub(super) left_open: usize,
+}
+
 #[derive(Clone, Copy)]
 struct InOrderReplayRequest<'a> {
     destination: &'a str,
     scope: &'a OperationScope,
-    /// Limits it to the dead letters with this error code.
-    error_code: Option<&'a str>,
+    /// Narrows the scope; see [`Operator::run_selected`].
+    selection: &'a DeadFilter,
     /// The id and the new body of the dead letter that is edited.
     edit: Option<(i64, &'a NewBody)>,
 }
@@ -50,31 +57,19 @@ impl<'a> InOrderReplayRequest<'a> {
 
 impl Operator {
     /// Replays the unresolved dead letters of a key in their original order. If the key is held (`on_dead = "hold"`), they go
-    /// before its held events and it is released.
+    /// before its held events and it is released. Skipped events that are older than the one that holds it then stay open.
     pub fn replay_in_order(&mut self, destination: &str, key: &str) -> Result<InOrderReplayReport, StoreError> {
-        self.replay_scope_in_order(destination, &OperationScope::Key(key.into()))
+        Ok(self.replay_scope_in_order(destination, &OperationScope::Key(key.into()), &DeadFilter::default())?.report)
     }
 
-    /// As [`Operator::replay_in_order`], for a key or for the ordering group of a topic.
+    /// As [`Operator::replay_in_order`], for the selected dead letters of a key or of a topic's ordering group.
     pub(super) fn replay_scope_in_order(
         &self,
         destination: &str,
         scope: &OperationScope,
-    ) -> Result<InOrderReplayReport, StoreError> {
-        self.run_in_order("replay in order", InOrderReplayRequest { destination, scope, error_code: None, edit: None })
-    }
-
-    /// The same for its dead letters with one error code.
-    pub(super) fn replay_code_in_order(
-        &self,
-        destination: &str,
-        scope: &OperationScope,
-        code: &str,
-    ) -> Result<InOrderReplayReport, StoreError> {
-        self.run_in_order(
-            "replay in order",
-            InOrderReplayRequest { destination, scope, error_code: Some(code), edit: None },
-        )
+        selection: &DeadFilter,
+    ) -> Result<InOrderReplayOutcome, StoreError> {
+        self.run_in_order("replay in order", InOrderReplayRequest { destination, scope, selection, edit: None })
     }
 
     /// Replays in order the key of a dead letter, or its topic if it has no key, and gives that dead letter another body.
@@ -82,12 +77,13 @@ impl Operator {
         &self,
         letter: &DeadSummary,
         body: &NewBody,
-    ) -> Result<InOrderReplayReport, StoreError> {
+        selection: &DeadFilter,
+    ) -> Result<InOrderReplayOutcome, StoreError> {
         let scope = letter.key.clone().map_or_else(|| OperationScope::Topic(letter.topic.clone()), OperationScope::Key);
         let edit = Some((letter.dead_id, body));
         self.run_in_order(
             "edit",
-            InOrderReplayRequest { destination: &letter.destination, scope: &scope, error_code: None, edit },
+            InOrderReplayRequest { destination: &letter.destination, scope: &scope, selection, edit },
         )
     }
 
@@ -95,7 +91,7 @@ impl Operator {
         &self,
         action: &'static str,
         request: InOrderReplayRequest<'_>,
-    ) -> Result<InOrderReplayReport, StoreError> {
+    ) -> Result<InOrderReplayOutcome, StoreError> {
         let mut left = self.read(|state| groups::select(state, request))?;
         let is_long = count(&left) > ROWS_MIN;
         if (is_long || left.len() > 1) && !self.dry_run {
@@ -109,6 +105,8 @@ impl Operator {
             ..filter(request.destination, request.scope)
         });
         let mut all = InOrderReplayReport { replayed: Vec::new(), put_back: false };
+        let mut left_open = count_left_open(&left);
+
         loop {
             let (done, chunk) = self.with_lanes(action, request.destination, |tx| {
                 // The relay may save more dead letters when it hands over its lanes.
@@ -116,6 +114,7 @@ impl Operator {
                     && (!is_long || tx.count_dead(&newer)? > 0)
                 {
                     left = groups::select(&*tx, request)?;
+                    left_open = count_left_open(&left);
                 }
                 let (done, chunk) = replay_chunk(tx, request, &mut left)?;
                 let mut detail = json!({ "letters": done.replayed, "put_back": done.put_back });
@@ -133,40 +132,22 @@ impl Operator {
             self.report(number(all.replayed.len()), number(all.replayed.len() + count(&left)));
             if left.is_empty() {
                 all.replayed.sort_by_key(|letter| letter.replayed_as);
-                return Ok(all);
+                return Ok(InOrderReplayOutcome { report: all, left_open });
             }
             self.pause_after(&chunk);
         }
     }
 }
 
-/// An ordering group that is held behind a dead letter.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct HeldGroup {
-    /// Its key or topic.
-    pub scope: OperationScope,
-    /// Why a replay in order would fail, if it would.
-    pub refusal: Option<String>,
-    /// Whether the destination may have applied its dead letters.
-    pub is_in_doubt: bool,
-}
-
-/// The oldest hold of a destination, with the result of a dry run of its replay in order.
-pub fn oldest_hold(state: &dyn Snapshot, destination: &str) -> Result<Option<HeldGroup>, StoreError> {
-    let held = state.keys(&KeyFilter::of(destination).in_state(BlockedState::Held), u32::MAX)?;
-    let oldest = held.into_iter().find(|key| key.row.error_code.as_deref() != Some(OperatorDecisions::PAUSED));
-    let Some(key) = oldest else { return Ok(None) };
-    let (scope, is_in_doubt) =
-        (scope_of(&key.line), key.row.error_code.as_deref() == Some(OperatorDecisions::MAY_BE_APPLIED));
-    let request = InOrderReplayRequest { destination, scope: &scope, error_code: None, edit: None };
-    let dry_run =
-        groups::select(state, request).and_then(|mut all| replay_chunk(OperationTx::DryRun(state), request, &mut all));
-    let refusal = match dry_run {
-        Ok((done, _)) => (!done.put_back).then(|| "its dead letters are already resolved".to_owned()),
-        Err(error) => Some(error.to_string()),
-    };
-    Ok(Some(HeldGroup { scope, refusal, is_in_doubt }))
+/// Whether a replay in order would find dead letters. Fails if it would refuse the selection.
+pub fn has_letters_to_replay(
+    state: &dyn Snapshot,
+    destination: &str,
+    scope: &OperationScope,
+    selection: &DeadFilter,
+) -> Result<bool, StoreError> {
+    let request = InOrderReplayRequest { destination, scope, selection, edit: None };
+    Ok(has_dead_letters(state, destination, scope)? && !groups::select(state, request)?.is_empty())
 }
 
 /// Whether a key or topic has unresolved dead letters at a destination.
@@ -194,6 +175,10 @@ fn count(groups: &[InOrderReplayGroup]) -> usize {
     groups.iter().map(|group| group.letters.len()).sum()
 }
 
+fn count_left_open(groups: &[InOrderReplayGroup]) -> usize {
+    groups.iter().map(|group| group.left_open).sum()
+}
+
 /// Replays dead letters and removes them from `left`, until the chunk is full. A dry run covers all of them.
 fn replay_chunk(
     tx: OperationTx<'_>,
@@ -202,10 +187,13 @@ fn replay_chunk(
 ) -> Result<(InOrderReplayReport, TransactionBudget), StoreError> {
     if left.is_empty() {
         let InOrderReplayRequest { destination, scope, .. } = request;
-        return Err(refused(
-            format!("{destination} has no dead letter with the {} {} to replay", scope.kind(), scope.name()),
-            "run `litepost dead list` to see the dead letters",
-        ));
+        let message = format!("{destination} has no dead letter with the {} {} to replay", scope.kind(), scope.name());
+        let hint = if has_dead_letters(&*tx, destination, scope)? {
+            "the open ones are not selected; find their IDs and keys with `litepost dead list`"
+        } else {
+            "run `litepost dead list` to see the dead letters"
+        };
+        return Err(refused(message, hint));
     }
     let (mut chunk, mut appender) = (TransactionBudget::start(), ReplayAppender::default());
     let step = if tx.writer().is_some() { ROWS_MIN } else { usize::MAX };

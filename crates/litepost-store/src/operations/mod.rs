@@ -39,7 +39,9 @@ pub use backlog::{DestinationBacklog, backlog};
 pub use cursors::{destinations, each_pending, head, progress};
 pub use epoch::{CursorMove, EpochChangeReport};
 pub use forget::ForgetReport;
-pub use in_order::{HeldGroup, InOrderReplayReport, has_dead_letters, oldest_hold};
+pub use in_order::{
+    HeldGroup, HoldingLetter, InOrderReplayReport, has_dead_letters, has_letters_to_replay, oldest_hold,
+};
 pub(crate) use lanes::PAUSE_NAME as LANES_PAUSE;
 pub use lanes::{LaneChangeReport, MAX_LANES};
 pub use lost::{DestinationLoss, LostLane};

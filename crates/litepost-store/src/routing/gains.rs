@@ -15,6 +15,7 @@ use super::writers::{self, FormerTableRoute};
 use super::{ConfiguredDestination, StoredState, detached_at, each_event, envelope, topics, unrouted};
 use crate::StoreError;
 use crate::lanes::{DestinationFilter, StartPosition};
+use crate::operations::HoldingLetter;
 use crate::text::quoted;
 
 /// A lane of another destination that takes one of the gained topics.
@@ -158,10 +159,15 @@ pub(super) fn require_movable(
     let is_affected = |line: &&OrderingGroup| line.kind == OrderingGroupKind::Key || is_moving(&line.name);
     if let Some(line) = lane.holds().find(is_affected) {
         let scope = format!("{} --{}={}", quoted(name), line.kind.as_str(), quoted(&line.name));
+        let holding_letter = match store.dead_reader() {
+            Some(reader) => HoldingLetter::find(&*reader, name, &lane.at.split, lane.at.lane, line)?,
+            None => None,
+        };
+        let id = holding_letter.map(|letter| format!("{} ", letter.argument)).unwrap_or_default();
         return Err(StoreError::Refused {
             message: format!(
                 "{name} holds {line} behind a dead letter, and moving its table or topic would release it; run \
-                 `litepost dead replay --in-order --destination {scope}`, or release it with \
+                 `litepost dead replay {id}--in-order --destination {scope}`, or release it with \
                  `litepost resume {scope}`"
             ),
             way_out: "the move then continues",

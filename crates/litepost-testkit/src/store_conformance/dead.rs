@@ -5,7 +5,7 @@ use litepost_core::{DeadReason, LaneAssignment, Seq, TopicFilter};
 use litepost_store::StoredValue;
 use litepost_store::admin::BlockedGroupInLane;
 use litepost_store::dead::DeadFilter;
-use litepost_store::operations::{NewBody, ReplayedDeadLetter, head};
+use litepost_store::operations::{NewBody, ReplayedDeadLetter, head, oldest_hold};
 
 use super::fixture::{D, Outbox, ids, key, letter, refused, settlement, waits};
 use super::{Create, Input};
@@ -102,8 +102,9 @@ pub(super) fn only_resolved_dead_letters_are_purged_and_counted(create: Create) 
 }
 
 pub(super) fn dead_letters_go_back_in_front_of_their_held_key(create: Create) {
-    for reason in [DeadReason::Permanent, DeadReason::Expired, DeadReason::Skipped] {
-        let outbox = held(create, &[(5, reason), (15, DeadReason::MaxAge)], waits(25, 1, BlockedState::Held));
+    use DeadReason::{Expired, MaxAge, Permanent, Skipped};
+    for (older, newer) in [(Permanent, MaxAge), (Expired, MaxAge), (MaxAge, Skipped)] {
+        let outbox = held(create, &[(5, older), (15, newer)], waits(25, 1, BlockedState::Held));
         let done = outbox.operator().replay_in_order(D, "k4").unwrap();
         assert!(done.put_back);
         assert_eq!(
@@ -131,6 +132,17 @@ pub(super) fn dead_letters_go_back_in_front_of_their_held_key(create: Create) {
         outbox.healthy();
         assert!(refused(outbox.operator().replay_in_order(D, "k4")).contains("no dead letter with the key k4"));
     }
+}
+
+pub(super) fn an_event_that_was_skipped_before_a_hold_stays_a_dead_letter(create: Create) {
+    let outbox = held(create, &[(5, DeadReason::Skipped), (15, DeadReason::MaxAge)], waits(25, 1, BlockedState::Held));
+    let hold = outbox.read(|state| oldest_hold(state, D)).unwrap();
+    assert_eq!((hold.refusal, hold.holding_letter.unwrap().dead_id), (None, 2));
+
+    let report = outbox.operator().replay_in_order(D, "k4").unwrap();
+    assert_eq!(report.replayed.iter().map(|one| one.seq).collect::<Vec<_>>(), [Seq(15)]);
+    assert_eq!(outbox.keys(|key| (key.row.first, key.row.state)), [(Seq(15), BlockedState::Releasing)]);
+    outbox.healthy();
 }
 
 pub(super) fn dead_letters_that_hold_nothing_are_appended(create: Create) {

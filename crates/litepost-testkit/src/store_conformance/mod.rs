@@ -103,6 +103,7 @@ macro_rules! store_conformance {
             dead::only_resolved_dead_letters_are_purged_and_counted,
             dead::dead_letters_go_back_in_front_of_their_held_key,
             dead::dead_letters_that_hold_nothing_are_appended,
+            dead::an_event_that_was_skipped_before_a_hold_stays_a_dead_letter,
             dead::dead_letters_are_put_back_after_pruning,
             dead::held_events_are_appended_again_when_a_settled_event_is_between,
             dead::priority_topics_are_put_back_in_their_own_lane,

@@ -79,7 +79,7 @@ impl OperationRequest {
         self.destination.clone().unwrap_or_default()
     }
 
-    pub(super) fn filter(&self) -> Result<DeadFilter, ApiError> {
+    pub(crate) fn filter(&self) -> Result<DeadFilter, ApiError> {
         let at = |text: &Option<String>| time(text.as_deref().unwrap_or_default()).map_err(|why| bad(&why, ""));
         Ok(DeadFilter {
             ids: self.ids.clone(),

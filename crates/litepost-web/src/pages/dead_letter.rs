@@ -9,6 +9,7 @@ use axum::extract::{Path, State};
 use axum::routing::get;
 use litepost_store::StoredValue;
 use litepost_store::dead::{DeadEvent, DeadSummary};
+use litepost_store::operations::HoldingLetter;
 use maud::{Markup, html};
 
 use super::payload::{self, SHOWN_BYTES_MAX};
@@ -32,6 +33,9 @@ async fn dead_letter(
     let letter = admin.read(file, move |snapshot| snapshot.dead_letter(dead_id, SHOWN_BYTES_MAX)).await?;
     let (letter, bytes) = letter.ok_or_else(|| ApiError::not_found(format!("there is no dead letter {dead_id}")))?;
     let traceback = admin.read(file, move |snapshot| litepost_store::dead::traceback(snapshot, dead_id)).await?;
+    let summary = letter.summary.clone();
+    let holding_letter = admin.read(file, move |snapshot| HoldingLetter::in_group_of(snapshot, &summary)).await?;
+
     let summary = &letter.summary;
     let rows: Vec<(&str, String)> = vec![
         ("Destination", summary.destination.clone()),
@@ -58,9 +62,27 @@ async fn dead_letter(
             @if let Some(traceback) = traceback { h2 { "Traceback" } pre tabindex="0" { (traceback) } }
             p { a href={ "/events/" (file) "/" (summary.seq) } { "Delivery history of event " (summary.seq) " at all destinations" } }
             (payload::section(&format!("/dead/{file}/{dead_id}"), &letter.payload, bytes as u64))
+            @if let Some(holder) = &holding_letter { (release_form(file, &summary.destination, holder)) }
             @if !is_done(summary) { (action_forms(file, &letter, bytes)) }
         },
     ))
+}
+
+/// Replays only the dead letter that holds the group.
+fn release_form(file: usize, destination: &str, holder: &HoldingLetter) -> Markup {
+    let file = file.to_string();
+    let dead_id = holder.dead_id.to_string();
+    let kind = holder.scope.kind();
+    let fields = [("file", &*file), ("destination", destination), (kind, holder.scope.name()), ("ids", &*dead_id)];
+
+    html! {
+        h2 { "Release the held " (kind) }
+        p {
+            "Event " a href={ "/dead/" (file) "/" (dead_id) } { (holder.event_id) } " holds this " (kind)
+            ", which has other open dead letters."
+        }
+        (operation_form("dead/replay-in-order", &fields, &html! {}, "Replay only that event in order…"))
+    }
 }
 
 fn action_forms(file: usize, letter: &DeadEvent, bytes: usize) -> Markup {

@@ -245,3 +245,55 @@ fn hidden_fields(page: &str) -> String {
     };
     page.split("type=\"hidden\" name=\"").skip(1).filter_map(of_form).collect::<Vec<_>>().join("&")
 }
+
+/// Dead letter 1 was skipped, and dead letter 2, of the event `holder`, holds their key `k2`.
+fn hold_after_skip(file: &Path) {
+    let sql = "UPDATE litepost_dead SET reason = 'skipped', key = 'k2';
+        INSERT INTO litepost_dead (destination, lane, reason, attempts, dead_at, seq, id, topic, key, type, payload, created_at)
+        VALUES ('shop.hook', 0, 'permanent', 1, 1, 2, 'holder', 'orders', 'k2', '', '{}', 1);
+        INSERT INTO litepost_blocked VALUES ('shop.hook', 0, 'key', 'k2', 3, 0, 'held', 1, '422', 'no', 1, 1);
+        UPDATE litepost_cursor SET acked = 2, dead = 1, skipped = 1";
+    rusqlite::Connection::open(file).unwrap().execute_batch(sql).unwrap();
+}
+
+#[tokio::test]
+async fn a_replay_in_order_takes_only_the_selected_dead_letters() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = outbox(folder.path());
+    hold_after_skip(&file);
+    let base = served(admin(file, None, 60_000)).await;
+    let preview = async |field: &str, value: Value| {
+        let body = json!({ "destination": "shop.hook", "key": "k2", "dry_run": true, field: value });
+        post(&base, "dead/replay-in-order", &body).await
+    };
+
+    let (_, answer) = preview("topic", json!("orders")).await;
+    assert_eq!((&answer["replayed"][0]["id"], &answer["left_open"]), (&json!("holder"), &json!(1)), "{answer}");
+    let (_, answer) = preview("ids", json!([1, 2])).await;
+    assert_eq!(answer["replayed"].as_array().unwrap().len(), 2);
+
+    for (field, value) in [("ids", json!([1])), ("dead_reason", json!("skipped")), ("since", json!("1h"))] {
+        assert_eq!(preview(field, value).await.0, StatusCode::CONFLICT, "{field}");
+    }
+}
+
+#[tokio::test]
+async fn the_page_of_a_dead_letter_offers_to_replay_only_the_holding_event() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = outbox(folder.path());
+    hold_after_skip(&file);
+    let base = served(admin(file.clone(), None, 60_000)).await;
+    let client = Client::builder().redirect(redirect::Policy::none()).build().unwrap();
+    let submit = |form: &str| {
+        client.post(format!("{base}/act/dead/replay-in-order")).header("origin", &base).body(hidden_fields(form)).send()
+    };
+
+    let (_, page) = get(&format!("{base}/dead/0/1")).await;
+    let (_, section) = page.split_once("holder</a> holds this key").unwrap();
+    let (form, _) = section.split_once("</form>").unwrap();
+    let preview = submit(form).await.unwrap().text().await.unwrap();
+    assert!(preview.contains("leaves 1 other dead letter open"), "{preview}");
+
+    assert_eq!(submit(&preview).await.unwrap().status(), StatusCode::SEE_OTHER);
+    assert_eq!(number(&file, "SELECT sum(dead_id) FROM litepost_dead WHERE replayed_at IS NOT NULL"), 2);
+}

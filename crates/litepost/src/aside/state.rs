@@ -8,6 +8,7 @@ use litepost_core::{Event, Millis, OrderingGroup, Seq, SeqRanges};
 use litepost_store::StoredState;
 use litepost_store::operations::AuditAttribution;
 use litepost_store::routing::{EnvelopeVisitor, EventEnvelope, LanePosition, StateTransaction};
+use litepost_store::snapshot::DeadRead;
 use rusqlite::{Connection, Params, Row, TransactionBehavior, params};
 use serde_json::Value as Json;
 
@@ -15,6 +16,7 @@ use super::{DOING, all_events, is_available, text};
 use crate::cached::CachedStatements as _;
 use crate::error::{ErrorContext as _, StoreError};
 use crate::lanes::{self, CursorRow};
+use crate::snapshot::SqliteSnapshot;
 
 const WRITING: &str = "applying a routing change";
 const DUE: &str = "SELECT seq FROM main.litepost_unrouted WHERE since <= ?1 ORDER BY since LIMIT 500";
@@ -200,6 +202,11 @@ impl<C: Borrow<Connection>> StoredState for SqliteState<C> {
             ON d.destination = c.destination AND d.seq > ?1 AND d.seq <= ?2 WHERE c.lane = 0 \
             AND c.destination = coalesce(?3, c.destination) AND d.replayed_as IS NOT d.seq";
         self.rows(sql, params![after.0, last.0, destination], |row| row.get(0).map(Seq))
+    }
+
+    fn dead_reader(&self) -> Option<Box<dyn DeadRead + '_>> {
+        let connection = self.connection();
+        Some(Box::new(SqliteSnapshot { connection, stored: SqliteState(connection), transaction: () }))
     }
 
     fn each_unrouted(&self, after: Seq, limit: i64, visit: &mut dyn FnMut(Seq, &str, bool)) -> Result<(), StoreError> {

@@ -5,7 +5,9 @@ use std::time::Duration;
 use clap::Args;
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::dead::{DeadEvent, DeadFilter, ReplayPreview};
-use litepost_store::operations::{Operation, OperationOutcome, OperationScope, ReplayedDeadLetter, has_dead_letters};
+use litepost_store::operations::{
+    Operation, OperationOutcome, OperationScope, ReplayedDeadLetter, has_letters_to_replay,
+};
 use litepost_store::search::with_headers;
 use litepost_store::{StoreError, StoreReader};
 use litepost_web::dead_document;
@@ -26,7 +28,7 @@ pub(super) struct ReplayCommand {
     which: DeadSelectionArgs,
     #[command(flatten)]
     place: OutboxArgs,
-    /// Replay all dead letters of --key at --destination before its held events; give --topic for a held topic
+    /// Replay the selected dead letters of --key at --destination before its held events; give --topic for a held topic
     #[arg(long, requires = "destination", conflicts_with = "same_error_as")]
     in_order: bool,
     /// Maximum replay rate: 50, 50/s or 10/m
@@ -103,6 +105,8 @@ struct ReplayProgress {
     count: usize,
     waiting: usize,
     put_back: bool,
+    /// The dead letters that stay open in the groups that were released.
+    left_open: usize,
     /// Filled in a dry run.
     preview: ReplayPreview,
     printed: Result<(), CommandError>,
@@ -130,10 +134,14 @@ pub(super) fn replay(command: &ReplayCommand) -> Result<(), CommandError> {
         count: 0,
         waiting: 0,
         put_back: false,
+        left_open: 0,
         preview: ReplayPreview::default(),
         printed: Ok(()),
     };
-    let outcome = replay_in_files(command, &mut replays);
+    let outcome = match &command.which.by.destination {
+        Some(destination) if command.in_order => replay_in_order(command, destination, &mut replays),
+        _ => replay_in_files(command, &mut replays),
+    };
     if outcome.is_err() && replays.count == 0 {
         return outcome;
     }
@@ -141,53 +149,89 @@ pub(super) fn replay(command: &ReplayCommand) -> Result<(), CommandError> {
 }
 
 fn replay_in_files(command: &ReplayCommand, replays: &mut ReplayProgress) -> Result<(), CommandError> {
-    let (by, (letters, mut locations)) = (&command.which.by, command.which.resolve(&command.place)?);
-    let operation = match &by.destination {
-        Some(destination) if command.in_order => {
-            let scope = by.key.clone().map(OperationScope::Key).or_else(|| by.topic.clone().map(OperationScope::Topic));
-            Operation::ReplayInOrder {
-                destination: destination.clone(),
-                scope: scope.unwrap_or(OperationScope::Destination),
-            }
-        }
-        _ => Operation::Replay {
-            letters,
-            interval: command.rate.map(|rate| Duration::try_from_secs_f64(1.0 / rate).unwrap_or(Duration::MAX)),
-        },
-    };
+    let (letters, locations) = command.which.resolve(operation_args::files(&command.place)?)?;
+    let interval = command.rate.map(|rate| Duration::try_from_secs_f64(1.0 / rate).unwrap_or(Duration::MAX));
+    let operation = Operation::Replay { letters, interval };
     operation.validate()?;
     operation_args::check_operation(&command.place, &operation)?;
-    if let (Operation::ReplayInOrder { destination, scope }, true) = (&operation, locations.len() > 1) {
-        locations = files_with_letters(&command.place, destination, scope)?;
-    }
+
     for location in locations {
-        command.hands.run(&location, command.taking, &operation, |outcome| match outcome {
-            OperationOutcome::Replayed(chunk) => replays.add(command, &location, &chunk),
-            OperationOutcome::ReplayedInOrder(done) => {
-                replays.put_back |= done.put_back;
-                replays.add(command, &location, &done.replayed);
+        command.hands.run(&location, command.taking, &operation, |outcome| {
+            if let OperationOutcome::Replayed(chunk) = outcome {
+                replays.add(command, &location, &chunk);
             }
-            _ => {}
         })?;
     }
     Ok(())
 }
 
-/// The destination's outboxes that have dead letters in `scope`. If none has, one of them, which refuses the replay.
+fn replay_in_order(
+    command: &ReplayCommand,
+    destination: &str,
+    replays: &mut ReplayProgress,
+) -> Result<(), CommandError> {
+    let filters = &command.which.by;
+    let scope = match (&filters.key, &filters.topic) {
+        (Some(key), _) => OperationScope::Key(key.clone()),
+        (None, Some(topic)) => OperationScope::Topic(topic.clone()),
+        (None, None) => OperationScope::Destination,
+    };
+    let operation = Operation::ReplayInOrder { destination: destination.into(), scope: scope.clone() };
+    operation.validate()?;
+    filters.check(&command.place)?;
+
+    let mut outboxes = operation_args::files(&command.place)?;
+    if outboxes.len() > 1 {
+        outboxes = operation_args::files_of(&command.place, destination)?;
+    }
+    let (letters, mut locations) = command.which.resolve(outboxes)?;
+    if locations.len() > 1 {
+        locations = files_with_letters(locations, destination, &scope, &letters.filter)?;
+    }
+
+    for location in locations {
+        let left_open =
+            command.hands.run_selected(&location, command.taking, &operation, &letters.filter, |outcome| {
+                if let OperationOutcome::ReplayedInOrder(report) = outcome {
+                    replays.put_back |= report.put_back;
+                    replays.add(command, &location, &report.replayed);
+                }
+            })?;
+        replays.left_open += left_open;
+    }
+    Ok(())
+}
+
+/// The outboxes that have selected dead letters in `scope`. If none has, one of them, which refuses the replay. Fails if any refuses
+/// the selection, so that none is changed.
 fn files_with_letters(
-    place: &OutboxArgs,
+    outboxes: Vec<OutboxLocation>,
     destination: &str,
     scope: &OperationScope,
+    selection: &DeadFilter,
 ) -> Result<Vec<OutboxLocation>, CommandError> {
-    let (mut found, mut other) = (Vec::new(), None);
-    for location in operation_args::files_of(place, destination)? {
-        if store::read(&location, |state| has_dead_letters(state, destination, scope))? {
-            found.push(location);
+    let mut with_letters = Vec::new();
+    let mut other = None;
+    for location in outboxes {
+        if store::read(&location, |state| has_letters_to_replay(state, destination, scope, selection))? {
+            with_letters.push(location);
         } else {
             other = Some(location);
         }
     }
-    Ok(if found.is_empty() { other.into_iter().collect() } else { found })
+    Ok(if with_letters.is_empty() { other.into_iter().collect() } else { with_letters })
+}
+
+/// Reports the dead letters that a replay in order has left out, if there are any.
+pub(super) fn print_left_open(out: &mut BufferedStdout, audit: &AuditArgs, count: usize) -> Result<(), CommandError> {
+    if count == 0 {
+        return Ok(());
+    }
+    out.line(crate::hints::complete(&format!(
+        "{} {} open (skipped earlier, or not selected); see `litepost dead list`",
+        audit.would("left", "would leave"),
+        output::count(count, "other dead letter"),
+    )))
 }
 
 fn print_replayed(command: &ReplayCommand, replayed: &[ReplayedDeadLetter]) -> Result<(), CommandError> {
@@ -210,7 +254,11 @@ fn summarize(command: &ReplayCommand, replays: ReplayProgress) -> Result<(), Com
     replays.printed?;
     let groups = replays.preview.groups();
     if command.json {
-        return replays.list.finish(json!({ "dry_run": command.hands.dry_run, "put_back": replays.put_back }));
+        let mut summary = json!({ "dry_run": command.hands.dry_run, "put_back": replays.put_back });
+        if replays.left_open > 0 {
+            summary["left_open"] = replays.left_open.into();
+        }
+        return replays.list.finish(summary);
     }
     let mut out = BufferedStdout::new();
     if !groups.is_empty() {
@@ -241,11 +289,12 @@ fn summarize(command: &ReplayCommand, replays: ReplayProgress) -> Result<(), Com
         }
         _ => {}
     }
+    print_left_open(&mut out, &command.hands, replays.left_open)?;
     out.flush()
 }
 
 pub(super) fn discard(command: &DiscardCommand) -> Result<(), CommandError> {
-    let (letters, locations) = command.which.resolve(&command.place)?;
+    let (letters, locations) = command.which.resolve(operation_args::files(&command.place)?)?;
     let operation = Operation::Discard { letters };
     operation.validate()?;
     operation_args::check_operation(&command.place, &operation)?;

@@ -8,8 +8,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use clap::Args;
 use litepost_store::StoredValue;
+use litepost_store::dead::DeadFilter;
 use litepost_store::operations::{EditReport, NewBody, Operation, OperationOutcome};
 
+use super::act::print_left_open;
 use super::find;
 use crate::args::OutboxArgs;
 use crate::failure::CommandError;
@@ -50,14 +52,16 @@ pub(super) fn edit(command: &EditCommand) -> Result<(), CommandError> {
         payload: new_payload(command, &letter.payload)?,
         headers: command.headers.clone().map(|text| (text != "none").then_some(text)),
     };
-    let mut printed = Ok(());
+
+    let mut report = None;
     let operation = Operation::Edit { dead_id: letter.summary.dead_id, body, in_order: command.in_order };
-    command.hands.run(&location, command.taking, &operation, |outcome| {
-        if let OperationOutcome::Edited(edited) = outcome {
-            printed = print(command, *edited);
-        }
-    })?;
-    printed
+    let left_open =
+        command.hands.run_selected(&location, command.taking, &operation, &DeadFilter::default(), |outcome| {
+            if let OperationOutcome::Edited(edited) = outcome {
+                report = Some(*edited);
+            }
+        })?;
+    report.map_or(Ok(()), |report| print(command, report, left_open))
 }
 
 fn new_payload(command: &EditCommand, old: &StoredValue) -> Result<Option<StoredValue>, CommandError> {
@@ -88,6 +92,7 @@ fn as_text(payload: &StoredValue) -> &str {
 fn print(
     command: &EditCommand,
     EditReport { replayed, in_order, payload, headers }: EditReport,
+    left_open: usize,
 ) -> Result<(), CommandError> {
     let mut diff = Vec::new();
     match payload {
@@ -104,6 +109,9 @@ fn print(
         let mut answer = serde_json::json!({ "dry_run": command.hands.dry_run, "replayed": replayed, "diff": diff });
         if let Some(all) = in_order {
             answer["in_order"] = serde_json::json!(all);
+        }
+        if left_open > 0 {
+            answer["left_open"] = left_open.into();
         }
         return output::json(&answer);
     }
@@ -125,6 +133,7 @@ fn print(
     } else if replayed.waits {
         out.line("its key is held: it follows the held events once you resume the key")?;
     }
+    print_left_open(&mut out, &command.hands, left_open)?;
     out.flush()
 }
 

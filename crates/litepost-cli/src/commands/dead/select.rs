@@ -84,25 +84,24 @@ impl DeadFilterArgs {
 }
 
 impl DeadSelectionArgs {
-    /// The selected dead letters, and the outboxes to look in.
-    pub(super) fn resolve(&self, place: &OutboxArgs) -> Result<(DeadLetters, Vec<OutboxLocation>), CommandError> {
+    /// The selected dead letters, and those of `outboxes` to look in.
+    pub(super) fn resolve(
+        &self,
+        outboxes: Vec<OutboxLocation>,
+    ) -> Result<(DeadLetters, Vec<OutboxLocation>), CommandError> {
         let (mut ids, mut locations) = (Vec::new(), BTreeSet::new());
         for name in &self.ids {
             if let Ok(dead_id) = name.parse() {
                 ids.push(dead_id);
                 continue;
             }
-            let (location, newest, open) = of_event(place, name)?;
+            let (location, newest, open) = of_event(&outboxes, name)?;
             // The operation refuses a resolved dead letter, and says why.
             ids.extend(if open.is_empty() { vec![newest] } else { open });
             locations.insert(location);
         }
         let names_dead_id = self.same_error_as.is_some() || self.ids.iter().any(|name| name.parse::<i64>().is_ok());
-        let locations = if names_dead_id || locations.is_empty() {
-            operation_args::files(place)?
-        } else {
-            locations.into_iter().collect()
-        };
+        let locations = if names_dead_id || locations.is_empty() { outboxes } else { locations.into_iter().collect() };
         if locations.len() > 1 && (names_dead_id || !ids.is_empty()) {
             return Err(several_outboxes());
         }
@@ -119,11 +118,11 @@ fn several_outboxes() -> CommandError {
 }
 
 /// The one outbox with dead letters of the event `id`, the ID of the newest one, and the IDs of those that are open.
-pub(super) fn of_event(place: &OutboxArgs, id: &str) -> Result<(OutboxLocation, i64, Vec<i64>), CommandError> {
+pub(super) fn of_event(outboxes: &[OutboxLocation], id: &str) -> Result<(OutboxLocation, i64, Vec<i64>), CommandError> {
     const PAGE: u32 = 1_000;
     let mut found = Vec::new();
-    for location in operation_args::files(place)? {
-        found.extend(store::read(&location, |snapshot| snapshot.newest_dead_of(id))?.map(|newest| (location, newest)));
+    for location in outboxes {
+        found.extend(store::read(location, |snapshot| snapshot.newest_dead_of(id))?.map(|newest| (location, newest)));
     }
     let Some((location, newest)) = found.pop() else {
         let message = format!("no dead letter has the ID or event id {}", harmless(id));
@@ -132,7 +131,7 @@ pub(super) fn of_event(place: &OutboxArgs, id: &str) -> Result<(OutboxLocation, 
     if !found.is_empty() {
         return Err(several_outboxes());
     }
-    let open = store::read(&location, |snapshot| {
+    let open = store::read(location, |snapshot| {
         let (mut filter, mut open) =
             (DeadFilter { done: Some(false), limit: PAGE, ..DeadFilter::default() }, Vec::new());
         loop {
@@ -142,5 +141,5 @@ pub(super) fn of_event(place: &OutboxArgs, id: &str) -> Result<(OutboxLocation, 
             open.extend(page.iter().filter(|letter| letter.id == id).map(|letter| letter.dead_id));
         }
     })?;
-    Ok((location, newest, open))
+    Ok((location.clone(), newest, open))
 }

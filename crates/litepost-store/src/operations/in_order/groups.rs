@@ -1,20 +1,23 @@
 //! Selects the dead letters of a replay in order, and sorts them into ordering groups.
 //!
-//! Invariant: a dead letter belongs to the group of its replay, which has no `deliver_after`.
+//! Invariants: a dead letter belongs to the group of its replay, which has no `deliver_after`. No group is released while the dead
+//! letter that holds it stays open.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 
 use litepost_core::pipeline::BlockedState;
 use litepost_core::{DeadReason, Event, LaneAssignment, Ordering, OrderingGroup, OrderingGroupKind, Seq};
 
-use super::{InOrderReplayRequest, filter, malformed, put_back};
+use super::selection::LetterSelection;
+use super::{InOrderReplayRequest, filter, holds, malformed, put_back, scope_of};
 use crate::StoreError;
 use crate::admin::{BlockedGroupInLane, KeyFilter};
 use crate::dead::{DeadFilter, DeadSummary};
 use crate::operations::replay::{missing, replay_of, unresolved};
 use crate::operations::{OperationScope, refused};
 use crate::remedy::Remedy;
-use crate::snapshot::Snapshot;
+use crate::snapshot::{DeadRead, Snapshot};
 
 /// The dead letters of one held ordering group, or all of those whose groups are not held.
 #[derive(Clone)]
@@ -25,6 +28,8 @@ pub(super) struct InOrderReplayGroup {
     pub(super) letters: Vec<DeadSummary>,
     /// Whether all of them could be put back when they were selected.
     pub(super) is_in_place: bool,
+    /// The number of a held group's dead letters that stay open.
+    pub(super) left_open: usize,
 }
 
 impl InOrderReplayGroup {
@@ -50,41 +55,113 @@ pub(super) fn select(
     state: &dyn Snapshot,
     request: InOrderReplayRequest<'_>,
 ) -> Result<Vec<InOrderReplayGroup>, StoreError> {
-    let split = state.split(request.destination)?;
-    let mut letters = open_letters(state, request)?;
-    if matches!(request.scope, OperationScope::Topic(_)) && split.ordering == Ordering::Key {
-        letters.retain(|letter| letter.key.is_none());
-    }
+    let assignment = state.split(request.destination)?;
+    let letters = letters_in_scope(state, request.destination, request.scope, &assignment)?;
     if let Some((dead_id, _)) = request.edit
-        && letters.iter().all(|letter| letter.dead_id != dead_id)
+        && !letters.iter().any(|letter| letter.dead_id == dead_id && is_open(letter))
     {
         return Err(unresolved(state, dead_id).err().unwrap_or_else(|| missing(dead_id)));
     }
-    let (mut lines, mut flowing) = (BTreeMap::new(), Vec::new());
-    for letter in letters {
-        let place = place_of(&replay_of(&letter, letter.seq), &split);
-        if !lines.contains_key(&place) {
-            let held = find_held(state, request.destination, place.0, &place.1)?;
-            lines.insert(place.clone(), held.map(|held| (held, Vec::new())));
-        }
-        match lines.get_mut(&place) {
-            Some(Some((_, letters))) => letters.push(letter),
-            _ => flowing.push(letter),
+
+    let selection = LetterSelection::of(request);
+    let mut held_groups = BTreeMap::new();
+    for letter in letters.iter().filter(|letter| selection.includes(letter)) {
+        if let Entry::Vacant(entry) = held_groups.entry(place_of_letter(letter, &assignment)) {
+            let (lane, group) = entry.key();
+            let held = find_held(state, request.destination, *lane, group)?;
+            entry.insert(held.map(|held| (held, Vec::new())));
         }
     }
-    let mut groups = Vec::new();
-    for (held, mut letters) in lines.into_values().flatten() {
-        if split.ordering == Ordering::Strict {
-            letters = with_other_keys(state, request, &letters)?;
+
+    let mut flowing = Vec::new();
+    for letter in letters {
+        match held_groups.get_mut(&place_of_letter(&letter, &assignment)) {
+            Some(Some((_, letters))) => letters.push(letter),
+            _ if selection.includes(&letter) => flowing.push(letter),
+            _ => {}
         }
-        letters.iter().try_for_each(|letter| check(state, request, &held, letter))?;
-        let is_in_place = put_back::is_possible(state, request, &held, &letters)?;
-        groups.push(InOrderReplayGroup { held: Some((held.lane, held.line)), letters, is_in_place });
+    }
+
+    let mut groups = Vec::new();
+    for (held, mut letters) in held_groups.into_values().flatten() {
+        // A key of a strict topic shares its group with other keys.
+        let group_scope = scope_of(&held.line);
+        if group_scope != *request.scope {
+            letters = letters_in_scope(state, request.destination, &group_scope, &assignment)?;
+        }
+        groups.extend(select_held(state, request, &assignment, held, letters)?);
     }
     if !flowing.is_empty() {
-        groups.push(InOrderReplayGroup { held: None, letters: flowing, is_in_place: false });
+        groups.push(InOrderReplayGroup { held: None, letters: flowing, is_in_place: false, left_open: 0 });
+    }
+
+    for &dead_id in &request.selection.ids {
+        // A command that finishes an interrupted one names dead letters that are replayed already.
+        let is_replayed = state.dead_summary(dead_id)?.is_some_and(|(letter, _)| letter.replayed_as.is_some());
+        if groups.is_empty() || !is_replayed {
+            unresolved(state, dead_id)?;
+        }
     }
     Ok(groups)
+}
+
+/// Selects among all `letters` of a held group. `None` leaves the group as it is.
+fn select_held(
+    state: &dyn Snapshot,
+    request: InOrderReplayRequest<'_>,
+    assignment: &LaneAssignment,
+    held: BlockedGroupInLane,
+    mut letters: Vec<DeadSummary>,
+) -> Result<Option<InOrderReplayGroup>, StoreError> {
+    let is_paused = holds::is_paused(&held);
+    let holder = if is_paused { None } else { holds::last_rejected(state, &letters, assignment, held.lane)?.cloned() };
+    let held_since = holder.as_ref().map_or(held.row.first, |holder| holder.seq);
+    letters.retain(is_open);
+    let open_count = letters.len();
+
+    let selection = LetterSelection::of(request);
+    let is_selected = |letter: &DeadSummary| {
+        let was_passed = !is_paused && letter.reason == DeadReason::Skipped.as_str() && letter.seq < held_since;
+        selection.includes(letter) && (!was_passed || selection.names(letter))
+    };
+    let is_in_scope = |letter: &DeadSummary| match request.scope {
+        OperationScope::Key(key) => letter.key.as_ref() == Some(key),
+        _ => true,
+    };
+    let Some(first_selected) = letters.iter().position(|letter| is_in_scope(letter) && is_selected(letter)) else {
+        return Ok(None);
+    };
+
+    let is_holding = |letter: &DeadSummary| {
+        holder.as_ref().is_some_and(|holder| {
+            holder.dead_id == letter.dead_id || (holds::is_in_doubt(holder) && holds::is_in_doubt(letter))
+        })
+    };
+    if let Some(letter) = letters.iter().find(|letter| is_holding(letter) && !is_selected(letter)) {
+        return Err(refused(
+            format!("dead letter {} holds {}, and is not selected", letter.dead_id, held.line),
+            "give its ID together with those of the others, or give it up with `litepost dead discard ID`",
+        ));
+    }
+
+    // Under strict ordering, the held events must not overtake the dead letters of other keys from here on.
+    let start = letters[..first_selected].iter().position(is_holding).unwrap_or(first_selected);
+    letters.drain(..start);
+    letters.retain(is_selected);
+
+    letters.iter().try_for_each(|letter| check(state, request, &held, letter))?;
+    let is_in_place = put_back::is_possible(state, request, &held, &letters)?;
+    let left_open = open_count - letters.len();
+    Ok(Some(InOrderReplayGroup { held: Some((held.lane, held.line)), letters, is_in_place, left_open }))
+}
+
+pub(super) fn is_open(letter: &DeadSummary) -> bool {
+    letter.replayed_at.is_none() && letter.discarded_at.is_none()
+}
+
+/// The lane and the ordering group of a dead letter's replay.
+pub(super) fn place_of_letter(letter: &DeadSummary, assignment: &LaneAssignment) -> (u32, OrderingGroup) {
+    place_of(&replay_of(letter, letter.seq), assignment)
 }
 
 /// The lane and the ordering group of an event.
@@ -92,7 +169,7 @@ pub(super) fn place_of(event: &Event, split: &LaneAssignment) -> (u32, OrderingG
     (split.lane_of(event), OrderingGroup::of(event, split.ordering))
 }
 
-fn find_held(
+pub(super) fn find_held(
     state: &dyn Snapshot,
     destination: &str,
     lane: u32,
@@ -104,10 +181,18 @@ fn find_held(
     Ok(state.keys(&KeyFilter::of(destination).in_lane(lane).in_line(line).in_state(BlockedState::Held), 1)?.pop())
 }
 
-/// The unresolved dead letters by position. A replay that failed again counts at the position of its original.
-fn open_letters(state: &dyn Snapshot, request: InOrderReplayRequest<'_>) -> Result<Vec<DeadSummary>, StoreError> {
-    let mut letters =
-        state.dead_letters(&DeadFilter { in_log_order: true, ..filter(request.destination, request.scope) })?;
+/// The dead letters of a key or topic by position, resolved or not. A replay that failed again counts at the position of its original.
+pub(super) fn letters_in_scope(
+    state: &dyn DeadRead,
+    destination: &str,
+    scope: &OperationScope,
+    assignment: &LaneAssignment,
+) -> Result<Vec<DeadSummary>, StoreError> {
+    let mut letters = state.dead_letters(&DeadFilter { in_log_order: true, ..filter(destination, scope) })?;
+    if matches!(scope, OperationScope::Topic(_)) && assignment.ordering == Ordering::Key {
+        letters.retain(|letter| letter.key.is_none());
+    }
+
     let mut originals: HashMap<Seq, Seq> = HashMap::new();
     for letter in &letters {
         if let Some(replay) = letter.replayed_as {
@@ -115,25 +200,8 @@ fn open_letters(state: &dyn Snapshot, request: InOrderReplayRequest<'_>) -> Resu
             originals.insert(replay, original);
         }
     }
-    letters.retain(|letter| letter.replayed_at.is_none() && letter.discarded_at.is_none());
-    letters.retain(|letter| request.error_code.is_none_or(|code| letter.error_code.as_deref() == Some(code)));
     letters.sort_by_key(|letter| (originals.get(&letter.seq).copied().unwrap_or(letter.seq), letter.dead_id));
     Ok(letters)
-}
-
-/// Under strict ordering, a topic's dead letters from the first of `selected` on, or from the one that holds the topic if that is
-/// earlier. The release would otherwise let the held events overtake those of other keys.
-fn with_other_keys(
-    state: &dyn Snapshot,
-    request: InOrderReplayRequest<'_>,
-    selected: &[DeadSummary],
-) -> Result<Vec<DeadSummary>, StoreError> {
-    let Some(first) = selected.first() else { return Ok(Vec::new()) };
-    let mut letters =
-        open_letters(state, InOrderReplayRequest { scope: &OperationScope::Topic(first.topic.clone()), ..request })?;
-    let holder = letters.iter().rposition(|letter| !matches!(&*letter.reason, "skipped" | "expired" | "malformed"));
-    let start = letters.iter().position(|letter| letter == first).into_iter().chain(holder).min();
-    Ok(letters.split_off(start.unwrap_or(0)))
 }
 
 /// Refuses a dead letter that cannot be delivered before the held events.
@@ -147,11 +215,7 @@ fn check(
     if letter.reason == DeadReason::Malformed.as_str() && request.body_of(letter).is_none() {
         return Err(malformed(dead_id, letter.error.as_deref().unwrap_or_default()));
     }
-    // A scheduled event has no place in the order of its key.
-    if letter.seq > held.row.first
-        && held.row.waiting > 0
-        && state.dead_letter(dead_id, 0)?.is_some_and(|(whole, _)| whole.deliver_after.is_none())
-    {
+    if letter.seq > held.row.first && held.row.waiting > 0 && holds::is_unscheduled(state, letter)? {
         let message = format!("dead letter {dead_id} is newer than the held event {}", held.row.first);
         return Err(refused(message, Remedy::ReplayOutOfOrder.hint()));
     }
