@@ -9,7 +9,7 @@ use crate::support::Place;
 
 /// Delivers at this time in March 2026, and returns all reports so far.
 #[cfg(feature = "failpoints")]
-fn reports_at(place: &Place, time: &str) -> Vec<Value> {
+pub(super) fn reports_at(place: &Place, time: &str) -> Vec<Value> {
     let wanted: jiff::Timestamp = format!("2026-03-{time}Z").parse().unwrap();
     let clock = place.write("clock", (wanted.as_millisecond() - litepost_store::clock::wall().0).to_string());
     let output = place.command(&["run", "--until-idle"]).env("LITEPOST_CLOCK", clock).output().unwrap();

@@ -119,6 +119,13 @@ mod system {
             metrics(&daemon, &mut names);
             names.contains("litepost_replica_lag_seconds")
         });
+
+        let recurring = installation("0.1.5/sqlite-wait-for");
+        let daemon = idle_relay(&recurring);
+        until("the recurring event is measured", || {
+            metrics(&daemon, &mut names);
+            names.contains("litepost_recurring_next_timestamp_seconds")
+        });
         assert_kept("metrics", &names);
     }
 }

@@ -6,6 +6,8 @@ mod fourth;
 mod http;
 mod interfaces;
 mod second;
+#[cfg(feature = "failpoints")]
+mod sixth;
 mod system;
 mod third;
 

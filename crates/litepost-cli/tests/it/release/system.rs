@@ -246,3 +246,10 @@ fn a_moved_topic_in_postgres_repeats_and_strands_nothing() {
     let server = Postgres::start_with(&["fsync=off"]);
     super::fifth::check_moved_topic(|| outbox_in_postgres(&server, "0.1.4/postgres-moved-topic"));
 }
+
+#[cfg(feature = "failpoints")]
+#[test]
+fn a_recurring_event_in_postgres_waits_for_its_stored_occurrence() {
+    let server = Postgres::start_with(&["fsync=off"]);
+    super::sixth::check_wait_for(&outbox_in_postgres(&server, "0.1.5/postgres-wait-for"));
+}
