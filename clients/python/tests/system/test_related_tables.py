@@ -87,6 +87,9 @@ def live(shop, visitors):
 
 
 def outage(shop, visitors):
+    if shop.kind == "writer":
+        # With numbered rows, most attempts would fail at a query, before a call is planned.
+        shop.configure("inject_outbox_seq = false")
     shop.start()
     visitors.push_round()
     shop.wait_for_delivery()
