@@ -3,6 +3,7 @@
 //! Called by tests that need a real PostgreSQL. Invariant: it listens on loopback only, trusts everybody
 //! there, and its durability settings are PostgreSQL's defaults, so that measurements mean something.
 
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -208,19 +209,28 @@ impl Postgres {
 fn as_server(root: bool, bin: &Path, program: &str, arguments: &[&str]) -> Vec<String> {
     let mut command: Vec<String> = Vec::new();
     if root {
+        command.extend(expose_installation(bin));
         command.extend(["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups"].map(String::from));
-
-        // A server in the build directory may be below one that only root can enter.
-        let probe = Command::new(&command[0]).args(&command[1..]).args(["test", "-x"]).arg(bin).status();
-        if probe.is_ok_and(|status| !status.success()) {
-            let flags =
-                ["--securebits=+no_setuid_fixup", "--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"];
-            command.extend(flags.map(String::from));
-        }
     }
     command.push(bin.join(program).display().to_string());
     command.extend(arguments.iter().map(|argument| (*argument).to_owned()));
     command
+}
+
+/// A command prefix for an installation below a directory that only root can enter, such as its home. conda's build cannot be moved.
+/// In a private mount namespace, that directory then holds only the installation.
+fn expose_installation(bin: &Path) -> Vec<String> {
+    const SCRIPT: &str = r#"cd "$1" && mount -t tmpfs -o mode=755 tmpfs "$2" && mkdir -p "$1" &&
+        mount --no-canonicalize --bind . "$1" && cd / && shift 2 && exec "$@""#;
+
+    let is_private =
+        |folder: &&Path| folder.metadata().is_ok_and(|metadata| metadata.permissions().mode() & 0o001 == 0);
+    let Some((installation, private)) = bin.parent().zip(bin.ancestors().skip(2).filter(is_private).last()) else {
+        return Vec::new();
+    };
+
+    let command = ["unshare", "--mount", "sh", "-c", SCRIPT, "sh"].map(String::from);
+    command.into_iter().chain([installation, private].map(|path| path.display().to_string())).collect()
 }
 
 /// The folder with `initdb` and `postgres`: `LITEPOST_TEST_PG_BIN`, or the newest of Debian's folders.
