@@ -6,19 +6,21 @@
 //!
 //! Invariant: a table waits only for earlier tables, so no two wait for each other.
 
+mod admission;
 mod earlier_table;
 mod file;
 mod gate;
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use litepost_engine::DestinationConfig;
 use litepost_engine::table_gate::{TableGate, TableGateFactory};
 
+use self::admission::WaitScope;
 use self::file::TableFile;
-use self::gate::{LaneGate, WaitScope};
+use self::gate::LaneGate;
 use super::config::OutboxConfig;
 
 /// The table files of one relay. Cheap to clone.
@@ -32,7 +34,7 @@ impl TableFiles {
     }
 
     fn at(&self, path: &Path) -> Arc<TableFile> {
-        let mut files = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut files = lock(&self.0);
         Arc::clone(files.entry(path.to_owned()).or_insert_with(|| Arc::new(TableFile::new(path))))
     }
 
@@ -55,4 +57,8 @@ impl TableFiles {
             Some(Arc::new(LaneGate::new(Arc::clone(&file), lane, earlier_files, scope, is_drain)) as Arc<dyn TableGate>)
         })
     }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

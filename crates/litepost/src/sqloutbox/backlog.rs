@@ -31,30 +31,45 @@ pub struct TableBacklog {
     pub is_paused: bool,
 }
 
+impl TableBacklog {
+    /// When the first pending statement was created.
+    #[must_use]
+    pub fn first_created_at(&self) -> Option<Millis> {
+        self.first_in_log.or(self.first_unimported)
+    }
+}
+
 /// A read-only connection to a table's file.
 #[derive(Debug)]
-pub struct TableBacklogReader(Connection);
+pub struct TableBacklogReader {
+    connection: Connection,
+    /// Checking the schema costs more than the rest of a read.
+    has_known_schema: bool,
+}
 
 impl TableBacklogReader {
     /// The file need not have litepost's tables yet.
     pub fn open(path: &Path) -> Result<Self, StoreError> {
-        connection::open(path, AccessMode::ReadOnly).map(Self)
+        Ok(Self { connection: connection::open(path, AccessMode::ReadOnly)?, has_known_schema: false })
     }
 
     /// Reads the backlog. `unsaved_cursor` returns a lane's position in memory, which may be ahead of the saved one.
     pub fn read(
-        &self,
+        &mut self,
         table: &str,
         destination: &str,
         unsaved_cursor: impl Fn(u32) -> Option<Seq>,
     ) -> Result<TableBacklog, StoreError> {
-        let connection = &self.0;
+        let connection = &self.connection;
         let snapshot = SqliteSnapshot::begin(connection)?;
         let mut backlog =
             TableBacklog { first_unimported: first_unimported(connection, table)?, ..TableBacklog::default() };
-        match schema::require_known(connection) {
-            Err(StoreError::NotMigrated) => return Ok(backlog),
-            checked => checked?,
+        if !self.has_known_schema {
+            match schema::require_known(connection) {
+                Err(StoreError::NotMigrated) => return Ok(backlog),
+                checked => checked?,
+            }
+            self.has_known_schema = true;
         }
 
         backlog.cursors = snapshot.cursors()?;

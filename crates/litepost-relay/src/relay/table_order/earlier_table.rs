@@ -42,12 +42,12 @@ impl PendingTable {
         progress: &FileProgress,
         drained: Option<DrainOutcome>,
     ) -> Option<Self> {
-        let backlog = match file.read_backlog(destination, progress) {
+        let backlog = match file.read_backlog(destination) {
             Ok(backlog) => backlog,
             Err(error) => return Some(Self::unreadable(&error, drained.is_some())),
         };
 
-        let first_created_at = backlog.first_in_log.or(backlog.first_unimported)?;
+        let first_created_at = backlog.first_created_at()?;
         let state = match drained {
             Some(outcome) => finished_state(outcome, &backlog)?,
             None => running_state(&file.table, destination, &backlog, progress),

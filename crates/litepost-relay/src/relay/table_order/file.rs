@@ -1,10 +1,11 @@
 //! The state that the lanes of one table's file share with the later tables.
 //!
-//! Invariant: its connection is kept only while the relay has the file open, so a replaced file is closed before its successor is opened.
+//! Invariant: no connection is kept while the relay may open the file again, because a replaced file must be closed first.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 use litepost::StoreError;
 use litepost::sqloutbox::{TableBacklog, TableBacklogReader};
@@ -13,6 +14,7 @@ use litepost_engine::{DrainOutcome, LaneId, LaneReport};
 use litepost_store::status;
 use tokio::sync::watch;
 
+use super::lock;
 use crate::clock;
 use crate::stores::OutboxLocation;
 
@@ -60,12 +62,27 @@ impl FileProgress {
     }
 }
 
+/// The reads of one file. All later tables ask for the same backlog, so they share the results.
+#[derive(Default)]
+struct BacklogReads {
+    connection: Option<TableBacklogReader>,
+    /// Each destination's last backlog, and when its read began.
+    latest: HashMap<Arc<str>, (Instant, Arc<TableBacklog>)>,
+}
+
+impl BacklogReads {
+    fn read_after(&self, destination: &str, instant: Instant) -> Option<Arc<TableBacklog>> {
+        let (began_at, backlog) = self.latest.get(destination)?;
+        (*began_at > instant).then(|| Arc::clone(backlog))
+    }
+}
+
 /// The file of one table in a `db_dir`.
 pub(in crate::relay) struct TableFile {
     pub(super) path: PathBuf,
     pub(super) table: String,
     pub(super) progress: watch::Sender<FileProgress>,
-    connection: Mutex<Option<TableBacklogReader>>,
+    reads: Mutex<BacklogReads>,
 }
 
 impl TableFile {
@@ -74,7 +91,7 @@ impl TableFile {
             path: path.to_owned(),
             table: path.file_stem().unwrap_or_default().to_string_lossy().into_owned(),
             progress: watch::Sender::default(),
-            connection: Mutex::default(),
+            reads: Mutex::default(),
         }
     }
 
@@ -85,7 +102,7 @@ impl TableFile {
     pub(in crate::relay) async fn close(self: Arc<Self>) {
         self.progress.send_modify(|progress| progress.is_open = false);
 
-        let disconnect = move || *self.connection.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        let disconnect = move || lock(&self.reads).connection = None;
         let _ = tokio::task::spawn_blocking(disconnect).await;
     }
 
@@ -127,26 +144,34 @@ impl TableFile {
         });
     }
 
-    /// Reads what is pending after the cursors in `progress`. Blocks.
-    pub(super) fn read_backlog(
-        &self,
-        destination: &Arc<str>,
-        progress: &FileProgress,
-    ) -> Result<TableBacklog, StoreError> {
-        let mut kept = self.connection.lock().unwrap_or_else(PoisonError::into_inner);
-        let connection = match kept.take() {
+    /// Whether a read that began after `instant` has found no pending statement as old as `created_at`. Blocks.
+    pub(super) fn is_known_clear(&self, destination: &str, instant: Instant, created_at: Millis) -> bool {
+        let backlog = lock(&self.reads).read_after(destination, instant);
+        backlog.is_some_and(|backlog| backlog.first_created_at().is_none_or(|first| created_at < first))
+    }
+
+    /// Reads what is pending now. Blocks.
+    pub(super) fn read_backlog(&self, destination: &Arc<str>) -> Result<Arc<TableBacklog>, StoreError> {
+        let requested_at = clock::instant();
+        let mut reads = lock(&self.reads);
+        if let Some(backlog) = reads.read_after(destination, requested_at) {
+            return Ok(backlog);
+        }
+
+        let began_at = clock::instant();
+        let mut connection = match reads.connection.take() {
             Some(connection) => connection,
             // SQLite deletes the -wal of an empty file, which its creator may be about to use.
-            None if self.is_missing_or_empty() => return Ok(TableBacklog::default()),
+            None if self.is_missing_or_empty() => return Ok(Arc::default()),
             None => TableBacklogReader::open(&self.path)?,
         };
 
+        let progress = self.progress.borrow().clone();
         let unsaved_cursor = |lane| progress.lanes.get(&(Arc::clone(destination), lane))?.cursor;
-        let backlog = connection.read(&self.table, destination, unsaved_cursor)?;
+        let backlog = Arc::new(connection.read(&self.table, destination, unsaved_cursor)?);
 
-        if self.progress.borrow().is_open {
-            *kept = Some(connection);
-        }
+        reads.connection = (progress.is_open || progress.has_finished).then_some(connection);
+        reads.latest.insert(Arc::clone(destination), (began_at, Arc::clone(&backlog)));
         Ok(backlog)
     }
 

@@ -1,0 +1,159 @@
+//! Decides how many of a lane's statements the earlier tables admit.
+//!
+//! Invariant: only a table that is delivering or unavailable is awaited without a time limit.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use litepost_core::{Millis, UnavailableKind};
+use litepost_engine::DrainOutcome;
+use tokio::sync::watch;
+
+use super::earlier_table::{PendingTable, TableState};
+use super::file::{FileProgress, TableFile};
+use super::lock;
+
+/// A command such as `adopt` reaches the files one by one, and each lane notices it at its next attempt. The first table to
+/// continue must not overtake the others.
+const STOPPED_WAIT_MS: i64 = 5_000;
+/// Well above the time that it takes to open a file, or to hand a lane over.
+const UNSERVED_WAIT_MS: i64 = 60_000;
+
+/// The earlier tables that a gate considers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum WaitScope {
+    AllTables,
+    /// A writer's host waits for the others itself, because they can share a call.
+    FinishedTables,
+}
+
+#[derive(Clone)]
+pub(super) struct OfferedStatements {
+    pub(super) creation_times: Vec<Millis>,
+    /// Any read of an earlier table that begins later sees all that was pushed before these statements.
+    pub(super) committed_by: Instant,
+}
+
+pub(super) enum Admission {
+    /// The first `count` statements may be sent: at least one.
+    Granted {
+        count: usize,
+        finished_tables: Vec<String>,
+    },
+    Blocked(Blocker),
+}
+
+/// An earlier table that the first statement waits for.
+pub(super) struct Blocker {
+    pub(super) table: String,
+    pub(super) state: TableState,
+    pub(super) changes: watch::Receiver<FileProgress>,
+    /// Whether another relay delivers the table, so that `changes` shows no progress.
+    pub(super) is_remote: bool,
+}
+
+/// How long a lane has waited for one statement of a table that was stopped or unserved.
+#[derive(Default)]
+struct Stall {
+    created_at: Millis,
+    waited_ms: i64,
+    is_logged: bool,
+}
+
+/// The earlier tables of one lane.
+pub(super) struct EarlierTables {
+    destination: Arc<str>,
+    later_table: String,
+    files: Vec<Arc<TableFile>>,
+    scope: WaitScope,
+    stalls: Mutex<HashMap<String, Stall>>,
+}
+
+impl EarlierTables {
+    pub(super) fn new(
+        destination: Arc<str>,
+        later_table: String,
+        files: Vec<Arc<TableFile>>,
+        scope: WaitScope,
+    ) -> Self {
+        Self { destination, later_table, files, scope, stalls: Mutex::default() }
+    }
+
+    /// Decides about statements that have waited for `waited_ms` since the last check. Blocks.
+    pub(super) fn check(&self, statements: &OfferedStatements, waited_ms: i64) -> Admission {
+        let OfferedStatements { creation_times, committed_by } = statements;
+        let newest = creation_times.iter().copied().max().unwrap_or_default();
+        let mut count = creation_times.len();
+        let mut finished_tables = Vec::new();
+        let mut stalled_blocker = None;
+
+        for file in &self.files {
+            let mut changes = file.progress.subscribe();
+            let progress = changes.borrow_and_update().clone();
+            let drained = progress.drain_outcome(&self.destination);
+            finished_tables.extend(drained.is_some().then(|| file.table.clone()));
+            if file.is_known_clear(&self.destination, *committed_by, newest) {
+                continue;
+            }
+
+            let Some(pending) = self.read_pending(file, &progress, drained) else { continue };
+            let older = creation_times.iter().take_while(|time| **time < pending.first_created_at).count();
+            if older > 0 {
+                count = count.min(older);
+                continue;
+            }
+
+            let is_remote = pending.state == TableState::Delivering
+                && progress.lanes_of(&self.destination).any(|lane| lane.cursor.is_none());
+            let blocker = Blocker { table: file.table.clone(), state: pending.state.clone(), changes, is_remote };
+            let max_wait_ms = match pending.state {
+                TableState::Stopped => STOPPED_WAIT_MS,
+                TableState::Unserved => UNSERVED_WAIT_MS,
+                _ => return Admission::Blocked(blocker),
+            };
+            // The loop continues, so that the waits for several such tables overlap.
+            if self.extend_stall(&file.table, &pending, waited_ms, max_wait_ms) {
+                stalled_blocker.get_or_insert(blocker);
+            }
+        }
+
+        stalled_blocker.map_or(Admission::Granted { count, finished_tables }, Admission::Blocked)
+    }
+
+    fn read_pending(
+        &self,
+        file: &TableFile,
+        progress: &FileProgress,
+        drained: Option<DrainOutcome>,
+    ) -> Option<PendingTable> {
+        if self.scope == WaitScope::FinishedTables {
+            // A writer reports this kind for a table that alone takes no writes.
+            let mut outages = progress.lanes_of(&self.destination).filter_map(|lane| lane.outage.as_ref());
+            if drained.is_none() || outages.any(|outage| outage.kind == UnavailableKind::Denied) {
+                return None;
+            }
+        }
+        PendingTable::read(file, &self.destination, progress, drained)
+    }
+
+    /// Counts `waited_ms` towards the table's limit. Returns whether to keep waiting.
+    fn extend_stall(&self, earlier_table: &str, pending: &PendingTable, waited_ms: i64, max_wait_ms: i64) -> bool {
+        let mut stalls = lock(&self.stalls);
+        let stall = stalls.entry(earlier_table.to_owned()).or_default();
+        if stall.created_at != pending.first_created_at {
+            *stall = Stall { created_at: pending.first_created_at, ..Stall::default() };
+        }
+
+        stall.waited_ms += waited_ms;
+        if stall.waited_ms < max_wait_ms {
+            return true;
+        }
+
+        if !stall.is_logged {
+            stall.is_logged = true;
+            tracing::warn!(destination = %self.destination, table = self.later_table, earlier_table, "continuing without an earlier table that is paused or stopped");
+        }
+        false
+    }
+}
