@@ -48,7 +48,7 @@ pub(crate) fn restart_or_remove(database: &Path, name: &str) -> String {
 }
 
 /// The command that removes a replica, in backticks.
-pub(crate) fn remove_command(database: &Path, name: &str) -> String {
+fn remove_command(database: &Path, name: &str) -> String {
     let (database, name) = (hints::quoted(&database.display().to_string()), hints::quoted(name));
     harmless(&format!("`litepost replicate {database} --name {name} --remove`"))
 }

@@ -20,7 +20,7 @@ pub(super) fn of(row: &StatusRow) -> Vec<HealthFinding> {
     if row.configured == Some(false) && row.replica.is_none() {
         return findings;
     }
-    findings.extend(after_cutover(row, &name));
+    findings.extend(after_cutover(row));
     // After a cutover, the remedies of these problems would fail or do nothing.
     let has_ended = row.cut_over || (!row.outboxes.is_empty() && row.outboxes.iter().all(|outbox| outbox.moved));
     let problems = row.assessed.iter().filter(|problem| {
@@ -85,15 +85,12 @@ fn pause(row: &StatusRow, name: &str) -> Option<String> {
 }
 
 /// Reports a replica that was cut over, or an outbox that a cutover has moved.
-fn after_cutover(row: &StatusRow, name: &str) -> Option<HealthFinding> {
+fn after_cutover(row: &StatusRow) -> Option<HealthFinding> {
     if row.cut_over {
         let database = &row.outboxes.first()?.database;
-        let next_step = format!(
-            "if --cutover did not finish, run it again; when nothing uses the file any more, run {}",
-            replicas::remove_command(database.as_ref(), name)
-        );
+        let next_step = "if --cutover did not finish, run it again; then delete the replica's service or configuration";
         let summary = format!("was cut over, so its tables in {database} are read-only");
-        let mut finding = HealthFinding::warning("cut_over", summary, next_step);
+        let mut finding = HealthFinding::warning("cut_over", summary, next_step.into());
         finding.severity = Severity::Notice;
         return Some(finding);
     }

@@ -105,6 +105,24 @@ fn a_fenced_replica_takes_no_table_from_a_later_source() {
 }
 
 #[test]
+fn status_does_not_advise_lifting_the_fence_and_removal_warns() {
+    let app = Application::moved_without_records();
+
+    let status = app.run(0, &["status", "--database", "app.db"]);
+    assert!(status.contains("was cut over") && !status.contains("--remove"), "{status}");
+
+    has(&app.replicate(0, &["--remove", "--dry-run"]), &["--overwrite deletes what was written"]);
+}
+
+#[test]
+fn a_refusal_names_the_version_table_that_overwrite_would_replace() {
+    let app = Application::with_releases();
+    app.server.psql("INSERT INTO ticket VALUES (9)");
+
+    has(&app.replicate(1, &["--until-idle"]), &["tables ticket, version have rows"]);
+}
+
+#[test]
 fn a_fenced_source_can_fill_a_second_target() {
     let app = Application::moved_without_records();
     execute(&app.place, "second.db", &format!("{ORDERS} INSERT INTO orders VALUES (9)"));

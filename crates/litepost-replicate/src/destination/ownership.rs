@@ -122,9 +122,16 @@ pub(super) fn check_tables(
     schema: &ReplicaSchema,
     options: &LayoutOptions,
 ) -> (Vec<StartRefusal>, Vec<String>) {
+    // An uncopied table causes no refusal, but the `--overwrite` that a refusal suggests would replace it too.
+    let has_filled_table = tables.iter().any(|(_, holder)| *holder == TableOwnership::Application);
+    let listed_as = |holder| match holder {
+        TableOwnership::Uncopied if has_filled_table => TableOwnership::Application,
+        _ => holder,
+    };
+
     let named = |wanted: TableOwnership, one: &str, many: &str| {
         let names: Vec<&str> =
-            tables.iter().filter(|(_, holder)| *holder == wanted).map(|(name, _)| name.as_str()).collect();
+            tables.iter().filter(|(_, holder)| listed_as(*holder) == wanted).map(|(name, _)| name.as_str()).collect();
         let (noun, rest) = if names.len() == 1 { ("table", one) } else { ("tables", many) };
         (!names.is_empty()).then(|| format!("the target's {noun} {} {rest}", names.join(", ")))
     };
@@ -185,7 +192,7 @@ fn unrecorded_after_cutover(tables: &[(String, TableOwnership)]) -> Option<Start
             names.join(", ")
         ),
         hint: "if the application runs on the target, delete this replica's service or configuration; --repair \
-               --overwrite copies the source again, which deletes everything written to the target's tables since the cutover",
+               --overwrite copies the source again, which deletes everything written to any replicated table since the cutover",
     })
 }
 
