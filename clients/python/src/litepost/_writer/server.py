@@ -50,7 +50,9 @@ def _read_batch(line: bytes) -> tuple[int, list[Entry], dict[int, list[str]]]:
     entries: list[Entry] = []
     for part, (origin, count) in enumerate(message.get("parts") or [("", len(events))]):
         entries += [Entry(event, origin, part) for event in events[len(entries) : len(entries) + count]]
-    return message["batch"], entries, dict(enumerate(message.get("finished", ())))
+
+    finished_tables: list[list[str]] = message.get("finished", [])
+    return message["batch"], entries, dict(enumerate(finished_tables))
 
 
 class WriterServer:
