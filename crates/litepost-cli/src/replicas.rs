@@ -42,6 +42,15 @@ pub(crate) fn is_cut_over(database: &OutboxLocation, replica: &ReplicaProgress) 
     litepost_replicate::is_fenced(database.name(), &replica.destination).unwrap_or(false)
 }
 
+/// Warns that removing a replica that was cut over leaves the target unprotected.
+pub(crate) fn warn_of_lifted_fence(name: &str) {
+    let name = harmless(name);
+    crate::report::say(&format!(
+        "warning: without {name}, a start with --overwrite deletes what was written to the target since the cutover; \
+         delete any service or configuration that has that option"
+    ));
+}
+
 /// What to do about a replica that is not running.
 pub(crate) fn restart_or_remove(database: &Path, name: &str) -> String {
     format!("start it again, or end it with {}", remove_command(database, name))

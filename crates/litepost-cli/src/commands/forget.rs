@@ -87,6 +87,9 @@ pub(crate) fn run(command: &ForgetCommand) -> Result<(), CommandError> {
         })?;
         let is_replica =
             litepost_relay::replica::progress(location.name())?.iter().any(|found| found.destination == *name);
+        if is_replica && litepost_replicate::is_fenced(location.name(), name)? {
+            crate::replicas::warn_of_lifted_fence(name);
+        }
         if is_replica && !command.hands.dry_run {
             litepost_replicate::remove(location.name(), name)?;
         }

@@ -112,6 +112,7 @@ fn status_does_not_advise_lifting_the_fence_and_removal_warns() {
     assert!(status.contains("was cut over") && !status.contains("--remove"), "{status}");
 
     has(&app.replicate(0, &["--remove", "--dry-run"]), &["--overwrite deletes what was written"]);
+    has(&app.run(0, &["forget", "shop.pg", "--database", "app.db"]), &["--overwrite deletes what was written"]);
 }
 
 #[test]

@@ -111,10 +111,7 @@ fn warn(removed: &RemovalReport, dry_run: bool) {
     if removed.was_fenced {
         let verb = if dry_run { "would accept" } else { "accepts" };
         report::say(&format!("note: {database} {verb} writes again, and the target will not get them"));
-        report::say(&format!(
-            "warning: without {name}, a start with --overwrite deletes what was written to the target since the cutover; \
-             delete any service or configuration that has that option"
-        ));
+        replicas::warn_of_lifted_fence(&removed.name);
     }
 }
 
