@@ -3,10 +3,11 @@
 //! Invariant: setting a limit takes no lock that a producer holds or waits for.
 
 use litepost_store::StoreError;
+use litepost_store::health::ReachedLimit;
 use litepost_store::meta;
 
 use crate::PostgresStore;
-use crate::db::Db;
+use crate::db::{Db, RowColumns as _};
 
 const SETTING: &str = "setting a limit";
 const READING: &str = "reading a limit";
@@ -89,4 +90,23 @@ pub(crate) fn get(db: &Db, limit: EnqueueLimit) -> Result<Option<i64>, StoreErro
 pub(crate) fn free_bytes(db: &Db) -> Result<Option<i64>, StoreError> {
     let Some(limit) = get(db, EnqueueLimit::PendingBytes)? else { return Ok(None) };
     db.value(READING, "SELECT $1 - bytes FROM litepost_pending()", &[&limit])
+}
+
+/// The limit that would refuse the next event.
+pub(crate) fn reached(db: &Db) -> Result<Option<ReachedLimit>, StoreError> {
+    // Counting reads the whole intake, so an outbox without limits skips it.
+    let sql = "SELECT name = $1, value::bigint FROM litepost_meta WHERE name IN ($1, $2) ORDER BY 1 DESC";
+    for row in db.query(READING, sql, &[&meta::MAX_PENDING, &meta::MAX_PENDING_BYTES])? {
+        let counts_events: bool = row.column(0)?;
+        let limit: i64 = row.column(1)?;
+
+        let sql = "SELECT ARRAY(SELECT DISTINCT destination FROM litepost_cursor \
+                   WHERE acked = (SELECT min(acked) FROM litepost_cursor) ORDER BY 1) \
+                   FROM litepost_pending() WHERE CASE WHEN $1 THEN events ELSE bytes END >= $2";
+        if let Some(slowest) = db.value(READING, sql, &[&counts_events, &limit])? {
+            let setting = if counts_events { meta::MAX_PENDING } else { meta::MAX_PENDING_BYTES };
+            return Ok(Some(ReachedLimit::new(setting, limit, slowest)));
+        }
+    }
+    Ok(None)
 }

@@ -4,12 +4,14 @@
 
 mod assess;
 mod finding;
+mod full;
 
 use serde::Serialize;
 
 pub use self::assess::ProcessLivenessCache;
 pub(crate) use self::assess::{HealthAssessor, HealthEvidence, problems};
 pub use self::finding::HealthFinding;
+pub use self::full::ReachedLimit;
 use crate::operations::PauseRecord;
 use crate::status::DestinationCondition;
 
@@ -108,6 +110,23 @@ pub enum HealthProblem {
         /// The time until then.
         left_ms: i64,
     },
+    /// The destination's backlog has reached a limit, so the application cannot write events.
+    OutboxFull(ReachedLimit),
+    /// A lane was requested, and starts no calls until its running ones have ended.
+    Handover {
+        /// The process that has requested it, in words.
+        requester: String,
+    },
+    /// A relay runs, but a lane has no owner although an event has been due for longer than its lease.
+    AwaitingTurn {
+        /// For how long.
+        age_ms: i64,
+    },
+    /// The destination was unavailable when the outbox was closed, and nothing has been due since.
+    PastOutage {
+        /// Its error at that time.
+        error: String,
+    },
 }
 
 impl HealthProblem {
@@ -127,6 +146,10 @@ impl HealthProblem {
             | Self::Overdue { .. }
             | Self::CatchingUp { .. }
             | Self::Waiting { .. }
+            | Self::OutboxFull(_)
+            | Self::Handover { .. }
+            | Self::AwaitingTurn { .. }
+            | Self::PastOutage { .. }
             | Self::Asleep { .. } => DestinationCondition::Delivering,
         }
     }
@@ -138,6 +161,9 @@ impl HealthProblem {
             Self::NoRelay { is_needed: false }
             | Self::CatchingUp { .. }
             | Self::Asleep { .. }
+            | Self::Handover { .. }
+            | Self::AwaitingTurn { .. }
+            | Self::PastOutage { .. }
             | Self::Waiting { .. } => Severity::Notice,
             _ => Severity::Warning,
         }
@@ -157,7 +183,8 @@ impl HealthProblem {
             | (Self::CatchingUp { keys: sum }, Self::CatchingUp { keys: more })
             | (Self::DeadLetters { count: sum }, Self::DeadLetters { count: more }) => *sum += more,
             (Self::NoRelay { is_needed }, Self::NoRelay { is_needed: there }) => *is_needed |= there,
-            (Self::Overdue { age_ms, .. }, Self::Overdue { age_ms: there, .. }) => *age_ms = there.max(*age_ms),
+            (Self::Overdue { age_ms, .. }, Self::Overdue { age_ms: there, .. })
+            | (Self::AwaitingTurn { age_ms }, Self::AwaitingTurn { age_ms: there }) => *age_ms = there.max(*age_ms),
             (Self::Paused(pauses), Self::Paused(more)) => {
                 for pause in more {
                     if pauses.iter().all(|known| (&known.kind, &known.name) != (&pause.kind, &pause.name)) {
@@ -186,6 +213,10 @@ impl HealthProblem {
             Self::CatchingUp { .. } => "catching_up",
             Self::Asleep { .. } => "asleep",
             Self::Waiting { .. } => "waiting",
+            Self::OutboxFull(_) => "outbox_full",
+            Self::Handover { .. } => "handover",
+            Self::AwaitingTurn { .. } => "awaiting_turn",
+            Self::PastOutage { .. } => "past_outage",
         }
     }
 }

@@ -8,6 +8,7 @@ use litepost_core::{Event, LaneAssignment, Millis, OrderingGroup, Seq, SeqRanges
 use serde_json::Value as Json;
 
 use crate::StoreError;
+use crate::health::ReachedLimit;
 use crate::lanes::{CursorRow, holder_is_gone};
 use crate::operations::AuditAttribution;
 use crate::snapshot::DeadRead;
@@ -106,6 +107,11 @@ pub trait StoredState {
 
     /// Whether the outbox's format can set events aside and record unrouted ones.
     fn can_set_aside(&self) -> Result<bool, StoreError>;
+
+    /// The limit on the backlog that would refuse a producer's next event.
+    fn reached_limit(&self) -> Result<Option<ReachedLimit>, StoreError> {
+        Ok(None)
+    }
 
     /// A value of `litepost_meta`.
     fn setting(&self, name: &str) -> Result<Option<String>, StoreError>;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use litepost_store::breaker::BreakerState;
+use litepost_store::health::HealthProblem;
 use litepost_store::status::{DestinationCondition, DestinationStatus};
 
 /// A destination in all its files.
@@ -40,9 +41,11 @@ impl DestinationTotal {
         self.blocked_keys += found.blocked_keys;
         self.blocked_age_ms = self.blocked_age_ms.max(found.blocked_age_ms.unwrap_or(0));
         self.scheduled += found.scheduled;
+        let is_outage_past = found.problems.iter().any(|problem| matches!(problem, HealthProblem::PastOutage { .. }));
         let state = match found.condition {
             DestinationCondition::Stopped => BreakerState::Stalled,
             DestinationCondition::Unavailable => BreakerState::Open,
+            _ if is_outage_past => BreakerState::Closed,
             _ => BreakerState::of(&found.state),
         };
         self.state = self.state.max(state);

@@ -2,11 +2,13 @@
 //!
 //! Invariants: a limit applies to new events only; setting the value that a file already has writes nothing.
 
+mod full;
 mod pending;
 
 use litepost_store::meta;
 use rusqlite::Connection;
 
+pub(crate) use self::full::reached;
 pub(crate) use self::pending::free_bytes;
 #[doc(hidden)]
 pub use self::pending::{refuses_next_event, room_below_half};

@@ -3,6 +3,7 @@
 use litepost_core::pipeline::{BlockedGroup, LaneState};
 use litepost_core::{Millis, OrderingGroup, Seq, SeqRanges};
 use litepost_store::StoredState;
+use litepost_store::health::ReachedLimit;
 use litepost_store::lanes::CursorRow;
 use litepost_store::meta;
 use litepost_store::operations::AuditAttribution;
@@ -58,6 +59,10 @@ impl StoredState for Db {
 
     fn can_set_aside(&self) -> Result<bool, StoreError> {
         Ok(true)
+    }
+
+    fn reached_limit(&self) -> Result<Option<ReachedLimit>, StoreError> {
+        crate::limits::reached(self)
     }
 
     fn setting(&self, name: &str) -> Result<Option<String>, StoreError> {

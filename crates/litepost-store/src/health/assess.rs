@@ -5,9 +5,9 @@ use std::collections::HashMap;
 
 use litepost_core::{DeliveryStop, Millis, StopReason, Unavailable};
 
-use super::{DISK_FULL_BELOW, HealthProblem};
+use super::{DISK_FULL_BELOW, HealthProblem, ReachedLimit};
 use crate::breaker::{BreakerState, split_next_attempt};
-use crate::lanes::{HolderInfo, holder_is_gone};
+use crate::lanes::{HandoverRequest, HolderInfo, describe_holder, holder_is_gone};
 use crate::operations::PauseRecord;
 use crate::relays::{RelayRegistration, registered};
 use crate::snapshot::{BlockedTotals, Cursor};
@@ -45,6 +45,8 @@ pub(crate) struct HealthEvidence {
     pub(crate) pauses: Vec<PauseRecord>,
     pub(crate) free_disk_bytes: Option<u64>,
     relays: Vec<RelayRegistration>,
+    reached_limit: Option<ReachedLimit>,
+    handover_requests: Vec<HandoverRequest>,
 }
 
 impl HealthEvidence {
@@ -54,6 +56,8 @@ impl HealthEvidence {
             copied: snapshot.is_copy(),
             pauses: snapshot.pauses()?,
             free_disk_bytes: snapshot.free_disk_bytes(),
+            reached_limit: snapshot.stored().reached_limit()?,
+            handover_requests: snapshot.lane_requests()?,
         })
     }
 
@@ -102,6 +106,33 @@ impl HealthAssessor<'_> {
             HealthProblem::NoRelay { is_needed: found.oldest_age_ms.is_some() }
         }
     }
+
+    /// A request for a lane that a live relay still holds. Without running calls, it would have released the lane at once.
+    fn handover(&self, lanes: &[Cursor]) -> Option<HealthProblem> {
+        let is_waiting = |request: &&HandoverRequest| {
+            lanes.iter().any(|lane| {
+                let is_requested = *request.destination == *lane.destination && request.lane == lane.lane;
+                let has_other_owner = lane.owner.as_ref().is_some_and(|owner| *owner != request.nonce);
+                is_requested && has_other_owner && self.is_served(lane, false)
+            })
+        };
+
+        let request = self.evidence.handover_requests.iter().find(is_waiting)?;
+        Some(HealthProblem::Handover { requester: describe_holder(&request.holder) })
+    }
+
+    fn awaiting_turn(&self, lanes: &[Cursor], unowned_due_at: Option<Millis>) -> Option<HealthProblem> {
+        let age_ms = self.now.since(unowned_due_at?);
+        let lease_ms = lanes.iter().map(|lane| lane.lease_ms).max()?;
+        (age_ms > lease_ms).then_some(HealthProblem::AwaitingTurn { age_ms })
+    }
+
+    /// Whether every pending event is held, or scheduled for later.
+    fn is_idle(&self, status: &DestinationStatus, blocked: &BlockedTotals) -> bool {
+        status.pending == blocked.events
+            && blocked.retrying + blocked.catching_up == 0
+            && blocked.due.is_none_or(|due| due > self.now)
+    }
 }
 
 /// The pause of the lane that waits longest.
@@ -116,6 +147,7 @@ pub(crate) fn problems(
     lanes: &[Cursor],
     blocked: &BlockedTotals,
     has_lost_data: bool,
+    unowned_due_at: Option<Millis>,
     moment: &HealthAssessor<'_>,
 ) -> Vec<HealthProblem> {
     let evidence = moment.evidence;
@@ -129,6 +161,7 @@ pub(crate) fn problems(
     let is_served = lanes.iter().any(|lane| moment.is_served(lane, found.pending == blocked.events));
 
     let mut problems = Vec::new();
+    let mut past_outage = None;
     if evidence.copied {
         problems.push(HealthProblem::Copied);
     } else if is_stopped {
@@ -143,16 +176,33 @@ pub(crate) fn problems(
     } else if !is_paused {
         problems
             .extend(evidence.free_disk_bytes.filter(|free| *free < DISK_FULL_BELOW).map(|_| HealthProblem::DiskFull));
-        problems.extend((!is_served).then(|| moment.absence(found, lanes)));
-        problems.extend(is_outage.then_some(HealthProblem::Unavailable { error }));
-        problems.extend(waiting(lanes, moment.now).filter(|_| is_outage && is_served));
+        let absence = (!is_served).then(|| moment.absence(found, lanes));
+        let is_closed = matches!(absence, Some(HealthProblem::Asleep { .. }))
+            || lanes.iter().all(|lane| lane.owner.is_none() && lane.holder.is_some());
+        problems.extend(absence);
+
+        if is_outage && is_closed && moment.is_idle(found, blocked) {
+            // Nothing tries the destination, so the stored error outlives a repair.
+            past_outage = Some(HealthProblem::PastOutage { error });
+        } else if is_outage {
+            problems.push(HealthProblem::Unavailable { error });
+            problems.extend(waiting(lanes, moment.now).filter(|_| is_served));
+        }
     }
+
     let is_flowing = problems.is_empty() && !is_paused;
     problems.extend((!pauses.is_empty()).then_some(HealthProblem::Paused(pauses)));
     problems.extend((blocked.held > 0).then_some(HealthProblem::Held { keys: blocked.held }));
     let (keys, errors_differ) = (blocked.retrying, blocked.errors_differ);
     problems.extend(found.blocked_error.clone().map(|error| HealthProblem::Rejected { keys, error, errors_differ }));
     problems.extend((found.dead > 0).then_some(HealthProblem::DeadLetters { count: found.dead }));
+    let reached_limit = evidence.reached_limit.as_ref().filter(|reached| reached.is_caused_by(&found.destination));
+    problems.extend(reached_limit.cloned().map(HealthProblem::OutboxFull));
+
+    // A handover also explains why the destination's other lanes have no owner.
+    let awaiting_turn = moment.awaiting_turn(lanes, unowned_due_at).filter(|_| is_flowing);
+    problems.extend(moment.handover(lanes).or(awaiting_turn));
+    problems.extend(past_outage);
     let keys = blocked.catching_up;
     problems.extend((is_flowing && keys > 0).then_some(HealthProblem::CatchingUp { keys }));
     problems

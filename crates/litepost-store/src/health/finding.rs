@@ -5,7 +5,7 @@ use std::fmt;
 use litepost_core::DeliveryStop;
 use serde::Serialize;
 
-use super::{HealthProblem, Severity};
+use super::{HealthProblem, ReachedLimit, Severity};
 use crate::operations::PauseRecord;
 use crate::text::{age, agreeing, quoted};
 
@@ -120,8 +120,29 @@ fn describe<'a>(problem: &'a HealthProblem, name: &str) -> (String, Option<&'a s
             None,
             "run `litepost reload` on its machine to wake it now",
         ),
+        HealthProblem::OutboxFull(reached) => return outbox_full(reached),
+        HealthProblem::Handover { requester } => return handover(requester),
+        HealthProblem::AwaitingTurn { age_ms } => return awaiting_turn(*age_ms),
+        HealthProblem::PastOutage { error } => {
+            ("was unavailable when last tried".into(), Some(&**error), "the next due event tries it again")
+        }
     };
     (summary, cause, next_step.to_owned())
+}
+
+fn outbox_full(ReachedLimit { setting, limit, .. }: &ReachedLimit) -> (String, Option<&'static str>, String) {
+    let summary = format!("the outbox is full ({setting} is {limit}), so the application's INSERT fails");
+    (summary, None, format!("let a relay deliver the backlog, or raise {setting}"))
+}
+
+fn handover(requester: &str) -> (String, Option<&'static str>, String) {
+    let summary = format!("a handover or a change of lanes, requested by {requester}, waits for running calls");
+    (summary, None, "new calls start when those have ended or timed out".into())
+}
+
+fn awaiting_turn(age_ms: i64) -> (String, Option<&'static str>, String) {
+    let summary = format!("waits for its turn or for a write lock, with an event due for {}", age(age_ms));
+    (summary, None, "if this lasts, look for a write lock with `litepost doctor`, or for long calls".into())
 }
 
 fn paused(pauses: &[PauseRecord], name: &str) -> (String, Option<&'static str>, String) {

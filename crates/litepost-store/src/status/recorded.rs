@@ -41,6 +41,8 @@ pub(super) struct RecordedDestination {
     oldest: Option<Millis>,
     /// When an older one becomes due, which was passed over for that reason.
     next_due: Option<Millis>,
+    /// When the oldest event of the lanes without an owner is due. Blocked events wait for another reason, and do not count.
+    unowned_due_at: Option<Millis>,
 }
 
 impl RecordedStatus {
@@ -118,6 +120,9 @@ impl RecordedDestination {
             },
             _ => (None, None),
         };
+        let (unowned_due_at, unowned_next_due) = unowned_due_since(snapshot, lanes, &blocked, head, now)?;
+        let next_due = next_due.into_iter().chain(unowned_next_due).min();
+
         let worst = lanes.iter().max_by_key(|lane| severity(lane)).unwrap_or(&lanes[0]);
         let retry_error = if blocked.retrying > 0 { snapshot.oldest_retry_error(name)? } else { None };
         let sum = |count: fn(&DeliveryCounters) -> i64| lanes.iter().map(|lane| count(&lane.counters)).sum();
@@ -141,7 +146,7 @@ impl RecordedDestination {
             ..DestinationStatus::default()
         };
         let (has_lost_data, oldest) = (snapshot.has_lost_data(name)?, written.or(intake_since));
-        Ok(Self { found, lanes: lanes.to_vec(), blocked, has_lost_data, oldest, next_due })
+        Ok(Self { found, lanes: lanes.to_vec(), blocked, has_lost_data, oldest, next_due, unowned_due_at })
     }
 
     pub(super) fn unregistered(snapshot: &dyn Snapshot, name: &str, topics: &TopicFilter) -> Result<Self, StoreError> {
@@ -159,7 +164,8 @@ impl RecordedDestination {
             blocked_age_ms: age(self.blocked.since),
             ..self.found.clone()
         };
-        found.problems = health::problems(&found, &self.lanes, &self.blocked, self.has_lost_data, moment);
+        found.problems =
+            health::problems(&found, &self.lanes, &self.blocked, self.has_lost_data, self.unowned_due_at, moment);
         found.condition =
             found.problems.iter().map(HealthProblem::condition).max().unwrap_or(DestinationCondition::Delivering);
         found
@@ -182,6 +188,25 @@ fn due_since(
         }
     }
     Ok((written, next_due))
+}
+
+/// As [`due_since`], for the unread and the scheduled events of the lanes that have no owner.
+fn unowned_due_since(
+    snapshot: &dyn Snapshot,
+    lanes: &[Cursor],
+    blocked: &BlockedTotals,
+    head: Seq,
+    now: Millis,
+) -> Result<(Option<Millis>, Option<Millis>), StoreError> {
+    let lagging_lanes = lanes.iter().filter(|lane| lane.owner.is_none() && lane.acked < head);
+    let (unread_due_at, next_due) = match lagging_lanes.map(|lane| lane.acked.next()).min() {
+        Some(first_unread) => due_since(snapshot, first_unread, now)?,
+        None => (None, None),
+    };
+
+    // The totals do not say which lane has a scheduled event.
+    let scheduled_due_at = blocked.due.filter(|_| lanes.iter().all(|lane| lane.owner.is_none()));
+    Ok((unread_due_at.into_iter().chain(scheduled_due_at).min(), next_due))
 }
 
 fn lane_status(cursor: Cursor) -> LaneStatus {

@@ -6,6 +6,7 @@ use std::ops::{Deref, DerefMut};
 use litepost_core::pipeline::{BlockedGroup, LaneState};
 use litepost_core::{Event, Millis, OrderingGroup, Seq, SeqRanges};
 use litepost_store::StoredState;
+use litepost_store::health::ReachedLimit;
 use litepost_store::operations::AuditAttribution;
 use litepost_store::routing::{EnvelopeVisitor, EventEnvelope, LanePosition, StateTransaction};
 use litepost_store::snapshot::DeadRead;
@@ -83,6 +84,16 @@ impl<C: Borrow<Connection>> StoredState for SqliteState<C> {
 
     fn can_set_aside(&self) -> Result<bool, StoreError> {
         is_available(self.connection())
+    }
+
+    fn reached_limit(&self) -> Result<Option<ReachedLimit>, StoreError> {
+        let reached = crate::limits::reached(self.connection())?;
+
+        // The limits refuse none of replication's own events.
+        let has_only_replicas = reached.is_some()
+            && lanes::has_replica(self.connection()).doing(DOING)?
+            && !litepost_store::routing::has_event_destination(self)?;
+        Ok(reached.filter(|_| !has_only_replicas))
     }
 
     fn setting(&self, name: &str) -> Result<Option<String>, StoreError> {

@@ -15,7 +15,7 @@ use crate::log::newest;
 const TRIGGER: &str = "litepost_outbox_max_pending_bytes";
 
 /// The position after which events are pending.
-const SETTLED: &str =
+pub(super) const SETTLED: &str =
     "coalesce((SELECT min(acked) FROM litepost_cursor), (SELECT min(seq) - 1 FROM litepost_outbox), 0)";
 
 /// A backlog that precedes the limit gets about this many totals, so that storing them holds the lock briefly.
@@ -122,7 +122,7 @@ pub fn refuses_next_event(before: &str) -> String {
     )
 }
 
-fn limit(connection: &Connection) -> Result<Option<i64>, StoreError> {
+pub(super) fn limit(connection: &Connection) -> Result<Option<i64>, StoreError> {
     let parse = |sql: String| sql.split_once("max_pending_bytes is ")?.1.split_once(',')?.0.parse().ok();
     Ok(existing(connection)?.and_then(parse))
 }
