@@ -1,4 +1,4 @@
-//! Completes the commands that a hint suggests with the user's `--config`, `--database` or `--db-dir`.
+//! Completes the commands that a hint suggests with the user's `--config`, `--database` or `--db-dir`, or with the file that it is about.
 //!
 //! Invariant: a suggestion is changed only if the result is a valid command line.
 
@@ -7,10 +7,13 @@ mod tests;
 
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use clap::{ArgMatches, Command};
+use litepost_relay::config::is_pattern;
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::StoreError;
+use litepost_store::hints::{extend_commands, flag_with_value, for_file, has_flag};
 pub(crate) use litepost_store::text::quoted;
 
 use crate::args::SourceOrTarget;
@@ -28,6 +31,9 @@ static PARSER: OnceLock<ParserFactory> = OnceLock::new();
 
 /// The destination that the command line names.
 static DESTINATION: OnceLock<String> = OnceLock::new();
+
+/// Whether the command has loaded a directory, or a configuration that can have several outboxes.
+static HAS_SEVERAL_OUTBOXES: AtomicBool = AtomicBool::new(false);
 
 /// Records the destination and which of the flags the command line has.
 pub(crate) fn remember(matches: &ArgMatches, parser: ParserFactory) {
@@ -56,12 +62,40 @@ pub(crate) fn remember(matches: &ArgMatches, parser: ParserFactory) {
     }
 }
 
+/// Records that a suggested command without a file could act on several.
+pub(crate) fn remember_several_outboxes() {
+    HAS_SEVERAL_OUTBOXES.store(true, Ordering::Relaxed);
+}
+
+/// Whether the command line can select more than one outbox.
+pub(crate) fn has_several_outboxes() -> bool {
+    HAS_SEVERAL_OUTBOXES.load(Ordering::Relaxed) || is_pattern_given()
+}
+
+/// Whether `--database` is a pattern. Few commands accept one, so no single command selects the same files.
+pub(crate) fn is_pattern_given() -> bool {
+    GIVEN.get().is_some_and(|(flag, value, _)| *flag == "--database" && is_pattern(Path::new(value)))
+}
+
 /// Returns `hint` with the recorded flag added to each command in backticks that accepts it.
 pub(crate) fn complete(hint: &str) -> String {
     GIVEN.get().map_or_else(|| hint.to_owned(), |(flag, value, parser)| with_flag(hint, flag, value, *parser))
 }
 
-/// Returns `hint` with each of its commands restricted to one `database`, if that is a file.
+/// Returns a `hint` about one outbox, with its commands for events restricted to that outbox if it is one of several files.
+pub(crate) fn for_outbox(hint: &str, outbox: &str) -> String {
+    if !has_several_outboxes() || OutboxLocation::of(Path::new(outbox)).file().is_none() {
+        return hint.to_owned();
+    }
+
+    // With `--lost`, a command also needs the destination's connection settings.
+    extend_commands(&for_file(hint, outbox), |words| {
+        let (flag, value, _) = GIVEN.get().filter(|(flag, ..)| *flag == "--config")?;
+        (has_flag(words, &["--lost"]) && !has_flag(words, &[flag])).then(|| flag_with_value(flag, value))
+    })
+}
+
+/// Returns `hint` with every command restricted to the file `database`. This suits a replica's source, which needs no configuration.
 pub(crate) fn for_database(hint: &str, database: &str) -> String {
     // The name of an outbox in PostgreSQL lacks its password, and parsing it would replace the registered URL.
     let parser = PARSER.get().filter(|_| OutboxLocation::of(Path::new(database)).file().is_some());
@@ -76,14 +110,16 @@ pub(crate) fn of(error: &StoreError) -> String {
 fn with_flag(hint: &str, flag: &str, value: &str, parser: ParserFactory) -> String {
     // With a mistyped path, `migrate` would create a database that nothing uses.
     let is_missing_file = flag == "--database" && !OutboxLocation::of(Path::new(value)).exists();
-    let accepts = |text: &str| {
-        let words: Vec<&str> = text.split(' ').collect();
+    extend_commands(hint, |words| {
+        let command = words.get(1)?;
+        // The parser would refuse this placeholder.
+        let arguments = words.iter().map(|word| if word == "AGE" { "1d" } else { word });
+
         // The flags of `init` describe the file to write.
-        matches!(words[..], ["litepost", command, ..] if command != "init")
-            && !(words[1] == "migrate" && is_missing_file)
-            && !FLAGS.iter().any(|(_, known)| words.contains(known))
-            && parser().try_get_matches_from(words.iter().chain([&flag, &value])).is_ok()
-    };
-    let part = |text: &str| if accepts(text) { format!("{text} {flag} {}", quoted(value)) } else { text.to_owned() };
-    hint.split('`').map(part).collect::<Vec<_>>().join("`")
+        let is_accepted = command != "init"
+            && !(command == "migrate" && is_missing_file)
+            && !has_flag(words, &FLAGS.map(|(_, known)| known))
+            && parser().try_get_matches_from(arguments.chain([&*format!("{flag}={value}")])).is_ok();
+        is_accepted.then(|| flag_with_value(flag, value))
+    })
 }

@@ -18,6 +18,8 @@ mod error;
 #[doc(hidden)]
 pub mod failpoint;
 pub mod health;
+#[doc(hidden)]
+pub mod hints;
 mod holder;
 #[doc(hidden)]
 pub mod horizon;

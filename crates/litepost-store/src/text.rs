@@ -32,7 +32,23 @@ pub fn quoted(text: &str) -> String {
     if !text.is_empty() && text.chars().all(|c| c.is_alphanumeric() || "/._-+:@".contains(c)) {
         return text.to_owned();
     }
-    format!("'{}'", text.replace('\'', "'\\''"))
+
+    let in_quotes: String = text.chars().map(quote_character).collect();
+    format!("'{in_quotes}'")
+}
+
+/// A character within single quotes. Output escapes control and bidirectional characters, so the shell must produce those.
+fn quote_character(character: char) -> String {
+    let is_bidirectional =
+        matches!(character, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    if character.is_control() || is_bidirectional {
+        let escapes: Vec<String> = character.to_string().bytes().map(|byte| format!("\\{byte:03o}")).collect();
+        format!("'$'{}''", escapes.concat())
+    } else if character == '\'' {
+        r"'\''".to_owned()
+    } else {
+        character.to_string()
+    }
 }
 
 /// At most the first `chars_max` characters of `text`, with an ellipsis if it is longer.

@@ -90,6 +90,14 @@ fn the_flag_is_added_only_where_it_is_accepted() {
     assert_eq!(with_flag(unchanged, "--database", "a.db", Cli::command), unchanged);
 }
 
+#[test]
+fn the_flag_is_added_after_quoted_arguments() {
+    assert_eq!(
+        with_flag("`litepost resume a.b --key='Ada `L` --config'`", "--config", "-a.toml", Cli::command),
+        "`litepost resume a.b --key='Ada `L` --config' --config=-a.toml`"
+    );
+}
+
 mod system {
     use super::*;
 

@@ -1,0 +1,95 @@
+//! Finds the commands that a message suggests, and restricts them to one outbox file.
+//!
+//! A command stands in backticks, and its arguments are [`quoted`]. Invariant: nothing inside an argument is taken for a flag or for
+//! the command's end.
+
+use crate::text::quoted;
+
+const COMMAND_START: &str = concat!('`', "litepost ");
+
+/// The commands that concern one file's events. Others, such as `forget`, concern the configuration, and check less without it.
+const FILE_COMMANDS: [&str; 9] =
+    ["adopt", "blocked", "dead", "fast-forward", "resume", "retry", "rewind", "skip", "verify"];
+
+/// Appends to each command in `text` the arguments that `addition` returns for its words. The first word is `litepost`.
+pub fn extend_commands(text: &str, addition: impl Fn(&[String]) -> Option<String>) -> String {
+    let mut extended = String::with_capacity(text.len());
+    let mut rest = text;
+    while let Some(start) = rest.find(COMMAND_START) {
+        extended.push_str(&rest[..=start]);
+        rest = &rest[start + 1..];
+        let Some((words, length)) = read_command(rest) else { continue };
+
+        extended.push_str(&rest[..length]);
+        extended.extend(addition(&words).map(|arguments| format!(" {arguments}")));
+        extended.push('`');
+        rest = &rest[length + 1..];
+    }
+    extended + rest
+}
+
+/// Returns `text` with `--database FILE` added to each command that concerns one file.
+pub fn for_file(text: &str, file: &str) -> String {
+    extend_commands(text, |words| {
+        let is_file_command = words.get(1).is_some_and(|name| FILE_COMMANDS.contains(&name.as_str()));
+        let is_exempt = has_flag(words, &["--config", "--database", "--db-dir", "--help", "--remote"]);
+        (is_file_command && !is_exempt).then(|| flag_with_value("--database", file))
+    })
+}
+
+/// Whether a command has one of `flags`.
+pub fn has_flag(words: &[String], flags: &[&str]) -> bool {
+    words.iter().filter_map(|word| word.split('=').next()).any(|name| flags.contains(&name))
+}
+
+/// A flag and its value, for a shell.
+pub fn flag_with_value(flag: &str, value: &str) -> String {
+    let separator = if value.starts_with('-') { '=' } else { ' ' };
+    format!("{flag}{separator}{}", quoted(value))
+}
+
+/// The unquoted words before the closing backtick, and that backtick's offset.
+fn read_command(text: &str) -> Option<(Vec<String>, usize)> {
+    let mut words = vec![String::new()];
+    let mut is_quoted = false;
+    let mut characters = text.char_indices();
+    while let Some((offset, character)) = characters.next() {
+        match character {
+            '\'' => is_quoted = !is_quoted,
+            '`' if !is_quoted => return Some((words, offset)),
+            ' ' if !is_quoted => words.push(String::new()),
+            '\\' if !is_quoted => words.last_mut()?.push(characters.next()?.1),
+            _ => words.last_mut()?.push(character),
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_argument_hides_the_end_of_its_command() {
+        for key in ["Ada Lovelace", "it's", "`litepost adopt`", "a --database b", "\\", "'\n`", ""] {
+            let command = format!("litepost resume a.b --key={}", quoted(key));
+            let restricted = for_file(&format!("it's `{command}` or `litepost adopt`"), "-a`.db");
+            assert_eq!(
+                restricted,
+                format!("it's `{command} --database='-a`.db'` or `litepost adopt --database='-a`.db'`")
+            );
+            assert_eq!(for_file(&restricted, "other.db"), restricted);
+        }
+    }
+
+    #[test]
+    fn other_commands_are_unchanged() {
+        let text = "`litepost forget a.b` `litepost verify --remote` `litepost adopt --help` `adopt` `litepost skip '`";
+        assert_eq!(for_file(text, "a.db"), text);
+    }
+
+    #[test]
+    fn an_invisible_character_is_quoted_as_its_bytes() {
+        assert_eq!(flag_with_value("--key", "a\nb\u{200e}c"), r"--key 'a'$'\012''b'$'\342\200\216''c'");
+    }
+}
