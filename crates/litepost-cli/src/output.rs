@@ -136,6 +136,11 @@ pub(crate) fn harmless(text: &str) -> String {
     })
 }
 
+/// What begins a line about `outbox`: its name if it is one of several, and otherwise nothing.
+pub(crate) fn outbox_prefix(outbox: impl std::fmt::Display, is_one_of_several: bool) -> String {
+    if is_one_of_several { harmless(&format!("{outbox}: ")) } else { String::new() }
+}
+
 /// `1 event`, `2 events`.
 pub(crate) fn count(number: impl std::fmt::Display, noun: &str) -> String {
     agreeing(number, noun, &format!("{noun}s"))

@@ -12,7 +12,7 @@ use litepost_relay::stores::OutboxLocation;
 
 use crate::args::OutboxArgs;
 use crate::failure::CommandError;
-use crate::report;
+use crate::{hints, report};
 
 /// The outboxes that the arguments name.
 pub(crate) enum OutboxSelection {
@@ -47,6 +47,20 @@ impl OutboxArgs {
         let mut place = self.load(purpose)?;
         place.skip_unusable();
         Ok(place)
+    }
+
+    /// For `--lost`, where `--database` can select one of a configuration's outboxes: the arguments that select the outboxes, and
+    /// those that select their connection settings.
+    pub(crate) fn split_off_config(&self) -> (Self, Self) {
+        let has_config = || {
+            self.config.is_some()
+                || config(None, LoadPurpose::Look).is_ok_and(|config| can_have_several_outboxes(&config))
+        };
+        if self.database.is_some() && has_config() {
+            (Self { config: None, ..self.clone() }, Self { config: self.config.clone(), ..Self::default() })
+        } else {
+            (self.clone(), self.clone())
+        }
     }
 
     /// Loads what was named; without arguments the configuration in the working folder.
@@ -88,6 +102,7 @@ fn outboxes_in(folder: &Path) -> Result<OutboxSelection, CommandError> {
         .filter(|path| path.extension().is_some_and(|end| end == "db") && path.is_file())
         .collect();
     databases.sort();
+    hints::remember_several_outboxes();
     let (mut files, mut unreadable) = (Vec::new(), Vec::new());
     for path in databases {
         match litepost::sqloutbox::is_outbox(&path) {
@@ -124,7 +139,17 @@ pub(crate) fn config(named: Option<&Path>, purpose: LoadPurpose) -> Result<Confi
         // `./` would only lengthen every message.
         None => Config::find(Path::new("."))?.strip_prefix(".").map(Path::to_path_buf).unwrap_or_default(),
     };
-    Ok(Config::load(&path, purpose)?)
+
+    let config = Config::load(&path, purpose)?;
+    if can_have_several_outboxes(&config) {
+        hints::remember_several_outboxes();
+    }
+    Ok(config)
+}
+
+fn can_have_several_outboxes(config: &Config) -> bool {
+    config.apps.len() > 1
+        || config.apps.iter().any(|app| app.is_pattern() || matches!(app.outbox, AppOutbox::Folder(_)))
 }
 
 impl OutboxSelection {

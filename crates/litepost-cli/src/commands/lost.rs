@@ -33,6 +33,14 @@ pub(super) fn has_ledger(location: &OutboxLocation, destination: &str) -> Result
     Ok(lanes.iter().any(|lane| lane.destination == destination && lane.ledger))
 }
 
+/// Whether a configured outbox is the one at `location`, however their paths are spelled.
+pub(super) fn is_at(outbox: &OutboxFile, location: &OutboxLocation) -> bool {
+    let path = location.name();
+    let is_same_file =
+        || outbox.path.canonicalize().is_ok_and(|own| path.canonicalize().is_ok_and(|other| own == other));
+    outbox.path == path || (outbox.path.file_name() == path.file_name() && is_same_file())
+}
+
 /// Asks `destination` about the events of the outbox at `location`.
 pub(super) fn ask(
     place: &OutboxArgs,
@@ -41,7 +49,7 @@ pub(super) fn ask(
 ) -> Result<LossCheckOutcome, CommandError> {
     let Ok(loaded) = place.load(LoadPurpose::Deliver) else { return Ok(LossCheckOutcome::Unknown) };
     let (outboxes, name) = (loaded.outboxes(), harmless(destination));
-    let Some(outbox) = outboxes.iter().find(|outbox| outbox.path == location.name()) else {
+    let Some(outbox) = outboxes.iter().find(|outbox| is_at(outbox, location)) else {
         return Ok(LossCheckOutcome::Unknown);
     };
     let Some((route, _)) = outbox.routes.iter().find(|(route, _)| *route.name == *destination) else {

@@ -93,7 +93,9 @@ fn resolve_number(to: RewindTo, files: &[OutboxLocation]) -> Result<RewindTo, Co
 
 /// Rewinds.
 pub(crate) fn run(command: &RewindCommand) -> Result<(), CommandError> {
-    let mut files = operation_args::files_of(&command.place, &command.destination)?;
+    let (outbox_args, config_args) =
+        if command.lost { command.place.split_off_config() } else { (command.place.clone(), command.place.clone()) };
+    let mut files = operation_args::files_of(&outbox_args, &command.destination)?;
     let to = command.to.as_deref().map(|text| target(text, &mut files)).transpose()?;
     if files.len() > 1 && matches!(to, Some(RewindTo::Seq(_))) {
         return Err(event_name::ambiguous_position());
@@ -103,7 +105,7 @@ pub(crate) fn run(command: &RewindCommand) -> Result<(), CommandError> {
         let destination = command.destination.clone();
         let operation = match to {
             Some(to) if !command.lost => Operation::Rewind { destination, to, reapply: command.reapply },
-            from => Operation::ReapplyLost { destination, lost: lost(command, &location)?, from },
+            from => Operation::ReapplyLost { destination, lost: lost(command, &config_args, &location)?, from },
         };
         command.hands.run(&location, command.taking, &operation, |outcome| {
             if let OperationOutcome::Rewound(rewound) = outcome {
@@ -132,9 +134,13 @@ pub(crate) fn run(command: &RewindCommand) -> Result<(), CommandError> {
 }
 
 /// What the destination says that it has lost of the events of the outbox file at `path`.
-fn lost(command: &RewindCommand, location: &OutboxLocation) -> Result<DestinationLoss, CommandError> {
-    let (destination, outboxes) = (&command.destination, command.place.load_usable(LoadPurpose::Deliver)?.outboxes());
-    let routes = outboxes.iter().filter(|outbox| outbox.path == location.name());
+fn lost(
+    command: &RewindCommand,
+    config_args: &OutboxArgs,
+    location: &OutboxLocation,
+) -> Result<DestinationLoss, CommandError> {
+    let (destination, outboxes) = (&command.destination, config_args.load_usable(LoadPurpose::Deliver)?.outboxes());
+    let routes = outboxes.iter().filter(|outbox| super::lost::is_at(outbox, location));
     let mut routes = routes.flat_map(|outbox| outbox.routes.iter().map(move |(route, _)| (outbox, route)));
     let Some((outbox, route)) = routes.find(|(_, route)| route.name.to_string() == *destination) else {
         return Err(CommandError::user(
@@ -143,6 +149,7 @@ fn lost(command: &RewindCommand, location: &OutboxLocation) -> Result<Destinatio
         ));
     };
     let by_number = "use --to SEQ --reapply with the event after the newest one that it has, or `litepost skip DESTINATION --lost` if there is none";
+    let by_number = crate::hints::for_outbox(by_number, &location.to_string());
     match operation_args::asking(remote::lost(outbox, route))?
         .map_err(|error| CommandError::from(error).about(location))?
     {

@@ -132,10 +132,15 @@ fn accept_loss(command: &SkipCommand) -> Result<(), CommandError> {
     let operation = Operation::AcceptLoss { destination: destination.into() };
     let mut out = BufferedStdout::new();
     let mut all = Vec::new();
-    for location in operation_args::files_of(&command.place, destination)? {
-        if is_intact(command, &location, destination)? {
+    let (outbox_args, config_args) = command.place.split_off_config();
+    for location in operation_args::files_of(&outbox_args, destination)? {
+        let prefix = output::outbox_prefix(&location, crate::hints::has_several_outboxes());
+        if is_intact(&config_args, &location, destination)? {
             if !command.json {
-                out.line(format_args!("nothing to accept: {} has lost no confirmed events", harmless(destination)))?;
+                out.line(format_args!(
+                    "{prefix}nothing to accept: {} has lost no confirmed events",
+                    harmless(destination)
+                ))?;
             }
             continue;
         }
@@ -146,7 +151,7 @@ fn accept_loss(command: &SkipCommand) -> Result<(), CommandError> {
         })?;
         if let Some(confirmed) = all.last().filter(|_| !command.json) {
             out.line(format_args!(
-                "{} that {} may be missing confirmed events up to {confirmed}",
+                "{prefix}{} that {} may be missing confirmed events up to {confirmed}",
                 command.hands.would("accepted", "would accept"),
                 harmless(destination)
             ))?;
@@ -159,10 +164,10 @@ fn accept_loss(command: &SkipCommand) -> Result<(), CommandError> {
 }
 
 /// Whether no loss is stored, and the destination shows none. If it cannot be asked, the operator is believed.
-fn is_intact(command: &SkipCommand, location: &OutboxLocation, destination: &str) -> Result<bool, CommandError> {
+fn is_intact(config_args: &OutboxArgs, location: &OutboxLocation, destination: &str) -> Result<bool, CommandError> {
     Ok(lost::has_ledger(location, destination)?
         && !crate::store::read(location, |snapshot| snapshot.has_lost_data(destination))?
-        && matches!(lost::ask(&command.place, location, destination)?, LossCheckOutcome::Intact))
+        && matches!(lost::ask(config_args, location, destination)?, LossCheckOutcome::Intact))
 }
 
 /// The operation for each file; `named` is the one that the arguments give.
