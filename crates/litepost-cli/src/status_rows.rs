@@ -2,7 +2,7 @@
 //!
 //! Called by `status`, `top` and `doctor`. Invariant: opens read-only, works beside a running relay, changes nothing.
 
-mod findings;
+pub(crate) mod findings;
 pub(crate) mod sources;
 
 use litepost_core::Millis;
@@ -20,7 +20,7 @@ use self::sources::SourceRow;
 use crate::failure::CommandError;
 use crate::places::OutboxSelection;
 use crate::store::ReadOnlyStore;
-use crate::{clock, store};
+use crate::{clock, hints, store};
 
 /// One destination, all its outbox files together.
 #[derive(Debug, Default, Serialize)]
@@ -39,12 +39,6 @@ pub(crate) struct StatusRow {
     #[serde(skip)]
     pub(crate) blocked_topic: Option<WaitingEvent>,
     pub(crate) held_keys: i64,
-    /// The oldest of them, after [`find_holds`].
-    #[serde(skip)]
-    pub(crate) hold: Option<HeldGroup>,
-    /// The outbox of that hold, if the destination has several.
-    #[serde(skip)]
-    pub(crate) hold_database: Option<String>,
     pub(crate) scheduled: i64,
     pub(crate) state: String,
     /// The worst of its outbox files; `None` while none of them exists.
@@ -166,6 +160,14 @@ pub(crate) struct FileState {
     pub(crate) condition: DestinationCondition,
     pub(crate) oldest_age_ms: Option<i64>,
     pub(crate) problems: Vec<HealthProblem>,
+    /// The oldest hold, after [`find_holds`].
+    pub(crate) hold: Option<HeldGroup>,
+}
+
+impl FileState {
+    fn problem(&self, kind: &str) -> Option<&HealthProblem> {
+        self.problems.iter().find(|problem| problem.kind() == kind)
+    }
 }
 
 /// Reads the status of every outbox of `place`.
@@ -386,7 +388,7 @@ fn add<'a>(
     row.paused.extend(file.pauses.iter().filter(|pause| pause.destination == found.destination).cloned());
     if BreakerState::of(&found.state) > BreakerState::of(&row.state) {
         row.state.clone_from(&found.state);
-        row.error.clone_from(&found.error);
+        row.error = found.error.as_ref().map(|error| hints::complete(&hints::for_outbox(error, &location.to_string())));
     }
     row.outboxes.push(OutboxRow {
         location: location.clone(),
@@ -398,24 +400,23 @@ fn add<'a>(
         growth: file.growth,
         lanes: found.lanes.clone(),
         problems: Vec::new(),
-        status: FileState { condition: found.condition, oldest_age_ms: found.oldest_age_ms, problems },
+        status: FileState { condition: found.condition, oldest_age_ms: found.oldest_age_ms, problems, hold: None },
     });
     row
 }
 
-/// Finds the oldest hold of each destination. This can scan the log, so [`read_all`] leaves it out.
+/// Finds the oldest hold in each file that is listed. This can scan the log, so [`read_all`] leaves it out.
 pub(crate) fn find_holds(rows: &mut [StatusRow]) -> Result<(), CommandError> {
     for row in rows {
         let name = row.full_name();
+        let held_files = row.outboxes.iter_mut().filter(|outbox| outbox.status.problem("held").is_some());
+        for outbox in held_files.take(findings::FILES_MAX) {
+            outbox.status.hold = store::read(&outbox.location, |state| oldest_hold(state, &name))?;
+        }
+
         for outbox in row.outboxes.iter().filter(|outbox| !outbox.lanes.is_empty()) {
-            let (location, has) =
-                (&outbox.location, |kind| outbox.status.problems.iter().any(|own| own.kind() == kind));
-            if has("held") && row.hold.is_none() {
-                row.hold = store::read(location, |state| oldest_hold(state, &name))?;
-                row.hold_database = (row.outboxes.len() > 1).then(|| outbox.database.clone());
-            }
-            if has("rejected") && row.blocked_topic.is_none() {
-                let oldest = store::read(location, |state| {
+            if outbox.status.problem("rejected").is_some() && row.blocked_topic.is_none() {
+                let oldest = store::read(&outbox.location, |state| {
                     browse::waiting(state, WaitReason::Blocked, Some(&name), &WaitingListPosition::default(), 100)
                 })?;
                 let is_topic =

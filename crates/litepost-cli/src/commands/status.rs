@@ -197,7 +197,7 @@ fn print_status(rows: &[StatusRow], notes: &StatusNotes, patterns: &PatternStatu
         table(rows, patterns, &mut out)?;
     }
     recurring::print(&notes.recurring, &mut out)?;
-    stuck::print(&notes.stuck, &mut out)?;
+    stuck::print(&notes.stuck, !patterns.is_empty(), &mut out)?;
     notes.lines(!patterns.is_empty()).iter().try_for_each(|line| out.line(line))?;
     out.flush()
 }
@@ -226,7 +226,7 @@ fn table(rows: &[StatusRow], patterns: &PatternStatuses, out: &mut BufferedStdou
     patterns.print_attention(rows, out)?;
     for row in rows {
         for (at, finding) in row.findings.iter().enumerate() {
-            let line = output::harmless(&crate::hints::complete(&format!("{}: {finding}", row.full_name())));
+            let line = output::harmless(&format!("{}: {finding}", row.full_name()));
             out.line(format_args!("{}{line}", if at == 0 { "\n" } else { "" }))?;
         }
     }

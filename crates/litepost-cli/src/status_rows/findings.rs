@@ -1,19 +1,61 @@
 //! Adds what only the command line knows to a destination's problems: the configuration, and the commands that end a hold.
+//!
+//! Invariant: a command that changes events acts only on the files that its finding names.
 
 use litepost_store::breaker::BreakerState;
 use litepost_store::browse::WaitingEvent;
 use litepost_store::health::{HealthFinding, HealthProblem, Severity};
-use litepost_store::operations::HeldGroup;
+use litepost_store::operations::{HeldGroup, PauseRecord};
 
-use super::StatusRow;
+use super::{OutboxRow, StatusRow};
 use crate::commands::locate;
 use crate::{clock, hints, output, replicas};
 
-/// The findings of a destination, the most urgent first.
+/// The most files that get a finding of their own for one kind of problem.
+pub(super) const FILES_MAX: usize = 5;
+
+/// The findings of a destination, the most urgent first, with commands that are ready to paste.
 pub(super) fn of(row: &StatusRow) -> Vec<HealthFinding> {
-    if row.sources.len() > 1 {
-        return super::sources::findings(&row.sources);
+    let mut findings = if row.sources.len() > 1 { super::sources::findings(&row.sources) } else { of_destination(row) };
+    for finding in &mut findings {
+        finding.cause = finding.cause.as_deref().map(hints::complete);
+        finding.next_step = hints::complete(&finding.next_step);
     }
+    findings
+}
+
+/// The pauses that one command may end, given each file's problems: every file has them, from the same operator for the same reason.
+pub(crate) fn common_pauses<'a>(files: impl Iterator<Item = &'a [HealthProblem]>) -> Vec<PauseRecord> {
+    if hints::is_pattern_given() {
+        return Vec::new();
+    }
+
+    let mut files = files.map(pauses_among);
+    let mut common = files.next().unwrap_or_default().to_vec();
+    for pauses in files {
+        common.retain(|pause| has_pause(pauses, pause));
+    }
+    common
+}
+
+fn pauses_among(problems: &[HealthProblem]) -> &[PauseRecord] {
+    let pauses = problems.iter().find_map(|problem| match problem {
+        HealthProblem::Paused(pauses) => Some(pauses.as_slice()),
+        _ => None,
+    });
+    pauses.unwrap_or_default()
+}
+
+fn has_pause(pauses: &[PauseRecord], pause: &PauseRecord) -> bool {
+    pauses.iter().any(|other| {
+        other.kind == pause.kind
+            && other.name == pause.name
+            && other.actor == pause.actor
+            && other.reason == pause.reason
+    })
+}
+
+fn of_destination(row: &StatusRow) -> Vec<HealthFinding> {
     let name = row.full_name();
     let mut findings: Vec<HealthFinding> = unconfigured(row, &name).into_iter().collect();
     // No relay will deliver to it, so its other problems have the same remedy.
@@ -30,7 +72,7 @@ pub(super) fn of(row: &StatusRow) -> Vec<HealthFinding> {
                 HealthProblem::NoRelay { .. } | HealthProblem::Overdue { .. } | HealthProblem::Paused(_)
             )
     });
-    findings.extend(problems.filter_map(|problem| finding(row, &name, problem)));
+    findings.extend(problems.flat_map(|problem| of_problem(row, &name, problem)));
     if row.in_sqloutbox > 0 && BreakerState::of(&row.state) == BreakerState::Closed && findings.is_empty() {
         let summary =
             format!("{} still in the sqloutbox queue", output::agreeing(row.in_sqloutbox, "row is", "rows are"));
@@ -43,9 +85,68 @@ pub(super) fn of(row: &StatusRow) -> Vec<HealthFinding> {
     findings
 }
 
+/// Describes a problem that is merged from all files: once, or for each file if its remedy concerns one.
+fn of_problem(row: &StatusRow, name: &str, merged: &HealthProblem) -> Vec<HealthFinding> {
+    if matches!(merged, HealthProblem::Paused(_)) && !row.outboxes.is_empty() {
+        return of_pauses(row, name);
+    }
+
+    let files = row.outboxes.iter().filter_map(|file| Some((file, file.status.problem(merged.kind())?.clone())));
+    let files: Vec<_> = files.collect();
+    let concerns_one_file = files.iter().any(|(file, problem)| match problem {
+        HealthProblem::Copied | HealthProblem::Held { .. } | HealthProblem::Stopped { .. } => true,
+        // A refused move of a topic suggests commands in its error.
+        HealthProblem::Unavailable { error } => hints::for_outbox(error, &file.database) != *error,
+        _ => false,
+    });
+    if concerns_one_file { of_files(row, name, &files) } else { Vec::from_iter(finding(row, name, merged)) }
+}
+
+fn of_pauses(row: &StatusRow, name: &str) -> Vec<HealthFinding> {
+    let common = common_pauses(row.outboxes.iter().map(|file| file.status.problems.as_slice()));
+    let files = row.outboxes.iter().filter_map(|file| {
+        let mut own = pauses_among(&file.status.problems).to_vec();
+        own.retain(|pause| !has_pause(&common, pause));
+        (!own.is_empty()).then_some((file, HealthProblem::Paused(own)))
+    });
+
+    let mut findings = of_files(row, name, &files.collect::<Vec<_>>());
+    if !common.is_empty() {
+        findings.insert(0, HealthFinding::of(&HealthProblem::Paused(common), name));
+    }
+    findings
+}
+
+/// Describes the first files that have one kind of problem, and counts the rest.
+fn of_files(row: &StatusRow, name: &str, files: &[(&OutboxRow, HealthProblem)]) -> Vec<HealthFinding> {
+    let mut findings = Vec::new();
+    for (file, problem) in files.iter().take(FILES_MAX) {
+        let mut finding = HealthFinding::of(problem, name);
+        finding.summary.insert_str(0, &output::outbox_prefix(&file.database, row.outboxes.len() > 1));
+        match (problem, &file.status.hold) {
+            (HealthProblem::Copied, _) => finding.summary = HealthFinding::copy_summary(&file.database),
+            (HealthProblem::Held { .. }, Some(hold)) => finding.next_step = release(name, hold),
+            _ => {}
+        }
+
+        finding.cause = finding.cause.map(|cause| hints::for_outbox(&cause, &file.database));
+        finding.next_step = hints::for_outbox(&finding.next_step, &file.database);
+        findings.push(finding);
+    }
+
+    if let Some((next_file, problem)) = files.get(FILES_MAX) {
+        let count = output::agreeing(files.len() - FILES_MAX, "more file has", "more files have");
+        let next_step = hints::for_database("see each one's commands, as with `litepost status`", &next_file.database);
+        let mut rest = HealthFinding::warning(problem.kind(), format!("{count} this problem"), next_step);
+        rest.severity = problem.severity();
+        findings.push(rest);
+    }
+    findings
+}
+
 fn finding(row: &StatusRow, name: &str, problem: &HealthProblem) -> Option<HealthFinding> {
     let mut finding = HealthFinding::of(problem, name);
-    match (problem, &row.hold, &row.blocked_topic) {
+    match (problem, &row.blocked_topic) {
         (HealthProblem::NoRelay { .. }, ..) if row.replica.is_some() && row.configured != Some(true) => {
             let next_step = replicas::restart_or_remove(row.outboxes.first()?.database.as_ref(), name);
             return Some(HealthFinding::warning(
@@ -56,19 +157,8 @@ fn finding(row: &StatusRow, name: &str, problem: &HealthProblem) -> Option<Healt
         }
         // The state or the outage says it, and there is nothing to do.
         (HealthProblem::NoRelay { is_needed: false } | HealthProblem::Waiting { .. }, ..) => return None,
-        (HealthProblem::Copied, ..) => {
-            let file = row.outboxes.iter().find(|file| file.copied)?;
-            finding.summary = HealthFinding::copy_summary(&file.database);
-        }
         (HealthProblem::Unavailable { .. }, ..) => finding.next_step.extend(pause(row, name)),
-        (HealthProblem::Held { .. }, Some(hold), _) => {
-            finding.next_step = release(name, hold);
-            // Another file may have dead letters with the same key or id.
-            if let Some(database) = &row.hold_database {
-                finding.next_step = hints::for_database(&finding.next_step, database);
-            }
-        }
-        (HealthProblem::Rejected { .. }, _, Some(first)) => explain_topic(&mut finding, first),
+        (HealthProblem::Rejected { .. }, Some(first)) => explain_topic(&mut finding, first),
         (HealthProblem::DeadLetters { .. }, ..) if row.too_many_dead => {
             finding.summary.push_str(", more than max_dead");
         }
@@ -81,7 +171,19 @@ fn finding(row: &StatusRow, name: &str, problem: &HealthProblem) -> Option<Healt
 fn pause(row: &StatusRow, name: &str) -> Option<String> {
     let until = row.next_attempt?.0;
     let (time, left) = (locate::time(until), output::age(until - clock::wall_ms()));
-    Some(format!("; delivery waits until {time} (in {left}), or run `litepost retry {name}`"))
+    let remedy = format!("waits until {time} (in {left}), or run `litepost retry {name}`");
+    if !hints::is_pattern_given() && row.outboxes.iter().all(|file| file.status.problem("unavailable").is_some()) {
+        return Some(format!("; delivery {remedy}"));
+    }
+
+    // In another file, a retry would use up attempts of rejected events.
+    let mut waiting_files = row.outboxes.iter().filter(|file| file.status.problem("waiting").is_some());
+    let database = &waiting_files.next()?.database;
+    let others = match waiting_files.count() {
+        0 => String::new(),
+        count => format!("; {}", output::agreeing(count, "more file waits", "more files wait")),
+    };
+    Some(format!("; delivery from {database} {}{others}", hints::for_outbox(&remedy, database)))
 }
 
 /// Reports a replica that was cut over, or an outbox that a cutover has moved.

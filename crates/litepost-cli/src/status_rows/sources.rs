@@ -9,8 +9,10 @@ use litepost_relay::replica::ReplicaSummary;
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::StoreError;
 use litepost_store::health::{HealthFinding, HealthProblem, Severity};
+use litepost_store::hints::for_file;
 use serde::Serialize;
 
+use super::findings::common_pauses;
 use crate::replicas::{ADOPT_SOURCE, some_of};
 use crate::{hints, output};
 
@@ -29,6 +31,8 @@ pub(crate) struct SourceRow {
     lag_ms: i64,
     /// The most urgent first.
     pub(crate) problems: Vec<HealthFinding>,
+    #[serde(skip)]
+    assessed: Vec<HealthProblem>,
 }
 
 impl SourceRow {
@@ -45,15 +49,19 @@ impl SourceRow {
                 }
                 HealthProblem::Unavailable { .. } => finding.next_step = "it is retried automatically".into(),
                 HealthProblem::Copied => finding.next_step = hints::for_database(ADOPT_SOURCE, &database),
+                HealthProblem::Paused(_) | HealthProblem::Stopped { .. } => {
+                    finding.next_step = for_file(&finding.next_step, &database)
+                }
                 _ => {}
             }
             finding
         };
+        let assessed = problems.to_vec();
         let mut problems: Vec<HealthFinding> =
             problems.iter().map(finding).filter(|found| found.severity > Severity::Notice).collect();
         // The last error says more than that nothing is running.
         problems.sort_by_key(|found| (found.kind == "overdue", found.kind == "no_relay"));
-        Self::unstarted(database, problems)
+        Self { assessed, ..Self::unstarted(database, problems) }
     }
 
     /// A file that has no outbox yet, or cannot be read.
@@ -65,7 +73,7 @@ impl SourceRow {
     }
 
     fn unstarted(database: String, problems: Vec<HealthFinding>) -> Self {
-        Self { database, name: None, phase: NOT_STARTED, pending_changes: 0, lag_ms: 0, problems }
+        Self { database, name: None, phase: NOT_STARTED, pending_changes: 0, lag_ms: 0, problems, assessed: Vec::new() }
     }
 
     pub(super) fn add(&mut self, summary: &ReplicaSummary) {
@@ -97,9 +105,14 @@ pub(crate) fn totals(sources: &[SourceRow]) -> String {
 
 /// One finding for each group of sources whose first problem is the same. The smallest groups come first.
 pub(crate) fn findings(sources: &[SourceRow]) -> Vec<HealthFinding> {
+    let pauses = common_pauses(sources.iter().map(|source| source.assessed.as_slice()));
+    let pause_of_all =
+        pauses.first().map(|pause| HealthFinding::of(&HealthProblem::Paused(pauses.clone()), &pause.destination));
+
     let mut groups = BTreeMap::<_, (HealthFinding, Vec<&str>)>::new();
     for source in sources {
         let Some(first) = source.problems.first() else { continue };
+        let first = pause_of_all.as_ref().filter(|pause| pause.kind == first.kind).unwrap_or(first);
         let (finding, files) =
             groups.entry((first.kind, &first.cause, &first.next_step)).or_insert_with(|| (first.clone(), Vec::new()));
         finding.severity = source.problems.iter().map(|found| found.severity).fold(finding.severity, Severity::max);

@@ -6,8 +6,9 @@ use litepost::sqloutbox::{self, StuckReason, StuckSqloutboxRow};
 use litepost_relay::config::OutboxFile;
 use serde::Serialize;
 
+use super::patterns;
 use crate::failure::CommandError;
-use crate::hints::{complete, quoted};
+use crate::hints::{complete, for_outbox, has_several_outboxes, quoted};
 use crate::output::{self, BufferedStdout, harmless};
 use crate::places::OutboxSelection;
 use crate::store::ReadOnlyStore;
@@ -41,32 +42,45 @@ pub(super) fn of(file: &ReadOnlyStore, configured: Option<&OutboxFile>) -> Resul
     let Some(connection) = file.connection().map_err(|error| file.failure(error))? else { return Ok(Vec::new()) };
     let (database, is_table) = (file.location.name(), configured.is_none_or(|outbox| outbox.table.is_some()));
     let stem = database.file_stem().filter(|_| is_table).unwrap_or_default();
-    let rows = sqloutbox::stuck(connection, &stem.to_string_lossy()).map_err(|error| file.failure(error))?;
+    let mut rows = sqloutbox::stuck(connection, &stem.to_string_lossy()).map_err(|error| file.failure(error))?;
+
+    // The error of a stopped destination includes its remedy.
+    for row in rows.iter_mut().filter(|row| row.reason == StuckReason::Destination) {
+        row.error = row.error.as_ref().map(|error| complete(&for_outbox(error, &file.location.to_string())));
+    }
     Ok(rows.into_iter().map(|row| StuckRow { database: database.to_owned(), row }).collect())
 }
 
-/// Prints each row, and how to continue.
-pub(super) fn print(rows: &[StuckRow], out: &mut BufferedStdout) -> Result<(), CommandError> {
-    for StuckRow { database, row } in rows {
-        let file = database.display().to_string();
-        let attempts = match row.attempts {
-            0 => String::new(),
-            attempts => format!(" after {}", output::count(attempts, "attempt")),
-        };
-        let error = row.error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
-        let place = row.destination.as_ref().unwrap_or(&file);
-        let line = format!("{place}: table {} is stuck at row {}{attempts}{error}", row.namespace, row.seq);
-        out.line(format_args!("\n{}", harmless(&line)))?;
-        let hint = match row.reason {
-            StuckReason::Rejected => complete(&format!(
-                "fix the cause, or make it a dead letter with `litepost skip --namespace={} --seq={}`",
-                quoted(&row.namespace),
-                row.seq
-            )),
-            StuckReason::Lost => complete("see `litepost verify`"),
-            _ => continue,
-        };
-        out.line(format_args!("  hint: {}", harmless(&hint)))?;
-    }
-    Ok(())
+/// Prints each row, and how to continue. With `is_bounded`, it prints the first ones and counts the rest.
+pub(super) fn print(rows: &[StuckRow], is_bounded: bool, out: &mut BufferedStdout) -> Result<(), CommandError> {
+    let entries = rows.iter().map(describe);
+    let entries = if is_bounded { patterns::bounded(entries, patterns::JSON) } else { entries.collect() };
+    entries.iter().try_for_each(|entry| out.line(entry))
+}
+
+fn describe(StuckRow { database, row }: &StuckRow) -> String {
+    let file = database.display().to_string();
+    let state = match (row.reason, row.attempts) {
+        // The attempts and the error are the dead letter's. The row itself has not failed.
+        (StuckReason::Held, _) => "held behind a dead letter".to_owned(),
+        (_, 0) => format!("stuck at row {}", row.seq),
+        (_, attempts) => format!("stuck at row {} after {}", row.seq, output::count(attempts, "attempt")),
+    };
+    let error = row.error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
+    let subject = match &row.destination {
+        Some(destination) => output::outbox_prefix(&file, has_several_outboxes()) + destination,
+        None => file.clone(),
+    };
+    let line = harmless(&format!("{subject}: table {} is {state}{error}", row.namespace));
+
+    let hint = match row.reason {
+        StuckReason::Rejected => format!(
+            "fix the cause, or make it a dead letter with `litepost skip --namespace={} --seq={}`",
+            quoted(&row.namespace),
+            row.seq
+        ),
+        StuckReason::Lost => "see `litepost verify`".to_owned(),
+        _ => return format!("\n{line}"),
+    };
+    format!("\n{line}\n  hint: {}", harmless(&complete(&for_outbox(&hint, &file))))
 }

@@ -157,7 +157,7 @@ fn about(screen: &ScreenState) -> Vec<Line<'static>> {
     let step = row.findings.first().map_or_else(|| "nothing to do".into(), |finding| harmless(&finding.to_string()));
     let mut lines = vec![
         Line::styled(harmless(&name(row)), bold),
-        Line::from(format!("next: {}", crate::hints::complete(&step))),
+        Line::from(format!("next: {step}")),
         Line::from(format!(
             "delivered {}, expired {}, skipped {}, blocked keys {}, scheduled {}",
             row.delivered, row.expired, row.skipped, row.blocked_keys, row.scheduled
