@@ -70,13 +70,17 @@ impl CommandError {
         }
     }
 
-    /// Says which outbox it was, when the message does not.
+    /// Says which outbox it was, when the message does not, and restricts the hint's commands to it.
     pub(crate) fn about(self, outbox: &(impl AsRef<std::ffi::OsStr> + ?Sized)) -> Self {
         let name = outbox.as_ref().display().to_string();
         let with = |message: String| if message.contains(&name) { message } else { format!("{name}: {message}") };
         match self {
-            Self::User { message, hint } => Self::User { message: with(message), hint },
-            Self::Unexpected { message, hint } => Self::Unexpected { message: with(message), hint },
+            Self::User { message, hint } => {
+                Self::User { message: with(message), hint: crate::hints::for_outbox(&hint, &name) }
+            }
+            Self::Unexpected { message, hint } => {
+                Self::Unexpected { message: with(message), hint: crate::hints::for_outbox(&hint, &name) }
+            }
             other => other,
         }
     }

@@ -14,6 +14,7 @@ use litepost_store::aside::AsideSummary;
 use litepost_store::clock::wall;
 use litepost_store::dead::DeadCount;
 use litepost_store::health::{HealthFinding, Severity};
+use litepost_store::hints;
 use litepost_store::lanes::DestinationFilter;
 use litepost_store::status::{DestinationStatus, FileStatus, ProcessLivenessCache};
 use litepost_store::{Snapshot, Store, StoreError};
@@ -114,6 +115,9 @@ pub(crate) struct OutboxStatus {
     pub(crate) replicated_by: Vec<String>,
     #[serde(skip)]
     pub(crate) details: Arc<OutboxDetails>,
+    /// Whether a command needs `--database` to act on this file alone.
+    #[serde(skip)]
+    pub(crate) is_one_of_several: bool,
     /// Only from [`statuses_with_dead_letters`].
     #[serde(skip)]
     pub(crate) dead: Vec<DeadCount>,
@@ -125,6 +129,12 @@ impl OutboxStatus {
         let (now, is_ours) = (wall(), |name: &str| source.destinations.iter().any(|ours| **ours == *name));
         let status = self.status.insert(reading.recorded.status(now, holders));
         status.destinations.retain(|found| is_ours(&found.destination));
+        if self.is_one_of_several {
+            for error in status.destinations.iter_mut().filter_map(|found| found.error.as_mut()) {
+                *error = hints::for_file(error, &self.database);
+            }
+        }
+
         self.unregistered = reading.recorded.unregistered(now, holders);
         self.set_aside = Some(reading.set_aside.clone()).filter(|found| !found.is_empty());
         self.dead = reading.dead.clone().unwrap_or_default();
@@ -164,7 +174,18 @@ impl OutboxStatus {
         let own = self.freshness_ms.iter().find(|(name, _)| **name == found.destination);
         let problems = found.assess(own.map_or(freshness_ms, |(_, own)| *own));
         let findings = problems.iter().map(|problem| HealthFinding::of(problem, &found.destination));
-        findings.filter(|finding| finding.severity > Severity::Notice).collect()
+        findings
+            .filter(|finding| finding.severity > Severity::Notice)
+            .map(|finding| self.restrict_commands(finding))
+            .collect()
+    }
+
+    fn restrict_commands(&self, mut finding: HealthFinding) -> HealthFinding {
+        if self.is_one_of_several {
+            finding.cause = finding.cause.map(|cause| hints::for_file(&cause, &self.database));
+            finding.next_step = hints::for_file(&finding.next_step, &self.database);
+        }
+        finding
     }
 }
 
@@ -244,6 +265,8 @@ fn read_status(
         freshness_ms: Arc::clone(&source.freshness_ms),
         replicated_by: replicas.map(|routing| routing.destination.clone()).collect(),
         details: shown.details(index),
+        is_one_of_several: source.location().file().is_some()
+            && (shown.sources().len() > 1 || shown.details(index).is_tenant),
         ..OutboxStatus::default()
     };
     // A file that is not delivered from any more is nobody's trouble.

@@ -136,16 +136,17 @@ fn served<'a>(details: impl IntoIterator<Item = &'a serde_json::Value>) -> BTree
 fn stalled(files: &[OutboxLocation], detail: &serde_json::Value) -> Vec<serde_json::Value> {
     let (own, kept, began) = (served([detail]), distinct(&detail["kept"]), clock::start());
     loop {
-        let statuses = files.iter().filter_map(|file| store::status(file).ok());
+        let statuses = files.iter().filter_map(|file| Some((file, store::status(file).ok()?)));
+        let destinations = statuses.flat_map(|(file, status)| std::iter::repeat(file).zip(status.destinations));
         let mut stopped = BTreeMap::new();
-        for found in statuses.flat_map(|status| status.destinations).filter(|found| own.contains(&*found.destination)) {
+        for (file, found) in destinations.filter(|(_, found)| own.contains(&*found.destination)) {
             let error = match found.problems.iter().find(|problem| problem.condition() == DestinationCondition::Stopped)
             {
                 Some(HealthProblem::Stopped { error }) => error.clone(),
                 Some(problem) => HealthFinding::of(problem, &found.destination).to_string(),
                 None => continue,
             };
-            stopped.insert(found.destination, error);
+            stopped.insert(found.destination, crate::hints::for_outbox(&error, &file.to_string()));
         }
         if stopped.keys().all(|name| kept.contains(&name.as_str())) || began.elapsed() >= RECOVERY_TIMEOUT {
             let entry = |(name, error): (String, String)| serde_json::json!({ "destination": name, "error": error });

@@ -77,8 +77,11 @@ pub(crate) fn run(command: &RetryCommand) -> Result<(), CommandError> {
             total.held
         ))?;
     }
-    if total.paused {
-        out.line(crate::hints::complete(&format!("{name} is paused: nothing is sent until `litepost resume {name}`")))?;
+    if total.paused && files.len() > 1 {
+        out.line(crate::hints::complete(&format!("{name} is paused in at least one file; see `litepost status`")))?;
+    } else if total.paused {
+        let line = format!("{name} is paused: nothing is sent until `litepost resume {name}`");
+        out.line(crate::hints::complete(&crate::hints::for_outbox(&line, &files[0].to_string())))?;
     }
     out.flush()
 }

@@ -217,7 +217,7 @@ fn print_results(rows: &[FileVerification]) -> Result<(), CommandError> {
         let mut shown = String::new();
         for problem in &found.problems {
             out.line(format_args!("- {}", harmless(&problem.to_string())))?;
-            let hint = problem.next_step();
+            let hint = crate::hints::for_outbox(&problem.next_step(), database);
             if hint != shown {
                 out.line(format_args!("  hint: {}", harmless(&crate::hints::complete(&hint))))?;
                 shown = hint;

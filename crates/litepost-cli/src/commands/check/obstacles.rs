@@ -49,6 +49,12 @@ pub(super) fn of_file(file: &OutboxFile, on_copy: OnCopy, any_file_system: bool)
         Ok(obstacles) => findings.extend(obstacles),
         Err(error) => findings.push(broken(&error)),
     }
+
+    let database = file.path.to_string_lossy();
+    for finding in &mut findings {
+        finding.message = crate::hints::for_outbox(&finding.message, &database);
+        finding.hint = crate::hints::for_outbox(&finding.hint, &database);
+    }
     findings
 }
 
@@ -181,7 +187,7 @@ pub(super) async fn of_ledger(
                 VerifyProblem::Ledger { found: LedgerProblem::Unreachable { .. }, .. } => {
                     "check the destination".to_owned()
                 }
-                _ => problem.next_step(),
+                _ => crate::hints::for_outbox(&problem.next_step(), &file.path.to_string_lossy()),
             };
             findings.push(InspectionFinding::broken(format!("{}: {problem}", file.path.display()), hint));
         }

@@ -29,6 +29,8 @@ use crate::{replicas, report};
 struct ReplicaRunReport {
     #[serde(skip)]
     replica: Arc<str>,
+    #[serde(skip)]
+    database: String,
     up_to_date: bool,
     /// The tables that have changed in the target since a cutover.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -247,7 +249,8 @@ fn conclude(
         };
         let up_to_date = drained == DrainOutcome::Everything && tables.is_empty();
         let diverged = tables.into_iter().map(|table| table.name).collect();
-        Ok(ReplicaRunReport { replica: Arc::clone(&replica.name), up_to_date, diverged, drained, prepared })
+        let database = replica.database.display().to_string();
+        Ok(ReplicaRunReport { replica: Arc::clone(&replica.name), database, up_to_date, diverged, drained, prepared })
     };
     let ended = totals::each(command, &files, ended, show, ("up to date", |ended| ended.up_to_date))?;
     if ended.iter().all(|named| named.result.up_to_date) { Ok(()) } else { Err(CommandError::Finding) }
@@ -271,6 +274,6 @@ fn show(out: &mut BufferedStdout, name: &str, ended: &ReplicaRunReport) -> Resul
         DrainOutcome::Stopped => ("stopped early".to_owned(), "run the same command to resume".to_owned()),
         _ => ("it cannot continue".to_owned(), "see `litepost status`".to_owned()),
     };
-    report::error(&format!("{name} is not up to date: {why}"), &hint);
+    report::error(&format!("{name} is not up to date: {why}"), &crate::hints::for_outbox(&hint, &ended.database));
     Ok(())
 }
