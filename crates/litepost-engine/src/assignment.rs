@@ -32,7 +32,7 @@ enum AssignmentPhase {
 /// What the relay does next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AssignmentStep {
-    /// The stored assignment is its own.
+    /// The stored assignment is its own, or its interim one.
     Join,
     /// It asks the holders for the lanes, and changes them.
     AskHolders,
@@ -50,6 +50,9 @@ pub(crate) struct AssignmentTracker {
     pub(crate) starts: Option<HandlerStarts>,
     /// Whether the standby was logged.
     pub(crate) is_logged: bool,
+    /// The stored assignment, which applies while blocked events postpone the change.
+    pub(crate) interim: Option<LaneAssignment>,
+    was_postponed: bool,
     phase: AssignmentPhase,
     /// Why the last change was refused.
     refusal: Option<String>,
@@ -63,17 +66,35 @@ impl AssignmentTracker {
             usage: LaneUsage::default(),
             starts,
             is_logged: false,
+            interim: None,
+            was_postponed: false,
             phase: AssignmentPhase::New,
             refusal: None,
         }
     }
 
-    pub(crate) fn is_in_effect(&self) -> bool {
-        self.phase == AssignmentPhase::InEffect
+    /// Whether the relay delivers, under the configured assignment or the interim one.
+    pub(crate) fn has_joined(&self) -> bool {
+        self.phase == AssignmentPhase::InEffect || self.interim.is_some()
     }
 
     pub(crate) fn is_standing_by(&self) -> bool {
-        self.phase == AssignmentPhase::StandingBy
+        self.phase == AssignmentPhase::StandingBy || self.interim.is_some()
+    }
+
+    /// Returns whether the change is postponed for the first time.
+    pub(crate) fn set_interim(&mut self, interim: Option<LaneAssignment>) -> bool {
+        self.interim = interim;
+        self.interim.is_some() && !std::mem::replace(&mut self.was_postponed, true)
+    }
+
+    /// The relay has registered under the stored assignment.
+    pub(crate) fn joined(&mut self) {
+        if self.interim.is_some() {
+            self.usage = LaneUsage::default();
+        } else {
+            self.applied();
+        }
     }
 
     pub(crate) fn applied(&mut self) {
@@ -91,7 +112,9 @@ impl AssignmentTracker {
     pub(crate) fn next_step(&mut self, may_ask: bool) -> AssignmentStep {
         let LaneUsage { lanes, changes, unused_for, .. } = &self.usage;
         let is_unfinished = lanes.iter().any(LanePosition::is_changing_lanes);
-        if !is_unfinished && lanes.iter().all(|at| at.split == self.split) {
+        let is_stored = |assignment: &LaneAssignment| !is_unfinished && lanes.iter().all(|at| at.split == *assignment);
+        self.interim.take_if(|interim| !is_stored(interim));
+        if self.interim.is_some() || is_stored(&self.split) {
             return AssignmentStep::Join;
         }
         let is_abandoned = *unused_for >= Some(TAKE_BACK_AFTER) && !self.is_paused();

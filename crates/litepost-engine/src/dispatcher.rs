@@ -3,6 +3,7 @@
 //! Invariant: a destination whose settings change settles its in-flight events and releases its lanes before it restarts. Other
 //! destinations are not interrupted.
 
+mod postponement;
 mod reassignment;
 mod registration;
 mod renames;
@@ -17,9 +18,11 @@ use litepost_store::lanes::{HolderInfo, LeaseClaim};
 use litepost_store::lease::holder_with_handover;
 use litepost_store::routing::{ConfiguredDestination, ReceiverDifferences};
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
+use self::postponement::{AssignmentChange, interim_settings};
 use self::reassignment::ReassignmentTask;
 use self::registration::{RegistrationOutcome, RegistrationRequest};
 use self::renames::{DeferredRegistration, RenameWatches};
@@ -144,7 +147,7 @@ impl<'a> Dispatcher<'a> {
             let can_start = self.orders.inbox.is_some() || self.tasks.is_changing() || !self.waiting.is_empty();
             let (idle, stopping) = (self.tasks.running.is_empty(), self.is_stopping());
             if idle && (!can_start || stopping) {
-                return;
+                break;
             }
             let has_unregistered = !self.tasks.unknown.is_empty() || !self.waiting.is_empty();
             let unregistered = has_unregistered && !stopping;
@@ -152,11 +155,18 @@ impl<'a> Dispatcher<'a> {
                 () = self.tasks.changed() => {}
                 order = self.orders.next(), if !stopping => self.apply(order),
                 () = tokio::time::sleep(REGISTER_AGAIN), if unregistered => {}
-                () = self.settings.stop.cancelled(), if idle => return,
+                () = self.settings.stop.cancelled(), if idle => break,
             }
             if !self.is_stopping() {
                 let ready = self.register_missing().await;
                 self.launch(ready);
+            }
+        }
+
+        // A change that has become possible during this turn gives the file another one.
+        if self.settings.memory.takes_turns() {
+            for destination in &self.destinations.clone() {
+                let _ = self.recheck_postponement(destination).await;
             }
         }
     }
@@ -239,14 +249,7 @@ impl<'a> Dispatcher<'a> {
             return;
         }
         for destination in ready {
-            let shared = SharedLaneState::new(&destination);
-            let (stop, count) = (self.settings.stop.child_token(), destination.lanes.max(1));
-            for index in 0..count {
-                let lane = self.lane(&destination, Lane { index, count }, shared.clone(), stop.clone());
-                let id = self.tasks.lanes.spawn(lane.run().in_current_span()).id();
-                self.tasks.destination_of.insert(id, Arc::clone(&destination.name));
-            }
-            self.tasks.running.push(RunningDestination { config: destination, stop, lanes: count });
+            self.start_lanes(destination);
         }
         if self.tasks.is_steady() {
             for done in self.orders.waiting.drain(..) {
@@ -254,6 +257,31 @@ impl<'a> Dispatcher<'a> {
                 let _ = done.send(());
             }
         }
+    }
+
+    fn start_lanes(&mut self, destination: DestinationConfig) {
+        let stop = self.settings.stop.child_token();
+        let interim = self.assignment(&destination).interim.map(|stored| interim_settings(&destination, stored));
+
+        let mut postponement = JoinSet::new();
+        if interim.is_some() && !self.settings.until_idle {
+            let change = AssignmentChange::new(self.open, &destination);
+            postponement.spawn(change.stop_when_possible(stop.clone()).in_current_span());
+        }
+
+        let effective = interim.as_ref().unwrap_or(&destination);
+        let shared = SharedLaneState::new(effective);
+        let count = effective.lanes.max(1);
+        for index in 0..count {
+            let mut lane = self.lane(effective, Lane { index, count }, shared.clone(), stop.clone());
+            // A backoff is kept between turns for as long as the configured settings stay the same.
+            lane.turns = LaneTurns::new(&self.settings.memory, &destination, index, self.orders.sleeps);
+            let id = self.tasks.lanes.spawn(lane.run().in_current_span()).id();
+            self.tasks.destination_of.insert(id, Arc::clone(&destination.name));
+        }
+
+        let running = RunningDestination { config: destination, stop, lanes: count, _postponement: postponement };
+        self.tasks.running.push(running);
     }
 
     /// Registers the configured destinations that are not running.
@@ -269,7 +297,7 @@ impl<'a> Dispatcher<'a> {
             let registered = match &compared {
                 // The destination may have been renamed, so it must not be registered as new.
                 Err(error) if !Self::is_known(&writer, destination).await => Err(error.clone()),
-                _ => self.register_one(destination).await,
+                _ => self.register_or_postpone(destination).await,
             };
             match registered {
                 Ok(RegistrationOutcome::Step(AssignmentStep::Join)) => ready.push(destination.clone()),
@@ -326,6 +354,27 @@ impl<'a> Dispatcher<'a> {
             .retain(|name| missing().any(|own| *own.name == **name) && renames.iter().all(|rename| rename.to != *name));
         if !changed.is_empty() {
             renames::log_older_events(self.open, wanted, changed).await;
+        }
+        Ok(())
+    }
+
+    /// Registers the destination under its stored lane assignment if blocked events postpone the configured one.
+    async fn register_or_postpone(&mut self, destination: &DestinationConfig) -> Result<RegistrationOutcome, String> {
+        self.recheck_postponement(destination).await?;
+        let outcome = self.register_one(destination).await?;
+
+        let needs_change =
+            matches!(outcome, RegistrationOutcome::Step(AssignmentStep::AskHolders | AssignmentStep::TakeUnused));
+        let change = || AssignmentChange::new(self.open, destination);
+        if needs_change && change().update_postponement(&self.settings.memory).await? {
+            return self.register_one(destination).await;
+        }
+        Ok(outcome)
+    }
+
+    async fn recheck_postponement(&mut self, destination: &DestinationConfig) -> Result<(), String> {
+        if self.assignment(destination).interim.is_some() {
+            AssignmentChange::new(self.open, destination).update_postponement(&self.settings.memory).await?;
         }
         Ok(())
     }

@@ -131,14 +131,14 @@ impl LaneMemory {
         with(known)
     }
 
-    /// After a reload, the relay tries again to apply each lane assignment that is not in effect. Returns whether there is one.
+    /// After a reload, the relay tries again to apply each lane assignment for which it stands by. Returns whether there is one.
     pub fn reload_assignments(&self, destinations: &[DestinationConfig]) -> bool {
         let is_configured = |name: &Arc<str>| destinations.iter().any(|destination| destination.name == *name);
-        self.state().assignments.extract_if(|name, known| !known.is_in_effect() || !is_configured(name)).count() > 0
+        self.state().assignments.extract_if(|name, known| !known.has_joined() || !is_configured(name)).count() > 0
     }
 
-    /// `wanted` without the changes of lanes for which this relay stands by. Those are no reason for a turn, or two relays would keep
-    /// changing an idle file. Blocks.
+    /// `wanted` without the changes of lanes that are postponed, or for which this relay stands by. Those are no reason for a turn, or
+    /// two relays would keep changing an idle file. Blocks.
     pub fn without_standby(
         &self,
         store: &dyn LaneWrite,

@@ -116,12 +116,14 @@ mod system {
             stop(relay);
             (1..=6).for_each(|number| shop.send(key, number));
 
-            assert_eq!(new.litepost(&["check", "--connect"]).code == 0, is_allowed, "{case}");
-            assert_eq!(new.litepost(&["run", "--until-idle"]).says("cannot reassign lanes"), !is_allowed, "{case}");
-            assert_eq!(shop.ran().len(), if is_allowed { 6 } else { 0 }, "{case}");
+            let is_refused = !is_allowed && before == none;
+            let (check, drain) = (new.litepost(&["check", "--connect"]), new.litepost(&["run", "--until-idle"]));
+            assert_eq!((check.code != 0, drain.says("cannot reassign lanes")), (is_refused, is_refused), "{case}");
+            assert_eq!(drain.says("the old order still applies"), !is_allowed && !is_refused, "{case}");
+            assert_eq!(shop.ran().len(), if is_refused || key.is_some() { 0 } else { 6 }, "{case}");
 
             shop.0.write("repaired", "");
-            let relay = start(if is_allowed { &new } else { &old });
+            let relay = start(if is_refused { &old } else { &new });
             until("all jobs have run", || shop.ran().len() >= 7);
             stop(relay);
             assert_eq!(shop.ran(), [0, 1, 2, 3, 4, 5, 6], "{case}");

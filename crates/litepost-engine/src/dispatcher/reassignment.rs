@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use litepost_store::StoreError;
+use litepost_store::operations::postponement::is_postponement;
 use litepost_store::operations::{AuditAttribution, LaneChangeReport, Operator};
 use litepost_store::routing::LanePosition;
 use tokio_util::sync::CancellationToken;
@@ -58,6 +59,8 @@ impl ReassignmentTask {
                     tracing::info!(target: LOG_TARGET, %destination, from, to, ordering = split.ordering.as_str(), priority = split.priority.to_text(), "reassigned lanes");
                 }
             }
+            // An event was blocked during the handover. The next registration finds that.
+            Err(error) if is_postponement(&error) => {}
             Err(error) if self.is_refusal(&error) => {
                 let error = explain(&error);
                 if self.memory.with_assignment(&self.destination, |assignment| assignment.refused(&error)) {
@@ -91,7 +94,7 @@ impl ReassignmentTask {
 
     /// Stores a refusal, so that `litepost status` and the dashboard show it too. Blocks.
     fn note_refusal(&self, error: &StoreError) {
-        if self.is_refusal(error) {
+        if self.is_refusal(error) && !is_postponement(error) {
             let noted = self
                 .outbox
                 .store()

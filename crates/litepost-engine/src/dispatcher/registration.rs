@@ -41,9 +41,10 @@ impl RegistrationRequest {
         self.assignment.usage.observe(store, lanes)?;
         let step = self.assignment.next_step(may_ask);
         if step == AssignmentStep::Join {
-            let registered = store.register(name, self.assignment.split.clone(), *start);
+            let assignment = self.assignment.interim.as_ref().unwrap_or(&self.assignment.split);
+            let registered = store.register(name, assignment.clone(), *start);
             match registered.and_then(|()| store.note_ledger(name, factory.remembers())) {
-                Ok(()) => self.assignment.applied(),
+                Ok(()) => self.assignment.joined(),
                 Err(error @ StoreError::Refused { .. }) if is_known => {
                     return Ok(RegistrationOutcome::Refused(explain(&error)));
                 }

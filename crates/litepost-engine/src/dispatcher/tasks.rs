@@ -36,6 +36,8 @@ pub(crate) struct RunningDestination {
     pub(crate) config: DestinationConfig,
     pub(crate) stop: CancellationToken,
     pub(crate) lanes: u32,
+    /// Waits until a postponed change is possible. Dropping it ends that.
+    pub(crate) _postponement: JoinSet<()>,
 }
 
 /// The destination of a reassignment that has ended, and the error of a temporary failure.

@@ -337,7 +337,7 @@ keys! {
         lanes: BoundedCount<1, 256>,
         /// Topics delivered in an extra lane, so that other events cannot delay them: exact names, or patterns in which
         /// `*` matches any characters. A key's priority events are not ordered relative to its other events. A change
-        /// is refused while a failed or paused event blocks others.
+        /// is postponed while a failed or paused event is blocked.
         #[default = "none"]
         #[scope = Delivery]
         priority: TopicPatterns,

@@ -39,7 +39,10 @@ pub(crate) fn check(world: &mut World<'_>) {
 
 /// Whether the destination or the topic is paused or stopped, or the topic's events are ordered behind a held one.
 fn needs_operator(world: &World<'_>, slot: usize, topic: usize) -> bool {
-    let (name, is_strict) = (world.layout.name(slot), world.layout.0[slot].ordering == Ordering::Strict);
+    let name = world.layout.name(slot);
+    // A held event postpones a change of ordering.
+    let stored_ordering = world.read(|state| Ok(state.split(&name).ok())).map(|stored| stored.ordering);
+    let is_strict = stored_ordering.unwrap_or(world.layout.0[slot].ordering) == Ordering::Strict;
     let all = observe::status(world);
     // A move waits for the destination that gives the table up.
     let waits_for_paused = |error: &str| {

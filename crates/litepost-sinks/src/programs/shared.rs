@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
-use litepost_core::{EventRef, Outcome, Unavailable, UnavailableKind};
+use litepost_core::{EventRef, Ordering, Outcome, Unavailable, UnavailableKind};
 use litepost_engine::table_gate::TableGate;
 use tokio::sync::{mpsc, oneshot};
 
@@ -39,7 +39,8 @@ pub(super) struct SharedProgram {
     launch: Arc<LaunchSpec>,
     joined_bytes: usize,
     reads_outbox: bool,
-    jobs: Mutex<Option<mpsc::UnboundedSender<ProgramRequest>>>,
+    /// The task's queue, and the ordering with which it was started.
+    jobs: Mutex<Option<(mpsc::UnboundedSender<ProgramRequest>, Ordering)>>,
 }
 
 impl SharedProgram {
@@ -60,20 +61,25 @@ impl SharedProgram {
     /// The task's queue. Starts the task unless it runs.
     fn jobs(&self, context: &SinkContext) -> mpsc::UnboundedSender<ProgramRequest> {
         let mut known = self.jobs.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(jobs) = known.as_ref().filter(|jobs| !jobs.is_closed()) {
+        // Without the outbox's file, the program has no journal and relies on the ordering.
+        if let Some((jobs, ordering)) = known.as_ref()
+            && !jobs.is_closed()
+            && (self.reads_outbox || *ordering == context.ordering)
+        {
             return jobs.clone();
         }
         let (jobs, queue) = mpsc::unbounded_channel();
         let owner = SharedProgramTask {
             launch: Arc::clone(&self.launch),
             destination: Arc::clone(&context.destination),
-            hello: wire::hello(&self.launch, context),
+            hello: wire::writer_hello(&self.launch, context),
             program: None,
             batch: 0,
             failing_since: None,
         };
         tokio::spawn(owner.run(queue, self.joined_bytes));
-        known.insert(jobs).clone()
+        *known = Some((jobs.clone(), context.ordering));
+        jobs
     }
 }
 

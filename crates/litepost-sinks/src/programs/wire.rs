@@ -26,7 +26,20 @@ const SHOWN_CHARS: usize = 200;
 
 /// The first line.
 pub(super) fn hello(launch: &LaunchSpec, context: &SinkContext) -> Vec<u8> {
-    let mut line = serde_json::json!({ "hello": {
+    format!("{}\n", hello_message(launch, context)).into_bytes()
+}
+
+/// The first line for a writer. It names the lane's ordering, which differs from the configured one while a change is postponed.
+pub(super) fn writer_hello(launch: &LaunchSpec, context: &SinkContext) -> Vec<u8> {
+    let mut message = hello_message(launch, context);
+    if let Some(ordering) = message.pointer_mut("/hello/options/layout/ordering") {
+        *ordering = context.ordering.as_str().into();
+    }
+    format!("{message}\n").into_bytes()
+}
+
+fn hello_message(launch: &LaunchSpec, context: &SinkContext) -> serde_json::Value {
+    serde_json::json!({ "hello": {
         "protocol": PROTOCOL,
         "litepost": env!("CARGO_PKG_VERSION"),
         "destination": &*context.destination,
@@ -37,10 +50,6 @@ pub(super) fn hello(launch: &LaunchSpec, context: &SinkContext) -> Vec<u8> {
         "statements": launch.statements,
         "options": launch.options.expose(),
     }})
-    .to_string()
-    .into_bytes();
-    line.push(b'\n');
-    line
 }
 
 /// A batch.

@@ -16,7 +16,7 @@ pub(super) use self::plan::{BlockedCountDeltas, LaneChangeWrite, batches};
 use super::chunks::TransactionBudget;
 use super::operator::commit;
 use super::types::UNFINISHED_COMMAND;
-use super::{OperationScope, Operator, PauseRecord, cursors, refused};
+use super::{OperationScope, Operator, PauseRecord, cursors, postponement, refused};
 use crate::admin::{AdminTx, BlockedGroupInLane, CommitOrder, KeyFilter};
 use crate::lanes::FormerAssignment;
 use crate::snapshot::{Cursor, Snapshot};
@@ -152,7 +152,7 @@ fn pause(destination: &str) -> PauseRecord {
     }
 }
 
-fn is_unfinished(state: &dyn Snapshot, destination: &str) -> Result<bool, StoreError> {
+pub(super) fn is_unfinished(state: &dyn Snapshot, destination: &str) -> Result<bool, StoreError> {
     let wanted = (destination, OperationScope::Destination.kind(), PAUSE_NAME);
     Ok(state.pauses()?.iter().any(|pause| (&*pause.destination, &*pause.kind, &*pause.name) == wanted))
 }
@@ -169,19 +169,28 @@ pub(super) fn require_unblocked(
         && from.priority == to.priority
         && !cursors::of(state, Some(destination))?.iter().any(|lane| lane.ledger);
     let stands_alone = |event: Event| event.deliver_after.is_some() || (allows_keyless && event.key.is_none());
-    for BlockedGroupInLane { line, row, .. } in state.keys(&KeyFilter::of(destination), u32::MAX)? {
+    let way_out = if postponement::may_postpone(from, to) {
+        postponement::NEXT_STEP
+    } else {
+        "revert `ordering` and `priority` until a relay has delivered or skipped those events (see `litepost status`)"
+    };
+
+    let mut blocked = Vec::new();
+    for unscheduled in [BlockedState::Backoff, BlockedState::Held, BlockedState::Releasing] {
+        blocked.extend(state.keys(&KeyFilter { state: Some(unscheduled), ..KeyFilter::of(destination) }, u32::MAX)?);
+    }
+
+    for BlockedGroupInLane { line, row, .. } in blocked {
         // A change of lanes deletes the row of a single event that is settled.
         let is_harmless = line.kind == OrderingGroupKind::Event
-            && (row.state == BlockedState::Scheduled
-                || row.waiting == 0
-                || state.envelope(row.first)?.is_some_and(stands_alone));
+            && (row.waiting == 0 || state.envelope(row.first)?.is_some_and(stands_alone));
         if !is_harmless {
             let line = format!("{} {}", line.kind.as_str(), line.name);
             return Err(refused(
                 format!(
                     "cannot reassign lanes: events of {destination} are blocked by a failed or paused event ({line})"
                 ),
-                "revert `ordering` and `priority` until a relay has delivered or skipped those events (see `litepost status`)",
+                way_out,
             ));
         }
     }

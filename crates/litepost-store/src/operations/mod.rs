@@ -22,6 +22,8 @@ mod operator;
 mod outlook;
 mod pause;
 mod positions;
+#[doc(hidden)]
+pub mod postponement;
 mod recopy;
 mod recount;
 mod rename;

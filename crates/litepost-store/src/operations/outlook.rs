@@ -7,6 +7,7 @@ use litepost_core::LaneAssignment;
 use super::gaps::reads_after;
 use super::lanes::require_unblocked;
 use super::pause::find_pause;
+use super::postponement::interim_assignment;
 use super::{OperationScope, head, refused};
 use crate::StoreError;
 use crate::lanes::StartPosition;
@@ -21,6 +22,8 @@ pub struct RoutingForecast {
     pub obstacles: Vec<StoreError>,
     /// The lane assignment that the relay would deliver under, as a ledger numbers it.
     pub generation: i64,
+    /// Whether blocked events postpone a change of `ordering` or `priority`.
+    pub is_change_postponed: bool,
 }
 
 /// Predicts what happens to a destination that is configured with `split` and `start`.
@@ -30,6 +33,9 @@ pub fn outlook(
     split: &LaneAssignment,
     start: StartPosition,
 ) -> Result<RoutingForecast, StoreError> {
+    let interim = interim_assignment(snapshot, destination, split)?;
+    let split = interim.as_ref().unwrap_or(split);
+
     let mut obstacles = Vec::new();
     let known = match snapshot.split(destination) {
         Err(StoreError::UnknownDestination { .. }) => None,
@@ -75,5 +81,5 @@ pub fn outlook(
     if find_pause(snapshot, destination, &OperationScope::Destination)?.is_some() {
         obstacles.push(refused(format!("{destination} is paused"), Remedy::Resume.hint()));
     }
-    Ok(RoutingForecast { obstacles, generation })
+    Ok(RoutingForecast { obstacles, generation, is_change_postponed: interim.is_some() })
 }

@@ -192,7 +192,7 @@ fn neither_a_drain_nor_a_broken_release_changes_the_lanes_of_a_live_relay() {
 #[test]
 fn a_refused_ordering_is_applied_when_the_old_relay_has_stopped() {
     let shop = Shop::new();
-    let [old, new] = ["", "ordering = 'none'"].map(|settings| shop.release(settings, &[MAIL]));
+    let [old, new] = ["", "ordering = 'strict'"].map(|settings| shop.release(settings, &[MAIL]));
     let (down, relay) = (shop.0.write("jobs.down", ""), start(&old));
     shop.send("mail", 0..1);
     until("the job has failed", || shop.number("SELECT count(*) FROM litepost_blocked") == 1);
@@ -203,7 +203,38 @@ fn a_refused_ordering_is_applied_when_the_old_relay_has_stopped() {
     stop(relay);
     shop.send("mail", 1..6);
     shop.expect(6);
-    assert_eq!(shop.number("SELECT count(*) FROM litepost_cursor WHERE ordering = 'none'"), 1);
+    assert_eq!(shop.number("SELECT count(*) FROM litepost_cursor WHERE ordering = 'strict'"), 1);
+}
+
+#[test]
+fn a_blocked_key_stops_neither_the_rollout_of_a_priority_nor_its_rollback() {
+    let shop = Shop::new();
+    let [old, new] = ["", "priority = ['alarms']"].map(|settings| shop.release(settings, &[MAIL]));
+    let block = |key: u32| {
+        let down = shop.0.write("jobs.down", "");
+        shop.send("mail", key..key + 1);
+        until("the job has failed", || shop.number("SELECT count(*) FROM litepost_blocked") == 1);
+        down
+    };
+
+    let _old_relay = start(&old);
+    let down = block(0);
+    let new_relay = start(&new);
+    wait_for_log(&new, "the old order still applies");
+    assert!(!log_of(&old).contains("handover requested"));
+    std::fs::remove_file(down).unwrap();
+    shop.wait_for_lanes(2);
+
+    let down = block(1);
+    stop(new_relay);
+    wait_for_log(&old, "the old order still applies");
+    shop.wait_for_lanes(2);
+    std::fs::remove_file(down).unwrap();
+    shop.wait_for_lanes(1);
+
+    shop.send("mail", 2..6);
+    shop.expect(6);
+    assert_eq!(shop.number(CHANGES), 2);
 }
 
 #[test]
