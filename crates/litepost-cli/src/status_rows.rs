@@ -5,15 +5,16 @@
 pub(crate) mod findings;
 pub(crate) mod sources;
 
-use litepost_core::Millis;
+use litepost_core::{LaneAssignment, Millis};
 use litepost_relay::config::OutboxFile;
 use litepost_relay::replica::{self, ReplicaProgress, ReplicaSummary};
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::breaker::BreakerState;
 use litepost_store::browse::{self, WaitReason, WaitingEvent, WaitingListPosition};
 use litepost_store::health::{DEFAULT_FRESHNESS_MS, HealthFinding, HealthProblem};
-use litepost_store::operations::{HeldGroup, PauseRecord, oldest_hold};
+use litepost_store::operations::{HeldGroup, PauseRecord, oldest_hold, postponement};
 use litepost_store::status::{self, DestinationCondition, DestinationStatus, FileStatus};
+use litepost_store::{Snapshot, StoreError};
 use serde::Serialize;
 
 use self::sources::SourceRow;
@@ -320,7 +321,7 @@ fn configured(
     }
     let status = status_of(file)?;
     for (destination, policy) in &outbox.routes {
-        let found = match status.destinations.iter().find(|found| *found.destination == *destination.name) {
+        let mut found = match status.destinations.iter().find(|found| *found.destination == *destination.name) {
             Some(found) => found.clone(),
             None => file
                 .read(|snapshot| {
@@ -328,6 +329,10 @@ fn configured(
                 })
                 .map_err(|error| file.failure(error))?,
         };
+        if !destination.is_replica() {
+            let change = file.read(|snapshot| unapplied_change(snapshot, &found, &policy.split()));
+            found.problems.extend(change.map_err(|error| file.failure(error))?);
+        }
         let row =
             add(rows, &outbox.location(), &status, &found, Some(true), policy.freshness_ms.unwrap_or(freshness_ms));
         row.too_many_dead |= policy.max_dead.is_some_and(|most| found.dead > most);
@@ -338,6 +343,23 @@ fn configured(
         }
     }
     Ok(())
+}
+
+/// Why the `configured` lane assignment is not in effect, unless it only needs a relay to open the outbox.
+fn unapplied_change(
+    snapshot: &dyn Snapshot,
+    status: &DestinationStatus,
+    configured: &LaneAssignment,
+) -> Result<Option<HealthProblem>, StoreError> {
+    if status.lanes.is_empty() || snapshot.split(&status.destination).ok().is_none_or(|stored| stored == *configured) {
+        return Ok(None);
+    }
+    if postponement::interim_assignment(snapshot, &status.destination, configured)?.is_some() {
+        return Ok(Some(HealthProblem::OrderPostponed));
+    }
+
+    let is_held = status.lanes.iter().any(|lane| lane.owner.is_some());
+    Ok(is_held.then_some(HealthProblem::LanesUnchanged))
 }
 
 /// The row of a destination, made when it is not there.

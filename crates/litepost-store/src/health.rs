@@ -127,6 +127,10 @@ pub enum HealthProblem {
         /// Its error at that time.
         error: String,
     },
+    /// Blocked events postpone the configured `ordering` or `priority`.
+    OrderPostponed,
+    /// A relay holds lanes under other `lanes`, `ordering` or `priority` than the configured ones.
+    LanesUnchanged,
 }
 
 impl HealthProblem {
@@ -150,6 +154,8 @@ impl HealthProblem {
             | Self::Handover { .. }
             | Self::AwaitingTurn { .. }
             | Self::PastOutage { .. }
+            | Self::OrderPostponed
+            | Self::LanesUnchanged
             | Self::Asleep { .. } => DestinationCondition::Delivering,
         }
     }
@@ -164,6 +170,8 @@ impl HealthProblem {
             | Self::Handover { .. }
             | Self::AwaitingTurn { .. }
             | Self::PastOutage { .. }
+            | Self::OrderPostponed
+            | Self::LanesUnchanged
             | Self::Waiting { .. } => Severity::Notice,
             _ => Severity::Warning,
         }
@@ -217,6 +225,8 @@ impl HealthProblem {
             Self::Handover { .. } => "handover",
             Self::AwaitingTurn { .. } => "awaiting_turn",
             Self::PastOutage { .. } => "past_outage",
+            Self::OrderPostponed => "order_postponed",
+            Self::LanesUnchanged => "lanes_unchanged",
         }
     }
 }

@@ -6,7 +6,7 @@ use litepost_core::DeliveryStop;
 use serde::Serialize;
 
 use super::{HealthProblem, ReachedLimit, Severity};
-use crate::operations::PauseRecord;
+use crate::operations::{PauseRecord, postponement};
 use crate::text::{age, agreeing, quoted};
 
 /// A problem as it is shown. The text may contain anything that a producer or a destination wrote.
@@ -111,10 +111,7 @@ fn describe<'a>(problem: &'a HealthProblem, name: &str) -> (String, Option<&'a s
         HealthProblem::CatchingUp { keys } => {
             (format!("{} catching up on a backlog", agreeing(keys, "key is", "keys are")), None, "no action is needed")
         }
-        HealthProblem::Waiting { left_ms, .. } => {
-            let next_step = format!("run `litepost retry {name}` to try it now");
-            return (format!("is tried again in {}", age(*left_ms)), None, next_step);
-        }
+        HealthProblem::Waiting { left_ms, .. } => return next_attempt(*left_ms, name),
         HealthProblem::Asleep { left_ms } => (
             format!("the relay is asleep, and wakes within {}", age(*left_ms)),
             None,
@@ -123,11 +120,17 @@ fn describe<'a>(problem: &'a HealthProblem, name: &str) -> (String, Option<&'a s
         HealthProblem::OutboxFull(reached) => return outbox_full(reached),
         HealthProblem::Handover { requester } => return handover(requester),
         HealthProblem::AwaitingTurn { age_ms } => return awaiting_turn(*age_ms),
+        HealthProblem::OrderPostponed => (postponement::SUMMARY.into(), None, postponement::NEXT_STEP),
+        HealthProblem::LanesUnchanged => return lanes_unchanged(),
         HealthProblem::PastOutage { error } => {
             ("was unavailable when last tried".into(), Some(&**error), "the next due event tries it again")
         }
     };
     (summary, cause, next_step.to_owned())
+}
+
+fn next_attempt(left_ms: i64, name: &str) -> (String, Option<&'static str>, String) {
+    (format!("is tried again in {}", age(left_ms)), None, format!("run `litepost retry {name}` to try it now"))
 }
 
 fn outbox_full(ReachedLimit { setting, limit, .. }: &ReachedLimit) -> (String, Option<&'static str>, String) {
@@ -138,6 +141,15 @@ fn outbox_full(ReachedLimit { setting, limit, .. }: &ReachedLimit) -> (String, O
 fn handover(requester: &str) -> (String, Option<&'static str>, String) {
     let summary = format!("a handover or a change of lanes, requested by {requester}, waits for running calls");
     (summary, None, "new calls start when those have ended or timed out".into())
+}
+
+fn lanes_unchanged() -> (String, Option<&'static str>, String) {
+    let summary = "the configured lanes, ordering or priority are not in effect yet".into();
+    (
+        summary,
+        None,
+        "after a reload or restart, the change of lanes waits for running calls, and no others start".into(),
+    )
 }
 
 fn awaiting_turn(age_ms: i64) -> (String, Option<&'static str>, String) {

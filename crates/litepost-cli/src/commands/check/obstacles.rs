@@ -16,7 +16,7 @@ use litepost_relay::inspect::InspectionFinding;
 use litepost_relay::remote;
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::ledger::LaneHistory;
-use litepost_store::operations::{self, RoutingForecast};
+use litepost_store::operations::{self, RoutingForecast, postponement};
 use litepost_store::routing::{ConfiguredDestination, DestinationProfile, check_routing};
 
 use crate::failure::CommandError;
@@ -95,7 +95,12 @@ fn of_state(file: &OutboxFile, on_copy: OnCopy) -> Result<Vec<InspectionFinding>
         });
     }
     for (destination, policy) in &file.routes {
-        for error in outlook(&file.location(), destination, policy)?.obstacles {
+        let forecast = outlook(&file.location(), destination, policy)?;
+        if forecast.is_change_postponed {
+            let message = format!("{}: {}", destination.name, postponement::SUMMARY);
+            obstacles.push(InspectionFinding::weaker(message, postponement::NEXT_STEP));
+        }
+        for error in forecast.obstacles {
             obstacles.push(InspectionFinding::broken(error.to_string(), error.hint_for(&destination.name)));
         }
     }

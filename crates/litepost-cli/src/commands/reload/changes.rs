@@ -1,12 +1,14 @@
-//! Waits until the configured filters are in effect. A relay answers a reload before its lanes have applied them.
+//! Waits until the configured filters and orderings are in effect. A relay answers a reload before its lanes have applied them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use litepost_core::LaneAssignment;
 use litepost_relay::config::Config;
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::lanes::DestinationFilter;
+use litepost_store::operations::postponement;
 use litepost_store::routing::{ConfiguredDestination, renames};
 use litepost_store::{Snapshot, StoreError};
 use serde::Serialize;
@@ -18,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long an obstacle must last. A lane that restarts still shows its earlier error.
 const OBSTACLE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A destination whose filter is not in effect.
+/// A destination whose change is not in effect.
 #[derive(Serialize)]
 pub(super) struct PendingFilterChange {
     pub(super) destination: String,
@@ -33,19 +35,21 @@ enum FilterChangeState {
 
 /// Returns the changes of the `served` destinations that are unfinished at `deadline_ms`, or that wait for an operator.
 pub(super) fn wait(config: &Config, served: &BTreeSet<&str>, deadline_ms: i64) -> Vec<PendingFilterChange> {
-    let mut pending: Vec<(OutboxLocation, DestinationFilter, Arc<[ConfiguredDestination]>)> = Vec::new();
+    let mut pending: Vec<(OutboxLocation, DestinationFilter, LaneAssignment, Arc<[ConfiguredDestination]>)> =
+        Vec::new();
     let filters: BTreeMap<_, _> =
         config.relay().sources.iter().map(|source| (source.path.clone(), source.filters())).collect();
     for file in config.files().iter().filter(|file| file.location().exists()) {
         let all = filters.get(&file.path).cloned().unwrap_or_default();
-        let own = routing(file).into_iter().filter(|routing| served.contains(&*routing.destination));
-        pending.extend(own.map(|routing| (file.location(), routing, Arc::clone(&all))));
+        let own =
+            routing(file).into_iter().zip(&file.routes).filter(|(routing, _)| served.contains(&*routing.destination));
+        pending.extend(own.map(|(routing, (_, policy))| (file.location(), routing, policy.split(), Arc::clone(&all))));
     }
     let mut progressed = clock::start();
     loop {
         let (mut reasons, mut is_applying) = (BTreeMap::new(), false);
-        pending.retain(|(location, routing, all)| {
-            let reason = match location.store().read(|snapshot| state(snapshot, routing, all)) {
+        pending.retain(|(location, routing, assignment, all)| {
+            let reason = match location.store().read(|snapshot| state(snapshot, routing, assignment, all)) {
                 Ok(FilterChangeState::Applying) => {
                     is_applying = true;
                     "a relay has not applied it; reload the relays on other machines too".to_owned()
@@ -74,6 +78,7 @@ pub(super) fn wait(config: &Config, served: &BTreeSet<&str>, deadline_ms: i64) -
 fn state(
     snapshot: &dyn Snapshot,
     routing: &DestinationFilter,
+    assignment: &LaneAssignment,
     all: &[ConfiguredDestination],
 ) -> Result<FilterChangeState, StoreError> {
     let name = &routing.destination;
@@ -83,7 +88,10 @@ fn state(
         return Ok(if is_held { FilterChangeState::Obstructed(reason) } else { FilterChangeState::Applying });
     }
     if snapshot.filter_change(name, Some(routing))?.is_none() {
-        return Ok(FilterChangeState::Applied);
+        return Ok(match postponement::interim_assignment(snapshot, name, assignment)? {
+            Some(_) => FilterChangeState::Obstructed(format!("{}; {}", postponement::SUMMARY, postponement::NEXT_STEP)),
+            None => FilterChangeState::Applied,
+        });
     }
     if snapshot.pauses()?.iter().any(|pause| pause.destination == *name && pause.kind == "destination") {
         return Ok(FilterChangeState::Obstructed("it is paused".into()));
