@@ -57,6 +57,11 @@ fn failure(error: OperationError, location: &OutboxLocation) -> CommandError {
     if names_outbox { CommandError::from(error).about(location) } else { error.into() }
 }
 
+/// Says on standard error what an operation waits for.
+pub(crate) fn report_wait(message: &str) {
+    crate::report::say(&harmless(message));
+}
+
 impl AuditArgs {
     /// Connects to one outbox.
     pub(crate) fn open(&self, location: &OutboxLocation, taking: HandoverArgs) -> Result<Operator, CommandError> {
@@ -64,6 +69,7 @@ impl AuditArgs {
         let operator =
             Operator::open(&*location.store(), who).map_err(|error| CommandError::from(error).about(location))?;
         let operator = operator.dry_run(self.dry_run).on_progress(crate::listing::progress()).force(taking.force);
+        let operator = operator.on_wait(report_wait);
         Ok(match taking.wait {
             Some(wait) => operator.patience(wait),
             None => operator,

@@ -21,7 +21,7 @@ impl Operator {
                 "give one of the two; no value can be empty or contain NUL",
             ));
         }
-        let tx = self.admin.begin(DOING, CommitOrder::DurableFirst)?;
+        let tx = self.begin_write(DOING, CommitOrder::DurableFirst)?;
         let Some(cancelled) = tx.cancel(cancellation)? else {
             return Err(refused(
                 "the storage format of this outbox cannot cancel events",

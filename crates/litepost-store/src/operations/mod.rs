@@ -36,6 +36,7 @@ mod skip;
 mod take;
 mod timeline;
 mod types;
+mod wait_notice;
 
 pub use backlog::{DestinationBacklog, backlog};
 pub use cursors::{destinations, each_pending, head, progress};

@@ -50,7 +50,7 @@ impl RecurringOccurrence {
 impl Operator {
     /// Enqueues an extra occurrence, and leaves its schedule alone. Returns its position, except in a dry run.
     pub fn run_recurring(&mut self, occurrence: &RecurringOccurrence) -> Result<Option<Seq>, StoreError> {
-        let tx = self.admin.begin(ACTION, CommitOrder::DurableFirst)?;
+        let tx = self.begin_write(ACTION, CommitOrder::DurableFirst)?;
         RecurringOccurrence::require_original(&*tx)?;
         let seq = occurrence.append(&*tx, clock::wall())?;
         if self.dry_run {

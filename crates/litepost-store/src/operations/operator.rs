@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use serde_json::Value as Json;
 
+use super::wait_notice::WaitNotice;
 use super::{AuditAttribution, cursors};
 use crate::admin::{AdminConnection, AdminTx, CommitOrder};
 use crate::failpoint::{self, Failpoint};
@@ -33,6 +34,7 @@ pub struct Operator {
     pub(super) unused_lanes: Option<Vec<LanePosition>>,
     pub(super) is_cancelled: Box<dyn Fn() -> bool + Send>,
     pub(super) reporter: Box<dyn Fn(i64, i64) + Send>,
+    wait_reporter: Option<fn(&str)>,
     pub(super) force: bool,
     pub(super) dry_run: bool,
     pub(super) reapply: bool,
@@ -89,6 +91,7 @@ impl Operator {
             unused_lanes: None,
             is_cancelled: Box::new(|| false),
             reporter: Box::new(|_, _| ()),
+            wait_reporter: None,
             force: false,
             dry_run: false,
             reapply: false,
@@ -131,6 +134,13 @@ impl Operator {
         self
     }
 
+    /// Calls `report` from another thread with a message, when an operation has waited two seconds for a relay or a lock.
+    #[must_use]
+    pub fn on_wait(mut self, report: fn(&str)) -> Self {
+        self.wait_reporter = Some(report);
+        self
+    }
+
     /// Whether lanes that are not handed over in time are taken anyway. Events in flight may then reach a broker twice; a
     /// destination with a ledger refuses them.
     #[must_use]
@@ -168,6 +178,21 @@ impl Operator {
         self.transact(action, None, CommitOrder::DurableFirst, |_| Ok(((), detail.clone())))
     }
 
+    /// Reports the wait that begins now, unless the result is dropped soon.
+    pub(super) fn announce_wait(&self, message: impl FnOnce() -> String) -> Option<WaitNotice> {
+        self.wait_reporter.map(|report| WaitNotice::schedule(report, message()))
+    }
+
+    pub(super) fn begin_write(
+        &self,
+        doing: &'static str,
+        order: CommitOrder,
+    ) -> Result<Box<dyn AdminTx + '_>, StoreError> {
+        let _notice =
+            self.announce_wait(|| "waiting for the outbox's write lock, which another connection holds".into());
+        self.admin.begin(doing, order)
+    }
+
     /// Runs an operation that changes no lane. It returns its result and the detail for the audit trail.
     pub(super) fn transact<T>(
         &self,
@@ -179,7 +204,7 @@ impl Operator {
         if self.dry_run {
             return self.read(|state| operation(OperationTx::DryRun(state))).map(|(answer, _)| answer);
         }
-        let tx = self.admin.begin(action, order)?;
+        let tx = self.begin_write(action, order)?;
         let (answer, mut detail) = operation(OperationTx::Write(&*tx))?;
         // The destination of dead letters that were selected by id is only known now.
         let found = detail.as_object_mut().and_then(|detail| detail.remove("destination"));

@@ -16,10 +16,10 @@ use serde_json::Value as Json;
 use super::operator::{OperationTx, commit};
 use super::{Operator, cursors};
 use crate::admin::CommitOrder;
-use crate::lanes::{HolderInfo, holder_is_gone};
+use crate::lanes::{HolderInfo, describe_holder, holder_is_gone};
 use crate::lease::{LeaseExpiryTimer, handover_time};
 use crate::snapshot::Cursor;
-use crate::{StoreError, clock, routing};
+use crate::{StoreError, clock, routing, text};
 
 const DOING: &str = "acquiring a destination's lanes";
 
@@ -46,6 +46,16 @@ impl ObservedHeartbeats {
     fn silences(&mut self) -> impl Iterator<Item = &mut LeaseExpiryTimer> {
         self.0.values_mut().map(|(_, _, silence)| silence)
     }
+}
+
+fn describe_wait(lane: &Cursor, max_wait: Duration) -> String {
+    let max_wait = text::age(i64::try_from(max_wait.as_millis()).unwrap_or(i64::MAX));
+    let relay = describe_holder(lane.holder.as_deref().unwrap_or_default());
+    format!(
+        "waiting up to {max_wait} for the relay ({relay}) to finish the running calls of {} and hand over its lanes; \
+         it starts no new calls until this command ends",
+        lane.destination
+    )
 }
 
 impl Operator {
@@ -87,6 +97,7 @@ impl Operator {
         operation: &mut impl FnMut(OperationTx<'_>) -> Result<(T, Json), StoreError>,
     ) -> Result<T, StoreError> {
         let (began, mut heartbeats, mut patience) = (clock::instant(), ObservedHeartbeats::default(), self.patience);
+        let mut notice = None;
         loop {
             let lanes = self.read(|state| cursors::of(state, destination))?;
             patience = patience.max(self.time_for_calls(&lanes));
@@ -101,7 +112,8 @@ impl Operator {
                         by: lane.holder.clone().or_else(|| lane.owner.clone()).unwrap_or_default(),
                     });
                 }
-                Some(_) if !late => {
+                Some(lane) if !late => {
+                    notice = notice.or_else(|| self.announce_wait(|| describe_wait(lane, patience)));
                     let asked = self.request(destination, lanes.len(), patience);
                     match asked.and_then(|()| self.test_write_lock(&mut heartbeats)) {
                         // A handler that the relay waits for may hold the lock.
@@ -110,6 +122,7 @@ impl Operator {
                     }
                 }
                 _ => {
+                    notice = None;
                     if let Some(answer) = self.try_run(action, destination, late, &mut heartbeats, operation)? {
                         return Ok(answer);
                     }
@@ -152,7 +165,7 @@ impl Operator {
         heartbeats: &mut ObservedHeartbeats,
         operation: &mut impl FnMut(OperationTx<'_>) -> Result<(T, Json), StoreError>,
     ) -> Result<Option<T>, StoreError> {
-        let tx = self.admin.begin(DOING, CommitOrder::DurableFirst)?;
+        let tx = self.begin_write(DOING, CommitOrder::DurableFirst)?;
         let now = clock::instant();
         let lanes = cursors::of(&*tx, destination)?;
         let held = lanes.iter().filter(|lane| !self.may_take(lane, heartbeats, now)).count();

@@ -86,6 +86,7 @@ impl<'a> OutboxMove<'a> {
             &*OutboxLocation::File(self.source.into()).store(),
             AuditAttribution { actor: "cutover".into(), reason: Some(REASON.into()) },
         )
+        .map(|operator| operator.on_wait(crate::operation_args::report_wait))
     }
 
     fn pause(&self, replicas: &[String]) -> Result<(), StoreError> {

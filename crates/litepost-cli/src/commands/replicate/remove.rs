@@ -205,7 +205,10 @@ fn forget(database: &Path, name: &str) -> Result<(), CommandError> {
             actor: platform::user_name().unwrap_or_else(|| "unknown".into()),
             reason: Some("replicate --remove".into()),
         };
-        Operator::open(&*outbox.store(), who)?.outlast_leases(name)?.forget(name)?;
+        Operator::open(&*outbox.store(), who)?
+            .on_wait(crate::operation_args::report_wait)
+            .outlast_leases(name)?
+            .forget(name)?;
     }
     litepost_replicate::remove(database, name)?;
     Ok(())
