@@ -2,6 +2,7 @@
 //!
 //! Called by `status`, `top` and `doctor`. Invariant: opens read-only, works beside a running relay, changes nothing.
 
+mod affected_files;
 pub(crate) mod findings;
 pub(crate) mod sources;
 
@@ -129,6 +130,8 @@ fn is_zero(number: &i64) -> bool {
 pub(crate) struct UnservedOutbox {
     pub(crate) database: String,
     pub(crate) events: i64,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) problems: Vec<HealthFinding>,
 }
 
 /// What one outbox file says about a destination.
@@ -151,6 +154,9 @@ pub(crate) struct OutboxRow {
     /// The kinds of its problems that need attention. Only for the files of a pattern, whose totals do not name them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) problems: Vec<&'static str>,
+    /// The same for the notices that say why it waits.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) notices: Vec<&'static str>,
     #[serde(skip)]
     pub(crate) status: FileState,
 }
@@ -260,7 +266,15 @@ impl StatusCollector {
             add(&mut self.rows, &file.location, &status, found, None, DEFAULT_FRESHNESS_MS);
         }
         if status.destinations.is_empty() && status.growth.log_rows > 0 {
-            self.unserved.push(UnservedOutbox { database: file.location.to_string(), events: status.growth.log_rows });
+            let reached =
+                file.read(|snapshot| snapshot.stored().reached_limit()).map_err(|error| file.failure(error))?;
+            let problems =
+                Vec::from_iter(reached.map(|limit| HealthFinding::of(&HealthProblem::OutboxFull(limit), "")));
+            self.unserved.push(UnservedOutbox {
+                database: file.location.to_string(),
+                events: status.growth.log_rows,
+                problems,
+            });
         }
         Ok(())
     }
@@ -422,6 +436,7 @@ fn add<'a>(
         growth: file.growth,
         lanes: found.lanes.clone(),
         problems: Vec::new(),
+        notices: Vec::new(),
         status: FileState { condition: found.condition, oldest_age_ms: found.oldest_age_ms, problems, hold: None },
     });
     row

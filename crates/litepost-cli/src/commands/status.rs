@@ -162,10 +162,13 @@ impl StatusNotes {
             with_cancelled.fold((0, 0), |(files, events), aside| (files + 1, events + aside.summary.cancelled));
         let adds_up = is_bounded && files > 1;
         let mut lines = Vec::from_iter(adds_up.then(|| cancelled(&output::count(files, "file"), events)));
-        lines.extend(self.unserved.iter().map(|UnservedOutbox { database, events }| {
+        lines.extend(self.unserved.iter().map(|UnservedOutbox { database, events, .. }| {
             let events = output::agreeing(events, "event has", "events have");
             format!("{database}: {events} no destination yet; configure one and start `litepost run`")
         }));
+        for UnservedOutbox { database, problems, .. } in &self.unserved {
+            lines.extend(problems.iter().map(|finding| format!("{database}: {finding}")));
+        }
         for FileAsideSummary { database, summary, unrouted } in &self.aside {
             lines.extend((summary.cancelled > 0 && !adds_up).then(|| cancelled(database, summary.cancelled)));
             let line =

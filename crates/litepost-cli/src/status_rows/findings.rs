@@ -7,7 +7,7 @@ use litepost_store::browse::WaitingEvent;
 use litepost_store::health::{HealthFinding, HealthProblem, Severity};
 use litepost_store::operations::{HeldGroup, PauseRecord};
 
-use super::{OutboxRow, StatusRow};
+use super::{OutboxRow, StatusRow, affected_files};
 use crate::commands::locate;
 use crate::{clock, hints, output, replicas};
 
@@ -16,7 +16,7 @@ pub(super) const FILES_MAX: usize = 5;
 
 /// The findings of a destination, the most urgent first, with commands that are ready to paste.
 pub(super) fn of(row: &StatusRow) -> Vec<HealthFinding> {
-    let mut findings = if row.sources.len() > 1 { super::sources::findings(&row.sources) } else { of_destination(row) };
+    let mut findings = if row.sources.len() > 1 { of_sources(row) } else { of_destination(row) };
     for finding in &mut findings {
         finding.cause = finding.cause.as_deref().map(hints::complete);
         finding.next_step = hints::complete(&finding.next_step);
@@ -55,11 +55,25 @@ fn has_pause(pauses: &[PauseRecord], pause: &PauseRecord) -> bool {
     })
 }
 
+fn of_sources(row: &StatusRow) -> Vec<HealthFinding> {
+    let mut findings = super::sources::findings(&row.sources);
+
+    // Those have only the first warning of each source.
+    for finding in row.assessed.iter().filter_map(|problem| affected_files::finding(row, problem)) {
+        if findings.iter().all(|other| other.kind != finding.kind) {
+            findings.push(finding);
+        }
+    }
+    findings
+}
+
 fn of_destination(row: &StatusRow) -> Vec<HealthFinding> {
     let name = row.full_name();
     let mut findings: Vec<HealthFinding> = unconfigured(row, &name).into_iter().collect();
     // No relay will deliver to it, so its other problems have the same remedy.
     if row.configured == Some(false) && row.replica.is_none() {
+        let full = row.assessed.iter().find(|problem| matches!(problem, HealthProblem::OutboxFull(_)));
+        findings.extend(full.and_then(|problem| affected_files::finding(row, problem)));
         return findings;
     }
     findings.extend(after_cutover(row));
@@ -72,7 +86,9 @@ fn of_destination(row: &StatusRow) -> Vec<HealthFinding> {
                 HealthProblem::NoRelay { .. } | HealthProblem::Overdue { .. } | HealthProblem::Paused(_)
             )
     });
-    findings.extend(problems.flat_map(|problem| of_problem(row, &name, problem)));
+    // One file's notice must not precede another file's warning.
+    let (notices, urgent): (Vec<_>, Vec<_>) = problems.partition(|problem| problem.severity() == Severity::Notice);
+    findings.extend(urgent.into_iter().chain(notices).flat_map(|problem| of_problem(row, &name, problem)));
     if row.in_sqloutbox > 0 && BreakerState::of(&row.state) == BreakerState::Closed && findings.is_empty() {
         let summary =
             format!("{} still in the sqloutbox queue", output::agreeing(row.in_sqloutbox, "row is", "rows are"));
@@ -89,6 +105,9 @@ fn of_destination(row: &StatusRow) -> Vec<HealthFinding> {
 fn of_problem(row: &StatusRow, name: &str, merged: &HealthProblem) -> Vec<HealthFinding> {
     if matches!(merged, HealthProblem::Paused(_)) && !row.outboxes.is_empty() {
         return of_pauses(row, name);
+    }
+    if let Some(finding) = affected_files::finding(row, merged) {
+        return vec![finding];
     }
 
     let files = row.outboxes.iter().filter_map(|file| Some((file, file.status.problem(merged.kind())?.clone())));

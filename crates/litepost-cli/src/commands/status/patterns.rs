@@ -77,6 +77,11 @@ impl PatternStatuses {
             for outbox in rows.iter_mut().filter(|row| pattern.has(row)).flat_map(|row| &mut row.outboxes) {
                 let problems = outbox.status.problems.iter().filter(|problem| problem.severity() > Severity::Notice);
                 outbox.problems = problems.map(HealthProblem::kind).collect();
+
+                let waits = outbox.status.problems.iter().filter(|problem| {
+                    matches!(problem, HealthProblem::AwaitingTurn { .. } | HealthProblem::Handover { .. })
+                });
+                outbox.notices = waits.map(HealthProblem::kind).collect();
             }
             if pattern.has_sources {
                 add_sources(pattern, rows);
@@ -119,23 +124,34 @@ impl PatternStatuses {
         Ok(())
     }
 
-    /// Prints the files that have a problem, the most urgent first.
+    /// Prints the files that have a problem, and then those that wait.
     pub(super) fn print_attention(&self, rows: &[StatusRow], out: &mut BufferedStdout) -> Result<(), CommandError> {
+        self.print_files(rows, ["NEEDS ATTENTION", "PROBLEMS"], |outbox| &outbox.problems, out)?;
+        self.print_files(rows, ["WAITING", "NOTICES"], |outbox| &outbox.notices, out)
+    }
+
+    /// Prints the files that have `kinds` of problems, the most urgent first.
+    fn print_files(
+        &self,
+        rows: &[StatusRow],
+        [file_heading, kinds_heading]: [&'static str; 2],
+        kinds: fn(&OutboxRow) -> &[&'static str],
+        out: &mut BufferedStdout,
+    ) -> Result<(), CommandError> {
         let all = self.spread(rows).flat_map(|row| row.outboxes.iter().map(move |outbox| (row, outbox)));
-        let mut troubled: Vec<(&StatusRow, &OutboxRow)> =
-            all.filter(|(_, outbox)| !outbox.problems.is_empty()).collect();
+        let mut troubled: Vec<(&StatusRow, &OutboxRow)> = all.filter(|(_, outbox)| !kinds(outbox).is_empty()).collect();
         troubled.sort_by_key(|(_, outbox)| {
             let severity = outbox.status.problems.iter().map(HealthProblem::severity).max();
             std::cmp::Reverse((severity, outbox.status.oldest_age_ms))
         });
-        let mut table = output::table(["NEEDS ATTENTION", "DESTINATION", "PENDING", "OLDEST", "PROBLEMS"]);
+        let mut table = output::table([file_heading, "DESTINATION", "PENDING", "OLDEST", kinds_heading]);
         for (row, outbox) in troubled.iter().take(FILES_MAX) {
             table.add_row([
                 harmless(&outbox.database),
                 harmless(&row.full_name()),
                 outbox.pending.to_string(),
                 outbox.status.oldest_age_ms.map_or_else(|| "-".into(), output::age),
-                outbox.problems.join(", ").replace('_', " "),
+                kinds(outbox).join(", ").replace('_', " "),
             ]);
         }
         if !troubled.is_empty() {
