@@ -49,7 +49,7 @@ pub fn flag_with_value(flag: &str, value: &str) -> String {
 }
 
 /// The unquoted words before the closing backtick, and that backtick's offset.
-fn read_command(text: &str) -> Option<(Vec<String>, usize)> {
+pub fn read_command(text: &str) -> Option<(Vec<String>, usize)> {
     let mut words = vec![String::new()];
     let mut is_quoted = false;
     let mut characters = text.char_indices();

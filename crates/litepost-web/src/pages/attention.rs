@@ -2,11 +2,13 @@
 //!
 //! Invariant: the list is empty only if `/ready` succeeds and nothing is blocked, dead-lettered, paused or unrouted.
 
-use litepost_store::health::{HealthFinding, Severity};
+use litepost_store::health::{HealthFinding, HealthProblem, Severity};
 use litepost_store::status::DestinationStatus;
 use maud::{Markup, html};
 
-use super::parts::{clip, count, destination_link, link};
+use super::FACT_CHARACTERS_MAX;
+use super::code_spans::{with_code, with_commands};
+use super::parts::{clip, clip_to, count, destination_link, link};
 use crate::state::OutboxStatus;
 
 /// Problems that are listed; the most severe come first.
@@ -17,7 +19,7 @@ pub(super) struct AttentionItem {
     severe: bool,
     title: String,
     /// The cause, and what to do.
-    details: Vec<String>,
+    details: Vec<Markup>,
     /// The text and target of a link.
     action: Option<(&'static str, String)>,
 }
@@ -27,7 +29,12 @@ pub(super) fn of_file(index: usize, file: &OutboxStatus, freshness_ms: i64) -> V
     let mut problems = Vec::new();
     if let Some(error) = &file.error {
         let title = format!("{} cannot be read", file.database);
-        problems.push(AttentionItem { severe: true, title, details: vec![error.clone()], action: None });
+        problems.push(AttentionItem {
+            severe: true,
+            title,
+            details: vec![with_commands(&clip_to(error, FACT_CHARACTERS_MAX))],
+            action: None,
+        });
     }
     for found in file.destinations() {
         problems.extend(of_destination(index, file, found, freshness_ms));
@@ -37,7 +44,7 @@ pub(super) fn of_file(index: usize, file: &OutboxStatus, freshness_ms: i64) -> V
         problems.push(AttentionItem {
             severe: false,
             title: format!("{} has {}", file.database, count(summary.unrouted_events(), "unrouted event")),
-            details: vec![format!("No destination takes: {}", topics.join(", "))],
+            details: vec![html! { "No destination takes: " (clip(&topics.join(", "))) }],
             action: Some(("View unrouted events", link("/unrouted", index, &[]))),
         });
     }
@@ -52,23 +59,46 @@ pub(super) fn of_destination(
 ) -> Vec<AttentionItem> {
     let name = found.destination.as_str();
     let list = |text, path| Some((text, link(path, index, &[("destination", name)])));
-    let problem = |HealthFinding { kind, severity, summary, cause, next_step, .. }| {
-        let action = match kind {
+    let problem = |finding: HealthFinding| {
+        let action = match finding.kind {
             _ if found.lanes.is_empty() => None,
             "held" | "rejected" => list("View blocked keys", "/blocked"),
             "dead_letters" => list("View dead letters", "/dead"),
             "no_relay" | "silent_relay" => Some(("View leases", "/leases".to_owned())),
             _ => Some(("Open destination", destination_link(index, name))),
         };
-        let details = cause.into_iter().chain([next_step]).collect();
         AttentionItem {
-            severe: severity == Severity::Error,
-            title: format!("{}: {summary}", file.label(name)),
-            details,
+            severe: finding.severity == Severity::Error,
+            title: format!("{}: {}", file.label(name), finding.summary),
+            details: details(&finding),
             action,
         }
     };
     file.findings(found, freshness_ms).into_iter().map(problem).collect()
+}
+
+/// The cause and the next step. Only the cause of a stop is litepost's own text.
+fn details(finding: &HealthFinding) -> Vec<Markup> {
+    let cause = finding.cause.as_deref().map(|cause| match finding.kind {
+        "stopped" => with_commands(&clip_to(cause, FACT_CHARACTERS_MAX)),
+        _ => html! { (clip(cause)) },
+    });
+    cause.into_iter().chain([with_code(&clip_to(&finding.next_step, FACT_CHARACTERS_MAX))]).collect()
+}
+
+/// Why a destination that needs no attention waits, or still shows an error.
+pub(super) fn notices(status: &DestinationStatus) -> Markup {
+    let notices = status.problems.iter().filter(|problem| {
+        matches!(
+            problem,
+            HealthProblem::Handover { .. } | HealthProblem::AwaitingTurn { .. } | HealthProblem::PastOutage { .. }
+        )
+    });
+    html! {
+        @for finding in notices.map(|problem| HealthFinding::of(problem, &status.destination)) {
+            p { (status.destination) ": " (clip(&finding.summary)) @for detail in details(&finding) { small { (detail) } } }
+        }
+    }
 }
 
 /// Lists the problems. Links to `here`, the current page, are left out.
@@ -79,7 +109,7 @@ pub(super) fn list(mut problems: Vec<AttentionItem>, here: &str) -> Markup {
         @if !problems.is_empty() {
             ul class="problems" { @for problem in problems.iter().take(SHOWN_MAX) {
                 li class=(if problem.severe { "notice bad" } else { "notice warn" }) {
-                    div { strong { (clip(&problem.title)) } @for detail in &problem.details { small { (clip(detail)) } } }
+                    div { strong { (clip(&problem.title)) } @for detail in &problem.details { small { (detail) } } }
                     @if let Some((text, target)) = problem.action.as_ref().filter(|(_, target)| target != here) {
                         a class="button" href=(target) { (text) }
                     }

@@ -7,6 +7,7 @@ use axum::routing::get;
 use axum::{Extension, Router};
 use litepost_store::breaker::BreakerState;
 use litepost_store::browse::WaitReason;
+use litepost_store::health::HealthProblem;
 use litepost_store::operations::PauseRecord;
 use litepost_store::status::DestinationStatus;
 use maud::{Markup, html};
@@ -41,12 +42,15 @@ async fn destination(
     let query = WaitingQuery { file, destination: name.clone(), limit: Some(BLOCKED_MAX), ..WaitingQuery::default() };
     let blocked = query.read(&admin, WaitReason::Blocked).await?;
     let table = blocked_table(&admin, &query, &blocked.rows).await?;
+    // A stop is shown in full among the problems, with its commands as code.
+    let is_stopped =
+        found.problems.iter().any(|problem| matches!(problem, HealthProblem::Stopped { .. } | HealthProblem::Copied));
     let rows: Vec<(&str, String)> = vec![
         ("Outbox", looked.database.clone()),
         ("Skipped", number(found.skipped)),
         ("Left out by where", number(found.left_out)),
         ("Expired", number(found.expired)),
-        ("Error", found.error.clone().unwrap_or_default()),
+        ("Error", found.error.clone().filter(|_| !is_stopped).unwrap_or_default()),
         ("State since", found.state_since.map(|at| when(at.0)).unwrap_or_default()),
     ];
     let index = file.to_string();
@@ -58,6 +62,7 @@ async fn destination(
         div id="state" data-live {
             div class="toolbar" { p { (badge(class, label)) } (operation_form("destinations/retry", &this, &html! {}, "Retry now…")) }
             (attention::list(problems, &destination_link(file, &name)))
+            (attention::notices(found))
             @for pause in status.pauses.iter().filter(|pause| pause.destination == name) { (paused(&this, pause)) }
             (totals(file, found))
         }
