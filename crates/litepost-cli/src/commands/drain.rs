@@ -11,7 +11,7 @@ use litepost_core::{Millis, Seq};
 use litepost_relay::config::LoadPurpose;
 use litepost_relay::stores::OutboxLocation;
 use litepost_replicate::changes;
-use litepost_store::health::HealthFinding;
+use litepost_store::health::{HealthFinding, HealthProblem};
 use litepost_store::operations::{self, DeliveryProgress, DestinationBacklog, Operation, OperationScope};
 use litepost_store::status::DestinationCondition;
 use litepost_store::{Snapshot, StoreError};
@@ -21,7 +21,8 @@ use crate::args::OutboxArgs;
 use crate::failure::CommandError;
 use crate::operation_args::{self, AuditArgs, HandoverArgs};
 use crate::output::{self, BufferedStdout, harmless};
-use crate::{clock, report, store};
+use crate::status_rows::findings::common_pauses;
+use crate::{clock, hints, report, store};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -85,7 +86,7 @@ pub(crate) fn run(command: &DrainCommand) -> Result<(), CommandError> {
     }
     let waits = !command.hands.dry_run && files.iter().any(|(_, backlog)| !backlog.is_done());
     if waits && let Some(why) = nobody_delivers(&files, &command.destination)? {
-        report::say(&crate::hints::complete(&why));
+        report::say(&hints::complete(&why));
     }
     loop {
         // Opened for each poll: a pattern may match more files than a process can have open.
@@ -172,7 +173,12 @@ fn problem_of(
         let found = store::status(location)?.destinations.into_iter().filter(|found| found.destination == destination);
         let mut problems = found.flat_map(|found| found.assess(i64::MAX));
         if let Some(problem) = problems.find(|problem| problem.condition() == condition) {
-            return Ok(Some(HealthFinding::of(&problem, destination)));
+            let database = location.to_string();
+            let mut finding = HealthFinding::of(&problem, destination);
+            finding.summary.insert_str(0, &output::outbox_prefix(location, files.len() > 1));
+            finding.cause = finding.cause.map(|cause| hints::complete(&hints::for_outbox(&cause, &database)));
+            finding.next_step = hints::for_outbox(&finding.next_step, &database);
+            return Ok(Some(finding));
         }
     }
     Ok(None)
@@ -183,8 +189,12 @@ fn problem_of(
 fn require_no_loss(command: &DrainCommand, location: &OutboxLocation, is_file: bool) -> Result<(), CommandError> {
     if is_file || lost::has_ledger(location, &command.destination)? {
         match lost::ask(&command.place, location, &command.destination)? {
+            LossCheckOutcome::Lost(failure) if hints::has_several_outboxes() => return Err(failure.about(location)),
             LossCheckOutcome::Lost(failure) => return Err(failure),
-            LossCheckOutcome::Accepted(loss) => report::say(&format!("warning: {loss}")),
+            LossCheckOutcome::Accepted(loss) => {
+                let prefix = output::outbox_prefix(location, hints::has_several_outboxes());
+                report::say(&format!("warning: {prefix}{}", hints::for_outbox(&loss, &location.to_string())));
+            }
             LossCheckOutcome::Intact | LossCheckOutcome::Unknown => {}
         }
     }
@@ -200,8 +210,14 @@ fn nobody_delivers(
     for (location, backlog) in files.iter().filter(|(_, backlog)| !backlog.is_done()) {
         let (pauses, (_, row)) =
             store::read(location, |snapshot| Ok((snapshot.pauses()?, snapshot.load(destination, 0)?)))?;
+        let prefix = output::outbox_prefix(location, files.len() > 1);
+
         if pauses.iter().any(|pause| pause.destination == destination && pause.kind == "destination") {
-            return Ok(Some(format!("{name} is paused; run `litepost resume {name}` to continue")));
+            let line = format!("{name} is paused; run `litepost resume {name}` to continue");
+            let problems = problems_by_file(files, destination)?;
+            let is_common =
+                common_pauses(problems.iter().map(Vec::as_slice)).iter().any(|pause| pause.kind == "destination");
+            return Ok(Some(if is_common { line } else { prefix + &hints::for_outbox(&line, &location.to_string()) }));
         }
         if backlog.is_changing {
             return Ok(Some(format!(
@@ -209,10 +225,43 @@ fn nobody_delivers(
             )));
         }
         if row.held_by.is_none() {
-            return Ok(Some(format!("no relay delivers to {name} now; waiting for one to start")));
+            let statuses = store::status(location)?.destinations;
+            let condition =
+                statuses.iter().find(|status| status.destination == destination).map(|status| status.condition);
+            if let Some(obstacle @ (DestinationCondition::Stopped | DestinationCondition::Unavailable)) = condition {
+                return Ok(Some(format!("{prefix}{name} is {}; see `litepost status`", obstacle.label())));
+            }
+
+            // A file that has had no turn yet shows no relay, but another file does.
+            let has_relay = location.file().is_some()
+                && problems_by_file(files, destination)?.iter().any(|problems| shows_relay(problems));
+            return Ok(Some(if has_relay {
+                format!("{prefix}{name} waits for its turn or for a write lock")
+            } else {
+                format!("no relay delivers to {name} now; waiting for one to start")
+            }));
         }
     }
     Ok(None)
+}
+
+/// The destination's problems in each file.
+fn problems_by_file(
+    files: &[(OutboxLocation, DestinationBacklog)],
+    destination: &str,
+) -> Result<Vec<Vec<HealthProblem>>, CommandError> {
+    let mut problems = Vec::new();
+    for (location, _) in files {
+        let status = store::status(location)?.destinations.into_iter().find(|status| status.destination == destination);
+        problems.extend(status.map(|status| status.problems));
+    }
+    Ok(problems)
+}
+
+/// Whether a running relay has the file. A paused or stopped file does not show that.
+fn shows_relay(problems: &[HealthProblem]) -> bool {
+    use DestinationCondition::{NoRelayRunning, Paused, Stopped};
+    !problems.iter().any(|problem| matches!(problem.condition(), NoRelayRunning | Paused | Stopped))
 }
 
 fn print_backlogs(
@@ -234,7 +283,8 @@ fn print_backlogs(
     }
     let name = harmless(&command.destination);
     let mut out = BufferedStdout::new();
-    for (_, backlog) in files {
+    for (location, backlog) in files {
+        let name = output::outbox_prefix(location, files.len() > 1) + &name;
         let DeliveryProgress { until, acked, retrying, waiting } = backlog.progress;
         if backlog.is_done() && waiting == 0 {
             out.line(format_args!("{name} has settled all events up to {until}"))?;
@@ -243,10 +293,10 @@ fn print_backlogs(
             out.line(format_args!("{name} has settled all due events up to {until}; {scheduled} scheduled for later"))?;
         } else if backlog.is_done() {
             let held = output::agreeing(backlog.held, "event is", "events are");
-            out.line(crate::hints::complete(&format!("{name}: {held} paused or held; see `litepost blocked`")))?;
+            out.line(hints::complete(&format!("{name}: {held} paused or held; see `litepost blocked`")))?;
         } else if backlog.is_changing {
             let line = format!("{name}: its new topics or tables are not applied yet; see `litepost status`");
-            out.line(crate::hints::complete(&line))?;
+            out.line(hints::complete(&line))?;
         } else if backlog.progress.is_done() {
             out.line(format_args!("{name}: a scheduled event is due and not delivered yet"))?;
         } else {

@@ -121,9 +121,13 @@ impl ReplayProgress {
         self.count += replayed.len();
         self.waiting += replayed.iter().filter(|one| one.waits).count();
         if command.json {
-            self.list.extend(replayed.iter().map(|one| json!(one)));
+            self.list.extend(replayed.iter().map(|letter| {
+                let mut document = json!(letter);
+                document["database"] = location.to_string().into();
+                document
+            }));
         } else if self.printed.is_ok() {
-            self.printed = print_replayed(command, replayed);
+            self.printed = print_replayed(command, location, replayed);
         }
     }
 }
@@ -234,11 +238,16 @@ pub(super) fn print_left_open(out: &mut BufferedStdout, audit: &AuditArgs, count
     )))
 }
 
-fn print_replayed(command: &ReplayCommand, replayed: &[ReplayedDeadLetter]) -> Result<(), CommandError> {
+fn print_replayed(
+    command: &ReplayCommand,
+    location: &OutboxLocation,
+    replayed: &[ReplayedDeadLetter],
+) -> Result<(), CommandError> {
+    let prefix = output::outbox_prefix(location, crate::hints::has_several_outboxes());
     let mut out = BufferedStdout::new();
     for one in replayed {
         out.line(format_args!(
-            "{} dead letter {} (event {}, {}) to {} as event {}",
+            "{prefix}{} dead letter {} (event {}, {}) to {} as event {}",
             command.hands.would("replayed", "would replay"),
             one.dead_id,
             one.seq,
@@ -310,11 +319,11 @@ pub(super) fn discard(command: &DiscardCommand) -> Result<(), CommandError> {
     if command.json {
         return ids.finish(json!({ "dry_run": command.hands.dry_run }));
     }
-    output::line(format_args!(
+    output::line(crate::hints::complete(&format!(
         "{} {}; they are kept until you run `litepost dead purge --older-than AGE`",
         command.hands.would("discarded", "would discard"),
         output::count(count, "dead letter")
-    ))
+    )))
 }
 
 pub(super) fn purge(command: &PurgeCommand) -> Result<(), CommandError> {
