@@ -379,8 +379,11 @@ fn print_report(done: &RunReport, details: &[LaneDetails], command: &RunCommand)
         for (lane, details) in lanes.filter(|(lane, _)| !command.supervised || lane.drained != DrainOutcome::Everything)
         {
             let is_split = done.lanes.iter().any(|other| other.destination == lane.destination && other.lane > 0);
-            let file = details.file.as_ref().map(|file| format!("{}: ", output::harmless(&file.to_string_lossy())));
-            report::say(&(file.unwrap_or_default() + &crate::hints::complete(&line(lane, details, is_split))));
+            let mut summary = line(lane, details, is_split);
+            if let Some(file) = details.file.as_ref().map(|file| file.to_string_lossy()) {
+                summary = format!("{}: {}", output::harmless(&file), crate::hints::for_outbox(&summary, &file));
+            }
+            report::say(&crate::hints::complete(&summary));
         }
     }
     if done.drained_everything() { Ok(()) } else { Err(CommandError::Finding) }

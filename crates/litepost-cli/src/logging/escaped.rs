@@ -8,6 +8,8 @@ use tracing_subscriber::field::{RecordFields, VisitOutput as _};
 use tracing_subscriber::fmt::FormatFields;
 use tracing_subscriber::fmt::format::{DefaultVisitor, Writer};
 
+use super::commands::restrict;
+
 /// Standard error for the JSON format, which leaves most of these characters as they are. Each write is a whole line.
 pub(super) struct EscapedStderr;
 
@@ -37,7 +39,8 @@ struct EscapingVisitor<'w>(DefaultVisitor<'w>);
 impl Visit for EscapingVisitor<'_> {
     /// Further lines, as of a traceback, are indented so that they cannot pass for entries of the log.
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        let text = escape(&format!("{value:?}")).replace('\n', "\n    ");
+        let text = format!("{value:?}");
+        let text = escape(&restrict(&text).unwrap_or(text)).replace('\n', "\n    ");
         self.0.record_debug(field, &format_args!("{text}"));
     }
 
@@ -45,6 +48,8 @@ impl Visit for EscapingVisitor<'_> {
         match field.name() {
             "message" => self.record_debug(field, &format_args!("{value}")),
             "traceback" => self.record_debug(field, &format_args!("\n{}", value.trim_end())),
+            // Escaped quotes and backslashes would change a command's arguments.
+            _ if restrict(value).is_some() => self.record_debug(field, &format_args!("\"{value}\"")),
             _ => self.record_debug(field, &value),
         }
     }

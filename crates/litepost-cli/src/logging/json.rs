@@ -24,6 +24,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> FormatEvent<S, JsonFields> for Data
         };
         let (flat, mut line) = (self.0.clone().with_current_span(false).with_span_list(false), String::new());
         flat.format_event(context, Writer::new(&mut line), event)?;
+        let line = super::commands::restrict_json(line);
         let extensions = span.extensions();
         let fields = extensions.get::<FormattedFields<JsonFields>>().and_then(|object| object.strip_prefix('{'));
         match line.strip_suffix("}\n").zip(fields).filter(|_| event.metadata().fields().field("database").is_none()) {

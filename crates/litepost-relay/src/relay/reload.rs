@@ -220,7 +220,8 @@ impl SourceSupervisor {
             between: StateBetweenTurns::default(),
             scheduler: scheduler.clone(),
         };
-        let file = config.outbox.tenant.as_ref().map(|_| config.outbox.path.clone());
+        let is_one_of_many = config.outbox.tenant.is_some() || config.outbox.may_be_missing;
+        let file = is_one_of_many.then(|| config.outbox.path.clone());
         let span = file.as_deref().map_or_else(tracing::Span::none, outbox_span);
         self.tasks.spawn(async move { (id, run_source(source, file).await) }.instrument(span));
         let orders = self.reloads.then_some(sender);
@@ -364,7 +365,7 @@ impl SourceSupervisor {
 pub struct LaneDetails {
     /// The number of events that the lane has left out.
     pub left_out: usize,
-    /// The lane's file, if a pattern has matched it.
+    /// The lane's file, if it belongs to a pattern or a `db_dir`.
     pub file: Option<PathBuf>,
     /// The statements that a drain has left, because they wait for an earlier table. The first lane counts for all.
     pub left_for_next_run: i64,
@@ -372,7 +373,7 @@ pub struct LaneDetails {
 
 type DetailedReport = (LaneDetails, LaneReport);
 
-/// Runs the task of one outbox. `file` is its path if a pattern has matched it.
+/// Runs the task of one outbox. `file` is its path if it belongs to a pattern or a `db_dir`.
 async fn run_source(source: SourceTask, file: Option<PathBuf>) -> Vec<DetailedReport> {
     let memory = source.memory.clone();
     let drained_table = source.table_files.of_outbox(&source.config).filter(|_| source.until_idle);
