@@ -87,6 +87,8 @@ pub struct Housekeeping {
     trouble: String,
     /// The last rounds are skipped before this time, unless another round has run.
     deferred_until: Option<Millis>,
+    /// The earliest time of the next check for a full outbox.
+    check_limits_at: Millis,
 }
 
 impl Housekeeping {
@@ -109,6 +111,7 @@ impl Housekeeping {
             until_idle,
             trouble: String::new(),
             deferred_until: None,
+            check_limits_at: Millis(0),
         }
     }
 
@@ -180,6 +183,11 @@ impl Housekeeping {
             (self.to_skip, self.due_at) = (self.to_skip - 1, now.plus(IDLE_EVERY_MS));
             return false;
         }
+        if now >= self.check_limits_at {
+            self.check_limits_at = now.plus(EVERY_MS);
+            crate::warn_if_full(&self.database, connection.lanes().stored());
+        }
+
         let settled = std::mem::take(&mut self.settled);
         let more = self.round(connection);
         if !more && settled == 0 && !self.withdrawn.is_watching() {

@@ -16,6 +16,7 @@ mod coverage;
 mod destination;
 mod dispatcher;
 pub mod extra;
+mod full;
 mod heartbeat;
 mod housekeeping;
 pub mod inspect;
@@ -55,6 +56,8 @@ pub use call_gate::CallGate;
 pub use coverage::TopicCoverage;
 pub use destination::{DestinationConfig, pipeline_of};
 pub use dispatcher::{Dispatcher, DispatcherSettings, failed_lanes};
+#[doc(hidden)]
+pub use full::warn_if_full;
 pub use housekeeping::{Housekeeping, HousekeepingCarryover};
 #[doc(hidden)]
 pub use lane::filters_of;

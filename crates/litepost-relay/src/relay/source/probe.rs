@@ -6,9 +6,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use litepost::lanes::LaneDemand;
-use litepost_engine::{LaneMemory, TopicCoverage};
+use litepost_engine::{LaneMemory, TopicCoverage, warn_if_full};
 use litepost_replicate::changes::CaptureDeclaration;
 use litepost_replicate::{ReplicaBacklogs, SchemaWatcher};
+use litepost_store::LaneWrite;
 use tokio::sync::OwnedMutexGuard;
 
 use super::turns::{TurnLimits, TurnPermit};
@@ -72,6 +73,10 @@ impl ClosedFileProbe {
         self.memory.refresh(store, store.head().ok()?).ok()?;
         let wanted = self.memory.without_standby(store, self.coverage.wanted()).ok()?;
         let demand = store.demand_of(&wanted, &self.owner, clock::wall(), &self.memory.waiting()).ok()?;
+        // A file whose destination is paused or waits can fill up without being opened.
+        if !demand.ready {
+            warn_if_full(&self.path.to_string_lossy(), LaneWrite::stored(store));
+        }
         if self.checks_replicas && !SchemaWatcher::is_installed(store.connection()).ok()? {
             is_outdated |= demand.ready || SchemaWatcher::is_outdated(store.connection()).ok()?;
         }

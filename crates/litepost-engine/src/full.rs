@@ -1,0 +1,40 @@
+//! Logs that an outbox is full.
+//!
+//! Invariant: an outbox is named at most once in five minutes, however often it fills up or is opened.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+
+use litepost_core::Millis;
+use litepost_store::StoredState;
+
+use crate::{clock, explain};
+
+const WARN_EVERY_MS: i64 = 300_000;
+
+/// When each outbox was last reported.
+static WARNED_AT: Mutex<BTreeMap<String, Millis>> = Mutex::new(BTreeMap::new());
+
+/// Warns if the outbox named `database` refuses new events. Blocks.
+pub fn warn_if_full(database: &str, state: &dyn StoredState) {
+    let reached = match state.reached_limit() {
+        Ok(Some(reached)) => reached,
+        Ok(None) => return,
+        Err(error) => return tracing::debug!(database, error = explain(&error), "cannot check the backlog's limits"),
+    };
+
+    let now = clock::mono();
+    let mut warned_at = WARNED_AT.lock().unwrap_or_else(PoisonError::into_inner);
+    if warned_at.get(database).is_some_and(|time| now.since(*time) < WARN_EVERY_MS) {
+        return;
+    }
+    warned_at.insert(database.to_owned(), now);
+    drop(warned_at);
+
+    tracing::warn!(
+        database,
+        setting = reached.setting,
+        limit = reached.limit,
+        "the outbox is full, so the application's INSERT fails; see `litepost status`"
+    );
+}
