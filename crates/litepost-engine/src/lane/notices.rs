@@ -18,6 +18,8 @@ use crate::writer::WriterHandle;
 const REMIND_EVERY_MS: i64 = 300_000;
 /// Between two log lines with different errors of one outage.
 const CHANGE_EVERY_MS: i64 = 30_000;
+/// Between two log lines about timeouts outside an outage.
+const TIMEOUT_EVERY_MS: i64 = 30_000;
 /// An outage has also ended when a new lease was held for this long without an error, because there may be nothing to send.
 const QUIET_MS: i64 = 5_000;
 
@@ -59,6 +61,10 @@ pub(crate) struct OutageReporter {
     has_answer: bool,
     /// Whether the lease began in an outage that was reported before.
     is_resumed: bool,
+    /// The event and error of a timeout, until it is known whether that began an outage.
+    timeout: Option<(EventRef, String)>,
+    /// When a timeout outside an outage was last logged.
+    timeout_logged_at: Option<Millis>,
 }
 
 impl OutageReporter {
@@ -74,6 +80,8 @@ impl OutageReporter {
             failed: None,
             has_answer: false,
             is_resumed: false,
+            timeout: None,
+            timeout_logged_at: None,
         }
     }
 
@@ -123,6 +131,7 @@ impl OutageReporter {
                 {
                     // `litepost torture` reads this.
                     tracing::debug!(target: "litepost_timeouts", destination = %self.destination, event_id = &*event.id, "timed out");
+                    self.timeout.get_or_insert_with(|| (event.clone(), trouble.message.clone()));
                 }
             }
             None if outcomes.iter().all(|outcome| *outcome == Outcome::Deferred) => {}
@@ -131,6 +140,10 @@ impl OutageReporter {
     }
 
     pub(super) fn health(&mut self, lease: &Lease, health: &LaneHealth, is_connecting: bool) {
+        if let (Some((event, error)), LaneHealth::Closed) = (self.timeout.take(), health) {
+            self.log_timeout(&event, &error);
+        }
+
         match health {
             // A stop or an outage from before this lease stays in the outbox until the destination has answered.
             LaneHealth::Closed if is_connecting => {}
@@ -146,6 +159,25 @@ impl OutageReporter {
                 self.failing(lease, OutageCause::Gap, &error);
             }
         }
+    }
+
+    /// Logs a timeout that has left the breaker closed, because the destination answers other events.
+    fn log_timeout(&mut self, event: &EventRef, error: &str) {
+        let now = clock::mono();
+        if self.timeout_logged_at.is_some_and(|time| now.since(time) < TIMEOUT_EVERY_MS) {
+            return;
+        }
+        self.timeout_logged_at = Some(now);
+
+        let error = PayloadWords::of(event.payload.bytes()).mask(litepost_core::split_traceback(error).0);
+        tracing::warn!(
+            destination = %self.destination,
+            event_id = &*event.id,
+            seq = event.seq.0,
+            topic = &*event.topic,
+            error,
+            "a delivery timed out; retrying"
+        );
     }
 
     /// Stores the error with the end of a long pause, once for each pause. A stop lasts until an operator acts.

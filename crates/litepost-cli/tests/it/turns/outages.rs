@@ -79,3 +79,25 @@ fn at_most_four_files_retry_at_once() {
     is_down.store(false, Ordering::Relaxed);
     until("all events arrive", || hook.taken().len() == TENANTS);
 }
+
+#[test]
+fn a_single_timeout_is_logged_although_other_events_succeed() {
+    let attempts = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&attempts);
+    let hook = Hook::start(move |id| {
+        if id == "slow" && counter.fetch_add(1, Ordering::Relaxed) == 0 {
+            until("it is sent again", || counter.load(Ordering::Relaxed) > 1);
+        }
+        200
+    });
+    let tenants = Tenants::new(&format!("{}timeout = '2s'", hook.sink));
+    let _relay = tenants.start(&[]);
+
+    tenants.send(0, "a", "slow");
+    until("it is sent", || attempts.load(Ordering::Relaxed) > 0);
+    tenants.send(0, "b", "quick");
+    hook.wait_for("slow");
+
+    let names_event = |line: &str| line.contains("WARN") && line.contains("\"slow\"");
+    until("it is logged", || crate::daemon::log_of(&tenants.0).lines().any(names_event));
+}
