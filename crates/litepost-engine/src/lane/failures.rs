@@ -31,6 +31,20 @@ enum FailureKind {
     Dead(DeadReason),
 }
 
+impl FailureKind {
+    /// A rejection that has cost no attempt means that something is missing, unless its code names another cause.
+    fn of_rejection(attempts: u32, error_code: Option<&str>) -> Self {
+        match (attempts, error_code) {
+            (1.., _)
+            | (0, Some("unavailable" | "too_large_for_timeout" | "statement_timeout" | "TRANSACTION_TIMEOUT")) => {
+                Self::Rejected
+            }
+            (0, Some(Rejection::CONNECT_FAILED)) => Self::Outage,
+            (0, _) => Self::Missing,
+        }
+    }
+}
+
 /// A failure that is about to be saved.
 pub(super) struct EventFailure {
     kind: FailureKind,
@@ -126,13 +140,8 @@ impl FailureLog {
         for (line, row) in &settlement.blocked {
             let is_rejected = row.state == BlockedState::Backoff && row.error.is_some();
             if is_rejected && self.reported.insert(line.clone()) && self.rejections.admits(self.lines_max) {
-                let kind = match (row.attempts, row.error_code.as_deref()) {
-                    (1.., _) | (0, Some("unavailable" | "too_large_for_timeout")) => FailureKind::Rejected,
-                    (0, Some(Rejection::CONNECT_FAILED)) => FailureKind::Outage,
-                    (0, _) => FailureKind::Missing,
-                };
                 failures.push(EventFailure {
-                    kind,
+                    kind: FailureKind::of_rejection(row.attempts, row.error_code.as_deref()),
                     seq: row.first,
                     attempts: row.attempts,
                     error: row.error.clone(),
@@ -228,5 +237,18 @@ impl EventFailure {
                 );
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::FailureKind;
+
+    #[test]
+    fn a_timeout_is_not_logged_as_something_missing() {
+        for code in ["statement_timeout", "TRANSACTION_TIMEOUT"] {
+            assert!(FailureKind::of_rejection(0, Some(code)) == FailureKind::Rejected, "{code}");
+        }
+        assert!(FailureKind::of_rejection(0, Some("42P01")) == FailureKind::Missing);
     }
 }
