@@ -22,6 +22,10 @@ pub use self::ReaderProcess as Reader;
 const LOOKS: u32 = 20;
 /// The bytes of the readers' locks.
 const READ_LOCKS: std::ops::RangeInclusive<u64> = 123..=127;
+/// The byte of the write lock.
+const WRITE_LOCK: u64 = 120;
+/// Longer than an ordinary commit.
+const WRITE_LOCK_WATCHED: Duration = Duration::from_millis(100);
 
 /// A process that reads the database.
 #[derive(Clone, Debug)]
@@ -49,14 +53,34 @@ pub fn long(files: &[PathBuf], watch: Duration) -> Vec<(PathBuf, ReaderProcess)>
             return Vec::new();
         }
         std::thread::sleep(watch / LOOKS);
-        let listed = listed(&shms);
+        let listed = listed(&shms, reader);
         always.retain(|&(at, pid)| {
-            if closed.contains(&pid) { listed.contains(&(at, pid)) } else { reads(pid, &shms).contains(&at) }
+            if closed.contains(&pid) {
+                listed.contains(&(at, pid))
+            } else {
+                locked_files(pid, &shms, reader).contains(&at)
+            }
         });
     }
     let name = |pid: u32| std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default().trim().to_owned();
     always.into_iter().map(|(at, pid)| (files[at].clone(), ReaderProcess { pid, name: name(pid) })).collect()
 }
+
+/// Whether the process keeps the write lock of `database`. A writer also has a reader's lock, so [`long`] returns it too.
+#[must_use]
+pub fn holds_write_lock(database: &Path, pid: u32) -> bool {
+    let Ok(shm) = file_id(&litepost::location::beside(database, "-shm")) else { return false };
+    let shms = [(0, shm)];
+
+    // A process with a long reader may also commit through another connection.
+    (0..LOOKS).all(|_| {
+        std::thread::sleep(WRITE_LOCK_WATCHED / LOOKS);
+        !locked_files(pid, &shms, writer).is_empty() || listed(&shms, writer).contains(&(0, pid))
+    })
+}
+
+/// Returns the inode and process of a line that describes a lock of one kind.
+type LockParser = fn(&str) -> Option<(u64, u32)>;
 
 /// The readers of each file, and the processes that cannot be inspected.
 fn scan_processes(shms: &[(usize, FileId)]) -> (BTreeSet<(usize, u32)>, BTreeSet<u32>) {
@@ -69,39 +93,47 @@ fn scan_processes(shms: &[(usize, FileId)]) -> (BTreeSet<(usize, u32)>, BTreeSet
         if std::fs::read_dir(format!("/proc/{pid}/fd")).is_err() {
             closed.insert(pid);
         }
-        found.extend(reads(pid, shms).into_iter().map(|at| (at, pid)));
+        found.extend(locked_files(pid, shms, reader).into_iter().map(|at| (at, pid)));
     }
-    found.extend(listed(shms).into_iter().filter(|(_, pid)| closed.contains(pid)));
+    found.extend(listed(shms, reader).into_iter().filter(|(_, pid)| closed.contains(pid)));
     (found, closed)
 }
 
-/// The files of which a process holds a reader's lock, as far as it may be looked into.
-fn reads(pid: u32, shms: &[(usize, FileId)]) -> BTreeSet<usize> {
+/// The files of which a process holds a lock that `parse` accepts, as far as it may be looked into.
+fn locked_files(pid: u32, shms: &[(usize, FileId)], parse: LockParser) -> BTreeSet<usize> {
     let process = Path::new("/proc").join(pid.to_string());
     let open = std::fs::read_dir(process.join("fd")).into_iter().flatten().flatten();
     let of = |fd: std::fs::DirEntry| {
         let opened = file_id(&fd.path()).ok()?;
         let (at, _) = shms.iter().find(|(_, shm)| *shm == opened)?;
         let told = std::fs::read_to_string(process.join("fdinfo").join(fd.file_name())).ok()?;
-        told.lines().filter_map(|line| line.strip_prefix("lock:")).find_map(reader).map(|_| *at)
+        told.lines().filter_map(|line| line.strip_prefix("lock:")).find_map(parse).map(|_| *at)
     };
     open.filter_map(of).collect()
 }
 
-/// Who reads which file by the system's list of locks.
-fn listed(shms: &[(usize, FileId)]) -> BTreeSet<(usize, u32)> {
+/// Who has such a lock on which file, by the system's list of locks.
+fn listed(shms: &[(usize, FileId)], parse: LockParser) -> BTreeSet<(usize, u32)> {
     let text = std::fs::read_to_string("/proc/locks").unwrap_or_default();
     let file = |inode| shms.iter().find(|(_, shm)| shm.inode == inode).map(|(at, _)| *at);
-    text.lines().filter_map(reader).filter_map(|(inode, pid)| Some((file(inode)?, pid))).collect()
+    text.lines().filter_map(parse).filter_map(|(inode, pid)| Some((file(inode)?, pid))).collect()
 }
 
 /// Inode and process of a reader's lock: `1: POSIX  ADVISORY  READ 5546 fe:00:10896646 124 124`.
 fn reader(line: &str) -> Option<(u64, u32)> {
+    parse_lock(line, "READ", |first, last| READ_LOCKS.contains(&first) && READ_LOCKS.contains(&last))
+}
+
+/// The same for the write lock. The kernel merges it with the locks on the following bytes.
+fn writer(line: &str) -> Option<(u64, u32)> {
+    parse_lock(line, "WRITE", |first, _| first == WRITE_LOCK)
+}
+
+fn parse_lock(line: &str, expected_mode: &str, accepts_range: fn(u64, u64) -> bool) -> Option<(u64, u32)> {
     let words: Vec<&str> = line.split_whitespace().collect();
-    let [_, "POSIX" | "OFDLCK", _, "READ", pid, place, first, last] = words.as_slice() else { return None };
-    let (first, last): (u64, u64) = (first.parse().ok()?, last.parse().ok()?);
-    let reads = READ_LOCKS.contains(&first) && READ_LOCKS.contains(&last);
-    reads.then_some((place.rsplit(':').next()?.parse().ok()?, pid.parse().ok()?))
+    let [_, "POSIX" | "OFDLCK", _, mode, pid, place, first, last] = words.as_slice() else { return None };
+    let is_match = *mode == expected_mode && accepts_range(first.parse().ok()?, last.parse().ok()?);
+    is_match.then_some((place.rsplit(':').next()?.parse().ok()?, pid.parse().ok()?))
 }
 
 #[cfg(test)]

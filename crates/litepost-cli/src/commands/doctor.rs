@@ -15,7 +15,7 @@ use litepost::schema;
 use litepost_relay::config::{App, LoadPurpose};
 use litepost_relay::stores::OutboxLocation;
 use litepost_replicate::changes::IncompleteReason;
-use litepost_store::health::Severity;
+use litepost_store::health::{HealthFinding, HealthProblem, Severity};
 use litepost_store::lanes::DestinationFilter;
 use litepost_store::search::{SearchQuery, search};
 use litepost_store::{Snapshot, aside};
@@ -52,7 +52,7 @@ const CLOCK_MS_MIN: i64 = 1_735_689_600_000;
 pub(crate) struct DoctorCommand {
     #[command(flatten)]
     place: OutboxArgs,
-    /// How long a read transaction must last to be reported, in milliseconds
+    /// How long a transaction must last to be reported, in milliseconds
     #[arg(long, value_name = "MS", default_value = "1000", value_parser = |text: &str| crate::flags::within(text, 1, 100, 60_000))]
     watch: std::time::Duration,
     /// Print JSON
@@ -151,17 +151,22 @@ pub(crate) fn run(command: &DoctorCommand) -> Result<(), CommandError> {
     }
     for (path, held) in readers::long(&there, command.watch) {
         chart.about = path.display().to_string();
-        let found = format!("process {} ({}) holds a long read transaction", held.pid, harmless(&held.name));
-        chart.add(
-            "readers",
-            CheckLevel::Warning,
-            found,
-            "end or shorten the read transaction; the WAL grows while it is open",
-        );
+        long_transaction(&mut chart, &path, &held);
     }
     let ill = chart.checks.iter().any(|check| check.level != CheckLevel::Fine);
     print_checks(&chart.checks, command.json)?;
     if ill { Err(CommandError::Finding) } else { Ok(()) }
+}
+
+fn long_transaction(report: &mut DoctorReport, path: &Path, process: &readers::ReaderProcess) {
+    let (check, lock, hint) = if readers::holds_write_lock(path, process.pid) {
+        ("write lock", "the write lock", "commit or end its transaction; the relay and other writers wait for it")
+    } else {
+        ("readers", "a long read transaction", "end or shorten the read transaction; the WAL grows while it is open")
+    };
+
+    let message = format!("process {} ({}) holds {lock}", process.pid, harmless(&process.name));
+    report.add(check, CheckLevel::Warning, message, hint);
 }
 
 fn print_checks(checks: &[CheckResult], json: bool) -> Result<(), CommandError> {
@@ -359,6 +364,13 @@ fn inside(chart: &mut DoctorReport, path: &Path) -> Result<(), litepost::StoreEr
 fn delivery(chart: &mut DoctorReport, snapshot: &dyn Snapshot) -> Result<(), litepost::StoreError> {
     for (found, hint) in crate::unrouted::describe(snapshot, &aside::summary(snapshot)?, &chart.configured)? {
         chart.add("unrouted", CheckLevel::Warning, found, hint);
+    }
+    // Otherwise it is reported for the slowest destination.
+    if chart.configured.is_empty()
+        && let Some(reached) = snapshot.stored().reached_limit()?.filter(|reached| reached.slowest.is_empty())
+    {
+        let finding = HealthFinding::of(&HealthProblem::OutboxFull(reached), "");
+        chart.add("delivery", CheckLevel::Warning, finding.summary, &finding.next_step);
     }
     if snapshot.is_copy() {
         chart.add(

@@ -280,3 +280,57 @@ mod system {
         assert_eq!(found(&place).1, Vec::<String>::new(), "one that is gone delivers nothing");
     }
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_write_lock_is_not_called_a_reader() {
+    let place = shop();
+    let writer = Connection::open(place.path("shop.db")).unwrap();
+    writer.execute_batch("BEGIN IMMEDIATE").unwrap();
+
+    let name = std::fs::read_to_string("/proc/self/comm").unwrap();
+    let expected = format!("write lock: process {} ({}) holds the write lock", std::process::id(), name.trim());
+    assert_eq!(found(&place), (1, vec![expected]));
+}
+
+#[test]
+fn a_full_outbox_is_reported_with_and_without_a_destination() {
+    let full = "the outbox is full (max_pending is 1), so the application's INSERT fails";
+    let place = shop();
+    place.good(&["migrate", "--database", "shop.db", "--max-pending", "1"]);
+    place.good(&["enqueue", "--database", "shop.db", "--topic", "t", "--payload", "{}"]);
+    assert!(found(&place).1.contains(&format!("delivery: {full}")));
+    assert!(place.good(&["status", "--database", "shop.db"]).contains(full));
+
+    let config = "[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.old]\ntype = 'blackhole'\n";
+    place.write("litepost.toml", config);
+    assert!(place.good(&["status"]).contains(&format!("shop.old: {full}")));
+    place.good(&["run", "--until-idle"]);
+    assert!(!place.good(&["status"]).contains(full));
+
+    // A removed destination still counts.
+    place.good(&["enqueue", "--topic", "t", "--payload", "{}"]);
+    place.write("litepost.toml", config.replace("old", "new"));
+    assert!(place.good(&["status"]).contains(&format!("shop.old: {full}")));
+}
+
+#[test]
+fn the_blocked_rows_of_a_table_fill_its_file() {
+    let place = Place::new();
+    let config = "[app.shop]\ndb_dir = 'data'\nmax_pending = 1\n\
+                  [app.shop.db.copy]\ntype = 'sqlite'\ntables = ['t']\nconnection.path = 'copy.db'\n";
+    place.write("litepost.toml", config);
+    Connection::open(place.path("copy.db")).unwrap().execute_batch("CREATE TABLE other (n)").unwrap();
+    place.good(&["migrate"]);
+    let application = Connection::open(place.path("data/t.db")).unwrap();
+    let insert =
+        r#"INSERT INTO litepost_outbox (topic, type, payload) VALUES ('t', 'sql', '{"sql": "DELETE FROM t"}')"#;
+    application.execute_batch(insert).unwrap();
+
+    let _relay = crate::daemon::Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
+    litepost_testkit::until("the row is blocked", || place.good(&["status"]).contains("no such table"));
+
+    assert!(application.execute_batch(insert).unwrap_err().to_string().contains("outbox is full"));
+    assert!(place.good(&["status"]).contains("the outbox is full"));
+    litepost_testkit::until("it is logged", || crate::daemon::log_of(&place).contains("the outbox is full"));
+}
