@@ -186,3 +186,23 @@ mod system {
         assert_eq!(audited, "ann fast-forward drill");
     }
 }
+
+#[test]
+fn a_torn_backup_is_named_as_a_cause() {
+    let place = delivered(1);
+    let earlier = std::fs::read(place.path("shop.db")).unwrap();
+    place.good(&["enqueue", "--topic", "orders", "--payload", "{}"]);
+    place.good(&["run", "--until-idle"]);
+
+    // The copy has the cursors from before the delivery, and all other pages from after it.
+    let query = |sql| usize::try_from(crate::support::column(&place.path("shop.db"), sql)[0]).unwrap();
+    let page_bytes = query("PRAGMA page_size");
+    let page_end = page_bytes * query("SELECT rootpage FROM sqlite_schema WHERE name = 'litepost_cursor'");
+    let page = page_end - page_bytes..page_end;
+    let mut torn = std::fs::read(place.path("shop.db")).unwrap();
+    torn[page.clone()].copy_from_slice(&earlier[page]);
+    place.write("backup.db", torn);
+
+    let answer = place.litepost(&["verify", "--database", "backup.db"]);
+    assert!(answer.code == 1 && answer.says("modified externally, or this is a torn backup"), "{answer:#?}");
+}

@@ -297,11 +297,12 @@ impl VerifyProblem {
         match self {
             Self::Damaged { .. } => {
                 "stop every program that uses the file, then restore a backup or salvage the data with `sqlite3 FILE \
-                 .recover`; see https://sqlite.org/howtocorrupt.html"
+                 .recover`; one cause is a torn backup, copied while the database was in use; see \
+                 https://sqlite.org/howtocorrupt.html"
             }
             Self::Hole { .. } | Self::PrunedTooFar { .. } => {
-                "find out what bypassed litepost's triggers to delete the events, and enqueue them again from your \
-                 application data; delivery stops at the gap"
+                "enqueue the events again from your application data; delivery stops at the gap; litepost's triggers were \
+                 bypassed to delete them, or this is a torn backup, copied while the database was in use"
             }
             Self::BehindCursor { .. } | Self::ReceiptBeyondLog { .. } => {
                 "put the original database back, run `litepost adopt` to deliver this copy's pending events \
@@ -315,28 +316,30 @@ impl VerifyProblem {
             | Self::TopicLettersDiffer { .. }
             | Self::TopicOverdrawn { .. } => {
                 "restore a backup, or compare the destination with the log; litepost's state tables were modified \
-                 externally"
+                 externally, or this is a torn backup, copied while the database was in use"
             }
             Self::ImportedReceiptDiffers { .. } => {
-                "restore a backup; litepost's state tables were modified externally, but these receipts do not affect \
-                 delivery"
+                "restore a backup; litepost's state tables were modified externally, or this is a torn backup, but \
+                 these receipts do not affect delivery"
             }
             Self::DeliveredWaits { .. } => {
                 "delete the row from outbox_queue if the destination already has it; otherwise the relay will deliver \
                  it"
             }
             Self::ReceiptDiffers { .. } => {
-                "compare the events with the destination and restore a backup; the triggers were bypassed or the database \
-                 is damaged"
+                "compare the events with the destination and restore a backup; the triggers were bypassed, the database \
+                 is damaged, or this is a torn backup, copied while the database was in use"
             }
             Self::VersionTwice { .. } => {
-                "compare the events with the aggregate; the triggers were bypassed or two outboxes were merged"
+                "compare the events with the aggregate; the triggers were bypassed, two outboxes were merged, or this is \
+                 a torn backup"
             }
             Self::VersionForgotten { .. } => {
                 "restore the missing rows of litepost_version, using the highest version of each key in the log"
             }
             Self::DeadLetterStray { .. } => {
-                "compare the database with a backup; it may have been restored or merged with another"
+                "compare the database with a backup; it may have been restored, merged with another, or torn by \
+                 copying it while in use"
             }
             Self::SchemaMissing { .. } | Self::GuardDiffers { .. } => {
                 "run `litepost migrate` to repair it; the log is unprotected until then"
