@@ -135,14 +135,19 @@ pub(crate) fn run(command: &InitCommand) -> Result<(), CommandError> {
             "litepost.toml holds a URL, so keep it private: if the relay runs as another user, make that user its owner",
         )?;
     }
-    if is_handler {
-        let registry = if handler::language(&answers.to) == "node" { "npm" } else { "Python" };
+    if is_handler && let Some(registry) = handler::needed_package(&command.folder, &answers.to) {
         out.line(format_args!("the handler needs litepost's {registry} package"))?;
     }
     out.line("\nNext:")?;
-    let place = |name: &str| command.folder.join(name).display().to_string();
+    let place = |name: &str| crate::hints::quoted(&command.folder.join(name).display().to_string());
     out.line(format_args!("  litepost migrate --config {}", place("litepost.toml")))?;
-    out.line(format_args!("  litepost run --config {}", place("litepost.toml")))?;
+    if !command.compose {
+        out.line(format_args!("  litepost run --config {}", place("litepost.toml")))?;
+    } else if command.folder == Path::new(".") {
+        out.line("  docker compose up")?;
+    } else {
+        out.line(format_args!("  docker compose -f {} up", place(compose::FILE)))?;
+    }
     out.flush()
 }
 

@@ -70,6 +70,25 @@ fn a_handlers_language_follows_from_its_name_or_the_project() {
 }
 
 #[test]
+fn the_npm_package_is_requested_only_if_it_is_missing() {
+    let place = Place::new();
+    let asks = |folder| place.good(&["init", folder, "--sink=handler", "--to=./a.js:send", "--force"]).contains("npm");
+    assert!(asks("."));
+
+    place.write("node_modules/litepost/package.json", "{}");
+    assert_eq!([".", "packages/shop"].map(asks), [false, false]);
+}
+
+#[test]
+fn the_next_step_after_compose_is_compose() {
+    for (folder, command) in [(".", "docker compose up"), ("my relay", "docker compose -f 'my relay/compose.yaml' up")]
+    {
+        let output = Place::new().good(&["init", folder, "--compose"]);
+        assert!(output.ends_with(&format!("  {command}\n")) && !output.contains("litepost run"), "{output}");
+    }
+}
+
+#[test]
 fn nothing_is_overwritten_without_force() {
     let place = Place::new();
     place.write("litepost.toml", "mine");

@@ -40,6 +40,17 @@ pub(super) fn language(function: &str) -> &'static str {
     if is_file { "node" } else { "python" }
 }
 
+/// The registry of the package that `function` needs; `None` if Node.js would find the package from `folder`.
+pub(super) fn needed_package(folder: &Path, function: &str) -> Option<&'static str> {
+    if language(function) == "python" {
+        return Some("Python");
+    }
+
+    let folder = litepost::location::real(folder);
+    let is_installed = folder.ancestors().any(|parent| parent.join("node_modules/litepost/package.json").is_file());
+    (!is_installed).then_some("npm")
+}
+
 /// The name and contents of the file to write for `function`.
 pub(super) fn starter(folder: &Path, function: &str) -> Option<(&'static str, String)> {
     let (name, source) = match function {
