@@ -88,13 +88,14 @@ pub(super) async fn blocked_table(
     let previews: Vec<EventPreview> = admin.read(query.file, read).await?;
     let cells = |(row, preview): (&WaitingEvent, &EventPreview)| {
         let name = match (row.blocks.as_str(), &row.key) {
+            ("event", None) => "no key".to_owned(),
             ("topic", _) | (_, None) => format!("topic {}", clip(&row.topic)),
             (_, Some(key)) => clip(key).into_owned(),
         };
         BLOCKED.cells([
             html! {
                 (name) small { "event " (event_link(query.file, row.seq)) ", " (relative(row.since.0)) }
-                small { (count(row.events, "event")) " waiting" }
+                small { @if row.blocks == "event" { "delays no other event in " (clip(&row.topic)) } @else { (count(row.events, "event")) " waiting" } }
             },
             html! { a href=(destination_link(query.file, &row.destination)) { (row.destination) } },
             event_summary(&row.kind, preview),

@@ -201,3 +201,36 @@ mod system {
         assert!(page.contains("before=99963"), "{page}");
     }
 }
+
+#[tokio::test]
+async fn a_failed_event_that_blocks_nothing_is_not_shown_as_a_topic() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = outbox(folder.path());
+    fill(&file, 2, "INSERT INTO litepost_outbox (topic, payload) SELECT iif(i = 1, 'jobs', 'mail'), '' FROM c");
+    let blocked = "INSERT INTO litepost_blocked SELECT 'shop.hook', 0, iif(i = 1, 'event', 'topic'), \
+                   iif(i = 1, '3', 'mail'), i + 2, 1, 'backoff', 1, '422', 'no', 1, 1 FROM c";
+    fill(&file, 2, blocked);
+
+    let base = served(admin(file, None, 60_000)).await;
+    let (_, page) = get(&format!("{base}/blocked")).await;
+    let counts = ["topic jobs", "delays no other event", "topic mail"].map(|text| page.matches(text).count());
+    assert_eq!(counts, [0, 1, 1], "{page}");
+}
+
+#[tokio::test]
+async fn commands_are_code_and_the_users_backticks_are_text() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = outbox(folder.path());
+    fill(&file, 1, "INSERT INTO litepost_pause VALUES ('shop.hook', 'key', 'it''s `<b>', 1, 'ann', NULL)");
+    fill(&file, 1, "UPDATE litepost_cursor SET state = 'open', state_error = 'try `litepost <i>`'");
+
+    let base = served(admin(file, None, 60_000)).await;
+    let (_, page) = get(&format!("{base}/")).await;
+    for text in [
+        "run <code>litepost dead list</code> to",
+        r"<code>litepost resume shop.hook --key='it'\''s `&lt;b&gt;'</code>",
+        "try `litepost &lt;i&gt;`",
+    ] {
+        assert!(page.contains(text), "{text} is not in {page}");
+    }
+}
