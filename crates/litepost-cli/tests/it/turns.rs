@@ -3,6 +3,7 @@
 #[cfg(feature = "failpoints")]
 mod deadlines;
 mod handlers;
+mod health;
 mod long_calls;
 mod moved;
 mod outages;

@@ -133,6 +133,7 @@ fn limits_refuse_producers_until_events_are_delivered() {
     assert_eq!([1, 2, 3].map(|_| enqueue("1").code), [0; 3]);
     let full = enqueue("1");
     assert!(full.code == 1 && full.stderr.contains("full"), "{full:?}");
+    assert!(shop.good(&["status"]).contains("the outbox is full (max_pending is 3)"));
 
     shop.good(&["run", "--until-idle"]);
     assert_eq!(enqueue("1").code, 0);

@@ -8,6 +8,7 @@ mod dead;
 mod destinations;
 mod fixture;
 mod handover;
+mod health;
 mod leases;
 mod log;
 mod reads;
@@ -119,6 +120,9 @@ macro_rules! store_conformance {
             handover::a_silent_holder_is_replaced_and_a_live_one_is_waited_for,
             handover::a_lease_that_is_renewed_is_never_taken,
             handover::other_requests_stay_and_a_dry_run_requests_nothing,
+            health::a_full_outbox_is_reported_for_its_slowest_destination,
+            health::a_request_is_reported_while_its_lane_is_held,
+            health::a_lane_without_an_owner_is_reported_after_a_lease_time,
             leases::registering_is_idempotent_and_another_number_of_lanes_is_refused,
             leases::a_lease_is_taken_over_only_when_its_heartbeat_has_stopped,
             leases::a_holder_reacquires_its_own_lane_at_once,
