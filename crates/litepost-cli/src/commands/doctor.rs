@@ -120,7 +120,12 @@ pub(crate) fn run(command: &DoctorCommand) -> Result<(), CommandError> {
     for location in &files {
         chart.about = location.to_string();
         chart.configured = super::locate::routing_at(&outboxes, location);
+        let first_check = chart.checks.len();
         examine(&mut chart, location);
+        for check in &mut chart.checks[first_check..] {
+            check.hint = crate::hints::complete(&crate::hints::for_outbox(&check.hint, &check.about));
+        }
+
         replicas(&mut chart, location, &place);
         let file = crate::store::ReadOnlyStore::new(location.clone());
         for table in crate::capture::incomplete(&file) {
