@@ -294,7 +294,7 @@ impl Pipeline {
         chance: &mut dyn FnMut() -> f64,
     ) {
         let mut failed = HashSet::new();
-        for (event, outcome) in events.into_iter().zip(outcomes) {
+        for (event, outcome) in self.end_retry_turn(slot, events, outcomes) {
             self.window = self.window.saturating_sub(event.weight());
             let line = self.line_of(&event);
             // The driver has answered it without knowing that an earlier event would fail, and perhaps hold the key.

@@ -28,6 +28,7 @@ mod passed;
 mod plan;
 mod queue;
 mod repair;
+mod retry_turns;
 mod screened;
 mod search;
 mod slots;
@@ -91,6 +92,8 @@ pub struct Pipeline {
     workers: Option<usize>,
     /// See [`Pipeline::keep_backlogs_in_window`].
     keeps_backlogs: bool,
+    /// Whether a rejection ends a turn of retries, as at a SQL destination.
+    retries_in_turns: bool,
     /// See [`Pipeline::suspend`].
     suspended: bool,
     /// The last position read from the log.
@@ -187,6 +190,7 @@ impl Pipeline {
             grouping: GroupingRule { ordering: config.ordering, keyed: false },
             workers: None,
             keeps_backlogs: false,
+            retries_in_turns: config.watermark || config.statements_only,
             suspended: false,
             scanned,
             passed: passed::at_start(state.acked, &state.acked_above),

@@ -374,7 +374,7 @@ impl Pipeline {
 
     /// Which rows of blocked lines to read: those that are due.
     fn next_fetch(&mut self, now: ClockReading) -> Option<Vec<Seq>> {
-        if self.fetching.is_some() || self.slots.iter().any(|slot| !slot.due.is_empty()) {
+        if self.fetching.is_some() || self.has_unfinished_retries() {
             return None;
         }
         let limit = self.config.batch_events.max(1);
@@ -441,7 +441,7 @@ impl Pipeline {
         let reads = (probes_early || matches!(permit, BreakerPermit::All | BreakerPermit::Probe))
             && self.opening == OpenRequestState::Done
             && self.fetching.is_none()
-            && self.slots.iter().all(|slot| slot.due.is_empty());
+            && !self.has_unfinished_retries();
         let due = if reads { self.blocked.next_due(self.acked) } else { None };
         [save, probe, retry, due, self.next_slow_call(now.mono)].into_iter().flatten().min()
     }

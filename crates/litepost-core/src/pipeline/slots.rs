@@ -13,6 +13,8 @@ use super::queue::SendQueue;
 use super::types::{DeliveryId, DeliveryOrder, OperatorDecisions, PipelineConfig};
 use crate::{AppliedEvents, ClockReading, EventRef, Millis};
 
+const TURNS_AFTER_REJECTED_RETRY: u8 = 9;
+
 #[derive(Debug, Default)]
 pub(super) struct ConnectionSlot {
     /// The lane's next events.
@@ -23,8 +25,8 @@ pub(super) struct ConnectionSlot {
     /// The connections without a delivery. The last one is used first, so that a light load opens few.
     pub(super) free: Vec<usize>,
     is_per_event: bool,
-    /// Whether the last delivery came from blocked lines. `queue` and `due` take turns, so that neither starves.
-    turn: bool,
+    /// The turns that `queue` may take before `due` gets one, so that neither starves.
+    queue_turns: u8,
     /// The batch size limit after a failure that an event may have caused, for in-order and out-of-order deliveries. It
     /// starts at one and doubles with each success, so that few other events fail together with a bad one.
     limit: [Option<usize>; 2],
@@ -109,14 +111,22 @@ impl ConnectionSlot {
     pub(super) fn next_order(&self) -> Option<DeliveryOrder> {
         match (!self.queue.is_empty(), !self.due.is_empty()) {
             (false, false) => None,
-            (true, due) if !due || self.turn => Some(DeliveryOrder::InOrder),
+            (true, due) if !due || self.queue_turns > 0 => Some(DeliveryOrder::InOrder),
             _ => Some(DeliveryOrder::OutOfOrder),
         }
     }
 
-    /// A delivery of this kind is sent, so the other kind is next.
+    /// A delivery of this kind is sent.
     pub(super) fn take_turn(&mut self, order: DeliveryOrder) {
-        self.turn = order == DeliveryOrder::OutOfOrder;
+        self.queue_turns = match order {
+            DeliveryOrder::InOrder => self.queue_turns.saturating_sub(1),
+            DeliveryOrder::OutOfOrder => 1,
+        };
+    }
+
+    /// A retry was rejected, and the next one probably will be too.
+    pub(super) fn prefer_new_events(&mut self) {
+        self.queue_turns = TURNS_AFTER_REJECTED_RETRY;
     }
 
     /// Takes the next batch out of the queue, within the limits and `room` bytes; a single event that exceeds them is sent

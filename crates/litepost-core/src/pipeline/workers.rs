@@ -16,6 +16,7 @@ impl Pipeline {
     #[doc(hidden)]
     pub fn dispatch_per_event(&mut self, workers: usize) {
         self.workers = Some(workers.max(1));
+        self.retries_in_turns = false;
         (self.may_defer_all, self.breaker.overlaps_probes) = (true, true);
         self.reset_slots();
     }

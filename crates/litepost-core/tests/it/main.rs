@@ -13,6 +13,7 @@ mod model;
 mod outage;
 mod poison;
 mod repair;
+mod retry_turns;
 mod screened;
 mod steps;
 mod throttle;

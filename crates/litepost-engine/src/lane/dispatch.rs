@@ -52,6 +52,8 @@ pub(super) fn configure(task: &LaneTask, pipeline: &mut Pipeline) -> (usize, Opt
     } else if task.factory.extra_settings().calls_with_batches {
         pipeline.bisect_failed_batches(i64::try_from(task.deadline.as_millis()).unwrap_or(i64::MAX));
         calls = Some(CallSettings { outbox, limits_time: true });
+    } else if task.factory.extra_settings().is_sql_server {
+        pipeline.retry_in_turns();
     }
     if task.factory.orders_lanes() {
         pipeline.allow_deferring();

@@ -7,17 +7,15 @@
 mod answer;
 mod in_turn;
 mod planning;
+mod retries;
 mod transfer;
 mod trial;
 
-use std::collections::HashSet;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use litepost_core::pipeline::DeliveryOrder;
-use litepost_core::{
-    AppliedEvents, EventRef, OrderingGroup, Outcome, Rejection, RetryHint, Seq, Unavailable, UnavailableKind,
-};
+use litepost_core::{AppliedEvents, EventRef, Outcome, Rejection, RetryHint, Seq, Unavailable, UnavailableKind};
 use litepost_engine::recovery::LedgerMark;
 use litepost_sql::SqlFault;
 use litepost_store::failpoint::{self, Failpoint};
@@ -51,6 +49,8 @@ struct SqlSink<S> {
     deadline: Duration,
     timeouts: LaneTimeouts,
     cautious: Option<usize>,
+    /// Whether a rejection has left retries for the next turn. They often fail in the same way, so one is tried alone.
+    has_deferred_retries: bool,
     /// Whether the last full batch took so little time that several may be under way.
     swift: bool,
     used_up: bool,
@@ -77,6 +77,7 @@ pub(crate) async fn open<S: SqlSession + 'static>(
         deadline,
         timeouts: timeouts.of(context),
         cautious: None,
+        has_deferred_retries: false,
         swift: false,
         used_up: false,
     };
@@ -238,7 +239,7 @@ impl<S: SqlSession> SqlSink<S> {
         };
         fresh.drain(..done).for_each(|at| answer.set(at, Outcome::Delivered));
         let (steps, committing) = (&steps[done..], &committing[done..]);
-        let (len, refused) = match self.beginning(steps, committing, alone).await {
+        let (len, refused) = match self.beginning(steps, committing, DeliveryOrder::InOrder, alone).await {
             Ok(committed) => committed,
             Err(u) => return give_up(answer, &u),
         };
@@ -263,6 +264,7 @@ impl<S: SqlSession> SqlSink<S> {
         &mut self,
         steps: &[&PlannedStatement],
         events: &[&EventRef],
+        order: DeliveryOrder,
         mut alone: bool,
     ) -> Result<(usize, Option<(usize, Rejection)>), Unavailable> {
         let whole = steps.len().min(self.context.batch_events.max(1));
@@ -270,7 +272,7 @@ impl<S: SqlSession> SqlSink<S> {
         let mut refused = None;
         let mut beginnings = PrefixSearch::default();
         while len > 0 {
-            match self.commit(&steps[..len], &events[..len], DeliveryOrder::InOrder).await {
+            match self.commit(&steps[..len], &events[..len], order).await {
                 Ok(()) => break,
                 Err(TransactionFailure::Step(index, rejection)) => {
                     len = index.min(len - 1);
@@ -294,69 +296,6 @@ impl<S: SqlSession> SqlSink<S> {
             }
         }
         Ok((len, refused))
-    }
-
-    async fn out_of_order(&mut self, events: &[EventRef]) -> Vec<Outcome> {
-        let mut answer = EventOutcomes::new(events.len());
-        // These are retries, perhaps because the table was dropped or altered.
-        if let Err(why) = self.prepare_events_table().await {
-            return give_up(answer, &why);
-        }
-        // The others are for the next delivery: a line must not go on behind an event that is not settled.
-        let events = &events[..events.len().min(self.context.batch_events.max(1))];
-        let mut planned: Vec<(usize, PlannedStatement)> = Vec::with_capacity(events.len());
-        let mut stopped: HashSet<OrderingGroup> = HashSet::new();
-        let only = self.timeouts.only(events);
-        for (at, event) in events.iter().enumerate() {
-            match self.applied(event, DeliveryOrder::OutOfOrder) {
-                Ok(true) => answer.set(at, Outcome::Delivered),
-                Err(u) => return give_up(answer, &u),
-                Ok(false) if only.is_some_and(|only| only != at) || stopped.contains(&self.line(event)) => {}
-                Ok(false) => match self.plan(event, planned.iter().any(|(_, p)| planning::writes(p))).await {
-                    Ok(Some(p)) => planned.push((at, p)),
-                    Ok(None) => break,
-                    Err(SqlFault::Rejected(rejection)) => {
-                        answer.set(at, Outcome::Rejected(rejection));
-                        stopped.insert(self.line(event));
-                    }
-                    Err(SqlFault::Unavailable(u)) => return give_up(answer, &u),
-                },
-            }
-        }
-        // All at once; when something fails, one after the other, and a line ends with its first failure.
-        let mut groups: Vec<&[(usize, PlannedStatement)]> =
-            if planned.is_empty() { vec![] } else { vec![&planned[..]] };
-        let mut next = 0;
-        while next < groups.len() {
-            let group = groups[next];
-            next += 1;
-            let steps: Vec<&PlannedStatement> = group.iter().map(|(_, p)| p).collect();
-            let committing: Vec<&EventRef> = group.iter().map(|(at, _)| &events[*at]).collect();
-            if group.len() == 1 && stopped.contains(&self.line(committing[0])) {
-                continue;
-            }
-            match self.commit(&steps, &committing, DeliveryOrder::OutOfOrder).await {
-                Ok(()) => group.iter().for_each(|(at, _)| answer.set(*at, Outcome::Delivered)),
-                Err(TransactionFailure::Step(_, rejection) | TransactionFailure::Whole(rejection))
-                    if group.len() == 1 =>
-                {
-                    self.forget_prepared_table(committing[0], &rejection);
-                    answer.set(group[0].0, Outcome::Rejected(rejection));
-                    stopped.insert(self.line(committing[0]));
-                }
-                Err(TransactionFailure::Step(..) | TransactionFailure::Whole(_)) => groups.extend(group.chunks(1)),
-                Err(TransactionFailure::Guard) => {
-                    let why = self.explain_guard().await;
-                    return give_up(answer, &why);
-                }
-                Err(TransactionFailure::Unavailable(u)) => return give_up(answer, &u),
-            }
-        }
-        answer.finish()
-    }
-
-    fn line(&self, event: &EventRef) -> OrderingGroup {
-        OrderingGroup::of(event, self.context.ordering)
     }
 }
 

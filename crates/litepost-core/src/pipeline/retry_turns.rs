@@ -1,0 +1,61 @@
+//! Shares the connection of a SQL destination between retries and new events.
+//!
+//! A rejection costs such a destination a transaction, so it ends the turn and defers the other retries. Invariant: every retry of one
+//! fetch gets its turn before another fetch begins. Otherwise the oldest keys, which are sent first, could take every turn.
+
+use std::collections::HashSet;
+
+use super::Pipeline;
+use super::types::DeliveryOrder;
+use crate::{EventRef, Outcome};
+
+impl Pipeline {
+    /// Treats the destination as a SQL database, although it has no ledger and takes no statements.
+    #[doc(hidden)]
+    pub fn retry_in_turns(&mut self) {
+        self.retries_in_turns = true;
+    }
+
+    /// Whether the last fetch has events that are queued, or may return to the queue.
+    pub(super) fn has_unfinished_retries(&self) -> bool {
+        self.slots.iter().any(|slot| {
+            let has_retry_in_flight = || slot.in_flight.iter().any(|sent| sent.order == DeliveryOrder::OutOfOrder);
+            !slot.due.is_empty() || (self.retries_in_turns && has_retry_in_flight())
+        })
+    }
+
+    /// Puts the deferred retries back into the slot's queue, with the later events of their groups. Returns the other events.
+    pub(super) fn end_retry_turn(
+        &mut self,
+        slot: usize,
+        events: Vec<EventRef>,
+        outcomes: Vec<Outcome>,
+    ) -> Vec<(EventRef, Outcome)> {
+        let has_rejection = outcomes.iter().any(|outcome| matches!(outcome, Outcome::Rejected(_)));
+        let has_outage = outcomes.iter().any(|outcome| matches!(outcome, Outcome::Unavailable(_)));
+        let has_progress = has_rejection || outcomes.contains(&Outcome::Delivered);
+        let answers = events.into_iter().zip(outcomes);
+        if !self.retries_in_turns || has_outage || !has_progress {
+            return answers.collect();
+        }
+
+        if has_rejection {
+            self.slots[slot].prefer_new_events();
+        }
+
+        let mut deferred_groups = HashSet::new();
+        let (deferred, decided): (Vec<_>, Vec<_>) = answers.partition(|(event, outcome)| {
+            let group = self.line_of(event);
+            let is_deferred = *outcome == Outcome::Deferred || deferred_groups.contains(&group);
+            if is_deferred {
+                deferred_groups.insert(group);
+            }
+            is_deferred
+        });
+
+        for (event, _) in deferred.into_iter().rev() {
+            self.slots[slot].due.put_back(event);
+        }
+        decided
+    }
+}
