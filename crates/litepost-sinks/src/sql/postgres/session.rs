@@ -71,12 +71,12 @@ impl PostgresSession {
 
     /// Commits after success and rolls back after a rejection. An unavailable session is closed with its transaction open.
     async fn end<T>(&self, result: Result<T, TransactionAbort>) -> Result<T, TransactionAbort> {
-        let end = match &result {
-            Ok(_) => "COMMIT",
-            Err(TransactionAbort::Failed(TransactionFailure::Unavailable(_))) => return result,
-            Err(_) => "ROLLBACK",
-        };
-        self.client.batch_execute(end).await.map_err(|error| whole(&errors::sort(&error)))?;
+        match &result {
+            Ok(_) => self.client.batch_execute("COMMIT").await.map_err(|error| whole(&errors::sort(&error)))?,
+            Err(TransactionAbort::Failed(TransactionFailure::Unavailable(_))) => {}
+            // The first poll sends it. Its answer is not needed, because a lost connection rolls back too.
+            Err(_) => drop(self.client.batch_execute("ROLLBACK").now_or_never()),
+        }
         result
     }
 

@@ -3,6 +3,7 @@
 mod ddl;
 mod errors;
 mod pooler;
+mod rejections;
 mod urls;
 mod values;
 
