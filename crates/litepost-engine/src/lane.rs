@@ -9,6 +9,7 @@ mod dispatch;
 mod distant;
 mod draining;
 mod failures;
+mod handover;
 mod initial_state;
 mod lease_session;
 mod notices;
@@ -71,6 +72,9 @@ const RESTORED_REMEDY: &str = "Put the original database back, run `litepost ado
 
 /// The capacity of the repair channel. If a busy lane misses a repair, its keys only wait for their own retry timers.
 const REPAIRS_KEPT: usize = 16;
+
+/// How long a stop waits for a long-running delivery, which resumes later.
+const ABANDON_WITHIN_MS: i64 = 1_000;
 
 /// How long a stop waits: for the deliveries in flight, and then for their outcomes to be saved.
 pub(crate) fn stop_within_ms(deadline: Duration) -> i64 {
@@ -257,7 +261,7 @@ impl LaneTask {
 
     /// Waits for a handover request. It is logged at once, because the running calls can take long to finish.
     async fn handover_requested(&self) {
-        self.reader.wanted(&self.destination, self.lane.index).await;
+        self.reader.wait_until_requested(&self.destination, self.lane.index, true).await;
         tracing::info!(destination = %self.destination, lane = self.lane.index, "handover requested by an operator or another relay");
     }
 
@@ -306,6 +310,10 @@ impl LaneTask {
                         told = true;
                     }
                     LOOK_EVERY
+                }
+                Ok(AcquireOutcome::Wanted) if watch.take_lasting_request() => {
+                    handover::wait_for_requester(self).await;
+                    WISH_EVERY
                 }
                 Ok(AcquireOutcome::Wanted) => WISH_EVERY,
                 Err(_) if self.is_reassigned().await => {

@@ -18,6 +18,8 @@ use crate::writer::{WriteError, WriterHandle};
 pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// The polling interval during an operator's command or a handover, both of which are brief.
 pub(crate) const WISH_EVERY: Duration = Duration::from_millis(10);
+/// A free lane is requested for this long only if its requester waits for another lane, or is gone.
+const LASTING_REQUEST: Duration = Duration::from_secs(2);
 
 /// A standby's observations of the holder's heartbeat.
 #[derive(Default)]
@@ -59,6 +61,11 @@ impl HeartbeatWatch {
             && (outlasts || self.has_seen_renewal() || HolderInfo::of(holder).is_some_and(|holder| holder.runs_here()))
     }
 
+    /// Whether the handover request has been open for unusually long. If so, it is forgotten.
+    pub(crate) fn take_lasting_request(&mut self) -> bool {
+        self.wish.take_if(|(_, seen_at)| clock::instant().duration_since(*seen_at) >= LASTING_REQUEST).is_some()
+    }
+
     /// Tries once to acquire the lane. Requests a handover from a live holder if `may_ask` and the store allow that.
     pub(crate) async fn ask(
         &mut self,
@@ -89,6 +96,7 @@ impl HeartbeatWatch {
             }
             LeaseResponse::Paused => return Ok(AcquireOutcome::Paused),
         };
+        self.wish = None;
         self.first_seen.get_or_insert(now);
         let silence = match self.seen.take() {
             Some((before, silence)) if before.is_same(&beat) => silence,

@@ -22,6 +22,7 @@ use super::cancellations::{self, CancellationPoller, FetchedEvents};
 use super::dispatch::{self, CallSettings, DeliveryTask};
 use super::draining::OutageCounter;
 use super::failures::FailureLog;
+use super::handover::LaneHandover;
 use super::notices::OutageReporter;
 use super::recheck::LedgerRecheck;
 use super::renewal::LeaseRenewal;
@@ -36,9 +37,6 @@ use crate::slot::{self, DeliveryResult, OpenedSink, SlotConnection};
 use crate::transform::{LaneTransform, WithheldEvents};
 use crate::writer::WriteError;
 use crate::{clock, rng};
-
-/// How long a stop waits for a long-running delivery, which resumes later.
-const ABANDON_WITHIN_MS: i64 = 1_000;
 
 type SettleFuture = BoxFuture<'static, (SettlementId, Result<SettlementOutcome, WriteError>)>;
 
@@ -75,8 +73,7 @@ pub(crate) struct LeaseSession<'a> {
     call_gate: watch::Receiver<bool>,
     /// The error that caused the stop.
     failure: Option<String>,
-    /// Whether the stop is for a handover request.
-    wanted: bool,
+    handover: LaneHandover<'a>,
     /// Whether a drain has found nothing more to do. Events that are read while it stops are for the next one.
     has_caught_up: bool,
     notices: &'a mut OutageReporter,
@@ -126,7 +123,7 @@ impl<'a> LeaseSession<'a> {
             stopping: CancellationToken::new(),
             call_gate: task.turns.enter(),
             failure: None,
-            wanted: false,
+            handover: LaneHandover::new(task),
             has_caught_up: false,
             notices,
             failures: FailureLog::new(Arc::clone(&task.destination), task.lane.count),
@@ -153,12 +150,7 @@ impl<'a> LeaseSession<'a> {
             let until = loop {
                 match self.pipeline.poll(clock::now()) {
                     PipelineAction::Wait { until } => break until,
-                    PipelineAction::Finished(FinishReason::Shutdown) if self.wanted => return SessionEnd::Wanted,
-                    PipelineAction::Finished(FinishReason::Shutdown) => {
-                        let blocked = self.task.count_blocked(&self.pipeline).await;
-                        return blocked
-                            .map_or_else(SessionEnd::Failed, |lines| SessionEnd::Stopped(self.drained(lines)));
-                    }
+                    PipelineAction::Finished(FinishReason::Shutdown) => return self.finish_stop().await,
                     PipelineAction::Finished(FinishReason::LeaseLost) => {
                         return match self.fence.take() {
                             Some(error) if self.task.factory.is_exclusive() => SessionEnd::Elsewhere(error),
@@ -296,14 +288,11 @@ impl<'a> LeaseSession<'a> {
                 Err(error) if self.renewal.is_in_doubt(clock::mono()) => return Err(SessionEnd::Expired(Some(error))),
                 Err(error) => tracing::warn!(destination = %self.task.destination, %error, "cannot renew the lease"),
             },
-            () = self.task.stop.cancelled(), if !stopping || self.wanted => {
-                self.wanted = false;
+            () = self.task.stop.cancelled(), if !stopping || self.handover.is_granted => {
+                self.handover.is_granted = false;
                 self.begin_stop();
             }
-            () = self.task.handover_requested(), if !stopping => {
-                self.wanted = true;
-                self.begin_stop();
-            }
+            () = self.handover.changed(&mut self.stopping), if !stopping => {}
             chunk = pending(&mut self.reading) => {
                 self.reading = None;
                 self.read(chunk);
@@ -419,9 +408,13 @@ impl<'a> LeaseSession<'a> {
         }
         if self.stop_at.is_some_and(|at| now >= at) {
             tracing::warn!(destination = %self.task.destination, "in-flight deliveries did not finish in time and will be sent again");
-            return Err(if self.wanted { SessionEnd::Wanted } else { SessionEnd::Stopped(DrainOutcome::Stopped) });
+            let stopped = SessionEnd::Stopped(DrainOutcome::Stopped);
+            return Err(if self.handover.is_granted { SessionEnd::Wanted } else { stopped });
         }
-        self.pipeline.suspend(is_in_doubt || !self.task.turns.may_start_calls());
+        if self.stop_at.is_none() && self.handover.try_grant(!self.underway.is_empty()) {
+            self.begin_stop();
+        }
+        self.pipeline.suspend(is_in_doubt || self.handover.is_requested() || !self.task.turns.may_start_calls());
         self.renewal.request_if_due(now);
         Ok(())
     }
@@ -440,7 +433,7 @@ impl<'a> LeaseSession<'a> {
 
     fn begin_stop(&mut self) {
         let abandons = self.task.factory.is_long_running() && !self.underway.is_empty();
-        let within = if abandons { ABANDON_WITHIN_MS } else { super::stop_within_ms(self.task.deadline) };
+        let within = if abandons { super::ABANDON_WITHIN_MS } else { super::stop_within_ms(self.task.deadline) };
         self.stop_at.get_or_insert(clock::mono().plus(within));
         self.stopping.cancel();
         self.pipeline.shutdown();
@@ -471,9 +464,14 @@ impl<'a> LeaseSession<'a> {
         Ok(self.has_caught_up)
     }
 
-    fn drained(&self, lines: usize) -> DrainOutcome {
+    async fn finish_stop(&mut self) -> SessionEnd {
+        if self.handover.is_granted {
+            return SessionEnd::Wanted;
+        }
+        let blocked = self.task.count_blocked(&self.pipeline).await;
         let has_caught_up = self.has_caught_up || (self.pipeline.is_idle() && self.task.until_idle);
-        draining::result(self.pipeline.health(), lines, has_caught_up, |error| self.notices.masked(error))
+        let drained = |keys| draining::result(self.pipeline.health(), keys, has_caught_up, |e| self.notices.masked(e));
+        blocked.map(drained).map_or_else(SessionEnd::Failed, SessionEnd::Stopped)
     }
 
     /// Whether something may have been delivered that is not settled, now that the session has come to its `end`.

@@ -80,11 +80,15 @@ impl ReaderHandle {
         self.ask(|reply| ReaderRequest::Head { reply }).await
     }
 
-    /// Waits for a handover request for the lane.
-    pub(crate) async fn wanted(&self, destination: &str, lane: u32) {
-        let mut wishes = self.wishes.clone();
-        let ours = |wish: &HandoverRequest| *wish.destination == *destination && wish.lane == lane;
-        if wishes.wait_for(|wishes| wishes.iter().any(ours)).await.is_err() {
+    /// The lane's handover request, as last read.
+    pub(crate) fn handover_request(&self, destination: &str, lane: u32) -> Option<HandoverRequest> {
+        find_request(&self.wishes.borrow(), destination, lane).cloned()
+    }
+
+    /// Waits until the lane has a handover request or, without `is_requested`, until it has none.
+    pub(crate) async fn wait_until_requested(&self, destination: &str, lane: u32, is_requested: bool) {
+        let mut requests = self.wishes.clone();
+        if requests.wait_for(|all| find_request(all, destination, lane).is_some() == is_requested).await.is_err() {
             // The reader has stopped, so the lane is ending too.
             std::future::pending::<()>().await;
         }
@@ -110,4 +114,8 @@ impl ReaderHandle {
         self.messages.send(message(reply)).map_err(|_| gone())?;
         answer.await.map_err(|_| gone())?
     }
+}
+
+fn find_request<'a>(requests: &'a [HandoverRequest], destination: &str, lane: u32) -> Option<&'a HandoverRequest> {
+    requests.iter().find(|request| *request.destination == *destination && request.lane == lane)
 }

@@ -1,0 +1,98 @@
+//! Follows the requests of operators and other relays for a lane.
+//!
+//! Invariant: a request delays delivery only while its requester waits. A requester that is suspended, or was killed on another
+//! machine, leaves its request behind. So the lane deletes it regularly, and one that still waits repeats it at once.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::LaneTask;
+
+const DELETE_EVERY: Duration = Duration::from_secs(5);
+/// A request that is not repeated within this time is withdrawn.
+const REPEATED_WITHIN: Duration = Duration::from_secs(1);
+
+/// The handover of a lane that this relay holds.
+pub(super) struct LaneHandover<'a> {
+    task: &'a LaneTask,
+    /// Set while a handover is requested.
+    withdrawal: Option<BoxFuture<'static, ()>>,
+    /// Whether the session stops for it.
+    pub(super) is_granted: bool,
+}
+
+impl<'a> LaneHandover<'a> {
+    pub(super) fn new(task: &'a LaneTask) -> Self {
+        Self { task, withdrawal: None, is_granted: false }
+    }
+
+    pub(super) fn is_requested(&self) -> bool {
+        self.withdrawal.is_some()
+    }
+
+    /// Waits until a handover is requested, or no longer requested. A request cancels and replaces the token of the `waiting_calls`.
+    pub(super) async fn changed(&mut self, waiting_calls: &mut CancellationToken) {
+        let task = self.task;
+
+        if let Some(withdrawal) = &mut self.withdrawal {
+            withdrawal.await;
+            self.withdrawal = None;
+            tracing::info!(destination = %task.destination, lane = task.lane.index, "the handover is no longer requested; delivery continues");
+        } else {
+            task.handover_requested().await;
+            self.withdrawal = Some(request_withdrawn(task).boxed());
+            std::mem::take(waiting_calls).cancel();
+        }
+    }
+
+    /// Grants a request unless it must wait for running calls. A replica's delivery is interrupted instead, and resumes later.
+    pub(super) fn try_grant(&mut self, has_running_calls: bool) -> bool {
+        self.is_granted = self.is_requested() && (!has_running_calls || self.task.factory.is_long_running());
+        self.is_granted
+    }
+}
+
+/// Leaves a free lane alone until it is no longer requested, or the task is stopped. Polling for the lease would take the lane
+/// between the deletion of a request and its repetition.
+pub(super) async fn wait_for_requester(task: &LaneTask) {
+    let mut withdrawn = std::pin::pin!(task.stop.run_until_cancelled(request_withdrawn(task)));
+
+    while timeout(REPEATED_WITHIN, &mut withdrawn).await.is_err() {
+        task.beat.within(task.claim.lease_ms);
+    }
+}
+
+/// Waits until nobody asks for the lane.
+fn request_withdrawn(task: &LaneTask) -> impl Future<Output = ()> + use<> {
+    let reader = task.reader.clone();
+    let writer = task.writer.clone();
+    let destination = Arc::clone(&task.destination);
+    let lane = task.lane.index;
+
+    async move {
+        let delete_regularly = async {
+            loop {
+                sleep(DELETE_EVERY).await;
+                if let Some(request) = reader.handover_request(&destination, lane) {
+                    // A running call may hold the write lock. The next round tries again.
+                    let _ = writer.call(move |lanes| lanes.lapse(&request)).await;
+                }
+            }
+        };
+        let stays_absent = async {
+            while timeout(REPEATED_WITHIN, reader.wait_until_requested(&destination, lane, true)).await.is_ok() {
+                reader.wait_until_requested(&destination, lane, false).await;
+            }
+        };
+
+        tokio::select! {
+            () = delete_regularly => {}
+            () = stays_absent => {}
+        }
+    }
+}
