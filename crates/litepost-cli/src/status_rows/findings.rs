@@ -202,7 +202,7 @@ fn pause(row: &StatusRow, name: &str) -> Option<String> {
         0 => String::new(),
         count => format!("; {}", output::agreeing(count, "more file waits", "more files wait")),
     };
-    Some(format!("; delivery from {database} {}{others}", hints::for_outbox(&remedy, database)))
+    Some(format!("; for {database}, delivery {}{others}", hints::for_outbox(&remedy, database)))
 }
 
 /// Reports a replica that was cut over, or an outbox that a cutover has moved.
