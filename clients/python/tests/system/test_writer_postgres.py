@@ -92,6 +92,26 @@ def test_an_update_that_is_held_behind_its_insert_has_no_effect(
         assert site.rows() == ["theirs"]
 
 
+def test_a_writer_keeps_the_stored_ordering_while_a_change_is_postponed(tmp_path, program, empty_postgres):
+    site = Site(tmp_path, program)
+    with contextlib.closing(site.remote), psycopg.connect(empty_postgres, autocommit=True) as outbox:
+        site.remote.executescript(f"DROP TABLE t; {TABLE}; INSERT INTO t VALUES (1, 'theirs'), (2, 'theirs')")
+        for key, ordering in [(1, "key"), (2, "none")]:
+            (tmp_path / "litepost.toml").write_text(
+                f"[app.a]\ndatabase = '{empty_postgres}'\non_dead = 'hold'\nordering = '{ordering}'\n"
+                f"[app.a.db.r]\n{WRITER_CLASS}\ntables = ['t']\n"
+            )
+            site.run("migrate")
+            for sql, args in [(KEYED, [key, "new"]), (ASSIGN, ["paid", key])]:
+                enqueue = "INSERT INTO litepost_outbox (topic, key, type, payload) VALUES ('t', %s, 'sql', %s)"
+                outbox.execute(enqueue, [str(key), json.dumps({"sql": sql, "args": args})])
+            with contextlib.suppress(AssertionError):
+                site.run("run", "--until-idle")
+
+        assert outbox.execute("SELECT seq FROM litepost_dead ORDER BY seq").fetchall() == [(1,), (3,)]
+        assert site.rows() == ["theirs", "theirs"]
+
+
 def test_a_lost_answer_is_remembered_under_the_next_lease(writer: Writer) -> None:
     def lose_the_first_answer(_: Any) -> None:
         if len(sent(writer)) == 1:
