@@ -123,7 +123,7 @@ pub(crate) fn run(command: &DoctorCommand) -> Result<(), CommandError> {
         let first_check = chart.checks.len();
         examine(&mut chart, location);
         for check in &mut chart.checks[first_check..] {
-            check.hint = crate::hints::complete(&crate::hints::for_outbox(&check.hint, &check.about));
+            check.hint = crate::hints::for_outbox(&check.hint, &check.about);
         }
 
         replicas(&mut chart, location, &place);
