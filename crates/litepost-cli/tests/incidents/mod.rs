@@ -1,5 +1,8 @@
 //! A table of incidents, checked against every surface that reports health. The tests of both stores run it.
 
+pub(crate) mod remedies;
+pub(crate) mod tenant;
+
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::Path;
@@ -146,6 +149,12 @@ impl Site<'_> {
 
     fn stdout(&self, arguments: &[&str]) -> String {
         String::from_utf8((self.command)(arguments).output().unwrap().stdout).unwrap()
+    }
+
+    /// What a command prints on both streams, whatever its exit status.
+    fn output(&self, arguments: &[&str]) -> String {
+        let output = (self.command)(arguments).output().unwrap();
+        String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
     }
 
     pub(crate) fn good(&self, arguments: &[&str]) {

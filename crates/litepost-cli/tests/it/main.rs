@@ -23,6 +23,7 @@ mod handler_command;
 mod health;
 mod heartbeat;
 mod held;
+mod hints;
 mod hostile;
 mod http_apis;
 #[cfg(feature = "failpoints")]

@@ -1,6 +1,5 @@
 //! `litepost retry`, with and without a running relay.
 
-use litepost_testkit::http::{HttpServer, Reply};
 use litepost_testkit::until;
 use serde_json::{Value, json};
 
@@ -66,26 +65,6 @@ fn a_running_relay_retries_at_once() {
     target(&place, "ALTER TABLE away RENAME TO applied");
     assert_eq!(place.good(&["retry", "shop.copy"]), "retrying shop.copy; blocked keys that are due now: 2\n");
     until("both are delivered", || number(&place, "SELECT sum(delivered) FROM litepost_cursor") == 2);
-}
-
-#[test]
-fn a_running_relay_probes_an_unavailable_destination_at_once() {
-    let server = HttpServer::start();
-    server.answer_next([Reply { headers: vec![("retry-after", "3600")], ..Reply::status(503) }]);
-    server.add_path("/hook");
-    let place = Place::new();
-    let config = format!(
-        "[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.copy]\ntype = 'http'\n\
-         connection = {{ url = '{}', allow_private_addresses = true }}\n",
-        server.url("/hook")
-    );
-    place.write("litepost.toml", config);
-    place.good(&["migrate"]);
-    write(&place, &[("a", 1)]);
-    let _relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
-    until("the breaker is open", || number(&place, "SELECT count(*) FROM litepost_cursor WHERE state = 'open'") == 1);
-    retry(&place, &[]);
-    until("it is delivered", || server.taken().len() == 1);
 }
 
 #[test]

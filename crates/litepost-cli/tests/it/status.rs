@@ -211,16 +211,3 @@ fn the_state_column_says_what_the_destination_is_doing() {
         assert_eq!(json(&place, &["status", "--json"])["destinations"][0]["condition"], label.replace(' ', "_"));
     }
 }
-
-#[test]
-fn a_suggested_command_runs_as_printed_with_another_configuration() {
-    let place = shop();
-    serve(&place);
-    std::fs::rename(place.path("litepost.toml"), place.path("other.toml")).unwrap();
-    place.good(&["pause", "shop.audit", "--config", "other.toml"]);
-    let text = place.good(&["status", "--config", "other.toml"]);
-    assert!(text.lines().any(|line| line.starts_with("shop.audit ") && line.contains("paused")), "{text}");
-    let suggested = text.split('`').find(|part| part.starts_with("litepost resume")).unwrap();
-    place.good(&suggested.split(' ').skip(1).collect::<Vec<_>>());
-    assert!(!place.good(&["status", "--config", "other.toml"]).contains("paused"));
-}

@@ -180,14 +180,6 @@ fn two_files() -> Place {
 }
 
 #[test]
-fn the_hint_for_a_pattern_affects_only_the_held_file() {
-    let place = two_files();
-    place.good(&hint_in(&place.good(&["status"])));
-    run(&place);
-    assert_eq!(applied(&place), "1 3");
-}
-
-#[test]
 fn a_filter_is_checked_in_every_file_before_one_is_changed() {
     let place = two_files();
     assert!(place.bad(1, &replay_with("--why skipped")).contains("dead letter 2 holds"));

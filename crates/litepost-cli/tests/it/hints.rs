@@ -1,0 +1,154 @@
+//! Suggested commands can be pasted, and act only on the file that their problem names.
+
+use litepost_testkit::until;
+
+use crate::daemon::Daemon;
+use crate::incidents::Site;
+use crate::incidents::remedies::{REMEDIES, Remedy, paste, suggested};
+use crate::incidents::tenant::Tenant;
+use crate::support::Place;
+
+const SINK: &str = "[app.shop.db.copy]\ntype = 'sqlite'\ntables = ['t']\non_dead = 'hold'\nmax_attempts = 1\n\
+                    connection = { path = 'copy.sqlite', create = true }\n";
+
+/// Registers `shop.copy` in the files `0.db`, `1.db` and so on.
+fn tenants(count: usize) -> Place {
+    let place = Place::new();
+    place.write("litepost.toml", format!("[app.shop]\ndatabase = '*.db'\n{SINK}"));
+    for index in 0..count {
+        place.good(&["migrate", "--database", &format!("{index}.db")]);
+    }
+    place.good(&["run", "--until-idle"]);
+    place
+}
+
+fn enqueue(place: &Place, file: &str, sql: &str) {
+    let payload = serde_json::json!({ "sql": sql }).to_string();
+    place.good(&["enqueue", "--database", file, "--topic", "t", "--type", "sql", "--payload", &payload]);
+}
+
+#[test]
+fn only_the_same_pause_of_all_files_has_one_command() {
+    const RESUME_ALL: &str = "`litepost resume shop.copy`";
+    let place = tenants(7);
+    place.good(&["pause", "shop.copy"]);
+    let status = place.good(&["status"]);
+    assert!(status.contains(RESUME_ALL) && !status.contains("--database"), "{status}");
+    for selection in ["[01].db", "0.db"] {
+        let status = place.good(&["status", "--json", "--database", selection]);
+        assert!(!status.contains(RESUME_ALL) && status.contains("resume shop.copy --database 0.db`"), "{status}");
+    }
+
+    place.good(&["resume", "shop.copy", "--database", "6.db"]);
+    place.good(&["pause", "shop.copy", "--database", "6.db", "--reason", "suspended"]);
+    let status = place.good(&["status"]);
+    assert_eq!(status.matches("`litepost resume shop.copy --database").count(), 5, "{status}");
+    assert!(!status.contains(RESUME_ALL) && status.contains("2 more files have this problem"), "{status}");
+}
+
+#[test]
+fn reports_of_a_held_table_name_its_file_and_blame_no_row() {
+    let place = tenants(2);
+    rusqlite::Connection::open(place.path("copy.sqlite"))
+        .unwrap()
+        .execute_batch("CREATE TABLE t (n CHECK (n))")
+        .unwrap();
+    enqueue(&place, "1.db", "INSERT INTO t VALUES (0)");
+    enqueue(&place, "1.db", "INSERT INTO t VALUES (1)");
+    place.bad(1, &["run", "--until-idle"]);
+
+    for (command, line) in [
+        (&["status"][..], "1.db: shop.copy: table t is held behind a dead letter: CHECK"),
+        (&["drain", "shop.copy"], "1.db: shop.copy: 1 event is paused or held"),
+        (&["dead", "replay", "--all"], "1.db: replayed dead letter 1"),
+        (&["skip", "shop.copy", "--lost"], "1.db: nothing to accept"),
+    ] {
+        let answer = place.litepost(command);
+        assert!(answer.says(line) && !answer.says("row 2"), "{answer:?}");
+    }
+}
+
+#[test]
+fn drain_reports_a_file_that_awaits_its_turn() {
+    let place = tenants(2);
+    enqueue(&place, "1.db", "DELETE FROM t");
+    let drain = || place.bad(1, &["drain", "shop.copy", "--timeout", "0.01"]);
+    assert!(drain().contains("no relay delivers"));
+
+    let writer = rusqlite::Connection::open(place.path("1.db")).unwrap();
+    writer.execute_batch("BEGIN IMMEDIATE").unwrap();
+    let _relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
+    until("drain names the file", || drain().contains("1.db: shop.copy waits for its turn"));
+}
+
+#[test]
+fn the_summary_of_a_db_dir_names_each_file() {
+    let place = Place::new();
+    place.write("litepost.toml", format!("[app.shop]\ndb_dir = 'data'\n{SINK}"));
+    place.good(&["enqueue", "--topic", "t", "--type", "sql", "--payload", r#"{"sql": "DELETE FROM t"}"#]);
+    let answer = place.litepost(&["run", "--until-idle"]);
+    assert!(answer.says("data/t.db: shop.copy: 0 delivered"), "{answer:?}");
+}
+
+#[test]
+fn a_removed_destination_is_forgotten_in_all_files() {
+    let place = tenants(2);
+    place.write("litepost.toml", "[app.shop]\ndatabase = '*.db'\n[app.shop.sink.log]\ntype = 'stdout'\n");
+    let site = Site { command: &|arguments| place.command(arguments), configure: &|_| {}, directory: place.folder() };
+
+    paste(&site, suggested(&place.good(&["status"]), "forget"));
+    assert!(!place.good(&["status"]).contains("shop.copy"));
+}
+
+mod system {
+    use super::*;
+
+    /// Checks a remedy in the first of `files`, each with its table. The second has the same incident, and a third has none.
+    fn check(remedy: &Remedy, config_name: &str, app_keys: &str, files: &[(&str, &str)]) {
+        let place = Place::new();
+        for (file, _) in files {
+            std::fs::create_dir_all(place.path(file).parent().unwrap()).unwrap();
+            place.good(&["migrate", "--create", &format!("--database={file}")]);
+        }
+
+        let configure = |text: &str| {
+            let text = text.replace("['t']", "['t', 'u']");
+            place.write(config_name, format!("[app.shop]\nretain = '1h'\n{app_keys}\n{text}"));
+        };
+        let command = |arguments: &[&str]| {
+            let mut command = place.command(arguments);
+            if config_name != "litepost.toml" && !arguments.iter().any(|word| word.starts_with("--database")) {
+                command.args(["--config", config_name]);
+            }
+            command
+        };
+        let site = Site { command: &command, configure: &configure, directory: place.folder() };
+
+        let mut tenants =
+            files.iter().zip(1..).map(|(&(file, table), id)| Tenant { site: &site, file: Some(file), table, id });
+        remedy.check(&tenants.next().unwrap(), tenants.next().as_ref());
+    }
+
+    #[test]
+    fn each_remedy_works_for_one_file() {
+        for remedy in &REMEDIES {
+            check(remedy, "my shop.toml", "database = 'shop.db'", &[("shop.db", "t")]);
+        }
+    }
+
+    #[test]
+    fn each_remedy_leaves_another_tenant_untouched() {
+        let files = [("-tenants/a's `x`.db", "t"), ("-tenants/b.db", "t"), ("-tenants/c.db", "t")];
+        for remedy in &REMEDIES {
+            check(remedy, "my shop.toml", "database = '-tenants/*.db'", &files);
+        }
+    }
+
+    /// These commands read the configuration, or select a table.
+    #[test]
+    fn a_skip_or_rewind_leaves_another_table_untouched() {
+        for remedy in REMEDIES.iter().filter(|remedy| ["skip", "rewind shop.copy --lost"].contains(&remedy.command)) {
+            check(remedy, "litepost.toml", "db_dir = 'data'", &[("data/t.db", "t"), ("data/u.db", "u")]);
+        }
+    }
+}
