@@ -247,6 +247,7 @@ pub(super) mod tests {
                 growth,
                 lanes: Vec::new(),
                 problems: Vec::new(),
+                notices: Vec::new(),
                 status: crate::status_rows::FileState::default(),
             }];
             let mut warehouse = row("warehouse", "stalled");
