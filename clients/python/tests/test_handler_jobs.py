@@ -526,6 +526,47 @@ def test_a_failed_call_releases_the_write_lock_and_keeps_its_process(jobs, funct
     assert (jobs.folder / "buffered").read_text() == "ab"
 
 
+LARGE_HEAP = """
+import gc, sqlite3, time
+gc.disable()
+collect = gc.collect
+
+def collect_slowly(generation=2):
+    with open("calls", "a") as calls:
+        calls.write(f"collect {generation}\\n")
+    time.sleep(0.2 if generation == 2 else 0)
+    collect(generation)
+
+gc.collect = collect_slowly
+
+def work(event):
+    if event.payload == "fail": raise ValueError
+    cycle = [db := sqlite3.connect("notes.db", timeout=30)]
+    cycle.append(cycle)
+    db.execute("BEGIN IMMEDIATE")
+    if event.payload == "large":
+        collect(1)  # Moves the connection to the oldest generation, as many allocations would.
+        raise ValueError
+
+async def work_async(event):
+    work(event)
+"""
+
+
+@modes
+def test_a_postponed_collection_releases_the_write_lock_during_the_next_call(jobs, function, processes):
+    (jobs.folder / "jobs.py").write_text(LARGE_HEAP)
+    jobs.configure(
+        "max_attempts = 1", "concurrency = 2" if processes else "concurrency = 1", processes, function=function
+    )
+    for payload in ["fail", "fail", "fail", "large", "quick"]:
+        jobs.enqueue("a", payload)
+
+    assert jobs.spawn("run", "--until-idle").wait(100) == 0
+    assert (jobs.delivered(), jobs.dead()) == (1, [("a", "ValueError", 1)] * 4)
+    assert "1" in jobs.keys("collect")
+
+
 def test_the_relay_replaces_a_process_that_keeps_the_write_lock(jobs):
     (jobs.folder / "jobs.py").write_text(UNCOMMITTED)
     jobs.configure()

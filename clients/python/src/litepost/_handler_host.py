@@ -28,6 +28,7 @@ from typing import IO, Any
 
 from . import _handler_fork, _handler_output
 from ._handler_function import Argument, Cancellation, Function
+from ._handler_garbage import GarbageCollector
 from ._handler_outage import is_connect_failure
 from ._handler_output import current_event
 from .handler import Event, Permanent, Retry, Unavailable
@@ -118,16 +119,12 @@ def _event(sent: dict[str, Any], attempt: int) -> Event:
     return event
 
 
-def _close_abandoned_connections() -> None:
-    """A failed call's connection is in a reference cycle, and may hold the write lock. Drop the exception first."""
-    gc.collect()
-
-
 class _Host:
     def __init__(self, source: IO[bytes], out: IO[bytes], options: dict[str, Any]) -> None:
         self._source = source
         self._out = out
         self._options = options
+        self.collector = GarbageCollector()
         # Whether the relay has ended during a call.
         self._is_abandoned = False
         self._output = _handler_output.install() if options.get("revision", 0) >= _REVISION else None
@@ -154,7 +151,7 @@ class _Host:
             else:
                 self._answer(call, None)
                 continue
-            _close_abandoned_connections()
+            self.collector.collect_after_failure()
 
     async def serve_concurrently(self, function: Function) -> None:
         """Runs each call in its own task, until stdin is closed."""
@@ -178,7 +175,7 @@ class _Host:
             await function.call_concurrently(_read_argument(call.line), call.cancellation)
         except BaseException as error:
             self._answer(call, error)
-            function.loop.call_soon(_close_abandoned_connections)
+            function.loop.call_soon(self.collector.collect_after_failure)
         else:
             self._answer(call, None)
 
@@ -287,6 +284,7 @@ def main() -> int:
             host.serve(function)
     finally:
         host.kill_if_abandoned()
+        host.collector.close()
         # Frozen objects are not finalised at exit, so a module's open file would lose its buffer.
         gc.unfreeze()
     return 0
