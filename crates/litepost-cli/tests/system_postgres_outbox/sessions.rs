@@ -61,3 +61,17 @@ fn a_sleeping_relay_has_no_connection_and_wakes_for_a_reload() {
     shop.good(&["reload"]);
     until("the event arrives", || shop.delivered().len() == 2);
 }
+
+#[test]
+fn a_sleeping_relay_wakes_after_the_clock_jumps_past_its_time() {
+    let shop = Shop::start(&format!("sleep = '36500d'\n{FILE}"));
+    let due = jiff::Timestamp::from_millisecond(litepost_store::clock::wall().0 + 1_800_000).unwrap();
+    shop.good(&["enqueue", "--topic", "orders", "--payload", "{}", "--deliver-after", &due.to_string()]);
+    let clock = tempfile::NamedTempFile::new().unwrap();
+    let variables = [("LITEPOST_SHORT_TIMERS", "1"), ("LITEPOST_CLOCK", clock.path().to_str().unwrap())];
+    let relay = shop.relay_with("relay", &variables);
+    until("it sleeps", || relay.log().contains("sleeping"));
+
+    std::fs::write(clock.path(), "3600000").unwrap();
+    until("the event arrives", || shop.delivered().len() == 1);
+}

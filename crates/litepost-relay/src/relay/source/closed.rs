@@ -84,7 +84,14 @@ impl SourceTask {
     }
 
     /// Waits until the file differs from `seen`, at most until `until` on the monotonic clock.
-    pub(super) async fn wait_for_change(&mut self, seen: &FileStamps, until: Millis) -> WakeReason {
+    ///
+    /// Each poll also compares `due_at` with the wall clock, which jumps ahead of the monotonic one after a suspend.
+    pub(super) async fn wait_for_change(
+        &mut self,
+        seen: &FileStamps,
+        until: Millis,
+        due_at: Option<Millis>,
+    ) -> WakeReason {
         let (written, watched) = (Arc::new(Notify::new()), self.closes_when_idle());
         let hint = Arc::clone(&written);
         let _subscription =
@@ -113,7 +120,7 @@ impl SourceTask {
             if FileStamps::with_wal(&self.config.path, &wal) != *seen {
                 return WakeReason::Changed;
             }
-            if clock::mono() >= until {
+            if clock::mono() >= until || due_at.is_some_and(|due_at| clock::wall() >= due_at) {
                 return WakeReason::Due;
             }
         }
@@ -160,7 +167,7 @@ impl SourceTask {
             let woken = tokio::select! {
                 biased;
                 retry = granted(&mut queued) => return TurnRequest { demand: Some(demand), opened: None, retry },
-                woken = self.wait_for_change(&seen, until) => woken,
+                woken = self.wait_for_change(&seen, until, demand.due) => woken,
             };
             recheck_ms = match woken {
                 WakeReason::Interrupted => break,
@@ -168,7 +175,7 @@ impl SourceTask {
                 // Without a -wal, a read waits for a commit in progress.
                 WakeReason::Due if seen.wal.is_none() => RECHECK_MS_MAX,
                 // Another deadline has cut the pause short, so a slow commit may still be invisible.
-                WakeReason::Due if until < now.plus(recheck_ms) => recheck_ms,
+                WakeReason::Due if until.min(clock::mono()) < now.plus(recheck_ms) => recheck_ms,
                 WakeReason::Due => (recheck_ms * 8).min(RECHECK_MS_MAX),
             };
         }

@@ -16,7 +16,7 @@ use crate::recurring::{PendingOccurrence, RecurringEvent, ScheduleState, clock_w
 use crate::stores::OutboxLocation;
 
 /// The longest wait before the wall clock is read again, because it may jump.
-const CLOCK_CHECK_MS: i64 = 5_000;
+pub(super) const CLOCK_CHECK_MS: i64 = 5_000;
 /// The pause after a failed attempt, and between two reads of a pending occurrence.
 const RETRY_MS: i64 = 2_000;
 const NEVER: Millis = Millis(i64::MAX);

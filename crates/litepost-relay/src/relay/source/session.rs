@@ -110,7 +110,7 @@ impl SourceTask {
                     // Nobody is kept waiting for a file that cannot be opened.
                     self.orders.waiting.clear();
                     tokio::time::sleep(FAILED_PAUSE).await;
-                    self.wait_for_change(&seen, clock::mono().plus(pause_ms)).await;
+                    self.wait_for_change(&seen, clock::mono().plus(pause_ms), None).await;
                     let longest_ms = if self.orders.is_intermittent() { OPEN_AGAIN_MS.2 } else { OPEN_AGAIN_MS.1 };
                     pause_ms = (pause_ms * 2).min(longest_ms);
                 }

@@ -12,6 +12,7 @@ use litepost_store::relays::{SleepAnnouncement, set_sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::monitor::SLEEP_AFTER_MS;
+use super::scheduler::CLOCK_CHECK_MS;
 use super::{RecurringScheduler, SourceTask};
 use crate::clock;
 use crate::stores::PostgresOutbox;
@@ -57,6 +58,13 @@ async fn announce(store: PostgresStore, sleep: Option<SleepAnnouncement>) {
     }
 }
 
+/// Notices within [`CLOCK_CHECK_MS`] that the wall clock has jumped past `time`.
+async fn wait_for_wall_clock(time: Millis) {
+    while clock::wall() < time {
+        tokio::time::sleep(Duration::from_millis(CLOCK_CHECK_MS.unsigned_abs())).await;
+    }
+}
+
 impl SourceTask {
     /// Also returns when the relay stops or is reloaded.
     pub(super) async fn sleep_until(&mut self, outbox: &PostgresOutbox, wake_at: Millis) {
@@ -68,6 +76,7 @@ impl SourceTask {
             () = self.scheduler.due() => {}
             order = self.orders.next() => drop(self.take_while_closed(order)),
             () = tokio::time::sleep(Duration::from_millis(pause_ms)) => {}
+            () = wait_for_wall_clock(wake_at) => {}
         }
         outbox.state().is_asleep = false;
         if clock::wall() < wake_at {
