@@ -56,6 +56,7 @@ class Target(NamedTuple):
     name: str
     limit: float
     rounds: list[float]
+    is_minimum: bool = False
 
 
 def order(number: int) -> tuple[object, ...]:
@@ -397,19 +398,16 @@ def postgres_programs() -> Path:
 
 def report(targets: list[Target], *, as_json: bool) -> bool:
     """Returns whether every target was met."""
-    print(f"\n{'target':56} {'at most':>8} {'seen':>8} {'range':>18}")
+    print(f"\n{'target':56} {'asked':>16} {'seen':>8} {'range':>18}")
     all_met = True
-    for name, limit, rounds in targets:
+    for name, limit, rounds, is_minimum in targets:
         seen, low, high = statistics.median(rounds), min(rounds), max(rounds)
-        met = seen <= limit
+        met = seen >= limit if is_minimum else seen <= limit
+        asked = f"at {'least' if is_minimum else 'most'} {limit:.3g}"
         all_met &= met
-        print(f"{name:56} {limit:8.2f} {seen:8.2f} {f'{low:.2f} to {high:.2f}':>18}  {'reached' if met else 'MISSED'}")
+        print(f"{name:56} {asked:>16} {seen:8.2f} {f'{low:.2f} to {high:.2f}':>18}  {'reached' if met else 'MISSED'}")
         if as_json:
-            print(
-                json.dumps(
-                    {"target": name, "asked": f"at most {limit:.3g}", "seen": seen, "rounds": rounds, "met": met}
-                )
-            )
+            print(json.dumps({"target": name, "asked": asked, "seen": seen, "rounds": rounds, "met": met}))
     return all_met
 
 

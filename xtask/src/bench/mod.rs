@@ -212,7 +212,8 @@ fn printed(output: &str) -> Vec<&str> {
 const PUSH: &str = "clients/python/benches/push.py";
 
 /// The scripts that drive an optimised binary and print JSON, by name.
-const BINARY: [(&str, &str); 3] = [
+const BINARY: [(&str, &str); 4] = [
+    ("isolation", "tests/bench/isolation.py"),
     ("sources", "tests/bench/many_sources.py"),
     ("replication", "tests/bench/replication.py"),
     ("postgres", "tests/bench/postgres_outbox.py"),

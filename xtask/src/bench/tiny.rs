@@ -23,7 +23,7 @@ const TIMEOUT: [&str; 3] = ["timeout", "--kill-after=10", "15m"];
 const NAMED_PARTS: [(&str, &str); 3] = [("brokers", "sqs sns"), ("drain", "--curve"), ("drain", "--curves")];
 
 /// Every script, with the number of binaries that it takes and the arguments for its sizes.
-const SCRIPTS: [(&str, usize, &str); 17] = [
+const SCRIPTS: [(&str, usize, &str); 18] = [
     (PUSH, 0, "--turns 100 --backlog 0 1000"),
     ("clients/python/benches/writer_drain.py", 1, "--rows=500 --turns=1"),
     ("crates/litepost-relay/benches/tenants.py", 1, "--files=60 --seconds=1"),
@@ -31,6 +31,7 @@ const SCRIPTS: [(&str, usize, &str); 17] = [
     ("tests/bench/deferred.py", 1, "1"),
     ("tests/bench/expressions.py", 1, ""),
     ("tests/bench/flash_wear.py", 1, ""),
+    ("tests/bench/isolation.py", 1, "--seconds=1 --keys=20 --rounds=1"),
     ("tests/bench/jobs.py", 1, ""),
     ("tests/bench/many_sources.py", 1, "--files=20 --seconds=1 --copied-files=2 --rows=100 --rounds=1"),
     ("tests/bench/planning.py", 1, ""),
