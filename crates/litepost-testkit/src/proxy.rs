@@ -126,6 +126,11 @@ impl Proxy {
         self.state.bytes_per_second.store(bytes_per_second, Ordering::SeqCst);
     }
 
+    /// How many connections have reached the server.
+    pub fn connections(&self) -> u64 {
+        self.state.connections.load(Ordering::SeqCst)
+    }
+
     /// How often connections were cut.
     pub fn cuts(&self) -> u64 {
         self.state.cuts.load(Ordering::SeqCst)

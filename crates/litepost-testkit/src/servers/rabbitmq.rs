@@ -15,6 +15,7 @@ const PROGRAM: &str = "/usr/lib/rabbitmq/bin/rabbitmq-server";
 #[derive(Debug)]
 pub struct RabbitMq {
     port: u16,
+    mapper_port: u16,
     server: Supervised,
     // Dropped after the node that is registered with it.
     _mapper: Supervised,
@@ -57,6 +58,22 @@ impl RabbitMq {
         self.start_again();
     }
 
+    /// Raises or clears the alarm for free disk space, by changing its limit.
+    ///
+    /// # Panics
+    /// When `rabbitmqctl` fails.
+    pub fn set_disk_alarm(&self, is_raised: bool) {
+        let node = format!("litepost-{}@localhost", self.port);
+        let limit = if is_raised { "900000GB" } else { "1MB" };
+        let output = std::process::Command::new(Path::new(&program()).with_file_name("rabbitmqctl"))
+            .args(["--node", &node, "set_disk_free_limit", limit])
+            .env("HOME", &self.server.folder)
+            .env("ERL_EPMD_PORT", self.mapper_port.to_string())
+            .output()
+            .expect("rabbitmqctl is beside the server's program");
+        assert!(output.status.success(), "{output:?}");
+    }
+
     fn try_start(port: u16, configuration: &str) -> Option<Self> {
         let (mapper_port, mapper) = on_free_port(start_mapper);
         let folder = new_folder("litepost-rabbitmq-");
@@ -90,7 +107,7 @@ impl RabbitMq {
         ];
         // The node forgets nothing that it has confirmed, so a test's end need not be in good order.
         let server = Supervised::start("KILL", &folder, &command);
-        let started = Self { port, server, _mapper: mapper };
+        let started = Self { port, mapper_port, server, _mapper: mapper };
         started.is_up().then_some(started)
     }
 

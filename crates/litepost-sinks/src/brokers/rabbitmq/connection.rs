@@ -8,15 +8,22 @@ use lapin::{ConnectionProperties, runtime};
 use litepost_core::{Unavailable, UnavailableKind};
 
 use super::Settings;
+use super::alarm::WatchedConnection;
 use super::errors::unavailable;
 
-pub(super) async fn open(settings: &Settings) -> Result<lapin::Connection, Unavailable> {
+/// Requested in case the broker has disabled heartbeats. Nothing else shows that a blocked connection has lost its peer.
+const HEARTBEAT_SECONDS: u16 = 60;
+
+pub(super) async fn open(settings: &Settings) -> Result<WatchedConnection, Unavailable> {
     let name = format!("litepost {}", settings.destination);
     let properties = ConnectionProperties::default().with_connection_name(name.into());
     let runtime = runtime::default_runtime().map_err(|e| unavailable(settings, &e))?;
-    let (uri, tls) = (settings.uri.expose().clone(), tls(settings).await?);
+    let tls = tls(settings).await?;
+    let mut uri = settings.uri.expose().clone();
+    uri.query.heartbeat.get_or_insert(HEARTBEAT_SECONDS);
+
     let connecting = lapin::Connection::connect_uri_with_config(uri, properties, tls, runtime);
-    connecting.await.map_err(|e| unavailable(settings, &e))
+    connecting.await.map(WatchedConnection::new).map_err(|e| unavailable(settings, &e))
 }
 
 async fn tls(settings: &Settings) -> Result<OwnedTLSConfig, Unavailable> {

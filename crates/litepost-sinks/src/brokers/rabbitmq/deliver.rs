@@ -6,11 +6,12 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use futures_util::future::{BoxFuture, join_all};
-use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
-use lapin::{Channel, Confirmation, ErrorKind};
+use futures_util::future::BoxFuture;
+use lapin::{Confirmation, ErrorKind};
 use litepost_core::{Ordering, Outcome, Rejection, Unavailable, UnavailableKind};
 
+use super::alarm::WatchedConnection;
+use super::channel::ConfirmChannel;
 use super::errors::{self, code};
 use super::message::{OutgoingMessage, outgoing};
 use super::{Settings, Unroutable};
@@ -24,10 +25,12 @@ const WINDOW_MAX: usize = 1_000;
 /// A connection and its channel in confirm mode.
 pub(super) struct Publisher {
     settings: Arc<Settings>,
-    connection: lapin::Connection,
-    channel: Channel,
+    connection: Arc<WatchedConnection>,
+    channel: ConfirmChannel,
     mapping: MessageEncoder,
     ordering: Ordering,
+    /// Set by an outage that a new login may end, such as a missing permission.
+    needs_reconnect: bool,
 }
 
 /// Why some confirmations of a window did not arrive.
@@ -44,32 +47,61 @@ type ReturnReason = (u16, String);
 impl Publisher {
     pub(super) async fn open(
         settings: Arc<Settings>,
-        connection: lapin::Connection,
+        connection: Arc<WatchedConnection>,
         context: &SinkContext,
     ) -> Result<Self, Unavailable> {
-        let channel = channel(&connection).await.map_err(|e| errors::unavailable(&settings, &e))?;
+        let channel = ConfirmChannel::open(&connection).await.map_err(|e| errors::unavailable(&settings, &e))?;
         let mapping = settings.messages.mapping(&context.origin);
-        Ok(Self { settings, connection, channel, mapping, ordering: context.ordering })
+        Ok(Self { settings, connection, channel, mapping, ordering: context.ordering, needs_reconnect: false })
     }
 
-    async fn all(&mut self, batch: &Batch) -> Vec<Outcome> {
-        let mut lines = SendWindows::new(&batch.events, self.ordering, self.settings.per_key_in_flight);
+    /// Answers an alarm before the deadline, at which the relay would drop the sink.
+    async fn deliver_unless_blocked(&mut self, batch: &Batch) -> Vec<Outcome> {
+        if let Err(outage) = self.settings.check_alarm() {
+            return vec![Outcome::Unavailable(outage); batch.events.len()];
+        }
+
+        let connection = Arc::clone(&self.connection);
+        let lasting_alarm = async {
+            // A brief alarm then causes neither an outage nor duplicates.
+            if let Some(begin_until) = batch.begin_until {
+                tokio::time::sleep_until(begin_until.into()).await;
+            }
+            connection.wait_until_blocked().await
+        };
+
+        let mut windows = SendWindows::new(&batch.events, self.ordering, self.settings.per_key_in_flight);
+        tokio::select! {
+            biased;
+            () = self.all(batch, &mut windows) => {}
+            reason = lasting_alarm => {
+                self.settings.alarm_monitor.keep_if_blocked(&connection);
+                let outage = errors::blocked(&self.settings, &reason);
+                for index in windows.window(WINDOW_MAX) {
+                    windows.settle(index, Outcome::Unavailable(outage.clone()));
+                }
+            }
+        }
+        windows.outcomes()
+    }
+
+    async fn all(&mut self, batch: &Batch, lines: &mut SendWindows) {
         // Exchanges that turned out to be missing, with what the broker said.
         let mut missing: HashMap<String, Rejection> = HashMap::new();
         let mut one_by_one = false;
         loop {
             let window = lines.next(if one_by_one { 1 } else { WINDOW_MAX }, batch);
             if window.is_empty() {
-                return lines.outcomes();
+                return;
             }
-            let sent = self.prepare(batch, &window, &missing, &mut lines);
-            match self.publish(&sent, &mut lines).await {
+            let sent = self.prepare(batch, &window, &missing, lines);
+            match self.publish(&sent, lines).await {
                 Ok(()) => {}
                 Err(ConfirmFailure::Connection(trouble)) => {
                     for (at, _) in sent.iter().filter(|(at, _)| !lines.is_settled(*at)).collect::<Vec<_>>() {
                         lines.settle(*at, Outcome::Unavailable(trouble.clone()));
                     }
-                    return lines.outcomes();
+                    return;
                 }
                 Err(ConfirmFailure::Channel(error)) => {
                     // Which event it was is only certain when there was no other.
@@ -81,14 +113,6 @@ impl Publisher {
                         lines.settle(*at, outcome);
                     }
                     one_by_one = sent.len() > 1;
-                    match channel(&self.connection).await {
-                        Ok(channel) => self.channel = channel,
-                        Err(error) => {
-                            let trouble = Outcome::Unavailable(errors::unavailable(&self.settings, &error));
-                            lines.window(1).into_iter().for_each(|at| lines.settle(at, trouble.clone()));
-                            return lines.outcomes();
-                        }
-                    }
                 }
             }
         }
@@ -103,7 +127,7 @@ impl Publisher {
         lines: &mut SendWindows,
     ) -> Vec<(usize, OutgoingMessage)> {
         let mut sent = Vec::with_capacity(window.len());
-        let frame_max = self.connection.configuration().frame_max() as usize;
+        let frame_max = self.connection.client.configuration().frame_max() as usize;
         for &at in window {
             match outgoing(&self.settings, &self.mapping, frame_max, &batch.events[at]) {
                 Ok(message) => match missing.get(message.exchange.as_str()) {
@@ -117,14 +141,14 @@ impl Publisher {
     }
 
     /// Publishes and waits for every answer.
-    async fn publish(&self, sent: &[(usize, OutgoingMessage)], lines: &mut SendWindows) -> Result<(), ConfirmFailure> {
-        let options = BasicPublishOptions { mandatory: true, ..BasicPublishOptions::default() };
-        // Each is queued when it is first polled, in this order; together they are written without a pause.
-        let published = join_all(sent.iter().map(|(_, m)| {
-            let (exchange, routing_key) = (m.exchange.clone(), m.routing_key.clone());
-            self.channel.basic_publish(exchange, routing_key, options, &m.body, m.properties.clone())
-        }));
-        let confirmed = join_all(published.await.into_iter().map(|published| async move { published?.await })).await;
+    async fn publish(
+        &mut self,
+        sent: &[(usize, OutgoingMessage)],
+        lines: &mut SendWindows,
+    ) -> Result<(), ConfirmFailure> {
+        let messages = sent.iter().map(|(_, message)| message.clone()).collect();
+        let published = self.channel.publish(&self.connection, messages).await;
+        let confirmed = published.map_err(|e| ConfirmFailure::Connection(errors::unavailable(&self.settings, &e)))?;
         let mut returned: HashMap<String, ReturnReason> = HashMap::new();
         let mut confirmations = Vec::with_capacity(confirmed.len());
         let mut failed: Option<lapin::Error> = None;
@@ -153,7 +177,7 @@ impl Publisher {
         }
         match failed {
             None => Ok(()),
-            Some(error) if self.connection.status().connected() => Err(ConfirmFailure::Channel(error)),
+            Some(error) if self.connection.is_connected() => Err(ConfirmFailure::Channel(error)),
             Some(error) => Err(ConfirmFailure::Connection(errors::unavailable(&self.settings, &error))),
         }
     }
@@ -201,21 +225,28 @@ impl Publisher {
 
 impl Sink for Publisher {
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
-        Box::pin(self.all(batch))
+        Box::pin(async {
+            let outcomes = self.deliver_unless_blocked(batch).await;
+            self.needs_reconnect = outcomes
+                .iter()
+                .any(|outcome| matches!(outcome, Outcome::Unavailable(outage) if outage.kind != UnavailableKind::Busy));
+            outcomes
+        })
+    }
+
+    fn is_closed(&mut self) -> bool {
+        self.needs_reconnect || !self.connection.is_connected()
     }
 
     fn close(&mut self) -> BoxFuture<'_, ()> {
-        Box::pin(async {
-            let _ = self.connection.close(200, "OK".into()).await;
-        })
+        Box::pin(self.connection.close())
     }
 }
 
-/// A new channel in confirm mode.
-async fn channel(connection: &lapin::Connection) -> Result<Channel, lapin::Error> {
-    let channel = connection.create_channel().await?;
-    channel.confirm_select(ConfirmSelectOptions::default()).await?;
-    Ok(channel)
+impl Drop for Publisher {
+    fn drop(&mut self) {
+        self.settings.alarm_monitor.keep_if_blocked(&self.connection);
+    }
 }
 
 /// The id of the message that this confirm brought back, and why. The client hands a returned message to whichever

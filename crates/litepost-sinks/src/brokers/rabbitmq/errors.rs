@@ -17,6 +17,15 @@ pub(super) fn unavailable(settings: &Settings, error: &lapin::Error) -> Unavaila
     Unavailable::new(kind, describe(settings, error))
 }
 
+/// A resource alarm, with the broker's `reason` for it.
+pub(super) fn blocked(settings: &Settings, reason: &str) -> Unavailable {
+    let message = format!(
+        "{}: publishing is blocked by a resource alarm ({reason}); free that resource on the broker, or change its limit",
+        settings.shown
+    );
+    Unavailable::new(UnavailableKind::Busy, message)
+}
+
 /// The broker's address and the error's message.
 pub(super) fn describe(settings: &Settings, error: &lapin::Error) -> String {
     let text = match error.kind() {

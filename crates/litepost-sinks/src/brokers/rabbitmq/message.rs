@@ -18,6 +18,7 @@ const PROPERTIES_BYTES: usize = 1_024;
 /// RabbitMQ's sender-selected distribution: these headers name further queues.
 const ROUTING_HEADERS: [&str; 2] = ["CC", "BCC"];
 
+#[derive(Clone)]
 pub(super) struct OutgoingMessage {
     pub(super) exchange: ShortString,
     pub(super) routing_key: ShortString,

@@ -2,8 +2,10 @@
 //!
 //! Events of different lines are under way together; of one line only as many as `per_key_in_flight` says, since a
 //! queue that is full refuses one message and takes the next. Own reconnecting is off: the first break ends the sink and
-//! the relay makes a new one.
+//! the relay makes a new one. A full queue and a resource alarm keep the connection.
 
+mod alarm;
+mod channel;
 mod connection;
 mod deliver;
 mod errors;
@@ -142,6 +144,14 @@ struct Settings {
     destination: Arc<str>,
     tls_root_cert: Option<PathBuf>,
     tls_client: Option<(PathBuf, PathBuf)>,
+    alarm_monitor: alarm::AlarmMonitor,
+}
+
+impl Settings {
+    /// Fails while an alarm is known, so that no further connection gets blocked.
+    fn check_alarm(&self) -> Result<(), Unavailable> {
+        self.alarm_monitor.check().map_or(Ok(()), |reason| Err(errors::blocked(self, &reason).unsent()))
+    }
 }
 
 struct Factory {
@@ -181,6 +191,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
             destination: Arc::clone(&settings.destination),
             tls_root_cert,
             tls_client,
+            alarm_monitor: alarm::AlarmMonitor::default(),
         }),
     }))
 }
@@ -200,6 +211,10 @@ fn uri(url: &str) -> Option<AMQPUri> {
 }
 
 impl SinkFactory for Factory {
+    fn survives_outages(&self) -> bool {
+        true
+    }
+
     fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<DeliveryPreview, Rejection> {
         let mut preview = self.settings.messages.preview(&self.settings.routing_key, event, origin)?;
         if let (Some(exchange), Some(routing_key)) = (&self.settings.exchange, &mut preview.target) {
@@ -211,9 +226,11 @@ impl SinkFactory for Factory {
     fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<InspectionFinding>, Unavailable>> {
         Box::pin(async move {
             let connection = connection::open(&self.settings).await?;
-            let found = inspect::findings(&self.settings, &connection, &context.topics).await;
-            // What was asked is answered; a good-bye that fails changes nothing.
-            let _ = connection.close(200, "OK".into()).await;
+            let found = tokio::select! {
+                found = inspect::findings(&self.settings, &connection.client, &context.topics) => found,
+                reason = connection.wait_until_blocked() => Err(errors::blocked(&self.settings, &reason)),
+            };
+            connection.close().await;
             found
         })
     }
@@ -221,7 +238,8 @@ impl SinkFactory for Factory {
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
             let settings = Arc::clone(&self.settings);
-            let connection = connection::open(&settings).await?;
+            settings.check_alarm()?;
+            let connection = Arc::new(connection::open(&settings).await?);
             let publisher = deliver::Publisher::open(settings, connection, context).await?;
             Ok(Box::new(publisher) as Box<dyn Sink>)
         })

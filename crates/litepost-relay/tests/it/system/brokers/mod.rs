@@ -25,6 +25,8 @@ mod nats_setups;
 pub(crate) mod new_name;
 #[cfg(feature = "amqp")]
 pub(crate) mod rabbitmq;
+#[cfg(feature = "amqp")]
+mod rabbitmq_refusals;
 #[cfg(feature = "redis")]
 pub(crate) mod redis;
 #[cfg(feature = "redis")]

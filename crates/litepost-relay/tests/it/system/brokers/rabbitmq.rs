@@ -9,7 +9,7 @@ use litepost_testkit::servers::{RabbitMq, VirtualHost, free_port};
 
 use super::certificate;
 
-const SCRIPT: &str = include_str!("rabbitmq.py");
+pub(super) const SCRIPT: &str = include_str!("rabbitmq.py");
 const READY: &str = "ready";
 const MISSING: &str = "missing";
 
@@ -32,16 +32,16 @@ fn harness_on(server: VirtualHost) -> RabbitHarness {
     RabbitHarness { server }
 }
 
-fn make(server: &VirtualHost, name: &str) {
+pub(super) fn make(server: &VirtualHost, name: &str) {
     consume_with(SCRIPT, &[&server.url(), "make", name]);
 }
 
-fn consume(server: &VirtualHost, name: &str) -> Vec<Received> {
+pub(super) fn consume(server: &VirtualHost, name: &str) -> Vec<Received> {
     consume_with(SCRIPT, &[&server.url(), "consume", name])
 }
 
 /// Runs a Python program on a channel of the server.
-fn on_channel(server: &VirtualHost, code: &str) {
+pub(super) fn on_channel(server: &VirtualHost, code: &str) {
     let script = format!(
         "import pika, sys\nconnection = pika.BlockingConnection(pika.URLParameters(sys.argv[1]))\n\
          channel = connection.channel()\n{code}\nconnection.close()\n"
