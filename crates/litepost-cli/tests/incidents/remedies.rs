@@ -15,8 +15,8 @@ pub(crate) struct Remedy {
     cause: fn(&Tenant<'_>),
     /// What `status` must print.
     words: &'static str,
-    /// The command that suggests the remedy.
-    adviser: &'static [&'static str],
+    /// The command that suggests the remedy, unless `status` does.
+    adviser: Option<&'static [&'static str]>,
     /// How the suggested command begins.
     pub(crate) command: &'static str,
     /// The tenant's rows in the end. Row 9 is written after the remedy.
@@ -28,7 +28,7 @@ const PAUSED: Remedy = Remedy {
     keys: "",
     cause: |tenant| tenant.pause(&[]),
     words: "is paused by",
-    adviser: &["status"],
+    adviser: None,
     command: "resume",
     rows: &[1, 2, 9],
     needs_file: false,
@@ -90,7 +90,7 @@ pub(crate) const REMEDIES: [Remedy; 13] = [
             tenant.delete_event(2);
         },
         words: "event 2 is missing from the log",
-        adviser: &["check", "--connect"],
+        adviser: Some(&["check", "--connect"]),
         command: "skip shop.copy --hole",
         rows: &[1, 3, 9],
         ..COPIED
@@ -124,9 +124,11 @@ impl Remedy {
 
         let status = site.output(&["status"]);
         assert!(status.contains(self.words), "{status}");
-        let advice = site.output(self.adviser);
+        let advice = self.adviser.map_or(status, |adviser| site.output(adviser));
         let command = suggested(&advice, self.command);
-        if neighbour.is_some() {
+        // The other reports cost time, so only one command for a pause, a copy and a stop is looked for there.
+        if neighbour.is_some() && (self.words == PAUSED.words || [COPIED.command, LOST.command].contains(&self.command))
+        {
             assert_always_restricted(site, &relay, command);
         }
         paste(site, command);

@@ -129,9 +129,10 @@ mod system {
         remedy.check(&tenants.next().unwrap(), tenants.next().as_ref());
     }
 
+    /// The tests of PostgreSQL check other remedies for a single outbox.
     #[test]
-    fn each_remedy_works_for_one_file() {
-        for remedy in &REMEDIES {
+    fn a_remedy_for_one_file_keeps_the_configuration() {
+        for remedy in REMEDIES.iter().filter(|remedy| ["dead replay", "fast-forward"].contains(&remedy.command)) {
             check(remedy, "my shop.toml", "database = 'shop.db'", &[("shop.db", "t")]);
         }
     }
