@@ -48,6 +48,8 @@ const PATIENCE: u32 = 12;
 
 /// A file that takes turns is pruned at most this often, unless it stays open or reaches `cleanup_every`.
 const TURNS_EVERY_MS: i64 = 60_000;
+/// Settlements wait while the events of blocked keys are inspected. Inspections that find nothing take at most a tenth of the time.
+const ASIDE_TIME_FACTOR: i64 = 10;
 
 /// The housekeeping state that a turn passes on to the next one.
 #[derive(Clone, Copy, Debug, Default)]
@@ -89,6 +91,8 @@ pub struct Housekeeping {
     deferred_until: Option<Millis>,
     /// The earliest time of the next check for a full outbox.
     check_limits_at: Millis,
+    /// Until then, a round inspects only one batch of set-aside events.
+    aside_rests_until: Millis,
 }
 
 impl Housekeeping {
@@ -112,6 +116,7 @@ impl Housekeeping {
             trouble: String::new(),
             deferred_until: None,
             check_limits_at: Millis(0),
+            aside_rests_until: clock::mono(),
         }
     }
 
@@ -213,6 +218,7 @@ impl Housekeeping {
         stop: &CancellationToken,
     ) -> HousekeepingCarryover {
         let begun = clock::mono();
+        self.aside_rests_until = begun;
         let may_defer = self.settled < self.cleanup_every && !stop.is_cancelled();
         if let Some(until) = self.deferred_until.filter(|until| may_defer && begun < *until) {
             return HousekeepingCarryover { events: self.settled, until };
@@ -270,8 +276,17 @@ impl Housekeeping {
 
     /// True when there may be more to do.
     fn tend_aside(&mut self, store: &mut dyn LaneWrite) -> bool {
-        match store.tend_aside(PRUNE_BATCHES, clock::wall()) {
+        let began_at = clock::mono();
+        let is_resting = began_at < self.aside_rests_until;
+
+        match store.tend_aside(if is_resting { 1 } else { PRUNE_BATCHES }, clock::wall()) {
             Ok(tended) => {
+                if tended.more {
+                    self.aside_rests_until = began_at;
+                } else if !is_resting {
+                    self.aside_rests_until = began_at.plus(ASIDE_TIME_FACTOR * clock::mono().since(began_at));
+                }
+
                 if tended.dropped > 0 {
                     let (database, events) = (&self.database, tended.dropped);
                     tracing::warn!(%database, events, "deleting unrouted events: `retain_unrouted` has passed");
