@@ -92,6 +92,14 @@ impl Rejection {
     #[doc(hidden)]
     pub const CONNECT_FAILED: &'static str = "connect_failed";
 
+    /// By PostgreSQL's SQLSTATE, MySQL's error number, or SQLite's message: sqld has no extended result codes.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn violates_foreign_key(code: &str, message: &str) -> bool {
+        matches!(code, "23503" | "23001" | "1216" | "1217" | "1451" | "1452")
+            || message.to_ascii_lowercase().contains("foreign key constraint failed")
+    }
+
     /// A rejection that the retry policy decides about.
     #[must_use]
     pub fn new(code: impl Into<String>, message: impl Into<String>) -> Self {

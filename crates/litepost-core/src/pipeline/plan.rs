@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::admit::{NotSentReason, not_sent_reason};
 use super::breaker::BreakerPermit;
+use super::retry_turns::lacks_parent;
 use super::search::SendMode;
 use super::slots::{ConnectionSlot, SentBatch};
 use super::suspect::is_aside;
@@ -402,6 +403,7 @@ impl Pipeline {
     ) {
         let longest = self.config.retry.longest_ms();
         let share = if self.rations_blocked_lines() { 1 } else { (limit / due.len().max(1)).max(RELEASE_AT_ONCE) };
+        let has_ledger = self.config.watermark && self.config.statements_only;
         let (skips, acked) = (&self.decisions.skips, self.acked);
         for line in due {
             if asked.len() >= limit {
@@ -418,7 +420,11 @@ impl Pipeline {
                 if entry.row.state == BlockedState::Scheduled && entry.row.next_attempt > now.wall && !skipped {
                     return;
                 }
-                let most = if entry.row.state == BlockedState::Releasing { share } else { 1 };
+                let most = match entry.row.state {
+                    BlockedState::Releasing => share,
+                    BlockedState::Backoff if has_ledger && lacks_parent(&entry.row) => RELEASE_AT_ONCE,
+                    _ => 1,
+                };
                 let before = asked.len();
                 asked.extend(entry.ready(acked).take(most).map(|seq| (seq, line.clone())));
                 entry.travelling = asked.len() - before;

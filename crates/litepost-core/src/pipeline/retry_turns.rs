@@ -6,8 +6,14 @@
 use std::collections::HashSet;
 
 use super::Pipeline;
-use super::types::DeliveryOrder;
-use crate::{EventRef, Outcome};
+use super::types::{BlockedGroup, DeliveryOrder};
+use crate::{EventRef, Outcome, Rejection};
+
+/// Whether a statement has violated a foreign key. If that is deferred, the retry needs the later statements of its group.
+pub(super) fn lacks_parent(row: &BlockedGroup) -> bool {
+    let error = row.error_code.as_deref().zip(row.error.as_deref());
+    error.is_some_and(|(code, message)| Rejection::violates_foreign_key(code, message))
+}
 
 impl Pipeline {
     /// Treats the destination as a SQL database, although it has no ledger and takes no statements.

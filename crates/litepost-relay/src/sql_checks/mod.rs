@@ -199,17 +199,13 @@ fn dependents(
     events: &[(Seq, OrderingGroup)],
 ) -> Result<Vec<bool>, StoreError> {
     let (destination, lane) = (&*context.destination, context.lane.index);
-    outbox.store().read(|snapshot| earlier::may_wait(snapshot, destination, lane, events, violates_foreign_key))
+    outbox
+        .store()
+        .read(|snapshot| earlier::may_wait(snapshot, destination, lane, events, Rejection::violates_foreign_key))
 }
 
 /// Whether a foreign key violation would cost the event an attempt.
 fn is_violation(outcome: &Outcome) -> bool {
     let Outcome::Rejected(Rejection { retry, code, message, .. }) = outcome else { return false };
-    *retry == RetryHint::Policy && violates_foreign_key(code, message)
-}
-
-/// By PostgreSQL's SQLSTATE, MySQL's error number, or SQLite's message: sqld has no extended result codes.
-fn violates_foreign_key(code: &str, message: &str) -> bool {
-    matches!(code, "23503" | "23001" | "1216" | "1217" | "1451" | "1452")
-        || message.to_ascii_lowercase().contains("foreign key constraint failed")
+    *retry == RetryHint::Policy && Rejection::violates_foreign_key(code, message)
 }

@@ -74,6 +74,29 @@ async fn a_child_whose_parent_comes_later_waits_for_it() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_child_is_retried_with_its_parent_that_awaits_a_migration() {
+    for target in targets() {
+        let mut desk = Desk::new();
+        let max_attempts = if target.kind() == "sqlite" { 100_000 } else { 1 };
+        target.config(&desk, &format!("retry = {{ first = '200ms', cap = '200ms', max_attempts = {max_attempts} }}"));
+        for id in 2..6 {
+            desk.statement(&id.to_string(), "INSERT INTO stock VALUES (?, ?)", &[id, id]);
+            desk.statement(&id.to_string(), "INSERT INTO parent (id, size) VALUES (?, 1)", &[id]);
+        }
+
+        let relay = desk.start();
+        let retried = "SELECT count(*) FROM litepost_blocked WHERE next_attempt > blocked_at + 400";
+        desk.until("every key was retried", |d| d.number(retried) == 4).await;
+        target.sql("ALTER TABLE parent ADD size BIGINT");
+        desk.until("no key is blocked", |d| d.number("SELECT count(*) FROM litepost_blocked") == 0).await;
+        relay.stop().await;
+
+        assert_eq!(target.rows("SELECT count(*) FROM stock"), "4", "{}", target.kind());
+        desk.verify();
+    }
+}
+
 /// Raised by a trigger at the commit, and with `dedupe = "none"`.
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_ledger_it_is_the_same() {

@@ -15,7 +15,9 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use litepost_core::pipeline::DeliveryOrder;
-use litepost_core::{AppliedEvents, EventRef, Outcome, Rejection, RetryHint, Seq, Unavailable, UnavailableKind};
+use litepost_core::{
+    AppliedEvents, EventRef, OrderingGroup, Outcome, Rejection, RetryHint, Seq, Unavailable, UnavailableKind,
+};
 use litepost_engine::recovery::LedgerMark;
 use litepost_sql::SqlFault;
 use litepost_store::failpoint::{self, Failpoint};
@@ -96,6 +98,17 @@ pub(crate) async fn open<S: SqlSession + 'static>(
 
 pub(super) fn late(deadline: Duration) -> Unavailable {
     Unavailable::new(UnavailableKind::Timeout, format!("no answer within {} ms", deadline.as_millis()))
+}
+
+/// A deferred foreign key's violation uses no attempt while a later statement of its key, which may write the parent, awaits a migration.
+fn hold_for_parent(violation: Rejection, missing_object: Option<String>) -> Rejection {
+    match missing_object.filter(|_| Rejection::violates_foreign_key(&violation.code, &violation.message)) {
+        Some(cause) => Rejection::hold(
+            violation.code,
+            format!("{}; a later statement of its key fails: {cause}", violation.message),
+        ),
+        None => violation,
+    }
 }
 
 /// A fault of a statement that is the sink's own.
@@ -270,12 +283,17 @@ impl<S: SqlSession> SqlSink<S> {
         let whole = steps.len().min(self.context.batch_events.max(1));
         let mut len = if alone { whole.min(1) } else { whole };
         let mut refused = None;
+        let mut missing_object = None;
         let mut beginnings = PrefixSearch::default();
         while len > 0 {
             match self.commit(&steps[..len], &events[..len], order).await {
                 Ok(()) => break,
                 Err(TransactionFailure::Step(index, rejection)) => {
                     len = index.min(len - 1);
+                    let group_at = |index: usize| OrderingGroup::of(events[index], self.context.ordering);
+                    if rejection.retry == RetryHint::Hold && group_at(len) == group_at(0) {
+                        missing_object = Some(rejection.message.clone());
+                    }
                     refused = Some((len, rejection));
                     beginnings = PrefixSearch::default();
                 }
@@ -288,7 +306,7 @@ impl<S: SqlSession> SqlSink<S> {
                     }
                     _ => {
                         len = 0;
-                        refused = Some((0, rejection));
+                        refused = Some((0, hold_for_parent(rejection, missing_object.take())));
                     }
                 },
                 Err(TransactionFailure::Guard) => return Err(self.explain_guard().await),

@@ -107,7 +107,9 @@ impl<S: SqlSession> SqlSink<S> {
 
             match committed {
                 Ok(()) => {
-                    tried.iter().for_each(|retry| answer.set(retry.index, Outcome::Delivered));
+                    for retry in tried {
+                        answer.set(retry.index, Outcome::Delivered);
+                    }
                     remaining = untried;
                     size = if has_failed { 1 } else { remaining.len() };
                 }
