@@ -16,6 +16,8 @@ use super::LaneTask;
 const DELETE_EVERY: Duration = Duration::from_secs(5);
 /// A request that is not repeated within this time is withdrawn.
 const REPEATED_WITHIN: Duration = Duration::from_secs(1);
+/// The time in which other relays take the lanes that a request has freed.
+const OTHERS_FIRST: Duration = Duration::from_secs(1);
 
 /// The handover of a lane that this relay holds.
 pub(super) struct LaneHandover<'a> {
@@ -60,10 +62,18 @@ impl<'a> LaneHandover<'a> {
 /// Leaves a free lane alone until it is no longer requested, or the task is stopped. Polling for the lease would take the lane
 /// between the deletion of a request and its repetition.
 pub(super) async fn wait_for_requester(task: &LaneTask) {
-    let mut withdrawn = std::pin::pin!(task.stop.run_until_cancelled(request_withdrawn(task)));
+    let destination = Arc::clone(&task.destination);
+    let lanes = task.writer.call(move |store| store.holdings(&destination)).await.unwrap_or_default();
+    let has_busy_lane = lanes.iter().any(|lane| lane.owner.as_ref() == Some(&task.claim.owner));
 
+    let mut withdrawn = std::pin::pin!(task.stop.run_until_cancelled(request_withdrawn(task)));
     while timeout(REPEATED_WITHIN, &mut withdrawn).await.is_err() {
         task.beat.within(task.claim.lease_ms);
+    }
+
+    // With more than its share of the lanes, this relay could be asked for the busy one, which would then wait again.
+    if has_busy_lane {
+        task.pause(OTHERS_FIRST).await;
     }
 }
 
