@@ -163,6 +163,27 @@ def test_a_new_priority_applies_when_the_blocked_key_is_repaired(shop):
     until(lambda: shop.problems() == [])
 
 
+@pytest.mark.parametrize("shop", ["sqlite"], indirect=True)
+def test_a_postponed_change_makes_no_job_wait_for_a_running_export(shop):
+    shop.start()
+    shop.send(["bad"])
+    until(lambda: shop.count("litepost_blocked") == 1)
+    shop.configure("priority = ['alarms']")
+    assert OLD_ORDER in shop.command("reload").stdout
+
+    shop.send(["export"])
+    shop.expect(1)
+    (shop.folder / "repaired").touch()
+    until(lambda: shop.count("litepost_blocked") == 0)
+    # The relay checks every two seconds.
+    time.sleep(3)
+    shop.send(range(4))
+    shop.expect(6)
+
+    (shop.folder / "go").touch()
+    until(lambda: shop.count("litepost_cursor") == 2)
+
+
 def test_status_shows_a_reloaded_change_of_lanes_that_waits_for_a_call(shop):
     relay = shop.start()
     shop.send(["export"])

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use litepost_core::{LaneAssignment, Ordering};
+use litepost_core::{LaneAssignment, Millis, Ordering};
 use litepost_store::operations::postponement::{NEXT_STEP, SUMMARY, interim_assignment};
 use tokio_util::sync::CancellationToken;
 
@@ -14,6 +14,7 @@ use crate::destination::{DestinationConfig, split_of};
 use crate::extra::ExtraSettings;
 use crate::memory::LaneMemory;
 use crate::outbox::{OpenOutbox, Outbox};
+use crate::running::running_calls;
 use crate::{clock, explain};
 
 const CHECK_EVERY: Duration = Duration::from_secs(2);
@@ -57,15 +58,27 @@ impl AssignmentChange {
     /// Stops the lanes when the change is no longer postponed. The dispatcher then makes it.
     pub(super) async fn stop_when_possible(self, lanes: CancellationToken) {
         let mut pause = CHECK_EVERY;
+        let mut possible_since = None;
 
         while lanes.run_until_cancelled(tokio::time::sleep(pause)).await.is_some() {
             let began_at = clock::instant();
-            if self.read_interim().await == Ok(None) {
+            let is_possible = self.read_interim().await == Ok(None);
+            possible_since = is_possible.then(|| possible_since.unwrap_or_else(clock::mono));
+
+            // Nobody has chosen this moment, so other events should not wait for a long call that is already running.
+            if possible_since.is_some_and(|since| !self.has_call_from_before(since)) {
                 tracing::info!(destination = %self.destination.name, "no event is blocked any more; finishing deliveries to change the order");
                 lanes.cancel();
             }
             pause = CHECK_EVERY.max(clock::instant().duration_since(began_at) * PAUSE_FACTOR);
         }
+    }
+
+    fn has_call_from_before(&self, time: Millis) -> bool {
+        let outbox = self.outbox.store().id();
+        running_calls()
+            .iter()
+            .any(|call| *call.outbox == *outbox && call.destination == self.destination.name && call.started <= time)
     }
 }
 

@@ -145,11 +145,7 @@ fn handover(requester: &str) -> (String, Option<&'static str>, String) {
 
 fn lanes_unchanged() -> (String, Option<&'static str>, String) {
     let summary = "the configured lanes, ordering or priority are not in effect yet".into();
-    (
-        summary,
-        None,
-        "after a reload or restart, the change of lanes waits for running calls, and no others start".into(),
-    )
+    (summary, None, "once a relay has loaded them, the change of lanes waits for running calls".into())
 }
 
 fn awaiting_turn(age_ms: i64) -> (String, Option<&'static str>, String) {
