@@ -16,7 +16,7 @@ use serde_json::Value as Json;
 use super::operator::{OperationTx, commit};
 use super::{Operator, cursors};
 use crate::admin::CommitOrder;
-use crate::lanes::{HolderInfo, describe_holder, holder_is_gone};
+use crate::lanes::{HolderInfo, holder_is_gone};
 use crate::lease::{LeaseExpiryTimer, handover_time};
 use crate::snapshot::Cursor;
 use crate::{StoreError, clock, routing, text};
@@ -50,10 +50,9 @@ impl ObservedHeartbeats {
 
 fn describe_wait(lane: &Cursor, max_wait: Duration) -> String {
     let max_wait = text::age(i64::try_from(max_wait.as_millis()).unwrap_or(i64::MAX));
-    let relay = describe_holder(lane.holder.as_deref().unwrap_or_default());
     format!(
-        "waiting up to {max_wait} for the relay ({relay}) to finish the running calls of {} and hand over its lanes; \
-         it starts no new calls until this command ends",
+        "waiting up to {max_wait} for a relay to finish the running calls of {} and hand over its lanes; \
+         no new calls start until this command ends",
         lane.destination
     )
 }
