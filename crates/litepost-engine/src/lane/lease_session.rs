@@ -171,7 +171,8 @@ impl<'a> LeaseSession<'a> {
                 continue;
             }
             if self.behind.is_none() {
-                self.notices.health(self.lease, self.pipeline.health(), self.opening.is_some());
+                let is_probing = self.task.turns.is_probing(&self.pipeline, self.standing.head, self.notices);
+                self.notices.health(self.lease, self.pipeline.health(), is_probing || self.opening.is_some());
             }
             self.report_activity();
             if self.task.until_idle && self.stop_at.is_none() {

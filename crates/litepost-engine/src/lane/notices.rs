@@ -109,6 +109,11 @@ impl OutageReporter {
         self.has_answer
     }
 
+    /// Whether the outbox shows an outage from before this lease, and the destination has not been reached since.
+    pub(super) fn has_inherited_outage(&self) -> bool {
+        self.stored.is_none() && self.trusted_from != Millis(i64::MIN)
+    }
+
     /// An attempt to connect has ended.
     pub(super) fn connected(&mut self, is_reached: bool) {
         self.has_answer = true;

@@ -119,6 +119,15 @@ impl LaneTurns {
         self.memory.set_activity(&self.lane, Some(activity));
     }
 
+    /// Whether a webhook's requests have yet to show that the outage of another relay's turn has ended. A handler's call may take too
+    /// long for that.
+    pub(super) fn is_probing(&self, pipeline: &Pipeline, head: Seq, notices: &OutageReporter) -> bool {
+        notices.has_inherited_outage()
+            && self.memory.takes_turns()
+            && self.settings.factory.per_event().is_some_and(|calls| !calls.limits_time)
+            && (pipeline.read_position() < head || !pipeline.is_decided())
+    }
+
     /// Takes the events that were left out since the last settlement, and counts them.
     pub(super) fn take_left_out(&self, pipeline: &mut Pipeline) -> Vec<Seq> {
         let events = pipeline.take_left_out();
@@ -147,7 +156,7 @@ impl LaneTurns {
         }
         if notices.has_answer() {
             // The last answer may have arrived during the stop.
-            notices.health(lease, pipeline.health(), false);
+            notices.health(lease, pipeline.health(), self.is_probing(&pipeline, resumed.head, notices));
         }
         if matches!(pipeline.health(), LaneHealth::Open { error, .. } if DeliveryStop::read(error).is_some()) {
             return;

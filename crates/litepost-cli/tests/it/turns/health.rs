@@ -62,6 +62,27 @@ fn an_outage_is_only_a_notice_until_the_closed_file_has_an_event() {
 }
 
 #[test]
+fn another_relays_outage_is_shown_until_the_webhook_answers() {
+    let requests = Arc::new(AtomicUsize::new(0));
+    let hanging = Arc::clone(&requests);
+    let hook = Hook::start(move |_| {
+        hanging.fetch_add(1, Ordering::SeqCst);
+        until("the webhook is repaired", || hanging.load(Ordering::SeqCst) == 0);
+        200
+    });
+    let tenants = Tenants::new(&hook.sink);
+    let _relay = tenants.start(&[]);
+
+    tenants.connect(3).execute_batch("UPDATE litepost_cursor SET state = 'open', state_error = 'no answer'").unwrap();
+    tenants.send(3, "k", "slow");
+    until("the request hangs", || requests.load(Ordering::SeqCst) > 0);
+    assert_eq!(status(&tenants)["condition"], "unavailable");
+
+    requests.store(0, Ordering::SeqCst);
+    until("the outage has ended", || status(&tenants)["state"] == "closed");
+}
+
+#[test]
 fn a_file_that_fills_up_while_it_is_closed_is_reported() {
     let tenants = Tenants::new(&format!("max_pending = 2\n{SINK}"));
     let _relay = tenants.start(&[]);
