@@ -37,9 +37,9 @@ pub(crate) struct StatusRow {
     pub(crate) blocked_keys: i64,
     /// The destination's error for the first event that awaits a retry.
     pub(crate) blocked_error: Option<String>,
-    /// The oldest topic that a rejected event without a key blocks, after [`find_holds`].
+    /// An outbox, and its oldest topic that a rejected event without a key blocks, after [`find_holds`].
     #[serde(skip)]
-    pub(crate) blocked_topic: Option<WaitingEvent>,
+    pub(crate) blocked_topic: Option<(String, WaitingEvent)>,
     pub(crate) held_keys: i64,
     pub(crate) scheduled: i64,
     pub(crate) state: String,
@@ -458,7 +458,8 @@ pub(crate) fn find_holds(rows: &mut [StatusRow]) -> Result<(), CommandError> {
                 })?;
                 let is_topic =
                     |key: &WaitingEvent| key.blocks == "topic" && key.key.is_none() && key.state == "backoff";
-                row.blocked_topic = oldest.rows.into_iter().find(is_topic);
+                row.blocked_topic =
+                    oldest.rows.into_iter().find(is_topic).map(|first| (outbox.database.clone(), first));
             }
         }
         row.describe();

@@ -11,9 +11,11 @@ use crate::{hints, replicas};
 pub(super) fn finding(row: &StatusRow, merged: &HealthProblem) -> Option<HealthFinding> {
     let names_files = match merged {
         HealthProblem::AwaitingTurn { .. } => true,
-        HealthProblem::OutboxFull(_) | HealthProblem::Handover { .. } | HealthProblem::PastOutage { .. } => {
-            hints::has_several_outboxes()
-        }
+        HealthProblem::OutboxFull(_)
+        | HealthProblem::Handover { .. }
+        | HealthProblem::PastOutage { .. }
+        | HealthProblem::OrderPostponed
+        | HealthProblem::LanesUnchanged => hints::has_several_outboxes(),
         _ => return None,
     };
 

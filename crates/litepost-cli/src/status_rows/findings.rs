@@ -145,6 +145,13 @@ fn of_files(row: &StatusRow, name: &str, files: &[(&OutboxRow, HealthProblem)]) 
         match (problem, &file.status.hold) {
             (HealthProblem::Copied, _) => finding.summary = HealthFinding::copy_summary(&file.database),
             (HealthProblem::Held { .. }, Some(hold)) => finding.next_step = release(name, hold),
+            // The reason tells a suspended tenant from one that was paused for a deployment.
+            (HealthProblem::Paused(pauses), _) => {
+                let shown_pause = pauses.iter().min_by_key(|pause| pause.kind != "destination");
+                let reason =
+                    shown_pause.filter(|pause| !pause.is_unfinished_command()).and_then(|pause| pause.reason.as_ref());
+                finding.summary.extend(reason.map(|reason| format!(" (reason: {reason})")));
+            }
             _ => {}
         }
 
@@ -177,7 +184,13 @@ fn finding(row: &StatusRow, name: &str, problem: &HealthProblem) -> Option<Healt
         // The state or the outage says it, and there is nothing to do.
         (HealthProblem::NoRelay { is_needed: false } | HealthProblem::Waiting { .. }, ..) => return None,
         (HealthProblem::Unavailable { .. }, ..) => finding.next_step.extend(pause(row, name)),
-        (HealthProblem::Rejected { .. }, Some(first)) => explain_topic(&mut finding, first),
+        (HealthProblem::Rejected { .. }, Some((database, first))) => {
+            let total = std::mem::take(&mut finding.summary);
+            explain_topic(&mut finding, first);
+            if row.outboxes.len() > 1 {
+                finding.summary = format!("{total}; in {database}, {}", finding.summary);
+            }
+        }
         (HealthProblem::DeadLetters { .. }, ..) if row.too_many_dead => {
             finding.summary.push_str(", more than max_dead");
         }
