@@ -227,7 +227,7 @@ fn stuck_rows(command: &SkipCommand) -> Result<Vec<StuckRow>, CommandError> {
 fn of_stuck(command: &SkipCommand, stuck: &[StuckRow]) -> Result<Vec<(OutboxLocation, Operation)>, CommandError> {
     let outboxes = command.place.load_usable(LoadPurpose::Look)?.outboxes();
     let mut meant = BTreeSet::new();
-    for StuckRow { database, row } in stuck {
+    for StuckRow { database, row, .. } in stuck {
         let routes = outboxes.iter().filter(|outbox| outbox.path == *database).flat_map(|outbox| &outbox.routes);
         let takers = routes.filter(|(destination, _)| destination.takes(&row.namespace));
         for name in takers.map(|(destination, _)| destination.name.to_string()).chain(row.destination.clone()) {

@@ -44,6 +44,29 @@ fn only_the_same_pause_of_all_files_has_one_command() {
     let status = place.good(&["status"]);
     assert_eq!(status.matches("`litepost resume shop.copy --database").count(), 5, "{status}");
     assert!(!status.contains(RESUME_ALL) && status.contains("2 more files have this problem"), "{status}");
+    assert!(place.good(&["status", "--database", "[56].db"]).contains("(reason: suspended)"));
+}
+
+#[test]
+fn the_skip_of_a_stuck_row_leaves_it_pending_at_another_destination() {
+    let place = tenants(2);
+    let copy = rusqlite::Connection::open(place.path("copy.sqlite")).unwrap();
+    copy.execute_batch("CREATE TABLE t (n CHECK (n)); INSERT INTO t VALUES (1)").unwrap();
+    let retrying = SINK.replace("max_attempts = 1", "max_attempts = 100");
+    let other = "[app.shop.sink.log]\ntype = 'stdout'\ntopics = ['t']";
+    place.write("litepost.toml", format!("[app.shop]\ndatabase = '*.db'\n{retrying}{other}"));
+    place.good(&["run", "--until-idle"]);
+    place.good(&["pause", "shop.log"]);
+    enqueue(&place, "1.db", "UPDATE t SET n = 0");
+    place.bad(1, &["run", "--until-idle"]);
+
+    let status = place.good(&["status"]);
+    assert!(status.contains("has 1 blocked key; in 1.db, topic t is blocked"), "{status}");
+    let site = Site { command: &|arguments| place.command(arguments), configure: &|_| {}, directory: place.folder() };
+    paste(&site, suggested(&status, "skip"));
+
+    place.good(&["resume", "shop.log"]);
+    assert!(place.litepost(&["run", "--until-idle"]).stdout.contains("UPDATE t"));
 }
 
 #[test]

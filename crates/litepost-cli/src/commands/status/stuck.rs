@@ -20,6 +20,9 @@ pub(crate) struct StuckRow {
     pub(crate) database: PathBuf,
     #[serde(flatten)]
     pub(crate) row: StuckSqloutboxRow,
+    /// Whether another destination takes the table too.
+    #[serde(skip)]
+    is_shared: bool,
 }
 
 fn lossy<S: serde::Serializer>(path: &Path, serializer: S) -> Result<S::Ok, S::Error> {
@@ -48,7 +51,15 @@ pub(super) fn of(file: &ReadOnlyStore, configured: Option<&OutboxFile>) -> Resul
     for row in rows.iter_mut().filter(|row| row.reason == StuckReason::Destination) {
         row.error = row.error.as_ref().map(|error| complete(&for_outbox(error, &file.location.to_string())));
     }
-    Ok(rows.into_iter().map(|row| StuckRow { database: database.to_owned(), row }).collect())
+
+    let is_shared = |row: &StuckSqloutboxRow| {
+        let mut routes = configured.iter().flat_map(|outbox| &outbox.routes);
+        routes.any(|(other, _)| other.takes(&row.namespace) && row.destination.as_deref() != Some(&*other.name))
+    };
+    Ok(rows
+        .into_iter()
+        .map(|row| StuckRow { database: database.to_owned(), is_shared: is_shared(&row), row })
+        .collect())
 }
 
 /// Prints each row, and how to continue. With `is_bounded`, it prints the first ones and counts the rest.
@@ -58,7 +69,7 @@ pub(super) fn print(rows: &[StuckRow], is_bounded: bool, out: &mut BufferedStdou
     entries.iter().try_for_each(|entry| out.line(entry))
 }
 
-fn describe(StuckRow { database, row }: &StuckRow) -> String {
+fn describe(StuckRow { database, row, is_shared }: &StuckRow) -> String {
     let file = database.display().to_string();
     let state = match (row.reason, row.attempts) {
         // The attempts and the error are the dead letter's. The row itself has not failed.
@@ -73,12 +84,13 @@ fn describe(StuckRow { database, row }: &StuckRow) -> String {
     };
     let line = harmless(&format!("{subject}: table {} is {state}{error}", row.namespace));
 
+    // `--namespace` skips the row at every destination of its table.
+    let selection = match (&row.destination, row.position) {
+        (Some(destination), Some(position)) if *is_shared => format!("{} {position}", quoted(destination)),
+        _ => format!("--namespace={} --seq={}", quoted(&row.namespace), row.seq),
+    };
     let hint = match row.reason {
-        StuckReason::Rejected => format!(
-            "fix the cause, or make it a dead letter with `litepost skip --namespace={} --seq={}`",
-            quoted(&row.namespace),
-            row.seq
-        ),
+        StuckReason::Rejected => format!("fix the cause, or make it a dead letter with `litepost skip {selection}`"),
         StuckReason::Lost => "see `litepost verify`".to_owned(),
         _ => return format!("\n{line}"),
     };
