@@ -50,7 +50,7 @@ impl SourceRow {
                 HealthProblem::Unavailable { .. } => finding.next_step = "it is retried automatically".into(),
                 HealthProblem::Copied => finding.next_step = hints::for_database(ADOPT_SOURCE, &database),
                 HealthProblem::Paused(_) | HealthProblem::Stopped { .. } => {
-                    finding.next_step = for_file(&finding.next_step, &database)
+                    finding.next_step = for_file(&finding.next_step, &database);
                 }
                 _ => {}
             }

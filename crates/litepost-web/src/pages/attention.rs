@@ -79,9 +79,12 @@ pub(super) fn of_destination(
 
 /// The cause and the next step. Only the cause of a stop is litepost's own text.
 fn details(finding: &HealthFinding) -> Vec<Markup> {
-    let cause = finding.cause.as_deref().map(|cause| match finding.kind {
-        "stopped" => with_commands(&clip_to(cause, FACT_CHARACTERS_MAX)),
-        _ => html! { (clip(cause)) },
+    let cause = finding.cause.as_deref().map(|cause| {
+        if finding.kind == "stopped" {
+            with_commands(&clip_to(cause, FACT_CHARACTERS_MAX))
+        } else {
+            html! { (clip(cause)) }
+        }
     });
     cause.into_iter().chain([with_code(&clip_to(&finding.next_step, FACT_CHARACTERS_MAX))]).collect()
 }
