@@ -41,7 +41,14 @@ async fn out_of_order_a_refused_event_stops_its_own_line_and_no_other() {
         for target in [Target::sqlite(), Target::libsql()] {
             target.sql(STOCK);
             let mut sink = factory(&target, "").connect(&context(0, Lane::ONLY, 1, &[])).await.unwrap();
-            let outcomes = sink.deliver(&batch(DeliveryOrder::OutOfOrder, events)).await;
+            let mut retries = batch(DeliveryOrder::OutOfOrder, events);
+            let mut outcomes = sink.deliver(&retries).await;
+            // A server's rejection leaves the last key for the next turn.
+            if target.kind() == "libsql" && events.len() > 3 {
+                assert_eq!(outcomes.pop(), Some(Outcome::Deferred));
+                retries.events.drain(..outcomes.len());
+                outcomes.extend(sink.deliver(&retries).await);
+            }
             let said = outcomes.iter().map(|outcome| match outcome {
                 Outcome::Delivered => "delivered",
                 Outcome::Rejected(_) => "rejected",

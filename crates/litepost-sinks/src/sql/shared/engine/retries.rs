@@ -1,12 +1,12 @@
 //! One turn of retries, scheduled events and the backlogs of released keys.
 //!
-//! Part of the engine. Invariants: a turn ends at its first rejection, so that new events need not wait for the others. Statements
-//! share a transaction until one has failed, because a deferred constraint may need several of them.
+//! Part of the engine. Invariants: a turn ends at the database's first rejection, so that new events need not wait for the others.
+//! Statements share a transaction until one has failed, because a deferred constraint may need several of them.
 
 use std::collections::HashSet;
 
 use litepost_core::pipeline::DeliveryOrder::OutOfOrder;
-use litepost_core::{EventRef, OrderingGroup, Outcome, Rejection, Unavailable};
+use litepost_core::{EventRef, OrderingGroup, Outcome, Rejection, RetryHint, Unavailable};
 use litepost_sql::SqlFault;
 
 use super::answer::{EventOutcomes, give_up};
@@ -51,7 +51,8 @@ impl<S: SqlSession> SqlSink<S> {
         Ok(())
     }
 
-    /// Plans the events that are not applied yet. If that rejects one, it returns none, so that the others stay together.
+    /// Plans the events that are not applied yet. If the database rejects one meanwhile, it returns none, so that the others stay
+    /// together.
     async fn plan_retries<'a>(
         &mut self,
         events: &'a [EventRef],
@@ -77,6 +78,10 @@ impl<S: SqlSession> SqlSink<S> {
                 Ok(None) => break,
                 // It can be rejected only after the earlier events of its group are committed.
                 Err(SqlFault::Rejected(_)) if retries.iter().any(|retry| retry.group == group) => {
+                    ended_groups.insert(group);
+                }
+                Err(SqlFault::Rejected(malformed)) if malformed.retry == RetryHint::Never => {
+                    answer.set(index, Outcome::Rejected(malformed));
                     ended_groups.insert(group);
                 }
                 Err(SqlFault::Rejected(rejection)) => {
