@@ -97,7 +97,7 @@ async fn what_has_priority_waits_for_nothing_but_its_like() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_change_is_refused_while_a_line_waits_and_made_when_it_is_through() {
+async fn a_change_is_postponed_while_a_line_waits_and_made_when_it_is_through() {
     let gate = Gate::closed().await;
     gate.open.send_replace(true);
     let mut desk = Desk::new();
@@ -109,13 +109,10 @@ async fn a_change_is_refused_while_a_line_waits_and_made_when_it_is_through() {
     desk.event("orders", "k", "2");
     desk.drain().await;
     gate.configure(&desk, "priority = ['orders']");
-    let said = errors(&desk.drain().await);
-    assert!(said.contains("are blocked by a failed or paused event"), "{said}");
+    assert_eq!(errors(&desk.drain().await), "");
     assert_eq!(desk.number("SELECT count(*) FROM litepost_cursor"), 1);
     crate::operate::operator(&desk.path("shop.db")).resume("shop.hook", &scope).unwrap();
-    gate.configure(&desk, "");
     desk.drain_everything().await;
-    gate.configure(&desk, "priority = ['orders']");
     desk.event("orders", "k", "3");
     desk.drain_everything().await;
     assert_eq!(desk.text("SELECT max(priority) FROM litepost_cursor"), "[\"orders\"]");
