@@ -1,7 +1,8 @@
 //! The inputs for building a destination, apart from its own keys.
 
-use std::collections::BTreeMap;
 use std::path::Path;
+
+use super::variables::VariableSources;
 
 /// The context of the configuration in which a destination is built.
 pub(crate) struct BuildContext<'a> {
@@ -11,6 +12,6 @@ pub(crate) struct BuildContext<'a> {
     pub(crate) masks: &'a [(String, String)],
     /// Ignore `connection`: its variables are not resolved.
     pub(crate) skip: bool,
-    /// The variables that a `writer_class` gets in addition to the relay's own environment.
-    pub(crate) environment: &'a BTreeMap<String, String>,
+    /// The sources of the variables that handlers and writers get.
+    pub(crate) variables: &'a VariableSources,
 }

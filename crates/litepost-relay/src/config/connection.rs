@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use super::build_context::BuildContext;
 use super::interpolate::mask;
-use super::keys::{DeliveryKeys, RetryKeys};
+use super::keys::DeliveryKeys;
 use super::masked;
-use super::policy::{self, DeliveryPolicy};
+use super::policy;
 use super::problem::{ConfigProblem, Span, quoted};
 use super::reader::{TomlEntry, TomlValue, nearest, table_of};
 use super::rotation;
@@ -98,13 +98,7 @@ pub(crate) fn build(
             .collect::<BTreeMap<_, _>>(),
     };
     if kind.name == "handler" {
-        settings.options.insert("environment".into(), context.environment.clone().into());
-        let policy =
-            DeliveryPolicy::of(&target.level.delivery.clone().or(&app.level.delivery), &RetryKeys::default(), false);
-        let workers = i64::try_from(policy.concurrency).unwrap_or(1) * i64::from(policy.split().lanes);
-        settings.options.insert("workers".into(), workers.into());
-        let has_default_retry = [&target.level, &app.level].iter().all(|level| level.retry == RetryKeys::default());
-        settings.options.insert("detect_outages".into(), has_default_retry.into());
+        super::handler::complete_settings(&mut settings, app, target, context, problems);
     }
     if target.expressions.body.is_some() && super::webhook::is_webhook(target) {
         settings.options.insert("body".into(), true.into());

@@ -196,7 +196,7 @@ fn finish(
         if admin.as_ref().is_none_or(|admin| admin.freshness_ms.is_none()) {
             problems.extend(specs.iter().flat_map(super::traps::long_timeouts));
         }
-        resolve::resolve(specs, &folder, masks, &variables.additions(), purpose == LoadPurpose::Look, &mut problems)
+        resolve::resolve(specs, &folder, masks, variables, purpose == LoadPurpose::Look, &mut problems)
     };
     problems.sort_by_key(|problem| problem.span.as_ref().map_or(usize::MAX, |span| span.start));
     few(&mut problems);

@@ -19,6 +19,7 @@ mod events_table;
 mod expressions;
 mod file_names;
 mod files;
+mod handler;
 mod interpolate;
 mod keyed;
 pub mod keys;

@@ -3,7 +3,7 @@
 //!
 //! Called by `load.rs` after `spec.rs`. Invariant: a [`super::Config`] exists only when no error was found.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -15,6 +15,7 @@ use super::policy::{self, DeliveryPolicy};
 use super::problem::ConfigProblem;
 use super::replica::{self, ConfiguredReplica};
 use super::spec::{AppSpec, InheritableKeys, TargetSpec};
+use super::variables::VariableSources;
 use crate::sink::{SinkFactory, SinkType};
 use litepost::location::PathPattern;
 use litepost::location::database_path;
@@ -114,7 +115,7 @@ pub(crate) fn resolve(
     mut specs: Vec<AppSpec>,
     folder: &Path,
     masks: &[(String, String)],
-    environment: &BTreeMap<String, String>,
+    variables: &VariableSources,
     skip_connections: bool,
     problems: &mut Vec<ConfigProblem>,
 ) -> Vec<App> {
@@ -139,7 +140,7 @@ pub(crate) fn resolve(
             }
         }
     }
-    let context = BuildContext { folder, masks, skip: skip_connections, environment };
+    let context = BuildContext { folder, masks, skip: skip_connections, variables };
     let placed = apps_with_outbox_errors(problems);
     let apps: Vec<App> = specs.iter().filter_map(|spec| app(spec, &placed, &context, problems)).collect();
     super::postgres::check(&specs, problems);

@@ -102,6 +102,28 @@ impl VariableSources {
         loaded.chain(&self.given).map(|(name, value)| (name.clone(), value.clone())).collect()
     }
 
+    /// The other sources alone.
+    pub(crate) fn without_dotenv(&self) -> Self {
+        Self { dotenv: dotenv::DotenvEntries::new(), ..self.clone() }
+    }
+
+    /// The variables that get their value from `.env`, and have another in the file at `path`.
+    pub(crate) fn overridden_by_dotenv(&self, path: &Path) -> Vec<String> {
+        // A password manager may supply the file as a named pipe, whose read would block.
+        if !path.is_file() {
+            return Vec::new();
+        }
+        let Ok(bytes) = std::fs::read(path) else { return Vec::new() };
+
+        let environment = self.without_dotenv();
+        let mut entries = dotenv::parse(&bytes, |name| self.get(name));
+        entries.retain(|name, entry| match (self.dotenv.get(name), entry) {
+            (Some(Ok(exported)), Ok(value)) => exported != value && environment.get(name).is_none(),
+            _ => false,
+        });
+        entries.into_keys().collect()
+    }
+
     /// Looks `name` up without Doppler.
     pub(crate) fn get(&self, name: &str) -> Option<String> {
         self.given

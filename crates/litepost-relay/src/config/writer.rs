@@ -68,8 +68,7 @@ pub(super) fn complete(
     let ordering = ordering.map_or(Ordering::Key, |given| given.value).as_str();
     let layout = layout.chain(app.postgres.as_ref().map(|_| ("ordering", ordering.into())));
     options.insert("layout".into(), toml::Value::Table(layout.map(|(key, value)| (key.into(), value)).collect()));
-    let environment = context.environment.iter().map(|(name, value)| (name.clone(), value.clone().into()));
-    options.insert("environment".into(), toml::Value::Table(environment.collect()));
+    options.insert("environment".into(), context.variables.additions().into());
     Some(())
 }
 

@@ -67,6 +67,10 @@ struct Connection {
     #[serde(default)]
     #[schemars(with = "BTreeMap<String, String>")]
     env: BTreeMap<String, SecretString>,
+    /// Whether the handler gets the variables of [`.env`](configuration.md#the-env-file). Set it to `false` if the handler loads
+    /// the application's own files. If unset, it gets them.
+    #[serde(default, rename = "export_dotenv")]
+    _export_dotenv: Option<bool>,
     /// Working directory, where modules are searched. If unset, the configuration directory.
     #[serde(default)]
     cwd: Option<PathBuf>,
@@ -83,7 +87,7 @@ struct Connection {
 /// What the configuration adds to the connection.
 #[derive(Deserialize)]
 struct HandlerOptions {
-    /// The variables of `.env` and Doppler.
+    /// The variables of Doppler, and of `.env` unless `export_dotenv` is false.
     #[serde(default)]
     environment: BTreeMap<String, SecretString>,
     /// The most calls at once.

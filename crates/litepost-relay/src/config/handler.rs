@@ -1,0 +1,70 @@
+//! The settings of a handler that come from outside its `connection`: its environment, workers and retry policy.
+//!
+//! Invariant: a warning names variables and files, and never a value.
+
+use std::collections::BTreeSet;
+
+use super::build_context::BuildContext;
+use super::keys::RetryKeys;
+use super::policy::DeliveryPolicy;
+use super::problem::ConfigProblem;
+use super::spec::{AppSpec, TargetSpec};
+use super::variables::VariableSources;
+use crate::sink::SinkSettings;
+
+/// Frameworks prefer these files to `.env`, but the environment to all files. So exporting `.env` overrides them.
+const FRAMEWORK_FILES: [&str; 3] = [".env.local", ".env.production", ".env.production.local"];
+
+/// Adds the handler's options to `settings`, and warns if its environment may differ from the application's.
+pub(super) fn complete_settings(
+    settings: &mut SinkSettings,
+    app: &AppSpec,
+    target: &TargetSpec,
+    context: &BuildContext<'_>,
+    problems: &mut Vec<ConfigProblem>,
+) {
+    let export_dotenv = settings.connection.get("export_dotenv").and_then(toml::Value::as_bool);
+    if export_dotenv.is_none() {
+        problems.extend(override_warnings(settings, target, context.variables));
+    }
+    let environment = match export_dotenv {
+        Some(false) => context.variables.without_dotenv().additions(),
+        Some(true) | None => context.variables.additions(),
+    };
+    settings.options.insert("environment".into(), environment.into());
+
+    let delivery_keys = target.level.delivery.clone().or(&app.level.delivery);
+    let policy = DeliveryPolicy::of(&delivery_keys, &RetryKeys::default(), false);
+    let workers = i64::try_from(policy.concurrency).unwrap_or(1) * i64::from(policy.split().lanes);
+    settings.options.insert("workers".into(), workers.into());
+
+    let has_default_retry = [&target.level, &app.level].iter().all(|level| level.retry == RetryKeys::default());
+    settings.options.insert("detect_outages".into(), has_default_retry.into());
+}
+
+/// One warning for each of the application's files in which `.env` overrides a value.
+fn override_warnings(settings: &SinkSettings, target: &TargetSpec, variables: &VariableSources) -> Vec<ConfigProblem> {
+    let cwd = settings.connection.get("cwd").and_then(toml::Value::as_str).unwrap_or_default();
+    let directories = BTreeSet::from([settings.base_dir.clone(), settings.base_dir.join(cwd)]);
+    let is_configured = |name: &String| settings.connection.get("env").is_some_and(|env| env.get(name).is_some());
+
+    let mut warnings = Vec::new();
+    for file in FRAMEWORK_FILES {
+        let overridden: BTreeSet<String> = directories
+            .iter()
+            .flat_map(|directory| variables.overridden_by_dotenv(&directory.join(file)))
+            .filter(|name| !is_configured(name))
+            .collect();
+        if overridden.is_empty() {
+            continue;
+        }
+
+        let names = Vec::from_iter(overridden).join(", ");
+        let message = format!("{}: the handler gets {names} from .env, although {file} has another value", target.path);
+        let hint = format!(
+            "set connection.export_dotenv = false if the handler loads {file} itself, or true to keep the values of .env"
+        );
+        warnings.push(ConfigProblem::advice(&target.path, message).at(target.span.clone()).hint(hint));
+    }
+    warnings
+}
