@@ -163,6 +163,36 @@ def test_the_page_from_enqueue_to_execution(tmp_path, program, api, database, re
     assert "Survey" not in output
 
 
+REPORT = """
+import sys
+from django.conf import settings
+
+@task
+def report():
+    record("calls", sys.prefix, settings.SETTINGS_MODULE)
+"""
+
+
+def test_a_task_has_the_interpreter_and_the_settings_of_manage_py(project):
+    project.append("shop/jobs.py", REPORT)
+    project.append("production.py", "from settings import *")
+    prefix = shell(project, "from shop.jobs import *\nreport.enqueue()\nprint(sys.prefix)").strip()
+
+    project.env["LITEPOST_PYTHON"] = "no-such-python"
+    assert "no-such-python" in project.manage("litepost check --connect", status=1)
+
+    del project.env["LITEPOST_PYTHON"]
+    project.env["DJANGO_SETTINGS_MODULE"] = "production"
+    drain(project, runs=1)
+    assert lines(project, "calls") == [[prefix, "production"]]
+
+
+def test_the_page_gives_the_mailer_a_timeout(tmp_path, program):
+    project = install(example(tmp_path, program), "django.tasks")
+    project.append("settings.py", block("mailers"))
+    assert shell(project, "from django.core.mail import mailers\nprint(mailers['default'].timeout)") == "10\n"
+
+
 def test_the_exception_of_a_task_is_logged_only_with_its_arguments_masked(project):
     project.append("shop/jobs.py", "@task\ndef bounce(name):\n    raise ValueError(f'no mailbox for {name}')\n")
     shell(project, "from shop.jobs import *\nbounce.using(queue_name='mail').enqueue('customer4711')")

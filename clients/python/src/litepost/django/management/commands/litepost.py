@@ -40,6 +40,7 @@ class Command(BaseCommand):
         database = _database(options["database"])
         # In the environment, because other users can read a command line and a URL may hold a password.
         environment = {**os.environ, "LITEPOST_DATABASE": str(database)}
+        environment["LITEPOST_PYTHON"] = os.environ.get("LITEPOST_PYTHON") or sys.executable
         words: list[str] = options["command"]
         # What follows `--` is an application's command line.
         end = words.index("--") if "--" in words else len(words)
