@@ -18,11 +18,19 @@ from ._location import database_path
 from ._postgres import drivers
 from .connections import Connection
 
-__all__ = ["Database", "Source", "opened"]
+__all__ = ["AsyncEngine", "Database", "Source", "opened"]
 
 
 class _Engine(Protocol):
-    raw_connection: Any
+    @property
+    def raw_connection(self) -> Any: ...
+
+
+class AsyncEngine(Protocol):
+    """sqlalchemy.ext.asyncio.AsyncEngine."""
+
+    @property
+    def sync_engine(self) -> Any: ...
 
 
 Source: TypeAlias = "str | os.PathLike[str] | Connection | _Engine"

@@ -13,7 +13,7 @@ from uuid import UUID
 from . import _sqlite, schema
 from ._cancel import columns as cancel_columns
 from ._cancel import write as write_cancel
-from ._database import is_asynchronous
+from ._database import AsyncEngine, is_asynchronous
 from ._enqueue import write_many
 from ._postgres import drivers
 from ._postgres import enqueue as postgres
@@ -29,19 +29,18 @@ __all__ = ["AsyncConnection", "cancel", "enqueue", "enqueue_many", "enqueue_stat
 
 
 class _SQLAlchemy(Protocol):
-    run_sync: Any
+    @property
+    def run_sync(self) -> Any: ...
 
 
 class _Scoped(Protocol):
-    registry: Any
-
-
-class _Engine(Protocol):
-    sync_engine: Any
+    @property
+    def registry(self) -> Any: ...
 
 
 class _AioSqlite(Protocol):
-    execute: Any
+    @property
+    def execute(self) -> Any: ...
 
     @property
     def in_transaction(self) -> bool: ...
@@ -129,7 +128,7 @@ async def cancel(
 
 
 async def migrate(
-    database: AsyncConnection | _Engine | _AsyncpgPool, *, busy_timeout: float = _sqlite.BUSY_TIMEOUT_S
+    database: AsyncConnection | AsyncEngine | _AsyncpgPool, *, busy_timeout: float = _sqlite.BUSY_TIMEOUT_S
 ) -> schema.Migrated:
     """Brings the litepost tables up to date; see :func:`litepost.migrate`. Also takes an engine or asyncpg pool."""
     source = unscoped(database)

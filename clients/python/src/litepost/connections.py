@@ -34,9 +34,20 @@ class SQLAlchemyConnection(Protocol):
         ...
 
     # The real signature's types are SQLAlchemy's own.
-    exec_driver_sql: Any
-    dialect: Any
-    connection: Any
+    @property
+    def exec_driver_sql(self) -> Any:
+        """The method that runs a statement."""
+        ...
+
+    @property
+    def dialect(self) -> Any:
+        """The kind of database."""
+        ...
+
+    @property
+    def connection(self) -> Any:
+        """The pool's connection."""
+        ...
 
 
 class SQLAlchemySession(Protocol):
@@ -46,17 +57,39 @@ class SQLAlchemySession(Protocol):
         """Whether a transaction is open."""
         ...
 
-    connection: Any
-    get_bind: Any
+    @property
+    def connection(self) -> Any:
+        """The method that returns the transaction's connection."""
+        ...
+
+    @property
+    def get_bind(self) -> Any:
+        """The method that chooses the engine."""
+        ...
 
 
 class DjangoConnection(Protocol):
     """django.db.connection, or one of django.db.connections."""
 
-    vendor: Any
-    in_atomic_block: Any
-    cursor: Any
-    get_autocommit: Any
+    @property
+    def vendor(self) -> Any:
+        """The kind of database."""
+        ...
+
+    @property
+    def in_atomic_block(self) -> Any:
+        """Whether ``atomic`` has begun a transaction."""
+        ...
+
+    @property
+    def cursor(self) -> Any:
+        """The method that opens a cursor."""
+        ...
+
+    @property
+    def get_autocommit(self) -> Any:
+        """The method that reports autocommit mode."""
+        ...
 
 
 class PsycopgConnection(Protocol):
