@@ -12,7 +12,7 @@ from uuid import UUID
 
 from ._postgres import enqueue as postgres
 from ._postgres import steps
-from .connections import Connection, Runner, runner
+from .connections import Connection, Runner, require_transaction_before_reload, runner
 from .errors import translate
 from .event import (
     INSERT_NEXT,
@@ -56,6 +56,7 @@ def enqueue(
     psycopg2 or Django, or a SQLAlchemy Connection or Session. Raises NoTransaction when none is open where that can be
     known.
     """
+    require_transaction_before_reload(conn)
     row = make_row(topic, payload, key, type, headers, version, dedup_key, source, deliver_after, expires_at, id)
     return write(runner(conn), row)
 
@@ -98,7 +99,10 @@ def enqueue_statement(
 def enqueue_many(conn: Connection, events: Iterable[Event]) -> list[Enqueued]:
     """Writes events in the transaction, all or none: after an exception it is as it was before the call."""
     # All of them become rows before the first is written: most mistakes cost nothing then.
-    rows = [event.row() for event in events]
+    rows: list[Row] = []
+    for event in events:
+        require_transaction_before_reload(conn)
+        rows.append(event.row())
     return write_many(runner(conn), rows)
 
 

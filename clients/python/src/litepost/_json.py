@@ -13,6 +13,8 @@ from enum import Enum
 from typing import Any, cast
 from uuid import UUID
 
+from ._expired_rows import reload_rows
+
 __all__ = ["dumps", "is_record"]
 
 _AS_STRING = (Decimal, UUID, date, time)
@@ -40,6 +42,7 @@ def _simplified(value: Any) -> Any:
     if isinstance(value, Enum):
         return value.value
     if _is_model(value):
+        reload_rows(value)
         try:
             return value.model_dump(mode="json")
         except ValueError as error:

@@ -10,6 +10,7 @@ import sqlite3
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
+from ._expired_rows import has_expired_rows
 from ._postgres import drivers
 from ._postgres.steps import Driver
 from ._sqlalchemy import commits_each, event_connection, is_postgres, outlast_savepoint, require_supported, unscoped
@@ -217,11 +218,22 @@ def _django(connection: Any) -> Runner | Driver:
     return Runner(insert, insert_returning, control, begun)
 
 
+def require_transaction_before_reload(connection: Any) -> None:
+    """Raises NoTransaction if reloading a payload's rows could begin one, which the caller would not commit."""
+    session = unscoped(connection)
+    if hasattr(session, "identity_map") and not session.in_transaction() and has_expired_rows(session):
+        raise _no_session_transaction()
+
+
+def _no_session_transaction() -> NoTransaction:
+    error = NoTransaction("no transaction is open on this SQLAlchemy Session")
+    error.hint = "add the business rows first, or use `with session.begin():`"
+    return error
+
+
 def _session(session: Any) -> Runner | Driver:
     if not session.in_transaction():
-        error = NoTransaction("no transaction is open on this SQLAlchemy Session")
-        error.hint = "add the business rows first, or use `with session.begin():`"
-        raise error
+        raise _no_session_transaction()
     connection = event_connection(session)
     run = _sqlalchemy(connection)
     # Events keep their order only if the aggregate's row is locked first. A flush hook may enqueue, but not flush.
@@ -241,7 +253,7 @@ def _sqlalchemy(connection: Any) -> Runner | Driver:
     driver = connection.connection.driver_connection
     if not driver.in_transaction and commits_each(driver):
         error = NoTransaction("this SQLAlchemy connection is in AUTOCOMMIT mode")
-        error.hint = "use another isolation level, or emit BEGIN in an event listener (see SQLAlchemy's SQLite docs)"
+        error.hint = "use the default isolation level, or begin the transaction with the statement BEGIN IMMEDIATE"
         raise error
     outlast_savepoint(connection)
 
