@@ -1,6 +1,6 @@
 """Calls a handler as a relay would, and records in a test database which events are done.
 
-Invariant: the records are rows of ``litepost_meta``, so a rollback or a reset removes them.
+Invariant: the records are rows of ``litepost_meta``, so a reset removes them, as does their transaction's rollback.
 """
 
 from __future__ import annotations
@@ -13,13 +13,17 @@ import re
 import sys
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from typing import Any
 
 from . import _migration
+from ._async_engine import accept_async_engine
 from ._database import Source, opened
+from ._greenlet import is_in_greenlet
 from ._postgres import schema as postgres_schema
 from ._postgres.source import apply, is_postgres
 from ._postgres.steps import Steps, query
+from ._sqlalchemy import is_engine_session
 from .errors import LitepostError
 from .handler import Event
 
@@ -69,14 +73,20 @@ def _postgres_state() -> Steps[tuple[bool, set[int]]]:
     return bool((yield from query(_HAS_RELAY))), done
 
 
+@accept_async_engine
 def mark_done(database: Source, seq: int) -> None:
     """Records an event, in the caller's transaction if one is open."""
     values = (f"tested:{seq}", str(seq))
     if is_postgres(database):
         apply(database, query("INSERT INTO litepost_meta (name, value) VALUES ($1::text, $2::text)", *values))
         return
-    with opened(database) as db, db.atomic():
-        db.run("INSERT INTO main.litepost_meta (name, value) VALUES (?, ?)", values)
+
+    with opened(database) as db:
+        # A session that has only read has no transaction in SQLite, and beginning one would lock the next handler out.
+        # But a test that binds its session to a Connection will roll that back, and expects the record to go too.
+        joins_caller = db.joined and not is_engine_session(database)
+        with replace(db, joined=joins_caller).atomic():
+            db.run("INSERT INTO main.litepost_meta (name, value) VALUES (?, ?)", values)
 
 
 def matches(pattern: str, topic: str) -> bool:
@@ -124,6 +134,11 @@ class Caller:
     def _wait(self, result: Awaitable[object]) -> None:
         async def wait() -> None:
             await result
+
+        if is_in_greenlet():
+            # The handler may use the test's engine, whose connections belong to the test's event loop.
+            importlib.import_module("sqlalchemy.util").await_only(wait())
+            return
 
         is_in_loop = _has_running_loop()
         if "django.db" in sys.modules and not is_in_loop:

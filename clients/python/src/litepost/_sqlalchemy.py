@@ -17,6 +17,7 @@ from .errors import EnqueueError, LitepostError, NotMigrated
 __all__ = [
     "commits_each",
     "event_connection",
+    "is_engine_session",
     "is_postgres",
     "main_bind",
     "main_connection",
@@ -46,6 +47,12 @@ def require_supported(bind: Any) -> None:
 
 def is_postgres(bind: Any) -> bool:
     return bind.dialect.name == "postgresql"
+
+
+def is_engine_session(source: Any) -> bool:
+    """Whether this is a session that is bound to an Engine, and not to a Connection."""
+    session = unscoped(source)
+    return hasattr(session, "get_bind") and not hasattr(main_bind(session), "exec_driver_sql")
 
 
 def commits_each(driver: Any) -> bool:

@@ -1,7 +1,7 @@
 """Helpers for an application's tests: read events, assert on them, run them through a handler, and reset the outbox.
 
-``database`` is anything that ``litepost.migrate`` takes. A connection or session also sees its uncommitted events.
-For the fixtures, put ``pytest_plugins = ["litepost.testing"]`` in ``conftest.py``.
+``database`` is anything that ``litepost.migrate`` takes, or an AsyncEngine of SQLAlchemy. A connection or session also
+sees its uncommitted events. For the fixtures, put ``pytest_plugins = ["litepost.testing"]`` in ``conftest.py``.
 
 PYTEST_DONT_REWRITE
 """
@@ -18,8 +18,9 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from . import _delivery, _migration
+from ._async_engine import accept_async_engine, bypass_pool
 from ._compatibility import require_known
-from ._database import Database, Source, opened
+from ._database import AsyncEngine, Database, Source, opened
 from ._postgres import schema as postgres_schema
 from ._postgres import testing as postgres
 from ._postgres.source import apply, is_postgres
@@ -61,10 +62,15 @@ class StoredEvent:
 
 
 def events(
-    database: Source, topic: str | None = None, *, key: Key | None = None, type: str | None = None
+    database: Source | AsyncEngine, topic: str | None = None, *, key: Key | None = None, type: str | None = None
 ) -> list[StoredEvent]:
     """The events that match every given argument, oldest first. Delivered events remain until a relay prunes them."""
     wanted = {"topic": topic, "key": Event("", "", key).row()[2], "type": type}
+    return _matching_events(database, wanted)
+
+
+@accept_async_engine
+def _matching_events(database: Source, wanted: dict[str, str | None]) -> list[StoredEvent]:
     rows = _rows(database)
     cancelled = _delivery.cancelled(database, rows)
     return [
@@ -91,7 +97,7 @@ def _sqlite_events(database: Source) -> list[dict[str, Any]]:
 
 
 def assert_enqueued(
-    database: Source,
+    database: Source | AsyncEngine,
     topic: str | None = None,
     payload: Payload | None = None,
     *,
@@ -115,7 +121,11 @@ def assert_enqueued(
 
 
 def deliver(
-    database: Source, handler: Callable[[HandlerEvent], object], topic: str = "*", *, now: datetime | None = None
+    database: Source | AsyncEngine,
+    handler: Callable[[HandlerEvent], object],
+    topic: str = "*",
+    *,
+    now: datetime | None = None,
 ) -> list[StoredEvent]:
     """Calls ``handler`` once for each pending event whose topic matches, and returns these events.
 
@@ -124,7 +134,7 @@ def deliver(
     ``litepost.django.tasks.run`` and ``"tasks.*"``.
     """
     delivered: list[StoredEvent] = []
-    with closing(_delivery.Caller(handler)) as caller:
+    with bypass_pool(database), closing(_delivery.Caller(handler)) as caller:
         rows = _pending(database, topic, now)
         for _ in range(len(rows) + _ROUNDS_MAX):
             if not rows:
@@ -144,6 +154,7 @@ def deliver(
     raise RuntimeError("the handler keeps enqueuing events; pass a topic, or an earlier `now`")
 
 
+@accept_async_engine
 def _pending(database: Source, topic: str, now: datetime | None) -> list[dict[str, Any]]:
     """The events that a relay would deliver by ``now``, scheduled ones last."""
     # Rounded up, as a stored `deliver_after` may be.
@@ -158,13 +169,18 @@ def _pending(database: Source, topic: str, now: datetime | None) -> list[dict[st
     return sorted((row for row in due if row["expires_at"] is None or row["expires_at"] > sent_at(row)), key=sent_at)
 
 
-def reset(database: Source, *, force: bool = False) -> None:
+def reset(database: Source | AsyncEngine, *, force: bool = False) -> None:
     """Deletes all events, versions and delivery state, in the caller's transaction if one is open.
 
     The outbox gets a new origin, so no destination mistakes new events for delivered ones. Raises while a relay is
     running. Without ``force``, it also raises if a relay has used the file and undelivered events are left from before
     this process first reset it: that file may not be a test database.
     """
+    _reset(database, force=force)
+
+
+@accept_async_engine
+def _reset(database: Source, *, force: bool) -> None:
     if is_postgres(database):
         _own_origins.add(apply(database, postgres.reset(_KEPT_SETTINGS, _own_origins, force=force)))
         return
@@ -182,6 +198,15 @@ def reset(database: Source, *, force: bool = False) -> None:
             raise not_a_test_database()
         _empty(db, version)
         _own_origins.add(_origin(db))
+
+
+@accept_async_engine
+def _install_outbox(database: Source) -> None:
+    if is_postgres(database):
+        apply(database, postgres_schema.migrate(upgrade=False))
+    else:
+        with opened(database, create=True) as db:
+            _migration.migrate(db, upgrade=False)
 
 
 def _empty(db: Database, version: int) -> None:
@@ -275,10 +300,6 @@ if TYPE_CHECKING or "pytest" in sys.modules:
     @pytest.fixture
     def litepost_outbox(litepost_database: Any) -> OutboxFixture:
         """An empty outbox in ``litepost_database``."""
-        if is_postgres(litepost_database):
-            apply(litepost_database, postgres_schema.migrate(upgrade=False))
-        else:
-            with opened(litepost_database, create=True) as db:
-                _migration.migrate(db, upgrade=False)
+        _install_outbox(litepost_database)
         reset(litepost_database)
         return OutboxFixture(litepost_database)
