@@ -175,6 +175,7 @@ fn packages() -> Result<()> {
     if root().join(PYTHON_CLIENT).is_file() {
         python_client()?;
         crate::pythons::django_6()?;
+        venv("uv")?;
     }
     sqloutbox()?;
     Ok(())
