@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::quickstart::Folder;
 use crate::shell::{command, read, root, run as sh};
-use crate::{blocks, notices};
+use crate::{blocks, node, notices};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const INSTALLED_COMMAND: &str = "node_modules/.bin/litepost";
@@ -45,6 +45,15 @@ pub fn test() -> Result<()> {
 /// Builds the packages of `program` into `out`, and tests them.
 pub fn release(program: &Path, out: &Path) -> Result<()> {
     try_out(&package(program, out, "gzip -9")?)
+}
+
+/// Follows the Next.js guide with the packages of the debug build.
+pub fn test_nextjs_guide() -> Result<()> {
+    let packages = Folder::new()?;
+    package(&blocks::litepost()?, packages.path(), "gzip -1")?;
+
+    let mut runner = command(node::with_sqlite()?, &["--test", "tests/frameworks/nextjs.js"]);
+    sh(runner.env("LITEPOST_TEST_PACKAGES", packages.path()))
 }
 
 struct Tarballs {

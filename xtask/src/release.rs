@@ -33,6 +33,8 @@ enum Part {
     Docs,
     /// Gitea, Prefect, Synapse and Wagtail, moved to PostgreSQL
     Applications,
+    /// The Next.js guide, in a new project
+    Nextjs,
     /// The tests of the adapters for sqlx
     Adapters,
     /// Applications on rusqlite 0.32 and sqlx 0.8
@@ -76,6 +78,7 @@ fn steps(part: Part, summary: &mut Summary) {
             summary.step("the book", book::book);
         }
         Part::Applications => applications::test(summary, &[]),
+        Part::Nextjs => summary.step("the Next.js guide", npm::test_nextjs_guide),
         Part::Adapters => {
             summary.tests("the adapters", || tee(&mut Build::Adapters.nextest("default")?));
             summary.tests("the adapters' doc tests", || tee(&mut Build::Adapters.cargo(&["test", "--doc"])));
