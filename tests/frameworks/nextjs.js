@@ -76,6 +76,10 @@ async function followGuide(t) {
   await shell(app, "shop", `npm run build\n${block("nextjs", "standalone")}\nmv .next/standalone ..`);
   app.write("shop/next.config.ts", config);
 
+  app.write("shop/.env.local", "DATABASE_PATH=other.db\n");
+  await assert.rejects(shell(app, "shop", "NODE_ENV=production npx litepost check --connect"), /move DATABASE_PATH/);
+  fs.rmSync(app.file("shop/.env.local"));
+
   app.env.DATABASE_PATH = app.file("production.db");
   await serve(app, "shop", block("nextjs", "deploy"), async (waitFor) => {
     await waitFor("receipt from live to ada@example.com");
