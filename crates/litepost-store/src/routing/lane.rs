@@ -33,6 +33,12 @@ impl<'a> LaneView<'a> {
         top(&self.state.acked_above).max(self.state.acked)
     }
 
+    /// Nothing after this position is settled. A replay in order also settles the unread events that it appends again.
+    pub(super) fn last_settled(&self) -> Seq {
+        let last_replaced = self.state.decisions.replayed.last().copied().unwrap_or_default();
+        self.top().max(last_replaced)
+    }
+
     /// Everything up to here is settled.
     pub(super) fn floor(&self) -> Seq {
         self.state.blocked.values().map(|line| line.first.prev()).fold(self.state.acked, Seq::min)

@@ -294,7 +294,9 @@ pub(super) fn pass_over(
     (lane, route): (&LaneView<'_>, &LaneRoute),
     next: &DestinationFilter,
 ) -> Result<Option<(SeqRanges, i64)>, StoreError> {
-    let end = |old: &FormerTableRoute<'_>| old.route.through.as_ref().map(top).or(old.lane.as_ref().map(LaneView::top));
+    let end = |old: &FormerTableRoute<'_>| {
+        old.route.through.as_ref().map(top).or(old.lane.as_ref().map(LaneView::last_settled))
+    };
     let (mut above, mut passed, mut is_needed) = (lane.state.acked_above.clone(), 0, false);
     let detached_at = detached_at(store, next)?;
     each_event(store, lane.state.acked, former.iter().filter_map(end).fold(detached_at, Seq::max), |envelope| {

@@ -164,6 +164,18 @@ fn an_unread_event_that_was_appended_again_does_not_move_with_its_table() {
 }
 
 #[test]
+fn an_unread_event_that_was_appended_again_does_not_move_with_its_topic() {
+    let held = [Add(0, 0), Add(0, 1), Drain, Reject(0, 1), Write(0, 1, Plain), Drain, Repair];
+    // The second event has another key, so it must move although the third does not.
+    let unread = [Write(0, 0, Plain), Write(0, 1, Plain)];
+    let steps = [&held[..], &unread, &[Step::ReplayInOrder(0, 1), Move(0, 7, 0)]].concat();
+
+    for continues in [false, true] {
+        check(&Plan { continues, on_reject: crate::plan::OnReject::Hold, ..Plan::of(&steps) });
+    }
+}
+
+#[test]
 fn a_table_gained_after_a_crash_gets_the_events_in_a_gap_of_the_ledger() {
     let crashed =
         [Write(1, 3, Plain), Add(4, 0), Drain, Write(1, 1, Plain), Write(0, 1, Plain), Step::CrashAfter(4, 1)];
