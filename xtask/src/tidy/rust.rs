@@ -3,15 +3,16 @@
 //! Called by `tidy`. Invariant: the text is read as tokens, never by searching lines, so a comment or a string
 //! that looks like code is not taken for code, and functions inside macros (proptest's) are seen as well.
 
+use std::collections::BTreeSet;
 use std::str::FromStr;
 
 use proc_macro2::{Delimiter, Group, Spacing, TokenStream, TokenTree};
 
 use super::{Problem, Source};
 
-/// Lines a file may have.
+/// Lines of code a file may have.
 const FILE_LINES_MAX: usize = 500;
-/// Lines a function may have, from `fn` to its closing brace.
+/// Lines of code a function may have, from `fn` to its closing brace.
 const FUNCTION_LINES_MAX: usize = 70;
 /// What a file's head says when it may exceed both, with a reason behind it.
 const SIZE_REASON: &str = "//! Size: ";
@@ -35,6 +36,7 @@ pub struct File<'a> {
     pub functions: Vec<Function>,
     /// Every string literal outside attributes and `#[cfg(test)]` modules.
     pub strings: Vec<Text>,
+    code_lines: BTreeSet<usize>,
     unsafes: Vec<usize>,
     allows_without_reason: Vec<usize>,
 }
@@ -60,6 +62,7 @@ impl<'a> File<'a> {
             source,
             functions: Vec::new(),
             strings: Vec::new(),
+            code_lines: code_lines(tokens.clone()),
             unsafes: Vec::new(),
             allows_without_reason: Vec::new(),
         };
@@ -85,13 +88,18 @@ impl<'a> File<'a> {
         }
         let head = text.lines().take_while(|line| line.starts_with("//!") || line.is_empty());
         if !head.into_iter().any(|line| line.starts_with(SIZE_REASON)) {
-            let lines = text.lines().count();
+            let lines = self.code_lines.len();
             if lines > FILE_LINES_MAX {
-                say(1, format!("{lines} lines, {FILE_LINES_MAX} allowed; split it, or say why not: `{SIZE_REASON}…`"));
+                say(
+                    1,
+                    format!(
+                        "{lines} lines of code, {FILE_LINES_MAX} allowed; split it, or say why not: `{SIZE_REASON}…`"
+                    ),
+                );
             }
             for function in self.functions.iter().filter(|function| function.lines > FUNCTION_LINES_MAX) {
                 let (name, lines) = (&function.name, function.lines);
-                say(function.line, format!("{name} has {lines} lines, {FUNCTION_LINES_MAX} allowed; split it"));
+                say(function.line, format!("{name} has {lines} lines of code, {FUNCTION_LINES_MAX} allowed; split it"));
             }
         }
         if !UNSAFE_MODULES.contains(&self.name()) {
@@ -161,7 +169,7 @@ impl<'a> File<'a> {
             match token {
                 TokenTree::Punct(mark) if mark.as_char() == ';' && mark.spacing() == Spacing::Alone => return,
                 TokenTree::Group(body) if body.delimiter() == Delimiter::Brace => {
-                    let lines = body.span_close().start().line - line + 1;
+                    let lines = self.code_lines.range(line..=body.span_close().start().line).count();
                     self.functions.push(Function { name: name.to_string(), line, lines });
                     return;
                 }
@@ -169,6 +177,29 @@ impl<'a> File<'a> {
             }
         }
     }
+}
+
+/// The numbers of the lines that hold more than comments and white space.
+fn code_lines(tokens: TokenStream) -> BTreeSet<usize> {
+    let mut lines = BTreeSet::new();
+
+    for token in tokens {
+        // The lexer turns a doc comment into an attribute, whose tokens all have the comment's span.
+        let span = token.span();
+        let is_doc_comment = span.source_text().is_some_and(|text| text.starts_with("//") || text.starts_with("/*"));
+        if is_doc_comment {
+            continue;
+        }
+
+        if let TokenTree::Group(group) = token {
+            lines.extend([span.start().line, span.end().line]);
+            lines.extend(code_lines(group.stream()));
+        } else {
+            lines.extend(span.start().line..=span.end().line);
+        }
+    }
+
+    lines
 }
 
 /// The `[…]` of an attribute at the head of `tokens`, and how many tokens it takes.
@@ -230,8 +261,28 @@ mod tests {
         assert!(problems(&format!("//! Job.\n{too_long}"))[0].contains(":2: long has 71 lines"));
         assert!(problems(&format!("//! Job.\nproptest! {{\n{too_long}}}"))[0].contains("long has 71"));
         assert!(problems(&format!("//! Job.\n//!\n//! Size: one table.\n{too_long}")).is_empty());
-        let long_file = format!("//! Job.\n{}", "// x\n".repeat(FILE_LINES_MAX));
-        assert!(problems(&long_file)[0].contains("501 lines, 500 allowed"));
+        let long_file = format!("//! Job.\n{}", "use x;\n".repeat(FILE_LINES_MAX + 1));
+        assert!(problems(&long_file)[0].contains("501 lines of code, 500 allowed"));
+    }
+
+    #[test]
+    fn blank_lines_and_comments_do_not_count_towards_a_size() {
+        let step = "\n// Why.\n/* Why,\nat length. */\n/// What.\n/** What,\nat length. */\nuse x; // Why.\n";
+        let function = |steps| format!("//! Job.\nfn long() {{\n{}}}\n", step.repeat(steps));
+        let file = |steps| format!("//! Job.\n{}", step.repeat(steps));
+
+        assert_eq!(problems(&function(FUNCTION_LINES_MAX - 2)), [""; 0]);
+        assert!(problems(&function(FUNCTION_LINES_MAX - 1))[0].contains("long has 71 lines"));
+        assert_eq!(problems(&file(FILE_LINES_MAX)), [""; 0]);
+        assert!(problems(&file(FILE_LINES_MAX + 1))[0].contains("501 lines"));
+    }
+
+    #[test]
+    fn attributes_and_every_line_of_a_string_count_as_code() {
+        let text = "// Not a comment.\n".repeat(FILE_LINES_MAX - 1);
+        let file = format!("//! Job.\n#[cfg(unix)]\nconst TEXT: &str = \"{text}\";\n");
+
+        assert!(problems(&file)[0].contains("501 lines"));
     }
 
     #[test]
