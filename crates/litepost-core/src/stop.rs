@@ -52,7 +52,7 @@ const CODES: [(StopReason, &str); 10] = [
 ];
 
 /// Phrases of the stops that releases up to 0.1.2 stored, which have no code. The first match counts.
-const RELEASED_PHRASES: [(StopReason, &str); 5] = [
+const LEGACY_PHRASES: [(StopReason, &str); 5] = [
     (StopReason::ForeignLedger, "older than its rename to a name that was in use before"),
     (StopReason::NewerLanes, "has a newer lane assignment"),
     (StopReason::OtherLanes, "ledger was written with lanes = "),
@@ -61,7 +61,7 @@ const RELEASED_PHRASES: [(StopReason, &str); 5] = [
 ];
 
 impl StopReason {
-    /// Whether an adoption ends the stop.
+    /// Whether delivery resumes once an operator adopts this copy of the outbox (`litepost adopt`).
     #[must_use]
     pub const fn ends_with_adoption(self) -> bool {
         matches!(self, Self::OutboxBehind | Self::LaterCopy | Self::EpochInUse | Self::NewerLanes)
@@ -71,12 +71,13 @@ impl StopReason {
         CODES.iter().find(|(reason, _)| *reason == self).map_or("other", |(_, code)| code)
     }
 
-    fn of_code(code: &str) -> Self {
-        CODES.iter().find(|(_, known)| *known == code).map_or(Self::Other, |(reason, _)| *reason)
+    fn from_code(code: &str) -> Self {
+        CODES.iter().find(|(_, known_code)| *known_code == code).map_or(Self::Other, |(reason, _)| *reason)
     }
 
-    fn of_released(message: &str) -> Self {
-        RELEASED_PHRASES.iter().find(|(_, phrase)| message.contains(phrase)).map_or(Self::Other, |(reason, _)| *reason)
+    /// Infers the reason from the wording of a message that an earlier release stored without a code.
+    fn from_legacy_message(message: &str) -> Self {
+        LEGACY_PHRASES.iter().find(|(_, phrase)| message.contains(phrase)).map_or(Self::Other, |(reason, _)| *reason)
     }
 }
 
@@ -96,10 +97,12 @@ impl<'a> DeliveryStop<'a> {
     /// Decodes the message of [`Unavailable::stopped`], of this or an earlier release. `None` for any other message.
     #[must_use]
     pub fn read(message: &'a str) -> Option<Self> {
-        let (head, remedy) = message.split_once(SEPARATOR)?;
-        Some(match head.strip_suffix(']').and_then(|head| head.rsplit_once(CODE_PREFIX)) {
-            Some((cause, code)) => Self { reason: StopReason::of_code(code), cause, remedy },
-            None => Self { reason: StopReason::of_released(message), cause: head, remedy },
+        let (coded_cause, remedy) = message.split_once(SEPARATOR)?;
+        let cause_and_code = coded_cause.strip_suffix(']').and_then(|text| text.rsplit_once(CODE_PREFIX));
+
+        Some(match cause_and_code {
+            Some((cause, code)) => Self { reason: StopReason::from_code(code), cause, remedy },
+            None => Self { reason: StopReason::from_legacy_message(message), cause: coded_cause, remedy },
         })
     }
 }
@@ -120,7 +123,7 @@ mod tests {
     #[test]
     fn the_reason_does_not_depend_on_the_wording() {
         for (reason, _) in CODES {
-            for (_, phrase) in RELEASED_PHRASES {
+            for (_, phrase) in LEGACY_PHRASES {
                 let message = Unavailable::stopped(reason, phrase, phrase).message;
                 assert_eq!(DeliveryStop::read(&message), Some(DeliveryStop { reason, cause: phrase, remedy: phrase }));
             }
