@@ -133,15 +133,18 @@ impl Pipeline {
         if known && self.decisions.buried.contains(&event.seq) {
             return false;
         }
-        let Some(line) = self.perhaps_blocked_line(event) else { return false };
+        let Some(line) = self.possibly_blocked_group(event) else { return false };
         let Some(entry) = self.blocked.get(&line).filter(|entry| event.seq >= entry.row.first) else { return false };
-        if self.grouping.keyed && line.kind == OrderingGroupKind::Topic && entry.row.state != BlockedState::Held {
-            self.separate(&line, event.seq, known, now);
+        if self.grouping.orders_only_keyed
+            && line.kind == OrderingGroupKind::Topic
+            && entry.row.state != BlockedState::Held
+        {
+            self.detach_from_topic(&line, event.seq, known, now);
             return true;
         }
         self.blocked.wait(&line, event.seq, known, now);
         if !known {
-            self.pass(event.seq);
+            self.mark_passed(event.seq);
             self.save_line(&line, now.mono);
         }
         true
@@ -159,7 +162,7 @@ impl Pipeline {
             blocked_at: now.wall,
             next_attempt: event.deliver_after.unwrap_or(now.wall),
         };
-        self.pass(event.seq);
+        self.mark_passed(event.seq);
         self.blocked.add(&line, row, Some(event.seq), now, self.config.retry.longest_ms());
         self.save_line(&line, now.mono);
         self.unsaved.require_durable();
@@ -178,7 +181,7 @@ impl Pipeline {
 
     /// Holds a line that was not blocked, starting at this paused event.
     pub(super) fn pause_line(&mut self, event: &Event, now: ClockReading) {
-        let line = self.line_of(event);
+        let line = self.group_of(event);
         let row = BlockedGroup {
             first: event.seq,
             waiting: 1,
@@ -189,7 +192,7 @@ impl Pipeline {
             blocked_at: now.wall,
             next_attempt: now.wall,
         };
-        self.pass(event.seq);
+        self.mark_passed(event.seq);
         self.blocked.add(&line, row, Some(event.seq), now, self.config.retry.longest_ms());
         self.save_line(&line, now.mono);
         self.unsaved.require_durable();
@@ -224,7 +227,7 @@ impl Pipeline {
                 }
                 Some((seq, line)) if seq == event.seq => {
                     self.window += event.weight();
-                    rationed |= self.rations_blocked_lines();
+                    rationed |= self.limits_blocked_groups_to_one_event();
                     lines.extend(self.workers.map(|_| line));
                     // A distant event has not been checked against the filter since the lane was loaded.
                     let is_foreign = event.deliver_after.is_some() && !self.is_ours(&event);

@@ -63,12 +63,13 @@ impl Pipeline {
         let answered = self.slots.iter_mut().enumerate().find_map(|(at, slot)| Some((at, slot.answered(id)?)));
         let Some((slot, delivery)) = answered else { return };
         self.last_activity = now.mono;
-        self.screened.begin(unsent);
+        self.screened.begin_delivery(unsent);
         let mut outcomes = checked(outcomes, delivery.events.len(), self.may_defer_all);
         delivery.events.iter().zip(&outcomes).for_each(|(event, outcome)| self.doubt.answered(event, outcome));
         let was_early_probe = self.breaker.is_early_probe(id);
         let has_own_delay = matches!(&outcomes[..], [Outcome::Unavailable(trouble)] if is_throttled(trouble));
-        let first_sent = self.screened.sent(&delivery.events, &mut outcomes).next().map(|(_, outcome)| &*outcome);
+        let first_sent =
+            self.screened.sent_events(&delivery.events, &mut outcomes).next().map(|(_, outcome)| &*outcome);
         let is_call = self.workers.is_some() || self.batch_timeout_ms.is_some();
         let is_unsent = first_sent.is_none_or(|outcome| is_call && *outcome == Outcome::Deferred);
         if let Some(timeout_ms) = self.batch_timeout_ms {
@@ -89,16 +90,16 @@ impl Pipeline {
             }
             DeliveryOrder::InOrder => {
                 self.in_order(slot, events, outcomes, &mut outage, now, chance);
-                self.slots[slot].queue.advance(hash);
+                self.slots[slot].queue.advance_group(hash);
             }
             DeliveryOrder::OutOfOrder => {
-                let repairs = self.repairs_in(&events, &outcomes);
+                let repairs = self.repaired_error_codes(&events, &outcomes);
                 // Without jitter, only the delay from `throttle.rs` remains of the retry policy's backoff.
                 let mut jitter = || if has_own_delay { 0.0 } else { chance() };
                 self.out_of_order(slot, events, outcomes, &mut outage, now, &mut jitter);
-                self.slots[slot].due.advance(hash);
+                self.slots[slot].due.advance_group(hash);
                 for error_code in repairs {
-                    self.repaired(error_code, now);
+                    self.record_repair(error_code, now);
                 }
             }
         }
@@ -130,7 +131,7 @@ impl Pipeline {
             self.congestion.answered(delivery, outcomes, now.mono);
             return self.attribute_failure(slot, delivery, outcomes, now);
         }
-        let sent = self.screened.sent(&delivery.events, outcomes);
+        let sent = self.screened.sent_events(&delivery.events, outcomes);
         let (events, mut answers): (Vec<_>, Vec<_>) =
             sent.map(|(event, outcome)| (event.clone(), outcome.clone())).unzip();
         let sent = SentBatch { events, ..*delivery };
@@ -141,7 +142,7 @@ impl Pipeline {
             self.attribute_failure(slot, &sent, &mut answers, now)
         };
         self.screened
-            .sent(&delivery.events, outcomes)
+            .sent_events(&delivery.events, outcomes)
             .zip(answers)
             .for_each(|((_, outcome), answer)| *outcome = answer);
         blame
@@ -161,7 +162,7 @@ impl Pipeline {
         let mut failed = HashSet::new();
         for (event, outcome) in events.into_iter().zip(outcomes) {
             if outcome != Outcome::Delivered || !failed.is_empty() {
-                let line = self.line_of(&event);
+                let line = self.group_of(&event);
                 if failed.contains(&line) {
                     // An earlier event of its line has failed, so this one is requeued whatever its outcome. At worst
                     // it is delivered twice.
@@ -182,9 +183,9 @@ impl Pipeline {
                     self.count_delivered(&event, now);
                 }
                 Outcome::Rejected(rejection) => {
-                    let line = self.line_of(&event);
+                    let line = self.group_of(&event);
                     self.leave_queue(&event);
-                    self.pass(event.seq);
+                    self.mark_passed(event.seq);
                     let is_permanent = rejection.retry == RetryHint::Never;
                     self.reject_first(&line, event.seq, rejection, now, chance);
                     rejected.push(line.hash());
@@ -213,11 +214,11 @@ impl Pipeline {
         if !self.blocked.has_hash(hash) {
             return;
         }
-        for event in self.slots[slot].queue.take_line(hash) {
-            let line = self.line_of(&event);
+        for event in self.slots[slot].queue.take_group(hash) {
+            let line = self.group_of(&event);
             if self.blocked.wait(&line, event.seq, false, now) {
                 self.leave_queue(&event);
-                self.pass(event.seq);
+                self.mark_passed(event.seq);
                 self.save_line(&line, now.mono);
             } else {
                 // Another line with the same hash.
@@ -277,7 +278,7 @@ impl Pipeline {
         if hold {
             self.blocked.update(line, now, longest, |entry| {
                 entry.holds = 1;
-                entry.early.rejected(rejection.retry, rejection.retry_after_ms, now);
+                entry.early.record_rejection(rejection.retry, rejection.retry_after_ms, now);
             });
         }
         self.save_line(line, now.mono);
@@ -296,7 +297,7 @@ impl Pipeline {
         let mut failed = HashSet::new();
         for (event, outcome) in self.end_retry_turn(slot, events, outcomes) {
             self.window = self.window.saturating_sub(event.weight());
-            let line = self.line_of(&event);
+            let line = self.group_of(&event);
             // The driver has answered it without knowing that an earlier event would fail, and perhaps hold the key.
             let is_premature = self.screened.contains(event.seq) && failed.contains(&line);
             let outcome = if is_premature { Outcome::Deferred } else { outcome };
@@ -331,8 +332,8 @@ impl Pipeline {
     pub(super) fn recall(&mut self, slot: usize, failed: &HashSet<OrderingGroup>, now: ClockReading) {
         // A single-event line has no later events.
         for hash in failed.iter().filter(|line| line.kind != OrderingGroupKind::Event).map(OrderingGroup::hash) {
-            for event in self.slots[slot].due.take_line(hash) {
-                let line = self.line_of(&event);
+            for event in self.slots[slot].due.take_group(hash) {
+                let line = self.group_of(&event);
                 if failed.contains(&line) {
                     self.window = self.window.saturating_sub(event.weight());
                     self.back_in_line(&line, now);
@@ -409,7 +410,7 @@ impl Pipeline {
         let mut row = None;
         self.blocked.update(line, now, longest, |entry| {
             entry.row.blocked_at = blocked_at;
-            entry.early.rejected(rejection.retry, rejection.retry_after_ms, now);
+            entry.early.record_rejection(rejection.retry, rejection.retry_after_ms, now);
             entry.row.error_code = Some(rejection.code);
             entry.row.error = Some(rejection.message);
             entry.row.state = BlockedState::Backoff;

@@ -11,7 +11,8 @@ impl Pipeline {
     #[doc(hidden)]
     pub fn cancelled(&mut self, seqs: &[Seq], now: ClockReading) {
         for &seq in seqs {
-            if self.blocked.get(&OrderingGroup::event(seq)).is_some() {
+            let is_in_memory = self.blocked.get(&OrderingGroup::event(seq)).is_some();
+            if is_in_memory {
                 self.settle_unsent(seq, now);
             } else {
                 self.distant.note_cancelled(seq);
@@ -21,24 +22,35 @@ impl Pipeline {
 
     /// Settles a scheduled event and counts it as unrouted, unless it is being fetched or sent.
     pub(super) fn settle_unsent(&mut self, seq: Seq, now: ClockReading) {
-        let line = OrderingGroup::event(seq);
-        let is_travelling = self.blocked.get(&line).is_some_and(|entry| entry.travelling > 0);
-        if self.is_front(&line, seq) && (!is_travelling || self.take_fetched(seq)) {
-            self.suspects.forget(line.hash());
-            self.count(now, |counters| counters.unrouted += 1);
-            self.leave_line(&line, seq, now);
-            self.back_in_line(&line, now);
+        let group = OrderingGroup::event(seq);
+        let has_started = self.blocked.get(&group).is_some_and(|entry| entry.travelling > 0);
+        if !self.is_front(&group, seq) {
+            return;
         }
+        // Once its fetch has started, the event can be withdrawn only while it is queued for a connection.
+        if has_started && !self.remove_fetched_event(seq) {
+            return;
+        }
+
+        self.suspects.forget(group.hash());
+        self.count(now, |counters| counters.unrouted += 1);
+
+        // The first call removes the event from its blocked group, and the second releases the empty group.
+        self.leave_line(&group, seq, now);
+        self.back_in_line(&group, now);
     }
 
-    /// Removes an event that was fetched and not sent. False if there is none.
-    fn take_fetched(&mut self, seq: Seq) -> bool {
-        let taken = self.slots.iter_mut().find_map(|slot| {
+    /// Removes an event that was fetched and not sent, and frees its bytes in the window of buffered events. Returns
+    /// false if there is none.
+    fn remove_fetched_event(&mut self, seq: Seq) -> bool {
+        let removed_event = self.slots.iter_mut().find_map(|slot| {
             let event = slot.due.take(seq)?;
-            slot.due.advance(self.grouping.hash(&event));
+            slot.due.advance_group(self.grouping.hash(&event));
             Some(event)
         });
-        self.window = self.window.saturating_sub(taken.as_ref().map_or(0, |event| event.weight()));
-        taken.is_some()
+
+        let freed_bytes = removed_event.as_ref().map_or(0, |event| event.weight());
+        self.window = self.window.saturating_sub(freed_bytes);
+        removed_event.is_some()
     }
 }

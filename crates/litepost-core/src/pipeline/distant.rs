@@ -1,7 +1,8 @@
 //! Keeps scheduled events out of memory until they are nearly due.
 //!
-//! A distant event has a row in the store and no line in the pipeline. Invariants: its row is committed, and it is due after the
-//! horizon; rows are read only while no settlement is being written, so that a row is never older than what the pipeline knows.
+//! A distant event has a row in the store and no group in the pipeline. Invariants: its row is committed, and it is due
+//! after the horizon; rows are read only while no settlement is being written, so that a row is never older than what
+//! the pipeline knows.
 
 use std::collections::BTreeSet;
 
@@ -28,89 +29,117 @@ pub(super) struct DistantScheduledEvents {
     /// `None` if every scheduled event stays in memory.
     horizon: Option<Millis>,
     /// Whether any event was left in the store.
-    exist: bool,
-    skipped: Vec<Seq>,
-    cancelled: BTreeSet<Seq>,
+    has_stored_events: bool,
+    skipped_seqs: Vec<Seq>,
+    cancelled_seqs: BTreeSet<Seq>,
 }
 
 impl DistantScheduledEvents {
     /// Notes a cancelled event that is not in memory.
     pub(super) fn note_cancelled(&mut self, seq: Seq) {
-        self.cancelled.extend(self.exist.then_some(seq));
+        self.cancelled_seqs.extend(self.has_stored_events.then_some(seq));
     }
 }
 
 impl Pipeline {
-    /// The latest due time of the scheduled events that a lane needs in memory when it is loaded at `wall`.
+    /// The latest due time of the scheduled events that a lane needs in memory when it is loaded at `now_wall`.
     #[doc(hidden)]
     #[must_use]
-    pub fn horizon_at(wall: Millis) -> Millis {
-        wall.plus(LOOKAHEAD_MS)
+    pub fn horizon_at(now_wall: Millis) -> Millis {
+        now_wall.plus(LOOKAHEAD_MS)
     }
 
-    /// Leaves the events that are due after `horizon` in the store. `exist` says whether the loaded state lacks any. The driver
-    /// must then call [`Pipeline::next_scheduled_rows`] after each settlement, and every few seconds.
+    /// Leaves the events that are due after `horizon` in the store. `has_stored_events` says whether the loaded state
+    /// lacks any. The driver must then call [`Pipeline::next_scheduled_rows`] after each settlement, and every few
+    /// seconds.
     #[doc(hidden)]
-    pub fn leave_distant(&mut self, horizon: Millis, exist: bool) {
-        let skipped = self.decisions.skips.iter().copied().filter(|_| exist).collect();
-        self.distant = DistantScheduledEvents { horizon: Some(horizon), exist, skipped, cancelled: BTreeSet::new() };
+    pub fn leave_distant(&mut self, horizon: Millis, has_stored_events: bool) {
+        let skipped_seqs = self.decisions.skips.iter().copied().filter(|_| has_stored_events).collect();
+        self.distant = DistantScheduledEvents {
+            horizon: Some(horizon),
+            has_stored_events,
+            skipped_seqs,
+            cancelled_seqs: BTreeSet::new(),
+        };
     }
 
-    /// Whether the store may have blocked lines that [`Pipeline::blocked_lines`] does not count.
+    /// Whether the store may have blocked groups that [`Pipeline::blocked_lines`] does not count.
     #[doc(hidden)]
     #[must_use]
     pub fn has_distant(&self) -> bool {
-        self.distant.exist
+        self.distant.has_stored_events
     }
 
-    /// The rows that are needed now. The driver must answer with [`Pipeline::scheduled_rows`] before it polls again.
+    /// Requests the scheduled events that were left in the store and are now nearly due, skipped or cancelled. The
+    /// driver must answer with [`Pipeline::scheduled_rows`] before it polls again.
     #[doc(hidden)]
     pub fn next_scheduled_rows(&mut self, now: ClockReading) -> Option<ScheduledRows> {
-        let distant = &mut self.distant;
+        let distant_events = &mut self.distant;
+        // A row that is read while a settlement is being written could be stale.
         if self.saving.is_some() || self.phase != PipelinePhase::Running {
             return None;
         }
-        if let Some(old) = distant.horizon.filter(|horizon| horizon.since(now.wall) < LOOKAHEAD_MS / 2) {
-            let new = *distant.horizon.insert(Self::horizon_at(now.wall));
-            if distant.exist {
-                return Some(ScheduledRows::Due(old, new));
+
+        // The horizon is the due time up to which scheduled events are kept in memory.
+        if let Some(old_horizon) = distant_events.horizon
+            && old_horizon.since(now.wall) < LOOKAHEAD_MS / 2
+        {
+            let new_horizon = Self::horizon_at(now.wall);
+            distant_events.horizon = Some(new_horizon);
+            if distant_events.has_stored_events {
+                return Some(ScheduledRows::Due(old_horizon, new_horizon));
             }
         }
-        if !distant.skipped.is_empty() {
-            return Some(ScheduledRows::Skipped(std::mem::take(&mut distant.skipped)));
+
+        if !distant_events.skipped_seqs.is_empty() {
+            let seqs = std::mem::take(&mut distant_events.skipped_seqs);
+            return Some(ScheduledRows::Skipped(seqs));
         }
-        (!distant.cancelled.is_empty())
-            .then(|| ScheduledRows::Cancelled(std::mem::take(&mut distant.cancelled).into_iter().collect()))
+        if !distant_events.cancelled_seqs.is_empty() {
+            let seqs = std::mem::take(&mut distant_events.cancelled_seqs);
+            return Some(ScheduledRows::Cancelled(seqs.into_iter().collect()));
+        }
+        None
     }
 
-    /// Answers [`Pipeline::next_scheduled_rows`].
+    /// Loads the rows that [`Pipeline::next_scheduled_rows`] has requested, and settles cancelled or lost events.
     #[doc(hidden)]
-    pub fn scheduled_rows(&mut self, asked: &ScheduledRows, rows: Vec<BlockedGroup>, now: ClockReading) {
+    pub fn scheduled_rows(&mut self, request: &ScheduledRows, rows: Vec<BlockedGroup>, now: ClockReading) {
         for row in rows {
-            let (seq, line) = (row.first, OrderingGroup::event(row.first));
-            if self.blocked.get(&line).is_some() || self.unsaved.has_line(&line) {
+            let seq = row.first;
+            let group = OrderingGroup::event(seq);
+            let is_in_memory = self.blocked.get(&group).is_some() || self.unsaved.has_line(&group);
+            if is_in_memory {
                 continue;
             }
-            let pending = (row.waiting > 0).then_some(seq);
-            self.blocked.add(&line, row, pending, now, self.config.retry.longest_ms());
-            self.release_if_empty(&line, now);
-            if matches!(asked, ScheduledRows::Cancelled(_)) || self.decisions.accepts(seq, seq) {
+
+            let pending_seq = (row.waiting > 0).then_some(seq);
+            self.blocked.add(&group, row, pending_seq, now, self.config.retry.longest_ms());
+            self.release_if_empty(&group, now);
+
+            let is_accepted_loss = || self.decisions.accepts(seq, seq);
+            if matches!(request, ScheduledRows::Cancelled(_)) || is_accepted_loss() {
                 self.settle_unsent(seq, now);
             }
         }
     }
 
-    /// Drops the distant ones among scheduled events whose rows were just committed.
-    pub(super) fn evict(&mut self, saved: Vec<Seq>) {
+    /// Drops scheduled events from memory if they are due after the horizon. Their rows must have just been committed.
+    pub(super) fn evict_distant_events(&mut self, committed_seqs: Vec<Seq>) {
         let Some(horizon) = self.distant.horizon else { return };
-        for seq in saved.into_iter().filter(|seq| !self.decisions.skips.contains(seq)) {
-            let line = OrderingGroup::event(seq);
-            let is_distant = self.blocked.get(&line).is_some_and(|entry| {
-                entry.row.state == BlockedState::Scheduled && entry.row.next_attempt > horizon && entry.travelling == 0
+
+        // An event that an operator has skipped is due at once, whatever its schedule.
+        for seq in committed_seqs.into_iter().filter(|seq| !self.decisions.skips.contains(seq)) {
+            let group = OrderingGroup::event(seq);
+            let is_distant = self.blocked.get(&group).is_some_and(|entry| {
+                let is_in_flight = entry.travelling > 0;
+                entry.row.state == BlockedState::Scheduled && entry.row.next_attempt > horizon && !is_in_flight
             });
-            if is_distant && !self.unsaved.has_line(&line) {
-                self.blocked.remove(&line);
-                self.distant.exist = true;
+            let has_unsaved_change = || self.unsaved.has_line(&group);
+
+            if is_distant && !has_unsaved_change() {
+                self.blocked.remove(&group);
+                self.distant.has_stored_events = true;
             }
         }
     }

@@ -126,7 +126,7 @@ impl Pipeline {
         let mut found = std::mem::take(&mut self.scout.found);
         found.retain(|event| {
             event.seq > self.scanned
-                && self.perhaps_blocked_line(event).is_none()
+                && self.possibly_blocked_group(event).is_none()
                 && not_sent_reason(event, DeliveryOrder::InOrder, &self.decisions, &self.applied, now).is_none()
         });
         self.scout.found = found;

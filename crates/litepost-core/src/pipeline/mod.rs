@@ -187,13 +187,13 @@ impl Pipeline {
             may_defer_all: false,
             batch_timeout_ms: None,
             screened: ScreenedPositions::default(),
-            grouping: GroupingRule { ordering: config.ordering, keyed: false },
+            grouping: GroupingRule { ordering: config.ordering, orders_only_keyed: false },
             workers: None,
             keeps_backlogs: false,
             retries_in_turns: config.watermark || config.statements_only,
             suspended: false,
             scanned,
-            passed: passed::at_start(state.acked, &state.acked_above),
+            passed: passed::initial_positions(state.acked, &state.acked_above),
             acked: state.acked,
             acked_above: state.acked_above,
             rebuild_until,
@@ -251,7 +251,7 @@ impl Pipeline {
     /// The settlement is committed. Answers [`PipelineAction::Settle`].
     pub fn settled(&mut self, id: SettlementId) {
         if let Some(saved) = self.saving.take_if(|saving| saving.id == id) {
-            self.evict(saved.scheduled);
+            self.evict_distant_events(saved.scheduled);
         }
     }
 

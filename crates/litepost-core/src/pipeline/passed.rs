@@ -9,34 +9,40 @@ use crate::{Seq, SeqRanges};
 /// Beyond this many ranges, they are merged into one.
 const RANGES_MAX: usize = 4_096;
 
-/// The positions that earlier holders of the lease may have passed.
-pub(super) fn at_start(acked: Seq, acked_above: &SeqRanges) -> SeqRanges {
-    let mut passed = acked_above.clone();
-    if acked > Seq::ZERO {
-        passed.insert_range(Seq(1), acked);
+/// The positions that earlier holders of the lease may have settled or blocked without delivering them in order.
+pub(super) fn initial_positions(cursor: Seq, ranges_after_cursor: &SeqRanges) -> SeqRanges {
+    let mut positions = ranges_after_cursor.clone();
+    if cursor > Seq::ZERO {
+        positions.insert_range(Seq(1), cursor);
     }
-    passed
+    positions
 }
 
 impl Pipeline {
-    /// The passed events, without the ranges that end at or before the destination's `watermark`.
+    /// The positions that may have been settled or blocked without being delivered in order. Discards the ranges that
+    /// end at or before the destination's `watermark`.
     #[doc(hidden)]
     pub fn passed_after(&mut self, watermark: Seq) -> &SeqRanges {
         self.passed.drop_ranges_upto(watermark);
         &self.passed
     }
 
-    /// Accounts for an event of this lane that is not delivered in order.
-    pub(super) fn pass(&mut self, seq: Seq) {
+    /// Lets the cursor pass an event that is not delivered in order, and notes its position for the destination's
+    /// ledger.
+    pub(super) fn mark_passed(&mut self, seq: Seq) {
         self.account(seq);
-        if !self.config.watermark {
+
+        let has_ledger = self.config.watermark;
+        if !has_ledger {
             return;
         }
+
         self.passed.insert(seq);
-        if let ranges @ &[(first, _), .., (_, last)] = self.passed.as_slice()
+        // The set may include other positions, so its size can be bounded by merging all ranges into one.
+        if let ranges @ &[(first_seq, _), .., (_, last_seq)] = self.passed.as_slice()
             && ranges.len() > RANGES_MAX
         {
-            self.passed.insert_range(first, last);
+            self.passed.insert_range(first_seq, last_seq);
         }
     }
 }

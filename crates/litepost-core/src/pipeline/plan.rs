@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::admit::{NotSentReason, not_sent_reason};
 use super::breaker::BreakerPermit;
-use super::retry_turns::lacks_parent;
+use super::retry_turns::has_foreign_key_error;
 use super::search::SendMode;
 use super::slots::{ConnectionSlot, SentBatch};
 use super::suspect::is_aside;
@@ -31,7 +31,7 @@ impl Pipeline {
         if self.phase == PipelinePhase::LeaseLost {
             return PipelineAction::Finished(FinishReason::LeaseLost);
         }
-        self.move_slow_lines_out_of_window(now);
+        self.move_slow_groups_out_of_window(now);
         if let Some(action) = self.save_if_due(now) {
             return action;
         }
@@ -292,7 +292,7 @@ impl Pipeline {
             self.suspects.forget(hash);
             match fate {
                 NotSentReason::Buried(letter) => {
-                    self.pass(event.seq);
+                    self.mark_passed(event.seq);
                     self.add_dead_letter(letter, now);
                 }
                 NotSentReason::Paused => {
@@ -300,7 +300,7 @@ impl Pipeline {
                     self.move_to_blocked_line(slot, hash, now);
                 }
             }
-            self.slots[slot].queue.advance(hash);
+            self.slots[slot].queue.advance_group(hash);
         }
         while let Some(fate) = self.slots[slot]
             .due
@@ -313,7 +313,7 @@ impl Pipeline {
             let Some(event) = self.slots[slot].due.pop_front() else {
                 break;
             };
-            let line = self.line_of(&event);
+            let line = self.group_of(&event);
             self.window = self.window.saturating_sub(event.weight());
             let hash = self.grouping.hash(&event);
             self.suspects.forget(hash);
@@ -333,7 +333,7 @@ impl Pipeline {
             if paused {
                 self.recall(slot, &[line].into(), now);
             }
-            self.slots[slot].due.advance(hash);
+            self.slots[slot].due.advance_group(hash);
         }
     }
 
@@ -402,7 +402,8 @@ impl Pipeline {
         now: ClockReading,
     ) {
         let longest = self.config.retry.longest_ms();
-        let share = if self.rations_blocked_lines() { 1 } else { (limit / due.len().max(1)).max(RELEASE_AT_ONCE) };
+        let share =
+            if self.limits_blocked_groups_to_one_event() { 1 } else { (limit / due.len().max(1)).max(RELEASE_AT_ONCE) };
         let has_ledger = self.config.watermark && self.config.statements_only;
         let (skips, acked) = (&self.decisions.skips, self.acked);
         for line in due {
@@ -422,7 +423,7 @@ impl Pipeline {
                 }
                 let most = match entry.row.state {
                     BlockedState::Releasing => share,
-                    BlockedState::Backoff if has_ledger && lacks_parent(&entry.row) => RELEASE_AT_ONCE,
+                    BlockedState::Backoff if has_ledger && has_foreign_key_error(&entry.row) => RELEASE_AT_ONCE,
                     _ => 1,
                 };
                 let before = asked.len();
@@ -449,6 +450,6 @@ impl Pipeline {
             && self.fetching.is_none()
             && !self.has_unfinished_retries();
         let due = if reads { self.blocked.next_due(self.acked) } else { None };
-        [save, probe, retry, due, self.next_slow_call(now.mono)].into_iter().flatten().min()
+        [save, probe, retry, due, self.next_slow_call_at(now.mono)].into_iter().flatten().min()
     }
 }

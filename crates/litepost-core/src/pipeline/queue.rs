@@ -1,10 +1,11 @@
 //! The events that wait for a slot, ascending by position.
 //!
-//! A rejection takes its line's events out of the middle. They are found through an index, which is brought up to date only then,
-//! so that each event is indexed once and a lane without rejections pays nothing. Invariant: the first entry is never vacant.
+//! A rejection takes its group's events out of the middle. They are found through an index, which is brought up to date
+//! only then, so that each event is indexed once and a lane without rejections pays nothing. Invariant: the first entry
+//! is never vacant.
 //!
-//! A gated queue offers only the first event of each line. The others are followers, and the next one is offered when the owner
-//! calls [`SendQueue::advance`].
+//! A gated queue offers only the first event of each group. The others are followers, and the next one is offered when
+//! the owner calls [`SendQueue::advance_group`].
 
 use std::collections::{HashMap, VecDeque, hash_map};
 use std::ops::{Index, Range};
@@ -13,20 +14,20 @@ use super::grouping::GroupingRule;
 use crate::{EventRef, Seq};
 
 /// A link to no entry.
-const NONE: i64 = i64::MIN;
+const NO_ENTRY: i64 = i64::MIN;
 
 #[derive(Debug, Default)]
 pub(super) struct SendQueue {
     grouping: GroupingRule,
-    /// Set if the queue is gated: the followers of each line whose first event is offered or taken, by hash.
+    /// Set if the queue is gated: the followers of each group whose first event is offered or taken, by hash.
     followers: Option<HashMap<u64, VecDeque<EventRef>>>,
     entries: VecDeque<QueuedEvent>,
     /// The number of the first entry. The others are numbered consecutively.
-    first: i64,
+    first_number: i64,
     /// The entries that are linked. Those before were put back, at most a delivery's worth.
-    indexed: Range<i64>,
-    /// The last indexed entry of each line hash. It may have left the queue.
-    newest: HashMap<u64, i64>,
+    indexed_numbers: Range<i64>,
+    /// The last indexed entry of each group hash. It may have left the queue.
+    last_number_by_hash: HashMap<u64, i64>,
 }
 
 #[derive(Debug)]
@@ -34,11 +35,12 @@ struct QueuedEvent {
     /// `None` once it was taken out of the middle.
     event: Option<EventRef>,
     seq: Seq,
-    /// The previous entry with the same line hash.
-    previous: i64,
+    /// The previous entry with the same group hash.
+    previous_in_group: i64,
 }
 
 impl SendQueue {
+    /// An empty queue. A gated one offers only the first event of each ordering group, and holds back its followers.
     pub(super) fn new(grouping: GroupingRule, is_gated: bool) -> Self {
         Self { grouping, followers: is_gated.then(HashMap::new), ..Self::default() }
     }
@@ -63,44 +65,53 @@ impl SendQueue {
 
     /// The events with their offsets, which are valid until the queue changes.
     pub(super) fn with_offsets(&self) -> impl Iterator<Item = (usize, &EventRef)> {
-        self.entries.iter().enumerate().filter_map(|(at, entry)| Some((at, entry.event.as_ref()?)))
+        self.entries.iter().enumerate().filter_map(|(offset, entry)| Some((offset, entry.event.as_ref()?)))
     }
 
-    /// Adds an event that is later than the others of its line.
+    /// Adds an event that is later than the others of its ordering group. A gated queue holds it back as a follower if
+    /// the group already has an event that is offered or taken out.
     pub(super) fn push_back(&mut self, event: EventRef) {
         let Some(followers) = &mut self.followers else {
-            return self.entries.push_back(QueuedEvent { seq: event.seq, event: Some(event), previous: NONE });
+            return self.entries.push_back(QueuedEvent {
+                seq: event.seq,
+                event: Some(event),
+                previous_in_group: NO_ENTRY,
+            });
         };
+
         match followers.entry(self.grouping.hash(&event)) {
-            hash_map::Entry::Occupied(mut line) => line.get_mut().push_back(event),
-            hash_map::Entry::Vacant(line) => {
-                line.insert(VecDeque::new());
-                self.insert(event);
+            hash_map::Entry::Occupied(mut group) => group.get_mut().push_back(event),
+            hash_map::Entry::Vacant(group) => {
+                group.insert(VecDeque::new());
+                self.insert_sorted(event);
             }
         }
     }
 
-    /// Offers the next event of a line whose first event was taken out. Call it when that one is settled, blocked or put back.
-    pub(super) fn advance(&mut self, hash: u64) {
-        let Some(hash_map::Entry::Occupied(mut line)) = self.followers.as_mut().map(|all| all.entry(hash)) else {
-            return;
-        };
-        match line.get_mut().pop_front() {
-            Some(next) => self.insert(next),
-            None => drop(line.remove()),
+    /// Offers the next event of a group whose first event was taken out. Call it when that one is settled, blocked or
+    /// put back.
+    pub(super) fn advance_group(&mut self, group_hash: u64) {
+        let Some(followers) = &mut self.followers else { return };
+        let hash_map::Entry::Occupied(mut group) = followers.entry(group_hash) else { return };
+
+        match group.get_mut().pop_front() {
+            Some(next_event) => self.insert_sorted(next_event),
+            None => drop(group.remove()),
         }
     }
 
-    pub(super) fn has_followers(&self, hash: u64) -> bool {
-        self.followers.as_ref().and_then(|all| all.get(&hash)).is_some_and(|line| !line.is_empty())
+    /// Whether later events of the group are held back until its first one is done.
+    pub(super) fn has_followers(&self, group_hash: u64) -> bool {
+        self.followers.as_ref().and_then(|followers| followers.get(&group_hash)).is_some_and(|group| !group.is_empty())
     }
 
-    /// Treats a line as if its first event had been taken out of this gated queue. False if the hash is in use.
-    pub(super) fn occupy(&mut self, hash: u64) -> bool {
-        let Some(hash_map::Entry::Vacant(line)) = self.followers.as_mut().map(|all| all.entry(hash)) else {
-            return false;
-        };
-        line.insert(VecDeque::new());
+    /// Holds back a group's future events, as if its first event had been taken out of this gated queue. Returns false
+    /// if the hash is in use.
+    pub(super) fn try_reserve_group(&mut self, group_hash: u64) -> bool {
+        let Some(followers) = &mut self.followers else { return false };
+        let hash_map::Entry::Vacant(group) = followers.entry(group_hash) else { return false };
+
+        group.insert(VecDeque::new());
         true
     }
 
@@ -110,93 +121,119 @@ impl SendQueue {
 
     /// Takes out the event with this position.
     pub(super) fn take(&mut self, seq: Seq) -> Option<EventRef> {
-        let (at, _) = self.with_offsets().find(|(_, event)| event.seq == seq)?;
-        self.remove(at)
+        let (offset, _) = self.with_offsets().find(|(_, event)| event.seq == seq)?;
+        self.remove(offset)
     }
 
     /// Takes out the event at an offset from [`SendQueue::with_offsets`]. Do not use an index into [`SendQueue::iter`]: it omits vacant entries.
-    pub(super) fn remove(&mut self, at: usize) -> Option<EventRef> {
-        let event = self.entries.get_mut(at)?.event.take();
+    pub(super) fn remove(&mut self, offset: usize) -> Option<EventRef> {
+        let event = self.entries.get_mut(offset)?.event.take();
+
+        // The first entry must never be vacant.
         while self.entries.front().is_some_and(|entry| entry.event.is_none()) {
             self.entries.pop_front();
-            self.first += 1;
+            self.first_number += 1;
         }
         if self.entries.is_empty() {
             self.drop_index();
         }
+
         event
     }
 
-    /// Returns an event that was taken out to its place.
+    /// Requeues an event that was taken out, in log order. In a gated queue, it joins its group's held-back followers.
     pub(super) fn put_back(&mut self, event: EventRef) {
-        match self.followers.as_mut().and_then(|all| all.get_mut(&self.grouping.hash(&event))) {
-            Some(line) => line.insert(line.partition_point(|other| other.seq < event.seq), event),
-            None => self.insert(event),
+        let group_followers =
+            self.followers.as_mut().and_then(|followers| followers.get_mut(&self.grouping.hash(&event)));
+
+        match group_followers {
+            Some(followers) => {
+                let offset = followers.partition_point(|follower| follower.seq < event.seq);
+                followers.insert(offset, event);
+            }
+            None => self.insert_sorted(event),
         }
     }
 
-    fn insert(&mut self, event: EventRef) {
-        let at = self.entries.partition_point(|entry| entry.seq <= event.seq);
-        self.entries.insert(at, QueuedEvent { seq: event.seq, event: Some(event), previous: NONE });
-        if at == 0 {
-            self.indexed.start = self.indexed.start.max(self.first);
-            self.first -= 1;
+    /// Inserts an event in log order. Entries are numbered consecutively, and the index of groups refers to those
+    /// numbers.
+    fn insert_sorted(&mut self, event: EventRef) {
+        let offset = self.entries.partition_point(|entry| entry.seq <= event.seq);
+        self.entries.insert(offset, QueuedEvent { seq: event.seq, event: Some(event), previous_in_group: NO_ENTRY });
+
+        if offset == 0 {
+            // The other entries keep their numbers, so the index stays valid if it excludes the new entry.
+            self.indexed_numbers.start = self.indexed_numbers.start.max(self.first_number);
+            self.first_number -= 1;
         } else {
             self.drop_index();
         }
     }
 
-    /// Takes out the events with this line hash, in order. In a gated queue, the first one must have been taken out before.
-    pub(super) fn take_line(&mut self, hash: u64) -> Vec<EventRef> {
+    /// Takes out the events with this group hash, in order. In a gated queue, the first one must have been taken out
+    /// before.
+    pub(super) fn take_group(&mut self, group_hash: u64) -> Vec<EventRef> {
         if let Some(followers) = &mut self.followers {
-            return followers.get_mut(&hash).map(std::mem::take).unwrap_or_default().into();
+            return followers.get_mut(&group_hash).map(std::mem::take).unwrap_or_default().into();
         }
+
         self.update_index();
-        let (mut offsets, mut number) = (Vec::new(), self.newest.remove(&hash).unwrap_or(NONE));
-        while number >= self.indexed.start {
-            let at = self.offset(number);
-            offsets.push(at);
-            number = self.entries[at].previous;
+        let mut offsets = Vec::new();
+        let mut entry_number = self.last_number_by_hash.remove(&group_hash).unwrap_or(NO_ENTRY);
+        while entry_number >= self.indexed_numbers.start {
+            let offset = self.offset_of(entry_number);
+            offsets.push(offset);
+            entry_number = self.entries[offset].previous_in_group;
         }
-        let is_in_line =
-            |at: &usize| self.entries[*at].event.as_ref().is_some_and(|event| self.grouping.hash(event) == hash);
-        offsets.extend((0..self.offset(self.indexed.start)).rev().filter(is_in_line));
+
+        // Events that were put back at the front are not in the index.
+        let unindexed_offsets = 0..self.offset_of(self.indexed_numbers.start);
+        let is_in_group = |offset: &usize| {
+            self.entries[*offset].event.as_ref().is_some_and(|event| self.grouping.hash(event) == group_hash)
+        };
+        offsets.extend(unindexed_offsets.rev().filter(is_in_group));
+
         // From the back, because a removal at the front changes the offsets.
-        let mut events: Vec<EventRef> = offsets.into_iter().filter_map(|at| self.remove(at)).collect();
+        let mut events: Vec<EventRef> = offsets.into_iter().filter_map(|offset| self.remove(offset)).collect();
         events.reverse();
         events
     }
 
+    /// Trims removed entries from the index, and links each newly appended entry to the previous one of its group.
     fn update_index(&mut self) {
-        self.indexed.start = self.indexed.start.max(self.first);
-        if self.indexed.is_empty() {
+        self.indexed_numbers.start = self.indexed_numbers.start.max(self.first_number);
+        if self.indexed_numbers.is_empty() {
             self.drop_index();
-        } else if self.newest.len() > 2 * self.entries.len() {
-            self.newest.retain(|_, number| *number >= self.indexed.start);
+        } else if self.last_number_by_hash.len() > 2 * self.entries.len() {
+            self.last_number_by_hash.retain(|_, entry_number| *entry_number >= self.indexed_numbers.start);
         }
-        let unindexed = self.offset(self.indexed.end);
-        for entry in self.entries.range_mut(unindexed..) {
+
+        let first_unindexed_offset = self.offset_of(self.indexed_numbers.end);
+        for entry in self.entries.range_mut(first_unindexed_offset..) {
             if let Some(event) = &entry.event {
-                entry.previous = self.newest.insert(self.grouping.hash(event), self.indexed.end).unwrap_or(NONE);
+                let entry_number = self.indexed_numbers.end;
+                let previous_number = self.last_number_by_hash.insert(self.grouping.hash(event), entry_number);
+                entry.previous_in_group = previous_number.unwrap_or(NO_ENTRY);
             }
-            self.indexed.end += 1;
+            self.indexed_numbers.end += 1;
         }
     }
 
     fn drop_index(&mut self) {
-        (self.indexed, self.newest) = (self.first..self.first, HashMap::new());
+        self.indexed_numbers = self.first_number..self.first_number;
+        self.last_number_by_hash = HashMap::new();
     }
 
-    fn offset(&self, number: i64) -> usize {
-        usize::try_from(number - self.first).unwrap_or(0)
+    fn offset_of(&self, entry_number: i64) -> usize {
+        usize::try_from(entry_number - self.first_number).unwrap_or(0)
     }
 }
 
 impl Index<usize> for SendQueue {
     type Output = EventRef;
 
-    fn index(&self, at: usize) -> &EventRef {
-        self.entries[at].event.as_ref().unwrap_or_else(|| unreachable!("offsets come from `with_offsets`"))
+    fn index(&self, offset: usize) -> &EventRef {
+        self.entries[offset].event.as_ref().unwrap_or_else(|| unreachable!("offsets come from `with_offsets`"))
     }
 }
 
@@ -236,7 +273,7 @@ mod tests {
                     _ => {
                         let (line, rest): (Vec<_>, _) = list.into_iter().partition(|event| line_hash(event, Ordering::Key) == hash);
                         list = rest;
-                        prop_assert_eq!(seqs(&queue.take_line(hash)), seqs(&line));
+                        prop_assert_eq!(seqs(&queue.take_group(hash)), seqs(&line));
                     }
                 }
                 prop_assert_eq!(queue.iter().map(|event| event.seq).collect::<Vec<_>>(), seqs(&list));

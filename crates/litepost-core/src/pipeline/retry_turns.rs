@@ -10,7 +10,7 @@ use super::types::{BlockedGroup, DeliveryOrder};
 use crate::{EventRef, Outcome, Rejection};
 
 /// Whether a statement has violated a foreign key. If that is deferred, the retry needs the later statements of its group.
-pub(super) fn lacks_parent(row: &BlockedGroup) -> bool {
+pub(super) fn has_foreign_key_error(row: &BlockedGroup) -> bool {
     let error = row.error_code.as_deref().zip(row.error.as_deref());
     error.is_some_and(|(code, message)| Rejection::violates_foreign_key(code, message))
 }
@@ -22,10 +22,10 @@ impl Pipeline {
         self.retries_in_turns = true;
     }
 
-    /// Whether the last fetch has events that are queued, or may return to the queue.
+    /// Whether any retry from the last fetch is still queued, or is in flight and may be deferred back to the queue.
     pub(super) fn has_unfinished_retries(&self) -> bool {
         self.slots.iter().any(|slot| {
-            let has_retry_in_flight = || slot.in_flight.iter().any(|sent| sent.order == DeliveryOrder::OutOfOrder);
+            let has_retry_in_flight = || slot.in_flight.iter().any(|batch| batch.order == DeliveryOrder::OutOfOrder);
             !slot.due.is_empty() || (self.retries_in_turns && has_retry_in_flight())
         })
     }
@@ -33,7 +33,7 @@ impl Pipeline {
     /// Puts the deferred retries back into the slot's queue, with the later events of their groups. Returns the other events.
     pub(super) fn end_retry_turn(
         &mut self,
-        slot: usize,
+        slot_index: usize,
         events: Vec<EventRef>,
         outcomes: Vec<Outcome>,
     ) -> Vec<(EventRef, Outcome)> {
@@ -46,12 +46,12 @@ impl Pipeline {
         }
 
         if has_rejection {
-            self.slots[slot].prefer_new_events();
+            self.slots[slot_index].prefer_new_events();
         }
 
         let mut deferred_groups = HashSet::new();
-        let (deferred, decided): (Vec<_>, Vec<_>) = answers.partition(|(event, outcome)| {
-            let group = self.line_of(event);
+        let (deferred_answers, final_answers): (Vec<_>, Vec<_>) = answers.partition(|(event, outcome)| {
+            let group = self.group_of(event);
             let is_deferred = *outcome == Outcome::Deferred || deferred_groups.contains(&group);
             if is_deferred {
                 deferred_groups.insert(group);
@@ -59,9 +59,9 @@ impl Pipeline {
             is_deferred
         });
 
-        for (event, _) in deferred.into_iter().rev() {
-            self.slots[slot].due.put_back(event);
+        for (event, _) in deferred_answers.into_iter().rev() {
+            self.slots[slot_index].due.put_back(event);
         }
-        decided
+        final_answers
     }
 }

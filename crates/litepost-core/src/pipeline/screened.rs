@@ -9,27 +9,28 @@ use crate::{EventRef, Outcome, Seq};
 #[derive(Debug, Default)]
 pub(super) struct ScreenedPositions {
     /// The positions in the delivery whose outcomes are being handled, ascending.
-    current: Vec<Seq>,
+    withheld_seqs: Vec<Seq>,
     /// Settled as left out, and not yet taken by the driver.
     pub(super) left_out: Vec<Seq>,
 }
 
 impl ScreenedPositions {
-    pub(super) fn begin(&mut self, mut seqs: Vec<Seq>) {
+    /// Records which events were withheld from the delivery whose outcomes are about to be handled.
+    pub(super) fn begin_delivery(&mut self, mut seqs: Vec<Seq>) {
         seqs.sort_unstable();
-        self.current = seqs;
+        self.withheld_seqs = seqs;
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.current.is_empty()
+        self.withheld_seqs.is_empty()
     }
 
     pub(super) fn contains(&self, seq: Seq) -> bool {
-        self.current.binary_search(&seq).is_ok()
+        self.withheld_seqs.binary_search(&seq).is_ok()
     }
 
     /// The events that the destination got, with their outcomes.
-    pub(super) fn sent<'a>(
+    pub(super) fn sent_events<'a>(
         &'a self,
         events: &'a [EventRef],
         outcomes: &'a mut [Outcome],

@@ -249,7 +249,7 @@ impl Pipeline {
     }
 
     pub(super) fn was_set_aside(&self, event: &EventRef) -> bool {
-        self.blocked.get(&self.line_of(event)).is_some_and(|entry| is_aside(&entry.row))
+        self.blocked.get(&self.group_of(event)).is_some_and(|entry| is_aside(&entry.row))
     }
 
     fn note_answer(&mut self, events: &[EventRef], outcomes: &[Outcome]) {

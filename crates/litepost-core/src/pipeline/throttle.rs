@@ -110,7 +110,7 @@ impl Pipeline {
 
     /// The rejection that sets an event aside. The delay starts as short as the breaker's, because rate limits are often brief.
     fn throttled_outcome(&self, event: &EventRef, message: &str, retry_after_ms: Option<i64>) -> Outcome {
-        let holds = self.blocked.get(&self.line_of(event)).map_or(0, |entry| entry.holds);
+        let holds = self.blocked.get(&self.group_of(event)).map_or(0, |entry| entry.holds);
         let backoff = BreakerPolicy { cap_ms: self.config.retry.longest_ms(), ..self.config.breaker };
         let retry_after_ms = Some(backoff.pause_ms(holds.saturating_add(1), retry_after_ms, 1.0).max(1));
         Outcome::Rejected(Rejection { retry_after_ms, ..Rejection::hold(UNANSWERED, message) })
@@ -135,7 +135,7 @@ impl Pipeline {
             let (hash, outcome) = (self.grouping.hash(&event), self.throttled_outcome(&event, &message, Some(left_ms)));
             self.suspects.forget(hash);
             self.in_order(slot, vec![event], vec![outcome], &mut None, now, &mut || 0.0);
-            self.slots[slot].queue.advance(hash);
+            self.slots[slot].queue.advance_group(hash);
         }
     }
 }
