@@ -74,16 +74,16 @@ impl Pipeline {
         let is_unsent = first_sent.is_none_or(|outcome| is_call && *outcome == Outcome::Deferred);
         if let Some(timeout_ms) = self.batch_timeout_ms {
             let has_timed_out = now.mono.since(delivery.sent_at) >= timeout_ms;
-            self.slots[slot].bisection(delivery.order).answered(delivery.events.len(), first_sent, has_timed_out);
+            self.slots[slot].bisection(delivery.order).record_outcome(delivery.events.len(), first_sent, has_timed_out);
         }
         let blame = self.assess(slot, &delivery, &mut outcomes, now);
         let SentBatch { order, events, .. } = delivery;
         let hash = self.grouping.hash(&events[0]);
         let mut outage = None;
-        let scouted = self.scout.sent.take_if(|sent| *sent == id).is_some();
+        let scouted = self.scout.probe_in_flight.take_if(|sent| *sent == id).is_some();
         match order {
             DeliveryOrder::InOrder if scouted => {
-                self.scout_answered(&events[0], &outcomes[0], now);
+                self.record_lookahead_outcome(&events[0], &outcomes[0], now);
                 if let Some(Outcome::Unavailable(trouble)) = outcomes.pop() {
                     outage = Some(trouble);
                 }
@@ -116,7 +116,7 @@ impl Pipeline {
         } else {
             self.breaker.answered(id, outage.as_ref(), now.mono, chance());
         }
-        self.set_throttled_aside(was_early_probe, now);
+        self.block_throttled_groups(was_early_probe, now);
     }
 
     /// Learns about the link and the destination from the events that were sent.
@@ -128,14 +128,14 @@ impl Pipeline {
         now: ClockReading,
     ) -> BreakerEffect {
         if self.screened.is_empty() {
-            self.congestion.answered(delivery, outcomes, now.mono);
+            self.congestion.record_outcomes(delivery, outcomes, now.mono);
             return self.attribute_failure(slot, delivery, outcomes, now);
         }
         let sent = self.screened.sent_events(&delivery.events, outcomes);
         let (events, mut answers): (Vec<_>, Vec<_>) =
             sent.map(|(event, outcome)| (event.clone(), outcome.clone())).unzip();
         let sent = SentBatch { events, ..*delivery };
-        self.congestion.answered(&sent, &mut answers, now.mono);
+        self.congestion.record_outcomes(&sent, &mut answers, now.mono);
         let blame = if answers.is_empty() {
             BreakerEffect::Destination
         } else {

@@ -1,6 +1,6 @@
 //! Passes what a pipeline knows of an outage to the next pipeline of the same lane.
 //!
-//! Invariant: it holds no event, and affects only when and in which order lines are probed.
+//! Invariant: it holds no event, and affects only when and in which order groups are probed.
 
 use super::Pipeline;
 use super::breaker::CircuitBreaker;
@@ -32,7 +32,7 @@ impl PipelineBackoff {
         self.breaker.set_until(until);
     }
 
-    /// Whether an event of an untried line would be sent during the pause.
+    /// Whether an event of an untried group would be sent during the pause.
     #[must_use]
     pub fn has_early_probes(&self) -> bool {
         self.suspects.early_probes > 0
@@ -40,23 +40,22 @@ impl PipelineBackoff {
 }
 
 impl Pipeline {
-    /// Ends the pipeline. `None` if it has no outage and no suspect.
+    /// Ends the pipeline and returns its backoff state. `None` if there is no outage, and no event is suspected of one.
     #[doc(hidden)]
     #[must_use]
     pub fn into_backoff(self) -> Option<PipelineBackoff> {
         let Self { mut breaker, suspects, throttle, .. } = self;
         breaker.abandon_probes();
-        (*breaker.health() != LaneHealth::Closed || !suspects.is_empty()).then_some(PipelineBackoff {
-            breaker,
-            suspects,
-            throttle,
-        })
+
+        let has_outage = *breaker.health() != LaneHealth::Closed;
+        (has_outage || !suspects.is_empty()).then_some(PipelineBackoff { breaker, suspects, throttle })
     }
 
     /// Continues the backoff of an earlier pipeline with the same configuration. To be called before the first poll.
     #[doc(hidden)]
     pub fn resume_backoff(&mut self, PipelineBackoff { breaker, suspects, throttle }: PipelineBackoff) {
-        (self.breaker, self.throttle) = (breaker, throttle);
+        self.breaker = breaker;
+        self.throttle = throttle;
         self.suspects.resume(suspects);
     }
 

@@ -10,35 +10,39 @@ const PARTS_AFTER_TIMEOUT: usize = 32;
 /// The batch size of one connection.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct BatchBisection {
-    limit: Option<usize>,
+    max_events: Option<usize>,
     /// How many of the next events belong to a batch that has failed.
-    suspects: usize,
+    suspect_count: usize,
     /// The size of the parts into which that batch was split.
-    part: usize,
+    part_size: usize,
 }
 
 impl BatchBisection {
     /// The most events in the next batch.
-    pub(super) fn limit(self) -> usize {
-        self.limit.unwrap_or(usize::MAX)
+    pub(super) fn max_events(self) -> usize {
+        self.max_events.unwrap_or(usize::MAX)
     }
 
-    /// `events` were offered. `outcome` is that of the call, if there was one.
-    pub(super) fn answered(&mut self, events: usize, outcome: Option<&Outcome>, has_timed_out: bool) {
+    /// Adjusts the next batch's size after `event_count` events were offered. `outcome` is `None` if no call was made.
+    pub(super) fn record_outcome(&mut self, event_count: usize, outcome: Option<&Outcome>, has_timed_out: bool) {
         match outcome {
+            // The batch has failed as a whole, so any of its events may be the cause.
             Some(Outcome::Deferred) => {
-                (self.suspects, self.part) =
-                    (events, events.div_ceil(if has_timed_out { PARTS_AFTER_TIMEOUT } else { 2 }));
+                let part_count = if has_timed_out { PARTS_AFTER_TIMEOUT } else { 2 };
+                self.suspect_count = event_count;
+                self.part_size = event_count.div_ceil(part_count);
             }
-            Some(Outcome::Rejected(_)) => self.suspects = 0,
+            // Only a single event is ever rejected, so the cause is found.
+            Some(Outcome::Rejected(_)) => self.suspect_count = 0,
             Some(Outcome::Unavailable(_)) => {}
             Some(Outcome::Delivered) | None => {
-                self.suspects = self.suspects.saturating_sub(events);
-                self.limit = self.limit.and_then(|limit| limit.checked_mul(2));
+                self.suspect_count = self.suspect_count.saturating_sub(event_count);
+                self.max_events = self.max_events.and_then(|max_events| max_events.checked_mul(2));
             }
         }
-        if self.suspects > 0 {
-            self.limit = Some(self.suspects.div_ceil(2).min(self.part));
+
+        if self.suspect_count > 0 {
+            self.max_events = Some(self.suspect_count.div_ceil(2).min(self.part_size));
         }
     }
 }

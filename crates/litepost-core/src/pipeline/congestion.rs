@@ -15,9 +15,9 @@ use super::types::DeliveryId;
 use crate::{EventRef, Millis, Outcome, Unavailable, UnavailableKind};
 
 /// An answer raises the limit by what the link has carried in this time, so a round takes about this much longer than the last.
-const STEP_MS: usize = 2_000;
+const GROWTH_STEP_MS: usize = 2_000;
 /// An answer raises the limit by at most this multiple of its bytes.
-const GROWTH_MAX: usize = 2;
+const GROWTH_FACTOR_MAX: usize = 2;
 /// A smaller event takes less than the default timeout even at 2,400 bit/s.
 const LARGE_EVENT_BYTES: usize = 8 << 10;
 
@@ -26,129 +26,153 @@ const LARGE_EVENT_BYTES: usize = 8 << 10;
 pub(super) struct CongestionControl {
     is_ignored: bool,
     /// The most bytes in flight; `None` until a delivery has failed.
-    limit: Option<usize>,
+    limit_bytes: Option<usize>,
     /// The most bytes in flight with which a delivery has succeeded since the limit was lowered.
-    proven: usize,
-    in_flight: usize,
-    last_sent: u64,
+    proven_bytes: usize,
+    in_flight_bytes: usize,
+    last_sent_id: u64,
     /// Deliveries up to this id were in flight when the limit was lowered. Their failures do not lower it again.
-    lowered_at: u64,
+    lowered_at_id: u64,
     /// Whether the last failure was of several events. Otherwise that event may hang, and other probes need not wait for it.
-    is_crowded: bool,
+    last_failure_was_shared: bool,
     /// The number of deliveries that were slow or have failed.
-    strained: u64,
+    slow_or_failed_count: u64,
     /// The id and the bytes of the last delivery that was answered quickly.
-    last_quick: (u64, usize),
+    last_quick_delivery: (u64, usize),
 }
 
 /// A delivery's use of the link.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LinkLoad {
-    own: usize,
+    delivery_bytes: usize,
     /// The bytes that were in flight when it was sent.
-    others: usize,
-    /// [`CongestionControl::strained`] at that time.
-    strained: u64,
+    other_bytes: usize,
+    /// [`CongestionControl::slow_or_failed_count`] at that time.
+    slow_or_failed_count: u64,
 }
 
 impl CongestionControl {
     pub(super) fn is_limiting(&self) -> bool {
-        self.limit.is_some()
+        self.limit_bytes.is_some()
     }
 
     /// The bytes that may be sent now.
-    pub(super) fn room(&self) -> usize {
-        self.limit.map_or(usize::MAX, |limit| limit.saturating_sub(self.in_flight))
+    pub(super) fn available_bytes(&self) -> usize {
+        self.limit_bytes.map_or(usize::MAX, |limit| limit.saturating_sub(self.in_flight_bytes))
     }
 
     /// Whether a delivery that begins with `event` may be sent now.
     pub(super) fn admits(&self, event: &EventRef) -> bool {
-        self.in_flight == 0 || event.weight() <= self.room()
+        self.in_flight_bytes == 0 || event.weight() <= self.available_bytes()
     }
 
+    /// Whether a probe may be sent now. After several events have failed together, it needs the link to itself.
     pub(super) fn admits_probe(&self) -> bool {
-        self.in_flight == 0 || !self.is_crowded
+        self.in_flight_bytes == 0 || !self.last_failure_was_shared
     }
 
-    pub(super) fn sent(&mut self, id: DeliveryId, events: &[EventRef]) -> LinkLoad {
-        let own = events.iter().map(|event| event.weight()).sum();
-        let load = LinkLoad { own, others: self.in_flight, strained: self.strained };
-        self.in_flight += load.own;
-        self.last_sent = id.0;
+    /// Counts a delivery as in flight, and returns the load with which it starts.
+    pub(super) fn record_send(&mut self, id: DeliveryId, events: &[EventRef]) -> LinkLoad {
+        let delivery_bytes = events.iter().map(|event| event.weight()).sum();
+        let load = LinkLoad {
+            delivery_bytes,
+            other_bytes: self.in_flight_bytes,
+            slow_or_failed_count: self.slow_or_failed_count,
+        };
+
+        self.in_flight_bytes += load.delivery_bytes;
+        self.last_sent_id = id.0;
         load
     }
 
-    /// Called once per answered delivery. Adds a note to the error of a large event that has failed alone.
-    pub(super) fn answered(&mut self, delivery: &SentBatch, outcomes: &mut [Outcome], now: Millis) {
-        let LinkLoad { own, others, strained } = delivery.load;
-        let load = self.in_flight.max(own + others);
-        self.in_flight -= own;
+    /// Raises or lowers the limit on bytes in flight; called once per answered delivery. Adds a note to the error of a
+    /// large event that has failed alone.
+    pub(super) fn record_outcomes(&mut self, delivery: &SentBatch, outcomes: &mut [Outcome], now: Millis) {
+        let LinkLoad { delivery_bytes, other_bytes, slow_or_failed_count: slow_or_failed_at_send } = delivery.load;
+        let load_bytes = self.in_flight_bytes.max(delivery_bytes + other_bytes);
+        self.in_flight_bytes -= delivery_bytes;
         if self.is_ignored {
             return;
         }
+
         // Quick deliveries take little of the link. Of several that fail together, the second one lowers the limit.
-        let is_alone = strained == self.strained;
-        let is_overtaken = self.last_quick.0 > delivery.id.0 && self.last_quick.1 >= own / 2;
-        let took_ms = now.since(delivery.sent_at);
-        let is_slow = took_ms >= HUNG_MS;
-        let (mut answered, mut has_failed) = (0, false);
+        let is_alone = slow_or_failed_at_send == self.slow_or_failed_count;
+        let (last_quick_id, last_quick_bytes) = self.last_quick_delivery;
+        let is_overtaken = last_quick_id > delivery.id.0 && last_quick_bytes >= delivery_bytes / 2;
+        let elapsed_ms = now.since(delivery.sent_at);
+        let is_slow = elapsed_ms >= HUNG_MS;
+
+        let mut answered_bytes = 0;
+        let mut has_failed = false;
         for (event, outcome) in delivery.events.iter().zip(&*outcomes) {
             match outcome {
-                Outcome::Delivered | Outcome::Rejected(_) => answered += event.weight(),
-                Outcome::Unavailable(trouble) => has_failed |= can_be_congestion(trouble, is_alone),
+                Outcome::Delivered | Outcome::Rejected(_) => answered_bytes += event.weight(),
+                Outcome::Unavailable(outage) => has_failed |= can_be_congestion(outage, is_alone),
                 Outcome::Deferred => {}
             }
         }
-        let is_current = delivery.id.0 > self.lowered_at;
-        if answered > 0 && is_current {
-            self.proven = self.proven.max(others + answered);
+
+        let was_sent_after_lowering = delivery.id.0 > self.lowered_at_id;
+        if answered_bytes > 0 && was_sent_after_lowering {
+            self.proven_bytes = self.proven_bytes.max(other_bytes + answered_bytes);
         }
         if is_slow || has_failed {
-            self.strained += 1;
-        } else if answered > 0 {
-            self.last_quick = (delivery.id.0, answered);
+            self.slow_or_failed_count += 1;
+        } else if answered_bytes > 0 {
+            self.last_quick_delivery = (delivery.id.0, answered_bytes);
         }
+
         match (&delivery.events[..], outcomes) {
-            _ if !has_failed => self.raise(answered, took_ms),
+            _ if !has_failed => self.raise_limit(answered_bytes, elapsed_ms),
             // The link has carried a similar event meanwhile, so this one hangs at the destination.
             ([_], _) if is_overtaken => {}
-            ([event], [Outcome::Unavailable(trouble)]) if is_alone => {
-                self.is_crowded = false;
-                if own >= LARGE_EVENT_BYTES && is_slow && self.in_flight == 0 {
-                    note_size(event, trouble);
+            ([event], [Outcome::Unavailable(outage)]) if is_alone => {
+                self.last_failure_was_shared = false;
+                if delivery_bytes >= LARGE_EVENT_BYTES && is_slow && self.in_flight_bytes == 0 {
+                    append_size_hint(event, outage);
                 }
             }
-            _ if is_current => self.lower(load),
+            _ if was_sent_after_lowering => self.lower_limit(load_bytes),
             _ => {}
         }
     }
 
-    fn lower(&mut self, load: usize) {
-        self.limit = Some(std::mem::take(&mut self.proven).min(load / 2));
-        (self.lowered_at, self.is_crowded) = (self.last_sent, true);
+    /// Sets the limit to half of the load that has failed, or to the largest load that has succeeded if that is less.
+    fn lower_limit(&mut self, failed_load_bytes: usize) {
+        self.limit_bytes = Some(self.proven_bytes.min(failed_load_bytes / 2));
+        self.proven_bytes = 0;
+        self.lowered_at_id = self.last_sent_id;
+        self.last_failure_was_shared = true;
     }
 
-    fn raise(&mut self, answered: usize, took_ms: i64) {
-        let Some(limit) = &mut self.limit else { return };
-        let took_ms = usize::try_from(took_ms).unwrap_or(0).max(STEP_MS / GROWTH_MAX);
-        *limit = answered.max(*limit).saturating_add(answered.saturating_mul(STEP_MS) / took_ms);
+    /// Raises the limit, if there is one, by the bytes that the link carries in [`GROWTH_STEP_MS`] at the measured
+    /// rate.
+    fn raise_limit(&mut self, answered_bytes: usize, elapsed_ms: i64) {
+        let Some(limit_bytes) = &mut self.limit_bytes else { return };
+
+        let elapsed_ms = usize::try_from(elapsed_ms).unwrap_or(0).max(GROWTH_STEP_MS / GROWTH_FACTOR_MAX);
+        let growth_bytes = answered_bytes.saturating_mul(GROWTH_STEP_MS) / elapsed_ms;
+        *limit_bytes = answered_bytes.max(*limit_bytes).saturating_add(growth_bytes);
     }
 }
 
-/// A connection that cannot be made has nothing to do with the load, unless other deliveries fill the link.
-fn can_be_congestion(trouble: &Unavailable, is_alone: bool) -> bool {
-    match trouble.kind {
-        UnavailableKind::Timeout => !(trouble.unsent && is_alone),
-        UnavailableKind::Connect => !trouble.unsent,
+/// Whether an overloaded link can explain the outage. A connection that cannot be made has nothing to do with the load,
+/// unless other deliveries fill the link.
+fn can_be_congestion(outage: &Unavailable, is_alone: bool) -> bool {
+    match outage.kind {
+        UnavailableKind::Timeout => !(outage.unsent && is_alone),
+        UnavailableKind::Connect => !outage.unsent,
         _ => false,
     }
 }
 
-fn note_size(event: &EventRef, trouble: &mut Unavailable) {
-    let (seq, bytes) = (event.seq, event.payload.bytes().len());
+fn append_size_hint(event: &EventRef, outage: &mut Unavailable) {
+    let seq = event.seq;
+    let bytes = event.payload.bytes().len();
+
     // Writing into a String cannot fail.
     let _ = write!(
-        trouble.message,
+        outage.message,
         "; event {seq} ({bytes} bytes) was sent alone and may be too large for the timeout on this link; it stays pending"
     );
 }

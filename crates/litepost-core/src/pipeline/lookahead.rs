@@ -1,158 +1,184 @@
-//! Searches for a healthy line beyond a full window of failing events.
+//! Searches for a healthy group beyond a full window of failing events.
 //!
-//! While the breaker is open, the scout reads ahead in the log without queueing, and some probes go to lines found
-//! there. An answer lets `suspect.rs` set the failing lines aside, which empties the window. Invariants: only the first
-//! unsettled event of a line is sent, and the lane reads nothing meanwhile; a probe that is not delivered is forgotten
-//! until the lane reaches it; at most one chunk and [`LINES_MAX`] hashes are kept.
+//! While the breaker is open, the scan reads ahead in the log without queueing, and some probes go to groups found
+//! there. An answer lets `suspect.rs` set the failing groups aside, which empties the window. Invariants: only the
+//! first unsettled event of a group is sent, and the lane reads nothing meanwhile; a probe that is not delivered is
+//! forgotten until the lane reaches it; at most one chunk and [`SEEN_GROUPS_MAX`] hashes are kept.
 
 use std::collections::HashSet;
 use std::sync::Arc;
 
 use super::admit::not_sent_reason;
-use super::search::GOLDEN;
+use super::search::GOLDEN_RATIO_FRACTION;
 use super::slots::ConnectionSlot;
 use super::types::{DeliveryId, DeliveryOrder, LaneHealth, PipelineAction};
 use super::{EventRef, Pipeline};
 use crate::{ClockReading, LogChunk, Outcome, Seq};
 
-/// The scout reads no further once it has passed this many lines.
-const LINES_MAX: usize = 100_000;
+/// The scan reads no further once it has passed this many groups.
+const SEEN_GROUPS_MAX: usize = 100_000;
 
 /// The search beyond the window.
 #[derive(Debug, Default)]
 pub(super) struct LookaheadScan {
     /// The last position read. The search starts again when this is not ahead of the lane.
     position: Seq,
-    /// Hashes of the lines that had an unsettled event up to `position`.
-    lines: HashSet<u64>,
+    /// Hashes of the groups that had an unsettled event up to `position`.
+    seen_groups: HashSet<u64>,
     /// Events that may be sent, from the last chunk that had any.
-    found: Vec<EventRef>,
-    /// Probes taken from `found`.
-    tried: u32,
+    candidates: Vec<EventRef>,
+    /// Probes taken from `candidates`.
+    probe_count: u32,
     /// Whether it waits for a chunk.
-    reading: bool,
-    /// The position of a scout's read that the lane's own read has replaced.
-    abandoned: Option<Seq>,
+    is_reading: bool,
+    /// The position of the scan's read that the lane's own read has replaced.
+    abandoned_read_position: Option<Seq>,
     /// Whether the log has a gap after `position`.
-    ended: bool,
-    /// Whether the last probe was the scout's.
-    pub(super) had_turn: bool,
+    has_reached_gap: bool,
+    /// Whether the last probe was the scan's.
+    pub(super) sent_last_probe: bool,
     /// The probe in flight.
-    pub(super) sent: Option<DeliveryId>,
+    pub(super) probe_in_flight: Option<DeliveryId>,
 }
 
 impl LookaheadScan {
-    /// Abandons the scout's pending read, if there is one.
+    /// Abandons the scan's pending read, if there is one.
     pub(super) fn stop_reading(&mut self) {
-        if std::mem::take(&mut self.reading) {
-            self.abandoned = Some(self.position);
+        if std::mem::take(&mut self.is_reading) {
+            self.abandoned_read_position = Some(self.position);
         }
     }
 }
 
 impl Pipeline {
-    /// Whether the window is full, and may hide healthy lines.
+    /// Whether reading has stopped because the window of buffered events is full, which may hide healthy groups.
     pub(super) fn is_window_full(&self) -> bool {
-        self.window >= self.config.window_bytes && !self.reading && self.hole.is_none()
+        let has_log_gap = self.hole.is_some();
+        self.window >= self.config.window_bytes && !self.reading && !has_log_gap
     }
 
-    fn may_scout(&self) -> bool {
+    /// Whether the log beyond the buffered events may be searched for a healthy group to probe.
+    fn may_look_ahead(&self) -> bool {
+        let lookahead = &self.scout;
+        let may_probe_after_throttling = self.throttle.has_granted_probes && self.suspects.early_probes > 0;
+        let settled_ranges = self.acked_above.as_slice();
+
         self.is_window_full()
-            && (self.suspects.is_searching() || (self.throttle.has_probed && self.suspects.early_probes > 0))
+            && (self.suspects.is_searching() || may_probe_after_throttling)
             && *self.breaker.health() != LaneHealth::Closed
-            && self.scout.sent.is_none()
-            && self.acked_above.as_slice().len() <= self.config.ranges_max
+            && lookahead.probe_in_flight.is_none()
+            && settled_ranges.len() <= self.config.ranges_max
     }
 
-    /// Reads further when no event was found, or a probe of a found event has failed.
-    pub(super) fn next_scout_read(&mut self) -> Option<PipelineAction> {
-        if self.scout.reading || !self.may_scout() {
+    /// Requests the lookahead scan's next chunk, if it has no candidate for a probe or the probe of one has failed.
+    pub(super) fn next_lookahead_read(&mut self) -> Option<PipelineAction> {
+        if self.scout.is_reading || !self.may_look_ahead() {
             return None;
         }
-        if self.scout.position <= self.scanned {
-            let queued = self.slots.iter().flat_map(ConnectionSlot::unsettled);
-            let lines = queued.map(|event| self.grouping.hash(event)).collect();
-            self.scout = LookaheadScan {
+
+        let lookahead = &mut self.scout;
+        let has_lane_caught_up = lookahead.position <= self.scanned;
+        if has_lane_caught_up {
+            let unsettled_events = self.slots.iter().flat_map(ConnectionSlot::unsettled);
+            let seen_groups = unsettled_events.map(|event| self.grouping.hash(event)).collect();
+            *lookahead = LookaheadScan {
                 position: self.scanned,
-                lines,
-                abandoned: self.scout.abandoned,
+                seen_groups,
+                abandoned_read_position: lookahead.abandoned_read_position,
                 ..LookaheadScan::default()
             };
         }
-        let scout = &mut self.scout;
-        scout.reading = !scout.ended && scout.lines.len() < LINES_MAX && (scout.found.is_empty() || scout.tried > 0);
-        scout.reading.then_some(PipelineAction::Read { after: scout.position })
+
+        let can_read_further = !lookahead.has_reached_gap && lookahead.seen_groups.len() < SEEN_GROUPS_MAX;
+        let needs_candidates = lookahead.candidates.is_empty() || lookahead.probe_count > 0;
+        lookahead.is_reading = can_read_further && needs_candidates;
+        lookahead.is_reading.then_some(PipelineAction::Read { after: lookahead.position })
     }
 
-    /// Takes the chunk if the lookahead scan requested it.
+    /// Collects candidates for probes from the chunk. Returns false if the lookahead scan has not requested it.
     pub(super) fn take_lookahead_chunk(&mut self, chunk: &Arc<LogChunk>) -> bool {
-        let after = chunk.events().first().map(|event| event.seq.prev());
-        if !std::mem::take(&mut self.scout.reading) {
-            return self
-                .scout
-                .abandoned
-                .take_if(|position| *position > self.scanned && Some(*position) == after)
-                .is_some();
+        let chunk_starts_after = chunk.events().first().map(|event| event.seq.prev());
+        let was_reading = std::mem::take(&mut self.scout.is_reading);
+        if !was_reading {
+            // The answer to an abandoned read is discarded, because the lane would mistake it for a gap in the log.
+            let matches_chunk = |position: &mut Seq| *position > self.scanned && Some(*position) == chunk_starts_after;
+            return self.scout.abandoned_read_position.take_if(matches_chunk).is_some();
         }
-        let mut found = Vec::new();
+
+        let mut candidates = Vec::new();
         for (index, event) in chunk.events().iter().enumerate() {
             if event.seq > self.scout.position.next() {
-                self.scout.ended = true;
+                self.scout.has_reached_gap = true;
                 break;
             }
             if event.seq <= self.scout.position {
                 continue;
             }
             self.scout.position = event.seq;
-            if !self.accounted(event.seq)
-                && self.is_ours(event)
-                && self.scout.lines.insert(self.grouping.hash(event))
-                && event.deliver_after.is_none()
-            {
-                found.extend(EventRef::new(chunk, index));
+
+            let is_pending_in_lane = !self.accounted(event.seq) && self.is_ours(event);
+            let is_first_of_group = is_pending_in_lane && self.scout.seen_groups.insert(self.grouping.hash(event));
+            if is_first_of_group && event.deliver_after.is_none() {
+                candidates.extend(EventRef::new(chunk, index));
             }
         }
-        if !found.is_empty() {
-            (self.scout.found, self.scout.tried) = (found, 0);
+
+        if !candidates.is_empty() {
+            self.scout.candidates = candidates;
+            self.scout.probe_count = 0;
         }
         true
     }
 
-    /// A probe and its slot: the newest event found, then an even spread.
-    pub(super) fn take_scouted(&mut self, now: ClockReading) -> Option<(usize, EventRef)> {
-        if self.scout.found.is_empty() || !self.may_scout() {
+    /// Takes one of the lookahead scan's candidates as a probe, and returns it with the index of its connection slot.
+    /// The newest candidate comes first, and later choices are spread evenly.
+    pub(super) fn take_lookahead_probe(&mut self, now: ClockReading) -> Option<(usize, EventRef)> {
+        if self.scout.candidates.is_empty() || !self.may_look_ahead() {
             return None;
         }
-        let mut found = std::mem::take(&mut self.scout.found);
-        found.retain(|event| {
-            event.seq > self.scanned
+
+        let mut candidates = std::mem::take(&mut self.scout.candidates);
+        candidates.retain(|event| {
+            let is_ahead_of_lane = event.seq > self.scanned;
+            is_ahead_of_lane
                 && self.possibly_blocked_group(event).is_none()
                 && not_sent_reason(event, DeliveryOrder::InOrder, &self.decisions, &self.applied, now).is_none()
         });
-        self.scout.found = found;
-        let last = self.scout.found.len().checked_sub(1)?;
-        let back = (u64::from(self.scout.tried.wrapping_mul(GOLDEN)) * last as u64) >> 32;
-        let at = last - usize::try_from(back).unwrap_or_default();
-        let slot = self.slot_of(&self.scout.found[at]);
-        if self.slots[slot].is_full() {
+        self.scout.candidates = candidates;
+
+        let last_index = self.scout.candidates.len().checked_sub(1)?;
+        let fixed_point_fraction = self.scout.probe_count.wrapping_mul(GOLDEN_RATIO_FRACTION);
+        let distance_from_end = (u64::from(fixed_point_fraction) * last_index as u64) >> 32;
+        let candidate_index = last_index - usize::try_from(distance_from_end).unwrap_or_default();
+
+        let slot_index = self.slot_of(&self.scout.candidates[candidate_index]);
+        if self.slots[slot_index].is_full() {
             return None;
         }
-        self.scout.tried = self.scout.tried.wrapping_add(1);
-        Some((slot, self.scout.found.remove(at)))
+
+        self.scout.probe_count = self.scout.probe_count.wrapping_add(1);
+        let event = self.scout.candidates.remove(candidate_index);
+        Some((slot_index, event))
     }
 
-    /// Records the outcome of the scout's probe. The lane skips a delivered event when it reaches it.
-    pub(super) fn scout_answered(&mut self, event: &EventRef, outcome: &Outcome, now: ClockReading) {
+    /// Settles the event of a lookahead probe if it was delivered, so that the lane skips it when it reads that far.
+    pub(super) fn record_lookahead_outcome(&mut self, event: &EventRef, outcome: &Outcome, now: ClockReading) {
         if *outcome != Outcome::Delivered {
             return;
         }
+
         self.account(event.seq);
         self.count_delivered(event, now);
-        self.scout.tried = 0;
-        if self.scout.found.is_empty() {
-            // The next event of this line may be among those that were passed.
-            self.scout.stop_reading();
-            self.scout = LookaheadScan { abandoned: self.scout.abandoned, ..LookaheadScan::default() };
+
+        let lookahead = &mut self.scout;
+        lookahead.probe_count = 0;
+        if lookahead.candidates.is_empty() {
+            // Restart, because the scan may have skipped the next event of this healthy group.
+            lookahead.stop_reading();
+            *lookahead = LookaheadScan {
+                abandoned_read_position: lookahead.abandoned_read_position,
+                ..LookaheadScan::default()
+            };
         }
     }
 }

@@ -88,7 +88,7 @@ impl Pipeline {
                 return PipelineAction::Fetch { seqs };
             }
         }
-        if let Some(action) = self.next_read().or_else(|| self.next_scout_read()) {
+        if let Some(action) = self.next_read().or_else(|| self.next_lookahead_read()) {
             return action;
         }
         PipelineAction::Wait { until: self.next_timer(permit, now) }
@@ -105,7 +105,8 @@ impl Pipeline {
     fn next_read(&mut self) -> Option<PipelineAction> {
         // An idle lane reads regardless, because only reading can reduce the ranges, of which many may be stored.
         let few_ranges = self.acked_above.as_slice().len() <= self.config.ranges_max || self.quiet();
-        let is_busy = self.reading || self.scout.sent.is_some() || self.unsaved.urgent_rows() >= UNSAVED_ROWS_MAX;
+        let is_busy =
+            self.reading || self.scout.probe_in_flight.is_some() || self.unsaved.urgent_rows() >= UNSAVED_ROWS_MAX;
         if is_busy || self.hole.is_some() || self.window >= self.config.window_bytes || !few_ranges {
             return None;
         }
@@ -191,7 +192,7 @@ impl Pipeline {
                 return None;
             }
             self.slots[slot].take_turn(order);
-            let room = if probe { 0 } else { self.congestion.room() };
+            let room = if probe { 0 } else { self.congestion.available_bytes() };
             let events = match self.take_sample(slot, order, mode, now) {
                 Some(sample) => vec![sample],
                 None => self.slots[slot].take(order, &self.config, &self.decisions, room, &self.applied, now),
@@ -203,13 +204,13 @@ impl Pipeline {
 
     /// A probe of a line beyond the window. It takes turns with the others, unless they have no untried line.
     fn next_scout_probe(&mut self, mode: SendMode, now: ClockReading) -> Option<Delivery> {
-        let is_turn = !self.scout.had_turn || (mode == SendMode::EarlyProbe && !self.suspects.untried);
+        let is_turn = !self.scout.sent_last_probe || (mode == SendMode::EarlyProbe && !self.suspects.untried);
         if mode == SendMode::Normal || !is_turn || !self.may_deliver() {
             return None;
         }
-        let (slot, event) = self.take_scouted(now)?;
+        let (slot, event) = self.take_lookahead_probe(now)?;
         let delivery = self.send(slot, DeliveryOrder::InOrder, vec![event], mode, now);
-        (self.scout.sent, self.scout.had_turn) = (Some(delivery.id), true);
+        (self.scout.probe_in_flight, self.scout.sent_last_probe) = (Some(delivery.id), true);
         self.suspects.early_probes -= u32::from(mode == SendMode::EarlyProbe);
         Some(delivery)
     }
@@ -249,12 +250,12 @@ impl Pipeline {
         let id = DeliveryId(self.next_id);
         if mode != SendMode::Normal {
             self.breaker.probing(id, mode == SendMode::EarlyProbe, now.mono);
-            self.scout.had_turn = false;
+            self.scout.sent_last_probe = false;
         }
         if mode != SendMode::Normal || self.congestion.is_limiting() {
             self.next_slot = (slot + 1) % self.slots.len();
         }
-        let load = self.congestion.sent(id, &events);
+        let load = self.congestion.record_send(id, &events);
         let (answers, slot) = (self.suspects.answers + self.in_flight(), &mut self.slots[slot]);
         let connection = slot.free.pop().unwrap_or_default();
         slot.in_flight.push(SentBatch {

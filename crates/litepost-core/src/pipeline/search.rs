@@ -1,7 +1,7 @@
 //! Chooses the event to try when the head of a slot keeps failing.
 //!
-//! Called by the planner; `suspect.rs` judges the answers. Invariant: only the first queued event of a line is taken out
-//! of turn, so no line is reordered.
+//! Called by the planner; `suspect.rs` judges the answers. Invariant: only the first queued event of a group is taken
+//! out of turn, so no group is reordered.
 
 use std::collections::HashSet;
 
@@ -13,7 +13,7 @@ use crate::ClockReading;
 /// Failures in a row during which the neighbours of the last delivered event are tried: healthy events come in runs.
 const NEIGHBOUR_TRIES: u32 = 3;
 /// Multiples of the golden ratio spread samples evenly (Knuth, The Art of Computer Programming 3, 6.4).
-pub(super) const GOLDEN: u32 = 0x9E37_79B9;
+pub(super) const GOLDEN_RATIO_FRACTION: u32 = 0x9E37_79B9;
 
 /// Why a delivery may be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,74 +22,106 @@ pub(super) enum SendMode {
     Normal,
     /// The breaker's pause is over.
     Probe,
-    /// The breaker is pausing, and an untried line may be probed.
+    /// The breaker is pausing, and an untried group may be probed.
     EarlyProbe,
 }
 
 impl Pipeline {
-    /// Takes one event out of the slot to be sent alone; `None` when the slot goes on in its usual order.
+    /// Takes one queued event to be sent alone, which shows whether an event or the destination causes the failures.
+    /// Returns `None` if the slot should continue in its usual order.
     pub(super) fn take_sample(
         &mut self,
-        slot: usize,
+        slot_index: usize,
         order: DeliveryOrder,
         mode: SendMode,
         now: ClockReading,
     ) -> Option<EventRef> {
-        let at = if mode == SendMode::EarlyProbe || self.suspects.is_searching() {
-            self.choose(slot, order, mode, now)
+        let sample_offset = if mode == SendMode::EarlyProbe || self.suspects.is_searching() {
+            self.choose_sample_offset(slot_index, order, mode, now)
         } else {
             None
         };
-        let head = self.slots[slot].events(order).front()?;
-        // A suspect is sent alone, so that a failure is its own.
-        let confirms = mode != SendMode::EarlyProbe
+
+        // A suspect is sent alone, so that a failure can be attributed to it.
+        let head_event = self.slots[slot_index].events(order).front()?;
+        let must_isolate_head = mode != SendMode::EarlyProbe
             && !self.suspects.is_empty()
-            && self.suspects.contains(self.grouping.hash(head), head.seq);
-        let at = at.or(confirms.then_some(0))?;
-        self.slots[slot].events_mut(order).remove(at)
+            && self.suspects.contains(self.grouping.hash(head_event), head_event.seq);
+
+        let offset = sample_offset.or(must_isolate_head.then_some(0))?;
+        self.slots[slot_index].events_mut(order).remove(offset)
     }
 
-    fn choose(&mut self, slot: usize, order: DeliveryOrder, mode: SendMode, now: ClockReading) -> Option<usize> {
-        let mut candidates = self.candidates(slot, order, mode, now);
-        let (events, suspects) = (self.slots[slot].events(order), &mut self.suspects);
-        let last = *candidates.last()?;
-        if mode == SendMode::Normal && suspects.streak <= NEIGHBOUR_TRIES {
-            return candidates.into_iter().min_by_key(|&at| events[at].seq.0.abs_diff(suspects.last_delivered.0));
+    /// Chooses an event to try out of turn while the head of the queue keeps failing. Returns its offset in the queue.
+    fn choose_sample_offset(
+        &mut self,
+        slot_index: usize,
+        order: DeliveryOrder,
+        mode: SendMode,
+        now: ClockReading,
+    ) -> Option<usize> {
+        let mut offsets = self.candidate_offsets(slot_index, order, mode, now);
+        let queue = self.slots[slot_index].events(order);
+        let suspects = &mut self.suspects;
+        let newest_offset = *offsets.last()?;
+
+        // Healthy events come in runs, so begin near the last one that was delivered.
+        let consecutive_failures = suspects.streak;
+        if mode == SendMode::Normal && consecutive_failures <= NEIGHBOUR_TRIES {
+            return offsets.into_iter().min_by_key(|&offset| queue[offset].seq.0.abs_diff(suspects.last_delivered.0));
         }
-        // The newest line first, but not at every regular probe: all new lines may be failing.
+
+        // The newest group first, but not at every regular probe: all new groups may be failing.
         let prefers_newest = mode != SendMode::Probe || suspects.rounds.is_multiple_of(2);
         suspects.rounds = suspects.rounds.wrapping_add(u32::from(mode == SendMode::Probe));
-        if prefers_newest && events[last].seq > suspects.newest_tried {
-            suspects.newest_tried = events[last].seq;
-            return Some(last);
+        if prefers_newest && queue[newest_offset].seq > suspects.newest_tried {
+            suspects.newest_tried = queue[newest_offset].seq;
+            return Some(newest_offset);
         }
-        // The last early probe is kept for a line that arrives during the pause.
+
+        // The last early probe is kept for a group that arrives during the breaker's pause.
         if mode == SendMode::EarlyProbe && suspects.early_probes == 1 {
             return None;
         }
-        // Prefer another topic, since a whole topic may be failing. Only every other time, since the cause may be a payload or a key.
-        let of_another_topic = |&at: &usize| events[at].topic != events[0].topic;
-        if suspects.samples.is_multiple_of(2) && candidates.iter().any(of_another_topic) {
-            candidates.retain(of_another_topic);
+
+        // Prefer another topic, since a whole topic may be failing. Only every other time, since the cause may be a
+        // payload or a key.
+        let has_other_topic = |&offset: &usize| queue[offset].topic != queue[0].topic;
+        if suspects.samples.is_multiple_of(2) && offsets.iter().any(has_other_topic) {
+            offsets.retain(has_other_topic);
         }
+
+        // Multiples of the golden ratio spread successive samples evenly.
         suspects.samples = suspects.samples.wrapping_add(1);
-        let nth = (u64::from(suspects.samples.wrapping_mul(GOLDEN)) * candidates.len() as u64) >> 32;
-        candidates.get(usize::try_from(nth).unwrap_or_default()).copied()
+        let fixed_point_fraction = suspects.samples.wrapping_mul(GOLDEN_RATIO_FRACTION);
+        let index = (u64::from(fixed_point_fraction) * offsets.len() as u64) >> 32;
+        offsets.get(usize::try_from(index).unwrap_or_default()).copied()
     }
 
-    /// The offset of each line's first queued event, if it may be sent. Regular probes include suspects, because after
-    /// an outage every queued line may be one.
-    fn candidates(&self, slot: usize, order: DeliveryOrder, mode: SendMode, now: ClockReading) -> Vec<usize> {
-        let mut lines = HashSet::new();
+    /// The offset of each group's first queued event, if it may be sent. Regular probes include suspects, because after
+    /// an outage every queued group may be one.
+    fn candidate_offsets(
+        &self,
+        slot_index: usize,
+        order: DeliveryOrder,
+        mode: SendMode,
+        now: ClockReading,
+    ) -> Vec<usize> {
+        // An early probe may also repeat a suspect whose own backoff is over.
+        let suspects_due_by = (mode == SendMode::EarlyProbe).then_some(now.mono);
+        let mut seen_groups = HashSet::new();
         let mut is_candidate = |event: &EventRef| {
-            let hash = self.grouping.hash(event);
-            lines.insert(hash)
-                && (mode == SendMode::Probe
-                    || self.suspects.may_try(hash, event.seq, (mode == SendMode::EarlyProbe).then_some(now.mono)))
-                && (order == DeliveryOrder::InOrder || !self.was_set_aside(event))
+            let group_hash = self.grouping.hash(event);
+            let is_first_of_group = seen_groups.insert(group_hash);
+            let is_known_to_fail = || order != DeliveryOrder::InOrder && self.was_set_aside(event);
+
+            is_first_of_group
+                && (mode == SendMode::Probe || self.suspects.may_try(group_hash, event.seq, suspects_due_by))
+                && !is_known_to_fail()
                 && not_sent_reason(event, order, &self.decisions, &self.applied, now).is_none()
         };
-        let events = self.slots[slot].events(order).with_offsets();
-        events.filter_map(|(at, event)| is_candidate(event).then_some(at)).collect()
+
+        let queued_events = self.slots[slot_index].events(order).with_offsets();
+        queued_events.filter_map(|(offset, event)| is_candidate(event).then_some(offset)).collect()
     }
 }

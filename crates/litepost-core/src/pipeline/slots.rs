@@ -141,7 +141,7 @@ impl ConnectionSlot {
         now: ClockReading,
     ) -> Vec<EventRef> {
         let limit = if self.is_per_event { 1 } else { self.limit[index(order)].unwrap_or(usize::MAX) };
-        let limit = limit.min(self.bisection(order).limit());
+        let limit = limit.min(self.bisection(order).max_events());
         let (most, bytes_max) = (limit.min(config.batch_events.max(1)), room.min(config.batch_bytes));
         let queue = self.events_mut(order);
         let mut events = Vec::with_capacity(most.min(queue.len_max()));

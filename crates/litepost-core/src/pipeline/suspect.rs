@@ -198,7 +198,7 @@ impl Pipeline {
         if outcomes.iter().any(is_answer) {
             self.suspects.blamed = self.suspects.blamed.saturating_sub(usize::from(was_aside));
             self.note_answer(events, outcomes);
-            self.throttle.answered();
+            self.throttle.record_answer();
         }
         let Some(trouble) = troubles(outcomes).next().cloned() else {
             self.slots[slot].widen(order, events);

@@ -1,11 +1,12 @@
 //! Distinguishes a destination that throttles one key from one that throttles every request.
 //!
-//! A throttled delivery opens the breaker, and other lines get a few early probes. A limit on the whole destination refuses those
-//! too. If one is answered, the limit belongs to the throttled lines, which are set aside. Invariants:
+//! A throttled delivery opens the breaker, and other groups get a few early probes. A limit on the whole destination
+//! refuses those too. If one is answered, the limit belongs to the throttled groups, which are set aside. Invariants:
 //!
 //! - When the breaker closes, a queued event that was throttled alone still waits as long as the destination has asked.
-//! - At most [`PROBES`] early probes follow each answer. A failed one lengthens the pause like any other probe.
-//! - While more than one request in five is throttled, a pause runs to its end before any line is probed.
+//! - At most [`EARLY_PROBES_PER_ANSWER`] early probes follow each answer. A failed one lengthens the pause like any
+//!   other probe.
+//! - While more than one request in five is throttled, a pause runs to its end before any group is probed.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -15,14 +16,14 @@ use super::types::{DeliveryOrder, LaneHealth};
 use super::{EventRef, Pipeline};
 use crate::{BreakerPolicy, ClockReading, Millis, Outcome, Rejection, Seq, Unavailable};
 
-/// Early probes after an answer. `search.rs` keeps the last one for a line that arrives during the pause.
-const PROBES: u32 = 3;
+/// Early probes after an answer. `search.rs` keeps the last one for a group that arrives during the pause.
+const EARLY_PROBES_PER_ANSWER: u32 = 3;
 /// The debt that one throttled request adds. Each answered delivery subtracts 1.
-const COST: u32 = 4;
+const DEBT_PER_THROTTLED_REQUEST: u32 = 4;
 /// The debt from which there are no early probes. A webhook's eight parallel requests stay below it.
-const DEBT_MAX: u32 = 12 * COST;
-/// How many recently throttled lines add no debt when they are throttled again.
-const RECENT_MAX: usize = 8;
+const DEBT_MAX: u32 = 12 * DEBT_PER_THROTTLED_REQUEST;
+/// How many recently throttled groups add no debt when they are throttled again.
+const RECENT_GROUPS_MAX: usize = 8;
 
 #[derive(Debug, Default)]
 pub(super) struct ThrottleState {
@@ -31,111 +32,141 @@ pub(super) struct ThrottleState {
     /// The queues whose batch was throttled as a whole since then.
     batches: Vec<(usize, DeliveryOrder)>,
     /// Whether early probes were allowed since the last answer.
-    pub(super) has_probed: bool,
-    /// Rises with each throttled request and falls with each answer; see [`COST`].
+    pub(super) has_granted_probes: bool,
+    /// Rises with each throttled request and falls with each answer; see [`DEBT_PER_THROTTLED_REQUEST`].
     debt: u32,
-    /// The hashes of the lines that were throttled last.
-    recent: VecDeque<u64>,
+    /// The hashes of the groups that were throttled last.
+    recent_groups: VecDeque<u64>,
 }
 
 #[derive(Debug)]
 struct ThrottledDelivery {
-    slot: usize,
+    slot_index: usize,
     /// The end of the pause that the destination has asked for.
-    until: Millis,
+    retry_at: Millis,
     message: String,
 }
 
 impl ThrottleState {
-    /// The destination has answered a delivery.
-    pub(super) fn answered(&mut self) {
-        (self.has_probed, self.debt) = (false, self.debt.saturating_sub(1));
+    /// Records that the destination has answered a delivery, which reduces the debt from throttled requests.
+    pub(super) fn record_answer(&mut self) {
+        self.has_granted_probes = false;
+        self.debt = self.debt.saturating_sub(1);
     }
 
-    /// Adds the debt for a throttled request. `line` is the line's hash, or `None` for a whole batch.
-    fn charge(&mut self, line: Option<u64>) {
-        if line.is_some_and(|hash| self.recent.contains(&hash)) {
+    /// Counts a throttled request towards the debt at which early probes stop, unless its group was throttled recently.
+    /// `group_hash` is `None` for a whole batch.
+    fn add_debt(&mut self, group_hash: Option<u64>) {
+        if group_hash.is_some_and(|hash| self.recent_groups.contains(&hash)) {
             return;
         }
-        self.debt = (self.debt + COST).min(DEBT_MAX);
-        self.recent.extend(line);
-        if self.recent.len() > RECENT_MAX {
-            self.recent.pop_front();
+
+        self.debt = (self.debt + DEBT_PER_THROTTLED_REQUEST).min(DEBT_MAX);
+
+        self.recent_groups.extend(group_hash);
+        if self.recent_groups.len() > RECENT_GROUPS_MAX {
+            self.recent_groups.pop_front();
         }
     }
 }
 
 impl Pipeline {
-    /// As [`Pipeline::attribute_failure`], for a throttled delivery. An event of a blocked group is set aside at once.
+    /// Records a throttled delivery, and returns its effect on the circuit breaker. A single event of a blocked group
+    /// becomes a rejection in `outcomes` at once, so that its group backs off.
     pub(super) fn attribute_throttling(
         &mut self,
-        slot: usize,
+        slot_index: usize,
         delivery: &SentBatch,
         outcomes: &mut [Outcome],
-        trouble: Unavailable,
+        outage: Unavailable,
         now: ClockReading,
     ) -> BreakerEffect {
         let is_probe = self.breaker.is_probe(delivery.id);
-        let mut blame = BreakerEffect::Destination;
+        let mut breaker_effect = BreakerEffect::Destination;
+
         match (&delivery.events[..], delivery.order) {
             ([event], DeliveryOrder::OutOfOrder) => {
-                outcomes[0] = self.throttled_outcome(event, &trouble.message, trouble.retry_after_ms);
-                if self.was_set_aside(event) && *self.breaker.health() == LaneHealth::Closed {
+                outcomes[0] = self.throttled_outcome(event, &outage.message, outage.retry_after_ms);
+                let is_known_to_fail = self.was_set_aside(event);
+                if is_known_to_fail && *self.breaker.health() == LaneHealth::Closed {
                     return BreakerEffect::Event;
                 }
-                self.throttle.charge(Some(self.grouping.hash(event)));
-                blame = BreakerEffect::FailedProbe(trouble.clone());
+
+                self.throttle.add_debt(Some(self.grouping.hash(event)));
+                breaker_effect = BreakerEffect::FailedProbe(outage.clone());
             }
             ([event], DeliveryOrder::InOrder) => {
-                let (hash, until) = (self.grouping.hash(event), now.mono.plus(trouble.retry_after_ms.unwrap_or(0)));
-                self.throttle.events.insert(event.seq, ThrottledDelivery { slot, until, message: trouble.message });
-                self.throttle.charge(Some(hash));
-                self.suspects.note_throttled(hash, event.seq);
+                let group_hash = self.grouping.hash(event);
+                let retry_at = now.mono.plus(outage.retry_after_ms.unwrap_or(0));
+                let throttled_delivery = ThrottledDelivery { slot_index, retry_at, message: outage.message };
+
+                self.throttle.events.insert(event.seq, throttled_delivery);
+                self.throttle.add_debt(Some(group_hash));
+                self.suspects.note_throttled(group_hash, event.seq);
             }
             (_, order) => {
-                if !self.throttle.batches.contains(&(slot, order)) {
-                    self.throttle.batches.push((slot, order));
+                if !self.throttle.batches.contains(&(slot_index, order)) {
+                    self.throttle.batches.push((slot_index, order));
                 }
-                self.throttle.charge(None);
+                self.throttle.add_debt(None);
             }
         }
         self.suspects.throttled(is_probe);
-        if !self.throttle.has_probed {
-            self.throttle.has_probed = is_probe || self.throttle.debt < DEBT_MAX;
-            self.suspects.early_probes = if self.throttle.has_probed { PROBES } else { 0 };
+
+        // Early probes of other groups show whether the rate limit applies to the whole destination. If too many
+        // requests were throttled lately, they wait for the breaker's regular probe.
+        if !self.throttle.has_granted_probes {
+            self.throttle.has_granted_probes = is_probe || self.throttle.debt < DEBT_MAX;
+            self.suspects.early_probes = if self.throttle.has_granted_probes { EARLY_PROBES_PER_ANSWER } else { 0 };
             self.suspects.untried = true;
         }
-        blame
+
+        breaker_effect
     }
 
-    /// The rejection that sets an event aside. The delay starts as short as the breaker's, because rate limits are often brief.
+    /// The rejection that blocks a throttled event's group without costing an attempt. The delay starts as short as the
+    /// breaker's, because rate limits are often brief.
     fn throttled_outcome(&self, event: &EventRef, message: &str, retry_after_ms: Option<i64>) -> Outcome {
-        let holds = self.blocked.get(&self.group_of(event)).map_or(0, |entry| entry.holds);
+        let earlier_rejections = self.blocked.get(&self.group_of(event)).map_or(0, |entry| entry.holds);
         let backoff = BreakerPolicy { cap_ms: self.config.retry.longest_ms(), ..self.config.breaker };
-        let retry_after_ms = Some(backoff.pause_ms(holds.saturating_add(1), retry_after_ms, 1.0).max(1));
-        Outcome::Rejected(Rejection { retry_after_ms, ..Rejection::hold(UNANSWERED, message) })
+        let max_jitter = 1.0;
+        let delay_ms = backoff.pause_ms(earlier_rejections.saturating_add(1), retry_after_ms, max_jitter).max(1);
+
+        Outcome::Rejected(Rejection { retry_after_ms: Some(delay_ms), ..Rejection::hold(UNANSWERED, message) })
     }
 
-    /// Called after each answer. When a probe has closed the breaker, it sets aside the throttled events that must still wait, and
-    /// after an early probe all of them.
-    pub(super) fn set_throttled_aside(&mut self, was_early_probe: bool, now: ClockReading) {
+    /// Called after each answer. When a probe has closed the breaker, blocks the groups of the throttled events that
+    /// must still wait. After an early probe it blocks all of them, because the rate limit is then specific to those
+    /// groups.
+    pub(super) fn block_throttled_groups(&mut self, was_early_probe: bool, now: ClockReading) {
         if *self.breaker.health() != LaneHealth::Closed {
             return;
         }
-        for (slot, order) in std::mem::take(&mut self.throttle.batches).into_iter().filter(|_| was_early_probe) {
-            self.slots[slot].narrow(order);
+
+        let throttled_batches = std::mem::take(&mut self.throttle.batches);
+        for (slot_index, order) in throttled_batches.into_iter().filter(|_| was_early_probe) {
+            // Continue with a single event, to find out which group of the batch is limited.
+            self.slots[slot_index].narrow(order);
         }
-        for (seq, ThrottledDelivery { slot, until, message }) in std::mem::take(&mut self.throttle.events) {
-            let left_ms = until.since(now.mono);
-            let queue = &mut self.slots[slot].queue;
-            let at = queue.with_offsets().find(|(_, event)| event.seq == seq).map(|(at, _)| at);
-            let Some(event) = at.filter(|_| was_early_probe || left_ms > 0).and_then(|at| queue.remove(at)) else {
+
+        let throttled_events = std::mem::take(&mut self.throttle.events);
+        for (seq, ThrottledDelivery { slot_index, retry_at, message }) in throttled_events {
+            let remaining_ms = retry_at.since(now.mono);
+            let must_wait = was_early_probe || remaining_ms > 0;
+            if !must_wait {
                 continue;
-            };
-            let (hash, outcome) = (self.grouping.hash(&event), self.throttled_outcome(&event, &message, Some(left_ms)));
-            self.suspects.forget(hash);
-            self.in_order(slot, vec![event], vec![outcome], &mut None, now, &mut || 0.0);
-            self.slots[slot].queue.advance_group(hash);
+            }
+            let Some(event) = self.slots[slot_index].queue.take(seq) else { continue };
+
+            let group_hash = self.grouping.hash(&event);
+            let rejection = self.throttled_outcome(&event, &message, Some(remaining_ms));
+            self.suspects.forget(group_hash);
+
+            // The group is blocked as if the destination had rejected an in-order delivery of the event.
+            let mut ignored_outage = None;
+            let mut no_jitter = || 0.0;
+            self.in_order(slot_index, vec![event], vec![rejection], &mut ignored_outage, now, &mut no_jitter);
+            self.slots[slot_index].queue.advance_group(group_hash);
         }
     }
 }
