@@ -88,35 +88,44 @@ pub struct EventWithBody {
     pub expires_at: Option<Millis>,
 }
 
-/// Reads the stored events backwards from `search.before`, or from the newest one.
-pub fn search(snapshot: &dyn Snapshot, search: &SearchQuery) -> Result<SearchResults, StoreError> {
+/// Reads the stored events backwards from `query.before`, or from the newest one.
+pub fn search(snapshot: &dyn Snapshot, query: &SearchQuery) -> Result<SearchResults, StoreError> {
     let mut results = SearchResults { events: Vec::new(), next_before: None };
-    if search.rows_max == 0 {
+    if query.rows_max == 0 {
         return Ok(results);
     }
-    let last = Seq(search.before.map_or(i64::MAX, |before| before.0.saturating_sub(1)));
-    let mut read = 0;
-    snapshot.each_event(Seq::ZERO..=last, ScanDirection::Descending, &mut |mut event| {
-        read += 1;
+
+    let last_seq = Seq(query.before.map_or(i64::MAX, |before_seq| before_seq.0.saturating_sub(1)));
+    let mut rows_read = 0;
+    snapshot.each_event(Seq::ZERO..=last_seq, ScanDirection::Descending, &mut |mut event| {
+        rows_read += 1;
+        // An empty key counts as no key.
         event.key.take_if(|key| key.is_empty());
-        let (seq, matches) = (event.seq, search.matches(&event));
-        if matches {
+
+        let seq = event.seq;
+        let is_match = query.matches(&event);
+        if is_match {
             results.events.push(event);
         }
-        if read == search.rows_max || (matches && results.events.len() >= search.limit) {
+
+        let is_page_full = is_match && results.events.len() >= query.limit;
+        if rows_read == query.rows_max || is_page_full {
             results.next_before = Some(seq);
             return ControlFlow::Break(());
         }
         ControlFlow::Continue(())
     })?;
+
     Ok(results)
 }
 
 /// The event at `seq`, with at most the first `bytes_max` bytes of its payload; `None` if it is not stored.
 pub fn body(snapshot: &dyn Snapshot, seq: Seq, bytes_max: usize) -> Result<Option<EventWithBody>, StoreError> {
     let Some(mut body) = snapshot.event_body(seq, bytes_max)? else { return Ok(None) };
-    for text in [&mut body.event.key, &mut body.headers, &mut body.source] {
-        text.take_if(|text| text.is_empty());
+
+    // Empty text counts as absent.
+    for field in [&mut body.event.key, &mut body.headers, &mut body.source] {
+        field.take_if(|text| text.is_empty());
     }
     Ok(Some(body))
 }
@@ -126,12 +135,16 @@ pub fn body(snapshot: &dyn Snapshot, seq: Seq, bytes_max: usize) -> Result<Optio
 #[must_use]
 pub fn with_headers(document: &serde_json::Value, headers: Option<&str>) -> BTreeMap<String, Box<RawValue>> {
     let fields = document.as_object().into_iter().flatten();
-    let mut fields: BTreeMap<_, _> =
+    let mut raw_fields: BTreeMap<_, _> =
         fields.map(|(name, value)| (name.clone(), to_raw_value(value).unwrap_or_default())).collect();
+
     // JSON allows a line break only between tokens, where a space means the same.
-    let raw = |text: &str| RawValue::from_string(text.replace(['\n', '\r'], " ")).or_else(|_| to_raw_value(text)).ok();
-    fields.insert("headers".into(), headers.filter(|text| !text.is_empty()).and_then(raw).unwrap_or_default());
-    fields
+    let to_raw_json =
+        |text: &str| RawValue::from_string(text.replace(['\n', '\r'], " ")).or_else(|_| to_raw_value(text)).ok();
+    let raw_headers = headers.filter(|text| !text.is_empty()).and_then(to_raw_json).unwrap_or_default();
+
+    raw_fields.insert("headers".into(), raw_headers);
+    raw_fields
 }
 
 impl SearchQuery {

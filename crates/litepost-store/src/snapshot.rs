@@ -224,10 +224,10 @@ pub trait CancelledRead {
 
 /// The first stored event at or after `seq`, without its body.
 pub(crate) fn event_from(snapshot: &dyn Snapshot, seq: Seq) -> Result<Option<SearchHit>, StoreError> {
-    let mut first = None;
+    let mut first_event = None;
     snapshot.each_event(seq..=Seq(i64::MAX), ScanDirection::Ascending, &mut |event| {
-        first = Some(event);
+        first_event = Some(event);
         ControlFlow::Break(())
     })?;
-    Ok(first)
+    Ok(first_event)
 }

@@ -14,7 +14,7 @@ use crate::snapshot::{DeadError, ScanDirection};
 use crate::{Snapshot, StoreError};
 
 /// Only this many of the newest dead letters are grouped.
-const GROUPED_MAX: i64 = 100_000;
+const GROUPED_LETTERS_MAX: i64 = 100_000;
 /// Errors beyond this many are in no group.
 const GROUPS_MAX: usize = 1_000;
 
@@ -62,39 +62,46 @@ pub struct DeadGroups {
 impl DeadSelection {
     /// Groups the selected dead letters by error.
     pub fn groups(&self, snapshot: &dyn Snapshot) -> Result<DeadGroups, StoreError> {
-        let (mut found, mut places) = (DeadGroups::default(), HashMap::<Vec<u8>, usize>::new());
+        let mut summary = DeadGroups::default();
+        let mut group_index_by_signature = HashMap::<Vec<u8>, usize>::new();
         let mut signature = Vec::new();
-        // The store can count by filter, but not by error.
-        let countable = self.same_error_as.is_none();
-        self.each(snapshot, i64::MAX, ScanDirection::Descending, |row| {
-            found.total += 1;
-            if found.grouped == GROUPED_MAX {
-                return if countable { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
+        let selects_one_error = self.same_error_as.is_some();
+
+        self.visit_selected(snapshot, i64::MAX, ScanDirection::Descending, |row| {
+            summary.total += 1;
+            if summary.grouped == GROUPED_LETTERS_MAX {
+                // The store can count the remaining rows by filter, but not by error.
+                return if selects_one_error { ControlFlow::Continue(()) } else { ControlFlow::Break(()) };
             }
-            found.grouped += 1;
-            if countable {
+            summary.grouped += 1;
+
+            // Rows with the same error have the same signature. If only one error is selected, it can stay empty.
+            if !selects_one_error {
                 write_signature(row, &mut signature);
             }
-            if let Some(&at) = places.get(&signature) {
-                found.groups[at].count += 1;
-            } else if found.groups.len() < GROUPS_MAX {
-                places.insert(signature.clone(), found.groups.len());
-                found.groups.push(group_of(row));
+            if let Some(&index) = group_index_by_signature.get(&signature) {
+                summary.groups[index].count += 1;
+            } else if summary.groups.len() < GROUPS_MAX {
+                group_index_by_signature.insert(signature.clone(), summary.groups.len());
+                summary.groups.push(new_group(row));
             }
             ControlFlow::Continue(())
         })?;
-        if countable && found.total > found.grouped {
-            found.total = snapshot.count_dead(&self.conditions())?;
+
+        let has_stopped_early = !selects_one_error && summary.total > summary.grouped;
+        if has_stopped_early {
+            summary.total = snapshot.count_dead(&self.unpaged_filter())?;
         }
-        Ok(found)
+        Ok(summary)
     }
 
-    /// The selected dead letters whose ids are below `before`, newest first.
-    pub fn newest(&self, snapshot: &dyn Snapshot, before: i64) -> Result<Vec<DeadSummary>, StoreError> {
-        let ids = self.ids(snapshot, before, ScanDirection::Descending)?;
+    /// The selected dead letters whose ids are below `before_id`, newest first.
+    pub fn newest(&self, snapshot: &dyn Snapshot, before_id: i64) -> Result<Vec<DeadSummary>, StoreError> {
+        let ids = self.select_ids(snapshot, before_id, ScanDirection::Descending)?;
         if ids.is_empty() {
             return Ok(Vec::new());
         }
+
         let mut letters = snapshot.dead_letters(&DeadFilter { ids, ..DeadFilter::default() })?;
         letters.reverse();
         Ok(letters)
@@ -102,100 +109,119 @@ impl DeadSelection {
 
     /// The ids of the oldest selected dead letters, ascending.
     pub fn oldest_ids(&self, snapshot: &dyn Snapshot) -> Result<Vec<i64>, StoreError> {
-        self.ids(snapshot, i64::MAX, ScanDirection::Ascending)
+        self.select_ids(snapshot, i64::MAX, ScanDirection::Ascending)
     }
 
-    fn ids(&self, snapshot: &dyn Snapshot, before: i64, direction: ScanDirection) -> Result<Vec<i64>, StoreError> {
-        let (mut ids, limit) = (Vec::new(), self.filter.limit as usize);
-        self.each(snapshot, before, direction, |row| {
+    /// The ids of the selected dead letters below `before_id`, up to the filter's limit.
+    fn select_ids(
+        &self,
+        snapshot: &dyn Snapshot,
+        before_id: i64,
+        direction: ScanDirection,
+    ) -> Result<Vec<i64>, StoreError> {
+        let limit = self.filter.limit as usize;
+        let mut ids = Vec::new();
+        self.visit_selected(snapshot, before_id, direction, |row| {
             ids.push(row.dead_id);
             if ids.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
+
+        // One row is visited even if the limit is 0.
         ids.truncate(limit);
         Ok(ids)
     }
 
-    fn conditions(&self) -> DeadFilter {
+    fn unpaged_filter(&self) -> DeadFilter {
         DeadFilter { after: 0, ..self.filter.clone() }
     }
 
     /// Visits the selected rows until `visit` breaks.
-    fn each(
+    fn visit_selected(
         &self,
         snapshot: &dyn Snapshot,
-        before: i64,
+        before_id: i64,
         direction: ScanDirection,
         mut visit: impl FnMut(&DeadError<'_>) -> ControlFlow<()>,
     ) -> Result<(), StoreError> {
-        let mut filter = self.conditions();
+        let mut filter = self.unpaged_filter();
         let Some(dead_id) = self.same_error_as else {
-            return snapshot.each_dead_error(&filter, before, direction, &mut visit);
+            return snapshot.each_dead_error(&filter, before_id, direction, &mut visit);
         };
-        let (example, wanted) = error_of(snapshot, dead_id)?;
+
+        let (example, expected_signature) = read_error_and_signature(snapshot, dead_id)?;
         // The store can then leave out most other errors.
         filter.destination.get_or_insert(example.destination);
         filter.reason.get_or_insert(example.reason);
+
         let mut signature = Vec::new();
-        snapshot.each_dead_error(&filter, before, direction, &mut |row| {
+        snapshot.each_dead_error(&filter, before_id, direction, &mut |row| {
             write_signature(row, &mut signature);
-            if signature == wanted { visit(row) } else { ControlFlow::Continue(()) }
+            if signature == expected_signature { visit(row) } else { ControlFlow::Continue(()) }
         })
     }
 }
 
-fn group_of(row: &DeadError<'_>) -> DeadGroup {
-    let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
+/// A group that consists of this one dead letter.
+fn new_group(row: &DeadError<'_>) -> DeadGroup {
+    let lossy_text = |bytes| String::from_utf8_lossy(bytes).into_owned();
     DeadGroup {
         dead_id: row.dead_id,
-        destination: text(row.destination),
-        reason: text(row.reason),
-        error_code: row.error_code.map(text),
-        error: row.error.map(|error| text(message_of(error))),
+        destination: lossy_text(row.destination),
+        reason: lossy_text(row.reason),
+        error_code: row.error_code.map(lossy_text),
+        error: row.error.map(|error| lossy_text(strip_traceback(error))),
         count: 1,
         newest_at: row.dead_at,
     }
 }
 
 /// A stored error without its traceback.
-fn message_of(error: &[u8]) -> &[u8] {
-    std::str::from_utf8(error).map_or(error, |error| litepost_core::split_traceback(error).0.as_bytes())
+fn strip_traceback(error: &[u8]) -> &[u8] {
+    let Ok(text) = std::str::from_utf8(error) else { return error };
+    let (message, _traceback) = litepost_core::split_traceback(text);
+    message.as_bytes()
 }
 
-/// The error of one dead letter, and its signature.
-fn error_of(snapshot: &dyn Snapshot, dead_id: i64) -> Result<(DeadGroup, Vec<u8>), StoreError> {
-    let (mut group, mut signature) = (None, Vec::new());
+/// Reads a dead letter's error as a group of one, with the signature that all rows with the same error share.
+fn read_error_and_signature(snapshot: &dyn Snapshot, dead_id: i64) -> Result<(DeadGroup, Vec<u8>), StoreError> {
+    let mut group = None;
+    let mut signature = Vec::new();
     let filter = DeadFilter { ids: vec![dead_id], ..DeadFilter::default() };
     snapshot.each_dead_error(&filter, i64::MAX, ScanDirection::Ascending, &mut |row| {
         write_signature(row, &mut signature);
-        group = Some(group_of(row));
+        group = Some(new_group(row));
         ControlFlow::Break(())
     })?;
+
     group.map(|group| (group, signature)).ok_or_else(|| StoreError::Refused {
         message: format!("there is no dead letter {dead_id}"),
         way_out: "list the dead letters again; it may have been purged",
     })
 }
 
-/// Replaces `signature` with bytes that are equal for rows with the same error.
+/// Replaces `signature` with bytes that are equal for rows with the same error. Words of the message that contain a
+/// digit, such as ids and amounts, are left out.
 fn write_signature(row: &DeadError<'_>, signature: &mut Vec<u8>) {
     signature.clear();
-    for part in [row.destination, row.reason, row.error_code.unwrap_or_default()] {
-        signature.extend_from_slice(part);
+    for field in [row.destination, row.reason, row.error_code.unwrap_or_default()] {
+        signature.extend_from_slice(field);
         signature.push(0);
     }
-    // Where the current word starts in `signature`, and whether it has a digit.
-    let (mut start, mut numeric) = (signature.len(), false);
-    for &byte in message_of(row.error.unwrap_or_default()) {
+
+    let mut word_start = signature.len();
+    let mut word_has_digit = false;
+    for &byte in strip_traceback(row.error.unwrap_or_default()) {
         match byte {
             b'0'..=b'9' => {
-                signature.truncate(start);
-                numeric = true;
+                signature.truncate(word_start);
+                word_has_digit = true;
             }
-            b'a'..=b'z' | b'A'..=b'Z' | b'-' if numeric => {}
+            b'a'..=b'z' | b'A'..=b'Z' | b'-' if word_has_digit => {}
             b'a'..=b'z' | b'A'..=b'Z' | b'-' => signature.push(byte),
             _ => {
                 signature.push(byte);
-                (start, numeric) = (signature.len(), false);
+                word_start = signature.len();
+                word_has_digit = false;
             }
         }
     }

@@ -7,9 +7,9 @@ use crate::dead::DeadSummary;
 use crate::{Snapshot, StoreError, StoredValue, search, text};
 
 /// Characters of a payload that a list shows.
-const SHOWN_CHARS: usize = 100;
+const PREVIEW_CHARS: usize = 100;
 /// Enough bytes for one more character than that.
-const READ_BYTES: usize = 4 * (SHOWN_CHARS + 1);
+const PREVIEW_READ_BYTES: usize = 4 * (PREVIEW_CHARS + 1);
 
 /// The start of an event's payload, and its attempts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,22 +23,25 @@ pub struct EventPreview {
 }
 
 impl EventPreview {
-    /// Of the first event of a blocked key. `max_attempts` is that of the configuration.
+    /// Previews the first event of a blocked key. `max_attempts` is the configured limit.
     pub fn of_waiting(
         snapshot: &dyn Snapshot,
         row: &WaitingEvent,
         max_attempts: Option<u32>,
     ) -> Result<Self, StoreError> {
-        let start = if row.events > 0 { payload_start(snapshot, row.seq)? } else { String::new() };
-        Ok(Self::new(start, row.attempts, max_attempts.map(i64::from)))
+        let payload_start = if row.events > 0 { read_payload_preview(snapshot, row.seq)? } else { String::new() };
+        Ok(Self::new(payload_start, row.attempts, max_attempts.map(i64::from)))
     }
 
-    /// Of a dead letter. One that has used up its attempts keeps the limit that applied to it.
+    /// Previews a dead letter. One that has used up its attempts keeps the limit that applied to it.
     pub fn of_dead(snapshot: &dyn Snapshot, row: &DeadSummary, max_attempts: Option<u32>) -> Result<Self, StoreError> {
-        let body = snapshot.dead_letter(row.dead_id, READ_BYTES)?;
-        let start = body.map(|(letter, bytes)| start_of(&letter.payload, bytes)).unwrap_or_default();
-        let limit = if row.reason == "max_attempts" { Some(row.attempts) } else { max_attempts.map(i64::from) };
-        Ok(Self::new(start, row.attempts, limit))
+        let letter_and_size = snapshot.dead_letter(row.dead_id, PREVIEW_READ_BYTES)?;
+        let payload_start = letter_and_size
+            .map(|(letter, total_bytes)| preview_payload(&letter.payload, total_bytes))
+            .unwrap_or_default();
+
+        let attempt_limit = if row.reason == "max_attempts" { Some(row.attempts) } else { max_attempts.map(i64::from) };
+        Ok(Self::new(payload_start, row.attempts, attempt_limit))
     }
 
     fn new(payload_start: String, attempts: i64, max_attempts: Option<i64>) -> Self {
@@ -55,16 +58,17 @@ impl EventPreview {
     }
 }
 
-fn payload_start(snapshot: &dyn Snapshot, seq: Seq) -> Result<String, StoreError> {
-    let body = search::body(snapshot, seq, READ_BYTES)?;
-    let start =
-        |body: search::EventWithBody| start_of(&body.payload, usize::try_from(body.event.payload_bytes).unwrap_or(0));
-    Ok(body.map(start).unwrap_or_default())
+/// Previews the payload of the event at `seq`; empty if that event is not stored.
+fn read_payload_preview(snapshot: &dyn Snapshot, seq: Seq) -> Result<String, StoreError> {
+    let Some(body) = search::body(snapshot, seq, PREVIEW_READ_BYTES)? else { return Ok(String::new()) };
+
+    let total_bytes = usize::try_from(body.event.payload_bytes).unwrap_or(0);
+    Ok(preview_payload(&body.payload, total_bytes))
 }
 
-fn start_of(payload: &StoredValue, bytes: usize) -> String {
+fn preview_payload(payload: &StoredValue, total_bytes: usize) -> String {
     match payload {
-        StoredValue::Text(start) => text::clip(start, SHOWN_CHARS),
-        _ => format!("(binary, {})", text::size(bytes as u64)),
+        StoredValue::Text(prefix) => text::clip(prefix, PREVIEW_CHARS),
+        _ => format!("(binary, {})", text::size(total_bytes as u64)),
     }
 }

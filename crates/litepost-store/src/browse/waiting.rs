@@ -53,8 +53,8 @@ impl WaitingListPosition {
     /// Reads the text that `Display` writes.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
-        let (due, rest) = text.split_once('.')?;
-        let (seq, destination) = rest.split_once('.')?;
+        let (due, seq_and_destination) = text.split_once('.')?;
+        let (seq, destination) = seq_and_destination.split_once('.')?;
         Some(Self { due: due.parse().ok()?, seq: seq.parse().ok()?, destination: destination.into() })
     }
 }
@@ -119,74 +119,96 @@ pub struct UnroutedListEntry {
     pub expires_at: Option<Millis>,
 }
 
-/// Lists at most `limit` blocked keys or scheduled events after `after`, of one destination or of all.
+/// Lists at most `limit` blocked keys or scheduled events that follow `start_after`, of one destination or of all.
 pub fn waiting(
     snapshot: &dyn Snapshot,
-    wait: WaitReason,
+    reason: WaitReason,
     destination: Option<&str>,
-    after: &WaitingListPosition,
+    start_after: &WaitingListPosition,
     limit: u32,
 ) -> Result<ListPage<WaitingEvent, WaitingListPosition>, StoreError> {
-    let total = snapshot.count_blocked(wait, destination)?;
-    // Finding no rows would take a second pass over those of the other kind.
-    let mut keys =
-        if total == 0 { Vec::new() } else { snapshot.blocked_after(wait, destination, after, i64::from(limit) + 1)? };
-    let next = end_page(&mut keys, limit).map(|last| WaitingListPosition {
-        due: if wait == WaitReason::Scheduled { last.next_attempt.0 } else { 0 },
-        seq: last.first.0,
-        destination: last.destination.clone(),
+    let total = snapshot.count_blocked(reason, destination)?;
+    // Without a match, the query would scan all rows with the other reason a second time.
+    let mut blocked_keys = if total == 0 {
+        Vec::new()
+    } else {
+        snapshot.blocked_after(reason, destination, start_after, i64::from(limit) + 1)?
+    };
+
+    let next_page = truncate_to_page(&mut blocked_keys, limit).map(|last_key| WaitingListPosition {
+        due: if reason == WaitReason::Scheduled { last_key.next_attempt.0 } else { 0 },
+        seq: last_key.first.0,
+        destination: last_key.destination.clone(),
     });
-    let rows = keys.into_iter().map(|key| describe(snapshot, key)).collect::<Result<_, _>>()?;
-    Ok(ListPage { rows, total, next })
+
+    let rows = blocked_keys.into_iter().map(|key| read_waiting_event(snapshot, key)).collect::<Result<_, _>>()?;
+    Ok(ListPage { rows, total, next: next_page })
 }
 
-fn describe(snapshot: &dyn Snapshot, key: BlockedKey) -> Result<WaitingEvent, StoreError> {
+/// Combines a blocked key, topic or event with the details of its first waiting event.
+fn read_waiting_event(snapshot: &dyn Snapshot, group: BlockedKey) -> Result<WaitingEvent, StoreError> {
     // The position of a held key without events is that of some other event.
-    let event = snapshot.envelope(key.first)?.filter(|_| key.events > 0);
-    let found = event_from(snapshot, key.first)?.filter(|event| event.seq == key.first && key.events > 0);
-    let name_of = |kind: &str| (key.kind == kind).then(|| key.name.clone());
-    let held = key.state == "held";
+    let has_events = group.events > 0;
+    let envelope = snapshot.envelope(group.first)?.filter(|_| has_events);
+    // An envelope lacks the event's id.
+    let event_with_id = event_from(snapshot, group.first)?.filter(|event| event.seq == group.first && has_events);
+
+    let group_name_if = |kind: &str| (group.kind == kind).then(|| group.name.clone());
+    let is_held = group.state == "held";
+    let is_paused = is_held && group.error_code.as_deref() == Some("paused");
+    let traceback = group.error.as_deref().and_then(|error| {
+        let (_message, traceback) = litepost_core::split_traceback(error);
+        traceback
+    });
+
     Ok(WaitingEvent {
-        destination: key.destination,
-        seq: key.first,
-        kind: found.as_ref().map(|event| event.kind.clone()).unwrap_or_default(),
-        id: found.map(|event| event.id).unwrap_or_default(),
-        topic: event.as_ref().map(|event| event.topic.to_string()).or_else(|| name_of("topic")).unwrap_or_default(),
-        key: event.and_then(|event| event.key.as_deref().map(str::to_owned)).or_else(|| name_of("key")),
-        blocks: key.kind,
-        events: key.events,
-        state: if held && key.error_code.as_deref() == Some("paused") { "paused".into() } else { key.state },
-        attempts: key.attempts,
-        error_code: key.error_code,
-        traceback: key.error.as_deref().and_then(|error| litepost_core::split_traceback(error).1).map(str::to_owned),
-        error: crate::dead::without_traceback(key.error),
-        since: key.blocked_at,
-        next_attempt: (!held).then_some(key.next_attempt),
+        destination: group.destination,
+        seq: group.first,
+        kind: event_with_id.as_ref().map(|event| event.kind.clone()).unwrap_or_default(),
+        id: event_with_id.map(|event| event.id).unwrap_or_default(),
+        topic: envelope
+            .as_ref()
+            .map(|event| event.topic.to_string())
+            .or_else(|| group_name_if("topic"))
+            .unwrap_or_default(),
+        key: envelope.and_then(|event| event.key.as_deref().map(str::to_owned)).or_else(|| group_name_if("key")),
+        blocks: group.kind,
+        events: group.events,
+        state: if is_paused { "paused".into() } else { group.state },
+        attempts: group.attempts,
+        error_code: group.error_code,
+        traceback: traceback.map(str::to_owned),
+        error: crate::dead::without_traceback(group.error),
+        since: group.blocked_at,
+        next_attempt: (!is_held).then_some(group.next_attempt),
     })
 }
 
-/// Lists at most `limit` unrouted events after `after` in log order, of one topic or of all. A format 1 outbox does not
-/// record them, so its list is empty.
+/// Lists at most `limit` unrouted events that follow `start_after` in log order, of one topic or of all. A format 1
+/// outbox does not record them, so its list is empty.
 pub fn unrouted(
     snapshot: &dyn Snapshot,
     topic: Option<&str>,
-    after: Seq,
+    start_after: Seq,
     limit: u32,
 ) -> Result<ListPage<UnroutedListEntry, Seq>, StoreError> {
-    let (total, keep_ms) = (snapshot.count_unrouted(topic)?, snapshot.unrouted_retention()?);
-    let mut events = snapshot.unrouted_after(topic, after, i64::from(limit) + 1)?;
-    let next = end_page(&mut events, limit).map(|last| last.seq);
+    let total = snapshot.count_unrouted(topic)?;
+    let retention_ms = snapshot.unrouted_retention()?;
+
+    let mut events = snapshot.unrouted_after(topic, start_after, i64::from(limit) + 1)?;
+    let next_page = truncate_to_page(&mut events, limit).map(|last_event| last_event.seq);
+
     let mut rows = Vec::new();
     for UnroutedEvent { seq, topic, since } in events {
         let key = snapshot.envelope(seq)?.and_then(|event| event.key.as_deref().map(str::to_owned));
-        rows.push(UnroutedListEntry { seq, topic, key, since, expires_at: expiry(since, keep_ms) });
+        rows.push(UnroutedListEntry { seq, topic, key, since, expires_at: expiry(since, retention_ms) });
     }
-    Ok(ListPage { rows, total, next })
+    Ok(ListPage { rows, total, next: next_page })
 }
 
-/// Removes the row that was read past the page. Returns the page's last row if there was one.
-fn end_page<T>(rows: &mut Vec<T>, limit: u32) -> Option<&T> {
-    let more = rows.len() > limit as usize;
+/// Removes the row that was read past the page. Returns the page's last row if another page follows.
+fn truncate_to_page<T>(rows: &mut Vec<T>, limit: u32) -> Option<&T> {
+    let has_next_page = rows.len() > limit as usize;
     rows.truncate(limit as usize);
-    rows.last().filter(|_| more)
+    rows.last().filter(|_| has_next_page)
 }

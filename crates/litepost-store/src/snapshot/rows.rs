@@ -77,10 +77,10 @@ impl Cursor {
         DeliveryStop::read(self.state_error.as_deref()?)
     }
 
-    /// The highest position that the lane has passed.
+    /// The highest position that the lane has settled or blocked: its cursor, or the end of the last range after it.
     pub fn furthest(&self) -> Seq {
-        let above = self.acked_above.as_ref().and_then(|above| above.as_slice().last());
-        above.map_or(self.acked, |range| range.1.max(self.acked))
+        let last_range = self.acked_above.as_ref().and_then(|ranges| ranges.as_slice().last());
+        last_range.map_or(self.acked, |&(_, range_end)| range_end.max(self.acked))
     }
 }
 
