@@ -9,7 +9,7 @@ mod full;
 use serde::Serialize;
 
 pub use self::assess::ProcessLivenessCache;
-pub(crate) use self::assess::{HealthAssessor, HealthEvidence, problems};
+pub(crate) use self::assess::{HealthAssessor, HealthEvidence, find_problems};
 pub use self::finding::HealthFinding;
 pub use self::full::ReachedLimit;
 use crate::operations::PauseRecord;
@@ -179,24 +179,34 @@ impl HealthProblem {
 
     /// Adds a problem of the same destination in another outbox to `problems`, which keep one of each kind.
     pub fn merge_into(self, problems: &mut Vec<Self>) {
-        let Some(known) = problems.iter_mut().find(|known| known.kind() == self.kind()) else {
+        let Some(existing_problem) = problems.iter_mut().find(|problem| problem.kind() == self.kind()) else {
             return problems.push(self);
         };
-        match (known, self) {
+
+        match (existing_problem, self) {
             (
-                Self::Rejected { keys: sum, error, errors_differ },
-                Self::Rejected { keys: more, error: other, errors_differ: differ_there },
-            ) => (*sum, *errors_differ) = (*sum + more, *errors_differ || differ_there || *error != other),
-            (Self::Held { keys: sum }, Self::Held { keys: more })
-            | (Self::CatchingUp { keys: sum }, Self::CatchingUp { keys: more })
-            | (Self::DeadLetters { count: sum }, Self::DeadLetters { count: more }) => *sum += more,
-            (Self::NoRelay { is_needed }, Self::NoRelay { is_needed: there }) => *is_needed |= there,
-            (Self::Overdue { age_ms, .. }, Self::Overdue { age_ms: there, .. })
-            | (Self::AwaitingTurn { age_ms }, Self::AwaitingTurn { age_ms: there }) => *age_ms = there.max(*age_ms),
-            (Self::Paused(pauses), Self::Paused(more)) => {
-                for pause in more {
-                    if pauses.iter().all(|known| (&known.kind, &known.name) != (&pause.kind, &pause.name)) {
-                        pauses.push(pause);
+                Self::Rejected { keys, error, errors_differ },
+                Self::Rejected { keys: other_keys, error: other_error, errors_differ: other_errors_differ },
+            ) => {
+                *keys += other_keys;
+                *errors_differ = *errors_differ || other_errors_differ || *error != other_error;
+            }
+            (Self::Held { keys: count }, Self::Held { keys: other_count })
+            | (Self::CatchingUp { keys: count }, Self::CatchingUp { keys: other_count })
+            | (Self::DeadLetters { count }, Self::DeadLetters { count: other_count }) => *count += other_count,
+            (Self::NoRelay { is_needed }, Self::NoRelay { is_needed: other_is_needed }) => {
+                *is_needed |= other_is_needed;
+            }
+            (Self::Overdue { age_ms, .. }, Self::Overdue { age_ms: other_age_ms, .. })
+            | (Self::AwaitingTurn { age_ms }, Self::AwaitingTurn { age_ms: other_age_ms }) => {
+                *age_ms = other_age_ms.max(*age_ms);
+            }
+            (Self::Paused(pauses), Self::Paused(other_pauses)) => {
+                for other_pause in other_pauses {
+                    let is_new =
+                        pauses.iter().all(|pause| (&pause.kind, &pause.name) != (&other_pause.kind, &other_pause.name));
+                    if is_new {
+                        pauses.push(other_pause);
                     }
                 }
             }

@@ -143,19 +143,20 @@ pub struct DestinationStatus {
 }
 
 impl DestinationStatus {
-    /// Its problems, if an event may be pending for `freshness_ms`.
+    /// The destination's problems, including [`HealthProblem::Overdue`] if an event has waited longer than
+    /// `freshness_ms`.
     pub fn assess(&self, freshness_ms: i64) -> Vec<HealthProblem> {
-        let late = self.oldest_age_ms.filter(|age| *age > freshness_ms);
-        let overdue = late.map(|age_ms| HealthProblem::Overdue { age_ms, limit_ms: freshness_ms });
-        self.problems.iter().cloned().chain(overdue).collect()
+        let overdue_age_ms = self.oldest_age_ms.filter(|age_ms| *age_ms > freshness_ms);
+        let overdue_problem = overdue_age_ms.map(|age_ms| HealthProblem::Overdue { age_ms, limit_ms: freshness_ms });
+        self.problems.iter().cloned().chain(overdue_problem).collect()
     }
 
     /// Whether a relay holds or watches the destination, or would if it were not paused or stopped.
     pub fn has_relay(&self) -> bool {
-        let absent = |problem: &HealthProblem| {
+        let is_relay_missing = |problem: &HealthProblem| {
             matches!(problem, HealthProblem::NoRelay { .. } | HealthProblem::SilentRelay { .. })
         };
-        !self.problems.iter().any(absent)
+        !self.problems.iter().any(is_relay_missing)
     }
 }
 
@@ -185,22 +186,26 @@ pub fn read(snapshot: &dyn Snapshot, now_wall: Millis) -> Result<FileStatus, Sto
 
 /// Each destination's name and [`DestinationStatus::pending`]. Cheaper than [`read`]: it reads no dead letters.
 pub fn pending(snapshot: &dyn Snapshot) -> Result<Vec<(String, i64)>, StoreError> {
-    let head = snapshot.bounds()?.map_or(Seq::ZERO, |(_, newest)| newest);
-    let (intake, _) = total(&snapshot.intake_topics()?);
-    let count = |lanes: &[Cursor]| {
-        let name = &lanes[0].destination;
-        Ok((name.clone(), unread(snapshot, lanes, head)? + intake + snapshot.blocked_totals(name)?.events))
+    let log_head = snapshot.bounds()?.map_or(Seq::ZERO, |(_, newest_seq)| newest_seq);
+    // Events in the intake table are committed, but have no position in the log yet.
+    let (intake_count, _) = sum_topic_counts(&snapshot.intake_topics()?);
+
+    let count_pending = |lanes: &[Cursor]| {
+        let destination = &lanes[0].destination;
+        let unread_count = count_unread_events(snapshot, lanes, log_head)? + intake_count;
+        let blocked_count = snapshot.blocked_totals(destination)?.events;
+        Ok((destination.clone(), unread_count + blocked_count))
     };
-    readable_cursors(snapshot)?.chunk_by(|a, b| a.destination == b.destination).map(count).collect()
+    read_valid_cursors(snapshot)?.chunk_by(|a, b| a.destination == b.destination).map(count_pending).collect()
 }
 
 /// The backlog of a destination that is not registered yet: the number of events of `topics` in the log, and when the oldest was
 /// written. Reads the whole log.
 pub fn unserved(snapshot: &dyn Snapshot, topics: &TopicFilter) -> Result<(i64, Option<Millis>), StoreError> {
-    let mut found = snapshot.log_topics(Seq(i64::MAX))?;
-    found.extend(snapshot.intake_topics()?);
-    found.retain(|count| topics.matches(&count.topic));
-    Ok(total(&found))
+    let mut topic_counts = snapshot.log_topics(Seq(i64::MAX))?;
+    topic_counts.extend(snapshot.intake_topics()?);
+    topic_counts.retain(|count| topics.matches(&count.topic));
+    Ok(sum_topic_counts(&topic_counts))
 }
 
 /// The status of a destination that no relay has registered. Reads the whole log.
@@ -211,16 +216,22 @@ pub fn unregistered(
     now_wall: Millis,
 ) -> Result<DestinationStatus, StoreError> {
     let evidence = HealthEvidence::read(snapshot)?;
-    Ok(RecordedDestination::unregistered(snapshot, name, topics)?
-        .status(&evidence.at(now_wall, &ProcessLivenessCache::default())))
+    let destination = RecordedDestination::read_unregistered(snapshot, name, topics)?;
+
+    let liveness_cache = ProcessLivenessCache::default();
+    let assessor = evidence.assessor_at(now_wall, &liveness_cache);
+    Ok(destination.assess_status(&assessor))
 }
 
 /// The number of events, and when the oldest was written.
-fn total(topics: &[TopicCount]) -> (i64, Option<Millis>) {
-    (topics.iter().map(|count| count.events).sum(), topics.iter().filter_map(|count| count.since).min())
+fn sum_topic_counts(topic_counts: &[TopicCount]) -> (i64, Option<Millis>) {
+    let event_count = topic_counts.iter().map(|count| count.events).sum();
+    let oldest_written_at = topic_counts.iter().filter_map(|count| count.since).min();
+    (event_count, oldest_written_at)
 }
 
-fn readable_cursors(snapshot: &dyn Snapshot) -> Result<Vec<Cursor>, StoreError> {
+/// Reads every lane's cursor. Fails if the settled ranges that one stores in `acked_above` could not be parsed.
+fn read_valid_cursors(snapshot: &dyn Snapshot) -> Result<Vec<Cursor>, StoreError> {
     let cursors = snapshot.cursors()?;
     if cursors.iter().any(|cursor| cursor.acked_above.is_none()) {
         return Err(StoreError::BadState { table: "litepost_cursor", column: "acked_above" });
@@ -228,28 +239,40 @@ fn readable_cursors(snapshot: &dyn Snapshot) -> Result<Vec<Cursor>, StoreError> 
     Ok(cursors)
 }
 
-/// The events that their lane has not read yet. A lane's cursor also covers the events of other lanes, so the events between
-/// the slowest and the fastest lane are counted one by one, or estimated from the first of them.
-fn unread(snapshot: &dyn Snapshot, lanes: &[Cursor], head: Seq) -> Result<i64, StoreError> {
-    let slowest = lanes.iter().map(|lane| lane.acked).fold(head, Seq::min);
-    let fastest = lanes.iter().map(Cursor::furthest).fold(slowest, Seq::max).min(head);
-    let of_lane = |lane: &Cursor| fastest.0 - lane.acked.0 - lane.acked_above.as_ref().map_or(0, SeqRanges::count);
-    // A position counts once for each lane that has not read it.
-    let mut positions: i64 = lanes.iter().map(|lane| of_lane(lane).max(0)).sum();
-    if lanes.len() == 1 || positions == 0 {
-        return Ok(head.0 - fastest.0 + positions);
+/// Counts the events that their own lane has not read yet. A lane's cursor also covers the events of other lanes, so
+/// the events between the slowest and the fastest lane are counted one by one, or estimated from the first of them.
+fn count_unread_events(snapshot: &dyn Snapshot, lanes: &[Cursor], log_head: Seq) -> Result<i64, StoreError> {
+    let slowest_seq = lanes.iter().map(|lane| lane.acked).fold(log_head, Seq::min);
+    let fastest_seq = lanes.iter().map(Cursor::furthest).fold(slowest_seq, Seq::max).min(log_head);
+    let unread_by_all_lanes = log_head.0 - fastest_seq.0;
+
+    // In the total lag, a position counts once for each lane that has not read it.
+    let lag_of = |lane: &Cursor| fastest_seq.0 - lane.acked.0 - lane.acked_above.as_ref().map_or(0, SeqRanges::count);
+    let total_lag: i64 = lanes.iter().map(|lane| lag_of(lane).max(0)).sum();
+    if lanes.len() == 1 || total_lag == 0 {
+        return Ok(unread_by_all_lanes + total_lag);
     }
-    let (split, last) = (snapshot.split(&lanes[0].destination)?, fastest.min(Seq(slowest.0 + SAMPLE_EVENTS)));
-    let (mut sampled, mut found) = (0_i64, 0);
-    snapshot.each_envelope(slowest, last, &mut |event| {
-        let (seq, owner) = (event.seq, split.lane_of(&event));
-        let is_above = |lane: &Cursor| lane.acked_above.as_ref().is_some_and(|above| above.contains(seq));
-        for lane in lanes.iter().filter(|lane| seq > lane.acked && !is_above(lane)) {
-            sampled += 1;
-            found += i64::from(lane.lane == owner);
+
+    let lane_assignment = snapshot.split(&lanes[0].destination)?;
+    let sample_end = fastest_seq.min(Seq(slowest_seq.0 + SAMPLE_EVENTS));
+    let mut sampled_lag = 0_i64;
+    let mut unread_in_sample = 0;
+    snapshot.each_envelope(slowest_seq, sample_end, &mut |event| {
+        let assigned_lane = lane_assignment.lane_of(&event);
+        let has_read_event = |lane: &Cursor| {
+            event.seq <= lane.acked || lane.acked_above.as_ref().is_some_and(|ranges| ranges.contains(event.seq))
+        };
+        for lane in lanes.iter().filter(|lane| !has_read_event(lane)) {
+            sampled_lag += 1;
+            unread_in_sample += i64::from(lane.lane == assigned_lane);
         }
     })?;
-    positions -= sampled;
-    let rest = (positions.saturating_mul(found) / sampled.max(1)).max(positions / i64::from(split.lanes.max(1)));
-    Ok((head.0 - fastest.0 + found + rest.min(fastest.0 - last.0)).max(1))
+
+    let unsampled_lag = total_lag - sampled_lag;
+    let estimate_from_sample = unsampled_lag.saturating_mul(unread_in_sample) / sampled_lag.max(1);
+    let estimate_if_evenly_spread = unsampled_lag / i64::from(lane_assignment.lanes.max(1));
+    let unread_after_sample = estimate_from_sample.max(estimate_if_evenly_spread).min(fastest_seq.0 - sample_end.0);
+
+    // Some lane still lags, and 0 would mean that all have caught up.
+    Ok((unread_by_all_lanes + unread_in_sample + unread_after_sample).max(1))
 }

@@ -15,7 +15,7 @@ use crate::status::DestinationStatus;
 use crate::{Snapshot, StoreError};
 
 /// A relay that cannot use a lane releases it, and takes it again within this time.
-const RETAKEN_WITHIN_MS: i64 = 10_000;
+const LANE_RETAKE_MS: i64 = 10_000;
 
 /// Which processes are alive. Each is looked up once, however many outboxes name it.
 #[derive(Debug, Default)]
@@ -25,23 +25,24 @@ pub struct ProcessLivenessCache(RefCell<HashMap<String, ProcessLiveness>>);
 struct ProcessLiveness {
     is_gone: bool,
     /// Its id, if it runs on this machine.
-    pid: Option<u32>,
+    local_pid: Option<u32>,
 }
 
 impl ProcessLivenessCache {
-    fn life(&self, holder: &str) -> ProcessLiveness {
-        let look = || ProcessLiveness {
+    /// The liveness of the process that a lease's `holder` JSON describes. Only the first call inspects the process.
+    fn look_up(&self, holder: &str) -> ProcessLiveness {
+        let inspect_process = || ProcessLiveness {
             is_gone: holder_is_gone(holder),
-            pid: HolderInfo::of(holder).filter(HolderInfo::runs_here).map(|holder| holder.pid),
+            local_pid: HolderInfo::of(holder).filter(HolderInfo::runs_here).map(|holder| holder.pid),
         };
-        *self.0.borrow_mut().entry(holder.to_owned()).or_insert_with(look)
+        *self.0.borrow_mut().entry(holder.to_owned()).or_insert_with(inspect_process)
     }
 }
 
 /// What an outbox records for all of its destinations.
 #[derive(Debug)]
 pub(crate) struct HealthEvidence {
-    pub(crate) copied: bool,
+    pub(crate) is_copy: bool,
     pub(crate) pauses: Vec<PauseRecord>,
     pub(crate) free_disk_bytes: Option<u64>,
     relays: Vec<RelayRegistration>,
@@ -53,7 +54,7 @@ impl HealthEvidence {
     pub(crate) fn read(snapshot: &dyn Snapshot) -> Result<Self, StoreError> {
         Ok(Self {
             relays: registered(snapshot)?,
-            copied: snapshot.is_copy(),
+            is_copy: snapshot.is_copy(),
             pauses: snapshot.pauses()?,
             free_disk_bytes: snapshot.free_disk_bytes(),
             reached_limit: snapshot.stored().reached_limit()?,
@@ -61,9 +62,15 @@ impl HealthEvidence {
         })
     }
 
-    pub(crate) fn at<'a>(&'a self, now: Millis, holders: &'a ProcessLivenessCache) -> HealthAssessor<'a> {
-        let relays = self.relays.iter().filter(|relay| !holders.life(&relay.process.to_json()).is_gone).collect();
-        HealthAssessor { evidence: self, relays, holders, now }
+    /// Prepares an assessment at `now`, which ignores the registered relays whose processes have ended.
+    pub(crate) fn assessor_at<'a>(
+        &'a self,
+        now: Millis,
+        liveness_cache: &'a ProcessLivenessCache,
+    ) -> HealthAssessor<'a> {
+        let relays =
+            self.relays.iter().filter(|relay| !liveness_cache.look_up(&relay.process.to_json()).is_gone).collect();
+        HealthAssessor { evidence: self, relays, liveness_cache, now }
     }
 }
 
@@ -72,48 +79,61 @@ pub(crate) struct HealthAssessor<'a> {
     evidence: &'a HealthEvidence,
     /// The relays that have registered, and are not known to have ended.
     relays: Vec<&'a RelayRegistration>,
-    holders: &'a ProcessLivenessCache,
+    liveness_cache: &'a ProcessLivenessCache,
     pub(crate) now: Millis,
 }
 
 impl HealthAssessor<'_> {
-    /// A killed relay leaves its name in the lease, so the owner alone proves nothing.
+    /// Whether a live relay is responsible for the lane. A killed relay leaves its name in the lease, so the owner
+    /// alone proves nothing.
     fn is_served(&self, lane: &Cursor, is_caught_up: bool) -> bool {
-        let silent_ms = self.now.since(lane.renewed_at.unwrap_or_default().max(lane.updated_at));
-        match (&lane.owner, lane.holder.as_deref().map(|holder| self.holders.life(holder))) {
-            (Some(_), holder) => silent_ms <= lane.lease_ms && !holder.is_some_and(|holder| holder.is_gone),
-            // A relay with many outboxes has closed this one, and watches it.
-            (None, Some(holder)) if is_caught_up => !holder.is_gone,
-            (None, Some(holder)) => holder.pid.is_some(),
+        let last_activity_at = lane.renewed_at.unwrap_or_default().max(lane.updated_at);
+        let silent_ms = self.now.since(last_activity_at);
+        let holder_process = lane.holder.as_deref().map(|holder| self.liveness_cache.look_up(holder));
+
+        match (&lane.owner, holder_process) {
+            (Some(_), process) => silent_ms <= lane.lease_ms && !process.is_some_and(|process| process.is_gone),
+            // A relay with many outboxes has closed this one, and watches it without owning the lease.
+            (None, Some(process)) if is_caught_up => !process.is_gone,
+            (None, Some(process)) => process.local_pid.is_some(),
+            // A relay that cannot use a lane releases it, and soon takes it again.
             (None, None) => {
                 !self.relays.is_empty()
                     && BreakerState::of(&lane.state) != BreakerState::Closed
-                    && silent_ms <= RETAKEN_WITHIN_MS
+                    && silent_ms <= LANE_RETAKE_MS
             }
         }
     }
 
-    /// Why no relay serves `lanes`.
-    fn absence(&self, found: &DestinationStatus, lanes: &[Cursor]) -> HealthProblem {
-        let sleeps = self.relays.iter().filter_map(|relay| relay.sleep.as_ref());
-        let sleeps = sleeps.filter(|sleep| sleep.destinations.contains(&found.destination));
-        let left_ms = sleeps.map(|sleep| sleep.until - self.now.0).filter(|left| *left > -RETAKEN_WITHIN_MS).min();
-        if let Some(left_ms) = left_ms {
-            HealthProblem::Asleep { left_ms: left_ms.max(0) }
-        } else if let Some(pid) = lanes.iter().find_map(|lane| self.holders.life(lane.holder.as_deref()?).pid) {
+    /// Explains why no relay serves `lanes`: it is asleep, it runs without renewing its lease, or there is none.
+    fn explain_missing_relay(&self, status: &DestinationStatus, lanes: &[Cursor]) -> HealthProblem {
+        let wakes_in_ms = self
+            .relays
+            .iter()
+            .filter_map(|relay| relay.sleep.as_ref())
+            .filter(|sleep| sleep.destinations.contains(&status.destination))
+            .map(|sleep| sleep.until - self.now.0)
+            // A relay that has just woken needs time to take its lanes.
+            .filter(|remaining_ms| *remaining_ms > -LANE_RETAKE_MS)
+            .min();
+        let local_holder_pid = |lane: &Cursor| self.liveness_cache.look_up(lane.holder.as_deref()?).local_pid;
+
+        if let Some(wakes_in_ms) = wakes_in_ms {
+            HealthProblem::Asleep { left_ms: wakes_in_ms.max(0) }
+        } else if let Some(pid) = lanes.iter().find_map(local_holder_pid) {
             HealthProblem::SilentRelay { pid }
         } else {
-            HealthProblem::NoRelay { is_needed: found.oldest_age_ms.is_some() }
+            HealthProblem::NoRelay { is_needed: status.oldest_age_ms.is_some() }
         }
     }
 
     /// A request for a lane that a live relay still holds. Without running calls, it would have released the lane at once.
-    fn handover(&self, lanes: &[Cursor]) -> Option<HealthProblem> {
+    fn find_pending_handover(&self, lanes: &[Cursor]) -> Option<HealthProblem> {
         let is_waiting = |request: &&HandoverRequest| {
             lanes.iter().any(|lane| {
                 let is_requested = *request.destination == *lane.destination && request.lane == lane.lane;
                 let has_other_owner = lane.owner.as_ref().is_some_and(|owner| *owner != request.nonce);
-                is_requested && has_other_owner && self.is_served(lane, false)
+                is_requested && has_other_owner && self.is_served(lane, /* is_caught_up */ false)
             })
         };
 
@@ -121,89 +141,105 @@ impl HealthAssessor<'_> {
         Some(HealthProblem::Handover { requester: describe_holder(&request.holder) })
     }
 
-    fn awaiting_turn(&self, lanes: &[Cursor], unowned_due_at: Option<Millis>) -> Option<HealthProblem> {
+    /// Reports a problem if an event in a lane without an owner has been due for longer than the lease time.
+    fn find_wait_for_turn(&self, lanes: &[Cursor], unowned_due_at: Option<Millis>) -> Option<HealthProblem> {
         let age_ms = self.now.since(unowned_due_at?);
         let lease_ms = lanes.iter().map(|lane| lane.lease_ms).max()?;
         (age_ms > lease_ms).then_some(HealthProblem::AwaitingTurn { age_ms })
     }
 
     /// Whether every pending event is held, or scheduled for later.
-    fn is_idle(&self, status: &DestinationStatus, blocked: &BlockedTotals) -> bool {
-        status.pending == blocked.events
-            && blocked.retrying + blocked.catching_up == 0
-            && blocked.due.is_none_or(|due| due > self.now)
+    fn is_idle(&self, status: &DestinationStatus, blocked_totals: &BlockedTotals) -> bool {
+        status.pending == blocked_totals.events
+            && blocked_totals.retrying + blocked_totals.catching_up == 0
+            && blocked_totals.due.is_none_or(|due_at| due_at > self.now)
     }
 }
 
-/// The pause of the lane that waits longest.
-fn waiting(lanes: &[Cursor], now: Millis) -> Option<HealthProblem> {
-    let until = lanes.iter().filter_map(|lane| split_next_attempt(lane.state_error.as_deref()?).1).max()?;
-    (until > now).then(|| HealthProblem::Waiting { until, left_ms: until.since(now) })
+/// Reports the latest next attempt that the lanes have stored with their errors, if it is in the future.
+fn find_longest_backoff(lanes: &[Cursor], now: Millis) -> Option<HealthProblem> {
+    let next_attempts = lanes.iter().filter_map(|lane| {
+        let (_message, next_attempt) = split_next_attempt(lane.state_error.as_deref()?);
+        next_attempt
+    });
+
+    let retry_at = next_attempts.max()?;
+    (retry_at > now).then(|| HealthProblem::Waiting { until: retry_at, left_ms: retry_at.since(now) })
 }
 
 /// The problems of a destination, causes before their consequences.
-pub(crate) fn problems(
-    found: &DestinationStatus,
+pub(crate) fn find_problems(
+    status: &DestinationStatus,
     lanes: &[Cursor],
-    blocked: &BlockedTotals,
+    blocked_totals: &BlockedTotals,
     has_lost_data: bool,
     unowned_due_at: Option<Millis>,
-    moment: &HealthAssessor<'_>,
+    assessor: &HealthAssessor<'_>,
 ) -> Vec<HealthProblem> {
-    let evidence = moment.evidence;
-    let error = found.error.clone().unwrap_or_default();
-    let state = BreakerState::of(&found.state);
-    let is_outage = matches!(state, BreakerState::Open | BreakerState::HalfOpen);
-    let is_stopped = state == BreakerState::Stalled || (is_outage && DeliveryStop::read(&error).is_some());
-    let pauses = evidence.pauses.iter().filter(|pause| pause.destination == found.destination);
+    let evidence = assessor.evidence;
+    let error = status.error.clone().unwrap_or_default();
+    let breaker_state = BreakerState::of(&status.state);
+    let is_outage = matches!(breaker_state, BreakerState::Open | BreakerState::HalfOpen);
+    let is_stopped = breaker_state == BreakerState::Stalled || (is_outage && DeliveryStop::read(&error).is_some());
+
+    let pauses = evidence.pauses.iter().filter(|pause| pause.destination == status.destination);
     let pauses: Vec<PauseRecord> = pauses.cloned().collect();
     let is_paused = pauses.iter().any(|pause| pause.kind == "destination");
-    let is_served = lanes.iter().any(|lane| moment.is_served(lane, found.pending == blocked.events));
+
+    let is_caught_up = status.pending == blocked_totals.events;
+    let has_relay = lanes.iter().any(|lane| assessor.is_served(lane, is_caught_up));
 
     let mut problems = Vec::new();
     let mut past_outage = None;
-    if evidence.copied {
+    if evidence.is_copy {
         problems.push(HealthProblem::Copied);
     } else if is_stopped {
         problems.push(HealthProblem::Stopped { error });
     } else if has_lost_data {
         // A later error has replaced the message of the stop.
-        let outage = if is_outage { format!(", and is now unavailable: {error}") } else { String::new() };
+        let outage_suffix = if is_outage { format!(", and is now unavailable: {error}") } else { String::new() };
         let remedy = "Let a relay reach the destination; `litepost status` then shows how to recover";
-        let cause = format!("the destination has lost data{outage}");
+        let cause = format!("the destination has lost data{outage_suffix}");
         let error = Unavailable::stopped(StopReason::DestinationBehind, &cause, remedy).message;
         problems.push(HealthProblem::Stopped { error });
     } else if !is_paused {
-        problems
-            .extend(evidence.free_disk_bytes.filter(|free| *free < DISK_FULL_BELOW).map(|_| HealthProblem::DiskFull));
-        let absence = (!is_served).then(|| moment.absence(found, lanes));
-        let is_closed = matches!(absence, Some(HealthProblem::Asleep { .. }))
-            || lanes.iter().all(|lane| lane.owner.is_none() && lane.holder.is_some());
-        problems.extend(absence);
+        if evidence.free_disk_bytes.is_some_and(|free_bytes| free_bytes < DISK_FULL_BELOW) {
+            problems.push(HealthProblem::DiskFull);
+        }
 
-        if is_outage && is_closed && moment.is_idle(found, blocked) {
+        let missing_relay = (!has_relay).then(|| assessor.explain_missing_relay(status, lanes));
+        let is_outbox_closed = matches!(missing_relay, Some(HealthProblem::Asleep { .. }))
+            || lanes.iter().all(|lane| lane.owner.is_none() && lane.holder.is_some());
+        problems.extend(missing_relay);
+
+        if is_outage && is_outbox_closed && assessor.is_idle(status, blocked_totals) {
             // Nothing tries the destination, so the stored error outlives a repair.
             past_outage = Some(HealthProblem::PastOutage { error });
         } else if is_outage {
             problems.push(HealthProblem::Unavailable { error });
-            problems.extend(waiting(lanes, moment.now).filter(|_| is_served));
+            problems.extend(find_longest_backoff(lanes, assessor.now).filter(|_| has_relay));
         }
     }
+    let is_delivering = problems.is_empty() && !is_paused;
 
-    let is_flowing = problems.is_empty() && !is_paused;
+    let &BlockedTotals { held: held_keys, retrying: retrying_keys, errors_differ, .. } = blocked_totals;
     problems.extend((!pauses.is_empty()).then_some(HealthProblem::Paused(pauses)));
-    problems.extend((blocked.held > 0).then_some(HealthProblem::Held { keys: blocked.held }));
-    let (keys, errors_differ) = (blocked.retrying, blocked.errors_differ);
-    problems.extend(found.blocked_error.clone().map(|error| HealthProblem::Rejected { keys, error, errors_differ }));
-    problems.extend((found.dead > 0).then_some(HealthProblem::DeadLetters { count: found.dead }));
-    let reached_limit = evidence.reached_limit.as_ref().filter(|reached| reached.is_caused_by(&found.destination));
+    problems.extend((held_keys > 0).then_some(HealthProblem::Held { keys: held_keys }));
+    if let Some(error) = status.blocked_error.clone() {
+        problems.push(HealthProblem::Rejected { keys: retrying_keys, error, errors_differ });
+    }
+    problems.extend((status.dead > 0).then_some(HealthProblem::DeadLetters { count: status.dead }));
+
+    let reached_limit = evidence.reached_limit.as_ref().filter(|limit| limit.is_caused_by(&status.destination));
     problems.extend(reached_limit.cloned().map(HealthProblem::OutboxFull));
 
     // A handover also explains why the destination's other lanes have no owner.
-    let awaiting_turn = moment.awaiting_turn(lanes, unowned_due_at).filter(|_| is_flowing);
-    problems.extend(moment.handover(lanes).or(awaiting_turn));
+    let wait_for_turn = assessor.find_wait_for_turn(lanes, unowned_due_at).filter(|_| is_delivering);
+    problems.extend(assessor.find_pending_handover(lanes).or(wait_for_turn));
     problems.extend(past_outage);
-    let keys = blocked.catching_up;
-    problems.extend((is_flowing && keys > 0).then_some(HealthProblem::CatchingUp { keys }));
+    if is_delivering && blocked_totals.catching_up > 0 {
+        problems.push(HealthProblem::CatchingUp { keys: blocked_totals.catching_up });
+    }
+
     problems
 }

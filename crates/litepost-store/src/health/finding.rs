@@ -34,11 +34,12 @@ impl HealthFinding {
         Self { kind, severity: Severity::Warning, summary, cause: None, is_example: false, next_step }
     }
 
-    /// Describes a problem of the destination `name`.
-    pub fn of(problem: &HealthProblem, name: &str) -> Self {
-        let (summary, cause, next_step) = describe(problem, name);
+    /// Describes a problem of `destination`.
+    pub fn of(problem: &HealthProblem, destination: &str) -> Self {
+        let (summary, cause, next_step) = describe_problem(problem, destination);
         let cause = cause.filter(|cause| !cause.is_empty()).map(str::to_owned);
         let is_example = matches!(problem, HealthProblem::Rejected { errors_differ: true, .. });
+
         Self { kind: problem.kind(), severity: problem.severity(), summary, cause, is_example, next_step }
     }
 
@@ -49,8 +50,10 @@ impl HealthFinding {
 
     /// The summary with the cause.
     pub fn statement(&self) -> String {
-        let label = if self.is_example { "; the errors differ, and this is an example" } else { "" };
-        self.cause.as_ref().map_or_else(|| self.summary.clone(), |cause| format!("{}{label}: {cause}", self.summary))
+        let example_note = if self.is_example { "; the errors differ, and this is an example" } else { "" };
+        self.cause
+            .as_ref()
+            .map_or_else(|| self.summary.clone(), |cause| format!("{}{example_note}: {cause}", self.summary))
     }
 }
 
@@ -60,7 +63,8 @@ impl fmt::Display for HealthFinding {
     }
 }
 
-fn describe<'a>(problem: &'a HealthProblem, name: &str) -> (String, Option<&'a str>, String) {
+/// Returns the problem's summary, its cause if the summary lacks it, and the operator's next step.
+fn describe_problem<'a>(problem: &'a HealthProblem, destination: &str) -> (String, Option<&'a str>, String) {
     let (summary, cause, next_step) = match problem {
         HealthProblem::Copied => (
             HealthFinding::copy_summary("its database"),
@@ -83,7 +87,7 @@ fn describe<'a>(problem: &'a HealthProblem, name: &str) -> (String, Option<&'a s
             Some("it waits for a long write transaction, cannot write, or is frozen"),
             "see its log",
         ),
-        HealthProblem::Paused(pauses) => return paused(pauses, name),
+        HealthProblem::Paused(pauses) => return describe_pauses(pauses, destination),
         HealthProblem::NoRelay { .. } => ("no relay is running".into(), None, "start one with `litepost run`"),
         HealthProblem::Unavailable { error } => {
             ("is unavailable".into(), Some(&**error), "events remain pending and use no attempts")
@@ -111,58 +115,64 @@ fn describe<'a>(problem: &'a HealthProblem, name: &str) -> (String, Option<&'a s
         HealthProblem::CatchingUp { keys } => {
             (format!("{} catching up on a backlog", agreeing(keys, "key is", "keys are")), None, "no action is needed")
         }
-        HealthProblem::Waiting { left_ms, .. } => return next_attempt(*left_ms, name),
+        HealthProblem::Waiting { left_ms, .. } => return describe_next_attempt(*left_ms, destination),
         HealthProblem::Asleep { left_ms } => (
             format!("the relay is asleep, and wakes within {}", age(*left_ms)),
             None,
             "run `litepost reload` on its machine to wake it now",
         ),
-        HealthProblem::OutboxFull(reached) => return outbox_full(reached),
-        HealthProblem::Handover { requester } => return handover(requester),
-        HealthProblem::AwaitingTurn { age_ms } => return awaiting_turn(*age_ms),
+        HealthProblem::OutboxFull(reached_limit) => return describe_full_outbox(reached_limit),
+        HealthProblem::Handover { requester } => return describe_handover(requester),
+        HealthProblem::AwaitingTurn { age_ms } => return describe_wait_for_turn(*age_ms),
         HealthProblem::OrderPostponed => (postponement::SUMMARY.into(), None, postponement::NEXT_STEP),
-        HealthProblem::LanesUnchanged => return lanes_unchanged(),
+        HealthProblem::LanesUnchanged => return describe_unchanged_lanes(),
         HealthProblem::PastOutage { error } => {
             ("was unavailable when last tried".into(), Some(&**error), "the next due event tries it again")
         }
     };
+
     (summary, cause, next_step.to_owned())
 }
 
-fn next_attempt(left_ms: i64, name: &str) -> (String, Option<&'static str>, String) {
-    (format!("is tried again in {}", age(left_ms)), None, format!("run `litepost retry {name}` to try it now"))
+fn describe_next_attempt(left_ms: i64, destination: &str) -> (String, Option<&'static str>, String) {
+    (format!("is tried again in {}", age(left_ms)), None, format!("run `litepost retry {destination}` to try it now"))
 }
 
-fn outbox_full(ReachedLimit { setting, limit, .. }: &ReachedLimit) -> (String, Option<&'static str>, String) {
+fn describe_full_outbox(ReachedLimit { setting, limit, .. }: &ReachedLimit) -> (String, Option<&'static str>, String) {
     let summary = format!("the outbox is full ({setting} is {limit}), so the application's INSERT fails");
     (summary, None, format!("let a relay deliver the backlog, or raise {setting}"))
 }
 
-fn handover(requester: &str) -> (String, Option<&'static str>, String) {
+fn describe_handover(requester: &str) -> (String, Option<&'static str>, String) {
     let summary = format!("a handover or a change of lanes, requested by {requester}, waits for running calls");
     (summary, None, "new calls start when those have ended or timed out".into())
 }
 
-fn lanes_unchanged() -> (String, Option<&'static str>, String) {
+fn describe_unchanged_lanes() -> (String, Option<&'static str>, String) {
     let summary = "the configured lanes, ordering or priority are not in effect yet".into();
     (summary, None, "once a relay has loaded them, the change of lanes waits for running calls".into())
 }
 
-fn awaiting_turn(age_ms: i64) -> (String, Option<&'static str>, String) {
+fn describe_wait_for_turn(age_ms: i64) -> (String, Option<&'static str>, String) {
     let summary = format!("waits for its turn or for a write lock, with an event due for {}", age(age_ms));
     (summary, None, "if this lasts, look for a write lock with `litepost doctor`, or for long calls".into())
 }
 
-fn paused(pauses: &[PauseRecord], name: &str) -> (String, Option<&'static str>, String) {
+/// Returns the summary, cause and next step for a destination's pauses. A pause of the whole destination is named in
+/// preference to one of a topic or key.
+fn describe_pauses(pauses: &[PauseRecord], destination: &str) -> (String, Option<&'static str>, String) {
     if let Some(pause) = pauses.iter().find(|pause| pause.is_unfinished_command()) {
         return ("is paused by an unfinished command".into(), None, pause.reason.clone().unwrap_or_default());
     }
-    let (what, scope) = match pauses.iter().min_by_key(|pause| pause.kind != "destination") {
-        Some(PauseRecord { kind, name: part, actor, .. }) if kind != "destination" => {
-            (format!("has {kind} {part} paused by {actor}"), format!(" --{kind}={}", quoted(part)))
+
+    let main_pause = pauses.iter().min_by_key(|pause| pause.kind != "destination");
+    let (summary, scope_flag) = match main_pause {
+        Some(PauseRecord { kind, name, actor, .. }) if kind != "destination" => {
+            (format!("has {kind} {name} paused by {actor}"), format!(" --{kind}={}", quoted(name)))
         }
-        whole => (format!("is paused by {}", whole.map_or("an operator", |pause| &pause.actor)), String::new()),
+        _ => (format!("is paused by {}", main_pause.map_or("an operator", |pause| &pause.actor)), String::new()),
     };
-    let more = if pauses.len() > 1 { format!(" (and {} more)", pauses.len() - 1) } else { String::new() };
-    (format!("{what}{more}"), None, format!("run `litepost resume {name}{scope}` to continue"))
+
+    let count_suffix = if pauses.len() > 1 { format!(" (and {} more)", pauses.len() - 1) } else { String::new() };
+    (format!("{summary}{count_suffix}"), None, format!("run `litepost resume {destination}{scope_flag}` to continue"))
 }

@@ -18,6 +18,7 @@ impl ReachedLimit {
         Self { setting, limit, slowest }
     }
 
+    /// Whether `destination` has the largest backlog. True for any destination while none is registered.
     pub(super) fn is_caused_by(&self, destination: &str) -> bool {
         self.slowest.is_empty() || self.slowest.iter().any(|name| name == destination)
     }
