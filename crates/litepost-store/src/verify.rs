@@ -20,7 +20,7 @@ use crate::{Store, StoreError};
 pub use self::{CounterKind as Book, VerifyProblem as Problem, VerifyReport as Verified};
 
 /// At most this many problems of one kind are listed.
-const LISTED: u16 = 100;
+const LISTED_PROBLEMS_MAX: u16 = 100;
 
 /// The result of a verification.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -67,32 +67,37 @@ impl VerifyReport {
 
 /// Verifies an outbox. A damaged database is a finding, not an error.
 pub fn verify(store: &dyn Store) -> Result<VerifyReport, StoreError> {
-    let read = || {
+    let open_and_verify = || {
         let mut reader = store.reader()?;
         let snapshot = reader.inspect()?;
-        let copy = snapshot.is_copy();
-        Ok(VerifyReport { copy, ..verify_snapshot(&*snapshot).or_else(damage_as_finding)? })
+        let is_copy = snapshot.is_copy();
+
+        let report = verify_snapshot(&*snapshot).or_else(report_if_corrupt)?;
+        Ok(VerifyReport { copy: is_copy, ..report })
     };
-    read().or_else(damage_as_finding)
+    open_and_verify().or_else(report_if_corrupt)
 }
 
 /// As [`verify`], in a snapshot that is already open. Does not set [`VerifyReport::copy`].
 pub fn verify_snapshot(snapshot: &dyn VerifiableSnapshot) -> Result<VerifyReport, StoreError> {
-    let missing = snapshot.missing_object()?.map(|object| VerifyProblem::SchemaMissing { object });
+    let schema_problem = snapshot.missing_object()?.map(|object| VerifyProblem::SchemaMissing { object });
+
     let mut problems = Vec::new();
-    let checked = run_checks(snapshot, &mut problems);
-    if let Some(missing) = missing.filter(|missing| !problems.contains(missing)) {
-        problems.push(missing);
+    let check_result = run_checks(snapshot, &mut problems);
+    if let Some(schema_problem) = schema_problem.filter(|problem| !problems.contains(problem)) {
+        problems.push(schema_problem);
     }
-    match checked {
-        Ok(found) => Ok(VerifyReport { problems, ..found }),
+
+    match check_result {
+        Ok(report) => Ok(VerifyReport { problems, ..report }),
         // Damage or a missing table can make the later checks fail.
         Err(_) if !problems.is_empty() => Ok(VerifyReport::damaged(problems)),
-        Err(error) => damage_as_finding(error),
+        Err(error) => report_if_corrupt(error),
     }
 }
 
-fn damage_as_finding(error: StoreError) -> Result<VerifyReport, StoreError> {
+/// Turns a corruption error into a report of damage, and passes any other error on.
+fn report_if_corrupt(error: StoreError) -> Result<VerifyReport, StoreError> {
     match error {
         StoreError::Corrupt { .. } => {
             Ok(VerifyReport::damaged(vec![VerifyProblem::Damaged { report: error.to_string() }]))
@@ -102,31 +107,43 @@ fn damage_as_finding(error: StoreError) -> Result<VerifyReport, StoreError> {
 }
 
 /// Whether an operator has accepted the loss of the events before the oldest one in the log.
-fn is_accepted(snapshot: &dyn VerifiableSnapshot, problem: &VerifyProblem) -> bool {
-    let VerifyProblem::PrunedTooFar { destination, lane, needed, oldest } = problem else { return false };
-    snapshot.load(destination, *lane).is_ok_and(|(state, _)| state.decisions.accepts(*needed, oldest.prev()))
+fn is_accepted_loss(snapshot: &dyn VerifiableSnapshot, problem: &VerifyProblem) -> bool {
+    let VerifyProblem::PrunedTooFar { destination, lane, needed: first_lost_seq, oldest: oldest_seq } = problem else {
+        return false;
+    };
+
+    snapshot
+        .load(destination, *lane)
+        .is_ok_and(|(lane_state, _)| lane_state.decisions.accepts(*first_lost_seq, oldest_seq.prev()))
 }
 
+/// Runs every check. Findings go to `problems` instead of the returned report, so that they survive a later error.
 fn run_checks(
     snapshot: &dyn VerifiableSnapshot,
     problems: &mut Vec<VerifyProblem>,
 ) -> Result<VerifyReport, StoreError> {
-    let limit = i64::from(LISTED);
+    let limit = i64::from(LISTED_PROBLEMS_MAX);
     snapshot.check_storage(problems)?;
-    let (bounds, events) = (snapshot.bounds()?, snapshot.count_log()?);
-    let gapless = bounds.filter(|(oldest, newest)| newest.0 - oldest.0 + 1 == events);
-    if gapless != bounds {
-        problems.extend(
-            snapshot.unaccepted_gaps(limit)?.into_iter().map(|(first, last)| VerifyProblem::Hole { first, last }),
-        );
+
+    let log_bounds = snapshot.bounds()?;
+    let event_count = snapshot.count_log()?;
+    let gapless_bounds = log_bounds.filter(|(oldest_seq, newest_seq)| newest_seq.0 - oldest_seq.0 + 1 == event_count);
+    let has_gaps = gapless_bounds != log_bounds;
+    if has_gaps {
+        let gaps = snapshot.unaccepted_gaps(limit)?;
+        problems.extend(gaps.into_iter().map(|(first, last)| VerifyProblem::Hole { first, last }));
     }
+
     let cursors = snapshot.cursors()?;
-    let blocked = lanes::BlockedKeyCounts::read(snapshot, &cursors)?;
-    lanes::check_cursors(&cursors, &blocked, bounds, snapshot.aside_upto()?, problems);
-    problems.retain(|problem| !is_accepted(snapshot, problem));
-    counters::check(snapshot, &cursors, gapless, problems)?;
-    problems
-        .extend(snapshot.missing_unrouted(limit)?.into_iter().map(|seq| VerifyProblem::Hole { first: seq, last: seq }));
+    let blocked_keys = lanes::BlockedKeyCounts::read(snapshot, &cursors)?;
+    let safely_pruned_seq = snapshot.aside_upto()?;
+    lanes::check_cursors(&cursors, &blocked_keys, log_bounds, safely_pruned_seq, problems);
+    problems.retain(|problem| !is_accepted_loss(snapshot, problem));
+    counters::check_counters(snapshot, &cursors, gapless_bounds, problems)?;
+
+    for seq in snapshot.missing_unrouted(limit)? {
+        problems.push(VerifyProblem::Hole { first: seq, last: seq });
+    }
     for (dead_id, seq) in snapshot.stray_dead_letters(limit)? {
         problems.push(VerifyProblem::DeadLetterStray { dead_id, seq });
     }
@@ -136,10 +153,21 @@ fn run_checks(
     for VersionedEvent { topic, key, version, seq } in snapshot.unrecorded_versions(limit)? {
         problems.push(VerifyProblem::VersionForgotten { topic, key, version, seq });
     }
-    blocked.check(snapshot, problems)?;
+    blocked_keys.check_stored_events(snapshot, problems)?;
+
     let imported_receipts = snapshot.check_imported_receipts(problems)?;
-    let receipts = receipts::check(snapshot, bounds.unwrap_or((Seq(1), Seq::ZERO)), problems)?;
-    let (oldest, newest) = bounds.unzip();
-    let lanes = cursors.len();
-    Ok(VerifyReport { oldest, newest, events, lanes, receipts, imported_receipts, copy: false, problems: Vec::new() })
+    let empty_bounds = (Seq(1), Seq::ZERO);
+    let receipt_count = receipts::check_receipts(snapshot, log_bounds.unwrap_or(empty_bounds), problems)?;
+
+    let (oldest_seq, newest_seq) = log_bounds.unzip();
+    Ok(VerifyReport {
+        oldest: oldest_seq,
+        newest: newest_seq,
+        events: event_count,
+        lanes: cursors.len(),
+        receipts: receipt_count,
+        imported_receipts,
+        copy: false,
+        problems: Vec::new(),
+    })
 }

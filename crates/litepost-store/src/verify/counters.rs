@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use litepost_core::Seq;
 
-use super::{CounterKind, LISTED, VerifyProblem};
+use super::{CounterKind, LISTED_PROBLEMS_MAX, VerifyProblem};
 use crate::StoreError;
 use crate::snapshot::{Cursor, TopicCounters, VerifiableSnapshot};
 
@@ -15,139 +15,176 @@ use crate::snapshot::{Cursor, TopicCounters, VerifiableSnapshot};
 struct DestinationCounts<'a> {
     /// Empty if it is not registered.
     cursors: Vec<&'a Cursor>,
-    tallies: Vec<TopicCounters>,
+    topic_counters: Vec<TopicCounters>,
     /// Stored dead letters by topic.
-    stored: Vec<(String, i64)>,
+    stored_dead_letters: Vec<(String, i64)>,
 }
 
-/// `gapless` holds the bounds of the log if it has no gaps.
-pub(super) fn check(
+/// Compares each destination's lane counters, topic counters and stored dead letters with each other and with the log.
+/// `gapless_bounds` holds the bounds of the log if it has no gaps.
+pub(super) fn check_counters(
     snapshot: &dyn VerifiableSnapshot,
     cursors: &[Cursor],
-    gapless: Option<(Seq, Seq)>,
+    gapless_bounds: Option<(Seq, Seq)>,
     problems: &mut Vec<VerifyProblem>,
 ) -> Result<(), StoreError> {
-    let mut all: BTreeMap<String, DestinationCounts<'_>> = BTreeMap::new();
+    let mut destinations: BTreeMap<String, DestinationCounts<'_>> = BTreeMap::new();
     for cursor in cursors {
-        all.entry(cursor.destination.clone()).or_default().cursors.push(cursor);
+        destinations.entry(cursor.destination.clone()).or_default().cursors.push(cursor);
     }
-    for tally in snapshot.tallies()? {
-        all.entry(tally.destination.clone()).or_default().tallies.push(tally);
+    for counters in snapshot.tallies()? {
+        destinations.entry(counters.destination.clone()).or_default().topic_counters.push(counters);
     }
-    for (name, dead) in snapshot.dead_topics()? {
-        all.entry(name).or_default().stored.push((dead.topic, dead.events));
+    for (name, dead_count) in snapshot.dead_topics()? {
+        destinations.entry(name).or_default().stored_dead_letters.push((dead_count.topic, dead_count.events));
     }
-    problems.extend(all.iter().filter_map(|(name, destination)| destination.dead_letters(name)));
-    problems.extend(all.iter().flat_map(|(name, destination)| destination.totals(name)));
-    let registered = || all.iter().filter(|(_, destination)| !destination.cursors.is_empty());
-    problems
-        .extend(registered().flat_map(|(name, destination)| destination.topic_dead_letters(name)).take(LISTED.into()));
 
-    let Some((oldest, newest)) = gapless else { return Ok(()) };
-    let pruned: Vec<_> = snapshot.pruned_topics()?.into_iter().map(|found| (found.topic, found.events)).collect();
+    problems.extend(destinations.iter().filter_map(|(name, counts)| counts.check_dead_letter_total(name)));
+    problems.extend(destinations.iter().flat_map(|(name, counts)| counts.compare_lane_and_topic_totals(name)));
+    let registered_destinations = || destinations.iter().filter(|(_, counts)| !counts.cursors.is_empty());
+    let topic_problems = registered_destinations().flat_map(|(name, counts)| counts.check_dead_letters_by_topic(name));
+    problems.extend(topic_problems.take(LISTED_PROBLEMS_MAX.into()));
+
+    let Some((oldest_seq, newest_seq)) = gapless_bounds else { return Ok(()) };
+    let pruned_counts: Vec<_> =
+        snapshot.pruned_topics()?.into_iter().map(|count| (count.topic, count.events)).collect();
+    let pruned_total = saturating_sum(pruned_counts.iter().map(|(_, event_count)| *event_count));
     // Another program may have deleted settled events without counting them.
-    if sum(pruned.iter().map(|(_, events)| *events)) != oldest.0 - 1 {
+    if pruned_total != oldest_seq.0 - 1 {
         return Ok(());
     }
-    for (name, destination) in registered() {
+
+    for (name, counts) in registered_destinations() {
         // An unreadable cursor, or one past the end of the log, is reported separately.
-        let readable = destination.cursors.iter().all(|cursor| cursor.acked_above.is_some());
-        let furthest = destination.cursors.iter().map(|cursor| cursor.furthest()).max();
-        let Some(furthest) = furthest.filter(|furthest| readable && *furthest <= newest) else { continue };
-        let in_log = snapshot.log_topics(furthest)?;
-        let mut enqueued: HashMap<&str, i64> = HashMap::new();
-        let in_log = in_log.iter().map(|found| (&found.topic, found.events));
-        for (topic, events) in pruned.iter().map(|(topic, events)| (topic, *events)).chain(in_log) {
-            add(enqueued.entry(topic).or_default(), events);
+        let are_cursors_readable = counts.cursors.iter().all(|cursor| cursor.acked_above.is_some());
+        let furthest_seq = counts.cursors.iter().map(|cursor| cursor.furthest()).max();
+        let Some(furthest_seq) = furthest_seq.filter(|seq| are_cursors_readable && *seq <= newest_seq) else {
+            continue;
+        };
+
+        let log_counts = snapshot.log_topics(furthest_seq)?;
+        let mut enqueued_by_topic: HashMap<&str, i64> = HashMap::new();
+        for (topic, event_count) in &pruned_counts {
+            saturating_add_to(enqueued_by_topic.entry(topic).or_default(), *event_count);
         }
-        problems.extend(destination.overdrawn(name, &enqueued));
+        for count in &log_counts {
+            saturating_add_to(enqueued_by_topic.entry(&count.topic).or_default(), count.events);
+        }
+
+        problems.extend(counts.check_settled_against_enqueued(name, &enqueued_by_topic));
     }
     Ok(())
 }
 
 impl DestinationCounts<'_> {
     /// Delivered, dead-lettered and purged events according to the lanes.
-    fn by_lanes(&self) -> [i64; 3] {
+    fn lane_totals(&self) -> [i64; 3] {
         let lanes = || self.cursors.iter();
-        let dead = lanes().flat_map(|lane| [lane.counters.dead, lane.counters.expired, lane.counters.skipped]);
-        [sum(lanes().map(|lane| lane.counters.delivered)), sum(dead), sum(lanes().map(|lane| lane.purged))]
+        let delivered_counts = lanes().map(|lane| lane.counters.delivered);
+        let dead_counts = lanes().flat_map(|lane| [lane.counters.dead, lane.counters.expired, lane.counters.skipped]);
+        let purged_counts = lanes().map(|lane| lane.purged);
+
+        [saturating_sum(delivered_counts), saturating_sum(dead_counts), saturating_sum(purged_counts)]
     }
 
-    /// The same according to the topics.
-    fn by_topics(&self) -> [i64; 3] {
-        let total = |count: fn(&TopicCounters) -> i64| sum(self.tallies.iter().map(count));
-        [total(|tally| tally.delivered), total(|tally| tally.dead), total(|tally| tally.purged)]
+    /// Delivered, dead-lettered and purged events according to the topic counters.
+    fn topic_totals(&self) -> [i64; 3] {
+        let sum_topics = |counter: fn(&TopicCounters) -> i64| saturating_sum(self.topic_counters.iter().map(counter));
+        [sum_topics(|topic| topic.delivered), sum_topics(|topic| topic.dead), sum_topics(|topic| topic.purged)]
     }
 
-    fn dead_letters(&self, name: &str) -> Option<VerifyProblem> {
-        let [_, dead, purged] = if self.cursors.is_empty() { self.by_topics() } else { self.by_lanes() };
-        let (counted, found) = (dead.saturating_sub(purged), sum(self.stored.iter().map(|(_, events)| *events)));
-        (counted != found).then(|| VerifyProblem::DeadLettersDiffer { destination: name.into(), counted, found })
+    /// Checks that as many dead letters are stored as were counted and not purged.
+    fn check_dead_letter_total(&self, destination: &str) -> Option<VerifyProblem> {
+        let [_, dead_count, purged_count] =
+            if self.cursors.is_empty() { self.topic_totals() } else { self.lane_totals() };
+        let expected_count = dead_count.saturating_sub(purged_count);
+        let stored_count = saturating_sum(self.stored_dead_letters.iter().map(|(_, count)| *count));
+
+        (expected_count != stored_count).then(|| VerifyProblem::DeadLettersDiffer {
+            destination: destination.into(),
+            counted: expected_count,
+            found: stored_count,
+        })
     }
 
-    fn totals(&self, name: &str) -> Vec<VerifyProblem> {
-        let counts = self.by_lanes().into_iter().zip(self.by_topics());
+    /// Reports each counter whose sum over the lanes differs from its sum over the topics.
+    fn compare_lane_and_topic_totals(&self, destination: &str) -> Vec<VerifyProblem> {
+        let totals = self.lane_totals().into_iter().zip(self.topic_totals());
+        // Without lanes, purges are counted by topic only.
+        let is_comparable = |kind: CounterKind| kind != CounterKind::Purged || !self.cursors.is_empty();
+
         [CounterKind::Delivered, CounterKind::DeadLetters, CounterKind::Purged]
             .into_iter()
-            .zip(counts)
-            // Without lanes, purges are counted by topic only.
-            .filter(|(book, (lanes, topics))| {
-                lanes != topics && (*book != CounterKind::Purged || !self.cursors.is_empty())
-            })
-            .map(|(book, (lanes, topics))| VerifyProblem::TopicsDiffer {
-                destination: name.into(),
-                book,
-                lanes,
-                topics,
+            .zip(totals)
+            .filter(|(kind, (lane_total, topic_total))| lane_total != topic_total && is_comparable(*kind))
+            .map(|(kind, (lane_total, topic_total))| VerifyProblem::TopicsDiffer {
+                destination: destination.into(),
+                book: kind,
+                lanes: lane_total,
+                topics: topic_total,
             })
             .collect()
     }
 
-    fn topic_dead_letters(&self, name: &str) -> Vec<VerifyProblem> {
-        let mut topics: BTreeMap<&str, (i64, i64)> = BTreeMap::new();
-        for tally in &self.tallies {
-            add(&mut topics.entry(&tally.topic).or_default().0, tally.dead.saturating_sub(tally.purged));
+    /// Checks for each topic that as many dead letters are stored as were counted and not purged.
+    fn check_dead_letters_by_topic(&self, destination: &str) -> Vec<VerifyProblem> {
+        let mut counts_by_topic: BTreeMap<&str, (i64, i64)> = BTreeMap::new();
+        for counters in &self.topic_counters {
+            let (expected_count, _) = counts_by_topic.entry(&counters.topic).or_default();
+            saturating_add_to(expected_count, counters.dead.saturating_sub(counters.purged));
         }
-        for (topic, events) in &self.stored {
-            add(&mut topics.entry(topic).or_default().1, *events);
+        for (topic, letter_count) in &self.stored_dead_letters {
+            let (_, stored_count) = counts_by_topic.entry(topic).or_default();
+            saturating_add_to(stored_count, *letter_count);
         }
-        let problem = |(topic, (counted, found)): (&str, _)| VerifyProblem::TopicLettersDiffer {
-            destination: name.into(),
-            topic: topic.into(),
-            counted,
-            found,
-        };
-        topics.into_iter().filter(|(_, (counted, found))| counted != found).map(problem).collect()
+
+        counts_by_topic
+            .into_iter()
+            .filter(|(_, (expected_count, stored_count))| expected_count != stored_count)
+            .map(|(topic, (expected_count, stored_count))| VerifyProblem::TopicLettersDiffer {
+                destination: destination.into(),
+                topic: topic.into(),
+                counted: expected_count,
+                found: stored_count,
+            })
+            .collect()
     }
 
-    fn overdrawn(&self, name: &str, enqueued: &HashMap<&str, i64>) -> Vec<VerifyProblem> {
-        let mut topics: BTreeMap<&str, (i64, i64)> = BTreeMap::new();
-        for tally in self.tallies.iter().filter(|tally| !tally.topic.is_empty()) {
-            let topic = tally.topic.as_str();
-            let (settled, appended) = topics.entry(topic).or_insert((0, enqueued.get(topic).copied().unwrap_or(0)));
-            add(settled, tally.delivered.saturating_add(tally.dead));
-            add(appended, tally.rewound);
+    /// Reports the topics with more settled events than were enqueued or read again after a rewind.
+    fn check_settled_against_enqueued(
+        &self,
+        destination: &str,
+        enqueued_by_topic: &HashMap<&str, i64>,
+    ) -> Vec<VerifyProblem> {
+        let mut counts_by_topic: BTreeMap<&str, (i64, i64)> = BTreeMap::new();
+        // The empty topic counts the events that an operator has marked as delivered in bulk.
+        for counters in self.topic_counters.iter().filter(|counters| !counters.topic.is_empty()) {
+            let topic = counters.topic.as_str();
+            let enqueued_count = enqueued_by_topic.get(topic).copied().unwrap_or(0);
+            let (settled_count, available_count) = counts_by_topic.entry(topic).or_insert((0, enqueued_count));
+            saturating_add_to(settled_count, counters.delivered.saturating_add(counters.dead));
+            saturating_add_to(available_count, counters.rewound);
         }
-        let problem = |(topic, (settled, appended)): (&str, _)| VerifyProblem::TopicOverdrawn {
-            destination: name.into(),
-            topic: topic.into(),
-            settled,
-            appended,
-        };
-        topics
+
+        counts_by_topic
             .into_iter()
-            .filter(|(_, (settled, appended))| settled > appended)
-            .take(LISTED.into())
-            .map(problem)
+            .filter(|(_, (settled_count, available_count))| settled_count > available_count)
+            .take(LISTED_PROBLEMS_MAX.into())
+            .map(|(topic, (settled_count, available_count))| VerifyProblem::TopicOverdrawn {
+                destination: destination.into(),
+                topic: topic.into(),
+                settled: settled_count,
+                appended: available_count,
+            })
             .collect()
     }
 }
 
 /// Saturates, because damaged counters can hold any value.
-fn sum(numbers: impl Iterator<Item = i64>) -> i64 {
+fn saturating_sum(numbers: impl Iterator<Item = i64>) -> i64 {
     numbers.fold(0, i64::saturating_add)
 }
 
-fn add(total: &mut i64, number: i64) {
+fn saturating_add_to(total: &mut i64, number: i64) {
     *total = total.saturating_add(number);
 }

@@ -2,44 +2,52 @@
 
 use litepost_core::Seq;
 
-use super::{LISTED, VerifyProblem};
+use super::{LISTED_PROBLEMS_MAX, VerifyProblem};
 use crate::StoreError;
 use crate::digest::RangeDigest;
 use crate::snapshot::{StoredReceipt, VerifiableSnapshot};
 
-/// Hashes each event at most once. Returns the number of receipts that were compared.
-pub(super) fn check(
+/// Compares each receipt's digest with the events in its range, and hashes each event at most once. Returns the number
+/// of receipts that were compared.
+pub(super) fn check_receipts(
     snapshot: &dyn VerifiableSnapshot,
-    (oldest, newest): (Seq, Seq),
+    (oldest_seq, newest_seq): (Seq, Seq),
     problems: &mut Vec<VerifyProblem>,
 ) -> Result<usize, StoreError> {
-    let mut receipts = snapshot.receipts_from(oldest)?;
-    for receipt in receipts.iter().filter(|receipt| receipt.last > newest).take(LISTED.into()) {
+    let mut receipts = snapshot.receipts_from(oldest_seq)?;
+    for receipt in receipts.iter().filter(|receipt| receipt.last > newest_seq).take(LISTED_PROBLEMS_MAX.into()) {
         let StoredReceipt { destination, lane, last, .. } = receipt.clone();
-        problems.push(VerifyProblem::ReceiptBeyondLog { destination, lane, last, newest });
+        problems.push(VerifyProblem::ReceiptBeyondLog { destination, lane, last, newest: newest_seq });
     }
-    receipts.retain(|receipt| receipt.first >= oldest && receipt.last <= newest);
+
+    // A digest can be recomputed only if its whole range is in the log.
+    receipts.retain(|receipt| receipt.first >= oldest_seq && receipt.last <= newest_seq);
     receipts.sort_by_key(|receipt| receipt.first);
-    let first = receipts.first().map_or(Seq(1), |receipt| receipt.first);
-    let last = receipts.iter().map(|receipt| receipt.last).max().unwrap_or(Seq::ZERO);
-    let mut found = vec![RangeDigest::default(); receipts.len()];
+    let first_seq = receipts.first().map_or(Seq(1), |receipt| receipt.first);
+    let last_seq = receipts.iter().map(|receipt| receipt.last).max().unwrap_or(Seq::ZERO);
+
+    let mut log_digests = vec![RangeDigest::default(); receipts.len()];
     // The receipts that cover the current event, and the first one that has not begun.
-    let (mut open, mut next): (Vec<usize>, usize) = (Vec::new(), 0);
-    snapshot.each_hash(first..=last, &mut |seq, hash| {
-        while receipts.get(next).is_some_and(|receipt| receipt.first <= seq) {
-            open.push(next);
-            next += 1;
+    let mut covering_indices: Vec<usize> = Vec::new();
+    let mut next_index: usize = 0;
+    snapshot.each_hash(first_seq..=last_seq, &mut |seq, hash| {
+        while receipts.get(next_index).is_some_and(|receipt| receipt.first <= seq) {
+            covering_indices.push(next_index);
+            next_index += 1;
         }
-        open.retain(|&at| receipts[at].last >= seq);
-        for &at in &open {
-            found[at].add(hash);
+        covering_indices.retain(|&index| receipts[index].last >= seq);
+
+        for &index in &covering_indices {
+            log_digests[index].add(hash);
         }
     })?;
-    let compared = receipts.len();
-    for (StoredReceipt { destination, lane, first, last, digest }, found) in receipts.into_iter().zip(found) {
-        if digest != Some(found) {
+
+    let compared_count = receipts.len();
+    for (receipt, log_digest) in receipts.into_iter().zip(log_digests) {
+        let StoredReceipt { destination, lane, first, last, digest } = receipt;
+        if digest != Some(log_digest) {
             problems.push(VerifyProblem::ReceiptDiffers { destination, lane, first, last });
         }
     }
-    Ok(compared)
+    Ok(compared_count)
 }
