@@ -66,7 +66,7 @@ pub async fn admit(
     let inherited = &progress.inherited;
     context.set_uncertain(inherited.has_unproven().then(|| Arc::clone(inherited) as Arc<dyn PossiblyAppliedEvents>));
     let of_recovery = out_of_order::catch_up(context, &record, std::mem::take(&mut progress.transactions)).await?;
-    let of_ledger = progress.is_unrecorded.then(|| clock::wall().0.max(of_recovery.unwrap_or(0) + 1));
+    let of_ledger = progress.has_unrecorded_work.then(|| clock::wall().0.max(of_recovery.unwrap_or(0) + 1));
     progress.due_stamp = of_ledger.or(of_recovery);
     let cleanup = LedgerCleanup::plan(&outbox, ledger, clock::wall().0, period_ms);
     let is_stored = outbox.horizon == Some(cleanup.horizon) || save_horizon(context, cleanup.horizon).await;

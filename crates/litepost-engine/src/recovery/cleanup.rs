@@ -7,7 +7,7 @@ use litepost_store::horizon::{LaneHorizon, SettledPositions};
 
 use super::ledger::Ledger;
 use super::outbox::{OutboxEvidence, VerdictScope};
-use super::stored::REMEMBER_MS;
+use super::stored::ENTRY_RETENTION_MS;
 
 /// An event that stays pending keeps the records of its epoch for at most this many periods.
 const PERIODS_MAX: i64 = 16;
@@ -40,16 +40,16 @@ impl LedgerCleanup {
         let mut horizon =
             stored.advance(SettledPositions { lane: lane.settled, all: lane.settled_by_all }, now, period_ms);
         // An earlier release forgets without a horizon.
-        horizon.forgettable.lane = horizon.forgettable.lane.max(own.forgotten);
+        horizon.forgettable.lane = horizon.forgettable.lane.max(own.forgotten_up_to);
         // A replay in order, or a new filter, makes settled events pending again.
         let up_to = SettledPositions {
             lane: horizon.forgettable.lane.min(lane.settled),
             all: horizon.forgettable.all.min(lane.settled_by_all),
         };
-        let (entries_before, records_before) = (now.saturating_sub(REMEMBER_MS), now.saturating_sub(period_ms));
-        let has_old_events = ledger.of_epoch(outbox.epoch).any(|row| {
-            let last = if lane.owns(row) { up_to.lane } else { up_to.all };
-            row.retried.iter().any(|event| event.seq <= last && (1..entries_before).contains(&event.stamp))
+        let (entries_before, records_before) = (now.saturating_sub(ENTRY_RETENTION_MS), now.saturating_sub(period_ms));
+        let has_old_events = ledger.rows_in_epoch(outbox.epoch).any(|row| {
+            let last = if lane.owns_row(row) { up_to.lane } else { up_to.all };
+            row.retried_events.iter().any(|event| event.seq <= last && (1..entries_before).contains(&event.stamp))
         });
         let is_finished = |head: i64, at: i64| {
             at < records_before
@@ -60,7 +60,7 @@ impl LedgerCleanup {
             horizon,
             entries_before,
             events: has_old_events.then_some(up_to),
-            gaps: own.gaps.deletable(up_to.lane),
+            gaps: own.gaps.deletable_up_to(up_to.lane),
             records_before,
             ended_epoch: ended.last().map(|end| end.epoch),
         }

@@ -57,8 +57,8 @@ pub fn decide(outbox: &OutboxEvidence<'_>, ledger: &Ledger, log: Option<&LogEvid
             losses.push(LossReport::LostSettled);
         }
     }
-    let (settled, lane) = outbox.slowest();
-    let unknown = outbox.lineage.unknown_epochs(outbox.epoch, &ledger.signatures(outbox.epoch));
+    let (settled, lane) = outbox.slowest_lane();
+    let unknown = outbox.lineage.unknown_epochs(outbox.epoch, &ledger.adoptions_since(outbox.epoch));
     if let Some(unknown) = unknown.filter(|unknown| unknown.shared > settled) {
         let reason = reason_of(outbox, ledger, unknown);
         let conflict = LedgerConflict::UnknownAdoption { lane, epoch: unknown.last, reason };
@@ -69,8 +69,8 @@ pub fn decide(outbox: &OutboxEvidence<'_>, ledger: &Ledger, log: Option<&LogEvid
         conflicts.push(conflict);
     }
     conflicts.extend(other_lanes(outbox, ledger));
-    conflicts.extend(behind(&outbox.confirmed, &ledger.of_epoch(outbox.epoch)));
-    conflicts.extend(ledger.of_epoch(outbox.epoch).filter_map(|row| newer_token(outbox, row)));
+    conflicts.extend(behind(&outbox.confirmed, &ledger.rows_in_epoch(outbox.epoch)));
+    conflicts.extend(ledger.rows_in_epoch(outbox.epoch).filter_map(|row| newer_token(outbox, row)));
     conflicts.extend(newer_lanes(outbox, ledger));
     if let Some(log) = log {
         conflicts.extend(judged_rows(outbox, ledger).flat_map(|row| compare_with_log(outbox, row, log)));
@@ -88,7 +88,7 @@ pub fn decide(outbox: &OutboxEvidence<'_>, ledger: &Ledger, log: Option<&LogEvid
     if let Some(log) = log {
         losses.extend(unrecorded_loss(outbox, ledger).map(LossReport::Lost));
         let mut inherited = earlier::inherit(outbox, lane, ledger, log);
-        inherited.share_with_copy(unknown.map_or(0, |unknown| unknown.shared), log.read_at);
+        inherited.add_shared_with_copy(unknown.map_or(0, |unknown| unknown.shared), log.read_at);
         progress.inherit(outbox, ledger, inherited, log.cursor);
     }
     RecoveryVerdict::Continue { losses, progress: Box::new(progress) }
@@ -98,11 +98,12 @@ pub fn decide(outbox: &OutboxEvidence<'_>, ledger: &Ledger, log: Option<&LogEvid
 pub(super) fn comparisons<'l>(outbox: &OutboxEvidence<'_>, ledger: &'l Ledger) -> Vec<Vec<(i64, &'l str)>> {
     let rows = judged_rows(outbox, ledger);
     let VerdictScope::Lane(lane) = &outbox.scope else {
-        return rows.flat_map(LaneLedgerRow::named_events).map(|event| vec![event]).collect();
+        return rows.flat_map(LaneLedgerRow::event_hashes).map(|event| vec![event]).collect();
     };
-    let newest = rows.clone().filter_map(|row| row.retried.last()).max_by_key(|event| event.seq);
+    let newest = rows.clone().filter_map(|row| row.retried_events.last()).max_by_key(|event| event.seq);
     // The mark of an earlier lane assignment decides what is skipped only where it is beyond the settled events.
-    let marks = rows.filter(|row| lane.owns(row) || row.mark.seq > lane.settled).filter_map(LaneLedgerRow::last_event);
+    let marks =
+        rows.filter(|row| lane.owns_row(row) || row.mark.seq > lane.settled).filter_map(LaneLedgerRow::watermark_event);
     let own = marks.chain(newest.map(|event| (event.seq, &*event.hash)));
     own.map(|event| vec![event]).chain(earlier::comparisons(outbox, lane, ledger)).collect()
 }
@@ -113,11 +114,11 @@ pub(super) fn judged_rows<'l>(
     ledger: &'l Ledger,
 ) -> std::vec::IntoIter<&'l LaneLedgerRow> {
     let is_judged = |row: &&LaneLedgerRow| match &outbox.scope {
-        VerdictScope::Lane(lane) => lane.owns(row) || lane.former(row.generation).is_some(),
+        VerdictScope::Lane(lane) => lane.owns_row(row) || lane.valid_former_assignment(row.generation).is_some(),
         VerdictScope::Destination { .. } => true,
     };
     // The present lane assignment comes first.
-    let mut rows: Vec<&LaneLedgerRow> = ledger.of_epoch(outbox.epoch).filter(is_judged).collect();
+    let mut rows: Vec<&LaneLedgerRow> = ledger.rows_in_epoch(outbox.epoch).filter(is_judged).collect();
     rows.sort_by_key(|row| -row.generation);
     rows.into_iter()
 }
@@ -126,7 +127,7 @@ pub(super) fn judged_rows<'l>(
 fn reason_of(outbox: &OutboxEvidence<'_>, ledger: &Ledger, unknown: UnknownEpochs) -> StopReason {
     let lineage = outbox.lineage;
     let has_signed =
-        ledger.of_epoch(outbox.epoch).filter_map(|row| row.signature).any(|signature| lineage.knows(&signature));
+        ledger.rows_in_epoch(outbox.epoch).filter_map(|row| row.signature).any(|signature| lineage.knows(&signature));
     if !has_signed && lineage.ends.last().is_some_and(|own| own.at.0 > unknown.adopted_at) {
         return StopReason::EpochInUse;
     }
@@ -202,7 +203,7 @@ fn lost_retries(outbox: &OutboxEvidence<'_>, ledger: &Ledger) -> Option<LedgerCo
 fn unrecorded_loss(outbox: &OutboxEvidence<'_>, ledger: &Ledger) -> Option<Seq> {
     let lineage = outbox.lineage;
     // An outbox that was restored to before a recovery cannot know which events the destination got back.
-    let unknown = ledger.rows.iter().flat_map(|row| &row.recoveries).filter(|at| !lineage.recoveries.contains(at));
+    let unknown = ledger.rows.iter().flat_map(|row| &row.recovery_times).filter(|at| !lineage.recoveries.contains(at));
     let after_recovery = unknown.filter_map(|at| lineage.ends.iter().find(|end| end.at.0 >= *at));
     // A new database is usually recognised by the carried-over watermarks. A destination that confirmed none has none.
     let is_new = lineage.carried_over.is_none()
@@ -214,20 +215,22 @@ fn unrecorded_loss(outbox: &OutboxEvidence<'_>, ledger: &Ledger) -> Option<Seq> 
 /// Recreated cursors may have a different lane count than the ledger rows of their generation.
 fn other_lanes(outbox: &OutboxEvidence<'_>, ledger: &Ledger) -> Option<LedgerConflict> {
     let VerdictScope::Lane(lane) = &outbox.scope else { return None };
-    let mut counts =
-        ledger.of_epoch(outbox.epoch).filter(|row| row.generation == lane.generation).filter_map(|row| row.lanes);
+    let mut counts = ledger
+        .rows_in_epoch(outbox.epoch)
+        .filter(|row| row.generation == lane.generation)
+        .filter_map(|row| row.lane_count);
     counts.find(|lanes| *lanes != lane.count).map(|lanes| LedgerConflict::OtherLanes { lanes })
 }
 
 fn newer_lanes(outbox: &OutboxEvidence<'_>, ledger: &Ledger) -> Option<LedgerConflict> {
     let VerdictScope::Lane(lane) = &outbox.scope else { return None };
-    let generation = ledger.of_epoch(outbox.epoch).next_back()?.generation;
+    let generation = ledger.rows_in_epoch(outbox.epoch).next_back()?.generation;
     (generation > lane.generation).then_some(LedgerConflict::NewerLanes { generation })
 }
 
 fn newer_token(outbox: &OutboxEvidence<'_>, row: &LaneLedgerRow) -> Option<LedgerConflict> {
     let here = match &outbox.scope {
-        VerdictScope::Lane(lane) => lane.owns(row).then_some(lane.token)?,
+        VerdictScope::Lane(lane) => lane.owns_row(row).then_some(lane.token)?,
         VerdictScope::Destination { history, .. } if history.forgotten_splits().contains(&row.generation) => {
             return None;
         }
@@ -244,25 +247,25 @@ fn newer_token(outbox: &OutboxEvidence<'_>, row: &LaneLedgerRow) -> Option<Ledge
 }
 
 fn compare_with_log(outbox: &OutboxEvidence<'_>, row: &LaneLedgerRow, log: &LogEvidence) -> Vec<LedgerConflict> {
-    let (lane, applied, mut conflicts) = (row.lane, row.mark.seq.max(row.last_retried()), Vec::new());
+    let (lane, applied, mut conflicts) = (row.lane, row.mark.seq.max(row.last_retried_seq()), Vec::new());
     // Without the head, only a settled event is known to be pruned.
-    let head = log.head.or_else(|| log.lacks(applied).then(|| outbox.slowest().0)).unwrap_or(i64::MAX);
+    let head = log.head.or_else(|| log.lacks_event(applied).then(|| outbox.slowest_lane().0)).unwrap_or(i64::MAX);
     if applied > head {
         conflicts.push(LedgerConflict::LogBehind { lane, applied, head });
     }
-    let changed = row.named_events().filter(|(seq, hash)| log.agrees(*seq, hash) == Some(false));
+    let changed = row.event_hashes().filter(|(seq, hash)| log.hash_matches(*seq, hash) == Some(false));
     conflicts.extend(changed.map(|(seq, _)| LedgerConflict::AnotherEvent { lane, seq }));
 
     // A failover may have given the watermark's position to another event, which is pruned by now.
     let seq = row.mark.watermark();
     let is_present = match &outbox.scope {
-        VerdictScope::Lane(lane) => lane.owns(row),
+        VerdictScope::Lane(lane) => lane.owns_row(row),
         VerdictScope::Destination { history, .. } => history.tokens().iter().any(|lane| lane.2 == row.generation),
     };
     let is_confirmed = outbox.confirmed.iter().any(|of| (of.0, of.1) == (lane, row.generation) && of.2.0 >= seq);
     let fork = outbox.lineage.fork(outbox.epoch, row.gaps.term());
     let is_forked = log.may_be_forked || fork.is_some_and(|fork| fork.head < seq);
-    if is_present && !is_confirmed && is_forked && (1..=head).contains(&seq) && log.lacks(seq) {
+    if is_present && !is_confirmed && is_forked && (1..=head).contains(&seq) && log.lacks_event(seq) {
         conflicts.push(LedgerConflict::AnotherEvent { lane, seq });
     }
     conflicts
@@ -273,11 +276,12 @@ fn forgotten(outbox: &OutboxEvidence<'_>, ledger: &Ledger) -> Option<LedgerConfl
     let VerdictScope::Lane(lane) = &outbox.scope else { return None };
     let row = ledger.row(outbox.epoch, lane.generation, lane.index)?;
     let is_allowed = match outbox.horizon {
-        Some(horizon) => row.forgotten <= horizon.forgettable.lane,
+        Some(horizon) => row.forgotten_up_to <= horizon.forgettable.lane,
         // Earlier releases stored none. Their outbox is not behind if it knows the last transaction out of log order.
         None => outbox.out_of_order.is_some_and(|record| record.has(&row.stamp())),
     };
-    (row.forgotten > lane.settled && !is_allowed).then_some(LedgerConflict::Forgotten { seq: row.forgotten })
+    (row.forgotten_up_to > lane.settled && !is_allowed)
+        .then_some(LedgerConflict::Forgotten { seq: row.forgotten_up_to })
 }
 
 /// The judged rows that are ahead of the outbox and do not show which events they applied, each with its confirmed watermark.
@@ -288,8 +292,10 @@ pub(super) fn rows_with_unknown_progress<'l>(
 ) -> Vec<(&'l LaneLedgerRow, i64)> {
     let confirmed = |row: &LaneLedgerRow| outbox.confirmed.iter().find(|of| (of.0, of.1) == (row.lane, row.generation));
     let rows = judged_rows(outbox, ledger).map(|row| (row, confirmed(row).map_or(0, |of| of.2.0)));
-    rows.filter(|(row, confirmed)| !row.gaps.unknown(lane.settled.max(*confirmed), row.mark.watermark()).is_empty())
-        .collect()
+    rows.filter(|(row, confirmed)| {
+        !row.gaps.unknown_positions(lane.settled.max(*confirmed), row.mark.watermark()).is_empty()
+    })
+    .collect()
 }
 
 /// A relay of version 0.1.1 that was killed leaves such rows too. Its outbox has saved every event that it passed, so the others
@@ -304,11 +310,14 @@ fn unknown_progress(outbox: &OutboxEvidence<'_>, ledger: &Ledger, log: &LogEvide
     let cursor = log.cursor.unwrap_or_default();
     rows_with_unknown_progress(outbox, lane, ledger).into_iter().find_map(|(row, confirmed)| {
         let watermark = row.mark.watermark();
-        let (accepted, last) =
-            if has_lost_history { (0, watermark) } else { (row.gaps.accepted(cursor), row.gaps.recorded()) };
-        let unknown = row.gaps.unknown(confirmed.max(lane.settled).max(accepted), last);
+        let (accepted, last) = if has_lost_history {
+            (0, watermark)
+        } else {
+            (row.gaps.accepted_up_to(cursor), row.gaps.recorded_up_to())
+        };
+        let unknown = row.gaps.unknown_positions(confirmed.max(lane.settled).max(accepted), last);
         // An accepted loss resets `confirmed`. Otherwise the cursor must not count: it passes blocked events during the stop.
-        let trusts_cursor = !lane.owns(row) || confirmed == 0;
+        let trusts_cursor = !lane.owns_row(row) || confirmed == 0;
         let (_, last_unknown) = unknown.as_slice().last()?;
         (!trusts_cursor || cursor < *last_unknown).then_some(LedgerConflict::UnknownProgress { watermark })
     })

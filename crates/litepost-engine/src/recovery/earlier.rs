@@ -8,13 +8,13 @@ use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{FormerLaneWatermarks, LaneAssignment, Millis, Ordering, Seq, SeqRanges};
 use litepost_store::lineage::{EpochEnd, LaneEnd, OutboxLineage, RepairRecord, TermFork};
 
-use super::gaps::{complement, insert_span, span};
+use super::gaps::{complement, insert_if_nonempty, span};
 use super::hashes::PositionMatch;
 use super::inherited::{AssignedLane, InheritedEvents, LaneSpan, UnprovenEvents};
 use super::ledger::{LaneLedgerRow, Ledger, StrayLedgerEvent};
 use super::outbox::{LeasedLane, LogEvidence, OutboxEvidence, VerdictScope};
 use super::records::RecordRange;
-use super::stored::{REMEMBER_MS, RetriedEvent};
+use super::stored::{ENTRY_RETENTION_MS, RetriedEvent};
 
 /// A watermark that 0.1.1 moved within this time of the outbox's last save was left by a kill.
 const UNSAVED_MS: i64 = 60_000;
@@ -35,8 +35,8 @@ pub(super) struct EarlierEpochRow<'a, 'l> {
     unknown_after: Option<i64>,
     /// The row's progress as the outbox knew it when the epoch ended.
     pub(super) known: LaneEnd,
-    /// [`LaneLedgerRow::forgotten`], or 0 if all those events are finished.
-    forgotten: i64,
+    /// [`LaneLedgerRow::forgotten_up_to`], or 0 if all those events are finished.
+    forgotten_up_to: i64,
 }
 
 /// The rows that matter to the lane.
@@ -62,7 +62,7 @@ pub(super) fn comparisons<'l>(
 ) -> Vec<Vec<(i64, &'l str)>> {
     let mut lists = vec![own_strays(lane, ledger).map(|stray| (stray.seq, &*stray.hash)).collect()];
     for earlier in rows(outbox, lane, ledger) {
-        lists.push(earlier.row.last_event().filter(|(seq, _)| *seq <= earlier.end.head).into_iter().collect());
+        lists.push(earlier.row.watermark_event().filter(|(seq, _)| *seq <= earlier.end.head).into_iter().collect());
         lists.push(earlier.pending_retries(lane).iter().rev().map(|event| (event.seq, &*event.hash)).collect());
     }
     lists
@@ -95,7 +95,7 @@ impl<'a, 'l> EarlierEpochRow<'a, 'l> {
     ) -> Option<Self> {
         // A destination that was rewound or forgotten since is meant to get events again.
         let counts = match end.generation.map(|last| last.min(row.generation)) {
-            Some(generation) => generation == lane.generation || lane.former(generation).is_some(),
+            Some(generation) => generation == lane.generation || lane.valid_former_assignment(generation).is_some(),
             None => lane.restarts == 0,
         };
         let is_foreign = end.generation.is_none_or(|generation| row.generation > generation);
@@ -108,25 +108,27 @@ impl<'a, 'l> EarlierEpochRow<'a, 'l> {
         let unknown_after = row.signature.filter(|signature| !lineage.knows(signature)).map(|signature| signature.head);
         let is_unknown = is_foreign || row.epoch > end.epoch || unknown_after.is_some();
         let known = if is_unknown { LaneEnd::default() } else { known(row, end) };
-        let (fork, forgotten) =
-            (lineage.fork(row.epoch, row.gaps.term()), if row.forgotten > finished { row.forgotten } else { 0 });
-        Some(Self { row, end, fork, place, is_foreign, is_any_lane, unknown_after, known, forgotten })
+        let (fork, forgotten) = (
+            lineage.fork(row.epoch, row.gaps.term()),
+            if row.forgotten_up_to > finished { row.forgotten_up_to } else { 0 },
+        );
+        Some(Self { row, end, fork, place, is_foreign, is_any_lane, unknown_after, known, forgotten_up_to: forgotten })
     }
 
     /// The events that the row has applied out of order, at the positions of the lane's pending events.
     fn pending_retries(&self, lane: &LeasedLane<'_>) -> &'l [RetriedEvent] {
-        let up_to = |last: i64| self.row.retried.partition_point(|event| event.seq <= last);
-        self.row.retried.get(up_to(lane.settled)..up_to(self.end.head)).unwrap_or_default()
+        let up_to = |last: i64| self.row.retried_events.partition_point(|event| event.seq <= last);
+        self.row.retried_events.get(up_to(lane.settled)..up_to(self.end.head)).unwrap_or_default()
     }
 
     fn unproven(&self, positions: SeqRanges) -> UnprovenEvents {
-        UnprovenEvents::new(LaneSpan { place: self.place.clone(), positions }, self.end.at)
+        UnprovenEvents::new(LaneSpan { lane: self.place.clone(), positions }, self.end.at)
     }
 
     /// The position after which the ledger has the hash of every event that the row has applied, if the outbox knew the row that far.
     fn complete_from(&self) -> Option<i64> {
         let start = self.row.records.complete_from(&self.row.mark)?;
-        (start <= self.known.reached && self.forgotten <= self.known.settled).then_some(start)
+        (start <= self.known.reached && self.forgotten_up_to <= self.known.settled).then_some(start)
     }
 
     /// `shared` is the last position that is known to hold the same event in both histories.
@@ -142,9 +144,9 @@ impl<'a, 'l> EarlierEpochRow<'a, 'l> {
             inherited.hashes.add(event.seq, event.hash, position(event.seq, event.is_replay));
         }
         for (seq, hash) in
-            self.row.named_events().filter(|(seq, _)| recorded.last().is_none_or(|last| last.seq != *seq))
+            self.row.event_hashes().filter(|(seq, _)| recorded.last().is_none_or(|last| last.seq != *seq))
         {
-            inherited.hashes.add_text(seq, hash, position(seq, true));
+            inherited.hashes.add_hex(seq, hash, position(seq, true));
         }
     }
 
@@ -156,16 +158,17 @@ impl<'a, 'l> EarlierEpochRow<'a, 'l> {
         log: &LogEvidence,
     ) {
         let (row, end, known, seq) = (self.row, self.end, self.known, self.row.mark.watermark());
-        let logged = if seq > end.head { Some(false) } else { log.agrees(seq, &row.mark.last_hash) };
+        let logged = if seq > end.head { Some(false) } else { log.hash_matches(seq, &row.mark.last_hash) };
         let is_pruned = logged.is_none() && (seq <= known.reached || self.fork.is_some_and(|fork| seq <= fork.head));
         let is_ours = !self.is_foreign && (logged == Some(true) || is_pruned);
-        let is_ahead = (seq > known.reached && !is_ours) || self.forgotten > end.head;
+        let is_ahead = (seq > known.reached && !is_ours) || self.forgotten_up_to > end.head;
         let complete_from = self.complete_from();
         let before_fork = self.fork.map(|fork| fork.head).filter(|head| *head < seq);
         let proven = if is_ours { seq } else { before_fork.max(complete_from).unwrap_or(0) };
         let retries = self.pending_retries(lane);
-        let shared =
-            retries.iter().rposition(|event| event.seq <= proven || log.agrees(event.seq, &event.hash) == Some(true));
+        let shared = retries
+            .iter()
+            .rposition(|event| event.seq <= proven || log.hash_matches(event.seq, &event.hash) == Some(true));
         let retries = retries.get(..shared.map_or(0, |last| last + 1)).unwrap_or_default();
         inherited.head = inherited.head.max(Seq(end.head));
         self.add_hashes(inherited, lineage, retries.last().map_or(0, |event| event.seq).max(proven).max(known.reached));
@@ -173,41 +176,42 @@ impl<'a, 'l> EarlierEpochRow<'a, 'l> {
         if is_ahead && complete_from.is_none() {
             self.doubt_all(inherited, lineage);
         } else if self.place.is_some() || self.is_foreign {
-            let mut positions = row.gaps.not_passed(known.reached, complete_from.unwrap_or(seq));
-            insert_span(&mut positions, known.settled + 1, self.forgotten);
-            inherited.doubt(self.unproven(positions));
+            let mut positions = row.gaps.applied_or_unknown_positions(known.reached, complete_from.unwrap_or(seq));
+            insert_if_nonempty(&mut positions, known.settled + 1, self.forgotten_up_to);
+            inherited.add_unproven(self.unproven(positions));
             self.doubt_retries_of_0_1_1(inherited, lineage);
         }
 
         let Some((split, index)) = self.place.clone() else { return };
         // The outbox may have learned of the watermark after it had lost its record of the events that were passed.
         let last = complete_from.map_or(proven, |start| start.min(proven));
-        let unknown = self.unproven(row.gaps.unknown(known.settled, last));
-        inherited.doubt(UnprovenEvents { order: Some(DeliveryOrder::InOrder), ..unknown });
+        let unknown = self.unproven(row.gaps.unknown_positions(known.settled, last));
+        inherited.add_unproven(UnprovenEvents { order: Some(DeliveryOrder::InOrder), ..unknown });
         // An event that was not blocked then stays in doubt when it waits behind another one.
-        let unknown = self.unproven(row.gaps.unknown(known.cursor.unwrap_or(last), last));
-        inherited.doubt(UnprovenEvents { order: Some(DeliveryOrder::OutOfOrder), ..unknown });
-        let positions = row.gaps.applied(lineage.filter_changed_at.0, proven);
-        inherited.in_order.push(LaneSpan { place: self.place.clone(), positions });
+        let unknown = self.unproven(row.gaps.unknown_positions(known.cursor.unwrap_or(last), last));
+        inherited.add_unproven(UnprovenEvents { order: Some(DeliveryOrder::OutOfOrder), ..unknown });
+        let positions = row.gaps.applied_positions(lineage.filter_changed_at.0, proven);
+        inherited.applied_in_order.push(LaneSpan { lane: self.place.clone(), positions });
         if !is_pruned {
             let (mut marks, mut holes) = (vec![Seq::ZERO; index], vec![SeqRanges::default(); index]);
             marks.push(Seq(proven));
-            holes.push(complement(&row.gaps.applied(0, proven), 0, seq - 1));
-            inherited.lanes.push(FormerLaneWatermarks::new(split, marks).with_gaps(holes));
+            holes.push(complement(&row.gaps.applied_positions(0, proven), 0, seq - 1));
+            inherited.watermarks.push(FormerLaneWatermarks::new(split, marks).with_gaps(holes));
         }
-        inherited.is_unrecorded |= seq > known.reached.min(lane.settled) || !retries.is_empty();
-        inherited.events.extend(retries.iter().map(|event| Seq(event.seq)));
+        inherited.has_unrecorded_work |= seq > known.reached.min(lane.settled) || !retries.is_empty();
+        inherited.applied_out_of_order.extend(retries.iter().map(|event| Seq(event.seq)));
     }
 
     /// The row has applied events that the log lacks, so its watermark proves nothing.
     fn doubt_all(&self, inherited: &mut InheritedEvents, lineage: &OutboxLineage) {
         // A file's events keep their positions. Those of a server's intake do not.
-        let last = if lineage.forks.is_empty() { self.row.mark.watermark().max(self.forgotten) } else { self.end.head };
+        let last =
+            if lineage.forks.is_empty() { self.row.mark.watermark().max(self.forgotten_up_to) } else { self.end.head };
         // Once the shared events are settled, none of them can be waiting at a later position.
         let last = self.unknown_after.filter(|shared| *shared <= settled_by_all(self.end)).unwrap_or(last);
         let positions = span(1, self.fork.map_or(last, |fork| fork.with_intake).min(self.end.head));
-        let span = LaneSpan { place: self.place.clone().filter(|_| !self.is_any_lane), positions };
-        inherited.doubt(UnprovenEvents { is_ahead: true, ..UnprovenEvents::new(span, self.end.at) });
+        let span = LaneSpan { lane: self.place.clone().filter(|_| !self.is_any_lane), positions };
+        inherited.add_unproven(UnprovenEvents { is_ahead_of_log: true, ..UnprovenEvents::new(span, self.end.at) });
     }
 
     /// Whether no later lease has used the row, and its watermark has not moved since the outbox was last written.
@@ -222,11 +226,11 @@ impl<'a, 'l> EarlierEpochRow<'a, 'l> {
 
     /// Version 0.1.1 deletes the entry of a retry after a day, and leaves no sign of that.
     fn doubt_retries_of_0_1_1(&self, inherited: &mut InheritedEvents, lineage: &OutboxLineage) {
-        let day_before = self.end.at.0 - REMEMBER_MS;
+        let day_before = self.end.at.0 - ENTRY_RETENTION_MS;
         if self.known.saved_at.is_some_and(|at| at < day_before) && !self.is_where_it_was_left(lineage) {
-            let last = self.row.gaps.end_of_0_1_1(&self.row.mark).min(self.end.head);
+            let last = self.row.gaps.last_possible_retry_by_0_1_1(&self.row.mark).min(self.end.head);
             let unproven = self.unproven(span(self.known.settled + 1, last));
-            inherited.doubt(UnprovenEvents { created_until: Some(Millis(day_before)), ..unproven });
+            inherited.add_unproven(UnprovenEvents { created_until: Some(Millis(day_before)), ..unproven });
         }
     }
 }
@@ -248,10 +252,10 @@ fn known(row: &LaneLedgerRow, end: &EpochEnd) -> LaneEnd {
 
 fn place(lane: &LeasedLane<'_>, row: &LaneLedgerRow) -> Option<AssignedLane> {
     if row.generation == lane.generation {
-        return ((row.lane, row.lanes) == (lane.index, Some(lane.count))).then(|| (LaneAssignment::from(1), 0));
+        return ((row.lane, row.lane_count) == (lane.index, Some(lane.count))).then(|| (LaneAssignment::from(1), 0));
     }
-    let split = &lane.former(row.generation)?.split;
-    (row.lane < split.lanes && row.lanes == Some(split.lanes)).then(|| (split.clone(), row.lane as usize))
+    let split = &lane.valid_former_assignment(row.generation)?.split;
+    (row.lane < split.lanes && row.lane_count == Some(split.lanes)).then(|| (split.clone(), row.lane as usize))
 }
 
 impl OutboxEvidence<'_> {
@@ -281,7 +285,7 @@ impl OutboxEvidence<'_> {
         let VerdictScope::Lane(lane) = &self.scope else { return None };
         self.lineage
             .repair
-            .filter(|repair| lane.settled < repair.head && lane.former.iter().all(|former| former.counts))
+            .filter(|repair| lane.settled < repair.head && lane.former_assignments.iter().all(|former| former.counts))
     }
 }
 
@@ -300,15 +304,16 @@ fn add_strays(
 ) {
     inherited.head = inherited.head.max(Seq(repair.head));
     for stray in &ledger.strays {
-        inherited.hashes.add_text(stray.seq, &stray.hash, PositionMatch::SameOrEarlier);
+        inherited.hashes.add_hex(stray.seq, &stray.hash, PositionMatch::SameOrEarlier);
     }
-    let Some(last) = own_strays(lane, ledger).find(|stray| log.agrees(stray.seq, &stray.hash) == Some(true)) else {
+    let Some(last) = own_strays(lane, ledger).find(|stray| log.hash_matches(stray.seq, &stray.hash) == Some(true))
+    else {
         return;
     };
-    inherited.is_unrecorded = true;
+    inherited.has_unrecorded_work = true;
     // An event that was already blocked has been applied only if the ledger has its hash.
     for (order, first) in [(DeliveryOrder::InOrder, 1), (DeliveryOrder::OutOfOrder, repair.cursor + 1)] {
-        let unproven = UnprovenEvents::new(LaneSpan { place: None, positions: span(first, last.seq) }, repair.at);
-        inherited.doubt(UnprovenEvents { order: Some(order), ..unproven });
+        let unproven = UnprovenEvents::new(LaneSpan { lane: None, positions: span(first, last.seq) }, repair.at);
+        inherited.add_unproven(UnprovenEvents { order: Some(order), ..unproven });
     }
 }

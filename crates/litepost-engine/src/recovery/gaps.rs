@@ -27,165 +27,189 @@ pub struct LedgerGap {
 #[derive(Clone, Debug, Default)]
 pub(super) struct LaneGaps {
     /// Those that were in the ledger when it was read, ascending.
-    stored: Vec<LedgerGap>,
+    stored_gaps: Vec<LedgerGap>,
     /// The newest gap was followed only by applied events up to here, when it was read.
-    recorded: i64,
-    newest: LedgerGap,
-    /// Whether the ledger has gaps beyond the watermark.
-    has_leftovers: bool,
-    /// For the gap that begins the record; see [`LaneGaps::accept`].
+    recorded_up_to: i64,
+    newest_gap: LedgerGap,
+    has_gaps_after_watermark: bool,
+    /// For the gap that begins the record; see [`LaneGaps::accept_unknown_events`].
     accepted_from: i64,
 }
 
 impl LaneGaps {
-    /// The gaps of the row with this `mark`.
-    pub(super) fn new(mut stored: Vec<LedgerGap>, mark: &LedgerMark) -> Self {
+    /// Sorts the gaps of the ledger row with this `mark`, and ignores those after its watermark.
+    pub(super) fn new(mut stored_gaps: Vec<LedgerGap>, mark: &LedgerMark) -> Self {
         let watermark = mark.watermark();
-        let has_leftovers = stored.iter().any(|gap| gap.next > watermark);
-        stored.retain(|gap| gap.next <= watermark);
-        stored.sort_unstable_by_key(|gap| gap.next);
-        let newest = stored.last().copied().unwrap_or_default();
-        let recorded = if newest.next > 0 && !mark.is_moved_by_0_1_1() { watermark } else { newest.next };
-        Self { stored, recorded, newest, has_leftovers, accepted_from: 0 }
+        let has_gaps_after_watermark = stored_gaps.iter().any(|gap| gap.next > watermark);
+        stored_gaps.retain(|gap| gap.next <= watermark);
+        stored_gaps.sort_unstable_by_key(|gap| gap.next);
+
+        // Version 0.1.1 moves the watermark without recording gaps.
+        let newest_gap = stored_gaps.last().copied().unwrap_or_default();
+        let is_fully_recorded = newest_gap.next > 0 && !mark.is_moved_by_0_1_1();
+        let recorded_up_to = if is_fully_recorded { watermark } else { newest_gap.next };
+
+        Self { stored_gaps, recorded_up_to, newest_gap, has_gaps_after_watermark, accepted_from: 0 }
     }
 
-    /// If any gap may be deleted: the last position, up to `settled`, at which one may end.
-    pub(super) fn deletable(&self, settled: i64) -> Option<i64> {
-        let last = settled.min(self.newest.next - 1).max(0);
-        (self.has_leftovers || self.stored.first().is_some_and(|gap| gap.next <= last)).then_some(last)
+    /// The position, at most `settled_seq`, up to which gaps may be deleted; `None` if there is no gap to delete.
+    pub(super) fn deletable_up_to(&self, settled_seq: i64) -> Option<i64> {
+        // The newest gap is always kept.
+        let last_deletable = settled_seq.min(self.newest_gap.next - 1).max(0);
+        let has_settled_gap = self.stored_gaps.first().is_some_and(|gap| gap.next <= last_deletable);
+        (self.has_gaps_after_watermark || has_settled_gap).then_some(last_deletable)
     }
 
     /// The term in which the watermark last moved.
     pub(super) fn term(&self) -> i64 {
-        self.newest.term
+        self.newest_gap.term
     }
 
-    /// Where the record ends. Only version 0.1.1 can have moved the watermark further.
-    pub(super) fn recorded(&self) -> i64 {
-        self.recorded
+    /// The position up to which gaps were recorded. Only version 0.1.1 can have moved the watermark further.
+    pub(super) fn recorded_up_to(&self) -> i64 {
+        self.recorded_up_to
     }
 
     /// The positions in `after + 1..=last` whose events were certainly applied in order.
-    pub(super) fn applied(&self, after: i64, last: i64) -> SeqRanges {
-        let mut ranges = SeqRanges::default();
-        let mut add = |first: i64, end: i64| insert_span(&mut ranges, first.max(after + 1), end.min(last));
-        for gap in &self.stored {
+    pub(super) fn applied_positions(&self, after: i64, last: i64) -> SeqRanges {
+        let mut applied_ranges = SeqRanges::default();
+        let mut add_clamped_range = |start: i64, end: i64| {
+            insert_if_nonempty(&mut applied_ranges, start.max(after + 1), end.min(last));
+        };
+
+        // A gap covers `first..next`. The event at `next` was applied. So were those in `previous..first`, unless
+        // `previous` is 0, which means that they are unknown.
+        for gap in &self.stored_gaps {
             if gap.previous > 0 {
-                add(gap.previous, gap.first - 1);
+                add_clamped_range(gap.previous, gap.first - 1);
             }
-            add(gap.next, gap.next);
+            add_clamped_range(gap.next, gap.next);
         }
-        add(self.stored.last().map_or(1, |newest| newest.next), self.recorded);
-        ranges
+
+        let first_after_gaps = self.stored_gaps.last().map_or(1, |gap| gap.next);
+        add_clamped_range(first_after_gaps, self.recorded_up_to);
+        applied_ranges
     }
 
     /// The positions in `after + 1..=last` whose events were applied in order or are unknown.
-    pub(super) fn not_passed(&self, after: i64, last: i64) -> SeqRanges {
-        complement(&positions(self.stored.iter()), after, last)
+    pub(super) fn applied_or_unknown_positions(&self, after: i64, last: i64) -> SeqRanges {
+        complement(&positions_in_gaps(self.stored_gaps.iter()), after, last)
     }
 
-    /// The positions in `after + 1..=last` whose events may have been applied in order, or passed.
-    pub(super) fn unknown(&self, after: i64, last: i64) -> SeqRanges {
-        let mut known = self.applied(after, last);
-        self.stored.iter().for_each(|gap| insert_span(&mut known, gap.first, gap.next - 1));
-        complement(&known, after, last)
+    /// The positions in `after + 1..=last` that are neither known to be applied in order nor in a gap.
+    pub(super) fn unknown_positions(&self, after: i64, last: i64) -> SeqRanges {
+        let mut known_positions = self.applied_positions(after, last);
+        self.stored_gaps.iter().for_each(|gap| insert_if_nonempty(&mut known_positions, gap.first, gap.next - 1));
+        complement(&known_positions, after, last)
     }
 
     /// Notes that an outbox with this `cursor` has accepted the unknown events as applied. The next write records that, because
     /// the relay may be killed before it saves a later cursor.
-    pub(super) fn accept(&mut self, cursor: Seq) {
+    pub(super) fn accept_unknown_events(&mut self, cursor: Seq) {
         self.accepted_from = cursor.0 + 1;
     }
 
-    /// The position up to which an outbox with this `cursor` has accepted the unknown events.
-    pub(super) fn accepted(&self, cursor: Seq) -> i64 {
-        self.stored.iter().rfind(|gap| (1..=cursor.0 + 1).contains(&gap.accepted_from)).map_or(0, |gap| gap.next)
+    /// The position up to which an outbox with this `cursor` has accepted the unknown events as applied, or 0.
+    pub(super) fn accepted_up_to(&self, cursor: Seq) -> i64 {
+        // `accepted_from` is the position after the cursor of the outbox that accepted them, or 0 if none did.
+        let is_accepted = |gap: &&LedgerGap| (1..=cursor.0 + 1).contains(&gap.accepted_from);
+        self.stored_gaps.iter().rfind(is_accepted).map_or(0, |gap| gap.next)
     }
 
     /// The last position at which version 0.1.1 may have applied an event out of order, in the row with this `mark`.
-    pub(super) fn end_of_0_1_1(&self, mark: &LedgerMark) -> i64 {
-        if (self.stored.is_empty() && !mark.is_new()) || self.recorded < mark.watermark() {
+    pub(super) fn last_possible_retry_by_0_1_1(&self, mark: &LedgerMark) -> i64 {
+        // Version 0.1.1 records no gaps, so there is no limit unless they are recorded up to the watermark.
+        let has_never_recorded_gaps = self.stored_gaps.is_empty() && !mark.is_new();
+        if has_never_recorded_gaps || self.recorded_up_to < mark.watermark() {
             return i64::MAX;
         }
-        self.stored.iter().rfind(|gap| gap.previous == 0).map_or(0, |gap| gap.next - 1)
+
+        let gap_after_unknown_events = self.stored_gaps.iter().rfind(|gap| gap.previous == 0);
+        gap_after_unknown_events.map_or(0, |gap| gap.next - 1)
     }
 
-    /// The passed positions whose events the outbox may have lost its record of. What it has confirmed proves nothing, because
-    /// a relay saves the watermark as soon as it connects.
-    pub(super) fn passed(&self, settled: i64) -> SeqRanges {
-        positions(self.stored.iter().filter(|gap| gap.next > settled + 1))
+    /// The positions in the gaps that extend beyond `settled_seq`. The outbox may have lost its record of those events.
+    /// Its confirmed watermark proves nothing, because a relay saves that as soon as it connects.
+    pub(super) fn passed_positions(&self, settled_seq: i64) -> SeqRanges {
+        positions_in_gaps(self.stored_gaps.iter().filter(|gap| gap.next > settled_seq + 1))
     }
 
-    /// The gaps that result from applying `events` in order, starting at `mark`.
-    pub(super) fn before(
+    /// The gaps to store when `events` are applied in order, starting at `mark`. A gap covers the positions
+    /// `first..next` between two applied events, if the lane has passed an event there without applying it. An empty
+    /// gap marks the start of the recording, or a new server `term`.
+    pub(super) fn plan_gaps(
         &self,
         events: &[&EventRef],
         mark: &LedgerMark,
-        passed: &SeqRanges,
+        passed_positions: &SeqRanges,
         term: i64,
     ) -> Vec<LedgerGap> {
-        let mut newest = self.newest;
-        // A new row starts at the cursor, and has applied nothing before it.
-        let mut first = mark.watermark() + 1;
-        let begins_record = mark.watermark() == 0 || mark.is_moved_by_0_1_1() || newest.next == 0;
-        if begins_record {
-            newest.next = i64::from(mark.watermark() == 0);
+        // A new row starts at the cursor (`mark.seq`), and has applied nothing before it: its watermark is 0.
+        let mut gap_start = mark.watermark() + 1;
+        let mut newest_gap = self.newest_gap;
+        let starts_recording = mark.watermark() == 0 || mark.is_moved_by_0_1_1() || newest_gap.next == 0;
+        if starts_recording {
+            // This becomes the first gap's `previous`: 1 in a new row, and 0 if the earlier events are unknown.
+            newest_gap.next = i64::from(mark.watermark() == 0);
         }
+
         let mut gaps = Vec::new();
-        for next in events.iter().map(|event| event.seq.0) {
-            let has_passed = first <= mark.seq || passed.overlaps(Seq(first), Seq(next - 1));
-            let is_first = begins_record && gaps.is_empty();
-            if has_passed || newest.term != term || is_first {
-                let accepted_from = if is_first { self.accepted_from } else { 0 };
-                newest = LedgerGap {
-                    first: if has_passed { first } else { next },
-                    next,
-                    previous: newest.next,
+        for seq in events.iter().map(|event| event.seq.0) {
+            let passes_events = gap_start <= mark.seq || passed_positions.overlaps(Seq(gap_start), Seq(seq - 1));
+            let is_first_gap = starts_recording && gaps.is_empty();
+            if passes_events || newest_gap.term != term || is_first_gap {
+                let accepted_from = if is_first_gap { self.accepted_from } else { 0 };
+                newest_gap = LedgerGap {
+                    first: if passes_events { gap_start } else { seq },
+                    next: seq,
+                    previous: newest_gap.next,
                     term,
                     accepted_from,
                 };
-                gaps.push(newest);
+                gaps.push(newest_gap);
             }
-            first = next + 1;
+            gap_start = seq + 1;
         }
         gaps
     }
 
-    /// The result of [`LaneGaps::before`] is committed.
-    pub(super) fn committed(&mut self, gaps: &[LedgerGap]) {
-        if let Some(newest) = gaps.last() {
-            self.newest = *newest;
+    /// Notes that the result of [`LaneGaps::plan_gaps`] was committed.
+    pub(super) fn record_commit(&mut self, gaps: &[LedgerGap]) {
+        if let Some(newest_gap) = gaps.last() {
+            self.newest_gap = *newest_gap;
         }
     }
 }
 
-fn positions<'a>(gaps: impl Iterator<Item = &'a LedgerGap>) -> SeqRanges {
+fn positions_in_gaps<'a>(gaps: impl Iterator<Item = &'a LedgerGap>) -> SeqRanges {
     let mut ranges = SeqRanges::default();
-    gaps.for_each(|gap| insert_span(&mut ranges, gap.first, gap.next - 1));
+    gaps.for_each(|gap| insert_if_nonempty(&mut ranges, gap.first, gap.next - 1));
     ranges
 }
 
 /// The positions in `after + 1..=last` that `ranges` lacks.
 #[must_use]
 pub fn complement(ranges: &SeqRanges, after: i64, last: i64) -> SeqRanges {
-    let (mut others, mut first) = (SeqRanges::default(), after + 1);
-    for (from, to) in ranges.as_slice() {
-        insert_span(&mut others, first, last.min(from.0 - 1));
-        first = first.max(to.0 + 1);
+    let mut missing_ranges = SeqRanges::default();
+    let mut first_missing = after + 1;
+    for (range_start, range_end) in ranges.as_slice() {
+        insert_if_nonempty(&mut missing_ranges, first_missing, last.min(range_start.0 - 1));
+        first_missing = first_missing.max(range_end.0 + 1);
     }
-    insert_span(&mut others, first, last);
-    others
+
+    insert_if_nonempty(&mut missing_ranges, first_missing, last);
+    missing_ranges
 }
 
 /// The positions `first..=last`, of which there may be none.
 pub(super) fn span(first: i64, last: i64) -> SeqRanges {
     let mut ranges = SeqRanges::default();
-    insert_span(&mut ranges, first, last);
+    insert_if_nonempty(&mut ranges, first, last);
     ranges
 }
 
 /// Adds `first..=last`, which may be empty.
-pub(super) fn insert_span(ranges: &mut SeqRanges, first: i64, last: i64) {
+pub(super) fn insert_if_nonempty(ranges: &mut SeqRanges, first: i64, last: i64) {
     if first <= last {
         ranges.insert_range(Seq(first), Seq(last));
     }

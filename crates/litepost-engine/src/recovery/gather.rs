@@ -54,7 +54,7 @@ async fn read_custom(
     let mut rows = Vec::new();
     for epoch in earlier.into_iter().chain([owner.epoch]) {
         let Some(found) = factory.ledger(&LedgerSelector { epoch, ..owner.clone() }).await? else { return Ok(None) };
-        rows.extend(found.into_iter().map(|row| LaneLedgerRow::of_custom(epoch, row)));
+        rows.extend(found.into_iter().map(|row| LaneLedgerRow::from_custom(epoch, row)));
     }
     Ok(Some(Ledger { is_partial: true, ..Ledger::new(rows) }))
 }
@@ -70,7 +70,7 @@ pub fn read_log(
     for (seq, _) in comparisons(outbox, ledger)
         .into_iter()
         .flatten()
-        .chain(ledger.rows.iter().filter_map(LaneLedgerRow::last_event))
+        .chain(ledger.rows.iter().filter_map(LaneLedgerRow::watermark_event))
     {
         log.insert(seq, snapshot.event(Seq(seq))?.as_deref());
     }
@@ -88,7 +88,7 @@ pub(super) async fn peek_log(
     for candidates in comparisons(outbox, ledger) {
         for (seq, hash) in candidates {
             log.insert(seq, context.log.event(Seq(seq)).await.map_err(unreadable)?.as_deref());
-            if log.agrees(seq, hash) == Some(true) {
+            if log.hash_matches(seq, hash) == Some(true) {
                 break;
             }
         }

@@ -15,13 +15,13 @@ pub fn hash(event: &Event) -> String {
     hex::encode(&digest(event)[..16])
 }
 
-pub(super) fn prefix(event: &Event) -> HashPrefix {
+pub(super) fn hash_prefix(event: &Event) -> HashPrefix {
     let digest = digest(event);
     std::array::from_fn(|at| digest[at])
 }
 
 /// `None` unless `hash` is a [`hash`].
-pub(super) fn prefix_of_text(hash: &str) -> Option<HashPrefix> {
+pub(super) fn parse_hash_prefix(hash: &str) -> Option<HashPrefix> {
     let mut prefix = HashPrefix::default();
     hex::decode_to_slice(hash.get(..2 * prefix.len())?, &mut prefix).ok().map(|()| prefix)
 }

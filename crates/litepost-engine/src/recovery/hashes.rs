@@ -7,7 +7,7 @@ use std::sync::{Mutex, PoisonError};
 
 use litepost_core::{Event, Seq};
 
-use super::hash::{HashPrefix, prefix, prefix_of_text};
+use super::hash::{HashPrefix, hash_prefix, parse_hash_prefix};
 
 /// The positions in this log at which a ledger occurrence can match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,49 +23,58 @@ pub(super) enum PositionMatch {
 #[derive(Debug, Default)]
 pub(super) struct AppliedHashes {
     occurrences: Vec<(HashPrefix, i64, PositionMatch)>,
-    /// The event that has taken each occurrence, where it could belong to several.
-    taken: Mutex<HashMap<usize, Seq>>,
+    /// The event that has claimed each occurrence, by its index, where it could belong to several.
+    claims: Mutex<HashMap<usize, Seq>>,
 }
 
 impl AppliedHashes {
-    pub(super) fn add(&mut self, seq: i64, hash: HashPrefix, position: PositionMatch) {
-        self.occurrences.push((hash, seq, position));
+    pub(super) fn add(&mut self, seq: i64, hash: HashPrefix, position_match: PositionMatch) {
+        self.occurrences.push((hash, seq, position_match));
     }
 
-    pub(super) fn add_text(&mut self, seq: i64, hash: &str, position: PositionMatch) {
-        self.occurrences.extend(prefix_of_text(hash).map(|hash| (hash, seq, position)));
+    /// Adds a hash in hexadecimal, unless it is malformed.
+    pub(super) fn add_hex(&mut self, seq: i64, hash: &str, position_match: PositionMatch) {
+        self.occurrences.extend(parse_hash_prefix(hash).map(|hash| (hash, seq, position_match)));
     }
 
-    /// Must be called after the last addition.
+    /// Sorts the hashes for lookup. Must be called after the last addition.
     pub(super) fn finish(&mut self) {
         self.occurrences.sort_unstable_by_key(|&(hash, seq, _)| (hash, seq));
         self.occurrences.dedup();
     }
 
-    /// Whether `event` was applied. The answer for one event never changes.
-    pub(super) fn settles(&self, event: &Event) -> bool {
+    /// Whether an occurrence of its hash in the ledger shows that `event` was applied. The event claims that
+    /// occurrence, so that no other event with the same hash matches it. The answer for one event never changes.
+    pub(super) fn match_event(&self, event: &Event) -> bool {
         if self.occurrences.is_empty() {
             return false;
         }
-        let hash = prefix(event);
-        let first = self.occurrences.partition_point(|occurrence| occurrence.0 < hash);
-        let found = self.occurrences.iter().enumerate().skip(first).take_while(|(_, occurrence)| occurrence.0 == hash);
+
+        let event_hash = hash_prefix(event);
+        let first_index = self.occurrences.partition_point(|(hash, ..)| *hash < event_hash);
+        let hash_matches =
+            self.occurrences.iter().enumerate().skip(first_index).take_while(|(_, (hash, ..))| *hash == event_hash);
+
         // A replay repeats an event by definition.
-        if event.only_for.is_some() {
-            return found.count() > 0;
+        let is_replay = event.only_for.is_some();
+        if is_replay {
+            return hash_matches.count() > 0;
         }
-        let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
-        let free = found.filter(|(at, _)| taken.get(at).is_none_or(|seq| *seq == event.seq));
-        let fitting = free.filter(|&(_, &(_, seq, position))| match position {
+
+        let mut claims = self.claims.lock().unwrap_or_else(PoisonError::into_inner);
+        let available_matches =
+            hash_matches.filter(|(index, _)| claims.get(index).is_none_or(|claimant| *claimant == event.seq));
+        let candidates = available_matches.filter(|&(_, &(_, seq, position_match))| match position_match {
             PositionMatch::Same => seq == event.seq.0,
             PositionMatch::SameOrEarlier => seq >= event.seq.0,
             PositionMatch::Any => true,
         });
-        let Some((at, &(.., position))) = fitting.min_by_key(|(_, occurrence)| occurrence.1 != event.seq.0) else {
-            return false;
-        };
-        if position != PositionMatch::Same {
-            taken.insert(at, event.seq);
+
+        // An occurrence at the event's own position is preferred.
+        let best_match = candidates.min_by_key(|(_, (_, seq, _))| *seq != event.seq.0);
+        let Some((index, &(.., position_match))) = best_match else { return false };
+        if position_match != PositionMatch::Same {
+            claims.insert(index, event.seq);
         }
         true
     }
@@ -84,10 +93,10 @@ mod tests {
             (PositionMatch::Any, [true, false, false]),
         ] {
             let mut hashes = AppliedHashes::default();
-            hashes.add(5, prefix(&twin(5)), position);
+            hashes.add(5, hash_prefix(&twin(5)), position);
             hashes.finish();
             for _ in 0..2 {
-                assert_eq!([4, 5, 6].map(|seq| hashes.settles(&twin(seq))), expected, "{position:?}");
+                assert_eq!([4, 5, 6].map(|seq| hashes.match_event(&twin(seq))), expected, "{position:?}");
             }
         }
     }

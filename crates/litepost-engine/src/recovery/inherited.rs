@@ -16,14 +16,14 @@ pub(super) type AssignedLane = (LaneAssignment, usize);
 #[derive(Debug)]
 pub(super) struct LaneSpan {
     /// `None` stands for any lane.
-    pub(super) place: Option<AssignedLane>,
+    pub(super) lane: Option<AssignedLane>,
     pub(super) positions: SeqRanges,
 }
 
 impl LaneSpan {
     fn contains(&self, event: &Event, seq: Seq) -> bool {
         self.positions.contains(seq)
-            && self.place.as_ref().is_none_or(|(split, lane)| split.lane_of(event) as usize == *lane)
+            && self.lane.as_ref().is_none_or(|(assignment, index)| assignment.lane_of(event) as usize == *index)
     }
 }
 
@@ -33,104 +33,113 @@ pub(super) struct UnprovenEvents {
     pub(super) span: LaneSpan,
     /// Limits it to the events that are delivered in this order. It then says nothing about dead letters.
     pub(super) order: Option<DeliveryOrder>,
-    /// When its epoch ended.
-    pub(super) until: Millis,
+    pub(super) epoch_ended_at: Millis,
     /// Limits it to the events that were created by then.
     pub(super) created_until: Option<Millis>,
     /// Whether it has applied events that the log lacks. Those may have been replays.
-    pub(super) is_ahead: bool,
+    pub(super) is_ahead_of_log: bool,
 }
 
 impl UnprovenEvents {
-    pub(super) fn new(span: LaneSpan, until: Millis) -> Self {
-        Self { span, order: None, until, created_until: None, is_ahead: false }
+    pub(super) fn new(span: LaneSpan, epoch_ended_at: Millis) -> Self {
+        Self { span, order: None, epoch_ended_at, created_until: None, is_ahead_of_log: false }
     }
 
+    /// Whether the ledger row may have applied `event`, taken to be at the position `seq`.
     fn contains(&self, event: &Event, seq: Seq) -> bool {
-        event.deliver_after.is_none_or(|due| due <= self.until)
-            && self.created_until.is_none_or(|until| event.created_at <= until)
-            && self.span.contains(event, seq)
+        let was_due = event.deliver_after.is_none_or(|due_at| due_at <= self.epoch_ended_at);
+        let is_old_enough = self.created_until.is_none_or(|cutoff| event.created_at <= cutoff);
+        was_due && is_old_enough && self.span.contains(event, seq)
     }
 }
 
-/// What was applied before the outbox was adopted or failed over.
+/// The events that were applied before the outbox was adopted or failed over.
 #[derive(Debug, Default)]
 pub(super) struct InheritedEvents {
     /// The watermarks, which cover the events that are delivered in order.
-    pub(super) lanes: Vec<FormerLaneWatermarks>,
+    pub(super) watermarks: Vec<FormerLaneWatermarks>,
     /// Applied in order, even if the outbox has them in a blocked key.
-    pub(super) in_order: Vec<LaneSpan>,
+    pub(super) applied_in_order: Vec<LaneSpan>,
     /// Applied out of order, at the positions that they have in the log.
-    pub(super) events: Vec<Seq>,
+    pub(super) applied_out_of_order: Vec<Seq>,
     pub(super) hashes: AppliedHashes,
     /// Whether any of these events is after the lane's settled position, at which its own row starts.
-    pub(super) is_unrecorded: bool,
+    pub(super) has_unrecorded_work: bool,
     /// Where the log ended. Only a replay can repeat an event after it.
     pub(super) head: Seq,
-    unproven: Vec<UnprovenEvents>,
+    unproven_sets: Vec<UnprovenEvents>,
 }
 
 impl InheritedEvents {
     /// Notes events that may have been applied.
-    pub(super) fn doubt(&mut self, events: UnprovenEvents) {
-        if events.is_ahead || !events.span.positions.is_empty() {
-            self.unproven.push(events);
+    pub(super) fn add_unproven(&mut self, events: UnprovenEvents) {
+        // A ledger row that is ahead of the log matters even without positions, because it may have applied replays.
+        if events.is_ahead_of_log || !events.span.positions.is_empty() {
+            self.unproven_sets.push(events);
         }
     }
 
     pub(super) fn has_unproven(&self) -> bool {
-        !self.unproven.is_empty()
+        !self.unproven_sets.is_empty()
     }
 
-    /// Notes that a copy of the outbox has the events up to `last` too, and may have replayed their dead letters.
-    pub(super) fn share_with_copy(&mut self, last: i64, now: Millis) {
-        if last > 0 {
-            let unproven = UnprovenEvents::new(LaneSpan { place: None, positions: span(1, last) }, now);
-            self.unproven.push(UnprovenEvents { is_ahead: true, ..unproven });
+    /// Notes that a copy of the outbox has the events up to `last_seq` too, and may have replayed their dead letters.
+    pub(super) fn add_shared_with_copy(&mut self, last_seq: i64, now: Millis) {
+        if last_seq > 0 {
+            let shared_events = UnprovenEvents::new(LaneSpan { lane: None, positions: span(1, last_seq) }, now);
+            self.unproven_sets.push(UnprovenEvents { is_ahead_of_log: true, ..shared_events });
         }
     }
 
+    /// Whether its position or its hash proves that `event` was applied. `order` is how it would be delivered now.
     pub(super) fn has_applied(&self, event: &Event, order: DeliveryOrder) -> bool {
-        let is_covered = match order {
-            DeliveryOrder::InOrder => self.lanes.iter().any(|lanes| lanes.covers(event)),
+        let is_proven_by_position = match order {
+            DeliveryOrder::InOrder => self.watermarks.iter().any(|watermarks| watermarks.covers(event)),
             DeliveryOrder::OutOfOrder => {
-                event.deliver_after.is_none() && self.in_order.iter().any(|span| span.contains(event, event.seq))
+                let is_scheduled = event.deliver_after.is_some();
+                !is_scheduled && self.applied_in_order.iter().any(|span| span.contains(event, event.seq))
             }
         };
-        is_covered || self.has_hash_of(event)
+        is_proven_by_position || self.has_hash_of(event)
     }
 
+    /// Whether its hash proves that `event` was applied. After the end of the inherited log, only a replay can repeat
+    /// an event.
     fn has_hash_of(&self, event: &Event) -> bool {
-        let may_repeat = event.seq <= self.head || event.only_for.is_some();
-        may_repeat && self.hashes.settles(event)
+        let is_inherited = event.seq <= self.head;
+        let is_replay = event.only_for.is_some();
+        (is_inherited || is_replay) && self.hashes.match_event(event)
     }
 }
 
 impl PossiblyAppliedEvents for InheritedEvents {
+    /// The highest position of an event that may have been applied.
     fn last(&self) -> Seq {
-        self.unproven
-            .iter()
-            .filter_map(|row| row.span.positions.as_slice().last())
-            .map(|range| range.1)
-            .max()
-            .unwrap_or_default()
+        let last_ranges = self.unproven_sets.iter().filter_map(|set| set.span.positions.as_slice().last());
+        last_ranges.map(|&(_, range_end)| range_end).max().unwrap_or_default()
     }
 
     fn is_applied(&self, event: &Event, order: DeliveryOrder) -> bool {
         self.has_applied(event, order)
     }
 
+    /// Whether `event` may have been applied, although the ledger does not prove it.
     fn contains(&self, event: &Event, order: DeliveryOrder) -> bool {
-        let contains =
-            |row: &UnprovenEvents| row.order.is_none_or(|only| only == order) && row.contains(event, event.seq);
-        self.unproven.iter().any(contains) && !self.has_applied(event, order)
+        let contains_event = |set: &UnprovenEvents| {
+            set.order.is_none_or(|required_order| required_order == order) && set.contains(event, event.seq)
+        };
+        self.unproven_sets.iter().any(contains_event) && !self.has_applied(event, order)
     }
 
-    fn contains_original(&self, replay: &Event, original: Option<Seq>) -> bool {
-        let contains = |row: &UnprovenEvents| match original {
-            Some(seq) => row.contains(replay, seq),
-            None => row.is_ahead && replay.created_at <= row.until,
+    /// Whether the dead letter that `replay` repeats may have been applied, although no hash proves it. `original_seq`
+    /// is its position, if it still exists.
+    fn contains_original(&self, replay: &Event, original_seq: Option<Seq>) -> bool {
+        let contains_original = |set: &UnprovenEvents| match original_seq {
+            Some(seq) => set.contains(replay, seq),
+            None => set.is_ahead_of_log && replay.created_at <= set.epoch_ended_at,
         };
-        self.unproven.iter().filter(|row| row.order.is_none()).any(contains) && !self.has_hash_of(replay)
+
+        // A set that is limited to one delivery order does not apply to dead letters.
+        self.unproven_sets.iter().filter(|set| set.order.is_none()).any(contains_original) && !self.has_hash_of(replay)
     }
 }

@@ -29,7 +29,7 @@ impl LedgerMark {
     }
 }
 
-/// What a ledger holds for one epoch, lane assignment and lane.
+/// The state that a ledger holds for one epoch, lane assignment and lane.
 #[derive(Clone, Debug, Default)]
 pub struct LaneLedgerRow {
     /// The outbox's epoch.
@@ -43,15 +43,15 @@ pub struct LaneLedgerRow {
     /// Those of its records that were read.
     pub records: LoadedRecords,
     /// The number of lanes, if the destination reports it.
-    pub(super) lanes: Option<u32>,
-    /// Ascending by position.
-    pub(super) retried: Vec<RetriedEvent>,
-    /// Entries of `retried` were deleted up to here.
-    pub(super) forgotten: i64,
+    pub(super) lane_count: Option<u32>,
+    /// The events that were applied out of log order, ascending by position.
+    pub(super) retried_events: Vec<RetriedEvent>,
+    /// Entries of `retried_events` were deleted up to here.
+    pub(super) forgotten_up_to: i64,
     pub(super) gaps: LaneGaps,
     pub(super) signature: Option<AdoptionSignature>,
     pub(super) stamp: Option<i64>,
-    pub(super) recoveries: Vec<i64>,
+    pub(super) recovery_times: Vec<i64>,
 }
 
 impl LaneLedgerRow {
@@ -61,33 +61,38 @@ impl LaneLedgerRow {
         Self { epoch, generation, lane, mark, ..Self::default() }
     }
 
-    pub(super) fn of_custom(epoch: i64, row: LedgerRow) -> Self {
+    /// Converts a row that a custom destination has reported. Such a row has no gaps, stamps or update time.
+    pub(super) fn from_custom(epoch: i64, row: LedgerRow) -> Self {
         let mark = LedgerMark { seq: row.seq, token: row.token, last_hash: row.hash, updated_at: 0 };
-        let mut retried: Vec<_> =
+        let mut retried_events: Vec<_> =
             row.events.into_iter().map(|(seq, hash)| RetriedEvent { seq, hash, stamp: 0 }).collect();
-        retried.sort_unstable_by_key(|event| event.seq);
-        Self { retried, ..Self::new(epoch, row.generation, row.lane, mark) }
+        retried_events.sort_unstable_by_key(|event| event.seq);
+
+        Self { retried_events, ..Self::new(epoch, row.generation, row.lane, mark) }
     }
 
-    /// Its newest transaction out of log order.
+    /// The stamp that identifies the row's newest transaction out of log order.
     pub(super) fn stamp(&self) -> LedgerStamp {
-        let at = self.stamp.unwrap_or(if self.mark.is_moved_by_0_1_1() { LedgerStamp::UNSTAMPED } else { 0 });
-        LedgerStamp { epoch: self.epoch, generation: self.generation, lane: self.lane, at }
+        // Version 0.1.1 writes no stamps, so its rows may have had such transactions without one.
+        let default_stamp = if self.mark.is_moved_by_0_1_1() { LedgerStamp::UNSTAMPED } else { 0 };
+        let stamped_at = self.stamp.unwrap_or(default_stamp);
+        LedgerStamp { epoch: self.epoch, generation: self.generation, lane: self.lane, at: stamped_at }
     }
 
     /// The position and hash of the watermark's event.
-    pub(super) fn last_event(&self) -> Option<(i64, &str)> {
+    pub(super) fn watermark_event(&self) -> Option<(i64, &str)> {
         (self.mark.watermark() > 0).then_some((self.mark.seq, &self.mark.last_hash))
     }
 
-    /// The positions and hashes of the events that it names: the watermark's, then those out of log order, newest first.
-    pub(super) fn named_events(&self) -> impl Iterator<Item = (i64, &str)> {
-        self.last_event().into_iter().chain(self.retried.iter().rev().map(|event| (event.seq, &*event.hash)))
+    /// The position and hash of the watermark's event, then of the events applied out of log order, newest first.
+    pub(super) fn event_hashes(&self) -> impl Iterator<Item = (i64, &str)> {
+        let retried_hashes = self.retried_events.iter().rev().map(|event| (event.seq, &*event.hash));
+        self.watermark_event().into_iter().chain(retried_hashes)
     }
 
     /// The highest position of an event that it has applied out of log order, or 0.
-    pub(super) fn last_retried(&self) -> i64 {
-        self.retried.last().map_or(0, |event| event.seq)
+    pub(super) fn last_retried_seq(&self) -> i64 {
+        self.retried_events.last().map_or(0, |event| event.seq)
     }
 }
 
@@ -137,44 +142,50 @@ impl Ledger {
         self.rows.iter().find(|row| (row.epoch, row.generation, row.lane) == (epoch, generation, lane))
     }
 
-    pub(super) fn of_epoch(&self, epoch: i64) -> impl DoubleEndedIterator<Item = &LaneLedgerRow> + Clone {
+    pub(super) fn rows_in_epoch(&self, epoch: i64) -> impl DoubleEndedIterator<Item = &LaneLedgerRow> + Clone {
         self.rows.iter().filter(move |row| row.epoch == epoch)
     }
 
-    /// The answer to [`crate::sink::SinkFactory::ledger`].
+    /// The rows of `epoch`, in the form that [`crate::sink::SinkFactory::ledger`] returns.
     #[must_use]
     pub fn summary(&self, epoch: i64) -> Vec<LedgerRow> {
-        let summary = |row: &LaneLedgerRow| LedgerRow {
+        let summarize_row = |row: &LaneLedgerRow| LedgerRow {
             generation: row.generation,
             lane: row.lane,
             seq: row.mark.seq,
             token: row.mark.token,
             hash: row.mark.last_hash.clone(),
-            events: row.retried.iter().map(|event| (event.seq, event.hash.clone())).collect(),
+            events: row.retried_events.iter().map(|event| (event.seq, event.hash.clone())).collect(),
         };
-        self.of_epoch(epoch).map(summary).collect()
+        self.rows_in_epoch(epoch).map(summarize_row).collect()
     }
 
     /// The watermarks of the newest epoch, in order.
     #[must_use]
     pub fn watermarks(&self) -> Vec<LedgerWatermark> {
-        let rows = self.of_epoch(self.rows.last().map_or(0, |row| row.epoch));
-        rows.map(|row| (row.generation, row.lane, row.mark.seq, row.mark.last_hash.clone())).collect()
+        let newest_epoch = self.rows.last().map_or(0, |row| row.epoch);
+        self.rows_in_epoch(newest_epoch)
+            .map(|row| (row.generation, row.lane, row.mark.seq, row.mark.last_hash.clone()))
+            .collect()
     }
 
     pub(super) fn stamps(&self) -> Vec<LedgerStamp> {
         self.rows.iter().map(LaneLedgerRow::stamp).collect()
     }
 
-    /// The adoptions from `epoch` on. Version 0.1.1 did not sign, so a later epoch without a signature counts as shared up to what
-    /// it applied.
-    pub(super) fn signatures(&self, epoch: i64) -> Vec<AdoptionSignature> {
-        let signed: Vec<_> =
+    /// The signatures of the adoptions that began `epoch` and later epochs.
+    pub(super) fn adoptions_since(&self, epoch: i64) -> Vec<AdoptionSignature> {
+        let stored_signatures: Vec<_> =
             self.rows.iter().filter(|row| row.epoch >= epoch).filter_map(|row| row.signature).collect();
-        let unsigned =
-            self.rows.iter().filter(|row| row.epoch > epoch && signed.iter().all(|one| one.epoch != row.epoch));
-        let unsigned =
-            unsigned.map(|row| AdoptionSignature::unrecorded(row.epoch, row.mark.watermark().max(row.last_retried())));
-        signed.iter().copied().chain(unsigned.filter(|signature| signature.head > 0)).collect()
+
+        // Version 0.1.1 wrote no signatures. A later epoch without one is assumed to share the outbox's events up to
+        // the last one that it applied.
+        let is_unsigned = |epoch| stored_signatures.iter().all(|signature| signature.epoch != epoch);
+        let unsigned_rows = self.rows.iter().filter(|row| row.epoch > epoch && is_unsigned(row.epoch));
+        let assumed_signatures = unsigned_rows
+            .map(|row| AdoptionSignature::unrecorded(row.epoch, row.mark.watermark().max(row.last_retried_seq())))
+            .filter(|signature| signature.head > 0);
+
+        stored_signatures.iter().copied().chain(assumed_signatures).collect()
     }
 }

@@ -14,22 +14,22 @@ use super::ledger::LaneLedgerRow;
 use super::stored::LedgerEventRow;
 use crate::sink::SinkContext;
 
-/// What the outbox has recorded, for comparison with the ledger.
+/// The outbox's records about one destination, for comparison with the ledger.
 #[derive(Clone, Debug)]
 pub struct OutboxEvidence<'a> {
     /// Its epoch.
     pub epoch: i64,
     /// Its adoptions and failovers.
     pub lineage: &'a OutboxLineage,
-    /// The lane, lane assignment and position of what the destination has confirmed in this epoch.
+    /// The lane, lane assignment and position of each watermark that the destination has confirmed in this epoch.
     pub confirmed: Vec<(u32, i64, Seq)>,
-    /// What it confirmed in an earlier epoch, if that is still to be checked.
+    /// The watermarks that it confirmed in an earlier epoch, if they are still to be checked.
     pub carried_over: Option<&'a EpochCarryover>,
     /// Its transactions out of log order; `None` if they were not read.
     pub out_of_order: Option<&'a OutOfOrderRecord>,
-    /// What the lane's row was allowed to forget; `None` if it was not read, or is not stored yet.
+    /// How far the lane's row was allowed to forget events; `None` if it was not read, or is not stored yet.
     pub horizon: Option<LaneHorizon>,
-    /// The lanes to judge.
+    /// The lanes to check.
     pub scope: VerdictScope<'a>,
 }
 
@@ -53,7 +53,7 @@ pub struct LeasedLane<'a> {
     pub(super) index: u32,
     pub(super) count: u32,
     pub(super) generation: i64,
-    pub(super) former: &'a [FormerAssignment],
+    pub(super) former_assignments: &'a [FormerAssignment],
     pub(super) ordering: Ordering,
     pub(super) restarts: i64,
     pub(super) token: i64,
@@ -64,40 +64,46 @@ pub struct LeasedLane<'a> {
 
 impl<'a> LeasedLane<'a> {
     /// The earlier lane assignment with this number, unless a rewind has invalidated it.
-    pub(super) fn former(&self, generation: i64) -> Option<&'a FormerAssignment> {
-        self.former.iter().find(|former| former.counts && former.generation == generation)
+    pub(super) fn valid_former_assignment(&self, generation: i64) -> Option<&'a FormerAssignment> {
+        self.former_assignments.iter().find(|assignment| assignment.counts && assignment.generation == generation)
     }
 
     /// Whether `row` is this lane's, in any epoch.
-    pub(super) fn owns(&self, row: &LaneLedgerRow) -> bool {
+    pub(super) fn owns_row(&self, row: &LaneLedgerRow) -> bool {
         (row.generation, row.lane) == (self.generation, self.index)
     }
 }
 
 impl<'a> OutboxEvidence<'a> {
-    /// What the relay knows when a lane connects.
+    /// Collects the evidence that the relay has when a lane connects.
     #[must_use]
-    pub fn of_lane(who: &'a SinkContext) -> Self {
+    pub fn of_lane(context: &'a SinkContext) -> Self {
         let lane = LeasedLane {
-            index: who.lane.index,
-            count: who.lane.count,
-            generation: who.generation,
-            former: &who.former,
-            ordering: who.ordering,
-            restarts: who.restarts(),
-            token: who.token,
-            settled: who.acked,
-            settled_by_all: who.settled_by_all,
-            confirmed: who.confirmed,
+            index: context.lane.index,
+            count: context.lane.count,
+            generation: context.generation,
+            former_assignments: &context.former,
+            ordering: context.ordering,
+            restarts: context.restarts(),
+            token: context.token,
+            settled: context.acked,
+            settled_by_all: context.settled_by_all,
+            confirmed: context.confirmed,
         };
-        Self::new(who.epoch, who.lineage(), lane)
+        Self::new(context.epoch, context.lineage(), lane)
     }
 
+    /// Builds the evidence for one lane. Its confirmed watermarks are the lane's own, and those of every earlier lane
+    /// assignment that no rewind has invalidated.
     pub(super) fn new(epoch: i64, lineage: &'a OutboxLineage, lane: LeasedLane<'a>) -> Self {
-        let former = lane.former.iter().filter(|former| former.counts);
-        let former =
-            former.flat_map(|former| (0..).zip(&former.reached).map(|(at, seq)| (at, former.generation, *seq)));
-        let confirmed = [(lane.index, lane.generation, Seq(lane.confirmed))].into_iter().chain(former).collect();
+        let valid_assignments = lane.former_assignments.iter().filter(|assignment| assignment.counts);
+        let former_watermarks = valid_assignments.flat_map(|assignment| {
+            let watermarks_by_lane = (0..).zip(&assignment.reached);
+            watermarks_by_lane.map(|(lane_index, watermark)| (lane_index, assignment.generation, *watermark))
+        });
+        let own_watermark = (lane.index, lane.generation, Seq(lane.confirmed));
+        let confirmed = [own_watermark].into_iter().chain(former_watermarks).collect();
+
         Self {
             epoch,
             lineage,
@@ -109,7 +115,8 @@ impl<'a> OutboxEvidence<'a> {
         }
     }
 
-    /// What a command knows. See [`VerdictScope::Destination`].
+    /// Collects the evidence that a command has about all lanes of a destination. `slowest` is the lowest settled
+    /// position, and its lane.
     #[must_use]
     pub fn of_destination(
         epoch: i64,
@@ -117,7 +124,9 @@ impl<'a> OutboxEvidence<'a> {
         history: &'a LaneHistory,
         slowest: (Seq, u32),
     ) -> Self {
-        let (confirmed, carried_over) = (history.confirmed(), history.carried_over());
+        let confirmed = history.confirmed();
+        let carried_over = history.carried_over();
+
         Self {
             epoch,
             lineage,
@@ -130,7 +139,7 @@ impl<'a> OutboxEvidence<'a> {
     }
 
     /// The lowest settled position, and its lane.
-    pub(super) fn slowest(&self) -> (i64, u32) {
+    pub(super) fn slowest_lane(&self) -> (i64, u32) {
         match self.scope {
             VerdictScope::Lane(lane) => (lane.settled, lane.index),
             VerdictScope::Destination { slowest: (settled, lane), .. } => (settled.0, lane),
@@ -141,17 +150,26 @@ impl<'a> OutboxEvidence<'a> {
     /// the rows of other epochs matter.
     #[must_use]
     pub fn inherits_after(&self) -> Option<i64> {
-        let (settled, _) = self.slowest();
-        let finished = self.lineage.first_dead.map_or(settled, |dead| settled.min(dead.0 - 1));
-        self.lineage.ends.last().is_some_and(|end| end.head > finished).then_some(finished)
+        let (settled_seq, _) = self.slowest_lane();
+        let finished_seq = self.lineage.first_dead.map_or(settled_seq, |dead_seq| settled_seq.min(dead_seq.0 - 1));
+
+        let previous_epoch_end = self.lineage.ends.last();
+        previous_epoch_end.is_some_and(|end| end.head > finished_seq).then_some(finished_seq)
     }
 
-    /// What a lane must add to its `row` before it applies anything: the adoption that began the epoch, and the last recovery.
+    /// The entries that a lane must add to its ledger `row` before it applies anything: the signature of the adoption
+    /// that began the epoch, and the time of the last recovery from data loss.
     #[must_use]
     pub fn missing_entries(&self, row: &LaneLedgerRow) -> Vec<LedgerEventRow> {
-        let signature = self.lineage.signature(self.epoch).filter(|_| row.signature.is_none());
-        let recovery = self.lineage.recoveries.last().copied().filter(|at| !row.recoveries.contains(at));
-        signature.map(LedgerEventRow::Signature).into_iter().chain(recovery.map(LedgerEventRow::Recovery)).collect()
+        let missing_signature = self.lineage.signature(self.epoch).filter(|_| row.signature.is_none());
+        let last_recovery = self.lineage.recoveries.last().copied();
+        let missing_recovery = last_recovery.filter(|recovered_at| !row.recovery_times.contains(recovered_at));
+
+        missing_signature
+            .map(LedgerEventRow::Signature)
+            .into_iter()
+            .chain(missing_recovery.map(LedgerEventRow::Recovery))
+            .collect()
     }
 }
 
@@ -180,12 +198,12 @@ impl LogEvidence {
     }
 
     /// Whether the event at `seq` has this hash; `None` if it is pruned, or was not read.
-    pub(super) fn agrees(&self, seq: i64, hash: &str) -> Option<bool> {
+    pub(super) fn hash_matches(&self, seq: i64, hash: &str) -> Option<bool> {
         Some(self.hashes.get(&seq)?.as_ref()? == hash)
     }
 
     /// Whether the event at `seq` was queried and not found.
-    pub(super) fn lacks(&self, seq: i64) -> bool {
+    pub(super) fn lacks_event(&self, seq: i64) -> bool {
         self.hashes.get(&seq).is_some_and(Option::is_none)
     }
 }

@@ -31,14 +31,14 @@ pub struct LedgerProgress {
     /// The watermarks of earlier lane assignments.
     former: Vec<FormerLaneWatermarks>,
     gaps: LaneGaps,
-    /// See [`LaneGaps::passed`].
+    /// See [`LaneGaps::passed_positions`].
     passed: SeqRanges,
     pub(super) inherited: Arc<InheritedEvents>,
     /// The stamp of the last transaction out of log order; its `at` is 0 if there was none.
     stamp: Option<LedgerStamp>,
     /// Whether the ledger has work that the outbox has no record of: that of version 0.1.1, or of an epoch that went on after
     /// the outbox's backup. A ledger from before then may lack any of it, so the lane stamps an empty transaction.
-    pub(super) is_unrecorded: bool,
+    pub(super) has_unrecorded_work: bool,
     /// The stamp of the empty transaction that must come next.
     pub(super) due_stamp: Option<i64>,
     /// The transactions out of log order that the ledger has and the outbox may lack.
@@ -88,7 +88,8 @@ impl LedgerProgress {
     pub(super) fn new(outbox: &OutboxEvidence<'_>, lane: &LeasedLane<'_>, ledger: &Ledger) -> Self {
         let Some(own) = ledger.row(outbox.epoch, lane.generation, lane.index) else { return Self::default() };
         let rows = judged_rows(outbox, ledger);
-        let retried = rows.clone().rev().flat_map(|row| &row.retried).map(|event| (event.seq, event.hash.clone()));
+        let retried =
+            rows.clone().rev().flat_map(|row| &row.retried_events).map(|event| (event.seq, event.hash.clone()));
         let stamp = LedgerStamp { at: own.stamp().at.max(0), ..own.stamp() };
         let is_unstamped = |event: &RetriedEvent| stamp.at == 0 || event.stamp > stamp.at;
         Self {
@@ -96,10 +97,10 @@ impl LedgerProgress {
             retried: retried.collect(),
             former: former_lanes(outbox, lane, ledger),
             gaps: own.gaps.clone(),
-            passed: own.gaps.passed(lane.settled),
+            passed: own.gaps.passed_positions(lane.settled),
             stamp: Some(stamp),
-            is_unrecorded: (own.mark.is_moved_by_0_1_1() && stamp.at <= own.mark.updated_at)
-                || own.retried.iter().any(is_unstamped),
+            has_unrecorded_work: (own.mark.is_moved_by_0_1_1() && stamp.at <= own.mark.updated_at)
+                || own.retried_events.iter().any(is_unstamped),
             transactions: transactions(rows),
             ..Self::default()
         }
@@ -114,18 +115,18 @@ impl LedgerProgress {
         cursor: Option<Seq>,
     ) {
         // A standby, or a file that was restored in place, may lack the release of a blocked key or the replay of a dead letter.
-        let positions = self.gaps.applied(outbox.lineage.filter_changed_at.0, self.mark.seq);
-        inherited.in_order.push(LaneSpan { place: None, positions });
+        let positions = self.gaps.applied_positions(outbox.lineage.filter_changed_at.0, self.mark.seq);
+        inherited.applied_in_order.push(LaneSpan { lane: None, positions });
         if outbox.lineage.failed_over_in(outbox.epoch) {
-            for event in judged_rows(outbox, ledger).flat_map(|row| &row.retried) {
-                inherited.hashes.add_text(event.seq, &event.hash, PositionMatch::Same);
+            for event in judged_rows(outbox, ledger).flat_map(|row| &row.retried_events) {
+                inherited.hashes.add_hex(event.seq, &event.hash, PositionMatch::Same);
             }
         }
         inherited.hashes.finish();
-        self.is_unrecorded |= inherited.is_unrecorded && self.stamp.is_none_or(|stamp| stamp.at == 0);
+        self.has_unrecorded_work |= inherited.has_unrecorded_work && self.stamp.is_none_or(|stamp| stamp.at == 0);
         self.inherited = Arc::new(inherited);
         if let Some(cursor) = cursor {
-            self.gaps.accept(cursor);
+            self.gaps.accept_unknown_events(cursor);
         }
     }
 
@@ -161,8 +162,14 @@ impl LedgerProgress {
         };
         AppliedEvents {
             in_order,
-            one_by_one: self.retried.keys().copied().map(Seq).chain(self.inherited.events.iter().copied()).collect(),
-            former: self.former.iter().chain(&self.inherited.lanes).cloned().chain(with_gaps).collect(),
+            one_by_one: self
+                .retried
+                .keys()
+                .copied()
+                .map(Seq)
+                .chain(self.inherited.applied_out_of_order.iter().copied())
+                .collect(),
+            former: self.former.iter().chain(&self.inherited.watermarks).cloned().chain(with_gaps).collect(),
         }
     }
 
@@ -228,14 +235,14 @@ impl LedgerProgress {
     }
 
     fn gaps_before(&self, events: &[&EventRef], passed: &SeqRanges) -> Vec<LedgerGap> {
-        self.gaps.before(events, &self.mark, passed, term_of(self.mark.token))
+        self.gaps.plan_gaps(events, &self.mark, passed, term_of(self.mark.token))
     }
 
     /// The transaction is committed. Returns it if the outbox must record it.
     pub fn committed(&mut self, change: LedgerChange) -> Option<out_of_order::AppliedTransaction> {
         match change {
             LedgerChange::Advance { mark, gaps, .. } => {
-                self.gaps.committed(&gaps);
+                self.gaps.record_commit(&gaps);
                 self.mark = mark;
                 None
             }
@@ -257,13 +264,14 @@ impl LedgerProgress {
     }
 }
 
-/// The watermarks of each earlier lane assignment that counts, without what they have [passed](LaneGaps::passed).
+/// The watermarks of each earlier lane assignment that counts, without what they have
+/// [passed](LaneGaps::passed_positions).
 fn former_lanes(outbox: &OutboxEvidence<'_>, lane: &LeasedLane<'_>, ledger: &Ledger) -> Vec<FormerLaneWatermarks> {
-    let splits = lane.former.iter().filter(|former| former.counts);
+    let splits = lane.former_assignments.iter().filter(|former| former.counts);
     let lanes = splits.map(|former| {
         let rows = (0..former.split.lanes).map(|index| ledger.row(outbox.epoch, former.generation, index));
         let (marks, gaps) = rows
-            .map(|row| row.map(|row| (Seq(row.mark.seq), row.gaps.passed(lane.settled))).unwrap_or_default())
+            .map(|row| row.map(|row| (Seq(row.mark.seq), row.gaps.passed_positions(lane.settled))).unwrap_or_default())
             .unzip();
         FormerLaneWatermarks::new(former.split.clone(), marks).with_gaps(gaps)
     });
@@ -276,7 +284,7 @@ fn transactions<'l>(rows: impl Iterator<Item = &'l LaneLedgerRow>) -> Vec<out_of
     for (row, newest) in rows.map(|row| (row, row.stamp())).filter(|(_, newest)| newest.at > 0) {
         all.entry(newest).or_default();
         // Version 0.1.1 applies events without moving the stamp.
-        for event in row.retried.iter().filter(|event| (1..=newest.at).contains(&event.stamp)) {
+        for event in row.retried_events.iter().filter(|event| (1..=newest.at).contains(&event.stamp)) {
             all.entry(LedgerStamp { at: event.stamp, ..newest }).or_default().insert(Seq(event.seq));
         }
     }

@@ -7,7 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use litepost_core::EventRef;
 
-use super::hash::{HashPrefix, prefix, prefix_of_text};
+use super::hash::{HashPrefix, hash_prefix, parse_hash_prefix};
 use super::ledger::LedgerMark;
 
 /// One transaction.
@@ -25,20 +25,28 @@ pub struct TransactionRecord {
 }
 
 impl TransactionRecord {
-    pub(super) fn new(previous: i64, events: &[&EventRef]) -> Self {
-        let (mut bytes, mut seq, mut replays) = (Vec::with_capacity(events.len() * 14), previous, 0);
+    /// Encodes a transaction that applies `events` in order. Each event becomes a LEB128 header and a hash prefix.
+    pub(super) fn new(previous_watermark: i64, events: &[&EventRef]) -> Self {
+        let mut bytes = Vec::with_capacity(events.len() * 14);
+        let mut last_seq = previous_watermark;
+        let mut replays = 0;
+
         for event in events {
             let is_replay = event.only_for.is_some();
-            let mut number = (event.seq.0 - seq).unsigned_abs() << 1 | u64::from(is_replay);
-            while number >= 0x80 {
-                bytes.push(number.to_le_bytes()[0] | 0x80);
-                number >>= 7;
+            let distance = (event.seq.0 - last_seq).unsigned_abs();
+            let mut header = distance << 1 | u64::from(is_replay);
+            while header >= 0x80 {
+                bytes.push(header.to_le_bytes()[0] | 0x80);
+                header >>= 7;
             }
-            bytes.push(number.to_le_bytes()[0]);
-            bytes.extend(prefix(event));
-            (seq, replays) = (event.seq.0, replays + i64::from(is_replay));
+            bytes.push(header.to_le_bytes()[0]);
+            bytes.extend(hash_prefix(event));
+
+            last_seq = event.seq.0;
+            replays += i64::from(is_replay);
         }
-        Self { previous, seq, replays, events: STANDARD_NO_PAD.encode(bytes) }
+
+        Self { previous: previous_watermark, seq: last_seq, replays, events: STANDARD_NO_PAD.encode(bytes) }
     }
 }
 
@@ -60,7 +68,7 @@ pub struct RecordRange {
     pub before: i64,
 }
 
-/// What was read of a row's records.
+/// The transaction records that were read for one ledger row.
 #[derive(Clone, Debug, Default)]
 pub struct LoadedRecords {
     /// Where the first one begins, and the number of positions that all of them span.
@@ -70,35 +78,46 @@ pub struct LoadedRecords {
 }
 
 impl LoadedRecords {
-    /// Sets the least `previous`, and the sum of `seq - previous`, over the [`RecordRange::after`] records.
-    pub fn set_extent(&mut self, first: i64, positions: i64) {
-        self.extent = Some((first, positions));
+    /// Sets where the records after [`RecordRange::after`] start (their lowest `previous`), and how many positions they
+    /// span (the sum of `seq - previous`).
+    pub fn set_extent(&mut self, start_seq: i64, position_count: i64) {
+        self.extent = Some((start_seq, position_count));
     }
 
     /// Adds the events of the next record.
-    pub fn add(&mut self, previous: i64, events: &str) {
-        let decoded = STANDARD_NO_PAD.decode(events).ok().and_then(|bytes| decode(previous, &bytes));
-        self.is_damaged |= decoded.is_none();
-        self.events.extend(decoded.into_iter().flatten());
+    pub fn add(&mut self, previous_watermark: i64, encoded_events: &str) {
+        let bytes = STANDARD_NO_PAD.decode(encoded_events).ok();
+        let events = bytes.and_then(|bytes| decode_events(previous_watermark, &bytes));
+        self.is_damaged |= events.is_none();
+        self.events.extend(events.into_iter().flatten());
     }
 
-    /// The position from which they show, without a break, everything that the row with this `mark` has applied in order.
+    /// The position after which the records list every event that the row with this `mark` has applied in order. `None`
+    /// unless they form an unbroken chain up to its watermark.
     pub(super) fn complete_from(&self, mark: &LedgerMark) -> Option<i64> {
-        let ((first, positions), last) = (self.extent?, self.events.last()?);
+        let (start_seq, position_count) = self.extent?;
+        let last_event = self.events.last()?;
+
         // A rename by an earlier release leaves the records behind, where they may meet another destination's row.
-        let ends_at_mark = last.seq == mark.seq && Some(last.hash) == prefix_of_text(&mark.last_hash);
-        (ends_at_mark && !self.is_damaged && first + positions == mark.seq).then_some(first)
+        let ends_at_mark = last_event.seq == mark.seq && Some(last_event.hash) == parse_hash_prefix(&mark.last_hash);
+        let is_complete = ends_at_mark && !self.is_damaged && start_seq + position_count == mark.seq;
+        is_complete.then_some(start_seq)
     }
 }
 
-fn decode(mut seq: i64, mut bytes: &[u8]) -> Option<Vec<RecordedEvent>> {
+/// Decodes the events of a record that starts after `seq`; `None` if it is damaged. Each event is a LEB128 header (its
+/// distance from the previous position, then one bit for a replay) and a hash prefix.
+fn decode_events(mut seq: i64, mut bytes: &[u8]) -> Option<Vec<RecordedEvent>> {
     let mut events = Vec::new();
     while !bytes.is_empty() {
-        let (digits, rest) = bytes.split_at(bytes.iter().take(9).position(|byte| *byte < 0x80)? + 1);
-        let number = digits.iter().rev().fold(0, |number, byte| number << 7 | i64::from(byte & 0x7f));
-        let (hash, rest) = rest.split_first_chunk()?;
-        (seq, bytes) = (seq.checked_add(number >> 1)?, rest);
-        events.push(RecordedEvent { seq, hash: *hash, is_replay: number & 1 == 1 });
+        let header_len = bytes.iter().take(9).position(|byte| *byte < 0x80)? + 1;
+        let (header_bytes, after_header) = bytes.split_at(header_len);
+        let header = header_bytes.iter().rev().fold(0, |value, byte| value << 7 | i64::from(byte & 0x7f));
+        let (hash, after_hash) = after_header.split_first_chunk()?;
+
+        seq = seq.checked_add(header >> 1)?;
+        bytes = after_hash;
+        events.push(RecordedEvent { seq, hash: *hash, is_replay: header & 1 == 1 });
     }
     Some(events)
 }

@@ -62,8 +62,8 @@ fn last_rows(epoch: i64, ledger: &Ledger) -> Vec<&LaneLedgerRow> {
 
 /// Whether a row of an earlier epoch has applied events beyond the row that took its place.
 fn is_overtaken(outbox: &OutboxEvidence<'_>, ledger: &Ledger, last: &[&LaneLedgerRow]) -> bool {
-    let newest = ledger.of_epoch(outbox.epoch).next_back().map(|row| row.generation);
-    let present = ledger.of_epoch(outbox.epoch).filter(|row| Some(row.generation) == newest);
+    let newest = ledger.rows_in_epoch(outbox.epoch).next_back().map(|row| row.generation);
+    let present = ledger.rows_in_epoch(outbox.epoch).filter(|row| Some(row.generation) == newest);
     let earlier = ledger.rows.iter().filter(|old| old.epoch < outbox.epoch && old.mark.watermark() > 0);
     let shared = earlier.filter_map(|old| Some((old, old.mark.seq.min(outbox.lineage.end_of(old.epoch)?.head))));
     present.chain(last.iter().copied()).any(|row| {
@@ -76,7 +76,7 @@ fn is_overtaken(outbox: &OutboxEvidence<'_>, ledger: &Ledger, last: &[&LaneLedge
 /// Whether the row's watermark is an event of this log.
 fn is_of_log(row: &LaneLedgerRow, lineage: &OutboxLineage, log: &LogEvidence) -> bool {
     lineage.end_of(row.epoch).is_some_and(|end| row.mark.seq <= end.head)
-        && row.last_event().is_none_or(|(seq, hash)| log.agrees(seq, hash) != Some(false))
+        && row.watermark_event().is_none_or(|(seq, hash)| log.hash_matches(seq, hash) != Some(false))
 }
 
 /// The rows from which the lanes continue, and the position up to which they cover every lane. That is `None` if the lanes cannot be
@@ -87,7 +87,7 @@ fn complete<'l>(
     last: &[&'l LaneLedgerRow],
     history: &LaneHistory,
 ) -> (Vec<&'l LaneLedgerRow>, Option<Seq>) {
-    let mut rows: Vec<&LaneLedgerRow> = ledger.of_epoch(epoch).collect();
+    let mut rows: Vec<&LaneLedgerRow> = ledger.rows_in_epoch(epoch).collect();
     let Some(generation) = last.first().map(|row| row.generation) else {
         let covered = covered(&rows, history, ledger.rows.iter().all(|row| row.epoch >= epoch));
         return (rows, covered);

@@ -23,9 +23,9 @@ use super::ledger::{LaneLedgerRow, Ledger, LedgerMark};
 pub const STAMP_SEQ: i64 = -(1 << 62);
 
 /// Every release keeps an event's entry and a gap for at least this long.
-pub(super) const REMEMBER_MS: i64 = 86_400_000;
+pub(super) const ENTRY_RETENTION_MS: i64 = 86_400_000;
 
-/// The least `updated_at` in microseconds. Version 0.1.1 stores milliseconds.
+/// The lowest `updated_at` in microseconds. Version 0.1.1 stores milliseconds.
 const MICROSECONDS_MIN: i64 = 100_000_000_000_000;
 
 /// A row of `litepost_ledger_event`.
@@ -55,6 +55,8 @@ pub struct RetriedEvent {
 }
 
 impl LedgerEventRow {
+    /// Decodes a row of `litepost_ledger_event`; `None` if it is a malformed stamp. The range that `seq` is in selects
+    /// the kind of entry, and so the meaning of the `text` in its `hash` column.
     fn read(epoch: i64, seq: i64, text: String, applied_at: i64) -> Option<Self> {
         Some(match seq {
             1.. => Self::Event(RetriedEvent { seq, hash: text, stamp: applied_at }),
@@ -69,7 +71,8 @@ impl LedgerEventRow {
         })
     }
 
-    /// Its `seq`, `hash` and `applied_at`, if it is written at the time `now`.
+    /// Encodes the entry as the columns `seq`, `hash` and `applied_at`, for a write at the time `now`. The range that
+    /// `seq` is in identifies the kind of entry. An `applied_at` of `i64::MAX` keeps it from being deleted.
     #[must_use]
     pub fn columns(&self, now: i64) -> (i64, String, i64) {
         match self {
@@ -79,7 +82,7 @@ impl LedgerEventRow {
                 (-next, format!("{first} {previous} {term} {accepted_from}"), now)
             }
             Self::Stamp(stamp) => (STAMP_SEQ, stamp.to_string(), i64::MAX),
-            Self::Recovery(at) => (STAMP_SEQ - at, String::new(), i64::MAX),
+            Self::Recovery(recovered_at) => (STAMP_SEQ - recovered_at, String::new(), i64::MAX),
         }
     }
 }
@@ -88,8 +91,8 @@ impl LedgerMark {
     /// Reads `seq, last_hash, updated_at, token`.
     #[must_use]
     pub fn read(row: &[BindValue]) -> Self {
-        let number = |at: usize| integer(row.get(at));
-        Self { seq: number(0), last_hash: text(row.get(1)), updated_at: number(2), token: number(3) }
+        let integer_at = |column: usize| integer(row.get(column));
+        Self { seq: integer_at(0), last_hash: text(row.get(1)), updated_at: integer_at(2), token: integer_at(3) }
     }
 
     /// A row that is created at `now` (milliseconds) for a lane that has settled every event up to `seq`.
@@ -100,11 +103,13 @@ impl LedgerMark {
 
     /// Whether the row has applied nothing in order, and version 0.1.1 has not created it.
     pub(super) fn is_new(&self) -> bool {
+        // Version 0.1.1 stores `updated_at` in milliseconds, and later ones in microseconds.
         self.watermark() == 0 && self.updated_at >= MICROSECONDS_MIN
     }
 
     /// Whether version 0.1.1, which records no gaps and no stamps, has moved the watermark last.
     pub(super) fn is_moved_by_0_1_1(&self) -> bool {
+        // That version stores `updated_at` in milliseconds, and later ones in microseconds.
         self.watermark() > 0 && self.updated_at < MICROSECONDS_MIN
     }
 }
@@ -113,53 +118,66 @@ impl Ledger {
     /// Reads rows of `litepost_ledger` as `epoch, generation, lane, lanes, seq, last_hash, updated_at, token`, and those of
     /// `litepost_ledger_event` as `epoch, generation, lane, -1, seq, hash, applied_at`.
     #[must_use]
-    pub fn read(stored: &[Vec<BindValue>]) -> Self {
-        let key = |row: &[BindValue]| [0, 1, 2].map(|at| integer(row.get(at)));
-        let (marks, entries): (Vec<_>, Vec<_>) = stored.iter().partition(|row| integer(row.get(3)) >= 0);
-        let mut by_lane = BTreeMap::<_, Vec<LedgerEventRow>>::new();
-        for row in entries {
-            let entry =
-                LedgerEventRow::read(integer(row.first()), integer(row.get(4)), text(row.get(5)), integer(row.get(6)));
-            by_lane.entry(key(row)).or_default().extend(entry);
+    pub fn read(stored_rows: &[Vec<BindValue>]) -> Self {
+        let lane_key = |row: &[BindValue]| [0, 1, 2].map(|column| integer(row.get(column)));
+        let (lane_rows, entry_rows): (Vec<_>, Vec<_>) = stored_rows.iter().partition(|row| integer(row.get(3)) >= 0);
+
+        let mut entries_by_lane = BTreeMap::<_, Vec<LedgerEventRow>>::new();
+        for row in entry_rows {
+            let epoch = integer(row.first());
+            let seq = integer(row.get(4));
+            let hash = text(row.get(5));
+            let applied_at = integer(row.get(6));
+            let entry = LedgerEventRow::read(epoch, seq, hash, applied_at);
+            entries_by_lane.entry(lane_key(row)).or_default().extend(entry);
         }
-        let rows = marks.into_iter().map(|row| read_row(row, by_lane.remove(&key(row)).unwrap_or_default()));
+
+        let rows = lane_rows.into_iter().map(|row| {
+            let entries = entries_by_lane.remove(&lane_key(row)).unwrap_or_default();
+            read_lane_row(row, entries)
+        });
         Self::new(rows.collect())
     }
 }
 
-fn read_row(stored: &[BindValue], entries: Vec<LedgerEventRow>) -> LaneLedgerRow {
-    let small = |at: usize| u32::try_from(integer(stored.get(at))).unwrap_or(u32::MAX);
-    let mark = LedgerMark::read(stored.get(4..).unwrap_or_default());
-    let mut row = LaneLedgerRow {
-        lanes: Some(small(3)),
-        ..LaneLedgerRow::new(integer(stored.first()), integer(stored.get(1)), small(2), mark)
-    };
+/// Combines a row of `litepost_ledger` with its `entries` from `litepost_ledger_event`.
+fn read_lane_row(columns: &[BindValue], entries: Vec<LedgerEventRow>) -> LaneLedgerRow {
+    let u32_at = |index: usize| u32::try_from(integer(columns.get(index))).unwrap_or(u32::MAX);
+    let epoch = integer(columns.first());
+    let generation = integer(columns.get(1));
+    let lane = u32_at(2);
+    let lane_count = Some(u32_at(3));
+    let mark = LedgerMark::read(columns.get(4..).unwrap_or_default());
+    let mut row = LaneLedgerRow { lane_count, ..LaneLedgerRow::new(epoch, generation, lane, mark) };
+
     let mut gaps = Vec::new();
     for entry in entries {
         match entry {
-            LedgerEventRow::Event(event) => row.retried.push(event),
+            LedgerEventRow::Event(event) => row.retried_events.push(event),
             LedgerEventRow::Signature(signature) => row.signature = Some(signature),
             LedgerEventRow::Gap(gap) => gaps.push(gap),
             LedgerEventRow::Stamp(stamp) => row.stamp = Some(stamp),
-            LedgerEventRow::Recovery(at) => row.recoveries.push(at),
+            LedgerEventRow::Recovery(recovered_at) => row.recovery_times.push(recovered_at),
         }
     }
-    row.retried.sort_unstable_by_key(|event| event.seq);
-    row.forgotten = row.retried.iter().rfind(|event| event.stamp == 0).map_or(0, |event| event.seq);
+
+    row.retried_events.sort_unstable_by_key(|event| event.seq);
+    // A stamp of 0 marks the position up to which entries were deleted.
+    row.forgotten_up_to = row.retried_events.iter().rfind(|event| event.stamp == 0).map_or(0, |event| event.seq);
     row.gaps = LaneGaps::new(gaps, &row.mark);
     row
 }
 
-/// An integer of a query's answer, or 0.
+/// The value of an integer column, or 0 if it is missing or has another type.
 #[must_use]
 pub fn integer(value: Option<&BindValue>) -> i64 {
     match value {
-        Some(BindValue::Integer(i)) => *i,
+        Some(BindValue::Integer(number)) => *number,
         _ => 0,
     }
 }
 
-/// A text of a query's answer, or an empty one.
+/// The value of a text column, or an empty string if it is missing or has another type.
 #[must_use]
 pub fn text(value: Option<&BindValue>) -> String {
     match value {

@@ -175,7 +175,7 @@ impl World {
             index: key.1,
             count: LANES,
             generation: 0,
-            former: &[],
+            former_assignments: &[],
             ordering: Ordering::Key,
             restarts: 0,
             token: database.token,
