@@ -11,7 +11,7 @@ use litepost_store::lineage::FormerName;
 use litepost_store::loss::LossReport;
 
 use super::cleanup::LedgerCleanup;
-use super::conflict::{LedgerConflict, identity};
+use super::conflict::{LedgerConflict, describe_ledger};
 use super::decide::{RecoveryVerdict, decide};
 use super::gather::{peek_log, read_horizon, read_ledger};
 use super::ledger::Ledger;
@@ -36,7 +36,7 @@ pub fn refuse(context: &SinkContext, conflict: &LedgerConflict) -> Unavailable {
 #[must_use]
 pub fn dispute(context: &SinkContext, epoch: i64) -> String {
     context.log.record_dispute(epoch);
-    identity(context, epoch)
+    describe_ledger(context, epoch)
 }
 
 /// Stops a lane whose ledger contradicts the outbox, as far as that shows without the log. Must precede any write to the ledger,
@@ -121,7 +121,7 @@ pub(crate) async fn recheck(factory: &dyn SinkFactory, context: &SinkContext) ->
         if ledger.former_name.is_some() {
             return Ok(Some("the destination's ledger is under an earlier name".to_owned()));
         }
-        return Ok(decide(&outbox, &ledger, None).conflicts().iter().find_map(LedgerConflict::loss));
+        return Ok(decide(&outbox, &ledger, None).conflicts().iter().find_map(LedgerConflict::describe_loss));
     }
     if !has_confirmed && !factory.is_exclusive() {
         return Ok(None);

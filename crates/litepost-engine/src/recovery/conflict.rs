@@ -6,12 +6,12 @@ use litepost_store::verify::LedgerProblem;
 
 use crate::sink::{LedgerSelector, SinkContext};
 
-const AFTER_FAILOVER: &str =
+const FAILOVER_REMEDY: &str =
     "Bring back a server that has the missing data, or run `litepost adopt` to continue without it";
-const AFTER_LOST_PROGRESS: &str = "Bring back the newer outbox, or run `litepost adopt` to continue with this one";
-const LOST_RETRIES: &str = "the destination has lost data: its ledger lacks transactions that were out of log order, such as \
+const LOST_PROGRESS_REMEDY: &str = "Bring back the newer outbox, or run `litepost adopt` to continue with this one";
+const LOST_RETRIES_CAUSE: &str = "the destination has lost data: its ledger lacks transactions that were out of log order, such as \
     retries and scheduled events";
-const FOREIGN_ROWS: &str = "the destination may have lost data: it was restored from a backup older than its rename to a name \
+const FOREIGN_ROWS_CAUSE: &str = "the destination may have lost data: it was restored from a backup older than its rename to a name \
     that was in use before";
 
 /// A reason not to deliver.
@@ -52,45 +52,50 @@ impl LedgerConflict {
     }
 
     /// Describes what the destination lacks, if it [lacks something](Self::is_loss).
-    pub(super) fn loss(&self) -> Option<String> {
-        let loss = match *self {
-            Self::ForeignRows => return Some(FOREIGN_ROWS.to_owned()),
+    pub(super) fn describe_loss(&self) -> Option<String> {
+        let cause = match *self {
+            Self::ForeignRows => return Some(FOREIGN_ROWS_CAUSE.to_owned()),
             Self::LostWatermark { lane, confirmed } => {
-                let recorded = lane.remembered.map_or("no position".into(), |seq| format!("position {seq}"));
+                let ledger_position = lane.remembered.map_or("no position".into(), |seq| format!("position {seq}"));
                 format!(
-                    "the destination has lost data: it acknowledged events up to position {confirmed}, but its ledger records {recorded}"
+                    "the destination has lost data: it acknowledged events up to position {confirmed}, but its ledger records {ledger_position}"
                 )
             }
-            Self::LostRetries { .. } => LOST_RETRIES.to_owned(),
+            Self::LostRetries { .. } => LOST_RETRIES_CAUSE.to_owned(),
             _ => return None,
         };
-        Some(format!("{loss}. It may have been restored, replaced, or failed over to a lagging replica"))
+
+        Some(format!("{cause}. It may have been restored, replaced, or failed over to a lagging replica"))
     }
 
-    /// The epoch that the next adoption must pass, for an outbox in `epoch`.
-    pub(super) const fn disputed_epoch(&self, epoch: i64) -> Option<i64> {
+    /// The epoch in which the ledger contradicts the outbox. The next adoption must begin a later one. `None` for
+    /// conflicts that dispute no epoch.
+    pub(super) const fn disputed_epoch(&self, outbox_epoch: i64) -> Option<i64> {
         match self {
             Self::UnknownAdoption { epoch, .. } => Some(*epoch),
             Self::LogBehind { .. }
             | Self::AnotherEvent { .. }
             | Self::UnknownProgress { .. }
             | Self::Forgotten { .. }
-            | Self::Passed { .. } => Some(epoch),
+            | Self::Passed { .. } => Some(outbox_epoch),
             _ => None,
         }
     }
 
     /// The lane and the finding for `verify --remote`; `None` if only a relay can meet the conflict.
     #[must_use]
-    pub fn problem(&self, owner: &LedgerSelector) -> Option<(u32, LedgerProblem)> {
-        let lost = |cause: &str, remedy| LedgerProblem::DataLost { cause: cause.to_owned(), remedy };
+    pub fn problem(&self, selector: &LedgerSelector) -> Option<(u32, LedgerProblem)> {
+        let data_loss_problem = |cause: &str, remedy| LedgerProblem::DataLost { cause: cause.to_owned(), remedy };
+
         Some(match *self {
-            Self::ForeignRows => (0, lost(FOREIGN_ROWS, after_foreign_rows(&owner.destination))),
+            Self::ForeignRows => (0, data_loss_problem(FOREIGN_ROWS_CAUSE, foreign_rows_remedy(&selector.destination))),
             Self::LostWatermark { lane, confirmed } => {
                 (lane.lane, LedgerProblem::TargetBehind { confirmed, remembered: lane.remembered.unwrap_or_default() })
             }
-            Self::LostRetries { lane } => (lane, lost(LOST_RETRIES, after_loss(&owner.destination))),
-            // The relay passes such an epoch by itself.
+            Self::LostRetries { lane } => {
+                (lane, data_loss_problem(LOST_RETRIES_CAUSE, data_loss_remedy(&selector.destination)))
+            }
+            // The relay moves on to a later epoch by itself.
             Self::UnknownAdoption { reason: StopReason::EpochInUse, .. } => return None,
             Self::UnknownAdoption { lane, epoch, .. } => (lane, LedgerProblem::UnknownEpoch { epoch }),
             Self::NewerToken { lane, remote, here } => (lane, LedgerProblem::NewerLease { remote, here }),
@@ -108,49 +113,55 @@ impl LedgerConflict {
         })
     }
 
-    /// The error of a lane that meets the conflict. [`super::refuse`] also records it.
+    /// The error with which a lane stops for this conflict. [`super::refuse`] also records it.
     #[must_use]
     pub fn error(&self, context: &SinkContext) -> Unavailable {
         match *self {
-            Self::ForeignRows => {
-                Unavailable::stopped(StopReason::ForeignLedger, FOREIGN_ROWS, &after_foreign_rows(&context.destination))
-            }
+            Self::ForeignRows => Unavailable::stopped(
+                StopReason::ForeignLedger,
+                FOREIGN_ROWS_CAUSE,
+                &foreign_rows_remedy(&context.destination),
+            ),
             Self::LostWatermark { .. } | Self::LostRetries { .. } => Unavailable::stopped(
                 StopReason::DestinationBehind,
-                &self.loss().unwrap_or_default(),
-                &after_loss(&context.destination),
+                &self.describe_loss().unwrap_or_default(),
+                &data_loss_remedy(&context.destination),
             ),
-            Self::UnknownAdoption { epoch, reason, .. } => unknown_adoption(context, epoch, reason),
-            Self::OtherLanes { lanes } => other_lanes(context, lanes),
-            Self::NewerLanes { generation } => newer_lanes(context, generation),
+            Self::UnknownAdoption { epoch, reason, .. } => unknown_adoption_error(context, epoch, reason),
+            Self::OtherLanes { lanes } => lane_count_error(context, lanes),
+            Self::NewerLanes { generation } => newer_lanes_error(context, generation),
             Self::NewerToken { lane, remote, here } => Unavailable::new(
                 UnavailableKind::Fenced,
                 format!(
                     "another relay has taken over lane {lane} (its fencing token is {remote}, this relay's is {here})"
                 ),
             ),
-            Self::LogBehind { applied, .. } => other_log(context, applied, "the log ends before that position"),
-            Self::AnotherEvent { seq, .. } => other_log(context, seq, "the log has a different event at that position"),
+            Self::LogBehind { applied, .. } => {
+                log_mismatch_error(context, applied, "the log ends before that position")
+            }
+            Self::AnotherEvent { seq, .. } => {
+                log_mismatch_error(context, seq, "the log has a different event at that position")
+            }
             Self::UnknownProgress { watermark } => {
                 let cause = format!(
                     "the destination's ledger {} has reached position {watermark} without a record of which events it \
                      applied, and that progress is missing from the outbox, which was failed over or restored",
-                    identity(context, context.epoch)
+                    describe_ledger(context, context.epoch)
                 );
-                outbox_behind(
+                outbox_behind_error(
                     &cause,
-                    &format!("{AFTER_LOST_PROGRESS}; events that may have been applied then become dead letters"),
+                    &format!("{LOST_PROGRESS_REMEDY}; events that may have been applied then become dead letters"),
                 )
             }
             Self::Forgotten { seq } => {
                 let cause = format!(
                     "the destination's ledger {} shows that events up to {seq} were settled long ago, but some are pending in the \
                      outbox, which was failed over or restored",
-                    identity(context, context.epoch)
+                    describe_ledger(context, context.epoch)
                 );
-                outbox_behind(
+                outbox_behind_error(
                     &cause,
-                    &format!("{AFTER_LOST_PROGRESS}; events that may have been applied then become dead letters"),
+                    &format!("{LOST_PROGRESS_REMEDY}; events that may have been applied then become dead letters"),
                 )
             }
             Self::Passed { seq } => {
@@ -158,46 +169,46 @@ impl LedgerConflict {
                     "the destination has applied later events than {seq}, which was dead-lettered, blocked or paused; that \
                      record is missing from the outbox, which was failed over or restored"
                 );
-                outbox_behind(&cause, &format!("{AFTER_LOST_PROGRESS} and deliver the event"))
+                outbox_behind_error(&cause, &format!("{LOST_PROGRESS_REMEDY} and deliver the event"))
             }
         }
     }
 }
 
-pub(super) fn identity(context: &SinkContext, epoch: i64) -> String {
+pub(super) fn describe_ledger(context: &SinkContext, epoch: i64) -> String {
     format!("(origin {}, epoch {epoch})", context.origin)
 }
 
-fn outbox_behind(cause: &str, remedy: &str) -> Unavailable {
+fn outbox_behind_error(cause: &str, remedy: &str) -> Unavailable {
     Unavailable::stopped(StopReason::OutboxBehind, cause, remedy)
 }
 
-fn after_loss(destination: &str) -> String {
+fn data_loss_remedy(destination: &str) -> String {
     format!(
         "Restore its data, run `litepost rewind {destination} --lost` to reapply the missing events, or run \
          `litepost skip {destination} --lost` to continue without them"
     )
 }
 
-fn after_foreign_rows(destination: &str) -> String {
+fn foreign_rows_remedy(destination: &str) -> String {
     format!(
         "Restore a newer backup, run `litepost rewind {destination} --to SEQ --reapply` with the event after the newest one \
          that it has, or run `litepost skip {destination} --lost` to continue as it is"
     )
 }
 
-fn unknown_adoption(context: &SinkContext, epoch: i64, reason: StopReason) -> Unavailable {
+fn unknown_adoption_error(context: &SinkContext, epoch: i64, reason: StopReason) -> Unavailable {
     let cause = format!(
         "the destination's ledger records an adoption {} that is missing from the outbox, which was failed over, restored or \
          copied",
-        identity(context, epoch)
+        describe_ledger(context, epoch)
     );
     let remedy = "Bring back the database that was adopted, or run `litepost adopt` to continue with this one; events that may \
         have been applied then become dead letters";
     Unavailable::stopped(reason, &cause, remedy)
 }
 
-fn other_lanes(context: &SinkContext, lanes: u32) -> Unavailable {
+fn lane_count_error(context: &SinkContext, lanes: u32) -> Unavailable {
     let cause = format!(
         "the destination's ledger was written with lanes = {lanes}, but the relay has lanes = {} and the outbox records no such \
          change; its cursors may have been recreated",
@@ -207,38 +218,43 @@ fn other_lanes(context: &SinkContext, lanes: u32) -> Unavailable {
     Unavailable::stopped(StopReason::OtherLanes, &cause, &remedy)
 }
 
-fn newer_lanes(context: &SinkContext, generation: i64) -> Unavailable {
-    let (destination, own) = (&context.destination, context.generation);
-    let cause =
-        format!("the ledger of {destination} has a newer lane assignment ({generation}) than this relay ({own})");
+fn newer_lanes_error(context: &SinkContext, generation: i64) -> Unavailable {
+    let destination = &context.destination;
+    let own_generation = context.generation;
+
+    let cause = format!(
+        "the ledger of {destination} has a newer lane assignment ({generation}) than this relay ({own_generation})"
+    );
     let remedy = "If another relay changed the lanes, this relay will pick up the change. If the outbox was restored from a \
         backup, run `litepost adopt` or `litepost fast-forward`";
     Unavailable::stopped(StopReason::NewerLanes, &cause, remedy)
 }
 
-/// The position `seq` held another event when it was applied.
-fn other_log(context: &SinkContext, seq: i64, found: &str) -> Unavailable {
+/// The error for a log that lacks the event which the destination applied at `seq`. It names a failover as the cause if
+/// there was one, and otherwise a restore or a copy.
+fn log_mismatch_error(context: &SinkContext, seq: i64, mismatch: &str) -> Unavailable {
     lost_in_failover(context, seq).unwrap_or_else(|| {
         let cause = format!(
-            "the destination's ledger records position {seq} of this outbox {} as applied, but {found}: the outbox was \
+            "the destination's ledger records position {seq} of this outbox {} as applied, but {mismatch}: the outbox was \
              restored from a backup or copied",
-            identity(context, context.epoch)
+            describe_ledger(context, context.epoch)
         );
         let remedy = "Put the original back, run `litepost adopt` to deliver this copy's pending events (duplicates are \
             possible), or run `litepost fast-forward` to mark them delivered without sending them. Add --in-place if the \
             outbox was restored in place";
-        outbox_behind(&cause, remedy)
+        outbox_behind_error(&cause, remedy)
     })
 }
 
 /// The error for a destination that has an event at `seq` which the log lacks, if a failover explains that.
 pub fn lost_in_failover(context: &SinkContext, seq: i64) -> Option<Unavailable> {
-    let mut forks = context.lineage().forks.iter().filter(|fork| fork.epoch == context.epoch);
-    let head = forks.rfind(|fork| fork.head < seq)?.head;
+    let mut failovers = context.lineage().forks.iter().filter(|fork| fork.epoch == context.epoch);
+    let head = failovers.rfind(|failover| failover.head < seq)?.head;
+
     let cause = format!(
         "the destination has applied events up to position {seq}, but the log ends at {head} on the server that took over: \
          positions {} to {seq} are missing from the outbox, which was failed over or restored",
         head + 1
     );
-    Some(outbox_behind(&cause, AFTER_FAILOVER))
+    Some(outbox_behind_error(&cause, FAILOVER_REMEDY))
 }

@@ -24,13 +24,13 @@ pub enum RecoveryVerdict {
     Continue {
         /// Events that the destination may lack and will not get again. The outbox must record them first.
         losses: Vec<LossReport>,
-        /// What the lane has applied. Empty for a [`VerdictScope::Destination`].
+        /// The events that the lane has applied. Empty for a [`VerdictScope::Destination`].
         progress: Box<LedgerProgress>,
     },
 }
 
 impl RecoveryVerdict {
-    /// Empty if delivery may continue.
+    /// All conflicts; empty if delivery may continue.
     #[must_use]
     pub fn conflicts(self) -> Vec<LedgerConflict> {
         match self {
@@ -40,285 +40,351 @@ impl RecoveryVerdict {
     }
 }
 
-/// Compares what the outbox and the destination know. `log` must have the events that the ledger names.
+/// Compares the outbox's records with the destination's ledger, and returns whether delivery may continue. `log` must
+/// have the events that the ledger names; without it, the checks against the log are skipped.
 #[must_use]
 pub fn decide(outbox: &OutboxEvidence<'_>, ledger: &Ledger, log: Option<&LogEvidence>) -> RecoveryVerdict {
     if has_foreign_rows(outbox, ledger) {
         return RecoveryVerdict::Stop(LedgerConflict::ForeignRows, Vec::new());
     }
-    let (mut conflicts, mut losses) = (Vec::new(), Vec::new());
-    if let Some(earlier) = outbox.carried_over {
-        conflicts = lost_in_earlier_epoch(outbox, ledger, earlier);
-        let is_known =
-            earlier.was_stopped || ledger.is_known || ledger.rows.iter().any(|row| row.epoch <= earlier.epoch);
+
+    let mut conflicts = Vec::new();
+    let mut losses = Vec::new();
+    if let Some(carryover) = outbox.carried_over {
+        conflicts = check_earlier_epoch(outbox, ledger, carryover);
+        let is_same_database =
+            carryover.was_stopped || ledger.is_known || ledger.rows.iter().any(|row| row.epoch <= carryover.epoch);
         // A copy of the outbox may deliver to a new database.
-        if !conflicts.is_empty() && !is_known {
+        if !conflicts.is_empty() && !is_same_database {
             conflicts.clear();
             losses.push(LossReport::LostSettled);
         }
     }
-    let (settled, lane) = outbox.slowest_lane();
-    let unknown = outbox.lineage.unknown_epochs(outbox.epoch, &ledger.adoptions_since(outbox.epoch));
-    if let Some(unknown) = unknown.filter(|unknown| unknown.shared > settled) {
-        let reason = reason_of(outbox, ledger, unknown);
-        let conflict = LedgerConflict::UnknownAdoption { lane, epoch: unknown.last, reason };
+
+    // Epochs that began with an adoption which this outbox does not know may have applied its events up to `shared`.
+    let (settled_seq, lane) = outbox.slowest_lane();
+    let unknown_epochs = outbox.lineage.unknown_epochs(outbox.epoch, &ledger.adoptions_since(outbox.epoch));
+    if let Some(epochs) = unknown_epochs.filter(|epochs| epochs.shared > settled_seq) {
+        let reason = stop_reason_for_adoption(outbox, ledger, epochs);
+        let conflict = LedgerConflict::UnknownAdoption { lane, epoch: epochs.last, reason };
         // The rows of this epoch are then the other copy's.
         if reason == StopReason::EpochInUse && conflicts.is_empty() {
             return RecoveryVerdict::Stop(conflict, Vec::new());
         }
         conflicts.push(conflict);
     }
-    conflicts.extend(other_lanes(outbox, ledger));
-    conflicts.extend(behind(&outbox.confirmed, &ledger.rows_in_epoch(outbox.epoch)));
-    conflicts.extend(ledger.rows_in_epoch(outbox.epoch).filter_map(|row| newer_token(outbox, row)));
-    conflicts.extend(newer_lanes(outbox, ledger));
+
+    conflicts.extend(check_lane_count(outbox, ledger));
+    conflicts.extend(find_lost_watermarks(&outbox.confirmed, &ledger.rows_in_epoch(outbox.epoch)));
+    conflicts.extend(ledger.rows_in_epoch(outbox.epoch).filter_map(|row| check_fencing_token(outbox, row)));
+    conflicts.extend(check_generation(outbox, ledger));
     if let Some(log) = log {
-        conflicts.extend(judged_rows(outbox, ledger).flat_map(|row| compare_with_log(outbox, row, log)));
-        conflicts.extend(unknown_progress(outbox, ledger, log));
-        conflicts.extend(forgotten(outbox, ledger));
+        conflicts.extend(rows_in_scope(outbox, ledger).flat_map(|row| compare_with_log(outbox, row, log)));
+        conflicts.extend(check_unknown_progress(outbox, ledger, log));
+        conflicts.extend(check_forgotten_events(outbox, ledger));
     }
-    conflicts.extend(lost_retries(outbox, ledger));
+    conflicts.extend(check_lost_retries(outbox, ledger));
+
     if !conflicts.is_empty() {
-        return RecoveryVerdict::Stop(conflicts.remove(0), conflicts);
+        let first_conflict = conflicts.remove(0);
+        return RecoveryVerdict::Stop(first_conflict, conflicts);
     }
+
     let VerdictScope::Lane(lane) = &outbox.scope else {
         return RecoveryVerdict::Continue { losses, progress: Box::default() };
     };
     let mut progress = LedgerProgress::new(outbox, lane, ledger);
     if let Some(log) = log {
-        losses.extend(unrecorded_loss(outbox, ledger).map(LossReport::Lost));
-        let mut inherited = earlier::inherit(outbox, lane, ledger, log);
-        inherited.add_shared_with_copy(unknown.map_or(0, |unknown| unknown.shared), log.read_at);
+        losses.extend(find_unrecorded_loss(outbox, ledger).map(LossReport::Lost));
+        let mut inherited = earlier::find_inherited_events(outbox, lane, ledger, log);
+        inherited.add_shared_with_copy(unknown_epochs.map_or(0, |epochs| epochs.shared), log.read_at);
         progress.inherit(outbox, ledger, inherited, log.cursor);
     }
     RecoveryVerdict::Continue { losses, progress: Box::new(progress) }
 }
 
-/// The events of the log that [`decide`] needs. Of each list, it needs those up to the first that has its hash.
-pub(super) fn comparisons<'l>(outbox: &OutboxEvidence<'_>, ledger: &'l Ledger) -> Vec<Vec<(i64, &'l str)>> {
-    let rows = judged_rows(outbox, ledger);
+/// The positions and ledger hashes of the events that [`decide`] compares with the log. Each list must be read from the
+/// log only until one hash matches.
+pub(super) fn events_to_compare<'l>(outbox: &OutboxEvidence<'_>, ledger: &'l Ledger) -> Vec<Vec<(i64, &'l str)>> {
+    let rows = rows_in_scope(outbox, ledger);
     let VerdictScope::Lane(lane) = &outbox.scope else {
         return rows.flat_map(LaneLedgerRow::event_hashes).map(|event| vec![event]).collect();
     };
-    let newest = rows.clone().filter_map(|row| row.retried_events.last()).max_by_key(|event| event.seq);
-    // The mark of an earlier lane assignment decides what is skipped only where it is beyond the settled events.
-    let marks =
-        rows.filter(|row| lane.owns_row(row) || row.mark.seq > lane.settled).filter_map(LaneLedgerRow::watermark_event);
-    let own = marks.chain(newest.map(|event| (event.seq, &*event.hash)));
-    own.map(|event| vec![event]).chain(earlier::comparisons(outbox, lane, ledger)).collect()
+
+    let newest_retry = rows.clone().filter_map(|row| row.retried_events.last()).max_by_key(|event| event.seq);
+    // The watermark of an earlier lane assignment makes the lane skip events only if it is beyond the settled ones.
+    let relevant_rows = rows.filter(|row| lane.owns_row(row) || row.mark.seq > lane.settled);
+    let watermark_events = relevant_rows.filter_map(LaneLedgerRow::watermark_event);
+    let current_epoch_events = watermark_events.chain(newest_retry.map(|event| (event.seq, &*event.hash)));
+
+    current_epoch_events.map(|event| vec![event]).chain(earlier::events_to_compare(outbox, lane, ledger)).collect()
 }
 
-/// The rows of this epoch whose events must be those of the log.
-pub(super) fn judged_rows<'l>(
+/// The ledger rows of this epoch whose events must match the log, with the newest lane assignment first.
+pub(super) fn rows_in_scope<'l>(
     outbox: &OutboxEvidence<'_>,
     ledger: &'l Ledger,
 ) -> std::vec::IntoIter<&'l LaneLedgerRow> {
-    let is_judged = |row: &&LaneLedgerRow| match &outbox.scope {
+    let is_in_scope = |row: &&LaneLedgerRow| match &outbox.scope {
         VerdictScope::Lane(lane) => lane.owns_row(row) || lane.valid_former_assignment(row.generation).is_some(),
         VerdictScope::Destination { .. } => true,
     };
-    // The present lane assignment comes first.
-    let mut rows: Vec<&LaneLedgerRow> = ledger.rows_in_epoch(outbox.epoch).filter(is_judged).collect();
+
+    let mut rows: Vec<&LaneLedgerRow> = ledger.rows_in_epoch(outbox.epoch).filter(is_in_scope).collect();
     rows.sort_by_key(|row| -row.generation);
     rows.into_iter()
 }
 
-/// Determines which of two adoptions is the later one, and whether the unknown one was this outbox's own before it was restored.
-fn reason_of(outbox: &OutboxEvidence<'_>, ledger: &Ledger, unknown: UnknownEpochs) -> StopReason {
+/// Classifies an adoption that the ledger records and the outbox does not know: it preceded the outbox's own
+/// (`EpochInUse`), was this outbox's before a restore or failover (`OutboxBehind`), or was a later copy's.
+fn stop_reason_for_adoption(outbox: &OutboxEvidence<'_>, ledger: &Ledger, unknown_epochs: UnknownEpochs) -> StopReason {
     let lineage = outbox.lineage;
-    let has_signed =
-        ledger.rows_in_epoch(outbox.epoch).filter_map(|row| row.signature).any(|signature| lineage.knows(&signature));
-    if !has_signed && lineage.ends.last().is_some_and(|own| own.at.0 > unknown.adopted_at) {
+    let mut signatures = ledger.rows_in_epoch(outbox.epoch).filter_map(|row| row.signature);
+    let ledger_has_own_adoption = signatures.any(|signature| lineage.knows(&signature));
+    let is_own_adoption_later = lineage.ends.last().is_some_and(|epoch_end| epoch_end.at.0 > unknown_epochs.adopted_at);
+    if !ledger_has_own_adoption && is_own_adoption_later {
         return StopReason::EpochInUse;
     }
-    // A term is numbered by the second in which it began. A server whose term is older than the adoption is a former primary.
-    let is_successor =
-        matches!(outbox.scope, VerdictScope::Lane(lane) if term_of(lane.token) >= unknown.adopted_at / 1_000);
-    if unknown.is_same_branch && (lineage.is_local || is_successor) {
-        StopReason::OutboxBehind
-    } else {
-        StopReason::LaterCopy
-    }
+
+    // A server's term is numbered by the second in which it began. One whose term is older than the adoption is a
+    // former primary. A file has no failover.
+    let adopted_at_secs = unknown_epochs.adopted_at / 1_000;
+    let is_successor = matches!(outbox.scope, VerdictScope::Lane(lane) if term_of(lane.token) >= adopted_at_secs);
+    let is_file = lineage.is_local;
+    let was_own_adoption = unknown_epochs.is_same_branch && (is_file || is_successor);
+    if was_own_adoption { StopReason::OutboxBehind } else { StopReason::LaterCopy }
 }
 
-/// Whether the rows are older than the destination's takeover of its name, and so another destination's.
+/// Whether the ledger's rows belong to another destination, which had this name before a rename took it over.
 fn has_foreign_rows(outbox: &OutboxEvidence<'_>, ledger: &Ledger) -> bool {
-    let is_present_name = !ledger.is_partial && ledger.former_name.is_none();
-    let Some(takeover) = outbox.lineage.takeover.as_ref().filter(|_| is_present_name) else { return false };
-    let newest = ledger.rows.iter().map(|row| row.generation).max();
-    newest.is_some_and(|generation| generation < takeover.generation) && ledger.watermarks() != takeover.rows
+    let is_complete_under_current_name = !ledger.is_partial && ledger.former_name.is_none();
+    let Some(takeover) = outbox.lineage.takeover.as_ref().filter(|_| is_complete_under_current_name) else {
+        return false;
+    };
+
+    let newest_generation = ledger.rows.iter().map(|row| row.generation).max();
+    let predates_takeover = newest_generation.is_some_and(|generation| generation < takeover.generation);
+    let own_watermarks_at_takeover = &takeover.rows;
+    predates_takeover && ledger.watermarks() != *own_watermarks_at_takeover
 }
 
-/// The watermarks that are behind what was confirmed, lowest first. A lane's first row among `rows` counts.
-fn behind<'l>(
-    confirmed: &[(u32, i64, Seq)],
+/// Returns a conflict for each lane whose ledger position is missing or lower than the one that the destination has
+/// confirmed, lowest first. If a lane has several `rows`, the first one counts.
+fn find_lost_watermarks<'l>(
+    confirmed_watermarks: &[(u32, i64, Seq)],
     rows: &(impl Iterator<Item = &'l LaneLedgerRow> + Clone),
 ) -> Vec<LedgerConflict> {
-    let remembered = |lane, generation| rows.clone().find(|row| (row.lane, row.generation) == (lane, generation));
-    let lanes = confirmed.iter().map(|&(lane, generation, confirmed)| {
-        (
-            LostLane { generation, lane, remembered: remembered(lane, generation).map(|row| Seq(row.mark.seq)) },
-            confirmed,
-        )
+    let lanes = confirmed_watermarks.iter().map(|&(lane, generation, confirmed_seq)| {
+        let row = rows.clone().find(|row| (row.lane, row.generation) == (lane, generation));
+        let ledger_seq = row.map(|row| Seq(row.mark.seq));
+        (LostLane { generation, lane, remembered: ledger_seq }, confirmed_seq)
     });
-    let mut lost: Vec<_> = lanes.filter(|(lane, confirmed)| lane.remembered.unwrap_or_default() < *confirmed).collect();
-    lost.sort_by_key(|(lane, _)| lane.remembered);
-    lost.into_iter().map(|(lane, confirmed)| LedgerConflict::LostWatermark { lane, confirmed }).collect()
+
+    let mut lost_lanes: Vec<_> =
+        lanes.filter(|(lane, confirmed_seq)| lane.remembered.unwrap_or_default() < *confirmed_seq).collect();
+    lost_lanes.sort_by_key(|(lane, _)| lane.remembered);
+    lost_lanes.into_iter().map(|(lane, confirmed)| LedgerConflict::LostWatermark { lane, confirmed }).collect()
 }
 
-/// No lane writes a row in a new epoch before the earlier one has passed this check, so any such row shows that it has.
-fn lost_in_earlier_epoch(
+/// Returns a conflict for each watermark that the destination confirmed in an earlier epoch and has lost since.
+fn check_earlier_epoch(
     outbox: &OutboxEvidence<'_>,
     ledger: &Ledger,
-    earlier: &EpochCarryover,
+    carryover: &EpochCarryover,
 ) -> Vec<LedgerConflict> {
-    if ledger.rows.iter().any(|row| (earlier.epoch + 1..=outbox.epoch).contains(&row.epoch)) {
+    // No lane writes a row in a new epoch before the earlier one has passed this check.
+    let was_checked = ledger.rows.iter().any(|row| (carryover.epoch + 1..=outbox.epoch).contains(&row.epoch));
+    if was_checked {
         return Vec::new();
     }
+
     // Positions after the end of an epoch were used again.
-    let is_shared = |row: &LaneLedgerRow| outbox.lineage.end_of(row.epoch).is_some_and(|end| row.mark.seq <= end.head);
-    let rows = ledger.rows.iter().rev();
-    behind(
-        &earlier.confirmed(),
-        &rows.filter(|row| row.epoch == earlier.epoch || (row.epoch < earlier.epoch && is_shared(row))),
-    )
+    let is_within_its_epoch =
+        |row: &LaneLedgerRow| outbox.lineage.end_of(row.epoch).is_some_and(|end| row.mark.seq <= end.head);
+    let is_comparable = |row: &&LaneLedgerRow| {
+        row.epoch == carryover.epoch || (row.epoch < carryover.epoch && is_within_its_epoch(row))
+    };
+    let rows_newest_first = ledger.rows.iter().rev().filter(is_comparable);
+    find_lost_watermarks(&carryover.confirmed(), &rows_newest_first)
 }
 
-fn lost_retries(outbox: &OutboxEvidence<'_>, ledger: &Ledger) -> Option<LedgerConflict> {
-    let record = outbox.out_of_order.filter(|_| !ledger.is_partial)?;
-    let is_judged = |stamp: &LedgerStamp| match &outbox.scope {
+/// Returns a conflict if the ledger lacks a transaction out of log order that the outbox has recorded. Each such
+/// transaction has a stamp, which grows per lane.
+fn check_lost_retries(outbox: &OutboxEvidence<'_>, ledger: &Ledger) -> Option<LedgerConflict> {
+    // A partial ledger has no stamps.
+    let outbox_record = outbox.out_of_order.filter(|_| !ledger.is_partial)?;
+    let is_in_scope = |stamp: &LedgerStamp| match &outbox.scope {
         // The other lanes may have moved since the ledger was read.
         VerdictScope::Lane(lane) => {
             (stamp.epoch, stamp.generation) != (outbox.epoch, lane.generation) || stamp.lane == lane.index
         }
         VerdictScope::Destination { .. } => true,
     };
-    record
-        .behind(outbox.epoch, &ledger.stamps())
-        .find(is_judged)
-        .map(|stamp| LedgerConflict::LostRetries { lane: stamp.lane })
+
+    let mut outdated_stamps = outbox_record.behind(outbox.epoch, &ledger.stamps());
+    outdated_stamps.find(is_in_scope).map(|stamp| LedgerConflict::LostRetries { lane: stamp.lane })
 }
 
-/// The position up to which events may be lost, although no stop will show that.
-fn unrecorded_loss(outbox: &OutboxEvidence<'_>, ledger: &Ledger) -> Option<Seq> {
+/// The position up to which the destination may have lost events, in the two cases that cause no conflict.
+fn find_unrecorded_loss(outbox: &OutboxEvidence<'_>, ledger: &Ledger) -> Option<Seq> {
     let lineage = outbox.lineage;
+    let epoch_ends = &lineage.ends;
+
     // An outbox that was restored to before a recovery cannot know which events the destination got back.
-    let unknown = ledger.rows.iter().flat_map(|row| &row.recovery_times).filter(|at| !lineage.recoveries.contains(at));
-    let after_recovery = unknown.filter_map(|at| lineage.ends.iter().find(|end| end.at.0 >= *at));
+    let ledger_recoveries = ledger.rows.iter().flat_map(|row| &row.recovery_times);
+    let unknown_recoveries = ledger_recoveries.filter(|recovered_at| !lineage.recoveries.contains(recovered_at));
+    let ends_after_recoveries =
+        unknown_recoveries.filter_map(|recovered_at| epoch_ends.iter().find(|end| end.at.0 >= *recovered_at));
+
     // A new database is usually recognised by the carried-over watermarks. A destination that confirmed none has none.
-    let is_new = lineage.carried_over.is_none()
+    let is_new_database = lineage.carried_over.is_none()
         && ledger.rows.iter().all(|row| row.epoch >= outbox.epoch)
         && outbox.out_of_order.is_some_and(|record| record.has_epoch_before(outbox.epoch));
-    after_recovery.chain(lineage.ends.last().filter(|_| is_new)).map(|end| Seq(end.head)).max()
+    let end_before_new_database = epoch_ends.last().filter(|_| is_new_database);
+
+    ends_after_recoveries.chain(end_before_new_database).map(|end| Seq(end.head)).max()
 }
 
-/// Recreated cursors may have a different lane count than the ledger rows of their generation.
-fn other_lanes(outbox: &OutboxEvidence<'_>, ledger: &Ledger) -> Option<LedgerConflict> {
+/// Returns a conflict if the ledger has another number of lanes for the current lane assignment. Recreated cursors can
+/// cause that.
+fn check_lane_count(outbox: &OutboxEvidence<'_>, ledger: &Ledger) -> Option<LedgerConflict> {
     let VerdictScope::Lane(lane) = &outbox.scope else { return None };
-    let mut counts = ledger
-        .rows_in_epoch(outbox.epoch)
-        .filter(|row| row.generation == lane.generation)
-        .filter_map(|row| row.lane_count);
-    counts.find(|lanes| *lanes != lane.count).map(|lanes| LedgerConflict::OtherLanes { lanes })
+
+    let current_rows = ledger.rows_in_epoch(outbox.epoch).filter(|row| row.generation == lane.generation);
+    let other_count = current_rows.filter_map(|row| row.lane_count).find(|count| *count != lane.count);
+    other_count.map(|lanes| LedgerConflict::OtherLanes { lanes })
 }
 
-fn newer_lanes(outbox: &OutboxEvidence<'_>, ledger: &Ledger) -> Option<LedgerConflict> {
+/// Returns a conflict if the ledger has a newer lane assignment than the lane.
+fn check_generation(outbox: &OutboxEvidence<'_>, ledger: &Ledger) -> Option<LedgerConflict> {
     let VerdictScope::Lane(lane) = &outbox.scope else { return None };
-    let generation = ledger.rows_in_epoch(outbox.epoch).next_back()?.generation;
-    (generation > lane.generation).then_some(LedgerConflict::NewerLanes { generation })
+
+    let newest_generation = ledger.rows_in_epoch(outbox.epoch).next_back()?.generation;
+    (newest_generation > lane.generation).then_some(LedgerConflict::NewerLanes { generation: newest_generation })
 }
 
-fn newer_token(outbox: &OutboxEvidence<'_>, row: &LaneLedgerRow) -> Option<LedgerConflict> {
-    let here = match &outbox.scope {
+/// Returns a conflict if the ledger `row` has a newer fencing token than the outbox.
+fn check_fencing_token(outbox: &OutboxEvidence<'_>, row: &LaneLedgerRow) -> Option<LedgerConflict> {
+    let outbox_token = match &outbox.scope {
         VerdictScope::Lane(lane) => lane.owns_row(row).then_some(lane.token)?,
-        VerdictScope::Destination { history, .. } if history.forgotten_splits().contains(&row.generation) => {
-            return None;
-        }
         VerdictScope::Destination { history, .. } => {
-            // The rows of earlier lane assignments are held by whichever present lane came last.
-            let holders = history.tokens().into_iter();
-            holders
-                .filter(|&(lane, _, generation)| generation != row.generation || lane == row.lane)
-                .map(|lane| lane.1)
-                .max()?
+            let is_invalidated_by_rewind = history.forgotten_splits().contains(&row.generation);
+            if is_invalidated_by_rewind {
+                return None;
+            }
+
+            // The rows of earlier lane assignments are held by whichever current lane came last.
+            let current_lanes = history.tokens().into_iter();
+            let possible_holders =
+                current_lanes.filter(|&(lane, _, generation)| generation != row.generation || lane == row.lane);
+            possible_holders.map(|(_, token, _)| token).max()?
         }
     };
-    (row.mark.token > here).then_some(LedgerConflict::NewerToken { lane: row.lane, remote: row.mark.token, here })
+
+    let conflict = LedgerConflict::NewerToken { lane: row.lane, remote: row.mark.token, here: outbox_token };
+    (row.mark.token > outbox_token).then_some(conflict)
 }
 
+/// Returns conflicts if the ledger `row` has applied events that are beyond the log's end, or differ from the log's.
 fn compare_with_log(outbox: &OutboxEvidence<'_>, row: &LaneLedgerRow, log: &LogEvidence) -> Vec<LedgerConflict> {
-    let (lane, applied, mut conflicts) = (row.lane, row.mark.seq.max(row.last_retried_seq()), Vec::new());
+    let lane = row.lane;
+    let last_applied_seq = row.mark.seq.max(row.last_retried_seq());
+    let mut conflicts = Vec::new();
+
     // Without the head, only a settled event is known to be pruned.
-    let head = log.head.or_else(|| log.lacks_event(applied).then(|| outbox.slowest_lane().0)).unwrap_or(i64::MAX);
-    if applied > head {
-        conflicts.push(LedgerConflict::LogBehind { lane, applied, head });
+    let (settled_seq, _) = outbox.slowest_lane();
+    let head = log.head.or_else(|| log.lacks_event(last_applied_seq).then_some(settled_seq)).unwrap_or(i64::MAX);
+    if last_applied_seq > head {
+        conflicts.push(LedgerConflict::LogBehind { lane, applied: last_applied_seq, head });
     }
-    let changed = row.event_hashes().filter(|(seq, hash)| log.hash_matches(*seq, hash) == Some(false));
-    conflicts.extend(changed.map(|(seq, _)| LedgerConflict::AnotherEvent { lane, seq }));
+
+    let mismatches = row.event_hashes().filter(|(seq, hash)| log.hash_matches(*seq, hash) == Some(false));
+    conflicts.extend(mismatches.map(|(seq, _)| LedgerConflict::AnotherEvent { lane, seq }));
 
     // A failover may have given the watermark's position to another event, which is pruned by now.
-    let seq = row.mark.watermark();
-    let is_present = match &outbox.scope {
+    let watermark = row.mark.watermark();
+    let is_current_row = match &outbox.scope {
         VerdictScope::Lane(lane) => lane.owns_row(row),
-        VerdictScope::Destination { history, .. } => history.tokens().iter().any(|lane| lane.2 == row.generation),
+        VerdictScope::Destination { history, .. } => {
+            history.tokens().iter().any(|&(_, _, generation)| generation == row.generation)
+        }
     };
-    let is_confirmed = outbox.confirmed.iter().any(|of| (of.0, of.1) == (lane, row.generation) && of.2.0 >= seq);
-    let fork = outbox.lineage.fork(outbox.epoch, row.gaps.term());
-    let is_forked = log.may_be_forked || fork.is_some_and(|fork| fork.head < seq);
-    if is_present && !is_confirmed && is_forked && (1..=head).contains(&seq) && log.lacks_event(seq) {
-        conflicts.push(LedgerConflict::AnotherEvent { lane, seq });
+    let is_confirmed = outbox.confirmed.iter().any(|&(confirmed_lane, generation, confirmed_seq)| {
+        (confirmed_lane, generation) == (lane, row.generation) && confirmed_seq.0 >= watermark
+    });
+    let failover = outbox.lineage.fork(outbox.epoch, row.gaps.term());
+    let may_be_reused = log.may_be_forked || failover.is_some_and(|failover| failover.head < watermark);
+    let is_pruned = (1..=head).contains(&watermark) && log.lacks_event(watermark);
+    if is_current_row && !is_confirmed && may_be_reused && is_pruned {
+        conflicts.push(LedgerConflict::AnotherEvent { lane, seq: watermark });
     }
+
     conflicts
 }
 
-/// An event can be pending below the outbox's own horizon, because a replay in order or a new filter has made it so.
-fn forgotten(outbox: &OutboxEvidence<'_>, ledger: &Ledger) -> Option<LedgerConflict> {
+/// Returns a conflict if the ledger has deleted its entries beyond the lane's settled position, unless the outbox
+/// allowed that. It may have, because a replay in order or a new filter makes settled events pending again.
+fn check_forgotten_events(outbox: &OutboxEvidence<'_>, ledger: &Ledger) -> Option<LedgerConflict> {
     let VerdictScope::Lane(lane) = &outbox.scope else { return None };
     let row = ledger.row(outbox.epoch, lane.generation, lane.index)?;
-    let is_allowed = match outbox.horizon {
+
+    let was_deletion_allowed = match outbox.horizon {
         Some(horizon) => row.forgotten_up_to <= horizon.forgettable.lane,
-        // Earlier releases stored none. Their outbox is not behind if it knows the last transaction out of log order.
+        // Earlier releases stored no horizon. Their outbox is up to date if it knows the row's last transaction out of
+        // log order.
         None => outbox.out_of_order.is_some_and(|record| record.has(&row.stamp())),
     };
-    (row.forgotten_up_to > lane.settled && !is_allowed)
-        .then_some(LedgerConflict::Forgotten { seq: row.forgotten_up_to })
+    let is_conflict = row.forgotten_up_to > lane.settled && !was_deletion_allowed;
+    is_conflict.then_some(LedgerConflict::Forgotten { seq: row.forgotten_up_to })
 }
 
-/// The judged rows that are ahead of the outbox and do not show which events they applied, each with its confirmed watermark.
+/// The ledger rows that are ahead of the outbox and do not show which events they applied. Each comes with the
+/// watermark that the outbox has recorded as confirmed.
 pub(super) fn rows_with_unknown_progress<'l>(
     outbox: &OutboxEvidence<'_>,
     lane: &LeasedLane<'_>,
     ledger: &'l Ledger,
 ) -> Vec<(&'l LaneLedgerRow, i64)> {
-    let confirmed = |row: &LaneLedgerRow| outbox.confirmed.iter().find(|of| (of.0, of.1) == (row.lane, row.generation));
-    let rows = judged_rows(outbox, ledger).map(|row| (row, confirmed(row).map_or(0, |of| of.2.0)));
-    rows.filter(|(row, confirmed)| {
-        !row.gaps.unknown_positions(lane.settled.max(*confirmed), row.mark.watermark()).is_empty()
-    })
-    .collect()
+    let confirmed_seq_of = |row: &LaneLedgerRow| {
+        let entry =
+            outbox.confirmed.iter().find(|&&(index, generation, _)| (index, generation) == (row.lane, row.generation));
+        entry.map_or(0, |(_, _, seq)| seq.0)
+    };
+
+    rows_in_scope(outbox, ledger)
+        .map(|row| (row, confirmed_seq_of(row)))
+        .filter(|(row, confirmed_seq)| {
+            let outbox_seq = lane.settled.max(*confirmed_seq);
+            !row.gaps.unknown_positions(outbox_seq, row.mark.watermark()).is_empty()
+        })
+        .collect()
 }
 
-/// A relay of version 0.1.1 that was killed leaves such rows too. Its outbox has saved every event that it passed, so the others
-/// were applied. A failover, or a watermark that moved while no lease was held, shows a loss of those records.
-fn unknown_progress(outbox: &OutboxEvidence<'_>, ledger: &Ledger, log: &LogEvidence) -> Option<LedgerConflict> {
+/// Returns a conflict if a ledger row is ahead of the outbox, and neither shows which events it applied.
+fn check_unknown_progress(outbox: &OutboxEvidence<'_>, ledger: &Ledger, log: &LogEvidence) -> Option<LedgerConflict> {
     let VerdictScope::Lane(lane) = &outbox.scope else { return None };
-    let is_idle_write = |row: &LaneLedgerRow| {
+
+    // A killed relay of version 0.1.1 leaves such rows too. Its outbox has saved every event that it passed, so the
+    // others were applied. A failover, or a watermark that moved while no lease was held, shows a loss of those
+    // records.
+    let has_moved_without_lease = |row: &LaneLedgerRow| {
         row.mark.watermark() > 0 && outbox.lineage.idle_before_upgrade.contains(&row.mark.updated_at)
     };
     let has_lost_history =
-        outbox.lineage.failed_over_in(outbox.epoch) || judged_rows(outbox, ledger).any(is_idle_write);
+        outbox.lineage.failed_over_in(outbox.epoch) || rows_in_scope(outbox, ledger).any(has_moved_without_lease);
     let cursor = log.cursor.unwrap_or_default();
-    rows_with_unknown_progress(outbox, lane, ledger).into_iter().find_map(|(row, confirmed)| {
+
+    rows_with_unknown_progress(outbox, lane, ledger).into_iter().find_map(|(row, confirmed_seq)| {
         let watermark = row.mark.watermark();
-        let (accepted, last) = if has_lost_history {
-            (0, watermark)
-        } else {
-            (row.gaps.accepted_up_to(cursor), row.gaps.recorded_up_to())
-        };
-        let unknown = row.gaps.unknown_positions(confirmed.max(lane.settled).max(accepted), last);
-        // An accepted loss resets `confirmed`. Otherwise the cursor must not count: it passes blocked events during the stop.
-        let trusts_cursor = !lane.owns_row(row) || confirmed == 0;
-        let (_, last_unknown) = unknown.as_slice().last()?;
-        (!trusts_cursor || cursor < *last_unknown).then_some(LedgerConflict::UnknownProgress { watermark })
+        let accepted_seq = if has_lost_history { 0 } else { row.gaps.accepted_up_to(cursor) };
+        let check_after = confirmed_seq.max(lane.settled).max(accepted_seq);
+        let check_up_to = if has_lost_history { watermark } else { row.gaps.recorded_up_to() };
+        let unknown_positions = row.gaps.unknown_positions(check_after, check_up_to);
+        let (_, last_unknown_seq) = unknown_positions.as_slice().last()?;
+
+        // An accepted loss resets the confirmed watermark. Otherwise the cursor must not count, because it passes
+        // blocked events while the lane is stopped.
+        let trusts_cursor = !lane.owns_row(row) || confirmed_seq == 0;
+        (!trusts_cursor || cursor < *last_unknown_seq).then_some(LedgerConflict::UnknownProgress { watermark })
     })
 }

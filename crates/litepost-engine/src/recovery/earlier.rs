@@ -17,59 +17,74 @@ use super::records::RecordRange;
 use super::stored::{ENTRY_RETENTION_MS, RetriedEvent};
 
 /// A watermark that 0.1.1 moved within this time of the outbox's last save was left by a kill.
-const UNSAVED_MS: i64 = 60_000;
+const SAVE_LAG_MS_MAX: i64 = 60_000;
 
 /// A row of another epoch that may have applied events of the lane.
 pub(super) struct EarlierEpochRow<'a, 'l> {
     pub(super) row: &'l LaneLedgerRow,
-    end: &'a EpochEnd,
+    epoch_end: &'a EpochEnd,
     /// Where its term ended.
     fork: Option<&'a TermFork>,
     /// How to find its events, if it is of this lane or of a former lane assignment that still counts.
-    place: Option<AssignedLane>,
+    assigned_lane: Option<AssignedLane>,
     /// Whether its lane assignment was made in a history that the outbox has lost.
-    is_foreign: bool,
+    has_unknown_assignment: bool,
     /// Whether it may have applied any lane's events.
-    is_any_lane: bool,
+    may_cover_any_lane: bool,
     /// Set if its epoch began with an adoption that the outbox does not know: where the log ended then.
-    unknown_after: Option<i64>,
+    unknown_adoption_head: Option<i64>,
     /// The row's progress as the outbox knew it when the epoch ended.
-    pub(super) known: LaneEnd,
+    pub(super) saved_lane: LaneEnd,
     /// [`LaneLedgerRow::forgotten_up_to`], or 0 if all those events are finished.
     forgotten_up_to: i64,
 }
 
-/// The rows that matter to the lane.
-pub(super) fn rows<'a, 'l>(
+/// The ledger rows of other epochs, and of the outbox's first origin, that may have applied events of `lane`.
+pub(super) fn other_epoch_rows<'a, 'l>(
     outbox: &OutboxEvidence<'a>,
     lane: &LeasedLane<'_>,
     ledger: &'l Ledger,
 ) -> Vec<EarlierEpochRow<'a, 'l>> {
-    let (lineage, finished) = (outbox.lineage, outbox.inherits_after());
+    let lineage = outbox.lineage;
+    // `None` if no event from an earlier epoch is pending or a dead letter.
+    let finished_seq = outbox.inherits_after();
+
     // Another copy of the outbox may have reached a later epoch.
-    let others = ledger.rows.iter().filter(|row| row.epoch != outbox.epoch);
-    let others =
-        others.filter_map(|row| EarlierEpochRow::new(row, lineage.end_of(row.epoch)?, lineage, lane, finished?));
-    let first = |row| EarlierEpochRow::new(row, &lineage.first_origin.as_ref()?.1, lineage, lane, lane.settled);
-    others.chain(ledger.of_first_origin.iter().filter_map(first)).collect()
+    let other_epoch_rows = ledger.rows.iter().filter(|row| row.epoch != outbox.epoch).filter_map(|row| {
+        let epoch_end = lineage.end_of(row.epoch)?;
+        EarlierEpochRow::new(row, epoch_end, lineage, lane, finished_seq?)
+    });
+    let first_origin_rows = ledger.of_first_origin.iter().filter_map(|row| {
+        let (_, epoch_end) = lineage.first_origin.as_ref()?;
+        EarlierEpochRow::new(row, epoch_end, lineage, lane, lane.settled)
+    });
+
+    other_epoch_rows.chain(first_origin_rows).collect()
 }
 
-/// See [`super::decide::comparisons`].
-pub(super) fn comparisons<'l>(
+/// The positions and hashes to compare with the log, from the rows of other epochs and those that a repair has lost
+/// track of. Each list is newest first; see [`super::decide::events_to_compare`].
+pub(super) fn events_to_compare<'l>(
     outbox: &OutboxEvidence<'_>,
     lane: &LeasedLane<'_>,
     ledger: &'l Ledger,
 ) -> Vec<Vec<(i64, &'l str)>> {
-    let mut lists = vec![own_strays(lane, ledger).map(|stray| (stray.seq, &*stray.hash)).collect()];
-    for earlier in rows(outbox, lane, ledger) {
-        lists.push(earlier.row.watermark_event().filter(|(seq, _)| *seq <= earlier.end.head).into_iter().collect());
-        lists.push(earlier.pending_retries(lane).iter().rev().map(|event| (event.seq, &*event.hash)).collect());
+    let stray_events = strays_of_lane(lane, ledger).map(|stray| (stray.seq, &*stray.hash));
+    let mut event_lists = vec![stray_events.collect()];
+
+    for earlier_row in other_epoch_rows(outbox, lane, ledger) {
+        let watermark_event = earlier_row.row.watermark_event().filter(|(seq, _)| *seq <= earlier_row.epoch_end.head);
+        event_lists.push(watermark_event.into_iter().collect());
+
+        let retries = earlier_row.retries_at_pending_positions(lane);
+        event_lists.push(retries.iter().rev().map(|event| (event.seq, &*event.hash)).collect());
     }
-    lists
+    event_lists
 }
 
-/// Compares the rows of other epochs, and those that a repair has lost track of, with the log.
-pub(super) fn inherit(
+/// Finds the events that were or may have been applied, by comparing the log with the ledger rows of other epochs and
+/// those that a repair has lost track of.
+pub(super) fn find_inherited_events(
     outbox: &OutboxEvidence<'_>,
     lane: &LeasedLane<'_>,
     ledger: &Ledger,
@@ -79,77 +94,103 @@ pub(super) fn inherit(
     if let Some(repair) = outbox.unfinished_repair() {
         add_strays(&mut inherited, repair, lane, ledger, log);
     }
-    for earlier in rows(outbox, lane, ledger) {
-        earlier.add_to(&mut inherited, outbox.lineage, lane, log);
+    for earlier_row in other_epoch_rows(outbox, lane, ledger) {
+        earlier_row.add_to(&mut inherited, outbox.lineage, lane, log);
     }
     inherited
 }
 
 impl<'a, 'l> EarlierEpochRow<'a, 'l> {
+    /// Combines a ledger `row` of another epoch with the outbox's record of that epoch; `None` if the row is irrelevant
+    /// to `lane`. No event up to `finished_seq` is pending or a dead letter.
     fn new(
         row: &'l LaneLedgerRow,
-        end: &'a EpochEnd,
+        epoch_end: &'a EpochEnd,
         lineage: &'a OutboxLineage,
         lane: &LeasedLane<'_>,
-        finished: i64,
+        finished_seq: i64,
     ) -> Option<Self> {
         // A destination that was rewound or forgotten since is meant to get events again.
-        let counts = match end.generation.map(|last| last.min(row.generation)) {
+        let is_still_valid = match epoch_end.generation.map(|last_generation| last_generation.min(row.generation)) {
             Some(generation) => generation == lane.generation || lane.valid_former_assignment(generation).is_some(),
             None => lane.restarts == 0,
         };
-        let is_foreign = end.generation.is_none_or(|generation| row.generation > generation);
+        let has_unknown_assignment = epoch_end.generation.is_none_or(|generation| row.generation > generation);
         // Without an order, an event that gets another position also gets another lane.
-        let is_any_lane = is_foreign || lane.ordering == Ordering::None;
-        let place = place(lane, row).filter(|_| !is_foreign);
-        if !counts || (place.is_none() && !is_any_lane) {
+        let may_cover_any_lane = has_unknown_assignment || lane.ordering == Ordering::None;
+        let assigned_lane = assigned_lane_of(lane, row).filter(|_| !has_unknown_assignment);
+        if !is_still_valid || (assigned_lane.is_none() && !may_cover_any_lane) {
             return None;
         }
-        let unknown_after = row.signature.filter(|signature| !lineage.knows(signature)).map(|signature| signature.head);
-        let is_unknown = is_foreign || row.epoch > end.epoch || unknown_after.is_some();
-        let known = if is_unknown { LaneEnd::default() } else { known(row, end) };
-        let (fork, forgotten) = (
-            lineage.fork(row.epoch, row.gaps.term()),
-            if row.forgotten_up_to > finished { row.forgotten_up_to } else { 0 },
-        );
-        Some(Self { row, end, fork, place, is_foreign, is_any_lane, unknown_after, known, forgotten_up_to: forgotten })
+
+        let unknown_adoption = row.signature.filter(|signature| !lineage.knows(signature));
+        let is_unknown_to_outbox = has_unknown_assignment || row.epoch > epoch_end.epoch || unknown_adoption.is_some();
+        let saved_lane = if is_unknown_to_outbox { LaneEnd::default() } else { saved_lane_of(row, epoch_end) };
+
+        Some(Self {
+            row,
+            epoch_end,
+            fork: lineage.fork(row.epoch, row.gaps.term()),
+            assigned_lane,
+            has_unknown_assignment,
+            may_cover_any_lane,
+            unknown_adoption_head: unknown_adoption.map(|signature| signature.head),
+            saved_lane,
+            forgotten_up_to: if row.forgotten_up_to > finished_seq { row.forgotten_up_to } else { 0 },
+        })
     }
 
     /// The events that the row has applied out of order, at the positions of the lane's pending events.
-    fn pending_retries(&self, lane: &LeasedLane<'_>) -> &'l [RetriedEvent] {
-        let up_to = |last: i64| self.row.retried_events.partition_point(|event| event.seq <= last);
-        self.row.retried_events.get(up_to(lane.settled)..up_to(self.end.head)).unwrap_or_default()
+    fn retries_at_pending_positions(&self, lane: &LeasedLane<'_>) -> &'l [RetriedEvent] {
+        let retries = &self.row.retried_events;
+        let index_after = |seq: i64| retries.partition_point(|event| event.seq <= seq);
+        retries.get(index_after(lane.settled)..index_after(self.epoch_end.head)).unwrap_or_default()
     }
 
-    fn unproven(&self, positions: SeqRanges) -> UnprovenEvents {
-        UnprovenEvents::new(LaneSpan { lane: self.place.clone(), positions }, self.end.at)
+    /// Describes the events of the row's lane at `positions` as possibly applied before its epoch ended.
+    fn unproven_events(&self, positions: SeqRanges) -> UnprovenEvents {
+        UnprovenEvents::new(LaneSpan { lane: self.assigned_lane.clone(), positions }, self.epoch_end.at)
     }
 
-    /// The position after which the ledger has the hash of every event that the row has applied, if the outbox knew the row that far.
-    fn complete_from(&self) -> Option<i64> {
-        let start = self.row.records.complete_from(&self.row.mark)?;
-        (start <= self.known.reached && self.forgotten_up_to <= self.known.settled).then_some(start)
+    /// The position after which the ledger has the hash of every event that the row has applied. `None` unless those
+    /// hashes reach back to the progress that the outbox had saved.
+    fn hashes_complete_from(&self) -> Option<i64> {
+        let start_seq = self.row.records.complete_from(&self.row.mark)?;
+        let LaneEnd { reached: confirmed_seq, settled: settled_seq, .. } = self.saved_lane;
+        (start_seq <= confirmed_seq && self.forgotten_up_to <= settled_seq).then_some(start_seq)
     }
 
-    /// `shared` is the last position that is known to hold the same event in both histories.
-    fn add_hashes(&self, inherited: &mut InheritedEvents, lineage: &OutboxLineage, shared: i64) {
-        let shared = shared.max(self.fork.map_or(0, |fork| fork.head));
-        let position = |seq: i64, may_be_replay: bool| match (seq > shared, lineage.forks.is_empty(), may_be_replay) {
-            (true, false, _) => PositionMatch::Any,
-            (true, true, true) => PositionMatch::SameOrEarlier,
-            _ => PositionMatch::Same,
+    /// Adds the hash of each event that the row has applied, with the positions at which it may match in this log.
+    /// `shared_seq` is the last position that is known to hold the same event in the row's history and the log's.
+    fn add_hashes(&self, inherited: &mut InheritedEvents, lineage: &OutboxLineage, shared_seq: i64) {
+        let shared_seq = shared_seq.max(self.fork.map_or(0, |fork| fork.head));
+        let has_failed_over = !lineage.forks.is_empty();
+        // A failover can give an event any new position. A replay repeats an event from an earlier one.
+        let position_match_for = |seq: i64, may_be_replay: bool| {
+            if seq > shared_seq && has_failed_over {
+                PositionMatch::Any
+            } else if seq > shared_seq && may_be_replay {
+                PositionMatch::SameOrEarlier
+            } else {
+                PositionMatch::Same
+            }
         };
-        let recorded = &self.row.records.events;
-        for event in recorded {
-            inherited.hashes.add(event.seq, event.hash, position(event.seq, event.is_replay));
+
+        let recorded_events = &self.row.records.events;
+        for event in recorded_events {
+            inherited.hashes.add(event.seq, event.hash, position_match_for(event.seq, event.is_replay));
         }
-        for (seq, hash) in
-            self.row.event_hashes().filter(|(seq, _)| recorded.last().is_none_or(|last| last.seq != *seq))
-        {
-            inherited.hashes.add_hex(seq, hash, position(seq, true));
+
+        // The watermark's event may also be the last recorded one. Only a record shows whether an event was a replay.
+        let last_recorded_seq = recorded_events.last().map(|event| event.seq);
+        let may_be_replay = true;
+        for (seq, hash) in self.row.event_hashes().filter(|(seq, _)| Some(*seq) != last_recorded_seq) {
+            inherited.hashes.add_hex(seq, hash, position_match_for(seq, may_be_replay));
         }
     }
 
+    /// Adds to `inherited` the events that this row of another epoch has provably applied, and as unproven those that
+    /// it may have applied.
     fn add_to(
         &self,
         inherited: &mut InheritedEvents,
@@ -157,144 +198,200 @@ impl<'a, 'l> EarlierEpochRow<'a, 'l> {
         lane: &LeasedLane<'_>,
         log: &LogEvidence,
     ) {
-        let (row, end, known, seq) = (self.row, self.end, self.known, self.row.mark.watermark());
-        let logged = if seq > end.head { Some(false) } else { log.hash_matches(seq, &row.mark.last_hash) };
-        let is_pruned = logged.is_none() && (seq <= known.reached || self.fork.is_some_and(|fork| seq <= fork.head));
-        let is_ours = !self.is_foreign && (logged == Some(true) || is_pruned);
-        let is_ahead = (seq > known.reached && !is_ours) || self.forgotten_up_to > end.head;
-        let complete_from = self.complete_from();
-        let before_fork = self.fork.map(|fork| fork.head).filter(|head| *head < seq);
-        let proven = if is_ours { seq } else { before_fork.max(complete_from).unwrap_or(0) };
-        let retries = self.pending_retries(lane);
-        let shared = retries
+        let row = self.row;
+        let watermark = row.mark.watermark();
+        let epoch_head = self.epoch_end.head;
+        let LaneEnd { reached: confirmed_seq, settled: settled_seq, cursor: saved_cursor, .. } = self.saved_lane;
+
+        // Positions prove something only up to `proven_seq`, as far as the row's history is known to be the log's.
+        let hash_matches =
+            if watermark > epoch_head { Some(false) } else { log.hash_matches(watermark, &row.mark.last_hash) };
+        let is_watermark_pruned = hash_matches.is_none()
+            && (watermark <= confirmed_seq || self.fork.is_some_and(|fork| watermark <= fork.head));
+        let is_same_history = !self.has_unknown_assignment && (hash_matches == Some(true) || is_watermark_pruned);
+        let is_ahead_of_log = (watermark > confirmed_seq && !is_same_history) || self.forgotten_up_to > epoch_head;
+        let hashes_complete_from = self.hashes_complete_from();
+        let fork_seq = self.fork.map(|fork| fork.head).filter(|head| *head < watermark);
+        let proven_seq = if is_same_history { watermark } else { fork_seq.max(hashes_complete_from).unwrap_or(0) };
+
+        // A retry that matches the log also proves those before it.
+        let retries = self.retries_at_pending_positions(lane);
+        let last_proven_index = retries
             .iter()
-            .rposition(|event| event.seq <= proven || log.hash_matches(event.seq, &event.hash) == Some(true));
-        let retries = retries.get(..shared.map_or(0, |last| last + 1)).unwrap_or_default();
-        inherited.head = inherited.head.max(Seq(end.head));
-        self.add_hashes(inherited, lineage, retries.last().map_or(0, |event| event.seq).max(proven).max(known.reached));
+            .rposition(|event| event.seq <= proven_seq || log.hash_matches(event.seq, &event.hash) == Some(true));
+        let proven_retries = retries.get(..last_proven_index.map_or(0, |index| index + 1)).unwrap_or_default();
+        let shared_seq = proven_retries.last().map_or(0, |event| event.seq).max(proven_seq).max(confirmed_seq);
+        inherited.head = inherited.head.max(Seq(epoch_head));
+        self.add_hashes(inherited, lineage, shared_seq);
 
-        if is_ahead && complete_from.is_none() {
-            self.doubt_all(inherited, lineage);
-        } else if self.place.is_some() || self.is_foreign {
-            let mut positions = row.gaps.applied_or_unknown_positions(known.reached, complete_from.unwrap_or(seq));
-            insert_if_nonempty(&mut positions, known.settled + 1, self.forgotten_up_to);
-            inherited.add_unproven(self.unproven(positions));
-            self.doubt_retries_of_0_1_1(inherited, lineage);
+        if is_ahead_of_log && hashes_complete_from.is_none() {
+            self.add_all_as_unproven(inherited, lineage);
+        } else if self.assigned_lane.is_some() || self.has_unknown_assignment {
+            let last_unhashed_seq = hashes_complete_from.unwrap_or(watermark);
+            let mut positions = row.gaps.applied_or_unknown_positions(confirmed_seq, last_unhashed_seq);
+            insert_if_nonempty(&mut positions, settled_seq + 1, self.forgotten_up_to);
+            inherited.add_unproven(self.unproven_events(positions));
+            self.add_unproven_retries_of_0_1_1(inherited, lineage);
         }
 
-        let Some((split, index)) = self.place.clone() else { return };
+        let Some((assignment, lane_index)) = self.assigned_lane.clone() else { return };
+
         // The outbox may have learned of the watermark after it had lost its record of the events that were passed.
-        let last = complete_from.map_or(proven, |start| start.min(proven));
-        let unknown = self.unproven(row.gaps.unknown_positions(known.settled, last));
-        inherited.add_unproven(UnprovenEvents { order: Some(DeliveryOrder::InOrder), ..unknown });
-        // An event that was not blocked then stays in doubt when it waits behind another one.
-        let unknown = self.unproven(row.gaps.unknown_positions(known.cursor.unwrap_or(last), last));
-        inherited.add_unproven(UnprovenEvents { order: Some(DeliveryOrder::OutOfOrder), ..unknown });
-        let positions = row.gaps.applied_positions(lineage.filter_changed_at.0, proven);
-        inherited.applied_in_order.push(LaneSpan { lane: self.place.clone(), positions });
-        if !is_pruned {
-            let (mut marks, mut holes) = (vec![Seq::ZERO; index], vec![SeqRanges::default(); index]);
-            marks.push(Seq(proven));
-            holes.push(complement(&row.gaps.applied_positions(0, proven), 0, seq - 1));
-            inherited.watermarks.push(FormerLaneWatermarks::new(split, marks).with_gaps(holes));
+        let last_seq = hashes_complete_from.map_or(proven_seq, |start_seq| start_seq.min(proven_seq));
+        let unknown_events_after = |seq| self.unproven_events(row.gaps.unknown_positions(seq, last_seq));
+        let unsettled_events = unknown_events_after(settled_seq);
+        inherited.add_unproven(UnprovenEvents { order: Some(DeliveryOrder::InOrder), ..unsettled_events });
+        // An event that was not blocked when the epoch ended stays unproven if it is blocked later.
+        let events_after_cursor = unknown_events_after(saved_cursor.unwrap_or(last_seq));
+        inherited.add_unproven(UnprovenEvents { order: Some(DeliveryOrder::OutOfOrder), ..events_after_cursor });
+
+        let positions = row.gaps.applied_positions(lineage.filter_changed_at.0, proven_seq);
+        inherited.applied_in_order.push(LaneSpan { lane: self.assigned_lane.clone(), positions });
+        if !is_watermark_pruned {
+            // Both lists are indexed by lane, so the lanes before this one get empty entries.
+            let mut watermarks = vec![Seq::ZERO; lane_index];
+            let mut gaps = vec![SeqRanges::default(); lane_index];
+            watermarks.push(Seq(proven_seq));
+            gaps.push(complement(&row.gaps.applied_positions(0, proven_seq), 0, watermark - 1));
+            inherited.watermarks.push(FormerLaneWatermarks::new(assignment, watermarks).with_gaps(gaps));
         }
-        inherited.has_unrecorded_work |= seq > known.reached.min(lane.settled) || !retries.is_empty();
-        inherited.applied_out_of_order.extend(retries.iter().map(|event| Seq(event.seq)));
+
+        inherited.has_unrecorded_work |= watermark > confirmed_seq.min(lane.settled) || !proven_retries.is_empty();
+        inherited.applied_out_of_order.extend(proven_retries.iter().map(|event| Seq(event.seq)));
     }
 
-    /// The row has applied events that the log lacks, so its watermark proves nothing.
-    fn doubt_all(&self, inherited: &mut InheritedEvents, lineage: &OutboxLineage) {
-        // A file's events keep their positions. Those of a server's intake do not.
-        let last =
-            if lineage.forks.is_empty() { self.row.mark.watermark().max(self.forgotten_up_to) } else { self.end.head };
-        // Once the shared events are settled, none of them can be waiting at a later position.
-        let last = self.unknown_after.filter(|shared| *shared <= settled_by_all(self.end)).unwrap_or(last);
-        let positions = span(1, self.fork.map_or(last, |fork| fork.with_intake).min(self.end.head));
-        let span = LaneSpan { lane: self.place.clone().filter(|_| !self.is_any_lane), positions };
-        inherited.add_unproven(UnprovenEvents { is_ahead_of_log: true, ..UnprovenEvents::new(span, self.end.at) });
+    /// Adds every event that the row can have reached as possibly applied. This is for a row that has applied events
+    /// which the log lacks, so that its watermark proves nothing.
+    fn add_all_as_unproven(&self, inherited: &mut InheritedEvents, lineage: &OutboxLineage) {
+        // A file's events keep their positions. After a failover, those in a server's intake table may get other ones.
+        let has_stable_positions = lineage.forks.is_empty();
+        let last_reachable_seq = if has_stable_positions {
+            self.row.mark.watermark().max(self.forgotten_up_to)
+        } else {
+            self.epoch_end.head
+        };
+        // A copy shares only the events from before its adoption. Once those are settled, none of them can be pending
+        // at a later position.
+        let settled_adoption_head = self.unknown_adoption_head.filter(|head| *head <= settled_by_all(self.epoch_end));
+        let failover_head = self.fork.map(|fork| fork.with_intake);
+        let last_seq = failover_head.or(settled_adoption_head).unwrap_or(last_reachable_seq);
+
+        let positions = span(1, last_seq.min(self.epoch_end.head));
+        let lane = self.assigned_lane.clone().filter(|_| !self.may_cover_any_lane);
+        let events = UnprovenEvents::new(LaneSpan { lane, positions }, self.epoch_end.at);
+        inherited.add_unproven(UnprovenEvents { is_ahead_of_log: true, ..events });
     }
 
     /// Whether no later lease has used the row, and its watermark has not moved since the outbox was last written.
-    fn is_where_it_was_left(&self, lineage: &OutboxLineage) -> bool {
-        let (mark, known) = (&self.row.mark, self.known);
+    fn is_unchanged_since_save(&self, lineage: &OutboxLineage) -> bool {
+        let mark = &self.row.mark;
+        let LaneEnd { token: saved_token, reached: confirmed_seq, saved_at, .. } = self.saved_lane;
+
         // The epoch after a failover raises the tokens of earlier rows.
         let has_same_lease =
-            known.token.is_some_and(|token| mark.token <= token || lineage.failed_over_in(self.row.epoch));
-        has_same_lease
-            && (mark.watermark() <= known.reached || known.saved_at.is_some_and(|at| mark.updated_at < at + UNSAVED_MS))
+            saved_token.is_some_and(|token| mark.token <= token || lineage.failed_over_in(self.row.epoch));
+        // A killed relay may have moved the watermark shortly after its last save.
+        let is_within_save_lag = |saved_at: i64| mark.updated_at < saved_at + SAVE_LAG_MS_MAX;
+        has_same_lease && (mark.watermark() <= confirmed_seq || saved_at.is_some_and(is_within_save_lag))
     }
 
-    /// Version 0.1.1 deletes the entry of a retry after a day, and leaves no sign of that.
-    fn doubt_retries_of_0_1_1(&self, inherited: &mut InheritedEvents, lineage: &OutboxLineage) {
-        let day_before = self.end.at.0 - ENTRY_RETENTION_MS;
-        if self.known.saved_at.is_some_and(|at| at < day_before) && !self.is_where_it_was_left(lineage) {
-            let last = self.row.gaps.last_possible_retry_by_0_1_1(&self.row.mark).min(self.end.head);
-            let unproven = self.unproven(span(self.known.settled + 1, last));
-            inherited.add_unproven(UnprovenEvents { created_until: Some(Millis(day_before)), ..unproven });
+    /// Adds as possibly applied the old events that version 0.1.1 may have retried since the outbox's last save. That
+    /// version deletes the ledger entry of a retry after a day, and leaves no sign of that.
+    fn add_unproven_retries_of_0_1_1(&self, inherited: &mut InheritedEvents, lineage: &OutboxLineage) {
+        let retention_cutoff = self.epoch_end.at.0 - ENTRY_RETENTION_MS;
+        let was_saved_before_cutoff = self.saved_lane.saved_at.is_some_and(|saved_at| saved_at < retention_cutoff);
+
+        if was_saved_before_cutoff && !self.is_unchanged_since_save(lineage) {
+            let last_seq = self.row.gaps.last_possible_retry_by_0_1_1(&self.row.mark).min(self.epoch_end.head);
+            let events = self.unproven_events(span(self.saved_lane.settled + 1, last_seq));
+            inherited.add_unproven(UnprovenEvents { created_until: Some(Millis(retention_cutoff)), ..events });
         }
     }
 }
 
+/// The position up to which all lanes had settled their events when the epoch ended.
 fn settled_by_all(end: &EpochEnd) -> i64 {
     end.lanes.iter().map(|lane| lane.settled).min().unwrap_or(0)
 }
 
-fn known(row: &LaneLedgerRow, end: &EpochEnd) -> LaneEnd {
-    let is_last = (row.epoch, Some(row.generation)) == (end.epoch, end.generation);
-    let lane = end.lanes.get(row.lane as usize).filter(|_| is_last);
-    // Any other row had stopped moving in the outbox's own history.
-    lane.copied().unwrap_or(LaneEnd {
-        settled: settled_by_all(end),
+/// The progress of the ledger `row` as the outbox knew it when the epoch ended.
+fn saved_lane_of(row: &LaneLedgerRow, epoch_end: &EpochEnd) -> LaneEnd {
+    let was_current_row = (row.epoch, Some(row.generation)) == (epoch_end.epoch, epoch_end.generation);
+    let saved_lane = epoch_end.lanes.get(row.lane as usize).filter(|_| was_current_row);
+
+    // Any other row had stopped moving in the outbox's own history, so its watermark counts as confirmed.
+    saved_lane.copied().unwrap_or(LaneEnd {
+        settled: settled_by_all(epoch_end),
         reached: row.mark.watermark(),
         ..LaneEnd::default()
     })
 }
 
-fn place(lane: &LeasedLane<'_>, row: &LaneLedgerRow) -> Option<AssignedLane> {
+/// The lane assignment and index that select the events of the ledger `row` among those of `lane`. `None` unless the
+/// row belongs to this lane, or to an earlier assignment that is still valid.
+fn assigned_lane_of(lane: &LeasedLane<'_>, row: &LaneLedgerRow) -> Option<AssignedLane> {
     if row.generation == lane.generation {
-        return ((row.lane, row.lane_count) == (lane.index, Some(lane.count))).then(|| (LaneAssignment::from(1), 0));
+        let is_same_lane = (row.lane, row.lane_count) == (lane.index, Some(lane.count));
+        // An assignment with a single lane selects every event.
+        return is_same_lane.then(|| (LaneAssignment::from(1), 0));
     }
-    let split = &lane.valid_former_assignment(row.generation)?.split;
-    (row.lane < split.lanes && row.lane_count == Some(split.lanes)).then(|| (split.clone(), row.lane as usize))
+
+    let assignment = &lane.valid_former_assignment(row.generation)?.split;
+    let fits_assignment = row.lane < assignment.lanes && row.lane_count == Some(assignment.lanes);
+    fits_assignment.then(|| (assignment.clone(), row.lane as usize))
 }
 
 impl OutboxEvidence<'_> {
-    /// The records that a lane must add to `ledger` before it is judged.
+    /// The ranges of transaction records that a lane must load into `ledger` before it is compared with the outbox: one
+    /// for each row of another epoch that went further than the outbox had recorded.
     #[must_use]
     pub fn wanted_records(&self, ledger: &Ledger) -> Vec<RecordRange> {
-        let (VerdictScope::Lane(lane), Some(finished)) = (&self.scope, self.inherits_after()) else {
+        // No event up to `finished_seq` is pending or a dead letter.
+        let (VerdictScope::Lane(lane), Some(finished_seq)) = (&self.scope, self.inherits_after()) else {
             return Vec::new();
         };
-        let wanted = |(index, row): (usize, &LaneLedgerRow)| {
-            let EarlierEpochRow { end, known, .. } =
-                EarlierEpochRow::new(row, self.lineage.end_of(row.epoch)?, self.lineage, lane, finished)?;
-            // In a file, only a replay can repeat an event that the outbox has at a lower position.
-            let before = if self.lineage.forks.is_empty() { end.head } else { i64::MAX };
-            (end.head > finished && row.mark.watermark() > known.reached).then_some(RecordRange {
-                row: index,
-                after: known.reached,
-                before,
-            })
+
+        let range_for_row = |(index, row): (usize, &LaneLedgerRow)| {
+            let epoch_end = self.lineage.end_of(row.epoch)?;
+            let earlier_row = EarlierEpochRow::new(row, epoch_end, self.lineage, lane, finished_seq)?;
+            let confirmed_seq = earlier_row.saved_lane.reached;
+            let needs_records = epoch_end.head > finished_seq && row.mark.watermark() > confirmed_seq;
+
+            // Without a failover, as in a file, only a replay can repeat an event that the outbox has at a lower
+            // position.
+            let end_seq = if self.lineage.forks.is_empty() { epoch_end.head } else { i64::MAX };
+            needs_records.then_some(RecordRange { row: index, after: confirmed_seq, before: end_seq })
         };
-        ledger.rows.iter().enumerate().filter(|(_, row)| row.epoch != self.epoch).filter_map(wanted).collect()
+        ledger.rows.iter().enumerate().filter(|(_, row)| row.epoch != self.epoch).filter_map(range_for_row).collect()
     }
 
-    /// The last repair, unless the lane is past it or is meant to get events again.
+    /// The outbox's last repair, unless the lane has settled all events from before it, or was rewound to get them
+    /// again.
     #[must_use]
     pub fn unfinished_repair(&self) -> Option<RepairRecord> {
         let VerdictScope::Lane(lane) = &self.scope else { return None };
-        self.lineage
-            .repair
-            .filter(|repair| lane.settled < repair.head && lane.former_assignments.iter().all(|former| former.counts))
+
+        let was_rewound = lane.former_assignments.iter().any(|assignment| !assignment.counts);
+        self.lineage.repair.filter(|repair| lane.settled < repair.head && !was_rewound)
     }
 }
 
-fn own_strays<'l>(lane: &LeasedLane<'_>, ledger: &'l Ledger) -> impl Iterator<Item = &'l StrayLedgerEvent> + use<'l> {
-    let (split, index) = ((lane.generation, i64::from(lane.count)), i64::from(lane.index));
-    ledger.strays.iter().filter(move |stray| (stray.generation, stray.lanes) != split || stray.lane == index)
+/// The events that may belong to `lane`, among those in the ledger rows that a repair has lost track of.
+fn strays_of_lane<'l>(
+    lane: &LeasedLane<'_>,
+    ledger: &'l Ledger,
+) -> impl Iterator<Item = &'l StrayLedgerEvent> + use<'l> {
+    let current_assignment = (lane.generation, i64::from(lane.count));
+    let lane_index = i64::from(lane.index);
+    ledger
+        .strays
+        .iter()
+        .filter(move |stray| (stray.generation, stray.lanes) != current_assignment || stray.lane == lane_index)
 }
 
-/// Only a hash proves anything here, because the repair may have lost the filters and lanes under which a watermark moved.
+/// Adds the events of the ledger rows that `repair` has lost track of. Only their hashes are proof, because the repair
+/// may have lost the filters and lanes under which a watermark moved. Other events up to the newest one that matches
+/// the log are added as possibly applied.
 fn add_strays(
     inherited: &mut InheritedEvents,
     repair: RepairRecord,
@@ -306,14 +403,15 @@ fn add_strays(
     for stray in &ledger.strays {
         inherited.hashes.add_hex(stray.seq, &stray.hash, PositionMatch::SameOrEarlier);
     }
-    let Some(last) = own_strays(lane, ledger).find(|stray| log.hash_matches(stray.seq, &stray.hash) == Some(true))
-    else {
-        return;
-    };
+
+    let matches_log = |stray: &&StrayLedgerEvent| log.hash_matches(stray.seq, &stray.hash) == Some(true);
+    let Some(newest_match) = strays_of_lane(lane, ledger).find(matches_log) else { return };
     inherited.has_unrecorded_work = true;
+
     // An event that was already blocked has been applied only if the ledger has its hash.
-    for (order, first) in [(DeliveryOrder::InOrder, 1), (DeliveryOrder::OutOfOrder, repair.cursor + 1)] {
-        let unproven = UnprovenEvents::new(LaneSpan { lane: None, positions: span(first, last.seq) }, repair.at);
-        inherited.add_unproven(UnprovenEvents { order: Some(order), ..unproven });
+    for (order, first_seq) in [(DeliveryOrder::InOrder, 1), (DeliveryOrder::OutOfOrder, repair.cursor + 1)] {
+        let positions = span(first_seq, newest_match.seq);
+        let events = UnprovenEvents::new(LaneSpan { lane: None, positions }, repair.at);
+        inherited.add_unproven(UnprovenEvents { order: Some(order), ..events });
     }
 }

@@ -8,7 +8,7 @@ use litepost_core::{Seq, Unavailable, UnavailableKind};
 use litepost_store::horizon::LaneHorizon;
 use litepost_store::{Snapshot, StoreError, clock, operations};
 
-use super::decide::{comparisons, rows_with_unknown_progress};
+use super::decide::{events_to_compare, rows_with_unknown_progress};
 use super::ledger::{LaneLedgerRow, Ledger};
 use super::outbox::{LogEvidence, OutboxEvidence, VerdictScope};
 use crate::sink::{LedgerSelector, SinkContext, SinkFactory};
@@ -67,7 +67,7 @@ pub fn read_log(
 ) -> Result<LogEvidence, StoreError> {
     let mut log = LogEvidence::new(Some(operations::head(snapshot)?), clock::wall());
     log.may_be_forked = snapshot.has_failed_over()?;
-    for (seq, _) in comparisons(outbox, ledger)
+    for (seq, _) in events_to_compare(outbox, ledger)
         .into_iter()
         .flatten()
         .chain(ledger.rows.iter().filter_map(LaneLedgerRow::watermark_event))
@@ -85,7 +85,7 @@ pub(super) async fn peek_log(
 ) -> Result<LogEvidence, Unavailable> {
     let unreadable = |error| Unavailable::new(UnavailableKind::Server, format!("the log cannot be read: {error}"));
     let mut log = LogEvidence::new(context.log.head().await.transpose().map_err(unreadable)?, clock::wall());
-    for candidates in comparisons(outbox, ledger) {
+    for candidates in events_to_compare(outbox, ledger) {
         for (seq, hash) in candidates {
             log.insert(seq, context.log.event(Seq(seq)).await.map_err(unreadable)?.as_deref());
             if log.hash_matches(seq, hash) == Some(true) {

@@ -12,7 +12,7 @@ use litepost_store::lineage::term_of;
 use litepost_store::out_of_order::{self, LedgerStamp};
 
 use super::conflict::LedgerConflict;
-use super::decide::judged_rows;
+use super::decide::rows_in_scope;
 use super::gaps::{LaneGaps, LedgerGap};
 use super::hash;
 use super::hashes::PositionMatch;
@@ -87,7 +87,7 @@ impl LedgerChange {
 impl LedgerProgress {
     pub(super) fn new(outbox: &OutboxEvidence<'_>, lane: &LeasedLane<'_>, ledger: &Ledger) -> Self {
         let Some(own) = ledger.row(outbox.epoch, lane.generation, lane.index) else { return Self::default() };
-        let rows = judged_rows(outbox, ledger);
+        let rows = rows_in_scope(outbox, ledger);
         let retried =
             rows.clone().rev().flat_map(|row| &row.retried_events).map(|event| (event.seq, event.hash.clone()));
         let stamp = LedgerStamp { at: own.stamp().at.max(0), ..own.stamp() };
@@ -118,7 +118,7 @@ impl LedgerProgress {
         let positions = self.gaps.applied_positions(outbox.lineage.filter_changed_at.0, self.mark.seq);
         inherited.applied_in_order.push(LaneSpan { lane: None, positions });
         if outbox.lineage.failed_over_in(outbox.epoch) {
-            for event in judged_rows(outbox, ledger).flat_map(|row| &row.retried_events) {
+            for event in rows_in_scope(outbox, ledger).flat_map(|row| &row.retried_events) {
                 inherited.hashes.add_hex(event.seq, &event.hash, PositionMatch::Same);
             }
         }

@@ -10,7 +10,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use super::tables::Tables;
-use crate::recovery::decide::comparisons;
+use crate::recovery::decide::events_to_compare;
 use crate::recovery::gaps::span;
 use crate::recovery::{
     LeasedLane, LedgerCleanup, LedgerConflict, LedgerMark, LedgerProgress, LogEvidence, OutboxEvidence,
@@ -195,7 +195,7 @@ impl World {
         }
         let mut log = LogEvidence::new(Some(Seq(database.head())), Millis(self.now));
         log.cursor = Some(Seq(cursor.acked));
-        for (seq, _) in comparisons(&outbox, &ledger).into_iter().flatten() {
+        for (seq, _) in events_to_compare(&outbox, &ledger).into_iter().flatten() {
             log.insert(seq, (seq <= database.head() && !database.pruned.contains(&seq)).then(|| &*database.at(seq).0));
         }
         let mut progress = match decide(&outbox, &ledger, Some(&log)) {
