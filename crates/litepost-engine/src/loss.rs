@@ -5,29 +5,33 @@ use litepost_store::loss::LossReport;
 
 use crate::sink::SinkContext;
 
-/// Does not wait. The next attempt to connect repeats a report that could not be written.
-pub(crate) fn report(context: &SinkContext, report: LossReport) {
+/// Queues `report` for the outbox's writer. The next attempt to connect repeats a report that could not be written.
+pub(crate) fn report_without_waiting(context: &SinkContext, report: LossReport) {
     if let (Some(writer), Some(lease)) = (&context.log.context.writer, &context.log.context.lease) {
         drop(writer.report_loss(lease.clone(), context.generation, report));
     }
 }
 
-/// Permanently records that the events up to `last` may be lost. Delivery must not continue without them unless this succeeds.
+/// Permanently records that the events up to `last_seq` may be lost. Delivery must not continue without them unless
+/// this succeeds.
 #[doc(hidden)]
-pub async fn record(context: &SinkContext, last: Seq) -> Result<(), Unavailable> {
-    write(context, LossReport::Lost(last)).await
+pub async fn record(context: &SinkContext, last_seq: Seq) -> Result<(), Unavailable> {
+    write_report(context, LossReport::Lost(last_seq)).await
 }
 
 /// As [`record`], for every event that the outbox has settled.
 #[doc(hidden)]
 pub async fn record_settled(context: &SinkContext) -> Result<(), Unavailable> {
-    write(context, LossReport::LostSettled).await
+    write_report(context, LossReport::LostSettled).await
 }
 
-pub(crate) async fn write(context: &SinkContext, report: LossReport) -> Result<(), Unavailable> {
+/// Records `report` in the outbox, and waits until it is written. Does nothing without a writer and a lease.
+pub(crate) async fn write_report(context: &SinkContext, report: LossReport) -> Result<(), Unavailable> {
     let (Some(writer), Some(lease)) = (&context.log.context.writer, &context.log.context.lease) else { return Ok(()) };
-    let written = writer.report_loss(lease.clone(), context.generation, report).await;
-    written.unwrap_or_else(|gone| Err(gone.to_string())).map_err(|error| {
+
+    let reply = writer.report_loss(lease.clone(), context.generation, report).await;
+    let write_result = reply.unwrap_or_else(|channel_error| Err(channel_error.to_string()));
+    write_result.map_err(|error| {
         Unavailable::new(UnavailableKind::Busy, format!("the destination's loss of data cannot be recorded: {error}"))
     })
 }
@@ -36,6 +40,6 @@ pub(crate) async fn write(context: &SinkContext, report: LossReport) -> Result<(
 #[doc(hidden)]
 #[must_use]
 pub fn stopped(context: &SinkContext, reason: StopReason, cause: &str, remedy: &str) -> Unavailable {
-    report(context, LossReport::Stopped);
+    report_without_waiting(context, LossReport::Stopped);
     Unavailable::stopped(reason, cause, remedy)
 }

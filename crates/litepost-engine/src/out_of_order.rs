@@ -18,15 +18,15 @@ pub use self::{
     AppliedTransaction as Applied, LedgerStamp as Stamp, OutOfOrderRecord as Record, UnrecordedOutcomes as Unrecorded,
 };
 
-/// What the outbox must record before a lane's next settlement.
+/// The outcomes that the outbox must record before a lane's next settlement.
 #[derive(Clone, Debug, Default)]
 pub struct UnrecordedOutcomes(Arc<Mutex<OutcomesToRecord>>);
 
 #[derive(Clone, Debug, Default)]
 struct OutcomesToRecord {
     /// Committed transactions.
-    applied: Vec<AppliedTransaction>,
-    left_out: UnwrittenVerdicts,
+    transactions: Vec<AppliedTransaction>,
+    verdicts: UnwrittenVerdicts,
 }
 
 impl UnrecordedOutcomes {
@@ -37,26 +37,31 @@ impl UnrecordedOutcomes {
     }
 
     /// Adds a transaction, which is recorded with the lane's next settlement.
-    pub fn push(&self, applied: AppliedTransaction) {
-        self.lock().applied.push(applied);
+    pub fn push(&self, transaction: AppliedTransaction) {
+        self.lock().transactions.push(transaction);
     }
 
-    pub(crate) fn with_verdicts<T>(&self, change: impl FnOnce(&mut UnwrittenVerdicts) -> T) -> T {
-        change(&mut self.lock().left_out)
+    /// Runs `access`, under the lock, on the `where` filter's verdicts that are not written yet.
+    pub(crate) fn with_verdicts<T>(&self, access: impl FnOnce(&mut UnwrittenVerdicts) -> T) -> T {
+        access(&mut self.lock().verdicts)
     }
 
-    /// Writes the pending transactions and verdicts to the outbox. Only the writer's thread calls this.
+    /// Writes the pending transactions, and the `where` filter's verdicts, to the outbox. Only the writer's thread
+    /// calls this.
     pub(crate) fn record(&self, store: &mut dyn LaneWrite, lease: &Lease) -> Result<(), StoreError> {
-        let OutcomesToRecord { applied, left_out } = self.lock().clone();
-        if !applied.is_empty() {
-            store.record_out_of_order(lease, &applied)?;
-            self.lock().applied.drain(..applied.len());
+        // The lane can add more during the writes, so only the items of this copy are removed afterwards.
+        let OutcomesToRecord { transactions, verdicts } = self.lock().clone();
+
+        if !transactions.is_empty() {
+            store.record_out_of_order(lease, &transactions)?;
+            self.lock().transactions.drain(..transactions.len());
         }
-        let verdicts = left_out.verdicts();
-        if !verdicts.is_empty() {
-            store.record_left_out(lease, &verdicts)?;
+
+        let verdict_list = verdicts.verdicts();
+        if !verdict_list.is_empty() {
+            store.record_left_out(lease, &verdict_list)?;
         }
-        self.lock().left_out.remove(&left_out);
+        self.lock().verdicts.remove(&verdicts);
         Ok(())
     }
 
@@ -65,17 +70,19 @@ impl UnrecordedOutcomes {
     }
 }
 
-/// Brings the outbox's record up to date, and reads it.
-pub(crate) async fn read(context: &SinkContext) -> Result<OutOfOrderRecord, Unavailable> {
+/// Writes the lane's unrecorded outcomes to the outbox, then reads its record of the transactions out of log order.
+pub(crate) async fn flush_and_read(context: &SinkContext) -> Result<OutOfOrderRecord, Unavailable> {
     let (Some(writer), Some(lease)) = (&context.log.context.writer, context.log.context.lease.clone()) else {
         return Ok(OutOfOrderRecord::default());
     };
+
     let unrecorded = UnrecordedOutcomes::of(context);
-    let read = writer.call(move |store| {
+    let request = writer.call(move |store| {
         unrecorded.record(store, &lease)?;
         store.out_of_order(&lease.destination)
     });
-    read.await.map_err(|error| {
+
+    request.await.map_err(|error| {
         Unavailable::new(
             UnavailableKind::Busy,
             format!("the outbox's record of retried events is unavailable: {error}"),
@@ -83,21 +90,23 @@ pub(crate) async fn read(context: &SinkContext) -> Result<OutOfOrderRecord, Unav
     })
 }
 
-/// Records the transactions among `applied` that `record` lacks, and returns [`OutOfOrderRecord::due_stamp`].
-pub(crate) async fn catch_up(
+/// Writes those `transactions` to the outbox that `record` lacks. Returns the stamp that the lane must write first
+/// after a recovery, if any ([`OutOfOrderRecord::due_stamp`]).
+pub(crate) async fn record_missing_transactions(
     context: &SinkContext,
     record: &OutOfOrderRecord,
-    mut applied: Vec<AppliedTransaction>,
+    mut transactions: Vec<AppliedTransaction>,
 ) -> Result<Option<i64>, Unavailable> {
-    applied.retain(|(stamp, _)| !record.has(stamp));
-    if applied.is_empty() {
+    transactions.retain(|(stamp, _)| !record.has(stamp));
+    if transactions.is_empty() {
         return Ok(record.due_stamp());
     }
-    context.log.context.unrecorded.lock().applied.extend(applied);
-    read(context).await.map(|record| record.due_stamp())
+
+    context.log.context.unrecorded.lock().transactions.extend(transactions);
+    flush_and_read(context).await.map(|updated_record| updated_record.due_stamp())
 }
 
 /// Records the lane's transactions without waiting for its next settlement.
 pub async fn record_now(context: &SinkContext) -> Result<(), Unavailable> {
-    read(context).await.map(drop)
+    flush_and_read(context).await.map(drop)
 }

@@ -114,10 +114,10 @@ pub(crate) async fn connect(
         return Ok(sink);
     }
     let connecting = AssertUnwindSafe(async {
-        crate::recovery::before_connecting(factory, context).await?;
+        crate::recovery::check_before_connecting(factory, context).await?;
         let sink = factory.connect(context).await?;
         if context.slot == 0 {
-            crate::loss::report(context, LossReport::Connected);
+            crate::loss::report_without_waiting(context, LossReport::Connected);
         }
         Ok(sink)
     })

@@ -24,7 +24,7 @@ use crate::{loss, out_of_order};
 #[must_use]
 pub fn refuse(context: &SinkContext, conflict: &LedgerConflict) -> Unavailable {
     if conflict.is_loss() {
-        loss::report(context, LossReport::Stopped);
+        loss::report_without_waiting(context, LossReport::Stopped);
     }
     if let Some(epoch) = conflict.disputed_epoch(context.epoch) {
         context.log.record_dispute(epoch);
@@ -32,7 +32,8 @@ pub fn refuse(context: &SinkContext, conflict: &LedgerConflict) -> Unavailable {
     conflict.error(context)
 }
 
-/// For a destination without a [`Ledger`]: records that the next adoption must pass `epoch`, and returns how a stop names it.
+/// For a destination without a [`Ledger`]: records that its data from `epoch` contradicts the outbox, so that the next
+/// adoption begins a later epoch. Returns the origin and epoch as text for the error message.
 #[must_use]
 pub fn dispute(context: &SinkContext, epoch: i64) -> String {
     context.log.record_dispute(epoch);
@@ -42,88 +43,118 @@ pub fn dispute(context: &SinkContext, epoch: i64) -> String {
 /// Stops a lane whose ledger contradicts the outbox, as far as that shows without the log. Must precede any write to the ledger,
 /// because a new row would hide a loss, and the lane's row may be that of a copy.
 pub fn require_no_conflict(context: &SinkContext, ledger: &Ledger) -> Result<(), Unavailable> {
-    decide(&OutboxEvidence::of_lane(context), ledger, None)
-        .conflicts()
-        .first()
-        .map_or(Ok(()), |conflict| Err(refuse(context, conflict)))
+    let conflicts = decide(&OutboxEvidence::of_lane(context), ledger, None).conflicts();
+    conflicts.first().map_or(Ok(()), |conflict| Err(refuse(context, conflict)))
 }
 
-/// Compares the ledger of a claimed lane with everything that the outbox knows. Returns what the lane has applied, and what it may
-/// delete if it keeps records for `period_ms`.
+/// Compares the ledger of a claimed lane with everything that the outbox knows, and fails on a conflict. Returns the
+/// lane's progress, and the ledger entries that it may delete if it keeps records for `retention_ms`.
 pub async fn admit(
     context: &SinkContext,
     ledger: &Ledger,
-    period_ms: i64,
+    retention_ms: i64,
 ) -> Result<(LedgerProgress, Option<LedgerCleanup>), Unavailable> {
     let mut outbox = OutboxEvidence::of_lane(context);
     if !context.log.is_available() {
-        return Ok((carry_out(context, decide(&outbox, ledger, None)).await?, None));
+        let progress = apply_verdict(context, decide(&outbox, ledger, None)).await?;
+        return Ok((progress, None));
     }
-    let record = out_of_order::read(context).await?;
-    (outbox.out_of_order, outbox.horizon) = (Some(&record), read_horizon(context).await?);
+
+    let out_of_order_record = out_of_order::flush_and_read(context).await?;
+    outbox.out_of_order = Some(&out_of_order_record);
+    outbox.horizon = read_horizon(context).await?;
     let log = peek_log(context, &outbox, ledger).await?;
-    let mut progress = carry_out(context, decide(&outbox, ledger, Some(&log))).await?;
+    let mut progress = apply_verdict(context, decide(&outbox, ledger, Some(&log))).await?;
+
     let inherited = &progress.inherited;
-    context.set_uncertain(inherited.has_unproven().then(|| Arc::clone(inherited) as Arc<dyn PossiblyAppliedEvents>));
-    let of_recovery = out_of_order::catch_up(context, &record, std::mem::take(&mut progress.transactions)).await?;
-    let of_ledger = progress.has_unrecorded_work.then(|| clock::wall().0.max(of_recovery.unwrap_or(0) + 1));
-    progress.due_stamp = of_ledger.or(of_recovery);
-    let cleanup = LedgerCleanup::plan(&outbox, ledger, clock::wall().0, period_ms);
-    let is_stored = outbox.horizon == Some(cleanup.horizon) || save_horizon(context, cleanup.horizon).await;
-    Ok((progress, is_stored.then_some(cleanup)))
+    let uncertain_events = inherited.has_unproven().then(|| Arc::clone(inherited) as Arc<dyn PossiblyAppliedEvents>);
+    context.set_uncertain(uncertain_events);
+
+    // After a recovery, or work that the outbox has no record of, the lane first commits an empty transaction. Its
+    // stamp lets the outbox recognise an older backup of the ledger.
+    let ledger_transactions = std::mem::take(&mut progress.transactions);
+    let recovery_stamp =
+        out_of_order::record_missing_transactions(context, &out_of_order_record, ledger_transactions).await?;
+    let unrecorded_work_stamp =
+        progress.has_unrecorded_work.then(|| clock::wall().0.max(recovery_stamp.unwrap_or(0) + 1));
+    progress.due_stamp = unrecorded_work_stamp.or(recovery_stamp);
+
+    // The outbox must store how far the ledger may forget (the horizon) before anything is deleted.
+    let cleanup = LedgerCleanup::plan(&outbox, ledger, clock::wall().0, retention_ms);
+    let is_horizon_saved = outbox.horizon == Some(cleanup.horizon) || save_horizon(context, cleanup.horizon).await;
+    Ok((progress, is_horizon_saved.then_some(cleanup)))
 }
 
-/// False if the outbox cannot be written. The lane then delivers without deleting anything.
+/// Stores how far the lane's ledger may forget events. Returns false if the outbox cannot be written; the lane then
+/// delivers without deleting anything.
 async fn save_horizon(context: &SinkContext, horizon: LaneHorizon) -> bool {
     let Some(writer) = &context.log.context.writer else { return false };
-    let (destination, lane) = (Arc::clone(&context.destination), context.lane.index);
+
+    let destination = Arc::clone(&context.destination);
+    let lane = context.lane.index;
     writer.call(move |store| store.save_horizon(&destination, lane, &horizon)).await.is_ok()
 }
 
-async fn carry_out(context: &SinkContext, verdict: RecoveryVerdict) -> Result<LedgerProgress, Unavailable> {
+/// Records the verdict's conflict or losses in the outbox. Returns the lane's progress, or the error to stop with.
+async fn apply_verdict(context: &SinkContext, verdict: RecoveryVerdict) -> Result<LedgerProgress, Unavailable> {
     match verdict {
         RecoveryVerdict::Stop(conflict, _) => Err(refuse(context, &conflict)),
         RecoveryVerdict::Continue { losses, progress } => {
             for report in losses {
-                loss::write(context, report).await?;
+                loss::write_report(context, report).await?;
             }
             Ok(*progress)
         }
     }
 }
 
-/// The checks that a destination does not make when it connects: those across a rename or a new epoch. A ledger that was restored to
-/// before a rename is renamed again.
-pub(crate) async fn before_connecting(factory: &dyn SinkFactory, context: &SinkContext) -> Result<(), Unavailable> {
-    let (lineage, owner) = (context.lineage(), context.ledger_of());
+/// Checks the ledger across a rename or a new epoch, which a destination does not do when it connects. A ledger that
+/// was restored to before a rename is renamed again.
+pub(crate) async fn check_before_connecting(
+    factory: &dyn SinkFactory,
+    context: &SinkContext,
+) -> Result<(), Unavailable> {
+    let lineage = context.lineage();
+    let selector = context.ledger_of();
+    // The watermarks of an earlier epoch matter only until the destination confirms one in this epoch.
     let carried_over = lineage.carried_over.as_ref().filter(|_| context.confirmed == 0);
-    if carried_over.is_none() && lineage.takeover.is_none() && lineage.former_names.is_empty() {
+    let was_renamed = lineage.takeover.is_some() || !lineage.former_names.is_empty();
+    if carried_over.is_none() && !was_renamed {
         return Ok(());
     }
+
     let outbox = OutboxEvidence { carried_over, ..OutboxEvidence::of_lane(context) };
-    let ledger = read_ledger(factory, &owner, &outbox, false).await?;
+    let with_events = false;
+    let ledger = read_ledger(factory, &selector, &outbox, with_events).await?;
+    // The partial ledger of a custom destination is checked only across an epoch.
     let Some(ledger) = ledger.filter(|ledger| !ledger.is_partial || carried_over.is_some()) else { return Ok(()) };
+
     if let Some(FormerName { name, is_reused: false }) = &ledger.former_name {
-        factory.rename_ledger(&LedgerSelector { destination: name.clone(), ..owner }, &context.destination).await?;
+        let former_selector = LedgerSelector { destination: name.clone(), ..selector };
+        factory.rename_ledger(&former_selector, &context.destination).await?;
     }
-    carry_out(context, decide(&outbox, &ledger, None)).await.map(drop)
+    apply_verdict(context, decide(&outbox, &ledger, None)).await.map(drop)
 }
 
 /// Describes what the destination of an idle lane has lost, if anything. The next connection decides whether the lane stops.
 pub(crate) async fn recheck(factory: &dyn SinkFactory, context: &SinkContext) -> Result<Option<String>, Unavailable> {
     // The outbox is read first, because the ledger is written first.
-    let record = out_of_order::read(context).await?;
-    let outbox = OutboxEvidence { out_of_order: Some(&record), ..OutboxEvidence::of_lane(context) };
-    let has_confirmed = Seq(context.confirmed) > Seq::ZERO;
-    if (has_confirmed || !record.is_empty())
-        && let Some(ledger) = read_ledger(factory, &context.ledger_of(), &outbox, false).await?
+    let out_of_order_record = out_of_order::flush_and_read(context).await?;
+    let outbox = OutboxEvidence { out_of_order: Some(&out_of_order_record), ..OutboxEvidence::of_lane(context) };
+    let has_watermark = Seq(context.confirmed) > Seq::ZERO;
+    let has_applied_events = has_watermark || !out_of_order_record.is_empty();
+
+    let with_events = false;
+    if has_applied_events && let Some(ledger) = read_ledger(factory, &context.ledger_of(), &outbox, with_events).await?
     {
         if ledger.former_name.is_some() {
             return Ok(Some("the destination's ledger is under an earlier name".to_owned()));
         }
         return Ok(decide(&outbox, &ledger, None).conflicts().iter().find_map(LedgerConflict::describe_loss));
     }
-    if !has_confirmed && !factory.is_exclusive() {
+
+    // Without a ledger, the destination checks itself, if it has a watermark or only one process can use it at a time.
+    if !has_watermark && !factory.is_exclusive() {
         return Ok(None);
     }
     Ok(factory.recheck(context).await?.map(|loss| loss.message))

@@ -10,9 +10,9 @@ use super::outbox::{OutboxEvidence, VerdictScope};
 use super::stored::ENTRY_RETENTION_MS;
 
 /// An event that stays pending keeps the records of its epoch for at most this many periods.
-const PERIODS_MAX: i64 = 16;
+const RETENTION_PERIODS_MAX: i64 = 16;
 
-/// What to delete. `None` means that there is nothing of that kind.
+/// The parts of a ledger to delete. `None` means that there is nothing of that kind.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LedgerCleanup {
     /// The lane's horizon from now on, which the outbox must store first.
@@ -30,39 +30,48 @@ pub struct LedgerCleanup {
 }
 
 impl LedgerCleanup {
-    /// For a ledger that agrees with the outbox. `period_ms` is how long records are kept.
+    /// Plans which old entries and transaction records a lane deletes from a ledger that agrees with the outbox.
+    /// `retention_ms` is how long records are kept.
     #[must_use]
-    pub fn plan(outbox: &OutboxEvidence<'_>, ledger: &Ledger, now: i64, period_ms: i64) -> Self {
+    pub fn plan(outbox: &OutboxEvidence<'_>, ledger: &Ledger, now: i64, retention_ms: i64) -> Self {
         let VerdictScope::Lane(lane) = &outbox.scope else { return Self::default() };
-        let Some(own) = ledger.row(outbox.epoch, lane.generation, lane.index) else { return Self::default() };
-        let stored =
+        let Some(own_row) = ledger.row(outbox.epoch, lane.generation, lane.index) else { return Self::default() };
+
+        // The horizon lets the ledger forget the events that were already settled one retention period ago.
+        let stored_horizon =
             outbox.horizon.unwrap_or(LaneHorizon { row: (outbox.epoch, lane.generation), ..LaneHorizon::default() });
-        let mut horizon =
-            stored.advance(SettledPositions { lane: lane.settled, all: lane.settled_by_all }, now, period_ms);
+        let settled_now = SettledPositions { lane: lane.settled, all: lane.settled_by_all };
+        let mut horizon = stored_horizon.advance(settled_now, now, retention_ms);
         // An earlier release forgets without a horizon.
-        horizon.forgettable.lane = horizon.forgettable.lane.max(own.forgotten_up_to);
+        horizon.forgettable.lane = horizon.forgettable.lane.max(own_row.forgotten_up_to);
+
         // A replay in order, or a new filter, makes settled events pending again.
-        let up_to = SettledPositions {
+        let deletion_limits = SettledPositions {
             lane: horizon.forgettable.lane.min(lane.settled),
             all: horizon.forgettable.all.min(lane.settled_by_all),
         };
-        let (entries_before, records_before) = (now.saturating_sub(ENTRY_RETENTION_MS), now.saturating_sub(period_ms));
+        let entry_cutoff = now.saturating_sub(ENTRY_RETENTION_MS);
         let has_old_events = ledger.rows_in_epoch(outbox.epoch).any(|row| {
-            let last = if lane.owns_row(row) { up_to.lane } else { up_to.all };
-            row.retried_events.iter().any(|event| event.seq <= last && (1..entries_before).contains(&event.stamp))
+            let last_seq = if lane.owns_row(row) { deletion_limits.lane } else { deletion_limits.all };
+            row.retried_events.iter().any(|event| event.seq <= last_seq && (1..entry_cutoff).contains(&event.stamp))
         });
-        let is_finished = |head: i64, at: i64| {
-            at < records_before
-                && (head <= lane.settled_by_all || at < now.saturating_sub(period_ms.saturating_mul(PERIODS_MAX)))
-        };
-        let ended = outbox.lineage.ends.iter().take_while(|end| is_finished(end.head, end.at.0));
+
+        // An epoch with pending events keeps its records longer.
+        let record_cutoff = now.saturating_sub(retention_ms);
+        let pending_record_cutoff = now.saturating_sub(retention_ms.saturating_mul(RETENTION_PERIODS_MAX));
+        let expired_epochs = outbox.lineage.ends.iter().take_while(|epoch_end| {
+            let ended_at = epoch_end.at.0;
+            let is_settled = epoch_end.head <= lane.settled_by_all;
+            ended_at < record_cutoff && (is_settled || ended_at < pending_record_cutoff)
+        });
+
         Self {
             horizon,
-            entries_before,
-            events: has_old_events.then_some(up_to),
-            gaps: own.gaps.deletable_up_to(up_to.lane),
-            records_before,
-            ended_epoch: ended.last().map(|end| end.epoch),
+            entries_before: entry_cutoff,
+            events: has_old_events.then_some(deletion_limits),
+            gaps: own_row.gaps.deletable_up_to(deletion_limits.lane),
+            records_before: record_cutoff,
+            ended_epoch: expired_epochs.last().map(|epoch_end| epoch_end.epoch),
         }
     }
 }

@@ -17,44 +17,53 @@ use crate::sink::{LedgerSelector, SinkContext, SinkFactory};
 /// `with_events`.
 pub async fn read_ledger(
     factory: &dyn SinkFactory,
-    owner: &LedgerSelector,
+    selector: &LedgerSelector,
     outbox: &OutboxEvidence<'_>,
     with_events: bool,
 ) -> Result<Option<Ledger>, Unavailable> {
-    let earlier = outbox.carried_over.map(|earlier| earlier.epoch);
-    let Some(mut ledger) = factory.whole_ledger(owner, with_events).await? else {
-        return read_custom(factory, owner, earlier).await;
+    let earlier_epoch = outbox.carried_over.map(|carryover| carryover.epoch);
+    let Some(mut ledger) = factory.whole_ledger(selector, with_events).await? else {
+        return read_custom_ledger(factory, selector, earlier_epoch).await;
     };
-    let has_earlier = |ledger: &Ledger| ledger.rows.iter().any(|row| Some(row.epoch) <= earlier);
-    let mut may_be_restored = ledger.rows.is_empty();
-    for former in &outbox.lineage.former_names {
-        if !may_be_restored && (earlier.is_none() || ledger.is_known || has_earlier(&ledger)) {
+
+    // The destination's former names can supply the rows of a ledger that was restored to before a rename, and proof
+    // (`is_known`) that an earlier epoch delivered to this database.
+    let has_earlier_rows = |ledger: &Ledger| ledger.rows.iter().any(|row| Some(row.epoch) <= earlier_epoch);
+    let mut needs_rows = ledger.rows.is_empty();
+    for former_name in &outbox.lineage.former_names {
+        let needs_proof = earlier_epoch.is_some() && !ledger.is_known && !has_earlier_rows(&ledger);
+        if !needs_rows && !needs_proof {
             break;
         }
-        let old = LedgerSelector { destination: former.name.clone(), ..owner.clone() };
-        let old = factory.whole_ledger(&old, with_events).await?.unwrap_or_default();
-        ledger.is_known |= has_earlier(&old);
-        if may_be_restored && !old.rows.is_empty() {
-            (ledger.former_name, may_be_restored) = (Some(former.clone()), false);
+
+        let former_selector = LedgerSelector { destination: former_name.name.clone(), ..selector.clone() };
+        let former_ledger = factory.whole_ledger(&former_selector, with_events).await?.unwrap_or_default();
+        ledger.is_known |= has_earlier_rows(&former_ledger);
+
+        if needs_rows && !former_ledger.rows.is_empty() {
+            ledger.former_name = Some(former_name.clone());
+            needs_rows = false;
             // Rows under a name that is in use may be another destination's.
-            if !former.is_reused {
-                ledger.rows = old.rows;
+            if !former_name.is_reused {
+                ledger.rows = former_ledger.rows;
             }
         }
     }
     Ok(Some(ledger))
 }
 
-/// A destination that only answers [`SinkFactory::ledger`].
-async fn read_custom(
+/// Reads the rows of `earlier_epoch` and of the current epoch from a destination that implements only
+/// [`SinkFactory::ledger`]; `None` if it keeps no ledger.
+async fn read_custom_ledger(
     factory: &dyn SinkFactory,
-    owner: &LedgerSelector,
-    earlier: Option<i64>,
+    selector: &LedgerSelector,
+    earlier_epoch: Option<i64>,
 ) -> Result<Option<Ledger>, Unavailable> {
     let mut rows = Vec::new();
-    for epoch in earlier.into_iter().chain([owner.epoch]) {
-        let Some(found) = factory.ledger(&LedgerSelector { epoch, ..owner.clone() }).await? else { return Ok(None) };
-        rows.extend(found.into_iter().map(|row| LaneLedgerRow::from_custom(epoch, row)));
+    for epoch in earlier_epoch.into_iter().chain([selector.epoch]) {
+        let epoch_selector = LedgerSelector { epoch, ..selector.clone() };
+        let Some(epoch_rows) = factory.ledger(&epoch_selector).await? else { return Ok(None) };
+        rows.extend(epoch_rows.into_iter().map(|row| LaneLedgerRow::from_custom(epoch, row)));
     }
     Ok(Some(Ledger { is_partial: true, ..Ledger::new(rows) }))
 }
@@ -65,48 +74,60 @@ pub fn read_log(
     outbox: &OutboxEvidence<'_>,
     ledger: &Ledger,
 ) -> Result<LogEvidence, StoreError> {
-    let mut log = LogEvidence::new(Some(operations::head(snapshot)?), clock::wall());
+    let head = operations::head(snapshot)?;
+    let mut log = LogEvidence::new(Some(head), clock::wall());
     log.may_be_forked = snapshot.has_failed_over()?;
-    for (seq, _) in events_to_compare(outbox, ledger)
-        .into_iter()
-        .flatten()
-        .chain(ledger.rows.iter().filter_map(LaneLedgerRow::watermark_event))
-    {
-        log.insert(seq, snapshot.event(Seq(seq))?.as_deref());
+
+    let compared_events = events_to_compare(outbox, ledger).into_iter().flatten();
+    let watermark_events = ledger.rows.iter().filter_map(LaneLedgerRow::watermark_event);
+    for (seq, _) in compared_events.chain(watermark_events) {
+        let event = snapshot.event(Seq(seq))?;
+        log.insert(seq, event.as_deref());
     }
     Ok(log)
 }
 
-/// For a lane that connects.
+/// For a lane that connects: reads the log's head and the events to compare with the ledger. It also reads the lane's
+/// saved cursor if the ledger cannot show which events it has applied.
 pub(super) async fn peek_log(
     context: &SinkContext,
     outbox: &OutboxEvidence<'_>,
     ledger: &Ledger,
 ) -> Result<LogEvidence, Unavailable> {
-    let unreadable = |error| Unavailable::new(UnavailableKind::Server, format!("the log cannot be read: {error}"));
-    let mut log = LogEvidence::new(context.log.head().await.transpose().map_err(unreadable)?, clock::wall());
+    let read_error = |error| Unavailable::new(UnavailableKind::Server, format!("the log cannot be read: {error}"));
+    let head = context.log.head().await.transpose().map_err(read_error)?;
+    let mut log = LogEvidence::new(head, clock::wall());
+
+    // Each list is newest first, and one match proves the events before it.
     for candidates in events_to_compare(outbox, ledger) {
         for (seq, hash) in candidates {
-            log.insert(seq, context.log.event(Seq(seq)).await.map_err(unreadable)?.as_deref());
+            let event = context.log.event(Seq(seq)).await.map_err(read_error)?;
+            log.insert(seq, event.as_deref());
             if log.hash_matches(seq, hash) == Some(true) {
                 break;
             }
         }
     }
+
     if let VerdictScope::Lane(lane) = &outbox.scope
         && !rows_with_unknown_progress(outbox, lane, ledger).is_empty()
     {
-        log.cursor = Some(context.log.saved().await.map_or(Seq::ZERO, |saved| saved.cursor()));
+        let saved_progress = context.log.saved().await;
+        log.cursor = Some(saved_progress.map_or(Seq::ZERO, |progress| progress.cursor()));
     }
     Ok(log)
 }
 
-/// The horizon of the lane's present row.
+/// Reads how far the lane's ledger row may forget events; `None` unless that is stored for the current epoch and lane
+/// assignment.
 pub(super) async fn read_horizon(context: &SinkContext) -> Result<Option<LaneHorizon>, Unavailable> {
     let Some(writer) = &context.log.context.writer else { return Ok(None) };
-    let (destination, lane) = (Arc::clone(&context.destination), context.lane.index);
-    let stored = writer.call(move |store| store.horizon(&destination, lane)).await;
-    let stored = stored
+
+    let destination = Arc::clone(&context.destination);
+    let lane = context.lane.index;
+    let stored_horizon = writer
+        .call(move |store| store.horizon(&destination, lane))
+        .await
         .map_err(|error| Unavailable::new(UnavailableKind::Busy, format!("the outbox cannot be read: {error}")))?;
-    Ok(stored.filter(|horizon| horizon.row == (context.epoch, context.generation)))
+    Ok(stored_horizon.filter(|horizon| horizon.row == (context.epoch, context.generation)))
 }

@@ -27,12 +27,12 @@ use super::stored::{LedgerEventRow, RetriedEvent};
 pub struct LedgerProgress {
     mark: LedgerMark,
     /// The events that were applied out of order, with their hashes. Includes those of earlier lane assignments.
-    retried: HashMap<i64, String>,
+    retried_hashes: HashMap<i64, String>,
     /// The watermarks of earlier lane assignments.
-    former: Vec<FormerLaneWatermarks>,
+    former_watermarks: Vec<FormerLaneWatermarks>,
     gaps: LaneGaps,
     /// See [`LaneGaps::passed_positions`].
-    passed: SeqRanges,
+    passed_positions: SeqRanges,
     pub(super) inherited: Arc<InheritedEvents>,
     /// The stamp of the last transaction out of log order; its `at` is 0 if there was none.
     stamp: Option<LedgerStamp>,
@@ -46,14 +46,14 @@ pub struct LedgerProgress {
     keeps_records: bool,
 }
 
-/// What a transaction changes in the ledger.
+/// The change that a transaction makes to the ledger.
 #[derive(Clone, Debug)]
 pub enum LedgerChange {
     /// Events are applied in order.
     Advance {
         /// The lane's row afterwards.
         mark: LedgerMark,
-        /// What the watermark passes.
+        /// The positions that the watermark passes without applying their events.
         gaps: Vec<LedgerGap>,
         /// Its events, if the lane keeps records.
         record: Option<TransactionRecord>,
@@ -70,7 +70,7 @@ pub enum LedgerChange {
 }
 
 impl LedgerChange {
-    /// The entries that it adds. A stamp replaces the one before.
+    /// The rows that the change adds to `litepost_ledger_event`. A stamp replaces the previous one.
     #[must_use]
     pub fn entries(&self) -> Vec<LedgerEventRow> {
         match self {
@@ -85,28 +85,33 @@ impl LedgerChange {
 }
 
 impl LedgerProgress {
+    /// Reads the lane's progress from the ledger rows of the current epoch. It is empty if the lane has no row.
     pub(super) fn new(outbox: &OutboxEvidence<'_>, lane: &LeasedLane<'_>, ledger: &Ledger) -> Self {
-        let Some(own) = ledger.row(outbox.epoch, lane.generation, lane.index) else { return Self::default() };
+        let Some(own_row) = ledger.row(outbox.epoch, lane.generation, lane.index) else { return Self::default() };
         let rows = rows_in_scope(outbox, ledger);
-        let retried =
-            rows.clone().rev().flat_map(|row| &row.retried_events).map(|event| (event.seq, event.hash.clone()));
-        let stamp = LedgerStamp { at: own.stamp().at.max(0), ..own.stamp() };
+        // Oldest lane assignment first, so that the hash from a newer one wins.
+        let retried_events = rows.clone().rev().flat_map(|row| &row.retried_events);
+
+        // The outbox learns of transactions out of log order by their stamps, which version 0.1.1 does not write.
+        let stamp = LedgerStamp { at: own_row.stamp().at.max(0), ..own_row.stamp() };
+        let has_unstamped_advance = own_row.mark.is_moved_by_0_1_1() && stamp.at <= own_row.mark.updated_at;
         let is_unstamped = |event: &RetriedEvent| stamp.at == 0 || event.stamp > stamp.at;
+
         Self {
-            mark: own.mark.clone(),
-            retried: retried.collect(),
-            former: former_lanes(outbox, lane, ledger),
-            gaps: own.gaps.clone(),
-            passed: own.gaps.passed_positions(lane.settled),
+            mark: own_row.mark.clone(),
+            retried_hashes: retried_events.map(|event| (event.seq, event.hash.clone())).collect(),
+            former_watermarks: former_watermarks(outbox, lane, ledger),
+            gaps: own_row.gaps.clone(),
+            passed_positions: own_row.gaps.passed_positions(lane.settled),
             stamp: Some(stamp),
-            has_unrecorded_work: (own.mark.is_moved_by_0_1_1() && stamp.at <= own.mark.updated_at)
-                || own.retried_events.iter().any(is_unstamped),
-            transactions: transactions(rows),
+            has_unrecorded_work: has_unstamped_advance || own_row.retried_events.iter().any(is_unstamped),
+            transactions: out_of_order_transactions(rows),
             ..Self::default()
         }
     }
 
-    /// Adds what other epochs have applied. `cursor` is that of an outbox which has accepted the unknown events as applied.
+    /// Adds the events that other epochs have applied. `cursor` is the outbox's, and is set if the outbox accepts as
+    /// applied the events for which the ledger has no proof either way.
     pub(super) fn inherit(
         &mut self,
         outbox: &OutboxEvidence<'_>,
@@ -114,7 +119,8 @@ impl LedgerProgress {
         mut inherited: InheritedEvents,
         cursor: Option<Seq>,
     ) {
-        // A standby, or a file that was restored in place, may lack the release of a blocked key or the replay of a dead letter.
+        // A standby, or a file that was restored in place, may lack the release of a blocked key or the replay of a
+        // dead letter. So the events that this epoch has applied are added too.
         let positions = self.gaps.applied_positions(outbox.lineage.filter_changed_at.0, self.mark.seq);
         inherited.applied_in_order.push(LaneSpan { lane: None, positions });
         if outbox.lineage.failed_over_in(outbox.epoch) {
@@ -123,7 +129,9 @@ impl LedgerProgress {
             }
         }
         inherited.hashes.finish();
-        self.has_unrecorded_work |= inherited.has_unrecorded_work && self.stamp.is_none_or(|stamp| stamp.at == 0);
+
+        let has_no_stamp = self.stamp.is_none_or(|stamp| stamp.at == 0);
+        self.has_unrecorded_work |= inherited.has_unrecorded_work && has_no_stamp;
         self.inherited = Arc::new(inherited);
         if let Some(cursor) = cursor {
             self.gaps.accept_unknown_events(cursor);
@@ -147,112 +155,131 @@ impl LedgerProgress {
         self.keeps_records = keeps_records;
     }
 
-    /// What is applied, without the hashes.
+    /// The positions of the events that the destination has applied, without their hashes.
     #[must_use]
     pub fn remembered(&self) -> AppliedEvents {
-        // `in_order` cannot have gaps.
-        let (in_order, with_gaps) = match Seq(self.mark.seq) {
-            mark if self.passed.is_empty() => (mark, None),
-            mark => (
-                Seq::ZERO,
-                Some(
-                    FormerLaneWatermarks::new(LaneAssignment::from(1), vec![mark]).with_gaps(vec![self.passed.clone()]),
-                ),
-            ),
-        };
+        // `in_order` cannot have gaps, so a watermark with gaps is listed as a former assignment with a single lane.
+        let watermark = Seq(self.mark.seq);
+        let has_gaps = !self.passed_positions.is_empty();
+        let watermark_with_gaps = has_gaps.then(|| {
+            FormerLaneWatermarks::new(LaneAssignment::from(1), vec![watermark])
+                .with_gaps(vec![self.passed_positions.clone()])
+        });
+
+        let retried_positions = self.retried_hashes.keys().copied().map(Seq);
+        let former_watermarks = self.former_watermarks.iter().chain(&self.inherited.watermarks).cloned();
         AppliedEvents {
-            in_order,
-            one_by_one: self
-                .retried
-                .keys()
-                .copied()
-                .map(Seq)
-                .chain(self.inherited.applied_out_of_order.iter().copied())
-                .collect(),
-            former: self.former.iter().chain(&self.inherited.watermarks).cloned().chain(with_gaps).collect(),
+            in_order: if has_gaps { Seq::ZERO } else { watermark },
+            one_by_one: retried_positions.chain(self.inherited.applied_out_of_order.iter().copied()).collect(),
+            former: former_watermarks.chain(watermark_with_gaps).collect(),
         }
     }
 
-    /// Whether the destination has applied this event already.
+    /// Whether the destination has applied this event already. Fails if it has applied a different event at that
+    /// position, or if the event is sent in order although the watermark has passed it without applying it.
     pub fn has_applied(&self, event: &EventRef, order: DeliveryOrder) -> Result<bool, LedgerConflict> {
-        let (seq, in_order) = (event.seq.0, order == DeliveryOrder::InOrder);
-        let last = (in_order && seq == self.mark.watermark()).then_some(&self.mark.last_hash);
-        match self.retried.get(&seq).or(last) {
-            Some(applied) if *applied != hash(event) => {
+        let seq = event.seq.0;
+        let is_in_order = order == DeliveryOrder::InOrder;
+        let watermark_hash = (is_in_order && seq == self.mark.watermark()).then_some(&self.mark.last_hash);
+
+        match self.retried_hashes.get(&seq).or(watermark_hash) {
+            Some(applied_hash) if *applied_hash != hash(event) => {
                 Err(LedgerConflict::AnotherEvent { lane: self.stamp.map_or(0, |stamp| stamp.lane), seq })
             }
             Some(_) => Ok(true),
             None if self.inherited.has_applied(event, order) => Ok(true),
-            None if !in_order => Ok(false),
-            None if self.former.iter().any(|lanes| lanes.covers(event)) => Ok(true),
-            None if self.passed.contains(event.seq) => Err(LedgerConflict::Passed { seq }),
+            None if !is_in_order => Ok(false),
+            None if self.former_watermarks.iter().any(|watermarks| watermarks.covers(event)) => Ok(true),
+            None if self.passed_positions.contains(event.seq) => Err(LedgerConflict::Passed { seq }),
             // Below the watermark everything else that is in order was applied: the log was compared at connect.
             None => Ok(seq <= self.mark.seq),
         }
     }
 
-    /// The transaction that applies `events` at the time `now`. `passed` is [`crate::sink::SinkContext::passed`].
+    /// Plans the ledger change of a transaction that applies `events` at the time `now`. `passed_positions` has the
+    /// events that the lane has passed without applying them ([`crate::sink::SinkContext::passed`]).
     #[must_use]
-    pub fn change(&self, events: &[&EventRef], order: DeliveryOrder, passed: &SeqRanges, now: i64) -> LedgerChange {
+    pub fn change(
+        &self,
+        events: &[&EventRef],
+        order: DeliveryOrder,
+        passed_positions: &SeqRanges,
+        now: i64,
+    ) -> LedgerChange {
         if order == DeliveryOrder::InOrder && !events.is_empty() {
-            return self.advance(&self.mark, events, self.gaps_before(events, passed), now);
+            let gaps = self.plan_gaps(events, passed_positions);
+            return self.plan_advance(&self.mark, events, gaps, now);
         }
-        let stamp = self.due_stamp.unwrap_or(now).max(self.stamp.map_or(0, |stamp| stamp.at) + 1);
-        LedgerChange::Retry {
-            stamp,
-            events: events.iter().map(|event| RetriedEvent { seq: event.seq.0, hash: hash(event), stamp }).collect(),
-        }
+
+        // Any other transaction is identified by a stamp, which must grow even if the clock does not.
+        let previous_stamp = self.stamp.map_or(0, |stamp| stamp.at);
+        let stamp = self.due_stamp.unwrap_or(now).max(previous_stamp + 1);
+        let retried_events = events.iter().map(|event| RetriedEvent { seq: event.seq.0, hash: hash(event), stamp });
+        LedgerChange::Retry { stamp, events: retried_events.collect() }
     }
 
-    /// Consecutive transactions of `size` events in order; `None` if they would leave a gap.
+    /// Plans consecutive transactions of `batch_size` events in order; `None` if they would leave a gap.
     #[must_use]
     pub fn changes(
         &self,
         events: &[&EventRef],
-        size: usize,
-        passed: &SeqRanges,
+        batch_size: usize,
+        passed_positions: &SeqRanges,
         now: i64,
     ) -> Option<Vec<LedgerChange>> {
-        let mut from = self.mark.clone();
-        let next = |events: &[&EventRef]| {
-            let change = self.advance(&from, events, Vec::new(), now);
+        let mut previous_mark = self.mark.clone();
+        let plan_batch = |batch: &[&EventRef]| {
+            let change = self.plan_advance(&previous_mark, batch, Vec::new(), now);
             if let LedgerChange::Advance { mark, .. } = &change {
-                from.clone_from(mark);
+                previous_mark.clone_from(mark);
             }
             change
         };
-        self.gaps_before(events, passed).is_empty().then(|| events.chunks(size).map(next).collect())
+
+        let leaves_no_gap = self.plan_gaps(events, passed_positions).is_empty();
+        leaves_no_gap.then(|| events.chunks(batch_size).map(plan_batch).collect())
     }
 
-    fn advance(&self, from: &LedgerMark, events: &[&EventRef], gaps: Vec<LedgerGap>, now: i64) -> LedgerChange {
-        let Some(last) = events.last() else { return LedgerChange::Hold };
-        let mark = LedgerMark { last_hash: hash(last), ..LedgerMark::new(last.seq.0, from.token, now) };
-        LedgerChange::Advance {
-            mark,
-            gaps,
-            record: self.keeps_records.then(|| TransactionRecord::new(from.watermark(), events)),
-        }
+    /// Plans the change that moves the watermark to the last of `events`. Without events, the row is only locked.
+    fn plan_advance(
+        &self,
+        previous_mark: &LedgerMark,
+        events: &[&EventRef],
+        gaps: Vec<LedgerGap>,
+        now: i64,
+    ) -> LedgerChange {
+        let Some(last_event) = events.last() else { return LedgerChange::Hold };
+
+        let mark =
+            LedgerMark { last_hash: hash(last_event), ..LedgerMark::new(last_event.seq.0, previous_mark.token, now) };
+        let record = self.keeps_records.then(|| TransactionRecord::new(previous_mark.watermark(), events));
+        LedgerChange::Advance { mark, gaps, record }
     }
 
-    fn gaps_before(&self, events: &[&EventRef], passed: &SeqRanges) -> Vec<LedgerGap> {
-        self.gaps.plan_gaps(events, &self.mark, passed, term_of(self.mark.token))
+    /// The gaps that the ledger must store when `events` are applied in order.
+    fn plan_gaps(&self, events: &[&EventRef], passed_positions: &SeqRanges) -> Vec<LedgerGap> {
+        self.gaps.plan_gaps(events, &self.mark, passed_positions, term_of(self.mark.token))
     }
 
-    /// The transaction is committed. Returns it if the outbox must record it.
+    /// Updates the progress to match the ledger after `change` was committed. Returns the transaction if it was out of
+    /// log order, because the outbox must then record it.
     pub fn committed(&mut self, change: LedgerChange) -> Option<out_of_order::AppliedTransaction> {
+        // A transaction that does not move the watermark increments the row's `updated_at`.
         match change {
             LedgerChange::Advance { mark, gaps, .. } => {
                 self.gaps.record_commit(&gaps);
                 self.mark = mark;
                 None
             }
-            LedgerChange::Retry { stamp: at, events } => {
+            LedgerChange::Retry { stamp: stamped_at, events } => {
                 self.mark.updated_at += 1;
-                (self.stamp, self.due_stamp) = (self.stamp.map(|stamp| LedgerStamp { at, ..stamp }), None);
+                self.stamp = self.stamp.map(|stamp| LedgerStamp { at: stamped_at, ..stamp });
+                self.due_stamp = None;
+
                 let mut positions = SeqRanges::default();
                 for event in events {
                     positions.insert(Seq(event.seq));
-                    self.retried.insert(event.seq, event.hash);
+                    self.retried_hashes.insert(event.seq, event.hash);
                 }
                 Some((self.stamp?, positions))
             }
@@ -264,29 +291,37 @@ impl LedgerProgress {
     }
 }
 
-/// The watermarks of each earlier lane assignment that counts, without what they have
-/// [passed](LaneGaps::passed_positions).
-fn former_lanes(outbox: &OutboxEvidence<'_>, lane: &LeasedLane<'_>, ledger: &Ledger) -> Vec<FormerLaneWatermarks> {
-    let splits = lane.former_assignments.iter().filter(|former| former.counts);
-    let lanes = splits.map(|former| {
-        let rows = (0..former.split.lanes).map(|index| ledger.row(outbox.epoch, former.generation, index));
-        let (marks, gaps) = rows
-            .map(|row| row.map(|row| (Seq(row.mark.seq), row.gaps.passed_positions(lane.settled))).unwrap_or_default())
-            .unzip();
-        FormerLaneWatermarks::new(former.split.clone(), marks).with_gaps(gaps)
-    });
-    lanes.collect()
+/// The watermarks of each earlier lane assignment that no rewind has invalidated. They exclude the positions that they
+/// have [passed](LaneGaps::passed_positions) without applying them.
+fn former_watermarks(outbox: &OutboxEvidence<'_>, lane: &LeasedLane<'_>, ledger: &Ledger) -> Vec<FormerLaneWatermarks> {
+    let watermark_and_gaps = |row: &LaneLedgerRow| (Seq(row.mark.seq), row.gaps.passed_positions(lane.settled));
+
+    let valid_assignments = lane.former_assignments.iter().filter(|former| former.counts);
+    valid_assignments
+        .map(|former| {
+            let assignment = &former.split;
+            let rows = (0..assignment.lanes).map(|index| ledger.row(outbox.epoch, former.generation, index));
+            let (watermarks, gaps) = rows.map(|row| row.map(watermark_and_gaps).unwrap_or_default()).unzip();
+            FormerLaneWatermarks::new(assignment.clone(), watermarks).with_gaps(gaps)
+        })
+        .collect()
 }
 
-/// The stamped transactions of `rows`, with those of their events that are not forgotten.
-fn transactions<'l>(rows: impl Iterator<Item = &'l LaneLedgerRow>) -> Vec<out_of_order::AppliedTransaction> {
-    let mut all = BTreeMap::<LedgerStamp, SeqRanges>::new();
-    for (row, newest) in rows.map(|row| (row, row.stamp())).filter(|(_, newest)| newest.at > 0) {
-        all.entry(newest).or_default();
+/// Groups the retried events of `rows` by the stamp of their transaction. A row's newest transaction is included even
+/// if the entries of its events were deleted.
+fn out_of_order_transactions<'l>(
+    rows: impl Iterator<Item = &'l LaneLedgerRow>,
+) -> Vec<out_of_order::AppliedTransaction> {
+    let stamped_rows = rows.map(|row| (row, row.stamp())).filter(|(_, stamp)| stamp.at > 0);
+
+    let mut positions_by_stamp = BTreeMap::<LedgerStamp, SeqRanges>::new();
+    for (row, newest_stamp) in stamped_rows {
+        positions_by_stamp.entry(newest_stamp).or_default();
         // Version 0.1.1 applies events without moving the stamp.
-        for event in row.retried_events.iter().filter(|event| (1..=newest.at).contains(&event.stamp)) {
-            all.entry(LedgerStamp { at: event.stamp, ..newest }).or_default().insert(Seq(event.seq));
+        for event in row.retried_events.iter().filter(|event| (1..=newest_stamp.at).contains(&event.stamp)) {
+            let stamp = LedgerStamp { at: event.stamp, ..newest_stamp };
+            positions_by_stamp.entry(stamp).or_default().insert(Seq(event.seq));
         }
     }
-    all.into_iter().collect()
+    positions_by_stamp.into_iter().collect()
 }

@@ -16,98 +16,137 @@ use super::decide::decide;
 use super::ledger::{LaneLedgerRow, Ledger};
 use super::outbox::{LogEvidence, OutboxEvidence, VerdictScope};
 
-/// What `rewind --lost` must apply again; `None` if the ledger is too old to tell. `log` must have the events of the watermarks.
+/// Determines the events that `rewind --lost` must apply again at a restored destination; `None` if the ledger is too
+/// old to show that. `log` must have the events of the watermarks.
 #[must_use]
 pub fn lost(outbox: &OutboxEvidence<'_>, ledger: &Ledger, log: &LogEvidence) -> Option<DestinationLoss> {
     let VerdictScope::Destination { history, .. } = outbox.scope else { return None };
-    let mut lanes: Vec<LostLane> = Vec::new();
+
+    let mut lost_lanes: Vec<LostLane> = Vec::new();
     for conflict in decide(outbox, ledger, None).conflicts() {
         match conflict {
             LedgerConflict::ForeignRows => return None,
-            LedgerConflict::LostWatermark { lane, .. } => lanes.push(lane),
+            LedgerConflict::LostWatermark { lane, .. } => lost_lanes.push(lane),
             _ => {}
         }
     }
-    let (last, splits) = (last_rows(outbox.epoch, ledger), history.splits_that_count());
+
+    let earlier_rows = latest_rows_from_earlier_epochs(outbox.epoch, ledger);
+    let valid_generations = history.splits_that_count();
+    let has_ledger_row = |lane: &LostLane| lane.remembered.is_some();
     // An adoption forgets the lane assignments that have no pending events.
-    let is_forgotten = lanes.iter().any(|lane| lane.remembered.is_some() && !splits.contains(&lane.generation));
-    let needs_position = !lanes.is_empty() && (!last.is_empty() || lanes.iter().any(|lane| lane.remembered.is_none()));
-    let is_overtaken = !lanes.is_empty() && is_overtaken(outbox, ledger, &last);
-    let (rows, covered) = complete(outbox.epoch, ledger, &last, history);
-    let covered = covered.filter(|_| last.iter().all(|row| is_of_log(row, outbox.lineage, log)));
-    if is_forgotten || is_overtaken || (needs_position && covered.is_none()) {
+    let is_assignment_forgotten =
+        lost_lanes.iter().any(|lane| has_ledger_row(lane) && !valid_generations.contains(&lane.generation));
+    let needs_common_seq =
+        !lost_lanes.is_empty() && (!earlier_rows.is_empty() || !lost_lanes.iter().all(has_ledger_row));
+    let may_apply_twice = !lost_lanes.is_empty() && is_older_row_ahead(outbox, ledger, &earlier_rows);
+
+    // Up to `common_seq`, the destination has the events that any lane delivered in order.
+    let (resume_rows, common_seq) = find_resume_rows(outbox.epoch, ledger, &earlier_rows, history);
+    let common_seq =
+        common_seq.filter(|_| earlier_rows.iter().all(|row| watermark_matches_log(row, outbox.lineage, log)));
+    if is_assignment_forgotten || may_apply_twice || (needs_common_seq && common_seq.is_none()) {
         return None;
     }
-    let marks = rows.iter().map(|row| (row.generation, row.lane, Seq(row.mark.seq))).collect();
+
+    // Stamps show which transactions out of log order the destination has kept. A partial ledger has none.
+    let marks = resume_rows.iter().map(|row| (row.generation, row.lane, Seq(row.mark.seq))).collect();
     let mut stamps = if ledger.is_partial { Vec::new() } else { ledger.stamps() };
-    let kept = outbox.out_of_order.filter(|_| !ledger.is_partial).map(|record| record.compare(outbox.epoch, &stamps));
-    let lost =
-        DestinationLoss { lanes, marks, all_up_to: covered.unwrap_or_default() }.with_stamps(&kept.unwrap_or_default());
-    if lost.is_empty() {
-        return Some(lost);
+    let outbox_record = outbox.out_of_order.filter(|_| !ledger.is_partial);
+    let kept_stamps = outbox_record.map(|record| record.compare(outbox.epoch, &stamps)).unwrap_or_default();
+    let loss = DestinationLoss { lanes: lost_lanes, marks, all_up_to: common_seq.unwrap_or_default() }
+        .with_stamps(&kept_stamps);
+    if loss.is_empty() {
+        return Some(loss);
     }
-    let newest = stamps.iter().map(|row| (row.epoch, row.generation)).max();
-    stamps.retain(|row| row.at == LedgerStamp::UNSTAMPED && Some((row.epoch, row.generation)) == newest);
+
+    // An unstamped row, from version 0.1.1, may also lack events that the outbox never recorded.
+    let newest_assignment = stamps.iter().map(|stamp| (stamp.epoch, stamp.generation)).max();
+    stamps.retain(|stamp| {
+        stamp.at == LedgerStamp::UNSTAMPED && Some((stamp.epoch, stamp.generation)) == newest_assignment
+    });
+
     // Rows under an earlier name that another destination has had too may be that one's.
-    ledger.former_name.as_ref().is_none_or(|former| !former.is_reused).then(|| lost.with_stamps(&stamps))
+    let is_own_ledger = ledger.former_name.as_ref().is_none_or(|name| !name.is_reused);
+    is_own_ledger.then(|| loss.with_stamps(&stamps))
 }
 
-/// The last row of each lane of the ledger's newest lane assignment that has none in the present `epoch`.
-fn last_rows(epoch: i64, ledger: &Ledger) -> Vec<&LaneLedgerRow> {
-    let generation = ledger.rows.iter().rfind(|row| row.epoch <= epoch).map(|row| row.generation);
-    let rows = ledger.rows.iter().rev().filter(|row| row.epoch <= epoch && Some(row.generation) == generation);
-    let mut lanes = BTreeSet::new();
-    rows.filter(|row| lanes.insert(row.lane) && row.epoch < epoch).collect()
+/// The latest row of each lane in the ledger's newest lane assignment, unless that row is of the current `epoch`.
+fn latest_rows_from_earlier_epochs(epoch: i64, ledger: &Ledger) -> Vec<&LaneLedgerRow> {
+    let newest_generation = ledger.rows.iter().rfind(|row| row.epoch <= epoch).map(|row| row.generation);
+    let rows_newest_first =
+        ledger.rows.iter().rev().filter(|row| row.epoch <= epoch && Some(row.generation) == newest_generation);
+
+    let mut seen_lanes = BTreeSet::new();
+    let latest_rows = rows_newest_first.filter(|row| seen_lanes.insert(row.lane));
+    latest_rows.filter(|row| row.epoch < epoch).collect()
 }
 
-/// Whether a row of an earlier epoch has applied events beyond the row that took its place.
-fn is_overtaken(outbox: &OutboxEvidence<'_>, ledger: &Ledger, last: &[&LaneLedgerRow]) -> bool {
-    let newest = ledger.rows_in_epoch(outbox.epoch).next_back().map(|row| row.generation);
-    let present = ledger.rows_in_epoch(outbox.epoch).filter(|row| Some(row.generation) == newest);
-    let earlier = ledger.rows.iter().filter(|old| old.epoch < outbox.epoch && old.mark.watermark() > 0);
-    let shared = earlier.filter_map(|old| Some((old, old.mark.seq.min(outbox.lineage.end_of(old.epoch)?.head))));
-    present.chain(last.iter().copied()).any(|row| {
-        shared
-            .clone()
-            .any(|(old, seq)| seq > row.mark.seq && (old.generation != row.generation || old.lane == row.lane))
+/// Whether a row of an earlier epoch has applied events beyond the row that took its place. `earlier_rows` stand in for
+/// the lanes that have no row in the current epoch.
+fn is_older_row_ahead(outbox: &OutboxEvidence<'_>, ledger: &Ledger, earlier_rows: &[&LaneLedgerRow]) -> bool {
+    let newest_generation = ledger.rows_in_epoch(outbox.epoch).next_back().map(|row| row.generation);
+    let current_rows = ledger.rows_in_epoch(outbox.epoch).filter(|row| Some(row.generation) == newest_generation);
+
+    // Positions after the end of an epoch were used again, so they do not count.
+    let old_rows = ledger.rows.iter().filter(|row| row.epoch < outbox.epoch && row.mark.watermark() > 0);
+    let old_watermarks = old_rows.filter_map(|row| {
+        let epoch_end = outbox.lineage.end_of(row.epoch)?;
+        Some((row, row.mark.seq.min(epoch_end.head)))
+    });
+
+    current_rows.chain(earlier_rows.iter().copied()).any(|row| {
+        old_watermarks.clone().any(|(old_row, old_watermark)| {
+            let may_share_events = old_row.generation != row.generation || old_row.lane == row.lane;
+            old_watermark > row.mark.seq && may_share_events
+        })
     })
 }
 
-/// Whether the row's watermark is an event of this log.
-fn is_of_log(row: &LaneLedgerRow, lineage: &OutboxLineage, log: &LogEvidence) -> bool {
-    lineage.end_of(row.epoch).is_some_and(|end| row.mark.seq <= end.head)
-        && row.watermark_event().is_none_or(|(seq, hash)| log.hash_matches(seq, hash) != Some(false))
+/// Whether the row's watermark is an event of this log. A pruned event is assumed to match.
+fn watermark_matches_log(row: &LaneLedgerRow, lineage: &OutboxLineage, log: &LogEvidence) -> bool {
+    let is_within_its_epoch = lineage.end_of(row.epoch).is_some_and(|end| row.mark.seq <= end.head);
+    is_within_its_epoch && row.watermark_event().is_none_or(|(seq, hash)| log.hash_matches(seq, hash) != Some(false))
 }
 
-/// The rows from which the lanes continue, and the position up to which they cover every lane. That is `None` if the lanes cannot be
-/// moved back exactly.
-fn complete<'l>(
+/// The rows from which the lanes continue, and the position up to which they cover every lane. That is `None` if the
+/// lanes cannot be moved back exactly. `earlier_rows` stand in for the lanes that have no row in `epoch`.
+fn find_resume_rows<'l>(
     epoch: i64,
     ledger: &'l Ledger,
-    last: &[&'l LaneLedgerRow],
+    earlier_rows: &[&'l LaneLedgerRow],
     history: &LaneHistory,
 ) -> (Vec<&'l LaneLedgerRow>, Option<Seq>) {
     let mut rows: Vec<&LaneLedgerRow> = ledger.rows_in_epoch(epoch).collect();
-    let Some(generation) = last.first().map(|row| row.generation) else {
-        let covered = covered(&rows, history, ledger.rows.iter().all(|row| row.epoch >= epoch));
-        return (rows, covered);
+    let Some(generation) = earlier_rows.first().map(|row| row.generation) else {
+        let is_whole_history = ledger.rows.iter().all(|row| row.epoch >= epoch);
+        let common_seq = common_position(&rows, history, is_whole_history);
+        return (rows, common_seq);
     };
-    let is_present = history.tokens().iter().any(|lane| lane.2 == generation);
+
+    let is_current_assignment = history.tokens().iter().any(|&(_, _, lane_generation)| lane_generation == generation);
     rows.retain(|row| row.generation == generation);
-    rows.extend(last);
-    let covered = covered(&rows, history, false).filter(|_| is_present || rows.len() == 1);
-    (rows, covered)
+    rows.extend(earlier_rows);
+
+    let is_whole_history = false;
+    let can_rewind_exactly = is_current_assignment || rows.len() == 1;
+    let common_seq = common_position(&rows, history, is_whole_history).filter(|_| can_rewind_exactly);
+    (rows, common_seq)
 }
 
-/// Goes back to the newest lane assignment that has a row for each lane, or to the start of the log if `rows` are all there are.
-fn covered(rows: &[&LaneLedgerRow], history: &LaneHistory, are_all: bool) -> Option<Seq> {
-    let mut least = i64::MAX;
-    for generation in rows.iter().map(|row| row.generation).collect::<BTreeSet<_>>().into_iter().rev() {
-        let own = rows.iter().filter(|row| row.generation == generation);
-        least = own.clone().map(|row| row.mark.seq).fold(least, i64::min);
-        if own.count() >= history.lane_count(generation)? {
-            return Some(Seq(least));
+/// The position up to which `rows` cover every lane: their lowest one, going back to the newest lane assignment that
+/// has a row for each lane. Without such an assignment it is the start of the log, if `rows` are the whole history.
+fn common_position(rows: &[&LaneLedgerRow], history: &LaneHistory, is_whole_history: bool) -> Option<Seq> {
+    let generations: BTreeSet<_> = rows.iter().map(|row| row.generation).collect();
+
+    let mut min_seq = i64::MAX;
+    for generation in generations.into_iter().rev() {
+        let generation_rows = rows.iter().filter(|row| row.generation == generation);
+        min_seq = generation_rows.clone().map(|row| row.mark.seq).fold(min_seq, i64::min);
+        if generation_rows.count() >= history.lane_count(generation)? {
+            return Some(Seq(min_seq));
         }
     }
-    are_all.then_some(Seq::ZERO)
+
+    is_whole_history.then_some(Seq::ZERO)
 }
