@@ -32,7 +32,8 @@ pub enum OnCopy {
     New,
 }
 
-/// What the `start` of a sink without a ledger says beyond its position. The released enums `StartPosition` and `StartSetting` can get no variant.
+/// The meaning of `start`, beyond its position, for a sink without a ledger. The released enums `StartPosition` and
+/// `StartSetting` can get no variant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[doc(hidden)]
 pub enum SuccessionPolicy {
@@ -52,7 +53,7 @@ pub enum ProgramKind {
     Exec,
 }
 
-/// What the configuration, or its type, adds to a destination.
+/// The settings that a destination gets from the configuration, or from its type.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct ExtraSettings {
@@ -84,7 +85,7 @@ pub struct ExtraSettings {
 }
 
 impl ExtraSettings {
-    /// Wraps `factory`, so that it returns its settings after `change` from [`SinkFactory::extra_settings`].
+    /// Wraps `factory`, so that [`SinkFactory::extra_settings`] returns its settings as modified by `change`.
     pub fn attach(factory: Arc<dyn SinkFactory>, change: impl FnOnce(&mut Self)) -> Arc<dyn SinkFactory> {
         let mut settings = factory.extra_settings();
         change(&mut settings);

@@ -19,12 +19,12 @@ use crate::destination::{DestinationConfig, split_of};
 use crate::lane::LoggedOutage;
 
 /// How long an attempt is postponed in a turn that may not retry.
-const POSTPONED_MS: i64 = 3_000;
+const RETRY_POSTPONEMENT_MS: i64 = 3_000;
 
 /// A destination and one of its lanes.
 pub type LaneId = (Arc<str>, u32);
 
-/// What a lane that holds its lease is doing.
+/// The activity of a lane that holds its lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LaneActivity {
     Busy,
@@ -62,10 +62,12 @@ pub(crate) struct OutageTimes {
 }
 
 impl RememberedOutage {
+    /// When the file must be opened for the next attempt: at its planned turn, or earlier if the lane was woken.
     fn due_at(&self) -> Millis {
-        self.woken_at.map_or(self.times.next_turn, |at| at.min(self.times.next_turn))
+        self.woken_at.map_or(self.times.next_turn, |woken_at| woken_at.min(self.times.next_turn))
     }
 
+    /// Discards the backoff, if there is one, so that the next attempt is due now.
     fn end_pause(&mut self) {
         if self.backoff.take().is_some() {
             self.woken_at = Some(clock::mono());
@@ -81,7 +83,7 @@ pub struct LaneMemory(Arc<SharedLaneMemory>);
 struct SharedLaneMemory {
     takes_turns: Arc<AtomicBool>,
     state: Mutex<LaneMemoryState>,
-    settled: Notify,
+    idle_or_waiting: Notify,
     gate: CallGate,
 }
 
@@ -90,18 +92,19 @@ struct LaneMemoryState {
     outages: Vec<(LaneId, RememberedOutage)>,
     activities: Vec<(LaneId, LaneActivity)>,
     may_retry: bool,
-    left_out: HashMap<LaneId, usize>,
+    left_out_counts: HashMap<LaneId, usize>,
     assignments: HashMap<Arc<str>, AssignmentTracker>,
 }
 
 impl LaneMemory {
-    /// It remembers no outage unless `takes_turns` is set.
+    /// Creates an empty memory. It keeps outages only while `takes_turns` is set, that is, while the file is opened and
+    /// closed in turn with others.
     #[must_use]
     pub fn new(takes_turns: Arc<AtomicBool>) -> Self {
         Self(Arc::new(SharedLaneMemory { takes_turns, ..SharedLaneMemory::default() }))
     }
 
-    /// Holds calls back at the end of a turn.
+    /// The gate that keeps lanes from starting calls while the file is about to be closed.
     #[must_use]
     pub fn gate(&self) -> &CallGate {
         &self.0.gate
@@ -110,57 +113,72 @@ impl LaneMemory {
     /// How many events a lane's `where` has left out in this run.
     #[must_use]
     pub fn left_out(&self, destination: &str, lane: u32) -> usize {
-        self.state().left_out.get(&(destination.into(), lane)).copied().unwrap_or(0)
+        self.lock_state().left_out_counts.get(&(destination.into(), lane)).copied().unwrap_or(0)
     }
 
-    pub(crate) fn count_left_out(&self, lane: &LaneId, events: usize) {
-        *self.state().left_out.entry(lane.clone()).or_default() += events;
+    /// Adds to the number of events that the lane's `where` filter has left out.
+    pub(crate) fn count_left_out(&self, lane: &LaneId, event_count: usize) {
+        *self.lock_state().left_out_counts.entry(lane.clone()).or_default() += event_count;
     }
 
-    /// Reads or changes the state of the destination's lane assignment.
+    /// Runs `access` on the tracker of the destination's lane assignment. The tracker is reset if the configured
+    /// assignment has changed.
     pub(crate) fn with_assignment<T>(
         &self,
         destination: &DestinationConfig,
-        with: impl FnOnce(&mut AssignmentTracker) -> T,
+        access: impl FnOnce(&mut AssignmentTracker) -> T,
     ) -> T {
-        let (mut state, new) = (self.state(), || AssignmentTracker::new(destination));
-        let known = state.assignments.entry(Arc::clone(&destination.name)).or_insert_with(new);
-        if known.split != split_of(destination) {
-            *known = new();
+        let mut state = self.lock_state();
+        let new_tracker = || AssignmentTracker::new(destination);
+        let tracker = state.assignments.entry(Arc::clone(&destination.name)).or_insert_with(new_tracker);
+        if tracker.split != split_of(destination) {
+            *tracker = new_tracker();
         }
-        with(known)
+
+        access(tracker)
     }
 
-    /// After a reload, the relay tries again to apply each lane assignment for which it stands by. Returns whether there is one.
+    /// After a reload, forgets each lane assignment under which this relay does not deliver, so that it tries again to
+    /// apply it. Also forgets those of removed destinations. Returns whether it forgot any.
     pub fn reload_assignments(&self, destinations: &[DestinationConfig]) -> bool {
         let is_configured = |name: &Arc<str>| destinations.iter().any(|destination| destination.name == *name);
-        self.state().assignments.extract_if(|name, known| !known.has_joined() || !is_configured(name)).count() > 0
+
+        let mut state = self.lock_state();
+        let removed_count =
+            state.assignments.extract_if(|name, tracker| !tracker.has_joined() || !is_configured(name)).count();
+        removed_count > 0
     }
 
-    /// `wanted` without the changes of lanes that are postponed, or for which this relay stands by. Those are no reason for a turn, or
-    /// two relays would keep changing an idle file. Blocks.
+    /// Returns the configured `routes` without the changes of lanes that are postponed, or for which this relay stands
+    /// by. Those are no reason to open the file, or two relays would keep changing an idle one. Blocks.
     pub fn without_standby(
         &self,
         store: &dyn LaneWrite,
-        mut wanted: Vec<(DestinationFilter, LaneAssignment)>,
+        mut routes: Vec<(DestinationFilter, LaneAssignment)>,
     ) -> Result<Vec<(DestinationFilter, LaneAssignment)>, StoreError> {
         let is_standing_by =
-            |name: &str| self.state().assignments.get(name).is_some_and(AssignmentTracker::is_standing_by);
-        if !wanted.iter().any(|(routing, _)| is_standing_by(&routing.destination)) {
-            return Ok(wanted);
+            |name: &str| self.lock_state().assignments.get(name).is_some_and(AssignmentTracker::is_standing_by);
+        if !routes.iter().any(|(filter, _)| is_standing_by(&filter.destination)) {
+            return Ok(routes);
         }
-        let lanes = store.lane_positions()?;
-        wanted.retain_mut(|(routing, split)| {
-            let stored =
-                lanes.iter().find(|at| at.destination == routing.destination && is_standing_by(&at.destination));
-            stored.inspect(|at| split.clone_from(&at.split)).is_none_or(|at| !at.is_changing_lanes())
+
+        // Such a destination gets its stored assignment instead, and is omitted while that is being changed.
+        let stored_lanes = store.lane_positions()?;
+        routes.retain_mut(|(filter, assignment)| {
+            let standby_lane = stored_lanes
+                .iter()
+                .find(|lane| lane.destination == filter.destination && is_standing_by(&lane.destination));
+            let Some(lane) = standby_lane else { return true };
+
+            assignment.clone_from(&lane.split);
+            !lane.is_changing_lanes()
         });
-        Ok(wanted)
+        Ok(routes)
     }
 
     /// Ends the pauses of the destinations whose settings have changed.
     pub fn follow(&self, destinations: &[DestinationConfig]) {
-        for (_, outage) in &mut self.state().outages {
+        for (_, outage) in &mut self.lock_state().outages {
             if !destinations.iter().any(|destination| destination.is_same(&outage.settings)) {
                 outage.end_pause();
             }
@@ -169,81 +187,96 @@ impl LaneMemory {
 
     /// Ends a destination's pause after an operator's command, and notes new events that may be sent during a pause. Blocks.
     pub fn refresh(&self, store: &dyn LaneWrite, head: Seq) -> Result<(), StoreError> {
-        for ((destination, _), outage) in &mut self.state().outages {
-            if store.last_operation(destination)? != outage.operation {
+        for ((destination, _), outage) in &mut self.lock_state().outages {
+            let has_new_command = store.last_operation(destination)? != outage.operation;
+            let has_new_events = head > outage.head;
+            let may_send_during_pause = outage.backoff.as_ref().is_some_and(PipelineBackoff::has_early_probes);
+
+            if has_new_command {
                 outage.end_pause();
-            } else if head > outage.head && outage.backoff.as_ref().is_some_and(PipelineBackoff::has_early_probes) {
+            } else if has_new_events && may_send_during_pause {
                 outage.woken_at.get_or_insert(clock::mono());
             }
         }
         Ok(())
     }
 
-    /// Unless `may_retry`, attempts that are due are postponed for a moment.
+    /// Lets the lanes start calls when the file is opened, and forgets the outages whose pause was ended. Unless
+    /// `may_retry`, attempts that are due are postponed for a moment.
     pub fn begin_turn(&self, may_retry: bool) {
         self.gate().set_closed(false);
-        let mut state = self.state();
+
+        let mut state = self.lock_state();
         state.outages.retain(|(_, outage)| outage.backoff.is_some());
         state.may_retry = may_retry;
     }
 
-    /// The earliest time, from `from` on, at which a remembered outage needs a turn.
+    /// The earliest time, from `not_before` on, at which the file must be opened to retry after an outage.
     #[must_use]
-    pub fn next_attempt(&self, from: Millis) -> Option<Millis> {
-        self.state().outages.iter().map(|(_, outage)| outage.due_at()).filter(|at| *at >= from).min()
+    pub fn next_attempt(&self, not_before: Millis) -> Option<Millis> {
+        self.lock_state().outages.iter().map(|(_, outage)| outage.due_at()).filter(|due_at| *due_at >= not_before).min()
     }
 
     /// The lanes that send nothing for now, because their destination is unavailable.
     #[must_use]
     pub fn waiting(&self) -> Vec<LaneId> {
-        let (state, now) = (self.state(), clock::mono());
-        let closed = state.outages.iter().filter(|(_, outage)| now < outage.due_at()).map(|(lane, _)| lane);
-        let open =
+        let state = self.lock_state();
+        let now = clock::mono();
+
+        let stopped_lanes = state.outages.iter().filter(|(_, outage)| now < outage.due_at()).map(|(lane, _)| lane);
+        let leased_lanes =
             state.activities.iter().filter(|(_, activity)| *activity == LaneActivity::Waiting).map(|(lane, _)| lane);
-        closed.chain(open).cloned().collect()
+        stopped_lanes.chain(leased_lanes).cloned().collect()
     }
 
     /// Whether a lane has yet to learn if its destination is back.
     #[must_use]
     pub fn is_trying(&self) -> bool {
-        self.state().activities.iter().any(|(_, activity)| *activity == LaneActivity::Trying)
+        self.lock_state().activities.iter().any(|(_, activity)| *activity == LaneActivity::Trying)
     }
 
     /// Waits until a lane has become idle, or has begun to wait.
     pub async fn settled(&self) {
-        self.0.settled.notified().await;
+        self.0.idle_or_waiting.notified().await;
     }
 
+    /// Whether the file is opened and closed in turn with others.
     pub(crate) fn takes_turns(&self) -> bool {
         self.0.takes_turns.load(Ordering::Relaxed)
     }
 
-    /// `None` when the lane gives up its lease.
+    /// Replaces the lane's activity, and signals if it has become idle or begun to wait. `activity` is `None` when the
+    /// lane gives up its lease.
     pub(crate) fn set_activity(&self, lane: &LaneId, activity: Option<LaneActivity>) {
-        let mut state = self.state();
-        let before = state.activities.iter().position(|(known, _)| known == lane);
-        let before = before.map(|at| state.activities.swap_remove(at).1);
+        let mut state = self.lock_state();
+        let index = state.activities.iter().position(|(lane_id, _)| lane_id == lane);
+        let previous_entry = index.map(|index| state.activities.swap_remove(index));
+        let previous_activity = previous_entry.map(|(_, activity)| activity);
         state.activities.extend(activity.map(|activity| (lane.clone(), activity)));
-        if activity != before && matches!(activity, Some(LaneActivity::Idle | LaneActivity::Waiting)) {
-            self.0.settled.notify_one();
+
+        if activity != previous_activity && matches!(activity, Some(LaneActivity::Idle | LaneActivity::Waiting)) {
+            self.0.idle_or_waiting.notify_one();
         }
     }
 
     pub(crate) fn remember(&self, lane: LaneId, outage: RememberedOutage) {
-        self.state().outages.push((lane, outage));
+        self.lock_state().outages.push((lane, outage));
     }
 
-    /// Takes the lane's outage, with the pause that applies in this turn.
+    /// Removes and returns the lane's remembered outage; `None` if it has none, or its pause was ended. The pause is
+    /// extended if the lanes may not retry for now.
     pub(crate) fn recall(&self, lane: &LaneId) -> Option<RememberedOutage> {
-        let mut state = self.state();
-        let at = state.outages.iter().position(|(known, _)| known == lane)?;
-        let (_, mut outage) = state.outages.swap_remove(at);
-        let earliest = if state.may_retry { Millis(0) } else { clock::mono().plus(POSTPONED_MS) };
-        outage.backoff.as_mut()?.set_until(outage.times.until.max(earliest));
+        let mut state = self.lock_state();
+        let index = state.outages.iter().position(|(lane_id, _)| lane_id == lane)?;
+        let (_, mut outage) = state.outages.swap_remove(index);
+
+        let earliest_retry = if state.may_retry { Millis(0) } else { clock::mono().plus(RETRY_POSTPONEMENT_MS) };
+        let pause_end = outage.times.until.max(earliest_retry);
+        outage.backoff.as_mut()?.set_until(pause_end);
         Some(outage)
     }
 
-    fn state(&self) -> MutexGuard<'_, LaneMemoryState> {
+    fn lock_state(&self) -> MutexGuard<'_, LaneMemoryState> {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -57,11 +57,11 @@ impl UnrecordedOutcomes {
             self.lock().transactions.drain(..transactions.len());
         }
 
-        let verdict_list = verdicts.verdicts();
+        let verdict_list = verdicts.to_vec();
         if !verdict_list.is_empty() {
             store.record_left_out(lease, &verdict_list)?;
         }
-        self.lock().verdicts.remove(&verdicts);
+        self.lock().verdicts.remove_written(&verdicts);
         Ok(())
     }
 

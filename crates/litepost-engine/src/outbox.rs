@@ -34,9 +34,9 @@ pub trait Outbox: Send + Sync {
         false
     }
 
-    /// Called when a drain has read the log up to `read`. If events that were committed before the outbox was opened have no
-    /// position yet, the log ends after `read` when this returns. May block.
-    fn extend_log(&self, _read: Seq) -> Result<(), StoreError> {
+    /// Called when a drain has read the log up to `read_seq`. If events that were committed before the outbox was
+    /// opened have no position yet, the log ends after `read_seq` when this returns. May block.
+    fn extend_log(&self, _read_seq: Seq) -> Result<(), StoreError> {
         Ok(())
     }
 
@@ -71,8 +71,9 @@ pub trait LaneConnection: Any + Send {
         0
     }
 
-    /// Called between settlements; `busy` if pruning has more to do. True if it should be called again soon.
-    fn maintain(&mut self, busy: bool) -> bool;
+    /// Called between settlements; `has_more_pruning` if pruning has more to do. Returns true if it should be called
+    /// again soon.
+    fn maintain(&mut self, has_more_pruning: bool) -> bool;
 
     /// Records the `outbox_seq` from which a destination numbers a table.
     fn record_base(&mut self, table: String, base: i64);

@@ -188,7 +188,7 @@ impl ReaderWorker {
             }
             Ok(ReaderRequest::Written) => {
                 self.hinted.store(false, Ordering::SeqCst);
-                self.schedule.hinted(clock::instant());
+                self.schedule.record_hint(clock::instant());
             }
             Err(RecvTimeoutError::Timeout) => {
                 if let Some(after) = self.ahead.take() {
@@ -218,7 +218,7 @@ impl ReaderWorker {
         self.subscribe(!self.schedule.is_polling(clock::instant()));
         let (began, version) = (clock::instant(), self.log.data_version().ok());
         if version.is_some() && version == self.version {
-            if self.schedule.found_nothing(began) {
+            if self.schedule.record_empty_check(began) {
                 self.forget();
             }
         } else {
@@ -232,7 +232,7 @@ impl ReaderWorker {
                     self.answer(after, false, reply);
                 }
             }
-            self.schedule.found_commit(began, clock::instant());
+            self.schedule.record_commit(began, clock::instant());
         }
         if self.outbox.hints_are_exact() {
             self.schedule = ReadSchedule::idle(clock::instant());
@@ -252,7 +252,7 @@ impl ReaderWorker {
                 }
             })));
             // A commit may be in progress whose writes came before the subscription.
-            self.schedule.hinted(clock::instant());
+            self.schedule.record_hint(clock::instant());
         }
     }
 
@@ -283,7 +283,7 @@ impl ReaderWorker {
 
     fn park(&mut self, request: ParkedRead) {
         if self.subscription.is_none() {
-            self.schedule.hinted(clock::instant());
+            self.schedule.record_hint(clock::instant());
         }
         self.parked.push(request);
     }

@@ -14,40 +14,42 @@ use tokio::sync::Mutex;
 use crate::writer::{WriteError, WriterHandle};
 
 /// The record is read in ranges of this many positions, so that a backlog needs no query for each event.
-const RANGE_POSITIONS: i64 = 2_048;
+const POSITIONS_PER_RANGE: i64 = 2_048;
 const CACHED_RANGES_MAX: usize = 16;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct UnwrittenVerdicts {
-    is_left_out: BTreeMap<Seq, bool>,
+    left_out_by_seq: BTreeMap<Seq, bool>,
     /// The groups with a left-out event here. Each has a count, which shows whether another was added during a write.
-    groups: HashMap<u64, u64>,
+    counts_by_group: HashMap<u64, u64>,
 }
 
 impl UnwrittenVerdicts {
     /// Replaces any earlier verdicts on `events`.
     pub(crate) fn add(&mut self, events: impl IntoIterator<Item = Seq>, is_left_out: bool) {
-        self.is_left_out.extend(events.into_iter().map(|seq| (seq, is_left_out)));
+        self.left_out_by_seq.extend(events.into_iter().map(|seq| (seq, is_left_out)));
     }
 
     /// Adds a left-out event, which must be written before its group continues.
     pub(crate) fn add_to_group(&mut self, seq: Seq, group: u64) {
-        self.add([seq], true);
-        *self.groups.entry(group).or_default() += 1;
+        let is_left_out = true;
+        self.add([seq], is_left_out);
+        *self.counts_by_group.entry(group).or_default() += 1;
     }
 
+    /// Whether any of `groups` has a left-out event that must be written before the group continues.
     pub(crate) fn holds_any(&self, mut groups: impl Iterator<Item = u64>) -> bool {
-        groups.any(|group| self.groups.contains_key(&group))
+        groups.any(|group| self.counts_by_group.contains_key(&group))
     }
 
-    pub(crate) fn verdicts(&self) -> Vec<WhereVerdict> {
-        self.is_left_out.iter().map(|(&seq, &is_left_out)| WhereVerdict { seq, is_left_out }).collect()
+    pub(crate) fn to_vec(&self) -> Vec<WhereVerdict> {
+        self.left_out_by_seq.iter().map(|(&seq, &is_left_out)| WhereVerdict { seq, is_left_out }).collect()
     }
 
-    /// Removes what has not changed since the copy `written` was taken.
-    pub(crate) fn remove(&mut self, written: &Self) {
-        self.is_left_out.retain(|seq, verdict| written.is_left_out.get(seq) != Some(verdict));
-        self.groups.retain(|group, count| written.groups.get(group) != Some(count));
+    /// Removes the entries that have not changed since `written_copy` was taken.
+    pub(crate) fn remove_written(&mut self, written_copy: &Self) {
+        self.left_out_by_seq.retain(|seq, verdict| written_copy.left_out_by_seq.get(seq) != Some(verdict));
+        self.counts_by_group.retain(|group, count| written_copy.counts_by_group.get(group) != Some(count));
     }
 }
 
@@ -57,35 +59,42 @@ pub(crate) struct InheritedVerdicts {
     state_name: Arc<str>,
     /// Ahead of a watermark, a verdict can be withdrawn, so each delivery reads the record again.
     has_watermark: bool,
-    ranges: Mutex<HashMap<i64, Vec<Seq>>>,
+    cached_ranges: Mutex<HashMap<i64, Vec<Seq>>>,
 }
 
 impl InheritedVerdicts {
     pub(crate) fn new(writer: WriterHandle, state_name: Arc<str>, has_watermark: bool) -> Self {
-        Self { writer, state_name, has_watermark, ranges: Mutex::default() }
+        Self { writer, state_name, has_watermark, cached_ranges: Mutex::default() }
     }
 
+    /// The positions of those `events` that the outbox records as left out by the `where` filter.
     pub(crate) async fn left_out(&self, events: &[EventRef]) -> Result<BTreeSet<Seq>, WriteError> {
-        let (mut ranges, mut found) = (self.ranges.lock().await, BTreeSet::new());
-        if self.has_watermark || ranges.len() > CACHED_RANGES_MAX {
-            ranges.clear();
+        let mut cached_ranges = self.cached_ranges.lock().await;
+        // A destination with a watermark cannot use the cache, because a verdict ahead of it can be withdrawn.
+        if self.has_watermark || cached_ranges.len() > CACHED_RANGES_MAX {
+            cached_ranges.clear();
         }
+
+        let mut left_out_positions = BTreeSet::new();
         for event in events {
-            let first = event.seq.0 - event.seq.0 % RANGE_POSITIONS;
-            let recorded = match ranges.entry(first) {
+            let range_start = event.seq.0 - event.seq.0 % POSITIONS_PER_RANGE;
+            let left_out_in_range = match cached_ranges.entry(range_start) {
                 Entry::Occupied(entry) => entry.into_mut(),
-                Entry::Vacant(entry) => entry.insert(self.read(first).await?),
+                Entry::Vacant(entry) => entry.insert(self.read_range(range_start).await?),
             };
-            if recorded.binary_search(&event.seq).is_ok() {
-                found.insert(event.seq);
+            if left_out_in_range.binary_search(&event.seq).is_ok() {
+                left_out_positions.insert(event.seq);
             }
         }
-        Ok(found)
+        Ok(left_out_positions)
     }
 
-    async fn read(&self, first: i64) -> Result<Vec<Seq>, WriteError> {
+    /// Reads which positions of the range from `range_start` are recorded as left out by the `where` filter.
+    async fn read_range(&self, range_start: i64) -> Result<Vec<Seq>, WriteError> {
         let state_name = Arc::clone(&self.state_name);
-        let range: Vec<_> = (0..RANGE_POSITIONS).map(|offset| Seq(first + offset)).collect();
-        Ok(self.writer.call(move |store| store.left_out_among(&state_name, &range)).await?.unwrap_or_default())
+        let positions: Vec<_> = (0..POSITIONS_PER_RANGE).map(|offset| Seq(range_start + offset)).collect();
+
+        let left_out_positions = self.writer.call(move |store| store.left_out_among(&state_name, &positions)).await?;
+        Ok(left_out_positions.unwrap_or_default())
     }
 }

@@ -26,11 +26,11 @@ use crate::outbox::{LaneConnection, Outbox};
 use crate::{clock, explain};
 
 /// How soon maintenance follows a start or a settlement.
-const MAINTAIN_AFTER_MS: i64 = 100;
+const MAINTENANCE_DELAY_MS: i64 = 100;
 /// How often an idle outbox is maintained.
-const IDLE_EVERY: Duration = Duration::from_secs(1);
-/// Between two attempts to write a settlement.
-const RETRY_EVERY: Duration = Duration::from_millis(200);
+const IDLE_MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause between two attempts to write a settlement.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Why a request failed, as a message.
 pub(crate) type WriteError = String;
@@ -56,8 +56,8 @@ struct PendingSettlement {
 /// Sends requests to the writer. Cheap to clone.
 #[derive(Clone)]
 pub struct WriterHandle {
-    messages: mpsc::Sender<WriterRequest>,
-    /// Served ahead of `messages`, so that no lease expires behind the requests of other lanes.
+    requests: mpsc::Sender<WriterRequest>,
+    /// Served ahead of `requests`, so that no lease expires behind the requests of other lanes.
     renewals: mpsc::Sender<WriterCall>,
 }
 
@@ -67,13 +67,12 @@ impl WriterHandle {
         &self,
         call: impl FnOnce(&mut C) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, WriteError> {
-        self.run(|worker| {
+        self.call_worker(|worker| {
             let connection: &mut dyn Any = &mut *worker.connection;
-            call(
-                connection
-                    .downcast_mut()
-                    .ok_or(StoreError::BadSetting { setting: "the store", rule: "of one kind" })?,
-            )
+            let typed_connection = connection
+                .downcast_mut()
+                .ok_or(StoreError::BadSetting { setting: "the store", rule: "of one kind" })?;
+            call(typed_connection)
         })
         .await
     }
@@ -83,33 +82,38 @@ impl WriterHandle {
         &self,
         call: impl FnOnce(&mut dyn LaneWrite) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, WriteError> {
-        self.run(|worker| call(worker.connection.lanes())).await
+        self.call_worker(|worker| call(worker.connection.lanes())).await
     }
 
+    /// Writes the lane's `unrecorded` outcomes and then its `settlement`, and waits for the commit.
     pub(crate) async fn settle(
         &self,
         lease: Lease,
         unrecorded: UnrecordedOutcomes,
         settlement: Settlement,
     ) -> Result<SettlementOutcome, WriteError> {
-        self.ask(|reply| WriterRequest::Settle(Box::new(PendingSettlement { lease, unrecorded, settlement, reply })))
-            .await
+        self.send_request(|reply| {
+            WriterRequest::Settle(Box::new(PendingSettlement { lease, unrecorded, settlement, reply }))
+        })
+        .await
     }
 
+    /// Requests the lease of a lane. A granted lease is added to those that the writer renews.
     pub(crate) async fn acquire(
         &self,
         destination: &str,
         lane: u32,
         claim: LeaseClaim,
-        observed: Option<LeaseHeartbeat>,
+        observed_heartbeat: Option<LeaseHeartbeat>,
     ) -> Result<LeaseResponse, WriteError> {
         let destination = destination.to_owned();
-        self.run(move |worker| {
-            let acquired = worker.connection.lanes().acquire(&destination, lane, &claim, observed.as_ref())?;
-            if let LeaseResponse::Granted(lease) = &acquired {
-                worker.heartbeats.add(lease);
+        self.call_worker(move |worker| {
+            let response =
+                worker.connection.lanes().acquire(&destination, lane, &claim, observed_heartbeat.as_ref())?;
+            if let LeaseResponse::Granted(lease) = &response {
+                worker.held_leases.add(lease);
             }
-            Ok(acquired)
+            Ok(response)
         })
         .await
     }
@@ -117,30 +121,33 @@ impl WriterHandle {
     /// The saved state of a lane, without the scheduled events that are due after `horizon`.
     pub(crate) async fn load(&self, destination: &str, lane: u32, horizon: Millis) -> Result<LoadedLane, WriteError> {
         let destination = destination.to_owned();
-        self.call(move |lanes| lanes.load_until(&destination, lane, Some(horizon))).await
+        self.call(move |store| store.load_until(&destination, lane, Some(horizon))).await
     }
 
     /// Returns the time from which the renewed lease counts; `None` if it is lost. Waits for as long as the write lock is taken.
     pub(crate) async fn renew(&self, lease: Lease) -> Result<Option<Millis>, WriteError> {
         loop {
             let lease = lease.clone();
-            let renewed = self.ask(|reply| {
+            let renewal = self.send_request(|reply| {
+                // Renewals have a queue of their own, which is served first.
                 let _ = self.renewals.send(Box::new(move |worker| {
-                    drop(reply.send(Ok(worker.heartbeats.renew(worker.connection.lanes(), &lease))));
+                    let result = worker.held_leases.renew(worker.connection.lanes(), &lease);
+                    drop(reply.send(Ok(result)));
                 }));
-                // Only wakes the writer.
+                // This empty request only wakes the writer.
                 WriterRequest::Call(Box::new(|_| {}))
             });
-            match renewed.await? {
-                Err(StoreError::Busy { .. }) => tokio::time::sleep(RETRY_EVERY).await,
-                renewed => return renewed.map_err(|error| explain(&error)),
+
+            match renewal.await? {
+                Err(StoreError::Busy { .. }) => tokio::time::sleep(RETRY_INTERVAL).await,
+                result => return result.map_err(|error| explain(&error)),
             }
         }
     }
 
     pub(crate) async fn release(&self, lease: Lease) -> Result<bool, WriteError> {
-        self.run(move |worker| {
-            worker.heartbeats.remove(&lease);
+        self.call_worker(move |worker| {
+            worker.held_leases.remove(&lease);
             worker.connection.lanes().release(&lease)
         })
         .await
@@ -148,7 +155,7 @@ impl WriterHandle {
 
     /// Records the destination's state. Does not wait.
     pub(crate) fn health(&self, lease: Lease, state: BreakerState, error: Option<String>) {
-        self.send(move |worker| {
+        self.queue_call(move |worker| {
             if let Err(error) =
                 worker.connection.lanes().set_health(&lease, state.name(), error.as_deref(), clock::wall())
             {
@@ -159,7 +166,7 @@ impl WriterHandle {
 
     /// Replaces the description of a lease's holder. Does not wait.
     pub(crate) fn describe_holder(&self, lease: Lease, holder: String, on_error: impl FnOnce() + Send + 'static) {
-        self.send(move |worker| {
+        self.queue_call(move |worker| {
             if let Err(error) = worker.connection.lanes().describe_holder(&lease, &holder) {
                 tracing::debug!(error = %explain(&error), "cannot record whether the handler starts");
                 on_error();
@@ -167,16 +174,18 @@ impl WriterHandle {
         });
     }
 
-    /// Records an epoch that the next adoption must pass. Does not wait; each refused connection reports it again.
+    /// Records that a destination contradicts the outbox in `epoch`, so that the next adoption begins a later epoch.
+    /// Does not wait; each refused connection reports it again.
     pub(crate) fn record_dispute(&self, epoch: i64) {
-        self.send(move |worker| {
+        self.queue_call(move |worker| {
             if let Err(error) = worker.connection.lanes().record_dispute(epoch) {
                 tracing::warn!(error = %explain(&error), "cannot record the disputed epoch");
             }
         });
     }
 
-    /// See [`LaneWrite::report_loss`]. The request is made even if the answer is not awaited.
+    /// Records whether a destination has lost data ([`LaneWrite::report_loss`]). The request is made even if the answer
+    /// is not awaited.
     pub(crate) fn report_loss(
         &self,
         lease: Lease,
@@ -184,9 +193,9 @@ impl WriterHandle {
         report: LossReport,
     ) -> oneshot::Receiver<Result<(), WriteError>> {
         let (reply, answer) = oneshot::channel();
-        self.send(move |worker| {
-            let written = worker.connection.lanes().report_loss(&lease, generation, report);
-            drop(reply.send(written.map_err(|error| explain(&error))));
+        self.queue_call(move |worker| {
+            let result = worker.connection.lanes().report_loss(&lease, generation, report);
+            drop(reply.send(result.map_err(|error| explain(&error))));
         });
         answer
     }
@@ -194,32 +203,43 @@ impl WriterHandle {
     /// Reports the `outbox_seq` from which a destination numbers a table. Does not wait.
     pub(crate) fn record_base(&self, table: &str, base: i64) {
         let table = table.to_owned();
-        self.send(move |worker| worker.connection.record_base(table, base));
+        self.queue_call(move |worker| worker.connection.record_base(table, base));
     }
 
-    fn send(&self, call: impl FnOnce(&mut WriterWorker) + Send + 'static) {
-        let _ = self.messages.send(WriterRequest::Call(Box::new(call)));
+    /// Queues `call` for the writer's thread, and does not wait. It is dropped if the writer has stopped.
+    fn queue_call(&self, call: impl FnOnce(&mut WriterWorker) + Send + 'static) {
+        let _ = self.requests.send(WriterRequest::Call(Box::new(call)));
     }
 
-    async fn run<T: Send + 'static>(
+    /// Runs `call` on the writer's thread and waits for its result. An error is returned as text, with its hint.
+    async fn call_worker<T: Send + 'static>(
         &self,
         call: impl FnOnce(&mut WriterWorker) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, WriteError> {
-        self.ask(|reply| {
-            WriterRequest::Call(Box::new(move |worker| drop(reply.send(call(worker).map_err(|error| explain(&error))))))
+        self.send_request(|reply| {
+            WriterRequest::Call(Box::new(move |worker| {
+                let result = call(worker).map_err(|error| explain(&error));
+                drop(reply.send(result));
+            }))
         })
         .await
     }
 
-    async fn ask<T>(&self, message: impl FnOnce(WriterReply<T>) -> WriterRequest) -> Result<T, WriteError> {
+    /// Sends a request with a new reply channel, and waits for the reply.
+    async fn send_request<T>(
+        &self,
+        build_request: impl FnOnce(WriterReply<T>) -> WriterRequest,
+    ) -> Result<T, WriteError> {
         let (reply, answer) = oneshot::channel();
-        let gone = || "the writer has stopped".to_owned();
-        self.messages.send(message(reply)).map_err(|_| gone())?;
-        answer.await.map_err(|_| gone())?
+        let stopped_error = || "the writer has stopped".to_owned();
+
+        let request = build_request(reply);
+        self.requests.send(request).map_err(|_| stopped_error())?;
+        answer.await.map_err(|_| stopped_error())?
     }
 }
 
-/// What the thread returns, unless the outbox was replaced.
+/// The thread's connection and housekeeping state; `None` if the outbox was replaced.
 type WriterThreadResult = Option<(Box<dyn LaneConnection>, HousekeepingCarryover)>;
 
 /// Writes the delivery state. Dropping it waits for the last rounds of pruning.
@@ -233,16 +253,18 @@ impl WriterThread {
     pub fn start(
         connection: Box<dyn LaneConnection>,
         outbox: Arc<dyn Outbox>,
-        house: Housekeeping,
+        housekeeping: Housekeeping,
         give_up: CancellationToken,
     ) -> std::io::Result<Self> {
-        let (messages, inbox) = mpsc::channel();
-        let (renewals, urgent) = mpsc::channel();
-        let worker =
-            WriterWorker { connection, inbox, urgent, house, give_up, outbox, heartbeats: HeldLeases::default() };
+        let (request_sender, requests) = mpsc::channel();
+        let (renewal_sender, renewals) = mpsc::channel();
+        let held_leases = HeldLeases::default();
+        let worker = WriterWorker { connection, requests, renewals, housekeeping, give_up, outbox, held_leases };
+
         let thread =
             std::thread::Builder::new().name("litepost-write".into()).spawn(in_current_span(move || worker.run()))?;
-        Ok(Self { handle: WriterHandle { messages, renewals }, thread: Some(thread) })
+        let handle = WriterHandle { requests: request_sender, renewals: renewal_sender };
+        Ok(Self { handle, thread: Some(thread) })
     }
 
     /// A handle that sends requests to the writer.
@@ -253,13 +275,13 @@ impl WriterThread {
 
     /// Ends the thread, and returns its connection as the type that it was started with. `None` if the outbox was replaced. Blocks.
     pub fn finish<C: LaneConnection>(mut self) -> Option<(Box<C>, HousekeepingCarryover)> {
-        let (connection, unpruned) = self.stop()?;
+        let (connection, carryover) = self.stop()?;
         let connection: Box<dyn Any> = connection;
-        Some((connection.downcast().ok()?, unpruned))
+        Some((connection.downcast().ok()?, carryover))
     }
 
     fn stop(&mut self) -> WriterThreadResult {
-        let _ = self.handle.messages.send(WriterRequest::Stop);
+        let _ = self.handle.requests.send(WriterRequest::Stop);
         self.thread.take()?.join().ok()?
     }
 }
@@ -272,39 +294,48 @@ impl Drop for WriterThread {
 
 struct WriterWorker {
     connection: Box<dyn LaneConnection>,
-    inbox: Receiver<WriterRequest>,
-    urgent: Receiver<WriterCall>,
-    house: Housekeeping,
+    requests: Receiver<WriterRequest>,
+    renewals: Receiver<WriterCall>,
+    housekeeping: Housekeeping,
     give_up: CancellationToken,
     outbox: Arc<dyn Outbox>,
-    heartbeats: HeldLeases,
+    held_leases: HeldLeases,
 }
 
 impl WriterWorker {
+    /// Serves requests until it is stopped, and maintains the outbox between them. Returns `None` without further
+    /// writes if the outbox was replaced.
     fn run(mut self) -> WriterThreadResult {
-        self.house.start(&mut *self.connection);
-        let mut maintain_at = clock::mono().plus(MAINTAIN_AFTER_MS);
+        self.housekeeping.start(&mut *self.connection);
+        let mut maintain_at = clock::mono().plus(MAINTENANCE_DELAY_MS);
+
         loop {
             if clock::mono() >= maintain_at {
-                let busy = self.house.keep_if_due(&mut *self.connection);
-                let pause = if self.connection.maintain(busy) || busy { self.house.rest() } else { IDLE_EVERY };
+                let has_more_housekeeping = self.housekeeping.keep_if_due(&mut *self.connection);
+                let has_more_maintenance = self.connection.maintain(has_more_housekeeping);
+                let has_more_work = has_more_maintenance || has_more_housekeeping;
+                let pause = if has_more_work { self.housekeeping.rest() } else { IDLE_MAINTENANCE_INTERVAL };
                 maintain_at = clock::mono().plus(i64::try_from(pause.as_millis()).unwrap_or(1_000));
             }
-            let wait = u64::try_from(maintain_at.since(clock::mono())).unwrap_or(0);
-            let message = self.inbox.recv_timeout(Duration::from_millis(wait));
+
+            let wait_ms = u64::try_from(maintain_at.since(clock::mono())).unwrap_or(0);
+            let request = self.requests.recv_timeout(Duration::from_millis(wait_ms));
             if self.outbox.is_replaced() {
                 return None;
             }
-            self.renew();
-            match message {
+
+            self.serve_renewals();
+            match request {
                 Ok(WriterRequest::Stop) | Err(RecvTimeoutError::Disconnected) => break,
                 Ok(WriterRequest::Settle(pending)) => {
-                    maintain_at = maintain_at.min(clock::mono().plus(MAINTAIN_AFTER_MS));
-                    if self.settle(*pending) {
+                    maintain_at = maintain_at.min(clock::mono().plus(MAINTENANCE_DELAY_MS));
+                    let must_stop = self.commit_queued_settlements(*pending);
+                    if must_stop {
                         break;
                     }
+
                     // Pruning directly after a settlement delays a producer once and not twice.
-                    if self.house.may_begin() {
+                    if self.housekeeping.may_begin() {
                         maintain_at = clock::mono();
                     }
                 }
@@ -312,37 +343,41 @@ impl WriterWorker {
                 Err(RecvTimeoutError::Timeout) => {}
             }
         }
+
         self.connection.closing();
-        let unpruned = self.house.last_rounds(&mut *self.connection, &self.give_up);
-        Some((self.connection, unpruned))
+        let carryover = self.housekeeping.last_rounds(&mut *self.connection, &self.give_up);
+        Some((self.connection, carryover))
     }
 
     /// Serves the renewals that are waiting now.
-    fn renew(&mut self) {
-        let renewals: Vec<WriterCall> = self.urgent.try_iter().collect();
+    fn serve_renewals(&mut self) {
+        let renewals: Vec<WriterCall> = self.renewals.try_iter().collect();
         for renewal in renewals {
             renewal(self);
         }
     }
 
-    /// Commits this settlement together with those queued directly after it. True if the writer must stop.
-    fn settle(&mut self, first: PendingSettlement) -> bool {
-        let mut batch = vec![first];
-        let mut next = None;
-        while let Ok(message) = self.inbox.try_recv() {
-            match message {
+    /// Commits this settlement together with those queued directly after it, then serves the request that ended the
+    /// batch. Returns true if the writer must stop.
+    fn commit_queued_settlements(&mut self, first_settlement: PendingSettlement) -> bool {
+        let mut batch = vec![first_settlement];
+        let mut next_request = None;
+        while let Ok(request) = self.requests.try_recv() {
+            match request {
                 WriterRequest::Settle(pending) => batch.push(*pending),
-                other => {
-                    next = Some(other);
+                other_request => {
+                    next_request = Some(other_request);
                     break;
                 }
             }
         }
-        self.commit(batch);
-        match next {
+
+        self.commit_batch(batch);
+
+        match next_request {
             Some(WriterRequest::Stop) => true,
             Some(WriterRequest::Call(call)) => {
-                self.renew();
+                self.serve_renewals();
                 call(self);
                 false
             }
@@ -350,40 +385,45 @@ impl WriterWorker {
         }
     }
 
-    fn commit(&mut self, batch: Vec<PendingSettlement>) {
-        let mut told = false;
+    /// Commits the settlements together and replies to each. Temporary errors are retried until the relay gives up or
+    /// the outbox is replaced.
+    fn commit_batch(&mut self, batch: Vec<PendingSettlement>) {
+        let mut has_warned = false;
         loop {
-            let items: Vec<_> = batch.iter().map(|p| (&p.lease, &p.settlement)).collect();
-            let lanes = self.connection.lanes();
-            let recorded = batch.iter().try_for_each(|pending| pending.unrecorded.record(lanes, &pending.lease));
-            match recorded.and_then(|()| lanes.settle(&items, clock::wall())) {
+            let settlements: Vec<_> = batch.iter().map(|pending| (&pending.lease, &pending.settlement)).collect();
+            let store = self.connection.lanes();
+            // Out-of-order transactions and filter verdicts must be recorded before their events are settled.
+            let record_result = batch.iter().try_for_each(|pending| pending.unrecorded.record(store, &pending.lease));
+
+            match record_result.and_then(|()| store.settle(&settlements, clock::wall())) {
                 Ok(outcomes) => {
                     for pending in &batch {
-                        self.house.settled(pending.settlement.added.total());
+                        let event_count = pending.settlement.added.total();
+                        self.housekeeping.settled(event_count);
                     }
                     for (pending, outcome) in batch.into_iter().zip(outcomes) {
                         let _ = pending.reply.send(Ok(outcome));
                     }
                     return;
                 }
-                Err(error) if passes(&error) && !self.give_up.is_cancelled() && !self.outbox.is_replaced() => {
-                    if !told {
+                Err(error) if is_retryable(&error) && !self.give_up.is_cancelled() && !self.outbox.is_replaced() => {
+                    if !has_warned {
                         tracing::warn!(error = %explain(&error), "cannot save delivery progress; retrying");
-                        told = true;
+                        has_warned = true;
                     }
-                    std::thread::sleep(RETRY_EVERY);
+                    std::thread::sleep(RETRY_INTERVAL);
                 }
-                // One item cannot be written: it must not hold up the others.
+                // One settlement cannot be written: it must not hold up the others.
                 Err(_) if batch.len() > 1 => {
                     for pending in batch {
-                        self.commit(vec![pending]);
+                        self.commit_batch(vec![pending]);
                     }
                     return;
                 }
                 Err(error) => {
-                    let why = explain(&error);
+                    let message = explain(&error);
                     for pending in batch {
-                        let _ = pending.reply.send(Err(why.clone()));
+                        let _ = pending.reply.send(Err(message.clone()));
                     }
                     return;
                 }
@@ -393,6 +433,6 @@ impl WriterWorker {
 }
 
 /// Whether the error may go away by itself, or when an operator frees disk space.
-fn passes(error: &StoreError) -> bool {
+fn is_retryable(error: &StoreError) -> bool {
     error.is_transient() || matches!(error, StoreError::ReadOnly { .. })
 }

@@ -31,10 +31,11 @@ impl RecheckBackoff {
     /// No commit is expected.
     pub const IDLE: Self = Self(IDLE_POLL);
 
-    /// The next pause.
+    /// Returns the next pause, and doubles the one after it. Beyond 90 ms it becomes [`IDLE_POLL`].
     pub fn pause(&mut self) -> Duration {
-        let doubled = self.0 * 2;
-        std::mem::replace(&mut self.0, if doubled > Duration::from_millis(90) { IDLE_POLL } else { doubled })
+        let doubled_pause = self.0 * 2;
+        let following_pause = if doubled_pause > Duration::from_millis(90) { IDLE_POLL } else { doubled_pause };
+        std::mem::replace(&mut self.0, following_pause)
     }
 
     /// Whether the pauses have reached [`IDLE_POLL`].
@@ -71,24 +72,29 @@ impl ReadSchedule {
         self.busy_commits >= BUSY_COMMITS && now < self.delayed_until + QUIET_AFTER
     }
 
-    pub(super) fn hinted(&mut self, now: Instant) {
+    /// After a hint that the outbox was written to, schedules a check as soon as the batching delay allows.
+    pub(super) fn record_hint(&mut self, now: Instant) {
         self.next_check = self.delayed_until.max(now);
         self.recheck = RecheckBackoff::SOON;
     }
 
-    /// A check that ran from `began` to `now` found a commit.
-    pub(super) fn found_commit(&mut self, began: Instant, now: Instant) {
-        let is_close = began < self.delayed_until + BUSY_GAP || self.is_polling(began);
-        self.busy_commits = if is_close { self.busy_commits.saturating_add(1) } else { 0 };
-        self.delayed_until = now + ((now - began) * DELAY_FACTOR).clamp(DELAY_MIN, DELAY_MAX);
+    /// Starts a batching delay after a check that ran from `started_at` to `now` and found a commit. Also counts the
+    /// commits in quick succession, which make the reader poll.
+    pub(super) fn record_commit(&mut self, started_at: Instant, now: Instant) {
+        let follows_closely = started_at < self.delayed_until + BUSY_GAP || self.is_polling(started_at);
+        self.busy_commits = if follows_closely { self.busy_commits.saturating_add(1) } else { 0 };
+
+        let read_duration = now - started_at;
+        self.delayed_until = now + (read_duration * DELAY_FACTOR).clamp(DELAY_MIN, DELAY_MAX);
         self.next_check = self.delayed_until;
         self.recheck = RecheckBackoff::LATER;
     }
 
-    /// True if the outbox is idle.
-    pub(super) fn found_nothing(&mut self, now: Instant) -> bool {
+    /// Schedules the next check after one that found no commit. Returns true if the outbox is idle.
+    pub(super) fn record_empty_check(&mut self, now: Instant) -> bool {
         let was_idle = self.recheck.is_idle();
-        self.next_check = now + if self.is_polling(now) { DELAY_MIN } else { self.recheck.pause() };
+        let pause = if self.is_polling(now) { DELAY_MIN } else { self.recheck.pause() };
+        self.next_check = now + pause;
         was_idle
     }
 }
@@ -107,11 +113,11 @@ mod tests {
         for (took, delay) in [(50, 1_500), (800, 4_800), (60_000, 10_000)] {
             let start = clock::instant();
             let (mut schedule, read) = (ReadSchedule::new(start), start + us(took));
-            schedule.found_commit(start, read);
-            schedule.hinted(read);
+            schedule.record_commit(start, read);
+            schedule.record_hint(read);
             assert_eq!(schedule.next_check(), read + us(delay));
             let later = read + us(20_000);
-            schedule.hinted(later);
+            schedule.record_hint(later);
             assert_eq!(schedule.next_check(), later, "after a quiet period");
         }
     }
@@ -123,7 +129,7 @@ mod tests {
             let mut schedule = ReadSchedule::new(now);
             for _ in 0..BUSY_COMMITS {
                 now += gap;
-                schedule.found_commit(now, now);
+                schedule.record_commit(now, now);
             }
             [now, now + DELAY_MIN + QUIET_AFTER].map(|at| schedule.is_polling(at))
         };
@@ -135,8 +141,8 @@ mod tests {
     fn checks_after_a_hint_thin_out_to_the_idle_poll() {
         let now = clock::instant();
         let mut schedule = ReadSchedule::new(now);
-        schedule.hinted(now);
-        let pause = || (!schedule.found_nothing(now)).then(|| schedule.next_check() - now);
+        schedule.record_hint(now);
+        let pause = || (!schedule.record_empty_check(now)).then(|| schedule.next_check() - now);
         assert_eq!(std::iter::from_fn(pause).collect::<Vec<_>>(), (0..12).map(|n| us(40 << n)).collect::<Vec<_>>());
         assert_eq!(schedule.next_check(), now + IDLE_POLL);
     }

@@ -71,7 +71,8 @@ impl LogPeek {
     /// Reads the lane's progress and syncs it. `None` if the outbox cannot be read.
     #[doc(hidden)]
     pub async fn saved(&self) -> Option<SettledEvents> {
-        self.saved.as_ref()?().await
+        let read_saved_progress = self.saved.as_ref()?;
+        read_saved_progress().await
     }
 
     /// Reports to the outbox that the destination's records of `epoch` contradict it.
@@ -93,12 +94,13 @@ impl LogPeek {
     /// Whether the log is known to continue after `seq`. A missing event there was pruned, even if an older one is pending.
     #[doc(hidden)]
     pub async fn continues_after(&self, seq: Seq) -> bool {
-        self.head().await.is_some_and(|head| head.is_ok_and(|head| head > seq))
+        self.head().await.is_some_and(|result| result.is_ok_and(|head| head > seq))
     }
 
     /// The newest position, if there is a way to read it.
     pub(crate) async fn head(&self) -> Option<Result<Seq, String>> {
-        Some(self.head.as_ref()?().await)
+        let read_head = self.head.as_ref()?;
+        Some(read_head().await)
     }
 
     /// Whether there is a log.
@@ -110,7 +112,7 @@ impl LogPeek {
     /// The event at `seq`; `Ok(None)` when the log does not hold it (or there is no log).
     pub async fn event(&self, seq: Seq) -> Result<Option<EventRef>, String> {
         match &self.read {
-            Some(read) => read(seq).await,
+            Some(read_event) => read_event(seq).await,
             None => Ok(None),
         }
     }
