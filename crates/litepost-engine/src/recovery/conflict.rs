@@ -248,8 +248,9 @@ fn log_mismatch_error(context: &SinkContext, seq: i64, mismatch: &str) -> Unavai
 
 /// The error for a destination that has an event at `seq` which the log lacks, if a failover explains that.
 pub fn lost_in_failover(context: &SinkContext, seq: i64) -> Option<Unavailable> {
-    let mut failovers = context.lineage().forks.iter().filter(|fork| fork.epoch == context.epoch);
-    let head = failovers.rfind(|failover| failover.head < seq)?.head;
+    // A fork records where the log ended when another server took over.
+    let mut forks = context.lineage().forks.iter().filter(|fork| fork.epoch == context.epoch);
+    let head = forks.rfind(|fork| fork.head < seq)?.head;
 
     let cause = format!(
         "the destination has applied events up to position {seq}, but the log ends at {head} on the server that took over: \

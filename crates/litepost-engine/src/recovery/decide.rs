@@ -301,7 +301,7 @@ fn compare_with_log(outbox: &OutboxEvidence<'_>, row: &LaneLedgerRow, log: &LogE
     let mismatches = row.event_hashes().filter(|(seq, hash)| log.hash_matches(*seq, hash) == Some(false));
     conflicts.extend(mismatches.map(|(seq, _)| LedgerConflict::AnotherEvent { lane, seq }));
 
-    // A failover may have given the watermark's position to another event, which is pruned by now.
+    // A fork (a failover or a clone) may have given the watermark's position to another event, which is pruned by now.
     let watermark = row.mark.watermark();
     let is_current_row = match &outbox.scope {
         VerdictScope::Lane(lane) => lane.owns_row(row),
@@ -312,8 +312,8 @@ fn compare_with_log(outbox: &OutboxEvidence<'_>, row: &LaneLedgerRow, log: &LogE
     let is_confirmed = outbox.confirmed.iter().any(|&(confirmed_lane, generation, confirmed_seq)| {
         (confirmed_lane, generation) == (lane, row.generation) && confirmed_seq.0 >= watermark
     });
-    let failover = outbox.lineage.fork(outbox.epoch, row.gaps.term());
-    let may_be_reused = log.may_be_forked || failover.is_some_and(|failover| failover.head < watermark);
+    let fork = outbox.lineage.fork(outbox.epoch, row.gaps.term());
+    let may_be_reused = log.may_be_forked || fork.is_some_and(|fork| fork.head < watermark);
     let is_pruned = (1..=head).contains(&watermark) && log.lacks_event(watermark);
     if is_current_row && !is_confirmed && may_be_reused && is_pruned {
         conflicts.push(LedgerConflict::AnotherEvent { lane, seq: watermark });

@@ -164,10 +164,11 @@ impl<'a, 'l> EarlierEpochRow<'a, 'l> {
     /// `shared_seq` is the last position that is known to hold the same event in the row's history and the log's.
     fn add_hashes(&self, inherited: &mut InheritedEvents, lineage: &OutboxLineage, shared_seq: i64) {
         let shared_seq = shared_seq.max(self.fork.map_or(0, |fork| fork.head));
-        let has_failed_over = !lineage.forks.is_empty();
-        // A failover can give an event any new position. A replay repeats an event from an earlier one.
+        let has_forked = !lineage.forks.is_empty();
+        // A fork (a failover or a clone) can give an event any new position. A replay repeats an event from an earlier
+        // one.
         let position_match_for = |seq: i64, may_be_replay: bool| {
-            if seq > shared_seq && has_failed_over {
+            if seq > shared_seq && has_forked {
                 PositionMatch::Any
             } else if seq > shared_seq && may_be_replay {
                 PositionMatch::SameOrEarlier
@@ -263,7 +264,8 @@ impl<'a, 'l> EarlierEpochRow<'a, 'l> {
     /// Adds every event that the row can have reached as possibly applied. This is for a row that has applied events
     /// which the log lacks, so that its watermark proves nothing.
     fn add_all_as_unproven(&self, inherited: &mut InheritedEvents, lineage: &OutboxLineage) {
-        // A file's events keep their positions. After a failover, those in a server's intake table may get other ones.
+        // A file's events keep their positions. After a fork (a failover or a clone), those in a server's intake table
+        // may get other ones.
         let has_stable_positions = lineage.forks.is_empty();
         let last_reachable_seq = if has_stable_positions {
             self.row.mark.watermark().max(self.forgotten_up_to)
@@ -273,8 +275,8 @@ impl<'a, 'l> EarlierEpochRow<'a, 'l> {
         // A copy shares only the events from before its adoption. Once those are settled, none of them can be pending
         // at a later position.
         let settled_adoption_head = self.unknown_adoption_head.filter(|head| *head <= settled_by_all(self.epoch_end));
-        let failover_head = self.fork.map(|fork| fork.with_intake);
-        let last_seq = failover_head.or(settled_adoption_head).unwrap_or(last_reachable_seq);
+        let fork_head_with_intake = self.fork.map(|fork| fork.with_intake);
+        let last_seq = fork_head_with_intake.or(settled_adoption_head).unwrap_or(last_reachable_seq);
 
         let positions = span(1, last_seq.min(self.epoch_end.head));
         let lane = self.assigned_lane.clone().filter(|_| !self.may_cover_any_lane);

@@ -98,7 +98,7 @@ pub(super) async fn peek_log(
     let head = context.log.head().await.transpose().map_err(read_error)?;
     let mut log = LogEvidence::new(head, clock::wall());
 
-    // Each list is newest first, and one match proves the events before it.
+    // Each list is newest first, and only its newest match is needed.
     for candidates in events_to_compare(outbox, ledger) {
         for (seq, hash) in candidates {
             let event = context.log.event(Seq(seq)).await.map_err(read_error)?;
