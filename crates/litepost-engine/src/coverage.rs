@@ -47,7 +47,7 @@ impl TopicCoverage {
     }
 
     /// A replica counts as connecting until the result is dropped.
-    pub(crate) fn connecting_replica(&self) -> Weak<()> {
+    pub(crate) fn mark_replica_connecting(&self) -> Weak<()> {
         Arc::downgrade(&self.connecting)
     }
 

@@ -369,7 +369,7 @@ impl LaneTask {
         let load = async {
             self.set_routing(lease).await?;
             let is_adopted =
-                |error: &str| DeliveryStop::read(error).is_some_and(|stop| self.adopts(stop.reason, lease, None));
+                |error: &str| DeliveryStop::read(error).is_some_and(|stop| self.should_adopt(stop.reason, lease, None));
             self.load(lease)
                 .await
                 .map_err(|error| if is_adopted(&error) { SessionEnd::Behind(error) } else { SessionEnd::Failed(error) })

@@ -22,14 +22,15 @@ impl RateLimit {
         Self { limiter: Mutex::new(limiter), per_second }
     }
 
-    /// Waits until `events` more may be sent.
-    pub(crate) async fn pass(&self, events: usize) {
+    /// Waits until `event_count` more events may be sent.
+    pub(crate) async fn acquire(&self, event_count: usize) {
         let limiter = self.limiter.lock().await;
-        let mut left = u32::try_from(events).unwrap_or(u32::MAX);
-        while let Some(part) = NonZeroU32::new(left.min(self.per_second.get())) {
-            // Fails only for more than one second's worth.
-            let _ = limiter.until_n_ready(part).await;
-            left -= part.get();
+
+        let mut remaining_events = u32::try_from(event_count).unwrap_or(u32::MAX);
+        while let Some(chunk_size) = NonZeroU32::new(remaining_events.min(self.per_second.get())) {
+            // Cannot fail: a chunk is at most one second's worth.
+            let _ = limiter.until_n_ready(chunk_size).await;
+            remaining_events -= chunk_size.get();
         }
     }
 }

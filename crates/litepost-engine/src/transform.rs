@@ -19,10 +19,10 @@ use crate::verdicts::InheritedVerdicts;
 #[doc(no_inline)]
 pub use self::EventTransform as Transform;
 
-/// Up to this size, a delivery is screened in less time than it takes to hand it to another thread.
+/// Up to this size, a delivery is transformed in less time than it takes to hand it to another thread.
 const INLINE_BYTES_MAX: usize = 16 << 10;
 /// The rest of a delivery is deferred after this time.
-const SCREEN_WITHIN: Duration = Duration::from_secs(1);
+const TRANSFORM_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Decides what a destination gets for an event.
 pub trait EventTransform: Debug + Send + Sync {
@@ -43,27 +43,28 @@ pub(crate) struct LaneTransform {
     pub(crate) has_watermark: bool,
     batch_bytes: usize,
     /// Up to here, an earlier holder of the lane may have sent events under other expressions.
-    inherited_head: Seq,
+    head_at_lease_start: Seq,
     /// `None` if no earlier holder has left an event out.
-    pub(crate) inherited: Option<Arc<InheritedVerdicts>>,
+    pub(crate) inherited_verdicts: Option<Arc<InheritedVerdicts>>,
 }
 
 /// The events of a delivery that an earlier holder of the lane has dealt with, perhaps under other expressions.
 #[derive(Default)]
 pub(crate) struct RepeatedEvents {
     /// The destination would skip these, so they are not rejected.
-    pub(crate) skipped: BTreeSet<Seq>,
+    pub(crate) already_delivered: BTreeSet<Seq>,
     /// These stay left out, because the destination may have later ones.
     pub(crate) left_out: BTreeSet<Seq>,
 }
 
-/// An event that was taken out of a delivery. [`Outcome::Delivered`] means that it is left out, unless `has_arrived` is set.
+/// An event that was taken out of a delivery. [`Outcome::Delivered`] means that it is left out, unless
+/// `is_at_destination` is set.
 struct WithheldEvent {
     index: usize,
     seq: Seq,
     group: u64,
     outcome: Outcome,
-    has_arrived: bool,
+    is_at_destination: bool,
 }
 
 /// The events that were taken out of a delivery, in its order.
@@ -74,43 +75,59 @@ impl LaneTransform {
     pub(crate) fn new(
         transform: Option<Arc<dyn EventTransform>>,
         config: &PipelineConfig,
-        inherited_head: Seq,
-        inherited: Option<InheritedVerdicts>,
+        head_at_lease_start: Seq,
+        inherited_verdicts: Option<InheritedVerdicts>,
     ) -> Self {
         let PipelineConfig { ordering, watermark: has_watermark, batch_bytes, .. } = *config;
-        Self { transform, ordering, has_watermark, batch_bytes, inherited_head, inherited: inherited.map(Arc::new) }
+        Self {
+            transform,
+            ordering,
+            has_watermark,
+            batch_bytes,
+            head_at_lease_start,
+            inherited_verdicts: inherited_verdicts.map(Arc::new),
+        }
     }
 
-    /// Identifies the events that must stay in order with this one.
-    pub(crate) fn group(&self, event: &EventRef) -> u64 {
+    /// Identifies the events that must stay in order with this one. With a watermark, the whole lane is one group.
+    pub(crate) fn ordering_group(&self, event: &EventRef) -> u64 {
         if self.has_watermark { 0 } else { line_hash(event, self.ordering) }
     }
 
+    /// Whether an earlier holder of the lane may have handled one of the delivery's events.
     pub(crate) fn may_have_repeats(&self, delivery: &Delivery) -> bool {
-        delivery.events.iter().any(|event| event.seq <= self.inherited_head)
+        delivery.events.iter().any(|event| event.seq <= self.head_at_lease_start)
     }
 
     pub(crate) fn affects(&self, delivery: &Delivery) -> bool {
         self.transform.is_some() || self.may_have_repeats(delivery)
     }
 
-    /// Replaces the delivery's events with those to send, which may be none.
+    /// Replaces the delivery's events with those to send, which may be none. Returns the others.
     pub(crate) async fn apply(&self, delivery: &mut Delivery, repeats: RepeatedEvents) -> WithheldEvents {
-        let is_small = delivery.events.iter().map(|event| event.weight()).sum::<usize>() <= INLINE_BYTES_MAX;
-        let (sent, screened) = if is_small && !self.transform.as_ref().is_some_and(|transform| transform.may_block()) {
-            self.split(&delivery.events, &repeats)
+        let delivery_bytes: usize = delivery.events.iter().map(|event| event.weight()).sum();
+        let can_run_inline = delivery_bytes <= INLINE_BYTES_MAX
+            && !self.transform.as_ref().is_some_and(|transform| transform.may_block());
+
+        let (events_to_send, withheld_events) = if can_run_inline {
+            self.partition_events(&delivery.events, &repeats)
         } else {
-            let (screen, events) = (self.clone(), delivery.events.clone());
-            tokio::task::spawn_blocking(move || screen.split(&events, &repeats)).await.unwrap_or_else(|_| {
-                let trouble = Unavailable::new(UnavailableKind::Server, "evaluating `where` or `body` was aborted");
-                (Vec::new(), WithheldEvents::all(&delivery.events, &Outcome::Unavailable(trouble.unsent())))
+            let lane_transform = self.clone();
+            let events = delivery.events.clone();
+            let task = tokio::task::spawn_blocking(move || lane_transform.partition_events(&events, &repeats));
+            task.await.unwrap_or_else(|_| {
+                let outage = Unavailable::new(UnavailableKind::Server, "evaluating `where` or `body` was aborted");
+                (Vec::new(), WithheldEvents::withhold_all(&delivery.events, &Outcome::Unavailable(outage.unsent())))
             })
         };
-        (delivery.events, delivery.upcoming) = (sent, Arc::default());
-        screened
+
+        delivery.events = events_to_send;
+        delivery.upcoming = Arc::default();
+        withheld_events
     }
 
-    fn evaluate(&self, event: &EventRef, repeats: &RepeatedEvents) -> Result<Option<EventRef>, Rejection> {
+    /// Returns the event to send; `None` if it is left out, now or by an earlier holder of the lane.
+    fn transform_event(&self, event: &EventRef, repeats: &RepeatedEvents) -> Result<Option<EventRef>, Rejection> {
         match &self.transform {
             _ if repeats.left_out.contains(&event.seq) => Ok(None),
             Some(transform) => transform.apply(event),
@@ -118,73 +135,98 @@ impl LaneTransform {
         }
     }
 
-    fn split(&self, events: &[EventRef], repeats: &RepeatedEvents) -> (Vec<EventRef>, WithheldEvents) {
-        let (mut sent, mut withheld, mut stopped) = (Vec::with_capacity(events.len()), Vec::new(), HashSet::new());
-        let (until, mut bytes) = (clock::instant() + SCREEN_WITHIN, 0);
+    /// Transforms `events`, and separates those to send from those that are left out, rejected or deferred.
+    fn partition_events(&self, events: &[EventRef], repeats: &RepeatedEvents) -> (Vec<EventRef>, WithheldEvents) {
+        let mut events_to_send = Vec::with_capacity(events.len());
+        let mut withheld_events = Vec::new();
+        let mut rejected_groups = HashSet::new();
+        let deadline = clock::instant() + TRANSFORM_TIME_MAX;
+        let mut bytes_to_send = 0;
+
         for (index, event) in events.iter().enumerate() {
-            let group = self.group(event);
-            let waits =
-                index > 0 && (bytes >= self.batch_bytes || clock::instant() >= until || stopped.contains(&group));
-            let result = (!waits).then(|| self.evaluate(event, repeats));
-            // The destination already has this event. As a dead letter, it could be replayed and duplicated.
-            let has_arrived = matches!(result, Some(Err(_))) && repeats.skipped.contains(&event.seq);
+            let group = self.ordering_group(event);
+            // The first event is never deferred, so that every delivery makes progress.
+            let is_deferred = index > 0
+                && (bytes_to_send >= self.batch_bytes
+                    || clock::instant() >= deadline
+                    || rejected_groups.contains(&group));
+            let result = (!is_deferred).then(|| self.transform_event(event, repeats));
+
+            // An event that the destination already has is not rejected. As a dead letter, it could be replayed and
+            // duplicated.
+            let is_at_destination = matches!(result, Some(Err(_))) && repeats.already_delivered.contains(&event.seq);
             let mut outcome = match result {
                 None => Outcome::Deferred,
+                // Left out by `where`.
                 Some(Ok(None)) => Outcome::Delivered,
                 Some(Ok(Some(event))) => {
-                    bytes += event.weight();
-                    sent.push(event);
+                    bytes_to_send += event.weight();
+                    events_to_send.push(event);
                     continue;
                 }
-                Some(Err(_)) if has_arrived => Outcome::Delivered,
+                Some(Err(_)) if is_at_destination => Outcome::Delivered,
                 Some(Err(rejection)) => {
-                    stopped.insert(group);
+                    rejected_groups.insert(group);
                     Outcome::Rejected(rejection)
                 }
             };
+
             outcome.shorten();
-            withheld.push(WithheldEvent { index, seq: event.seq, group, outcome, has_arrived });
+            withheld_events.push(WithheldEvent { index, seq: event.seq, group, outcome, is_at_destination });
         }
-        (sent, WithheldEvents(withheld))
+
+        (events_to_send, WithheldEvents(withheld_events))
     }
 }
 
 impl WithheldEvents {
-    fn all(events: &[EventRef], outcome: &Outcome) -> Self {
+    fn withhold_all(events: &[EventRef], outcome: &Outcome) -> Self {
         let withhold = |(index, event): (usize, &EventRef)| WithheldEvent {
             index,
             seq: event.seq,
             group: 0,
             outcome: outcome.clone(),
-            has_arrived: false,
+            is_at_destination: false,
         };
         Self(events.iter().enumerate().map(withhold).collect())
     }
 
     /// The position and the group of each left-out event.
     pub(crate) fn left_out(&self) -> impl Iterator<Item = (Seq, u64)> {
-        let left_out = self.0.iter().filter(|event| event.outcome == Outcome::Delivered && !event.has_arrived);
+        // A withheld event that counts as delivered is either left out or already at the destination.
+        let left_out = self.0.iter().filter(|event| event.outcome == Outcome::Delivered && !event.is_at_destination);
         left_out.map(|event| (event.seq, event.group))
     }
 
     /// Given one item per event of the whole delivery, keeps the items of the events that were sent.
     pub(crate) fn keep_sent<T>(&self, items: &mut Vec<T>) {
-        let (mut withheld, mut indexes) = (self.0.iter().peekable(), 0..);
-        items.retain(|_| indexes.next().is_some_and(|index| withheld.next_if(|event| event.index == index).is_none()));
+        let mut withheld_events = self.0.iter().peekable();
+        let mut indexes = 0..;
+        let mut is_withheld = |index| withheld_events.next_if(|event| event.index == index).is_some();
+
+        items.retain(|_| indexes.next().is_some_and(|index| !is_withheld(index)));
     }
 
-    /// The outcomes of the whole delivery, and the positions of the events that were not sent.
-    pub(crate) fn merge(self, of_sent: Vec<Outcome>) -> (Vec<Outcome>, Vec<Seq>) {
+    /// Interleaves the outcomes of the sent and the withheld events, in the delivery's order. Also returns the positions
+    /// of the events that were not sent.
+    pub(crate) fn merge_outcomes(self, sent_outcomes: Vec<Outcome>) -> (Vec<Outcome>, Vec<Seq>) {
         if self.0.is_empty() {
-            return (of_sent, Vec::new());
+            return (sent_outcomes, Vec::new());
         }
-        let (mut all, mut unsent, mut of_sent) = (Vec::new(), Vec::new(), of_sent.into_iter());
-        for WithheldEvent { index, seq, outcome, has_arrived, .. } in self.0 {
-            all.extend(of_sent.by_ref().take(index - all.len()));
-            all.push(outcome);
-            unsent.extend((!has_arrived).then_some(seq));
+
+        let mut outcomes = Vec::new();
+        let mut unsent_seqs = Vec::new();
+        let mut sent_outcomes = sent_outcomes.into_iter();
+        for WithheldEvent { index, seq, outcome, is_at_destination, .. } in self.0 {
+            let sent_since_last_withheld = index - outcomes.len();
+            outcomes.extend(sent_outcomes.by_ref().take(sent_since_last_withheld));
+            outcomes.push(outcome);
+            if !is_at_destination {
+                unsent_seqs.push(seq);
+            }
         }
-        all.extend(of_sent);
-        (all, unsent)
+        outcomes.extend(sent_outcomes);
+
+        (outcomes, unsent_seqs)
     }
 }

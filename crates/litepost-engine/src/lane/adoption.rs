@@ -21,49 +21,61 @@ const ADOPTIONS_MAX: u32 = 32;
 const TOKENS_TO_FIRST_LEASE: i64 = 2;
 
 impl LaneTask {
-    /// Whether the relay adopts the outbox automatically after a stop for `reason`. `lineage` is `None` if the lane could not be loaded.
-    pub(super) fn adopts(&self, reason: StopReason, lease: &Lease, lineage: Option<&OutboxLineage>) -> bool {
-        // Anything that a destination has in an epoch before the epoch's first lease came from another copy of the outbox.
-        let is_first_lease = lineage.and_then(|lineage| lineage.ends.last()).is_some_and(|end| {
-            let token = end.lanes.get(lease.lane as usize).map_or(Some(0), |lane| lane.token);
-            token.is_some_and(|token| lease.token <= token + TOKENS_TO_FIRST_LEASE)
+    /// Whether the relay adopts the outbox (starts a new epoch) by itself after delivery has stopped for `reason`.
+    /// `lineage` is `None` if the lane could not be loaded.
+    pub(super) fn should_adopt(&self, reason: StopReason, lease: &Lease, lineage: Option<&OutboxLineage>) -> bool {
+        // Anything that a destination has in an epoch before the epoch's first lease came from another copy of the
+        // outbox.
+        let previous_epoch_end = lineage.and_then(|lineage| lineage.ends.last());
+        let is_first_lease_of_epoch = previous_epoch_end.is_some_and(|epoch_end| {
+            let last_token = epoch_end.lanes.get(lease.lane as usize).map_or(Some(0), |lane| lane.token);
+            last_token.is_some_and(|last_token| lease.token <= last_token + TOKENS_TO_FIRST_LEASE)
         });
-        let is_wanted = match reason {
+
+        let reason_allows_adoption = match reason {
             StopReason::EpochInUse => true,
-            StopReason::OutboxBehind => is_first_lease || self.on_copy == OnCopy::Continue,
+            StopReason::OutboxBehind => is_first_lease_of_epoch || self.on_copy == OnCopy::Continue,
             _ => false,
         };
-        is_wanted && self.adoptions.load(Ordering::Relaxed) < ADOPTIONS_MAX
+        reason_allows_adoption && self.adoptions.load(Ordering::Relaxed) < ADOPTIONS_MAX
     }
 
-    /// As `adopts`, for a connection that was fenced. The ledger has shown no later adoption by then, so its token is from a
-    /// history that the outbox has lost.
-    pub(super) fn adopts_when_fenced(&self, lease: &Lease, lineage: &OutboxLineage) -> bool {
-        !self.factory.is_exclusive() && self.adopts(StopReason::OutboxBehind, lease, Some(lineage))
+    /// As `should_adopt`, for a connection that was fenced. The ledger has shown no later adoption by then, so its
+    /// token is from a history that the outbox has lost.
+    pub(super) fn should_adopt_when_fenced(&self, lease: &Lease, lineage: &OutboxLineage) -> bool {
+        !self.factory.is_exclusive() && self.should_adopt(StopReason::OutboxBehind, lease, Some(lineage))
     }
 
     /// Releases the lane, and starts a new epoch unless another lane does so first.
     pub(super) async fn adopt(&self, lease: Lease, error: &str) {
         self.adoptions.fetch_add(1, Ordering::Relaxed);
         let cause = DeliveryStop::read(error).map_or(error, |stop| stop.cause).to_owned();
-        let (outbox, destination, stop) = (Arc::clone(&self.outbox), Arc::clone(&self.destination), self.stop.clone());
-        let who = AuditAttribution { actor: "relay".into(), reason: Some(format!("{destination}: {cause}")) };
-        // Nobody can adopt the outbox while this lease lasts.
-        let open = move || {
-            let operator = Operator::open(outbox.store(), who)?.outlast_leases(&destination)?;
-            Ok((operator.read(|state| state.identity())?.epoch, operator.until(move || stop.is_cancelled())))
+
+        let outbox = Arc::clone(&self.outbox);
+        let destination = Arc::clone(&self.destination);
+        let stop = self.stop.clone();
+        let attribution = AuditAttribution { actor: "relay".into(), reason: Some(format!("{destination}: {cause}")) };
+        let open_operator = move || {
+            let operator = Operator::open(outbox.store(), attribution)?.outlast_leases(&destination)?;
+            let epoch = operator.read(|state| state.identity())?.epoch;
+            let cancellable_operator = operator.until(move || stop.is_cancelled());
+            Ok((epoch, cancellable_operator))
         };
-        let opened = blocking(open).await;
+
+        // Read the epoch before the release: nobody can adopt the outbox while this lease lasts.
+        let open_result = run_blocking(open_operator).await;
         let _ = self.writer.release(lease).await;
-        let adopted = match opened {
+
+        let adoption_result = match open_result {
             Ok((epoch, mut operator)) => {
-                blocking(move || operator.adopt_if(|state| Ok(state.identity()?.epoch == epoch))).await
+                run_blocking(move || operator.adopt_if(|state| Ok(state.identity()?.epoch == epoch))).await
             }
             Err(error) => Err(error),
         };
-        match adopted {
-            Ok(Some(done)) => {
-                tracing::warn!(destination = %self.destination, epoch = done.epoch, cause, "adopted the outbox");
+
+        match adoption_result {
+            Ok(Some(adoption)) => {
+                tracing::warn!(destination = %self.destination, epoch = adoption.epoch, cause, "adopted the outbox");
             }
             Ok(None) => {}
             Err(error) => {
@@ -74,7 +86,8 @@ impl LaneTask {
     }
 }
 
-/// Stops a destination that has applied a position which the log does not have.
+/// Returns `applied` unchanged, or an error that stops delivery if the destination has applied an event after the
+/// log's `head`.
 pub(super) fn require_within_log(
     applied: Option<AppliedEvents>,
     head: Seq,
@@ -82,13 +95,14 @@ pub(super) fn require_within_log(
     let Some(newest) = applied.as_ref().map(AppliedEvents::newest).filter(|newest| *newest > head) else {
         return Ok(applied);
     };
+
     let cause = format!(
         "the destination has applied event {newest}, but the log ends at {head}: the outbox was restored from an older copy"
     );
     Err(Unavailable::stopped(StopReason::OutboxBehind, &cause, super::RESTORED_REMEDY))
 }
 
-async fn blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, litepost_store::StoreError> + Send + 'static,
 ) -> Result<T, String> {
     tokio::task::spawn_blocking(in_current_span(work))

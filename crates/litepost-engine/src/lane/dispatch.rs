@@ -24,7 +24,7 @@ use crate::writer::WriterHandle;
 /// Marks a destination whose deliveries are single calls, which can be withdrawn until they begin.
 #[derive(Clone)]
 pub(super) struct CallSettings {
-    pub(super) outbox: Arc<str>,
+    pub(super) outbox_id: Arc<str>,
     /// See [`PerEventSettings::limits_time`].
     pub(super) limits_time: bool,
 }
@@ -32,7 +32,7 @@ pub(super) struct CallSettings {
 impl CallSettings {
     pub(super) fn call_for(&self, delivery: &Delivery, pipeline: &Pipeline, stopping: &CancellationToken) -> SinkCall {
         SinkCall {
-            outbox: Arc::clone(&self.outbox),
+            outbox: Arc::clone(&self.outbox_id),
             attempt: pipeline.attempt_of(delivery),
             retries: pipeline.retries_in(delivery),
             limits_time: self.limits_time,
@@ -41,73 +41,89 @@ impl CallSettings {
     }
 }
 
-/// Tells the pipeline how the destination takes events. Returns the number of connections.
-pub(super) fn configure(task: &LaneTask, pipeline: &mut Pipeline) -> (usize, Option<CallSettings>) {
-    let (mut connections, mut calls) = (task.config.concurrency.max(1), None);
-    let outbox = task.outbox.store().id().into();
+/// Adapts the pipeline to the way in which the destination takes events. Returns the number of connections, and the
+/// call settings if each delivery is a single call, as for a webhook or a handler.
+pub(super) fn configure_pipeline(task: &LaneTask, pipeline: &mut Pipeline) -> (usize, Option<CallSettings>) {
+    let mut connection_count = task.config.concurrency.max(1);
+    let mut call_settings = None;
+    let outbox_id = task.outbox.store().id().into();
+
     if let Some(PerEventSettings { parallel, limits_time }) = task.factory.per_event() {
-        connections *= parallel.min(task.batch_events).max(1);
-        pipeline.dispatch_per_event(connections);
-        calls = Some(CallSettings { outbox, limits_time });
+        connection_count *= parallel.min(task.batch_events).max(1);
+        pipeline.dispatch_per_event(connection_count);
+        call_settings = Some(CallSettings { outbox_id, limits_time });
     } else if task.factory.extra_settings().calls_with_batches {
-        pipeline.bisect_failed_batches(i64::try_from(task.deadline.as_millis()).unwrap_or(i64::MAX));
-        calls = Some(CallSettings { outbox, limits_time: true });
+        let timeout_ms = i64::try_from(task.deadline.as_millis()).unwrap_or(i64::MAX);
+        pipeline.bisect_failed_batches(timeout_ms);
+        call_settings = Some(CallSettings { outbox_id, limits_time: true });
     } else if task.factory.extra_settings().is_sql_server {
+        // Retry as for any other SQL database, even if the sink has no ledger and takes no statements.
         pipeline.retry_in_turns();
     }
-    if task.factory.orders_lanes() {
+
+    let may_wait_for_other_lanes = task.factory.orders_lanes();
+    if may_wait_for_other_lanes {
         pipeline.allow_deferring();
     }
+
     // A replica reads its own rows, and a handler's timeout does not indicate a slow network.
-    if task.factory.is_long_running() || calls.as_ref().is_some_and(|calls| calls.limits_time) {
+    let sink_enforces_timeout = call_settings.as_ref().is_some_and(|settings| settings.limits_time);
+    if task.factory.is_long_running() || sink_enforces_timeout {
         pipeline.ignore_congestion();
     }
-    (connections, calls)
+
+    (connection_count, call_settings)
 }
 
 /// Publishes the lane's progress at its table gate. Later tables log its error too, so the payload is masked.
-pub(super) fn report_to_later_tables(task: &LaneTask, pipeline: &Pipeline, notices: &OutageReporter) {
+pub(super) fn report_to_later_tables(task: &LaneTask, pipeline: &Pipeline, reporter: &OutageReporter) {
     let Some(gate) = &task.table_gate else { return };
 
     let outage = match pipeline.health() {
-        LaneHealth::Open { kind, error, .. } => Some(Unavailable::new(*kind, notices.masked(error))),
-        LaneHealth::HalfOpen { error } => Some(Unavailable::new(UnavailableKind::Server, notices.masked(error))),
+        LaneHealth::Open { kind, error, .. } => Some(Unavailable::new(*kind, reporter.masked(error))),
+        LaneHealth::HalfOpen { error } => Some(Unavailable::new(UnavailableKind::Server, reporter.masked(error))),
         LaneHealth::Closed | LaneHealth::Stalled { .. } => None,
     };
     gate.report_progress(pipeline.acked(), outage);
 }
 
-/// The lane's [`LaneTransform`], if its sink has or once had a `where` or `body`.
-pub(super) fn screen(task: &LaneTask, standing: &InitialLaneState) -> Option<LaneTransform> {
+/// Builds the lane's [`LaneTransform`], if its sink has or once had a `where` or `body`.
+pub(super) fn build_transform(task: &LaneTask, initial_state: &InitialLaneState) -> Option<LaneTransform> {
     let transform = task.factory.extra_settings().transform;
-    let inherited = standing
-        .has_left_out
-        .then(|| InheritedVerdicts::new(task.writer.clone(), Arc::clone(&standing.state_name), task.config.watermark));
-    (transform.is_some() || inherited.is_some())
-        .then(|| LaneTransform::new(transform, &task.config, standing.head, inherited))
+    // Events that an earlier `where` has left out must stay left out.
+    let inherited_verdicts = initial_state.has_left_out.then(|| {
+        InheritedVerdicts::new(task.writer.clone(), Arc::clone(&initial_state.state_name), task.config.watermark)
+    });
+
+    let needs_transform = transform.is_some() || inherited_verdicts.is_some();
+    needs_transform.then(|| LaneTransform::new(transform, &task.config, initial_state.head, inherited_verdicts))
 }
 
 /// Yields a new connection, and the end of the log after it was made.
 pub(super) type ConnectFuture = BoxFuture<'static, (OpenedSink, Result<Seq, ReadError>)>;
 
-/// Connects, and asks the destination what it has applied. `is_fresh` means that the settled positions in `context` are current.
-pub(super) fn open(
+/// Connects, and asks the destination what it has applied. If the destination needs the settled positions in
+/// `context`, they are reloaded first, unless `is_context_current`.
+pub(super) fn open_sink(
     task: &LaneTask,
     identity: &EpochIdentity,
     mut context: SinkContext,
-    is_fresh: bool,
+    is_context_current: bool,
 ) -> ConnectFuture {
-    let (factory, deadline) = (Arc::clone(&task.factory), task.deadline);
-    let (reader, writer) = (task.reader.of(identity), task.writer.clone());
-    let connecting = factory.is_long_running().then(|| task.coverage.connecting_replica());
-    let open = async move {
-        if !is_fresh && slot::asks_what_is_settled(&*factory) {
+    let factory = Arc::clone(&task.factory);
+    let timeout = task.deadline;
+    let reader = task.reader.of(identity);
+    let writer = task.writer.clone();
+    let connecting_guard = factory.is_long_running().then(|| task.coverage.mark_replica_connecting());
+
+    let connect = async move {
+        if !is_context_current && slot::asks_what_is_settled(&*factory) {
             slot::look_up_settled(&mut context, &writer, &reader).await;
         }
-        let opened = slot::open_for_delivery(factory, context, deadline).await;
-        (opened, reader.head().await)
+        let opened_sink = slot::open_for_delivery(factory, context, timeout).await;
+        (opened_sink, reader.head().await)
     };
-    open.inspect(move |_| drop(connecting)).boxed()
+    connect.inspect(move |_| drop(connecting_guard)).boxed()
 }
 
 /// Everything that a delivery needs, so that it borrows nothing from its lane.
@@ -117,14 +133,15 @@ pub(super) struct DeliveryTask {
     pub(super) context: Arc<SinkContext>,
     pub(super) deadline: Duration,
     /// Set if a new connection must first learn what is settled.
-    pub(super) outbox: Option<Box<(WriterHandle, ReaderHandle)>>,
-    pub(super) screen: Option<LaneTransform>,
-    pub(super) rate: Option<Arc<RateLimit>>,
+    pub(super) settled_lookup: Option<Box<(WriterHandle, ReaderHandle)>>,
+    pub(super) transform: Option<LaneTransform>,
+    pub(super) rate_limit: Option<Arc<RateLimit>>,
     pub(super) call: Option<SinkCall>,
 }
 
 impl DeliveryTask {
-    /// `stopping` ends a wait for earlier tables.
+    /// Returns the future that makes the delivery. With a table gate, it first waits for the earlier tables or for
+    /// `stopping`.
     pub(super) fn start(
         self,
         delivery: Delivery,
@@ -143,117 +160,150 @@ impl DeliveryTask {
         gate: Arc<dyn TableGate>,
         stopping: CancellationToken,
     ) -> (DeliveryResult, WithheldEvents) {
-        let offered = delivery.events.len();
-        let (admitted, unsent_outcome) = match gate.admit(&delivery.events, &stopping).await {
-            Ok(admitted) => (admitted, Outcome::Deferred),
+        let offered_count = delivery.events.len();
+        let (admitted_count, unsent_outcome) = match gate.admit(&delivery.events, &stopping).await {
+            Ok(admitted_count) => (admitted_count, Outcome::Deferred),
             Err(outage) => (0, Outcome::Unavailable(outage)),
         };
-        if admitted < offered {
-            delivery.events.truncate(admitted);
+        if admitted_count < offered_count {
+            delivery.events.truncate(admitted_count);
             delivery.upcoming = Arc::default();
         }
 
-        let (mut result, withheld) = self.run(delivery).await;
+        let (mut result, withheld_events) = self.run(delivery).await;
         if unsent_outcome != Outcome::Deferred {
             // The outage has probably broken this connection too.
             result.connection = None;
         }
-        result.outcomes.extend(std::iter::repeat_n(unsent_outcome, offered - admitted));
-        (result, withheld)
+        result.outcomes.extend(std::iter::repeat_n(unsent_outcome, offered_count - admitted_count));
+        (result, withheld_events)
     }
 
-    /// The answer has the outcomes of the events that were sent. Rare steps are boxed, which keeps the future of each event small.
+    /// Applies `where` and `body`, waits for the rate limit, and delivers. Returns the outcomes of the events that were
+    /// sent, and the events that were withheld. Rare steps are boxed, which keeps the future of each event small.
     async fn run(mut self, mut delivery: Delivery) -> (DeliveryResult, WithheldEvents) {
-        let screened = match self.screen.take().filter(|screen| screen.affects(&delivery)) {
-            Some(screen) => {
-                let (slot, id, count) = (delivery.slot, delivery.id, delivery.events.len());
-                match self.apply(&screen, &mut delivery).boxed().await {
-                    Ok(screened) => screened,
-                    Err(mut trouble) => {
-                        trouble.shorten();
-                        let outcomes = vec![Outcome::Unavailable(trouble.unsent()); count];
-                        return (
-                            DeliveryResult { slot, connection: None, id, outcomes, reached: None },
-                            WithheldEvents::default(),
-                        );
+        let withheld_events = match self.transform.take().filter(|transform| transform.affects(&delivery)) {
+            Some(transform) => {
+                let Delivery { slot, id, .. } = delivery;
+                let event_count = delivery.events.len();
+                match self.apply_transform(&transform, &mut delivery).boxed().await {
+                    Ok(withheld_events) => withheld_events,
+                    Err(mut outage) => {
+                        outage.shorten();
+                        let outcomes = vec![Outcome::Unavailable(outage.unsent()); event_count];
+                        let result = DeliveryResult { slot, connection: None, id, outcomes, reached: None };
+                        return (result, WithheldEvents::default());
                     }
                 }
             }
             None => WithheldEvents::default(),
         };
-        let (count, connection, call) = (delivery.events.len(), self.connection, self.call.as_ref());
-        if count == 0 {
-            // A long run of such deliveries must let the lane save its progress and renew its lease.
+
+        let event_count = delivery.events.len();
+        let connection = self.connection;
+        let call = self.call.as_ref();
+        if event_count == 0 {
+            // A long run of empty deliveries must let the lane save its progress and renew its lease.
             tokio::task::coop::consume_budget().await;
             let Delivery { slot, id, .. } = delivery;
-            return (DeliveryResult { slot, connection, id, outcomes: Vec::new(), reached: None }, screened);
+            return (DeliveryResult { slot, connection, id, outcomes: Vec::new(), reached: None }, withheld_events);
         }
-        match (self.rate, call) {
-            (Some(rate), Some(call)) => _ = call.stopping.run_until_cancelled(rate.pass(count)).boxed().await,
-            (Some(rate), None) => rate.pass(count).boxed().await,
+
+        match (self.rate_limit, call) {
+            (Some(rate_limit), Some(call)) => {
+                _ = call.stopping.run_until_cancelled(rate_limit.acquire(event_count)).boxed().await;
+            }
+            (Some(rate_limit), None) => rate_limit.acquire(event_count).boxed().await,
             (None, _) => {}
         }
-        if let Some((writer, reader)) = self.outbox.as_deref() {
+
+        if let Some((writer, reader)) = self.settled_lookup.as_deref() {
             slot::look_up_settled(Arc::make_mut(&mut self.context), writer, reader).boxed().await;
         }
-        (slot::deliver(connection, &*self.factory, &self.context, delivery, self.deadline, call).await, screened)
+        let result = slot::deliver(connection, &*self.factory, &self.context, delivery, self.deadline, call).await;
+        (result, withheld_events)
     }
 
-    /// Screens the delivery, and records the left-out events that it would pass. See [`crate::verdicts`].
-    async fn apply(&mut self, screen: &LaneTransform, delivery: &mut Delivery) -> Result<WithheldEvents, Unavailable> {
-        let repeats = self.repeats(screen, delivery).await?;
-        let screened = screen.apply(delivery, repeats).await;
-        let (extra, sent) = (&self.context.log.context, &delivery.events);
-        let must_record = extra.unrecorded.with_verdicts(|verdicts| {
-            verdicts.add(sent.iter().map(|event| event.seq), false);
-            for (seq, group) in screened.left_out() {
+    /// Applies `where` and `body` to the delivery, and returns the withheld events. A verdict of `where` that leaves an
+    /// event out is stored before a later event of its group is sent; see [`crate::verdicts`].
+    async fn apply_transform(
+        &mut self,
+        transform: &LaneTransform,
+        delivery: &mut Delivery,
+    ) -> Result<WithheldEvents, Unavailable> {
+        let repeats = self.find_repeats(transform, delivery).await?;
+        let withheld_events = transform.apply(delivery, repeats).await;
+
+        let extra_context = &self.context.log.context;
+        let events_to_send = &delivery.events;
+        let must_record = extra_context.unrecorded.with_verdicts(|verdicts| {
+            let is_left_out = false;
+            verdicts.add(events_to_send.iter().map(|event| event.seq), is_left_out);
+            for (seq, group) in withheld_events.left_out() {
                 verdicts.add_to_group(seq, group);
             }
-            // Ahead of a watermark, a selected event can also withdraw an inherited verdict.
-            (screen.has_watermark && !sent.is_empty())
-                || verdicts.holds_any(sent.iter().map(|event| screen.group(event)))
+
+            // Ahead of a watermark, a selected event can also withdraw an earlier holder's verdict.
+            let may_withdraw_verdict = transform.has_watermark && !events_to_send.is_empty();
+            let groups_to_send = events_to_send.iter().map(|event| transform.ordering_group(event));
+            may_withdraw_verdict || verdicts.holds_any(groups_to_send)
         });
-        if must_record && let (Some(writer), Some(lease)) = (&extra.writer, extra.lease.clone()) {
-            let unrecorded = extra.unrecorded.clone();
-            writer.call(move |store| unrecorded.record(store, &lease)).await.map_err(|error| no_record(&error))?;
+
+        if must_record && let (Some(writer), Some(lease)) = (&extra_context.writer, extra_context.lease.clone()) {
+            let unrecorded_outcomes = extra_context.unrecorded.clone();
+            writer
+                .call(move |store| unrecorded_outcomes.record(store, &lease))
+                .await
+                .map_err(|error| record_unavailable(&error))?;
         }
-        Ok(screened)
+        Ok(withheld_events)
     }
 
-    async fn repeats(&mut self, screen: &LaneTransform, delivery: &Delivery) -> Result<RepeatedEvents, Unavailable> {
-        if !screen.may_have_repeats(delivery) {
+    /// Finds the events of `delivery` that an earlier holder of the lane has already left out or, if the destination
+    /// has a watermark, delivered.
+    async fn find_repeats(
+        &mut self,
+        transform: &LaneTransform,
+        delivery: &Delivery,
+    ) -> Result<RepeatedEvents, Unavailable> {
+        if !transform.may_have_repeats(delivery) {
             return Ok(RepeatedEvents::default());
         }
-        let left_out = match &screen.inherited {
-            Some(inherited) => inherited.left_out(&delivery.events).await.map_err(|error| no_record(&error))?,
+
+        let left_out = match &transform.inherited_verdicts {
+            Some(inherited_verdicts) => {
+                inherited_verdicts.left_out(&delivery.events).await.map_err(|error| record_unavailable(&error))?
+            }
             None => BTreeSet::new(),
         };
-        if screen.has_watermark {
-            return self.ask_destination(delivery, &left_out).boxed().await;
+
+        if transform.has_watermark {
+            return self.ask_destination_for_repeats(delivery, &left_out).boxed().await;
         }
         Ok(RepeatedEvents { left_out, ..RepeatedEvents::default() })
     }
 
-    /// A destination with a watermark knows which events it has, and which of the `recorded` ones it has passed.
-    async fn ask_destination(
+    /// Asks a destination with a watermark which events of `delivery` it already has, and which of those recorded as
+    /// left out it has moved past. Connects if necessary.
+    async fn ask_destination_for_repeats(
         &mut self,
         delivery: &Delivery,
-        recorded: &BTreeSet<Seq>,
+        recorded_left_out: &BTreeSet<Seq>,
     ) -> Result<RepeatedEvents, Unavailable> {
-        if let Some((writer, reader)) = self.outbox.take().as_deref() {
+        if let Some((writer, reader)) = self.settled_lookup.take().as_deref() {
             slot::look_up_settled(Arc::make_mut(&mut self.context), writer, reader).await;
         }
         let sink = slot::connect(self.connection.take(), &*self.factory, &self.context, self.deadline).await?;
         let sink = self.connection.insert(sink);
-        let recorded: Vec<_> = delivery.events.iter().filter(|event| recorded.contains(&event.seq)).cloned().collect();
-        let left_out = sink.has_passed(&recorded, delivery.order).await.into_iter().collect();
-        Ok(RepeatedEvents {
-            left_out,
-            skipped: sink.skips(&delivery.events, delivery.order).await.into_iter().collect(),
-        })
+
+        let recorded_events: Vec<_> =
+            delivery.events.iter().filter(|event| recorded_left_out.contains(&event.seq)).cloned().collect();
+        let left_out = sink.has_passed(&recorded_events, delivery.order).await.into_iter().collect();
+        let already_delivered = sink.skips(&delivery.events, delivery.order).await.into_iter().collect();
+        Ok(RepeatedEvents { already_delivered, left_out })
     }
 }
 
-fn no_record(error: &str) -> Unavailable {
+fn record_unavailable(error: &str) -> Unavailable {
     Unavailable::new(UnavailableKind::Busy, format!("the outbox's record of left-out events is unavailable: {error}"))
 }

@@ -9,24 +9,30 @@ use crate::clock;
 use crate::reader::ReadError;
 
 impl LaneTask {
-    /// Gives the pipeline the scheduled events that are nearly due, skipped or cancelled.
+    /// Loads the scheduled events that are nearly due, skipped or cancelled from the store into the pipeline.
     pub(super) async fn load_scheduled(&self, pipeline: &mut Pipeline) -> Result<(), ReadError> {
-        while let Some(which) = pipeline.next_scheduled_rows(clock::now()) {
-            let (destination, lane) = (Arc::clone(&self.destination), self.lane.index);
-            let read = self.reader.query(move |log| Ok((log.scheduled(&destination, lane, &which)?, which)));
-            let (rows, which) = read.await?;
-            pipeline.scheduled_rows(&which, rows, clock::now());
+        while let Some(selection) = pipeline.next_scheduled_rows(clock::now()) {
+            let destination = Arc::clone(&self.destination);
+            let lane = self.lane.index;
+            let query = self.reader.query(move |log| Ok((log.scheduled(&destination, lane, &selection)?, selection)));
+            let (rows, selection) = query.await?;
+
+            pipeline.scheduled_rows(&selection, rows, clock::now());
         }
         Ok(())
     }
 
     /// The number of blocked keys of a lane that has stopped. A drain does not count the events that are not due.
     pub(super) async fn count_blocked(&self, pipeline: &Pipeline) -> Result<usize, ReadError> {
-        if !pipeline.has_distant() && (!self.until_idle || pipeline.blocked_lines() == 0) {
+        let is_drain = self.until_idle;
+        let has_all_keys_in_memory = !pipeline.has_distant();
+        if has_all_keys_in_memory && (!is_drain || pipeline.blocked_lines() == 0) {
             return Ok(pipeline.blocked_lines());
         }
-        let (destination, lane) = (Arc::clone(&self.destination), self.lane.index);
-        let due_by = if self.until_idle { clock::wall() } else { Millis(i64::MAX) };
+
+        let destination = Arc::clone(&self.destination);
+        let lane = self.lane.index;
+        let due_by = if is_drain { clock::wall() } else { Millis(i64::MAX) };
         self.reader.query(move |log| log.count_blocked(&destination, lane, due_by)).await
     }
 }

@@ -6,28 +6,30 @@ use litepost_core::{Millis, Seq};
 use crate::report::DrainOutcome;
 
 /// An unavailable destination gets this many tries.
-const TRIES: u32 = 3;
+const TRIES_MAX: u32 = 3;
 /// The limit while a single event may be the cause of the outage: high enough that another event is tried too.
-const TRIES_FOR_OTHERS: u32 = 6;
+const TRIES_WITH_SUSPECT_MAX: u32 = 6;
 
-pub(super) fn tries(suspects_an_event: bool, concurrency: usize) -> u32 {
+/// How many outages in a row make a drain give up. It tries longer while a single event may be their cause.
+pub(super) fn max_tries(suspects_an_event: bool, concurrency: usize) -> u32 {
     // Each connection may fail by itself.
     let connections = u32::try_from(concurrency.max(1)).unwrap_or(u32::MAX);
-    if suspects_an_event { TRIES_FOR_OTHERS.saturating_mul(connections) } else { TRIES }
+    if suspects_an_event { TRIES_WITH_SUSPECT_MAX.saturating_mul(connections) } else { TRIES_MAX }
 }
 
-pub(super) fn result(
+/// The outcome that a lane reports when it has stopped in this state.
+pub(super) fn drain_outcome(
     health: &LaneHealth,
-    blocked_lines: usize,
+    blocked_groups: usize,
     has_caught_up: bool,
-    mask: impl Fn(&str) -> String,
+    mask_payload: impl Fn(&str) -> String,
 ) -> DrainOutcome {
     match health {
         LaneHealth::Stalled { expected, found } => DrainOutcome::Stalled { expected: *expected, found: *found },
         LaneHealth::Open { error, .. } | LaneHealth::HalfOpen { error } => {
-            DrainOutcome::Unavailable { error: mask(error) }
+            DrainOutcome::Unavailable { error: mask_payload(error) }
         }
-        LaneHealth::Closed if blocked_lines > 0 => DrainOutcome::Blocked { lines: blocked_lines },
+        LaneHealth::Closed if blocked_groups > 0 => DrainOutcome::Blocked { lines: blocked_groups },
         LaneHealth::Closed if has_caught_up => DrainOutcome::Everything,
         LaneHealth::Closed => DrainOutcome::Stopped,
     }
@@ -36,33 +38,40 @@ pub(super) fn result(
 /// Counts consecutive pauses of the circuit breaker. Deliveries that fail during one pause count once.
 #[derive(Default)]
 pub(super) struct OutageCounter {
-    pub(super) in_a_row: u32,
+    pub(super) consecutive_pauses: u32,
     /// The end of the pause that was counted last.
-    counted_pause: Option<Millis>,
+    last_pause_end: Option<Millis>,
 }
 
 impl OutageCounter {
-    pub(super) fn count(&mut self, health: &LaneHealth) {
+    /// Counts the pause of an open breaker, once. Any other state resets the count.
+    pub(super) fn observe_health(&mut self, health: &LaneHealth) {
         match *health {
-            LaneHealth::Open { until, .. } => {
-                self.in_a_row += u32::from(self.counted_pause.replace(until) != Some(until));
+            LaneHealth::Open { until: pause_end, .. } => {
+                let previous_pause_end = self.last_pause_end.replace(pause_end);
+                if previous_pause_end != Some(pause_end) {
+                    self.consecutive_pauses += 1;
+                }
             }
-            _ => self.in_a_row = 0,
+            _ => self.consecutive_pauses = 0,
         }
     }
 }
 
 impl super::LaneTask {
-    /// Whether the log ends at `read`. Updates `head`, the newest known position, if the lane has reached it.
-    pub(super) async fn ends_at(&self, read: Seq, head: &mut Seq) -> Result<bool, String> {
+    /// Whether the log ends at `read_position`. Refreshes `known_head` if the lane has read that far.
+    pub(super) async fn log_ends_at(&self, read_position: Seq, known_head: &mut Seq) -> Result<bool, String> {
         // A request for the head waits for the read in progress, so make it only when needed.
-        if *head <= read {
+        if *known_head <= read_position {
+            // Some committed events may have no position in the log yet.
             let outbox = std::sync::Arc::clone(&self.outbox);
-            let extended = tokio::task::spawn_blocking(move || outbox.extend_log(read)).await;
-            extended.map_err(|error| error.to_string())?.map_err(|error| crate::explain(&error))?;
-            let Ok(newest) = self.reader.head().await else { return Ok(false) };
-            *head = newest;
+            let extend_result = tokio::task::spawn_blocking(move || outbox.extend_log(read_position)).await;
+            extend_result.map_err(|error| error.to_string())?.map_err(|error| crate::explain(&error))?;
+
+            let Ok(current_head) = self.reader.head().await else { return Ok(false) };
+            *known_head = current_head;
         }
-        Ok(*head <= read)
+
+        Ok(*known_head <= read_position)
     }
 }

@@ -96,13 +96,13 @@ impl<'a> LeaseSession<'a> {
         taken: Millis,
         notices: &'a mut OutageReporter,
     ) -> Self {
-        let (slots, calls) = dispatch::configure(task, &mut pipeline);
+        let (slots, calls) = dispatch::configure_pipeline(task, &mut pipeline);
         Self {
             task,
             lease,
             recheck: LedgerRecheck::new(&task.factory, &task.context(lease, &identity, &standing, 0)),
             cancellations: CancellationPoller::new(task.reader.of(&identity)),
-            screen: dispatch::screen(task, &standing),
+            screen: dispatch::build_transform(task, &standing),
             identity,
             pipeline,
             standing,
@@ -164,7 +164,7 @@ impl<'a> LeaseSession<'a> {
             if let LaneHealth::Open { error, .. } = self.pipeline.health()
                 && self.stop_at.is_none()
                 && DeliveryStop::read(error)
-                    .is_some_and(|stop| self.task.adopts(stop.reason, self.lease, Some(&self.standing.lineage)))
+                    .is_some_and(|stop| self.task.should_adopt(stop.reason, self.lease, Some(&self.standing.lineage)))
             {
                 self.behind = Some(error.clone());
                 self.begin_stop();
@@ -208,7 +208,7 @@ impl<'a> LeaseSession<'a> {
             PipelineAction::Open => {
                 let context = self.task.context(self.lease, &self.identity, &self.standing, 0);
                 self.opening =
-                    Some(dispatch::open(self.task, &self.identity, context, std::mem::take(&mut self.fresh)));
+                    Some(dispatch::open_sink(self.task, &self.identity, context, std::mem::take(&mut self.fresh)));
             }
             PipelineAction::Read { after } => {
                 let (reader, pace, looked) = (self.task.reader.of(&self.identity), self.task.pace, self.looked);
@@ -217,7 +217,7 @@ impl<'a> LeaseSession<'a> {
             PipelineAction::Fetch { seqs } => {
                 let (reader, writer) = (self.task.reader.of(&self.identity), self.task.writer.clone());
                 let destination = Arc::clone(&self.lease.destination);
-                self.fetching = Some(cancellations::fetch(reader, writer, destination, seqs).boxed());
+                self.fetching = Some(cancellations::fetch_and_claim(reader, writer, destination, seqs).boxed());
             }
             PipelineAction::Deliver(delivery) => self.deliver(delivery),
             PipelineAction::Settle(mut settlement) => {
@@ -250,7 +250,16 @@ impl<'a> LeaseSession<'a> {
             .then(|| Box::new((self.task.writer.clone(), self.task.reader.of(&self.identity))));
         let call = self.calls.as_ref().map(|calls| calls.call_for(&delivery, &self.pipeline, &self.stopping));
         let (screen, rate) = (self.screen.clone(), self.task.shared.rate.clone());
-        let dispatch = DeliveryTask { connection, factory, context, deadline, outbox, screen, rate, call };
+        let dispatch = DeliveryTask {
+            connection,
+            factory,
+            context,
+            deadline,
+            settled_lookup: outbox,
+            transform: screen,
+            rate_limit: rate,
+            call,
+        };
         self.deliveries.push(dispatch.start(delivery, &self.stopping));
     }
 
@@ -311,7 +320,7 @@ impl<'a> LeaseSession<'a> {
                     self.pipeline.retry_held(&error_code, clock::now());
                 }
             }
-            seqs = self.cancellations.next_page(), if !stopping && cancellations::has_blocked(&self.pipeline) => {
+            seqs = self.cancellations.next_page(), if !stopping && cancellations::may_have_scheduled_events(&self.pipeline) => {
                 self.pipeline.cancelled(&seqs, clock::now());
             }
             error = self.recheck.loss(self.standing.reached), if !stopping && self.pipeline.is_idle() => self.fail(error),
@@ -365,7 +374,7 @@ impl<'a> LeaseSession<'a> {
         });
         self.note_fence(troubles);
         self.task.report_start(self.lease, &self.start_report, &answer.outcomes);
-        let (outcomes, unsent) = screened.merge(answer.outcomes);
+        let (outcomes, unsent) = screened.merge_outcomes(answer.outcomes);
         if was_sent {
             self.notices.answered(&outcomes, || self.pipeline.in_flight_events(answer.id));
         }
@@ -375,14 +384,14 @@ impl<'a> LeaseSession<'a> {
             let _ = self.task.shared.repairs.send((self.task.lane.index, error_code));
         }
         if was_sent {
-            self.outages.count(self.pipeline.health());
+            self.outages.observe_health(self.pipeline.health());
         }
     }
 
     fn opened(&mut self, opened: OpenedSink, head: Seq) {
         let applied = opened.applied.and_then(|applied| super::adoption::require_within_log(applied, head));
         self.note_fence(applied.as_ref().err());
-        if self.fence.is_some() && self.task.adopts_when_fenced(self.lease, &self.standing.lineage) {
+        if self.fence.is_some() && self.task.should_adopt_when_fenced(self.lease, &self.standing.lineage) {
             self.behind = Some(super::FENCED_BY_A_COPY.to_owned());
         }
         self.notices.connected(applied.is_ok());
@@ -392,7 +401,7 @@ impl<'a> LeaseSession<'a> {
             self.standing.reached = self.standing.reached.max(opened.reached.unwrap_or_default());
         }
         self.pipeline.opened(applied, clock::now(), &mut rng::chance);
-        self.outages.count(self.pipeline.health());
+        self.outages.observe_health(self.pipeline.health());
     }
 
     fn note_fence<'t>(&mut self, troubles: impl IntoIterator<Item = &'t Unavailable>) {
@@ -450,14 +459,16 @@ impl<'a> LeaseSession<'a> {
         if self.pipeline.is_stalled() {
             return Ok(true);
         }
-        if self.outages.in_a_row >= draining::tries(self.pipeline.suspects_an_event(), self.task.config.concurrency) {
+        if self.outages.consecutive_pauses
+            >= draining::max_tries(self.pipeline.suspects_an_event(), self.task.config.concurrency)
+        {
             return Ok(true);
         }
         // The rows of cancelled events cannot be loaded during a settlement.
         if !self.pipeline.is_decided() || (self.pipeline.has_distant() && self.settling.is_some()) {
             return Ok(false);
         }
-        self.has_caught_up = self.task.ends_at(self.pipeline.read_position(), &mut self.standing.head).await?;
+        self.has_caught_up = self.task.log_ends_at(self.pipeline.read_position(), &mut self.standing.head).await?;
         if self.has_caught_up {
             self.cancellations.catch_up(&mut self.pipeline).await;
             self.task.load_scheduled(&mut self.pipeline).await?;
@@ -471,7 +482,8 @@ impl<'a> LeaseSession<'a> {
         }
         let blocked = self.task.count_blocked(&self.pipeline).await;
         let has_caught_up = self.has_caught_up || (self.pipeline.is_idle() && self.task.until_idle);
-        let drained = |keys| draining::result(self.pipeline.health(), keys, has_caught_up, |e| self.notices.masked(e));
+        let drained =
+            |keys| draining::drain_outcome(self.pipeline.health(), keys, has_caught_up, |e| self.notices.masked(e));
         blocked.map(drained).map_or_else(SessionEnd::Failed, SessionEnd::Stopped)
     }
 
