@@ -195,7 +195,7 @@ impl LaneTask {
                     continue;
                 }
                 SessionEnd::Fenced if self.is_still_held(&lease).await => {
-                    notices.unavailable(&lease, FENCED_BY_A_COPY);
+                    notices.report_unavailable(&lease, FENCED_BY_A_COPY);
                     let _ = self.writer.release(lease).await;
                 }
                 SessionEnd::Behind(error) if self.is_still_held(&lease).await => {
@@ -207,7 +207,7 @@ impl LaneTask {
                 }
                 SessionEnd::Expired(error) => self.count_takeover(&mut report, &expiry_message(error)),
                 SessionEnd::Elsewhere(error) => {
-                    notices.unavailable(&lease, &error);
+                    notices.report_unavailable(&lease, &error);
                     let _ = self.writer.release(lease).await;
                     if self.until_idle {
                         report.drained = DrainOutcome::Unavailable { error };
@@ -218,7 +218,7 @@ impl LaneTask {
                     }
                 }
                 SessionEnd::Failed(error) => {
-                    notices.interrupted(&lease, &error);
+                    notices.report_outbox_failure(&lease, &error);
                     let _ = self.writer.release(lease).await;
                     if self.until_idle {
                         report.drained = DrainOutcome::Failed { error };
@@ -240,7 +240,7 @@ impl LaneTask {
         notices: &mut OutageReporter,
         report: &mut LaneReport,
     ) -> SessionEnd {
-        notices.begin();
+        notices.begin_session();
         let held = AssertUnwindSafe(self.hold(lease, doubt, notices, report)).catch_unwind().await;
         self.beat.within(lease.lease_ms);
         self.turns.leave();
@@ -401,7 +401,7 @@ impl LaneTask {
             pipeline.order_only_keyed();
         }
         if standing.is_healthy {
-            notices.found_healthy();
+            notices.note_stored_as_healthy();
         }
         let resumed = self.turns.resume(&standing, &mut pipeline, notices);
         let mut session = LeaseSession::new(self, lease, identity, pipeline, standing, taken, notices);

@@ -80,8 +80,8 @@ pub(super) fn report_to_later_tables(task: &LaneTask, pipeline: &Pipeline, repor
     let Some(gate) = &task.table_gate else { return };
 
     let outage = match pipeline.health() {
-        LaneHealth::Open { kind, error, .. } => Some(Unavailable::new(*kind, reporter.masked(error))),
-        LaneHealth::HalfOpen { error } => Some(Unavailable::new(UnavailableKind::Server, reporter.masked(error))),
+        LaneHealth::Open { kind, error, .. } => Some(Unavailable::new(*kind, reporter.mask_payload(error))),
+        LaneHealth::HalfOpen { error } => Some(Unavailable::new(UnavailableKind::Server, reporter.mask_payload(error))),
         LaneHealth::Closed | LaneHealth::Stalled { .. } => None,
     };
     gate.report_progress(pipeline.acked(), outage);

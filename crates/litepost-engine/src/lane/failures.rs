@@ -18,7 +18,7 @@ use crate::reader::ReaderHandle;
 use crate::writer::{WriteError, WriterHandle};
 
 /// The most log lines of each kind in one interval, shared by the lanes of a destination.
-const LINES_MAX: u32 = 32;
+const LOG_LINES_MAX: u32 = 32;
 const INTERVAL_MS: i64 = 30_000;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -53,7 +53,7 @@ pub(super) struct EventFailure {
     error: Option<String>,
     traceback: Option<String>,
     /// The event's id and topic.
-    event: Option<(String, Arc<str>)>,
+    id_and_topic: Option<(String, Arc<str>)>,
 }
 
 /// The failures of one kind in the current interval.
@@ -64,35 +64,36 @@ struct FailureCounts {
 }
 
 impl FailureCounts {
-    fn admits(&mut self, lines_max: u32) -> bool {
-        let is_logged = self.logged < lines_max;
-        self.logged += u32::from(is_logged);
-        self.omitted += u64::from(!is_logged);
-        is_logged
+    /// Counts a failure as logged or, once the limit is reached, as omitted. Returns whether to log it.
+    fn try_reserve_log_line(&mut self, max_log_lines: u32) -> bool {
+        let should_log = self.logged < max_log_lines;
+        self.logged += u32::from(should_log);
+        self.omitted += u64::from(!should_log);
+        should_log
     }
 }
 
 pub(super) struct FailureLog {
     destination: Arc<str>,
-    lines_max: u32,
+    max_log_lines: u32,
     /// The blocked keys whose rejection was reported.
-    reported: HashSet<OrderingGroup>,
-    interval_ends: Millis,
+    reported_groups: HashSet<OrderingGroup>,
+    interval_end: Millis,
     rejections: FailureCounts,
     dead_letters: FailureCounts,
 }
 
 impl FailureLog {
-    pub(super) fn new(destination: Arc<str>, lanes: u32) -> Self {
-        let (rejections, dead_letters) = (FailureCounts::default(), FailureCounts::default());
-        let lines_max = LINES_MAX.div_ceil(lanes.max(1)).max(4);
+    /// Creates the log of one lane, with its share of the destination's limit on log lines.
+    pub(super) fn new(destination: Arc<str>, lane_count: u32) -> Self {
+        let max_log_lines = LOG_LINES_MAX.div_ceil(lane_count.max(1)).max(4);
         Self {
             destination,
-            lines_max,
-            reported: HashSet::new(),
-            interval_ends: Millis(i64::MIN),
-            rejections,
-            dead_letters,
+            max_log_lines,
+            reported_groups: HashSet::new(),
+            interval_end: Millis(i64::MIN),
+            rejections: FailureCounts::default(),
+            dead_letters: FailureCounts::default(),
         }
     }
 
@@ -105,60 +106,71 @@ impl FailureLog {
         unrecorded: UnrecordedOutcomes,
         settlement: Settlement,
     ) -> BoxFuture<'static, Result<SettlementOutcome, WriteError>> {
-        let (failures, destination) = (self.select(&settlement), Arc::clone(&lease.destination));
+        let failures = self.select_failures_to_log(&settlement);
+        let destination = Arc::clone(&lease.destination);
+
         Box::pin(async move {
             // Read first, because a settled event can be pruned.
-            let mut described = Vec::new();
+            let mut detailed_failures = Vec::new();
             for failure in failures {
                 let events = reader.fetch(vec![failure.seq]).await.unwrap_or_default();
-                described.push(failure.about(events.first().map(|event| &**event)));
+                detailed_failures.push(failure.with_event_details(events.first().map(|event| &**event)));
             }
-            let settled = writer.settle(lease, unrecorded, settlement).await;
-            if matches!(settled, Ok(SettlementOutcome::Committed | SettlementOutcome::Unsynced)) {
-                for failure in described {
+
+            let settle_result = writer.settle(lease, unrecorded, settlement).await;
+            if matches!(settle_result, Ok(SettlementOutcome::Committed | SettlementOutcome::Unsynced)) {
+                for failure in detailed_failures {
                     failure.log(&destination);
                 }
             }
-            settled
+            settle_result
         })
     }
 
-    /// The failures in `settlement` that are logged individually.
-    fn select(&mut self, settlement: &Settlement) -> Vec<EventFailure> {
-        for line in &settlement.released {
-            self.reported.remove(line);
+    /// Returns the failures in `settlement` that are logged individually: the first rejection of each key, and the dead
+    /// letters. Those beyond the interval's limit are only counted.
+    fn select_failures_to_log(&mut self, settlement: &Settlement) -> Vec<EventFailure> {
+        for group in &settlement.released {
+            self.reported_groups.remove(group);
         }
+
         let mut failures = Vec::new();
         if settlement.dead.is_empty() && settlement.blocked.is_empty() {
             return failures;
         }
+
         let now = clock::mono();
-        if now >= self.interval_ends {
-            self.summarise();
-            self.interval_ends = now.plus(INTERVAL_MS);
+        if now >= self.interval_end {
+            self.log_summary();
+            self.interval_end = now.plus(INTERVAL_MS);
         }
-        for (line, row) in &settlement.blocked {
+
+        for (group, row) in &settlement.blocked {
             let is_rejected = row.state == BlockedState::Backoff && row.error.is_some();
-            if is_rejected && self.reported.insert(line.clone()) && self.rejections.admits(self.lines_max) {
+            let is_first_rejection = is_rejected && self.reported_groups.insert(group.clone());
+            if is_first_rejection && self.rejections.try_reserve_log_line(self.max_log_lines) {
                 failures.push(EventFailure {
                     kind: FailureKind::of_rejection(row.attempts, row.error_code.as_deref()),
                     seq: row.first,
                     attempts: row.attempts,
                     error: row.error.clone(),
                     traceback: None,
-                    event: None,
+                    id_and_topic: None,
                 });
             }
         }
-        for letter in settlement.dead.iter().filter(|_| self.dead_letters.admits(self.lines_max)) {
-            let (kind, error) = (FailureKind::Dead(letter.reason), letter.error.clone());
+
+        for letter in &settlement.dead {
+            if !self.dead_letters.try_reserve_log_line(self.max_log_lines) {
+                continue;
+            }
             failures.push(EventFailure {
-                kind,
+                kind: FailureKind::Dead(letter.reason),
                 seq: letter.seq,
                 attempts: letter.attempts,
-                error,
+                error: letter.error.clone(),
                 traceback: None,
-                event: None,
+                id_and_topic: None,
             });
         }
         failures
@@ -166,38 +178,49 @@ impl FailureLog {
 
     /// When a summary is due.
     pub(super) fn next_timer(&self) -> Option<Millis> {
-        (self.rejections.omitted + self.dead_letters.omitted > 0).then_some(self.interval_ends)
+        let has_omitted_failures = self.rejections.omitted + self.dead_letters.omitted > 0;
+        has_omitted_failures.then_some(self.interval_end)
     }
 
     /// Ends the interval, and logs how many failures were omitted.
-    pub(super) fn summarise(&mut self) {
+    pub(super) fn log_summary(&mut self) {
         let destination = &self.destination;
-        if let count @ 1.. = std::mem::take(&mut self.rejections).omitted {
+
+        let rejections = std::mem::take(&mut self.rejections);
+        if let count @ 1.. = rejections.omitted {
             tracing::warn!(%destination, count, "more events were rejected; see `litepost status`");
         }
-        if let count @ 1.. = std::mem::take(&mut self.dead_letters).omitted {
+
+        let dead_letters = std::mem::take(&mut self.dead_letters);
+        if let count @ 1.. = dead_letters.omitted {
             tracing::error!(%destination, count, "more events became dead letters; see `litepost dead list`");
         }
     }
 }
 
 impl EventFailure {
-    /// Adds the failed event's details. If the event could not be read, the error cannot be masked and is omitted.
-    pub(super) fn about(self, event: Option<&Event>) -> Self {
-        let words = event.map(|event| PayloadWords::of(event.payload.bytes()));
-        let masked = self.error.as_deref().zip(words).map(|(error, words)| match split_traceback(error) {
-            (message, Some(text)) => (traceback::mask(message, &words), Some(traceback::mask(text, &words))),
-            (message, None) => (words.mask(message), None),
-        });
-        let (error, traceback) = masked.unzip();
-        let event = event.map(|event| (event.id.to_string(), Arc::clone(&event.topic)));
-        Self { error, traceback: traceback.flatten(), event, ..self }
+    /// Adds the failed event's id and topic, and masks its payload in the error. If the event could not be read, the
+    /// error cannot be masked and is omitted.
+    pub(super) fn with_event_details(self, event: Option<&Event>) -> Self {
+        let payload_words = event.map(|event| PayloadWords::of(event.payload.bytes()));
+        let masked_parts =
+            self.error.as_deref().zip(payload_words).map(|(error, words)| match split_traceback(error) {
+                (message, Some(frames)) => (traceback::mask(message, &words), Some(traceback::mask(frames, &words))),
+                (message, None) => (words.mask(message), None),
+            });
+        let (error, traceback) = masked_parts.unzip();
+
+        let id_and_topic = event.map(|event| (event.id.to_string(), Arc::clone(&event.topic)));
+        Self { error, traceback: traceback.flatten(), id_and_topic, ..self }
     }
 
     pub(super) fn log(&self, destination: &str) {
-        let (event_id, topic) = self.event.as_ref().map(|(id, topic)| (&**id, &**topic)).unzip();
-        let (seq, attempts, error) = (self.seq.0, self.attempts, self.error.as_deref());
+        let (event_id, topic) = self.id_and_topic.as_ref().map(|(id, topic)| (&**id, &**topic)).unzip();
+        let seq = self.seq.0;
+        let attempts = self.attempts;
+        let error = self.error.as_deref();
         let traceback = self.traceback.as_deref();
+
         match self.kind {
             FailureKind::Rejected => {
                 tracing::warn!(destination, event_id, seq, topic, error, traceback, "event rejected; retrying");

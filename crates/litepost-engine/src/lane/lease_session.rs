@@ -172,7 +172,7 @@ impl<'a> LeaseSession<'a> {
             }
             if self.behind.is_none() {
                 let is_probing = self.task.turns.is_probing(&self.pipeline, self.standing.head, self.notices);
-                self.notices.health(self.lease, self.pipeline.health(), is_probing || self.opening.is_some());
+                self.notices.report_health(self.lease, self.pipeline.health(), is_probing || self.opening.is_some());
             }
             self.report_activity();
             if self.task.until_idle && self.stop_at.is_none() {
@@ -273,7 +273,7 @@ impl<'a> LeaseSession<'a> {
     async fn wait(&mut self, until: Option<Millis>) -> Result<(), SessionEnd> {
         let now = clock::mono();
         if self.failures.next_timer().is_some_and(|at| at <= now) {
-            self.failures.summarise();
+            self.failures.log_summary();
         }
         let timers = [until, self.stop_at, self.failures.next_timer(), self.notices.next_timer(now)];
         let wake_at = timers.into_iter().flatten().fold(self.renewal.next_timer(now), Millis::min);
@@ -376,7 +376,7 @@ impl<'a> LeaseSession<'a> {
         self.task.report_start(self.lease, &self.start_report, &answer.outcomes);
         let (outcomes, unsent) = screened.merge_outcomes(answer.outcomes);
         if was_sent {
-            self.notices.answered(&outcomes, || self.pipeline.in_flight_events(answer.id));
+            self.notices.note_outcomes(&outcomes, || self.pipeline.in_flight_events(answer.id));
         }
         self.pipeline.screened_outcomes(answer.id, outcomes, unsent, clock::now(), &mut rng::chance);
         for error_code in self.pipeline.take_repairs() {
@@ -394,7 +394,7 @@ impl<'a> LeaseSession<'a> {
         if self.fence.is_some() && self.task.should_adopt_when_fenced(self.lease, &self.standing.lineage) {
             self.behind = Some(super::FENCED_BY_A_COPY.to_owned());
         }
-        self.notices.connected(applied.is_ok());
+        self.notices.note_attempt(applied.is_ok());
         if applied.is_ok() {
             self.task.adoptions.store(0, Ordering::Relaxed);
             self.slots[0] = opened.connection;
@@ -482,8 +482,9 @@ impl<'a> LeaseSession<'a> {
         }
         let blocked = self.task.count_blocked(&self.pipeline).await;
         let has_caught_up = self.has_caught_up || (self.pipeline.is_idle() && self.task.until_idle);
-        let drained =
-            |keys| draining::drain_outcome(self.pipeline.health(), keys, has_caught_up, |e| self.notices.masked(e));
+        let drained = |keys| {
+            draining::drain_outcome(self.pipeline.health(), keys, has_caught_up, |e| self.notices.mask_payload(e))
+        };
         blocked.map(drained).map_or_else(SessionEnd::Failed, SessionEnd::Stopped)
     }
 
@@ -497,7 +498,7 @@ impl<'a> LeaseSession<'a> {
     }
 
     pub(crate) async fn close(&mut self) {
-        self.failures.summarise();
+        self.failures.log_summary();
         if self.calls.is_some() && !self.underway.is_empty() {
             let (destination, calls) = (&self.task.destination, self.underway.len());
             tracing::warn!(%destination, calls, "aborting calls, because the lane is no longer held; they will be repeated");

@@ -17,14 +17,17 @@ use crate::writer::WriterHandle;
 /// Between two reminders of an outage.
 const REMIND_EVERY_MS: i64 = 300_000;
 /// Between two log lines with different errors of one outage.
-const CHANGE_EVERY_MS: i64 = 30_000;
+const LOG_NEW_ERROR_EVERY_MS: i64 = 30_000;
 /// Between two log lines about timeouts outside an outage.
-const TIMEOUT_EVERY_MS: i64 = 30_000;
+const LOG_TIMEOUT_EVERY_MS: i64 = 30_000;
 /// An outage has also ended when a new lease was held for this long without an error, because there may be nothing to send.
-const QUIET_MS: i64 = 5_000;
+const ASSUME_AVAILABLE_AFTER_MS: i64 = 5_000;
 
 /// The end of a pause is stored, for `litepost status`, if the pause is longer than this.
 const SHORT_PAUSE_MS: i64 = 4_000;
+
+/// The value of [`OutageReporter::available_from`] once the destination has been reached under this lease.
+const ALREADY_AVAILABLE: Millis = Millis(i64::MIN);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum OutageCause {
@@ -39,7 +42,7 @@ enum OutageCause {
 /// What was last logged of an outage.
 pub(crate) struct LoggedOutage {
     cause: OutageCause,
-    began: Millis,
+    began_at: Millis,
     logged_at: Millis,
     logged_error: String,
 }
@@ -50,19 +53,19 @@ pub(crate) struct OutageReporter {
     writer: WriterHandle,
     outage: Option<LoggedOutage>,
     /// The error in the outbox, once this lease has written its state.
-    stored: Option<Result<(), String>>,
+    stored_health: Option<Result<(), String>>,
     /// The end of the pause that is stored with that error.
-    stored_until: Option<Millis>,
+    stored_pause_end: Option<Millis>,
     /// When the destination counts as available again, if the breaker is closed then.
-    trusted_from: Millis,
+    available_from: Millis,
     /// The last event whose delivery found the destination unavailable.
-    failed: Option<EventRef>,
+    failed_event: Option<EventRef>,
     /// Whether an attempt has ended under this lease.
-    has_answer: bool,
+    has_finished_attempt: bool,
     /// Whether the lease began in an outage that was reported before.
-    is_resumed: bool,
+    is_outage_resumed: bool,
     /// The event and error of a timeout, until it is known whether that began an outage.
-    timeout: Option<(EventRef, String)>,
+    unlogged_timeout: Option<(EventRef, String)>,
     /// When a timeout outside an outage was last logged.
     timeout_logged_at: Option<Millis>,
 }
@@ -74,94 +77,107 @@ impl OutageReporter {
             lane,
             writer,
             outage: None,
-            stored: None,
-            stored_until: None,
-            trusted_from: Millis(0),
-            failed: None,
-            has_answer: false,
-            is_resumed: false,
-            timeout: None,
+            stored_health: None,
+            stored_pause_end: None,
+            available_from: Millis(0),
+            failed_event: None,
+            has_finished_attempt: false,
+            is_outage_resumed: false,
+            unlogged_timeout: None,
             timeout_logged_at: None,
         }
     }
 
-    /// A session begins. Its breaker is closed, which proves nothing yet.
-    pub(super) fn begin(&mut self) {
-        (self.stored, self.trusted_from) = (None, clock::mono().plus(QUIET_MS));
-        (self.has_answer, self.is_resumed) = (false, false);
+    /// Resets the state for a new lease. Its breaker starts closed, which does not prove that an outage has ended.
+    pub(super) fn begin_session(&mut self) {
+        self.stored_health = None;
+        self.available_from = clock::mono().plus(ASSUME_AVAILABLE_AFTER_MS);
+        self.has_finished_attempt = false;
+        self.is_outage_resumed = false;
     }
 
-    /// The outbox shows no outage, so that need not be written.
-    pub(super) fn found_healthy(&mut self) {
-        self.stored = Some(Ok(()));
+    /// Notes that the outbox already shows the lane as healthy, so that need not be written.
+    pub(super) fn note_stored_as_healthy(&mut self) {
+        self.stored_health = Some(Ok(()));
     }
 
     /// Continues the outage of an earlier turn. Nothing is reported until the next attempt has ended.
-    pub(super) fn resume(&mut self, outage: Option<LoggedOutage>) {
-        (self.outage, self.is_resumed) = (outage, true);
+    pub(super) fn resume_outage(&mut self, outage: Option<LoggedOutage>) {
+        self.outage = outage;
+        self.is_outage_resumed = true;
     }
 
     pub(super) fn take_outage(&mut self) -> Option<LoggedOutage> {
         self.outage.take()
     }
 
-    pub(super) fn has_answer(&self) -> bool {
-        self.has_answer
+    pub(super) fn has_finished_attempt(&self) -> bool {
+        self.has_finished_attempt
     }
 
     /// Whether the outbox shows an outage from before this lease, and the destination has not been reached since.
     pub(super) fn has_inherited_outage(&self) -> bool {
-        self.stored.is_none() && self.trusted_from != Millis(i64::MIN)
+        self.stored_health.is_none() && self.available_from != ALREADY_AVAILABLE
     }
 
-    /// An attempt to connect has ended.
-    pub(super) fn connected(&mut self, is_reached: bool) {
-        self.has_answer = true;
-        if is_reached {
-            self.trusted_from = Millis(i64::MIN);
+    /// Notes that an attempt to connect or to deliver has ended.
+    pub(super) fn note_attempt(&mut self, has_reached_destination: bool) {
+        self.has_finished_attempt = true;
+        if has_reached_destination {
+            self.available_from = ALREADY_AVAILABLE;
         }
     }
 
     /// When the end of an outage may have to be reported.
     pub(super) fn next_timer(&self, now: Millis) -> Option<Millis> {
-        Some(self.trusted_from).filter(|at| self.outage.is_some() && *at > now)
+        let awaits_recovery = self.outage.is_some() && self.available_from > now;
+        awaits_recovery.then_some(self.available_from)
     }
 
-    pub(super) fn answered<'e>(&mut self, outcomes: &[Outcome], events: impl FnOnce() -> &'e [EventRef]) {
+    /// Notes whether a delivery has reached the destination. If not, keeps the first failed event for the log.
+    pub(super) fn note_outcomes<'e>(&mut self, outcomes: &[Outcome], events: impl FnOnce() -> &'e [EventRef]) {
         match outcomes.iter().position(|outcome| matches!(outcome, Outcome::Unavailable(_))) {
-            Some(at) => {
-                (self.failed, self.has_answer) = (events().get(at).cloned(), true);
-                if let (Some(event), Outcome::Unavailable(trouble)) = (&self.failed, &outcomes[at])
-                    && trouble.kind == UnavailableKind::Timeout
+            Some(failed_index) => {
+                self.failed_event = events().get(failed_index).cloned();
+                self.has_finished_attempt = true;
+
+                if let (Some(event), Outcome::Unavailable(outage)) = (&self.failed_event, &outcomes[failed_index])
+                    && outage.kind == UnavailableKind::Timeout
                 {
                     // `litepost torture` reads this.
                     tracing::debug!(target: "litepost_timeouts", destination = %self.destination, event_id = &*event.id, "timed out");
-                    self.timeout.get_or_insert_with(|| (event.clone(), trouble.message.clone()));
+                    self.unlogged_timeout.get_or_insert_with(|| (event.clone(), outage.message.clone()));
                 }
             }
             None if outcomes.iter().all(|outcome| *outcome == Outcome::Deferred) => {}
-            None => self.connected(true),
+            None => {
+                let has_reached_destination = true;
+                self.note_attempt(has_reached_destination);
+            }
         }
     }
 
-    pub(super) fn health(&mut self, lease: &Lease, health: &LaneHealth, is_connecting: bool) {
-        if let (Some((event, error)), LaneHealth::Closed) = (self.timeout.take(), health) {
+    /// Reports the state of the lane's circuit breaker, in the log and in the outbox.
+    pub(super) fn report_health(&mut self, lease: &Lease, health: &LaneHealth, is_connecting: bool) {
+        if let (Some((event, error)), LaneHealth::Closed) = (self.unlogged_timeout.take(), health) {
             self.log_timeout(&event, &error);
         }
 
         match health {
             // A stop or an outage from before this lease stays in the outbox until the destination has answered.
             LaneHealth::Closed if is_connecting => {}
-            LaneHealth::Closed => self.working(lease),
-            LaneHealth::Open { .. } | LaneHealth::HalfOpen { .. } if self.is_resumed && !self.has_answer => {}
+            LaneHealth::Closed => self.report_healthy(lease),
+            // This outage was reported before the lease began, and no attempt has ended since.
+            LaneHealth::Open { .. } | LaneHealth::HalfOpen { .. }
+                if self.is_outage_resumed && !self.has_finished_attempt => {}
             LaneHealth::Open { error, until, .. } => {
                 self.store_pause(lease, error, *until);
-                self.unavailable(lease, error);
+                self.report_unavailable(lease, error);
             }
-            LaneHealth::HalfOpen { error } => self.unavailable(lease, error),
+            LaneHealth::HalfOpen { error } => self.report_unavailable(lease, error),
             LaneHealth::Stalled { expected, found } => {
                 let error = format!("event {expected} is missing from the log; the next event is {found}");
-                self.failing(lease, OutageCause::Gap, &error);
+                self.report_outage(lease, OutageCause::Gap, &error);
             }
         }
     }
@@ -169,12 +185,13 @@ impl OutageReporter {
     /// Logs a timeout that has left the breaker closed, because the destination answers other events.
     fn log_timeout(&mut self, event: &EventRef, error: &str) {
         let now = clock::mono();
-        if self.timeout_logged_at.is_some_and(|time| now.since(time) < TIMEOUT_EVERY_MS) {
+        if self.timeout_logged_at.is_some_and(|logged_at| now.since(logged_at) < LOG_TIMEOUT_EVERY_MS) {
             return;
         }
         self.timeout_logged_at = Some(now);
 
-        let error = PayloadWords::of(event.payload.bytes()).mask(litepost_core::split_traceback(error).0);
+        let (message, _traceback) = litepost_core::split_traceback(error);
+        let error = PayloadWords::of(event.payload.bytes()).mask(message);
         tracing::warn!(
             destination = %self.destination,
             event_id = &*event.id,
@@ -185,85 +202,113 @@ impl OutageReporter {
         );
     }
 
-    /// Stores the error with the end of a long pause, once for each pause. A stop lasts until an operator acts.
-    fn store_pause(&mut self, lease: &Lease, error: &str, until: Millis) {
-        let left_ms = until.since(clock::mono());
-        if left_ms > SHORT_PAUSE_MS && self.stored_until != Some(until) && DeliveryStop::read(error).is_none() {
-            (self.stored, self.stored_until) = (Some(Err(error.to_owned())), Some(until));
-            let error = with_next_attempt(error, clock::wall().plus(left_ms));
+    /// Stores the error with the time of the next attempt, once for each long pause of the breaker. A [`DeliveryStop`]
+    /// is exempt, because it lasts until an operator acts.
+    fn store_pause(&mut self, lease: &Lease, error: &str, pause_end: Millis) {
+        let remaining_ms = pause_end.since(clock::mono());
+        let is_new_long_pause = remaining_ms > SHORT_PAUSE_MS && self.stored_pause_end != Some(pause_end);
+
+        if is_new_long_pause && DeliveryStop::read(error).is_none() {
+            self.stored_health = Some(Err(error.to_owned()));
+            self.stored_pause_end = Some(pause_end);
+
+            let error = with_next_attempt(error, clock::wall().plus(remaining_ms));
             self.writer.health(lease.clone(), BreakerState::Open, Some(error));
         }
     }
 
-    pub(super) fn unavailable(&mut self, lease: &Lease, error: &str) {
-        self.failing(lease, OutageCause::Destination, error);
+    pub(super) fn report_unavailable(&mut self, lease: &Lease, error: &str) {
+        self.report_outage(lease, OutageCause::Destination, error);
     }
 
     /// Reports that the lane has failed because of the outbox, and is being released.
-    pub(super) fn interrupted(&mut self, lease: &Lease, error: &str) {
-        self.failed = None;
-        self.failing(lease, OutageCause::Outbox, error);
+    pub(super) fn report_outbox_failure(&mut self, lease: &Lease, error: &str) {
+        self.failed_event = None;
+        self.report_outage(lease, OutageCause::Outbox, error);
     }
 
-    fn working(&mut self, lease: &Lease) {
-        self.failed = None;
+    /// Logs the end of an outage, and stores that the lane is healthy. After an outage, both wait until the destination
+    /// counts as available again.
+    fn report_healthy(&mut self, lease: &Lease) {
+        self.failed_event = None;
+
         if let Some(outage) = &self.outage {
             let now = clock::mono();
-            if now < self.trusted_from {
+            if now < self.available_from {
                 return;
             }
-            let (destination, after) = (&self.destination, age(now.since(outage.began)));
+
+            let destination = &self.destination;
+            let outage_duration = age(now.since(outage.began_at));
             let message = if outage.cause == OutageCause::Destination {
                 "destination available again"
             } else {
                 "delivery resumed"
             };
-            tracing::info!(%destination, lane = self.lane, after, "{message}");
+            tracing::info!(%destination, lane = self.lane, after = outage_duration, "{message}");
             self.outage = None;
         }
-        if self.stored.replace(Ok(())) != Some(Ok(())) {
+
+        let previous_health = self.stored_health.replace(Ok(()));
+        if previous_health != Some(Ok(())) {
             self.writer.health(lease.clone(), BreakerState::Closed, None);
         }
     }
 
-    /// An outage's error, with the failed event's payload masked. A stop's message is litepost's own text, and needs no mask.
-    pub(super) fn masked(&self, error: &str) -> String {
-        match self.failed.as_deref().filter(|_| DeliveryStop::read(error).is_none()) {
+    /// Masks the failed event's payload in an outage's error. The message of a [`DeliveryStop`] is litepost's own text,
+    /// and needs no mask.
+    pub(super) fn mask_payload(&self, error: &str) -> String {
+        match self.failed_event.as_deref().filter(|_| DeliveryStop::read(error).is_none()) {
             Some(event) => PayloadWords::of(event.payload.bytes()).mask(error),
             None => error.to_owned(),
         }
     }
 
-    fn failing(&mut self, lease: &Lease, cause: OutageCause, error: &str) {
+    /// Stores the error in the outbox if it has changed. Logs it when an outage begins or changes its cause, and
+    /// otherwise only at intervals.
+    fn report_outage(&mut self, lease: &Lease, cause: OutageCause, error: &str) {
         // Probing an unavailable destination is not worth a write each time.
-        if !matches!(&self.stored, Some(Err(stored)) if stored == error) {
-            self.stored = Some(Err(error.to_owned()));
+        let is_already_stored = matches!(&self.stored_health, Some(Err(stored_error)) if stored_error == error);
+        if !is_already_stored {
+            self.stored_health = Some(Err(error.to_owned()));
             let state = if cause == OutageCause::Gap { BreakerState::Stalled } else { BreakerState::Open };
             self.writer.health(lease.clone(), state, Some(error.to_owned()));
         }
-        let cause = if DeliveryStop::read(error).is_some() { OutageCause::Conflict } else { cause };
+
+        let needs_operator = DeliveryStop::read(error).is_some();
+        let cause = if needs_operator { OutageCause::Conflict } else { cause };
         let now = clock::mono();
-        let is_due = |outage: &LoggedOutage| {
-            let interval = if outage.logged_error == error { REMIND_EVERY_MS } else { CHANGE_EVERY_MS };
-            outage.cause != cause || now.since(outage.logged_at) >= interval
+        let is_log_due = |outage: &LoggedOutage| {
+            let interval_ms = if outage.logged_error == error { REMIND_EVERY_MS } else { LOG_NEW_ERROR_EVERY_MS };
+            outage.cause != cause || now.since(outage.logged_at) >= interval_ms
         };
-        if !self.outage.as_ref().is_none_or(is_due) {
+        let should_log = self.outage.as_ref().is_none_or(is_log_due);
+        if !should_log {
             return;
         }
-        let began = self.outage.as_ref().map(|outage| outage.began);
-        self.outage =
-            Some(LoggedOutage { cause, began: began.unwrap_or(now), logged_at: now, logged_error: error.to_owned() });
-        let (destination, lane, event) = (&self.destination, self.lane, self.failed.as_deref());
-        let (event_id, since) = (event.map(|event| &*event.id), began.map(|began| age(now.since(began))));
+
+        let began_at = self.outage.as_ref().map(|outage| outage.began_at);
+        self.outage = Some(LoggedOutage {
+            cause,
+            began_at: began_at.unwrap_or(now),
+            logged_at: now,
+            logged_error: error.to_owned(),
+        });
+
+        let destination = &self.destination;
+        let lane = self.lane;
+        let event_id = self.failed_event.as_deref().map(|event| &*event.id);
+        let outage_age = began_at.map(|began_at| age(now.since(began_at)));
         let message = match cause {
             OutageCause::Destination => {
-                let error = self.masked(litepost_core::split_traceback(error).0);
-                return tracing::warn!(%destination, lane, event_id, error, since, "destination unavailable; retrying");
+                let (error, _traceback) = litepost_core::split_traceback(error);
+                let error = self.mask_payload(error);
+                return tracing::warn!(%destination, lane, event_id, error, since = outage_age, "destination unavailable; retrying");
             }
             OutageCause::Conflict => "delivery stopped: an operator must decide",
             OutageCause::Gap => "delivery stopped: events are missing",
             OutageCause::Outbox => "delivery stopped; retrying",
         };
-        tracing::error!(%destination, lane, error, since, "{message}");
+        tracing::error!(%destination, lane, error, since = outage_age, "{message}");
     }
 }

@@ -21,115 +21,143 @@ const FIRST_IDEOGRAPH: char = '\u{2e80}';
 /// The words of a payload's values.
 pub(super) struct PayloadWords {
     words: HashSet<String>,
-    /// In lower case.
-    values: Vec<String>,
+    lowercase_values: Vec<String>,
 }
 
 impl PayloadWords {
+    /// Collects the words to mask: those of the payload's JSON strings (or of its whole text, if it is not JSON), its
+    /// numbers, and its binary encodings.
     pub(super) fn of(payload: &[u8]) -> Self {
         let text = String::from_utf8_lossy(payload);
-        let mut values = serde_json::from_slice(payload).map_or_else(|_| vec![text.to_string()], strings);
-        // From the text, because parsing rounds numbers and does not find those in a statement.
-        values.extend(pieces(&text).filter(|piece| piece.starts_with(|c: char| c.is_ascii_digit())).map(str::to_owned));
-        values.extend(encodings(&payload[..payload.len().min(ENCODED_BYTES)]));
+        let mut values = serde_json::from_slice(payload).map_or_else(|_| vec![text.to_string()], collect_strings);
+
+        // Numbers come from the text, because parsing rounds them and does not find those in a SQL statement.
+        let numbers = tokenize(&text).filter(|token| token.starts_with(|c: char| c.is_ascii_digit()));
+        values.extend(numbers.map(str::to_owned));
+
+        let leading_bytes = &payload[..payload.len().min(ENCODED_BYTES)];
+        values.extend(binary_encodings(leading_bytes));
+
         let mut words = HashSet::new();
         for value in &values {
-            words.extend(pieces(&unescaped(value)).filter_map(comparable));
+            words.extend(tokenize(&decode_escapes(value)).filter_map(comparison_key));
         }
-        Self { words, values: values.iter().map(|value| value.to_lowercase()).collect() }
+        Self { words, lowercase_values: values.iter().map(|value| value.to_lowercase()).collect() }
     }
 
     /// Whether a value contains all of `text`, in any case.
-    pub(super) fn quotes(&self, text: &str) -> bool {
+    pub(super) fn any_value_contains(&self, text: &str) -> bool {
         let text = text.to_lowercase();
-        self.values.iter().any(|value| value.contains(&text))
+        self.lowercase_values.iter().any(|value| value.contains(&text))
     }
 
-    /// Replaces each run of these words in `error` with one mask.
+    /// Replaces each run of payload words in `error` with one mask.
     pub(super) fn mask(&self, error: &str) -> String {
-        let (mut masked, mut run_end, mut is_changed) = (String::new(), None, false);
-        for piece in pieces(&unescaped(error)) {
-            match comparable(piece).map(|word| self.words.contains(&word)) {
+        let mut masked_error = String::new();
+        // Set during a run of payload words.
+        let mut mask_end = None;
+        let mut is_changed = false;
+
+        for token in tokenize(&decode_escapes(error)) {
+            let is_payload_word = comparison_key(token).map(|word| self.words.contains(&word));
+            match is_payload_word {
                 Some(true) => {
-                    match run_end {
-                        Some(end) => masked.truncate(end),
-                        None => masked.push_str(MASK),
+                    match mask_end {
+                        // The run continues, so its mask also covers the separators before this word.
+                        Some(end) => masked_error.truncate(end),
+                        None => masked_error.push_str(MASK),
                     }
-                    (run_end, is_changed) = (Some(masked.len()), true);
+                    mask_end = Some(masked_error.len());
+                    is_changed = true;
                     continue;
                 }
-                Some(false) => run_end = None,
+                Some(false) => mask_end = None,
+                // A token that is too short to compare, such as a space, does not end a run.
                 None => {}
             }
-            masked.push_str(piece);
+            masked_error.push_str(token);
         }
-        if is_changed { masked } else { error.to_owned() }
+
+        if is_changed { masked_error } else { error.to_owned() }
     }
 }
 
 /// The strings of a JSON value, at any depth. From a SQL statement, only the literals are taken.
-fn strings(value: Value) -> Vec<String> {
-    let of_member = |(name, value): (String, Value)| match value {
+fn collect_strings(value: Value) -> Vec<String> {
+    let strings_of_member = |(name, value): (String, Value)| match value {
+        // Every second part is between quotes.
         Value::String(sql) if name == "sql" => sql.split('\'').skip(1).step_by(2).map(str::to_owned).collect(),
-        value => strings(value),
+        value => collect_strings(value),
     };
+
     match value {
-        Value::Object(members) => members.into_iter().flat_map(of_member).collect(),
-        Value::Array(items) => items.into_iter().flat_map(strings).collect(),
+        Value::Object(members) => members.into_iter().flat_map(strings_of_member).collect(),
+        Value::Array(items) => items.into_iter().flat_map(collect_strings).collect(),
         Value::String(text) => vec![text],
         _ => Vec::new(),
     }
 }
 
-fn encodings(bytes: &[u8]) -> [String; 4] {
-    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 0xf]);
-    let hex: String = digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect();
+/// The forms in which a destination may quote binary data: Base64 in both alphabets, and hexadecimal.
+fn binary_encodings(bytes: &[u8]) -> [String; 4] {
+    let nibbles = bytes.iter().flat_map(|byte| [byte >> 4, byte & 0xf]);
+    let hex: String = nibbles.filter_map(|nibble| char::from_digit(nibble.into(), 16)).collect();
     [BASE64_STANDARD.encode(bytes), BASE64_URL_SAFE.encode(bytes), format!("0x{hex}"), hex]
 }
 
 /// Splits `text` into words and single other characters.
-fn pieces(mut text: &str) -> impl Iterator<Item = &str> {
+fn tokenize(mut text: &str) -> impl Iterator<Item = &str> {
     std::iter::from_fn(move || {
-        let first = text.chars().next()?;
-        let word = text.find(|c: char| !c.is_alphanumeric() || c >= FIRST_IDEOGRAPH).unwrap_or(text.len());
-        let piece;
-        (piece, text) = text.split_at(word.max(first.len_utf8()));
-        Some(piece)
+        let first_char = text.chars().next()?;
+        let word_len = text.find(|c: char| !c.is_alphanumeric() || c >= FIRST_IDEOGRAPH).unwrap_or(text.len());
+
+        let (token, remaining_text) = text.split_at(word_len.max(first_char.len_utf8()));
+        text = remaining_text;
+        Some(token)
     })
 }
 
-fn comparable(piece: &str) -> Option<String> {
-    (piece.len() >= WORD_BYTES_MIN).then(|| piece.chars().flat_map(char::to_lowercase).take(PREFIX_CHARS).collect())
+/// The lower-case prefix by which a word is compared; `None` if the token is too short to be masked.
+fn comparison_key(token: &str) -> Option<String> {
+    (token.len() >= WORD_BYTES_MIN).then(|| token.chars().flat_map(char::to_lowercase).take(PREFIX_CHARS).collect())
 }
 
-fn unescaped(text: &str) -> String {
-    let (mut rest, mut plain) = (text.as_bytes(), Vec::with_capacity(text.len()));
-    while let Some(first) = rest.first() {
-        if let Some((length, bytes)) = unescape(rest) {
-            plain.extend(bytes);
-            rest = &rest[length..];
+fn decode_escapes(text: &str) -> String {
+    let mut input = text.as_bytes();
+    let mut output = Vec::with_capacity(text.len());
+
+    while let Some(first_byte) = input.first() {
+        if let Some((escape_len, decoded_bytes)) = parse_escape(input) {
+            output.extend(decoded_bytes);
+            input = &input[escape_len..];
         } else {
-            plain.push(*first);
-            rest = &rest[1..];
+            output.push(*first_byte);
+            input = &input[1..];
         }
     }
-    String::from_utf8_lossy(&plain).into_owned()
+
+    String::from_utf8_lossy(&output).into_owned()
 }
 
 /// The length and the value of the escape at the start of `text`: of JSON, a string or bytes literal, HTML or a URL.
-fn unescape(text: &[u8]) -> Option<(usize, Vec<u8>)> {
-    let number = |digits: &[u8], radix| u32::from_str_radix(std::str::from_utf8(digits).ok()?, radix).ok();
-    let byte = |digits: &[u8]| Some(vec![u8::try_from(number(digits, 16)?).ok()?]);
-    let utf8 = |code| char::from_u32(code).unwrap_or(char::REPLACEMENT_CHARACTER).to_string().into_bytes();
+fn parse_escape(text: &[u8]) -> Option<(usize, Vec<u8>)> {
+    let parse_number = |digits: &[u8], radix| u32::from_str_radix(std::str::from_utf8(digits).ok()?, radix).ok();
+    let parse_hex_byte = |digits: &[u8]| Some(vec![u8::try_from(parse_number(digits, 16)?).ok()?]);
+    let encode_utf8 =
+        |code_point| char::from_u32(code_point).unwrap_or(char::REPLACEMENT_CHARACTER).to_string().into_bytes();
+
     match text {
         [b'\\', b'n' | b'r' | b't', ..] => Some((2, vec![b' '])),
-        [b'\\', b'x', rest @ ..] => Some((4, byte(rest.get(..2)?)?)),
-        [b'\\', b'u', rest @ ..] => Some((6, utf8(number(rest.get(..4)?, 16)?))),
-        [b'%', rest @ ..] => Some((3, byte(rest.get(..2)?)?)),
-        [b'&', b'#', rest @ ..] => {
-            let digits = &rest[..rest.iter().take(8).position(|byte| *byte == b';')?];
-            let code = digits.strip_prefix(b"x").map_or_else(|| number(digits, 10), |digits| number(digits, 16))?;
-            Some((digits.len() + 3, utf8(code)))
+        [b'\\', b'x', tail @ ..] => Some((4, parse_hex_byte(tail.get(..2)?)?)),
+        [b'\\', b'u', tail @ ..] => Some((6, encode_utf8(parse_number(tail.get(..4)?, 16)?))),
+        [b'%', tail @ ..] => Some((3, parse_hex_byte(tail.get(..2)?)?)),
+        [b'&', b'#', tail @ ..] => {
+            let semicolon_index = tail.iter().take(8).position(|byte| *byte == b';')?;
+            let digits = &tail[..semicolon_index];
+            let code_point = digits
+                .strip_prefix(b"x")
+                .map_or_else(|| parse_number(digits, 10), |digits| parse_number(digits, 16))?;
+            Some((digits.len() + 3, encode_utf8(code_point)))
         }
         _ => None,
     }

@@ -14,47 +14,63 @@ const HEADINGS: [&str; 4] = [
 /// Starts each further stack of the Node.js host.
 const CAUSED_BY: &str = "Caused by: ";
 
-/// `text` is a traceback, or its exception alone.
+/// Masks the payload's words in `text`, which is a traceback or its exception alone. The program's own text (frames,
+/// source lines, headings and exception names) is kept.
 pub(super) fn mask(text: &str, words: &PayloadWords) -> String {
-    let mut masked = String::with_capacity(text.len());
+    let mut masked_text = String::with_capacity(text.len());
     // The indentation of the Python frame whose source lines may follow.
     let mut frame_indent = None;
-    for (number, line) in text.split_inclusive('\n').enumerate() {
+
+    for (line_index, line) in text.split_inclusive('\n').enumerate() {
         // Python draws a margin beside the members of an exception group.
         let indent = line.len() - line.trim_start_matches([' ', '|', '+']).len();
         let body = line[indent..].trim_end();
-        if frame_indent.is_some_and(|frame| indent > frame) {
-            masked.push_str(line);
+        let is_source_line = frame_indent.is_some_and(|frame_indent| indent > frame_indent);
+        if is_source_line {
+            masked_text.push_str(line);
             continue;
         }
-        let begins_exception = frame_indent.take().is_some() || number == 0 || body.starts_with(CAUSED_BY);
-        let location = python_location(body).filter(|_| indent > 0);
-        let is_structure = location.is_some() || (indent > 0 && is_node_frame(body)) || HEADINGS.contains(&body);
-        let own = match body {
-            _ if is_structure => body,
+
+        let follows_frame = frame_indent.take().is_some();
+        let begins_exception = follows_frame || line_index == 0 || body.starts_with(CAUSED_BY);
+        let location_suffix = strip_python_location(body).filter(|_| indent > 0);
+        let is_frame = location_suffix.is_some() || (indent > 0 && is_node_frame(body));
+        let program_text = match body {
+            _ if is_frame || HEADINGS.contains(&body) => body,
             _ if begins_exception => exception_name(body),
             _ => "",
         };
-        let is_kept = !own.is_empty() && !words.quotes(own.trim_start_matches(CAUSED_BY));
+        // A message can imitate a frame, so text that occurs in the payload is masked anyway.
+        let keeps_program_text =
+            !program_text.is_empty() && !words.any_value_contains(program_text.trim_start_matches(CAUSED_BY));
+
         // A location without a function is that of a syntax error, whose text may be data.
-        frame_indent = location.filter(|rest| is_kept && rest.starts_with(", in ")).map(|_| indent);
-        let (kept, message) = line.split_at(if is_kept { indent + own.len() } else { 0 });
-        masked.push_str(kept);
-        masked.push_str(&words.mask(message));
+        let names_function = location_suffix.is_some_and(|suffix| suffix.starts_with(", in "));
+        frame_indent = (keeps_program_text && names_function).then_some(indent);
+
+        let kept_len = if keeps_program_text { indent + program_text.len() } else { 0 };
+        let (kept_text, message) = line.split_at(kept_len);
+        masked_text.push_str(kept_text);
+        masked_text.push_str(&words.mask(message));
     }
-    masked
+
+    masked_text
 }
 
-/// What follows `File "PATH", line NUMBER`, if the line is such a location.
-fn python_location(line: &str) -> Option<&str> {
-    let (_, after) = line.strip_prefix("File \"")?.rsplit_once("\", line ")?;
-    let rest = after.trim_start_matches(|c: char| c.is_ascii_digit());
-    (rest.len() < after.len() && (rest.is_empty() || rest.starts_with(", in "))).then_some(rest)
+/// Returns the text after `File "PATH", line NUMBER`, if the line is such a location.
+fn strip_python_location(line: &str) -> Option<&str> {
+    let (_path, number_and_suffix) = line.strip_prefix("File \"")?.rsplit_once("\", line ")?;
+    let suffix = number_and_suffix.trim_start_matches(|c: char| c.is_ascii_digit());
+
+    let has_line_number = suffix.len() < number_and_suffix.len();
+    let has_valid_suffix = suffix.is_empty() || suffix.starts_with(", in ");
+    (has_line_number && has_valid_suffix).then_some(suffix)
 }
 
-/// `at FUNCTION (FILE:LINE:COLUMN)`, or the same without a function or a file.
+/// Whether the line is `at FUNCTION (FILE:LINE:COLUMN)`, or the same without a function or a file.
 fn is_node_frame(line: &str) -> bool {
     let Some(frame) = line.strip_prefix("at ") else { return false };
+
     let is_number = |part: &str| part.parse::<u32>().is_ok();
     let parts: Vec<&str> = frame.trim_end_matches(')').rsplitn(3, ':').collect();
     let has_file = matches!(parts[..], [column, line, file]
@@ -64,11 +80,12 @@ fn is_node_frame(line: &str) -> bool {
 
 /// The start of `line` up to the end of a class name such as `mail.Bounce`; empty if it has none.
 fn exception_name(line: &str) -> &str {
-    let start = line.len() - line.trim_start_matches(CAUSED_BY).len();
-    let name = line[start..].split(": ").next().unwrap_or_default();
-    let is_class = name.chars().all(|c| c.is_alphanumeric() || "._<>".contains(c))
-        && name.rsplit('.').next().is_some_and(|last| last.starts_with(char::is_uppercase));
-    if is_class { &line[..start + name.len()] } else { "" }
+    let name_start = line.len() - line.trim_start_matches(CAUSED_BY).len();
+    let name = line[name_start..].split(": ").next().unwrap_or_default();
+
+    let is_class_name = name.chars().all(|c| c.is_alphanumeric() || "._<>".contains(c))
+        && name.rsplit('.').next().is_some_and(|last_segment| last_segment.starts_with(char::is_uppercase));
+    if is_class_name { &line[..name_start + name.len()] } else { "" }
 }
 
 #[cfg(test)]

@@ -73,7 +73,7 @@ impl LaneTurns {
             && (backoff.until().is_none() || !standing.is_healthy)
         {
             if backoff.until().is_some() {
-                notices.resume(logged);
+                notices.resume_outage(logged);
                 resumed.outage = Some(times);
             }
             pipeline.resume_backoff(backoff);
@@ -113,7 +113,7 @@ impl LaneTurns {
             LaneHealth::Open { .. } if !is_busy && (has_read || pipeline.is_pausing(clock::mono())) => {
                 LaneActivity::Waiting
             }
-            _ if is_busy && !notices.has_answer() => LaneActivity::Trying,
+            _ if is_busy && !notices.has_finished_attempt() => LaneActivity::Trying,
             _ => LaneActivity::Busy,
         };
         self.memory.set_activity(&self.lane, Some(activity));
@@ -154,9 +154,9 @@ impl LaneTurns {
         if !self.memory.takes_turns() {
             return;
         }
-        if notices.has_answer() {
+        if notices.has_finished_attempt() {
             // The last answer may have arrived during the stop.
-            notices.health(lease, pipeline.health(), self.is_probing(&pipeline, resumed.head, notices));
+            notices.report_health(lease, pipeline.health(), self.is_probing(&pipeline, resumed.head, notices));
         }
         if matches!(pipeline.health(), LaneHealth::Open { error, .. } if DeliveryStop::read(error).is_some()) {
             return;
@@ -171,7 +171,7 @@ impl LaneTurns {
             operation: resumed.operation,
             backoff: Some(backoff),
             logged: notices.take_outage(),
-            times: earlier.filter(|_| !notices.has_answer()).unwrap_or(times),
+            times: earlier.filter(|_| !notices.has_finished_attempt()).unwrap_or(times),
             head,
             woken_at: None,
         };
