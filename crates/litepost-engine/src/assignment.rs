@@ -60,7 +60,7 @@ pub(crate) struct AssignmentTracker {
 
 impl AssignmentTracker {
     pub(crate) fn new(destination: &DestinationConfig) -> Self {
-        let starts = HandlerStarts::of(destination.factory.extra_settings().program);
+        let starts = HandlerStarts::for_program(destination.factory.extra_settings().program);
         Self {
             split: split_of(destination),
             usage: LaneUsage::default(),

@@ -407,7 +407,7 @@ impl<'a> Dispatcher<'a> {
         let (AssignmentTracker { usage, starts, .. }, stop) =
             (self.assignment(destination), self.settings.stop.clone());
         let lane = || self.lane(destination, Lane::ONLY, SharedLaneState::new(destination), stop.child_token());
-        let trial = starts.filter(|_| asks_holders).map(|starts| lane().trial(starts).boxed());
+        let trial = starts.filter(|_| asks_holders).map(|starts| lane().try_starting_handler(starts).boxed());
         let change = ReassignmentTask {
             outbox: Arc::clone(&self.open.outbox),
             destination: destination.clone(),

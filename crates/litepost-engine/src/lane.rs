@@ -112,7 +112,7 @@ pub(crate) struct SharedLaneState {
 
 impl SharedLaneState {
     pub(crate) fn new(destination: &DestinationConfig) -> Self {
-        let starts = HandlerStarts::of(destination.factory.extra_settings().program);
+        let starts = HandlerStarts::for_program(destination.factory.extra_settings().program);
         let rate = destination.rate_limit.map(|per_second| Arc::new(RateLimit::new(per_second)));
         Self { rate, repairs: broadcast::Sender::new(REPAIRS_KEPT), starts }
     }
@@ -284,7 +284,9 @@ impl LaneTask {
         let mut last_error = None;
         loop {
             self.beat.within(self.claim.lease_ms);
-            let asked = watch.ask(&self.writer, &self.destination, self.lane.index, &self.claim, self.may_ask()).await;
+            let asked = watch
+                .ask(&self.writer, &self.destination, self.lane.index, &self.claim, self.may_request_handover())
+                .await;
             let earlier_error = std::mem::replace(&mut last_error, asked.as_ref().err().cloned());
             let pause = match asked {
                 Ok(AcquireOutcome::Granted(lease)) => return Ok(lease),
@@ -322,7 +324,7 @@ impl LaneTask {
                     return Err(DrainOutcome::HeldElsewhere { by: "a relay with other lanes".to_owned() });
                 }
                 Err(error) if self.until_idle => return Err(DrainOutcome::Failed { error }),
-                Err(_) if self.has_lost_name().await => return Err(DrainOutcome::Stopped),
+                Err(_) if self.is_renamed_by_other_relay().await => return Err(DrainOutcome::Stopped),
                 // A destination that was forgotten fails in the same way until the relay stops.
                 Err(_) if earlier_error == last_error => AGAIN_AFTER,
                 Err(error) => {
@@ -367,10 +369,10 @@ impl LaneTask {
         self.beat.within(lease.lease_ms);
         *doubt |= lease.taken_over;
         let load = async {
-            self.set_routing(lease).await?;
+            self.apply_configured_filter(lease).await?;
             let is_adopted =
                 |error: &str| DeliveryStop::read(error).is_some_and(|stop| self.should_adopt(stop.reason, lease, None));
-            self.load(lease)
+            self.load_initial_state(lease)
                 .await
                 .map_err(|error| if is_adopted(&error) { SessionEnd::Behind(error) } else { SessionEnd::Failed(error) })
         };
@@ -393,7 +395,7 @@ impl LaneTask {
         }
         let acked = loaded.acked;
         let mut pipeline = Pipeline::new(self.config.clone(), loaded, clock::now());
-        pipeline.leave_distant(standing.horizon, standing.has_distant);
+        pipeline.leave_distant(standing.schedule_horizon, standing.has_unloaded_scheduled_events);
         if self.has_max_pending {
             pipeline.keep_backlogs_in_window();
         }
@@ -403,7 +405,7 @@ impl LaneTask {
         if standing.is_healthy {
             notices.note_stored_as_healthy();
         }
-        let resumed = self.turns.resume(&standing, &mut pipeline, notices);
+        let resumed = self.turns.resume_backoff(&standing, &mut pipeline, notices);
         let mut session = LeaseSession::new(self, lease, identity, pipeline, standing, taken, notices);
         if self.turns.takes_turns() {
             tracing::debug!(destination = %self.destination, lane = self.lane.index, after = acked.0, "delivering");
@@ -421,7 +423,7 @@ impl LaneTask {
         let pipeline = session.into_pipeline();
         report.add(pipeline.totals(), blocked);
         if matches!(end, SessionEnd::Stopped(_)) && !self.until_idle {
-            self.turns.remember(lease, &resumed, pipeline, notices);
+            self.turns.remember_backoff(lease, &resumed, pipeline, notices);
         }
         end
     }
@@ -440,7 +442,7 @@ impl LaneTask {
             epoch: identity.epoch,
             lane: self.lane,
             generation: standing.generation,
-            former: Arc::clone(&standing.former),
+            former: Arc::clone(&standing.former_assignments),
             settled_by_all: standing.settled_by_all.0,
             slot,
             ordering: self.config.ordering,
@@ -449,7 +451,7 @@ impl LaneTask {
             batch_events: self.batch_events,
             topics: Vec::new(),
             acked: standing.settled.0,
-            confirmed: standing.reached.0,
+            confirmed: standing.last_confirmed.0,
             log: LogPeek {
                 read: Some(Arc::new(move |seq| {
                     let reader = reader.clone();
@@ -465,11 +467,11 @@ impl LaneTask {
                     lease: Some(lease.clone()),
                     state_name: Some(Arc::clone(&standing.state_name)),
                     tenant: self.factory.extra_settings().tenant,
-                    sharing: self.turns.sharing(standing),
+                    sharing: self.turns.resource_sharing(standing),
                     table_gate: self.table_gate.clone(),
                     restarts: standing.restarts,
                     lineage: Arc::clone(&standing.lineage),
-                    passed: Arc::clone(&standing.passed),
+                    passed: Arc::clone(&standing.passed_positions),
                     unrecorded: standing.unrecorded.clone(),
                     uncertain: Arc::default(),
                 },

@@ -91,7 +91,7 @@ pub(super) fn report_to_later_tables(task: &LaneTask, pipeline: &Pipeline, repor
 pub(super) fn build_transform(task: &LaneTask, initial_state: &InitialLaneState) -> Option<LaneTransform> {
     let transform = task.factory.extra_settings().transform;
     // Events that an earlier `where` has left out must stay left out.
-    let inherited_verdicts = initial_state.has_left_out.then(|| {
+    let inherited_verdicts = initial_state.has_left_out_events.then(|| {
         InheritedVerdicts::new(task.writer.clone(), Arc::clone(&initial_state.state_name), task.config.watermark)
     });
 

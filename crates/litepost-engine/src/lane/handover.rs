@@ -13,11 +13,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::LaneTask;
 
-const DELETE_EVERY: Duration = Duration::from_secs(5);
+const DELETE_REQUEST_EVERY: Duration = Duration::from_secs(5);
 /// A request that is not repeated within this time is withdrawn.
-const REPEATED_WITHIN: Duration = Duration::from_secs(1);
+const REQUEST_REPEAT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time in which other relays take the lanes that a request has freed.
-const OTHERS_FIRST: Duration = Duration::from_secs(1);
+const HEAD_START_FOR_OTHERS: Duration = Duration::from_secs(1);
 
 /// The handover of a lane that this relay holds.
 pub(super) struct LaneHandover<'a> {
@@ -37,7 +37,8 @@ impl<'a> LaneHandover<'a> {
         self.withdrawal.is_some()
     }
 
-    /// Waits until a handover is requested, or no longer requested. A request cancels and replaces the token of the `waiting_calls`.
+    /// Waits until a handover is requested, or no longer requested. A request withdraws the calls that have not begun,
+    /// by cancelling `waiting_calls` and replacing it with a new token.
     pub(super) async fn changed(&mut self, waiting_calls: &mut CancellationToken) {
         let task = self.task;
 
@@ -47,14 +48,15 @@ impl<'a> LaneHandover<'a> {
             tracing::info!(destination = %task.destination, lane = task.lane.index, "the handover is no longer requested; delivery continues");
         } else {
             task.handover_requested().await;
-            self.withdrawal = Some(request_withdrawn(task).boxed());
+            self.withdrawal = Some(wait_for_withdrawal(task).boxed());
             std::mem::take(waiting_calls).cancel();
         }
     }
 
     /// Grants a request unless it must wait for running calls. A replica's delivery is interrupted instead, and resumes later.
     pub(super) fn try_grant(&mut self, has_running_calls: bool) -> bool {
-        self.is_granted = self.is_requested() && (!has_running_calls || self.task.factory.is_long_running());
+        let may_stop_now = || !has_running_calls || self.task.factory.is_long_running();
+        self.is_granted = self.is_requested() && may_stop_now();
         self.is_granted
     }
 }
@@ -63,22 +65,25 @@ impl<'a> LaneHandover<'a> {
 /// between the deletion of a request and its repetition.
 pub(super) async fn wait_for_requester(task: &LaneTask) {
     let destination = Arc::clone(&task.destination);
-    let lanes = task.writer.call(move |store| store.holdings(&destination)).await.unwrap_or_default();
-    let has_busy_lane = lanes.iter().any(|lane| lane.owner.as_ref() == Some(&task.claim.owner));
+    let holders = task.writer.call(move |store| store.holdings(&destination)).await.unwrap_or_default();
+    let holds_other_lane = holders.iter().any(|holder| holder.owner.as_ref() == Some(&task.claim.owner));
 
-    let mut withdrawn = std::pin::pin!(task.stop.run_until_cancelled(request_withdrawn(task)));
-    while timeout(REPEATED_WITHIN, &mut withdrawn).await.is_err() {
+    let mut withdrawal = std::pin::pin!(task.stop.run_until_cancelled(wait_for_withdrawal(task)));
+    while timeout(REQUEST_REPEAT_TIMEOUT, &mut withdrawal).await.is_err() {
+        // Tell the watchdog that the lane is not stuck.
         task.beat.within(task.claim.lease_ms);
     }
 
-    // With more than its share of the lanes, this relay could be asked for the busy one, which would then wait again.
-    if has_busy_lane {
-        task.pause(OTHERS_FIRST).await;
+    // Let other relays take this lane first. With more than its share, this relay could be asked for its busy lane,
+    // which would then wait again.
+    if holds_other_lane {
+        task.pause(HEAD_START_FOR_OTHERS).await;
     }
 }
 
-/// Waits until nobody asks for the lane.
-fn request_withdrawn(task: &LaneTask) -> impl Future<Output = ()> + use<> {
+/// Waits until nobody asks for the lane. It deletes the request regularly: a requester that still waits repeats it, so
+/// only an abandoned one stays absent.
+fn wait_for_withdrawal(task: &LaneTask) -> impl Future<Output = ()> + use<> {
     let reader = task.reader.clone();
     let writer = task.writer.clone();
     let destination = Arc::clone(&task.destination);
@@ -87,22 +92,25 @@ fn request_withdrawn(task: &LaneTask) -> impl Future<Output = ()> + use<> {
     async move {
         let delete_regularly = async {
             loop {
-                sleep(DELETE_EVERY).await;
+                sleep(DELETE_REQUEST_EVERY).await;
                 if let Some(request) = reader.handover_request(&destination, lane) {
                     // A running call may hold the write lock. The next round tries again.
-                    let _ = writer.call(move |lanes| lanes.lapse(&request)).await;
+                    let _ = writer.call(move |store| store.lapse(&request)).await;
                 }
             }
         };
-        let stays_absent = async {
-            while timeout(REPEATED_WITHIN, reader.wait_until_requested(&destination, lane, true)).await.is_ok() {
-                reader.wait_until_requested(&destination, lane, false).await;
+
+        let request_appears = || reader.wait_until_requested(&destination, lane, true);
+        let request_disappears = || reader.wait_until_requested(&destination, lane, false);
+        let request_stays_absent = async {
+            while timeout(REQUEST_REPEAT_TIMEOUT, request_appears()).await.is_ok() {
+                request_disappears().await;
             }
         };
 
         tokio::select! {
             () = delete_regularly => {}
-            () = stays_absent => {}
+            () = request_stays_absent => {}
         }
     }
 }

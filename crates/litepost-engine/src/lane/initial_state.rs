@@ -24,79 +24,100 @@ pub(crate) struct InitialLaneState {
     pub(super) state_name: Arc<str>,
     pub(super) restarts: i64,
     pub(super) lineage: Arc<OutboxLineage>,
-    pub(super) passed: PassedPositions,
+    pub(super) passed_positions: PassedPositions,
     pub(crate) unrecorded: UnrecordedOutcomes,
-    pub(super) former: Arc<[FormerAssignment]>,
+    pub(super) former_assignments: Arc<[FormerAssignment]>,
     /// The highest position that the destination has confirmed, if it stores positions itself.
-    pub(crate) reached: Seq,
+    pub(crate) last_confirmed: Seq,
     /// The newest known position. The log may be longer by now.
     pub(crate) head: Seq,
     /// Scheduled events that are due after this time were not loaded.
-    pub(super) horizon: Millis,
-    /// Whether there are scheduled events after `horizon`.
-    pub(super) has_distant: bool,
+    pub(super) schedule_horizon: Millis,
+    /// Whether there are scheduled events after `schedule_horizon`.
+    pub(super) has_unloaded_scheduled_events: bool,
     /// Whether a `where` has ever left an event out.
-    pub(super) has_left_out: bool,
+    pub(super) has_left_out_events: bool,
     /// Whether the stored state shows no outage.
     pub(super) is_healthy: bool,
     /// See [`litepost_store::LaneWrite::last_operation`].
-    pub(super) operation: Option<(i64, Millis)>,
+    pub(super) last_operation: Option<(i64, Millis)>,
 }
 
 impl InitialLaneState {
-    /// Tells the destination's connections which events the next delivery passes.
-    pub(super) fn share_passed(&self, pipeline: &mut Pipeline) {
-        let mut passed = pipeline.passed_after(self.reached).clone();
-        if self.reached < self.lineage.filter_changed_at {
-            passed.insert_range(self.reached.next(), self.lineage.filter_changed_at);
+    /// Tells the destination's connections which events the next delivery moves the watermark past without applying
+    /// them, such as dead letters and blocked events.
+    pub(super) fn publish_passed_positions(&self, pipeline: &mut Pipeline) {
+        let mut positions = pipeline.passed_after(self.last_confirmed).clone();
+
+        // Up to this position, the current filter may skip events that an earlier one selected.
+        let filter_change_seq = self.lineage.filter_changed_at;
+        if self.last_confirmed < filter_change_seq {
+            positions.insert_range(self.last_confirmed.next(), filter_change_seq);
         }
-        *self.passed.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(passed);
+
+        *self.passed_positions.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(positions);
     }
 }
 
 impl LaneTask {
-    /// Loads the lane's stored state, and syncs it.
-    pub(crate) async fn load(&self, lease: &Lease) -> Result<(LaneState, EpochIdentity, InitialLaneState), String> {
+    /// Loads the lane's stored state, and syncs the outbox if necessary. Fails if the log ends before the lane's cursor.
+    pub(crate) async fn load_initial_state(
+        &self,
+        lease: &Lease,
+    ) -> Result<(LaneState, EpochIdentity, InitialLaneState), String> {
         let destination = Arc::clone(&self.destination);
-        let (may_leave_out, shares) = (!self.config.statements_only, self.turns.shares());
-        let names = self.writer.call(move |store| {
+        let supports_where = !self.config.statements_only;
+        let shares_resources = self.turns.shares_resources();
+        let metadata_query = self.writer.call(move |store| {
             let state_name = store.state_name(&destination)?;
-            let has_left_out = may_leave_out && store.left_out_among(&state_name, &[])?.is_some();
-            let operation = if shares { store.last_operation(&destination)? } else { None };
-            Ok((state_name, has_left_out, operation, store.restarts(&destination)?, store.lineage(&destination)?))
+            // Even for no events, the answer is `None` only if `where` has never left one out.
+            let has_left_out_events = supports_where && store.left_out_among(&state_name, &[])?.is_some();
+            let last_operation = if shares_resources { store.last_operation(&destination)? } else { None };
+            Ok((
+                state_name,
+                has_left_out_events,
+                last_operation,
+                store.restarts(&destination)?,
+                store.lineage(&destination)?,
+            ))
         });
-        let (state_name, has_left_out, operation, restarts, lineage) = names.await?;
-        let horizon = Pipeline::horizon_at(clock::wall());
-        let loaded = self.writer.load(&self.destination, lease.lane, horizon).await?;
-        let (settled, LoadedLane { state: loaded, row, first_blocked }) = (loaded.settled(), loaded);
-        // A power failure must not undo the state that this lane acts on, including its token: a destination with a ledger stores
-        // the token, and deletes its entries for the events that the outbox reports as settled.
-        let (identity, head) = self.reader.take_up(slot::asks_what_is_settled(&*self.factory)).await?;
-        if head < loaded.acked {
-            let acked = loaded.acked;
+        let (state_name, has_left_out_events, last_operation, restarts, lineage) = metadata_query.await?;
+
+        let schedule_horizon = Pipeline::horizon_at(clock::wall());
+        let loaded_lane = self.writer.load(&self.destination, lease.lane, schedule_horizon).await?;
+        let settled = loaded_lane.settled();
+        let LoadedLane { state: pipeline_state, row: cursor_row, first_blocked } = loaded_lane;
+
+        // A power failure must not undo the state that this lane acts on, including its token: a destination with a
+        // ledger stores the token, and deletes its entries for the events that the outbox reports as settled.
+        let must_sync = slot::asks_what_is_settled(&*self.factory);
+        let (identity, head) = self.reader.take_up(must_sync).await?;
+        if head < pipeline_state.acked {
+            let acked = pipeline_state.acked;
             let cause = format!(
                 "the log ends at event {head}, but event {acked} was settled: the outbox was restored from an older copy"
             );
             return Err(Unavailable::stopped(StopReason::OutboxBehind, &cause, RESTORED_REMEDY).message);
         }
-        let standing = InitialLaneState {
+
+        let initial_state = InitialLaneState {
             settled,
-            settled_by_all: row.settled_by_all,
-            generation: row.generation,
+            settled_by_all: cursor_row.settled_by_all,
+            generation: cursor_row.generation,
             state_name: state_name.into(),
             restarts,
             lineage: Arc::new(OutboxLineage { is_local: self.outbox.is_local(), ..lineage }),
-            passed: PassedPositions::default(),
+            passed_positions: PassedPositions::default(),
             unrecorded: UnrecordedOutcomes::default(),
-            former: row.former,
-            reached: row.reached,
+            former_assignments: cursor_row.former,
+            last_confirmed: cursor_row.reached,
             head,
-            horizon,
-            has_distant: first_blocked.is_some(),
-            has_left_out,
-            is_healthy: BreakerState::of(&row.state) == BreakerState::Closed && row.state_since.is_some(),
-            operation,
+            schedule_horizon,
+            has_unloaded_scheduled_events: first_blocked.is_some(),
+            has_left_out_events,
+            is_healthy: BreakerState::of(&cursor_row.state) == BreakerState::Closed && cursor_row.state_since.is_some(),
+            last_operation,
         };
-        Ok((loaded, identity, standing))
+        Ok((pipeline_state, identity, initial_state))
     }
 }

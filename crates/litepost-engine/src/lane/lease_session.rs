@@ -198,7 +198,7 @@ impl<'a> LeaseSession<'a> {
         let is_calling = self.opening.is_some() || !self.underway.is_empty();
         let is_busy = is_calling || self.fetching.is_some() || self.settling.is_some();
         let has_read = self.reading.is_none() || self.pipeline.read_position() >= self.standing.head;
-        self.task.turns.report(&self.pipeline, self.notices, is_busy, has_read);
+        self.task.turns.report_activity(&self.pipeline, self.notices, is_busy, has_read);
         self.task.turns.report_calls(self.underway.values().map(|call| call.began));
         dispatch::report_to_later_tables(self.task, &self.pipeline, self.notices);
     }
@@ -221,7 +221,7 @@ impl<'a> LeaseSession<'a> {
             }
             PipelineAction::Deliver(delivery) => self.deliver(delivery),
             PipelineAction::Settle(mut settlement) => {
-                settlement.reached = self.standing.reached;
+                settlement.reached = self.standing.last_confirmed;
                 settlement.witness = self.witness.take();
                 self.settle(settlement);
             }
@@ -240,7 +240,7 @@ impl<'a> LeaseSession<'a> {
     fn deliver(&mut self, delivery: Delivery) {
         self.underway.insert(delivery.id, LaneMetrics::leaves(&delivery, clock::instant()));
         if self.task.config.watermark {
-            self.standing.share_passed(&mut self.pipeline);
+            self.standing.publish_passed_positions(&mut self.pipeline);
         }
         let connection = self.slots.get_mut(delivery.slot).and_then(Option::take);
         let connection = connection.and_then(|mut sink| (!sink.is_closed()).then_some(sink));
@@ -264,7 +264,7 @@ impl<'a> LeaseSession<'a> {
     }
 
     fn context_of(&mut self, slot: usize) -> Arc<SinkContext> {
-        self.contexts[slot].take_if(|context| context.confirmed != self.standing.reached.0);
+        self.contexts[slot].take_if(|context| context.confirmed != self.standing.last_confirmed.0);
         let new = || Arc::new(self.task.context(self.lease, &self.identity, &self.standing, slot));
         Arc::clone(self.contexts[slot].get_or_insert_with(new))
     }
@@ -292,10 +292,10 @@ impl<'a> LeaseSession<'a> {
                     Err(error) => return Err(SessionEnd::Failed(error)),
                 }
             }
-            held = self.renewal.answer() => match held {
+            held = self.renewal.wait_for_answer() => match held {
                 Ok(true) => {}
                 Ok(false) => self.pipeline.lease_lost(),
-                Err(error) if self.renewal.is_in_doubt(clock::mono()) => return Err(SessionEnd::Expired(Some(error))),
+                Err(error) if self.renewal.may_have_expired(clock::mono()) => return Err(SessionEnd::Expired(Some(error))),
                 Err(error) => tracing::warn!(destination = %self.task.destination, %error, "cannot renew the lease"),
             },
             () = self.task.stop.cancelled(), if !stopping || self.handover.is_granted => {
@@ -323,7 +323,7 @@ impl<'a> LeaseSession<'a> {
             seqs = self.cancellations.next_page(), if !stopping && cancellations::may_have_scheduled_events(&self.pipeline) => {
                 self.pipeline.cancelled(&seqs, clock::now());
             }
-            error = self.recheck.loss(self.standing.reached), if !stopping && self.pipeline.is_idle() => self.fail(error),
+            error = self.recheck.wait_for_loss(self.standing.last_confirmed), if !stopping && self.pipeline.is_idle() => self.fail(error),
             // Last, because one of many workers may always have an answer.
             Some(answer) = self.deliveries.next(), if !self.deliveries.is_empty() => {
                 self.answered(answer);
@@ -367,7 +367,7 @@ impl<'a> LeaseSession<'a> {
         if let Some(slot) = self.slots.get_mut(answer.slot) {
             *slot = answer.connection;
         }
-        self.standing.reached = self.standing.reached.max(answer.reached.unwrap_or_default());
+        self.standing.last_confirmed = self.standing.last_confirmed.max(answer.reached.unwrap_or_default());
         let troubles = answer.outcomes.iter().filter_map(|outcome| match outcome {
             Outcome::Unavailable(trouble) => Some(trouble),
             _ => None,
@@ -398,7 +398,7 @@ impl<'a> LeaseSession<'a> {
         if applied.is_ok() {
             self.task.adoptions.store(0, Ordering::Relaxed);
             self.slots[0] = opened.connection;
-            self.standing.reached = self.standing.reached.max(opened.reached.unwrap_or_default());
+            self.standing.last_confirmed = self.standing.last_confirmed.max(opened.reached.unwrap_or_default());
         }
         self.pipeline.opened(applied, clock::now(), &mut rng::chance);
         self.outages.observe_health(self.pipeline.health());
@@ -412,7 +412,7 @@ impl<'a> LeaseSession<'a> {
 
     fn check_clock(&mut self) -> Result<(), SessionEnd> {
         let now = clock::mono();
-        let is_in_doubt = self.renewal.is_in_doubt(now);
+        let is_in_doubt = self.renewal.may_have_expired(now);
         if is_in_doubt && !self.may_wait_for_renewal() {
             return Err(SessionEnd::Expired(None));
         }

@@ -12,68 +12,81 @@ use litepost_store::failpoint::timer_ms;
 use crate::sink::{SinkContext, SinkFactory};
 use crate::{clock, recovery};
 
-/// Between two checks. Each opens a connection, so many lanes check less often.
-const EVERY_MS: u32 = 20_000;
+/// Between two checks, for up to [`LANES_PER_INTERVAL`] lanes.
+const CHECK_INTERVAL_MS: u32 = 20_000;
 const LANES_PER_INTERVAL: u32 = 8;
 /// A connection to a SQL server costs traffic and keeps a serverless database awake. So each such check multiplies the interval
 /// by this factor, up to an hour. A delivery checks the ledger itself, and does not reset the interval.
-const BACKOFF: i64 = 8;
-const SERVER_EVERY_MS_MAX: u32 = 3_600_000;
+const BACKOFF_FACTOR: i64 = 8;
+const SERVER_INTERVAL_MS_MAX: u32 = 3_600_000;
 
 pub(super) struct LedgerRecheck {
     factory: Arc<dyn SinkFactory>,
     context: SinkContext,
-    every_ms: i64,
-    /// What the destination had confirmed when `due_at` was set.
-    confirmed: Seq,
+    interval_ms: i64,
+    /// The position that the destination had confirmed when `due_at` was set.
+    confirmed_seq: Seq,
     due_at: Millis,
-    request: Option<BoxFuture<'static, Option<String>>>,
+    running_check: Option<BoxFuture<'static, Option<String>>>,
 }
 
 impl LedgerRecheck {
     pub(super) fn new(factory: &Arc<dyn SinkFactory>, context: &SinkContext) -> Self {
+        // Each check opens a connection, so many lanes check less often.
+        let interval_factor = context.lane.count.div_ceil(LANES_PER_INTERVAL);
+
         Self {
             factory: Arc::clone(factory),
             context: context.clone(),
-            every_ms: i64::from(timer_ms(EVERY_MS)) * i64::from(context.lane.count.div_ceil(LANES_PER_INTERVAL)),
-            confirmed: Seq::ZERO,
+            interval_ms: i64::from(timer_ms(CHECK_INTERVAL_MS)) * i64::from(interval_factor),
+            confirmed_seq: Seq::ZERO,
             due_at: Millis(0),
-            request: None,
+            running_check: None,
         }
     }
 
-    /// Returns the error to report once the destination has lost events. Dropping the future loses nothing.
-    pub(super) async fn loss(&mut self, confirmed: Seq) -> String {
-        if confirmed == Seq::ZERO && !self.factory.is_exclusive() && !self.factory.remembers() {
+    /// Checks the destination at intervals, and returns the error to report once it has lost events. `confirmed_seq` is
+    /// the highest position that it has confirmed. Cancel safe.
+    pub(super) async fn wait_for_loss(&mut self, confirmed_seq: Seq) -> String {
+        let has_no_state_to_check =
+            confirmed_seq == Seq::ZERO && !self.factory.is_exclusive() && !self.factory.remembers();
+        if has_no_state_to_check {
             return std::future::pending().await;
         }
-        if std::mem::replace(&mut self.confirmed, confirmed) != confirmed {
-            self.postpone();
+
+        if self.confirmed_seq != confirmed_seq {
+            self.confirmed_seq = confirmed_seq;
+            self.schedule_next_check();
         }
+
         loop {
-            if self.request.is_none() {
+            if self.running_check.is_none() {
                 tokio::time::sleep_until(clock::timer(self.due_at)).await;
-                self.request = Some(self.check());
+                self.running_check = Some(self.check_for_loss());
             }
-            let loss = super::pending(&mut self.request).await;
+            let loss = super::pending(&mut self.running_check).await;
+
             if self.factory.extra_settings().is_sql_server {
-                self.every_ms = (self.every_ms * BACKOFF).min(timer_ms(SERVER_EVERY_MS_MAX).into());
+                self.interval_ms = (self.interval_ms * BACKOFF_FACTOR).min(timer_ms(SERVER_INTERVAL_MS_MAX).into());
             }
-            self.postpone();
+            self.schedule_next_check();
+
             if let Some(error) = loss {
                 return error;
             }
         }
     }
 
-    fn postpone(&mut self) {
-        (self.due_at, self.request) = (clock::mono().plus(self.every_ms), None);
+    fn schedule_next_check(&mut self) {
+        self.due_at = clock::mono().plus(self.interval_ms);
+        self.running_check = None;
     }
 
-    /// `None` if the destination cannot be reached, which the next delivery reports.
-    fn check(&self) -> BoxFuture<'static, Option<String>> {
-        let (factory, confirmed) = (Arc::clone(&self.factory), self.confirmed);
-        let context = SinkContext { confirmed: confirmed.0, ..self.context.clone() };
+    /// Yields a description of the destination's lost events. `None` if it has lost none, or if it cannot be reached,
+    /// which the next delivery reports.
+    fn check_for_loss(&self) -> BoxFuture<'static, Option<String>> {
+        let factory = Arc::clone(&self.factory);
+        let context = SinkContext { confirmed: self.confirmed_seq.0, ..self.context.clone() };
         async move { recovery::recheck(&*factory, &context).await.ok()? }.boxed()
     }
 }

@@ -12,58 +12,71 @@ use crate::writer::{WriteError, WriterHandle};
 pub(super) struct LeaseRenewal {
     writer: WriterHandle,
     lease: Lease,
-    request: Option<BoxFuture<'static, Result<Option<Millis>, WriteError>>>,
+    pending_renewal: Option<BoxFuture<'static, Result<Option<Millis>, WriteError>>>,
     due_at: Millis,
     /// No other relay can have the lease before this time, by the monotonic clock.
-    certain_until: Millis,
+    valid_until: Millis,
     /// Whether it is renewed together with the leases of other outboxes, so that a server can do that in one transaction.
     is_aligned: bool,
 }
 
 impl LeaseRenewal {
     pub(super) fn new(task: &LaneTask, lease: Lease, renewed_at: Millis) -> Self {
-        let (writer, is_aligned) = (task.writer.clone(), !task.outbox.is_local());
-        let mut renewal =
-            Self { writer, lease, request: None, due_at: renewed_at, certain_until: renewed_at, is_aligned };
-        renewal.renewed(renewed_at);
+        let mut renewal = Self {
+            writer: task.writer.clone(),
+            lease,
+            pending_renewal: None,
+            due_at: renewed_at,
+            valid_until: renewed_at,
+            is_aligned: !task.outbox.is_local(),
+        };
+        renewal.note_renewal(renewed_at);
         renewal
     }
 
-    fn renewed(&mut self, at: Millis) {
-        let every_ms = self.lease.lease_ms / 3;
-        self.due_at = if self.is_aligned { clock::next_tick(at, every_ms) } else { at.plus(every_ms) };
-        self.certain_until = at.plus(self.lease.lease_ms);
+    /// Extends the lease's validity, and schedules the next renewal. Aligned leases fall due together.
+    fn note_renewal(&mut self, renewed_at: Millis) {
+        let interval_ms = self.lease.lease_ms / 3;
+        self.due_at =
+            if self.is_aligned { clock::next_tick(renewed_at, interval_ms) } else { renewed_at.plus(interval_ms) };
+        self.valid_until = renewed_at.plus(self.lease.lease_ms);
     }
 
-    pub(super) fn is_in_doubt(&self, now: Millis) -> bool {
-        now >= self.certain_until
+    pub(super) fn may_have_expired(&self, now: Millis) -> bool {
+        now >= self.valid_until
     }
 
     pub(super) fn is_requested(&self) -> bool {
-        self.request.is_some()
+        self.pending_renewal.is_some()
     }
 
     pub(super) fn request_if_due(&mut self, now: Millis) {
-        if now >= self.due_at.min(self.certain_until) && self.request.is_none() {
+        let is_due = now >= self.due_at.min(self.valid_until);
+        if is_due && self.pending_renewal.is_none() {
             self.due_at = now.plus(self.lease.lease_ms / 3);
-            let (writer, lease) = (self.writer.clone(), self.lease.clone());
-            self.request = Some(async move { writer.renew(lease).await }.boxed());
+
+            let writer = self.writer.clone();
+            let lease = self.lease.clone();
+            self.pending_renewal = Some(async move { writer.renew(lease).await }.boxed());
         }
     }
 
     /// When a renewal is next due, or the lease must be checked for expiry.
     pub(super) fn next_timer(&self, now: Millis) -> Millis {
-        match self.request {
-            None => self.due_at.min(self.certain_until),
-            Some(_) if now < self.certain_until => self.certain_until,
+        match self.pending_renewal {
+            None => self.due_at.min(self.valid_until),
+            Some(_) if now < self.valid_until => self.valid_until,
             Some(_) => now.plus(self.lease.lease_ms),
         }
     }
 
-    /// Whether the lease is still held. Pending while no renewal is requested.
-    pub(super) async fn answer(&mut self) -> Result<bool, WriteError> {
-        let answer = super::pending(&mut self.request).await;
-        self.request = None;
-        Ok(answer?.inspect(|at| self.renewed(*at)).is_some())
+    /// Waits for the requested renewal, and returns whether the lease is still held. Pending while none is requested.
+    pub(super) async fn wait_for_answer(&mut self) -> Result<bool, WriteError> {
+        let answer = super::pending(&mut self.pending_renewal).await;
+        self.pending_renewal = None;
+
+        let Some(renewed_at) = answer? else { return Ok(false) };
+        self.note_renewal(renewed_at);
+        Ok(true)
     }
 }

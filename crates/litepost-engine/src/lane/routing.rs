@@ -22,62 +22,81 @@ use crate::writer::WriteError;
 use crate::{clock, slot};
 
 /// How often a change asks whether the other lanes have stopped.
-const ASK_EVERY: Duration = Duration::from_millis(25);
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// The filters of these destinations.
+/// Describes each destination's filter, start position and receiver in the form that the store's routing takes.
 #[must_use]
 pub fn filters_of(destinations: &[DestinationConfig], is_table_file: bool) -> Arc<[ConfiguredDestination]> {
-    let of = |DestinationConfig { name, factory, pipeline, start, .. }: &DestinationConfig| {
-        let (topics, headers, statements_only) =
-            (pipeline.topics.clone(), pipeline.headers.clone(), pipeline.statements_only);
-        let extra = factory.extra_settings();
+    let describe_destination = |DestinationConfig { name, factory, pipeline, start, .. }: &DestinationConfig| {
+        let filter = DestinationFilter {
+            destination: name.to_string(),
+            topics: pipeline.topics.clone(),
+            headers: pipeline.headers.clone(),
+            statements_only: pipeline.statements_only,
+        };
+        let extra_settings = factory.extra_settings();
         ConfiguredDestination {
-            routing: DestinationFilter { destination: name.to_string(), topics, headers, statements_only },
+            routing: filter,
             start: *start,
-            continues: extra.succession == Some(SuccessionPolicy::Continue),
+            continues: extra_settings.succession == Some(SuccessionPolicy::Continue),
             is_table_file,
-            profile: DestinationProfile { receiver: extra.receiver, holds: pipeline.on_dead == OnDead::Hold },
+            profile: DestinationProfile { receiver: extra_settings.receiver, holds: pipeline.on_dead == OnDead::Hold },
         }
     };
-    destinations.iter().map(of).collect()
+
+    destinations.iter().map(describe_destination).collect()
 }
 
 impl LaneTask {
-    /// Returns once the lane may deliver under its configured filter.
-    pub(crate) async fn set_routing(&self, lease: &Lease) -> Result<(), SessionEnd> {
-        let (began, mut ledger_is_read, mut watches) = (clock::instant(), false, HashMap::new());
+    /// Puts the lane's configured filter into effect, and returns once the lane may deliver. An error ends the session.
+    pub(crate) async fn apply_configured_filter(&self, lease: &Lease) -> Result<(), SessionEnd> {
+        let began_at = clock::instant();
+        let mut ledger_is_read = false;
+        let mut heartbeat_watches = HashMap::new();
+
         loop {
-            let (held, all) = (lease.clone(), Arc::clone(&self.configured.borrow()));
+            let owned_lease = lease.clone();
+            let configured_destinations = Arc::clone(&self.configured.borrow());
             // A reload cancels a lane before it publishes another filter for it.
             if self.stop.is_cancelled() {
                 return Err(SessionEnd::Stopped(DrainOutcome::Stopped));
             }
-            let routed = self.writer.call(move |store| store.set_routing(&held, &all, ledger_is_read, clock::wall()));
-            match routed.await.map_err(SessionEnd::Failed)? {
+
+            let filter_change = self.writer.call(move |store| {
+                store.set_routing(&owned_lease, &configured_destinations, ledger_is_read, clock::wall())
+            });
+            match filter_change.await.map_err(SessionEnd::Failed)? {
                 FilterChangeOutcome::Applied(0) => return Ok(()),
                 FilterChangeOutcome::Applied(events) => {
                     tracing::info!(destination = %self.destination, lane = self.lane.index, events, "queued older events for the changed filters");
                     return Ok(());
                 }
                 FilterChangeOutcome::NeedsLedger => {
-                    if let (held, Some(applied)) = (lease.clone(), self.applied(lease).await?) {
+                    if let Some(applied) = self.fetch_applied_events(lease).await? {
+                        let owned_lease = lease.clone();
                         self.writer
-                            .call(move |store| store.record_applied(&held, &applied))
+                            .call(move |store| store.record_applied(&owned_lease, &applied))
                             .await
                             .map_err(SessionEnd::Failed)?;
                     }
                     ledger_is_read = true;
                 }
-                FilterChangeOutcome::Waiting { reason, patience, removed } => {
+                FilterChangeOutcome::Waiting { reason, patience: max_wait, removed: removed_destination } => {
+                    // Tell the watchdog that the lane is not stuck.
                     self.beat.within(lease.lease_ms);
-                    let may_expire =
-                        self.end_expired_leases(removed, &mut watches).await.map_err(SessionEnd::Failed)?;
-                    if !may_expire && clock::instant() >= began + patience {
+
+                    let leases_may_expire = self
+                        .end_expired_leases(removed_destination, &mut heartbeat_watches)
+                        .await
+                        .map_err(SessionEnd::Failed)?;
+                    if !leases_may_expire && clock::instant() >= began_at + max_wait {
+                        // Leave the lane to other relays.
                         return Err(SessionEnd::Elsewhere(reason));
                     }
+
                     tokio::select! {
                         () = self.handover_requested() => return Err(SessionEnd::Wanted),
-                        _ = self.pause(ASK_EVERY) => {}
+                        _ = self.pause(POLL_INTERVAL) => {}
                     }
                 }
                 FilterChangeOutcome::LeaseLost => return Err(SessionEnd::LeaseLost),
@@ -86,58 +105,75 @@ impl LaneTask {
     }
 
     /// Whether a relay with another configuration has renamed the destination, so that it must be registered again.
-    pub(crate) async fn has_lost_name(&self) -> bool {
-        let all = Arc::clone(&self.configured.borrow());
-        let found = self.writer.call(move |store| store.compare(&all)).await.unwrap_or_default();
-        found.renames.iter().any(|rename| *rename.to == *self.destination && rename.is_contested)
+    pub(crate) async fn is_renamed_by_other_relay(&self) -> bool {
+        let configured_destinations = Arc::clone(&self.configured.borrow());
+        let differences =
+            self.writer.call(move |store| store.compare(&configured_destinations)).await.unwrap_or_default();
+
+        // A rename is contested if another relay has taken the delivery state away from the configured name.
+        differences.renames.iter().any(|rename| *rename.to == *self.destination && rename.is_contested)
     }
 
     /// Whether the stored lane assignment differs from this relay's. A forgotten destination has none.
     pub(crate) async fn is_reassigned(&self) -> bool {
-        let own = LaneAssignment {
+        let configured_assignment = LaneAssignment {
             lanes: self.lane.count,
             ordering: self.config.ordering,
             priority: self.config.priority.clone(),
         };
         let lanes = self.writer.call(|store| store.lane_positions()).await.unwrap_or_default();
-        lanes.iter().any(|at| *at.destination == *self.destination && at.split != own)
+
+        let mut stored_assignments =
+            lanes.iter().filter(|position| *position.destination == *self.destination).map(|position| &position.split);
+        stored_assignments.any(|stored_assignment| *stored_assignment != configured_assignment)
     }
 
-    /// Takes and releases the lanes of a removed destination whose holder has stopped renewing them. False once a holder has
-    /// shown that it is alive.
+    /// Takes and releases the lanes of a removed destination whose holder has stopped renewing them. Returns whether
+    /// the other leases may still expire: false once a holder proves to be alive, or if a lane is reserved or paused.
     async fn end_expired_leases(
         &self,
-        removed: Option<String>,
-        watches: &mut HashMap<(String, u32), HeartbeatWatch>,
+        removed_destination: Option<String>,
+        heartbeat_watches: &mut HashMap<(String, u32), HeartbeatWatch>,
     ) -> Result<bool, WriteError> {
-        let Some(destination) = removed else { return Ok(false) };
-        // A relay is granted its own lanes at once, and this one may still be stopping them.
+        let Some(destination) = removed_destination else { return Ok(false) };
+
+        // Claim under another name: a relay is granted its own lanes at once, and this one may still be stopping them.
         let claim = LeaseClaim {
             owner: format!("{}/{}/{}", self.claim.owner, self.destination, self.lane.index),
             ..self.claim.clone()
         };
         let positions = self.writer.call(|store| store.lane_positions()).await?;
-        let mut may_expire = true;
-        for at in positions.iter().filter(|at| at.destination == destination && at.holder.is_some()) {
-            let watch = watches.entry((destination.clone(), at.lane)).or_default();
-            match watch.ask(&self.writer, &destination, at.lane, &claim, async { Ok(false) }).await? {
+
+        let mut leases_may_expire = true;
+        for position in
+            positions.iter().filter(|position| position.destination == destination && position.holder.is_some())
+        {
+            let watch = heartbeat_watches.entry((destination.clone(), position.lane)).or_default();
+            let may_request_handover = async { Ok(false) };
+            match watch.ask(&self.writer, &destination, position.lane, &claim, may_request_handover).await? {
                 AcquireOutcome::Granted(lease) => {
-                    tracing::warn!(%destination, lane = at.lane, "ended the expired lease of a removed destination");
-                    let held = lease.clone();
-                    self.writer.call(move |store| store.set_routing(&held, &[], false, clock::wall())).await?;
+                    tracing::warn!(%destination, lane = position.lane, "ended the expired lease of a removed destination");
+                    let owned_lease = lease.clone();
+                    let ledger_is_read = false;
+                    self.writer
+                        .call(move |store| store.set_routing(&owned_lease, &[], ledger_is_read, clock::wall()))
+                        .await?;
                     self.writer.release(lease).await?;
                 }
-                AcquireOutcome::Held { .. } => may_expire &= !watch.has_seen_renewal(),
-                AcquireOutcome::Wanted | AcquireOutcome::Paused => may_expire = false,
+                AcquireOutcome::Held { .. } => leases_may_expire &= !watch.has_seen_renewal(),
+                AcquireOutcome::Wanted | AcquireOutcome::Paused => leases_may_expire = false,
             }
         }
-        Ok(may_expire)
+        Ok(leases_may_expire)
     }
 
     /// Asks the destination what it has applied. Connecting also fences the lane's earlier holders.
-    async fn applied(&self, lease: &Lease) -> Result<Option<AppliedEvents>, SessionEnd> {
-        let (_, identity, standing) = self.load(lease).await.map_err(SessionEnd::Failed)?;
-        let context = self.context(lease, &identity, &standing, 0);
+    async fn fetch_applied_events(&self, lease: &Lease) -> Result<Option<AppliedEvents>, SessionEnd> {
+        let (_, identity, initial_state) = self.load_initial_state(lease).await.map_err(SessionEnd::Failed)?;
+        let slot_index = 0;
+        let context = self.context(lease, &identity, &initial_state, slot_index);
+
+        // The watchdog must allow one timeout for connecting and one for closing.
         self.beat.within(i64::try_from(self.deadline.as_millis() * 2).unwrap_or(i64::MAX));
         let slot::OpenedSink { connection, applied, .. } = tokio::select! {
             () = self.stop.cancelled() => return Err(SessionEnd::Stopped(DrainOutcome::Stopped)),
@@ -146,10 +182,12 @@ impl LaneTask {
         if let Some(mut sink) = connection {
             let _ = tokio::time::timeout(self.deadline, AssertUnwindSafe(sink.close()).catch_unwind()).await;
         }
-        applied.map_err(|why| {
+
+        // On failure, the lane is left to other relays.
+        applied.map_err(|outage| {
             SessionEnd::Elsewhere(format!(
                 "{}; the changed filter applies once the destination can be used",
-                why.message
+                outage.message
             ))
         })
     }

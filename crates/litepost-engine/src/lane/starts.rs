@@ -28,24 +28,25 @@ pub(crate) struct HandlerStarts(Arc<Mutex<HandlerStartState>>);
 #[derive(Default)]
 struct HandlerStartState {
     /// The end of the last successful trial.
-    started_at: Option<Millis>,
-    is_trying: bool,
+    last_success_at: Option<Millis>,
+    is_trial_running: bool,
     /// Failed starts since the handler last answered a call. A trial does not reset them, or relays whose handlers pass it and then
     /// fail would trade a lane without a pause.
-    failures: u32,
-    next_trial: Option<Millis>,
-    logged: Option<(Millis, String)>,
+    failure_count: u32,
+    next_trial_at: Option<Millis>,
+    /// The time and the error of the last log line.
+    last_logged: Option<(Millis, String)>,
 }
 
 impl HandlerStarts {
     /// `None` unless the destination is a handler.
-    pub(crate) fn of(program: Option<ProgramKind>) -> Option<Self> {
+    pub(crate) fn for_program(program: Option<ProgramKind>) -> Option<Self> {
         (program == Some(ProgramKind::Handler)).then(Self::default)
     }
 
     /// Whether the backoff after a failed start is over.
     pub(crate) fn is_trial_due(&self) -> bool {
-        self.state().next_trial.is_none_or(|at| clock::mono() >= at)
+        self.state().next_trial_at.is_none_or(|due_at| clock::mono() >= due_at)
     }
 
     fn state(&self) -> MutexGuard<'_, HandlerStartState> {
@@ -54,17 +55,27 @@ impl HandlerStarts {
 }
 
 impl HandlerStartState {
-    fn fail(&mut self, policy: litepost_core::BreakerPolicy) {
-        self.failures = self.failures.saturating_add(1);
-        self.started_at = None;
-        self.next_trial = Some(clock::mono().plus(policy.pause_ms(self.failures, None, rng::chance())));
+    /// Counts a failed start, and postpones the next trial by the breaker's backoff.
+    fn record_failure(&mut self, breaker_policy: litepost_core::BreakerPolicy) {
+        self.failure_count = self.failure_count.saturating_add(1);
+        self.last_success_at = None;
+
+        let backoff_ms = breaker_policy.pause_ms(self.failure_count, None, rng::chance());
+        self.next_trial_at = Some(clock::mono().plus(backoff_ms));
     }
 
-    fn log(&mut self, destination: &str, error: &str) {
-        let (now, error) = (clock::mono(), litepost_core::split_traceback(error).0);
-        if self.logged.as_ref().is_none_or(|(at, logged)| logged != error || now.since(*at) >= REMIND_EVERY_MS) {
+    /// Logs a failed start, unless the same error was logged recently.
+    fn log_failure(&mut self, destination: &str, error: &str) {
+        let now = clock::mono();
+        let (error, _traceback) = litepost_core::split_traceback(error);
+
+        let should_log = self
+            .last_logged
+            .as_ref()
+            .is_none_or(|(logged_at, logged_error)| logged_error != error || now.since(*logged_at) >= REMIND_EVERY_MS);
+        if should_log {
             tracing::warn!(destination, error, "the handler cannot start, so this relay requests no lane; retrying");
-            self.logged = Some((now, error.to_owned()));
+            self.last_logged = Some((now, error.to_owned()));
         }
     }
 }
@@ -86,40 +97,54 @@ impl StartFailureFlag {
 }
 
 impl LaneTask {
-    /// Whether this relay may request the lane from its holder. For a handler, that may begin a trial.
-    pub(super) async fn may_ask(&self) -> Result<bool, WriteError> {
-        if self.until_idle || self.factory.is_exclusive() {
+    /// Whether this relay may request the lane from its holder. A handler must have passed a recent trial start; if it
+    /// has not, this begins one in the background when that is due.
+    pub(super) async fn may_request_handover(&self) -> Result<bool, WriteError> {
+        let is_drain = self.until_idle;
+        if is_drain || self.factory.is_exclusive() {
             return Ok(false);
         }
-        let (destination, lane, owner) = (Arc::clone(&self.destination), self.lane.index, self.claim.owner.clone());
+
+        let destination = Arc::clone(&self.destination);
+        let lane = self.lane.index;
+        let owner = self.claim.owner.clone();
         let configured = Arc::clone(&self.configured.borrow());
-        let is_wanted = self.writer.call(move |store| {
+        let store_allows_request = self.writer.call(move |store| {
             let holdings = store.holdings(&destination)?;
-            let is_unserved =
-                || holdings.get(lane as usize).and_then(|own| own.holder.as_deref()).is_some_and(cannot_start);
+            let holder_cannot_start =
+                || holdings.get(lane as usize).and_then(|holding| holding.holder.as_deref()).is_some_and(cannot_start);
             // With another filter, the lane could wait for the holder's other lanes, and deliver nothing meanwhile.
             Ok(may_request(&holdings, &owner, lane)
-                && (is_unserved() || !has_other_filter(store.stored(), &configured, &destination, lane)?))
+                && (holder_cannot_start() || !has_other_filter(store.stored(), &configured, &destination, lane)?))
         });
-        if !is_wanted.await? {
+        if !store_allows_request.await? {
             return Ok(false);
         }
+
         let Some(starts) = &self.shared.starts else { return Ok(true) };
-        let (mut state, now) = (starts.state(), clock::mono());
-        if state.started_at.is_some_and(|at| now.since(at) < TRIAL_VALID_MS) {
+        let mut state = starts.state();
+        let now = clock::mono();
+        let has_recent_success =
+            state.last_success_at.is_some_and(|succeeded_at| now.since(succeeded_at) < TRIAL_VALID_MS);
+        if has_recent_success {
             return Ok(true);
         }
-        if !state.is_trying && state.next_trial.is_none_or(|at| now >= at) {
-            state.is_trying = true;
+
+        let is_trial_due = state.next_trial_at.is_none_or(|due_at| now >= due_at);
+        if !state.is_trial_running && is_trial_due {
+            state.is_trial_running = true;
             // Meanwhile, the lane must still take a lease that is free or has expired.
-            tokio::spawn(self.stop.clone().run_until_cancelled_owned(self.trial(starts.clone())));
+            tokio::spawn(self.stop.clone().run_until_cancelled_owned(self.try_starting_handler(starts.clone())));
         }
         Ok(false)
     }
 
-    /// Starts the handler once, and yields whether that succeeded.
-    pub(crate) fn trial(&self, starts: HandlerStarts) -> impl Future<Output = bool> + use<> {
-        let (factory, policy) = (Arc::clone(&self.factory), self.config.breaker);
+    /// Starts the handler once as a trial, records the result in `starts`, and yields whether it succeeded.
+    pub(crate) fn try_starting_handler(&self, starts: HandlerStarts) -> impl Future<Output = bool> + use<> {
+        let factory = Arc::clone(&self.factory);
+        let breaker_policy = self.config.breaker;
+
+        // A trial holds no lease and delivers nothing, so the identity and the positions are placeholders.
         let context = SinkContext {
             destination: Arc::clone(&self.destination),
             origin: "check".into(),
@@ -141,30 +166,36 @@ impl LaneTask {
                 ..LogPeek::default()
             },
         };
+
         async move {
-            let connected = slot::connect(None, &*factory, &context, context.deadline).await;
+            let connect_result = slot::connect(None, &*factory, &context, context.deadline).await;
             {
                 let mut state = starts.state();
-                state.is_trying = false;
-                match &connected {
-                    Ok(_) => (state.started_at, state.logged) = (Some(clock::mono()), None),
-                    Err(trouble) => {
-                        state.fail(policy);
-                        state.log(&context.destination, &trouble.message);
+                state.is_trial_running = false;
+                match &connect_result {
+                    Ok(_) => {
+                        state.last_success_at = Some(clock::mono());
+                        state.last_logged = None;
+                    }
+                    Err(outage) => {
+                        state.record_failure(breaker_policy);
+                        state.log_failure(&context.destination, &outage.message);
                     }
                 }
             }
-            let Ok(mut sink) = connected else { return false };
+
+            let Ok(mut sink) = connect_result else { return false };
             let _ = tokio::time::timeout(context.deadline, sink.close()).await;
             true
         }
     }
 
     /// Records in the lease whether these outcomes show that the handler cannot start, or that it runs.
-    pub(super) fn report_start(&self, lease: &Lease, report: &StartFailureFlag, outcomes: &[Outcome]) {
+    pub(super) fn report_start(&self, lease: &Lease, failure_flag: &StartFailureFlag, outcomes: &[Outcome]) {
         let Some(starts) = &self.shared.starts else { return };
         let Some(outcome) = outcomes.iter().find(|outcome| **outcome != Outcome::Deferred) else { return };
-        let has_failed = matches!(
+
+        let has_start_failed = matches!(
             outcome,
             Outcome::Unavailable(Unavailable {
                 unsent: true,
@@ -172,16 +203,21 @@ impl LaneTask {
                 ..
             })
         );
-        if has_failed {
-            starts.state().fail(self.config.breaker);
+        if has_start_failed {
+            starts.state().record_failure(self.config.breaker);
         } else {
-            starts.state().failures = 0;
+            starts.state().failure_count = 0;
         }
-        if report.replace(Some(has_failed)) != Some(has_failed) {
+
+        let stored_value = failure_flag.replace(Some(has_start_failed));
+        if stored_value != Some(has_start_failed) {
             let holder = &self.claim.holder_json;
-            let holder = if has_failed { holder_that_cannot_start(holder) } else { holder.clone() };
-            let report = report.clone();
-            self.writer.describe_holder(lease.clone(), holder, move || _ = report.replace(None));
+            let holder = if has_start_failed { holder_that_cannot_start(holder) } else { holder.clone() };
+
+            // After a failed write the stored value is unknown, so the next call writes it again.
+            let failure_flag = failure_flag.clone();
+            let on_write_error = move || _ = failure_flag.replace(None);
+            self.writer.describe_holder(lease.clone(), holder, on_write_error);
         }
     }
 }

@@ -16,119 +16,150 @@ use crate::memory::{LaneActivity, LaneId, LaneMemory, OutageTimes, RememberedOut
 use crate::sink::ResourceSharing;
 
 /// Opening a file costs more than a request. So the interval between turns is at least the age of the outage, up to this limit.
-const TURNS_APART_MS: i64 = 10_000;
+const TURN_GAP_MS_MAX: i64 = 10_000;
 
 pub(crate) struct LaneTurns {
     memory: LaneMemory,
     lane: LaneId,
     settings: DestinationConfig,
     is_tenant: bool,
+    /// Whether `sleep` is set, so that the file is closed when it is idle.
     sleeps: bool,
 }
 
 /// The lane's state at the start of a lease.
 pub(super) struct ResumedLaneState {
-    operation: Option<(i64, Millis)>,
+    last_operation: Option<(i64, Millis)>,
     head: Seq,
-    outage: Option<OutageTimes>,
+    outage_times: Option<OutageTimes>,
 }
 
 impl LaneTurns {
     pub(crate) fn new(memory: &LaneMemory, settings: &DestinationConfig, lane: u32, sleeps: bool) -> Self {
-        let (lane, is_tenant) =
-            ((Arc::clone(&settings.name), lane), settings.factory.extra_settings().tenant.is_some());
-        Self { memory: memory.clone(), lane, settings: settings.clone(), is_tenant, sleeps }
+        Self {
+            memory: memory.clone(),
+            lane: (Arc::clone(&settings.name), lane),
+            settings: settings.clone(),
+            is_tenant: settings.factory.extra_settings().tenant.is_some(),
+            sleeps,
+        }
     }
 
+    /// Whether the file is open only in turns, to make room for other files.
     pub(super) fn takes_turns(&self) -> bool {
         self.memory.takes_turns()
     }
 
     /// Whether the destination's processes and clients outlive the lane.
-    pub(super) fn shares(&self) -> bool {
+    pub(super) fn shares_resources(&self) -> bool {
         self.is_tenant || self.memory.takes_turns()
     }
 
-    pub(super) fn sharing(&self, standing: &InitialLaneState) -> Option<ResourceSharing> {
-        let operated_at = standing.operation.map(|(_, at)| at);
-        self.shares().then_some(ResourceSharing { sleeps: self.sleeps, operated_at, is_trial: false })
+    /// The settings for processes and clients that outlive the lane; `None` if they do not.
+    pub(super) fn resource_sharing(&self, initial_state: &InitialLaneState) -> Option<ResourceSharing> {
+        let operated_at = initial_state.last_operation.map(|(_audit_id, time)| time);
+        self.shares_resources().then_some(ResourceSharing { sleeps: self.sleeps, operated_at, is_trial: false })
     }
 
+    /// As [`Self::resource_sharing`], for a connection that only tests whether the handler starts.
     pub(super) fn trial_sharing(&self) -> Option<ResourceSharing> {
-        self.shares().then_some(ResourceSharing { sleeps: self.sleeps, operated_at: None, is_trial: true })
+        self.shares_resources().then_some(ResourceSharing { sleeps: self.sleeps, operated_at: None, is_trial: true })
     }
 
-    /// Continues the last turn's backoff, unless the settings have changed, a command has run, or another relay has ended the outage.
-    pub(super) fn resume(
+    /// Continues the backoff from the file's last turn, unless the settings have changed, an operator's command has
+    /// run, or another relay has ended the outage.
+    pub(super) fn resume_backoff(
         &self,
-        standing: &InitialLaneState,
+        initial_state: &InitialLaneState,
         pipeline: &mut Pipeline,
-        notices: &mut OutageReporter,
+        reporter: &mut OutageReporter,
     ) -> ResumedLaneState {
-        let mut resumed = ResumedLaneState { operation: standing.operation, head: standing.head, outage: None };
-        if let Some(RememberedOutage { settings, operation, backoff: Some(backoff), logged, times, .. }) =
-            self.memory.recall(&self.lane)
+        let mut resumed_state = ResumedLaneState {
+            last_operation: initial_state.last_operation,
+            head: initial_state.head,
+            outage_times: None,
+        };
+
+        if let Some(RememberedOutage {
+            settings, operation, backoff: Some(backoff), logged: logged_outage, times, ..
+        }) = self.memory.recall(&self.lane)
             && settings.is_same(&self.settings)
-            && operation == standing.operation
-            && (backoff.until().is_none() || !standing.is_healthy)
+            && operation == initial_state.last_operation
         {
-            if backoff.until().is_some() {
-                notices.resume_outage(logged);
-                resumed.outage = Some(times);
+            let was_breaker_open = backoff.until().is_some();
+            let has_outage_ended = was_breaker_open && initial_state.is_healthy;
+            if has_outage_ended {
+                return resumed_state;
+            }
+
+            if was_breaker_open {
+                reporter.resume_outage(logged_outage);
+                resumed_state.outage_times = Some(times);
             }
             pipeline.resume_backoff(backoff);
         }
-        resumed
+        resumed_state
     }
 
-    /// The lane begins to deliver. It counts as calling until its first report, because a file can begin to take turns during a call.
+    /// Registers the lane at its file's call gate, and subscribes to the gate's changes. The lane counts as calling
+    /// until its first report, because a file can begin to take turns during a call.
     pub(super) fn enter(&self) -> watch::Receiver<bool> {
         self.memory.gate().admit(&self.lane);
         self.memory.gate().subscribe()
     }
 
-    fn may_be_closed(&self) -> bool {
+    fn file_may_be_closed(&self) -> bool {
         self.sleeps || self.memory.takes_turns()
     }
 
     /// False while the turn is ending. [`LaneTurns::report_calls`] must follow.
     pub(super) fn may_start_calls(&self) -> bool {
-        !self.may_be_closed() || self.memory.gate().admit(&self.lane)
+        !self.file_may_be_closed() || self.memory.gate().admit(&self.lane)
     }
 
-    /// Reports when each running call began. A replica's do not count, because a stop abandons them.
-    pub(super) fn report_calls(&self, starts: impl Iterator<Item = Instant>) {
-        if self.may_be_closed() {
-            self.memory.gate().report(&self.lane, starts.min().filter(|_| !self.settings.factory.is_long_running()));
+    /// Tells the file's call gate when the oldest running call began. A replica's calls do not count, because a stop
+    /// abandons them.
+    pub(super) fn report_calls(&self, call_starts: impl Iterator<Item = Instant>) {
+        if self.file_may_be_closed() {
+            let oldest_call_start = call_starts.min().filter(|_| !self.settings.factory.is_long_running());
+            self.memory.gate().report(&self.lane, oldest_call_start);
         }
     }
 
-    /// `is_busy`: a request or a write is in progress. `has_read`: the log is read to its known end, or as far as the window allows.
-    pub(super) fn report(&self, pipeline: &Pipeline, notices: &OutageReporter, is_busy: bool, has_read: bool) {
+    /// Publishes the lane's activity for the task that ends the file's turn. `is_busy`: a request or a write is in
+    /// progress. `has_read_log`: the log is read to its known end, or as far as the buffer allows.
+    pub(super) fn report_activity(
+        &self,
+        pipeline: &Pipeline,
+        reporter: &OutageReporter,
+        is_busy: bool,
+        has_read_log: bool,
+    ) {
         if !self.memory.takes_turns() {
             return;
         }
+
         let activity = match pipeline.health() {
-            LaneHealth::Closed if has_read && pipeline.is_idle() => LaneActivity::Idle,
-            LaneHealth::Open { .. } if !is_busy && (has_read || pipeline.is_pausing(clock::mono())) => {
+            LaneHealth::Closed if has_read_log && pipeline.is_idle() => LaneActivity::Idle,
+            LaneHealth::Open { .. } if !is_busy && (has_read_log || pipeline.is_pausing(clock::mono())) => {
                 LaneActivity::Waiting
             }
-            _ if is_busy && !notices.has_finished_attempt() => LaneActivity::Trying,
+            _ if is_busy && !reporter.has_finished_attempt() => LaneActivity::Trying,
             _ => LaneActivity::Busy,
         };
         self.memory.set_activity(&self.lane, Some(activity));
     }
 
-    /// Whether a webhook's requests have yet to show that the outage of another relay's turn has ended. A handler's call may take too
-    /// long for that.
-    pub(super) fn is_probing(&self, pipeline: &Pipeline, head: Seq, notices: &OutageReporter) -> bool {
-        notices.has_inherited_outage()
-            && self.memory.takes_turns()
-            && self.settings.factory.per_event().is_some_and(|calls| !calls.limits_time)
-            && (pipeline.read_position() < head || !pipeline.is_decided())
+    /// Whether a webhook's requests have yet to show that an outage from before this lease has ended, in a file that
+    /// takes turns. A handler's call may take too long for that.
+    pub(super) fn is_probing(&self, pipeline: &Pipeline, head: Seq, reporter: &OutageReporter) -> bool {
+        let is_webhook = || self.settings.factory.per_event().is_some_and(|calls| !calls.limits_time);
+        let has_pending_events = || pipeline.read_position() < head || !pipeline.is_decided();
+
+        reporter.has_inherited_outage() && self.memory.takes_turns() && is_webhook() && has_pending_events()
     }
 
-    /// Takes the events that were left out since the last settlement, and counts them.
+    /// Takes the events that `where` has left out since the last settlement, and counts them.
     pub(super) fn take_left_out(&self, pipeline: &mut Pipeline) -> Vec<Seq> {
         let events = pipeline.take_left_out();
         if !events.is_empty() {
@@ -137,41 +168,56 @@ impl LaneTurns {
         events
     }
 
-    /// The lane no longer holds its lease.
+    /// Clears the activity and the running calls of a lane that no longer holds its lease.
     pub(super) fn leave(&self) {
         self.memory.set_activity(&self.lane, None);
         self.memory.gate().report(&self.lane, None);
     }
 
-    /// Keeps the backoff of a lane that has stopped gracefully. A stop that needs an operator has none.
-    pub(super) fn remember(
+    /// Keeps the backoff of a lane that has stopped gracefully, for the file's next turn.
+    pub(super) fn remember_backoff(
         &self,
         lease: &Lease,
-        resumed: &ResumedLaneState,
+        resumed_state: &ResumedLaneState,
         pipeline: Pipeline,
-        notices: &mut OutageReporter,
+        reporter: &mut OutageReporter,
     ) {
         if !self.memory.takes_turns() {
             return;
         }
-        if notices.has_finished_attempt() {
+
+        if reporter.has_finished_attempt() {
             // The last answer may have arrived during the stop.
-            notices.report_health(lease, pipeline.health(), self.is_probing(&pipeline, resumed.head, notices));
+            let is_probing = self.is_probing(&pipeline, resumed_state.head, reporter);
+            reporter.report_health(lease, pipeline.health(), is_probing);
         }
-        if matches!(pipeline.health(), LaneHealth::Open { error, .. } if DeliveryStop::read(error).is_some()) {
+
+        let needs_operator =
+            matches!(pipeline.health(), LaneHealth::Open { error, .. } if DeliveryStop::read(error).is_some());
+        if needs_operator {
             return;
         }
-        let (now, head) = (clock::mono(), resumed.head.max(pipeline.read_position()));
-        let earlier = resumed.outage.filter(|_| pipeline.totals().delivered == 0);
+
+        let now = clock::mono();
+        let head = resumed_state.head.max(pipeline.read_position());
+        // The last turn's outage continues only if this turn has delivered nothing.
+        let previous_times = resumed_state.outage_times.filter(|_| pipeline.totals().delivered == 0);
         let Some(backoff) = pipeline.into_backoff() else { return };
-        let (began, until) = (earlier.map_or(now, |times| times.began), backoff.until().unwrap_or(now));
-        let times = OutageTimes { began, until, next_turn: until.max(now.plus(now.since(began).min(TURNS_APART_MS))) };
+
+        // Opening a file is costly, so the turns become rarer as the outage gets older.
+        let began_at = previous_times.map_or(now, |times| times.began);
+        let pause_end = backoff.until().unwrap_or(now);
+        let turn_gap_ms = now.since(began_at).min(TURN_GAP_MS_MAX);
+        let next_turn = pause_end.max(now.plus(turn_gap_ms));
+        let new_times = OutageTimes { began: began_at, until: pause_end, next_turn };
+
         let outage = RememberedOutage {
             settings: self.settings.clone(),
-            operation: resumed.operation,
+            operation: resumed_state.last_operation,
             backoff: Some(backoff),
-            logged: notices.take_outage(),
-            times: earlier.filter(|_| !notices.has_finished_attempt()).unwrap_or(times),
+            logged: reporter.take_outage(),
+            // A turn without an attempt does not postpone the next one.
+            times: previous_times.filter(|_| !reporter.has_finished_attempt()).unwrap_or(new_times),
             head,
             woken_at: None,
         };
