@@ -47,11 +47,11 @@ pub(crate) struct AssignmentTracker {
     pub(crate) split: LaneAssignment,
     pub(crate) usage: LaneUsage,
     /// The trial starts of a handler.
-    pub(crate) starts: Option<HandlerStarts>,
+    pub(crate) handler_starts: Option<HandlerStarts>,
     /// Whether the standby was logged.
-    pub(crate) is_logged: bool,
+    pub(crate) is_standby_logged: bool,
     /// The stored assignment, which applies while blocked events postpone the change.
-    pub(crate) interim: Option<LaneAssignment>,
+    pub(crate) interim_assignment: Option<LaneAssignment>,
     was_postponed: bool,
     phase: AssignmentPhase,
     /// Why the last change was refused.
@@ -60,13 +60,13 @@ pub(crate) struct AssignmentTracker {
 
 impl AssignmentTracker {
     pub(crate) fn new(destination: &DestinationConfig) -> Self {
-        let starts = HandlerStarts::for_program(destination.factory.extra_settings().program);
+        let handler_starts = HandlerStarts::for_program(destination.factory.extra_settings().program);
         Self {
             split: split_of(destination),
             usage: LaneUsage::default(),
-            starts,
-            is_logged: false,
-            interim: None,
+            handler_starts,
+            is_standby_logged: false,
+            interim_assignment: None,
             was_postponed: false,
             phase: AssignmentPhase::New,
             refusal: None,
@@ -75,74 +75,97 @@ impl AssignmentTracker {
 
     /// Whether the relay delivers, under the configured assignment or the interim one.
     pub(crate) fn has_joined(&self) -> bool {
-        self.phase == AssignmentPhase::InEffect || self.interim.is_some()
+        self.phase == AssignmentPhase::InEffect || self.interim_assignment.is_some()
     }
 
+    /// Whether the relay waits to apply its configured assignment, because it stands by or the change is postponed.
     pub(crate) fn is_standing_by(&self) -> bool {
-        self.phase == AssignmentPhase::StandingBy || self.interim.is_some()
+        self.phase == AssignmentPhase::StandingBy || self.interim_assignment.is_some()
     }
 
-    /// Returns whether the change is postponed for the first time.
-    pub(crate) fn set_interim(&mut self, interim: Option<LaneAssignment>) -> bool {
-        self.interim = interim;
-        self.interim.is_some() && !std::mem::replace(&mut self.was_postponed, true)
+    /// Sets the assignment that applies while the change is postponed. Returns whether it is postponed for the first
+    /// time.
+    pub(crate) fn set_interim_assignment(&mut self, interim_assignment: Option<LaneAssignment>) -> bool {
+        self.interim_assignment = interim_assignment;
+
+        let is_first_postponement = self.interim_assignment.is_some() && !self.was_postponed;
+        self.was_postponed |= is_first_postponement;
+        is_first_postponement
     }
 
-    /// The relay has registered under the stored assignment.
-    pub(crate) fn joined(&mut self) {
-        if self.interim.is_some() {
+    /// Notes that the relay has registered under the stored assignment: the configured one, unless its change is
+    /// postponed.
+    pub(crate) fn mark_joined(&mut self) {
+        if self.interim_assignment.is_some() {
             self.usage = LaneUsage::default();
         } else {
-            self.applied();
+            self.mark_applied();
         }
     }
 
-    pub(crate) fn applied(&mut self) {
-        (self.phase, self.refusal, self.is_logged, self.usage) =
-            (AssignmentPhase::InEffect, None, false, LaneUsage::default());
+    /// Notes that the configured assignment is in effect.
+    pub(crate) fn mark_applied(&mut self) {
+        self.phase = AssignmentPhase::InEffect;
+        self.refusal = None;
+        self.is_standby_logged = false;
+        self.usage = LaneUsage::default();
     }
 
-    /// Returns whether the error differs from the last one.
-    pub(crate) fn refused(&mut self, error: &str) -> bool {
-        (self.phase, self.usage) = (AssignmentPhase::StandingBy, LaneUsage::default());
-        self.refusal.replace(error.to_owned()).as_deref() != Some(error)
+    /// Notes that the store has refused the change. Returns whether the error differs from the last one.
+    pub(crate) fn mark_refused(&mut self, error: &str) -> bool {
+        self.phase = AssignmentPhase::StandingBy;
+        self.usage = LaneUsage::default();
+
+        let previous_error = self.refusal.replace(error.to_owned());
+        previous_error.as_deref() != Some(error)
     }
 
-    /// Decides from the last observation in `usage`.
-    pub(crate) fn next_step(&mut self, may_ask: bool) -> AssignmentStep {
-        let LaneUsage { lanes, changes, unused_for, .. } = &self.usage;
-        let is_unfinished = lanes.iter().any(LanePosition::is_changing_lanes);
-        let is_stored = |assignment: &LaneAssignment| !is_unfinished && lanes.iter().all(|at| at.split == *assignment);
-        self.interim.take_if(|interim| !is_stored(interim));
-        if self.interim.is_some() || is_stored(&self.split) {
+    /// Decides from the last observation of the lanes whether the relay joins them as they are stored, changes them to
+    /// its configured assignment, or stands by.
+    pub(crate) fn next_step(&mut self, may_ask_holders: bool) -> AssignmentStep {
+        let LaneUsage { lanes, heartbeat_changes, unused_for, .. } = &self.usage;
+        let is_change_unfinished = lanes.iter().any(LanePosition::is_changing_lanes);
+        let is_stored = |assignment: &LaneAssignment| {
+            !is_change_unfinished && lanes.iter().all(|position| position.split == *assignment)
+        };
+
+        let configured_assignment = &self.split;
+        self.interim_assignment.take_if(|assignment| !is_stored(assignment));
+        if self.interim_assignment.is_some() || is_stored(configured_assignment) {
             return AssignmentStep::Join;
         }
+
+        let was_never_seen_in_use = unused_for.is_some() && *heartbeat_changes == 0;
         let is_abandoned = *unused_for >= Some(TAKE_BACK_AFTER) && !self.is_paused();
-        let is_trial_due = self.starts.as_ref().is_none_or(HandlerStarts::is_trial_due);
+        let may_try_handler = self.handler_starts.as_ref().is_none_or(HandlerStarts::is_trial_due);
         let is_held = lanes.iter().any(LanePosition::is_held);
-        let step;
-        (self.phase, step) = match self.phase {
-            AssignmentPhase::New if is_abandoned || (unused_for.is_some() && *changes == 0) => {
+
+        // Holders are asked only after a start or reload, so that relays with different configurations do not alternate.
+        let (next_phase, step) = match self.phase {
+            AssignmentPhase::New if is_abandoned || was_never_seen_in_use => {
                 (AssignmentPhase::New, AssignmentStep::TakeUnused)
             }
-            AssignmentPhase::New if is_held && may_ask && is_trial_due => {
+            AssignmentPhase::New if is_held && may_ask_holders && may_try_handler => {
                 (AssignmentPhase::New, AssignmentStep::AskHolders)
             }
             AssignmentPhase::New => (AssignmentPhase::New, AssignmentStep::StandBy),
-            AssignmentPhase::TakingBack if is_unfinished => (AssignmentPhase::TakingBack, AssignmentStep::TakeUnused),
+            AssignmentPhase::TakingBack if is_change_unfinished => {
+                (AssignmentPhase::TakingBack, AssignmentStep::TakeUnused)
+            }
             _ if is_abandoned => (AssignmentPhase::TakingBack, AssignmentStep::TakeUnused),
             _ => (AssignmentPhase::StandingBy, AssignmentStep::StandBy),
         };
+        self.phase = next_phase;
         step
     }
 
     fn is_paused(&self) -> bool {
-        self.usage.lanes.iter().any(|at| at.pause.is_some())
+        self.usage.lanes.iter().any(|position| position.pause.is_some())
     }
 
-    /// What a drain reports of a destination that stands by.
+    /// The outcome that a drain reports for a destination that stands by.
     pub(crate) fn standby_reason(&self) -> DrainOutcome {
-        let holder = self.usage.lanes.iter().find_map(|at| at.holder.clone());
+        let holder = self.usage.lanes.iter().find_map(|position| position.holder.clone());
         match &self.refusal {
             Some(error) => DrainOutcome::Failed { error: error.clone() },
             None if self.is_paused() => DrainOutcome::Paused,
@@ -150,17 +173,21 @@ impl AssignmentTracker {
         }
     }
 
-    /// Whether a drain should wait, because no other relay is known to serve the lanes. See [`crate::DispatcherSettings::final_drain`].
-    pub(crate) fn may_become_unused(&self, final_drain: Option<Duration>) -> bool {
-        let is_served = |at: &LanePosition| {
-            let runs_here = at.holder.as_deref().and_then(HolderInfo::of).is_some_and(|holder| holder.runs_here());
-            let lease = Duration::from_millis(at.lease_ms.unsigned_abs());
-            self.usage.changes > 0 || final_drain.is_some_and(|timeout| runs_here || lease >= timeout)
+    /// Whether a drain should wait for the lanes, because no other relay is known to serve them. `final_drain_timeout`
+    /// is [`crate::DispatcherSettings::final_drain`].
+    pub(crate) fn may_become_unused(&self, final_drain_timeout: Option<Duration>) -> bool {
+        let is_served = |position: &LanePosition| {
+            let runs_here =
+                position.holder.as_deref().and_then(HolderInfo::of).is_some_and(|holder| holder.runs_here());
+            let lease_duration = Duration::from_millis(position.lease_ms.unsigned_abs());
+            self.usage.heartbeat_changes > 0
+                || final_drain_timeout.is_some_and(|timeout| runs_here || lease_duration >= timeout)
         };
-        // A relay that stops releases each lane once.
-        let may_have_stopped = self.usage.changes as usize <= self.usage.lanes.len();
-        let is_in_use = self.usage.lanes.iter().any(|at| at.is_held() && is_served(at));
-        self.refusal.is_none() && !self.is_paused() && may_have_stopped && !is_in_use
+
+        // A relay that stops releases each lane once. More changes than that show that it is alive.
+        let holder_may_have_stopped = self.usage.heartbeat_changes as usize <= self.usage.lanes.len();
+        let is_in_use = self.usage.lanes.iter().any(|position| position.is_held() && is_served(position));
+        self.refusal.is_none() && !self.is_paused() && holder_may_have_stopped && !is_in_use
     }
 }
 
@@ -170,12 +197,13 @@ pub(crate) fn is_served_with_other_filter(
     configured: &[ConfiguredDestination],
     lanes: &[LanePosition],
 ) -> Result<bool, StoreError> {
-    let holders = lanes.iter().filter_map(|at| at.holder.as_deref());
+    let holders = lanes.iter().filter_map(|position| position.holder.as_deref());
     // Only a lane that has had a job reports a failed start.
-    let broken: Vec<_> = holders.filter(|holder| cannot_start(holder)).map(HolderInfo::of).collect();
-    for at in lanes.iter().filter(|at| at.is_held()) {
-        let is_broken = broken.contains(&at.holder.as_deref().and_then(HolderInfo::of));
-        if !is_broken && has_other_filter(store, configured, &at.destination, at.lane)? {
+    let broken_holders: Vec<_> = holders.filter(|holder| cannot_start(holder)).map(HolderInfo::of).collect();
+
+    for position in lanes.iter().filter(|position| position.is_held()) {
+        let is_holder_broken = broken_holders.contains(&position.holder.as_deref().and_then(HolderInfo::of));
+        if !is_holder_broken && has_other_filter(store, configured, &position.destination, position.lane)? {
             return Ok(true);
         }
     }

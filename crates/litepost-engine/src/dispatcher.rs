@@ -42,13 +42,13 @@ use crate::table_gate::TableGateFactory;
 use crate::writer::WriterHandle;
 
 /// The delay between attempts to register a destination that the outbox does not know.
-const REGISTER_AGAIN: Duration = Duration::from_millis(500);
+const REGISTER_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// `run_until_idle` gives up after this many attempts to register.
 const REGISTER_TRIES_WHEN_DRAINING: u32 = 5;
 /// The longest wait to fill a batch while other files need a turn.
 const LINGER_MAX: Duration = Duration::from_secs(5);
 
-const FORGOTTEN: &str =
+const FORGOTTEN_ERROR: &str =
     "it was forgotten; remove it from the configuration, or restart the relay to add it as a new destination";
 
 /// The settings that all lanes of an outbox share.
@@ -77,20 +77,20 @@ pub struct DispatcherSettings {
 
 /// Runs the lanes of one outbox.
 pub struct Dispatcher<'a> {
-    open: &'a OpenOutbox,
+    open_outbox: &'a OpenOutbox,
     destinations: &'a mut Vec<DestinationConfig>,
-    orders: &'a mut DestinationUpdates,
+    updates: &'a mut DestinationUpdates,
     settings: DispatcherSettings,
     tasks: LaneTasks,
     /// Registered and not started yet.
-    ready: Vec<DestinationConfig>,
+    ready_to_start: Vec<DestinationConfig>,
     /// The destinations that wait for a rename, or for their lane assignment.
-    waiting: Vec<DeferredRegistration>,
+    deferred_registrations: Vec<DeferredRegistration>,
     /// The destinations that the outbox has had under their present settings.
-    known: Vec<DestinationConfig>,
-    renames: RenameWatches,
+    registered_before: Vec<DestinationConfig>,
+    rename_watches: RenameWatches,
     /// The filters of `destinations`, for the lanes.
-    configured: watch::Sender<Arc<[ConfiguredDestination]>>,
+    filters: watch::Sender<Arc<[ConfiguredDestination]>>,
     table_gates: Option<TableGateFactory>,
 }
 
@@ -98,37 +98,42 @@ impl<'a> Dispatcher<'a> {
     /// Registers every destination before any starts; otherwise events could be pruned that an unregistered one needs. If it
     /// gives up, it returns the registration error.
     pub async fn register(
-        open: &'a OpenOutbox,
+        open_outbox: &'a OpenOutbox,
         destinations: &'a mut Vec<DestinationConfig>,
-        orders: &'a mut DestinationUpdates,
+        updates: &'a mut DestinationUpdates,
         settings: DispatcherSettings,
     ) -> Result<Self, String> {
-        let configured = watch::Sender::new(filters_of(destinations, settings.is_table_file));
-        let mut this = Self {
-            open,
+        let filters = watch::Sender::new(filters_of(destinations, settings.is_table_file));
+        let mut dispatcher = Self {
+            open_outbox,
             destinations,
-            orders,
+            updates,
             settings,
             tasks: LaneTasks::default(),
-            ready: Vec::new(),
-            waiting: Vec::new(),
-            known: Vec::new(),
-            renames: RenameWatches::default(),
-            configured,
+            ready_to_start: Vec::new(),
+            deferred_registrations: Vec::new(),
+            registered_before: Vec::new(),
+            rename_watches: RenameWatches::default(),
+            filters,
             table_gates: None,
         };
-        let mut tries = 0;
+
+        let mut failed_attempts = 0;
         loop {
-            this.ready = this.register_missing().await;
-            let Some((_, error)) = this.tasks.unknown.first() else { return Ok(this) };
-            tries += 1;
-            if this.is_stopping() || (this.settings.until_idle && tries >= REGISTER_TRIES_WHEN_DRAINING) {
+            dispatcher.ready_to_start = dispatcher.register_missing().await;
+            let failed_registrations = &dispatcher.tasks.unknown;
+            let Some((_, error)) = failed_registrations.first() else { return Ok(dispatcher) };
+
+            failed_attempts += 1;
+            let drain_gives_up = dispatcher.settings.until_idle && failed_attempts >= REGISTER_TRIES_WHEN_DRAINING;
+            if dispatcher.is_stopping() || drain_gives_up {
                 return Err(error.clone());
             }
+
             tokio::select! {
-                () = this.settings.stop.cancelled() => return Err(error.clone()),
-                order = this.orders.next() => this.apply(order),
-                () = tokio::time::sleep(REGISTER_AGAIN) => {}
+                () = dispatcher.settings.stop.cancelled() => return Err(error.clone()),
+                update = dispatcher.updates.next() => dispatcher.apply_update(update),
+                () = tokio::time::sleep(REGISTER_RETRY_DELAY) => {}
             }
         }
     }
@@ -141,29 +146,34 @@ impl<'a> Dispatcher<'a> {
 
     /// Delivers, and applies configuration changes, until all lanes have ended.
     pub async fn run(&mut self) {
-        let ready = std::mem::take(&mut self.ready);
-        self.launch(ready);
+        let ready_to_start = std::mem::take(&mut self.ready_to_start);
+        self.start_destinations(ready_to_start);
+
         loop {
-            let can_start = self.orders.inbox.is_some() || self.tasks.is_changing() || !self.waiting.is_empty();
-            let (idle, stopping) = (self.tasks.running.is_empty(), self.is_stopping());
-            if idle && (!can_start || stopping) {
+            let may_start_more =
+                self.updates.inbox.is_some() || self.tasks.is_changing() || !self.deferred_registrations.is_empty();
+            let is_idle = self.tasks.running.is_empty();
+            let is_stopping = self.is_stopping();
+            if is_idle && (!may_start_more || is_stopping) {
                 break;
             }
-            let has_unregistered = !self.tasks.unknown.is_empty() || !self.waiting.is_empty();
-            let unregistered = has_unregistered && !stopping;
+
+            let has_unregistered = !self.tasks.unknown.is_empty() || !self.deferred_registrations.is_empty();
+            let should_retry = has_unregistered && !is_stopping;
             tokio::select! {
                 () = self.tasks.changed() => {}
-                order = self.orders.next(), if !stopping => self.apply(order),
-                () = tokio::time::sleep(REGISTER_AGAIN), if unregistered => {}
-                () = self.settings.stop.cancelled(), if idle => break,
+                update = self.updates.next(), if !is_stopping => self.apply_update(update),
+                () = tokio::time::sleep(REGISTER_RETRY_DELAY), if should_retry => {}
+                () = self.settings.stop.cancelled(), if is_idle => break,
             }
+
             if !self.is_stopping() {
-                let ready = self.register_missing().await;
-                self.launch(ready);
+                let ready_to_start = self.register_missing().await;
+                self.start_destinations(ready_to_start);
             }
         }
 
-        // A change that has become possible during this turn gives the file another one.
+        // If the file is open only in turns, a postponed lane change that has become possible gives it another turn.
         if self.settings.memory.takes_turns() {
             for destination in &self.destinations.clone() {
                 let _ = self.recheck_postponement(destination).await;
@@ -171,35 +181,43 @@ impl<'a> Dispatcher<'a> {
         }
     }
 
-    /// Delivers what is pending. Needs [`DispatcherSettings::until_idle`].
+    /// Delivers the pending events. Needs [`DispatcherSettings::until_idle`].
     pub async fn drain(&mut self) {
         loop {
-            let ready = self.finish_changes().await;
-            self.launch(ready);
-            if !self.waiting.iter().any(|waiting| waiting.may_expire)
-                || self.settings.stop.run_until_cancelled(tokio::time::sleep(REGISTER_AGAIN)).await.is_none()
-            {
+            let ready_to_start = self.finish_reassignments().await;
+            self.start_destinations(ready_to_start);
+
+            // A deferred destination is worth waiting for only while another relay's lease may still expire.
+            if !self.deferred_registrations.iter().any(|registration| registration.lease_may_expire) {
                 break;
             }
-            self.ready = self.register_missing().await;
+
+            let retry_delay = tokio::time::sleep(REGISTER_RETRY_DELAY);
+            let is_stopped = self.settings.stop.run_until_cancelled(retry_delay).await.is_none();
+            if is_stopped {
+                break;
+            }
+            self.ready_to_start = self.register_missing().await;
         }
+
         self.tasks.all_ended().await;
     }
 
     /// Waits for the reassignments, and returns the destinations that can start.
-    async fn finish_changes(&mut self) -> Vec<DestinationConfig> {
+    async fn finish_reassignments(&mut self) -> Vec<DestinationConfig> {
         while self.tasks.finish_changes().await {
-            self.ready = self.register_missing().await;
+            self.ready_to_start = self.register_missing().await;
         }
-        std::mem::take(&mut self.ready)
+        std::mem::take(&mut self.ready_to_start)
     }
 
-    /// After [`Dispatcher::drain`], runs the `wanted` destinations once more.
-    pub async fn drain_again(&mut self, wanted: impl Fn(&str) -> bool + Send) {
-        self.ready = self.register_missing().await;
-        let mut ready = self.finish_changes().await;
-        ready.retain(|destination| wanted(&destination.name));
-        self.launch(ready);
+    /// After [`Dispatcher::drain`], runs the selected destinations once more.
+    pub async fn drain_again(&mut self, is_selected: impl Fn(&str) -> bool + Send) {
+        self.ready_to_start = self.register_missing().await;
+        let mut ready_to_start = self.finish_reassignments().await;
+        ready_to_start.retain(|destination| is_selected(&destination.name));
+
+        self.start_destinations(ready_to_start);
         self.tasks.all_ended().await;
     }
 
@@ -208,16 +226,21 @@ impl<'a> Dispatcher<'a> {
         &mut self.tasks.reports
     }
 
-    /// All reports, in the order of the configuration.
+    /// All reports, in the order of the configuration, including those of destinations that never started.
     #[must_use]
     pub fn finish(mut self) -> Vec<LaneReport> {
-        for report in self.waiting.iter().flat_map(|waiting| unstarted_lanes(&waiting.destination, &waiting.reason)) {
-            self.tasks.record(report);
+        for DeferredRegistration { destination, reason, .. } in &self.deferred_registrations {
+            for report in unstarted_lanes(destination, reason) {
+                self.tasks.record(report);
+            }
         }
+
         let mut reports = self.tasks.reports;
-        reports.extend(self.tasks.unknown.iter().flat_map(|(destination, error)| failed_lanes(destination, error)));
-        let order = |name: &str| self.destinations.iter().position(|destination| *destination.name == *name);
-        reports.sort_by_key(|report| (order(&report.destination), report.lane));
+        let failed_registrations = &self.tasks.unknown;
+        reports.extend(failed_registrations.iter().flat_map(|(destination, error)| failed_lanes(destination, error)));
+
+        let index_in_config = |name: &str| self.destinations.iter().position(|destination| *destination.name == *name);
+        reports.sort_by_key(|report| (index_in_config(&report.destination), report.lane));
         reports
     }
 
@@ -225,93 +248,117 @@ impl<'a> Dispatcher<'a> {
         self.settings.stop.is_cancelled()
     }
 
-    fn apply(&mut self, order: DestinationUpdate) {
-        if order.is_reload {
-            self.settings.memory.reload_assignments(&order.destinations);
+    /// Switches to the destinations of `update`, and stops those that it removes or changes.
+    fn apply_update(&mut self, update: DestinationUpdate) {
+        if update.is_reload {
+            self.settings.memory.reload_assignments(&update.destinations);
         }
-        self.known.retain(|known| order.destinations.iter().any(|destination| destination.is_same(known)));
-        self.orders.apply(order, self.destinations);
+        self.registered_before
+            .retain(|old_config| update.destinations.iter().any(|new_config| new_config.is_same(old_config)));
+        self.updates.apply(update, self.destinations);
+
         self.tasks.failed.clear();
-        self.open.coverage.set(self.destinations);
+        self.open_outbox.coverage.set(self.destinations);
         self.tasks.stop_unwanted(self.destinations);
-        self.configured.send_replace(filters_of(self.destinations, self.settings.is_table_file));
+        self.filters.send_replace(filters_of(self.destinations, self.settings.is_table_file));
     }
 
-    /// Whether the file has the destination's first lane.
-    async fn is_known(writer: &WriterHandle, destination: &DestinationConfig) -> bool {
-        writer.load(&destination.name, 0, Millis(0)).await.is_ok()
+    /// Whether the outbox has the destination's first lane.
+    async fn is_registered(writer: &WriterHandle, destination: &DestinationConfig) -> bool {
+        let first_lane = 0;
+        writer.load(&destination.name, first_lane, Millis(0)).await.is_ok()
     }
 
-    /// Starts the lanes of `ready`, unless the file does not know all destinations yet. Answers the pending orders once
-    /// no lane is starting or stopping.
-    fn launch(&mut self, ready: Vec<DestinationConfig>) {
-        if !self.tasks.unknown.is_empty() {
+    /// Starts the lanes of `ready_to_start`, unless the outbox does not know all destinations yet. Acknowledges the
+    /// pending configuration updates once no lane is starting or stopping.
+    fn start_destinations(&mut self, ready_to_start: Vec<DestinationConfig>) {
+        let has_failed_registrations = !self.tasks.unknown.is_empty();
+        if has_failed_registrations {
             return;
         }
-        for destination in ready {
+
+        for destination in ready_to_start {
             self.start_lanes(destination);
         }
+
         if self.tasks.is_steady() {
-            for done in self.orders.waiting.drain(..) {
+            for requester in self.updates.waiting.drain(..) {
                 // The requester may have stopped waiting.
-                let _ = done.send(());
+                let _ = requester.send(());
             }
         }
     }
 
+    /// Spawns a task for each lane. While blocked events postpone a change of the lane assignment, the lanes run with
+    /// an interim configuration that keeps the stored one.
     fn start_lanes(&mut self, destination: DestinationConfig) {
         let stop = self.settings.stop.child_token();
-        let interim = self.assignment(&destination).interim.map(|stored| interim_settings(&destination, stored));
+        let interim_config = self
+            .assignment_tracker(&destination)
+            .interim_assignment
+            .map(|assignment| interim_settings(&destination, assignment));
 
         let mut postponement = JoinSet::new();
-        if interim.is_some() && !self.settings.until_idle {
-            let change = AssignmentChange::new(self.open, &destination);
+        if interim_config.is_some() && !self.settings.until_idle {
+            let change = AssignmentChange::new(self.open_outbox, &destination);
             postponement.spawn(change.stop_when_possible(stop.clone()).in_current_span());
         }
 
-        let effective = interim.as_ref().unwrap_or(&destination);
-        let shared = SharedLaneState::new(effective);
-        let count = effective.lanes.max(1);
+        let effective_config = interim_config.as_ref().unwrap_or(&destination);
+        let shared = SharedLaneState::new(effective_config);
+        let count = effective_config.lanes.max(1);
         for index in 0..count {
-            let mut lane = self.lane(effective, Lane { index, count }, shared.clone(), stop.clone());
+            let mut task = self.build_lane_task(effective_config, Lane { index, count }, shared.clone(), stop.clone());
             // A backoff is kept between turns for as long as the configured settings stay the same.
-            lane.turns = LaneTurns::new(&self.settings.memory, &destination, index, self.orders.sleeps);
-            let id = self.tasks.lanes.spawn(lane.run().in_current_span()).id();
-            self.tasks.destination_of.insert(id, Arc::clone(&destination.name));
+            task.turns = LaneTurns::new(&self.settings.memory, &destination, index, self.updates.sleeps);
+
+            let task_id = self.tasks.lanes.spawn(task.run().in_current_span()).id();
+            self.tasks.destination_of.insert(task_id, Arc::clone(&destination.name));
         }
 
         let running = RunningDestination { config: destination, stop, lanes: count, _postponement: postponement };
         self.tasks.running.push(running);
     }
 
-    /// Registers the configured destinations that are not running.
+    /// Registers the configured destinations that are not running, and returns those that can start.
     async fn register_missing(&mut self) -> Vec<DestinationConfig> {
-        let (mut ready, writer) = (Vec::new(), self.open.writer.handle());
-        let (before, waited) = (std::mem::take(&mut self.tasks.unknown), std::mem::take(&mut self.waiting));
-        let compared = self.follow_configuration(&waited).await;
+        let mut ready_to_start = Vec::new();
+        let writer = self.open_outbox.writer.handle();
+        let previous_failures = std::mem::take(&mut self.tasks.unknown);
+        let previous_deferrals = std::mem::take(&mut self.deferred_registrations);
+        let rename_result = self.apply_renames(&previous_deferrals).await;
+
         for destination in &self.destinations.clone() {
             let name = &destination.name;
-            if !self.tasks.misses(name) || self.waiting.iter().any(|waiting| waiting.destination.name == *name) {
+            let needs_registration = self.tasks.misses(name)
+                && !self.deferred_registrations.iter().any(|registration| registration.destination.name == *name);
+            if !needs_registration {
                 continue;
             }
-            let registered = match &compared {
+
+            let registration_result = match &rename_result {
                 // The destination may have been renamed, so it must not be registered as new.
-                Err(error) if !Self::is_known(&writer, destination).await => Err(error.clone()),
+                Err(error) if !Self::is_registered(&writer, destination).await => Err(error.clone()),
                 _ => self.register_or_postpone(destination).await,
             };
-            match registered {
-                Ok(RegistrationOutcome::Step(AssignmentStep::Join)) => ready.push(destination.clone()),
+
+            match registration_result {
+                Ok(RegistrationOutcome::Step(AssignmentStep::Join)) => ready_to_start.push(destination.clone()),
                 Ok(RegistrationOutcome::Step(AssignmentStep::StandBy)) => self.stand_by(destination),
                 Ok(RegistrationOutcome::Step(step)) => {
-                    self.change_lanes(destination, step == AssignmentStep::AskHolders);
+                    let asks_holders = step == AssignmentStep::AskHolders;
+                    self.change_lanes(destination, asks_holders);
                 }
                 Ok(RegistrationOutcome::Refused(error)) => self.tasks.fail(destination, &error),
-                Ok(RegistrationOutcome::Forgotten) => self.retry_later(destination, FORGOTTEN, &waited),
-                Err(error) if Self::is_known(&writer, destination).await => {
-                    self.retry_later(destination, &error, &waited);
+                Ok(RegistrationOutcome::Forgotten) => {
+                    self.retry_later(destination, FORGOTTEN_ERROR, &previous_deferrals);
+                }
+                Err(error) if Self::is_registered(&writer, destination).await => {
+                    self.retry_later(destination, &error, &previous_deferrals);
                 }
                 Err(error) => {
-                    if !before.iter().any(|(told, _)| told.name == *name) {
+                    let is_already_logged = previous_failures.iter().any(|(config, _)| config.name == *name);
+                    if !is_already_logged {
                         tracing::warn!(destination = %name, %error, "cannot register the destination; retrying, and destinations that start with it wait \
                              until it is registered");
                     }
@@ -319,97 +366,136 @@ impl<'a> Dispatcher<'a> {
                 }
             }
         }
-        ready
+
+        ready_to_start
     }
 
-    /// Makes the renames that the configuration implies, and lists those that must wait.
-    async fn follow_configuration(&mut self, before: &[DeferredRegistration]) -> Result<(), String> {
-        let wanted = Arc::clone(&self.configured.borrow());
-        let missing = || self.destinations.iter().filter(|destination| self.tasks.misses(&destination.name));
-        if missing().next().is_none() {
+    /// Makes the renames that the configuration implies, and defers the destinations whose rename must wait. Also logs
+    /// how many older events the other new or changed destinations will receive.
+    async fn apply_renames(&mut self, previous_deferrals: &[DeferredRegistration]) -> Result<(), String> {
+        let filters = Arc::clone(&self.filters.borrow());
+        let unstarted_destinations =
+            || self.destinations.iter().filter(|destination| self.tasks.misses(&destination.name));
+        if unstarted_destinations().next().is_none() {
             return Ok(());
         }
-        let all = Arc::clone(&wanted);
-        let ReceiverDifferences { renames, mut changed } =
-            self.open.writer.handle().call(move |store| store.compare(&all)).await?;
+
+        let filters_for_writer = Arc::clone(&filters);
+        let ReceiverDifferences { renames, changed: mut changed_names } =
+            self.open_outbox.writer.handle().call(move |store| store.compare(&filters_for_writer)).await?;
+
         for rename in &renames {
-            let Some(destination) = missing().find(|destination| *destination.name == *rename.to) else { continue };
-            self.known.retain(|known| known.name != destination.name);
+            let Some(destination) = unstarted_destinations().find(|destination| *destination.name == *rename.to) else {
+                continue;
+            };
+            self.registered_before.retain(|config| config.name != destination.name);
+
+            // This relay's own lanes must first stop under the old name.
             if self.tasks.is_active(&rename.from) {
-                self.waiting.push(DeferredRegistration {
+                self.deferred_registrations.push(DeferredRegistration {
                     destination: destination.clone(),
                     reason: DrainOutcome::Stopped,
-                    may_expire: true,
+                    lease_may_expire: true,
                 });
                 continue;
             }
-            let followed = self.renames.follow((self.open, &self.settings), destination, (rename, Arc::clone(&wanted)));
-            let Some(waiting) = followed.await else { continue };
-            if !before.iter().any(|old| old.destination.name == destination.name && old.reason == waiting.reason) {
-                waiting.log(&rename.from);
+
+            let attempt = self.rename_watches.rename_or_defer(
+                (self.open_outbox, &self.settings),
+                destination,
+                (rename, Arc::clone(&filters)),
+            );
+            let Some(deferral) = attempt.await else { continue };
+            let is_already_logged = previous_deferrals
+                .iter()
+                .any(|previous| previous.destination.name == destination.name && previous.reason == deferral.reason);
+            if !is_already_logged {
+                deferral.log_delayed_rename(&rename.from);
             }
-            self.waiting.push(waiting);
+            self.deferred_registrations.push(deferral);
         }
-        changed
-            .retain(|name| missing().any(|own| *own.name == **name) && renames.iter().all(|rename| rename.to != *name));
-        if !changed.is_empty() {
-            renames::log_older_events(self.open, wanted, changed).await;
+
+        changed_names.retain(|name| {
+            let is_unstarted = unstarted_destinations().any(|destination| *destination.name == **name);
+            is_unstarted && renames.iter().all(|rename| rename.to != *name)
+        });
+        if !changed_names.is_empty() {
+            renames::log_older_events(self.open_outbox, filters, changed_names).await;
         }
         Ok(())
     }
 
-    /// Registers the destination under its stored lane assignment if blocked events postpone the configured one.
+    /// Tries to register the destination. If blocked events postpone the change to its configured lane assignment,
+    /// registers it under the stored one.
     async fn register_or_postpone(&mut self, destination: &DestinationConfig) -> Result<RegistrationOutcome, String> {
         self.recheck_postponement(destination).await?;
-        let outcome = self.register_one(destination).await?;
+        let outcome = self.try_register(destination).await?;
 
-        let needs_change =
+        let needs_lane_change =
             matches!(outcome, RegistrationOutcome::Step(AssignmentStep::AskHolders | AssignmentStep::TakeUnused));
-        let change = || AssignmentChange::new(self.open, destination);
-        if needs_change && change().update_postponement(&self.settings.memory).await? {
-            return self.register_one(destination).await;
+        if needs_lane_change {
+            let is_postponed =
+                AssignmentChange::new(self.open_outbox, destination).update_postponement(&self.settings.memory).await?;
+            if is_postponed {
+                return self.try_register(destination).await;
+            }
         }
         Ok(outcome)
     }
 
+    /// If blocked events have postponed the destination's lane change, finds out whether they still do.
     async fn recheck_postponement(&mut self, destination: &DestinationConfig) -> Result<(), String> {
-        if self.assignment(destination).interim.is_some() {
-            AssignmentChange::new(self.open, destination).update_postponement(&self.settings.memory).await?;
+        let is_postponed = self.assignment_tracker(destination).interim_assignment.is_some();
+        if is_postponed {
+            AssignmentChange::new(self.open_outbox, destination).update_postponement(&self.settings.memory).await?;
         }
         Ok(())
     }
 
-    async fn register_one(&mut self, destination: &DestinationConfig) -> Result<RegistrationOutcome, String> {
-        let was_known = self.known.iter().any(|known| known.name == destination.name);
+    /// Makes one attempt on the writer's thread, with a copy of the assignment tracker, and keeps the updated copy.
+    async fn try_register(&mut self, destination: &DestinationConfig) -> Result<RegistrationOutcome, String> {
+        let was_registered = self.registered_before.iter().any(|config| config.name == destination.name);
         let mut registration = RegistrationRequest {
             destination: destination.clone(),
-            assignment: self.assignment(destination),
-            configured: Arc::clone(&self.configured.borrow()),
+            tracker: self.assignment_tracker(destination),
+            configured: Arc::clone(&self.filters.borrow()),
             is_drain: self.settings.until_idle,
-            was_known,
+            was_registered,
         };
-        let (outcome, assignment) = self
-            .open
+
+        let (outcome, updated_tracker) = self
+            .open_outbox
             .writer
             .handle()
-            .call(move |store| Ok((registration.attempt(store)?, registration.assignment)))
+            .call(move |store| Ok((registration.try_register(store)?, registration.tracker)))
             .await?;
-        self.settings.memory.with_assignment(destination, |known| *known = assignment);
-        self.known.extend((!was_known).then(|| destination.clone()));
+
+        self.settings.memory.with_assignment(destination, |tracker| *tracker = updated_tracker);
+        if !was_registered {
+            self.registered_before.push(destination.clone());
+        }
         Ok(outcome)
     }
 
-    fn assignment(&self, destination: &DestinationConfig) -> AssignmentTracker {
-        self.settings.memory.with_assignment(destination, |assignment| assignment.clone())
+    fn assignment_tracker(&self, destination: &DestinationConfig) -> AssignmentTracker {
+        self.settings.memory.with_assignment(destination, |tracker| tracker.clone())
     }
 
+    /// Starts to change the stored lane assignment in the background. With `asks_holders`, the lanes are requested from
+    /// their holders; otherwise they are taken only if they are still unused.
     fn change_lanes(&mut self, destination: &DestinationConfig, asks_holders: bool) {
-        let (AssignmentTracker { usage, starts, .. }, stop) =
-            (self.assignment(destination), self.settings.stop.clone());
-        let lane = || self.lane(destination, Lane::ONLY, SharedLaneState::new(destination), stop.child_token());
-        let trial = starts.filter(|_| asks_holders).map(|starts| lane().try_starting_handler(starts).boxed());
+        let AssignmentTracker { usage, handler_starts, .. } = self.assignment_tracker(destination);
+        let stop = self.settings.stop.clone();
+
+        // A relay may ask for a handler's lanes only after its own handler has started.
+        let trial = handler_starts.filter(|_| asks_holders).map(|starts| {
+            let task =
+                self.build_lane_task(destination, Lane::ONLY, SharedLaneState::new(destination), stop.child_token());
+            task.try_starting_handler(starts).boxed()
+        });
+
         let change = ReassignmentTask {
-            outbox: Arc::clone(&self.open.outbox),
+            outbox: Arc::clone(&self.open_outbox.outbox),
             destination: destination.clone(),
             memory: self.settings.memory.clone(),
             stop,
@@ -418,27 +504,51 @@ impl<'a> Dispatcher<'a> {
         self.tasks.change_lanes(change, trial);
     }
 
+    /// Defers a destination whose stored lane assignment differs from the configured one, and logs that once.
     fn stand_by(&mut self, destination: &DestinationConfig) {
-        if !self.settings.memory.with_assignment(destination, |own| std::mem::replace(&mut own.is_logged, true)) {
+        let was_logged = self
+            .settings
+            .memory
+            .with_assignment(destination, |tracker| std::mem::replace(&mut tracker.is_standby_logged, true));
+        if !was_logged {
             tracing::warn!(destination = %destination.name, "standing by: the outbox has other `lanes`, `ordering` or `priority`; \
                  this relay applies its own when no relay uses the lanes");
         }
-        let assignment = self.assignment(destination);
-        let (reason, may_expire) =
-            (assignment.standby_reason(), assignment.may_become_unused(self.settings.final_drain));
-        self.waiting.push(DeferredRegistration { destination: destination.clone(), reason, may_expire });
+
+        let tracker = self.assignment_tracker(destination);
+        let reason = tracker.standby_reason();
+        let lease_may_expire = tracker.may_become_unused(self.settings.final_drain);
+        self.deferred_registrations.push(DeferredRegistration {
+            destination: destination.clone(),
+            reason,
+            lease_may_expire,
+        });
     }
 
-    /// Logs the error unless it is among those that were `waited` for.
-    fn retry_later(&mut self, destination: &DestinationConfig, error: &str, waited: &[DeferredRegistration]) {
+    /// Defers the destination's registration. Logs the error unless the previous attempt failed in the same way.
+    fn retry_later(
+        &mut self,
+        destination: &DestinationConfig,
+        error: &str,
+        previous_deferrals: &[DeferredRegistration],
+    ) {
         let reason = DrainOutcome::Failed { error: error.to_owned() };
-        if !waited.iter().any(|old| old.destination.name == destination.name && old.reason == reason) {
+        let is_already_logged = previous_deferrals
+            .iter()
+            .any(|previous| previous.destination.name == destination.name && previous.reason == reason);
+        if !is_already_logged {
             tracing::warn!(destination = %destination.name, error, "cannot register the destination; retrying");
         }
-        self.waiting.push(DeferredRegistration { destination: destination.clone(), reason, may_expire: false });
+
+        self.deferred_registrations.push(DeferredRegistration {
+            destination: destination.clone(),
+            reason,
+            lease_may_expire: false,
+        });
     }
 
-    fn lane(
+    /// Assembles everything that one lane of `destination` needs to run. It does not start the lane.
+    fn build_lane_task(
         &self,
         destination: &DestinationConfig,
         lane: Lane,
@@ -447,20 +557,22 @@ impl<'a> Dispatcher<'a> {
     ) -> LaneTask {
         let mut config = pipeline_of(destination, lane, self.settings.max_pending);
         if self.settings.is_brief {
+            // The outbox is closed as soon as its lanes have saved their progress, so save without delay.
             config.save_idle_ms = 0;
         }
+
         LaneTask {
             adoptions: 0.into(),
-            outbox: Arc::clone(&self.open.outbox),
+            outbox: Arc::clone(&self.open_outbox.outbox),
             destination: Arc::clone(&destination.name),
-            configured: self.configured.subscribe(),
+            configured: self.filters.subscribe(),
             lane,
             config,
             factory: Arc::clone(&destination.factory),
             deadline: destination.deadline,
             batch_events: destination.pipeline.batch_events,
             has_max_pending: self.settings.max_pending.is_some(),
-            pace: self.pace_of(destination),
+            pace: self.polling_policy(destination),
             repairs: shared.repairs.subscribe().into(),
             shared,
             claim: LeaseClaim {
@@ -468,9 +580,9 @@ impl<'a> Dispatcher<'a> {
                 holder_json: holder_with_handover(&HolderInfo::current(), stop_within_ms(destination.deadline)),
                 lease_ms: destination.lease_ms,
             },
-            reader: self.open.reader.handle(),
-            writer: self.open.writer.handle(),
-            coverage: self.open.coverage.clone(),
+            reader: self.open_outbox.reader.handle(),
+            writer: self.open_outbox.writer.handle(),
+            coverage: self.open_outbox.coverage.clone(),
             stop,
             until_idle: self.settings.until_idle,
             final_drain: self.settings.final_drain,
@@ -478,16 +590,23 @@ impl<'a> Dispatcher<'a> {
             meter: LaneMetrics::new(&destination.name, lane),
             beat: self.settings.pulse.lane(&destination.name),
             table_gate: self.table_gates.as_ref().and_then(|gate_for| gate_for(destination, lane.index)),
-            turns: LaneTurns::new(&self.settings.memory, destination, lane.index, self.orders.sleeps),
+            turns: LaneTurns::new(&self.settings.memory, destination, lane.index, self.updates.sleeps),
         }
     }
 
-    /// A drain does not wait to fill batches. With `max_pending`, a delay between reads would block producers.
-    fn pace_of(&self, destination: &DestinationConfig) -> Option<PollingPolicy> {
-        let mut pace = destination.pace.filter(|_| !self.settings.until_idle)?;
-        if self.orders.is_intermittent() {
-            pace.max_wait = pace.max_wait.min(LINGER_MAX);
+    /// How the destination waits to fill its batches; `None` if it does not, as in a drain.
+    fn polling_policy(&self, destination: &DestinationConfig) -> Option<PollingPolicy> {
+        let is_drain = self.settings.until_idle;
+        let mut policy = destination.pace.filter(|_| !is_drain)?;
+
+        let other_files_need_turns = self.updates.is_intermittent();
+        if other_files_need_turns {
+            policy.max_wait = policy.max_wait.min(LINGER_MAX);
         }
-        Some(if self.settings.max_pending.is_some() { PollingPolicy { rest: Duration::ZERO, ..pace } } else { pace })
+        if self.settings.max_pending.is_some() {
+            // A delay between reads would block producers.
+            policy.rest = Duration::ZERO;
+        }
+        Some(policy)
     }
 }

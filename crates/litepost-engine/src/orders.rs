@@ -21,7 +21,7 @@ pub struct DestinationUpdate {
 
 /// The configuration changes for one outbox, and the requesters that await an answer.
 pub struct DestinationUpdates {
-    /// `None` if no orders can arrive.
+    /// `None` if no updates can arrive.
     pub inbox: Option<mpsc::UnboundedReceiver<DestinationUpdate>>,
     /// Answered when the lanes run.
     pub waiting: Vec<oneshot::Sender<()>>,
@@ -32,19 +32,19 @@ pub struct DestinationUpdates {
 }
 
 impl DestinationUpdates {
-    /// The next order. Never returns if none can arrive.
+    /// Waits for the next update. Never returns if none can arrive.
     pub async fn next(&mut self) -> DestinationUpdate {
-        let order = match &mut self.inbox {
+        let update = match &mut self.inbox {
             Some(inbox) => inbox.recv().await,
             None => None,
         };
-        match order {
-            Some(order) => order,
+        match update {
+            Some(update) => update,
             None => std::future::pending().await,
         }
     }
 
-    /// See [`DestinationUpdates::intermittent`].
+    /// Whether the outbox is closed whenever it is idle, to make room for others.
     #[must_use]
     pub fn is_intermittent(&self) -> bool {
         self.intermittent.load(Ordering::Relaxed)
@@ -56,7 +56,8 @@ impl DestinationUpdates {
         self.sleeps || self.is_intermittent()
     }
 
-    /// Keeps `start = "now"` from skipping what is written while the outbox waits for its turn.
+    /// Pins `start = "now"` to the current time if the outbox is open only in turns. Otherwise it would skip the events
+    /// that are written while the outbox waits for its turn.
     pub fn fix_start(&self, destinations: &mut [DestinationConfig]) {
         if self.is_intermittent() {
             for destination in destinations.iter_mut().filter(|destination| destination.start == StartPosition::Now) {
@@ -65,15 +66,17 @@ impl DestinationUpdates {
         }
     }
 
-    /// Replaces `destinations` with those of `order`.
-    pub fn apply(&mut self, mut order: DestinationUpdate, destinations: &mut Vec<DestinationConfig>) {
+    /// Replaces `destinations` with those of `update`, and queues its requester for an answer.
+    pub fn apply(&mut self, mut update: DestinationUpdate, destinations: &mut Vec<DestinationConfig>) {
         // A destination that is not registered yet keeps the start that it was given.
-        for destination in order.destinations.iter_mut().filter(|destination| destination.start == StartPosition::Now) {
-            let known = destinations.iter().find(|known| known.name == destination.name);
-            destination.start = known.map_or(StartPosition::Now, |known| known.start);
+        for destination in update.destinations.iter_mut().filter(|destination| destination.start == StartPosition::Now)
+        {
+            let previous_config = destinations.iter().find(|config| config.name == destination.name);
+            destination.start = previous_config.map_or(StartPosition::Now, |config| config.start);
         }
-        *destinations = order.destinations;
+
+        *destinations = update.destinations;
         self.fix_start(destinations);
-        self.waiting.push(order.done);
+        self.waiting.push(update.done);
     }
 }

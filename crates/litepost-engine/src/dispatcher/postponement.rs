@@ -28,70 +28,75 @@ pub(super) struct AssignmentChange {
 }
 
 impl AssignmentChange {
-    pub(super) fn new(open: &OpenOutbox, destination: &DestinationConfig) -> Self {
-        Self { outbox: Arc::clone(&open.outbox), destination: destination.clone() }
+    pub(super) fn new(open_outbox: &OpenOutbox, destination: &DestinationConfig) -> Self {
+        Self { outbox: Arc::clone(&open_outbox.outbox), destination: destination.clone() }
     }
 
-    /// The stored assignment, if the change is postponed. Takes no lane.
-    async fn read_interim(&self) -> Result<Option<LaneAssignment>, String> {
+    /// Returns the stored lane assignment if blocked events postpone the change to the configured one. Takes no lane.
+    async fn read_interim_assignment(&self) -> Result<Option<LaneAssignment>, String> {
         let outbox = Arc::clone(&self.outbox);
         let name = Arc::clone(&self.destination.name);
-        let configured = split_of(&self.destination);
+        let configured_assignment = split_of(&self.destination);
 
-        let read = move || outbox.store().read(|snapshot| interim_assignment(snapshot, &name, &configured));
-        let interim = tokio::task::spawn_blocking(read).await.map_err(|error| error.to_string())?;
-        interim.map_err(|error| explain(&error))
+        let query = move || outbox.store().read(|snapshot| interim_assignment(snapshot, &name, &configured_assignment));
+        let query_result = tokio::task::spawn_blocking(query).await.map_err(|error| error.to_string())?;
+        query_result.map_err(|error| explain(&error))
     }
 
-    /// Records in `memory` whether the change is postponed, and returns that.
+    /// Checks whether blocked events postpone the change, records that in `memory`, and returns it. Warns once.
     pub(super) async fn update_postponement(&self, memory: &LaneMemory) -> Result<bool, String> {
-        let interim = self.read_interim().await?;
-        let is_postponed = interim.is_some();
+        let assignment_to_keep = self.read_interim_assignment().await?;
+        let is_postponed = assignment_to_keep.is_some();
 
-        let is_first = memory.with_assignment(&self.destination, |assignment| assignment.set_interim(interim));
-        if is_first {
+        let is_first_postponement =
+            memory.with_assignment(&self.destination, |tracker| tracker.set_interim_assignment(assignment_to_keep));
+        if is_first_postponement {
             tracing::warn!(destination = %self.destination.name, "{SUMMARY}; {NEXT_STEP}");
         }
         Ok(is_postponed)
     }
 
-    /// Stops the lanes when the change is no longer postponed. The dispatcher then makes it.
-    pub(super) async fn stop_when_possible(self, lanes: CancellationToken) {
+    /// Polls until no blocked event postpones the change, and then stops the lanes. The dispatcher then makes the change.
+    pub(super) async fn stop_when_possible(self, stop_lanes: CancellationToken) {
         let mut pause = CHECK_EVERY;
         let mut possible_since = None;
 
-        while lanes.run_until_cancelled(tokio::time::sleep(pause)).await.is_some() {
+        while stop_lanes.run_until_cancelled(tokio::time::sleep(pause)).await.is_some() {
             let began_at = clock::instant();
-            let is_possible = self.read_interim().await == Ok(None);
-            possible_since = is_possible.then(|| possible_since.unwrap_or_else(clock::mono));
+            let is_change_possible = self.read_interim_assignment().await == Ok(None);
+            possible_since = is_change_possible.then(|| possible_since.unwrap_or_else(clock::mono));
 
-            // Nobody has chosen this moment, so other events should not wait for a long call that is already running.
-            if possible_since.is_some_and(|since| !self.has_call_from_before(since)) {
+            // A stop makes all other events wait for the running calls. No operator has asked for it now, so let the
+            // older calls, which may be long, finish first.
+            if possible_since.is_some_and(|since| !self.has_call_started_by(since)) {
                 tracing::info!(destination = %self.destination.name, "no event is blocked any more; finishing deliveries to change the order");
-                lanes.cancel();
+                stop_lanes.cancel();
             }
-            pause = CHECK_EVERY.max(clock::instant().duration_since(began_at) * PAUSE_FACTOR);
+
+            let check_time = clock::instant().duration_since(began_at);
+            pause = CHECK_EVERY.max(check_time * PAUSE_FACTOR);
         }
     }
 
-    fn has_call_from_before(&self, time: Millis) -> bool {
-        let outbox = self.outbox.store().id();
+    /// Whether a call to this destination that started at or before `time` is still running.
+    fn has_call_started_by(&self, time: Millis) -> bool {
+        let outbox_id = self.outbox.store().id();
         running_calls()
             .iter()
-            .any(|call| *call.outbox == *outbox && call.destination == self.destination.name && call.started <= time)
+            .any(|call| *call.outbox == *outbox_id && call.destination == self.destination.name && call.started <= time)
     }
 }
 
-/// The settings with which a destination delivers under the `stored` assignment.
-pub(super) fn interim_settings(configured: &DestinationConfig, stored: LaneAssignment) -> DestinationConfig {
-    let mut interim = configured.clone();
-    interim.lanes = stored.lanes;
-    interim.pipeline.ordering = stored.ordering;
-    interim.pipeline.priority = stored.priority;
+/// The settings with which a destination delivers while it must keep its stored lane assignment.
+pub(super) fn interim_settings(config: &DestinationConfig, stored_assignment: LaneAssignment) -> DestinationConfig {
+    let mut interim_config = config.clone();
+    interim_config.lanes = stored_assignment.lanes;
+    interim_config.pipeline.ordering = stored_assignment.ordering;
+    interim_config.pipeline.priority = stored_assignment.priority;
 
     // `keyed` is stored as `key`. A sink that wants no order must not begin to order its keyless events.
-    if configured.pipeline.ordering == Ordering::None && !configured.pipeline.statements_only {
-        interim.factory = ExtraSettings::attach(interim.factory, |extra| extra.is_keyed = true);
+    if config.pipeline.ordering == Ordering::None && !config.pipeline.statements_only {
+        interim_config.factory = ExtraSettings::attach(interim_config.factory, |extra| extra.is_keyed = true);
     }
-    interim
+    interim_config
 }

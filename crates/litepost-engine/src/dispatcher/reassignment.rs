@@ -34,75 +34,91 @@ pub(super) struct ReassignmentTask {
 }
 
 impl ReassignmentTask {
-    /// Makes the change if the handler's `trial` start succeeds, and records the result. Returns the error of a temporary failure.
+    /// Changes the stored lane assignment, unless the handler's `trial` start fails, and records the result. Returns the
+    /// error of a temporary failure.
     pub(super) async fn run(self, trial: Option<BoxFuture<'static, bool>>) -> Option<String> {
         if let Some(trial) = trial {
-            self.stop.run_until_cancelled(trial).await.filter(|has_started| *has_started)?;
+            let has_handler_started = self.stop.run_until_cancelled(trial).await?;
+            if !has_handler_started {
+                return None;
+            }
         }
-        // The attempt changes the heartbeats itself, also if it is interrupted.
-        self.memory.with_assignment(&self.destination, |assignment| assignment.usage = LaneUsage::default());
-        let (blocking, destination) = (self.clone(), &self.destination.name);
-        if self.unused_lanes.is_none() {
+
+        // Forget the observed heartbeats: this attempt changes them itself, even if it is interrupted.
+        self.memory.with_assignment(&self.destination, |tracker| tracker.usage = LaneUsage::default());
+
+        let destination = &self.destination.name;
+        let asks_holders = self.unused_lanes.is_none();
+        if asks_holders {
             tracing::info!(target: LOG_TARGET, %destination, "changing the lanes; all of them wait until the running calls have finished");
         }
-        let changed =
-            tokio::task::spawn_blocking(move || blocking.change().inspect_err(|error| blocking.note_refusal(error)));
-        let panicked = |error: tokio::task::JoinError| {
+
+        let task = self.clone();
+        let change_handle =
+            tokio::task::spawn_blocking(move || task.store_assignment().inspect_err(|error| task.store_refusal(error)));
+        let panic_to_error = |error: tokio::task::JoinError| {
             Err(StoreError::Refused { message: error.to_string(), way_out: "report this as a bug" })
         };
-        match changed.await.unwrap_or_else(panicked) {
+
+        match change_handle.await.unwrap_or_else(panic_to_error) {
             Ok(LaneChangeReport { from, to, reordered, .. }) => {
-                self.memory.with_assignment(&self.destination, AssignmentTracker::applied);
-                // Otherwise another relay has made the change, or an interrupted one was undone.
+                self.memory.with_assignment(&self.destination, AssignmentTracker::mark_applied);
+                // Nothing differs if another relay has made the change, or if an interrupted one was undone.
                 if from != to || reordered {
-                    let split = split_of(&self.destination);
-                    tracing::info!(target: LOG_TARGET, %destination, from, to, ordering = split.ordering.as_str(), priority = split.priority.to_text(), "reassigned lanes");
+                    let new_assignment = split_of(&self.destination);
+                    tracing::info!(target: LOG_TARGET, %destination, from, to, ordering = new_assignment.ordering.as_str(), priority = new_assignment.priority.to_text(), "reassigned lanes");
                 }
             }
             // An event was blocked during the handover. The next registration finds that.
             Err(error) if is_postponement(&error) => {}
             Err(error) if self.is_refusal(&error) => {
                 let error = explain(&error);
-                if self.memory.with_assignment(&self.destination, |assignment| assignment.refused(&error)) {
+                let is_new_error =
+                    self.memory.with_assignment(&self.destination, |tracker| tracker.mark_refused(&error));
+                if is_new_error {
                     tracing::error!(target: LOG_TARGET, %destination, %error, "cannot register the destination");
                 }
             }
             Err(error) => {
                 self.stop.run_until_cancelled(tokio::time::sleep(RETRY_AFTER)).await;
-                let was_overtaken = self.unused_lanes.is_some() && matches!(error, StoreError::LaneHeld { .. });
-                return (!was_overtaken).then(|| explain(&error));
+                let other_relay_took_lane = !asks_holders && matches!(error, StoreError::LaneHeld { .. });
+                return (!other_relay_took_lane).then(|| explain(&error));
             }
         }
         None
     }
 
-    /// Blocks.
-    fn change(&self) -> Result<LaneChangeReport, StoreError> {
-        let who = AuditAttribution { actor: "relay".into(), reason: Some("configuration change".into()) };
-        let (name, stop) = (&self.destination.name, self.stop.clone());
-        let operator = Operator::open(self.outbox.store(), who)?.until(move || stop.is_cancelled());
+    /// Takes the destination's lanes, and stores the configured assignment. Blocks.
+    fn store_assignment(&self) -> Result<LaneChangeReport, StoreError> {
+        let attribution = AuditAttribution { actor: "relay".into(), reason: Some("configuration change".into()) };
+        let name = &self.destination.name;
+        let stop = self.stop.clone();
+        let operator = Operator::open(self.outbox.store(), attribution)?.until(move || stop.is_cancelled());
+
         let mut operator = match &self.unused_lanes {
             Some(lanes) => operator.if_unused(lanes.clone()),
+            // Ask the holders, and wait long enough for the lease of a dead one to expire.
             None => operator.outlast_leases(name)?,
         };
         operator.change_lanes(name, split_of(&self.destination))
     }
 
+    /// Whether the error is permanent, and caused neither by another holder nor by this relay's stop.
     fn is_refusal(&self, error: &StoreError) -> bool {
         !error.is_transient() && !matches!(error, StoreError::LaneHeld { .. }) && !self.stop.is_cancelled()
     }
 
     /// Stores a refusal, so that `litepost status` and the dashboard show it too. Blocks.
-    fn note_refusal(&self, error: &StoreError) {
+    fn store_refusal(&self, error: &StoreError) {
         if self.is_refusal(error) && !is_postponement(error) {
-            let noted = self
+            let write_result = self
                 .outbox
                 .store()
                 .lanes()
                 .and_then(|mut store| store.note_stalled(&self.destination.name, &explain(error)));
-            noted.unwrap_or_else(
-                |error| tracing::warn!(target: LOG_TARGET, %error, "cannot record the destination's state"),
-            );
+            if let Err(error) = write_result {
+                tracing::warn!(target: LOG_TARGET, %error, "cannot record the destination's state");
+            }
         }
     }
 }

@@ -11,11 +11,11 @@ use crate::explain;
 
 pub(super) struct RegistrationRequest {
     pub(super) destination: DestinationConfig,
-    pub(super) assignment: AssignmentTracker,
+    pub(super) tracker: AssignmentTracker,
     pub(super) configured: Arc<[ConfiguredDestination]>,
     pub(super) is_drain: bool,
     /// Whether the outbox has had the destination since it was opened.
-    pub(super) was_known: bool,
+    pub(super) was_registered: bool,
 }
 
 pub(super) enum RegistrationOutcome {
@@ -28,24 +28,32 @@ pub(super) enum RegistrationOutcome {
 }
 
 impl RegistrationRequest {
-    /// Blocks.
-    pub(super) fn attempt(&mut self, store: &mut dyn LaneWrite) -> Result<RegistrationOutcome, StoreError> {
+    /// Registers the destination if this relay can deliver under the stored lane assignment. Otherwise returns the step
+    /// that must come first, or why it cannot be registered. Blocks.
+    pub(super) fn try_register(&mut self, store: &mut dyn LaneWrite) -> Result<RegistrationOutcome, StoreError> {
         let DestinationConfig { name, factory, start, .. } = &self.destination;
         let mut lanes = store.lane_positions()?;
-        lanes.retain(|at| *at.destination == **name);
-        let is_known = !lanes.is_empty();
-        if self.was_known && !is_known {
+        lanes.retain(|lane| *lane.destination == **name);
+
+        let is_registered = !lanes.is_empty();
+        if self.was_registered && !is_registered {
             return Ok(RegistrationOutcome::Forgotten);
         }
-        let may_ask = !self.is_drain && !is_served_with_other_filter(store.stored(), &self.configured, &lanes)?;
-        self.assignment.usage.observe(store, lanes)?;
-        let step = self.assignment.next_step(may_ask);
+
+        let may_ask_holders = !self.is_drain && !is_served_with_other_filter(store.stored(), &self.configured, &lanes)?;
+        self.tracker.usage.observe(store, lanes)?;
+        let step = self.tracker.next_step(may_ask_holders);
+
         if step == AssignmentStep::Join {
-            let assignment = self.assignment.interim.as_ref().unwrap_or(&self.assignment.split);
-            let registered = store.register(name, assignment.clone(), *start);
-            match registered.and_then(|()| store.note_ledger(name, factory.remembers())) {
-                Ok(()) => self.assignment.joined(),
-                Err(error @ StoreError::Refused { .. }) if is_known => {
+            let configured_assignment = &self.tracker.split;
+            let assignment = self.tracker.interim_assignment.as_ref().unwrap_or(configured_assignment);
+            let result = store.register(name, assignment.clone(), *start).and_then(|()| {
+                let has_ledger = factory.remembers();
+                store.note_ledger(name, has_ledger)
+            });
+            match result {
+                Ok(()) => self.tracker.mark_joined(),
+                Err(error @ StoreError::Refused { .. }) if is_registered => {
                     return Ok(RegistrationOutcome::Refused(explain(&error)));
                 }
                 Err(error) => return Err(error),

@@ -24,11 +24,11 @@ pub(super) struct DeferredRegistration {
     pub(super) destination: DestinationConfig,
     pub(super) reason: DrainOutcome,
     /// Whether a drain should wait, because another relay's lease may still expire.
-    pub(super) may_expire: bool,
+    pub(super) lease_may_expire: bool,
 }
 
 impl DeferredRegistration {
-    pub(super) fn log(&self, from: &str) {
+    pub(super) fn log_delayed_rename(&self, from: &str) {
         let to = &self.destination.name;
         if let DrainOutcome::Failed { error } = &self.reason {
             tracing::warn!(%from, %to, %error, "cannot rename the destination; retrying");
@@ -43,85 +43,115 @@ impl DeferredRegistration {
 pub(super) struct RenameWatches(HashMap<(String, u32), HeartbeatWatch>);
 
 impl RenameWatches {
-    /// Makes the rename. `None` if the destination can be registered.
-    pub(super) async fn follow(
+    /// Renames the destination in the outbox, unless another relay holds a lane under the old name. Returns why the
+    /// registration must wait, or `None` if it can go ahead.
+    pub(super) async fn rename_or_defer(
         &mut self,
-        (open, settings): (&OpenOutbox, &DispatcherSettings),
+        (open_outbox, settings): (&OpenOutbox, &DispatcherSettings),
         destination: &DestinationConfig,
-        (rename, wanted): (&SinkRename, Arc<[ConfiguredDestination]>),
+        (rename, filters): (&SinkRename, Arc<[ConfiguredDestination]>),
     ) -> Option<DeferredRegistration> {
-        let waiting =
-            |reason, may_expire| Some(DeferredRegistration { destination: destination.clone(), reason, may_expire });
-        match self.holder((open, settings), destination, &rename.from).await {
+        let defer = |reason, lease_may_expire| {
+            Some(DeferredRegistration { destination: destination.clone(), reason, lease_may_expire })
+        };
+        let defer_failed = |error| defer(DrainOutcome::Failed { error }, false);
+
+        match self.find_remaining_holder((open_outbox, settings), destination, &rename.from).await {
             Ok(None) => {}
-            Ok(Some((by, may_expire))) => return waiting(DrainOutcome::HeldElsewhere { by }, may_expire),
-            Err(error) => return waiting(DrainOutcome::Failed { error }, false),
+            Ok(Some((holder, lease_may_expire))) => {
+                return defer(DrainOutcome::HeldElsewhere { by: holder }, lease_may_expire);
+            }
+            Err(error) => return defer_failed(error),
         }
-        let (outbox, asked) = (Arc::clone(&open.outbox), rename.clone());
-        let renamed = tokio::task::spawn_blocking(move || {
-            let who = AuditAttribution { actor: "relay".into(), reason: Some("configuration change".into()) };
-            Operator::open(outbox.store(), who)?.patience(Duration::ZERO).follow_rename(&asked, &wanted)
+
+        let outbox = Arc::clone(&open_outbox.outbox);
+        let owned_rename = rename.clone();
+        let rename_task = tokio::task::spawn_blocking(move || {
+            let attribution = AuditAttribution { actor: "relay".into(), reason: Some("configuration change".into()) };
+            let max_wait_for_lanes = Duration::ZERO;
+            Operator::open(outbox.store(), attribution)?
+                .patience(max_wait_for_lanes)
+                .follow_rename(&owned_rename, &filters)
         });
-        let (from, to) = (&rename.from, &rename.to);
-        match renamed.await {
+
+        let SinkRename { from, to, .. } = rename;
+        match rename_task.await {
             Ok(Ok(true)) => tracing::info!(%from, %to, "renamed the destination: it has the same receiver and filter"),
             // Another relay was faster.
             Ok(Ok(false)) => {}
-            Ok(Err(StoreError::LaneHeld { by, .. })) => return waiting(DrainOutcome::HeldElsewhere { by }, false),
-            // As a new sink, it still skips what its receiver has settled.
+            Ok(Err(StoreError::LaneHeld { by: holder, .. })) => {
+                let lease_may_expire = false;
+                return defer(DrainOutcome::HeldElsewhere { by: holder }, lease_may_expire);
+            }
+            // As a new sink, it still skips the events that its receiver has settled.
             Ok(Err(error @ StoreError::Refused { .. })) => {
                 tracing::warn!(%from, %to, %error, "cannot rename the destination; the new one takes its topics over");
             }
-            Ok(Err(error)) => return waiting(DrainOutcome::Failed { error: explain(&error) }, false),
-            Err(error) => return waiting(DrainOutcome::Failed { error: error.to_string() }, false),
+            Ok(Err(error)) => return defer_failed(explain(&error)),
+            Err(error) => return defer_failed(error.to_string()),
         }
-        self.0.retain(|(name, _), _| name != from);
+
+        self.0.retain(|(watched_name, _lane), _watch| watched_name != from);
         None
     }
 
-    /// Ends the expired leases of `from`. Returns a holder that remains, and whether all such leases may still expire.
-    async fn holder(
+    /// Ends the expired leases of the destination `old_name`. Returns a holder that remains, and whether all remaining
+    /// leases may still expire.
+    async fn find_remaining_holder(
         &mut self,
-        (open, settings): (&OpenOutbox, &DispatcherSettings),
+        (open_outbox, settings): (&OpenOutbox, &DispatcherSettings),
         destination: &DestinationConfig,
-        from: &str,
+        old_name: &str,
     ) -> Result<Option<(String, bool)>, String> {
-        let (writer, mut found) = (open.writer.handle(), None);
-        // A relay is granted its own lanes at once.
+        let writer = open_outbox.writer.handle();
+        // Claim under another name, because a relay is granted its own lanes at once.
         let claim = LeaseClaim {
             owner: format!("{}/{}", settings.owner, destination.name),
             holder_json: HolderInfo::current().to_json(),
             lease_ms: destination.lease_ms,
         };
-        for at in writer.call(|store| store.lane_positions()).await? {
-            if at.destination != from || at.holder.as_deref().is_none_or(holder_is_gone) {
+
+        let mut remaining_holder = None;
+        for position in writer.call(|store| store.lane_positions()).await? {
+            if position.destination != old_name || position.holder.as_deref().is_none_or(holder_is_gone) {
                 continue;
             }
-            let watch = self.0.entry((at.destination, at.lane)).or_default();
-            match watch.ask(&writer, from, at.lane, &claim, async { Ok(false) }).await? {
+
+            let watch = self.0.entry((position.destination, position.lane)).or_default();
+            let may_request_handover = async { Ok(false) };
+            match watch.ask(&writer, old_name, position.lane, &claim, may_request_handover).await? {
                 AcquireOutcome::Granted(lease) => drop(writer.release(lease).await?),
-                AcquireOutcome::Held { by, .. }
-                    if watch.has_seen_renewal() || watch.is_served(settings.final_drain) =>
-                {
-                    return Ok(Some((by, false)));
+                AcquireOutcome::Held { by: holder, .. } => {
+                    // A final drain also gives up on a holder that runs here, or whose lease outlasts the drain.
+                    let lease_may_expire = !watch.has_seen_renewal() && !watch.is_served(settings.final_drain);
+                    remaining_holder = Some((holder, lease_may_expire));
+                    if !lease_may_expire {
+                        return Ok(remaining_holder);
+                    }
                 }
-                AcquireOutcome::Held { by, .. } => found = Some((by, true)),
                 AcquireOutcome::Wanted | AcquireOutcome::Paused => {}
             }
         }
-        Ok(found)
+        Ok(remaining_holder)
     }
 }
 
 /// Logs how many older events each of the sinks `names` will receive. It may read the whole log, so it has its own connection.
-pub(super) async fn log_older_events(open: &OpenOutbox, wanted: Arc<[ConfiguredDestination]>, names: Vec<String>) {
-    let outbox = Arc::clone(&open.outbox);
-    let count =
-        move || older_events(&*outbox.store().stored_state()?, &wanted, &|name| names.iter().any(|n| n == name));
-    let database = open.outbox.store().id();
-    match tokio::task::spawn_blocking(count).await {
-        Ok(Ok(found)) => {
-            for OlderEvents { destination, events, .. } in found {
+pub(super) async fn log_older_events(
+    open_outbox: &OpenOutbox,
+    filters: Arc<[ConfiguredDestination]>,
+    names: Vec<String>,
+) {
+    let outbox = Arc::clone(&open_outbox.outbox);
+    let count_events = move || {
+        let is_selected = |name: &str| names.iter().any(|selected_name| selected_name == name);
+        older_events(&*outbox.store().stored_state()?, &filters, &is_selected)
+    };
+
+    let database = open_outbox.outbox.store().id();
+    match tokio::task::spawn_blocking(count_events).await {
+        Ok(Ok(counts)) => {
+            for OlderEvents { destination, events, .. } in counts {
                 let plural = if events == 1 { "" } else { "s" };
                 tracing::warn!(%database, %destination, events, "{destination} will receive {events} older event{plural}");
             }
