@@ -41,21 +41,27 @@ impl CallGate {
         self.is_closed.subscribe()
     }
 
-    /// Whether the lane may start calls. If so, it counts as having one until its next [`CallGate::report`].
+    /// Whether the lane may start calls. If so, it counts as having one until its next [`Self::set_oldest_call`].
     pub(crate) fn admit(&self, lane: &LaneId) -> bool {
-        let mut calls = self.oldest_calls();
+        let mut call_starts = self.oldest_calls();
         let is_open = !*self.is_closed.borrow();
         if is_open {
-            calls.entry(lane.clone()).or_insert_with(clock::instant);
+            call_starts.entry(lane.clone()).or_insert_with(clock::instant);
         }
         is_open
     }
 
-    pub(crate) fn report(&self, lane: &LaneId, oldest_call: Option<Instant>) {
-        let mut calls = self.oldest_calls();
-        if let Some(began) = oldest_call {
-            calls.insert(lane.clone(), began);
-        } else if calls.remove(lane).is_some() && calls.is_empty() && *self.is_closed.borrow() {
+    /// Records when the lane's oldest running call began, or that it has none. Wakes [`CallGate::drained`] when the last
+    /// call has ended while the gate is closed.
+    pub(crate) fn set_oldest_call(&self, lane: &LaneId, oldest_call_start: Option<Instant>) {
+        let mut call_starts = self.oldest_calls();
+        if let Some(began_at) = oldest_call_start {
+            call_starts.insert(lane.clone(), began_at);
+            return;
+        }
+
+        let had_call = call_starts.remove(lane).is_some();
+        if had_call && call_starts.is_empty() && *self.is_closed.borrow() {
             self.drained.notify_one();
         }
     }

@@ -12,122 +12,144 @@ use crate::lane::filters_of;
 /// The destinations of an outbox and the topics that they take. A reload changes it.
 #[derive(Clone, Default)]
 pub struct TopicCoverage {
-    known: Arc<Mutex<CoverageState>>,
+    state: Arc<Mutex<CoverageState>>,
     /// Each connection attempt of a replica holds a weak reference.
-    connecting: Arc<()>,
+    connecting_replicas: Arc<()>,
 }
 
 #[derive(Default)]
 struct CoverageState {
-    takers: Vec<DestinationTopics>,
-    wanted: Vec<(DestinationFilter, LaneAssignment)>,
+    destinations: Vec<DestinationTopics>,
+    filters_and_assignments: Vec<(DestinationFilter, LaneAssignment)>,
     /// The unrouted topics that have already been logged.
-    told: Vec<ExcludedEventKind>,
+    logged_kinds: Vec<ExcludedEventKind>,
 }
 
 impl CoverageState {
     fn has_only_replicas(&self) -> bool {
-        !self.takers.is_empty() && self.takers.iter().all(|taker| taker.topics.is_internal())
+        !self.destinations.is_empty() && self.destinations.iter().all(|destination| destination.topics.is_internal())
     }
 }
 
 struct DestinationTopics {
     name: String,
     topics: TopicFilter,
-    /// Whether it executes statements.
-    statements: bool,
-    /// Whether it filters by headers.
-    asks: bool,
+    takes_only_statements: bool,
+    filters_by_headers: bool,
 }
 
 impl TopicCoverage {
     /// Whether a replica is connecting. The outbox shows its previous outage until that has ended.
     pub fn has_connecting_replica(&self) -> bool {
-        Arc::weak_count(&self.connecting) > 0
+        Arc::weak_count(&self.connecting_replicas) > 0
     }
 
     /// A replica counts as connecting until the result is dropped.
     pub(crate) fn mark_replica_connecting(&self) -> Weak<()> {
-        Arc::downgrade(&self.connecting)
+        Arc::downgrade(&self.connecting_replicas)
     }
 
-    /// Replaces the destinations.
+    /// Replaces the destinations, and forgets which unrouted topics were logged.
     pub fn set(&self, destinations: &[DestinationConfig]) {
-        let takers = destinations.iter().map(|d| DestinationTopics {
-            name: d.name.to_string(),
-            topics: d.pipeline.topics.clone(),
-            statements: d.pipeline.statements_only,
-            asks: !d.pipeline.headers.matches(None),
+        let destination_topics = destinations.iter().map(|destination| DestinationTopics {
+            name: destination.name.to_string(),
+            topics: destination.pipeline.topics.clone(),
+            takes_only_statements: destination.pipeline.statements_only,
+            filters_by_headers: !destination.pipeline.headers.matches(None),
         });
-        let routings = filters_of(destinations, false);
-        let wanted = routings.iter().map(|own| own.routing.clone()).zip(destinations.iter().map(split_of)).collect();
-        let known = CoverageState { takers: takers.collect(), wanted, told: Vec::new() };
-        *self.known.lock().unwrap_or_else(PoisonError::into_inner) = known;
+
+        let is_table_file = false;
+        let configured_destinations = filters_of(destinations, is_table_file);
+        let filters = configured_destinations.iter().map(|destination| destination.routing.clone());
+        let assignments = destinations.iter().map(split_of);
+        let filters_and_assignments = filters.zip(assignments).collect();
+
+        let state = CoverageState {
+            destinations: destination_topics.collect(),
+            filters_and_assignments,
+            logged_kinds: Vec::new(),
+        };
+        *self.state.lock().unwrap_or_else(PoisonError::into_inner) = state;
     }
 
     /// The filter and the lane assignment of each destination.
     pub fn wanted(&self) -> Vec<(DestinationFilter, LaneAssignment)> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner).wanted.clone()
+        self.state.lock().unwrap_or_else(PoisonError::into_inner).filters_and_assignments.clone()
     }
 
     /// Warns once about each topic that a lane passed over and no destination takes.
-    pub(crate) fn warn_of_unrouted(&self, left: Vec<ExcludedEventKind>) {
-        const TOLD_MAX: usize = 100;
-        if left.is_empty() {
+    pub(crate) fn warn_of_unrouted(&self, excluded_kinds: Vec<ExcludedEventKind>) {
+        const LOGGED_KINDS_MAX: usize = 100;
+        if excluded_kinds.is_empty() {
             return;
         }
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         // Replicas may be served by another relay than the destinations for events.
-        if known.has_only_replicas() {
+        if state.has_only_replicas() {
             return;
         }
-        for left in left {
-            let takes =
-                |taker: &DestinationTopics| (left.statement || !taker.statements) && taker.topics.matches(&left.topic);
-            if known.takers.iter().any(takes) || known.told.len() >= TOLD_MAX || known.told.contains(&left) {
+
+        for event_kind in excluded_kinds {
+            let is_routed = state.destinations.iter().any(|destination| {
+                (event_kind.statement || !destination.takes_only_statements)
+                    && destination.topics.matches(&event_kind.topic)
+            });
+            if is_routed || state.logged_kinds.len() >= LOGGED_KINDS_MAX || state.logged_kinds.contains(&event_kind) {
                 continue;
             }
+
             // An event without a type is a statement only to a SQL destination.
-            let is_statement = left.statement && known.takers.iter().any(|taker| taker.statements);
-            let events = if is_statement { "statements" } else { "events" };
-            let advice = match known.takers.iter().find(|taker| taker.topics.matches(&left.topic)) {
-                Some(taker) => format!(
-                    "{} takes only statements (type \"sql\"); to store other events as rows, add a SQL destination \
+            let is_statement =
+                event_kind.statement && state.destinations.iter().any(|destination| destination.takes_only_statements);
+            let noun = if is_statement { "statements" } else { "events" };
+            let advice =
+                match state.destinations.iter().find(|destination| destination.topics.matches(&event_kind.topic)) {
+                    Some(destination) => format!(
+                        "{} takes only statements (type \"sql\"); to store other events as rows, add a SQL destination \
                      with `events_table`",
-                    taker.name
-                ),
-                None => "add the topic to a destination to deliver them".to_owned(),
-            };
+                        destination.name
+                    ),
+                    None => "add the topic to a destination to deliver them".to_owned(),
+                };
             tracing::warn!(
-                topic = %left.topic,
-                "no destination matches {events} of this topic; they are kept for `retain_unrouted`, then deleted; \
+                topic = %event_kind.topic,
+                "no destination matches {noun} of this topic; they are kept for `retain_unrouted`, then deleted; \
                  {advice}"
             );
-            known.told.push(left);
+            state.logged_kinds.push(event_kind);
         }
     }
 
     /// Whether all destinations are replicas.
     #[must_use]
     pub fn has_only_replicas(&self) -> bool {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner).has_only_replicas()
+        self.state.lock().unwrap_or_else(PoisonError::into_inner).has_only_replicas()
     }
 
     /// The names of all destinations.
     pub fn names(&self) -> Vec<String> {
-        self.known
+        self.state
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
-            .takers
+            .destinations
             .iter()
-            .map(|taker| taker.name.clone())
+            .map(|destination| destination.name.clone())
             .collect()
     }
 
     /// The destinations that take an event of `topic` without headers, and whether one of them executes statements.
     pub fn of(&self, topic: &str) -> (Vec<String>, bool) {
-        let known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        let takers = || known.takers.iter().filter(|taker| !taker.asks && taker.topics.matches(topic));
-        (takers().map(|taker| taker.name.clone()).collect(), takers().any(|taker| taker.statements))
+        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let matching_destinations = || {
+            state
+                .destinations
+                .iter()
+                .filter(|destination| !destination.filters_by_headers && destination.topics.matches(topic))
+        };
+
+        let names = matching_destinations().map(|destination| destination.name.clone()).collect();
+        let executes_statements = matching_destinations().any(|destination| destination.takes_only_statements);
+        (names, executes_statements)
     }
 }

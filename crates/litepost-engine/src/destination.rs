@@ -49,46 +49,59 @@ impl DestinationConfig {
         self.settings = None;
     }
 
-    /// Whether the two deliver the same way. `start` only matters where a destination is new, and as part of its receiver.
+    /// Whether the two deliver in the same way. `start` is not compared directly: it matters only for a new destination,
+    /// and as part of the receiver's hash.
     #[doc(hidden)]
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
-        let same_factory =
-            Arc::ptr_eq(&self.factory, &other.factory) || (self.settings.is_some() && self.settings == other.settings);
-        let limits = |d: &Self| (d.lanes, d.deadline, d.lease_ms, d.pace, d.rate_limit);
-        let receiver = |d: &Self| d.factory.extra_settings().receiver;
-        same_factory
-            && (&self.name, &self.pipeline, limits(self)) == (&other.name, &other.pipeline, limits(other))
-            && receiver(self) == receiver(other)
+        let has_same_fingerprint = self.settings.is_some() && self.settings == other.settings;
+        let has_same_factory = Arc::ptr_eq(&self.factory, &other.factory) || has_same_fingerprint;
+        let limits_of =
+            |config: &Self| (config.lanes, config.deadline, config.lease_ms, config.pace, config.rate_limit);
+        let receiver_hash_of = |config: &Self| config.factory.extra_settings().receiver;
+
+        has_same_factory
+            && self.name == other.name
+            && self.pipeline == other.pipeline
+            && limits_of(self) == limits_of(other)
+            && receiver_hash_of(self) == receiver_hash_of(other)
     }
 }
 
 /// The configured lane assignment of a destination.
 pub(crate) fn split_of(destination: &DestinationConfig) -> LaneAssignment {
-    let (ordering, priority) = (destination.pipeline.ordering, destination.pipeline.priority.clone());
-    LaneAssignment { lanes: destination.lanes.max(1), ordering, priority }
+    LaneAssignment {
+        lanes: destination.lanes.max(1),
+        ordering: destination.pipeline.ordering,
+        priority: destination.pipeline.priority.clone(),
+    }
 }
 
 /// A lane's pipeline settings: the configured ones, limited by what the destination and the outbox allow.
 #[must_use]
 pub fn pipeline_of(destination: &DestinationConfig, lane: Lane, max_pending: Option<i64>) -> PipelineConfig {
-    let (configured, watermark) = (&destination.pipeline, destination.factory.needs_watermark());
+    let configured_pipeline = &destination.pipeline;
+    let needs_watermark = destination.factory.needs_watermark();
+
     // With `rate_limit` or `max_pending`, send one batch at a time.
-    let limited = destination.rate_limit.is_some() || max_pending.is_some();
-    let batches = if limited { 1 } else { destination.factory.batches_at_once() };
+    let is_limited = destination.rate_limit.is_some() || max_pending.is_some();
+    let batches_per_delivery = if is_limited { 1 } else { destination.factory.batches_at_once() };
     // A delivery holds at most one second's worth of the rate limit; a larger one would wait unexpectedly long.
-    let a_second = destination.rate_limit.map_or(usize::MAX, |rate| usize::try_from(rate.max(1)).unwrap_or(usize::MAX));
+    let events_per_second =
+        destination.rate_limit.map_or(usize::MAX, |rate| usize::try_from(rate.max(1)).unwrap_or(usize::MAX));
+
     let mut pipeline = PipelineConfig {
         destination: Arc::clone(&destination.name),
         lane,
-        watermark,
-        batch_events: configured.batch_events.saturating_mul(batches).min(a_second),
-        concurrency: if watermark { 1 } else { configured.concurrency },
-        ..configured.clone()
+        watermark: needs_watermark,
+        batch_events: configured_pipeline.batch_events.saturating_mul(batches_per_delivery).min(events_per_second),
+        concurrency: if needs_watermark { 1 } else { configured_pipeline.concurrency },
+        ..configured_pipeline.clone()
     };
+
     // Delivered events count as pending until they are saved, so keep them to a small part of `max_pending`.
-    if let Some(most) = max_pending {
-        pipeline.save_after_events = pipeline.save_after_events.min((most / 8).max(1));
+    if let Some(max_pending) = max_pending {
+        pipeline.save_after_events = pipeline.save_after_events.min((max_pending / 8).max(1));
         pipeline.save_pause_ms = 0;
     }
     pipeline

@@ -13,28 +13,29 @@ use crate::{clock, explain};
 const WARN_EVERY_MS: i64 = 300_000;
 
 /// When each outbox was last reported.
-static WARNED_AT: Mutex<BTreeMap<String, Millis>> = Mutex::new(BTreeMap::new());
+static WARNING_TIMES: Mutex<BTreeMap<String, Millis>> = Mutex::new(BTreeMap::new());
 
 /// Warns if the outbox named `database` refuses new events. Blocks.
 pub fn warn_if_full(database: &str, state: &dyn StoredState) {
-    let reached = match state.reached_limit() {
-        Ok(Some(reached)) => reached,
+    let reached_limit = match state.reached_limit() {
+        Ok(Some(reached_limit)) => reached_limit,
         Ok(None) => return,
         Err(error) => return tracing::debug!(database, error = explain(&error), "cannot check the backlog's limits"),
     };
 
     let now = clock::mono();
-    let mut warned_at = WARNED_AT.lock().unwrap_or_else(PoisonError::into_inner);
-    if warned_at.get(database).is_some_and(|time| now.since(*time) < WARN_EVERY_MS) {
+    let mut warning_times = WARNING_TIMES.lock().unwrap_or_else(PoisonError::into_inner);
+    let has_warned_recently = warning_times.get(database).is_some_and(|time| now.since(*time) < WARN_EVERY_MS);
+    if has_warned_recently {
         return;
     }
-    warned_at.insert(database.to_owned(), now);
-    drop(warned_at);
+    warning_times.insert(database.to_owned(), now);
+    drop(warning_times);
 
     tracing::warn!(
         database,
-        setting = reached.setting,
-        limit = reached.limit,
+        setting = reached_limit.setting,
+        limit = reached_limit.limit,
         "the outbox is full, so the application's INSERT fails; see `litepost status`"
     );
 }

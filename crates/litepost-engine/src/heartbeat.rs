@@ -13,9 +13,9 @@ use crate::clock;
 struct HeldLease {
     lease: Lease,
     /// When the lane last requested a renewal.
-    asked: Millis,
+    requested_at: Millis,
     /// Just before the last renewal was written.
-    renewed: Option<Millis>,
+    renewed_at: Option<Millis>,
 }
 
 /// The leases that this relay holds in one file.
@@ -25,36 +25,45 @@ pub(crate) struct HeldLeases(Vec<HeldLease>);
 impl HeldLeases {
     pub(crate) fn add(&mut self, lease: &Lease) {
         self.remove(lease);
-        self.0.push(HeldLease { lease: lease.clone(), asked: clock::mono(), renewed: None });
+        self.0.push(HeldLease { lease: lease.clone(), requested_at: clock::mono(), renewed_at: None });
     }
 
     pub(crate) fn remove(&mut self, lease: &Lease) {
-        self.0.retain(|held| held.lease.destination != lease.destination || held.lease.lane != lease.lane);
+        self.0.retain(|entry| entry.lease.destination != lease.destination || entry.lease.lane != lease.lane);
     }
 
-    /// Returns the time from which the renewed lease counts; `None` if it is lost.
+    /// Renews `lease` together with those of all other active lanes, unless it was renewed recently. Returns the time
+    /// from which the renewed lease counts; `None` if it is lost.
     pub(crate) fn renew(&mut self, store: &mut dyn LaneWrite, lease: &Lease) -> Result<Option<Millis>, StoreError> {
         let now = clock::mono();
-        let is_it = |other: &Lease| {
+        let is_same_lease = |other: &Lease| {
             (&other.destination, other.lane, other.token) == (&lease.destination, lease.lane, lease.token)
         };
-        let Some(held) = self.0.iter_mut().find(|held| is_it(&held.lease)) else { return Ok(None) };
-        held.asked = now;
-        // A lane that asks at a tick would ask again at once if it got an earlier time.
-        let is_recent = |at| now.since(at) < lease.lease_ms / 4 && now < clock::next_tick(at, lease.lease_ms / 3);
-        if held.renewed.is_some_and(is_recent) {
-            return Ok(held.renewed);
+        let Some(entry) = self.0.iter_mut().find(|entry| is_same_lease(&entry.lease)) else { return Ok(None) };
+        entry.requested_at = now;
+
+        // A lane that renews at fixed ticks would ask again at once if it got a time before the current tick.
+        let is_recent = |renewed_at| {
+            now.since(renewed_at) < lease.lease_ms / 4 && now < clock::next_tick(renewed_at, lease.lease_ms / 3)
+        };
+        if entry.renewed_at.is_some_and(is_recent) {
+            return Ok(entry.renewed_at);
         }
-        let is_alive = |held: &HeldLease| now.since(held.asked) <= held.lease.lease_ms / 2;
-        let leases: Vec<&Lease> = self.0.iter().filter(|held| is_alive(held)).map(|held| &held.lease).collect();
-        let mut kept = store.renew_all(&leases)?.into_iter();
-        self.0.retain_mut(|held| {
-            if !is_alive(held) {
+
+        // The lease of a lane that has stopped requesting renewals is left to expire.
+        let is_active = |entry: &HeldLease| now.since(entry.requested_at) <= entry.lease.lease_ms / 2;
+        let active_leases: Vec<&Lease> =
+            self.0.iter().filter(|entry| is_active(entry)).map(|entry| &entry.lease).collect();
+        let mut still_held_flags = store.renew_all(&active_leases)?.into_iter();
+
+        self.0.retain_mut(|entry| {
+            if !is_active(entry) {
                 return true;
             }
-            held.renewed = Some(now);
-            kept.next() == Some(true)
+            entry.renewed_at = Some(now);
+            still_held_flags.next() == Some(true)
         });
-        Ok(self.0.iter().any(|held| is_it(&held.lease)).then_some(now))
+
+        Ok(self.0.iter().any(|entry| is_same_lease(&entry.lease)).then_some(now))
     }
 }

@@ -10,7 +10,7 @@ use litepost_core::{EventRef, Millis, Seq};
 
 use crate::clock;
 
-/// By a number that grows with each start.
+/// The running calls, by an id that grows with each start.
 static CALLS: Mutex<BTreeMap<u64, RunningCall>> = Mutex::new(BTreeMap::new());
 
 /// One call, with one event or a batch.
@@ -34,35 +34,38 @@ pub struct RunningCall {
 /// All running calls, longest first.
 #[must_use]
 pub fn running_calls() -> Vec<RunningCall> {
-    calls().values().cloned().collect()
+    lock_calls().values().cloned().collect()
 }
 
 /// Lists a call until it is dropped.
 pub(crate) struct CallGuard(u64);
 
 impl CallGuard {
+    /// Adds a call to the list of running calls. `None` if it has no events.
     pub(crate) fn new(outbox: &Arc<str>, destination: &Arc<str>, events: &[EventRef], attempt: u32) -> Option<Self> {
-        static NEXT: AtomicU64 = AtomicU64::new(0);
-        let ((first, others), number) = (events.split_first()?, NEXT.fetch_add(1, Ordering::Relaxed));
+        static NEXT_CALL_ID: AtomicU64 = AtomicU64::new(0);
+        let (first_event, other_events) = events.split_first()?;
+        let call_id = NEXT_CALL_ID.fetch_add(1, Ordering::Relaxed);
+
         let call = RunningCall {
             outbox: Arc::clone(outbox),
             destination: Arc::clone(destination),
-            event: first.clone(),
-            others: others.iter().map(|event| event.seq).collect(),
+            event: first_event.clone(),
+            others: other_events.iter().map(|event| event.seq).collect(),
             attempt,
             started: clock::mono(),
         };
-        calls().insert(number, call);
-        Some(Self(number))
+        lock_calls().insert(call_id, call);
+        Some(Self(call_id))
     }
 }
 
 impl Drop for CallGuard {
     fn drop(&mut self) {
-        calls().remove(&self.0);
+        lock_calls().remove(&self.0);
     }
 }
 
-fn calls() -> MutexGuard<'static, BTreeMap<u64, RunningCall>> {
+fn lock_calls() -> MutexGuard<'static, BTreeMap<u64, RunningCall>> {
     CALLS.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,4 +1,5 @@
-//! Ends what a withdrawn release has left of its sinks, and what would stop pruning: an expired lease, or a move that never began.
+//! Cleans up after the sinks of a withdrawn release: ends an expired lease, or a move that never began, either of which
+//! would stop pruning.
 //!
 //! Invariant: a sink keeps its cursor, its filter and its pending events.
 
@@ -24,58 +25,73 @@ impl WithdrawnSinks {
     /// Whether another round of housekeeping is needed to judge a sink.
     #[must_use]
     pub fn is_watching(&self) -> bool {
-        !self.watched().is_empty()
+        !self.usage_by_sink().is_empty()
     }
 
-    /// Observes [`litepost_store::routing::RemovedSinkReport::unreleased`], and releases the sinks that nobody uses. True if there was one.
+    /// Watches the lanes of removed sinks ([`litepost_store::routing::RemovedSinkReport::unreleased`]). Once a sink has
+    /// been unused for long enough, ends its leases and any unstarted move of topics to it. Returns whether it ended any.
     pub(crate) fn release_unused(
         &self,
         store: &mut dyn LaneWrite,
-        unreleased: &[LanePosition],
+        unreleased_lanes: &[LanePosition],
     ) -> Result<bool, StoreError> {
-        let (mut watched, mut has_released) = (self.watched(), false);
-        watched.retain(|name, _| unreleased.iter().any(|at| at.destination == *name));
-        for lanes in unreleased.chunk_by(|one, other| one.destination == other.destination) {
+        let mut usage_by_sink = self.usage_by_sink();
+        usage_by_sink.retain(|name, _| unreleased_lanes.iter().any(|position| position.destination == *name));
+
+        let mut has_released = false;
+        for lanes in unreleased_lanes.chunk_by(|one, other| one.destination == other.destination) {
             let destination = &lanes[0].destination;
-            let usage = watched.entry(destination.clone()).or_default();
+            let usage = usage_by_sink.entry(destination.clone()).or_default();
             usage.observe(store, lanes.to_vec())?;
-            let needed_ms = lanes.iter().map(|at| at.lease_ms).fold(UNUSED_MS_MIN, i64::max);
-            if usage.unused_for < Some(Duration::from_millis(needed_ms.unsigned_abs())) {
+
+            let min_unused_ms = lanes.iter().map(|position| position.lease_ms).fold(UNUSED_MS_MIN, i64::max);
+            if usage.unused_for < Some(Duration::from_millis(min_unused_ms.unsigned_abs())) {
                 continue;
             }
+
             if withdraw_empty_change(store.stored(), destination, lanes)? {
                 tracing::warn!(destination, "withdrew the unfinished move to a removed destination");
                 has_released = true;
             }
-            for at in lanes.iter().filter(|at| at.is_held()) {
-                has_released |= end_lease(store, at)?;
+            for position in lanes.iter().filter(|position| position.is_held()) {
+                has_released |= end_lease(store, position)?;
             }
         }
         Ok(has_released)
     }
 
-    fn watched(&self) -> MutexGuard<'_, HashMap<String, LaneUsage>> {
+    fn usage_by_sink(&self) -> MutexGuard<'_, HashMap<String, LaneUsage>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Takes and releases the lane, unless its heartbeat has changed. Returns whether it did.
-fn end_lease(store: &mut dyn LaneWrite, at: &LanePosition) -> Result<bool, StoreError> {
-    let claim =
-        LeaseClaim { owner: rng::identity(), holder_json: HolderInfo::current().to_json(), lease_ms: at.lease_ms };
-    let expired =
-        LeaseHeartbeat { token: at.token, beat: at.beat, lease_ms: at.lease_ms, owner: String::new(), holder: None };
-    match store.acquire(&at.destination, at.lane, &claim, Some(&expired))? {
+fn end_lease(store: &mut dyn LaneWrite, position: &LanePosition) -> Result<bool, StoreError> {
+    let claim = LeaseClaim {
+        owner: rng::identity(),
+        holder_json: HolderInfo::current().to_json(),
+        lease_ms: position.lease_ms,
+    };
+    let expired_heartbeat = LeaseHeartbeat {
+        token: position.token,
+        beat: position.beat,
+        lease_ms: position.lease_ms,
+        owner: String::new(),
+        holder: None,
+    };
+
+    match store.acquire(&position.destination, position.lane, &claim, Some(&expired_heartbeat))? {
         LeaseResponse::Granted(lease) => {
             tracing::warn!(
-                destination = at.destination,
-                lane = at.lane,
+                destination = position.destination,
+                lane = position.lane,
                 "ended the expired lease of a removed destination"
             );
-            store.set_routing(&lease, &[], false, clock::wall())?;
+            let ledger_is_read = false;
+            store.set_routing(&lease, &[], ledger_is_read, clock::wall())?;
             store.release(&lease)
         }
-        // A requester that is alive asks again.
+        // Delete the handover request. A requester that is alive asks again.
         LeaseResponse::WantedBy(request) => store.lapse(&request).map(|_| false),
         LeaseResponse::HeldBy(_) | LeaseResponse::Paused => Ok(false),
     }

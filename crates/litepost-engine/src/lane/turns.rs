@@ -122,7 +122,7 @@ impl LaneTurns {
     pub(super) fn report_calls(&self, call_starts: impl Iterator<Item = Instant>) {
         if self.file_may_be_closed() {
             let oldest_call_start = call_starts.min().filter(|_| !self.settings.factory.is_long_running());
-            self.memory.gate().report(&self.lane, oldest_call_start);
+            self.memory.gate().set_oldest_call(&self.lane, oldest_call_start);
         }
     }
 
@@ -171,7 +171,7 @@ impl LaneTurns {
     /// Clears the activity and the running calls of a lane that no longer holds its lease.
     pub(super) fn leave(&self) {
         self.memory.set_activity(&self.lane, None);
-        self.memory.gate().report(&self.lane, None);
+        self.memory.gate().set_oldest_call(&self.lane, None);
     }
 
     /// Keeps the backoff of a lane that has stopped gracefully, for the file's next turn.
