@@ -140,7 +140,7 @@ impl AssignmentTracker {
         let may_try_handler = self.handler_starts.as_ref().is_none_or(HandlerStarts::is_trial_due);
         let is_held = lanes.iter().any(LanePosition::is_held);
 
-        // Holders are asked only after a start or reload, so that relays with different configurations do not alternate.
+        // Holders are asked only after a start or reload, so relays with different configurations do not alternate.
         let (next_phase, step) = match self.phase {
             AssignmentPhase::New if is_abandoned || was_never_seen_in_use => {
                 (AssignmentPhase::New, AssignmentStep::TakeUnused)

@@ -51,8 +51,8 @@ impl CallGate {
         is_open
     }
 
-    /// Records when the lane's oldest running call began, or that it has none. Wakes [`CallGate::drained`] when the last
-    /// call has ended while the gate is closed.
+    /// Records when the lane's oldest running call began, or that it has none. Wakes [`CallGate::drained`] when the
+    /// last call has ended while the gate is closed.
     pub(crate) fn set_oldest_call(&self, lane: &LaneId, oldest_call_start: Option<Instant>) {
         let mut call_starts = self.oldest_calls();
         if let Some(began_at) = oldest_call_start {

@@ -49,8 +49,8 @@ impl DestinationConfig {
         self.settings = None;
     }
 
-    /// Whether the two deliver in the same way. `start` is not compared directly: it matters only for a new destination,
-    /// and as part of the receiver's hash.
+    /// Whether the two deliver in the same way. `start` is not compared directly: it matters only for a new
+    /// destination, and as part of the receiver's hash.
     #[doc(hidden)]
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {

@@ -207,8 +207,8 @@ impl WithheldEvents {
         items.retain(|_| indexes.next().is_some_and(|index| !is_withheld(index)));
     }
 
-    /// Interleaves the outcomes of the sent and the withheld events, in the delivery's order. Also returns the positions
-    /// of the events that were not sent.
+    /// Interleaves the outcomes of the sent and the withheld events, in the delivery's order. Also returns the
+    /// positions of the events that were not sent.
     pub(crate) fn merge_outcomes(self, sent_outcomes: Vec<Outcome>) -> (Vec<Outcome>, Vec<Seq>) {
         if self.0.is_empty() {
             return (sent_outcomes, Vec::new());

@@ -29,7 +29,7 @@ impl WithdrawnSinks {
     }
 
     /// Watches the lanes of removed sinks ([`litepost_store::routing::RemovedSinkReport::unreleased`]). Once a sink has
-    /// been unused for long enough, ends its leases and any unstarted move of topics to it. Returns whether it ended any.
+    /// been unused for long enough, ends its leases and any unstarted move of topics to it. True if it ended any.
     pub(crate) fn release_unused(
         &self,
         store: &mut dyn LaneWrite,

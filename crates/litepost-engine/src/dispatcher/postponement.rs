@@ -56,7 +56,7 @@ impl AssignmentChange {
         Ok(is_postponed)
     }
 
-    /// Polls until no blocked event postpones the change, and then stops the lanes. The dispatcher then makes the change.
+    /// Polls until no blocked event postpones the change, and then stops the lanes so that the dispatcher makes it.
     pub(super) async fn stop_when_possible(self, stop_lanes: CancellationToken) {
         let mut pause = CHECK_EVERY;
         let mut possible_since = None;

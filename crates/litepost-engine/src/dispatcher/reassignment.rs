@@ -34,8 +34,8 @@ pub(super) struct ReassignmentTask {
 }
 
 impl ReassignmentTask {
-    /// Changes the stored lane assignment, unless the handler's `trial` start fails, and records the result. Returns the
-    /// error of a temporary failure.
+    /// Changes the stored lane assignment, unless the handler's `trial` start fails, and records the result. Returns
+    /// the error of a temporary failure.
     pub(super) async fn run(self, trial: Option<BoxFuture<'static, bool>>) -> Option<String> {
         if let Some(trial) = trial {
             let has_handler_started = self.stop.run_until_cancelled(trial).await?;

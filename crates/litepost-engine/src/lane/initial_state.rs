@@ -60,7 +60,7 @@ impl InitialLaneState {
 }
 
 impl LaneTask {
-    /// Loads the lane's stored state, and syncs the outbox if necessary. Fails if the log ends before the lane's cursor.
+    /// Loads the lane's stored state, and syncs the outbox if necessary. Fails if the log ends before the cursor.
     pub(crate) async fn load_initial_state(
         &self,
         lease: &Lease,

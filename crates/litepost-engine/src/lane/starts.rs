@@ -60,8 +60,9 @@ impl HandlerStartState {
         self.failure_count = self.failure_count.saturating_add(1);
         self.last_success_at = None;
 
+        let now = clock::mono();
         let backoff_ms = breaker_policy.pause_ms(self.failure_count, None, rng::chance());
-        self.next_trial_at = Some(clock::mono().plus(backoff_ms));
+        self.next_trial_at = Some(now.plus(backoff_ms));
     }
 
     /// Logs a failed start, unless the same error was logged recently.
