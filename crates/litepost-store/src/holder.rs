@@ -9,7 +9,7 @@ use std::sync::OnceLock;
 
 use serde::{Deserialize, Serialize};
 
-use crate::platform::{ProcessState, boot_id, host_name, pid_namespace, process};
+use crate::platform::{ProcessState, boot_id, host_name, pid_namespace, process_state};
 
 /// Where a process runs, as precisely as the kernel tells.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,7 +46,7 @@ impl HolderInfo {
             pid,
             boot: boot_id(),
             pid_ns: pid_namespace(),
-            start: match process(pid) {
+            start: match process_state(pid) {
                 ProcessState::Runs { start } => Some(start),
                 ProcessState::Gone | ProcessState::Unknown => None,
             },
@@ -66,7 +66,7 @@ impl HolderInfo {
         let here = |theirs: &Option<String>, ours: Option<String>| theirs.is_some() && *theirs == ours;
         here(&self.boot, boot_id())
             && here(&self.pid_ns, pid_namespace())
-            && matches!((process(self.pid), self.start), (ProcessState::Runs { start }, Some(theirs)) if start == theirs)
+            && matches!((process_state(self.pid), self.start), (ProcessState::Runs { start }, Some(theirs)) if start == theirs)
     }
 
     /// The text that goes into `litepost_cursor.holder`.
@@ -96,7 +96,7 @@ pub fn holder_is_gone(holder_json: &str) -> bool {
     if !same_host || !here(&holder.boot, boot_id()) || !here(&holder.pid_ns, pid_namespace()) {
         return false;
     }
-    match (process(holder.pid), holder.start) {
+    match (process_state(holder.pid), holder.start) {
         (ProcessState::Gone, _) => true,
         (ProcessState::Runs { start }, Some(theirs)) => start != theirs,
         (ProcessState::Runs { .. }, None) | (ProcessState::Unknown, _) => false,
@@ -130,11 +130,11 @@ mod tests {
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         let mut holder = HolderInfo::current();
         holder.pid = child.id();
-        let ProcessState::Runs { start } = process(child.id()) else { panic!("the child does not run") };
+        let ProcessState::Runs { start } = process_state(child.id()) else { panic!("the child does not run") };
         holder.start = Some(start);
         assert!(!holder_is_gone(&holder.to_json()));
         child.kill().unwrap();
-        while !matches!(process(child.id()), ProcessState::Gone) {
+        while !matches!(process_state(child.id()), ProcessState::Gone) {
             std::thread::yield_now();
         }
         assert!(holder_is_gone(&holder.to_json()), "a zombie counts as gone");

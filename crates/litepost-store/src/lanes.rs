@@ -34,20 +34,21 @@ pub struct FormerAssignment {
     pub generation: i64,
     /// How events were assigned.
     pub split: LaneAssignment,
-    /// Whether what was applied under it stays applied; false after a rewind.
+    /// Whether the events that were applied under it stay applied; false after a rewind.
     pub counts: bool,
-    /// What the destination had confirmed of each lane when it ended; empty when an operator has accepted that it is gone.
+    /// For each lane, the position that the destination had confirmed when the assignment ended; empty once an operator
+    /// has accepted the loss of those events.
     pub reached: Vec<Seq>,
 }
 
-/// Who asks for a lease.
+/// The process that requests a lease.
 #[derive(Clone, Debug)]
 pub struct LeaseClaim {
     /// Random identity of the process.
     pub owner: String,
     /// Where the process runs: [`HolderInfo::to_json`].
     pub holder_json: String,
-    /// How long an observer must have seen no beat before it may take over, milliseconds.
+    /// How long an observer must have seen no heartbeat before it may take over, in milliseconds.
     pub lease_ms: i64,
 }
 
@@ -67,7 +68,7 @@ pub struct LeaseHeartbeat {
 }
 
 impl LeaseHeartbeat {
-    /// Whether `self` and `other` are the same pulse: nothing has happened in between.
+    /// Whether `self` and `other` are the same heartbeat: the lease was neither renewed nor granted in between.
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
         self.token == other.token && self.beat == other.beat
@@ -79,7 +80,8 @@ impl LeaseHeartbeat {
 pub enum LeaseResponse {
     /// The lane is ours, under a token that is higher than any before.
     Granted(Lease),
-    /// Another process has it. Watch it for its `lease_ms` on the monotonic clock and ask again with what was seen.
+    /// Another process holds the lane. Watch this heartbeat for its `lease_ms` on the monotonic clock, then pass it to
+    /// another request.
     HeldBy(LeaseHeartbeat),
     /// An operator or another relay has requested the lane. Watch the request for its `patience_ms` on the monotonic
     /// clock; see [`crate::LaneWrite::lapse`].
@@ -97,7 +99,7 @@ pub struct HandoverRequest {
     pub lane: u32,
     /// Identifies the requester.
     pub nonce: String,
-    /// Where the process runs that asks: JSON.
+    /// Where the requesting process runs, as JSON.
     pub holder: String,
     /// How long it lasts, milliseconds of an observer's clock.
     pub patience_ms: i64,
@@ -120,30 +122,30 @@ pub struct Lease {
     pub taken_over: bool,
 }
 
-/// One row of `litepost_cursor` beside what [`litepost_core::pipeline::LaneState`] holds.
+/// The parts of a `litepost_cursor` row that are not in [`litepost_core::pipeline::LaneState`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CursorRow {
     /// The lane.
     pub lane: Lane,
-    /// Which split into lanes this is.
+    /// The number of the current lane assignment.
     pub generation: i64,
-    /// The splits before it, when the destination keeps a ledger.
+    /// The earlier lane assignments, if the destination keeps a ledger.
     pub former: Arc<[FormerAssignment]>,
-    /// Up to here no lane of the destination has anything left to do.
+    /// The position up to which all lanes of the destination have settled every event.
     pub settled_by_all: Seq,
-    /// Delivery began behind this position.
+    /// Delivery began after this position.
     pub start_after: Seq,
-    /// What became of the events so far.
+    /// The lane's delivery counters.
     pub counters: DeliveryCounters,
     /// The highest position that the destination has confirmed in order.
     pub reached: Seq,
-    /// Who has the lane, if anybody.
+    /// The holder's heartbeat, if the lane is held.
     pub held_by: Option<LeaseHeartbeat>,
-    /// `closed`, `open`, `half_open`, `stalled`.
+    /// The circuit breaker's state: `closed`, `open`, `half_open` or `stalled`.
     pub state: String,
-    /// Why.
+    /// The error that caused that state.
     pub state_error: Option<String>,
-    /// Since when.
+    /// When that state began.
     pub state_since: Option<Millis>,
     /// When the row was last settled.
     pub updated_at: Millis,
@@ -164,19 +166,20 @@ pub enum SettlementOutcome {
 /// Which events are kept after every destination has settled them. An event stays while either limit keeps it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RetentionPolicy {
-    /// Events that the last destination settled less than this many milliseconds ago; `None`: none for their age.
+    /// Keeps the events that the last destination settled less than this many milliseconds ago; `None` keeps none by
+    /// age.
     pub retain_ms: Option<i64>,
-    /// The newest so many; `None`: none for their number (the very newest stays always).
+    /// Keeps this many of the newest events; `None` keeps none by count. The newest event always stays.
     pub retain_rows: Option<i64>,
-    /// How long receipts are kept, milliseconds; then no event is pruned that is in none, see
-    /// [`crate::LaneWrite::write_receipts`]. `None`: receipts are not waited for.
+    /// How long receipts are kept, in milliseconds. If this is set, an event is pruned only once a receipt covers it,
+    /// see [`crate::LaneWrite::write_receipts`]. With `None`, pruning does not wait for receipts.
     pub retain_receipts_ms: Option<i64>,
 }
 
 /// The result of one pruning transaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PruneReport {
-    /// Events that are gone; none when there was nothing to do.
+    /// The number of deleted events; 0 if there was nothing to do.
     pub rows: u32,
     /// How long the write lock was held.
     pub held: Duration,
@@ -213,7 +216,7 @@ pub struct DestinationFilter {
     pub destination: String,
     /// Its topics.
     pub topics: TopicFilter,
-    /// And with which headers.
+    /// The headers that an event must match.
     pub headers: HeaderFilter,
     /// Whether it executes statements, and leaves business events to others.
     pub statements_only: bool,
@@ -223,6 +226,7 @@ impl DestinationFilter {
     /// Whether the destination takes `event`.
     #[must_use]
     pub fn takes(&self, event: &Event) -> bool {
-        is_for(event, &self.destination, self.statements_only, &self.headers, || self.topics.matches(&event.topic))
+        let matches_topic = || self.topics.matches(&event.topic);
+        is_for(event, &self.destination, self.statements_only, &self.headers, matches_topic)
     }
 }

@@ -15,7 +15,7 @@ use crate::{Snapshot, Store, StoreError, clock};
 pub use self::{RelayRegistration as Registration, SleepAnnouncement as Sleep};
 
 /// Bounds the registrations of other hosts and containers, whose exit cannot be observed.
-const REGISTRATIONS_MAX: usize = 64;
+const MAX_UNOBSERVABLE_REGISTRATIONS: usize = 64;
 
 /// A relay that was configured for this outbox.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,46 +48,50 @@ impl SleepAnnouncement {
     }
 }
 
-/// Records that this process sleeps, or that it no longer does. Does nothing if it is not registered.
+/// Records that this process has disconnected from the idle outbox or, with `None`, that it is back. Does nothing if
+/// the process is not registered.
 pub fn set_sleep(store: &dyn Store, sleep: Option<&SleepAnnouncement>) -> Result<(), StoreError> {
-    let (admin, process) = (store.admin()?, HolderInfo::current());
+    let admin = store.admin()?;
+    let this_process = HolderInfo::current();
+
     let tx = admin.begin("recording the relay's sleep", CommitOrder::VisibleFirst)?;
     for (key, json) in tx.stored().settings_under(&meta::relay(""))? {
-        if let Some(own) = serde_json::from_str(&json).ok().filter(|relay: &RelayRegistration| relay.process == process)
+        if let Ok(registration) = serde_json::from_str::<RelayRegistration>(&json)
+            && registration.process == this_process
         {
-            let registration = RelayRegistration { sleep: sleep.cloned(), ..own };
+            let registration = RelayRegistration { sleep: sleep.cloned(), ..registration };
             tx.stored().save_setting(&meta::relay(&key), &serde_json::json!(registration).to_string())?;
         }
     }
     tx.commit()
 }
 
-/// The registrations, oldest first.
+/// The relays' registrations, oldest first. Unreadable ones are skipped.
 pub fn registered(snapshot: &dyn Snapshot) -> Result<Vec<RelayRegistration>, StoreError> {
-    Ok(snapshot
-        .stored()
-        .settings_under(&meta::relay(""))?
-        .iter()
-        .filter_map(|(_, json)| serde_json::from_str(json).ok())
-        .collect())
+    let relay_settings = snapshot.stored().settings_under(&meta::relay(""))?;
+    Ok(relay_settings.iter().filter_map(|(_, json)| serde_json::from_str(json).ok()).collect())
 }
 
 /// Registers `process` for the outbox, or removes its registration if `outbox` is `None`. Also removes those of exited processes.
 pub fn set_registration(store: &dyn Store, process: &HolderInfo, outbox: Option<&str>) -> Result<(), StoreError> {
     let admin = store.admin()?;
     let tx = admin.begin("registering the relay", CommitOrder::VisibleFirst)?;
-    let mut unobservable = Vec::new();
+
+    let mut unobservable_keys = Vec::new();
     for (key, json) in tx.stored().settings_under(&meta::relay(""))? {
         let holder = HolderInfo::of(&json);
         if holder.as_ref() == Some(process) || holder_is_gone(&json) {
             tx.stored().delete_setting(&meta::relay(&key))?;
         } else if !holder.is_some_and(|holder| holder.runs_here()) {
-            unobservable.push(key);
+            unobservable_keys.push(key);
         }
     }
-    for key in unobservable.iter().rev().skip(REGISTRATIONS_MAX) {
+
+    // The exit of a process on another host or in another container cannot be observed, so only the newest are kept.
+    for key in unobservable_keys.iter().rev().skip(MAX_UNOBSERVABLE_REGISTRATIONS) {
         tx.stored().delete_setting(&meta::relay(key))?;
     }
+
     if let Some(outbox) = outbox {
         // Keys sort by age.
         let key = format!("{:015}{}", clock::wall().0, admin.random_id());

@@ -13,7 +13,7 @@ use macos as system;
 use procfs as system;
 #[cfg(unix)]
 pub use system::process_name;
-pub(crate) use system::{boot_id, host_name, pid_namespace, process};
+pub(crate) use system::{boot_id, host_name, pid_namespace, process_state};
 #[cfg(windows)]
 use windows as system;
 

@@ -27,27 +27,37 @@ pub(crate) fn pid_namespace() -> Option<String> {
     Some("windows".into())
 }
 
-pub(crate) fn process(pid: u32) -> ProcessState {
+pub(crate) fn process_state(pid: u32) -> ProcessState {
     // SAFETY: the arguments are integers.
-    let raw = unsafe { OpenProcess(PROCESS_QUERY_LIMITED_INFORMATION, 0, pid) };
-    if raw.is_null() {
+    let handle = unsafe { OpenProcess(PROCESS_QUERY_LIMITED_INFORMATION, 0, pid) };
+    if handle.is_null() {
         // Any other error, such as denied access, may come from a live process.
         let is_missing = io::Error::last_os_error().raw_os_error() == Some(ERROR_INVALID_PARAMETER.cast_signed());
         return if is_missing { ProcessState::Gone } else { ProcessState::Unknown };
     }
     // SAFETY: the handle was just opened and has no other owner.
-    let _closed_on_return = unsafe { OwnedHandle::from_raw_handle(raw) };
-    let mut code = 0;
-    let [mut created, mut exited, mut kernel, mut user] = [FILETIME::default(); 4];
+    let _closed_on_return = unsafe { OwnedHandle::from_raw_handle(handle) };
+
+    let mut exit_code = 0;
+    let [mut creation_time, mut exit_time, mut kernel_time, mut user_time] = [FILETIME::default(); 4];
     // SAFETY: the handle is open, and each pointer is to a local of the expected type.
-    let known = unsafe {
-        GetExitCodeProcess(raw, &raw mut code) != 0
-            && GetProcessTimes(raw, &raw mut created, &raw mut exited, &raw mut kernel, &raw mut user) != 0
+    let queries_succeeded = unsafe {
+        GetExitCodeProcess(handle, &raw mut exit_code) != 0
+            && GetProcessTimes(
+                handle,
+                &raw mut creation_time,
+                &raw mut exit_time,
+                &raw mut kernel_time,
+                &raw mut user_time,
+            ) != 0
     };
-    if !known {
+
+    if !queries_succeeded {
         ProcessState::Unknown
-    } else if code == STILL_ACTIVE.cast_unsigned() {
-        ProcessState::Runs { start: (u64::from(created.dwHighDateTime) << 32) | u64::from(created.dwLowDateTime) }
+    } else if exit_code == STILL_ACTIVE.cast_unsigned() {
+        ProcessState::Runs {
+            start: (u64::from(creation_time.dwHighDateTime) << 32) | u64::from(creation_time.dwLowDateTime),
+        }
     } else {
         // It has exited, and an open handle keeps its id reserved.
         ProcessState::Gone
