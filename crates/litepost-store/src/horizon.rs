@@ -28,44 +28,50 @@ pub struct SettledPositions {
 pub struct LaneHorizon {
     /// The epoch and the lane assignment of the ledger's row.
     pub row: (i64, i64),
-    /// What may be forgotten.
+    /// The positions up to which the ledger may forget events.
     pub forgettable: SettledPositions,
-    /// What may be forgotten one period after `sampled_at`.
+    /// The positions that become forgettable one period after `sampled_at`.
     pub sample: SettledPositions,
-    /// In milliseconds.
+    /// When `sample` was taken, in milliseconds.
     pub sampled_at: i64,
 }
 
 impl LaneHorizon {
-    /// The horizon at the time `now`. A period of zero forgets what is `settled` at once.
+    /// The horizon at the time `now`. Once per period, the previous sample becomes forgettable and `settled_positions`
+    /// becomes the new sample. With a period of zero, `settled_positions` is forgettable at once.
     #[must_use]
-    pub fn advance(self, settled: SettledPositions, now: i64, period_ms: i64) -> Self {
-        let due = match period_ms {
-            0 => return Self { forgettable: highest(self.forgettable, settled), ..self },
+    pub fn advance(self, settled_positions: SettledPositions, now: i64, period_ms: i64) -> Self {
+        let expired_sample = match period_ms {
+            0 => return Self { forgettable: max_positions(self.forgettable, settled_positions), ..self },
+            // The clock was set back, so the sample's age is unknown.
             _ if now < self.sampled_at => SettledPositions::default(),
             _ if now - self.sampled_at < period_ms => return self,
             _ => self.sample,
         };
-        Self { forgettable: highest(self.forgettable, due), sample: settled, sampled_at: now, ..self }
+
+        let forgettable = max_positions(self.forgettable, expired_sample);
+        Self { forgettable, sample: settled_positions, sampled_at: now, ..self }
     }
 
-    /// Reads that of a lane.
+    /// Reads a lane's stored horizon.
     pub fn read(store: &dyn StoredState, destination: &str, lane: u32) -> Result<Option<Self>, StoreError> {
-        read(store, &setting(store, destination, lane)?)
+        read(store, &setting_name(store, destination, lane)?)
     }
 
-    /// Replaces that of a lane.
+    /// Replaces a lane's stored horizon.
     pub fn save(&self, store: &dyn StoredState, destination: &str, lane: u32) -> Result<(), StoreError> {
         let tx = store.begin_write("recording what a ledger may forget")?;
-        save(store, &setting(store, destination, lane)?, self)?;
+        save(store, &setting_name(store, destination, lane)?, self)?;
         tx.commit()
     }
 }
 
-fn setting(store: &dyn StoredState, destination: &str, lane: u32) -> Result<String, StoreError> {
+/// The name of the `litepost_meta` row that holds a lane's horizon.
+fn setting_name(store: &dyn StoredState, destination: &str, lane: u32) -> Result<String, StoreError> {
     Ok(meta::ledger_horizon(&state_name(store, destination)?, lane))
 }
 
-fn highest(one: SettledPositions, other: SettledPositions) -> SettledPositions {
-    SettledPositions { lane: one.lane.max(other.lane), all: one.all.max(other.all) }
+/// The maximum of each field.
+fn max_positions(a: SettledPositions, b: SettledPositions) -> SettledPositions {
+    SettledPositions { lane: a.lane.max(b.lane), all: a.all.max(b.all) }
 }

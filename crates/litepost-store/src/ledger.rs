@@ -13,7 +13,8 @@ use crate::{Snapshot, StoreError};
 #[doc(no_inline)]
 pub use self::EpochCarryover as CarriedOver;
 
-/// What a destination had confirmed when an epoch ended. Its ledger must still show that when the next epoch first connects.
+/// The positions that a destination had confirmed when an epoch ended. Its ledger must still show them when the next
+/// epoch first connects.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct EpochCarryover {
@@ -21,26 +22,27 @@ pub struct EpochCarryover {
     pub epoch: i64,
     /// Whether it was stopped for lost data, so that an empty ledger is not that of a new database.
     pub was_stopped: bool,
+    /// Each lane's number, generation and confirmed position.
     lanes: Vec<(u32, i64, i64)>,
 }
 
 impl EpochCarryover {
-    /// What a restored ledger has in the epochs up to `epoch`: its watermarks, by generation and lane.
-    pub(crate) fn restored(epoch: i64, marks: &[(i64, u32, Seq)]) -> Self {
+    /// Builds the record from the watermarks that a restored ledger has in the epochs up to `epoch`.
+    pub(crate) fn restored(epoch: i64, watermarks: &[(i64, u32, Seq)]) -> Self {
         Self {
             epoch,
             was_stopped: true,
-            lanes: marks.iter().map(|&(generation, lane, seq)| (lane, generation, seq.0)).collect(),
+            lanes: watermarks.iter().map(|&(generation, lane, seq)| (lane, generation, seq.0)).collect(),
         }
     }
 
     /// Reads the record of the destination with this state name.
     pub fn read(store: &dyn StoredState, state_name: &str) -> Result<Option<Self>, StoreError> {
-        let found = store.setting(&meta::carried_over(state_name))?.map(|json| serde_json::from_str(&json));
-        found.transpose().map_err(|_| StoreError::BadState { table: "litepost_meta", column: "value" })
+        let record = store.setting(&meta::carried_over(state_name))?.map(|json| serde_json::from_str(&json));
+        record.transpose().map_err(|_| StoreError::BadState { table: "litepost_meta", column: "value" })
     }
 
-    /// Replaces or deletes that record.
+    /// Replaces the record of the destination with this state name, or deletes it if `record` is `None`.
     pub fn save(store: &dyn StoredState, state_name: &str, record: Option<&Self>) -> Result<(), StoreError> {
         match record {
             Some(record) => store.save_setting(&meta::carried_over(state_name), &serde_json::json!(record).to_string()),
@@ -48,15 +50,15 @@ impl EpochCarryover {
         }
     }
 
-    /// See [`LaneHistory::confirmed`].
+    /// Each lane's number, generation and confirmed position, as in [`LaneHistory::confirmed`].
     pub fn confirmed(&self) -> Vec<(u32, i64, Seq)> {
-        self.lanes.iter().map(|&(lane, generation, reached)| (lane, generation, Seq(reached))).collect()
+        self.lanes.iter().map(|&(lane, generation, position)| (lane, generation, Seq(position))).collect()
     }
 
-    /// Replaces each position with what `lower` returns for its generation, lane and position.
-    pub(crate) fn lower(&mut self, lower: impl Fn(i64, u32, Seq) -> Seq) {
-        for (lane, generation, reached) in &mut self.lanes {
-            *reached = lower(*generation, *lane, Seq(*reached)).0;
+    /// Replaces each confirmed position with the result of `lower_position(generation, lane, position)`.
+    pub(crate) fn lower(&mut self, lower_position: impl Fn(i64, u32, Seq) -> Seq) {
+        for (lane, generation, position) in &mut self.lanes {
+            *position = lower_position(*generation, *lane, Seq(*position)).0;
         }
     }
 }
@@ -65,7 +67,7 @@ impl EpochCarryover {
 #[derive(Clone, Debug)]
 pub struct LaneHistory {
     cursors: Vec<Cursor>,
-    former: Vec<FormerAssignment>,
+    former_assignments: Vec<FormerAssignment>,
     carried_over: Option<EpochCarryover>,
 }
 
@@ -74,23 +76,28 @@ impl LaneHistory {
     pub fn read(snapshot: &dyn Snapshot, destination: &str) -> Result<Self, StoreError> {
         let mut cursors = snapshot.cursors()?;
         cursors.retain(|cursor| cursor.destination == destination);
+
         Ok(Self {
             cursors,
-            former: snapshot.former_splits(destination)?,
+            former_assignments: snapshot.former_splits(destination)?,
             carried_over: snapshot.carried_over(destination)?,
         })
     }
 
-    /// What it confirmed in an earlier epoch, unless it has confirmed something in this one.
+    /// The positions that the destination confirmed in an earlier epoch; `None` once it confirms one in this epoch.
     pub fn carried_over(&self) -> Option<&EpochCarryover> {
         self.carried_over.as_ref().filter(|_| self.confirmed().is_empty())
     }
 
-    /// What to carry over when `epoch` ends.
+    /// The confirmed positions to carry into the next epoch when `epoch` ends; `None` if there are none.
+    /// `was_stopped` is true if the destination is stopped for lost data.
     pub(crate) fn carry_over(&self, epoch: i64, was_stopped: bool) -> Option<EpochCarryover> {
-        if let Some(earlier) = self.carried_over() {
-            return Some(EpochCarryover { was_stopped: was_stopped || earlier.was_stopped, ..earlier.clone() });
+        // If this epoch has confirmed nothing, the record of an earlier one is passed on.
+        if let Some(earlier_record) = self.carried_over() {
+            let was_stopped = was_stopped || earlier_record.was_stopped;
+            return Some(EpochCarryover { was_stopped, ..earlier_record.clone() });
         }
+
         let lanes: Vec<_> =
             self.confirmed().into_iter().map(|(lane, generation, seq)| (lane, generation, seq.0)).collect();
         (!lanes.is_empty()).then_some(EpochCarryover { epoch, was_stopped, lanes })
@@ -103,29 +110,35 @@ impl LaneHistory {
 
     /// The lane, generation and position of everything that the destination has confirmed and must still have.
     pub fn confirmed(&self) -> Vec<(u32, i64, Seq)> {
-        let present = self.cursors.iter().map(|cursor| (cursor.lane, cursor.generation, cursor.reached));
-        let earlier =
-            self.former.iter().filter(|former| former.counts).flat_map(|former| {
-                (0..).zip(&former.reached).map(|(lane, reached)| (lane, former.generation, *reached))
-            });
-        present.chain(earlier).filter(|(_, _, reached)| *reached > Seq::ZERO).collect()
+        let current_positions = self.cursors.iter().map(|cursor| (cursor.lane, cursor.generation, cursor.reached));
+        let former_positions = self.valid_former_assignments().flat_map(|assignment| {
+            (0..).zip(&assignment.reached).map(|(lane, position)| (lane, assignment.generation, *position))
+        });
+        current_positions.chain(former_positions).filter(|(_, _, position)| *position > Seq::ZERO).collect()
     }
 
-    /// The generations whose ledger rows are valid, including the present one.
+    /// The generations of the lane assignments whose ledger rows are valid, including the current one.
     pub fn splits_that_count(&self) -> Vec<i64> {
-        let earlier = self.former.iter().filter(|former| former.counts).map(|former| former.generation);
-        self.cursors.iter().map(|cursor| cursor.generation).chain(earlier).collect()
+        let former_generations = self.valid_former_assignments().map(|assignment| assignment.generation);
+        self.cursors.iter().map(|cursor| cursor.generation).chain(former_generations).collect()
     }
 
-    /// The number of lanes of one of those.
+    /// The number of lanes in the lane assignment `generation`; `None` if that is unknown or invalidated by a rewind.
     pub fn lane_count(&self, generation: i64) -> Option<usize> {
-        let earlier = self.former.iter().find(|former| former.counts && former.generation == generation);
-        let is_present = self.cursors.iter().any(|cursor| cursor.generation == generation);
-        earlier.map(|former| former.split.lanes as usize).or(is_present.then_some(self.cursors.len()))
+        let former_assignment = self.valid_former_assignments().find(|assignment| assignment.generation == generation);
+        let former_lane_count = former_assignment.map(|assignment| assignment.split.lanes as usize);
+        let is_current = self.cursors.iter().any(|cursor| cursor.generation == generation);
+        former_lane_count.or(is_current.then_some(self.cursors.len()))
     }
 
-    /// The generations whose ledger rows a rewind has invalidated.
+    /// The generations of the lane assignments whose ledger rows a rewind has invalidated.
     pub fn forgotten_splits(&self) -> Vec<i64> {
-        self.former.iter().filter(|former| !former.counts).map(|former| former.generation).collect()
+        let invalid_assignments = self.former_assignments.iter().filter(|assignment| !assignment.counts);
+        invalid_assignments.map(|assignment| assignment.generation).collect()
+    }
+
+    /// The former lane assignments whose ledger rows still count, because no rewind has invalidated them.
+    fn valid_former_assignments(&self) -> impl Iterator<Item = &FormerAssignment> {
+        self.former_assignments.iter().filter(|assignment| assignment.counts)
     }
 }

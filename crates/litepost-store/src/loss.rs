@@ -13,7 +13,7 @@ use crate::lineage::state_name;
 use crate::meta;
 use crate::routing::undelivered::{self, UndeliveredReason};
 
-/// What a lane has found at its destination.
+/// The result of a lane's check for lost data at its destination.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum LossReport {
@@ -35,44 +35,57 @@ pub fn is_stopped(store: &dyn StoredState, state_name: &str) -> Result<bool, Sto
     Ok(store.setting(&meta::lost_data(state_name))?.is_some())
 }
 
-/// Ends the stop, after an operator's decision.
+/// Ends the destination's stop for lost data, after an operator's decision.
 pub fn clear(store: &dyn StoredState, state_name: &str) -> Result<(), StoreError> {
     store.delete_setting(&meta::lost_data(state_name))
 }
 
-/// See [`crate::LaneWrite::report_loss`].
+/// Records the result of a lane's check for lost data: either the events that may be lost or, if the lease is still
+/// held, whether the lane is stopped. Implements [`crate::LaneWrite::report_loss`].
 pub fn report(store: &dyn StoredState, lease: &Lease, generation: i64, report: LossReport) -> Result<(), StoreError> {
-    let (name, own) = (state_name(store, &lease.destination)?, (generation, lease.lane));
-    let changed = || {
-        let stored = store.setting(&meta::lost_data(&name))?.map(|json| serde_json::from_str::<StoppedLanes>(&json));
-        let bad = |_| StoreError::BadState { table: "litepost_meta", column: "value" };
-        let before = stored.transpose().map_err(bad)?.unwrap_or_default();
-        // Every lane also checks what the lanes of earlier generations confirmed.
-        let others = before.iter().copied().filter(|stop| stop.0 == generation && *stop != own);
-        let after: StoppedLanes = others.chain((report == LossReport::Stopped).then_some(own)).collect();
-        Ok::<_, StoreError>((after != before).then_some(after))
+    let state_name = state_name(store, &lease.destination)?;
+    let this_lane = (generation, lease.lane);
+
+    // Returns the new set of stopped lanes, or `None` if the report does not change it.
+    let plan_stops = || -> Result<Option<StoppedLanes>, StoreError> {
+        let old_stops = read_stopped_lanes(store, &state_name)?;
+        // Stops of earlier generations are dropped, because every lane also checks the events that those confirmed.
+        let other_stops = old_stops
+            .iter()
+            .copied()
+            .filter(|&(stop_generation, lane)| stop_generation == generation && lane != lease.lane);
+        let own_stop = (report == LossReport::Stopped).then_some(this_lane);
+        let new_stops: StoppedLanes = other_stops.chain(own_stop).collect();
+        Ok((new_stops != old_stops).then_some(new_stops))
     };
-    if matches!(report, LossReport::Connected | LossReport::Stopped) && changed()?.is_none() {
+    if matches!(report, LossReport::Connected | LossReport::Stopped) && plan_stops()?.is_none() {
         return Ok(());
     }
+
     let tx = store.begin_write("recording a destination's loss")?;
-    let held = (&*lease.destination, lease.lane, lease.token);
     let lanes = store.lane_positions()?;
-    let lost = match report {
-        LossReport::Lost(last) => Some(last),
+    let last_lost_seq = match report {
+        LossReport::Lost(last_seq) => Some(last_seq),
         LossReport::LostSettled => {
-            lanes.iter().filter(|at| *at.destination == *lease.destination).map(|at| at.acked).max()
+            lanes.iter().filter(|lane| *lane.destination == *lease.destination).map(|lane| lane.acked).max()
         }
         LossReport::Connected | LossReport::Stopped => None,
     };
-    if let Some(last) = lost {
-        undelivered::record(store, &name, UndeliveredReason::PossiblyLost, Seq(1)..=last)?;
-    } else if lanes.iter().any(|at| (&*at.destination, at.lane, at.token) == held) {
-        match changed()? {
-            Some(stops) if stops.is_empty() => clear(store, &name)?,
-            Some(stops) => store.save_setting(&meta::lost_data(&name), &serde_json::json!(stops).to_string())?,
+
+    if let Some(last_lost_seq) = last_lost_seq {
+        undelivered::record(store, &state_name, UndeliveredReason::PossiblyLost, Seq(1)..=last_lost_seq)?;
+    } else if lanes.iter().any(|lane| lane.matches_lease(lease)) {
+        match plan_stops()? {
+            Some(stops) if stops.is_empty() => clear(store, &state_name)?,
+            Some(stops) => store.save_setting(&meta::lost_data(&state_name), &serde_json::json!(stops).to_string())?,
             None => {}
         }
     }
     tx.commit()
+}
+
+/// The destination's lanes that are stopped for lost data.
+fn read_stopped_lanes(store: &dyn StoredState, state_name: &str) -> Result<StoppedLanes, StoreError> {
+    let Some(json) = store.setting(&meta::lost_data(state_name))? else { return Ok(StoppedLanes::new()) };
+    serde_json::from_str(&json).map_err(|_| StoreError::BadState { table: "litepost_meta", column: "value" })
 }

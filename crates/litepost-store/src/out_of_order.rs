@@ -26,9 +26,9 @@ pub use self::{
 /// The newest transactions move to a setting of their own when they take about this many bytes.
 const PAGE_BYTES: usize = 4_096;
 /// The size of a transaction without its positions.
-const ENTRY_BYTES: usize = 24;
+const ENTRY_OVERHEAD_BYTES: usize = 24;
 /// The most pages that one write deletes.
-const PAGES_PER_WRITE: usize = 8;
+const MAX_PAGES_PER_PRUNE: usize = 8;
 
 const BAD_RECORD: StoreError = StoreError::BadState { table: "litepost_meta", column: "value" };
 
@@ -79,12 +79,15 @@ struct LaneStamps {
 struct StampedPositions(usize, i64, String);
 
 impl StampedPositions {
+    /// The positions of the events that the transaction has applied.
     fn events(&self) -> Result<SeqRanges, StoreError> {
-        SeqRanges::parse(&self.2).ok_or(BAD_RECORD)
+        let Self(_, _, positions_text) = self;
+        SeqRanges::parse(positions_text).ok_or(BAD_RECORD)
     }
 
-    fn is_pruned(&self, oldest: Seq) -> bool {
-        self.events().is_ok_and(|events| events.as_slice().last().is_none_or(|range| range.1 < oldest))
+    /// Whether all of the transaction's events precede `oldest_seq`, the start of the log. False if unreadable.
+    fn is_pruned(&self, oldest_seq: Seq) -> bool {
+        self.events().is_ok_and(|ranges| ranges.as_slice().last().is_none_or(|&(_, last_seq)| last_seq < oldest_seq))
     }
 }
 
@@ -101,22 +104,31 @@ struct RecoveryFork {
 }
 
 impl RecoveryFork {
-    /// Whether a ledger is no further than the restored one.
-    fn contains(&self, marks: &[LaneWatermark], stamps: &[LedgerStamp]) -> bool {
-        let has_mark = |&(generation, lane, seq): &LaneWatermark| {
-            self.marks.iter().any(|own| (own.0, own.1) == (generation, lane) && seq.0 <= own.2)
+    /// Whether a ledger with these watermarks and stamps is no further than the restored one, in any lane.
+    fn covers_ledger(&self, watermarks: &[LaneWatermark], stamps: &[LedgerStamp]) -> bool {
+        let covers_watermark = |&(generation, lane, seq): &LaneWatermark| {
+            self.marks.iter().any(|&(restored_generation, restored_lane, restored_seq)| {
+                (restored_generation, restored_lane) == (generation, lane) && seq.0 <= restored_seq
+            })
         };
-        let has_stamp = |stamp: &LedgerStamp| {
-            stamp.at <= 0 || self.stamps.iter().any(|own| own.is_of_lane(stamp) && stamp.at <= own.at)
+        // `at` grows with each transaction of a lane.
+        let covers_stamp = |stamp: &LedgerStamp| {
+            let is_unstamped = stamp.at <= 0;
+            is_unstamped
+                || self
+                    .stamps
+                    .iter()
+                    .any(|restored_stamp| restored_stamp.is_of_lane(stamp) && stamp.at <= restored_stamp.at)
         };
-        marks.iter().all(has_mark) && stamps.iter().all(has_stamp)
+
+        watermarks.iter().all(covers_watermark) && stamps.iter().all(covers_stamp)
     }
 }
 
 /// A ledger row's lane assignment, lane and position.
 type LaneWatermark = (i64, u32, Seq);
 
-/// The recorded events, divided by what a ledger still has.
+/// The recorded events, divided into those that a ledger still has and those that it has lost.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct OutOfOrderComparison {
     /// Whether it lacks any transaction, even an empty one.
@@ -143,27 +155,31 @@ pub struct OutOfOrderRecord {
     newest: Vec<StampedPositions>,
 }
 
-fn load<T: DeserializeOwned + Default>(store: &dyn StoredState, setting: &str) -> Result<T, StoreError> {
+/// Parses a setting as JSON. A missing setting yields the default.
+fn load_json<T: DeserializeOwned + Default>(store: &dyn StoredState, setting: &str) -> Result<T, StoreError> {
     store.setting(setting)?.map_or_else(|| Ok(T::default()), |json| serde_json::from_str(&json).map_err(|_| BAD_RECORD))
 }
 
-fn save(store: &dyn StoredState, setting: &str, value: &impl Serialize) -> Result<(), StoreError> {
+fn save_json(store: &dyn StoredState, setting: &str, value: &impl Serialize) -> Result<(), StoreError> {
     store.save_setting(setting, &serde_json::json!(value).to_string())
 }
 
 impl OutOfOrderRecord {
     /// Reads the record, without its older transactions.
     pub fn read(store: &dyn StoredState, destination: &str) -> Result<Self, StoreError> {
-        let empty = Self { state_name: state_name(store, destination)?, ..Self::default() };
-        let stored = load(store, &empty.setting())?;
-        Ok(Self { state_name: empty.state_name, ..stored })
+        let empty_record = Self { state_name: state_name(store, destination)?, ..Self::default() };
+        let stored_record = load_json(store, &empty_record.setting_name())?;
+        // The state name is not part of the stored JSON.
+        Ok(Self { state_name: empty_record.state_name, ..stored_record })
     }
 
-    fn setting(&self) -> String {
+    /// The name of the setting that holds the record.
+    fn setting_name(&self) -> String {
         meta::out_of_order(&self.state_name)
     }
 
-    fn page(&self, number: u64) -> String {
+    /// The name of the setting that holds a page of older transactions.
+    fn page_setting_name(&self, number: u64) -> String {
         meta::out_of_order_page(&self.state_name, number)
     }
 
@@ -173,13 +189,13 @@ impl OutOfOrderRecord {
         self.lanes.is_empty()
     }
 
-    /// Whether it has transactions of an epoch before `epoch`.
+    /// Whether the record has transactions of an epoch before `epoch`. A lane's `at` is 0 before its first one.
     #[must_use]
     pub fn has_epoch_before(&self, epoch: i64) -> bool {
         self.lanes.iter().any(|lane| lane.stamp.epoch < epoch && lane.stamp.at > 0)
     }
 
-    /// Whether the transaction is recorded, or was.
+    /// Whether the transaction is or was recorded: its lane's newest stamp is at least as high.
     #[must_use]
     pub fn has(&self, stamp: &LedgerStamp) -> bool {
         self.lanes.iter().any(|lane| lane.stamp.is_of_lane(stamp) && lane.stamp.at >= stamp.at)
@@ -188,177 +204,239 @@ impl OutOfOrderRecord {
     /// The stamp that a lane must write before it applies anything, if none has since the last recovery.
     #[must_use]
     pub fn due_stamp(&self) -> Option<i64> {
-        self.forks.last().map(|fork| fork.at).filter(|at| self.lanes.iter().all(|lane| lane.stamp.at < *at))
+        let recovery_stamp = self.forks.last()?.at;
+        let is_unwritten = self.lanes.iter().all(|lane| lane.stamp.at < recovery_stamp);
+        is_unwritten.then_some(recovery_stamp)
     }
 
-    /// The stamp up to which a ledger with the stamps `found` has each lane's transactions, or [`LedgerStamp::COMPLETE`]. `epoch` is the
-    /// outbox's. A ledger that began after an earlier epoch is that of a new database, to which a copy of the outbox may deliver.
+    /// For each recorded lane, the stamp up to which a ledger has its transactions, or [`LedgerStamp::COMPLETE`] if the
+    /// ledger has them all.
+    ///
+    /// Lanes of epochs before the ledger began are omitted, unless they were stopped for lost data. Such a ledger is
+    /// that of a new database, to which a copy of the outbox may deliver.
     #[must_use]
-    pub fn compare(&self, epoch: i64, found: &[LedgerStamp]) -> Vec<LedgerStamp> {
-        let first_epoch = found.iter().map(|stamp| stamp.epoch).fold(epoch, i64::min);
-        let kept = |LaneStamps { stamp, .. }: &LaneStamps| {
-            let at = found.iter().find(|found| found.is_of_lane(stamp)).map_or(0, |found| found.at.max(0));
-            LedgerStamp { at: if at < stamp.at { at } else { LedgerStamp::COMPLETE }, ..*stamp }
+    pub fn compare(&self, outbox_epoch: i64, ledger_stamps: &[LedgerStamp]) -> Vec<LedgerStamp> {
+        let first_ledger_epoch = ledger_stamps.iter().map(|stamp| stamp.epoch).fold(outbox_epoch, i64::min);
+        let expected_lanes =
+            self.lanes.iter().filter(|lane| lane.was_stopped || lane.stamp.epoch >= first_ledger_epoch);
+
+        let compare_lane = |LaneStamps { stamp: recorded_stamp, .. }: &LaneStamps| {
+            let ledger_stamp = ledger_stamps.iter().find(|stamp| stamp.is_of_lane(recorded_stamp));
+            let last_kept_transaction = ledger_stamp.map_or(0, |stamp| stamp.at.max(0));
+            let has_loss = last_kept_transaction < recorded_stamp.at;
+            LedgerStamp { at: if has_loss { last_kept_transaction } else { LedgerStamp::COMPLETE }, ..*recorded_stamp }
         };
-        self.lanes.iter().filter(|lane| lane.was_stopped || lane.stamp.epoch >= first_epoch).map(kept).collect()
+        expected_lanes.map(compare_lane).collect()
     }
 
     /// The lanes that have lost events, according to [`OutOfOrderRecord::compare`].
-    pub fn behind(&self, epoch: i64, found: &[LedgerStamp]) -> impl Iterator<Item = LedgerStamp> + use<> {
-        self.compare(epoch, found).into_iter().filter(|kept| kept.at != LedgerStamp::COMPLETE)
+    pub fn behind(
+        &self,
+        outbox_epoch: i64,
+        ledger_stamps: &[LedgerStamp],
+    ) -> impl Iterator<Item = LedgerStamp> + use<> {
+        self.compare(outbox_epoch, ledger_stamps).into_iter().filter(|stamp| stamp.at != LedgerStamp::COMPLETE)
     }
 
-    /// For each lane, its stamp among `kept`.
-    fn limits(&self, kept: &[LedgerStamp]) -> Vec<Option<i64>> {
+    /// For each of `self.lanes`, the stamp up to which the ledger has kept its transactions; `None` for a lane that is
+    /// not in `kept_stamps`.
+    fn kept_stamp_by_lane(&self, kept_stamps: &[LedgerStamp]) -> Vec<Option<i64>> {
         self.lanes
             .iter()
-            .map(|lane| kept.iter().find(|kept| kept.is_of_lane(&lane.stamp)).map(|kept| kept.at))
+            .map(|lane| kept_stamps.iter().find(|stamp| stamp.is_of_lane(&lane.stamp)).map(|stamp| stamp.at))
             .collect()
     }
 
-    /// Whether the ledger belongs to a history that a recovery has ended.
-    fn is_superseded(&self, marks: &[LaneWatermark], kept: &[LedgerStamp]) -> bool {
-        let stamp =
-            |(lane, at): (&LaneStamps, Option<i64>)| Some(LedgerStamp { at: at?.min(lane.stamp.at), ..lane.stamp });
-        let stamps: Vec<LedgerStamp> = self.lanes.iter().zip(self.limits(kept)).filter_map(stamp).collect();
-        let ends_it =
-            |fork: &RecoveryFork| stamps.iter().all(|stamp| stamp.at < fork.at) && !fork.contains(marks, &stamps);
-        self.forks.iter().any(ends_it)
+    /// Whether the ledger belongs to a history that a recovery has ended: it predates the recovery, but is further than
+    /// the restored ledger from which the recovery started.
+    fn is_superseded(&self, watermarks: &[LaneWatermark], kept_stamps: &[LedgerStamp]) -> bool {
+        // `min` replaces `LedgerStamp::COMPLETE` with the lane's newest stamp.
+        let ledger_stamps: Vec<LedgerStamp> = self
+            .lanes
+            .iter()
+            .zip(self.kept_stamp_by_lane(kept_stamps))
+            .filter_map(|(lane, kept_stamp)| Some(LedgerStamp { at: kept_stamp?.min(lane.stamp.at), ..lane.stamp }))
+            .collect();
+
+        self.forks.iter().any(|recovery| {
+            let predates_recovery = ledger_stamps.iter().all(|stamp| stamp.at < recovery.at);
+            predates_recovery && !recovery.covers_ledger(watermarks, &ledger_stamps)
+        })
     }
 
-    /// Divides the recorded events by a ledger's watermarks and the result of [`OutOfOrderRecord::compare`].
+    /// Divides the recorded events into those that a ledger still has and those that it has lost. `kept_stamps`, from
+    /// [`OutOfOrderRecord::compare`], gives the stamp up to which the ledger has each lane's transactions.
     pub(crate) fn divide(
         &self,
         store: &dyn StoredState,
-        marks: &[LaneWatermark],
-        kept: &[LedgerStamp],
+        watermarks: &[LaneWatermark],
+        kept_stamps: &[LedgerStamp],
     ) -> Result<OutOfOrderComparison, StoreError> {
-        let limits = self.limits(kept);
-        let lacks = |of: fn(&LaneStamps) -> i64| {
-            self.lanes.iter().zip(&limits).any(|(lane, at)| at.is_some_and(|at| at < of(lane)))
+        let kept_stamp_by_lane = self.kept_stamp_by_lane(kept_stamps);
+        let ledger_lacks_stamp = |select_stamp: fn(&LaneStamps) -> i64| {
+            self.lanes
+                .iter()
+                .zip(&kept_stamp_by_lane)
+                .any(|(lane, kept_stamp)| kept_stamp.is_some_and(|kept_stamp| kept_stamp < select_stamp(lane)))
         };
-        let mut found = OutOfOrderComparison {
-            is_behind: lacks(|lane| lane.stamp.at),
-            has_pruned_loss: lacks(|lane| lane.pruned_at),
-            has_unknown_loss: lacks(|lane| lane.unknown_at)
-                || kept.iter().any(|kept| kept.at == LedgerStamp::UNSTAMPED)
-                || self.is_superseded(marks, kept),
+        // Each lane keeps the stamps of three transactions: its newest, its newest pruned one, and its newest one with
+        // unknown events.
+        let mut comparison = OutOfOrderComparison {
+            is_behind: ledger_lacks_stamp(|lane| lane.stamp.at),
+            has_pruned_loss: ledger_lacks_stamp(|lane| lane.pruned_at),
+            has_unknown_loss: ledger_lacks_stamp(|lane| lane.unknown_at)
+                || kept_stamps.iter().any(|stamp| stamp.at == LedgerStamp::UNSTAMPED)
+                || self.is_superseded(watermarks, kept_stamps),
             ..OutOfOrderComparison::default()
         };
-        let mut add = |entry: &StampedPositions| {
-            let Some(limit) = limits.get(entry.0).ok_or(BAD_RECORD)? else { return Ok(()) };
-            let set = if entry.1 <= *limit { &mut found.kept } else { &mut found.lost };
-            for &(first, last) in entry.events()?.as_slice() {
-                set.insert_range(first, last);
+
+        let mut classify_transaction = |transaction: &StampedPositions| {
+            let &StampedPositions(lane_index, stamp, _) = transaction;
+            let Some(kept_stamp) = kept_stamp_by_lane.get(lane_index).ok_or(BAD_RECORD)? else { return Ok(()) };
+            let ranges = if stamp <= *kept_stamp { &mut comparison.kept } else { &mut comparison.lost };
+            for &(first_seq, last_seq) in transaction.events()?.as_slice() {
+                ranges.insert_range(first_seq, last_seq);
             }
             Ok::<_, StoreError>(())
         };
-        for number in self.pages.clone() {
-            load::<Vec<StampedPositions>>(store, &self.page(number))?.iter().try_for_each(&mut add)?;
+
+        for page in self.pages.clone() {
+            let older_transactions: Vec<StampedPositions> = load_json(store, &self.page_setting_name(page))?;
+            older_transactions.iter().try_for_each(&mut classify_transaction)?;
         }
-        self.newest.iter().try_for_each(add)?;
-        Ok(found)
+        self.newest.iter().try_for_each(classify_transaction)?;
+        Ok(comparison)
     }
 
-    /// Drops the transactions after `kept`, so that the ledger is no longer expected to have them. If there are any, or the recovery
-    /// `unblocks` keys, it is a [`RecoveryFork`].
+    /// Drops the transactions after `kept_stamps`, so that a restored ledger is no longer expected to have them. If
+    /// there are any, or the recovery unblocks keys, records the recovery as a [`RecoveryFork`].
     pub(crate) fn truncate(
         mut self,
         store: &dyn StoredState,
-        (marks, kept): (&[LaneWatermark], &[LedgerStamp]),
-        unblocks: bool,
+        (watermarks, kept_stamps): (&[LaneWatermark], &[LedgerStamp]),
+        unblocks_keys: bool,
     ) -> Result<(), StoreError> {
-        let used = self.lanes.iter().map(|lane| lane.stamp.at).chain(self.forks.iter().map(|fork| fork.at));
-        let at = used.map(|at| at + 1).fold(crate::clock::wall().0, i64::max);
-        let limits = self.limits(kept);
-        let is_kept =
-            |entry: &StampedPositions| limits.get(entry.0).copied().flatten().is_none_or(|limit| entry.1 <= limit);
-        if !unblocks && limits.iter().flatten().all(|limit| *limit == LedgerStamp::COMPLETE) {
+        // The new history begins with a stamp above all earlier ones, and no lower than the current time.
+        let used_stamps = self.lanes.iter().map(|lane| lane.stamp.at).chain(self.forks.iter().map(|fork| fork.at));
+        let fork_stamp = used_stamps.map(|stamp| stamp + 1).fold(crate::clock::wall().0, i64::max);
+
+        let kept_stamp_by_lane = self.kept_stamp_by_lane(kept_stamps);
+        let is_ledger_complete = kept_stamp_by_lane.iter().flatten().all(|stamp| *stamp == LedgerStamp::COMPLETE);
+        if !unblocks_keys && is_ledger_complete {
             return Ok(());
         }
-        for setting in self.pages.clone().map(|number| self.page(number)) {
-            let entries: Vec<StampedPositions> = load(store, &setting)?;
-            if !entries.iter().all(is_kept) {
-                save(store, &setting, &entries.into_iter().filter(is_kept).collect::<Vec<_>>())?;
+
+        let is_kept = |&StampedPositions(lane_index, stamp, _): &StampedPositions| {
+            kept_stamp_by_lane.get(lane_index).copied().flatten().is_none_or(|kept_stamp| stamp <= kept_stamp)
+        };
+        for setting_name in self.pages.clone().map(|page| self.page_setting_name(page)) {
+            let older_transactions: Vec<StampedPositions> = load_json(store, &setting_name)?;
+            if !older_transactions.iter().all(is_kept) {
+                let kept_transactions: Vec<_> = older_transactions.into_iter().filter(is_kept).collect();
+                save_json(store, &setting_name, &kept_transactions)?;
             }
         }
         self.newest.retain(is_kept);
-        for (lane, limit) in self.lanes.iter_mut().zip(&limits).filter_map(|(lane, limit)| Some((lane, (*limit)?))) {
-            for at in [&mut lane.stamp.at, &mut lane.pruned_at, &mut lane.unknown_at] {
-                *at = limit.min(*at);
+
+        for (lane, &kept_stamp) in self.lanes.iter_mut().zip(&kept_stamp_by_lane) {
+            let Some(kept_stamp) = kept_stamp else { continue };
+            for stamp in [&mut lane.stamp.at, &mut lane.pruned_at, &mut lane.unknown_at] {
+                *stamp = kept_stamp.min(*stamp);
             }
         }
-        let marks = marks.iter().map(|&(generation, lane, seq)| (generation, lane, seq.0)).collect();
-        self.forks.push(RecoveryFork { at, marks, stamps: self.lanes.iter().map(|lane| lane.stamp).collect() });
-        save(store, &self.setting(), &self)
+
+        self.forks.push(RecoveryFork {
+            at: fork_stamp,
+            marks: watermarks.iter().map(|&(generation, lane, seq)| (generation, lane, seq.0)).collect(),
+            stamps: self.lanes.iter().map(|lane| lane.stamp).collect(),
+        });
+        save_json(store, &self.setting_name(), &self)
     }
 
-    /// Notes that `epoch` ends while the destination is stopped for lost data, so that an empty ledger is no new database.
+    /// Records that `epoch` ends while the destination is stopped for lost data, so that an empty ledger is not
+    /// mistaken for a new database.
     pub(crate) fn keep_stop(mut self, store: &dyn StoredState, epoch: i64) -> Result<(), StoreError> {
         self.lanes.iter_mut().for_each(|lane| lane.was_stopped |= lane.stamp.epoch == epoch);
-        if self.is_empty() { Ok(()) } else { save(store, &self.setting(), &self) }
+        if self.is_empty() { Ok(()) } else { save_json(store, &self.setting_name(), &self) }
     }
 
-    /// Deletes the record.
+    /// Deletes the record and its pages of older transactions.
     pub(crate) fn delete(self, store: &dyn StoredState) -> Result<(), StoreError> {
-        self.pages.clone().try_for_each(|number| store.delete_setting(&self.page(number)))?;
-        store.delete_setting(&self.setting())
+        self.pages.clone().try_for_each(|page| store.delete_setting(&self.page_setting_name(page)))?;
+        store.delete_setting(&self.setting_name())
     }
 
-    fn push(&mut self, store: &dyn StoredState, (stamp, events): &AppliedTransaction) -> Result<(), StoreError> {
-        let index = self.lanes.iter().position(|lane| lane.stamp.is_of_lane(stamp)).unwrap_or(self.lanes.len());
-        if index == self.lanes.len() {
+    /// Adds a transaction to the record. Once the newest transactions fill a page, they move to a setting of their own.
+    fn add_transaction(
+        &mut self,
+        store: &dyn StoredState,
+        (stamp, events): &AppliedTransaction,
+    ) -> Result<(), StoreError> {
+        let lane_index = self.lanes.iter().position(|lane| lane.stamp.is_of_lane(stamp)).unwrap_or(self.lanes.len());
+        if lane_index == self.lanes.len() {
             self.lanes.push(LaneStamps { stamp: *stamp, pruned_at: 0, unknown_at: 0, was_stopped: false });
         }
-        self.lanes[index].stamp = *stamp;
+        self.lanes[lane_index].stamp = *stamp;
+
         if !events.is_empty() {
-            self.newest.push(StampedPositions(index, stamp.at, events.to_text(usize::MAX)));
-        } else if self.forks.iter().all(|fork| fork.at != stamp.at) {
-            self.lanes[index].unknown_at = stamp.at;
+            self.newest.push(StampedPositions(lane_index, stamp.at, events.to_text(usize::MAX)));
+        } else if self.forks.iter().all(|recovery| recovery.at != stamp.at) {
+            // Unless it marks a recovery, an empty transaction stands for earlier ones whose events are unknown.
+            self.lanes[lane_index].unknown_at = stamp.at;
         }
-        if self.newest.iter().map(|entry| ENTRY_BYTES + entry.2.len()).sum::<usize>() >= PAGE_BYTES {
-            save(store, &self.page(self.pages.end), &self.newest)?;
+
+        let unpaged_bytes: usize =
+            self.newest.iter().map(|StampedPositions(_, _, positions)| ENTRY_OVERHEAD_BYTES + positions.len()).sum();
+        if unpaged_bytes >= PAGE_BYTES {
+            save_json(store, &self.page_setting_name(self.pages.end), &self.newest)?;
             self.pages.end += 1;
             self.newest.clear();
         }
         Ok(())
     }
 
-    /// Drops transactions whose events all precede the log.
-    fn prune(&mut self, store: &dyn StoredState) -> Result<(), StoreError> {
-        let oldest = store.oldest_position()?.unwrap_or_default();
-        let mut pruned: Vec<StampedPositions> = self.newest.extract_if(.., |entry| entry.is_pruned(oldest)).collect();
-        for number in self.pages.clone().take(PAGES_PER_WRITE) {
-            let entries: Vec<StampedPositions> = load(store, &self.page(number))?;
-            if !entries.iter().all(|entry| entry.is_pruned(oldest)) {
+    /// Drops transactions whose events all precede the log, and keeps each lane's highest dropped stamp in `pruned_at`.
+    fn prune_transactions(&mut self, store: &dyn StoredState) -> Result<(), StoreError> {
+        let oldest_seq = store.oldest_position()?.unwrap_or_default();
+        let mut pruned_transactions: Vec<StampedPositions> =
+            self.newest.extract_if(.., |transaction| transaction.is_pruned(oldest_seq)).collect();
+
+        for page in self.pages.clone().take(MAX_PAGES_PER_PRUNE) {
+            let older_transactions: Vec<StampedPositions> = load_json(store, &self.page_setting_name(page))?;
+            if !older_transactions.iter().all(|transaction| transaction.is_pruned(oldest_seq)) {
                 break;
             }
-            store.delete_setting(&self.page(number))?;
+            store.delete_setting(&self.page_setting_name(page))?;
             self.pages.start += 1;
-            pruned.extend(entries);
+            pruned_transactions.extend(older_transactions);
         }
-        for StampedPositions(index, at, _) in pruned {
-            let lane = self.lanes.get_mut(index).ok_or(BAD_RECORD)?;
-            lane.pruned_at = lane.pruned_at.max(at);
+
+        for StampedPositions(lane_index, stamp, _) in pruned_transactions {
+            let lane = self.lanes.get_mut(lane_index).ok_or(BAD_RECORD)?;
+            lane.pruned_at = lane.pruned_at.max(stamp);
         }
         Ok(())
     }
 }
 
-/// See [`crate::LaneWrite::record_out_of_order`].
-pub fn record(store: &dyn StoredState, lease: &Lease, applied: &[AppliedTransaction]) -> Result<(), StoreError> {
+/// Records transactions that the destination has applied out of log order, unless the lease is lost.
+/// Implements [`crate::LaneWrite::record_out_of_order`].
+pub fn record(store: &dyn StoredState, lease: &Lease, transactions: &[AppliedTransaction]) -> Result<(), StoreError> {
     let tx = store.begin_write("recording events that were applied out of order")?;
-    let held = (&*lease.destination, lease.lane, lease.token);
-    if !store.lane_positions()?.iter().any(|at| (&*at.destination, at.lane, at.token) == held) {
+    let is_lease_held = store.lane_positions()?.iter().any(|lane| lane.matches_lease(lease));
+    if !is_lease_held {
         return Ok(());
     }
+
     let mut record = OutOfOrderRecord::read(store, &lease.destination)?;
-    for transaction in applied {
-        if !record.has(&transaction.0) {
-            record.push(store, transaction)?;
+    for transaction in transactions {
+        let (stamp, _events) = transaction;
+        if !record.has(stamp) {
+            record.add_transaction(store, transaction)?;
         }
     }
-    record.prune(store)?;
-    save(store, &record.setting(), &record)?;
+    record.prune_transactions(store)?;
+
+    save_json(store, &record.setting_name(), &record)?;
     tx.commit()
 }

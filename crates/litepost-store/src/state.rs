@@ -9,7 +9,7 @@ use serde_json::Value as Json;
 
 use crate::StoreError;
 use crate::health::ReachedLimit;
-use crate::lanes::{CursorRow, holder_is_gone};
+use crate::lanes::{CursorRow, Lease, holder_is_gone};
 use crate::operations::AuditAttribution;
 use crate::snapshot::DeadRead;
 
@@ -75,7 +75,12 @@ impl LanePosition {
         self.holder.as_deref().is_some_and(|holder| !holder_is_gone(holder))
     }
 
-    /// Changes whenever the lane is taken, renewed or released.
+    /// Whether this is the lane of `lease`, and still has the lease's fencing token.
+    pub(crate) fn matches_lease(&self, lease: &Lease) -> bool {
+        *self.destination == *lease.destination && self.lane == lease.lane && self.token == lease.token
+    }
+
+    /// The lane's number, fencing token and heartbeat. The result changes whenever it is taken, renewed or released.
     #[must_use]
     pub fn heartbeat(&self) -> (u32, i64, i64) {
         (self.lane, self.token, self.beat)
@@ -140,7 +145,7 @@ pub trait StoredState {
     /// See [`crate::LaneWrite::load`].
     fn load_lane(&self, destination: &str, lane: u32) -> Result<(LaneState, CursorRow), StoreError>;
 
-    /// Whether the lane's cursor is before `seq`, or one of its blocked lines starts at `seq` or earlier.
+    /// Whether the lane's cursor is before `seq`, or one of its blocked groups starts at `seq` or earlier.
     fn reaches_back_to(&self, destination: &str, lane: u32, seq: Seq) -> Result<bool, StoreError>;
 
     /// Where the log ended at the destination's last rewind that started a new lane assignment; otherwise 0.
@@ -187,11 +192,11 @@ pub trait StoredState {
     /// Deletes the oldest 500 such records. Returns the topic of each, and whether it was taken.
     fn delete_unrouted_since(&self, cutoff: Millis) -> Result<Vec<(String, bool)>, StoreError>;
 
-    /// The events of a destination that are settled although a blocked line may start before them, in order.
+    /// The events of a destination that are settled although a blocked group may start before them, in order.
     fn settled_in_lines(&self, destination: &str) -> Result<Vec<Seq>, StoreError>;
 
     /// Adds to [`StoredState::settled_in_lines`], or removes from it.
-    fn mark_settled(&self, destination: &str, events: &[Seq], settled: bool) -> Result<(), StoreError>;
+    fn mark_settled(&self, destination: &str, events: &[Seq], is_settled: bool) -> Result<(), StoreError>;
 
     /// See [`crate::admin::DecisionAdmin::mark_skipped`].
     fn mark_skipped(&self, destination: &str, seq: Seq) -> Result<bool, StoreError>;
@@ -207,8 +212,14 @@ pub trait StoredState {
     ) -> Result<(), StoreError>;
 
     /// Sets a lane's cursor, and counts `events` as for others.
-    fn pass_over(&self, at: &LanePosition, acked: Seq, above: &SeqRanges, events: i64) -> Result<(), StoreError>;
+    fn pass_over(
+        &self,
+        lane: &LanePosition,
+        acked: Seq,
+        acked_above: &SeqRanges,
+        events: i64,
+    ) -> Result<(), StoreError>;
 
     /// Adds an entry without a destination to the audit trail.
-    fn write_audit(&self, who: &AuditAttribution, action: &str, detail: &Json) -> Result<(), StoreError>;
+    fn write_audit(&self, attribution: &AuditAttribution, action: &str, detail: &Json) -> Result<(), StoreError>;
 }
