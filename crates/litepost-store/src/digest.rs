@@ -24,12 +24,17 @@ impl RangeDigest {
         Self { sum: self.sum.wrapping_add(other.sum), events: self.events + other.events }
     }
 
-    /// Reads what [`RangeDigest::to_text`] wrote.
-    pub fn parse(text: &str, events: i64) -> Option<Self> {
-        (text.len() == 32).then(|| u128::from_str_radix(text, 16).ok()).flatten().map(|sum| Self { sum, events })
+    /// Parses the 32 hexadecimal digits from [`RangeDigest::to_text`].
+    pub fn parse(text: &str, event_count: i64) -> Option<Self> {
+        if text.len() != 32 {
+            return None;
+        }
+
+        let sum = u128::from_str_radix(text, 16).ok()?;
+        Some(Self { sum, events: event_count })
     }
 
-    /// 32 hexadecimal digits.
+    /// The sum of the hashes as 32 hexadecimal digits.
     pub fn to_text(self) -> String {
         format!("{:032x}", self.sum)
     }

@@ -7,7 +7,7 @@
 #[doc(no_inline)]
 pub use self::{MetaMovePolicy as OnMove, MetaRowFamily as Family, MetaRowScope as Scope};
 
-/// What one row describes.
+/// The subject that a row describes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MetaRowScope {
     /// The whole file or schema.
@@ -18,7 +18,7 @@ pub enum MetaRowScope {
     Lane,
 }
 
-/// What happens to a row when its outbox is moved from SQLite to PostgreSQL.
+/// How a row is treated when its outbox is moved from SQLite to PostgreSQL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MetaMovePolicy {
     /// It is copied.
@@ -40,7 +40,7 @@ pub struct MetaRowFamily {
 }
 
 impl MetaRowFamily {
-    /// A GLOB pattern that matches the names of its rows.
+    /// A GLOB pattern that matches the names of the family's rows: `*` replaces everything from the first placeholder.
     #[must_use]
     pub fn pattern(&self) -> String {
         self.name.split_once('{').map_or_else(|| self.name.to_owned(), |(prefix, _)| format!("{prefix}*"))
@@ -200,32 +200,32 @@ pub const RETAIN_LINES: &str = "retain:line:";
 /// The prefix of all rows of imports.
 pub const IMPORTS: &str = "import:";
 
-/// The first name after all that begin with `prefix`, which ends with a colon.
+/// The exclusive upper bound of the names that begin with `prefix`, which ends with a colon. In ASCII, `;` follows `:`.
 #[must_use]
 pub fn after(prefix: &str) -> String {
     format!("{};", prefix.trim_end_matches(':'))
 }
 
-/// The first name after all of [`purged`] for one destination.
+/// The exclusive upper bound of the names of one destination's [`purged`] rows.
 #[must_use]
 pub fn after_purged(state_name: &str) -> String {
     after(&format!("purged:{state_name}:"))
 }
 
-/// The destination and lane in a name of [`routes`], after its prefix.
+/// Parses the destination and lane from the name of a [`routes`] row, given without its prefix.
 #[must_use]
-pub fn lane_of_routes(rest: &str) -> Option<(&str, u32)> {
-    let (destination, lane) = rest.rsplit_once(':')?;
+pub fn lane_of_routes(name_suffix: &str) -> Option<(&str, u32)> {
+    let (destination, lane) = name_suffix.rsplit_once(':')?;
     Some((destination, lane.parse().ok()?))
 }
 
-/// The table in a name of [`import_flags`].
+/// Extracts the table from the name of an [`import_flags`] row.
 #[must_use]
 pub fn table_of_import_flags(name: &str) -> Option<&str> {
     name.strip_prefix("import:litepost_import_")?.strip_suffix("_fence")
 }
 
-/// Whether this is a name of [`import_from`].
+/// Whether this is the name of an [`import_from`] row.
 #[must_use]
 pub fn is_import_from(name: &str) -> bool {
     name.starts_with("import:from:")

@@ -8,10 +8,10 @@ use crate::lanes::RetentionPolicy;
 #[doc(no_inline)]
 pub use self::{ReceiptRow as Range, ReceiptWrite as Change, ReceiptWriteReport as Written};
 
-/// A range that has this many events is full.
-const RANGE_EVENTS: i64 = 10_000;
-/// A range that was begun this long ago is full, milliseconds: what a receipt says of the time stays useful.
-const RANGE_AGE_MS: i64 = 3_600_000;
+/// A receipt that has this many events is full.
+const MAX_RECEIPT_EVENTS: i64 = 10_000;
+/// A receipt of this age takes no more events, so that its times stay precise enough to be useful.
+const MAX_RECEIPT_AGE_MS: i64 = 3_600_000;
 
 /// Visits the position and hash of each event of the log from a first to a last position.
 pub type ReadHashes<'a> = &'a dyn Fn(i64, i64, &mut dyn FnMut(i64, u128)) -> Result<(), StoreError>;
@@ -67,9 +67,9 @@ pub struct ReceiptWrite {
 /// The pruning of one round of housekeeping.
 #[derive(Clone, Copy, Debug)]
 pub struct PruneBudget {
-    /// What must stay.
+    /// The events that must be kept.
     pub keep: RetentionPolicy,
-    /// The most transactions.
+    /// The maximum number of transactions.
     pub batches: u32,
 }
 
@@ -78,11 +78,11 @@ pub struct PruneBudget {
 pub struct ReceiptWriteReport {
     /// How many lanes have more receipts to write.
     pub more: usize,
-    /// What was pruned meanwhile. `None` if the round's pruning is left to the caller.
+    /// The pruning that was done meanwhile. `None` if the round's pruning is left to the caller.
     pub pruned: Option<PrunedBatches>,
 }
 
-/// What several transactions of pruning have deleted.
+/// The totals of several pruning transactions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PrunedBatches {
     /// The number of events.
@@ -103,102 +103,139 @@ impl LaneReceipts {
     /// The number of settled events that are in no receipt.
     #[must_use]
     pub fn unwritten(&self) -> i64 {
-        self.acked - self.after()
+        self.acked - self.last_covered_seq()
     }
 
-    fn after(&self) -> i64 {
-        self.last.map_or(self.begin, |last| last.last_seq)
+    /// The last position that the lane's receipts cover. Without any, the position after which the first one begins.
+    fn last_covered_seq(&self) -> i64 {
+        self.last.map_or(self.begin, |last_receipt| last_receipt.last_seq)
     }
 
-    /// Events of blocked lines are delivered after the cursor has passed them. They count into the last range.
-    fn is_behind(&self) -> bool {
-        self.acked > self.after() || self.last.is_some_and(|last| self.delivered > last.delivered_total)
+    /// Whether the lane has passed or delivered events since its last receipt. Events of blocked groups are delivered
+    /// after the cursor has passed them, and count towards the last receipt.
+    fn needs_receipt(&self) -> bool {
+        self.acked > self.last_covered_seq()
+            || self.last.is_some_and(|last_receipt| self.delivered > last_receipt.delivered_total)
     }
 
-    /// Lets the last range grow to `upto`, or begins a new one.
-    fn change(self, upto: i64, added: RangeDigest, now: i64) -> ReceiptWrite {
-        let (after, delivered_total) = (self.after(), self.delivered);
-        let delivered = (delivered_total - self.last.map_or(0, |last| last.delivered_total)).max(0);
-        let open = self.last.filter(|last| {
-            upto == after
-                || last.digest.events < RANGE_EVENTS && (0..RANGE_AGE_MS).contains(&now.saturating_sub(last.first_at))
+    /// Extends the lane's last receipt to `last_seq`, or begins a new one if that receipt is full or too old.
+    /// `added_digest` is the digest of the newly covered events.
+    fn into_receipt_write(self, last_seq: i64, added_digest: RangeDigest, now: i64) -> ReceiptWrite {
+        let last_receipt = self.last;
+        let last_covered_seq = self.last_covered_seq();
+        let previous_total = last_receipt.map_or(0, |receipt| receipt.delivered_total);
+        let new_deliveries = (self.delivered - previous_total).max(0);
+
+        let receipt_to_extend = last_receipt.filter(|receipt| {
+            let adds_no_positions = last_seq == last_covered_seq;
+            let has_room = receipt.digest.events < MAX_RECEIPT_EVENTS;
+            let is_recent = (0..MAX_RECEIPT_AGE_MS).contains(&now.saturating_sub(receipt.first_at));
+            adds_no_positions || (has_room && is_recent)
         });
-        let new = ReceiptRow {
-            first_seq: after + 1,
-            last_seq: upto,
-            digest: added,
-            delivered,
-            delivered_total,
+
+        let new_receipt = ReceiptRow {
+            first_seq: last_covered_seq + 1,
+            last_seq,
+            digest: added_digest,
+            delivered: new_deliveries,
+            delivered_total: self.delivered,
             first_at: now,
         };
-        let range = open.map_or(new, |last| ReceiptRow {
-            first_seq: last.first_seq,
-            digest: last.digest.plus(added),
-            delivered: last.delivered + delivered,
-            first_at: last.first_at,
-            ..new
+        let row = receipt_to_extend.map_or(new_receipt, |receipt| ReceiptRow {
+            first_seq: receipt.first_seq,
+            digest: receipt.digest.plus(added_digest),
+            delivered: receipt.delivered + new_deliveries,
+            first_at: receipt.first_at,
+            ..new_receipt
         });
-        ReceiptWrite { destination: self.destination, lane: self.lane, range, extends: open.map(|_| after) }
+
+        ReceiptWrite {
+            destination: self.destination,
+            lane: self.lane,
+            range: row,
+            extends: receipt_to_extend.map(|_| last_covered_seq),
+        }
     }
 }
 
-/// The receipts that add up to `limit` events to each lane's, and the number of lanes that have more after that.
+/// Plans the writes that add at most `limit` events to each lane's receipts. Also returns the number of lanes that
+/// still have uncovered events afterwards.
 pub fn plan(
     mut lanes: Vec<LaneReceipts>,
     limit: u32,
     now: i64,
-    read: ReadHashes<'_>,
+    read_hashes: ReadHashes<'_>,
 ) -> Result<(Vec<ReceiptWrite>, usize), StoreError> {
-    lanes.retain(LaneReceipts::is_behind);
+    lanes.retain(LaneReceipts::needs_receipt);
     // In order of position, so that rows several lanes need are hashed once.
-    lanes.sort_by_key(LaneReceipts::after);
-    let (mut hashed, mut changes, mut more) = (RowHashCache::default(), Vec::new(), 0);
+    lanes.sort_by_key(LaneReceipts::last_covered_seq);
+
+    let mut hash_cache = RowHashCache::default();
+    let mut writes = Vec::new();
+    let mut unfinished_lanes = 0;
     for lane in lanes {
-        // After a range that is full a new one begins.
-        let room = lane.last.map_or(0, |last| RANGE_EVENTS - last.digest.events);
-        let (after, most) = (lane.after(), i64::from(limit).min(if room > 0 { room } else { RANGE_EVENTS }));
-        let upto = lane.acked.clamp(after, after.saturating_add(most));
-        more += usize::from(lane.acked > upto);
-        changes.push(lane.change(upto, hashed.range(read, after + 1, upto)?, now));
+        // After a full receipt, a new one begins.
+        let room_in_last_receipt = lane.last.map_or(0, |receipt| MAX_RECEIPT_EVENTS - receipt.digest.events);
+        let room = if room_in_last_receipt > 0 { room_in_last_receipt } else { MAX_RECEIPT_EVENTS };
+        let max_events = i64::from(limit).min(room);
+
+        let last_covered_seq = lane.last_covered_seq();
+        let new_last_seq = lane.acked.clamp(last_covered_seq, last_covered_seq.saturating_add(max_events));
+        unfinished_lanes += usize::from(lane.acked > new_last_seq);
+
+        let added_digest = hash_cache.digest_range(read_hashes, last_covered_seq + 1, new_last_seq)?;
+        writes.push(lane.into_receipt_write(new_last_seq, added_digest, now));
     }
-    Ok((changes, more))
+    Ok((writes, unfinished_lanes))
 }
 
 /// Hashes of consecutive rows, shared by lanes whose cursors are close together.
 #[derive(Debug, Default)]
 struct RowHashCache {
-    first: i64,
-    /// One per position from `first` on; `None` where a row is missing.
-    rows: Vec<Option<u128>>,
+    first_seq: i64,
+    /// One per position from `first_seq` on; `None` where a row is missing.
+    hashes: Vec<Option<u128>>,
 }
 
 impl RowHashCache {
-    fn range(&mut self, read: ReadHashes<'_>, first: i64, last: i64) -> Result<RangeDigest, StoreError> {
-        let end = self.first + i64::try_from(self.rows.len()).unwrap_or(i64::MAX);
-        let read_from = if self.rows.is_empty() || first < self.first || first > end {
-            self.first = first;
-            self.rows.clear();
-            first
+    /// The digest of the events from `first_seq` to `last_seq`. Extends the cache if the range starts in it or directly
+    /// after it, and otherwise replaces the cache.
+    fn digest_range(
+        &mut self,
+        read_hashes: ReadHashes<'_>,
+        first_seq: i64,
+        last_seq: i64,
+    ) -> Result<RangeDigest, StoreError> {
+        let cache_end = self.first_seq + i64::try_from(self.hashes.len()).unwrap_or(i64::MAX);
+        let starts_outside_cache = self.hashes.is_empty() || first_seq < self.first_seq || first_seq > cache_end;
+        let first_uncached_seq = if starts_outside_cache {
+            self.first_seq = first_seq;
+            self.hashes.clear();
+            first_seq
         } else {
-            end
+            cache_end
         };
-        for _ in read_from..=last {
-            self.rows.push(None);
+
+        // The slot of a missing event stays `None`.
+        for _ in first_uncached_seq..=last_seq {
+            self.hashes.push(None);
         }
-        if read_from <= last {
-            let (base, rows) = (self.first, &mut self.rows);
-            read(read_from, last, &mut |seq, hash| {
-                if let Some(place) = usize::try_from(seq - base).ok().and_then(|at| rows.get_mut(at)) {
-                    *place = Some(hash);
+        if first_uncached_seq <= last_seq {
+            read_hashes(first_uncached_seq, last_seq, &mut |seq, hash| {
+                if let Ok(index) = usize::try_from(seq - self.first_seq)
+                    && let Some(slot) = self.hashes.get_mut(index)
+                {
+                    *slot = Some(hash);
                 }
             })?;
         }
-        let mut sum = RangeDigest::default();
-        let from = usize::try_from(first - self.first).unwrap_or(0);
-        let count = usize::try_from(last - first + 1).unwrap_or(0);
-        for &hash in self.rows.iter().skip(from).take(count).flatten() {
-            sum.add(hash);
+
+        let mut digest = RangeDigest::default();
+        let first_index = usize::try_from(first_seq - self.first_seq).unwrap_or(0);
+        let range_length = usize::try_from(last_seq - first_seq + 1).unwrap_or(0);
+        for &hash in self.hashes.iter().skip(first_index).take(range_length).flatten() {
+            digest.add(hash);
         }
-        Ok(sum)
+        Ok(digest)
     }
 }
