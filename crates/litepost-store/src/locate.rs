@@ -155,47 +155,51 @@ pub struct Receipt {
     pub to: Millis,
 }
 
-/// Finds the event `id`. During a scan, `progress` receives the number of rows read and their total.
+/// Finds the event `id`, and its state at each destination. During a scan, `report_progress` receives the number of
+/// rows read and their total.
 pub fn locate(
     snapshot: &dyn Snapshot,
     id: &str,
-    routing: &[DestinationFilter],
-    mut progress: impl FnMut(i64, i64),
+    filters: &[DestinationFilter],
+    mut report_progress: impl FnMut(i64, i64),
 ) -> Result<EventStatus, StoreError> {
-    let (seq, found, rows_read) = find::find(snapshot, id, &mut progress)?;
-    let seq = seq.map(|seq| find::after_rescheduling(snapshot, id, seq)).transpose()?;
+    let (seq, lookup_method, rows_read) = find::find_position(snapshot, id, &mut report_progress)?;
     if let Some(seq) = seq {
-        let life = locate_at(snapshot, seq, routing)?.ok_or(StoreError::EventMissing { seq })?;
-        return Ok(EventStatus { found, rows_read, ..life });
+        let seq = find::follow_rescheduling(snapshot, id, seq)?;
+        let status = locate_at(snapshot, seq, filters)?.ok_or(StoreError::EventMissing { seq })?;
+        return Ok(EventStatus { found: lookup_method, rows_read, ..status });
     }
+
+    // A pruned event may survive as a dead letter.
     if let Some(dead_id) = snapshot.newest_dead_of(id)?
-        && let Some(life) = among_dead(snapshot, dead_id, routing)?
+        && let Some(status) = status_from_dead_letter(snapshot, dead_id, filters)?
     {
-        return Ok(EventStatus { rows_read, ..life });
+        return Ok(EventStatus { rows_read, ..status });
     }
-    let (id, destinations) = (id.to_owned(), Vec::new());
+
     Ok(EventStatus {
-        id,
-        found,
+        id: id.to_owned(),
+        found: lookup_method,
         rows_read,
         seq: None,
         topic: None,
         key: None,
         kind: None,
         created_at: None,
-        destinations,
+        destinations: Vec::new(),
     })
 }
 
-/// The event at `seq`, if it is stored or a dead letter. `rows_read` is 0.
+/// The status of the event at `seq`, if it is stored or a dead letter. `rows_read` is 0.
 pub fn locate_at(
     snapshot: &dyn Snapshot,
     seq: Seq,
-    routing: &[DestinationFilter],
+    filters: &[DestinationFilter],
 ) -> Result<Option<EventStatus>, StoreError> {
     if let Some(event) = event_from(snapshot, seq)?.filter(|event| event.seq == seq) {
+        let may_be_stored = true;
         return Ok(Some(EventStatus {
-            destinations: fates(snapshot, &event.id, seq, true, routing)?,
+            destinations: destination_statuses(snapshot, &event.id, seq, may_be_stored, filters)?,
             id: event.id,
             found: LookupMethod::ByScan,
             rows_read: 0,
@@ -206,9 +210,10 @@ pub fn locate_at(
             created_at: Some(event.created_at),
         }));
     }
+
     for destination in crate::operations::destinations(snapshot)? {
         if let Some(letter) = snapshot.dead_letters_at(&destination, seq)?.pop() {
-            return among_dead(snapshot, letter.dead_id, routing);
+            return status_from_dead_letter(snapshot, letter.dead_id, filters);
         }
     }
     Ok(None)
@@ -216,23 +221,30 @@ pub fn locate_at(
 
 /// Whether the stored event at `seq` is pending or blocked at a registered destination.
 pub fn is_pending(snapshot: &dyn Snapshot, destination: &str, id: &str, seq: Seq) -> Result<bool, StoreError> {
-    Ok(snapshot.cursors()?.iter().any(|lane| lane.destination == destination)
-        && matches!(
-            state_at(snapshot, destination, id, seq, true, None)?,
-            DeliveryState::Pending { .. } | DeliveryState::Blocked { .. }
-        ))
+    let is_registered = snapshot.cursors()?.iter().any(|cursor| cursor.destination == destination);
+    if !is_registered {
+        return Ok(false);
+    }
+
+    let may_be_stored = true;
+    let filter = None;
+    let state = delivery_state(snapshot, destination, id, seq, may_be_stored, filter)?;
+    Ok(matches!(state, DeliveryState::Pending { .. } | DeliveryState::Blocked { .. }))
 }
 
-/// A pruned event that is kept as this dead letter.
-fn among_dead(
+/// The status of a pruned event that is kept as this dead letter.
+fn status_from_dead_letter(
     snapshot: &dyn Snapshot,
     dead_id: i64,
-    routing: &[DestinationFilter],
+    filters: &[DestinationFilter],
 ) -> Result<Option<EventStatus>, StoreError> {
-    let Some((letter, _)) = snapshot.dead_letter(dead_id, 0)? else { return Ok(None) };
+    let max_payload_bytes = 0;
+    let Some((letter, _)) = snapshot.dead_letter(dead_id, max_payload_bytes)? else { return Ok(None) };
     let DeadSummary { id, seq, topic, key, kind, .. } = letter.summary;
+
+    let may_be_stored = false;
     Ok(Some(EventStatus {
-        destinations: fates(snapshot, &id, seq, false, routing)?,
+        destinations: destination_statuses(snapshot, &id, seq, may_be_stored, filters)?,
         id,
         found: LookupMethod::AmongDead,
         rows_read: 0,
@@ -244,63 +256,78 @@ fn among_dead(
     }))
 }
 
-/// The event's state at every destination that is registered or configured.
-fn fates(
+/// The event's state at every destination that is registered, or configured in `filters`. `may_be_stored` is false if
+/// the event is known to be pruned.
+fn destination_statuses(
     snapshot: &dyn Snapshot,
     id: &str,
     seq: Seq,
-    stored: bool,
-    routing: &[DestinationFilter],
+    may_be_stored: bool,
+    filters: &[DestinationFilter],
 ) -> Result<Vec<StatusAtDestination>, StoreError> {
-    let mut registered: Vec<String> = snapshot.cursors()?.into_iter().map(|cursor| cursor.destination).collect();
-    registered.dedup();
-    let mut fates = Vec::new();
-    for destination in registered {
-        let rules = routing.iter().find(|rules| rules.destination == destination);
-        let state = state_at(snapshot, &destination, id, seq, stored, rules)?;
-        fates.push(StatusAtDestination { destination, state });
+    let mut registered_destinations: Vec<String> =
+        snapshot.cursors()?.into_iter().map(|cursor| cursor.destination).collect();
+    registered_destinations.dedup();
+
+    let mut statuses = Vec::new();
+    for destination in registered_destinations {
+        let filter = filters.iter().find(|filter| filter.destination == destination);
+        let state = delivery_state(snapshot, &destination, id, seq, may_be_stored, filter)?;
+        statuses.push(StatusAtDestination { destination, state });
     }
-    for rules in routing {
-        if fates.iter().all(|fate| fate.destination != rules.destination) {
-            let state = if stored && snapshot.envelope(seq)?.is_some_and(|event| !rules.takes(&event)) {
+
+    for filter in filters {
+        let is_unregistered = statuses.iter().all(|status| status.destination != filter.destination);
+        if is_unregistered {
+            let is_filtered_out = may_be_stored && snapshot.envelope(seq)?.is_some_and(|event| !filter.takes(&event));
+            let state = if is_filtered_out {
                 DeliveryState::NotForIt
             } else {
                 DeliveryState::Pending { before_it: seq.0 - 1, error: Some("no relay has served it yet".into()) }
             };
-            fates.push(StatusAtDestination { destination: rules.destination.clone(), state });
+            statuses.push(StatusAtDestination { destination: filter.destination.clone(), state });
         }
     }
+
     if let Some(cancelled_at) = snapshot.cancelled_at(seq)? {
-        for fate in fates.iter_mut().filter(|fate| !matches!(fate.state, DeliveryState::Dead { .. })) {
-            fate.state = DeliveryState::Cancelled { cancelled_at };
+        for status in statuses.iter_mut().filter(|status| !matches!(status.state, DeliveryState::Dead { .. })) {
+            status.state = DeliveryState::Cancelled { cancelled_at };
         }
     }
-    Ok(fates)
+    Ok(statuses)
 }
 
-/// The state at one destination, including that of a replay.
-fn state_at(
+/// The event's state at one destination, including that of its replay. `may_be_stored` is false if the event is known
+/// to be pruned.
+fn delivery_state(
     snapshot: &dyn Snapshot,
     destination: &str,
     id: &str,
     seq: Seq,
-    stored: bool,
-    rules: Option<&DestinationFilter>,
+    may_be_stored: bool,
+    filter: Option<&DestinationFilter>,
 ) -> Result<DeliveryState, StoreError> {
-    let newest = snapshot.dead_letters_at(destination, seq)?.into_iter().rfind(|letter| letter.id == id);
-    // After a replay in order, it is an ordinary event again.
-    let Some(letter) = newest.filter(|letter| letter.replayed_as != Some(seq)) else {
-        return match replacement(snapshot, destination, id, seq)? {
-            Some(copy) => state_at(snapshot, destination, id, copy, true, rules),
-            None => lane_state(snapshot, destination, seq, stored, rules),
+    let read_state_of_copy = |copy_seq| {
+        let copy_may_be_stored = true;
+        delivery_state(snapshot, destination, id, copy_seq, copy_may_be_stored, filter)
+    };
+
+    let newest_letter = snapshot.dead_letters_at(destination, seq)?.into_iter().rfind(|letter| letter.id == id);
+    // A dead letter that was replayed in order, at its own position, is an ordinary event again.
+    let Some(letter) = newest_letter.filter(|letter| letter.replayed_as != Some(seq)) else {
+        return match find_replacement(snapshot, destination, id, seq)? {
+            Some(copy_seq) => read_state_of_copy(copy_seq),
+            None => state_in_lane(snapshot, destination, seq, may_be_stored, filter),
         };
     };
+
     let DeadSummary { dead_id, reason, attempts, error, dead_at, replayed_at, replayed_as, discarded_at, .. } = letter;
     // Any other replay is a later event with the same id, and may be pruned.
-    let replay = match replayed_as.filter(|&replay| replay > seq) {
-        Some(replay) => Some(Box::new(state_at(snapshot, destination, id, replay, true, rules)?)),
+    let replay = match replayed_as.filter(|&replay_seq| replay_seq > seq) {
+        Some(replay_seq) => Some(Box::new(read_state_of_copy(replay_seq)?)),
         None => None,
     };
+
     Ok(DeliveryState::Dead {
         dead_id,
         reason,
@@ -315,112 +342,145 @@ fn state_at(
 }
 
 /// The position of the event that the destination gets instead of the one at `seq`, if it is stored or a dead letter.
-fn replacement(snapshot: &dyn Snapshot, destination: &str, id: &str, seq: Seq) -> Result<Option<Seq>, StoreError> {
-    if !snapshot.decisions(destination)?.replayed.contains(&seq) {
+fn find_replacement(snapshot: &dyn Snapshot, destination: &str, id: &str, seq: Seq) -> Result<Option<Seq>, StoreError> {
+    let is_replaced = snapshot.decisions(destination)?.replayed.contains(&seq);
+    if !is_replaced {
         return Ok(None);
     }
-    let mut after = seq;
-    while let Some(next) = snapshot.position_of(id, after.next()..=Seq(i64::MAX))? {
-        if snapshot.envelope(next)?.is_some_and(|event| event.only_for.as_deref() == Some(destination)) {
-            return Ok(Some(next));
+
+    // The replacement is a later event that has the same id and is addressed only to this destination.
+    let mut last_checked_seq = seq;
+    while let Some(candidate_seq) = snapshot.position_of(id, last_checked_seq.next()..=Seq(i64::MAX))? {
+        if snapshot.envelope(candidate_seq)?.is_some_and(|event| event.only_for.as_deref() == Some(destination)) {
+            return Ok(Some(candidate_seq));
         }
-        after = next;
+        last_checked_seq = candidate_seq;
     }
-    let letter = snapshot.newest_dead_of(id)?.map(|dead_id| snapshot.dead_summary(dead_id)).transpose()?.flatten();
-    Ok(letter.filter(|(letter, _)| letter.destination == destination && letter.seq > seq).map(|(letter, _)| letter.seq))
+
+    // A pruned replacement may survive as a dead letter.
+    let Some(dead_id) = snapshot.newest_dead_of(id)? else { return Ok(None) };
+    let Some((letter, _size)) = snapshot.dead_summary(dead_id)? else { return Ok(None) };
+    let is_replacement = letter.destination == destination && letter.seq > seq;
+    Ok(is_replacement.then_some(letter.seq))
 }
 
-/// The state of an event that is not a dead letter.
-fn lane_state(
+/// The state of an event that is not a dead letter, according to its lane's cursor and blocked groups.
+fn state_in_lane(
     snapshot: &dyn Snapshot,
     destination: &str,
     seq: Seq,
-    stored: bool,
-    rules: Option<&DestinationFilter>,
+    may_be_stored: bool,
+    filter: Option<&DestinationFilter>,
 ) -> Result<DeliveryState, StoreError> {
-    let event = if stored { snapshot.event(seq)? } else { None };
+    let event = if may_be_stored { snapshot.event(seq)? } else { None };
     let event = event.as_deref();
-    let split = snapshot.split(destination)?;
-    let is_wanted = rules.zip(event).map(|(rules, event)| rules.takes(event));
-    let if_wanted = |state| Ok(if is_wanted == Some(false) { DeliveryState::NotForIt } else { state });
+    let assignment = snapshot.split(destination)?;
+    let is_filtered_out = filter.zip(event).is_some_and(|(filter, event)| !filter.takes(event));
+    let apply_filter = |state| if is_filtered_out { DeliveryState::NotForIt } else { state };
+
     // A pruned event may have been in any lane.
-    for lane in (0..split.lanes).filter(|lane| event.is_none_or(|event| split.lane_of(event) == *lane)) {
-        let (state, row) = snapshot.load(destination, lane)?;
-        if seq > state.acked && !state.acked_above.contains(seq) {
-            let error = crate::breaker::message(row.state_error.as_deref());
-            return if_wanted(DeliveryState::Pending { before_it: seq.0 - state.acked.0 - 1, error });
+    let possible_lanes =
+        (0..assignment.lanes).filter(|lane| event.is_none_or(|event| assignment.lane_of(event) == *lane));
+    for lane in possible_lanes {
+        let (lane_state, cursor_row) = snapshot.load(destination, lane)?;
+        let is_pending = seq > lane_state.acked && !lane_state.acked_above.contains(seq);
+        if is_pending {
+            let error = crate::breaker::message(cursor_row.state_error.as_deref());
+            let events_ahead = seq.0 - lane_state.acked.0 - 1;
+            return Ok(apply_filter(DeliveryState::Pending { before_it: events_ahead, error }));
         }
-        // From the back, because an event's own row takes precedence.
-        let blocked = state
+
+        // Search from the back, because an event's own row takes precedence over that of its key or topic.
+        let blocking_group = lane_state
             .blocked
             .iter()
-            .rfind(|(line, waits)| waits.first <= seq && contains(line, seq, event, split.ordering));
-        let is_settled = state.decisions.buried.contains(&seq) || state.decisions.replayed.contains(&seq);
-        if let Some((line, waits)) = blocked.filter(|_| !is_settled) {
-            return if_wanted(DeliveryState::Blocked {
-                line: line.to_string(),
-                why: waits.state.as_str().into(),
-                first: waits.first,
-                attempts: waits.attempts,
-                error: crate::dead::without_traceback(waits.error.clone()),
-                next_attempt: waits.next_attempt,
-            });
+            .rfind(|(group, row)| row.first <= seq && group_contains(group, seq, event, assignment.ordering));
+        // `buried` and `replayed` list settled events, such as dead letters, that must not rejoin a blocked group.
+        let is_settled = lane_state.decisions.buried.contains(&seq) || lane_state.decisions.replayed.contains(&seq);
+        if !is_settled && let Some((group, row)) = blocking_group {
+            return Ok(apply_filter(DeliveryState::Blocked {
+                line: group.to_string(),
+                why: row.state.as_str().into(),
+                first: row.first,
+                attempts: row.attempts,
+                error: crate::dead::without_traceback(row.error.clone()),
+                next_attempt: row.next_attempt,
+            }));
         }
     }
-    passed_state(snapshot, destination, seq, event, rules)
+
+    passed_state(snapshot, destination, seq, event, filter)
 }
 
-/// The state of an event that the cursor has passed, and that is neither blocked nor a dead letter. `event` is `None` if it is pruned.
+/// The state of an event that the cursor has passed, and that is neither blocked nor a dead letter. `event` is `None`
+/// if it is pruned.
 pub(crate) fn passed_state(
     snapshot: &dyn Snapshot,
     destination: &str,
     seq: Seq,
     event: Option<&Event>,
-    rules: Option<&DestinationFilter>,
+    configured_filter: Option<&DestinationFilter>,
 ) -> Result<DeliveryState, StoreError> {
-    let has_lost = snapshot.has_lost_data(destination)?.then_some(UndeliveredReason::PossiblyLost);
-    let undelivered = undelivered::find(snapshot.stored(), &snapshot.state_name(destination)?, seq)?.or(has_lost);
-    if undelivered == Some(UndeliveredReason::Purged) {
+    let possible_loss = snapshot.has_lost_data(destination)?.then_some(UndeliveredReason::PossiblyLost);
+    let recorded_reason = undelivered::find(snapshot.stored(), &snapshot.state_name(destination)?, seq)?;
+    let undelivered_reason = recorded_reason.or(possible_loss);
+    if undelivered_reason == Some(UndeliveredReason::Purged) {
         return Ok(DeliveryState::Purged);
     }
+
+    // `None` if the record of the events that `where` left out is pruned past this one.
     let is_left_out = crate::left_out::contains(snapshot.stored(), &snapshot.state_name(destination)?, seq)?;
     if is_left_out == Some(true) {
         return Ok(DeliveryState::LeftOut);
     }
-    // The configuration decides about a pending event, and the filter of that time about a settled one.
-    let is_wanted = rules.zip(event).map(|(rules, event)| rules.takes(event));
-    let is_taken = event.map_or(Ok(None), |event| has_taken(snapshot.stored(), destination, event))?;
-    let (split, mut receipt, mut before_start) = (snapshot.split(destination)?, None, false);
-    for lane in snapshot.cursors()?.into_iter().filter(|lane| lane.destination == destination) {
-        if event.is_none_or(|event| split.lane_of(event) == lane.lane) {
-            receipt = receipt.or(snapshot.receipt(destination, lane.lane, seq)?);
-            before_start |= seq <= lane.start_after;
+
+    // The configured filter decides about a pending event, and the filter recorded at the time about a settled one.
+    // Each result is `None` if the event or that filter is unknown.
+    let matches_configured_filter = configured_filter.zip(event).map(|(filter, event)| filter.takes(event));
+    let matches_recorded_filter = event.map_or(Ok(None), |event| has_taken(snapshot.stored(), destination, event))?;
+
+    let assignment = snapshot.split(destination)?;
+    let mut receipt = None;
+    let mut is_before_start = false;
+    for cursor in snapshot.cursors()?.into_iter().filter(|cursor| cursor.destination == destination) {
+        let may_be_in_lane = event.is_none_or(|event| assignment.lane_of(event) == cursor.lane);
+        if may_be_in_lane {
+            receipt = receipt.or(snapshot.receipt(destination, cursor.lane, seq)?);
+            is_before_start |= seq <= cursor.start_after;
         }
     }
-    before_start &= receipt.is_none() && is_taken != Some(true);
+    is_before_start &= receipt.is_none() && matches_recorded_filter != Some(true);
+
     // A new or changed lane queues the older events that it gains, although they are before its cursor.
-    if (before_start || is_taken == Some(false))
+    let was_passed_over = is_before_start || matches_recorded_filter == Some(false);
+    let may_match_now = matches_configured_filter != Some(false);
+    let may_be_queued_later = was_passed_over
         && event.is_some()
-        && is_wanted != Some(false)
-        && snapshot.filter_change(destination, rules)? == Some(FilterChange::MayGain)
-    {
+        && may_match_now
+        && snapshot.filter_change(destination, configured_filter)? == Some(FilterChange::MayGain);
+    if may_be_queued_later {
         let error = Some("a relay has yet to apply the destination's filter, and may then queue this event".into());
         return Ok(DeliveryState::Pending { before_it: 0, error });
     }
-    Ok(match is_taken.or(is_wanted) {
-        _ if before_start && is_wanted != Some(false) => DeliveryState::BeforeStart,
+
+    let is_for_destination = matches_recorded_filter.or(matches_configured_filter);
+    Ok(match is_for_destination {
+        _ if is_before_start && may_match_now => DeliveryState::BeforeStart,
         Some(false) => DeliveryState::NotForIt,
-        _ if undelivered == Some(UndeliveredReason::PossiblyLost) => DeliveryState::PossiblyLost,
-        _ if undelivered.is_some() => DeliveryState::FastForwarded,
+        _ if undelivered_reason == Some(UndeliveredReason::PossiblyLost) => DeliveryState::PossiblyLost,
+        _ if undelivered_reason.is_some() => DeliveryState::FastForwarded,
         _ if is_left_out.is_none() => DeliveryState::Settled,
-        known => DeliveryState::Delivered { routed: known.is_some(), receipt },
+        _ => DeliveryState::Delivered { routed: is_for_destination.is_some(), receipt },
     })
 }
 
-/// Whether the event at `seq` belongs to an ordering group.
-fn contains(line: &OrderingGroup, seq: Seq, event: Option<&Event>, ordering: Ordering) -> bool {
-    let name = &*line.name;
-    match (line.kind, event.filter(|event| event.deliver_after.is_none())) {
+/// Whether the event at `seq` belongs to an ordering group. A scheduled event, or a pruned one (`event` is `None`),
+/// matches only the single-event group that is named after its position.
+fn group_contains(group: &OrderingGroup, seq: Seq, event: Option<&Event>, ordering: Ordering) -> bool {
+    let name = &*group.name;
+    let unscheduled_event = event.filter(|event| event.deliver_after.is_none());
+
+    match (group.kind, unscheduled_event) {
         (OrderingGroupKind::Event, _) => name == seq.0.to_string(),
         (OrderingGroupKind::Key, Some(event)) => event.key.as_deref() == Some(name),
         (OrderingGroupKind::Topic, Some(event)) => {
