@@ -78,7 +78,7 @@ pub trait AdminTx: Snapshot + LeaseAdmin + CursorAdmin + DeadAdmin + DecisionAdm
     /// Adds an entry to the audit trail.
     fn audit(
         &self,
-        who: &AuditAttribution,
+        attribution: &AuditAttribution,
         action: &str,
         destination: Option<&str>,
         detail: &Json,
@@ -96,13 +96,13 @@ pub trait LeaseAdmin {
         destination: Option<&str>,
         nonce: &str,
         holder: &str,
-        patience_ms: i64,
+        timeout_ms: i64,
     ) -> Result<(), StoreError>;
 
     /// Deletes the requests with this nonce.
     fn withdraw_requests(&self, destination: Option<&str>, nonce: &str) -> Result<(), StoreError>;
 
-    /// Ends the leases, and raises each lane's token and beat by one.
+    /// Ends the leases, and raises each lane's token and heartbeat by one.
     fn fence(&self, destination: Option<&str>) -> Result<(), StoreError>;
 }
 
@@ -115,7 +115,7 @@ pub trait CursorAdmin: StateRead {
     fn replace_lanes(
         &self,
         destination: &str,
-        split: &LaneAssignment,
+        assignment: &LaneAssignment,
         cursors: &[Cursor],
         settled: &SettledByLanes,
     ) -> Result<(), StoreError>;
@@ -147,26 +147,28 @@ pub trait CursorAdmin: StateRead {
     /// Makes the per-topic counters agree with the cursors, and allows every event counted so far to be read again.
     fn rebase_tallies(&self, destination: &str) -> Result<(), StoreError>;
 
-    /// See [`crate::routing::undelivered::record`].
+    /// Records why these settled events do not count as delivered. See [`crate::routing::undelivered::record`].
     fn record_undelivered(
         &self,
         destination: &str,
-        why: UndeliveredReason,
+        reason: UndeliveredReason,
         events: RangeInclusive<Seq>,
     ) -> Result<(), StoreError> {
-        undelivered::record(self.stored(), &self.state_name(destination)?, why, events)
+        undelivered::record(self.stored(), &self.state_name(destination)?, reason, events)
     }
 
+    /// Replaces the record of the positions that the destination confirmed in an earlier epoch; `None` deletes it.
     /// See [`EpochCarryover::save`].
     fn save_carried_over(&self, destination: &str, record: Option<&EpochCarryover>) -> Result<(), StoreError> {
         EpochCarryover::save(self.stored(), &self.state_name(destination)?, record)
     }
 
-    /// See [`crate::loss::clear`].
+    /// Ends the destination's stop for lost data. See [`crate::loss::clear`].
     fn clear_loss(&self, destination: &str) -> Result<(), StoreError> {
         crate::loss::clear(self.stored(), &self.state_name(destination)?)
     }
 
+    /// Deletes the records of undelivered events from `first` on, because those events will be read again.
     /// See [`crate::routing::undelivered::clear`].
     fn clear_undelivered(&self, destination: &str, first: Seq) -> Result<(), StoreError> {
         undelivered::clear(self.stored(), &self.state_name(destination)?, first)
@@ -225,7 +227,7 @@ pub trait DecisionAdmin {
     fn cancel(&self, cancellation: &Cancellation) -> Result<Option<bool>, StoreError>;
 
     /// Accepts a gap in the log, or extends the accepted gap that starts at `first`.
-    fn accept_gap(&self, first: Seq, last: Seq, who: &AuditAttribution, now: Millis) -> Result<(), StoreError>;
+    fn accept_gap(&self, first: Seq, last: Seq, attribution: &AuditAttribution, now: Millis) -> Result<(), StoreError>;
 }
 
 /// Changes the names of destinations and the identity of the outbox.
@@ -237,7 +239,7 @@ pub trait IdentityAdmin {
     /// Deletes the destination's cursors, blocked keys, counters, receipts, pauses and lane requests.
     fn delete_destination(&self, destination: &str) -> Result<(), StoreError>;
 
-    /// Starts a new incarnation, which is no copy. Deletes the receipts that end after `head`, and the former lane
+    /// Starts a new epoch, not marked as a copy. Deletes the receipts that end after `head`, and the former lane
     /// assignments that cannot have applied a pending event.
     fn begin_epoch(&self, epoch: i64, head: Seq) -> Result<(), StoreError>;
 }

@@ -9,7 +9,7 @@ use crate::{Snapshot, StoreError};
 #[doc(no_inline)]
 pub use self::AsideSummary as Summary;
 
-/// What an outbox keeps outside normal delivery.
+/// Counts of the events that an outbox keeps outside normal delivery.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct AsideSummary {
@@ -49,24 +49,27 @@ impl AsideSummary {
     }
 }
 
-/// Reads the summary.
+/// Counts the events that are set aside, unrouted or cancelled.
 pub fn summary(snapshot: &dyn Snapshot) -> Result<AsideSummary, StoreError> {
-    let (events, keep_ms) = (snapshot.count_aside()?, snapshot.unrouted_retention()?);
-    let unrouted = snapshot.unrouted_topics()?.into_iter().map(|found| UnroutedTopic {
-        topic: found.topic,
-        events: found.events,
-        expires_at: found.since.and_then(|since| expiry(since, keep_ms)),
+    // `None` if the outbox's format cannot set events aside.
+    let aside_count = snapshot.count_aside()?;
+    let retention_ms = snapshot.unrouted_retention()?;
+    let unrouted_topics = snapshot.unrouted_topics()?.into_iter().map(|topic_count| UnroutedTopic {
+        topic: topic_count.topic,
+        events: topic_count.events,
+        expires_at: topic_count.since.and_then(|unrouted_since| expiry(unrouted_since, retention_ms)),
     });
-    let cancelled = snapshot.count_cancelled()?;
+    let cancelled_count = snapshot.count_cancelled()?;
+
     Ok(AsideSummary {
-        events: events.unwrap_or(0),
-        unrouted: unrouted.collect(),
-        cancelled,
-        needs_migration: events.is_none(),
+        events: aside_count.unwrap_or(0),
+        unrouted: unrouted_topics.collect(),
+        cancelled: cancelled_count,
+        needs_migration: aside_count.is_none(),
     })
 }
 
-/// When an event that was found unrouted at `since` is deleted.
-pub(crate) fn expiry(since: Millis, keep_ms: Option<i64>) -> Option<Millis> {
-    keep_ms.map(|ms| Millis(since.0.saturating_add(ms)))
+/// The time at which an unrouted event is deleted; `None` if unrouted events are kept for ever.
+pub(crate) fn expiry(unrouted_since: Millis, retention_ms: Option<i64>) -> Option<Millis> {
+    retention_ms.map(|retention_ms| Millis(unrouted_since.0.saturating_add(retention_ms)))
 }

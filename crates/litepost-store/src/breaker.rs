@@ -3,26 +3,29 @@
 use litepost_core::Millis;
 
 /// Precedes the end of a pause in a lane's stored error. The cursor has no column for it.
-const NEXT_ATTEMPT: &str = " (next attempt at Unix ms ";
+const NEXT_ATTEMPT_MARKER: &str = " (next attempt at Unix ms ";
 
-/// The error to store for a lane whose breaker is open until `at`.
-pub fn with_next_attempt(error: &str, at: Millis) -> String {
-    format!("{error}{NEXT_ATTEMPT}{})", at.0)
+/// The error to store for a lane whose breaker is open until `next_attempt`.
+pub fn with_next_attempt(error: &str, next_attempt: Millis) -> String {
+    format!("{error}{NEXT_ATTEMPT_MARKER}{})", next_attempt.0)
 }
 
 /// The message of a lane's stored error, and the time that [`with_next_attempt`] has added.
-pub fn split_next_attempt(stored: &str) -> (&str, Option<Millis>) {
-    let split = stored.rsplit_once(NEXT_ATTEMPT);
-    let found = split.and_then(|(error, at)| Some((error, Some(Millis(at.strip_suffix(')')?.parse().ok()?)))));
-    found.unwrap_or((stored, None))
+pub fn split_next_attempt(stored_error: &str) -> (&str, Option<Millis>) {
+    let message_and_time = stored_error.rsplit_once(NEXT_ATTEMPT_MARKER).and_then(|(message, suffix)| {
+        let next_attempt = Millis(suffix.strip_suffix(')')?.parse().ok()?);
+        Some((message, Some(next_attempt)))
+    });
+    message_and_time.unwrap_or((stored_error, None))
 }
 
-/// A lane's stored error without that time.
-pub fn message(stored: Option<&str>) -> Option<String> {
-    stored.map(|stored| split_next_attempt(stored).0.to_owned())
+/// A lane's stored error without the time of its next attempt.
+pub fn message(stored_error: Option<&str>) -> Option<String> {
+    let (message, _next_attempt) = split_next_attempt(stored_error?);
+    Some(message.to_owned())
 }
 
-/// From best to worst.
+/// The state of a lane's circuit breaker, ordered from best to worst.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BreakerState {
     /// No relay has registered the destination. This is reported, and never stored.
@@ -42,12 +45,12 @@ impl BreakerState {
     /// The states that are stored, in order.
     pub const STORED: [Self; 4] = [Self::Closed, Self::HalfOpen, Self::Open, Self::Stalled];
 
-    /// Reads a name. An unknown one counts as the worst.
+    /// Parses a state's name. An unknown name counts as the worst state.
     pub fn of(name: &str) -> Self {
         Self::STORED.into_iter().chain([Self::New]).find(|state| state.name() == name).unwrap_or(Self::Stalled)
     }
 
-    /// Its name.
+    /// The state's name, as it is stored and reported.
     pub const fn name(self) -> &'static str {
         match self {
             Self::New => "new",

@@ -14,14 +14,17 @@ pub fn now() -> ClockReading {
 
 /// Milliseconds since the Unix epoch; 0 for a clock before 1970.
 pub fn wall() -> Millis {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    Millis(i64::try_from(since.as_millis()).unwrap_or(i64::MAX).saturating_add(crate::failpoint::clock_ms()))
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let unix_ms = i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX);
+    let test_offset_ms = crate::failpoint::clock_ms();
+    Millis(unix_ms.saturating_add(test_offset_ms))
 }
 
-/// Milliseconds since this process first asked.
+/// Milliseconds on the monotonic clock, counted from its first use in this process.
 pub fn mono() -> Millis {
-    let start = start();
-    Millis(i64::try_from(instant().duration_since(start).as_millis()).unwrap_or(i64::MAX))
+    let start = start_instant();
+    let elapsed = instant().duration_since(start);
+    Millis(i64::try_from(elapsed.as_millis()).unwrap_or(i64::MAX))
 }
 
 /// The monotonic clock at full resolution.
@@ -29,21 +32,22 @@ pub fn instant() -> Instant {
     Instant::now()
 }
 
-/// The instant at which [`mono`] reaches `at`; a day from now if that is out of range.
-pub fn instant_of(at: Millis) -> Instant {
-    let after_start = Duration::from_millis(u64::try_from(at.0).unwrap_or(0));
-    start().checked_add(after_start).unwrap_or_else(|| instant() + Duration::from_secs(86_400))
+/// The instant at which [`mono`] reaches `mono_time`; a day from now if that is out of range.
+pub fn instant_of(mono_time: Millis) -> Instant {
+    let offset = Duration::from_millis(u64::try_from(mono_time.0).unwrap_or(0));
+    start_instant().checked_add(offset).unwrap_or_else(|| instant() + Duration::from_secs(86_400))
 }
 
-/// The first multiple of `every_ms` after `at`. Threads that wait for it wake together.
+/// The first multiple of `interval_ms` after `time`. Threads that wait for it wake together.
 #[doc(hidden)]
 #[must_use]
-pub fn next_tick(at: Millis, every_ms: i64) -> Millis {
-    let every_ms = every_ms.max(1);
-    at.plus(every_ms - at.0.rem_euclid(every_ms))
+pub fn next_tick(time: Millis, interval_ms: i64) -> Millis {
+    let interval_ms = interval_ms.max(1);
+    time.plus(interval_ms - time.0.rem_euclid(interval_ms))
 }
 
-fn start() -> Instant {
+/// The instant from which [`mono`] counts. The first call sets it.
+fn start_instant() -> Instant {
     static START: OnceLock<Instant> = OnceLock::new();
     *START.get_or_init(instant)
 }

@@ -130,21 +130,25 @@ pub struct DeadCount {
 
 /// One dead letter with its whole body; `None` if there is none with this id.
 pub fn show(snapshot: &dyn Snapshot, dead_id: i64) -> Result<Option<DeadEvent>, StoreError> {
-    Ok(snapshot.dead_letter(dead_id, usize::MAX)?.map(|(letter, _)| letter))
+    let max_payload_bytes = usize::MAX;
+    Ok(snapshot.dead_letter(dead_id, max_payload_bytes)?.map(|(letter, _payload_size)| letter))
 }
 
 /// The message of a stored error.
 #[must_use]
 pub fn without_traceback(error: Option<String>) -> Option<String> {
     error.map(|mut error| {
-        error.truncate(split_traceback(&error).0.len());
+        let (message, _traceback) = split_traceback(&error);
+        error.truncate(message.len());
         error
     })
 }
 
 /// The traceback that a handler has left with a dead letter.
 pub fn traceback(snapshot: &dyn Snapshot, dead_id: i64) -> Result<Option<String>, StoreError> {
-    Ok(snapshot.whole_error(dead_id)?.and_then(|error| split_traceback(&error).1.map(str::to_owned)))
+    let Some(error) = snapshot.whole_error(dead_id)? else { return Ok(None) };
+    let (_message, traceback) = split_traceback(&error);
+    Ok(traceback.map(str::to_owned))
 }
 
 /// The dead letters of a replay that have one reason and topic.
@@ -161,23 +165,28 @@ pub struct ReplayGroup {
     pub not_due: i64,
 }
 
-/// Counts what a replay would send.
+/// Counts the dead letters that a replay would send.
 #[derive(Debug, Default)]
 pub struct ReplayPreview(BTreeMap<(String, String), ReplayGroup>);
 
 impl ReplayPreview {
-    /// Counts these dead letters.
+    /// Adds these dead letters to the counts by reason and topic. Ignores unknown ids.
     pub fn add(&mut self, snapshot: &dyn Snapshot, ids: impl IntoIterator<Item = i64>) -> Result<(), StoreError> {
         let now = crate::clock::wall();
+        let max_payload_bytes = 0;
+
         for dead_id in ids {
-            let Some((DeadEvent { summary, deliver_after, .. }, _)) = snapshot.dead_letter(dead_id, 0)? else {
+            let Some((DeadEvent { summary, deliver_after, .. }, _)) =
+                snapshot.dead_letter(dead_id, max_payload_bytes)?
+            else {
                 continue;
             };
+
             let group = self.0.entry((summary.reason, summary.topic)).or_insert_with_key(|(reason, topic)| {
                 ReplayGroup { reason: reason.clone(), topic: topic.clone(), ..ReplayGroup::default() }
             });
             group.events += 1;
-            group.not_due += i64::from(deliver_after.is_some_and(|at| at > now));
+            group.not_due += i64::from(deliver_after.is_some_and(|due_at| due_at > now));
         }
         Ok(())
     }

@@ -25,11 +25,11 @@ use crate::{StoreError, StoredState, left_out, lineage, loss, out_of_order, rete
 /// The result of [`LaneWrite::load_until`].
 #[derive(Debug)]
 pub struct LoadedLane {
-    /// What the pipeline starts from.
+    /// The pipeline's initial state.
     pub state: LaneState,
     /// The lane's cursor.
     pub row: CursorRow,
-    /// If scheduled events were left out, the first position of all the lane's blocked lines.
+    /// If scheduled events were left out, the first position of all the lane's blocked groups.
     pub first_blocked: Option<Seq>,
 }
 
@@ -37,8 +37,8 @@ impl LoadedLane {
     /// The position up to which the lane has settled every event.
     #[must_use]
     pub fn settled(&self) -> Seq {
-        let firsts = self.state.blocked.values().map(|line| line.first).chain(self.first_blocked);
-        firsts.map(Seq::prev).fold(self.state.acked, Seq::min)
+        let first_blocked_seqs = self.state.blocked.values().map(|group| group.first).chain(self.first_blocked);
+        first_blocked_seqs.map(Seq::prev).fold(self.state.acked, Seq::min)
     }
 }
 
@@ -59,9 +59,14 @@ pub trait LogRead: Send {
     fn cancelled_after(&self, after: Seq, limit: u16) -> Result<Vec<Seq>, StoreError>;
 
     /// Some rows of a lane's scheduled events, in any order.
-    fn scheduled(&self, destination: &str, lane: u32, which: &ScheduledRows) -> Result<Vec<BlockedGroup>, StoreError>;
+    fn scheduled(
+        &self,
+        destination: &str,
+        lane: u32,
+        selection: &ScheduledRows,
+    ) -> Result<Vec<BlockedGroup>, StoreError>;
 
-    /// The number of a lane's blocked lines, except for the scheduled events that are due after `due_by`.
+    /// The number of a lane's blocked groups, except for the scheduled events that are due after `due_by`.
     fn count_blocked(&self, destination: &str, lane: u32, due_by: Millis) -> Result<usize, StoreError>;
 
     /// Fails with [`StoreError::Restored`] if an event that was read has changed since.
@@ -85,7 +90,7 @@ pub trait LogRead: Send {
     /// The random id of the outbox.
     fn origin(&self) -> Result<String, StoreError>;
 
-    /// The incarnation of the outbox, which grows when a copy is adopted.
+    /// The epoch of the outbox, which grows when a copy is adopted.
     fn epoch(&self) -> Result<i64, StoreError>;
 }
 
@@ -95,8 +100,13 @@ pub trait LaneWrite: Send {
     /// The same connection, for the rules that all stores share.
     fn stored(&self) -> &dyn StoredState;
 
-    /// Creates the lanes of a new destination. Fails if it exists with another split.
-    fn register(&mut self, destination: &str, split: LaneAssignment, start: StartPosition) -> Result<(), StoreError>;
+    /// Creates the lanes of a new destination. Fails if it exists with another lane assignment.
+    fn register(
+        &mut self,
+        destination: &str,
+        assignment: LaneAssignment,
+        start: StartPosition,
+    ) -> Result<(), StoreError>;
 
     /// Every lane, sorted by destination and lane.
     fn lane_positions(&self) -> Result<Vec<LanePosition>, StoreError> {
@@ -110,10 +120,10 @@ pub trait LaneWrite: Send {
     }
 
     /// Records whether the destination keeps a ledger.
-    fn note_ledger(&mut self, destination: &str, ledger: bool) -> Result<(), StoreError>;
+    fn note_ledger(&mut self, destination: &str, has_ledger: bool) -> Result<(), StoreError>;
 
     /// Records why the destination cannot be delivered to.
-    fn note_stalled(&mut self, destination: &str, why: &str) -> Result<(), StoreError>;
+    fn note_stalled(&mut self, destination: &str, reason: &str) -> Result<(), StoreError>;
 
     /// Takes a lane that is free, or whose heartbeat still equals `observed`.
     fn acquire(
@@ -124,7 +134,7 @@ pub trait LaneWrite: Send {
         observed: Option<&LeaseHeartbeat>,
     ) -> Result<LeaseResponse, StoreError>;
 
-    /// Who has each lane of the destination. The answer may be slightly out of date.
+    /// The holder of each lane of the destination. The answer may be slightly out of date.
     fn holdings(&mut self, destination: &str) -> Result<Vec<LaneHolder>, StoreError>;
 
     /// Replaces the description of a lease's holder, unless the lease is lost.
@@ -139,7 +149,7 @@ pub trait LaneWrite: Send {
     }
 
     /// Removes an abandoned request. True if it was still there.
-    fn lapse(&mut self, wish: &HandoverRequest) -> Result<bool, StoreError>;
+    fn lapse(&mut self, request: &HandoverRequest) -> Result<bool, StoreError>;
 
     /// Renews leases; false for each one that is lost.
     fn renew_all(&mut self, leases: &[&Lease]) -> Result<Vec<bool>, StoreError>;
@@ -147,9 +157,9 @@ pub trait LaneWrite: Send {
     /// Gives a lane back. False if the lease was lost.
     fn release(&mut self, lease: &Lease) -> Result<bool, StoreError>;
 
-    /// The saved state of a lane.
+    /// The saved state of a lane, including all its scheduled events, and its cursor row.
     fn load(&self, destination: &str, lane: u32) -> Result<(LaneState, CursorRow), StoreError> {
-        self.load_until(destination, lane, None).map(|loaded| (loaded.state, loaded.row))
+        self.load_until(destination, lane, None).map(|LoadedLane { state, row, .. }| (state, row))
     }
 
     /// As [`LaneWrite::load`], without the scheduled events that are due after `horizon`. Their number does not slow it down.
@@ -160,7 +170,7 @@ pub trait LaneWrite: Send {
         lineage::state_name(self.stored(), destination)
     }
 
-    /// See [`crate::routing::restarts`].
+    /// How often the destination was rewound or forgotten. See [`crate::routing::restarts`].
     fn restarts(&self, destination: &str) -> Result<i64, StoreError> {
         routing::restarts(self.stored(), destination)
     }
@@ -170,19 +180,20 @@ pub trait LaneWrite: Send {
         Ok(None)
     }
 
-    /// See [`crate::lineage::record_dispute`].
+    /// Records that a destination's records contradict the outbox in `epoch`. See [`crate::lineage::record_dispute`].
     fn record_dispute(&mut self, epoch: i64) -> Result<(), StoreError> {
         lineage::record_dispute(self.stored(), epoch)
     }
 
-    /// See [`OutboxLineage::read`].
+    /// The outbox's history, as far as it concerns the destination. See [`OutboxLineage::read`].
     fn lineage(&self, destination: &str) -> Result<OutboxLineage, StoreError> {
         OutboxLineage::read(self.stored(), destination)
     }
 
-    /// Puts the lane's filter in `configured` into effect, or says what that waits for. The lane must not deliver before the
-    /// answer is [`FilterChangeOutcome::Applied`]. `ledger_is_read` says whether [`FilterChangeOutcome::NeedsLedger`] was answered under this lease.
-    /// The lane of a destination that is not configured keeps its filter.
+    /// Puts the lane's filter in `configured` into effect, or returns why that must wait. The lane must not deliver
+    /// before the result is [`FilterChangeOutcome::Applied`]. `ledger_is_read` is true if
+    /// [`FilterChangeOutcome::NeedsLedger`] was answered under this lease. The lane of a destination that is not
+    /// configured keeps its filter.
     fn set_routing(
         &mut self,
         lease: &Lease,
@@ -194,8 +205,8 @@ pub trait LaneWrite: Send {
     }
 
     /// Settles the events that the destination's ledger has and the lane's cursor lacks.
-    fn record_applied(&mut self, lease: &Lease, applied: &AppliedEvents) -> Result<(), StoreError> {
-        let Some(settlement) = routing::unsaved(self.stored(), lease, applied)? else { return Ok(()) };
+    fn record_applied(&mut self, lease: &Lease, applied_events: &AppliedEvents) -> Result<(), StoreError> {
+        let Some(settlement) = routing::unsaved(self.stored(), lease, applied_events)? else { return Ok(()) };
         self.settle(&[(lease, &settlement)], crate::clock::wall()).map(drop)
     }
 
@@ -206,7 +217,7 @@ pub trait LaneWrite: Send {
     /// Saves the progress of several lanes in one transaction.
     fn settle(
         &mut self,
-        items: &[(&Lease, &Settlement)],
+        settlements: &[(&Lease, &Settlement)],
         now_wall: Millis,
     ) -> Result<Vec<SettlementOutcome>, StoreError>;
 
@@ -219,7 +230,7 @@ pub trait LaneWrite: Send {
         now_wall: Millis,
     ) -> Result<bool, StoreError>;
 
-    /// Records what a lane of this generation has found out about lost data.
+    /// Records the result of a lane's check for lost data. `generation` is that of its lane assignment.
     fn report_loss(&mut self, lease: &Lease, generation: i64, report: LossReport) -> Result<(), StoreError> {
         loss::report(self.stored(), lease, generation, report)
     }
@@ -229,52 +240,54 @@ pub trait LaneWrite: Send {
         out_of_order::OutOfOrderRecord::read(self.stored(), destination)
     }
 
-    /// Adds transactions to that record, unless the lease is lost. Those of one lane are ascending.
+    /// Records transactions that the destination has applied out of log order, unless the lease is lost. Those of one
+    /// lane must be in ascending order.
     fn record_out_of_order(
         &mut self,
         lease: &Lease,
-        applied: &[out_of_order::AppliedTransaction],
+        transactions: &[out_of_order::AppliedTransaction],
     ) -> Result<(), StoreError> {
-        out_of_order::record(self.stored(), lease, applied)
+        out_of_order::record(self.stored(), lease, transactions)
     }
 
-    /// See [`crate::left_out::record`].
+    /// Records which events the destination's `where` has left out. See [`crate::left_out::record`].
     fn record_left_out(&mut self, lease: &Lease, verdicts: &[left_out::WhereVerdict]) -> Result<(), StoreError> {
         left_out::record(self.stored(), lease, verdicts)
     }
 
-    /// See [`crate::left_out::among`].
+    /// Those of `events` that the destination's `where` has left out. See [`crate::left_out::among`].
     fn left_out_among(&self, state_name: &str, events: &[Seq]) -> Result<Option<Vec<Seq>>, StoreError> {
         left_out::among(self.stored(), state_name, events)
     }
 
-    /// See [`LaneHorizon::read`].
+    /// Reads how far the destination's ledger may forget the lane's events. See [`LaneHorizon::read`].
     fn horizon(&self, destination: &str, lane: u32) -> Result<Option<LaneHorizon>, StoreError> {
         LaneHorizon::read(self.stored(), destination, lane)
     }
 
-    /// See [`LaneHorizon::save`].
+    /// Stores how far the destination's ledger may forget the lane's events. See [`LaneHorizon::save`].
     fn save_horizon(&mut self, destination: &str, lane: u32, horizon: &LaneHorizon) -> Result<(), StoreError> {
         horizon.save(self.stored(), destination, lane)
     }
 
     /// Adds up to `limit` settled events to each lane's receipts. Returns how many lanes have more.
-    fn write_receipts(&mut self, keep_ms: i64, now_wall: Millis, limit: u32) -> Result<usize, StoreError>;
+    fn write_receipts(&mut self, retention_ms: i64, now_wall: Millis, limit: u32) -> Result<usize, StoreError>;
 
     /// As [`LaneWrite::write_receipts`]. While it hashes a backlog, a store may prune the events of earlier receipts.
     fn write_receipts_ahead(
         &mut self,
-        keep_ms: i64,
+        retention_ms: i64,
         now_wall: Millis,
         limit: u32,
         _budget: PruneBudget,
     ) -> Result<ReceiptWriteReport, StoreError> {
-        self.write_receipts(keep_ms, now_wall, limit).map(|more| ReceiptWriteReport { more, pruned: None })
+        let unfinished_lanes = self.write_receipts(retention_ms, now_wall, limit)?;
+        Ok(ReceiptWriteReport { more: unfinished_lanes, pruned: None })
     }
 
-    /// See [`crate::routing::pass_removed`].
-    fn pass_removed(&mut self, configured: &[String]) -> Result<RemovedSinkReport, StoreError> {
-        routing::pass_removed(self.stored(), configured)
+    /// Advances the lanes of the destinations that are no longer configured. See [`crate::routing::pass_removed`].
+    fn pass_removed(&mut self, configured_names: &[String]) -> Result<RemovedSinkReport, StoreError> {
+        routing::pass_removed(self.stored(), configured_names)
     }
 
     /// Takes up to `steps` steps of classifying, expiring and deleting events that are set aside.
@@ -283,11 +296,12 @@ pub trait LaneWrite: Send {
     /// A number that changes when another program commits, and not by receipts or pruning.
     fn data_version(&mut self) -> Result<i64, StoreError>;
 
+    /// Records when events were settled, and returns the last position that is old enough to prune.
     /// See [`crate::retention::track`]. [`LaneWrite::prune_some`] does this too.
-    fn track_retention(&mut self, keep: RetentionPolicy, now_wall: Millis) -> Result<Seq, StoreError> {
-        retention::track(self.stored(), keep.retain_ms, now_wall)
+    fn track_retention(&mut self, policy: RetentionPolicy, now_wall: Millis) -> Result<Seq, StoreError> {
+        retention::track(self.stored(), policy.retain_ms, now_wall)
     }
 
     /// Deletes some of the oldest events that nothing needs, without delaying producers for long.
-    fn prune_some(&mut self, keep: RetentionPolicy, now_wall: Millis) -> Result<PruneReport, StoreError>;
+    fn prune_some(&mut self, policy: RetentionPolicy, now_wall: Millis) -> Result<PruneReport, StoreError>;
 }

@@ -9,11 +9,11 @@ use litepost_core::Seq;
 
 use crate::remedy::Remedy;
 
-/// Why the store could not do what was asked. See [`StoreError::hint`].
+/// Why a store operation failed. See [`StoreError::hint`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StoreError {
-    /// There is no such file, and it was not asked to make one.
+    /// The file does not exist, and creating it was not requested.
     #[error("{} does not exist", path.display())]
     Missing {
         /// The file.
@@ -25,15 +25,15 @@ pub enum StoreError {
         /// The path.
         path: PathBuf,
     },
-    /// The operating system refused.
+    /// The operating system refused to open the file.
     #[error("{} cannot be opened: {reason}", path.display())]
     CannotOpen {
         /// The file.
         path: PathBuf,
-        /// What the operating system or SQLite said.
+        /// The message from the operating system or SQLite.
         reason: String,
     },
-    /// The file is something else, or encrypted.
+    /// The file is not a SQLite database, or is encrypted.
     #[error("{} is not a SQLite database, or it is encrypted", path.display())]
     NotADatabase {
         /// The file.
@@ -44,7 +44,7 @@ pub enum StoreError {
     DrainHeld {
         /// The lock file.
         path: PathBuf,
-        /// Which process it is.
+        /// The process that holds the lock.
         holder: String,
     },
     /// The database has no litepost tables.
@@ -75,7 +75,7 @@ pub enum StoreError {
     /// Part of the schema is gone.
     #[error("the litepost schema is incomplete: {missing} is missing")]
     SchemaDamaged {
-        /// What is missing.
+        /// The missing part.
         missing: String,
     },
     /// A value in litepost's own tables cannot be read.
@@ -136,21 +136,21 @@ pub enum StoreError {
         destination: String,
         /// The lane.
         lane: u32,
-        /// Who has it.
+        /// The lane's holder.
         by: String,
     },
-    /// What an operator asked for cannot be done.
+    /// An operator's request cannot be carried out.
     #[error("{message}")]
     Refused {
-        /// What stands in the way.
+        /// The reason for the refusal.
         message: String,
-        /// What to do instead.
+        /// A hint that suggests an alternative.
         way_out: &'static str,
     },
     /// An event that is needed is not in the log any more.
     #[error("event {seq} is not in the log")]
     EventMissing {
-        /// Which one.
+        /// The event's position.
         seq: Seq,
     },
     /// A settlement that would move a cursor back.
@@ -165,7 +165,7 @@ pub enum StoreError {
         /// In the settlement.
         asked: Seq,
     },
-    /// The log is another one than was read before.
+    /// The log differs from the one that was read before.
     #[error(
         "event {seq} changed after it was read: the database was overwritten with an older copy while in use, so its \
          cached state was discarded"
@@ -187,43 +187,43 @@ pub enum StoreError {
     /// A position that cannot be moved to.
     #[error("the cursor cannot be moved to {asked}: it must be between {first} and {last}")]
     NotThere {
-        /// What was asked for.
+        /// The requested position.
         asked: Seq,
         /// The lowest position that is possible.
         first: Seq,
         /// The highest one, where the log ends.
         last: Seq,
     },
-    /// A setting that makes no sense.
+    /// A setting is invalid.
     #[error("{setting} must be {rule}")]
     BadSetting {
         /// Its name.
         setting: &'static str,
-        /// What it must be.
+        /// The rule that it violates.
         rule: &'static str,
     },
-    /// A lock was not free for as long as the busy handler waits.
+    /// The busy handler timed out waiting for a lock.
     #[error("{doing}: the database is locked by another connection")]
     Busy {
-        /// What was being done.
+        /// The operation that failed.
         doing: &'static str,
     },
     /// The disk, the quota or `max_page_count` is full.
     #[error("{doing}: the disk is full")]
     DiskFull {
-        /// What was being done.
+        /// The operation that failed.
         doing: &'static str,
     },
     /// The database cannot be written to.
     #[error("{doing}: the database is read-only")]
     ReadOnly {
-        /// What was being done.
+        /// The operation that failed.
         doing: &'static str,
     },
     /// Reading or writing the file failed.
     #[error("{doing}: input/output error (SQLite code {code})")]
     Io {
-        /// What was being done.
+        /// The operation that failed.
         doing: &'static str,
         /// SQLite's extended result code.
         code: i32,
@@ -231,7 +231,7 @@ pub enum StoreError {
     /// The file is damaged.
     #[error("{doing}: the database is damaged (SQLite code {code})")]
     Corrupt {
-        /// What was being done.
+        /// The operation that failed.
         doing: &'static str,
         /// SQLite's extended result code.
         code: i32,
@@ -239,7 +239,7 @@ pub enum StoreError {
     /// Anything else that SQLite reports.
     #[error("{doing}: SQLite code {code}: {message}")]
     Sqlite {
-        /// What was being done.
+        /// The operation that failed.
         doing: &'static str,
         /// SQLite's extended result code.
         code: i32,
@@ -249,15 +249,15 @@ pub enum StoreError {
     /// The database server cannot be reached, or cannot do this now.
     #[error("{doing}: {reason}")]
     Unavailable {
-        /// What was being done.
+        /// The operation that failed.
         doing: &'static str,
-        /// What the driver or the server said.
+        /// The message from the driver or the server.
         reason: String,
     },
     /// Anything else that the database server reports.
     #[error("{doing}: {message}")]
     Server {
-        /// What was being done.
+        /// The operation that failed.
         doing: &'static str,
         /// The server's message.
         message: String,
@@ -268,13 +268,13 @@ pub enum StoreError {
     /// Another session on the database server has kept a lock for too long.
     #[error("{doing}: the outbox is locked by another session")]
     Locked {
-        /// What was being done.
+        /// The operation that failed.
         doing: &'static str,
     },
 }
 
 impl StoreError {
-    /// What to do about it.
+    /// Advice on how to resolve the error.
     pub fn hint(&self) -> &'static str {
         match self {
             Self::Missing { .. } => {
@@ -303,7 +303,7 @@ impl StoreError {
                 "allow more time with --wait, stop that relay, or take the lane with --force (in-flight events may be \
                  duplicated)"
             }
-            Self::Refused { way_out, .. } => way_out,
+            Self::Refused { way_out: hint, .. } => hint,
             Self::EventMissing { .. } => {
                 "run `litepost verify` to list the missing events; they were deleted by bypassing litepost's triggers"
             }
@@ -339,7 +339,7 @@ impl StoreError {
 
     /// The [hint](Self::hint) for an operation on `destination`, with that name in the commands that it suggests.
     pub fn hint_for(&self, destination: &str) -> String {
-        Remedy::of(self.hint()).map_or_else(|| self.hint().to_owned(), |remedy| remedy.text(destination))
+        Remedy::from_hint(self.hint()).map_or_else(|| self.hint().to_owned(), |remedy| remedy.text(destination))
     }
 
     /// Whether the same call may succeed in a moment.

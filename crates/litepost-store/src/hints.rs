@@ -11,21 +11,22 @@ const COMMAND_START: &str = concat!('`', "litepost ");
 const FILE_COMMANDS: [&str; 9] =
     ["adopt", "blocked", "dead", "fast-forward", "resume", "retry", "rewind", "skip", "verify"];
 
-/// Appends to each command in `text` the arguments that `addition` returns for its words. The first word is `litepost`.
-pub fn extend_commands(text: &str, addition: impl Fn(&[String]) -> Option<String>) -> String {
-    let mut extended = String::with_capacity(text.len());
-    let mut rest = text;
-    while let Some(start) = rest.find(COMMAND_START) {
-        extended.push_str(&rest[..=start]);
-        rest = &rest[start + 1..];
-        let Some((words, length)) = read_command(rest) else { continue };
+/// Appends to each command in `text` the arguments that `extra_arguments` returns for its words. A command stands in
+/// backticks, and its first word is `litepost`.
+pub fn extend_commands(text: &str, extra_arguments: impl Fn(&[String]) -> Option<String>) -> String {
+    let mut output = String::with_capacity(text.len());
+    let mut unread_text = text;
+    while let Some(opening_backtick) = unread_text.find(COMMAND_START) {
+        output.push_str(&unread_text[..=opening_backtick]);
+        unread_text = &unread_text[opening_backtick + 1..];
+        let Some((words, closing_backtick)) = read_command(unread_text) else { continue };
 
-        extended.push_str(&rest[..length]);
-        extended.extend(addition(&words).map(|arguments| format!(" {arguments}")));
-        extended.push('`');
-        rest = &rest[length + 1..];
+        output.push_str(&unread_text[..closing_backtick]);
+        output.extend(extra_arguments(&words).map(|arguments| format!(" {arguments}")));
+        output.push('`');
+        unread_text = &unread_text[closing_backtick + 1..];
     }
-    extended + rest
+    output + unread_text
 }
 
 /// Returns `text` with `--database FILE` added to each command that concerns one file.

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 
 use crate::text::quoted;
 
-/// What to do about a refusal or a problem of one destination.
+/// Advice on a refusal or a problem of one destination.
 #[derive(Clone, Copy)]
 pub(crate) enum Remedy {
     ResolveDeadLetters,
@@ -28,7 +28,7 @@ impl Remedy {
     }
 
     /// The remedy that an error holds as its hint.
-    pub(crate) fn of(hint: &str) -> Option<Self> {
+    pub(crate) fn from_hint(hint: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|remedy| remedy.hint() == hint)
     }
 

@@ -1,9 +1,9 @@
 //! Formats numbers, ages and arguments for messages.
 
 /// A number and the words that agree with it: `1 key is`, `2 keys are`.
-pub fn agreeing(number: impl std::fmt::Display, one: &str, many: &str) -> String {
+pub fn agreeing(number: impl std::fmt::Display, singular: &str, plural: &str) -> String {
     let number = number.to_string();
-    format!("{number} {}", if number == "1" { one } else { many })
+    format!("{number} {}", if number == "1" { singular } else { plural })
 }
 
 /// An age for people: `350 ms`, `12 s`, `3 min`, `5 h`, `2 d`.
@@ -29,15 +29,17 @@ pub fn size(bytes: impl Into<i128>) -> String {
 
 /// Quotes `text` for a POSIX shell, if it needs it.
 pub fn quoted(text: &str) -> String {
-    if !text.is_empty() && text.chars().all(|c| c.is_alphanumeric() || "/._-+:@".contains(c)) {
+    let is_safe_unquoted = !text.is_empty() && text.chars().all(|c| c.is_alphanumeric() || "/._-+:@".contains(c));
+    if is_safe_unquoted {
         return text.to_owned();
     }
 
-    let in_quotes: String = text.chars().map(quote_character).collect();
-    format!("'{in_quotes}'")
+    let escaped_text: String = text.chars().map(quote_character).collect();
+    format!("'{escaped_text}'")
 }
 
-/// A character within single quotes. Output escapes control and bidirectional characters, so the shell must produce those.
+/// Escapes a character for use within a shell's single quotes. litepost does not print control and bidirectional
+/// characters as they are, so the shell must produce them from octal escapes in `$'…'`.
 fn quote_character(character: char) -> String {
     let is_bidirectional =
         matches!(character, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');

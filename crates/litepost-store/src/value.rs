@@ -16,15 +16,16 @@ pub enum StoredValue {
 }
 
 impl StoredValue {
-    /// Text as far as `start` is valid UTF-8, otherwise bytes. If `start` was cut from a longer text, an incomplete last
-    /// character is dropped.
-    pub fn from_text(mut start: Vec<u8>, is_cut: bool) -> Self {
-        if is_cut
-            && let Err(error) = std::str::from_utf8(&start)
+    /// Returns text if `bytes` is valid UTF-8, and otherwise a blob. If `bytes` was truncated from a longer text, an
+    /// incomplete last character is dropped first.
+    pub fn from_text(mut bytes: Vec<u8>, is_truncated: bool) -> Self {
+        if is_truncated
+            && let Err(error) = std::str::from_utf8(&bytes)
             && error.error_len().is_none()
         {
-            start.truncate(error.valid_up_to());
+            bytes.truncate(error.valid_up_to());
         }
-        String::from_utf8(start).map_or_else(|error| Self::Blob(error.into_bytes()), Self::Text)
+
+        String::from_utf8(bytes).map_or_else(|error| Self::Blob(error.into_bytes()), Self::Text)
     }
 }

@@ -45,7 +45,7 @@ pub trait StateRead {
     /// The first and last positions of each gap in the log after `after`, accepted or not.
     fn gaps(&self, after: Seq) -> Result<Vec<(Seq, Seq)>, StoreError>;
 
-    /// Up to this position, every event that is still needed is set aside.
+    /// The position up to which every event that is still needed has been set aside.
     fn aside_upto(&self) -> Result<Seq, StoreError> {
         routing::aside_upto(self.stored())
     }
@@ -69,26 +69,26 @@ pub trait StateRead {
         routing::filter(self.stored(), destination, lane)
     }
 
-    /// See [`crate::routing::filter_change`].
+    /// The destination's unfinished change of filter, if any. See [`crate::routing::filter_change`].
     fn filter_change(
         &self,
         destination: &str,
-        configured: Option<&DestinationFilter>,
+        configured_filter: Option<&DestinationFilter>,
     ) -> Result<Option<FilterChange>, StoreError> {
-        routing::filter_change(self.stored(), destination, configured)
+        routing::filter_change(self.stored(), destination, configured_filter)
     }
 
-    /// See [`crate::loss::is_stopped`].
+    /// Whether one of the destination's lanes is stopped for lost data. See [`crate::loss::is_stopped`].
     fn has_lost_data(&self, destination: &str) -> Result<bool, StoreError> {
         crate::loss::is_stopped(self.stored(), &self.state_name(destination)?)
     }
 
-    /// See [`EpochCarryover::read`].
+    /// The positions that the destination had confirmed when an earlier epoch ended. See [`EpochCarryover::read`].
     fn carried_over(&self, destination: &str) -> Result<Option<EpochCarryover>, StoreError> {
         EpochCarryover::read(self.stored(), &self.state_name(destination)?)
     }
 
-    /// What operators have decided for a destination.
+    /// The operators' decisions for a destination.
     fn decisions(&self, destination: &str) -> Result<OperatorDecisions, StoreError>;
 
     /// Whether an event is marked to be skipped.
@@ -123,7 +123,8 @@ pub trait StateRead {
 
     /// The old and new names of the renames that were begun and not finished.
     fn unfinished_renames(&self) -> Result<Vec<(String, String)>, StoreError> {
-        self.stored().settings_under(&meta::renaming(""))
+        let prefix = meta::renaming("");
+        self.stored().settings_under(&prefix)
     }
 
     /// The name under which a destination keeps its own state. A rename does not change it.
@@ -157,18 +158,19 @@ impl TryFrom<BlockedKey> for BlockedGroupInLane {
     type Error = StoreError;
 
     fn try_from(key: BlockedKey) -> Result<Self, StoreError> {
-        let bad = |column| StoreError::BadState { table: "litepost_blocked", column };
+        let bad_column_error = |column| StoreError::BadState { table: "litepost_blocked", column };
         let row = BlockedGroup {
             first: key.first,
             waiting: key.events,
-            state: BlockedState::parse(&key.state).ok_or_else(|| bad("state"))?,
-            attempts: key.attempts.try_into().map_err(|_| bad("attempts"))?,
+            state: BlockedState::parse(&key.state).ok_or_else(|| bad_column_error("state"))?,
+            attempts: key.attempts.try_into().map_err(|_| bad_column_error("attempts"))?,
             error_code: key.error_code,
             error: key.error,
             blocked_at: key.blocked_at,
             next_attempt: key.next_attempt,
         };
-        let kind = OrderingGroupKind::parse(&key.kind).ok_or_else(|| bad("line_kind"))?;
+
+        let kind = OrderingGroupKind::parse(&key.kind).ok_or_else(|| bad_column_error("line_kind"))?;
         Ok(Self { lane: key.lane, line: OrderingGroup { kind, name: key.name.into() }, row })
     }
 }
@@ -208,8 +210,8 @@ impl<'a> KeyFilter<'a> {
 
     /// Restricts the selection to one ordering group.
     #[must_use]
-    pub fn in_line(self, line: &'a OrderingGroup) -> Self {
-        Self { line: Some((line.kind.as_str(), &line.name)), ..self }
+    pub fn in_line(self, group: &'a OrderingGroup) -> Self {
+        Self { line: Some((group.kind.as_str(), &group.name)), ..self }
     }
 
     /// Restricts the selection to one state.
