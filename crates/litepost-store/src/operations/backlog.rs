@@ -36,18 +36,19 @@ impl DestinationBacklog {
 
 /// The destination's events up to `until` that are due by `due_by`. `configured` may have its filter.
 pub fn backlog(
-    state: &dyn Snapshot,
+    snapshot: &dyn Snapshot,
     destination: &str,
     (until, due_by): (Seq, Millis),
     configured: &[DestinationFilter],
 ) -> Result<DestinationBacklog, StoreError> {
     let held = KeyFilter { last: Some(until), ..KeyFilter::of(destination) }.in_state(BlockedState::Held);
-    let (progress, held) = (progress(state, destination, until)?, state.key_totals(&held)?.events);
+    let (progress, held) = (progress(snapshot, destination, until)?, snapshot.key_totals(&held)?.events);
     let has_due = progress.waiting > held && {
-        let next = state.blocked_after(WaitReason::Scheduled, Some(destination), &WaitingListPosition::default(), 1)?;
+        let next =
+            snapshot.blocked_after(WaitReason::Scheduled, Some(destination), &WaitingListPosition::default(), 1)?;
         next.iter().any(|event| event.next_attempt <= due_by)
     };
     let configured = configured.iter().find(|routing| routing.destination == destination);
-    let is_changing = state.filter_change(destination, configured)? == Some(FilterChange::MayGain);
+    let is_changing = snapshot.filter_change(destination, configured)? == Some(FilterChange::MayGain);
     Ok(DestinationBacklog { progress, held, has_due, is_changing })
 }

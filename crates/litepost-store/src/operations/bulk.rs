@@ -35,8 +35,8 @@ impl Operator {
         interval: Option<Duration>,
         mut each: impl FnMut(Vec<ReplayedDeadLetter>),
     ) -> Result<(), StoreError> {
-        let (mut filter, mut appender) = (unresolved(filter), ReplayAppender::default());
-        let in_order = self.replay_doubts(&filter)?;
+        let (mut filter, mut appender) = (unresolved_in_log_order(filter), ReplayAppender::default());
+        let in_order = self.replay_in_doubt_groups(&filter)?;
         let done: HashSet<i64> = in_order.iter().map(|letter| letter.dead_id).collect();
         if !done.is_empty() {
             each(in_order);
@@ -73,8 +73,8 @@ impl Operator {
         };
         let detail =
             |done: &[DeadSummary]| json!({ "dead_ids": done.iter().map(|letter| letter.dead_id).collect::<Vec<_>>() });
-        self.in_chunks("discard", &unresolved(filter), None, discard, detail, each)?;
-        self.release_resolved(filter.destination.as_deref())
+        self.in_chunks("discard", &unresolved_in_log_order(filter), None, discard, detail, each)?;
+        self.release_resolved_groups(filter.destination.as_deref())
     }
 
     /// Deletes dead letters that are replayed or discarded and older than `older_than_ms`, at most
@@ -118,21 +118,26 @@ impl Operator {
         let interval = interval.filter(|_| !by_id && !self.dry_run);
         let named = by_id && filter.done == Some(false);
         if named {
-            self.read(|state| filter.ids.iter().try_for_each(|id| replay::unresolved(state, *id).map(drop)))?;
+            self.read(|snapshot| {
+                filter.ids.iter().try_for_each(|id| replay::read_unresolved_letter(snapshot, *id).map(drop))
+            })?;
         }
         let (selection, total) = self.admin.select_dead(filter)?;
         let (mut rows, mut seen) = (selection.peekable(), 0);
         loop {
             // A relay syncs the log before it delivers a replay, so nothing depends on an unsynced chunk.
             let (done, chunk) =
-                self.transact(action, filter.destination.as_deref(), CommitOrder::VisibleFirst, |tx| {
+                self.run_audited(action, filter.destination.as_deref(), CommitOrder::VisibleFirst, |tx| {
                     let (mut done, mut chunk, mut destinations) = (Vec::new(), TransactionBudget::start(), Vec::new());
                     for row in rows.by_ref() {
                         let (dead_id, seq) = row?;
                         seen += 1;
                         chunk.add(1, 0);
-                        let found =
-                            if named { Some(replay::unresolved(&*tx, dead_id)?) } else { tx.dead_summary(dead_id)? };
+                        let found = if named {
+                            Some(replay::read_unresolved_letter(&*tx, dead_id)?)
+                        } else {
+                            tx.dead_summary(dead_id)?
+                        };
                         if let Some((letter, bytes)) = found.filter(|(letter, _)| is_unchanged(letter, seq, filter)) {
                             if !destinations.contains(&letter.destination) {
                                 destinations.push(letter.destination.clone());
@@ -149,19 +154,19 @@ impl Operator {
                     Ok(((done, chunk), detail))
                 })?;
             each(done);
-            self.report(seen, total);
+            self.report_progress(seen, total);
             if rows.peek().is_none() {
                 return Ok(());
             }
             match interval {
                 Some(interval) => std::thread::sleep(interval),
-                None => self.pause_after(&chunk),
+                None => self.yield_write_lock(&chunk),
             }
         }
     }
 }
 
-fn unresolved(filter: &DeadFilter) -> DeadFilter {
+fn unresolved_in_log_order(filter: &DeadFilter) -> DeadFilter {
     DeadFilter { done: Some(false), in_log_order: true, ..filter.clone() }
 }
 

@@ -30,7 +30,7 @@ impl Operator {
         };
         if cancelled && !self.dry_run {
             let [id, topic, dedup_key] = cancellation.columns();
-            tx.audit(&self.who, DOING, None, &json!({ "id": id, "topic": topic, "dedup_key": dedup_key }))?;
+            tx.audit(&self.attribution, DOING, None, &json!({ "id": id, "topic": topic, "dedup_key": dedup_key }))?;
             commit(tx, DOING)?;
         }
         Ok(cancelled)

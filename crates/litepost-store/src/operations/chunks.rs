@@ -11,11 +11,11 @@ use crate::admin::AdminTx;
 use crate::{StoreError, clock};
 
 /// How long a chunk works before it commits.
-const WORK: Duration = Duration::from_millis(8);
+const CHUNK_DURATION: Duration = Duration::from_millis(8);
 /// A chunk has at least this many rows, so that a small operation is one transaction on any machine.
-pub(super) const ROWS_MIN: usize = 100;
+pub(super) const CHUNK_ROWS_MIN: usize = 100;
 /// A chunk ends after this much payload, however few rows it has.
-const BYTES_MAX: i64 = 2 << 20;
+const CHUNK_BYTES_MAX: i64 = 2 << 20;
 /// SQLite's `busy_timeout` sleeps for at most 2 ms more than it has waited so far, and never for more than 100 ms. A
 /// pause that exceeds the chunk by this margin therefore contains a poll of every waiting producer.
 const PAUSE_MARGIN: Duration = Duration::from_millis(3);
@@ -23,14 +23,14 @@ const PAUSE_MAX: Duration = Duration::from_millis(110);
 
 /// The work done in one transaction. Start it after taking the write lock.
 pub(super) struct TransactionBudget {
-    began: Instant,
+    started_at: Instant,
     rows: usize,
     bytes: i64,
 }
 
 impl TransactionBudget {
     pub(super) fn start() -> Self {
-        Self { began: clock::instant(), rows: 0, bytes: 0 }
+        Self { started_at: clock::instant(), rows: 0, bytes: 0 }
     }
 
     pub(super) fn add(&mut self, rows: usize, bytes: i64) {
@@ -38,35 +38,38 @@ impl TransactionBudget {
         self.bytes += bytes;
     }
 
+    /// Whether the transaction has done enough work, and should commit.
     pub(super) fn is_full(&self) -> bool {
-        self.bytes >= BYTES_MAX || (self.rows >= ROWS_MIN && clock::instant().duration_since(self.began) >= WORK)
+        self.bytes >= CHUNK_BYTES_MAX
+            || (self.rows >= CHUNK_ROWS_MIN && clock::instant().duration_since(self.started_at) >= CHUNK_DURATION)
     }
 }
 
 impl Operator {
-    pub(super) fn report(&self, done: i64, total: i64) {
-        (self.reporter)(done.min(total), total);
+    pub(super) fn report_progress(&self, work_done: i64, work_total: i64) {
+        (self.progress_reporter)(work_done.min(work_total), work_total);
     }
 
-    /// Leaves the write lock to others after `chunk` was committed.
-    pub(super) fn pause_after(&self, chunk: &TransactionBudget) {
+    /// Sleeps after a chunk was committed, for about as long as the chunk took, so that others get the write lock.
+    pub(super) fn yield_write_lock(&self, budget: &TransactionBudget) {
         if !self.dry_run {
-            std::thread::sleep((clock::instant().duration_since(chunk.began) + PAUSE_MARGIN).min(PAUSE_MAX));
+            let chunk_duration = clock::instant().duration_since(budget.started_at);
+            std::thread::sleep((chunk_duration + PAUSE_MARGIN).min(PAUSE_MAX));
         }
     }
 }
 
-/// Keeps a destination paused while `command` is `unfinished`, so that no relay delivers from a half-changed state, even
-/// after a crash. An operator's own pause is left alone.
-pub(super) fn pause_while(
+/// Pauses a destination if `command` is unfinished, and otherwise ends that pause, so that no relay delivers from a
+/// half-changed state, even after a crash. An operator's own pause is left alone.
+pub(super) fn pause_while_unfinished(
     tx: &dyn AdminTx,
     destination: &str,
     command: &str,
-    unfinished: bool,
+    is_unfinished: bool,
 ) -> Result<(), StoreError> {
     let reason = Some(format!("if `{command}` was interrupted, run it again"));
     match find_pause(tx, destination, &OperationScope::Destination)? {
-        None if unfinished => tx.save_pause(&PauseRecord {
+        None if is_unfinished => tx.save_pause(&PauseRecord {
             destination: destination.into(),
             kind: OperationScope::Destination.kind().into(),
             name: String::new(),
@@ -74,7 +77,7 @@ pub(super) fn pause_while(
             actor: UNFINISHED_COMMAND.into(),
             reason,
         }),
-        Some(pause) if !unfinished && pause.is_unfinished_command() && pause.reason == reason => {
+        Some(pause) if !is_unfinished && pause.is_unfinished_command() && pause.reason == reason => {
             tx.delete_pause(destination, &pause.kind, &pause.name)
         }
         _ => Ok(()),

@@ -9,105 +9,111 @@ use crate::admin::{BlockedGroupInLane, KeyFilter};
 use crate::snapshot::{Cursor, Snapshot};
 
 /// The registered destinations, sorted.
-pub fn destinations(state: &dyn Snapshot) -> Result<Vec<String>, StoreError> {
-    let mut names: Vec<String> = state.cursors()?.into_iter().map(|lane| lane.destination).collect();
+pub fn destinations(snapshot: &dyn Snapshot) -> Result<Vec<String>, StoreError> {
+    let mut names: Vec<String> = snapshot.cursors()?.into_iter().map(|lane| lane.destination).collect();
     names.dedup();
     Ok(names)
 }
 
-/// The newest position; [`Seq::ZERO`] if the log is empty.
-pub fn head(state: &dyn Snapshot) -> Result<Seq, StoreError> {
-    Ok(state.bounds()?.map_or(Seq::ZERO, |(_, newest)| newest))
+/// The newest position in the log; [`Seq::ZERO`] if the log is empty.
+pub fn head(snapshot: &dyn Snapshot) -> Result<Seq, StoreError> {
+    Ok(snapshot.bounds()?.map_or(Seq::ZERO, |(_, newest_seq)| newest_seq))
 }
 
-/// How close a destination is to `until`.
-pub fn progress(state: &dyn Snapshot, destination: &str, until: Seq) -> Result<DeliveryProgress, StoreError> {
-    let Some(acked) = of(state, Some(destination))?.iter().map(|lane| lane.acked).min() else {
+/// Measures how far a destination is from having settled every event up to `until`.
+pub fn progress(snapshot: &dyn Snapshot, destination: &str, until: Seq) -> Result<DeliveryProgress, StoreError> {
+    let Some(acked) = read_lanes(snapshot, Some(destination))?.iter().map(|lane| lane.acked).min() else {
         return Err(StoreError::UnknownDestination { destination: destination.into() });
     };
-    let keys = KeyFilter { last: Some(until), ..KeyFilter::of(destination) };
-    let events = |wanted| state.key_totals(&keys.in_state(wanted)).map(|totals| totals.events);
+
+    let blocked_groups = KeyFilter { last: Some(until), ..KeyFilter::of(destination) };
+    let count_events = |state| snapshot.key_totals(&blocked_groups.in_state(state)).map(|totals| totals.events);
     Ok(DeliveryProgress {
         until,
         acked,
-        retrying: events(BlockedState::Backoff)? + events(BlockedState::Releasing)?,
-        waiting: events(BlockedState::Held)? + events(BlockedState::Scheduled)?,
+        retrying: count_events(BlockedState::Backoff)? + count_events(BlockedState::Releasing)?,
+        waiting: count_events(BlockedState::Held)? + count_events(BlockedState::Scheduled)?,
     })
 }
 
-/// The lanes of one destination, or of all.
-pub(super) fn of(state: &dyn Snapshot, destination: Option<&str>) -> Result<Vec<Cursor>, StoreError> {
-    let mut lanes = state.cursors()?;
+/// Reads the cursor of each lane of one destination, or of all destinations.
+pub(super) fn read_lanes(snapshot: &dyn Snapshot, destination: Option<&str>) -> Result<Vec<Cursor>, StoreError> {
+    let mut lanes = snapshot.cursors()?;
     lanes.retain(|lane| destination.is_none_or(|name| lane.destination == name));
     Ok(lanes)
 }
 
-/// As [`of`], but fails if the settled ranges of a lane are unreadable.
-pub(super) fn readable(state: &dyn Snapshot, destination: Option<&str>) -> Result<Vec<Cursor>, StoreError> {
-    let lanes = of(state, destination)?;
+/// As [`read_lanes`], but fails if the settled ranges of a lane (`acked_above`) could not be decoded.
+pub(super) fn read_valid_lanes(snapshot: &dyn Snapshot, destination: Option<&str>) -> Result<Vec<Cursor>, StoreError> {
+    let lanes = read_lanes(snapshot, destination)?;
     if lanes.iter().any(|lane| lane.acked_above.is_none()) {
         return Err(StoreError::BadState { table: "litepost_cursor", column: "acked_above" });
     }
     Ok(lanes)
 }
 
-/// One lane, whose settled ranges are readable.
-pub(super) fn lane(state: &dyn Snapshot, destination: &str, lane: u32) -> Result<Cursor, StoreError> {
-    let found = readable(state, Some(destination))?.into_iter().find(|cursor| cursor.lane == lane);
-    found.ok_or_else(|| StoreError::UnknownLane { destination: destination.into(), lane })
+/// Reads the cursor of one lane. Fails if it does not exist, or if [`read_valid_lanes`] fails.
+pub(super) fn read_lane(snapshot: &dyn Snapshot, destination: &str, lane: u32) -> Result<Cursor, StoreError> {
+    let cursor = read_valid_lanes(snapshot, Some(destination))?.into_iter().find(|cursor| cursor.lane == lane);
+    cursor.ok_or_else(|| StoreError::UnknownLane { destination: destination.into(), lane })
 }
 
 /// Whether the lane has read the event at `seq`, and settled or blocked it.
 pub(super) fn has_passed(lane: &Cursor, seq: Seq) -> bool {
-    seq <= lane.acked || lane.acked_above.as_ref().is_some_and(|above| above.contains(seq))
+    seq <= lane.acked || lane.acked_above.as_ref().is_some_and(|ranges| ranges.contains(seq))
 }
 
 /// The number of positions that the lane has passed, counted from the first of the log.
-pub(super) fn passed(lane: &Cursor) -> i64 {
+pub(super) fn count_passed(lane: &Cursor) -> i64 {
     lane.acked.0 + lane.acked_above.as_ref().map_or(0, SeqRanges::count)
 }
 
 /// The position up to which a destination has settled every event.
-pub(super) fn settled_up_to(state: &dyn Snapshot, destination: &str) -> Result<Seq, StoreError> {
-    let blocked = state.key_totals(&KeyFilter::of(destination))?.first.map(Seq::prev);
-    Ok(of(state, Some(destination))?.iter().map(|lane| lane.acked).chain(blocked).min().unwrap_or(Seq::ZERO))
+pub(super) fn settled_up_to(snapshot: &dyn Snapshot, destination: &str) -> Result<Seq, StoreError> {
+    let first_blocked_seq = snapshot.key_totals(&KeyFilter::of(destination))?.first;
+    let before_first_blocked = first_blocked_seq.map(Seq::prev);
+    let lanes = read_lanes(snapshot, Some(destination))?;
+    Ok(lanes.iter().map(|lane| lane.acked).chain(before_first_blocked).min().unwrap_or(Seq::ZERO))
 }
 
-/// Visits the events of the log after `after` and up to `last`, leaving out those that are set aside.
-pub(super) fn each_logged(
-    state: &dyn Snapshot,
-    after: Seq,
-    last: Seq,
+/// Visits the log's events in `after_seq + 1..=last_seq`, leaving out those that are set aside.
+pub(super) fn each_logged_event(
+    snapshot: &dyn Snapshot,
+    after_seq: Seq,
+    last_seq: Seq,
     visit: &mut dyn FnMut(Event),
 ) -> Result<(), StoreError> {
-    match state.bounds()? {
-        Some((oldest, _)) => state.each_envelope(after.max(oldest.prev()), last, visit),
+    match snapshot.bounds()? {
+        Some((oldest_seq, _)) => snapshot.each_envelope(after_seq.max(oldest_seq.prev()), last_seq, visit),
         None => Ok(()),
     }
 }
 
-/// Visits the events in `after + 1..=last` that a destination takes and has not settled, without their ids and payloads. `visit` may use
-/// the store.
+/// Visits the events in `after_seq + 1..=last_seq` that a destination takes and has not settled, without their ids and
+/// payloads. `visit` may use the store.
 pub fn each_pending(
-    state: &dyn Snapshot,
+    snapshot: &dyn Snapshot,
     destination: &str,
-    (mut after, last): (Seq, Seq),
+    (mut after_seq, last_seq): (Seq, Seq),
     visit: &mut dyn FnMut(Event) -> Result<(), StoreError>,
 ) -> Result<(), StoreError> {
-    const PAGE: u32 = 5_000;
-    let (pending, routing) = (PendingEventFilter::read(state, destination)?, state.routing(destination, 0)?);
+    const PAGE_SIZE: u32 = 5_000;
+    let pending_events = PendingEventFilter::read(snapshot, destination)?;
+    let routing_filter = snapshot.routing(destination, 0)?;
+
     loop {
-        let page = state.positions(destination, &OperationScope::Destination, after, last, PAGE)?;
-        let Some(&end) = page.last() else { return Ok(()) };
+        let page = snapshot.positions(destination, &OperationScope::Destination, after_seq, last_seq, PAGE_SIZE)?;
+        let Some(&page_end) = page.last() else { return Ok(()) };
+
         for seq in page {
-            if let Some(event) = state.envelope(seq)?
-                && routing.as_ref().is_none_or(|routing| routing.takes(&event))
-                && pending.contains(state, &event)?
+            if let Some(event) = snapshot.envelope(seq)?
+                && routing_filter.as_ref().is_none_or(|filter| filter.takes(&event))
+                && pending_events.contains(snapshot, &event)?
             {
                 visit(event)?;
             }
         }
-        after = end;
+        after_seq = page_end;
     }
 }
 
@@ -115,41 +121,48 @@ pub fn each_pending(
 pub(super) struct PendingEventFilter<'a> {
     destination: &'a str,
     lanes: Vec<Cursor>,
-    split: LaneAssignment,
-    settled_in_keys: Vec<Seq>,
+    assignment: LaneAssignment,
+    settled_in_blocked_groups: Vec<Seq>,
 }
 
 impl<'a> PendingEventFilter<'a> {
-    pub(super) fn read(state: &dyn Snapshot, destination: &'a str) -> Result<Self, StoreError> {
+    pub(super) fn read(snapshot: &dyn Snapshot, destination: &'a str) -> Result<Self, StoreError> {
         Ok(Self {
             destination,
-            lanes: readable(state, Some(destination))?,
-            split: state.split(destination)?,
-            settled_in_keys: state.stored().settled_in_lines(destination)?,
+            lanes: read_valid_lanes(snapshot, Some(destination))?,
+            assignment: snapshot.split(destination)?,
+            settled_in_blocked_groups: snapshot.stored().settled_in_lines(destination)?,
         })
     }
 
-    /// Whether the event's lane has not read it, or it waits in a blocked key.
-    pub(super) fn contains(&self, state: &dyn Snapshot, event: &Event) -> Result<bool, StoreError> {
-        let index = self.split.lane_of(event);
-        let lane = self.lanes.binary_search_by_key(&index, |lane| lane.lane);
-        if lane.is_ok_and(|at| !has_passed(&self.lanes[at], event.seq)) {
+    /// Whether the event is pending: its lane has not read it, or it waits in a blocked group.
+    pub(super) fn contains(&self, snapshot: &dyn Snapshot, event: &Event) -> Result<bool, StoreError> {
+        let lane_number = self.assignment.lane_of(event);
+        let lane_index = self.lanes.binary_search_by_key(&lane_number, |cursor| cursor.lane);
+        let is_unread = lane_index.is_ok_and(|index| !has_passed(&self.lanes[index], event.seq));
+        if is_unread {
             return Ok(true);
         }
-        Ok(self.settled_in_keys.binary_search(&event.seq).is_err() && self.blocked_key(state, event)?.is_some())
+
+        let is_marked_settled = self.settled_in_blocked_groups.binary_search(&event.seq).is_ok();
+        Ok(!is_marked_settled && self.find_blocked_group(snapshot, event)?.is_some())
     }
 
-    /// The blocked key that the event waits in: its own, or else that of its ordering group.
-    pub(super) fn blocked_key(
+    /// Finds the blocked group that the event waits in: the one for this single event, or else its ordering group.
+    pub(super) fn find_blocked_group(
         &self,
-        state: &dyn Snapshot,
+        snapshot: &dyn Snapshot,
         event: &Event,
     ) -> Result<Option<BlockedGroupInLane>, StoreError> {
-        let keys =
-            KeyFilter { last: Some(event.seq), ..KeyFilter::of(self.destination) }.in_lane(self.split.lane_of(event));
-        match state.keys(&keys.in_line(&OrderingGroup::event(event.seq)), 1)?.pop() {
-            None => Ok(state.keys(&keys.in_line(&OrderingGroup::of(event, self.split.ordering)), 1)?.pop()),
-            own => Ok(own),
+        let lane = self.assignment.lane_of(event);
+        let groups_up_to_event = KeyFilter { last: Some(event.seq), ..KeyFilter::of(self.destination) }.in_lane(lane);
+
+        let single_event_group = OrderingGroup::event(event.seq);
+        if let Some(blocked_group) = snapshot.keys(&groups_up_to_event.in_line(&single_event_group), 1)?.pop() {
+            return Ok(Some(blocked_group));
         }
+
+        let ordering_group = OrderingGroup::of(event, self.assignment.ordering);
+        Ok(snapshot.keys(&groups_up_to_event.in_line(&ordering_group), 1)?.pop())
     }
 }

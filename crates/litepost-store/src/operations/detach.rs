@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use litepost_core::{Seq, is_internal_topic};
 use serde_json::json;
 
-use super::lost::clear_confirmed;
+use super::lost::clear_confirmed_positions;
 use super::{Operator, cursors};
 use crate::StoreError;
 use crate::admin::{AdminTx, CommitOrder};
@@ -17,10 +17,10 @@ impl Operator {
     /// Does nothing unless the outbox is a copy. Otherwise it returns the number of pending events, which become skipped dead
     /// letters. No destination gains an event that the copy has now.
     pub fn detach(&mut self) -> Result<Option<usize>, StoreError> {
-        if !self.read(|state| Ok(state.is_copy()))? {
+        if !self.read(|snapshot| Ok(snapshot.is_copy()))? {
             return Ok(None);
         }
-        self.transact("detach", None, CommitOrder::DurableFirst, |tx| {
+        self.run_audited("detach", None, CommitOrder::DurableFirst, |tx| {
             // Another relay may have been faster.
             let Some(tx) = tx.writer().filter(|tx| tx.is_copy()) else { return Ok((None, json!({}))) };
             let former = tx.identity()?;
@@ -63,7 +63,7 @@ fn skip_pending(tx: &dyn AdminTx) -> Result<usize, StoreError> {
             Ok(())
         })?;
         tx.clear_loss(destination)?;
-        clear_confirmed(tx, destination)?;
+        clear_confirmed_positions(tx, destination)?;
     }
     Ok(pending.len())
 }

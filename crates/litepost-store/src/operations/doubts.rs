@@ -5,7 +5,7 @@
 use litepost_core::pipeline::{BlockedState, OperatorDecisions};
 use serde_json::json;
 
-use super::in_order::{filter, scope_of};
+use super::in_order::{letter_filter, scope_of};
 use super::{OperationScope, Operator, ReplayedDeadLetter, cursors, refused};
 use crate::admin::{BlockedGroupInLane, KeyFilter};
 use crate::dead::DeadFilter;
@@ -28,18 +28,22 @@ fn held_keys(destination: &str) -> KeyFilter<'_> {
 }
 
 /// With `on_dead = "hold"`, the operator releases keys.
-fn find(state: &dyn Snapshot, only: Option<&str>) -> Result<Vec<InDoubtKey>, StoreError> {
+fn find(snapshot: &dyn Snapshot, only: Option<&str>) -> Result<Vec<InDoubtKey>, StoreError> {
     let mut doubts = Vec::new();
-    for destination in cursors::destinations(state)?.into_iter().filter(|name| only.is_none_or(|only| only == name)) {
-        let keys = state.keys(&held_keys(&destination), u32::MAX)?;
-        if keys.is_empty() || routing::holds_keys(state.stored(), &destination)? {
+    for destination in cursors::destinations(snapshot)?.into_iter().filter(|name| only.is_none_or(|only| only == name))
+    {
+        let keys = snapshot.keys(&held_keys(&destination), u32::MAX)?;
+        if keys.is_empty() || routing::holds_keys(snapshot.stored(), &destination)? {
             continue;
         }
-        let is_by_key = state.split(&destination)?.ordering == litepost_core::Ordering::Key;
+        let is_by_key = snapshot.split(&destination)?.ordering == litepost_core::Ordering::Key;
         for key in keys {
             let (scope, error_code) = (scope_of(&key.line), Some(OperatorDecisions::MAY_BE_APPLIED.into()));
-            let letters =
-                state.dead_letters(&DeadFilter { done: Some(false), error_code, ..filter(&destination, &scope) })?;
+            let letters = snapshot.dead_letters(&DeadFilter {
+                done: Some(false),
+                error_code,
+                ..letter_filter(&destination, &scope)
+            })?;
             let has_own_key = is_by_key && matches!(scope, OperationScope::Topic(_));
             let letters =
                 letters.iter().filter(|letter| !has_own_key || letter.key.is_none()).map(|letter| letter.dead_id);
@@ -51,8 +55,8 @@ fn find(state: &dyn Snapshot, only: Option<&str>) -> Result<Vec<InDoubtKey>, Sto
 
 impl Operator {
     /// Replays in order the keys whose dead letters `selection` includes, and returns those replays.
-    pub(super) fn replay_doubts(&self, selection: &DeadFilter) -> Result<Vec<ReplayedDeadLetter>, StoreError> {
-        let doubts = self.read(|state| find(state, selection.destination.as_deref()))?;
+    pub(super) fn replay_in_doubt_groups(&self, selection: &DeadFilter) -> Result<Vec<ReplayedDeadLetter>, StoreError> {
+        let doubts = self.read(|snapshot| find(snapshot, selection.destination.as_deref()))?;
         if doubts.is_empty() {
             return Ok(Vec::new());
         }
@@ -76,12 +80,12 @@ impl Operator {
     }
 
     /// Releases the keys that have no such dead letter left.
-    pub(super) fn release_resolved(&self, only: Option<&str>) -> Result<(), StoreError> {
-        let mut resolved = self.read(|state| find(state, only))?;
+    pub(super) fn release_resolved_groups(&self, only: Option<&str>) -> Result<(), StoreError> {
+        let mut resolved = self.read(|snapshot| find(snapshot, only))?;
         resolved.retain(|doubt| doubt.letters.is_empty());
         for doubts in resolved.chunk_by(|one, next| one.destination == next.destination) {
             let destination = &doubts[0].destination;
-            self.with_lanes("resume", destination, |tx| {
+            self.with_exclusive_lanes("resume", destination, |tx| {
                 let mut doubts = find(&*tx, Some(destination))?;
                 doubts.retain(|doubt| doubt.letters.is_empty());
                 for InDoubtKey { key, .. } in &doubts {

@@ -61,8 +61,8 @@ impl Operator {
             return Ok(None);
         }
         let is_late = Cell::new(false);
-        let adopted = self.start_epoch("adopt", |state, lanes, head| {
-            is_late.set(!is_needed(state)?);
+        let adopted = self.start_epoch("adopt", |snapshot, lanes, head| {
+            is_late.set(!is_needed(snapshot)?);
             if is_late.get() {
                 Err(refused("the outbox is adopted already", ""))
             } else {
@@ -104,8 +104,8 @@ impl Operator {
             let (head, former) = (cursors::head(&*tx)?, tx.identity()?.epoch);
             let epoch = former.max(self.admin.disputed_epoch()?) + 1;
             tx.write(carry_over)?;
-            let lanes = targets(&*tx, cursors::readable(&*tx, None)?, head)?.into_iter().map(|(lane, to)| {
-                move_to(tx, Cursor { state: BreakerState::Closed.name().into(), state_error: None, ..lane }, to)
+            let lanes = targets(&*tx, cursors::read_valid_lanes(&*tx, None)?, head)?.into_iter().map(|(lane, to)| {
+                move_cursor_to(tx, Cursor { state: BreakerState::Closed.name().into(), state_error: None, ..lane }, to)
             });
             let done = EpochChangeReport { lanes: lanes.collect::<Result<_, _>>()?, epoch };
             tx.write(|tx| {
@@ -125,10 +125,10 @@ impl Operator {
             let detail = json!({ "epoch": done.epoch, "head": head, "lanes": done.lanes });
             Ok((done, detail))
         };
-        if self.read(|state| Ok(state.is_copy() || (state.has_failed_over()? && !state.is_original()?)))? {
-            return self.transact(action, None, CommitOrder::DurableFirst, operation);
+        if self.read(|snapshot| Ok(snapshot.is_copy() || (snapshot.has_failed_over()? && !snapshot.is_original()?)))? {
+            return self.run_audited(action, None, CommitOrder::DurableFirst, operation);
         }
-        self.with_lanes_of(action, None, operation)
+        self.with_exclusive_lanes_of(action, None, operation)
     }
 }
 
@@ -152,7 +152,7 @@ fn beyond(lanes: Vec<Cursor>, head: Seq) -> impl Iterator<Item = (Cursor, Seq)> 
 }
 
 /// Sets a lane's cursor to `to`, with nothing settled after it and nothing blocked. What this settles counts as delivered.
-pub(super) fn move_to(tx: OperationTx<'_>, mut lane: Cursor, to: Seq) -> Result<CursorMove, StoreError> {
+pub(super) fn move_cursor_to(tx: OperationTx<'_>, mut lane: Cursor, to: Seq) -> Result<CursorMove, StoreError> {
     let (from, before) = (lane.acked, lane.counters.delivered);
     lane.start_after = lane.start_after.min(to);
     let remainder = to.0 - lane.start_after.0 + lane.adjusted - (lane.counters.total() - before);

@@ -10,9 +10,9 @@ use litepost_core::{Seq, SeqRanges};
 use serde::Serialize;
 use serde_json::{Value as Json, json};
 
-use super::chunks::{ROWS_MIN, TransactionBudget, pause_while};
+use super::chunks::{CHUNK_ROWS_MIN, TransactionBudget, pause_while_unfinished};
 use super::cursors::{self, PendingEventFilter, settled_up_to};
-use super::lanes::{BlockedCountDeltas, LaneChangeWrite, batches, forget_applied};
+use super::lanes::{BlockedCountDeltas, LaneChangeWrite, batch_by_lane, invalidate_ledger};
 use super::{Operator, refused};
 use crate::StoreError;
 use crate::admin::{AdminTx, KeyFilter};
@@ -36,12 +36,12 @@ impl Operator {
     /// Removes all state of a destination. A relay that still has it in its configuration registers it again. Dead letters and
     /// blocked keys are deleted in chunks; the destination is paused until the last one, also after an interruption.
     pub fn forget(&mut self, destination: &str) -> Result<ForgetReport, StoreError> {
-        let (mut answer, mut lanes) =
-            self.read(|state| Ok((survey(state, destination)?, Some(LanesToForget::read(state, destination)?))))?;
+        let (mut answer, mut lanes) = self
+            .read(|snapshot| Ok((survey(snapshot, destination)?, Some(LanesToForget::read(snapshot, destination)?))))?;
         let mut deletions = Vec::new();
         let (total, mut done) = (i64::try_from(answer.letters).unwrap_or(i64::MAX), 0);
         loop {
-            let unfinished = self.with_lanes("forget", destination, |tx| {
+            let unfinished = self.with_exclusive_lanes("forget", destination, |tx| {
                 let Some(tx) = tx.writer() else { return Ok((None, Json::Null)) };
                 let mut chunk = TransactionBudget::start();
                 if let Some(mut lanes) = lanes.take() {
@@ -60,11 +60,11 @@ impl Operator {
                     || !delete_marks(tx, destination, &mut chunk)?
                     || !delete_keys(tx, destination, &mut chunk, &mut deletions)?
                 {
-                    pause_while(tx, destination, "forget", true)?;
+                    pause_while_unfinished(tx, destination, "forget", true)?;
                     return Ok((Some(chunk), Json::Null));
                 }
                 // The ledger must not claim a later destination's events as applied.
-                forget_applied(tx, destination)?;
+                invalidate_ledger(tx, destination)?;
                 tx.disown(destination)?;
                 crate::left_out::forget_total(tx.stored(), &tx.state_name(destination)?)?;
                 crate::lineage::forget_names(tx.stored(), destination)?;
@@ -72,9 +72,9 @@ impl Operator {
                 tx.delete_destination(destination)?;
                 Ok((None, json!(answer)))
             })?;
-            self.report(if unfinished.is_some() { done } else { total }, total);
+            self.report_progress(if unfinished.is_some() { done } else { total }, total);
             let Some(chunk) = unfinished else { return Ok(answer) };
-            self.pause_after(&chunk);
+            self.yield_write_lock(&chunk);
         }
     }
 }
@@ -88,11 +88,11 @@ struct LanesToForget {
 }
 
 impl LanesToForget {
-    fn read(state: &dyn Snapshot, destination: &str) -> Result<Self, StoreError> {
-        let keys = state.keys(&KeyFilter::of(destination), u32::MAX)?;
-        let (split, former) = (state.split(destination)?, state.former_splits(destination)?);
-        let lanes = cursors::of(state, Some(destination))?;
-        let blocked = lanes.iter().map(|lane| blocked_events(state.stored(), destination, lane.lane));
+    fn read(snapshot: &dyn Snapshot, destination: &str) -> Result<Self, StoreError> {
+        let keys = snapshot.keys(&KeyFilter::of(destination), u32::MAX)?;
+        let (split, former) = (snapshot.split(destination)?, snapshot.former_splits(destination)?);
+        let lanes = cursors::read_lanes(snapshot, Some(destination))?;
+        let blocked = lanes.iter().map(|lane| blocked_events(snapshot.stored(), destination, lane.lane));
         let blocked = blocked.collect::<Result<Vec<_>, _>>()?;
         let mut all = blocked.concat();
         all.sort_unstable();
@@ -105,9 +105,9 @@ impl LanesToForget {
             }
         };
         Ok(Self {
-            progress: progress(state, destination)?,
+            progress: progress(snapshot, destination)?,
             states: lanes.into_iter().zip(&blocked).map(of_lane).collect(),
-            deletions: batches(keys, LaneChangeWrite::Delete),
+            deletions: batch_by_lane(keys, LaneChangeWrite::Delete),
         })
     }
 }
@@ -115,23 +115,24 @@ impl LanesToForget {
 /// A lane's generation, cursor and counters. One of them changes whenever an event is settled, blocked or pending again.
 type LaneProgressMark = (i64, Seq, Option<SeqRanges>, DeliveryCounters, i64);
 
-fn progress(state: &dyn Snapshot, destination: &str) -> Result<Vec<LaneProgressMark>, StoreError> {
+fn progress(snapshot: &dyn Snapshot, destination: &str) -> Result<Vec<LaneProgressMark>, StoreError> {
     let of_lane = |lane: Cursor| (lane.generation, lane.acked, lane.acked_above, lane.counters, lane.adjusted);
-    Ok(cursors::of(state, Some(destination))?.into_iter().map(of_lane).collect())
+    Ok(cursors::read_lanes(snapshot, Some(destination))?.into_iter().map(of_lane).collect())
 }
 
-fn survey(state: &dyn Snapshot, destination: &str) -> Result<ForgetReport, StoreError> {
-    state.split(destination)?;
-    require_resolved(state, destination)?;
-    let acked = settled_up_to(state, destination)?;
-    require_no_replays(state, destination, acked)?;
-    let events = state.count_events(destination, acked, Seq(i64::MAX))?;
-    let letters = state.count_dead(&DeadFilter { destination: Some(destination.into()), ..DeadFilter::default() })?;
+fn survey(snapshot: &dyn Snapshot, destination: &str) -> Result<ForgetReport, StoreError> {
+    snapshot.split(destination)?;
+    require_resolved(snapshot, destination)?;
+    let acked = settled_up_to(snapshot, destination)?;
+    require_no_replays(snapshot, destination, acked)?;
+    let events = snapshot.count_events(destination, acked, Seq(i64::MAX))?;
+    let letters =
+        snapshot.count_dead(&DeadFilter { destination: Some(destination.into()), ..DeadFilter::default() })?;
     Ok(ForgetReport { acked, events, letters: usize::try_from(letters).unwrap_or(usize::MAX) })
 }
 
-fn require_resolved(state: &dyn Snapshot, destination: &str) -> Result<(), StoreError> {
-    match state.count_dead(&DeadFilter {
+fn require_resolved(snapshot: &dyn Snapshot, destination: &str) -> Result<(), StoreError> {
+    match snapshot.count_dead(&DeadFilter {
         destination: Some(destination.into()),
         done: Some(false),
         ..DeadFilter::default()
@@ -144,13 +145,13 @@ fn require_resolved(state: &dyn Snapshot, destination: &str) -> Result<(), Store
 }
 
 /// A replay is addressed to one destination, so no other would take it, and its dead letter counts as resolved.
-fn require_no_replays(state: &dyn Snapshot, destination: &str, settled: Seq) -> Result<(), StoreError> {
-    let (mut replays, pending) = (Vec::new(), PendingEventFilter::read(state, destination)?);
-    state.each_envelope(settled, Seq(i64::MAX), &mut |event| {
+fn require_no_replays(snapshot: &dyn Snapshot, destination: &str, settled: Seq) -> Result<(), StoreError> {
+    let (mut replays, pending) = (Vec::new(), PendingEventFilter::read(snapshot, destination)?);
+    snapshot.each_envelope(settled, Seq(i64::MAX), &mut |event| {
         replays.extend((event.only_for.as_deref() == Some(destination)).then_some(event));
     })?;
     for replay in replays {
-        if pending.contains(state, &replay)? && !state.is_skipped(destination, replay.seq)? {
+        if pending.contains(snapshot, &replay)? && !snapshot.is_skipped(destination, replay.seq)? {
             return Err(refused(
                 format!("event {} is a replayed dead letter that {destination} has not received", replay.seq),
                 "configure the destination again, with other topics or tables, until it has delivered its replays; or mark them \
@@ -172,7 +173,7 @@ fn delete_letters(
         let mut letters = Vec::new();
         tx.each_dead_before(destination, Seq(i64::MAX), &mut |letter| {
             letters.push(letter);
-            if letters.len() < ROWS_MIN { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            if letters.len() < CHUNK_ROWS_MIN { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
         if letters.is_empty() {
             return Ok(true);

@@ -13,13 +13,13 @@ use crate::{StoreError, clock};
 impl Operator {
     /// Accepts that the events missing from the log are lost, so that delivery continues. Returns the ranges, inclusive.
     pub fn accept_holes(&mut self, destination: &str) -> Result<Vec<(Seq, Seq)>, StoreError> {
-        let (found, scanned_after, scanned_to) = self.read(|state| {
-            state.split(destination)?;
-            let after = reads_after(state, destination)?;
-            Ok((state.gaps(after)?, after, head(state)?))
+        let (found, scanned_after, scanned_to) = self.read(|snapshot| {
+            snapshot.split(destination)?;
+            let after = log_needed_after(snapshot, destination)?;
+            Ok((snapshot.gaps(after)?, after, head(snapshot)?))
         })?;
-        self.with_lanes("accept holes", destination, |tx| {
-            let after = reads_after(&*tx, destination)?;
+        self.with_exclusive_lanes("accept holes", destination, |tx| {
+            let after = log_needed_after(&*tx, destination)?;
             let holes = if after < scanned_after {
                 // The destination was rewound in the meantime.
                 tx.gaps(after)?
@@ -33,7 +33,9 @@ impl Operator {
                     "run `litepost status` to see the destination's state",
                 ));
             }
-            tx.write(|tx| holes.iter().try_for_each(|gap| tx.accept_gap(gap.0, gap.1, &self.who, clock::wall())))?;
+            tx.write(|tx| {
+                holes.iter().try_for_each(|gap| tx.accept_gap(gap.0, gap.1, &self.attribution, clock::wall()))
+            })?;
             let detail = json!({ "holes": holes });
             Ok((holes, detail))
         })
@@ -41,6 +43,6 @@ impl Operator {
 }
 
 /// The position after which a relay needs every event of the log.
-pub(super) fn reads_after(state: &dyn Snapshot, destination: &str) -> Result<Seq, StoreError> {
-    Ok(settled_up_to(state, destination)?.max(state.aside_upto()?))
+pub(super) fn log_needed_after(snapshot: &dyn Snapshot, destination: &str) -> Result<Seq, StoreError> {
+    Ok(settled_up_to(snapshot, destination)?.max(snapshot.aside_upto()?))
 }

@@ -16,9 +16,9 @@ use serde_json::json;
 
 use self::groups::InOrderReplayGroup;
 pub use self::holds::{HeldGroup, HoldingLetter, oldest_hold};
-use super::chunks::{ROWS_MIN, TransactionBudget};
+use super::chunks::{CHUNK_ROWS_MIN, TransactionBudget};
 use super::operator::OperationTx;
-use super::replay::{ReplayAppender, missing, unresolved};
+use super::replay::{ReplayAppender, read_unresolved_letter, unknown_letter_error};
 use super::{NewBody, OperationScope, Operator, ReplayedDeadLetter, refused};
 use crate::StoreError;
 use crate::dead::{DeadFilter, DeadSummary};
@@ -36,7 +36,7 @@ pub struct InOrderReplayReport {
 /// A report, and the number of dead letters that stay open in the groups that were released.
 pub(super) struct InOrderReplayOutcome {
     pub(super) report: InOrderReplayReport,
-    pub(super) left_open: usize,
+    pub(super) left_open_count: usize,
 }
 
 #[derive(Clone, Copy)]
@@ -50,7 +50,7 @@ struct InOrderReplayRequest<'a> {
 }
 
 impl<'a> InOrderReplayRequest<'a> {
-    fn body_of(self, letter: &DeadSummary) -> Option<&'a NewBody> {
+    fn edited_body_of(self, letter: &DeadSummary) -> Option<&'a NewBody> {
         self.edit.filter(|(dead_id, _)| *dead_id == letter.dead_id).map(|(_, body)| body)
     }
 }
@@ -92,29 +92,29 @@ impl Operator {
         action: &'static str,
         request: InOrderReplayRequest<'_>,
     ) -> Result<InOrderReplayOutcome, StoreError> {
-        let mut left = self.read(|state| groups::select(state, request))?;
-        let is_long = count(&left) > ROWS_MIN;
+        let mut left = self.read(|snapshot| groups::select_groups(snapshot, request))?;
+        let is_long = count(&left) > CHUNK_ROWS_MIN;
         if (is_long || left.len() > 1) && !self.dry_run {
             // A refusal must come before the first chunk.
-            self.read(|state| replay_chunk(OperationTx::DryRun(state), request, &mut left.clone()))?;
+            self.read(|snapshot| replay_chunk(OperationTx::DryRun(snapshot), request, &mut left.clone()))?;
         }
         let newest = left.iter().flat_map(|group| &group.letters).map(|letter| letter.dead_id).max();
         let mut newer = Some(DeadFilter {
             after: newest.unwrap_or(0),
             done: Some(false),
-            ..filter(request.destination, request.scope)
+            ..letter_filter(request.destination, request.scope)
         });
         let mut all = InOrderReplayReport { replayed: Vec::new(), put_back: false };
-        let mut left_open = count_left_open(&left);
+        let mut left_open_count = count_left_open(&left);
 
         loop {
-            let (done, chunk) = self.with_lanes(action, request.destination, |tx| {
+            let (done, chunk) = self.with_exclusive_lanes(action, request.destination, |tx| {
                 // The relay may save more dead letters when it hands over its lanes.
                 if let Some(newer) = newer.take()
                     && (!is_long || tx.count_dead(&newer)? > 0)
                 {
-                    left = groups::select(&*tx, request)?;
-                    left_open = count_left_open(&left);
+                    left = groups::select_groups(&*tx, request)?;
+                    left_open_count = count_left_open(&left);
                 }
                 let (done, chunk) = replay_chunk(tx, request, &mut left)?;
                 let mut detail = json!({ "letters": done.replayed, "put_back": done.put_back });
@@ -129,34 +129,38 @@ impl Operator {
             all.replayed.extend(done.replayed);
             all.put_back |= done.put_back;
             let number = |letters: usize| i64::try_from(letters).unwrap_or(i64::MAX);
-            self.report(number(all.replayed.len()), number(all.replayed.len() + count(&left)));
+            self.report_progress(number(all.replayed.len()), number(all.replayed.len() + count(&left)));
             if left.is_empty() {
                 all.replayed.sort_by_key(|letter| letter.replayed_as);
-                return Ok(InOrderReplayOutcome { report: all, left_open });
+                return Ok(InOrderReplayOutcome { report: all, left_open_count });
             }
-            self.pause_after(&chunk);
+            self.yield_write_lock(&chunk);
         }
     }
 }
 
 /// Whether a replay in order would find dead letters. Fails if it would refuse the selection.
 pub fn has_letters_to_replay(
-    state: &dyn Snapshot,
+    snapshot: &dyn Snapshot,
     destination: &str,
     scope: &OperationScope,
     selection: &DeadFilter,
 ) -> Result<bool, StoreError> {
     let request = InOrderReplayRequest { destination, scope, selection, edit: None };
-    Ok(has_dead_letters(state, destination, scope)? && !groups::select(state, request)?.is_empty())
+    Ok(has_dead_letters(snapshot, destination, scope)? && !groups::select_groups(snapshot, request)?.is_empty())
 }
 
 /// Whether a key or topic has unresolved dead letters at a destination.
-pub fn has_dead_letters(state: &dyn Snapshot, destination: &str, scope: &OperationScope) -> Result<bool, StoreError> {
-    Ok(state.count_dead(&DeadFilter { done: Some(false), ..filter(destination, scope) })? > 0)
+pub fn has_dead_letters(
+    snapshot: &dyn Snapshot,
+    destination: &str,
+    scope: &OperationScope,
+) -> Result<bool, StoreError> {
+    Ok(snapshot.count_dead(&DeadFilter { done: Some(false), ..letter_filter(destination, scope) })? > 0)
 }
 
 /// The dead letters of a key or topic, resolved or not.
-pub(super) fn filter(destination: &str, scope: &OperationScope) -> DeadFilter {
+pub(super) fn letter_filter(destination: &str, scope: &OperationScope) -> DeadFilter {
     let all = DeadFilter { destination: Some(destination.into()), ..DeadFilter::default() };
     match scope {
         OperationScope::Key(key) => DeadFilter { key: Some(key.clone()), ..all },
@@ -176,7 +180,7 @@ fn count(groups: &[InOrderReplayGroup]) -> usize {
 }
 
 fn count_left_open(groups: &[InOrderReplayGroup]) -> usize {
-    groups.iter().map(|group| group.left_open).sum()
+    groups.iter().map(|group| group.left_open_count).sum()
 }
 
 /// Replays dead letters and removes them from `left`, until the chunk is full. A dry run covers all of them.
@@ -196,7 +200,7 @@ fn replay_chunk(
         return Err(refused(message, hint));
     }
     let (mut chunk, mut appender) = (TransactionBudget::start(), ReplayAppender::default());
-    let step = if tx.writer().is_some() { ROWS_MIN } else { usize::MAX };
+    let step = if tx.writer().is_some() { CHUNK_ROWS_MIN } else { usize::MAX };
     let mut done = InOrderReplayReport { replayed: Vec::new(), put_back: false };
     while let Some(group) = left.first_mut().filter(|_| tx.writer().is_none() || !chunk.is_full()) {
         // Dead letters are appended oldest first, and put back newest first.
@@ -236,31 +240,31 @@ fn append(
     let (mut replayed, unchanged) = (Vec::new(), NewBody::default());
     for letter in letters {
         let bytes = claim(&*tx, letter, chunk)?;
-        replayed.push(appender.append(tx, letter, bytes, request.body_of(letter).unwrap_or(&unchanged))?);
+        replayed.push(appender.append(tx, letter, bytes, request.edited_body_of(letter).unwrap_or(&unchanged))?);
     }
     Ok(replayed)
 }
 
 /// Adds a dead letter to the chunk, and returns its size.
-fn claim(state: &dyn Snapshot, letter: &DeadSummary, chunk: &mut TransactionBudget) -> Result<i64, StoreError> {
+fn claim(snapshot: &dyn Snapshot, letter: &DeadSummary, chunk: &mut TransactionBudget) -> Result<i64, StoreError> {
     // Another operator may have resolved or purged it since the selection, and its id may have been reused.
-    let (current, bytes) = unresolved(state, letter.dead_id)?;
+    let (current, bytes) = read_unresolved_letter(snapshot, letter.dead_id)?;
     if current != *letter {
-        return Err(missing(letter.dead_id));
+        return Err(unknown_letter_error(letter.dead_id));
     }
     chunk.add(1, bytes);
     Ok(bytes)
 }
 
 /// A malformed event becomes a dead letter that holds nothing, so the held events would be delivered without it.
-fn check_readable(state: &dyn Snapshot, replay: &ReplayedDeadLetter) -> Result<(), StoreError> {
-    match state.event(replay.replayed_as)?.and_then(|event| event.defect.clone()) {
-        Some(defect) => Err(malformed(replay.dead_id, &defect)),
+fn check_readable(snapshot: &dyn Snapshot, replay: &ReplayedDeadLetter) -> Result<(), StoreError> {
+    match snapshot.event(replay.replayed_as)?.and_then(|event| event.defect.clone()) {
+        Some(defect) => Err(malformed_letter_error(replay.dead_id, &defect)),
         None => Ok(()),
     }
 }
 
-fn malformed(dead_id: i64, defect: &str) -> StoreError {
+fn malformed_letter_error(dead_id: i64, defect: &str) -> StoreError {
     refused(
         format!("dead letter {dead_id} is malformed and would not be delivered: {defect}"),
         "correct it with `litepost dead edit ID --in-order`, or give it up with `litepost dead discard ID`",

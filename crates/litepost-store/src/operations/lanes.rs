@@ -12,7 +12,7 @@ use serde::Serialize;
 use serde_json::{Value as Json, json};
 
 use self::old::OldLanes;
-pub(super) use self::plan::{BlockedCountDeltas, LaneChangeWrite, batches};
+pub(super) use self::plan::{BlockedCountDeltas, LaneChangeWrite, batch_by_lane};
 use super::chunks::TransactionBudget;
 use super::operator::commit;
 use super::types::UNFINISHED_COMMAND;
@@ -55,11 +55,12 @@ impl Operator {
     ) -> Result<LaneChangeReport, StoreError> {
         let to = to.into();
         crate::lease::check_lanes(&to)?;
-        let is_small = |state: &dyn Snapshot| {
-            Ok(!is_unfinished(state, destination)? && state.key_totals(&KeyFilter::of(destination))?.keys <= FEW_KEYS)
+        let is_small = |snapshot: &dyn Snapshot| {
+            Ok(!is_lane_change_unfinished(snapshot, destination)?
+                && snapshot.key_totals(&KeyFilter::of(destination))?.keys <= FEW_KEYS)
         };
         if self.dry_run || self.read(is_small)? {
-            return self.with_lanes(ACTION, destination, |tx| {
+            return self.with_exclusive_lanes(ACTION, destination, |tx| {
                 let (answer, mut writes) = plan::next(&*tx, destination, &to)?;
                 while let Some(tx) = tx.writer().filter(|_| !writes.is_empty()) {
                     let mut moved = BlockedCountDeltas::default();
@@ -72,7 +73,7 @@ impl Operator {
         }
         let changed = self.change_in_chunks(destination, &to);
         if matches!(changed, Err(StoreError::Refused { .. })) && !(self.is_cancelled)() {
-            self.change_in_chunks(destination, &self.read(|state| state.split(destination))?)?;
+            self.change_in_chunks(destination, &self.read(|snapshot| snapshot.split(destination))?)?;
         }
         changed
     }
@@ -83,14 +84,14 @@ impl Operator {
             if (self.is_cancelled)() {
                 return Err(refused("the change of lanes was interrupted", "start the relay again to finish it"));
             }
-            let planned = self.read(|state| {
-                let tokens = tokens(state, destination)?;
-                is_unfinished(state, destination)?
-                    .then(|| Ok((tokens, plan::next(state, destination, to)?)))
+            let planned = self.read(|snapshot| {
+                let tokens = tokens(snapshot, destination)?;
+                is_lane_change_unfinished(snapshot, destination)?
+                    .then(|| Ok((tokens, plan::next(snapshot, destination, to)?)))
                     .transpose()
             })?;
             let Some((tokens, (changed, mut writes))) = planned else {
-                self.with_lanes(ACTION, destination, |tx| {
+                self.with_exclusive_lanes(ACTION, destination, |tx| {
                     tx.write(|tx| tx.save_pause(&pause(destination))).map(|()| ((), Json::Null))
                 })?;
                 continue;
@@ -123,22 +124,22 @@ impl Operator {
             let (mut chunk, mut moved) = (TransactionBudget::start(), BlockedCountDeltas::default());
             while let Some(write) = writes.next_if(|_| !chunk.is_full()) {
                 if write.is_switch() {
-                    tx.audit(&self.who, ACTION, Some(destination), &json!(changed))?;
+                    tx.audit(&self.attribution, ACTION, Some(destination), &json!(changed))?;
                 }
                 chunk.add(write.apply(&*tx, destination, &mut moved)?, 0);
             }
             moved.save(&*tx, destination)?;
             planned = tokens(&*tx, destination)?;
             commit(tx, ACTION)?;
-            self.pause_after(&chunk);
+            self.yield_write_lock(&chunk);
         }
         Ok(true)
     }
 }
 
 /// The generation and fencing token of each lane. Every operation on a lane changes one of them.
-fn tokens(state: &dyn Snapshot, destination: &str) -> Result<Vec<(i64, i64)>, StoreError> {
-    Ok(cursors::of(state, Some(destination))?.iter().map(|lane| (lane.generation, lane.token)).collect())
+fn tokens(snapshot: &dyn Snapshot, destination: &str) -> Result<Vec<(i64, i64)>, StoreError> {
+    Ok(cursors::read_lanes(snapshot, Some(destination))?.iter().map(|lane| (lane.generation, lane.token)).collect())
 }
 
 fn pause(destination: &str) -> PauseRecord {
@@ -152,22 +153,22 @@ fn pause(destination: &str) -> PauseRecord {
     }
 }
 
-pub(super) fn is_unfinished(state: &dyn Snapshot, destination: &str) -> Result<bool, StoreError> {
+pub(super) fn is_lane_change_unfinished(snapshot: &dyn Snapshot, destination: &str) -> Result<bool, StoreError> {
     let wanted = (destination, OperationScope::Destination.kind(), PAUSE_NAME);
-    Ok(state.pauses()?.iter().any(|pause| (&*pause.destination, &*pause.kind, &*pause.name) == wanted))
+    Ok(snapshot.pauses()?.iter().any(|pause| (&*pause.destination, &*pause.kind, &*pause.name) == wanted))
 }
 
 /// Under another ordering, a blocked event would join a group whose later events are already delivered. Scheduled events stand
 /// alone under every ordering. A keyless event with its own row does so under `key` and `none`, unless a ledger has passed it.
 pub(super) fn require_unblocked(
-    state: &dyn Snapshot,
+    snapshot: &dyn Snapshot,
     destination: &str,
     from: &LaneAssignment,
     to: &LaneAssignment,
 ) -> Result<(), StoreError> {
     let allows_keyless = ![from.ordering, to.ordering].contains(&Ordering::Strict)
         && from.priority == to.priority
-        && !cursors::of(state, Some(destination))?.iter().any(|lane| lane.ledger);
+        && !cursors::read_lanes(snapshot, Some(destination))?.iter().any(|lane| lane.ledger);
     let stands_alone = |event: Event| event.deliver_after.is_some() || (allows_keyless && event.key.is_none());
     let way_out = if postponement::may_postpone(from, to) {
         postponement::NEXT_STEP
@@ -177,13 +178,13 @@ pub(super) fn require_unblocked(
 
     let mut blocked = Vec::new();
     for unscheduled in [BlockedState::Backoff, BlockedState::Held, BlockedState::Releasing] {
-        blocked.extend(state.keys(&KeyFilter { state: Some(unscheduled), ..KeyFilter::of(destination) }, u32::MAX)?);
+        blocked.extend(snapshot.keys(&KeyFilter { state: Some(unscheduled), ..KeyFilter::of(destination) }, u32::MAX)?);
     }
 
     for BlockedGroupInLane { line, row, .. } in blocked {
         // A change of lanes deletes the row of a single event that is settled.
         let is_harmless = line.kind == OrderingGroupKind::Event
-            && (row.waiting == 0 || state.envelope(row.first)?.is_some_and(stands_alone));
+            && (row.waiting == 0 || snapshot.envelope(row.first)?.is_some_and(stands_alone));
         if !is_harmless {
             let line = format!("{} {}", line.kind.as_str(), line.name);
             return Err(refused(
@@ -198,13 +199,16 @@ pub(super) fn require_unblocked(
 }
 
 /// The destination's lane assignment, as one whose ledger rows do not count.
-pub(super) fn ended_split(state: &dyn Snapshot, destination: &str) -> Result<FormerAssignment, StoreError> {
-    Ok(FormerAssignment { counts: false, ..OldLanes::read(state, destination)?.as_former() })
+pub(super) fn read_as_ended_assignment(
+    snapshot: &dyn Snapshot,
+    destination: &str,
+) -> Result<FormerAssignment, StoreError> {
+    Ok(FormerAssignment { counts: false, ..OldLanes::read(snapshot, destination)?.as_former() })
 }
 
 /// Starts a new lane assignment for a destination with a ledger, so that nothing in the ledger counts any more.
-pub(super) fn forget_applied(tx: &dyn AdminTx, destination: &str) -> Result<(), StoreError> {
-    super::lost::give_up_lost(tx, destination)?;
+pub(super) fn invalidate_ledger(tx: &dyn AdminTx, destination: &str) -> Result<(), StoreError> {
+    super::lost::give_up_lost_events(tx, destination)?;
     crate::lineage::NameTakeover::delete(tx.stored(), destination)?;
     tx.save_carried_over(destination, None)?;
     crate::out_of_order::OutOfOrderRecord::read(tx.stored(), destination)?.delete(tx.stored())?;
@@ -212,13 +216,13 @@ pub(super) fn forget_applied(tx: &dyn AdminTx, destination: &str) -> Result<(), 
     if !old.has_ledger() {
         return Ok(());
     }
-    renumber(tx, destination, old.generation() + 1)?;
+    start_generation(tx, destination, old.generation() + 1)?;
     let mut splits = tx.former_splits(destination)?.into_iter();
     splits.try_for_each(|former| tx.save_split(destination, &FormerAssignment { counts: false, ..former }))
 }
 
 /// Starts the lane assignment `generation` with the same lanes.
-pub(super) fn renumber(tx: &dyn AdminTx, destination: &str, generation: i64) -> Result<(), StoreError> {
+pub(super) fn start_generation(tx: &dyn AdminTx, destination: &str, generation: i64) -> Result<(), StoreError> {
     let old = OldLanes::read(tx, destination)?;
     tx.save_split(destination, &old.as_former())?;
     old.lanes.into_iter().try_for_each(|lane| tx.save_cursor(&Cursor { generation, reached: Seq::ZERO, ..lane }))

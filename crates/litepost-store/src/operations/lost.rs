@@ -11,8 +11,8 @@ use litepost_core::{FormerLaneWatermarks, LaneAssignment, OrderingGroup, Seq, Se
 use serde::Serialize;
 use serde_json::json;
 
-use super::lanes::forget_applied;
-use super::rewind::{first_event, move_back};
+use super::lanes::invalidate_ledger;
+use super::rewind::{move_cursor_back, resolve_rewind_target};
 use super::{Operator, RewindReport, RewindTo, cursors, refused};
 use crate::StoreError;
 use crate::admin::{AdminTx, KeyFilter};
@@ -111,9 +111,9 @@ impl Operator {
     /// Accepts that a destination has lost events it had confirmed, so that delivery continues. Returns the highest confirmed
     /// position.
     pub fn accept_loss(&mut self, destination: &str) -> Result<Seq, StoreError> {
-        self.with_lanes("accept loss", destination, |tx| {
+        self.with_exclusive_lanes("accept loss", destination, |tx| {
             let former = tx.former_splits(destination)?.into_iter().filter(|former| former.counts);
-            let lanes = cursors::of(&*tx, Some(destination))?;
+            let lanes = cursors::read_lanes(&*tx, Some(destination))?;
             let current = lanes.iter().map(|lane| lane.reached);
             let earlier = carried_over(&*tx, destination)?.into_iter().map(|(.., reached)| reached);
             let mut reached =
@@ -128,9 +128,11 @@ impl Operator {
                     "run `litepost status` to see why the destination is stalled",
                 ));
             }
-            tx.write(|tx| clear_confirmed(tx, destination).and_then(|()| record_recovery(tx.stored(), destination)))?;
+            tx.write(|tx| {
+                clear_confirmed_positions(tx, destination).and_then(|()| record_recovery(tx.stored(), destination))
+            })?;
             if is_foreign {
-                tx.write(|tx| forget_applied(tx, destination))?;
+                tx.write(|tx| invalidate_ledger(tx, destination))?;
             }
             tx.write(|tx| tx.record_undelivered(destination, UndeliveredReason::PossiblyLost, Seq(1)..=reached))?;
             Ok((reached, json!({ "confirmed": reached })))
@@ -145,26 +147,28 @@ impl Operator {
         from: Option<RewindTo>,
     ) -> Result<RewindReport, StoreError> {
         if self.dry_run {
-            return self.read(|state| plan(state, destination, lost, from, Seq::ZERO)).map(|recovery| recovery.answer);
+            return self
+                .read(|snapshot| plan(snapshot, destination, lost, from, Seq::ZERO))
+                .map(|recovery| recovery.answer);
         }
         let (mut scanned, mut letters, mut search_from) = (BTreeMap::new(), BTreeSet::new(), Seq::ZERO);
-        let preview = self.read(|state| {
+        let preview = self.read(|snapshot| {
             // A refusal may no longer apply once the relay has saved its progress.
             let Ok(LossRecoveryPlan { answer, lanes, out_of_order, .. }) =
-                plan(state, destination, lost, from, Seq::ZERO)
+                plan(snapshot, destination, lost, from, Seq::ZERO)
             else {
                 return Ok(None);
             };
-            letters = undelivered_letters(state, destination, &lanes)?;
+            letters = undelivered_letters(snapshot, destination, &lanes)?;
             for loss in lanes {
-                let passed = passed_over(state, destination, (lost, &out_of_order), &loss, &letters)?;
+                let passed = passed_over(snapshot, destination, (lost, &out_of_order), &loss, &letters)?;
                 scanned.insert(loss.lane, (passed, loss));
             }
-            search_from = start(state, from, Seq::ZERO)?;
+            search_from = start(snapshot, from, Seq::ZERO)?;
             Ok(Some(answer))
         })?;
         let counts = self.count_topics(preview)?;
-        self.with_lanes("rewind", destination, |tx| {
+        self.with_exclusive_lanes("rewind", destination, |tx| {
             let LossRecoveryPlan { answer, lanes, out_of_order, least } =
                 plan(&*tx, destination, lost, from, search_from)?;
             let current = undelivered_letters(&*tx, destination, &lanes)?;
@@ -194,8 +198,8 @@ impl Operator {
 }
 
 /// What the destination confirmed in an earlier epoch, unless it has confirmed something in this one.
-fn carried_over(state: &dyn Snapshot, destination: &str) -> Result<Vec<(u32, i64, Seq)>, StoreError> {
-    Ok(LaneHistory::read(state, destination)?.carried_over().map(EpochCarryover::confirmed).unwrap_or_default())
+fn carried_over(snapshot: &dyn Snapshot, destination: &str) -> Result<Vec<(u32, i64, Seq)>, StoreError> {
+    Ok(LaneHistory::read(snapshot, destination)?.carried_over().map(EpochCarryover::confirmed).unwrap_or_default())
 }
 
 /// Removes the stop that a loss has caused, so that `status` no longer asks for a decision. The relay checks the ledger again.
@@ -208,19 +212,19 @@ pub(super) fn without_stop(lane: Cursor) -> Cursor {
 }
 
 /// Ends a stop for lost data without recovering the events, which remain possibly lost.
-pub(super) fn give_up_lost(tx: &dyn AdminTx, destination: &str) -> Result<(), StoreError> {
+pub(super) fn give_up_lost_events(tx: &dyn AdminTx, destination: &str) -> Result<(), StoreError> {
     if !tx.has_lost_data(destination)? {
         return Ok(());
     }
-    let last = cursors::of(tx, Some(destination))?.iter().map(Cursor::furthest).max().unwrap_or_default();
+    let last = cursors::read_lanes(tx, Some(destination))?.iter().map(Cursor::furthest).max().unwrap_or_default();
     tx.record_undelivered(destination, UndeliveredReason::PossiblyLost, Seq(1)..=last)?;
     tx.clear_loss(destination)
 }
 
 /// Stops expecting the destination to have what it has confirmed.
-pub(super) fn clear_confirmed(tx: &dyn AdminTx, destination: &str) -> Result<(), StoreError> {
-    give_up_lost(tx, destination)?;
-    for lane in cursors::of(tx, Some(destination))? {
+pub(super) fn clear_confirmed_positions(tx: &dyn AdminTx, destination: &str) -> Result<(), StoreError> {
+    give_up_lost_events(tx, destination)?;
+    for lane in cursors::read_lanes(tx, Some(destination))? {
         tx.save_cursor(&Cursor { reached: Seq::ZERO, ..without_stop(lane) })?;
     }
     tx.save_carried_over(destination, None)?;
@@ -231,22 +235,22 @@ pub(super) fn clear_confirmed(tx: &dyn AdminTx, destination: &str) -> Result<(),
 
 /// Checks the rewind and plans it.
 fn plan(
-    state: &dyn Snapshot,
+    snapshot: &dyn Snapshot,
     destination: &str,
     lost: &DestinationLoss,
     from: Option<RewindTo>,
     search_from: Seq,
 ) -> Result<LossRecoveryPlan, StoreError> {
-    let least = start(state, from, search_from)?.prev();
-    let (split, bounds, mut lanes) = (state.split(destination)?, state.bounds()?, Vec::new());
-    let (earlier, oldest) = (carried_over(state, destination)?, bounds.map_or(Seq::ZERO, |(oldest, _)| oldest));
-    let record = OutOfOrderRecord::read(state.stored(), destination)?;
-    let mut out_of_order = record.divide(state.stored(), &lost.watermarks(), &lost.stamps())?;
+    let least = start(snapshot, from, search_from)?.prev();
+    let (split, bounds, mut lanes) = (snapshot.split(destination)?, snapshot.bounds()?, Vec::new());
+    let (earlier, oldest) = (carried_over(snapshot, destination)?, bounds.map_or(Seq::ZERO, |(oldest, _)| oldest));
+    let record = OutOfOrderRecord::read(snapshot.stored(), destination)?;
+    let mut out_of_order = record.divide(snapshot.stored(), &lost.watermarks(), &lost.stamps())?;
     let highest_mark = lost.watermarks().iter().map(|mark| mark.2).max();
     // An empty ledger gets every event again, so it does not matter which ones it had.
     let reads_all = highest_mark.is_none() && std::mem::take(&mut out_of_order.has_unknown_loss);
     for lane in 0..split.lanes {
-        let (state, mut row) = state.load(destination, lane)?;
+        let (state, mut row) = snapshot.load(destination, lane)?;
         if let Some((.., reached)) = earlier.iter().find(|of| (of.0, of.1) == (lane, row.generation)) {
             row.reached = *reached;
         }
@@ -280,7 +284,7 @@ fn plan(
     let owed = common(&out_of_order.lost, &span(least, Seq(i64::MAX)));
     let is_read_again =
         lanes.len() == split.lanes as usize && !owed.overlaps(Seq::ZERO, highest_mark.unwrap_or_default());
-    if !owed.is_empty() && !is_read_again && !state.stored().can_set_aside()? {
+    if !owed.is_empty() && !is_read_again && !snapshot.stored().can_set_aside()? {
         return Err(refused(
             format!("{destination} is missing retried events, and a format 1 file cannot deliver them in order"),
             "run `litepost migrate` first",
@@ -290,11 +294,11 @@ fn plan(
 }
 
 /// The first event that may be applied again. It follows the log if the destination has the newest one.
-fn start(state: &dyn Snapshot, from: Option<RewindTo>, search_from: Seq) -> Result<Seq, StoreError> {
+fn start(snapshot: &dyn Snapshot, from: Option<RewindTo>, search_from: Seq) -> Result<Seq, StoreError> {
     match from {
         None => Ok(Seq(1)),
-        Some(RewindTo::Seq(seq)) if seq == cursors::head(state)?.next() => Ok(seq),
-        Some(from) => first_event(state, from, search_from),
+        Some(RewindTo::Seq(seq)) if seq == cursors::head(snapshot)?.next() => Ok(seq),
+        Some(from) => resolve_rewind_target(snapshot, from, search_from),
     }
 }
 
@@ -336,12 +340,12 @@ fn kept_up_to(row: &CursorRow, lane: u32, lost: &DestinationLoss) -> Option<Seq>
 /// The positions of the dead letters in the range of `lanes`. One that was put back was delivered at its own position after all,
 /// or has another dead letter.
 fn undelivered_letters(
-    state: &dyn Snapshot,
+    snapshot: &dyn Snapshot,
     destination: &str,
     lanes: &[LaneLoss],
 ) -> Result<BTreeSet<Seq>, StoreError> {
     let (kept, mut letters) = (lanes.iter().map(|lane| lane.kept).min().unwrap_or_default(), BTreeSet::new());
-    state.each_dead_before(destination, Seq(i64::MAX), &mut |letter| {
+    snapshot.each_dead_before(destination, Seq(i64::MAX), &mut |letter| {
         if letter.seq <= kept {
             return ControlFlow::Break(());
         }
@@ -354,7 +358,7 @@ fn undelivered_letters(
 /// Finds the events that never reached the destination, which are dead letters and events in blocked keys, and those that it has
 /// kept out of order. A blocked key with an earlier lost event is read again with it, so that nothing overtakes, unless it is held.
 fn passed_over(
-    state: &dyn Snapshot,
+    snapshot: &dyn Snapshot,
     destination: &str,
     (lost, out_of_order): (&DestinationLoss, &OutOfOrderComparison),
     loss: &LaneLoss,
@@ -366,8 +370,8 @@ fn passed_over(
     if letters.is_empty() && blocked.is_empty() && (former.is_empty() || out_of_order.lost.is_empty()) {
         return Ok(passed);
     }
-    let settled = state.stored().settled_in_lines(destination)?;
-    cursors::each_logged(state, loss.kept, loss.furthest, &mut |event| {
+    let settled = snapshot.stored().settled_in_lines(destination)?;
+    cursors::each_logged_event(snapshot, loss.kept, loss.furthest, &mut |event| {
         if loss.split.lane_of(&event) != loss.lane {
             return;
         }
@@ -416,7 +420,7 @@ fn move_lane(tx: &dyn AdminTx, destination: &str, loss: &LaneLoss, passed: Passe
         unblocked += loss.state.blocked.get(line).map_or(0, |row| row.waiting);
         tx.delete_keys(&KeyFilter::of(destination).in_lane(loss.lane).in_line(line))?;
     }
-    move_back(tx, cursors::lane(tx, destination, loss.lane)?, loss.kept, passed.events, unblocked)?;
+    move_cursor_back(tx, cursors::read_lane(tx, destination, loss.lane)?, loss.kept, passed.events, unblocked)?;
     lost_after(tx.stored(), destination, (&loss.split, loss.lane), loss.kept)
 }
 
@@ -432,7 +436,7 @@ fn queue_out_of_order(
     if !found.has_pruned_loss {
         left_out = common(&found.lost, &left_out);
     }
-    for before in cursors::of(tx, Some(destination))? {
+    for before in cursors::read_lanes(tx, Some(destination))? {
         if found.has_unknown_loss && before.furthest() > Seq::ZERO {
             left_out.insert_range(Seq(1), before.furthest());
         }
@@ -440,7 +444,7 @@ fn queue_out_of_order(
             left_out.insert(seq);
         }
         // Queueing takes the events off the count of those for others, but these were counted as delivered.
-        let after = cursors::lane(tx, destination, before.lane)?;
+        let after = cursors::read_lane(tx, destination, before.lane)?;
         let adjusted = after.adjusted + before.counters.unrouted - after.counters.unrouted;
         tx.save_cursor(&Cursor { adjusted, counters: before.counters, ..after })?;
     }
@@ -455,7 +459,7 @@ fn lower_confirmed(tx: &dyn AdminTx, destination: &str, lost: &DestinationLoss) 
         let losses = lost.lanes.iter().filter(|lost| (lost.generation, lost.lane) == (generation, lane));
         losses.map(|lost| lost.remembered.unwrap_or_default()).fold(reached, Seq::min)
     };
-    for lane in cursors::of(tx, Some(destination))? {
+    for lane in cursors::read_lanes(tx, Some(destination))? {
         tx.save_cursor(&Cursor { reached: lower(lane.generation, lane.lane, lane.reached), ..without_stop(lane) })?;
     }
     tx.clear_loss(destination)?;

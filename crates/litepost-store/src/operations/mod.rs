@@ -79,6 +79,7 @@ pub use self::{
     RoutingForecast as Outlook,
 };
 
-fn refused(message: impl Into<String>, way_out: &'static str) -> StoreError {
-    StoreError::Refused { message: message.into(), way_out }
+/// The error for an operation that is not allowed now. `hint` tells the operator what to do.
+fn refused(message: impl Into<String>, hint: &'static str) -> StoreError {
+    StoreError::Refused { message: message.into(), way_out: hint }
 }

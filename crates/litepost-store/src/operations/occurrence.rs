@@ -56,7 +56,12 @@ impl Operator {
         if self.dry_run {
             return Ok(None);
         }
-        tx.audit(&self.who, ACTION, None, &json!({ "name": occurrence.name, "id": occurrence.id, "seq": seq }))?;
+        tx.audit(
+            &self.attribution,
+            ACTION,
+            None,
+            &json!({ "name": occurrence.name, "id": occurrence.id, "seq": seq }),
+        )?;
         commit(tx, ACTION).map(|()| Some(seq))
     }
 }

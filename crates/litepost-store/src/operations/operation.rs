@@ -149,19 +149,21 @@ pub enum OperationError {
 }
 
 impl Operation {
-    /// The checks that need no outbox. An empty selection never means everything.
+    /// Runs the checks that need no outbox. An empty selection is an error; it never means everything.
     pub fn validate(&self) -> Result<(), OperationError> {
         match self {
             Self::Replay { letters, .. } | Self::Discard { letters } => {
                 let DeadLetters { filter, same_error_as, all } = letters;
-                let is_selected = *all || same_error_as.is_some() || !filter.ids.is_empty() || has_conditions(filter);
-                is_selected.then_some(()).ok_or(OperationError::NoDeadLetters)
+                let has_selection = *all || same_error_as.is_some() || !filter.ids.is_empty() || has_conditions(filter);
+                has_selection.then_some(()).ok_or(OperationError::NoDeadLetters)
             }
             Self::ReplayInOrder { scope: OperationScope::Destination, .. } => Err(OperationError::NoKeyOrTopic),
             Self::Skip { seqs, scope, all, .. } => {
-                match (seqs.is_empty(), *all || *scope != OperationScope::Destination) {
-                    (true, false) => Err(OperationError::NoEvents),
-                    (false, true) => Err(OperationError::ConflictingSelection),
+                let selects_by_position = !seqs.is_empty();
+                let selects_by_scope = *all || *scope != OperationScope::Destination;
+                match (selects_by_position, selects_by_scope) {
+                    (false, false) => Err(OperationError::NoEvents),
+                    (true, true) => Err(OperationError::ConflictingSelection),
                     _ => Ok(()),
                 }
             }
@@ -180,7 +182,7 @@ impl Operation {
             | Self::Discard { letters: DeadLetters { filter, .. } }
             | Self::Purge { filter, .. } => has_conditions(filter).then(|| check(CommandSelector::Dead(filter))),
             Self::ReplayInOrder { destination, scope } => {
-                Some(check(CommandSelector::Dead(&super::in_order::filter(destination, scope))))
+                Some(check(CommandSelector::Dead(&super::in_order::letter_filter(destination, scope))))
             }
             Self::Pause { scope, .. } | Self::Skip { scope, .. } => {
                 (*scope != OperationScope::Destination).then(|| check(CommandSelector::Events(scope)))

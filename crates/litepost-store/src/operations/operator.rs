@@ -18,22 +18,22 @@ use crate::{Store, StoreError};
 pub const DEFAULT_PATIENCE: Duration = Duration::from_secs(10);
 
 /// Allows for the polling of a heartbeat.
-const BEYOND_LEASE: Duration = Duration::from_secs(2);
+const LEASE_EXPIRY_MARGIN: Duration = Duration::from_secs(2);
 
 /// Performs operations on one outbox.
 #[allow(clippy::struct_excessive_bools, reason = "they are independent options")]
 pub struct Operator {
     pub(super) admin: Box<dyn AdminConnection>,
-    pub(super) who: AuditAttribution,
+    pub(super) attribution: AuditAttribution,
     /// Identifies this operator's requests for lanes.
-    pub(super) nonce: String,
-    pub(super) patience: Duration,
-    /// Whether `patience` is extended by the time that a holder's deliveries may take.
+    pub(super) request_nonce: String,
+    pub(super) handover_timeout: Duration,
+    /// Whether `handover_timeout` is extended by the time that a holder's deliveries may take.
     pub(super) waits_for_calls: bool,
     /// See [`Operator::if_unused`].
     pub(super) unused_lanes: Option<Vec<LanePosition>>,
     pub(super) is_cancelled: Box<dyn Fn() -> bool + Send>,
-    pub(super) reporter: Box<dyn Fn(i64, i64) + Send>,
+    pub(super) progress_reporter: Box<dyn Fn(i64, i64) + Send>,
     wait_reporter: Option<fn(&str)>,
     pub(super) force: bool,
     pub(super) dry_run: bool,
@@ -42,7 +42,7 @@ pub struct Operator {
 
 impl fmt::Debug for Operator {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Operator").field("admin", &self.admin).field("who", &self.who).finish_non_exhaustive()
+        f.debug_struct("Operator").field("admin", &self.admin).field("who", &self.attribution).finish_non_exhaustive()
     }
 }
 
@@ -54,6 +54,7 @@ pub(super) enum OperationTx<'a> {
 }
 
 impl<'a> OperationTx<'a> {
+    /// The write transaction; `None` in a dry run.
     pub(super) fn writer(self) -> Option<&'a dyn AdminTx> {
         match self {
             Self::DryRun(_) => None,
@@ -80,17 +81,17 @@ impl<'a> Deref for OperationTx<'a> {
 
 impl Operator {
     /// Connects to an outbox, which must be migrated.
-    pub fn open(store: &dyn Store, who: AuditAttribution) -> Result<Self, StoreError> {
+    pub fn open(store: &dyn Store, attribution: AuditAttribution) -> Result<Self, StoreError> {
         let admin = store.admin()?;
         Ok(Self {
-            nonce: admin.random_id(),
+            request_nonce: admin.random_id(),
             admin,
-            who,
-            patience: DEFAULT_PATIENCE,
+            attribution,
+            handover_timeout: DEFAULT_PATIENCE,
             waits_for_calls: true,
             unused_lanes: None,
             is_cancelled: Box::new(|| false),
-            reporter: Box::new(|_, _| ()),
+            progress_reporter: Box::new(|_, _| ()),
             wait_reporter: None,
             force: false,
             dry_run: false,
@@ -98,23 +99,26 @@ impl Operator {
         })
     }
 
-    /// How long a relay is given to hand over its lanes.
+    /// Sets how long a relay is given to hand over its lanes. This time is not extended for deliveries in flight.
     #[must_use]
-    pub fn patience(mut self, patience: Duration) -> Self {
-        (self.patience, self.waits_for_calls) = (patience, false);
+    pub fn patience(mut self, timeout: Duration) -> Self {
+        self.handover_timeout = timeout;
+        self.waits_for_calls = false;
         self
     }
 
     /// Waits at least long enough to know that the holder of the destination's lanes is dead.
     pub fn outlast_leases(mut self, destination: &str) -> Result<Self, StoreError> {
-        let lanes = self.read(|state| cursors::of(state, Some(destination)))?;
-        let longest = lanes.iter().map(|lane| lane.lease_ms).max().unwrap_or(0);
-        self.patience = self.patience.max(Duration::from_millis(u64::try_from(longest).unwrap_or(0)) + BEYOND_LEASE);
+        let lanes = self.read(|snapshot| cursors::read_lanes(snapshot, Some(destination)))?;
+        let longest_lease_ms = lanes.iter().map(|lane| lane.lease_ms).max().unwrap_or(0);
+        let longest_lease = Duration::from_millis(u64::try_from(longest_lease_ms).unwrap_or(0));
+
+        self.handover_timeout = self.handover_timeout.max(longest_lease + LEASE_EXPIRY_MARGIN);
         Ok(self)
     }
 
-    /// Asks nobody for lanes, and takes them only if their heartbeats are still those of `lanes`. The caller has found each of
-    /// those free or expired.
+    /// Makes operations request no handover, and take lanes only if their heartbeats still equal those in `lanes`. The
+    /// caller has found each of those lanes free or expired.
     #[must_use]
     pub fn if_unused(self, lanes: Vec<LanePosition>) -> Self {
         Self { unused_lanes: Some(lanes), ..self.patience(Duration::ZERO) }
@@ -130,7 +134,7 @@ impl Operator {
     /// Calls `report` with the work done and the total during long operations. Both are equal when a step has ended.
     #[must_use]
     pub fn on_progress(mut self, report: impl Fn(i64, i64) + Send + 'static) -> Self {
-        self.reporter = Box::new(report);
+        self.progress_reporter = Box::new(report);
         self
     }
 
@@ -175,10 +179,10 @@ impl Operator {
 
     /// Adds something that was done elsewhere to the audit trail, such as a reload of the configuration.
     pub fn record(&mut self, action: &'static str, detail: &Json) -> Result<(), StoreError> {
-        self.transact(action, None, CommitOrder::DurableFirst, |_| Ok(((), detail.clone())))
+        self.run_audited(action, None, CommitOrder::DurableFirst, |_| Ok(((), detail.clone())))
     }
 
-    /// Reports the wait that begins now, unless the result is dropped soon.
+    /// Reports `message` to the user after a delay, unless the returned notice is dropped first.
     pub(super) fn announce_wait(&self, message: impl FnOnce() -> String) -> Option<WaitNotice> {
         self.wait_reporter.map(|report| WaitNotice::schedule(report, message()))
     }
@@ -193,8 +197,9 @@ impl Operator {
         self.admin.begin(doing, order)
     }
 
-    /// Runs an operation that changes no lane. It returns its result and the detail for the audit trail.
-    pub(super) fn transact<T>(
+    /// Runs an operation that changes no lane, in one transaction with its audit entry. `operation` returns its result
+    /// and the detail for that entry.
+    pub(super) fn run_audited<T>(
         &self,
         action: &'static str,
         destination: Option<&str>,
@@ -202,18 +207,23 @@ impl Operator {
         operation: impl FnOnce(OperationTx<'_>) -> Result<(T, Json), StoreError>,
     ) -> Result<T, StoreError> {
         if self.dry_run {
-            return self.read(|state| operation(OperationTx::DryRun(state))).map(|(answer, _)| answer);
+            return self.read(|snapshot| operation(OperationTx::DryRun(snapshot))).map(|(result, _)| result);
         }
+
         let tx = self.begin_write(action, order)?;
-        let (answer, mut detail) = operation(OperationTx::Write(&*tx))?;
+        let (result, mut audit_detail) = operation(OperationTx::Write(&*tx))?;
+
         // The destination of dead letters that were selected by id is only known now.
-        let found = detail.as_object_mut().and_then(|detail| detail.remove("destination"));
-        tx.audit(&self.who, action, destination.or_else(|| found.as_ref()?.as_str()), &detail)?;
+        let reported_destination = audit_detail.as_object_mut().and_then(|fields| fields.remove("destination"));
+        let destination = destination.or_else(|| reported_destination.as_ref()?.as_str());
+        tx.audit(&self.attribution, action, destination, &audit_detail)?;
+
         commit(tx, action)?;
-        Ok(answer)
+        Ok(result)
     }
 }
 
+/// Commits `tx` between two failpoints, at which tests inject faults.
 pub(super) fn commit(tx: Box<dyn AdminTx + '_>, action: &'static str) -> Result<(), StoreError> {
     failpoint::pass(Failpoint::OperateBeforeCommit, action)?;
     tx.commit()?;

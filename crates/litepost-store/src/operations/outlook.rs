@@ -4,7 +4,7 @@
 
 use litepost_core::LaneAssignment;
 
-use super::gaps::reads_after;
+use super::gaps::log_needed_after;
 use super::lanes::require_unblocked;
 use super::pause::find_pause;
 use super::postponement::interim_assignment;
@@ -68,7 +68,7 @@ pub fn outlook(
     }
     if known.is_some() || matches!(start, StartPosition::Earliest) {
         let decisions = snapshot.decisions(destination)?;
-        let mut gaps = snapshot.gaps(reads_after(snapshot, destination)?)?;
+        let mut gaps = snapshot.gaps(log_needed_after(snapshot, destination)?)?;
         // A new destination starts after the events that were pruned.
         gaps.retain(|&(first, last)| (known.is_some() || first.0 > 1) && !decisions.accepts(first, last));
         obstacles.extend(gaps.first().map(|(first, last)| {

@@ -30,7 +30,7 @@ impl Operator {
                 "give a topic name, or omit --topic and --key to pause the whole destination",
             ));
         }
-        self.with_lanes("pause", destination, |tx| {
+        self.with_exclusive_lanes("pause", destination, |tx| {
             // This pause replaces that of an unfinished command, which would end with the command.
             let new = find_pause(&*tx, destination, scope)?.is_none_or(|pause| pause.is_unfinished_command());
             if let Some(tx) = tx.writer().filter(|_| new) {
@@ -39,8 +39,8 @@ impl Operator {
                     kind: scope.kind().into(),
                     name: scope.name().into(),
                     paused_at: clock::wall(),
-                    actor: self.who.actor.clone(),
-                    reason: self.who.reason.clone(),
+                    actor: self.attribution.actor.clone(),
+                    reason: self.attribution.reason.clone(),
                 })?;
             }
             Ok((new, json!({ "scope": scope.kind(), "name": scope.name(), "new": new })))
@@ -49,7 +49,7 @@ impl Operator {
 
     /// Ends a pause. A topic or key that is not paused is released from behind its dead letter (`on_dead = "hold"`).
     pub fn resume(&mut self, destination: &str, scope: &OperationScope) -> Result<ResumeReport, StoreError> {
-        self.with_lanes("resume", destination, |tx| {
+        self.with_exclusive_lanes("resume", destination, |tx| {
             let pause = find_pause(&*tx, destination, scope)?;
             if let Some(pause) = pause.clone().filter(PauseRecord::is_unfinished_command) {
                 return Err(refused(
@@ -82,10 +82,10 @@ impl Operator {
 }
 
 pub(super) fn find_pause(
-    state: &dyn Snapshot,
+    snapshot: &dyn Snapshot,
     destination: &str,
     scope: &OperationScope,
 ) -> Result<Option<PauseRecord>, StoreError> {
     let wanted = (destination, scope.kind(), scope.name());
-    Ok(state.pauses()?.into_iter().find(|pause| (&*pause.destination, &*pause.kind, &*pause.name) == wanted))
+    Ok(snapshot.pauses()?.into_iter().find(|pause| (&*pause.destination, &*pause.kind, &*pause.name) == wanted))
 }

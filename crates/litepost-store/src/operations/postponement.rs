@@ -2,7 +2,7 @@
 
 use litepost_core::{LaneAssignment, Ordering};
 
-use super::lanes::{is_unfinished, require_unblocked};
+use super::lanes::{is_lane_change_unfinished, require_unblocked};
 use crate::{Snapshot, StoreError};
 
 /// What commands and the log say about a postponed change.
@@ -13,20 +13,20 @@ pub const NEXT_STEP: &str = "repair or skip the events that `litepost blocked` l
 
 /// The stored lane assignment, if blocked events postpone the change to `configured`. A relay delivers under it meanwhile.
 pub fn interim_assignment(
-    state: &dyn Snapshot,
+    snapshot: &dyn Snapshot,
     destination: &str,
     configured: &LaneAssignment,
 ) -> Result<Option<LaneAssignment>, StoreError> {
-    let stored = match state.split(destination) {
+    let stored = match snapshot.split(destination) {
         Err(StoreError::UnknownDestination { .. }) => return Ok(None),
         stored => stored?,
     };
     let is_reordered = stored.ordering != configured.ordering || stored.priority != configured.priority;
-    if !is_reordered || !may_postpone(&stored, configured) || is_unfinished(state, destination)? {
+    if !is_reordered || !may_postpone(&stored, configured) || is_lane_change_unfinished(snapshot, destination)? {
         return Ok(None);
     }
 
-    match require_unblocked(state, destination, &stored, configured) {
+    match require_unblocked(snapshot, destination, &stored, configured) {
         Err(error) if is_postponement(&error) => Ok(Some(stored)),
         checked => checked.map(|()| None),
     }

@@ -6,7 +6,7 @@ use litepost_core::{Millis, Seq};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::epoch::move_to;
+use super::epoch::move_cursor_to;
 use super::{Operator, cursors};
 use crate::StoreError;
 use crate::meta;
@@ -33,13 +33,14 @@ impl RecopyRecord {
 impl Operator {
     /// Settles the events of the replica `destination` that precede `marker`. Its oldest change was written at `since`.
     pub fn drop_backlog(&mut self, destination: &str, marker: Seq, since: Millis) -> Result<(), StoreError> {
-        self.with_lanes_of("drop-backlog", Some(destination), |tx| {
+        self.with_exclusive_lanes_of("drop-backlog", Some(destination), |tx| {
             let (to, record) = (Seq(marker.0 - 1), json!(RecopyRecord { marker, since }));
-            for mut lane in cursors::readable(&*tx, Some(destination))?.into_iter().filter(|lane| lane.furthest() < to)
+            for mut lane in
+                cursors::read_valid_lanes(&*tx, Some(destination))?.into_iter().filter(|lane| lane.furthest() < to)
             {
                 // As in an accepted gap, the events do not count as delivered.
                 lane.counters.unrouted += to.0 - lane.furthest().0;
-                move_to(tx, lane, to)?;
+                move_cursor_to(tx, lane, to)?;
                 tx.write(|tx| {
                     tx.stored().save_setting(&meta::replica_recopy(destination), &record.to_string())?;
                     tx.rebase_tallies(destination)

@@ -28,11 +28,11 @@ impl Operator {
         let mut counts = TopicCounts { first, last: first.prev(), topics: BTreeMap::new() };
         while counts.last < from {
             let last = from.min(Seq(counts.last.0 + PAGE));
-            for (topic, events) in self.read(|state| state.count_topics(counts.last, last))? {
+            for (topic, events) in self.read(|snapshot| snapshot.count_topics(counts.last, last))? {
                 *counts.topics.entry(topic).or_default() += events;
             }
             counts.last = last;
-            self.report(last.0 - first.0 + 1, events);
+            self.report_progress(last.0 - first.0 + 1, events);
         }
         Ok(counts)
     }

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 
 use serde_json::json;
 
-use super::lanes::{ended_split, renumber};
-use super::lost::clear_confirmed;
+use super::lanes::{read_as_ended_assignment, start_generation};
+use super::lost::clear_confirmed_positions;
 use super::{Operator, cursors, refused};
 use crate::StoreError;
 use crate::admin::AdminTx;
@@ -35,12 +35,12 @@ pub struct RenameCandidate {
 }
 
 /// The destinations that keep a ledger, with the topics that they have delivered.
-pub fn delivered_with_ledger(state: &dyn Snapshot) -> Result<Vec<RenameCandidate>, StoreError> {
+pub fn delivered_with_ledger(snapshot: &dyn Snapshot) -> Result<Vec<RenameCandidate>, StoreError> {
     let names: BTreeSet<String> =
-        state.cursors()?.into_iter().filter(|lane| lane.ledger).map(|lane| lane.destination).collect();
+        snapshot.cursors()?.into_iter().filter(|lane| lane.ledger).map(|lane| lane.destination).collect();
     names
         .into_iter()
-        .map(|destination| Ok(RenameCandidate { topics: state.delivered_topics(&destination)?, destination }))
+        .map(|destination| Ok(RenameCandidate { topics: snapshot.delivered_topics(&destination)?, destination }))
         .collect()
 }
 
@@ -49,10 +49,10 @@ impl Operator {
     /// number of rows. A relay may have registered `to` already, as long as it has delivered nothing.
     pub fn begin_rename(&mut self, from: &str, to: &str) -> Result<usize, StoreError> {
         // The relays lose their lanes, by which `litepost reload` would find them.
-        let lanes = self.read(|state| cursors::of(state, Some(from)))?;
+        let lanes = self.read(|snapshot| cursors::read_lanes(snapshot, Some(from)))?;
         let holders: BTreeSet<&str> = lanes.iter().filter_map(|lane| lane.holder.as_deref()).collect();
         let relays: Vec<HolderInfo> = holders.into_iter().filter_map(HolderInfo::of).collect();
-        self.with_lanes_of("rename", None, |tx| {
+        self.with_exclusive_lanes_of("rename", None, |tx| {
             require_free(&*tx, from, to)?;
             let Some(tx) = tx.writer() else { return Ok((tx.count_state(from)?, json!({}))) };
             let rows = self.move_state(tx, from, to)?;
@@ -69,20 +69,20 @@ impl Operator {
         let SinkRename { from, to, .. } = rename;
         // A relay that has closed the file holds no lane, and would take the name back at once.
         let is_other = |holder: HolderInfo| holder.runs_here() && holder != HolderInfo::current();
-        for lane in self.read(|state| cursors::of(state, Some(from)))? {
+        for lane in self.read(|snapshot| cursors::read_lanes(snapshot, Some(from)))? {
             if let Some(by) = lane.holder.filter(|by| lane.owner.is_none() && HolderInfo::of(by).is_some_and(is_other))
             {
                 return Err(StoreError::LaneHeld { destination: lane.destination, lane: lane.lane, by });
             }
         }
-        self.with_lanes_of("rename", Some(from), |tx| {
+        self.with_exclusive_lanes_of("rename", Some(from), |tx| {
             let is_implied =
                 routing::renames(tx.stored(), wanted)?.iter().any(|now| (&now.from, &now.to) == (from, to));
             let Some(tx) = tx.writer().filter(|_| is_implied) else { return Ok((false, serde_json::Value::Null)) };
             require_free(tx, from, to)?;
             let rows = self.move_state(tx, from, to)?;
             routing::note_rename(tx.stored(), from, to, true)?;
-            tx.audit(&self.who, FINISH, Some(to), &json!({ "from": from, "to": to, "state_kept": true }))?;
+            tx.audit(&self.attribution, FINISH, Some(to), &json!({ "from": from, "to": to, "state_kept": true }))?;
             Ok((true, json!({ "from": from, "to": to, "rows": rows })))
         })
     }
@@ -93,7 +93,7 @@ impl Operator {
         let has_confirmed = !history.confirmed().is_empty() || history.carried_over().is_some();
         let has_rows = has_confirmed || !OutOfOrderRecord::read(tx.stored(), from)?.is_empty();
         record_rename(tx.stored(), from, has_rows)?;
-        let last = ended_split(tx, from)?;
+        let last = read_as_ended_assignment(tx, from)?;
         let first_unused = first_unused_generation(tx, from, to)?;
         let rows = tx.move_destination(from, to)?;
         // An older backup of the ledger has rows under this name, which a later destination must not take for its own.
@@ -105,7 +105,7 @@ impl Operator {
         tx.stored().save_setting(&meta::state_name(from), &format!("{from}~{}", &self.admin.random_id()[24..]))?;
         NameTakeover::delete(tx.stored(), to)?;
         if let Some(generation) = first_unused {
-            renumber(tx, to, generation)?;
+            start_generation(tx, to, generation)?;
             NameTakeover { generation, rows: Vec::new() }.save(tx.stored(), to)?;
         }
         Ok(rows)
@@ -114,7 +114,7 @@ impl Operator {
     /// Records the ledger rows that an unfinished rename has moved to `to`. See [`NameTakeover`].
     #[doc(hidden)]
     pub fn record_moved_rows(&mut self, to: &str, rows: &[LedgerWatermark]) -> Result<(), StoreError> {
-        self.with_lanes("rename", to, |tx| {
+        self.with_exclusive_lanes("rename", to, |tx| {
             if let Some(takeover) = NameTakeover::read(tx.stored(), to)? {
                 tx.write(|tx| NameTakeover { rows: rows.to_vec(), ..takeover }.save(tx.stored(), to))?;
             }
@@ -125,10 +125,10 @@ impl Operator {
     /// Ends a rename, so that delivery continues. Unless `state_kept`, the destination knows nothing under its new name,
     /// and is no longer expected to have what it has confirmed.
     pub fn finish_rename(&mut self, from: &str, to: &str, state_kept: bool) -> Result<(), StoreError> {
-        self.with_lanes(FINISH, to, |tx| {
+        self.with_exclusive_lanes(FINISH, to, |tx| {
             tx.write(|tx| {
                 tx.stored().delete_setting(&meta::renaming(from))?;
-                if state_kept { Ok(()) } else { clear_confirmed(tx, to) }
+                if state_kept { Ok(()) } else { clear_confirmed_positions(tx, to) }
             })?;
             Ok(((), json!({ "from": from, "to": to, "state_kept": state_kept })))
         })
@@ -136,34 +136,35 @@ impl Operator {
 
     /// Whether the audit trail lists this rename.
     pub fn has_renamed(&self, from: &str, to: &str) -> Result<bool, StoreError> {
-        let renames = self.read(|state| state.audit_entries(Some(to), Some(FINISH), u32::MAX))?;
+        let renames = self.read(|snapshot| snapshot.audit_entries(Some(to), Some(FINISH), u32::MAX))?;
         Ok(renames.iter().any(|entry| entry.detail["from"] == from))
     }
 }
 
 /// If `from` has a ledger and `to` was in use before: a lane assignment that no ledger row of either name can have.
-fn first_unused_generation(state: &dyn Snapshot, from: &str, to: &str) -> Result<Option<i64>, StoreError> {
-    let (ended, lanes) = (state.former_splits(to)?, state.cursors()?);
+fn first_unused_generation(snapshot: &dyn Snapshot, from: &str, to: &str) -> Result<Option<i64>, StoreError> {
+    let (ended, lanes) = (snapshot.former_splits(to)?, snapshot.cursors()?);
     // A rename by version 0.1.1 left no lane assignment under the old name.
-    let was_used = !ended.is_empty() || was_name_of_other(state.stored(), to, from)?;
+    let was_used = !ended.is_empty() || was_name_of_other(snapshot.stored(), to, from)?;
     let has_ledger = lanes.iter().any(|lane| lane.destination == from && lane.ledger);
     let used = ended.iter().map(|split| split.generation).chain(lanes.iter().map(|lane| lane.generation));
     Ok(used.max().filter(|_| was_used && has_ledger).map(|last| last + 1))
 }
 
-fn require_free(state: &dyn Snapshot, from: &str, to: &str) -> Result<(), StoreError> {
-    if from == to || cursors::of(state, Some(from))?.is_empty() {
+fn require_free(snapshot: &dyn Snapshot, from: &str, to: &str) -> Result<(), StoreError> {
+    if from == to || cursors::read_lanes(snapshot, Some(from))?.is_empty() {
         return Err(StoreError::UnknownDestination { destination: from.into() });
     }
     let involved = |name: &str| name == from || name == to;
-    if let Some((old, new)) = state.unfinished_renames()?.into_iter().find(|(old, new)| involved(old) || involved(new))
+    if let Some((old, new)) =
+        snapshot.unfinished_renames()?.into_iter().find(|(old, new)| involved(old) || involved(new))
     {
         let message = format!("the rename of {old} to {new} is not finished");
         return Err(refused(message, "run `litepost rename OLD NEW` again with the same names"));
     }
     let letter = DeadFilter { destination: Some(to.into()), limit: 1, ..DeadFilter::default() };
-    if cursors::of(state, Some(to))?.iter().any(|lane| lane.counters.delivered > 0)
-        || !state.dead_letters(&letter)?.is_empty()
+    if cursors::read_lanes(snapshot, Some(to))?.iter().any(|lane| lane.counters.delivered > 0)
+        || !snapshot.dead_letters(&letter)?.is_empty()
     {
         return Err(refused(
             format!("{to} already has delivered events or dead letters"),

@@ -54,8 +54,8 @@ pub struct NewBody {
 impl Operator {
     /// Replays one dead letter with another body. The dead letter keeps the old one.
     pub fn replay_edited(&mut self, dead_id: i64, body: &NewBody) -> Result<ReplayedDeadLetter, StoreError> {
-        self.transact("edit", None, CommitOrder::DurableFirst, |tx| {
-            let (letter, bytes) = unresolved(&*tx, dead_id)?;
+        self.run_audited("edit", None, CommitOrder::DurableFirst, |tx| {
+            let (letter, bytes) = read_unresolved_letter(&*tx, dead_id)?;
             let replayed = ReplayAppender::default().append(tx, &letter, bytes, body)?;
             let detail = json!({
                 "destination": letter.destination, "letter": replayed, "payload": body.payload.is_some(), "headers": body.headers.is_some(),
@@ -66,8 +66,8 @@ impl Operator {
 }
 
 /// A dead letter and its size. Fails unless it exists and is neither replayed nor discarded.
-pub(super) fn unresolved(state: &dyn Snapshot, dead_id: i64) -> Result<(DeadSummary, i64), StoreError> {
-    let Some((letter, bytes)) = state.dead_summary(dead_id)? else { return Err(missing(dead_id)) };
+pub(super) fn read_unresolved_letter(snapshot: &dyn Snapshot, dead_id: i64) -> Result<(DeadSummary, i64), StoreError> {
+    let Some((letter, bytes)) = snapshot.dead_summary(dead_id)? else { return Err(unknown_letter_error(dead_id)) };
     if let Some(seq) = letter.replayed_as {
         return Err(refused(
             format!("dead letter {dead_id} was already replayed as event {seq}"),
@@ -80,12 +80,12 @@ pub(super) fn unresolved(state: &dyn Snapshot, dead_id: i64) -> Result<(DeadSumm
     Ok((letter, bytes))
 }
 
-pub(super) fn missing(dead_id: i64) -> StoreError {
+pub(super) fn unknown_letter_error(dead_id: i64) -> StoreError {
     refused(format!("there is no dead letter {dead_id}"), "run `litepost dead list` to see the dead letters")
 }
 
 /// The fields that decide the lane and the ordering group of a replay at `seq`.
-pub(super) fn replay_of(letter: &DeadSummary, seq: Seq) -> Event {
+pub(super) fn replay_envelope(letter: &DeadSummary, seq: Seq) -> Event {
     let mut event = Event::new(seq, "", &letter.topic, "");
     event.key = letter.key.as_deref().map(Into::into);
     event
@@ -134,7 +134,7 @@ impl ReplayAppender {
         let Some(seq) = seq else {
             return Err(full(&format!("replay dead letter {}", letter.dead_id)));
         };
-        let event = replay_of(letter, seq);
+        let event = replay_envelope(letter, seq);
         let line = OrderingGroup::of(&event, split.ordering);
         let key = KeyFilter::of(&letter.destination).in_lane(split.lane_of(&event)).in_line(&line);
         let waits = tx.key_totals(&key.in_state(BlockedState::Held))?.keys > 0;
@@ -156,15 +156,15 @@ impl ReplayAppender {
         copy.ok_or_else(|| full(&format!("append the held event {seq} after the replay")))
     }
 
-    fn predict(&mut self, state: &dyn Snapshot, bytes: i64) -> Result<Option<Seq>, StoreError> {
+    fn predict(&mut self, snapshot: &dyn Snapshot, bytes: i64) -> Result<Option<Seq>, StoreError> {
         let log = if let Some(log) = &mut self.0 {
             log
         } else {
-            let acked = state.cursors()?.iter().map(|lane| lane.acked.0).min().unwrap_or(0);
+            let acked = snapshot.cursors()?.iter().map(|lane| lane.acked.0).min().unwrap_or(0);
             self.0.insert(PredictedLog {
-                newest: head(state)?,
-                allowed: Seq(state.max_pending()?.map_or(i64::MAX, |limit| acked.saturating_add(limit))),
-                free_bytes: state.free_bytes()?.unwrap_or(i64::MAX),
+                newest: head(snapshot)?,
+                allowed: Seq(snapshot.max_pending()?.map_or(i64::MAX, |limit| acked.saturating_add(limit))),
+                free_bytes: snapshot.free_bytes()?.unwrap_or(i64::MAX),
             })
         };
         if log.newest >= log.allowed || log.free_bytes <= 0 {

@@ -43,7 +43,7 @@ impl Operator {
         let line = key.map(|key| (OrderingGroupKind::Key.as_str(), key));
         let after = seq.map(|seq| Seq(seq.0.saturating_sub(1)));
         let selected = KeyFilter { line, after, last: seq, ..KeyFilter::of(destination) };
-        self.with_lanes("retry", destination, |tx| {
+        self.with_exclusive_lanes("retry", destination, |tx| {
             let failed = selected.in_state(BlockedState::Backoff);
             let (keys, held) =
                 (tx.key_totals(&failed)?.keys, tx.key_totals(&selected.in_state(BlockedState::Held))?.keys);

@@ -12,8 +12,8 @@ use litepost_core::{Millis, Ordering, OrderingGroup, OrderingGroupKind, Seq, Seq
 use serde::Serialize;
 use serde_json::{Value as Json, json};
 
-use super::chunks::{TransactionBudget, pause_while};
-use super::lanes::forget_applied;
+use super::chunks::{TransactionBudget, pause_while_unfinished};
+use super::lanes::invalidate_ledger;
 use super::{Operator, cursors, refused};
 use crate::admin::{AdminTx, BlockedGroupInLane, KeyFilter};
 use crate::snapshot::{Cursor, Snapshot};
@@ -45,51 +45,51 @@ impl Operator {
     /// Moves a destination's cursors back in one transaction, then resolves the dead letters of that range in chunks.
     /// The destination is paused until the last chunk, also after an interruption.
     pub fn rewind(&mut self, destination: &str, to: RewindTo) -> Result<RewindReport, StoreError> {
-        self.read(|state| state.split(destination))?;
-        let preview = self.read(|state| plan(state, destination, to, self.reapply, Seq::ZERO));
+        self.read(|snapshot| snapshot.split(destination))?;
+        let preview = self.read(|snapshot| plan(snapshot, destination, to, self.reapply, Seq::ZERO));
         if self.dry_run {
             return preview;
         }
         // A refusal may no longer apply once the relay has saved its progress.
         let counts = self.count_topics(preview.ok())?;
-        let (answer, mut next, mut chunk) = self.with_lanes("rewind", destination, |tx| {
+        let (answer, mut next, mut chunk) = self.with_exclusive_lanes("rewind", destination, |tx| {
             let (mut chunk, mut next) = (TransactionBudget::start(), None);
             let answer = plan(&*tx, destination, to, self.reapply, counts.first)?;
             tx.write(|tx| {
                 next = resolve_letters(tx, destination, answer.first, &mut chunk)?;
-                for lane in cursors::readable(tx, Some(destination))? {
+                for lane in cursors::read_valid_lanes(tx, Some(destination))? {
                     let unblocked = reset_keys(tx, destination, lane.lane, answer.first)?;
-                    move_back(tx, lane, answer.first.prev(), SeqRanges::default(), unblocked)?;
+                    move_cursor_back(tx, lane, answer.first.prev(), SeqRanges::default(), unblocked)?;
                 }
-                forget_applied(tx, destination)?;
+                invalidate_ledger(tx, destination)?;
                 tx.clear_undelivered(destination, answer.first)?;
                 counts.record(tx, destination, &answer)
             })?;
             Ok(((answer, next, chunk), json!(answer)))
         })?;
         while let Some(first) = next {
-            self.report(first.0 - answer.first.0, answer.events);
-            self.pause_after(&chunk);
-            (next, chunk) = self.with_lanes("rewind", destination, |tx| {
+            self.report_progress(first.0 - answer.first.0, answer.events);
+            self.yield_write_lock(&chunk);
+            (next, chunk) = self.with_exclusive_lanes("rewind", destination, |tx| {
                 let mut chunk = TransactionBudget::start();
                 let next = tx.writer().map_or(Ok(None), |tx| resolve_letters(tx, destination, first, &mut chunk))?;
                 Ok(((next, chunk), Json::Null))
             })?;
         }
-        self.report(answer.events, answer.events);
+        self.report_progress(answer.events, answer.events);
         Ok(answer)
     }
 }
 
 /// Checks a rewind and returns its range. A time is searched for from `search_from` on.
 fn plan(
-    state: &dyn Snapshot,
+    snapshot: &dyn Snapshot,
     destination: &str,
     to: RewindTo,
     reapply: bool,
     search_from: Seq,
 ) -> Result<RewindReport, StoreError> {
-    let lanes = cursors::readable(state, Some(destination))?;
+    let lanes = cursors::read_valid_lanes(snapshot, Some(destination))?;
     let ledger = lanes.iter().any(|lane| lane.ledger);
     if ledger && !reapply {
         return Err(refused(
@@ -99,10 +99,10 @@ fn plan(
             "pass `--reapply` to confirm, or use `litepost dead replay ID` to resend only dead letters",
         ));
     }
-    let first = first_event(state, to, search_from)?;
-    let (after, last) = (Some(state.aside_upto()?), Some(first.prev()));
+    let first = resolve_rewind_target(snapshot, to, search_from)?;
+    let (after, last) = (Some(snapshot.aside_upto()?), Some(first.prev()));
     let earlier = KeyFilter { after, last, has_events: true, ..KeyFilter::of(destination) };
-    if let Some(BlockedGroupInLane { line, row, .. }) = state.keys(&earlier, 1)?.pop() {
+    if let Some(BlockedGroupInLane { line, row, .. }) = snapshot.keys(&earlier, 1)?.pop() {
         return Err(refused(
             format!(
                 "event {} (ordering group {}) comes before event {first} and is still pending",
@@ -122,8 +122,12 @@ fn plan(
     Ok(RewindReport { first, from, events: from.0 - first.prev().0, reapplied: ledger })
 }
 
-pub(super) fn first_event(state: &dyn Snapshot, to: RewindTo, search_from: Seq) -> Result<Seq, StoreError> {
-    let Some((oldest, newest)) = state.bounds()? else {
+pub(super) fn resolve_rewind_target(
+    snapshot: &dyn Snapshot,
+    to: RewindTo,
+    search_from: Seq,
+) -> Result<Seq, StoreError> {
+    let Some((oldest, newest)) = snapshot.bounds()? else {
         return Err(refused(
             "the log is empty",
             "set `retain` or `retain_rows` to keep delivered events for future rewinds",
@@ -138,7 +142,7 @@ pub(super) fn first_event(state: &dyn Snapshot, to: RewindTo, search_from: Seq) 
             Err(refused(format!("the log ends at event {newest}"), "choose an event that is in the log"))
         }
         RewindTo::Seq(seq) => Ok(seq),
-        RewindTo::Time(at) => state
+        RewindTo::Time(at) => snapshot
             .first_since(at, search_from)?
             .ok_or_else(|| refused("no event in the log was written at or after that time", "give an earlier time")),
     }
@@ -146,20 +150,20 @@ pub(super) fn first_event(state: &dyn Snapshot, to: RewindTo, search_from: Seq) 
 
 /// Makes a lane read everything after `last_settled` again, except `passed_over`. `unblocked` is the number of events that no
 /// longer wait in its blocked keys.
-pub(super) fn move_back(
+pub(super) fn move_cursor_back(
     tx: &dyn AdminTx,
     mut lane: Cursor,
     last_settled: Seq,
     passed_over: SeqRanges,
     unblocked: i64,
 ) -> Result<(), StoreError> {
-    let (passed, mut above) = (cursors::passed(&lane), passed_over);
+    let (passed, mut above) = (cursors::count_passed(&lane), passed_over);
     for &(from, to) in lane.acked_above.iter().flat_map(SeqRanges::as_slice).filter(|range| range.0 <= last_settled) {
         above.insert_range(from, to.min(last_settled));
     }
     lane.acked = above.advance(lane.acked.min(last_settled));
     lane.acked_above = Some(above);
-    lane.adjusted += passed - cursors::passed(&lane) - unblocked;
+    lane.adjusted += passed - cursors::count_passed(&lane) - unblocked;
     tx.save_cursor(&lane)?;
     routing::after_rewind(tx.stored(), &lane.destination, lane.lane, clock::wall())
 }
@@ -181,7 +185,7 @@ fn resolve_letters(
             break;
         }
     }
-    pause_while(tx, destination, "rewind", next.is_some())?;
+    pause_while_unfinished(tx, destination, "rewind", next.is_some())?;
     Ok(next)
 }
 
@@ -202,17 +206,17 @@ fn reset_keys(tx: &dyn AdminTx, destination: &str, lane: u32, first: Seq) -> Res
 
 /// The keys among `held` whose last dead letter, which is the one that holds them, comes before `first`.
 fn held_from_before(
-    state: &dyn Snapshot,
+    snapshot: &dyn Snapshot,
     destination: &str,
     held: Vec<BlockedGroupInLane>,
     first: Seq,
 ) -> Result<Vec<BlockedGroupInLane>, StoreError> {
     let Some(before) = held.iter().map(|key| key.row.first).max() else { return Ok(held) };
-    let strict = state.split(destination)?.ordering == Ordering::Strict;
+    let strict = snapshot.split(destination)?.ordering == Ordering::Strict;
     let mut undecided: BTreeMap<OrderingGroup, BlockedGroupInLane> =
         held.into_iter().map(|key| (key.line.clone(), key)).collect();
     let mut found = Vec::new();
-    state.each_dead_before(destination, before, &mut |letter| {
+    snapshot.each_dead_before(destination, before, &mut |letter| {
         let by_key = letter.key.as_deref().map(|key| OrderingGroup { kind: OrderingGroupKind::Key, name: key.into() });
         let by_topic = (strict || by_key.is_none())
             .then(|| OrderingGroup { kind: OrderingGroupKind::Topic, name: letter.topic.as_str().into() });

@@ -1,18 +1,22 @@
 //! Runs an [`Operation`]: the one entry point of the command line and the HTTP API.
 
-use super::replay::missing;
+use super::replay::unknown_letter_error;
 use super::{
     DeadLetters, EditReport, NewBody, Operation, OperationError, OperationOutcome, Operator, RewindReport, RewindTo,
 };
-use crate::StoreError;
 use crate::browse::DeadSelection;
 use crate::dead::{self, DeadFilter};
+use crate::{Snapshot, StoreError};
 
 impl Operator {
-    /// Validates and runs `operation`. `each` receives its outcome, or one for each chunk as soon as that is committed; after a
-    /// success it has been called at least once.
-    pub fn run(&mut self, operation: &Operation, each: impl FnMut(OperationOutcome)) -> Result<(), OperationError> {
-        self.run_selected(operation, &DeadFilter::default(), each).map(drop)
+    /// Validates and runs `operation`. `on_outcome` receives its outcome, or one for each chunk as soon as that is
+    /// committed; after a success it has been called at least once.
+    pub fn run(
+        &mut self,
+        operation: &Operation,
+        on_outcome: impl FnMut(OperationOutcome),
+    ) -> Result<(), OperationError> {
+        self.run_selected(operation, &DeadFilter::default(), on_outcome).map(drop)
     }
 
     /// As [`Operator::run`]. A replay or an edit in order takes only the dead letters with the ids, topic, type, reason, error code
@@ -21,32 +25,32 @@ impl Operator {
         &mut self,
         operation: &Operation,
         selection: &DeadFilter,
-        mut each: impl FnMut(OperationOutcome),
+        mut on_outcome: impl FnMut(OperationOutcome),
     ) -> Result<usize, OperationError> {
         operation.validate()?;
 
-        let mut left_open = 0;
+        let mut left_open_count = 0;
         let outcome = match operation {
-            Operation::Replay { letters, interval } => match self.select(letters)? {
+            Operation::Replay { letters, interval } => match self.resolve_letter_filter(letters)? {
                 Some(filter) => {
-                    self.replay_each(&filter, *interval, |chunk| each(OperationOutcome::Replayed(chunk)))?;
+                    self.replay_each(&filter, *interval, |chunk| on_outcome(OperationOutcome::Replayed(chunk)))?;
                     return Ok(0);
                 }
                 None => OperationOutcome::Replayed(Vec::new()),
             },
             Operation::ReplayInOrder { destination, scope } => {
                 let replay = self.replay_scope_in_order(destination, scope, selection)?;
-                left_open = replay.left_open;
+                left_open_count = replay.left_open_count;
                 OperationOutcome::ReplayedInOrder(replay.report)
             }
             Operation::Edit { dead_id, body, in_order } => {
-                let (report, left_by_edit) = self.edit(*dead_id, body, in_order.then_some(selection))?;
-                left_open = left_by_edit;
+                let (report, left_open_by_edit) = self.edit_letter(*dead_id, body, in_order.then_some(selection))?;
+                left_open_count = left_open_by_edit;
                 OperationOutcome::Edited(Box::new(report))
             }
-            Operation::Discard { letters } => match self.select(letters)? {
+            Operation::Discard { letters } => match self.resolve_letter_filter(letters)? {
                 Some(filter) => {
-                    self.discard_each(&filter, |chunk| each(OperationOutcome::Discarded(chunk)))?;
+                    self.discard_each(&filter, |chunk| on_outcome(OperationOutcome::Discarded(chunk)))?;
                     return Ok(0);
                 }
                 None => OperationOutcome::Discarded(Vec::new()),
@@ -58,7 +62,7 @@ impl Operator {
                 OperationOutcome::Retried(self.retry_only(destination, key.as_deref(), *seq)?)
             }
             Operation::Skip { destination, seqs, scope, up_to, .. } if seqs.is_empty() => {
-                self.skip_each(destination, scope, *up_to, |chunk| each(OperationOutcome::Skipped(chunk)))?;
+                self.skip_each(destination, scope, *up_to, |chunk| on_outcome(OperationOutcome::Skipped(chunk)))?;
                 return Ok(0);
             }
             Operation::Skip { destination, seqs, .. } => OperationOutcome::Skipped(self.skip(destination, seqs)?),
@@ -78,79 +82,100 @@ impl Operator {
             Operation::Adopt { in_place } => self.adopt_once(*in_place)?,
             Operation::FastForward { destination, to, in_place } => {
                 // Once a relay has resumed, the log ends with events that were committed after the failover.
-                self.require_copy(*in_place, to.is_some())?;
+                let accepts_failover = to.is_some();
+                self.require_copy(*in_place, accepts_failover)?;
                 OperationOutcome::Adopted(self.fast_forward(destination.as_deref(), *to)?)
             }
         };
-        each(outcome);
-        Ok(left_open)
+
+        on_outcome(outcome);
+        Ok(left_open_count)
     }
 
-    fn rewind_with(&mut self, destination: &str, to: RewindTo, reapply: bool) -> Result<RewindReport, StoreError> {
-        let before = std::mem::replace(&mut self.reapply, reapply);
-        let rewound = self.rewind(destination, to);
-        self.reapply = before;
-        rewound
+    /// Rewinds with the `reapply` option overridden for this call.
+    fn rewind_with(&mut self, destination: &str, target: RewindTo, reapply: bool) -> Result<RewindReport, StoreError> {
+        let previous_reapply = std::mem::replace(&mut self.reapply, reapply);
+        let result = self.rewind(destination, target);
+        self.reapply = previous_reapply;
+        result
     }
 
-    /// A failover script may run twice, or on every host.
+    /// Adopts the outbox, or reports the current epoch if it was adopted since the last failover. That is not an error,
+    /// because a failover script may run twice, or on every host.
     fn adopt_once(&mut self, in_place: bool) -> Result<OperationOutcome, OperationError> {
-        let is_disputed = self.read(|state| {
-            let is_failing = state.cursors()?.iter().any(|lane| lane.state_error.is_some());
-            Ok(is_failing && self.admin.disputed_epoch()? >= state.identity()?.epoch)
+        let is_epoch_disputed = self.read(|snapshot| {
+            let has_failing_lane = snapshot.cursors()?.iter().any(|lane| lane.state_error.is_some());
+            Ok(has_failing_lane && self.admin.disputed_epoch()? >= snapshot.identity()?.epoch)
         })?;
-        match self.require_copy(in_place || is_disputed, true) {
+
+        let accepts_original = in_place || is_epoch_disputed;
+        let accepts_failover = true;
+        match self.require_copy(accepts_original, accepts_failover) {
             Ok(()) => Ok(OperationOutcome::Adopted(self.adopt()?)),
-            Err(OperationError::NotACopy) if self.read(|state| state.term())? > 0 => {
-                let epoch = self.read(|state| state.identity())?.epoch;
+            // The term changes when a relay resumes after a server restart or a failover.
+            Err(OperationError::NotACopy) if self.read(|snapshot| snapshot.term())? > 0 => {
+                let epoch = self.read(|snapshot| snapshot.identity())?.epoch;
                 Ok(OperationOutcome::AlreadyAdopted(super::EpochChangeReport { epoch, lanes: Vec::new() }))
             }
             Err(error) => Err(error),
         }
     }
 
-    /// `None` for an empty group, because a filter without ids would select everything.
-    fn select(&self, letters: &DeadLetters) -> Result<Option<DeadFilter>, StoreError> {
+    /// Turns `letters` into a filter, replacing `same_error_as` with the matching ids. Returns `None` if there are
+    /// none, because a filter without ids would select everything.
+    fn resolve_letter_filter(&self, letters: &DeadLetters) -> Result<Option<DeadFilter>, StoreError> {
         if letters.same_error_as.is_none() {
             return Ok(Some(letters.filter.clone()));
         }
-        let filter = DeadFilter { done: Some(false), ..letters.filter.clone() };
-        let selection = DeadSelection { filter, same_error_as: letters.same_error_as };
-        let ids = self.read(|state| selection.oldest_ids(state))?;
+
+        let unresolved_filter = DeadFilter { done: Some(false), ..letters.filter.clone() };
+        let selection = DeadSelection { filter: unresolved_filter, same_error_as: letters.same_error_as };
+        let ids = self.read(|snapshot| selection.oldest_ids(snapshot))?;
         Ok((!ids.is_empty()).then_some(DeadFilter { ids, ..selection.filter }))
     }
 
-    /// With a `selection` the edit is in order, and also returns the number of dead letters that stay open.
-    fn edit(
+    /// Replays a dead letter with a new body. With a `selection`, the selected dead letters of its key or topic are
+    /// replayed with it, in order. Also returns the number of dead letters that such a replay leaves unresolved.
+    fn edit_letter(
         &mut self,
         dead_id: i64,
         body: &NewBody,
         selection: Option<&DeadFilter>,
     ) -> Result<(EditReport, usize), OperationError> {
-        let old = self.read(|state| dead::show(state, dead_id))?.ok_or(OperationError::UnknownDeadLetter(dead_id))?;
-        let payload = body.payload.clone().filter(|new| *new != old.payload);
-        if payload.is_none() && body.headers.as_ref().is_none_or(|new| *new == old.headers) {
+        let original =
+            self.read(|snapshot| dead::show(snapshot, dead_id))?.ok_or(OperationError::UnknownDeadLetter(dead_id))?;
+        let changed_payload = body.payload.clone().filter(|payload| *payload != original.payload);
+        if changed_payload.is_none() && body.headers.as_ref().is_none_or(|headers| *headers == original.headers) {
             return Err(OperationError::Unchanged);
         }
-        let body = NewBody { payload, headers: body.headers.clone() };
+        let body = NewBody { payload: changed_payload, headers: body.headers.clone() };
 
-        let replay = selection.map(|selection| self.edit_in_order(&old.summary, &body, selection)).transpose()?;
-        let left_open = replay.as_ref().map_or(0, |replay| replay.left_open);
-        let in_order = replay.map(|replay| replay.report);
-        let replayed = match &in_order {
-            Some(all) => {
-                all.replayed.iter().find(|one| one.dead_id == dead_id).ok_or_else(|| missing(dead_id))?.clone()
+        let in_order_outcome =
+            selection.map(|selection| self.edit_in_order(&original.summary, &body, selection)).transpose()?;
+        let left_open_count = in_order_outcome.as_ref().map_or(0, |outcome| outcome.left_open_count);
+        let in_order_report = in_order_outcome.map(|outcome| outcome.report);
+        let edited_replay = match &in_order_report {
+            Some(report) => {
+                let replay = report.replayed.iter().find(|replay| replay.dead_id == dead_id);
+                replay.ok_or_else(|| unknown_letter_error(dead_id))?.clone()
             }
             None => self.replay_edited(dead_id, &body)?,
         };
 
-        let payload = Some(old.payload).zip(body.payload);
-        let headers = Some(old.headers).zip(body.headers);
-        Ok((EditReport { replayed, in_order, payload, headers }, left_open))
+        let report = EditReport {
+            replayed: edited_replay,
+            in_order: in_order_report,
+            payload: Some(original.payload).zip(body.payload),
+            headers: Some(original.headers).zip(body.headers),
+        };
+        Ok((report, left_open_count))
     }
 
-    fn require_copy(&self, in_place: bool, or_failover: bool) -> Result<(), OperationError> {
-        if in_place || self.read(|state| Ok(!state.is_original()? || (or_failover && state.has_failed_over()?)))? {
+    /// Fails if the outbox is certainly the original and not a copy, unless one of the two exceptions applies.
+    fn require_copy(&self, accepts_original: bool, accepts_failover: bool) -> Result<(), OperationError> {
+        let counts_as_copy =
+            |snapshot: &dyn Snapshot| Ok(!snapshot.is_original()? || (accepts_failover && snapshot.has_failed_over()?));
+        if accepts_original || self.read(counts_as_copy)? {
             return Ok(());
         }
         Err(OperationError::NotACopy)

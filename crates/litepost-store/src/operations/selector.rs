@@ -14,7 +14,7 @@ use crate::dead::DeadFilter;
 use crate::{Store, StoreError};
 
 /// The most values that a message lists.
-const LISTED_MAX: usize = 20;
+const LISTED_VALUES_MAX: usize = 20;
 const REASONS: [DeadReason; 6] = [
     DeadReason::MaxAttempts,
     DeadReason::MaxAge,
@@ -42,43 +42,51 @@ impl CommandSelector<'_> {
     /// Refuses patterns where names are required, and invalid reasons. Returns a warning for each unknown name.
     pub fn check(self, stores: &[&dyn Store]) -> Result<Vec<String>, StoreError> {
         let mut warnings = Vec::new();
-        for (field, name, value) in self.values()? {
+        for (field, field_name, value) in self.compared_fields()? {
             let pattern = TopicPattern::parse(value).ok().filter(|_| matches!(self, Self::Pattern(_)));
-            let matches = |found: &str| pattern.as_ref().map_or(found == value, |pattern| pattern.matches(found));
-            let Some(known) = other_values(stores, field, matches)? else { continue };
+            let is_match = |stored_value: &str| {
+                pattern.as_ref().map_or(stored_value == value, |pattern| pattern.matches(stored_value))
+            };
+            let Some(known_values) = describe_values_unless_matched(stores, field, is_match)? else { continue };
+
             if pattern.is_none() && value.contains('*') {
                 return Err(refused(
-                    format!("the {name} {value:?} is a pattern, but an exact name is required; {known}"),
+                    format!("the {field_name} {value:?} is a pattern, but an exact name is required; {known_values}"),
                     "repeat the command for each name",
                 ));
             }
+
             let subject = match self {
                 Self::Dead(_) if field != SelectorField::Destination => "no dead letter has",
                 Self::Dead(_) | Self::Audit(_) => "no outbox has",
                 Self::Events(_) | Self::Pattern(_) => "no stored event has",
             };
-            warnings.push(format!("{subject} the {name} {value:?}; {known}"));
+            warnings.push(format!("{subject} the {field_name} {value:?}; {known_values}"));
         }
         Ok(warnings)
     }
 
     /// The fields that are compared, with their names and values.
-    fn values(&self) -> Result<Vec<(SelectorField, &'static str, &str)>, StoreError> {
+    fn compared_fields(&self) -> Result<Vec<(SelectorField, &'static str, &str)>, StoreError> {
         Ok(match *self {
             Self::Dead(filter) => {
-                let reasons = REASONS.map(DeadReason::as_str);
-                if let Some(reason) = filter.reason.as_deref().filter(|reason| !reasons.contains(reason)) {
-                    let message = format!("unknown reason {reason:?}; valid values: {}", reasons.join(", "));
+                let valid_reasons = REASONS.map(DeadReason::as_str);
+                if let Some(reason) = filter.reason.as_deref().filter(|reason| !valid_reasons.contains(reason)) {
+                    let message = format!("unknown reason {reason:?}; valid values: {}", valid_reasons.join(", "));
                     return Err(refused(message, "use one of these reasons"));
                 }
-                let all = [
+
+                let fields = [
                     (SelectorField::Destination, "destination", &filter.destination),
                     (SelectorField::DeadTopic, "topic", &filter.topic),
                     (SelectorField::DeadKey, "key", &filter.key),
                     (SelectorField::DeadType, "type", &filter.kind),
                     (SelectorField::DeadErrorCode, "error code", &filter.error_code),
                 ];
-                all.into_iter().filter_map(|(field, name, value)| Some((field, name, value.as_deref()?))).collect()
+                fields
+                    .into_iter()
+                    .filter_map(|(field, field_name, value)| Some((field, field_name, value.as_deref()?)))
+                    .collect()
             }
             Self::Events(OperationScope::Destination) => Vec::new(),
             Self::Events(OperationScope::Key(key)) => vec![(SelectorField::Key, "key", key)],
@@ -89,26 +97,31 @@ impl CommandSelector<'_> {
     }
 }
 
-/// Lists the values of `field` for a message; `None` as soon as one matches.
-fn other_values(
+/// Lists the stored values of `field` for a message. Returns `None` as soon as one of them matches.
+fn describe_values_unless_matched(
     stores: &[&dyn Store],
     field: SelectorField,
-    matches: impl Fn(&str) -> bool,
+    is_match: impl Fn(&str) -> bool,
 ) -> Result<Option<String>, StoreError> {
-    let (mut known, mut matched) = (BTreeSet::new(), false);
+    let mut known_values = BTreeSet::new();
+    let mut has_match = false;
     for store in stores {
-        store.reader()?.snapshot()?.each_value(field, &mut |found| {
-            matched = matches(found);
-            if known.len() <= LISTED_MAX && !known.contains(found) {
-                known.insert(found.to_owned());
+        store.reader()?.snapshot()?.each_value(field, &mut |value| {
+            has_match = is_match(value);
+            // One value above the limit shows that there are more.
+            if known_values.len() <= LISTED_VALUES_MAX && !known_values.contains(value) {
+                known_values.insert(value.to_owned());
             }
-            if matched { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            if has_match { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
-        if matched {
+        if has_match {
             return Ok(None);
         }
     }
-    let mut listed: Vec<String> = known.iter().take(LISTED_MAX).map(|value| format!("{value:?}")).collect();
-    listed.extend((known.len() > LISTED_MAX).then(|| "and more".to_owned()));
-    Ok(Some(format!("known values: {}", if listed.is_empty() { "none".into() } else { listed.join(", ") })))
+
+    let mut items: Vec<String> =
+        known_values.iter().take(LISTED_VALUES_MAX).map(|value| format!("{value:?}")).collect();
+    items.extend((known_values.len() > LISTED_VALUES_MAX).then(|| "and more".to_owned()));
+    let list = if items.is_empty() { "none".into() } else { items.join(", ") };
+    Ok(Some(format!("known values: {list}")))
 }

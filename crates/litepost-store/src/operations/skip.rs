@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, VecDeque};
 use litepost_core::Seq;
 use serde_json::{Value as Json, json};
 
-use super::chunks::{TransactionBudget, pause_while};
+use super::chunks::{TransactionBudget, pause_while_unfinished};
 use super::cursors::{PendingEventFilter, head, settled_up_to};
 use super::operator::OperationTx;
 use super::{OperationScope, Operator, refused};
@@ -20,7 +20,7 @@ const PAGE: u16 = 5_000;
 impl Operator {
     /// Marks events to be skipped by a destination, and returns those that were not marked yet. Fails if one is settled.
     pub fn skip(&mut self, destination: &str, seqs: &[Seq]) -> Result<Vec<Seq>, StoreError> {
-        self.with_lanes("skip", destination, |tx| {
+        self.with_exclusive_lanes("skip", destination, |tx| {
             let (pending, bounds) = (PendingEventFilter::read(&*tx, destination)?, tx.bounds()?);
             let (mut marked, mut seen) = (Vec::new(), BTreeSet::new());
             let replaced = tx.decisions(destination)?.replayed;
@@ -68,16 +68,17 @@ impl Operator {
         up_to: Option<Seq>,
         mut each: impl FnMut(Vec<Seq>),
     ) -> Result<(), StoreError> {
-        let (start, newest) = self.read(|state| Ok((settled_up_to(state, destination)?, head(state)?)))?;
+        let (start, newest) = self.read(|snapshot| Ok((settled_up_to(snapshot, destination)?, head(snapshot)?)))?;
         let last = newest.min(up_to.unwrap_or(newest));
         let (mut read_up_to, mut queue, mut is_first) = (start, VecDeque::new(), true);
         loop {
             if queue.len() < usize::from(PAGE) && read_up_to < last {
-                let page = self.read(|state| state.positions(destination, scope, read_up_to, last, PAGE.into()))?;
+                let page =
+                    self.read(|snapshot| snapshot.positions(destination, scope, read_up_to, last, PAGE.into()))?;
                 read_up_to = page.get(usize::from(PAGE) - 1).copied().unwrap_or(last);
                 queue.extend(page);
             }
-            let (skipped, chunk) = self.with_lanes("skip", destination, |tx| {
+            let (skipped, chunk) = self.with_exclusive_lanes("skip", destination, |tx| {
                 let (mut chunk, pending, mut skipped) =
                     (TransactionBudget::start(), PendingEventFilter::read(&*tx, destination)?, Vec::new());
                 while !chunk.is_full()
@@ -90,19 +91,19 @@ impl Operator {
                         skipped.push(seq);
                     }
                 }
-                tx.write(|tx| pause_while(tx, destination, "skip", !queue.is_empty() || read_up_to < last))?;
+                tx.write(|tx| pause_while_unfinished(tx, destination, "skip", !queue.is_empty() || read_up_to < last))?;
                 let detail = json!({ "scope": scope.kind(), "name": scope.name(), "seqs": skipped });
                 let detail = if is_first || !skipped.is_empty() { detail } else { Json::Null };
                 Ok(((skipped, chunk), detail))
             })?;
             each(skipped);
             let done_up_to = queue.front().map_or(read_up_to, |seq| seq.prev());
-            self.report(done_up_to.0 - start.0, last.0.saturating_sub(start.0));
+            self.report_progress(done_up_to.0 - start.0, last.0.saturating_sub(start.0));
             if done_up_to >= last {
                 return Ok(());
             }
             is_first = false;
-            self.pause_after(&chunk);
+            self.yield_write_lock(&chunk);
         }
     }
 }

@@ -30,21 +30,26 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 struct ObservedHeartbeats(BTreeMap<(String, u32), (i64, i64, LeaseExpiryTimer)>);
 
 impl ObservedHeartbeats {
-    /// Whether nobody delivers from the lane: it has no holder, the holder is gone, or its heartbeat stopped for a lease time.
+    /// Whether nobody delivers from the lane: it has no holder, the holder is gone, or its heartbeat has not changed
+    /// for a lease time.
     fn is_free(&mut self, lane: &Cursor, now: Instant) -> bool {
         if lane.owner.is_none() || lane.holder.as_deref().is_some_and(holder_is_gone) {
             return true;
         }
-        let current = (lane.token, lane.beat, LeaseExpiryTimer::new(lane.lease_ms, now));
-        let seen = self.0.entry((lane.destination.clone(), lane.lane)).or_insert(current);
-        if (seen.0, seen.1) != (lane.token, lane.beat) {
-            *seen = current;
+
+        let new_observation = (lane.token, lane.beat, LeaseExpiryTimer::new(lane.lease_ms, now));
+        let observation = self.0.entry((lane.destination.clone(), lane.lane)).or_insert(new_observation);
+        let (observed_token, observed_heartbeat, _) = *observation;
+        if (observed_token, observed_heartbeat) != (lane.token, lane.beat) {
+            *observation = new_observation;
         }
-        seen.2.has_expired(now)
+
+        let (_, _, expiry_timer) = observation;
+        expiry_timer.has_expired(now)
     }
 
-    fn silences(&mut self) -> impl Iterator<Item = &mut LeaseExpiryTimer> {
-        self.0.values_mut().map(|(_, _, silence)| silence)
+    fn expiry_timers(&mut self) -> impl Iterator<Item = &mut LeaseExpiryTimer> {
+        self.0.values_mut().map(|(_, _, timer)| timer)
     }
 }
 
@@ -58,154 +63,183 @@ fn describe_wait(lane: &Cursor, max_wait: Duration) -> String {
 }
 
 impl Operator {
-    /// Runs `operation` while nobody delivers to the destination. A dry run takes no lane. A null detail writes no audit entry.
-    pub(super) fn with_lanes<T>(
+    /// Takes the destination's lanes from their relays, and runs `operation` in one transaction. A dry run takes no
+    /// lane. `operation` returns its result and the detail for the audit entry; a null detail writes no entry.
+    pub(super) fn with_exclusive_lanes<T>(
         &self,
         action: &'static str,
         destination: &str,
         operation: impl FnMut(OperationTx<'_>) -> Result<(T, Json), StoreError>,
     ) -> Result<T, StoreError> {
-        if self.read(|state| cursors::of(state, Some(destination)))?.is_empty() {
+        if self.read(|snapshot| cursors::read_lanes(snapshot, Some(destination)))?.is_empty() {
             return Err(StoreError::UnknownDestination { destination: destination.into() });
         }
-        self.with_lanes_of(action, Some(destination), operation)
+        self.with_exclusive_lanes_of(action, Some(destination), operation)
     }
 
-    /// As [`Operator::with_lanes`]; `None` takes the lanes of all destinations, of which there may be none.
-    pub(super) fn with_lanes_of<T>(
+    /// As [`Operator::with_exclusive_lanes`]; `None` takes the lanes of all destinations, of which there may be none.
+    pub(super) fn with_exclusive_lanes_of<T>(
         &self,
         action: &'static str,
         destination: Option<&str>,
         mut operation: impl FnMut(OperationTx<'_>) -> Result<(T, Json), StoreError>,
     ) -> Result<T, StoreError> {
         if self.dry_run {
-            return self.transact(action, destination, CommitOrder::DurableFirst, operation);
+            return self.run_audited(action, destination, CommitOrder::DurableFirst, operation);
         }
+
         let outcome = self.wait_and_run(action, destination, &mut operation);
         if outcome.is_err() {
             // If this fails too, the request lapses.
-            let _ = self.withdraw(destination);
+            let _ = self.withdraw_handover_requests(destination);
         }
         outcome
     }
 
+    /// Requests the lanes, polls until they are free, and then runs `operation`. Fails if a lane is still held at the
+    /// timeout or on cancellation, unless `force` is set.
     fn wait_and_run<T>(
         &self,
         action: &'static str,
         destination: Option<&str>,
         operation: &mut impl FnMut(OperationTx<'_>) -> Result<(T, Json), StoreError>,
     ) -> Result<T, StoreError> {
-        let (began, mut heartbeats, mut patience) = (clock::instant(), ObservedHeartbeats::default(), self.patience);
-        let mut notice = None;
+        let started_at = clock::instant();
+        let mut heartbeats = ObservedHeartbeats::default();
+        let mut timeout = self.handover_timeout;
+        let mut wait_notice = None;
+
         loop {
-            let lanes = self.read(|state| cursors::of(state, destination))?;
-            patience = patience.max(self.time_for_calls(&lanes));
+            let lanes = self.read(|snapshot| cursors::read_lanes(snapshot, destination))?;
+            timeout = timeout.max(self.time_to_finish_deliveries(&lanes));
             let now = clock::instant();
-            let late = (self.is_cancelled)() || now.duration_since(began) >= patience;
-            let held: Vec<_> = lanes.iter().filter(|lane| !self.may_take(lane, &mut heartbeats, now)).collect();
-            match held.first() {
-                Some(lane) if late && !self.force => {
+            let is_wait_over = (self.is_cancelled)() || now.duration_since(started_at) >= timeout;
+            let held_lanes: Vec<_> = lanes.iter().filter(|lane| !self.may_take(lane, &mut heartbeats, now)).collect();
+
+            match held_lanes.first() {
+                Some(lane) if is_wait_over && !self.force => {
                     return Err(StoreError::LaneHeld {
                         destination: lane.destination.clone(),
                         lane: lane.lane,
                         by: lane.holder.clone().or_else(|| lane.owner.clone()).unwrap_or_default(),
                     });
                 }
-                Some(lane) if !late => {
-                    notice = notice.or_else(|| self.announce_wait(|| describe_wait(lane, patience)));
-                    let asked = self.request(destination, lanes.len(), patience);
-                    match asked.and_then(|()| self.test_write_lock(&mut heartbeats)) {
+                Some(lane) if !is_wait_over => {
+                    wait_notice = wait_notice.or_else(|| self.announce_wait(|| describe_wait(lane, timeout)));
+                    let request_result = self.request_handover(destination, lanes.len(), timeout);
+                    match request_result.and_then(|()| self.test_write_lock(&mut heartbeats)) {
                         // A handler that the relay waits for may hold the lock.
                         Ok(()) | Err(StoreError::Busy { .. }) => {}
                         Err(error) => return Err(error),
                     }
                 }
                 _ => {
-                    notice = None;
-                    if let Some(answer) = self.try_run(action, destination, late, &mut heartbeats, operation)? {
-                        return Ok(answer);
+                    wait_notice = None;
+                    if let Some(result) = self.try_run(action, destination, is_wait_over, &mut heartbeats, operation)? {
+                        return Ok(result);
                     }
                 }
             }
+
             std::thread::sleep(POLL_INTERVAL);
         }
     }
 
+    /// Whether the lane is free. If the caller has listed unused lanes, only those are, while their heartbeats are
+    /// unchanged.
     fn may_take(&self, lane: &Cursor, heartbeats: &mut ObservedHeartbeats, now: Instant) -> bool {
         match &self.unused_lanes {
-            Some(unused) => unused.iter().any(|seen| seen.heartbeat() == (lane.lane, lane.token, lane.beat)),
+            Some(unused_lanes) => {
+                let current_heartbeat = (lane.lane, lane.token, lane.beat);
+                unused_lanes.iter().any(|unused_lane| unused_lane.heartbeat() == current_heartbeat)
+            }
             None => heartbeats.is_free(lane, now),
         }
     }
 
     /// How long the holders may need to finish their deliveries; zero if the caller has chosen how long to wait.
-    fn time_for_calls(&self, lanes: &[Cursor]) -> Duration {
-        let times = lanes.iter().filter_map(|lane| handover_time(lane.holder.as_deref()?));
-        times.max().filter(|_| self.waits_for_calls).unwrap_or_default()
+    fn time_to_finish_deliveries(&self, lanes: &[Cursor]) -> Duration {
+        let handover_times = lanes.iter().filter_map(|lane| handover_time(lane.holder.as_deref()?));
+        handover_times.max().filter(|_| self.waits_for_calls).unwrap_or_default()
     }
 
+    /// Takes and releases the write lock if a lease timer needs to know that it is free. A missing heartbeat only
+    /// counts if the holder could have written one.
     fn test_write_lock(&self, heartbeats: &mut ObservedHeartbeats) -> Result<(), StoreError> {
-        let asked = clock::instant();
-        let mut due = heartbeats.silences().filter(|silence| silence.needs_lock_test(asked)).peekable();
-        if due.peek().is_some() {
+        let requested_at = clock::instant();
+        let mut due_timers = heartbeats.expiry_timers().filter(|timer| timer.needs_lock_test(requested_at)).peekable();
+
+        if due_timers.peek().is_some() {
             drop(self.admin.begin(DOING, CommitOrder::DurableFirst)?);
-            let granted = clock::instant();
-            due.for_each(|silence| silence.lock_was_granted(asked, granted));
+            let granted_at = clock::instant();
+            due_timers.for_each(|timer| timer.lock_was_granted(requested_at, granted_at));
         }
         Ok(())
     }
 
-    /// Returns `None` if a relay has acquired a lane in the meantime.
+    /// Fences the lanes and runs `operation`, in one transaction. Returns `None` if a relay has acquired a lane in the
+    /// meantime.
     fn try_run<T>(
         &self,
         action: &'static str,
         destination: Option<&str>,
-        late: bool,
+        is_wait_over: bool,
         heartbeats: &mut ObservedHeartbeats,
         operation: &mut impl FnMut(OperationTx<'_>) -> Result<(T, Json), StoreError>,
     ) -> Result<Option<T>, StoreError> {
         let tx = self.begin_write(DOING, CommitOrder::DurableFirst)?;
         let now = clock::instant();
-        let lanes = cursors::of(&*tx, destination)?;
-        let held = lanes.iter().filter(|lane| !self.may_take(lane, heartbeats, now)).count();
-        if held > 0 && !(late && self.force) {
+        let lanes = cursors::read_lanes(&*tx, destination)?;
+        let held_lane_count = lanes.iter().filter(|lane| !self.may_take(lane, heartbeats, now)).count();
+        let may_force = is_wait_over && self.force;
+        if held_lane_count > 0 && !may_force {
             return Ok(None);
         }
+
+        // A holder that has not released its lane may have applied statements beyond its cursor.
         for lane in lanes.iter().filter(|lane| lane.owner.is_some()) {
             routing::note_interrupted(tx.stored(), &lane.destination, lane.lane)?;
         }
         tx.fence(destination)?;
-        let (answer, mut detail) = operation(OperationTx::Write(&*tx))?;
-        if held > 0
-            && let Json::Object(detail) = &mut detail
+
+        let (result, mut audit_detail) = operation(OperationTx::Write(&*tx))?;
+        if held_lane_count > 0
+            && let Json::Object(fields) = &mut audit_detail
         {
-            detail.insert("taken_by_force".into(), held.into());
+            fields.insert("taken_by_force".into(), held_lane_count.into());
         }
-        if !detail.is_null() {
-            tx.audit(&self.who, action, destination, &detail)?;
+        if !audit_detail.is_null() {
+            tx.audit(&self.attribution, action, destination, &audit_detail)?;
         }
-        tx.withdraw_requests(destination, &self.nonce)?;
+
+        tx.withdraw_requests(destination, &self.request_nonce)?;
         commit(tx, action)?;
-        Ok(Some(answer))
+        Ok(Some(result))
     }
 
     /// Requests the lanes, unless this operator or another one already has.
-    fn request(&self, destination: Option<&str>, lanes: usize, patience: Duration) -> Result<(), StoreError> {
-        let mut open = self.read(|state| state.lane_requests())?;
-        open.retain(|request| destination.is_none_or(|name| *request.destination == *name));
-        if open.len() >= lanes {
+    fn request_handover(
+        &self,
+        destination: Option<&str>,
+        lane_count: usize,
+        timeout: Duration,
+    ) -> Result<(), StoreError> {
+        let mut open_requests = self.read(|snapshot| snapshot.lane_requests())?;
+        open_requests.retain(|request| destination.is_none_or(|name| *request.destination == *name));
+        if open_requests.len() >= lane_count {
             return Ok(());
         }
-        let patience_ms = i64::try_from(patience.as_millis()).unwrap_or(i64::MAX);
-        let holder = HolderInfo::current().to_json();
+
+        let timeout_ms = i64::try_from(timeout.as_millis()).unwrap_or(i64::MAX);
+        let requester = HolderInfo::current().to_json();
         let tx = self.admin.begin(DOING, CommitOrder::DurableFirst)?;
-        tx.request_lanes(destination, &self.nonce, &holder, patience_ms)?;
+        tx.request_lanes(destination, &self.request_nonce, &requester, timeout_ms)?;
         tx.commit()
     }
 
-    fn withdraw(&self, destination: Option<&str>) -> Result<(), StoreError> {
+    fn withdraw_handover_requests(&self, destination: Option<&str>) -> Result<(), StoreError> {
         let tx = self.admin.begin(DOING, CommitOrder::DurableFirst)?;
-        tx.withdraw_requests(destination, &self.nonce)?;
+        tx.withdraw_requests(destination, &self.request_nonce)?;
         tx.commit()
     }
 }

@@ -17,15 +17,15 @@ use crate::snapshot::Snapshot;
 /// Describes the event at `seq` for every registered destination. A pruned event is settled wherever it is not a dead letter.
 /// `routing` says what the destinations take, as far as that is known.
 pub fn journeys(
-    state: &dyn Snapshot,
+    snapshot: &dyn Snapshot,
     seq: Seq,
     routing: &[DestinationFilter],
 ) -> Result<Vec<DeliveryHistory>, StoreError> {
-    let event = state.envelope(seq)?;
-    let cancelled_at = state.cancelled_at(seq)?;
+    let event = snapshot.envelope(seq)?;
+    let cancelled_at = snapshot.cancelled_at(seq)?;
     let mut found = Vec::new();
-    for destination in cursors::destinations(state)? {
-        let letters = state.dead_letters_at(&destination, seq)?;
+    for destination in cursors::destinations(snapshot)? {
+        let letters = snapshot.dead_letters_at(&destination, seq)?;
         let mut moments: Vec<HistoryEntry> = letters.iter().flat_map(of_letter).collect();
         moments.extend(cancelled_at.map(|at| HistoryEntry { at, what: "cancelled".into(), detail: String::new() }));
         let rules = routing.iter().find(|rules| rules.destination == destination);
@@ -38,15 +38,15 @@ pub fn journeys(
             }
             (_, Some(letter)) if letter.discarded_at.is_some() => "discarded".to_owned(),
             (_, Some(letter)) if letter.replayed_at.is_none() => "dead".to_owned(),
-            (Some(_), _) if state.decisions(&destination)?.replayed.contains(&seq) => "replayed".to_owned(),
+            (Some(_), _) if snapshot.decisions(&destination)?.replayed.contains(&seq) => "replayed".to_owned(),
             _ if cancelled_at.is_some() => "cancelled".to_owned(),
-            (Some(event), _) => live_state(state, &destination, event, &mut moments)?,
+            (Some(event), _) => live_state(snapshot, &destination, event, &mut moments)?,
             (None, _) => "settled".to_owned(),
         };
         let taken = rules.zip(event.as_ref()).map(|(rules, event)| rules.takes(event));
         let standing = match standing.as_str() {
             "waiting" | "behind" if taken == Some(false) => "not_for_it".to_owned(),
-            "settled" => settled(state, &destination, seq, event.as_ref(), rules, &mut moments)?,
+            "settled" => settled(snapshot, &destination, seq, event.as_ref(), rules, &mut moments)?,
             _ => standing,
         };
         moments.sort_by_key(|moment| moment.at);
@@ -57,14 +57,14 @@ pub fn journeys(
 
 /// Refines "settled", and adds the time from the receipt.
 fn settled(
-    state: &dyn Snapshot,
+    snapshot: &dyn Snapshot,
     destination: &str,
     seq: Seq,
     event: Option<&Event>,
     rules: Option<&DestinationFilter>,
     moments: &mut Vec<HistoryEntry>,
 ) -> Result<String, StoreError> {
-    let standing = match passed_state(state, destination, seq, event, rules)? {
+    let standing = match passed_state(snapshot, destination, seq, event, rules)? {
         DeliveryState::Purged => "purged",
         DeliveryState::Pending { .. } => "waiting",
         DeliveryState::BeforeStart => "before_start",
@@ -89,19 +89,21 @@ fn settled(
 
 /// The state of a stored event that is not a dead letter.
 fn live_state(
-    state: &dyn Snapshot,
+    snapshot: &dyn Snapshot,
     destination: &str,
     event: &Event,
     moments: &mut Vec<HistoryEntry>,
 ) -> Result<String, StoreError> {
-    let pending = PendingEventFilter::read(state, destination)?;
-    if !pending.contains(state, event)? {
+    let pending = PendingEventFilter::read(snapshot, destination)?;
+    if !pending.contains(snapshot, event)? {
         return Ok("settled".to_owned());
     }
-    if state.is_skipped(destination, event.seq)? {
+    if snapshot.is_skipped(destination, event.seq)? {
         return Ok("skipping".to_owned());
     }
-    let Some(key) = pending.blocked_key(state, event)?.map(|key| key.row) else { return Ok("waiting".to_owned()) };
+    let Some(key) = pending.find_blocked_group(snapshot, event)?.map(|key| key.row) else {
+        return Ok("waiting".to_owned());
+    };
     if key.first < event.seq {
         return Ok("behind".to_owned());
     }

@@ -87,7 +87,7 @@ pub struct DeliveryProgress {
 }
 
 impl DeliveryProgress {
-    /// Whether everything is delivered that needs no operator and is not scheduled.
+    /// Whether every event up to `until` is settled, apart from those that are held or scheduled.
     #[must_use]
     pub fn is_done(&self) -> bool {
         self.acked >= self.until && self.retrying == 0

@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use litepost_core::pipeline::{BlockedState, OperatorDecisions};
 use litepost_core::{LaneAssignment, OrderingGroup};
 
-use super::groups::{self, find_held, is_open, letters_in_scope, place_of_letter};
+use super::groups::{self, find_held_group, is_unresolved, lane_and_group_of_letter, letters_in_scope};
 use super::{InOrderReplayRequest, replay_chunk, scope_of};
 use crate::StoreError;
 use crate::admin::{BlockedGroupInLane, KeyFilter};
@@ -49,37 +49,37 @@ pub struct HoldingLetter {
 
 impl HoldingLetter {
     /// The dead letter that holds the group of `letter`, if a replay should name it.
-    pub fn in_group_of(state: &dyn Snapshot, letter: &DeadSummary) -> Result<Option<Self>, StoreError> {
+    pub fn in_group_of(snapshot: &dyn Snapshot, letter: &DeadSummary) -> Result<Option<Self>, StoreError> {
         // A dead letter can outlive its destination.
-        if !crate::operations::destinations(state)?.contains(&letter.destination) {
+        if !crate::operations::destinations(snapshot)?.contains(&letter.destination) {
             return Ok(None);
         }
 
-        let assignment = state.split(&letter.destination)?;
-        let (lane, group) = place_of_letter(letter, &assignment);
-        match find_held(state, &letter.destination, lane, &group)? {
-            Some(held) if !is_paused(&held) => Self::find(state, &letter.destination, &assignment, lane, &group),
+        let assignment = snapshot.split(&letter.destination)?;
+        let (lane, group) = lane_and_group_of_letter(letter, &assignment);
+        match find_held_group(snapshot, &letter.destination, lane, &group)? {
+            Some(held) if !is_paused(&held) => Self::find(snapshot, &letter.destination, &assignment, lane, &group),
             _ => Ok(None),
         }
     }
 
     /// The same for a group that is known to be held.
     pub(crate) fn find(
-        state: &dyn DeadRead,
+        snapshot: &dyn DeadRead,
         destination: &str,
         assignment: &LaneAssignment,
         lane: u32,
         group: &OrderingGroup,
     ) -> Result<Option<Self>, StoreError> {
-        let letters = letters_in_scope(state, destination, &scope_of(group), assignment)?;
-        let holder = last_rejected(state, &letters, assignment, lane)?;
+        let letters = letters_in_scope(snapshot, destination, &scope_of(group), assignment)?;
+        let holder = find_holding_letter(snapshot, &letters, assignment, lane)?;
         Ok(holder.and_then(|holder| Self::among(holder, &letters, group)))
     }
 
     fn among(holder: &DeadSummary, letters: &[DeadSummary], group: &OrderingGroup) -> Option<Self> {
-        let others = || letters.iter().filter(|letter| is_open(letter) && letter.dead_id != holder.dead_id);
+        let others = || letters.iter().filter(|letter| is_unresolved(letter) && letter.dead_id != holder.dead_id);
         // Dead letters in doubt hold their group together.
-        if !is_open(holder) || is_in_doubt(holder) || others().next().is_none() {
+        if !is_unresolved(holder) || is_in_doubt(holder) || others().next().is_none() {
             return None;
         }
 
@@ -92,32 +92,32 @@ impl HoldingLetter {
 }
 
 /// The oldest hold of a destination, with the result of a dry run of its replay in order.
-pub fn oldest_hold(state: &dyn Snapshot, destination: &str) -> Result<Option<HeldGroup>, StoreError> {
-    let all_held = state.keys(&KeyFilter::of(destination).in_state(BlockedState::Held), u32::MAX)?;
+pub fn oldest_hold(snapshot: &dyn Snapshot, destination: &str) -> Result<Option<HeldGroup>, StoreError> {
+    let all_held = snapshot.keys(&KeyFilter::of(destination).in_state(BlockedState::Held), u32::MAX)?;
     let Some(held) = all_held.into_iter().find(|held| !is_paused(held)) else { return Ok(None) };
     let scope = scope_of(&held.line);
     let is_in_doubt = held.row.error_code.as_deref() == Some(OperatorDecisions::MAY_BE_APPLIED);
 
-    let assignment = state.split(destination)?;
-    let letters = letters_in_scope(state, destination, &scope, &assignment)?;
-    let holder = last_rejected(state, &letters, &assignment, held.lane)?;
+    let assignment = snapshot.split(destination)?;
+    let letters = letters_in_scope(snapshot, destination, &scope, &assignment)?;
+    let holder = find_holding_letter(snapshot, &letters, &assignment, held.lane)?;
     let holding_letter = holder.and_then(|holder| HoldingLetter::among(holder, &letters, &held.line));
 
     // If it is back at its own position, a replay in order was interrupted and must be finished.
-    let is_resolved = holder.is_none_or(|holder| !is_open(holder) && holder.replayed_as != Some(holder.seq));
+    let is_resolved = holder.is_none_or(|holder| !is_unresolved(holder) && holder.replayed_as != Some(holder.seq));
     let refusal = if is_resolved && !is_in_doubt {
         Some(RESOLVED.to_owned())
     } else {
         let ids = holding_letter.iter().map(|letter| letter.dead_id).collect();
         let selection = &DeadFilter { ids, ..DeadFilter::default() };
-        predict_refusal(state, InOrderReplayRequest { destination, scope: &scope, selection, edit: None })
+        predict_refusal(snapshot, InOrderReplayRequest { destination, scope: &scope, selection, edit: None })
     };
     Ok(Some(HeldGroup { scope, refusal, is_in_doubt, holding_letter }))
 }
 
-fn predict_refusal(state: &dyn Snapshot, request: InOrderReplayRequest<'_>) -> Option<String> {
-    let dry_run =
-        groups::select(state, request).and_then(|mut all| replay_chunk(OperationTx::DryRun(state), request, &mut all));
+fn predict_refusal(snapshot: &dyn Snapshot, request: InOrderReplayRequest<'_>) -> Option<String> {
+    let dry_run = groups::select_groups(snapshot, request)
+        .and_then(|mut all| replay_chunk(OperationTx::DryRun(snapshot), request, &mut all));
     match dry_run {
         Ok((report, _)) => (!report.put_back).then(|| RESOLVED.to_owned()),
         Err(error) => Some(error.to_string()),
@@ -126,8 +126,8 @@ fn predict_refusal(state: &dyn Snapshot, request: InOrderReplayRequest<'_>) -> O
 
 /// The one of a key's or topic's `letters` that holds it in `lane`. Resolved ones count, so that an older dead letter does not take
 /// the place of a discarded one.
-pub(super) fn last_rejected<'a>(
-    state: &dyn DeadRead,
+pub(super) fn find_holding_letter<'a>(
+    snapshot: &dyn DeadRead,
     letters: &'a [DeadSummary],
     assignment: &LaneAssignment,
     lane: u32,
@@ -136,7 +136,7 @@ pub(super) fn last_rejected<'a>(
     rejected.sort_by_key(|letter| Reverse(letter.dead_id));
 
     for letter in rejected {
-        if place_of_letter(letter, assignment).0 == lane && is_unscheduled(state, letter)? {
+        if lane_and_group_of_letter(letter, assignment).0 == lane && is_unscheduled(snapshot, letter)? {
             return Ok(Some(letter));
         }
     }
@@ -144,8 +144,8 @@ pub(super) fn last_rejected<'a>(
 }
 
 /// A scheduled event has no place in the order of its key.
-pub(super) fn is_unscheduled(state: &dyn DeadRead, letter: &DeadSummary) -> Result<bool, StoreError> {
-    Ok(state.dead_letter(letter.dead_id, 0)?.is_some_and(|(whole, _)| whole.deliver_after.is_none()))
+pub(super) fn is_unscheduled(snapshot: &dyn DeadRead, letter: &DeadSummary) -> Result<bool, StoreError> {
+    Ok(snapshot.dead_letter(letter.dead_id, 0)?.is_some_and(|(whole, _)| whole.deliver_after.is_none()))
 }
 
 pub(super) fn is_paused(held: &BlockedGroupInLane) -> bool {

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use litepost_core::Event;
 use litepost_core::pipeline::{BlockedGroup, BlockedState};
 
-use super::groups::place_of;
+use super::groups::lane_and_group_of;
 use super::{InOrderReplayRequest, claim, scope_of};
 use crate::admin::BlockedGroupInLane;
 use crate::dead::DeadSummary;
@@ -15,50 +15,52 @@ use crate::operations::ReplayedDeadLetter;
 use crate::operations::chunks::TransactionBudget;
 use crate::operations::cursors::{self, PendingEventFilter};
 use crate::operations::operator::OperationTx;
-use crate::operations::replay::replay_of;
+use crate::operations::replay::replay_envelope;
 use crate::snapshot::Snapshot;
 use crate::{StoreError, clock, routing};
 
 /// Whether the events of `letters` equal their replays, and are all that the group has from the first of them up to its held
 /// events. A blocked key records only its first pending event, so it cannot leave one out.
 pub(super) fn is_possible(
-    state: &dyn Snapshot,
+    snapshot: &dyn Snapshot,
     request: InOrderReplayRequest<'_>,
     held: &BlockedGroupInLane,
     letters: &[DeadSummary],
 ) -> Result<bool, StoreError> {
     let (destination, Some(first)) = (request.destination, letters.first()) else { return Ok(false) };
-    let (split, routing) = (state.split(destination)?, state.routing(destination, held.lane)?);
+    let (split, routing) = (snapshot.split(destination)?, snapshot.routing(destination, held.lane)?);
     let is_member = |event: &Event| {
-        place_of(event, &split) == (held.lane, held.line.clone())
+        lane_and_group_of(event, &split) == (held.lane, held.line.clone())
             && routing.as_ref().is_none_or(|routing| routing.takes(event))
     };
     let mut members = BTreeSet::new();
-    for seq in state.positions(destination, &scope_of(&held.line), first.seq.prev(), held.row.first.prev(), u32::MAX)? {
-        members.extend(state.envelope(seq)?.filter(is_member).map(|event| event.seq));
+    for seq in
+        snapshot.positions(destination, &scope_of(&held.line), first.seq.prev(), held.row.first.prev(), u32::MAX)?
+    {
+        members.extend(snapshot.envelope(seq)?.filter(is_member).map(|event| event.seq));
     }
-    let (lane, names) = (cursors::lane(state, destination, held.lane)?, cursors::destinations(state)?);
-    let others = names.iter().filter(|name| *name != destination).map(|name| PendingEventFilter::read(state, name));
+    let (lane, names) = (cursors::read_lane(snapshot, destination, held.lane)?, cursors::destinations(snapshot)?);
+    let others = names.iter().filter(|name| *name != destination).map(|name| PendingEventFilter::read(snapshot, name));
     let others = others.collect::<Result<Vec<_>, _>>()?;
-    let oldest = if state.can_set_aside()? { state.bounds()?.map(|(oldest, _)| oldest) } else { None };
+    let oldest = if snapshot.can_set_aside()? { snapshot.bounds()?.map(|(oldest, _)| oldest) } else { None };
     for letter in letters {
-        let Some((whole, _)) = state.dead_letter(letter.dead_id, 0)? else { return Ok(false) };
-        if request.body_of(letter).is_some()
+        let Some((whole, _)) = snapshot.dead_letter(letter.dead_id, 0)? else { return Ok(false) };
+        if request.edited_body_of(letter).is_some()
             || whole.deliver_after.is_some()
             || whole.expires_at.is_some()
             || !cursors::has_passed(&lane, letter.seq)
-            || state.is_skipped(destination, letter.seq)?
+            || snapshot.is_skipped(destination, letter.seq)?
         {
             return Ok(false);
         }
-        if oldest.is_none_or(|oldest| letter.seq >= oldest) || state.envelope(letter.seq)?.is_some() {
+        if oldest.is_none_or(|oldest| letter.seq >= oldest) || snapshot.envelope(letter.seq)?.is_some() {
             continue;
         }
         // A pruned event is stored again, where another destination's blocked key must not take it for a pending one.
-        let mut event = replay_of(letter, letter.seq);
+        let mut event = replay_envelope(letter, letter.seq);
         (event.kind, event.headers) = (letter.kind.as_str().into(), whole.headers.map(Into::into));
         for other in &others {
-            if other.blocked_key(state, &event)?.is_some() {
+            if other.find_blocked_group(snapshot, &event)?.is_some() {
                 return Ok(false);
             }
         }
@@ -78,7 +80,7 @@ pub(super) fn run(
     letters.iter().try_for_each(|letter| claim(&*tx, letter, chunk).map(drop))?;
     tx.write(|tx| {
         let (destination, now) = (&letters[0].destination, clock::wall());
-        let mut lane = cursors::lane(tx, destination, held.lane)?;
+        let mut lane = cursors::read_lane(tx, destination, held.lane)?;
         for letter in letters {
             tx.reinstate(letter.dead_id, now)?;
             match letter.reason.as_str() {

@@ -5,14 +5,14 @@
 
 use litepost_core::Seq;
 
-use super::groups::place_of;
+use super::groups::lane_and_group_of;
 use super::{InOrderReplayRequest, append, scope_of};
 use crate::StoreError;
 use crate::admin::{BlockedGroupInLane, KeyFilter};
 use crate::dead::DeadSummary;
 use crate::operations::chunks::TransactionBudget;
 use crate::operations::operator::OperationTx;
-use crate::operations::replay::{ReplayAppender, unresolved};
+use crate::operations::replay::{ReplayAppender, read_unresolved_letter};
 use crate::operations::{ReplayedDeadLetter, cursors, refused};
 use crate::remedy::Remedy;
 use crate::snapshot::Snapshot;
@@ -37,7 +37,7 @@ pub(super) fn run(
     let events = held_events(&*tx, destination, held, room)?;
     let mut total: i64 = events.iter().map(|(_, bytes)| bytes).sum();
     for letter in letters {
-        total += unresolved(&*tx, letter.dead_id)?.1;
+        total += read_unresolved_letter(&*tx, letter.dead_id)?.1;
     }
     if total > BYTES_MAX {
         return Err(too_large(held));
@@ -55,7 +55,7 @@ pub(super) fn run(
     }
     tx.write(|tx| {
         // The lane counts a replaced event like one for another destination.
-        let mut lane = cursors::lane(tx, destination, held.lane)?;
+        let mut lane = cursors::read_lane(tx, destination, held.lane)?;
         lane.counters.unrouted += held.row.waiting;
         tx.save_cursor(&lane)?;
         tx.delete_keys(&KeyFilter::of(destination).in_lane(held.lane).in_line(&held.line))
@@ -65,7 +65,7 @@ pub(super) fn run(
 
 /// The positions and sizes of the group's pending events, including those that the lane has not read. Fails above `limit`.
 fn held_events(
-    state: &dyn Snapshot,
+    snapshot: &dyn Snapshot,
     destination: &str,
     held: &BlockedGroupInLane,
     limit: usize,
@@ -73,13 +73,13 @@ fn held_events(
     if usize::try_from(held.row.waiting).is_ok_and(|waiting| waiting > limit) {
         return Err(too_large(held));
     }
-    let (split, routing) = (state.split(destination)?, state.routing(destination, held.lane)?);
-    let (lane, decisions) = (cursors::lane(state, destination, held.lane)?, state.decisions(destination)?);
-    let (mut events, mut read, head) = (Vec::new(), 0, cursors::head(state)?);
-    for seq in state.positions(destination, &scope_of(&held.line), held.row.first.prev(), head, u32::MAX)? {
-        let Some(event) = state.envelope(seq)? else { continue };
+    let (split, routing) = (snapshot.split(destination)?, snapshot.routing(destination, held.lane)?);
+    let (lane, decisions) = (cursors::read_lane(snapshot, destination, held.lane)?, snapshot.decisions(destination)?);
+    let (mut events, mut read, head) = (Vec::new(), 0, cursors::head(snapshot)?);
+    for seq in snapshot.positions(destination, &scope_of(&held.line), held.row.first.prev(), head, u32::MAX)? {
+        let Some(event) = snapshot.envelope(seq)? else { continue };
         let is_read = cursors::has_passed(&lane, seq);
-        if place_of(&event, &split) != (held.lane, held.line.clone())
+        if lane_and_group_of(&event, &split) != (held.lane, held.line.clone())
             || routing.as_ref().is_some_and(|routing| !routing.takes(&event))
             || decisions.replayed.contains(&seq)
             || (is_read && decisions.buried.contains(&seq))
@@ -93,7 +93,7 @@ fn held_events(
         if events.len() == limit {
             return Err(too_large(held));
         }
-        let payload = state.event_body(seq, 0)?.map_or(0, |body| body.event.payload_bytes);
+        let payload = snapshot.event_body(seq, 0)?.map_or(0, |body| body.event.payload_bytes);
         let headers = event.headers.as_ref().map_or(0, |headers| i64::try_from(headers.len()).unwrap_or(0));
         events.push((seq, payload + headers));
         read += i64::from(is_read);

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use super::InOrderReplayRequest;
-use super::groups::is_open;
+use super::groups::is_unresolved;
 use crate::dead::DeadSummary;
 
 /// Which dead letters a request asks for.
@@ -20,7 +20,7 @@ impl<'a> LetterSelection<'a> {
     /// Whether `letter` is open and meets the conditions. Its key is not compared, because a strict topic takes other keys along.
     pub(super) fn includes(&self, letter: &DeadSummary) -> bool {
         let filter = self.request.selection;
-        is_open(letter)
+        is_unresolved(letter)
             && (self.ids.is_empty() || self.ids.contains(&letter.dead_id))
             && filter.topic.as_ref().is_none_or(|topic| *topic == letter.topic)
             && filter.kind.as_ref().is_none_or(|kind| *kind == letter.kind)
@@ -34,6 +34,6 @@ impl<'a> LetterSelection<'a> {
     pub(super) fn names(&self, letter: &DeadSummary) -> bool {
         self.ids.contains(&letter.dead_id)
             || self.request.selection.reason.as_ref() == Some(&letter.reason)
-            || self.request.body_of(letter).is_some()
+            || self.request.edited_body_of(letter).is_some()
     }
 }

@@ -23,10 +23,10 @@ pub(super) struct OldLanes {
 }
 
 impl OldLanes {
-    pub(super) fn read(state: &dyn Snapshot, destination: &str) -> Result<Self, StoreError> {
-        let lanes = cursors::readable(state, Some(destination))?;
+    pub(super) fn read(snapshot: &dyn Snapshot, destination: &str) -> Result<Self, StoreError> {
+        let lanes = cursors::read_valid_lanes(snapshot, Some(destination))?;
         let split =
-            LaneAssignment { lanes: u32::try_from(lanes.len()).unwrap_or(u32::MAX), ..state.split(destination)? };
+            LaneAssignment { lanes: u32::try_from(lanes.len()).unwrap_or(u32::MAX), ..snapshot.split(destination)? };
         Ok(Self { lanes, split })
     }
 
@@ -57,14 +57,14 @@ impl OldLanes {
     /// The events of other lanes count as passed.
     pub(super) fn positions(
         &self,
-        state: &dyn Snapshot,
+        snapshot: &dyn Snapshot,
         to: &LaneAssignment,
         between: &mut i64,
     ) -> Result<Vec<(Seq, SeqRanges)>, StoreError> {
         let slowest = self.lanes.iter().map(|lane| lane.acked).min().unwrap_or(Seq::ZERO);
         let top = self.lanes.iter().map(Cursor::furthest).max().unwrap_or(Seq::ZERO);
         let mut open = vec![Vec::new(); to.lanes as usize];
-        cursors::each_logged(state, slowest, top, &mut |event| {
+        cursors::each_logged_event(snapshot, slowest, top, &mut |event| {
             *between += 1;
             let old = self.lanes.get(self.split.lane_of(&event) as usize);
             if !old.is_some_and(|old| cursors::has_passed(old, event.seq)) {
@@ -102,7 +102,8 @@ impl OldLanes {
             if lane > 0 {
                 (new.counters, new.purged) = (DeliveryCounters::default(), 0);
             }
-            new.adjusted = new.counters.total() + waiting[lane as usize] - (cursors::passed(&new) - new.start_after.0);
+            new.adjusted =
+                new.counters.total() + waiting[lane as usize] - (cursors::count_passed(&new) - new.start_after.0);
             new
         };
         positions.into_iter().zip(0..).map(successor).collect()

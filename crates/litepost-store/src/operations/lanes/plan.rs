@@ -49,7 +49,7 @@ pub(in crate::operations) struct BlockedCountDeltas(BTreeMap<u32, i64>);
 impl BlockedCountDeltas {
     /// Balances the counters.
     pub(in crate::operations) fn save(self, tx: &dyn AdminTx, destination: &str) -> Result<(), StoreError> {
-        cursors::of(tx, Some(destination))?.into_iter().try_for_each(|lane| match self.0.get(&lane.lane) {
+        cursors::read_lanes(tx, Some(destination))?.into_iter().try_for_each(|lane| match self.0.get(&lane.lane) {
             Some(growth) => tx.save_cursor(&Cursor { adjusted: lane.adjusted + growth, ..lane }),
             None => Ok(()),
         })
@@ -95,7 +95,7 @@ impl LaneChangeWrite {
 }
 
 /// Groups rows into writes of one lane each.
-pub(in crate::operations) fn batches(
+pub(in crate::operations) fn batch_by_lane(
     mut keys: Vec<BlockedGroupInLane>,
     write: fn(u32, Vec<(OrderingGroup, BlockedGroup)>) -> LaneChangeWrite,
 ) -> Vec<LaneChangeWrite> {
@@ -113,34 +113,34 @@ fn is_stray(key: &BlockedGroupInLane, owner: u32) -> bool {
 /// The next writes towards `to`: the deletion of the strays if there are any, otherwise the copies and the switch. None are left
 /// when the change is complete.
 pub(super) fn next(
-    state: &dyn Snapshot,
+    snapshot: &dyn Snapshot,
     destination: &str,
     to: &LaneAssignment,
 ) -> Result<(LaneChangeReport, Vec<LaneChangeWrite>), StoreError> {
-    let old = OldLanes::read(state, destination)?;
-    if state.split(destination)? != old.split {
+    let old = OldLanes::read(snapshot, destination)?;
+    if snapshot.split(destination)? != old.split {
         return Err(StoreError::BadState { table: "litepost_cursor", column: "lanes" });
     }
     let reordered = old.split.ordering != to.ordering || old.split.priority != to.priority;
     let mut answer = LaneChangeReport { from: old.split.lanes, to: to.lanes, reordered, between: 0 };
-    let keys = state.keys(&KeyFilter::of(destination), u32::MAX)?;
-    let owners = lanes_under(state, &keys, &old.split, &old.split)?;
+    let keys = snapshot.keys(&KeyFilter::of(destination), u32::MAX)?;
+    let owners = lanes_under(snapshot, &keys, &old.split, &old.split)?;
     let strays = keys.iter().zip(owners).filter(|(key, owner)| is_stray(key, *owner));
-    let deletions = batches(strays.map(|(key, _)| key.clone()).collect(), LaneChangeWrite::Delete);
+    let deletions = batch_by_lane(strays.map(|(key, _)| key.clone()).collect(), LaneChangeWrite::Delete);
     if !deletions.is_empty() || old.split == *to {
         return Ok((answer, deletions));
     }
     if reordered {
-        require_unblocked(state, destination, &old.split, to)?;
+        require_unblocked(snapshot, destination, &old.split, to)?;
     }
     let (lanes, positions) =
-        (lanes_under(state, &keys, &old.split, to)?, old.positions(state, to, &mut answer.between)?);
+        (lanes_under(snapshot, &keys, &old.split, to)?, old.positions(snapshot, to, &mut answer.between)?);
     let mut switch = LaneSwitchPlan {
         to: to.clone(),
         waiting: vec![0; positions.len()],
         moves: Vec::new(),
-        settled: settled_by_lanes(state, &old, &positions, (&keys, &lanes))?,
-        settled_up_to: cursors::settled_up_to(state, destination)?,
+        settled: settled_by_lanes(snapshot, &old, &positions, (&keys, &lanes))?,
+        settled_up_to: cursors::settled_up_to(snapshot, destination)?,
         positions,
     };
     let (mut copies, mut leaving, mut arriving) = (Vec::new(), Vec::new(), Vec::new());
@@ -156,11 +156,11 @@ pub(super) fn next(
             leaving.push(key);
         }
     }
-    switch.moves = batches(leaving, LaneChangeWrite::Delete)
+    switch.moves = batch_by_lane(leaving, LaneChangeWrite::Delete)
         .into_iter()
-        .chain(batches(arriving, LaneChangeWrite::Insert))
+        .chain(batch_by_lane(arriving, LaneChangeWrite::Insert))
         .collect();
-    let mut writes = batches(copies, LaneChangeWrite::Insert);
+    let mut writes = batch_by_lane(copies, LaneChangeWrite::Insert);
     writes.push(LaneChangeWrite::Switch(switch.into()));
     Ok((answer, writes))
 }
@@ -168,7 +168,7 @@ pub(super) fn next(
 /// The lane under `to` of each key, which are sorted by position. A single event's topic decides whether it has priority. A key
 /// or topic keeps its priority, which cannot change while it is blocked.
 fn lanes_under(
-    state: &dyn Snapshot,
+    snapshot: &dyn Snapshot,
     keys: &[BlockedGroupInLane],
     from: &LaneAssignment,
     to: &LaneAssignment,
@@ -176,7 +176,7 @@ fn lanes_under(
     let mut urgent = SeqRanges::default();
     let mut events = keys.iter().filter(|key| key.line.kind == OrderingGroupKind::Event).map(|key| key.row.first);
     if let (Some(lane), Some(first)) = (to.priority_lane(), events.next()) {
-        state.each_envelope(first.prev(), events.next_back().unwrap_or(first), &mut |event| {
+        snapshot.each_envelope(first.prev(), events.next_back().unwrap_or(first), &mut |event| {
             if to.lane_of(&event) == lane {
                 urgent.insert(event.seq);
             }
@@ -186,7 +186,7 @@ fn lanes_under(
         // A keyless event that failed under `ordering = "keyed"` has its own row, in the lane of its topic.
         if key.line.kind == OrderingGroupKind::Event
             && key.row.state != BlockedState::Scheduled
-            && let Some(event) = state.envelope(key.row.first)?
+            && let Some(event) = snapshot.envelope(key.row.first)?
         {
             return Ok(to.lane_of(&event));
         }
@@ -201,7 +201,7 @@ fn lanes_under(
 
 /// What each old and each new lane has settled. `lanes` has the new lane of each key.
 fn settled_by_lanes(
-    state: &dyn Snapshot,
+    snapshot: &dyn Snapshot,
     old: &OldLanes,
     positions: &[(Seq, SeqRanges)],
     (keys, lanes): (&[BlockedGroupInLane], &[u32]),
@@ -209,7 +209,7 @@ fn settled_by_lanes(
     let mut by_old_lane = vec![Vec::new(); old.lanes.len()];
     for lane in keys.iter().map(|key| key.lane).collect::<BTreeSet<u32>>() {
         if let Some(blocked) = by_old_lane.get_mut(lane as usize) {
-            *blocked = blocked_events(state.stored(), &old.lanes[0].destination, lane)?;
+            *blocked = blocked_events(snapshot.stored(), &old.lanes[0].destination, lane)?;
         }
     }
     let mut all = by_old_lane.concat();
