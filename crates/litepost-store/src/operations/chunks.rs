@@ -33,8 +33,11 @@ impl TransactionBudget {
         Self { started_at: clock::instant(), rows: 0, bytes: 0 }
     }
 
-    pub(super) fn add(&mut self, rows: usize, bytes: i64) {
+    pub(super) fn add_rows(&mut self, rows: usize) {
         self.rows += rows;
+    }
+
+    pub(super) fn add_bytes(&mut self, bytes: i64) {
         self.bytes += bytes;
     }
 

@@ -2,6 +2,8 @@
 //!
 //! Nobody has asked for such a hold, so it ends when its dead letters are resolved. Invariant: their replays precede the held events.
 
+use std::collections::HashSet;
+
 use litepost_core::pipeline::{BlockedState, OperatorDecisions};
 use serde_json::json;
 
@@ -12,88 +14,106 @@ use crate::dead::DeadFilter;
 use crate::snapshot::Snapshot;
 use crate::{StoreError, clock, routing};
 
-/// A held key, with the ids of its unresolved dead letters of that kind.
-struct InDoubtKey {
+/// An ordering group that is held by dead letters which the destination may have applied.
+struct InDoubtGroup {
     destination: String,
-    key: BlockedGroupInLane,
+    held_group: BlockedGroupInLane,
     scope: OperationScope,
-    letters: Vec<i64>,
+    unresolved_ids: Vec<i64>,
 }
 
-fn held_keys(destination: &str) -> KeyFilter<'_> {
+/// Selects the groups that are held because the destination may have applied one of their events.
+fn in_doubt_filter(destination: &str) -> KeyFilter<'_> {
     KeyFilter {
         error_code: Some(OperatorDecisions::MAY_BE_APPLIED),
         ..KeyFilter::of(destination).in_state(BlockedState::Held)
     }
 }
 
-/// With `on_dead = "hold"`, the operator releases keys.
-fn find(snapshot: &dyn Snapshot, only: Option<&str>) -> Result<Vec<InDoubtKey>, StoreError> {
-    let mut doubts = Vec::new();
-    for destination in cursors::destinations(snapshot)?.into_iter().filter(|name| only.is_none_or(|only| only == name))
-    {
-        let keys = snapshot.keys(&held_keys(&destination), u32::MAX)?;
-        if keys.is_empty() || routing::holds_keys(snapshot.stored(), &destination)? {
+/// Finds the groups that are held by dead letters which the destination may have applied. Leaves out destinations with
+/// `on_dead = "hold"`, where the operator releases groups.
+fn find_in_doubt_groups(
+    snapshot: &dyn Snapshot,
+    only_destination: Option<&str>,
+) -> Result<Vec<InDoubtGroup>, StoreError> {
+    let is_selected = |destination: &String| only_destination.is_none_or(|name| name == destination);
+
+    let mut groups = Vec::new();
+    for destination in cursors::destinations(snapshot)?.into_iter().filter(is_selected) {
+        let held_groups = snapshot.keys(&in_doubt_filter(&destination), u32::MAX)?;
+        if held_groups.is_empty() || routing::holds_keys(snapshot.stored(), &destination)? {
             continue;
         }
-        let is_by_key = snapshot.split(&destination)?.ordering == litepost_core::Ordering::Key;
-        for key in keys {
-            let (scope, error_code) = (scope_of(&key.line), Some(OperatorDecisions::MAY_BE_APPLIED.into()));
-            let letters = snapshot.dead_letters(&DeadFilter {
-                done: Some(false),
-                error_code,
-                ..letter_filter(&destination, &scope)
-            })?;
-            let has_own_key = is_by_key && matches!(scope, OperationScope::Topic(_));
-            let letters =
-                letters.iter().filter(|letter| !has_own_key || letter.key.is_none()).map(|letter| letter.dead_id);
-            doubts.push(InDoubtKey { destination: destination.clone(), key, scope, letters: letters.collect() });
+
+        let assignment = snapshot.split(&destination)?;
+        let is_ordered_by_key = assignment.ordering == litepost_core::Ordering::Key;
+        for held_group in held_groups {
+            let scope = scope_of(&held_group.line);
+            let error_code = Some(OperatorDecisions::MAY_BE_APPLIED.into());
+            let unresolved_filter = DeadFilter { done: Some(false), error_code, ..letter_filter(&destination, &scope) };
+            let letters = snapshot.dead_letters(&unresolved_filter)?;
+
+            // When events are ordered by key, a topic's group has only those without a key.
+            let is_keyless_group = is_ordered_by_key && matches!(scope, OperationScope::Topic(_));
+            let group_letters = letters.iter().filter(|letter| !is_keyless_group || letter.key.is_none());
+            let unresolved_ids = group_letters.map(|letter| letter.dead_id).collect();
+            groups.push(InDoubtGroup { destination: destination.clone(), held_group, scope, unresolved_ids });
         }
     }
-    Ok(doubts)
+    Ok(groups)
 }
 
 impl Operator {
-    /// Replays in order the keys whose dead letters `selection` includes, and returns those replays.
+    /// Replays in order the selected dead letters that hold a group because the destination may have applied them.
+    /// Fails if `selection` includes only some of a group's.
     pub(super) fn replay_in_doubt_groups(&self, selection: &DeadFilter) -> Result<Vec<ReplayedDeadLetter>, StoreError> {
-        let doubts = self.read(|snapshot| find(snapshot, selection.destination.as_deref()))?;
-        if doubts.is_empty() {
+        let groups = self.read(|snapshot| find_in_doubt_groups(snapshot, selection.destination.as_deref()))?;
+        if groups.is_empty() {
             return Ok(Vec::new());
         }
-        let selected = self.admin.select_dead(selection)?.0.map(|row| row.map(|(id, _)| id));
-        let selected = selected.collect::<Result<std::collections::HashSet<_>, _>>()?;
-        let chosen: Vec<&InDoubtKey> =
-            doubts.iter().filter(|doubt| doubt.letters.iter().any(|id| selected.contains(id))).collect();
-        if let Some(doubt) = chosen.iter().find(|doubt| !doubt.letters.iter().all(|id| selected.contains(id))) {
+
+        let (selected_rows, _) = self.admin.select_dead(selection)?;
+        let selected_ids = selected_rows.map(|row| row.map(|(id, _)| id)).collect::<Result<HashSet<_>, _>>()?;
+        let is_selected = |dead_id: &i64| selected_ids.contains(dead_id);
+        let selected_groups: Vec<_> =
+            groups.iter().filter(|group| group.unresolved_ids.iter().any(is_selected)).collect();
+        if let Some(group) = selected_groups.iter().find(|group| !group.unresolved_ids.iter().all(is_selected)) {
             return Err(refused(
-                format!("{} has more dead letters that may be applied, and they must keep their order", doubt.key.line),
+                format!(
+                    "{} has more dead letters that may be applied, and they must keep their order",
+                    group.held_group.line
+                ),
                 "discard those that the destination has, then replay the others with one command",
             ));
         }
-        let mut replayed = Vec::new();
-        let in_doubt =
+
+        let mut replays = Vec::new();
+        let in_doubt_letters =
             DeadFilter { error_code: Some(OperatorDecisions::MAY_BE_APPLIED.into()), ..DeadFilter::default() };
-        for doubt in chosen {
-            replayed.extend(self.replay_scope_in_order(&doubt.destination, &doubt.scope, &in_doubt)?.report.replayed);
+        for group in selected_groups {
+            let outcome = self.replay_scope_in_order(&group.destination, &group.scope, &in_doubt_letters)?;
+            replays.extend(outcome.report.replayed);
         }
-        Ok(replayed)
+        Ok(replays)
     }
 
-    /// Releases the keys that have no such dead letter left.
-    pub(super) fn release_resolved_groups(&self, only: Option<&str>) -> Result<(), StoreError> {
-        let mut resolved = self.read(|snapshot| find(snapshot, only))?;
-        resolved.retain(|doubt| doubt.letters.is_empty());
-        for doubts in resolved.chunk_by(|one, next| one.destination == next.destination) {
-            let destination = &doubts[0].destination;
+    /// Releases the groups that were held by possibly applied dead letters, once all of those are resolved.
+    pub(super) fn release_resolved_groups(&self, only_destination: Option<&str>) -> Result<(), StoreError> {
+        let mut resolved_groups = self.read(|snapshot| find_in_doubt_groups(snapshot, only_destination))?;
+        resolved_groups.retain(|group| group.unresolved_ids.is_empty());
+
+        for destination_groups in resolved_groups.chunk_by(|a, b| a.destination == b.destination) {
+            let destination = &destination_groups[0].destination;
             self.with_exclusive_lanes("resume", destination, |tx| {
-                let mut doubts = find(&*tx, Some(destination))?;
-                doubts.retain(|doubt| doubt.letters.is_empty());
-                for InDoubtKey { key, .. } in &doubts {
-                    tx.write(|tx| {
-                        tx.release_keys(&held_keys(destination).in_lane(key.lane).in_line(&key.line), clock::wall())
-                    })?;
+                // The groups may have changed before the lanes were taken.
+                let mut groups = find_in_doubt_groups(&*tx, Some(destination))?;
+                groups.retain(|group| group.unresolved_ids.is_empty());
+
+                for InDoubtGroup { held_group, .. } in &groups {
+                    let group_filter = in_doubt_filter(destination).in_lane(held_group.lane).in_line(&held_group.line);
+                    tx.write(|tx| tx.release_keys(&group_filter, clock::wall()))?;
                 }
-                Ok(((), json!({ "error_code": OperatorDecisions::MAY_BE_APPLIED, "lines": doubts.len() })))
+                Ok(((), json!({ "error_code": OperatorDecisions::MAY_BE_APPLIED, "lines": groups.len() })))
             })?;
         }
         Ok(())

@@ -43,7 +43,7 @@ impl Operator {
         loop {
             let unfinished = self.with_exclusive_lanes("forget", destination, |tx| {
                 let Some(tx) = tx.writer() else { return Ok((None, Json::Null)) };
-                let mut chunk = TransactionBudget::start();
+                let mut budget = TransactionBudget::start();
                 if let Some(mut lanes) = lanes.take() {
                     // A relay may have settled more events before it handed over its lanes.
                     if progress(tx, destination)? != lanes.progress {
@@ -56,12 +56,12 @@ impl Operator {
                     routing::close(tx.stored(), destination, &lanes.states)?;
                     deletions = lanes.deletions;
                 }
-                if !delete_letters(tx, destination, &mut chunk, &mut done)?
-                    || !delete_marks(tx, destination, &mut chunk)?
-                    || !delete_keys(tx, destination, &mut chunk, &mut deletions)?
+                if !delete_letters(tx, destination, &mut budget, &mut done)?
+                    || !delete_marks(tx, destination, &mut budget)?
+                    || !delete_keys(tx, destination, &mut budget, &mut deletions)?
                 {
                     pause_while_unfinished(tx, destination, "forget", true)?;
-                    return Ok((Some(chunk), Json::Null));
+                    return Ok((Some(budget), Json::Null));
                 }
                 // The ledger must not claim a later destination's events as applied.
                 invalidate_ledger(tx, destination)?;
@@ -73,8 +73,8 @@ impl Operator {
                 Ok((None, json!(answer)))
             })?;
             self.report_progress(if unfinished.is_some() { done } else { total }, total);
-            let Some(chunk) = unfinished else { return Ok(answer) };
-            self.yield_write_lock(&chunk);
+            let Some(budget) = unfinished else { return Ok(answer) };
+            self.yield_write_lock(&budget);
         }
     }
 }
@@ -166,7 +166,7 @@ fn require_no_replays(snapshot: &dyn Snapshot, destination: &str, settled: Seq) 
 fn delete_letters(
     tx: &dyn AdminTx,
     destination: &str,
-    chunk: &mut TransactionBudget,
+    budget: &mut TransactionBudget,
     done: &mut i64,
 ) -> Result<bool, StoreError> {
     loop {
@@ -182,10 +182,11 @@ fn delete_letters(
             if letter.replayed_at.or(letter.discarded_at).is_none() {
                 require_resolved(tx, destination)?;
             }
-            if chunk.is_full() {
+            if budget.is_full() {
                 return Ok(false);
             }
-            chunk.add(1, tx.dead_summary(letter.dead_id)?.map_or(0, |(_, bytes)| bytes));
+            budget.add_rows(1);
+            budget.add_bytes(tx.dead_summary(letter.dead_id)?.map_or(0, |(_, bytes)| bytes));
             tx.purge(destination, letter.dead_id)?;
             *done += 1;
         }
@@ -193,11 +194,11 @@ fn delete_letters(
 }
 
 /// Deletes skip marks until the chunk is full. True when none is left.
-fn delete_marks(tx: &dyn AdminTx, destination: &str, chunk: &mut TransactionBudget) -> Result<bool, StoreError> {
+fn delete_marks(tx: &dyn AdminTx, destination: &str, budget: &mut TransactionBudget) -> Result<bool, StoreError> {
     loop {
         let deleted = tx.delete_marks(destination, 500)?;
-        chunk.add(deleted, 0);
-        if deleted == 0 || chunk.is_full() {
+        budget.add_rows(deleted);
+        if deleted == 0 || budget.is_full() {
             return Ok(deleted == 0);
         }
     }
@@ -207,15 +208,15 @@ fn delete_marks(tx: &dyn AdminTx, destination: &str, chunk: &mut TransactionBudg
 fn delete_keys(
     tx: &dyn AdminTx,
     destination: &str,
-    chunk: &mut TransactionBudget,
+    budget: &mut TransactionBudget,
     deletions: &mut Vec<LaneChangeWrite>,
 ) -> Result<bool, StoreError> {
     let mut moved = BlockedCountDeltas::default();
     while deletions.len() > 1
-        && !chunk.is_full()
+        && !budget.is_full()
         && let Some(write) = deletions.pop()
     {
-        chunk.add(write.apply(tx, destination, &mut moved)?, 0);
+        budget.add_rows(write.apply(tx, destination, &mut moved)?);
     }
     moved.save(tx, destination).map(|()| deletions.len() <= 1)
 }

@@ -50,6 +50,7 @@ struct InOrderReplayRequest<'a> {
 }
 
 impl<'a> InOrderReplayRequest<'a> {
+    /// The new body of `letter`, if this request edits it.
     fn edited_body_of(self, letter: &DeadSummary) -> Option<&'a NewBody> {
         self.edit.filter(|(dead_id, _)| *dead_id == letter.dead_id).map(|(_, body)| body)
     }
@@ -87,54 +88,61 @@ impl Operator {
         )
     }
 
+    /// Selects the dead letters of `request`, and replays them in order in as many transactions as they need.
     fn run_in_order(
         &self,
         action: &'static str,
         request: InOrderReplayRequest<'_>,
     ) -> Result<InOrderReplayOutcome, StoreError> {
-        let mut left = self.read(|snapshot| groups::select_groups(snapshot, request))?;
-        let is_long = count(&left) > CHUNK_ROWS_MIN;
-        if (is_long || left.len() > 1) && !self.dry_run {
+        let mut remaining_groups = self.read(|snapshot| groups::select_groups(snapshot, request))?;
+        let has_many_letters = count_letters(&remaining_groups) > CHUNK_ROWS_MIN;
+        if (has_many_letters || remaining_groups.len() > 1) && !self.dry_run {
             // A refusal must come before the first chunk.
-            self.read(|snapshot| replay_chunk(OperationTx::DryRun(snapshot), request, &mut left.clone()))?;
+            self.read(|snapshot| replay_chunk(OperationTx::DryRun(snapshot), request, &mut remaining_groups.clone()))?;
         }
-        let newest = left.iter().flat_map(|group| &group.letters).map(|letter| letter.dead_id).max();
-        let mut newer = Some(DeadFilter {
-            after: newest.unwrap_or(0),
+
+        let newest_id = remaining_groups.iter().flat_map(|group| &group.letters).map(|letter| letter.dead_id).max();
+        let mut newer_letters_filter = Some(DeadFilter {
+            after: newest_id.unwrap_or(0),
             done: Some(false),
             ..letter_filter(request.destination, request.scope)
         });
-        let mut all = InOrderReplayReport { replayed: Vec::new(), put_back: false };
-        let mut left_open_count = count_left_open(&left);
+        let mut report = InOrderReplayReport { replayed: Vec::new(), put_back: false };
+        let mut left_open_count = count_left_open(&remaining_groups);
 
         loop {
-            let (done, chunk) = self.with_exclusive_lanes(action, request.destination, |tx| {
-                // The relay may save more dead letters when it hands over its lanes.
-                if let Some(newer) = newer.take()
-                    && (!is_long || tx.count_dead(&newer)? > 0)
+            let (chunk_report, budget) = self.with_exclusive_lanes(action, request.destination, |tx| {
+                // The relay may save more dead letters when it hands over its lanes, so the first chunk selects again.
+                if let Some(filter) = newer_letters_filter.take()
+                    && (!has_many_letters || tx.count_dead(&filter)? > 0)
                 {
-                    left = groups::select_groups(&*tx, request)?;
-                    left_open_count = count_left_open(&left);
+                    remaining_groups = groups::select_groups(&*tx, request)?;
+                    left_open_count = count_left_open(&remaining_groups);
                 }
-                let (done, chunk) = replay_chunk(tx, request, &mut left)?;
-                let mut detail = json!({ "letters": done.replayed, "put_back": done.put_back });
-                detail[request.scope.kind()] = json!(request.scope.name());
-                if let Some((dead_id, body)) = request.edit {
-                    detail["letter"] = json!(done.replayed.iter().find(|letter| letter.dead_id == dead_id));
-                    detail["payload"] = json!(body.payload.is_some());
-                    detail["headers"] = json!(body.headers.is_some());
+                let (chunk_report, budget) = replay_chunk(tx, request, &mut remaining_groups)?;
+
+                let replays = &chunk_report.replayed;
+                let mut audit_detail = json!({ "letters": replays, "put_back": chunk_report.put_back });
+                audit_detail[request.scope.kind()] = json!(request.scope.name());
+                if let Some((edited_id, body)) = request.edit {
+                    audit_detail["letter"] = json!(replays.iter().find(|replay| replay.dead_id == edited_id));
+                    audit_detail["payload"] = json!(body.payload.is_some());
+                    audit_detail["headers"] = json!(body.headers.is_some());
                 }
-                Ok(((done, chunk), detail))
+                Ok(((chunk_report, budget), audit_detail))
             })?;
-            all.replayed.extend(done.replayed);
-            all.put_back |= done.put_back;
-            let number = |letters: usize| i64::try_from(letters).unwrap_or(i64::MAX);
-            self.report_progress(number(all.replayed.len()), number(all.replayed.len() + count(&left)));
-            if left.is_empty() {
-                all.replayed.sort_by_key(|letter| letter.replayed_as);
-                return Ok(InOrderReplayOutcome { report: all, left_open_count });
+            report.replayed.extend(chunk_report.replayed);
+            report.put_back |= chunk_report.put_back;
+
+            let to_i64 = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
+            let replayed_count = report.replayed.len();
+            self.report_progress(to_i64(replayed_count), to_i64(replayed_count + count_letters(&remaining_groups)));
+
+            if remaining_groups.is_empty() {
+                report.replayed.sort_by_key(|replay| replay.replayed_as);
+                return Ok(InOrderReplayOutcome { report, left_open_count });
             }
-            self.yield_write_lock(&chunk);
+            self.yield_write_lock(&budget);
         }
     }
 }
@@ -159,37 +167,39 @@ pub fn has_dead_letters(
     Ok(snapshot.count_dead(&DeadFilter { done: Some(false), ..letter_filter(destination, scope) })? > 0)
 }
 
-/// The dead letters of a key or topic, resolved or not.
+/// Selects the dead letters of a key or topic, resolved or not.
 pub(super) fn letter_filter(destination: &str, scope: &OperationScope) -> DeadFilter {
-    let all = DeadFilter { destination: Some(destination.into()), ..DeadFilter::default() };
+    let destination_filter = DeadFilter { destination: Some(destination.into()), ..DeadFilter::default() };
     match scope {
-        OperationScope::Key(key) => DeadFilter { key: Some(key.clone()), ..all },
-        OperationScope::Topic(topic) => DeadFilter { topic: Some(topic.clone()), ..all },
-        OperationScope::Destination => all,
+        OperationScope::Key(key) => DeadFilter { key: Some(key.clone()), ..destination_filter },
+        OperationScope::Topic(topic) => DeadFilter { topic: Some(topic.clone()), ..destination_filter },
+        OperationScope::Destination => destination_filter,
     }
 }
 
-/// The events that may be in a key's or a topic's ordering group.
-pub(super) fn scope_of(line: &OrderingGroup) -> OperationScope {
-    let name = line.name.to_string();
-    if line.kind == OrderingGroupKind::Key { OperationScope::Key(name) } else { OperationScope::Topic(name) }
+/// The key or topic whose events may be in `group`.
+pub(super) fn scope_of(group: &OrderingGroup) -> OperationScope {
+    let name = group.name.to_string();
+    if group.kind == OrderingGroupKind::Key { OperationScope::Key(name) } else { OperationScope::Topic(name) }
 }
 
-fn count(groups: &[InOrderReplayGroup]) -> usize {
+fn count_letters(groups: &[InOrderReplayGroup]) -> usize {
     groups.iter().map(|group| group.letters.len()).sum()
 }
 
+/// Counts the dead letters of `groups` that the replay leaves unresolved.
 fn count_left_open(groups: &[InOrderReplayGroup]) -> usize {
     groups.iter().map(|group| group.left_open_count).sum()
 }
 
-/// Replays dead letters and removes them from `left`, until the chunk is full. A dry run covers all of them.
+/// Replays dead letters and removes them from `remaining_groups`, until the transaction's budget is used up. A dry run
+/// covers all of them.
 fn replay_chunk(
     tx: OperationTx<'_>,
     request: InOrderReplayRequest<'_>,
-    left: &mut Vec<InOrderReplayGroup>,
+    remaining_groups: &mut Vec<InOrderReplayGroup>,
 ) -> Result<(InOrderReplayReport, TransactionBudget), StoreError> {
-    if left.is_empty() {
+    if remaining_groups.is_empty() {
         let InOrderReplayRequest { destination, scope, .. } = request;
         let message = format!("{destination} has no dead letter with the {} {} to replay", scope.kind(), scope.name());
         let hint = if has_dead_letters(&*tx, destination, scope)? {
@@ -199,65 +209,86 @@ fn replay_chunk(
         };
         return Err(refused(message, hint));
     }
-    let (mut chunk, mut appender) = (TransactionBudget::start(), ReplayAppender::default());
-    let step = if tx.writer().is_some() { CHUNK_ROWS_MIN } else { usize::MAX };
-    let mut done = InOrderReplayReport { replayed: Vec::new(), put_back: false };
-    while let Some(group) = left.first_mut().filter(|_| tx.writer().is_none() || !chunk.is_full()) {
-        // Dead letters are appended oldest first, and put back newest first.
-        let newest = group.letters.len().saturating_sub(step);
-        let replayed = match group.held_key(&*tx, request.destination)? {
+
+    let mut budget = TransactionBudget::start();
+    let mut appender = ReplayAppender::default();
+    let is_dry_run = tx.writer().is_none();
+    let batch_size = if is_dry_run { usize::MAX } else { CHUNK_ROWS_MIN };
+    let mut report = InOrderReplayReport { replayed: Vec::new(), put_back: false };
+
+    while let Some(group) = remaining_groups.first_mut()
+        && (is_dry_run || !budget.is_full())
+    {
+        // Dead letters are appended oldest first, and put back at their own positions newest first.
+        let newest_batch_start = group.letters.len().saturating_sub(batch_size);
+        let replays = match group.reload_held_group(&*tx, request.destination)? {
             None => {
-                let letters: Vec<_> = group.letters.drain(..step.min(group.letters.len())).collect();
-                append(tx, request, &letters, &mut appender, &mut chunk)?
+                let oldest_letters: Vec<_> = group.letters.drain(..batch_size.min(group.letters.len())).collect();
+                append_replays(tx, request, &oldest_letters, &mut appender, &mut budget)?
             }
-            Some(held)
-                if group.is_in_place && put_back::is_possible(&*tx, request, &held, &group.letters[newest..])? =>
+            Some(held_group)
+                if group.can_put_back
+                    && put_back::is_possible(&*tx, request, &held_group, &group.letters[newest_batch_start..])? =>
             {
-                put_back::run(tx, held, &group.letters.split_off(newest), newest == 0, &mut chunk)?
+                let newest_letters = group.letters.split_off(newest_batch_start);
+                let releases_group = newest_batch_start == 0;
+                put_back::reinstate_letters(tx, held_group, &newest_letters, releases_group, &mut budget)?
             }
-            Some(held) => {
-                requeue::run(tx, request, &held, &std::mem::take(&mut group.letters), &mut appender, &mut chunk)?
+            Some(held_group) => {
+                let letters = std::mem::take(&mut group.letters);
+                requeue::requeue_group(tx, request, &held_group, &letters, &mut appender, &mut budget)?
             }
         };
-        if group.held.is_some() {
-            tx.write(|tx| replayed.iter().try_for_each(|replay| check_readable(tx, replay)))?;
-            done.put_back = true;
+
+        if group.held_group.is_some() {
+            tx.write(|tx| replays.iter().try_for_each(|replay| require_well_formed(tx, replay)))?;
+            report.put_back = true;
         }
-        done.replayed.extend(replayed);
-        left.retain(|group| !group.letters.is_empty());
+        report.replayed.extend(replays);
+        remaining_groups.retain(|group| !group.letters.is_empty());
     }
-    Ok((done, chunk))
+    Ok((report, budget))
 }
 
 /// Appends the replays of `letters` to the log.
-fn append(
+fn append_replays(
     tx: OperationTx<'_>,
     request: InOrderReplayRequest<'_>,
     letters: &[DeadSummary],
     appender: &mut ReplayAppender,
-    chunk: &mut TransactionBudget,
+    budget: &mut TransactionBudget,
 ) -> Result<Vec<ReplayedDeadLetter>, StoreError> {
-    let (mut replayed, unchanged) = (Vec::new(), NewBody::default());
+    let mut replays = Vec::new();
+    let unchanged_body = NewBody::default();
     for letter in letters {
-        let bytes = claim(&*tx, letter, chunk)?;
-        replayed.push(appender.append(tx, letter, bytes, request.edited_body_of(letter).unwrap_or(&unchanged))?);
+        let bytes = recheck_and_add_to_budget(&*tx, letter, budget)?;
+        let body = request.edited_body_of(letter).unwrap_or(&unchanged_body);
+        let replay = appender.append(tx, letter, bytes, body)?;
+        replays.push(replay);
     }
-    Ok(replayed)
+    Ok(replays)
 }
 
-/// Adds a dead letter to the chunk, and returns its size.
-fn claim(snapshot: &dyn Snapshot, letter: &DeadSummary, chunk: &mut TransactionBudget) -> Result<i64, StoreError> {
+/// Checks that a dead letter is unchanged, counts it against the transaction's budget, and returns its size in bytes.
+fn recheck_and_add_to_budget(
+    snapshot: &dyn Snapshot,
+    letter: &DeadSummary,
+    budget: &mut TransactionBudget,
+) -> Result<i64, StoreError> {
     // Another operator may have resolved or purged it since the selection, and its id may have been reused.
-    let (current, bytes) = read_unresolved_letter(snapshot, letter.dead_id)?;
-    if current != *letter {
+    let (stored_letter, bytes) = read_unresolved_letter(snapshot, letter.dead_id)?;
+    if stored_letter != *letter {
         return Err(unknown_letter_error(letter.dead_id));
     }
-    chunk.add(1, bytes);
+
+    budget.add_rows(1);
+    budget.add_bytes(bytes);
     Ok(bytes)
 }
 
-/// A malformed event becomes a dead letter that holds nothing, so the held events would be delivered without it.
-fn check_readable(snapshot: &dyn Snapshot, replay: &ReplayedDeadLetter) -> Result<(), StoreError> {
+/// Fails if the replayed event is malformed. It would become a dead letter that holds no group, so the held events
+/// would be delivered without it.
+fn require_well_formed(snapshot: &dyn Snapshot, replay: &ReplayedDeadLetter) -> Result<(), StoreError> {
     match snapshot.event(replay.replayed_as)?.and_then(|event| event.defect.clone()) {
         Some(defect) => Err(malformed_letter_error(replay.dead_id, &defect)),
         None => Ok(()),

@@ -121,17 +121,17 @@ impl Operator {
                 return Ok(false);
             }
             tx.fence(Some(destination))?;
-            let (mut chunk, mut moved) = (TransactionBudget::start(), BlockedCountDeltas::default());
-            while let Some(write) = writes.next_if(|_| !chunk.is_full()) {
+            let (mut budget, mut moved) = (TransactionBudget::start(), BlockedCountDeltas::default());
+            while let Some(write) = writes.next_if(|_| !budget.is_full()) {
                 if write.is_switch() {
                     tx.audit(&self.attribution, ACTION, Some(destination), &json!(changed))?;
                 }
-                chunk.add(write.apply(&*tx, destination, &mut moved)?, 0);
+                budget.add_rows(write.apply(&*tx, destination, &mut moved)?);
             }
             moved.save(&*tx, destination)?;
             planned = tokens(&*tx, destination)?;
             commit(tx, ACTION)?;
-            self.yield_write_lock(&chunk);
+            self.yield_write_lock(&budget);
         }
         Ok(true)
     }

@@ -37,7 +37,8 @@ pub struct ReplayedDeadLetter {
 
 impl ReplayedDeadLetter {
     pub(super) fn new(letter: &DeadSummary, replayed_as: Seq) -> Self {
-        let (destination, id) = (letter.destination.clone(), letter.id.clone());
+        let destination = letter.destination.clone();
+        let id = letter.id.clone();
         Self { dead_id: letter.dead_id, destination, id, seq: letter.seq, replayed_as, waits: false }
     }
 }
@@ -56,11 +57,15 @@ impl Operator {
     pub fn replay_edited(&mut self, dead_id: i64, body: &NewBody) -> Result<ReplayedDeadLetter, StoreError> {
         self.run_audited("edit", None, CommitOrder::DurableFirst, |tx| {
             let (letter, bytes) = read_unresolved_letter(&*tx, dead_id)?;
-            let replayed = ReplayAppender::default().append(tx, &letter, bytes, body)?;
-            let detail = json!({
-                "destination": letter.destination, "letter": replayed, "payload": body.payload.is_some(), "headers": body.headers.is_some(),
+            let replay = ReplayAppender::default().append(tx, &letter, bytes, body)?;
+
+            let audit_detail = json!({
+                "destination": letter.destination,
+                "letter": replay,
+                "payload": body.payload.is_some(),
+                "headers": body.headers.is_some(),
             });
-            Ok((replayed, detail))
+            Ok((replay, audit_detail))
         })
     }
 }
@@ -68,6 +73,7 @@ impl Operator {
 /// A dead letter and its size. Fails unless it exists and is neither replayed nor discarded.
 pub(super) fn read_unresolved_letter(snapshot: &dyn Snapshot, dead_id: i64) -> Result<(DeadSummary, i64), StoreError> {
     let Some((letter, bytes)) = snapshot.dead_summary(dead_id)? else { return Err(unknown_letter_error(dead_id)) };
+
     if let Some(seq) = letter.replayed_as {
         return Err(refused(
             format!("dead letter {dead_id} was already replayed as event {seq}"),
@@ -84,14 +90,14 @@ pub(super) fn unknown_letter_error(dead_id: i64) -> StoreError {
     refused(format!("there is no dead letter {dead_id}"), "run `litepost dead list` to see the dead letters")
 }
 
-/// The fields that decide the lane and the ordering group of a replay at `seq`.
+/// Builds a stand-in for the replay of `letter` at `seq`, with only the fields that decide its lane and ordering group.
 pub(super) fn replay_envelope(letter: &DeadSummary, seq: Seq) -> Event {
     let mut event = Event::new(seq, "", &letter.topic, "");
     event.key = letter.key.as_deref().map(Into::into);
     event
 }
 
-fn full(action: &str) -> StoreError {
+fn outbox_full_error(action: &str) -> StoreError {
     refused(
         format!("cannot {action}: the outbox is full"),
         "wait for the backlog to drain, skip unwanted events, or raise max_pending",
@@ -104,14 +110,15 @@ pub(super) struct ReplayAppender(Option<PredictedLog>);
 
 /// The log as it would be after the replays so far.
 struct PredictedLog {
-    newest: Seq,
+    newest_seq: Seq,
     /// The last position that `max_pending` allows.
-    allowed: Seq,
+    last_allowed_seq: Seq,
     free_bytes: i64,
 }
 
 impl ReplayAppender {
-    /// `bytes` is the size of the payload and headers.
+    /// Appends the replay of `letter` to the log, or predicts its position in a dry run. `bytes` is the size of the
+    /// payload and headers.
     pub(super) fn append(
         &mut self,
         tx: OperationTx<'_>,
@@ -120,25 +127,27 @@ impl ReplayAppender {
         body: &NewBody,
     ) -> Result<ReplayedDeadLetter, StoreError> {
         // Nobody would deliver or miss a replay for an unknown destination.
-        let split = tx.split(&letter.destination).map_err(|error| match error {
+        let assignment = tx.split(&letter.destination).map_err(|error| match error {
             StoreError::UnknownDestination { .. } => refused(
                 format!("destination {} of dead letter {} is no longer registered", letter.destination, letter.dead_id),
                 "start the relay once to register that destination, or export the dead letter and enqueue its event again",
             ),
-            other => other,
+            other_error => other_error,
         })?;
-        let seq = match tx.writer() {
+
+        let replay_seq = match tx.writer() {
             Some(tx) => tx.append_replay(letter.dead_id, body, clock::wall())?,
-            None => self.predict(&*tx, bytes)?,
+            None => self.predict_append(&*tx, bytes)?,
         };
-        let Some(seq) = seq else {
-            return Err(full(&format!("replay dead letter {}", letter.dead_id)));
+        let Some(replay_seq) = replay_seq else {
+            return Err(outbox_full_error(&format!("replay dead letter {}", letter.dead_id)));
         };
-        let event = replay_envelope(letter, seq);
-        let line = OrderingGroup::of(&event, split.ordering);
-        let key = KeyFilter::of(&letter.destination).in_lane(split.lane_of(&event)).in_line(&line);
-        let waits = tx.key_totals(&key.in_state(BlockedState::Held))?.keys > 0;
-        Ok(ReplayedDeadLetter { waits, ..ReplayedDeadLetter::new(letter, seq) })
+
+        let event = replay_envelope(letter, replay_seq);
+        let group = OrderingGroup::of(&event, assignment.ordering);
+        let group_filter = KeyFilter::of(&letter.destination).in_lane(assignment.lane_of(&event)).in_line(&group);
+        let is_group_held = tx.key_totals(&group_filter.in_state(BlockedState::Held))?.keys > 0;
+        Ok(ReplayedDeadLetter { waits: is_group_held, ..ReplayedDeadLetter::new(letter, replay_seq) })
     }
 
     /// Appends a stored event again for one destination, and returns the position of the copy.
@@ -149,28 +158,33 @@ impl ReplayAppender {
         seq: Seq,
         bytes: i64,
     ) -> Result<Seq, StoreError> {
-        let copy = match tx.writer() {
+        let copy_seq = match tx.writer() {
             Some(tx) => tx.append_copy(destination, seq)?,
-            None => self.predict(&*tx, bytes)?,
+            None => self.predict_append(&*tx, bytes)?,
         };
-        copy.ok_or_else(|| full(&format!("append the held event {seq} after the replay")))
+        copy_seq.ok_or_else(|| outbox_full_error(&format!("append the held event {seq} after the replay")))
     }
 
-    fn predict(&mut self, snapshot: &dyn Snapshot, bytes: i64) -> Result<Option<Seq>, StoreError> {
+    /// Simulates an append for a dry run. Returns the new position, or `None` if the outbox would be full.
+    fn predict_append(&mut self, snapshot: &dyn Snapshot, bytes: i64) -> Result<Option<Seq>, StoreError> {
         let log = if let Some(log) = &mut self.0 {
             log
         } else {
-            let acked = snapshot.cursors()?.iter().map(|lane| lane.acked.0).min().unwrap_or(0);
+            let slowest_cursor = snapshot.cursors()?.iter().map(|lane| lane.acked.0).min().unwrap_or(0);
+            let newest_seq = head(snapshot)?;
+            let max_pending = snapshot.max_pending()?;
             self.0.insert(PredictedLog {
-                newest: head(snapshot)?,
-                allowed: Seq(snapshot.max_pending()?.map_or(i64::MAX, |limit| acked.saturating_add(limit))),
+                newest_seq,
+                last_allowed_seq: Seq(max_pending.map_or(i64::MAX, |limit| slowest_cursor.saturating_add(limit))),
                 free_bytes: snapshot.free_bytes()?.unwrap_or(i64::MAX),
             })
         };
-        if log.newest >= log.allowed || log.free_bytes <= 0 {
+        if log.newest_seq >= log.last_allowed_seq || log.free_bytes <= 0 {
             return Ok(None);
         }
-        (log.newest, log.free_bytes) = (log.newest.next(), log.free_bytes - bytes);
-        Ok(Some(log.newest))
+
+        log.newest_seq = log.newest_seq.next();
+        log.free_bytes -= bytes;
+        Ok(Some(log.newest_seq))
     }
 }

@@ -52,11 +52,11 @@ impl Operator {
         }
         // A refusal may no longer apply once the relay has saved its progress.
         let counts = self.count_topics(preview.ok())?;
-        let (answer, mut next, mut chunk) = self.with_exclusive_lanes("rewind", destination, |tx| {
-            let (mut chunk, mut next) = (TransactionBudget::start(), None);
+        let (answer, mut next, mut budget) = self.with_exclusive_lanes("rewind", destination, |tx| {
+            let (mut budget, mut next) = (TransactionBudget::start(), None);
             let answer = plan(&*tx, destination, to, self.reapply, counts.first)?;
             tx.write(|tx| {
-                next = resolve_letters(tx, destination, answer.first, &mut chunk)?;
+                next = resolve_letters(tx, destination, answer.first, &mut budget)?;
                 for lane in cursors::read_valid_lanes(tx, Some(destination))? {
                     let unblocked = reset_keys(tx, destination, lane.lane, answer.first)?;
                     move_cursor_back(tx, lane, answer.first.prev(), SeqRanges::default(), unblocked)?;
@@ -65,15 +65,15 @@ impl Operator {
                 tx.clear_undelivered(destination, answer.first)?;
                 counts.record(tx, destination, &answer)
             })?;
-            Ok(((answer, next, chunk), json!(answer)))
+            Ok(((answer, next, budget), json!(answer)))
         })?;
         while let Some(first) = next {
             self.report_progress(first.0 - answer.first.0, answer.events);
-            self.yield_write_lock(&chunk);
-            (next, chunk) = self.with_exclusive_lanes("rewind", destination, |tx| {
-                let mut chunk = TransactionBudget::start();
-                let next = tx.writer().map_or(Ok(None), |tx| resolve_letters(tx, destination, first, &mut chunk))?;
-                Ok(((next, chunk), Json::Null))
+            self.yield_write_lock(&budget);
+            (next, budget) = self.with_exclusive_lanes("rewind", destination, |tx| {
+                let mut budget = TransactionBudget::start();
+                let next = tx.writer().map_or(Ok(None), |tx| resolve_letters(tx, destination, first, &mut budget))?;
+                Ok(((next, budget), Json::Null))
             })?;
         }
         self.report_progress(answer.events, answer.events);
@@ -174,14 +174,14 @@ fn resolve_letters(
     tx: &dyn AdminTx,
     destination: &str,
     first: Seq,
-    chunk: &mut TransactionBudget,
+    budget: &mut TransactionBudget,
 ) -> Result<Option<Seq>, StoreError> {
     const STEP: u16 = 25;
     let mut next = Some(first);
     while let Some(first) = next {
         next = tx.resolve_from(destination, first, STEP, clock::wall())?;
-        chunk.add(STEP.into(), 0);
-        if chunk.is_full() {
+        budget.add_rows(STEP.into());
+        if budget.is_full() {
             break;
         }
     }

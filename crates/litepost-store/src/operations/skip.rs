@@ -78,13 +78,13 @@ impl Operator {
                 read_up_to = page.get(usize::from(PAGE) - 1).copied().unwrap_or(last);
                 queue.extend(page);
             }
-            let (skipped, chunk) = self.with_exclusive_lanes("skip", destination, |tx| {
-                let (mut chunk, pending, mut skipped) =
+            let (skipped, budget) = self.with_exclusive_lanes("skip", destination, |tx| {
+                let (mut budget, pending, mut skipped) =
                     (TransactionBudget::start(), PendingEventFilter::read(&*tx, destination)?, Vec::new());
-                while !chunk.is_full()
+                while !budget.is_full()
                     && let Some(seq) = queue.pop_front()
                 {
-                    chunk.add(1, 0);
+                    budget.add_rows(1);
                     // The event may have been delivered and pruned since it was read.
                     let Some(event) = tx.envelope(seq)? else { continue };
                     if pending.contains(&*tx, &event)? && mark(tx, destination, seq)? {
@@ -94,7 +94,7 @@ impl Operator {
                 tx.write(|tx| pause_while_unfinished(tx, destination, "skip", !queue.is_empty() || read_up_to < last))?;
                 let detail = json!({ "scope": scope.kind(), "name": scope.name(), "seqs": skipped });
                 let detail = if is_first || !skipped.is_empty() { detail } else { Json::Null };
-                Ok(((skipped, chunk), detail))
+                Ok(((skipped, budget), detail))
             })?;
             each(skipped);
             let done_up_to = queue.front().map_or(read_up_to, |seq| seq.prev());
@@ -103,7 +103,7 @@ impl Operator {
                 return Ok(());
             }
             is_first = false;
-            self.yield_write_lock(&chunk);
+            self.yield_write_lock(&budget);
         }
     }
 }

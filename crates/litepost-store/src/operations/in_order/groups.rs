@@ -23,137 +23,160 @@ use crate::snapshot::{DeadRead, Snapshot};
 #[derive(Clone)]
 pub(super) struct InOrderReplayGroup {
     /// The lane and the ordering group, if it is held.
-    pub(super) held: Option<(u32, OrderingGroup)>,
+    pub(super) held_group: Option<(u32, OrderingGroup)>,
     /// In the order of delivery.
     pub(super) letters: Vec<DeadSummary>,
     /// Whether all of them could be put back when they were selected.
-    pub(super) is_in_place: bool,
+    pub(super) can_put_back: bool,
     /// The number of a held group's dead letters that stay open.
     pub(super) left_open_count: usize,
 }
 
 impl InOrderReplayGroup {
-    /// The current state of a held group. Fails if it is no longer held.
-    pub(super) fn held_key(
+    /// Reads the current state of the held group; `None` if these dead letters have none. Fails if it is no longer
+    /// held.
+    pub(super) fn reload_held_group(
         &self,
         snapshot: &dyn Snapshot,
         destination: &str,
     ) -> Result<Option<BlockedGroupInLane>, StoreError> {
-        let Some((lane, line)) = &self.held else { return Ok(None) };
-        let released = || {
+        let Some((lane, group)) = &self.held_group else { return Ok(None) };
+
+        let released_error = || {
             refused(
-                format!("{line} was released during the replay"),
+                format!("{group} was released during the replay"),
                 "check `litepost status`, then run the command again",
             )
         };
-        find_held_group(snapshot, destination, *lane, line)?.ok_or_else(released).map(Some)
+        find_held_group(snapshot, destination, *lane, group)?.ok_or_else(released_error).map(Some)
     }
 }
 
-/// The groups that `request` replays. None of them is empty.
+/// Selects the dead letters of `request`, with one entry for each held ordering group and one for all other dead
+/// letters. No entry is empty.
 pub(super) fn select_groups(
     snapshot: &dyn Snapshot,
     request: InOrderReplayRequest<'_>,
 ) -> Result<Vec<InOrderReplayGroup>, StoreError> {
     let assignment = snapshot.split(request.destination)?;
     let letters = letters_in_scope(snapshot, request.destination, request.scope, &assignment)?;
-    if let Some((dead_id, _)) = request.edit
-        && !letters.iter().any(|letter| letter.dead_id == dead_id && is_unresolved(letter))
+    if let Some((edited_id, _)) = request.edit
+        && !letters.iter().any(|letter| letter.dead_id == edited_id && is_unresolved(letter))
     {
-        return Err(read_unresolved_letter(snapshot, dead_id).err().unwrap_or_else(|| unknown_letter_error(dead_id)));
+        let specific_error = read_unresolved_letter(snapshot, edited_id).err();
+        return Err(specific_error.unwrap_or_else(|| unknown_letter_error(edited_id)));
     }
 
-    let selection = LetterSelection::of(request);
+    let selection = LetterSelection::from_request(request);
+    // A group that is not held maps to `None`, so that it is looked up only once.
     let mut held_groups = BTreeMap::new();
     for letter in letters.iter().filter(|letter| selection.includes(letter)) {
         if let Entry::Vacant(entry) = held_groups.entry(lane_and_group_of_letter(letter, &assignment)) {
             let (lane, group) = entry.key();
-            let held = find_held_group(snapshot, request.destination, *lane, group)?;
-            entry.insert(held.map(|held| (held, Vec::new())));
+            let held_group = find_held_group(snapshot, request.destination, *lane, group)?;
+            entry.insert(held_group.map(|held_group| (held_group, Vec::new())));
         }
     }
 
-    let mut flowing = Vec::new();
+    let mut unheld_letters = Vec::new();
     for letter in letters {
         match held_groups.get_mut(&lane_and_group_of_letter(&letter, &assignment)) {
-            Some(Some((_, letters))) => letters.push(letter),
-            _ if selection.includes(&letter) => flowing.push(letter),
+            Some(Some((_, group_letters))) => group_letters.push(letter),
+            _ if selection.includes(&letter) => unheld_letters.push(letter),
             _ => {}
         }
     }
 
-    let mut groups = Vec::new();
-    for (held, mut letters) in held_groups.into_values().flatten() {
+    let mut replay_groups = Vec::new();
+    for (held_group, mut group_letters) in held_groups.into_values().flatten() {
         // A key of a strict topic shares its group with other keys.
-        let group_scope = scope_of(&held.line);
+        let group_scope = scope_of(&held_group.line);
         if group_scope != *request.scope {
-            letters = letters_in_scope(snapshot, request.destination, &group_scope, &assignment)?;
+            group_letters = letters_in_scope(snapshot, request.destination, &group_scope, &assignment)?;
         }
-        groups.extend(select_held(snapshot, request, &assignment, held, letters)?);
+        replay_groups.extend(select_in_held_group(snapshot, request, &assignment, held_group, group_letters)?);
     }
-    if !flowing.is_empty() {
-        groups.push(InOrderReplayGroup { held: None, letters: flowing, is_in_place: false, left_open_count: 0 });
+    if !unheld_letters.is_empty() {
+        replay_groups.push(InOrderReplayGroup {
+            held_group: None,
+            letters: unheld_letters,
+            can_put_back: false,
+            left_open_count: 0,
+        });
     }
 
     for &dead_id in &request.selection.ids {
-        // A command that finishes an interrupted one names dead letters that are replayed already.
+        // Named dead letters must be unresolved, but a command that finishes an interrupted one names replayed ones.
         let is_replayed = snapshot.dead_summary(dead_id)?.is_some_and(|(letter, _)| letter.replayed_as.is_some());
-        if groups.is_empty() || !is_replayed {
+        if replay_groups.is_empty() || !is_replayed {
             read_unresolved_letter(snapshot, dead_id)?;
         }
     }
-    Ok(groups)
+    Ok(replay_groups)
 }
 
-/// Selects among all `letters` of a held group. `None` leaves the group as it is.
-fn select_held(
+/// Selects the dead letters to replay among all `letters` of a held group. Returns `None` if there are none, which
+/// leaves the group as it is. Fails if a dead letter that holds the group is not selected.
+fn select_in_held_group(
     snapshot: &dyn Snapshot,
     request: InOrderReplayRequest<'_>,
     assignment: &LaneAssignment,
-    held: BlockedGroupInLane,
+    held_group: BlockedGroupInLane,
     mut letters: Vec<DeadSummary>,
 ) -> Result<Option<InOrderReplayGroup>, StoreError> {
-    let is_paused = holds::is_paused(&held);
-    let holder =
-        if is_paused { None } else { holds::find_holding_letter(snapshot, &letters, assignment, held.lane)?.cloned() };
-    let held_since = holder.as_ref().map_or(held.row.first, |holder| holder.seq);
+    let is_paused = holds::is_paused(&held_group);
+    let holding_letter = if is_paused {
+        None
+    } else {
+        holds::find_holding_letter(snapshot, &letters, assignment, held_group.lane)?.cloned()
+    };
+    let hold_start = holding_letter.as_ref().map_or(held_group.row.first, |letter| letter.seq);
     letters.retain(is_unresolved);
-    let open_count = letters.len();
+    let unresolved_count = letters.len();
 
-    let selection = LetterSelection::of(request);
+    let selection = LetterSelection::from_request(request);
     let is_selected = |letter: &DeadSummary| {
-        let was_passed = !is_paused && letter.reason == DeadReason::Skipped.as_str() && letter.seq < held_since;
-        selection.includes(letter) && (!was_passed || selection.names(letter))
+        let was_skipped_before_hold =
+            !is_paused && letter.reason == DeadReason::Skipped.as_str() && letter.seq < hold_start;
+        selection.includes(letter) && (!was_skipped_before_hold || selection.selects_explicitly(letter))
     };
     let is_in_scope = |letter: &DeadSummary| match request.scope {
         OperationScope::Key(key) => letter.key.as_ref() == Some(key),
         _ => true,
     };
-    let Some(first_selected) = letters.iter().position(|letter| is_in_scope(letter) && is_selected(letter)) else {
+    let Some(first_selected_index) = letters.iter().position(|letter| is_in_scope(letter) && is_selected(letter))
+    else {
         return Ok(None);
     };
 
-    let is_holding = |letter: &DeadSummary| {
-        holder.as_ref().is_some_and(|holder| {
-            holder.dead_id == letter.dead_id || (holds::is_in_doubt(holder) && holds::is_in_doubt(letter))
+    // Dead letters that the destination may have applied hold their group together.
+    let holds_group = |letter: &DeadSummary| {
+        holding_letter.as_ref().is_some_and(|holding_letter| {
+            holding_letter.dead_id == letter.dead_id
+                || (holds::is_in_doubt(holding_letter) && holds::is_in_doubt(letter))
         })
     };
-    if let Some(letter) = letters.iter().find(|letter| is_holding(letter) && !is_selected(letter)) {
+    if let Some(letter) = letters.iter().find(|letter| holds_group(letter) && !is_selected(letter)) {
         return Err(refused(
-            format!("dead letter {} holds {}, and is not selected", letter.dead_id, held.line),
+            format!("dead letter {} holds {}, and is not selected", letter.dead_id, held_group.line),
             "give its ID together with those of the others, or give it up with `litepost dead discard ID`",
         ));
     }
 
     // Under strict ordering, the held events must not overtake the dead letters of other keys from here on.
-    let start = letters[..first_selected].iter().position(is_holding).unwrap_or(first_selected);
-    letters.drain(..start);
+    let start_index = letters[..first_selected_index].iter().position(holds_group).unwrap_or(first_selected_index);
+    letters.drain(..start_index);
     letters.retain(is_selected);
 
-    letters.iter().try_for_each(|letter| check(snapshot, request, &held, letter))?;
-    let is_in_place = put_back::is_possible(snapshot, request, &held, &letters)?;
-    let left_open_count = open_count - letters.len();
-    Ok(Some(InOrderReplayGroup { held: Some((held.lane, held.line)), letters, is_in_place, left_open_count }))
+    letters.iter().try_for_each(|letter| require_replayable_in_order(snapshot, request, &held_group, letter))?;
+    let can_put_back = put_back::is_possible(snapshot, request, &held_group, &letters)?;
+    let left_open_count = unresolved_count - letters.len();
+    Ok(Some(InOrderReplayGroup {
+        held_group: Some((held_group.lane, held_group.line)),
+        letters,
+        can_put_back,
+        left_open_count,
+    }))
 }
 
 pub(super) fn is_unresolved(letter: &DeadSummary) -> bool {
@@ -166,20 +189,23 @@ pub(super) fn lane_and_group_of_letter(letter: &DeadSummary, assignment: &LaneAs
 }
 
 /// The lane and the ordering group of an event.
-pub(super) fn lane_and_group_of(event: &Event, split: &LaneAssignment) -> (u32, OrderingGroup) {
-    (split.lane_of(event), OrderingGroup::of(event, split.ordering))
+pub(super) fn lane_and_group_of(event: &Event, assignment: &LaneAssignment) -> (u32, OrderingGroup) {
+    (assignment.lane_of(event), OrderingGroup::of(event, assignment.ordering))
 }
 
+/// Reads the blocked state of a key's or topic's group, if it is held. The group of a single event does not count.
 pub(super) fn find_held_group(
     snapshot: &dyn Snapshot,
     destination: &str,
     lane: u32,
-    line: &OrderingGroup,
+    group: &OrderingGroup,
 ) -> Result<Option<BlockedGroupInLane>, StoreError> {
-    if line.kind == OrderingGroupKind::Event {
+    if group.kind == OrderingGroupKind::Event {
         return Ok(None);
     }
-    Ok(snapshot.keys(&KeyFilter::of(destination).in_lane(lane).in_line(line).in_state(BlockedState::Held), 1)?.pop())
+
+    let group_filter = KeyFilter::of(destination).in_lane(lane).in_line(group).in_state(BlockedState::Held);
+    Ok(snapshot.keys(&group_filter, 1)?.pop())
 }
 
 /// The dead letters of a key or topic by position, resolved or not. A replay that failed again counts at the position of its original.
@@ -190,34 +216,37 @@ pub(super) fn letters_in_scope(
     assignment: &LaneAssignment,
 ) -> Result<Vec<DeadSummary>, StoreError> {
     let mut letters = snapshot.dead_letters(&DeadFilter { in_log_order: true, ..letter_filter(destination, scope) })?;
+    // When events are ordered by key, a topic's group has only those without a key.
     if matches!(scope, OperationScope::Topic(_)) && assignment.ordering == Ordering::Key {
         letters.retain(|letter| letter.key.is_none());
     }
 
-    let mut originals: HashMap<Seq, Seq> = HashMap::new();
+    let mut original_seqs: HashMap<Seq, Seq> = HashMap::new();
     for letter in &letters {
-        if let Some(replay) = letter.replayed_as {
-            let original = originals.get(&letter.seq).copied().unwrap_or(letter.seq);
-            originals.insert(replay, original);
+        if let Some(replay_seq) = letter.replayed_as {
+            let original_seq = original_seqs.get(&letter.seq).copied().unwrap_or(letter.seq);
+            original_seqs.insert(replay_seq, original_seq);
         }
     }
-    letters.sort_by_key(|letter| (originals.get(&letter.seq).copied().unwrap_or(letter.seq), letter.dead_id));
+    letters.sort_by_key(|letter| (original_seqs.get(&letter.seq).copied().unwrap_or(letter.seq), letter.dead_id));
     Ok(letters)
 }
 
 /// Refuses a dead letter that cannot be delivered before the held events.
-fn check(
+fn require_replayable_in_order(
     snapshot: &dyn Snapshot,
     request: InOrderReplayRequest<'_>,
-    held: &BlockedGroupInLane,
+    held_group: &BlockedGroupInLane,
     letter: &DeadSummary,
 ) -> Result<(), StoreError> {
     let dead_id = letter.dead_id;
     if letter.reason == DeadReason::Malformed.as_str() && request.edited_body_of(letter).is_none() {
         return Err(malformed_letter_error(dead_id, letter.error.as_deref().unwrap_or_default()));
     }
-    if letter.seq > held.row.first && held.row.waiting > 0 && holds::is_unscheduled(snapshot, letter)? {
-        let message = format!("dead letter {dead_id} is newer than the held event {}", held.row.first);
+
+    let follows_held_event = letter.seq > held_group.row.first && held_group.row.waiting > 0;
+    if follows_held_event && holds::is_unscheduled(snapshot, letter)? {
+        let message = format!("dead letter {dead_id} is newer than the held event {}", held_group.row.first);
         return Err(refused(message, Remedy::ReplayOutOfOrder.hint()));
     }
     Ok(())

@@ -17,7 +17,7 @@ use crate::operations::operator::OperationTx;
 use crate::snapshot::{DeadRead, Snapshot};
 use crate::text::quoted;
 
-const RESOLVED: &str = "the dead letter that holds them is already resolved";
+const ALREADY_RESOLVED: &str = "the dead letter that holds them is already resolved";
 
 /// An ordering group that is held behind a dead letter.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,12 +43,13 @@ pub struct HoldingLetter {
     pub event_id: String,
     /// The key or topic that it holds.
     pub scope: OperationScope,
-    /// What selects it on a command line: the event's id, or the dead letter's if that could be misread.
+    /// The command-line argument that selects it: the event's id, or the dead letter's if that could be misread.
     pub argument: String,
 }
 
 impl HoldingLetter {
-    /// The dead letter that holds the group of `letter`, if a replay should name it.
+    /// Finds the dead letter that holds the ordering group of `letter`, if a replay should name it because the group
+    /// has other unresolved ones.
     pub fn in_group_of(snapshot: &dyn Snapshot, letter: &DeadSummary) -> Result<Option<Self>, StoreError> {
         // A dead letter can outlive its destination.
         if !crate::operations::destinations(snapshot)?.contains(&letter.destination) {
@@ -58,12 +59,15 @@ impl HoldingLetter {
         let assignment = snapshot.split(&letter.destination)?;
         let (lane, group) = lane_and_group_of_letter(letter, &assignment);
         match find_held_group(snapshot, &letter.destination, lane, &group)? {
-            Some(held) if !is_paused(&held) => Self::find(snapshot, &letter.destination, &assignment, lane, &group),
+            Some(held_group) if !is_paused(&held_group) => {
+                Self::find(snapshot, &letter.destination, &assignment, lane, &group)
+            }
             _ => Ok(None),
         }
     }
 
-    /// The same for a group that is known to be held.
+    /// Finds the dead letter that holds `group`, which is known to be held, if a replay should name it because the
+    /// group has other unresolved ones.
     pub(crate) fn find(
         snapshot: &dyn DeadRead,
         destination: &str,
@@ -72,87 +76,105 @@ impl HoldingLetter {
         group: &OrderingGroup,
     ) -> Result<Option<Self>, StoreError> {
         let letters = letters_in_scope(snapshot, destination, &scope_of(group), assignment)?;
-        let holder = find_holding_letter(snapshot, &letters, assignment, lane)?;
-        Ok(holder.and_then(|holder| Self::among(holder, &letters, group)))
+        let holding_letter = find_holding_letter(snapshot, &letters, assignment, lane)?;
+        Ok(holding_letter.and_then(|letter| Self::describe_if_needed(letter, &letters, group)))
     }
 
-    fn among(holder: &DeadSummary, letters: &[DeadSummary], group: &OrderingGroup) -> Option<Self> {
-        let others = || letters.iter().filter(|letter| is_unresolved(letter) && letter.dead_id != holder.dead_id);
-        // Dead letters in doubt hold their group together.
-        if !is_unresolved(holder) || is_in_doubt(holder) || others().next().is_none() {
+    /// Describes `holding_letter` for a replay command. Returns `None` unless the command should single it out from
+    /// other unresolved `letters`.
+    fn describe_if_needed(
+        holding_letter: &DeadSummary,
+        letters: &[DeadSummary],
+        group: &OrderingGroup,
+    ) -> Option<Self> {
+        let other_open_letters =
+            || letters.iter().filter(|letter| is_unresolved(letter) && letter.dead_id != holding_letter.dead_id);
+        // Dead letters that the destination may have applied hold their group together.
+        if !is_unresolved(holding_letter) || is_in_doubt(holding_letter) || other_open_letters().next().is_none() {
             return None;
         }
 
-        let event_id = holder.id.clone();
+        let event_id = holding_letter.id.clone();
         let is_plain_word = quoted(&event_id) == event_id && !event_id.starts_with('-');
-        let is_ambiguous = event_id.parse::<i64>().is_ok() || others().any(|letter| letter.id == event_id);
-        let argument = if is_plain_word && !is_ambiguous { event_id.clone() } else { holder.dead_id.to_string() };
-        Some(Self { dead_id: holder.dead_id, event_id, scope: scope_of(group), argument })
+        let is_ambiguous = event_id.parse::<i64>().is_ok() || other_open_letters().any(|letter| letter.id == event_id);
+        let argument =
+            if is_plain_word && !is_ambiguous { event_id.clone() } else { holding_letter.dead_id.to_string() };
+        Some(Self { dead_id: holding_letter.dead_id, event_id, scope: scope_of(group), argument })
     }
 }
 
-/// The oldest hold of a destination, with the result of a dry run of its replay in order.
+/// Finds the destination's oldest group that a dead letter holds, and predicts whether its replay in order would fail.
 pub fn oldest_hold(snapshot: &dyn Snapshot, destination: &str) -> Result<Option<HeldGroup>, StoreError> {
-    let all_held = snapshot.keys(&KeyFilter::of(destination).in_state(BlockedState::Held), u32::MAX)?;
-    let Some(held) = all_held.into_iter().find(|held| !is_paused(held)) else { return Ok(None) };
-    let scope = scope_of(&held.line);
-    let is_in_doubt = held.row.error_code.as_deref() == Some(OperatorDecisions::MAY_BE_APPLIED);
+    let held_groups = snapshot.keys(&KeyFilter::of(destination).in_state(BlockedState::Held), u32::MAX)?;
+    let Some(held_group) = held_groups.into_iter().find(|held_group| !is_paused(held_group)) else { return Ok(None) };
+    let scope = scope_of(&held_group.line);
+    let is_in_doubt = held_group.row.error_code.as_deref() == Some(OperatorDecisions::MAY_BE_APPLIED);
 
     let assignment = snapshot.split(destination)?;
     let letters = letters_in_scope(snapshot, destination, &scope, &assignment)?;
-    let holder = find_holding_letter(snapshot, &letters, &assignment, held.lane)?;
-    let holding_letter = holder.and_then(|holder| HoldingLetter::among(holder, &letters, &held.line));
+    let holding_letter = find_holding_letter(snapshot, &letters, &assignment, held_group.lane)?;
+    let letter_to_name =
+        holding_letter.and_then(|letter| HoldingLetter::describe_if_needed(letter, &letters, &held_group.line));
 
-    // If it is back at its own position, a replay in order was interrupted and must be finished.
-    let is_resolved = holder.is_none_or(|holder| !is_unresolved(holder) && holder.replayed_as != Some(holder.seq));
+    // If the dead letter is back at its own position, a replay in order was interrupted and must be finished.
+    let is_resolved =
+        holding_letter.is_none_or(|letter| !is_unresolved(letter) && letter.replayed_as != Some(letter.seq));
     let refusal = if is_resolved && !is_in_doubt {
-        Some(RESOLVED.to_owned())
+        Some(ALREADY_RESOLVED.to_owned())
     } else {
-        let ids = holding_letter.iter().map(|letter| letter.dead_id).collect();
+        let ids = letter_to_name.iter().map(|letter| letter.dead_id).collect();
         let selection = &DeadFilter { ids, ..DeadFilter::default() };
         predict_refusal(snapshot, InOrderReplayRequest { destination, scope: &scope, selection, edit: None })
     };
-    Ok(Some(HeldGroup { scope, refusal, is_in_doubt, holding_letter }))
+    Ok(Some(HeldGroup { scope, refusal, is_in_doubt, holding_letter: letter_to_name }))
 }
 
+/// Tries `request` as a dry run. Returns the reason if it would fail, or would release no held group.
 fn predict_refusal(snapshot: &dyn Snapshot, request: InOrderReplayRequest<'_>) -> Option<String> {
-    let dry_run = groups::select_groups(snapshot, request)
-        .and_then(|mut all| replay_chunk(OperationTx::DryRun(snapshot), request, &mut all));
-    match dry_run {
-        Ok((report, _)) => (!report.put_back).then(|| RESOLVED.to_owned()),
+    let dry_run_result = groups::select_groups(snapshot, request)
+        .and_then(|mut groups| replay_chunk(OperationTx::DryRun(snapshot), request, &mut groups));
+
+    match dry_run_result {
+        Ok((report, _)) => {
+            let releases_group = report.put_back;
+            (!releases_group).then(|| ALREADY_RESOLVED.to_owned())
+        }
         Err(error) => Some(error.to_string()),
     }
 }
 
-/// The one of a key's or topic's `letters` that holds it in `lane`. Resolved ones count, so that an older dead letter does not take
-/// the place of a discarded one.
+/// Finds the dead letter that holds a key or topic in `lane`: the last rejected one of its `letters`. Resolved ones
+/// count, so that an older dead letter does not take the place of a discarded one.
 pub(super) fn find_holding_letter<'a>(
     snapshot: &dyn DeadRead,
     letters: &'a [DeadSummary],
     assignment: &LaneAssignment,
     lane: u32,
 ) -> Result<Option<&'a DeadSummary>, StoreError> {
-    let mut rejected: Vec<_> = letters.iter().filter(|letter| was_rejected(letter)).collect();
-    rejected.sort_by_key(|letter| Reverse(letter.dead_id));
+    let mut rejected_letters: Vec<_> = letters.iter().filter(|letter| was_rejected(letter)).collect();
+    rejected_letters.sort_by_key(|letter| Reverse(letter.dead_id));
 
-    for letter in rejected {
-        if lane_and_group_of_letter(letter, assignment).0 == lane && is_unscheduled(snapshot, letter)? {
+    for letter in rejected_letters {
+        let (letter_lane, _) = lane_and_group_of_letter(letter, assignment);
+        if letter_lane == lane && is_unscheduled(snapshot, letter)? {
             return Ok(Some(letter));
         }
     }
     Ok(None)
 }
 
-/// A scheduled event has no place in the order of its key.
+/// Whether the dead letter's event has no `deliver_after`. A scheduled event has no place in the order of its key.
 pub(super) fn is_unscheduled(snapshot: &dyn DeadRead, letter: &DeadSummary) -> Result<bool, StoreError> {
-    Ok(snapshot.dead_letter(letter.dead_id, 0)?.is_some_and(|(whole, _)| whole.deliver_after.is_none()))
+    let max_payload_bytes = 0;
+    Ok(snapshot.dead_letter(letter.dead_id, max_payload_bytes)?.is_some_and(|(event, _)| event.deliver_after.is_none()))
 }
 
-pub(super) fn is_paused(held: &BlockedGroupInLane) -> bool {
-    held.row.error_code.as_deref() == Some(OperatorDecisions::PAUSED)
+/// Whether the group is held by an operator's pause, and not by a dead letter.
+pub(super) fn is_paused(held_group: &BlockedGroupInLane) -> bool {
+    held_group.row.error_code.as_deref() == Some(OperatorDecisions::PAUSED)
 }
 
-/// Whether the destination may have applied it.
+/// Whether the destination may have applied the dead letter's event.
 pub(super) fn is_in_doubt(letter: &DeadSummary) -> bool {
     was_rejected(letter) && letter.error_code.as_deref() == Some(OperatorDecisions::MAY_BE_APPLIED)
 }

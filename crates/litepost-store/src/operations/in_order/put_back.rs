@@ -8,7 +8,7 @@ use litepost_core::Event;
 use litepost_core::pipeline::{BlockedGroup, BlockedState};
 
 use super::groups::lane_and_group_of;
-use super::{InOrderReplayRequest, claim, scope_of};
+use super::{InOrderReplayRequest, recheck_and_add_to_budget, scope_of};
 use crate::admin::BlockedGroupInLane;
 use crate::dead::DeadSummary;
 use crate::operations::ReplayedDeadLetter;
@@ -19,88 +19,120 @@ use crate::operations::replay::replay_envelope;
 use crate::snapshot::Snapshot;
 use crate::{StoreError, clock, routing};
 
-/// Whether the events of `letters` equal their replays, and are all that the group has from the first of them up to its held
-/// events. A blocked key records only its first pending event, so it cannot leave one out.
+/// Whether `letters` can become pending again at their own positions. Their events must equal their replays, and be the
+/// group's only events from the first of them up to its held events: a blocked group records only its first pending
+/// event, so it cannot leave one out.
 pub(super) fn is_possible(
     snapshot: &dyn Snapshot,
     request: InOrderReplayRequest<'_>,
-    held: &BlockedGroupInLane,
+    held_group: &BlockedGroupInLane,
     letters: &[DeadSummary],
 ) -> Result<bool, StoreError> {
-    let (destination, Some(first)) = (request.destination, letters.first()) else { return Ok(false) };
-    let (split, routing) = (snapshot.split(destination)?, snapshot.routing(destination, held.lane)?);
-    let is_member = |event: &Event| {
-        lane_and_group_of(event, &split) == (held.lane, held.line.clone())
-            && routing.as_ref().is_none_or(|routing| routing.takes(event))
+    let destination = request.destination;
+    let Some(first_letter) = letters.first() else { return Ok(false) };
+    let BlockedGroupInLane { lane, line: group, row } = held_group;
+    let first_held_seq = row.first;
+
+    let assignment = snapshot.split(destination)?;
+    let routing_filter = snapshot.routing(destination, *lane)?;
+    let is_in_group = |event: &Event| {
+        lane_and_group_of(event, &assignment) == (*lane, group.clone())
+            && routing_filter.as_ref().is_none_or(|filter| filter.takes(event))
     };
-    let mut members = BTreeSet::new();
-    for seq in
-        snapshot.positions(destination, &scope_of(&held.line), first.seq.prev(), held.row.first.prev(), u32::MAX)?
-    {
-        members.extend(snapshot.envelope(seq)?.filter(is_member).map(|event| event.seq));
+    let scope = scope_of(group);
+    let mut group_seqs = BTreeSet::new();
+    for seq in snapshot.positions(destination, &scope, first_letter.seq.prev(), first_held_seq.prev(), u32::MAX)? {
+        group_seqs.extend(snapshot.envelope(seq)?.filter(is_in_group).map(|event| event.seq));
     }
-    let (lane, names) = (cursors::read_lane(snapshot, destination, held.lane)?, cursors::destinations(snapshot)?);
-    let others = names.iter().filter(|name| *name != destination).map(|name| PendingEventFilter::read(snapshot, name));
-    let others = others.collect::<Result<Vec<_>, _>>()?;
-    let oldest = if snapshot.can_set_aside()? { snapshot.bounds()?.map(|(oldest, _)| oldest) } else { None };
+
+    let cursor = cursors::read_lane(snapshot, destination, *lane)?;
+    let destinations = cursors::destinations(snapshot)?;
+    let other_destinations = destinations
+        .iter()
+        .filter(|name| *name != destination)
+        .map(|name| PendingEventFilter::read(snapshot, name))
+        .collect::<Result<Vec<_>, _>>()?;
+    // Only a format that can set events aside can store a pruned event again.
+    let log_start = if snapshot.can_set_aside()? { snapshot.bounds()?.map(|(oldest_seq, _)| oldest_seq) } else { None };
+
     for letter in letters {
-        let Some((whole, _)) = snapshot.dead_letter(letter.dead_id, 0)? else { return Ok(false) };
-        if request.edited_body_of(letter).is_some()
-            || whole.deliver_after.is_some()
-            || whole.expires_at.is_some()
-            || !cursors::has_passed(&lane, letter.seq)
+        let Some((dead_event, _)) = snapshot.dead_letter(letter.dead_id, 0)? else { return Ok(false) };
+        let replay_would_differ = request.edited_body_of(letter).is_some()
+            || dead_event.deliver_after.is_some()
+            || dead_event.expires_at.is_some();
+        if replay_would_differ
+            || !cursors::has_passed(&cursor, letter.seq)
             || snapshot.is_skipped(destination, letter.seq)?
         {
             return Ok(false);
         }
-        if oldest.is_none_or(|oldest| letter.seq >= oldest) || snapshot.envelope(letter.seq)?.is_some() {
+
+        let would_be_stored_again =
+            log_start.is_some_and(|start| letter.seq < start) && snapshot.envelope(letter.seq)?.is_none();
+        if !would_be_stored_again {
             continue;
         }
-        // A pruned event is stored again, where another destination's blocked key must not take it for a pending one.
+
+        // Another destination's blocked group must not mistake the event for a pending one once it is stored again.
         let mut event = replay_envelope(letter, letter.seq);
-        (event.kind, event.headers) = (letter.kind.as_str().into(), whole.headers.map(Into::into));
-        for other in &others {
-            if other.find_blocked_group(snapshot, &event)?.is_some() {
+        event.kind = letter.kind.as_str().into();
+        event.headers = dead_event.headers.map(Into::into);
+        for other_destination in &other_destinations {
+            if other_destination.find_blocked_group(snapshot, &event)?.is_some() {
                 return Ok(false);
             }
         }
-        members.extend((is_member(&event) && letter.seq < held.row.first).then_some(letter.seq));
+        if is_in_group(&event) && letter.seq < first_held_seq {
+            group_seqs.insert(letter.seq);
+        }
     }
-    Ok(members.into_iter().eq(letters.iter().map(|letter| letter.seq)))
+
+    Ok(group_seqs.into_iter().eq(letters.iter().map(|letter| letter.seq)))
 }
 
 /// Makes `letters` the first pending events of their group, and removes them from the counts of dead letters.
-pub(super) fn run(
+pub(super) fn reinstate_letters(
     tx: OperationTx<'_>,
-    mut held: BlockedGroupInLane,
+    mut held_group: BlockedGroupInLane,
     letters: &[DeadSummary],
-    release: bool,
-    chunk: &mut TransactionBudget,
+    releases_group: bool,
+    budget: &mut TransactionBudget,
 ) -> Result<Vec<ReplayedDeadLetter>, StoreError> {
-    letters.iter().try_for_each(|letter| claim(&*tx, letter, chunk).map(drop))?;
+    letters.iter().try_for_each(|letter| recheck_and_add_to_budget(&*tx, letter, budget).map(drop))?;
+
     tx.write(|tx| {
-        let (destination, now) = (&letters[0].destination, clock::wall());
-        let mut lane = cursors::read_lane(tx, destination, held.lane)?;
+        let destination = &letters[0].destination;
+        let now = clock::wall();
+        let mut cursor = cursors::read_lane(tx, destination, held_group.lane)?;
         for letter in letters {
             tx.reinstate(letter.dead_id, now)?;
             match letter.reason.as_str() {
-                "expired" => lane.counters.expired -= 1,
-                "skipped" => lane.counters.skipped -= 1,
-                _ => lane.counters.dead -= 1,
+                "expired" => cursor.counters.expired -= 1,
+                "skipped" => cursor.counters.skipped -= 1,
+                _ => cursor.counters.dead -= 1,
             }
-            lane.purged -= 1;
-            held.row.waiting += 1;
+            // The dead letter's row stays, and the counters must equal the stored rows plus the purged ones.
+            cursor.purged -= 1;
+            held_group.row.waiting += 1;
         }
-        held.row.first = letters[0].seq;
-        if release {
-            let state = BlockedState::Releasing;
-            held.row =
-                BlockedGroup { state, attempts: 0, error_code: None, error: None, next_attempt: now, ..held.row };
+
+        held_group.row.first = letters[0].seq;
+        if releases_group {
+            held_group.row = BlockedGroup {
+                state: BlockedState::Releasing,
+                attempts: 0,
+                error_code: None,
+                error: None,
+                next_attempt: now,
+                ..held_group.row
+            };
         }
-        let events: Vec<_> = letters.iter().map(|letter| letter.seq).collect();
-        routing::after_reinstating(tx.stored(), destination, &events)?;
-        tx.save_cursor(&lane)?;
-        tx.save_key(destination, &held)
+
+        let reinstated_seqs: Vec<_> = letters.iter().map(|letter| letter.seq).collect();
+        routing::after_reinstating(tx.stored(), destination, &reinstated_seqs)?;
+        tx.save_cursor(&cursor)?;
+        tx.save_key(destination, &held_group)
     })?;
+
     Ok(letters.iter().map(|letter| ReplayedDeadLetter::new(letter, letter.seq)).collect())
 }

@@ -6,7 +6,7 @@
 use litepost_core::Seq;
 
 use super::groups::lane_and_group_of;
-use super::{InOrderReplayRequest, append, scope_of};
+use super::{InOrderReplayRequest, append_replays, scope_of};
 use crate::StoreError;
 use crate::admin::{BlockedGroupInLane, KeyFilter};
 use crate::dead::DeadSummary;
@@ -22,92 +22,108 @@ const EVENTS_MAX: usize = 10_000;
 /// The same in bytes of payload and headers.
 const BYTES_MAX: i64 = 256 << 20;
 
-/// Replays `letters` before the held events, and ends the hold.
-pub(super) fn run(
+/// Appends the replays of `letters` to the log, then copies of the group's held events, and ends the hold.
+pub(super) fn requeue_group(
     tx: OperationTx<'_>,
     request: InOrderReplayRequest<'_>,
-    held: &BlockedGroupInLane,
+    held_group: &BlockedGroupInLane,
     letters: &[DeadSummary],
     appender: &mut ReplayAppender,
-    chunk: &mut TransactionBudget,
+    budget: &mut TransactionBudget,
 ) -> Result<Vec<ReplayedDeadLetter>, StoreError> {
     let destination = request.destination;
-    let room = EVENTS_MAX.checked_sub(letters.len()).ok_or_else(|| too_large(held))?;
+    let max_held_events = EVENTS_MAX.checked_sub(letters.len()).ok_or_else(|| too_large_error(held_group))?;
     tx.write(|tx| tx.lock_log())?;
-    let events = held_events(&*tx, destination, held, room)?;
-    let mut total: i64 = events.iter().map(|(_, bytes)| bytes).sum();
+    let held_events = list_held_events(&*tx, destination, held_group, max_held_events)?;
+
+    let mut total_bytes: i64 = held_events.iter().map(|(_, bytes)| bytes).sum();
     for letter in letters {
-        total += read_unresolved_letter(&*tx, letter.dead_id)?.1;
+        let (_, bytes) = read_unresolved_letter(&*tx, letter.dead_id)?;
+        total_bytes += bytes;
     }
-    if total > BYTES_MAX {
-        return Err(too_large(held));
+    if total_bytes > BYTES_MAX {
+        return Err(too_large_error(held_group));
     }
-    let replayed = append(tx, request, letters, appender, chunk)?;
-    for (seq, bytes) in events {
-        let copy = appender.append_copy(tx, destination, seq, bytes)?;
-        chunk.add(1, bytes);
+
+    let replays = append_replays(tx, request, letters, appender, budget)?;
+    for (original_seq, bytes) in held_events {
+        let copy_seq = appender.append_copy(tx, destination, original_seq, bytes)?;
+        budget.add_rows(1);
+        budget.add_bytes(bytes);
         tx.write(|tx| {
-            if tx.is_skipped(destination, seq)? {
-                tx.mark_skipped(destination, copy)?;
+            if tx.is_skipped(destination, original_seq)? {
+                tx.mark_skipped(destination, copy_seq)?;
             }
-            tx.mark_replaced(destination, seq)
+            tx.mark_replaced(destination, original_seq)
         })?;
     }
+
     tx.write(|tx| {
         // The lane counts a replaced event like one for another destination.
-        let mut lane = cursors::read_lane(tx, destination, held.lane)?;
-        lane.counters.unrouted += held.row.waiting;
-        tx.save_cursor(&lane)?;
-        tx.delete_keys(&KeyFilter::of(destination).in_lane(held.lane).in_line(&held.line))
+        let mut cursor = cursors::read_lane(tx, destination, held_group.lane)?;
+        cursor.counters.unrouted += held_group.row.waiting;
+        tx.save_cursor(&cursor)?;
+        tx.delete_keys(&KeyFilter::of(destination).in_lane(held_group.lane).in_line(&held_group.line))
     })?;
-    Ok(replayed.into_iter().map(|replay| ReplayedDeadLetter { waits: false, ..replay }).collect())
+    Ok(replays.into_iter().map(|replay| ReplayedDeadLetter { waits: false, ..replay }).collect())
 }
 
-/// The positions and sizes of the group's pending events, including those that the lane has not read. Fails above `limit`.
-fn held_events(
+/// Lists the positions and sizes of the group's pending events, including those that the lane has not read. Fails if
+/// there are more than `max_events`.
+fn list_held_events(
     snapshot: &dyn Snapshot,
     destination: &str,
-    held: &BlockedGroupInLane,
-    limit: usize,
+    held_group: &BlockedGroupInLane,
+    max_events: usize,
 ) -> Result<Vec<(Seq, i64)>, StoreError> {
-    if usize::try_from(held.row.waiting).is_ok_and(|waiting| waiting > limit) {
-        return Err(too_large(held));
+    let BlockedGroupInLane { lane, line: group, row } = held_group;
+    if usize::try_from(row.waiting).is_ok_and(|held_count| held_count > max_events) {
+        return Err(too_large_error(held_group));
     }
-    let (split, routing) = (snapshot.split(destination)?, snapshot.routing(destination, held.lane)?);
-    let (lane, decisions) = (cursors::read_lane(snapshot, destination, held.lane)?, snapshot.decisions(destination)?);
-    let (mut events, mut read, head) = (Vec::new(), 0, cursors::head(snapshot)?);
-    for seq in snapshot.positions(destination, &scope_of(&held.line), held.row.first.prev(), head, u32::MAX)? {
+
+    let assignment = snapshot.split(destination)?;
+    let routing_filter = snapshot.routing(destination, *lane)?;
+    let cursor = cursors::read_lane(snapshot, destination, *lane)?;
+    let decisions = snapshot.decisions(destination)?;
+    let settled_seqs = &decisions.buried;
+    let log_head = cursors::head(snapshot)?;
+
+    let mut events = Vec::new();
+    let mut read_count = 0;
+    for seq in snapshot.positions(destination, &scope_of(group), row.first.prev(), log_head, u32::MAX)? {
         let Some(event) = snapshot.envelope(seq)? else { continue };
-        let is_read = cursors::has_passed(&lane, seq);
-        if lane_and_group_of(&event, &split) != (held.lane, held.line.clone())
-            || routing.as_ref().is_some_and(|routing| !routing.takes(&event))
-            || decisions.replayed.contains(&seq)
-            || (is_read && decisions.buried.contains(&seq))
-        {
+        let is_read = cursors::has_passed(&cursor, seq);
+        let is_in_group = lane_and_group_of(&event, &assignment) == (*lane, group.clone())
+            && routing_filter.as_ref().is_none_or(|filter| filter.takes(&event));
+        if !is_in_group || decisions.replayed.contains(&seq) || (is_read && settled_seqs.contains(&seq)) {
             continue;
         }
-        if !is_read && routing.is_none() {
+
+        if !is_read && routing_filter.is_none() {
             let message = format!("it is not recorded whether {destination} takes event {seq}");
             return Err(refused(message, "run the relay until it has read that event, then try again"));
         }
-        if events.len() == limit {
-            return Err(too_large(held));
+        if events.len() == max_events {
+            return Err(too_large_error(held_group));
         }
-        let payload = snapshot.event_body(seq, 0)?.map_or(0, |body| body.event.payload_bytes);
-        let headers = event.headers.as_ref().map_or(0, |headers| i64::try_from(headers.len()).unwrap_or(0));
-        events.push((seq, payload + headers));
-        read += i64::from(is_read);
+
+        let payload_bytes = snapshot.event_body(seq, 0)?.map_or(0, |body| body.event.payload_bytes);
+        let header_bytes = event.headers.as_ref().map_or(0, |headers| i64::try_from(headers.len()).unwrap_or(0));
+        events.push((seq, payload_bytes + header_bytes));
+        read_count += i64::from(is_read);
     }
-    if read != held.row.waiting {
-        let message = format!("{} holds {} events, but {read} of them are stored", held.line, held.row.waiting);
+
+    if read_count != row.waiting {
+        let message = format!("{} holds {} events, but {read_count} of them are stored", group, row.waiting);
         return Err(refused(message, "run `litepost verify`"));
     }
     Ok(events)
 }
 
-fn too_large(held: &BlockedGroupInLane) -> StoreError {
-    let (line, mebibytes) = (&held.line, BYTES_MAX >> 20);
+fn too_large_error(held_group: &BlockedGroupInLane) -> StoreError {
+    let group = &held_group.line;
+    let mebibytes = BYTES_MAX >> 20;
     let message =
-        format!("{line} would have to be appended again, and has over {EVENTS_MAX} events or {mebibytes} MiB");
+        format!("{group} would have to be appended again, and has over {EVENTS_MAX} events or {mebibytes} MiB");
     refused(message, Remedy::ReplayOutOfOrder.hint())
 }

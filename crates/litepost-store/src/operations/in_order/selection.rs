@@ -13,11 +13,12 @@ pub(super) struct LetterSelection<'a> {
 }
 
 impl<'a> LetterSelection<'a> {
-    pub(super) fn of(request: InOrderReplayRequest<'a>) -> Self {
+    pub(super) fn from_request(request: InOrderReplayRequest<'a>) -> Self {
         Self { request, ids: request.selection.ids.iter().copied().collect() }
     }
 
-    /// Whether `letter` is open and meets the conditions. Its key is not compared, because a strict topic takes other keys along.
+    /// Whether `letter` is unresolved and meets the conditions. Its key is not compared, because under strict ordering
+    /// the topic's other keys are replayed with it.
     pub(super) fn includes(&self, letter: &DeadSummary) -> bool {
         let filter = self.request.selection;
         is_unresolved(letter)
@@ -31,7 +32,7 @@ impl<'a> LetterSelection<'a> {
     }
 
     /// Whether the request gives the id or the reason of `letter`, or edits it.
-    pub(super) fn names(&self, letter: &DeadSummary) -> bool {
+    pub(super) fn selects_explicitly(&self, letter: &DeadSummary) -> bool {
         self.ids.contains(&letter.dead_id)
             || self.request.selection.reason.as_ref() == Some(&letter.reason)
             || self.request.edited_body_of(letter).is_some()
