@@ -36,78 +36,101 @@ impl Operator {
     /// Removes all state of a destination. A relay that still has it in its configuration registers it again. Dead letters and
     /// blocked keys are deleted in chunks; the destination is paused until the last one, also after an interruption.
     pub fn forget(&mut self, destination: &str) -> Result<ForgetReport, StoreError> {
-        let (mut answer, mut lanes) = self
-            .read(|snapshot| Ok((survey(snapshot, destination)?, Some(LanesToForget::read(snapshot, destination)?))))?;
-        let mut deletions = Vec::new();
-        let (total, mut done) = (i64::try_from(answer.letters).unwrap_or(i64::MAX), 0);
+        let (mut report, mut lanes_to_close) = self.read(|snapshot| {
+            let report = check_and_preview(snapshot, destination)?;
+            Ok((report, Some(LanesToForget::read(snapshot, destination)?)))
+        })?;
+        let mut group_deletions = Vec::new();
+        let letter_count = i64::try_from(report.letters).unwrap_or(i64::MAX);
+        let mut purged_count = 0;
+
         loop {
-            let unfinished = self.with_exclusive_lanes("forget", destination, |tx| {
+            let exhausted_budget = self.with_exclusive_lanes("forget", destination, |tx| {
                 let Some(tx) = tx.writer() else { return Ok((None, Json::Null)) };
                 let mut budget = TransactionBudget::start();
-                if let Some(mut lanes) = lanes.take() {
+
+                if let Some(mut lanes) = lanes_to_close.take() {
                     // A relay may have settled more events before it handed over its lanes.
-                    if progress(tx, destination)? != lanes.progress {
+                    if read_progress_marks(tx, destination)? != lanes.progress_marks {
                         lanes = LanesToForget::read(tx, destination)?;
-                        let acked = settled_up_to(tx, destination)?;
-                        answer.events += tx.count_events(destination, acked, answer.acked)?;
-                        answer.events -= tx.count_events(destination, answer.acked, acked)?;
-                        answer.acked = acked;
+                        let settled_seq = settled_up_to(tx, destination)?;
+                        // One of the two ranges is empty, depending on which way the position has moved.
+                        report.events += tx.count_events(destination, settled_seq, report.acked)?;
+                        report.events -= tx.count_events(destination, report.acked, settled_seq)?;
+                        report.acked = settled_seq;
                     }
-                    routing::close(tx.stored(), destination, &lanes.states)?;
-                    deletions = lanes.deletions;
+                    routing::close(tx.stored(), destination, &lanes.final_states)?;
+                    group_deletions = lanes.deletions;
                 }
-                if !delete_letters(tx, destination, &mut budget, &mut done)?
-                    || !delete_marks(tx, destination, &mut budget)?
-                    || !delete_keys(tx, destination, &mut budget, &mut deletions)?
-                {
-                    pause_while_unfinished(tx, destination, "forget", true)?;
+
+                let is_last_chunk = delete_letters(tx, destination, &mut budget, &mut purged_count)?
+                    && delete_skip_marks(tx, destination, &mut budget)?
+                    && delete_blocked_groups(tx, destination, &mut budget, &mut group_deletions)?;
+                let is_unfinished = !is_last_chunk;
+                if is_unfinished {
+                    pause_while_unfinished(tx, destination, "forget", is_unfinished)?;
                     return Ok((Some(budget), Json::Null));
                 }
-                // The ledger must not claim a later destination's events as applied.
+
+                // A later destination with this name must inherit nothing, and the ledger must not claim its events.
                 invalidate_ledger(tx, destination)?;
                 tx.disown(destination)?;
                 crate::left_out::forget_total(tx.stored(), &tx.state_name(destination)?)?;
                 crate::lineage::forget_names(tx.stored(), destination)?;
                 tx.clear_undelivered(destination, Seq(1))?;
                 tx.delete_destination(destination)?;
-                Ok((None, json!(answer)))
+                Ok((None, json!(report)))
             })?;
-            self.report_progress(if unfinished.is_some() { done } else { total }, total);
-            let Some(budget) = unfinished else { return Ok(answer) };
+
+            let Some(budget) = exhausted_budget else {
+                self.report_progress(letter_count, letter_count);
+                return Ok(report);
+            };
+            self.report_progress(purged_count, letter_count);
             self.yield_write_lock(&budget);
         }
     }
 }
 
-/// What is read of a destination's lanes before the write lock is taken. They can have millions of scheduled events.
+/// The state of a destination's lanes. It is read before the write lock is taken, because they can have millions of
+/// scheduled events.
 struct LanesToForget {
-    progress: Vec<LaneProgressMark>,
-    states: Vec<FinalLaneState>,
+    progress_marks: Vec<LaneProgressMark>,
+    final_states: Vec<FinalLaneState>,
     /// The writes that delete their blocked keys.
     deletions: Vec<LaneChangeWrite>,
 }
 
 impl LanesToForget {
+    /// Reads which events each lane has settled, and plans the deletion of the blocked groups.
     fn read(snapshot: &dyn Snapshot, destination: &str) -> Result<Self, StoreError> {
-        let keys = snapshot.keys(&KeyFilter::of(destination), u32::MAX)?;
-        let (split, former) = (snapshot.split(destination)?, snapshot.former_splits(destination)?);
+        let blocked_groups = snapshot.keys(&KeyFilter::of(destination), u32::MAX)?;
+        let assignment = snapshot.split(destination)?;
+        let former_assignments = snapshot.former_splits(destination)?;
         let lanes = cursors::read_lanes(snapshot, Some(destination))?;
-        let blocked = lanes.iter().map(|lane| blocked_events(snapshot.stored(), destination, lane.lane));
-        let blocked = blocked.collect::<Result<Vec<_>, _>>()?;
-        let mut all = blocked.concat();
-        all.sort_unstable();
-        let of_lane = |(lane, blocked): (Cursor, &Vec<Seq>)| {
-            let own = keys.iter().filter(|key| key.lane == lane.lane).map(|key| (&key.line, &key.row));
+
+        let blocked_by_lane = lanes
+            .iter()
+            .map(|cursor| blocked_events(snapshot.stored(), destination, cursor.lane))
+            .collect::<Result<Vec<_>, _>>()?;
+        let mut all_blocked_seqs = blocked_by_lane.concat();
+        all_blocked_seqs.sort_unstable();
+
+        let build_final_state = |(cursor, blocked_seqs): (Cursor, &Vec<Seq>)| {
+            let Cursor { lane, generation, acked, acked_above, ledger: has_ledger, .. } = cursor;
+            let lane_groups =
+                blocked_groups.iter().filter(|group| group.lane == lane).map(|group| (&group.line, &group.row));
             FinalLaneState {
-                lane: lane.lane,
-                unsettled: lane.ledger.then(|| UnsettledLedgerRows::new((lane.generation, &split), &former, own)),
-                settled: settled_in_lane(lane.acked, &lane.acked_above.unwrap_or_default(), blocked, &all),
+                lane,
+                unsettled: has_ledger
+                    .then(|| UnsettledLedgerRows::new((generation, &assignment), &former_assignments, lane_groups)),
+                settled: settled_in_lane(acked, &acked_above.unwrap_or_default(), blocked_seqs, &all_blocked_seqs),
             }
         };
         Ok(Self {
-            progress: progress(snapshot, destination)?,
-            states: lanes.into_iter().zip(&blocked).map(of_lane).collect(),
-            deletions: batch_by_lane(keys, LaneChangeWrite::Delete),
+            progress_marks: read_progress_marks(snapshot, destination)?,
+            final_states: lanes.into_iter().zip(&blocked_by_lane).map(build_final_state).collect(),
+            deletions: batch_by_lane(blocked_groups, LaneChangeWrite::Delete),
         })
     }
 }
@@ -115,43 +138,59 @@ impl LanesToForget {
 /// A lane's generation, cursor and counters. One of them changes whenever an event is settled, blocked or pending again.
 type LaneProgressMark = (i64, Seq, Option<SeqRanges>, DeliveryCounters, i64);
 
-fn progress(snapshot: &dyn Snapshot, destination: &str) -> Result<Vec<LaneProgressMark>, StoreError> {
-    let of_lane = |lane: Cursor| (lane.generation, lane.acked, lane.acked_above, lane.counters, lane.adjusted);
-    Ok(cursors::read_lanes(snapshot, Some(destination))?.into_iter().map(of_lane).collect())
+/// Reads the fields of each lane that show, by comparison with an earlier reading, whether its progress has changed.
+fn read_progress_marks(snapshot: &dyn Snapshot, destination: &str) -> Result<Vec<LaneProgressMark>, StoreError> {
+    let progress_mark_of = |lane: Cursor| (lane.generation, lane.acked, lane.acked_above, lane.counters, lane.adjusted);
+    Ok(cursors::read_lanes(snapshot, Some(destination))?.into_iter().map(progress_mark_of).collect())
 }
 
-fn survey(snapshot: &dyn Snapshot, destination: &str) -> Result<ForgetReport, StoreError> {
+/// Checks that the destination may be forgotten, and counts the events and dead letters that it would leave behind.
+fn check_and_preview(snapshot: &dyn Snapshot, destination: &str) -> Result<ForgetReport, StoreError> {
+    // This fails if the destination is not registered.
     snapshot.split(destination)?;
-    require_resolved(snapshot, destination)?;
-    let acked = settled_up_to(snapshot, destination)?;
-    require_no_replays(snapshot, destination, acked)?;
-    let events = snapshot.count_events(destination, acked, Seq(i64::MAX))?;
-    let letters =
+    require_letters_resolved(snapshot, destination)?;
+    let settled_seq = settled_up_to(snapshot, destination)?;
+    require_no_pending_replays(snapshot, destination, settled_seq)?;
+
+    let event_count = snapshot.count_events(destination, settled_seq, Seq(i64::MAX))?;
+    let letter_count =
         snapshot.count_dead(&DeadFilter { destination: Some(destination.into()), ..DeadFilter::default() })?;
-    Ok(ForgetReport { acked, events, letters: usize::try_from(letters).unwrap_or(usize::MAX) })
+    Ok(ForgetReport {
+        acked: settled_seq,
+        events: event_count,
+        letters: usize::try_from(letter_count).unwrap_or(usize::MAX),
+    })
 }
 
-fn require_resolved(snapshot: &dyn Snapshot, destination: &str) -> Result<(), StoreError> {
-    match snapshot.count_dead(&DeadFilter {
-        destination: Some(destination.into()),
-        done: Some(false),
-        ..DeadFilter::default()
-    })? {
+fn require_letters_resolved(snapshot: &dyn Snapshot, destination: &str) -> Result<(), StoreError> {
+    let unresolved_filter =
+        DeadFilter { destination: Some(destination.into()), done: Some(false), ..DeadFilter::default() };
+    match snapshot.count_dead(&unresolved_filter)? {
         0 => Ok(()),
-        open => {
-            Err(refused(format!("{destination} has {open} unresolved dead letters"), Remedy::ResolveDeadLetters.hint()))
-        }
+        count => Err(refused(
+            format!("{destination} has {count} unresolved dead letters"),
+            Remedy::ResolveDeadLetters.hint(),
+        )),
     }
 }
 
-/// A replay is addressed to one destination, so no other would take it, and its dead letter counts as resolved.
-fn require_no_replays(snapshot: &dyn Snapshot, destination: &str, settled: Seq) -> Result<(), StoreError> {
-    let (mut replays, pending) = (Vec::new(), PendingEventFilter::read(snapshot, destination)?);
-    snapshot.each_envelope(settled, Seq(i64::MAX), &mut |event| {
-        replays.extend((event.only_for.as_deref() == Some(destination)).then_some(event));
+/// Fails if a replay for the destination is pending and not marked to be skipped. It would be lost: no other
+/// destination takes it, and its dead letter counts as resolved.
+fn require_no_pending_replays(
+    snapshot: &dyn Snapshot,
+    destination: &str,
+    settled_up_to: Seq,
+) -> Result<(), StoreError> {
+    let pending_events = PendingEventFilter::read(snapshot, destination)?;
+    let mut replays = Vec::new();
+    snapshot.each_envelope(settled_up_to, Seq(i64::MAX), &mut |event| {
+        if event.only_for.as_deref() == Some(destination) {
+            replays.push(event);
+        }
     })?;
+
     for replay in replays {
-        if pending.contains(snapshot, &replay)? && !snapshot.is_skipped(destination, replay.seq)? {
+        if pending_events.contains(snapshot, &replay)? && !snapshot.is_skipped(destination, replay.seq)? {
             return Err(refused(
                 format!("event {} is a replayed dead letter that {destination} has not received", replay.seq),
                 "configure the destination again, with other topics or tables, until it has delivered its replays; or mark them \
@@ -162,12 +201,12 @@ fn require_no_replays(snapshot: &dyn Snapshot, destination: &str, settled: Seq) 
     Ok(())
 }
 
-/// Purges dead letters until the chunk is full. True when none is left.
+/// Purges dead letters until the budget is used up. Returns true when none is left, and fails at an unresolved one.
 fn delete_letters(
     tx: &dyn AdminTx,
     destination: &str,
     budget: &mut TransactionBudget,
-    done: &mut i64,
+    purged_count: &mut i64,
 ) -> Result<bool, StoreError> {
     loop {
         let mut letters = Vec::new();
@@ -178,45 +217,54 @@ fn delete_letters(
         if letters.is_empty() {
             return Ok(true);
         }
+
         for letter in letters {
-            if letter.replayed_at.or(letter.discarded_at).is_none() {
-                require_resolved(tx, destination)?;
+            let is_unresolved = letter.replayed_at.or(letter.discarded_at).is_none();
+            if is_unresolved {
+                require_letters_resolved(tx, destination)?;
             }
             if budget.is_full() {
                 return Ok(false);
             }
+
+            let letter_bytes = tx.dead_summary(letter.dead_id)?.map_or(0, |(_, bytes)| bytes);
             budget.add_rows(1);
-            budget.add_bytes(tx.dead_summary(letter.dead_id)?.map_or(0, |(_, bytes)| bytes));
+            budget.add_bytes(letter_bytes);
             tx.purge(destination, letter.dead_id)?;
-            *done += 1;
+            *purged_count += 1;
         }
     }
 }
 
-/// Deletes skip marks until the chunk is full. True when none is left.
-fn delete_marks(tx: &dyn AdminTx, destination: &str, budget: &mut TransactionBudget) -> Result<bool, StoreError> {
+/// Deletes the marks of skipped and replaced events until the budget is used up. Returns true when none is left.
+fn delete_skip_marks(tx: &dyn AdminTx, destination: &str, budget: &mut TransactionBudget) -> Result<bool, StoreError> {
+    const BATCH_SIZE: u32 = 500;
     loop {
-        let deleted = tx.delete_marks(destination, 500)?;
-        budget.add_rows(deleted);
-        if deleted == 0 || budget.is_full() {
-            return Ok(deleted == 0);
+        let deleted_count = tx.delete_marks(destination, BATCH_SIZE)?;
+        budget.add_rows(deleted_count);
+        if deleted_count == 0 || budget.is_full() {
+            return Ok(deleted_count == 0);
         }
     }
 }
 
-/// Deletes blocked keys until the chunk is full. The last batch is left to be deleted with the destination; true when no other is.
-fn delete_keys(
+/// Deletes blocked groups until the budget is used up. The last batch is left to be deleted with the destination.
+/// Returns true when no other batch is left.
+fn delete_blocked_groups(
     tx: &dyn AdminTx,
     destination: &str,
     budget: &mut TransactionBudget,
     deletions: &mut Vec<LaneChangeWrite>,
 ) -> Result<bool, StoreError> {
-    let mut moved = BlockedCountDeltas::default();
+    let mut count_deltas = BlockedCountDeltas::default();
     while deletions.len() > 1
         && !budget.is_full()
-        && let Some(write) = deletions.pop()
+        && let Some(deletion) = deletions.pop()
     {
-        budget.add_rows(write.apply(tx, destination, &mut moved)?);
+        let row_count = deletion.apply(tx, destination, &mut count_deltas)?;
+        budget.add_rows(row_count);
     }
-    moved.save(tx, destination).map(|()| deletions.len() <= 1)
+
+    count_deltas.save(tx, destination)?;
+    Ok(deletions.len() <= 1)
 }

@@ -31,7 +31,7 @@ pub(crate) const PAUSE_NAME: &str = "lanes";
 const ACTION: &str = "change lanes";
 
 /// With at most this many blocked keys, a change is one transaction.
-const FEW_KEYS: usize = 1_000;
+const SINGLE_TRANSACTION_GROUPS_MAX: usize = 1_000;
 
 /// What [`Operator::change_lanes`] did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -51,85 +51,114 @@ impl Operator {
     pub fn change_lanes(
         &mut self,
         destination: &str,
-        to: impl Into<LaneAssignment>,
+        new_assignment: impl Into<LaneAssignment>,
     ) -> Result<LaneChangeReport, StoreError> {
-        let to = to.into();
-        crate::lease::check_lanes(&to)?;
-        let is_small = |snapshot: &dyn Snapshot| {
+        let new_assignment = new_assignment.into();
+        crate::lease::check_lanes(&new_assignment)?;
+
+        let fits_one_transaction = |snapshot: &dyn Snapshot| {
             Ok(!is_lane_change_unfinished(snapshot, destination)?
-                && snapshot.key_totals(&KeyFilter::of(destination))?.keys <= FEW_KEYS)
+                && snapshot.key_totals(&KeyFilter::of(destination))?.keys <= SINGLE_TRANSACTION_GROUPS_MAX)
         };
-        if self.dry_run || self.read(is_small)? {
+        if self.dry_run || self.read(fits_one_transaction)? {
             return self.with_exclusive_lanes(ACTION, destination, |tx| {
-                let (answer, mut writes) = plan::next(&*tx, destination, &to)?;
-                while let Some(tx) = tx.writer().filter(|_| !writes.is_empty()) {
-                    let mut moved = BlockedCountDeltas::default();
-                    writes.into_iter().try_for_each(|write| write.apply(tx, destination, &mut moved).map(drop))?;
-                    moved.save(tx, destination)?;
-                    writes = plan::next(tx, destination, &to)?.1;
+                let (report, mut writes) = plan::next_writes(&*tx, destination, &new_assignment)?;
+                while let Some(tx) = tx.writer()
+                    && !writes.is_empty()
+                {
+                    let mut count_deltas = BlockedCountDeltas::default();
+                    for write in writes {
+                        write.apply(tx, destination, &mut count_deltas)?;
+                    }
+                    count_deltas.save(tx, destination)?;
+                    (_, writes) = plan::next_writes(tx, destination, &new_assignment)?;
                 }
-                Ok((answer, json!(answer)))
+                Ok((report, json!(report)))
             });
         }
-        let changed = self.change_in_chunks(destination, &to);
-        if matches!(changed, Err(StoreError::Refused { .. })) && !(self.is_cancelled)() {
-            self.change_in_chunks(destination, &self.read(|snapshot| snapshot.split(destination))?)?;
+
+        let result = self.change_in_chunks(destination, &new_assignment);
+        if matches!(result, Err(StoreError::Refused { .. })) && !(self.is_cancelled)() {
+            // A change to the stored assignment undoes the partial work, and ends the pause.
+            let stored_assignment = self.read(|snapshot| snapshot.split(destination))?;
+            self.change_in_chunks(destination, &stored_assignment)?;
         }
-        changed
+        result
     }
 
-    fn change_in_chunks(&self, destination: &str, to: &LaneAssignment) -> Result<LaneChangeReport, StoreError> {
-        let mut answer = None;
+    /// Pauses the destination, plans and applies writes in short transactions until none are left, and resumes it.
+    fn change_in_chunks(
+        &self,
+        destination: &str,
+        new_assignment: &LaneAssignment,
+    ) -> Result<LaneChangeReport, StoreError> {
+        let mut switch_report = None;
         loop {
             if (self.is_cancelled)() {
                 return Err(refused("the change of lanes was interrupted", "start the relay again to finish it"));
             }
-            let planned = self.read(|snapshot| {
-                let tokens = tokens(snapshot, destination)?;
-                is_lane_change_unfinished(snapshot, destination)?
-                    .then(|| Ok((tokens, plan::next(snapshot, destination, to)?)))
-                    .transpose()
+
+            // Planning starts only once the pause has marked the change as unfinished.
+            let next_step = self.read(|snapshot| {
+                let lane_tokens = read_lane_tokens(snapshot, destination)?;
+                if !is_lane_change_unfinished(snapshot, destination)? {
+                    return Ok(None);
+                }
+                Ok(Some((lane_tokens, plan::next_writes(snapshot, destination, new_assignment)?)))
             })?;
-            let Some((tokens, (changed, mut writes))) = planned else {
+            let Some((lane_tokens, (step_report, mut writes))) = next_step else {
                 self.with_exclusive_lanes(ACTION, destination, |tx| {
-                    tx.write(|tx| tx.save_pause(&pause(destination))).map(|()| ((), Json::Null))
+                    tx.write(|tx| tx.save_pause(&lane_change_pause(destination)))?;
+                    Ok(((), Json::Null))
                 })?;
                 continue;
             };
-            let is_last = writes.is_empty();
-            answer = writes.last().is_some_and(LaneChangeWrite::is_switch).then_some(changed).or(answer);
-            let answer = answer.unwrap_or(changed);
-            writes.extend(is_last.then_some(LaneChangeWrite::Resume));
-            if self.write_chunks(destination, tokens, writes, &changed)? && is_last {
-                return Ok(answer);
+
+            // Steps after the switch see only the new lanes, so their reports show no change.
+            if writes.last().is_some_and(LaneChangeWrite::is_switch) {
+                switch_report = Some(step_report);
+            }
+            let is_last_step = writes.is_empty();
+            if is_last_step {
+                writes.push(LaneChangeWrite::Resume);
+            }
+
+            let wrote_everything = self.write_chunks(destination, lane_tokens, writes, &step_report)?;
+            if wrote_everything && is_last_step {
+                return Ok(switch_report.unwrap_or(step_report));
             }
         }
     }
 
-    /// False if somebody else has taken the lanes since they had the tokens `planned`, or the operation is cancelled.
+    /// Applies `writes` in short transactions. Stops and returns false if the operation is cancelled, or if somebody
+    /// else has taken the lanes since they had `expected_tokens`.
     fn write_chunks(
         &self,
         destination: &str,
-        mut planned: Vec<(i64, i64)>,
+        mut expected_tokens: Vec<(i64, i64)>,
         writes: Vec<LaneChangeWrite>,
-        changed: &LaneChangeReport,
+        report: &LaneChangeReport,
     ) -> Result<bool, StoreError> {
         let mut writes = writes.into_iter().peekable();
         while writes.peek().is_some() {
             let tx = self.admin.begin(ACTION, CommitOrder::VisibleFirst)?;
-            if tokens(&*tx, destination)? != planned || (self.is_cancelled)() {
+            if read_lane_tokens(&*tx, destination)? != expected_tokens || (self.is_cancelled)() {
                 return Ok(false);
             }
             tx.fence(Some(destination))?;
-            let (mut budget, mut moved) = (TransactionBudget::start(), BlockedCountDeltas::default());
+
+            let mut budget = TransactionBudget::start();
+            let mut count_deltas = BlockedCountDeltas::default();
             while let Some(write) = writes.next_if(|_| !budget.is_full()) {
                 if write.is_switch() {
-                    tx.audit(&self.attribution, ACTION, Some(destination), &json!(changed))?;
+                    tx.audit(&self.attribution, ACTION, Some(destination), &json!(report))?;
                 }
-                budget.add_rows(write.apply(&*tx, destination, &mut moved)?);
+                let row_count = write.apply(&*tx, destination, &mut count_deltas)?;
+                budget.add_rows(row_count);
             }
-            moved.save(&*tx, destination)?;
-            planned = tokens(&*tx, destination)?;
+            count_deltas.save(&*tx, destination)?;
+
+            expected_tokens = read_lane_tokens(&*tx, destination)?;
             commit(tx, ACTION)?;
             self.yield_write_lock(&budget);
         }
@@ -138,11 +167,11 @@ impl Operator {
 }
 
 /// The generation and fencing token of each lane. Every operation on a lane changes one of them.
-fn tokens(snapshot: &dyn Snapshot, destination: &str) -> Result<Vec<(i64, i64)>, StoreError> {
+fn read_lane_tokens(snapshot: &dyn Snapshot, destination: &str) -> Result<Vec<(i64, i64)>, StoreError> {
     Ok(cursors::read_lanes(snapshot, Some(destination))?.iter().map(|lane| (lane.generation, lane.token)).collect())
 }
 
-fn pause(destination: &str) -> PauseRecord {
+fn lane_change_pause(destination: &str) -> PauseRecord {
     PauseRecord {
         destination: destination.into(),
         kind: OperationScope::Destination.kind().into(),
@@ -153,77 +182,85 @@ fn pause(destination: &str) -> PauseRecord {
     }
 }
 
+/// Whether the destination has the pause that lasts for a change of lanes.
 pub(super) fn is_lane_change_unfinished(snapshot: &dyn Snapshot, destination: &str) -> Result<bool, StoreError> {
-    let wanted = (destination, OperationScope::Destination.kind(), PAUSE_NAME);
-    Ok(snapshot.pauses()?.iter().any(|pause| (&*pause.destination, &*pause.kind, &*pause.name) == wanted))
+    let pause_key = (destination, OperationScope::Destination.kind(), PAUSE_NAME);
+    Ok(snapshot.pauses()?.iter().any(|pause| (&*pause.destination, &*pause.kind, &*pause.name) == pause_key))
 }
 
-/// Under another ordering, a blocked event would join a group whose later events are already delivered. Scheduled events stand
-/// alone under every ordering. A keyless event with its own row does so under `key` and `none`, unless a ledger has passed it.
+/// Fails if blocked events prevent a change of ordering: they would join groups whose later events are already
+/// delivered. Scheduled events are independent of others under every ordering. So is a keyless event that is blocked by
+/// itself, under `key` and `none`, unless a ledger has passed it.
 pub(super) fn require_unblocked(
     snapshot: &dyn Snapshot,
     destination: &str,
-    from: &LaneAssignment,
-    to: &LaneAssignment,
+    old_assignment: &LaneAssignment,
+    new_assignment: &LaneAssignment,
 ) -> Result<(), StoreError> {
-    let allows_keyless = ![from.ordering, to.ordering].contains(&Ordering::Strict)
-        && from.priority == to.priority
+    let allows_keyless = ![old_assignment.ordering, new_assignment.ordering].contains(&Ordering::Strict)
+        && old_assignment.priority == new_assignment.priority
         && !cursors::read_lanes(snapshot, Some(destination))?.iter().any(|lane| lane.ledger);
-    let stands_alone = |event: Event| event.deliver_after.is_some() || (allows_keyless && event.key.is_none());
-    let way_out = if postponement::may_postpone(from, to) {
+    let is_independent = |event: Event| event.deliver_after.is_some() || (allows_keyless && event.key.is_none());
+    let hint = if postponement::may_postpone(old_assignment, new_assignment) {
         postponement::NEXT_STEP
     } else {
         "revert `ordering` and `priority` until a relay has delivered or skipped those events (see `litepost status`)"
     };
 
-    let mut blocked = Vec::new();
-    for unscheduled in [BlockedState::Backoff, BlockedState::Held, BlockedState::Releasing] {
-        blocked.extend(snapshot.keys(&KeyFilter { state: Some(unscheduled), ..KeyFilter::of(destination) }, u32::MAX)?);
+    let mut blocked_groups = Vec::new();
+    for state in [BlockedState::Backoff, BlockedState::Held, BlockedState::Releasing] {
+        blocked_groups.extend(snapshot.keys(&KeyFilter::of(destination).in_state(state), u32::MAX)?);
     }
 
-    for BlockedGroupInLane { line, row, .. } in blocked {
+    for BlockedGroupInLane { line: group, row, .. } in blocked_groups {
         // A change of lanes deletes the row of a single event that is settled.
-        let is_harmless = line.kind == OrderingGroupKind::Event
-            && (row.waiting == 0 || snapshot.envelope(row.first)?.is_some_and(stands_alone));
+        let is_harmless = group.kind == OrderingGroupKind::Event
+            && (row.waiting == 0 || snapshot.envelope(row.first)?.is_some_and(is_independent));
         if !is_harmless {
-            let line = format!("{} {}", line.kind.as_str(), line.name);
+            let group = format!("{} {}", group.kind.as_str(), group.name);
             return Err(refused(
                 format!(
-                    "cannot reassign lanes: events of {destination} are blocked by a failed or paused event ({line})"
+                    "cannot reassign lanes: events of {destination} are blocked by a failed or paused event ({group})"
                 ),
-                way_out,
+                hint,
             ));
         }
     }
     Ok(())
 }
 
-/// The destination's lane assignment, as one whose ledger rows do not count.
+/// Returns the destination's current lane assignment as a former one whose ledger rows no longer count as applied.
 pub(super) fn read_as_ended_assignment(
     snapshot: &dyn Snapshot,
     destination: &str,
 ) -> Result<FormerAssignment, StoreError> {
-    Ok(FormerAssignment { counts: false, ..OldLanes::read(snapshot, destination)?.as_former() })
+    Ok(FormerAssignment { counts: false, ..OldLanes::read(snapshot, destination)?.to_former_assignment() })
 }
 
-/// Starts a new lane assignment for a destination with a ledger, so that nothing in the ledger counts any more.
+/// Deletes the outbox's records about a destination's ledger. If it has one, also starts a new lane assignment, so that
+/// no existing ledger row counts as applied any more.
 pub(super) fn invalidate_ledger(tx: &dyn AdminTx, destination: &str) -> Result<(), StoreError> {
     super::lost::give_up_lost_events(tx, destination)?;
     crate::lineage::NameTakeover::delete(tx.stored(), destination)?;
     tx.save_carried_over(destination, None)?;
     crate::out_of_order::OutOfOrderRecord::read(tx.stored(), destination)?.delete(tx.stored())?;
-    let old = OldLanes::read(tx, destination)?;
-    if !old.has_ledger() {
+
+    let old_lanes = OldLanes::read(tx, destination)?;
+    if !old_lanes.has_ledger() {
         return Ok(());
     }
-    start_generation(tx, destination, old.generation() + 1)?;
-    let mut splits = tx.former_splits(destination)?.into_iter();
-    splits.try_for_each(|former| tx.save_split(destination, &FormerAssignment { counts: false, ..former }))
+
+    start_generation(tx, destination, old_lanes.generation() + 1)?;
+    for former_assignment in tx.former_splits(destination)? {
+        tx.save_split(destination, &FormerAssignment { counts: false, ..former_assignment })?;
+    }
+    Ok(())
 }
 
-/// Starts the lane assignment `generation` with the same lanes.
+/// Ends the current lane assignment, and starts number `generation` with the same lanes. The destination has confirmed
+/// nothing under it yet, so each lane's `reached` is reset.
 pub(super) fn start_generation(tx: &dyn AdminTx, destination: &str, generation: i64) -> Result<(), StoreError> {
-    let old = OldLanes::read(tx, destination)?;
-    tx.save_split(destination, &old.as_former())?;
-    old.lanes.into_iter().try_for_each(|lane| tx.save_cursor(&Cursor { generation, reached: Seq::ZERO, ..lane }))
+    let old_lanes = OldLanes::read(tx, destination)?;
+    tx.save_split(destination, &old_lanes.to_former_assignment())?;
+    old_lanes.lanes.into_iter().try_for_each(|lane| tx.save_cursor(&Cursor { generation, reached: Seq::ZERO, ..lane }))
 }

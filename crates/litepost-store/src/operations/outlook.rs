@@ -14,7 +14,7 @@ use crate::lanes::StartPosition;
 use crate::remedy::Remedy;
 use crate::snapshot::Snapshot;
 
-/// What a relay would find for a destination.
+/// A prediction of whether and how a relay would deliver to a destination.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct RoutingForecast {
@@ -26,60 +26,67 @@ pub struct RoutingForecast {
     pub is_change_postponed: bool,
 }
 
-/// Predicts what happens to a destination that is configured with `split` and `start`.
+/// Predicts the obstacles that a relay would meet at a destination that is configured with `assignment` and `start`.
 pub fn outlook(
     snapshot: &dyn Snapshot,
     destination: &str,
-    split: &LaneAssignment,
+    assignment: &LaneAssignment,
     start: StartPosition,
 ) -> Result<RoutingForecast, StoreError> {
-    let interim = interim_assignment(snapshot, destination, split)?;
-    let split = interim.as_ref().unwrap_or(split);
+    // While blocked events postpone a change of ordering, the stored assignment still applies.
+    let interim_assignment = interim_assignment(snapshot, destination, assignment)?;
+    let assignment = interim_assignment.as_ref().unwrap_or(assignment);
 
     let mut obstacles = Vec::new();
-    let known = match snapshot.split(destination) {
+    let stored_assignment = match snapshot.split(destination) {
         Err(StoreError::UnknownDestination { .. }) => None,
-        found => Some(found?),
+        result => Some(result?),
     };
-    let mut generation = snapshot.former_splits(destination)?.last().map_or(0, |former| former.generation + 1);
-    if let Some(known) = &known {
+    let former_assignments = snapshot.former_splits(destination)?;
+    let mut generation = former_assignments.last().map_or(0, |assignment| assignment.generation + 1);
+
+    if let Some(stored_assignment) = &stored_assignment {
         let head = head(snapshot)?;
-        let mut acked = head;
-        for lane in 0..known.lanes {
-            let (state, row) = match snapshot.load(destination, lane) {
+        let mut max_acked = head;
+        for lane in 0..stored_assignment.lanes {
+            let (lane_state, cursor_row) = match snapshot.load(destination, lane) {
                 // The relay creates it again.
                 Err(StoreError::UnknownLane { .. }) => continue,
-                loaded => loaded?,
+                result => result?,
             };
-            acked = acked.max(state.acked);
-            generation = row.generation + i64::from(known != split);
+            max_acked = max_acked.max(lane_state.acked);
+            generation = cursor_row.generation + i64::from(stored_assignment != assignment);
         }
-        if acked > head {
+
+        if max_acked > head {
             obstacles.push(refused(
                 format!(
-                    "{destination} has settled event {acked}, but the log ends at {head}: the database was restored"
+                    "{destination} has settled event {max_acked}, but the log ends at {head}: the database was restored"
                 ),
                 "put the original database back, or run `litepost adopt` or `litepost fast-forward`",
             ));
         }
-        if known.ordering != split.ordering || known.priority != split.priority {
-            obstacles.extend(require_unblocked(snapshot, destination, known, split).err());
+        if stored_assignment.ordering != assignment.ordering || stored_assignment.priority != assignment.priority {
+            obstacles.extend(require_unblocked(snapshot, destination, stored_assignment, assignment).err());
         }
     }
-    if known.is_some() || matches!(start, StartPosition::Earliest) {
-        let decisions = snapshot.decisions(destination)?;
+
+    let is_registered = stored_assignment.is_some();
+    if is_registered || matches!(start, StartPosition::Earliest) {
+        let operator_decisions = snapshot.decisions(destination)?;
         let mut gaps = snapshot.gaps(log_needed_after(snapshot, destination)?)?;
         // A new destination starts after the events that were pruned.
-        gaps.retain(|&(first, last)| (known.is_some() || first.0 > 1) && !decisions.accepts(first, last));
-        obstacles.extend(gaps.first().map(|(first, last)| {
-            refused(
-                format!("{destination} stops at a gap in the log: events {first} to {last} are missing"),
+        gaps.retain(|&(start, end)| (is_registered || start.0 > 1) && !operator_decisions.accepts(start, end));
+        if let Some((gap_start, gap_end)) = gaps.first() {
+            obstacles.push(refused(
+                format!("{destination} stops at a gap in the log: events {gap_start} to {gap_end} are missing"),
                 Remedy::AcceptGap.hint(),
-            )
-        }));
+            ));
+        }
     }
+
     if find_pause(snapshot, destination, &OperationScope::Destination)?.is_some() {
         obstacles.push(refused(format!("{destination} is paused"), Remedy::Resume.hint()));
     }
-    Ok(RoutingForecast { obstacles, generation, is_change_postponed: interim.is_some() })
+    Ok(RoutingForecast { obstacles, generation, is_change_postponed: interim_assignment.is_some() })
 }

@@ -5,30 +5,36 @@ use litepost_core::{LaneAssignment, Ordering};
 use super::lanes::{is_lane_change_unfinished, require_unblocked};
 use crate::{Snapshot, StoreError};
 
-/// What commands and the log say about a postponed change.
+/// The text with which commands and the log report a postponed change.
 pub const SUMMARY: &str =
     "the old order still applies, because blocked events postpone the change of ordering or priority";
-/// What ends the postponement.
+/// The action that ends the postponement.
 pub const NEXT_STEP: &str = "repair or skip the events that `litepost blocked` lists";
 
-/// The stored lane assignment, if blocked events postpone the change to `configured`. A relay delivers under it meanwhile.
+/// Returns the stored lane assignment, if blocked events postpone the change to `new_assignment`. A relay delivers
+/// under the stored one meanwhile.
 pub fn interim_assignment(
     snapshot: &dyn Snapshot,
     destination: &str,
-    configured: &LaneAssignment,
+    new_assignment: &LaneAssignment,
 ) -> Result<Option<LaneAssignment>, StoreError> {
-    let stored = match snapshot.split(destination) {
+    let stored_assignment = match snapshot.split(destination) {
         Err(StoreError::UnknownDestination { .. }) => return Ok(None),
-        stored => stored?,
+        result => result?,
     };
-    let is_reordered = stored.ordering != configured.ordering || stored.priority != configured.priority;
-    if !is_reordered || !may_postpone(&stored, configured) || is_lane_change_unfinished(snapshot, destination)? {
+
+    let is_reordered =
+        stored_assignment.ordering != new_assignment.ordering || stored_assignment.priority != new_assignment.priority;
+    if !is_reordered
+        || !may_postpone(&stored_assignment, new_assignment)
+        || is_lane_change_unfinished(snapshot, destination)?
+    {
         return Ok(None);
     }
 
-    match require_unblocked(snapshot, destination, &stored, configured) {
-        Err(error) if is_postponement(&error) => Ok(Some(stored)),
-        checked => checked.map(|()| None),
+    match require_unblocked(snapshot, destination, &stored_assignment, new_assignment) {
+        Err(error) if is_postponement(&error) => Ok(Some(stored_assignment)),
+        result => result.map(|()| None),
     }
 }
 
@@ -38,7 +44,9 @@ pub fn is_postponement(error: &StoreError) -> bool {
     matches!(error, StoreError::Refused { way_out: NEXT_STEP, .. })
 }
 
-/// A change to `strict` or from `none` asks for an order that the stored assignment would keep breaking.
-pub(super) fn may_postpone(from: &LaneAssignment, to: &LaneAssignment) -> bool {
-    from.ordering == to.ordering || (from.ordering != Ordering::None && to.ordering != Ordering::Strict)
+/// Whether delivery may continue under the old assignment for now. A change to `strict` or from `none` cannot wait,
+/// because it asks for an order that the old assignment would keep breaking.
+pub(super) fn may_postpone(old_assignment: &LaneAssignment, new_assignment: &LaneAssignment) -> bool {
+    old_assignment.ordering == new_assignment.ordering
+        || (old_assignment.ordering != Ordering::None && new_assignment.ordering != Ordering::Strict)
 }

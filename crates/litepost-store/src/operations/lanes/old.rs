@@ -14,20 +14,20 @@ use crate::snapshot::{Cursor, Snapshot};
 use crate::{StoreError, clock};
 
 /// After this time, every relay that delivered under a former lane assignment has noticed that its lease is gone.
-const FORGET_AFTER_MS: i64 = 86_400_000;
+const FORMER_ASSIGNMENT_RETENTION_MS: i64 = 86_400_000;
 
 /// The lanes before a change. There is at least one.
 pub(super) struct OldLanes {
     pub(super) lanes: Vec<Cursor>,
-    pub(super) split: LaneAssignment,
+    pub(super) assignment: LaneAssignment,
 }
 
 impl OldLanes {
     pub(super) fn read(snapshot: &dyn Snapshot, destination: &str) -> Result<Self, StoreError> {
         let lanes = cursors::read_valid_lanes(snapshot, Some(destination))?;
-        let split =
-            LaneAssignment { lanes: u32::try_from(lanes.len()).unwrap_or(u32::MAX), ..snapshot.split(destination)? };
-        Ok(Self { lanes, split })
+        let lane_count = u32::try_from(lanes.len()).unwrap_or(u32::MAX);
+        let assignment = LaneAssignment { lanes: lane_count, ..snapshot.split(destination)? };
+        Ok(Self { lanes, assignment })
     }
 
     pub(super) fn has_ledger(&self) -> bool {
@@ -38,88 +38,112 @@ impl OldLanes {
         self.lanes.iter().map(|lane| lane.generation).fold(0, i64::max)
     }
 
-    pub(super) fn as_former(&self) -> FormerAssignment {
-        let reached = self.lanes.iter().map(|lane| lane.reached).collect();
-        FormerAssignment { generation: self.generation(), split: self.split.clone(), counts: true, reached }
-    }
-
-    /// Keeps this assignment for the ledger, and deletes old ones that ended within `settled`.
-    pub(super) fn remember(&self, tx: &dyn AdminTx, destination: &str, settled: Seq) -> Result<(), StoreError> {
-        // A destination that has confirmed anything since then still had what it had confirmed before.
-        if self.lanes.iter().any(|lane| lane.reached > Seq::ZERO) {
-            let before = Millis(clock::wall().0 - FORGET_AFTER_MS);
-            tx.delete_splits(destination, before, settled)?;
+    /// Describes these lanes as an ended assignment whose ledger rows still count as applied.
+    pub(super) fn to_former_assignment(&self) -> FormerAssignment {
+        let confirmed_seqs = self.lanes.iter().map(|lane| lane.reached).collect();
+        FormerAssignment {
+            generation: self.generation(),
+            split: self.assignment.clone(),
+            counts: true,
+            reached: confirmed_seqs,
         }
-        tx.save_split(destination, &self.as_former())
     }
 
-    /// The cursor of each new lane. Between the slowest and the fastest old lane, an event is passed if its old lane passed it.
-    /// The events of other lanes count as passed.
-    pub(super) fn positions(
+    /// Saves this lane assignment, to which the ledger's rows refer. Deletes expired ones that ended when the log had
+    /// no event after `settled_up_to`.
+    pub(super) fn save_as_former(
+        &self,
+        tx: &dyn AdminTx,
+        destination: &str,
+        settled_up_to: Seq,
+    ) -> Result<(), StoreError> {
+        // A destination that has confirmed an event under this assignment still had those of the earlier ones.
+        let has_confirmed_events = self.lanes.iter().any(|lane| lane.reached > Seq::ZERO);
+        if has_confirmed_events {
+            let cutoff = Millis(clock::wall().0 - FORMER_ASSIGNMENT_RETENTION_MS);
+            tx.delete_splits(destination, cutoff, settled_up_to)?;
+        }
+
+        tx.save_split(destination, &self.to_former_assignment())
+    }
+
+    /// Computes each new lane's cursor and the passed ranges after it. Between the slowest and the fastest old lane, an
+    /// event is passed if its old lane passed it. The events of other lanes count as passed.
+    pub(super) fn derive_new_positions(
         &self,
         snapshot: &dyn Snapshot,
-        to: &LaneAssignment,
-        between: &mut i64,
+        new_assignment: &LaneAssignment,
+        scanned_count: &mut i64,
     ) -> Result<Vec<(Seq, SeqRanges)>, StoreError> {
-        let slowest = self.lanes.iter().map(|lane| lane.acked).min().unwrap_or(Seq::ZERO);
-        let top = self.lanes.iter().map(Cursor::furthest).max().unwrap_or(Seq::ZERO);
-        let mut open = vec![Vec::new(); to.lanes as usize];
-        cursors::each_logged_event(snapshot, slowest, top, &mut |event| {
-            *between += 1;
-            let old = self.lanes.get(self.split.lane_of(&event) as usize);
-            if !old.is_some_and(|old| cursors::has_passed(old, event.seq)) {
-                open[to.lane_of(&event) as usize].push(event.seq);
+        let slowest_seq = self.lanes.iter().map(|lane| lane.acked).min().unwrap_or(Seq::ZERO);
+        let furthest_seq = self.lanes.iter().map(Cursor::furthest).max().unwrap_or(Seq::ZERO);
+
+        let mut pending_by_new_lane = vec![Vec::new(); new_assignment.lanes as usize];
+        cursors::each_logged_event(snapshot, slowest_seq, furthest_seq, &mut |event| {
+            *scanned_count += 1;
+            let old_lane = self.lanes.get(self.assignment.lane_of(&event) as usize);
+            if !old_lane.is_some_and(|lane| cursors::has_passed(lane, event.seq)) {
+                pending_by_new_lane[new_assignment.lane_of(&event) as usize].push(event.seq);
             }
         })?;
-        Ok(open.iter().map(|open| position_before(open, slowest, top)).collect())
+
+        Ok(pending_by_new_lane.iter().map(|seqs| cursor_leaving_pending(seqs, slowest_seq, furthest_seq)).collect())
     }
 
-    /// The new lanes. The first one takes over the counters of all old ones. `waiting` has the blocked events of each.
-    pub(super) fn successors(&self, positions: Vec<(Seq, SeqRanges)>, waiting: &[i64]) -> Vec<Cursor> {
-        let sum = |of: fn(&Cursor) -> i64| self.lanes.iter().map(of).sum();
-        let first = Cursor {
+    /// Builds the new lanes from the position and the number of blocked events of each. The first one takes over the
+    /// counters of all old lanes.
+    pub(super) fn build_new_lanes(&self, positions: Vec<(Seq, SeqRanges)>, blocked_counts: &[i64]) -> Vec<Cursor> {
+        let sum_lanes = |counter: fn(&Cursor) -> i64| self.lanes.iter().map(counter).sum();
+        let template = Cursor {
             lanes: u32::try_from(positions.len()).unwrap_or(u32::MAX),
             generation: self.generation() + 1,
             ledger: self.has_ledger(),
             start_after: self.lanes.iter().map(|lane| lane.start_after).min().unwrap_or_default(),
             token: self.lanes.iter().map(|lane| lane.token).fold(0, i64::max),
             counters: DeliveryCounters {
-                delivered: sum(|lane| lane.counters.delivered),
-                dead: sum(|lane| lane.counters.dead),
-                expired: sum(|lane| lane.counters.expired),
-                skipped: sum(|lane| lane.counters.skipped),
-                unrouted: sum(|lane| lane.counters.unrouted),
+                delivered: sum_lanes(|lane| lane.counters.delivered),
+                dead: sum_lanes(|lane| lane.counters.dead),
+                expired: sum_lanes(|lane| lane.counters.expired),
+                skipped: sum_lanes(|lane| lane.counters.skipped),
+                unrouted: sum_lanes(|lane| lane.counters.unrouted),
             },
-            purged: sum(|lane| lane.purged),
+            purged: sum_lanes(|lane| lane.purged),
             reached: Seq::ZERO,
             updated_at: clock::wall(),
             state: BreakerState::Closed.name().into(),
             state_error: None,
             ..self.lanes[0].clone()
         };
-        let successor = |((acked, above), lane)| {
-            let mut new = Cursor { lane, acked, acked_above: Some(above), ..first.clone() };
+
+        let build_lane = |((acked, acked_above), lane)| {
+            let mut cursor = Cursor { lane, acked, acked_above: Some(acked_above), ..template.clone() };
             if lane > 0 {
-                (new.counters, new.purged) = (DeliveryCounters::default(), 0);
+                cursor.counters = DeliveryCounters::default();
+                cursor.purged = 0;
             }
-            new.adjusted =
-                new.counters.total() + waiting[lane as usize] - (cursors::count_passed(&new) - new.start_after.0);
-            new
+
+            // The passed positions plus `adjusted` must equal the settled events plus the blocked ones.
+            let passed_count = cursors::count_passed(&cursor) - cursor.start_after.0;
+            cursor.adjusted = cursor.counters.total() + blocked_counts[lane as usize] - passed_count;
+            cursor
         };
-        positions.into_iter().zip(0..).map(successor).collect()
+        positions.into_iter().zip(0..).map(build_lane).collect()
     }
 }
 
-/// The cursor that leaves exactly `open` (ascending) pending, up to `top`.
-fn position_before(open: &[Seq], slowest: Seq, top: Seq) -> (Seq, SeqRanges) {
-    let mut above = SeqRanges::default();
-    for (at, &seq) in open.iter().enumerate() {
-        let until = open.get(at + 1).map_or(top, |next| next.prev());
-        if seq < until {
-            above.insert_range(seq.next(), until);
+/// Returns the cursor, and the passed ranges after it, that leave exactly `pending_seqs` (ascending) pending up to
+/// `furthest_seq`.
+fn cursor_leaving_pending(pending_seqs: &[Seq], slowest_seq: Seq, furthest_seq: Seq) -> (Seq, SeqRanges) {
+    let mut passed_ranges = SeqRanges::default();
+    for (index, &seq) in pending_seqs.iter().enumerate() {
+        let range_end = pending_seqs.get(index + 1).map_or(furthest_seq, |next_seq| next_seq.prev());
+        if seq < range_end {
+            passed_ranges.insert_range(seq.next(), range_end);
         }
     }
-    (open.first().map_or(top, |first| first.prev().max(slowest)), above)
+
+    let cursor = pending_seqs.first().map_or(furthest_seq, |first_seq| first_seq.prev().max(slowest_seq));
+    (cursor, passed_ranges)
 }
 
 #[cfg(test)]
@@ -129,7 +153,7 @@ mod tests {
     #[test]
     fn exactly_the_open_events_stay_pending() {
         let position = |open: &[Seq]| {
-            let (acked, above) = position_before(open, Seq(2), Seq(12));
+            let (acked, above) = cursor_leaving_pending(open, Seq(2), Seq(12));
             (acked.0, above.to_text(9))
         };
         assert_eq!(position(&[Seq(4), Seq(5), Seq(9)]), (3, "6-8,10-12".into()));

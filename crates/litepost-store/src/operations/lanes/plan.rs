@@ -32,13 +32,13 @@ pub(in crate::operations) enum LaneChangeWrite {
 
 /// Everything that the switch needs, read beforehand.
 pub(in crate::operations) struct LaneSwitchPlan {
-    to: LaneAssignment,
+    new_assignment: LaneAssignment,
     positions: Vec<(Seq, SeqRanges)>,
-    /// The blocked events of each new lane, strays included.
-    waiting: Vec<i64>,
+    /// The number of blocked events of each new lane, strays included.
+    blocked_counts: Vec<i64>,
     /// Moves the rows of keys and topics.
-    moves: Vec<LaneChangeWrite>,
-    settled: SettledByLanes,
+    group_moves: Vec<LaneChangeWrite>,
+    settled_ranges: SettledByLanes,
     settled_up_to: Seq,
 }
 
@@ -47,12 +47,14 @@ pub(in crate::operations) struct LaneSwitchPlan {
 pub(in crate::operations) struct BlockedCountDeltas(BTreeMap<u32, i64>);
 
 impl BlockedCountDeltas {
-    /// Balances the counters.
+    /// Adds each lane's change in blocked events to its `adjusted` count, so that its counters still balance.
     pub(in crate::operations) fn save(self, tx: &dyn AdminTx, destination: &str) -> Result<(), StoreError> {
-        cursors::read_lanes(tx, Some(destination))?.into_iter().try_for_each(|lane| match self.0.get(&lane.lane) {
-            Some(growth) => tx.save_cursor(&Cursor { adjusted: lane.adjusted + growth, ..lane }),
-            None => Ok(()),
-        })
+        for cursor in cursors::read_lanes(tx, Some(destination))? {
+            if let Some(delta) = self.0.get(&cursor.lane) {
+                tx.save_cursor(&Cursor { adjusted: cursor.adjusted + delta, ..cursor })?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -61,171 +63,213 @@ impl LaneChangeWrite {
         matches!(self, Self::Switch(_))
     }
 
-    /// Returns the number of rows.
+    /// Performs the write, and notes in `count_deltas` how many blocked events each lane gains or loses. Returns the
+    /// number of rows; a switch counts as one.
     pub(in crate::operations) fn apply(
         self,
         tx: &dyn AdminTx,
         destination: &str,
-        moved: &mut BlockedCountDeltas,
+        count_deltas: &mut BlockedCountDeltas,
     ) -> Result<usize, StoreError> {
-        let events = |rows: &[(OrderingGroup, BlockedGroup)]| rows.iter().map(|(_, row)| row.waiting).sum::<i64>();
+        let count_events =
+            |rows: &[(OrderingGroup, BlockedGroup)]| rows.iter().map(|(_, row)| row.waiting).sum::<i64>();
+
+        // `save_lines` takes the blocked groups to save, and those to delete.
         match self {
             Self::Insert(lane, rows) => {
-                *moved.0.entry(lane).or_default() += events(&rows);
+                *count_deltas.0.entry(lane).or_default() += count_events(&rows);
                 tx.stored().save_lines(destination, lane, (&rows, &[]), 0).map(|()| rows.len())
             }
             Self::Delete(lane, rows) => {
-                *moved.0.entry(lane).or_default() -= events(&rows);
-                let lines: Vec<OrderingGroup> = rows.into_iter().map(|(line, _)| line).collect();
-                tx.stored().save_lines(destination, lane, (&[], &lines), 0).map(|()| lines.len())
+                *count_deltas.0.entry(lane).or_default() -= count_events(&rows);
+                let groups: Vec<OrderingGroup> = rows.into_iter().map(|(group, _)| group).collect();
+                tx.stored().save_lines(destination, lane, (&[], &groups), 0).map(|()| groups.len())
             }
-            Self::Switch(switch) => {
-                let LaneSwitchPlan { to, positions, waiting, moves, settled, settled_up_to } = *switch;
-                let old = OldLanes::read(tx, destination)?;
-                moves.into_iter().try_for_each(|write| write.apply(tx, destination, moved).map(drop))?;
-                moved.0.clear();
-                if old.has_ledger() {
-                    old.remember(tx, destination, settled_up_to)?;
+            Self::Switch(plan) => {
+                let old_lanes = OldLanes::read(tx, destination)?;
+                for write in plan.group_moves {
+                    write.apply(tx, destination, count_deltas)?;
                 }
-                tx.replace_lanes(destination, &to, &old.successors(positions, &waiting), &settled).map(|()| 1)
+                // The new lanes are built with balanced counters.
+                count_deltas.0.clear();
+
+                if old_lanes.has_ledger() {
+                    old_lanes.save_as_former(tx, destination, plan.settled_up_to)?;
+                }
+                let new_lanes = old_lanes.build_new_lanes(plan.positions, &plan.blocked_counts);
+                tx.replace_lanes(destination, &plan.new_assignment, &new_lanes, &plan.settled_ranges).map(|()| 1)
             }
             Self::Resume => tx.delete_pause(destination, OperationScope::Destination.kind(), PAUSE_NAME).map(|()| 1),
         }
     }
 }
 
-/// Groups rows into writes of one lane each.
+/// Divides blocked groups into writes that each have one lane and at most [`BATCH_ROWS`] rows.
 pub(in crate::operations) fn batch_by_lane(
-    mut keys: Vec<BlockedGroupInLane>,
-    write: fn(u32, Vec<(OrderingGroup, BlockedGroup)>) -> LaneChangeWrite,
+    mut groups: Vec<BlockedGroupInLane>,
+    build_write: fn(u32, Vec<(OrderingGroup, BlockedGroup)>) -> LaneChangeWrite,
 ) -> Vec<LaneChangeWrite> {
-    keys.sort_by_key(|key| key.lane);
-    let rows = |keys: &[BlockedGroupInLane]| keys.iter().map(|key| (key.line.clone(), key.row.clone())).collect();
-    let batches = keys.chunk_by(|one, other| one.lane == other.lane).flat_map(|lane| lane.chunks(BATCH_ROWS));
-    batches.map(|keys| write(keys[0].lane, rows(keys))).collect()
+    groups.sort_by_key(|group| group.lane);
+
+    let clone_rows =
+        |batch: &[BlockedGroupInLane]| batch.iter().map(|group| (group.line.clone(), group.row.clone())).collect();
+    let batches = groups.chunk_by(|a, b| a.lane == b.lane).flat_map(|lane_groups| lane_groups.chunks(BATCH_ROWS));
+    batches.map(|batch| build_write(batch[0].lane, clone_rows(batch))).collect()
 }
 
-/// Version 0.1.1 also leaves empty rows of single events. An empty key is no stray: a ledger may have passed its next events.
-fn is_stray(key: &BlockedGroupInLane, owner: u32) -> bool {
-    key.line.kind == OrderingGroupKind::Event && (key.lane != owner || key.row.waiting == 0)
+/// Whether this is a leftover row of a single event: in a lane that does not own it, or empty, as version 0.1.1 leaves
+/// them. The empty row of a key is no stray, because a ledger may have passed its next events.
+fn is_stray(group: &BlockedGroupInLane, owning_lane: u32) -> bool {
+    let is_single_event = group.line.kind == OrderingGroupKind::Event;
+    is_single_event && (group.lane != owning_lane || group.row.waiting == 0)
 }
 
-/// The next writes towards `to`: the deletion of the strays if there are any, otherwise the copies and the switch. None are left
-/// when the change is complete.
-pub(super) fn next(
+/// Plans the next writes towards `new_assignment`: the deletion of leftover rows (strays) if there are any, otherwise
+/// the copies of blocked events and the switch. Returns no writes when the change is complete.
+pub(super) fn next_writes(
     snapshot: &dyn Snapshot,
     destination: &str,
-    to: &LaneAssignment,
+    new_assignment: &LaneAssignment,
 ) -> Result<(LaneChangeReport, Vec<LaneChangeWrite>), StoreError> {
-    let old = OldLanes::read(snapshot, destination)?;
-    if snapshot.split(destination)? != old.split {
+    let old_lanes = OldLanes::read(snapshot, destination)?;
+    let old_assignment = &old_lanes.assignment;
+    if snapshot.split(destination)? != *old_assignment {
         return Err(StoreError::BadState { table: "litepost_cursor", column: "lanes" });
     }
-    let reordered = old.split.ordering != to.ordering || old.split.priority != to.priority;
-    let mut answer = LaneChangeReport { from: old.split.lanes, to: to.lanes, reordered, between: 0 };
-    let keys = snapshot.keys(&KeyFilter::of(destination), u32::MAX)?;
-    let owners = lanes_under(snapshot, &keys, &old.split, &old.split)?;
-    let strays = keys.iter().zip(owners).filter(|(key, owner)| is_stray(key, *owner));
-    let deletions = batch_by_lane(strays.map(|(key, _)| key.clone()).collect(), LaneChangeWrite::Delete);
-    if !deletions.is_empty() || old.split == *to {
-        return Ok((answer, deletions));
+    let is_reordered =
+        old_assignment.ordering != new_assignment.ordering || old_assignment.priority != new_assignment.priority;
+    let mut report =
+        LaneChangeReport { from: old_assignment.lanes, to: new_assignment.lanes, reordered: is_reordered, between: 0 };
+
+    let blocked_groups = snapshot.keys(&KeyFilter::of(destination), u32::MAX)?;
+    let owning_lanes = assign_groups_to_lanes(snapshot, &blocked_groups, old_assignment, old_assignment)?;
+    let strays = blocked_groups.iter().zip(owning_lanes).filter(|(group, owning_lane)| is_stray(group, *owning_lane));
+    let deletions = batch_by_lane(strays.map(|(group, _)| group.clone()).collect(), LaneChangeWrite::Delete);
+    if !deletions.is_empty() || old_assignment == new_assignment {
+        return Ok((report, deletions));
     }
-    if reordered {
-        require_unblocked(snapshot, destination, &old.split, to)?;
+    if is_reordered {
+        require_unblocked(snapshot, destination, old_assignment, new_assignment)?;
     }
-    let (lanes, positions) =
-        (lanes_under(snapshot, &keys, &old.split, to)?, old.positions(snapshot, to, &mut answer.between)?);
+
+    let new_group_lanes = assign_groups_to_lanes(snapshot, &blocked_groups, old_assignment, new_assignment)?;
+    let scanned_count = &mut report.between;
+    let positions = old_lanes.derive_new_positions(snapshot, new_assignment, scanned_count)?;
     let mut switch = LaneSwitchPlan {
-        to: to.clone(),
-        waiting: vec![0; positions.len()],
-        moves: Vec::new(),
-        settled: settled_by_lanes(snapshot, &old, &positions, (&keys, &lanes))?,
+        new_assignment: new_assignment.clone(),
+        blocked_counts: vec![0; positions.len()],
+        group_moves: Vec::new(),
+        settled_ranges: settled_by_lanes(snapshot, &old_lanes, &positions, (&blocked_groups, &new_group_lanes))?,
         settled_up_to: cursors::settled_up_to(snapshot, destination)?,
         positions,
     };
-    let (mut copies, mut leaving, mut arriving) = (Vec::new(), Vec::new(), Vec::new());
-    for (key, lane) in keys.into_iter().zip(lanes) {
-        switch.waiting[lane as usize] += key.row.waiting;
-        if lane != key.lane && key.line.kind == OrderingGroupKind::Event {
-            if let Some(with_original) = switch.waiting.get_mut(key.lane as usize) {
-                *with_original += key.row.waiting;
+
+    let mut event_copies = Vec::new();
+    let mut groups_to_delete = Vec::new();
+    let mut groups_to_insert = Vec::new();
+    for (group, new_lane) in blocked_groups.into_iter().zip(new_group_lanes) {
+        switch.blocked_counts[new_lane as usize] += group.row.waiting;
+        let changes_lane = new_lane != group.lane;
+        if changes_lane && group.line.kind == OrderingGroupKind::Event {
+            // The original row stays in its old lane until after the switch, and counts there too.
+            if let Some(old_lane_count) = switch.blocked_counts.get_mut(group.lane as usize) {
+                *old_lane_count += group.row.waiting;
             }
-            copies.push(BlockedGroupInLane { lane, ..key });
-        } else if lane != key.lane {
-            arriving.push(BlockedGroupInLane { lane, ..key.clone() });
-            leaving.push(key);
+            event_copies.push(BlockedGroupInLane { lane: new_lane, ..group });
+        } else if changes_lane {
+            groups_to_insert.push(BlockedGroupInLane { lane: new_lane, ..group.clone() });
+            groups_to_delete.push(group);
         }
     }
-    switch.moves = batch_by_lane(leaving, LaneChangeWrite::Delete)
+
+    switch.group_moves = batch_by_lane(groups_to_delete, LaneChangeWrite::Delete)
         .into_iter()
-        .chain(batch_by_lane(arriving, LaneChangeWrite::Insert))
+        .chain(batch_by_lane(groups_to_insert, LaneChangeWrite::Insert))
         .collect();
-    let mut writes = batch_by_lane(copies, LaneChangeWrite::Insert);
+    let mut writes = batch_by_lane(event_copies, LaneChangeWrite::Insert);
     writes.push(LaneChangeWrite::Switch(switch.into()));
-    Ok((answer, writes))
+    Ok((report, writes))
 }
 
-/// The lane under `to` of each key, which are sorted by position. A single event's topic decides whether it has priority. A key
-/// or topic keeps its priority, which cannot change while it is blocked.
-fn lanes_under(
+/// Returns the lane under `new_assignment` of each of `groups`, which are sorted by position. A single event's topic
+/// decides whether it has priority. A key or topic keeps its priority, which cannot change while it is blocked.
+fn assign_groups_to_lanes(
     snapshot: &dyn Snapshot,
-    keys: &[BlockedGroupInLane],
-    from: &LaneAssignment,
-    to: &LaneAssignment,
+    groups: &[BlockedGroupInLane],
+    old_assignment: &LaneAssignment,
+    new_assignment: &LaneAssignment,
 ) -> Result<Vec<u32>, StoreError> {
-    let mut urgent = SeqRanges::default();
-    let mut events = keys.iter().filter(|key| key.line.kind == OrderingGroupKind::Event).map(|key| key.row.first);
-    if let (Some(lane), Some(first)) = (to.priority_lane(), events.next()) {
-        snapshot.each_envelope(first.prev(), events.next_back().unwrap_or(first), &mut |event| {
-            if to.lane_of(&event) == lane {
-                urgent.insert(event.seq);
+    let mut priority_seqs = SeqRanges::default();
+    let mut single_event_seqs =
+        groups.iter().filter(|group| group.line.kind == OrderingGroupKind::Event).map(|group| group.row.first);
+    if let (Some(priority_lane), Some(first_seq)) = (new_assignment.priority_lane(), single_event_seqs.next()) {
+        let last_seq = single_event_seqs.next_back().unwrap_or(first_seq);
+        snapshot.each_envelope(first_seq.prev(), last_seq, &mut |event| {
+            if new_assignment.lane_of(&event) == priority_lane {
+                priority_seqs.insert(event.seq);
             }
         })?;
     }
-    let lane_of = |key: &BlockedGroupInLane| {
+
+    let assign_lane = |BlockedGroupInLane { lane: old_lane, line: group, row }: &BlockedGroupInLane| {
         // A keyless event that failed under `ordering = "keyed"` has its own row, in the lane of its topic.
-        if key.line.kind == OrderingGroupKind::Event
-            && key.row.state != BlockedState::Scheduled
-            && let Some(event) = snapshot.envelope(key.row.first)?
+        if group.kind == OrderingGroupKind::Event
+            && row.state != BlockedState::Scheduled
+            && let Some(event) = snapshot.envelope(row.first)?
         {
-            return Ok(to.lane_of(&event));
+            return Ok(new_assignment.lane_of(&event));
         }
-        let is_urgent = match key.line.kind {
-            OrderingGroupKind::Event => urgent.contains(key.row.first),
-            OrderingGroupKind::Key | OrderingGroupKind::Topic => from.priority_lane() == Some(key.lane),
+
+        let has_priority = match group.kind {
+            OrderingGroupKind::Event => priority_seqs.contains(row.first),
+            OrderingGroupKind::Key | OrderingGroupKind::Topic => old_assignment.priority_lane() == Some(*old_lane),
         };
-        Ok(to.priority_lane().filter(|_| is_urgent).unwrap_or_else(|| to.shared_lane_of(&key.line)))
+        let priority_lane = new_assignment.priority_lane().filter(|_| has_priority);
+        Ok(priority_lane.unwrap_or_else(|| new_assignment.shared_lane_of(group)))
     };
-    keys.iter().map(lane_of).collect()
+    groups.iter().map(assign_lane).collect()
 }
 
-/// What each old and each new lane has settled. `lanes` has the new lane of each key.
+/// Computes the positions that each old and each new lane has settled: those that it has passed, without blocked
+/// events. `new_group_lanes` has the new lane of each of `groups`.
 fn settled_by_lanes(
     snapshot: &dyn Snapshot,
-    old: &OldLanes,
-    positions: &[(Seq, SeqRanges)],
-    (keys, lanes): (&[BlockedGroupInLane], &[u32]),
+    old_lanes: &OldLanes,
+    new_positions: &[(Seq, SeqRanges)],
+    (groups, new_group_lanes): (&[BlockedGroupInLane], &[u32]),
 ) -> Result<SettledByLanes, StoreError> {
-    let mut by_old_lane = vec![Vec::new(); old.lanes.len()];
-    for lane in keys.iter().map(|key| key.lane).collect::<BTreeSet<u32>>() {
-        if let Some(blocked) = by_old_lane.get_mut(lane as usize) {
-            *blocked = blocked_events(snapshot.stored(), &old.lanes[0].destination, lane)?;
+    let mut blocked_by_old_lane = vec![Vec::new(); old_lanes.lanes.len()];
+    for lane in groups.iter().map(|group| group.lane).collect::<BTreeSet<u32>>() {
+        if let Some(blocked_seqs) = blocked_by_old_lane.get_mut(lane as usize) {
+            *blocked_seqs = blocked_events(snapshot.stored(), &old_lanes.lanes[0].destination, lane)?;
         }
     }
-    let mut all = by_old_lane.concat();
-    all.sort_unstable();
-    let shorter = |acked: Seq, above: &SeqRanges, own: &[Seq]| settled_in_lane(acked, above, own, &all);
-    let of_old =
-        |(lane, own): (&Cursor, &Vec<Seq>)| shorter(lane.acked, &lane.acked_above.clone().unwrap_or_default(), own);
-    let singles = keys.iter().zip(lanes).filter(|(key, _)| key.line.kind == OrderingGroupKind::Event);
-    let singles: BTreeMap<Seq, u32> = singles.map(|(key, lane)| (key.row.first, *lane)).collect();
-    let owners: Vec<Option<u32>> = all.iter().map(|seq| singles.get(seq).copied()).collect();
-    let of_new = |((acked, above), lane): (&(Seq, SeqRanges), u32)| {
-        let own = all.iter().zip(&owners).filter(|(_, owner)| owner.is_none_or(|owner| owner == lane));
-        shorter(*acked, above, &own.map(|(seq, _)| *seq).collect::<Vec<_>>())
+    let mut all_blocked_seqs = blocked_by_old_lane.concat();
+    all_blocked_seqs.sort_unstable();
+
+    // Only the new lanes of single events are known here. The other blocked events count as blocked in every lane.
+    let new_lane_by_seq: BTreeMap<Seq, u32> = groups
+        .iter()
+        .zip(new_group_lanes)
+        .filter(|(group, _)| group.line.kind == OrderingGroupKind::Event)
+        .map(|(group, lane)| (group.row.first, *lane))
+        .collect();
+    let owning_lanes: Vec<Option<u32>> = all_blocked_seqs.iter().map(|seq| new_lane_by_seq.get(seq).copied()).collect();
+
+    let settled_in_old_lane = |(cursor, blocked_seqs): (&Cursor, &Vec<Seq>)| {
+        settled_in_lane(cursor.acked, &cursor.acked_above.clone().unwrap_or_default(), blocked_seqs, &all_blocked_seqs)
+    };
+    let settled_in_new_lane = |((acked, acked_above), lane): (&(Seq, SeqRanges), u32)| {
+        let blocked_seqs: Vec<_> = all_blocked_seqs
+            .iter()
+            .zip(&owning_lanes)
+            .filter(|(_, owner)| owner.is_none_or(|owner| owner == lane))
+            .map(|(seq, _)| *seq)
+            .collect();
+        settled_in_lane(*acked, acked_above, &blocked_seqs, &all_blocked_seqs)
     };
     Ok(SettledByLanes {
-        old: old.lanes.iter().zip(&by_old_lane).map(of_old).collect(),
-        new: positions.iter().zip(0..).map(of_new).collect(),
+        old: old_lanes.lanes.iter().zip(&blocked_by_old_lane).map(settled_in_old_lane).collect(),
+        new: new_positions.iter().zip(0..).map(settled_in_new_lane).collect(),
     })
 }
