@@ -14,31 +14,37 @@ use crate::admin::{AdminTx, CommitOrder};
 use crate::{clock, meta};
 
 impl Operator {
-    /// Does nothing unless the outbox is a copy. Otherwise it returns the number of pending events, which become skipped dead
-    /// letters. No destination gains an event that the copy has now.
+    /// Makes a copy of an outbox independent of its original; does nothing if it is not a copy. Returns the number of
+    /// pending events, which become skipped dead letters. No destination gains an event that the copy has now.
     pub fn detach(&mut self) -> Result<Option<usize>, StoreError> {
         if !self.read(|snapshot| Ok(snapshot.is_copy()))? {
             return Ok(None);
         }
+
         self.run_audited("detach", None, CommitOrder::DurableFirst, |tx| {
             // Another relay may have been faster.
             let Some(tx) = tx.writer().filter(|tx| tx.is_copy()) else { return Ok((None, json!({}))) };
-            let former = tx.identity()?;
-            tx.begin_epoch(former.epoch + 1, cursors::head(tx)?)?;
+            let old_identity = tx.identity()?;
+            tx.begin_epoch(old_identity.epoch + 1, cursors::head(tx)?)?;
             tx.fence(None)?;
-            // MQTT client ids use its beginning, and the id is random at its end.
-            let origin: String = self.admin.random_id().chars().rev().collect();
-            tx.stored().save_setting(meta::ORIGIN, &origin)?;
+
+            // Reversed, because MQTT client ids use the start of the origin, and the id is random at its end.
+            let new_origin: String = self.admin.random_id().chars().rev().collect();
+            tx.stored().save_setting(meta::ORIGIN, &new_origin)?;
             [meta::FIRST_ORIGIN, meta::REPAIR].iter().try_for_each(|name| tx.stored().delete_setting(name))?;
             tx.stored().save_setting(meta::DETACHED_AT, &cursors::head(tx)?.to_string())?;
+
             skip_due_occurrences(tx)?;
-            let skipped = skip_pending(tx)?;
-            Ok((Some(skipped), json!({ "origin": origin, "former_origin": former.origin, "skipped": skipped })))
+            let skipped_count = skip_pending_events(tx)?;
+            let audit_detail =
+                json!({ "origin": new_origin, "former_origin": old_identity.origin, "skipped": skipped_count });
+            Ok((Some(skipped_count), audit_detail))
         })
     }
 }
 
-/// The recurring events that have fallen due since the copy was made are the original's work too.
+/// Advances each recurring event's stored time to now. The occurrences that have fallen due since the copy was made
+/// belong to the original outbox.
 fn skip_due_occurrences(tx: &dyn AdminTx) -> Result<(), StoreError> {
     for (name, text) in tx.stored().settings_under(meta::RECURRING)? {
         // The relay reports a row that it cannot read.
@@ -51,19 +57,26 @@ fn skip_due_occurrences(tx: &dyn AdminTx) -> Result<(), StoreError> {
     Ok(())
 }
 
-fn skip_pending(tx: &dyn AdminTx) -> Result<usize, StoreError> {
-    let (registered, head, mut pending) = (cursors::destinations(tx)?, cursors::head(tx)?, BTreeSet::<Seq>::new());
-    for destination in &registered {
-        cursors::each_pending(tx, destination, (cursors::settled_up_to(tx, destination)?, head), &mut |event| {
+/// Marks each destination's pending events to be skipped, and forgets its confirmed positions and any data loss.
+/// Returns the number of distinct events.
+fn skip_pending_events(tx: &dyn AdminTx) -> Result<usize, StoreError> {
+    let destinations = cursors::destinations(tx)?;
+    let log_head = cursors::head(tx)?;
+    let mut skipped_seqs = BTreeSet::<Seq>::new();
+
+    for destination in &destinations {
+        let settled_seq = cursors::settled_up_to(tx, destination)?;
+        cursors::each_pending(tx, destination, (settled_seq, log_head), &mut |event| {
             // A replica begins with a copy of the tables anyway.
             if !is_internal_topic(&event.topic) {
                 tx.mark_skipped(destination, event.seq)?;
-                pending.insert(event.seq);
+                skipped_seqs.insert(event.seq);
             }
             Ok(())
         })?;
+
         tx.clear_loss(destination)?;
         clear_confirmed_positions(tx, destination)?;
     }
-    Ok(pending.len())
+    Ok(skipped_seqs.len())
 }

@@ -49,7 +49,7 @@ impl Operator {
     /// Starts a new epoch that is delivered from the saved cursors on. A ledger that agrees with the log still
     /// prevents repeats.
     pub fn adopt(&mut self) -> Result<EpochChangeReport, StoreError> {
-        self.start_epoch("adopt", |_, lanes, head| Ok(beyond(lanes, head).collect()))
+        self.start_epoch("adopt", |_, lanes, log_head| Ok(lanes_past_log_end(lanes, log_head).collect()))
     }
 
     /// As [`Operator::adopt`], if `is_needed` holds before and within its transaction.
@@ -60,112 +60,156 @@ impl Operator {
         if !self.read(&is_needed)? {
             return Ok(None);
         }
-        let is_late = Cell::new(false);
-        let adopted = self.start_epoch("adopt", |snapshot, lanes, head| {
-            is_late.set(!is_needed(snapshot)?);
-            if is_late.get() {
+
+        let is_no_longer_needed = Cell::new(false);
+        let result = self.start_epoch("adopt", |snapshot, lanes, log_head| {
+            is_no_longer_needed.set(!is_needed(snapshot)?);
+            if is_no_longer_needed.get() {
+                // This error only rolls the transaction back.
                 Err(refused("the outbox is adopted already", ""))
             } else {
-                Ok(beyond(lanes, head).collect())
+                Ok(lanes_past_log_end(lanes, log_head).collect())
             }
         });
-        if is_late.get() { Ok(None) } else { adopted.map(Some) }
+        if is_no_longer_needed.get() { Ok(None) } else { result.map(Some) }
     }
 
-    /// Starts a new epoch, and counts the events up to `to` (or all) as delivered, including blocked ones, for `destination` or
-    /// for all destinations.
+    /// Starts a new epoch, and counts the events up to `target_seq` (or all) as delivered, including blocked ones, for
+    /// `destination` or for all destinations.
     pub fn fast_forward(
         &mut self,
         destination: Option<&str>,
-        to: Option<Seq>,
+        target_seq: Option<Seq>,
     ) -> Result<EpochChangeReport, StoreError> {
-        self.start_epoch("fast-forward", |_, lanes, head| {
-            let (chosen, others): (Vec<_>, Vec<_>) =
+        self.start_epoch("fast-forward", |_, lanes, log_head| {
+            let (selected_lanes, other_lanes): (Vec<_>, Vec<_>) =
                 lanes.into_iter().partition(|lane| destination.is_none_or(|name| lane.destination == name));
-            if let (Some(name), true) = (destination, chosen.is_empty()) {
+            if let Some(name) = destination
+                && selected_lanes.is_empty()
+            {
                 return Err(StoreError::UnknownDestination { destination: name.to_owned() });
             }
-            let to = to.unwrap_or(head);
-            let furthest = chosen.iter().map(Cursor::furthest).max().unwrap_or_default().min(head);
-            if to > head || to < furthest {
-                return Err(StoreError::NotThere { asked: to, first: furthest, last: head });
+
+            let target_seq = target_seq.unwrap_or(log_head);
+            let furthest_seq = selected_lanes.iter().map(Cursor::furthest).max().unwrap_or_default().min(log_head);
+            if target_seq > log_head || target_seq < furthest_seq {
+                return Err(StoreError::NotThere { asked: target_seq, first: furthest_seq, last: log_head });
             }
-            Ok(chosen.into_iter().map(|lane| (lane, to)).chain(beyond(others, head)).collect())
+
+            let selected_moves = selected_lanes.into_iter().map(|lane| (lane, target_seq));
+            Ok(selected_moves.chain(lanes_past_log_end(other_lanes, log_head)).collect())
         })
     }
 
-    /// `targets` receives the state, all lanes and the newest position, and returns the lanes to move.
+    /// Starts a new epoch and fences every lane. `choose_moves` receives a snapshot, all lanes and the log's newest
+    /// position, and returns the lanes to move, each with its new position.
     fn start_epoch(
         &self,
         action: &'static str,
-        targets: impl Fn(&dyn Snapshot, Vec<Cursor>, Seq) -> Result<Vec<(Cursor, Seq)>, StoreError>,
+        choose_moves: impl Fn(&dyn Snapshot, Vec<Cursor>, Seq) -> Result<Vec<(Cursor, Seq)>, StoreError>,
     ) -> Result<EpochChangeReport, StoreError> {
         let operation = |tx: OperationTx<'_>| {
-            let (head, former) = (cursors::head(&*tx)?, tx.identity()?.epoch);
-            let epoch = former.max(self.admin.disputed_epoch()?) + 1;
-            tx.write(carry_over)?;
-            let lanes = targets(&*tx, cursors::read_valid_lanes(&*tx, None)?, head)?.into_iter().map(|(lane, to)| {
-                move_cursor_to(tx, Cursor { state: BreakerState::Closed.name().into(), state_error: None, ..lane }, to)
-            });
-            let done = EpochChangeReport { lanes: lanes.collect::<Result<_, _>>()?, epoch };
+            let log_head = cursors::head(&*tx)?;
+            let old_epoch = tx.identity()?.epoch;
+            // The new epoch must follow any in which a destination's records have contradicted the outbox.
+            let new_epoch = old_epoch.max(self.admin.disputed_epoch()?) + 1;
+            tx.write(carry_over_confirmed_positions)?;
+
+            let mut cursor_moves = Vec::new();
+            for (lane, target_seq) in choose_moves(&*tx, cursors::read_valid_lanes(&*tx, None)?, log_head)? {
+                let healthy_lane = Cursor { state: BreakerState::Closed.name().into(), state_error: None, ..lane };
+                let cursor_move = move_cursor_to(tx, healthy_lane, target_seq)?;
+                cursor_moves.push(cursor_move);
+            }
+
             tx.write(|tx| {
                 // The epochs that a stopped destination has from another history are passed without delivering.
-                for next in former + 1..=epoch {
-                    tx.begin_epoch(next, head)?;
+                for epoch in old_epoch + 1..=new_epoch {
+                    tx.begin_epoch(epoch, log_head)?;
                     tx.fence(None)?;
-                    // Destinations have confirmed nothing of the new epoch.
                     for lane in tx.cursors()? {
-                        let lane = if lineage::dispute_of(&lane).is_some() { without_stop(lane) } else { lane };
+                        let adoption_ends_stop = lineage::dispute_of(&lane).is_some();
+                        let lane = if adoption_ends_stop { without_stop(lane) } else { lane };
+                        // Destinations have confirmed nothing of the new epoch.
                         tx.save_cursor(&Cursor { reached: Seq::ZERO, ..lane })?;
                     }
                 }
-                let moved: BTreeSet<&str> = done.lanes.iter().map(|lane| lane.destination.as_str()).collect();
-                moved.into_iter().try_for_each(|destination| tx.rebase_tallies(destination))
+
+                // The per-topic counters must agree with the moved cursors.
+                let moved_destinations: BTreeSet<&str> =
+                    cursor_moves.iter().map(|cursor_move| cursor_move.destination.as_str()).collect();
+                moved_destinations.into_iter().try_for_each(|destination| tx.rebase_tallies(destination))
             })?;
-            let detail = json!({ "epoch": done.epoch, "head": head, "lanes": done.lanes });
-            Ok((done, detail))
+
+            let audit_detail = json!({ "epoch": new_epoch, "head": log_head, "lanes": cursor_moves });
+            Ok((EpochChangeReport { epoch: new_epoch, lanes: cursor_moves }, audit_detail))
         };
-        if self.read(|snapshot| Ok(snapshot.is_copy() || (snapshot.has_failed_over()? && !snapshot.is_original()?)))? {
+
+        // Nobody delivers from a copy, or after a failover until a relay has resumed.
+        let can_skip_handover =
+            self.read(|snapshot| Ok(snapshot.is_copy() || (snapshot.has_failed_over()? && !snapshot.is_original()?)))?;
+        if can_skip_handover {
             return self.run_audited(action, None, CommitOrder::DurableFirst, operation);
         }
         self.with_exclusive_lanes_of(action, None, operation)
     }
 }
 
-/// Records what each destination has confirmed, so that the new epoch does not hide a loss.
-fn carry_over(tx: &dyn AdminTx) -> Result<(), StoreError> {
-    let epoch = tx.identity()?.epoch;
+/// Records the positions that each destination has confirmed, so that the new epoch does not hide a loss.
+fn carry_over_confirmed_positions(tx: &dyn AdminTx) -> Result<(), StoreError> {
+    let ending_epoch = tx.identity()?.epoch;
     let destinations: BTreeSet<String> = tx.cursors()?.into_iter().map(|lane| lane.destination).collect();
+
     destinations.iter().try_for_each(|destination| {
-        let is_stopped = tx.has_lost_data(destination)?;
-        if is_stopped {
-            crate::out_of_order::OutOfOrderRecord::read(tx.stored(), destination)?.keep_stop(tx.stored(), epoch)?;
+        let is_stopped_for_loss = tx.has_lost_data(destination)?;
+        if is_stopped_for_loss {
+            // Otherwise an empty ledger would be taken for a new database.
+            let record = crate::out_of_order::OutOfOrderRecord::read(tx.stored(), destination)?;
+            record.keep_stop(tx.stored(), ending_epoch)?;
         }
-        let record = LaneHistory::read(tx, destination)?.carry_over(epoch, is_stopped);
-        tx.save_carried_over(destination, record.as_ref())
+
+        let carryover = LaneHistory::read(tx, destination)?.carry_over(ending_epoch, is_stopped_for_loss);
+        tx.save_carried_over(destination, carryover.as_ref())
     })
 }
 
 /// The lanes that have passed the end of the log, and must move back to it.
-fn beyond(lanes: Vec<Cursor>, head: Seq) -> impl Iterator<Item = (Cursor, Seq)> {
-    lanes.into_iter().filter(move |lane| lane.furthest() > head).map(move |lane| (lane, head))
+fn lanes_past_log_end(lanes: Vec<Cursor>, log_head: Seq) -> impl Iterator<Item = (Cursor, Seq)> {
+    lanes.into_iter().filter(move |lane| lane.furthest() > log_head).map(move |lane| (lane, log_head))
 }
 
-/// Sets a lane's cursor to `to`, with nothing settled after it and nothing blocked. What this settles counts as delivered.
-pub(super) fn move_cursor_to(tx: OperationTx<'_>, mut lane: Cursor, to: Seq) -> Result<CursorMove, StoreError> {
-    let (from, before) = (lane.acked, lane.counters.delivered);
-    lane.start_after = lane.start_after.min(to);
-    let remainder = to.0 - lane.start_after.0 + lane.adjusted - (lane.counters.total() - before);
+/// Sets a lane's cursor to `target_seq`, with nothing settled after it and nothing blocked. The events that this
+/// settles count as delivered.
+pub(super) fn move_cursor_to(tx: OperationTx<'_>, mut lane: Cursor, target_seq: Seq) -> Result<CursorMove, StoreError> {
+    let old_acked = lane.acked;
+    let old_delivered_count = lane.counters.delivered;
+    lane.start_after = lane.start_after.min(target_seq);
+
+    // The counters must add up to the passed events. `delivered` takes the remainder, or `unrouted` if it is negative.
+    let passed_count = target_seq.0 - lane.start_after.0 + lane.adjusted;
+    let other_outcome_count = lane.counters.total() - old_delivered_count;
+    let remainder = passed_count - other_outcome_count;
     lane.counters.delivered = remainder.max(0);
     lane.counters.unrouted += remainder.min(0);
-    (lane.acked, lane.acked_above, lane.updated_at) = (to, Some(SeqRanges::default()), clock::wall());
+
+    lane.acked = target_seq;
+    lane.acked_above = Some(SeqRanges::default());
+    lane.updated_at = clock::wall();
     tx.write(|tx| {
-        let keys = KeyFilter::of(&lane.destination).in_lane(lane.lane);
-        let first = tx.key_totals(&keys)?.first.map_or(from.next(), |blocked| blocked.min(from.next()));
-        tx.record_undelivered(&lane.destination, UndeliveredReason::FastForwarded, first..=to)?;
-        tx.delete_keys(&keys)?;
+        let blocked_groups = KeyFilter::of(&lane.destination).in_lane(lane.lane);
+        let first_blocked_seq = tx.key_totals(&blocked_groups)?.first;
+        let first_pending_seq = first_blocked_seq.map_or(old_acked.next(), |seq| seq.min(old_acked.next()));
+        tx.record_undelivered(&lane.destination, UndeliveredReason::FastForwarded, first_pending_seq..=target_seq)?;
+        tx.delete_keys(&blocked_groups)?;
         tx.save_cursor(&lane)
     })?;
-    let taken_for_delivered = (lane.counters.delivered - before).max(0);
-    Ok(CursorMove { destination: lane.destination, lane: lane.lane, from, to, taken_for_delivered })
+
+    let taken_for_delivered = (lane.counters.delivered - old_delivered_count).max(0);
+    Ok(CursorMove {
+        destination: lane.destination,
+        lane: lane.lane,
+        from: old_acked,
+        to: target_seq,
+        taken_for_delivered,
+    })
 }

@@ -38,30 +38,45 @@ pub struct DestinationLoss {
 }
 
 impl DestinationLoss {
-    /// Whether the destination has everything.
+    /// Whether the destination has lost nothing: no lane lacks events, whether applied in log order or out of it.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.lanes.is_empty() && self.stamps().iter().all(|kept| kept.at == LedgerStamp::COMPLETE)
+        self.lanes.is_empty() && self.stamps().iter().all(|stamp| stamp.at == LedgerStamp::COMPLETE)
     }
 
     /// Adds the result of [`OutOfOrderRecord::compare`]. It goes into `marks`, because another field would break this struct's literals.
     #[doc(hidden)]
     #[must_use]
-    pub fn with_stamps(mut self, kept: &[LedgerStamp]) -> Self {
-        self.marks.extend(kept.iter().map(|kept| (-(kept.epoch << 32 | kept.generation), kept.lane, Seq(kept.at))));
+    pub fn with_stamps(mut self, stamps: &[LedgerStamp]) -> Self {
+        self.marks.extend(stamps.iter().map(|stamp| {
+            // The negative sign tells a stamp from a watermark.
+            let epoch_and_generation = stamp.epoch << 32 | stamp.generation;
+            (-epoch_and_generation, stamp.lane, Seq(stamp.at))
+        }));
         self
     }
 
+    /// The ledger's watermarks, without the stamps that `marks` encodes under a negative generation.
     fn watermarks(&self) -> Vec<(i64, u32, Seq)> {
-        self.marks.iter().copied().filter(|mark| mark.0 >= 0).collect()
+        self.marks.iter().copied().filter(|&(generation, ..)| generation >= 0).collect()
     }
 
+    /// Decodes the ledger stamps that [`Self::with_stamps`] has packed into the negative entries of `marks`.
     fn stamps(&self) -> Vec<LedgerStamp> {
-        let stamp = |&(both, lane, at): &(i64, u32, Seq)| {
-            let both = both.checked_neg().filter(|both| *both > 0)?;
-            Some(LedgerStamp { epoch: both >> 32, generation: both & i64::from(u32::MAX), lane, at: at.0 })
+        let decode_stamp = |&(encoded_id, lane, Seq(transaction)): &(i64, u32, Seq)| {
+            let epoch_and_generation = encoded_id.checked_neg().filter(|bits| *bits > 0)?;
+            let epoch = epoch_and_generation >> 32;
+            let generation = epoch_and_generation & i64::from(u32::MAX);
+            Some(LedgerStamp { epoch, generation, lane, at: transaction })
         };
-        self.marks.iter().filter_map(stamp).collect()
+        self.marks.iter().filter_map(decode_stamp).collect()
+    }
+
+    /// The ledger's watermark for one lane of the lane assignment `generation`.
+    fn watermark_of(&self, generation: i64, lane: u32) -> Option<Seq> {
+        self.marks.iter().find_map(|&(mark_generation, mark_lane, seq)| {
+            ((mark_generation, mark_lane) == (generation, lane)).then_some(seq)
+        })
     }
 }
 
@@ -81,30 +96,30 @@ pub struct LostLane {
 struct LaneLoss {
     lane: u32,
     /// The destination has everything up to here.
-    kept: Seq,
-    furthest: Seq,
+    kept_up_to: Seq,
+    furthest_seq: Seq,
     state: LaneState,
-    former: Vec<FormerAssignment>,
-    split: LaneAssignment,
+    former_assignments: Vec<FormerAssignment>,
+    assignment: LaneAssignment,
 }
 
 /// How a destination gets its lost events again.
 struct LossRecoveryPlan {
-    answer: RewindReport,
+    report: RewindReport,
     /// The lanes that move back.
-    lanes: Vec<LaneLoss>,
+    lane_losses: Vec<LaneLoss>,
     /// The events that were applied out of log order.
     out_of_order: OutOfOrderComparison,
     /// The events up to here are left out.
-    least: Seq,
+    left_out_up_to: Seq,
 }
 
-/// What is not read again although it follows the position that a lane moves back to.
+/// The events that are not read again although they follow the position that a lane moves back to.
 #[derive(Default)]
-struct PassedOverEvents {
+struct RereadExclusions {
     events: SeqRanges,
     /// The blocked keys that are read again instead.
-    unblocked: BTreeSet<OrderingGroup>,
+    unblocked_groups: BTreeSet<OrderingGroup>,
 }
 
 impl Operator {
@@ -112,93 +127,107 @@ impl Operator {
     /// position.
     pub fn accept_loss(&mut self, destination: &str) -> Result<Seq, StoreError> {
         self.with_exclusive_lanes("accept loss", destination, |tx| {
-            let former = tx.former_splits(destination)?.into_iter().filter(|former| former.counts);
+            // An assignment from before a rewind no longer counts.
+            let former_assignments = tx.former_splits(destination)?.into_iter().filter(|assignment| assignment.counts);
             let lanes = cursors::read_lanes(&*tx, Some(destination))?;
-            let current = lanes.iter().map(|lane| lane.reached);
-            let earlier = carried_over(&*tx, destination)?.into_iter().map(|(.., reached)| reached);
-            let mut reached =
-                former.flat_map(|former| former.reached).chain(current).chain(earlier).fold(Seq::ZERO, Seq::max);
-            let is_foreign = lanes.iter().filter_map(Cursor::stop).any(|stop| stop.reason == StopReason::ForeignLedger);
-            if is_foreign || !OutOfOrderRecord::read(tx.stored(), destination)?.is_empty() {
-                reached = lanes.iter().map(Cursor::furthest).fold(reached, Seq::max);
+            let mut confirmed_seq = former_assignments
+                .flat_map(|assignment| assignment.reached)
+                .chain(lanes.iter().map(|lane| lane.reached))
+                .chain(confirmed_in_earlier_epoch(&*tx, destination)?.into_iter().map(|(.., seq)| seq))
+                .fold(Seq::ZERO, Seq::max);
+
+            let has_foreign_ledger =
+                lanes.iter().filter_map(Cursor::stop).any(|stop| stop.reason == StopReason::ForeignLedger);
+            // `reached` covers only the events that were confirmed in log order.
+            if has_foreign_ledger || !OutOfOrderRecord::read(tx.stored(), destination)?.is_empty() {
+                confirmed_seq = lanes.iter().map(Cursor::furthest).fold(confirmed_seq, Seq::max);
             }
-            if reached == Seq::ZERO && !is_foreign {
+            if confirmed_seq == Seq::ZERO && !has_foreign_ledger {
                 return Err(refused(
                     format!("{destination} has not confirmed any events, so it cannot have lost any"),
                     "run `litepost status` to see why the destination is stalled",
                 ));
             }
+
             tx.write(|tx| {
-                clear_confirmed_positions(tx, destination).and_then(|()| record_recovery(tx.stored(), destination))
+                clear_confirmed_positions(tx, destination)?;
+                record_recovery(tx.stored(), destination)?;
+                if has_foreign_ledger {
+                    invalidate_ledger(tx, destination)?;
+                }
+                tx.record_undelivered(destination, UndeliveredReason::PossiblyLost, Seq(1)..=confirmed_seq)
             })?;
-            if is_foreign {
-                tx.write(|tx| invalidate_ledger(tx, destination))?;
-            }
-            tx.write(|tx| tx.record_undelivered(destination, UndeliveredReason::PossiblyLost, Seq(1)..=reached))?;
-            Ok((reached, json!({ "confirmed": reached })))
+            Ok((confirmed_seq, json!({ "confirmed": confirmed_seq })))
         })
     }
 
-    /// Makes a destination apply the events that it lacks and no others, from `from` on if given.
+    /// Makes a destination apply the events that it lacks and no others, from `start` on if given.
     pub fn reapply_lost(
         &mut self,
         destination: &str,
-        lost: &DestinationLoss,
-        from: Option<RewindTo>,
+        loss: &DestinationLoss,
+        start: Option<RewindTo>,
     ) -> Result<RewindReport, StoreError> {
         if self.dry_run {
-            return self
-                .read(|snapshot| plan(snapshot, destination, lost, from, Seq::ZERO))
-                .map(|recovery| recovery.answer);
+            return self.read(|snapshot| Ok(plan_recovery(snapshot, destination, loss, start, Seq::ZERO)?.report));
         }
-        let (mut scanned, mut letters, mut search_from) = (BTreeMap::new(), BTreeSet::new(), Seq::ZERO);
+
+        // The log is scanned before the write lock is taken. A lane's result is reused if its inputs are unchanged.
+        let mut scans_by_lane = BTreeMap::new();
+        let mut old_dead_seqs = BTreeSet::new();
+        let mut search_from = Seq::ZERO;
         let preview = self.read(|snapshot| {
             // A refusal may no longer apply once the relay has saved its progress.
-            let Ok(LossRecoveryPlan { answer, lanes, out_of_order, .. }) =
-                plan(snapshot, destination, lost, from, Seq::ZERO)
-            else {
-                return Ok(None);
-            };
-            letters = undelivered_letters(snapshot, destination, &lanes)?;
-            for loss in lanes {
-                let passed = passed_over(snapshot, destination, (lost, &out_of_order), &loss, &letters)?;
-                scanned.insert(loss.lane, (passed, loss));
+            let Ok(plan) = plan_recovery(snapshot, destination, loss, start, Seq::ZERO) else { return Ok(None) };
+            old_dead_seqs = find_dead_letter_seqs(snapshot, destination, &plan.lane_losses)?;
+            for lane_loss in plan.lane_losses {
+                let exclusions =
+                    find_exclusions(snapshot, destination, (loss, &plan.out_of_order), &lane_loss, &old_dead_seqs)?;
+                scans_by_lane.insert(lane_loss.lane, (exclusions, lane_loss));
             }
-            search_from = start(snapshot, from, Seq::ZERO)?;
-            Ok(Some(answer))
+            search_from = resolve_recovery_start(snapshot, start, Seq::ZERO)?;
+            Ok(Some(plan.report))
         })?;
-        let counts = self.count_topics(preview)?;
+        let topic_counts = self.count_topics(preview)?;
+
         self.with_exclusive_lanes("rewind", destination, |tx| {
-            let LossRecoveryPlan { answer, lanes, out_of_order, least } =
-                plan(&*tx, destination, lost, from, search_from)?;
-            let current = undelivered_letters(&*tx, destination, &lanes)?;
-            let (moves_back, mut unblocks) = (!lanes.is_empty(), false);
-            for loss in lanes {
-                let passed = match scanned.remove(&loss.lane) {
-                    Some((passed, before)) if before == loss && letters == current => passed,
-                    _ => passed_over(&*tx, destination, (lost, &out_of_order), &loss, &current)?,
+            let LossRecoveryPlan { report, lane_losses, out_of_order, left_out_up_to } =
+                plan_recovery(&*tx, destination, loss, start, search_from)?;
+            let dead_seqs = find_dead_letter_seqs(&*tx, destination, &lane_losses)?;
+            let moves_lanes_back = !lane_losses.is_empty();
+
+            let mut unblocks_groups = false;
+            for lane_loss in lane_losses {
+                let exclusions = match scans_by_lane.remove(&lane_loss.lane) {
+                    Some((exclusions, old_loss)) if old_loss == lane_loss && old_dead_seqs == dead_seqs => exclusions,
+                    _ => find_exclusions(&*tx, destination, (loss, &out_of_order), &lane_loss, &dead_seqs)?,
                 };
-                unblocks |= !passed.unblocked.is_empty();
-                tx.write(|tx| move_lane(tx, destination, &loss, passed))?;
+                unblocks_groups |= !exclusions.unblocked_groups.is_empty();
+                tx.write(|tx| move_lane_back(tx, destination, &lane_loss, exclusions))?;
             }
-            tx.write(|tx| queue_out_of_order(tx, destination, &out_of_order, least))?;
+            tx.write(|tx| queue_out_of_order_losses(tx, destination, &out_of_order, left_out_up_to))?;
+
+            // From now on, the ledger is only expected to have the events that it has kept.
             tx.write(|tx| {
                 record_recovery(tx.stored(), destination)?;
                 let record = OutOfOrderRecord::read(tx.stored(), destination)?;
-                record.truncate(tx.stored(), (&lost.watermarks(), &lost.stamps()), unblocks)?;
-                lower_confirmed(tx, destination, lost).and_then(|()| counts.record(tx, destination, &answer))
+                record.truncate(tx.stored(), (&loss.watermarks(), &loss.stamps()), unblocks_groups)?;
+                lower_confirmed_positions(tx, destination, loss)?;
+                topic_counts.record_rewind(tx, destination, &report)
             })?;
-            if from.is_some() && moves_back {
-                let left_out = lost.all_up_to.next()..=answer.first.prev();
-                tx.write(|tx| tx.record_undelivered(destination, UndeliveredReason::PossiblyLost, left_out))?;
+
+            if start.is_some() && moves_lanes_back {
+                let left_out_seqs = loss.all_up_to.next()..=report.first.prev();
+                tx.write(|tx| tx.record_undelivered(destination, UndeliveredReason::PossiblyLost, left_out_seqs))?;
             }
-            Ok((answer, json!({ "first": answer.first, "from": answer.from, "lost": lost })))
+            Ok((report, json!({ "first": report.first, "from": report.from, "lost": loss })))
         })
     }
 }
 
-/// What the destination confirmed in an earlier epoch, unless it has confirmed something in this one.
-fn carried_over(snapshot: &dyn Snapshot, destination: &str) -> Result<Vec<(u32, i64, Seq)>, StoreError> {
+/// The lanes, generations and positions that the destination confirmed in an earlier epoch. Empty once it has confirmed
+/// an event in this one.
+fn confirmed_in_earlier_epoch(snapshot: &dyn Snapshot, destination: &str) -> Result<Vec<(u32, i64, Seq)>, StoreError> {
     Ok(LaneHistory::read(snapshot, destination)?.carried_over().map(EpochCarryover::confirmed).unwrap_or_default())
 }
 
@@ -216,59 +245,77 @@ pub(super) fn give_up_lost_events(tx: &dyn AdminTx, destination: &str) -> Result
     if !tx.has_lost_data(destination)? {
         return Ok(());
     }
-    let last = cursors::read_lanes(tx, Some(destination))?.iter().map(Cursor::furthest).max().unwrap_or_default();
-    tx.record_undelivered(destination, UndeliveredReason::PossiblyLost, Seq(1)..=last)?;
+
+    let furthest_seq =
+        cursors::read_lanes(tx, Some(destination))?.iter().map(Cursor::furthest).max().unwrap_or_default();
+    tx.record_undelivered(destination, UndeliveredReason::PossiblyLost, Seq(1)..=furthest_seq)?;
     tx.clear_loss(destination)
 }
 
-/// Stops expecting the destination to have what it has confirmed.
+/// Stops expecting the destination to have the events that it has confirmed (`reached`), under any lane assignment or
+/// epoch.
 pub(super) fn clear_confirmed_positions(tx: &dyn AdminTx, destination: &str) -> Result<(), StoreError> {
     give_up_lost_events(tx, destination)?;
     for lane in cursors::read_lanes(tx, Some(destination))? {
         tx.save_cursor(&Cursor { reached: Seq::ZERO, ..without_stop(lane) })?;
     }
+
     tx.save_carried_over(destination, None)?;
     OutOfOrderRecord::read(tx.stored(), destination)?.delete(tx.stored())?;
-    let mut splits = tx.former_splits(destination)?.into_iter();
-    splits.try_for_each(|former| tx.save_split(destination, &FormerAssignment { reached: Vec::new(), ..former }))
+    for former_assignment in tx.former_splits(destination)? {
+        tx.save_split(destination, &FormerAssignment { reached: Vec::new(), ..former_assignment })?;
+    }
+    Ok(())
 }
 
-/// Checks the rewind and plans it.
-fn plan(
+/// Decides how far each lane moves back, and which events that were applied out of log order are lost. Fails if there
+/// is no loss, or if it cannot be recovered.
+fn plan_recovery(
     snapshot: &dyn Snapshot,
     destination: &str,
-    lost: &DestinationLoss,
-    from: Option<RewindTo>,
+    loss: &DestinationLoss,
+    start: Option<RewindTo>,
     search_from: Seq,
 ) -> Result<LossRecoveryPlan, StoreError> {
-    let least = start(snapshot, from, search_from)?.prev();
-    let (split, bounds, mut lanes) = (snapshot.split(destination)?, snapshot.bounds()?, Vec::new());
-    let (earlier, oldest) = (carried_over(snapshot, destination)?, bounds.map_or(Seq::ZERO, |(oldest, _)| oldest));
+    let left_out_up_to = resolve_recovery_start(snapshot, start, search_from)?.prev();
+    let assignment = snapshot.split(destination)?;
+    let oldest_seq = snapshot.bounds()?.map_or(Seq::ZERO, |(oldest_seq, _)| oldest_seq);
+    let earlier_confirmations = confirmed_in_earlier_epoch(snapshot, destination)?;
+
     let record = OutOfOrderRecord::read(snapshot.stored(), destination)?;
-    let mut out_of_order = record.divide(snapshot.stored(), &lost.watermarks(), &lost.stamps())?;
-    let highest_mark = lost.watermarks().iter().map(|mark| mark.2).max();
+    let mut out_of_order = record.divide(snapshot.stored(), &loss.watermarks(), &loss.stamps())?;
+    let highest_watermark = loss.watermarks().iter().map(|&(.., seq)| seq).max();
     // An empty ledger gets every event again, so it does not matter which ones it had.
-    let reads_all = highest_mark.is_none() && std::mem::take(&mut out_of_order.has_unknown_loss);
-    for lane in 0..split.lanes {
+    let rereads_everything = highest_watermark.is_none() && std::mem::take(&mut out_of_order.has_unknown_loss);
+
+    let mut lane_losses = Vec::new();
+    for lane in 0..assignment.lanes {
         let (state, mut row) = snapshot.load(destination, lane)?;
-        if let Some((.., reached)) = earlier.iter().find(|of| (of.0, of.1) == (lane, row.generation)) {
-            row.reached = *reached;
+        let is_this_lane =
+            |&&(number, generation, _): &&(u32, i64, Seq)| (number, generation) == (lane, row.generation);
+        if let Some((.., confirmed_seq)) = earlier_confirmations.iter().find(is_this_lane) {
+            row.reached = *confirmed_seq;
         }
-        let kept = kept_up_to(&row, lane, lost).or(reads_all.then_some(row.start_after));
-        let Some(kept) = kept.map(|kept| kept.max(least)) else { continue };
-        if kept.next() < oldest {
-            return Err(pruned(&format!("may be missing events from {} onward", kept.next()), oldest));
+
+        let last_kept_seq = find_last_kept_seq(&row, lane, loss).or(rereads_everything.then_some(row.start_after));
+        let Some(kept_up_to) = last_kept_seq.map(|seq| seq.max(left_out_up_to)) else { continue };
+        if kept_up_to.next() < oldest_seq {
+            return Err(pruned_error(&format!("may be missing events from {} onward", kept_up_to.next()), oldest_seq));
         }
-        let furthest = state.acked_above.as_slice().last().map_or(state.acked, |range| range.1.max(state.acked));
-        lanes.push(LaneLoss { lane, kept, furthest, state, former: row.former.to_vec(), split: split.clone() });
+
+        let furthest_seq = state.acked_above.as_slice().last().map_or(state.acked, |&(_, end)| end.max(state.acked));
+        let former_assignments = row.former.to_vec();
+        let assignment = assignment.clone();
+        lane_losses.push(LaneLoss { lane, kept_up_to, furthest_seq, state, former_assignments, assignment });
     }
-    if lanes.is_empty() && !out_of_order.is_behind {
+
+    if lane_losses.is_empty() && !out_of_order.is_behind {
         return Err(refused(
             format!("no data loss was detected at {destination}"),
             "run `litepost status` to see why the destination is stalled",
         ));
     }
-    if from.is_none() && out_of_order.has_unknown_loss {
+    if start.is_none() && out_of_order.has_unknown_loss {
         return Err(refused(
             format!(
                 "{destination} was restored from a backup that cannot show which retried, paused or scheduled events it has, \
@@ -278,205 +325,247 @@ fn plan(
              earlier events are then reported as possibly lost",
         ));
     }
-    if from.is_none() && (out_of_order.has_pruned_loss || out_of_order.lost.overlaps(Seq::ZERO, oldest.prev())) {
-        return Err(pruned("is missing older events that were retried, paused or scheduled", oldest));
+    if start.is_none() && (out_of_order.has_pruned_loss || out_of_order.lost.overlaps(Seq::ZERO, oldest_seq.prev())) {
+        return Err(pruned_error("is missing older events that were retried, paused or scheduled", oldest_seq));
     }
-    let owed = common(&out_of_order.lost, &span(least, Seq(i64::MAX)));
-    let is_read_again =
-        lanes.len() == split.lanes as usize && !owed.overlaps(Seq::ZERO, highest_mark.unwrap_or_default());
-    if !owed.is_empty() && !is_read_again && !snapshot.stored().can_set_aside()? {
+
+    let seqs_to_resend = common(&out_of_order.lost, &span(left_out_up_to, Seq(i64::MAX)));
+    let rewind_covers_resends = lane_losses.len() == assignment.lanes as usize
+        && !seqs_to_resend.overlaps(Seq::ZERO, highest_watermark.unwrap_or_default());
+    if !seqs_to_resend.is_empty() && !rewind_covers_resends && !snapshot.stored().can_set_aside()? {
         return Err(refused(
             format!("{destination} is missing retried events, and a format 1 file cannot deliver them in order"),
             "run `litepost migrate` first",
         ));
     }
-    Ok(LossRecoveryPlan { answer: extent(&lanes, owed, least), lanes, out_of_order, least })
+
+    let report = build_report(&lane_losses, seqs_to_resend, left_out_up_to);
+    Ok(LossRecoveryPlan { report, lane_losses, out_of_order, left_out_up_to })
 }
 
-/// The first event that may be applied again. It follows the log if the destination has the newest one.
-fn start(snapshot: &dyn Snapshot, from: Option<RewindTo>, search_from: Seq) -> Result<Seq, StoreError> {
-    match from {
+/// Returns the first position that may be applied again. It is just after the log if the destination has the newest
+/// event.
+fn resolve_recovery_start(
+    snapshot: &dyn Snapshot,
+    start: Option<RewindTo>,
+    search_from: Seq,
+) -> Result<Seq, StoreError> {
+    match start {
         None => Ok(Seq(1)),
         Some(RewindTo::Seq(seq)) if seq == cursors::head(snapshot)?.next() => Ok(seq),
-        Some(from) => resolve_rewind_target(snapshot, from, search_from),
+        Some(target) => resolve_rewind_target(snapshot, target, search_from),
     }
 }
 
-fn pruned(missing: &str, oldest: Seq) -> StoreError {
+fn pruned_error(problem: &str, oldest_seq: Seq) -> StoreError {
     refused(
-        format!("the destination {missing}, but the oldest event in the log is {oldest}"),
+        format!("the destination {problem}, but the oldest event in the log is {oldest_seq}"),
         "restore the destination's data, or add `--to SEQ` with the oldest event to apply the events still in the log",
     )
 }
 
-/// What is read again: the events after the position to which `lanes` move back, and `owed`.
-fn extent(lanes: &[LaneLoss], mut owed: SeqRanges, least: Seq) -> RewindReport {
-    let (kept, furthest) = (lanes.iter().map(|lane| lane.kept).min(), lanes.iter().map(|lane| lane.furthest).max());
-    if let Some((kept, furthest)) = kept.zip(furthest).filter(|(kept, furthest)| kept < furthest) {
-        owed.insert_range(kept.next(), furthest);
+/// Reports the events that are read again: `reread_seqs`, and those that the lanes move back over.
+fn build_report(lane_losses: &[LaneLoss], mut reread_seqs: SeqRanges, left_out_up_to: Seq) -> RewindReport {
+    let min_kept_seq = lane_losses.iter().map(|lane| lane.kept_up_to).min();
+    let furthest_seq = lane_losses.iter().map(|lane| lane.furthest_seq).max();
+    if let Some((kept_seq, furthest_seq)) = min_kept_seq.zip(furthest_seq)
+        && kept_seq < furthest_seq
+    {
+        reread_seqs.insert_range(kept_seq.next(), furthest_seq);
     }
-    let first = owed.as_slice().first().map_or(kept.unwrap_or(least).next(), |range| range.0);
-    RewindReport { first, from: top(&owed).max(furthest.unwrap_or(least)), events: owed.count(), reapplied: false }
+
+    let default_start = min_kept_seq.unwrap_or(left_out_up_to).next();
+    let first_seq = reread_seqs.as_slice().first().map_or(default_start, |&(start, _)| start);
+    let last_seq = top(&reread_seqs).max(furthest_seq.unwrap_or(left_out_up_to));
+    RewindReport { first: first_seq, from: last_seq, events: reread_seqs.count(), reapplied: false }
 }
 
-/// Up to where the destination has everything of a lane; `None` if it has lost nothing. The losses of earlier lane assignments
-/// may belong to any current lane.
-fn kept_up_to(row: &CursorRow, lane: u32, lost: &DestinationLoss) -> Option<Seq> {
-    // A lane that has confirmed nothing yet depends on the same rows as those that have lost theirs.
-    let own = |lost: &&LostLane| {
-        let is_behind = match lost.remembered {
-            Some(remembered) => lost.lane == lane && remembered < row.reached,
-            None => lost.lane == lane || row.reached == Seq::ZERO,
+/// Returns the position up to which the destination has every event of a lane; `None` if the lane has lost nothing. The
+/// losses of earlier lane assignments may belong to any current lane.
+fn find_last_kept_seq(row: &CursorRow, lane: u32, loss: &DestinationLoss) -> Option<Seq> {
+    let confirmed_seq = row.reached;
+    let affects_lane = |lost_lane: &&LostLane| {
+        let is_ledger_behind = match lost_lane.remembered {
+            Some(watermark) => lost_lane.lane == lane && watermark < confirmed_seq,
+            // A lane that has confirmed nothing yet depends on the same rows as those that have lost theirs.
+            None => lost_lane.lane == lane || confirmed_seq == Seq::ZERO,
         };
-        lost.generation == row.generation && is_behind
+        (lost_lane.generation == row.generation && is_ledger_behind) || lost_lane.generation < row.generation
     };
-    let earlier = |lost: &&LostLane| lost.generation < row.generation;
-    // A lane without a row in this epoch may have one in an earlier one.
-    let mark = lost.marks.iter().find(|mark| (mark.0, mark.1) == (row.generation, lane));
-    let unknown = mark.map_or(lost.all_up_to, |mark| mark.2).max(row.start_after);
-    lost.lanes.iter().filter(|lost| own(lost) || earlier(lost)).map(|lost| lost.remembered.unwrap_or(unknown)).min()
+
+    // A lane without a ledger row in this epoch may have one in an earlier one.
+    let fallback_seq = loss.watermark_of(row.generation, lane).unwrap_or(loss.all_up_to).max(row.start_after);
+    loss.lanes.iter().filter(affects_lane).map(|lost_lane| lost_lane.remembered.unwrap_or(fallback_seq)).min()
 }
 
-/// The positions of the dead letters in the range of `lanes`. One that was put back was delivered at its own position after all,
-/// or has another dead letter.
-fn undelivered_letters(
+/// Returns the positions of the dead letters after the earliest position that a lane moves back to. One that was
+/// replayed at its own position is left out: it was delivered after all, or has another dead letter.
+fn find_dead_letter_seqs(
     snapshot: &dyn Snapshot,
     destination: &str,
-    lanes: &[LaneLoss],
+    lane_losses: &[LaneLoss],
 ) -> Result<BTreeSet<Seq>, StoreError> {
-    let (kept, mut letters) = (lanes.iter().map(|lane| lane.kept).min().unwrap_or_default(), BTreeSet::new());
+    let min_kept_seq = lane_losses.iter().map(|lane| lane.kept_up_to).min().unwrap_or_default();
+
+    let mut dead_seqs = BTreeSet::new();
     snapshot.each_dead_before(destination, Seq(i64::MAX), &mut |letter| {
-        if letter.seq <= kept {
+        // Dead letters are visited highest position first.
+        if letter.seq <= min_kept_seq {
             return ControlFlow::Break(());
         }
-        letters.extend((letter.replayed_as != Some(letter.seq)).then_some(letter.seq));
+        if letter.replayed_as != Some(letter.seq) {
+            dead_seqs.insert(letter.seq);
+        }
         ControlFlow::Continue(())
     })?;
-    Ok(letters)
+    Ok(dead_seqs)
 }
 
-/// Finds the events that never reached the destination, which are dead letters and events in blocked keys, and those that it has
-/// kept out of order. A blocked key with an earlier lost event is read again with it, so that nothing overtakes, unless it is held.
-fn passed_over(
+/// Finds the events that a lane must not read again: dead letters and blocked events, which never reached the
+/// destination, and those that it has kept out of order. A blocked group with an earlier lost event is read again with
+/// it, so that nothing overtakes, unless the group is held.
+fn find_exclusions(
     snapshot: &dyn Snapshot,
     destination: &str,
-    (lost, out_of_order): (&DestinationLoss, &OutOfOrderComparison),
-    loss: &LaneLoss,
-    letters: &BTreeSet<Seq>,
-) -> Result<PassedOverEvents, StoreError> {
-    let events = common(&out_of_order.kept, &span(loss.kept, loss.furthest));
-    let (mut passed, blocked) = (PassedOverEvents { events, ..PassedOverEvents::default() }, &loss.state.blocked);
-    let former = former_lanes(&loss.former, lost);
-    if letters.is_empty() && blocked.is_empty() && (former.is_empty() || out_of_order.lost.is_empty()) {
-        return Ok(passed);
+    (loss, out_of_order): (&DestinationLoss, &OutOfOrderComparison),
+    lane_loss: &LaneLoss,
+    dead_seqs: &BTreeSet<Seq>,
+) -> Result<RereadExclusions, StoreError> {
+    let LaneLoss { assignment, state, .. } = lane_loss;
+    let kept_seqs = common(&out_of_order.kept, &span(lane_loss.kept_up_to, lane_loss.furthest_seq));
+    let mut exclusions = RereadExclusions { events: kept_seqs, ..RereadExclusions::default() };
+    let watermarks = former_watermarks(&lane_loss.former_assignments, loss);
+    if dead_seqs.is_empty() && state.blocked.is_empty() && (watermarks.is_empty() || out_of_order.lost.is_empty()) {
+        return Ok(exclusions);
     }
-    let settled = snapshot.stored().settled_in_lines(destination)?;
-    cursors::each_logged_event(snapshot, loss.kept, loss.furthest, &mut |event| {
-        if loss.split.lane_of(&event) != loss.lane {
+
+    let settled_in_blocked_groups = snapshot.stored().settled_in_lines(destination)?;
+    cursors::each_logged_event(snapshot, lane_loss.kept_up_to, lane_loss.furthest_seq, &mut |event| {
+        if assignment.lane_of(&event) != lane_loss.lane {
             return;
         }
-        let (line, is_dead) =
-            (OrderingGroup::among(blocked, &event, loss.split.ordering), letters.contains(&event.seq));
-        let is_covered = former.iter().any(|lanes| lanes.covers(&event));
-        let is_passed = event.seq <= loss.state.acked || loss.state.acked_above.contains(event.seq);
-        let is_blocked =
-            blocked.get(&line).is_some_and(|row| event.seq >= row.first) && settled.binary_search(&event.seq).is_err();
-        let waits = match blocked.get(&line) {
-            Some(row) if event.seq >= row.first => is_blocked && !passed.unblocked.contains(&line),
+
+        let group = OrderingGroup::among(&state.blocked, &event, assignment.ordering);
+        let is_dead = dead_seqs.contains(&event.seq);
+        let is_under_former_watermark = watermarks.iter().any(|lanes| lanes.covers(&event));
+        let is_passed = event.seq <= state.acked || state.acked_above.contains(event.seq);
+        let is_blocked = state.blocked.get(&group).is_some_and(|row| event.seq >= row.first)
+            && settled_in_blocked_groups.binary_search(&event.seq).is_err();
+
+        let stays_blocked = match state.blocked.get(&group) {
+            Some(row) if event.seq >= row.first => is_blocked && !exclusions.unblocked_groups.contains(&group),
             Some(row) => {
-                if row.state != BlockedState::Held && !is_dead && !is_covered {
-                    passed.unblocked.insert(line);
+                if row.state != BlockedState::Held && !is_dead && !is_under_former_watermark {
+                    exclusions.unblocked_groups.insert(group);
                 }
                 false
             }
             None => false,
         };
-        // A watermark would take a lost retry for applied if it were read again, so it is queued instead. It would not answer for
-        // the events that are then blocked behind that one.
-        if waits || is_dead || (is_covered && is_passed && !is_blocked) {
-            passed.events.insert_range(event.seq, event.seq);
+
+        // If a lost retry were read again, a former watermark would count it as applied, so it is queued instead. The
+        // watermark would not vouch for the events that are then blocked after it.
+        if stays_blocked || is_dead || (is_under_former_watermark && is_passed && !is_blocked) {
+            exclusions.events.insert_range(event.seq, event.seq);
         }
     })?;
-    Ok(passed)
+    Ok(exclusions)
 }
 
-/// The ledger's watermarks for the earlier lane assignments that still count.
-fn former_lanes(former: &[FormerAssignment], lost: &DestinationLoss) -> Vec<FormerLaneWatermarks> {
-    let marks = |former: &FormerAssignment| {
-        let mark =
-            |lane| lost.marks.iter().find(|mark| (mark.0, mark.1) == (former.generation, lane)).map(|mark| mark.2);
-        (0..former.split.lanes).map(|lane| mark(lane).unwrap_or_default()).collect()
+/// The ledger's watermarks for the earlier lane assignments that still count, because no rewind has followed them.
+fn former_watermarks(former_assignments: &[FormerAssignment], loss: &DestinationLoss) -> Vec<FormerLaneWatermarks> {
+    let collect_watermarks = |FormerAssignment { generation, split: assignment, .. }: &FormerAssignment| {
+        let watermarks = (0..assignment.lanes).map(|lane| loss.watermark_of(*generation, lane).unwrap_or_default());
+        FormerLaneWatermarks::new(assignment.clone(), watermarks.collect())
     };
-    former
-        .iter()
-        .filter(|former| former.counts)
-        .map(|former| FormerLaneWatermarks::new(former.split.clone(), marks(former)))
-        .collect()
+    former_assignments.iter().filter(|assignment| assignment.counts).map(collect_watermarks).collect()
 }
 
-fn move_lane(tx: &dyn AdminTx, destination: &str, loss: &LaneLoss, passed: PassedOverEvents) -> Result<(), StoreError> {
-    let mut unblocked = 0;
-    for line in &passed.unblocked {
-        unblocked += loss.state.blocked.get(line).map_or(0, |row| row.waiting);
-        tx.delete_keys(&KeyFilter::of(destination).in_lane(loss.lane).in_line(line))?;
-    }
-    move_cursor_back(tx, cursors::read_lane(tx, destination, loss.lane)?, loss.kept, passed.events, unblocked)?;
-    lost_after(tx.stored(), destination, (&loss.split, loss.lane), loss.kept)
-}
-
-/// Queues the lost events after `least` that the lanes do not read again, and records the others as possibly lost.
-fn queue_out_of_order(
+/// Deletes the blocked groups that are read again, moves the cursor back to the last event that the destination has
+/// kept, and records in the lane's routes that the later events are lost.
+fn move_lane_back(
     tx: &dyn AdminTx,
     destination: &str,
-    found: &OutOfOrderComparison,
-    least: Seq,
+    lane_loss: &LaneLoss,
+    exclusions: RereadExclusions,
 ) -> Result<(), StoreError> {
-    let owed = common(&found.lost, &span(least, Seq(i64::MAX)));
-    let mut left_out = span(Seq::ZERO, least);
-    if !found.has_pruned_loss {
-        left_out = common(&found.lost, &left_out);
+    let mut unblocked_count = 0;
+    for group in &exclusions.unblocked_groups {
+        unblocked_count += lane_loss.state.blocked.get(group).map_or(0, |row| row.waiting);
+        tx.delete_keys(&KeyFilter::of(destination).in_lane(lane_loss.lane).in_line(group))?;
     }
-    for before in cursors::read_lanes(tx, Some(destination))? {
-        if found.has_unknown_loss && before.furthest() > Seq::ZERO {
-            left_out.insert_range(Seq(1), before.furthest());
-        }
-        for seq in queue_lost(tx.stored(), (destination, before.lane), &owed, crate::clock::wall())? {
-            left_out.insert(seq);
-        }
-        // Queueing takes the events off the count of those for others, but these were counted as delivered.
-        let after = cursors::read_lane(tx, destination, before.lane)?;
-        let adjusted = after.adjusted + before.counters.unrouted - after.counters.unrouted;
-        tx.save_cursor(&Cursor { adjusted, counters: before.counters, ..after })?;
-    }
-    let record =
-        |&(first, last): &(Seq, Seq)| tx.record_undelivered(destination, UndeliveredReason::PossiblyLost, first..=last);
-    left_out.as_slice().iter().try_for_each(record)
+
+    let cursor = cursors::read_lane(tx, destination, lane_loss.lane)?;
+    move_cursor_back(tx, cursor, lane_loss.kept_up_to, exclusions.events, unblocked_count)?;
+    lost_after(tx.stored(), destination, (&lane_loss.assignment, lane_loss.lane), lane_loss.kept_up_to)
 }
 
-/// Lowers the confirmed positions to what is left, so that an even older backup is noticed too.
-fn lower_confirmed(tx: &dyn AdminTx, destination: &str, lost: &DestinationLoss) -> Result<(), StoreError> {
-    let lower = |generation: i64, lane: u32, reached: Seq| {
-        let losses = lost.lanes.iter().filter(|lost| (lost.generation, lost.lane) == (generation, lane));
-        losses.map(|lost| lost.remembered.unwrap_or_default()).fold(reached, Seq::min)
+/// Queues the lost events after `left_out_up_to` that the lanes do not read again, and records the others as possibly
+/// lost.
+fn queue_out_of_order_losses(
+    tx: &dyn AdminTx,
+    destination: &str,
+    out_of_order: &OutOfOrderComparison,
+    left_out_up_to: Seq,
+) -> Result<(), StoreError> {
+    let seqs_to_resend = common(&out_of_order.lost, &span(left_out_up_to, Seq(i64::MAX)));
+    let mut possibly_lost_seqs = span(Seq::ZERO, left_out_up_to);
+    if !out_of_order.has_pruned_loss {
+        possibly_lost_seqs = common(&out_of_order.lost, &possibly_lost_seqs);
+    }
+
+    for old_cursor in cursors::read_lanes(tx, Some(destination))? {
+        if out_of_order.has_unknown_loss && old_cursor.furthest() > Seq::ZERO {
+            possibly_lost_seqs.insert_range(Seq(1), old_cursor.furthest());
+        }
+        let filtered_out_seqs =
+            queue_lost(tx.stored(), (destination, old_cursor.lane), &seqs_to_resend, crate::clock::wall())?;
+        for seq in filtered_out_seqs {
+            possibly_lost_seqs.insert(seq);
+        }
+
+        // Queueing subtracts the events from `unrouted`, but these were counted as delivered.
+        let new_cursor = cursors::read_lane(tx, destination, old_cursor.lane)?;
+        let adjustment = new_cursor.adjusted + old_cursor.counters.unrouted - new_cursor.counters.unrouted;
+        tx.save_cursor(&Cursor { adjusted: adjustment, counters: old_cursor.counters, ..new_cursor })?;
+    }
+
+    for &(start, end) in possibly_lost_seqs.as_slice() {
+        tx.record_undelivered(destination, UndeliveredReason::PossiblyLost, start..=end)?;
+    }
+    Ok(())
+}
+
+/// Lowers the confirmed positions (`reached`) to those that the ledger still has, so that an even older backup is
+/// noticed too.
+fn lower_confirmed_positions(tx: &dyn AdminTx, destination: &str, loss: &DestinationLoss) -> Result<(), StoreError> {
+    let clamp_to_ledger = |generation: i64, lane: u32, confirmed_seq: Seq| {
+        let lost_lanes = loss.lanes.iter().filter(|entry| (entry.generation, entry.lane) == (generation, lane));
+        let watermarks = lost_lanes.map(|lost_lane| lost_lane.remembered.unwrap_or_default());
+        watermarks.fold(confirmed_seq, Seq::min)
     };
+
     for lane in cursors::read_lanes(tx, Some(destination))? {
-        tx.save_cursor(&Cursor { reached: lower(lane.generation, lane.lane, lane.reached), ..without_stop(lane) })?;
+        let confirmed_seq = clamp_to_ledger(lane.generation, lane.lane, lane.reached);
+        tx.save_cursor(&Cursor { reached: confirmed_seq, ..without_stop(lane) })?;
     }
     tx.clear_loss(destination)?;
-    let mut earlier = tx.carried_over(destination)?;
-    if let Some(earlier) = &mut earlier {
-        earlier.lower(lower);
+
+    let mut epoch_carryover = tx.carried_over(destination)?;
+    if let Some(carryover) = &mut epoch_carryover {
+        carryover.lower(clamp_to_ledger);
     }
-    // The lanes that have no row continue from those of an earlier epoch, if there is one.
-    if lost.lanes.iter().any(|lane| lane.remembered.is_none()) {
-        let epoch = tx.identity()?.epoch - 1;
-        earlier = (epoch > 0).then(|| EpochCarryover::restored(epoch, &lost.watermarks()));
+    // The lanes that have no ledger row continue from those of an earlier epoch, if there is one.
+    if loss.lanes.iter().any(|lane| lane.remembered.is_none()) {
+        let previous_epoch = tx.identity()?.epoch - 1;
+        epoch_carryover = (previous_epoch > 0).then(|| EpochCarryover::restored(previous_epoch, &loss.watermarks()));
     }
-    tx.save_carried_over(destination, earlier.as_ref())?;
-    for former in tx.former_splits(destination)? {
-        let reached =
-            former.reached.iter().zip(0..).map(|(reached, lane)| lower(former.generation, lane, *reached)).collect();
-        tx.save_split(destination, &FormerAssignment { reached, ..former })?;
+    tx.save_carried_over(destination, epoch_carryover.as_ref())?;
+
+    for assignment in tx.former_splits(destination)? {
+        let confirmed_seqs =
+            assignment.reached.iter().zip(0..).map(|(seq, lane)| clamp_to_ledger(assignment.generation, lane, *seq));
+        tx.save_split(destination, &FormerAssignment { reached: confirmed_seqs.collect(), ..assignment })?;
     }
     Ok(())
 }

@@ -23,10 +23,11 @@ pub struct RecopyRecord {
 }
 
 impl RecopyRecord {
-    /// The record of a lane that has not caught up since.
+    /// Reads the record of a replica's dropped backlog, unless its lane has caught up since.
     pub(crate) fn pending(snapshot: &dyn Snapshot, lane: &Cursor) -> Result<Option<Self>, StoreError> {
-        let stored = snapshot.stored().setting(&meta::replica_recopy(&lane.destination))?;
-        Ok(stored.and_then(|text| serde_json::from_str::<Self>(&text).ok()).filter(|found| lane.acked < found.marker))
+        let setting = snapshot.stored().setting(&meta::replica_recopy(&lane.destination))?;
+        let record = setting.and_then(|text| serde_json::from_str::<Self>(&text).ok());
+        Ok(record.filter(|record| lane.acked < record.marker))
     }
 }
 
@@ -34,15 +35,18 @@ impl Operator {
     /// Settles the events of the replica `destination` that precede `marker`. Its oldest change was written at `since`.
     pub fn drop_backlog(&mut self, destination: &str, marker: Seq, since: Millis) -> Result<(), StoreError> {
         self.with_exclusive_lanes_of("drop-backlog", Some(destination), |tx| {
-            let (to, record) = (Seq(marker.0 - 1), json!(RecopyRecord { marker, since }));
-            for mut lane in
-                cursors::read_valid_lanes(&*tx, Some(destination))?.into_iter().filter(|lane| lane.furthest() < to)
-            {
+            let last_dropped_seq = Seq(marker.0 - 1);
+            let record = json!(RecopyRecord { marker, since });
+            let lanes = cursors::read_valid_lanes(&*tx, Some(destination))?;
+
+            for mut lane in lanes.into_iter().filter(|lane| lane.furthest() < last_dropped_seq) {
                 // As in an accepted gap, the events do not count as delivered.
-                lane.counters.unrouted += to.0 - lane.furthest().0;
-                move_cursor_to(tx, lane, to)?;
+                lane.counters.unrouted += last_dropped_seq.0 - lane.furthest().0;
+                move_cursor_to(tx, lane, last_dropped_seq)?;
+
                 tx.write(|tx| {
                     tx.stored().save_setting(&meta::replica_recopy(destination), &record.to_string())?;
+                    // The per-topic counters must agree with the moved cursor.
                     tx.rebase_tallies(destination)
                 })?;
             }

@@ -11,40 +11,51 @@ use crate::StoreError;
 use crate::admin::AdminTx;
 
 /// Events per read.
-const PAGE: i64 = 10_000;
+const PAGE_SIZE: i64 = 10_000;
 
-/// The events from `first` to `last`, by topic.
+/// The number of events from `first_seq` to `last_seq`, by topic.
 #[derive(Default)]
 pub(super) struct TopicCounts {
-    pub(super) first: Seq,
-    last: Seq,
-    topics: BTreeMap<Vec<u8>, i64>,
+    pub(super) first_seq: Seq,
+    last_seq: Seq,
+    by_topic: BTreeMap<Vec<u8>, i64>,
 }
 
 impl Operator {
-    /// Counts the range of a previewed rewind. Without a preview, nothing is counted in advance.
+    /// Counts the events of a previewed rewind by topic. Without a preview, nothing is counted in advance.
     pub(super) fn count_topics(&self, preview: Option<RewindReport>) -> Result<TopicCounts, StoreError> {
-        let Some(RewindReport { first, from, events, .. }) = preview else { return Ok(TopicCounts::default()) };
-        let mut counts = TopicCounts { first, last: first.prev(), topics: BTreeMap::new() };
-        while counts.last < from {
-            let last = from.min(Seq(counts.last.0 + PAGE));
-            for (topic, events) in self.read(|snapshot| snapshot.count_topics(counts.last, last))? {
-                *counts.topics.entry(topic).or_default() += events;
+        let Some(RewindReport { first: first_seq, from: last_seq, events: total_count, .. }) = preview else {
+            return Ok(TopicCounts::default());
+        };
+
+        let mut counts = TopicCounts { first_seq, last_seq: first_seq.prev(), by_topic: BTreeMap::new() };
+        while counts.last_seq < last_seq {
+            let page_end = last_seq.min(Seq(counts.last_seq.0 + PAGE_SIZE));
+            for (topic, event_count) in self.read(|snapshot| snapshot.count_topics(counts.last_seq, page_end))? {
+                *counts.by_topic.entry(topic).or_default() += event_count;
             }
-            counts.last = last;
-            self.report_progress(last.0 - first.0 + 1, events);
+            counts.last_seq = page_end;
+            self.report_progress(page_end.0 - first_seq.0 + 1, total_count);
         }
         Ok(counts)
     }
 }
 
 impl TopicCounts {
-    /// Records that `destination` reads the range of `rewound` again, counting what the preview did not cover.
-    pub(super) fn record(&self, tx: &dyn AdminTx, destination: &str, rewound: &RewindReport) -> Result<(), StoreError> {
-        let (after, last) = (rewound.first.prev(), rewound.from);
-        let earlier = tx.count_topics(after, last.min(Seq(self.first.0 - 1)))?;
-        let later = tx.count_topics(after.max(self.last), last)?;
-        let mut all = earlier.into_iter().chain(later).chain(self.topics.clone());
-        all.try_for_each(|(topic, events)| tx.add_rewound(destination, &topic, events))
+    /// Records how many events of each topic `destination` reads again. Events that the preview did not cover are
+    /// counted now.
+    pub(super) fn record_rewind(
+        &self,
+        tx: &dyn AdminTx,
+        destination: &str,
+        report: &RewindReport,
+    ) -> Result<(), StoreError> {
+        let after_seq = report.first.prev();
+        let last_seq = report.from;
+        let counts_before_preview = tx.count_topics(after_seq, last_seq.min(Seq(self.first_seq.0 - 1)))?;
+        let counts_after_preview = tx.count_topics(after_seq.max(self.last_seq), last_seq)?;
+
+        let mut all_counts = counts_before_preview.into_iter().chain(counts_after_preview).chain(self.by_topic.clone());
+        all_counts.try_for_each(|(topic, event_count)| tx.add_rewound(destination, &topic, event_count))
     }
 }

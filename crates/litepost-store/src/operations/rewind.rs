@@ -44,54 +44,61 @@ pub struct RewindReport {
 impl Operator {
     /// Moves a destination's cursors back in one transaction, then resolves the dead letters of that range in chunks.
     /// The destination is paused until the last chunk, also after an interruption.
-    pub fn rewind(&mut self, destination: &str, to: RewindTo) -> Result<RewindReport, StoreError> {
+    pub fn rewind(&mut self, destination: &str, target: RewindTo) -> Result<RewindReport, StoreError> {
+        // This fails if the destination is not registered.
         self.read(|snapshot| snapshot.split(destination))?;
-        let preview = self.read(|snapshot| plan(snapshot, destination, to, self.reapply, Seq::ZERO));
+        let preview = self.read(|snapshot| plan_rewind(snapshot, destination, target, self.reapply, Seq::ZERO));
         if self.dry_run {
             return preview;
         }
         // A refusal may no longer apply once the relay has saved its progress.
-        let counts = self.count_topics(preview.ok())?;
-        let (answer, mut next, mut budget) = self.with_exclusive_lanes("rewind", destination, |tx| {
-            let (mut budget, mut next) = (TransactionBudget::start(), None);
-            let answer = plan(&*tx, destination, to, self.reapply, counts.first)?;
+        let topic_counts = self.count_topics(preview.ok())?;
+
+        let (report, mut next_letter_seq, mut budget) = self.with_exclusive_lanes("rewind", destination, |tx| {
+            let mut budget = TransactionBudget::start();
+            let mut next_letter_seq = None;
+            let report = plan_rewind(&*tx, destination, target, self.reapply, topic_counts.first_seq)?;
+
             tx.write(|tx| {
-                next = resolve_letters(tx, destination, answer.first, &mut budget)?;
+                next_letter_seq = resolve_letters(tx, destination, report.first, &mut budget)?;
                 for lane in cursors::read_valid_lanes(tx, Some(destination))? {
-                    let unblocked = reset_keys(tx, destination, lane.lane, answer.first)?;
-                    move_cursor_back(tx, lane, answer.first.prev(), SeqRanges::default(), unblocked)?;
+                    let unblocked_count = reset_blocked_groups(tx, destination, lane.lane, report.first)?;
+                    move_cursor_back(tx, lane, report.first.prev(), SeqRanges::default(), unblocked_count)?;
                 }
                 invalidate_ledger(tx, destination)?;
-                tx.clear_undelivered(destination, answer.first)?;
-                counts.record(tx, destination, &answer)
+                tx.clear_undelivered(destination, report.first)?;
+                topic_counts.record_rewind(tx, destination, &report)
             })?;
-            Ok(((answer, next, budget), json!(answer)))
+            Ok(((report, next_letter_seq, budget), json!(report)))
         })?;
-        while let Some(first) = next {
-            self.report_progress(first.0 - answer.first.0, answer.events);
+
+        while let Some(chunk_start) = next_letter_seq {
+            self.report_progress(chunk_start.0 - report.first.0, report.events);
             self.yield_write_lock(&budget);
-            (next, budget) = self.with_exclusive_lanes("rewind", destination, |tx| {
+            (next_letter_seq, budget) = self.with_exclusive_lanes("rewind", destination, |tx| {
                 let mut budget = TransactionBudget::start();
-                let next = tx.writer().map_or(Ok(None), |tx| resolve_letters(tx, destination, first, &mut budget))?;
-                Ok(((next, budget), Json::Null))
+                let next_letter_seq =
+                    tx.writer().map_or(Ok(None), |tx| resolve_letters(tx, destination, chunk_start, &mut budget))?;
+                Ok(((next_letter_seq, budget), Json::Null))
             })?;
         }
-        self.report_progress(answer.events, answer.events);
-        Ok(answer)
+
+        self.report_progress(report.events, report.events);
+        Ok(report)
     }
 }
 
 /// Checks a rewind and returns its range. A time is searched for from `search_from` on.
-fn plan(
+fn plan_rewind(
     snapshot: &dyn Snapshot,
     destination: &str,
-    to: RewindTo,
+    target: RewindTo,
     reapply: bool,
     search_from: Seq,
 ) -> Result<RewindReport, StoreError> {
     let lanes = cursors::read_valid_lanes(snapshot, Some(destination))?;
-    let ledger = lanes.iter().any(|lane| lane.ledger);
-    if ledger && !reapply {
+    let has_ledger = lanes.iter().any(|lane| lane.ledger);
+    if has_ledger && !reapply {
         return Err(refused(
             format!(
                 "{destination} applies each event exactly once; a rewind would reset its ledger and apply events again"
@@ -99,134 +106,163 @@ fn plan(
             "pass `--reapply` to confirm, or use `litepost dead replay ID` to resend only dead letters",
         ));
     }
-    let first = resolve_rewind_target(snapshot, to, search_from)?;
-    let (after, last) = (Some(snapshot.aside_upto()?), Some(first.prev()));
-    let earlier = KeyFilter { after, last, has_events: true, ..KeyFilter::of(destination) };
-    if let Some(BlockedGroupInLane { line, row, .. }) = snapshot.keys(&earlier, 1)?.pop() {
+
+    let first_seq = resolve_rewind_target(snapshot, target, search_from)?;
+    // Groups that start among the events set aside from the log are no obstacle: a rewind leaves them as they are.
+    let earlier_blocked_groups = KeyFilter {
+        after: Some(snapshot.aside_upto()?),
+        last: Some(first_seq.prev()),
+        has_events: true,
+        ..KeyFilter::of(destination)
+    };
+    if let Some(BlockedGroupInLane { line: group, row, .. }) = snapshot.keys(&earlier_blocked_groups, 1)?.pop() {
         return Err(refused(
             format!(
-                "event {} (ordering group {}) comes before event {first} and is still pending",
-                row.first, line.name
+                "event {} (ordering group {}) comes before event {first_seq} and is still pending",
+                row.first, group.name
             ),
             "rewind to that event or an earlier one, or skip it first",
         ));
     }
-    // The ledger may have applied such a lane's next events. Resetting it would apply them twice.
-    if let Some(lane) = lanes.iter().find(|lane| ledger && lane.acked < first.prev()) {
+
+    // The ledger may have applied a lagging lane's next events. Resetting it would apply them twice.
+    if let Some(lane) = lanes.iter().find(|lane| has_ledger && lane.acked < first_seq.prev()) {
         return Err(refused(
             format!("lane {} has only reached event {}, which is before the rewind position", lane.lane, lane.acked),
             "rewind to the next event or an earlier one, or wait for that lane to catch up",
         ));
     }
-    let from = lanes.iter().map(Cursor::furthest).fold(first.prev(), Seq::max);
-    Ok(RewindReport { first, from, events: from.0 - first.prev().0, reapplied: ledger })
+
+    let furthest_seq = lanes.iter().map(Cursor::furthest).fold(first_seq.prev(), Seq::max);
+    let event_count = furthest_seq.0 - first_seq.prev().0;
+    Ok(RewindReport { first: first_seq, from: furthest_seq, events: event_count, reapplied: has_ledger })
 }
 
+/// Returns the first event that a rewind to `target` delivers again, and fails if it is not in the log. A time is
+/// searched for from `search_from` on.
 pub(super) fn resolve_rewind_target(
     snapshot: &dyn Snapshot,
-    to: RewindTo,
+    target: RewindTo,
     search_from: Seq,
 ) -> Result<Seq, StoreError> {
-    let Some((oldest, newest)) = snapshot.bounds()? else {
+    let Some((oldest_seq, newest_seq)) = snapshot.bounds()? else {
         return Err(refused(
             "the log is empty",
             "set `retain` or `retain_rows` to keep delivered events for future rewinds",
         ));
     };
-    match to {
-        RewindTo::Seq(seq) if seq < oldest => Err(refused(
-            format!("event {seq} has been pruned; the oldest event in the log is {oldest}"),
+
+    match target {
+        RewindTo::Seq(seq) if seq < oldest_seq => Err(refused(
+            format!("event {seq} has been pruned; the oldest event in the log is {oldest_seq}"),
             "rewind to the oldest event; raise `retain` or `retain_rows` to keep more in future",
         )),
-        RewindTo::Seq(seq) if seq > newest => {
-            Err(refused(format!("the log ends at event {newest}"), "choose an event that is in the log"))
+        RewindTo::Seq(seq) if seq > newest_seq => {
+            Err(refused(format!("the log ends at event {newest_seq}"), "choose an event that is in the log"))
         }
         RewindTo::Seq(seq) => Ok(seq),
-        RewindTo::Time(at) => snapshot
-            .first_since(at, search_from)?
+        RewindTo::Time(time) => snapshot
+            .first_since(time, search_from)?
             .ok_or_else(|| refused("no event in the log was written at or after that time", "give an earlier time")),
     }
 }
 
-/// Makes a lane read everything after `last_settled` again, except `passed_over`. `unblocked` is the number of events that no
-/// longer wait in its blocked keys.
+/// Makes a lane read everything after `last_settled_seq` again, except `excluded_seqs`. `unblocked_count` is the number
+/// of events that no longer wait in its blocked groups.
 pub(super) fn move_cursor_back(
     tx: &dyn AdminTx,
     mut lane: Cursor,
-    last_settled: Seq,
-    passed_over: SeqRanges,
-    unblocked: i64,
+    last_settled_seq: Seq,
+    excluded_seqs: SeqRanges,
+    unblocked_count: i64,
 ) -> Result<(), StoreError> {
-    let (passed, mut above) = (cursors::count_passed(&lane), passed_over);
-    for &(from, to) in lane.acked_above.iter().flat_map(SeqRanges::as_slice).filter(|range| range.0 <= last_settled) {
-        above.insert_range(from, to.min(last_settled));
+    let old_passed_count = cursors::count_passed(&lane);
+
+    let mut passed_ranges = excluded_seqs;
+    for &(start, end) in lane.acked_above.iter().flat_map(SeqRanges::as_slice) {
+        if start <= last_settled_seq {
+            passed_ranges.insert_range(start, end.min(last_settled_seq));
+        }
     }
-    lane.acked = above.advance(lane.acked.min(last_settled));
-    lane.acked_above = Some(above);
-    lane.adjusted += passed - cursors::count_passed(&lane) - unblocked;
+    lane.acked = passed_ranges.advance(lane.acked.min(last_settled_seq));
+    lane.acked_above = Some(passed_ranges);
+
+    // The counters keep the earlier outcomes, so `adjusted` makes up for the events that will be counted twice.
+    lane.adjusted += old_passed_count - cursors::count_passed(&lane) - unblocked_count;
     tx.save_cursor(&lane)?;
     routing::after_rewind(tx.stored(), &lane.destination, lane.lane, clock::wall())
 }
 
-/// Resolves the dead letters from `first` on, because their events are delivered again. Returns where the next chunk continues.
-/// A replayed one stays as it is, and the relay passes over its event ([`OperatorDecisions::replayed`]).
+/// Resolves the dead letters from `first_seq` on, because their events are delivered again. Returns where the next
+/// chunk continues. A replayed one stays as it is, and the relay passes over its event
+/// ([`OperatorDecisions::replayed`]).
 fn resolve_letters(
     tx: &dyn AdminTx,
     destination: &str,
-    first: Seq,
+    first_seq: Seq,
     budget: &mut TransactionBudget,
 ) -> Result<Option<Seq>, StoreError> {
-    const STEP: u16 = 25;
-    let mut next = Some(first);
-    while let Some(first) = next {
-        next = tx.resolve_from(destination, first, STEP, clock::wall())?;
-        budget.add_rows(STEP.into());
+    const BATCH_SIZE: u16 = 25;
+    let mut next_seq = Some(first_seq);
+    while let Some(batch_start) = next_seq {
+        next_seq = tx.resolve_from(destination, batch_start, BATCH_SIZE, clock::wall())?;
+        budget.add_rows(BATCH_SIZE.into());
         if budget.is_full() {
             break;
         }
     }
-    pause_while_unfinished(tx, destination, "rewind", next.is_some())?;
-    Ok(next)
+
+    pause_while_unfinished(tx, destination, "rewind", next_seq.is_some())?;
+    Ok(next_seq)
 }
 
-/// Deletes the lane's blocked keys, whose events are read again, and returns the number of those events. A key that is held behind
-/// a dead letter from before `first` stays held, empty. A key that starts among the set-aside events stays as it is.
-fn reset_keys(tx: &dyn AdminTx, destination: &str, lane: u32, first: Seq) -> Result<i64, StoreError> {
-    let keys = KeyFilter { after: Some(tx.aside_upto()?), ..KeyFilter::of(destination) }.in_lane(lane);
-    let unblocked = tx.key_totals(&keys)?.events;
-    let mut held = tx.keys(&keys.in_state(BlockedState::Held), u32::MAX)?;
-    held.retain(|key| key.row.error_code.as_deref() != Some(OperatorDecisions::PAUSED));
-    tx.delete_keys(&keys)?;
-    for mut key in held_from_before(tx, destination, held, first)? {
-        (key.row.first, key.row.waiting) = (key.row.first.min(first), 0);
-        tx.save_key(destination, &key)?;
+/// Deletes the lane's blocked groups, whose events are read again, and returns the number of those events. A group that
+/// is held by a dead letter from before `rewind_start` stays held, empty. A group that starts among the set-aside
+/// events stays as it is.
+fn reset_blocked_groups(tx: &dyn AdminTx, destination: &str, lane: u32, rewind_start: Seq) -> Result<i64, StoreError> {
+    let groups_in_log = KeyFilter { after: Some(tx.aside_upto()?), ..KeyFilter::of(destination) }.in_lane(lane);
+    let unblocked_count = tx.key_totals(&groups_in_log)?.events;
+    let mut held_groups = tx.keys(&groups_in_log.in_state(BlockedState::Held), u32::MAX)?;
+    held_groups.retain(|group| group.row.error_code.as_deref() != Some(OperatorDecisions::PAUSED));
+
+    tx.delete_keys(&groups_in_log)?;
+    for mut group in groups_held_from_before(tx, destination, held_groups, rewind_start)? {
+        group.row.first = group.row.first.min(rewind_start);
+        group.row.waiting = 0;
+        tx.save_key(destination, &group)?;
     }
-    Ok(unblocked)
+    Ok(unblocked_count)
 }
 
-/// The keys among `held` whose last dead letter, which is the one that holds them, comes before `first`.
-fn held_from_before(
+/// Returns the `held_groups` whose last dead letter, which is the one that holds them, comes before `rewind_start`.
+fn groups_held_from_before(
     snapshot: &dyn Snapshot,
     destination: &str,
-    held: Vec<BlockedGroupInLane>,
-    first: Seq,
+    held_groups: Vec<BlockedGroupInLane>,
+    rewind_start: Seq,
 ) -> Result<Vec<BlockedGroupInLane>, StoreError> {
-    let Some(before) = held.iter().map(|key| key.row.first).max() else { return Ok(held) };
-    let strict = snapshot.split(destination)?.ordering == Ordering::Strict;
-    let mut undecided: BTreeMap<OrderingGroup, BlockedGroupInLane> =
-        held.into_iter().map(|key| (key.line.clone(), key)).collect();
-    let mut found = Vec::new();
-    snapshot.each_dead_before(destination, before, &mut |letter| {
-        let by_key = letter.key.as_deref().map(|key| OrderingGroup { kind: OrderingGroupKind::Key, name: key.into() });
-        let by_topic = (strict || by_key.is_none())
+    let Some(latest_hold_start) = held_groups.iter().map(|group| group.row.first).max() else { return Ok(held_groups) };
+    let assignment = snapshot.split(destination)?;
+    let is_strict = assignment.ordering == Ordering::Strict;
+    let mut undecided_groups: BTreeMap<OrderingGroup, BlockedGroupInLane> =
+        held_groups.into_iter().map(|group| (group.line.clone(), group)).collect();
+
+    // Dead letters are visited highest position first, so a group's first match is the one that holds it.
+    let mut still_held_groups = Vec::new();
+    snapshot.each_dead_before(destination, latest_hold_start, &mut |letter| {
+        let key_group =
+            letter.key.as_deref().map(|key| OrderingGroup { kind: OrderingGroupKind::Key, name: key.into() });
+        let topic_group = (is_strict || key_group.is_none())
             .then(|| OrderingGroup { kind: OrderingGroupKind::Topic, name: letter.topic.as_str().into() });
         let can_hold = !matches!(&*letter.reason, "skipped" | "expired");
-        for line in by_key.into_iter().chain(by_topic) {
-            if can_hold && undecided.get(&line).is_some_and(|key| letter.seq < key.row.first) {
-                found.extend(undecided.remove(&line).filter(|_| letter.seq < first));
+
+        for group in key_group.into_iter().chain(topic_group) {
+            if can_hold && undecided_groups.get(&group).is_some_and(|held_group| letter.seq < held_group.row.first) {
+                let held_group = undecided_groups.remove(&group);
+                still_held_groups.extend(held_group.filter(|_| letter.seq < rewind_start));
             }
         }
-        if undecided.is_empty() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        if undecided_groups.is_empty() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     })?;
-    Ok(found)
+    Ok(still_held_groups)
 }
