@@ -11,7 +11,7 @@ use crate::lanes::DestinationFilter;
 use crate::routing::FilterChange;
 use crate::{Snapshot, StoreError};
 
-/// What a destination has yet to deliver up to a position.
+/// The events that a destination has yet to deliver up to a position.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[non_exhaustive]
 pub struct DestinationBacklog {
@@ -34,21 +34,28 @@ impl DestinationBacklog {
     }
 }
 
-/// The destination's events up to `until` that are due by `due_by`. `configured` may have its filter.
+/// Summarises the destination's pending events up to `until` that are due by `due_by`. `configured_filters` may include
+/// its filter.
 pub fn backlog(
     snapshot: &dyn Snapshot,
     destination: &str,
     (until, due_by): (Seq, Millis),
-    configured: &[DestinationFilter],
+    configured_filters: &[DestinationFilter],
 ) -> Result<DestinationBacklog, StoreError> {
-    let held = KeyFilter { last: Some(until), ..KeyFilter::of(destination) }.in_state(BlockedState::Held);
-    let (progress, held) = (progress(snapshot, destination, until)?, snapshot.key_totals(&held)?.events);
-    let has_due = progress.waiting > held && {
-        let next =
-            snapshot.blocked_after(WaitReason::Scheduled, Some(destination), &WaitingListPosition::default(), 1)?;
-        next.iter().any(|event| event.next_attempt <= due_by)
+    let held_groups = KeyFilter { last: Some(until), ..KeyFilter::of(destination) }.in_state(BlockedState::Held);
+    let progress = progress(snapshot, destination, until)?;
+    let held_count = snapshot.key_totals(&held_groups)?.events;
+
+    // `waiting` counts both held and scheduled events.
+    let has_scheduled_events = progress.waiting > held_count;
+    let has_due = has_scheduled_events && {
+        let list_start = WaitingListPosition::default();
+        let next_scheduled_event = snapshot.blocked_after(WaitReason::Scheduled, Some(destination), &list_start, 1)?;
+        next_scheduled_event.iter().any(|event| event.next_attempt <= due_by)
     };
-    let configured = configured.iter().find(|routing| routing.destination == destination);
-    let is_changing = snapshot.filter_change(destination, configured)? == Some(FilterChange::MayGain);
-    Ok(DestinationBacklog { progress, held, has_due, is_changing })
+
+    // A change of the filter may still queue older events.
+    let configured_filter = configured_filters.iter().find(|filter| filter.destination == destination);
+    let is_changing = snapshot.filter_change(destination, configured_filter)? == Some(FilterChange::MayGain);
+    Ok(DestinationBacklog { progress, held: held_count, has_due, is_changing })
 }

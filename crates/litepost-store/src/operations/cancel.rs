@@ -9,30 +9,35 @@ use super::{Operator, refused};
 use crate::admin::CommitOrder;
 use crate::{Cancellation, StoreError};
 
-const DOING: &str = "cancel";
+const ACTION: &str = "cancel";
 
 impl Operator {
     /// Cancels the selected events for every destination. False if none of them is still scheduled.
     pub fn cancel(&mut self, cancellation: &Cancellation) -> Result<bool, StoreError> {
-        let given = cancellation.columns().map(|column| column.map(|text| !text.is_empty() && !text.contains('\0')));
-        if !matches!(given, [Some(true), None, None] | [None, Some(true), Some(true)]) {
+        let is_valid_text = |text: &str| !text.is_empty() && !text.contains('\0');
+        // The columns are the id, the topic and the dedup key.
+        let column_validity = cancellation.columns().map(|column| column.map(is_valid_text));
+        if !matches!(column_validity, [Some(true), None, None] | [None, Some(true), Some(true)]) {
             return Err(refused(
                 "a cancellation needs either an id, or a topic and a dedup_key",
                 "give one of the two; no value can be empty or contain NUL",
             ));
         }
-        let tx = self.begin_write(DOING, CommitOrder::DurableFirst)?;
-        let Some(cancelled) = tx.cancel(cancellation)? else {
+
+        // A dry run also cancels, and then rolls back.
+        let tx = self.begin_write(ACTION, CommitOrder::DurableFirst)?;
+        let Some(was_cancelled) = tx.cancel(cancellation)? else {
             return Err(refused(
                 "the storage format of this outbox cannot cancel events",
                 "upgrade every relay, then run `litepost migrate`",
             ));
         };
-        if cancelled && !self.dry_run {
+
+        if was_cancelled && !self.dry_run {
             let [id, topic, dedup_key] = cancellation.columns();
-            tx.audit(&self.attribution, DOING, None, &json!({ "id": id, "topic": topic, "dedup_key": dedup_key }))?;
-            commit(tx, DOING)?;
+            tx.audit(&self.attribution, ACTION, None, &json!({ "id": id, "topic": topic, "dedup_key": dedup_key }))?;
+            commit(tx, ACTION)?;
         }
-        Ok(cancelled)
+        Ok(was_cancelled)
     }
 }

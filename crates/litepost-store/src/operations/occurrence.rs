@@ -37,7 +37,7 @@ impl RecurringOccurrence {
         if tx.is_copy() { Err(refused("the outbox is a copy", "see `litepost adopt`")) } else { Ok(()) }
     }
 
-    /// Returns the event's position.
+    /// Appends this occurrence to the log, and returns its position. Fails if the outbox is full.
     pub fn append(&self, tx: &dyn AdminTx, now: Millis) -> Result<Seq, StoreError> {
         let Self { name, id, topic, kind, payload, time } = self;
         let headers = &json!({ "occurrence": time }).to_string();
@@ -53,9 +53,12 @@ impl Operator {
         let tx = self.begin_write(ACTION, CommitOrder::DurableFirst)?;
         RecurringOccurrence::require_original(&*tx)?;
         let seq = occurrence.append(&*tx, clock::wall())?;
+
+        // A dry run rolls back. It has appended only to learn whether the outbox has room.
         if self.dry_run {
             return Ok(None);
         }
+
         tx.audit(
             &self.attribution,
             ACTION,

@@ -30,10 +30,11 @@ impl Operator {
                 "give a topic name, or omit --topic and --key to pause the whole destination",
             ));
         }
+
         self.with_exclusive_lanes("pause", destination, |tx| {
             // This pause replaces that of an unfinished command, which would end with the command.
-            let new = find_pause(&*tx, destination, scope)?.is_none_or(|pause| pause.is_unfinished_command());
-            if let Some(tx) = tx.writer().filter(|_| new) {
+            let is_new_pause = find_pause(&*tx, destination, scope)?.is_none_or(|pause| pause.is_unfinished_command());
+            if let Some(tx) = tx.writer().filter(|_| is_new_pause) {
                 tx.save_pause(&PauseRecord {
                     destination: destination.into(),
                     kind: scope.kind().into(),
@@ -43,7 +44,7 @@ impl Operator {
                     reason: self.attribution.reason.clone(),
                 })?;
             }
-            Ok((new, json!({ "scope": scope.kind(), "name": scope.name(), "new": new })))
+            Ok((is_new_pause, json!({ "scope": scope.kind(), "name": scope.name(), "new": is_new_pause })))
         })
     }
 
@@ -57,26 +58,29 @@ impl Operator {
                     "to keep its partial result instead, pause the destination yourself and then resume it",
                 ));
             }
-            let held = KeyFilter::of(destination).in_state(BlockedState::Held);
-            let keys = match (scope, &pause) {
+
+            let held_groups = KeyFilter::of(destination).in_state(BlockedState::Held);
+            let groups_to_release = match (scope, &pause) {
                 (OperationScope::Destination, _) => None,
                 // A key may be paused for its topic and for itself. The relay blocks again what is still paused.
-                (_, Some(_)) => Some(KeyFilter { error_code: Some(OperatorDecisions::PAUSED), ..held }),
-                (_, None) => Some(KeyFilter { line: Some((scope.kind(), scope.name())), ..held }),
+                (_, Some(_)) => Some(KeyFilter { error_code: Some(OperatorDecisions::PAUSED), ..held_groups }),
+                (_, None) => Some(KeyFilter { line: Some((scope.kind(), scope.name())), ..held_groups }),
             };
-            let lines = keys.map(|keys| tx.key_totals(&keys)).transpose()?.map_or(0, |totals| totals.keys);
-            if pause.is_none() && lines == 0 {
+            let release_totals = groups_to_release.map(|filter| tx.key_totals(&filter)).transpose()?;
+            let group_count = release_totals.map_or(0, |totals| totals.keys);
+            if pause.is_none() && group_count == 0 {
                 return Err(refused(
                     format!("no matching pause or hold at {destination}"),
                     "run `litepost status` to list the pauses, then pass the same --topic or --key",
                 ));
             }
+
             tx.write(|tx| {
                 tx.delete_pause(destination, scope.kind(), scope.name())?;
-                keys.map_or(Ok(()), |keys| tx.release_keys(&keys, clock::wall()))
+                groups_to_release.map_or(Ok(()), |filter| tx.release_keys(&filter, clock::wall()))
             })?;
-            let answer = ResumeReport { pauses: pause.is_some().into(), lines };
-            Ok((answer, json!({ "scope": scope.kind(), "name": scope.name(), "lines": lines })))
+            let report = ResumeReport { pauses: pause.is_some().into(), lines: group_count };
+            Ok((report, json!({ "scope": scope.kind(), "name": scope.name(), "lines": group_count })))
         })
     }
 }
@@ -86,6 +90,6 @@ pub(super) fn find_pause(
     destination: &str,
     scope: &OperationScope,
 ) -> Result<Option<PauseRecord>, StoreError> {
-    let wanted = (destination, scope.kind(), scope.name());
-    Ok(snapshot.pauses()?.into_iter().find(|pause| (&*pause.destination, &*pause.kind, &*pause.name) == wanted))
+    let pause_key = (destination, scope.kind(), scope.name());
+    Ok(snapshot.pauses()?.into_iter().find(|pause| (&*pause.destination, &*pause.kind, &*pause.name) == pause_key))
 }

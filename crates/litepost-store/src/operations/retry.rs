@@ -40,26 +40,30 @@ impl Operator {
         key: Option<&str>,
         seq: Option<Seq>,
     ) -> Result<RetryReport, StoreError> {
-        let line = key.map(|key| (OrderingGroupKind::Key.as_str(), key));
-        let after = seq.map(|seq| Seq(seq.0.saturating_sub(1)));
-        let selected = KeyFilter { line, after, last: seq, ..KeyFilter::of(destination) };
+        let group = key.map(|key| (OrderingGroupKind::Key.as_str(), key));
+        let previous_seq = seq.map(|seq| Seq(seq.0.saturating_sub(1)));
+        let selected_keys = KeyFilter { line: group, after: previous_seq, last: seq, ..KeyFilter::of(destination) };
+
         self.with_exclusive_lanes("retry", destination, |tx| {
-            let failed = selected.in_state(BlockedState::Backoff);
-            let (keys, held) =
-                (tx.key_totals(&failed)?.keys, tx.key_totals(&selected.in_state(BlockedState::Held))?.keys);
-            tx.write(|tx| tx.expedite_keys(&failed, clock::wall()))?;
-            let mut detail = json!({ "keys": keys });
+            let keys_in_backoff = selected_keys.in_state(BlockedState::Backoff);
+            let retried_count = tx.key_totals(&keys_in_backoff)?.keys;
+            let held_count = tx.key_totals(&selected_keys.in_state(BlockedState::Held))?.keys;
+            tx.write(|tx| tx.expedite_keys(&keys_in_backoff, clock::wall()))?;
+
+            let mut audit_detail = json!({ "keys": retried_count });
             if key.is_some() || seq.is_some() {
-                if keys == 0 && held == 0 {
+                if retried_count == 0 && held_count == 0 {
                     return Err(refused(
                         format!("the selected key is not waiting for a retry at {destination}"),
                         "list the blocked keys again; it may have been delivered or dead-lettered",
                     ));
                 }
-                (detail["key"], detail["seq"]) = (json!(key), json!(seq));
+                audit_detail["key"] = json!(key);
+                audit_detail["seq"] = json!(seq);
             }
-            let paused = find_pause(&*tx, destination, &OperationScope::Destination)?.is_some();
-            Ok((RetryReport { keys, held, paused }, detail))
+
+            let is_paused = find_pause(&*tx, destination, &OperationScope::Destination)?.is_some();
+            Ok((RetryReport { keys: retried_count, held: held_count, paused: is_paused }, audit_detail))
         })
     }
 }

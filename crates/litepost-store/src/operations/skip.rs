@@ -15,35 +15,41 @@ use super::{OperationScope, Operator, refused};
 use crate::StoreError;
 
 /// Candidates per read.
-const PAGE: u16 = 5_000;
+const PAGE_SIZE: u16 = 5_000;
 
 impl Operator {
     /// Marks events to be skipped by a destination, and returns those that were not marked yet. Fails if one is settled.
     pub fn skip(&mut self, destination: &str, seqs: &[Seq]) -> Result<Vec<Seq>, StoreError> {
         self.with_exclusive_lanes("skip", destination, |tx| {
-            let (pending, bounds) = (PendingEventFilter::read(&*tx, destination)?, tx.bounds()?);
-            let (mut marked, mut seen) = (Vec::new(), BTreeSet::new());
-            let replaced = tx.decisions(destination)?.replayed;
+            let pending_events = PendingEventFilter::read(&*tx, destination)?;
+            let log_bounds = tx.bounds()?;
+            let replaced_seqs = tx.decisions(destination)?.replayed;
+
+            let mut marked_seqs = Vec::new();
+            let mut seen_seqs = BTreeSet::new();
             for &seq in seqs {
-                let event = tx.envelope(seq)?.ok_or_else(|| not_stored(seq, bounds))?;
-                if replaced.contains(&seq) {
+                let event = tx.envelope(seq)?.ok_or_else(|| not_stored_error(seq, log_bounds))?;
+                if replaced_seqs.contains(&seq) {
                     return Err(refused(
                         format!("event {seq} was appended again for {destination} by a replay"),
                         "run `litepost tail` to find the later event with the same id, and skip that",
                     ));
                 }
-                if !pending.contains(&*tx, &event)? {
+                if !pending_events.contains(&*tx, &event)? {
                     return Err(refused(
                         format!("{destination} has already settled event {seq}"),
                         "run `litepost dead list` to check whether it is a dead letter",
                     ));
                 }
-                if seen.insert(seq) && mark(tx, destination, seq)? {
-                    marked.push(seq);
+
+                let is_first_mention = seen_seqs.insert(seq);
+                if is_first_mention && mark_skipped(tx, destination, seq)? {
+                    marked_seqs.push(seq);
                 }
             }
-            let detail = json!({ "seqs": marked });
-            Ok((marked, detail))
+
+            let audit_detail = json!({ "seqs": marked_seqs });
+            Ok((marked_seqs, audit_detail))
         })
     }
 
@@ -54,72 +60,88 @@ impl Operator {
         scope: &OperationScope,
         up_to: Option<Seq>,
     ) -> Result<Vec<Seq>, StoreError> {
-        let mut all = Vec::new();
-        self.skip_each(destination, scope, up_to, |chunk| all.extend(chunk))?;
-        Ok(all)
+        let mut marked_seqs = Vec::new();
+        self.skip_each(destination, scope, up_to, |chunk| marked_seqs.extend(chunk))?;
+        Ok(marked_seqs)
     }
 
-    /// As [`Operator::skip_all`], in constant memory: `each` receives every chunk once it is committed. The destination is
-    /// paused until the last chunk, also after an interruption.
+    /// As [`Operator::skip_all`], in constant memory: `on_chunk` receives every chunk once it is committed. The
+    /// destination is paused until the last chunk, also after an interruption.
     pub fn skip_each(
         &mut self,
         destination: &str,
         scope: &OperationScope,
         up_to: Option<Seq>,
-        mut each: impl FnMut(Vec<Seq>),
+        mut on_chunk: impl FnMut(Vec<Seq>),
     ) -> Result<(), StoreError> {
-        let (start, newest) = self.read(|snapshot| Ok((settled_up_to(snapshot, destination)?, head(snapshot)?)))?;
-        let last = newest.min(up_to.unwrap_or(newest));
-        let (mut read_up_to, mut queue, mut is_first) = (start, VecDeque::new(), true);
+        let (settled_seq, log_head) =
+            self.read(|snapshot| Ok((settled_up_to(snapshot, destination)?, head(snapshot)?)))?;
+        let last_seq = log_head.min(up_to.unwrap_or(log_head));
+        let mut read_up_to = settled_seq;
+        let mut candidates = VecDeque::new();
+        let mut is_first_chunk = true;
+
         loop {
-            if queue.len() < usize::from(PAGE) && read_up_to < last {
-                let page =
-                    self.read(|snapshot| snapshot.positions(destination, scope, read_up_to, last, PAGE.into()))?;
-                read_up_to = page.get(usize::from(PAGE) - 1).copied().unwrap_or(last);
-                queue.extend(page);
+            if candidates.len() < usize::from(PAGE_SIZE) && read_up_to < last_seq {
+                let page = self
+                    .read(|snapshot| snapshot.positions(destination, scope, read_up_to, last_seq, PAGE_SIZE.into()))?;
+                // A page that is not full is the last one.
+                read_up_to = page.get(usize::from(PAGE_SIZE) - 1).copied().unwrap_or(last_seq);
+                candidates.extend(page);
             }
-            let (skipped, budget) = self.with_exclusive_lanes("skip", destination, |tx| {
-                let (mut budget, pending, mut skipped) =
-                    (TransactionBudget::start(), PendingEventFilter::read(&*tx, destination)?, Vec::new());
+
+            let (marked_seqs, budget) = self.with_exclusive_lanes("skip", destination, |tx| {
+                let mut budget = TransactionBudget::start();
+                let pending_events = PendingEventFilter::read(&*tx, destination)?;
+                let mut marked_seqs = Vec::new();
                 while !budget.is_full()
-                    && let Some(seq) = queue.pop_front()
+                    && let Some(seq) = candidates.pop_front()
                 {
                     budget.add_rows(1);
                     // The event may have been delivered and pruned since it was read.
                     let Some(event) = tx.envelope(seq)? else { continue };
-                    if pending.contains(&*tx, &event)? && mark(tx, destination, seq)? {
-                        skipped.push(seq);
+                    if pending_events.contains(&*tx, &event)? && mark_skipped(tx, destination, seq)? {
+                        marked_seqs.push(seq);
                     }
                 }
-                tx.write(|tx| pause_while_unfinished(tx, destination, "skip", !queue.is_empty() || read_up_to < last))?;
-                let detail = json!({ "scope": scope.kind(), "name": scope.name(), "seqs": skipped });
-                let detail = if is_first || !skipped.is_empty() { detail } else { Json::Null };
-                Ok(((skipped, budget), detail))
+
+                let is_unfinished = !candidates.is_empty() || read_up_to < last_seq;
+                tx.write(|tx| pause_while_unfinished(tx, destination, "skip", is_unfinished))?;
+
+                let audit_detail = json!({ "scope": scope.kind(), "name": scope.name(), "seqs": marked_seqs });
+                let needs_audit_entry = is_first_chunk || !marked_seqs.is_empty();
+                Ok(((marked_seqs, budget), if needs_audit_entry { audit_detail } else { Json::Null }))
             })?;
-            each(skipped);
-            let done_up_to = queue.front().map_or(read_up_to, |seq| seq.prev());
-            self.report_progress(done_up_to.0 - start.0, last.0.saturating_sub(start.0));
-            if done_up_to >= last {
+            on_chunk(marked_seqs);
+
+            let done_up_to = candidates.front().map_or(read_up_to, |seq| seq.prev());
+            self.report_progress(done_up_to.0 - settled_seq.0, last_seq.0.saturating_sub(settled_seq.0));
+            if done_up_to >= last_seq {
                 return Ok(());
             }
-            is_first = false;
+            is_first_chunk = false;
             self.yield_write_lock(&budget);
         }
     }
 }
 
-/// Tells a lost event from a position outside the log.
-fn not_stored(seq: Seq, bounds: Option<(Seq, Seq)>) -> StoreError {
-    let holds = match bounds {
-        Some((first, last)) if (first..=last).contains(&seq) => return StoreError::EventMissing { seq },
-        Some((first, last)) => format!("which contains events {first} to {last}"),
+/// The error for an event that is not stored: it is either missing from the log, or outside the log's bounds.
+fn not_stored_error(seq: Seq, log_bounds: Option<(Seq, Seq)>) -> StoreError {
+    let log_description = match log_bounds {
+        Some((first_seq, last_seq)) if (first_seq..=last_seq).contains(&seq) => {
+            return StoreError::EventMissing { seq };
+        }
+        Some((first_seq, last_seq)) => format!("which contains events {first_seq} to {last_seq}"),
         None => "which is empty".to_owned(),
     };
-    refused(format!("event {seq} is not in the log, {holds}"), "run `litepost tail` to see the events in the log")
+    refused(
+        format!("event {seq} is not in the log, {log_description}"),
+        "run `litepost tail` to see the events in the log",
+    )
 }
 
-/// False if the event was marked already.
-fn mark(tx: OperationTx<'_>, destination: &str, seq: Seq) -> Result<bool, StoreError> {
+/// Marks an event to be skipped, except in a dry run. Returns false if it was marked already.
+fn mark_skipped(tx: OperationTx<'_>, destination: &str, seq: Seq) -> Result<bool, StoreError> {
     match tx.writer() {
         Some(tx) => tx.mark_skipped(destination, seq),
         None => Ok(!tx.is_skipped(destination, seq)?),

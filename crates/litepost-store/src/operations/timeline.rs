@@ -14,23 +14,29 @@ use crate::lanes::DestinationFilter;
 use crate::locate::{DeliveryState, passed_state};
 use crate::snapshot::Snapshot;
 
-/// Describes the event at `seq` for every registered destination. A pruned event is settled wherever it is not a dead letter.
-/// `routing` says what the destinations take, as far as that is known.
+/// Returns the status and history of the event at `seq` for every registered destination. A pruned event is settled
+/// wherever it is not a dead letter. `filters` says which events the destinations take, as far as that is known.
 pub fn journeys(
     snapshot: &dyn Snapshot,
     seq: Seq,
-    routing: &[DestinationFilter],
+    filters: &[DestinationFilter],
 ) -> Result<Vec<DeliveryHistory>, StoreError> {
     let event = snapshot.envelope(seq)?;
     let cancelled_at = snapshot.cancelled_at(seq)?;
-    let mut found = Vec::new();
+
+    let mut histories = Vec::new();
     for destination in cursors::destinations(snapshot)? {
         let letters = snapshot.dead_letters_at(&destination, seq)?;
-        let mut moments: Vec<HistoryEntry> = letters.iter().flat_map(of_letter).collect();
-        moments.extend(cancelled_at.map(|at| HistoryEntry { at, what: "cancelled".into(), detail: String::new() }));
-        let rules = routing.iter().find(|rules| rules.destination == destination);
-        let standing = match (&event, letters.last()) {
-            (Some(event), _) if event.only_for.as_deref().is_some_and(|only| only != destination) => {
+        let mut entries: Vec<HistoryEntry> = letters.iter().flat_map(dead_letter_history).collect();
+        entries.extend(cancelled_at.map(|time| HistoryEntry {
+            at: time,
+            what: "cancelled".into(),
+            detail: String::new(),
+        }));
+        let filter = filters.iter().find(|filter| filter.destination == destination);
+
+        let status = match (&event, letters.last()) {
+            (Some(event), _) if event.only_for.as_deref().is_some_and(|addressee| addressee != destination) => {
                 "elsewhere".to_owned()
             }
             (_, Some(letter)) if letter.replayed_at.is_some() && letter.replayed_as != Some(seq) => {
@@ -40,31 +46,34 @@ pub fn journeys(
             (_, Some(letter)) if letter.replayed_at.is_none() => "dead".to_owned(),
             (Some(_), _) if snapshot.decisions(&destination)?.replayed.contains(&seq) => "replayed".to_owned(),
             _ if cancelled_at.is_some() => "cancelled".to_owned(),
-            (Some(event), _) => live_state(snapshot, &destination, event, &mut moments)?,
+            (Some(event), _) => describe_stored_event(snapshot, &destination, event, &mut entries)?,
             (None, _) => "settled".to_owned(),
         };
-        let taken = rules.zip(event.as_ref()).map(|(rules, event)| rules.takes(event));
-        let standing = match standing.as_str() {
-            "waiting" | "behind" if taken == Some(false) => "not_for_it".to_owned(),
-            "settled" => settled(snapshot, &destination, seq, event.as_ref(), rules, &mut moments)?,
-            _ => standing,
+
+        let matches_filter = filter.zip(event.as_ref()).map(|(filter, event)| filter.takes(event));
+        let status = match status.as_str() {
+            "waiting" | "behind" if matches_filter == Some(false) => "not_for_it".to_owned(),
+            "settled" => refine_settled_status(snapshot, &destination, seq, event.as_ref(), filter, &mut entries)?,
+            _ => status,
         };
-        moments.sort_by_key(|moment| moment.at);
-        found.push(DeliveryHistory { destination, standing, moments });
+
+        entries.sort_by_key(|entry| entry.at);
+        histories.push(DeliveryHistory { destination, standing: status, moments: entries });
     }
-    Ok(found)
+    Ok(histories)
 }
 
-/// Refines "settled", and adds the time from the receipt.
-fn settled(
+/// Returns a more exact status than "settled" if one is known. For a delivered event, adds the time of its receipt to
+/// `entries`.
+fn refine_settled_status(
     snapshot: &dyn Snapshot,
     destination: &str,
     seq: Seq,
     event: Option<&Event>,
-    rules: Option<&DestinationFilter>,
-    moments: &mut Vec<HistoryEntry>,
+    filter: Option<&DestinationFilter>,
+    entries: &mut Vec<HistoryEntry>,
 ) -> Result<String, StoreError> {
-    let standing = match passed_state(snapshot, destination, seq, event, rules)? {
+    let status = match passed_state(snapshot, destination, seq, event, filter)? {
         DeliveryState::Purged => "purged",
         DeliveryState::Pending { .. } => "waiting",
         DeliveryState::BeforeStart => "before_start",
@@ -72,73 +81,82 @@ fn settled(
         DeliveryState::LeftOut => "left_out",
         DeliveryState::PossiblyLost => "possibly_lost",
         DeliveryState::FastForwarded => "fast_forwarded",
-        DeliveryState::Delivered { receipt, .. } if rules.is_some() && event.is_some() => {
+        DeliveryState::Delivered { receipt, .. } if filter.is_some() && event.is_some() => {
             if let Some(receipt) = receipt {
                 let detail = format!(
                     "at or before this time, according to the receipt for events {} to {}",
                     receipt.first, receipt.last
                 );
-                moments.push(HistoryEntry { at: receipt.to, what: "delivered".into(), detail });
+                entries.push(HistoryEntry { at: receipt.to, what: "delivered".into(), detail });
             }
             "delivered"
         }
         _ => "settled",
     };
-    Ok(standing.to_owned())
+    Ok(status.to_owned())
 }
 
-/// The state of a stored event that is not a dead letter.
-fn live_state(
+/// Returns the status of a stored event that is not a dead letter. If it is the first of a blocked group, adds the time
+/// of blocking and the next attempt to `entries`, where they apply.
+fn describe_stored_event(
     snapshot: &dyn Snapshot,
     destination: &str,
     event: &Event,
-    moments: &mut Vec<HistoryEntry>,
+    entries: &mut Vec<HistoryEntry>,
 ) -> Result<String, StoreError> {
-    let pending = PendingEventFilter::read(snapshot, destination)?;
-    if !pending.contains(snapshot, event)? {
+    let pending_events = PendingEventFilter::read(snapshot, destination)?;
+    if !pending_events.contains(snapshot, event)? {
         return Ok("settled".to_owned());
     }
     if snapshot.is_skipped(destination, event.seq)? {
         return Ok("skipping".to_owned());
     }
-    let Some(key) = pending.find_blocked_group(snapshot, event)?.map(|key| key.row) else {
+
+    let Some(group) = pending_events.find_blocked_group(snapshot, event)?.map(|group| group.row) else {
         return Ok("waiting".to_owned());
     };
-    if key.first < event.seq {
+    if group.first < event.seq {
         return Ok("behind".to_owned());
     }
-    if key.state != BlockedState::Scheduled {
+
+    if group.state != BlockedState::Scheduled {
         let detail = format!(
             "{}; {}",
-            attempts(key.attempts.into()),
-            crate::dead::without_traceback(key.error).unwrap_or_default()
+            format_attempts(group.attempts.into()),
+            crate::dead::without_traceback(group.error).unwrap_or_default()
         );
-        moments.push(HistoryEntry { at: key.blocked_at, what: "blocked".into(), detail });
+        entries.push(HistoryEntry { at: group.blocked_at, what: "blocked".into(), detail });
     }
-    if key.state != BlockedState::Held {
-        moments.push(HistoryEntry { at: key.next_attempt, what: "next_attempt".into(), detail: String::new() });
+    if group.state != BlockedState::Held {
+        entries.push(HistoryEntry { at: group.next_attempt, what: "next_attempt".into(), detail: String::new() });
     }
-    Ok(key.state.as_str().to_owned())
+    Ok(group.state.as_str().to_owned())
 }
 
-fn attempts(count: i64) -> String {
+fn format_attempts(count: i64) -> String {
     if count == 1 { "1 attempt".to_owned() } else { format!("{count} attempts") }
 }
 
-fn of_letter(letter: &DeadSummary) -> Vec<HistoryEntry> {
-    let number = letter.dead_id;
+fn dead_letter_history(letter: &DeadSummary) -> Vec<HistoryEntry> {
+    let dead_id = letter.dead_id;
     let error = letter.error.as_deref().or(letter.error_code.as_deref()).unwrap_or_default();
-    let detail = format!("dead letter {number}: {} after {}; {error}", letter.reason, attempts(letter.attempts));
-    let mut moments = vec![HistoryEntry { at: letter.dead_at, what: "dead".into(), detail }];
-    if let (Some(at), Some(replay)) = (letter.replayed_at, letter.replayed_as) {
-        moments.push(HistoryEntry {
-            at,
+    let detail =
+        format!("dead letter {dead_id}: {} after {}; {error}", letter.reason, format_attempts(letter.attempts));
+    let mut entries = vec![HistoryEntry { at: letter.dead_at, what: "dead".into(), detail }];
+
+    if let (Some(replayed_at), Some(replay_seq)) = (letter.replayed_at, letter.replayed_as) {
+        entries.push(HistoryEntry {
+            at: replayed_at,
             what: "replayed".into(),
-            detail: format!("dead letter {number} as event {replay}"),
+            detail: format!("dead letter {dead_id} as event {replay_seq}"),
         });
     }
-    if let Some(at) = letter.discarded_at {
-        moments.push(HistoryEntry { at, what: "discarded".into(), detail: format!("dead letter {number}") });
+    if let Some(discarded_at) = letter.discarded_at {
+        entries.push(HistoryEntry {
+            at: discarded_at,
+            what: "discarded".into(),
+            detail: format!("dead letter {dead_id}"),
+        });
     }
-    moments
+    entries
 }
