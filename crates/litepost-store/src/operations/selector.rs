@@ -122,6 +122,5 @@ fn describe_values_unless_matched(
     let mut items: Vec<String> =
         known_values.iter().take(LISTED_VALUES_MAX).map(|value| format!("{value:?}")).collect();
     items.extend((known_values.len() > LISTED_VALUES_MAX).then(|| "and more".to_owned()));
-    let list = if items.is_empty() { "none".into() } else { items.join(", ") };
-    Ok(Some(format!("known values: {list}")))
+    Ok(Some(format!("known values: {}", if items.is_empty() { "none".into() } else { items.join(", ") })))
 }
