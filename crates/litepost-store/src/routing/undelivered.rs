@@ -35,7 +35,8 @@ pub enum UndeliveredReason {
 impl UndeliveredReason {
     const ALL: [Self; 3] = [Self::Purged, Self::FastForwarded, Self::PossiblyLost];
 
-    fn setting(self, state_name: &str, seq: Seq) -> String {
+    /// The setting that records this reason for the event at `seq`.
+    fn setting_name(self, state_name: &str, seq: Seq) -> String {
         match self {
             Self::Purged => meta::purged(state_name, seq.0 / POSITIONS_PER_SETTING),
             Self::FastForwarded => meta::fast_forwarded(state_name),
@@ -44,15 +45,15 @@ impl UndeliveredReason {
     }
 }
 
-fn read(store: &dyn StoredState, setting: &str) -> Result<SeqRanges, StoreError> {
-    SeqRanges::parse(&store.setting(setting)?.unwrap_or_default()).ok_or(BAD_SETTING)
+fn read_ranges(store: &dyn StoredState, setting_name: &str) -> Result<SeqRanges, StoreError> {
+    SeqRanges::parse(&store.setting(setting_name)?.unwrap_or_default()).ok_or(BAD_SETTING)
 }
 
-/// What is recorded for the event at `seq`.
+/// The reason that is recorded for the event at `seq`, if any.
 pub fn find(store: &dyn StoredState, state_name: &str, seq: Seq) -> Result<Option<UndeliveredReason>, StoreError> {
-    for why in UndeliveredReason::ALL {
-        if read(store, &why.setting(state_name, seq))?.contains(seq) {
-            return Ok(Some(why));
+    for reason in UndeliveredReason::ALL {
+        if read_ranges(store, &reason.setting_name(state_name, seq))?.contains(seq) {
+            return Ok(Some(reason));
         }
     }
     Ok(None)
@@ -60,66 +61,91 @@ pub fn find(store: &dyn StoredState, state_name: &str, seq: Seq) -> Result<Optio
 
 /// The last event of `destination` that is recorded as possibly lost.
 pub fn last_possibly_lost(store: &dyn StoredState, destination: &str) -> Result<Option<Seq>, StoreError> {
-    let setting = UndeliveredReason::PossiblyLost.setting(&state_name(store, destination)?, Seq::ZERO);
-    Ok(read(store, &setting)?.as_slice().last().map(|range| range.1))
+    let setting_name = UndeliveredReason::PossiblyLost.setting_name(&state_name(store, destination)?, Seq::ZERO);
+    Ok(read_ranges(store, &setting_name)?.as_slice().last().map(|&(_, last_seq)| last_seq))
 }
 
-/// Records `events`.
+/// Records that the events at `seqs` do not count as delivered.
 pub fn record(
     store: &dyn StoredState,
     state_name: &str,
-    why: UndeliveredReason,
-    events: RangeInclusive<Seq>,
+    reason: UndeliveredReason,
+    seqs: RangeInclusive<Seq>,
 ) -> Result<(), StoreError> {
-    if events.is_empty() {
+    if seqs.is_empty() {
         return Ok(());
     }
-    let setting = why.setting(state_name, *events.start());
-    let mut ranges = read(store, &setting)?;
-    ranges.insert_range(*events.start(), *events.end());
-    store.save_setting(&setting, &ranges.to_text(usize::MAX))
+
+    let setting_name = reason.setting_name(state_name, *seqs.start());
+    let mut ranges = read_ranges(store, &setting_name)?;
+    ranges.insert_range(*seqs.start(), *seqs.end());
+    store.save_setting(&setting_name, &ranges.to_text(usize::MAX))
 }
 
-/// Records those of `skipped` that `from` did not deliver. `to` has taken their table over, and skips what `from` has settled.
-pub fn inherit(store: &dyn Store, from: &str, to: &str, skipped: &[Seq]) -> Result<(), StoreError> {
-    let (Some(first), Some(last)) = (skipped.iter().min(), skipped.iter().max()) else { return Ok(()) };
-    let routes = store.stored_state()?;
-    let (name, mut settings, mut found) = (state_name(&*routes, from)?, BTreeMap::new(), Vec::new());
-    for (&seq, why) in skipped.iter().flat_map(|seq| UndeliveredReason::ALL.map(|why| (seq, why))) {
-        let setting = why.setting(&name, seq);
-        if !settings.contains_key(&setting) {
-            settings.insert(setting.clone(), read(&*routes, &setting)?);
+/// Records for `successor` those of `skipped_seqs` that `predecessor` did not deliver. The successor has taken their
+/// table over, and skips the events that its predecessor has settled.
+pub fn inherit(store: &dyn Store, predecessor: &str, successor: &str, skipped_seqs: &[Seq]) -> Result<(), StoreError> {
+    let (Some(first_seq), Some(last_seq)) = (skipped_seqs.iter().min(), skipped_seqs.iter().max()) else {
+        return Ok(());
+    };
+
+    let reader = store.stored_state()?;
+    let predecessor_state_name = state_name(&*reader, predecessor)?;
+    let mut ranges_by_setting = BTreeMap::new();
+    let mut undelivered_events = Vec::new();
+    for &seq in skipped_seqs {
+        for reason in UndeliveredReason::ALL {
+            let setting_name = reason.setting_name(&predecessor_state_name, seq);
+            if !ranges_by_setting.contains_key(&setting_name) {
+                ranges_by_setting.insert(setting_name.clone(), read_ranges(&*reader, &setting_name)?);
+            }
+            if ranges_by_setting[&setting_name].contains(seq) {
+                undelivered_events.push((seq, reason));
+            }
         }
-        found.extend(settings[&setting].contains(seq).then_some((seq, why)));
     }
-    let mut dead: BTreeSet<Seq> = routes.dead_positions(Some(from), first.prev(), *last)?.into_iter().collect();
-    drop(routes);
-    // A held event that was appended again belongs to `from`, like a replay.
-    dead.extend(store.read(|state| state.decisions(from))?.replayed);
-    found.extend(skipped.iter().filter(|seq| dead.contains(seq)).map(|seq| (*seq, UndeliveredReason::Purged)));
-    if found.is_empty() {
+
+    let mut dead_seqs: BTreeSet<Seq> =
+        reader.dead_positions(Some(predecessor), first_seq.prev(), *last_seq)?.into_iter().collect();
+    drop(reader);
+    // A held event that was appended again belongs to the predecessor, like a replay.
+    dead_seqs.extend(store.read(|snapshot| snapshot.decisions(predecessor))?.replayed);
+
+    // `Purged` also stands for a dead letter that stays with the predecessor.
+    let skipped_dead_seqs = skipped_seqs.iter().filter(|seq| dead_seqs.contains(seq));
+    undelivered_events.extend(skipped_dead_seqs.map(|seq| (*seq, UndeliveredReason::Purged)));
+    if undelivered_events.is_empty() {
         return Ok(());
     }
-    let routes = store.writable_stored_state()?;
-    let (tx, name) = (routes.begin_write("recording skipped dead letters")?, state_name(&*routes, to)?);
-    found.into_iter().try_for_each(|(seq, why)| record(&*routes, &name, why, seq..=seq))?;
+
+    let writer = store.writable_stored_state()?;
+    let tx = writer.begin_write("recording skipped dead letters")?;
+    let successor_state_name = state_name(&*writer, successor)?;
+    for (seq, reason) in undelivered_events {
+        record(&*writer, &successor_state_name, reason, seq..=seq)?;
+    }
     tx.commit()
 }
 
-/// Deletes the records from `first` on, because those events will be read again.
-pub fn clear(store: &dyn StoredState, state_name: &str, first: Seq) -> Result<(), StoreError> {
-    crate::left_out::clear(store, state_name, first)?;
-    let later = UndeliveredReason::Purged.setting(state_name, Seq(first.0.saturating_add(POSITIONS_PER_SETTING)));
-    let end = meta::after_purged(state_name);
-    while store.has_settings(&later, &end)? {
-        store.delete_settings(&later, &end)?;
+/// Deletes the records of undelivered and left-out events from `first_seq` on, because those will be read again.
+pub fn clear(store: &dyn StoredState, state_name: &str, first_seq: Seq) -> Result<(), StoreError> {
+    crate::left_out::clear(store, state_name, first_seq)?;
+
+    // Purged events have one setting per block of positions. The blocks after that of `first_seq` are deleted whole.
+    let seq_in_next_block = Seq(first_seq.0.saturating_add(POSITIONS_PER_SETTING));
+    let start_name = UndeliveredReason::Purged.setting_name(state_name, seq_in_next_block);
+    let end_name = meta::after_purged(state_name);
+    while store.has_settings(&start_name, &end_name)? {
+        store.delete_settings(&start_name, &end_name)?;
     }
-    for setting in UndeliveredReason::ALL.map(|why| why.setting(state_name, first)) {
-        let kept = common(&read(store, &setting)?, &up_to(first.prev()));
-        if kept.is_empty() {
-            store.delete_setting(&setting)?;
+
+    for setting_name in UndeliveredReason::ALL.map(|reason| reason.setting_name(state_name, first_seq)) {
+        let recorded_seqs = read_ranges(store, &setting_name)?;
+        let kept_seqs = common(&recorded_seqs, &up_to(first_seq.prev()));
+        if kept_seqs.is_empty() {
+            store.delete_setting(&setting_name)?;
         } else {
-            store.save_setting(&setting, &kept.to_text(usize::MAX))?;
+            store.save_setting(&setting_name, &kept_seqs.to_text(usize::MAX))?;
         }
     }
     Ok(())
