@@ -37,7 +37,7 @@ const FORKS_MAX: usize = 16;
 /// The fencing tokens of one term. Tokens stay below 2^53, which Redis scripts and JSON readers need.
 const TOKENS_PER_TERM: i64 = 1 << 20;
 
-const UNREADABLE: StoreError = StoreError::BadState { table: "litepost_meta", column: "value" };
+const BAD_SETTING: StoreError = StoreError::BadState { table: "litepost_meta", column: "value" };
 
 /// The term in which a fencing token was issued.
 #[must_use]
@@ -111,7 +111,7 @@ pub struct RepairRecord {
     pub head: i64,
     /// When that was.
     pub at: Millis,
-    /// What all lanes of the destination had passed.
+    /// The position that all lanes of the destination had passed.
     pub cursor: i64,
 }
 
@@ -129,7 +129,7 @@ pub struct OutboxLineage {
     /// Where the log ended when the destination's filter last changed. An older copy of the outbox may owe the destination
     /// events up to here that the present filter skips.
     pub filter_changed_at: Seq,
-    /// What the destination confirmed in an earlier epoch.
+    /// The progress that the destination confirmed in an earlier epoch.
     pub carried_over: Option<EpochCarryover>,
     /// From the end of the last lease of an earlier version to the first lease of this one, in milliseconds. No relay of this
     /// outbox delivered then, so a ledger that moved in that time knows a history which the outbox has lost.
@@ -150,36 +150,45 @@ pub struct OutboxLineage {
 }
 
 impl OutboxLineage {
-    /// Reads it for `destination`.
+    /// Reads the outbox's history for `destination`.
     pub fn read(store: &dyn StoredState, destination: &str) -> Result<Self, StoreError> {
-        let name = state_name(store, destination)?;
-        let end = |AdoptionRecord { epoch, head, at, branch, mut destinations }| {
-            let (generation, lanes) = destinations.remove(&name).unzip();
-            EpochEnd { epoch, head, at: Millis(at), branch, generation, lanes: lanes.unwrap_or_default() }
+        let state_name = state_name(store, destination)?;
+
+        let to_epoch_end = |AdoptionRecord { epoch, head, at: adopted_at, branch, mut destinations }| {
+            let (generation, lanes) = destinations.remove(&state_name).unzip();
+            EpochEnd { epoch, head, at: Millis(adopted_at), branch, generation, lanes: lanes.unwrap_or_default() }
         };
-        let repair = |(head, at, cursors): (i64, i64, BTreeMap<String, i64>)| RepairRecord {
+        let to_repair_record = |(head, repaired_at, cursors): (i64, i64, BTreeMap<String, i64>)| RepairRecord {
             head,
-            at: Millis(at),
+            at: Millis(repaired_at),
             cursor: cursors.get(destination).copied().unwrap_or(0),
         };
-        let ends: Vec<EpochEnd> = read::<Vec<AdoptionRecord>>(store, meta::ADOPTIONS)?.into_iter().map(end).collect();
-        let dead = ends.last().map(|end| store.dead_positions(Some(destination), Seq::ZERO, Seq(end.head)));
+        let to_first_origin = |(origin, head, replaced_at)| {
+            let epoch_end =
+                EpochEnd { epoch: 0, head, at: Millis(replaced_at), branch: 0, generation: Some(0), lanes: Vec::new() };
+            (origin, epoch_end)
+        };
+
+        let adoptions: Vec<AdoptionRecord> = read(store, meta::ADOPTIONS)?;
+        let epoch_ends: Vec<EpochEnd> = adoptions.into_iter().map(to_epoch_end).collect();
+        let latest_end = epoch_ends.last();
+        let earlier_dead_seqs =
+            latest_end.map(|end| store.dead_positions(Some(destination), Seq::ZERO, Seq(end.head))).transpose()?;
+
         Ok(Self {
-            adopted: ends.last().and_then(|end| Some((end.generation?, Seq(end.head)))),
-            first_dead: dead.transpose()?.into_iter().flatten().min(),
-            ends,
+            adopted: latest_end.and_then(|end| Some((end.generation?, Seq(end.head)))),
+            first_dead: earlier_dead_seqs.into_iter().flatten().min(),
+            ends: epoch_ends,
             forks: read(store, meta::FORKS)?,
-            filter_changed_at: routing::last_change(store, destination)?,
-            carried_over: EpochCarryover::read(store, &name)?,
-            idle_before_upgrade: read(store, meta::IDLE_BEFORE_UPGRADE).map(|(from, to)| from..to)?,
-            recoveries: read(store, &meta::recoveries(&name))?,
+            filter_changed_at: routing::last_filter_change(store, destination)?,
+            carried_over: EpochCarryover::read(store, &state_name)?,
+            idle_before_upgrade: read(store, meta::IDLE_BEFORE_UPGRADE).map(|(start_ms, end_ms)| start_ms..end_ms)?,
+            recoveries: read(store, &meta::recoveries(&state_name))?,
             takeover: NameTakeover::read(store, destination)?,
-            first_origin: read::<Option<_>>(store, meta::FIRST_ORIGIN)?.map(|(origin, head, at)| {
-                (origin, EpochEnd { epoch: 0, head, at: Millis(at), branch: 0, generation: Some(0), lanes: Vec::new() })
-            }),
+            first_origin: read::<Option<_>>(store, meta::FIRST_ORIGIN)?.map(to_first_origin),
             is_local: false,
-            former_names: names::former(store, destination)?,
-            repair: read::<Option<_>>(store, meta::REPAIR)?.map(repair),
+            former_names: names::former_names(store, destination)?,
+            repair: read::<Option<_>>(store, meta::REPAIR)?.map(to_repair_record),
         })
     }
 
@@ -201,7 +210,7 @@ impl OutboxLineage {
         self.ends.iter().any(|end| end.epoch >= epoch && end.branch == end.at.0)
     }
 
-    /// The end of that term.
+    /// The recorded end of `term` in `epoch`.
     #[must_use]
     pub fn fork(&self, epoch: i64, term: i64) -> Option<&TermFork> {
         self.forks.iter().find(|fork| (fork.epoch, fork.term) == (epoch, term))
@@ -210,8 +219,9 @@ impl OutboxLineage {
 
 /// Whether the server was restarted or replaced since the epoch began.
 pub fn has_failed_over(store: &dyn StoredState) -> Result<bool, StoreError> {
-    Ok(OutboxLineage { forks: read(store, meta::FORKS)?, ..OutboxLineage::default() }
-        .failed_over_in(read(store, meta::EPOCH)?))
+    let lineage = OutboxLineage { forks: read(store, meta::FORKS)?, ..OutboxLineage::default() };
+    let epoch = read(store, meta::EPOCH)?;
+    Ok(lineage.failed_over_in(epoch))
 }
 
 /// The present term.
@@ -235,39 +245,49 @@ pub fn record_dispute(store: &dyn StoredState, epoch: i64) -> Result<(), StoreEr
     if disputed_epoch(store)? >= epoch {
         return Ok(());
     }
+
     let tx = store.begin_write("recording a disputed epoch")?;
-    save(store, meta::DISPUTED_EPOCH, &disputed_epoch(store)?.max(epoch))?;
+    // Another writer may have raised it since the check above.
+    let latest_epoch = disputed_epoch(store)?.max(epoch);
+    save(store, meta::DISPUTED_EPOCH, &latest_epoch)?;
     tx.commit()
 }
 
-/// Records what the outbox knew at the end of the previous epoch. Called when the next one has begun.
-pub fn record_adoption(store: &dyn StoredState, state: &dyn Snapshot, was_copy: bool) -> Result<(), StoreError> {
-    let (mut lanes, mut destinations) = (state.cursors()?, BTreeMap::new());
-    lanes.sort_by_key(|lane| lane.lane);
-    for lane in lanes {
-        let settled = settled(state, &lane)?;
-        let name = state_name(store, &lane.destination)?;
-        let (_, ends) = destinations.entry(name).or_insert((lane.generation, Vec::new()));
-        ends.push(LaneEnd {
-            settled: settled.0,
-            reached: lane.reached.0,
-            saved_at: Some(lane.updated_at.0),
-            cursor: Some(lane.acked.0),
-            token: Some(lane.token),
+/// Records where the log and each lane were at the end of the previous epoch. Called when the next one has begun.
+pub fn record_adoption(store: &dyn StoredState, snapshot: &dyn Snapshot, was_copy: bool) -> Result<(), StoreError> {
+    let mut cursors = snapshot.cursors()?;
+    cursors.sort_by_key(|cursor| cursor.lane);
+
+    let mut destinations = BTreeMap::new();
+    for cursor in cursors {
+        let settled_through = settled(snapshot, &cursor)?;
+        let state_name = state_name(store, &cursor.destination)?;
+        let (_, lane_ends) = destinations.entry(state_name).or_insert((cursor.generation, Vec::new()));
+        lane_ends.push(LaneEnd {
+            settled: settled_through.0,
+            reached: cursor.reached.0,
+            saved_at: Some(cursor.updated_at.0),
+            cursor: Some(cursor.acked.0),
+            token: Some(cursor.token),
         });
     }
-    let (epoch, head) = (read::<i64>(store, meta::EPOCH)? - 1, store.newest_position()?.0);
+
+    let ended_epoch = read::<i64>(store, meta::EPOCH)? - 1;
+    let head = store.newest_position()?.0;
     let mut adoptions: Vec<AdoptionRecord> = read(store, meta::ADOPTIONS)?;
-    let at = clock::wall().0;
-    let branch = if was_copy { at } else { adoptions.last().map_or(epoch, |last| last.branch) };
-    adoptions.push(AdoptionRecord { epoch, head, at, branch, destinations });
+    let adopted_at = clock::wall().0;
+    // A copy's original may stay in use, so the copy begins a new branch of the history, identified by the time.
+    let branch = if was_copy { adopted_at } else { adoptions.last().map_or(ended_epoch, |adoption| adoption.branch) };
+
+    adoptions.push(AdoptionRecord { epoch: ended_epoch, head, at: adopted_at, branch, destinations });
     save(store, meta::ADOPTIONS, &adoptions)
 }
 
-/// The position up to which no event of `lane` is pending.
-pub fn settled(state: &dyn Snapshot, lane: &Cursor) -> Result<Seq, StoreError> {
-    let blocked = state.key_totals(&KeyFilter::of(&lane.destination).in_lane(lane.lane))?.first;
-    Ok(blocked.map_or(lane.acked, |first| first.prev().min(lane.acked)))
+/// The position up to which no event of the cursor's lane is pending.
+pub fn settled(snapshot: &dyn Snapshot, cursor: &Cursor) -> Result<Seq, StoreError> {
+    let keys_of_lane = KeyFilter::of(&cursor.destination).in_lane(cursor.lane);
+    let first_blocked_seq = snapshot.key_totals(&keys_of_lane)?.first;
+    Ok(first_blocked_seq.map_or(cursor.acked, |seq| seq.prev().min(cursor.acked)))
 }
 
 /// Records that the present term has ended with the log at `head`, and returns the first fencing token of the next one. The
@@ -276,25 +296,34 @@ pub fn settled(state: &dyn Snapshot, lane: &Cursor) -> Result<Seq, StoreError> {
 /// The outbox may have lost the tokens that were issued last, or whole terms, so the next term is numbered by the clock.
 pub fn end_term(store: &dyn StoredState, head: Seq, is_failover: bool) -> Result<i64, StoreError> {
     let lanes = store.lane_positions()?;
-    let term = lanes.iter().map(|at| term_of(at.token)).fold(term(store)?, i64::max);
+    let recorded_term = term(store)?;
+    let ended_term = lanes.iter().map(|lane| term_of(lane.token)).fold(recorded_term, i64::max);
+
     let mut forks: Vec<TermFork> = read(store, meta::FORKS)?;
-    let with_intake = store.newest_position()?.0;
-    forks.push(TermFork { epoch: read(store, meta::EPOCH)?, term, head: head.0, with_intake, is_failover });
-    save(store, meta::FORKS, &forks[forks.len().saturating_sub(FORKS_MAX)..])?;
-    let first_token = (term + 1).max(clock::wall().0 / 1_000) * TOKENS_PER_TERM;
-    save(store, meta::FIRST_TOKEN, &first_token).map(|()| first_token)
+    let head_with_intake = store.newest_position()?.0;
+    let epoch = read(store, meta::EPOCH)?;
+    forks.push(TermFork { epoch, term: ended_term, head: head.0, with_intake: head_with_intake, is_failover });
+    let newest_forks = &forks[forks.len().saturating_sub(FORKS_MAX)..];
+    save(store, meta::FORKS, newest_forks)?;
+
+    let now_secs = clock::wall().0 / 1_000;
+    let next_term = (ended_term + 1).max(now_secs);
+    let first_token = next_term * TOKENS_PER_TERM;
+    save(store, meta::FIRST_TOKEN, &first_token)?;
+    Ok(first_token)
 }
 
+/// The name under which a destination's records are stored. A rename does not change it.
 pub(crate) fn state_name(store: &dyn StoredState, destination: &str) -> Result<String, StoreError> {
     Ok(store.setting(&meta::state_name(destination))?.unwrap_or_else(|| destination.to_owned()))
 }
 
 /// Adds the present time to [`OutboxLineage::recoveries`].
 pub(crate) fn record_recovery(store: &dyn StoredState, destination: &str) -> Result<(), StoreError> {
-    let setting = meta::recoveries(&state_name(store, destination)?);
-    let mut times: Vec<i64> = read(store, &setting)?;
-    times.push(clock::wall().0);
-    save(store, &setting, &times)
+    let setting_name = meta::recoveries(&state_name(store, destination)?);
+    let mut recovery_times: Vec<i64> = read(store, &setting_name)?;
+    recovery_times.push(clock::wall().0);
+    save(store, &setting_name, &recovery_times)
 }
 
 /// Records when a destination's first cursor in this outbox was made.
@@ -302,19 +331,25 @@ pub fn record_registration(store: &dyn StoredState, destination: &str, now: Mill
     save(store, &meta::registered_at(&state_name(store, destination)?), &now.0)
 }
 
-/// That time, or a later one for a destination of an earlier version; `None` if it is not registered.
+/// When the destination's first cursor in this outbox was made; `None` if it is not registered. Earlier versions did
+/// not record that, so a destination of theirs gets a later time: the oldest update of its cursors.
 pub fn registered_at(store: &dyn crate::Store, destination: &str) -> Result<Option<Millis>, StoreError> {
-    let lanes = store.read(|state| state.cursors())?.into_iter().filter(|lane| lane.destination == destination);
-    let Some(saved_at) = lanes.map(|lane| lane.updated_at).min() else { return Ok(None) };
-    let routes = store.stored_state()?;
-    let recorded: Option<i64> = read(&*routes, &meta::registered_at(&state_name(&*routes, destination)?))?;
-    Ok(Some(recorded.map_or(saved_at, Millis)))
+    let all_cursors = store.read(|snapshot| snapshot.cursors())?;
+    let cursors = all_cursors.into_iter().filter(|cursor| cursor.destination == destination);
+    let Some(oldest_update) = cursors.map(|cursor| cursor.updated_at).min() else { return Ok(None) };
+
+    let state = store.stored_state()?;
+    let setting_name = meta::registered_at(&state_name(&*state, destination)?);
+    let recorded_time: Option<i64> = read(&*state, &setting_name)?;
+    Ok(Some(recorded_time.map_or(oldest_update, Millis)))
 }
 
+/// Reads a setting that holds JSON. Returns the type's default if it is not set.
 pub(crate) fn read<T: DeserializeOwned + Default>(store: &dyn StoredState, name: &str) -> Result<T, StoreError> {
-    store.setting(name)?.map_or_else(|| Ok(T::default()), |json| serde_json::from_str(&json).map_err(|_| UNREADABLE))
+    store.setting(name)?.map_or_else(|| Ok(T::default()), |json| serde_json::from_str(&json).map_err(|_| BAD_SETTING))
 }
 
+/// Saves a setting as JSON.
 pub(crate) fn save(store: &dyn StoredState, name: &str, value: &(impl Serialize + ?Sized)) -> Result<(), StoreError> {
-    store.save_setting(name, &serde_json::to_string(value).map_err(|_| UNREADABLE)?)
+    store.save_setting(name, &serde_json::to_string(value).map_err(|_| BAD_SETTING)?)
 }

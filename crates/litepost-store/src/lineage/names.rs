@@ -31,28 +31,30 @@ pub struct NameTakeover {
 }
 
 impl NameTakeover {
-    fn setting(store: &dyn StoredState, destination: &str) -> Result<String, StoreError> {
+    fn setting_name(store: &dyn StoredState, destination: &str) -> Result<String, StoreError> {
         Ok(meta::name_takeover(&state_name(store, destination)?))
     }
 
     pub(crate) fn read(store: &dyn StoredState, destination: &str) -> Result<Option<Self>, StoreError> {
-        read(store, &Self::setting(store, destination)?)
+        read(store, &Self::setting_name(store, destination)?)
     }
 
     pub(crate) fn save(&self, store: &dyn StoredState, destination: &str) -> Result<(), StoreError> {
-        save(store, &Self::setting(store, destination)?, self)
+        save(store, &Self::setting_name(store, destination)?, self)
     }
 
     pub(crate) fn delete(store: &dyn StoredState, destination: &str) -> Result<(), StoreError> {
-        store.delete_setting(&Self::setting(store, destination)?)
+        store.delete_setting(&Self::setting_name(store, destination)?)
     }
 }
 
-/// Oldest first. Version 0.1.1 kept only the first name.
-fn recorded(store: &dyn StoredState, destination: &str) -> Result<Vec<String>, StoreError> {
+/// The destination's earlier names, oldest first.
+fn read_earlier_names(store: &dyn StoredState, destination: &str) -> Result<Vec<String>, StoreError> {
     let state_name = state_name(store, destination)?;
-    let names: Option<Vec<String>> = read(store, &meta::former_names(&state_name))?;
-    let mut names = names.unwrap_or_else(|| state_name.split('~').take(1).map(str::to_owned).collect());
+    let stored_names: Option<Vec<String>> = read(store, &meta::former_names(&state_name))?;
+
+    // Version 0.1.1 kept only the first name, which is the state name up to any `~`.
+    let mut names = stored_names.unwrap_or_else(|| state_name.split('~').take(1).map(str::to_owned).collect());
     names.retain(|name| name != destination);
     Ok(names)
 }
@@ -60,37 +62,44 @@ fn recorded(store: &dyn StoredState, destination: &str) -> Result<Vec<String>, S
 /// The present and earlier names of the other destinations.
 fn names_of_others(store: &dyn StoredState, destination: &str) -> Result<BTreeSet<String>, StoreError> {
     let mut names = BTreeSet::new();
-    for other in store.lane_positions()?.into_iter().filter(|at| at.lane == 0 && at.destination != destination) {
-        names.extend(recorded(store, &other.destination)?);
-        names.insert(other.destination);
+    let first_lanes = store.lane_positions()?.into_iter().filter(|lane| lane.lane == 0);
+    for lane in first_lanes.filter(|lane| lane.destination != destination) {
+        names.extend(read_earlier_names(store, &lane.destination)?);
+        names.insert(lane.destination);
     }
     Ok(names)
 }
 
-/// Whether a destination other than `except` was renamed from `name`.
-pub(crate) fn was_name_of_other(store: &dyn StoredState, name: &str, except: &str) -> Result<bool, StoreError> {
-    let mut others = store.lane_positions()?.into_iter().filter(|at| at.lane == 0 && at.destination != except);
-    others.try_fold(false, |found, at| Ok(found || recorded(store, &at.destination)?.iter().any(|old| old == name)))
+/// Whether a destination other than `destination` was renamed from `name`.
+pub(crate) fn was_name_of_other(store: &dyn StoredState, name: &str, destination: &str) -> Result<bool, StoreError> {
+    let first_lanes = store.lane_positions()?.into_iter().filter(|lane| lane.lane == 0);
+    for lane in first_lanes.filter(|lane| lane.destination != destination) {
+        if read_earlier_names(store, &lane.destination)?.iter().any(|earlier_name| earlier_name == name) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
-/// Newest first.
-pub(super) fn former(store: &dyn StoredState, destination: &str) -> Result<Vec<FormerName>, StoreError> {
-    let names = recorded(store, destination)?;
-    let others = if names.is_empty() { BTreeSet::new() } else { names_of_others(store, destination)? };
-    let former = |name: String| FormerName { is_reused: others.contains(&name), name };
-    Ok(names.into_iter().rev().map(former).collect())
+/// The destination's earlier names, newest first, and whether another destination has used each.
+pub(super) fn former_names(store: &dyn StoredState, destination: &str) -> Result<Vec<FormerName>, StoreError> {
+    let names = read_earlier_names(store, destination)?;
+    let other_names = if names.is_empty() { BTreeSet::new() } else { names_of_others(store, destination)? };
+    Ok(names.into_iter().rev().map(|name| FormerName { is_reused: other_names.contains(&name), name }).collect())
 }
 
-/// Runs before `from` is renamed. Its name matters only if its ledger `has_rows`.
-pub(crate) fn record_rename(store: &dyn StoredState, from: &str, has_rows: bool) -> Result<(), StoreError> {
-    let mut names = recorded(store, from)?;
-    names.extend(has_rows.then(|| from.to_owned()));
-    save(store, &meta::former_names(&state_name(store, from)?), &names)
+/// Adds `old_name` to its destination's earlier names, if its ledger has rows. Runs before the rename.
+pub(crate) fn record_rename(store: &dyn StoredState, old_name: &str, has_ledger_rows: bool) -> Result<(), StoreError> {
+    let mut names = read_earlier_names(store, old_name)?;
+    if has_ledger_rows {
+        names.push(old_name.to_owned());
+    }
+    save(store, &meta::former_names(&state_name(store, old_name)?), &names)
 }
 
-/// Runs when a destination is forgotten, so that a later one of its name does not inherit them.
+/// Clears the earlier names of a destination that is forgotten, so that a later one of its name does not inherit them.
 pub(crate) fn forget_names(store: &dyn StoredState, destination: &str) -> Result<(), StoreError> {
-    if recorded(store, destination)?.is_empty() {
+    if read_earlier_names(store, destination)?.is_empty() {
         return Ok(());
     }
     save(store, &meta::former_names(&state_name(store, destination)?), &Vec::<String>::new())

@@ -15,29 +15,29 @@ pub struct AdoptionSignature {
     pub epoch: i64,
     /// Where the log ended. No other copy of the outbox has the later events.
     pub head: i64,
-    at: i64,
+    adopted_at: i64,
     branch: i64,
 }
 
 impl AdoptionSignature {
-    /// Reads what [`fmt::Display`] has written to the ledger.
+    /// Parses the text that [`fmt::Display`] has written to the ledger.
     #[must_use]
     pub fn read(epoch: i64, text: &str) -> Self {
         let mut numbers = text.split(' ').map(|number| number.parse().unwrap_or(i64::MAX));
-        let [head, at, branch] = [(); 3].map(|()| numbers.next().unwrap_or(0));
-        Self { epoch, head, at, branch }
+        let [head, adopted_at, branch] = [(); 3].map(|()| numbers.next().unwrap_or(0));
+        Self { epoch, head, adopted_at, branch }
     }
 
     /// Stands for an adoption that left no signature, and whose epoch has applied the event at `head`. No outbox knows it.
     #[must_use]
     pub const fn unrecorded(epoch: i64, head: i64) -> Self {
-        Self { epoch, head, at: 0, branch: 0 }
+        Self { epoch, head, adopted_at: 0, branch: 0 }
     }
 }
 
 impl fmt::Display for AdoptionSignature {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {} {}", self.head, self.at, self.branch)
+        write!(f, "{} {} {}", self.head, self.adopted_at, self.branch)
     }
 }
 
@@ -61,7 +61,7 @@ impl OutboxLineage {
     #[must_use]
     pub fn signature(&self, epoch: i64) -> Option<AdoptionSignature> {
         let end = self.ends.iter().find(|end| end.epoch == epoch - 1)?;
-        Some(AdoptionSignature { epoch, head: end.head, at: end.at.0, branch: end.branch })
+        Some(AdoptionSignature { epoch, head: end.head, adopted_at: end.at.0, branch: end.branch })
     }
 
     /// Whether the adoption is part of the outbox's history.
@@ -70,20 +70,26 @@ impl OutboxLineage {
         self.signature(signature.epoch) == Some(*signature)
     }
 
-    /// Judges a ledger's signatures from `epoch` on, which is the outbox's.
+    /// Summarises the signatures in a ledger whose adoptions are not part of this outbox's history; `None` if there are
+    /// none. `signatures` are those from `outbox_epoch` on.
     #[must_use]
-    pub fn unknown_epochs(&self, epoch: i64, signatures: &[AdoptionSignature]) -> Option<UnknownEpochs> {
-        let branch = self.ends.last().map_or(epoch, |end| end.branch);
-        let unknown = || signatures.iter().filter(|signature| !self.knows(signature));
-        let shared = |other: &AdoptionSignature| {
-            if other.epoch == epoch || other.branch == branch { i64::MAX } else { other.head }
+    pub fn unknown_epochs(&self, outbox_epoch: i64, signatures: &[AdoptionSignature]) -> Option<UnknownEpochs> {
+        let outbox_branch = self.ends.last().map_or(outbox_epoch, |epoch_end| epoch_end.branch);
+        let unknown_signatures = || signatures.iter().filter(|signature| !self.knows(signature));
+
+        // An unknown epoch may have applied this outbox's events up to this position.
+        let last_shared_seq = |signature: &AdoptionSignature| {
+            let shares_ledger_rows = signature.epoch == outbox_epoch;
+            let is_lost_adoption = signature.branch == outbox_branch;
+            if shares_ledger_rows || is_lost_adoption { i64::MAX } else { signature.head }
         };
-        let newest = unknown().max_by_key(|other| other.at)?;
+
+        let newest_signature = unknown_signatures().max_by_key(|signature| signature.adopted_at)?;
         Some(UnknownEpochs {
-            last: unknown().map(|other| other.epoch).max()?,
-            shared: unknown().map(shared).max()?,
-            adopted_at: newest.at,
-            is_same_branch: newest.branch == branch,
+            last: unknown_signatures().map(|signature| signature.epoch).max()?,
+            shared: unknown_signatures().map(last_shared_seq).max()?,
+            adopted_at: newest_signature.adopted_at,
+            is_same_branch: newest_signature.branch == outbox_branch,
         })
     }
 }

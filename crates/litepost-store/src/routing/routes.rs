@@ -263,7 +263,7 @@ pub fn first_era(store: &dyn StoredState, destination: &str) -> Result<LedgerEra
 }
 
 /// The last position to which an earlier filter of the destination may have applied.
-pub(crate) fn last_change(store: &dyn StoredState, destination: &str) -> Result<Seq, StoreError> {
+pub(crate) fn last_filter_change(store: &dyn StoredState, destination: &str) -> Result<Seq, StoreError> {
     let end = |route: &LaneRoute| match &route.through {
         Some(through) if !route.routing.statements_only => top(through),
         _ => route.ended_at,
