@@ -101,20 +101,25 @@ pub struct ConfiguredDestination {
     /// Whether the outbox is a file of a `db_dir`. There, a destination that gains a table is registered like a new one, and the
     /// relay itself guards a move between a ledger and a `writer_class`.
     pub is_table_file: bool,
-    /// What is stored beside its filter.
+    /// The settings that are stored beside its filter.
     pub profile: DestinationProfile,
 }
 
 impl ConfiguredDestination {
-    /// `routing` and the other destinations of `configured`, all with the same `start`. Any of them may hold keys.
+    /// Lists the destination of `filter`, then the other destinations of `configured_filters`. All get the same
+    /// `start`, and count as having `on_dead = "hold"`.
     #[must_use]
-    pub fn list(routing: &DestinationFilter, start: StartPosition, configured: &[DestinationFilter]) -> Vec<Self> {
-        let others = configured.iter().filter(|other| other.destination != routing.destination);
-        [routing]
+    pub fn list(
+        filter: &DestinationFilter,
+        start: StartPosition,
+        configured_filters: &[DestinationFilter],
+    ) -> Vec<Self> {
+        let other_filters = configured_filters.iter().filter(|other| other.destination != filter.destination);
+        [filter]
             .into_iter()
-            .chain(others)
-            .map(|routing| Self {
-                routing: routing.clone(),
+            .chain(other_filters)
+            .map(|filter| Self {
+                routing: filter.clone(),
                 start,
                 continues: false,
                 is_table_file: false,
@@ -123,71 +128,75 @@ impl ConfiguredDestination {
             .collect()
     }
 
-    fn find<'a>(all: &'a [Self], destination: &str) -> Option<&'a Self> {
-        all.iter().find(|one| one.routing.destination == destination)
+    fn find<'a>(configs: &'a [Self], destination: &str) -> Option<&'a Self> {
+        configs.iter().find(|config| config.routing.destination == destination)
     }
 }
 
 /// Up to this position, an event that is neither in the log nor set aside was pruned, not lost.
 pub fn aside_upto(store: &dyn StoredState) -> Result<Seq, StoreError> {
-    number(store, meta::ASIDE_UPTO).map(Seq)
+    read_number(store, meta::ASIDE_UPTO).map(Seq)
 }
 
-/// The events up to here belong to the original of a detached copy, so `routing` gains none of them. A replica needs no event.
-fn detached_at(store: &dyn StoredState, routing: &DestinationFilter) -> Result<Seq, StoreError> {
-    if routing.topics.is_internal() { Ok(Seq::ZERO) } else { number(store, meta::DETACHED_AT).map(Seq) }
+/// In a detached copy of an outbox, the last position that belongs to the original; otherwise 0. `filter` gains no
+/// event up to it. It is also 0 for a replica, which takes only internal topics and needs no event.
+fn detachment_seq(store: &dyn StoredState, filter: &DestinationFilter) -> Result<Seq, StoreError> {
+    if filter.topics.is_internal() { Ok(Seq::ZERO) } else { read_number(store, meta::DETACHED_AT).map(Seq) }
 }
 
-/// Declares everything before the oldest event of the log pruned, so that a blocked line may start there.
+/// Declares every position before the oldest event of the log pruned, so that a blocked group may start there.
 pub fn cover_pruned(store: &dyn StoredState) -> Result<(), StoreError> {
-    let oldest = store.oldest_position()?.unwrap_or(Seq(1));
-    set(store, meta::ASIDE_UPTO, &aside_upto(store)?.0.max(oldest.0 - 1))
+    let oldest_seq = store.oldest_position()?.unwrap_or(Seq(1));
+    let pruned_through = aside_upto(store)?.0.max(oldest_seq.0 - 1);
+    save_setting(store, meta::ASIDE_UPTO, &pruned_through)
 }
 
 /// The stored event at `seq`, without its id and payload.
 pub fn envelope(store: &dyn StoredState, seq: Seq) -> Result<Option<Event>, StoreError> {
-    let mut found = None;
-    each_envelope(store, Seq(seq.0.saturating_sub(1)), seq, &mut |event| found = Some(event))?;
-    Ok(found)
+    let previous_seq = Seq(seq.0.saturating_sub(1));
+    let mut stored_event = None;
+    each_envelope(store, previous_seq, seq, &mut |event| stored_event = Some(event))?;
+    Ok(stored_event)
 }
 
 /// Visits a range of stored events in order, without their ids and payloads.
 pub fn each_envelope(
     store: &dyn StoredState,
-    after: Seq,
-    last: Seq,
+    after_seq: Seq,
+    last_seq: Seq,
     visit: &mut dyn FnMut(Event),
 ) -> Result<(), StoreError> {
-    each_event(store, after, last, |envelope| {
+    scan_events(store, after_seq, last_seq, |envelope| {
         visit(envelope.event());
         Ok(ControlFlow::Continue(()))
     })
 }
 
-fn each_event(
+/// Visits the stored events after `after_seq` and up to `last_seq` in order, until `visit` breaks or fails.
+fn scan_events(
     store: &dyn StoredState,
-    after: Seq,
-    last: Seq,
+    after_seq: Seq,
+    last_seq: Seq,
     mut visit: impl FnMut(&dyn EventEnvelope) -> Result<ControlFlow<()>, StoreError>,
 ) -> Result<(), StoreError> {
-    store.each_stored(after, last, &mut visit)
+    store.each_stored(after_seq, last_seq, &mut visit)
 }
 
-/// The first stored event, in the log or set aside.
-fn oldest_stored(store: &dyn StoredState) -> Result<Option<Seq>, StoreError> {
-    let mut oldest = None;
-    each_event(store, Seq::ZERO, Seq(i64::MAX), |envelope| {
-        oldest = Some(envelope.seq());
+/// The position of the first stored event, in the log or set aside.
+fn oldest_stored_seq(store: &dyn StoredState) -> Result<Option<Seq>, StoreError> {
+    let mut oldest_seq = None;
+    scan_events(store, Seq::ZERO, Seq(i64::MAX), |envelope| {
+        oldest_seq = Some(envelope.seq());
         Ok(ControlFlow::Break(()))
     })?;
-    Ok(oldest)
+    Ok(oldest_seq)
 }
 
-/// A numeric setting; 0 if it is not set.
-fn number(store: &dyn StoredState, name: &str) -> Result<i64, StoreError> {
+/// Reads a numeric setting; 0 if it is not set.
+fn read_number(store: &dyn StoredState, name: &str) -> Result<i64, StoreError> {
     store.setting(name)?.map_or(Ok(0), |text| text.parse().map_err(|_| BAD_SETTING))
 }
 
-fn set(store: &dyn StoredState, name: &str, value: &dyn Display) -> Result<(), StoreError> {
+fn save_setting(store: &dyn StoredState, name: &str, value: &dyn Display) -> Result<(), StoreError> {
     store.save_setting(name, &value.to_string())
 }

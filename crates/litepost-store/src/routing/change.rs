@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use litepost_core::{LaneAssignment, Millis, Seq, SeqRanges};
 
-use super::group::{ChangingLane, group, members};
+use super::group::{ChangingLane, configured_lanes, lanes_changing_together};
 use super::lane::LaneView;
 use super::queue::{self, BlockedKeyPlan, ChangedKey, PlannedWrite};
-use super::ranges::without;
+use super::ranges::subtract;
 use super::routes::{self, LaneRoute, RoutingHistory};
 use super::{ConfiguredDestination, LanePosition, StoredState, ending, first, gains, topics, unrouted, writers};
 use crate::lanes::{DestinationFilter, Lease};
@@ -42,71 +42,85 @@ pub enum FilterChangeOutcome {
     LeaseLost,
 }
 
-/// Writes what was planned in one snapshot.
+/// Writes a plan that was made in one snapshot.
 struct FilterChangeWriter<'a> {
     store: &'a dyn StoredState,
-    version: i64,
-    lanes: Vec<&'a LanePosition>,
+    expected_routes_version: i64,
+    /// The lanes whose fencing tokens must not change.
+    fenced_lanes: Vec<&'a LanePosition>,
 }
 
 impl FilterChangeWriter<'_> {
-    /// Runs `step` in a transaction, unless the plan is stale.
-    fn write(&mut self, step: &dyn Fn(&dyn StoredState) -> Result<(), StoreError>) -> Result<bool, StoreError> {
+    /// Runs `step` in a transaction. Returns false, and writes nothing, if the plan is stale.
+    fn try_write(&mut self, step: &dyn Fn(&dyn StoredState) -> Result<(), StoreError>) -> Result<bool, StoreError> {
         let tx = self.store.begin_write(DOING)?;
-        let current = self.store.lane_positions()?;
-        let is_same = |old: &&LanePosition| {
-            current.iter().any(|at| (&at.destination, at.lane, at.token) == (&old.destination, old.lane, old.token))
+        let current_lanes = self.store.lane_positions()?;
+        let has_same_token = |fenced_lane: &&LanePosition| {
+            let expected = (&fenced_lane.destination, fenced_lane.lane, fenced_lane.token);
+            current_lanes.iter().any(|lane| (&lane.destination, lane.lane, lane.token) == expected)
         };
-        if routes::routes_version(self.store)? != self.version || !self.lanes.iter().all(is_same) {
+        let have_routes_changed = routes::routes_version(self.store)? != self.expected_routes_version;
+        if have_routes_changed || !self.fenced_lanes.iter().all(has_same_token) {
             return Ok(false);
         }
+
         step(self.store)?;
-        routes::touch(self.store)?;
-        self.version = routes::routes_version(self.store)?;
+
+        routes::increment_version(self.store)?;
+        self.expected_routes_version = routes::routes_version(self.store)?;
         tx.commit().map(|()| true)
     }
 
-    /// As [`FilterChangeWriter::write`] for each step. Producers get the write lock for as long as each step had it.
-    fn write_all<'s>(&mut self, steps: impl Iterator<Item = PlannedWrite<'s>>) -> Result<bool, StoreError> {
-        let mut pause = Duration::ZERO;
+    /// Runs each step in its own transaction. Returns false as soon as the plan is stale.
+    fn try_write_all<'s>(&mut self, steps: impl Iterator<Item = PlannedWrite<'s>>) -> Result<bool, StoreError> {
+        let mut last_step_duration = Duration::ZERO;
         for step in steps {
-            std::thread::sleep(pause);
-            let began = clock::instant();
-            if !self.write(&step)? {
+            // Producers get the write lock for as long as the previous step had it.
+            std::thread::sleep(last_step_duration);
+
+            let started_at = clock::instant();
+            if !self.try_write(&step)? {
                 return Ok(false);
             }
-            pause = clock::instant().duration_since(began);
+            last_step_duration = clock::instant().duration_since(started_at);
         }
         Ok(true)
     }
 }
 
-/// See [`crate::LaneWrite::set_routing`].
+/// Puts the leased lane's configured filter into effect, or reports why it must wait. See
+/// [`crate::LaneWrite::set_routing`].
 pub fn set_routing(
     store: &dyn StoredState,
     lease: &Lease,
-    wanted: &[ConfiguredDestination],
+    configs: &[ConfiguredDestination],
     ledger_is_read: bool,
     now: Millis,
 ) -> Result<FilterChangeOutcome, StoreError> {
+    // Events may be pending again, after a rewind or for a new destination, which restarts their retention.
     crate::retention::reopen(store)?;
-    let next = ConfiguredDestination::find(wanted, &lease.destination);
-    if lease.taken_over && next.is_none_or(|next| next.routing.statements_only) {
+
+    let config = ConfiguredDestination::find(configs, &lease.destination);
+    let may_be_sql = config.is_none_or(|config| config.routing.statements_only);
+    if lease.taken_over && may_be_sql {
         let tx = store.begin_write(DOING)?;
         ending::note_interrupted(store, &lease.destination, lease.lane)?;
         tx.commit()?;
     }
-    let Some(next) = next else { return Ok(FilterChangeOutcome::Applied(0)) };
+
+    // A destination that is not configured keeps its filter.
+    let Some(config) = config else { return Ok(FilterChangeOutcome::Applied(0)) };
     loop {
-        let open = routes::open(store, &lease.destination, lease.lane)?;
-        if open.as_ref().is_some_and(|route| route.has_filter_of(&next.routing) && !route.is_changing()) {
+        let open_route = routes::load_open_route(store, &lease.destination, lease.lane)?;
+        if open_route.as_ref().is_some_and(|route| route.has_filter(&config.routing) && !route.is_changing()) {
             return Ok(FilterChangeOutcome::Applied(0));
         }
-        match advance(store, lease, wanted, ledger_is_read, now) {
+
+        match advance_change(store, lease, configs, ledger_is_read, now) {
             Ok(None) => {}
-            Ok(Some(answer)) => return Ok(answer),
-            Err(StoreError::Refused { message, way_out }) => {
-                let reason = format!("{message}; {way_out}");
+            Ok(Some(outcome)) => return Ok(outcome),
+            Err(StoreError::Refused { message, way_out: hint }) => {
+                let reason = format!("{message}; {hint}");
                 return Ok(FilterChangeOutcome::Waiting { reason, patience: Duration::ZERO, removed: None });
             }
             Err(error) => return Err(error),
@@ -114,164 +128,190 @@ pub fn set_routing(
     }
 }
 
-/// The lanes that must change before they have this filter and split. Only reads.
+/// The lanes that must change before they have the filter and lane assignment in `targets`. Only reads.
 pub fn lanes_to_change(
     store: &dyn StoredState,
-    wanted: &[(DestinationFilter, LaneAssignment)],
+    targets: &[(DestinationFilter, LaneAssignment)],
 ) -> Result<Vec<LanePosition>, StoreError> {
-    let mut lanes = Vec::new();
-    for at in store.lane_positions()? {
-        let Some((routing, split)) = wanted.iter().find(|(routing, _)| routing.destination == at.destination) else {
+    let mut outdated_lanes = Vec::new();
+    for lane in store.lane_positions()? {
+        let Some((filter, assignment)) = targets.iter().find(|(filter, _)| filter.destination == lane.destination)
+        else {
             continue;
         };
-        let route = routes::open(store, &at.destination, at.lane)?;
-        let has_filter = route.is_some_and(|route| route.has_filter_of(routing) && !route.is_changing());
-        if !has_filter || at.split != *split || at.is_changing_lanes() {
-            lanes.push(at);
+
+        let route = routes::load_open_route(store, &lane.destination, lane.lane)?;
+        let has_filter = route.is_some_and(|route| route.has_filter(filter) && !route.is_changing());
+        if !has_filter || lane.split != *assignment || lane.is_changing_lanes() {
+            outdated_lanes.push(lane);
         }
     }
-    Ok(lanes)
+    Ok(outdated_lanes)
 }
 
-/// Takes the next step. `None` if another one must follow.
-fn advance(
+/// Takes the next step of the leased lane's filter change. Returns `None` if it must be called again, because another
+/// step follows or the plan has become stale.
+fn advance_change(
     store: &dyn StoredState,
     lease: &Lease,
-    wanted: &[ConfiguredDestination],
+    configs: &[ConfiguredDestination],
     ledger_is_read: bool,
     now: Millis,
 ) -> Result<Option<FilterChangeOutcome>, StoreError> {
     let snapshot = store.begin_read(DOING)?;
     let history = RoutingHistory::load(store)?;
-    let Some(at) = history.lanes_of(&lease.destination).find(|at| (at.lane, at.token) == (lease.lane, lease.token))
-    else {
+    let is_leased = |lane: &&LanePosition| lane.lane == lease.lane && lane.token == lease.token;
+    let Some(leased_lane) = history.lanes_of(&lease.destination).find(is_leased) else {
         return Ok(Some(FilterChangeOutcome::LeaseLost));
     };
-    let mut writer = FilterChangeWriter { store, version: routes::routes_version(store)?, lanes: vec![at] };
-    let first = first::routes(store, &history, wanted)?;
-    let Some(own) = members(&history, wanted).find(|own| std::ptr::eq(own.at, at)).filter(|_| first.is_empty()) else {
+    let expected_routes_version = routes::routes_version(store)?;
+    let mut writer = FilterChangeWriter { store, expected_routes_version, fenced_lanes: vec![leased_lane] };
+
+    // A change starts from stored filters, so the lanes that have none get theirs first.
+    let initial_routes = first::initial_routes(store, &history, configs)?;
+    let leased_member = configured_lanes(&history, configs).find(|member| std::ptr::eq(member.lane, leased_lane));
+    let Some(leased_member) = leased_member.filter(|_| initial_routes.is_empty()) else {
         snapshot.commit()?;
-        return writer.write(&|store| first::record(store, &first)).map(|_| None);
+        return writer.try_write(&|store| first::save_initial_routes(store, &initial_routes)).map(|_| None);
     };
-    if own.route.stopped != Some(lease.token) {
-        if !ledger_is_read && own.needs_ledger(store)? {
+
+    // The plan needs exact cursors: the ledger must be read into the cursor, and the lane must stop delivering.
+    if leased_member.route.stopped_under_token != Some(lease.token) {
+        if !ledger_is_read && leased_member.needs_ledger(store)? {
             return Ok(Some(FilterChangeOutcome::NeedsLedger));
         }
         snapshot.commit()?;
-        let stopped = LaneRoute { stopped: Some(lease.token), ..own.route.clone() };
-        return writer.write(&|store| routes::save(store, &stopped)).map(|_| None);
+        let stopped_route = LaneRoute { stopped_under_token: Some(lease.token), ..leased_member.route.clone() };
+        return writer.try_write(&|store| routes::save_route(store, &stopped_route)).map(|_| None);
     }
-    let narrowed = writers::narrowed(&history, wanted)?;
-    let (group, mut planned) = (group(own, &history, wanted, &narrowed), Vec::new());
-    for member in &group {
-        let removed = || member.predecessor_at_work(&history, wanted, at.holder.as_deref());
-        if let Some(waiting) = member.obstacle(store)?.or_else(removed) {
-            return Ok(Some(waiting));
+
+    let removed_configs = writers::narrow_removed_destinations(&history, configs)?;
+    let members = lanes_changing_together(leased_member, &history, configs, &removed_configs);
+    for member in &members {
+        let check_predecessors =
+            || member.reason_to_await_predecessor(&history, configs, leased_lane.holder.as_deref());
+        if let Some(outcome) = member.reason_to_wait(store)?.or_else(check_predecessors) {
+            return Ok(Some(outcome));
         }
     }
-    writer.lanes = group.iter().map(|member| member.at).collect();
-    for member in &group {
-        let lane = LaneView::load(store, member.at)?;
-        let former = writers::former(store, (&history, wanted), member.at, &member.gained())?;
-        for old in &former {
-            let is_configured = ConfiguredDestination::find(wanted, old.destination()).is_some();
-            old.require_exact(member.at, is_configured, store.newest_position()?)?;
+    writer.fenced_lanes = members.iter().map(|member| member.lane).collect();
+
+    let mut changes = Vec::new();
+    for &member in &members {
+        let ChangingLane { lane, route, config, .. } = member;
+        let lane_view = LaneView::load(store, lane)?;
+        let predecessors = writers::predecessor_routes(store, (&history, configs), lane, &member.gained_patterns())?;
+        for predecessor in &predecessors {
+            let is_configured = ConfiguredDestination::find(configs, predecessor.destination()).is_some();
+            predecessor.require_exact_cursor(lane, is_configured, store.newest_position()?)?;
         }
-        if let Some((mut above, events)) =
-            writers::pass_over(store, &former, (&lane, member.route), &member.next.routing)?
-        {
+
+        // Before it gains a topic, the lane passes over the events that it must not deliver a second time.
+        let pass_over = writers::plan_pass_over(store, &predecessors, (&lane_view, route), &config.routing)?;
+        if let Some((mut acked_above, passed_count)) = pass_over {
             snapshot.commit()?;
-            let acked = above.advance(lane.state.acked);
-            return writer.write(&|store| store.pass_over(member.at, acked, &above, events)).map(|_| None);
+            let cursor = acked_above.advance(lane_view.state.acked);
+            return writer.try_write(&|store| store.pass_over(lane, cursor, &acked_above, passed_count)).map(|_| None);
         }
-        let mut plan = gains::plan(store, (&history, wanted), (&lane, member.route), (member.next, &former), now)?;
-        planned.push(PlannedLaneChange {
-            member: *member,
-            settled: lane.settled(store)?,
-            emptied: plan.take_emptied(),
-            lane,
-            plan,
-        });
+
+        let mut plan =
+            gains::plan_change(store, (&history, configs), (&lane_view, route), (config, &predecessors), now)?;
+        let settled_seqs = lane_view.settled_seqs(store)?;
+        let emptied_keys = plan.take_emptied_keys();
+        changes.push(PlannedLaneChange { member, lane_view, plan, settled_seqs, emptied_keys });
     }
     snapshot.commit()?;
-    if !writer.write_all(steps(&planned))? {
+
+    if !writer.try_write_all(write_steps(&changes))? {
         return Ok(None);
     }
     unrouted::check_upto(store, Seq(i64::MAX), now)?;
-    Ok(Some(FilterChangeOutcome::Applied(planned.iter().map(|one| one.plan.queued.len()).sum())))
+    Ok(Some(FilterChangeOutcome::Applied(changes.iter().map(|change| change.plan.queued_seqs.len()).sum())))
 }
 
 struct PlannedLaneChange<'a> {
     member: ChangingLane<'a>,
-    lane: LaneView<'a>,
+    lane_view: LaneView<'a>,
     plan: BlockedKeyPlan,
-    /// What it has settled under its old filter.
-    settled: SeqRanges,
+    /// The positions that the lane has settled under its old filter.
+    settled_seqs: SeqRanges,
     /// The blocked keys of which its new filter takes no event.
-    emptied: Vec<ChangedKey>,
+    emptied_keys: Vec<ChangedKey>,
 }
 
 impl PlannedLaneChange<'_> {
     /// Marks the lane as stopped, or as free to deliver.
-    fn mark(&self, store: &dyn StoredState, is_stopped: bool) -> Result<(), StoreError> {
-        let at = self.member.at;
-        routes::update(store, (&at.destination, at.lane), |routes| {
-            if let Some(open) = routes.last_mut() {
-                open.stopped = is_stopped.then_some(at.token);
+    fn set_stopped(&self, store: &dyn StoredState, is_stopped: bool) -> Result<(), StoreError> {
+        let lane = self.member.lane;
+        routes::update_lane_routes(store, (&lane.destination, lane.lane), |routes| {
+            if let Some(open_route) = routes.last_mut() {
+                open_route.stopped_under_token = is_stopped.then_some(lane.token);
             }
         })
     }
 
     /// Puts the configured filter into effect. The lane stays stopped while it has keys to delete.
-    fn switch(&self, store: &dyn StoredState) -> Result<(), StoreError> {
-        let ChangingLane { at, route, next, .. } = self.member;
-        let mut before = route.before.clone();
+    fn switch_filter(&self, store: &dyn StoredState) -> Result<(), StoreError> {
+        let ChangingLane { lane, route: old_route, config, .. } = self.member;
+        let mut passed_at_open = old_route.settled_at_open.clone();
         if self.member.changes_filter() {
-            ending::give_up(store, route, self.settled.clone())?;
-            before = self.lane.passed();
+            ending::abandon_route(store, old_route, self.settled_seqs.clone())?;
+            passed_at_open = self.lane_view.passed_seqs();
         }
-        let (stopped, before) = ((!self.emptied.is_empty()).then_some(at.token), without(&before, &self.plan.blocked));
-        routes::save(
-            store,
-            &LaneRoute {
-                stopped,
-                doubt_upto: route.doubt_upto,
-                profile: next.profile.clone(),
-                ..LaneRoute::new(next.routing.clone(), at, before)
-            },
-        )?;
-        let first = self.plan.blocked.first().map_or(Seq(i64::MAX), |first| first.prev());
-        unrouted::check_again(store, first.min(self.lane.floor()))
+
+        let settled_at_open = subtract(&passed_at_open, &self.plan.blocked_seqs);
+        let has_keys_to_delete = !self.emptied_keys.is_empty();
+        let new_route = LaneRoute {
+            stopped_under_token: has_keys_to_delete.then_some(lane.token),
+            in_doubt_through: old_route.in_doubt_through,
+            profile: config.profile.clone(),
+            ..LaneRoute::new(config.routing.clone(), lane, settled_at_open)
+        };
+        routes::save_route(store, &new_route)?;
+
+        // Any event that is pending under either filter may have gained or lost its only destination.
+        let before_first_blocked = self.plan.blocked_seqs.first().map_or(Seq(i64::MAX), |seq| seq.prev());
+        unrouted::recheck_after(store, before_first_blocked.min(self.lane_view.settled_through()))
     }
 }
 
-/// The transactions of a change, in order.
-fn steps<'a>(planned: &'a [PlannedLaneChange<'_>]) -> impl Iterator<Item = PlannedWrite<'a>> {
-    let stop: PlannedWrite<'_> = Box::new(|store| planned.iter().try_for_each(|one| one.mark(store, true)));
-    let queue = planned.iter().flat_map(|one| one.plan.steps(&one.lane));
-    let switch: PlannedWrite<'_> = Box::new(|store| planned.iter().try_for_each(|one| one.switch(store)));
-    let delete = planned.iter().filter(|one| !one.emptied.is_empty()).flat_map(|one| {
-        let resume: PlannedWrite<'a> = Box::new(move |store| one.mark(store, false));
-        queue::deletions(one.member.at, &one.emptied).chain([resume])
+/// The transactions of a filter change, in order.
+fn write_steps<'a>(changes: &'a [PlannedLaneChange<'_>]) -> impl Iterator<Item = PlannedWrite<'a>> {
+    let stop_lanes: PlannedWrite<'_> =
+        Box::new(|store| changes.iter().try_for_each(|change| change.set_stopped(store, true)));
+    let queue_events = changes.iter().flat_map(|change| change.plan.write_steps(&change.lane_view));
+    let switch_filters: PlannedWrite<'_> =
+        Box::new(|store| changes.iter().try_for_each(|change| change.switch_filter(store)));
+    let delete_emptied_keys = changes.iter().filter(|change| !change.emptied_keys.is_empty()).flat_map(|change| {
+        let resume_lane: PlannedWrite<'a> = Box::new(move |store| change.set_stopped(store, false));
+        queue::deletion_steps(change.member.lane, &change.emptied_keys).chain([resume_lane])
     });
-    (planned.len() > 1).then_some(stop).into_iter().chain(queue).chain([switch]).chain(delete)
+
+    // The leased lane is already stopped.
+    let stop_other_lanes = (changes.len() > 1).then_some(stop_lanes);
+    stop_other_lanes.into_iter().chain(queue_events).chain([switch_filters]).chain(delete_emptied_keys)
 }
 
-/// Fails if a relay would refuse to give the destination its filter in `wanted`. Nothing is written.
+/// Fails if a relay would refuse to give the destination its configured filter. Only a format 1 file, which cannot set
+/// events aside, is checked. Nothing is written.
 pub fn check_routing(
     store: &dyn StoredState,
     destination: &str,
-    wanted: &[ConfiguredDestination],
+    configs: &[ConfiguredDestination],
 ) -> Result<(), StoreError> {
     if store.can_set_aside()? {
         return Ok(());
     }
+
     let history = RoutingHistory::load(store)?;
-    let first = first::routes(store, &history, wanted)?;
-    let history = history.with(first);
-    for member in members(&history, wanted).filter(|own| own.at.destination == destination && own.changes_filter()) {
-        let lane = LaneView::load(store, member.at)?;
-        gains::plan(store, (&history, wanted), (&lane, member.route), (member.next, &[]), clock::wall())?;
+    let initial_routes = first::initial_routes(store, &history, configs)?;
+    let history = history.with_routes(initial_routes);
+
+    let lanes = configured_lanes(&history, configs).filter(|member| member.lane.destination == destination);
+    for ChangingLane { lane, route, config, .. } in lanes.filter(ChangingLane::changes_filter) {
+        let lane_view = LaneView::load(store, lane)?;
+        let no_predecessors = &[];
+        gains::plan_change(store, (&history, configs), (&lane_view, route), (config, no_predecessors), clock::wall())?;
     }
     Ok(())
 }
@@ -280,23 +320,27 @@ pub fn check_routing(
 pub fn needs_ledger(
     store: &dyn StoredState,
     lease: &Lease,
-    wanted: &[ConfiguredDestination],
+    configs: &[ConfiguredDestination],
 ) -> Result<bool, StoreError> {
     let tx = store.begin_write(DOING)?;
-    first::record(store, &first::routes(store, &RoutingHistory::load(store)?, wanted)?)?;
+    let initial_routes = first::initial_routes(store, &RoutingHistory::load(store)?, configs)?;
+    first::save_initial_routes(store, &initial_routes)?;
+
     let history = RoutingHistory::load(store)?;
-    let own =
-        members(&history, wanted).find(|own| (&*own.at.destination, own.at.lane) == (&*lease.destination, lease.lane));
-    let is_needed = own
-        .filter(|own| own.changes_filter() || own.route.is_changing())
-        .map_or(Ok(false), |own| own.needs_ledger(store))?;
-    tx.commit().map(|()| is_needed)
+    let is_leased = |lane: &LanePosition| *lane.destination == *lease.destination && lane.lane == lease.lane;
+    let leased_lane = configured_lanes(&history, configs).find(|member| is_leased(member.lane));
+    let needs_ledger = match leased_lane {
+        Some(lane) if lane.changes_filter() || lane.route.is_changing() => lane.needs_ledger(store)?,
+        _ => false,
+    };
+    tx.commit().map(|()| needs_ledger)
 }
 
 /// The destinations that have a lane with an unfinished change.
 pub fn unfinished(store: &dyn StoredState) -> Result<Vec<String>, StoreError> {
     let history = RoutingHistory::load(store)?;
-    Ok(history.in_force().filter(|route| route.is_changing()).map(|route| route.destination().to_owned()).collect())
+    let changing_routes = history.routes_in_force().filter(|route| route.is_changing());
+    Ok(changing_routes.map(|route| route.destination().to_owned()).collect())
 }
 
 /// A change of a destination's filter that is not in effect yet.
@@ -308,25 +352,34 @@ pub enum FilterChange {
     MayGain,
 }
 
-/// The destination's unfinished change. A change that no relay has begun is found only with the `configured` filter.
+/// The destination's unfinished filter change. A change that no relay has begun is found only with `configured_filter`.
 pub fn filter_change(
     store: &dyn StoredState,
     destination: &str,
-    configured: Option<&DestinationFilter>,
+    configured_filter: Option<&DestinationFilter>,
 ) -> Result<Option<FilterChange>, StoreError> {
-    let (history, can_set_aside) = (RoutingHistory::load(store)?, store.can_set_aside()?);
-    let of_lane = |at: &LanePosition| {
-        let Some(route) = history.route_of(at) else {
+    let history = RoutingHistory::load(store)?;
+    let is_format_1 = !store.can_set_aside()?;
+
+    let change_of_lane = |lane: &LanePosition| {
+        let Some(route) = history.open_route_of(lane) else {
             // Version 0.1.0 records no filters.
-            let is_expected = !history.recorded().is_empty() && (configured.is_some() || at.acked == at.start_after);
-            return is_expected.then_some(FilterChange::MayGain);
+            let records_filters = !history.recorded_routes().is_empty();
+            let is_at_start = lane.acked == lane.start_after;
+            let awaits_first_filter = records_filters && (configured_filter.is_some() || is_at_start);
+            return awaits_first_filter.then_some(FilterChange::MayGain);
         };
+
         // Version 0.1.1 leaves every lane of a format 1 file marked as new.
-        if route.stopped.is_some() || (route.is_new && can_set_aside) {
+        if route.stopped_under_token.is_some() || (route.is_new && !is_format_1) {
             return Some(FilterChange::MayGain);
         }
-        let gained = topics::only_in(configured.filter(|next| !route.has_filter_of(next))?, &route.routing);
-        Some(if gained.is_empty() { FilterChange::Loses } else { FilterChange::MayGain })
+
+        let new_filter = configured_filter.filter(|filter| !route.has_filter(filter))?;
+        let gained_patterns = topics::difference(new_filter, &route.filter);
+        Some(if gained_patterns.is_empty() { FilterChange::Loses } else { FilterChange::MayGain })
     };
-    Ok(history.lanes_of(destination).filter_map(of_lane).max())
+
+    // `MayGain` outranks `Loses`.
+    Ok(history.lanes_of(destination).filter_map(change_of_lane).max())
 }

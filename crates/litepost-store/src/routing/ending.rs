@@ -8,45 +8,65 @@ use litepost_core::{Event, LaneAssignment, Millis, Seq, SeqRanges};
 
 use super::lane::LaneView;
 use super::queue::BlockedKeyPlan;
-use super::ranges::{common, gapless_end, top, up_to, without};
+use super::ranges::{common, gapless_end, subtract, top, up_to};
 use super::routes::{self, LaneRoute, RoutingHistory};
 use super::{
-    BAD_SETTING, StoredState, UnsettledLedgerRows, aside_upto, cover_pruned, each_event, envelope, number,
-    oldest_stored, set, unrouted,
+    BAD_SETTING, StoredState, UnsettledLedgerRows, aside_upto, cover_pruned, envelope, oldest_stored_seq, read_number,
+    save_setting, scan_events, unrouted,
 };
 use crate::StoreError;
 use crate::meta;
 
-/// Ends the open route of a lane that has settled `through`, and deletes its routes that apply to no stored event.
-fn end(store: &dyn StoredState, route: &LaneRoute, through: SeqRanges, ended_at: Seq) -> Result<(), StoreError> {
-    let oldest = oldest_stored(store)?.unwrap_or_default();
-    routes::update(store, (route.destination(), route.lane), |routes| {
-        routes.retain(|route| route.through.as_ref().is_some_and(|through| top(through).max(route.ended_at) >= oldest));
-        routes.push(LaneRoute { through: Some(through), ended_at, is_new: false, stopped: None, ..route.clone() });
+/// Closes a lane's open route, and deletes its earlier routes that apply to no stored event.
+fn close_route(
+    store: &dyn StoredState,
+    open_route: &LaneRoute,
+    settled_seqs: SeqRanges,
+    log_end_at_close: Seq,
+) -> Result<(), StoreError> {
+    let oldest_seq = oldest_stored_seq(store)?.unwrap_or_default();
+    let is_closed_and_needed = |route: &LaneRoute| {
+        route.settled_at_close.as_ref().is_some_and(|seqs| top(seqs).max(route.log_end_at_close) >= oldest_seq)
+    };
+
+    routes::update_lane_routes(store, (open_route.destination(), open_route.lane), |routes| {
+        routes.retain(is_closed_and_needed);
+        routes.push(LaneRoute {
+            settled_at_close: Some(settled_seqs),
+            log_end_at_close,
+            is_new: false,
+            stopped_under_token: None,
+            ..open_route.clone()
+        });
     })
 }
 
-/// As [`end`], where the lane may not go on to deliver the events that are pending.
-pub(super) fn give_up(store: &dyn StoredState, route: &LaneRoute, through: SeqRanges) -> Result<(), StoreError> {
-    let ended_at = if route.routing.statements_only { store.newest_position()? } else { Seq::ZERO };
-    end(store, route, through, ended_at)
+/// Closes the route of a lane that may never deliver its pending events. A SQL destination also records the end of the
+/// log, which identifies the statements that it abandons.
+pub(super) fn abandon_route(
+    store: &dyn StoredState,
+    route: &LaneRoute,
+    settled_seqs: SeqRanges,
+) -> Result<(), StoreError> {
+    let log_end_at_close = if route.is_sql() { store.newest_position()? } else { Seq::ZERO };
+    close_route(store, route, settled_seqs, log_end_at_close)
 }
 
 /// How often the destination was rewound or forgotten. While this number stays, an event that it gets again is a duplicate.
 pub fn restarts(store: &dyn StoredState, destination: &str) -> Result<i64, StoreError> {
-    number(store, &meta::restarts(destination))
+    read_number(store, &meta::restarts(destination))
 }
 
-fn count_restart(store: &dyn StoredState, destination: &str) -> Result<(), StoreError> {
-    set(store, &meta::restarts(destination), &(restarts(store, destination)? + 1))
+fn increment_restarts(store: &dyn StoredState, destination: &str) -> Result<(), StoreError> {
+    save_setting(store, &meta::restarts(destination), &(restarts(store, destination)? + 1))
 }
 
-/// What is kept of a lane that is forgotten.
+/// The state that is kept of a forgotten lane.
 #[derive(Debug)]
 pub struct FinalLaneState {
     /// The lane.
     pub lane: u32,
-    /// What it has settled.
+    /// The positions that it has settled.
     pub settled: SeqRanges,
     /// Set if it has a ledger.
     pub unsettled: Option<UnsettledLedgerRows>,
@@ -54,47 +74,64 @@ pub struct FinalLaneState {
 
 /// Ends the routes of a destination that is being forgotten. Its pending events are then checked for other destinations.
 pub fn close(store: &dyn StoredState, destination: &str, lanes: &[FinalLaneState]) -> Result<(), StoreError> {
-    for FinalLaneState { lane, settled, unsettled } in lanes {
-        if let Some(route) = routes::open(store, destination, *lane)? {
-            give_up(store, &LaneRoute { unsettled: unsettled.clone(), ..route }, settled.clone())?;
-            unrouted::check_again(store, gapless_end(settled))?;
+    for FinalLaneState { lane, settled: settled_seqs, unsettled: unsettled_rows } in lanes {
+        if let Some(route) = routes::load_open_route(store, destination, *lane)? {
+            let route = LaneRoute { unsettled_rows: unsettled_rows.clone(), ..route };
+            abandon_route(store, &route, settled_seqs.clone())?;
+            unrouted::recheck_after(store, gapless_end(settled_seqs))?;
         }
     }
-    count_restart(store, destination)
+
+    increment_restarts(store, destination)
 }
 
 /// Marks the routes of a destination as forgotten, once it has the lane assignment that a later one of its name will start with.
 pub fn disown(store: &dyn StoredState, destination: &str) -> Result<(), StoreError> {
-    let has_ledger = store.lane_positions()?.iter().any(|at| at.destination == destination && at.has_ledger);
-    let end =
-        if has_ledger { (number(store, meta::EPOCH)?, store.load_lane(destination, 0)?.1.generation) } else { (0, 0) };
-    update_all(store, destination, |route| route.forgotten = route.forgotten.or(Some(end)))
+    let has_ledger = store.lane_positions()?.iter().any(|lane| lane.destination == destination && lane.has_ledger);
+    let current_era = if has_ledger {
+        let epoch = read_number(store, meta::EPOCH)?;
+        let (_, cursor_row) = store.load_lane(destination, 0)?;
+        (epoch, cursor_row.generation)
+    } else {
+        (0, 0)
+    };
+
+    update_each_route(store, destination, |route| route.forgotten_at_era = route.forgotten_at_era.or(Some(current_era)))
 }
 
-/// Gives the routes of `from` to `to`. Those of a forgotten destination named `to` stay, unless they describe a ledger: the
-/// rename replaces that, so it is refused while the ledger is the only proof that a stored statement was applied.
-pub fn rename(store: &dyn StoredState, from: &str, to: &str) -> Result<(), StoreError> {
-    let forgotten = routes::take(store, to)?.into_iter().filter(|route| route.forgotten.is_some());
-    let (sql, kept): (Vec<LaneRoute>, Vec<LaneRoute>) = forgotten.partition(|route| route.routing.statements_only);
-    let last = sql.iter().map(LaneRoute::last).max().unwrap_or_default();
-    each_event(store, Seq::ZERO, last, |envelope| {
+/// Moves the routes of `old_name` to `new_name`.
+///
+/// The routes of a forgotten destination that had the new name stay, unless they describe a ledger. The rename replaces
+/// that ledger, so it is refused while the ledger is the only proof that a stored statement was applied.
+pub fn rename(store: &dyn StoredState, old_name: &str, new_name: &str) -> Result<(), StoreError> {
+    let forgotten_routes = routes::remove_routes(store, new_name)?.into_iter().filter(LaneRoute::is_forgotten);
+    let (sql_routes, kept_routes): (Vec<LaneRoute>, Vec<LaneRoute>) = forgotten_routes.partition(LaneRoute::is_sql);
+
+    let max_applied_seq = sql_routes.iter().map(LaneRoute::max_applied_seq).max().unwrap_or_default();
+    scan_events(store, Seq::ZERO, max_applied_seq, |envelope| {
         let event = envelope.event();
-        if !sql.iter().any(|route| route.took(&event) || (route.unsettled.is_some() && route.had(&event))) {
+        let may_be_applied = sql_routes.iter().any(|route| {
+            route.took_or_will_take(&event) || (route.unsettled_rows.is_some() && route.was_owed_before_close(&event))
+        });
+        if !may_be_applied {
             return Ok(ControlFlow::Continue(()));
         }
         Err(StoreError::Refused {
-            message: format!("{to} is the name of a forgotten destination whose statements are still stored"),
+            message: format!("{new_name} is the name of a forgotten destination whose statements are still stored"),
             way_out: "choose another name, or wait until they are pruned",
         })
     })?;
-    for route in kept.into_iter().chain(routes::take(store, from)?) {
-        routes::update(store, (to, route.lane), |routes| routes.push(route))?;
+
+    let moved_routes = routes::remove_routes(store, old_name)?;
+    for route in kept_routes.into_iter().chain(moved_routes) {
+        routes::update_lane_routes(store, (new_name, route.lane), |routes| routes.push(route))?;
     }
-    unrouted::check_again(store, Seq::ZERO)?;
-    routes::touch(store)
+
+    unrouted::recheck_after(store, Seq::ZERO)?;
+    routes::increment_version(store)
 }
 
-/// What the lanes of a destination have settled, before and after they are replaced.
+/// The positions that each lane of a destination has settled, before and after the lanes are replaced.
 #[derive(Debug)]
 pub struct SettledByLanes {
     pub(crate) old: Vec<SeqRanges>,
@@ -103,140 +140,181 @@ pub struct SettledByLanes {
 
 /// Records that a lane was taken from a holder that did not stop cleanly, and may have applied statements beyond its cursor.
 pub fn note_interrupted(store: &dyn StoredState, destination: &str, lane: u32) -> Result<(), StoreError> {
-    match routes::open(store, destination, lane)?.filter(|route| route.routing.statements_only) {
-        Some(route) => routes::save(store, &LaneRoute { doubt_upto: store.newest_position()?, ..route }),
+    match routes::load_open_route(store, destination, lane)?.filter(LaneRoute::is_sql) {
+        Some(route) => routes::save_route(store, &LaneRoute { in_doubt_through: store.newest_position()?, ..route }),
         None => Ok(()),
     }
 }
 
-/// Runs `replace`, which gives the destination other lanes, and gives those the filter of the old ones.
+/// Runs `replace_lanes`, which gives the destination other lanes, and gives those the filter of the old ones.
 pub fn with_new_lanes(
     store: &dyn StoredState,
     destination: &str,
-    settled: &SettledByLanes,
-    replace: impl FnOnce() -> Result<(), StoreError>,
+    settled_by_lane: &SettledByLanes,
+    replace_lanes: impl FnOnce() -> Result<(), StoreError>,
 ) -> Result<(), StoreError> {
     let history = RoutingHistory::load(store)?;
-    let old: Vec<_> = history.open().filter(|(at, _)| at.destination == destination).collect();
-    let Some((_, first)) = old.first() else { return replace() };
-    if !old.iter().all(|(_, route)| route.has_filter_of(&first.routing)) {
+    let old_routes: Vec<_> = history.open_routes().filter(|(lane, _)| lane.destination == destination).collect();
+    let Some((_, first_route)) = old_routes.first() else { return replace_lanes() };
+    if !old_routes.iter().all(|(_, route)| route.has_filter(&first_route.filter)) {
         return Err(StoreError::Refused {
             message: format!("not all lanes of {destination} have applied the last change of its tables or topics"),
             way_out: "make one change at a time: set `lanes`, `ordering` and `priority` back until it has delivered again",
         });
     }
-    for (at, route) in &old {
-        end(store, route, settled.old.get(at.lane as usize).ok_or(BAD_SETTING)?.clone(), Seq::ZERO)?;
+
+    for (lane, route) in &old_routes {
+        let settled_seqs = settled_by_lane.old.get(lane.lane as usize).ok_or(BAD_SETTING)?;
+        close_route(store, route, settled_seqs.clone(), Seq::ZERO)?;
     }
-    replace()?;
-    let doubt_upto = old.iter().map(|(_, route)| route.doubt_upto).max().unwrap_or_default();
-    let is_new = old.iter().any(|(_, route)| route.is_new);
+    replace_lanes()?;
+
+    let in_doubt_through = old_routes.iter().map(|(_, route)| route.in_doubt_through).max().unwrap_or_default();
+    let is_new = old_routes.iter().any(|(_, route)| route.is_new);
+    let was_stopped = old_routes.iter().any(|(_, route)| route.stopped_under_token.is_some());
     // No lane has this token, so the new ones stop again.
-    let stopped = old.iter().any(|(_, route)| route.stopped.is_some()).then_some(-1);
-    for (at, before) in store.lane_positions()?.iter().filter(|at| at.destination == destination).zip(&settled.new) {
-        let (before, profile) = (before.clone(), first.profile.clone());
-        routes::save(
-            store,
-            &LaneRoute { doubt_upto, is_new, stopped, profile, ..LaneRoute::new(first.routing.clone(), at, before) },
-        )?;
+    let stopped_under_token = was_stopped.then_some(-1);
+
+    let all_lanes = store.lane_positions()?;
+    let new_lanes = all_lanes.iter().filter(|lane| lane.destination == destination);
+    for (lane, settled_seqs) in new_lanes.zip(&settled_by_lane.new) {
+        let new_route = LaneRoute {
+            in_doubt_through,
+            is_new,
+            stopped_under_token,
+            profile: first_route.profile.clone(),
+            ..LaneRoute::new(first_route.filter.clone(), lane, settled_seqs.clone())
+        };
+        routes::save_route(store, &new_route)?;
     }
     Ok(())
 }
 
-/// Corrects a lane whose cursor was moved back. Its filter applies to what it reads again, and its blocked keys may start
-/// before those events.
-pub fn after_rewind(store: &dyn StoredState, destination: &str, index: u32, now: Millis) -> Result<(), StoreError> {
-    count_restart(store, destination)?;
+/// Corrects the route and the blocked keys of a lane whose cursor was moved back.
+pub fn after_rewind(
+    store: &dyn StoredState,
+    destination: &str,
+    lane_index: u32,
+    now: Millis,
+) -> Result<(), StoreError> {
+    increment_restarts(store, destination)?;
     let history = RoutingHistory::load(store)?;
-    let Some(at) = history.lanes_of(destination).find(|at| at.lane == index) else { return Ok(()) };
-    let route = history.route_of(at);
-    if let Some(route) = route.filter(|route| top(&route.before) > at.acked) {
-        let before = common(&route.before, &LaneView::load(store, at)?.passed());
-        routes::save(store, &LaneRoute { before, ..route.clone() })?;
-        unrouted::check_again(store, at.acked)?;
+    let Some(lane) = history.lanes_of(destination).find(|lane| lane.lane == lane_index) else { return Ok(()) };
+
+    // The present filter applies to the events that are read again, even if they precede the route.
+    let route = history.open_route_of(lane);
+    if let Some(route) = route.filter(|route| top(&route.settled_at_open) > lane.acked) {
+        let passed_seqs = LaneView::load(store, lane)?.passed_seqs();
+        let settled_at_open = common(&route.settled_at_open, &passed_seqs);
+        routes::save_route(store, &LaneRoute { settled_at_open, ..route.clone() })?;
+        unrouted::recheck_after(store, lane.acked)?;
     }
+
     // Loading a lane reads every dead letter after its cursor, and most rewinds have nothing to correct.
-    let mut settled = store.settled_in_lines(destination)?;
-    if !store.can_set_aside()?
-        || (settled.is_empty() && !store.reaches_back_to(destination, index, aside_upto(store)?)?)
-    {
+    let mut seqs_marked_settled = store.settled_in_lines(destination)?;
+    let has_nothing_to_correct = !store.can_set_aside()?
+        || (seqs_marked_settled.is_empty() && !store.reaches_back_to(destination, lane_index, aside_upto(store)?)?);
+    if has_nothing_to_correct {
         return Ok(());
     }
-    let lane = LaneView::load(store, at)?;
-    settled.retain(|seq| !lane.has_passed(*seq));
-    for seq in settled {
-        if envelope(store, seq)?.is_none_or(|event| lane.owns(&event)) {
-            store.mark_settled(destination, &[seq], false)?;
+
+    // The events that are read again lose their marks.
+    let lane_view = LaneView::load(store, lane)?;
+    seqs_marked_settled.retain(|seq| !lane_view.has_passed(*seq));
+    for seq in seqs_marked_settled {
+        if envelope(store, seq)?.is_none_or(|event| lane_view.owns(&event)) {
+            store.mark_settled(destination, &[seq], /* settled */ false)?;
         }
     }
-    if lane.floor() >= aside_upto(store)? {
+
+    // Blocked keys may start before those events. They are recounted if the lane reaches into the pruned range.
+    let pruned_through = aside_upto(store)?;
+    if lane_view.settled_through() >= pruned_through {
         return Ok(());
     }
-    let routing = route.map_or_else(|| routes::everything(destination), |route| route.routing.clone());
-    BlockedKeyPlan::read(store, &lane, &routing, (lane.floor(), now), |_, is_blocked| is_blocked)?
-        .steps(&lane)
-        .try_for_each(|step| step(store))
+    let filter = route.map_or_else(|| routes::match_all_filter(destination), |route| route.filter.clone());
+    let is_owed = |_: &Event, is_blocked| is_blocked;
+    let plan = BlockedKeyPlan::build(store, &lane_view, &filter, (lane_view.settled_through(), now), is_owed)?;
+    plan.write_steps(&lane_view).try_for_each(|step| step(store))
 }
 
-/// Records that a lane of the destination has lost what it applied after `last`, under earlier filters too.
+/// Records that a lane's destination has lost the events that it applied after `last_kept_seq`, so that its closed
+/// routes no longer count them as settled.
 pub fn lost_after(
     store: &dyn StoredState,
     destination: &str,
-    (split, lane): (&LaneAssignment, u32),
-    last: Seq,
+    (assignment, lane): (&LaneAssignment, u32),
+    last_kept_seq: Seq,
 ) -> Result<(), StoreError> {
-    update_all(store, destination, |route| {
-        if route.lane == lane || route.split != *split {
-            route.through = route.through.as_ref().map(|through| common(through, &up_to(last)));
+    update_each_route(store, destination, |route| {
+        // Under another assignment, any lane may have had this lane's events.
+        if route.lane == lane || route.assignment != *assignment {
+            route.settled_at_close =
+                route.settled_at_close.as_ref().map(|settled_seqs| common(settled_seqs, &up_to(last_kept_seq)));
         }
     })
 }
 
-/// Makes a lane owe the events among `lost` that it has settled. Returns those that its filter no longer takes.
+/// Queues again the events among `lost_seqs` that a lane has settled. Returns those that its filter no longer takes.
 pub fn queue_lost(
     store: &dyn StoredState,
-    (destination, index): (&str, u32),
-    lost: &SeqRanges,
+    (destination, lane_index): (&str, u32),
+    lost_seqs: &SeqRanges,
     now: Millis,
 ) -> Result<Vec<Seq>, StoreError> {
     let history = RoutingHistory::load(store)?;
-    let at = history.lanes_of(destination).find(|at| at.lane == index);
-    let Some((at, (first, _))) = at.zip(lost.as_slice().first()) else { return Ok(Vec::new()) };
-    let lane = LaneView::load(store, at)?;
-    let routing = history.route_of(at).map_or_else(|| routes::everything(destination), |route| route.routing.clone());
-    let mut dropped = Vec::new();
-    for &(first, last) in lost.as_slice() {
-        each_event(store, first.prev(), last, |envelope| {
+    let Some(lane) = history.lanes_of(destination).find(|lane| lane.lane == lane_index) else { return Ok(Vec::new()) };
+    let Some((first_lost_seq, _)) = lost_seqs.as_slice().first() else { return Ok(Vec::new()) };
+    let lane_view = LaneView::load(store, lane)?;
+    let filter =
+        history.open_route_of(lane).map_or_else(|| routes::match_all_filter(destination), |route| route.filter.clone());
+
+    let mut unmatched_seqs = Vec::new();
+    for &(first, last) in lost_seqs.as_slice() {
+        scan_events(store, first.prev(), last, |envelope| {
             let event = envelope.event();
-            dropped.extend((lane.owns(&event) && !routing.takes(&event)).then_some(event.seq));
+            if lane_view.owns(&event) && !filter.takes(&event) {
+                unmatched_seqs.push(event.seq);
+            }
             Ok(ControlFlow::Continue(()))
         })?;
     }
-    let is_owed = |event: &Event, is_blocked| is_blocked || lost.contains(event.seq);
-    let plan = BlockedKeyPlan::read(store, &lane, &routing, (first.prev(), now), is_owed)?;
-    plan.steps(&lane).try_for_each(|step| step(store))?;
-    if !plan.queued.is_empty() {
-        after_reinstating(store, destination, &plan.queued)?;
+
+    let is_owed = |event: &Event, is_blocked| is_blocked || lost_seqs.contains(event.seq);
+    let plan = BlockedKeyPlan::build(store, &lane_view, &filter, (first_lost_seq.prev(), now), is_owed)?;
+    plan.write_steps(&lane_view).try_for_each(|step| step(store))?;
+
+    if !plan.queued_seqs.is_empty() {
+        after_reinstating(store, destination, &plan.queued_seqs)?;
     }
-    Ok(dropped)
+    Ok(unmatched_seqs)
 }
 
 /// Records that dead letters are pending again at their own positions, which are ascending.
-pub fn after_reinstating(store: &dyn StoredState, destination: &str, events: &[Seq]) -> Result<(), StoreError> {
-    if events.first().copied() < store.oldest_position()? {
+pub fn after_reinstating(store: &dyn StoredState, destination: &str, seqs: &[Seq]) -> Result<(), StoreError> {
+    // Positions before the log must be declared pruned before a blocked group may start there.
+    if seqs.first().copied() < store.oldest_position()? {
         cover_pruned(store)?;
     }
-    update_all(store, destination, |route| match &mut route.through {
-        Some(through) => *through = without(through, events),
-        None => route.before = without(&route.before, events),
+
+    // The events move from the closed routes to the open one.
+    update_each_route(store, destination, |route| match &mut route.settled_at_close {
+        Some(settled_at_close) => *settled_at_close = subtract(settled_at_close, seqs),
+        None => route.settled_at_open = subtract(&route.settled_at_open, seqs),
     })
 }
 
-/// Changes every route of a destination.
-fn update_all(store: &dyn StoredState, destination: &str, change: impl Fn(&mut LaneRoute)) -> Result<(), StoreError> {
-    let mut lanes: Vec<u32> = RoutingHistory::load(store)?.of(destination).map(|route| route.lane).collect();
+/// Applies `edit_route` to every route of a destination, and saves them.
+fn update_each_route(
+    store: &dyn StoredState,
+    destination: &str,
+    edit_route: impl Fn(&mut LaneRoute),
+) -> Result<(), StoreError> {
+    let mut lanes: Vec<u32> = RoutingHistory::load(store)?.routes_of(destination).map(|route| route.lane).collect();
     lanes.dedup();
-    lanes
-        .into_iter()
-        .try_for_each(|lane| routes::update(store, (destination, lane), |routes| routes.iter_mut().for_each(&change)))
+
+    for lane in lanes {
+        routes::update_lane_routes(store, (destination, lane), |routes| routes.iter_mut().for_each(&edit_route))?;
+    }
+    Ok(())
 }

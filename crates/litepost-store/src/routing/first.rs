@@ -7,125 +7,164 @@ use std::collections::BTreeMap;
 
 use litepost_core::TopicFilter;
 
-use super::group::members;
+use super::group::configured_lanes;
 use super::lane::LaneView;
 use super::ranges::{gapless_end, up_to};
 use super::routes::{self, LaneRoute, RoutingHistory};
 use super::{
-    BAD_SETTING, ConfiguredDestination, StoredState, detached_at, gains, oldest_stored, topics, unrouted, writers,
+    BAD_SETTING, ConfiguredDestination, StoredState, detachment_seq, gains, oldest_stored_seq, topics, unrouted,
+    writers,
 };
 use crate::StoreError;
 use crate::lanes::{DestinationFilter, StartPosition};
 
 /// An open route for each lane that lacks one, unless nothing is known about its filter.
-pub(super) fn routes(
+pub(super) fn initial_routes(
     store: &dyn StoredState,
     history: &RoutingHistory,
-    wanted: &[ConfiguredDestination],
+    configs: &[ConfiguredDestination],
 ) -> Result<Vec<LaneRoute>, StoreError> {
-    let unrecorded = || history.lanes.iter().filter(|at| history.route_of(at).is_none());
-    let (mut delivered, mut found) = (BTreeMap::new(), Vec::new());
-    for at in unrecorded().filter(|at| !history.has_closed(&at.destination) && at.acked > at.start_after) {
-        let is_sql = ConfiguredDestination::find(wanted, &at.destination)
-            .map_or(at.has_ledger, |own| own.routing.statements_only);
-        if is_sql && !delivered.contains_key(&*at.destination) {
-            delivered.insert(&*at.destination, store.delivered_topics(&at.destination)?);
+    let lanes_without_route = || history.lanes.iter().filter(|lane| history.open_route_of(lane).is_none());
+
+    // Version 0.1.0 stored no filters. For the SQL destinations that it ran, the counters show the tables.
+    let mut delivered_tables = BTreeMap::new();
+    for lane in lanes_without_route() {
+        let ran_without_filter = !history.has_closed_route(&lane.destination) && lane.acked > lane.start_after;
+        let config = ConfiguredDestination::find(configs, &lane.destination);
+        let is_sql = config.map_or(lane.has_ledger, |config| config.routing.statements_only);
+        if ran_without_filter && is_sql && !delivered_tables.contains_key(&*lane.destination) {
+            delivered_tables.insert(&*lane.destination, store.delivered_topics(&lane.destination)?);
         }
     }
-    let gained: Vec<String> = members(history, wanted).flat_map(|member| member.gained()).collect();
-    for at in unrecorded() {
-        let Some(mut routing) = former_filter(&at.destination, &delivered, wanted)? else { continue };
-        let (lane, is_known) = (LaneView::load(store, at)?, history.has_closed(&at.destination));
-        let before = if is_known { lane.settled(store)? } else { up_to(at.start_after) };
-        let is_fresh = lane.top() == at.start_after;
-        let from_now =
-            ConfiguredDestination::find(wanted, &at.destination).filter(|own| own.start == StartPosition::Now);
-        let (starts_now, may_cut_backlog) = (from_now.is_some(), from_now.is_some_and(|own| own.is_table_file));
-        let is_new = if is_fresh { !starts_now && !routing.topics.is_internal() } else { is_known }
-            && oldest_stored(store)?.is_some_and(|seq| seq <= lane.top());
-        // It gains a topic by a change, like an existing destination, if it may have to wait: another destination gains the topic
-        // too, or cannot give it up yet, or is a writer or has its receiver, or may have a backlog that `start` would leave out.
-        // That change also passes over the events of a detached copy's original.
-        let has_foreign_events = lane.top() < detached_at(store, &routing)?;
-        let held = if is_fresh { held_topics(store, history, wanted, &routing, may_cut_backlog)? } else { Vec::new() };
-        let mut own = Vec::new();
-        for pattern in topics::patterns(&routing.topics) {
-            let one = std::slice::from_ref(&pattern);
-            let may_wait =
-                !routing.topics.is_internal() && (topics::overlap(one, &gained) || topics::overlap(one, &held));
-            if !is_fresh
-                || (!may_wait && !has_foreign_events && writers::former(store, (history, wanted), at, one)?.is_empty())
-            {
-                own.push(pattern);
+
+    let gained_by_others: Vec<String> =
+        configured_lanes(history, configs).flat_map(|lane| lane.gained_patterns()).collect();
+    let mut initial_routes = Vec::new();
+    for lane in lanes_without_route() {
+        let Some(mut filter) = infer_filter(&lane.destination, &delivered_tables, configs)? else { continue };
+        let lane_view = LaneView::load(store, lane)?;
+        let has_closed_route = history.has_closed_route(&lane.destination);
+        let settled_at_open = if has_closed_route { lane_view.settled_seqs(store)? } else { up_to(lane.start_after) };
+
+        let config = ConfiguredDestination::find(configs, &lane.destination);
+        let starts_now = config.is_some_and(|config| config.start == StartPosition::Now);
+        let is_replica = filter.topics.is_internal();
+        let is_at_start = lane_view.last_passed_seq() == lane.start_after;
+        let wants_older_events = if is_at_start { !starts_now && !is_replica } else { has_closed_route };
+        let must_queue_older_events =
+            wants_older_events && oldest_stored_seq(store)?.is_some_and(|seq| seq <= lane_view.last_passed_seq());
+
+        // A lane that is at its start leaves a topic out here, and gains it by an ordinary change, if:
+        // - another destination gains the topic too, or cannot give it up yet;
+        // - that destination may have a backlog that `start` would leave out;
+        // - the lane succeeds it, because it is a writer or has the same receiver;
+        // - the lane must pass over the events of a detached copy's original.
+        let has_events_of_original = lane_view.last_passed_seq() < detachment_seq(store, &filter)?;
+        let may_cut_backlog = starts_now && config.is_some_and(|config| config.is_table_file);
+        let handover_patterns = if is_at_start {
+            patterns_needing_handover(store, history, configs, &filter, may_cut_backlog)?
+        } else {
+            Vec::new()
+        };
+
+        let mut initial_patterns = Vec::new();
+        for pattern in topics::patterns(&filter.topics) {
+            let this_pattern = std::slice::from_ref(&pattern);
+            let may_wait = !is_replica
+                && (topics::overlap(this_pattern, &gained_by_others)
+                    || topics::overlap(this_pattern, &handover_patterns));
+            let is_gained_later = is_at_start
+                && (may_wait
+                    || has_events_of_original
+                    || !writers::predecessor_routes(store, (history, configs), lane, this_pattern)?.is_empty());
+            if !is_gained_later {
+                initial_patterns.push(pattern);
             }
         }
-        routing.topics = TopicFilter::parse(own).map_err(|_| BAD_SETTING)?;
-        let profile =
-            ConfiguredDestination::find(wanted, &at.destination).map(|own| own.profile.clone()).unwrap_or_default();
-        found.push(LaneRoute { is_new, profile, ..LaneRoute::new(routing, at, before) });
+        filter.topics = TopicFilter::parse(initial_patterns).map_err(|_| BAD_SETTING)?;
+
+        let profile = config.map(|config| config.profile.clone()).unwrap_or_default();
+        let route = LaneRoute::new(filter, lane, settled_at_open);
+        initial_routes.push(LaneRoute { is_new: must_queue_older_events, profile, ..route });
     }
-    Ok(found)
+    Ok(initial_routes)
 }
 
-/// The topics that destinations of the same kind as `heir` give up, and that cannot move yet or may have skip marks to hand over.
-/// With `takes_all`, every topic that they give up.
-fn held_topics(
+/// The topic patterns that destinations of the successor's kind (SQL or not) give up, and that cannot move yet or may
+/// have skip marks to hand over. With `include_movable`, every pattern that they give up.
+fn patterns_needing_handover(
     store: &dyn StoredState,
     history: &RoutingHistory,
-    wanted: &[ConfiguredDestination],
-    heir: &DestinationFilter,
-    takes_all: bool,
+    configs: &[ConfiguredDestination],
+    successor: &DestinationFilter,
+    include_movable: bool,
 ) -> Result<Vec<String>, StoreError> {
-    let mut found = Vec::new();
-    for (at, route) in history.open().filter(|(_, route)| route.routing.statements_only == heir.statements_only) {
-        let lost = history.lost(&at.destination, wanted);
-        if topics::overlap(&lost, &topics::patterns(&heir.topics)) {
-            let lane = LaneView::load(store, at)?;
-            match gains::require_movable(store, (&lane, route), (history, wanted)) {
-                Err(StoreError::Refused { .. }) => found.extend(lost),
-                Ok(()) if takes_all || !lane.state.decisions.skips.is_empty() => found.extend(lost),
-                other => other?,
-            }
+    let mut patterns = Vec::new();
+    for (lane, route) in history.open_routes().filter(|(_, route)| route.is_sql() == successor.statements_only) {
+        let lost_patterns = history.lost_patterns(&lane.destination, configs);
+        if !topics::overlap(&lost_patterns, &topics::patterns(&successor.topics)) {
+            continue;
+        }
+
+        let lane_view = LaneView::load(store, lane)?;
+        let has_skip_marks = !lane_view.state.decisions.skips.is_empty();
+        match gains::require_movable(store, (&lane_view, route), (history, configs)) {
+            Err(StoreError::Refused { .. }) => patterns.extend(lost_patterns),
+            Ok(()) if include_movable || has_skip_marks => patterns.extend(lost_patterns),
+            result => result?,
         }
     }
-    Ok(found)
+    Ok(patterns)
 }
 
-/// Stores the [`routes()`]. Their lanes counted as taking every event so far, so those events are checked again.
-pub(super) fn record(store: &dyn StoredState, first: &[LaneRoute]) -> Result<(), StoreError> {
-    first.iter().try_for_each(|route| {
-        unrouted::check_again(store, gapless_end(&route.before))?;
-        routes::save(store, route)
+/// Stores the [`initial_routes`]. Their lanes counted as taking every event so far, so those events are checked again.
+pub(super) fn save_initial_routes(store: &dyn StoredState, initial_routes: &[LaneRoute]) -> Result<(), StoreError> {
+    initial_routes.iter().try_for_each(|route| {
+        unrouted::recheck_after(store, gapless_end(&route.settled_at_open))?;
+        routes::save_route(store, route)
     })
 }
 
-/// `delivered` has the tables of each SQL destination that version 0.1.0 ran.
-fn former_filter(
+/// Infers the filter of a destination that has stored none: the configured one, corrected by `delivered_tables`, which
+/// has the tables of each SQL destination that version 0.1.0 ran. `None` if the destination is not configured, and no
+/// SQL destination takes a table of it.
+fn infer_filter(
     destination: &str,
-    delivered: &BTreeMap<&str, Vec<String>>,
-    wanted: &[ConfiguredDestination],
+    delivered_tables: &BTreeMap<&str, Vec<String>>,
+    configs: &[ConfiguredDestination],
 ) -> Result<Option<DestinationFilter>, StoreError> {
-    let filter_of = |name: &str| ConfiguredDestination::find(wanted, name).map(|found| &found.routing);
-    let Some(own) = delivered.get(destination) else { return Ok(filter_of(destination).cloned()) };
-    let is_wanted =
-        |table: &String| wanted.iter().any(|next| next.routing.statements_only && next.routing.topics.matches(table));
-    let routing = match filter_of(destination) {
-        Some(routing) => routing.clone(),
-        None if own.iter().any(is_wanted) => routes::nothing(destination),
+    let configured_filter = |name: &str| ConfiguredDestination::find(configs, name).map(|config| &config.routing);
+    let Some(own_tables) = delivered_tables.get(destination) else {
+        return Ok(configured_filter(destination).cloned());
+    };
+
+    let has_sql_destination = |table: &String| {
+        configs.iter().any(|config| config.routing.statements_only && config.routing.topics.matches(table))
+    };
+    let base_filter = match configured_filter(destination) {
+        Some(filter) => filter.clone(),
+        None if own_tables.iter().any(has_sql_destination) => routes::match_none_filter(destination),
         None => return Ok(None),
     };
-    let has_moved = |pattern: &String| {
-        delivered.iter().any(|(other, tables)| {
-            let is_dropped = |table: &&String| filter_of(other).is_none_or(|kept| !kept.topics.matches(table));
-            tables.iter().filter(is_dropped).any(|table| !own.contains(table) && topics::matches(pattern, table))
+
+    // A pattern is new here if it matches a table that only others have delivered, and that one of them gives up.
+    let has_moved_here = |pattern: &String| {
+        delivered_tables.iter().any(|(owner, tables)| {
+            let is_given_up =
+                |table: &&String| configured_filter(owner).is_none_or(|filter| !filter.topics.matches(table));
+            tables
+                .iter()
+                .filter(is_given_up)
+                .any(|table| !own_tables.contains(table) && topics::matches(pattern, table))
         })
     };
-    let mut patterns = topics::patterns(&routing.topics);
-    patterns.retain(|pattern| !has_moved(pattern));
-    for table in own.iter().filter(|table| !table.is_empty()) {
+    let mut patterns = topics::patterns(&base_filter.topics);
+    patterns.retain(|pattern| !has_moved_here(pattern));
+
+    for table in own_tables.iter().filter(|table| !table.is_empty()) {
         if !patterns.iter().any(|pattern| topics::matches(pattern, table)) {
             patterns.push(table.clone());
         }
     }
-    Ok(Some(DestinationFilter { topics: TopicFilter::parse(patterns).map_err(|_| BAD_SETTING)?, ..routing }))
+    Ok(Some(DestinationFilter { topics: TopicFilter::parse(patterns).map_err(|_| BAD_SETTING)?, ..base_filter }))
 }

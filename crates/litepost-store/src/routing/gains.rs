@@ -12,7 +12,7 @@ use super::lane::LaneView;
 use super::queue::BlockedKeyPlan;
 use super::routes::{LaneRoute, RoutingHistory};
 use super::writers::{self, FormerTableRoute};
-use super::{ConfiguredDestination, StoredState, detached_at, each_event, envelope, topics, unrouted};
+use super::{ConfiguredDestination, StoredState, detachment_seq, envelope, scan_events, topics, unrouted};
 use crate::StoreError;
 use crate::lanes::{DestinationFilter, StartPosition};
 use crate::operations::HoldingLetter;
@@ -21,98 +21,120 @@ use crate::text::quoted;
 /// A lane of another destination that takes one of the gained topics.
 struct GivingLane<'a> {
     route: &'a LaneRoute,
-    lane: LaneView<'a>,
-    /// Its configured filter, unless it was removed.
-    next: Option<&'a DestinationFilter>,
+    lane_view: LaneView<'a>,
+    /// `None` if its destination was removed.
+    configured_filter: Option<&'a DestinationFilter>,
 }
 
 impl GivingLane<'_> {
-    fn is_owed(&self, event: &Event) -> bool {
-        self.route.accepts(event) && self.lane.is_pending(event)
+    fn has_pending(&self, event: &Event) -> bool {
+        self.route.accepts(event) && self.lane_view.is_pending(event)
     }
 
-    /// A backlog passes from a SQL destination to a SQL destination, and between any two others.
-    fn gives_up(&self, event: &Event, to: &DestinationFilter) -> bool {
-        self.route.routing.statements_only == to.statements_only && self.next.is_none_or(|next| !next.takes(event))
+    /// Whether this lane's configuration no longer takes the event, and its backlog may pass to `successor`. A backlog
+    /// passes from a SQL destination to a SQL destination, and between any two others.
+    fn gives_up(&self, event: &Event, successor: &DestinationFilter) -> bool {
+        self.route.is_sql() == successor.statements_only
+            && self.configured_filter.is_none_or(|filter| !filter.takes(event))
     }
 }
 
+/// The sources of a gained topic's older events: the backlogs of other lanes, and the unrouted events.
 struct GainedEventSources<'a> {
     history: &'a RoutingHistory,
-    others: Vec<GivingLane<'a>>,
+    giving_lanes: Vec<GivingLane<'a>>,
     /// The events that are recorded as unrouted.
-    unrouted: SeqRanges,
+    unrouted_seqs: SeqRanges,
     /// The events after this position may be unrouted without being recorded.
     unchecked_after: Seq,
 }
 
 impl<'a> GainedEventSources<'a> {
+    /// Loads the other destinations' lanes that take one of `gained_patterns`, and the unrouted events of the new
+    /// filter's topics. Fails if a lane cannot give its topic up yet.
     fn load(
         store: &dyn StoredState,
         history: &'a RoutingHistory,
-        wanted: &'a [ConfiguredDestination],
-        (routing, gained): (&DestinationFilter, &[String]),
+        configs: &'a [ConfiguredDestination],
+        (new_filter, gained_patterns): (&DestinationFilter, &[String]),
     ) -> Result<Self, StoreError> {
-        let mut found =
-            Self { history, others: Vec::new(), unrouted: SeqRanges::default(), unchecked_after: Seq(i64::MAX) };
-        for (at, route) in history.open().filter(|(at, _)| at.destination != routing.destination) {
-            if topics::overlap(gained, &history.lost(&at.destination, wanted)) {
-                require_movable(store, (&LaneView::load(store, at)?, route), (history, wanted))?;
+        let mut sources = Self {
+            history,
+            giving_lanes: Vec::new(),
+            unrouted_seqs: SeqRanges::default(),
+            unchecked_after: Seq(i64::MAX),
+        };
+
+        for (lane, route) in history.open_routes().filter(|(lane, _)| lane.destination != new_filter.destination) {
+            if topics::overlap(gained_patterns, &history.lost_patterns(&lane.destination, configs)) {
+                require_movable(store, (&LaneView::load(store, lane)?, route), (history, configs))?;
             }
-            if topics::overlap(gained, &topics::patterns(&route.routing.topics)) {
-                let next = ConfiguredDestination::find(wanted, &at.destination).map(|next| &next.routing);
-                found.others.push(GivingLane { route, lane: LaneView::load(store, at)?, next });
+            if topics::overlap(gained_patterns, &topics::patterns(&route.filter.topics)) {
+                let configured_filter =
+                    ConfiguredDestination::find(configs, &lane.destination).map(|config| &config.routing);
+                let lane_view = LaneView::load(store, lane)?;
+                sources.giving_lanes.push(GivingLane { route, lane_view, configured_filter });
             }
         }
-        if store.can_set_aside()? {
+
+        let can_record_unrouted = store.can_set_aside()?;
+        if can_record_unrouted {
             store.each_unrouted(Seq::ZERO, i64::MAX, &mut |seq, topic, _| {
-                if routing.topics.matches(topic) {
-                    found.unrouted.insert(seq);
+                if new_filter.topics.matches(topic) {
+                    sources.unrouted_seqs.insert(seq);
                 }
             })?;
         }
-        if unrouted::retention(store)? != Some(0) {
-            found.unchecked_after = unrouted::checked_upto(store)?.max(history.start_after());
+
+        let keeps_unrouted = unrouted::retention(store)? != Some(0);
+        if keeps_unrouted {
+            sources.unchecked_after = unrouted::checked_through(store)?.max(history.earliest_start());
         }
-        Ok(found)
+        Ok(sources)
     }
 
-    /// No event up to here is offered.
-    fn floor(&self) -> Seq {
-        let unrouted = self.unrouted.as_slice().first().map(|range| range.0.prev());
-        self.others.iter().map(|other| other.lane.floor()).chain(unrouted).fold(self.unchecked_after, Seq::min)
+    /// The position up to which no source offers an event.
+    fn nothing_offered_through(&self) -> Seq {
+        let before_first_unrouted = self.unrouted_seqs.as_slice().first().map(|(first_seq, _)| first_seq.prev());
+        let before_backlogs = self.giving_lanes.iter().map(|lane| lane.lane_view.settled_through());
+        before_backlogs.chain(before_first_unrouted).fold(self.unchecked_after, Seq::min)
     }
 
-    /// The events that move to `to` although an operator has skipped them.
-    fn skipped(&self, store: &dyn StoredState, to: &DestinationFilter) -> Result<Vec<Event>, StoreError> {
-        let mut found = Vec::new();
-        for other in &self.others {
-            for &seq in &other.lane.state.decisions.skips {
-                found.extend(envelope(store, seq)?.filter(|event| other.is_owed(event) && other.gives_up(event, to)));
+    /// The events that move to `successor` although an operator has skipped them.
+    fn skipped_events(&self, store: &dyn StoredState, successor: &DestinationFilter) -> Result<Vec<Event>, StoreError> {
+        let mut events = Vec::new();
+        for giving_lane in &self.giving_lanes {
+            let is_moving = |event: &Event| giving_lane.has_pending(event) && giving_lane.gives_up(event, successor);
+            for &seq in &giving_lane.lane_view.state.decisions.skips {
+                events.extend(envelope(store, seq)?.filter(is_moving));
             }
         }
-        Ok(found)
+        Ok(events)
     }
 
-    /// Fails if `start = "now"` would leave out a backlog that moves to the `lane` of a `db_dir`'s file. The file cannot show whether
-    /// the destination is new, and so meant to start without it.
+    /// Fails if `start = "now"` would leave out a backlog that moves to `successor`, in a file of a `db_dir`. The file
+    /// cannot show whether the destination is new, and so meant to start without it.
     fn require_no_backlog(
         &self,
         store: &dyn StoredState,
-        lane: &LaneView<'_>,
-        to: &DestinationFilter,
+        successor_view: &LaneView<'_>,
+        successor: &DestinationFilter,
     ) -> Result<(), StoreError> {
-        for other in &self.others {
-            each_event(store, other.lane.floor(), lane.at.start_after, |envelope| {
+        for giving_lane in &self.giving_lanes {
+            scan_events(store, giving_lane.lane_view.settled_through(), successor_view.lane.start_after, |envelope| {
                 let event = envelope.event();
-                let moves = to.takes(&event) && other.is_owed(&event) && other.gives_up(&event, to);
-                if !moves || other.lane.state.decisions.skips.contains(&event.seq) {
+                let is_moving = successor.takes(&event)
+                    && giving_lane.has_pending(&event)
+                    && giving_lane.gives_up(&event, successor);
+                if !is_moving || giving_lane.lane_view.state.decisions.skips.contains(&event.seq) {
                     return Ok(ControlFlow::Continue(()));
                 }
-                let (old, new) = (other.route.destination(), &to.destination);
+
+                let old_name = giving_lane.route.destination();
+                let new_name = &successor.destination;
                 Err(StoreError::Refused {
                     message: format!(
-                        "{old} has pending events, which {new} would leave out because of start = \"now\""
+                        "{old_name} has pending events, which {new_name} would leave out because of start = \"now\""
                     ),
                     way_out: "remove `start` to deliver them there, or deliver or skip them under the previous configuration",
                 })
@@ -121,82 +143,100 @@ impl<'a> GainedEventSources<'a> {
         Ok(())
     }
 
-    fn offers(&self, event: &Event, to: &DestinationFilter) -> bool {
-        let pending = || self.others.iter().filter(|other| other.is_owed(event));
-        let is_received =
-            || self.history.takers(event).any(|route| !pending().any(|other| std::ptr::eq(other.route, route)));
-        let is_unrouted = || self.history.takers(event).next().is_none() || self.history.is_abandoned(event);
-        self.unrouted.contains(event.seq)
+    /// Whether `successor` gets an older event of a topic that it gains. It does if the event is unrouted, is pending
+    /// at a lane that gives it up, or is still pending at every lane that takes it.
+    fn offers(&self, event: &Event, successor: &DestinationFilter) -> bool {
+        let pending_lanes = || self.giving_lanes.iter().filter(|lane| lane.has_pending(event));
+        let is_pending_under = |route: &LaneRoute| pending_lanes().any(|lane| std::ptr::eq(lane.route, route));
+        let is_received = || self.history.routes_taking(event).any(|route| !is_pending_under(route));
+        let is_unrouted = || self.history.routes_taking(event).next().is_none() || self.history.is_abandoned(event);
+
+        self.unrouted_seqs.contains(event.seq)
             || (event.seq > self.unchecked_after && is_unrouted())
-            || pending().any(|other| other.gives_up(event, to))
-            || (pending().next().is_some() && !is_received())
+            || pending_lanes().any(|lane| lane.gives_up(event, successor))
+            || (pending_lanes().next().is_some() && !is_received())
     }
 }
 
-/// Fails if a topic moves, in one change or in two, from a lane that holds a key, or that has `on_dead = "hold"` and a pending replay
-/// of the topic. Dead letters and replays belong to their destination, so they cannot follow, and the later events would overtake them.
+/// Fails if a topic moves away from this lane, in one change or in two, while the lane holds a key behind a dead
+/// letter, or has `on_dead = "hold"` and a pending replay of the topic.
+///
+/// Dead letters and replays belong to their destination and cannot follow, so the later events would overtake them.
 pub(super) fn require_movable(
     store: &dyn StoredState,
-    (lane, route): (&LaneView<'_>, &LaneRoute),
-    (history, wanted): (&RoutingHistory, &[ConfiguredDestination]),
+    (lane_view, route): (&LaneView<'_>, &LaneRoute),
+    (history, configs): (&RoutingHistory, &[ConfiguredDestination]),
 ) -> Result<(), StoreError> {
     let name = route.destination();
-    let lost = history.lost(name, wanted);
-    let mut gained = Vec::new();
-    for next in wanted.iter().map(|next| &next.routing).filter(|next| next.destination != name) {
-        if next.statements_only == route.routing.statements_only {
-            // Once a destination has delivered a topic, there is no order left to keep.
-            let begun = history.open().find(|(at, _)| at.destination == next.destination && at.acked > at.start_after);
-            gained.extend(
-                begun.map_or_else(|| topics::patterns(&next.topics), |(_, own)| topics::only_in(next, &own.routing)),
-            );
-        }
+    let lost_patterns = history.lost_patterns(name, configs);
+
+    let mut gained_by_others = Vec::new();
+    let other_filters = configs.iter().map(|config| &config.routing).filter(|filter| filter.destination != name);
+    for other_filter in other_filters.filter(|filter| filter.statements_only == route.is_sql()) {
+        // Once a destination has delivered a topic, there is no order left to keep.
+        let started_lane = history
+            .open_routes()
+            .find(|(lane, _)| lane.destination == other_filter.destination && lane.acked > lane.start_after);
+        gained_by_others.extend(match started_lane {
+            Some((_, other_route)) => topics::difference(other_filter, &other_route.filter),
+            None => topics::patterns(&other_filter.topics),
+        });
     }
-    if !topics::overlap(&lost, &gained) {
+    if !topics::overlap(&lost_patterns, &gained_by_others) {
         return Ok(());
     }
-    let is_moving = |topic: &str| [&lost, &gained].iter().all(|all| all.iter().any(|one| topics::matches(one, topic)));
-    let is_affected = |line: &&OrderingGroup| line.kind == OrderingGroupKind::Key || is_moving(&line.name);
-    if let Some(line) = lane.holds().find(is_affected) {
-        let scope = format!("{} --{}={}", quoted(name), line.kind.as_str(), quoted(&line.name));
+
+    let matches_any = |patterns: &[String], topic: &str| patterns.iter().any(|pattern| topics::matches(pattern, topic));
+    let is_moving = |topic: &str| matches_any(&lost_patterns, topic) && matches_any(&gained_by_others, topic);
+    // A key may have events of any topic.
+    let is_affected = |group: &&OrderingGroup| group.kind == OrderingGroupKind::Key || is_moving(&group.name);
+    if let Some(group) = lane_view.held_groups().find(is_affected) {
+        let scope_args = format!("{} --{}={}", quoted(name), group.kind.as_str(), quoted(&group.name));
         let holding_letter = match store.dead_reader() {
-            Some(reader) => HoldingLetter::find(&*reader, name, &lane.at.split, lane.at.lane, line)?,
+            Some(reader) => HoldingLetter::find(&*reader, name, &lane_view.lane.split, lane_view.lane.lane, group)?,
             None => None,
         };
-        let id = holding_letter.map(|letter| format!("{} ", letter.argument)).unwrap_or_default();
+        let id_arg = holding_letter.map(|letter| format!("{} ", letter.argument)).unwrap_or_default();
         return Err(StoreError::Refused {
             message: format!(
-                "{name} holds {line} behind a dead letter, and moving its table or topic would release it; run \
-                 `litepost dead replay {id}--in-order --destination {scope}`, or release it with \
-                 `litepost resume {scope}`"
+                "{name} holds {group} behind a dead letter, and moving its table or topic would release it; run \
+                 `litepost dead replay {id_arg}--in-order --destination {scope_args}`, or release it with \
+                 `litepost resume {scope_args}`"
             ),
             way_out: "the move then continues",
         });
     }
-    if !ConfiguredDestination::find(wanted, name).map_or(&route.profile, |own| &own.profile).holds {
+
+    let holds_on_dead =
+        ConfiguredDestination::find(configs, name).map_or(&route.profile, |config| &config.profile).holds;
+    if !holds_on_dead {
         return Ok(());
     }
-    require_no_replay(store, (lane, route), lane.floor(), "its table or topic moves", |event| is_moving(&event.topic))
+    let is_overtaken = |event: &Event| is_moving(&event.topic);
+    require_no_replay(store, (lane_view, route), lane_view.settled_through(), "its table or topic moves", is_overtaken)
 }
 
-/// Fails at the first pending replay for which `is_overtaken` holds. That is asked in order, for all of the lane's events after
-/// `after`.
+/// Fails at the first pending replay that a change would let other events overtake. `is_overtaken` is called in order
+/// for all of the lane's events after `after_seq`, not only for replays.
 fn require_no_replay(
     store: &dyn StoredState,
-    (lane, route): (&LaneView<'_>, &LaneRoute),
-    after: Seq,
-    change: &str,
+    (lane_view, route): (&LaneView<'_>, &LaneRoute),
+    after_seq: Seq,
+    change_description: &str,
     mut is_overtaken: impl FnMut(&Event) -> bool,
 ) -> Result<(), StoreError> {
-    each_event(store, after, Seq(i64::MAX), |envelope| {
+    scan_events(store, after_seq, Seq(i64::MAX), |envelope| {
         let event = envelope.event();
-        let is_replay = lane.owns(&event) && is_overtaken(&event) && event.only_for.is_some() && route.accepts(&event);
-        if !is_replay || !lane.is_pending(&event) || lane.state.decisions.skips.contains(&event.seq) {
+        let is_replay = event.only_for.is_some();
+        let is_overtaken_replay = lane_view.owns(&event) && is_overtaken(&event) && is_replay && route.accepts(&event);
+        if !is_overtaken_replay || !lane_view.is_pending(&event) || lane_view.state.decisions.skips.contains(&event.seq)
+        {
             return Ok(ControlFlow::Continue(()));
         }
+
         Err(StoreError::Refused {
             message: format!(
-                "event {} is a replay that {} must receive before {change}",
+                "event {} is a replay that {} must receive before {change_description}",
                 event.seq,
                 route.destination()
             ),
@@ -205,84 +245,113 @@ fn require_no_replay(
     })
 }
 
-/// A replay in order may have been appended, and a gained older event of its key would go before it.
+/// Fails if the lane would gain an older event of a key that has a pending replay. A replay in order may have been
+/// appended to the log, so the gained event would overtake it.
 fn require_no_later_replay(
     store: &dyn StoredState,
-    (lane, route): (&LaneView<'_>, &LaneRoute),
+    (lane_view, route): (&LaneView<'_>, &LaneRoute),
     plan: &BlockedKeyPlan,
     is_gained: impl Fn(&Event) -> bool,
 ) -> Result<(), StoreError> {
-    let (first, mut lines) = (plan.blocked.first().map_or(Seq(i64::MAX), |first| first.prev()), BTreeSet::new());
-    require_no_replay(store, (lane, route), first.min(lane.floor()), "it gains older events of that key", |event| {
-        if event.only_for.is_some() {
-            return lines.contains(&lane.line_of(event));
+    let before_first_blocked = plan.blocked_seqs.first().map_or(Seq(i64::MAX), |seq| seq.prev());
+    let scan_after = before_first_blocked.min(lane_view.settled_through());
+
+    let mut gaining_groups = BTreeSet::new();
+    let is_overtaken = |event: &Event| {
+        let is_replay = event.only_for.is_some();
+        if is_replay {
+            return gaining_groups.contains(&lane_view.group_of(event));
         }
-        lines
-            .extend(is_gained(event).then(|| lane.line_of(event)).filter(|line| line.kind != OrderingGroupKind::Event));
+
+        if is_gained(event) {
+            let group = lane_view.group_of(event);
+            if group.kind != OrderingGroupKind::Event {
+                gaining_groups.insert(group);
+            }
+        }
         false
-    })
+    };
+    require_no_replay(store, (lane_view, route), scan_after, "it gains older events of that key", is_overtaken)
 }
 
-/// Plans the change of a lane from `route` to `next`. Fails if events would have to be queued in a format 1 file.
-pub(super) fn plan(
+/// Plans the change of a lane from `old_route` to its configured filter: which older events are queued, and how its
+/// blocked keys change. Fails if the change is not safe yet, or if events would have to be queued in a format 1 file.
+pub(super) fn plan_change(
     store: &dyn StoredState,
-    (history, wanted): (&RoutingHistory, &[ConfiguredDestination]),
-    (lane, route): (&LaneView<'_>, &LaneRoute),
-    (next, former): (&ConfiguredDestination, &[FormerTableRoute<'_>]),
+    (history, configs): (&RoutingHistory, &[ConfiguredDestination]),
+    (lane_view, old_route): (&LaneView<'_>, &LaneRoute),
+    (config, predecessors): (&ConfiguredDestination, &[FormerTableRoute<'_>]),
     now: Millis,
 ) -> Result<BlockedKeyPlan, StoreError> {
-    let (routing, start_after, can_queue) = (&next.routing, lane.at.start_after, store.can_set_aside()?);
-    if !topics::only_in(&route.routing, routing).is_empty() {
-        require_movable(store, (lane, route), (history, wanted))?;
+    let new_filter = &config.routing;
+    let destination = &new_filter.destination;
+    let start_after = lane_view.lane.start_after;
+    let can_queue = store.can_set_aside()?;
+
+    // A lane that loses topics must be able to hand them over.
+    if !topics::difference(&old_route.filter, new_filter).is_empty() {
+        require_movable(store, (lane_view, old_route), (history, configs))?;
     }
-    let is_new = route.is_new && can_queue;
-    let gained = if is_new { topics::patterns(&routing.topics) } else { topics::only_in(routing, &route.routing) };
-    if gained.is_empty() {
-        return BlockedKeyPlan::read(store, lane, routing, (lane.floor(), now), |_, is_blocked| is_blocked);
+
+    let is_new_lane = old_route.is_new && can_queue;
+    let gained_patterns = if is_new_lane {
+        topics::patterns(&new_filter.topics)
+    } else {
+        topics::difference(new_filter, &old_route.filter)
+    };
+    if gained_patterns.is_empty() {
+        let is_owed = |_: &Event, is_blocked| is_blocked;
+        return BlockedKeyPlan::build(store, lane_view, new_filter, (lane_view.settled_through(), now), is_owed);
     }
-    let sources = GainedEventSources::load(store, history, wanted, (routing, &gained))?;
-    if next.is_table_file && next.start == StartPosition::Now {
-        sources.require_no_backlog(store, lane, routing)?;
+
+    let sources = GainedEventSources::load(store, history, configs, (new_filter, &gained_patterns))?;
+    if config.is_table_file && config.start == StartPosition::Now {
+        sources.require_no_backlog(store, lane_view, new_filter)?;
     }
-    // A lane whose cursor was lost starts as a new one, and the repair has made dead letters of what it was owed.
-    let dead =
-        if is_new { store.dead_positions(Some(&routing.destination), Seq::ZERO, start_after)? } else { Vec::new() };
-    let dead: BTreeSet<Seq> = dead.into_iter().collect();
-    let after = if is_new { Seq::ZERO } else { sources.floor() };
-    let after = if next.start == StartPosition::Now { after.max(start_after) } else { after };
-    let detached_at = detached_at(store, routing)?;
-    let mut plan = BlockedKeyPlan::read(store, lane, routing, (after, now), |event, is_blocked| {
-        let has_started = match next.start {
+
+    // A lane whose cursor was lost starts as a new one, and the repair has made dead letters of its pending events.
+    let dead_seqs = if is_new_lane { store.dead_positions(Some(destination), Seq::ZERO, start_after)? } else { vec![] };
+    let dead_seqs: BTreeSet<Seq> = dead_seqs.into_iter().collect();
+    let scan_after = if is_new_lane { Seq::ZERO } else { sources.nothing_offered_through() };
+    let scan_after = if config.start == StartPosition::Now { scan_after.max(start_after) } else { scan_after };
+    // In a detached copy, the events up to here belong to the original outbox.
+    let detachment_seq = detachment_seq(store, new_filter)?;
+
+    let is_new_to_lane = |event: &Event| is_new_lane || !old_route.accepts(event);
+    let should_queue = |event: &Event| {
+        let is_after_start = match config.start {
             StartPosition::Earliest => true,
             StartPosition::Now => event.seq > start_after,
             StartPosition::At(time) => event.seq > start_after || event.created_at >= time,
         };
-        let is_gained = || {
-            has_started
-                && event.seq > detached_at
-                && (is_new || !route.accepts(event))
-                && ((is_new && event.seq <= start_after) || sources.offers(event, routing))
-                && !dead.contains(&event.seq)
-                && !history.is_taken_by(&routing.destination, event)
-                && !writers::is_settled(former, event)
-        };
-        (is_blocked && route.accepts(event)) || is_gained()
-    })?;
-    let is_gained = |event: &Event| {
-        let is_owed = !lane.has_passed(event.seq) || plan.blocked.binary_search(&event.seq).is_ok();
-        is_owed && lane.owns(event) && routing.takes(event) && (is_new || !route.accepts(event))
+        is_after_start
+            && event.seq > detachment_seq
+            && is_new_to_lane(event)
+            && ((is_new_lane && event.seq <= start_after) || sources.offers(event, new_filter))
+            && !dead_seqs.contains(&event.seq)
+            && !history.is_taken_by(destination, event)
+            && !writers::is_settled_by(predecessors, event)
     };
-    if next.profile.holds {
-        require_no_later_replay(store, (lane, route), &plan, is_gained)?;
+    let is_owed = |event: &Event, is_blocked| (is_blocked && old_route.accepts(event)) || should_queue(event);
+    let mut plan = BlockedKeyPlan::build(store, lane_view, new_filter, (scan_after, now), is_owed)?;
+
+    let is_gained = |event: &Event| {
+        let will_be_pending = !lane_view.has_passed(event.seq) || plan.blocked_seqs.binary_search(&event.seq).is_ok();
+        will_be_pending && lane_view.owns(event) && new_filter.takes(event) && is_new_to_lane(event)
+    };
+    if config.profile.holds {
+        require_no_later_replay(store, (lane_view, old_route), &plan, is_gained)?;
     }
-    plan.skipped = sources.skipped(store, routing)?.into_iter().filter(is_gained).map(|event| event.seq).collect();
-    if can_queue || (plan.queued.is_empty() && plan.settled.is_empty()) {
+    let skipped_events = sources.skipped_events(store, new_filter)?;
+    plan.skipped_seqs = skipped_events.into_iter().filter(is_gained).map(|event| event.seq).collect();
+
+    if can_queue || (plan.queued_seqs.is_empty() && plan.seqs_to_mark_settled.is_empty()) {
         return Ok(plan);
     }
     Err(StoreError::Refused {
         message: format!(
             "{} now matches older events that are unrouted or pending, and a format 1 file cannot deliver them in order",
-            routing.destination
+            new_filter.destination
         ),
         way_out: "run `litepost migrate`, or set retain_unrouted = \"0s\" to drop the unrouted ones",
     })

@@ -7,128 +7,144 @@ use super::{ConfiguredDestination, FilterChangeOutcome, LanePosition, StoredStat
 use crate::StoreError;
 
 /// How long a lane that another relay holds may need to stop and to read its ledger.
-const HELD_PATIENCE: Duration = Duration::from_secs(12);
+const HELD_LANE_TIMEOUT: Duration = Duration::from_secs(12);
 /// How long a free lane may need to be taken.
-const FREE_PATIENCE: Duration = Duration::from_secs(1);
+const FREE_LANE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A lane that takes part in a change.
 #[derive(Clone, Copy)]
 pub(super) struct ChangingLane<'a> {
-    pub(super) at: &'a LanePosition,
+    pub(super) lane: &'a LanePosition,
     pub(super) route: &'a LaneRoute,
-    pub(super) next: &'a ConfiguredDestination,
+    pub(super) config: &'a ConfiguredDestination,
     /// Its destination is no longer configured, and only gives tables up.
     is_removed: bool,
 }
 
 impl ChangingLane<'_> {
     pub(super) fn changes_filter(&self) -> bool {
-        !self.route.has_filter_of(&self.next.routing)
+        !self.route.has_filter(&self.config.routing)
     }
 
-    /// The patterns that the lane gains.
-    pub(super) fn gained(&self) -> Vec<String> {
-        topics::only_in(&self.next.routing, &self.route.routing)
+    /// The topic patterns that the lane gains.
+    pub(super) fn gained_patterns(&self) -> Vec<String> {
+        topics::difference(&self.config.routing, &self.route.filter)
     }
 
     /// Whether it loses or gains a topic that `other` gains. Which older events `other` is owed depends on that.
     fn affects(&self, other: &Self) -> bool {
-        let lost = topics::only_in(&self.route.routing, &self.next.routing);
-        topics::overlap(&[lost, self.gained()].concat(), &other.gained())
+        let lost_patterns = topics::difference(&self.route.filter, &self.config.routing);
+        let changed_patterns = [lost_patterns, self.gained_patterns()].concat();
+        topics::overlap(&changed_patterns, &other.gained_patterns())
     }
 
-    /// Whether its ledger may have events that its cursor lacks.
+    /// Whether the lane has a ledger and pending or blocked events, which the ledger may show as applied.
     pub(super) fn needs_ledger(&self, store: &dyn StoredState) -> Result<bool, StoreError> {
-        let newest = store.newest_position()?;
-        Ok(self.at.has_ledger
-            && (self.at.acked < newest || store.reaches_back_to(&self.at.destination, self.at.lane, newest)?))
+        let lane = self.lane;
+        let log_end = store.newest_position()?;
+        Ok(lane.has_ledger && (lane.acked < log_end || store.reaches_back_to(&lane.destination, lane.lane, log_end)?))
     }
 
-    /// Why the lane cannot be changed yet, if it cannot.
-    pub(super) fn obstacle(&self, store: &dyn StoredState) -> Result<Option<FilterChangeOutcome>, StoreError> {
-        if self.at.is_changing_lanes() {
-            return Ok(Some(waiting(self.at, "has its new lanes", HELD_PATIENCE)));
+    /// A `Waiting` outcome if the lane's filter cannot be changed yet.
+    pub(super) fn reason_to_wait(&self, store: &dyn StoredState) -> Result<Option<FilterChangeOutcome>, StoreError> {
+        if self.lane.is_changing_lanes() {
+            return Ok(Some(waiting_until(self.lane, "has its new lanes", HELD_LANE_TIMEOUT)));
         }
-        if self.route.stopped == Some(self.at.token) {
+
+        let is_stopped_for_change = self.route.stopped_under_token == Some(self.lane.token);
+        if is_stopped_for_change {
             return Ok(None);
         }
-        if self.at.is_held() {
-            return Ok(Some(held(self.at, self.is_removed)));
+        if self.lane.is_held() {
+            return Ok(Some(waiting_for_holder(self.lane, self.is_removed)));
         }
-        Ok((!self.is_removed && self.needs_ledger(store)?).then(|| {
-            if self.at.pause.is_some() {
-                waiting(self.at, "has been resumed, so that its ledger can be read", Duration::ZERO)
+
+        let must_read_ledger = !self.is_removed && self.needs_ledger(store)?;
+        Ok(must_read_ledger.then(|| {
+            if self.lane.pause.is_some() {
+                waiting_until(self.lane, "has been resumed, so that its ledger can be read", Duration::ZERO)
             } else {
-                waiting(self.at, "can be reached, so that its ledger can be read", FREE_PATIENCE)
+                waiting_until(self.lane, "can be reached, so that its ledger can be read", FREE_LANE_TIMEOUT)
             }
         }))
     }
 
-    /// The lane waits for a removed destination with one of its new topics while the relay `holder` is still stopping that one.
+    /// A `Waiting` outcome if this lane gains a topic from a removed destination that `this_relay` is still stopping.
     /// A SQL destination also waits for other relays, which could apply the same statements.
-    pub(super) fn predecessor_at_work(
+    pub(super) fn reason_to_await_predecessor(
         &self,
         history: &RoutingHistory,
-        wanted: &[ConfiguredDestination],
-        holder: Option<&str>,
+        configs: &[ConfiguredDestination],
+        this_relay: Option<&str>,
     ) -> Option<FilterChangeOutcome> {
-        let (at, _) = history.open().find(|(at, route)| {
-            let are_sql = route.routing.statements_only && self.next.routing.statements_only;
-            ConfiguredDestination::find(wanted, &at.destination).is_none()
-                && (at.holder.as_deref() == holder || (are_sql && !(at.has_ledger && self.at.has_ledger)))
-                && at.is_held()
-                && topics::overlap(&topics::patterns(&route.routing.topics), &self.gained())
+        let (predecessor_lane, _) = history.open_routes().find(|(lane, route)| {
+            let is_removed = ConfiguredDestination::find(configs, &lane.destination).is_none();
+            let both_are_sql = route.is_sql() && self.config.routing.statements_only;
+            let both_have_ledgers = lane.has_ledger && self.lane.has_ledger;
+
+            is_removed
+                && (lane.holder.as_deref() == this_relay || (both_are_sql && !both_have_ledgers))
+                && lane.is_held()
+                && topics::overlap(&topics::patterns(&route.filter.topics), &self.gained_patterns())
         })?;
-        Some(held(at, true))
+        Some(waiting_for_holder(predecessor_lane, /* is_removed */ true))
     }
 }
 
-fn reason(at: &LanePosition, what: &str) -> String {
-    let other = &at.destination;
-    format!("the same topics or tables change at {other}; the change waits until {other} {what}")
+fn describe_wait(lane: &LanePosition, condition: &str) -> String {
+    let destination = &lane.destination;
+    format!("the same topics or tables change at {destination}; the change waits until {destination} {condition}")
 }
 
-fn waiting(at: &LanePosition, what: &str, patience: Duration) -> FilterChangeOutcome {
-    FilterChangeOutcome::Waiting { reason: reason(at, what), patience, removed: None }
+/// The outcome of a change that waits until the destination of `lane` meets `condition`.
+fn waiting_until(lane: &LanePosition, condition: &str, timeout: Duration) -> FilterChangeOutcome {
+    FilterChangeOutcome::Waiting { reason: describe_wait(lane, condition), patience: timeout, removed: None }
 }
 
-fn held(at: &LanePosition, is_removed: bool) -> FilterChangeOutcome {
+/// The outcome of a change that waits until the relay that holds `lane` has stopped it.
+fn waiting_for_holder(lane: &LanePosition, is_removed: bool) -> FilterChangeOutcome {
     FilterChangeOutcome::Waiting {
-        reason: reason(at, "has stopped; reload any relay that has not read the current configuration"),
-        patience: HELD_PATIENCE,
-        removed: is_removed.then(|| at.destination.clone()),
+        reason: describe_wait(lane, "has stopped; reload any relay that has not read the current configuration"),
+        patience: HELD_LANE_TIMEOUT,
+        removed: is_removed.then(|| lane.destination.clone()),
     }
 }
 
-pub(super) fn members<'a>(
+/// The lanes that have an open route and a destination in `configs`, whether or not their filters change.
+pub(super) fn configured_lanes<'a>(
     history: &'a RoutingHistory,
-    wanted: &'a [ConfiguredDestination],
+    configs: &'a [ConfiguredDestination],
 ) -> impl Iterator<Item = ChangingLane<'a>> {
-    history.open().filter_map(|(at, route)| {
-        Some(ChangingLane { at, route, next: ConfiguredDestination::find(wanted, &at.destination)?, is_removed: false })
+    history.open_routes().filter_map(|(lane, route)| {
+        let config = ConfiguredDestination::find(configs, &lane.destination)?;
+        Some(ChangingLane { lane, route, config, is_removed: false })
     })
 }
 
-/// `own`, and the lanes whose changes depend on its own, directly or not. `narrowed` has the filters of the removed
-/// destinations that take part.
-pub(super) fn group<'a>(
-    own: ChangingLane<'a>,
+/// `first_member`, and the lanes whose filter changes are linked to its own by a topic, directly or not.
+/// `removed_configs` has the remaining filters of the removed destinations that take part.
+pub(super) fn lanes_changing_together<'a>(
+    first_member: ChangingLane<'a>,
     history: &'a RoutingHistory,
-    wanted: &'a [ConfiguredDestination],
-    narrowed: &'a [ConfiguredDestination],
+    configs: &'a [ConfiguredDestination],
+    removed_configs: &'a [ConfiguredDestination],
 ) -> Vec<ChangingLane<'a>> {
-    let (mut group, mut done) = (vec![own], 0);
-    let removed = members(history, narrowed).map(|member| ChangingLane { is_removed: true, ..member });
-    let mut rest: Vec<_> = members(history, wanted)
-        .chain(removed)
-        .filter(|other| other.changes_filter() && !std::ptr::eq(other.at, own.at))
+    let removed_lanes =
+        configured_lanes(history, removed_configs).map(|lane| ChangingLane { is_removed: true, ..lane });
+    let mut candidates: Vec<_> = configured_lanes(history, configs)
+        .chain(removed_lanes)
+        .filter(|candidate| candidate.changes_filter() && !std::ptr::eq(candidate.lane, first_member.lane))
         .collect();
-    while let Some(member) = group.get(done).copied() {
-        let is_linked = |other: &mut ChangingLane<'_>| {
-            other.at.destination != member.at.destination && (member.affects(other) || other.affects(&member))
+
+    let mut members = vec![first_member];
+    let mut next_index = 0;
+    while let Some(member) = members.get(next_index).copied() {
+        let is_linked = |candidate: &mut ChangingLane<'_>| {
+            candidate.lane.destination != member.lane.destination
+                && (member.affects(candidate) || candidate.affects(&member))
         };
-        group.extend(rest.extract_if(.., is_linked));
-        done += 1;
+        members.extend(candidates.extract_if(.., is_linked));
+        next_index += 1;
     }
-    group
+    members
 }

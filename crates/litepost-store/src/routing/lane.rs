@@ -5,109 +5,123 @@ use std::ops::ControlFlow;
 use litepost_core::pipeline::{BlockedGroup, BlockedState, LaneState, OperatorDecisions};
 use litepost_core::{Event, OrderingGroup, OrderingGroupKind, Seq, SeqRanges};
 
-use super::ranges::{settled, top, without};
-use super::{LanePosition, StoredState, each_event};
+use super::ranges::{settled_ranges, subtract, top};
+use super::{LanePosition, StoredState, scan_events};
 use crate::StoreError;
 
 /// The stored state of a lane.
 pub(super) struct LaneView<'a> {
-    pub(super) at: &'a LanePosition,
+    pub(super) lane: &'a LanePosition,
     pub(super) state: LaneState,
 }
 
 impl<'a> LaneView<'a> {
-    pub(super) fn load(store: &dyn StoredState, at: &'a LanePosition) -> Result<Self, StoreError> {
-        Ok(Self { at, state: store.load_lane(&at.destination, at.lane)?.0 })
+    pub(super) fn load(store: &dyn StoredState, lane: &'a LanePosition) -> Result<Self, StoreError> {
+        let (state, _) = store.load_lane(&lane.destination, lane.lane)?;
+        Ok(Self { lane, state })
     }
 
+    /// Whether the event is assigned to this lane, whatever the lane's filter.
     pub(super) fn owns(&self, event: &Event) -> bool {
-        self.at.split.lane_of(event) == self.at.lane
+        self.lane.split.lane_of(event) == self.lane.lane
     }
 
+    /// Whether the event at `seq` is settled or blocked.
     pub(super) fn has_passed(&self, seq: Seq) -> bool {
         seq <= self.state.acked || self.state.acked_above.contains(seq)
     }
 
     /// The highest position that the lane has passed.
-    pub(super) fn top(&self) -> Seq {
+    pub(super) fn last_passed_seq(&self) -> Seq {
         top(&self.state.acked_above).max(self.state.acked)
     }
 
     /// Nothing after this position is settled. A replay in order also settles the unread events that it appends again.
-    pub(super) fn last_settled(&self) -> Seq {
-        let last_replaced = self.state.decisions.replayed.last().copied().unwrap_or_default();
-        self.top().max(last_replaced)
+    pub(super) fn last_settled_seq(&self) -> Seq {
+        let last_replayed_seq = self.state.decisions.replayed.last().copied().unwrap_or_default();
+        self.last_passed_seq().max(last_replayed_seq)
     }
 
-    /// Everything up to here is settled.
-    pub(super) fn floor(&self) -> Seq {
-        self.state.blocked.values().map(|line| line.first.prev()).fold(self.state.acked, Seq::min)
+    /// The position up to which every event is settled.
+    pub(super) fn settled_through(&self) -> Seq {
+        self.state.blocked.values().map(|row| row.first.prev()).fold(self.state.acked, Seq::min)
     }
 
-    pub(super) fn line_of(&self, event: &Event) -> OrderingGroup {
-        OrderingGroup::among(&self.state.blocked, event, self.at.split.ordering)
+    pub(super) fn group_of(&self, event: &Event) -> OrderingGroup {
+        OrderingGroup::among(&self.state.blocked, event, self.lane.split.ordering)
     }
 
-    /// The blocked key that contains an event of this lane.
-    pub(super) fn key_of(&self, event: &Event) -> Option<(&OrderingGroup, &BlockedGroup)> {
-        let found = self.state.blocked.get_key_value(&self.line_of(event));
-        let OperatorDecisions { buried, replayed, .. } = &self.state.decisions;
-        found
-            .filter(|(_, row)| row.first <= event.seq && !buried.contains(&event.seq) && !replayed.contains(&event.seq))
+    /// The blocked group that contains an event of this lane.
+    pub(super) fn blocked_group_of(&self, event: &Event) -> Option<(&OrderingGroup, &BlockedGroup)> {
+        let OperatorDecisions { buried: settled_seqs, replayed: replayed_seqs, .. } = &self.state.decisions;
+        let blocked_group = self.state.blocked.get_key_value(&self.group_of(event));
+        blocked_group.filter(|(_, row)| {
+            row.first <= event.seq && !settled_seqs.contains(&event.seq) && !replayed_seqs.contains(&event.seq)
+        })
     }
 
     /// The keys and topics that are held behind a dead letter.
-    pub(super) fn holds(&self) -> impl Iterator<Item = &OrderingGroup> {
+    pub(super) fn held_groups(&self) -> impl Iterator<Item = &OrderingGroup> {
         let is_held = |row: &BlockedGroup| {
             row.state == BlockedState::Held && row.error_code.as_deref() != Some(OperatorDecisions::PAUSED)
         };
         self.state
             .blocked
             .iter()
-            .filter(move |(line, row)| line.kind != OrderingGroupKind::Event && is_held(row))
-            .map(|(line, _)| line)
+            .filter(move |(group, row)| group.kind != OrderingGroupKind::Event && is_held(row))
+            .map(|(group, _)| group)
     }
 
     /// Whether the lane has yet to settle one of its events.
     pub(super) fn is_pending(&self, event: &Event) -> bool {
         !self.state.decisions.replayed.contains(&event.seq)
-            && (!self.has_passed(event.seq) || self.key_of(event).is_some())
+            && (!self.has_passed(event.seq) || self.blocked_group_of(event).is_some())
     }
 
-    pub(super) fn passed(&self) -> SeqRanges {
-        settled(self.state.acked, &self.state.acked_above, &[])
+    /// The positions that are settled or blocked.
+    pub(super) fn passed_seqs(&self) -> SeqRanges {
+        settled_ranges(self.state.acked, &self.state.acked_above, &[])
     }
 
-    /// What the cursor has passed, without the events in blocked keys, and with those that a replay in order has appended again.
-    pub(super) fn settled(&self, store: &dyn StoredState) -> Result<SeqRanges, StoreError> {
-        let mut settled = without(&self.passed(), &self.blocked(store)?);
+    /// The passed positions that are not blocked, and those whose events a replay in order has appended again.
+    pub(super) fn settled_seqs(&self, store: &dyn StoredState) -> Result<SeqRanges, StoreError> {
+        let mut settled_seqs = subtract(&self.passed_seqs(), &self.blocked_seqs(store)?);
         for &seq in self.state.decisions.replayed.iter().filter(|seq| !self.has_passed(**seq)) {
-            settled.insert(seq);
+            settled_seqs.insert(seq);
         }
-        Ok(settled)
+        Ok(settled_seqs)
     }
 
-    /// The events in blocked keys, in order. Scheduled events are not read.
-    fn blocked(&self, store: &dyn StoredState) -> Result<Vec<Seq>, StoreError> {
-        let (mut blocked, mut after) = (Vec::new(), self.top());
-        for (line, row) in &self.state.blocked {
-            match line.kind {
-                OrderingGroupKind::Event => blocked.extend((row.waiting > 0).then_some(row.first)),
-                OrderingGroupKind::Key | OrderingGroupKind::Topic => after = after.min(row.first.prev()),
+    /// The positions of the events in blocked groups, in order.
+    fn blocked_seqs(&self, store: &dyn StoredState) -> Result<Vec<Seq>, StoreError> {
+        let mut blocked_seqs = Vec::new();
+        let mut scan_after = self.last_passed_seq();
+
+        // A row stores only its first position. That suffices for a single event, such as a scheduled one, but the
+        // events of a key or topic must be read.
+        for (group, row) in &self.state.blocked {
+            match group.kind {
+                OrderingGroupKind::Event => blocked_seqs.extend((row.waiting > 0).then_some(row.first)),
+                OrderingGroupKind::Key | OrderingGroupKind::Topic => scan_after = scan_after.min(row.first.prev()),
             }
         }
-        each_event(store, after, self.top(), |envelope| {
+
+        scan_events(store, scan_after, self.last_passed_seq(), |envelope| {
             let event = envelope.event();
-            blocked.extend((self.owns(&event) && self.key_of(&event).is_some()).then_some(event.seq));
+            if self.owns(&event) && self.blocked_group_of(&event).is_some() {
+                blocked_seqs.push(event.seq);
+            }
             Ok(ControlFlow::Continue(()))
         })?;
-        blocked.sort_unstable();
-        Ok(blocked)
+
+        blocked_seqs.sort_unstable();
+        Ok(blocked_seqs)
     }
 }
 
 /// The events in a lane's blocked keys, in order.
-pub fn blocked_events(store: &dyn StoredState, destination: &str, lane: u32) -> Result<Vec<Seq>, StoreError> {
-    let found = store.lane_positions()?.into_iter().find(|at| (&*at.destination, at.lane) == (destination, lane));
-    found.map_or(Ok(Vec::new()), |at| LaneView::load(store, &at)?.blocked(store))
+pub fn blocked_events(store: &dyn StoredState, destination: &str, lane_index: u32) -> Result<Vec<Seq>, StoreError> {
+    let lane =
+        store.lane_positions()?.into_iter().find(|lane| lane.destination == destination && lane.lane == lane_index);
+    lane.map_or(Ok(Vec::new()), |lane| LaneView::load(store, &lane)?.blocked_seqs(store))
 }

@@ -13,7 +13,7 @@ use litepost_core::{AppliedEvents, Event, OrderingGroup};
 
 use super::lane::LaneView;
 use super::routes::RoutingHistory;
-use super::{StoredState, each_event};
+use super::{LanePosition, StoredState, scan_events};
 use crate::StoreError;
 use crate::lanes::Lease;
 
@@ -21,13 +21,15 @@ use crate::lanes::Lease;
 struct ComparedKey {
     row: BlockedGroup,
     /// Whether an event that is still pending has been found.
-    has_first: bool,
+    has_pending_event: bool,
 }
 
 impl ComparedKey {
-    /// Takes the key's next event. True if the ledger has it, and no pending event precedes it.
-    fn settles(&mut self, event: &Event, is_counted: bool, applied: &AppliedEvents) -> bool {
-        if !self.has_first && applied.alone(event.seq) {
+    /// Updates the blocked key's row for its next event. Settles the event and returns true if the ledger has it, and
+    /// no pending event precedes it. `is_counted` says whether `row.waiting` already includes the event.
+    fn try_settle(&mut self, event: &Event, is_counted: bool, ledger: &AppliedEvents) -> bool {
+        // A blocked event counts as applied only if the ledger records it individually.
+        if !self.has_pending_event && ledger.alone(event.seq) {
             self.row.waiting -= i64::from(is_counted);
             self.row.first = event.seq.next();
             if self.row.state != BlockedState::Held {
@@ -41,7 +43,9 @@ impl ComparedKey {
             }
             return true;
         }
-        if !std::mem::replace(&mut self.has_first, true) {
+
+        if !self.has_pending_event {
+            self.has_pending_event = true;
             self.row.first = event.seq;
         }
         self.row.waiting += i64::from(!is_counted);
@@ -49,56 +53,69 @@ impl ComparedKey {
     }
 }
 
-/// The settlement that the lane's last holder would have saved.
+/// Compares a lane's state with its destination's ledger, which is ahead after a crash. Returns the settlement that the
+/// lane's last holder would have saved; `None` if there is nothing to save.
 pub fn unsaved(
     store: &dyn StoredState,
     lease: &Lease,
-    applied: &AppliedEvents,
+    ledger: &AppliedEvents,
 ) -> Result<Option<Settlement>, StoreError> {
     let _snapshot = store.begin_read("comparing a ledger with its cursor")?;
     let history = RoutingHistory::load(store)?;
-    let is_ours = |at: &super::LanePosition| (&*at.destination, at.lane) == (&*lease.destination, lease.lane);
-    let Some((at, route)) = history.open().find(|(at, _)| is_ours(at)) else { return Ok(None) };
-    let lane = LaneView::load(store, at)?;
-    let mut saved = Settlement { acked_above: lane.state.acked_above.clone(), durable: true, ..Settlement::default() };
-    let (mut keys, mut delivered) = (BTreeMap::<&OrderingGroup, ComparedKey>::new(), BTreeMap::<Arc<str>, i64>::new());
-    let newest = applied.newest();
-    each_event(store, lane.floor(), newest.max(lane.top()), |envelope| {
+    let is_leased = |lane: &LanePosition| *lane.destination == *lease.destination && lane.lane == lease.lane;
+    let Some((lane, route)) = history.open_routes().find(|(lane, _)| is_leased(lane)) else { return Ok(None) };
+    let lane_view = LaneView::load(store, lane)?;
+
+    let mut settlement =
+        Settlement { acked_above: lane_view.state.acked_above.clone(), durable: true, ..Settlement::default() };
+    let mut blocked_keys = BTreeMap::<&OrderingGroup, ComparedKey>::new();
+    let mut delivered_by_topic = BTreeMap::<Arc<str>, i64>::new();
+    let ledger_end = ledger.newest();
+    scan_events(store, lane_view.settled_through(), ledger_end.max(lane_view.last_passed_seq()), |envelope| {
         let event = envelope.event();
-        let is_passed = lane.has_passed(event.seq);
-        let takes = route.accepts(&event) && !lane.state.decisions.replayed.contains(&event.seq);
-        // A watermark passes a scheduled event without applying it. Its gaps say nothing about events that are for others.
-        let is_covered = if takes {
-            applied.alone(event.seq) || (applied.covers(&event) && event.deliver_after.is_none())
+        let is_passed = lane_view.has_passed(event.seq);
+        let is_for_lane = route.accepts(&event) && !lane_view.state.decisions.replayed.contains(&event.seq);
+
+        // A watermark passes a scheduled event without applying it. Its gaps say nothing about events for others.
+        let is_covered_by_ledger = if is_for_lane {
+            let is_applied_out_of_order = ledger.alone(event.seq);
+            is_applied_out_of_order || (ledger.covers(&event) && event.deliver_after.is_none())
         } else {
-            event.seq <= newest
+            event.seq <= ledger_end
         };
-        let is_delivered = match lane.key_of(&event).filter(|_| takes) {
-            _ if !is_passed && !is_covered => return Ok(ControlFlow::Continue(())),
-            Some((line, row)) => {
-                let key = keys.entry(line).or_insert_with(|| ComparedKey { row: row.clone(), has_first: false });
-                key.settles(&event, is_passed, applied)
-            }
-            None => takes && !is_passed,
-        };
-        if !is_passed {
-            saved.acked_above.insert(event.seq);
-            saved.added.unrouted += i64::from(!takes);
+        if !is_passed && !is_covered_by_ledger {
+            return Ok(ControlFlow::Continue(()));
         }
-        if is_delivered {
-            saved.added.delivered += 1;
-            *delivered.entry(event.topic).or_default() += 1;
+
+        let is_newly_delivered = match lane_view.blocked_group_of(&event).filter(|_| is_for_lane) {
+            Some((group, row)) => blocked_keys
+                .entry(group)
+                .or_insert_with(|| ComparedKey { row: row.clone(), has_pending_event: false })
+                .try_settle(&event, is_passed, ledger),
+            None => is_for_lane && !is_passed,
+        };
+
+        if !is_passed {
+            settlement.acked_above.insert(event.seq);
+            settlement.added.unrouted += i64::from(!is_for_lane);
+        }
+        if is_newly_delivered {
+            settlement.added.delivered += 1;
+            *delivered_by_topic.entry(event.topic).or_default() += 1;
         }
         Ok(ControlFlow::Continue(()))
     })?;
-    for (line, ComparedKey { row, has_first }) in keys {
-        if !has_first && row.waiting == 0 && row.state != BlockedState::Held {
-            saved.released.push(line.clone());
-        } else if lane.state.blocked.get(line) != Some(&row) {
-            saved.blocked.push((line.clone(), row));
+
+    for (group, ComparedKey { row, has_pending_event }) in blocked_keys {
+        if !has_pending_event && row.waiting == 0 && row.state != BlockedState::Held {
+            settlement.released.push(group.clone());
+        } else if lane_view.state.blocked.get(group) != Some(&row) {
+            settlement.blocked.push((group.clone(), row));
         }
     }
-    (saved.acked, saved.delivered) = (saved.acked_above.advance(lane.state.acked), delivered.into_iter().collect());
-    let has_news = saved.added.total() > 0 || !saved.blocked.is_empty();
-    Ok(has_news.then_some(saved))
+    settlement.acked = settlement.acked_above.advance(lane_view.state.acked);
+    settlement.delivered = delivered_by_topic.into_iter().collect();
+
+    let has_changes = settlement.added.total() > 0 || !settlement.blocked.is_empty();
+    Ok(has_changes.then_some(settlement))
 }

@@ -7,10 +7,12 @@ use std::ops::ControlFlow;
 
 use litepost_core::{Event, Seq};
 
-use super::group::{ChangingLane, members};
+use super::group::{ChangingLane, configured_lanes};
 use super::lane::LaneView;
-use super::routes::RoutingHistory;
-use super::{ConfiguredDestination, StoredState, detached_at, each_event, first, gains, receivers, topics, writers};
+use super::routes::{LaneRoute, RoutingHistory};
+use super::{
+    ConfiguredDestination, StoredState, detachment_seq, first, gains, receivers, scan_events, topics, writers,
+};
 use crate::lanes::StartPosition;
 use crate::{StoreError, clock};
 
@@ -25,120 +27,165 @@ pub struct OlderEvents {
     pub events: u64,
 }
 
-/// Counts them for each sink of `wanted` that `is_asked` accepts.
+/// Counts the older events that each new or changed sink would receive under `configs`, for the sinks that
+/// `is_selected` accepts. An event is older if some lane has passed it.
 pub fn older_events(
     store: &dyn StoredState,
-    wanted: &[ConfiguredDestination],
-    is_asked: &dyn Fn(&str) -> bool,
+    configs: &[ConfiguredDestination],
+    is_selected: &dyn Fn(&str) -> bool,
 ) -> Result<Vec<OlderEvents>, StoreError> {
     let _snapshot = store.begin_read("counting older events")?;
-    let history = history_under(store, wanted)?;
-    let (differences, mut found) = (receivers::differences(store, &history, wanted)?, Vec::new());
-    let last = history.lanes.iter().map(|at| at.acked).max().unwrap_or_default();
-    for own in wanted.iter().filter(|own| !own.routing.statements_only && !own.routing.topics.is_internal()) {
-        let name = &own.routing.destination;
+    let history = history_at_startup(store, configs)?;
+    let differences = receivers::find_differences(store, &history, configs)?;
+    let max_cursor = history.lanes.iter().map(|lane| lane.acked).max().unwrap_or_default();
+
+    let mut counts = Vec::new();
+    let sinks = configs.iter().filter(|config| !config.routing.statements_only && !config.routing.topics.is_internal());
+    for sink in sinks {
+        let name = &sink.routing.destination;
         let is_renamed = differences.renames.iter().any(|rename| rename.to == *name);
-        if is_renamed || !differences.changed.contains(name) || !is_asked(name) {
+        if is_renamed || !differences.changed.contains(name) || !is_selected(name) {
             continue;
         }
+
         let is_new = history.lanes_of(name).next().is_none();
-        let mut events = if is_new { of_new_sink(store, (&history, wanted), own, last)? } else { 0 };
-        for member in members(&history, wanted).filter(|lane| lane.at.destination == *name && lane.changes_filter()) {
-            events += of_lane(store, (&history, wanted), member, last)?;
+        let mut event_count =
+            if is_new { count_for_new_sink(store, (&history, configs), sink, max_cursor)? } else { 0 };
+        let lanes = configured_lanes(&history, configs).filter(|member| member.lane.destination == *name);
+        for lane in lanes.filter(ChangingLane::changes_filter) {
+            event_count += count_for_changing_lane(store, (&history, configs), lane, max_cursor)?;
         }
-        found.extend((events > 0).then(|| OlderEvents { destination: name.clone(), is_new, events }));
+
+        if event_count > 0 {
+            counts.push(OlderEvents { destination: name.clone(), is_new, events: event_count });
+        }
     }
-    Ok(found)
+    Ok(counts)
 }
 
-/// The new sinks of `wanted` that take a topic from another sink, and that `start = "continue"` would make its successor.
-pub fn would_continue(store: &dyn StoredState, wanted: &[ConfiguredDestination]) -> Result<Vec<String>, StoreError> {
+/// The new sinks that take a topic from another sink, and that `start = "continue"` would make its successor.
+pub fn would_continue(store: &dyn StoredState, configs: &[ConfiguredDestination]) -> Result<Vec<String>, StoreError> {
     let _snapshot = store.begin_read("comparing the configuration with the outbox")?;
-    let (history, mut found) = (history_under(store, wanted)?, Vec::new());
-    let (known, renames) = ((&history, wanted), receivers::differences(store, &history, wanted)?.renames);
-    let last = history.lanes.iter().map(|at| at.acked).max().unwrap_or_default();
-    for own in wanted.iter().filter(|own| own.profile.receiver.is_some() && !own.continues) {
-        let name = &own.routing.destination;
-        if history.lanes_of(name).next().is_some() || renames.iter().any(|rename| rename.to == *name) {
+    let history = history_at_startup(store, configs)?;
+    let renames = receivers::find_differences(store, &history, configs)?.renames;
+    let max_cursor = history.lanes.iter().map(|lane| lane.acked).max().unwrap_or_default();
+
+    let count_older_events =
+        |sink: &ConfiguredDestination| count_for_new_sink(store, (&history, configs), sink, max_cursor);
+    let count_open_predecessors = |sink: &ConfiguredDestination| {
+        let patterns = topics::patterns(&sink.routing.topics);
+        // A sink succeeds only the routes that have its receiver, so no further lane qualifies.
+        let predecessors = writers::predecessor_routes_where(store, (&history, configs), sink, &patterns, |_| false);
+        predecessors.map(|routes| routes.iter().filter(|route| route.is_open()).count())
+    };
+
+    let mut names = Vec::new();
+    for sink in configs.iter().filter(|config| config.profile.receiver.is_some() && !config.continues) {
+        let name = &sink.routing.destination;
+        let is_registered = history.lanes_of(name).next().is_some();
+        if is_registered || renames.iter().any(|rename| rename.to == *name) {
             continue;
         }
-        let [plain, continued] = [false, true].map(|continues| ConfiguredDestination {
-            start: StartPosition::Earliest,
-            continues,
-            ..own.clone()
-        });
-        let givers = |heir: &ConfiguredDestination| {
-            let former = writers::former_where(store, known, heir, &topics::patterns(&own.routing.topics), |_| false);
-            former.map(|former| former.iter().filter(|old| old.is_open()).count())
-        };
-        // The topic may have been given up by an earlier edit.
-        let gets_fewer = || Ok(of_new_sink(store, known, &continued, last)? < of_new_sink(store, known, &plain, last)?);
-        let has_ended_routes = history.recorded().iter().any(|route| route.through.is_some());
-        let is_late_move: Result<bool, StoreError> = if has_ended_routes { gets_fewer() } else { Ok(false) };
-        if givers(&continued)? > if own.start == StartPosition::Now { 0 } else { givers(&plain)? } || is_late_move? {
-            found.push(name.clone());
+
+        let plain_sink = ConfiguredDestination { start: StartPosition::Earliest, continues: false, ..sink.clone() };
+        let continuing_sink = ConfiguredDestination { start: StartPosition::Earliest, continues: true, ..sink.clone() };
+
+        // The topic may have been given up by an earlier edit, whose route is closed.
+        let compare_counts = || Ok(count_older_events(&continuing_sink)? < count_older_events(&plain_sink)?);
+        let has_closed_routes = history.recorded_routes().iter().any(LaneRoute::is_closed);
+        let would_get_fewer_events: Result<bool, StoreError> =
+            if has_closed_routes { compare_counts() } else { Ok(false) };
+
+        let predecessors_if_continuing = count_open_predecessors(&continuing_sink)?;
+        let predecessors_as_configured =
+            if sink.start == StartPosition::Now { 0 } else { count_open_predecessors(&plain_sink)? };
+        if predecessors_if_continuing > predecessors_as_configured || would_get_fewer_events? {
+            names.push(name.clone());
         }
     }
-    Ok(found)
+    Ok(names)
 }
 
 /// The routes that a relay with this configuration would begin with.
-fn history_under(store: &dyn StoredState, wanted: &[ConfiguredDestination]) -> Result<RoutingHistory, StoreError> {
-    let history = RoutingHistory::load(store)?.with_profiles(wanted);
-    let first = first::routes(store, &history, wanted)?;
-    Ok(history.with(first))
+fn history_at_startup(
+    store: &dyn StoredState,
+    configs: &[ConfiguredDestination],
+) -> Result<RoutingHistory, StoreError> {
+    let history = RoutingHistory::load(store)?.with_profiles(configs);
+    let initial_routes = first::initial_routes(store, &history, configs)?;
+    Ok(history.with_routes(initial_routes))
 }
 
-fn of_new_sink(
+/// Counts the events up to `last_seq` that a new sink would receive, apart from a backlog that it inherits.
+fn count_for_new_sink(
     store: &dyn StoredState,
-    known: (&RoutingHistory, &[ConfiguredDestination]),
-    own: &ConfiguredDestination,
-    last: Seq,
+    (history, configs): (&RoutingHistory, &[ConfiguredDestination]),
+    sink: &ConfiguredDestination,
+    last_seq: Seq,
 ) -> Result<u64, StoreError> {
-    let first_time = match own.start {
+    let start_time = match sink.start {
         StartPosition::Now => return Ok(0),
         StartPosition::At(time) => Some(time),
         StartPosition::Earliest => None,
     };
-    let former = writers::former_where(store, known, own, &topics::patterns(&own.routing.topics), |_| false)?;
-    count(store, (detached_at(store, &own.routing)?, last), |event| {
-        own.routing.takes(event)
-            && first_time.is_none_or(|time| event.created_at >= time)
-            && !former.iter().any(|old| old.accounts_for(event))
+
+    let filter = &sink.routing;
+    let patterns = topics::patterns(&filter.topics);
+    // A sink succeeds only the routes that have its receiver, so no further lane qualifies.
+    let predecessors = writers::predecessor_routes_where(store, (history, configs), sink, &patterns, |_| false)?;
+
+    // A detached copy does not deliver the events of its original.
+    let scan_after = detachment_seq(store, filter)?;
+    count_events(store, (scan_after, last_seq), |event| {
+        filter.takes(event)
+            && start_time.is_none_or(|time| event.created_at >= time)
+            && !predecessors.iter().any(|predecessor| predecessor.has_settled_or_hands_over(event))
     })
 }
 
-fn of_lane(
+/// Counts the older events that a lane would gain with its configured filter, apart from a backlog that it inherits.
+fn count_for_changing_lane(
     store: &dyn StoredState,
-    known: (&RoutingHistory, &[ConfiguredDestination]),
-    member: ChangingLane<'_>,
-    last: Seq,
+    (history, configs): (&RoutingHistory, &[ConfiguredDestination]),
+    changing_lane: ChangingLane<'_>,
+    last_seq: Seq,
 ) -> Result<u64, StoreError> {
-    let (lane, former) =
-        (LaneView::load(store, member.at)?, writers::former(store, known, member.at, &member.gained())?);
-    let queued = match gains::plan(store, known, (&lane, member.route), (member.next, &former), clock::wall()) {
-        Ok(plan) => plan.queued,
+    let ChangingLane { lane, route: old_route, config, .. } = changing_lane;
+    let new_filter = &config.routing;
+    let lane_view = LaneView::load(store, lane)?;
+    let predecessors = writers::predecessor_routes(store, (history, configs), lane, &changing_lane.gained_patterns())?;
+
+    let now = clock::wall();
+    let plan = gains::plan_change(store, (history, configs), (&lane_view, old_route), (config, &predecessors), now);
+    let queued_seqs = match plan {
+        Ok(plan) => plan.queued_seqs,
         // The relay reports what the change waits for.
         Err(StoreError::Refused { .. }) => return Ok(0),
         Err(error) => return Err(error),
     };
-    let after = queued.first().map_or(lane.state.acked, |first| first.prev().min(lane.state.acked));
-    count(store, (after.max(detached_at(store, &member.next.routing)?), last.max(lane.top())), |event| {
-        let is_ahead = lane.owns(event) && !lane.has_passed(event.seq) && !member.route.accepts(event);
-        ((is_ahead && member.next.routing.takes(event)) || queued.binary_search(&event.seq).is_ok())
-            && !former.iter().any(|old| old.accounts_for(event))
+
+    let cursor = lane_view.state.acked;
+    let before_first_gain = queued_seqs.first().map_or(cursor, |seq| seq.prev().min(cursor));
+    // A detached copy does not deliver the events of its original.
+    let scan_after = before_first_gain.max(detachment_seq(store, new_filter)?);
+
+    count_events(store, (scan_after, last_seq.max(lane_view.last_passed_seq())), |event| {
+        let is_ahead = lane_view.owns(event) && !lane_view.has_passed(event.seq);
+        let is_gained_ahead = is_ahead && !old_route.accepts(event) && new_filter.takes(event);
+        let is_gained = is_gained_ahead || queued_seqs.binary_search(&event.seq).is_ok();
+        is_gained && !predecessors.iter().any(|predecessor| predecessor.has_settled_or_hands_over(event))
     })
 }
 
-fn count(
+fn count_events(
     store: &dyn StoredState,
-    (after, last): (Seq, Seq),
-    counts: impl Fn(&Event) -> bool,
+    (after_seq, last_seq): (Seq, Seq),
+    should_count: impl Fn(&Event) -> bool,
 ) -> Result<u64, StoreError> {
-    let mut events = 0;
-    each_event(store, after, last, |envelope| {
-        events += u64::from(counts(&envelope.event()));
+    let mut count = 0;
+    scan_events(store, after_seq, last_seq, |envelope| {
+        count += u64::from(should_count(&envelope.event()));
         Ok(ControlFlow::Continue(()))
     })?;
-    Ok(events)
+    Ok(count)
 }

@@ -12,7 +12,7 @@ use crate::meta;
 
 const DOING: &str = "comparing the configuration with the outbox";
 
-/// What is stored of a destination beside its filter, because it matters after the destination has left the configuration.
+/// The settings that are stored beside a destination's filter, because they matter after it has left the configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DestinationProfile {
     /// For a sink without a ledger, a hash of its type, `start` and address.
@@ -24,7 +24,7 @@ pub struct DestinationProfile {
 }
 
 impl DestinationProfile {
-    pub(super) fn has_receiver_of(&self, other: &Self) -> bool {
+    pub(super) fn has_same_receiver(&self, other: &Self) -> bool {
         self.receiver.is_some() && self.receiver == other.receiver
     }
 }
@@ -49,17 +49,22 @@ pub struct ReceiverDifferences {
     pub changed: Vec<String>,
 }
 
-/// See [`crate::LaneWrite::compare`].
-pub fn compare(store: &dyn StoredState, wanted: &[ConfiguredDestination]) -> Result<ReceiverDifferences, StoreError> {
+/// Stores the configured profiles of the registered destinations, and returns the other differences between the
+/// configuration and the outbox. See [`crate::LaneWrite::compare`].
+pub fn compare(store: &dyn StoredState, configs: &[ConfiguredDestination]) -> Result<ReceiverDifferences, StoreError> {
     let snapshot = store.begin_read(DOING)?;
     let history = RoutingHistory::load(store)?;
-    let differences = differences(store, &history, wanted)?;
+    let differences = find_differences(store, &history, configs)?;
     snapshot.commit()?;
-    let is_outdated = |route: &&LaneRoute| profile_of(route, wanted) != route.profile;
-    if history.recorded().iter().any(|route| is_outdated(&route)) {
+
+    let is_outdated = |route: &&LaneRoute| expected_profile(route, configs) != route.profile;
+    if history.recorded_routes().iter().any(|route| is_outdated(&route)) {
         let tx = store.begin_write(DOING)?;
-        for route in RoutingHistory::load(store)?.recorded().iter().filter(is_outdated) {
-            routes::update(store, (route.destination(), route.lane), |routes| refresh(routes, wanted))?;
+        // The routes may have changed since the snapshot.
+        for route in RoutingHistory::load(store)?.recorded_routes().iter().filter(is_outdated) {
+            routes::update_lane_routes(store, (route.destination(), route.lane), |routes| {
+                refresh_profiles(routes, configs);
+            })?;
         }
         tx.commit()?;
     }
@@ -67,76 +72,102 @@ pub fn compare(store: &dyn StoredState, wanted: &[ConfiguredDestination]) -> Res
 }
 
 /// Gives routes the profiles that the configuration shows them to have.
-pub(super) fn refresh(routes: &mut [LaneRoute], wanted: &[ConfiguredDestination]) {
+pub(super) fn refresh_profiles(routes: &mut [LaneRoute], configs: &[ConfiguredDestination]) {
     for route in routes {
-        route.profile = profile_of(route, wanted);
+        route.profile = expected_profile(route, configs);
     }
 }
 
-/// Releases up to 0.1.2 stored no receiver. Like a first filter, the configured one is assumed.
-fn profile_of(route: &LaneRoute, wanted: &[ConfiguredDestination]) -> DestinationProfile {
-    let Some(own) = ConfiguredDestination::find(wanted, route.destination()).filter(|_| route.forgotten.is_none())
-    else {
-        return route.profile.clone();
-    };
-    if route.through.is_none() && route.has_filter_of(&own.routing) {
-        return own.profile.clone();
+/// The profile that a route should store: the configured one if the route is open and has the configured filter, and
+/// otherwise its own.
+fn expected_profile(route: &LaneRoute, configs: &[ConfiguredDestination]) -> DestinationProfile {
+    let config = ConfiguredDestination::find(configs, route.destination()).filter(|_| !route.is_forgotten());
+    let Some(config) = config else { return route.profile.clone() };
+    if route.is_open() && route.has_filter(&config.routing) {
+        return config.profile.clone();
     }
-    let assumed = || own.profile.receiver.clone().filter(|_| !route.routing.statements_only);
-    DestinationProfile { receiver: route.profile.receiver.clone().or_else(assumed), ..route.profile }
+
+    // Releases up to 0.1.2 stored no receiver. As with a first filter, the configured one is assumed.
+    let assumed_receiver = || config.profile.receiver.clone().filter(|_| !route.is_sql());
+    DestinationProfile { receiver: route.profile.receiver.clone().or_else(assumed_receiver), ..route.profile }
 }
 
-/// The renames that `wanted` implies. Only reads.
-pub fn renames(store: &dyn StoredState, wanted: &[ConfiguredDestination]) -> Result<Vec<SinkRename>, StoreError> {
-    Ok(differences(store, &RoutingHistory::load(store)?, wanted)?.renames)
+/// The renames that `configs` implies. Only reads.
+pub fn renames(store: &dyn StoredState, configs: &[ConfiguredDestination]) -> Result<Vec<SinkRename>, StoreError> {
+    Ok(find_differences(store, &RoutingHistory::load(store)?, configs)?.renames)
 }
 
-pub(super) fn differences(
+/// Finds the configured destinations that are renamed sinks, and those that are new or have another filter.
+pub(super) fn find_differences(
     store: &dyn StoredState,
     history: &RoutingHistory,
-    wanted: &[ConfiguredDestination],
+    configs: &[ConfiguredDestination],
 ) -> Result<ReceiverDifferences, StoreError> {
-    let (mut found, has_history) = (ReceiverDifferences::default(), history.lanes.iter().any(|at| at.acked.0 > 0));
-    for own in wanted {
-        let to = &own.routing.destination;
-        let is_new = history.lanes_of(to).next().is_none();
-        let is_free = |from: &&str| found.renames.iter().all(|other| other.from != *from);
-        if is_new && let Some(from) = replaced(history, wanted, own).filter(is_free) {
-            let is_contested = store.setting(&meta::renamed_by_relay(to))?.is_some()
-                && history.lanes_of(from).all(|at| at.pause.is_none());
-            found.renames.push(SinkRename { from: from.to_owned(), to: to.clone(), is_contested });
+    let has_passed_events = history.lanes.iter().any(|lane| lane.acked.0 > 0);
+    let mut differences = ReceiverDifferences::default();
+
+    for config in configs {
+        let name = &config.routing.destination;
+        let is_new = history.lanes_of(name).next().is_none();
+
+        let is_unclaimed = |old_name: &&str| differences.renames.iter().all(|rename| rename.from != *old_name);
+        if is_new && let Some(old_name) = find_replaced_sink(history, configs, config).filter(is_unclaimed) {
+            // This rename would undo that of a relay with another configuration.
+            let was_renamed_away = store.setting(&meta::renamed_by_relay(name))?.is_some();
+            let is_contested = was_renamed_away && history.lanes_of(old_name).all(|lane| lane.pause.is_none());
+            differences.renames.push(SinkRename { from: old_name.to_owned(), to: name.clone(), is_contested });
         }
-        let differs = history.open().any(|(at, route)| at.destination == *to && !route.has_filter_of(&own.routing));
-        found.changed.extend((has_history && (is_new || differs)).then(|| to.clone()));
+
+        let has_other_filter =
+            history.open_routes().any(|(lane, route)| lane.destination == *name && !route.has_filter(&config.routing));
+        if has_passed_events && (is_new || has_other_filter) {
+            differences.changed.push(name.clone());
+        }
     }
-    Ok(found)
+    Ok(differences)
 }
 
-/// The removed sink with the receiver and filter of `own`, unless another removed one has sent it some of the same topics.
-fn replaced<'a>(
+/// The name of the removed sink that has the receiver and filter of `new_sink`, unless another removed sink has sent
+/// that receiver some of the same topics.
+fn find_replaced_sink<'a>(
     history: &'a RoutingHistory,
-    wanted: &[ConfiguredDestination],
-    own: &ConfiguredDestination,
+    configs: &[ConfiguredDestination],
+    new_sink: &ConfiguredDestination,
 ) -> Option<&'a str> {
-    let patterns = topics::patterns(&own.routing.topics);
-    let mut candidates = history.open().filter(|(at, route)| {
-        ConfiguredDestination::find(wanted, &at.destination).is_none()
-            && route.profile.has_receiver_of(&own.profile)
-            && topics::overlap(&topics::patterns(&route.routing.topics), &patterns)
+    let patterns = topics::patterns(&new_sink.routing.topics);
+    let mut candidates = history.open_routes().filter(|(lane, route)| {
+        let is_removed = ConfiguredDestination::find(configs, &lane.destination).is_none();
+        is_removed
+            && route.profile.has_same_receiver(&new_sink.profile)
+            && topics::overlap(&topics::patterns(&route.filter.topics), &patterns)
     });
-    let from = &*candidates.next()?.0.destination;
-    let is_same = |route: &LaneRoute| route.has_filter_of(&own.routing) && route.profile.has_receiver_of(&own.profile);
-    let is_only = candidates.all(|(at, _)| at.destination == from);
-    (is_only && history.lanes_of(from).all(|at| !at.has_ledger && history.route_of(at).is_some_and(is_same)))
-        .then_some(from)
+
+    let (first_lane, _) = candidates.next()?;
+    let old_name = &*first_lane.destination;
+    let is_only_candidate = candidates.all(|(lane, _)| lane.destination == old_name);
+    if !is_only_candidate {
+        return None;
+    }
+
+    let matches_new_sink =
+        |route: &LaneRoute| route.has_filter(&new_sink.routing) && route.profile.has_same_receiver(&new_sink.profile);
+    let all_lanes_match = history
+        .lanes_of(old_name)
+        .all(|lane| !lane.has_ledger && history.open_route_of(lane).is_some_and(matches_new_sink));
+    all_lanes_match.then_some(old_name)
 }
 
 /// Records who has made a rename. A running relay takes its sink back from another relay, but not from an operator.
-pub(crate) fn note_rename(store: &dyn StoredState, from: &str, to: &str, by_relay: bool) -> Result<(), StoreError> {
-    store.delete_setting(&meta::renamed_by_relay(to))?;
-    if by_relay {
-        store.save_setting(&meta::renamed_by_relay(from), to)
+pub(crate) fn note_rename(
+    store: &dyn StoredState,
+    old_name: &str,
+    new_name: &str,
+    is_by_relay: bool,
+) -> Result<(), StoreError> {
+    store.delete_setting(&meta::renamed_by_relay(new_name))?;
+    if is_by_relay {
+        store.save_setting(&meta::renamed_by_relay(old_name), new_name)
     } else {
-        store.delete_setting(&meta::renamed_by_relay(from))
+        store.delete_setting(&meta::renamed_by_relay(old_name))
     }
 }

@@ -8,15 +8,15 @@ use litepost_core::{Seq, SeqRanges};
 
 use super::lane::LaneView;
 use super::routes::{self, LaneRoute, RoutingHistory};
-use super::{LanePosition, StoredState, each_event, topics};
+use super::{LanePosition, StoredState, scan_events, topics};
 use crate::StoreError;
 
 const DOING: &str = "moving the cursor of a removed sink";
 
 /// The most events that one call passes in one lane.
-const STEP_EVENTS: i64 = 10_000;
+const MAX_EVENTS_PER_STEP: i64 = 10_000;
 
-/// What [`pass_removed`] has found.
+/// The result of [`pass_removed`].
 #[derive(Clone, Debug, Default)]
 pub struct RemovedSinkReport {
     /// The destinations that no relay holds, and that keep events from being pruned.
@@ -27,67 +27,85 @@ pub struct RemovedSinkReport {
     pub more: bool,
 }
 
-/// Advances the lanes of the destinations that are not among `configured`, as far as the fastest configured one.
-pub fn pass_removed(store: &dyn StoredState, configured: &[String]) -> Result<RemovedSinkReport, StoreError> {
-    let (kept, mut removed): (Vec<_>, Vec<_>) =
-        store.lane_positions()?.into_iter().partition(|at| configured.contains(&at.destination));
-    let cursors = || kept.iter().map(|at| at.acked);
-    let (slowest, fastest) = (cursors().min().unwrap_or_default(), cursors().max().unwrap_or_default());
-    let mut found = RemovedSinkReport::default();
-    if removed.is_empty() {
-        return Ok(found);
+/// Advances the cursors of the sinks that are no longer configured past the events of other topics, so that those can
+/// be pruned. They go at most as far as the fastest configured lane.
+pub fn pass_removed(store: &dyn StoredState, configured_names: &[String]) -> Result<RemovedSinkReport, StoreError> {
+    let (configured_lanes, mut removed_lanes): (Vec<_>, Vec<_>) =
+        store.lane_positions()?.into_iter().partition(|lane| configured_names.contains(&lane.destination));
+    let slowest_cursor = configured_lanes.iter().map(|lane| lane.acked).min().unwrap_or_default();
+    let fastest_cursor = configured_lanes.iter().map(|lane| lane.acked).max().unwrap_or_default();
+    let mut report = RemovedSinkReport::default();
+    if removed_lanes.is_empty() {
+        return Ok(report);
     }
-    let (version, history) = (routes::routes_version(store)?, RoutingHistory::load(store)?);
-    for lanes in removed.chunk_by(|one, other| one.destination == other.destination) {
-        if lanes.iter().all(|at| is_unpaused_sink(&history, at))
-            && (lanes.iter().any(LanePosition::is_held) || has_empty_change(store, &history, &lanes[0].destination)?)
-        {
-            found.unreleased.extend_from_slice(lanes);
+
+    let routes_version = routes::routes_version(store)?;
+    let history = RoutingHistory::load(store)?;
+
+    // If its relay is gone, a removed sink's lease or unfinished filter change must be ended for it.
+    for lanes in removed_lanes.chunk_by(|lane, next_lane| lane.destination == next_lane.destination) {
+        let needs_release = lanes.iter().all(|lane| is_unpaused_sink(&history, lane))
+            && (lanes.iter().any(LanePosition::is_held) || has_empty_change(store, &history, &lanes[0].destination)?);
+        if needs_release {
+            report.unreleased.extend_from_slice(lanes);
         }
     }
-    removed.retain(|at| at.acked < fastest && !at.is_held());
-    let mut passes = Vec::new();
-    for at in &removed {
-        let route = history.route_of(at);
+
+    removed_lanes.retain(|lane| lane.acked < fastest_cursor && !lane.is_held());
+    let mut advances = Vec::new();
+    for lane in &removed_lanes {
+        let route = history.open_route_of(lane);
         // `litepost replicate` needs no configuration.
-        if route.is_some_and(|route| route.routing.topics.is_internal()) {
+        let is_replica = route.is_some_and(|route| route.filter.topics.is_internal());
+        if is_replica {
             continue;
         }
-        let route = route.filter(|route| may_pass(&history, at, route));
-        let pass = route.map(|route| CursorAdvance::plan(store, at, route, fastest)).transpose()?;
-        let is_partial = pass.as_ref().is_some_and(|pass| pass.events == STEP_EVENTS);
-        let is_behind = pass.as_ref().map_or(at.acked, |pass| pass.acked) < slowest;
-        found.more |= is_partial;
-        if is_behind && !is_partial && found.blocking.last() != Some(&at.destination) {
-            found.blocking.push(at.destination.clone());
+
+        let route = route.filter(|route| may_advance_cursor(&history, lane, route));
+        let advance = route.map(|route| CursorAdvance::plan(store, lane, route, fastest_cursor)).transpose()?;
+        let is_partial = advance.as_ref().is_some_and(|advance| advance.passed_count == MAX_EVENTS_PER_STEP);
+        let new_cursor = advance.as_ref().map_or(lane.acked, |advance| advance.cursor);
+        let blocks_pruning = new_cursor < slowest_cursor && !is_partial;
+
+        report.more |= is_partial;
+        if blocks_pruning && report.blocking.last() != Some(&lane.destination) {
+            report.blocking.push(lane.destination.clone());
         }
-        passes.extend(pass.filter(|pass| pass.events > 0));
+        advances.extend(advance.filter(|advance| advance.passed_count > 0));
     }
-    // Each step would make the plan of that change stale, and nothing is pruned during it anyway.
-    if history.in_force().any(|route| route.stopped.is_some()) {
-        found.more = false;
-    } else if !passes.is_empty() {
-        write(store, version, &passes)?;
+
+    // Each write would make the plan of a filter change stale, and nothing is pruned during one anyway.
+    let is_filter_changing = history.routes_in_force().any(|route| route.stopped_under_token.is_some());
+    if is_filter_changing {
+        report.more = false;
+    } else if !advances.is_empty() {
+        save_advances(store, routes_version, &advances)?;
     }
-    Ok(found)
+    Ok(report)
 }
 
-fn is_unpaused_sink(history: &RoutingHistory, at: &LanePosition) -> bool {
-    let is_sink = |route: &LaneRoute| !route.routing.statements_only && !route.routing.topics.is_internal();
-    !at.has_ledger && at.pause.is_none() && history.route_of(at).is_none_or(is_sink)
+/// Whether the lane is not paused, has no ledger, and is not known to belong to a SQL destination or a replica.
+fn is_unpaused_sink(history: &RoutingHistory, lane: &LanePosition) -> bool {
+    let is_sink = |route: &LaneRoute| !route.is_sql() && !route.filter.topics.is_internal();
+    !lane.has_ledger && lane.pause.is_none() && history.open_route_of(lane).is_none_or(is_sink)
 }
 
 /// Whether the sink waits for a change of filters, and has never been owed an event.
 fn has_empty_change(store: &dyn StoredState, history: &RoutingHistory, destination: &str) -> Result<bool, StoreError> {
-    let routes = || history.of_present(destination);
-    if !routes().any(LaneRoute::is_changing)
-        || routes().any(|route| route.through.is_some() || !route.routing.topics.is_empty())
-    {
+    let routes = || history.unforgotten_routes_of(destination);
+    let is_changing = routes().any(LaneRoute::is_changing);
+    let may_have_had_topics = routes().any(|route| route.is_closed() || !route.filter.topics.is_empty());
+    if !is_changing || may_have_had_topics {
         return Ok(false);
     }
-    history
-        .lanes_of(destination)
-        .try_fold(true, |is_empty, at| Ok(is_empty && LaneView::load(store, at)?.state.blocked.is_empty()))
+
+    // The change may have queued events already, which appear as blocked keys.
+    for lane in history.lanes_of(destination) {
+        if !LaneView::load(store, lane)?.state.blocked.is_empty() {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 /// Clears the marks of a change that has given a removed sink nothing, because they suspend all pruning. Does nothing if somebody
@@ -104,57 +122,85 @@ pub fn withdraw_empty_change(
     if !is_unused || !has_empty_change(store, &history, destination)? {
         return Ok(false);
     }
-    for route in history.of_present(destination) {
-        routes::save(store, &LaneRoute { is_new: false, stopped: None, ..route.clone() })?;
+
+    for route in history.unforgotten_routes_of(destination) {
+        routes::save_route(store, &LaneRoute { is_new: false, stopped_under_token: None, ..route.clone() })?;
     }
     tx.commit().map(|()| true)
 }
 
-/// A ledger may be ahead of the cursor. A move empties a filter with a `*`, which then no longer shows the sink's backlog.
-fn may_pass(history: &RoutingHistory, at: &LanePosition, route: &LaneRoute) -> bool {
+/// Whether it is safe to advance a removed destination's cursor past the events that its stored filter does not take.
+fn may_advance_cursor(history: &RoutingHistory, lane: &LanePosition, route: &LaneRoute) -> bool {
+    // A ledger may be ahead of the cursor.
+    let is_sink_without_ledger = !lane.has_ledger && !route.is_sql();
+    let is_changing = route.is_changing() || lane.is_changing_lanes();
+    // Moving a topic away removes a whole `*` pattern, after which the filter no longer shows the sink's backlog.
     let has_wildcard =
-        |route: &LaneRoute| topics::patterns(&route.routing.topics).iter().any(|topic| topic.contains('*'));
-    let (is_plain_sink, is_changing) =
-        (!at.has_ledger && !route.routing.statements_only, route.is_changing() || at.is_changing_lanes());
-    is_plain_sink && !is_changing && !history.of_present(&at.destination).any(has_wildcard)
+        |route: &LaneRoute| topics::patterns(&route.filter.topics).iter().any(|pattern| pattern.contains('*'));
+
+    is_sink_without_ledger && !is_changing && !history.unforgotten_routes_of(&lane.destination).any(has_wildcard)
 }
 
 /// The new cursor of one lane.
 struct CursorAdvance<'a> {
-    at: &'a LanePosition,
-    acked: Seq,
-    above: SeqRanges,
-    events: i64,
+    lane: &'a LanePosition,
+    cursor: Seq,
+    acked_above: SeqRanges,
+    passed_count: i64,
 }
 
 impl<'a> CursorAdvance<'a> {
-    /// Stops at the first event that the lane takes, and at a gap in the log.
-    fn plan(store: &dyn StoredState, at: &'a LanePosition, route: &LaneRoute, last: Seq) -> Result<Self, StoreError> {
-        let lane = LaneView::load(store, at)?;
-        let (mut above, mut next, mut events) = (lane.state.acked_above.clone(), at.acked.next(), 0);
-        each_event(store, at.acked, last, |envelope| {
-            let is_new = !lane.has_passed(next);
-            if envelope.seq() != next || events == STEP_EVENTS || (is_new && route.accepts(&envelope.event())) {
+    /// Plans moving the cursor towards `last_seq`. Stops at the first event that the lane takes, and at a gap.
+    fn plan(
+        store: &dyn StoredState,
+        lane: &'a LanePosition,
+        route: &LaneRoute,
+        last_seq: Seq,
+    ) -> Result<Self, StoreError> {
+        let lane_view = LaneView::load(store, lane)?;
+        let mut acked_above = lane_view.state.acked_above.clone();
+        let mut expected_seq = lane.acked.next();
+        let mut passed_count = 0;
+
+        scan_events(store, lane.acked, last_seq, |envelope| {
+            let was_passed = lane_view.has_passed(expected_seq);
+            let is_gap = envelope.seq() != expected_seq;
+            if is_gap || passed_count == MAX_EVENTS_PER_STEP || (!was_passed && route.accepts(&envelope.event())) {
                 return Ok(ControlFlow::Break(()));
             }
-            above.insert(next);
-            (next, events) = (next.next(), events + i64::from(is_new));
+
+            acked_above.insert(expected_seq);
+            expected_seq = expected_seq.next();
+            passed_count += i64::from(!was_passed);
             Ok(ControlFlow::Continue(()))
         })?;
-        Ok(Self { at, acked: above.advance(at.acked), above, events })
+
+        let cursor = acked_above.advance(lane.acked);
+        Ok(Self { lane, cursor, acked_above, passed_count })
     }
 }
 
-/// Writes nothing if a route has changed since `version`, or somebody has taken one of the lanes since it was read.
-fn write(store: &dyn StoredState, version: i64, passes: &[CursorAdvance<'_>]) -> Result<(), StoreError> {
+/// Saves the new cursors, unless a route has changed or somebody has taken one of the lanes since they were read.
+fn save_advances(
+    store: &dyn StoredState,
+    expected_routes_version: i64,
+    advances: &[CursorAdvance<'_>],
+) -> Result<(), StoreError> {
     let tx = store.begin_write(DOING)?;
-    let state = |at: &LanePosition| (at.destination.clone(), at.lane, at.token, at.acked, at.passed_over);
-    let current: Vec<_> = store.lane_positions()?.iter().map(state).collect();
-    if routes::routes_version(store)? != version || !passes.iter().all(|pass| current.contains(&state(pass.at))) {
+    let state_of =
+        |lane: &LanePosition| (lane.destination.clone(), lane.lane, lane.token, lane.acked, lane.passed_over);
+    let current_states: Vec<_> = store.lane_positions()?.iter().map(state_of).collect();
+    let is_stale = routes::routes_version(store)? != expected_routes_version
+        || !advances.iter().all(|advance| current_states.contains(&state_of(advance.lane)));
+    if is_stale {
         return Ok(());
     }
-    passes.iter().try_for_each(|pass| store.pass_over(pass.at, pass.acked, &pass.above, pass.events))?;
+
+    for advance in advances {
+        store.pass_over(advance.lane, advance.cursor, &advance.acked_above, advance.passed_count)?;
+    }
+
     // A change of filters may have been planned from the old cursors.
-    routes::touch(store)?;
+    routes::increment_version(store)?;
     tx.commit()
 }

@@ -6,7 +6,7 @@
 use litepost_core::Millis;
 
 use super::routes::RoutingHistory;
-use super::{StoredState, retention, set};
+use super::{StoredState, retention, save_setting};
 use crate::StoreError;
 use crate::meta;
 
@@ -14,7 +14,7 @@ const DOING: &str = "restarting the retention of unrouted events";
 
 /// Whether a destination other than a replica is registered.
 pub fn has_event_destination(store: &dyn StoredState) -> Result<bool, StoreError> {
-    Ok(RoutingHistory::load(store)?.in_force().any(|route| !route.routing.topics.is_internal()))
+    Ok(RoutingHistory::load(store)?.routes_in_force().any(|route| !route.filter.topics.is_internal()))
 }
 
 /// How long unrouted events are kept at present; `None` for ever.
@@ -26,17 +26,22 @@ fn is_retention_suspended(store: &dyn StoredState) -> Result<bool, StoreError> {
     Ok(store.setting(meta::UNROUTED_SUSPENDED)?.is_some())
 }
 
-/// Suspends or restarts the retention, as the registered destinations require. True while it is suspended.
+/// Suspends the retention of unrouted events while all destinations are replicas, and restarts it once there is another
+/// one. Returns whether it is suspended.
 pub(super) fn update_retention(store: &dyn StoredState, now: Millis) -> Result<bool, StoreError> {
-    let (suspended, history) = (is_retention_suspended(store)?, RoutingHistory::load(store)?);
-    if history.in_force().all(|route| route.routing.topics.is_internal()) {
-        let has_replica = history.in_force().next().is_some();
-        if has_replica && !suspended {
-            set(store, meta::UNROUTED_SUSPENDED, &1)?;
+    let was_suspended = is_retention_suspended(store)?;
+    let history = RoutingHistory::load(store)?;
+
+    let all_are_replicas = history.routes_in_force().all(|route| route.filter.topics.is_internal());
+    if all_are_replicas {
+        let has_replica = history.routes_in_force().next().is_some();
+        if has_replica && !was_suspended {
+            save_setting(store, meta::UNROUTED_SUSPENDED, &1)?;
         }
-        return Ok(has_replica || suspended);
+        return Ok(has_replica || was_suspended);
     }
-    if suspended {
+
+    if was_suspended {
         let tx = store.begin_write(DOING)?;
         store.restart_retention(now)?;
         store.delete_setting(meta::UNROUTED_SUSPENDED)?;

@@ -9,28 +9,38 @@ pub(super) fn patterns(filter: &TopicFilter) -> Vec<String> {
     serde_json::from_str(&filter.to_text()).unwrap_or_default()
 }
 
-/// The patterns under which `ours` may take an event that `theirs` does not.
-pub(super) fn only_in(ours: &DestinationFilter, theirs: &DestinationFilter) -> Vec<String> {
-    let (mut found, shared) = (patterns(&ours.topics), patterns(&theirs.topics));
-    if (&ours.headers, ours.statements_only) == (&theirs.headers, theirs.statements_only) {
-        found.retain(|pattern| !shared.contains(pattern) && (pattern.contains('*') || !theirs.topics.matches(pattern)));
+/// The patterns under which `filter` may take an event that `other_filter` does not.
+pub(super) fn difference(filter: &DestinationFilter, other_filter: &DestinationFilter) -> Vec<String> {
+    let mut extra_patterns = patterns(&filter.topics);
+    let other_patterns = patterns(&other_filter.topics);
+
+    let differs_only_in_topics =
+        filter.headers == other_filter.headers && filter.statements_only == other_filter.statements_only;
+    if differs_only_in_topics {
+        let is_covered_by_other = |pattern: &String| {
+            other_patterns.contains(pattern) || (!pattern.contains('*') && other_filter.topics.matches(pattern))
+        };
+        extra_patterns.retain(|pattern| !is_covered_by_other(pattern));
     }
-    found
+    extra_patterns
 }
 
-/// The patterns of `ours` that its destination gives up in `wanted`.
-pub(super) fn lost(ours: &DestinationFilter, wanted: &[ConfiguredDestination]) -> Vec<String> {
-    let kept = ConfiguredDestination::find(wanted, &ours.destination);
-    kept.map_or_else(|| patterns(&ours.topics), |kept| only_in(ours, &kept.routing))
+/// The patterns of `filter` that its destination gives up in `configs`: all of them if it is no longer configured.
+pub(super) fn lost_patterns(filter: &DestinationFilter, configs: &[ConfiguredDestination]) -> Vec<String> {
+    let config = ConfiguredDestination::find(configs, &filter.destination);
+    config.map_or_else(|| patterns(&filter.topics), |config| difference(filter, &config.routing))
 }
 
 /// Whether some topic may match a pattern of both lists.
-pub(super) fn overlap(ours: &[String], theirs: &[String]) -> bool {
-    let covers = |pattern: &str, other: &str| match pattern.split_once('*') {
-        Some((prefix, _)) if other.contains('*') => other.starts_with(prefix),
-        _ => matches(pattern, other),
+pub(super) fn overlap(patterns: &[String], other_patterns: &[String]) -> bool {
+    let may_cover = |pattern: &str, other_pattern: &str| match pattern.split_once('*') {
+        // Two wildcard patterns are compared by prefix only, which errs towards an overlap.
+        Some((prefix, _)) if other_pattern.contains('*') => other_pattern.starts_with(prefix),
+        _ => matches(pattern, other_pattern),
     };
-    ours.iter().any(|ours| theirs.iter().any(|theirs| covers(ours, theirs) || covers(theirs, ours)))
+    patterns
+        .iter()
+        .any(|pattern| other_patterns.iter().any(|other| may_cover(pattern, other) || may_cover(other, pattern)))
 }
 
 pub(super) fn matches(pattern: &str, topic: &str) -> bool {

@@ -11,9 +11,10 @@ use litepost_core::statement::STATEMENT_KIND;
 use litepost_core::{Millis, REPLICATION_TOPIC, Seq, TopicFilter};
 use serde_json::json;
 
-use super::routes::{self, RoutingHistory};
+use super::routes::{self, LaneRoute, RoutingHistory};
 use super::{
-    BAD_SETTING, DEFAULT_RETAIN_UNROUTED_MS, DistinctEventKinds, EventEnvelope, StoredState, each_event, number, set,
+    BAD_SETTING, DEFAULT_RETAIN_UNROUTED_MS, DistinctEventKinds, EventEnvelope, StoredState, read_number, save_setting,
+    scan_events,
 };
 use crate::StoreError;
 use crate::lanes::{AsideCleanupReport, DestinationFilter};
@@ -24,13 +25,13 @@ use crate::snapshot::TopicCount;
 const DOING: &str = "checking for unrouted events";
 
 /// Events read in one step, without the write lock.
-const READ_MAX: usize = 10_000;
+const MAX_READS_PER_STEP: usize = 10_000;
 /// Rows written in one step.
-const WRITE_MAX: usize = 500;
+const MAX_WRITES_PER_STEP: usize = 500;
 /// Positions whose dead letters are read at once.
-const DEAD_AHEAD: i64 = 500;
+const DEAD_LETTER_READ_AHEAD: i64 = 500;
 /// Events that a summary of a format 1 file reads.
-const COUNT_MAX: usize = 100_000;
+const MAX_READS_PER_SUMMARY: usize = 100_000;
 
 /// How far events have been checked, and against which version of the routing history.
 #[derive(Clone, Copy, Debug)]
@@ -52,34 +53,36 @@ pub fn retention(store: &dyn StoredState) -> Result<Option<i64>, StoreError> {
     }
 }
 
-/// Sets [`retention`].
-pub fn set_retention(store: &dyn StoredState, keep_ms: Option<i64>) -> Result<(), StoreError> {
-    if retention(store)? == keep_ms {
+/// Sets the [`retention`] of unrouted events; `None` keeps them for ever.
+pub fn set_retention(store: &dyn StoredState, retention_ms: Option<i64>) -> Result<(), StoreError> {
+    if retention(store)? == retention_ms {
         return Ok(());
     }
-    set(store, meta::RETAIN_UNROUTED_MS, &keep_ms.map_or_else(|| "never".to_owned(), |ms| ms.to_string()))
+
+    let value = retention_ms.map_or_else(|| "never".to_owned(), |ms| ms.to_string());
+    save_setting(store, meta::RETAIN_UNROUTED_MS, &value)
 }
 
-/// How far the check has got.
-pub(super) fn checked_upto(store: &dyn StoredState) -> Result<Seq, StoreError> {
-    number(store, meta::ROUTED_UPTO).map(Seq)
+/// The position that the check for unrouted events has reached.
+pub(super) fn checked_through(store: &dyn StoredState) -> Result<Seq, StoreError> {
+    read_number(store, meta::ROUTED_UPTO).map(Seq)
 }
 
-/// Has the events after `after` checked again.
-pub(super) fn check_again(store: &dyn StoredState, after: Seq) -> Result<(), StoreError> {
-    if number(store, meta::ROUTED_UPTO)? > after.0 { set(store, meta::ROUTED_UPTO, &after.0) } else { Ok(()) }
+/// Moves the check for unrouted events back, so that it reads the events after `seq` again.
+pub(super) fn recheck_after(store: &dyn StoredState, seq: Seq) -> Result<(), StoreError> {
+    if checked_through(store)? > seq { save_setting(store, meta::ROUTED_UPTO, &seq.0) } else { Ok(()) }
 }
 
 /// Tells routed events from unrouted ones.
 struct UnroutedClassifier<'a> {
     store: &'a dyn StoredState,
     history: RoutingHistory,
-    /// See [`RoutingHistory::start_after`].
-    start_after: Seq,
-    /// By topic, [`RoutingHistory::routed_after`] for business events and for statements.
-    routed_after: HashMap<String, [Seq; 2]>,
+    /// See [`RoutingHistory::earliest_start`].
+    earliest_start: Seq,
+    /// Caches [`RoutingHistory::always_routed_after`], for business events and for statements.
+    routed_after_by_topic: HashMap<String, [Seq; 2]>,
     /// How far dead letters were read, and the positions of the last read.
-    dead: (Seq, Vec<Seq>),
+    dead_letter_cache: (Seq, Vec<Seq>),
 }
 
 impl<'a> UnroutedClassifier<'a> {
@@ -87,238 +90,314 @@ impl<'a> UnroutedClassifier<'a> {
         let history = RoutingHistory::load(store)?;
         Ok(Self {
             store,
-            start_after: history.start_after(),
+            earliest_start: history.earliest_start(),
             history,
-            routed_after: HashMap::new(),
-            dead: Default::default(),
+            routed_after_by_topic: HashMap::new(),
+            dead_letter_cache: Default::default(),
         })
     }
 
-    /// The furthest cursor.
-    fn end(&self) -> Seq {
-        self.history.lanes.iter().map(|at| at.acked).max().unwrap_or_default()
+    fn max_cursor(&self) -> Seq {
+        self.history.lanes.iter().map(|lane| lane.acked).max().unwrap_or_default()
     }
 
-    /// Whether some destination has taken every event from `after` to the slowest cursor, so that none has to be read. The pattern
-    /// `*` does not match reserved topics, so that destination must not have passed over any event.
-    fn routes_everything(&self, after: Seq) -> bool {
-        let all = TopicFilter::all();
-        let takes = |routing: &DestinationFilter| {
-            !routing.statements_only
-                && routing.topics == all
-                && self.history.lanes_of(&routing.destination).all(|at| at.passed_over == 0)
+    /// Whether some destination has taken every event from `after_seq` to the slowest cursor, so none has to be read.
+    fn is_everything_routed(&self, after_seq: Seq) -> bool {
+        let all_topics = TopicFilter::all();
+        // The pattern `*` does not match reserved topics, so the destination must not have passed over any event.
+        let takes_everything = |filter: &DestinationFilter| {
+            !filter.statements_only
+                && filter.topics == all_topics
+                && self.history.lanes_of(&filter.destination).all(|lane| lane.passed_over == 0)
         };
-        self.history.routed_after(takes) <= after.max(self.start_after)
+        self.history.always_routed_after(takes_everything) <= after_seq.max(self.earliest_start)
     }
 
     /// The position after which every event of this topic and type is routed.
-    fn routed_after(&mut self, topic: &str, kind: &str) -> Seq {
+    fn always_routed_after(&mut self, topic: &str, kind: &str) -> Seq {
         if topic == REPLICATION_TOPIC && self.history.may_have_replica() {
             return Seq::ZERO;
         }
-        if !self.routed_after.contains_key(topic) {
-            let after = |statement: bool| {
-                let history = &self.history;
-                history.routed_after(|routing| (statement || !routing.statements_only) && routing.topics.matches(topic))
-            };
-            let after = [after(false), after(true)];
-            self.routed_after.insert(topic.to_owned(), after);
+
+        if !self.routed_after_by_topic.contains_key(topic) {
+            let takes_topic = |filter: &DestinationFilter| filter.topics.matches(topic);
+            let business_event_seq =
+                self.history.always_routed_after(|filter| !filter.statements_only && takes_topic(filter));
+            let statement_seq = self.history.always_routed_after(takes_topic);
+            self.routed_after_by_topic.insert(topic.to_owned(), [business_event_seq, statement_seq]);
         }
-        self.routed_after[topic][usize::from(kind.is_empty() || kind == STATEMENT_KIND)]
+
+        let [business_event_seq, statement_seq] = self.routed_after_by_topic[topic];
+        let is_statement = kind.is_empty() || kind == STATEMENT_KIND;
+        if is_statement { statement_seq } else { business_event_seq }
     }
 
-    /// How far the events of `from..=end` are routed by their topics and types alone, if the store can list those.
-    fn routed_upto(&mut self, from: Seq, end: Seq) -> Result<Option<Seq>, StoreError> {
-        let Some(DistinctEventKinds { kinds, last }) = self.store.kinds_after(from, end)? else { return Ok(None) };
-        Ok(kinds.iter().all(|(topic, kind)| self.routed_after(topic, kind) <= from).then_some(last))
+    /// The position up to which the events of a range are routed, judging by their distinct topics and types alone.
+    /// `None` if the store cannot list those, or one of them may be unrouted.
+    fn routed_by_topic_through(&mut self, after_seq: Seq, last_seq: Seq) -> Result<Option<Seq>, StoreError> {
+        let Some(DistinctEventKinds { kinds, last: last_listed_seq }) = self.store.kinds_after(after_seq, last_seq)?
+        else {
+            return Ok(None);
+        };
+
+        let all_are_routed = kinds.iter().all(|(topic, kind)| self.always_routed_after(topic, kind) <= after_seq);
+        Ok(all_are_routed.then_some(last_listed_seq))
     }
 
+    /// Whether some destination took the event, or will.
     fn is_routed(&mut self, envelope: &dyn EventEnvelope) -> Result<bool, StoreError> {
-        if envelope.seq() > self.routed_after(&envelope.topic(), &envelope.kind()) {
+        if envelope.seq() > self.always_routed_after(&envelope.topic(), &envelope.kind()) {
             return Ok(true);
         }
+
         let event = envelope.event();
-        // A replay names its destination, and a dead letter proves that there was one.
-        Ok(event.only_for.is_some()
-            || (!self.history.is_abandoned(&event)
-                && (self.history.takers(&event).count() > 0 || self.is_dead_letter(event.seq)?)))
+        // A replay names its destination.
+        if event.only_for.is_some() {
+            return Ok(true);
+        }
+        // A statement that its SQL destination gave up is unrouted, even if a sink takes it.
+        if self.history.is_abandoned(&event) {
+            return Ok(false);
+        }
+
+        // A dead letter proves that the event had a destination.
+        Ok(self.history.routes_taking(&event).count() > 0 || self.is_dead_letter(event.seq)?)
     }
 
-    /// Events must be asked for in order.
+    /// Whether any destination has a dead letter of the event. Reads ahead, so calls must be in order of `seq`.
     fn is_dead_letter(&mut self, seq: Seq) -> Result<bool, StoreError> {
-        if seq > self.dead.0 {
-            let last = Seq(seq.0.saturating_add(DEAD_AHEAD));
-            self.dead = (last, self.store.dead_positions(None, seq.prev(), last)?);
+        let (cached_through, dead_seqs) = &mut self.dead_letter_cache;
+        if seq > *cached_through {
+            let last_seq = Seq(seq.0.saturating_add(DEAD_LETTER_READ_AHEAD));
+            *dead_seqs = self.store.dead_positions(None, seq.prev(), last_seq)?;
+            *cached_through = last_seq;
         }
-        Ok(self.dead.1.contains(&seq))
+        Ok(dead_seqs.contains(&seq))
     }
 }
 
 /// The events whose record changes: position, topic, and whether a destination takes the event now.
 type UnroutedChanges = Vec<(Seq, String, bool)>;
 
-/// Checks the next events, unless the check has reached `needed` already. Also returns whether a change is unfinished.
-fn check(store: &dyn StoredState, needed: Seq, now: Millis) -> Result<(UnroutedCheckpoint, bool), StoreError> {
+/// Checks the next events and records the unrouted ones, unless the check has reached `target_seq` already. Returns
+/// how far it has got, and whether a filter change is unfinished.
+fn check_next_events(
+    store: &dyn StoredState,
+    target_seq: Seq,
+    now: Millis,
+) -> Result<(UnroutedCheckpoint, bool), StoreError> {
     let snapshot = store.begin_read(DOING)?;
-    let (from, classifier) = (checked_upto(store)?, UnroutedClassifier::new(store)?);
-    let mut checked = UnroutedCheckpoint { upto: from, version: routes::routes_version(store)?, more: false };
+    let start_seq = checked_through(store)?;
+    let classifier = UnroutedClassifier::new(store)?;
+    let mut checkpoint = UnroutedCheckpoint { upto: start_seq, version: routes::routes_version(store)?, more: false };
+
     // Version 0.1.1 leaves every lane of a format 1 file marked as new.
-    let is_changing = store.can_set_aside()? && classifier.history.in_force().any(routes::LaneRoute::is_changing);
-    let findings = if from < needed { find(store, classifier, &mut checked)? } else { None };
+    let is_format_1 = !store.can_set_aside()?;
+    let is_filter_changing = !is_format_1 && classifier.history.routes_in_force().any(LaneRoute::is_changing);
+
+    let findings =
+        if start_seq < target_seq { classify_next_events(store, classifier, &mut checkpoint)? } else { None };
     snapshot.commit()?;
-    let Some(findings) = findings.filter(|_| checked.upto > from) else { return Ok((checked, is_changing)) };
+    let has_advanced = checkpoint.upto > start_seq;
+    let Some(findings) = findings.filter(|_| has_advanced) else { return Ok((checkpoint, is_filter_changing)) };
+
     let tx = store.begin_write(DOING)?;
-    if (number(store, meta::ROUTED_UPTO)?, routes::routes_version(store)?) != (from.0, checked.version) {
-        return Ok((UnroutedCheckpoint { upto: Seq::ZERO, more: true, ..checked }, is_changing));
+    let is_stale = (checked_through(store)?, routes::routes_version(store)?) != (start_seq, checkpoint.version);
+    if is_stale {
+        // Nothing may be deleted until the step is repeated.
+        return Ok((UnroutedCheckpoint { upto: Seq::ZERO, more: true, ..checkpoint }, is_filter_changing));
     }
+
     store.record_unrouted(&findings, now)?;
-    set(store, meta::ROUTED_UPTO, &checked.upto.0)?;
+    save_setting(store, meta::ROUTED_UPTO, &checkpoint.upto.0)?;
     tx.commit()?;
-    Ok((checked, is_changing))
+    Ok((checkpoint, is_filter_changing))
 }
 
-/// Advances `checked`. `None` if nothing had to be read, in which case progress is not worth a write either.
-fn find(
+/// Advances `checkpoint` over the next events, and returns those that have become unrouted or routed. `None` if no
+/// event had to be read, in which case the progress is not worth a write either.
+fn classify_next_events(
     store: &dyn StoredState,
     mut classifier: UnroutedClassifier<'_>,
-    checked: &mut UnroutedCheckpoint,
+    checkpoint: &mut UnroutedCheckpoint,
 ) -> Result<Option<UnroutedChanges>, StoreError> {
-    let (from, available, drops) = (checked.upto, store.can_set_aside()?, retention(store)? == Some(0));
-    let end = classifier.end().max(from);
-    let recorded = if available { recorded_after(store, from)? } else { BTreeMap::new() };
-    checked.upto = end;
-    if recorded.is_empty() && drops {
-        return Ok(None);
+    let after_seq = checkpoint.upto;
+    let can_record_unrouted = store.can_set_aside()?;
+    let drops_unrouted = retention(store)? == Some(0);
+    let last_seq = classifier.max_cursor().max(after_seq);
+    let records = if can_record_unrouted { load_unrouted_records(store, after_seq)? } else { BTreeMap::new() };
+    checkpoint.upto = last_seq;
+
+    // If no earlier record needs an update, it may be unnecessary to read each event.
+    if records.is_empty() {
+        if drops_unrouted {
+            return Ok(None);
+        }
+        if classifier.is_everything_routed(after_seq) {
+            let min_cursor = classifier.history.lanes.iter().map(|lane| lane.acked).min().unwrap_or_default();
+            checkpoint.upto = min_cursor.max(after_seq);
+            return Ok(None);
+        }
+        if let Some(routed_through) = classifier.routed_by_topic_through(after_seq, last_seq)? {
+            checkpoint.upto = routed_through;
+            checkpoint.more = routed_through < last_seq;
+            return Ok(Some(UnroutedChanges::default()));
+        }
     }
-    if recorded.is_empty() && classifier.routes_everything(from) {
-        checked.upto = classifier.history.lanes.iter().map(|at| at.acked).min().unwrap_or_default().max(from);
-        return Ok(None);
-    }
-    let (mut findings, mut read) = (UnroutedChanges::default(), 0);
-    if recorded.is_empty()
-        && let Some(last) = classifier.routed_upto(from, end)?
-    {
-        (checked.upto, checked.more) = (last, last < end);
-        return Ok(Some(findings));
-    }
-    each_event(store, from, end, |envelope| {
+
+    let mut findings = UnroutedChanges::default();
+    let mut read_count = 0;
+    scan_events(store, after_seq, last_seq, |envelope| {
         let seq = envelope.seq();
-        if read == READ_MAX || findings.len() == WRITE_MAX {
-            (checked.upto, checked.more) = (seq.prev(), true);
+        if read_count == MAX_READS_PER_STEP || findings.len() == MAX_WRITES_PER_STEP {
+            checkpoint.upto = seq.prev();
+            checkpoint.more = true;
             return Ok(ControlFlow::Break(()));
         }
-        read += 1;
-        let was_taken = recorded.get(&seq).copied();
-        if was_taken.is_none() && (drops || seq <= classifier.start_after) {
+        read_count += 1;
+
+        let is_recorded_as_routed = records.get(&seq).copied();
+        let needs_no_record = drops_unrouted || seq <= classifier.earliest_start;
+        if is_recorded_as_routed.is_none() && needs_no_record {
             return Ok(ControlFlow::Continue(()));
         }
-        let taken = classifier.is_routed(envelope)?;
-        if !taken && !available {
-            checked.upto = seq.prev();
+
+        let is_routed = classifier.is_routed(envelope)?;
+        if !is_routed && !can_record_unrouted {
+            // Pruning never passes the checkpoint, so this keeps the event.
+            checkpoint.upto = seq.prev();
             return Ok(ControlFlow::Break(()));
         }
-        if taken != was_taken.unwrap_or(true) {
-            findings.push((seq, envelope.topic().into_owned(), taken));
+
+        // An event without a record counts as routed.
+        if is_routed != is_recorded_as_routed.unwrap_or(true) {
+            findings.push((seq, envelope.topic().into_owned(), is_routed));
         }
         Ok(ControlFlow::Continue(()))
     })?;
     Ok(Some(findings))
 }
 
-/// The recorded events that one step can meet, and whether each is taken.
-fn recorded_after(store: &dyn StoredState, after: Seq) -> Result<BTreeMap<Seq, bool>, StoreError> {
-    let (most, mut recorded) = (i64::try_from(READ_MAX).unwrap_or(i64::MAX), BTreeMap::new());
-    store.each_unrouted(after, most, &mut |seq, _, taken| {
-        recorded.insert(seq, taken);
+/// The events after `after_seq` that were recorded as unrouted, as many as one step can read, and whether a destination
+/// has taken each since.
+fn load_unrouted_records(store: &dyn StoredState, after_seq: Seq) -> Result<BTreeMap<Seq, bool>, StoreError> {
+    let limit = i64::try_from(MAX_READS_PER_STEP).unwrap_or(i64::MAX);
+    let mut records = BTreeMap::new();
+    store.each_unrouted(after_seq, limit, &mut |seq, _, is_taken| {
+        records.insert(seq, is_taken);
     })?;
-    Ok(recorded)
+    Ok(records)
 }
 
-/// Takes up to `steps` steps of checking, until `needed` is reached or no step gets further.
-fn check_some(
+/// Checks for unrouted events until `target_seq` is reached, no step gets further, or no steps are left. The returned
+/// checkpoint is the limit for pruning.
+fn check_in_steps(
     store: &dyn StoredState,
-    needed: Seq,
-    mut steps: u32,
+    target_seq: Seq,
+    mut steps_left: u32,
     now: Millis,
 ) -> Result<UnroutedCheckpoint, StoreError> {
     loop {
-        let (checked, is_changing) = check(store, needed, now)?;
-        steps = steps.saturating_sub(1);
-        if !checked.more || checked.upto >= needed || steps == 0 {
+        let (checkpoint, is_filter_changing) = check_next_events(store, target_seq, now)?;
+        steps_left = steps_left.saturating_sub(1);
+
+        if !checkpoint.more || checkpoint.upto >= target_seq || steps_left == 0 {
             // A rewind needs the events that a stopped destination has lost.
-            let keeps_all = is_changing || store.lane_positions()?.iter().any(|lane| lane.has_lost_data);
-            return Ok(if keeps_all { UnroutedCheckpoint { upto: Seq::ZERO, ..checked } } else { checked });
+            let must_keep_all = is_filter_changing || store.lane_positions()?.iter().any(|lane| lane.has_lost_data);
+            return Ok(if must_keep_all { UnroutedCheckpoint { upto: Seq::ZERO, ..checkpoint } } else { checkpoint });
         }
     }
 }
 
-/// Checks events until `needed` is reached or no step gets further.
-pub fn check_upto(store: &dyn StoredState, needed: Seq, now: Millis) -> Result<UnroutedCheckpoint, StoreError> {
-    check_some(store, needed, u32::MAX, now)
+/// Checks for unrouted events until `target_seq` is reached or no step gets further.
+pub fn check_upto(store: &dyn StoredState, target_seq: Seq, now: Millis) -> Result<UnroutedCheckpoint, StoreError> {
+    check_in_steps(store, target_seq, u32::MAX, now)
 }
 
-/// Takes up to `steps` steps each of checking events and of ending their retention. Deletes no event.
+/// Checks for unrouted events, then expires the records of those whose retention has ended, in up to `max_steps` steps
+/// each. Deletes no event.
 pub fn tend(
     store: &dyn StoredState,
-    steps: u32,
+    max_steps: u32,
     now: Millis,
 ) -> Result<(AsideCleanupReport, UnroutedCheckpoint), StoreError> {
-    let checked = check_some(store, Seq(i64::MAX), steps, now)?;
-    let mut tended = AsideCleanupReport { more: checked.more, ..AsideCleanupReport::default() };
-    if !store.can_set_aside()?
-        || super::replicas::update_retention(store, now)?
-        || checked.more
-        || checked.upto == Seq::ZERO
-    {
-        return Ok((tended, checked));
+    let checkpoint = check_in_steps(store, Seq(i64::MAX), max_steps, now)?;
+    let mut report = AsideCleanupReport { more: checkpoint.more, ..AsideCleanupReport::default() };
+
+    let can_record_unrouted = store.can_set_aside()?;
+    if !can_record_unrouted {
+        return Ok((report, checkpoint));
     }
-    for _ in 0..steps {
-        let (1.., dropped) = expire(store, checked.version, now)? else { break };
-        tended.dropped += dropped;
-        tended.more = true;
+
+    let is_retention_suspended = super::replicas::update_retention(store, now)?;
+    let must_keep_all = checkpoint.upto == Seq::ZERO;
+    if is_retention_suspended || checkpoint.more || must_keep_all {
+        return Ok((report, checkpoint));
     }
-    Ok((tended, checked))
+
+    for _ in 0..max_steps {
+        let (expired_count, dropped_count) = expire_records(store, checkpoint.version, now)?;
+        if expired_count == 0 {
+            break;
+        }
+        report.dropped += dropped_count;
+        report.more = true;
+    }
+    Ok((report, checkpoint))
 }
 
-/// Ends the retention of some events, unless the routes have changed since `version`. Returns how many rows went, and how many
-/// of the events nobody had taken.
-fn expire(store: &dyn StoredState, version: i64, now: Millis) -> Result<(usize, usize), StoreError> {
-    let Some(keep_ms) = retention(store)? else { return Ok((0, 0)) };
-    let cutoff = Millis(now.0.saturating_sub(keep_ms));
-    if !store.has_unrouted_since(cutoff)? {
+/// Deletes some records of unrouted events whose retention has ended, unless the routes have changed. Returns how many
+/// it has deleted, and how many of their events no destination had taken.
+fn expire_records(
+    store: &dyn StoredState,
+    expected_routes_version: i64,
+    now: Millis,
+) -> Result<(usize, usize), StoreError> {
+    let Some(retention_ms) = retention(store)? else { return Ok((0, 0)) };
+    let cutoff = Millis(now.0.saturating_sub(retention_ms));
+    let has_expired_records = store.has_unrouted_since(cutoff)?;
+    if !has_expired_records {
         return Ok((0, 0));
     }
+
     let tx = store.begin_write(DOING)?;
-    if routes::routes_version(store)? != version {
+    if routes::routes_version(store)? != expected_routes_version {
         return Ok((0, 0));
     }
-    let ended = store.delete_unrouted_since(cutoff)?;
-    let mut dropped: BTreeMap<&str, usize> = BTreeMap::new();
-    for (topic, _) in ended.iter().filter(|(_, taken)| !taken) {
-        *dropped.entry(topic).or_default() += 1;
+    let expired_records = store.delete_unrouted_since(cutoff)?;
+
+    let mut dropped_by_topic: BTreeMap<&str, usize> = BTreeMap::new();
+    for (topic, _) in expired_records.iter().filter(|(_, is_taken)| !is_taken) {
+        *dropped_by_topic.entry(topic).or_default() += 1;
     }
-    if !dropped.is_empty() {
-        let who = AuditAttribution { actor: "litepost".into(), reason: Some("retain_unrouted has passed".into()) };
-        store.write_audit(&who, "drop unrouted", &json!({ "topics": dropped }))?;
+    if !dropped_by_topic.is_empty() {
+        let attribution =
+            AuditAttribution { actor: "litepost".into(), reason: Some("retain_unrouted has passed".into()) };
+        store.write_audit(&attribution, "drop unrouted", &json!({ "topics": dropped_by_topic }))?;
     }
+
     tx.commit()?;
-    Ok((ended.len(), dropped.values().sum()))
+    Ok((expired_records.len(), dropped_by_topic.values().sum()))
 }
 
-/// Counts from where the check has stopped, in a file that cannot record unrouted events.
+/// Counts the unrouted events by topic in a file that cannot record them, from where the check for them has stopped.
 pub fn count_in_log(store: &dyn StoredState) -> Result<Vec<TopicCount>, StoreError> {
     let mut classifier = UnroutedClassifier::new(store)?;
-    let from = checked_upto(store)?.max(classifier.start_after);
-    if retention(store)? == Some(0) || classifier.routes_everything(from) {
+    let after_seq = checked_through(store)?.max(classifier.earliest_start);
+    let drops_unrouted = retention(store)? == Some(0);
+    if drops_unrouted || classifier.is_everything_routed(after_seq) {
         return Ok(Vec::new());
     }
-    let (mut topics, mut read) = (BTreeMap::<String, i64>::new(), 0);
-    each_event(store, from, classifier.end(), |envelope| {
+
+    let mut unrouted_by_topic = BTreeMap::<String, i64>::new();
+    let mut read_count = 0;
+    scan_events(store, after_seq, classifier.max_cursor(), |envelope| {
         if !classifier.is_routed(envelope)? {
-            *topics.entry(envelope.topic().into_owned()).or_default() += 1;
+            *unrouted_by_topic.entry(envelope.topic().into_owned()).or_default() += 1;
         }
-        read += 1;
-        Ok(if read < COUNT_MAX { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+        read_count += 1;
+        Ok(if read_count < MAX_READS_PER_SUMMARY { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
     })?;
-    Ok(topics.into_iter().map(|(topic, events)| TopicCount { topic, events, since: None }).collect())
+
+    Ok(unrouted_by_topic.into_iter().map(|(topic, events)| TopicCount { topic, events, since: None }).collect())
 }

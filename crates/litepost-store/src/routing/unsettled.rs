@@ -15,7 +15,7 @@ use crate::lanes::FormerAssignment;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct UnsettledLedgerRows {
     splits: Vec<StoredGeneration>,
-    /// The first pending position of each blocked key, by [`label`].
+    /// The first pending position of each blocked key, by [`group_label`].
     blocked: BTreeMap<String, i64>,
 }
 
@@ -32,43 +32,53 @@ struct StoredAssignment {
     priority: TopicFilter,
 }
 
-fn write_filter<S: serde::Serializer>(filter: &TopicFilter, to: S) -> Result<S::Ok, S::Error> {
-    to.serialize_str(&filter.to_text())
+fn write_filter<S: serde::Serializer>(filter: &TopicFilter, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(&filter.to_text())
 }
 
-fn read_filter<'de, D: serde::Deserializer<'de>>(from: D) -> Result<TopicFilter, D::Error> {
-    TopicFilter::from_text(&String::deserialize(from)?).ok_or_else(|| serde::de::Error::custom("invalid topics"))
+fn read_filter<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<TopicFilter, D::Error> {
+    let text = String::deserialize(deserializer)?;
+    TopicFilter::from_text(&text).ok_or_else(|| serde::de::Error::custom("invalid topics"))
 }
 
-fn label(line: &OrderingGroup) -> String {
-    format!("{} {}", line.kind.as_str(), line.name)
+fn group_label(group: &OrderingGroup) -> String {
+    format!("{} {}", group.kind.as_str(), group.name)
 }
 
 impl UnsettledLedgerRows {
-    /// For a lane with the lane assignment `current`, which has the number `generation`.
+    /// Captures the lane assignments under which a lane may have ledger rows, and where its blocked groups start.
+    /// `generation` is the number of its current assignment.
     pub(crate) fn new<'a>(
-        (generation, current): (i64, &LaneAssignment),
-        former: &[FormerAssignment],
-        blocked: impl Iterator<Item = (&'a OrderingGroup, &'a BlockedGroup)>,
+        (generation, current_assignment): (i64, &LaneAssignment),
+        former_assignments: &[FormerAssignment],
+        blocked_groups: impl Iterator<Item = (&'a OrderingGroup, &'a BlockedGroup)>,
     ) -> Self {
-        let former =
-            former.iter().filter(|old| old.counts).map(|old| StoredGeneration(old.generation, old.split.clone()));
-        let blocked = blocked.filter(|(_, row)| row.state != BlockedState::Scheduled);
+        // After a rewind, the events of a former assignment no longer count as applied.
+        let former_generations = former_assignments
+            .iter()
+            .filter(|assignment| assignment.counts)
+            .map(|assignment| StoredGeneration(assignment.generation, assignment.split.clone()));
+        let unscheduled_groups = blocked_groups.filter(|(_, row)| row.state != BlockedState::Scheduled);
+
         Self {
-            splits: former.chain([StoredGeneration(generation, current.clone())]).collect(),
-            blocked: blocked.map(|(line, row)| (label(line), row.first.0)).collect(),
+            splits: former_generations.chain([StoredGeneration(generation, current_assignment.clone())]).collect(),
+            blocked: unscheduled_groups.map(|(group, row)| (group_label(group), row.first.0)).collect(),
         }
     }
 
     /// The lane assignment and lane of each ledger row that could have the event.
-    pub(super) fn rows(&self, event: &Event) -> Vec<(i64, u32)> {
-        self.splits.iter().map(|StoredGeneration(number, split)| (*number, split.lane_of(event))).collect()
+    pub(super) fn candidate_rows(&self, event: &Event) -> Vec<(i64, u32)> {
+        self.splits
+            .iter()
+            .map(|StoredGeneration(generation, assignment)| (*generation, assignment.lane_of(event)))
+            .collect()
     }
 
     /// False if a watermark passes the event without applying it: it is scheduled, or its key is blocked.
     pub(super) fn is_in_order(&self, event: &Event, ordering: Ordering) -> bool {
-        let is_blocked =
-            |line: OrderingGroup| self.blocked.get(&label(&line)).is_some_and(|first| Seq(*first) <= event.seq);
+        let is_blocked = |group: OrderingGroup| {
+            self.blocked.get(&group_label(&group)).is_some_and(|first_seq| Seq(*first_seq) <= event.seq)
+        };
         event.deliver_after.is_none()
             && !is_blocked(OrderingGroup::event(event.seq))
             && !is_blocked(OrderingGroup::of(event, ordering))

@@ -11,11 +11,13 @@ use std::ops::ControlFlow;
 use litepost_core::pipeline::{BlockedGroup, OperatorDecisions};
 use litepost_core::{Event, Seq, SeqRanges, TopicFilter};
 
-use super::group::{ChangingLane, members};
+use super::group::{ChangingLane, configured_lanes};
 use super::lane::LaneView;
 use super::ranges::top;
 use super::routes::{self, LaneRoute, RoutingHistory};
-use super::{BAD_SETTING, ConfiguredDestination, LanePosition, StoredState, detached_at, each_event, set, topics};
+use super::{
+    BAD_SETTING, ConfiguredDestination, LanePosition, StoredState, detachment_seq, save_setting, scan_events, topics,
+};
 use crate::StoreError;
 use crate::lanes::{DestinationFilter, HolderInfo, StartPosition, holder_is_gone};
 use crate::lineage::state_name;
@@ -27,58 +29,81 @@ pub(super) struct FormerTableRoute<'a> {
     history: &'a RoutingHistory,
     route: &'a LaneRoute,
     /// The configured filter of its destination.
-    kept: DestinationFilter,
+    configured_filter: DestinationFilter,
     /// Its lane, if the route is open.
-    lane: Option<LaneView<'a>>,
-    /// Whether the heir has `start = "continue"`.
-    is_continued: bool,
-    /// Whether its stored receiver is the heir's, which `start = "continue"` only assumes.
-    has_heirs_receiver: bool,
-    /// The topics that another sink has taken over from it, and keeps. The heir is added beside that sink.
-    taken_over: BTreeSet<String>,
+    lane_view: Option<LaneView<'a>>,
+    /// Whether the successor has `start = "continue"`.
+    successor_continues: bool,
+    /// Whether its stored receiver is the successor's, which `start = "continue"` only assumes.
+    has_same_receiver: bool,
+    /// The topics that another sink has taken over from it, and keeps. The successor is added beside that sink.
+    topics_taken_by_others: BTreeSet<String>,
 }
 
-/// Whether a sink with `route` counts as having the receiver of `heir`.
-fn has_receiver_of(history: &RoutingHistory, route: &LaneRoute, heir: &ConfiguredDestination) -> bool {
-    route.profile.has_receiver_of(&heir.profile) || (heir.continues && history.is_plain_sink(route))
+/// Whether a sink with `route` counts as having the receiver of `successor`. Under `start = "continue"`, every sink
+/// without a ledger does.
+fn counts_as_same_receiver(history: &RoutingHistory, route: &LaneRoute, successor: &ConfiguredDestination) -> bool {
+    route.profile.has_same_receiver(&successor.profile)
+        || (successor.continues && history.is_sink_without_ledger(route))
 }
 
-/// Whether the heir of `former` passes over the event. Under `start = "continue"`, several sinks may each have had it, and it moves
-/// if any of them has it pending. But once the heir's own receiver has settled it, only a sink with that receiver can hand it over.
-pub(super) fn is_settled(former: &[FormerTableRoute<'_>], event: &Event) -> bool {
-    let is_at_receiver = || former.iter().any(|old| old.has_heirs_receiver && old.has_settled(event));
-    let hands_over = |old: &FormerTableRoute<'_>| {
-        old.is_continued && old.hands_over(event) && (old.has_heirs_receiver || !is_at_receiver())
+/// Whether one of `predecessors` has settled the event, so that their successor passes over it.
+///
+/// Under `start = "continue"`, several sinks may each have had the event, and it still moves if any of them has it
+/// pending. But once the successor's own receiver has settled it, only a sink with that receiver can hand it over.
+pub(super) fn is_settled_by(predecessors: &[FormerTableRoute<'_>], event: &Event) -> bool {
+    let is_settled_at_same_receiver =
+        || predecessors.iter().any(|route| route.has_same_receiver && route.has_settled(event));
+    let hands_event_over = |route: &FormerTableRoute<'_>| {
+        route.successor_continues
+            && route.hands_over(event)
+            && (route.has_same_receiver || !is_settled_at_same_receiver())
     };
-    former.iter().any(|old| old.has_settled(event)) && !former.iter().any(hands_over)
+
+    predecessors.iter().any(|route| route.has_settled(event)) && !predecessors.iter().any(hands_event_over)
 }
 
-/// Whether a table's move from `old` to the lane `at` follows these rules.
-fn inherits((heir, at): (&ConfiguredDestination, &LanePosition), old: &LanePosition) -> bool {
-    let is_mixed = at.has_ledger != old.has_ledger;
-    heir.routing.statements_only && if is_mixed { !heir.is_table_file } else { !at.has_ledger }
+/// Whether a SQL `successor` skips the statements that `old_lane` has settled, because at least one of the two has no
+/// ledger to show whether they share a database.
+fn inherits_progress((successor, new_lane): (&ConfiguredDestination, &LanePosition), old_lane: &LanePosition) -> bool {
+    let neither_has_ledger = !new_lane.has_ledger && !old_lane.has_ledger;
+    let only_one_has_ledger = new_lane.has_ledger != old_lane.has_ledger;
+    // In a table file of a `db_dir`, the relay itself guards a move between a ledger and a `writer_class`.
+    successor.routing.statements_only && (neither_has_ledger || (only_one_has_ledger && !successor.is_table_file))
 }
 
 /// Runs before a destination begins or ceases to keep a ledger. Fails if only that ledger shows what an interrupted relay has
 /// applied. An interruption from before the ledger is recorded, so that the destination can return to its `writer_class`.
-pub fn check_ledger_change(store: &dyn StoredState, destination: &str, has_ledger: bool) -> Result<(), StoreError> {
-    let (history, newest) = (RoutingHistory::load(store)?, store.newest_position()?);
-    if has_ledger && history.lanes_of(destination).any(|at| !at.has_ledger) {
+pub fn check_ledger_change(
+    store: &dyn StoredState,
+    destination: &str,
+    will_have_ledger: bool,
+) -> Result<(), StoreError> {
+    let history = RoutingHistory::load(store)?;
+    let log_end = store.newest_position()?;
+    if will_have_ledger && history.lanes_of(destination).any(|lane| !lane.has_ledger) {
         forget_earlier_ledger(store, destination)?;
     }
-    let is_foreign = |holder: &str| HolderInfo::of(holder) != Some(HolderInfo::current());
-    let interrupted_at = history.open().filter_map(|(at, route)| {
-        let upto = if at.holder.as_deref().is_some_and(is_foreign) { newest } else { route.doubt_upto };
-        let changes = at.destination == destination && at.has_ledger != has_ledger;
-        (changes && route.routing.statements_only && at.acked < upto).then_some(at.acked)
+
+    let is_other_process = |holder: &str| HolderInfo::of(holder) != Some(HolderInfo::current());
+    let interrupted_cursors = history.open_routes().filter_map(|(lane, route)| {
+        // A process that has not released the lane may have applied any pending statement.
+        let in_doubt_through =
+            if lane.holder.as_deref().is_some_and(is_other_process) { log_end } else { route.in_doubt_through };
+        let changes_ledger = lane.destination == destination && lane.has_ledger != will_have_ledger;
+        (changes_ledger && route.is_sql() && lane.acked < in_doubt_through).then_some(lane.acked)
     });
-    let Some(cursor) = interrupted_at.max() else { return Ok(()) };
-    let name = meta::interrupted_without_ledger(&state_name(store, destination)?);
-    if has_ledger {
+    let Some(cursor) = interrupted_cursors.max() else { return Ok(()) };
+
+    let setting_name = meta::interrupted_without_ledger(&state_name(store, destination)?);
+    if will_have_ledger {
         let tx = store.begin_write("registering a destination")?;
-        return set(store, &name, &cursor).and_then(|()| tx.commit());
+        save_setting(store, &setting_name, &cursor)?;
+        return tx.commit();
     }
-    if store.setting(&name)? == Some(cursor.to_string()) {
+
+    let was_interrupted_before_ledger = store.setting(&setting_name)? == Some(cursor.to_string());
+    if was_interrupted_before_ledger {
         return Ok(());
     }
     Err(StoreError::Refused {
@@ -89,88 +114,112 @@ pub fn check_ledger_change(store: &dyn StoredState, destination: &str, has_ledge
     })
 }
 
-/// A destination that keeps a ledger again is not expected to have its earlier one.
+/// Deletes the record of the events that a destination applied out of order. One that keeps a ledger again is not
+/// expected to have its earlier ledger.
 fn forget_earlier_ledger(store: &dyn StoredState, destination: &str) -> Result<(), StoreError> {
     if OutOfOrderRecord::read(store, destination)?.is_empty() {
         return Ok(());
     }
+
     let tx = store.begin_write("registering a destination")?;
-    OutOfOrderRecord::read(store, destination)?.delete(store).and_then(|()| tx.commit())
+    OutOfOrderRecord::read(store, destination)?.delete(store)?;
+    tx.commit()
 }
 
-/// The routes from which the lane `at` takes tables or topics over under these rules.
-pub(super) fn former<'a>(
+/// The routes from which `lane` takes some of `gained_patterns` over, and whose settled events it must not repeat.
+pub(super) fn predecessor_routes<'a>(
     store: &dyn StoredState,
-    (history, wanted): (&'a RoutingHistory, &[ConfiguredDestination]),
-    at: &LanePosition,
-    gained: &[String],
+    (history, configs): (&'a RoutingHistory, &[ConfiguredDestination]),
+    lane: &LanePosition,
+    gained_patterns: &[String],
 ) -> Result<Vec<FormerTableRoute<'a>>, StoreError> {
-    let Some(own) = ConfiguredDestination::find(wanted, &at.destination) else { return Ok(Vec::new()) };
+    let Some(successor) = ConfiguredDestination::find(configs, &lane.destination) else { return Ok(Vec::new()) };
+
     // A new Redis destination receives every stored event.
-    let is_redis =
-        !own.routing.statements_only && at.has_ledger && history.route_of(at).is_some_and(|route| !route.is_new);
-    former_where(store, (history, wanted), own, gained, |old| inherits((own, at), old) || (is_redis && old.has_ledger))
+    let is_redis = !successor.routing.statements_only && lane.has_ledger;
+    let is_existing_redis = is_redis && history.open_route_of(lane).is_some_and(|route| !route.is_new);
+    let inherits_from = |old_lane: &LanePosition| {
+        inherits_progress((successor, lane), old_lane) || (is_existing_redis && old_lane.has_ledger)
+    };
+
+    predecessor_routes_where(store, (history, configs), successor, gained_patterns, inherits_from)
 }
 
-/// The routes that give up some of `gained`, and that have the receiver of `own` or a lane for which `inherits_from` holds.
-pub(super) fn former_where<'a>(
+/// The routes of other destinations that give up some of `gained_patterns`, and that have the receiver of `successor`
+/// or a lane for which `inherits_from` holds.
+pub(super) fn predecessor_routes_where<'a>(
     store: &dyn StoredState,
-    (history, wanted): (&'a RoutingHistory, &[ConfiguredDestination]),
-    own: &ConfiguredDestination,
-    gained: &[String],
+    (history, configs): (&'a RoutingHistory, &[ConfiguredDestination]),
+    successor: &ConfiguredDestination,
+    gained_patterns: &[String],
     inherits_from: impl Fn(&LanePosition) -> bool,
 ) -> Result<Vec<FormerTableRoute<'a>>, StoreError> {
-    let mut found = Vec::new();
-    for route in history.recorded().iter().filter(|route| route.routing.statements_only == own.routing.statements_only)
-    {
-        let (name, is_same) = (route.destination(), has_receiver_of(history, route, own));
+    let gives_up_gained_topic = |route: &LaneRoute, new_filter: &DestinationFilter| {
+        topics::overlap(&topics::difference(&route.filter, new_filter), gained_patterns)
+    };
+    let is_other_sink_keeping_topics = |route: &LaneRoute| {
+        let config = ConfiguredDestination::find(configs, route.destination());
+        route.destination() != successor.routing.destination
+            && !route.is_sql()
+            && config.is_some_and(|config| {
+                config.start == StartPosition::Earliest && !gives_up_gained_topic(route, &config.routing)
+            })
+    };
+
+    let mut predecessors = Vec::new();
+    for route in history.recorded_routes().iter().filter(|route| route.is_sql() == successor.routing.statements_only) {
+        let name = route.destination();
+        let counts_as_same = counts_as_same_receiver(history, route, successor);
         // The name of a forgotten sink may now belong to another one.
-        let kept = ConfiguredDestination::find(wanted, name).filter(|_| !is_same || route.forgotten.is_none());
-        let kept = kept.map_or_else(|| routes::nothing(name), |kept| kept.routing.clone());
-        let inherits = is_same || history.lanes_of(name).any(&inherits_from);
-        if name != own.routing.destination
-            && inherits
-            && topics::overlap(&topics::only_in(&route.routing, &kept), gained)
-        {
-            let open = history.lanes_of(name).find(|other| other.lane == route.lane && route.through.is_none());
-            let has_heirs_receiver = route.profile.has_receiver_of(&own.profile);
-            let is_assumed = is_same && !has_heirs_receiver && route.through.is_some();
-            let keeps = |other: &&LaneRoute| {
-                let next = ConfiguredDestination::find(wanted, other.destination());
-                is_assumed
-                    && other.destination() != own.routing.destination
-                    && !other.routing.statements_only
-                    && next.is_some_and(|next| {
-                        next.start == StartPosition::Earliest
-                            && !topics::overlap(&topics::only_in(&other.routing, &next.routing), gained)
-                    })
-            };
-            let keepers: Vec<&LaneRoute> = history.open().map(|(_, other)| other).filter(keeps).collect();
-            found.push(FormerTableRoute {
-                is_continued: own.continues,
-                has_heirs_receiver,
-                taken_over: taken_over(store, history, &keepers)?,
-                history,
-                route,
-                kept,
-                lane: open.map(|other| LaneView::load(store, other)).transpose()?,
-            });
+        let config = ConfiguredDestination::find(configs, name).filter(|_| !counts_as_same || !route.is_forgotten());
+        let configured_filter = config.map_or_else(|| routes::match_none_filter(name), |config| config.routing.clone());
+
+        let may_inherit = counts_as_same || history.lanes_of(name).any(&inherits_from);
+        let is_predecessor =
+            name != successor.routing.destination && may_inherit && gives_up_gained_topic(route, &configured_filter);
+        if !is_predecessor {
+            continue;
         }
+
+        // If only `start = "continue"` links the successor to a closed route, another sink may have succeeded it first.
+        let has_same_receiver = route.profile.has_same_receiver(&successor.profile);
+        let may_have_other_successor = counts_as_same && !has_same_receiver && route.is_closed();
+        let other_sink_routes: Vec<&LaneRoute> = history
+            .open_routes()
+            .map(|(_, other_route)| other_route)
+            .filter(|other_route| may_have_other_successor && is_other_sink_keeping_topics(other_route))
+            .collect();
+
+        let open_lane = history.lanes_of(name).find(|lane| lane.lane == route.lane && route.is_open());
+        predecessors.push(FormerTableRoute {
+            successor_continues: successor.continues,
+            has_same_receiver,
+            topics_taken_by_others: topics_taken_over(store, history, &other_sink_routes)?,
+            history,
+            route,
+            configured_filter,
+            lane_view: open_lane.map(|lane| LaneView::load(store, lane)).transpose()?,
+        });
     }
-    Ok(found)
+    Ok(predecessors)
 }
 
-/// The topics of which one of `keepers` has passed over a stored event, because an earlier sink had settled it.
-fn taken_over(
+/// The topics of which one of `routes` has passed over a stored event, because an earlier sink had settled it.
+fn topics_taken_over(
     store: &dyn StoredState,
     history: &RoutingHistory,
-    keepers: &[&LaneRoute],
+    routes: &[&LaneRoute],
 ) -> Result<BTreeSet<String>, StoreError> {
     let mut topics = BTreeSet::new();
-    let Some(last) = keepers.iter().map(|keeper| top(&keeper.before)).max() else { return Ok(topics) };
-    each_event(store, detached_at(store, &keepers[0].routing)?, last, |envelope| {
+    let Some(last_seq) = routes.iter().map(|route| top(&route.settled_at_open)).max() else { return Ok(topics) };
+
+    // A detached copy passes over its original's events in any case.
+    let scan_after = detachment_seq(store, &routes[0].filter)?;
+    scan_events(store, scan_after, last_seq, |envelope| {
         let event = envelope.event();
-        if keepers.iter().any(|keeper| keeper.accepts(&event) && !history.is_taken_by(keeper.destination(), &event)) {
+        let was_passed_over =
+            routes.iter().any(|route| route.accepts(&event) && !history.is_taken_by(route.destination(), &event));
+        if was_passed_over {
             topics.insert(event.topic.to_string());
         }
         Ok(ControlFlow::Continue(()))
@@ -178,107 +227,131 @@ fn taken_over(
     Ok(topics)
 }
 
-/// The removed destinations that give tables up in such a move, with the filters that they keep. If one is configured again, the
-/// tables move back, and it skips what its successor has settled.
-pub(super) fn narrowed(
+/// Builds a configuration for each removed SQL destination, and each removed sink without a ledger: its stored filter
+/// without the patterns that its successors gain.
+///
+/// If one is configured again, the tables move back, and it skips the events that its successor has settled.
+pub(super) fn narrow_removed_destinations(
     history: &RoutingHistory,
-    wanted: &[ConfiguredDestination],
+    configs: &[ConfiguredDestination],
 ) -> Result<Vec<ConfiguredDestination>, StoreError> {
-    let mut found = Vec::new();
-    for (at, route) in history.open().filter(|(at, _)| at.lane == 0) {
-        let is_sql = route.routing.statements_only;
-        let is_heir = |heir: &ChangingLane<'_>| {
-            if is_sql { inherits((heir.next, heir.at), at) } else { has_receiver_of(history, route, heir.next) }
-        };
-        if ConfiguredDestination::find(wanted, &at.destination).is_none() && (is_sql || history.is_plain_sink(route)) {
-            let moved: Vec<String> = members(history, wanted).filter(is_heir).flat_map(|heir| heir.gained()).collect();
-            // One pattern cannot be subtracted from another, so it goes as a whole.
-            let is_moved = |pattern: &String| topics::overlap(std::slice::from_ref(pattern), &moved);
-            let kept = topics::patterns(&route.routing.topics).into_iter().filter(|pattern| !is_moved(pattern));
-            let routing = DestinationFilter {
-                topics: TopicFilter::parse(kept).map_err(|_| BAD_SETTING)?,
-                ..route.routing.clone()
-            };
-            found.push(ConfiguredDestination {
-                routing,
-                start: StartPosition::Earliest,
-                continues: false,
-                is_table_file: false,
-                profile: route.profile.clone(),
-            });
+    let mut removed_configs = Vec::new();
+    for (lane, route) in history.open_routes().filter(|(lane, _)| lane.lane == 0) {
+        let is_removed = ConfiguredDestination::find(configs, &lane.destination).is_none();
+        let may_have_successor = is_removed && (route.is_sql() || history.is_sink_without_ledger(route));
+        if !may_have_successor {
+            continue;
         }
+
+        let is_successor = |candidate: &ChangingLane<'_>| {
+            if route.is_sql() {
+                inherits_progress((candidate.config, candidate.lane), lane)
+            } else {
+                counts_as_same_receiver(history, route, candidate.config)
+            }
+        };
+        let successors = configured_lanes(history, configs).filter(is_successor);
+        let moved_patterns: Vec<String> = successors.flat_map(|successor| successor.gained_patterns()).collect();
+
+        // One pattern cannot be subtracted from another, so an overlapping one is removed whole.
+        let is_moved = |pattern: &String| topics::overlap(std::slice::from_ref(pattern), &moved_patterns);
+        let kept_patterns = topics::patterns(&route.filter.topics).into_iter().filter(|pattern| !is_moved(pattern));
+        let kept_topics = TopicFilter::parse(kept_patterns).map_err(|_| BAD_SETTING)?;
+
+        removed_configs.push(ConfiguredDestination {
+            routing: DestinationFilter { topics: kept_topics, ..route.filter.clone() },
+            start: StartPosition::Earliest,
+            continues: false,
+            is_table_file: false,
+            profile: route.profile.clone(),
+        });
     }
-    Ok(found)
+    Ok(removed_configs)
 }
 
 impl FormerTableRoute<'_> {
-    /// A statement from before the route counts if a still earlier one has settled it, whose destination may be forgotten. It also
-    /// counts if no SQL destination takes it, because it must not follow the later ones. For a sink, the earlier one must have had
-    /// the same receiver.
+    /// Whether this route has settled an event of a topic that it gives up, so that the successor must not repeat it.
+    ///
+    /// A statement from before the route counts if a still earlier route has settled it, whose destination may be
+    /// forgotten. It also counts if no SQL destination takes it, because it must not follow the later statements. For a
+    /// sink, the earlier route must have had the same receiver.
     fn has_settled(&self, event: &Event) -> bool {
-        let takers = || self.history.takers(event).filter(|route| route.routing.statements_only);
-        let is_past = || {
-            if self.route.routing.statements_only {
-                return takers().any(|route| route.through.is_some())
-                    || (takers().next().is_none() && !self.route.is_new);
+        let was_settled_earlier = || {
+            if self.route.is_sql() {
+                let sql_routes = || self.history.routes_taking(event).filter(|route| route.is_sql());
+                return sql_routes().any(LaneRoute::is_closed) || (sql_routes().next().is_none() && !self.route.is_new);
             }
-            let is_same = |route: &LaneRoute| {
-                route.profile.has_receiver_of(&self.route.profile)
-                    || (self.is_continued && self.route.through.is_none() && self.history.is_plain_sink(route))
+
+            let shares_receiver = |route: &LaneRoute| {
+                route.profile.has_same_receiver(&self.route.profile)
+                    || (self.successor_continues && self.route.is_open() && self.history.is_sink_without_ledger(route))
             };
-            self.history.takers(event).any(|route| route.through.is_some() && is_same(route))
+            self.history.routes_taking(event).any(|route| route.is_closed() && shares_receiver(route))
         };
-        let is_earlier = self.route.before.contains(event.seq);
-        (self.route.took(event) || (is_earlier && self.route.accepts(event) && is_past()))
-            && !self.kept.takes(event)
+
+        let precedes_route = self.route.settled_at_open.contains(event.seq);
+        let belongs_to_route = self.route.took_or_will_take(event)
+            || (precedes_route && self.route.accepts(event) && was_settled_earlier());
+
+        belongs_to_route
+            && !self.configured_filter.takes(event)
             && !self.is_pending(event)
-            && !self.taken_over.contains(&*event.topic)
+            && !self.topics_taken_by_others.contains(&*event.topic)
     }
 
     fn is_pending(&self, event: &Event) -> bool {
-        self.lane.as_ref().is_some_and(|lane| lane.is_pending(event))
+        self.lane_view.as_ref().is_some_and(|lane_view| lane_view.is_pending(event))
     }
 
+    /// Whether the event is part of the backlog that this route gives up.
     fn hands_over(&self, event: &Event) -> bool {
-        self.is_pending(event) && self.route.accepts(event) && !self.kept.takes(event)
+        self.is_pending(event) && self.route.accepts(event) && !self.configured_filter.takes(event)
     }
 
     /// Whether it has settled the event, or hands it over as part of its backlog.
-    pub(super) fn accounts_for(&self, event: &Event) -> bool {
+    pub(super) fn has_settled_or_hands_over(&self, event: &Event) -> bool {
         self.has_settled(event) || self.hands_over(event)
     }
 
     /// Whether it has yet to give its topics up.
     pub(super) fn is_open(&self) -> bool {
-        self.lane.is_some()
+        self.lane_view.is_some()
     }
 
-    /// Fails if statements may be both applied and pending, and only the old destination can tell which.
-    pub(super) fn require_exact(
+    /// Fails if statements may be both applied and pending, and only this route's destination can tell which.
+    /// `is_configured` says whether that destination is still in the configuration.
+    pub(super) fn require_exact_cursor(
         &self,
         successor: &LanePosition,
         is_configured: bool,
-        newest: Seq,
+        log_end: Seq,
     ) -> Result<(), StoreError> {
-        let Some(LaneView { at, state }) = &self.lane else { return Ok(()) };
-        // One writer reads the journal of another, and a configured ledger has been read.
-        if at.has_ledger == successor.has_ledger || (at.has_ledger && is_configured) {
+        let Some(LaneView { lane, state }) = &self.lane_view else { return Ok(()) };
+        // A `writer_class`, which has no ledger, reads the journal of another one. A configured destination's ledger
+        // has been read into its cursor.
+        if lane.has_ledger == successor.has_ledger || (lane.has_ledger && is_configured) {
             return Ok(());
         }
-        let is_abandoned = at.holder.as_deref().is_some_and(holder_is_gone);
-        // A writer may have confirmed the INSERTs behind a failing one.
-        let has_followers =
-            |key: &BlockedGroup| key.waiting > 1 && key.error_code.as_deref() != Some(OperatorDecisions::PAUSED);
-        let (what, way_out) = if at.acked < if is_abandoned { newest } else { self.route.doubt_upto } {
+
+        let has_holder_died = lane.holder.as_deref().is_some_and(holder_is_gone);
+        let in_doubt_through = if has_holder_died { log_end } else { self.route.in_doubt_through };
+        // A writer may have confirmed the INSERTs after a failing one.
+        let has_events_after_failure =
+            |row: &BlockedGroup| row.waiting > 1 && row.error_code.as_deref() != Some(OperatorDecisions::PAUSED);
+
+        let (problem, hint) = if lane.acked < in_doubt_through {
             ("was interrupted", "run `litepost run --until-idle` with the previous configuration, then move the table")
-        } else if !at.has_ledger && state.blocked.values().any(has_followers) {
+        } else if !lane.has_ledger && state.blocked.values().any(has_events_after_failure) {
             ("has a failing statement", "repair or skip it under the previous configuration, then move the table")
         } else {
             return Ok(());
         };
-        let (old, new) = (&at.destination, &successor.destination);
-        let message = format!("{old} {what} and may have applied pending statements, which {new} would repeat");
-        Err(StoreError::Refused { message, way_out })
+
+        let old_name = &lane.destination;
+        let new_name = &successor.destination;
+        let message =
+            format!("{old_name} {problem} and may have applied pending statements, which {new_name} would repeat");
+        Err(StoreError::Refused { message, way_out: hint })
     }
 
     pub(super) fn destination(&self) -> &str {
@@ -286,28 +359,41 @@ impl FormerTableRoute<'_> {
     }
 }
 
-/// What a lane passes over, under its old `route`, so that it reads neither what `former` have settled, nor what the original of a
-/// detached copy had: its ranges above the cursor afterwards, and the number of new positions. `None` if it has no such event ahead.
-pub(super) fn pass_over(
+/// Plans which events a lane passes over before it gets `new_filter`, so that it delivers neither those that
+/// `predecessors` have settled, nor those of a detached copy's original.
+///
+/// Returns the lane's passed ranges above the cursor afterwards, and the number of new positions in them. `None` if it
+/// has no such event ahead.
+pub(super) fn plan_pass_over(
     store: &dyn StoredState,
-    former: &[FormerTableRoute<'_>],
-    (lane, route): (&LaneView<'_>, &LaneRoute),
-    next: &DestinationFilter,
+    predecessors: &[FormerTableRoute<'_>],
+    (lane_view, old_route): (&LaneView<'_>, &LaneRoute),
+    new_filter: &DestinationFilter,
 ) -> Result<Option<(SeqRanges, i64)>, StoreError> {
-    let end = |old: &FormerTableRoute<'_>| {
-        old.route.through.as_ref().map(top).or(old.lane.as_ref().map(LaneView::last_settled))
+    let last_settled_seq = |predecessor: &FormerTableRoute<'_>| match &predecessor.route.settled_at_close {
+        Some(settled_seqs) => Some(top(settled_seqs)),
+        None => predecessor.lane_view.as_ref().map(LaneView::last_settled_seq),
     };
-    let (mut above, mut passed, mut is_needed) = (lane.state.acked_above.clone(), 0, false);
-    let detached_at = detached_at(store, next)?;
-    each_event(store, lane.state.acked, former.iter().filter_map(end).fold(detached_at, Seq::max), |envelope| {
+    let last_seq_of_original = detachment_seq(store, new_filter)?;
+    let last_seq = predecessors.iter().filter_map(last_settled_seq).fold(last_seq_of_original, Seq::max);
+
+    let mut acked_above = lane_view.state.acked_above.clone();
+    let mut passed_count = 0;
+    let mut passes_gained_event = false;
+    scan_events(store, lane_view.state.acked, last_seq, |envelope| {
         let event = envelope.event();
-        let is_gained = lane.owns(&event) && next.takes(&event);
-        let is_excluded = || event.seq <= detached_at || is_settled(former, &event);
-        if !lane.has_passed(event.seq) && !route.accepts(&event) && (!is_gained || is_excluded()) {
-            above.insert(event.seq);
-            (passed, is_needed) = (passed + 1, is_needed || is_gained);
+        let is_gained = lane_view.owns(&event) && new_filter.takes(&event);
+        let is_excluded = || event.seq <= last_seq_of_original || is_settled_by(predecessors, &event);
+        let may_pass_over = !lane_view.has_passed(event.seq) && !old_route.accepts(&event);
+
+        // Events that neither filter takes are passed too, which keeps the ranges few.
+        if may_pass_over && (!is_gained || is_excluded()) {
+            acked_above.insert(event.seq);
+            passed_count += 1;
+            passes_gained_event |= is_gained;
         }
         Ok(ControlFlow::Continue(()))
     })?;
-    Ok(is_needed.then_some((above, passed)))
+
+    Ok(passes_gained_event.then_some((acked_above, passed_count)))
 }
