@@ -174,7 +174,7 @@ impl BridgeTask {
         let mut all = BridgeStepReport::default();
         loop {
             let began = clock::instant();
-            let Some(step) = self.writer.call_as(SqliteLanes::import).await? else {
+            let Some(step) = self.writer.call_as(SqliteLanes::import_sqloutbox_rows).await? else {
                 return Ok((BridgeRoundOutcome::NoQueue, all.moved));
             };
             let held = began.elapsed();

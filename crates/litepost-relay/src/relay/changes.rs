@@ -58,7 +58,7 @@ enum CapturePhase {
 
 impl ChangeCapture {
     pub(super) fn new(path: &Path, settings: UnroutedRetention, applied: AppliedChanges, schema: &SchemaMark) -> Self {
-        let declaration = settings.changes(path);
+        let declaration = settings.capture_declaration(path);
         let state = match declaration.as_ref().filter(|declaration| applied.covers(declaration, schema)) {
             Some(declaration) if declaration.tables.is_empty() => CapturePhase::Unused,
             Some(_) => CapturePhase::Applied,
@@ -69,7 +69,7 @@ impl ChangeCapture {
 
     /// Installs, repairs or removes triggers as needed. True if the next poll should come soon.
     pub(super) fn poll(&mut self, opened: &FileConnection) -> bool {
-        let declaration = self.settings.changes(&self.path);
+        let declaration = self.settings.capture_declaration(&self.path);
         if declaration != self.declaration {
             (self.declaration, self.state) = (declaration, CapturePhase::Unopened);
         }

@@ -34,8 +34,8 @@ impl FileConnection {
     pub(super) fn open(path: &Path) -> Result<Self, StoreError> {
         let (file, mark) = (Arc::new(OpenFile::new(path)), mark_of(path));
         let store = LaneStore::open(path)?;
-        file.note_wal();
-        file.watch_sharing(store.watch_wal_sharing(path));
+        file.record_wal_ids();
+        file.set_conflict_watch(store.watch_wal_sharing(path));
         let (version, layout) = store.schema_mark()?;
         let has_sqloutbox = store.has_sqloutbox()?;
         Ok(Self { store, schema: SchemaMark { file: mark, version, layout }, has_sqloutbox, file })
@@ -53,7 +53,7 @@ impl Drop for FileConnection {
     fn drop(&mut self) {
         // Closing checkpoints the WAL, unless a conflict is known.
         if !self.file.has_wal_conflict() {
-            self.file.clear_if_vacant();
+            self.file.clear_wal_if_vacant();
         }
     }
 }

@@ -47,7 +47,10 @@ impl OutboxConfig {
     }
 
     /// Runs `claim`, and again once a copy is settled.
-    pub(super) fn claim(&self, mut claim: impl FnMut() -> Result<(), StoreError>) -> Result<(), StoreError> {
+    pub(super) fn claim_resolving_copy(
+        &self,
+        mut claim: impl FnMut() -> Result<(), StoreError>,
+    ) -> Result<(), StoreError> {
         match claim() {
             Err(StoreError::CopiedFile { .. }) if self.on_copy != OnCopy::Stop => {
                 self.settle_copy().and_then(|()| claim())

@@ -21,7 +21,7 @@ pub(super) struct DiskMonitor {
 }
 
 impl DiskMonitor {
-    pub(super) fn of(database: &Path) -> Self {
+    pub(super) fn new(database: &Path) -> Self {
         Self { database: database.to_owned(), warn_at: Millis(0) }
     }
 

@@ -44,7 +44,7 @@ pub(super) fn open(
 ) -> Result<OpenPostgresOutbox, StoreError> {
     let (name, lanes) = (config.path.clone(), store.lanes()?);
     // A restored or promoted database may reuse positions that were delivered.
-    config.claim(|| store.claim())?;
+    config.claim_resolving_copy(|| store.claim())?;
     let term = litepost_store::lineage::term(&*store.stored_state()?)?;
     if config.max_pending.is_some() || config.unlimited {
         store.set_limit(EnqueueLimit::Pending, config.max_pending)?;
@@ -156,7 +156,7 @@ impl LaneConnection for PostgresLanes {
     }
 
     fn before_housekeeping(&mut self) -> Result<(), StoreError> {
-        let wanted = self.unrouted.of(&self.name);
+        let wanted = self.unrouted.stored_settings(&self.name);
         if wanted != self.stored {
             wanted.limits.iter().try_for_each(|&(limit, bytes)| stores::set_byte_limit(&self.store, limit, bytes))?;
             wanted.keep_ms.map_or(Ok(()), |keep_ms| self.store.set_retain_unrouted(keep_ms))?;

@@ -162,7 +162,7 @@ impl SourceSupervisor {
 
     /// Starts all; the future ends when they are under way.
     pub(super) fn start(&mut self, mut sources: Vec<SourceConfig>) -> impl Future<Output = ()> + Send + 'static {
-        starts::backdate(&mut sources, |_| false);
+        starts::backdate_starts(&mut sources, |_| false);
         let sources: Vec<_> = sources.into_iter().map(SourceConfig::unpack).collect();
         self.configure(&sources);
         let mut started = Vec::with_capacity(sources.len());
@@ -178,7 +178,7 @@ impl SourceSupervisor {
     }
 
     fn configure(&mut self, sources: &[UnpackedSourceConfig]) {
-        self.turns.count(sources);
+        self.turns.count_files(sources);
         self.unrouted.configure(sources);
         let destinations = sources.iter().flat_map(|source| &source.destinations);
         let by_name: HashMap<_, _> =
@@ -212,11 +212,11 @@ impl SourceSupervisor {
             orders: DestinationUpdates {
                 inbox: self.reloads.then_some(receiver),
                 waiting,
-                intermittent: self.turns.limited_for(&config.outbox),
+                intermittent: self.turns.takes_turns_flag(&config.outbox),
                 sleeps: config.outbox.sleep_ms.is_some(),
             },
             woken: ReplicaWakeState::default(),
-            memory: LaneMemory::new(self.turns.limited_for(&config.outbox)),
+            memory: LaneMemory::new(self.turns.takes_turns_flag(&config.outbox)),
             between: StateBetweenTurns::default(),
             scheduler: scheduler.clone(),
         };
@@ -266,7 +266,7 @@ impl SourceSupervisor {
         // A task that broke down takes no more orders: its file begins anew.
         self.running.retain(RunningSource::works);
         let paths: HashSet<&Path> = self.running.iter().map(|running| &*running.config.outbox.path).collect();
-        starts::backdate(&mut config.sources, |path| paths.contains(path));
+        starts::backdate_starts(&mut config.sources, |path| paths.contains(path));
         let sources: Vec<_> = config.sources.into_iter().map(SourceConfig::unpack).collect();
         let mut reloaded = self.compare(&sources);
         let mut done = Vec::new();
@@ -352,7 +352,7 @@ impl SourceSupervisor {
     /// To be called when all files have ended.
     pub(super) async fn finish(mut self) -> (RunReport, Vec<LaneDetails>) {
         future::join_all(self.factories.iter().map(|factory| factory.close_shared())).await;
-        let _ = tokio::task::spawn_blocking(super::replaced::finish_clearing).await;
+        let _ = tokio::task::spawn_blocking(super::replaced::join_wal_cleanup_threads).await;
         self.reports.sort_by_key(|(id, _)| *id);
         let (details, lanes) = self.reports.into_iter().flat_map(|(_, lanes)| lanes).unzip();
         (RunReport { lanes }, details)

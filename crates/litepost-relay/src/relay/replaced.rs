@@ -25,11 +25,11 @@ const VACANCY_CHECKS: u32 = 20;
 /// Relays notice a move at the same moment. Each waits for a random part of this, so that one finds itself alone.
 const STAGGER_MAX: Duration = Duration::from_millis(250);
 
-/// The threads of [`OpenFile::clear_if_vacant`]. They outlive the task of a file that has left its pattern.
+/// The threads of [`OpenFile::clear_wal_if_vacant`]. They outlive the task of a file that has left its pattern.
 static CLEARING: Mutex<Vec<JoinHandle<()>>> = Mutex::new(Vec::new());
 
 /// Waits for those threads. Blocks.
-pub(super) fn finish_clearing() {
+pub(super) fn join_wal_cleanup_threads() {
     let threads = std::mem::take(&mut *CLEARING.lock().unwrap_or_else(PoisonError::into_inner));
     for thread in threads {
         let _ = thread.join();
@@ -62,12 +62,12 @@ impl OpenFile {
     }
 
     /// To be called as soon as the database is open.
-    pub(super) fn watch_sharing(&self, watch: WalConflictWatch) {
+    pub(super) fn set_conflict_watch(&self, watch: WalConflictWatch) {
         *self.sharing() = Some(watch);
     }
 
     /// A turn begins, which `session` ends.
-    pub(super) fn begin(&self, session: CancellationToken) {
+    pub(super) fn begin_session(&self, session: CancellationToken) {
         if self.sharing().as_ref().is_some_and(WalConflictWatch::is_mounted_alone) {
             tracing::warn!(database = %self.path.display(), hint = wal_sharing::HINT, "{}", wal_sharing::MOUNTED_ALONE);
         }
@@ -83,12 +83,12 @@ impl OpenFile {
     }
 
     /// The path of its -wal, if it is in WAL mode.
-    pub(super) fn wal(&self) -> Option<&Path> {
+    pub(super) fn wal_path(&self) -> Option<&Path> {
         self.wal_ids.get().map(|_| &*self.wal_files[0])
     }
 
     /// Whether its -wal has content that would be checkpointed and removed if this process closed the file.
-    pub(super) fn keeps_wal_alone(&self) -> bool {
+    pub(super) fn is_last_user_of_wal(&self) -> bool {
         stamp(&self.wal_files[0]).is_some() && !self.has_other_user()
     }
 
@@ -98,8 +98,8 @@ impl OpenFile {
 
     /// Sets the -wal of a moved file aside if its name stays vacant, unless another process has the file open. A later file of that
     /// name would inherit its commits. To be called just before the last connection is closed. May block.
-    pub(super) fn clear_if_vacant(self: &Arc<Self>) {
-        if !self.is_vacant() || !self.wal().is_some_and(Path::exists) {
+    pub(super) fn clear_wal_if_vacant(self: &Arc<Self>) {
+        if !self.is_vacant() || !self.wal_path().is_some_and(Path::exists) {
             return;
         }
         if self.has_other_user() {
@@ -138,7 +138,7 @@ impl OpenFile {
         let mut sharing = self.sharing();
         let Some(watch) = sharing.as_mut() else { return false };
         let was_known = watch.has_conflict();
-        if !was_known && !self.has_lost(&self.path) && watch.check() {
+        if !was_known && !self.is_no_longer_at(&self.path) && watch.check() {
             let (database, error, hint) = (self.path.display(), wal_sharing::CONFLICT, wal_sharing::HINT);
             tracing::error!(%database, error, hint, "stopping delivery to protect the database");
             self.end_session();
@@ -147,7 +147,7 @@ impl OpenFile {
     }
 
     /// Whether `name`, which may be a symbolic link, no longer leads to this file.
-    pub(super) fn has_lost(&self, name: &Path) -> bool {
+    pub(super) fn is_no_longer_at(&self, name: &Path) -> bool {
         match file_id(name) {
             Ok(id) => Some(id) != self.id,
             Err(error) => error.kind() == ErrorKind::NotFound,
@@ -155,10 +155,10 @@ impl OpenFile {
     }
 
     /// Notes which -wal and -shm are this file's. To be called while it is open.
-    pub(super) fn note_wal(&self) {
+    pub(super) fn record_wal_ids(&self) {
         if self.wal_ids.get().is_none()
             && let [Ok(wal), Ok(shm)] = self.wal_files.each_ref().map(|file| file_id(file))
-            && !self.has_lost(&self.path)
+            && !self.is_no_longer_at(&self.path)
         {
             let _ = self.wal_ids.set([wal, shm]);
         }
@@ -166,7 +166,7 @@ impl OpenFile {
 
     /// Whether the connections must not be used any more. To be called while they are open.
     pub(super) fn is_replaced(&self) -> bool {
-        if !self.has_lost(&self.path) {
+        if !self.is_no_longer_at(&self.path) {
             return self.has_wal_conflict();
         }
         let mut handled = self.handled.lock().unwrap_or_else(PoisonError::into_inner);
@@ -221,15 +221,15 @@ impl OpenFile {
     }
 
     /// The old file's -wal, if it still has its name now that the connections are closed.
-    pub(super) fn leftover(&self) -> FileStamp {
-        let ours = self.wal_ids.get().filter(|_| self.has_lost(&self.path))?[0];
+    pub(super) fn leftover_wal(&self) -> FileStamp {
+        let ours = self.wal_ids.get().filter(|_| self.is_no_longer_at(&self.path))?[0];
         stamp(&self.wal_files[0]).filter(|(id, ..)| *id == ours)
     }
 
-    /// Removes the [`OpenFile::leftover`] if another file has taken the name, unless it has been written to since.
-    pub(super) fn clear_leftover(&self, leftover: FileStamp) {
+    /// Removes the [`OpenFile::leftover_wal`] if another file has taken the name, unless it has been written to since.
+    pub(super) fn clear_leftover_wal(&self, leftover: FileStamp) {
         if self.path.exists()
-            && self.has_lost(&self.path)
+            && self.is_no_longer_at(&self.path)
             && leftover.is_some()
             && stamp(&self.wal_files[0]) == leftover
         {

@@ -111,7 +111,7 @@ impl SourceTask {
         let table_file = self.table_files.of_outbox(&self.config);
         if let Some(file) = &table_file {
             file.mark_open();
-            lanes.set_table_gates(self.table_files.gates(Arc::clone(file), self.until_idle));
+            lanes.set_table_gates(self.table_files.gate_factory(Arc::clone(file), self.until_idle));
         }
 
         // After registration, so that a destination that starts with the next event gets sqloutbox's pending rows.
@@ -125,7 +125,7 @@ impl SourceTask {
         } else {
             let bridging = tokio::spawn(bridging.run(self.stop.clone()).in_current_span());
             let snapshots = tokio::spawn(snapshots.run().in_current_span());
-            self.scheduler.beside(&open.outbox, lanes.run()).await;
+            self.scheduler.enqueue_during(&open.outbox, lanes.run()).await;
             snapshots.abort();
             bridging.abort();
         }

@@ -51,7 +51,7 @@ impl OpenSqliteOutbox {
         let (lanes, unpruned) = writer.finish::<SqliteLanes>()?;
         let SqliteLanes { mut opened, mut disk, path, changes, .. } = *lanes;
         drop(changes);
-        if opened.file.has_wal_conflict() || opened.file.has_lost(&path) {
+        if opened.file.has_wal_conflict() || opened.file.is_no_longer_at(&path) {
             return None;
         }
         // The last rounds of pruning may have freed pages for the application.
@@ -92,13 +92,13 @@ impl OpenRequest {
             crate::replica::create_outbox(&config)?;
         }
         let (queue, mut opened) = SqloutboxQueue::open(path, connection, config.may_be_missing, coverage.clone())?;
-        let (file, mut disk) = (Arc::clone(&opened.file), DiskMonitor::of(path));
-        file.begin(session);
+        let (file, mut disk) = (Arc::clone(&opened.file), DiskMonitor::new(path));
+        file.begin_session(session);
         self.migrations.watch(opened.store.connection());
         let is_disk_low = disk.keep_reserve(&mut opened.store);
         opened.store.keep_pages(share.pages_kib())?;
         claim(&config, &mut opened.store)?;
-        unrouted.apply(path, &mut opened.store)?;
+        unrouted.write_settings(path, &mut opened.store)?;
         let mut changes = ChangeCapture::new(path, unrouted.clone(), applied, &opened.schema);
         let (captures, origin) = (changes.poll(&opened), opened.store.origin().ok());
         let mut log = LogReader::open(path)?;
@@ -139,7 +139,7 @@ fn claim(config: &OutboxConfig, store: &mut LaneStore) -> Result<(), StoreError>
         store.set_max_pending(config.max_pending)?;
     }
     // A copy must not deliver what its original delivers; a restored file must not deliver twice by accident.
-    config.claim(|| match &config.tenant {
+    config.claim_resolving_copy(|| match &config.tenant {
         Some(tenant) => store.claim_tenant_file(&config.path, tenant),
         None => store.claim_file(&config.path),
     })
@@ -193,7 +193,7 @@ impl SqliteLanes {
     }
 
     /// See [`ChangeCapture::poll`].
-    pub(super) fn follow_changes(&mut self) -> bool {
+    pub(super) fn poll_change_capture(&mut self) -> bool {
         self.changes.poll(&self.opened)
     }
 
@@ -202,7 +202,7 @@ impl SqliteLanes {
     }
 
     /// Imports the next rows of sqloutbox's queue; `None` if the file has no such queue.
-    pub(super) fn import(&mut self) -> Result<Option<BridgeStepReport>, StoreError> {
+    pub(super) fn import_sqloutbox_rows(&mut self) -> Result<Option<BridgeStepReport>, StoreError> {
         self.queue.step(&mut self.opened.store)
     }
 }
@@ -216,9 +216,9 @@ impl LaneConnection for SqliteLanes {
         // A checkpoint may need the space that pruning would borrow.
         self.disk.keep_reserve(&mut self.opened.store);
         // Capture needs the events of a migration to judge it.
-        self.follow_changes();
+        self.poll_change_capture();
         let dropped = self.opened.store.drop_stale_statistics();
-        self.unrouted.apply(&self.path, &mut self.opened.store)?;
+        self.unrouted.write_settings(&self.path, &mut self.opened.store)?;
         if dropped? {
             tracing::info!("removed outdated ANALYZE statistics for litepost's tables");
         }
@@ -240,7 +240,7 @@ impl LaneConnection for SqliteLanes {
         self.disk.keep_reserve(&mut self.opened.store);
         self.capture.poll(&self.path, &mut self.opened.store, &self.coverage);
         // A checkpoint would corrupt a file that was moved meanwhile and written to under its new name.
-        let written = !self.opened.file.has_lost(&self.path) && self.wal.look(&mut self.opened.store);
+        let written = !self.opened.file.is_no_longer_at(&self.path) && self.wal.look(&mut self.opened.store);
         self.wal.complete_idle_file(&mut self.opened.store, &self.opened.file, crate::clock::mono());
         if !written
             && !busy

@@ -17,7 +17,7 @@ use super::config::SourceConfig;
 const SAMPLES: usize = 16;
 
 /// Replaces `start = "now"` with the time at which the destination began, in the files that `is_running` does not name.
-pub(super) fn backdate(sources: &mut [SourceConfig], is_running: impl Fn(&Path) -> bool) {
+pub(super) fn backdate_starts(sources: &mut [SourceConfig], is_running: impl Fn(&Path) -> bool) {
     let starts_now =
         |source: &SourceConfig| source.destinations.iter().any(|destination| destination.start == StartPosition::Now);
     let mut began = HashMap::<Arc<str>, Option<Millis>>::new();

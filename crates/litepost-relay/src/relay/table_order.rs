@@ -39,7 +39,7 @@ impl TableFiles {
     }
 
     /// Creates the gates for the lanes of `file`.
-    pub(super) fn gates(&self, file: Arc<TableFile>, is_drain: bool) -> TableGateFactory {
+    pub(super) fn gate_factory(&self, file: Arc<TableFile>, is_drain: bool) -> TableGateFactory {
         let files = self.clone();
         Box::new(move |destination: &DestinationConfig, lane| {
             let order = destination.factory.extra_settings().table_order?;

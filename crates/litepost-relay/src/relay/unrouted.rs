@@ -31,33 +31,33 @@ impl UnroutedRetention {
     /// Replaces all values, which are milliseconds: 0 drops unrouted events, `None` keeps them for ever.
     /// [`crate::config::Config::retain_unrouted`] returns those of a configuration.
     pub fn set(&self, by_file: HashMap<PathBuf, Option<i64>>) {
-        self.values().keep_ms = Some(by_file);
+        self.lock_settings().keep_ms = Some(by_file);
     }
 
     /// Replaces the size limits, which are stored in the files together with the retention.
     /// [`crate::config::Config::byte_limits`] returns those of a configuration.
     pub fn set_byte_limits(&self, limits: Vec<(PathBuf, ByteLimit, Option<i64>)>) {
-        self.values().limits = Some(limits);
+        self.lock_settings().limits = Some(limits);
     }
 
     /// Replaces the tables whose changes become events. A file without an entry keeps the triggers that it has.
     /// [`crate::config::Config::changes`] returns those of a configuration.
     pub fn set_changes(&self, by_file: HashMap<PathBuf, CaptureDeclaration>) {
-        self.values().changes = Some(by_file);
+        self.lock_settings().changes = Some(by_file);
     }
 
-    fn values(&self) -> MutexGuard<'_, RetentionSettings> {
+    fn lock_settings(&self) -> MutexGuard<'_, RetentionSettings> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Takes the settings that come with `sources`.
     pub(super) fn configure(&self, sources: &[UnpackedSourceConfig]) {
-        self.values().configured =
+        self.lock_settings().configured =
             sources.iter().map(|source| (source.outbox.path.clone(), source.live.clone())).collect();
     }
 
-    pub(super) fn changes(&self, path: &Path) -> Option<CaptureDeclaration> {
-        let values = self.values();
+    pub(super) fn capture_declaration(&self, path: &Path) -> Option<CaptureDeclaration> {
+        let values = self.lock_settings();
         match &values.changes {
             Some(by_file) => by_file.get(path).cloned(),
             None => values.configured.get(path)?.changes.clone(),
@@ -65,8 +65,8 @@ impl UnroutedRetention {
     }
 
     /// The values for the outbox `name`.
-    pub(super) fn of(&self, name: &Path) -> StoredSettings {
-        let values = self.values();
+    pub(super) fn stored_settings(&self, name: &Path) -> StoredSettings {
+        let values = self.lock_settings();
         let mut stored = values.configured.get(name).map(|settings| settings.stored.clone()).unwrap_or_default();
         if let Some(by_file) = &values.keep_ms {
             stored.keep_ms = by_file.get(name).copied();
@@ -79,13 +79,13 @@ impl UnroutedRetention {
     }
 
     /// Everything that opening the file `path` puts into effect.
-    pub(super) fn all_of(&self, path: &Path) -> FileSettings {
-        (self.of(path), self.changes(path))
+    pub(super) fn file_settings(&self, path: &Path) -> FileSettings {
+        (self.stored_settings(path), self.capture_declaration(path))
     }
 
     /// Stores the values for `path` in that file.
-    pub(super) fn apply(&self, path: &Path, store: &mut LaneStore) -> Result<(), StoreError> {
-        let StoredSettings { keep_ms, limits } = self.of(path);
+    pub(super) fn write_settings(&self, path: &Path, store: &mut LaneStore) -> Result<(), StoreError> {
+        let StoredSettings { keep_ms, limits } = self.stored_settings(path);
         limits.into_iter().try_for_each(|(limit, bytes)| store.set_byte_limit(limit, bytes))?;
         keep_ms.map_or(Ok(()), |keep_ms| store.set_retain_unrouted(keep_ms))
     }

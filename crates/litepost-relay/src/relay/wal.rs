@@ -49,11 +49,11 @@ impl WalCheckpointer {
     /// Checkpoints an idle file that no other process has open. Without the relay, the application's last connection would have
     /// done that, and people expect a copy of such a file to be complete.
     pub(super) fn complete_idle_file(&mut self, store: &mut LaneStore, file: &OpenFile, now: Millis) {
-        let Some(Ok(mark)) = file.wal().map(|_| store.commit_mark()) else { return };
+        let Some(Ok(mark)) = file.wal_path().map(|_| store.commit_mark()) else { return };
         if self.commit_mark.replace(mark) != Some(mark) {
             self.idle_at = Some(now.plus(IDLE_AFTER_MS));
         }
-        if self.idle_at.is_some_and(|at| now >= at) && file.keeps_wal_alone() && !file.is_replaced() {
+        if self.idle_at.is_some_and(|at| now >= at) && file.is_last_user_of_wal() && !file.is_replaced() {
             match store.checkpoint(CheckpointMode::Passive) {
                 Ok(result) if result.busy || result.left() > 0 => {}
                 Ok(_) => self.idle_at = None,
@@ -180,7 +180,7 @@ mod tests {
         let database = folder.path().join("shop.db");
         let (app, file) = (application(&database), OpenFile::new(&database));
         let (mut store, mut wal) = (LaneStore::open(&database).unwrap(), WalCheckpointer::of(&database));
-        file.note_wal();
+        file.record_wal_ids();
         LaneWrite::register(&mut store, "shop.hook", 1.into(), StartPosition::Earliest).unwrap();
         let claim = LeaseClaim { owner: "a".into(), holder_json: "{}".into(), lease_ms: 15_000 };
         let Ok(LeaseResponse::Granted(lease)) = store.acquire("shop.hook", 0, &claim, None) else { unreachable!() };

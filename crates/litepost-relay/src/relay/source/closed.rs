@@ -41,7 +41,7 @@ const SLEEP_MS_MIN: i64 = 3_600_000;
 static READING: Semaphore = Semaphore::const_new(8);
 
 /// Runs `read`, which opens a file outside its turn.
-pub(super) async fn read_closed<T: Send + 'static>(read: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+pub(super) async fn read_closed_file<T: Send + 'static>(read: impl FnOnce() -> T + Send + 'static) -> Option<T> {
     let _reading = READING.acquire().await.ok()?;
     tokio::task::spawn_blocking(in_current_span(read)).await.ok()
 }
@@ -71,7 +71,7 @@ impl SourceTask {
         if self.config.may_be_missing {
             return None;
         }
-        let mut turn = self.turns.open.take();
+        let mut turn = self.turns.open_permits.acquire();
         loop {
             tokio::select! {
                 permit = &mut turn => return permit,
@@ -96,13 +96,16 @@ impl SourceTask {
         let hint = Arc::clone(&written);
         let _subscription =
             watched.then(|| self.notifier.watch(&self.config.path, Arc::new(move || hint.notify_one())));
-        let (wal, settings) = (wal_of(&self.config.path), self.unrouted.all_of(&self.config.path));
+        let (wal, settings) = (wal_of(&self.config.path), self.unrouted.file_settings(&self.config.path));
         if watched && FileStamps::with_wal(&self.config.path, &wal) != *seen {
             tokio::time::sleep(COMMIT_DELAY).await;
             return WakeReason::Changed;
         }
-        let polls =
-            if watched && self.notifier.is_reliable() { self.turns.files().div_ceil(FILES_PER_POLL) } else { 1 };
+        let polls = if watched && self.notifier.is_reliable() {
+            self.turns.closable_files().div_ceil(FILES_PER_POLL)
+        } else {
+            1
+        };
         let every = if watched { WATCHED_POLL_MS } else { POLL_MS } * i64::try_from(polls.max(1)).unwrap_or(1);
         loop {
             // All files check at the same moments, which wakes the process once.
@@ -110,7 +113,7 @@ impl SourceTask {
             tokio::select! {
                 () = self.end.cancelled() => return WakeReason::Interrupted,
                 order = self.orders.next() => {
-                    if self.take_while_closed(order) || self.unrouted.all_of(&self.config.path) != settings {
+                    if self.take_while_closed(order) || self.unrouted.file_settings(&self.config.path) != settings {
                         return WakeReason::Interrupted;
                     }
                 }
@@ -131,7 +134,7 @@ impl SourceTask {
         let scheduler = self.scheduler.clone();
         tokio::select! {
             call = self.wait_for_demand(settings) => call,
-            () = scheduler.due() => TurnRequest::default(),
+            () = scheduler.wait_until_due() => TurnRequest::default(),
         }
     }
 
@@ -144,7 +147,7 @@ impl SourceTask {
         let idle_at = closed.plus(if needs_housekeeping { super::warm::WARM_MS } else { idle_ms });
         let (mut recheck_ms, mut queued) = (RECHECK_MS, self.between.queued.take());
         self.memory.follow(&self.destinations);
-        while self.closes_when_idle() && self.unrouted.all_of(&self.config.path) == *settings {
+        while self.closes_when_idle() && self.unrouted.file_settings(&self.config.path) == *settings {
             // The probe leaves out the lanes that are not due yet, and one of them may fall due before it returns.
             let (seen, probed_at) = (FileStamps::of(&self.config.path), clock::mono());
             let Some(work) = self.probe(&seen).await else { break };
@@ -161,7 +164,7 @@ impl SourceTask {
                 self.memory.next_attempt(if demand.obstructed { self.between.retried_at } else { probed_at });
             let retry_at = attempt_at.into_iter().chain(demand.obstructed.then_some(again_at)).min();
             let is_due = demand.obstructed && retry_at.is_some_and(|at| at <= now);
-            queued = is_due.then(|| queued.take().unwrap_or_else(|| self.turns.retrying.take()));
+            queued = is_due.then(|| queued.take().unwrap_or_else(|| self.turns.retry_permits.acquire()));
             let due_ms = demand.due.map_or(recheck_ms, |due| due.since(clock::wall()).clamp(1, recheck_ms));
             let until = retry_at.filter(|_| !is_due).into_iter().fold(open_at.min(now.plus(due_ms)), Millis::min);
             let woken = tokio::select! {
@@ -185,7 +188,7 @@ impl SourceTask {
     /// A place for the retries that are due in a turn that has other work, if one is free.
     pub(super) fn try_retry(&mut self) -> Option<TurnPermit> {
         self.memory.next_attempt(Millis(0)).filter(|at| *at <= clock::mono())?;
-        let Some(queued) = &mut self.between.queued else { return self.turns.retrying.try_take() };
+        let Some(queued) = &mut self.between.queued else { return self.turns.retry_permits.try_acquire() };
         let place = queued.now_or_never()?;
         self.between.queued = None;
         place
@@ -198,14 +201,14 @@ impl SourceTask {
             coverage: TopicCoverage::default(),
             owner: self.owner.clone(),
             memory: self.memory.clone(),
-            declaration: self.unrouted.changes(&self.config.path),
+            declaration: self.unrouted.capture_declaration(&self.config.path),
             applied: self.between.applied.clone(),
             checks_replicas: self.replicas().next().is_some() && !self.woken.has_failed,
             turns: Arc::clone(&self.turns),
         };
         probe.coverage.set(&self.destinations);
         let warm = self.between.warm.as_ref().map(super::warm::IdleConnectionGuard::slot);
-        read_closed(move || probe.run(warm.map(tokio::sync::Mutex::blocking_lock_owned))).await?
+        read_closed_file(move || probe.run(warm.map(tokio::sync::Mutex::blocking_lock_owned))).await?
     }
 }
 

@@ -12,7 +12,7 @@ use litepost::write_lock::MigrationGuard;
 use litepost_replicate::SchemaWatcher;
 
 use super::SourceTask;
-use super::closed::read_closed;
+use super::closed::read_closed_file;
 use crate::relay::unrouted::UnroutedRetention;
 use crate::stores::stamps::FileStamps;
 
@@ -51,7 +51,7 @@ impl SourceTask {
             })
         };
         // SQLite deletes the -wal of an empty file that it opens.
-        if seen.database.is_some() && read_closed(is_ready).await == Some(true) {
+        if seen.database.is_some() && read_closed_file(is_ready).await == Some(true) {
             return;
         }
         for _ in 0..QUIET_WAITS_MAX {
@@ -64,5 +64,5 @@ impl SourceTask {
 }
 
 fn has_captured_tables(settings: &UnroutedRetention, path: &Path) -> bool {
-    settings.changes(path).is_some_and(|declared| !declared.tables.is_empty())
+    settings.capture_declaration(path).is_some_and(|declared| !declared.tables.is_empty())
 }

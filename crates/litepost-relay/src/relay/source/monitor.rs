@@ -67,11 +67,11 @@ impl OpenFileMonitor {
         let (mut soon, mut end) = (CHECK_SOON.0, TurnEnd::default());
         let replaced = loop {
             self.pause(&mut soon).await;
-            self.file.note_wal();
-            if self.file.has_lost(&self.path) {
+            self.file.record_wal_ids();
+            if self.file.is_no_longer_at(&self.path) {
                 break true;
             }
-            let turns = self.turns.clone().filter(|turns| turns.is_limited());
+            let turns = self.turns.clone().filter(|turns| turns.files_take_turns());
             let may_end = turns.is_some() || self.turn.sleeps;
             let (is_connecting, has_waiting) = (self.coverage.has_connecting_replica(), self.has_waiting());
             let found = self.check(may_end).await;
@@ -90,7 +90,8 @@ impl OpenFileMonitor {
                 // Overtime has no limit, and other files need this place to retry.
                 self.turn.retry = None;
             }
-            let overtime = turns.as_deref().filter(|turns| self.turn.is_contended(turns)).map(|turns| &turns.overtime);
+            let overtime =
+                turns.as_deref().filter(|turns| self.turn.is_contended(turns)).map(|turns| &turns.overtime_permits);
             if end.advance(self.memory.gate(), is_over, overtime, clock::instant()) {
                 let holder = HolderInfo::current().to_json();
                 let watch = |lanes: &mut SqliteLanes| {
@@ -112,7 +113,7 @@ impl OpenFileMonitor {
     /// Waits until the next check is due, or something has happened that may end the turn.
     async fn pause(&self, soon: &mut Duration) {
         let mut pause = if self.captures { CHECK_CAPTURE_EVERY } else { CHECK_EVERY };
-        let Some(turns) = self.turns.as_ref().filter(|turns| turns.is_limited()) else {
+        let Some(turns) = self.turns.as_ref().filter(|turns| turns.files_take_turns()) else {
             return tokio::time::sleep(pause).await;
         };
         let is_pressed = self.turn.is_brief || self.turn.is_contended(turns);
@@ -127,8 +128,8 @@ impl OpenFileMonitor {
         };
         let contended = async {
             tokio::select! {
-                () = turns.open.contended() => {}
-                () = turns.retrying.contended(), if self.turn.retry.is_some() => {}
+                () = turns.open_permits.wait_until_contended() => {}
+                () = turns.retry_permits.wait_until_contended(), if self.turn.retry.is_some() => {}
             }
             // The lanes, a snapshot and an import get time to start.
             tokio::time::sleep_until(clock::timer(self.turn.began) + CHECK_SOON.0).await;
@@ -146,7 +147,7 @@ impl OpenFileMonitor {
         let wanted = with_demand.then(|| (self.coverage.wanted(), self.coverage.of(TOPIC).0, self.memory.waiting()));
         let memory = self.memory.clone();
         let read = move |lanes: &mut SqliteLanes| {
-            let (captures, store, now) = (lanes.follow_changes(), lanes.store(), clock::wall());
+            let (captures, store, now) = (lanes.poll_change_capture(), lanes.store(), clock::wall());
             let demands = wanted.and_then(|(wanted, replicas, waiting)| {
                 let wanted = memory.without_standby(store, wanted).ok()?;
                 store.demand_of(&wanted, &owner, now, &waiting).ok().zip(store.demand(&replicas, &owner, now).ok())
@@ -207,7 +208,7 @@ impl FileTurn {
     }
 
     fn is_contended(&self, turns: &TurnLimits) -> bool {
-        turns.open.is_contended() || (self.retry.is_some() && turns.retrying.is_contended())
+        turns.open_permits.is_contended() || (self.retry.is_some() && turns.retry_permits.is_contended())
     }
 
     /// Whether the replicas are working on their first transaction of the turn. A copy that is interrupted starts again, so a
@@ -230,7 +231,7 @@ impl FileTurn {
         }
         let only_retries = demand.obstructed && !demand.ready;
         if let Some(turns) = turns.filter(|_| only_retries && self.retry.is_none()) {
-            self.retry = turns.retrying.try_take();
+            self.retry = turns.retry_permits.try_acquire();
         } else if progressed && !demand.obstructed {
             self.retry = None;
         }

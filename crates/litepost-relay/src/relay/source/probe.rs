@@ -55,7 +55,7 @@ impl ClosedFileProbe {
             if let Some(IdleConnection { connection, .. }) = slot {
                 let work = self.read(connection);
                 let is_idle = work.as_ref().is_none_or(|work| !work.demand.ready);
-                if is_idle && (connection.file.keeps_wal_alone() || connection.store.reset().is_err()) {
+                if is_idle && (connection.file.is_last_user_of_wal() || connection.store.reset().is_err()) {
                     *slot = None;
                 }
                 return work;
@@ -63,7 +63,7 @@ impl ClosedFileProbe {
         }
         let mut connection = FileConnection::open(&self.path).ok()?;
         let work = self.read(&mut connection)?;
-        let place = work.has_only_events().then(|| self.turns.open.try_take()).flatten();
+        let place = work.has_only_events().then(|| self.turns.open_permits.try_acquire()).flatten();
         Some(ClosedFileWork { opened: place.map(|place| (connection, place)), ..work })
     }
 

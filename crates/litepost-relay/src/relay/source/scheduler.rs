@@ -76,7 +76,7 @@ impl RecurringScheduler {
     }
 
     /// Returns when the outbox is needed.
-    pub(super) async fn due(&self) {
+    pub(super) async fn wait_until_due(&self) {
         let mut changes = self.entries.subscribe();
         loop {
             self.warn_of_clock();
@@ -116,10 +116,10 @@ impl RecurringScheduler {
     }
 
     /// Enqueues occurrences for as long as `delivery` runs.
-    pub(super) async fn beside(&self, outbox: &Arc<dyn Outbox>, delivery: impl Future<Output = ()>) {
+    pub(super) async fn enqueue_during(&self, outbox: &Arc<dyn Outbox>, delivery: impl Future<Output = ()>) {
         let ended = CancellationToken::new();
         let enqueue = async {
-            while ended.run_until_cancelled(self.due()).await.is_some() {
+            while ended.run_until_cancelled(self.wait_until_due()).await.is_some() {
                 self.enqueue(outbox, |entry| entry.try_at <= clock::wall()).await;
             }
         };

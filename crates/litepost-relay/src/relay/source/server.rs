@@ -12,7 +12,7 @@ use litepost_store::{Store as _, StoreError, StoreReader};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use super::session::merge;
+use super::session::merge_reports;
 use super::{SourceTask, sleep};
 use crate::relay::config::start_from_earliest;
 use crate::relay::postgres::{self, OpenPostgresOutbox};
@@ -56,9 +56,9 @@ impl SourceTask {
                 }
                 None if self.until_idle => return self.failed("stopped before delivery began"),
                 None => return reports,
-                Some(Err(error)) if self.until_idle => return self.failed(&self.about(&error)),
+                Some(Err(error)) if self.until_idle => return self.failed(&self.describe_open_error(&error)),
                 Some(Err(error)) => {
-                    self.report_unopened(&error, &mut logged);
+                    self.handle_open_error(&error, &mut logged);
                     outbox.state().trouble = Some(error.to_string());
                     self.orders.waiting.clear();
                     tokio::select! {
@@ -100,7 +100,7 @@ impl SourceTask {
         let (coverage, scheduler) = (opened.outbox.coverage.clone(), self.scheduler.clone());
         let resting = sleep::stop_when_idle(outbox.clone(), store.clone(), coverage, scheduler, self.stop.clone());
         let resting = (!self.until_idle).then(|| tokio::spawn(resting));
-        merge(reports, self.dispatch(&opened.outbox).await);
+        merge_reports(reports, self.dispatch(&opened.outbox).await);
         // The lanes of a replaced outbox can end before its watcher does.
         let is_replaced = outcome(watching).await.is_some() || opened.replaced.is_cancelled();
         let wake_at = outcome(resting).await;
@@ -127,7 +127,7 @@ impl SourceTask {
         if self.until_idle {
             self.scheduler.drain(&open.outbox, &mut lanes).await;
         } else {
-            self.scheduler.beside(&open.outbox, lanes.run()).await;
+            self.scheduler.enqueue_during(&open.outbox, lanes.run()).await;
         }
         lanes.finish()
     }

@@ -68,8 +68,8 @@ impl SourceTask {
         let (mut pause_ms, mut told, mut next) = (OPEN_AGAIN_MS.0, String::new(), TurnRequest::default());
         self.orders.fix_start(&mut self.destinations);
         loop {
-            let clear_leftover = || previous.iter().for_each(|(file, leftover)| file.clear_leftover(*leftover));
-            clear_leftover();
+            let clear_leftover_wal = || previous.iter().for_each(|(file, leftover)| file.clear_leftover_wal(*leftover));
+            clear_leftover_wal();
             let mut call = std::mem::take(&mut next);
             if call.demand.is_none() {
                 self.close_warm().await;
@@ -80,9 +80,9 @@ impl SourceTask {
             if self.end.is_cancelled() {
                 return reports;
             }
-            clear_leftover();
+            clear_leftover_wal();
             self.stop = self.end.child_token();
-            let (seen, settings) = (FileStamps::of(&self.config.path), self.unrouted.all_of(&self.config.path));
+            let (seen, settings) = (FileStamps::of(&self.config.path), self.unrouted.file_settings(&self.config.path));
             // Boxed, so that a closed file does not hold the memory of an open one.
             match self.open(&seen, connection).boxed().await {
                 Ok(opened) => {
@@ -93,7 +93,7 @@ impl SourceTask {
                     if self.until_idle || self.end.is_cancelled() || !self.stop.is_cancelled() {
                         return reports;
                     }
-                    previous = file.leftover().map(|leftover| (file, Some(leftover)));
+                    previous = file.leftover_wal().map(|leftover| (file, Some(leftover)));
                     if replaced {
                         let database = self.config.path.display();
                         tracing::warn!(%database, "the database was deleted or replaced; opening it again");
@@ -103,10 +103,10 @@ impl SourceTask {
                     }
                 }
                 Err(StoreError::Missing { .. }) if self.config.may_be_missing && self.until_idle => return reports,
-                Err(error) if self.until_idle => return self.failed(&self.about(&error)),
+                Err(error) if self.until_idle => return self.failed(&self.describe_open_error(&error)),
                 Err(error) => {
                     drop((place, call, self.between.queued.take()));
-                    self.report_unopened(&error, &mut told);
+                    self.handle_open_error(&error, &mut told);
                     // Nobody is kept waiting for a file that cannot be opened.
                     self.orders.waiting.clear();
                     tokio::time::sleep(FAILED_PAUSE).await;
@@ -142,13 +142,13 @@ impl SourceTask {
         }
     }
 
-    pub(super) fn about(&self, error: &StoreError) -> String {
+    pub(super) fn describe_open_error(&self, error: &StoreError) -> String {
         let (name, error) = (self.config.path.display().to_string(), explain(error));
         if error.contains(&name) { error } else { format!("{name}: {error}") }
     }
 
     /// Logs each reason once.
-    pub(super) fn report_unopened(&mut self, error: &StoreError, told: &mut String) {
+    pub(super) fn handle_open_error(&mut self, error: &StoreError, told: &mut String) {
         const WAITING: &str = "waiting for the database and its litepost tables to be created";
         let is_awaited = matches!(error, StoreError::Missing { .. } | StoreError::NotMigrated);
         if is_awaited {
@@ -194,14 +194,15 @@ impl SourceTask {
         if has_events || session.iter().any(|report| report.delivered + report.dead > 0) {
             (self.between.active_at, self.between.warm_until) = (Some(clock::mono()), clock::mono().plus(WARM_MS));
         }
-        merge(reports, session);
+        merge_reports(reports, session);
         limiter.abort();
         // Its connection must be closed before the file is.
         let _ = limiter.await;
         let mut replaced = false;
         if let Some(monitor) = monitor {
             monitor.abort();
-            replaced = monitor.await.is_ok_and(|(replaced, _)| replaced) || opened.file.has_lost(&self.config.path);
+            replaced =
+                monitor.await.is_ok_and(|(replaced, _)| replaced) || opened.file.is_no_longer_at(&self.config.path);
         }
         let is_watched = !self.until_idle && !replaced && !self.end.is_cancelled() && self.closes_when_idle();
         if is_watched {
@@ -217,7 +218,8 @@ impl SourceTask {
     /// With `may_keep`, a recently active file stays warm if there is room.
     async fn close(&mut self, opened: OpenSqliteOutbox, may_keep: bool) {
         let is_recent = may_keep && clock::mono() < self.between.warm_until;
-        let (path, place) = (self.config.path.clone(), is_recent.then(|| self.turns.try_keep_warm()).flatten());
+        let (path, place) =
+            (self.config.path.clone(), is_recent.then(|| self.turns.try_acquire_warm_permit()).flatten());
         // That waits for its threads, and housekeeping may take a while.
         let close = move || {
             let (connection, unpruned) = opened.close()?;
@@ -272,7 +274,7 @@ impl SourceTask {
 }
 
 /// Adds the reports of a session to those of the earlier ones.
-pub(super) fn merge(reports: &mut Vec<LaneReport>, session: Vec<LaneReport>) {
+pub(super) fn merge_reports(reports: &mut Vec<LaneReport>, session: Vec<LaneReport>) {
     for report in session {
         let same = |known: &&mut LaneReport| known.destination == report.destination && known.lane == report.lane;
         match reports.iter_mut().find(same) {

@@ -73,7 +73,7 @@ impl SourceTask {
         outbox.state().is_asleep = true;
         tokio::select! {
             () = self.end.cancelled() => {}
-            () = self.scheduler.due() => {}
+            () = self.scheduler.wait_until_due() => {}
             order = self.orders.next() => drop(self.take_while_closed(order)),
             () = tokio::time::sleep(Duration::from_millis(pause_ms)) => {}
             () = wait_for_wall_clock(wake_at) => {}

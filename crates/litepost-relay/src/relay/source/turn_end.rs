@@ -31,7 +31,8 @@ impl TurnEnd {
         let is_long = |since| now.saturating_duration_since(since) >= LONG_CALL;
         self.needs_overtime = gate.oldest_call().is_some_and(is_long)
             && (self.needs_overtime || self.gate_closed_at.is_some_and(is_long));
-        self.overtime = if self.needs_overtime { self.overtime.take().or_else(|| overtime?.try_take()) } else { None };
+        self.overtime =
+            if self.needs_overtime { self.overtime.take().or_else(|| overtime?.try_acquire()) } else { None };
         let continues = !is_over || self.overtime.is_some() || (self.needs_overtime && overtime.is_none());
         self.gate_closed_at = (!continues).then(|| self.gate_closed_at.unwrap_or(now));
         gate.set_closed(!continues);

@@ -49,11 +49,11 @@ impl TurnSemaphore {
     }
 
     /// Never overtakes a file that waits.
-    pub(super) fn try_take(&self) -> Option<TurnPermit> {
+    pub(super) fn try_acquire(&self) -> Option<TurnPermit> {
         Arc::clone(&self.free).try_acquire_owned().ok()
     }
 
-    pub(super) fn take(&self) -> QueuedAcquire {
+    pub(super) fn acquire(&self) -> QueuedAcquire {
         let (free, waiting) = (Arc::clone(&self.free), self.waiting.clone());
         Box::pin(async move {
             if let Ok(place) = Arc::clone(&free).try_acquire_owned() {
@@ -70,7 +70,7 @@ impl TurnSemaphore {
     }
 
     /// Waits until a file is waiting.
-    pub(super) async fn contended(&self) {
+    pub(super) async fn wait_until_contended(&self) {
         // The sender is alive, so this cannot fail.
         let _ = self.waiting.subscribe().wait_for(|count| *count > 0).await;
     }
@@ -78,11 +78,11 @@ impl TurnSemaphore {
 
 /// Shared by all files of a relay.
 pub(in crate::relay) struct TurnLimits {
-    pub(super) open: TurnSemaphore,
-    /// Taken before a place in `open`.
-    pub(super) retrying: TurnSemaphore,
-    /// Taken in addition to a place in `open`.
-    pub(super) overtime: TurnSemaphore,
+    pub(super) open_permits: TurnSemaphore,
+    /// Taken before one of `open_permits`.
+    pub(super) retry_permits: TurnSemaphore,
+    /// Taken in addition to one of `open_permits`.
+    pub(super) overtime_permits: TurnSemaphore,
     files: AtomicUsize,
     limited: Arc<AtomicBool>,
     /// Each warm file holds a permit.
@@ -92,9 +92,9 @@ pub(in crate::relay) struct TurnLimits {
 impl TurnLimits {
     pub(in crate::relay) fn new() -> Self {
         Self {
-            open: TurnSemaphore::new(OPEN_FILES_MAX),
-            retrying: TurnSemaphore::new(RETRYING_MAX),
-            overtime: TurnSemaphore::new(OVERTIME_MAX),
+            open_permits: TurnSemaphore::new(OPEN_FILES_MAX),
+            retry_permits: TurnSemaphore::new(RETRYING_MAX),
+            overtime_permits: TurnSemaphore::new(OVERTIME_MAX),
             files: AtomicUsize::new(0),
             limited: Arc::default(),
             warm: Arc::new(Semaphore::new(WARM_FILES_MAX)),
@@ -102,7 +102,7 @@ impl TurnLimits {
     }
 
     /// Decides whether `sources` have to take turns.
-    pub(in crate::relay) fn count(&self, sources: &[UnpackedSourceConfig]) {
+    pub(in crate::relay) fn count_files(&self, sources: &[UnpackedSourceConfig]) {
         let databases = sources.iter().filter(|source| source.outbox.may_be_closed).count();
         self.files.store(databases, Ordering::Relaxed);
         self.limited.store(databases > OPEN_FILES_MAX || closes_idle_files(), Ordering::Relaxed);
@@ -115,22 +115,22 @@ impl TurnLimits {
     }
 
     /// The number of files that may be closed.
-    pub(super) fn files(&self) -> usize {
+    pub(super) fn closable_files(&self) -> usize {
         self.files.load(Ordering::Relaxed)
     }
 
     /// Set while `source` has to take turns.
-    pub(in crate::relay) fn limited_for(&self, outbox: &OutboxConfig) -> Arc<AtomicBool> {
+    pub(in crate::relay) fn takes_turns_flag(&self, outbox: &OutboxConfig) -> Arc<AtomicBool> {
         if outbox.may_be_closed { Arc::clone(&self.limited) } else { Arc::default() }
     }
 
     /// Whether there are more files than may be open.
-    pub(super) fn is_limited(&self) -> bool {
+    pub(super) fn files_take_turns(&self) -> bool {
         self.limited.load(Ordering::Relaxed)
     }
 
     /// The right to keep a connection between turns. Windows has none, because it cannot delete or replace an open file.
-    pub(super) fn try_keep_warm(&self) -> Option<TurnPermit> {
+    pub(super) fn try_acquire_warm_permit(&self) -> Option<TurnPermit> {
         let allowed = descriptor_limit()? / DESCRIPTOR_PARTS / DESCRIPTORS_PER_FILE;
         let place = Arc::clone(&self.warm).try_acquire_owned().ok()?;
         ((WARM_FILES_MAX - self.warm.available_permits()) as u64 <= allowed).then_some(place)

@@ -11,7 +11,7 @@ use tokio::sync::{Mutex, Notify};
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::closed::read_closed;
+use super::closed::read_closed_file;
 use super::turns::TurnPermit;
 use crate::clock;
 use crate::relay::connection::FileConnection;
@@ -36,15 +36,15 @@ pub(super) struct IdleConnection {
 impl IdleConnection {
     /// Does what closing would do. `None` if the connection cannot be kept. Blocks.
     pub(super) fn new(mut connection: FileConnection, path: &Path, place: TurnPermit) -> Option<Self> {
-        connection.file.note_wal();
-        if connection.file.has_lost(path) {
+        connection.file.record_wal_ids();
+        if connection.file.is_no_longer_at(path) {
             return None;
         }
-        if connection.file.keeps_wal_alone() {
+        if connection.file.is_last_user_of_wal() {
             connection.store.checkpoint(CheckpointMode::Truncate).ok()?;
         }
         connection.store.reset().ok()?;
-        let wal = connection.file.wal().and_then(stamp);
+        let wal = connection.file.wal_path().and_then(stamp);
         Some(Self { connection, path: path.to_owned(), database: stamp(path), wal, _place: place })
     }
 
@@ -61,9 +61,9 @@ impl IdleConnection {
     /// False if the connection must be closed without being used again.
     fn is_intact(&mut self) -> bool {
         let file = &self.connection.file;
-        file.note_wal();
-        let wal = file.wal().and_then(stamp);
-        if file.has_lost(&self.path) {
+        file.record_wal_ids();
+        let wal = file.wal_path().and_then(stamp);
+        if file.is_no_longer_at(&self.path) {
             // A -wal that has changed since may belong to the new file, and an empty one does it no harm.
             if !self.path.exists() || (wal.is_some() && wal == self.wal) {
                 file.is_replaced();
@@ -73,7 +73,7 @@ impl IdleConnection {
         self.wal = wal;
         // In WAL mode only a checkpoint writes to the database, and SQLite does not notice any other write.
         let database = stamp(&self.path);
-        database.is_some() && (file.wal().is_none() || database == self.database)
+        database.is_some() && (file.wal_path().is_none() || database == self.database)
     }
 }
 
@@ -103,7 +103,7 @@ impl IdleConnectionGuard {
                 slot.take().as_mut().map(IdleConnection::is_intact);
             };
             match is_intact {
-                Some(true) => drop(read_closed(close).await),
+                Some(true) => drop(read_closed_file(close).await),
                 Some(false) => drop(tokio::task::spawn_blocking(close).await),
                 None => {}
             }
@@ -142,7 +142,8 @@ async fn watch(slot: &Mutex<Option<IdleConnection>>, written: &Notify) {
             return;
         }
         // The application may have closed the file since its last commit.
-        if is_poll && std::mem::replace(&mut polled, kept.wal) == kept.wal && kept.connection.file.keeps_wal_alone() {
+        if is_poll && std::mem::replace(&mut polled, kept.wal) == kept.wal && kept.connection.file.is_last_user_of_wal()
+        {
             return;
         }
     }
