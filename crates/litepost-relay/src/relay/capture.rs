@@ -5,18 +5,22 @@
 use std::path::Path;
 
 use litepost::lanes::LaneStore;
+use litepost_core::REPLICATION_TOPIC;
 use litepost_engine::TopicCoverage;
-use litepost_replicate::{SchemaWatcher, TOPIC};
+use litepost_replicate::SchemaWatcher;
 
 #[derive(Default)]
 pub(super) struct ReplicaCapture(SchemaWatcher);
 
 impl ReplicaCapture {
-    /// Costs one pragma unless the schema has changed.
+    /// Updates the triggers if the file has replicas. Costs one pragma unless the schema has changed.
     pub(super) fn poll(&mut self, database: &Path, store: &mut LaneStore, coverage: &TopicCoverage) {
-        if coverage.of(TOPIC).0.is_empty() {
-            self.0 = SchemaWatcher::default();
-        } else if let Err(error) = self.0.poll(store.connection()) {
+        let Self(schema_watcher) = self;
+        let (replica_names, _) = coverage.of(REPLICATION_TOPIC);
+
+        if replica_names.is_empty() {
+            *schema_watcher = SchemaWatcher::default();
+        } else if let Err(error) = schema_watcher.poll(store.connection()) {
             // The replica reports a lasting failure when it connects.
             tracing::debug!(database = %database.display(), %error, "cannot update the triggers of replicas; retrying");
         }

@@ -21,16 +21,27 @@ const BUSY_TIMEOUT_MS: u32 = 1_000;
 pub(super) struct AppliedChanges(Arc<Mutex<Option<(CaptureDeclaration, SchemaMark)>>>);
 
 impl AppliedChanges {
-    /// Whether a closed file must be opened although it has no events: a rebuilt table or a requested snapshot produces none.
-    pub(super) fn is_outdated(&self, opened: &mut FileConnection, declaration: Option<CaptureDeclaration>) -> bool {
+    /// Whether a closed file must be opened although it has no events: its triggers differ from the declaration, as
+    /// after a table was rebuilt, or a snapshot is unfinished. Neither produces an event.
+    pub(super) fn is_outdated(
+        &self,
+        file_connection: &mut FileConnection,
+        declaration: Option<CaptureDeclaration>,
+    ) -> bool {
         let Some(declaration) = declaration.filter(|declaration| !declaration.tables.is_empty()) else { return false };
-        let (is_known, connection) = (self.covers(&declaration, &opened.schema), opened.store.connection());
-        (!is_known && changes::is_applied(connection, &declaration).is_ok_and(|is_applied| !is_applied))
-            || snapshot::unfinished(connection).is_ok_and(|tables| !tables.is_empty())
+        let is_already_checked = self.matches(&declaration, &file_connection.schema);
+        let connection = file_connection.store.connection();
+
+        let has_outdated_triggers =
+            !is_already_checked && changes::is_applied(connection, &declaration).is_ok_and(|is_applied| !is_applied);
+        has_outdated_triggers || snapshot::unfinished(connection).is_ok_and(|tables| !tables.is_empty())
     }
 
-    fn covers(&self, declaration: &CaptureDeclaration, schema: &SchemaMark) -> bool {
-        self.lock().as_ref().is_some_and(|applied| applied.0 == *declaration && applied.1 == *schema)
+    /// Whether `declaration` is the one that was last applied, and to this `schema`.
+    fn matches(&self, declaration: &CaptureDeclaration, schema: &SchemaMark) -> bool {
+        self.lock().as_ref().is_some_and(|(applied_declaration, applied_schema)| {
+            applied_declaration == declaration && applied_schema == schema
+        })
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<(CaptureDeclaration, SchemaMark)>> {
@@ -41,9 +52,9 @@ impl AppliedChanges {
 pub(super) struct ChangeCapture {
     path: PathBuf,
     settings: UnroutedRetention,
-    applied: AppliedChanges,
+    applied_changes: AppliedChanges,
     declaration: Option<CaptureDeclaration>,
-    state: CapturePhase,
+    phase: CapturePhase,
     last_error: String,
 }
 
@@ -57,72 +68,98 @@ enum CapturePhase {
 }
 
 impl ChangeCapture {
-    pub(super) fn new(path: &Path, settings: UnroutedRetention, applied: AppliedChanges, schema: &SchemaMark) -> Self {
+    pub(super) fn new(
+        path: &Path,
+        settings: UnroutedRetention,
+        applied_changes: AppliedChanges,
+        schema: &SchemaMark,
+    ) -> Self {
         let declaration = settings.capture_declaration(path);
-        let state = match declaration.as_ref().filter(|declaration| applied.covers(declaration, schema)) {
+        let applied_declaration =
+            declaration.as_ref().filter(|declaration| applied_changes.matches(declaration, schema));
+        let phase = match applied_declaration {
             Some(declaration) if declaration.tables.is_empty() => CapturePhase::Unused,
             Some(_) => CapturePhase::Applied,
             None => CapturePhase::Unopened,
         };
-        Self { path: path.to_owned(), settings, applied, declaration, state, last_error: String::new() }
+
+        Self { path: path.to_owned(), settings, applied_changes, declaration, phase, last_error: String::new() }
     }
 
     /// Installs, repairs or removes triggers as needed. True if the next poll should come soon.
-    pub(super) fn poll(&mut self, opened: &FileConnection) -> bool {
+    pub(super) fn poll(&mut self, file_connection: &FileConnection) -> bool {
         let declaration = self.settings.capture_declaration(&self.path);
         if declaration != self.declaration {
-            (self.declaration, self.state) = (declaration, CapturePhase::Unopened);
+            self.declaration = declaration;
+            self.phase = CapturePhase::Unopened;
         }
-        match self.follow(opened) {
+
+        match self.update_triggers(file_connection) {
             Ok(report) => {
                 self.last_error.clear();
-                self.log(&report);
+                self.log_report(&report);
             }
             Err(error) if error.to_string() == self.last_error => {}
             Err(error) => {
                 self.last_error = error.to_string();
-                let (database, hint) = (self.path.display(), error.hint());
+                let database = self.path.display();
+                let hint = error.hint();
                 tracing::warn!(%database, %error, hint, "cannot update the capture of changes; retrying");
             }
         }
-        self.last_error.is_empty() && matches!(self.state, CapturePhase::Following(_) | CapturePhase::Applied)
+
+        self.last_error.is_empty() && matches!(self.phase, CapturePhase::Following(_) | CapturePhase::Applied)
     }
 
     /// Appends the next rows of an unfinished snapshot.
-    pub(super) fn continue_snapshot(&mut self, opened: &mut FileConnection) -> Result<SnapshotStepOutcome, Error> {
-        if matches!(self.state, CapturePhase::Applied) && !snapshot::unfinished(opened.store.connection())?.is_empty() {
-            self.state = CapturePhase::Unopened;
-            self.poll(opened);
+    pub(super) fn continue_snapshot(
+        &mut self,
+        file_connection: &mut FileConnection,
+    ) -> Result<SnapshotStepOutcome, Error> {
+        // A snapshot needs the follower's connection, which `poll` opens.
+        if matches!(self.phase, CapturePhase::Applied)
+            && !snapshot::unfinished(file_connection.store.connection())?.is_empty()
+        {
+            self.phase = CapturePhase::Unopened;
+            self.poll(file_connection);
         }
-        match &mut self.state {
+
+        match &mut self.phase {
             CapturePhase::Following(follower) => follower.continue_snapshot(),
             CapturePhase::Unopened | CapturePhase::Applied | CapturePhase::Unused => Ok(SnapshotStepOutcome::Idle),
         }
     }
 
-    fn follow(&mut self, opened: &FileConnection) -> Result<CaptureReport, Error> {
+    /// Brings the capture triggers in line with the declaration. Opens a connection for that only when it is needed.
+    fn update_triggers(&mut self, file_connection: &FileConnection) -> Result<CaptureReport, Error> {
         let Some(declaration) = &self.declaration else { return Ok(CaptureReport::default()) };
-        if matches!(self.state, CapturePhase::Applied) && opened.store.schema_version()? != opened.schema.version {
-            self.state = CapturePhase::Unopened;
+
+        // Triggers that an earlier turn has applied need another check only after a schema change.
+        if matches!(self.phase, CapturePhase::Applied)
+            && file_connection.store.schema_version()? != file_connection.schema.version
+        {
+            self.phase = CapturePhase::Unopened;
         }
-        if matches!(self.state, CapturePhase::Unopened) {
+        if matches!(self.phase, CapturePhase::Unopened) {
             let connection = connection::ConnectionOptions::new(AccessMode::ReadWrite)
                 .busy_timeout_ms(BUSY_TIMEOUT_MS)
                 .open(&self.path)?;
-            self.state = CapturePhase::Following(Box::new(SchemaFollower::new(connection, declaration.clone())));
+            self.phase = CapturePhase::Following(Box::new(SchemaFollower::new(connection, declaration.clone())));
         }
-        let CapturePhase::Following(follower) = &mut self.state else { return Ok(CaptureReport::default()) };
+
+        let CapturePhase::Following(follower) = &mut self.phase else { return Ok(CaptureReport::default()) };
         let report = follower.poll()?;
-        if !self.applied.covers(declaration, &opened.schema) {
-            *self.applied.lock() = Some((declaration.clone(), opened.schema.clone()));
+
+        if !self.applied_changes.matches(declaration, &file_connection.schema) {
+            *self.applied_changes.lock() = Some((declaration.clone(), file_connection.schema.clone()));
         }
         if declaration.tables.is_empty() {
-            self.state = CapturePhase::Unused;
+            self.phase = CapturePhase::Unused;
         }
         Ok(report)
     }
 
-    fn log(&self, report: &CaptureReport) {
+    fn log_report(&self, report: &CaptureReport) {
         let database = self.path.display();
         for table in &report.installed {
             tracing::info!(%database, %table, "capturing changes");
@@ -130,6 +167,7 @@ impl ChangeCapture {
         for table in &report.removed {
             tracing::info!(%database, %table, "stopped capturing changes, because the table is no longer declared");
         }
+
         for warning in &report.warnings {
             tracing::warn!(%database, "{warning}");
         }

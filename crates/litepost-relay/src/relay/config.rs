@@ -1,4 +1,4 @@
-//! What a relay delivers.
+//! A relay's outboxes and their destinations.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use super::StoredSettings;
 use crate::recurring::RecurringEvent;
 use crate::stores::OutboxLocation;
 
-/// What a relay delivers.
+/// A relay's outboxes and their destinations.
 #[derive(Clone, Default)]
 pub struct RelayConfig {
     /// The outbox files.
@@ -20,7 +20,8 @@ pub struct RelayConfig {
 }
 
 impl RelayConfig {
-    /// The limit on descriptors that lets its files stay warm between turns; `None` if they take no turns.
+    /// The file descriptor limit that lets closed files keep an idle connection between turns. `None` if there are so
+    /// few files that they need not take turns.
     #[doc(hidden)]
     #[must_use]
     pub fn descriptors_wanted(&self) -> Option<u64> {
@@ -35,16 +36,17 @@ pub struct SourceConfig {
     pub path: PathBuf,
     /// Whether the file may be missing for the time being: nothing has been written yet.
     pub may_be_missing: bool,
-    /// Whether what was read is made durable before it is delivered. Switching it off lets a power cut undo an event
-    /// that has been published.
+    /// Whether events are made durable before they are delivered. Switching it off lets a power cut undo an event that
+    /// has been published.
     pub durable_reads: bool,
-    /// Most undelivered events; the guard is put into the file when the relay opens it. `None` leaves the file as it is.
+    /// The limit on undelivered events. Its trigger is installed when the relay opens the file. `None` leaves the file
+    /// as it is.
     pub max_pending: Option<i64>,
-    /// Whether a limit that the file has is taken away.
+    /// Whether the file's existing limit on undelivered events is removed.
     pub unlimited: bool,
-    /// What is kept although it is delivered.
+    /// The retention of delivered events.
     pub retention: RetentionPolicy,
-    /// Events settled after which a round of pruning is due before its time.
+    /// The number of settled events that triggers an early round of pruning.
     pub cleanup_every: i64,
     /// Where its events go.
     pub destinations: Vec<DestinationConfig>,
@@ -68,13 +70,14 @@ impl SourceConfig {
     #[doc(hidden)]
     #[must_use]
     pub fn recurring(&self) -> Vec<RecurringEvent> {
-        self.carried().live.recurring
+        self.extra_outbox_settings().live.recurring
     }
 
-    fn carried(&self) -> ExtraOutboxSettings {
-        let carried =
+    /// The settings of the outbox that this struct has no field for. They are attached to its destinations' factories.
+    fn extra_outbox_settings(&self) -> ExtraOutboxSettings {
+        let attached_settings =
             |destination: &DestinationConfig| destination.factory.extra_settings().outbox?.downcast_ref().cloned();
-        self.destinations.iter().find_map(carried).unwrap_or_default()
+        self.destinations.iter().find_map(attached_settings).unwrap_or_default()
     }
 
     /// For an outbox that was created while the relay ran: `start = "now"` then means its first event.
@@ -82,17 +85,19 @@ impl SourceConfig {
         start_from_earliest(&mut self.destinations);
     }
 
-    /// Whether it may be closed while it is idle. The files of a `db_dir` hold sqloutbox's lock and share their `writer_class`
-    /// process, and a server has no file whose metadata would show a commit.
+    /// Whether the outbox may be closed while it is idle. The files of a `db_dir` hold sqloutbox's lock and share their
+    /// `writer_class` process, and a server has no file whose metadata would show a commit.
     pub(super) fn may_be_closed(&self) -> bool {
-        !self.may_be_missing && self.location().file().is_some()
+        let is_in_db_dir = self.may_be_missing;
+        !is_in_db_dir && self.location().file().is_some()
     }
 
     /// Separates the settings of the outbox from its destinations.
     pub(super) fn unpack(self) -> UnpackedSourceConfig {
-        let extras = || self.destinations.iter().map(|destination| destination.factory.extra_settings());
-        let ExtraOutboxSettings { on_copy, sleep_ms, live } = self.carried();
-        let (tenant, may_be_closed) = (extras().next().and_then(|extra| extra.tenant), self.may_be_closed());
+        let ExtraOutboxSettings { on_copy, sleep_ms, live } = self.extra_outbox_settings();
+        let tenant = self.destinations.first().and_then(|destination| destination.factory.extra_settings().tenant);
+        let may_be_closed = self.may_be_closed();
+
         let Self {
             path,
             may_be_missing,
@@ -116,10 +121,12 @@ impl SourceConfig {
             on_copy,
             sleep_ms: sleep_ms.filter(|_| may_be_closed),
         };
+
         UnpackedSourceConfig { outbox, live, destinations }
     }
 }
 
+/// Makes the destinations with `start = "now"` start at the first event, for an outbox that is newer than the relay.
 pub(super) fn start_from_earliest(destinations: &mut [DestinationConfig]) {
     for destination in destinations.iter_mut().filter(|destination| destination.start == StartPosition::Now) {
         destination.start = StartPosition::Earliest;
@@ -135,10 +142,12 @@ pub(crate) struct ExtraOutboxSettings {
 }
 
 impl ExtraOutboxSettings {
+    /// Attaches these settings to each destination's factory, unless they are the defaults.
     pub(crate) fn attach(self, destinations: &mut [DestinationConfig]) {
         if self == Self::default() {
             return;
         }
+
         let settings = Arc::new(self);
         for DestinationConfig { factory, .. } in destinations {
             *factory = ExtraSettings::attach(Arc::clone(factory), |extra| extra.outbox = Some(settings.clone()));

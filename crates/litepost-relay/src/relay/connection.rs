@@ -14,9 +14,9 @@ use super::replaced::OpenFile;
 /// Identifies a file and its schema.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct SchemaMark {
-    file: Option<String>,
+    file_mark: Option<String>,
     pub(super) version: i64,
-    layout: i64,
+    layout_checksum: i64,
 }
 
 pub(super) struct FileConnection {
@@ -30,21 +30,26 @@ pub(super) struct FileConnection {
 }
 
 impl FileConnection {
-    /// Blocks.
+    /// Connects, and records the identity of the file and its schema, so that a later change can be noticed. Blocks.
     pub(super) fn open(path: &Path) -> Result<Self, StoreError> {
-        let (file, mark) = (Arc::new(OpenFile::new(path)), mark_of(path));
+        let file = Arc::new(OpenFile::new(path));
+        let file_mark = mark_of(path);
+
         let store = LaneStore::open(path)?;
         file.record_wal_ids();
-        file.set_conflict_watch(store.watch_wal_sharing(path));
-        let (version, layout) = store.schema_mark()?;
+        let conflict_watch = store.watch_wal_sharing(path);
+        file.set_conflict_watch(conflict_watch);
+
+        let (version, layout_checksum) = store.schema_mark()?;
         let has_sqloutbox = store.has_sqloutbox()?;
-        Ok(Self { store, schema: SchemaMark { file: mark, version, layout }, has_sqloutbox, file })
+        Ok(Self { store, schema: SchemaMark { file_mark, version, layout_checksum }, has_sqloutbox, file })
     }
 
     /// Whether it is as good as a new connection. The caller has checked that the file was not replaced. Blocks.
     pub(super) fn is_reusable(&self) -> bool {
+        let schema_at_open = (self.schema.version, self.schema.layout_checksum);
         !self.file.has_wal_conflict()
-            && self.store.schema_mark().is_ok_and(|now| now == (self.schema.version, self.schema.layout))
+            && self.store.schema_mark().is_ok_and(|current_schema| current_schema == schema_at_open)
             && self.store.require_continuous().is_ok()
     }
 }

@@ -7,38 +7,40 @@ use litepost_store::operations::{AuditAttribution, Operator};
 use super::{OutboxConfig, SourceConfig};
 
 impl SourceConfig {
-    /// Makes a copy with `on_copy = "new"` independent, after calling `before`. Blocks.
+    /// Makes a copy with `on_copy = "new"` independent, after calling `before_detaching`. Blocks.
     #[doc(hidden)]
-    pub fn detach_copy(&self, before: impl FnOnce()) -> Result<(), StoreError> {
+    pub fn detach_copy(&self, before_detaching: impl FnOnce()) -> Result<(), StoreError> {
         let outbox = self.clone().unpack().outbox;
         let is_copy = || outbox.location().store().read(|snapshot| Ok(snapshot.is_copy())).unwrap_or(false);
         if outbox.on_copy != OnCopy::New || !is_copy() {
             return Ok(());
         }
-        before();
-        outbox.settle_copy()
+
+        before_detaching();
+        outbox.apply_on_copy()
     }
 }
 
 impl OutboxConfig {
-    /// Adopts a copy, or makes it independent. Blocks.
-    fn settle_copy(&self) -> Result<(), StoreError> {
+    /// Applies `on_copy` to a copied outbox: adopts it as the original, or makes it independent. Blocks.
+    fn apply_on_copy(&self) -> Result<(), StoreError> {
         let location = self.location();
-        let operator = |word: &str| {
+        let open_operator = |policy: &str| {
             Operator::open(
                 &*location.store(),
-                AuditAttribution { actor: "relay".into(), reason: Some(format!("on_copy = {word:?}")) },
+                AuditAttribution { actor: "relay".into(), reason: Some(format!("on_copy = {policy:?}")) },
             )
         };
+
         match self.on_copy {
             OnCopy::Continue => {
-                if let Some(done) = operator("continue")?.adopt_if(|state| Ok(state.is_copy()))? {
-                    tracing::warn!(database = %location, epoch = done.epoch, "adopted a restored or moved outbox");
+                if let Some(adoption) = open_operator("continue")?.adopt_if(|snapshot| Ok(snapshot.is_copy()))? {
+                    tracing::warn!(database = %location, epoch = adoption.epoch, "adopted a restored or moved outbox");
                 }
             }
             OnCopy::New => {
-                if let Some(skipped) = operator("new")?.detach()? {
-                    tracing::warn!(database = %location, skipped, "this copy is now an independent outbox; its pending events are skipped");
+                if let Some(skipped_events) = open_operator("new")?.detach()? {
+                    tracing::warn!(database = %location, skipped = skipped_events, "this copy is now an independent outbox; its pending events are skipped");
                 }
             }
             _ => {}
@@ -46,16 +48,16 @@ impl OutboxConfig {
         Ok(())
     }
 
-    /// Runs `claim`, and again once a copy is settled.
+    /// Runs `claim`. If that finds the outbox to be a copy, and `on_copy` allows it, resolves that and claims again.
     pub(super) fn claim_resolving_copy(
         &self,
         mut claim: impl FnMut() -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
         match claim() {
             Err(StoreError::CopiedFile { .. }) if self.on_copy != OnCopy::Stop => {
-                self.settle_copy().and_then(|()| claim())
+                self.apply_on_copy().and_then(|()| claim())
             }
-            claimed => claimed,
+            result => result,
         }
     }
 }

@@ -12,31 +12,34 @@ use litepost_store::health::DISK_FULL_BELOW;
 
 use crate::clock;
 
-/// Between two warnings. A disk that drains is full again and again.
-const WARN_EVERY_MS: i64 = 600_000;
+/// Warnings are spaced out, because a disk fills up repeatedly while its backlog drains.
+const WARNING_INTERVAL_MS: i64 = 600_000;
 
 pub(super) struct DiskMonitor {
     database: PathBuf,
-    warn_at: Millis,
+    next_warning_at: Millis,
 }
 
 impl DiskMonitor {
     pub(super) fn new(database: &Path) -> Self {
-        Self { database: database.to_owned(), warn_at: Millis(0) }
+        Self { database: database.to_owned(), next_warning_at: Millis(0) }
     }
 
-    /// True if the disk has little free space.
+    /// Maintains the space that is reserved for the relay, and warns if the disk is full. Returns true if free space is
+    /// low, or the reserve could not be maintained.
     pub(super) fn keep_reserve(&mut self, store: &mut LaneStore) -> bool {
-        let is_low = store.keep_reserve().unwrap_or_else(|error| {
+        let is_space_low = store.keep_reserve().unwrap_or_else(|error| {
             tracing::debug!(error = %explain(&error), "cannot keep disk space in reserve; retrying");
             true
         });
-        let free = || platform::free_bytes(location::directory(&location::real(&self.database)));
-        if is_low && clock::mono() >= self.warn_at && free().is_some_and(|free| free < DISK_FULL_BELOW) {
-            self.warn_at = clock::mono().plus(WARN_EVERY_MS);
+
+        let free_bytes = || platform::free_bytes(location::directory(&location::real(&self.database)));
+        let is_disk_full = || free_bytes().is_some_and(|bytes| bytes < DISK_FULL_BELOW);
+        if is_space_low && clock::mono() >= self.next_warning_at && is_disk_full() {
+            self.next_warning_at = clock::mono().plus(WARNING_INTERVAL_MS);
             let database = self.database.display();
             tracing::warn!(%database, "the disk is full; the application's writes fail until pruning or an operator frees space");
         }
-        is_low
+        is_space_low
     }
 }

@@ -18,57 +18,66 @@ struct WatchSubscribers(HashMap<PathBuf, HashMap<OsString, Vec<WriteHint>>>);
 
 #[derive(Default)]
 pub(super) struct FileNotifier {
-    routes: Arc<Mutex<WatchSubscribers>>,
+    subscribers: Arc<Mutex<WatchSubscribers>>,
     watcher: OnceLock<Mutex<Option<RecommendedWatcher>>>,
-    /// The identity of each watched directory: one that is created again needs a new watch. Locked for a whole change of the
-    /// watches; `routes` is not, since the watcher's thread needs it to answer.
-    watched: Mutex<HashMap<PathBuf, Option<String>>>,
-    warned: OnceLock<()>,
+    /// The identity of each watched directory: one that is created again needs a new watch. Locked for a whole
+    /// change of the watches; `subscribers` is not, since the watcher's thread needs it to answer.
+    watched_directories: Mutex<HashMap<PathBuf, Option<String>>>,
+    watch_failure_logged: OnceLock<()>,
 }
 
 struct FileWatch {
     notifier: Arc<FileNotifier>,
     directory: PathBuf,
-    names: [OsString; 3],
+    file_names: [OsString; 3],
     hint: WriteHint,
 }
 
 impl FileNotifier {
     /// Calls `hint` whenever the database at `path` may have been written to.
     pub(super) fn watch(self: &Arc<Self>, path: &Path, hint: WriteHint) -> HintSubscription {
-        let Some((directory, names)) = place(path) else { return Box::new(()) };
-        let mut watched = lock(&self.watched);
-        for name in &names {
-            let mut routes = lock(&self.routes);
-            routes.0.entry(directory.clone()).or_default().entry(name.clone()).or_default().push(Arc::clone(&hint));
+        let Some((directory, file_names)) = locate_database_files(path) else { return Box::new(()) };
+
+        let mut watched_directories = lock(&self.watched_directories);
+        for name in &file_names {
+            let mut subscribers = lock(&self.subscribers);
+            let hints_by_file = subscribers.0.entry(directory.clone()).or_default();
+            hints_by_file.entry(name.clone()).or_default().push(Arc::clone(&hint));
         }
-        let mark = litepost::incarnation::mark_of(&directory);
-        if watched.insert(directory.clone(), mark.clone()) != Some(mark)
+
+        // A directory that was deleted and created again has another identity, and needs a new watch.
+        let identity = litepost::incarnation::mark_of(&directory);
+        let previous_identity = watched_directories.insert(directory.clone(), identity.clone());
+        if previous_identity != Some(identity)
             && let Some(watcher) = self.watcher().as_mut()
             && let Err(error) = watcher.watch(&directory, RecursiveMode::NonRecursive)
-            && self.warned.set(()).is_ok()
+            && self.watch_failure_logged.set(()).is_ok()
         {
             let directory = directory.display();
             tracing::warn!(%directory, %error, "cannot watch the directory; polling for commits every {IDLE_POLL:?}");
         }
-        Box::new(FileWatch { notifier: Arc::clone(self), directory, names, hint })
+
+        Box::new(FileWatch { notifier: Arc::clone(self), directory, file_names, hint })
     }
 
     /// Whether every write has a notification, so that polling is only a precaution.
     pub(super) fn is_reliable(&self) -> bool {
-        cfg!(target_os = "linux") && self.warned.get().is_none() && self.watcher().is_some()
+        cfg!(target_os = "linux") && self.watch_failure_logged.get().is_none() && self.watcher().is_some()
     }
 
     fn watcher(&self) -> MutexGuard<'_, Option<RecommendedWatcher>> {
-        lock(self.watcher.get_or_init(|| Mutex::new(start(Arc::clone(&self.routes)))))
+        lock(self.watcher.get_or_init(|| Mutex::new(start_watcher(Arc::clone(&self.subscribers)))))
     }
 }
 
 impl Drop for FileWatch {
     fn drop(&mut self) {
-        let mut watched = lock(&self.notifier.watched);
-        if lock(&self.notifier.routes).remove(&self.directory, &self.names, &self.hint) {
-            watched.remove(&self.directory);
+        let mut watched_directories = lock(&self.notifier.watched_directories);
+        let was_last_subscriber =
+            lock(&self.notifier.subscribers).remove(&self.directory, &self.file_names, &self.hint);
+
+        if was_last_subscriber {
+            watched_directories.remove(&self.directory);
             if let Some(watcher) = self.notifier.watcher().as_mut() {
                 // The directory may be gone.
                 let _ = watcher.unwatch(&self.directory);
@@ -78,30 +87,34 @@ impl Drop for FileWatch {
 }
 
 impl WatchSubscribers {
-    /// True if the directory has no subscriber left.
-    fn remove(&mut self, directory: &Path, names: &[OsString], hint: &WriteHint) -> bool {
-        let Some(files) = self.0.get_mut(directory) else { return false };
-        for name in names {
-            let Some(hints) = files.get_mut(name) else { continue };
-            hints.retain(|other| !Arc::ptr_eq(other, hint));
+    /// Unsubscribes `hint` from these files. Returns true if the directory has no subscriber left.
+    fn remove(&mut self, directory: &Path, file_names: &[OsString], hint: &WriteHint) -> bool {
+        let Some(hints_by_file) = self.0.get_mut(directory) else { return false };
+        for name in file_names {
+            let Some(hints) = hints_by_file.get_mut(name) else { continue };
+            hints.retain(|other_hint| !Arc::ptr_eq(other_hint, hint));
             if hints.is_empty() {
-                files.remove(name);
+                hints_by_file.remove(name);
             }
         }
-        files.is_empty() && self.0.remove(directory).is_some()
+
+        hints_by_file.is_empty() && self.0.remove(directory).is_some()
     }
 
-    fn route(&self, event: &Event) {
+    /// Calls the subscribers of the files that `event` concerns.
+    fn notify_of(&self, event: &Event) {
         // Reading the file must not wake its reader again.
         if matches!(event.kind, EventKind::Access(_)) {
             return;
         }
-        // The system's queue has overflowed.
+
+        // The system's queue has overflowed, so any file may have changed.
         if event.need_rescan() {
             return self.0.values().flat_map(HashMap::values).flatten().for_each(|hint| hint());
         }
-        let hints = |path: &PathBuf| self.0.get(path.parent()?)?.get(path.file_name()?);
-        event.paths.iter().filter_map(hints).flatten().for_each(|hint| hint());
+
+        let hints_for_path = |path: &PathBuf| self.0.get(path.parent()?)?.get(path.file_name()?);
+        event.paths.iter().filter_map(hints_for_path).flatten().for_each(|hint| hint());
     }
 }
 
@@ -109,15 +122,16 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Where the system offers no watcher, subscribers only poll.
-fn start(routes: Arc<Mutex<WatchSubscribers>>) -> Option<RecommendedWatcher> {
+/// Starts the file system watcher. Returns `None` if the system has no usable one; subscribers then only poll.
+fn start_watcher(subscribers: Arc<Mutex<WatchSubscribers>>) -> Option<RecommendedWatcher> {
     // kqueue opens the files that it watches. Another crate in the same program can select it on macOS.
     if RecommendedWatcher::kind() == WatcherKind::Kqueue {
         return None;
     }
+
     let watcher = notify::recommended_watcher(move |event: notify::Result<Event>| {
         if let Ok(event) = event {
-            lock(&routes).route(&event);
+            lock(&subscribers).notify_of(&event);
         }
     });
     watcher
@@ -127,16 +141,16 @@ fn start(routes: Arc<Mutex<WatchSubscribers>>) -> Option<RecommendedWatcher> {
         .ok()
 }
 
-/// Where SQLite writes for the database at `path`: the folder, and the names of the database, its -wal and its -journal.
-fn place(path: &Path) -> Option<(PathBuf, [OsString; 3])> {
-    let absolute = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-    // Symbolic links: SQLite writes beside the file they lead to.
-    let real = std::fs::canonicalize(&absolute).unwrap_or(absolute);
-    let name = real.file_name()?;
-    Some((
-        real.parent()?.to_owned(),
-        ["", "-wal", "-journal"].map(|suffix| litepost::location::beside(name.as_ref(), suffix).into()),
-    ))
+/// The directory in which SQLite writes the database at `path`, and the names of the database, its -wal and -journal.
+fn locate_database_files(path: &Path) -> Option<(PathBuf, [OsString; 3])> {
+    let absolute_path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    // SQLite writes beside the target of a symbolic link.
+    let real_path = std::fs::canonicalize(&absolute_path).unwrap_or(absolute_path);
+
+    let database_name = real_path.file_name()?;
+    let directory = real_path.parent()?.to_owned();
+    let with_suffix = |suffix| litepost::location::beside(database_name.as_ref(), suffix).into();
+    Some((directory, ["", "-wal", "-journal"].map(with_suffix)))
 }
 
 #[cfg(test)]
@@ -160,7 +174,7 @@ mod tests {
         ["other.log", "a.db-wal", "b.db-wal"].into_iter().for_each(write);
         assert_eq!(hints.recv_timeout(Duration::from_secs(60)), Ok("b.db"));
         drop(second);
-        assert!(lock(&notifier.watched).is_empty() && lock(&notifier.routes).0.is_empty());
+        assert!(lock(&notifier.watched_directories).is_empty() && lock(&notifier.subscribers).0.is_empty());
 
         let _again = subscribe("a.db");
         write("a.db-wal");

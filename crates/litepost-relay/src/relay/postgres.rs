@@ -25,52 +25,72 @@ pub(super) struct OpenPostgresOutbox {
     pub(super) outbox: OpenOutbox,
     /// The random id of the outbox when it was opened.
     pub(super) origin: String,
-    /// Its term at that time.
+    /// Its term at that time, which a failover changes.
     pub(super) term: i64,
     /// Cancelling this keeps the reader and the writer from using their connections again.
     pub(super) replaced: CancellationToken,
     _sequencer: Sequencer,
 }
 
-/// Connects, and starts the threads. Blocks.
+/// Connects to the outbox, and starts its sequencer, writer and reader threads. Blocks.
 pub(super) fn open(
     store: &PostgresStore,
     config: &OutboxConfig,
     destinations: &[DestinationConfig],
-    share: BudgetShare,
-    unrouted: UnroutedRetention,
+    memory_budget: BudgetShare,
+    live_settings: UnroutedRetention,
     stop: CancellationToken,
     until_idle: bool,
 ) -> Result<OpenPostgresOutbox, StoreError> {
-    let (name, lanes) = (config.path.clone(), store.lanes()?);
+    let outbox_name = config.path.clone();
+    let lanes = store.lanes()?;
+
     // A restored or promoted database may reuse positions that were delivered.
     config.claim_resolving_copy(|| store.claim())?;
     let term = litepost_store::lineage::term(&*store.stored_state()?)?;
+
     if config.max_pending.is_some() || config.unlimited {
         store.set_limit(EnqueueLimit::Pending, config.max_pending)?;
     }
-    let mut lanes = PostgresLanes { store: store.clone(), lanes, name, unrouted, stored: StoredSettings::default() };
+    let mut lanes = PostgresLanes {
+        store: store.clone(),
+        lanes,
+        outbox_name,
+        live_settings,
+        last_stored_settings: StoredSettings::default(),
+    };
+    // Stores the size limits and the retention of unrouted events.
     lanes.before_housekeeping()?;
 
     // A new destination may start at the head, so it must include every committed event.
     if destinations.iter().any(|destination| destination.start != StartPosition::Earliest) {
         store.sequence_all()?;
     }
+
     let log = store.log()?;
-    let (origin, replaced) = (log.origin()?, CancellationToken::new());
+    let origin = log.origin()?;
+    let replaced = CancellationToken::new();
     let backlog = Mutex::new(if until_idle { store.backlog()? } else { None });
-    let outbox =
-        Arc::new(PostgresOutbox { store: store.clone(), hint: Mutex::default(), backlog, replaced: replaced.clone() });
+    let outbox = Arc::new(PostgresOutbox {
+        store: store.clone(),
+        reader_hint: Mutex::default(),
+        backlog,
+        replaced: replaced.clone(),
+    });
     let sequencer = store.start_sequencer(on_sequenced(Arc::clone(&outbox), config.location()))?;
 
-    let (outbox, coverage): (Arc<dyn Outbox>, _) = (outbox, TopicCoverage::default());
+    let outbox: Arc<dyn Outbox> = outbox;
+    let coverage = TopicCoverage::default();
     coverage.set(destinations);
-    let house = Housekeeping::new(store.id(), config.retention, config.cleanup_every, until_idle)
+    let housekeeping = Housekeeping::new(store.id(), config.retention, config.cleanup_every, until_idle)
         .covering(coverage.clone(), WithdrawnSinks::default());
-    let no_thread =
+
+    let thread_error =
         |error: std::io::Error| StoreError::Unavailable { doing: "starting a thread", reason: error.to_string() };
-    let writer = WriterThread::start(Box::new(lanes), Arc::clone(&outbox), house, stop).map_err(no_thread)?;
-    let reader = ReaderThread::start(log, Arc::clone(&outbox), config.durable_reads, share).map_err(no_thread)?;
+    let writer = WriterThread::start(Box::new(lanes), Arc::clone(&outbox), housekeeping, stop).map_err(thread_error)?;
+    let reader =
+        ReaderThread::start(log, Arc::clone(&outbox), config.durable_reads, memory_budget).map_err(thread_error)?;
+
     Ok(OpenPostgresOutbox {
         outbox: OpenOutbox { reader, writer, coverage, outbox },
         origin,
@@ -80,33 +100,35 @@ pub(super) fn open(
     })
 }
 
-/// Wakes the reader after a change. Logs each error once, and keeps it for the health check until a poll succeeds.
+/// Returns the sequencer's callback, which wakes the reader after a change. It logs each error once, and keeps it for
+/// the health check until a poll succeeds.
 fn on_sequenced(
     outbox: Arc<PostgresOutbox>,
     location: OutboxLocation,
 ) -> impl FnMut(Result<Seq, &StoreError>) + Send + 'static {
-    let mut logged = None;
-    move |head| {
-        let error = head.err().map(explain);
-        if let OutboxLocation::Postgres(shared) = &location {
-            shared.state().trouble = head.err().map(StoreError::to_string);
+    let mut last_error = None;
+    move |poll_result| {
+        let error = poll_result.err().map(explain);
+        if let OutboxLocation::Postgres(shared_outbox) = &location {
+            shared_outbox.state().trouble = poll_result.err().map(StoreError::to_string);
         }
+
         match &error {
-            None => outbox.hint.lock().unwrap_or_else(PoisonError::into_inner).iter().for_each(|hint| hint()),
-            Some(_) if error == logged => {}
+            None => outbox.reader_hint.lock().unwrap_or_else(PoisonError::into_inner).iter().for_each(|wake| wake()),
+            Some(_) if error == last_error => {}
             Some(error) => {
                 tracing::warn!(database = outbox.store.id(), error, "cannot move events to the log; retrying");
             }
         }
-        logged = error;
+        last_error = error;
     }
 }
 
 struct PostgresOutbox {
     store: PostgresStore,
-    /// The reader's. Hints cost producers nothing, so it stays when its subscription ends.
-    hint: Mutex<Option<WriteHint>>,
-    /// What a drain must deliver although it is not in the log yet.
+    /// Wakes the reader. Hints cost producers nothing, so it stays when its subscription ends.
+    reader_hint: Mutex<Option<WriteHint>>,
+    /// The events that a drain must deliver although they are not in the log yet.
     backlog: Mutex<Option<IntakeBacklog>>,
     replaced: CancellationToken,
 }
@@ -117,7 +139,7 @@ impl Outbox for PostgresOutbox {
     }
 
     fn watch(&self, hint: WriteHint) -> HintSubscription {
-        *self.hint.lock().unwrap_or_else(PoisonError::into_inner) = Some(hint);
+        *self.reader_hint.lock().unwrap_or_else(PoisonError::into_inner) = Some(hint);
         Box::new(())
     }
 
@@ -125,9 +147,9 @@ impl Outbox for PostgresOutbox {
         true
     }
 
-    fn extend_log(&self, read: Seq) -> Result<(), StoreError> {
+    fn extend_log(&self, last_read_seq: Seq) -> Result<(), StoreError> {
         let backlog = self.backlog.lock().unwrap_or_else(PoisonError::into_inner);
-        backlog.as_ref().map_or(Ok(()), |backlog| backlog.sequence_after(read))
+        backlog.as_ref().map_or(Ok(()), |backlog| backlog.sequence_after(last_read_seq))
     }
 
     fn is_replaced(&self) -> bool {
@@ -144,10 +166,10 @@ impl Outbox for PostgresOutbox {
 struct PostgresLanes {
     store: PostgresStore,
     lanes: Box<dyn LaneWrite>,
-    name: PathBuf,
-    unrouted: UnroutedRetention,
-    /// What this relay stored last. Writing only changes keeps relays with different configurations from alternating.
-    stored: StoredSettings,
+    outbox_name: PathBuf,
+    live_settings: UnroutedRetention,
+    /// The settings that this relay stored last.
+    last_stored_settings: StoredSettings,
 }
 
 impl LaneConnection for PostgresLanes {
@@ -155,22 +177,32 @@ impl LaneConnection for PostgresLanes {
         &mut *self.lanes
     }
 
+    /// Stores the size limits and the retention of unrouted events. Only changes are written, so that relays with
+    /// different configurations do not keep overwriting each other.
     fn before_housekeeping(&mut self) -> Result<(), StoreError> {
-        let wanted = self.unrouted.stored_settings(&self.name);
-        if wanted != self.stored {
-            wanted.limits.iter().try_for_each(|&(limit, bytes)| stores::set_byte_limit(&self.store, limit, bytes))?;
-            wanted.keep_ms.map_or(Ok(()), |keep_ms| self.store.set_retain_unrouted(keep_ms))?;
-            self.stored = wanted;
+        let settings = self.live_settings.stored_settings(&self.outbox_name);
+        if settings == self.last_stored_settings {
+            return Ok(());
         }
+
+        for &(limit, bytes) in &settings.limits {
+            stores::set_byte_limit(&self.store, limit, bytes)?;
+        }
+        if let Some(keep_ms) = settings.keep_ms {
+            self.store.set_retain_unrouted(keep_ms)?;
+        }
+
+        self.last_stored_settings = settings;
         Ok(())
     }
 
-    /// Keeps the relay's load the same for up to 30 idle outboxes.
+    /// With n open outboxes, an idle one runs every nth round. That keeps the relay's load the same for up to 30.
     fn idle_rounds_to_skip(&self) -> u32 {
-        Sequencer::running().clamp(1, 30) - 1
+        let open_outboxes = Sequencer::running();
+        open_outboxes.clamp(1, 30) - 1
     }
 
-    fn maintain(&mut self, _busy: bool) -> bool {
+    fn maintain(&mut self, _is_pruning: bool) -> bool {
         false
     }
 

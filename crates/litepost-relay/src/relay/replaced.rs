@@ -26,11 +26,11 @@ const VACANCY_CHECKS: u32 = 20;
 const STAGGER_MAX: Duration = Duration::from_millis(250);
 
 /// The threads of [`OpenFile::clear_wal_if_vacant`]. They outlive the task of a file that has left its pattern.
-static CLEARING: Mutex<Vec<JoinHandle<()>>> = Mutex::new(Vec::new());
+static WAL_CLEANUP_THREADS: Mutex<Vec<JoinHandle<()>>> = Mutex::new(Vec::new());
 
-/// Waits for those threads. Blocks.
+/// Waits for the threads that set aside the -wal files of moved databases. Blocks.
 pub(super) fn join_wal_cleanup_threads() {
-    let threads = std::mem::take(&mut *CLEARING.lock().unwrap_or_else(PoisonError::into_inner));
+    let threads = std::mem::take(&mut *WAL_CLEANUP_THREADS.lock().unwrap_or_else(PoisonError::into_inner));
     for thread in threads {
         let _ = thread.join();
     }
@@ -42,86 +42,104 @@ pub(super) struct OpenFile {
     path: PathBuf,
     id: Option<FileId>,
     /// Tells a deleted file from a renamed one, where the system can.
-    pinned: Option<File>,
+    pinned_handle: Option<File>,
     wal_files: [PathBuf; 2],
     wal_ids: OnceLock<[FileId; 2]>,
-    sharing: Mutex<Option<WalConflictWatch>>,
+    conflict_watch: Mutex<Option<WalConflictWatch>>,
     /// Held while the old files are removed.
-    handled: Mutex<bool>,
+    is_wal_cleared: Mutex<bool>,
     /// Cancelled when the file is found to be replaced.
-    session: Mutex<CancellationToken>,
+    session_stop: Mutex<CancellationToken>,
 }
 
 impl OpenFile {
-    /// To be called before the database is opened.
+    /// Records the identity of the file at `path`. Call this before the database is opened.
     pub(super) fn new(path: &Path) -> Self {
         let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-        let (id, pinned, wal_files) = (file_id(&path).ok(), platform::pin(&path), wal_files(&path));
-        let (sharing, handled, session) = (Mutex::default(), Mutex::default(), Mutex::default());
-        Self { path, id, pinned, wal_files, wal_ids: OnceLock::new(), sharing, handled, session }
+        Self {
+            id: file_id(&path).ok(),
+            pinned_handle: platform::pin(&path),
+            wal_files: wal_files(&path),
+            path,
+            wal_ids: OnceLock::new(),
+            conflict_watch: Mutex::default(),
+            is_wal_cleared: Mutex::default(),
+            session_stop: Mutex::default(),
+        }
     }
 
     /// To be called as soon as the database is open.
     pub(super) fn set_conflict_watch(&self, watch: WalConflictWatch) {
-        *self.sharing() = Some(watch);
+        *self.lock_conflict_watch() = Some(watch);
     }
 
-    /// A turn begins, which `session` ends.
-    pub(super) fn begin_session(&self, session: CancellationToken) {
-        if self.sharing().as_ref().is_some_and(WalConflictWatch::is_mounted_alone) {
+    /// Registers the token that ends the new session. Warns if the database is mounted without its directory.
+    pub(super) fn begin_session(&self, session_stop: CancellationToken) {
+        if self.lock_conflict_watch().as_ref().is_some_and(WalConflictWatch::is_mounted_alone) {
             tracing::warn!(database = %self.path.display(), hint = wal_sharing::HINT, "{}", wal_sharing::MOUNTED_ALONE);
         }
-        *self.session.lock().unwrap_or_else(PoisonError::into_inner) = session;
+
+        *self.session_stop.lock().unwrap_or_else(PoisonError::into_inner) = session_stop;
     }
 
     fn end_session(&self) {
-        self.session.lock().unwrap_or_else(PoisonError::into_inner).cancel();
+        self.session_stop.lock().unwrap_or_else(PoisonError::into_inner).cancel();
     }
 
-    fn sharing(&self) -> MutexGuard<'_, Option<WalConflictWatch>> {
-        self.sharing.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_conflict_watch(&self) -> MutexGuard<'_, Option<WalConflictWatch>> {
+        self.conflict_watch.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The path of its -wal, if it is in WAL mode.
     pub(super) fn wal_path(&self) -> Option<&Path> {
-        self.wal_ids.get().map(|_| &*self.wal_files[0])
+        let [wal_path, _] = &self.wal_files;
+        self.wal_ids.get().map(|_| wal_path.as_path())
     }
 
     /// Whether its -wal has content that would be checkpointed and removed if this process closed the file.
     pub(super) fn is_last_user_of_wal(&self) -> bool {
-        stamp(&self.wal_files[0]).is_some() && !self.has_other_user()
+        let [wal_path, _] = &self.wal_files;
+        let wal_has_content = stamp(wal_path).is_some();
+        wal_has_content && !self.has_other_user()
     }
 
     fn has_other_user(&self) -> bool {
-        self.sharing().as_ref().is_some_and(WalConflictWatch::has_other_user)
+        self.lock_conflict_watch().as_ref().is_some_and(WalConflictWatch::has_other_user)
     }
 
-    /// Sets the -wal of a moved file aside if its name stays vacant, unless another process has the file open. A later file of that
-    /// name would inherit its commits. To be called just before the last connection is closed. May block.
+    /// Sets the -wal of a moved database aside if no file takes its path, unless another process has it open. A later
+    /// file of that name would inherit its commits. Call this just before the last connection is closed. May block.
     pub(super) fn clear_wal_if_vacant(self: &Arc<Self>) {
-        if !self.is_vacant() || !self.wal_path().is_some_and(Path::exists) {
+        if !self.is_path_vacant() || !self.wal_path().is_some_and(Path::exists) {
             return;
         }
+
+        // The other user may be a relay that is closing the file too. A random delay lets one of them be the last.
         if self.has_other_user() {
-            std::thread::sleep(STAGGER_MAX.mul_f64(litepost_engine::rng::chance()));
+            let random_fraction = litepost_engine::rng::chance();
+            std::thread::sleep(STAGGER_MAX.mul_f64(random_fraction));
         }
         if self.has_other_user() {
-            let (database, file) = (self.path.display(), self.wal_files[0].display());
+            let [wal_path, _] = &self.wal_files;
+            let database = self.path.display();
+            let file = wal_path.display();
             return tracing::warn!(%database, %file, "the database was moved while another process had it open; if its -wal remains, a new file of that name inherits it");
         }
+
         let file = Arc::clone(self);
-        let clear = move || {
+        let clear_after_delay = move || {
             let is_still_vacant = |_| {
                 std::thread::sleep(VACANT_FOR / VACANCY_CHECKS);
-                file.is_vacant()
+                file.is_path_vacant()
             };
             if (0..VACANCY_CHECKS).all(is_still_vacant) {
                 file.clear_wal();
             }
         };
-        let mut threads = CLEARING.lock().unwrap_or_else(PoisonError::into_inner);
+
+        let mut threads = WAL_CLEANUP_THREADS.lock().unwrap_or_else(PoisonError::into_inner);
         threads.retain(|thread| !thread.is_finished());
-        match std::thread::Builder::new().name("litepost-moved".into()).spawn(clear) {
+        match std::thread::Builder::new().name("litepost-moved".into()).spawn(clear_after_delay) {
             Ok(thread) => threads.push(thread),
             Err(error) => {
                 tracing::error!(database = %self.path.display(), %error, "cannot set the -wal of the moved database aside");
@@ -129,17 +147,20 @@ impl OpenFile {
         }
     }
 
-    fn is_vacant(&self) -> bool {
+    fn is_path_vacant(&self) -> bool {
         matches!(self.path.try_exists(), Ok(false))
     }
 
     /// Whether another process uses the file with a different -wal and -shm. That ends the session. May block.
     pub(super) fn has_wal_conflict(&self) -> bool {
-        let mut sharing = self.sharing();
-        let Some(watch) = sharing.as_mut() else { return false };
-        let was_known = watch.has_conflict();
-        if !was_known && !self.is_no_longer_at(&self.path) && watch.check() {
-            let (database, error, hint) = (self.path.display(), wal_sharing::CONFLICT, wal_sharing::HINT);
+        let mut conflict_watch = self.lock_conflict_watch();
+        let Some(watch) = conflict_watch.as_mut() else { return false };
+
+        let had_conflict = watch.has_conflict();
+        if !had_conflict && !self.is_no_longer_at(&self.path) && watch.check() {
+            let database = self.path.display();
+            let error = wal_sharing::CONFLICT;
+            let hint = wal_sharing::HINT;
             tracing::error!(%database, error, hint, "stopping delivery to protect the database");
             self.end_session();
         }
@@ -154,85 +175,96 @@ impl OpenFile {
         }
     }
 
-    /// Notes which -wal and -shm are this file's. To be called while it is open.
+    /// Records the identities of this file's -wal and -shm, once both exist. Call this while the database is open.
     pub(super) fn record_wal_ids(&self) {
         if self.wal_ids.get().is_none()
-            && let [Ok(wal), Ok(shm)] = self.wal_files.each_ref().map(|file| file_id(file))
+            && let [Ok(wal_id), Ok(shm_id)] = self.wal_files.each_ref().map(|file| file_id(file))
             && !self.is_no_longer_at(&self.path)
         {
-            let _ = self.wal_ids.set([wal, shm]);
+            let _ = self.wal_ids.set([wal_id, shm_id]);
         }
     }
 
-    /// Whether the connections must not be used any more. To be called while they are open.
+    /// Whether the connections must not be used any more. If so, this ends the session, and clears the old -wal and
+    /// -shm if the file was deleted or another has its path. Call this while the connections are open.
     pub(super) fn is_replaced(&self) -> bool {
         if !self.is_no_longer_at(&self.path) {
             return self.has_wal_conflict();
         }
-        let mut handled = self.handled.lock().unwrap_or_else(PoisonError::into_inner);
+
+        let mut is_wal_cleared = self.is_wal_cleared.lock().unwrap_or_else(PoisonError::into_inner);
         // A file that was only renamed may come back, or its -wal may follow it.
-        if !*handled && (self.path.exists() || self.is_deleted()) {
-            *handled = true;
+        if !*is_wal_cleared && (self.path.exists() || self.is_deleted()) {
+            *is_wal_cleared = true;
             self.clear_wal();
         }
+
         self.end_session();
         true
     }
 
     fn is_deleted(&self) -> bool {
-        self.pinned.as_ref().is_some_and(platform::is_deleted)
+        self.pinned_handle.as_ref().is_some_and(platform::is_deleted)
     }
 
+    /// Removes the old database's -wal and -shm, so that a new file at its path does not inherit them. A -wal that may
+    /// still be needed is renamed instead.
     fn clear_wal(&self) {
-        let (Some([wal_id, shm_id]), [wal, shm]) = (self.wal_ids.get(), &self.wal_files) else { return };
-        let found = file_id(wal).ok();
+        let Some([old_wal_id, old_shm_id]) = self.wal_ids.get() else { return };
+        let [wal_path, shm_path] = &self.wal_files;
+
         // With another -wal, the new file is in use, and so is whichever -shm is there.
-        if found.is_some_and(|id| id != *wal_id) {
+        let current_wal_id = file_id(wal_path).ok();
+        if current_wal_id.is_some_and(|id| id != *old_wal_id) {
             return;
         }
-        if file_id(shm).is_ok_and(|id| id == *shm_id) {
-            let _ = std::fs::remove_file(shm);
+
+        if file_id(shm_path).is_ok_and(|id| id == *old_shm_id) {
+            let _ = std::fs::remove_file(shm_path);
         }
-        if found.is_none() {
+        if current_wal_id.is_none() {
             return;
         }
-        // If the old database still exists under another name, its newest commits may be in here.
-        let (kept, is_needed) = (self.unused_name_for_wal(), !self.is_deleted() && stamp(wal).is_some());
-        let cleared = if is_needed { std::fs::rename(wal, &kept) } else { std::fs::remove_file(wal) };
-        match cleared {
-            Ok(()) if is_needed => {
-                tracing::warn!(database = %self.path.display(), file = %kept.display(), "kept the -wal of the replaced database");
+
+        // If the old database still exists under another name, a non-empty -wal may hold its newest commits.
+        let backup_path = self.unused_wal_backup_path();
+        let must_keep_wal = !self.is_deleted() && stamp(wal_path).is_some();
+        let result =
+            if must_keep_wal { std::fs::rename(wal_path, &backup_path) } else { std::fs::remove_file(wal_path) };
+        match result {
+            Ok(()) if must_keep_wal => {
+                tracing::warn!(database = %self.path.display(), file = %backup_path.display(), "kept the -wal of the replaced database");
             }
             Err(error) if error.kind() != ErrorKind::NotFound => {
-                tracing::error!(file = %wal.display(), %error, "cannot remove the -wal of the replaced database");
+                tracing::error!(file = %wal_path.display(), %error, "cannot remove the -wal of the replaced database");
             }
             _ => {}
         }
     }
 
-    /// An earlier file of the same name may have left a -wal too.
-    fn unused_name_for_wal(&self) -> PathBuf {
-        let (mut name, mut number) = (litepost::location::beside(&self.path, ".replaced-wal"), 1);
-        while name.exists() {
+    /// A free path to rename the -wal to. It is numbered if an earlier file of the same name has left a -wal too.
+    fn unused_wal_backup_path(&self) -> PathBuf {
+        let mut backup_path = litepost::location::beside(&self.path, ".replaced-wal");
+        let mut number = 1;
+        while backup_path.exists() {
             number += 1;
-            name = litepost::location::beside(&self.path, &format!(".{number}.replaced-wal"));
+            backup_path = litepost::location::beside(&self.path, &format!(".{number}.replaced-wal"));
         }
-        name
+        backup_path
     }
 
-    /// The old file's -wal, if it still has its name now that the connections are closed.
+    /// The metadata of the -wal that a moved or deleted database has left behind, now that its connections are closed.
     pub(super) fn leftover_wal(&self) -> FileStamp {
-        let ours = self.wal_ids.get().filter(|_| self.is_no_longer_at(&self.path))?[0];
-        stamp(&self.wal_files[0]).filter(|(id, ..)| *id == ours)
+        let [old_wal_id, _] = self.wal_ids.get().filter(|_| self.is_no_longer_at(&self.path))?;
+        let [wal_path, _] = &self.wal_files;
+        stamp(wal_path).filter(|(id, ..)| id == old_wal_id)
     }
 
-    /// Removes the [`OpenFile::leftover_wal`] if another file has taken the name, unless it has been written to since.
-    pub(super) fn clear_leftover_wal(&self, leftover: FileStamp) {
-        if self.path.exists()
-            && self.is_no_longer_at(&self.path)
-            && leftover.is_some()
-            && stamp(&self.wal_files[0]) == leftover
-        {
+    /// Clears the [`OpenFile::leftover_wal`] if another database has taken the path, unless it was written to since.
+    pub(super) fn clear_leftover_wal(&self, leftover_stamp: FileStamp) {
+        let [wal_path, _] = &self.wal_files;
+        let is_path_taken = self.path.exists() && self.is_no_longer_at(&self.path);
+        if is_path_taken && leftover_stamp.is_some() && stamp(wal_path) == leftover_stamp {
             self.clear_wal();
         }
     }

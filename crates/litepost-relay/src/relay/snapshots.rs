@@ -13,9 +13,9 @@ use super::sqlite::SqliteLanes;
 use crate::clock;
 
 /// Between two checks for a request.
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Between two attempts while a snapshot waits for room.
-const RETRY_EVERY: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) struct SnapshotTask {
     writer: WriterHandle,
@@ -32,28 +32,34 @@ impl SnapshotTask {
     pub(super) async fn run(self) {
         let mut last_error = String::new();
         while !self.stop.is_cancelled() {
-            let (_, end) = self.write().await;
-            let pause = if matches!(end, Ok(SnapshotStepOutcome::Waiting(_))) { RETRY_EVERY } else { CHECK_EVERY };
-            let error = end.err().unwrap_or_default();
+            let (_, last_step) = self.append_chunks().await;
+            let is_waiting_for_room = matches!(last_step, Ok(SnapshotStepOutcome::Waiting(_)));
+            let pause = if is_waiting_for_room { RETRY_INTERVAL } else { CHECK_INTERVAL };
+
+            let error = last_step.err().unwrap_or_default();
             if !error.is_empty() && error != last_error {
                 tracing::warn!(database = %self.path.display(), %error, "cannot write a snapshot; retrying");
             }
             last_error = error;
+
             self.stop.run_until_cancelled(tokio::time::sleep(pause)).await;
         }
     }
 
-    /// Writes and delivers the unfinished snapshots, after `lanes` have been drained.
-    pub(super) async fn drain(&self, lanes: &mut Dispatcher<'_>) {
+    /// Writes and delivers the unfinished snapshots, after the lanes have been drained. If a snapshot cannot be
+    /// finished, the lanes that had succeeded are reported as failed.
+    pub(super) async fn drain(&self, dispatcher: &mut Dispatcher<'_>) {
         let is_drained = |report: &LaneReport| report.drained == DrainOutcome::Everything;
         let error = loop {
-            let (has_appended, end) = self.write().await;
+            let (has_appended, last_step) = self.append_chunks().await;
             if has_appended {
-                lanes.drain_again(|_| true).await;
+                dispatcher.drain_again(|_| true).await;
             }
-            match end {
+
+            match last_step {
                 Ok(SnapshotStepOutcome::Idle) => return,
-                Ok(_) if has_appended && !self.stop.is_cancelled() && lanes.reports().iter().all(is_drained) => {}
+                // Delivery has made room for more chunks.
+                Ok(_) if has_appended && !self.stop.is_cancelled() && dispatcher.reports().iter().all(is_drained) => {}
                 Ok(SnapshotStepOutcome::Waiting(table)) => {
                     break format!("the snapshot of the table {table} is unfinished");
                 }
@@ -61,20 +67,22 @@ impl SnapshotTask {
                 Err(error) => break format!("cannot write a snapshot: {error}"),
             }
         };
-        for report in lanes.reports().iter_mut().filter(|report| is_drained(report)) {
+
+        for report in dispatcher.reports().iter_mut().filter(|report| is_drained(report)) {
             report.drained = DrainOutcome::Failed { error: error.clone() };
         }
     }
 
     /// Appends chunks for as long as it can. Returns whether there were any, and the step that ended it.
-    async fn write(&self) -> (bool, Result<SnapshotStepOutcome, String>) {
+    async fn append_chunks(&self) -> (bool, Result<SnapshotStepOutcome, String>) {
         let mut has_appended = false;
         loop {
-            let began = clock::instant();
+            let began_at = clock::instant();
             let step = match self.writer.call_as(|lanes: &mut SqliteLanes| Ok(lanes.continue_snapshot())).await {
                 Ok(step) => step.map_err(|error| error.to_string()),
                 Err(error) => Err(error),
             };
+
             match &step {
                 Ok(SnapshotStepOutcome::Appended) => {}
                 Ok(SnapshotStepOutcome::Completed(table)) => {
@@ -83,9 +91,10 @@ impl SnapshotTask {
                 _ => return (has_appended, step),
             }
             has_appended = true;
+
             // The application gets the write lock for as long as the chunk had it.
-            if self.stop.run_until_cancelled(tokio::time::sleep(began.elapsed())).await.is_none() {
-                return (true, step);
+            if self.stop.run_until_cancelled(tokio::time::sleep(began_at.elapsed())).await.is_none() {
+                return (has_appended, step);
             }
         }
     }

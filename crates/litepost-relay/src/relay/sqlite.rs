@@ -1,7 +1,7 @@
 //! Connects the delivery loop to an outbox in a SQLite file.
 //!
-//! What only a relay needs is here and not in `litepost`, which producers link: notifications, the WAL, sqloutbox's queue, and
-//! files that are replaced.
+//! The parts that only a relay needs are here and not in `litepost`, which producers link: notifications, the WAL,
+//! sqloutbox's queue, and files that are replaced.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -33,14 +33,14 @@ use super::wal::WalCheckpointer;
 use super::writer_journal;
 
 /// The reader's page cache. The log is read once from end to end, so a larger one would not be used.
-const READER_PAGES_KIB: usize = 256;
+const READER_CACHE_KIB: usize = 256;
 
 pub(super) struct OpenSqliteOutbox {
     pub(super) outbox: OpenOutbox,
     pub(super) file: Arc<OpenFile>,
     pub(super) origin: Option<String>,
     /// Whether it has captured tables.
-    pub(super) captures: bool,
+    pub(super) has_captured_tables: bool,
 }
 
 impl OpenSqliteOutbox {
@@ -48,35 +48,37 @@ impl OpenSqliteOutbox {
     pub(super) fn close(self) -> Option<(FileConnection, HousekeepingCarryover)> {
         let OpenOutbox { reader, writer, .. } = self.outbox;
         drop(reader);
-        let (lanes, unpruned) = writer.finish::<SqliteLanes>()?;
-        let SqliteLanes { mut opened, mut disk, path, changes, .. } = *lanes;
-        drop(changes);
-        if opened.file.has_wal_conflict() || opened.file.is_no_longer_at(&path) {
+        let (lanes, housekeeping_carryover) = writer.finish::<SqliteLanes>()?;
+        let SqliteLanes { mut file_connection, mut disk_monitor, path, change_capture, .. } = *lanes;
+        drop(change_capture);
+
+        if file_connection.file.has_wal_conflict() || file_connection.file.is_no_longer_at(&path) {
             return None;
         }
+
         // The last rounds of pruning may have freed pages for the application.
-        disk.keep_reserve(&mut opened.store);
-        Some((opened, unpruned))
+        disk_monitor.keep_reserve(&mut file_connection.store);
+        Some((file_connection, housekeeping_carryover))
     }
 }
 
-/// What is needed to open a file.
+/// The settings and state with which a file is opened.
 pub(super) struct OpenRequest {
     pub(super) config: OutboxConfig,
     pub(super) destinations: Vec<DestinationConfig>,
     /// The connection that has found work, if there was one.
     pub(super) connection: Option<FileConnection>,
-    pub(super) applied: AppliedChanges,
-    pub(super) unpruned: HousekeepingCarryover,
-    pub(super) withdrawn: WithdrawnSinks,
-    pub(super) migrations: Arc<MigrationGuard>,
+    pub(super) applied_changes: AppliedChanges,
+    pub(super) housekeeping_carryover: HousekeepingCarryover,
+    pub(super) withdrawn_sinks: WithdrawnSinks,
+    pub(super) migration_guard: Arc<MigrationGuard>,
     pub(super) notifier: Arc<FileNotifier>,
-    pub(super) share: BudgetShare,
-    pub(super) unrouted: UnroutedRetention,
+    pub(super) memory_budget: BudgetShare,
+    pub(super) live_settings: UnroutedRetention,
     /// Stops the relay.
     pub(super) stop: CancellationToken,
     /// Cancelled if the file is found to be replaced.
-    pub(super) session: CancellationToken,
+    pub(super) session_stop: CancellationToken,
     pub(super) until_idle: bool,
 }
 
@@ -84,60 +86,93 @@ impl OpenRequest {
     /// Opens the file and starts its threads. Blocks.
     pub(super) fn open(self) -> Result<OpenSqliteOutbox, StoreError> {
         let Self {
-            config, destinations, connection, applied, unpruned, notifier, share, unrouted, stop, session, ..
+            config,
+            destinations,
+            connection,
+            applied_changes,
+            housekeeping_carryover,
+            notifier,
+            memory_budget,
+            live_settings,
+            stop,
+            session_stop,
+            ..
         } = self;
-        let (path, coverage) = (&config.path, TopicCoverage::default());
+        let path = &config.path;
+        let coverage = TopicCoverage::default();
         coverage.set(&destinations);
+
         if connection.is_none() && destinations.iter().any(crate::replica::is_replica) {
             crate::replica::create_outbox(&config)?;
         }
-        let (queue, mut opened) = SqloutboxQueue::open(path, connection, config.may_be_missing, coverage.clone())?;
-        let (file, mut disk) = (Arc::clone(&opened.file), DiskMonitor::new(path));
-        file.begin_session(session);
-        self.migrations.watch(opened.store.connection());
-        let is_disk_low = disk.keep_reserve(&mut opened.store);
-        opened.store.keep_pages(share.pages_kib())?;
-        claim(&config, &mut opened.store)?;
-        unrouted.write_settings(path, &mut opened.store)?;
-        let mut changes = ChangeCapture::new(path, unrouted.clone(), applied, &opened.schema);
-        let (captures, origin) = (changes.poll(&opened), opened.store.origin().ok());
+        let is_in_db_dir = config.may_be_missing;
+        let (sqloutbox_queue, mut file_connection) =
+            SqloutboxQueue::open(path, connection, is_in_db_dir, coverage.clone())?;
+
+        let file = Arc::clone(&file_connection.file);
+        let mut disk_monitor = DiskMonitor::new(path);
+        file.begin_session(session_stop);
+        self.migration_guard.watch(file_connection.store.connection());
+        let is_disk_low = disk_monitor.keep_reserve(&mut file_connection.store);
+        file_connection.store.keep_pages(memory_budget.pages_kib())?;
+
+        claim_outbox(&config, &mut file_connection.store)?;
+        live_settings.write_settings(path, &mut file_connection.store)?;
+        let mut change_capture =
+            ChangeCapture::new(path, live_settings.clone(), applied_changes, &file_connection.schema);
+        let has_captured_tables = change_capture.poll(&file_connection);
+        let origin = file_connection.store.origin().ok();
+
         let mut log = LogReader::open(path)?;
-        log.keep_pages(READER_PAGES_KIB)?;
+        log.keep_pages(READER_CACHE_KIB)?;
         log.set_default_source(config.tenant.as_deref());
 
         let outbox: Arc<dyn Outbox> =
             Arc::new(SqliteOutbox { store: SqliteStore::new(path), file: Arc::clone(&file), notifier });
         let lanes = SqliteLanes {
-            changes,
-            queue,
-            wal: WalCheckpointer::of(path),
-            disk,
-            unrouted,
+            change_capture,
+            sqloutbox_queue,
+            checkpointer: WalCheckpointer::of(path),
+            disk_monitor,
+            live_settings,
             path: path.clone(),
             coverage: coverage.clone(),
-            capture: ReplicaCapture::default(),
-            opened,
+            replica_capture: ReplicaCapture::default(),
+            file_connection,
         };
-        let house = Housekeeping::new(outbox.store().id(), config.retention, config.cleanup_every, self.until_idle)
-            .covering(coverage.clone(), self.withdrawn);
-        let house = if is_disk_low { house } else { house.after(unpruned) };
-        let no_thread =
+
+        let housekeeping =
+            Housekeeping::new(outbox.store().id(), config.retention, config.cleanup_every, self.until_idle)
+                .covering(coverage.clone(), self.withdrawn_sinks);
+        // The previous turn's carryover postpones pruning, which a disk with little space cannot afford.
+        let housekeeping = if is_disk_low { housekeeping } else { housekeeping.after(housekeeping_carryover) };
+
+        let thread_error =
             |error: std::io::Error| StoreError::CannotOpen { path: path.clone(), reason: error.to_string() };
-        let writer = WriterThread::start(Box::new(lanes), Arc::clone(&outbox), house, stop).map_err(no_thread)?;
-        let reader =
-            ReaderThread::start(Box::new(log), Arc::clone(&outbox), config.durable_reads, share).map_err(no_thread)?;
-        Ok(OpenSqliteOutbox { outbox: OpenOutbox { reader, writer, coverage, outbox }, file, origin, captures })
+        let writer =
+            WriterThread::start(Box::new(lanes), Arc::clone(&outbox), housekeeping, stop).map_err(thread_error)?;
+        let reader = ReaderThread::start(Box::new(log), Arc::clone(&outbox), config.durable_reads, memory_budget)
+            .map_err(thread_error)?;
+
+        Ok(OpenSqliteOutbox {
+            outbox: OpenOutbox { reader, writer, coverage, outbox },
+            file,
+            origin,
+            has_captured_tables,
+        })
     }
 }
 
 /// Stores the limit on pending events, and marks the file as the one that is delivered from.
-fn claim(config: &OutboxConfig, store: &mut LaneStore) -> Result<(), StoreError> {
-    if config.may_be_missing {
+fn claim_outbox(config: &OutboxConfig, store: &mut LaneStore) -> Result<(), StoreError> {
+    let is_in_db_dir = config.may_be_missing;
+    if is_in_db_dir {
         store.count_blocked_as_pending()?;
     }
     if config.max_pending.is_some() || config.unlimited {
         store.set_max_pending(config.max_pending)?;
     }
+
     // A copy must not deliver what its original delivers; a restored file must not deliver twice by accident.
     config.claim_resolving_copy(|| match &config.tenant {
         Some(tenant) => store.claim_tenant_file(&config.path, tenant),
@@ -168,97 +203,110 @@ impl Outbox for SqliteOutbox {
         self.file.is_replaced()
     }
 
-    fn require_settled(&self, names: &[Arc<str>; 2], origin: &str, settled: Seq) -> Result<(), String> {
-        writer_journal::require_settled(self.store.path(), names, origin, settled)
+    fn require_settled(&self, names: &[Arc<str>; 2], origin: &str, settled_seq: Seq) -> Result<(), String> {
+        writer_journal::require_settled(self.store.path(), names, origin, settled_seq)
     }
 }
 
 /// The relay's only writing connection to the file, with the state of its maintenance.
 pub(super) struct SqliteLanes {
-    changes: ChangeCapture,
-    queue: SqloutboxQueue,
-    wal: WalCheckpointer,
-    disk: DiskMonitor,
-    unrouted: UnroutedRetention,
+    change_capture: ChangeCapture,
+    sqloutbox_queue: SqloutboxQueue,
+    checkpointer: WalCheckpointer,
+    disk_monitor: DiskMonitor,
+    live_settings: UnroutedRetention,
     path: PathBuf,
     coverage: TopicCoverage,
-    capture: ReplicaCapture,
+    replica_capture: ReplicaCapture,
     /// Last, because it must outlive the other connections.
-    opened: FileConnection,
+    file_connection: FileConnection,
 }
 
 impl SqliteLanes {
     pub(super) fn store(&mut self) -> &mut LaneStore {
-        &mut self.opened.store
+        &mut self.file_connection.store
     }
 
-    /// See [`ChangeCapture::poll`].
+    /// Updates the triggers of captured tables. Returns true if the next poll should come soon.
     pub(super) fn poll_change_capture(&mut self) -> bool {
-        self.changes.poll(&self.opened)
+        self.change_capture.poll(&self.file_connection)
     }
 
     pub(super) fn continue_snapshot(&mut self) -> Result<snapshot::SnapshotStepOutcome, litepost_replicate::Error> {
-        self.changes.continue_snapshot(&mut self.opened)
+        self.change_capture.continue_snapshot(&mut self.file_connection)
     }
 
     /// Imports the next rows of sqloutbox's queue; `None` if the file has no such queue.
     pub(super) fn import_sqloutbox_rows(&mut self) -> Result<Option<BridgeStepReport>, StoreError> {
-        self.queue.step(&mut self.opened.store)
+        self.sqloutbox_queue.step(&mut self.file_connection.store)
     }
 }
 
 impl LaneConnection for SqliteLanes {
     fn lanes(&mut self) -> &mut dyn LaneWrite {
-        &mut self.opened.store
+        &mut self.file_connection.store
     }
 
     fn before_housekeeping(&mut self) -> Result<(), StoreError> {
         // A checkpoint may need the space that pruning would borrow.
-        self.disk.keep_reserve(&mut self.opened.store);
-        // Capture needs the events of a migration to judge it.
+        self.disk_monitor.keep_reserve(&mut self.file_connection.store);
+        // Change capture assesses a migration from its events, so it must run before they are pruned.
         self.poll_change_capture();
-        let dropped = self.opened.store.drop_stale_statistics();
-        self.unrouted.write_settings(&self.path, &mut self.opened.store)?;
-        if dropped? {
+
+        let dropped_statistics = self.file_connection.store.drop_stale_statistics();
+        self.live_settings.write_settings(&self.path, &mut self.file_connection.store)?;
+        if dropped_statistics? {
             tracing::info!("removed outdated ANALYZE statistics for litepost's tables");
         }
         Ok(())
     }
 
+    /// A relay that runs only replicas leaves pruning to the relay of the other destinations, if there are any.
     fn leaves_housekeeping(&mut self) -> bool {
-        self.coverage.has_only_replicas() && self.opened.store.has_event_destination().unwrap_or(true)
+        self.coverage.has_only_replicas() && self.file_connection.store.has_event_destination().unwrap_or(true)
     }
 
     fn writes_rarely(&self) -> bool {
         self.coverage.has_only_replicas()
     }
 
-    fn maintain(&mut self, busy: bool) -> bool {
-        if self.opened.file.is_replaced() {
+    /// Maintains the disk reserve, the replicas' triggers, the WAL and sqloutbox's sequence. Returns true if the WAL is
+    /// active, so that the next call should come soon.
+    fn maintain(&mut self, is_pruning: bool) -> bool {
+        if self.file_connection.file.is_replaced() {
             return false;
         }
-        self.disk.keep_reserve(&mut self.opened.store);
-        self.capture.poll(&self.path, &mut self.opened.store, &self.coverage);
+
+        self.disk_monitor.keep_reserve(&mut self.file_connection.store);
+        self.replica_capture.poll(&self.path, &mut self.file_connection.store, &self.coverage);
+
         // A checkpoint would corrupt a file that was moved meanwhile and written to under its new name.
-        let written = !self.opened.file.is_no_longer_at(&self.path) && self.wal.look(&mut self.opened.store);
-        self.wal.complete_idle_file(&mut self.opened.store, &self.opened.file, crate::clock::mono());
-        if !written
-            && !busy
-            && let Err(error) = self.queue.reserve_numbers(&mut self.opened.store)
+        let is_wal_active = !self.file_connection.file.is_no_longer_at(&self.path)
+            && self.checkpointer.look(&mut self.file_connection.store);
+        self.checkpointer.complete_idle_file(
+            &mut self.file_connection.store,
+            &self.file_connection.file,
+            crate::clock::mono(),
+        );
+
+        if !is_wal_active
+            && !is_pruning
+            && let Err(error) = self.sqloutbox_queue.reserve_numbers(&mut self.file_connection.store)
         {
             tracing::debug!(error = %explain(&error), "cannot advance sqloutbox's sequence; retrying");
         }
-        written
+        is_wal_active
     }
 
+    /// Records the `outbox_seq` from which a destination numbers `table`, so that sqloutbox can take the file back.
     fn record_base(&mut self, table: String, base: i64) {
-        self.queue.bases.push((table, base));
-        // `maintain` tries again.
-        let _ = self.queue.reserve_numbers(&mut self.opened.store);
+        self.sqloutbox_queue.bases.push((table, base));
+        // After a failure, `maintain` tries again.
+        let _ = self.sqloutbox_queue.reserve_numbers(&mut self.file_connection.store);
     }
 
     fn closing(&mut self) {
-        if let Err(error) = self.queue.reserve_numbers(&mut self.opened.store) {
+        if let Err(error) = self.sqloutbox_queue.reserve_numbers(&mut self.file_connection.store) {
             tracing::warn!(error = %explain(&error), "run `litepost run --until-idle` before going back to sqloutbox");
         }
         if let Err(error) = self.before_housekeeping() {

@@ -13,45 +13,56 @@ use litepost_store::lineage::registered_at;
 use super::StartPosition;
 use super::config::SourceConfig;
 
-/// How many of a destination's files are asked.
-const SAMPLES: usize = 16;
+/// How many of a destination's registration times are compared.
+const SAMPLED_FILES_MAX: usize = 16;
 
-/// Replaces `start = "now"` with the time at which the destination began, in the files that `is_running` does not name.
+/// Replaces `start = "now"` with the time at which the destination was first registered in one of its files. Skips the
+/// files for which `is_running` is true.
 pub(super) fn backdate_starts(sources: &mut [SourceConfig], is_running: impl Fn(&Path) -> bool) {
     let starts_now =
         |source: &SourceConfig| source.destinations.iter().any(|destination| destination.start == StartPosition::Now);
-    let mut began = HashMap::<Arc<str>, Option<Millis>>::new();
-    for index in 0..sources.len() {
-        let source = &sources[index];
-        if sources.len() == 1 || !starts_now(source) || is_running(&source.path) || !is_present(source) {
+    let has_no_cursors = |source: &SourceConfig| {
+        source.location().store().read(|snapshot| snapshot.cursors()).is_ok_and(|cursors| cursors.is_empty())
+    };
+    let mut registration_times = HashMap::<Arc<str>, Option<Millis>>::new();
+
+    for source_index in 0..sources.len() {
+        let source = &sources[source_index];
+        if sources.len() == 1 || !starts_now(source) || is_running(&source.path) || !file_exists(source) {
             continue;
         }
+
         // A table's file that has a cursor has a history, which a destination that gains the table has not asked for.
-        if source.may_be_missing
-            && !source.location().store().read(|state| state.cursors()).is_ok_and(|all| all.is_empty())
-        {
+        let is_table_file = source.may_be_missing;
+        if is_table_file && !has_no_cursors(source) {
             continue;
         }
-        for at in 0..source.destinations.len() {
-            let destination = &sources[index].destinations[at];
+
+        for destination_index in 0..source.destinations.len() {
+            let destination = &sources[source_index].destinations[destination_index];
             if destination.start == StartPosition::Now {
-                let time =
-                    *began.entry(Arc::clone(&destination.name)).or_insert_with_key(|name| beginning(sources, name));
-                sources[index].destinations[at].start = time.map_or(StartPosition::Now, StartPosition::At);
+                let registration_time = *registration_times
+                    .entry(Arc::clone(&destination.name))
+                    .or_insert_with_key(|name| earliest_registration(sources, name));
+                sources[source_index].destinations[destination_index].start =
+                    registration_time.map_or(StartPosition::Now, StartPosition::At);
             }
         }
     }
 }
 
-fn is_present(source: &SourceConfig) -> bool {
+fn file_exists(source: &SourceConfig) -> bool {
     source.location().file().is_some_and(Path::exists)
 }
 
-/// `None` if the destination is registered in no file that can be read.
-fn beginning(sources: &[SourceConfig], name: &str) -> Option<Millis> {
-    let has_it = |source: &&SourceConfig| source.destinations.iter().any(|destination| *destination.name == *name);
-    let registered =
+/// The earliest time at which the destination `name` was registered, in a sample of its files. `None` if it is
+/// registered in no file that can be read.
+fn earliest_registration(sources: &[SourceConfig], name: &str) -> Option<Millis> {
+    let has_destination =
+        |source: &&SourceConfig| source.destinations.iter().any(|destination| *destination.name == *name);
+    let read_registration_time =
         |source: &SourceConfig| -> Result<_, StoreError> { registered_at(&*source.location().store(), name) };
-    let files = sources.iter().filter(has_it).filter(|source| is_present(source));
-    files.filter_map(|source| registered(source).ok().flatten()).take(SAMPLES).min()
+
+    let files = sources.iter().filter(has_destination).filter(|source| file_exists(source));
+    files.filter_map(|source| read_registration_time(source).ok().flatten()).take(SAMPLED_FILES_MAX).min()
 }

@@ -50,32 +50,38 @@ impl UnroutedRetention {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes the settings that come with `sources`.
+    /// Replaces the configured settings with those of `sources`.
     pub(super) fn configure(&self, sources: &[UnpackedSourceConfig]) {
         self.lock_settings().configured =
             sources.iter().map(|source| (source.outbox.path.clone(), source.live.clone())).collect();
     }
 
+    /// The tables whose changes are captured in the file `path`. [`Self::set_changes`] overrides the configuration.
     pub(super) fn capture_declaration(&self, path: &Path) -> Option<CaptureDeclaration> {
-        let values = self.lock_settings();
-        match &values.changes {
-            Some(by_file) => by_file.get(path).cloned(),
-            None => values.configured.get(path)?.changes.clone(),
+        let settings = self.lock_settings();
+        match &settings.changes {
+            Some(overrides) => overrides.get(path).cloned(),
+            None => settings.configured.get(path)?.changes.clone(),
         }
     }
 
-    /// The values for the outbox `name`.
-    pub(super) fn stored_settings(&self, name: &Path) -> StoredSettings {
-        let values = self.lock_settings();
-        let mut stored = values.configured.get(name).map(|settings| settings.stored.clone()).unwrap_or_default();
-        if let Some(by_file) = &values.keep_ms {
-            stored.keep_ms = by_file.get(name).copied();
+    /// The retention and size limits to store in an outbox. Values from a setter override the configuration.
+    pub(super) fn stored_settings(&self, outbox_name: &Path) -> StoredSettings {
+        let settings = self.lock_settings();
+        let mut outbox_settings =
+            settings.configured.get(outbox_name).map(|live_settings| live_settings.stored.clone()).unwrap_or_default();
+
+        if let Some(retention_overrides) = &settings.keep_ms {
+            outbox_settings.keep_ms = retention_overrides.get(outbox_name).copied();
         }
-        if let Some(limits) = &values.limits {
-            stored.limits =
-                limits.iter().filter(|limit| limit.0 == name).map(|(_, limit, bytes)| (*limit, *bytes)).collect();
+        if let Some(limit_overrides) = &settings.limits {
+            outbox_settings.limits = limit_overrides
+                .iter()
+                .filter(|(name, ..)| name == outbox_name)
+                .map(|(_, limit, bytes)| (*limit, *bytes))
+                .collect();
         }
-        stored
+        outbox_settings
     }
 
     /// Everything that opening the file `path` puts into effect.
@@ -83,7 +89,7 @@ impl UnroutedRetention {
         (self.stored_settings(path), self.capture_declaration(path))
     }
 
-    /// Stores the values for `path` in that file.
+    /// Stores the size limits and the retention of unrouted events in the file `path`.
     pub(super) fn write_settings(&self, path: &Path, store: &mut LaneStore) -> Result<(), StoreError> {
         let StoredSettings { keep_ms, limits } = self.stored_settings(path);
         limits.into_iter().try_for_each(|(limit, bytes)| store.set_byte_limit(limit, bytes))?;
@@ -93,7 +99,7 @@ impl UnroutedRetention {
 
 pub(super) type FileSettings = (StoredSettings, Option<CaptureDeclaration>);
 
-/// The settings that a relay stores in an outbox. What is absent is left as it is.
+/// The settings that a relay stores in an outbox. An absent setting is left as it is.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StoredSettings {
     #[allow(clippy::option_option, reason = "absent, unlimited or a time")]

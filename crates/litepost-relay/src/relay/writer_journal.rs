@@ -12,14 +12,23 @@ use litepost::connection::{self, AccessMode};
 use litepost_core::Seq;
 
 /// The journal's flags for an event that was executed, or may have been.
-const DONE_OR_DOUBTFUL: i64 = 1 | 2;
+const POSSIBLY_APPLIED_FLAGS: i64 = 1 | 2;
 
-/// Fails, with instructions, if a writer under one of the destination's `names` may have applied events after `settled`.
-pub(super) fn require_settled(outbox: &Path, names: &[Arc<str>; 2], origin: &str, settled: Seq) -> Result<(), String> {
-    let file = outbox.file_name().unwrap_or_default().display();
-    let files = names.iter().flat_map(|name| [format!(".litepost-writer-{name}"), format!("{file}-writer-{name}")]);
-    for journal in files.map(|file| outbox.with_file_name(file + ".state")).filter(|journal| journal.exists()) {
-        let problem = match unsettled(&journal, outbox, names, origin, settled) {
+/// Fails, with instructions, if a `writer_class` under one of the destination's `names` may have applied events after
+/// `settled_seq`.
+pub(super) fn require_settled(
+    outbox_path: &Path,
+    names: &[Arc<str>; 2],
+    origin: &str,
+    settled_seq: Seq,
+) -> Result<(), String> {
+    let outbox_name = outbox_path.file_name().unwrap_or_default().display();
+    let journal_stems =
+        names.iter().flat_map(|name| [format!(".litepost-writer-{name}"), format!("{outbox_name}-writer-{name}")]);
+    let journal_paths = journal_stems.map(|stem| outbox_path.with_file_name(stem + ".state"));
+
+    for journal_path in journal_paths.filter(|path| path.exists()) {
+        let problem = match count_unsettled_events(&journal_path, outbox_path, names, origin, settled_seq) {
             Ok(0) => continue,
             Ok(count) => format!("may have applied {count} pending events, which this type would repeat"),
             Err(error) => format!("left a journal that cannot be read ({error})"),
@@ -27,35 +36,42 @@ pub(super) fn require_settled(outbox: &Path, names: &[Arc<str>; 2], origin: &str
         return Err(format!(
             "the destination's former writer_class {problem}; restore writer_class, run \
                  `litepost run --until-idle`, then change the type; to accept duplicates instead, delete {}",
-            journal.display()
+            journal_path.display()
         ));
     }
     Ok(())
 }
 
-/// Counts those events. A rewind asks for duplicates, so records from before it are ignored.
-fn unsettled(
-    journal: &Path,
-    outbox: &Path,
+/// Counts the events after `settled_seq` that the writer may have applied, according to its journal. A rewind asks for
+/// duplicates, so records from before it are ignored.
+fn count_unsettled_events(
+    journal_path: &Path,
+    outbox_path: &Path,
     names: &[Arc<str>; 2],
     origin: &str,
-    settled: Seq,
+    settled_seq: Seq,
 ) -> Result<usize, Box<dyn Error>> {
-    let rewound_at: i64 = connection::open(outbox, AccessMode::ReadOnly)?.query_row(
+    let rewound_at: i64 = connection::open(outbox_path, AccessMode::ReadOnly)?.query_row(
         "SELECT coalesce(max(at), 0) FROM litepost_audit WHERE action = 'rewind' AND destination IN (?1, ?2)",
         [&*names[0], &*names[1]],
         |row| row.get(0),
     )?;
-    let journal = connection::open(journal, AccessMode::ReadOnly)?;
+
+    let journal = connection::open(journal_path, AccessMode::ReadOnly)?;
     let mut statement = journal
         .prepare("SELECT seqs, flags FROM record WHERE origin = ?1 AND last > ?2 AND at >= ?3 ORDER BY rowid")?;
-    let mut records = statement.query((origin, settled.0, rewound_at))?;
+    let mut records = statement.query((origin, settled_seq.0, rewound_at))?;
+
     // Later records override earlier ones.
-    let mut states = HashMap::new();
+    let mut flags_by_seq = HashMap::new();
     while let Some(record) = records.next()? {
         let seqs: Vec<i64> = serde_json::from_str(record.get_ref(0)?.as_str()?)?;
         let flags: Vec<i64> = serde_json::from_str(record.get_ref(1)?.as_str()?)?;
-        states.extend(seqs.into_iter().zip(flags));
+        flags_by_seq.extend(seqs.into_iter().zip(flags));
     }
-    Ok(states.into_iter().filter(|(seq, flags)| *seq > settled.0 && flags & DONE_OR_DOUBTFUL != 0).count())
+
+    Ok(flags_by_seq
+        .into_iter()
+        .filter(|(seq, flags)| *seq > settled_seq.0 && flags & POSSIBLY_APPLIED_FLAGS != 0)
+        .count())
 }
