@@ -28,33 +28,36 @@ use super::config::OutboxConfig;
 pub(super) struct TableFiles(Arc<Mutex<HashMap<PathBuf, Arc<TableFile>>>>);
 
 impl TableFiles {
-    /// `None` unless the outbox is in a `db_dir`.
+    /// The shared state of the outbox's file; `None` unless the outbox is in a `db_dir`.
     pub(super) fn of_outbox(&self, outbox: &OutboxConfig) -> Option<Arc<TableFile>> {
-        outbox.may_be_missing.then(|| self.at(&outbox.path))
+        let is_in_db_dir = outbox.may_be_missing;
+        is_in_db_dir.then(|| self.file_at(&outbox.path))
     }
 
-    fn at(&self, path: &Path) -> Arc<TableFile> {
+    fn file_at(&self, path: &Path) -> Arc<TableFile> {
         let mut files = lock(&self.0);
         Arc::clone(files.entry(path.to_owned()).or_insert_with(|| Arc::new(TableFile::new(path))))
     }
 
-    /// Creates the gates for the lanes of `file`.
+    /// Returns a factory for the gates that make the lanes of `file` wait for the earlier tables.
     pub(super) fn gate_factory(&self, file: Arc<TableFile>, is_drain: bool) -> TableGateFactory {
         let files = self.clone();
         Box::new(move |destination: &DestinationConfig, lane| {
             let order = destination.factory.extra_settings().table_order?;
+            // The host of a `writer_class` orders the running tables itself. Only a drain has finished ones.
             let scope = match (order.is_kept_by_writer, is_drain) {
                 (false, _) => WaitScope::AllTables,
                 (true, true) => WaitScope::FinishedTables,
                 (true, false) => return None,
             };
 
-            let rank = order.tables.iter().position(|table| *table == file.table)?;
-            let file_of = |table| files.at(&file.path.with_file_name(format!("{table}.db")));
-            let earlier_files = order.tables[..rank].iter().map(file_of).collect();
+            let table_index = order.tables.iter().position(|table| *table == file.table)?;
+            let file_of = |table| files.file_at(&file.path.with_file_name(format!("{table}.db")));
+            let earlier_files = order.tables[..table_index].iter().map(file_of).collect();
 
-            let lane = (Arc::clone(&destination.name), lane);
-            Some(Arc::new(LaneGate::new(Arc::clone(&file), lane, earlier_files, scope, is_drain)) as Arc<dyn TableGate>)
+            let lane_id = (Arc::clone(&destination.name), lane);
+            Some(Arc::new(LaneGate::new(Arc::clone(&file), lane_id, earlier_files, scope, is_drain))
+                as Arc<dyn TableGate>)
         })
     }
 }

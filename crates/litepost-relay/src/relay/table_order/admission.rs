@@ -80,30 +80,32 @@ impl EarlierTables {
         Self { destination, later_table, files, scope, stalls: Mutex::default() }
     }
 
-    /// Decides about statements that have waited for `waited_ms` since the last check. Blocks.
+    /// Decides how many of `statements` may be sent: the leading ones that are older than every earlier table's first
+    /// pending statement. They have waited for `waited_ms` since the last check. Blocks.
     pub(super) fn check(&self, statements: &OfferedStatements, waited_ms: i64) -> Admission {
         let OfferedStatements { creation_times, committed_by } = statements;
-        let newest = creation_times.iter().copied().max().unwrap_or_default();
-        let mut count = creation_times.len();
+        let newest_created_at = creation_times.iter().copied().max().unwrap_or_default();
+        let mut admitted_count = creation_times.len();
         let mut finished_tables = Vec::new();
         let mut stalled_blocker = None;
 
         for file in &self.files {
             let mut changes = file.progress.subscribe();
             let progress = changes.borrow_and_update().clone();
-            let drained = progress.drain_outcome(&self.destination);
-            finished_tables.extend(drained.is_some().then(|| file.table.clone()));
-            if file.is_known_clear(&self.destination, *committed_by, newest) {
+            let drain_outcome = progress.drain_outcome(&self.destination);
+            finished_tables.extend(drain_outcome.is_some().then(|| file.table.clone()));
+            if file.is_known_clear_through(&self.destination, *committed_by, newest_created_at) {
                 continue;
             }
 
-            let Some(pending) = self.read_pending(file, &progress, drained) else { continue };
-            let older = creation_times.iter().take_while(|time| **time < pending.first_created_at).count();
-            if older > 0 {
-                count = count.min(older);
+            let Some(pending) = self.read_pending(file, &progress, drain_outcome) else { continue };
+            let older_count = creation_times.iter().take_while(|time| **time < pending.first_created_at).count();
+            if older_count > 0 {
+                admitted_count = admitted_count.min(older_count);
                 continue;
             }
 
+            // A lane has a cursor here only while this relay delivers it.
             let is_remote = pending.state == TableState::Delivering
                 && progress.lanes_of(&self.destination).any(|lane| lane.cursor.is_none());
             let blocker = Blocker { table: file.table.clone(), state: pending.state.clone(), changes, is_remote };
@@ -118,26 +120,27 @@ impl EarlierTables {
             }
         }
 
-        stalled_blocker.map_or(Admission::Granted { count, finished_tables }, Admission::Blocked)
+        stalled_blocker.map_or(Admission::Granted { count: admitted_count, finished_tables }, Admission::Blocked)
     }
 
+    /// Reads the pending statements of an earlier table. `None` if this lane need not wait for that table. Blocks.
     fn read_pending(
         &self,
         file: &TableFile,
         progress: &FileProgress,
-        drained: Option<DrainOutcome>,
+        drain_outcome: Option<DrainOutcome>,
     ) -> Option<PendingTable> {
         if self.scope == WaitScope::FinishedTables {
-            // A writer reports this kind for a table that alone takes no writes.
+            // A writer reports this kind when only this table refuses writes.
             let mut outages = progress.lanes_of(&self.destination).filter_map(|lane| lane.outage.as_ref());
-            if drained.is_none() || outages.any(|outage| outage.kind == UnavailableKind::Denied) {
+            if drain_outcome.is_none() || outages.any(|outage| outage.kind == UnavailableKind::Denied) {
                 return None;
             }
         }
-        PendingTable::read(file, &self.destination, progress, drained)
+        PendingTable::read(file, &self.destination, progress, drain_outcome)
     }
 
-    /// Counts `waited_ms` towards the table's limit. Returns whether to keep waiting.
+    /// Adds `waited_ms` to the wait for a stalled table's first pending statement. Returns whether to keep waiting.
     fn extend_stall(&self, earlier_table: &str, pending: &PendingTable, waited_ms: i64, max_wait_ms: i64) -> bool {
         let mut stalls = lock(&self.stalls);
         let stall = stalls.entry(earlier_table.to_owned()).or_default();

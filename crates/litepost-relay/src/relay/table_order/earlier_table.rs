@@ -10,7 +10,7 @@ use litepost_store::breaker::BreakerState;
 
 use super::file::{FileProgress, TableFile};
 
-/// What is happening to an earlier table's pending statements.
+/// The state of an earlier table's pending statements.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum TableState {
     /// A relay is sending them.
@@ -35,27 +35,28 @@ pub(super) struct PendingTable {
 }
 
 impl PendingTable {
-    /// `None` if the table holds up no other. `drained` is how its drain has ended. Blocks.
+    /// Reads the table's backlog and classifies it. `None` if later tables need not wait for it. Blocks.
     pub(super) fn read(
         file: &TableFile,
         destination: &Arc<str>,
         progress: &FileProgress,
-        drained: Option<DrainOutcome>,
+        drain_outcome: Option<DrainOutcome>,
     ) -> Option<Self> {
         let backlog = match file.read_backlog(destination) {
             Ok(backlog) => backlog,
-            Err(error) => return Some(Self::unreadable(&error, drained.is_some())),
+            Err(error) => return Some(Self::unreadable(&error, drain_outcome.is_some())),
         };
 
         let first_created_at = backlog.first_created_at()?;
-        let state = match drained {
+        let state = match drain_outcome {
             Some(outcome) => finished_state(outcome, &backlog)?,
             None => running_state(&file.table, destination, &backlog, progress),
         };
         Some(Self { first_created_at, state })
     }
 
-    /// The file may hold statements of any age. A lock passes, but other errors need an operator.
+    /// Describes a file that cannot be read, and so may hold statements of any age. A lock is temporary, but other
+    /// errors need an operator.
     fn unreadable(error: &StoreError, has_finished: bool) -> Self {
         let state = match error {
             StoreError::Busy { .. } if has_finished => TableState::LeftForNextRun,
@@ -66,23 +67,25 @@ impl PendingTable {
     }
 }
 
+/// The state of a table whose drain has ended with statements pending. `None` if later tables need not wait for it.
 fn finished_state(outcome: DrainOutcome, backlog: &TableBacklog) -> Option<TableState> {
     match outcome {
         DrainOutcome::Blocked { .. } | DrainOutcome::Paused | DrainOutcome::Stalled { .. } => None,
-        DrainOutcome::Unavailable { error } | DrainOutcome::Failed { error } if is_stop(&error) => None,
+        DrainOutcome::Unavailable { error } | DrainOutcome::Failed { error } if is_delivery_stop(&error) => None,
         DrainOutcome::Unavailable { error } => Some(TableState::GaveUp(error)),
-        // The import has stopped at a missing row.
+        // The import of sqloutbox's queue has stopped at a missing row.
         DrainOutcome::Failed { .. } if backlog.first_in_log.is_none() => None,
         _ => Some(TableState::LeftForNextRun),
     }
 }
 
+/// The state of a table that has pending statements, and whose delivery has not ended.
 fn running_state(table: &str, destination: &str, backlog: &TableBacklog, progress: &FileProgress) -> TableState {
-    let has_stop = backlog
+    let has_stopped_lane = backlog
         .cursors
         .iter()
         .any(|cursor| cursor.stop().is_some() || BreakerState::of(&cursor.state) == BreakerState::Stalled);
-    if backlog.is_paused || has_stop {
+    if backlog.is_paused || has_stopped_lane {
         return TableState::Stopped;
     }
 
@@ -92,20 +95,22 @@ fn running_state(table: &str, destination: &str, backlog: &TableBacklog, progres
         return TableState::Unserved;
     }
 
-    let own_lanes: Vec<_> = progress.lanes_of(destination).filter(|lane| lane.cursor.is_some()).collect();
-    if let Some(outage) = own_lanes.iter().find_map(|lane| lane.outage.as_ref()) {
+    let local_lanes: Vec<_> = progress.lanes_of(destination).filter(|lane| lane.cursor.is_some()).collect();
+    if let Some(outage) = local_lanes.iter().find_map(|lane| lane.outage.as_ref()) {
         let error = outage.message.clone();
-        return if is_stop(&error) { TableState::Stopped } else { TableState::Unavailable(error) };
+        return if is_delivery_stop(&error) { TableState::Stopped } else { TableState::Unavailable(error) };
     }
 
     let has_stored_outage = backlog.cursors.iter().any(|cursor| cursor.state_error.is_some());
-    if has_stored_outage && own_lanes.len() < backlog.cursors.len() {
+    let has_other_lanes = local_lanes.len() < backlog.cursors.len();
+    if has_stored_outage && has_other_lanes {
         // The stored error may quote a payload, which must not reach the log.
         return TableState::Unavailable(format!("the destination is unavailable for the earlier table {table}"));
     }
     TableState::Delivering
 }
 
-fn is_stop(error: &str) -> bool {
+/// Whether `error` reports a stop that needs an operator, rather than an outage.
+fn is_delivery_stop(error: &str) -> bool {
     DeliveryStop::read(error).is_some()
 }

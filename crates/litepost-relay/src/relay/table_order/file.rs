@@ -22,7 +22,7 @@ use crate::stores::OutboxLocation;
 /// another destination keeps the file open.
 const RESTART_WITHIN_MS: i64 = 5_000;
 
-/// What a lane of this relay has published.
+/// The progress that a lane of this relay has published.
 #[derive(Clone, Default, PartialEq)]
 pub(super) struct LaneProgress {
     /// Set while the lane delivers.
@@ -30,12 +30,12 @@ pub(super) struct LaneProgress {
     /// Its outage when it last delivered.
     pub(super) outage: Option<Unavailable>,
     /// How its drain has ended, and when.
-    pub(super) end: Option<(DrainOutcome, Millis)>,
+    pub(super) drain_end: Option<(DrainOutcome, Millis)>,
     /// Whether its drain leaves statements that wait for a finished table.
     pub(super) leaves_statements: bool,
 }
 
-/// What this relay is doing with a file.
+/// This relay's progress with a file.
 #[derive(Clone, Default)]
 pub(super) struct FileProgress {
     pub(super) lanes: BTreeMap<LaneId, LaneProgress>,
@@ -52,10 +52,13 @@ impl FileProgress {
     pub(super) fn drain_outcome(&self, destination: &str) -> Option<DrainOutcome> {
         let mut outcome = self.has_finished.then_some(&DrainOutcome::Everything);
         for lane in self.lanes_of(destination) {
-            let (lane_outcome, ended_at) = lane.end.as_ref()?;
-            if !self.has_finished && clock::mono().since(*ended_at) < RESTART_WITHIN_MS {
+            let (lane_outcome, ended_at) = lane.drain_end.as_ref()?;
+            let may_restart = !self.has_finished && clock::mono().since(*ended_at) < RESTART_WITHIN_MS;
+            if may_restart {
                 return None;
             }
+
+            // The first lane that has not delivered everything decides.
             outcome = outcome.filter(|outcome| **outcome != DrainOutcome::Everything).or(Some(lane_outcome));
         }
         outcome.cloned()
@@ -67,12 +70,13 @@ impl FileProgress {
 struct BacklogReads {
     connection: Option<TableBacklogReader>,
     /// Each destination's last backlog, and when its read began.
-    latest: HashMap<Arc<str>, (Instant, Arc<TableBacklog>)>,
+    latest_backlogs: HashMap<Arc<str>, (Instant, Arc<TableBacklog>)>,
 }
 
 impl BacklogReads {
-    fn read_after(&self, destination: &str, instant: Instant) -> Option<Arc<TableBacklog>> {
-        let (began_at, backlog) = self.latest.get(destination)?;
+    /// The destination's last backlog, if its read began after `instant`.
+    fn cached_since(&self, destination: &str, instant: Instant) -> Option<Arc<TableBacklog>> {
+        let (began_at, backlog) = self.latest_backlogs.get(destination)?;
         (*began_at > instant).then(|| Arc::clone(backlog))
     }
 }
@@ -112,14 +116,15 @@ impl TableFile {
             progress.has_finished = true;
             for report in reports {
                 let lane = progress.lanes.entry((report.destination.as_str().into(), report.lane)).or_default();
-                lane.end = Some((report.drained.clone(), clock::mono()));
+                lane.drain_end = Some((report.drained.clone(), clock::mono()));
             }
         });
 
-        tokio::task::spawn_blocking(move || self.count_left_statements()).await.unwrap_or_default()
+        tokio::task::spawn_blocking(move || self.count_deferred_statements()).await.unwrap_or_default()
     }
 
-    fn count_left_statements(&self) -> HashMap<String, i64> {
+    /// Counts, by destination, the statements that stay pending because they wait for an earlier table. Blocks.
+    fn count_deferred_statements(&self) -> HashMap<String, i64> {
         let progress = self.progress.borrow().clone();
         if !progress.lanes.values().any(|lane| lane.leaves_statements) {
             return HashMap::new();
@@ -137,24 +142,26 @@ impl TableFile {
     /// Changes a lane's progress, and wakes the tables that wait for it.
     pub(super) fn update_lane(&self, lane: &LaneId, update: impl FnOnce(&mut LaneProgress)) {
         self.progress.send_if_modified(|progress| {
-            let current = progress.lanes.entry(lane.clone()).or_default();
-            let previous = current.clone();
-            update(current);
-            *current != previous
+            let lane_progress = progress.lanes.entry(lane.clone()).or_default();
+            let previous_progress = lane_progress.clone();
+            update(lane_progress);
+            *lane_progress != previous_progress
         });
     }
 
     /// Whether a read that began after `instant` has found no pending statement as old as `created_at`. Blocks.
-    pub(super) fn is_known_clear(&self, destination: &str, instant: Instant, created_at: Millis) -> bool {
-        let backlog = lock(&self.reads).read_after(destination, instant);
-        backlog.is_some_and(|backlog| backlog.first_created_at().is_none_or(|first| created_at < first))
+    pub(super) fn is_known_clear_through(&self, destination: &str, instant: Instant, created_at: Millis) -> bool {
+        let backlog = lock(&self.reads).cached_since(destination, instant);
+        backlog
+            .is_some_and(|backlog| backlog.first_created_at().is_none_or(|oldest_pending| created_at < oldest_pending))
     }
 
-    /// Reads what is pending now. Blocks.
+    /// Reads the destination's current backlog. Blocks.
     pub(super) fn read_backlog(&self, destination: &Arc<str>) -> Result<Arc<TableBacklog>, StoreError> {
         let requested_at = clock::instant();
         let mut reads = lock(&self.reads);
-        if let Some(backlog) = reads.read_after(destination, requested_at) {
+        // A read that began while this call waited for the lock is recent enough.
+        if let Some(backlog) = reads.cached_since(destination, requested_at) {
             return Ok(backlog);
         }
 
@@ -170,8 +177,9 @@ impl TableFile {
         let unsaved_cursor = |lane| progress.lanes.get(&(Arc::clone(destination), lane))?.cursor;
         let backlog = Arc::new(connection.read(&self.table, destination, unsaved_cursor)?);
 
+        // No connection is kept while the relay may open the file again: a replaced file must be closed first.
         reads.connection = (progress.is_open || progress.has_finished).then_some(connection);
-        reads.latest.insert(Arc::clone(destination), (began_at, Arc::clone(&backlog)));
+        reads.latest_backlogs.insert(Arc::clone(destination), (began_at, Arc::clone(&backlog)));
         Ok(backlog)
     }
 

@@ -24,7 +24,7 @@ pub(super) struct LaneGate {
     file: Arc<TableFile>,
     lane: LaneId,
     is_drain: bool,
-    earlier: Arc<EarlierTables>,
+    earlier_tables: Arc<EarlierTables>,
     /// The newest event that was offered, and when it first was.
     newest_offered: Mutex<Option<(Seq, Instant)>>,
     /// The earlier table's error during the last wait.
@@ -42,44 +42,48 @@ impl LaneGate {
     ) -> Self {
         file.update_lane(&lane, |progress| *progress = LaneProgress::default());
 
-        let earlier = EarlierTables::new(Arc::clone(&lane.0), file.table.clone(), earlier_files, scope);
+        let (destination, _) = &lane;
+        let earlier_tables = EarlierTables::new(Arc::clone(destination), file.table.clone(), earlier_files, scope);
         Self {
             file,
             lane,
             is_drain,
-            earlier: Arc::new(earlier),
+            earlier_tables: Arc::new(earlier_tables),
             newest_offered: Mutex::default(),
             awaited_error: Mutex::default(),
             finished_tables: Mutex::default(),
         }
     }
 
-    fn own_progress(&self) -> LaneProgress {
+    fn lane_progress(&self) -> LaneProgress {
         self.file.progress.borrow().lanes.get(&self.lane).cloned().unwrap_or_default()
     }
 
-    fn note_offer(&self, events: &[EventRef]) -> OfferedStatements {
-        let newest = events.iter().map(|event| event.seq).max().unwrap_or_default();
+    /// Describes `events` for the admission check. They were all committed by the time that the newest event so far
+    /// was first offered, so that time is remembered.
+    fn record_offer(&self, events: &[EventRef]) -> OfferedStatements {
+        let newest_seq = events.iter().map(|event| event.seq).max().unwrap_or_default();
         let mut newest_offered = lock(&self.newest_offered);
-        newest_offered.take_if(|(seq, _)| *seq < newest);
-        let (_, committed_by) = *newest_offered.get_or_insert_with(|| (newest, clock::instant()));
+        newest_offered.take_if(|(seq, _)| *seq < newest_seq);
+        let (_, committed_by) = *newest_offered.get_or_insert_with(|| (newest_seq, clock::instant()));
 
         OfferedStatements { creation_times: events.iter().map(|event| event.created_at).collect(), committed_by }
     }
 
-    async fn check(&self, statements: &OfferedStatements, waited_ms: i64) -> Result<Admission, Unavailable> {
-        let earlier = Arc::clone(&self.earlier);
+    async fn check_admission(&self, statements: &OfferedStatements, waited_ms: i64) -> Result<Admission, Unavailable> {
+        let earlier_tables = Arc::clone(&self.earlier_tables);
         let statements = statements.clone();
-        let checked = tokio::task::spawn_blocking(move || earlier.check(&statements, waited_ms)).await;
-        checked.map_err(|_| outage("cannot read the earlier tables".to_owned()))
+        let admission = tokio::task::spawn_blocking(move || earlier_tables.check(&statements, waited_ms)).await;
+        admission.map_err(|_| unsent_outage("cannot read the earlier tables".to_owned()))
     }
 
-    /// Returns when the first statement is admitted, or the lane's health must change.
-    async fn wait(
+    /// Waits until the first statement is admitted or left for the next run, or the lane stops. Also returns when an
+    /// earlier table's outage begins or ends, so that this lane reports the same.
+    async fn wait_for_admission(
         &self,
         mut blocker: Blocker,
         mut statements: OfferedStatements,
-        stopping: &CancellationToken,
+        stop: &CancellationToken,
     ) -> Result<(), Unavailable> {
         statements.creation_times.truncate(1);
         let began_at = clock::mono();
@@ -91,35 +95,36 @@ impl LaneGate {
                     self.file.update_lane(&self.lane, |progress| progress.leaves_statements = true);
                     return Ok(());
                 }
-                TableState::GaveUp(error) => return Err(outage(error)),
+                TableState::GaveUp(error) => return Err(unsent_outage(error)),
                 TableState::Unavailable(error) => Some(error),
                 TableState::Delivering | TableState::Stopped | TableState::Unserved => None,
             };
 
             // An outage is reported once. Waiting here, and not for the breaker, lets a chain of tables resume at once.
             let previous_error = std::mem::replace(&mut *lock(&self.awaited_error), error.clone());
-            let is_reported = error == previous_error && error.is_some() == self.own_progress().outage.is_some();
-            if !is_reported || stopping.is_cancelled() {
-                return error.map(outage).map_or(Ok(()), Err);
+            let is_reported = error == previous_error && error.is_some() == self.lane_progress().outage.is_some();
+            if !is_reported || stop.is_cancelled() {
+                return error.map(unsent_outage).map_or(Ok(()), Err);
             }
 
             let paused_at = clock::mono();
-            let total_ms = paused_at.since(began_at);
+            let total_waited_ms = paused_at.since(began_at);
             let interval_ms =
-                if blocker.is_remote { (total_ms / 4).clamp(POLL_MIN_MS, POLL_MAX_MS) } else { POLL_MAX_MS };
+                if blocker.is_remote { (total_waited_ms / 4).clamp(POLL_MIN_MS, POLL_MAX_MS) } else { POLL_MAX_MS };
             let interval = Duration::from_millis(interval_ms.unsigned_abs());
-            stopping.run_until_cancelled(tokio::time::timeout(interval, blocker.changes.changed())).await;
+            stop.run_until_cancelled(tokio::time::timeout(interval, blocker.changes.changed())).await;
             // Time during which this process was suspended does not count.
             let waited_ms = clock::mono().since(paused_at).min(2 * POLL_MAX_MS);
 
-            if error.is_none() && total_ms >= LOG_AFTER_MS && !is_logged {
+            if error.is_none() && total_waited_ms >= LOG_AFTER_MS && !is_logged {
                 is_logged = true;
-                tracing::info!(destination = %self.lane.0, table = self.file.table, earlier_table = blocker.table, "waiting for an earlier table");
+                let (destination, _) = &self.lane;
+                tracing::info!(%destination, table = self.file.table, earlier_table = blocker.table, "waiting for an earlier table");
             }
 
-            match self.check(&statements, waited_ms).await? {
+            match self.check_admission(&statements, waited_ms).await? {
                 Admission::Granted { .. } => return Ok(()),
-                Admission::Blocked(next) => blocker = next,
+                Admission::Blocked(next_blocker) => blocker = next_blocker,
             }
         }
     }
@@ -141,29 +146,30 @@ impl TableGate for LaneGate {
 
     fn report_end(&self, outcome: &DrainOutcome) {
         if self.is_drain {
-            self.file.update_lane(&self.lane, |progress| progress.end = Some((outcome.clone(), clock::mono())));
+            self.file.update_lane(&self.lane, |progress| progress.drain_end = Some((outcome.clone(), clock::mono())));
         }
     }
 
+    /// Returns how many of `events` may be sent now. If none may, it first waits for the earlier tables, and returns 0.
     fn admit<'a>(
         &'a self,
         events: &'a [EventRef],
-        stopping: &'a CancellationToken,
+        stop: &'a CancellationToken,
     ) -> BoxFuture<'a, Result<usize, Unavailable>> {
         Box::pin(async move {
-            let statements = self.note_offer(events);
-            match self.check(&statements, 0).await? {
+            let statements = self.record_offer(events);
+            match self.check_admission(&statements, 0).await? {
                 Admission::Granted { count, finished_tables } => {
                     *lock(&self.finished_tables) = finished_tables;
                     Ok(count)
                 }
-                Admission::Blocked(blocker) => self.wait(blocker, statements, stopping).await.map(|()| 0),
+                Admission::Blocked(blocker) => self.wait_for_admission(blocker, statements, stop).await.map(|()| 0),
             }
         })
     }
 
     fn ends_drain(&self) -> bool {
-        self.own_progress().leaves_statements
+        self.lane_progress().leaves_statements
     }
 
     fn finished_tables(&self) -> Vec<String> {
@@ -171,6 +177,6 @@ impl TableGate for LaneGate {
     }
 }
 
-fn outage(error: String) -> Unavailable {
+fn unsent_outage(error: String) -> Unavailable {
     Unavailable::new(UnavailableKind::Server, error).unsent()
 }
