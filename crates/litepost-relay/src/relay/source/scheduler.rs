@@ -32,13 +32,13 @@ pub(in crate::relay) struct RecurringScheduler {
 struct ScheduleEntry {
     recurring: RecurringEvent,
     /// The stored time after the last successful attempt.
-    time: Option<Millis>,
-    try_at: Millis,
+    stored_time: Option<Millis>,
+    next_attempt_at: Millis,
     /// Why the last attempt has failed.
     error: Option<String>,
-    /// What a due occurrence waits for.
+    /// The previous occurrence, if a due one waits for its delivery.
     waiting_for: Option<PendingOccurrence>,
-    has_warned: bool,
+    has_warned_of_clock: bool,
 }
 
 impl RecurringScheduler {
@@ -47,41 +47,45 @@ impl RecurringScheduler {
     }
 
     /// Replaces the definitions. One with a known name, expression and zone keeps its state.
-    pub(in crate::relay) fn configure(&self, wanted: &[RecurringEvent]) {
+    pub(in crate::relay) fn configure(&self, definitions: &[RecurringEvent]) {
         self.entries.send_modify(|entries| {
-            let entry = |new: &RecurringEvent| {
-                let is_same = |ScheduleEntry { recurring: old, .. }: &&ScheduleEntry| {
+            let build_entry = |new: &RecurringEvent| {
+                let has_same_schedule = |ScheduleEntry { recurring: old, .. }: &&ScheduleEntry| {
                     (&old.name, &old.cron, &old.zone) == (&new.name, &new.cron, &new.zone)
                 };
                 let recurring = new.clone();
-                match entries.iter().find(is_same) {
-                    Some(known) => ScheduleEntry { recurring, ..known.clone() },
+                match entries.iter().find(has_same_schedule) {
+                    Some(old_entry) => ScheduleEntry { recurring, ..old_entry.clone() },
                     None => ScheduleEntry {
                         recurring,
-                        time: None,
-                        try_at: Millis(0),
+                        stored_time: None,
+                        next_attempt_at: Millis(0),
                         error: None,
                         waiting_for: None,
-                        has_warned: false,
+                        has_warned_of_clock: false,
                     },
                 }
             };
-            *entries = wanted.iter().filter(|recurring| recurring.enabled).map(entry).collect();
+
+            *entries = definitions.iter().filter(|recurring| recurring.enabled).map(build_entry).collect();
         });
     }
 
-    /// When the outbox is needed next, by the wall clock.
+    /// The wall time of the next attempt to enqueue an occurrence.
     pub(super) fn next_attempt(&self) -> Option<Millis> {
-        self.entries.borrow().iter().map(|entry| entry.try_at).min()
+        self.entries.borrow().iter().map(|entry| entry.next_attempt_at).min()
     }
 
-    /// Returns when the outbox is needed.
+    /// Waits until an attempt to enqueue an occurrence is due.
     pub(super) async fn wait_until_due(&self) {
         let mut changes = self.entries.subscribe();
         loop {
-            self.warn_of_clock();
-            self.postpone_waiting().await;
-            let wait_ms = self.next_attempt().map(|at| at.since(clock::wall()).clamp(0, CLOCK_CHECK_MS));
+            self.warn_of_wrong_clock();
+            self.postpone_waiting_entries().await;
+
+            // The wait is capped, because the wall clock may jump.
+            let wait_ms =
+                self.next_attempt().map(|attempt_at| attempt_at.since(clock::wall()).clamp(0, CLOCK_CHECK_MS));
             let pause = match wait_ms {
                 Some(0) => return,
                 Some(ms) => Duration::from_millis(ms.unsigned_abs()),
@@ -92,100 +96,123 @@ impl RecurringScheduler {
     }
 
     /// Postpones the attempts whose last occurrence is still pending. That takes neither the write lock nor a turn.
-    async fn postpone_waiting(&self) {
-        for entry in self.select(|entry| entry.waiting_for.is_some() && entry.try_at <= clock::wall()) {
-            let (outbox, recurring) = (self.outbox.clone(), entry.recurring.clone());
-            let read = move || outbox.store().read(|state| recurring.pending_occurrence(state));
-            if let Ok(Ok(Some(_))) = tokio::task::spawn_blocking(read).await {
-                self.update(&entry, |current| current.try_at = clock::wall().plus(RETRY_MS));
+    async fn postpone_waiting_entries(&self) {
+        for entry in
+            self.entries_matching(|entry| entry.waiting_for.is_some() && entry.next_attempt_at <= clock::wall())
+        {
+            let outbox = self.outbox.clone();
+            let recurring = entry.recurring.clone();
+            let read_pending_occurrence =
+                move || outbox.store().read(|snapshot| recurring.pending_occurrence(snapshot));
+
+            if let Ok(Ok(Some(_))) = tokio::task::spawn_blocking(read_pending_occurrence).await {
+                self.update_entry(&entry, |current_entry| current_entry.next_attempt_at = clock::wall().plus(RETRY_MS));
             }
         }
     }
 
-    fn select(&self, is_wanted: impl Fn(&ScheduleEntry) -> bool) -> Vec<ScheduleEntry> {
-        self.entries.borrow().iter().filter(|entry| is_wanted(entry)).cloned().collect()
+    fn entries_matching(&self, is_selected: impl Fn(&ScheduleEntry) -> bool) -> Vec<ScheduleEntry> {
+        self.entries.borrow().iter().filter(|entry| is_selected(entry)).cloned().collect()
     }
 
-    /// Does nothing if a reload has replaced the entry meanwhile.
-    fn update(&self, entry: &ScheduleEntry, change: impl FnOnce(&mut ScheduleEntry)) {
+    /// Applies `change` to the shared entry of which `entry` is a copy, unless a reload has replaced it meanwhile.
+    fn update_entry(&self, entry: &ScheduleEntry, change: impl FnOnce(&mut ScheduleEntry)) {
         self.entries.send_modify(|entries| {
-            if let Some(current) = entries.iter_mut().find(|current| current.recurring == entry.recurring) {
-                change(current);
+            if let Some(current_entry) =
+                entries.iter_mut().find(|current_entry| current_entry.recurring == entry.recurring)
+            {
+                change(current_entry);
             }
         });
     }
 
     /// Enqueues occurrences for as long as `delivery` runs.
     pub(super) async fn enqueue_during(&self, outbox: &Arc<dyn Outbox>, delivery: impl Future<Output = ()>) {
-        let ended = CancellationToken::new();
-        let enqueue = async {
-            while ended.run_until_cancelled(self.wait_until_due()).await.is_some() {
-                self.enqueue(outbox, |entry| entry.try_at <= clock::wall()).await;
+        let delivery_ended = CancellationToken::new();
+        let enqueue_when_due = async {
+            while delivery_ended.run_until_cancelled(self.wait_until_due()).await.is_some() {
+                self.enqueue_matching(outbox, |entry| entry.next_attempt_at <= clock::wall()).await;
             }
         };
-        tokio::join!(enqueue, async {
+
+        tokio::join!(enqueue_when_due, async {
             delivery.await;
-            ended.cancel();
+            delivery_ended.cancel();
         });
     }
 
-    /// Enqueues what is due now, and drains `lanes`. That may make room or end a wait, so such attempts are repeated once.
-    pub(super) async fn drain(&self, outbox: &Arc<dyn Outbox>, lanes: &mut Dispatcher<'_>) {
-        let error = || {
-            self.entries.borrow().iter().find_map(|entry| Some((entry.recurring.name.clone(), entry.error.clone()?)))
-        };
-        self.enqueue(outbox, |_| true).await;
-        lanes.drain().await;
-        let is_late = |entry: &ScheduleEntry| entry.error.is_some() || entry.waiting_for.is_some();
-        let late = self.select(is_late).len();
-        self.enqueue(outbox, is_late).await;
-        if self.select(is_late).len() < late {
-            lanes.drain_again(|_| true).await;
+    /// Enqueues the due occurrences, and drains the lanes. If an occurrence still cannot be enqueued because of an
+    /// error, the lanes that had succeeded are reported as failed.
+    pub(super) async fn drain(&self, outbox: &Arc<dyn Outbox>, dispatcher: &mut Dispatcher<'_>) {
+        self.enqueue_matching(outbox, |_| true).await;
+        dispatcher.drain().await;
+
+        // The drain may have made room, or delivered an awaited occurrence, so those attempts are repeated once.
+        let is_delayed = |entry: &ScheduleEntry| entry.error.is_some() || entry.waiting_for.is_some();
+        let delayed_count = self.entries_matching(is_delayed).len();
+        self.enqueue_matching(outbox, is_delayed).await;
+        if self.entries_matching(is_delayed).len() < delayed_count {
+            dispatcher.drain_again(|_| true).await;
         }
-        let Some((name, error)) = error() else { return };
-        for report in lanes.reports().iter_mut().filter(|report| report.drained == DrainOutcome::Everything) {
+
+        let first_failure =
+            self.entries.borrow().iter().find_map(|entry| Some((entry.recurring.name.clone(), entry.error.clone()?)));
+        let Some((name, error)) = first_failure else { return };
+        for report in dispatcher.reports().iter_mut().filter(|report| report.drained == DrainOutcome::Everything) {
             report.drained =
                 DrainOutcome::Failed { error: format!("cannot enqueue the recurring event {name}: {error}") };
         }
     }
 
-    async fn enqueue(&self, outbox: &Arc<dyn Outbox>, is_wanted: impl Fn(&ScheduleEntry) -> bool) {
-        for entry in self.select(is_wanted) {
-            let (outbox, recurring, is_first) = (Arc::clone(outbox), entry.recurring.clone(), entry.time.is_none());
+    /// Tries to enqueue the due occurrence of each selected entry, and records the results.
+    async fn enqueue_matching(&self, outbox: &Arc<dyn Outbox>, is_selected: impl Fn(&ScheduleEntry) -> bool) {
+        for entry in self.entries_matching(is_selected) {
+            let outbox = Arc::clone(outbox);
+            let recurring = entry.recurring.clone();
+            let is_first_attempt = entry.stored_time.is_none();
             let attempt = tokio::task::spawn_blocking(move || {
                 if outbox.is_replaced() {
                     return Err("the outbox was replaced".to_owned());
                 }
-                let state =
-                    outbox.store().admin().and_then(|admin| recurring.enqueue(&*admin, is_first, clock::wall()));
+                let state = outbox
+                    .store()
+                    .admin()
+                    .and_then(|admin| recurring.enqueue(&*admin, is_first_attempt, clock::wall()));
                 state.map_err(|error| explain(&error))
             });
+
             let result = attempt.await.unwrap_or_else(|error| Err(error.to_string()));
-            self.update(&entry, |current| current.record(result));
+            self.update_entry(&entry, |current_entry| current_entry.record_attempt(result));
         }
-        self.warn_of_clock();
+        self.warn_of_wrong_clock();
     }
 
-    fn warn_of_clock(&self) {
+    /// Warns once for each entry whose stored time is implausibly far ahead of the wall clock.
+    fn warn_of_wrong_clock(&self) {
         self.entries.send_if_modified(|entries| {
             for entry in entries {
-                let warning = entry.time.and_then(|time| clock_warning(time, clock::wall()));
-                if let Some(warning) = warning.as_ref().filter(|_| !entry.has_warned) {
+                let warning = entry.stored_time.and_then(|time| clock_warning(time, clock::wall()));
+                if let Some(warning) = &warning
+                    && !entry.has_warned_of_clock
+                {
                     tracing::warn!(recurring = entry.recurring.name, "{warning}");
                 }
-                entry.has_warned = warning.is_some();
+                entry.has_warned_of_clock = warning.is_some();
             }
+
+            // The schedule is unchanged, so no waiter needs to wake.
             false
         });
     }
 }
 
 impl ScheduleEntry {
-    fn record(&mut self, result: Result<ScheduleState, String>) {
+    /// Records the result of an attempt to enqueue, and schedules the next one. Logs each new wait or error once.
+    fn record_attempt(&mut self, result: Result<ScheduleState, String>) {
         match result {
             Ok(ScheduleState { time, waiting_for }) => {
-                if let Some(PendingOccurrence { destination, seq }) =
-                    waiting_for.as_ref().filter(|_| waiting_for != self.waiting_for)
+                if let Some(PendingOccurrence { destination, seq }) = &waiting_for
+                    && waiting_for != self.waiting_for
                 {
                     let RecurringEvent { app, name, .. } = &self.recurring;
                     tracing::info!(
@@ -196,12 +223,15 @@ impl ScheduleEntry {
                         "a recurring event waits for its last occurrence"
                     );
                 }
-                self.try_at = if waiting_for.is_some() {
+
+                self.next_attempt_at = if waiting_for.is_some() {
                     clock::wall().plus(RETRY_MS)
                 } else {
                     self.recurring.next(time).unwrap_or(NEVER)
                 };
-                (self.time, self.waiting_for, self.error) = (Some(time), waiting_for, None);
+                self.stored_time = Some(time);
+                self.waiting_for = waiting_for;
+                self.error = None;
             }
             Err(error) => {
                 if self.error.as_ref() != Some(&error) {
@@ -211,7 +241,9 @@ impl ScheduleEntry {
                         "cannot enqueue a recurring event; retrying"
                     );
                 }
-                (self.try_at, self.error) = (clock::wall().plus(RETRY_MS), Some(error));
+
+                self.next_attempt_at = clock::wall().plus(RETRY_MS);
+                self.error = Some(error);
             }
         }
     }

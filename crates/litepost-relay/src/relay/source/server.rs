@@ -18,10 +18,11 @@ use crate::relay::config::start_from_earliest;
 use crate::relay::postgres::{self, OpenPostgresOutbox};
 use crate::stores::PostgresOutbox;
 
-/// Between two attempts to open the outbox: at first, and at most.
-const OPEN_AGAIN: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(2));
+/// The bounds of the pause between two attempts to open the outbox.
+const REOPEN_PAUSE_MIN: Duration = Duration::from_millis(250);
+const REOPEN_PAUSE_MAX: Duration = Duration::from_secs(2);
 /// Between two checks of the outbox's identity.
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+const IDENTITY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why delivery from an open outbox has ended.
 enum CloseReason {
@@ -32,23 +33,32 @@ enum CloseReason {
 }
 
 impl SourceTask {
+    /// Delivers from an outbox in PostgreSQL until the task ends. Opens it again after a sleep, a replacement or,
+    /// unless this is a drain, a failure to open it.
     pub(super) async fn run_on_server(mut self, outbox: &PostgresOutbox) -> Vec<LaneReport> {
-        let (mut reports, mut pause, mut logged) = (Vec::new(), OPEN_AGAIN.0, String::new());
+        let mut reports = Vec::new();
+        let mut reopen_pause = REOPEN_PAUSE_MIN;
+        let mut logged_error = String::new();
         self.orders.fix_start(&mut self.destinations);
+
         loop {
+            // Each session can be stopped without ending the task.
             self.stop = self.end.child_token();
             let store = &outbox.store();
-            match self.connect(store).await {
-                Some(Ok(opened)) => {
-                    (pause, logged) = (OPEN_AGAIN.0, String::new());
-                    match self.serve(outbox, store, opened, &mut reports).await {
-                        CloseReason::Asleep(until) => self.sleep_until(outbox, until).await,
+            match self.open_on_server(store).await {
+                Some(Ok(open_outbox)) => {
+                    reopen_pause = REOPEN_PAUSE_MIN;
+                    logged_error = String::new();
+
+                    match self.run_server_session(outbox, store, open_outbox, &mut reports).await {
+                        CloseReason::Asleep(wake_at) => self.sleep_until(outbox, wake_at).await,
                         CloseReason::Replaced if !self.end.is_cancelled() => tracing::warn!(
                             database = store.id(),
                             "the outbox was dropped or restored, or its server has changed; opening it again"
                         ),
                         CloseReason::Replaced | CloseReason::Finished => return reports,
                     }
+
                     if self.end.is_cancelled() {
                         return reports;
                     }
@@ -58,120 +68,159 @@ impl SourceTask {
                 None => return reports,
                 Some(Err(error)) if self.until_idle => return self.failed(&self.describe_open_error(&error)),
                 Some(Err(error)) => {
-                    self.handle_open_error(&error, &mut logged);
+                    self.handle_open_error(&error, &mut logged_error);
+                    // For the health check.
                     outbox.state().trouble = Some(error.to_string());
+                    // A start or reload must not wait for an outbox that cannot be opened.
                     self.orders.waiting.clear();
+
                     tokio::select! {
                         () = self.end.cancelled() => return reports,
-                        order = self.orders.next() => drop(self.take_while_closed(order)),
-                        () = tokio::time::sleep(pause) => pause = (pause * 2).min(OPEN_AGAIN.1),
+                        update = self.orders.next() => drop(self.take_while_closed(update)),
+                        () = tokio::time::sleep(reopen_pause) => {
+                            reopen_pause = (reopen_pause * 2).min(REOPEN_PAUSE_MAX);
+                        }
                     }
                 }
             }
         }
     }
 
-    /// `None` if the relay stops first.
-    async fn connect(&self, store: &PostgresStore) -> Option<Result<OpenPostgresOutbox, StoreError>> {
-        let (store, config, unrouted) = (store.clone(), self.config.clone(), self.unrouted.clone());
-        let (destinations, share, end, until_idle) =
-            (self.destinations.clone(), self.share.clone(), self.end.clone(), self.until_idle);
-        let opening = tokio::task::spawn_blocking(move || {
-            postgres::open(&store, &config, &destinations, share, unrouted, end, until_idle)
+    /// Opens the outbox on a blocking thread. Returns `None` if the relay stops first.
+    async fn open_on_server(&self, store: &PostgresStore) -> Option<Result<OpenPostgresOutbox, StoreError>> {
+        let store = store.clone();
+        let config = self.config.clone();
+        let live_settings = self.unrouted.clone();
+        let destinations = self.destinations.clone();
+        let memory_budget = self.share.clone();
+        let task_stop = self.end.clone();
+        let until_idle = self.until_idle;
+        let open_task = tokio::task::spawn_blocking(move || {
+            postgres::open(&store, &config, &destinations, memory_budget, live_settings, task_stop, until_idle)
         });
-        let panicked = |error: tokio::task::JoinError| StoreError::Server {
+
+        let to_store_error = |error: tokio::task::JoinError| StoreError::Server {
             doing: "opening the outbox",
             message: error.to_string(),
         };
-        Some(self.end.run_until_cancelled(opening).await?.unwrap_or_else(|error| Err(panicked(error))))
+        let join_result = self.end.run_until_cancelled(open_task).await?;
+        Some(join_result.unwrap_or_else(|error| Err(to_store_error(error))))
     }
 
-    /// Delivers, then closes the outbox.
-    async fn serve(
+    /// Delivers until the session ends, adds to `reports`, and closes the outbox. Returns why the session ended.
+    async fn run_server_session(
         &mut self,
         outbox: &PostgresOutbox,
         store: &PostgresStore,
-        opened: OpenPostgresOutbox,
+        open_outbox: OpenPostgresOutbox,
         reports: &mut Vec<LaneReport>,
     ) -> CloseReason {
-        let replaced = opened.replaced.clone();
-        let watching = watch_identity(store.clone(), (opened.origin.clone(), opened.term), replaced, self.stop.clone());
-        let watching = (!self.until_idle).then(|| tokio::spawn(watching));
-        let (coverage, scheduler) = (opened.outbox.coverage.clone(), self.scheduler.clone());
-        let resting = sleep::stop_when_idle(outbox.clone(), store.clone(), coverage, scheduler, self.stop.clone());
-        let resting = (!self.until_idle).then(|| tokio::spawn(resting));
-        merge_reports(reports, self.dispatch(&opened.outbox).await);
-        // The lanes of a replaced outbox can end before its watcher does.
-        let is_replaced = outcome(watching).await.is_some() || opened.replaced.is_cancelled();
-        let wake_at = outcome(resting).await;
+        let replaced_token = open_outbox.replaced.clone();
+        let identity_watcher = watch_identity(
+            store.clone(),
+            (open_outbox.origin.clone(), open_outbox.term),
+            replaced_token,
+            self.stop.clone(),
+        );
+        let identity_task = (!self.until_idle).then(|| tokio::spawn(identity_watcher));
 
-        // A relay that only drains ends before its sequencer would delete what was pruned.
-        let reclaims = self.until_idle.then(|| store.clone());
-        let close = move || {
-            drop(opened);
-            if let Some(Err(error)) = reclaims.map(|store| store.reclaim()) {
+        let coverage = open_outbox.outbox.coverage.clone();
+        let scheduler = self.scheduler.clone();
+        let idle_watcher = sleep::stop_when_idle(outbox.clone(), store.clone(), coverage, scheduler, self.stop.clone());
+        let idle_task = (!self.until_idle).then(|| tokio::spawn(idle_watcher));
+
+        let session_reports = self.run_lanes(&open_outbox.outbox).await;
+        merge_reports(reports, session_reports);
+
+        // The lanes of a replaced outbox can end before its watcher does.
+        let is_replaced = abort_and_take_result(identity_task).await.is_some() || open_outbox.replaced.is_cancelled();
+        let wake_at = abort_and_take_result(idle_task).await;
+
+        // A relay that only drains ends before its sequencer would delete the pruned events.
+        let store_to_reclaim = self.until_idle.then(|| store.clone());
+        let close_outbox = move || {
+            drop(open_outbox);
+            if let Some(Err(error)) = store_to_reclaim.map(|store| store.reclaim()) {
                 tracing::warn!(%error, "cannot delete pruned events");
             }
         };
-        let _ = tokio::task::spawn_blocking(close).await;
+        let _ = tokio::task::spawn_blocking(close_outbox).await;
+
+        // Releases any start or reload that still waits for the lanes to run.
         self.orders.waiting.clear();
         if is_replaced { CloseReason::Replaced } else { wake_at.map_or(CloseReason::Finished, CloseReason::Asleep) }
     }
 
-    async fn dispatch(&mut self, open: &OpenOutbox) -> Vec<LaneReport> {
+    /// Registers the destinations and runs their lanes, while enqueuing recurring events.
+    async fn run_lanes(&mut self, open_outbox: &OpenOutbox) -> Vec<LaneReport> {
         let settings = self.settings();
-        let mut lanes = match Dispatcher::register(open, &mut self.destinations, &mut self.orders, settings).await {
-            Ok(lanes) => lanes,
-            Err(error) => return self.failed(&error),
-        };
+        let destination_updates = &mut self.orders;
+        let mut dispatcher =
+            match Dispatcher::register(open_outbox, &mut self.destinations, destination_updates, settings).await {
+                Ok(dispatcher) => dispatcher,
+                Err(error) => return self.failed(&error),
+            };
+
         if self.until_idle {
-            self.scheduler.drain(&open.outbox, &mut lanes).await;
+            self.scheduler.drain(&open_outbox.outbox, &mut dispatcher).await;
         } else {
-            self.scheduler.enqueue_during(&open.outbox, lanes.run()).await;
+            self.scheduler.enqueue_during(&open_outbox.outbox, dispatcher.run()).await;
         }
-        lanes.finish()
+        dispatcher.finish()
     }
 }
 
 /// Ends a task, and returns its result if it had finished.
-async fn outcome<T>(task: Option<JoinHandle<T>>) -> Option<T> {
+async fn abort_and_take_result<T>(task: Option<JoinHandle<T>>) -> Option<T> {
     task.inspect(JoinHandle::abort)?.await.ok()
 }
 
-/// Ends the session when the server has another outbox than `origin` or a copy of it, or has failed over since `term`. Opening the
-/// outbox again resumes, or reports what to do.
+/// Ends the session when the server's outbox is no longer `origin`, is a copy, or has failed over since `term`. Opening
+/// the outbox again resumes, or reports what to do.
+///
+/// Except after a failover, this also cancels `replaced_token`, which forbids further use of the open connections.
 async fn watch_identity(
     store: PostgresStore,
     (origin, term): (String, i64),
-    replaced: CancellationToken,
-    session: CancellationToken,
+    replaced_token: CancellationToken,
+    session_stop: CancellationToken,
 ) {
-    let (reader, ends_abruptly) = (Mutex::new(None::<Box<dyn StoreReader>>), replaced.clone());
-    let polled = store.clone();
-    let is_replaced = Arc::new(move || -> Result<bool, StoreError> {
-        let mut kept = reader.lock().unwrap_or_else(PoisonError::into_inner);
-        let open = kept.take().map_or_else(|| store.reader(), Ok)?;
-        let snapshot = kept.insert(open).snapshot()?;
+    let cached_reader = Mutex::new(None::<Box<dyn StoreReader>>);
+    let token_for_check = replaced_token.clone();
+    let polled_store = store.clone();
+    let has_identity_changed = Arc::new(move || -> Result<bool, StoreError> {
+        let mut reader_slot = cached_reader.lock().unwrap_or_else(PoisonError::into_inner);
+        let reader = reader_slot.take().map_or_else(|| store.reader(), Ok)?;
+        let snapshot = reader_slot.insert(reader).snapshot()?;
+
         if snapshot.identity()?.origin != origin || snapshot.is_copy() {
-            ends_abruptly.cancel();
+            token_for_check.cancel();
         }
         // After a failover the lanes are released, and registered again in case the standby lacks them.
-        Ok(ends_abruptly.is_cancelled() || !snapshot.is_original()? || snapshot.term()? != term)
+        Ok(token_for_check.is_cancelled() || !snapshot.is_original()? || snapshot.term()? != term)
     });
-    let mut checked_in = None;
+
+    let mut checked_idle_period = None;
     loop {
-        tokio::time::sleep(CHECK_EVERY).await;
-        // Another identity ends the idle period.
-        let (period, check) = (polled.idle_since(), Arc::clone(&is_replaced));
-        if period.is_some() && period == checked_in {
+        tokio::time::sleep(IDENTITY_CHECK_INTERVAL).await;
+
+        // One check per idle period is enough, because a change of identity ends the period.
+        let idle_period = polled_store.idle_since();
+        let has_identity_changed = Arc::clone(&has_identity_changed);
+        if idle_period.is_some() && idle_period == checked_idle_period {
             continue;
         }
-        match tokio::task::spawn_blocking(move || check()).await {
+
+        match tokio::task::spawn_blocking(move || has_identity_changed()).await {
             Ok(Ok(true)) => break,
-            Ok(Err(StoreError::NotMigrated)) => break replaced.cancel(),
-            Ok(Ok(false)) => checked_in = period,
+            Ok(Err(StoreError::NotMigrated)) => {
+                replaced_token.cancel();
+                break;
+            }
+            Ok(Ok(false)) => checked_idle_period = idle_period,
             Ok(Err(_)) | Err(_) => {}
         }
     }
-    session.cancel();
+
+    session_stop.cancel();
 }

@@ -17,43 +17,49 @@ use super::{RecurringScheduler, SourceTask};
 use crate::clock;
 use crate::stores::PostgresOutbox;
 
-const CHECK_EVERY: Duration = Duration::from_secs(2);
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The relay stays connected for work that is due this soon.
-const SOON_MS: i64 = 10_000;
+const DUE_SOON_MS: i64 = 10_000;
 /// The longest that an unreachable server delays a stop.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Ends `session` when the relay may sleep, and returns when it must wake.
+/// Waits until the relay may sleep, and then ends the session. Returns the wall time at which it must wake.
 pub(super) async fn stop_when_idle(
     outbox: PostgresOutbox,
     store: PostgresStore,
     coverage: TopicCoverage,
     scheduler: RecurringScheduler,
-    session: CancellationToken,
+    session_stop: CancellationToken,
 ) -> Millis {
     loop {
-        tokio::time::sleep(CHECK_EVERY).await;
-        let idle_for = Duration::from_millis(timer_ms(SLEEP_AFTER_MS).into());
-        let is_idle = store.idle_since().is_some_and(|since| clock::instant() >= since + idle_for);
+        tokio::time::sleep(IDLE_CHECK_INTERVAL).await;
+        let min_idle_time = Duration::from_millis(timer_ms(SLEEP_AFTER_MS).into());
+        let is_idle = store.idle_since().is_some_and(|idle_since| clock::instant() >= idle_since + min_idle_time);
         let Some(sleep_ms) = outbox.sleep_ms().filter(|_| is_idle) else { continue };
-        let (queried, names) = (store.clone(), coverage.names());
-        let Ok(Ok(due)) = tokio::task::spawn_blocking(move || queried.next_work(&names)).await else { continue };
-        let (due, now) = (due.into_iter().chain(scheduler.next_attempt()).min(), clock::wall());
-        if due.is_none_or(|due| due > now.plus(SOON_MS)) {
-            // At multiples of the time, so that all relays and outboxes wake the database together.
-            let regular = Millis(now.0 - now.0 % sleep_ms).plus(sleep_ms);
-            let wake_at = due.map_or(regular, |due| due.min(regular));
-            announce(store, Some(SleepAnnouncement::new(wake_at, coverage.names()))).await;
-            session.cancel();
+
+        let query_store = store.clone();
+        let destination_names = coverage.names();
+        let read_next_work = move || query_store.next_work(&destination_names);
+        let Ok(Ok(next_delivery_at)) = tokio::task::spawn_blocking(read_next_work).await else { continue };
+        let next_work_at = next_delivery_at.into_iter().chain(scheduler.next_attempt()).min();
+
+        let now = clock::wall();
+        if next_work_at.is_none_or(|work_at| work_at > now.plus(DUE_SOON_MS)) {
+            // At multiples of `sleep_ms`, so that all relays and outboxes wake the database together.
+            let regular_wake_at = Millis(now.0 - now.0 % sleep_ms).plus(sleep_ms);
+            let wake_at = next_work_at.map_or(regular_wake_at, |work_at| work_at.min(regular_wake_at));
+
+            set_sleep_announcement(store, Some(SleepAnnouncement::new(wake_at, coverage.names()))).await;
+            session_stop.cancel();
             return wake_at;
         }
     }
 }
 
-/// Lets commands distinguish a sleeping relay from an absent one.
-async fn announce(store: PostgresStore, sleep: Option<SleepAnnouncement>) {
-    let written = tokio::task::spawn_blocking(move || set_sleep(&store, sleep.as_ref()));
-    if let Ok(Ok(Err(error))) = tokio::time::timeout(ANNOUNCE_TIMEOUT, written).await {
+/// Stores or, with `None`, removes the record that lets commands distinguish a sleeping relay from an absent one.
+async fn set_sleep_announcement(store: PostgresStore, announcement: Option<SleepAnnouncement>) {
+    let write_task = tokio::task::spawn_blocking(move || set_sleep(&store, announcement.as_ref()));
+    if let Ok(Ok(Err(error))) = tokio::time::timeout(ANNOUNCE_TIMEOUT, write_task).await {
         tracing::debug!(%error, "cannot record the relay's sleep");
     }
 }
@@ -66,21 +72,24 @@ async fn wait_for_wall_clock(time: Millis) {
 }
 
 impl SourceTask {
-    /// Also returns when the relay stops or is reloaded.
+    /// Sleeps until `wake_at`. Returns early when the relay stops or is reloaded, or a recurring event is due.
     pub(super) async fn sleep_until(&mut self, outbox: &PostgresOutbox, wake_at: Millis) {
         let pause_ms = u64::try_from(wake_at.since(clock::wall())).unwrap_or(0);
         tracing::info!(database = %self.config.path.display(), seconds = pause_ms / 1_000, "the outbox is idle; sleeping");
+
         outbox.state().is_asleep = true;
         tokio::select! {
             () = self.end.cancelled() => {}
             () = self.scheduler.wait_until_due() => {}
-            order = self.orders.next() => drop(self.take_while_closed(order)),
+            update = self.orders.next() => drop(self.take_while_closed(update)),
             () = tokio::time::sleep(Duration::from_millis(pause_ms)) => {}
             () = wait_for_wall_clock(wake_at) => {}
         }
         outbox.state().is_asleep = false;
-        if clock::wall() < wake_at {
-            announce(outbox.store(), None).await;
+
+        let woke_early = clock::wall() < wake_at;
+        if woke_early {
+            set_sleep_announcement(outbox.store(), None).await;
         }
     }
 }
