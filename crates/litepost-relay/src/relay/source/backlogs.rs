@@ -11,7 +11,7 @@ use litepost_replicate::ReplicaBacklogs;
 
 use crate::relay::sqlite::SqliteLanes;
 
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct BacklogLimiter {
     path: PathBuf,
@@ -27,22 +27,26 @@ impl BacklogLimiter {
 
     pub(super) async fn run(mut self) {
         loop {
-            tokio::time::sleep(CHECK_EVERY).await;
-            self.check().await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            self.enforce_limit().await;
         }
     }
 
-    pub(super) async fn check(&mut self) {
-        let rows = self.writer.call_as(|lanes: &mut SqliteLanes| lanes.store().replicated_log_rows()).await;
-        if rows.unwrap_or(0) < ReplicaBacklogs::EVENTS_MIN {
+    /// Applies `max_backlog` to the file's replicas, unless the log is short.
+    pub(super) async fn enforce_limit(&mut self) {
+        let log_rows = self.writer.call_as(|lanes: &mut SqliteLanes| lanes.store().replicated_log_rows()).await;
+        if log_rows.unwrap_or(0) < ReplicaBacklogs::EVENTS_MIN {
             return;
         }
-        let (path, open) = (self.path.clone(), self.backlogs.take());
-        let limit = move || {
-            let backlogs = open.map_or_else(|| ReplicaBacklogs::open(&path), Ok)?;
+
+        let path = self.path.clone();
+        let cached_backlogs = self.backlogs.take();
+        let apply_limit = move || {
+            let backlogs = cached_backlogs.map_or_else(|| ReplicaBacklogs::open(&path), Ok)?;
             backlogs.limit().map(|()| backlogs)
         };
-        match tokio::task::spawn_blocking(in_current_span(limit)).await {
+
+        match tokio::task::spawn_blocking(in_current_span(apply_limit)).await {
             Ok(Ok(backlogs)) => self.backlogs = Some(backlogs),
             Ok(Err(error)) => {
                 tracing::debug!(database = %self.path.display(), %error, "cannot apply max_backlog; retrying");

@@ -30,19 +30,19 @@ const COMMIT_DELAY: Duration = Duration::from_millis(20);
 /// A commit can become visible well after it changed the metadata, so the file is read again after growing pauses.
 const RECHECK_MS: i64 = 1_000;
 const RECHECK_MS_MAX: i64 = 3_600_000;
-/// Before a file is opened again for a stopped lane, or for its chores.
-const OBSTRUCTED_MS: i64 = 10_000;
+/// Before a file is opened again for a stopped lane, or for periodic maintenance.
+const REOPEN_DELAY_MS: i64 = 10_000;
 /// An idle file is opened this often for pruning.
 const HOUSEKEEPING_MS: i64 = 6 * 3_600_000;
 /// With `sleep`, it is opened after that time instead, but no more often than this. Events need not wait for it.
 const SLEEP_MS_MIN: i64 = 3_600_000;
 
 /// Limits the descriptors and threads used for reading closed files.
-static READING: Semaphore = Semaphore::const_new(8);
+static READ_PERMITS: Semaphore = Semaphore::const_new(8);
 
-/// Runs `read`, which opens a file outside its turn.
+/// Runs `read`, which opens a file outside its turn, on a blocking thread. Only a few such reads run at once.
 pub(super) async fn read_closed_file<T: Send + 'static>(read: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-    let _reading = READING.acquire().await.ok()?;
+    let _permit = READ_PERMITS.acquire().await.ok()?;
     tokio::task::spawn_blocking(in_current_span(read)).await.ok()
 }
 
@@ -54,167 +54,226 @@ pub(super) enum WakeReason {
     Interrupted,
 }
 
-/// What a file brings to its next turn.
+/// The reason for a file's next turn, and the resources that it already holds.
 #[derive(Default)]
 pub(super) struct TurnRequest {
     /// Set if only the lanes have work. Otherwise the file is opened for another reason, or for an unknown one.
     pub(super) demand: Option<LaneDemand>,
-    /// A new connection that has found this, and a place that was free.
-    pub(super) opened: Option<(FileConnection, TurnPermit)>,
+    /// A new connection that has found this demand, and the permit to open the file.
+    pub(super) connection_and_permit: Option<(FileConnection, TurnPermit)>,
     /// Set if the turn only retries.
-    pub(super) retry: Option<TurnPermit>,
+    pub(super) retry_permit: Option<TurnPermit>,
 }
 
 impl SourceTask {
-    /// Waits until the file may be opened; `None` if it needs no turn, or the relay stops.
+    /// Waits until the file may be opened, and applies reloads meanwhile. `None` if it needs no turn, or the relay
+    /// stops.
     pub(super) async fn wait_for_turn(&mut self) -> Option<TurnPermit> {
-        if self.config.may_be_missing {
+        let is_in_db_dir = self.config.may_be_missing;
+        if is_in_db_dir {
             return None;
         }
-        let mut turn = self.turns.open_permits.acquire();
+
+        let mut permit_request = self.turns.open_permits.acquire();
         loop {
             tokio::select! {
-                permit = &mut turn => return permit,
+                permit = &mut permit_request => return permit,
                 () = self.end.cancelled() => return None,
-                order = self.orders.next() => {
-                    self.take_while_closed(order);
+                update = self.orders.next() => {
+                    self.take_while_closed(update);
                 }
             }
         }
     }
 
-    /// Waits until the file differs from `seen`, at most until `until` on the monotonic clock.
+    /// Waits until the file's metadata differs from `last_stamps`, at most until `deadline` on the monotonic clock.
     ///
     /// Each poll also compares `due_at` with the wall clock, which jumps ahead of the monotonic one after a suspend.
     pub(super) async fn wait_for_change(
         &mut self,
-        seen: &FileStamps,
-        until: Millis,
+        last_stamps: &FileStamps,
+        deadline: Millis,
         due_at: Option<Millis>,
     ) -> WakeReason {
-        let (written, watched) = (Arc::new(Notify::new()), self.closes_when_idle());
-        let hint = Arc::clone(&written);
+        let write_signal = Arc::new(Notify::new());
+        let is_watched = self.closes_when_idle();
+        let signal_sender = Arc::clone(&write_signal);
         let _subscription =
-            watched.then(|| self.notifier.watch(&self.config.path, Arc::new(move || hint.notify_one())));
-        let (wal, settings) = (wal_of(&self.config.path), self.unrouted.file_settings(&self.config.path));
-        if watched && FileStamps::with_wal(&self.config.path, &wal) != *seen {
+            is_watched.then(|| self.notifier.watch(&self.config.path, Arc::new(move || signal_sender.notify_one())));
+
+        let wal_path = wal_of(&self.config.path);
+        let initial_settings = self.unrouted.file_settings(&self.config.path);
+        // A write before the subscription has no notification.
+        if is_watched && FileStamps::with_wal(&self.config.path, &wal_path) != *last_stamps {
             tokio::time::sleep(COMMIT_DELAY).await;
             return WakeReason::Changed;
         }
-        let polls = if watched && self.notifier.is_reliable() {
+
+        // With reliable notifications, polling is only a precaution, and gets rarer as the number of files grows.
+        let interval_factor = if is_watched && self.notifier.is_reliable() {
             self.turns.closable_files().div_ceil(FILES_PER_POLL)
         } else {
             1
         };
-        let every = if watched { WATCHED_POLL_MS } else { POLL_MS } * i64::try_from(polls.max(1)).unwrap_or(1);
+        let base_interval_ms = if is_watched { WATCHED_POLL_MS } else { POLL_MS };
+        let interval_ms = base_interval_ms * i64::try_from(interval_factor.max(1)).unwrap_or(1);
+
         loop {
             // All files check at the same moments, which wakes the process once.
-            let poll_at = Millis((clock::mono().0 / every + 1) * every);
+            let poll_at = Millis((clock::mono().0 / interval_ms + 1) * interval_ms);
             tokio::select! {
                 () = self.end.cancelled() => return WakeReason::Interrupted,
-                order = self.orders.next() => {
-                    if self.take_while_closed(order) || self.unrouted.file_settings(&self.config.path) != settings {
+                update = self.orders.next() => {
+                    let destinations_changed = self.take_while_closed(update);
+                    if destinations_changed || self.unrouted.file_settings(&self.config.path) != initial_settings {
                         return WakeReason::Interrupted;
                     }
                 }
-                () = written.notified() => tokio::time::sleep(COMMIT_DELAY).await,
-                () = tokio::time::sleep_until(clock::timer(poll_at.min(until))) => {}
+                () = write_signal.notified() => tokio::time::sleep(COMMIT_DELAY).await,
+                () = tokio::time::sleep_until(clock::timer(poll_at.min(deadline))) => {}
             }
-            if FileStamps::with_wal(&self.config.path, &wal) != *seen {
+
+            if FileStamps::with_wal(&self.config.path, &wal_path) != *last_stamps {
                 return WakeReason::Changed;
             }
-            if clock::mono() >= until || due_at.is_some_and(|due_at| clock::wall() >= due_at) {
+            if clock::mono() >= deadline || due_at.is_some_and(|due_at| clock::wall() >= due_at) {
                 return WakeReason::Due;
             }
         }
     }
 
-    /// Waits until the file has work or an occurrence, or cannot be read. `settings` are those that it was last opened with.
+    /// Waits until the file has work, a recurring event is due, or the file cannot be read. `settings` are those that
+    /// it was last opened with.
     pub(super) async fn wait_while_closed(&mut self, settings: &FileSettings) -> TurnRequest {
         let scheduler = self.scheduler.clone();
         tokio::select! {
-            call = self.wait_for_demand(settings) => call,
+            request = self.wait_for_demand(settings) => request,
             () = scheduler.wait_until_due() => TurnRequest::default(),
         }
     }
 
+    /// Probes the closed file, whenever it changes or a deadline passes, until there is a reason to open it. Returns
+    /// the default request for any reason other than deliverable events or a retry.
     async fn wait_for_demand(&mut self, settings: &FileSettings) -> TurnRequest {
-        let closed = clock::mono();
+        let closed_at = clock::mono();
+        let reopen_at = closed_at.plus(REOPEN_DELAY_MS);
+
+        // Unfinished housekeeping is left to the next turn, but gets a turn of its own if none comes soon.
         let idle_ms = self.config.sleep_ms.map_or(HOUSEKEEPING_MS, |sleep_ms| sleep_ms.max(SLEEP_MS_MIN));
-        let (unpruned, again_at) = (self.between.unpruned, closed.plus(OBSTRUCTED_MS));
-        // A later turn prunes what the last one has left, unless there is none.
-        let needs_housekeeping = unpruned.events > 0 || self.between.withdrawn.is_watching();
-        let idle_at = closed.plus(if needs_housekeeping { super::warm::WARM_MS } else { idle_ms });
-        let (mut recheck_ms, mut queued) = (RECHECK_MS, self.between.queued.take());
+        let unpruned_events = self.between.housekeeping_carryover.events;
+        let needs_housekeeping = unpruned_events > 0 || self.between.withdrawn_sinks.is_watching();
+        let housekeeping_at = closed_at.plus(if needs_housekeeping { super::warm::WARM_MS } else { idle_ms });
+
+        let mut recheck_ms = RECHECK_MS;
+        let mut queued_retry = self.between.queued_retry.take();
+        // Ends the backoff of destinations whose settings have changed.
         self.memory.follow(&self.destinations);
+
         while self.closes_when_idle() && self.unrouted.file_settings(&self.config.path) == *settings {
+            let stamps = FileStamps::of(&self.config.path);
             // The probe leaves out the lanes that are not due yet, and one of them may fall due before it returns.
-            let (seen, probed_at) = (FileStamps::of(&self.config.path), clock::mono());
-            let Some(work) = self.probe(&seen).await else { break };
-            let (demand, now) = (work.demand, clock::mono());
-            if work.has_only_events() && !self.woken.has_failed {
-                self.between.queued = queued;
-                return TurnRequest { demand: Some(demand), opened: work.opened, retry: None };
+            let probed_at = clock::mono();
+            let Some(work) = self.probe_for_work(&stamps).await else { break };
+            let demand = work.demand;
+            let now = clock::mono();
+
+            let must_wake_replicas = self.woken.has_failed;
+            if work.has_only_events() && !must_wake_replicas {
+                self.between.queued_retry = queued_retry;
+                return TurnRequest {
+                    demand: Some(demand),
+                    connection_and_permit: work.connection_and_permit,
+                    retry_permit: None,
+                };
             }
-            let open_at = if work.has_chores || self.woken.has_failed { again_at } else { idle_at };
-            if demand.ready || work.is_outdated || now >= open_at {
+            let open_at = if work.needs_maintenance || must_wake_replicas { reopen_at } else { housekeeping_at };
+            if demand.ready || work.is_capture_outdated || now >= open_at {
                 break;
             }
-            let attempt_at =
-                self.memory.next_attempt(if demand.obstructed { self.between.retried_at } else { probed_at });
-            let retry_at = attempt_at.into_iter().chain(demand.obstructed.then_some(again_at)).min();
-            let is_due = demand.obstructed && retry_at.is_some_and(|at| at <= now);
-            queued = is_due.then(|| queued.take().unwrap_or_else(|| self.turns.retry_permits.acquire()));
-            let due_ms = demand.due.map_or(recheck_ms, |due| due.since(clock::wall()).clamp(1, recheck_ms));
-            let until = retry_at.filter(|_| !is_due).into_iter().fold(open_at.min(now.plus(due_ms)), Millis::min);
-            let woken = tokio::select! {
-                biased;
-                retry = granted(&mut queued) => return TurnRequest { demand: Some(demand), opened: None, retry },
-                woken = self.wait_for_change(&seen, until, demand.due) => woken,
+
+            // A turn that only retries an unavailable destination must queue for a retry permit.
+            let has_outage = demand.obstructed;
+            let next_attempt_at =
+                self.memory.next_attempt(if has_outage { self.between.retried_at } else { probed_at });
+            let retry_at = next_attempt_at.into_iter().chain(has_outage.then_some(reopen_at)).min();
+            let is_retry_due = has_outage && retry_at.is_some_and(|retry_at| retry_at <= now);
+            queued_retry =
+                is_retry_due.then(|| queued_retry.take().unwrap_or_else(|| self.turns.retry_permits.acquire()));
+
+            let pause_ms = demand.due.map_or(recheck_ms, |due_at| due_at.since(clock::wall()).clamp(1, recheck_ms));
+            let next_probe_at = open_at.min(now.plus(pause_ms));
+            let deadline = match retry_at {
+                Some(retry_at) if !is_retry_due => next_probe_at.min(retry_at),
+                _ => next_probe_at,
             };
-            recheck_ms = match woken {
+            let wake_reason = tokio::select! {
+                biased;
+                retry_permit = wait_for_permit(&mut queued_retry) => {
+                    return TurnRequest { demand: Some(demand), connection_and_permit: None, retry_permit };
+                }
+                wake_reason = self.wait_for_change(&stamps, deadline, demand.due) => wake_reason,
+            };
+
+            // A commit can become visible well after its write, so the file is probed again after growing pauses.
+            recheck_ms = match wake_reason {
                 WakeReason::Interrupted => break,
                 WakeReason::Changed => RECHECK_MS,
                 // Without a -wal, a read waits for a commit in progress.
-                WakeReason::Due if seen.wal.is_none() => RECHECK_MS_MAX,
+                WakeReason::Due if stamps.wal.is_none() => RECHECK_MS_MAX,
                 // Another deadline has cut the pause short, so a slow commit may still be invisible.
-                WakeReason::Due if until.min(clock::mono()) < now.plus(recheck_ms) => recheck_ms,
+                WakeReason::Due if deadline.min(clock::mono()) < now.plus(recheck_ms) => recheck_ms,
                 WakeReason::Due => (recheck_ms * 8).min(RECHECK_MS_MAX),
             };
         }
+
         TurnRequest::default()
     }
 
-    /// A place for the retries that are due in a turn that has other work, if one is free.
-    pub(super) fn try_retry(&mut self) -> Option<TurnPermit> {
-        self.memory.next_attempt(Millis(0)).filter(|at| *at <= clock::mono())?;
-        let Some(queued) = &mut self.between.queued else { return self.turns.retry_permits.try_acquire() };
-        let place = queued.now_or_never()?;
-        self.between.queued = None;
-        place
+    /// Takes a retry permit for a turn that has other work. `None` if no retry is due, or no permit is free.
+    pub(super) fn try_acquire_retry_permit(&mut self) -> Option<TurnPermit> {
+        let earliest_retry_at = self.memory.next_attempt(Millis(0))?;
+        if earliest_retry_at > clock::mono() {
+            return None;
+        }
+
+        // A file that is already queued for a permit keeps its position until it gets one.
+        let Some(queued_retry) = &mut self.between.queued_retry else { return self.turns.retry_permits.try_acquire() };
+        let permit = queued_retry.now_or_never()?;
+        self.between.queued_retry = None;
+        permit
     }
 
-    async fn probe(&self, seen: &FileStamps) -> Option<ClosedFileWork> {
-        seen.database?;
+    /// Checks the closed file for work, through its warm connection if it has one. `None` if it cannot be read.
+    async fn probe_for_work(&self, stamps: &FileStamps) -> Option<ClosedFileWork> {
+        // A missing or empty database has no stamp.
+        stamps.database?;
+
+        let has_replica_wake_failed = self.woken.has_failed;
         let probe = ClosedFileProbe {
             path: self.config.path.clone(),
             coverage: TopicCoverage::default(),
             owner: self.owner.clone(),
-            memory: self.memory.clone(),
+            lane_memory: self.memory.clone(),
             declaration: self.unrouted.capture_declaration(&self.config.path),
-            applied: self.between.applied.clone(),
-            checks_replicas: self.replicas().next().is_some() && !self.woken.has_failed,
-            turns: Arc::clone(&self.turns),
+            applied_changes: self.between.applied_changes.clone(),
+            checks_replicas: self.replicas().next().is_some() && !has_replica_wake_failed,
+            turn_limits: Arc::clone(&self.turns),
         };
         probe.coverage.set(&self.destinations);
-        let warm = self.between.warm.as_ref().map(super::warm::IdleConnectionGuard::slot);
-        read_closed_file(move || probe.run(warm.map(tokio::sync::Mutex::blocking_lock_owned))).await?
+
+        let warm_slot = self.between.warm_connection.as_ref().map(super::warm::IdleConnectionGuard::slot);
+        let run_probe = move || {
+            let locked_slot = warm_slot.map(tokio::sync::Mutex::blocking_lock_owned);
+            probe.run(locked_slot)
+        };
+        read_closed_file(run_probe).await?
     }
 }
 
-async fn granted(queued: &mut Option<QueuedAcquire>) -> Option<TurnPermit> {
-    match queued {
-        Some(queued) => queued.await,
+/// Waits until the queued request is granted. Never returns if there is none.
+async fn wait_for_permit(queued_request: &mut Option<QueuedAcquire>) -> Option<TurnPermit> {
+    match queued_request {
+        Some(request) => request.await,
         None => std::future::pending().await,
     }
 }

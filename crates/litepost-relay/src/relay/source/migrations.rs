@@ -17,52 +17,73 @@ use crate::relay::unrouted::UnroutedRetention;
 use crate::stores::stamps::FileStamps;
 
 /// A migration seems over after this long without a write.
-const QUIET: Duration = Duration::from_millis(500);
+const QUIET_PERIOD: Duration = Duration::from_millis(500);
 /// How many times that is awaited, since the application may never pause.
 const QUIET_WAITS_MAX: u32 = 10;
 /// A new file that was written this recently may be in its first migration.
-const RECENT: Duration = Duration::from_secs(1);
+const RECENT_WRITE_AGE: Duration = Duration::from_secs(1);
 
 impl SourceTask {
-    /// Delays writes while the file is open. It remembers the schema between turns.
+    /// The guard that delays the relay's writes while the application migrates the open file. It is created once, so
+    /// that it remembers the schema between turns.
     pub(super) fn migration_guard(&mut self) -> Arc<MigrationGuard> {
-        Arc::clone(self.between.migrations.get_or_insert_with(|| {
-            let (end, settings, path) = (self.end.clone(), self.unrouted.clone(), self.config.path.clone());
-            MigrationGuard::new(move || !end.is_cancelled() && !has_captured_tables(&settings, &path))
-        }))
+        let guard = self.between.migration_guard.get_or_insert_with(|| {
+            let task_stop = self.end.clone();
+            let live_settings = self.unrouted.clone();
+            let path = self.config.path.clone();
+
+            // A captured table that was rebuilt loses its events until the relay restores its triggers.
+            let may_wait = move || !task_stop.is_cancelled() && !has_captured_tables(&live_settings, &path);
+            MigrationGuard::new(may_wait)
+        });
+        Arc::clone(guard)
     }
 
-    /// Waits before a pattern's file is opened, if it is new or its replica's triggers are outdated.
+    /// Waits for a pause in the writes to a tenant's file that the application may be migrating: one that is new, or
+    /// whose replica's triggers are outdated.
     pub(super) async fn wait_for_migration(&self) {
         if self.until_idle || self.config.tenant.is_none() {
             return;
         }
-        let (path, mut seen) = (self.config.path.clone(), FileStamps::of(&self.config.path));
+
+        let path = self.config.path.clone();
+        let mut stamps = FileStamps::of(&self.config.path);
         let has_replica = self.replicas().next().is_some();
-        let is_recent = seen.database.iter().chain(&seen.wal).any(|(.., at)| at.elapsed().unwrap_or_default() < RECENT);
-        let may_be_new = is_recent && !has_captured_tables(&self.unrouted, &path);
+        let was_just_written = stamps
+            .database
+            .iter()
+            .chain(&stamps.wal)
+            .any(|(.., modified_at)| modified_at.elapsed().unwrap_or_default() < RECENT_WRITE_AGE);
+        let live_settings = &self.unrouted;
+        let may_be_new = was_just_written && !has_captured_tables(live_settings, &path);
         if !has_replica && !may_be_new {
             return;
         }
+
         let is_ready = move || {
-            connection::open(&path, AccessMode::ReadOnly).is_ok_and(|open| {
-                (!has_replica || SchemaWatcher::is_installed(&open).unwrap_or(false))
-                    && (!may_be_new || marked(&open, &path).is_ok_and(|mark| mark != CopyStatus::Not))
+            connection::open(&path, AccessMode::ReadOnly).is_ok_and(|connection| {
+                let has_current_triggers = || SchemaWatcher::is_installed(&connection).unwrap_or(false);
+                let was_delivered_from = || marked(&connection, &path).is_ok_and(|status| status != CopyStatus::Not);
+                (!has_replica || has_current_triggers()) && (!may_be_new || was_delivered_from())
             })
         };
         // SQLite deletes the -wal of an empty file that it opens.
-        if seen.database.is_some() && read_closed_file(is_ready).await == Some(true) {
+        let has_content = stamps.database.is_some();
+        if has_content && read_closed_file(is_ready).await == Some(true) {
             return;
         }
+
         for _ in 0..QUIET_WAITS_MAX {
-            self.end.run_until_cancelled(tokio::time::sleep(QUIET)).await;
-            if std::mem::replace(&mut seen, FileStamps::of(&self.config.path)) == seen {
+            self.end.run_until_cancelled(tokio::time::sleep(QUIET_PERIOD)).await;
+            let new_stamps = FileStamps::of(&self.config.path);
+            if new_stamps == stamps {
                 return;
             }
+            stamps = new_stamps;
         }
     }
 }
 
 fn has_captured_tables(settings: &UnroutedRetention, path: &Path) -> bool {
-    settings.capture_declaration(path).is_some_and(|declared| !declared.tables.is_empty())
+    settings.capture_declaration(path).is_some_and(|declaration| !declaration.tables.is_empty())
 }

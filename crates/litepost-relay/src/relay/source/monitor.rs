@@ -5,9 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use litepost::lanes::{HolderInfo, LaneDemand};
-use litepost_core::Millis;
+use litepost_core::{Millis, REPLICATION_TOPIC};
 use litepost_engine::{LaneMemory, TopicCoverage, WriterHandle};
-use litepost_replicate::TOPIC;
 use litepost_store::failpoint::timer_ms;
 use tokio_util::sync::CancellationToken;
 
@@ -17,18 +16,19 @@ use crate::clock;
 use crate::relay::replaced::OpenFile;
 use crate::relay::sqlite::SqliteLanes;
 
-/// Between two checks of an open file.
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// The interval between two checks of an open file.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The same for a file with captured tables. A rebuilt table loses its changes for this long.
-const CHECK_CAPTURE_EVERY: Duration = Duration::from_millis(100);
-/// The same for a turn that should end soon, at first and at most. Not every change has a notification: another relay may deliver.
-const CHECK_SOON: (Duration, Duration) = (Duration::from_millis(25), Duration::from_millis(250));
+const CAPTURE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// Its bounds for a turn that should end soon. Not every change has a notification: another relay may deliver.
+const FAST_CHECK_INTERVAL_MIN: Duration = Duration::from_millis(25);
+const FAST_CHECK_INTERVAL_MAX: Duration = Duration::from_millis(250);
 /// An idle file stays open this long, unless its turn is brief or another file waits.
 pub(super) const LINGER_MS: i64 = 3_000;
 /// With `sleep`, an outbox must have been idle this long.
 pub(super) const SLEEP_AFTER_MS: u32 = 10_000;
 /// Time for a stopped lane to find out that it can continue.
-const OBSTRUCTED_TURN_MS: i64 = 500;
+const RETRY_TURN_MS: i64 = 500;
 /// A busy file makes room after this long.
 const BUSY_TURN_MS: i64 = 3_000;
 /// The same if it has settled nothing yet: a slow delivery must be able to finish.
@@ -39,215 +39,281 @@ pub(super) struct OpenFileMonitor {
     pub(super) file: Arc<OpenFile>,
     pub(super) writer: WriterHandle,
     pub(super) coverage: TopicCoverage,
-    pub(super) memory: LaneMemory,
+    pub(super) lane_memory: LaneMemory,
     pub(super) owner: String,
     pub(super) origin: Option<String>,
-    pub(super) captures: bool,
-    pub(super) turns: Option<Arc<TurnLimits>>,
+    pub(super) has_captured_tables: bool,
+    pub(super) turn_limits: Option<Arc<TurnLimits>>,
     pub(super) turn: FileTurn,
     /// Whether `on_copy` applies when the file is opened again.
-    pub(super) settles_copies: bool,
-    pub(super) session: CancellationToken,
+    pub(super) resolves_copies: bool,
+    pub(super) session_stop: CancellationToken,
 }
 
 /// A file that cannot be read has no demand, so that it does not keep its turn.
 #[derive(Default)]
 struct FileCheckResult {
-    captures: bool,
+    has_captured_tables: bool,
     origin: Option<String>,
     /// Whether another file's backup was restored into this one.
     is_copy: bool,
     demand: LaneDemand,
-    replicas: LaneDemand,
+    replica_demand: LaneDemand,
 }
 
 impl OpenFileMonitor {
-    /// True if the file, or the outbox in it, was replaced.
+    /// Checks the open file repeatedly, and ends the session when it is replaced or its turn is over. Returns true if
+    /// the file, or the outbox in it, was replaced.
     pub(super) async fn run(&mut self) -> bool {
-        let (mut soon, mut end) = (CHECK_SOON.0, TurnEnd::default());
-        let replaced = loop {
-            self.pause(&mut soon).await;
+        let mut fast_interval = FAST_CHECK_INTERVAL_MIN;
+        let mut turn_end = TurnEnd::default();
+
+        let is_replaced = loop {
+            self.wait_for_next_check(&mut fast_interval).await;
             self.file.record_wal_ids();
             if self.file.is_no_longer_at(&self.path) {
                 break true;
             }
-            let turns = self.turns.clone().filter(|turns| turns.files_take_turns());
-            let may_end = turns.is_some() || self.turn.sleeps;
-            let (is_connecting, has_waiting) = (self.coverage.has_connecting_replica(), self.has_waiting());
-            let found = self.check(may_end).await;
-            self.captures = found.captures;
-            if found.is_copy || found.origin.is_some_and(|now| *self.origin.get_or_insert_with(|| now.clone()) != now) {
+
+            let turn_limits = self.turn_limits.clone().filter(|limits| limits.files_take_turns());
+            let turn_may_end = turn_limits.is_some() || self.turn.may_sleep;
+            let is_replica_connecting = self.coverage.has_connecting_replica();
+            let has_lanes_in_backoff = self.has_lanes_in_backoff();
+            let file_state = self.check_file(turn_may_end).await;
+            self.has_captured_tables = file_state.has_captured_tables;
+
+            let is_other_origin = |origin: String| *self.origin.get_or_insert_with(|| origin.clone()) != origin;
+            if file_state.is_copy || file_state.origin.is_some_and(is_other_origin) {
                 break true;
             }
-            if !may_end {
-                end.advance(self.memory.gate(), false, None, clock::instant());
+
+            if !turn_may_end {
+                // Lets calls start again, in case the turn was ending when a reload removed the need for turns.
+                let is_turn_over = false;
+                turn_end.advance(self.lane_memory.gate(), is_turn_over, None, clock::instant());
                 continue;
             }
-            let awaits_replica = self.turn.awaits_replica(found.replicas) || is_connecting;
-            let lanes = LaneActivitySummary { demand: found.demand, has_waiting, is_trying: self.memory.is_trying() };
-            let is_over = self.turn.is_over(lanes, turns.as_deref(), clock::mono()) && !awaits_replica;
-            if end.is_in_overtime() && found.demand.ready {
-                // Overtime has no limit, and other files need this place to retry.
-                self.turn.retry = None;
+
+            let awaits_replica = self.turn.awaits_replica(file_state.replica_demand) || is_replica_connecting;
+            let activity = LaneActivitySummary {
+                demand: file_state.demand,
+                has_lanes_in_backoff,
+                is_attempt_in_flight: self.lane_memory.is_trying(),
+            };
+            let is_turn_over = self.turn.is_over(activity, turn_limits.as_deref(), clock::mono()) && !awaits_replica;
+            if turn_end.is_in_overtime() && file_state.demand.ready {
+                // A long call can extend the turn indefinitely, and other files need this permit to retry.
+                self.turn.retry_permit = None;
             }
-            let overtime =
-                turns.as_deref().filter(|turns| self.turn.is_contended(turns)).map(|turns| &turns.overtime_permits);
-            if end.advance(self.memory.gate(), is_over, overtime, clock::instant()) {
-                let holder = HolderInfo::current().to_json();
-                let watch = |lanes: &mut SqliteLanes| {
-                    lanes.store().release_to_watcher(holder);
+
+            let overtime_permits = turn_limits
+                .as_deref()
+                .filter(|limits| self.turn.is_contended(limits))
+                .map(|limits| &limits.overtime_permits);
+            let can_close = turn_end.advance(self.lane_memory.gate(), is_turn_over, overtime_permits, clock::instant());
+            if can_close {
+                // The released lanes name this process as their watcher, so that they never appear to have no relay.
+                let holder_json = HolderInfo::current().to_json();
+                let set_watcher = |lanes: &mut SqliteLanes| {
+                    lanes.store().release_to_watcher(holder_json);
                     Ok(())
                 };
-                let _ = self.writer.call_as(watch).await;
+                let _ = self.writer.call_as(set_watcher).await;
                 break false;
             }
         };
-        self.session.cancel();
-        replaced
+
+        self.session_stop.cancel();
+        is_replaced
     }
 
-    fn has_waiting(&self) -> bool {
-        !self.memory.waiting().is_empty()
+    fn has_lanes_in_backoff(&self) -> bool {
+        !self.lane_memory.waiting().is_empty()
     }
 
-    /// Waits until the next check is due, or something has happened that may end the turn.
-    async fn pause(&self, soon: &mut Duration) {
-        let mut pause = if self.captures { CHECK_CAPTURE_EVERY } else { CHECK_EVERY };
-        let Some(turns) = self.turns.as_ref().filter(|turns| turns.files_take_turns()) else {
+    /// Waits until the next check is due, or something has happened that may end the turn. `fast_interval` applies
+    /// while the turn should end soon, and doubles with each use.
+    async fn wait_for_next_check(&self, fast_interval: &mut Duration) {
+        let mut pause = if self.has_captured_tables { CAPTURE_CHECK_INTERVAL } else { CHECK_INTERVAL };
+        let Some(turn_limits) = self.turn_limits.as_ref().filter(|limits| limits.files_take_turns()) else {
             return tokio::time::sleep(pause).await;
         };
-        let is_pressed = self.turn.is_brief || self.turn.is_contended(turns);
-        if is_pressed {
-            pause = pause.min(std::mem::replace(soon, (*soon * 2).min(CHECK_SOON.1)));
+
+        let should_end_soon = self.turn.is_brief || self.turn.is_contended(turn_limits);
+        if should_end_soon {
+            pause = pause.min(*fast_interval);
+            *fast_interval = (*fast_interval * 2).min(FAST_CHECK_INTERVAL_MAX);
         }
-        let settled = async {
-            self.memory.settled().await;
-            while !is_pressed && !self.has_waiting() {
-                self.memory.settled().await;
+
+        // A lane is "settled" when it becomes idle or backs off. Idleness matters only if the turn should end soon.
+        let lane_stops_sending = async {
+            self.lane_memory.settled().await;
+            while !should_end_soon && !self.has_lanes_in_backoff() {
+                self.lane_memory.settled().await;
             }
         };
-        let contended = async {
+        let another_file_waits = async {
             tokio::select! {
-                () = turns.open_permits.wait_until_contended() => {}
-                () = turns.retry_permits.wait_until_contended(), if self.turn.retry.is_some() => {}
+                () = turn_limits.open_permits.wait_until_contended() => {}
+                () = turn_limits.retry_permits.wait_until_contended(), if self.turn.retry_permit.is_some() => {}
             }
             // The lanes, a snapshot and an import get time to start.
-            tokio::time::sleep_until(clock::timer(self.turn.began) + CHECK_SOON.0).await;
+            tokio::time::sleep_until(clock::timer(self.turn.began_at) + FAST_CHECK_INTERVAL_MIN).await;
         };
+
+        let call_gate = self.lane_memory.gate();
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
-            () = settled, if self.turn.cause.is_some() => {}
-            () = self.memory.gate().drained() => {}
-            () = contended, if !is_pressed => {}
+            () = lane_stops_sending, if self.turn.opening_demand.is_some() => {}
+            () = call_gate.drained() => {}
+            () = another_file_waits, if !should_end_soon => {}
         }
     }
 
-    async fn check(&self, with_demand: bool) -> FileCheckResult {
-        let (path, settles_copies, owner) = (self.path.clone(), self.settles_copies, self.owner.clone());
-        let wanted = with_demand.then(|| (self.coverage.wanted(), self.coverage.of(TOPIC).0, self.memory.waiting()));
-        let memory = self.memory.clone();
-        let read = move |lanes: &mut SqliteLanes| {
-            let (captures, store, now) = (lanes.poll_change_capture(), lanes.store(), clock::wall());
-            let demands = wanted.and_then(|(wanted, replicas, waiting)| {
-                let wanted = memory.without_standby(store, wanted).ok()?;
-                store.demand_of(&wanted, &owner, now, &waiting).ok().zip(store.demand(&replicas, &owner, now).ok())
+    /// Updates the capture triggers and reads the outbox's identity, on the writer's thread. With `reads_demand`, also
+    /// reads the pending work of all lanes, and that of the replicas.
+    async fn check_file(&self, reads_demand: bool) -> FileCheckResult {
+        let path = self.path.clone();
+        let resolves_copies = self.resolves_copies;
+        let owner = self.owner.clone();
+        let demand_query = reads_demand.then(|| {
+            let destinations = self.coverage.wanted();
+            let (replica_names, _) = self.coverage.of(REPLICATION_TOPIC);
+            let lanes_in_backoff = self.lane_memory.waiting();
+            (destinations, replica_names, lanes_in_backoff)
+        });
+        let lane_memory = self.lane_memory.clone();
+
+        let run_check = move |lanes: &mut SqliteLanes| {
+            let has_captured_tables = lanes.poll_change_capture();
+            let store = lanes.store();
+            let now = clock::wall();
+
+            let demands = demand_query.and_then(|(destinations, replica_names, lanes_in_backoff)| {
+                // A postponed change of the lane assignment does not count as work.
+                let destinations = lane_memory.without_standby(store, destinations).ok()?;
+                let demand = store.demand_of(&destinations, &owner, now, &lanes_in_backoff).ok();
+                let replica_demand = store.demand(&replica_names, &owner, now).ok();
+                demand.zip(replica_demand)
             });
-            let (demand, replicas) = demands.unwrap_or_default();
-            let is_copy = settles_copies && store.is_copy(&path).unwrap_or(false);
-            Ok(FileCheckResult { captures, origin: store.origin().ok(), is_copy, demand, replicas })
+            let (demand, replica_demand) = demands.unwrap_or_default();
+
+            let is_copy = resolves_copies && store.is_copy(&path).unwrap_or(false);
+            Ok(FileCheckResult { has_captured_tables, origin: store.origin().ok(), is_copy, demand, replica_demand })
         };
-        self.writer.call_as(read).await.unwrap_or_default()
+        self.writer.call_as(run_check).await.unwrap_or_default()
     }
 }
 
-/// What the lanes of an open file are doing.
+/// The activity of an open file's lanes.
 #[derive(Clone, Copy)]
 struct LaneActivitySummary {
     demand: LaneDemand,
     /// See [`LaneMemory::waiting`]. Such lanes have no demand.
-    has_waiting: bool,
-    is_trying: bool,
+    has_lanes_in_backoff: bool,
+    is_attempt_in_flight: bool,
 }
 
-/// The time for which one file has been open.
+/// One period for which a file is open.
 pub(super) struct FileTurn {
-    began: Millis,
-    sleeps: bool,
+    began_at: Millis,
+    may_sleep: bool,
     /// Whether the file is closed as soon as it is idle.
     pub(super) is_brief: bool,
-    /// What has opened the file, if that was only work for its lanes.
-    cause: Option<LaneDemand>,
-    /// Its place among the files that only retry.
-    retry: Option<TurnPermit>,
-    active_at: Millis,
-    progress: Option<i64>,
+    /// The demand for which the file was opened, if there was no other reason.
+    opening_demand: Option<LaneDemand>,
+    /// Its permit as one of the files that only retry.
+    retry_permit: Option<TurnPermit>,
+    last_active_at: Millis,
+    last_progress: Option<i64>,
     has_progressed: bool,
     /// The progress of the replicas when the turn began.
-    replicated: Option<i64>,
+    initial_replica_progress: Option<i64>,
 }
 
 impl FileTurn {
-    pub(super) fn new(demand: Option<LaneDemand>, is_brief: bool, sleeps: bool, retry: Option<TurnPermit>) -> Self {
+    pub(super) fn new(
+        demand: Option<LaneDemand>,
+        is_brief: bool,
+        may_sleep: bool,
+        retry_permit: Option<TurnPermit>,
+    ) -> Self {
         let now = clock::mono();
         Self {
-            began: now,
-            sleeps,
+            began_at: now,
+            may_sleep,
             is_brief,
-            cause: demand,
-            retry,
-            active_at: now,
-            progress: demand.map(|demand| demand.progress),
+            opening_demand: demand,
+            retry_permit,
+            last_active_at: now,
+            last_progress: demand.map(|demand| demand.progress),
             has_progressed: false,
-            replicated: None,
+            initial_replica_progress: None,
         }
     }
 
     /// Whether the file was opened for events that can be delivered.
     pub(super) fn has_events(&self) -> bool {
-        self.cause.is_some_and(|demand| demand.ready)
+        self.opening_demand.is_some_and(|demand| demand.ready)
     }
 
-    fn is_contended(&self, turns: &TurnLimits) -> bool {
-        turns.open_permits.is_contended() || (self.retry.is_some() && turns.retry_permits.is_contended())
+    /// Whether another file waits for a kind of permit that this turn holds.
+    fn is_contended(&self, turn_limits: &TurnLimits) -> bool {
+        turn_limits.open_permits.is_contended()
+            || (self.retry_permit.is_some() && turn_limits.retry_permits.is_contended())
     }
 
-    /// Whether the replicas are working on their first transaction of the turn. A copy that is interrupted starts again, so a
-    /// time limit could keep it from ever finishing.
-    fn awaits_replica(&mut self, replicas: LaneDemand) -> bool {
-        *self.replicated.get_or_insert(replicas.progress) == replicas.progress && replicas.ready
+    /// Whether the replicas are working on their first transaction of the turn. A copy that is interrupted starts
+    /// again, so a time limit could keep it from ever finishing.
+    fn awaits_replica(&mut self, replica_demand: LaneDemand) -> bool {
+        let initial_progress = *self.initial_replica_progress.get_or_insert(replica_demand.progress);
+        replica_demand.progress == initial_progress && replica_demand.ready
     }
 
-    /// `turns` is `None` if there are places for all files.
-    fn is_over(
-        &mut self,
-        LaneActivitySummary { demand, has_waiting, is_trying }: LaneActivitySummary,
-        turns: Option<&TurnLimits>,
-        now: Millis,
-    ) -> bool {
-        let progressed = self.progress.replace(demand.progress).is_some_and(|before| before != demand.progress);
-        self.has_progressed |= progressed;
-        if progressed || demand.ready || demand.obstructed {
-            self.active_at = now;
+    /// Records the lanes' activity, takes or releases the retry permit, and returns whether the file should be closed.
+    /// `turn_limits` is `None` if all files can be open at once.
+    fn is_over(&mut self, activity: LaneActivitySummary, turn_limits: Option<&TurnLimits>, now: Millis) -> bool {
+        let LaneActivitySummary { demand, has_lanes_in_backoff, is_attempt_in_flight } = activity;
+        let can_deliver = demand.ready;
+        let has_outage = demand.obstructed;
+
+        let previous_progress = self.last_progress.replace(demand.progress);
+        let has_just_progressed = previous_progress.is_some_and(|progress| progress != demand.progress);
+        self.has_progressed |= has_just_progressed;
+        if has_just_progressed || can_deliver || has_outage {
+            self.last_active_at = now;
         }
-        let only_retries = demand.obstructed && !demand.ready;
-        if let Some(turns) = turns.filter(|_| only_retries && self.retry.is_none()) {
-            self.retry = turns.retry_permits.try_acquire();
-        } else if progressed && !demand.obstructed {
-            self.retry = None;
+
+        let only_retries = has_outage && !can_deliver;
+        if let Some(limits) = turn_limits
+            && only_retries
+            && self.retry_permit.is_none()
+        {
+            self.retry_permit = limits.retry_permits.try_acquire();
+        } else if has_just_progressed && !has_outage {
+            self.retry_permit = None;
         }
-        let is_idle = !demand.ready && !demand.obstructed;
-        if is_idle && (self.is_brief || (has_waiting && !self.has_progressed)) {
+
+        let is_idle = !can_deliver && !has_outage;
+        let only_backs_off = has_lanes_in_backoff && !self.has_progressed;
+        if is_idle && (self.is_brief || only_backs_off) {
             return true;
         }
-        if !turns.is_some_and(|turns| self.is_contended(turns) || (only_retries && self.retry.is_none())) {
-            return now.since(self.active_at) >= if self.sleeps { timer_ms(SLEEP_AFTER_MS).into() } else { LINGER_MS };
+
+        let lacks_retry_permit = only_retries && self.retry_permit.is_none();
+        let must_make_room = turn_limits.is_some_and(|limits| self.is_contended(limits) || lacks_retry_permit);
+        if !must_make_room {
+            let max_idle_ms = if self.may_sleep { timer_ms(SLEEP_AFTER_MS).into() } else { LINGER_MS };
+            return now.since(self.last_active_at) >= max_idle_ms;
         }
-        now.since(self.began)
-            >= match (demand.ready, demand.obstructed) {
-                (true, _) if self.has_progressed => BUSY_TURN_MS,
-                (false, true) if !is_trying => OBSTRUCTED_TURN_MS,
-                (false, false) => 0,
-                _ => TURN_MS_MAX,
-            }
+
+        let max_turn_ms = match (can_deliver, has_outage) {
+            (true, _) if self.has_progressed => BUSY_TURN_MS,
+            (false, true) if !is_attempt_in_flight => RETRY_TURN_MS,
+            (false, false) => 0,
+            // A slow delivery must be able to finish.
+            _ => TURN_MS_MAX,
+        };
+        now.since(self.began_at) >= max_turn_ms
     }
 }

@@ -1,6 +1,6 @@
 //! Checks whether a closed file has work, through its warm connection or a new one.
 //!
-//! Invariants: it writes nothing. A new connection outlives the check only together with a place for the file's turn.
+//! Invariants: it writes nothing. A new connection outlives the check only together with a permit for the file's turn.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -22,38 +22,41 @@ pub(super) struct ClosedFileProbe {
     pub(super) path: PathBuf,
     pub(super) coverage: TopicCoverage,
     pub(super) owner: String,
-    pub(super) memory: LaneMemory,
+    pub(super) lane_memory: LaneMemory,
     pub(super) declaration: Option<CaptureDeclaration>,
-    pub(super) applied: AppliedChanges,
+    pub(super) applied_changes: AppliedChanges,
     /// Whether the file has replicas, and the last attempt to wake them has not failed.
     pub(super) checks_replicas: bool,
-    pub(super) turns: Arc<TurnLimits>,
+    pub(super) turn_limits: Arc<TurnLimits>,
 }
 
 pub(super) struct ClosedFileWork {
     pub(super) demand: LaneDemand,
     /// The triggers of a capture or a replica must be installed, or a snapshot written.
-    pub(super) is_outdated: bool,
+    pub(super) is_capture_outdated: bool,
     /// The file must be opened regularly, to import sqloutbox's rows or to limit a replica's backlog.
-    pub(super) has_chores: bool,
-    /// Set if the lanes have work and a place was free: the new connection, and that place.
-    pub(super) opened: Option<(FileConnection, TurnPermit)>,
+    pub(super) needs_maintenance: bool,
+    /// Set if the lanes have work and a permit was free: the new connection, and that permit.
+    pub(super) connection_and_permit: Option<(FileConnection, TurnPermit)>,
 }
 
 impl ClosedFileWork {
     /// Whether the lanes can deliver, and nothing else is to be done.
     pub(super) fn has_only_events(&self) -> bool {
-        self.demand.ready && !self.is_outdated && !self.has_chores
+        self.demand.ready && !self.is_capture_outdated && !self.needs_maintenance
     }
 }
 
 impl ClosedFileProbe {
-    /// `None` if the file cannot be read. Blocks.
-    pub(super) fn run(self, mut warm: Option<OwnedMutexGuard<Option<IdleConnection>>>) -> Option<ClosedFileWork> {
-        if let Some(slot) = warm.as_deref_mut() {
-            drop(slot.take_if(|kept| !kept.is_reusable()));
+    /// Checks the file for work, through the idle connection in `warm_slot` or else a new one. `None` if the file
+    /// cannot be read. Blocks.
+    pub(super) fn run(self, mut warm_slot: Option<OwnedMutexGuard<Option<IdleConnection>>>) -> Option<ClosedFileWork> {
+        if let Some(slot) = warm_slot.as_deref_mut() {
+            drop(slot.take_if(|idle_connection| !idle_connection.is_reusable()));
             if let Some(IdleConnection { connection, .. }) = slot {
-                let work = self.read(connection);
+                let work = self.read_work(connection);
+
+                // An idle connection must not keep commits in the -wal that closing it would checkpoint.
                 let is_idle = work.as_ref().is_none_or(|work| !work.demand.ready);
                 if is_idle && (connection.file.is_last_user_of_wal() || connection.store.reset().is_err()) {
                     *slot = None;
@@ -61,31 +64,45 @@ impl ClosedFileProbe {
                 return work;
             }
         }
+
         let mut connection = FileConnection::open(&self.path).ok()?;
-        let work = self.read(&mut connection)?;
-        let place = work.has_only_events().then(|| self.turns.open_permits.try_acquire()).flatten();
-        Some(ClosedFileWork { opened: place.map(|place| (connection, place)), ..work })
+        let work = self.read_work(&mut connection)?;
+
+        // The new connection is kept only if the file's turn can begin at once.
+        let permit = work.has_only_events().then(|| self.turn_limits.open_permits.try_acquire()).flatten();
+        Some(ClosedFileWork { connection_and_permit: permit.map(|permit| (connection, permit)), ..work })
     }
 
-    fn read(&self, connection: &mut FileConnection) -> Option<ClosedFileWork> {
-        let mut is_outdated = self.applied.is_outdated(connection, self.declaration.clone());
+    /// Reads the reasons to open the file: pending events, outdated triggers, or maintenance. `None` if a read fails.
+    fn read_work(&self, connection: &mut FileConnection) -> Option<ClosedFileWork> {
+        let mut is_capture_outdated = self.applied_changes.is_outdated(connection, self.declaration.clone());
+
+        // An operator's command or a new event may cut a lane's backoff short.
         let store = &mut connection.store;
-        self.memory.refresh(store, store.head().ok()?).ok()?;
-        let wanted = self.memory.without_standby(store, self.coverage.wanted()).ok()?;
-        let demand = store.demand_of(&wanted, &self.owner, clock::wall(), &self.memory.waiting()).ok()?;
+        let head = store.head().ok()?;
+        self.lane_memory.refresh(store, head).ok()?;
+
+        // Neither a postponed change of the lane assignment nor a lane in backoff counts as work.
+        let destinations = self.lane_memory.without_standby(store, self.coverage.wanted()).ok()?;
+        let demand = store.demand_of(&destinations, &self.owner, clock::wall(), &self.lane_memory.waiting()).ok()?;
+
         // A file whose destination is paused or waits can fill up without being opened.
         if !demand.ready {
             warn_if_full(&self.path.to_string_lossy(), LaneWrite::stored(store));
         }
+
         if self.checks_replicas && !SchemaWatcher::is_installed(store.connection()).ok()? {
-            is_outdated |= demand.ready || SchemaWatcher::is_outdated(store.connection()).ok()?;
+            is_capture_outdated |= demand.ready || SchemaWatcher::is_outdated(store.connection()).ok()?;
         }
-        let mut has_chores = connection.has_sqloutbox;
-        // The events of a paused or waiting replica do not open its file.
-        if !demand.ready && !has_chores && store.replicated_log_rows().ok()? >= ReplicaBacklogs::EVENTS_MIN {
-            has_chores = ReplicaBacklogs::open(&self.path).and_then(|backlogs| backlogs.need_relay()).unwrap_or(false);
+
+        let mut needs_maintenance = connection.has_sqloutbox;
+        // The events of a paused or waiting replica do not open its file, but its backlog must still be limited.
+        if !demand.ready && !needs_maintenance && store.replicated_log_rows().ok()? >= ReplicaBacklogs::EVENTS_MIN {
+            needs_maintenance =
+                ReplicaBacklogs::open(&self.path).and_then(|backlogs| backlogs.need_relay()).unwrap_or(false);
         }
+
         litepost_store::failpoint::delay_probe();
-        Some(ClosedFileWork { demand, is_outdated, has_chores, opened: None })
+        Some(ClosedFileWork { demand, is_capture_outdated, needs_maintenance, connection_and_permit: None })
     }
 }

@@ -10,7 +10,7 @@ use litepost_replicate::{Error, SchemaWatcher};
 use super::SourceTask;
 use crate::relay::sqlite::SqliteLanes;
 
-/// What the replicas of a file were last woken for.
+/// The settings of a file's replicas when they were last woken, and whether a later attempt has failed.
 #[derive(Default)]
 pub(in crate::relay) struct ReplicaWakeState {
     replicas: Vec<DestinationConfig>,
@@ -18,23 +18,30 @@ pub(in crate::relay) struct ReplicaWakeState {
 }
 
 impl SourceTask {
+    /// The destinations that are replicas: only those take litepost's internal topics alone.
     pub(super) fn replicas(&self) -> impl Iterator<Item = &DestinationConfig> {
         self.destinations.iter().filter(|destination| destination.pipeline.topics.is_internal())
     }
 
-    /// Called when a turn begins and, for replicas that a reload has changed meanwhile, when it ends.
-    pub(super) async fn wake_replicas(&mut self, writer: &WriterHandle, is_beginning: bool) {
+    /// Appends a marker event for replica work that has no event, such as a first copy, because a closed file is opened
+    /// for pending events. Called when a turn begins and, for replicas that a reload has changed, when it ends.
+    pub(super) async fn wake_replicas(&mut self, writer: &WriterHandle, is_turn_start: bool) {
         let replicas: Vec<DestinationConfig> = self.replicas().cloned().collect();
         if replicas.is_empty() || !self.closes_when_idle() || self.until_idle {
             self.woken = ReplicaWakeState::default();
             return;
         }
-        let is_new = !replicas.iter().all(|replica| self.woken.replicas.iter().any(|known| known.is_same(replica)));
-        if !is_new && !is_beginning {
+
+        let was_woken = |replica| self.woken.replicas.iter().any(|woken_replica| woken_replica.is_same(replica));
+        let has_changed_replica = !replicas.iter().all(was_woken);
+        if !has_changed_replica && !is_turn_start {
             return;
         }
-        let wake = move |lanes: &mut SqliteLanes| Ok(wake(lanes.store(), is_new).map_err(|error| error.to_string()));
-        match writer.call_as(wake).await.flatten() {
+
+        let wake_on_writer = move |lanes: &mut SqliteLanes| {
+            Ok(update_triggers_and_wake(lanes.store(), has_changed_replica).map_err(|error| error.to_string()))
+        };
+        match writer.call_as(wake_on_writer).await.flatten() {
             Ok(()) => self.woken = ReplicaWakeState { replicas, has_failed: false },
             Err(error) if self.woken.has_failed => tracing::debug!(%error, "cannot wake the replicas"),
             Err(error) => {
@@ -45,8 +52,9 @@ impl SourceTask {
     }
 }
 
-fn wake(store: &mut LaneStore, is_new: bool) -> Result<(), Error> {
+/// Updates the replicas' triggers. If a replica is new or changed, ensures that a marker event is appended to wake it.
+fn update_triggers_and_wake(store: &mut LaneStore, has_changed_replica: bool) -> Result<(), Error> {
     // Updating the triggers appends such an event too.
     let has_written = SchemaWatcher::default().poll(store.connection())?;
-    if !has_written && is_new { SchemaWatcher::wake_replicas(store.connection()) } else { Ok(()) }
+    if !has_written && has_changed_replica { SchemaWatcher::wake_replicas(store.connection()) } else { Ok(()) }
 }

@@ -29,27 +29,30 @@ use crate::relay::replaced::OpenFile;
 use crate::relay::sqlite::{OpenRequest, OpenSqliteOutbox, SqliteLanes};
 use crate::stores::stamps::{FileStamp, FileStamps};
 
-/// Between two attempts to open a file that has not changed: at first, at most, and at most among many files.
-const OPEN_AGAIN_MS: (i64, i64, i64) = (500, 10_000, 300_000);
+/// The bounds of the pause between two attempts to open a file that has not changed.
+const REOPEN_PAUSE_MS_MIN: i64 = 500;
+const REOPEN_PAUSE_MS_MAX: i64 = 10_000;
+/// The upper bound while files take turns.
+const MANY_FILES_REOPEN_PAUSE_MS_MAX: i64 = 300_000;
 /// Before the next attempt, however often the file changes.
-const FAILED_PAUSE: Duration = Duration::from_millis(200);
+const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(200);
 
-/// What a file keeps from one turn to the next, apart from the memory of its lanes.
+/// The state that a file keeps from one turn to the next, apart from the memory of its lanes.
 #[derive(Default)]
 pub(in crate::relay) struct StateBetweenTurns {
-    pub(super) warm: Option<IdleConnectionGuard>,
+    pub(super) warm_connection: Option<IdleConnectionGuard>,
     /// Until when the file may stay warm.
     warm_until: Millis,
     /// Its position in the queue of files that retry.
-    pub(super) queued: Option<QueuedAcquire>,
+    pub(super) queued_retry: Option<QueuedAcquire>,
     /// When the last turn began that could retry.
     pub(super) retried_at: Millis,
     /// When the last turn with events ended.
-    active_at: Option<Millis>,
-    pub(super) applied: AppliedChanges,
-    pub(super) unpruned: HousekeepingCarryover,
-    pub(super) withdrawn: WithdrawnSinks,
-    pub(super) migrations: Option<Arc<MigrationGuard>>,
+    last_active_at: Option<Millis>,
+    pub(super) applied_changes: AppliedChanges,
+    pub(super) housekeeping_carryover: HousekeepingCarryover,
+    pub(super) withdrawn_sinks: WithdrawnSinks,
+    pub(super) migration_guard: Option<Arc<MigrationGuard>>,
 }
 
 impl SourceTask {
@@ -58,202 +61,274 @@ impl SourceTask {
         if let crate::stores::OutboxLocation::Postgres(outbox) = self.config.location() {
             return self.run_on_server(&outbox).boxed().await;
         }
+
         let reports = self.run_on_file().await;
-        self.close_warm().await;
+        self.close_warm_connection().await;
         reports
     }
 
+    /// Opens the file, delivers, closes it and waits for more work, until the task ends. Returns the merged reports.
     async fn run_on_file(&mut self) -> Vec<LaneReport> {
-        let (mut reports, mut previous) = (Vec::<LaneReport>::new(), None::<(Arc<OpenFile>, FileStamp)>);
-        let (mut pause_ms, mut told, mut next) = (OPEN_AGAIN_MS.0, String::new(), TurnRequest::default());
+        let mut reports = Vec::<LaneReport>::new();
+        let mut leftover_wal = None::<(Arc<OpenFile>, FileStamp)>;
+        let mut reopen_pause_ms = REOPEN_PAUSE_MS_MIN;
+        let mut logged_error = String::new();
+        let mut next_request = TurnRequest::default();
+        // `start = "now"` must not skip the events that are written while the file waits for its turn.
         self.orders.fix_start(&mut self.destinations);
+
         loop {
-            let clear_leftover_wal = || previous.iter().for_each(|(file, leftover)| file.clear_leftover_wal(*leftover));
+            // A new database at this path must not inherit the previous one's -wal.
+            let clear_leftover_wal = || leftover_wal.iter().for_each(|(file, stamp)| file.clear_leftover_wal(*stamp));
             clear_leftover_wal();
-            let mut call = std::mem::take(&mut next);
-            if call.demand.is_none() {
-                self.close_warm().await;
+
+            let mut request = std::mem::take(&mut next_request);
+            if request.demand.is_none() {
+                self.close_warm_connection().await;
                 self.wait_for_migration().await;
             }
-            let (connection, place) = call.opened.take().unzip();
-            let place = if place.is_some() { place } else { self.wait_for_turn().await };
+
+            let (connection, open_permit) = request.connection_and_permit.take().unzip();
+            let open_permit = if open_permit.is_some() { open_permit } else { self.wait_for_turn().await };
             if self.end.is_cancelled() {
                 return reports;
             }
             clear_leftover_wal();
+
+            // Each session can be stopped without ending the task.
             self.stop = self.end.child_token();
-            let (seen, settings) = (FileStamps::of(&self.config.path), self.unrouted.file_settings(&self.config.path));
+            let stamps = FileStamps::of(&self.config.path);
+            let settings = self.unrouted.file_settings(&self.config.path);
+
             // Boxed, so that a closed file does not hold the memory of an open one.
-            match self.open(&seen, connection).boxed().await {
-                Ok(opened) => {
-                    (pause_ms, told) = (OPEN_AGAIN_MS.0, String::new());
-                    let (file, turn) = (Arc::clone(&opened.file), self.begin_turn(call));
-                    let replaced = self.session(opened, turn, &mut reports).boxed().await;
-                    drop(place);
+            match self.open_file(&stamps, connection).boxed().await {
+                Ok(open_outbox) => {
+                    reopen_pause_ms = REOPEN_PAUSE_MS_MIN;
+                    logged_error = String::new();
+
+                    let file = Arc::clone(&open_outbox.file);
+                    let turn = self.begin_turn(request);
+                    let is_replaced = self.run_file_session(open_outbox, turn, &mut reports).boxed().await;
+                    drop(open_permit);
+                    // The file is opened again only if the session alone was stopped.
                     if self.until_idle || self.end.is_cancelled() || !self.stop.is_cancelled() {
                         return reports;
                     }
-                    previous = file.leftover_wal().map(|leftover| (file, Some(leftover)));
-                    if replaced {
+
+                    leftover_wal = file.leftover_wal().map(|stamp| (file, Some(stamp)));
+                    if is_replaced {
                         let database = self.config.path.display();
                         tracing::warn!(%database, "the database was deleted or replaced; opening it again");
                         start_from_earliest(&mut self.destinations);
                     } else {
-                        next = self.wait_while_closed(&settings).await;
+                        next_request = self.wait_while_closed(&settings).await;
                     }
                 }
                 Err(StoreError::Missing { .. }) if self.config.may_be_missing && self.until_idle => return reports,
                 Err(error) if self.until_idle => return self.failed(&self.describe_open_error(&error)),
                 Err(error) => {
-                    drop((place, call, self.between.queued.take()));
-                    self.handle_open_error(&error, &mut told);
-                    // Nobody is kept waiting for a file that cannot be opened.
+                    // A file that cannot be opened must not hold up other files, a start or a reload.
+                    drop(open_permit);
+                    drop(request);
+                    self.between.queued_retry = None;
+                    self.handle_open_error(&error, &mut logged_error);
                     self.orders.waiting.clear();
-                    tokio::time::sleep(FAILED_PAUSE).await;
-                    self.wait_for_change(&seen, clock::mono().plus(pause_ms), None).await;
-                    let longest_ms = if self.orders.is_intermittent() { OPEN_AGAIN_MS.2 } else { OPEN_AGAIN_MS.1 };
-                    pause_ms = (pause_ms * 2).min(longest_ms);
+
+                    tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
+                    self.wait_for_change(&stamps, clock::mono().plus(reopen_pause_ms), None).await;
+
+                    let takes_turns = self.orders.is_intermittent();
+                    let max_pause_ms = if takes_turns { MANY_FILES_REOPEN_PAUSE_MS_MAX } else { REOPEN_PAUSE_MS_MAX };
+                    reopen_pause_ms = (reopen_pause_ms * 2).min(max_pause_ms);
                 }
             }
         }
     }
 
-    /// A turn is brief unless the file has just had events: lingering pays only if more follow soon.
-    fn begin_turn(&mut self, TurnRequest { demand, retry, .. }: TurnRequest) -> FileTurn {
-        let (now, sleeps) = (clock::mono(), self.orders.sleeps);
-        let is_busy = self.between.active_at.is_some_and(|at| now.since(at) < LINGER_MS);
-        let is_brief = demand.is_some() && self.orders.is_intermittent() && !sleeps && !is_busy;
+    /// Decides whether the new turn may retry unavailable destinations, and whether it is brief, which means that it
+    /// ends as soon as the file is idle.
+    fn begin_turn(&mut self, TurnRequest { demand, retry_permit, .. }: TurnRequest) -> FileTurn {
+        let now = clock::mono();
+        let may_sleep = self.orders.sleeps;
+
+        // Staying open pays only if more events follow soon. An intermittent file is one that takes turns with others.
+        let had_recent_events = self.between.last_active_at.is_some_and(|active_at| now.since(active_at) < LINGER_MS);
+        let is_brief = demand.is_some() && self.orders.is_intermittent() && !may_sleep && !had_recent_events;
+
+        // Ends the backoff of destinations whose settings have changed.
         self.memory.follow(&self.destinations);
-        let retry = retry.or_else(|| self.try_retry());
-        self.memory.begin_turn(retry.is_some() || !self.orders.is_intermittent());
-        if retry.is_some() {
+        let retry_permit = retry_permit.or_else(|| self.try_acquire_retry_permit());
+        let may_retry = retry_permit.is_some() || !self.orders.is_intermittent();
+        self.memory.begin_turn(may_retry);
+
+        if retry_permit.is_some() {
             self.between.retried_at = now;
         }
         if !is_brief {
-            // A place that is granted during a long turn would go unused.
-            self.between.queued = None;
+            // A permit that is granted during a long turn would go unused.
+            self.between.queued_retry = None;
         }
-        FileTurn::new(demand, is_brief, sleeps, retry)
+
+        FileTurn::new(demand, is_brief, may_sleep, retry_permit)
     }
 
-    async fn close_warm(&mut self) {
-        if let Some(warm) = self.between.warm.take() {
-            warm.close().await;
+    async fn close_warm_connection(&mut self) {
+        if let Some(guard) = self.between.warm_connection.take() {
+            guard.close().await;
         }
     }
 
+    /// The error's message, prefixed with the outbox's name unless it already contains it.
     pub(super) fn describe_open_error(&self, error: &StoreError) -> String {
-        let (name, error) = (self.config.path.display().to_string(), explain(error));
-        if error.contains(&name) { error } else { format!("{name}: {error}") }
+        let outbox_name = self.config.path.display().to_string();
+        let message = explain(error);
+        if message.contains(&outbox_name) { message } else { format!("{outbox_name}: {message}") }
     }
 
-    /// Logs each reason once.
-    pub(super) fn handle_open_error(&mut self, error: &StoreError, told: &mut String) {
+    /// Logs why the outbox cannot be opened, unless that repeats `logged_error`. If the outbox does not exist yet, all
+    /// its events will be new, so `start = "now"` then means its first event.
+    pub(super) fn handle_open_error(&mut self, error: &StoreError, logged_error: &mut String) {
         const WAITING: &str = "waiting for the database and its litepost tables to be created";
-        let is_awaited = matches!(error, StoreError::Missing { .. } | StoreError::NotMigrated);
-        if is_awaited {
+
+        let is_not_created_yet = matches!(error, StoreError::Missing { .. } | StoreError::NotMigrated);
+        if is_not_created_yet {
             start_from_earliest(&mut self.destinations);
         }
-        let reason = if is_awaited { WAITING.to_owned() } else { explain(error) };
-        if *told == reason || (self.config.may_be_missing && matches!(error, StoreError::Missing { .. })) {
+
+        let reason = if is_not_created_yet { WAITING.to_owned() } else { explain(error) };
+        let is_expected = self.config.may_be_missing && matches!(error, StoreError::Missing { .. });
+        if *logged_error == reason || is_expected {
             return;
         }
+
         let database = self.config.path.display();
-        if is_awaited {
+        if is_not_created_yet {
             tracing::warn!(%database, error = explain(error), "{WAITING}");
         } else {
             tracing::error!(%database, error = reason, "cannot open the outbox; retrying");
         }
-        *told = reason;
+        *logged_error = reason;
     }
 
-    /// Delivers, then closes the file. True if it was replaced.
-    async fn session(&mut self, opened: OpenSqliteOutbox, turn: FileTurn, reports: &mut Vec<LaneReport>) -> bool {
-        let (writer, is_brief, has_events) = (opened.outbox.writer.handle(), turn.is_brief, turn.has_events());
-        self.wake_replicas(&writer, true).await;
+    /// Delivers until the session ends, adds to `reports`, and closes the file. Returns true if it was replaced.
+    async fn run_file_session(
+        &mut self,
+        open_outbox: OpenSqliteOutbox,
+        turn: FileTurn,
+        reports: &mut Vec<LaneReport>,
+    ) -> bool {
+        let writer = open_outbox.outbox.writer.handle();
+        let is_brief = turn.is_brief;
+        let has_events = turn.has_events();
+        self.wake_replicas(&writer, /* is_turn_start */ true).await;
+
         let mut limiter = BacklogLimiter::new(writer.clone(), &self.config.path);
-        limiter.check().await;
-        let limiter = tokio::spawn(limiter.run().in_current_span());
+        limiter.enforce_limit().await;
+        let limiter_task = tokio::spawn(limiter.run().in_current_span());
+
+        let is_in_db_dir = self.config.may_be_missing;
         let mut monitor = OpenFileMonitor {
             path: self.config.path.clone(),
-            file: Arc::clone(&opened.file),
+            file: Arc::clone(&open_outbox.file),
             writer: writer.clone(),
-            coverage: opened.outbox.coverage.clone(),
-            memory: self.memory.clone(),
+            coverage: open_outbox.outbox.coverage.clone(),
+            lane_memory: self.memory.clone(),
             owner: self.owner.clone(),
-            origin: opened.origin.clone(),
-            captures: opened.has_captured_tables,
-            turns: (!self.config.may_be_missing).then(|| Arc::clone(&self.turns)),
+            origin: open_outbox.origin.clone(),
+            has_captured_tables: open_outbox.has_captured_tables,
+            turn_limits: (!is_in_db_dir).then(|| Arc::clone(&self.turns)),
             turn,
-            settles_copies: self.config.on_copy != OnCopy::Stop,
-            session: self.stop.clone(),
+            resolves_copies: self.config.on_copy != OnCopy::Stop,
+            session_stop: self.stop.clone(),
         };
-        // The monitor is returned, so that its turn keeps its place until the deliveries in flight have ended.
-        let monitor = (!self.until_idle).then(|| tokio::spawn(async move { (monitor.run().await, monitor) }));
-        let session = self.deliver(&opened.outbox, is_brief).await;
-        if has_events || session.iter().any(|report| report.delivered + report.dead > 0) {
-            (self.between.active_at, self.between.warm_until) = (Some(clock::mono()), clock::mono().plus(WARM_MS));
+        // The monitor is returned, so that its turn keeps its permit until the deliveries in flight have ended.
+        let monitor_task = (!self.until_idle).then(|| tokio::spawn(async move { (monitor.run().await, monitor) }));
+
+        let session_reports = self.deliver(&open_outbox.outbox, is_brief).await;
+        if has_events || session_reports.iter().any(|report| report.delivered + report.dead > 0) {
+            self.between.last_active_at = Some(clock::mono());
+            self.between.warm_until = clock::mono().plus(WARM_MS);
         }
-        merge_reports(reports, session);
-        limiter.abort();
-        // Its connection must be closed before the file is.
-        let _ = limiter.await;
-        let mut replaced = false;
-        if let Some(monitor) = monitor {
-            monitor.abort();
-            replaced =
-                monitor.await.is_ok_and(|(replaced, _)| replaced) || opened.file.is_no_longer_at(&self.config.path);
+        merge_reports(reports, session_reports);
+
+        // The limiter's connection must be closed before the file is.
+        limiter_task.abort();
+        let _ = limiter_task.await;
+
+        let mut is_replaced = false;
+        if let Some(monitor_task) = monitor_task {
+            monitor_task.abort();
+            is_replaced = monitor_task.await.is_ok_and(|(is_replaced, _)| is_replaced)
+                || open_outbox.file.is_no_longer_at(&self.config.path);
         }
-        let is_watched = !self.until_idle && !replaced && !self.end.is_cancelled() && self.closes_when_idle();
-        if is_watched {
-            self.wake_replicas(&writer, false).await;
-            let (names, holder) = (self.names(), HolderInfo::current().to_json());
-            let _ = writer.call_as(move |lanes: &mut SqliteLanes| lanes.store().note_watcher(&names, &holder)).await;
+
+        let will_watch_closed_file =
+            !self.until_idle && !is_replaced && !self.end.is_cancelled() && self.closes_when_idle();
+        if will_watch_closed_file {
+            self.wake_replicas(&writer, /* is_turn_start */ false).await;
+
+            // Lets `status` and `reload` find this process while it holds no lease.
+            let destination_names = self.names();
+            let holder_json = HolderInfo::current().to_json();
+            let record_watcher =
+                move |lanes: &mut SqliteLanes| lanes.store().note_watcher(&destination_names, &holder_json);
+            let _ = writer.call_as(record_watcher).await;
         }
-        self.close(opened, is_watched && !self.orders.sleeps).await;
+
+        let may_stay_warm = will_watch_closed_file && !self.orders.sleeps;
+        self.close_file(open_outbox, may_stay_warm).await;
+        // Releases any start or reload that still waits for the lanes to run.
         self.orders.waiting.clear();
-        replaced
+        is_replaced
     }
 
-    /// With `may_keep`, a recently active file stays warm if there is room.
-    async fn close(&mut self, opened: OpenSqliteOutbox, may_keep: bool) {
-        let is_recent = may_keep && clock::mono() < self.between.warm_until;
-        let (path, place) =
-            (self.config.path.clone(), is_recent.then(|| self.turns.try_acquire_warm_permit()).flatten());
-        // That waits for its threads, and housekeeping may take a while.
-        let close = move || {
-            let (connection, unpruned) = opened.close()?;
-            Some((place.and_then(|place| IdleConnection::new(connection, &path, place)), unpruned))
+    /// Closes the outbox. With `may_stay_warm`, its housekeeping state is kept for the next turn, and so is its
+    /// connection if the file was recently active and a permit is free.
+    async fn close_file(&mut self, open_outbox: OpenSqliteOutbox, may_stay_warm: bool) {
+        let should_stay_warm = may_stay_warm && clock::mono() < self.between.warm_until;
+        let path = self.config.path.clone();
+        let warm_permit = should_stay_warm.then(|| self.turns.try_acquire_warm_permit()).flatten();
+
+        // Closing waits for the outbox's threads, and housekeeping may take a while.
+        let close_outbox = move || {
+            let (connection, carryover) = open_outbox.close()?;
+            let idle_connection = warm_permit.and_then(|permit| IdleConnection::new(connection, &path, permit));
+            Some((idle_connection, carryover))
         };
-        let (kept, unpruned) =
-            tokio::task::spawn_blocking(in_current_span(close)).await.ok().flatten().unwrap_or_default();
-        self.between.unpruned = if may_keep { unpruned } else { HousekeepingCarryover::default() };
-        self.between.warm =
-            kept.map(|kept| IdleConnectionGuard::start(kept, &self.notifier, clock::timer(self.between.warm_until)));
+        let (idle_connection, carryover) =
+            tokio::task::spawn_blocking(in_current_span(close_outbox)).await.ok().flatten().unwrap_or_default();
+
+        self.between.housekeeping_carryover = if may_stay_warm { carryover } else { HousekeepingCarryover::default() };
+        self.between.warm_connection = idle_connection.map(|connection| {
+            IdleConnectionGuard::start(connection, &self.notifier, clock::timer(self.between.warm_until))
+        });
     }
 
-    /// Uses `connection` or the warm one, if there is either.
-    async fn open(
+    /// Opens the outbox on a blocking thread. Reuses `connection`, or else the one kept from the last turn, if any.
+    async fn open_file(
         &mut self,
-        seen: &FileStamps,
+        stamps: &FileStamps,
         connection: Option<FileConnection>,
     ) -> Result<OpenSqliteOutbox, StoreError> {
-        let warm = self.between.warm.take();
+        let warm_guard = self.between.warm_connection.take();
+
         // SQLite deletes the -wal of an empty file, which its creator may be about to use.
-        if seen.database.is_none() && self.config.path.is_file() {
+        let is_empty_file = stamps.database.is_none() && self.config.path.is_file();
+        if is_empty_file {
             return Err(StoreError::NotMigrated);
         }
-        let kept = match warm {
-            Some(warm) => warm.take().await,
+
+        let idle_connection = match warm_guard {
+            Some(guard) => guard.take().await,
             None => None,
         };
-        let mut opening = OpenRequest {
+        let mut request = OpenRequest {
             config: self.config.clone(),
             destinations: self.destinations.clone(),
             connection,
-            applied_changes: self.between.applied.clone(),
-            housekeeping_carryover: self.between.unpruned,
-            withdrawn_sinks: self.between.withdrawn.clone(),
+            applied_changes: self.between.applied_changes.clone(),
+            housekeeping_carryover: self.between.housekeeping_carryover,
+            withdrawn_sinks: self.between.withdrawn_sinks.clone(),
             migration_guard: self.migration_guard(),
             notifier: Arc::clone(&self.notifier),
             memory_budget: self.share.clone(),
@@ -262,23 +337,27 @@ impl SourceTask {
             session_stop: self.stop.clone(),
             until_idle: self.until_idle,
         };
-        let open = move || {
-            opening.connection = opening.connection.or(kept.and_then(IdleConnection::reuse));
-            opening.open()
+
+        let open_outbox = move || {
+            request.connection = request.connection.or(idle_connection.and_then(IdleConnection::reuse));
+            request.open()
         };
-        match tokio::task::spawn_blocking(in_current_span(open)).await {
-            Ok(opened) => opened,
+        match tokio::task::spawn_blocking(in_current_span(open_outbox)).await {
+            Ok(result) => result,
             Err(error) => Err(StoreError::CannotOpen { path: self.config.path.clone(), reason: error.to_string() }),
         }
     }
 }
 
 /// Adds the reports of a session to those of the earlier ones.
-pub(super) fn merge_reports(reports: &mut Vec<LaneReport>, session: Vec<LaneReport>) {
-    for report in session {
-        let same = |known: &&mut LaneReport| known.destination == report.destination && known.lane == report.lane;
-        match reports.iter_mut().find(same) {
-            Some(known) => known.goes_on(report),
+pub(super) fn merge_reports(reports: &mut Vec<LaneReport>, session_reports: Vec<LaneReport>) {
+    for report in session_reports {
+        let is_same_lane = |earlier_report: &&mut LaneReport| {
+            earlier_report.destination == report.destination && earlier_report.lane == report.lane
+        };
+        match reports.iter_mut().find(is_same_lane) {
+            // Adds up the counters, and keeps the later state.
+            Some(earlier_report) => earlier_report.goes_on(report),
             None => reports.push(report),
         }
     }

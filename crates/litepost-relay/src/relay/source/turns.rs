@@ -19,8 +19,8 @@ const RETRYING_MAX: usize = 4;
 /// Those of the open files that continue after their turn, because of a long call, while others wait.
 const OVERTIME_MAX: usize = 8;
 const WARM_FILES_MAX: usize = 1_000;
-/// Warm files take at most one such part of the descriptors.
-const DESCRIPTOR_PARTS: u64 = 4;
+/// Warm files use at most the descriptor limit divided by this.
+const WARM_DESCRIPTOR_DIVISOR: u64 = 4;
 /// The database, its -wal and -shm, and its pin. SQLite keeps those of the reader and the pruner open too, to keep its locks.
 const DESCRIPTORS_PER_FILE: u64 = 6;
 
@@ -31,8 +31,8 @@ pub(super) type QueuedAcquire = Pin<Box<dyn Future<Output = Option<TurnPermit>> 
 
 /// A limited number of permits, and a count of the files that wait for one.
 pub(super) struct TurnSemaphore {
-    free: Arc<Semaphore>,
-    waiting: watch::Sender<usize>,
+    permits: Arc<Semaphore>,
+    waiter_count: watch::Sender<usize>,
 }
 
 struct WaiterGuard(watch::Sender<usize>);
@@ -45,34 +45,39 @@ impl Drop for WaiterGuard {
 
 impl TurnSemaphore {
     fn new(count: usize) -> Self {
-        Self { free: Arc::new(Semaphore::new(count)), waiting: watch::Sender::new(0) }
+        Self { permits: Arc::new(Semaphore::new(count)), waiter_count: watch::Sender::new(0) }
     }
 
-    /// Never overtakes a file that waits.
+    /// Takes a permit if one is free. Never overtakes a file that waits.
     pub(super) fn try_acquire(&self) -> Option<TurnPermit> {
-        Arc::clone(&self.free).try_acquire_owned().ok()
+        Arc::clone(&self.permits).try_acquire_owned().ok()
     }
 
+    /// Returns a future that queues for a permit, and counts as a waiter until it gets one or is dropped.
     pub(super) fn acquire(&self) -> QueuedAcquire {
-        let (free, waiting) = (Arc::clone(&self.free), self.waiting.clone());
+        let permits = Arc::clone(&self.permits);
+        let waiter_count = self.waiter_count.clone();
+
         Box::pin(async move {
-            if let Ok(place) = Arc::clone(&free).try_acquire_owned() {
-                return Some(place);
+            if let Ok(permit) = Arc::clone(&permits).try_acquire_owned() {
+                return Some(permit);
             }
-            waiting.send_modify(|count| *count += 1);
-            let _waiting = WaiterGuard(waiting);
-            free.acquire_owned().await.ok()
+
+            waiter_count.send_modify(|count| *count += 1);
+            let _waiter = WaiterGuard(waiter_count);
+            permits.acquire_owned().await.ok()
         })
     }
 
+    /// Whether a file waits for a permit. A failpoint can force this to be true.
     pub(super) fn is_contended(&self) -> bool {
-        *self.waiting.borrow() > 0 || closes_idle_files()
+        *self.waiter_count.borrow() > 0 || closes_idle_files()
     }
 
     /// Waits until a file is waiting.
     pub(super) async fn wait_until_contended(&self) {
         // The sender is alive, so this cannot fail.
-        let _ = self.waiting.subscribe().wait_for(|count| *count > 0).await;
+        let _ = self.waiter_count.subscribe().wait_for(|count| *count > 0).await;
     }
 }
 
@@ -83,10 +88,10 @@ pub(in crate::relay) struct TurnLimits {
     pub(super) retry_permits: TurnSemaphore,
     /// Taken in addition to one of `open_permits`.
     pub(super) overtime_permits: TurnSemaphore,
-    files: AtomicUsize,
-    limited: Arc<AtomicBool>,
+    closable_files: AtomicUsize,
+    files_take_turns: Arc<AtomicBool>,
     /// Each warm file holds a permit.
-    warm: Arc<Semaphore>,
+    warm_permits: Arc<Semaphore>,
 }
 
 impl TurnLimits {
@@ -95,44 +100,49 @@ impl TurnLimits {
             open_permits: TurnSemaphore::new(OPEN_FILES_MAX),
             retry_permits: TurnSemaphore::new(RETRYING_MAX),
             overtime_permits: TurnSemaphore::new(OVERTIME_MAX),
-            files: AtomicUsize::new(0),
-            limited: Arc::default(),
-            warm: Arc::new(Semaphore::new(WARM_FILES_MAX)),
+            closable_files: AtomicUsize::new(0),
+            files_take_turns: Arc::default(),
+            warm_permits: Arc::new(Semaphore::new(WARM_FILES_MAX)),
         }
     }
 
     /// Decides whether `sources` have to take turns.
     pub(in crate::relay) fn count_files(&self, sources: &[UnpackedSourceConfig]) {
-        let databases = sources.iter().filter(|source| source.outbox.may_be_closed).count();
-        self.files.store(databases, Ordering::Relaxed);
-        self.limited.store(databases > OPEN_FILES_MAX || closes_idle_files(), Ordering::Relaxed);
+        let closable_files = sources.iter().filter(|source| source.outbox.may_be_closed).count();
+        self.closable_files.store(closable_files, Ordering::Relaxed);
+        self.files_take_turns.store(closable_files > OPEN_FILES_MAX || closes_idle_files(), Ordering::Relaxed);
     }
 
-    /// See [`crate::relay::RelayConfig::descriptors_wanted`].
+    /// The descriptor limit that allows the maximum number of warm files; `None` if all files can be open at once.
     pub(in crate::relay) fn descriptors_wanted(sources: &[SourceConfig]) -> Option<u64> {
-        let databases = sources.iter().filter(|source| source.may_be_closed()).count();
-        (databases > OPEN_FILES_MAX).then_some(WARM_FILES_MAX as u64 * DESCRIPTORS_PER_FILE * DESCRIPTOR_PARTS)
+        let closable_files = sources.iter().filter(|source| source.may_be_closed()).count();
+        (closable_files > OPEN_FILES_MAX)
+            .then_some(WARM_FILES_MAX as u64 * DESCRIPTORS_PER_FILE * WARM_DESCRIPTOR_DIVISOR)
     }
 
     /// The number of files that may be closed.
     pub(super) fn closable_files(&self) -> usize {
-        self.files.load(Ordering::Relaxed)
+        self.closable_files.load(Ordering::Relaxed)
     }
 
-    /// Set while `source` has to take turns.
+    /// A shared flag that is set while `outbox` has to take turns.
     pub(in crate::relay) fn takes_turns_flag(&self, outbox: &OutboxConfig) -> Arc<AtomicBool> {
-        if outbox.may_be_closed { Arc::clone(&self.limited) } else { Arc::default() }
+        if outbox.may_be_closed { Arc::clone(&self.files_take_turns) } else { Arc::default() }
     }
 
     /// Whether there are more files than may be open.
     pub(super) fn files_take_turns(&self) -> bool {
-        self.limited.load(Ordering::Relaxed)
+        self.files_take_turns.load(Ordering::Relaxed)
     }
 
-    /// The right to keep a connection between turns. Windows has none, because it cannot delete or replace an open file.
+    /// A permit to keep a connection between turns, if the descriptor limit allows another one. Windows gets none,
+    /// because it cannot delete or replace an open file.
     pub(super) fn try_acquire_warm_permit(&self) -> Option<TurnPermit> {
-        let allowed = descriptor_limit()? / DESCRIPTOR_PARTS / DESCRIPTORS_PER_FILE;
-        let place = Arc::clone(&self.warm).try_acquire_owned().ok()?;
-        ((WARM_FILES_MAX - self.warm.available_permits()) as u64 <= allowed).then_some(place)
+        let descriptor_budget = descriptor_limit()? / WARM_DESCRIPTOR_DIVISOR;
+        let max_warm_files = descriptor_budget / DESCRIPTORS_PER_FILE;
+
+        let permit = Arc::clone(&self.warm_permits).try_acquire_owned().ok()?;
+        let warm_files = (WARM_FILES_MAX - self.warm_permits.available_permits()) as u64;
+        (warm_files <= max_warm_files).then_some(permit)
     }
 }

@@ -27,25 +27,28 @@ const POLL_MS: i64 = 5_000;
 pub(super) struct IdleConnection {
     pub(super) connection: FileConnection,
     path: PathBuf,
-    database: FileStamp,
+    database_stamp: FileStamp,
     /// As last seen while the file had its name.
-    wal: FileStamp,
-    _place: TurnPermit,
+    wal_stamp: FileStamp,
+    _permit: TurnPermit,
 }
 
 impl IdleConnection {
-    /// Does what closing would do. `None` if the connection cannot be kept. Blocks.
-    pub(super) fn new(mut connection: FileConnection, path: &Path, place: TurnPermit) -> Option<Self> {
+    /// Prepares `connection` for idling: checkpoints the WAL if closing would have, and frees its caches. `None` if the
+    /// connection cannot be kept. Blocks.
+    pub(super) fn new(mut connection: FileConnection, path: &Path, permit: TurnPermit) -> Option<Self> {
         connection.file.record_wal_ids();
         if connection.file.is_no_longer_at(path) {
             return None;
         }
+
         if connection.file.is_last_user_of_wal() {
             connection.store.checkpoint(CheckpointMode::Truncate).ok()?;
         }
         connection.store.reset().ok()?;
-        let wal = connection.file.wal_path().and_then(stamp);
-        Some(Self { connection, path: path.to_owned(), database: stamp(path), wal, _place: place })
+
+        let wal_stamp = connection.file.wal_path().and_then(stamp);
+        Some(Self { connection, path: path.to_owned(), database_stamp: stamp(path), wal_stamp, _permit: permit })
     }
 
     /// The connection, if it is as good as a new one. Blocks.
@@ -53,63 +56,81 @@ impl IdleConnection {
         self.is_reusable().then_some(self.connection)
     }
 
-    /// Blocks.
+    /// Whether the connection is as good as a new one. Blocks.
     pub(super) fn is_reusable(&mut self) -> bool {
-        self.is_intact() && self.connection.is_reusable()
+        self.check_file_intact() && self.connection.is_reusable()
     }
 
-    /// False if the connection must be closed without being used again.
-    fn is_intact(&mut self) -> bool {
+    /// Returns false if the file may have been deleted, replaced or overwritten, so that the connection must be closed
+    /// without being used again. The -wal of a deleted or replaced file is cleared where that is safe.
+    fn check_file_intact(&mut self) -> bool {
         let file = &self.connection.file;
         file.record_wal_ids();
-        let wal = file.wal_path().and_then(stamp);
+        let wal_stamp = file.wal_path().and_then(stamp);
+
         if file.is_no_longer_at(&self.path) {
             // A -wal that has changed since may belong to the new file, and an empty one does it no harm.
-            if !self.path.exists() || (wal.is_some() && wal == self.wal) {
+            let has_unchanged_wal = wal_stamp.is_some() && wal_stamp == self.wal_stamp;
+            if !self.path.exists() || has_unchanged_wal {
+                // Called for its side effect of clearing the -wal.
                 file.is_replaced();
             }
             return false;
         }
-        self.wal = wal;
+        self.wal_stamp = wal_stamp;
+
         // In WAL mode only a checkpoint writes to the database, and SQLite does not notice any other write.
-        let database = stamp(&self.path);
-        database.is_some() && (file.wal_path().is_none() || database == self.database)
+        let database_stamp = stamp(&self.path);
+        database_stamp.is_some() && (file.wal_path().is_none() || database_stamp == self.database_stamp)
     }
 }
 
 /// Holds an [`IdleConnection`] until that expires or its file changes. Dropping it closes the connection.
 pub(super) struct IdleConnectionGuard {
     slot: Arc<Mutex<Option<IdleConnection>>>,
-    guard: JoinHandle<()>,
-    close: DropGuard,
+    watch_task: JoinHandle<()>,
+    close_on_drop: DropGuard,
 }
 
 impl IdleConnectionGuard {
-    pub(super) fn start(kept: IdleConnection, notifier: &Arc<FileNotifier>, until: tokio::time::Instant) -> Self {
-        let (written, close) = (Arc::new(Notify::new()), CancellationToken::new());
-        let hint = Arc::clone(&written);
-        let subscription = notifier.watch(&kept.path, Arc::new(move || hint.notify_one()));
+    /// Spawns a task that closes `connection` at `expires_at`, when its file changes, or when the guard is dropped.
+    pub(super) fn start(
+        connection: IdleConnection,
+        notifier: &Arc<FileNotifier>,
+        expires_at: tokio::time::Instant,
+    ) -> Self {
+        let write_signal = Arc::new(Notify::new());
+        let close_token = CancellationToken::new();
+        let signal_sender = Arc::clone(&write_signal);
+        let subscription = notifier.watch(&connection.path, Arc::new(move || signal_sender.notify_one()));
         // The file may have changed before the subscription.
-        written.notify_one();
-        let slot = Arc::new(Mutex::new(Some(kept)));
-        let (guarded, closed) = (Arc::clone(&slot), close.clone());
-        let guard = tokio::spawn(async move {
-            let watching = tokio::time::timeout_at(until, watch(&guarded, &written));
-            closed.run_until_cancelled(watching).await;
-            let is_intact = guarded.lock().await.as_mut().map(IdleConnection::is_intact);
-            let close = move || {
+        write_signal.notify_one();
+
+        let slot = Arc::new(Mutex::new(Some(connection)));
+        let task_slot = Arc::clone(&slot);
+        let task_close_token = close_token.clone();
+        let watch_task = tokio::spawn(async move {
+            let stale_or_expired = tokio::time::timeout_at(expires_at, wait_until_stale(&task_slot, &write_signal));
+            task_close_token.run_until_cancelled(stale_or_expired).await;
+
+            let is_intact = task_slot.lock().await.as_mut().map(IdleConnection::check_file_intact);
+            let close_connection = move || {
                 // The lock is held until the connection is closed.
-                let mut slot = guarded.blocking_lock();
-                slot.take().as_mut().map(IdleConnection::is_intact);
+                let mut slot = task_slot.blocking_lock();
+                // A last check clears the -wal if the file was replaced meanwhile.
+                slot.take().as_mut().map(IdleConnection::check_file_intact);
             };
+
+            // A changed file is closed at once, without queuing behind the reads of other closed files.
             match is_intact {
-                Some(true) => drop(read_closed_file(close).await),
-                Some(false) => drop(tokio::task::spawn_blocking(close).await),
+                Some(true) => drop(read_closed_file(close_connection).await),
+                Some(false) => drop(tokio::task::spawn_blocking(close_connection).await),
                 None => {}
             }
             drop(subscription);
         });
-        Self { slot, guard, close: close.drop_guard() }
+
+        Self { slot, watch_task, close_on_drop: close_token.drop_guard() }
     }
 
     /// The connection, which is gone once it was closed.
@@ -124,27 +145,32 @@ impl IdleConnectionGuard {
 
     /// Closes the connection, and waits for that.
     pub(super) async fn close(self) {
-        drop(self.close);
-        let _ = self.guard.await;
+        drop(self.close_on_drop);
+        let _ = self.watch_task.await;
     }
 }
 
-/// Returns when the connection is gone, or is to be closed.
-async fn watch(slot: &Mutex<Option<IdleConnection>>, written: &Notify) {
-    let mut polled: FileStamp = None;
+/// Checks the file after each write and periodically. Returns when the connection is gone, or must be closed.
+async fn wait_until_stale(slot: &Mutex<Option<IdleConnection>>, write_signal: &Notify) {
+    let mut wal_at_last_poll: FileStamp = None;
     loop {
         // All files check at the same moments, which wakes the process once.
         let poll_at = clock::timer(clock::next_tick(clock::mono(), POLL_MS));
-        let is_poll = tokio::time::timeout_at(poll_at, written.notified()).await.is_err();
+        let is_poll = tokio::time::timeout_at(poll_at, write_signal.notified()).await.is_err();
+
         let mut slot = slot.lock().await;
-        let Some(kept) = slot.as_mut() else { return };
-        if !kept.is_intact() {
+        let Some(idle_connection) = slot.as_mut() else { return };
+        if !idle_connection.check_file_intact() {
             return;
         }
-        // The application may have closed the file since its last commit.
-        if is_poll && std::mem::replace(&mut polled, kept.wal) == kept.wal && kept.connection.file.is_last_user_of_wal()
-        {
-            return;
+
+        // If the application has closed the file since its last commit, this connection keeps that commit in the -wal.
+        if is_poll {
+            let is_wal_unchanged = idle_connection.wal_stamp == wal_at_last_poll;
+            wal_at_last_poll = idle_connection.wal_stamp;
+            if is_wal_unchanged && idle_connection.connection.file.is_last_user_of_wal() {
+                return;
+            }
         }
     }
 }
