@@ -57,7 +57,7 @@ pub fn summary(snapshot: &dyn Snapshot) -> Result<AsideSummary, StoreError> {
     let unrouted_topics = snapshot.unrouted_topics()?.into_iter().map(|topic_count| UnroutedTopic {
         topic: topic_count.topic,
         events: topic_count.events,
-        expires_at: topic_count.since.and_then(|unrouted_since| expiry(unrouted_since, retention_ms)),
+        expires_at: topic_count.since.and_then(|unrouted_since| unrouted_expiry_time(unrouted_since, retention_ms)),
     });
     let cancelled_count = snapshot.count_cancelled()?;
 
@@ -70,6 +70,6 @@ pub fn summary(snapshot: &dyn Snapshot) -> Result<AsideSummary, StoreError> {
 }
 
 /// The time at which an unrouted event is deleted; `None` if unrouted events are kept for ever.
-pub(crate) fn expiry(unrouted_since: Millis, retention_ms: Option<i64>) -> Option<Millis> {
+pub(crate) fn unrouted_expiry_time(unrouted_since: Millis, retention_ms: Option<i64>) -> Option<Millis> {
     retention_ms.map(|retention_ms| Millis(unrouted_since.0.saturating_add(retention_ms)))
 }

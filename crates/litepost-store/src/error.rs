@@ -339,7 +339,7 @@ impl StoreError {
 
     /// The [hint](Self::hint) for an operation on `destination`, with that name in the commands that it suggests.
     pub fn hint_for(&self, destination: &str) -> String {
-        Remedy::from_hint(self.hint()).map_or_else(|| self.hint().to_owned(), |remedy| remedy.text(destination))
+        Remedy::from_hint(self.hint()).map_or_else(|| self.hint().to_owned(), |remedy| remedy.hint_for(destination))
     }
 
     /// Whether the same call may succeed in a moment.

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::StoreError;
 use crate::StoredState;
-use crate::lineage::{read, save, state_name};
+use crate::lineage::{read_json_setting, save_json_setting, state_name};
 use crate::meta;
 
 // Names from earlier releases.
@@ -55,13 +55,13 @@ impl LaneHorizon {
 
     /// Reads a lane's stored horizon.
     pub fn read(store: &dyn StoredState, destination: &str, lane: u32) -> Result<Option<Self>, StoreError> {
-        read(store, &setting_name(store, destination, lane)?)
+        read_json_setting(store, &setting_name(store, destination, lane)?)
     }
 
     /// Replaces a lane's stored horizon.
     pub fn save(&self, store: &dyn StoredState, destination: &str, lane: u32) -> Result<(), StoreError> {
         let tx = store.begin_write("recording what a ledger may forget")?;
-        save(store, &setting_name(store, destination, lane)?, self)?;
+        save_json_setting(store, &setting_name(store, destination, lane)?, self)?;
         tx.commit()
     }
 }

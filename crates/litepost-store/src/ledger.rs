@@ -28,7 +28,7 @@ pub struct EpochCarryover {
 
 impl EpochCarryover {
     /// Builds the record from the watermarks that a restored ledger has in the epochs up to `epoch`.
-    pub(crate) fn restored(epoch: i64, watermarks: &[(i64, u32, Seq)]) -> Self {
+    pub(crate) fn from_restored_ledger(epoch: i64, watermarks: &[(i64, u32, Seq)]) -> Self {
         Self {
             epoch,
             was_stopped: true,
@@ -56,7 +56,7 @@ impl EpochCarryover {
     }
 
     /// Replaces each confirmed position with the result of `lower_position(generation, lane, position)`.
-    pub(crate) fn lower(&mut self, lower_position: impl Fn(i64, u32, Seq) -> Seq) {
+    pub(crate) fn lower_positions(&mut self, lower_position: impl Fn(i64, u32, Seq) -> Seq) {
         for (lane, generation, position) in &mut self.lanes {
             *position = lower_position(*generation, *lane, Seq(*position)).0;
         }
@@ -91,7 +91,7 @@ impl LaneHistory {
 
     /// The confirmed positions to carry into the next epoch when `epoch` ends; `None` if there are none.
     /// `was_stopped` is true if the destination is stopped for lost data.
-    pub(crate) fn carry_over(&self, epoch: i64, was_stopped: bool) -> Option<EpochCarryover> {
+    pub(crate) fn build_carryover(&self, epoch: i64, was_stopped: bool) -> Option<EpochCarryover> {
         // If this epoch has confirmed nothing, the record of an earlier one is passed on.
         if let Some(earlier_record) = self.carried_over() {
             let was_stopped = was_stopped || earlier_record.was_stopped;

@@ -146,13 +146,13 @@ pub fn record(store: &dyn StoredState, lease: &Lease, verdicts: &[WhereVerdict])
     changed_pages.into_iter().try_for_each(|(page, digits)| bitmap.write_page(page, &digits))?;
 
     // The sum can be negative, because a withdrawn verdict may be from a release that kept no total.
-    let new_total = total(store, bitmap.state_name)?.saturating_add(count_change).max(0);
+    let new_total = read_total(store, bitmap.state_name)?.saturating_add(count_change).max(0);
     store.save_setting(&meta::left_out_total(bitmap.state_name), &new_total.to_string())?;
     tx.commit()
 }
 
 /// How many events the destination has left out. Like those that it has delivered, they count again after a rewind.
-pub(crate) fn total(store: &dyn StoredState, state_name: &str) -> Result<i64, StoreError> {
+pub(crate) fn read_total(store: &dyn StoredState, state_name: &str) -> Result<i64, StoreError> {
     Ok(store.setting(&meta::left_out_total(state_name))?.and_then(|text| text.parse().ok()).unwrap_or(0))
 }
 

@@ -169,7 +169,7 @@ impl OutboxLineage {
             (origin, epoch_end)
         };
 
-        let adoptions: Vec<AdoptionRecord> = read(store, meta::ADOPTIONS)?;
+        let adoptions: Vec<AdoptionRecord> = read_json_setting(store, meta::ADOPTIONS)?;
         let epoch_ends: Vec<EpochEnd> = adoptions.into_iter().map(to_epoch_end).collect();
         let latest_end = epoch_ends.last();
         let earlier_dead_seqs =
@@ -179,16 +179,17 @@ impl OutboxLineage {
             adopted: latest_end.and_then(|end| Some((end.generation?, Seq(end.head)))),
             first_dead: earlier_dead_seqs.into_iter().flatten().min(),
             ends: epoch_ends,
-            forks: read(store, meta::FORKS)?,
+            forks: read_json_setting(store, meta::FORKS)?,
             filter_changed_at: routing::last_filter_change(store, destination)?,
             carried_over: EpochCarryover::read(store, &state_name)?,
-            idle_before_upgrade: read(store, meta::IDLE_BEFORE_UPGRADE).map(|(start_ms, end_ms)| start_ms..end_ms)?,
-            recoveries: read(store, &meta::recoveries(&state_name))?,
+            idle_before_upgrade: read_json_setting(store, meta::IDLE_BEFORE_UPGRADE)
+                .map(|(start_ms, end_ms)| start_ms..end_ms)?,
+            recoveries: read_json_setting(store, &meta::recoveries(&state_name))?,
             takeover: NameTakeover::read(store, destination)?,
-            first_origin: read::<Option<_>>(store, meta::FIRST_ORIGIN)?.map(to_first_origin),
+            first_origin: read_json_setting::<Option<_>>(store, meta::FIRST_ORIGIN)?.map(to_first_origin),
             is_local: false,
             former_names: names::former_names(store, destination)?,
-            repair: read::<Option<_>>(store, meta::REPAIR)?.map(to_repair_record),
+            repair: read_json_setting::<Option<_>>(store, meta::REPAIR)?.map(to_repair_record),
         })
     }
 
@@ -219,19 +220,19 @@ impl OutboxLineage {
 
 /// Whether the server was restarted or replaced since the epoch began.
 pub fn has_failed_over(store: &dyn StoredState) -> Result<bool, StoreError> {
-    let lineage = OutboxLineage { forks: read(store, meta::FORKS)?, ..OutboxLineage::default() };
-    let epoch = read(store, meta::EPOCH)?;
+    let lineage = OutboxLineage { forks: read_json_setting(store, meta::FORKS)?, ..OutboxLineage::default() };
+    let epoch = read_json_setting(store, meta::EPOCH)?;
     Ok(lineage.failed_over_in(epoch))
 }
 
 /// The present term.
 pub fn term(store: &dyn StoredState) -> Result<i64, StoreError> {
-    read(store, meta::FIRST_TOKEN).map(term_of)
+    read_json_setting(store, meta::FIRST_TOKEN).map(term_of)
 }
 
 /// The latest epoch in which a destination's records have contradicted the outbox, or 0. The next adoption must pass it.
 pub fn disputed_epoch(store: &dyn StoredState) -> Result<i64, StoreError> {
-    read(store, meta::DISPUTED_EPOCH)
+    read_json_setting(store, meta::DISPUTED_EPOCH)
 }
 
 /// A lane's stop, if an adoption ends it.
@@ -249,7 +250,7 @@ pub fn record_dispute(store: &dyn StoredState, epoch: i64) -> Result<(), StoreEr
     let tx = store.begin_write("recording a disputed epoch")?;
     // Another writer may have raised it since the check above.
     let latest_epoch = disputed_epoch(store)?.max(epoch);
-    save(store, meta::DISPUTED_EPOCH, &latest_epoch)?;
+    save_json_setting(store, meta::DISPUTED_EPOCH, &latest_epoch)?;
     tx.commit()
 }
 
@@ -272,15 +273,15 @@ pub fn record_adoption(store: &dyn StoredState, snapshot: &dyn Snapshot, was_cop
         });
     }
 
-    let ended_epoch = read::<i64>(store, meta::EPOCH)? - 1;
+    let ended_epoch = read_json_setting::<i64>(store, meta::EPOCH)? - 1;
     let head = store.newest_position()?.0;
-    let mut adoptions: Vec<AdoptionRecord> = read(store, meta::ADOPTIONS)?;
+    let mut adoptions: Vec<AdoptionRecord> = read_json_setting(store, meta::ADOPTIONS)?;
     let adopted_at = clock::wall().0;
     // A copy's original may stay in use, so the copy begins a new branch of the history, identified by the time.
     let branch = if was_copy { adopted_at } else { adoptions.last().map_or(ended_epoch, |adoption| adoption.branch) };
 
     adoptions.push(AdoptionRecord { epoch: ended_epoch, head, at: adopted_at, branch, destinations });
-    save(store, meta::ADOPTIONS, &adoptions)
+    save_json_setting(store, meta::ADOPTIONS, &adoptions)
 }
 
 /// The position up to which no event of the cursor's lane is pending.
@@ -299,17 +300,17 @@ pub fn end_term(store: &dyn StoredState, head: Seq, is_failover: bool) -> Result
     let recorded_term = term(store)?;
     let ended_term = lanes.iter().map(|lane| term_of(lane.token)).fold(recorded_term, i64::max);
 
-    let mut forks: Vec<TermFork> = read(store, meta::FORKS)?;
+    let mut forks: Vec<TermFork> = read_json_setting(store, meta::FORKS)?;
     let head_with_intake = store.newest_position()?.0;
-    let epoch = read(store, meta::EPOCH)?;
+    let epoch = read_json_setting(store, meta::EPOCH)?;
     forks.push(TermFork { epoch, term: ended_term, head: head.0, with_intake: head_with_intake, is_failover });
     let newest_forks = &forks[forks.len().saturating_sub(FORKS_MAX)..];
-    save(store, meta::FORKS, newest_forks)?;
+    save_json_setting(store, meta::FORKS, newest_forks)?;
 
     let now_secs = clock::wall().0 / 1_000;
     let next_term = (ended_term + 1).max(now_secs);
     let first_token = next_term * TOKENS_PER_TERM;
-    save(store, meta::FIRST_TOKEN, &first_token)?;
+    save_json_setting(store, meta::FIRST_TOKEN, &first_token)?;
     Ok(first_token)
 }
 
@@ -321,14 +322,14 @@ pub(crate) fn state_name(store: &dyn StoredState, destination: &str) -> Result<S
 /// Adds the present time to [`OutboxLineage::recoveries`].
 pub(crate) fn record_recovery(store: &dyn StoredState, destination: &str) -> Result<(), StoreError> {
     let setting_name = meta::recoveries(&state_name(store, destination)?);
-    let mut recovery_times: Vec<i64> = read(store, &setting_name)?;
+    let mut recovery_times: Vec<i64> = read_json_setting(store, &setting_name)?;
     recovery_times.push(clock::wall().0);
-    save(store, &setting_name, &recovery_times)
+    save_json_setting(store, &setting_name, &recovery_times)
 }
 
 /// Records when a destination's first cursor in this outbox was made.
 pub fn record_registration(store: &dyn StoredState, destination: &str, now: Millis) -> Result<(), StoreError> {
-    save(store, &meta::registered_at(&state_name(store, destination)?), &now.0)
+    save_json_setting(store, &meta::registered_at(&state_name(store, destination)?), &now.0)
 }
 
 /// When the destination's first cursor in this outbox was made; `None` if it is not registered. Earlier versions did
@@ -340,16 +341,23 @@ pub fn registered_at(store: &dyn crate::Store, destination: &str) -> Result<Opti
 
     let state = store.stored_state()?;
     let setting_name = meta::registered_at(&state_name(&*state, destination)?);
-    let recorded_time: Option<i64> = read(&*state, &setting_name)?;
+    let recorded_time: Option<i64> = read_json_setting(&*state, &setting_name)?;
     Ok(Some(recorded_time.map_or(oldest_update, Millis)))
 }
 
 /// Reads a setting that holds JSON. Returns the type's default if it is not set.
-pub(crate) fn read<T: DeserializeOwned + Default>(store: &dyn StoredState, name: &str) -> Result<T, StoreError> {
+pub(crate) fn read_json_setting<T: DeserializeOwned + Default>(
+    store: &dyn StoredState,
+    name: &str,
+) -> Result<T, StoreError> {
     store.setting(name)?.map_or_else(|| Ok(T::default()), |json| serde_json::from_str(&json).map_err(|_| BAD_SETTING))
 }
 
 /// Saves a setting as JSON.
-pub(crate) fn save(store: &dyn StoredState, name: &str, value: &(impl Serialize + ?Sized)) -> Result<(), StoreError> {
+pub(crate) fn save_json_setting(
+    store: &dyn StoredState,
+    name: &str,
+    value: &(impl Serialize + ?Sized),
+) -> Result<(), StoreError> {
     store.save_setting(name, &serde_json::to_string(value).map_err(|_| BAD_SETTING)?)
 }

@@ -9,7 +9,7 @@ use crate::dead::DeadSummary;
 use crate::lanes::DestinationFilter;
 use crate::routing::undelivered::{self, UndeliveredReason};
 use crate::routing::{FilterChange, has_taken};
-use crate::snapshot::event_from;
+use crate::snapshot::first_event_at_or_after;
 use crate::{Snapshot, StoreError};
 
 // Names from earlier releases.
@@ -196,7 +196,7 @@ pub fn locate_at(
     seq: Seq,
     filters: &[DestinationFilter],
 ) -> Result<Option<EventStatus>, StoreError> {
-    if let Some(event) = event_from(snapshot, seq)?.filter(|event| event.seq == seq) {
+    if let Some(event) = first_event_at_or_after(snapshot, seq)?.filter(|event| event.seq == seq) {
         let may_be_stored = true;
         return Ok(Some(EventStatus {
             destinations: destination_statuses(snapshot, &event.id, seq, may_be_stored, filters)?,
@@ -409,12 +409,12 @@ fn state_in_lane(
         }
     }
 
-    passed_state(snapshot, destination, seq, event, filter)
+    state_of_passed_event(snapshot, destination, seq, event, filter)
 }
 
 /// The state of an event that the cursor has passed, and that is neither blocked nor a dead letter. `event` is `None`
 /// if it is pruned.
-pub(crate) fn passed_state(
+pub(crate) fn state_of_passed_event(
     snapshot: &dyn Snapshot,
     destination: &str,
     seq: Seq,

@@ -266,7 +266,7 @@ impl OutOfOrderRecord {
 
     /// Divides the recorded events into those that a ledger still has and those that it has lost. `kept_stamps`, from
     /// [`OutOfOrderRecord::compare`], gives the stamp up to which the ledger has each lane's transactions.
-    pub(crate) fn divide(
+    pub(crate) fn partition_events(
         &self,
         store: &dyn StoredState,
         watermarks: &[LaneWatermark],
@@ -310,7 +310,7 @@ impl OutOfOrderRecord {
 
     /// Drops the transactions after `kept_stamps`, so that a restored ledger is no longer expected to have them. If
     /// there are any, or the recovery unblocks keys, records the recovery as a [`RecoveryFork`].
-    pub(crate) fn truncate(
+    pub(crate) fn drop_lost_transactions(
         mut self,
         store: &dyn StoredState,
         (watermarks, kept_stamps): (&[LaneWatermark], &[LedgerStamp]),
@@ -355,7 +355,7 @@ impl OutOfOrderRecord {
 
     /// Records that `epoch` ends while the destination is stopped for lost data, so that an empty ledger is not
     /// mistaken for a new database.
-    pub(crate) fn keep_stop(mut self, store: &dyn StoredState, epoch: i64) -> Result<(), StoreError> {
+    pub(crate) fn mark_epoch_stopped(mut self, store: &dyn StoredState, epoch: i64) -> Result<(), StoreError> {
         self.lanes.iter_mut().for_each(|lane| lane.was_stopped |= lane.stamp.epoch == epoch);
         if self.is_empty() { Ok(()) } else { save_json(store, &self.setting_name(), &self) }
     }

@@ -23,7 +23,8 @@ impl Remedy {
 
     /// The hint, with the word `DESTINATION` in place of a name.
     pub(crate) fn hint(self) -> &'static str {
-        static HINTS: LazyLock<[String; 5]> = LazyLock::new(|| Remedy::ALL.map(|remedy| remedy.text("DESTINATION")));
+        static HINTS: LazyLock<[String; 5]> =
+            LazyLock::new(|| Remedy::ALL.map(|remedy| remedy.hint_for("DESTINATION")));
         &HINTS[self as usize]
     }
 
@@ -33,7 +34,7 @@ impl Remedy {
     }
 
     /// The hint for one destination.
-    pub(crate) fn text(self, destination: &str) -> String {
+    pub(crate) fn hint_for(self, destination: &str) -> String {
         let name = quoted(destination);
         match self {
             Self::ResolveDeadLetters => format!(
@@ -63,7 +64,7 @@ mod tests {
     fn a_refusal_names_the_destination_in_its_commands() {
         for remedy in Remedy::ALL {
             let error = StoreError::Refused { message: String::new(), way_out: remedy.hint() };
-            assert_eq!(error.hint(), remedy.text("DESTINATION"));
+            assert_eq!(error.hint(), remedy.hint_for("DESTINATION"));
             assert!(error.hint_for("my shop.a").contains(" 'my shop.a'"), "{}", error.hint());
         }
         assert_eq!(StoreError::NotMigrated.hint_for("shop.a"), StoreError::NotMigrated.hint());

@@ -47,7 +47,7 @@ pub fn track(store: &dyn StoredState, retain_ms: Option<i64>, now: Millis) -> Re
 }
 
 /// Restarts the retention of events that are pending again, after a rewind or for a new destination.
-pub(crate) fn reopen(store: &dyn StoredState) -> Result<(), StoreError> {
+pub(crate) fn restart_for_pending_events(store: &dyn StoredState) -> Result<(), StoreError> {
     let has_retention_marks = store.setting(meta::RETAIN_CURSORS)?.is_some();
     if has_retention_marks {
         update_marks(store, cap_marks)?;

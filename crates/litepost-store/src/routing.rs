@@ -58,7 +58,7 @@ pub use self::lane::blocked_events;
 pub use self::ledger::unsaved;
 pub use self::moved::{PredecessorDestination, is_taking_over, predecessors};
 pub use self::older::{OlderEvents, older_events, would_continue};
-pub(crate) use self::ranges::{common, settled_in_lane, span, top};
+pub(crate) use self::ranges::{highest_seq, intersection, seqs_between, settled_in_lane};
 pub(crate) use self::receivers::note_rename;
 pub use self::receivers::{DestinationProfile, ReceiverDifferences, SinkRename, compare, renames};
 pub use self::removed::{RemovedSinkReport, pass_removed, withdraw_empty_change};

@@ -223,7 +223,7 @@ pub trait CancelledRead {
 }
 
 /// The first stored event at or after `seq`, without its body.
-pub(crate) fn event_from(snapshot: &dyn Snapshot, seq: Seq) -> Result<Option<SearchHit>, StoreError> {
+pub(crate) fn first_event_at_or_after(snapshot: &dyn Snapshot, seq: Seq) -> Result<Option<SearchHit>, StoreError> {
     let mut first_event = None;
     snapshot.each_event(seq..=Seq(i64::MAX), ScanDirection::Ascending, &mut |event| {
         first_event = Some(event);

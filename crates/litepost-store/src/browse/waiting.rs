@@ -7,8 +7,8 @@ use std::fmt;
 use litepost_core::{Millis, Seq};
 use serde::Serialize;
 
-use crate::aside::expiry;
-use crate::snapshot::{BlockedKey, UnroutedEvent, event_from};
+use crate::aside::unrouted_expiry_time;
+use crate::snapshot::{BlockedKey, UnroutedEvent, first_event_at_or_after};
 use crate::{Snapshot, StoreError};
 
 /// Some rows of a list.
@@ -151,7 +151,8 @@ fn read_waiting_event(snapshot: &dyn Snapshot, group: BlockedKey) -> Result<Wait
     let has_events = group.events > 0;
     let envelope = snapshot.envelope(group.first)?.filter(|_| has_events);
     // An envelope lacks the event's id.
-    let event_with_id = event_from(snapshot, group.first)?.filter(|event| event.seq == group.first && has_events);
+    let event_with_id =
+        first_event_at_or_after(snapshot, group.first)?.filter(|event| event.seq == group.first && has_events);
 
     let group_name_if = |kind: &str| (group.kind == kind).then(|| group.name.clone());
     let is_held = group.state == "held";
@@ -201,7 +202,7 @@ pub fn unrouted(
     let mut rows = Vec::new();
     for UnroutedEvent { seq, topic, since } in events {
         let key = snapshot.envelope(seq)?.and_then(|event| event.key.as_deref().map(str::to_owned));
-        rows.push(UnroutedListEntry { seq, topic, key, since, expires_at: expiry(since, retention_ms) });
+        rows.push(UnroutedListEntry { seq, topic, key, since, expires_at: unrouted_expiry_time(since, retention_ms) });
     }
     Ok(ListPage { rows, total, next: next_page })
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::{read, save, state_name};
+use super::{read_json_setting, save_json_setting, state_name};
 use crate::StoreError;
 use crate::StoredState;
 use crate::meta;
@@ -36,11 +36,11 @@ impl NameTakeover {
     }
 
     pub(crate) fn read(store: &dyn StoredState, destination: &str) -> Result<Option<Self>, StoreError> {
-        read(store, &Self::setting_name(store, destination)?)
+        read_json_setting(store, &Self::setting_name(store, destination)?)
     }
 
     pub(crate) fn save(&self, store: &dyn StoredState, destination: &str) -> Result<(), StoreError> {
-        save(store, &Self::setting_name(store, destination)?, self)
+        save_json_setting(store, &Self::setting_name(store, destination)?, self)
     }
 
     pub(crate) fn delete(store: &dyn StoredState, destination: &str) -> Result<(), StoreError> {
@@ -51,7 +51,7 @@ impl NameTakeover {
 /// The destination's earlier names, oldest first.
 fn read_earlier_names(store: &dyn StoredState, destination: &str) -> Result<Vec<String>, StoreError> {
     let state_name = state_name(store, destination)?;
-    let stored_names: Option<Vec<String>> = read(store, &meta::former_names(&state_name))?;
+    let stored_names: Option<Vec<String>> = read_json_setting(store, &meta::former_names(&state_name))?;
 
     // Version 0.1.1 kept only the first name, which is the state name up to any `~`.
     let mut names = stored_names.unwrap_or_else(|| state_name.split('~').take(1).map(str::to_owned).collect());
@@ -94,7 +94,7 @@ pub(crate) fn record_rename(store: &dyn StoredState, old_name: &str, has_ledger_
     if has_ledger_rows {
         names.push(old_name.to_owned());
     }
-    save(store, &meta::former_names(&state_name(store, old_name)?), &names)
+    save_json_setting(store, &meta::former_names(&state_name(store, old_name)?), &names)
 }
 
 /// Clears the earlier names of a destination that is forgotten, so that a later one of its name does not inherit them.
@@ -102,5 +102,5 @@ pub(crate) fn forget_names(store: &dyn StoredState, destination: &str) -> Result
     if read_earlier_names(store, destination)?.is_empty() {
         return Ok(());
     }
-    save(store, &meta::former_names(&state_name(store, destination)?), &Vec::<String>::new())
+    save_json_setting(store, &meta::former_names(&state_name(store, destination)?), &Vec::<String>::new())
 }

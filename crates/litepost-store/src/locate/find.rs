@@ -6,7 +6,7 @@
 use litepost_core::{Millis, Seq};
 
 use super::LookupMethod;
-use crate::snapshot::event_from;
+use crate::snapshot::first_event_at_or_after;
 use crate::{Snapshot, StoreError};
 
 /// How far the times of neighbouring events may be out of order, tried in turn: producers' clocks differ, and a transaction can
@@ -74,7 +74,7 @@ fn find_any_position(
         return Ok((Some(seq), LookupMethod::ByScan, rows_read + log_rows));
     }
 
-    let oldest_event = event_from(snapshot, Seq(first_seq))?;
+    let oldest_event = first_event_at_or_after(snapshot, Seq(first_seq))?;
     let may_be_pruned =
         first_seq > 1 && id_time.zip(oldest_event).is_some_and(|(id_time, event)| id_time < event.created_at.0);
     let lookup_method = if may_be_pruned { LookupMethod::PrunedOrNever } else { LookupMethod::Nowhere };
@@ -112,7 +112,7 @@ fn bisect_by_time(
     while low < high {
         let middle = low + (high - low) / 2;
         *rows_read += 1;
-        if event_from(snapshot, Seq(middle))?.is_some_and(|event| event.created_at < time) {
+        if first_event_at_or_after(snapshot, Seq(middle))?.is_some_and(|event| event.created_at < time) {
             low = middle + 1;
         } else {
             high = middle;

@@ -165,10 +165,10 @@ fn carry_over_confirmed_positions(tx: &dyn AdminTx) -> Result<(), StoreError> {
         if is_stopped_for_loss {
             // Otherwise an empty ledger would be taken for a new database.
             let record = crate::out_of_order::OutOfOrderRecord::read(tx.stored(), destination)?;
-            record.keep_stop(tx.stored(), ending_epoch)?;
+            record.mark_epoch_stopped(tx.stored(), ending_epoch)?;
         }
 
-        let carryover = LaneHistory::read(tx, destination)?.carry_over(ending_epoch, is_stopped_for_loss);
+        let carryover = LaneHistory::read(tx, destination)?.build_carryover(ending_epoch, is_stopped_for_loss);
         tx.save_carried_over(destination, carryover.as_ref())
     })
 }

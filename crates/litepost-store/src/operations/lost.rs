@@ -22,7 +22,7 @@ use crate::ledger::{EpochCarryover, LaneHistory};
 use crate::lineage::record_recovery;
 use crate::out_of_order::{LedgerStamp, OutOfOrderComparison, OutOfOrderRecord};
 use crate::routing::undelivered::UndeliveredReason;
-use crate::routing::{common, lost_after, queue_lost, span, top};
+use crate::routing::{highest_seq, intersection, lost_after, queue_lost, seqs_between};
 use crate::snapshot::{Cursor, Snapshot};
 
 /// What a destination has lost, according to its ledger.
@@ -211,7 +211,7 @@ impl Operator {
             tx.write(|tx| {
                 record_recovery(tx.stored(), destination)?;
                 let record = OutOfOrderRecord::read(tx.stored(), destination)?;
-                record.truncate(tx.stored(), (&loss.watermarks(), &loss.stamps()), unblocks_groups)?;
+                record.drop_lost_transactions(tx.stored(), (&loss.watermarks(), &loss.stamps()), unblocks_groups)?;
                 lower_confirmed_positions(tx, destination, loss)?;
                 topic_counts.record_rewind(tx, destination, &report)
             })?;
@@ -283,7 +283,7 @@ fn plan_recovery(
     let earlier_confirmations = confirmed_in_earlier_epoch(snapshot, destination)?;
 
     let record = OutOfOrderRecord::read(snapshot.stored(), destination)?;
-    let mut out_of_order = record.divide(snapshot.stored(), &loss.watermarks(), &loss.stamps())?;
+    let mut out_of_order = record.partition_events(snapshot.stored(), &loss.watermarks(), &loss.stamps())?;
     let highest_watermark = loss.watermarks().iter().map(|&(.., seq)| seq).max();
     // An empty ledger gets every event again, so it does not matter which ones it had.
     let rereads_everything = highest_watermark.is_none() && std::mem::take(&mut out_of_order.has_unknown_loss);
@@ -329,7 +329,7 @@ fn plan_recovery(
         return Err(pruned_error("is missing older events that were retried, paused or scheduled", oldest_seq));
     }
 
-    let seqs_to_resend = common(&out_of_order.lost, &span(left_out_up_to, Seq(i64::MAX)));
+    let seqs_to_resend = intersection(&out_of_order.lost, &seqs_between(left_out_up_to, Seq(i64::MAX)));
     let rewind_covers_resends = lane_losses.len() == assignment.lanes as usize
         && !seqs_to_resend.overlaps(Seq::ZERO, highest_watermark.unwrap_or_default());
     if !seqs_to_resend.is_empty() && !rewind_covers_resends && !snapshot.stored().can_set_aside()? {
@@ -376,7 +376,7 @@ fn build_report(lane_losses: &[LaneLoss], mut reread_seqs: SeqRanges, left_out_u
 
     let default_start = min_kept_seq.unwrap_or(left_out_up_to).next();
     let first_seq = reread_seqs.as_slice().first().map_or(default_start, |&(start, _)| start);
-    let last_seq = top(&reread_seqs).max(furthest_seq.unwrap_or(left_out_up_to));
+    let last_seq = highest_seq(&reread_seqs).max(furthest_seq.unwrap_or(left_out_up_to));
     RewindReport { first: first_seq, from: last_seq, events: reread_seqs.count(), reapplied: false }
 }
 
@@ -432,7 +432,7 @@ fn find_exclusions(
     dead_seqs: &BTreeSet<Seq>,
 ) -> Result<RereadExclusions, StoreError> {
     let LaneLoss { assignment, state, .. } = lane_loss;
-    let kept_seqs = common(&out_of_order.kept, &span(lane_loss.kept_up_to, lane_loss.furthest_seq));
+    let kept_seqs = intersection(&out_of_order.kept, &seqs_between(lane_loss.kept_up_to, lane_loss.furthest_seq));
     let mut exclusions = RereadExclusions { events: kept_seqs, ..RereadExclusions::default() };
     let watermarks = former_watermarks(&lane_loss.former_assignments, loss);
     if dead_seqs.is_empty() && state.blocked.is_empty() && (watermarks.is_empty() || out_of_order.lost.is_empty()) {
@@ -508,10 +508,10 @@ fn queue_out_of_order_losses(
     out_of_order: &OutOfOrderComparison,
     left_out_up_to: Seq,
 ) -> Result<(), StoreError> {
-    let seqs_to_resend = common(&out_of_order.lost, &span(left_out_up_to, Seq(i64::MAX)));
-    let mut possibly_lost_seqs = span(Seq::ZERO, left_out_up_to);
+    let seqs_to_resend = intersection(&out_of_order.lost, &seqs_between(left_out_up_to, Seq(i64::MAX)));
+    let mut possibly_lost_seqs = seqs_between(Seq::ZERO, left_out_up_to);
     if !out_of_order.has_pruned_loss {
-        possibly_lost_seqs = common(&out_of_order.lost, &possibly_lost_seqs);
+        possibly_lost_seqs = intersection(&out_of_order.lost, &possibly_lost_seqs);
     }
 
     for old_cursor in cursors::read_lanes(tx, Some(destination))? {
@@ -553,12 +553,13 @@ fn lower_confirmed_positions(tx: &dyn AdminTx, destination: &str, loss: &Destina
 
     let mut epoch_carryover = tx.carried_over(destination)?;
     if let Some(carryover) = &mut epoch_carryover {
-        carryover.lower(clamp_to_ledger);
+        carryover.lower_positions(clamp_to_ledger);
     }
     // The lanes that have no ledger row continue from those of an earlier epoch, if there is one.
     if loss.lanes.iter().any(|lane| lane.remembered.is_none()) {
         let previous_epoch = tx.identity()?.epoch - 1;
-        epoch_carryover = (previous_epoch > 0).then(|| EpochCarryover::restored(previous_epoch, &loss.watermarks()));
+        epoch_carryover =
+            (previous_epoch > 0).then(|| EpochCarryover::from_restored_ledger(previous_epoch, &loss.watermarks()));
     }
     tx.save_carried_over(destination, epoch_carryover.as_ref())?;
 

@@ -24,7 +24,7 @@ pub struct RecopyRecord {
 
 impl RecopyRecord {
     /// Reads the record of a replica's dropped backlog, unless its lane has caught up since.
-    pub(crate) fn pending(snapshot: &dyn Snapshot, lane: &Cursor) -> Result<Option<Self>, StoreError> {
+    pub(crate) fn read_pending(snapshot: &dyn Snapshot, lane: &Cursor) -> Result<Option<Self>, StoreError> {
         let setting = snapshot.stored().setting(&meta::replica_recopy(&lane.destination))?;
         let record = setting.and_then(|text| serde_json::from_str::<Self>(&text).ok());
         Ok(record.filter(|record| lane.acked < record.marker))

@@ -11,7 +11,7 @@ use super::{DeliveryHistory, HistoryEntry};
 use crate::StoreError;
 use crate::dead::DeadSummary;
 use crate::lanes::DestinationFilter;
-use crate::locate::{DeliveryState, passed_state};
+use crate::locate::{DeliveryState, state_of_passed_event};
 use crate::snapshot::Snapshot;
 
 /// Returns the status and history of the event at `seq` for every registered destination. A pruned event is settled
@@ -73,7 +73,7 @@ fn refine_settled_status(
     filter: Option<&DestinationFilter>,
     entries: &mut Vec<HistoryEntry>,
 ) -> Result<String, StoreError> {
-    let status = match passed_state(snapshot, destination, seq, event, filter)? {
+    let status = match state_of_passed_event(snapshot, destination, seq, event, filter)? {
         DeliveryState::Purged => "purged",
         DeliveryState::Pending { .. } => "waiting",
         DeliveryState::BeforeStart => "before_start",

@@ -98,7 +98,7 @@ pub fn set_routing(
     now: Millis,
 ) -> Result<FilterChangeOutcome, StoreError> {
     // Events may be pending again, after a rewind or for a new destination, which restarts their retention.
-    crate::retention::reopen(store)?;
+    crate::retention::restart_for_pending_events(store)?;
 
     let config = ConfiguredDestination::find(configs, &lease.destination);
     let may_be_sql = config.is_none_or(|config| config.routing.statements_only);

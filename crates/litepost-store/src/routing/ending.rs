@@ -8,7 +8,7 @@ use litepost_core::{Event, LaneAssignment, Millis, Seq, SeqRanges};
 
 use super::lane::LaneView;
 use super::queue::BlockedKeyPlan;
-use super::ranges::{common, gapless_end, subtract, top, up_to};
+use super::ranges::{gapless_end, highest_seq, intersection, subtract, up_to};
 use super::routes::{self, LaneRoute, RoutingHistory};
 use super::{
     BAD_SETTING, StoredState, UnsettledLedgerRows, aside_upto, cover_pruned, envelope, oldest_stored_seq, read_number,
@@ -26,7 +26,7 @@ fn close_route(
 ) -> Result<(), StoreError> {
     let oldest_seq = oldest_stored_seq(store)?.unwrap_or_default();
     let is_closed_and_needed = |route: &LaneRoute| {
-        route.settled_at_close.as_ref().is_some_and(|seqs| top(seqs).max(route.log_end_at_close) >= oldest_seq)
+        route.settled_at_close.as_ref().is_some_and(|seqs| highest_seq(seqs).max(route.log_end_at_close) >= oldest_seq)
     };
 
     routes::update_lane_routes(store, (open_route.destination(), open_route.lane), |routes| {
@@ -203,9 +203,9 @@ pub fn after_rewind(
 
     // The present filter applies to the events that are read again, even if they precede the route.
     let route = history.open_route_of(lane);
-    if let Some(route) = route.filter(|route| top(&route.settled_at_open) > lane.acked) {
+    if let Some(route) = route.filter(|route| highest_seq(&route.settled_at_open) > lane.acked) {
         let passed_seqs = LaneView::load(store, lane)?.passed_seqs();
-        let settled_at_open = common(&route.settled_at_open, &passed_seqs);
+        let settled_at_open = intersection(&route.settled_at_open, &passed_seqs);
         routes::save_route(store, &LaneRoute { settled_at_open, ..route.clone() })?;
         unrouted::recheck_after(store, lane.acked)?;
     }
@@ -250,7 +250,7 @@ pub fn lost_after(
         // Under another assignment, any lane may have had this lane's events.
         if route.lane == lane || route.assignment != *assignment {
             route.settled_at_close =
-                route.settled_at_close.as_ref().map(|settled_seqs| common(settled_seqs, &up_to(last_kept_seq)));
+                route.settled_at_close.as_ref().map(|settled_seqs| intersection(settled_seqs, &up_to(last_kept_seq)));
         }
     })
 }

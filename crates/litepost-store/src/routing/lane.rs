@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use litepost_core::pipeline::{BlockedGroup, BlockedState, LaneState, OperatorDecisions};
 use litepost_core::{Event, OrderingGroup, OrderingGroupKind, Seq, SeqRanges};
 
-use super::ranges::{settled_ranges, subtract, top};
+use super::ranges::{highest_seq, settled_ranges, subtract};
 use super::{LanePosition, StoredState, scan_events};
 use crate::StoreError;
 
@@ -33,7 +33,7 @@ impl<'a> LaneView<'a> {
 
     /// The highest position that the lane has passed.
     pub(super) fn last_passed_seq(&self) -> Seq {
-        top(&self.state.acked_above).max(self.state.acked)
+        highest_seq(&self.state.acked_above).max(self.state.acked)
     }
 
     /// Nothing after this position is settled. A replay in order also settles the unread events that it appends again.

@@ -4,11 +4,11 @@ use litepost_core::{Seq, SeqRanges};
 
 /// The positions from 1 to `last_seq`.
 pub(super) fn up_to(last_seq: Seq) -> SeqRanges {
-    span(Seq::ZERO, last_seq)
+    seqs_between(Seq::ZERO, last_seq)
 }
 
 /// The positions after `after_seq`, up to `last_seq`.
-pub(crate) fn span(after_seq: Seq, last_seq: Seq) -> SeqRanges {
+pub(crate) fn seqs_between(after_seq: Seq, last_seq: Seq) -> SeqRanges {
     let mut ranges = SeqRanges::default();
     if last_seq > after_seq {
         ranges.insert_range(after_seq.next(), last_seq);
@@ -41,7 +41,7 @@ pub(crate) fn settled_in_lane(
 }
 
 /// The highest position in the set; 0 if it is empty.
-pub(crate) fn top(ranges: &SeqRanges) -> Seq {
+pub(crate) fn highest_seq(ranges: &SeqRanges) -> Seq {
     ranges.as_slice().last().map_or(Seq::ZERO, |&(_, last)| last)
 }
 
@@ -71,7 +71,7 @@ pub(super) fn subtract(ranges: &SeqRanges, gaps: &[Seq]) -> SeqRanges {
 }
 
 /// The positions that are in both sets.
-pub(crate) fn common(ranges: &SeqRanges, other_ranges: &SeqRanges) -> SeqRanges {
+pub(crate) fn intersection(ranges: &SeqRanges, other_ranges: &SeqRanges) -> SeqRanges {
     let other_ranges = other_ranges.as_slice();
     let mut shared_ranges = SeqRanges::default();
 

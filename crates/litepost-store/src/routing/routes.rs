@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use litepost_core::{Event, HeaderFilter, LaneAssignment, Ordering, Seq, SeqRanges, TopicFilter};
 use serde::{Deserialize, Serialize};
 
-use super::ranges::{gapless_end, top, up_to};
+use super::ranges::{gapless_end, highest_seq, up_to};
 use super::{
     BAD_SETTING, ConfiguredDestination, DestinationProfile, LanePosition, StoredState, UnsettledLedgerRows,
     read_number, receivers, save_setting, topics,
@@ -130,7 +130,7 @@ impl LaneRoute {
 
     /// The highest position that the lane may have applied under this filter; unbounded while the route is open.
     pub(super) fn max_applied_seq(&self) -> Seq {
-        let max_settled_seq = self.settled_at_close.as_ref().map_or(Seq(i64::MAX), top);
+        let max_settled_seq = self.settled_at_close.as_ref().map_or(Seq(i64::MAX), highest_seq);
         // A ledger that was not read may be ahead of the cursor.
         let max_unsettled_seq = if self.unsettled_rows.is_some() { self.log_end_at_close } else { Seq::ZERO };
         max_settled_seq.max(max_unsettled_seq)
@@ -296,7 +296,7 @@ pub fn first_era(store: &dyn StoredState, destination: &str) -> Result<LedgerEra
 /// The last position to which an earlier filter of the destination may have applied.
 pub(crate) fn last_filter_change(store: &dyn StoredState, destination: &str) -> Result<Seq, StoreError> {
     let last_seq_of = |route: &LaneRoute| match &route.settled_at_close {
-        Some(settled_seqs) if !route.is_sql() => top(settled_seqs),
+        Some(settled_seqs) if !route.is_sql() => highest_seq(settled_seqs),
         _ => route.log_end_at_close,
     };
     Ok(RoutingHistory::load(store)?.routes_of(destination).map(last_seq_of).max().unwrap_or_default())
@@ -463,7 +463,7 @@ impl RoutingHistory {
         for route in self.routes_in_force() {
             let ignores_headers = route.filter.headers.matches(None);
             let takes_all = ignores_headers && takes_topic_and_type(&route.filter);
-            let lane_start = if takes_all { top(&route.settled_at_open) } else { Seq(i64::MAX) };
+            let lane_start = if takes_all { highest_seq(&route.settled_at_open) } else { Seq(i64::MAX) };
 
             let destination_start = start_by_destination.entry(route.destination()).or_default();
             *destination_start = (*destination_start).max(lane_start);

@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 
 use litepost_core::{Seq, SeqRanges};
 
-use super::ranges::{common, up_to};
+use super::ranges::{intersection, up_to};
 use super::{BAD_SETTING, StoredState};
 use crate::lineage::state_name;
 use crate::meta;
@@ -141,7 +141,7 @@ pub fn clear(store: &dyn StoredState, state_name: &str, first_seq: Seq) -> Resul
 
     for setting_name in UndeliveredReason::ALL.map(|reason| reason.setting_name(state_name, first_seq)) {
         let recorded_seqs = read_ranges(store, &setting_name)?;
-        let kept_seqs = common(&recorded_seqs, &up_to(first_seq.prev()));
+        let kept_seqs = intersection(&recorded_seqs, &up_to(first_seq.prev()));
         if kept_seqs.is_empty() {
             store.delete_setting(&setting_name)?;
         } else {

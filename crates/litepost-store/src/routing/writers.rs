@@ -13,7 +13,7 @@ use litepost_core::{Event, Seq, SeqRanges, TopicFilter};
 
 use super::group::{ChangingLane, configured_lanes};
 use super::lane::LaneView;
-use super::ranges::top;
+use super::ranges::highest_seq;
 use super::routes::{self, LaneRoute, RoutingHistory};
 use super::{
     BAD_SETTING, ConfiguredDestination, LanePosition, StoredState, detachment_seq, save_setting, scan_events, topics,
@@ -211,7 +211,9 @@ fn topics_taken_over(
     routes: &[&LaneRoute],
 ) -> Result<BTreeSet<String>, StoreError> {
     let mut topics = BTreeSet::new();
-    let Some(last_seq) = routes.iter().map(|route| top(&route.settled_at_open)).max() else { return Ok(topics) };
+    let Some(last_seq) = routes.iter().map(|route| highest_seq(&route.settled_at_open)).max() else {
+        return Ok(topics);
+    };
 
     // A detached copy passes over its original's events in any case.
     let scan_after = detachment_seq(store, &routes[0].filter)?;
@@ -371,7 +373,7 @@ pub(super) fn plan_pass_over(
     new_filter: &DestinationFilter,
 ) -> Result<Option<(SeqRanges, i64)>, StoreError> {
     let last_settled_seq = |predecessor: &FormerTableRoute<'_>| match &predecessor.route.settled_at_close {
-        Some(settled_seqs) => Some(top(settled_seqs)),
+        Some(settled_seqs) => Some(highest_seq(settled_seqs)),
         None => predecessor.lane_view.as_ref().map(LaneView::last_settled_seq),
     };
     let last_seq_of_original = detachment_seq(store, new_filter)?;

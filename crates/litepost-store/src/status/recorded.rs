@@ -13,7 +13,7 @@ use crate::breaker::BreakerState;
 use crate::dead::DeadFilter;
 use crate::health::{self, HealthAssessor, HealthEvidence, HealthProblem, ProcessLivenessCache};
 use crate::operations::RecopyRecord;
-use crate::snapshot::{BlockedTotals, Cursor, OutboxIdentity, event_from};
+use crate::snapshot::{BlockedTotals, Cursor, OutboxIdentity, first_event_at_or_after};
 use crate::{Snapshot, StoreError};
 
 /// How many scheduled events are passed over in search of the oldest due one.
@@ -142,7 +142,7 @@ impl RecordedDestination {
         let first_pending_seq = [blocked_totals.first, first_unread_seq].into_iter().flatten().min();
         let (oldest_due_at, next_due_at) = match first_pending_seq {
             Some(seq) if pending_count > blocked_totals.scheduled => {
-                match RecopyRecord::pending(snapshot, &lanes[0])? {
+                match RecopyRecord::read_pending(snapshot, &lanes[0])? {
                     // A replica whose backlog was dropped has waited since the oldest dropped event was written.
                     Some(recopy) => (Some(recopy.since), None),
                     None => find_due_times(snapshot, seq, now)?,
@@ -174,7 +174,7 @@ impl RecordedDestination {
             dead_total: sum_lanes(|counters| counters.dead),
             expired: sum_lanes(|counters| counters.expired),
             skipped: sum_lanes(|counters| counters.skipped),
-            left_out: crate::left_out::total(snapshot.stored(), &snapshot.state_name(name)?)?,
+            left_out: crate::left_out::read_total(snapshot.stored(), &snapshot.state_name(name)?)?,
             lanes: lanes.iter().cloned().map(lane_status).collect(),
             ..DestinationStatus::default()
         };
@@ -244,7 +244,7 @@ fn find_due_times(
     let mut next_due_at = None::<Millis>;
 
     for _ in 0..SCHEDULED_SKIPS_MAX {
-        let Some(event) = event_from(snapshot, from_seq)? else { return Ok((None, next_due_at)) };
+        let Some(event) = first_event_at_or_after(snapshot, from_seq)? else { return Ok((None, next_due_at)) };
         created_at = Some(event.created_at);
 
         let deliver_after =

@@ -284,7 +284,7 @@ impl VerifyProblem {
     pub fn next_step(&self) -> String {
         match self {
             Self::Ledger { destination, found: LedgerProblem::TargetBehind { .. }, .. } => {
-                Remedy::RecoverLoss.text(destination)
+                Remedy::RecoverLoss.hint_for(destination)
             }
             Self::Ledger { found: LedgerProblem::DataLost { remedy, .. }, .. } => remedy.clone(),
             _ => self.hint().to_owned(),
