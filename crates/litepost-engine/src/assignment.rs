@@ -11,7 +11,7 @@ use litepost_store::lease::cannot_start;
 use litepost_store::routing::{ConfiguredDestination, LanePosition, has_other_filter};
 use litepost_store::{StoreError, StoredState};
 
-use crate::destination::{DestinationConfig, split_of};
+use crate::destination::{DestinationConfig, configured_assignment_of};
 use crate::lane::HandlerStarts;
 use crate::lane_usage::LaneUsage;
 use crate::report::DrainOutcome;
@@ -44,7 +44,7 @@ pub(crate) enum AssignmentStep {
 /// The state of one destination's configured assignment. It outlives the turns of the outbox.
 #[derive(Clone)]
 pub(crate) struct AssignmentTracker {
-    pub(crate) split: LaneAssignment,
+    pub(crate) configured_assignment: LaneAssignment,
     pub(crate) usage: LaneUsage,
     /// The trial starts of a handler.
     pub(crate) handler_starts: Option<HandlerStarts>,
@@ -62,7 +62,7 @@ impl AssignmentTracker {
     pub(crate) fn new(destination: &DestinationConfig) -> Self {
         let handler_starts = HandlerStarts::for_program(destination.factory.extra_settings().program);
         Self {
-            split: split_of(destination),
+            configured_assignment: configured_assignment_of(destination),
             usage: LaneUsage::default(),
             handler_starts,
             is_standby_logged: false,
@@ -129,7 +129,7 @@ impl AssignmentTracker {
             !is_change_unfinished && lanes.iter().all(|position| position.split == *assignment)
         };
 
-        let configured_assignment = &self.split;
+        let configured_assignment = &self.configured_assignment;
         self.interim_assignment.take_if(|assignment| !is_stored(assignment));
         if self.interim_assignment.is_some() || is_stored(configured_assignment) {
             return AssignmentStep::Join;

@@ -6,7 +6,7 @@ use litepost_core::pipeline::ExcludedEventKind;
 use litepost_core::{LaneAssignment, TopicFilter};
 use litepost_store::lanes::DestinationFilter;
 
-use crate::destination::{DestinationConfig, split_of};
+use crate::destination::{DestinationConfig, configured_assignment_of};
 use crate::lane::filters_of;
 
 /// The destinations of an outbox and the topics that they take. A reload changes it.
@@ -61,7 +61,7 @@ impl TopicCoverage {
         let is_table_file = false;
         let configured_destinations = filters_of(destinations, is_table_file);
         let filters = configured_destinations.iter().map(|destination| destination.routing.clone());
-        let assignments = destinations.iter().map(split_of);
+        let assignments = destinations.iter().map(configured_assignment_of);
         let filters_and_assignments = filters.zip(assignments).collect();
 
         let state = CoverageState {

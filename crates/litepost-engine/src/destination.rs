@@ -69,7 +69,7 @@ impl DestinationConfig {
 }
 
 /// The configured lane assignment of a destination.
-pub(crate) fn split_of(destination: &DestinationConfig) -> LaneAssignment {
+pub(crate) fn configured_assignment_of(destination: &DestinationConfig) -> LaneAssignment {
     LaneAssignment {
         lanes: destination.lanes.max(1),
         ordering: destination.pipeline.ordering,

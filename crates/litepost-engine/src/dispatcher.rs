@@ -266,7 +266,7 @@ impl<'a> Dispatcher<'a> {
     /// Whether the outbox has the destination's first lane.
     async fn is_registered(writer: &WriterHandle, destination: &DestinationConfig) -> bool {
         let first_lane = 0;
-        writer.load(&destination.name, first_lane, Millis(0)).await.is_ok()
+        writer.load_lane(&destination.name, first_lane, Millis(0)).await.is_ok()
     }
 
     /// Starts the lanes of `ready_to_start`, unless the outbox does not know all destinations yet. Acknowledges the

@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 use crate::assignment::AssignmentTracker;
 use crate::call_gate::CallGate;
 use crate::clock;
-use crate::destination::{DestinationConfig, split_of};
+use crate::destination::{DestinationConfig, configured_assignment_of};
 use crate::lane::LoggedOutage;
 
 /// How long an attempt is postponed in a turn that may not retry.
@@ -40,10 +40,10 @@ pub(crate) enum LaneActivity {
 pub(crate) struct RememberedOutage {
     pub(crate) settings: DestinationConfig,
     /// See [`LaneWrite::last_operation`].
-    pub(crate) operation: Option<(i64, Millis)>,
+    pub(crate) last_operation: Option<(i64, Millis)>,
     /// `None` once the pause was ended.
     pub(crate) backoff: Option<PipelineBackoff>,
-    pub(crate) logged: Option<LoggedOutage>,
+    pub(crate) logged_outage: Option<LoggedOutage>,
     pub(crate) times: OutageTimes,
     /// The newest event that the lane knew of.
     pub(crate) head: Seq,
@@ -54,9 +54,9 @@ pub(crate) struct RememberedOutage {
 /// Times on the monotonic clock.
 #[derive(Clone, Copy)]
 pub(crate) struct OutageTimes {
-    pub(crate) began: Millis,
+    pub(crate) began_at: Millis,
     /// The end of the breaker's pause.
-    pub(crate) until: Millis,
+    pub(crate) paused_until: Millis,
     /// When the file is opened for the next attempt.
     pub(crate) next_turn: Millis,
 }
@@ -131,7 +131,7 @@ impl LaneMemory {
         let mut state = self.lock_state();
         let new_tracker = || AssignmentTracker::new(destination);
         let tracker = state.assignments.entry(Arc::clone(&destination.name)).or_insert_with(new_tracker);
-        if tracker.split != split_of(destination) {
+        if tracker.configured_assignment != configured_assignment_of(destination) {
             *tracker = new_tracker();
         }
 
@@ -188,7 +188,7 @@ impl LaneMemory {
     /// Ends a destination's pause after an operator's command, and notes new events that may be sent during a pause. Blocks.
     pub fn refresh(&self, store: &dyn LaneWrite, head: Seq) -> Result<(), StoreError> {
         for ((destination, _), outage) in &mut self.lock_state().outages {
-            let has_new_command = store.last_operation(destination)? != outage.operation;
+            let has_new_command = store.last_operation(destination)? != outage.last_operation;
             let has_new_events = head > outage.head;
             let may_send_during_pause = outage.backoff.as_ref().is_some_and(PipelineBackoff::has_early_probes);
 
@@ -259,19 +259,19 @@ impl LaneMemory {
         }
     }
 
-    pub(crate) fn remember(&self, lane: LaneId, outage: RememberedOutage) {
+    pub(crate) fn remember_outage(&self, lane: LaneId, outage: RememberedOutage) {
         self.lock_state().outages.push((lane, outage));
     }
 
     /// Removes and returns the lane's remembered outage; `None` if it has none, or its pause was ended. The pause is
     /// extended if the lanes may not retry for now.
-    pub(crate) fn recall(&self, lane: &LaneId) -> Option<RememberedOutage> {
+    pub(crate) fn take_outage(&self, lane: &LaneId) -> Option<RememberedOutage> {
         let mut state = self.lock_state();
         let index = state.outages.iter().position(|(lane_id, _)| lane_id == lane)?;
         let (_, mut outage) = state.outages.swap_remove(index);
 
         let earliest_retry = if state.may_retry { Millis(0) } else { clock::mono().plus(RETRY_POSTPONEMENT_MS) };
-        let pause_end = outage.times.until.max(earliest_retry);
+        let pause_end = outage.times.paused_until.max(earliest_retry);
         outage.backoff.as_mut()?.set_until(pause_end);
         Some(outage)
     }

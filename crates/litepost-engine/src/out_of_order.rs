@@ -48,7 +48,7 @@ impl UnrecordedOutcomes {
 
     /// Writes the pending transactions, and the `where` filter's verdicts, to the outbox. Only the writer's thread
     /// calls this.
-    pub(crate) fn record(&self, store: &mut dyn LaneWrite, lease: &Lease) -> Result<(), StoreError> {
+    pub(crate) fn write_to(&self, store: &mut dyn LaneWrite, lease: &Lease) -> Result<(), StoreError> {
         // The lane can add more during the writes, so only the items of this copy are removed afterwards.
         let OutcomesToRecord { transactions, verdicts } = self.lock().clone();
 
@@ -78,7 +78,7 @@ pub(crate) async fn flush_and_read(context: &SinkContext) -> Result<OutOfOrderRe
 
     let unrecorded = UnrecordedOutcomes::of(context);
     let request = writer.call(move |store| {
-        unrecorded.record(store, &lease)?;
+        unrecorded.write_to(store, &lease)?;
         store.out_of_order(&lease.destination)
     });
 

@@ -77,7 +77,7 @@ pub(crate) fn asks_what_is_settled(factory: &dyn SinkFactory) -> bool {
 /// with the log, from which settled events may have been pruned since the session began. If the outbox cannot be read, the older
 /// positions remain valid.
 pub(crate) async fn look_up_settled(context: &mut SinkContext, writer: &WriterHandle, reader: &ReaderHandle) {
-    if let Ok(loaded) = writer.load(&context.destination, context.lane.index, Millis(0)).await
+    if let Ok(loaded) = writer.load_lane(&context.destination, context.lane.index, Millis(0)).await
         && reader.sync().await.is_ok()
     {
         context.acked = context.acked.max(loaded.settled().0);
@@ -96,7 +96,7 @@ pub(crate) fn saved(
     move || {
         let (destination, writer, reader) = (Arc::clone(&destination), writer.clone(), reader.clone());
         Box::pin(async move {
-            let loaded = writer.load(&destination, lane, Pipeline::horizon_at(clock::wall())).await.ok()?;
+            let loaded = writer.load_lane(&destination, lane, Pipeline::horizon_at(clock::wall())).await.ok()?;
             reader.sync().await.ok()?;
             Some(SettledEvents::new(&loaded.state, loaded.row.settled_by_all))
         })

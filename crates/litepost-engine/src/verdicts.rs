@@ -38,7 +38,7 @@ impl UnwrittenVerdicts {
     }
 
     /// Whether any of `groups` has a left-out event that must be written before the group continues.
-    pub(crate) fn holds_any(&self, mut groups: impl Iterator<Item = u64>) -> bool {
+    pub(crate) fn blocks_any_group(&self, mut groups: impl Iterator<Item = u64>) -> bool {
         groups.any(|group| self.counts_by_group.contains_key(&group))
     }
 
@@ -68,7 +68,7 @@ impl InheritedVerdicts {
     }
 
     /// The positions of those `events` that the outbox records as left out by the `where` filter.
-    pub(crate) async fn left_out(&self, events: &[EventRef]) -> Result<BTreeSet<Seq>, WriteError> {
+    pub(crate) async fn left_out_among(&self, events: &[EventRef]) -> Result<BTreeSet<Seq>, WriteError> {
         let mut cached_ranges = self.cached_ranges.lock().await;
         // A destination with a watermark cannot use the cache, because a verdict ahead of it can be withdrawn.
         if self.has_watermark || cached_ranges.len() > CACHED_RANGES_MAX {

@@ -119,7 +119,12 @@ impl WriterHandle {
     }
 
     /// The saved state of a lane, without the scheduled events that are due after `horizon`.
-    pub(crate) async fn load(&self, destination: &str, lane: u32, horizon: Millis) -> Result<LoadedLane, WriteError> {
+    pub(crate) async fn load_lane(
+        &self,
+        destination: &str,
+        lane: u32,
+        horizon: Millis,
+    ) -> Result<LoadedLane, WriteError> {
         let destination = destination.to_owned();
         self.call(move |store| store.load_until(&destination, lane, Some(horizon))).await
     }
@@ -154,7 +159,7 @@ impl WriterHandle {
     }
 
     /// Records the destination's state. Does not wait.
-    pub(crate) fn health(&self, lease: Lease, state: BreakerState, error: Option<String>) {
+    pub(crate) fn record_health(&self, lease: Lease, state: BreakerState, error: Option<String>) {
         self.queue_call(move |worker| {
             if let Err(error) =
                 worker.connection.lanes().set_health(&lease, state.name(), error.as_deref(), clock::wall())
@@ -393,7 +398,7 @@ impl WriterWorker {
             let settlements: Vec<_> = batch.iter().map(|pending| (&pending.lease, &pending.settlement)).collect();
             let store = self.connection.lanes();
             // Out-of-order transactions and filter verdicts must be recorded before their events are settled.
-            let record_result = batch.iter().try_for_each(|pending| pending.unrecorded.record(store, &pending.lease));
+            let record_result = batch.iter().try_for_each(|pending| pending.unrecorded.write_to(store, &pending.lease));
 
             match record_result.and_then(|()| store.settle(&settlements, clock::wall())) {
                 Ok(outcomes) => {

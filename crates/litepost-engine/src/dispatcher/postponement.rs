@@ -10,7 +10,7 @@ use litepost_core::{LaneAssignment, Millis, Ordering};
 use litepost_store::operations::postponement::{NEXT_STEP, SUMMARY, interim_assignment};
 use tokio_util::sync::CancellationToken;
 
-use crate::destination::{DestinationConfig, split_of};
+use crate::destination::{DestinationConfig, configured_assignment_of};
 use crate::extra::ExtraSettings;
 use crate::memory::LaneMemory;
 use crate::outbox::{OpenOutbox, Outbox};
@@ -36,7 +36,7 @@ impl AssignmentChange {
     async fn read_interim_assignment(&self) -> Result<Option<LaneAssignment>, String> {
         let outbox = Arc::clone(&self.outbox);
         let name = Arc::clone(&self.destination.name);
-        let configured_assignment = split_of(&self.destination);
+        let configured_assignment = configured_assignment_of(&self.destination);
 
         let query = move || outbox.store().read(|snapshot| interim_assignment(snapshot, &name, &configured_assignment));
         let query_result = tokio::task::spawn_blocking(query).await.map_err(|error| error.to_string())?;

@@ -11,7 +11,7 @@ use litepost_store::routing::LanePosition;
 use tokio_util::sync::CancellationToken;
 
 use crate::assignment::AssignmentTracker;
-use crate::destination::{DestinationConfig, split_of};
+use crate::destination::{DestinationConfig, configured_assignment_of};
 use crate::explain;
 use crate::lane_usage::LaneUsage;
 use crate::memory::LaneMemory;
@@ -65,7 +65,7 @@ impl ReassignmentTask {
                 self.memory.with_assignment(&self.destination, AssignmentTracker::mark_applied);
                 // Nothing differs if another relay has made the change, or if an interrupted one was undone.
                 if from != to || reordered {
-                    let new_assignment = split_of(&self.destination);
+                    let new_assignment = configured_assignment_of(&self.destination);
                     tracing::info!(target: LOG_TARGET, %destination, from, to, ordering = new_assignment.ordering.as_str(), priority = new_assignment.priority.to_text(), "reassigned lanes");
                 }
             }
@@ -100,7 +100,7 @@ impl ReassignmentTask {
             // Ask the holders, and wait long enough for the lease of a dead one to expire.
             None => operator.outlast_leases(name)?,
         };
-        operator.change_lanes(name, split_of(&self.destination))
+        operator.change_lanes(name, configured_assignment_of(&self.destination))
     }
 
     /// Whether the error is permanent, and caused neither by another holder nor by this relay's stop.

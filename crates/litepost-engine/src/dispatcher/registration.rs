@@ -45,7 +45,7 @@ impl RegistrationRequest {
         let step = self.tracker.next_step(may_ask_holders);
 
         if step == AssignmentStep::Join {
-            let configured_assignment = &self.tracker.split;
+            let configured_assignment = &self.tracker.configured_assignment;
             let assignment = self.tracker.interim_assignment.as_ref().unwrap_or(configured_assignment);
             let result = store.register(name, assignment.clone(), *start).and_then(|()| {
                 let has_ledger = factory.remembers();

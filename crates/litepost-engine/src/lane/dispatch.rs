@@ -246,13 +246,13 @@ impl DeliveryTask {
             // Ahead of a watermark, a selected event can also withdraw an earlier holder's verdict.
             let may_withdraw_verdict = transform.has_watermark && !events_to_send.is_empty();
             let groups_to_send = events_to_send.iter().map(|event| transform.ordering_group(event));
-            may_withdraw_verdict || verdicts.holds_any(groups_to_send)
+            may_withdraw_verdict || verdicts.blocks_any_group(groups_to_send)
         });
 
         if must_record && let (Some(writer), Some(lease)) = (&extra_context.writer, extra_context.lease.clone()) {
             let unrecorded_outcomes = extra_context.unrecorded.clone();
             writer
-                .call(move |store| unrecorded_outcomes.record(store, &lease))
+                .call(move |store| unrecorded_outcomes.write_to(store, &lease))
                 .await
                 .map_err(|error| record_unavailable(&error))?;
         }
@@ -272,7 +272,7 @@ impl DeliveryTask {
 
         let left_out = match &transform.inherited_verdicts {
             Some(inherited_verdicts) => {
-                inherited_verdicts.left_out(&delivery.events).await.map_err(|error| record_unavailable(&error))?
+                inherited_verdicts.left_out_among(&delivery.events).await.map_err(|error| record_unavailable(&error))?
             }
             None => BTreeSet::new(),
         };

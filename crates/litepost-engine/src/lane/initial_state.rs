@@ -84,7 +84,7 @@ impl LaneTask {
         let (state_name, has_left_out_events, last_operation, restarts, lineage) = metadata_query.await?;
 
         let schedule_horizon = Pipeline::horizon_at(clock::wall());
-        let loaded_lane = self.writer.load(&self.destination, lease.lane, schedule_horizon).await?;
+        let loaded_lane = self.writer.load_lane(&self.destination, lease.lane, schedule_horizon).await?;
         let settled = loaded_lane.settled();
         let LoadedLane { state: pipeline_state, row: cursor_row, first_blocked } = loaded_lane;
 

@@ -213,7 +213,7 @@ impl OutageReporter {
             self.stored_pause_end = Some(pause_end);
 
             let error = with_next_attempt(error, clock::wall().plus(remaining_ms));
-            self.writer.health(lease.clone(), BreakerState::Open, Some(error));
+            self.writer.record_health(lease.clone(), BreakerState::Open, Some(error));
         }
     }
 
@@ -251,7 +251,7 @@ impl OutageReporter {
 
         let previous_health = self.stored_health.replace(Ok(()));
         if previous_health != Some(Ok(())) {
-            self.writer.health(lease.clone(), BreakerState::Closed, None);
+            self.writer.record_health(lease.clone(), BreakerState::Closed, None);
         }
     }
 
@@ -272,7 +272,7 @@ impl OutageReporter {
         if !is_already_stored {
             self.stored_health = Some(Err(error.to_owned()));
             let state = if cause == OutageCause::Gap { BreakerState::Stalled } else { BreakerState::Open };
-            self.writer.health(lease.clone(), state, Some(error.to_owned()));
+            self.writer.record_health(lease.clone(), state, Some(error.to_owned()));
         }
 
         let needs_operator = DeliveryStop::read(error).is_some();

@@ -87,6 +87,6 @@ impl LedgerRecheck {
     fn check_for_loss(&self) -> BoxFuture<'static, Option<String>> {
         let factory = Arc::clone(&self.factory);
         let context = SinkContext { confirmed: self.confirmed_seq.0, ..self.context.clone() };
-        async move { recovery::recheck(&*factory, &context).await.ok()? }.boxed()
+        async move { recovery::check_for_loss(&*factory, &context).await.ok()? }.boxed()
     }
 }

@@ -80,11 +80,10 @@ impl LaneTurns {
             outage_times: None,
         };
 
-        if let Some(RememberedOutage {
-            settings, operation, backoff: Some(backoff), logged: logged_outage, times, ..
-        }) = self.memory.recall(&self.lane)
+        if let Some(RememberedOutage { settings, last_operation, backoff: Some(backoff), logged_outage, times, .. }) =
+            self.memory.take_outage(&self.lane)
             && settings.is_same(&self.settings)
-            && operation == initial_state.last_operation
+            && last_operation == initial_state.last_operation
         {
             let was_breaker_open = backoff.until().is_some();
             let has_outage_ended = was_breaker_open && initial_state.is_healthy;
@@ -205,22 +204,22 @@ impl LaneTurns {
         let Some(backoff) = pipeline.into_backoff() else { return };
 
         // Opening a file is costly, so the turns become rarer as the outage gets older.
-        let began_at = previous_times.map_or(now, |times| times.began);
+        let began_at = previous_times.map_or(now, |times| times.began_at);
         let pause_end = backoff.until().unwrap_or(now);
         let turn_gap_ms = now.since(began_at).min(TURN_GAP_MS_MAX);
         let next_turn = pause_end.max(now.plus(turn_gap_ms));
-        let new_times = OutageTimes { began: began_at, until: pause_end, next_turn };
+        let new_times = OutageTimes { began_at, paused_until: pause_end, next_turn };
 
         let outage = RememberedOutage {
             settings: self.settings.clone(),
-            operation: resumed_state.last_operation,
+            last_operation: resumed_state.last_operation,
             backoff: Some(backoff),
-            logged: reporter.take_outage(),
+            logged_outage: reporter.take_outage(),
             // A turn without an attempt does not postpone the next one.
             times: previous_times.filter(|_| !reporter.has_finished_attempt()).unwrap_or(new_times),
             head,
             woken_at: None,
         };
-        self.memory.remember(self.lane.clone(), outage);
+        self.memory.remember_outage(self.lane.clone(), outage);
     }
 }

@@ -137,7 +137,10 @@ pub(crate) async fn check_before_connecting(
 }
 
 /// Describes what the destination of an idle lane has lost, if anything. The next connection decides whether the lane stops.
-pub(crate) async fn recheck(factory: &dyn SinkFactory, context: &SinkContext) -> Result<Option<String>, Unavailable> {
+pub(crate) async fn check_for_loss(
+    factory: &dyn SinkFactory,
+    context: &SinkContext,
+) -> Result<Option<String>, Unavailable> {
     // The outbox is read first, because the ledger is written first.
     let out_of_order_record = out_of_order::flush_and_read(context).await?;
     let outbox = OutboxEvidence { out_of_order: Some(&out_of_order_record), ..OutboxEvidence::of_lane(context) };

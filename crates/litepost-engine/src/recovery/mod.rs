@@ -34,7 +34,7 @@ mod restored;
 mod stored;
 
 pub use self::act::{admit, dispute, refuse, require_no_conflict};
-pub(crate) use self::act::{check_before_connecting, recheck};
+pub(crate) use self::act::{check_before_connecting, check_for_loss};
 pub use self::cleanup::LedgerCleanup;
 pub use self::conflict::{LedgerConflict, lost_in_failover};
 pub use self::decide::{RecoveryVerdict, decide};
