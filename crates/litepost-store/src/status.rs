@@ -244,13 +244,12 @@ fn read_valid_cursors(snapshot: &dyn Snapshot) -> Result<Vec<Cursor>, StoreError
 fn count_unread_events(snapshot: &dyn Snapshot, lanes: &[Cursor], log_head: Seq) -> Result<i64, StoreError> {
     let slowest_seq = lanes.iter().map(|lane| lane.acked).fold(log_head, Seq::min);
     let fastest_seq = lanes.iter().map(Cursor::furthest).fold(slowest_seq, Seq::max).min(log_head);
-    let unread_by_all_lanes = log_head.0 - fastest_seq.0;
 
     // In the total lag, a position counts once for each lane that has not read it.
     let lag_of = |lane: &Cursor| fastest_seq.0 - lane.acked.0 - lane.acked_above.as_ref().map_or(0, SeqRanges::count);
     let total_lag: i64 = lanes.iter().map(|lane| lag_of(lane).max(0)).sum();
     if lanes.len() == 1 || total_lag == 0 {
-        return Ok(unread_by_all_lanes + total_lag);
+        return Ok(log_head.0 - fastest_seq.0 + total_lag);
     }
 
     let lane_assignment = snapshot.split(&lanes[0].destination)?;
@@ -271,6 +270,7 @@ fn count_unread_events(snapshot: &dyn Snapshot, lanes: &[Cursor], log_head: Seq)
     let unsampled_lag = total_lag - sampled_lag;
     let estimate_from_sample = unsampled_lag.saturating_mul(unread_in_sample) / sampled_lag.max(1);
     let estimate_if_evenly_spread = unsampled_lag / i64::from(lane_assignment.lanes.max(1));
+    let unread_by_all_lanes = log_head.0 - fastest_seq.0;
     let unread_after_sample = estimate_from_sample.max(estimate_if_evenly_spread).min(fastest_seq.0 - sample_end.0);
 
     // Some lane still lags, and 0 would mean that all have caught up.
