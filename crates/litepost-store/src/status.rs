@@ -240,7 +240,8 @@ fn read_valid_cursors(snapshot: &dyn Snapshot) -> Result<Vec<Cursor>, StoreError
 }
 
 /// Counts the events that their own lane has not read yet. A lane's cursor also covers the events of other lanes, so
-/// the events between the slowest and the fastest lane are counted one by one, or estimated from the first of them.
+/// the events between the slowest and the fastest lane are counted one by one, or estimated from the first
+/// [`SAMPLE_EVENTS`] of them.
 fn count_unread_events(snapshot: &dyn Snapshot, lanes: &[Cursor], log_head: Seq) -> Result<i64, StoreError> {
     let slowest_seq = lanes.iter().map(|lane| lane.acked).fold(log_head, Seq::min);
     let fastest_seq = lanes.iter().map(Cursor::furthest).fold(slowest_seq, Seq::max).min(log_head);

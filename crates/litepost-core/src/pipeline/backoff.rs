@@ -59,7 +59,7 @@ impl Pipeline {
         self.suspects.resume(suspects);
     }
 
-    /// Whether the breaker is open and allows no request at `now`, whatever is read.
+    /// Whether the breaker is open and allows no request at `now`, not even an early probe of a newly read event.
     #[doc(hidden)]
     #[must_use]
     pub fn is_pausing(&self, now: Millis) -> bool {

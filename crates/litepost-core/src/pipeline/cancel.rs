@@ -15,6 +15,7 @@ impl Pipeline {
             if is_in_memory {
                 self.settle_unsent(seq, now);
             } else {
+                // An event that is due much later has only a row in the store.
                 self.distant.note_cancelled(seq);
             }
         }
@@ -22,13 +23,14 @@ impl Pipeline {
 
     /// Settles a scheduled event and counts it as unrouted, unless it is being fetched or sent.
     pub(super) fn settle_unsent(&mut self, seq: Seq, now: ClockReading) {
+        // Each scheduled event waits in a blocked group of its own.
         let group = OrderingGroup::event(seq);
-        let has_started = self.blocked.get(&group).is_some_and(|entry| entry.travelling > 0);
+        let has_fetch_started = self.blocked.get(&group).is_some_and(|entry| entry.travelling > 0);
         if !self.is_front(&group, seq) {
             return;
         }
         // Once its fetch has started, the event can be withdrawn only while it is queued for a connection.
-        if has_started && !self.remove_fetched_event(seq) {
+        if has_fetch_started && !self.remove_fetched_event(seq) {
             return;
         }
 

@@ -95,7 +95,8 @@ impl CongestionControl {
             return;
         }
 
-        // Quick deliveries take little of the link. Of several that fail together, the second one lowers the limit.
+        // A delivery counts as alone unless a slow or failed one has ended meanwhile, because quick ones take little of
+        // the link. Of several that fail together, the second one therefore lowers the limit.
         let is_alone = slow_or_failed_at_send == self.slow_or_failed_count;
         let (last_quick_id, last_quick_bytes) = self.last_quick_delivery;
         let is_overtaken = last_quick_id > delivery.id.0 && last_quick_bytes >= delivery_bytes / 2;
@@ -103,11 +104,11 @@ impl CongestionControl {
         let is_slow = elapsed_ms >= HUNG_MS;
 
         let mut answered_bytes = 0;
-        let mut has_failed = false;
+        let mut has_link_failure = false;
         for (event, outcome) in delivery.events.iter().zip(&*outcomes) {
             match outcome {
                 Outcome::Delivered | Outcome::Rejected(_) => answered_bytes += event.weight(),
-                Outcome::Unavailable(outage) => has_failed |= can_be_congestion(outage, is_alone),
+                Outcome::Unavailable(outage) => has_link_failure |= can_be_congestion(outage, is_alone),
                 Outcome::Deferred => {}
             }
         }
@@ -116,14 +117,14 @@ impl CongestionControl {
         if answered_bytes > 0 && was_sent_after_lowering {
             self.proven_bytes = self.proven_bytes.max(other_bytes + answered_bytes);
         }
-        if is_slow || has_failed {
+        if is_slow || has_link_failure {
             self.slow_or_failed_count += 1;
         } else if answered_bytes > 0 {
             self.last_quick_delivery = (delivery.id.0, answered_bytes);
         }
 
         match (&delivery.events[..], outcomes) {
-            _ if !has_failed => self.raise_limit(answered_bytes, elapsed_ms),
+            _ if !has_link_failure => self.raise_limit(answered_bytes, elapsed_ms),
             // The link has carried a similar event meanwhile, so this one hangs at the destination.
             ([_], _) if is_overtaken => {}
             ([event], [Outcome::Unavailable(outage)]) if is_alone => {
@@ -137,7 +138,8 @@ impl CongestionControl {
         }
     }
 
-    /// Sets the limit to half of the load that has failed, or to the largest load that has succeeded if that is less.
+    /// Sets the limit to half of the load that has failed, or, if that is less, to the largest load that has succeeded
+    /// since the limit was last lowered.
     fn lower_limit(&mut self, failed_load_bytes: usize) {
         self.limit_bytes = Some(self.proven_bytes.min(failed_load_bytes / 2));
         self.proven_bytes = 0;
@@ -150,6 +152,7 @@ impl CongestionControl {
     fn raise_limit(&mut self, answered_bytes: usize, elapsed_ms: i64) {
         let Some(limit_bytes) = &mut self.limit_bytes else { return };
 
+        // The lower bound caps the growth after a very quick answer.
         let elapsed_ms = usize::try_from(elapsed_ms).unwrap_or(0).max(GROWTH_STEP_MS / GROWTH_FACTOR_MAX);
         let growth_bytes = answered_bytes.saturating_mul(GROWTH_STEP_MS) / elapsed_ms;
         *limit_bytes = answered_bytes.max(*limit_bytes).saturating_add(growth_bytes);

@@ -35,7 +35,8 @@ pub(super) struct DistantScheduledEvents {
 }
 
 impl DistantScheduledEvents {
-    /// Notes a cancelled event that is not in memory.
+    /// Notes a cancelled event that is not in memory, so that its row is read. Does nothing if no event was left in the
+    /// store.
     pub(super) fn note_cancelled(&mut self, seq: Seq) {
         self.cancelled_seqs.extend(self.has_stored_events.then_some(seq));
     }
@@ -102,7 +103,8 @@ impl Pipeline {
         None
     }
 
-    /// Loads the rows that [`Pipeline::next_scheduled_rows`] has requested, and settles cancelled or lost events.
+    /// Loads the rows that [`Pipeline::next_scheduled_rows`] has requested, and settles the events that are cancelled
+    /// or whose loss an operator has accepted.
     #[doc(hidden)]
     pub fn scheduled_rows(&mut self, request: &ScheduledRows, rows: Vec<BlockedGroup>, now: ClockReading) {
         for row in rows {
@@ -124,7 +126,8 @@ impl Pipeline {
         }
     }
 
-    /// Drops scheduled events from memory if they are due after the horizon. Their rows must have just been committed.
+    /// Drops scheduled events from memory if they are due after the horizon, the latest due time that is kept there.
+    /// Their rows must have just been committed.
     pub(super) fn evict_distant_events(&mut self, committed_seqs: Vec<Seq>) {
         let Some(horizon) = self.distant.horizon else { return };
 

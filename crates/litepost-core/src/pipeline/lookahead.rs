@@ -79,6 +79,7 @@ impl Pipeline {
         let lookahead = &mut self.scout;
         let has_lane_caught_up = lookahead.position <= self.scanned;
         if has_lane_caught_up {
+            // Restart after the buffered events. Their groups count as seen, so that no probe overtakes one of them.
             let unsettled_events = self.slots.iter().flat_map(ConnectionSlot::unsettled);
             let seen_groups = unsettled_events.map(|event| self.grouping.hash(event)).collect();
             *lookahead = LookaheadScan {
@@ -95,7 +96,8 @@ impl Pipeline {
         lookahead.is_reading.then_some(PipelineAction::Read { after: lookahead.position })
     }
 
-    /// Collects candidates for probes from the chunk. Returns false if the lookahead scan has not requested it.
+    /// Collects candidates for probes from a chunk that the lookahead scan (`scout`) has read beyond the buffered
+    /// events. Returns false if the scan has not requested the chunk.
     pub(super) fn take_lookahead_chunk(&mut self, chunk: &Arc<LogChunk>) -> bool {
         let chunk_starts_after = chunk.events().first().map(|event| event.seq.prev());
         let was_reading = std::mem::take(&mut self.scout.is_reading);
@@ -130,8 +132,8 @@ impl Pipeline {
         true
     }
 
-    /// Takes one of the lookahead scan's candidates as a probe, and returns it with the index of its connection slot.
-    /// The newest candidate comes first, and later choices are spread evenly.
+    /// Takes a candidate from the lookahead scan (`scout`) as a probe, and returns it with the index of its connection
+    /// slot. The newest candidate comes first, and later choices are spread evenly.
     pub(super) fn take_lookahead_probe(&mut self, now: ClockReading) -> Option<(usize, EventRef)> {
         if self.scout.candidates.is_empty() || !self.may_look_ahead() {
             return None;

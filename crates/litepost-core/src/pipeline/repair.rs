@@ -59,7 +59,7 @@ impl Pipeline {
             self.blocked.matching(|entry| free_retry_error_code(entry) == Some(error_code) && may_retry(entry));
 
         for group in groups {
-            self.blocked.update(&group, now, 0, |entry| {
+            self.blocked.update(&group, now, /* longest_ms */ 0, |entry| {
                 entry.row.next_attempt = entry.row.next_attempt.min(now.wall);
 
                 let early_retry = &mut entry.early;
@@ -71,7 +71,8 @@ impl Pipeline {
         }
     }
 
-    /// The distinct error codes that had blocked the events that are now delivered. Their causes are probably repaired.
+    /// The distinct error codes that had blocked the now delivered events without costing them an attempt. Their causes
+    /// are probably repaired.
     pub(super) fn repaired_error_codes(&self, events: &[EventRef], outcomes: &[Outcome]) -> Vec<String> {
         let mut error_codes: Vec<&str> = events
             .iter()
@@ -88,7 +89,8 @@ impl Pipeline {
         error_codes.into_iter().map(str::to_owned).collect()
     }
 
-    /// Retries the groups that `error_code` blocks, and keeps the code for the driver to pass on to the other lanes.
+    /// Called when the cause of `error_code` seems repaired. Retries the groups that are held for it early, and keeps
+    /// the code for the driver to pass on to the other lanes.
     pub(super) fn record_repair(&mut self, error_code: String, now: ClockReading) {
         self.retry_held(&error_code, now);
         if self.repairs.len() < REPAIRS_MAX && !self.repairs.contains(&error_code) {

@@ -9,14 +9,16 @@ use super::Pipeline;
 use super::types::{BlockedGroup, DeliveryOrder};
 use crate::{EventRef, Outcome, Rejection};
 
-/// Whether a statement has violated a foreign key. If that is deferred, the retry needs the later statements of its group.
+/// Whether a statement has violated a foreign key. If the constraint is deferred, the retry needs the later statements
+/// of its group.
 pub(super) fn has_foreign_key_error(row: &BlockedGroup) -> bool {
     let error = row.error_code.as_deref().zip(row.error.as_deref());
     error.is_some_and(|(code, message)| Rejection::violates_foreign_key(code, message))
 }
 
 impl Pipeline {
-    /// Treats the destination as a SQL database, although it has no ledger and takes no statements.
+    /// Makes retries and new events take turns on the connection, as for a SQL database, although the destination has
+    /// no ledger and takes no statements.
     #[doc(hidden)]
     pub fn retry_in_turns(&mut self) {
         self.retries_in_turns = true;
@@ -45,6 +47,7 @@ impl Pipeline {
             return answers.collect();
         }
 
+        // A rejection costs a SQL destination a transaction, so new events get the next turn.
         if has_rejection {
             self.slots[slot_index].prefer_new_events();
         }

@@ -72,7 +72,8 @@ impl ThrottleState {
 
 impl Pipeline {
     /// Records a throttled delivery, and returns its effect on the circuit breaker. A single event of a blocked group
-    /// becomes a rejection in `outcomes` at once, so that its group backs off.
+    /// becomes a rejection in `outcomes` at once, so that its group backs off. See [`Pipeline::attribute_failure`] for
+    /// other failures.
     pub(super) fn attribute_throttling(
         &mut self,
         slot_index: usize,
@@ -127,10 +128,10 @@ impl Pipeline {
     /// The rejection that blocks a throttled event's group without costing an attempt. The delay starts as short as the
     /// breaker's, because rate limits are often brief.
     fn throttled_outcome(&self, event: &EventRef, message: &str, retry_after_ms: Option<i64>) -> Outcome {
-        let earlier_rejections = self.blocked.get(&self.group_of(event)).map_or(0, |entry| entry.holds);
+        let free_rejection_count = self.blocked.get(&self.group_of(event)).map_or(0, |entry| entry.holds);
         let backoff = BreakerPolicy { cap_ms: self.config.retry.longest_ms(), ..self.config.breaker };
         let max_jitter = 1.0;
-        let delay_ms = backoff.pause_ms(earlier_rejections.saturating_add(1), retry_after_ms, max_jitter).max(1);
+        let delay_ms = backoff.pause_ms(free_rejection_count.saturating_add(1), retry_after_ms, max_jitter).max(1);
 
         Outcome::Rejected(Rejection { retry_after_ms: Some(delay_ms), ..Rejection::hold(UNANSWERED, message) })
     }

@@ -126,7 +126,7 @@ impl Pipeline {
             self.window += event.weight();
             self.mark_passed(event.seq);
 
-            self.move_to_blocked_line(0, group_hash, now);
+            self.move_to_blocked_line(/* slot */ 0, group_hash, now);
             self.slots[0].queue.advance_group(group_hash);
 
             self.save_line(&group, now.mono);

@@ -128,7 +128,7 @@ pub fn waiting(
     limit: u32,
 ) -> Result<ListPage<WaitingEvent, WaitingListPosition>, StoreError> {
     let total = snapshot.count_blocked(reason, destination)?;
-    // Without a match, the query would scan all rows with the other reason a second time.
+    // If the count has found nothing, listing would only scan the rows with the other wait reason a second time.
     let mut blocked_keys = if total == 0 {
         Vec::new()
     } else {

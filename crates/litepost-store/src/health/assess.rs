@@ -85,7 +85,7 @@ pub(crate) struct HealthAssessor<'a> {
 
 impl HealthAssessor<'_> {
     /// Whether a live relay is responsible for the lane. A killed relay leaves its name in the lease, so the owner
-    /// alone proves nothing.
+    /// alone proves nothing. `lane.owner` identifies the lease's owner, and `lane.holder` describes a process.
     fn is_served(&self, lane: &Cursor, is_caught_up: bool) -> bool {
         let last_activity_at = lane.renewed_at.unwrap_or_default().max(lane.updated_at);
         let silent_ms = self.now.since(last_activity_at);
@@ -141,7 +141,8 @@ impl HealthAssessor<'_> {
         Some(HealthProblem::Handover { requester: describe_holder(&request.holder) })
     }
 
-    /// Reports a problem if an event in a lane without an owner has been due for longer than the lease time.
+    /// Reports that the destination waits for its turn at a relay, if an event in a lane without an owner has been due
+    /// for longer than the lease time.
     fn find_wait_for_turn(&self, lanes: &[Cursor], unowned_due_at: Option<Millis>) -> Option<HealthProblem> {
         let age_ms = self.now.since(unowned_due_at?);
         let lease_ms = lanes.iter().map(|lane| lane.lease_ms).max()?;
@@ -167,7 +168,8 @@ fn find_longest_backoff(lanes: &[Cursor], now: Millis) -> Option<HealthProblem> 
     (retry_at > now).then(|| HealthProblem::Waiting { until: retry_at, left_ms: retry_at.since(now) })
 }
 
-/// The problems of a destination, causes before their consequences.
+/// The problems of a destination, causes before their consequences. `unowned_due_at` is the earliest due time of the
+/// events in its lanes that have no owner.
 pub(crate) fn find_problems(
     status: &DestinationStatus,
     lanes: &[Cursor],

@@ -39,7 +39,7 @@ pub(super) struct RecordedDestination {
     has_lost_data: bool,
     /// When the oldest pending event became due.
     oldest_due_at: Option<Millis>,
-    /// When an older one becomes due, which was passed over for that reason.
+    /// The earliest due time of the scheduled events that the search for a due event has skipped.
     next_due_at: Option<Millis>,
     /// When the oldest event of the lanes without an owner is due. Blocked events wait for another reason, and do not count.
     unowned_due_at: Option<Millis>,

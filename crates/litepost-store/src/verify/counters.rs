@@ -95,6 +95,7 @@ impl DestinationCounts<'_> {
 
     /// Checks that as many dead letters are stored as were counted and not purged.
     fn check_dead_letter_total(&self, destination: &str) -> Option<VerifyProblem> {
+        // A destination that is not registered has no lanes, and so only topic counters.
         let [_, dead_count, purged_count] =
             if self.cursors.is_empty() { self.topic_totals() } else { self.lane_totals() };
         let expected_count = dead_count.saturating_sub(purged_count);
