@@ -149,8 +149,9 @@ impl LaneMemory {
         removed_count > 0
     }
 
-    /// Returns the configured `routes` without the changes of lanes that are postponed, or for which this relay stands
-    /// by. Those are no reason to open the file, or two relays would keep changing an idle one. Blocks.
+    /// Returns the configured `routes` without the new lane assignments that this relay is waiting to apply, because
+    /// they are postponed or it stands by. If those made it open the file, two relays would keep changing an idle one.
+    /// Blocks.
     pub fn without_standby(
         &self,
         store: &dyn LaneWrite,
@@ -162,7 +163,7 @@ impl LaneMemory {
             return Ok(routes);
         }
 
-        // Such a destination gets its stored assignment instead, and is omitted while that is being changed.
+        // A waiting destination gets its stored assignment instead, and is omitted while that is being changed.
         let stored_lanes = store.lane_positions()?;
         routes.retain_mut(|(filter, assignment)| {
             let standby_lane = stored_lanes
@@ -223,10 +224,10 @@ impl LaneMemory {
         let state = self.lock_state();
         let now = clock::mono();
 
-        let stopped_lanes = state.outages.iter().filter(|(_, outage)| now < outage.due_at()).map(|(lane, _)| lane);
+        let unleased_lanes = state.outages.iter().filter(|(_, outage)| now < outage.due_at()).map(|(lane, _)| lane);
         let leased_lanes =
             state.activities.iter().filter(|(_, activity)| *activity == LaneActivity::Waiting).map(|(lane, _)| lane);
-        stopped_lanes.chain(leased_lanes).cloned().collect()
+        unleased_lanes.chain(leased_lanes).cloned().collect()
     }
 
     /// Whether a lane has yet to learn if its destination is back.

@@ -70,7 +70,7 @@ impl InheritedVerdicts {
     /// The positions of those `events` that the outbox records as left out by the `where` filter.
     pub(crate) async fn left_out_among(&self, events: &[EventRef]) -> Result<BTreeSet<Seq>, WriteError> {
         let mut cached_ranges = self.cached_ranges.lock().await;
-        // A destination with a watermark cannot use the cache, because a verdict ahead of it can be withdrawn.
+        // A verdict after a destination's watermark can be withdrawn, so the cache then lasts for only one call.
         if self.has_watermark || cached_ranges.len() > CACHED_RANGES_MAX {
             cached_ranges.clear();
         }

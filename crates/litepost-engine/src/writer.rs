@@ -29,7 +29,7 @@ use crate::{clock, explain};
 const MAINTENANCE_DELAY_MS: i64 = 100;
 /// How often an idle outbox is maintained.
 const IDLE_MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
-/// The pause between two attempts to write a settlement.
+/// The pause between two attempts to write a settlement or renew a lease.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Why a request failed, as a message.
@@ -316,6 +316,7 @@ impl WriterWorker {
 
         loop {
             if clock::mono() >= maintain_at {
+                // Housekeeping writes receipts and prunes. The pause after a round lets other writers use the outbox.
                 let has_more_housekeeping = self.housekeeping.keep_if_due(&mut *self.connection);
                 let has_more_maintenance = self.connection.maintain(has_more_housekeeping);
                 let has_more_work = has_more_maintenance || has_more_housekeeping;

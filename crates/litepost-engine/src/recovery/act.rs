@@ -70,8 +70,8 @@ pub async fn admit(
     let uncertain_events = inherited.has_unproven().then(|| Arc::clone(inherited) as Arc<dyn PossiblyAppliedEvents>);
     context.set_uncertain(uncertain_events);
 
-    // After a recovery, or work that the outbox has no record of, the lane first commits an empty transaction. Its
-    // stamp lets the outbox recognise an older backup of the ledger.
+    // After a recovery from data loss, or work that the outbox has no record of, the lane first commits an empty
+    // transaction. Its stamp lets the outbox recognise an older backup of the ledger.
     let ledger_transactions = std::mem::take(&mut progress.transactions);
     let recovery_stamp =
         out_of_order::record_missing_transactions(context, &out_of_order_record, ledger_transactions).await?;

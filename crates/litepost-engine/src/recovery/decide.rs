@@ -52,9 +52,11 @@ pub fn decide(outbox: &OutboxEvidence<'_>, ledger: &Ledger, log: Option<&LogEvid
     let mut losses = Vec::new();
     if let Some(carryover) = outbox.carried_over {
         conflicts = check_earlier_epoch(outbox, ledger, carryover);
+
+        // A copy of the outbox may deliver to a new database. That is ruled out if the destination was already stopped
+        // for lost data, or has any trace of an earlier epoch.
         let is_same_database =
             carryover.was_stopped || ledger.is_known || ledger.rows.iter().any(|row| row.epoch <= carryover.epoch);
-        // A copy of the outbox may deliver to a new database.
         if !conflicts.is_empty() && !is_same_database {
             conflicts.clear();
             losses.push(LossReport::LostSettled);
@@ -103,8 +105,8 @@ pub fn decide(outbox: &OutboxEvidence<'_>, ledger: &Ledger, log: Option<&LogEvid
     RecoveryVerdict::Continue { losses, progress: Box::new(progress) }
 }
 
-/// The positions and ledger hashes of the events that [`decide`] compares with the log. Each list must be read from the
-/// log only until one hash matches.
+/// The positions and ledger hashes of the events that [`decide`] compares with the log. Each list needs to be read from
+/// the log only until one hash matches.
 pub(super) fn events_to_compare<'l>(outbox: &OutboxEvidence<'_>, ledger: &'l Ledger) -> Vec<Vec<(i64, &'l str)>> {
     let rows = rows_in_scope(outbox, ledger);
     let VerdictScope::Lane(lane) = &outbox.scope else {
@@ -291,7 +293,7 @@ fn compare_with_log(outbox: &OutboxEvidence<'_>, row: &LaneLedgerRow, log: &LogE
     let last_applied_seq = row.mark.seq.max(row.last_retried_seq());
     let mut conflicts = Vec::new();
 
-    // Without the head, only a settled event is known to be pruned.
+    // If the log's head is unknown, a missing event counts as pruned only if it is settled.
     let (settled_seq, _) = outbox.slowest_lane();
     let head = log.head.or_else(|| log.lacks_event(last_applied_seq).then_some(settled_seq)).unwrap_or(i64::MAX);
     if last_applied_seq > head {
@@ -360,13 +362,13 @@ pub(super) fn rows_with_unknown_progress<'l>(
         .collect()
 }
 
-/// Returns a conflict if a ledger row is ahead of the outbox, and neither shows which events it applied.
+/// Returns a conflict if a ledger row is ahead of the outbox, and neither side records which events it applied.
 fn check_unknown_progress(outbox: &OutboxEvidence<'_>, ledger: &Ledger, log: &LogEvidence) -> Option<LedgerConflict> {
     let VerdictScope::Lane(lane) = &outbox.scope else { return None };
 
-    // A killed relay of version 0.1.1 leaves such rows too. Its outbox has saved every event that it passed, so the
-    // others were applied. A failover, or a watermark that moved while no lease was held, shows a loss of those
-    // records.
+    // A killed relay of version 0.1.1 leaves such rows too. Its outbox has recorded every event that it passed without
+    // applying, so the others were applied. A failover, or a watermark that moved while no lease was held, shows a loss
+    // of those records.
     let has_moved_without_lease = |row: &LaneLedgerRow| {
         row.mark.watermark() > 0 && outbox.lineage.idle_before_upgrade.contains(&row.mark.updated_at)
     };

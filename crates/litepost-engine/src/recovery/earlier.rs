@@ -166,7 +166,7 @@ impl<'a, 'l> EarlierEpochRow<'a, 'l> {
         let shared_seq = shared_seq.max(self.fork.map_or(0, |fork| fork.head));
         let has_forked = !lineage.forks.is_empty();
         // A fork (a failover or a clone) can give an event any new position. A replay repeats an event from an earlier
-        // one.
+        // position.
         let position_match_for = |seq: i64, may_be_replay: bool| {
             if seq > shared_seq && has_forked {
                 PositionMatch::Any
@@ -204,7 +204,7 @@ impl<'a, 'l> EarlierEpochRow<'a, 'l> {
         let epoch_head = self.epoch_end.head;
         let LaneEnd { reached: confirmed_seq, settled: settled_seq, cursor: saved_cursor, .. } = self.saved_lane;
 
-        // Positions prove something only up to `proven_seq`, as far as the row's history is known to be the log's.
+        // The row's positions are known to refer to this log's events only up to `proven_seq`.
         let hash_matches =
             if watermark > epoch_head { Some(false) } else { log.hash_matches(watermark, &row.mark.last_hash) };
         let is_watermark_pruned = hash_matches.is_none()
@@ -225,6 +225,7 @@ impl<'a, 'l> EarlierEpochRow<'a, 'l> {
         inherited.head = inherited.head.max(Seq(epoch_head));
         self.add_hashes(inherited, lineage, shared_seq);
 
+        // Events are unproven where the ledger has no hashes, or has deleted their entries.
         if is_ahead_of_log && hashes_complete_from.is_none() {
             self.add_all_as_unproven(inherited, lineage);
         } else if self.assigned_lane.is_some() || self.has_unknown_assignment {
@@ -292,7 +293,8 @@ impl<'a, 'l> EarlierEpochRow<'a, 'l> {
         // The epoch after a failover raises the tokens of earlier rows.
         let has_same_lease =
             saved_token.is_some_and(|token| mark.token <= token || lineage.failed_over_in(self.row.epoch));
-        // A killed relay may have moved the watermark shortly after its last save.
+        // A killed relay of version 0.1.1 may have moved the watermark shortly after its last save. Later versions
+        // store `updated_at` in microseconds, so their rows never pass this test.
         let is_within_save_lag = |saved_at: i64| mark.updated_at < saved_at + SAVE_LAG_MS_MAX;
         has_same_lease && (mark.watermark() <= confirmed_seq || saved_at.is_some_and(is_within_save_lag))
     }
@@ -359,8 +361,8 @@ impl OutboxEvidence<'_> {
             let confirmed_seq = earlier_row.saved_lane.reached;
             let needs_records = epoch_end.head > finished_seq && row.mark.watermark() > confirmed_seq;
 
-            // Without a failover, as in a file, only a replay can repeat an event that the outbox has at a lower
-            // position.
+            // Without a fork (a failover or a clone), as in a file, only a replay can repeat an event that the outbox
+            // has at a lower position.
             let end_seq = if self.lineage.forks.is_empty() { epoch_end.head } else { i64::MAX };
             needs_records.then_some(RecordRange { row: index, after: confirmed_seq, before: end_seq })
         };

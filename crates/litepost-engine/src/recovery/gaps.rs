@@ -52,7 +52,8 @@ impl LaneGaps {
         Self { stored_gaps, recorded_up_to, newest_gap, has_gaps_after_watermark, accepted_from: 0 }
     }
 
-    /// The position, at most `settled_seq`, up to which gaps may be deleted; `None` if there is no gap to delete.
+    /// The last position, at most `settled_seq`, at which a gap may end to be deleted; `None` if there is no gap to
+    /// delete. Gaps after the watermark are left over from a deleted row, and are deleted too.
     pub(super) fn deletable_up_to(&self, settled_seq: i64) -> Option<i64> {
         // The newest gap is always kept.
         let last_deletable = settled_seq.min(self.newest_gap.next - 1).max(0);

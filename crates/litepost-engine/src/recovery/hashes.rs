@@ -43,8 +43,8 @@ impl AppliedHashes {
         self.occurrences.dedup();
     }
 
-    /// Whether an occurrence of its hash in the ledger shows that `event` was applied. The event claims that
-    /// occurrence, so that no other event with the same hash matches it. The answer for one event never changes.
+    /// Whether an occurrence of its hash in the ledger shows that `event` was applied. Each occurrence matches only
+    /// one event, apart from replays. The answer for one event never changes.
     pub(super) fn match_event(&self, event: &Event) -> bool {
         if self.occurrences.is_empty() {
             return false;
@@ -55,7 +55,7 @@ impl AppliedHashes {
         let hash_matches =
             self.occurrences.iter().enumerate().skip(first_index).take_while(|(_, (hash, ..))| *hash == event_hash);
 
-        // A replay repeats an event by definition.
+        // A replay repeats an event by definition, so it need not claim an occurrence of its own.
         let is_replay = event.only_for.is_some();
         if is_replay {
             return hash_matches.count() > 0;

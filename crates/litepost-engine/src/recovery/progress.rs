@@ -110,8 +110,8 @@ impl LedgerProgress {
         }
     }
 
-    /// Adds the events that other epochs have applied. `cursor` is the outbox's, and is set if the outbox accepts as
-    /// applied the events for which the ledger has no proof either way.
+    /// Adds the events that other epochs have applied. `cursor` is the lane's saved cursor. It is set if the ledger
+    /// cannot show whether some events were applied, and the outbox has accepted them as applied.
     pub(super) fn inherit(
         &mut self,
         outbox: &OutboxEvidence<'_>,

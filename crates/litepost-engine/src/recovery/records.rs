@@ -105,8 +105,8 @@ impl LoadedRecords {
     }
 }
 
-/// Decodes the events of a record that starts after `seq`; `None` if it is damaged. Each event is a LEB128 header (its
-/// distance from the previous position, then one bit for a replay) and a hash prefix.
+/// Decodes the events of a record that starts after `seq`; `None` if it is damaged. Each event is a LEB128 header
+/// (twice its distance from the previous position, plus 1 for a replay) and a hash prefix.
 fn decode_events(mut seq: i64, mut bytes: &[u8]) -> Option<Vec<RecordedEvent>> {
     let mut events = Vec::new();
     while !bytes.is_empty() {

@@ -49,8 +49,9 @@ pub fn lost(outbox: &OutboxEvidence<'_>, ledger: &Ledger, log: &LogEvidence) -> 
         return None;
     }
 
-    // Stamps show which transactions out of log order the destination has kept. A partial ledger has none.
     let marks = resume_rows.iter().map(|row| (row.generation, row.lane, Seq(row.mark.seq))).collect();
+
+    // Stamps show which transactions out of log order the destination has kept. A partial ledger has none.
     let mut stamps = if ledger.is_partial { Vec::new() } else { ledger.stamps() };
     let outbox_record = outbox.out_of_order.filter(|_| !ledger.is_partial);
     let kept_stamps = outbox_record.map(|record| record.compare(outbox.epoch, &stamps)).unwrap_or_default();
@@ -72,6 +73,7 @@ pub fn lost(outbox: &OutboxEvidence<'_>, ledger: &Ledger, log: &LogEvidence) -> 
 }
 
 /// The latest row of each lane in the ledger's newest lane assignment, unless that row is of the current `epoch`.
+/// Rows of later epochs are ignored.
 fn latest_rows_from_earlier_epochs(epoch: i64, ledger: &Ledger) -> Vec<&LaneLedgerRow> {
     let newest_generation = ledger.rows.iter().rfind(|row| row.epoch <= epoch).map(|row| row.generation);
     let rows_newest_first =
@@ -134,8 +136,9 @@ fn find_resume_rows<'l>(
     (rows, common_seq)
 }
 
-/// The position up to which `rows` cover every lane: their lowest one, going back to the newest lane assignment that
-/// has a row for each lane. Without such an assignment it is the start of the log, if `rows` are the whole history.
+/// The position up to which `rows` cover every lane: their lowest position, going back to the newest lane assignment
+/// that has a row for each lane. Without one it is the start of the log, if `rows` are the whole history. `None`
+/// otherwise, or if an assignment on the way is unknown or was invalidated by a rewind.
 fn common_position(rows: &[&LaneLedgerRow], history: &LaneHistory, is_whole_history: bool) -> Option<Seq> {
     let generations: BTreeSet<_> = rows.iter().map(|row| row.generation).collect();
 
