@@ -48,7 +48,6 @@ pub(crate) struct AssignmentTracker {
     pub(crate) usage: LaneUsage,
     /// The trial starts of a handler.
     pub(crate) handler_starts: Option<HandlerStarts>,
-    /// Whether the standby was logged.
     pub(crate) is_standby_logged: bool,
     /// The stored assignment, which applies while blocked events postpone the change.
     pub(crate) interim_assignment: Option<LaneAssignment>,
@@ -130,6 +129,7 @@ impl AssignmentTracker {
         };
 
         let configured_assignment = &self.configured_assignment;
+        // The interim assignment of a postponed change applies only while it is the stored one.
         self.interim_assignment.take_if(|assignment| !is_stored(assignment));
         if self.interim_assignment.is_some() || is_stored(configured_assignment) {
             return AssignmentStep::Join;
@@ -176,6 +176,7 @@ impl AssignmentTracker {
     /// Whether a drain should wait for the lanes, because no other relay is known to serve them. `final_drain_timeout`
     /// is [`crate::DispatcherSettings::final_drain`].
     pub(crate) fn may_become_unused(&self, final_drain_timeout: Option<Duration>) -> bool {
+        // A final drain also gives up on a holder that runs on this machine, or whose lease outlasts the drain.
         let is_served = |position: &LanePosition| {
             let runs_here =
                 position.holder.as_deref().and_then(HolderInfo::of).is_some_and(|holder| holder.runs_here());
@@ -198,7 +199,7 @@ pub(crate) fn is_served_with_other_filter(
     lanes: &[LanePosition],
 ) -> Result<bool, StoreError> {
     let holders = lanes.iter().filter_map(|position| position.holder.as_deref());
-    // Only a lane that has had a job reports a failed start.
+    // Only a lane that has had a job reports a failed start, so one report counts for all of its holder's lanes.
     let broken_holders: Vec<_> = holders.filter(|holder| cannot_start(holder)).map(HolderInfo::of).collect();
 
     for position in lanes.iter().filter(|position| position.is_held()) {

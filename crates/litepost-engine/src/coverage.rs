@@ -55,6 +55,7 @@ impl TopicCoverage {
             name: destination.name.to_string(),
             topics: destination.pipeline.topics.clone(),
             takes_only_statements: destination.pipeline.statements_only,
+            // Whether an event without headers would be excluded.
             filters_by_headers: !destination.pipeline.headers.matches(None),
         });
 

@@ -84,7 +84,7 @@ pub struct Dispatcher<'a> {
     tasks: LaneTasks,
     /// Registered and not started yet.
     ready_to_start: Vec<DestinationConfig>,
-    /// The destinations that wait for a rename, or for their lane assignment.
+    /// The destinations that wait for a rename, for their lane assignment, or for a retry after an error.
     deferred_registrations: Vec<DeferredRegistration>,
     /// The destinations that the outbox has had under their present settings.
     registered_before: Vec<DestinationConfig>,
@@ -356,6 +356,7 @@ impl<'a> Dispatcher<'a> {
                 Err(error) if Self::is_registered(&writer, destination).await => {
                     self.retry_later(destination, &error, &previous_deferrals);
                 }
+                // The outbox does not know this destination. Others wait to start, or its events could be pruned.
                 Err(error) => {
                     let is_already_logged = previous_failures.iter().any(|(config, _)| config.name == *name);
                     if !is_already_logged {

@@ -122,6 +122,7 @@ impl LaneTransform {
         };
 
         delivery.events = events_to_send;
+        // The events that a sink could prepare in advance are not transformed yet.
         delivery.upcoming = Arc::default();
         withheld_events
     }
@@ -208,7 +209,7 @@ impl WithheldEvents {
     }
 
     /// Interleaves the outcomes of the sent and the withheld events, in the delivery's order. Also returns the
-    /// positions of the events that were not sent.
+    /// positions of the withheld events, except those that the destination already has.
     pub(crate) fn merge_outcomes(self, sent_outcomes: Vec<Outcome>) -> (Vec<Outcome>, Vec<Seq>) {
         if self.0.is_empty() {
             return (sent_outcomes, Vec::new());

@@ -87,6 +87,8 @@ fn end_lease(store: &mut dyn LaneWrite, position: &LanePosition) -> Result<bool,
                 lane = position.lane,
                 "ended the expired lease of a removed destination"
             );
+
+            // This keeps the filter, and notes that a SQL sink may have applied statements past its cursor.
             let ledger_is_read = false;
             store.set_routing(&lease, &[], ledger_is_read, clock::wall())?;
             store.release(&lease)

@@ -59,22 +59,23 @@ impl AssignmentChange {
     /// Polls until no blocked event postpones the change, and then stops the lanes so that the dispatcher makes it.
     pub(super) async fn stop_when_possible(self, stop_lanes: CancellationToken) {
         let mut pause = CHECK_EVERY;
-        let mut possible_since = None;
+        let mut change_possible_since = None;
 
         while stop_lanes.run_until_cancelled(tokio::time::sleep(pause)).await.is_some() {
             let began_at = clock::instant();
             let is_change_possible = self.read_interim_assignment().await == Ok(None);
-            possible_since = is_change_possible.then(|| possible_since.unwrap_or_else(clock::mono));
+            change_possible_since = is_change_possible.then(|| change_possible_since.unwrap_or_else(clock::mono));
 
             // A stop makes all other events wait for the running calls. No operator has asked for it now, so let the
             // older calls, which may be long, finish first.
-            if possible_since.is_some_and(|since| !self.has_call_started_by(since)) {
+            if change_possible_since.is_some_and(|since| !self.has_call_started_by(since)) {
                 tracing::info!(destination = %self.destination.name, "no event is blocked any more; finishing deliveries to change the order");
                 stop_lanes.cancel();
             }
 
-            let check_time = clock::instant().duration_since(began_at);
-            pause = CHECK_EVERY.max(check_time * PAUSE_FACTOR);
+            // A check reads the blocked keys, so a slow one is repeated less often.
+            let check_duration = clock::instant().duration_since(began_at);
+            pause = CHECK_EVERY.max(check_duration * PAUSE_FACTOR);
         }
     }
 
@@ -94,7 +95,8 @@ pub(super) fn interim_settings(config: &DestinationConfig, stored_assignment: La
     interim_config.pipeline.ordering = stored_assignment.ordering;
     interim_config.pipeline.priority = stored_assignment.priority;
 
-    // `keyed` is stored as `key`. A sink that wants no order must not begin to order its keyless events.
+    // A sink that wants no order must not begin to order its keyless events. `ordering = "keyed"` leaves those
+    // unordered, and is stored as `key`.
     if config.pipeline.ordering == Ordering::None && !config.pipeline.statements_only {
         interim_config.factory = ExtraSettings::attach(interim_config.factory, |extra| extra.is_keyed = true);
     }

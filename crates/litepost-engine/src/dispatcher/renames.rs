@@ -95,8 +95,8 @@ impl RenameWatches {
         None
     }
 
-    /// Ends the expired leases of the destination `old_name`. Returns a holder that remains, and whether all remaining
-    /// leases may still expire.
+    /// Ends the expired leases of the destination `old_name`, by acquiring and releasing them. Returns a holder that
+    /// remains, and whether all remaining leases may still expire.
     async fn find_remaining_holder(
         &mut self,
         (open_outbox, settings): (&OpenOutbox, &DispatcherSettings),
@@ -104,7 +104,7 @@ impl RenameWatches {
         old_name: &str,
     ) -> Result<Option<(String, bool)>, String> {
         let writer = open_outbox.writer.handle();
-        // Claim under another name, because a relay is granted its own lanes at once.
+        // Claim as a different owner, because a relay is granted its own lanes at once.
         let claim = LeaseClaim {
             owner: format!("{}/{}", settings.owner, destination.name),
             holder_json: HolderInfo::current().to_json(),

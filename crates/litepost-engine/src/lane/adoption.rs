@@ -24,8 +24,6 @@ impl LaneTask {
     /// Whether the relay adopts the outbox (starts a new epoch) by itself after delivery has stopped for `reason`.
     /// `lineage` is `None` if the lane could not be loaded.
     pub(super) fn should_adopt(&self, reason: StopReason, lease: &Lease, lineage: Option<&OutboxLineage>) -> bool {
-        // Anything that a destination has in an epoch before the epoch's first lease came from another copy of the
-        // outbox.
         let previous_epoch_end = lineage.and_then(|lineage| lineage.ends.last());
         let is_first_lease_of_epoch = previous_epoch_end.is_some_and(|epoch_end| {
             let last_token = epoch_end.lanes.get(lease.lane as usize).map_or(Some(0), |lane| lane.token);
@@ -34,15 +32,18 @@ impl LaneTask {
 
         let reason_allows_adoption = match reason {
             StopReason::EpochInUse => true,
+            // Anything that a destination has in an epoch before the epoch's first lease came from another copy of the
+            // outbox.
             StopReason::OutboxBehind => is_first_lease_of_epoch || self.on_copy == OnCopy::Continue,
             _ => false,
         };
         reason_allows_adoption && self.adoptions.load(Ordering::Relaxed) < ADOPTIONS_MAX
     }
 
-    /// As `should_adopt`, for a connection that was fenced. The ledger has shown no later adoption by then, so its
-    /// token is from a history that the outbox has lost.
+    /// As [`Self::should_adopt`], for a connection that was fenced. The ledger has shown no later adoption by then, so
+    /// its token is from a history that the outbox has lost.
     pub(super) fn should_adopt_when_fenced(&self, lease: &Lease, lineage: &OutboxLineage) -> bool {
+        // A destination that admits only one process at a time fences all others, even if the outbox is current.
         !self.factory.is_exclusive() && self.should_adopt(StopReason::OutboxBehind, lease, Some(lineage))
     }
 

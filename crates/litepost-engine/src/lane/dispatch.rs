@@ -112,16 +112,16 @@ pub(super) fn open_sink(
 ) -> ConnectFuture {
     let factory = Arc::clone(&task.factory);
     let timeout = task.deadline;
-    let reader = task.reader.of(identity);
+    let epoch_reader = task.reader.of(identity);
     let writer = task.writer.clone();
     let connecting_guard = factory.is_long_running().then(|| task.coverage.mark_replica_connecting());
 
     let connect = async move {
         if !is_context_current && slot::asks_what_is_settled(&*factory) {
-            slot::look_up_settled(&mut context, &writer, &reader).await;
+            slot::look_up_settled(&mut context, &writer, &epoch_reader).await;
         }
         let opened_sink = slot::open_for_delivery(factory, context, timeout).await;
-        (opened_sink, reader.head().await)
+        (opened_sink, epoch_reader.head().await)
     };
     connect.inspect(move |_| drop(connecting_guard)).boxed()
 }
@@ -167,6 +167,7 @@ impl DeliveryTask {
         };
         if admitted_count < offered_count {
             delivery.events.truncate(admitted_count);
+            // The hint about the next delivery's events no longer holds.
             delivery.upcoming = Arc::default();
         }
 
@@ -210,6 +211,7 @@ impl DeliveryTask {
         }
 
         match (self.rate_limit, call) {
+            // A call to a webhook or a handler can be withdrawn until it begins.
             (Some(rate_limit), Some(call)) => {
                 _ = call.stopping.run_until_cancelled(rate_limit.acquire(event_count)).boxed().await;
             }
@@ -217,6 +219,7 @@ impl DeliveryTask {
             (None, _) => {}
         }
 
+        // A new connection compares the destination's ledger with the settled positions, so they must be current.
         if let Some((writer, reader)) = self.settled_lookup.as_deref() {
             slot::look_up_settled(Arc::make_mut(&mut self.context), writer, reader).boxed().await;
         }
@@ -254,7 +257,7 @@ impl DeliveryTask {
             writer
                 .call(move |store| unrecorded_outcomes.write_to(store, &lease))
                 .await
-                .map_err(|error| record_unavailable(&error))?;
+                .map_err(|error| left_out_record_error(&error))?;
         }
         Ok(withheld_events)
     }
@@ -271,9 +274,10 @@ impl DeliveryTask {
         }
 
         let left_out = match &transform.inherited_verdicts {
-            Some(inherited_verdicts) => {
-                inherited_verdicts.left_out_among(&delivery.events).await.map_err(|error| record_unavailable(&error))?
-            }
+            Some(inherited_verdicts) => inherited_verdicts
+                .left_out_among(&delivery.events)
+                .await
+                .map_err(|error| left_out_record_error(&error))?,
             None => BTreeSet::new(),
         };
 
@@ -304,6 +308,7 @@ impl DeliveryTask {
     }
 }
 
-fn record_unavailable(error: &str) -> Unavailable {
+/// Reports a failure to read or write the record of left-out events as an outage.
+fn left_out_record_error(error: &str) -> Unavailable {
     Unavailable::new(UnavailableKind::Busy, format!("the outbox's record of left-out events is unavailable: {error}"))
 }

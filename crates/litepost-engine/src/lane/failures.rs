@@ -52,7 +52,6 @@ pub(super) struct EventFailure {
     attempts: u32,
     error: Option<String>,
     traceback: Option<String>,
-    /// The event's id and topic.
     id_and_topic: Option<(String, Arc<str>)>,
 }
 

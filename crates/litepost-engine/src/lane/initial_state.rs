@@ -44,7 +44,7 @@ pub(crate) struct InitialLaneState {
 }
 
 impl InitialLaneState {
-    /// Tells the destination's connections which events the next delivery moves the watermark past without applying
+    /// Tells the destination's connections which events the next delivery may move the watermark past without applying
     /// them, such as dead letters and blocked events.
     pub(super) fn publish_passed_positions(&self, pipeline: &mut Pipeline) {
         let mut positions = pipeline.passed_after(self.last_confirmed).clone();
@@ -70,7 +70,7 @@ impl LaneTask {
         let shares_resources = self.turns.shares_resources();
         let metadata_query = self.writer.call(move |store| {
             let state_name = store.state_name(&destination)?;
-            // Even for no events, the answer is `None` only if `where` has never left one out.
+            // Even with an empty list, the answer is `None` only if `where` has never left an event out.
             let has_left_out_events = supports_where && store.left_out_among(&state_name, &[])?.is_some();
             let last_operation = if shares_resources { store.last_operation(&destination)? } else { None };
             Ok((

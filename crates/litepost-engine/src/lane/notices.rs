@@ -157,15 +157,16 @@ impl OutageReporter {
         }
     }
 
-    /// Reports the state of the lane's circuit breaker, in the log and in the outbox.
-    pub(super) fn report_health(&mut self, lease: &Lease, health: &LaneHealth, is_connecting: bool) {
+    /// Reports the state of the lane's circuit breaker, in the log and in the outbox. `awaits_first_answer` is true
+    /// while the lane connects, or probes whether an earlier outage has ended.
+    pub(super) fn report_health(&mut self, lease: &Lease, health: &LaneHealth, awaits_first_answer: bool) {
         if let (Some((event, error)), LaneHealth::Closed) = (self.unlogged_timeout.take(), health) {
             self.log_timeout(&event, &error);
         }
 
         match health {
             // A stop or an outage from before this lease stays in the outbox until the destination has answered.
-            LaneHealth::Closed if is_connecting => {}
+            LaneHealth::Closed if awaits_first_answer => {}
             LaneHealth::Closed => self.report_healthy(lease),
             // This outage was reported before the lease began, and no attempt has ended since.
             LaneHealth::Open { .. } | LaneHealth::HalfOpen { .. }

@@ -48,6 +48,7 @@ impl LedgerRecheck {
     /// Checks the destination at intervals, and returns the error to report once it has lost events. `confirmed_seq` is
     /// the highest position that it has confirmed. Cancel safe.
     pub(super) async fn wait_for_loss(&mut self, confirmed_seq: Seq) -> String {
+        // Before it has confirmed a position, only a file (`is_exclusive`) or a ledger (`remembers`) can be checked.
         let has_no_state_to_check =
             confirmed_seq == Seq::ZERO && !self.factory.is_exclusive() && !self.factory.remembers();
         if has_no_state_to_check {
@@ -66,6 +67,7 @@ impl LedgerRecheck {
             }
             let loss = super::pending(&mut self.running_check).await;
 
+            // Each check costs traffic, and keeps a serverless database awake.
             if self.factory.extra_settings().is_sql_server {
                 self.interval_ms = (self.interval_ms * BACKOFF_FACTOR).min(timer_ms(SERVER_INTERVAL_MS_MAX).into());
             }

@@ -34,7 +34,8 @@ impl LeaseRenewal {
         renewal
     }
 
-    /// Extends the lease's validity, and schedules the next renewal. Aligned leases fall due together.
+    /// Extends the lease's validity, and schedules the next renewal. Aligned leases fall due together, so that a server
+    /// can renew them in one transaction.
     fn note_renewal(&mut self, renewed_at: Millis) {
         let interval_ms = self.lease.lease_ms / 3;
         self.due_at =

@@ -116,7 +116,7 @@ impl LaneTask {
 
     /// Whether the stored lane assignment differs from this relay's. A forgotten destination has none.
     pub(crate) async fn is_reassigned(&self) -> bool {
-        let configured_assignment = LaneAssignment {
+        let effective_assignment = LaneAssignment {
             lanes: self.lane.count,
             ordering: self.config.ordering,
             priority: self.config.priority.clone(),
@@ -125,7 +125,7 @@ impl LaneTask {
 
         let mut stored_assignments =
             lanes.iter().filter(|position| *position.destination == *self.destination).map(|position| &position.split);
-        stored_assignments.any(|stored_assignment| *stored_assignment != configured_assignment)
+        stored_assignments.any(|stored_assignment| *stored_assignment != effective_assignment)
     }
 
     /// Takes and releases the lanes of a removed destination whose holder has stopped renewing them. Returns whether
@@ -137,7 +137,7 @@ impl LaneTask {
     ) -> Result<bool, WriteError> {
         let Some(destination) = removed_destination else { return Ok(false) };
 
-        // Claim under another name: a relay is granted its own lanes at once, and this one may still be stopping them.
+        // Claim as another owner: a relay is granted its own lanes at once, and this one may still be stopping them.
         let claim = LeaseClaim {
             owner: format!("{}/{}/{}", self.claim.owner, self.destination, self.lane.index),
             ..self.claim.clone()
@@ -153,6 +153,8 @@ impl LaneTask {
             match watch.ask(&self.writer, &destination, position.lane, &claim, may_request_handover).await? {
                 AcquireOutcome::Granted(lease) => {
                     tracing::warn!(%destination, lane = position.lane, "ended the expired lease of a removed destination");
+
+                    // This keeps the filter, and notes that a SQL sink may have applied statements past its cursor.
                     let owned_lease = lease.clone();
                     let ledger_is_read = false;
                     self.writer

@@ -134,7 +134,7 @@ impl LaneTask {
         let is_trial_due = state.next_trial_at.is_none_or(|due_at| now >= due_at);
         if !state.is_trial_running && is_trial_due {
             state.is_trial_running = true;
-            // Meanwhile, the lane must still take a lease that is free or has expired.
+            // The trial runs in the background, because the lane must still take a lease that is free or has expired.
             tokio::spawn(self.stop.clone().run_until_cancelled_owned(self.try_starting_handler(starts.clone())));
         }
         Ok(false)

@@ -173,7 +173,8 @@ impl LaneTurns {
         self.memory.gate().set_oldest_call(&self.lane, None);
     }
 
-    /// Keeps the backoff of a lane that has stopped gracefully, for the file's next turn.
+    /// Keeps the backoff of a lane that has stopped gracefully, for the file's next turn. A stop that needs an operator
+    /// has no backoff.
     pub(super) fn remember_backoff(
         &self,
         lease: &Lease,
