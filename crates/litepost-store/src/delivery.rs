@@ -113,8 +113,8 @@ pub trait LaneWrite: Send {
         self.stored().lane_positions()
     }
 
-    /// Stores the configured profiles of the registered destinations, and returns what else differs. Takes the write lock only
-    /// if a profile has changed.
+    /// Stores the configured profiles of the registered destinations, and returns the other differences between the
+    /// configuration and the outbox. Takes the write lock only if a profile has changed.
     fn compare(&mut self, configured: &[ConfiguredDestination]) -> Result<ReceiverDifferences, StoreError> {
         routing::compare(self.stored(), configured)
     }

@@ -25,6 +25,7 @@ pub fn may_wait(
         snapshot.cursors()?.into_iter().filter(|cursor| cursor.destination == destination && cursor.lane != lane);
     let slowest_cursor = other_lanes.map(|cursor| cursor.acked).min();
 
+    // A key that is blocked only after the last rejected event cannot precede any of them.
     let filter = KeyFilter { last: events.iter().map(|(seq, _)| *seq).max(), ..KeyFilter::of(destination) };
     let mut blocked_keys = snapshot.keys(&filter, u32::MAX)?;
     blocked_keys.retain(|BlockedGroupInLane { row, .. }| {
@@ -34,7 +35,7 @@ pub fn may_wait(
         row.state != BlockedState::Scheduled && !(is_retrying_one_event && is_same_error(code, message))
     });
 
-    // A key that is held by a dead letter begins after that letter.
+    // A key that is held by a dead letter begins after that letter, which is undelivered too.
     let first_blocked_seq = |row: &BlockedGroup| {
         if row.state == BlockedState::Held { row.first.prev() } else { row.first }
     };

@@ -80,8 +80,8 @@ impl LeaseHeartbeat {
 pub enum LeaseResponse {
     /// The lane is ours, under a token that is higher than any before.
     Granted(Lease),
-    /// Another process holds the lane. Watch this heartbeat for its `lease_ms` on the monotonic clock, then pass it to
-    /// another request.
+    /// Another process holds the lane. Watch this heartbeat for its `lease_ms` on the monotonic clock, then request the
+    /// lane again with it as `observed`.
     HeldBy(LeaseHeartbeat),
     /// An operator or another relay has requested the lane. Watch the request for its `patience_ms` on the monotonic
     /// clock; see [`crate::LaneWrite::lapse`].
@@ -223,7 +223,7 @@ pub struct DestinationFilter {
 }
 
 impl DestinationFilter {
-    /// Whether the destination takes `event`.
+    /// Whether `event` is routed to the destination.
     #[must_use]
     pub fn takes(&self, event: &Event) -> bool {
         let matches_topic = || self.topics.matches(&event.topic);

@@ -77,7 +77,8 @@ pub struct LeaseRequester<'a> {
 }
 
 impl LeaseRequester<'_> {
-    /// Why the lane cannot be granted to this requester now; `None` if it can.
+    /// Why the lane cannot be granted to this requester now; `None` if it can. `handover_request` is the open request
+    /// for the lane.
     pub fn refusal(
         &self,
         destination: &str,
@@ -150,7 +151,7 @@ impl LeaseExpiryTimer {
         self.lock_free_at = was_free.then_some(granted_at);
     }
 
-    /// Records that the observer could not get the write lock.
+    /// Records that the observer could not write, so the write lock no longer counts as free.
     pub fn lock_was_busy(&mut self) {
         self.lock_free_at = None;
     }

@@ -110,6 +110,7 @@ impl LaneHistory {
 
     /// The lane, generation and position of everything that the destination has confirmed and must still have.
     pub fn confirmed(&self) -> Vec<(u32, i64, Seq)> {
+        // `reached` is the highest position that a lane has confirmed. A former assignment lists it by lane.
         let current_positions = self.cursors.iter().map(|cursor| (cursor.lane, cursor.generation, cursor.reached));
         let former_positions = self.valid_former_assignments().flat_map(|assignment| {
             (0..).zip(&assignment.reached).map(|(lane, position)| (lane, assignment.generation, *position))
@@ -133,6 +134,7 @@ impl LaneHistory {
 
     /// The generations of the lane assignments whose ledger rows a rewind has invalidated.
     pub fn forgotten_splits(&self) -> Vec<i64> {
+        // `counts` is false after a rewind.
         let invalid_assignments = self.former_assignments.iter().filter(|assignment| !assignment.counts);
         invalid_assignments.map(|assignment| assignment.generation).collect()
     }

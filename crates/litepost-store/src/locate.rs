@@ -386,8 +386,8 @@ fn state_in_lane(
         let is_pending = seq > lane_state.acked && !lane_state.acked_above.contains(seq);
         if is_pending {
             let error = crate::breaker::message(cursor_row.state_error.as_deref());
-            let events_ahead = seq.0 - lane_state.acked.0 - 1;
-            return Ok(apply_filter(DeliveryState::Pending { before_it: events_ahead, error }));
+            let earlier_positions = seq.0 - lane_state.acked.0 - 1;
+            return Ok(apply_filter(DeliveryState::Pending { before_it: earlier_positions, error }));
         }
 
         // Search from the back, because an event's own row takes precedence over that of its key or topic.
@@ -449,6 +449,7 @@ pub(crate) fn state_of_passed_event(
             is_before_start |= seq <= cursor.start_after;
         }
     }
+    // A receipt or a matching recorded filter shows that a lane has covered the event nevertheless.
     is_before_start &= receipt.is_none() && matches_recorded_filter != Some(true);
 
     // A new or changed lane queues the older events that it gains, although they are before its cursor.

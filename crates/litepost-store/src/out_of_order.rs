@@ -52,7 +52,7 @@ impl LedgerStamp {
     /// The `at` of a row that version 0.1.1 has moved, and that has no stamp.
     pub const UNSTAMPED: i64 = -1;
 
-    /// Whether both belong to the same ledger row.
+    /// Whether both stamps belong to the same ledger row.
     #[must_use]
     pub fn is_of_lane(&self, other: &Self) -> bool {
         (self.epoch, self.generation, self.lane) == (other.epoch, other.generation, other.lane)
@@ -204,6 +204,7 @@ impl OutOfOrderRecord {
     /// The stamp that a lane must write before it applies anything, if none has since the last recovery.
     #[must_use]
     pub fn due_stamp(&self) -> Option<i64> {
+        // A fork records a recovery, and its `at` is the stamp that begins the new history.
         let recovery_stamp = self.forks.last()?.at;
         let is_unwritten = self.lanes.iter().all(|lane| lane.stamp.at < recovery_stamp);
         is_unwritten.then_some(recovery_stamp)

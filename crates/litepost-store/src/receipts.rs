@@ -126,6 +126,7 @@ impl LaneReceipts {
         let previous_total = last_receipt.map_or(0, |receipt| receipt.delivered_total);
         let new_deliveries = (self.delivered - previous_total).max(0);
 
+        // A new receipt needs at least one position, so deliveries alone extend even a full or old one.
         let receipt_to_extend = last_receipt.filter(|receipt| {
             let adds_no_positions = last_seq == last_covered_seq;
             let has_room = receipt.digest.events < MAX_RECEIPT_EVENTS;

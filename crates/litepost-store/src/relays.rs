@@ -48,8 +48,8 @@ impl SleepAnnouncement {
     }
 }
 
-/// Records that this process has disconnected from the idle outbox or, with `None`, that it is back. Does nothing if
-/// the process is not registered.
+/// Records that this process is about to disconnect from the idle outbox or, with `None`, that it is back. Does nothing
+/// if the process is not registered.
 pub fn set_sleep(store: &dyn Store, sleep: Option<&SleepAnnouncement>) -> Result<(), StoreError> {
     let admin = store.admin()?;
     let this_process = HolderInfo::current();

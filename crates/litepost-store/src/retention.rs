@@ -1,9 +1,10 @@
 //! Records when events were settled, so that `retain` counts from delivery. Everything is kept in `litepost_meta`.
 //!
-//! Pruning notes how far all cursors were at which time. That covers every event but those of blocked lines, which are settled
-//! after the cursor has passed them. For those, the settlement records the line and its first event in the current generation,
-//! and pruning sets the line's events aside as if it were still blocked. A generation ends `retain` after it was closed.
-//! Format 1 cannot set events aside, so there the noted position stays before the first blocked event.
+//! Pruning notes how far all cursors were at which time. That covers every event but those of blocked groups, which are
+//! settled after the cursor has passed them. For those, the settlement records the group and its first event in the
+//! current generation, and pruning sets the group's events aside as if it were still blocked. A generation ends
+//! `retain` after it was closed. Format 1 cannot set events aside, so there the noted position stays before the first
+//! blocked event.
 //!
 //! Invariant: a recorded time is never earlier than the settlement. Nothing is recorded while `retain` is 0.
 
@@ -30,7 +31,7 @@ pub fn track(store: &dyn StoredState, retain_ms: Option<i64>, now: Millis) -> Re
         |prefix, max_batches| delete_setting_range(store, prefix, &meta::after(prefix), max_batches);
 
     match retain_ms {
-        // These rows keep the settled events of formerly blocked groups from being pruned.
+        // These rows would keep the settled events of formerly blocked groups, although this run ignores retention.
         None => delete_settings_under(meta::RETAIN_LINES, u32::MAX)?,
         // Retention is off, so none of its records is needed.
         Some(..=0) => delete_settings_under(meta::RETAIN, MAX_DELETE_BATCHES)?,
@@ -50,13 +51,14 @@ pub fn track(store: &dyn StoredState, retain_ms: Option<i64>, now: Millis) -> Re
 pub(crate) fn restart_for_pending_events(store: &dyn StoredState) -> Result<(), StoreError> {
     let has_retention_marks = store.setting(meta::RETAIN_CURSORS)?.is_some();
     if has_retention_marks {
+        // A mark records when every lane had passed a position, so none may stay beyond the slowest lane.
         update_marks(store, cap_marks)?;
     }
     Ok(())
 }
 
-/// The name prefixes of the former and the current generation, omitting empty ones. A generation is a set of settings
-/// that keep the recently settled events of blocked groups from being pruned.
+/// The name prefixes of the former and the current generation, each if it has settings. A generation is a set of
+/// settings that keep the recently settled events of blocked groups from being pruned.
 pub fn generations(store: &dyn StoredState) -> Result<Vec<String>, StoreError> {
     let mut prefixes = Vec::new();
     for name in [meta::RETAIN_FORMER, meta::RETAIN_CURRENT] {

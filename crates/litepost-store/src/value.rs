@@ -19,6 +19,7 @@ impl StoredValue {
     /// Returns text if `bytes` is valid UTF-8, and otherwise a blob. If `bytes` was truncated from a longer text, an
     /// incomplete last character is dropped first.
     pub fn from_text(mut bytes: Vec<u8>, is_truncated: bool) -> Self {
+        // `error_len` is `None` if the input ends in the middle of a character.
         if is_truncated
             && let Err(error) = std::str::from_utf8(&bytes)
             && error.error_len().is_none()

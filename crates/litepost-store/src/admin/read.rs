@@ -123,6 +123,7 @@ pub trait StateRead {
 
     /// The old and new names of the renames that were begun and not finished.
     fn unfinished_renames(&self) -> Result<Vec<(String, String)>, StoreError> {
+        // Each has a setting whose name is this prefix followed by the old name, and whose value is the new name.
         let prefix = meta::renaming("");
         self.stored().settings_under(&prefix)
     }
