@@ -49,6 +49,7 @@ impl Operator {
                 let Some(tx) = tx.writer() else { return Ok((None, Json::Null)) };
                 let mut budget = TransactionBudget::start();
 
+                // The first chunk ends the routes, so that the pending events are checked for other destinations.
                 if let Some(mut lanes) = lanes_to_close.take() {
                     // A relay may have settled more events before it handed over its lanes.
                     if read_progress_marks(tx, destination)? != lanes.progress_marks {

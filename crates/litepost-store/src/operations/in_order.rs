@@ -113,6 +113,7 @@ impl Operator {
         loop {
             let (chunk_report, budget) = self.with_exclusive_lanes(action, request.destination, |tx| {
                 // The relay may save more dead letters when it hands over its lanes, so the first chunk selects again.
+                // A large selection is repeated only if there are newer ones.
                 if let Some(filter) = newer_letters_filter.take()
                     && (!has_many_letters || tx.count_dead(&filter)? > 0)
                 {

@@ -79,7 +79,7 @@ impl Operator {
 
         let result = self.change_in_chunks(destination, &new_assignment);
         if matches!(result, Err(StoreError::Refused { .. })) && !(self.is_cancelled)() {
-            // A change to the stored assignment undoes the partial work, and ends the pause.
+            // Changing back to the stored assignment undoes the partial work, and ends the pause.
             let stored_assignment = self.read(|snapshot| snapshot.split(destination))?;
             self.change_in_chunks(destination, &stored_assignment)?;
         }

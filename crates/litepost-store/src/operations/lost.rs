@@ -343,8 +343,8 @@ fn plan_recovery(
     Ok(LossRecoveryPlan { report, lane_losses, out_of_order, left_out_up_to })
 }
 
-/// Returns the first position that may be applied again. It is just after the log if the destination has the newest
-/// event.
+/// Returns the first position that may be applied again. Unlike a rewind's target, `start` may be just after the end of
+/// the log, for a destination that has the newest event.
 fn resolve_recovery_start(
     snapshot: &dyn Snapshot,
     start: Option<RewindTo>,
@@ -500,8 +500,8 @@ fn move_lane_back(
     lost_after(tx.stored(), destination, (&lane_loss.assignment, lane_loss.lane), lane_loss.kept_up_to)
 }
 
-/// Queues the lost events after `left_out_up_to` that the lanes do not read again, and records the others as possibly
-/// lost.
+/// Queues the lost events after `left_out_up_to` that the lanes do not read again, and records as possibly lost
+/// those that are left out, unknown, or no longer taken by the destination's filter.
 fn queue_out_of_order_losses(
     tx: &dyn AdminTx,
     destination: &str,

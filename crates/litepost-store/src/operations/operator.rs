@@ -153,7 +153,8 @@ impl Operator {
         self
     }
 
-    /// Whether operations change nothing, and return what they would have done. Only `cancel` then takes the write lock.
+    /// Whether operations change nothing, and return what they would have done. Only `cancel` and `run_recurring` then
+    /// take the write lock, and they roll back.
     #[must_use]
     pub fn dry_run(mut self, dry_run: bool) -> Self {
         self.dry_run = dry_run;
@@ -197,8 +198,8 @@ impl Operator {
         self.admin.begin(doing, order)
     }
 
-    /// Runs an operation that changes no lane, in one transaction with its audit entry. `operation` returns its result
-    /// and the detail for that entry.
+    /// Runs an operation that needs no handover of lanes, in one transaction with its audit entry. `operation` returns
+    /// its result and the detail for that entry.
     pub(super) fn run_audited<T>(
         &self,
         action: &'static str,

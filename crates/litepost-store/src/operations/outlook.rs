@@ -76,7 +76,7 @@ pub fn outlook(
         let operator_decisions = snapshot.decisions(destination)?;
         let mut gaps = snapshot.gaps(log_needed_after(snapshot, destination)?)?;
         // A new destination starts after the events that were pruned.
-        gaps.retain(|&(start, end)| (is_registered || start.0 > 1) && !operator_decisions.accepts(start, end));
+        gaps.retain(|&(first, last)| (is_registered || first.0 > 1) && !operator_decisions.accepts(first, last));
         if let Some((gap_start, gap_end)) = gaps.first() {
             obstacles.push(refused(
                 format!("{destination} stops at a gap in the log: events {gap_start} to {gap_end} are missing"),

@@ -178,7 +178,8 @@ fn first_unused_generation(snapshot: &dyn Snapshot, old_name: &str, new_name: &s
     Ok(max_generation.filter(|_| was_name_used && has_ledger).map(|generation| generation + 1))
 }
 
-/// Fails unless `old_name` exists, `new_name` is unused, and neither is part of an unfinished rename.
+/// Fails unless `old_name` exists, `new_name` is another name without delivered events or dead letters, and neither is
+/// part of an unfinished rename.
 fn require_renamable(snapshot: &dyn Snapshot, old_name: &str, new_name: &str) -> Result<(), StoreError> {
     if old_name == new_name || cursors::read_lanes(snapshot, Some(old_name))?.is_empty() {
         return Err(StoreError::UnknownDestination { destination: old_name.into() });

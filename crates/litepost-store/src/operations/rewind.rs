@@ -234,7 +234,8 @@ fn reset_blocked_groups(tx: &dyn AdminTx, destination: &str, lane: u32, rewind_s
     Ok(unblocked_count)
 }
 
-/// Returns the `held_groups` whose last dead letter, which is the one that holds them, comes before `rewind_start`.
+/// Returns the `held_groups` whose holding dead letter comes before `rewind_start`. That is taken to be the last one
+/// before the group's held events that is neither skipped nor expired.
 fn groups_held_from_before(
     snapshot: &dyn Snapshot,
     destination: &str,
@@ -247,7 +248,7 @@ fn groups_held_from_before(
     let mut undecided_groups: BTreeMap<OrderingGroup, BlockedGroupInLane> =
         held_groups.into_iter().map(|group| (group.line.clone(), group)).collect();
 
-    // Dead letters are visited highest position first, so a group's first match is the one that holds it.
+    // Dead letters are visited highest position first, so a group's first match decides.
     let mut still_held_groups = Vec::new();
     snapshot.each_dead_before(destination, latest_hold_start, &mut |letter| {
         let key_group =

@@ -171,7 +171,8 @@ impl Operator {
         Ok((report, left_open_count))
     }
 
-    /// Fails if the outbox is certainly the original and not a copy, unless one of the two exceptions applies.
+    /// Fails if the outbox is certainly the original and not a copy. `accepts_original` waives the check, and
+    /// `accepts_failover` waives it for an outbox that has failed over.
     fn require_copy(&self, accepts_original: bool, accepts_failover: bool) -> Result<(), OperationError> {
         let counts_as_copy =
             |snapshot: &dyn Snapshot| Ok(!snapshot.is_original()? || (accepts_failover && snapshot.has_failed_over()?));

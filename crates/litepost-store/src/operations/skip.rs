@@ -125,7 +125,7 @@ impl Operator {
     }
 }
 
-/// The error for an event that is not stored: it is either missing from the log, or outside the log's bounds.
+/// The error for an event that is not stored: it is either lost in a gap of the log, or outside the log's bounds.
 fn not_stored_error(seq: Seq, log_bounds: Option<(Seq, Seq)>) -> StoreError {
     let log_description = match log_bounds {
         Some((first_seq, last_seq)) if (first_seq..=last_seq).contains(&seq) => {

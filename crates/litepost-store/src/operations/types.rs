@@ -129,9 +129,10 @@ pub struct HistoryEntry {
 pub struct DeliveryHistory {
     /// The destination's full name.
     pub destination: String,
-    /// `delivered`, `not_for_it`, `left_out`, `settled` (one of the three), `before_start`, `waiting`, `backoff`, `held`, `scheduled`,
-    /// `releasing`, `behind` (another event of its ordering group comes first), `skipping`, `dead`, `replayed`, `discarded`,
-    /// `purged`, `fast_forwarded`, `cancelled` or `elsewhere` (a replay for another destination).
+    /// `delivered`, `not_for_it`, `left_out`, `settled` (one of the three), `before_start`, `waiting`, `backoff`,
+    /// `held`, `scheduled`, `releasing`, `behind` (another event of its ordering group comes first), `skipping`,
+    /// `dead`, `replayed`, `discarded`, `purged`, `fast_forwarded`, `possibly_lost`, `cancelled` or `elsewhere` (a
+    /// replay for another destination). The web server substitutes `running` while a call for the event is in flight.
     pub standing: String,
     /// In time order.
     pub moments: Vec<HistoryEntry>,

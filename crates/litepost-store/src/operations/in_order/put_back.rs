@@ -56,6 +56,7 @@ pub(super) fn is_possible(
     let log_start = if snapshot.can_set_aside()? { snapshot.bounds()?.map(|(oldest_seq, _)| oldest_seq) } else { None };
 
     for letter in letters {
+        // The payload is not needed, so zero bytes of it are read.
         let Some((dead_event, _)) = snapshot.dead_letter(letter.dead_id, 0)? else { return Ok(false) };
         let replay_would_differ = request.edited_body_of(letter).is_some()
             || dead_event.deliver_after.is_some()

@@ -74,7 +74,7 @@ impl LaneChangeWrite {
         let count_events =
             |rows: &[(OrderingGroup, BlockedGroup)]| rows.iter().map(|(_, row)| row.waiting).sum::<i64>();
 
-        // `save_lines` takes the blocked groups to save, and those to delete.
+        // `save_lines` takes the blocked groups to save, and those to delete. With 0, it leaves the counters alone.
         match self {
             Self::Insert(lane, rows) => {
                 *count_deltas.0.entry(lane).or_default() += count_events(&rows);
