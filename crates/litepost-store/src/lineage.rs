@@ -225,7 +225,7 @@ pub fn has_failed_over(store: &dyn StoredState) -> Result<bool, StoreError> {
     Ok(lineage.failed_over_in(epoch))
 }
 
-/// The present term.
+/// The number of the present term, which is the time that the outbox spends on one running server.
 pub fn term(store: &dyn StoredState) -> Result<i64, StoreError> {
     read_json_setting(store, meta::FIRST_TOKEN).map(term_of)
 }
@@ -291,8 +291,8 @@ pub fn settled(snapshot: &dyn Snapshot, cursor: &Cursor) -> Result<Seq, StoreErr
     Ok(first_blocked_seq.map_or(cursor.acked, |seq| seq.prev().min(cursor.acked)))
 }
 
-/// Records that the present term has ended with the log at `head`, and returns the first fencing token of the next one. The
-/// intake must have been sequenced since.
+/// Records that the present term (the outbox's time on one running server) has ended with the log at `head`, and
+/// returns the first fencing token of the next one. The intake must have been sequenced since.
 ///
 /// The outbox may have lost the tokens that were issued last, or whole terms, so the next term is numbered by the clock.
 pub fn end_term(store: &dyn StoredState, head: Seq, is_failover: bool) -> Result<i64, StoreError> {

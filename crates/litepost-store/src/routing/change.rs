@@ -102,6 +102,7 @@ pub fn set_routing(
 
     let config = ConfiguredDestination::find(configs, &lease.destination);
     let may_be_sql = config.is_none_or(|config| config.routing.statements_only);
+    // The previous holder did not stop cleanly, and may have applied statements beyond the cursor.
     if lease.taken_over && may_be_sql {
         let tx = store.begin_write(DOING)?;
         ending::note_interrupted(store, &lease.destination, lease.lane)?;
@@ -225,6 +226,8 @@ fn advance_change(
     if !writer.try_write_all(write_steps(&changes))? {
         return Ok(None);
     }
+
+    // The new filters change which events are unrouted.
     unrouted::check_upto(store, Seq(i64::MAX), now)?;
     Ok(Some(FilterChangeOutcome::Applied(changes.iter().map(|change| change.plan.queued_seqs.len()).sum())))
 }
@@ -253,6 +256,8 @@ impl PlannedLaneChange<'_> {
     /// Puts the configured filter into effect. The lane stays stopped while it has keys to delete.
     fn switch_filter(&self, store: &dyn StoredState) -> Result<(), StoreError> {
         let ChangingLane { lane, route: old_route, config, .. } = self.member;
+
+        // If the filter stays the same, as it may for a new lane, the open route is only updated.
         let mut passed_at_open = old_route.settled_at_open.clone();
         if self.member.changes_filter() {
             ending::abandon_route(store, old_route, self.settled_seqs.clone())?;
@@ -287,7 +292,7 @@ fn write_steps<'a>(changes: &'a [PlannedLaneChange<'_>]) -> impl Iterator<Item =
         queue::deletion_steps(change.member.lane, &change.emptied_keys).chain([resume_lane])
     });
 
-    // The leased lane is already stopped.
+    // A single change is that of the leased lane, which is already stopped.
     let stop_other_lanes = (changes.len() > 1).then_some(stop_lanes);
     stop_other_lanes.into_iter().chain(queue_events).chain([switch_filters]).chain(delete_emptied_keys)
 }
@@ -311,6 +316,7 @@ pub fn check_routing(
     for ChangingLane { lane, route, config, .. } in lanes.filter(ChangingLane::changes_filter) {
         let lane_view = LaneView::load(store, lane)?;
         let no_predecessors = &[];
+        // Only a refusal matters, so the plan is discarded.
         gains::plan_change(store, (&history, configs), (&lane_view, route), (config, no_predecessors), clock::wall())?;
     }
     Ok(())

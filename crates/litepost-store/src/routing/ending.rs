@@ -41,7 +41,7 @@ fn close_route(
     })
 }
 
-/// Closes the route of a lane that may never deliver its pending events. A SQL destination also records the end of the
+/// Closes the route of a lane that might not deliver its pending events. A SQL destination also records the end of the
 /// log, which identifies the statements that it abandons.
 pub(super) fn abandon_route(
     store: &dyn StoredState,
@@ -86,6 +86,8 @@ pub fn close(store: &dyn StoredState, destination: &str, lanes: &[FinalLaneState
 }
 
 /// Marks the routes of a destination as forgotten, once it has the lane assignment that a later one of its name will start with.
+///
+/// The mark is the current epoch and assignment, from which on the ledger rows belong to that later destination.
 pub fn disown(store: &dyn StoredState, destination: &str) -> Result<(), StoreError> {
     let has_ledger = store.lane_positions()?.iter().any(|lane| lane.destination == destination && lane.has_ledger);
     let current_era = if has_ledger {
@@ -218,12 +220,12 @@ pub fn after_rewind(
         return Ok(());
     }
 
-    // The events that are read again lose their marks.
+    // A mark keeps a settled event out of its blocked key. The events that are read again lose theirs.
     let lane_view = LaneView::load(store, lane)?;
     seqs_marked_settled.retain(|seq| !lane_view.has_passed(*seq));
     for seq in seqs_marked_settled {
         if envelope(store, seq)?.is_none_or(|event| lane_view.owns(&event)) {
-            store.mark_settled(destination, &[seq], /* settled */ false)?;
+            store.mark_settled(destination, &[seq], /* is_settled */ false)?;
         }
     }
 
@@ -290,7 +292,7 @@ pub fn queue_lost(
     Ok(unmatched_seqs)
 }
 
-/// Records that dead letters are pending again at their own positions, which are ascending.
+/// Records that settled events, such as dead letters, are pending again at their own positions, which are ascending.
 pub fn after_reinstating(store: &dyn StoredState, destination: &str, seqs: &[Seq]) -> Result<(), StoreError> {
     // Positions before the log must be declared pruned before a blocked group may start there.
     if seqs.first().copied() < store.oldest_position()? {

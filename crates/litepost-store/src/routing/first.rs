@@ -29,10 +29,10 @@ pub(super) fn initial_routes(
     // Version 0.1.0 stored no filters. For the SQL destinations that it ran, the counters show the tables.
     let mut delivered_tables = BTreeMap::new();
     for lane in lanes_without_route() {
-        let ran_without_filter = !history.has_closed_route(&lane.destination) && lane.acked > lane.start_after;
+        let ran_without_route = !history.has_closed_route(&lane.destination) && lane.acked > lane.start_after;
         let config = ConfiguredDestination::find(configs, &lane.destination);
         let is_sql = config.map_or(lane.has_ledger, |config| config.routing.statements_only);
-        if ran_without_filter && is_sql && !delivered_tables.contains_key(&*lane.destination) {
+        if ran_without_route && is_sql && !delivered_tables.contains_key(&*lane.destination) {
             delivered_tables.insert(&*lane.destination, store.delivered_topics(&lane.destination)?);
         }
     }
@@ -56,13 +56,13 @@ pub(super) fn initial_routes(
 
         // A lane that is at its start leaves a topic out here, and gains it by an ordinary change, if:
         // - another destination gains the topic too, or cannot give it up yet;
-        // - that destination may have a backlog that `start` would leave out;
-        // - the lane succeeds it, because it is a writer or has the same receiver;
+        // - the topic's previous destination may have a backlog that `start` would leave out;
+        // - the lane inherits that destination's progress, as with a `writer_class` or the same receiver;
         // - the lane must pass over the events of a detached copy's original.
         let has_events_of_original = lane_view.last_passed_seq() < detachment_seq(store, &filter)?;
-        let may_cut_backlog = starts_now && config.is_some_and(|config| config.is_table_file);
+        let may_skip_backlog = starts_now && config.is_some_and(|config| config.is_table_file);
         let handover_patterns = if is_at_start {
-            patterns_needing_handover(store, history, configs, &filter, may_cut_backlog)?
+            patterns_needing_handover(store, history, configs, &filter, may_skip_backlog)?
         } else {
             Vec::new()
         };
@@ -90,8 +90,8 @@ pub(super) fn initial_routes(
     Ok(initial_routes)
 }
 
-/// The topic patterns that destinations of the successor's kind (SQL or not) give up, and that cannot move yet or may
-/// have skip marks to hand over. With `include_movable`, every pattern that they give up.
+/// The topic patterns that are given up by the lanes of the successor's kind (SQL or not) that lose one of its topics.
+/// Without `include_movable`, a lane counts only if its topics cannot move yet, or it has skip marks to hand over.
 fn patterns_needing_handover(
     store: &dyn StoredState,
     history: &RoutingHistory,
@@ -161,6 +161,7 @@ fn infer_filter(
     let mut patterns = topics::patterns(&base_filter.topics);
     patterns.retain(|pattern| !has_moved_here(pattern));
 
+    // The filter must have matched every table that the destination has delivered.
     for table in own_tables.iter().filter(|table| !table.is_empty()) {
         if !patterns.iter().any(|pattern| topics::matches(pattern, table)) {
             patterns.push(table.clone());

@@ -305,6 +305,7 @@ pub(super) fn plan_change(
     }
 
     let sources = GainedEventSources::load(store, history, configs, (new_filter, &gained_patterns))?;
+    // A file of a `db_dir` cannot show whether the destination is new, and so meant to leave a backlog out.
     if config.is_table_file && config.start == StartPosition::Now {
         sources.require_no_backlog(store, lane_view, new_filter)?;
     }
@@ -312,6 +313,7 @@ pub(super) fn plan_change(
     // A lane whose cursor was lost starts as a new one, and the repair has made dead letters of its pending events.
     let dead_seqs = if is_new_lane { store.dead_positions(Some(destination), Seq::ZERO, start_after)? } else { vec![] };
     let dead_seqs: BTreeSet<Seq> = dead_seqs.into_iter().collect();
+
     let scan_after = if is_new_lane { Seq::ZERO } else { sources.nothing_offered_through() };
     let scan_after = if config.start == StartPosition::Now { scan_after.max(start_after) } else { scan_after };
     // In a detached copy, the events up to here belong to the original outbox.
@@ -339,9 +341,12 @@ pub(super) fn plan_change(
         let will_be_pending = !lane_view.has_passed(event.seq) || plan.blocked_seqs.binary_search(&event.seq).is_ok();
         will_be_pending && lane_view.owns(event) && new_filter.takes(event) && is_new_to_lane(event)
     };
+    // Under `on_dead = "hold"`, a gained event must not overtake a replay of its key.
     if config.profile.holds {
         require_no_later_replay(store, (lane_view, old_route), &plan, is_gained)?;
     }
+
+    // An operator's skip follows its event to this destination.
     let skipped_events = sources.skipped_events(store, new_filter)?;
     plan.skipped_seqs = skipped_events.into_iter().filter(is_gained).map(|event| event.seq).collect();
 

@@ -38,7 +38,8 @@ impl ChangingLane<'_> {
         topics::overlap(&changed_patterns, &other.gained_patterns())
     }
 
-    /// Whether the lane has a ledger and pending or blocked events, which the ledger may show as applied.
+    /// Whether the lane has a ledger that may be ahead of it: its cursor is before the end of the log, or a
+    /// key is blocked.
     pub(super) fn needs_ledger(&self, store: &dyn StoredState) -> Result<bool, StoreError> {
         let lane = self.lane;
         let log_end = store.newest_position()?;
@@ -70,7 +71,8 @@ impl ChangingLane<'_> {
     }
 
     /// A `Waiting` outcome if this lane gains a topic from a removed destination that `this_relay` is still stopping.
-    /// A SQL destination also waits for other relays, which could apply the same statements.
+    /// Between SQL destinations that do not both have a ledger, it also waits for other relays, which could apply the
+    /// same statements.
     pub(super) fn reason_to_await_predecessor(
         &self,
         history: &RoutingHistory,

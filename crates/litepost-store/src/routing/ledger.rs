@@ -32,6 +32,8 @@ impl ComparedKey {
         if !self.has_pending_event && ledger.alone(event.seq) {
             self.row.waiting -= i64::from(is_counted);
             self.row.first = event.seq.next();
+
+            // The attempts and the error belonged to the event that is now settled.
             if self.row.state != BlockedState::Held {
                 self.row = BlockedGroup {
                     state: BlockedState::Releasing,
@@ -74,6 +76,7 @@ pub fn unsaved(
     scan_events(store, lane_view.settled_through(), ledger_end.max(lane_view.last_passed_seq()), |envelope| {
         let event = envelope.event();
         let is_passed = lane_view.has_passed(event.seq);
+        // A replayed event is ignored, because a later one replaces it.
         let is_for_lane = route.accepts(&event) && !lane_view.state.decisions.replayed.contains(&event.seq);
 
         // A watermark passes a scheduled event without applying it. Its gaps say nothing about events for others.

@@ -109,7 +109,7 @@ impl PredecessorDestination {
         })
     }
 
-    /// Whether the file no longer knows what the destination's database has confirmed.
+    /// Whether the outbox no longer knows which events the destination's database has confirmed.
     #[must_use]
     pub fn is_forgotten(&self) -> bool {
         self.forgotten_topics.is_some()
@@ -187,7 +187,8 @@ pub fn predecessors(
             continue;
         }
 
-        // Its ledger rows begin where the previous owner of its name was forgotten.
+        // Its ledger rows begin at the era (epoch and lane assignment) in which the name's previous owner was
+        // forgotten.
         let end_era = forgotten_at_era.unwrap_or((i64::MAX, 0));
         let start_era =
             history.routes_of(name).filter_map(|route| route.forgotten_at_era).filter(|era| *era < end_era).max();

@@ -74,7 +74,7 @@ pub fn would_continue(store: &dyn StoredState, configs: &[ConfiguredDestination]
         |sink: &ConfiguredDestination| count_for_new_sink(store, (&history, configs), sink, max_cursor);
     let count_open_predecessors = |sink: &ConfiguredDestination| {
         let patterns = topics::patterns(&sink.routing.topics);
-        // A sink succeeds only the routes that have its receiver, so no further lane qualifies.
+        // A new sink inherits only from routes that count as having its receiver, so the predicate adds no others.
         let predecessors = writers::predecessor_routes_where(store, (&history, configs), sink, &patterns, |_| false);
         predecessors.map(|routes| routes.iter().filter(|route| route.is_open()).count())
     };
@@ -91,10 +91,10 @@ pub fn would_continue(store: &dyn StoredState, configs: &[ConfiguredDestination]
         let continuing_sink = ConfiguredDestination { start: StartPosition::Earliest, continues: true, ..sink.clone() };
 
         // The topic may have been given up by an earlier edit, whose route is closed.
-        let compare_counts = || Ok(count_older_events(&continuing_sink)? < count_older_events(&plain_sink)?);
+        let gets_fewer_if_continuing = || Ok(count_older_events(&continuing_sink)? < count_older_events(&plain_sink)?);
         let has_closed_routes = history.recorded_routes().iter().any(LaneRoute::is_closed);
         let would_get_fewer_events: Result<bool, StoreError> =
-            if has_closed_routes { compare_counts() } else { Ok(false) };
+            if has_closed_routes { gets_fewer_if_continuing() } else { Ok(false) };
 
         let predecessors_if_continuing = count_open_predecessors(&continuing_sink)?;
         let predecessors_as_configured =
@@ -131,7 +131,7 @@ fn count_for_new_sink(
 
     let filter = &sink.routing;
     let patterns = topics::patterns(&filter.topics);
-    // A sink succeeds only the routes that have its receiver, so no further lane qualifies.
+    // A new sink inherits only from routes that count as having its receiver, so the predicate adds no others.
     let predecessors = writers::predecessor_routes_where(store, (history, configs), sink, &patterns, |_| false)?;
 
     // A detached copy does not deliver the events of its original.

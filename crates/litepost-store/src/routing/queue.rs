@@ -31,7 +31,7 @@ struct RefilteredKey {
     first_queued: Option<(Seq, Option<Millis>)>,
 }
 
-/// A key, its new row, and by how many events it grows.
+/// A key, its new row, and the change in its number of events.
 pub(super) type ChangedKey = (OrderingGroup, BlockedGroup, i64);
 
 /// The changes to one lane's blocked keys.
@@ -112,8 +112,8 @@ impl BlockedKeyPlan {
             let new_row = key.to_row(old_row, now);
             let needs_row = old_row.is_some() || key.first_queued.is_some();
             if needs_row && old_row != Some(&new_row) {
-                let added_events = new_row.waiting - old_row.map_or(0, |row| row.waiting);
-                plan.changed_keys.push((group, new_row, added_events));
+                let blocked_count_delta = new_row.waiting - old_row.map_or(0, |row| row.waiting);
+                plan.changed_keys.push((group, new_row, blocked_count_delta));
             }
         }
         Ok(plan)
@@ -135,10 +135,10 @@ impl BlockedKeyPlan {
         let save_keys = move |keys: &'a [ChangedKey]| -> PlannedWrite<'a> {
             Box::new(move |store| {
                 let rows_to_save: Vec<_> = keys.iter().map(|(group, row, _)| (group.clone(), row.clone())).collect();
-                let added_events = keys.iter().map(|(_, _, added_events)| added_events).sum();
-                store.save_lines(destination, lane_index, (&rows_to_save, &[]), added_events)?;
+                let blocked_count_delta = keys.iter().map(|(_, _, delta)| delta).sum();
+                store.save_lines(destination, lane_index, (&rows_to_save, &[]), blocked_count_delta)?;
 
-                // A queued event may precede the log, and a key may start there only once that is declared pruned.
+                // A blocked key may start before the log, at a queued event, only once that range is declared pruned.
                 if self.queued_seqs.is_empty() { Ok(()) } else { cover_pruned(store) }
             })
         };
@@ -163,9 +163,9 @@ pub(super) fn deletion_steps<'a>(
 ) -> impl Iterator<Item = PlannedWrite<'a>> {
     keys.chunks(ROWS_PER_STEP).map(move |chunk| -> PlannedWrite<'a> {
         let groups_to_delete: Vec<OrderingGroup> = chunk.iter().map(|(group, _, _)| group.clone()).collect();
-        let event_count_delta = chunk.iter().map(|(_, _, delta)| delta).sum();
+        let blocked_count_delta = chunk.iter().map(|(_, _, delta)| delta).sum();
         Box::new(move |store| {
-            store.save_lines(&lane.destination, lane.lane, (&[], &groups_to_delete), event_count_delta)
+            store.save_lines(&lane.destination, lane.lane, (&[], &groups_to_delete), blocked_count_delta)
         })
     })
 }

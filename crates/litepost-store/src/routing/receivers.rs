@@ -112,7 +112,7 @@ pub(super) fn find_differences(
 
         let is_unclaimed = |old_name: &&str| differences.renames.iter().all(|rename| rename.from != *old_name);
         if is_new && let Some(old_name) = find_replaced_sink(history, configs, config).filter(is_unclaimed) {
-            // This rename would undo that of a relay with another configuration.
+            // If a relay with another configuration has renamed the sink away from `name`, this rename would undo that.
             let was_renamed_away = store.setting(&meta::renamed_by_relay(name))?.is_some();
             let is_contested = was_renamed_away && history.lanes_of(old_name).all(|lane| lane.pause.is_none());
             differences.renames.push(SinkRename { from: old_name.to_owned(), to: name.clone(), is_contested });

@@ -108,8 +108,8 @@ fn has_empty_change(store: &dyn StoredState, history: &RoutingHistory, destinati
     Ok(true)
 }
 
-/// Clears the marks of a change that has given a removed sink nothing, because they suspend all pruning. Does nothing if somebody
-/// has used the sink's `lanes` since they were read. Returns whether it has cleared them.
+/// Cancels an unfinished filter change that has given a removed sink no event, because it suspends all pruning. Does
+/// nothing if somebody has used the sink's `lanes` since they were read. Returns whether it has cancelled the change.
 pub fn withdraw_empty_change(
     store: &dyn StoredState,
     destination: &str,
@@ -150,7 +150,8 @@ struct CursorAdvance<'a> {
 }
 
 impl<'a> CursorAdvance<'a> {
-    /// Plans moving the cursor towards `last_seq`. Stops at the first event that the lane takes, and at a gap.
+    /// Plans moving the cursor towards `last_seq`. Stops at the first event that the lane takes, at a gap in the log,
+    /// or at the limit for one step.
     fn plan(
         store: &dyn StoredState,
         lane: &'a LanePosition,

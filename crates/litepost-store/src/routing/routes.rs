@@ -209,7 +209,7 @@ pub(super) fn match_all_filter(destination: &str) -> DestinationFilter {
     }
 }
 
-/// The filter of a SQL destination that is no longer configured.
+/// A filter that takes no event, for a destination that is no longer configured. It is marked as a SQL destination's.
 pub(super) fn match_none_filter(destination: &str) -> DestinationFilter {
     DestinationFilter { topics: TopicFilter::default(), statements_only: true, ..match_all_filter(destination) }
 }
@@ -295,6 +295,7 @@ pub fn first_era(store: &dyn StoredState, destination: &str) -> Result<LedgerEra
 
 /// The last position to which an earlier filter of the destination may have applied.
 pub(crate) fn last_filter_change(store: &dyn StoredState, destination: &str) -> Result<Seq, StoreError> {
+    // `log_end_at_close` is 0 for an open route, which therefore does not count.
     let last_seq_of = |route: &LaneRoute| match &route.settled_at_close {
         Some(settled_seqs) if !route.is_sql() => highest_seq(settled_seqs),
         _ => route.log_end_at_close,

@@ -121,15 +121,15 @@ impl<'a> UnroutedClassifier<'a> {
 
         if !self.routed_after_by_topic.contains_key(topic) {
             let takes_topic = |filter: &DestinationFilter| filter.topics.matches(topic);
-            let business_event_seq =
+            let events_routed_after =
                 self.history.always_routed_after(|filter| !filter.statements_only && takes_topic(filter));
-            let statement_seq = self.history.always_routed_after(takes_topic);
-            self.routed_after_by_topic.insert(topic.to_owned(), [business_event_seq, statement_seq]);
+            let statements_routed_after = self.history.always_routed_after(takes_topic);
+            self.routed_after_by_topic.insert(topic.to_owned(), [events_routed_after, statements_routed_after]);
         }
 
-        let [business_event_seq, statement_seq] = self.routed_after_by_topic[topic];
+        let [events_routed_after, statements_routed_after] = self.routed_after_by_topic[topic];
         let is_statement = kind.is_empty() || kind == STATEMENT_KIND;
-        if is_statement { statement_seq } else { business_event_seq }
+        if is_statement { statements_routed_after } else { events_routed_after }
     }
 
     /// The position up to which the events of a range are routed, judging by their distinct topics and types alone.
@@ -144,7 +144,7 @@ impl<'a> UnroutedClassifier<'a> {
         Ok(all_are_routed.then_some(last_listed_seq))
     }
 
-    /// Whether some destination took the event, or will.
+    /// Whether some destination took the event, or will. Calls must be in order of position.
     fn is_routed(&mut self, envelope: &dyn EventEnvelope) -> Result<bool, StoreError> {
         if envelope.seq() > self.always_routed_after(&envelope.topic(), &envelope.kind()) {
             return Ok(true);
@@ -214,8 +214,8 @@ fn check_next_events(
     Ok((checkpoint, is_filter_changing))
 }
 
-/// Advances `checkpoint` over the next events, and returns those that have become unrouted or routed. `None` if no
-/// event had to be read, in which case the progress is not worth a write either.
+/// Advances `checkpoint` over the next events, and returns those that have become unrouted or routed. `None` if the log
+/// did not have to be read, in which case the progress is not worth a write either.
 fn classify_next_events(
     store: &dyn StoredState,
     mut classifier: UnroutedClassifier<'_>,
@@ -381,6 +381,7 @@ fn expire_records(
 }
 
 /// Counts the unrouted events by topic in a file that cannot record them, from where the check for them has stopped.
+/// Reads a limited number of events, so the counts are lower bounds.
 pub fn count_in_log(store: &dyn StoredState) -> Result<Vec<TopicCount>, StoreError> {
     let mut classifier = UnroutedClassifier::new(store)?;
     let after_seq = checked_through(store)?.max(classifier.earliest_start);

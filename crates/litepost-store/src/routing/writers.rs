@@ -72,8 +72,10 @@ fn inherits_progress((successor, new_lane): (&ConfiguredDestination, &LanePositi
     successor.routing.statements_only && (neither_has_ledger || (only_one_has_ledger && !successor.is_table_file))
 }
 
-/// Runs before a destination begins or ceases to keep a ledger. Fails if only that ledger shows what an interrupted relay has
-/// applied. An interruption from before the ledger is recorded, so that the destination can return to its `writer_class`.
+/// Checks that a destination may begin or cease to keep a ledger. Fails if it would give up a ledger that alone shows
+/// which statements an interrupted relay has applied.
+///
+/// If it was interrupted before it gets a ledger, the cursor is recorded, so that it can return to its `writer_class`.
 pub fn check_ledger_change(
     store: &dyn StoredState,
     destination: &str,
@@ -135,7 +137,7 @@ pub(super) fn predecessor_routes<'a>(
 ) -> Result<Vec<FormerTableRoute<'a>>, StoreError> {
     let Some(successor) = ConfiguredDestination::find(configs, &lane.destination) else { return Ok(Vec::new()) };
 
-    // A new Redis destination receives every stored event.
+    // Redis is the sink that has a ledger. A new Redis destination inherits nothing: it receives every stored event.
     let is_redis = !successor.routing.statements_only && lane.has_ledger;
     let is_existing_redis = is_redis && history.open_route_of(lane).is_some_and(|route| !route.is_new);
     let inherits_from = |old_lane: &LanePosition| {
@@ -329,6 +331,7 @@ impl FormerTableRoute<'_> {
         log_end: Seq,
     ) -> Result<(), StoreError> {
         let Some(LaneView { lane, state }) = &self.lane_view else { return Ok(()) };
+
         // A `writer_class`, which has no ledger, reads the journal of another one. A configured destination's ledger
         // has been read into its cursor.
         if lane.has_ledger == successor.has_ledger || (lane.has_ledger && is_configured) {
