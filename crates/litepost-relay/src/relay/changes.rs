@@ -68,6 +68,7 @@ enum CapturePhase {
 }
 
 impl ChangeCapture {
+    /// Starts without a connection. A declaration that an earlier turn has applied to this `schema` needs no check.
     pub(super) fn new(
         path: &Path,
         settings: UnroutedRetention,
@@ -86,7 +87,8 @@ impl ChangeCapture {
         Self { path: path.to_owned(), settings, applied_changes, declaration, phase, last_error: String::new() }
     }
 
-    /// Installs, repairs or removes triggers as needed. True if the next poll should come soon.
+    /// Installs, repairs or removes triggers as needed. Returns true if that succeeded and the file has captured
+    /// tables, so that the next poll should come soon.
     pub(super) fn poll(&mut self, file_connection: &FileConnection) -> bool {
         let declaration = self.settings.capture_declaration(&self.path);
         if declaration != self.declaration {

@@ -86,7 +86,7 @@ impl SourceConfig {
     }
 
     /// Whether the outbox may be closed while it is idle. The files of a `db_dir` hold sqloutbox's lock and share their
-    /// `writer_class` process, and a server has no file whose metadata would show a commit.
+    /// `writer_class` process, and PostgreSQL has no file whose metadata would show a commit.
     pub(super) fn may_be_closed(&self) -> bool {
         let is_in_db_dir = self.may_be_missing;
         !is_in_db_dir && self.location().file().is_some()

@@ -45,7 +45,8 @@ impl FileConnection {
         Ok(Self { store, schema: SchemaMark { file_mark, version, layout_checksum }, has_sqloutbox, file })
     }
 
-    /// Whether it is as good as a new connection. The caller has checked that the file was not replaced. Blocks.
+    /// Whether it is as good as a new connection: no process uses a different -wal, the schema is unchanged, and the
+    /// log's positions have not restarted. The caller has checked that the file was not replaced. Blocks.
     pub(super) fn is_reusable(&self) -> bool {
         let schema_at_open = (self.schema.version, self.schema.layout_checksum);
         !self.file.has_wal_conflict()

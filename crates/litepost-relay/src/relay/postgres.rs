@@ -62,7 +62,7 @@ pub(super) fn open(
     // Stores the size limits and the retention of unrouted events.
     lanes.before_housekeeping()?;
 
-    // A new destination may start at the head, so it must include every committed event.
+    // A new destination may start at the head, so every committed event must be in the log first.
     if destinations.iter().any(|destination| destination.start != StartPosition::Earliest) {
         store.sequence_all()?;
     }
@@ -70,6 +70,7 @@ pub(super) fn open(
     let log = store.log()?;
     let origin = log.origin()?;
     let replaced = CancellationToken::new();
+    // A drain must also deliver the events that are still in the intake table.
     let backlog = Mutex::new(if until_idle { store.backlog()? } else { None });
     let outbox = Arc::new(PostgresOutbox {
         store: store.clone(),
@@ -147,6 +148,7 @@ impl Outbox for PostgresOutbox {
         true
     }
 
+    /// In a drain, moves more events from the intake table to the log, so that it continues after `last_read_seq`.
     fn extend_log(&self, last_read_seq: Seq) -> Result<(), StoreError> {
         let backlog = self.backlog.lock().unwrap_or_else(PoisonError::into_inner);
         backlog.as_ref().map_or(Ok(()), |backlog| backlog.sequence_after(last_read_seq))
@@ -196,7 +198,8 @@ impl LaneConnection for PostgresLanes {
         Ok(())
     }
 
-    /// With n open outboxes, an idle one runs every nth round. That keeps the relay's load the same for up to 30.
+    /// With n open outboxes, an idle one runs only every nth round of housekeeping. That keeps the relay's load the
+    /// same for up to 30 idle outboxes.
     fn idle_rounds_to_skip(&self) -> u32 {
         let open_outboxes = Sequencer::running();
         open_outboxes.clamp(1, 30) - 1

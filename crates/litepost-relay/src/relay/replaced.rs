@@ -46,7 +46,7 @@ pub(super) struct OpenFile {
     wal_files: [PathBuf; 2],
     wal_ids: OnceLock<[FileId; 2]>,
     conflict_watch: Mutex<Option<WalConflictWatch>>,
-    /// Held while the old files are removed.
+    /// Its lock is held while the old -wal and -shm are removed.
     is_wal_cleared: Mutex<bool>,
     /// Cancelled when the file is found to be replaced.
     session_stop: Mutex<CancellationToken>,
@@ -167,9 +167,9 @@ impl OpenFile {
         watch.has_conflict()
     }
 
-    /// Whether `name`, which may be a symbolic link, no longer leads to this file.
-    pub(super) fn is_no_longer_at(&self, name: &Path) -> bool {
-        match file_id(name) {
+    /// Whether `path`, which may be a symbolic link, no longer leads to this file.
+    pub(super) fn is_no_longer_at(&self, path: &Path) -> bool {
+        match file_id(path) {
             Ok(id) => Some(id) != self.id,
             Err(error) => error.kind() == ErrorKind::NotFound,
         }
@@ -185,8 +185,9 @@ impl OpenFile {
         }
     }
 
-    /// Whether the connections must not be used any more. If so, this ends the session, and clears the old -wal and
-    /// -shm if the file was deleted or another has its path. Call this while the connections are open.
+    /// Whether the connections must not be used any more, because the file has left its path or another process uses a
+    /// different -wal. If so, this ends the session, and clears the old -wal and -shm if the file was deleted or
+    /// another has its path. Call this while the connections are open.
     pub(super) fn is_replaced(&self) -> bool {
         if !self.is_no_longer_at(&self.path) {
             return self.has_wal_conflict();

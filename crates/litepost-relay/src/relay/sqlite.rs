@@ -39,7 +39,6 @@ pub(super) struct OpenSqliteOutbox {
     pub(super) outbox: OpenOutbox,
     pub(super) file: Arc<OpenFile>,
     pub(super) origin: Option<String>,
-    /// Whether it has captured tables.
     pub(super) has_captured_tables: bool,
 }
 
@@ -167,6 +166,7 @@ impl OpenRequest {
 fn claim_outbox(config: &OutboxConfig, store: &mut LaneStore) -> Result<(), StoreError> {
     let is_in_db_dir = config.may_be_missing;
     if is_in_db_dir {
+        // In a table's own file, every event waits for a failing one, so the limit must count blocked events.
         store.count_blocked_as_pending()?;
     }
     if config.max_pending.is_some() || config.unlimited {
@@ -227,7 +227,7 @@ impl SqliteLanes {
         &mut self.file_connection.store
     }
 
-    /// Updates the triggers of captured tables. Returns true if the next poll should come soon.
+    /// Updates the triggers of captured tables. Returns true if there are any and the update succeeded.
     pub(super) fn poll_change_capture(&mut self) -> bool {
         self.change_capture.poll(&self.file_connection)
     }
@@ -280,9 +280,11 @@ impl LaneConnection for SqliteLanes {
         self.disk_monitor.keep_reserve(&mut self.file_connection.store);
         self.replica_capture.poll(&self.path, &mut self.file_connection.store, &self.coverage);
 
-        // A checkpoint would corrupt a file that was moved meanwhile and written to under its new name.
+        // `look` checkpoints the WAL if needed, and returns whether it has changed. A checkpoint would corrupt a file
+        // that was moved meanwhile and written to under its new name.
         let is_wal_active = !self.file_connection.file.is_no_longer_at(&self.path)
             && self.checkpointer.look(&mut self.file_connection.store);
+        // An idle file that no other process has open is checkpointed too, so that a plain copy of it is complete.
         self.checkpointer.complete_idle_file(
             &mut self.file_connection.store,
             &self.file_connection.file,
@@ -301,10 +303,11 @@ impl LaneConnection for SqliteLanes {
     /// Records the `outbox_seq` from which a destination numbers `table`, so that sqloutbox can take the file back.
     fn record_base(&mut self, table: String, base: i64) {
         self.sqloutbox_queue.bases.push((table, base));
-        // After a failure, `maintain` tries again.
+        // Advances sqloutbox's sequence. After a failure, `maintain` tries again.
         let _ = self.sqloutbox_queue.reserve_numbers(&mut self.file_connection.store);
     }
 
+    /// Advances sqloutbox's sequence, so that it can take the file back, and prepares the last rounds of pruning.
     fn closing(&mut self) {
         if let Err(error) = self.sqloutbox_queue.reserve_numbers(&mut self.file_connection.store) {
             tracing::warn!(error = %explain(&error), "run `litepost run --until-idle` before going back to sqloutbox");

@@ -32,7 +32,7 @@ pub(super) fn backdate_starts(sources: &mut [SourceConfig], is_running: impl Fn(
             continue;
         }
 
-        // A table's file that has a cursor has a history, which a destination that gains the table has not asked for.
+        // In a `db_dir`, a file with a cursor is not new. A destination that gains its table must not get its history.
         let is_table_file = source.may_be_missing;
         if is_table_file && !has_no_cursors(source) {
             continue;

@@ -23,7 +23,7 @@ use crate::stores::stamps::{FileStamps, wal_of};
 /// Between two checks of the metadata, without and with notifications.
 const POLL_MS: i64 = 250;
 const WATCHED_POLL_MS: i64 = 5_000;
-/// Where notifications are reliable, that pause is added for each further such number of files.
+/// Where notifications are reliable, that pause is added once for every this many files.
 const FILES_PER_POLL: usize = 1_000;
 /// A notification comes with a transaction's first write, and its commit a moment later.
 const COMMIT_DELAY: Duration = Duration::from_millis(20);
@@ -156,13 +156,16 @@ impl SourceTask {
     /// the default request for any reason other than deliverable events or a retry.
     async fn wait_for_demand(&mut self, settings: &FileSettings) -> TurnRequest {
         let closed_at = clock::mono();
-        let reopen_at = closed_at.plus(REOPEN_DELAY_MS);
+        // A file that needs maintenance or has an outage is opened again soon, even without new events.
+        let early_reopen_at = closed_at.plus(REOPEN_DELAY_MS);
 
         // Unfinished housekeeping is left to the next turn, but gets a turn of its own if none comes soon.
-        let idle_ms = self.config.sleep_ms.map_or(HOUSEKEEPING_MS, |sleep_ms| sleep_ms.max(SLEEP_MS_MIN));
+        let housekeeping_interval_ms =
+            self.config.sleep_ms.map_or(HOUSEKEEPING_MS, |sleep_ms| sleep_ms.max(SLEEP_MS_MIN));
         let unpruned_events = self.between.housekeeping_carryover.events;
         let needs_housekeeping = unpruned_events > 0 || self.between.withdrawn_sinks.is_watching();
-        let housekeeping_at = closed_at.plus(if needs_housekeeping { super::warm::WARM_MS } else { idle_ms });
+        let housekeeping_at =
+            closed_at.plus(if needs_housekeeping { super::warm::WARM_MS } else { housekeeping_interval_ms });
 
         let mut recheck_ms = RECHECK_MS;
         let mut queued_retry = self.between.queued_retry.take();
@@ -186,16 +189,17 @@ impl SourceTask {
                     retry_permit: None,
                 };
             }
-            let open_at = if work.needs_maintenance || must_wake_replicas { reopen_at } else { housekeeping_at };
+            let open_at = if work.needs_maintenance || must_wake_replicas { early_reopen_at } else { housekeeping_at };
             if demand.ready || work.is_capture_outdated || now >= open_at {
                 break;
             }
 
-            // A turn that only retries an unavailable destination must queue for a retry permit.
+            // A turn that only retries an unavailable destination must queue for a retry permit. During an outage,
+            // every attempt that has fallen due since the last retry counts.
             let has_outage = demand.obstructed;
             let next_attempt_at =
                 self.memory.next_attempt(if has_outage { self.between.retried_at } else { probed_at });
-            let retry_at = next_attempt_at.into_iter().chain(has_outage.then_some(reopen_at)).min();
+            let retry_at = next_attempt_at.into_iter().chain(has_outage.then_some(early_reopen_at)).min();
             let is_retry_due = has_outage && retry_at.is_some_and(|retry_at| retry_at <= now);
             queued_retry =
                 is_retry_due.then(|| queued_retry.take().unwrap_or_else(|| self.turns.retry_permits.acquire()));
@@ -229,7 +233,8 @@ impl SourceTask {
         TurnRequest::default()
     }
 
-    /// Takes a retry permit for a turn that has other work. `None` if no retry is due, or no permit is free.
+    /// Takes a permit to retry unavailable destinations, for a turn that has other work. `None` if no retry is due, or
+    /// no permit is free.
     pub(super) fn try_acquire_retry_permit(&mut self) -> Option<TurnPermit> {
         let earliest_retry_at = self.memory.next_attempt(Millis(0))?;
         if earliest_retry_at > clock::mono() {

@@ -20,7 +20,7 @@ use crate::relay::sqlite::SqliteLanes;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The same for a file with captured tables. A rebuilt table loses its changes for this long.
 const CAPTURE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// Its bounds for a turn that should end soon. Not every change has a notification: another relay may deliver.
+/// The interval's bounds in a turn that should end soon. Not every change is signalled: another relay may deliver.
 const FAST_CHECK_INTERVAL_MIN: Duration = Duration::from_millis(25);
 const FAST_CHECK_INTERVAL_MAX: Duration = Duration::from_millis(250);
 /// An idle file stays open this long, unless its turn is brief or another file waits.
@@ -82,6 +82,7 @@ impl OpenFileMonitor {
             let file_state = self.check_file(turn_may_end).await;
             self.has_captured_tables = file_state.has_captured_tables;
 
+            // The origin is the outbox's random id, so a different one means that the outbox was replaced in place.
             let is_other_origin = |origin: String| *self.origin.get_or_insert_with(|| origin.clone()) != origin;
             if file_state.is_copy || file_state.origin.is_some_and(is_other_origin) {
                 break true;
@@ -98,7 +99,7 @@ impl OpenFileMonitor {
             let activity = LaneActivitySummary {
                 demand: file_state.demand,
                 has_lanes_in_backoff,
-                is_attempt_in_flight: self.lane_memory.is_trying(),
+                is_first_attempt_in_flight: self.lane_memory.is_trying(),
             };
             let is_turn_over = self.turn.is_over(activity, turn_limits.as_deref(), clock::mono()) && !awaits_replica;
             if turn_end.is_in_overtime() && file_state.demand.ready {
@@ -145,7 +146,7 @@ impl OpenFileMonitor {
             *fast_interval = (*fast_interval * 2).min(FAST_CHECK_INTERVAL_MAX);
         }
 
-        // A lane is "settled" when it becomes idle or backs off. Idleness matters only if the turn should end soon.
+        // `settled` returns when a lane goes idle or backs off. Idleness matters only if the turn should end soon.
         let lane_stops_sending = async {
             self.lane_memory.settled().await;
             while !should_end_soon && !self.has_lanes_in_backoff() {
@@ -211,7 +212,8 @@ struct LaneActivitySummary {
     demand: LaneDemand,
     /// See [`LaneMemory::waiting`]. Such lanes have no demand.
     has_lanes_in_backoff: bool,
-    is_attempt_in_flight: bool,
+    /// Whether a lane has yet to learn, in this turn, if its destination is available.
+    is_first_attempt_in_flight: bool,
 }
 
 /// One period for which a file is open.
@@ -273,7 +275,7 @@ impl FileTurn {
     /// Records the lanes' activity, takes or releases the retry permit, and returns whether the file should be closed.
     /// `turn_limits` is `None` if all files can be open at once.
     fn is_over(&mut self, activity: LaneActivitySummary, turn_limits: Option<&TurnLimits>, now: Millis) -> bool {
-        let LaneActivitySummary { demand, has_lanes_in_backoff, is_attempt_in_flight } = activity;
+        let LaneActivitySummary { demand, has_lanes_in_backoff, is_first_attempt_in_flight } = activity;
         let can_deliver = demand.ready;
         let has_outage = demand.obstructed;
 
@@ -284,6 +286,7 @@ impl FileTurn {
             self.last_active_at = now;
         }
 
+        // Only a few files may stay open just to retry an unavailable destination. Each needs a permit.
         let only_retries = has_outage && !can_deliver;
         if let Some(limits) = turn_limits
             && only_retries
@@ -300,6 +303,7 @@ impl FileTurn {
             return true;
         }
 
+        // A turn has a time limit only if the file must make room. Otherwise it lasts until the file stays idle.
         let lacks_retry_permit = only_retries && self.retry_permit.is_none();
         let must_make_room = turn_limits.is_some_and(|limits| self.is_contended(limits) || lacks_retry_permit);
         if !must_make_room {
@@ -309,7 +313,7 @@ impl FileTurn {
 
         let max_turn_ms = match (can_deliver, has_outage) {
             (true, _) if self.has_progressed => BUSY_TURN_MS,
-            (false, true) if !is_attempt_in_flight => RETRY_TURN_MS,
+            (false, true) if !is_first_attempt_in_flight => RETRY_TURN_MS,
             (false, false) => 0,
             // A slow delivery must be able to finish.
             _ => TURN_MS_MAX,

@@ -86,11 +86,12 @@ impl ClosedFileProbe {
         let destinations = self.lane_memory.without_standby(store, self.coverage.wanted()).ok()?;
         let demand = store.demand_of(&destinations, &self.owner, clock::wall(), &self.lane_memory.waiting()).ok()?;
 
-        // A file whose destination is paused or waits can fill up without being opened.
+        // A file whose destination is paused or in backoff can fill up without being opened.
         if !demand.ready {
             warn_if_full(&self.path.to_string_lossy(), LaneWrite::stored(store));
         }
 
+        // Triggers also count as not installed if no replica is recorded yet. That alone does not open an idle file.
         if self.checks_replicas && !SchemaWatcher::is_installed(store.connection()).ok()? {
             is_capture_outdated |= demand.ready || SchemaWatcher::is_outdated(store.connection()).ok()?;
         }

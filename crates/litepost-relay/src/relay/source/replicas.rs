@@ -18,7 +18,7 @@ pub(in crate::relay) struct ReplicaWakeState {
 }
 
 impl SourceTask {
-    /// The destinations that are replicas: only those take litepost's internal topics alone.
+    /// The destinations that are replicas: no others subscribe only to litepost's internal topics.
     pub(super) fn replicas(&self) -> impl Iterator<Item = &DestinationConfig> {
         self.destinations.iter().filter(|destination| destination.pipeline.topics.is_internal())
     }

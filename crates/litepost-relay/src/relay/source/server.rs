@@ -39,6 +39,8 @@ impl SourceTask {
         let mut reports = Vec::new();
         let mut reopen_pause = REOPEN_PAUSE_MIN;
         let mut logged_error = String::new();
+
+        // Pins `start = "now"` to the current time if the outbox is open only in turns.
         self.orders.fix_start(&mut self.destinations);
 
         loop {
@@ -62,6 +64,8 @@ impl SourceTask {
                     if self.end.is_cancelled() {
                         return reports;
                     }
+
+                    // The outbox may be a new one by now, and `start = "now"` must not skip its first events.
                     start_from_earliest(&mut self.destinations);
                 }
                 None if self.until_idle => return self.failed("stopped before delivery began"),
@@ -175,8 +179,8 @@ async fn abort_and_take_result<T>(task: Option<JoinHandle<T>>) -> Option<T> {
     task.inspect(JoinHandle::abort)?.await.ok()
 }
 
-/// Ends the session when the server's outbox is no longer `origin`, is a copy, or has failed over since `term`. Opening
-/// the outbox again resumes, or reports what to do.
+/// Ends the session when the server's outbox no longer has the id `origin`, is a copy, or has failed over since `term`.
+/// Opening the outbox again resumes, or reports what to do.
 ///
 /// Except after a failover, this also cancels `replaced_token`, which forbids further use of the open connections.
 async fn watch_identity(

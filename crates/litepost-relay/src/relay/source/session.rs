@@ -82,6 +82,7 @@ impl SourceTask {
             let clear_leftover_wal = || leftover_wal.iter().for_each(|(file, stamp)| file.clear_leftover_wal(*stamp));
             clear_leftover_wal();
 
+            // Without a demand, the file is opened for a reason other than delivery, so its schema may be changing.
             let mut request = std::mem::take(&mut next_request);
             if request.demand.is_none() {
                 self.close_warm_connection().await;
@@ -93,6 +94,8 @@ impl SourceTask {
             if self.end.is_cancelled() {
                 return reports;
             }
+
+            // The new database may have appeared during the wait.
             clear_leftover_wal();
 
             // Each session can be stopped without ending the task.
@@ -110,7 +113,8 @@ impl SourceTask {
                     let turn = self.begin_turn(request);
                     let is_replaced = self.run_file_session(open_outbox, turn, &mut reports).boxed().await;
                     drop(open_permit);
-                    // The file is opened again only if the session alone was stopped.
+
+                    // The file is opened again only if the session (`stop`) was cancelled but not the task (`end`).
                     if self.until_idle || self.end.is_cancelled() || !self.stop.is_cancelled() {
                         return reports;
                     }
@@ -178,7 +182,7 @@ impl SourceTask {
         }
     }
 
-    /// The error's message, prefixed with the outbox's name unless it already contains it.
+    /// The error's message, prefixed with the outbox's name unless the message already has that name.
     pub(super) fn describe_open_error(&self, error: &StoreError) -> String {
         let outbox_name = self.config.path.display().to_string();
         let message = explain(error);

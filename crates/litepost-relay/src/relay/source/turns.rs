@@ -106,7 +106,7 @@ impl TurnLimits {
         }
     }
 
-    /// Decides whether `sources` have to take turns.
+    /// Decides whether `sources` have to take turns. A failpoint can force them to.
     pub(in crate::relay) fn count_files(&self, sources: &[UnpackedSourceConfig]) {
         let closable_files = sources.iter().filter(|source| source.outbox.may_be_closed).count();
         self.closable_files.store(closable_files, Ordering::Relaxed);

@@ -69,7 +69,7 @@ impl IdleConnection {
         let wal_stamp = file.wal_path().and_then(stamp);
 
         if file.is_no_longer_at(&self.path) {
-            // A -wal that has changed since may belong to the new file, and an empty one does it no harm.
+            // A -wal that has changed since the last check may belong to the new file, and an empty one is harmless.
             let has_unchanged_wal = wal_stamp.is_some() && wal_stamp == self.wal_stamp;
             if !self.path.exists() || has_unchanged_wal {
                 // Called for its side effect of clearing the -wal.
@@ -133,7 +133,7 @@ impl IdleConnectionGuard {
         Self { slot, watch_task, close_on_drop: close_token.drop_guard() }
     }
 
-    /// The connection, which is gone once it was closed.
+    /// The shared slot that holds the connection. It is empty once the connection is closed.
     pub(super) fn slot(&self) -> Arc<Mutex<Option<IdleConnection>>> {
         Arc::clone(&self.slot)
     }
@@ -164,7 +164,8 @@ async fn wait_until_stale(slot: &Mutex<Option<IdleConnection>>, write_signal: &N
             return;
         }
 
-        // If the application has closed the file since its last commit, this connection keeps that commit in the -wal.
+        // Once the application has closed the file, only this connection keeps its last commits in the -wal.
+        // Closing the connection checkpoints them.
         if is_poll {
             let is_wal_unchanged = idle_connection.wal_stamp == wal_at_last_poll;
             wal_at_last_poll = idle_connection.wal_stamp;

@@ -78,7 +78,7 @@ impl LaneGate {
     }
 
     /// Waits until the first statement is admitted or left for the next run, or the lane stops. Also returns when an
-    /// earlier table's outage begins or ends, so that this lane reports the same.
+    /// earlier table's outage begins, changes or ends, so that this lane reports the same.
     async fn wait_for_admission(
         &self,
         mut blocker: Blocker,
@@ -158,7 +158,7 @@ impl TableGate for LaneGate {
     ) -> BoxFuture<'a, Result<usize, Unavailable>> {
         Box::pin(async move {
             let statements = self.record_offer(events);
-            match self.check_admission(&statements, 0).await? {
+            match self.check_admission(&statements, /* waited_ms */ 0).await? {
                 Admission::Granted { count, finished_tables } => {
                     *lock(&self.finished_tables) = finished_tables;
                     Ok(count)
