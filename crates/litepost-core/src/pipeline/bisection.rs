@@ -23,7 +23,8 @@ impl BatchBisection {
         self.max_events.unwrap_or(usize::MAX)
     }
 
-    /// Adjusts the next batch's size after `event_count` events were offered. `outcome` is `None` if no call was made.
+    /// Adjusts the next batch's size after a batch of `event_count` events: batches shrink until the event that fails
+    /// them is found, and then grow again. `outcome` is that of the first event sent, or `None` if none had to be sent.
     pub(super) fn record_outcome(&mut self, event_count: usize, outcome: Option<&Outcome>, has_timed_out: bool) {
         match outcome {
             // The batch has failed as a whole, so any of its events may be the cause.

@@ -26,7 +26,8 @@ impl Pipeline {
         // Each scheduled event waits in a blocked group of its own.
         let group = OrderingGroup::event(seq);
         let has_fetch_started = self.blocked.get(&group).is_some_and(|entry| entry.travelling > 0);
-        if !self.is_front(&group, seq) {
+        let is_waiting = self.is_front(&group, seq);
+        if !is_waiting {
             return;
         }
         // Once its fetch has started, the event can be withdrawn only while it is queued for a connection.
@@ -34,6 +35,7 @@ impl Pipeline {
             return;
         }
 
+        // The event may have been suspected of causing an outage.
         self.suspects.forget(group.hash());
         self.count(now, |counters| counters.unrouted += 1);
 
@@ -47,6 +49,7 @@ impl Pipeline {
     fn remove_fetched_event(&mut self, seq: Seq) -> bool {
         let removed_event = self.slots.iter_mut().find_map(|slot| {
             let event = slot.due.take(seq)?;
+            // The queue holds back the group's later events until this call.
             slot.due.advance_group(self.grouping.hash(&event));
             Some(event)
         });

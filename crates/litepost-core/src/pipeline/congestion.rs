@@ -24,11 +24,11 @@ const LARGE_EVENT_BYTES: usize = 8 << 10;
 /// A lane's estimate of its link's capacity. Sizes are event weights.
 #[derive(Debug, Default)]
 pub(super) struct CongestionControl {
-    is_ignored: bool,
+    is_disabled: bool,
     /// The most bytes in flight; `None` until a delivery has failed.
     limit_bytes: Option<usize>,
     /// The most bytes in flight with which a delivery has succeeded since the limit was lowered.
-    proven_bytes: usize,
+    max_successful_load_bytes: usize,
     in_flight_bytes: usize,
     last_sent_id: u64,
     /// Deliveries up to this id were in flight when the limit was lowered. Their failures do not lower it again.
@@ -91,12 +91,12 @@ impl CongestionControl {
         let LinkLoad { delivery_bytes, other_bytes, slow_or_failed_count: slow_or_failed_at_send } = delivery.load;
         let load_bytes = self.in_flight_bytes.max(delivery_bytes + other_bytes);
         self.in_flight_bytes -= delivery_bytes;
-        if self.is_ignored {
+        if self.is_disabled {
             return;
         }
 
-        // A delivery counts as alone unless a slow or failed one has ended meanwhile, because quick ones take little of
-        // the link. Of several that fail together, the second one therefore lowers the limit.
+        // Quick deliveries take little of the link, so this one counts as alone unless a slow or failed one has ended
+        // since it was sent. If several single events fail together, the second one therefore lowers the limit.
         let is_alone = slow_or_failed_at_send == self.slow_or_failed_count;
         let (last_quick_id, last_quick_bytes) = self.last_quick_delivery;
         let is_overtaken = last_quick_id > delivery.id.0 && last_quick_bytes >= delivery_bytes / 2;
@@ -115,7 +115,7 @@ impl CongestionControl {
 
         let was_sent_after_lowering = delivery.id.0 > self.lowered_at_id;
         if answered_bytes > 0 && was_sent_after_lowering {
-            self.proven_bytes = self.proven_bytes.max(other_bytes + answered_bytes);
+            self.max_successful_load_bytes = self.max_successful_load_bytes.max(other_bytes + answered_bytes);
         }
         if is_slow || has_link_failure {
             self.slow_or_failed_count += 1;
@@ -133,6 +133,7 @@ impl CongestionControl {
                     append_size_hint(event, outage);
                 }
             }
+            // A delivery that was sent under the old limit does not lower the new one.
             _ if was_sent_after_lowering => self.lower_limit(load_bytes),
             _ => {}
         }
@@ -141,8 +142,8 @@ impl CongestionControl {
     /// Sets the limit to half of the load that has failed, or, if that is less, to the largest load that has succeeded
     /// since the limit was last lowered.
     fn lower_limit(&mut self, failed_load_bytes: usize) {
-        self.limit_bytes = Some(self.proven_bytes.min(failed_load_bytes / 2));
-        self.proven_bytes = 0;
+        self.limit_bytes = Some(self.max_successful_load_bytes.min(failed_load_bytes / 2));
+        self.max_successful_load_bytes = 0;
         self.lowered_at_id = self.last_sent_id;
         self.last_failure_was_shared = true;
     }
@@ -159,11 +160,12 @@ impl CongestionControl {
     }
 }
 
-/// Whether an overloaded link can explain the outage. A connection that cannot be made has nothing to do with the load,
-/// unless other deliveries fill the link.
+/// Whether an overloaded link can explain the outage. `is_alone` means that no other delivery competed for the link.
 fn can_be_congestion(outage: &Unavailable, is_alone: bool) -> bool {
     match outage.kind {
+        // If nothing was sent, only other deliveries can have filled the link.
         UnavailableKind::Timeout => !(outage.unsent && is_alone),
+        // A connection that broke during the delivery counts, but not one that was refused.
         UnavailableKind::Connect => !outage.unsent,
         _ => false,
     }
@@ -184,6 +186,6 @@ impl Pipeline {
     /// Keeps the configured batch size and concurrency after timeouts, for a destination to which events are not sent over a link.
     #[doc(hidden)]
     pub fn ignore_congestion(&mut self) {
-        self.congestion.is_ignored = true;
+        self.congestion.is_disabled = true;
     }
 }

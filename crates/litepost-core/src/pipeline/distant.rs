@@ -55,6 +55,7 @@ impl Pipeline {
     /// seconds.
     #[doc(hidden)]
     pub fn leave_distant(&mut self, horizon: Millis, has_stored_events: bool) {
+        // A skipped event is due at once, so it must be loaded if it was left in the store.
         let skipped_seqs = self.decisions.skips.iter().copied().filter(|_| has_stored_events).collect();
         self.distant = DistantScheduledEvents {
             horizon: Some(horizon),
@@ -110,13 +111,15 @@ impl Pipeline {
         for row in rows {
             let seq = row.first;
             let group = OrderingGroup::event(seq);
-            let is_in_memory = self.blocked.get(&group).is_some() || self.unsaved.has_line(&group);
+            let has_unsaved_change = || self.unsaved.has_line(&group);
+            let is_in_memory = self.blocked.get(&group).is_some() || has_unsaved_change();
             if is_in_memory {
                 continue;
             }
 
             let pending_seq = (row.waiting > 0).then_some(seq);
-            self.blocked.add(&group, row, pending_seq, now, self.config.retry.longest_ms());
+            let max_retry_delay_ms = self.config.retry.longest_ms();
+            self.blocked.add(&group, row, pending_seq, now, max_retry_delay_ms);
             self.release_if_empty(&group, now);
 
             let is_accepted_loss = || self.decisions.accepts(seq, seq);

@@ -17,7 +17,8 @@ pub(super) struct GroupingRule {
 }
 
 impl GroupingRule {
-    /// The hash of the event's ordering group. It is equal for events that must not be in flight together.
+    /// The hash of the event's ordering group. It is equal for events that must not be in flight together. If only
+    /// keyed events are ordered, a keyless one is a group of its own.
     pub(super) fn hash(self, event: &Event) -> u64 {
         if self.orders_only_keyed && self.is_keyless(event) {
             position_hash(event.seq)
@@ -97,11 +98,14 @@ impl Pipeline {
         let Some(event_row) = event_row else { return };
 
         let event_group = OrderingGroup::event(seq);
+        // The event's row now keeps it pending, so the cursor may pass it.
         if !is_accounted {
             self.mark_passed(seq);
         }
-        self.blocked.add(&event_group, event_row, Some(seq), now, max_delay_ms);
+        let waiting_seq = Some(seq);
+        self.blocked.add(&event_group, event_row, waiting_seq, now, max_delay_ms);
 
+        // Both rows must be on disk before a destination's ledger passes the event.
         self.save_line(&event_group, now.mono);
         self.save_line(topic_group, now.mono);
         self.unsaved.require_durable();

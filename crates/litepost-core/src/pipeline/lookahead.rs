@@ -57,14 +57,18 @@ impl Pipeline {
         self.window >= self.config.window_bytes && !self.reading && !has_log_gap
     }
 
-    /// Whether the log beyond the buffered events may be searched for a healthy group to probe.
+    /// Whether the log beyond the full buffer may be searched for a probe: an event of another group, which tests
+    /// whether the whole destination is failing or only the buffered groups.
     fn may_look_ahead(&self) -> bool {
         let lookahead = &self.scout;
-        let may_probe_after_throttling = self.throttle.has_granted_probes && self.suspects.early_probes > 0;
+        let has_probes_left_in_pause = self.suspects.early_probes > 0;
+        let may_probe_after_throttling = self.throttle.has_granted_probes && has_probes_left_in_pause;
+        let should_try_other_groups = self.suspects.is_searching() || may_probe_after_throttling;
+        // A delivered probe may add a range of settled positions after the cursor, and their number is limited.
         let settled_ranges = self.acked_above.as_slice();
 
         self.is_window_full()
-            && (self.suspects.is_searching() || may_probe_after_throttling)
+            && should_try_other_groups
             && *self.breaker.health() != LaneHealth::Closed
             && lookahead.probe_in_flight.is_none()
             && settled_ranges.len() <= self.config.ranges_max
@@ -118,7 +122,9 @@ impl Pipeline {
             }
             self.scout.position = event.seq;
 
-            let is_pending_in_lane = !self.accounted(event.seq) && self.is_ours(event);
+            let is_settled_or_blocked = self.accounted(event.seq);
+            let is_pending_in_lane = !is_settled_or_blocked && self.is_ours(event);
+            // A later event of a group would overtake the first.
             let is_first_of_group = is_pending_in_lane && self.scout.seen_groups.insert(self.grouping.hash(event));
             if is_first_of_group && event.deliver_after.is_none() {
                 candidates.extend(EventRef::new(chunk, index));
@@ -149,6 +155,7 @@ impl Pipeline {
         self.scout.candidates = candidates;
 
         let last_index = self.scout.candidates.len().checked_sub(1)?;
+        // The fractional parts of multiples of the golden ratio, here in 32 bits, are spread evenly over 0..1.
         let fixed_point_fraction = self.scout.probe_count.wrapping_mul(GOLDEN_RATIO_FRACTION);
         let distance_from_end = (u64::from(fixed_point_fraction) * last_index as u64) >> 32;
         let candidate_index = last_index - usize::try_from(distance_from_end).unwrap_or_default();

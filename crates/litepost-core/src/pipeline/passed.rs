@@ -27,8 +27,8 @@ impl Pipeline {
         &self.passed
     }
 
-    /// Lets the cursor pass an event that is not delivered in order, and notes its position for the destination's
-    /// ledger.
+    /// Accounts for an event that is settled or blocked without being delivered in order, so that the cursor can pass
+    /// it. Also adds it to `passed`, from which a ledger learns the positions that it must not count as applied.
     pub(super) fn mark_passed(&mut self, seq: Seq) {
         self.account(seq);
 
@@ -38,7 +38,7 @@ impl Pipeline {
         }
 
         self.passed.insert(seq);
-        // The set may include other positions, so its size can be bounded by merging all ranges into one.
+        // The set may hold extra positions but must lack none, so too many ranges can be merged into one.
         if let ranges @ &[(first_seq, _), .., (_, last_seq)] = self.passed.as_slice()
             && ranges.len() > RANGES_MAX
         {

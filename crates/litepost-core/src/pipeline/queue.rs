@@ -68,8 +68,8 @@ impl SendQueue {
         self.entries.iter().enumerate().filter_map(|(offset, entry)| Some((offset, entry.event.as_ref()?)))
     }
 
-    /// Adds an event that is later than the others of its ordering group. A gated queue holds it back as a follower if
-    /// the group already has an event that is offered or taken out.
+    /// Adds an event that is later than the others of its ordering group. A queue with `followers` offers one event
+    /// per group for sending, so it holds this one back while an earlier one is in `entries` or taken out.
     pub(super) fn push_back(&mut self, event: EventRef) {
         let Some(followers) = &mut self.followers else {
             return self.entries.push_back(QueuedEvent {
@@ -89,7 +89,7 @@ impl SendQueue {
     }
 
     /// Offers the next event of a group whose first event was taken out. Call it when that one is settled, blocked or
-    /// put back.
+    /// put back. Does nothing unless the queue holds that group's later events back in `followers`.
     pub(super) fn advance_group(&mut self, group_hash: u64) {
         let Some(followers) = &mut self.followers else { return };
         let hash_map::Entry::Occupied(mut group) = followers.entry(group_hash) else { return };
@@ -141,7 +141,8 @@ impl SendQueue {
         event
     }
 
-    /// Requeues an event that was taken out, in log order. In a gated queue, it joins its group's held-back followers.
+    /// Requeues an event that was taken out, in log order. If the queue holds its group's later events back in
+    /// `followers`, it waits with them for [`SendQueue::advance_group`].
     pub(super) fn put_back(&mut self, event: EventRef) {
         let group_followers =
             self.followers.as_mut().and_then(|followers| followers.get_mut(&self.grouping.hash(&event)));
@@ -170,8 +171,8 @@ impl SendQueue {
         }
     }
 
-    /// Takes out the events with this group hash, in order. In a gated queue, the first one must have been taken out
-    /// before.
+    /// Takes out the events with this group hash, in order. If the queue holds all but a group's first event back in
+    /// `followers`, that first one must have been taken out before.
     pub(super) fn take_group(&mut self, group_hash: u64) -> Vec<EventRef> {
         if let Some(followers) = &mut self.followers {
             return followers.get_mut(&group_hash).map(std::mem::take).unwrap_or_default().into();
@@ -180,6 +181,7 @@ impl SendQueue {
         self.update_index();
         let mut offsets = Vec::new();
         let mut entry_number = self.last_number_by_hash.remove(&group_hash).unwrap_or(NO_ENTRY);
+        // The links lead backwards, and end below the indexed range: at `NO_ENTRY`, or at an entry that has left.
         while entry_number >= self.indexed_numbers.start {
             let offset = self.offset_of(entry_number);
             offsets.push(offset);
@@ -205,6 +207,7 @@ impl SendQueue {
         if self.indexed_numbers.is_empty() {
             self.drop_index();
         } else if self.last_number_by_hash.len() > 2 * self.entries.len() {
+            // Over half of the hashes are stale by now, which amortises the scan.
             self.last_number_by_hash.retain(|_, entry_number| *entry_number >= self.indexed_numbers.start);
         }
 

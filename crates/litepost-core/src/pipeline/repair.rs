@@ -11,6 +11,8 @@ use crate::{ClockReading, EventRef, Millis, Outcome, RetryHint};
 
 /// Least time between the first two early retries of a group; doubles with each one.
 const FIRST_INTERVAL_MS: i64 = 1_000;
+/// How often that interval doubles at most.
+const DOUBLINGS_MAX: u32 = 20;
 /// The most error codes that are kept until the driver takes them.
 const REPAIRS_MAX: usize = 16;
 
@@ -59,11 +61,12 @@ impl Pipeline {
             self.blocked.matching(|entry| free_retry_error_code(entry) == Some(error_code) && may_retry(entry));
 
         for group in groups {
-            self.blocked.update(&group, now, /* longest_ms */ 0, |entry| {
+            let requested_delay_ms = 0;
+            self.blocked.update(&group, now, requested_delay_ms, |entry| {
                 entry.row.next_attempt = entry.row.next_attempt.min(now.wall);
 
                 let early_retry = &mut entry.early;
-                let interval_ms = FIRST_INTERVAL_MS << early_retry.count.min(20);
+                let interval_ms = FIRST_INTERVAL_MS << early_retry.count.min(DOUBLINGS_MAX);
                 early_retry.not_before = Some(now.mono.plus(interval_ms));
                 early_retry.count = early_retry.count.saturating_add(1);
                 early_retry.follows_repair = true;

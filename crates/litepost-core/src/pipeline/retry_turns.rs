@@ -32,7 +32,8 @@ impl Pipeline {
         })
     }
 
-    /// Puts the deferred retries back into the slot's queue, with the later events of their groups. Returns the other events.
+    /// Handles the outcomes of a batch of retries. Where retries and new events take turns on a connection, puts the
+    /// deferred retries back into the slot's queue, with the later events of their groups. Returns the other events.
     pub(super) fn end_retry_turn(
         &mut self,
         slot_index: usize,
@@ -43,6 +44,7 @@ impl Pipeline {
         let has_outage = outcomes.iter().any(|outcome| matches!(outcome, Outcome::Unavailable(_)));
         let has_progress = has_rejection || outcomes.contains(&Outcome::Delivered);
         let answers = events.into_iter().zip(outcomes);
+        // Requeued events are sent again without a backoff, which is useful only if the destination makes progress.
         if !self.retries_in_turns || has_outage || !has_progress {
             return answers.collect();
         }

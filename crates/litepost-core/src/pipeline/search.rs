@@ -36,13 +36,14 @@ impl Pipeline {
         mode: SendMode,
         now: ClockReading,
     ) -> Option<EventRef> {
+        // The head is bypassed during the breaker's pause (an early probe), and after single events have failed.
         let sample_offset = if mode == SendMode::EarlyProbe || self.suspects.is_searching() {
             self.choose_sample_offset(slot_index, order, mode, now)
         } else {
             None
         };
 
-        // A suspect is sent alone, so that a failure can be attributed to it.
+        // A head that is suspected of causing the failures is sent alone, so that another one can be attributed to it.
         let head_event = self.slots[slot_index].events(order).front()?;
         let must_isolate_head = mode != SendMode::EarlyProbe
             && !self.suspects.is_empty()
@@ -71,16 +72,18 @@ impl Pipeline {
             return offsets.into_iter().min_by_key(|&offset| queue[offset].seq.0.abs_diff(suspects.last_delivered.0));
         }
 
-        // The newest group first, but not at every regular probe: all new groups may be failing.
-        let prefers_newest = mode != SendMode::Probe || suspects.rounds.is_multiple_of(2);
-        suspects.rounds = suspects.rounds.wrapping_add(u32::from(mode == SendMode::Probe));
+        // The newest group first, but only at every other regular probe: all new groups may be failing.
+        let regular_probe_count = suspects.rounds;
+        let prefers_newest = mode != SendMode::Probe || regular_probe_count.is_multiple_of(2);
+        suspects.rounds = regular_probe_count.wrapping_add(u32::from(mode == SendMode::Probe));
         if prefers_newest && queue[newest_offset].seq > suspects.newest_tried {
             suspects.newest_tried = queue[newest_offset].seq;
             return Some(newest_offset);
         }
 
-        // The last early probe is kept for a group that arrives during the breaker's pause.
-        if mode == SendMode::EarlyProbe && suspects.early_probes == 1 {
+        // Each pause of the breaker allows a few early probes. The last is kept for a group that arrives meanwhile.
+        let early_probes_left = suspects.early_probes;
+        if mode == SendMode::EarlyProbe && early_probes_left == 1 {
             return None;
         }
 
@@ -98,8 +101,8 @@ impl Pipeline {
         offsets.get(usize::try_from(index).unwrap_or_default()).copied()
     }
 
-    /// The offset of each group's first queued event, if it may be sent. Regular probes include suspects, because after
-    /// an outage every queued group may be one.
+    /// The offset of each group's first queued event, if it may be sent. A suspect is an event that has failed when
+    /// sent alone. Regular probes include suspects, because after an outage every queued group may begin with one.
     fn candidate_offsets(
         &self,
         slot_index: usize,
@@ -107,17 +110,17 @@ impl Pipeline {
         mode: SendMode,
         now: ClockReading,
     ) -> Vec<usize> {
-        // An early probe may also repeat a suspect whose own backoff is over.
+        // An early probe, which is sent during the breaker's pause, may repeat a suspect whose own backoff is over.
         let suspects_due_by = (mode == SendMode::EarlyProbe).then_some(now.mono);
         let mut seen_groups = HashSet::new();
         let mut is_candidate = |event: &EventRef| {
             let group_hash = self.grouping.hash(event);
             let is_first_of_group = seen_groups.insert(group_hash);
-            let is_known_to_fail = || order != DeliveryOrder::InOrder && self.was_set_aside(event);
+            let is_blocked_as_suspect = || order != DeliveryOrder::InOrder && self.was_set_aside(event);
 
             is_first_of_group
                 && (mode == SendMode::Probe || self.suspects.may_try(group_hash, event.seq, suspects_due_by))
-                && !is_known_to_fail()
+                && !is_blocked_as_suspect()
                 && not_sent_reason(event, order, &self.decisions, &self.applied, now).is_none()
         };
 

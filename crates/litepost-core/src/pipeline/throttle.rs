@@ -54,8 +54,8 @@ impl ThrottleState {
         self.debt = self.debt.saturating_sub(1);
     }
 
-    /// Counts a throttled request towards the debt at which early probes stop, unless its group was throttled recently.
-    /// `group_hash` is `None` for a whole batch.
+    /// Adds a throttled request to `debt`, the measure of recent throttling. A group that was throttled recently is not
+    /// counted again, because the limit may be its own. `group_hash` is `None` for a whole batch.
     fn add_debt(&mut self, group_hash: Option<u64>) {
         if group_hash.is_some_and(|hash| self.recent_groups.contains(&hash)) {
             return;
@@ -88,8 +88,10 @@ impl Pipeline {
         match (&delivery.events[..], delivery.order) {
             ([event], DeliveryOrder::OutOfOrder) => {
                 outcomes[0] = self.throttled_outcome(event, &outage.message, outage.retry_after_ms);
-                let is_known_to_fail = self.was_set_aside(event);
-                if is_known_to_fail && *self.breaker.health() == LaneHealth::Closed {
+
+                // If the group keeps failing while the destination is healthy, the event is to blame.
+                let was_already_unavailable = self.was_set_aside(event);
+                if was_already_unavailable && *self.breaker.health() == LaneHealth::Closed {
                     return BreakerEffect::Event;
                 }
 
@@ -109,13 +111,14 @@ impl Pipeline {
                 if !self.throttle.batches.contains(&(slot_index, order)) {
                     self.throttle.batches.push((slot_index, order));
                 }
-                self.throttle.add_debt(None);
+                let no_single_group = None;
+                self.throttle.add_debt(no_single_group);
             }
         }
         self.suspects.throttled(is_probe);
 
-        // Early probes of other groups show whether the rate limit applies to the whole destination. If too many
-        // requests were throttled lately, they wait for the breaker's regular probe.
+        // Early probes send untried groups during the breaker's pause, to learn whether the rate limit applies to the
+        // whole destination. If too many requests were throttled lately (`debt`), they wait for the regular probe.
         if !self.throttle.has_granted_probes {
             self.throttle.has_granted_probes = is_probe || self.throttle.debt < DEBT_MAX;
             self.suspects.early_probes = if self.throttle.has_granted_probes { EARLY_PROBES_PER_ANSWER } else { 0 };
@@ -125,20 +128,21 @@ impl Pipeline {
         breaker_effect
     }
 
-    /// The rejection that blocks a throttled event's group without costing an attempt. The delay starts as short as the
-    /// breaker's, because rate limits are often brief.
+    /// The rejection for a throttled event: a hold, which blocks its group without costing an attempt. The delay starts
+    /// as short as the breaker's, because rate limits are often brief, and grows with each hold.
     fn throttled_outcome(&self, event: &EventRef, message: &str, retry_after_ms: Option<i64>) -> Outcome {
-        let free_rejection_count = self.blocked.get(&self.group_of(event)).map_or(0, |entry| entry.holds);
+        let hold_count = self.blocked.get(&self.group_of(event)).map_or(0, |entry| entry.holds);
         let backoff = BreakerPolicy { cap_ms: self.config.retry.longest_ms(), ..self.config.breaker };
         let max_jitter = 1.0;
-        let delay_ms = backoff.pause_ms(free_rejection_count.saturating_add(1), retry_after_ms, max_jitter).max(1);
+        let delay_ms = backoff.pause_ms(hold_count.saturating_add(1), retry_after_ms, max_jitter).max(1);
 
-        Outcome::Rejected(Rejection { retry_after_ms: Some(delay_ms), ..Rejection::hold(UNANSWERED, message) })
+        let error_code = UNANSWERED;
+        Outcome::Rejected(Rejection { retry_after_ms: Some(delay_ms), ..Rejection::hold(error_code, message) })
     }
 
     /// Called after each answer. When a probe has closed the breaker, blocks the groups of the throttled events that
-    /// must still wait. After an early probe it blocks all of them, because the rate limit is then specific to those
-    /// groups.
+    /// must still wait. An early probe is another group's event, sent during the breaker's pause. Its success shows
+    /// that the rate limit is specific to the throttled groups, so all of them are blocked then.
     pub(super) fn block_throttled_groups(&mut self, was_early_probe: bool, now: ClockReading) {
         if *self.breaker.health() != LaneHealth::Closed {
             return;

@@ -16,6 +16,7 @@ impl Pipeline {
     #[doc(hidden)]
     pub fn dispatch_per_event(&mut self, workers: usize) {
         self.workers = Some(workers.max(1));
+        // Calls are independent: retries need not alternate with new events, and a probe need not wait for a hung one.
         self.retries_in_turns = false;
         self.may_defer_all = true;
         self.breaker.overlaps_probes = true;
@@ -69,8 +70,8 @@ impl Pipeline {
         deliveries.find(|delivery| delivery.id == id).map_or(&[], |delivery| &delivery.events)
     }
 
-    /// The calls in flight whose groups have a backlog, with their indices. Empty unless a worker is idle because such
-    /// backlogs keep the lane from reading the log.
+    /// The calls in flight whose groups have a backlog (followers that wait for the call), with their indices. Empty
+    /// unless such backlogs keep a worker idle by pausing reads, and may be moved out of the buffer.
     fn backlogged_calls(&self) -> impl Iterator<Item = (usize, &SentBatch)> {
         // All workers share one slot.
         let slot = &self.slots[0];
@@ -102,10 +103,12 @@ impl Pipeline {
             let event = self.slots[0].in_flight[call_index].events[0].clone();
             let group = self.group_of(&event);
             let group_hash = self.grouping.hash(&event);
+            // Blocked events are sent from the `due` queue. The reservation makes them wait there for this call.
             if self.blocked.get(&group).is_some() || !self.slots[0].due.try_reserve_group(group_hash) {
                 continue;
             }
 
+            // Nothing has failed, so the group starts as `Releasing`: its events are sent in order, without backoff.
             let row = BlockedGroup {
                 first: event.seq,
                 waiting: 1,
@@ -119,13 +122,14 @@ impl Pipeline {
             let max_delay_ms = self.config.retry.longest_ms();
             self.blocked.add(&group, row, Some(event.seq), now, max_delay_ms);
 
-            // The event stays in flight, so the window gets back the bytes that `leave_queue` subtracts.
+            // The event stays in flight (`travelling`), so the window gets back the bytes that `leave_queue` subtracts.
             self.blocked.update(&group, now, max_delay_ms, |entry| entry.travelling = 1);
             self.slots[0].in_flight[call_index].order = DeliveryOrder::OutOfOrder;
             self.leave_queue(&event);
             self.window += event.weight();
             self.mark_passed(event.seq);
 
+            // The queued backlog joins the blocked group (its "line").
             self.move_to_blocked_line(/* slot */ 0, group_hash, now);
             self.slots[0].queue.advance_group(group_hash);
 
