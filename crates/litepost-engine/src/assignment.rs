@@ -93,7 +93,7 @@ impl AssignmentTracker {
     }
 
     /// Notes that the relay has registered under the stored assignment: the configured one, unless its change is
-    /// postponed.
+    /// postponed. Either way, it forgets what it has observed of the lanes' use so far.
     pub(crate) fn mark_joined(&mut self) {
         if self.interim_assignment.is_some() {
             self.usage = LaneUsage::default();
@@ -137,7 +137,7 @@ impl AssignmentTracker {
 
         let was_never_seen_in_use = unused_for.is_some() && *heartbeat_changes == 0;
         let is_abandoned = *unused_for >= Some(TAKE_BACK_AFTER) && !self.is_paused();
-        let may_try_handler = self.handler_starts.as_ref().is_none_or(HandlerStarts::is_trial_due);
+        let is_handler_backoff_over = self.handler_starts.as_ref().is_none_or(HandlerStarts::is_trial_due);
         let is_held = lanes.iter().any(LanePosition::is_held);
 
         // Holders are asked only after a start or reload, so relays with different configurations do not alternate.
@@ -145,10 +145,11 @@ impl AssignmentTracker {
             AssignmentPhase::New if is_abandoned || was_never_seen_in_use => {
                 (AssignmentPhase::New, AssignmentStep::TakeUnused)
             }
-            AssignmentPhase::New if is_held && may_ask_holders && may_try_handler => {
+            AssignmentPhase::New if is_held && may_ask_holders && is_handler_backoff_over => {
                 (AssignmentPhase::New, AssignmentStep::AskHolders)
             }
             AssignmentPhase::New => (AssignmentPhase::New, AssignmentStep::StandBy),
+            // This relay has begun to change the abandoned lanes, so it may finish that.
             AssignmentPhase::TakingBack if is_change_unfinished => {
                 (AssignmentPhase::TakingBack, AssignmentStep::TakeUnused)
             }
@@ -174,7 +175,7 @@ impl AssignmentTracker {
     }
 
     /// Whether a drain should wait for the lanes, because no other relay is known to serve them. `final_drain_timeout`
-    /// is [`crate::DispatcherSettings::final_drain`].
+    /// is set only in the final drain, which ends `litepost run -- COMMAND`.
     pub(crate) fn may_become_unused(&self, final_drain_timeout: Option<Duration>) -> bool {
         // A final drain also gives up on a holder that runs on this machine, or whose lease outlasts the drain.
         let is_served = |position: &LanePosition| {
@@ -185,7 +186,7 @@ impl AssignmentTracker {
                 || final_drain_timeout.is_some_and(|timeout| runs_here || lease_duration >= timeout)
         };
 
-        // A relay that stops releases each lane once. More changes than that show that it is alive.
+        // A relay that stops changes each lane's heartbeat once, by releasing it. More changes show that it is alive.
         let holder_may_have_stopped = self.usage.heartbeat_changes as usize <= self.usage.lanes.len();
         let is_in_use = self.usage.lanes.iter().any(|position| position.is_held() && is_served(position));
         self.refusal.is_none() && !self.is_paused() && holder_may_have_stopped && !is_in_use

@@ -59,6 +59,7 @@ impl TopicCoverage {
             filters_by_headers: !destination.pipeline.headers.matches(None),
         });
 
+        // Only the filters are used, and they do not depend on this flag.
         let is_table_file = false;
         let configured_destinations = filters_of(destinations, is_table_file);
         let filters = configured_destinations.iter().map(|destination| destination.routing.clone());

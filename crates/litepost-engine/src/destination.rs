@@ -40,20 +40,23 @@ impl DestinationConfig {
     /// Delivers through `factory` instead of the configured type, and keeps all other settings. A reload then restarts the
     /// destination, because nothing shows whether the factory has changed.
     pub fn set_factory(&mut self, factory: Arc<dyn SinkFactory>) {
+        // For a sink that reads ahead, each delivery lists the events that are likely to follow it.
         self.pipeline.names_upcoming = factory.reads_ahead();
+
+        // `receiver` and `settings` are hashes of the configuration, which does not describe the new factory.
         self.factory = ExtraSettings::attach(factory, |extra| {
             *extra = self.factory.extra_settings();
-            // The configured address no longer says where events go.
             extra.receiver = None;
         });
         self.settings = None;
     }
 
     /// Whether the two deliver in the same way. `start` is not compared directly: it matters only for a new
-    /// destination, and as part of the receiver's hash.
+    /// destination, and as part of the receiver's hash, which covers a sink's type, `start` and address.
     #[doc(hidden)]
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
+        // `settings` is a hash of the settings that the factory was built from, if they are known.
         let has_same_fingerprint = self.settings.is_some() && self.settings == other.settings;
         let has_same_factory = Arc::ptr_eq(&self.factory, &other.factory) || has_same_fingerprint;
         let limits_of =
@@ -95,6 +98,7 @@ pub fn pipeline_of(destination: &DestinationConfig, lane: Lane, max_pending: Opt
         lane,
         watermark: needs_watermark,
         batch_events: configured_pipeline.batch_events.saturating_mul(batches_per_delivery).min(events_per_second),
+        // A destination that stores its position (a watermark) must receive the batches in order.
         concurrency: if needs_watermark { 1 } else { configured_pipeline.concurrency },
         ..configured_pipeline.clone()
     };

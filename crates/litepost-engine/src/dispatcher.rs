@@ -214,6 +214,7 @@ impl<'a> Dispatcher<'a> {
     /// After [`Dispatcher::drain`], runs the selected destinations once more.
     pub async fn drain_again(&mut self, is_selected: impl Fn(&str) -> bool + Send) {
         self.ready_to_start = self.register_missing().await;
+        // This takes `self.ready_to_start`, after updating it if a lane change was in progress.
         let mut ready_to_start = self.finish_reassignments().await;
         ready_to_start.retain(|destination| is_selected(&destination.name));
 
@@ -257,8 +258,10 @@ impl<'a> Dispatcher<'a> {
             .retain(|old_config| update.destinations.iter().any(|new_config| new_config.is_same(old_config)));
         self.updates.apply(update, self.destinations);
 
+        // Destinations whose registration was refused get another attempt.
         self.tasks.failed.clear();
-        self.open_outbox.coverage.set(self.destinations);
+        let routed_topics = &self.open_outbox.coverage;
+        routed_topics.set(self.destinations);
         self.tasks.stop_unwanted(self.destinations);
         self.filters.send_replace(filters_of(self.destinations, self.settings.is_table_file));
     }
@@ -298,6 +301,7 @@ impl<'a> Dispatcher<'a> {
             .interim_assignment
             .map(|assignment| interim_settings(&destination, assignment));
 
+        // Once the change becomes possible, a background task stops the lanes, so that the dispatcher can make it.
         let mut postponement = JoinSet::new();
         if interim_config.is_some() && !self.settings.until_idle {
             let change = AssignmentChange::new(self.open_outbox, &destination);
@@ -309,7 +313,8 @@ impl<'a> Dispatcher<'a> {
         let count = effective_config.lanes.max(1);
         for index in 0..count {
             let mut task = self.build_lane_task(effective_config, Lane { index, count }, shared.clone(), stop.clone());
-            // A backoff is kept between turns for as long as the configured settings stay the same.
+            // A backoff is kept between turns while the settings stay the same. Compare the configured settings for
+            // that, not the interim ones with which the task was built.
             task.turns = LaneTurns::new(&self.settings.memory, &destination, index, self.updates.sleeps);
 
             let task_id = self.tasks.lanes.spawn(task.run().in_current_span()).id();
@@ -330,6 +335,7 @@ impl<'a> Dispatcher<'a> {
 
         for destination in &self.destinations.clone() {
             let name = &destination.name;
+            // `misses` is true unless the destination is running, is being reassigned, or was refused.
             let needs_registration = self.tasks.misses(name)
                 && !self.deferred_registrations.iter().any(|registration| registration.destination.name == *name);
             if !needs_registration {
@@ -350,6 +356,7 @@ impl<'a> Dispatcher<'a> {
                     self.change_lanes(destination, asks_holders);
                 }
                 Ok(RegistrationOutcome::Refused(error)) => self.tasks.fail(destination, &error),
+                // An operator has removed it from the outbox. Registering it again would repeat its events.
                 Ok(RegistrationOutcome::Forgotten) => {
                     self.retry_later(destination, FORGOTTEN_ERROR, &previous_deferrals);
                 }
@@ -389,9 +396,11 @@ impl<'a> Dispatcher<'a> {
             let Some(destination) = unstarted_destinations().find(|destination| *destination.name == *rename.to) else {
                 continue;
             };
+            // The outbox lacks the new name, which must not be mistaken for a removal by an operator.
             self.registered_before.retain(|config| config.name != destination.name);
 
-            // This relay's own lanes must first stop under the old name.
+            // This relay's own lanes must first stop under the old name. `lease_may_expire` makes a drain wait for
+            // that.
             if self.tasks.is_active(&rename.from) {
                 self.deferred_registrations.push(DeferredRegistration {
                     destination: destination.clone(),
@@ -488,7 +497,8 @@ impl<'a> Dispatcher<'a> {
         let AssignmentTracker { usage, handler_starts, .. } = self.assignment_tracker(destination);
         let stop = self.settings.stop.clone();
 
-        // A relay may ask for a handler's lanes only after its own handler has started.
+        // If the destination is a handler program, start it once as a trial, so that a relay whose handler cannot start
+        // does not take the lanes from another.
         let trial = handler_starts.filter(|_| asks_holders).map(|starts| {
             let task =
                 self.build_lane_task(destination, Lane::ONLY, SharedLaneState::new(destination), stop.child_token());
@@ -563,6 +573,7 @@ impl<'a> Dispatcher<'a> {
         }
 
         LaneTask {
+            // Counts the attempts to adopt a copied or restored outbox.
             adoptions: 0.into(),
             outbox: Arc::clone(&self.open_outbox.outbox),
             destination: Arc::clone(&destination.name),
@@ -574,6 +585,7 @@ impl<'a> Dispatcher<'a> {
             batch_events: destination.pipeline.batch_events,
             has_max_pending: self.settings.max_pending.is_some(),
             pace: self.polling_policy(destination),
+            // Receives the error codes from which the destination's other lanes have recovered.
             repairs: shared.repairs.subscribe().into(),
             shared,
             claim: LeaseClaim {
@@ -589,6 +601,7 @@ impl<'a> Dispatcher<'a> {
             final_drain: self.settings.final_drain,
             on_copy: self.settings.on_copy,
             meter: LaneMetrics::new(&destination.name, lane),
+            // The lane's heartbeat, for the watchdog.
             beat: self.settings.pulse.lane(&destination.name),
             table_gate: self.table_gates.as_ref().and_then(|gate_for| gate_for(destination, lane.index)),
             turns: LaneTurns::new(&self.settings.memory, destination, lane.index, self.updates.sleeps),

@@ -42,9 +42,11 @@ impl HeldLeases {
         let Some(entry) = self.0.iter_mut().find(|entry| is_same_lease(&entry.lease)) else { return Ok(None) };
         entry.requested_at = now;
 
+        let renewal_interval_ms = lease.lease_ms / 3;
+        let max_reuse_ms = lease.lease_ms / 4;
         // A lane that renews at fixed ticks would ask again at once if it got a time before the current tick.
         let is_recent = |renewed_at| {
-            now.since(renewed_at) < lease.lease_ms / 4 && now < clock::next_tick(renewed_at, lease.lease_ms / 3)
+            now.since(renewed_at) < max_reuse_ms && now < clock::next_tick(renewed_at, renewal_interval_ms)
         };
         if entry.renewed_at.is_some_and(is_recent) {
             return Ok(entry.renewed_at);

@@ -68,7 +68,7 @@ impl RememberedOutage {
     }
 
     /// Discards the backoff, if there is one, so that the next attempt is due now.
-    fn end_pause(&mut self) {
+    fn end_backoff(&mut self) {
         if self.backoff.take().is_some() {
             self.woken_at = Some(clock::mono());
         }
@@ -150,8 +150,10 @@ impl LaneMemory {
     }
 
     /// Returns the configured `routes` without the new lane assignments that this relay is waiting to apply, because
-    /// they are postponed or it stands by. If those made it open the file, two relays would keep changing an idle one.
-    /// Blocks.
+    /// they are postponed or it stands by for another relay. Blocks.
+    ///
+    /// A closed file is opened if its stored routes differ from the result. Without this step, two relays with
+    /// different assignments would keep opening an idle file to undo each other's change.
     pub fn without_standby(
         &self,
         store: &dyn LaneWrite,
@@ -177,25 +179,27 @@ impl LaneMemory {
         Ok(routes)
     }
 
-    /// Ends the pauses of the destinations whose settings have changed.
+    /// Ends the backoff of the unavailable destinations whose settings have changed, so that they are retried at once.
     pub fn follow(&self, destinations: &[DestinationConfig]) {
         for (_, outage) in &mut self.lock_state().outages {
             if !destinations.iter().any(|destination| destination.is_same(&outage.settings)) {
-                outage.end_pause();
+                outage.end_backoff();
             }
         }
     }
 
-    /// Ends a destination's pause after an operator's command, and notes new events that may be sent during a pause. Blocks.
+    /// Makes an unavailable destination's next attempt due now if an operator has run a command for it, which ends its
+    /// backoff, or if it has new events that may be sent during the backoff. `head` is the log's newest position.
+    /// Blocks.
     pub fn refresh(&self, store: &dyn LaneWrite, head: Seq) -> Result<(), StoreError> {
         for ((destination, _), outage) in &mut self.lock_state().outages {
             let has_new_command = store.last_operation(destination)? != outage.last_operation;
             let has_new_events = head > outage.head;
-            let may_send_during_pause = outage.backoff.as_ref().is_some_and(PipelineBackoff::has_early_probes);
+            let may_send_during_backoff = outage.backoff.as_ref().is_some_and(PipelineBackoff::has_early_probes);
 
             if has_new_command {
-                outage.end_pause();
-            } else if has_new_events && may_send_during_pause {
+                outage.end_backoff();
+            } else if has_new_events && may_send_during_backoff {
                 outage.woken_at.get_or_insert(clock::mono());
             }
         }
@@ -264,14 +268,15 @@ impl LaneMemory {
         self.lock_state().outages.push((lane, outage));
     }
 
-    /// Removes and returns the lane's remembered outage; `None` if it has none, or its pause was ended. The pause is
-    /// extended if the lanes may not retry for now.
+    /// Removes and returns the outage that the lane had in its last turn; `None` if it had none, or its backoff was
+    /// ended. The backoff is extended if this turn may not retry unavailable destinations.
     pub(crate) fn take_outage(&self, lane: &LaneId) -> Option<RememberedOutage> {
         let mut state = self.lock_state();
         let index = state.outages.iter().position(|(lane_id, _)| lane_id == lane)?;
         let (_, mut outage) = state.outages.swap_remove(index);
 
-        let earliest_retry = if state.may_retry { Millis(0) } else { clock::mono().plus(RETRY_POSTPONEMENT_MS) };
+        let any_time = Millis(0);
+        let earliest_retry = if state.may_retry { any_time } else { clock::mono().plus(RETRY_POSTPONEMENT_MS) };
         let pause_end = outage.times.paused_until.max(earliest_retry);
         outage.backoff.as_mut()?.set_until(pause_end);
         Some(outage)

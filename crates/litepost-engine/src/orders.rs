@@ -68,7 +68,8 @@ impl DestinationUpdates {
 
     /// Replaces `destinations` with those of `update`, and queues its requester for an answer.
     pub fn apply(&mut self, mut update: DestinationUpdate, destinations: &mut Vec<DestinationConfig>) {
-        // A destination that is not registered yet keeps the start that it was given.
+        // An earlier `start = "now"` may have been pinned to a time. Pinning it again would skip the events since then,
+        // if the outbox has not registered the destination yet.
         for destination in update.destinations.iter_mut().filter(|destination| destination.start == StartPosition::Now)
         {
             let previous_config = destinations.iter().find(|config| config.name == destination.name);

@@ -90,8 +90,8 @@ pub(crate) async fn flush_and_read(context: &SinkContext) -> Result<OutOfOrderRe
     })
 }
 
-/// Writes those `transactions` to the outbox that `record` lacks. Returns the stamp that the lane must write first
-/// after a recovery, if any ([`OutOfOrderRecord::due_stamp`]).
+/// Writes to the outbox those of the ledger's `transactions` that `record` lacks. Each is identified by a stamp.
+/// Returns the stamp that marks the last recovery of lost data, if no lane has written it to the ledger yet.
 pub(crate) async fn record_missing_transactions(
     context: &SinkContext,
     record: &OutOfOrderRecord,

@@ -172,6 +172,7 @@ impl LaneTransform {
                 }
             };
 
+            // An error message is stored and logged, so its length is limited.
             outcome.shorten();
             withheld_events.push(WithheldEvent { index, seq: event.seq, group, outcome, is_at_destination });
         }
@@ -181,10 +182,12 @@ impl LaneTransform {
 }
 
 impl WithheldEvents {
+    /// Withholds all `events` from the destination, with the same failed `outcome`.
     fn withhold_all(events: &[EventRef], outcome: &Outcome) -> Self {
         let withhold = |(index, event): (usize, &EventRef)| WithheldEvent {
             index,
             seq: event.seq,
+            // The group is read only for events that `where` has left out.
             group: 0,
             outcome: outcome.clone(),
             is_at_destination: false,

@@ -70,7 +70,8 @@ impl InheritedVerdicts {
     /// The positions of those `events` that the outbox records as left out by the `where` filter.
     pub(crate) async fn left_out_among(&self, events: &[EventRef]) -> Result<BTreeSet<Seq>, WriteError> {
         let mut cached_ranges = self.cached_ranges.lock().await;
-        // A verdict after a destination's watermark can be withdrawn, so the cache then lasts for only one call.
+        // If the destination stores its position (a watermark), a left-out event after it may still be selected, which
+        // changes the record. The cache then lasts for only one call.
         if self.has_watermark || cached_ranges.len() > CACHED_RANGES_MAX {
             cached_ranges.clear();
         }

@@ -45,10 +45,12 @@ impl WithdrawnSinks {
             usage.observe(store, lanes.to_vec())?;
 
             let min_unused_ms = lanes.iter().map(|position| position.lease_ms).fold(UNUSED_MS_MIN, i64::max);
+            // `unused_for` is `None` while a lane is in use, which is less than any `Some`.
             if usage.unused_for < Some(Duration::from_millis(min_unused_ms.unsigned_abs())) {
                 continue;
             }
 
+            // An unfinished move suspends all pruning, so it is cancelled if it has given the sink no event.
             if withdraw_empty_change(store.stored(), destination, lanes)? {
                 tracing::warn!(destination, "withdrew the unfinished move to a removed destination");
                 has_released = true;
@@ -72,6 +74,7 @@ fn end_lease(store: &mut dyn LaneWrite, position: &LanePosition) -> Result<bool,
         holder_json: HolderInfo::current().to_json(),
         lease_ms: position.lease_ms,
     };
+    // The store compares only the token and the beat.
     let expired_heartbeat = LeaseHeartbeat {
         token: position.token,
         beat: position.beat,
@@ -88,9 +91,11 @@ fn end_lease(store: &mut dyn LaneWrite, position: &LanePosition) -> Result<bool,
                 "ended the expired lease of a removed destination"
             );
 
-            // This keeps the filter, and notes that a SQL sink may have applied statements past its cursor.
+            // Without a configuration, `set_routing` keeps the filter. It notes that a SQL sink may have applied
+            // statements past its cursor.
+            let configured_destinations = &[];
             let ledger_is_read = false;
-            store.set_routing(&lease, &[], ledger_is_read, clock::wall())?;
+            store.set_routing(&lease, configured_destinations, ledger_is_read, clock::wall())?;
             store.release(&lease)
         }
         // Delete the handover request. A requester that is alive asks again.

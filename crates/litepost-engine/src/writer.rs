@@ -85,7 +85,8 @@ impl WriterHandle {
         self.call_worker(|worker| call(worker.connection.lanes())).await
     }
 
-    /// Writes the lane's `unrecorded` outcomes and then its `settlement`, and waits for the commit.
+    /// Writes the lane's `unrecorded` out-of-order transactions and filter verdicts, then its `settlement`, and waits
+    /// for the commit.
     pub(crate) async fn settle(
         &self,
         lease: Lease,
@@ -150,6 +151,7 @@ impl WriterHandle {
         }
     }
 
+    /// Stops renewing the lease and gives its lane back. Returns false if the lease was already lost.
     pub(crate) async fn release(&self, lease: Lease) -> Result<bool, WriteError> {
         self.call_worker(move |worker| {
             worker.held_leases.remove(&lease);
@@ -169,7 +171,7 @@ impl WriterHandle {
         });
     }
 
-    /// Replaces the description of a lease's holder. Does not wait.
+    /// Replaces the JSON description of a lease's holder, which says whether its handler can start. Does not wait.
     pub(crate) fn describe_holder(&self, lease: Lease, holder: String, on_error: impl FnOnce() + Send + 'static) {
         self.queue_call(move |worker| {
             if let Err(error) = worker.connection.lanes().describe_holder(&lease, &holder) {
@@ -179,8 +181,8 @@ impl WriterHandle {
         });
     }
 
-    /// Records that a destination contradicts the outbox in `epoch`, so that the next adoption begins a later epoch.
-    /// Does not wait; each refused connection reports it again.
+    /// Records that a destination's records of `epoch` contradict the outbox, so that the next adoption (as by
+    /// `litepost adopt`) begins a later epoch. Does not wait; each refused connection reports it again.
     pub(crate) fn record_dispute(&self, epoch: i64) {
         self.queue_call(move |worker| {
             if let Err(error) = worker.connection.lanes().record_dispute(epoch) {
@@ -316,12 +318,13 @@ impl WriterWorker {
 
         loop {
             if clock::mono() >= maintain_at {
-                // Housekeeping writes receipts and prunes. The pause after a round lets other writers use the outbox.
+                // `keep_if_due` writes receipts and prunes. The pause after a round lets other writers use the outbox.
                 let has_more_housekeeping = self.housekeeping.keep_if_due(&mut *self.connection);
                 let has_more_maintenance = self.connection.maintain(has_more_housekeeping);
                 let has_more_work = has_more_maintenance || has_more_housekeeping;
                 let pause = if has_more_work { self.housekeeping.rest() } else { IDLE_MAINTENANCE_INTERVAL };
-                maintain_at = clock::mono().plus(i64::try_from(pause.as_millis()).unwrap_or(1_000));
+                let fallback_pause_ms = 1_000;
+                maintain_at = clock::mono().plus(i64::try_from(pause.as_millis()).unwrap_or(fallback_pause_ms));
             }
 
             let wait_ms = u64::try_from(maintain_at.since(clock::mono())).unwrap_or(0);

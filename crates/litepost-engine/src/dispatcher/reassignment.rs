@@ -48,6 +48,7 @@ impl ReassignmentTask {
         self.memory.with_assignment(&self.destination, |tracker| tracker.usage = LaneUsage::default());
 
         let destination = &self.destination.name;
+        // Unless the lanes were found unused, their holders are asked to hand them over.
         let asks_holders = self.unused_lanes.is_none();
         if asks_holders {
             tracing::info!(target: LOG_TARGET, %destination, "changing the lanes; all of them wait until the running calls have finished");
@@ -61,12 +62,12 @@ impl ReassignmentTask {
         };
 
         match change_handle.await.unwrap_or_else(panic_to_error) {
-            Ok(LaneChangeReport { from, to, reordered, .. }) => {
+            Ok(LaneChangeReport { from: old_lane_count, to: new_lane_count, reordered, .. }) => {
                 self.memory.with_assignment(&self.destination, AssignmentTracker::mark_applied);
                 // Nothing differs if another relay has made the change, or if an interrupted one was undone.
-                if from != to || reordered {
+                if old_lane_count != new_lane_count || reordered {
                     let new_assignment = configured_assignment_of(&self.destination);
-                    tracing::info!(target: LOG_TARGET, %destination, from, to, ordering = new_assignment.ordering.as_str(), priority = new_assignment.priority.to_text(), "reassigned lanes");
+                    tracing::info!(target: LOG_TARGET, %destination, from = old_lane_count, to = new_lane_count, ordering = new_assignment.ordering.as_str(), priority = new_assignment.priority.to_text(), "reassigned lanes");
                 }
             }
             // An event was blocked during the handover. The next registration finds that.
@@ -108,7 +109,8 @@ impl ReassignmentTask {
         !error.is_transient() && !matches!(error, StoreError::LaneHeld { .. }) && !self.stop.is_cancelled()
     }
 
-    /// Stores a refusal, so that `litepost status` and the dashboard show it too. Blocks.
+    /// Stores a permanent refusal to change the lanes, so that `litepost status` and the dashboard show it too. A
+    /// change that blocked events only postpone does not stall the destination. Blocks.
     fn store_refusal(&self, error: &StoreError) {
         if self.is_refusal(error) && !is_postponement(error) {
             let write_result = self

@@ -37,14 +37,19 @@ impl RegistrationRequest {
 
         let is_registered = !lanes.is_empty();
         if self.was_registered && !is_registered {
+            // An operator has run `litepost forget`. Registering the destination again would repeat its events.
             return Ok(RegistrationOutcome::Forgotten);
         }
 
-        let may_ask_holders = !self.is_drain && !is_served_with_other_filter(store.stored(), &self.configured, &lanes)?;
+        // Changing the assignment may need other relays to hand over their lanes. A drain never requests that, and
+        // neither does a relay whose filter differs from that of a working holder.
+        let may_request_handover =
+            !self.is_drain && !is_served_with_other_filter(store.stored(), &self.configured, &lanes)?;
         self.tracker.usage.observe(store, lanes)?;
-        let step = self.tracker.next_step(may_ask_holders);
+        let step = self.tracker.next_step(may_request_handover);
 
         if step == AssignmentStep::Join {
+            // While blocked events postpone the configured assignment, the stored one applies in the interim.
             let configured_assignment = &self.tracker.configured_assignment;
             let assignment = self.tracker.interim_assignment.as_ref().unwrap_or(configured_assignment);
             let result = store.register(name, assignment.clone(), *start).and_then(|()| {

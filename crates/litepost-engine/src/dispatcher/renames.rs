@@ -54,7 +54,7 @@ impl RenameWatches {
         let defer = |reason, lease_may_expire| {
             Some(DeferredRegistration { destination: destination.clone(), reason, lease_may_expire })
         };
-        let defer_failed = |error| defer(DrainOutcome::Failed { error }, false);
+        let defer_failed = |error| defer(DrainOutcome::Failed { error }, /* lease_may_expire */ false);
 
         match self.find_remaining_holder((open_outbox, settings), destination, &rename.from).await {
             Ok(None) => {}
@@ -83,7 +83,7 @@ impl RenameWatches {
                 let lease_may_expire = false;
                 return defer(DrainOutcome::HeldElsewhere { by: holder }, lease_may_expire);
             }
-            // As a new sink, it still skips the events that its receiver has settled.
+            // It is registered as a new destination instead, and still skips the events settled under the old name.
             Ok(Err(error @ StoreError::Refused { .. })) => {
                 tracing::warn!(%from, %to, %error, "cannot rename the destination; the new one takes its topics over");
             }
@@ -122,13 +122,15 @@ impl RenameWatches {
             match watch.ask(&writer, old_name, position.lane, &claim, may_request_handover).await? {
                 AcquireOutcome::Granted(lease) => drop(writer.release(lease).await?),
                 AcquireOutcome::Held { by: holder, .. } => {
-                    // A final drain also gives up on a holder that runs here, or whose lease outlasts the drain.
+                    // The drain that ends `run -- COMMAND` also counts a lane as served if its holder runs on this
+                    // machine, or its lease outlasts the drain.
                     let lease_may_expire = !watch.has_seen_renewal() && !watch.is_served(settings.final_drain);
                     remaining_holder = Some((holder, lease_may_expire));
                     if !lease_may_expire {
                         return Ok(remaining_holder);
                     }
                 }
+                // The lane is reserved for somebody else, or paused. Neither answer names a holder.
                 AcquireOutcome::Wanted | AcquireOutcome::Paused => {}
             }
         }
@@ -136,7 +138,8 @@ impl RenameWatches {
     }
 }
 
-/// Logs how many older events each of the sinks `names` will receive. It may read the whole log, so it has its own connection.
+/// Logs how many older events, which some lane has already passed, each of the new or changed sinks `names` will
+/// receive. It may read the whole log, so it has its own connection.
 pub(super) async fn log_older_events(
     open_outbox: &OpenOutbox,
     filters: Arc<[ConfiguredDestination]>,
@@ -157,6 +160,6 @@ pub(super) async fn log_older_events(
             }
         }
         Ok(Err(error)) => tracing::warn!(%database, %error, "cannot count the older events of a changed destination"),
-        Err(_) => {}
+        Err(_join_error) => {}
     }
 }

@@ -18,7 +18,7 @@ use crate::log_scope::in_current_span;
 const ADOPTIONS_MAX: u32 = 32;
 
 /// An adoption raises a lane's token by one, and so does the next lease.
-const TOKENS_TO_FIRST_LEASE: i64 = 2;
+const TOKEN_INCREMENTS_UNTIL_FIRST_LEASE: i64 = 2;
 
 impl LaneTask {
     /// Whether the relay adopts the outbox (starts a new epoch) by itself after delivery has stopped for `reason`.
@@ -26,8 +26,9 @@ impl LaneTask {
     pub(super) fn should_adopt(&self, reason: StopReason, lease: &Lease, lineage: Option<&OutboxLineage>) -> bool {
         let previous_epoch_end = lineage.and_then(|lineage| lineage.ends.last());
         let is_first_lease_of_epoch = previous_epoch_end.is_some_and(|epoch_end| {
-            let last_token = epoch_end.lanes.get(lease.lane as usize).map_or(Some(0), |lane| lane.token);
-            last_token.is_some_and(|last_token| lease.token <= last_token + TOKENS_TO_FIRST_LEASE)
+            // A lane that did not exist then counts from 0. Releases up to 0.1.2 recorded no token.
+            let token_at_epoch_end = epoch_end.lanes.get(lease.lane as usize).map_or(Some(0), |lane| lane.token);
+            token_at_epoch_end.is_some_and(|token| lease.token <= token + TOKEN_INCREMENTS_UNTIL_FIRST_LEASE)
         });
 
         let reason_allows_adoption = match reason {
@@ -47,7 +48,8 @@ impl LaneTask {
         !self.factory.is_exclusive() && self.should_adopt(StopReason::OutboxBehind, lease, Some(lineage))
     }
 
-    /// Releases the lane, and starts a new epoch unless another lane does so first.
+    /// Releases the lane, and adopts the outbox (starts a new epoch) unless another lane does so first. `error` is the
+    /// message with which delivery has stopped.
     pub(super) async fn adopt(&self, lease: Lease, error: &str) {
         self.adoptions.fetch_add(1, Ordering::Relaxed);
         let cause = DeliveryStop::read(error).map_or(error, |stop| stop.cause).to_owned();
@@ -57,6 +59,7 @@ impl LaneTask {
         let stop = self.stop.clone();
         let attribution = AuditAttribution { actor: "relay".into(), reason: Some(format!("{destination}: {cause}")) };
         let open_operator = move || {
+            // Adoption takes all lanes, so the operator must wait long enough for a dead holder's lease to expire.
             let operator = Operator::open(outbox.store(), attribution)?.outlast_leases(&destination)?;
             let epoch = operator.read(|state| state.identity())?.epoch;
             let cancellable_operator = operator.until(move || stop.is_cancelled());

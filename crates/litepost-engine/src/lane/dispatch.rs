@@ -57,7 +57,7 @@ pub(super) fn configure_pipeline(task: &LaneTask, pipeline: &mut Pipeline) -> (u
         pipeline.bisect_failed_batches(timeout_ms);
         call_settings = Some(CallSettings { outbox_id, limits_time: true });
     } else if task.factory.extra_settings().is_sql_server {
-        // Retry as for any other SQL database, even if the sink has no ledger and takes no statements.
+        // Retries and new events share the connection as for any SQL database, even if this sink has no ledger.
         pipeline.retry_in_turns();
     }
 
@@ -66,7 +66,8 @@ pub(super) fn configure_pipeline(task: &LaneTask, pipeline: &mut Pipeline) -> (u
         pipeline.allow_deferring();
     }
 
-    // A replica reads its own rows, and a handler's timeout does not indicate a slow network.
+    // After timeouts, the pipeline assumes a slow network and sends less. That helps neither a replica (the
+    // long-running destination), which reads its own rows, nor a handler that has run out of time.
     let sink_enforces_timeout = call_settings.as_ref().is_some_and(|settings| settings.limits_time);
     if task.factory.is_long_running() || sink_enforces_timeout {
         pipeline.ignore_congestion();
@@ -75,10 +76,12 @@ pub(super) fn configure_pipeline(task: &LaneTask, pipeline: &mut Pipeline) -> (u
     (connection_count, call_settings)
 }
 
-/// Publishes the lane's progress at its table gate. Later tables log its error too, so the payload is masked.
+/// Publishes the lane's cursor and outage to the tables that wait for it. They log its error too, so any payload in
+/// the error is masked.
 pub(super) fn report_to_later_tables(task: &LaneTask, pipeline: &Pipeline, reporter: &OutageReporter) {
     let Some(gate) = &task.table_gate else { return };
 
+    // Only an open or half-open circuit breaker means an outage. `Stalled` means a gap in the log.
     let outage = match pipeline.health() {
         LaneHealth::Open { kind, error, .. } => Some(Unavailable::new(*kind, reporter.mask_payload(error))),
         LaneHealth::HalfOpen { error } => Some(Unavailable::new(UnavailableKind::Server, reporter.mask_payload(error))),
@@ -92,7 +95,8 @@ pub(super) fn build_transform(task: &LaneTask, initial_state: &InitialLaneState)
     let transform = task.factory.extra_settings().transform;
     // Events that an earlier `where` has left out must stay left out.
     let inherited_verdicts = initial_state.has_left_out_events.then(|| {
-        InheritedVerdicts::new(task.writer.clone(), Arc::clone(&initial_state.state_name), task.config.watermark)
+        let has_ledger = task.config.watermark;
+        InheritedVerdicts::new(task.writer.clone(), Arc::clone(&initial_state.state_name), has_ledger)
     });
 
     let needs_transform = transform.is_some() || inherited_verdicts.is_some();
@@ -102,8 +106,8 @@ pub(super) fn build_transform(task: &LaneTask, initial_state: &InitialLaneState)
 /// Yields a new connection, and the end of the log after it was made.
 pub(super) type ConnectFuture = BoxFuture<'static, (OpenedSink, Result<Seq, ReadError>)>;
 
-/// Connects, and asks the destination what it has applied. If the destination needs the settled positions in
-/// `context`, they are reloaded first, unless `is_context_current`.
+/// Connects, and asks the destination what it has applied. Yields the connection, and the log's newest position
+/// afterwards. If the destination needs the settled positions in `context`, reloads them unless `is_context_current`.
 pub(super) fn open_sink(
     task: &LaneTask,
     identity: &EpochIdentity,
@@ -114,7 +118,10 @@ pub(super) fn open_sink(
     let timeout = task.deadline;
     let epoch_reader = task.reader.of(identity);
     let writer = task.writer.clone();
-    let connecting_guard = factory.is_long_running().then(|| task.coverage.mark_replica_connecting());
+
+    // While this guard lives, the relay can tell that the replica's stored outage may be out of date.
+    let is_replica = factory.is_long_running();
+    let connecting_guard = is_replica.then(|| task.coverage.mark_replica_connecting());
 
     let connect = async move {
         if !is_context_current && slot::asks_what_is_settled(&*factory) {
@@ -180,8 +187,10 @@ impl DeliveryTask {
         (result, withheld_events)
     }
 
-    /// Applies `where` and `body`, waits for the rate limit, and delivers. Returns the outcomes of the events that were
-    /// sent, and the events that were withheld. Rare steps are boxed, which keeps the future of each event small.
+    /// Applies `where` and `body`, waits for the rate limit, and delivers. Returns the outcomes of the sent events with
+    /// the position that the destination has `reached`, and the events that `where` or `body` withheld.
+    ///
+    /// Rare steps are boxed, which keeps the future of each event small.
     async fn run(mut self, mut delivery: Delivery) -> (DeliveryResult, WithheldEvents) {
         let withheld_events = match self.transform.take().filter(|transform| transform.affects(&delivery)) {
             Some(transform) => {
@@ -190,6 +199,7 @@ impl DeliveryTask {
                 match self.apply_transform(&transform, &mut delivery).boxed().await {
                     Ok(withheld_events) => withheld_events,
                     Err(mut outage) => {
+                        // The message is stored and logged, and may quote a whole payload.
                         outage.shorten();
                         let outcomes = vec![Outcome::Unavailable(outage.unsent()); event_count];
                         let result = DeliveryResult { slot, connection: None, id, outcomes, reached: None };
@@ -243,10 +253,12 @@ impl DeliveryTask {
             let is_left_out = false;
             verdicts.add(events_to_send.iter().map(|event| event.seq), is_left_out);
             for (seq, group) in withheld_events.left_out() {
+                // This blocks the group until the verdict is stored.
                 verdicts.add_to_group(seq, group);
             }
 
-            // Ahead of a watermark, a selected event can also withdraw an earlier holder's verdict.
+            // With a ledger, an event that an earlier lease holder left out can still be sent, unless the ledger has
+            // passed it. Its stored verdict must be withdrawn first.
             let may_withdraw_verdict = transform.has_watermark && !events_to_send.is_empty();
             let groups_to_send = events_to_send.iter().map(|event| transform.ordering_group(event));
             may_withdraw_verdict || verdicts.blocks_any_group(groups_to_send)
@@ -263,7 +275,7 @@ impl DeliveryTask {
     }
 
     /// Finds the events of `delivery` that an earlier holder of the lane has already left out or, if the destination
-    /// has a watermark, delivered.
+    /// records its own position (a watermark), delivered.
     async fn find_repeats(
         &mut self,
         transform: &LaneTransform,
@@ -287,13 +299,14 @@ impl DeliveryTask {
         Ok(RepeatedEvents { left_out, ..RepeatedEvents::default() })
     }
 
-    /// Asks a destination with a watermark which events of `delivery` it already has, and which of those recorded as
-    /// left out it has moved past. Connects if necessary.
+    /// Asks a destination with a ledger which events of `delivery` it already has, and which of `recorded_left_out`
+    /// must stay left out because it has later events. Connects if necessary.
     async fn ask_destination_for_repeats(
         &mut self,
         delivery: &Delivery,
         recorded_left_out: &BTreeSet<Seq>,
     ) -> Result<RepeatedEvents, Unavailable> {
+        // A new connection compares the destination's ledger with the settled positions, so they must be current.
         if let Some((writer, reader)) = self.settled_lookup.take().as_deref() {
             slot::look_up_settled(Arc::make_mut(&mut self.context), writer, reader).await;
         }

@@ -59,11 +59,12 @@ impl OutageCounter {
 }
 
 impl super::LaneTask {
-    /// Whether the log ends at `read_position`. Refreshes `known_head` if the lane has read that far.
+    /// Whether the log is known to end at `read_position`; false if the reader fails to answer. Refreshes `known_head`,
+    /// the newest known position, if the lane has read that far.
     pub(super) async fn log_ends_at(&self, read_position: Seq, known_head: &mut Seq) -> Result<bool, String> {
         // A request for the head waits for the read in progress, so make it only when needed.
         if *known_head <= read_position {
-            // Some committed events may have no position in the log yet.
+            // In PostgreSQL, committed events may still wait in the intake table for their positions in the log.
             let outbox = std::sync::Arc::clone(&self.outbox);
             let extend_result = tokio::task::spawn_blocking(move || outbox.extend_log(read_position)).await;
             extend_result.map_err(|error| error.to_string())?.map_err(|error| crate::explain(&error))?;

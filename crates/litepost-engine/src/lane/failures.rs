@@ -19,6 +19,7 @@ use crate::writer::{WriteError, WriterHandle};
 
 /// The most log lines of each kind in one interval, shared by the lanes of a destination.
 const LOG_LINES_MAX: u32 = 32;
+const LOG_LINES_PER_LANE_MIN: u32 = 4;
 const INTERVAL_MS: i64 = 30_000;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -32,7 +33,8 @@ enum FailureKind {
 }
 
 impl FailureKind {
-    /// A rejection that has cost no attempt means that something is missing, unless its code names another cause.
+    /// Classifies a rejection for the log. One that was not counted as an attempt means that the destination lacks
+    /// something, such as a table, unless its code names another cause.
     fn of_rejection(attempts: u32, error_code: Option<&str>) -> Self {
         match (attempts, error_code) {
             (1.., _)
@@ -85,11 +87,12 @@ pub(super) struct FailureLog {
 impl FailureLog {
     /// Creates the log of one lane, with its share of the destination's limit on log lines.
     pub(super) fn new(destination: Arc<str>, lane_count: u32) -> Self {
-        let max_log_lines = LOG_LINES_MAX.div_ceil(lane_count.max(1)).max(4);
+        let max_log_lines = LOG_LINES_MAX.div_ceil(lane_count.max(1)).max(LOG_LINES_PER_LANE_MIN);
         Self {
             destination,
             max_log_lines,
             reported_groups: HashSet::new(),
+            // Already over, so the first failure begins an interval.
             interval_end: Millis(i64::MIN),
             rejections: FailureCounts::default(),
             dead_letters: FailureCounts::default(),
@@ -202,6 +205,7 @@ impl EventFailure {
     /// error cannot be masked and is omitted.
     pub(super) fn with_event_details(self, event: Option<&Event>) -> Self {
         let payload_words = event.map(|event| PayloadWords::of(event.payload.bytes()));
+        // `traceback::mask` keeps the program's own text, such as source lines and exception names.
         let masked_parts =
             self.error.as_deref().zip(payload_words).map(|(error, words)| match split_traceback(error) {
                 (message, Some(frames)) => (traceback::mask(message, &words), Some(traceback::mask(frames, &words))),

@@ -94,8 +94,9 @@ fn wait_for_withdrawal(task: &LaneTask) -> impl Future<Output = ()> + use<> {
             loop {
                 sleep(DELETE_REQUEST_EVERY).await;
                 if let Some(request) = reader.handover_request(&destination, lane) {
-                    // A running call may hold the write lock. The next round tries again.
-                    let _ = writer.call(move |store| store.lapse(&request)).await;
+                    // This can fail, because a running call may hold the write lock. The next round tries again.
+                    let deletion = writer.call(move |store| store.lapse(&request));
+                    let _ = deletion.await;
                 }
             }
         };

@@ -44,8 +44,8 @@ pub(crate) struct InitialLaneState {
 }
 
 impl InitialLaneState {
-    /// Tells the destination's connections which events the next delivery may move the watermark past without applying
-    /// them, such as dead letters and blocked events.
+    /// Tells the destination's connections which events after its last confirmed position the lane has passed without
+    /// applying them, such as dead letters and blocked events. The next delivery may move the ledger past them.
     pub(super) fn publish_passed_positions(&self, pipeline: &mut Pipeline) {
         let mut positions = pipeline.passed_after(self.last_confirmed).clone();
 
@@ -67,12 +67,14 @@ impl LaneTask {
     ) -> Result<(LaneState, EpochIdentity, InitialLaneState), String> {
         let destination = Arc::clone(&self.destination);
         let supports_where = !self.config.statements_only;
-        let shares_resources = self.turns.shares_resources();
+        // A backoff or a process that outlives this lease must notice any operator command since the last one.
+        let needs_last_operation = self.turns.shares_resources();
         let metadata_query = self.writer.call(move |store| {
+            // The destination's records are stored under this name, which a rename keeps.
             let state_name = store.state_name(&destination)?;
             // Even with an empty list, the answer is `None` only if `where` has never left an event out.
             let has_left_out_events = supports_where && store.left_out_among(&state_name, &[])?.is_some();
-            let last_operation = if shares_resources { store.last_operation(&destination)? } else { None };
+            let last_operation = if needs_last_operation { store.last_operation(&destination)? } else { None };
             Ok((
                 state_name,
                 has_left_out_events,
@@ -87,6 +89,8 @@ impl LaneTask {
         let loaded_lane = self.writer.load_lane(&self.destination, lease.lane, schedule_horizon).await?;
         let settled = loaded_lane.settled();
         let LoadedLane { state: pipeline_state, row: cursor_row, first_blocked } = loaded_lane;
+        // The store sets `first_blocked` only if it has omitted events that are due after the horizon.
+        let has_unloaded_scheduled_events = first_blocked.is_some();
 
         // A power failure must not undo the state that this lane acts on, including its token: a destination with a
         // ledger stores the token, and deletes its entries for the events that the outbox reports as settled.
@@ -100,6 +104,7 @@ impl LaneTask {
             return Err(Unavailable::stopped(StopReason::OutboxBehind, &cause, RESTORED_REMEDY).message);
         }
 
+        let has_reported_health = cursor_row.state_since.is_some();
         let initial_state = InitialLaneState {
             settled,
             settled_by_all: cursor_row.settled_by_all,
@@ -113,9 +118,9 @@ impl LaneTask {
             last_confirmed: cursor_row.reached,
             head,
             schedule_horizon,
-            has_unloaded_scheduled_events: first_blocked.is_some(),
+            has_unloaded_scheduled_events,
             has_left_out_events,
-            is_healthy: BreakerState::of(&cursor_row.state) == BreakerState::Closed && cursor_row.state_since.is_some(),
+            is_healthy: BreakerState::of(&cursor_row.state) == BreakerState::Closed && has_reported_health,
             last_operation,
         };
         Ok((pipeline_state, identity, initial_state))

@@ -79,6 +79,7 @@ impl OutageReporter {
             outage: None,
             stored_health: None,
             stored_pause_end: None,
+            // Set when a lease begins.
             available_from: Millis(0),
             failed_event: None,
             has_finished_attempt: false,
@@ -149,6 +150,7 @@ impl OutageReporter {
                     self.unlogged_timeout.get_or_insert_with(|| (event.clone(), outage.message.clone()));
                 }
             }
+            // Deferred events were not attempted, so they prove nothing.
             None if outcomes.iter().all(|outcome| *outcome == Outcome::Deferred) => {}
             None => {
                 let has_reached_destination = true;
@@ -160,6 +162,7 @@ impl OutageReporter {
     /// Reports the state of the lane's circuit breaker, in the log and in the outbox. `awaits_first_answer` is true
     /// while the lane connects, or probes whether an earlier outage has ended.
     pub(super) fn report_health(&mut self, lease: &Lease, health: &LaneHealth, awaits_first_answer: bool) {
+        // A timeout that has opened the breaker is reported as an outage instead.
         if let (Some((event, error)), LaneHealth::Closed) = (self.unlogged_timeout.take(), health) {
             self.log_timeout(&event, &error);
         }
@@ -252,7 +255,8 @@ impl OutageReporter {
 
         let previous_health = self.stored_health.replace(Ok(()));
         if previous_health != Some(Ok(())) {
-            self.writer.record_health(lease.clone(), BreakerState::Closed, None);
+            let no_error = None;
+            self.writer.record_health(lease.clone(), BreakerState::Closed, no_error);
         }
     }
 

@@ -105,7 +105,8 @@ fn binary_encodings(bytes: &[u8]) -> [String; 4] {
     [BASE64_STANDARD.encode(bytes), BASE64_URL_SAFE.encode(bytes), format!("0x{hex}"), hex]
 }
 
-/// Splits `text` into words and single other characters.
+/// Splits `text` into words and single other characters. Ideographic scripts have no spaces between words, so each of
+/// their characters is a token.
 fn tokenize(mut text: &str) -> impl Iterator<Item = &str> {
     std::iter::from_fn(move || {
         let first_char = text.chars().next()?;
@@ -147,17 +148,19 @@ fn parse_escape(text: &[u8]) -> Option<(usize, Vec<u8>)> {
         |code_point| char::from_u32(code_point).unwrap_or(char::REPLACEMENT_CHARACTER).to_string().into_bytes();
 
     match text {
+        // Whitespace only separates words, so a space stands for every kind.
         [b'\\', b'n' | b'r' | b't', ..] => Some((2, vec![b' '])),
         [b'\\', b'x', tail @ ..] => Some((4, parse_hex_byte(tail.get(..2)?)?)),
         [b'\\', b'u', tail @ ..] => Some((6, encode_utf8(parse_number(tail.get(..4)?, 16)?))),
         [b'%', tail @ ..] => Some((3, parse_hex_byte(tail.get(..2)?)?)),
         [b'&', b'#', tail @ ..] => {
-            let semicolon_index = tail.iter().take(8).position(|byte| *byte == b';')?;
+            let max_tail_len = 8;
+            let semicolon_index = tail.iter().take(max_tail_len).position(|byte| *byte == b';')?;
             let digits = &tail[..semicolon_index];
             let code_point = digits
                 .strip_prefix(b"x")
                 .map_or_else(|| parse_number(digits, 10), |digits| parse_number(digits, 16))?;
-            Some((digits.len() + 3, encode_utf8(code_point)))
+            Some((digits.len() + "&#;".len(), encode_utf8(code_point)))
         }
         _ => None,
     }

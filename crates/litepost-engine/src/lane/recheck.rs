@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use litepost_core::{Millis, Seq};
-use litepost_store::failpoint::timer_ms;
+use litepost_store::failpoint;
 
 use crate::sink::{SinkContext, SinkFactory};
 use crate::{clock, recovery};
@@ -31,6 +31,7 @@ pub(super) struct LedgerRecheck {
 }
 
 impl LedgerRecheck {
+    /// Starts with a check that is already due.
     pub(super) fn new(factory: &Arc<dyn SinkFactory>, context: &SinkContext) -> Self {
         // Each check opens a connection, so many lanes check less often.
         let interval_factor = context.lane.count.div_ceil(LANES_PER_INTERVAL);
@@ -38,7 +39,7 @@ impl LedgerRecheck {
         Self {
             factory: Arc::clone(factory),
             context: context.clone(),
-            interval_ms: i64::from(timer_ms(CHECK_INTERVAL_MS)) * i64::from(interval_factor),
+            interval_ms: i64::from(failpoint::timer_ms(CHECK_INTERVAL_MS)) * i64::from(interval_factor),
             confirmed_seq: Seq::ZERO,
             due_at: Millis(0),
             running_check: None,
@@ -61,15 +62,18 @@ impl LedgerRecheck {
         }
 
         loop {
+            // The check is kept in `self`, so that the next call resumes it if this one is cancelled.
             if self.running_check.is_none() {
                 tokio::time::sleep_until(clock::timer(self.due_at)).await;
                 self.running_check = Some(self.check_for_loss());
             }
-            let loss = super::pending(&mut self.running_check).await;
+            let check_completion = super::pending(&mut self.running_check);
+            let loss = check_completion.await;
 
             // Each check costs traffic, and keeps a serverless database awake.
             if self.factory.extra_settings().is_sql_server {
-                self.interval_ms = (self.interval_ms * BACKOFF_FACTOR).min(timer_ms(SERVER_INTERVAL_MS_MAX).into());
+                self.interval_ms =
+                    (self.interval_ms * BACKOFF_FACTOR).min(failpoint::timer_ms(SERVER_INTERVAL_MS_MAX).into());
             }
             self.schedule_next_check();
 

@@ -9,6 +9,8 @@ use super::LaneTask;
 use crate::clock;
 use crate::writer::{WriteError, WriterHandle};
 
+const RENEWALS_PER_LEASE: i64 = 3;
+
 pub(super) struct LeaseRenewal {
     writer: WriterHandle,
     lease: Lease,
@@ -17,7 +19,7 @@ pub(super) struct LeaseRenewal {
     /// No other relay can have the lease before this time, by the monotonic clock.
     valid_until: Millis,
     /// Whether it is renewed together with the leases of other outboxes, so that a server can do that in one transaction.
-    is_aligned: bool,
+    renews_with_other_outboxes: bool,
 }
 
 impl LeaseRenewal {
@@ -28,18 +30,22 @@ impl LeaseRenewal {
             pending_renewal: None,
             due_at: renewed_at,
             valid_until: renewed_at,
-            is_aligned: !task.outbox.is_local(),
+            // A database server can renew the leases of many outboxes in one transaction.
+            renews_with_other_outboxes: !task.outbox.is_local(),
         };
         renewal.note_renewal(renewed_at);
         renewal
     }
 
-    /// Extends the lease's validity, and schedules the next renewal. Aligned leases fall due together, so that a server
-    /// can renew them in one transaction.
+    /// Extends the lease's validity, and schedules the next renewal. The leases on a server fall due together, so that
+    /// it can renew them in one transaction.
     fn note_renewal(&mut self, renewed_at: Millis) {
-        let interval_ms = self.lease.lease_ms / 3;
-        self.due_at =
-            if self.is_aligned { clock::next_tick(renewed_at, interval_ms) } else { renewed_at.plus(interval_ms) };
+        let interval_ms = self.lease.lease_ms / RENEWALS_PER_LEASE;
+        self.due_at = if self.renews_with_other_outboxes {
+            clock::next_tick(renewed_at, interval_ms)
+        } else {
+            renewed_at.plus(interval_ms)
+        };
         self.valid_until = renewed_at.plus(self.lease.lease_ms);
     }
 
@@ -51,10 +57,11 @@ impl LeaseRenewal {
         self.pending_renewal.is_some()
     }
 
+    /// Requests a renewal if one is due or the lease may have expired, unless one is pending.
     pub(super) fn request_if_due(&mut self, now: Millis) {
         let is_due = now >= self.due_at.min(self.valid_until);
         if is_due && self.pending_renewal.is_none() {
-            self.due_at = now.plus(self.lease.lease_ms / 3);
+            self.due_at = now.plus(self.lease.lease_ms / RENEWALS_PER_LEASE);
 
             let writer = self.writer.clone();
             let lease = self.lease.clone();
@@ -67,6 +74,7 @@ impl LeaseRenewal {
         match self.pending_renewal {
             None => self.due_at.min(self.valid_until),
             Some(_) if now < self.valid_until => self.valid_until,
+            // Only the answer matters now, and a timer in the past would make the lane spin.
             Some(_) => now.plus(self.lease.lease_ms),
         }
     }

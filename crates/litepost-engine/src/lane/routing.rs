@@ -24,7 +24,11 @@ use crate::{clock, slot};
 /// How often a change asks whether the other lanes have stopped.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// Describes each destination's filter, start position and receiver in the form that the store's routing takes.
+/// Converts the destinations to the form that the store's routing takes. `is_table_file` is true for a file of a
+/// `db_dir`.
+///
+/// Beside the filter, routing needs to know whether one destination succeeds another: `receiver` is a hash that
+/// identifies where it delivers, and `continues` stands for `start = "continue"`.
 #[must_use]
 pub fn filters_of(destinations: &[DestinationConfig], is_table_file: bool) -> Arc<[ConfiguredDestination]> {
     let describe_destination = |DestinationConfig { name, factory, pipeline, start, .. }: &DestinationConfig| {
@@ -71,6 +75,7 @@ impl LaneTask {
                     tracing::info!(destination = %self.destination, lane = self.lane.index, events, "queued older events for the changed filters");
                     return Ok(());
                 }
+                // The change needs an exact cursor, and a SQL destination may have applied events past the saved one.
                 FilterChangeOutcome::NeedsLedger => {
                     if let Some(applied) = self.fetch_applied_events(lease).await? {
                         let owned_lease = lease.clone();
@@ -81,6 +86,7 @@ impl LaneTask {
                     }
                     ledger_is_read = true;
                 }
+                // The change is not safe yet, for example because the lanes of a removed destination are still leased.
                 FilterChangeOutcome::Waiting { reason, patience: max_wait, removed: removed_destination } => {
                     // Tell the watchdog that the lane is not stuck.
                     self.beat.within(lease.lease_ms);
@@ -114,7 +120,8 @@ impl LaneTask {
         differences.renames.iter().any(|rename| *rename.to == *self.destination && rename.is_contested)
     }
 
-    /// Whether the stored lane assignment differs from this relay's. A forgotten destination has none.
+    /// Whether the stored lane assignment differs from this relay's. False if it cannot be read, or if an operator has
+    /// removed the destination from the outbox.
     pub(crate) async fn is_reassigned(&self) -> bool {
         let effective_assignment = LaneAssignment {
             lanes: self.lane.count,
@@ -148,6 +155,7 @@ impl LaneTask {
         for position in
             positions.iter().filter(|position| position.destination == destination && position.holder.is_some())
         {
+            // The watch asks for the lease, which is granted once it has seen no heartbeat for the lease time.
             let watch = heartbeat_watches.entry((destination.clone(), position.lane)).or_default();
             let may_request_handover = async { Ok(false) };
             match watch.ask(&self.writer, &destination, position.lane, &claim, may_request_handover).await? {
@@ -156,9 +164,12 @@ impl LaneTask {
 
                     // This keeps the filter, and notes that a SQL sink may have applied statements past its cursor.
                     let owned_lease = lease.clone();
+                    let no_new_filters = &[];
                     let ledger_is_read = false;
                     self.writer
-                        .call(move |store| store.set_routing(&owned_lease, &[], ledger_is_read, clock::wall()))
+                        .call(move |store| {
+                            store.set_routing(&owned_lease, no_new_filters, ledger_is_read, clock::wall())
+                        })
                         .await?;
                     self.writer.release(lease).await?;
                 }

@@ -61,7 +61,8 @@ impl HandlerStartState {
         self.last_success_at = None;
 
         let now = clock::mono();
-        let backoff_ms = breaker_policy.pause_ms(self.failure_count, None, rng::chance());
+        let retry_after_ms = None;
+        let backoff_ms = breaker_policy.pause_ms(self.failure_count, retry_after_ms, rng::chance());
         self.next_trial_at = Some(now.plus(backoff_ms));
     }
 
@@ -101,6 +102,7 @@ impl LaneTask {
     /// Whether this relay may request the lane from its holder. A handler must have passed a recent trial start; if it
     /// has not, this begins one in the background when that is due.
     pub(super) async fn may_request_handover(&self) -> Result<bool, WriteError> {
+        // A drain exits when it is idle, and an exclusive destination admits only one process, so neither shares lanes.
         let is_drain = self.until_idle;
         if is_drain || self.factory.is_exclusive() {
             return Ok(false);
@@ -122,6 +124,7 @@ impl LaneTask {
             return Ok(false);
         }
 
+        // Only a handler has `starts`; other destinations need no trial.
         let Some(starts) = &self.shared.starts else { return Ok(true) };
         let mut state = starts.state();
         let now = clock::mono();
@@ -169,7 +172,8 @@ impl LaneTask {
         };
 
         async move {
-            let connect_result = slot::connect(None, &*factory, &context, context.deadline).await;
+            let existing_connection = None;
+            let connect_result = slot::connect(existing_connection, &*factory, &context, context.deadline).await;
             {
                 let mut state = starts.state();
                 state.is_trial_running = false;
@@ -193,6 +197,7 @@ impl LaneTask {
 
     /// Records in the lease whether these outcomes show that the handler cannot start, or that it runs.
     pub(super) fn report_start(&self, lease: &Lease, failure_flag: &StartFailureFlag, outcomes: &[Outcome]) {
+        // Only a handler has `starts`.
         let Some(starts) = &self.shared.starts else { return };
         let Some(outcome) = outcomes.iter().find(|outcome| **outcome != Outcome::Deferred) else { return };
 

@@ -24,7 +24,7 @@ pub(crate) struct LaneTurns {
     settings: DestinationConfig,
     is_tenant: bool,
     /// Whether `sleep` is set, so that the file is closed when it is idle.
-    sleeps: bool,
+    closes_when_idle: bool,
 }
 
 /// The lane's state at the start of a lease.
@@ -35,13 +35,13 @@ pub(super) struct ResumedLaneState {
 }
 
 impl LaneTurns {
-    pub(crate) fn new(memory: &LaneMemory, settings: &DestinationConfig, lane: u32, sleeps: bool) -> Self {
+    pub(crate) fn new(memory: &LaneMemory, settings: &DestinationConfig, lane: u32, closes_when_idle: bool) -> Self {
         Self {
             memory: memory.clone(),
             lane: (Arc::clone(&settings.name), lane),
             settings: settings.clone(),
             is_tenant: settings.factory.extra_settings().tenant.is_some(),
-            sleeps,
+            closes_when_idle,
         }
     }
 
@@ -58,12 +58,20 @@ impl LaneTurns {
     /// The settings for processes and clients that outlive the lane; `None` if they do not.
     pub(super) fn resource_sharing(&self, initial_state: &InitialLaneState) -> Option<ResourceSharing> {
         let operated_at = initial_state.last_operation.map(|(_audit_id, time)| time);
-        self.shares_resources().then_some(ResourceSharing { sleeps: self.sleeps, operated_at, is_trial: false })
+        self.shares_resources().then_some(ResourceSharing {
+            sleeps: self.closes_when_idle,
+            operated_at,
+            is_trial: false,
+        })
     }
 
     /// As [`Self::resource_sharing`], for a connection that only tests whether the handler starts.
     pub(super) fn trial_sharing(&self) -> Option<ResourceSharing> {
-        self.shares_resources().then_some(ResourceSharing { sleeps: self.sleeps, operated_at: None, is_trial: true })
+        self.shares_resources().then_some(ResourceSharing {
+            sleeps: self.closes_when_idle,
+            operated_at: None,
+            is_trial: true,
+        })
     }
 
     /// Continues the backoff from the file's last turn, unless the settings have changed, an operator's command has
@@ -108,7 +116,7 @@ impl LaneTurns {
     }
 
     fn file_may_be_closed(&self) -> bool {
-        self.sleeps || self.memory.takes_turns()
+        self.closes_when_idle || self.memory.takes_turns()
     }
 
     /// False while the turn is ending. [`LaneTurns::report_calls`] must follow.
@@ -138,11 +146,12 @@ impl LaneTurns {
             return;
         }
 
-        let activity = match pipeline.health() {
+        let breaker_state = pipeline.health();
+        let allows_no_probe = || pipeline.is_pausing(clock::mono());
+        let activity = match breaker_state {
             LaneHealth::Closed if has_read_log && pipeline.is_idle() => LaneActivity::Idle,
-            LaneHealth::Open { .. } if !is_busy && (has_read_log || pipeline.is_pausing(clock::mono())) => {
-                LaneActivity::Waiting
-            }
+            // An event that is still unread could be sent as a probe during the breaker's pause.
+            LaneHealth::Open { .. } if !is_busy && (has_read_log || allows_no_probe()) => LaneActivity::Waiting,
             _ if is_busy && !reporter.has_finished_attempt() => LaneActivity::Trying,
             _ => LaneActivity::Busy,
         };

@@ -87,6 +87,7 @@ impl ReadSchedule {
         let read_duration = now - started_at;
         self.delayed_until = now + (read_duration * DELAY_FACTOR).clamp(DELAY_MIN, DELAY_MAX);
         self.next_check = self.delayed_until;
+        // The last notification may have been about the next commit, so keep checking, with growing pauses.
         self.recheck = RecheckBackoff::LATER;
     }
 

@@ -20,12 +20,13 @@ use super::progress::LedgerProgress;
 use crate::sink::{LedgerSelector, PossiblyAppliedEvents, SinkContext, SinkFactory};
 use crate::{loss, out_of_order};
 
-/// Records a conflict, and returns the error to stop with.
+/// Records in the outbox that the ledger conflicts with it, and returns the error that stops the lane.
 #[must_use]
 pub fn refuse(context: &SinkContext, conflict: &LedgerConflict) -> Unavailable {
     if conflict.is_loss() {
         loss::report_without_waiting(context, LossReport::Stopped);
     }
+    // The next `litepost adopt` must begin a later epoch than the one that the ledger contradicts.
     if let Some(epoch) = conflict.disputed_epoch(context.epoch) {
         context.log.record_dispute(epoch);
     }
@@ -56,7 +57,8 @@ pub async fn admit(
 ) -> Result<(LedgerProgress, Option<LedgerCleanup>), Unavailable> {
     let mut outbox = OutboxEvidence::of_lane(context);
     if !context.log.is_available() {
-        let progress = apply_verdict(context, decide(&outbox, ledger, None)).await?;
+        let log_evidence = None;
+        let progress = apply_verdict(context, decide(&outbox, ledger, log_evidence)).await?;
         return Ok((progress, None));
     }
 
@@ -71,7 +73,7 @@ pub async fn admit(
     context.set_uncertain(uncertain_events);
 
     // After a recovery from data loss, or work that the outbox has no record of, the lane first commits an empty
-    // transaction. Its stamp lets the outbox recognise an older backup of the ledger.
+    // transaction. Its timestamp lets the outbox recognise an older backup of the ledger.
     let ledger_transactions = std::mem::take(&mut progress.transactions);
     let recovery_stamp =
         out_of_order::record_missing_transactions(context, &out_of_order_record, ledger_transactions).await?;
@@ -108,17 +110,18 @@ async fn apply_verdict(context: &SinkContext, verdict: RecoveryVerdict) -> Resul
     }
 }
 
-/// Checks the ledger across a rename or a new epoch, which a destination does not do when it connects. A ledger that
-/// was restored to before a rename is renamed again.
+/// Checks the ledger after the destination was renamed or the outbox began a new epoch. The destination's own check,
+/// when it connects, covers neither case.
 pub(crate) async fn check_before_connecting(
     factory: &dyn SinkFactory,
     context: &SinkContext,
 ) -> Result<(), Unavailable> {
     let lineage = context.lineage();
     let selector = context.ledger_of();
-    // The watermarks of an earlier epoch matter only until the destination confirms one in this epoch.
+    // The positions confirmed in an earlier epoch matter only until the destination confirms one in this epoch.
     let carried_over = lineage.carried_over.as_ref().filter(|_| context.confirmed == 0);
-    let was_renamed = lineage.takeover.is_some() || !lineage.former_names.is_empty();
+    let took_over_used_name = lineage.takeover.is_some();
+    let was_renamed = took_over_used_name || !lineage.former_names.is_empty();
     if carried_over.is_none() && !was_renamed {
         return Ok(());
     }
@@ -129,11 +132,14 @@ pub(crate) async fn check_before_connecting(
     // The partial ledger of a custom destination is checked only across an epoch.
     let Some(ledger) = ledger.filter(|ledger| !ledger.is_partial || carried_over.is_some()) else { return Ok(()) };
 
+    // A ledger that was restored to before a rename is renamed again, unless another destination has used its name.
     if let Some(FormerName { name, is_reused: false }) = &ledger.former_name {
         let former_selector = LedgerSelector { destination: name.clone(), ..selector };
         factory.rename_ledger(&former_selector, &context.destination).await?;
     }
-    apply_verdict(context, decide(&outbox, &ledger, None)).await.map(drop)
+
+    let log_evidence = None;
+    apply_verdict(context, decide(&outbox, &ledger, log_evidence)).await.map(drop)
 }
 
 /// Describes what the destination of an idle lane has lost, if anything. The next connection decides whether the lane stops.
@@ -144,8 +150,8 @@ pub(crate) async fn check_for_loss(
     // The outbox is read first, because the ledger is written first.
     let out_of_order_record = out_of_order::flush_and_read(context).await?;
     let outbox = OutboxEvidence { out_of_order: Some(&out_of_order_record), ..OutboxEvidence::of_lane(context) };
-    let has_watermark = Seq(context.confirmed) > Seq::ZERO;
-    let has_applied_events = has_watermark || !out_of_order_record.is_empty();
+    let has_confirmed_position = Seq(context.confirmed) > Seq::ZERO;
+    let has_applied_events = has_confirmed_position || !out_of_order_record.is_empty();
 
     let with_events = false;
     if has_applied_events && let Some(ledger) = read_ledger(factory, &context.ledger_of(), &outbox, with_events).await?
@@ -153,11 +159,12 @@ pub(crate) async fn check_for_loss(
         if ledger.former_name.is_some() {
             return Ok(Some("the destination's ledger is under an earlier name".to_owned()));
         }
-        return Ok(decide(&outbox, &ledger, None).conflicts().iter().find_map(LedgerConflict::describe_loss));
+        let log_evidence = None;
+        return Ok(decide(&outbox, &ledger, log_evidence).conflicts().iter().find_map(LedgerConflict::describe_loss));
     }
 
-    // Without a ledger, the destination checks itself, if it has a watermark or only one process can use it at a time.
-    if !has_watermark && !factory.is_exclusive() {
+    // Without a ledger, a destination checks itself if it has confirmed a position or, like a file, has only one user.
+    if !has_confirmed_position && !factory.is_exclusive() {
         return Ok(None);
     }
     Ok(factory.recheck(context).await?.map(|loss| loss.message))

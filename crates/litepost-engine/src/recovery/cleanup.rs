@@ -30,8 +30,8 @@ pub struct LedgerCleanup {
 }
 
 impl LedgerCleanup {
-    /// Plans which old entries and transaction records a lane deletes from a ledger that agrees with the outbox.
-    /// `retention_ms` is how long records are kept.
+    /// Plans what a lane deletes from a ledger that agrees with the outbox: the old entries of retried events and gaps,
+    /// and the old records of transactions. `retention_ms` is how long records are kept.
     #[must_use]
     pub fn plan(outbox: &OutboxEvidence<'_>, ledger: &Ledger, now: i64, retention_ms: i64) -> Self {
         let VerdictScope::Lane(lane) = &outbox.scope else { return Self::default() };
@@ -42,10 +42,10 @@ impl LedgerCleanup {
             outbox.horizon.unwrap_or(LaneHorizon { row: (outbox.epoch, lane.generation), ..LaneHorizon::default() });
         let settled_now = SettledPositions { lane: lane.settled, all: lane.settled_by_all };
         let mut horizon = stored_horizon.advance(settled_now, now, retention_ms);
-        // An earlier release forgets without a horizon.
+        // An earlier release, which keeps no horizon, may have deleted entries beyond it.
         horizon.forgettable.lane = horizon.forgettable.lane.max(own_row.forgotten_up_to);
 
-        // A replay in order, or a new filter, makes settled events pending again.
+        // A replay in order, or a new filter, makes settled events pending again, and their entries must stay.
         let deletion_limits = SettledPositions {
             lane: horizon.forgettable.lane.min(lane.settled),
             all: horizon.forgettable.all.min(lane.settled_by_all),
@@ -53,10 +53,11 @@ impl LedgerCleanup {
         let entry_cutoff = now.saturating_sub(ENTRY_RETENTION_MS);
         let has_old_events = ledger.rows_in_epoch(outbox.epoch).any(|row| {
             let last_seq = if lane.owns_row(row) { deletion_limits.lane } else { deletion_limits.all };
+            // A stamp is the time of the write, or 0 in an entry that only marks an earlier deletion.
             row.retried_events.iter().any(|event| event.seq <= last_seq && (1..entry_cutoff).contains(&event.stamp))
         });
 
-        // An epoch with pending events keeps its records longer.
+        // An epoch ends when the outbox is restored or adopted. One with pending events keeps its records longer.
         let record_cutoff = now.saturating_sub(retention_ms);
         let pending_record_cutoff = now.saturating_sub(retention_ms.saturating_mul(RETENTION_PERIODS_MAX));
         let expired_epochs = outbox.lineage.ends.iter().take_while(|epoch_end| {

@@ -68,8 +68,9 @@ impl LedgerConflict {
         Some(format!("{cause}. It may have been restored, replaced, or failed over to a lagging replica"))
     }
 
-    /// The epoch in which the ledger contradicts the outbox. The next adoption must begin a later one. `None` for
-    /// conflicts that dispute no epoch.
+    /// The epoch in which the ledger has progress that the outbox lacks; `None` for other conflicts. An epoch is a
+    /// period of the outbox's history. Adopting a restored or copied outbox begins a new one, which must be later than
+    /// this.
     pub(super) const fn disputed_epoch(&self, outbox_epoch: i64) -> Option<i64> {
         match self {
             Self::UnknownAdoption { epoch, .. } => Some(*epoch),
@@ -88,6 +89,7 @@ impl LedgerConflict {
         let data_loss_problem = |cause: &str, remedy| LedgerProblem::DataLost { cause: cause.to_owned(), remedy };
 
         Some(match *self {
+            // This concerns the whole destination, so it is reported for the first lane.
             Self::ForeignRows => (0, data_loss_problem(FOREIGN_ROWS_CAUSE, foreign_rows_remedy(&selector.destination))),
             Self::LostWatermark { lane, confirmed } => {
                 (lane.lane, LedgerProblem::TargetBehind { confirmed, remembered: lane.remembered.unwrap_or_default() })
@@ -248,7 +250,8 @@ fn log_mismatch_error(context: &SinkContext, seq: i64, mismatch: &str) -> Unavai
 
 /// The error for a destination that has an event at `seq` which the log lacks, if a failover explains that.
 pub fn lost_in_failover(context: &SinkContext, seq: i64) -> Option<Unavailable> {
-    // A fork records where the log ended when another server took over.
+    // A fork records where the log ended (`head`) when another server took over. Find the latest one that cut off
+    // `seq`, among those since the outbox was last restored or adopted (its epoch).
     let mut forks = context.lineage().forks.iter().filter(|fork| fork.epoch == context.epoch);
     let head = forks.rfind(|fork| fork.head < seq)?.head;
 

@@ -42,10 +42,13 @@ impl RecoveryVerdict {
 
 /// Compares the outbox's records with the destination's ledger, and returns whether delivery may continue. `log` must
 /// have the events that the ledger names; without it, the checks against the log are skipped.
+///
+/// Each adoption of a copied or restored outbox begins an epoch, which has its own ledger rows.
 #[must_use]
 pub fn decide(outbox: &OutboxEvidence<'_>, ledger: &Ledger, log: Option<&LogEvidence>) -> RecoveryVerdict {
     if has_foreign_rows(outbox, ledger) {
-        return RecoveryVerdict::Stop(LedgerConflict::ForeignRows, Vec::new());
+        let other_conflicts = Vec::new();
+        return RecoveryVerdict::Stop(LedgerConflict::ForeignRows, other_conflicts);
     }
 
     let mut conflicts = Vec::new();
@@ -55,8 +58,10 @@ pub fn decide(outbox: &OutboxEvidence<'_>, ledger: &Ledger, log: Option<&LogEvid
 
         // A copy of the outbox may deliver to a new database. That is ruled out if the destination was already stopped
         // for lost data, or has any trace of an earlier epoch.
-        let is_same_database =
-            carryover.was_stopped || ledger.is_known || ledger.rows.iter().any(|row| row.epoch <= carryover.epoch);
+        let has_earlier_deliveries = ledger.is_known;
+        let is_same_database = carryover.was_stopped
+            || has_earlier_deliveries
+            || ledger.rows.iter().any(|row| row.epoch <= carryover.epoch);
         if !conflicts.is_empty() && !is_same_database {
             conflicts.clear();
             losses.push(LossReport::LostSettled);
@@ -69,9 +74,10 @@ pub fn decide(outbox: &OutboxEvidence<'_>, ledger: &Ledger, log: Option<&LogEvid
     if let Some(epochs) = unknown_epochs.filter(|epochs| epochs.shared > settled_seq) {
         let reason = stop_reason_for_adoption(outbox, ledger, epochs);
         let conflict = LedgerConflict::UnknownAdoption { lane, epoch: epochs.last, reason };
-        // The rows of this epoch are then the other copy's.
+        // Another copy has written this epoch's rows, so the checks below do not apply to them.
         if reason == StopReason::EpochInUse && conflicts.is_empty() {
-            return RecoveryVerdict::Stop(conflict, Vec::new());
+            let other_conflicts = Vec::new();
+            return RecoveryVerdict::Stop(conflict, other_conflicts);
         }
         conflicts.push(conflict);
     }
@@ -98,6 +104,7 @@ pub fn decide(outbox: &OutboxEvidence<'_>, ledger: &Ledger, log: Option<&LogEvid
     let mut progress = LedgerProgress::new(outbox, lane, ledger);
     if let Some(log) = log {
         losses.extend(find_unrecorded_loss(outbox, ledger).map(LossReport::Lost));
+        // The lane must also know which events other epochs, or a copy of the outbox, may have applied.
         let mut inherited = earlier::find_inherited_events(outbox, lane, ledger, log);
         inherited.add_shared_with_copy(unknown_epochs.map_or(0, |epochs| epochs.shared), log.read_at);
         progress.inherit(outbox, ledger, inherited, log.cursor);
@@ -113,6 +120,7 @@ pub(super) fn events_to_compare<'l>(outbox: &OutboxEvidence<'_>, ledger: &'l Led
         return rows.flat_map(LaneLedgerRow::event_hashes).map(|event| vec![event]).collect();
     };
 
+    // A lane checks only the last events applied: the newest one out of log order, and those at the watermarks.
     let newest_retry = rows.clone().filter_map(|row| row.retried_events.last()).max_by_key(|event| event.seq);
     // The watermark of an earlier lane assignment makes the lane skip events only if it is beyond the settled ones.
     let relevant_rows = rows.filter(|row| lane.owns_row(row) || row.mark.seq > lane.settled);
@@ -148,12 +156,14 @@ fn stop_reason_for_adoption(outbox: &OutboxEvidence<'_>, ledger: &Ledger, unknow
         return StopReason::EpochInUse;
     }
 
-    // A server's term is numbered by the second in which it began. One whose term is older than the adoption is a
-    // former primary. A file has no failover.
+    // A term is the outbox's time on one running server, numbered by the second in which it began. A server whose term
+    // predates the adoption is a former primary, and the adoption was its successor's. A file has no failover.
     let adopted_at_secs = unknown_epochs.adopted_at / 1_000;
-    let is_successor = matches!(outbox.scope, VerdictScope::Lane(lane) if term_of(lane.token) >= adopted_at_secs);
+    let is_term_after_adoption =
+        matches!(outbox.scope, VerdictScope::Lane(lane) if term_of(lane.token) >= adopted_at_secs);
     let is_file = lineage.is_local;
-    let was_own_adoption = unknown_epochs.is_same_branch && (is_file || is_successor);
+    let was_copy_adopted = !unknown_epochs.is_same_branch;
+    let was_own_adoption = !was_copy_adopted && (is_file || is_term_after_adoption);
     if was_own_adoption { StopReason::OutboxBehind } else { StopReason::LaterCopy }
 }
 
@@ -164,6 +174,7 @@ fn has_foreign_rows(outbox: &OutboxEvidence<'_>, ledger: &Ledger) -> bool {
         return false;
     };
 
+    // Rows from before the takeover are this destination's only if they match the watermarks that it had then.
     let newest_generation = ledger.rows.iter().map(|row| row.generation).max();
     let predates_takeover = newest_generation.is_some_and(|generation| generation < takeover.generation);
     let own_watermarks_at_takeover = &takeover.rows;
@@ -200,7 +211,8 @@ fn check_earlier_epoch(
         return Vec::new();
     }
 
-    // Positions after the end of an epoch were used again.
+    // A row of a still older epoch counts too, unless it is beyond that epoch's last position: later epochs gave those
+    // positions to other events.
     let is_within_its_epoch =
         |row: &LaneLedgerRow| outbox.lineage.end_of(row.epoch).is_some_and(|end| row.mark.seq <= end.head);
     let is_comparable = |row: &&LaneLedgerRow| {
@@ -213,7 +225,7 @@ fn check_earlier_epoch(
 /// Returns a conflict if the ledger lacks a transaction out of log order that the outbox has recorded. Each such
 /// transaction has a stamp, which grows per lane.
 fn check_lost_retries(outbox: &OutboxEvidence<'_>, ledger: &Ledger) -> Option<LedgerConflict> {
-    // A partial ledger has no stamps.
+    // `is_partial` marks the ledger of a destination that keeps no stamps.
     let outbox_record = outbox.out_of_order.filter(|_| !ledger.is_partial)?;
     let is_in_scope = |stamp: &LedgerStamp| match &outbox.scope {
         // The other lanes may have moved since the ledger was read.
@@ -223,22 +235,25 @@ fn check_lost_retries(outbox: &OutboxEvidence<'_>, ledger: &Ledger) -> Option<Le
         VerdictScope::Destination { .. } => true,
     };
 
-    let mut outdated_stamps = outbox_record.behind(outbox.epoch, &ledger.stamps());
-    outdated_stamps.find(is_in_scope).map(|stamp| LedgerConflict::LostRetries { lane: stamp.lane })
+    let mut stamps_behind_outbox = outbox_record.behind(outbox.epoch, &ledger.stamps());
+    stamps_behind_outbox.find(is_in_scope).map(|stamp| LedgerConflict::LostRetries { lane: stamp.lane })
 }
 
-/// The position up to which the destination may have lost events, in the two cases that cause no conflict.
+/// The position up to which the destination may lack events although no check finds a conflict: the end of the last
+/// epoch that is affected.
 fn find_unrecorded_loss(outbox: &OutboxEvidence<'_>, ledger: &Ledger) -> Option<Seq> {
     let lineage = outbox.lineage;
     let epoch_ends = &lineage.ends;
 
-    // An outbox that was restored to before a recovery cannot know which events the destination got back.
+    // The ledger records an operator's recovery from data loss, but the outbox was restored to before it, and cannot
+    // know which events the destination got back.
     let ledger_recoveries = ledger.rows.iter().flat_map(|row| &row.recovery_times);
     let unknown_recoveries = ledger_recoveries.filter(|recovered_at| !lineage.recoveries.contains(recovered_at));
     let ends_after_recoveries =
         unknown_recoveries.filter_map(|recovered_at| epoch_ends.iter().find(|end| end.at.0 >= *recovered_at));
 
-    // A new database is usually recognised by the carried-over watermarks. A destination that confirmed none has none.
+    // Or the destination is a new database. The watermarks carried over from an earlier epoch usually show that, but
+    // there are none if that epoch applied events only out of log order.
     let is_new_database = lineage.carried_over.is_none()
         && ledger.rows.iter().all(|row| row.epoch >= outbox.epoch)
         && outbox.out_of_order.is_some_and(|record| record.has_epoch_before(outbox.epoch));
@@ -275,7 +290,8 @@ fn check_fencing_token(outbox: &OutboxEvidence<'_>, row: &LaneLedgerRow) -> Opti
                 return None;
             }
 
-            // The rows of earlier lane assignments are held by whichever current lane came last.
+            // Any current lane may have written its token to a row of an earlier lane assignment (`generation`), so the
+            // highest one counts.
             let current_lanes = history.tokens().into_iter();
             let possible_holders =
                 current_lanes.filter(|&(lane, _, generation)| generation != row.generation || lane == row.lane);
@@ -303,7 +319,8 @@ fn compare_with_log(outbox: &OutboxEvidence<'_>, row: &LaneLedgerRow, log: &LogE
     let mismatches = row.event_hashes().filter(|(seq, hash)| log.hash_matches(*seq, hash) == Some(false));
     conflicts.extend(mismatches.map(|(seq, _)| LedgerConflict::AnotherEvent { lane, seq }));
 
-    // A fork (a failover or a clone) may have given the watermark's position to another event, which is pruned by now.
+    // A fork (a failover or a clone) may have given the watermark's position to another event. Once that is pruned, no
+    // hash can be compared, so the watermark is trusted only if the outbox has recorded it as confirmed.
     let watermark = row.mark.watermark();
     let is_current_row = match &outbox.scope {
         VerdictScope::Lane(lane) => lane.owns_row(row),
@@ -331,7 +348,10 @@ fn check_forgotten_events(outbox: &OutboxEvidence<'_>, ledger: &Ledger) -> Optio
     let row = ledger.row(outbox.epoch, lane.generation, lane.index)?;
 
     let was_deletion_allowed = match outbox.horizon {
-        Some(horizon) => row.forgotten_up_to <= horizon.forgettable.lane,
+        Some(horizon) => {
+            let deletable_up_to = horizon.forgettable.lane;
+            row.forgotten_up_to <= deletable_up_to
+        }
         // Earlier releases stored no horizon. Their outbox is up to date if it knows the row's last transaction out of
         // log order.
         None => outbox.out_of_order.is_some_and(|record| record.has(&row.stamp())),
@@ -366,9 +386,9 @@ pub(super) fn rows_with_unknown_progress<'l>(
 fn check_unknown_progress(outbox: &OutboxEvidence<'_>, ledger: &Ledger, log: &LogEvidence) -> Option<LedgerConflict> {
     let VerdictScope::Lane(lane) = &outbox.scope else { return None };
 
-    // A killed relay of version 0.1.1 leaves such rows too. Its outbox has recorded every event that it passed without
-    // applying, so the others were applied. A failover, or a watermark that moved while no lease was held, shows a loss
-    // of those records.
+    // Version 0.1.1 records no gaps (positions passed without applying) in the ledger, so killing it leaves such rows
+    // too. That is harmless while the outbox still has its own record of those events. It may have lost the record if
+    // it has failed over, or if a watermark moved at a time when it knows of no lease.
     let has_moved_without_lease = |row: &LaneLedgerRow| {
         row.mark.watermark() > 0 && outbox.lineage.idle_before_upgrade.contains(&row.mark.updated_at)
     };
@@ -378,14 +398,17 @@ fn check_unknown_progress(outbox: &OutboxEvidence<'_>, ledger: &Ledger, log: &Lo
 
     rows_with_unknown_progress(outbox, lane, ledger).into_iter().find_map(|(row, confirmed_seq)| {
         let watermark = row.mark.watermark();
+        // An intact outbox vouches for the positions that it has already accepted as applied, and for those after the
+        // recorded gaps, which only version 0.1.1 can have reached.
         let accepted_seq = if has_lost_history { 0 } else { row.gaps.accepted_up_to(cursor) };
         let check_after = confirmed_seq.max(lane.settled).max(accepted_seq);
         let check_up_to = if has_lost_history { watermark } else { row.gaps.recorded_up_to() };
         let unknown_positions = row.gaps.unknown_positions(check_after, check_up_to);
         let (_, last_unknown_seq) = unknown_positions.as_slice().last()?;
 
-        // An accepted loss resets the confirmed watermark. Otherwise the cursor must not count, because it passes
-        // blocked events while the lane is stopped.
+        // A cursor past the unknown positions normally proves nothing about the lane's own row: it passes blocked
+        // events even while the lane is stopped. It counts once an operator accepts the loss, which resets
+        // `confirmed_seq`.
         let trusts_cursor = !lane.owns_row(row) || confirmed_seq == 0;
         (!trusts_cursor || cursor < *last_unknown_seq).then_some(LedgerConflict::UnknownProgress { watermark })
     })

@@ -36,7 +36,7 @@ pub(super) struct EarlierEpochRow<'a, 'l> {
     /// The row's progress as the outbox knew it when the epoch ended.
     pub(super) saved_lane: LaneEnd,
     /// [`LaneLedgerRow::forgotten_up_to`], or 0 if all those events are finished.
-    forgotten_up_to: i64,
+    retries_deleted_up_to: i64,
 }
 
 /// The ledger rows of other epochs, and of the outbox's first origin, that may have applied events of `lane`.
@@ -46,7 +46,7 @@ pub(super) fn other_epoch_rows<'a, 'l>(
     ledger: &'l Ledger,
 ) -> Vec<EarlierEpochRow<'a, 'l>> {
     let lineage = outbox.lineage;
-    // `None` if no event from an earlier epoch is pending or a dead letter.
+    // No event up to here is pending or a dead letter. `None` if that holds for all events of earlier epochs.
     let finished_seq = outbox.inherits_after();
 
     // Another copy of the outbox may have reached a later epoch.
@@ -54,6 +54,7 @@ pub(super) fn other_epoch_rows<'a, 'l>(
         let epoch_end = lineage.end_of(row.epoch)?;
         EarlierEpochRow::new(row, epoch_end, lineage, lane, finished_seq?)
     });
+    // The outbox may have had another id (origin) before it derived one from its first event.
     let first_origin_rows = ledger.of_first_origin.iter().filter_map(|row| {
         let (_, epoch_end) = lineage.first_origin.as_ref()?;
         EarlierEpochRow::new(row, epoch_end, lineage, lane, lane.settled)
@@ -73,6 +74,7 @@ pub(super) fn events_to_compare<'l>(
     let mut event_lists = vec![stray_events.collect()];
 
     for earlier_row in other_epoch_rows(outbox, lane, ledger) {
+        // A position after the epoch's end holds an event of a later epoch in this log.
         let watermark_event = earlier_row.row.watermark_event().filter(|(seq, _)| *seq <= earlier_row.epoch_end.head);
         event_lists.push(watermark_event.into_iter().collect());
 
@@ -110,8 +112,11 @@ impl<'a, 'l> EarlierEpochRow<'a, 'l> {
         lane: &LeasedLane<'_>,
         finished_seq: i64,
     ) -> Option<Self> {
+        // A row from a lane assignment that the outbox has lost is judged by the last one that it knows. There is none
+        // if the destination was not registered when the epoch ended.
+        let known_generation = epoch_end.generation.map(|last_generation| last_generation.min(row.generation));
         // A destination that was rewound or forgotten since is meant to get events again.
-        let is_still_valid = match epoch_end.generation.map(|last_generation| last_generation.min(row.generation)) {
+        let is_still_valid = match known_generation {
             Some(generation) => generation == lane.generation || lane.valid_former_assignment(generation).is_some(),
             None => lane.restarts == 0,
         };
@@ -123,6 +128,7 @@ impl<'a, 'l> EarlierEpochRow<'a, 'l> {
             return None;
         }
 
+        // The signature identifies the adoption that began the row's epoch, which may have been that of another copy.
         let unknown_adoption = row.signature.filter(|signature| !lineage.knows(signature));
         let is_unknown_to_outbox = has_unknown_assignment || row.epoch > epoch_end.epoch || unknown_adoption.is_some();
         let saved_lane = if is_unknown_to_outbox { LaneEnd::default() } else { saved_lane_of(row, epoch_end) };
@@ -136,7 +142,8 @@ impl<'a, 'l> EarlierEpochRow<'a, 'l> {
             may_cover_any_lane,
             unknown_adoption_head: unknown_adoption.map(|signature| signature.head),
             saved_lane,
-            forgotten_up_to: if row.forgotten_up_to > finished_seq { row.forgotten_up_to } else { 0 },
+            // Deleted entries do not matter if all their events are finished.
+            retries_deleted_up_to: if row.forgotten_up_to > finished_seq { row.forgotten_up_to } else { 0 },
         })
     }
 
@@ -157,7 +164,7 @@ impl<'a, 'l> EarlierEpochRow<'a, 'l> {
     fn hashes_complete_from(&self) -> Option<i64> {
         let start_seq = self.row.records.complete_from(&self.row.mark)?;
         let LaneEnd { reached: confirmed_seq, settled: settled_seq, .. } = self.saved_lane;
-        (start_seq <= confirmed_seq && self.forgotten_up_to <= settled_seq).then_some(start_seq)
+        (start_seq <= confirmed_seq && self.retries_deleted_up_to <= settled_seq).then_some(start_seq)
     }
 
     /// Adds the hash of each event that the row has applied, with the positions at which it may match in this log.
@@ -210,7 +217,8 @@ impl<'a, 'l> EarlierEpochRow<'a, 'l> {
         let is_watermark_pruned = hash_matches.is_none()
             && (watermark <= confirmed_seq || self.fork.is_some_and(|fork| watermark <= fork.head));
         let is_same_history = !self.has_unknown_assignment && (hash_matches == Some(true) || is_watermark_pruned);
-        let is_ahead_of_log = (watermark > confirmed_seq && !is_same_history) || self.forgotten_up_to > epoch_head;
+        let is_ahead_of_log =
+            (watermark > confirmed_seq && !is_same_history) || self.retries_deleted_up_to > epoch_head;
         let hashes_complete_from = self.hashes_complete_from();
         let fork_seq = self.fork.map(|fork| fork.head).filter(|head| *head < watermark);
         let proven_seq = if is_same_history { watermark } else { fork_seq.max(hashes_complete_from).unwrap_or(0) };
@@ -231,7 +239,7 @@ impl<'a, 'l> EarlierEpochRow<'a, 'l> {
         } else if self.assigned_lane.is_some() || self.has_unknown_assignment {
             let last_unhashed_seq = hashes_complete_from.unwrap_or(watermark);
             let mut positions = row.gaps.applied_or_unknown_positions(confirmed_seq, last_unhashed_seq);
-            insert_if_nonempty(&mut positions, settled_seq + 1, self.forgotten_up_to);
+            insert_if_nonempty(&mut positions, settled_seq + 1, self.retries_deleted_up_to);
             inherited.add_unproven(self.unproven_events(positions));
             self.add_unproven_retries_of_0_1_1(inherited, lineage);
         }
@@ -247,6 +255,7 @@ impl<'a, 'l> EarlierEpochRow<'a, 'l> {
         let events_after_cursor = unknown_events_after(saved_cursor.unwrap_or(last_seq));
         inherited.add_unproven(UnprovenEvents { order: Some(DeliveryOrder::OutOfOrder), ..events_after_cursor });
 
+        // Up to the last change of the filter, the watermark may have passed events that the filter skipped.
         let positions = row.gaps.applied_positions(lineage.filter_changed_at.0, proven_seq);
         inherited.applied_in_order.push(LaneSpan { lane: self.assigned_lane.clone(), positions });
         if !is_watermark_pruned {
@@ -254,7 +263,8 @@ impl<'a, 'l> EarlierEpochRow<'a, 'l> {
             let mut watermarks = vec![Seq::ZERO; lane_index];
             let mut gaps = vec![SeqRanges::default(); lane_index];
             watermarks.push(Seq(proven_seq));
-            gaps.push(complement(&row.gaps.applied_positions(0, proven_seq), 0, watermark - 1));
+            let log_start = 0;
+            gaps.push(complement(&row.gaps.applied_positions(log_start, proven_seq), log_start, watermark - 1));
             inherited.watermarks.push(FormerLaneWatermarks::new(assignment, watermarks).with_gaps(gaps));
         }
 
@@ -269,13 +279,14 @@ impl<'a, 'l> EarlierEpochRow<'a, 'l> {
         // may get other ones.
         let has_stable_positions = lineage.forks.is_empty();
         let last_reachable_seq = if has_stable_positions {
-            self.row.mark.watermark().max(self.forgotten_up_to)
+            self.row.mark.watermark().max(self.retries_deleted_up_to)
         } else {
             self.epoch_end.head
         };
-        // A copy shares only the events from before its adoption. Once those are settled, none of them can be pending
-        // at a later position.
+        // If the row's epoch began with the adoption of another copy, that copy shares only the earlier events with
+        // this log. Once those are settled, none of them can be pending at a later position.
         let settled_adoption_head = self.unknown_adoption_head.filter(|head| *head <= settled_by_all(self.epoch_end));
+        // The former server may also have delivered the events that were still in the intake table at the fork.
         let fork_head_with_intake = self.fork.map(|fork| fork.with_intake);
         let last_seq = fork_head_with_intake.or(settled_adoption_head).unwrap_or(last_reachable_seq);
 
@@ -293,8 +304,8 @@ impl<'a, 'l> EarlierEpochRow<'a, 'l> {
         // The epoch after a failover raises the tokens of earlier rows.
         let has_same_lease =
             saved_token.is_some_and(|token| mark.token <= token || lineage.failed_over_in(self.row.epoch));
-        // A killed relay of version 0.1.1 may have moved the watermark shortly after its last save. Later versions
-        // store `updated_at` in microseconds, so their rows never pass this test.
+        // A killed relay of version 0.1.1 may have moved the watermark shortly after its last save, which is tolerated.
+        // This compares milliseconds. Later versions store `updated_at` in microseconds, so their rows never pass.
         let is_within_save_lag = |saved_at: i64| mark.updated_at < saved_at + SAVE_LAG_MS_MAX;
         has_same_lease && (mark.watermark() <= confirmed_seq || saved_at.is_some_and(is_within_save_lag))
     }
@@ -302,7 +313,8 @@ impl<'a, 'l> EarlierEpochRow<'a, 'l> {
     /// Adds as possibly applied the old events that version 0.1.1 may have retried since the outbox's last save. That
     /// version deletes the ledger entry of a retry after a day, and leaves no sign of that.
     fn add_unproven_retries_of_0_1_1(&self, inherited: &mut InheritedEvents, lineage: &OutboxLineage) {
-        let retention_cutoff = self.epoch_end.at.0 - ENTRY_RETENTION_MS;
+        let Millis(epoch_ended_at) = self.epoch_end.at;
+        let retention_cutoff = epoch_ended_at - ENTRY_RETENTION_MS;
         let was_saved_before_cutoff = self.saved_lane.saved_at.is_some_and(|saved_at| saved_at < retention_cutoff);
 
         if was_saved_before_cutoff && !self.is_unchanged_since_save(lineage) {
@@ -361,8 +373,8 @@ impl OutboxEvidence<'_> {
             let confirmed_seq = earlier_row.saved_lane.reached;
             let needs_records = epoch_end.head > finished_seq && row.mark.watermark() > confirmed_seq;
 
-            // Without a fork (a failover or a clone), as in a file, only a replay can repeat an event that the outbox
-            // has at a lower position.
+            // A fork (a failover or a clone) can give an event any position. Without one, as in a file, a record after
+            // the epoch's end matters only if it has a replay, and such records are read regardless of this bound.
             let end_seq = if self.lineage.forks.is_empty() { epoch_end.head } else { i64::MAX };
             needs_records.then_some(RecordRange { row: index, after: confirmed_seq, before: end_seq })
         };
@@ -380,7 +392,8 @@ impl OutboxEvidence<'_> {
     }
 }
 
-/// The events that may belong to `lane`, among those in the ledger rows that a repair has lost track of.
+/// The events that may belong to `lane`, among those in the ledger rows that a repair has lost track of; newest first.
+/// An event from another lane assignment may belong to any lane.
 fn strays_of_lane<'l>(
     lane: &LeasedLane<'_>,
     ledger: &'l Ledger,
@@ -408,6 +421,7 @@ fn add_strays(
         inherited.hashes.add_hex(stray.seq, &stray.hash, PositionMatch::SameOrEarlier);
     }
 
+    // The stray events are sorted newest first.
     let matches_log = |stray: &&StrayLedgerEvent| log.hash_matches(stray.seq, &stray.hash) == Some(true);
     let Some(newest_match) = strays_of_lane(lane, ledger).find(matches_log) else { return };
     inherited.has_unrecorded_work = true;

@@ -10,6 +10,11 @@ use litepost_core::{EventRef, Seq, SeqRanges};
 
 use super::ledger::LedgerMark;
 
+/// The `previous` of a gap if the ledger does not show which events before it were applied.
+const EARLIER_EVENTS_UNKNOWN: i64 = 0;
+/// The `accepted_from` of a gap that records no acceptance of unknown events.
+const NOTHING_ACCEPTED: i64 = 0;
+
 /// The positions from `first` to just before `next`, the next event that was applied. It is empty if it only names a new term, or
 /// begins the record.
 #[derive(Clone, Copy, Debug, Default)]
@@ -37,7 +42,8 @@ pub(super) struct LaneGaps {
 }
 
 impl LaneGaps {
-    /// Sorts the gaps of the ledger row with this `mark`, and ignores those after its watermark.
+    /// Sorts the gaps of the ledger row with this `mark`, and ignores those after its watermark, the last position
+    /// applied in order. A gap is a run of positions that were passed unapplied; `next` is the applied event after it.
     pub(super) fn new(mut stored_gaps: Vec<LedgerGap>, mark: &LedgerMark) -> Self {
         let watermark = mark.watermark();
         let has_gaps_after_watermark = stored_gaps.iter().any(|gap| gap.next > watermark);
@@ -46,10 +52,11 @@ impl LaneGaps {
 
         // Version 0.1.1 moves the watermark without recording gaps.
         let newest_gap = stored_gaps.last().copied().unwrap_or_default();
-        let is_fully_recorded = newest_gap.next > 0 && !mark.is_moved_by_0_1_1();
+        let has_gaps = newest_gap.next > 0;
+        let is_fully_recorded = has_gaps && !mark.is_moved_by_0_1_1();
         let recorded_up_to = if is_fully_recorded { watermark } else { newest_gap.next };
 
-        Self { stored_gaps, recorded_up_to, newest_gap, has_gaps_after_watermark, accepted_from: 0 }
+        Self { stored_gaps, recorded_up_to, newest_gap, has_gaps_after_watermark, accepted_from: NOTHING_ACCEPTED }
     }
 
     /// The last position, at most `settled_seq`, at which a gap may end to be deleted; `None` if there is no gap to
@@ -125,7 +132,8 @@ impl LaneGaps {
             return i64::MAX;
         }
 
-        let gap_after_unknown_events = self.stored_gaps.iter().rfind(|gap| gap.previous == 0);
+        // The first gap that is recorded after version 0.1.1 has written declares the earlier events unknown.
+        let gap_after_unknown_events = self.stored_gaps.iter().rfind(|gap| gap.previous == EARLIER_EVENTS_UNKNOWN);
         gap_after_unknown_events.map_or(0, |gap| gap.next - 1)
     }
 
@@ -137,7 +145,7 @@ impl LaneGaps {
 
     /// The gaps to store when `events` are applied in order, starting at `mark`. A gap covers the positions
     /// `first..next` between two applied events, if the lane has passed an event there without applying it. An empty
-    /// gap marks the start of the recording, or a new server `term`.
+    /// gap marks the start of the recording, or a new `term`: a period that the outbox spends on one running server.
     pub(super) fn plan_gaps(
         &self,
         events: &[&EventRef],
@@ -148,7 +156,9 @@ impl LaneGaps {
         // A new row starts at the cursor (`mark.seq`), and has applied nothing before it: its watermark is 0.
         let mut gap_start = mark.watermark() + 1;
         let mut newest_gap = self.newest_gap;
-        let starts_recording = mark.watermark() == 0 || mark.is_moved_by_0_1_1() || newest_gap.next == 0;
+        let has_no_gaps = newest_gap.next == 0;
+        // Version 0.1.1 records no gaps, so the recording starts again after it has written.
+        let starts_recording = mark.watermark() == 0 || mark.is_moved_by_0_1_1() || has_no_gaps;
         if starts_recording {
             // This becomes the first gap's `previous`: 1 in a new row, and 0 if the earlier events are unknown.
             newest_gap.next = i64::from(mark.watermark() == 0);
@@ -159,7 +169,8 @@ impl LaneGaps {
             let passes_events = gap_start <= mark.seq || passed_positions.overlaps(Seq(gap_start), Seq(seq - 1));
             let is_first_gap = starts_recording && gaps.is_empty();
             if passes_events || newest_gap.term != term || is_first_gap {
-                let accepted_from = if is_first_gap { self.accepted_from } else { 0 };
+                // Only the first gap records that the outbox has accepted the unknown events before it as applied.
+                let accepted_from = if is_first_gap { self.accepted_from } else { NOTHING_ACCEPTED };
                 newest_gap = LedgerGap {
                     first: if passes_events { gap_start } else { seq },
                     next: seq,

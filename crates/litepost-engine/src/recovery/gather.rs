@@ -13,14 +13,15 @@ use super::ledger::{LaneLedgerRow, Ledger};
 use super::outbox::{LogEvidence, OutboxEvidence, VerdictScope};
 use crate::sink::{LedgerSelector, SinkContext, SinkFactory};
 
-/// Asks a destination for its ledger, on a connection of its own; `None` if it keeps none. See [`SinkFactory::whole_ledger`] for
-/// `with_events`.
+/// Asks a destination for its ledger, on a connection of its own; `None` if it keeps none. `with_events` also reads the
+/// events that the selected epoch has passed, or applied out of log order.
 pub async fn read_ledger(
     factory: &dyn SinkFactory,
     selector: &LedgerSelector,
     outbox: &OutboxEvidence<'_>,
     with_events: bool,
 ) -> Result<Option<Ledger>, Unavailable> {
+    // The positions that the destination confirmed in an earlier epoch may still have to be checked.
     let earlier_epoch = outbox.carried_over.map(|carryover| carryover.epoch);
     let Some(mut ledger) = factory.whole_ledger(selector, with_events).await? else {
         return read_custom_ledger(factory, selector, earlier_epoch).await;
@@ -68,7 +69,8 @@ async fn read_custom_ledger(
     Ok(Some(Ledger { is_partial: true, ..Ledger::new(rows) }))
 }
 
-/// For a command: reads every event that the ledger names in the present epoch, and those of all watermarks.
+/// Reads the events that a command compares with the ledger: all that it names in the present epoch, and each row's
+/// watermark, which is the last event that the row has applied in order.
 pub fn read_log(
     snapshot: &dyn Snapshot,
     outbox: &OutboxEvidence<'_>,
@@ -76,6 +78,7 @@ pub fn read_log(
 ) -> Result<LogEvidence, StoreError> {
     let head = operations::head(snapshot)?;
     let mut log = LogEvidence::new(Some(head), clock::wall());
+    // A failover may have given unconfirmed positions to other events.
     log.may_be_forked = snapshot.has_failed_over()?;
 
     let compared_events = events_to_compare(outbox, ledger).into_iter().flatten();
@@ -118,8 +121,8 @@ pub(super) async fn peek_log(
     Ok(log)
 }
 
-/// Reads how far the lane's ledger row may forget events; `None` unless that is stored for the current epoch and lane
-/// assignment.
+/// Reads the lane's horizon: how far its ledger row may forget events. `None` if the context has no access to the
+/// outbox, or no horizon is stored for the current epoch and lane assignment.
 pub(super) async fn read_horizon(context: &SinkContext) -> Result<Option<LaneHorizon>, Unavailable> {
     let Some(writer) = &context.log.context.writer else { return Ok(None) };
 
@@ -129,5 +132,7 @@ pub(super) async fn read_horizon(context: &SinkContext) -> Result<Option<LaneHor
         .call(move |store| store.horizon(&destination, lane))
         .await
         .map_err(|error| Unavailable::new(UnavailableKind::Busy, format!("the outbox cannot be read: {error}")))?;
-    Ok(stored_horizon.filter(|horizon| horizon.row == (context.epoch, context.generation)))
+
+    let current_ledger_row = (context.epoch, context.generation);
+    Ok(stored_horizon.filter(|horizon| horizon.row == current_ledger_row))
 }

@@ -73,6 +73,7 @@ impl AppliedHashes {
         // An occurrence at the event's own position is preferred.
         let best_match = candidates.min_by_key(|(_, (_, seq, _))| *seq != event.seq.0);
         let Some((index, &(.., position_match))) = best_match else { return false };
+        // An occurrence that is tied to one position cannot match a second event, so it needs no claim.
         if position_match != PositionMatch::Same {
             claims.insert(index, event.seq);
         }

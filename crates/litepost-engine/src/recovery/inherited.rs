@@ -96,6 +96,8 @@ impl InheritedEvents {
         let is_proven_by_position = match order {
             DeliveryOrder::InOrder => self.watermarks.iter().any(|watermarks| watermarks.covers(event)),
             DeliveryOrder::OutOfOrder => {
+                // A restored outbox may show an event as blocked although it was applied in order. A scheduled event
+                // waits for its time, so its position proves nothing.
                 let is_scheduled = event.deliver_after.is_some();
                 !is_scheduled && self.applied_in_order.iter().any(|span| span.contains(event, event.seq))
             }
@@ -134,12 +136,13 @@ impl PossiblyAppliedEvents for InheritedEvents {
     /// Whether the dead letter that `replay` repeats may have been applied, although no hash proves it. `original_seq`
     /// is its position, if it still exists.
     fn contains_original(&self, replay: &Event, original_seq: Option<Seq>) -> bool {
-        let contains_original = |set: &UnprovenEvents| match original_seq {
+        let may_have_applied = |set: &UnprovenEvents| match original_seq {
             Some(seq) => set.contains(replay, seq),
+            // The ledger has applied events that the log lacks, which may include a replay of any event of that time.
             None => set.is_ahead_of_log && replay.created_at <= set.epoch_ended_at,
         };
 
         // A set that is limited to one delivery order does not apply to dead letters.
-        self.unproven_sets.iter().filter(|set| set.order.is_none()).any(contains_original) && !self.has_hash_of(replay)
+        self.unproven_sets.iter().filter(|set| set.order.is_none()).any(may_have_applied) && !self.has_hash_of(replay)
     }
 }

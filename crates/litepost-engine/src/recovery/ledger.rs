@@ -173,7 +173,8 @@ impl Ledger {
         self.rows.iter().map(LaneLedgerRow::stamp).collect()
     }
 
-    /// The signatures of the adoptions that began `epoch` and later epochs.
+    /// Identifies the adoptions that began `epoch` and later epochs. An adoption is the decision to deliver from a
+    /// copied or restored outbox.
     pub(super) fn adoptions_since(&self, epoch: i64) -> Vec<AdoptionSignature> {
         let stored_signatures: Vec<_> =
             self.rows.iter().filter(|row| row.epoch >= epoch).filter_map(|row| row.signature).collect();
@@ -182,9 +183,10 @@ impl Ledger {
         // the last one that it applied.
         let is_unsigned = |epoch| stored_signatures.iter().all(|signature| signature.epoch != epoch);
         let unsigned_rows = self.rows.iter().filter(|row| row.epoch > epoch && is_unsigned(row.epoch));
+        let has_applied_events = |signature: &AdoptionSignature| signature.head > 0;
         let assumed_signatures = unsigned_rows
             .map(|row| AdoptionSignature::unrecorded(row.epoch, row.mark.watermark().max(row.last_retried_seq())))
-            .filter(|signature| signature.head > 0);
+            .filter(has_applied_events);
 
         stored_signatures.iter().copied().chain(assumed_signatures).collect()
     }

@@ -70,7 +70,8 @@ pub enum LedgerChange {
 }
 
 impl LedgerChange {
-    /// The rows that the change adds to `litepost_ledger_event`. A stamp replaces the previous one.
+    /// The rows that the change adds to `litepost_ledger_event`. A stamp identifies the newest transaction out of log
+    /// order, and replaces the previous one.
     #[must_use]
     pub fn entries(&self) -> Vec<LedgerEventRow> {
         match self {
@@ -79,6 +80,7 @@ impl LedgerChange {
                 .into_iter()
                 .chain(events.iter().cloned().map(LedgerEventRow::Event))
                 .collect(),
+            // This change only locks the lane's row.
             Self::Hold => Vec::new(),
         }
     }
@@ -92,7 +94,8 @@ impl LedgerProgress {
         // Oldest lane assignment first, so that the hash from a newer one wins.
         let retried_events = rows.clone().rev().flat_map(|row| &row.retried_events);
 
-        // The outbox learns of transactions out of log order by their stamps, which version 0.1.1 does not write.
+        // The outbox learns of transactions out of log order by their stamps. Version 0.1.1 writes none, so the outbox
+        // has no record of its work. Its rows have a negative `at`, which becomes 0 (no stamp yet).
         let stamp = LedgerStamp { at: own_row.stamp().at.max(0), ..own_row.stamp() };
         let has_unstamped_advance = own_row.mark.is_moved_by_0_1_1() && stamp.at <= own_row.mark.updated_at;
         let is_unstamped = |event: &RetriedEvent| stamp.at == 0 || event.stamp > stamp.at;
@@ -110,14 +113,14 @@ impl LedgerProgress {
         }
     }
 
-    /// Adds the events that other epochs have applied. `cursor` is the lane's saved cursor. It is set if the ledger
-    /// cannot show whether some events were applied, and the outbox has accepted them as applied.
+    /// Adds the events that other epochs have applied. If the ledger cannot show whether some events were applied, and
+    /// the outbox has accepted them as applied, `accepted_at_cursor` is the lane's saved cursor.
     pub(super) fn inherit(
         &mut self,
         outbox: &OutboxEvidence<'_>,
         ledger: &Ledger,
         mut inherited: InheritedEvents,
-        cursor: Option<Seq>,
+        accepted_at_cursor: Option<Seq>,
     ) {
         // A standby, or a file that was restored in place, may lack the release of a blocked key or the replay of a
         // dead letter. So the events that this epoch has applied are added too.
@@ -130,10 +133,12 @@ impl LedgerProgress {
         }
         inherited.hashes.finish();
 
+        // Work that the outbox has no record of makes the lane stamp an empty transaction, so that a restore of an
+        // older ledger is noticed. An existing stamp serves the same purpose.
         let has_no_stamp = self.stamp.is_none_or(|stamp| stamp.at == 0);
         self.has_unrecorded_work |= inherited.has_unrecorded_work && has_no_stamp;
         self.inherited = Arc::new(inherited);
-        if let Some(cursor) = cursor {
+        if let Some(cursor) = accepted_at_cursor {
             self.gaps.accept_unknown_events(cursor);
         }
     }
@@ -211,14 +216,16 @@ impl LedgerProgress {
             return self.plan_advance(&self.mark, events, gaps, now);
         }
 
-        // Any other transaction is identified by a stamp, which must grow even if the clock does not.
+        // Any other transaction is identified by a stamp: the one that was reserved when the lane connected, or else
+        // the time. It must grow even if the clock does not.
         let previous_stamp = self.stamp.map_or(0, |stamp| stamp.at);
         let stamp = self.due_stamp.unwrap_or(now).max(previous_stamp + 1);
         let retried_events = events.iter().map(|event| RetriedEvent { seq: event.seq.0, hash: hash(event), stamp });
         LedgerChange::Retry { stamp, events: retried_events.collect() }
     }
 
-    /// Plans consecutive transactions of `batch_size` events in order; `None` if they would leave a gap.
+    /// Plans consecutive transactions of `batch_size` events in order. Returns `None` if they would leave a gap, by
+    /// moving the watermark over `passed_positions`, whose events the lane has not applied.
     #[must_use]
     pub fn changes(
         &self,
@@ -229,7 +236,8 @@ impl LedgerProgress {
     ) -> Option<Vec<LedgerChange>> {
         let mut previous_mark = self.mark.clone();
         let plan_batch = |batch: &[&EventRef]| {
-            let change = self.plan_advance(&previous_mark, batch, Vec::new(), now);
+            let gaps = Vec::new();
+            let change = self.plan_advance(&previous_mark, batch, gaps, now);
             if let LedgerChange::Advance { mark, .. } = &change {
                 previous_mark.clone_from(mark);
             }
@@ -264,7 +272,8 @@ impl LedgerProgress {
     /// Updates the progress to match the ledger after `change` was committed. Returns the transaction if it was out of
     /// log order, because the outbox must then record it.
     pub fn committed(&mut self, change: LedgerChange) -> Option<out_of_order::AppliedTransaction> {
-        // A transaction that does not move the watermark increments the row's `updated_at`.
+        // A transaction that does not move the watermark increments the row's `updated_at`. The next one compares that
+        // value, to detect writes by another connection.
         match change {
             LedgerChange::Advance { mark, gaps, .. } => {
                 self.gaps.record_commit(&gaps);
@@ -274,6 +283,7 @@ impl LedgerProgress {
             LedgerChange::Retry { stamp: stamped_at, events } => {
                 self.mark.updated_at += 1;
                 self.stamp = self.stamp.map(|stamp| LedgerStamp { at: stamped_at, ..stamp });
+                // If a stamp was reserved, this transaction has used it.
                 self.due_stamp = None;
 
                 let mut positions = SeqRanges::default();
@@ -294,7 +304,10 @@ impl LedgerProgress {
 /// The watermarks of each earlier lane assignment that no rewind has invalidated. They exclude the positions that they
 /// have [passed](LaneGaps::passed_positions) without applying them.
 fn former_watermarks(outbox: &OutboxEvidence<'_>, lane: &LeasedLane<'_>, ledger: &Ledger) -> Vec<FormerLaneWatermarks> {
-    let watermark_and_gaps = |row: &LaneLedgerRow| (Seq(row.mark.seq), row.gaps.passed_positions(lane.settled));
+    let watermark_and_gaps = |row: &LaneLedgerRow| {
+        let unsettled_gaps = row.gaps.passed_positions(lane.settled);
+        (Seq(row.mark.seq), unsettled_gaps)
+    };
 
     let valid_assignments = lane.former_assignments.iter().filter(|former| former.counts);
     valid_assignments
@@ -307,8 +320,8 @@ fn former_watermarks(outbox: &OutboxEvidence<'_>, lane: &LeasedLane<'_>, ledger:
         .collect()
 }
 
-/// Groups the retried events of `rows` by the stamp of their transaction. A row's newest transaction is included even
-/// if the entries of its events were deleted.
+/// Groups the retried events of `rows` by their transaction's stamp, whose `at` is positive and grows with each
+/// transaction. A row's newest transaction is included even if the entries of its events were deleted.
 fn out_of_order_transactions<'l>(
     rows: impl Iterator<Item = &'l LaneLedgerRow>,
 ) -> Vec<out_of_order::AppliedTransaction> {

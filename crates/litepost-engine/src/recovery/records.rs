@@ -27,7 +27,8 @@ pub struct TransactionRecord {
 impl TransactionRecord {
     /// Encodes a transaction that applies `events` in order. Each event becomes a LEB128 header and a hash prefix.
     pub(super) fn new(previous_watermark: i64, events: &[&EventRef]) -> Self {
-        let mut bytes = Vec::with_capacity(events.len() * 14);
+        const ESTIMATED_BYTES_PER_EVENT: usize = 14;
+        let mut bytes = Vec::with_capacity(events.len() * ESTIMATED_BYTES_PER_EVENT);
         let mut last_seq = previous_watermark;
         let mut replays = 0;
 
@@ -100,6 +101,7 @@ impl LoadedRecords {
 
         // A rename by an earlier release leaves the records behind, where they may meet another destination's row.
         let ends_at_mark = last_event.seq == mark.seq && Some(last_event.hash) == parse_hash_prefix(&mark.last_hash);
+        // Records never overlap, so none is missing if their spans add up.
         let is_complete = ends_at_mark && !self.is_damaged && start_seq + position_count == mark.seq;
         is_complete.then_some(start_seq)
     }

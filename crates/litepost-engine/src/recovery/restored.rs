@@ -17,13 +17,14 @@ use super::ledger::{LaneLedgerRow, Ledger};
 use super::outbox::{LogEvidence, OutboxEvidence, VerdictScope};
 
 /// Determines the events that `rewind --lost` must apply again at a restored destination; `None` if the ledger is too
-/// old to show that. `log` must have the events of the watermarks.
+/// old to show that. `log` must have each ledger row's watermark: the last event that it has applied in order.
 #[must_use]
 pub fn lost(outbox: &OutboxEvidence<'_>, ledger: &Ledger, log: &LogEvidence) -> Option<DestinationLoss> {
     let VerdictScope::Destination { history, .. } = outbox.scope else { return None };
 
+    let without_log_checks = None;
     let mut lost_lanes: Vec<LostLane> = Vec::new();
-    for conflict in decide(outbox, ledger, None).conflicts() {
+    for conflict in decide(outbox, ledger, without_log_checks).conflicts() {
         match conflict {
             LedgerConflict::ForeignRows => return None,
             LedgerConflict::LostWatermark { lane, .. } => lost_lanes.push(lane),
@@ -49,13 +50,14 @@ pub fn lost(outbox: &OutboxEvidence<'_>, ledger: &Ledger, log: &LogEvidence) -> 
         return None;
     }
 
-    let marks = resume_rows.iter().map(|row| (row.generation, row.lane, Seq(row.mark.seq))).collect();
+    let watermarks = resume_rows.iter().map(|row| (row.generation, row.lane, Seq(row.mark.seq))).collect();
 
-    // Stamps show which transactions out of log order the destination has kept. A partial ledger has none.
+    // A stamp numbers a row's transactions out of log order, and so shows which of them the destination has kept. A
+    // partial ledger has none.
     let mut stamps = if ledger.is_partial { Vec::new() } else { ledger.stamps() };
     let outbox_record = outbox.out_of_order.filter(|_| !ledger.is_partial);
     let kept_stamps = outbox_record.map(|record| record.compare(outbox.epoch, &stamps)).unwrap_or_default();
-    let loss = DestinationLoss { lanes: lost_lanes, marks, all_up_to: common_seq.unwrap_or_default() }
+    let loss = DestinationLoss { lanes: lost_lanes, marks: watermarks, all_up_to: common_seq.unwrap_or_default() }
         .with_stamps(&kept_stamps);
     if loss.is_empty() {
         return Some(loss);
@@ -90,15 +92,17 @@ fn is_older_row_ahead(outbox: &OutboxEvidence<'_>, ledger: &Ledger, earlier_rows
     let newest_generation = ledger.rows_in_epoch(outbox.epoch).next_back().map(|row| row.generation);
     let current_rows = ledger.rows_in_epoch(outbox.epoch).filter(|row| Some(row.generation) == newest_generation);
 
-    // Positions after the end of an epoch were used again, so they do not count.
-    let old_rows = ledger.rows.iter().filter(|row| row.epoch < outbox.epoch && row.mark.watermark() > 0);
+    let has_applied_in_order = |row: &LaneLedgerRow| row.mark.watermark() > 0;
+    let old_rows = ledger.rows.iter().filter(|row| row.epoch < outbox.epoch && has_applied_in_order(row));
     let old_watermarks = old_rows.filter_map(|row| {
+        // Positions after the end of an epoch were used again, so they do not count.
         let epoch_end = outbox.lineage.end_of(row.epoch)?;
         Some((row, row.mark.seq.min(epoch_end.head)))
     });
 
     current_rows.chain(earlier_rows.iter().copied()).any(|row| {
         old_watermarks.clone().any(|(old_row, old_watermark)| {
+            // Only within one lane assignment (generation) do different lanes have different events.
             let may_share_events = old_row.generation != row.generation || old_row.lane == row.lane;
             old_watermark > row.mark.seq && may_share_events
         })
@@ -111,8 +115,9 @@ fn watermark_matches_log(row: &LaneLedgerRow, lineage: &OutboxLineage, log: &Log
     is_within_its_epoch && row.watermark_event().is_none_or(|(seq, hash)| log.hash_matches(seq, hash) != Some(false))
 }
 
-/// The rows from which the lanes continue, and the position up to which they cover every lane. That is `None` if the
-/// lanes cannot be moved back exactly. `earlier_rows` stand in for the lanes that have no row in `epoch`.
+/// The ledger rows from which the lanes continue after a restore, and the position that every lane has reached. That is
+/// `None` if the lanes cannot be moved back exactly. `earlier_rows` stand in for the lanes that have no row in `epoch`,
+/// and are all of one lane assignment (generation).
 fn find_resume_rows<'l>(
     epoch: i64,
     ledger: &'l Ledger,
@@ -126,19 +131,24 @@ fn find_resume_rows<'l>(
         return (rows, common_seq);
     };
 
-    let is_current_assignment = history.tokens().iter().any(|&(_, _, lane_generation)| lane_generation == generation);
+    let current_lanes = history.tokens();
+    let is_current_assignment = current_lanes.iter().any(|&(_, _, lane_generation)| lane_generation == generation);
     rows.retain(|row| row.generation == generation);
     rows.extend(earlier_rows);
 
     let is_whole_history = false;
+    // The positions of another assignment's lanes do not map to the current lanes, unless there is only one.
     let can_rewind_exactly = is_current_assignment || rows.len() == 1;
     let common_seq = common_position(&rows, history, is_whole_history).filter(|_| can_rewind_exactly);
     (rows, common_seq)
 }
 
-/// The position up to which `rows` cover every lane: their lowest position, going back to the newest lane assignment
-/// that has a row for each lane. Without one it is the start of the log, if `rows` are the whole history. `None`
-/// otherwise, or if an assignment on the way is unknown or was invalidated by a rewind.
+/// The position that every lane has reached, according to the ledger's `rows`.
+///
+/// A lane without a row may still be where the previous lane assignment (generation) left it. So this takes the lowest
+/// position, going back to the newest assignment that has a row for each lane. If none has, the result is the start of
+/// the log if `rows` are the whole history, and otherwise `None`. It is also `None` if an assignment on the way is
+/// unknown or was invalidated by a rewind.
 fn common_position(rows: &[&LaneLedgerRow], history: &LaneHistory, is_whole_history: bool) -> Option<Seq> {
     let generations: BTreeSet<_> = rows.iter().map(|row| row.generation).collect();
 

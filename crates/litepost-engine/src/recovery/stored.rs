@@ -19,6 +19,9 @@ use litepost_store::lineage::AdoptionSignature;
 use super::gaps::{LaneGaps, LedgerGap};
 use super::ledger::{LaneLedgerRow, Ledger, LedgerMark};
 
+/// The `seq` of the signature of the adoption that began the epoch.
+const SIGNATURE_SEQ: i64 = 0;
+
 /// The `seq` of a lane's stamp, which is below every gap.
 pub const STAMP_SEQ: i64 = -(1 << 62);
 
@@ -60,10 +63,12 @@ impl LedgerEventRow {
     fn read(epoch: i64, seq: i64, text: String, applied_at: i64) -> Option<Self> {
         Some(match seq {
             1.. => Self::Event(RetriedEvent { seq, hash: text, stamp: applied_at }),
-            0 => Self::Signature(AdoptionSignature::read(epoch, &text)),
+            SIGNATURE_SEQ => Self::Signature(AdoptionSignature::read(epoch, &text)),
             STAMP_SEQ => Self::Stamp(text.parse().ok()?),
             ..STAMP_SEQ => Self::Recovery(STAMP_SEQ - seq),
             _ => {
+                // Between `STAMP_SEQ` and 0: the lane has passed the positions `first..-seq` without applying them in
+                // order.
                 let mut numbers = text.split(' ').map(|number| number.parse().unwrap_or(0));
                 let [first, previous, term, accepted_from] = [(); 4].map(|()| numbers.next().unwrap_or(0));
                 Self::Gap(LedgerGap { first, next: -seq, previous, term, accepted_from })
@@ -77,11 +82,11 @@ impl LedgerEventRow {
     pub fn columns(&self, now: i64) -> (i64, String, i64) {
         match self {
             Self::Event(event) => (event.seq, event.hash.clone(), event.stamp),
-            Self::Signature(signature) => (0, signature.to_string(), now),
+            Self::Signature(signature) => (SIGNATURE_SEQ, signature.to_string(), now),
             Self::Gap(LedgerGap { first, next, previous, term, accepted_from }) => {
                 (-next, format!("{first} {previous} {term} {accepted_from}"), now)
             }
-            Self::Stamp(stamp) => (STAMP_SEQ, stamp.to_string(), i64::MAX),
+            Self::Stamp(last_transaction_stamp) => (STAMP_SEQ, last_transaction_stamp.to_string(), i64::MAX),
             Self::Recovery(recovered_at) => (STAMP_SEQ - recovered_at, String::new(), i64::MAX),
         }
     }
@@ -120,7 +125,8 @@ impl Ledger {
     #[must_use]
     pub fn read(stored_rows: &[Vec<BindValue>]) -> Self {
         let lane_key = |row: &[BindValue]| [0, 1, 2].map(|column| integer(row.get(column)));
-        let (lane_rows, entry_rows): (Vec<_>, Vec<_>) = stored_rows.iter().partition(|row| integer(row.get(3)) >= 0);
+        let lane_count = |row: &[BindValue]| integer(row.get(3));
+        let (lane_rows, entry_rows): (Vec<_>, Vec<_>) = stored_rows.iter().partition(|row| lane_count(row) >= 0);
 
         let mut entries_by_lane = BTreeMap::<_, Vec<LedgerEventRow>>::new();
         for row in entry_rows {
@@ -162,7 +168,7 @@ fn read_lane_row(columns: &[BindValue], entries: Vec<LedgerEventRow>) -> LaneLed
     }
 
     row.retried_events.sort_unstable_by_key(|event| event.seq);
-    // A stamp of 0 marks the position up to which entries were deleted.
+    // A stamp identifies an out-of-order transaction, but 0 marks the position up to which entries were deleted.
     row.forgotten_up_to = row.retried_events.iter().rfind(|event| event.stamp == 0).map_or(0, |event| event.seq);
     row.gaps = LaneGaps::new(gaps, &row.mark);
     row
