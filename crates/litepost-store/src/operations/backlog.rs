@@ -34,23 +34,25 @@ impl DestinationBacklog {
     }
 }
 
-/// Summarises the destination's pending events up to `until` that are due by `due_by`. `configured_filters` may include
-/// its filter.
+/// Summarises the destination's pending events up to `until` that are due by `due_by`. If `configured_filters` has its
+/// filter, a change of filter is noticed even before a relay has begun it.
 pub fn backlog(
     snapshot: &dyn Snapshot,
     destination: &str,
     (until, due_by): (Seq, Millis),
     configured_filters: &[DestinationFilter],
 ) -> Result<DestinationBacklog, StoreError> {
-    let held_groups = KeyFilter { last: Some(until), ..KeyFilter::of(destination) }.in_state(BlockedState::Held);
+    let held_keys_in_range = KeyFilter { last: Some(until), ..KeyFilter::of(destination) }.in_state(BlockedState::Held);
     let progress = progress(snapshot, destination, until)?;
-    let held_count = snapshot.key_totals(&held_groups)?.events;
+    let held_count = snapshot.key_totals(&held_keys_in_range)?.events;
 
     // `waiting` counts both held and scheduled events.
     let has_scheduled_events = progress.waiting > held_count;
     let has_due = has_scheduled_events && {
+        // The list is ordered by due time, so its first event decides.
         let list_start = WaitingListPosition::default();
-        let next_scheduled_event = snapshot.blocked_after(WaitReason::Scheduled, Some(destination), &list_start, 1)?;
+        let next_scheduled_event =
+            snapshot.blocked_after(WaitReason::Scheduled, Some(destination), &list_start, /* limit */ 1)?;
         next_scheduled_event.iter().any(|event| event.next_attempt <= due_by)
     };
 

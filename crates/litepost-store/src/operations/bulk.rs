@@ -56,8 +56,10 @@ impl Operator {
             }
         }
 
-        let replay_letter =
-            |tx: OperationTx<'_>, letter: DeadSummary, bytes| appender.append(tx, &letter, bytes, &NewBody::default());
+        let replay_letter = |tx: OperationTx<'_>, letter: DeadSummary, bytes| {
+            let no_edits = NewBody::default();
+            appender.append(tx, &letter, bytes, &no_edits)
+        };
         let build_audit_detail = |replays: &[ReplayedDeadLetter]| json!({ "letters": replays });
         let report_new_replays = |mut replays: Vec<ReplayedDeadLetter>| {
             replays.retain(|replay| !replayed_ids.contains(&replay.dead_id));
@@ -80,7 +82,7 @@ impl Operator {
         on_chunk: impl FnMut(Vec<DeadSummary>),
     ) -> Result<(), StoreError> {
         let now = clock::wall();
-        let discard_letter = |tx: OperationTx<'_>, letter: DeadSummary, _| {
+        let discard_letter = |tx: OperationTx<'_>, letter: DeadSummary, _bytes| {
             tx.write(|tx| tx.discard(letter.dead_id, now)).map(|()| letter)
         };
         let build_audit_detail = |letters: &[DeadSummary]| {
@@ -89,7 +91,15 @@ impl Operator {
         };
 
         let unresolved_filter = unresolved_in_log_order(filter);
-        self.apply_in_chunks("discard", &unresolved_filter, None, discard_letter, build_audit_detail, on_chunk)?;
+        let chunk_interval = None;
+        self.apply_in_chunks(
+            "discard",
+            &unresolved_filter,
+            chunk_interval,
+            discard_letter,
+            build_audit_detail,
+            on_chunk,
+        )?;
         self.release_resolved_groups(filter.destination.as_deref())
     }
 
@@ -99,14 +109,15 @@ impl Operator {
         let cutoff = Millis(clock::wall().0.saturating_sub(older_than_ms.max(0)));
         let resolved_filter = DeadFilter { done: Some(true), dead_until: Some(cutoff), ..filter.clone() };
 
-        let purge_letter = |tx: OperationTx<'_>, letter: DeadSummary, _| {
+        let purge_letter = |tx: OperationTx<'_>, letter: DeadSummary, _bytes| {
             let was_appended_again = letter.replayed_as > Some(letter.seq);
             let was_replayed_in_place = letter.replayed_as == Some(letter.seq);
             tx.write(|tx| {
-                // After a rewind, only the mark shows that a replay replaces the event.
+                // Without its dead letter, a rewind would deliver both the event and its replayed copy.
                 if was_appended_again {
                     tx.mark_replaced(&letter.destination, letter.seq)?;
                 }
+                // Likewise, the event must not appear delivered once its dead letter is gone.
                 if !was_replayed_in_place {
                     tx.record_undelivered(&letter.destination, UndeliveredReason::Purged, letter.seq..=letter.seq)?;
                 }
@@ -118,12 +129,14 @@ impl Operator {
 
         let mut purged_count = 0;
         let count_chunk = |dead_ids: Vec<i64>| purged_count += dead_ids.len();
-        self.apply_in_chunks("purge", &resolved_filter, None, purge_letter, build_audit_detail, count_chunk)?;
+        let chunk_interval = None;
+        self.apply_in_chunks("purge", &resolved_filter, chunk_interval, purge_letter, build_audit_detail, count_chunk)?;
         Ok(purged_count)
     }
 
     /// Calls `apply` with each selected dead letter and its size in bytes, in short audited transactions. `on_chunk`
-    /// receives the results of each transaction after its commit.
+    /// receives the results of each transaction after its commit. An `interval` limits the rate to one dead letter per
+    /// interval, except in a dry run or a selection by id.
     fn apply_in_chunks<T>(
         &self,
         action: &'static str,

@@ -35,7 +35,13 @@ impl Operator {
 
         if was_cancelled && !self.dry_run {
             let [id, topic, dedup_key] = cancellation.columns();
-            tx.audit(&self.attribution, ACTION, None, &json!({ "id": id, "topic": topic, "dedup_key": dedup_key }))?;
+            let destination = None;
+            tx.audit(
+                &self.attribution,
+                ACTION,
+                destination,
+                &json!({ "id": id, "topic": topic, "dedup_key": dedup_key }),
+            )?;
             commit(tx, ACTION)?;
         }
         Ok(was_cancelled)

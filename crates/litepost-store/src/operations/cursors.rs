@@ -20,13 +20,18 @@ pub fn head(snapshot: &dyn Snapshot) -> Result<Seq, StoreError> {
     Ok(snapshot.bounds()?.map_or(Seq::ZERO, |(_, newest_seq)| newest_seq))
 }
 
+/// Selects the destination's blocked groups whose first waiting event is at or before `seq`.
+fn groups_blocked_at_or_before(destination: &str, seq: Seq) -> KeyFilter<'_> {
+    KeyFilter { last: Some(seq), ..KeyFilter::of(destination) }
+}
+
 /// Measures how far a destination is from having settled every event up to `until`.
 pub fn progress(snapshot: &dyn Snapshot, destination: &str, until: Seq) -> Result<DeliveryProgress, StoreError> {
     let Some(acked) = read_lanes(snapshot, Some(destination))?.iter().map(|lane| lane.acked).min() else {
         return Err(StoreError::UnknownDestination { destination: destination.into() });
     };
 
-    let blocked_groups = KeyFilter { last: Some(until), ..KeyFilter::of(destination) };
+    let blocked_groups = groups_blocked_at_or_before(destination, until);
     let count_events = |state| snapshot.key_totals(&blocked_groups.in_state(state)).map(|totals| totals.events);
     Ok(DeliveryProgress {
         until,
@@ -99,7 +104,8 @@ pub fn each_pending(
 ) -> Result<(), StoreError> {
     const PAGE_SIZE: u32 = 5_000;
     let pending_events = PendingEventFilter::read(snapshot, destination)?;
-    let routing_filter = snapshot.routing(destination, 0)?;
+    let first_lane = 0;
+    let routing_filter = snapshot.routing(destination, first_lane)?;
 
     loop {
         let page = snapshot.positions(destination, &OperationScope::Destination, after_seq, last_seq, PAGE_SIZE)?;
@@ -155,14 +161,18 @@ impl<'a> PendingEventFilter<'a> {
         event: &Event,
     ) -> Result<Option<BlockedGroupInLane>, StoreError> {
         let lane = self.assignment.lane_of(event);
-        let groups_up_to_event = KeyFilter { last: Some(event.seq), ..KeyFilter::of(self.destination) }.in_lane(lane);
+        let candidate_groups = groups_blocked_at_or_before(self.destination, event.seq).in_lane(lane);
+        let find_group = |group: &OrderingGroup| {
+            let max_rows = 1;
+            snapshot.keys(&candidate_groups.in_line(group), max_rows).map(|mut rows| rows.pop())
+        };
 
         let single_event_group = OrderingGroup::event(event.seq);
-        if let Some(blocked_group) = snapshot.keys(&groups_up_to_event.in_line(&single_event_group), 1)?.pop() {
+        if let Some(blocked_group) = find_group(&single_event_group)? {
             return Ok(Some(blocked_group));
         }
 
         let ordering_group = OrderingGroup::of(event, self.assignment.ordering);
-        Ok(snapshot.keys(&groups_up_to_event.in_line(&ordering_group), 1)?.pop())
+        find_group(&ordering_group)
     }
 }

@@ -15,22 +15,26 @@ use crate::{clock, meta};
 
 impl Operator {
     /// Makes a copy of an outbox independent of its original; does nothing if it is not a copy. Returns the number of
-    /// pending events, which become skipped dead letters. No destination gains an event that the copy has now.
+    /// pending events, which become skipped dead letters. A later change of routing does not queue the copy's
+    /// present events either.
     pub fn detach(&mut self) -> Result<Option<usize>, StoreError> {
         if !self.read(|snapshot| Ok(snapshot.is_copy()))? {
             return Ok(None);
         }
 
-        self.run_audited("detach", None, CommitOrder::DurableFirst, |tx| {
+        let all_destinations = None;
+        self.run_audited("detach", all_destinations, CommitOrder::DurableFirst, |tx| {
             // Another relay may have been faster.
             let Some(tx) = tx.writer().filter(|tx| tx.is_copy()) else { return Ok((None, json!({}))) };
             let old_identity = tx.identity()?;
             tx.begin_epoch(old_identity.epoch + 1, cursors::head(tx)?)?;
-            tx.fence(None)?;
+            tx.fence(all_destinations)?;
 
-            // Reversed, because MQTT client ids use the start of the origin, and the id is random at its end.
+            // The origin identifies the outbox to destinations. The id is reversed because it is random at its end, and
+            // MQTT client ids use the start of the origin.
             let new_origin: String = self.admin.random_id().chars().rev().collect();
             tx.stored().save_setting(meta::ORIGIN, &new_origin)?;
+            // These records describe the history of the original.
             [meta::FIRST_ORIGIN, meta::REPAIR].iter().try_for_each(|name| tx.stored().delete_setting(name))?;
             tx.stored().save_setting(meta::DETACHED_AT, &cursors::head(tx)?.to_string())?;
 

@@ -40,7 +40,7 @@ fn find_in_doubt_groups(
 
     let mut groups = Vec::new();
     for destination in cursors::destinations(snapshot)?.into_iter().filter(is_selected) {
-        let held_groups = snapshot.keys(&in_doubt_filter(&destination), u32::MAX)?;
+        let held_groups = snapshot.keys(&in_doubt_filter(&destination), /* limit */ u32::MAX)?;
         if held_groups.is_empty() || routing::holds_keys(snapshot.stored(), &destination)? {
             continue;
         }
@@ -48,7 +48,8 @@ fn find_in_doubt_groups(
         let assignment = snapshot.split(&destination)?;
         let is_ordered_by_key = assignment.ordering == litepost_core::Ordering::Key;
         for held_group in held_groups {
-            let scope = scope_of(&held_group.line);
+            let ordering_group = &held_group.line;
+            let scope = scope_of(ordering_group);
             let error_code = Some(OperatorDecisions::MAY_BE_APPLIED.into());
             let unresolved_filter = DeadFilter { done: Some(false), error_code, ..letter_filter(&destination, &scope) };
             let letters = snapshot.dead_letters(&unresolved_filter)?;
@@ -72,8 +73,9 @@ impl Operator {
             return Ok(Vec::new());
         }
 
-        let (selected_rows, _) = self.admin.select_dead(selection)?;
-        let selected_ids = selected_rows.map(|row| row.map(|(id, _)| id)).collect::<Result<HashSet<_>, _>>()?;
+        let (selected_rows, _count) = self.admin.select_dead(selection)?;
+        let selected_ids =
+            selected_rows.map(|row| row.map(|(dead_id, _seq)| dead_id)).collect::<Result<HashSet<_>, _>>()?;
         let is_selected = |dead_id: &i64| selected_ids.contains(dead_id);
         let selected_groups: Vec<_> =
             groups.iter().filter(|group| group.unresolved_ids.iter().any(is_selected)).collect();

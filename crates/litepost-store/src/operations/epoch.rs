@@ -52,7 +52,8 @@ impl Operator {
         self.start_epoch("adopt", |_, lanes, log_head| Ok(lanes_past_log_end(lanes, log_head).collect()))
     }
 
-    /// As [`Operator::adopt`], if `is_needed` holds before and within its transaction.
+    /// Adopts a restored or copied outbox, as [`Operator::adopt`] does, if `is_needed` holds both before and within the
+    /// transaction. Otherwise returns `None`.
     pub fn adopt_if(
         &mut self,
         is_needed: impl Fn(&dyn Snapshot) -> Result<bool, StoreError>,
@@ -65,7 +66,7 @@ impl Operator {
         let result = self.start_epoch("adopt", |snapshot, lanes, log_head| {
             is_no_longer_needed.set(!is_needed(snapshot)?);
             if is_no_longer_needed.get() {
-                // This error only rolls the transaction back.
+                // This error only rolls the transaction back. It is never shown, so it has no hint.
                 Err(refused("the outbox is adopted already", ""))
             } else {
                 Ok(lanes_past_log_end(lanes, log_head).collect())
@@ -91,23 +92,26 @@ impl Operator {
             }
 
             let target_seq = target_seq.unwrap_or(log_head);
+            // The target must not precede an event that a selected lane has already settled or blocked.
             let furthest_seq = selected_lanes.iter().map(Cursor::furthest).max().unwrap_or_default().min(log_head);
             if target_seq > log_head || target_seq < furthest_seq {
                 return Err(StoreError::NotThere { asked: target_seq, first: furthest_seq, last: log_head });
             }
 
+            // After a restore, other lanes may be past the end of the log, and must move back to it.
             let selected_moves = selected_lanes.into_iter().map(|lane| (lane, target_seq));
             Ok(selected_moves.chain(lanes_past_log_end(other_lanes, log_head)).collect())
         })
     }
 
-    /// Starts a new epoch and fences every lane. `choose_moves` receives a snapshot, all lanes and the log's newest
-    /// position, and returns the lanes to move, each with its new position.
+    /// Starts a new epoch, the outbox's next generation after a restore or copy, and ends every lease. `choose_moves`
+    /// receives a snapshot, all lanes and the log's newest position, and returns the lanes to move and their targets.
     fn start_epoch(
         &self,
         action: &'static str,
         choose_moves: impl Fn(&dyn Snapshot, Vec<Cursor>, Seq) -> Result<Vec<(Cursor, Seq)>, StoreError>,
     ) -> Result<EpochChangeReport, StoreError> {
+        let all_destinations = None;
         let operation = |tx: OperationTx<'_>| {
             let log_head = cursors::head(&*tx)?;
             let old_epoch = tx.identity()?.epoch;
@@ -116,20 +120,21 @@ impl Operator {
             tx.write(carry_over_confirmed_positions)?;
 
             let mut cursor_moves = Vec::new();
-            for (lane, target_seq) in choose_moves(&*tx, cursors::read_valid_lanes(&*tx, None)?, log_head)? {
+            for (lane, target_seq) in choose_moves(&*tx, cursors::read_valid_lanes(&*tx, all_destinations)?, log_head)?
+            {
                 let healthy_lane = Cursor { state: BreakerState::Closed.name().into(), state_error: None, ..lane };
                 let cursor_move = move_cursor_to(tx, healthy_lane, target_seq)?;
                 cursor_moves.push(cursor_move);
             }
 
             tx.write(|tx| {
-                // The epochs that a stopped destination has from another history are passed without delivering.
+                // A destination may know later epochs than a restored outbox. Those begin and end here, empty.
                 for epoch in old_epoch + 1..=new_epoch {
                     tx.begin_epoch(epoch, log_head)?;
-                    tx.fence(None)?;
+                    tx.fence(all_destinations)?;
                     for lane in tx.cursors()? {
-                        let adoption_ends_stop = lineage::dispute_of(&lane).is_some();
-                        let lane = if adoption_ends_stop { without_stop(lane) } else { lane };
+                        let new_epoch_ends_stop = lineage::dispute_of(&lane).is_some();
+                        let lane = if new_epoch_ends_stop { without_stop(lane) } else { lane };
                         // Destinations have confirmed nothing of the new epoch.
                         tx.save_cursor(&Cursor { reached: Seq::ZERO, ..lane })?;
                     }
@@ -145,17 +150,18 @@ impl Operator {
             Ok((EpochChangeReport { epoch: new_epoch, lanes: cursor_moves }, audit_detail))
         };
 
-        // Nobody delivers from a copy, or after a failover until a relay has resumed.
+        // No relay has to hand over its lanes: none delivers from a copy, or after a failover until one has resumed.
         let can_skip_handover =
             self.read(|snapshot| Ok(snapshot.is_copy() || (snapshot.has_failed_over()? && !snapshot.is_original()?)))?;
         if can_skip_handover {
-            return self.run_audited(action, None, CommitOrder::DurableFirst, operation);
+            return self.run_audited(action, all_destinations, CommitOrder::DurableFirst, operation);
         }
-        self.with_exclusive_lanes_of(action, None, operation)
+        self.with_exclusive_lanes_of(action, all_destinations, operation)
     }
 }
 
-/// Records the positions that each destination has confirmed, so that the new epoch does not hide a loss.
+/// Saves the positions that each destination has confirmed in the ending epoch. A new epoch resets them, and could
+/// otherwise not detect that a destination has lost those events.
 fn carry_over_confirmed_positions(tx: &dyn AdminTx) -> Result<(), StoreError> {
     let ending_epoch = tx.identity()?.epoch;
     let destinations: BTreeSet<String> = tx.cursors()?.into_iter().map(|lane| lane.destination).collect();
@@ -163,7 +169,7 @@ fn carry_over_confirmed_positions(tx: &dyn AdminTx) -> Result<(), StoreError> {
     destinations.iter().try_for_each(|destination| {
         let is_stopped_for_loss = tx.has_lost_data(destination)?;
         if is_stopped_for_loss {
-            // Otherwise an empty ledger would be taken for a new database.
+            // Without this mark, the next epoch would mistake an emptied ledger for that of a new database.
             let record = crate::out_of_order::OutOfOrderRecord::read(tx.stored(), destination)?;
             record.mark_epoch_stopped(tx.stored(), ending_epoch)?;
         }
@@ -185,8 +191,10 @@ pub(super) fn move_cursor_to(tx: OperationTx<'_>, mut lane: Cursor, target_seq: 
     let old_delivered_count = lane.counters.delivered;
     lane.start_after = lane.start_after.min(target_seq);
 
-    // The counters must add up to the passed events. `delivered` takes the remainder, or `unrouted` if it is negative.
-    let passed_count = target_seq.0 - lane.start_after.0 + lane.adjusted;
+    // The counters must add up to the number of events passed since the lane's start. `delivered` takes the remainder.
+    // It cannot be negative, so an excess is subtracted from `unrouted`, the count of events for others.
+    let count_from_rewinds_and_lane_changes = lane.adjusted;
+    let passed_count = target_seq.0 - lane.start_after.0 + count_from_rewinds_and_lane_changes;
     let other_outcome_count = lane.counters.total() - old_delivered_count;
     let remainder = passed_count - other_outcome_count;
     lane.counters.delivered = remainder.max(0);

@@ -46,10 +46,12 @@ impl Operator {
 
         loop {
             let exhausted_budget = self.with_exclusive_lanes("forget", destination, |tx| {
-                let Some(tx) = tx.writer() else { return Ok((None, Json::Null)) };
+                let no_audit_entry = Json::Null;
+                // A dry run has no writer, and returns only the preview.
+                let Some(tx) = tx.writer() else { return Ok((None, no_audit_entry)) };
                 let mut budget = TransactionBudget::start();
 
-                // The first chunk ends the routes, so that the pending events are checked for other destinations.
+                // The first chunk ends the lanes' filters, so that pending events are checked for other destinations.
                 if let Some(mut lanes) = lanes_to_close.take() {
                     // A relay may have settled more events before it handed over its lanes.
                     if read_progress_marks(tx, destination)? != lanes.progress_marks {
@@ -70,7 +72,7 @@ impl Operator {
                 let is_unfinished = !is_last_chunk;
                 if is_unfinished {
                     pause_while_unfinished(tx, destination, "forget", is_unfinished)?;
-                    return Ok((Some(budget), Json::Null));
+                    return Ok((Some(budget), no_audit_entry));
                 }
 
                 // A later destination with this name must inherit nothing, and the ledger must not claim its events.
@@ -78,7 +80,7 @@ impl Operator {
                 tx.disown(destination)?;
                 crate::left_out::forget_total(tx.stored(), &tx.state_name(destination)?)?;
                 crate::lineage::forget_names(tx.stored(), destination)?;
-                tx.clear_undelivered(destination, Seq(1))?;
+                tx.clear_undelivered(destination, /* first_seq */ Seq(1))?;
                 tx.delete_destination(destination)?;
                 Ok((None, json!(report)))
             })?;
@@ -105,7 +107,7 @@ struct LanesToForget {
 impl LanesToForget {
     /// Reads which events each lane has settled, and plans the deletion of the blocked groups.
     fn read(snapshot: &dyn Snapshot, destination: &str) -> Result<Self, StoreError> {
-        let blocked_groups = snapshot.keys(&KeyFilter::of(destination), u32::MAX)?;
+        let blocked_groups = snapshot.keys(&KeyFilter::of(destination), /* limit */ u32::MAX)?;
         let assignment = snapshot.split(destination)?;
         let former_assignments = snapshot.former_splits(destination)?;
         let lanes = cursors::read_lanes(snapshot, Some(destination))?;
@@ -125,6 +127,7 @@ impl LanesToForget {
                 lane,
                 unsettled: has_ledger
                     .then(|| UnsettledLedgerRows::new((generation, &assignment), &former_assignments, lane_groups)),
+                // The other lanes' blocked events serve only to express the result in fewer ranges.
                 settled: settled_in_lane(acked, &acked_above.unwrap_or_default(), blocked_seqs, &all_blocked_seqs),
             }
         };
@@ -222,6 +225,7 @@ fn delete_letters(
         for letter in letters {
             let is_unresolved = letter.replayed_at.or(letter.discarded_at).is_none();
             if is_unresolved {
+                // This fails, with the number of unresolved letters in its message.
                 require_letters_resolved(tx, destination)?;
             }
             if budget.is_full() {
@@ -266,6 +270,7 @@ fn delete_blocked_groups(
         budget.add_rows(row_count);
     }
 
+    // The lanes' counters must still balance without the deleted events.
     count_deltas.save(tx, destination)?;
     Ok(deletions.len() <= 1)
 }

@@ -97,28 +97,28 @@ impl Operator {
         let mut remaining_groups = self.read(|snapshot| groups::select_groups(snapshot, request))?;
         let has_many_letters = count_letters(&remaining_groups) > CHUNK_ROWS_MIN;
         if (has_many_letters || remaining_groups.len() > 1) && !self.dry_run {
-            // A refusal must come before the first chunk.
+            // This may take several transactions, so a dry run finds any refusal before the first one commits.
             self.read(|snapshot| replay_chunk(OperationTx::DryRun(snapshot), request, &mut remaining_groups.clone()))?;
         }
 
         let newest_id = remaining_groups.iter().flat_map(|group| &group.letters).map(|letter| letter.dead_id).max();
-        let mut newer_letters_filter = Some(DeadFilter {
+        let mut newer_unresolved_filter = Some(DeadFilter {
             after: newest_id.unwrap_or(0),
             done: Some(false),
             ..letter_filter(request.destination, request.scope)
         });
         let mut report = InOrderReplayReport { replayed: Vec::new(), put_back: false };
-        let mut left_open_count = count_left_open(&remaining_groups);
+        let mut left_open_count = count_left_unresolved(&remaining_groups);
 
         loop {
             let (chunk_report, budget) = self.with_exclusive_lanes(action, request.destination, |tx| {
                 // The relay may save more dead letters when it hands over its lanes, so the first chunk selects again.
                 // A large selection is repeated only if there are newer ones.
-                if let Some(filter) = newer_letters_filter.take()
+                if let Some(filter) = newer_unresolved_filter.take()
                     && (!has_many_letters || tx.count_dead(&filter)? > 0)
                 {
                     remaining_groups = groups::select_groups(&*tx, request)?;
-                    left_open_count = count_left_open(&remaining_groups);
+                    left_open_count = count_left_unresolved(&remaining_groups);
                 }
                 let (chunk_report, budget) = replay_chunk(tx, request, &mut remaining_groups)?;
 
@@ -165,7 +165,8 @@ pub fn has_dead_letters(
     destination: &str,
     scope: &OperationScope,
 ) -> Result<bool, StoreError> {
-    Ok(snapshot.count_dead(&DeadFilter { done: Some(false), ..letter_filter(destination, scope) })? > 0)
+    let unresolved_letters = DeadFilter { done: Some(false), ..letter_filter(destination, scope) };
+    Ok(snapshot.count_dead(&unresolved_letters)? > 0)
 }
 
 /// Selects the dead letters of a key or topic, resolved or not.
@@ -189,7 +190,7 @@ fn count_letters(groups: &[InOrderReplayGroup]) -> usize {
 }
 
 /// Counts the dead letters of `groups` that the replay leaves unresolved.
-fn count_left_open(groups: &[InOrderReplayGroup]) -> usize {
+fn count_left_unresolved(groups: &[InOrderReplayGroup]) -> usize {
     groups.iter().map(|group| group.left_open_count).sum()
 }
 
@@ -220,10 +221,10 @@ fn replay_chunk(
     while let Some(group) = remaining_groups.first_mut()
         && (is_dry_run || !budget.is_full())
     {
-        // Dead letters are appended oldest first, and put back at their own positions newest first.
         let newest_batch_start = group.letters.len().saturating_sub(batch_size);
         let replays = match group.reload_held_group(&*tx, request.destination)? {
             None => {
+                // No events are held behind these dead letters, so they are appended to the log, oldest first.
                 let oldest_letters: Vec<_> = group.letters.drain(..batch_size.min(group.letters.len())).collect();
                 append_replays(tx, request, &oldest_letters, &mut appender, &mut budget)?
             }
@@ -231,17 +232,20 @@ fn replay_chunk(
                 if group.can_put_back
                     && put_back::is_possible(&*tx, request, &held_group, &group.letters[newest_batch_start..])? =>
             {
+                // They become pending again at their own positions, newest first. The oldest releases the held events.
                 let newest_letters = group.letters.split_off(newest_batch_start);
                 let releases_group = newest_batch_start == 0;
                 put_back::reinstate_letters(tx, held_group, &newest_letters, releases_group, &mut budget)?
             }
             Some(held_group) => {
+                // All replays are appended at once, followed by copies of the held events.
                 let letters = std::mem::take(&mut group.letters);
                 requeue::requeue_group(tx, request, &held_group, &letters, &mut appender, &mut budget)?
             }
         };
 
         if group.held_group.is_some() {
+            // A malformed replay would not be delivered, and the released events would go on without it.
             tx.write(|tx| replays.iter().try_for_each(|replay| require_well_formed(tx, replay)))?;
             report.put_back = true;
         }

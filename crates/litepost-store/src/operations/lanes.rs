@@ -63,6 +63,7 @@ impl Operator {
         if self.dry_run || self.read(fits_one_transaction)? {
             return self.with_exclusive_lanes(ACTION, destination, |tx| {
                 let (report, mut writes) = plan::next_writes(&*tx, destination, &new_assignment)?;
+                // A dry run has no writer, and only reports the plan.
                 while let Some(tx) = tx.writer()
                     && !writes.is_empty()
                 {
@@ -73,7 +74,8 @@ impl Operator {
                     count_deltas.save(tx, destination)?;
                     (_, writes) = plan::next_writes(tx, destination, &new_assignment)?;
                 }
-                Ok((report, json!(report)))
+                let audit_detail = json!(report);
+                Ok((report, audit_detail))
             });
         }
 
@@ -109,12 +111,13 @@ impl Operator {
             let Some((lane_tokens, (step_report, mut writes))) = next_step else {
                 self.with_exclusive_lanes(ACTION, destination, |tx| {
                     tx.write(|tx| tx.save_pause(&lane_change_pause(destination)))?;
-                    Ok(((), Json::Null))
+                    let no_audit_entry = Json::Null;
+                    Ok(((), no_audit_entry))
                 })?;
                 continue;
             };
 
-            // Steps after the switch see only the new lanes, so their reports show no change.
+            // One write switches to the new lanes. Later steps see only those, so their reports show no change.
             if writes.last().is_some_and(LaneChangeWrite::is_switch) {
                 switch_report = Some(step_report);
             }
@@ -141,15 +144,18 @@ impl Operator {
     ) -> Result<bool, StoreError> {
         let mut writes = writes.into_iter().peekable();
         while writes.peek().is_some() {
+            // `VisibleFirst` lets the store unlock before it syncs, so that producers do not wait for the disk.
             let tx = self.admin.begin(ACTION, CommitOrder::VisibleFirst)?;
             if read_lane_tokens(&*tx, destination)? != expected_tokens || (self.is_cancelled)() {
                 return Ok(false);
             }
+            // Fencing ends the leases and raises the tokens, which are therefore read again below.
             tx.fence(Some(destination))?;
 
             let mut budget = TransactionBudget::start();
             let mut count_deltas = BlockedCountDeltas::default();
             while let Some(write) = writes.next_if(|_| !budget.is_full()) {
+                // The change is audited once, with the write that switches to the new lanes.
                 if write.is_switch() {
                     tx.audit(&self.attribution, ACTION, Some(destination), &json!(report))?;
                 }
@@ -171,6 +177,7 @@ fn read_lane_tokens(snapshot: &dyn Snapshot, destination: &str) -> Result<Vec<(i
     Ok(cursors::read_lanes(snapshot, Some(destination))?.iter().map(|lane| (lane.generation, lane.token)).collect())
 }
 
+/// The pause that lasts while a destination's lanes are changed. Its `actor` tells it apart from an operator's pause.
 fn lane_change_pause(destination: &str) -> PauseRecord {
     PauseRecord {
         destination: destination.into(),
@@ -190,7 +197,8 @@ pub(super) fn is_lane_change_unfinished(snapshot: &dyn Snapshot, destination: &s
 
 /// Fails if blocked events prevent a change of ordering: they would join groups whose later events are already
 /// delivered. Scheduled events are independent of others under every ordering. So is a keyless event that is blocked by
-/// itself, under `key` and `none`, unless a ledger has passed it.
+/// itself, under `key` and `none`, unless the priority topics change or the destination keeps a ledger, whose position
+/// may be past the event.
 pub(super) fn require_unblocked(
     snapshot: &dyn Snapshot,
     destination: &str,
@@ -207,9 +215,10 @@ pub(super) fn require_unblocked(
         "revert `ordering` and `priority` until a relay has delivered or skipped those events (see `litepost status`)"
     };
 
+    let no_limit = u32::MAX;
     let mut blocked_groups = Vec::new();
     for state in [BlockedState::Backoff, BlockedState::Held, BlockedState::Releasing] {
-        blocked_groups.extend(snapshot.keys(&KeyFilter::of(destination).in_state(state), u32::MAX)?);
+        blocked_groups.extend(snapshot.keys(&KeyFilter::of(destination).in_state(state), no_limit)?);
     }
 
     for BlockedGroupInLane { line: group, row, .. } in blocked_groups {
@@ -242,6 +251,7 @@ pub(super) fn read_as_ended_assignment(
 pub(super) fn invalidate_ledger(tx: &dyn AdminTx, destination: &str) -> Result<(), StoreError> {
     super::lost::give_up_lost_events(tx, destination)?;
     crate::lineage::NameTakeover::delete(tx.stored(), destination)?;
+    // `None` deletes the positions that the destination confirmed in an earlier epoch.
     tx.save_carried_over(destination, None)?;
     crate::out_of_order::OutOfOrderRecord::read(tx.stored(), destination)?.delete(tx.stored())?;
 
@@ -252,7 +262,8 @@ pub(super) fn invalidate_ledger(tx: &dyn AdminTx, destination: &str) -> Result<(
 
     start_generation(tx, destination, old_lanes.generation() + 1)?;
     for former_assignment in tx.former_splits(destination)? {
-        tx.save_split(destination, &FormerAssignment { counts: false, ..former_assignment })?;
+        let invalidated_assignment = FormerAssignment { counts: false, ..former_assignment };
+        tx.save_split(destination, &invalidated_assignment)?;
     }
     Ok(())
 }

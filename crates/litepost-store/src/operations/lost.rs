@@ -44,7 +44,8 @@ impl DestinationLoss {
         self.lanes.is_empty() && self.stamps().iter().all(|stamp| stamp.at == LedgerStamp::COMPLETE)
     }
 
-    /// Adds the result of [`OutOfOrderRecord::compare`]. It goes into `marks`, because another field would break this struct's literals.
+    /// Adds the stamps from [`OutOfOrderRecord::compare`], which identify transactions out of log order. They are
+    /// packed into `marks`, the list of watermarks, because another field would break this struct's literals.
     #[doc(hidden)]
     #[must_use]
     pub fn with_stamps(mut self, stamps: &[LedgerStamp]) -> Self {
@@ -110,8 +111,8 @@ struct LossRecoveryPlan {
     lane_losses: Vec<LaneLoss>,
     /// The events that were applied out of log order.
     out_of_order: OutOfOrderComparison,
-    /// The events up to here are left out.
-    left_out_up_to: Seq,
+    /// The events up to here precede the operator's chosen start, and are not sent again.
+    skipped_up_to: Seq,
 }
 
 /// The events that are not read again although they follow the position that a lane moves back to.
@@ -136,6 +137,7 @@ impl Operator {
                 .chain(confirmed_in_earlier_epoch(&*tx, destination)?.into_iter().map(|(.., seq)| seq))
                 .fold(Seq::ZERO, Seq::max);
 
+            // A foreign ledger has the rows of an earlier destination with the same name.
             let has_foreign_ledger =
                 lanes.iter().filter_map(Cursor::stop).any(|stop| stop.reason == StopReason::ForeignLedger);
             // `reached` covers only the events that were confirmed in log order.
@@ -168,31 +170,33 @@ impl Operator {
         loss: &DestinationLoss,
         start: Option<RewindTo>,
     ) -> Result<RewindReport, StoreError> {
+        // If `start` is a time, its position has to be searched for in the log.
+        let log_start = Seq::ZERO;
         if self.dry_run {
-            return self.read(|snapshot| Ok(plan_recovery(snapshot, destination, loss, start, Seq::ZERO)?.report));
+            return self.read(|snapshot| Ok(plan_recovery(snapshot, destination, loss, start, log_start)?.report));
         }
 
         // The log is scanned before the write lock is taken. A lane's result is reused if its inputs are unchanged.
         let mut scans_by_lane = BTreeMap::new();
         let mut old_dead_seqs = BTreeSet::new();
-        let mut search_from = Seq::ZERO;
+        let mut time_search_start = log_start;
         let preview = self.read(|snapshot| {
             // A refusal may no longer apply once the relay has saved its progress.
-            let Ok(plan) = plan_recovery(snapshot, destination, loss, start, Seq::ZERO) else { return Ok(None) };
+            let Ok(plan) = plan_recovery(snapshot, destination, loss, start, log_start) else { return Ok(None) };
             old_dead_seqs = find_dead_letter_seqs(snapshot, destination, &plan.lane_losses)?;
             for lane_loss in plan.lane_losses {
                 let exclusions =
                     find_exclusions(snapshot, destination, (loss, &plan.out_of_order), &lane_loss, &old_dead_seqs)?;
                 scans_by_lane.insert(lane_loss.lane, (exclusions, lane_loss));
             }
-            search_from = resolve_recovery_start(snapshot, start, Seq::ZERO)?;
+            time_search_start = resolve_recovery_start(snapshot, start, log_start)?;
             Ok(Some(plan.report))
         })?;
         let topic_counts = self.count_topics(preview)?;
 
         self.with_exclusive_lanes("rewind", destination, |tx| {
-            let LossRecoveryPlan { report, lane_losses, out_of_order, left_out_up_to } =
-                plan_recovery(&*tx, destination, loss, start, search_from)?;
+            let LossRecoveryPlan { report, lane_losses, out_of_order, skipped_up_to } =
+                plan_recovery(&*tx, destination, loss, start, time_search_start)?;
             let dead_seqs = find_dead_letter_seqs(&*tx, destination, &lane_losses)?;
             let moves_lanes_back = !lane_losses.is_empty();
 
@@ -205,7 +209,7 @@ impl Operator {
                 unblocks_groups |= !exclusions.unblocked_groups.is_empty();
                 tx.write(|tx| move_lane_back(tx, destination, &lane_loss, exclusions))?;
             }
-            tx.write(|tx| queue_out_of_order_losses(tx, destination, &out_of_order, left_out_up_to))?;
+            tx.write(|tx| queue_out_of_order_losses(tx, destination, &out_of_order, skipped_up_to))?;
 
             // From now on, the ledger is only expected to have the events that it has kept.
             tx.write(|tx| {
@@ -217,10 +221,12 @@ impl Operator {
             })?;
 
             if start.is_some() && moves_lanes_back {
-                let left_out_seqs = loss.all_up_to.next()..=report.first.prev();
-                tx.write(|tx| tx.record_undelivered(destination, UndeliveredReason::PossiblyLost, left_out_seqs))?;
+                let kept_by_all_lanes = loss.all_up_to;
+                let skipped_seqs = kept_by_all_lanes.next()..=report.first.prev();
+                tx.write(|tx| tx.record_undelivered(destination, UndeliveredReason::PossiblyLost, skipped_seqs))?;
             }
-            Ok((report, json!({ "first": report.first, "from": report.from, "lost": loss })))
+            let last_reread_seq = report.from;
+            Ok((report, json!({ "first": report.first, "from": last_reread_seq, "lost": loss })))
         })
     }
 }
@@ -260,7 +266,8 @@ pub(super) fn clear_confirmed_positions(tx: &dyn AdminTx, destination: &str) -> 
         tx.save_cursor(&Cursor { reached: Seq::ZERO, ..without_stop(lane) })?;
     }
 
-    tx.save_carried_over(destination, None)?;
+    let earlier_epoch_confirmations = None;
+    tx.save_carried_over(destination, earlier_epoch_confirmations)?;
     OutOfOrderRecord::read(tx.stored(), destination)?.delete(tx.stored())?;
     for former_assignment in tx.former_splits(destination)? {
         tx.save_split(destination, &FormerAssignment { reached: Vec::new(), ..former_assignment })?;
@@ -275,9 +282,9 @@ fn plan_recovery(
     destination: &str,
     loss: &DestinationLoss,
     start: Option<RewindTo>,
-    search_from: Seq,
+    time_search_start: Seq,
 ) -> Result<LossRecoveryPlan, StoreError> {
-    let left_out_up_to = resolve_recovery_start(snapshot, start, search_from)?.prev();
+    let skipped_up_to = resolve_recovery_start(snapshot, start, time_search_start)?.prev();
     let assignment = snapshot.split(destination)?;
     let oldest_seq = snapshot.bounds()?.map_or(Seq::ZERO, |(oldest_seq, _)| oldest_seq);
     let earlier_confirmations = confirmed_in_earlier_epoch(snapshot, destination)?;
@@ -298,7 +305,7 @@ fn plan_recovery(
         }
 
         let last_kept_seq = find_last_kept_seq(&row, lane, loss).or(rereads_everything.then_some(row.start_after));
-        let Some(kept_up_to) = last_kept_seq.map(|seq| seq.max(left_out_up_to)) else { continue };
+        let Some(kept_up_to) = last_kept_seq.map(|seq| seq.max(skipped_up_to)) else { continue };
         if kept_up_to.next() < oldest_seq {
             return Err(pruned_error(&format!("may be missing events from {} onward", kept_up_to.next()), oldest_seq));
         }
@@ -329,7 +336,8 @@ fn plan_recovery(
         return Err(pruned_error("is missing older events that were retried, paused or scheduled", oldest_seq));
     }
 
-    let seqs_to_resend = intersection(&out_of_order.lost, &seqs_between(left_out_up_to, Seq(i64::MAX)));
+    let seqs_to_resend = intersection(&out_of_order.lost, &seqs_between(skipped_up_to, Seq(i64::MAX)));
+    // A lost event that no lane reads again must be queued, which SQLite's format 1 does not support.
     let rewind_covers_resends = lane_losses.len() == assignment.lanes as usize
         && !seqs_to_resend.overlaps(Seq::ZERO, highest_watermark.unwrap_or_default());
     if !seqs_to_resend.is_empty() && !rewind_covers_resends && !snapshot.stored().can_set_aside()? {
@@ -339,8 +347,8 @@ fn plan_recovery(
         ));
     }
 
-    let report = build_report(&lane_losses, seqs_to_resend, left_out_up_to);
-    Ok(LossRecoveryPlan { report, lane_losses, out_of_order, left_out_up_to })
+    let report = build_report(&lane_losses, seqs_to_resend, skipped_up_to);
+    Ok(LossRecoveryPlan { report, lane_losses, out_of_order, skipped_up_to })
 }
 
 /// Returns the first position that may be applied again. Unlike a rewind's target, `start` may be just after the end of
@@ -348,12 +356,12 @@ fn plan_recovery(
 fn resolve_recovery_start(
     snapshot: &dyn Snapshot,
     start: Option<RewindTo>,
-    search_from: Seq,
+    time_search_start: Seq,
 ) -> Result<Seq, StoreError> {
     match start {
         None => Ok(Seq(1)),
         Some(RewindTo::Seq(seq)) if seq == cursors::head(snapshot)?.next() => Ok(seq),
-        Some(target) => resolve_rewind_target(snapshot, target, search_from),
+        Some(target) => resolve_rewind_target(snapshot, target, time_search_start),
     }
 }
 
@@ -364,8 +372,9 @@ fn pruned_error(problem: &str, oldest_seq: Seq) -> StoreError {
     )
 }
 
-/// Reports the events that are read again: `reread_seqs`, and those that the lanes move back over.
-fn build_report(lane_losses: &[LaneLoss], mut reread_seqs: SeqRanges, left_out_up_to: Seq) -> RewindReport {
+/// Reports the events that are read again: `reread_seqs`, and those that the lanes move back over. If no lane moves and
+/// nothing is read again, the range is empty and begins after `skipped_up_to`.
+fn build_report(lane_losses: &[LaneLoss], mut reread_seqs: SeqRanges, skipped_up_to: Seq) -> RewindReport {
     let min_kept_seq = lane_losses.iter().map(|lane| lane.kept_up_to).min();
     let furthest_seq = lane_losses.iter().map(|lane| lane.furthest_seq).max();
     if let Some((kept_seq, furthest_seq)) = min_kept_seq.zip(furthest_seq)
@@ -374,9 +383,10 @@ fn build_report(lane_losses: &[LaneLoss], mut reread_seqs: SeqRanges, left_out_u
         reread_seqs.insert_range(kept_seq.next(), furthest_seq);
     }
 
-    let default_start = min_kept_seq.unwrap_or(left_out_up_to).next();
+    let default_start = min_kept_seq.unwrap_or(skipped_up_to).next();
     let first_seq = reread_seqs.as_slice().first().map_or(default_start, |&(start, _)| start);
-    let last_seq = highest_seq(&reread_seqs).max(furthest_seq.unwrap_or(left_out_up_to));
+    let last_seq = highest_seq(&reread_seqs).max(furthest_seq.unwrap_or(skipped_up_to));
+    // `from` is the position that the rewind starts from. `reapplied` would mean that events are applied twice.
     RewindReport { first: first_seq, from: last_seq, events: reread_seqs.count(), reapplied: false }
 }
 
@@ -385,7 +395,8 @@ fn build_report(lane_losses: &[LaneLoss], mut reread_seqs: SeqRanges, left_out_u
 fn find_last_kept_seq(row: &CursorRow, lane: u32, loss: &DestinationLoss) -> Option<Seq> {
     let confirmed_seq = row.reached;
     let affects_lane = |lost_lane: &&LostLane| {
-        let is_ledger_behind = match lost_lane.remembered {
+        let ledger_watermark = lost_lane.remembered;
+        let is_ledger_behind = match ledger_watermark {
             Some(watermark) => lost_lane.lane == lane && watermark < confirmed_seq,
             // A lane that has confirmed nothing yet depends on the same rows as those that have lost theirs.
             None => lost_lane.lane == lane || confirmed_seq == Seq::ZERO,
@@ -393,8 +404,9 @@ fn find_last_kept_seq(row: &CursorRow, lane: u32, loss: &DestinationLoss) -> Opt
         (lost_lane.generation == row.generation && is_ledger_behind) || lost_lane.generation < row.generation
     };
 
+    let kept_by_all_lanes = loss.all_up_to;
     // A lane without a ledger row in this epoch may have one in an earlier one.
-    let fallback_seq = loss.watermark_of(row.generation, lane).unwrap_or(loss.all_up_to).max(row.start_after);
+    let fallback_seq = loss.watermark_of(row.generation, lane).unwrap_or(kept_by_all_lanes).max(row.start_after);
     loss.lanes.iter().filter(affects_lane).map(|lost_lane| lost_lane.remembered.unwrap_or(fallback_seq)).min()
 }
 
@@ -435,7 +447,9 @@ fn find_exclusions(
     let kept_seqs = intersection(&out_of_order.kept, &seqs_between(lane_loss.kept_up_to, lane_loss.furthest_seq));
     let mut exclusions = RereadExclusions { events: kept_seqs, ..RereadExclusions::default() };
     let watermarks = former_watermarks(&lane_loss.former_assignments, loss);
-    if dead_seqs.is_empty() && state.blocked.is_empty() && (watermarks.is_empty() || out_of_order.lost.is_empty()) {
+    let can_skip_log_scan =
+        dead_seqs.is_empty() && state.blocked.is_empty() && (watermarks.is_empty() || out_of_order.lost.is_empty());
+    if can_skip_log_scan {
         return Ok(exclusions);
     }
 
@@ -463,8 +477,9 @@ fn find_exclusions(
             None => false,
         };
 
-        // If a lost retry were read again, a former watermark would count it as applied, so it is queued instead. The
-        // watermark would not vouch for the events that are then blocked after it.
+        // A lost retry under an earlier assignment's watermark would count as applied if it were read again, so it is
+        // queued instead. The settled events under that watermark are excluded with it: they could be blocked after it,
+        // and a watermark does not show a blocked event as applied.
         if stays_blocked || is_dead || (is_under_former_watermark && is_passed && !is_blocked) {
             exclusions.events.insert_range(event.seq, event.seq);
         }
@@ -492,7 +507,8 @@ fn move_lane_back(
     let mut unblocked_count = 0;
     for group in &exclusions.unblocked_groups {
         unblocked_count += lane_loss.state.blocked.get(group).map_or(0, |row| row.waiting);
-        tx.delete_keys(&KeyFilter::of(destination).in_lane(lane_loss.lane).in_line(group))?;
+        let group_filter = KeyFilter::of(destination).in_lane(lane_loss.lane).in_line(group);
+        tx.delete_keys(&group_filter)?;
     }
 
     let cursor = cursors::read_lane(tx, destination, lane_loss.lane)?;
@@ -500,16 +516,17 @@ fn move_lane_back(
     lost_after(tx.stored(), destination, (&lane_loss.assignment, lane_loss.lane), lane_loss.kept_up_to)
 }
 
-/// Queues the lost events after `left_out_up_to` that the lanes do not read again, and records as possibly lost
-/// those that are left out, unknown, or no longer taken by the destination's filter.
+/// Queues the lost events after `skipped_up_to` that the lanes do not read again, and records as possibly lost
+/// those that are skipped, unknown, or no longer taken by the destination's filter.
 fn queue_out_of_order_losses(
     tx: &dyn AdminTx,
     destination: &str,
     out_of_order: &OutOfOrderComparison,
-    left_out_up_to: Seq,
+    skipped_up_to: Seq,
 ) -> Result<(), StoreError> {
-    let seqs_to_resend = intersection(&out_of_order.lost, &seqs_between(left_out_up_to, Seq(i64::MAX)));
-    let mut possibly_lost_seqs = seqs_between(Seq::ZERO, left_out_up_to);
+    let seqs_to_resend = intersection(&out_of_order.lost, &seqs_between(skipped_up_to, Seq(i64::MAX)));
+    let mut possibly_lost_seqs = seqs_between(Seq::ZERO, skipped_up_to);
+    // If some lost events are pruned, `lost` is incomplete, so any skipped event may be lost.
     if !out_of_order.has_pruned_loss {
         possibly_lost_seqs = intersection(&out_of_order.lost, &possibly_lost_seqs);
     }
@@ -524,7 +541,8 @@ fn queue_out_of_order_losses(
             possibly_lost_seqs.insert(seq);
         }
 
-        // Queueing subtracts the events from `unrouted`, but these were counted as delivered.
+        // Queueing subtracts the events from `unrouted`, but these were counted as delivered. So the counters are
+        // restored, and `adjusted` makes up for the events that will be counted twice.
         let new_cursor = cursors::read_lane(tx, destination, old_cursor.lane)?;
         let adjustment = new_cursor.adjusted + old_cursor.counters.unrouted - new_cursor.counters.unrouted;
         tx.save_cursor(&Cursor { adjusted: adjustment, counters: old_cursor.counters, ..new_cursor })?;
@@ -551,6 +569,7 @@ fn lower_confirmed_positions(tx: &dyn AdminTx, destination: &str, loss: &Destina
     }
     tx.clear_loss(destination)?;
 
+    // The carryover holds the positions that the destination confirmed in an earlier epoch.
     let mut epoch_carryover = tx.carried_over(destination)?;
     if let Some(carryover) = &mut epoch_carryover {
         carryover.lower_positions(clamp_to_ledger);

@@ -48,7 +48,8 @@ impl RecurringOccurrence {
 }
 
 impl Operator {
-    /// Enqueues an extra occurrence, and leaves its schedule alone. Returns its position, except in a dry run.
+    /// Enqueues an extra occurrence of a recurring event, and leaves its schedule alone. Returns its position, except
+    /// in a dry run. Fails on a copy of an outbox.
     pub fn run_recurring(&mut self, occurrence: &RecurringOccurrence) -> Result<Option<Seq>, StoreError> {
         let tx = self.begin_write(ACTION, CommitOrder::DurableFirst)?;
         RecurringOccurrence::require_original(&*tx)?;
@@ -59,10 +60,11 @@ impl Operator {
             return Ok(None);
         }
 
+        let no_destination = None;
         tx.audit(
             &self.attribution,
             ACTION,
-            None,
+            no_destination,
             &json!({ "name": occurrence.name, "id": occurrence.id, "seq": seq }),
         )?;
         commit(tx, ACTION).map(|()| Some(seq))

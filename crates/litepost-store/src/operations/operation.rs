@@ -167,6 +167,7 @@ impl Operation {
                     _ => Ok(()),
                 }
             }
+            // Only new headers need a check: `None` keeps the old ones, and `Some(None)` removes them.
             Self::Edit { body: NewBody { headers: Some(Some(text)), .. }, .. } => match serde_json::from_str(text) {
                 Ok(serde_json::Value::Object(_)) => Ok(()),
                 _ => Err(OperationError::InvalidHeaders),

@@ -80,7 +80,8 @@ impl<'a> Deref for OperationTx<'a> {
 }
 
 impl Operator {
-    /// Connects to an outbox, which must be migrated.
+    /// Connects to an outbox, which must be migrated. `attribution` goes into each audit entry. The options start at
+    /// their defaults, which the builder methods change.
     pub fn open(store: &dyn Store, attribution: AuditAttribution) -> Result<Self, StoreError> {
         let admin = store.admin()?;
         Ok(Self {
@@ -107,7 +108,7 @@ impl Operator {
         self
     }
 
-    /// Waits at least long enough to know that the holder of the destination's lanes is dead.
+    /// Raises the handover timeout above the destination's longest lease, so that a dead holder's lease expires first.
     pub fn outlast_leases(mut self, destination: &str) -> Result<Self, StoreError> {
         let lanes = self.read(|snapshot| cursors::read_lanes(snapshot, Some(destination)))?;
         let longest_lease_ms = lanes.iter().map(|lane| lane.lease_ms).max().unwrap_or(0);

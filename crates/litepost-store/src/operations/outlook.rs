@@ -42,6 +42,8 @@ pub fn outlook(
         Err(StoreError::UnknownDestination { .. }) => None,
         result => Some(result?),
     };
+
+    // The generation numbers the lane assignments. A new or changed assignment gets the next number.
     let former_assignments = snapshot.former_splits(destination)?;
     let mut generation = former_assignments.last().map_or(0, |assignment| assignment.generation + 1);
 
@@ -75,7 +77,7 @@ pub fn outlook(
     if is_registered || matches!(start, StartPosition::Earliest) {
         let operator_decisions = snapshot.decisions(destination)?;
         let mut gaps = snapshot.gaps(log_needed_after(snapshot, destination)?)?;
-        // A new destination starts after the events that were pruned.
+        // A gap that begins at position 1 is the pruned part of the log, and a new destination starts after it.
         gaps.retain(|&(first, last)| (is_registered || first.0 > 1) && !operator_decisions.accepts(first, last));
         if let Some((gap_start, gap_end)) = gaps.first() {
             obstacles.push(refused(

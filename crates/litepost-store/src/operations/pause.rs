@@ -34,6 +34,7 @@ impl Operator {
         self.with_exclusive_lanes("pause", destination, |tx| {
             // This pause replaces that of an unfinished command, which would end with the command.
             let is_new_pause = find_pause(&*tx, destination, scope)?.is_none_or(|pause| pause.is_unfinished_command());
+            // A dry run has no writer.
             if let Some(tx) = tx.writer().filter(|_| is_new_pause) {
                 tx.save_pause(&PauseRecord {
                     destination: destination.into(),
@@ -61,10 +62,15 @@ impl Operator {
 
             let held_groups = KeyFilter::of(destination).in_state(BlockedState::Held);
             let groups_to_release = match (scope, &pause) {
+                // The pause of a whole destination blocks no individual group.
                 (OperationScope::Destination, _) => None,
-                // A key may be paused for its topic and for itself. The relay blocks again what is still paused.
+                // Release all paused groups, because a key may be paused both for its topic and for itself. The relay
+                // blocks those again that are still paused.
                 (_, Some(_)) => Some(KeyFilter { error_code: Some(OperatorDecisions::PAUSED), ..held_groups }),
-                (_, None) => Some(KeyFilter { line: Some((scope.kind(), scope.name())), ..held_groups }),
+                (_, None) => {
+                    let named_group = (scope.kind(), scope.name());
+                    Some(KeyFilter { line: Some(named_group), ..held_groups })
+                }
             };
             let release_totals = groups_to_release.map(|filter| tx.key_totals(&filter)).transpose()?;
             let group_count = release_totals.map_or(0, |totals| totals.keys);

@@ -23,6 +23,7 @@ pub fn interim_assignment(
         result => result?,
     };
 
+    // Only a change of order is postponed, and only if it can wait and no change of lanes has begun.
     let is_reordered =
         stored_assignment.ordering != new_assignment.ordering || stored_assignment.priority != new_assignment.priority;
     if !is_reordered

@@ -32,7 +32,8 @@ impl RecopyRecord {
 }
 
 impl Operator {
-    /// Settles the events of the replica `destination` that precede `marker`. Its oldest change was written at `since`.
+    /// Drops the pending events of the replica `destination` before `marker`, so that it copies its tables again. The
+    /// event at `marker` stays pending until it has caught up. The oldest dropped event was written at `since`.
     pub fn drop_backlog(&mut self, destination: &str, marker: Seq, since: Millis) -> Result<(), StoreError> {
         self.with_exclusive_lanes_of("drop-backlog", Some(destination), |tx| {
             let last_dropped_seq = Seq(marker.0 - 1);
@@ -40,7 +41,7 @@ impl Operator {
             let lanes = cursors::read_valid_lanes(&*tx, Some(destination))?;
 
             for mut lane in lanes.into_iter().filter(|lane| lane.furthest() < last_dropped_seq) {
-                // As in an accepted gap, the events do not count as delivered.
+                // The events were not delivered, so they count like those that are not for this destination.
                 lane.counters.unrouted += last_dropped_seq.0 - lane.furthest().0;
                 move_cursor_to(tx, lane, last_dropped_seq)?;
 

@@ -24,6 +24,7 @@ pub(super) struct TopicCounts {
 impl Operator {
     /// Counts the events of a previewed rewind by topic. Without a preview, nothing is counted in advance.
     pub(super) fn count_topics(&self, preview: Option<RewindReport>) -> Result<TopicCounts, StoreError> {
+        // The cursor moves back from `from`, so that is the last position to be read again.
         let Some(RewindReport { first: first_seq, from: last_seq, events: total_count, .. }) = preview else {
             return Ok(TopicCounts::default());
         };
@@ -50,6 +51,7 @@ impl TopicCounts {
         destination: &str,
         report: &RewindReport,
     ) -> Result<(), StoreError> {
+        // The cursor has moved back from `report.from` to just before `report.first`.
         let after_seq = report.first.prev();
         let last_seq = report.from;
         let counts_before_preview = tx.count_topics(after_seq, last_seq.min(Seq(self.first_seq.0 - 1)))?;

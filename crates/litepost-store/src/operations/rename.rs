@@ -24,6 +24,9 @@ use crate::snapshot::Snapshot;
 
 const FINISH_ACTION: &str = "finish-rename";
 
+/// The audit detail with which an operation writes no audit entry.
+const NO_AUDIT_ENTRY: serde_json::Value = serde_json::Value::Null;
+
 /// A destination that a new name may have replaced.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -53,8 +56,10 @@ impl Operator {
         let lease_holders: BTreeSet<&str> = lanes.iter().filter_map(|lane| lane.holder.as_deref()).collect();
         let relays: Vec<HolderInfo> = lease_holders.into_iter().filter_map(HolderInfo::of).collect();
 
-        self.with_exclusive_lanes_of("rename", None, |tx| {
+        let all_destinations = None;
+        self.with_exclusive_lanes_of("rename", all_destinations, |tx| {
             require_renamable(&*tx, old_name, new_name)?;
+            // A dry run has no writer, and only counts the rows.
             let Some(tx) = tx.writer() else { return Ok((tx.count_state(old_name)?, json!({}))) };
 
             let row_count = self.move_state(tx, old_name, new_name)?;
@@ -65,8 +70,9 @@ impl Operator {
         })
     }
 
-    /// Makes a rename that `configured_destinations` imply. There is no ledger, so one transaction finishes it, and
-    /// only the lanes of the old name are taken. Returns false if it is no longer implied.
+    /// Makes a rename that `configured_destinations` imply. Such a destination has no ledger, so one transaction
+    /// finishes it, and only the lanes of the old name are taken. Returns false in a dry run, or if it is no longer
+    /// implied.
     #[doc(hidden)]
     pub fn follow_rename(
         &mut self,
@@ -90,7 +96,7 @@ impl Operator {
         self.with_exclusive_lanes_of("rename", Some(old_name), |tx| {
             let implied_renames = routing::renames(tx.stored(), configured_destinations)?;
             let is_implied = implied_renames.iter().any(|rename| (&rename.from, &rename.to) == (old_name, new_name));
-            let Some(tx) = tx.writer().filter(|_| is_implied) else { return Ok((false, serde_json::Value::Null)) };
+            let Some(tx) = tx.writer().filter(|_| is_implied) else { return Ok((false, NO_AUDIT_ENTRY)) };
             require_renamable(tx, old_name, new_name)?;
 
             let row_count = self.move_state(tx, old_name, new_name)?;
@@ -113,14 +119,16 @@ impl Operator {
         let ended_assignment = read_as_ended_assignment(tx, old_name)?;
         let unused_generation = first_unused_generation(tx, old_name, new_name)?;
         let row_count = tx.move_destination(old_name, new_name)?;
-        // An older backup of the ledger has rows under this name, which a later destination must not take for its own.
+        // An older backup of the ledger has rows under the old name. Their lane assignment is saved as ended, so that a
+        // later destination with that name does not take them for its own.
         if has_ledger_rows {
             tx.save_split(old_name, &ended_assignment)?;
         }
 
         // The destination keeps the internal name of its state. A later one with the old name must not share it.
         tx.stored().save_setting(&meta::state_name(new_name), &tx.state_name(old_name)?)?;
-        let unique_state_name = format!("{old_name}~{}", &self.admin.random_id()[24..]);
+        let random_suffix = &self.admin.random_id()[24..];
+        let unique_state_name = format!("{old_name}~{random_suffix}");
         tx.stored().save_setting(&meta::state_name(old_name), &unique_state_name)?;
 
         // If the new name was in use before, a new generation tells this destination's ledger rows from older ones.
@@ -140,7 +148,7 @@ impl Operator {
             if let Some(takeover) = NameTakeover::read(tx.stored(), new_name)? {
                 tx.write(|tx| NameTakeover { rows: rows.to_vec(), ..takeover }.save(tx.stored(), new_name))?;
             }
-            Ok(((), serde_json::Value::Null))
+            Ok(((), NO_AUDIT_ENTRY))
         })
     }
 

@@ -55,7 +55,9 @@ pub struct NewBody {
 impl Operator {
     /// Replays one dead letter with another body. The dead letter keeps the old one.
     pub fn replay_edited(&mut self, dead_id: i64, body: &NewBody) -> Result<ReplayedDeadLetter, StoreError> {
-        self.run_audited("edit", None, CommitOrder::DurableFirst, |tx| {
+        // The audit entry takes its destination from `audit_detail`, once the dead letter has been read.
+        let destination = None;
+        self.run_audited("edit", destination, CommitOrder::DurableFirst, |tx| {
             let (letter, bytes) = read_unresolved_letter(&*tx, dead_id)?;
             let replay = ReplayAppender::default().append(tx, &letter, bytes, body)?;
 
@@ -127,7 +129,7 @@ impl ReplayAppender {
         body: &NewBody,
     ) -> Result<ReplayedDeadLetter, StoreError> {
         // Nobody would deliver or miss a replay for an unknown destination.
-        let assignment = tx.split(&letter.destination).map_err(|error| match error {
+        let lane_assignment = tx.split(&letter.destination).map_err(|error| match error {
             StoreError::UnknownDestination { .. } => refused(
                 format!("destination {} of dead letter {} is no longer registered", letter.destination, letter.dead_id),
                 "start the relay once to register that destination, or export the dead letter and enqueue its event again",
@@ -143,9 +145,10 @@ impl ReplayAppender {
             return Err(outbox_full_error(&format!("replay dead letter {}", letter.dead_id)));
         };
 
+        // The report says whether the replay must wait because its ordering group (`line`) is held.
         let event = replay_envelope(letter, replay_seq);
-        let group = OrderingGroup::of(&event, assignment.ordering);
-        let group_filter = KeyFilter::of(&letter.destination).in_lane(assignment.lane_of(&event)).in_line(&group);
+        let group = OrderingGroup::of(&event, lane_assignment.ordering);
+        let group_filter = KeyFilter::of(&letter.destination).in_lane(lane_assignment.lane_of(&event)).in_line(&group);
         let is_group_held = tx.key_totals(&group_filter.in_state(BlockedState::Held))?.keys > 0;
         Ok(ReplayedDeadLetter { waits: is_group_held, ..ReplayedDeadLetter::new(letter, replay_seq) })
     }
@@ -167,13 +170,14 @@ impl ReplayAppender {
 
     /// Simulates an append for a dry run. Returns the new position, or `None` if the outbox would be full.
     fn predict_append(&mut self, snapshot: &dyn Snapshot, bytes: i64) -> Result<Option<Seq>, StoreError> {
-        let log = if let Some(log) = &mut self.0 {
+        let Self(predicted_log) = self;
+        let log = if let Some(log) = predicted_log {
             log
         } else {
             let slowest_cursor = snapshot.cursors()?.iter().map(|lane| lane.acked.0).min().unwrap_or(0);
             let newest_seq = head(snapshot)?;
             let max_pending = snapshot.max_pending()?;
-            self.0.insert(PredictedLog {
+            predicted_log.insert(PredictedLog {
                 newest_seq,
                 last_allowed_seq: Seq(max_pending.map_or(i64::MAX, |limit| slowest_cursor.saturating_add(limit))),
                 free_bytes: snapshot.free_bytes()?.unwrap_or(i64::MAX),

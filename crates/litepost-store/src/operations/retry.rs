@@ -40,9 +40,11 @@ impl Operator {
         key: Option<&str>,
         seq: Option<Seq>,
     ) -> Result<RetryReport, StoreError> {
-        let group = key.map(|key| (OrderingGroupKind::Key.as_str(), key));
+        let ordering_group = key.map(|key| (OrderingGroupKind::Key.as_str(), key));
+        // The filter selects the keys whose first waiting event is in `(after, last]`: here, exactly at `seq`.
         let previous_seq = seq.map(|seq| Seq(seq.0.saturating_sub(1)));
-        let selected_keys = KeyFilter { line: group, after: previous_seq, last: seq, ..KeyFilter::of(destination) };
+        let selected_keys =
+            KeyFilter { line: ordering_group, after: previous_seq, last: seq, ..KeyFilter::of(destination) };
 
         self.with_exclusive_lanes("retry", destination, |tx| {
             let keys_in_backoff = selected_keys.in_state(BlockedState::Backoff);

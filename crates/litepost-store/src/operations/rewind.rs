@@ -47,11 +47,13 @@ impl Operator {
     pub fn rewind(&mut self, destination: &str, target: RewindTo) -> Result<RewindReport, StoreError> {
         // This fails if the destination is not registered.
         self.read(|snapshot| snapshot.split(destination))?;
-        let preview = self.read(|snapshot| plan_rewind(snapshot, destination, target, self.reapply, Seq::ZERO));
+        let search_from = Seq::ZERO;
+        let preview = self.read(|snapshot| plan_rewind(snapshot, destination, target, self.reapply, search_from));
         if self.dry_run {
             return preview;
         }
-        // A refusal may no longer apply once the relay has saved its progress.
+        // Count the rewound events for the per-topic counters before taking the write lock. A failed preview is not
+        // final: its refusal may no longer apply once the relay has saved its progress.
         let topic_counts = self.count_topics(preview.ok())?;
 
         let (report, mut next_letter_seq, mut budget) = self.with_exclusive_lanes("rewind", destination, |tx| {
@@ -63,7 +65,8 @@ impl Operator {
                 next_letter_seq = resolve_letters(tx, destination, report.first, &mut budget)?;
                 for lane in cursors::read_valid_lanes(tx, Some(destination))? {
                     let unblocked_count = reset_blocked_groups(tx, destination, lane.lane, report.first)?;
-                    move_cursor_back(tx, lane, report.first.prev(), SeqRanges::default(), unblocked_count)?;
+                    let excluded_seqs = SeqRanges::default();
+                    move_cursor_back(tx, lane, report.first.prev(), excluded_seqs, unblocked_count)?;
                 }
                 invalidate_ledger(tx, destination)?;
                 tx.clear_undelivered(destination, report.first)?;
@@ -79,7 +82,8 @@ impl Operator {
                 let mut budget = TransactionBudget::start();
                 let next_letter_seq =
                     tx.writer().map_or(Ok(None), |tx| resolve_letters(tx, destination, chunk_start, &mut budget))?;
-                Ok(((next_letter_seq, budget), Json::Null))
+                let no_audit_entry = Json::Null;
+                Ok(((next_letter_seq, budget), no_audit_entry))
             })?;
         }
 
@@ -88,7 +92,8 @@ impl Operator {
     }
 }
 
-/// Checks a rewind and returns its range. A time is searched for from `search_from` on.
+/// Checks that a rewind is allowed, and reports how it would move the destination: back `from` its furthest position,
+/// to continue at `first`. If `target` is a time, the search for its event begins at `search_from`.
 fn plan_rewind(
     snapshot: &dyn Snapshot,
     destination: &str,
@@ -108,14 +113,17 @@ fn plan_rewind(
     }
 
     let first_seq = resolve_rewind_target(snapshot, target, search_from)?;
-    // Groups that start among the events set aside from the log are no obstacle: a rewind leaves them as they are.
+    // Select the groups whose first waiting event is in the log and precedes `first_seq`. Groups that start among the
+    // events set aside from the log are no obstacle: a rewind leaves them as they are.
     let earlier_blocked_groups = KeyFilter {
         after: Some(snapshot.aside_upto()?),
         last: Some(first_seq.prev()),
         has_events: true,
         ..KeyFilter::of(destination)
     };
-    if let Some(BlockedGroupInLane { line: group, row, .. }) = snapshot.keys(&earlier_blocked_groups, 1)?.pop() {
+    let max_groups = 1;
+    if let Some(BlockedGroupInLane { line: group, row, .. }) = snapshot.keys(&earlier_blocked_groups, max_groups)?.pop()
+    {
         return Err(refused(
             format!(
                 "event {} (ordering group {}) comes before event {first_seq} and is still pending",
@@ -178,6 +186,8 @@ pub(super) fn move_cursor_back(
 ) -> Result<(), StoreError> {
     let old_passed_count = cursors::count_passed(&lane);
 
+    // A lane has passed every position up to `acked`, and the ranges in `acked_above`. Cut both off at
+    // `last_settled_seq`; `advance` then merges a range that directly follows `acked` into it.
     let mut passed_ranges = excluded_seqs;
     for &(start, end) in lane.acked_above.iter().flat_map(SeqRanges::as_slice) {
         if start <= last_settled_seq {
@@ -222,11 +232,15 @@ fn resolve_letters(
 fn reset_blocked_groups(tx: &dyn AdminTx, destination: &str, lane: u32, rewind_start: Seq) -> Result<i64, StoreError> {
     let groups_in_log = KeyFilter { after: Some(tx.aside_upto()?), ..KeyFilter::of(destination) }.in_lane(lane);
     let unblocked_count = tx.key_totals(&groups_in_log)?.events;
-    let mut held_groups = tx.keys(&groups_in_log.in_state(BlockedState::Held), u32::MAX)?;
+
+    let max_groups = u32::MAX;
+    let mut held_groups = tx.keys(&groups_in_log.in_state(BlockedState::Held), max_groups)?;
+    // A group that an operator has paused is also stored as `Held`, but no dead letter holds it.
     held_groups.retain(|group| group.row.error_code.as_deref() != Some(OperatorDecisions::PAUSED));
 
     tx.delete_keys(&groups_in_log)?;
     for mut group in groups_held_from_before(tx, destination, held_groups, rewind_start)? {
+        // The hold applies from `first` on, and must cover all the events that are read again.
         group.row.first = group.row.first.min(rewind_start);
         group.row.waiting = 0;
         tx.save_key(destination, &group)?;
@@ -251,6 +265,7 @@ fn groups_held_from_before(
     // Dead letters are visited highest position first, so a group's first match decides.
     let mut still_held_groups = Vec::new();
     snapshot.each_dead_before(destination, latest_hold_start, &mut |letter| {
+        // A dead letter may hold its key. It may hold its topic if it has no key, or if the whole topic is ordered.
         let key_group =
             letter.key.as_deref().map(|key| OrderingGroup { kind: OrderingGroupKind::Key, name: key.into() });
         let topic_group = (is_strict || key_group.is_none())

@@ -16,7 +16,8 @@ impl Operator {
         operation: &Operation,
         on_outcome: impl FnMut(OperationOutcome),
     ) -> Result<(), OperationError> {
-        self.run_selected(operation, &DeadFilter::default(), on_outcome).map(drop)
+        let all_letters = DeadFilter::default();
+        self.run_selected(operation, &all_letters, on_outcome).map(drop)
     }
 
     /// As [`Operator::run`]. A replay or an edit in order takes only the dead letters with the ids, topic, type, reason, error code
@@ -81,7 +82,8 @@ impl Operator {
             Operation::Forget { destination } => OperationOutcome::Forgotten(self.forget(destination)?),
             Operation::Adopt { in_place } => self.adopt_once(*in_place)?,
             Operation::FastForward { destination, to, in_place } => {
-                // Once a relay has resumed, the log ends with events that were committed after the failover.
+                // After a failover, `to` is required: the default, the log's end, would also skip the events that were
+                // committed since then.
                 let accepts_failover = to.is_some();
                 self.require_copy(*in_place, accepts_failover)?;
                 OperationOutcome::Adopted(self.fast_forward(destination.as_deref(), *to)?)
@@ -103,6 +105,7 @@ impl Operator {
     /// Adopts the outbox, or reports the current epoch if it was adopted since the last failover. That is not an error,
     /// because a failover script may run twice, or on every host.
     fn adopt_once(&mut self, in_place: bool) -> Result<OperationOutcome, OperationError> {
+        // If a destination's records contradict the current epoch, even the original outbox needs a new one.
         let is_epoch_disputed = self.read(|snapshot| {
             let has_failing_lane = snapshot.cursors()?.iter().any(|lane| lane.state_error.is_some());
             Ok(has_failing_lane && self.admin.disputed_epoch()? >= snapshot.identity()?.epoch)
@@ -112,7 +115,8 @@ impl Operator {
         let accepts_failover = true;
         match self.require_copy(accepts_original, accepts_failover) {
             Ok(()) => Ok(OperationOutcome::Adopted(self.adopt()?)),
-            // The term changes when a relay resumes after a server restart or a failover.
+            // A term above 0 shows a past server restart or failover. `require_copy` has found none in this epoch, so
+            // an adoption has followed it.
             Err(OperationError::NotACopy) if self.read(|snapshot| snapshot.term())? > 0 => {
                 let epoch = self.read(|snapshot| snapshot.identity())?.epoch;
                 Ok(OperationOutcome::AlreadyAdopted(super::EpochChangeReport { epoch, lanes: Vec::new() }))

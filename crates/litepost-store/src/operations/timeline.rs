@@ -39,11 +39,13 @@ pub fn journeys(
             (Some(event), _) if event.only_for.as_deref().is_some_and(|addressee| addressee != destination) => {
                 "elsewhere".to_owned()
             }
+            // A replay in order keeps the event's position, so the later arms report its progress.
             (_, Some(letter)) if letter.replayed_at.is_some() && letter.replayed_as != Some(seq) => {
                 "replayed".to_owned()
             }
             (_, Some(letter)) if letter.discarded_at.is_some() => "discarded".to_owned(),
             (_, Some(letter)) if letter.replayed_at.is_none() => "dead".to_owned(),
+            // The operator's stored decisions also list the events that a later replay has replaced.
             (Some(_), _) if snapshot.decisions(&destination)?.replayed.contains(&seq) => "replayed".to_owned(),
             _ if cancelled_at.is_some() => "cancelled".to_owned(),
             (Some(event), _) => describe_stored_event(snapshot, &destination, event, &mut entries)?,
@@ -81,6 +83,7 @@ fn refine_settled_status(
         DeliveryState::LeftOut => "left_out",
         DeliveryState::PossiblyLost => "possibly_lost",
         DeliveryState::FastForwarded => "fast_forwarded",
+        // Without both, the event may have been one that the destination's filter does not take.
         DeliveryState::Delivered { receipt, .. } if filter.is_some() && event.is_some() => {
             if let Some(receipt) = receipt {
                 let detail = format!(

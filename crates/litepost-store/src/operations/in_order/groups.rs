@@ -106,7 +106,8 @@ pub(super) fn select_groups(
     }
 
     for &dead_id in &request.selection.ids {
-        // Named dead letters must be unresolved, but a command that finishes an interrupted one names replayed ones.
+        // The read below fails for a dead letter that is resolved. A replayed one is tolerated while work remains, so
+        // that an interrupted command can be repeated with the same ids.
         let is_replayed = snapshot.dead_summary(dead_id)?.is_some_and(|(letter, _)| letter.replayed_as.is_some());
         if replay_groups.is_empty() || !is_replayed {
             read_unresolved_letter(snapshot, dead_id)?;
@@ -136,6 +137,7 @@ fn select_in_held_group(
 
     let selection = LetterSelection::from_request(request);
     let is_selected = |letter: &DeadSummary| {
+        // An operator gave these events up before the failure that holds the group, so they must be asked for.
         let was_skipped_before_hold =
             !is_paused && letter.reason == DeadReason::Skipped.as_str() && letter.seq < hold_start;
         selection.includes(letter) && (!was_skipped_before_hold || selection.selects_explicitly(letter))
@@ -163,12 +165,14 @@ fn select_in_held_group(
         ));
     }
 
-    // Under strict ordering, the held events must not overtake the dead letters of other keys from here on.
+    // The replay starts at the first selected dead letter in scope, or at an earlier one that holds the group. Later
+    // ones of other keys are included: under strict ordering, the held events must not overtake them.
     let start_index = letters[..first_selected_index].iter().position(holds_group).unwrap_or(first_selected_index);
     letters.drain(..start_index);
     letters.retain(is_selected);
 
     letters.iter().try_for_each(|letter| require_replayable_in_order(snapshot, request, &held_group, letter))?;
+    // To put events back is to make them pending at their own positions, instead of appending copies.
     let can_put_back = put_back::is_possible(snapshot, request, &held_group, &letters)?;
     let left_open_count = unresolved_count - letters.len();
     Ok(Some(InOrderReplayGroup {
@@ -205,7 +209,8 @@ pub(super) fn find_held_group(
     }
 
     let group_filter = KeyFilter::of(destination).in_lane(lane).in_line(group).in_state(BlockedState::Held);
-    Ok(snapshot.keys(&group_filter, 1)?.pop())
+    let limit = 1;
+    Ok(snapshot.keys(&group_filter, limit)?.pop())
 }
 
 /// The dead letters of a key or topic by position, resolved or not. A replay that failed again counts at the position of its original.
@@ -245,6 +250,7 @@ fn require_replayable_in_order(
     }
 
     let follows_held_event = letter.seq > held_group.row.first && held_group.row.waiting > 0;
+    // A scheduled event has no place in the order of its key, so it may overtake the held events.
     if follows_held_event && holds::is_unscheduled(snapshot, letter)? {
         let message = format!("dead letter {dead_id} is newer than the held event {}", held_group.row.first);
         return Err(refused(message, Remedy::ReplayOutOfOrder.hint()));

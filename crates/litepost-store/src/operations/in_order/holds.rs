@@ -59,6 +59,7 @@ impl HoldingLetter {
         let assignment = snapshot.split(&letter.destination)?;
         let (lane, group) = lane_and_group_of_letter(letter, &assignment);
         match find_held_group(snapshot, &letter.destination, lane, &group)? {
+            // A paused group is held by an operator, not by a dead letter.
             Some(held_group) if !is_paused(&held_group) => {
                 Self::find(snapshot, &letter.destination, &assignment, lane, &group)
             }
@@ -95,6 +96,8 @@ impl HoldingLetter {
         }
 
         let event_id = holding_letter.id.clone();
+        // The command takes the event's id, unless that needs quoting or could be read as an option, as a dead letter's
+        // number or as another of `letters`.
         let is_plain_word = quoted(&event_id) == event_id && !event_id.starts_with('-');
         let is_ambiguous = event_id.parse::<i64>().is_ok() || other_open_letters().any(|letter| letter.id == event_id);
         let argument =
@@ -105,16 +108,18 @@ impl HoldingLetter {
 
 /// Finds the destination's oldest group that a dead letter holds, and predicts whether its replay in order would fail.
 pub fn oldest_hold(snapshot: &dyn Snapshot, destination: &str) -> Result<Option<HeldGroup>, StoreError> {
-    let held_groups = snapshot.keys(&KeyFilter::of(destination).in_state(BlockedState::Held), u32::MAX)?;
+    let no_limit = u32::MAX;
+    let held_groups = snapshot.keys(&KeyFilter::of(destination).in_state(BlockedState::Held), no_limit)?;
     let Some(held_group) = held_groups.into_iter().find(|held_group| !is_paused(held_group)) else { return Ok(None) };
-    let scope = scope_of(&held_group.line);
+    let ordering_group = &held_group.line;
+    let scope = scope_of(ordering_group);
     let is_in_doubt = held_group.row.error_code.as_deref() == Some(OperatorDecisions::MAY_BE_APPLIED);
 
     let assignment = snapshot.split(destination)?;
     let letters = letters_in_scope(snapshot, destination, &scope, &assignment)?;
     let holding_letter = find_holding_letter(snapshot, &letters, &assignment, held_group.lane)?;
     let letter_to_name =
-        holding_letter.and_then(|letter| HoldingLetter::describe_if_needed(letter, &letters, &held_group.line));
+        holding_letter.and_then(|letter| HoldingLetter::describe_if_needed(letter, &letters, ordering_group));
 
     // If the dead letter is back at its own position, a replay in order was interrupted and must be finished.
     let is_resolved =
@@ -156,6 +161,7 @@ pub(super) fn find_holding_letter<'a>(
 
     for letter in rejected_letters {
         let (letter_lane, _) = lane_and_group_of_letter(letter, assignment);
+        // A scheduled event has no place in its key's order, so it holds nothing.
         if letter_lane == lane && is_unscheduled(snapshot, letter)? {
             return Ok(Some(letter));
         }

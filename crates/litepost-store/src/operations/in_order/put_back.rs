@@ -19,9 +19,9 @@ use crate::operations::replay::replay_envelope;
 use crate::snapshot::Snapshot;
 use crate::{StoreError, clock, routing};
 
-/// Whether `letters` can become pending again at their own positions. Their events must equal their replays, and be the
-/// group's only events from the first of them up to its held events: a blocked group records only its first pending
-/// event, so it cannot leave one out.
+/// Whether `letters` can become pending again at their own positions. The original events are then delivered, so none
+/// may be edited, scheduled, expiring or marked to be skipped. They must also be the group's only events from the first
+/// of them up to its held events: a blocked group records only its first pending event, so it cannot leave one out.
 pub(super) fn is_possible(
     snapshot: &dyn Snapshot,
     request: InOrderReplayRequest<'_>,
@@ -112,7 +112,7 @@ pub(super) fn reinstate_letters(
                 "skipped" => cursor.counters.skipped -= 1,
                 _ => cursor.counters.dead -= 1,
             }
-            // The dead letter's row stays, and the counters must equal the stored rows plus the purged ones.
+            // The counters above, minus `purged`, must equal the number of stored dead letters, and this one stays.
             cursor.purged -= 1;
             held_group.row.waiting += 1;
         }

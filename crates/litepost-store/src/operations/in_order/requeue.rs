@@ -33,6 +33,8 @@ pub(super) fn requeue_group(
 ) -> Result<Vec<ReplayedDeadLetter>, StoreError> {
     let destination = request.destination;
     let max_held_events = EVENTS_MAX.checked_sub(letters.len()).ok_or_else(|| too_large_error(held_group))?;
+
+    // A new event of the group must not be appended before the copies.
     tx.write(|tx| tx.lock_log())?;
     let held_events = list_held_events(&*tx, destination, held_group, max_held_events)?;
 
@@ -63,7 +65,10 @@ pub(super) fn requeue_group(
         let mut cursor = cursors::read_lane(tx, destination, held_group.lane)?;
         cursor.counters.unrouted += held_group.row.waiting;
         tx.save_cursor(&cursor)?;
-        tx.delete_keys(&KeyFilter::of(destination).in_lane(held_group.lane).in_line(&held_group.line))
+
+        // Deleting the group's row ends the hold, so no replay waits for an operator.
+        let group = &held_group.line;
+        tx.delete_keys(&KeyFilter::of(destination).in_lane(held_group.lane).in_line(group))
     })?;
     Ok(replays.into_iter().map(|replay| ReplayedDeadLetter { waits: false, ..replay }).collect())
 }
@@ -86,16 +91,18 @@ fn list_held_events(
     let cursor = cursors::read_lane(snapshot, destination, *lane)?;
     let decisions = snapshot.decisions(destination)?;
     let settled_seqs = &decisions.buried;
+    let replaced_seqs = &decisions.replayed;
     let log_head = cursors::head(snapshot)?;
 
     let mut events = Vec::new();
     let mut read_count = 0;
-    for seq in snapshot.positions(destination, &scope_of(group), row.first.prev(), log_head, u32::MAX)? {
+    let no_limit = u32::MAX;
+    for seq in snapshot.positions(destination, &scope_of(group), row.first.prev(), log_head, no_limit)? {
         let Some(event) = snapshot.envelope(seq)? else { continue };
         let is_read = cursors::has_passed(&cursor, seq);
         let is_in_group = lane_and_group_of(&event, &assignment) == (*lane, group.clone())
             && routing_filter.as_ref().is_none_or(|filter| filter.takes(&event));
-        if !is_in_group || decisions.replayed.contains(&seq) || (is_read && settled_seqs.contains(&seq)) {
+        if !is_in_group || replaced_seqs.contains(&seq) || (is_read && settled_seqs.contains(&seq)) {
             continue;
         }
 
@@ -107,12 +114,14 @@ fn list_held_events(
             return Err(too_large_error(held_group));
         }
 
-        let payload_bytes = snapshot.event_body(seq, 0)?.map_or(0, |body| body.event.payload_bytes);
+        let payload_bytes_to_read = 0;
+        let payload_bytes = snapshot.event_body(seq, payload_bytes_to_read)?.map_or(0, |body| body.event.payload_bytes);
         let header_bytes = event.headers.as_ref().map_or(0, |headers| i64::try_from(headers.len()).unwrap_or(0));
         events.push((seq, payload_bytes + header_bytes));
         read_count += i64::from(is_read);
     }
 
+    // The group's row counts only the events that the lane has read.
     if read_count != row.waiting {
         let message = format!("{} holds {} events, but {read_count} of them are stored", group, row.waiting);
         return Err(refused(message, "run `litepost verify`"));
@@ -120,6 +129,7 @@ fn list_held_events(
     Ok(events)
 }
 
+/// The refusal to requeue an ordering group that exceeds the limits of one transaction.
 fn too_large_error(held_group: &BlockedGroupInLane) -> StoreError {
     let group = &held_group.line;
     let mebibytes = BYTES_MAX >> 20;

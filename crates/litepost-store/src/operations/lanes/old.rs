@@ -40,24 +40,26 @@ impl OldLanes {
 
     /// Describes these lanes as an ended assignment whose ledger rows still count as applied.
     pub(super) fn to_former_assignment(&self) -> FormerAssignment {
+        let events_stay_applied = true;
         let confirmed_seqs = self.lanes.iter().map(|lane| lane.reached).collect();
         FormerAssignment {
             generation: self.generation(),
             split: self.assignment.clone(),
-            counts: true,
+            counts: events_stay_applied,
             reached: confirmed_seqs,
         }
     }
 
-    /// Saves this lane assignment, to which the ledger's rows refer. Deletes expired ones that ended when the log had
-    /// no event after `settled_up_to`.
+    /// Saves this lane assignment as a former one, because the ledger's rows refer to it. Deletes the expired former
+    /// assignments ("splits") whose events are all settled: those that ended with no event after `settled_up_to`.
     pub(super) fn save_as_former(
         &self,
         tx: &dyn AdminTx,
         destination: &str,
         settled_up_to: Seq,
     ) -> Result<(), StoreError> {
-        // A destination that has confirmed an event under this assignment still had those of the earlier ones.
+        // Former assignments also serve to detect that the destination has lost their events. A confirmation under
+        // this assignment shows that it had lost none.
         let has_confirmed_events = self.lanes.iter().any(|lane| lane.reached > Seq::ZERO);
         if has_confirmed_events {
             let cutoff = Millis(clock::wall().0 - FORMER_ASSIGNMENT_RETENTION_MS);
@@ -99,6 +101,7 @@ impl OldLanes {
             generation: self.generation() + 1,
             ledger: self.has_ledger(),
             start_after: self.lanes.iter().map(|lane| lane.start_after).min().unwrap_or_default(),
+            // A fencing token must never decrease.
             token: self.lanes.iter().map(|lane| lane.token).fold(0, i64::max),
             counters: DeliveryCounters {
                 delivered: sum_lanes(|lane| lane.counters.delivered),
@@ -108,6 +111,7 @@ impl OldLanes {
                 unrouted: sum_lanes(|lane| lane.counters.unrouted),
             },
             purged: sum_lanes(|lane| lane.purged),
+            // The destination has confirmed nothing under the new assignment.
             reached: Seq::ZERO,
             updated_at: clock::wall(),
             state: BreakerState::Closed.name().into(),
@@ -122,7 +126,7 @@ impl OldLanes {
                 cursor.purged = 0;
             }
 
-            // The passed positions plus `adjusted` must equal the settled events plus the blocked ones.
+            // `adjusted` is the correction that balances the counters: passed + adjusted = settled + blocked.
             let passed_count = cursors::count_passed(&cursor) - cursor.start_after.0;
             cursor.adjusted = cursor.counters.total() + blocked_counts[lane as usize] - passed_count;
             cursor

@@ -47,7 +47,8 @@ pub(in crate::operations) struct LaneSwitchPlan {
 pub(in crate::operations) struct BlockedCountDeltas(BTreeMap<u32, i64>);
 
 impl BlockedCountDeltas {
-    /// Adds each lane's change in blocked events to its `adjusted` count, so that its counters still balance.
+    /// Adds each lane's change in blocked events to its `adjusted` count. A lane's settled and blocked events must add
+    /// up to the positions that it has passed, and `adjusted` makes up for events that have moved between lanes.
     pub(in crate::operations) fn save(self, tx: &dyn AdminTx, destination: &str) -> Result<(), StoreError> {
         for cursor in cursors::read_lanes(tx, Some(destination))? {
             if let Some(delta) = self.0.get(&cursor.lane) {
@@ -74,16 +75,23 @@ impl LaneChangeWrite {
         let count_events =
             |rows: &[(OrderingGroup, BlockedGroup)]| rows.iter().map(|(_, row)| row.waiting).sum::<i64>();
 
-        // `save_lines` takes the blocked groups to save, and those to delete. With 0, it leaves the counters alone.
+        // The lanes' counters are corrected later, from `count_deltas`.
+        let counter_change = 0;
         match self {
             Self::Insert(lane, rows) => {
                 *count_deltas.0.entry(lane).or_default() += count_events(&rows);
-                tx.stored().save_lines(destination, lane, (&rows, &[]), 0).map(|()| rows.len())
+                let groups_to_delete = &[];
+                tx.stored()
+                    .save_lines(destination, lane, (&rows, groups_to_delete), counter_change)
+                    .map(|()| rows.len())
             }
             Self::Delete(lane, rows) => {
                 *count_deltas.0.entry(lane).or_default() -= count_events(&rows);
                 let groups: Vec<OrderingGroup> = rows.into_iter().map(|(group, _)| group).collect();
-                tx.stored().save_lines(destination, lane, (&[], &groups), 0).map(|()| groups.len())
+                let rows_to_save = &[];
+                tx.stored()
+                    .save_lines(destination, lane, (rows_to_save, &groups), counter_change)
+                    .map(|()| groups.len())
             }
             Self::Switch(plan) => {
                 let old_lanes = OldLanes::read(tx, destination)?;
@@ -124,8 +132,11 @@ fn is_stray(group: &BlockedGroupInLane, owning_lane: u32) -> bool {
     is_single_event && (group.lane != owning_lane || group.row.waiting == 0)
 }
 
-/// Plans the next writes towards `new_assignment`: the deletion of leftover rows (strays) if there are any, otherwise
-/// the copies of blocked events and the switch. Returns no writes when the change is complete.
+/// Plans the next writes towards `new_assignment`. Returns no writes when the change is complete.
+///
+/// Blocked keys and topics move with the switch to the new lanes. Single blocked events may number millions, so they
+/// are copied before it. Rows left in a lane that does not own them are strays; if there are any, only their deletion
+/// is planned.
 pub(super) fn next_writes(
     snapshot: &dyn Snapshot,
     destination: &str,
@@ -133,7 +144,8 @@ pub(super) fn next_writes(
 ) -> Result<(LaneChangeReport, Vec<LaneChangeWrite>), StoreError> {
     let old_lanes = OldLanes::read(snapshot, destination)?;
     let old_assignment = &old_lanes.assignment;
-    if snapshot.split(destination)? != *old_assignment {
+    let cursors_match_assignment = snapshot.split(destination)? == *old_assignment;
+    if !cursors_match_assignment {
         return Err(StoreError::BadState { table: "litepost_cursor", column: "lanes" });
     }
     let is_reordered =
@@ -141,7 +153,9 @@ pub(super) fn next_writes(
     let mut report =
         LaneChangeReport { from: old_assignment.lanes, to: new_assignment.lanes, reordered: is_reordered, between: 0 };
 
-    let blocked_groups = snapshot.keys(&KeyFilter::of(destination), u32::MAX)?;
+    let max_groups = u32::MAX;
+    let blocked_groups = snapshot.keys(&KeyFilter::of(destination), max_groups)?;
+    // Reassigning to the same assignment yields the lane that owns each group now.
     let owning_lanes = assign_groups_to_lanes(snapshot, &blocked_groups, old_assignment, old_assignment)?;
     let strays = blocked_groups.iter().zip(owning_lanes).filter(|(group, owning_lane)| is_stray(group, *owning_lane));
     let deletions = batch_by_lane(strays.map(|(group, _)| group.clone()).collect(), LaneChangeWrite::Delete);
@@ -153,8 +167,8 @@ pub(super) fn next_writes(
     }
 
     let new_group_lanes = assign_groups_to_lanes(snapshot, &blocked_groups, old_assignment, new_assignment)?;
-    let scanned_count = &mut report.between;
-    let positions = old_lanes.derive_new_positions(snapshot, new_assignment, scanned_count)?;
+    let scanned_event_count = &mut report.between;
+    let positions = old_lanes.derive_new_positions(snapshot, new_assignment, scanned_event_count)?;
     let mut switch = LaneSwitchPlan {
         new_assignment: new_assignment.clone(),
         blocked_counts: vec![0; positions.len()],
@@ -170,7 +184,8 @@ pub(super) fn next_writes(
     for (group, new_lane) in blocked_groups.into_iter().zip(new_group_lanes) {
         switch.blocked_counts[new_lane as usize] += group.row.waiting;
         let changes_lane = new_lane != group.lane;
-        if changes_lane && group.line.kind == OrderingGroupKind::Event {
+        let is_single_event = group.line.kind == OrderingGroupKind::Event;
+        if changes_lane && is_single_event {
             // The original row stays in its old lane until after the switch, and counts there too.
             if let Some(old_lane_count) = switch.blocked_counts.get_mut(group.lane as usize) {
                 *old_lane_count += group.row.waiting;
@@ -199,6 +214,7 @@ fn assign_groups_to_lanes(
     old_assignment: &LaneAssignment,
     new_assignment: &LaneAssignment,
 ) -> Result<Vec<u32>, StoreError> {
+    // There may be millions of scheduled events, so one scan finds those with priority.
     let mut priority_seqs = SeqRanges::default();
     let mut single_event_seqs =
         groups.iter().filter(|group| group.line.kind == OrderingGroupKind::Event).map(|group| group.row.first);
@@ -256,6 +272,7 @@ fn settled_by_lanes(
         .collect();
     let owning_lanes: Vec<Option<u32>> = all_blocked_seqs.iter().map(|seq| new_lane_by_seq.get(seq).copied()).collect();
 
+    // `settled_in_lane` also omits the other lanes' blocked events, if that takes fewer ranges.
     let settled_in_old_lane = |(cursor, blocked_seqs): (&Cursor, &Vec<Seq>)| {
         settled_in_lane(cursor.acked, &cursor.acked_above.clone().unwrap_or_default(), blocked_seqs, &all_blocked_seqs)
     };
