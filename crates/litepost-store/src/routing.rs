@@ -107,7 +107,8 @@ pub struct ConfiguredDestination {
 
 impl ConfiguredDestination {
     /// Lists the destination of `filter`, then the other destinations of `configured_filters`. All get the same
-    /// `start`, and count as having `on_dead = "hold"`.
+    /// `start`, and not `start = "continue"`. They count as having `on_dead = "hold"`, under which a change of filter
+    /// is checked more strictly.
     #[must_use]
     pub fn list(
         filter: &DestinationFilter,

@@ -21,6 +21,7 @@ use crate::lanes::{DestinationFilter, Lease};
 use crate::{StoreError, clock};
 
 const DOING: &str = "applying a routing change";
+const APPLIED_WITH_NOTHING_QUEUED: FilterChangeOutcome = FilterChangeOutcome::Applied(0);
 
 /// The result of [`crate::LaneWrite::set_routing`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -110,11 +111,11 @@ pub fn set_routing(
     }
 
     // A destination that is not configured keeps its filter.
-    let Some(config) = config else { return Ok(FilterChangeOutcome::Applied(0)) };
+    let Some(config) = config else { return Ok(APPLIED_WITH_NOTHING_QUEUED) };
     loop {
         let open_route = routes::load_open_route(store, &lease.destination, lease.lane)?;
         if open_route.as_ref().is_some_and(|route| route.has_filter(&config.routing) && !route.is_changing()) {
-            return Ok(FilterChangeOutcome::Applied(0));
+            return Ok(APPLIED_WITH_NOTHING_QUEUED);
         }
 
         match advance_change(store, lease, configs, ledger_is_read, now) {
@@ -122,7 +123,9 @@ pub fn set_routing(
             Ok(Some(outcome)) => return Ok(outcome),
             Err(StoreError::Refused { message, way_out: hint }) => {
                 let reason = format!("{message}; {hint}");
-                return Ok(FilterChangeOutcome::Waiting { reason, patience: Duration::ZERO, removed: None });
+                let max_wait = Duration::ZERO;
+                let removed_destination = None;
+                return Ok(FilterChangeOutcome::Waiting { reason, patience: max_wait, removed: removed_destination });
             }
             Err(error) => return Err(error),
         }
@@ -186,6 +189,8 @@ fn advance_change(
         return writer.try_write(&|store| routes::save_route(store, &stopped_route)).map(|_| None);
     }
 
+    // Lanes that gain or lose the same topic change together, including those of removed destinations. A predecessor
+    // is a route from which a lane takes a topic over.
     let removed_configs = writers::narrow_removed_destinations(&history, configs)?;
     let members = lanes_changing_together(leased_member, &history, configs, &removed_configs);
     for member in &members {
@@ -211,15 +216,16 @@ fn advance_change(
         let pass_over = writers::plan_pass_over(store, &predecessors, (&lane_view, route), &config.routing)?;
         if let Some((mut acked_above, passed_count)) = pass_over {
             snapshot.commit()?;
+            // The cursor absorbs the range of passed positions that directly follows it.
             let cursor = acked_above.advance(lane_view.state.acked);
             return writer.try_write(&|store| store.pass_over(lane, cursor, &acked_above, passed_count)).map(|_| None);
         }
 
         let mut plan =
             gains::plan_change(store, (&history, configs), (&lane_view, route), (config, &predecessors), now)?;
-        let settled_seqs = lane_view.settled_seqs(store)?;
+        let settled_under_old_filter = lane_view.settled_seqs(store)?;
         let emptied_keys = plan.take_emptied_keys();
-        changes.push(PlannedLaneChange { member, lane_view, plan, settled_seqs, emptied_keys });
+        changes.push(PlannedLaneChange { member, lane_view, plan, settled_under_old_filter, emptied_keys });
     }
     snapshot.commit()?;
 
@@ -236,8 +242,7 @@ struct PlannedLaneChange<'a> {
     member: ChangingLane<'a>,
     lane_view: LaneView<'a>,
     plan: BlockedKeyPlan,
-    /// The positions that the lane has settled under its old filter.
-    settled_seqs: SeqRanges,
+    settled_under_old_filter: SeqRanges,
     /// The blocked keys of which its new filter takes no event.
     emptied_keys: Vec<ChangedKey>,
 }
@@ -253,21 +258,23 @@ impl PlannedLaneChange<'_> {
         })
     }
 
-    /// Puts the configured filter into effect. The lane stays stopped while it has keys to delete.
+    /// Puts the configured filter into effect by opening a route, which stores the filter and the positions that were
+    /// settled before it. The lane stays stopped while it has blocked keys to delete.
     fn switch_filter(&self, store: &dyn StoredState) -> Result<(), StoreError> {
         let ChangingLane { lane, route: old_route, config, .. } = self.member;
 
         // If the filter stays the same, as it may for a new lane, the open route is only updated.
-        let mut passed_at_open = old_route.settled_at_open.clone();
+        let mut settled_or_blocked_seqs = old_route.settled_at_open.clone();
         if self.member.changes_filter() {
-            ending::abandon_route(store, old_route, self.settled_seqs.clone())?;
-            passed_at_open = self.lane_view.passed_seqs();
+            ending::abandon_route(store, old_route, self.settled_under_old_filter.clone())?;
+            settled_or_blocked_seqs = self.lane_view.passed_seqs();
         }
 
-        let settled_at_open = subtract(&passed_at_open, &self.plan.blocked_seqs);
+        let settled_at_open = subtract(&settled_or_blocked_seqs, &self.plan.blocked_seqs);
         let has_keys_to_delete = !self.emptied_keys.is_empty();
         let new_route = LaneRoute {
             stopped_under_token: has_keys_to_delete.then_some(lane.token),
+            // A holder that crashed may have applied statements up to here.
             in_doubt_through: old_route.in_doubt_through,
             profile: config.profile.clone(),
             ..LaneRoute::new(config.routing.clone(), lane, settled_at_open)
@@ -280,7 +287,8 @@ impl PlannedLaneChange<'_> {
     }
 }
 
-/// The transactions of a filter change, in order.
+/// The transactions of a filter change, in order. A blocked key is emptied if the new filter takes none of its events.
+/// It is deleted only after the switch, because the old filter needs it; its lane stays stopped until then.
 fn write_steps<'a>(changes: &'a [PlannedLaneChange<'_>]) -> impl Iterator<Item = PlannedWrite<'a>> {
     let stop_lanes: PlannedWrite<'_> =
         Box::new(|store| changes.iter().try_for_each(|change| change.set_stopped(store, true)));
@@ -369,7 +377,7 @@ pub fn filter_change(
 
     let change_of_lane = |lane: &LanePosition| {
         let Some(route) = history.open_route_of(lane) else {
-            // Version 0.1.0 records no filters.
+            // The lane has yet to store its first filter, unless it is run by version 0.1.0, which records none.
             let records_filters = !history.recorded_routes().is_empty();
             let is_at_start = lane.acked == lane.start_after;
             let awaits_first_filter = records_filters && (configured_filter.is_some() || is_at_start);

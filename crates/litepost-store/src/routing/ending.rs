@@ -17,7 +17,8 @@ use super::{
 use crate::StoreError;
 use crate::meta;
 
-/// Closes a lane's open route, and deletes its earlier routes that apply to no stored event.
+/// Closes a lane's open route (the record of its current filter), and deletes its earlier routes that apply to no
+/// stored event.
 fn close_route(
     store: &dyn StoredState,
     open_route: &LaneRoute,
@@ -34,6 +35,7 @@ fn close_route(
         routes.push(LaneRoute {
             settled_at_close: Some(settled_seqs),
             log_end_at_close,
+            // These two mark an unfinished filter change, which a closed route cannot have.
             is_new: false,
             stopped_under_token: None,
             ..open_route.clone()
@@ -57,7 +59,7 @@ pub fn restarts(store: &dyn StoredState, destination: &str) -> Result<i64, Store
     read_number(store, &meta::restarts(destination))
 }
 
-fn increment_restarts(store: &dyn StoredState, destination: &str) -> Result<(), StoreError> {
+fn count_position_reset(store: &dyn StoredState, destination: &str) -> Result<(), StoreError> {
     save_setting(store, &meta::restarts(destination), &(restarts(store, destination)? + 1))
 }
 
@@ -72,27 +74,33 @@ pub struct FinalLaneState {
     pub unsettled: Option<UnsettledLedgerRows>,
 }
 
-/// Ends the routes of a destination that is being forgotten. Its pending events are then checked for other destinations.
+/// Ends the routes (stored filters) of a destination that is being forgotten. Its pending events are checked again,
+/// because they are unrouted unless another destination takes them.
 pub fn close(store: &dyn StoredState, destination: &str, lanes: &[FinalLaneState]) -> Result<(), StoreError> {
-    for FinalLaneState { lane, settled: settled_seqs, unsettled: unsettled_rows } in lanes {
+    for FinalLaneState { lane, settled: settled_seqs, unsettled: unread_ledger_rows } in lanes {
         if let Some(route) = routes::load_open_route(store, destination, *lane)? {
-            let route = LaneRoute { unsettled_rows: unsettled_rows.clone(), ..route };
+            let route = LaneRoute { unsettled_rows: unread_ledger_rows.clone(), ..route };
             abandon_route(store, &route, settled_seqs.clone())?;
-            unrouted::recheck_after(store, gapless_end(settled_seqs))?;
+
+            let all_settled_through = gapless_end(settled_seqs);
+            unrouted::recheck_after(store, all_settled_through)?;
         }
     }
 
-    increment_restarts(store, destination)
+    count_position_reset(store, destination)
 }
 
-/// Marks the routes of a destination as forgotten, once it has the lane assignment that a later one of its name will start with.
+/// Marks the routes of a destination as forgotten. Call it after invalidating the destination's ledger, which begins a
+/// new generation of its lane assignment.
 ///
-/// The mark is the current epoch and assignment, from which on the ledger rows belong to that later destination.
+/// The mark is the current era: the epoch and that generation. Ledger rows from this era on belong to a later
+/// destination with the same name. Without a ledger, the era is zero.
 pub fn disown(store: &dyn StoredState, destination: &str) -> Result<(), StoreError> {
     let has_ledger = store.lane_positions()?.iter().any(|lane| lane.destination == destination && lane.has_ledger);
     let current_era = if has_ledger {
         let epoch = read_number(store, meta::EPOCH)?;
-        let (_, cursor_row) = store.load_lane(destination, 0)?;
+        let first_lane = 0;
+        let (_, cursor_row) = store.load_lane(destination, first_lane)?;
         (epoch, cursor_row.generation)
     } else {
         (0, 0)
@@ -113,7 +121,8 @@ pub fn rename(store: &dyn StoredState, old_name: &str, new_name: &str) -> Result
     scan_events(store, Seq::ZERO, max_applied_seq, |envelope| {
         let event = envelope.event();
         let may_be_applied = sql_routes.iter().any(|route| {
-            route.took_or_will_take(&event) || (route.unsettled_rows.is_some() && route.was_owed_before_close(&event))
+            let is_ledger_unread = route.unsettled_rows.is_some();
+            route.took_or_will_take(&event) || (is_ledger_unread && route.was_owed_before_close(&event))
         });
         if !may_be_applied {
             return Ok(ControlFlow::Continue(()));
@@ -129,6 +138,7 @@ pub fn rename(store: &dyn StoredState, old_name: &str, new_name: &str) -> Result
         routes::update_lane_routes(store, (new_name, route.lane), |routes| routes.push(route))?;
     }
 
+    // Routes may have been deleted, so the check for unrouted events starts over.
     unrouted::recheck_after(store, Seq::ZERO)?;
     routes::increment_version(store)
 }
@@ -167,14 +177,17 @@ pub fn with_new_lanes(
 
     for (lane, route) in &old_routes {
         let settled_seqs = settled_by_lane.old.get(lane.lane as usize).ok_or(BAD_SETTING)?;
-        close_route(store, route, settled_seqs.clone(), Seq::ZERO)?;
+        // The new lanes take over the pending events, so none is abandoned.
+        let abandoned_through = Seq::ZERO;
+        close_route(store, route, settled_seqs.clone(), abandoned_through)?;
     }
     replace_lanes()?;
 
+    // The new lanes inherit the statements that a crash has left in doubt, and any unfinished filter change.
     let in_doubt_through = old_routes.iter().map(|(_, route)| route.in_doubt_through).max().unwrap_or_default();
     let is_new = old_routes.iter().any(|(_, route)| route.is_new);
     let was_stopped = old_routes.iter().any(|(_, route)| route.stopped_under_token.is_some());
-    // No lane has this token, so the new ones stop again.
+    // No lane has this fencing token, so each new one must stop for that change again.
     let stopped_under_token = was_stopped.then_some(-1);
 
     let all_lanes = store.lane_positions()?;
@@ -199,7 +212,7 @@ pub fn after_rewind(
     lane_index: u32,
     now: Millis,
 ) -> Result<(), StoreError> {
-    increment_restarts(store, destination)?;
+    count_position_reset(store, destination)?;
     let history = RoutingHistory::load(store)?;
     let Some(lane) = history.lanes_of(destination).find(|lane| lane.lane == lane_index) else { return Ok(()) };
 
@@ -212,9 +225,11 @@ pub fn after_rewind(
         unrouted::recheck_after(store, lane.acked)?;
     }
 
-    // Loading a lane reads every dead letter after its cursor, and most rewinds have nothing to correct.
+    // Only settled marks and a lane that reaches into the pruned range (`aside_upto`) need a correction, and format 1
+    // needs none. Check that first, because loading a lane reads every dead letter after its cursor.
     let mut seqs_marked_settled = store.settled_in_lines(destination)?;
-    let has_nothing_to_correct = !store.can_set_aside()?
+    let is_format_1 = !store.can_set_aside()?;
+    let has_nothing_to_correct = is_format_1
         || (seqs_marked_settled.is_empty() && !store.reaches_back_to(destination, lane_index, aside_upto(store)?)?);
     if has_nothing_to_correct {
         return Ok(());
@@ -229,7 +244,8 @@ pub fn after_rewind(
         }
     }
 
-    // Blocked keys may start before those events. They are recounted if the lane reaches into the pruned range.
+    // A lane that reaches into the pruned range has its blocked keys recounted, because they may start before the
+    // events that are read again.
     let pruned_through = aside_upto(store)?;
     if lane_view.settled_through() >= pruned_through {
         return Ok(());
@@ -241,7 +257,7 @@ pub fn after_rewind(
 }
 
 /// Records that a lane's destination has lost the events that it applied after `last_kept_seq`, so that its closed
-/// routes no longer count them as settled.
+/// routes (the records of its earlier filters) no longer count them as settled.
 pub fn lost_after(
     store: &dyn StoredState,
     destination: &str,
@@ -282,11 +298,13 @@ pub fn queue_lost(
         })?;
     }
 
+    // A lost event is queued by blocking its key at its position. Events that are blocked already stay so.
     let is_owed = |event: &Event, is_blocked| is_blocked || lost_seqs.contains(event.seq);
     let plan = BlockedKeyPlan::build(store, &lane_view, &filter, (first_lost_seq.prev(), now), is_owed)?;
     plan.write_steps(&lane_view).try_for_each(|step| step(store))?;
 
     if !plan.queued_seqs.is_empty() {
+        // The routes must no longer count these events as settled.
         after_reinstating(store, destination, &plan.queued_seqs)?;
     }
     Ok(unmatched_seqs)
@@ -294,12 +312,13 @@ pub fn queue_lost(
 
 /// Records that settled events, such as dead letters, are pending again at their own positions, which are ascending.
 pub fn after_reinstating(store: &dyn StoredState, destination: &str, seqs: &[Seq]) -> Result<(), StoreError> {
-    // Positions before the log must be declared pruned before a blocked group may start there.
+    // If an event is older than the log, the positions before the log are recorded as pruned, so that the gaps among
+    // them do not count as losses.
     if seqs.first().copied() < store.oldest_position()? {
         cover_pruned(store)?;
     }
 
-    // The events move from the closed routes to the open one.
+    // A route covers the events that are settled between its opening and its closing. These move to the open route.
     update_each_route(store, destination, |route| match &mut route.settled_at_close {
         Some(settled_at_close) => *settled_at_close = subtract(settled_at_close, seqs),
         None => route.settled_at_open = subtract(&route.settled_at_open, seqs),

@@ -18,7 +18,8 @@ use super::{
 use crate::StoreError;
 use crate::lanes::{DestinationFilter, StartPosition};
 
-/// An open route for each lane that lacks one, unless nothing is known about its filter.
+/// Builds a route (a stored filter, which is open until it is replaced) for each lane that has no open one, unless
+/// nothing is known about its filter.
 pub(super) fn initial_routes(
     store: &dyn StoredState,
     history: &RoutingHistory,
@@ -44,7 +45,9 @@ pub(super) fn initial_routes(
         let Some(mut filter) = infer_filter(&lane.destination, &delivered_tables, configs)? else { continue };
         let lane_view = LaneView::load(store, lane)?;
         let has_closed_route = history.has_closed_route(&lane.destination);
-        let settled_at_open = if has_closed_route { lane_view.settled_seqs(store)? } else { up_to(lane.start_after) };
+        // An earlier route accounts for the events settled so far. Without one, this route applies from the lane's
+        // start.
+        let seqs_before_route = if has_closed_route { lane_view.settled_seqs(store)? } else { up_to(lane.start_after) };
 
         let config = ConfiguredDestination::find(configs, &lane.destination);
         let starts_now = config.is_some_and(|config| config.start == StartPosition::Now);
@@ -84,14 +87,15 @@ pub(super) fn initial_routes(
         filter.topics = TopicFilter::parse(initial_patterns).map_err(|_| BAD_SETTING)?;
 
         let profile = config.map(|config| config.profile.clone()).unwrap_or_default();
-        let route = LaneRoute::new(filter, lane, settled_at_open);
+        let route = LaneRoute::new(filter, lane, seqs_before_route);
         initial_routes.push(LaneRoute { is_new: must_queue_older_events, profile, ..route });
     }
     Ok(initial_routes)
 }
 
-/// The topic patterns that are given up by the lanes of the successor's kind (SQL or not) that lose one of its topics.
-/// Without `include_movable`, a lane counts only if its topics cannot move yet, or it has skip marks to hand over.
+/// Finds the lanes that lose a topic to `successor` and are of its kind (SQL or not), and returns all patterns that
+/// they give up. Without `include_movable`, a lane counts only if a dead letter or replay prevents the move, or if an
+/// operator has marked events of it to be skipped.
 fn patterns_needing_handover(
     store: &dyn StoredState,
     history: &RoutingHistory,
@@ -161,7 +165,8 @@ fn infer_filter(
     let mut patterns = topics::patterns(&base_filter.topics);
     patterns.retain(|pattern| !has_moved_here(pattern));
 
-    // The filter must have matched every table that the destination has delivered.
+    // The filter must have matched every table that the destination has delivered. The empty name is no table: it
+    // counts events in bulk.
     for table in own_tables.iter().filter(|table| !table.is_empty()) {
         if !patterns.iter().any(|pattern| topics::matches(pattern, table)) {
             patterns.push(table.clone());

@@ -11,7 +11,7 @@ use litepost_core::{Event, Millis, OrderingGroup, OrderingGroupKind, Seq, SeqRan
 use super::lane::LaneView;
 use super::queue::BlockedKeyPlan;
 use super::routes::{LaneRoute, RoutingHistory};
-use super::writers::{self, FormerTableRoute};
+use super::writers::{self, PredecessorRoute};
 use super::{ConfiguredDestination, StoredState, detachment_seq, envelope, scan_events, topics, unrouted};
 use crate::StoreError;
 use crate::lanes::{DestinationFilter, StartPosition};
@@ -46,7 +46,7 @@ struct GainedEventSources<'a> {
     /// The events that are recorded as unrouted.
     unrouted_seqs: SeqRanges,
     /// The events after this position may be unrouted without being recorded.
-    unchecked_after: Seq,
+    unrouted_recorded_through: Seq,
 }
 
 impl<'a> GainedEventSources<'a> {
@@ -62,7 +62,7 @@ impl<'a> GainedEventSources<'a> {
             history,
             giving_lanes: Vec::new(),
             unrouted_seqs: SeqRanges::default(),
-            unchecked_after: Seq(i64::MAX),
+            unrouted_recorded_through: Seq(i64::MAX),
         };
 
         for (lane, route) in history.open_routes().filter(|(lane, _)| lane.destination != new_filter.destination) {
@@ -79,7 +79,9 @@ impl<'a> GainedEventSources<'a> {
 
         let can_record_unrouted = store.can_set_aside()?;
         if can_record_unrouted {
-            store.each_unrouted(Seq::ZERO, i64::MAX, &mut |seq, topic, _| {
+            let after_seq = Seq::ZERO;
+            let limit = i64::MAX;
+            store.each_unrouted(after_seq, limit, &mut |seq, topic, _| {
                 if new_filter.topics.matches(topic) {
                     sources.unrouted_seqs.insert(seq);
                 }
@@ -88,7 +90,8 @@ impl<'a> GainedEventSources<'a> {
 
         let keeps_unrouted = unrouted::retention(store)? != Some(0);
         if keeps_unrouted {
-            sources.unchecked_after = unrouted::checked_through(store)?.max(history.earliest_start());
+            // Later events may be unrouted without a record yet. Those before every destination's start do not count.
+            sources.unrouted_recorded_through = unrouted::checked_through(store)?.max(history.earliest_start());
         }
         Ok(sources)
     }
@@ -97,7 +100,7 @@ impl<'a> GainedEventSources<'a> {
     fn nothing_offered_through(&self) -> Seq {
         let before_first_unrouted = self.unrouted_seqs.as_slice().first().map(|(first_seq, _)| first_seq.prev());
         let before_backlogs = self.giving_lanes.iter().map(|lane| lane.lane_view.settled_through());
-        before_backlogs.chain(before_first_unrouted).fold(self.unchecked_after, Seq::min)
+        before_backlogs.chain(before_first_unrouted).fold(self.unrouted_recorded_through, Seq::min)
     }
 
     /// The events that move to `successor` although an operator has skipped them.
@@ -112,8 +115,9 @@ impl<'a> GainedEventSources<'a> {
         Ok(events)
     }
 
-    /// Fails if `start = "now"` would leave out a backlog that moves to `successor`, in a file of a `db_dir`. The file
-    /// cannot show whether the destination is new, and so meant to start without it.
+    /// Fails if another destination hands pending events to `successor`, which would skip them under `start = "now"`.
+    ///
+    /// Only a new destination is meant to skip them, and one table's file in a `db_dir` cannot show whether it is new.
     fn require_no_backlog(
         &self,
         store: &dyn StoredState,
@@ -149,17 +153,18 @@ impl<'a> GainedEventSources<'a> {
         let pending_lanes = || self.giving_lanes.iter().filter(|lane| lane.has_pending(event));
         let is_pending_under = |route: &LaneRoute| pending_lanes().any(|lane| std::ptr::eq(lane.route, route));
         let is_received = || self.history.routes_taking(event).any(|route| !is_pending_under(route));
+        // A statement is abandoned if a SQL destination gave it up while it was pending, and none has taken it since.
         let is_unrouted = || self.history.routes_taking(event).next().is_none() || self.history.is_abandoned(event);
 
         self.unrouted_seqs.contains(event.seq)
-            || (event.seq > self.unchecked_after && is_unrouted())
+            || (event.seq > self.unrouted_recorded_through && is_unrouted())
             || pending_lanes().any(|lane| lane.gives_up(event, successor))
             || (pending_lanes().next().is_some() && !is_received())
     }
 }
 
-/// Fails if a topic moves away from this lane, in one change or in two, while the lane holds a key behind a dead
-/// letter, or has `on_dead = "hold"` and a pending replay of the topic.
+/// Fails if another destination gains a topic that this lane gives up now or gave up earlier, while the lane holds a
+/// key behind a dead letter, or has `on_dead = "hold"` and a pending replay of the topic.
 ///
 /// Dead letters and replays belong to their destination and cannot follow, so the later events would overtake them.
 pub(super) fn require_movable(
@@ -192,8 +197,9 @@ pub(super) fn require_movable(
     let is_affected = |group: &&OrderingGroup| group.kind == OrderingGroupKind::Key || is_moving(&group.name);
     if let Some(group) = lane_view.held_groups().find(is_affected) {
         let scope_args = format!("{} --{}={}", quoted(name), group.kind.as_str(), quoted(&group.name));
+        let assignment = &lane_view.lane.split;
         let holding_letter = match store.dead_reader() {
-            Some(reader) => HoldingLetter::find(&*reader, name, &lane_view.lane.split, lane_view.lane.lane, group)?,
+            Some(reader) => HoldingLetter::find(&*reader, name, assignment, lane_view.lane.lane, group)?,
             None => None,
         };
         let id_arg = holding_letter.map(|letter| format!("{} ", letter.argument)).unwrap_or_default();
@@ -265,6 +271,7 @@ fn require_no_later_replay(
 
         if is_gained(event) {
             let group = lane_view.group_of(event);
+            // An event that forms a group by itself has no order to keep.
             if group.kind != OrderingGroupKind::Event {
                 gaining_groups.insert(group);
             }
@@ -274,13 +281,15 @@ fn require_no_later_replay(
     require_no_replay(store, (lane_view, route), scan_after, "it gains older events of that key", is_overtaken)
 }
 
-/// Plans the change of a lane from `old_route` to its configured filter: which older events are queued, and how its
-/// blocked keys change. Fails if the change is not safe yet, or if events would have to be queued in a format 1 file.
+/// Plans the change of a lane from `old_route` to its configured filter. A gained event that the cursor has already
+/// passed is queued for delivery by blocking its key at that position, so the result is a plan of blocked keys.
+///
+/// Fails if the change is not safe yet, or if events would have to be queued in a format 1 file.
 pub(super) fn plan_change(
     store: &dyn StoredState,
     (history, configs): (&RoutingHistory, &[ConfiguredDestination]),
     (lane_view, old_route): (&LaneView<'_>, &LaneRoute),
-    (config, predecessors): (&ConfiguredDestination, &[FormerTableRoute<'_>]),
+    (config, predecessors): (&ConfiguredDestination, &[PredecessorRoute<'_>]),
     now: Millis,
 ) -> Result<BlockedKeyPlan, StoreError> {
     let new_filter = &config.routing;
@@ -300,21 +309,22 @@ pub(super) fn plan_change(
         topics::difference(new_filter, &old_route.filter)
     };
     if gained_patterns.is_empty() {
-        let is_owed = |_: &Event, is_blocked| is_blocked;
-        return BlockedKeyPlan::build(store, lane_view, new_filter, (lane_view.settled_through(), now), is_owed);
+        let must_deliver = |_: &Event, is_blocked| is_blocked;
+        return BlockedKeyPlan::build(store, lane_view, new_filter, (lane_view.settled_through(), now), must_deliver);
     }
 
     let sources = GainedEventSources::load(store, history, configs, (new_filter, &gained_patterns))?;
-    // A file of a `db_dir` cannot show whether the destination is new, and so meant to leave a backlog out.
+    // Only a new destination may skip a backlog, and one table's file in a `db_dir` cannot show whether it is new.
     if config.is_table_file && config.start == StartPosition::Now {
         sources.require_no_backlog(store, lane_view, new_filter)?;
     }
 
-    // A lane whose cursor was lost starts as a new one, and the repair has made dead letters of its pending events.
-    let dead_seqs = if is_new_lane { store.dead_positions(Some(destination), Seq::ZERO, start_after)? } else { vec![] };
+    // Repairing a lost cursor makes dead letters of the pending events and starts a new lane, which must skip them.
+    let log_start = Seq::ZERO;
+    let dead_seqs = if is_new_lane { store.dead_positions(Some(destination), log_start, start_after)? } else { vec![] };
     let dead_seqs: BTreeSet<Seq> = dead_seqs.into_iter().collect();
 
-    let scan_after = if is_new_lane { Seq::ZERO } else { sources.nothing_offered_through() };
+    let scan_after = if is_new_lane { log_start } else { sources.nothing_offered_through() };
     let scan_after = if config.start == StartPosition::Now { scan_after.max(start_after) } else { scan_after };
     // In a detached copy, the events up to here belong to the original outbox.
     let detachment_seq = detachment_seq(store, new_filter)?;
@@ -334,8 +344,8 @@ pub(super) fn plan_change(
             && !history.is_taken_by(destination, event)
             && !writers::is_settled_by(predecessors, event)
     };
-    let is_owed = |event: &Event, is_blocked| (is_blocked && old_route.accepts(event)) || should_queue(event);
-    let mut plan = BlockedKeyPlan::build(store, lane_view, new_filter, (scan_after, now), is_owed)?;
+    let must_deliver = |event: &Event, is_blocked| (is_blocked && old_route.accepts(event)) || should_queue(event);
+    let mut plan = BlockedKeyPlan::build(store, lane_view, new_filter, (scan_after, now), must_deliver)?;
 
     let is_gained = |event: &Event| {
         let will_be_pending = !lane_view.has_passed(event.seq) || plan.blocked_seqs.binary_search(&event.seq).is_ok();

@@ -52,6 +52,7 @@ impl ChangingLane<'_> {
             return Ok(Some(waiting_until(self.lane, "has its new lanes", HELD_LANE_TIMEOUT)));
         }
 
+        // A lane that has stopped under its current fencing token delivers nothing, and its cursor is exact.
         let is_stopped_for_change = self.route.stopped_under_token == Some(self.lane.token);
         if is_stopped_for_change {
             return Ok(None);
@@ -60,10 +61,15 @@ impl ChangingLane<'_> {
             return Ok(Some(waiting_for_holder(self.lane, self.is_removed)));
         }
 
+        // The ledger may show events as applied that the lane still counts as pending.
         let must_read_ledger = !self.is_removed && self.needs_ledger(store)?;
         Ok(must_read_ledger.then(|| {
             if self.lane.pause.is_some() {
-                waiting_until(self.lane, "has been resumed, so that its ledger can be read", Duration::ZERO)
+                waiting_until(
+                    self.lane,
+                    "has been resumed, so that its ledger can be read",
+                    /* max_wait */ Duration::ZERO,
+                )
             } else {
                 waiting_until(self.lane, "can be reached, so that its ledger can be read", FREE_LANE_TIMEOUT)
             }
@@ -123,7 +129,9 @@ pub(super) fn configured_lanes<'a>(
     })
 }
 
-/// `first_member`, and the lanes whose filter changes are linked to its own by a topic, directly or not.
+/// `first_member`, and the lanes whose filter changes are linked to its own, directly or not. Two lanes of different
+/// destinations are linked if one gains a topic that the other gains or loses.
+///
 /// `removed_configs` has the remaining filters of the removed destinations that take part.
 pub(super) fn lanes_changing_together<'a>(
     first_member: ChangingLane<'a>,

@@ -51,7 +51,8 @@ impl<'a> LaneView<'a> {
         OrderingGroup::among(&self.state.blocked, event, self.lane.split.ordering)
     }
 
-    /// The blocked group that contains an event of this lane.
+    /// The blocked group in which an event of this lane waits, if any. A group contains its events from position
+    /// `first` on, except those that are already settled or that a replay has replaced.
     pub(super) fn blocked_group_of(&self, event: &Event) -> Option<(&OrderingGroup, &BlockedGroup)> {
         let OperatorDecisions { buried: settled_seqs, replayed: replayed_seqs, .. } = &self.state.decisions;
         let blocked_group = self.state.blocked.get_key_value(&self.group_of(event));
@@ -62,6 +63,7 @@ impl<'a> LaneView<'a> {
 
     /// The keys and topics that are held behind a dead letter.
     pub(super) fn held_groups(&self) -> impl Iterator<Item = &OrderingGroup> {
+        // A group that an operator has paused is also stored as `Held`, with a special error code.
         let is_held = |row: &BlockedGroup| {
             row.state == BlockedState::Held && row.error_code.as_deref() != Some(OperatorDecisions::PAUSED)
         };
@@ -83,7 +85,8 @@ impl<'a> LaneView<'a> {
         settled_ranges(self.state.acked, &self.state.acked_above, &[])
     }
 
-    /// The passed positions that are not blocked, and those whose events a replay in order has appended again.
+    /// The positions that the lane need not deliver any more: those that it has moved past, unless they are blocked,
+    /// and later ones whose events a replay has replaced with copies at the end of the log.
     pub(super) fn settled_seqs(&self, store: &dyn StoredState) -> Result<SeqRanges, StoreError> {
         let mut settled_seqs = subtract(&self.passed_seqs(), &self.blocked_seqs(store)?);
         for &seq in self.state.decisions.replayed.iter().filter(|seq| !self.has_passed(**seq)) {

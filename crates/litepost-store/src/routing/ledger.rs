@@ -75,18 +75,19 @@ pub fn unsaved(
     let ledger_end = ledger.newest();
     scan_events(store, lane_view.settled_through(), ledger_end.max(lane_view.last_passed_seq()), |envelope| {
         let event = envelope.event();
-        let is_passed = lane_view.has_passed(event.seq);
+        let was_settled_or_blocked = lane_view.has_passed(event.seq);
         // A replayed event is ignored, because a later one replaces it.
         let is_for_lane = route.accepts(&event) && !lane_view.state.decisions.replayed.contains(&event.seq);
 
-        // A watermark passes a scheduled event without applying it. Its gaps say nothing about events for others.
+        // The ledger's position passes a scheduled event without applying it. The ledger records nothing about events
+        // that are not for this lane, so those count up to its end.
         let is_covered_by_ledger = if is_for_lane {
             let is_applied_out_of_order = ledger.alone(event.seq);
             is_applied_out_of_order || (ledger.covers(&event) && event.deliver_after.is_none())
         } else {
             event.seq <= ledger_end
         };
-        if !is_passed && !is_covered_by_ledger {
+        if !was_settled_or_blocked && !is_covered_by_ledger {
             return Ok(ControlFlow::Continue(()));
         }
 
@@ -94,11 +95,11 @@ pub fn unsaved(
             Some((group, row)) => blocked_keys
                 .entry(group)
                 .or_insert_with(|| ComparedKey { row: row.clone(), has_pending_event: false })
-                .try_settle(&event, is_passed, ledger),
-            None => is_for_lane && !is_passed,
+                .try_settle(&event, was_settled_or_blocked, ledger),
+            None => is_for_lane && !was_settled_or_blocked,
         };
 
-        if !is_passed {
+        if !was_settled_or_blocked {
             settlement.acked_above.insert(event.seq);
             settlement.added.unrouted += i64::from(!is_for_lane);
         }

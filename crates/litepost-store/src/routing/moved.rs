@@ -27,7 +27,7 @@ pub struct PredecessorDestination {
     /// Which of the ledger rows under its name are its own.
     eras: Range<LedgerEra>,
     forgotten_topics: Option<ForgottenTopics>,
-    is_held: bool,
+    is_leased: bool,
 }
 
 /// Which topics of a forgotten destination count as moved. A destination that began with any other topic gets all of it.
@@ -45,6 +45,7 @@ impl ForgottenTopics {
     /// destination passed it and then gave its topic up.
     fn has_moved(&self, event: &Event) -> bool {
         let passed_and_gave_up = |(former_route, configured_filter): &(LaneRoute, DestinationFilter)| {
+            // A route that is still open may yet pass the event.
             let was_passed = former_route.settled_at_close.as_ref().is_none_or(|seqs| seqs.contains(event.seq));
             was_passed && former_route.accepts(event) && !configured_filter.takes(event)
         };
@@ -65,7 +66,7 @@ impl PredecessorDestination {
     #[doc(hidden)]
     #[must_use]
     pub fn is_held(&self) -> bool {
-        self.is_held
+        self.is_leased
     }
 
     /// Whether it wrote a ledger row that has its name, rather than an earlier or later destination.
@@ -98,8 +99,9 @@ impl PredecessorDestination {
             && self.has_moved(event)
     }
 
-    /// For an event that a removed or forgotten destination took and did not settle, the ledger rows (lane assignment and lane) that may
-    /// show it as applied, and whether their watermark counts for it.
+    /// For an event that was pending for this destination when it was removed or forgotten, and has moved to the
+    /// successor: the ledger rows (lane assignment and lane) that may show it as applied, and whether their watermark
+    /// counts for it.
     #[must_use]
     pub fn unsettled_in(&self, event: &Event) -> Option<(Vec<(i64, u32)>, bool)> {
         self.former_routes.iter().find_map(|route| {
@@ -131,7 +133,8 @@ impl PredecessorDestination {
             && !self.configured_filter.takes(event)
     }
 
-    /// Closes the open routes in memory, at their lanes' present state, except where a relay may still hold the lane.
+    /// Closes each lane's open route (its current filter) in memory, by noting the events that the lane has settled
+    /// under it. Skips the lanes that a relay may still hold.
     fn close_routes(&mut self, store: &dyn StoredState, history: &RoutingHistory) -> Result<(), StoreError> {
         let lanes = history.lanes_of(&self.configured_filter.destination);
         for lane in lanes.filter(|lane| lane.holder.as_deref().is_none_or(holder_is_gone)) {
@@ -162,6 +165,7 @@ pub fn predecessors(
 ) -> Result<Vec<PredecessorDestination>, StoreError> {
     let _snapshot = store.begin_read(DOING)?;
     let history = RoutingHistory::load(store)?;
+    // The successor was rewound to apply the events up to here again, so it must not skip them.
     let reapplied_through = store.reapplied_upto(successor)?;
 
     // One name may have belonged to several destinations, which differ in when they were forgotten.
@@ -182,6 +186,7 @@ pub fn predecessors(
             route.forgotten_at_era == forgotten_at_era && route.is_sql() && !route.has_filter(&configured_filter)
         };
         let former_routes: Vec<LaneRoute> = history.routes_of(name).filter(is_former_route).cloned().collect();
+        // Without a stored lane, a configured destination has yet to start, and any other may have left a ledger.
         let may_have_ledger = first_lane.map_or(!is_configured, |lane| lane.has_ledger);
         if former_routes.is_empty() || !may_have_ledger {
             continue;
@@ -193,6 +198,7 @@ pub fn predecessors(
         let start_era =
             history.routes_of(name).filter_map(|route| route.forgotten_at_era).filter(|era| *era < end_era).max();
 
+        // A topic that was added to these filters counts as moved, unless the successor merely reuses the name.
         let successor_routes = history.unforgotten_routes_of(successor).filter(|_| name != successor);
         let successor_filters = successor_routes.map(|route| route.filter.clone()).collect();
         let mut predecessor = PredecessorDestination {
@@ -201,7 +207,7 @@ pub fn predecessors(
             reapplied_through,
             eras: start_era.unwrap_or_default()..end_era,
             forgotten_topics: (!is_registered).then(|| ForgottenTopics { successor_filters, other_moves: Vec::new() }),
-            is_held: is_registered && history.lanes_of(name).any(|lane| lane.holder.is_some()),
+            is_leased: is_registered && history.lanes_of(name).any(|lane| lane.holder.is_some()),
         };
 
         // No relay closes the routes of a destination that was removed from the configuration.

@@ -11,7 +11,8 @@ use super::group::{ChangingLane, configured_lanes};
 use super::lane::LaneView;
 use super::routes::{LaneRoute, RoutingHistory};
 use super::{
-    ConfiguredDestination, StoredState, detachment_seq, first, gains, receivers, scan_events, topics, writers,
+    ConfiguredDestination, LanePosition, StoredState, detachment_seq, first, gains, receivers, scan_events, topics,
+    writers,
 };
 use crate::lanes::StartPosition;
 use crate::{StoreError, clock};
@@ -40,9 +41,11 @@ pub fn older_events(
     let max_cursor = history.lanes.iter().map(|lane| lane.acked).max().unwrap_or_default();
 
     let mut counts = Vec::new();
+    // SQL destinations, which take only statements, and replicas, which take internal topics, are not sinks.
     let sinks = configs.iter().filter(|config| !config.routing.statements_only && !config.routing.topics.is_internal());
     for sink in sinks {
         let name = &sink.routing.destination;
+        // A renamed sink only looks new: it keeps its cursor.
         let is_renamed = differences.renames.iter().any(|rename| rename.to == *name);
         if is_renamed || !differences.changed.contains(name) || !is_selected(name) {
             continue;
@@ -74,13 +77,16 @@ pub fn would_continue(store: &dyn StoredState, configs: &[ConfiguredDestination]
         |sink: &ConfiguredDestination| count_for_new_sink(store, (&history, configs), sink, max_cursor);
     let count_open_predecessors = |sink: &ConfiguredDestination| {
         let patterns = topics::patterns(&sink.routing.topics);
-        // A new sink inherits only from routes that count as having its receiver, so the predicate adds no others.
-        let predecessors = writers::predecessor_routes_where(store, (&history, configs), sink, &patterns, |_| false);
+        // A new sink succeeds only sinks that deliver to the same receiver, or that `start = "continue"` links it to.
+        let inherits_from_other_lane = |_: &LanePosition| false;
+        let predecessors =
+            writers::predecessor_routes_where(store, (&history, configs), sink, &patterns, inherits_from_other_lane);
         predecessors.map(|routes| routes.iter().filter(|route| route.is_open()).count())
     };
 
     let mut names = Vec::new();
-    for sink in configs.iter().filter(|config| config.profile.receiver.is_some() && !config.continues) {
+    let is_sink_without_ledger = |config: &ConfiguredDestination| config.profile.receiver.is_some();
+    for sink in configs.iter().filter(|config| is_sink_without_ledger(config) && !config.continues) {
         let name = &sink.routing.destination;
         let is_registered = history.lanes_of(name).next().is_some();
         if is_registered || renames.iter().any(|rename| rename.to == *name) {
@@ -97,6 +103,7 @@ pub fn would_continue(store: &dyn StoredState, configs: &[ConfiguredDestination]
             if has_closed_routes { gets_fewer_if_continuing() } else { Ok(false) };
 
         let predecessors_if_continuing = count_open_predecessors(&continuing_sink)?;
+        // With `start = "now"`, the sink takes over no backlog.
         let predecessors_as_configured =
             if sink.start == StartPosition::Now { 0 } else { count_open_predecessors(&plain_sink)? };
         if predecessors_if_continuing > predecessors_as_configured || would_get_fewer_events? {
@@ -106,7 +113,8 @@ pub fn would_continue(store: &dyn StoredState, configs: &[ConfiguredDestination]
     Ok(names)
 }
 
-/// The routes that a relay with this configuration would begin with.
+/// The routes that a relay with this configuration would begin with: the stored ones, with their destinations'
+/// settings (profiles) updated, and a first route for each lane that has none.
 fn history_at_startup(
     store: &dyn StoredState,
     configs: &[ConfiguredDestination],
@@ -131,10 +139,12 @@ fn count_for_new_sink(
 
     let filter = &sink.routing;
     let patterns = topics::patterns(&filter.topics);
-    // A new sink inherits only from routes that count as having its receiver, so the predicate adds no others.
-    let predecessors = writers::predecessor_routes_where(store, (history, configs), sink, &patterns, |_| false)?;
+    // A new sink succeeds only sinks that deliver to the same receiver, or that `start = "continue"` links it to.
+    let inherits_from_other_lane = |_: &LanePosition| false;
+    let predecessors =
+        writers::predecessor_routes_where(store, (history, configs), sink, &patterns, inherits_from_other_lane)?;
 
-    // A detached copy does not deliver the events of its original.
+    // If this outbox was copied from another one and detached, the earlier events belong to the original.
     let scan_after = detachment_seq(store, filter)?;
     count_events(store, (scan_after, last_seq), |event| {
         filter.takes(event)
@@ -164,9 +174,10 @@ fn count_for_changing_lane(
         Err(error) => return Err(error),
     };
 
+    // The plan queues the gained events that the lane has already passed. It will read the others from the log.
     let cursor = lane_view.state.acked;
     let before_first_gain = queued_seqs.first().map_or(cursor, |seq| seq.prev().min(cursor));
-    // A detached copy does not deliver the events of its original.
+    // If this outbox was copied from another one and detached, the earlier events belong to the original.
     let scan_after = before_first_gain.max(detachment_seq(store, new_filter)?);
 
     count_events(store, (scan_after, last_seq.max(lane_view.last_passed_seq())), |event| {

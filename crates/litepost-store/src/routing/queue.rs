@@ -26,7 +26,7 @@ struct RefilteredKey {
     /// The first blocked event that the filter takes, and how many it takes.
     matching_events: Option<(Seq, i64)>,
     /// Whether it has an event that the cursor has yet to pass.
-    has_event_ahead: bool,
+    has_unpassed_event: bool,
     /// The position and due time of the first event that is queued.
     first_queued: Option<(Seq, Option<Millis>)>,
 }
@@ -78,15 +78,17 @@ impl BlockedKeyPlan {
             let is_blocked = lane_view.blocked_group_of(&event).is_some();
             let is_match = filter.takes(&event) && !replayed_seqs.contains(&seq);
             if !lane_view.has_passed(seq) {
-                keys.entry(group).or_default().has_event_ahead |= is_match;
+                keys.entry(group).or_default().has_unpassed_event |= is_match;
                 return Ok(ControlFlow::Continue(()));
             }
 
+            // A blocked event that the filter no longer takes stays in its key, but is not counted.
             let will_be_blocked = if is_match { is_owed(&event, is_blocked) } else { is_blocked };
             if !will_be_blocked {
                 // Without a mark, every event after a key's first blocked one counts as blocked too.
-                let follows_pending_event =
-                    keys.get(&group).is_some_and(|key| key.first_queued.is_some() || (is_match && key.has_event_ahead));
+                let follows_pending_event = keys
+                    .get(&group)
+                    .is_some_and(|key| key.first_queued.is_some() || (is_match && key.has_unpassed_event));
                 if (is_blocked || follows_pending_event) && !seqs_marked_settled.contains(&seq) {
                     plan.seqs_to_mark_settled.push(seq);
                 }
@@ -135,10 +137,12 @@ impl BlockedKeyPlan {
         let save_keys = move |keys: &'a [ChangedKey]| -> PlannedWrite<'a> {
             Box::new(move |store| {
                 let rows_to_save: Vec<_> = keys.iter().map(|(group, row, _)| (group.clone(), row.clone())).collect();
+                let groups_to_delete = &[];
                 let blocked_count_delta = keys.iter().map(|(_, _, delta)| delta).sum();
-                store.save_lines(destination, lane_index, (&rows_to_save, &[]), blocked_count_delta)?;
+                store.save_lines(destination, lane_index, (&rows_to_save, groups_to_delete), blocked_count_delta)?;
 
-                // A blocked key may start before the log, at a queued event, only once that range is declared pruned.
+                // A queued event may be older than the log. The positions before the log are recorded as pruned, so
+                // that the gaps among them do not count as losses.
                 if self.queued_seqs.is_empty() { Ok(()) } else { cover_pruned(store) }
             })
         };
@@ -165,7 +169,8 @@ pub(super) fn deletion_steps<'a>(
         let groups_to_delete: Vec<OrderingGroup> = chunk.iter().map(|(group, _, _)| group.clone()).collect();
         let blocked_count_delta = chunk.iter().map(|(_, _, delta)| delta).sum();
         Box::new(move |store| {
-            store.save_lines(&lane.destination, lane.lane, (&[], &groups_to_delete), blocked_count_delta)
+            let rows_to_save = &[];
+            store.save_lines(&lane.destination, lane.lane, (rows_to_save, &groups_to_delete), blocked_count_delta)
         })
     })
 }
@@ -191,6 +196,7 @@ impl RefilteredKey {
             _ => BlockedGroup {
                 first: first_seq,
                 waiting: event_count,
+                // A releasing key sends its events without delay.
                 state: if due_at.is_some() { BlockedState::Scheduled } else { BlockedState::Releasing },
                 attempts: 0,
                 error_code: None,

@@ -78,8 +78,8 @@ pub(super) fn refresh_profiles(routes: &mut [LaneRoute], configs: &[ConfiguredDe
     }
 }
 
-/// The profile that a route should store: the configured one if the route is open and has the configured filter, and
-/// otherwise its own.
+/// The profile (receiver hash and `on_dead` setting) to store with a route: the configured one if the route is its
+/// lane's current one and has the configured filter, and otherwise the one that it has.
 fn expected_profile(route: &LaneRoute, configs: &[ConfiguredDestination]) -> DestinationProfile {
     let config = ConfiguredDestination::find(configs, route.destination()).filter(|_| !route.is_forgotten());
     let Some(config) = config else { return route.profile.clone() };
@@ -87,7 +87,7 @@ fn expected_profile(route: &LaneRoute, configs: &[ConfiguredDestination]) -> Des
         return config.profile.clone();
     }
 
-    // Releases up to 0.1.2 stored no receiver. As with a first filter, the configured one is assumed.
+    // Releases up to 0.1.2 stored no receiver. A sink that lacks one is assumed to have had the configured one.
     let assumed_receiver = || config.profile.receiver.clone().filter(|_| !route.is_sql());
     DestinationProfile { receiver: route.profile.receiver.clone().or_else(assumed_receiver), ..route.profile }
 }
@@ -97,7 +97,8 @@ pub fn renames(store: &dyn StoredState, configs: &[ConfiguredDestination]) -> Re
     Ok(find_differences(store, &RoutingHistory::load(store)?, configs)?.renames)
 }
 
-/// Finds the configured destinations that are renamed sinks, and those that are new or have another filter.
+/// Finds the configured destinations that are renamed sinks. Once any lane has passed an event, so that a change can
+/// concern older events, also finds those that are new or have another filter.
 pub(super) fn find_differences(
     store: &dyn StoredState,
     history: &RoutingHistory,
@@ -112,7 +113,8 @@ pub(super) fn find_differences(
 
         let is_unclaimed = |old_name: &&str| differences.renames.iter().all(|rename| rename.from != *old_name);
         if is_new && let Some(old_name) = find_replaced_sink(history, configs, config).filter(is_unclaimed) {
-            // If a relay with another configuration has renamed the sink away from `name`, this rename would undo that.
+            // A relay with another configuration may have renamed the sink away from `name`. A running relay contests
+            // that by renaming it back, unless the sink is paused.
             let was_renamed_away = store.setting(&meta::renamed_by_relay(name))?.is_some();
             let is_contested = was_renamed_away && history.lanes_of(old_name).all(|lane| lane.pause.is_none());
             differences.renames.push(SinkRename { from: old_name.to_owned(), to: name.clone(), is_contested });
@@ -157,13 +159,15 @@ fn find_replaced_sink<'a>(
     all_lanes_match.then_some(old_name)
 }
 
-/// Records who has made a rename. A running relay takes its sink back from another relay, but not from an operator.
+/// Records whether a relay or an operator has renamed a sink. A relay that still runs with the old name reverses
+/// another relay's rename, but not an operator's.
 pub(crate) fn note_rename(
     store: &dyn StoredState,
     old_name: &str,
     new_name: &str,
     is_by_relay: bool,
 ) -> Result<(), StoreError> {
+    // `new_name` is in use now, so any record of an earlier rename away from it is obsolete.
     store.delete_setting(&meta::renamed_by_relay(new_name))?;
     if is_by_relay {
         store.save_setting(&meta::renamed_by_relay(old_name), new_name)

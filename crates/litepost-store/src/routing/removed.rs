@@ -42,7 +42,7 @@ pub fn pass_removed(store: &dyn StoredState, configured_names: &[String]) -> Res
     let routes_version = routes::routes_version(store)?;
     let history = RoutingHistory::load(store)?;
 
-    // If its relay is gone, a removed sink's lease or unfinished filter change must be ended for it.
+    // Report the leases and unfinished filter changes that the caller must end if the removed sink's relay is gone.
     for lanes in removed_lanes.chunk_by(|lane, next_lane| lane.destination == next_lane.destination) {
         let needs_release = lanes.iter().all(|lane| is_unpaused_sink(&history, lane))
             && (lanes.iter().any(LanePosition::is_held) || has_empty_change(store, &history, &lanes[0].destination)?);
@@ -55,7 +55,7 @@ pub fn pass_removed(store: &dyn StoredState, configured_names: &[String]) -> Res
     let mut advances = Vec::new();
     for lane in &removed_lanes {
         let route = history.open_route_of(lane);
-        // `litepost replicate` needs no configuration.
+        // `litepost replicate` runs without a configuration, so its replica only appears to be removed.
         let is_replica = route.is_some_and(|route| route.filter.topics.is_internal());
         if is_replica {
             continue;
@@ -63,11 +63,11 @@ pub fn pass_removed(store: &dyn StoredState, configured_names: &[String]) -> Res
 
         let route = route.filter(|route| may_advance_cursor(&history, lane, route));
         let advance = route.map(|route| CursorAdvance::plan(store, lane, route, fastest_cursor)).transpose()?;
-        let is_partial = advance.as_ref().is_some_and(|advance| advance.passed_count == MAX_EVENTS_PER_STEP);
+        let needs_another_step = advance.as_ref().is_some_and(|advance| advance.passed_count == MAX_EVENTS_PER_STEP);
         let new_cursor = advance.as_ref().map_or(lane.acked, |advance| advance.cursor);
-        let blocks_pruning = new_cursor < slowest_cursor && !is_partial;
+        let blocks_pruning = new_cursor < slowest_cursor && !needs_another_step;
 
-        report.more |= is_partial;
+        report.more |= needs_another_step;
         if blocks_pruning && report.blocking.last() != Some(&lane.destination) {
             report.blocking.push(lane.destination.clone());
         }
@@ -108,8 +108,8 @@ fn has_empty_change(store: &dyn StoredState, history: &RoutingHistory, destinati
     Ok(true)
 }
 
-/// Cancels an unfinished filter change that has given a removed sink no event, because it suspends all pruning. Does
-/// nothing if somebody has used the sink's `lanes` since they were read. Returns whether it has cancelled the change.
+/// Cancels a removed sink's unfinished filter change, which suspends all pruning, if it has given the sink no event.
+/// Does nothing if somebody has used the sink's `lanes` since they were read. Returns whether it was cancelled.
 pub fn withdraw_empty_change(
     store: &dyn StoredState,
     destination: &str,
@@ -124,7 +124,8 @@ pub fn withdraw_empty_change(
     }
 
     for route in history.unforgotten_routes_of(destination) {
-        routes::save_route(store, &LaneRoute { is_new: false, stopped_under_token: None, ..route.clone() })?;
+        let route_without_change = LaneRoute { is_new: false, stopped_under_token: None, ..route.clone() };
+        routes::save_route(store, &route_without_change)?;
     }
     tx.commit().map(|()| true)
 }
@@ -134,7 +135,8 @@ fn may_advance_cursor(history: &RoutingHistory, lane: &LanePosition, route: &Lan
     // A ledger may be ahead of the cursor.
     let is_sink_without_ledger = !lane.has_ledger && !route.is_sql();
     let is_changing = route.is_changing() || lane.is_changing_lanes();
-    // Moving a topic away removes a whole `*` pattern, after which the filter no longer shows the sink's backlog.
+    // When a topic moves to another sink, a `*` pattern that matches it is removed whole. The stored filter then omits
+    // the pattern's other topics, whose pending events must not be passed.
     let has_wildcard =
         |route: &LaneRoute| topics::patterns(&route.filter.topics).iter().any(|pattern| pattern.contains('*'));
 

@@ -170,6 +170,7 @@ impl LaneRoute {
             },
             log_end_at_close: Seq(stored.ended_at),
             in_doubt_through: Seq(stored.doubt_upto),
+            // The stored format marks a new lane by the presence of this field.
             is_new: stored.recheck_at.is_some(),
             stopped_under_token: stored.stopped,
             forgotten_at_era: stored.forgotten,
@@ -179,6 +180,7 @@ impl LaneRoute {
     }
 
     fn to_stored(&self) -> StoredRoute {
+        let max_ranges = usize::MAX;
         StoredRoute {
             topics: self.filter.topics.to_text(),
             headers: self.filter.headers.pairs(),
@@ -186,8 +188,9 @@ impl LaneRoute {
             lanes: self.assignment.lanes,
             ordering: self.assignment.ordering,
             priority: self.assignment.priority.to_text(),
-            before: self.settled_at_open.to_text(usize::MAX),
-            through: self.settled_at_close.as_ref().map(|ranges| ranges.to_text(usize::MAX)),
+            before: self.settled_at_open.to_text(max_ranges),
+            through: self.settled_at_close.as_ref().map(|ranges| ranges.to_text(max_ranges)),
+            // Only the presence of this field is read back, not its value.
             recheck_at: self.is_new.then_some(0),
             ended_at: self.log_end_at_close.0,
             doubt_upto: self.in_doubt_through.0,
@@ -295,7 +298,8 @@ pub fn first_era(store: &dyn StoredState, destination: &str) -> Result<LedgerEra
 
 /// The last position to which an earlier filter of the destination may have applied.
 pub(crate) fn last_filter_change(store: &dyn StoredState, destination: &str) -> Result<Seq, StoreError> {
-    // `log_end_at_close` is 0 for an open route, which therefore does not count.
+    // A SQL destination's filter also covers the statements that were pending when it was replaced. An open route does
+    // not count, because its `log_end_at_close` is 0.
     let last_seq_of = |route: &LaneRoute| match &route.settled_at_close {
         Some(settled_seqs) if !route.is_sql() => highest_seq(settled_seqs),
         _ => route.log_end_at_close,
@@ -322,7 +326,8 @@ pub(super) fn update_lane_routes(
 pub(super) fn save_route(store: &dyn StoredState, new_route: &LaneRoute) -> Result<(), StoreError> {
     update_lane_routes(store, (new_route.destination(), new_route.lane), |routes| {
         routes.retain(LaneRoute::is_closed);
-        // The lane continues after an interrupted `forget`, and reads its own ledger.
+        // An interrupted `litepost forget` leaves `unsettled_rows`, the ledger rows that a successor must check. This
+        // lane continues instead and reads its own ledger, so they are obsolete.
         for route in routes.iter_mut().filter(|route| !route.is_forgotten()) {
             route.unsettled_rows = None;
         }
@@ -462,7 +467,8 @@ impl RoutingHistory {
     pub(super) fn always_routed_after(&self, takes_topic_and_type: impl Fn(&DestinationFilter) -> bool) -> Seq {
         let mut start_by_destination: BTreeMap<&str, Seq> = BTreeMap::new();
         for route in self.routes_in_force() {
-            let ignores_headers = route.filter.headers.matches(None);
+            let no_headers = None;
+            let ignores_headers = route.filter.headers.matches(no_headers);
             let takes_all = ignores_headers && takes_topic_and_type(&route.filter);
             let lane_start = if takes_all { highest_seq(&route.settled_at_open) } else { Seq(i64::MAX) };
 

@@ -20,6 +20,7 @@ pub use self::UndeliveredReason as Undelivered;
 
 /// The positions that share one setting for purged events, which bounds its size.
 const POSITIONS_PER_SETTING: i64 = 1_024;
+const NO_RANGE_LIMIT: usize = usize::MAX;
 
 /// Why a settled event does not count as delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,7 +66,8 @@ pub fn last_possibly_lost(store: &dyn StoredState, destination: &str) -> Result<
     Ok(read_ranges(store, &setting_name)?.as_slice().last().map(|&(_, last_seq)| last_seq))
 }
 
-/// Records that the events at `seqs` do not count as delivered.
+/// Records that the events at `seqs` do not count as delivered. Purged events must be recorded one at a time, because
+/// their setting depends on their position.
 pub fn record(
     store: &dyn StoredState,
     state_name: &str,
@@ -79,7 +81,7 @@ pub fn record(
     let setting_name = reason.setting_name(state_name, *seqs.start());
     let mut ranges = read_ranges(store, &setting_name)?;
     ranges.insert_range(*seqs.start(), *seqs.end());
-    store.save_setting(&setting_name, &ranges.to_text(usize::MAX))
+    store.save_setting(&setting_name, &ranges.to_text(NO_RANGE_LIMIT))
 }
 
 /// Records for `successor` those of `skipped_seqs` that `predecessor` did not deliver. The successor has taken their
@@ -108,7 +110,7 @@ pub fn inherit(store: &dyn Store, predecessor: &str, successor: &str, skipped_se
     let mut dead_seqs: BTreeSet<Seq> =
         reader.dead_positions(Some(predecessor), first_seq.prev(), *last_seq)?.into_iter().collect();
     drop(reader);
-    // A held event that was appended again belongs to the predecessor, like a replay.
+    // An event that a replay has appended again counts as a dead letter: its copy goes only to the predecessor.
     dead_seqs.extend(store.read(|snapshot| snapshot.decisions(predecessor))?.replayed);
 
     // `Purged` also stands for a dead letter that stays with the predecessor.
@@ -135,6 +137,7 @@ pub fn clear(store: &dyn StoredState, state_name: &str, first_seq: Seq) -> Resul
     let seq_in_next_block = Seq(first_seq.0.saturating_add(POSITIONS_PER_SETTING));
     let start_name = UndeliveredReason::Purged.setting_name(state_name, seq_in_next_block);
     let end_name = meta::after_purged(state_name);
+    // Each call deletes a limited number.
     while store.has_settings(&start_name, &end_name)? {
         store.delete_settings(&start_name, &end_name)?;
     }
@@ -145,7 +148,7 @@ pub fn clear(store: &dyn StoredState, state_name: &str, first_seq: Seq) -> Resul
         if kept_seqs.is_empty() {
             store.delete_setting(&setting_name)?;
         } else {
-            store.save_setting(&setting_name, &kept_seqs.to_text(usize::MAX))?;
+            store.save_setting(&setting_name, &kept_seqs.to_text(NO_RANGE_LIMIT))?;
         }
     }
     Ok(())

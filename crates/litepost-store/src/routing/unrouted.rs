@@ -78,7 +78,7 @@ struct UnroutedClassifier<'a> {
     store: &'a dyn StoredState,
     history: RoutingHistory,
     /// See [`RoutingHistory::earliest_start`].
-    earliest_start: Seq,
+    earliest_delivery_start: Seq,
     /// Caches [`RoutingHistory::always_routed_after`], for business events and for statements.
     routed_after_by_topic: HashMap<String, [Seq; 2]>,
     /// How far dead letters were read, and the positions of the last read.
@@ -90,7 +90,7 @@ impl<'a> UnroutedClassifier<'a> {
         let history = RoutingHistory::load(store)?;
         Ok(Self {
             store,
-            earliest_start: history.earliest_start(),
+            earliest_delivery_start: history.earliest_start(),
             history,
             routed_after_by_topic: HashMap::new(),
             dead_letter_cache: Default::default(),
@@ -110,11 +110,14 @@ impl<'a> UnroutedClassifier<'a> {
                 && filter.topics == all_topics
                 && self.history.lanes_of(&filter.destination).all(|lane| lane.passed_over == 0)
         };
-        self.history.always_routed_after(takes_everything) <= after_seq.max(self.earliest_start)
+
+        // Events from before any destination started do not count as unrouted.
+        self.history.always_routed_after(takes_everything) <= after_seq.max(self.earliest_delivery_start)
     }
 
     /// The position after which every event of this topic and type is routed.
     fn always_routed_after(&mut self, topic: &str, kind: &str) -> Seq {
+        // Replication's own events count as routed from the start of the log, even if their replica is gone.
         if topic == REPLICATION_TOPIC && self.history.may_have_replica() {
             return Seq::ZERO;
         }
@@ -128,6 +131,7 @@ impl<'a> UnroutedClassifier<'a> {
         }
 
         let [events_routed_after, statements_routed_after] = self.routed_after_by_topic[topic];
+        // SQL destinations also execute events without a type.
         let is_statement = kind.is_empty() || kind == STATEMENT_KIND;
         if is_statement { statements_routed_after } else { events_routed_after }
     }
@@ -155,7 +159,7 @@ impl<'a> UnroutedClassifier<'a> {
         if event.only_for.is_some() {
             return Ok(true);
         }
-        // A statement that its SQL destination gave up is unrouted, even if a sink takes it.
+        // A statement that its SQL destination gave up is unrouted, even if another kind of destination takes it.
         if self.history.is_abandoned(&event) {
             return Ok(false);
         }
@@ -169,7 +173,8 @@ impl<'a> UnroutedClassifier<'a> {
         let (cached_through, dead_seqs) = &mut self.dead_letter_cache;
         if seq > *cached_through {
             let last_seq = Seq(seq.0.saturating_add(DEAD_LETTER_READ_AHEAD));
-            *dead_seqs = self.store.dead_positions(None, seq.prev(), last_seq)?;
+            let any_destination = None;
+            *dead_seqs = self.store.dead_positions(any_destination, seq.prev(), last_seq)?;
             *cached_through = last_seq;
         }
         Ok(dead_seqs.contains(&seq))
@@ -191,7 +196,7 @@ fn check_next_events(
     let classifier = UnroutedClassifier::new(store)?;
     let mut checkpoint = UnroutedCheckpoint { upto: start_seq, version: routes::routes_version(store)?, more: false };
 
-    // Version 0.1.1 leaves every lane of a format 1 file marked as new.
+    // Format 1 is exempt: version 0.1.1 leaves all its lanes marked as new, which looks like an unfinished change.
     let is_format_1 = !store.can_set_aside()?;
     let is_filter_changing = !is_format_1 && classifier.history.routes_in_force().any(LaneRoute::is_changing);
 
@@ -204,7 +209,7 @@ fn check_next_events(
     let tx = store.begin_write(DOING)?;
     let is_stale = (checked_through(store)?, routes::routes_version(store)?) != (start_seq, checkpoint.version);
     if is_stale {
-        // Nothing may be deleted until the step is repeated.
+        // The checkpoint is the limit for pruning, so zero keeps every event until the step is repeated.
         return Ok((UnroutedCheckpoint { upto: Seq::ZERO, more: true, ..checkpoint }, is_filter_changing));
     }
 
@@ -257,7 +262,7 @@ fn classify_next_events(
         read_count += 1;
 
         let is_recorded_as_routed = records.get(&seq).copied();
-        let needs_no_record = drops_unrouted || seq <= classifier.earliest_start;
+        let needs_no_record = drops_unrouted || seq <= classifier.earliest_delivery_start;
         if is_recorded_as_routed.is_none() && needs_no_record {
             return Ok(ControlFlow::Continue(()));
         }
@@ -302,7 +307,7 @@ fn check_in_steps(
         steps_left = steps_left.saturating_sub(1);
 
         if !checkpoint.more || checkpoint.upto >= target_seq || steps_left == 0 {
-            // A rewind needs the events that a stopped destination has lost.
+            // A filter change may yet queue older events, and a rewind needs those that a stopped destination has lost.
             let must_keep_all = is_filter_changing || store.lane_positions()?.iter().any(|lane| lane.has_lost_data);
             return Ok(if must_keep_all { UnroutedCheckpoint { upto: Seq::ZERO, ..checkpoint } } else { checkpoint });
         }
@@ -329,7 +334,9 @@ pub fn tend(
         return Ok((report, checkpoint));
     }
 
+    // Retention is suspended while all destinations are replicas.
     let is_retention_suspended = super::replicas::update_retention(store, now)?;
+    // The check returns zero to forbid any deletion, for example during a filter change.
     let must_keep_all = checkpoint.upto == Seq::ZERO;
     if is_retention_suspended || checkpoint.more || must_keep_all {
         return Ok((report, checkpoint));
@@ -355,6 +362,8 @@ fn expire_records(
 ) -> Result<(usize, usize), StoreError> {
     let Some(retention_ms) = retention(store)? else { return Ok((0, 0)) };
     let cutoff = Millis(now.0.saturating_sub(retention_ms));
+
+    // The record of an event that has been unrouted since `cutoff`, or for longer, has expired.
     let has_expired_records = store.has_unrouted_since(cutoff)?;
     if !has_expired_records {
         return Ok((0, 0));
@@ -384,7 +393,7 @@ fn expire_records(
 /// Reads a limited number of events, so the counts are lower bounds.
 pub fn count_in_log(store: &dyn StoredState) -> Result<Vec<TopicCount>, StoreError> {
     let mut classifier = UnroutedClassifier::new(store)?;
-    let after_seq = checked_through(store)?.max(classifier.earliest_start);
+    let after_seq = checked_through(store)?.max(classifier.earliest_delivery_start);
     let drops_unrouted = retention(store)? == Some(0);
     if drops_unrouted || classifier.is_everything_routed(after_seq) {
         return Ok(Vec::new());

@@ -58,6 +58,7 @@ impl UnsettledLedgerRows {
             .iter()
             .filter(|assignment| assignment.counts)
             .map(|assignment| StoredGeneration(assignment.generation, assignment.split.clone()));
+        // Scheduled events need no record, because their `deliver_after` identifies them.
         let unscheduled_groups = blocked_groups.filter(|(_, row)| row.state != BlockedState::Scheduled);
 
         Self {
@@ -74,7 +75,8 @@ impl UnsettledLedgerRows {
             .collect()
     }
 
-    /// False if a watermark passes the event without applying it: it is scheduled, or its key is blocked.
+    /// Whether the event was applied if the ledger's position (its watermark) has passed it. That does not follow if
+    /// the event is scheduled, or is blocked alone or with its key.
     pub(super) fn is_in_order(&self, event: &Event, ordering: Ordering) -> bool {
         let is_blocked = |group: OrderingGroup| {
             self.blocked.get(&group_label(&group)).is_some_and(|first_seq| Seq(*first_seq) <= event.seq)

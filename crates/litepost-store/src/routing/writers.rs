@@ -24,8 +24,8 @@ use crate::lineage::state_name;
 use crate::meta;
 use crate::out_of_order::OutOfOrderRecord;
 
-/// A route that takes tables which its destination is no longer given.
-pub(super) struct FormerTableRoute<'a> {
+/// A route with topics that its destination gives up, or has given up, and that a successor gains.
+pub(super) struct PredecessorRoute<'a> {
     history: &'a RoutingHistory,
     route: &'a LaneRoute,
     /// The configured filter of its destination.
@@ -37,7 +37,7 @@ pub(super) struct FormerTableRoute<'a> {
     /// Whether its stored receiver is the successor's, which `start = "continue"` only assumes.
     has_same_receiver: bool,
     /// The topics that another sink has taken over from it, and keeps. The successor is added beside that sink.
-    topics_taken_by_others: BTreeSet<String>,
+    topics_with_other_successor: BTreeSet<String>,
 }
 
 /// Whether a sink with `route` counts as having the receiver of `successor`. Under `start = "continue"`, every sink
@@ -47,14 +47,15 @@ fn counts_as_same_receiver(history: &RoutingHistory, route: &LaneRoute, successo
         || (successor.continues && history.is_sink_without_ledger(route))
 }
 
-/// Whether one of `predecessors` has settled the event, so that their successor passes over it.
+/// Whether a destination that takes a topic over from `predecessors` must skip the event, because one has settled it.
 ///
-/// Under `start = "continue"`, several sinks may each have had the event, and it still moves if any of them has it
-/// pending. But once the successor's own receiver has settled it, only a sink with that receiver can hand it over.
-pub(super) fn is_settled_by(predecessors: &[FormerTableRoute<'_>], event: &Event) -> bool {
+/// Under `start = "continue"`, the predecessors may send to different receivers, and one that still has the event
+/// pending hands it over even so. But if it was settled at the successor's own receiver, only a predecessor with that
+/// receiver can hand it over.
+pub(super) fn is_settled_by(predecessors: &[PredecessorRoute<'_>], event: &Event) -> bool {
     let is_settled_at_same_receiver =
         || predecessors.iter().any(|route| route.has_same_receiver && route.has_settled(event));
-    let hands_event_over = |route: &FormerTableRoute<'_>| {
+    let hands_event_over = |route: &PredecessorRoute<'_>| {
         route.successor_continues
             && route.hands_over(event)
             && (route.has_same_receiver || !is_settled_at_same_receiver())
@@ -65,7 +66,10 @@ pub(super) fn is_settled_by(predecessors: &[FormerTableRoute<'_>], event: &Event
 
 /// Whether a SQL `successor` skips the statements that `old_lane` has settled, because at least one of the two has no
 /// ledger to show whether they share a database.
-fn inherits_progress((successor, new_lane): (&ConfiguredDestination, &LanePosition), old_lane: &LanePosition) -> bool {
+fn inherits_sql_progress(
+    (successor, new_lane): (&ConfiguredDestination, &LanePosition),
+    old_lane: &LanePosition,
+) -> bool {
     let neither_has_ledger = !new_lane.has_ledger && !old_lane.has_ledger;
     let only_one_has_ledger = new_lane.has_ledger != old_lane.has_ledger;
     // In a table file of a `db_dir`, the relay itself guards a move between a ledger and a `writer_class`.
@@ -75,7 +79,8 @@ fn inherits_progress((successor, new_lane): (&ConfiguredDestination, &LanePositi
 /// Checks that a destination may begin or cease to keep a ledger. Fails if it would give up a ledger that alone shows
 /// which statements an interrupted relay has applied.
 ///
-/// If it was interrupted before it gets a ledger, the cursor is recorded, so that it can return to its `writer_class`.
+/// A destination that was interrupted before it got its ledger may give that up again, as long as its cursor has not
+/// moved. That cursor is saved here when it gets the ledger.
 pub fn check_ledger_change(
     store: &dyn StoredState,
     destination: &str,
@@ -116,9 +121,10 @@ pub fn check_ledger_change(
     })
 }
 
-/// Deletes the record of the events that a destination applied out of order. One that keeps a ledger again is not
-/// expected to have its earlier ledger.
+/// Deletes the outbox's record of the events that a destination applied out of order. When a destination starts to keep
+/// a ledger again, the new ledger is not expected to contain them.
 fn forget_earlier_ledger(store: &dyn StoredState, destination: &str) -> Result<(), StoreError> {
+    // Avoid the write lock if there is nothing to delete.
     if OutOfOrderRecord::read(store, destination)?.is_empty() {
         return Ok(());
     }
@@ -134,28 +140,28 @@ pub(super) fn predecessor_routes<'a>(
     (history, configs): (&'a RoutingHistory, &[ConfiguredDestination]),
     lane: &LanePosition,
     gained_patterns: &[String],
-) -> Result<Vec<FormerTableRoute<'a>>, StoreError> {
+) -> Result<Vec<PredecessorRoute<'a>>, StoreError> {
     let Some(successor) = ConfiguredDestination::find(configs, &lane.destination) else { return Ok(Vec::new()) };
 
     // Redis is the sink that has a ledger. A new Redis destination inherits nothing: it receives every stored event.
     let is_redis = !successor.routing.statements_only && lane.has_ledger;
     let is_existing_redis = is_redis && history.open_route_of(lane).is_some_and(|route| !route.is_new);
     let inherits_from = |old_lane: &LanePosition| {
-        inherits_progress((successor, lane), old_lane) || (is_existing_redis && old_lane.has_ledger)
+        inherits_sql_progress((successor, lane), old_lane) || (is_existing_redis && old_lane.has_ledger)
     };
 
     predecessor_routes_where(store, (history, configs), successor, gained_patterns, inherits_from)
 }
 
-/// The routes of other destinations that give up some of `gained_patterns`, and that have the receiver of `successor`
-/// or a lane for which `inherits_from` holds.
+/// The routes (current and earlier lane filters) of other destinations that give up some of `gained_patterns`. Each
+/// must send to the same receiver as `successor`, or its destination must have a lane for which `inherits_from` holds.
 pub(super) fn predecessor_routes_where<'a>(
     store: &dyn StoredState,
     (history, configs): (&'a RoutingHistory, &[ConfiguredDestination]),
     successor: &ConfiguredDestination,
     gained_patterns: &[String],
     inherits_from: impl Fn(&LanePosition) -> bool,
-) -> Result<Vec<FormerTableRoute<'a>>, StoreError> {
+) -> Result<Vec<PredecessorRoute<'a>>, StoreError> {
     let gives_up_gained_topic = |route: &LaneRoute, new_filter: &DestinationFilter| {
         topics::overlap(&topics::difference(&route.filter, new_filter), gained_patterns)
     };
@@ -171,6 +177,7 @@ pub(super) fn predecessor_routes_where<'a>(
     let mut predecessors = Vec::new();
     for route in history.recorded_routes().iter().filter(|route| route.is_sql() == successor.routing.statements_only) {
         let name = route.destination();
+        // Under `start = "continue"`, any sink without a ledger counts as the same receiver, whatever its address.
         let counts_as_same = counts_as_same_receiver(history, route, successor);
         // The name of a forgotten sink may now belong to another one.
         let config = ConfiguredDestination::find(configs, name).filter(|_| !counts_as_same || !route.is_forgotten());
@@ -183,7 +190,7 @@ pub(super) fn predecessor_routes_where<'a>(
             continue;
         }
 
-        // If only `start = "continue"` links the successor to a closed route, another sink may have succeeded it first.
+        // If the address differs and the route has ended, another sink may have taken its topics over first.
         let has_same_receiver = route.profile.has_same_receiver(&successor.profile);
         let may_have_other_successor = counts_as_same && !has_same_receiver && route.is_closed();
         let other_sink_routes: Vec<&LaneRoute> = history
@@ -193,10 +200,10 @@ pub(super) fn predecessor_routes_where<'a>(
             .collect();
 
         let open_lane = history.lanes_of(name).find(|lane| lane.lane == route.lane && route.is_open());
-        predecessors.push(FormerTableRoute {
+        predecessors.push(PredecessorRoute {
             successor_continues: successor.continues,
             has_same_receiver,
-            topics_taken_by_others: topics_taken_over(store, history, &other_sink_routes)?,
+            topics_with_other_successor: topics_taken_over(store, history, &other_sink_routes)?,
             history,
             route,
             configured_filter,
@@ -206,7 +213,8 @@ pub(super) fn predecessor_routes_where<'a>(
     Ok(predecessors)
 }
 
-/// The topics of which one of `routes` has passed over a stored event, because an earlier sink had settled it.
+/// The topics that `routes` have taken over from an earlier sink. The evidence is a stored event from before a route
+/// began, which matches its filter but which its destination never took.
 fn topics_taken_over(
     store: &dyn StoredState,
     history: &RoutingHistory,
@@ -217,7 +225,7 @@ fn topics_taken_over(
         return Ok(topics);
     };
 
-    // A detached copy passes over its original's events in any case.
+    // In a copy of another outbox, the original's events are always skipped, so they prove nothing.
     let scan_after = detachment_seq(store, &routes[0].filter)?;
     scan_events(store, scan_after, last_seq, |envelope| {
         let event = envelope.event();
@@ -240,6 +248,7 @@ pub(super) fn narrow_removed_destinations(
     configs: &[ConfiguredDestination],
 ) -> Result<Vec<ConfiguredDestination>, StoreError> {
     let mut removed_configs = Vec::new();
+    // The first lane stands for its whole destination.
     for (lane, route) in history.open_routes().filter(|(lane, _)| lane.lane == 0) {
         let is_removed = ConfiguredDestination::find(configs, &lane.destination).is_none();
         let may_have_successor = is_removed && (route.is_sql() || history.is_sink_without_ledger(route));
@@ -249,7 +258,7 @@ pub(super) fn narrow_removed_destinations(
 
         let is_successor = |candidate: &ChangingLane<'_>| {
             if route.is_sql() {
-                inherits_progress((candidate.config, candidate.lane), lane)
+                inherits_sql_progress((candidate.config, candidate.lane), lane)
             } else {
                 counts_as_same_receiver(history, route, candidate.config)
             }
@@ -273,19 +282,20 @@ pub(super) fn narrow_removed_destinations(
     Ok(removed_configs)
 }
 
-impl FormerTableRoute<'_> {
+impl PredecessorRoute<'_> {
     /// Whether this route has settled an event of a topic that it gives up, so that the successor must not repeat it.
     ///
-    /// A statement from before the route counts if a still earlier route has settled it, whose destination may be
-    /// forgotten. It also counts if no SQL destination takes it, because it must not follow the later statements. For a
-    /// sink, the earlier route must have had the same receiver.
+    /// An event from before the route began also counts if an earlier route has settled it.
     fn has_settled(&self, event: &Event) -> bool {
         let was_settled_earlier = || {
             if self.route.is_sql() {
+                // The earlier route's destination may be forgotten. A statement that no SQL destination takes counts
+                // too, once this lane has queued its older events: it must not be applied after later statements.
                 let sql_routes = || self.history.routes_taking(event).filter(|route| route.is_sql());
                 return sql_routes().any(LaneRoute::is_closed) || (sql_routes().next().is_none() && !self.route.is_new);
             }
 
+            // For a sink, the earlier route needs the same receiver, which `start = "continue"` assumes.
             let shares_receiver = |route: &LaneRoute| {
                 route.profile.has_same_receiver(&self.route.profile)
                     || (self.successor_continues && self.route.is_open() && self.history.is_sink_without_ledger(route))
@@ -300,7 +310,7 @@ impl FormerTableRoute<'_> {
         belongs_to_route
             && !self.configured_filter.takes(event)
             && !self.is_pending(event)
-            && !self.topics_taken_by_others.contains(&*event.topic)
+            && !self.topics_with_other_successor.contains(&*event.topic)
     }
 
     fn is_pending(&self, event: &Event) -> bool {
@@ -330,17 +340,18 @@ impl FormerTableRoute<'_> {
         is_configured: bool,
         log_end: Seq,
     ) -> Result<(), StoreError> {
+        // A route that has ended has no lane, and so nothing pending.
         let Some(LaneView { lane, state }) = &self.lane_view else { return Ok(()) };
 
-        // A `writer_class`, which has no ledger, reads the journal of another one. A configured destination's ledger
-        // has been read into its cursor.
+        // Two destinations with ledgers, or two Python writers without, can read each other's record of applied
+        // statements. And the ledger of a destination that is still configured has been read into its cursor.
         if lane.has_ledger == successor.has_ledger || (lane.has_ledger && is_configured) {
             return Ok(());
         }
 
         let has_holder_died = lane.holder.as_deref().is_some_and(holder_is_gone);
         let in_doubt_through = if has_holder_died { log_end } else { self.route.in_doubt_through };
-        // A writer may have confirmed the INSERTs after a failing one.
+        // A Python writer may have applied the INSERTs after a failing one. `waiting` includes the failing event.
         let has_events_after_failure =
             |row: &BlockedGroup| row.waiting > 1 && row.error_code.as_deref() != Some(OperatorDecisions::PAUSED);
 
@@ -364,18 +375,18 @@ impl FormerTableRoute<'_> {
     }
 }
 
-/// Plans which events a lane passes over before it gets `new_filter`, so that it delivers neither those that
-/// `predecessors` have settled, nor those of a detached copy's original.
+/// Plans which events a lane skips before it gets `new_filter`: those that `predecessors` have settled and, if this
+/// outbox was detached from another as a copy, those that belong to the original.
 ///
 /// Returns the lane's passed ranges above the cursor afterwards, and the number of new positions in them. `None` if it
 /// has no such event ahead.
 pub(super) fn plan_pass_over(
     store: &dyn StoredState,
-    predecessors: &[FormerTableRoute<'_>],
+    predecessors: &[PredecessorRoute<'_>],
     (lane_view, old_route): (&LaneView<'_>, &LaneRoute),
     new_filter: &DestinationFilter,
 ) -> Result<Option<(SeqRanges, i64)>, StoreError> {
-    let last_settled_seq = |predecessor: &FormerTableRoute<'_>| match &predecessor.route.settled_at_close {
+    let last_settled_seq = |predecessor: &PredecessorRoute<'_>| match &predecessor.route.settled_at_close {
         Some(settled_seqs) => Some(highest_seq(settled_seqs)),
         None => predecessor.lane_view.as_ref().map(LaneView::last_settled_seq),
     };
