@@ -37,8 +37,8 @@ pub struct LaneHorizon {
 }
 
 impl LaneHorizon {
-    /// The horizon at the time `now`. Once per period, the previous sample becomes forgettable and `settled_positions`
-    /// becomes the new sample. With a period of zero, `settled_positions` is forgettable at once.
+    /// Advances the positions up to which the ledger may forget events. Once per period, the previous sample becomes
+    /// forgettable and `settled_positions` becomes the new sample. With a period of zero, they are forgettable at once.
     #[must_use]
     pub fn advance(self, settled_positions: SettledPositions, now: i64, period_ms: i64) -> Self {
         let expired_sample = match period_ms {

@@ -31,6 +31,7 @@ impl EpochCarryover {
     pub(crate) fn from_restored_ledger(epoch: i64, watermarks: &[(i64, u32, Seq)]) -> Self {
         Self {
             epoch,
+            // The destination has lost data, so an empty ledger must not be taken for that of a new database.
             was_stopped: true,
             lanes: watermarks.iter().map(|&(generation, lane, seq)| (lane, generation, seq.0)).collect(),
         }
@@ -92,7 +93,7 @@ impl LaneHistory {
     /// The confirmed positions to carry into the next epoch when `epoch` ends; `None` if there are none.
     /// `was_stopped` is true if the destination is stopped for lost data.
     pub(crate) fn build_carryover(&self, epoch: i64, was_stopped: bool) -> Option<EpochCarryover> {
-        // If this epoch has confirmed nothing, the record of an earlier one is passed on.
+        // An earlier epoch's record is returned only while this epoch has confirmed nothing. It is then passed on.
         if let Some(earlier_record) = self.carried_over() {
             let was_stopped = was_stopped || earlier_record.was_stopped;
             return Some(EpochCarryover { was_stopped, ..earlier_record.clone() });

@@ -60,28 +60,28 @@ impl LeftOutBitmap<'_> {
     }
 
     /// Stores a page as hexadecimal text.
-    fn write_page(&self, page: i64, digits: &[u32]) -> Result<(), StoreError> {
-        let text: String = digits.iter().filter_map(|digit| char::from_digit(*digit, 16)).collect();
+    fn write_page(&self, page: i64, hex_digits: &[u32]) -> Result<(), StoreError> {
+        let text: String = hex_digits.iter().filter_map(|digit| char::from_digit(*digit, 16)).collect();
         self.store.save_setting(&self.page_setting(page), &text)
     }
 
-    /// The pages that `verdicts` change, with their new digits, and by how much the number of left-out events changes.
+    /// The pages that `verdicts` change, with their new contents, and the change in the number of left-out events.
     fn plan_changes(&self, verdicts: &[WhereVerdict]) -> Result<(BTreeMap<i64, Vec<u32>>, i64), StoreError> {
         let stored_pages = self.read_pages(verdicts.iter().map(|verdict| verdict.seq))?;
 
         let mut new_pages = stored_pages.clone();
         let mut count_change = 0;
         for &WhereVerdict { seq, is_left_out } in verdicts {
-            let digits = new_pages.entry(page_of(seq)).or_default();
+            let hex_digits = new_pages.entry(page_of(seq)).or_default();
             let (digit_index, bit_mask) = locate_bit(seq);
-            if is_bit_set(digits, seq) != is_left_out {
-                digits.resize(digits.len().max(digit_index + 1), 0);
-                digits[digit_index] ^= bit_mask;
+            if is_bit_set(hex_digits, seq) != is_left_out {
+                hex_digits.resize(hex_digits.len().max(digit_index + 1), 0);
+                hex_digits[digit_index] ^= bit_mask;
                 count_change += if is_left_out { 1 } else { -1 };
             }
         }
 
-        new_pages.retain(|page, digits| stored_pages[page] != *digits);
+        new_pages.retain(|page, hex_digits| stored_pages[page] != *hex_digits);
         Ok((new_pages, count_change))
     }
 
@@ -114,9 +114,9 @@ fn locate_bit(seq: Seq) -> (usize, u32) {
 }
 
 /// Whether the bit for `seq` is set in the digits of its page. Missing digits count as zero.
-fn is_bit_set(digits: &[u32], seq: Seq) -> bool {
+fn is_bit_set(hex_digits: &[u32], seq: Seq) -> bool {
     let (digit_index, bit_mask) = locate_bit(seq);
-    digits.get(digit_index).is_some_and(|digit| digit & bit_mask != 0)
+    hex_digits.get(digit_index).is_some_and(|digit| digit & bit_mask != 0)
 }
 
 /// Records which events the destination's `where` has left out, unless the lease is lost. Each event's last verdict
@@ -135,6 +135,7 @@ pub fn record(store: &dyn StoredState, lease: &Lease, verdicts: &[WhereVerdict])
         return Ok(());
     }
 
+    // Pages of pruned events are deleted. A new bitmap has no first page, and gets one here because `None` sorts first.
     let first_unpruned_page = store.oldest_position()?.map_or(0, page_of);
     if bitmap.first_page()? < Some(first_unpruned_page) {
         bitmap.delete_pages(0..first_unpruned_page)?;
@@ -143,7 +144,7 @@ pub fn record(store: &dyn StoredState, lease: &Lease, verdicts: &[WhereVerdict])
 
     // Read again under the lock, because the lanes share the pages.
     let (changed_pages, count_change) = bitmap.plan_changes(verdicts)?;
-    changed_pages.into_iter().try_for_each(|(page, digits)| bitmap.write_page(page, &digits))?;
+    changed_pages.into_iter().try_for_each(|(page, hex_digits)| bitmap.write_page(page, &hex_digits))?;
 
     // The sum can be negative, because a withdrawn verdict may be from a release that kept no total.
     let new_total = read_total(store, bitmap.state_name)?.saturating_add(count_change).max(0);
@@ -186,7 +187,7 @@ pub(crate) fn clear(store: &dyn StoredState, state_name: &str, first_seq: Seq) -
     let bitmap = LeftOutBitmap { store, state_name };
     let page = page_of(first_seq);
     let (digit_index, bit_mask) = locate_bit(first_seq);
-    let mut digits = bitmap.read_page(page)?;
+    let mut hex_digits = bitmap.read_page(page)?;
 
     bitmap.delete_pages(page..page_of(Seq(i64::MAX)))?;
     let clears_everything = first_seq <= Seq(1);
@@ -195,9 +196,9 @@ pub(crate) fn clear(store: &dyn StoredState, state_name: &str, first_seq: Seq) -
     }
 
     // The page's bits before `first_seq` must survive.
-    digits.truncate(digit_index + 1);
-    if let Some(last_digit) = digits.get_mut(digit_index) {
+    hex_digits.truncate(digit_index + 1);
+    if let Some(last_digit) = hex_digits.get_mut(digit_index) {
         *last_digit &= bit_mask - 1;
     }
-    if digits.is_empty() { Ok(()) } else { bitmap.write_page(page, &digits) }
+    if hex_digits.is_empty() { Ok(()) } else { bitmap.write_page(page, &hex_digits) }
 }

@@ -163,6 +163,7 @@ impl OutboxLineage {
             at: Millis(repaired_at),
             cursor: cursors.get(destination).copied().unwrap_or(0),
         };
+        // The time under the outbox's first id (origin) is described as an epoch 0 with no recorded lanes.
         let to_first_origin = |(origin, head, replaced_at)| {
             let epoch_end =
                 EpochEnd { epoch: 0, head, at: Millis(replaced_at), branch: 0, generation: Some(0), lanes: Vec::new() };
@@ -187,6 +188,7 @@ impl OutboxLineage {
             recoveries: read_json_setting(store, &meta::recoveries(&state_name))?,
             takeover: NameTakeover::read(store, destination)?,
             first_origin: read_json_setting::<Option<_>>(store, meta::FIRST_ORIGIN)?.map(to_first_origin),
+            // Only the relay knows whether the outbox is a file, and sets this afterwards.
             is_local: false,
             former_names: names::former_names(store, destination)?,
             repair: read_json_setting::<Option<_>>(store, meta::REPAIR)?.map(to_repair_record),
@@ -261,12 +263,15 @@ pub fn record_adoption(store: &dyn StoredState, snapshot: &dyn Snapshot, was_cop
 
     let mut destinations = BTreeMap::new();
     for cursor in cursors {
+        // This is before the cursor if the lane has blocked events.
         let settled_through = settled(snapshot, &cursor)?;
+        let confirmed_watermark = cursor.reached;
+        // The state name survives a rename of the destination.
         let state_name = state_name(store, &cursor.destination)?;
         let (_, lane_ends) = destinations.entry(state_name).or_insert((cursor.generation, Vec::new()));
         lane_ends.push(LaneEnd {
             settled: settled_through.0,
-            reached: cursor.reached.0,
+            reached: confirmed_watermark.0,
             saved_at: Some(cursor.updated_at.0),
             cursor: Some(cursor.acked.0),
             token: Some(cursor.token),

@@ -190,7 +190,8 @@ pub fn locate(
     })
 }
 
-/// The status of the event at `seq`, if it is stored or a dead letter. `rows_read` is 0.
+/// The status of the event at `seq`, if it is stored or a dead letter. No search is needed, so a stored event is
+/// reported as found by a scan of 0 rows.
 pub fn locate_at(
     snapshot: &dyn Snapshot,
     seq: Seq,
@@ -383,6 +384,7 @@ fn state_in_lane(
         (0..assignment.lanes).filter(|lane| event.is_none_or(|event| assignment.lane_of(event) == *lane));
     for lane in possible_lanes {
         let (lane_state, cursor_row) = snapshot.load(destination, lane)?;
+        // The lane has passed every position up to its cursor (`acked`), and some later ones (`acked_above`).
         let is_pending = seq > lane_state.acked && !lane_state.acked_above.contains(seq);
         if is_pending {
             let error = crate::breaker::message(cursor_row.state_error.as_deref());
@@ -422,6 +424,7 @@ pub(crate) fn state_of_passed_event(
     configured_filter: Option<&DestinationFilter>,
 ) -> Result<DeliveryState, StoreError> {
     let possible_loss = snapshot.has_lost_data(destination)?.then_some(UndeliveredReason::PossiblyLost);
+    // A destination's records are stored under its state name, which survives a rename.
     let recorded_reason = undelivered::find(snapshot.stored(), &snapshot.state_name(destination)?, seq)?;
     let undelivered_reason = recorded_reason.or(possible_loss);
     if undelivered_reason == Some(UndeliveredReason::Purged) {
@@ -470,6 +473,7 @@ pub(crate) fn state_of_passed_event(
         Some(false) => DeliveryState::NotForIt,
         _ if undelivered_reason == Some(UndeliveredReason::PossiblyLost) => DeliveryState::PossiblyLost,
         _ if undelivered_reason.is_some() => DeliveryState::FastForwarded,
+        // It is no longer known whether the event was delivered or left out.
         _ if is_left_out.is_none() => DeliveryState::Settled,
         _ => DeliveryState::Delivered { routed: is_for_destination.is_some(), receipt },
     })

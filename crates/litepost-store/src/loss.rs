@@ -58,6 +58,7 @@ pub fn report(store: &dyn StoredState, lease: &Lease, generation: i64, report: L
         let new_stops: StoppedLanes = other_stops.chain(own_stop).collect();
         Ok((new_stops != old_stops).then_some(new_stops))
     };
+    // Avoid a write transaction if nothing changes. Otherwise the plan is made again inside it.
     if matches!(report, LossReport::Connected | LossReport::Stopped) && plan_stops()?.is_none() {
         return Ok(());
     }
@@ -66,6 +67,7 @@ pub fn report(store: &dyn StoredState, lease: &Lease, generation: i64, report: L
     let lanes = store.lane_positions()?;
     let last_lost_seq = match report {
         LossReport::Lost(last_seq) => Some(last_seq),
+        // The destination confirms no position, so any event that a cursor has passed may be lost.
         LossReport::LostSettled => {
             lanes.iter().filter(|lane| *lane.destination == *lease.destination).map(|lane| lane.acked).max()
         }

@@ -104,14 +104,14 @@ struct RecoveryFork {
 }
 
 impl RecoveryFork {
-    /// Whether a ledger with these watermarks and stamps is no further than the restored one, in any lane.
+    /// Whether a ledger is no further, in any lane, than the restored one from which this recovery started. A watermark
+    /// is a lane's position in the log; a stamp numbers its latest transaction out of log order.
     fn covers_ledger(&self, watermarks: &[LaneWatermark], stamps: &[LedgerStamp]) -> bool {
         let covers_watermark = |&(generation, lane, seq): &LaneWatermark| {
             self.marks.iter().any(|&(restored_generation, restored_lane, restored_seq)| {
                 (restored_generation, restored_lane) == (generation, lane) && seq.0 <= restored_seq
             })
         };
-        // `at` grows with each transaction of a lane.
         let covers_stamp = |stamp: &LedgerStamp| {
             let is_unstamped = stamp.at <= 0;
             is_unstamped
@@ -210,11 +210,12 @@ impl OutOfOrderRecord {
         is_unwritten.then_some(recovery_stamp)
     }
 
-    /// For each recorded lane, the stamp up to which a ledger has its transactions, or [`LedgerStamp::COMPLETE`] if the
-    /// ledger has them all.
+    /// Finds out which recorded transactions a ledger still has. Returns a stamp per recorded lane, whose `at` is the
+    /// number of the last transaction in the ledger (0 for none), or [`LedgerStamp::COMPLETE`] if the ledger has them
+    /// all.
     ///
-    /// Lanes of epochs before the ledger began are omitted, unless they were stopped for lost data. Such a ledger is
-    /// that of a new database, to which a copy of the outbox may deliver.
+    /// A copied outbox begins a new epoch and may deliver to a new database, whose ledger never had the earlier epochs.
+    /// So lanes of epochs before the ledger's first are omitted, unless they were stopped for lost data.
     #[must_use]
     pub fn compare(&self, outbox_epoch: i64, ledger_stamps: &[LedgerStamp]) -> Vec<LedgerStamp> {
         let first_ledger_epoch = ledger_stamps.iter().map(|stamp| stamp.epoch).fold(outbox_epoch, i64::min);
@@ -223,6 +224,7 @@ impl OutOfOrderRecord {
 
         let compare_lane = |LaneStamps { stamp: recorded_stamp, .. }: &LaneStamps| {
             let ledger_stamp = ledger_stamps.iter().find(|stamp| stamp.is_of_lane(recorded_stamp));
+            // `max` turns the negative `LedgerStamp::UNSTAMPED` into 0.
             let last_kept_transaction = ledger_stamp.map_or(0, |stamp| stamp.at.max(0));
             let has_loss = last_kept_transaction < recorded_stamp.at;
             LedgerStamp { at: if has_loss { last_kept_transaction } else { LedgerStamp::COMPLETE }, ..*recorded_stamp }
@@ -248,8 +250,9 @@ impl OutOfOrderRecord {
             .collect()
     }
 
-    /// Whether the ledger belongs to a history that a recovery has ended: it predates the recovery, but is further than
-    /// the restored ledger from which the recovery started.
+    /// Whether the ledger is a backup from a history that a recovery has abandoned: it predates the recovery, but is
+    /// further than the restored ledger from which the recovery started. In `kept_stamps`, `at` is the number of each
+    /// lane's last transaction in the ledger; these numbers only grow.
     fn is_superseded(&self, watermarks: &[LaneWatermark], kept_stamps: &[LedgerStamp]) -> bool {
         // `min` replaces `LedgerStamp::COMPLETE` with the lane's newest stamp.
         let ledger_stamps: Vec<LedgerStamp> = self
@@ -265,8 +268,10 @@ impl OutOfOrderRecord {
         })
     }
 
-    /// Divides the recorded events into those that a ledger still has and those that it has lost. `kept_stamps`, from
-    /// [`OutOfOrderRecord::compare`], gives the stamp up to which the ledger has each lane's transactions.
+    /// Divides the recorded events into those that a ledger still has and those that it has lost. A lane's transactions
+    /// have growing numbers, called stamps. `kept_stamps`, from [`OutOfOrderRecord::compare`], gives the last one that
+    /// the ledger has of each lane; lanes that it omits are ignored. `watermarks` are the ledger's positions in the
+    /// log.
     pub(crate) fn partition_events(
         &self,
         store: &dyn StoredState,
@@ -285,6 +290,7 @@ impl OutOfOrderRecord {
         let mut comparison = OutOfOrderComparison {
             is_behind: ledger_lacks_stamp(|lane| lane.stamp.at),
             has_pruned_loss: ledger_lacks_stamp(|lane| lane.pruned_at),
+            // The record also says nothing about a ledger without stamps, or one that a recovery has abandoned.
             has_unknown_loss: ledger_lacks_stamp(|lane| lane.unknown_at)
                 || kept_stamps.iter().any(|stamp| stamp.at == LedgerStamp::UNSTAMPED)
                 || self.is_superseded(watermarks, kept_stamps),
@@ -309,8 +315,11 @@ impl OutOfOrderRecord {
         Ok(comparison)
     }
 
-    /// Drops the transactions after `kept_stamps`, so that a restored ledger is no longer expected to have them. If
-    /// there are any, or the recovery unblocks keys, records the recovery as a [`RecoveryFork`].
+    /// Drops the transactions that a restored ledger has lost, so that it is no longer expected to have them. A lane's
+    /// transactions have growing numbers, called stamps, and `kept_stamps` gives the last one that the ledger has.
+    ///
+    /// If any are lost, or the recovery unblocks keys, events will be applied in another order than before. A
+    /// [`RecoveryFork`] then records where the two histories part, so that a backup of the old one can be recognised.
     pub(crate) fn drop_lost_transactions(
         mut self,
         store: &dyn StoredState,
@@ -367,7 +376,8 @@ impl OutOfOrderRecord {
         store.delete_setting(&self.setting_name())
     }
 
-    /// Adds a transaction to the record. Once the newest transactions fill a page, they move to a setting of their own.
+    /// Adds a transaction, whose `stamp` gives its lane and its number (`at`), to the record. Once the newest
+    /// transactions fill a page, they move to a setting of their own.
     fn add_transaction(
         &mut self,
         store: &dyn StoredState,
@@ -380,7 +390,8 @@ impl OutOfOrderRecord {
         self.lanes[lane_index].stamp = *stamp;
 
         if !events.is_empty() {
-            self.newest.push(StampedPositions(lane_index, stamp.at, events.to_text(usize::MAX)));
+            let max_ranges = usize::MAX;
+            self.newest.push(StampedPositions(lane_index, stamp.at, events.to_text(max_ranges)));
         } else if self.forks.iter().all(|recovery| recovery.at != stamp.at) {
             // Unless it marks a recovery, an empty transaction stands for earlier ones whose events are unknown.
             self.lanes[lane_index].unknown_at = stamp.at;

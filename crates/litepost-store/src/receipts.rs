@@ -130,6 +130,7 @@ impl LaneReceipts {
         let receipt_to_extend = last_receipt.filter(|receipt| {
             let adds_no_positions = last_seq == last_covered_seq;
             let has_room = receipt.digest.events < MAX_RECEIPT_EVENTS;
+            // The age is negative if the clock was set back.
             let is_recent = (0..MAX_RECEIPT_AGE_MS).contains(&now.saturating_sub(receipt.first_at));
             adds_no_positions || (has_room && is_recent)
         });
@@ -150,11 +151,12 @@ impl LaneReceipts {
             ..new_receipt
         });
 
+        let old_end_of_extended_receipt = receipt_to_extend.map(|_| last_covered_seq);
         ReceiptWrite {
             destination: self.destination,
             lane: self.lane,
             range: row,
-            extends: receipt_to_extend.map(|_| last_covered_seq),
+            extends: old_end_of_extended_receipt,
         }
     }
 }

@@ -54,8 +54,10 @@ pub fn set_sleep(store: &dyn Store, sleep: Option<&SleepAnnouncement>) -> Result
     let admin = store.admin()?;
     let this_process = HolderInfo::current();
 
+    // A registration is only a hint, so others may see it before it is synced.
     let tx = admin.begin("recording the relay's sleep", CommitOrder::VisibleFirst)?;
-    for (key, json) in tx.stored().settings_under(&meta::relay(""))? {
+    let registration_prefix = meta::relay("");
+    for (key, json) in tx.stored().settings_under(&registration_prefix)? {
         if let Ok(registration) = serde_json::from_str::<RelayRegistration>(&json)
             && registration.process == this_process
         {
@@ -75,10 +77,12 @@ pub fn registered(snapshot: &dyn Snapshot) -> Result<Vec<RelayRegistration>, Sto
 /// Registers `process` for the outbox, or removes its registration if `outbox` is `None`. Also removes those of exited processes.
 pub fn set_registration(store: &dyn Store, process: &HolderInfo, outbox: Option<&str>) -> Result<(), StoreError> {
     let admin = store.admin()?;
+    // A registration is only a hint, so others may see it before it is synced.
     let tx = admin.begin("registering the relay", CommitOrder::VisibleFirst)?;
 
     let mut unobservable_keys = Vec::new();
-    for (key, json) in tx.stored().settings_under(&meta::relay(""))? {
+    let registration_prefix = meta::relay("");
+    for (key, json) in tx.stored().settings_under(&registration_prefix)? {
         let holder = HolderInfo::of(&json);
         if holder.as_ref() == Some(process) || holder_is_gone(&json) {
             tx.stored().delete_setting(&meta::relay(&key))?;

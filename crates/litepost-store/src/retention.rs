@@ -63,12 +63,14 @@ pub fn generations(store: &dyn StoredState) -> Result<Vec<String>, StoreError> {
     let mut prefixes = Vec::new();
     for name in [meta::RETAIN_FORMER, meta::RETAIN_CURRENT] {
         if let Some(prefix) = store.setting(name)?
-            && store.has_settings(&prefix, &meta::after(&prefix))?
+            && let prefix_end = meta::after(&prefix)
+            && store.has_settings(&prefix, &prefix_end)?
         {
             prefixes.push(prefix);
         }
     }
 
+    // The first generation is stored as both the former and the current one.
     prefixes.dedup();
     Ok(prefixes)
 }
@@ -149,12 +151,14 @@ fn is_from_wrong_clock(recorded_at: i64, retain_ms: i64, now: i64) -> bool {
 /// A generation is a set of settings that keep the recently settled events of blocked groups from being pruned. Their
 /// names share a prefix, which ends with the time at which the generation began.
 fn rotate_generations(store: &dyn StoredState, retain_ms: i64, now: i64) -> Result<(), StoreError> {
+    // Pruning keeps these events by setting them aside, which SQLite's format 1 cannot do.
     if !store.can_set_aside()? {
         return Ok(());
     }
 
     let current_prefix = store.setting(meta::RETAIN_CURRENT)?;
-    let next_prefix = meta::retain_line(now, "");
+    let no_group = "";
+    let next_prefix = meta::retain_line(now, no_group);
     let should_rotate = match &current_prefix {
         None => true,
         Some(current_prefix) => {
@@ -166,6 +170,7 @@ fn rotate_generations(store: &dyn StoredState, retain_ms: i64, now: i64) -> Resu
             let prefixes_in_use = generations(store)?;
             match &prefixes_in_use[..] {
                 [] => false,
+                // The former generation is empty. The next one needs a later time, to get a prefix of its own.
                 [only_prefix] if only_prefix == current_prefix && now > began_at => true,
                 _ => has_former_expired,
             }

@@ -268,6 +268,8 @@ fn count_unread_events(snapshot: &dyn Snapshot, lanes: &[Cursor], log_head: Seq)
         }
     })?;
 
+    // Only part of the remaining lag is in the events' own lanes. The larger of two estimates of that part is used, up
+    // to the number of events after the sample.
     let unsampled_lag = total_lag - sampled_lag;
     let estimate_from_sample = unsampled_lag.saturating_mul(unread_in_sample) / sampled_lag.max(1);
     let estimate_if_evenly_spread = unsampled_lag / i64::from(lane_assignment.lanes.max(1));

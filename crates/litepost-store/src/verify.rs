@@ -136,6 +136,7 @@ fn run_checks(
 
     let cursors = snapshot.cursors()?;
     let blocked_keys = lanes::BlockedKeyCounts::read(snapshot, &cursors)?;
+    // Up to this position, pruning has set aside every event that is still needed.
     let safely_pruned_seq = snapshot.aside_upto()?;
     lanes::check_cursors(&cursors, &blocked_keys, log_bounds, safely_pruned_seq, problems);
     problems.retain(|problem| !is_accepted_loss(snapshot, problem));

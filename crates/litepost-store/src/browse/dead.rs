@@ -67,7 +67,8 @@ impl DeadSelection {
         let mut signature = Vec::new();
         let selects_one_error = self.same_error_as.is_some();
 
-        self.visit_selected(snapshot, i64::MAX, ScanDirection::Descending, |row| {
+        let before_id = i64::MAX;
+        self.visit_selected(snapshot, before_id, ScanDirection::Descending, |row| {
             summary.total += 1;
             if summary.grouped == GROUPED_LETTERS_MAX {
                 // The store can count the remaining rows by filter, but not by error.
@@ -98,6 +99,7 @@ impl DeadSelection {
     /// The selected dead letters whose ids are below `before_id`, newest first.
     pub fn newest(&self, snapshot: &dyn Snapshot, before_id: i64) -> Result<Vec<DeadSummary>, StoreError> {
         let ids = self.select_ids(snapshot, before_id, ScanDirection::Descending)?;
+        // A filter without ids would match every dead letter.
         if ids.is_empty() {
             return Ok(Vec::new());
         }
@@ -187,7 +189,8 @@ fn read_error_and_signature(snapshot: &dyn Snapshot, dead_id: i64) -> Result<(De
     let mut group = None;
     let mut signature = Vec::new();
     let filter = DeadFilter { ids: vec![dead_id], ..DeadFilter::default() };
-    snapshot.each_dead_error(&filter, i64::MAX, ScanDirection::Ascending, &mut |row| {
+    let before_id = i64::MAX;
+    snapshot.each_dead_error(&filter, before_id, ScanDirection::Ascending, &mut |row| {
         write_signature(row, &mut signature);
         group = Some(new_group(row));
         ControlFlow::Break(())

@@ -95,6 +95,7 @@ impl HealthAssessor<'_> {
             (Some(_), process) => silent_ms <= lane.lease_ms && !process.is_some_and(|process| process.is_gone),
             // A relay with many outboxes has closed this one, and watches it without owning the lease.
             (None, Some(process)) if is_caught_up => !process.is_gone,
+            // With unread events, that relay counts only if it is known to be running on this host.
             (None, Some(process)) => process.local_pid.is_some(),
             // A relay that cannot use a lane releases it, and soon takes it again.
             (None, None) => {
@@ -132,7 +133,8 @@ impl HealthAssessor<'_> {
         let is_waiting = |request: &&HandoverRequest| {
             lanes.iter().any(|lane| {
                 let is_requested = *request.destination == *lane.destination && request.lane == lane.lane;
-                let has_other_owner = lane.owner.as_ref().is_some_and(|owner| *owner != request.nonce);
+                let requester_id = &request.nonce;
+                let has_other_owner = lane.owner.as_ref().is_some_and(|owner| owner != requester_id);
                 is_requested && has_other_owner && self.is_served(lane, /* is_caught_up */ false)
             })
         };
@@ -188,8 +190,8 @@ pub(crate) fn find_problems(
     let pauses: Vec<PauseRecord> = pauses.cloned().collect();
     let is_paused = pauses.iter().any(|pause| pause.kind == "destination");
 
-    let is_caught_up = status.pending == blocked_totals.events;
-    let has_relay = lanes.iter().any(|lane| assessor.is_served(lane, is_caught_up));
+    let has_read_whole_log = status.pending == blocked_totals.events;
+    let has_relay = lanes.iter().any(|lane| assessor.is_served(lane, has_read_whole_log));
 
     let mut problems = Vec::new();
     let mut past_outage = None;
@@ -210,6 +212,7 @@ pub(crate) fn find_problems(
         }
 
         let missing_relay = (!has_relay).then(|| assessor.explain_missing_relay(status, lanes));
+        // A relay that closes an idle file gives up its leases (`owner`), but stays recorded as their `holder`.
         let is_outbox_closed = matches!(missing_relay, Some(HealthProblem::Asleep { .. }))
             || lanes.iter().all(|lane| lane.owner.is_none() && lane.holder.is_some());
         problems.extend(missing_relay);

@@ -50,10 +50,12 @@ impl NameTakeover {
 
 /// The destination's earlier names, oldest first.
 fn read_earlier_names(store: &dyn StoredState, destination: &str) -> Result<Vec<String>, StoreError> {
+    // A destination's records are stored under its state name, which a rename does not change.
     let state_name = state_name(store, destination)?;
     let stored_names: Option<Vec<String>> = read_json_setting(store, &meta::former_names(&state_name))?;
 
-    // Version 0.1.1 kept only the first name, which is the state name up to any `~`.
+    // Version 0.1.1 stored no list, so only the first name is known. That is the state name without the `~` suffix that
+    // makes a reused name unique.
     let mut names = stored_names.unwrap_or_else(|| state_name.split('~').take(1).map(str::to_owned).collect());
     names.retain(|name| name != destination);
     Ok(names)
@@ -62,8 +64,8 @@ fn read_earlier_names(store: &dyn StoredState, destination: &str) -> Result<Vec<
 /// The present and earlier names of the other destinations.
 fn names_of_others(store: &dyn StoredState, destination: &str) -> Result<BTreeSet<String>, StoreError> {
     let mut names = BTreeSet::new();
-    let first_lanes = store.lane_positions()?.into_iter().filter(|lane| lane.lane == 0);
-    for lane in first_lanes.filter(|lane| lane.destination != destination) {
+    let one_lane_per_destination = store.lane_positions()?.into_iter().filter(|lane| lane.lane == 0);
+    for lane in one_lane_per_destination.filter(|lane| lane.destination != destination) {
         names.extend(read_earlier_names(store, &lane.destination)?);
         names.insert(lane.destination);
     }
@@ -72,8 +74,8 @@ fn names_of_others(store: &dyn StoredState, destination: &str) -> Result<BTreeSe
 
 /// Whether a destination other than `destination` was renamed from `name`.
 pub(crate) fn was_name_of_other(store: &dyn StoredState, name: &str, destination: &str) -> Result<bool, StoreError> {
-    let first_lanes = store.lane_positions()?.into_iter().filter(|lane| lane.lane == 0);
-    for lane in first_lanes.filter(|lane| lane.destination != destination) {
+    let one_lane_per_destination = store.lane_positions()?.into_iter().filter(|lane| lane.lane == 0);
+    for lane in one_lane_per_destination.filter(|lane| lane.destination != destination) {
         if read_earlier_names(store, &lane.destination)?.iter().any(|earlier_name| earlier_name == name) {
             return Ok(true);
         }
@@ -88,7 +90,8 @@ pub(super) fn former_names(store: &dyn StoredState, destination: &str) -> Result
     Ok(names.into_iter().rev().map(|name| FormerName { is_reused: other_names.contains(&name), name }).collect())
 }
 
-/// Adds `old_name` to its destination's earlier names, if its ledger has rows. Runs before the rename.
+/// Adds `old_name` to its destination's earlier names if its ledger has rows, because a backup of the ledger has them
+/// under that name. Runs before the rename, which does not change the state name under which the list is stored.
 pub(crate) fn record_rename(store: &dyn StoredState, old_name: &str, has_ledger_rows: bool) -> Result<(), StoreError> {
     let mut names = read_earlier_names(store, old_name)?;
     if has_ledger_rows {

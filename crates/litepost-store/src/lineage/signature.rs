@@ -72,12 +72,16 @@ impl OutboxLineage {
 
     /// Summarises the signatures in a ledger whose adoptions are not part of this outbox's history; `None` if there are
     /// none. `signatures` are those from `outbox_epoch` on.
+    ///
+    /// Adopting a restored or copied outbox begins an epoch, and for a copy also a new branch. A signature is the
+    /// ledger's record of an adoption.
     #[must_use]
     pub fn unknown_epochs(&self, outbox_epoch: i64, signatures: &[AdoptionSignature]) -> Option<UnknownEpochs> {
         let outbox_branch = self.ends.last().map_or(outbox_epoch, |epoch_end| epoch_end.branch);
         let unknown_signatures = || signatures.iter().filter(|signature| !self.knows(signature));
 
-        // An unknown epoch may have applied this outbox's events up to this position.
+        // An unknown epoch may have applied this outbox's events up to this position. An independent copy has only the
+        // events from before its adoption; otherwise there is no bound.
         let last_shared_seq = |signature: &AdoptionSignature| {
             let shares_ledger_rows = signature.epoch == outbox_epoch;
             let is_lost_adoption = signature.branch == outbox_branch;

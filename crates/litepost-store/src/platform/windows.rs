@@ -28,8 +28,9 @@ pub(crate) fn pid_namespace() -> Option<String> {
 }
 
 pub(crate) fn process_state(pid: u32) -> ProcessState {
+    let not_inheritable = 0;
     // SAFETY: the arguments are integers.
-    let handle = unsafe { OpenProcess(PROCESS_QUERY_LIMITED_INFORMATION, 0, pid) };
+    let handle = unsafe { OpenProcess(PROCESS_QUERY_LIMITED_INFORMATION, not_inheritable, pid) };
     if handle.is_null() {
         // Any other error, such as denied access, may come from a live process.
         let is_missing = io::Error::last_os_error().raw_os_error() == Some(ERROR_INVALID_PARAMETER.cast_signed());

@@ -77,6 +77,7 @@ impl RecordedStatus {
             growth: outbox_size,
             max_pending,
             pauses: evidence.pauses.clone(),
+            // `Self::status` fills these in, because their health depends on the time.
             destinations: vec![],
         };
         Ok(Self { file_status, evidence, destinations, unregistered_destinations: Vec::new(), read_at: now })
@@ -140,8 +141,9 @@ impl RecordedDestination {
 
         let first_unread_seq = lanes.iter().filter(|lane| lane.acked < log_head).map(|lane| lane.acked.next()).min();
         let first_pending_seq = [blocked_totals.first, first_unread_seq].into_iter().flatten().min();
+        let has_unscheduled_events = pending_count > blocked_totals.scheduled;
         let (oldest_due_at, next_due_at) = match first_pending_seq {
-            Some(seq) if pending_count > blocked_totals.scheduled => {
+            Some(seq) if has_unscheduled_events => {
                 match RecopyRecord::read_pending(snapshot, &lanes[0])? {
                     // A replica whose backlog was dropped has waited since the oldest dropped event was written.
                     Some(recopy) => (Some(recopy.since), None),
@@ -254,6 +256,7 @@ fn find_due_times(
                 from_seq = event.seq.next();
                 next_due_at = Some(due_at.min(next_due_at.unwrap_or(due_at)));
             }
+            // An event is due from its creation or its scheduled time, whichever is later.
             _ => return Ok((created_at.max(deliver_after), next_due_at)),
         }
     }
@@ -262,8 +265,8 @@ fn find_due_times(
     Ok((created_at, next_due_at))
 }
 
-/// For the lanes that have no owner, returns the earliest due time of their unread and scheduled events, and the next
-/// due time of the unread ones that [`find_due_times`] has skipped as scheduled for later.
+/// Returns two times for the lanes that have no owner: when their earliest unread or scheduled event is due, and when
+/// the next of the future events that [`find_due_times`] has skipped becomes due.
 fn find_unowned_due_times(
     snapshot: &dyn Snapshot,
     lanes: &[Cursor],

@@ -23,6 +23,7 @@ pub(super) fn check_receipts(
     // A digest can be recomputed only if its whole range is in the log.
     receipts.retain(|receipt| receipt.first >= oldest_seq && receipt.last <= newest_seq);
     receipts.sort_by_key(|receipt| receipt.first);
+    // Without receipts, the range is the empty `1..=0`.
     let first_seq = receipts.first().map_or(Seq(1), |receipt| receipt.first);
     let last_seq = receipts.iter().map(|receipt| receipt.last).max().unwrap_or(Seq::ZERO);
 
