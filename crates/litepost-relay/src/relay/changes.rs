@@ -22,7 +22,7 @@ pub(super) struct AppliedChanges(Arc<Mutex<Option<(CaptureDeclaration, SchemaMar
 
 impl AppliedChanges {
     /// Whether a closed file must be opened although it has no events: its triggers differ from the declaration, as
-    /// after a table was rebuilt, or a snapshot is unfinished. Neither produces an event.
+    /// after a table was rebuilt, or a snapshot is unfinished. Neither produces an event. A failed check counts as no.
     pub(super) fn is_outdated(
         &self,
         file_connection: &mut FileConnection,
@@ -69,6 +69,7 @@ enum CapturePhase {
 
 impl ChangeCapture {
     /// Starts without a connection. A declaration that an earlier turn has applied to this `schema` needs no check.
+    /// Despite the name of its type, `settings` also declares the tables to capture.
     pub(super) fn new(
         path: &Path,
         settings: UnroutedRetention,
@@ -136,7 +137,8 @@ impl ChangeCapture {
     fn update_triggers(&mut self, file_connection: &FileConnection) -> Result<CaptureReport, Error> {
         let Some(declaration) = &self.declaration else { return Ok(CaptureReport::default()) };
 
-        // Triggers that an earlier turn has applied need another check only after a schema change.
+        // Triggers that an earlier turn has applied need another check only if the schema has changed since
+        // `file_connection` was opened.
         if matches!(self.phase, CapturePhase::Applied)
             && file_connection.store.schema_version()? != file_connection.schema.version
         {
@@ -155,6 +157,8 @@ impl ChangeCapture {
         if !self.applied_changes.matches(declaration, &file_connection.schema) {
             *self.applied_changes.lock() = Some((declaration.clone(), file_connection.schema.clone()));
         }
+
+        // The poll has removed any old triggers, so the connection is no longer needed.
         if declaration.tables.is_empty() {
             self.phase = CapturePhase::Unused;
         }

@@ -95,6 +95,7 @@ impl SourceConfig {
     /// Separates the settings of the outbox from its destinations.
     pub(super) fn unpack(self) -> UnpackedSourceConfig {
         let ExtraOutboxSettings { on_copy, sleep_ms, live } = self.extra_outbox_settings();
+        // The tenant is the name of a file that a `database` pattern has matched. All its destinations carry it.
         let tenant = self.destinations.first().and_then(|destination| destination.factory.extra_settings().tenant);
         let may_be_closed = self.may_be_closed();
 
@@ -119,6 +120,7 @@ impl SourceConfig {
             cleanup_every,
             tenant,
             on_copy,
+            // To sleep is to close the outbox while it is idle.
             sleep_ms: sleep_ms.filter(|_| may_be_closed),
         };
 

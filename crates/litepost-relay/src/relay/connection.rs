@@ -37,10 +37,12 @@ impl FileConnection {
 
         let store = LaneStore::open(path)?;
         file.record_wal_ids();
+        // A conflict is another process that uses the file with a different -wal and -shm.
         let conflict_watch = store.watch_wal_sharing(path);
         file.set_conflict_watch(conflict_watch);
 
         let (version, layout_checksum) = store.schema_mark()?;
+        // The file may also hold a queue of the sqloutbox library, which the relay imports.
         let has_sqloutbox = store.has_sqloutbox()?;
         Ok(Self { store, schema: SchemaMark { file_mark, version, layout_checksum }, has_sqloutbox, file })
     }

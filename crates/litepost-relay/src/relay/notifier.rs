@@ -34,7 +34,8 @@ struct FileWatch {
 }
 
 impl FileNotifier {
-    /// Calls `hint` whenever the database at `path` may have been written to.
+    /// Calls `hint` whenever the database at `path` may have been written to, until the subscription is dropped. A path
+    /// without a file name gets an empty subscription.
     pub(super) fn watch(self: &Arc<Self>, path: &Path, hint: WriteHint) -> HintSubscription {
         let Some((directory, file_names)) = locate_database_files(path) else { return Box::new(()) };
 

@@ -47,9 +47,11 @@ pub(super) fn open(
 
     // A restored or promoted database may reuse positions that were delivered.
     config.claim_resolving_copy(|| store.claim())?;
+    // A term is the time that the outbox spends on one running server, until a restart or a failover.
     let term = litepost_store::lineage::term(&*store.stored_state()?)?;
 
-    if config.max_pending.is_some() || config.unlimited {
+    let removes_stored_limit = config.unlimited;
+    if config.max_pending.is_some() || removes_stored_limit {
         store.set_limit(EnqueueLimit::Pending, config.max_pending)?;
     }
     let mut lanes = PostgresLanes {

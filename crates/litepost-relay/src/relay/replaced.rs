@@ -58,6 +58,7 @@ impl OpenFile {
         let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
         Self {
             id: file_id(&path).ok(),
+            // A handle to the file can later tell a deletion from a rename.
             pinned_handle: platform::pin(&path),
             wal_files: wal_files(&path),
             path,
@@ -151,13 +152,15 @@ impl OpenFile {
         matches!(self.path.try_exists(), Ok(false))
     }
 
-    /// Whether another process uses the file with a different -wal and -shm. That ends the session. May block.
+    /// Whether another process uses the file with a different -wal and -shm; false until the database is open. A new
+    /// conflict is logged once and ends the session. A file that has left its path is not checked again. May block.
     pub(super) fn has_wal_conflict(&self) -> bool {
         let mut conflict_watch = self.lock_conflict_watch();
         let Some(watch) = conflict_watch.as_mut() else { return false };
 
         let had_conflict = watch.has_conflict();
-        if !had_conflict && !self.is_no_longer_at(&self.path) && watch.check() {
+        let is_new_conflict = !had_conflict && !self.is_no_longer_at(&self.path) && watch.check();
+        if is_new_conflict {
             let database = self.path.display();
             let error = wal_sharing::CONFLICT;
             let hint = wal_sharing::HINT;
@@ -177,6 +180,7 @@ impl OpenFile {
 
     /// Records the identities of this file's -wal and -shm, once both exist. Call this while the database is open.
     pub(super) fn record_wal_ids(&self) {
+        // The path is checked last: if the database was replaced meanwhile, the two files may belong to the new one.
         if self.wal_ids.get().is_none()
             && let [Ok(wal_id), Ok(shm_id)] = self.wal_files.each_ref().map(|file| file_id(file))
             && !self.is_no_longer_at(&self.path)
@@ -211,6 +215,7 @@ impl OpenFile {
     /// Removes the old database's -wal and -shm, so that a new file at its path does not inherit them. A -wal that may
     /// still be needed is renamed instead.
     fn clear_wal(&self) {
+        // Without their recorded identities, nothing proves that the files belong to the old database.
         let Some([old_wal_id, old_shm_id]) = self.wal_ids.get() else { return };
         let [wal_path, shm_path] = &self.wal_files;
 
@@ -229,7 +234,8 @@ impl OpenFile {
 
         // If the old database still exists under another name, a non-empty -wal may hold its newest commits.
         let backup_path = self.unused_wal_backup_path();
-        let must_keep_wal = !self.is_deleted() && stamp(wal_path).is_some();
+        let wal_has_content = || stamp(wal_path).is_some();
+        let must_keep_wal = !self.is_deleted() && wal_has_content();
         let result =
             if must_keep_wal { std::fs::rename(wal_path, &backup_path) } else { std::fs::remove_file(wal_path) };
         match result {
@@ -261,7 +267,8 @@ impl OpenFile {
         stamp(wal_path).filter(|(id, ..)| id == old_wal_id)
     }
 
-    /// Clears the [`OpenFile::leftover_wal`] if another database has taken the path, unless it was written to since.
+    /// Clears the -wal that this database left behind, if another database has taken the path and has not written to
+    /// that -wal. `leftover_stamp`, from [`OpenFile::leftover_wal`], has its identity, size and modification time.
     pub(super) fn clear_leftover_wal(&self, leftover_stamp: FileStamp) {
         let [wal_path, _] = &self.wal_files;
         let is_path_taken = self.path.exists() && self.is_no_longer_at(&self.path);

@@ -53,7 +53,8 @@ impl SnapshotTask {
         let error = loop {
             let (has_appended, last_step) = self.append_chunks().await;
             if has_appended {
-                dispatcher.drain_again(|_| true).await;
+                let every_destination = |_name: &str| true;
+                dispatcher.drain_again(every_destination).await;
             }
 
             match last_step {

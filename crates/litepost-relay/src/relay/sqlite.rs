@@ -51,6 +51,7 @@ impl OpenSqliteOutbox {
         let SqliteLanes { mut file_connection, mut disk_monitor, path, change_capture, .. } = *lanes;
         drop(change_capture);
 
+        // Further writes are unsafe if another process uses the file with a different WAL, or the file was moved.
         if file_connection.file.has_wal_conflict() || file_connection.file.is_no_longer_at(&path) {
             return None;
         }
@@ -94,7 +95,7 @@ impl OpenRequest {
             memory_budget,
             live_settings,
             stop,
-            session_stop,
+            session_stop: cancel_if_replaced,
             ..
         } = self;
         let path = &config.path;
@@ -105,15 +106,18 @@ impl OpenRequest {
             crate::replica::create_outbox(&config)?;
         }
         let is_in_db_dir = config.may_be_missing;
+        // The file may also hold a queue of sqloutbox, the library that litepost replaces.
         let (sqloutbox_queue, mut file_connection) =
             SqloutboxQueue::open(path, connection, is_in_db_dir, coverage.clone())?;
 
         let file = Arc::clone(&file_connection.file);
         let mut disk_monitor = DiskMonitor::new(path);
-        file.begin_session(session_stop);
+        file.begin_session(cancel_if_replaced);
+        // The guard makes the relay's writes wait while the application migrates its schema.
         self.migration_guard.watch(file_connection.store.connection());
         let is_disk_low = disk_monitor.keep_reserve(&mut file_connection.store);
-        file_connection.store.keep_pages(memory_budget.pages_kib())?;
+        let page_cache_kib = memory_budget.pages_kib();
+        file_connection.store.keep_pages(page_cache_kib)?;
 
         claim_outbox(&config, &mut file_connection.store)?;
         live_settings.write_settings(path, &mut file_connection.store)?;
@@ -169,11 +173,12 @@ fn claim_outbox(config: &OutboxConfig, store: &mut LaneStore) -> Result<(), Stor
         // In a table's own file, every event waits for a failing one, so the limit must count blocked events.
         store.count_blocked_as_pending()?;
     }
-    if config.max_pending.is_some() || config.unlimited {
+    let removes_stored_limit = config.unlimited;
+    if config.max_pending.is_some() || removes_stored_limit {
         store.set_max_pending(config.max_pending)?;
     }
 
-    // A copy must not deliver what its original delivers; a restored file must not deliver twice by accident.
+    // A copied or restored file would deliver events twice, so its claim fails unless `on_copy` resolves it.
     config.claim_resolving_copy(|| match &config.tenant {
         Some(tenant) => store.claim_tenant_file(&config.path, tenant),
         None => store.claim_file(&config.path),
@@ -253,6 +258,7 @@ impl LaneConnection for SqliteLanes {
         // Change capture assesses a migration from its events, so it must run before they are pruned.
         self.poll_change_capture();
 
+        // The settings are written even if this fails.
         let dropped_statistics = self.file_connection.store.drop_stale_statistics();
         self.live_settings.write_settings(&self.path, &mut self.file_connection.store)?;
         if dropped_statistics? {
@@ -291,6 +297,8 @@ impl LaneConnection for SqliteLanes {
             crate::clock::mono(),
         );
 
+        // When the file is quiet, reserve the numbers that destinations have written, so that a user can go back to
+        // sqloutbox (the library that litepost replaces) without reusing them.
         if !is_wal_active
             && !is_pruning
             && let Err(error) = self.sqloutbox_queue.reserve_numbers(&mut self.file_connection.store)
@@ -307,7 +315,8 @@ impl LaneConnection for SqliteLanes {
         let _ = self.sqloutbox_queue.reserve_numbers(&mut self.file_connection.store);
     }
 
-    /// Advances sqloutbox's sequence, so that it can take the file back, and prepares the last rounds of pruning.
+    /// Prepares the last rounds of pruning. First advances the sequence of sqloutbox, the library that litepost
+    /// replaces, past the numbers that destinations have written, so that a user can go back to it.
     fn closing(&mut self) {
         if let Err(error) = self.sqloutbox_queue.reserve_numbers(&mut self.file_connection.store) {
             tracing::warn!(error = %explain(&error), "run `litepost run --until-idle` before going back to sqloutbox");

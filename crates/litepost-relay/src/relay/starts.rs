@@ -16,8 +16,8 @@ use super::config::SourceConfig;
 /// How many of a destination's registration times are compared.
 const SAMPLED_FILES_MAX: usize = 16;
 
-/// Replaces `start = "now"` with the time at which the destination was first registered in one of its files. Skips the
-/// files for which `is_running` is true.
+/// Replaces `start = "now"` with the time at which the destination was first registered in one of its files, so that a
+/// file which appeared while no relay ran loses no events. Skips the files for which `is_running` is true.
 pub(super) fn backdate_starts(sources: &mut [SourceConfig], is_running: impl Fn(&Path) -> bool) {
     let starts_now =
         |source: &SourceConfig| source.destinations.iter().any(|destination| destination.start == StartPosition::Now);
@@ -28,11 +28,13 @@ pub(super) fn backdate_starts(sources: &mut [SourceConfig], is_running: impl Fn(
 
     for source_index in 0..sources.len() {
         let source = &sources[source_index];
-        if sources.len() == 1 || !starts_now(source) || is_running(&source.path) || !file_exists(source) {
+        let has_other_files = sources.len() > 1;
+        if !has_other_files || !starts_now(source) || is_running(&source.path) || !file_exists(source) {
             continue;
         }
 
-        // In a `db_dir`, a file with a cursor is not new. A destination that gains its table must not get its history.
+        // A `db_dir` has one file per table. If that file has cursors, it is not new, and backdating would send its old
+        // events to a destination that has only just been given the table.
         let is_table_file = source.may_be_missing;
         if is_table_file && !has_no_cursors(source) {
             continue;

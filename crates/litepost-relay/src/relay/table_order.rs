@@ -44,7 +44,8 @@ impl TableFiles {
         let files = self.clone();
         Box::new(move |destination: &DestinationConfig, lane| {
             let order = destination.factory.extra_settings().table_order?;
-            // The host of a `writer_class` orders the running tables itself. Only a drain has finished ones.
+            // The process that runs a user's `writer_class` orders the tables that are still delivering. The gate then
+            // handles only the tables that have finished, which happens only in a drain.
             let scope = match (order.is_kept_by_writer, is_drain) {
                 (false, _) => WaitScope::AllTables,
                 (true, true) => WaitScope::FinishedTables,

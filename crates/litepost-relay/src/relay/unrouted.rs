@@ -22,28 +22,28 @@ pub struct UnroutedRetention(Arc<Mutex<RetentionSettings>>);
 #[derive(Debug, Default)]
 struct RetentionSettings {
     configured: HashMap<PathBuf, LiveSettings>,
-    keep_ms: Option<HashMap<PathBuf, Option<i64>>>,
-    limits: Option<Vec<(PathBuf, ByteLimit, Option<i64>)>>,
-    changes: Option<HashMap<PathBuf, CaptureDeclaration>>,
+    retention_overrides: Option<HashMap<PathBuf, Option<i64>>>,
+    limit_overrides: Option<Vec<(PathBuf, ByteLimit, Option<i64>)>>,
+    capture_overrides: Option<HashMap<PathBuf, CaptureDeclaration>>,
 }
 
 impl UnroutedRetention {
     /// Replaces all values, which are milliseconds: 0 drops unrouted events, `None` keeps them for ever.
     /// [`crate::config::Config::retain_unrouted`] returns those of a configuration.
     pub fn set(&self, by_file: HashMap<PathBuf, Option<i64>>) {
-        self.lock_settings().keep_ms = Some(by_file);
+        self.lock_settings().retention_overrides = Some(by_file);
     }
 
     /// Replaces the size limits, which are stored in the files together with the retention.
     /// [`crate::config::Config::byte_limits`] returns those of a configuration.
     pub fn set_byte_limits(&self, limits: Vec<(PathBuf, ByteLimit, Option<i64>)>) {
-        self.lock_settings().limits = Some(limits);
+        self.lock_settings().limit_overrides = Some(limits);
     }
 
     /// Replaces the tables whose changes become events. A file without an entry keeps the triggers that it has.
     /// [`crate::config::Config::changes`] returns those of a configuration.
     pub fn set_changes(&self, by_file: HashMap<PathBuf, CaptureDeclaration>) {
-        self.lock_settings().changes = Some(by_file);
+        self.lock_settings().capture_overrides = Some(by_file);
     }
 
     fn lock_settings(&self) -> MutexGuard<'_, RetentionSettings> {
@@ -59,7 +59,7 @@ impl UnroutedRetention {
     /// The tables whose changes are captured in the file `path`. [`Self::set_changes`] overrides the configuration.
     pub(super) fn capture_declaration(&self, path: &Path) -> Option<CaptureDeclaration> {
         let settings = self.lock_settings();
-        match &settings.changes {
+        match &settings.capture_overrides {
             Some(overrides) => overrides.get(path).cloned(),
             None => settings.configured.get(path)?.changes.clone(),
         }
@@ -71,10 +71,10 @@ impl UnroutedRetention {
         let mut outbox_settings =
             settings.configured.get(outbox_name).map(|live_settings| live_settings.stored.clone()).unwrap_or_default();
 
-        if let Some(retention_overrides) = &settings.keep_ms {
+        if let Some(retention_overrides) = &settings.retention_overrides {
             outbox_settings.keep_ms = retention_overrides.get(outbox_name).copied();
         }
-        if let Some(limit_overrides) = &settings.limits {
+        if let Some(limit_overrides) = &settings.limit_overrides {
             outbox_settings.limits = limit_overrides
                 .iter()
                 .filter(|(name, ..)| name == outbox_name)

@@ -14,8 +14,8 @@ use litepost_core::Seq;
 /// The journal's flags for an event that was executed, or may have been.
 const POSSIBLY_APPLIED_FLAGS: i64 = 1 | 2;
 
-/// Fails, with instructions, if a `writer_class` under one of the destination's `names` may have applied events after
-/// `settled_seq`.
+/// Fails, with instructions, if the destination's former `writer_class` (a user's Python class) may have applied events
+/// after `settled_seq`. `names` are the destination's current name and the name of its stored state.
 pub(super) fn require_settled(
     outbox_path: &Path,
     names: &[Arc<str>; 2],
@@ -23,6 +23,7 @@ pub(super) fn require_settled(
     settled_seq: Seq,
 ) -> Result<(), String> {
     let outbox_name = outbox_path.file_name().unwrap_or_default().display();
+    // A journal has the first form of name in a `db_dir`, and the second beside a single database.
     let journal_stems =
         names.iter().flat_map(|name| [format!(".litepost-writer-{name}"), format!("{outbox_name}-writer-{name}")]);
     let journal_paths = journal_stems.map(|stem| outbox_path.with_file_name(stem + ".state"));
@@ -42,8 +43,8 @@ pub(super) fn require_settled(
     Ok(())
 }
 
-/// Counts the events after `settled_seq` that the writer may have applied, according to its journal. A rewind asks for
-/// duplicates, so records from before it are ignored.
+/// Counts the events after `settled_seq` that a Python `writer_class` may have applied, according to its journal. A
+/// rewind under either of the destination's `names` asks for duplicates, so records from before it are ignored.
 fn count_unsettled_events(
     journal_path: &Path,
     outbox_path: &Path,

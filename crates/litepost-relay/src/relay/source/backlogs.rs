@@ -51,6 +51,7 @@ impl BacklogLimiter {
             Ok(Err(error)) => {
                 tracing::debug!(database = %self.path.display(), %error, "cannot apply max_backlog; retrying");
             }
+            // The task has panicked or was cancelled. The next call opens a new connection.
             Err(_) => {}
         }
     }

@@ -69,6 +69,7 @@ impl SourceTask {
     /// Waits until the file may be opened, and applies reloads meanwhile. `None` if it needs no turn, or the relay
     /// stops.
     pub(super) async fn wait_for_turn(&mut self) -> Option<TurnPermit> {
+        // The limit on open files does not apply to the tables of a `db_dir`.
         let is_in_db_dir = self.config.may_be_missing;
         if is_in_db_dir {
             return None;
@@ -143,7 +144,7 @@ impl SourceTask {
     }
 
     /// Waits until the file has work, a recurring event is due, or the file cannot be read. `settings` are those that
-    /// it was last opened with.
+    /// it was last opened with. The default request asks for a turn without saying which lanes have work.
     pub(super) async fn wait_while_closed(&mut self, settings: &FileSettings) -> TurnRequest {
         let scheduler = self.scheduler.clone();
         tokio::select! {
@@ -163,7 +164,8 @@ impl SourceTask {
         let housekeeping_interval_ms =
             self.config.sleep_ms.map_or(HOUSEKEEPING_MS, |sleep_ms| sleep_ms.max(SLEEP_MS_MIN));
         let unpruned_events = self.between.housekeeping_carryover.events;
-        let needs_housekeeping = unpruned_events > 0 || self.between.withdrawn_sinks.is_watching();
+        let has_removed_sinks_to_check = || self.between.withdrawn_sinks.is_watching();
+        let needs_housekeeping = unpruned_events > 0 || has_removed_sinks_to_check();
         let housekeeping_at =
             closed_at.plus(if needs_housekeeping { super::warm::WARM_MS } else { housekeeping_interval_ms });
 
@@ -180,6 +182,7 @@ impl SourceTask {
             let demand = work.demand;
             let now = clock::mono();
 
+            // Set if the last turn failed to append the marker event that gives the replicas their work.
             let must_wake_replicas = self.woken.has_failed;
             if work.has_only_events() && !must_wake_replicas {
                 self.between.queued_retry = queued_retry;
@@ -197,8 +200,8 @@ impl SourceTask {
             // A turn that only retries an unavailable destination must queue for a retry permit. During an outage,
             // every attempt that has fallen due since the last retry counts.
             let has_outage = demand.obstructed;
-            let next_attempt_at =
-                self.memory.next_attempt(if has_outage { self.between.retried_at } else { probed_at });
+            let not_before = if has_outage { self.between.retried_at } else { probed_at };
+            let next_attempt_at = self.memory.next_attempt(not_before);
             let retry_at = next_attempt_at.into_iter().chain(has_outage.then_some(early_reopen_at)).min();
             let is_retry_due = has_outage && retry_at.is_some_and(|retry_at| retry_at <= now);
             queued_retry =
@@ -236,7 +239,8 @@ impl SourceTask {
     /// Takes a permit to retry unavailable destinations, for a turn that has other work. `None` if no retry is due, or
     /// no permit is free.
     pub(super) fn try_acquire_retry_permit(&mut self) -> Option<TurnPermit> {
-        let earliest_retry_at = self.memory.next_attempt(Millis(0))?;
+        let not_before = Millis(0);
+        let earliest_retry_at = self.memory.next_attempt(not_before)?;
         if earliest_retry_at > clock::mono() {
             return None;
         }
@@ -253,6 +257,8 @@ impl SourceTask {
         // A missing or empty database has no stamp.
         stamps.database?;
 
+        // A failed attempt to wake the replicas is repeated after a delay. Checking their triggers here could reopen
+        // the file at once.
         let has_replica_wake_failed = self.woken.has_failed;
         let probe = ClosedFileProbe {
             path: self.config.path.clone(),

@@ -42,7 +42,8 @@ impl SourceTask {
     /// Waits for a pause in the writes to a tenant's file that the application may be migrating: one that is new, or
     /// whose replica's triggers are outdated.
     pub(super) async fn wait_for_migration(&self) {
-        if self.until_idle || self.config.tenant.is_none() {
+        let is_drain = self.until_idle;
+        if is_drain || self.config.tenant.is_none() {
             return;
         }
 
@@ -55,6 +56,7 @@ impl SourceTask {
             .chain(&stamps.wal)
             .any(|(.., modified_at)| modified_at.elapsed().unwrap_or_default() < RECENT_WRITE_AGE);
         let live_settings = &self.unrouted;
+        // Change capture must not wait, because a table loses its events until the relay installs its triggers.
         let may_be_new = was_just_written && !has_captured_tables(live_settings, &path);
         if !has_replica && !may_be_new {
             return;
@@ -63,11 +65,12 @@ impl SourceTask {
         let is_ready = move || {
             connection::open(&path, AccessMode::ReadOnly).is_ok_and(|connection| {
                 let has_current_triggers = || SchemaWatcher::is_installed(&connection).unwrap_or(false);
+                // A relay marks the file before it delivers from it; `Not` means that there is no mark.
                 let was_delivered_from = || marked(&connection, &path).is_ok_and(|status| status != CopyStatus::Not);
                 (!has_replica || has_current_triggers()) && (!may_be_new || was_delivered_from())
             })
         };
-        // SQLite deletes the -wal of an empty file that it opens.
+        // An empty file is not opened, because SQLite would delete its -wal.
         let has_content = stamps.database.is_some();
         if has_content && read_closed_file(is_ready).await == Some(true) {
             return;

@@ -56,7 +56,7 @@ struct FileCheckResult {
     has_captured_tables: bool,
     origin: Option<String>,
     /// Whether another file's backup was restored into this one.
-    is_copy: bool,
+    holds_foreign_backup: bool,
     demand: LaneDemand,
     replica_demand: LaneDemand,
 }
@@ -70,6 +70,7 @@ impl OpenFileMonitor {
 
         let is_replaced = loop {
             self.wait_for_next_check(&mut fast_interval).await;
+            // If the file is replaced, its -wal and -shm must be told apart from those of the new one.
             self.file.record_wal_ids();
             if self.file.is_no_longer_at(&self.path) {
                 break true;
@@ -84,14 +85,15 @@ impl OpenFileMonitor {
 
             // The origin is the outbox's random id, so a different one means that the outbox was replaced in place.
             let is_other_origin = |origin: String| *self.origin.get_or_insert_with(|| origin.clone()) != origin;
-            if file_state.is_copy || file_state.origin.is_some_and(is_other_origin) {
+            if file_state.holds_foreign_backup || file_state.origin.is_some_and(is_other_origin) {
                 break true;
             }
 
             if !turn_may_end {
                 // Lets calls start again, in case the turn was ending when a reload removed the need for turns.
                 let is_turn_over = false;
-                turn_end.advance(self.lane_memory.gate(), is_turn_over, None, clock::instant());
+                let overtime_permits = None;
+                turn_end.advance(self.lane_memory.gate(), is_turn_over, overtime_permits, clock::instant());
                 continue;
             }
 
@@ -103,7 +105,7 @@ impl OpenFileMonitor {
             };
             let is_turn_over = self.turn.is_over(activity, turn_limits.as_deref(), clock::mono()) && !awaits_replica;
             if turn_end.is_in_overtime() && file_state.demand.ready {
-                // A long call can extend the turn indefinitely, and other files need this permit to retry.
+                // Overtime lasts as long as a slow call does, and other files need this permit to retry.
                 self.turn.retry_permit = None;
             }
 
@@ -162,24 +164,27 @@ impl OpenFileMonitor {
             tokio::time::sleep_until(clock::timer(self.turn.began_at) + FAST_CHECK_INTERVAL_MIN).await;
         };
 
+        let was_opened_only_to_deliver = self.turn.opening_demand.is_some();
+        // The gate closes when the turn is over, and is drained once the last call to a destination has ended.
         let call_gate = self.lane_memory.gate();
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
-            () = lane_stops_sending, if self.turn.opening_demand.is_some() => {}
+            () = lane_stops_sending, if was_opened_only_to_deliver => {}
             () = call_gate.drained() => {}
             () = another_file_waits, if !should_end_soon => {}
         }
     }
 
     /// Updates the capture triggers and reads the outbox's identity, on the writer's thread. With `reads_demand`, also
-    /// reads the pending work of all lanes, and that of the replicas.
+    /// reads the pending work of all lanes, and that of the replicas. A file that cannot be read reports no work, so
+    /// that it does not keep its turn.
     async fn check_file(&self, reads_demand: bool) -> FileCheckResult {
         let path = self.path.clone();
         let resolves_copies = self.resolves_copies;
         let owner = self.owner.clone();
         let demand_query = reads_demand.then(|| {
             let destinations = self.coverage.wanted();
-            let (replica_names, _) = self.coverage.of(REPLICATION_TOPIC);
+            let (replica_names, _executes_statements) = self.coverage.of(REPLICATION_TOPIC);
             let lanes_in_backoff = self.lane_memory.waiting();
             (destinations, replica_names, lanes_in_backoff)
         });
@@ -199,8 +204,15 @@ impl OpenFileMonitor {
             });
             let (demand, replica_demand) = demands.unwrap_or_default();
 
-            let is_copy = resolves_copies && store.is_copy(&path).unwrap_or(false);
-            Ok(FileCheckResult { has_captured_tables, origin: store.origin().ok(), is_copy, demand, replica_demand })
+            // Reopening the file helps only if `on_copy` then resolves the restored copy.
+            let holds_foreign_backup = resolves_copies && store.is_copy(&path).unwrap_or(false);
+            Ok(FileCheckResult {
+                has_captured_tables,
+                origin: store.origin().ok(),
+                holds_foreign_backup,
+                demand,
+                replica_demand,
+            })
         };
         self.writer.call_as(run_check).await.unwrap_or_default()
     }
@@ -234,8 +246,10 @@ pub(super) struct FileTurn {
 }
 
 impl FileTurn {
+    /// Begins a turn. A brief one ends as soon as the file is idle; with `may_sleep`, an idle file is closed even if
+    /// all files can be open at once. `opening_demand` is the pending work, if the file was opened for nothing else.
     pub(super) fn new(
-        demand: Option<LaneDemand>,
+        opening_demand: Option<LaneDemand>,
         is_brief: bool,
         may_sleep: bool,
         retry_permit: Option<TurnPermit>,
@@ -245,10 +259,10 @@ impl FileTurn {
             began_at: now,
             may_sleep,
             is_brief,
-            opening_demand: demand,
+            opening_demand,
             retry_permit,
             last_active_at: now,
-            last_progress: demand.map(|demand| demand.progress),
+            last_progress: opening_demand.map(|demand| demand.progress),
             has_progressed: false,
             initial_replica_progress: None,
         }
@@ -299,7 +313,8 @@ impl FileTurn {
 
         let is_idle = !can_deliver && !has_outage;
         let only_backs_off = has_lanes_in_backoff && !self.has_progressed;
-        if is_idle && (self.is_brief || only_backs_off) {
+        let closes_once_idle = self.is_brief;
+        if is_idle && (closes_once_idle || only_backs_off) {
             return true;
         }
 

@@ -56,7 +56,8 @@ impl ClosedFileProbe {
             if let Some(IdleConnection { connection, .. }) = slot {
                 let work = self.read_work(connection);
 
-                // An idle connection must not keep commits in the -wal that closing it would checkpoint.
+                // Without work, the connection frees its caches (`reset`). It is closed if that fails, or if it alone
+                // keeps commits in the -wal, which closing checkpoints.
                 let is_idle = work.as_ref().is_none_or(|work| !work.demand.ready);
                 if is_idle && (connection.file.is_last_user_of_wal() || connection.store.reset().is_err()) {
                     *slot = None;
@@ -82,23 +83,27 @@ impl ClosedFileProbe {
         let head = store.head().ok()?;
         self.lane_memory.refresh(store, head).ok()?;
 
-        // Neither a postponed change of the lane assignment nor a lane in backoff counts as work.
-        let destinations = self.lane_memory.without_standby(store, self.coverage.wanted()).ok()?;
+        // Neither a lane assignment that this relay is waiting to apply (standby) nor a lane in backoff counts as work.
+        let configured_destinations = self.coverage.wanted();
+        let destinations = self.lane_memory.without_standby(store, configured_destinations).ok()?;
         let demand = store.demand_of(&destinations, &self.owner, clock::wall(), &self.lane_memory.waiting()).ok()?;
+        let lanes_have_work = demand.ready;
 
         // A file whose destination is paused or in backoff can fill up without being opened.
-        if !demand.ready {
+        if !lanes_have_work {
             warn_if_full(&self.path.to_string_lossy(), LaneWrite::stored(store));
         }
 
-        // Triggers also count as not installed if no replica is recorded yet. That alone does not open an idle file.
+        // The replication triggers count as not installed if the schema has changed, or no replica is recorded yet. The
+        // latter can wait until the lanes have work.
         if self.checks_replicas && !SchemaWatcher::is_installed(store.connection()).ok()? {
-            is_capture_outdated |= demand.ready || SchemaWatcher::is_outdated(store.connection()).ok()?;
+            is_capture_outdated |= lanes_have_work || SchemaWatcher::is_outdated(store.connection()).ok()?;
         }
 
+        // Rows in a queue of the sqloutbox library must be imported regularly.
         let mut needs_maintenance = connection.has_sqloutbox;
         // The events of a paused or waiting replica do not open its file, but its backlog must still be limited.
-        if !demand.ready && !needs_maintenance && store.replicated_log_rows().ok()? >= ReplicaBacklogs::EVENTS_MIN {
+        if !lanes_have_work && !needs_maintenance && store.replicated_log_rows().ok()? >= ReplicaBacklogs::EVENTS_MIN {
             needs_maintenance =
                 ReplicaBacklogs::open(&self.path).and_then(|backlogs| backlogs.need_relay()).unwrap_or(false);
         }

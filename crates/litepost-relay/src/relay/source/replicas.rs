@@ -27,6 +27,7 @@ impl SourceTask {
     /// for pending events. Called when a turn begins and, for replicas that a reload has changed, when it ends.
     pub(super) async fn wake_replicas(&mut self, writer: &WriterHandle, is_turn_start: bool) {
         let replicas: Vec<DestinationConfig> = self.replicas().cloned().collect();
+        // No marker is needed if the file stays open, or if this run only drains it and will not reopen it.
         if replicas.is_empty() || !self.closes_when_idle() || self.until_idle {
             self.woken = ReplicaWakeState::default();
             return;

@@ -19,6 +19,7 @@ use crate::stores::OutboxLocation;
 pub(super) const CLOCK_CHECK_MS: i64 = 5_000;
 /// The pause after a failed attempt, and between two reads of a pending occurrence.
 const RETRY_MS: i64 = 2_000;
+const IMMEDIATELY: Millis = Millis(0);
 const NEVER: Millis = Millis(i64::MAX);
 
 /// It outlives the sessions of its outbox. A clone shares its state.
@@ -59,7 +60,7 @@ impl RecurringScheduler {
                     None => ScheduleEntry {
                         recurring,
                         stored_time: None,
-                        next_attempt_at: Millis(0),
+                        next_attempt_at: IMMEDIATELY,
                         error: None,
                         waiting_for: None,
                         has_warned_of_clock: false,

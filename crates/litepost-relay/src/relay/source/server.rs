@@ -40,11 +40,11 @@ impl SourceTask {
         let mut reopen_pause = REOPEN_PAUSE_MIN;
         let mut logged_error = String::new();
 
-        // Pins `start = "now"` to the current time if the outbox is open only in turns.
+        // If the outbox is open only in turns, pin `start = "now"`, so that no event is skipped while it waits.
         self.orders.fix_start(&mut self.destinations);
 
         loop {
-            // Each session can be stopped without ending the task.
+            // `stop` ends only this session, and `end` the whole task.
             self.stop = self.end.child_token();
             let store = &outbox.store();
             match self.open_on_server(store).await {
@@ -80,6 +80,7 @@ impl SourceTask {
 
                     tokio::select! {
                         () = self.end.cancelled() => return reports,
+                        // New destinations are stored for the next attempt, which follows at once.
                         update = self.orders.next() => drop(self.take_while_closed(update)),
                         () = tokio::time::sleep(reopen_pause) => {
                             reopen_pause = (reopen_pause * 2).min(REOPEN_PAUSE_MAX);
@@ -119,6 +120,7 @@ impl SourceTask {
         open_outbox: OpenPostgresOutbox,
         reports: &mut Vec<LaneReport>,
     ) -> CloseReason {
+        // A drain (`until_idle`) ends by itself, so it runs neither watcher.
         let replaced_token = open_outbox.replaced.clone();
         let identity_watcher = watch_identity(
             store.clone(),
@@ -128,9 +130,10 @@ impl SourceTask {
         );
         let identity_task = (!self.until_idle).then(|| tokio::spawn(identity_watcher));
 
-        let coverage = open_outbox.outbox.coverage.clone();
+        let destination_filters = open_outbox.outbox.coverage.clone();
         let scheduler = self.scheduler.clone();
-        let idle_watcher = sleep::stop_when_idle(outbox.clone(), store.clone(), coverage, scheduler, self.stop.clone());
+        let idle_watcher =
+            sleep::stop_when_idle(outbox.clone(), store.clone(), destination_filters, scheduler, self.stop.clone());
         let idle_task = (!self.until_idle).then(|| tokio::spawn(idle_watcher));
 
         let session_reports = self.run_lanes(&open_outbox.outbox).await;
@@ -200,7 +203,8 @@ async fn watch_identity(
         if snapshot.identity()?.origin != origin || snapshot.is_copy() {
             token_for_check.cancel();
         }
-        // After a failover the lanes are released, and registered again in case the standby lacks them.
+        // After a failover the server is neither a copy nor the original, or has a new term. The lanes are then
+        // released, and registered again in case the standby lacks them.
         Ok(token_for_check.is_cancelled() || !snapshot.is_original()? || snapshot.term()? != term)
     });
 
@@ -217,11 +221,13 @@ async fn watch_identity(
 
         match tokio::task::spawn_blocking(move || has_identity_changed()).await {
             Ok(Ok(true)) => break,
+            // The outbox was dropped.
             Ok(Err(StoreError::NotMigrated)) => {
                 replaced_token.cancel();
                 break;
             }
             Ok(Ok(false)) => checked_idle_period = idle_period,
+            // A failed check proves nothing, and is repeated.
             Ok(Err(_)) | Err(_) => {}
         }
     }

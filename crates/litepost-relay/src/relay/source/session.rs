@@ -82,9 +82,10 @@ impl SourceTask {
             let clear_leftover_wal = || leftover_wal.iter().for_each(|(file, stamp)| file.clear_leftover_wal(*stamp));
             clear_leftover_wal();
 
-            // Without a demand, the file is opened for a reason other than delivery, so its schema may be changing.
+            // If the file is opened for a reason other than delivery, its schema may be changing.
             let mut request = std::mem::take(&mut next_request);
-            if request.demand.is_none() {
+            let is_only_for_delivery = request.demand.is_some();
+            if !is_only_for_delivery {
                 self.close_warm_connection().await;
                 self.wait_for_migration().await;
             }
@@ -101,7 +102,7 @@ impl SourceTask {
             // Each session can be stopped without ending the task.
             self.stop = self.end.child_token();
             let stamps = FileStamps::of(&self.config.path);
-            let settings = self.unrouted.file_settings(&self.config.path);
+            let settings_at_open = self.unrouted.file_settings(&self.config.path);
 
             // Boxed, so that a closed file does not hold the memory of an open one.
             match self.open_file(&stamps, connection).boxed().await {
@@ -125,7 +126,7 @@ impl SourceTask {
                         tracing::warn!(%database, "the database was deleted or replaced; opening it again");
                         start_from_earliest(&mut self.destinations);
                     } else {
-                        next_request = self.wait_while_closed(&settings).await;
+                        next_request = self.wait_while_closed(&settings_at_open).await;
                     }
                 }
                 Err(StoreError::Missing { .. }) if self.config.may_be_missing && self.until_idle => return reports,
@@ -139,7 +140,8 @@ impl SourceTask {
                     self.orders.waiting.clear();
 
                     tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
-                    self.wait_for_change(&stamps, clock::mono().plus(reopen_pause_ms), None).await;
+                    let event_due_at = None;
+                    self.wait_for_change(&stamps, clock::mono().plus(reopen_pause_ms), event_due_at).await;
 
                     let takes_turns = self.orders.is_intermittent();
                     let max_pause_ms = if takes_turns { MANY_FILES_REOPEN_PAUSE_MS_MAX } else { REOPEN_PAUSE_MS_MAX };
@@ -153,14 +155,18 @@ impl SourceTask {
     /// ends as soon as the file is idle.
     fn begin_turn(&mut self, TurnRequest { demand, retry_permit, .. }: TurnRequest) -> FileTurn {
         let now = clock::mono();
+        // With the `sleep` setting, an idle file is closed even if no other file needs a turn.
         let may_sleep = self.orders.sleeps;
 
         // Staying open pays only if more events follow soon. An intermittent file is one that takes turns with others.
         let had_recent_events = self.between.last_active_at.is_some_and(|active_at| now.since(active_at) < LINGER_MS);
-        let is_brief = demand.is_some() && self.orders.is_intermittent() && !may_sleep && !had_recent_events;
+        let is_only_for_delivery = demand.is_some();
+        let is_brief = is_only_for_delivery && self.orders.is_intermittent() && !may_sleep && !had_recent_events;
 
         // Ends the backoff of destinations whose settings have changed.
         self.memory.follow(&self.destinations);
+
+        // Among files that take turns, permits limit how many retry at once.
         let retry_permit = retry_permit.or_else(|| self.try_acquire_retry_permit());
         let may_retry = retry_permit.is_some() || !self.orders.is_intermittent();
         self.memory.begin_turn(may_retry);
@@ -224,6 +230,7 @@ impl SourceTask {
         let writer = open_outbox.outbox.writer.handle();
         let is_brief = turn.is_brief;
         let has_events = turn.has_events();
+        // A closed file is opened for pending events, so replica work without an event gets a marker event.
         self.wake_replicas(&writer, /* is_turn_start */ true).await;
 
         let mut limiter = BacklogLimiter::new(writer.clone(), &self.config.path);
@@ -240,6 +247,7 @@ impl SourceTask {
             owner: self.owner.clone(),
             origin: open_outbox.origin.clone(),
             has_captured_tables: open_outbox.has_captured_tables,
+            // The files of a `db_dir` stay open, and take no turns.
             turn_limits: (!is_in_db_dir).then(|| Arc::clone(&self.turns)),
             turn,
             resolves_copies: self.config.on_copy != OnCopy::Stop,
@@ -279,6 +287,7 @@ impl SourceTask {
             let _ = writer.call_as(record_watcher).await;
         }
 
+        // A warm file keeps its connection for the next turn. The `sleep` setting asks for it to be closed.
         let may_stay_warm = will_watch_closed_file && !self.orders.sleeps;
         self.close_file(open_outbox, may_stay_warm).await;
         // Releases any start or reload that still waits for the lanes to run.
@@ -316,7 +325,8 @@ impl SourceTask {
     ) -> Result<OpenSqliteOutbox, StoreError> {
         let warm_guard = self.between.warm_connection.take();
 
-        // SQLite deletes the -wal of an empty file, which its creator may be about to use.
+        // Do not open an empty file, which has no stamp: SQLite would delete the -wal that its creator may be about to
+        // use.
         let is_empty_file = stamps.database.is_none() && self.config.path.is_file();
         if is_empty_file {
             return Err(StoreError::NotMigrated);

@@ -81,14 +81,17 @@ impl SourceTask {
         tokio::select! {
             () = self.end.cancelled() => {}
             () = self.scheduler.wait_until_due() => {}
+            // A reload is applied, and ends the sleep whether or not it changes anything.
             update = self.orders.next() => drop(self.take_while_closed(update)),
             () = tokio::time::sleep(Duration::from_millis(pause_ms)) => {}
+            // The wall clock can jump ahead of the timer above, as after a suspend.
             () = wait_for_wall_clock(wake_at) => {}
         }
         outbox.state().is_asleep = false;
 
         let woke_early = clock::wall() < wake_at;
         if woke_early {
+            // Removes the stored record that the relay sleeps until `wake_at`.
             set_sleep_announcement(outbox.store(), None).await;
         }
     }

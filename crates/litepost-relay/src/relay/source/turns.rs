@@ -135,9 +135,9 @@ impl TurnLimits {
         self.files_take_turns.load(Ordering::Relaxed)
     }
 
-    /// A permit to keep a connection between turns, if the descriptor limit allows another one. Windows gets none,
-    /// because it cannot delete or replace an open file.
+    /// A permit to keep a connection between turns, if the descriptor limit allows another one.
     pub(super) fn try_acquire_warm_permit(&self) -> Option<TurnPermit> {
+        // Windows reports no limit, and must get no permit because it cannot delete or replace an open file.
         let descriptor_budget = descriptor_limit()? / WARM_DESCRIPTOR_DIVISOR;
         let max_warm_files = descriptor_budget / DESCRIPTORS_PER_FILE;
 

@@ -37,6 +37,7 @@ impl IdleConnection {
     /// Prepares `connection` for idling: checkpoints the WAL if closing would have, and frees its caches. `None` if the
     /// connection cannot be kept. Blocks.
     pub(super) fn new(mut connection: FileConnection, path: &Path, permit: TurnPermit) -> Option<Self> {
+        // If the database is replaced, these file ids tell its -wal and -shm from those of the new one.
         connection.file.record_wal_ids();
         if connection.file.is_no_longer_at(path) {
             return None;
@@ -65,6 +66,7 @@ impl IdleConnection {
     /// without being used again. The -wal of a deleted or replaced file is cleared where that is safe.
     fn check_file_intact(&mut self) -> bool {
         let file = &self.connection.file;
+        // The -wal may have been created since the last check.
         file.record_wal_ids();
         let wal_stamp = file.wal_path().and_then(stamp);
 
@@ -79,7 +81,8 @@ impl IdleConnection {
         }
         self.wal_stamp = wal_stamp;
 
-        // In WAL mode only a checkpoint writes to the database, and SQLite does not notice any other write.
+        // In WAL mode, commits leave the database file alone, and SQLite would not notice that it was overwritten. So
+        // any change to it counts, although it may only be a checkpoint.
         let database_stamp = stamp(&self.path);
         database_stamp.is_some() && (file.wal_path().is_none() || database_stamp == self.database_stamp)
     }
@@ -121,7 +124,7 @@ impl IdleConnectionGuard {
                 slot.take().as_mut().map(IdleConnection::check_file_intact);
             };
 
-            // A changed file is closed at once, without queuing behind the reads of other closed files.
+            // `read_closed_file` queues behind the work on other closed files. A changed file must be closed at once.
             match is_intact {
                 Some(true) => drop(read_closed_file(close_connection).await),
                 Some(false) => drop(tokio::task::spawn_blocking(close_connection).await),

@@ -94,6 +94,8 @@ impl EarlierTables {
             let progress = changes.borrow_and_update().clone();
             let drain_outcome = progress.drain_outcome(&self.destination);
             finished_tables.extend(drain_outcome.is_some().then(|| file.table.clone()));
+
+            // A cached read will do, if it began after the statements were committed and found nothing as old pending.
             if file.is_known_clear_through(&self.destination, *committed_by, newest_created_at) {
                 continue;
             }
@@ -131,7 +133,8 @@ impl EarlierTables {
         drain_outcome: Option<DrainOutcome>,
     ) -> Option<PendingTable> {
         if self.scope == WaitScope::FinishedTables {
-            // A writer reports this kind when only this table refuses writes.
+            // The host of a `writer_class` orders the running tables itself, so only those whose drain has ended count.
+            // `Denied` from it means that only the earlier table refuses writes, which must not stop this one.
             let mut outages = progress.lanes_of(&self.destination).filter_map(|lane| lane.outage.as_ref());
             if drain_outcome.is_none() || outages.any(|outage| outage.kind == UnavailableKind::Denied) {
                 return None;

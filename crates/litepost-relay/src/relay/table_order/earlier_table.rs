@@ -70,10 +70,12 @@ impl PendingTable {
 /// The state of a table whose drain has ended with statements pending. `None` if later tables need not wait for it.
 fn finished_state(outcome: DrainOutcome, backlog: &TableBacklog) -> Option<TableState> {
     match outcome {
+        // Later tables do not wait for statements that are blocked, or for a table that needs an operator.
         DrainOutcome::Blocked { .. } | DrainOutcome::Paused | DrainOutcome::Stalled { .. } => None,
         DrainOutcome::Unavailable { error } | DrainOutcome::Failed { error } if is_delivery_stop(&error) => None,
         DrainOutcome::Unavailable { error } => Some(TableState::GaveUp(error)),
-        // The import of sqloutbox's queue has stopped at a missing row.
+        // The pending statements are all still in the legacy sqloutbox queue, whose import has stopped at a missing
+        // row.
         DrainOutcome::Failed { .. } if backlog.first_in_log.is_none() => None,
         _ => Some(TableState::LeftForNextRun),
     }
@@ -89,12 +91,15 @@ fn running_state(table: &str, destination: &str, backlog: &TableBacklog, progres
         return TableState::Stopped;
     }
 
-    // A dead owner's lease ends only if this relay has the file open, and so takes the lane over.
+    // A lease alone proves nothing, because its owner may be dead. This relay takes such a lane over only while it has
+    // the file open.
     let is_served = progress.is_open && backlog.cursors.iter().any(|cursor| cursor.owner.is_some());
-    if !is_served || backlog.first_in_log.is_none() {
+    let awaits_import_into_log = backlog.first_in_log.is_none();
+    if !is_served || awaits_import_into_log {
         return TableState::Unserved;
     }
 
+    // A lane of this relay publishes a cursor only while it delivers.
     let local_lanes: Vec<_> = progress.lanes_of(destination).filter(|lane| lane.cursor.is_some()).collect();
     if let Some(outage) = local_lanes.iter().find_map(|lane| lane.outage.as_ref()) {
         let error = outage.message.clone();
@@ -102,8 +107,8 @@ fn running_state(table: &str, destination: &str, backlog: &TableBacklog, progres
     }
 
     let has_stored_outage = backlog.cursors.iter().any(|cursor| cursor.state_error.is_some());
-    let has_other_lanes = local_lanes.len() < backlog.cursors.len();
-    if has_stored_outage && has_other_lanes {
+    let has_lanes_elsewhere = local_lanes.len() < backlog.cursors.len();
+    if has_stored_outage && has_lanes_elsewhere {
         // The stored error may quote a payload, which must not reach the log.
         return TableState::Unavailable(format!("the destination is unavailable for the earlier table {table}"));
     }

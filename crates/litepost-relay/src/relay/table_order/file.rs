@@ -53,6 +53,7 @@ impl FileProgress {
         let mut outcome = self.has_finished.then_some(&DrainOutcome::Everything);
         for lane in self.lanes_of(destination) {
             let (lane_outcome, ended_at) = lane.drain_end.as_ref()?;
+            // A drain restarts its lanes when it imports more events, so a recent end may not be final.
             let may_restart = !self.has_finished && clock::mono().since(*ended_at) < RESTART_WITHIN_MS;
             if may_restart {
                 return None;

@@ -33,6 +33,7 @@ pub(super) struct LaneGate {
 }
 
 impl LaneGate {
+    /// Creates the gate of `lane`, and resets the progress that `file` reports for that lane to later tables.
     pub(super) fn new(
         file: Arc<TableFile>,
         lane: LaneId,
@@ -100,7 +101,8 @@ impl LaneGate {
                 TableState::Delivering | TableState::Stopped | TableState::Unserved => None,
             };
 
-            // An outage is reported once. Waiting here, and not for the breaker, lets a chain of tables resume at once.
+            // Returning reports an outage or its end, once. After that the lane waits here, and not for its circuit
+            // breaker, so that a chain of tables resumes at once.
             let previous_error = std::mem::replace(&mut *lock(&self.awaited_error), error.clone());
             let is_reported = error == previous_error && error.is_some() == self.lane_progress().outage.is_some();
             if !is_reported || stop.is_cancelled() {
@@ -109,6 +111,7 @@ impl LaneGate {
 
             let paused_at = clock::mono();
             let total_waited_ms = paused_at.since(began_at);
+            // If another relay delivers the earlier table, `changes` shows no progress, so it has to be polled.
             let interval_ms =
                 if blocker.is_remote { (total_waited_ms / 4).clamp(POLL_MIN_MS, POLL_MAX_MS) } else { POLL_MAX_MS };
             let interval = Duration::from_millis(interval_ms.unsigned_abs());
@@ -150,7 +153,8 @@ impl TableGate for LaneGate {
         }
     }
 
-    /// Returns how many of `events` may be sent now. If none may, it first waits for the earlier tables, and returns 0.
+    /// Returns how many of `events` may be sent now. If none may, it waits for the earlier tables and then returns 0:
+    /// the events may have expired meanwhile, so the pipeline must offer them again.
     fn admit<'a>(
         &'a self,
         events: &'a [EventRef],
