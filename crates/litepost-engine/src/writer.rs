@@ -319,9 +319,9 @@ impl WriterWorker {
         loop {
             if clock::mono() >= maintain_at {
                 // `keep_if_due` writes receipts and prunes. The pause after a round lets other writers use the outbox.
-                let has_more_housekeeping = self.housekeeping.keep_if_due(&mut *self.connection);
-                let has_more_maintenance = self.connection.maintain(has_more_housekeeping);
-                let has_more_work = has_more_maintenance || has_more_housekeeping;
+                let has_more_pruning = self.housekeeping.keep_if_due(&mut *self.connection);
+                let has_more_maintenance = self.connection.maintain(has_more_pruning);
+                let has_more_work = has_more_maintenance || has_more_pruning;
                 let pause = if has_more_work { self.housekeeping.rest() } else { IDLE_MAINTENANCE_INTERVAL };
                 let fallback_pause_ms = 1_000;
                 maintain_at = clock::mono().plus(i64::try_from(pause.as_millis()).unwrap_or(fallback_pause_ms));

@@ -160,7 +160,8 @@ fn parse_escape(text: &[u8]) -> Option<(usize, Vec<u8>)> {
             let code_point = digits
                 .strip_prefix(b"x")
                 .map_or_else(|| parse_number(digits, 10), |digits| parse_number(digits, 16))?;
-            Some((digits.len() + "&#;".len(), encode_utf8(code_point)))
+            let delimiter_count = 3;
+            Some((digits.len() + delimiter_count, encode_utf8(code_point)))
         }
         _ => None,
     }

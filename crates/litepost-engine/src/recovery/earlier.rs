@@ -64,7 +64,7 @@ pub(super) fn other_epoch_rows<'a, 'l>(
 }
 
 /// The positions and hashes to compare with the log, from the rows of other epochs and those that a repair has lost
-/// track of. Each list is newest first; see [`super::decide::events_to_compare`].
+/// track of. Each list is newest first, and needs to be read only until one hash matches.
 pub(super) fn events_to_compare<'l>(
     outbox: &OutboxEvidence<'_>,
     lane: &LeasedLane<'_>,

@@ -119,7 +119,7 @@ impl OpenRequest {
         let page_cache_kib = memory_budget.pages_kib();
         file_connection.store.keep_pages(page_cache_kib)?;
 
-        claim_outbox(&config, &mut file_connection.store)?;
+        store_limit_and_claim(&config, &mut file_connection.store)?;
         live_settings.write_settings(path, &mut file_connection.store)?;
         let mut change_capture =
             ChangeCapture::new(path, live_settings.clone(), applied_changes, &file_connection.schema);
@@ -167,7 +167,7 @@ impl OpenRequest {
 }
 
 /// Stores the limit on pending events, and marks the file as the one that is delivered from.
-fn claim_outbox(config: &OutboxConfig, store: &mut LaneStore) -> Result<(), StoreError> {
+fn store_limit_and_claim(config: &OutboxConfig, store: &mut LaneStore) -> Result<(), StoreError> {
     let is_in_db_dir = config.may_be_missing;
     if is_in_db_dir {
         // In a table's own file, every event waits for a failing one, so the limit must count blocked events.

@@ -77,9 +77,10 @@ pub struct FinalLaneState {
 /// Ends the routes (stored filters) of a destination that is being forgotten. Its pending events are checked again,
 /// because they are unrouted unless another destination takes them.
 pub fn close(store: &dyn StoredState, destination: &str, lanes: &[FinalLaneState]) -> Result<(), StoreError> {
-    for FinalLaneState { lane, settled: settled_seqs, unsettled: unread_ledger_rows } in lanes {
+    for FinalLaneState { lane, settled: settled_seqs, unsettled: unsettled_rows } in lanes {
         if let Some(route) = routes::load_open_route(store, destination, *lane)? {
-            let route = LaneRoute { unsettled_rows: unread_ledger_rows.clone(), ..route };
+            // A successor checks these ledger rows, which may show pending events as applied.
+            let route = LaneRoute { unsettled_rows: unsettled_rows.clone(), ..route };
             abandon_route(store, &route, settled_seqs.clone())?;
 
             let all_settled_through = gapless_end(settled_seqs);
@@ -87,6 +88,7 @@ pub fn close(store: &dyn StoredState, destination: &str, lanes: &[FinalLaneState
         }
     }
 
+    // An event that a later destination with this name gets again must not count as a duplicate.
     count_position_reset(store, destination)
 }
 

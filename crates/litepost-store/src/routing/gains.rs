@@ -320,11 +320,10 @@ pub(super) fn plan_change(
     }
 
     // Repairing a lost cursor makes dead letters of the pending events and starts a new lane, which must skip them.
-    let log_start = Seq::ZERO;
-    let dead_seqs = if is_new_lane { store.dead_positions(Some(destination), log_start, start_after)? } else { vec![] };
+    let dead_seqs = if is_new_lane { store.dead_positions(Some(destination), Seq::ZERO, start_after)? } else { vec![] };
     let dead_seqs: BTreeSet<Seq> = dead_seqs.into_iter().collect();
 
-    let scan_after = if is_new_lane { log_start } else { sources.nothing_offered_through() };
+    let scan_after = if is_new_lane { Seq::ZERO } else { sources.nothing_offered_through() };
     let scan_after = if config.start == StartPosition::Now { scan_after.max(start_after) } else { scan_after };
     // In a detached copy, the events up to here belong to the original outbox.
     let detachment_seq = detachment_seq(store, new_filter)?;
