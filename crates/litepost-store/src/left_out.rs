@@ -123,9 +123,8 @@ fn is_bit_set(hex_digits: &[u32], seq: Seq) -> bool {
 /// counts.
 pub fn record(store: &dyn StoredState, lease: &Lease, verdicts: &[WhereVerdict]) -> Result<(), StoreError> {
     let bitmap = LeftOutBitmap { store, state_name: &state_name(store, &lease.destination)? };
-    if let (changed_pages, _) = bitmap.plan_changes(verdicts)?
-        && changed_pages.is_empty()
-    {
+    let (changed_pages, _) = bitmap.plan_changes(verdicts)?;
+    if changed_pages.is_empty() {
         return Ok(());
     }
 

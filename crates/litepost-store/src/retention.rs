@@ -91,9 +91,8 @@ fn update_marks(
         Ok((marks, has_changed))
     };
 
-    if let (marks, has_changed) = compute_marks()?
-        && !has_changed
-    {
+    let (marks, has_changed) = compute_marks()?;
+    if !has_changed {
         return Ok(marks);
     }
 
