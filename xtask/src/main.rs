@@ -52,7 +52,9 @@ mod soak;
 mod summary;
 mod test;
 mod tidy;
+mod toolchain;
 mod unused;
+mod versions;
 mod wheel;
 
 use std::process::ExitCode;

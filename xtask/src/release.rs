@@ -13,7 +13,7 @@ use crate::shell::{command, run as sh, tee};
 use crate::summary::Summary;
 use crate::{
     applications, bench, book, cross, deb, dist, drivers, instructions, lint, npm, package, pythons, sbom, semver,
-    setup, wheel,
+    setup, versions, wheel,
 };
 
 /// Options of `cargo xtask release`.
@@ -41,6 +41,10 @@ enum Part {
     Drivers,
     /// The Python tests on each supported version that the machine has
     Pythons,
+    /// The PostgreSQL store and destination, on the oldest supported version and on the newest
+    PostgresVersions,
+    /// Type checks on the oldest supported Rust
+    RustVersions,
     /// The Debian, npm and Python packages, with a debug binary
     Packages,
     /// The tests in `extended` modules: AWS, MQTT's other modes, long seeds and load; and costly tests at their full size
@@ -85,6 +89,8 @@ fn steps(part: Part, summary: &mut Summary) {
         }
         Part::Drivers => drivers::test(summary),
         Part::Pythons => pythons::found(summary),
+        Part::PostgresVersions => versions::test_postgres(summary),
+        Part::RustVersions => versions::check_rust(summary),
         Part::Packages => {
             summary.tests("the Debian package", || Ok(deb::test()));
             summary.step("the npm package", npm::test);

@@ -174,6 +174,8 @@ impl Postgres {
         let socket = folder.display().to_string();
         let number = port.to_string();
         let mut arguments = vec!["-D", &data, "-p", &number, "-k", &socket, "-h", "127.0.0.1"];
+        // The default of every version after 13.
+        arguments.extend(["-c", "password_encryption=scram-sha-256"]);
         for setting in settings {
             arguments.extend(["-c", setting]);
         }
