@@ -34,7 +34,7 @@ pub fn pythons(args: &Args) -> Result<()> {
     for version in wanted {
         match interpreter(version, !args.found) {
             Some(python) => summary.tests(&format!("Python {version}"), || tests(version, &python)),
-            None if args.found => println!("Python {version}: not on this machine"),
+            None if args.found => summary.skip(&format!("Python {version}"), "not on this machine"),
             None => summary.step(&format!("Python {version}"), || {
                 Err(Finding(format!("Python {version} is not here, and uv could not download it: install it")).into())
             }),
@@ -43,12 +43,13 @@ pub fn pythons(args: &Args) -> Result<()> {
     summary.close()
 }
 
-/// As steps of `release`: those that are on the machine.
+/// As steps of `release`: those that are on the machine or in conda-forge.
 pub fn found(summary: &mut Summary) {
     for version in VERSIONS {
-        match interpreter(version, false) {
-            Some(python) => summary.tests(&format!("Python tests on {version}"), || tests(version, &python)),
-            None => println!("Python {version}: not on this machine; `cargo xtask pythons` downloads it"),
+        let name = format!("Python tests on {version}");
+        match local_or_conda(version) {
+            Some(python) => summary.tests(&name, || tests(version, &python)),
+            None => summary.skip(&name, "not on this machine; `cargo xtask pythons` downloads it"),
         }
     }
 }

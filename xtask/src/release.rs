@@ -3,9 +3,8 @@
 //! Invariant: every chosen part runs even if an earlier one failed, and one failed step fails the run.
 
 use std::path::PathBuf;
-use std::process::Stdio;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use clap::ValueEnum;
 
 use crate::runners::{Build, MANIFESTS};
@@ -39,7 +38,7 @@ enum Part {
     Adapters,
     /// Applications on rusqlite 0.32 and sqlx 0.8
     Drivers,
-    /// The Python tests on each supported version that the machine has
+    /// The Python tests on each supported version
     Pythons,
     /// The PostgreSQL store and destination, on the oldest supported version and on the newest
     PostgresVersions,
@@ -75,7 +74,7 @@ pub fn run(args: &Args) -> Result<()> {
 
 fn steps(part: Part, summary: &mut Summary) {
     match part {
-        Part::Licences => summary.step("licences, bans, sources", dependencies),
+        Part::Licences => check_dependencies(summary),
         Part::Semver => summary.step("semver", semver::run),
         Part::Docs => {
             summary.step("API documentation", api_documentation);
@@ -134,25 +133,40 @@ fn api_documentation() -> Result<()> {
     })
 }
 
-/// cargo-deny: licences, sources and known faults of every lock file.
-fn dependencies() -> Result<()> {
-    let deny = setup::deny()?;
-    let check = |options: &[&str], what: &[&str]| {
-        MANIFESTS.into_iter().try_for_each(|manifest| {
-            let scope = ["--manifest-path", manifest, "--all-features"];
-            sh(command(&deny, &scope).args(options).arg("check").args(what))
-        })
-    };
-    check(&[], &["bans", "licenses", "sources"])?;
-    let home =
-        std::env::var_os("CARGO_HOME").map(Into::into).or_else(|| std::env::home_dir().map(|home| home.join(".cargo")));
-    let databases: PathBuf = home.context("no home folder")?.join("advisory-dbs");
-    // Offline, an older copy of the advisories is better than none.
-    let fetched = command(&deny, &["fetch", "db"]).stderr(Stdio::null()).status()?.success();
-    let kept = || std::fs::read_dir(&databases).is_ok_and(|all| all.flatten().any(|entry| entry.path().is_dir()));
-    if fetched || kept() {
-        return check(&["--offline"], &["advisories"]);
+/// cargo-deny: licences, sources and advisories of every lock file.
+fn check_dependencies(summary: &mut Summary) {
+    const UNREACHABLE: &str = "the database of rustsec.org cannot be fetched";
+
+    summary.step("licences, bans, sources", || run_cargo_deny(&["check", "bans", "licenses", "sources"]));
+
+    let check_advisories = || run_cargo_deny(&["--offline", "check", "advisories"]);
+    if fetch_advisories().is_ok() {
+        summary.step("advisories", check_advisories);
+    } else if has_cached_advisories() {
+        summary.step("advisories, from an older copy", check_advisories);
+        summary.skip("current advisories", UNREACHABLE);
+    } else {
+        summary.skip("advisories", UNREACHABLE);
     }
-    println!("known faults of dependencies: not checked, the database of rustsec.org cannot be fetched");
-    Ok(())
+}
+
+fn run_cargo_deny(arguments: &[&str]) -> Result<()> {
+    let deny = setup::deny()?;
+    MANIFESTS
+        .into_iter()
+        .try_for_each(|manifest| sh(command(&deny, &["--manifest-path", manifest, "--all-features"]).args(arguments)))
+}
+
+fn fetch_advisories() -> Result<()> {
+    sh(&mut command(setup::deny()?, &["fetch", "db"]))
+}
+
+fn has_cached_advisories() -> bool {
+    let default_home = || std::env::home_dir().map(|home| home.join(".cargo"));
+    let Some(cargo_home) = std::env::var_os("CARGO_HOME").map(PathBuf::from).or_else(default_home) else {
+        return false;
+    };
+
+    let databases = std::fs::read_dir(cargo_home.join("advisory-dbs"));
+    databases.is_ok_and(|entries| entries.flatten().any(|entry| entry.path().is_dir()))
 }

@@ -104,13 +104,15 @@ struct Step {
 /// The steps done so far.
 pub struct Summary {
     steps: Vec<Step>,
+    /// The name of each check that did not run, and the reason.
+    skipped: Vec<(String, String)>,
     slowest: Slowest,
     watch: Watch,
 }
 
 impl Default for Summary {
     fn default() -> Self {
-        Self { steps: Vec::new(), slowest: Slowest::default(), watch: Watch::start() }
+        Self { steps: Vec::new(), skipped: Vec::new(), slowest: Slowest::default(), watch: Watch::start() }
     }
 }
 
@@ -123,6 +125,15 @@ impl Summary {
     /// Runs a step that runs tests. Running none is a failure.
     pub fn tests(&mut self, name: &str, work: impl FnOnce() -> Result<(bool, String)>) {
         self.record(name, || work().map(Some));
+    }
+
+    /// Records a check that cannot run on this machine. It fails the run only if no other step runs.
+    pub fn skip(&mut self, name: &str, reason: &str) {
+        self.skipped.push((name.to_owned(), reason.to_owned()));
+    }
+
+    fn describe_skipped(&self) -> Vec<String> {
+        self.skipped.iter().map(|(name, reason)| format!("SKIPPED {name}: {reason}")).collect()
     }
 
     /// Runs `steps`, and beside them another test command. Its output follows theirs.
@@ -188,6 +199,12 @@ impl Summary {
         }
         if let Some(sum) = self.steps.iter().filter_map(|step| step.tally).reduce(Tally::plus) {
             println!("\ntests: {} passed, {} failed, {} skipped", sum.passed, sum.failed, sum.skipped);
+        }
+        for line in self.describe_skipped() {
+            println!("{line}");
+        }
+        if self.steps.is_empty() && !self.skipped.is_empty() {
+            return Err(Finding("every check was skipped".to_owned()).into());
         }
         if failed.is_empty() {
             return Ok(());
@@ -268,6 +285,21 @@ mod tests {
             tally(8, 1, 0)
         );
         assert_eq!(Tally::of("12 passed the gate, said the log"), Tally::default());
+    }
+
+    #[test]
+    fn a_skipped_check_is_named_and_does_not_count_as_passed() {
+        let with_skipped_check = || {
+            let mut summary = Summary::default();
+            summary.skip("advisories", "no database");
+            summary
+        };
+        assert!(with_skipped_check().close().is_err());
+
+        let mut summary = with_skipped_check();
+        summary.step("licences", || Ok(()));
+        assert_eq!(summary.describe_skipped(), ["SKIPPED advisories: no database"]);
+        assert!(summary.close().is_ok());
     }
 
     #[test]
