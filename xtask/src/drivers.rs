@@ -4,10 +4,10 @@
 
 use std::process::Command;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 
 use crate::runners::adapters_target;
-use crate::shell::{cargo, root, tee};
+use crate::shell::{cargo, tee};
 use crate::summary::Summary;
 use crate::{blocks, quickstart};
 
@@ -25,13 +25,6 @@ pub fn run() -> Result<()> {
 
 /// Runs the adapter's tests in each application, then the application itself with a relay.
 pub fn test(summary: &mut Summary) {
-    summary.step("both sqlx adapters have the same source", || {
-        for file in ["src/enqueue.rs", "src/postgres.rs"] {
-            let source = |name: &str| std::fs::read(root().join("adapters").join(name).join(file));
-            ensure!(source("litepost-sqlx")? == source("litepost-sqlx08")?, "the two copies of {file} differ");
-        }
-        Ok(())
-    });
     for (manifest, program) in MANIFESTS.into_iter().zip(PROGRAMS) {
         summary.tests(program, || {
             // Cargo builds a package's binary along with its integration tests.

@@ -5,10 +5,10 @@
 
 use std::process::Command;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 
 use crate::runners::{ADAPTERS, Build};
-use crate::shell::{cargo, command, run as sh};
+use crate::shell::{cargo, command, root, run as sh};
 use crate::summary::Summary;
 use crate::{drivers, laws, locks, node, setup, tidy, unused};
 
@@ -29,6 +29,7 @@ pub fn without_clippy(summary: &mut Summary) {
     summary.step("house rules", tidy::run);
     summary.step("link laws", laws::check);
     summary.step("unused dependencies", unused::check);
+    summary.step("the sqlx adapters are equal", compare_sqlx_adapters);
     summary.step("ruff", ruff);
     summary.step("pyright", pyright);
     summary.step("biome", node::biome);
@@ -40,6 +41,16 @@ fn rustfmt() -> Result<()> {
         .into_iter()
         .chain(drivers::MANIFESTS)
         .try_for_each(|manifest| sh(&mut cargo(&["fmt", "--all", "--check", "--manifest-path", manifest])))
+}
+
+/// The adapters for sqlx 0.8 and 0.9 each have a copy of the same source.
+fn compare_sqlx_adapters() -> Result<()> {
+    for file in ["src/enqueue.rs", "src/postgres.rs"] {
+        let read_copy = |adapter: &str| std::fs::read(root().join("adapters").join(adapter).join(file));
+        ensure!(read_copy("litepost-sqlx")? == read_copy("litepost-sqlx08")?, "the two copies of {file} differ");
+    }
+
+    Ok(())
 }
 
 pub fn clippy() -> Result<()> {
