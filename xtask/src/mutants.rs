@@ -42,6 +42,8 @@ enum Package {
     LitepostCore,
     /// Leases, settlements, cursors and what an operator does to them
     Litepost,
+    /// The comparison of an outbox with a ledger after a restore
+    LitepostEngine,
     /// The ledgers of SQL destinations
     LitepostSinks,
 }
@@ -77,15 +79,26 @@ const PARTS: &[Part] = &[
     Part {
         package: Package::Litepost,
         name: "litepost",
-        tested_by: &["litepost"],
+        tested_by: &["litepost", "litepost-store"],
         files: &[
             "crates/litepost/src/lanes/*.rs",
-            "crates/litepost-store/src/operations/*.rs",
+            "crates/litepost-store/src/lease.rs",
+            "crates/litepost-store/src/operations/**/*.rs",
+            "crates/litepost-store/src/routing.rs",
+            "crates/litepost-store/src/routing/*.rs",
             "crates/litepost/src/admin/*.rs",
             "crates/litepost/src/incarnation.rs",
         ],
         tests: &["--lib", "--test", "it"],
         seconds: 240,
+    },
+    Part {
+        package: Package::LitepostEngine,
+        name: "litepost-engine",
+        tested_by: &["litepost-engine", "litepost-relay"],
+        files: &["crates/litepost-engine/src/recovery/*.rs"],
+        tests: &["--lib", "--test", "it", "--", "recovery::", "copies::", "ledgers::", "records::", "restored::"],
+        seconds: 300,
     },
     Part {
         package: Package::LitepostSinks,
@@ -94,6 +107,7 @@ const PARTS: &[Part] = &[
         files: &[
             "crates/litepost-sql/src/ledger/*.rs",
             "crates/litepost-sinks/src/sql/shared/engine.rs",
+            "crates/litepost-sinks/src/sql/shared/engine/*.rs",
             "crates/litepost-sinks/src/sql/shared/outbox_seq.rs",
             "crates/litepost-sinks/src/sql/sqlite/ledger.rs",
         ],
@@ -111,6 +125,7 @@ const PARTS: &[Part] = &[
             "deferred::",
             "failures::",
             "hrana::",
+            "in_turn::",
             "lanes::",
             "verify::",
         ],
