@@ -40,7 +40,10 @@ before(async () => {
   place = await shop(TOKEN);
   proxy = await startProxy();
   browser = await launch();
-  const context = await browser.newContext({ ignoreHTTPSErrors: true, httpCredentials: { username: "ada", password: TOKEN } });
+  const context = await browser.newContext({
+    ignoreHTTPSErrors: true,
+    httpCredentials: { username: "ada", password: TOKEN },
+  });
   page = await context.newPage();
   page.on("response", (response) => response.status() > 401 && errors.push(`${response.status()} ${response.url()}`));
   page.on("pageerror", (error) => errors.push(String(error)));
@@ -81,7 +84,10 @@ test("one group of dead letters is replayed and the other stays", async () => {
   assert.equal(await page.locator('tr[data-destination="shop.stock"] .state').innerText(), "needs attention");
   await page.getByRole("link", { name: "View dead letters" }).click();
   place.sql("stock.db", "DELETE FROM stock WHERE item = 'tea'");
-  await page.getByRole("row", { name: /UNIQUE/ }).getByRole("button", { name: "Replay group…" }).click();
+  await page
+    .getByRole("row", { name: /UNIQUE/ })
+    .getByRole("button", { name: "Replay group…" })
+    .click();
   await page.getByRole("heading", { name: "1 event" }).waitFor();
   await page.getByRole("button", { name: "Confirm" }).click();
   await page.getByText("Done.").waitFor();

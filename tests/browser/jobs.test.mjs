@@ -56,7 +56,8 @@ after(async () => {
 });
 
 test("a relay lists its running calls, and names the relay that has the others", async () => {
-  for (const key of ["acme", "globex", "acme"]) litepost("enqueue", "--topic", "jobs", "--key", key, "--type", "ExportOrders", "--payload", "{}");
+  for (const key of ["acme", "globex", "acme"])
+    litepost("enqueue", "--topic", "jobs", "--key", key, "--type", "ExportOrders", "--payload", "{}");
   await until("two exports run", () => calls.length === 2);
   relays.push(await startRelay(folder));
   const holder = `process ${relays[0].relay.pid} on ${hostname()}`;
@@ -74,12 +75,19 @@ test("a relay lists its running calls, and names the relay that has the others",
   assert.equal(await page.locator("td .state").innerText(), "running");
   await open("/destinations/0/shop.exports");
   const section = page.locator("#running");
-  assert.match(await section.innerText(), /2 calls.*wait for running calls.*1\s+ExportOrders\s+acme\s+1.*2\s+ExportOrders\s+globex/s);
-  if (process.env.LITEPOST_SCREENSHOTS) await page.screenshot({ path: join(process.env.LITEPOST_SCREENSHOTS, "dashboard-running.png") });
+  assert.match(
+    await section.innerText(),
+    /2 calls.*wait for running calls.*1\s+ExportOrders\s+acme\s+1.*2\s+ExportOrders\s+globex/s,
+  );
+  if (process.env.LITEPOST_SCREENSHOTS)
+    await page.screenshot({ path: join(process.env.LITEPOST_SCREENSHOTS, "dashboard-running.png") });
 
   for (const { response } of calls) response.end();
   await section.getByRole("link", { name: "3", exact: true }).waitFor();
-  await until("only the third export runs", async () => (await api("running")).running.map((call) => call.seq).join() === "3");
+  await until(
+    "only the third export runs",
+    async () => (await api("running")).running.map((call) => call.seq).join() === "3",
+  );
   const refused = await api("destinations/retry", { destination: "shop.exports", wait_ms: 0 });
   assert.match(JSON.stringify(refused), new RegExp(`held by ${holder},`));
 
@@ -89,7 +97,8 @@ test("a relay lists its running calls, and names the relay that has the others",
 });
 
 test("a recurring event shows its last run, and runs once more on request", async () => {
-  const report = (more) => `[app.shop.recurring.report]\ntopic = "jobs"\ntype = "Report"\npayload = { token = "s3cret" }\n${more}`;
+  const report = (more) =>
+    `[app.shop.recurring.report]\ntopic = "jobs"\ntype = "Report"\npayload = { token = "s3cret" }\n${more}`;
   const reload = (more) => {
     configure(report(more));
     litepost("reload");

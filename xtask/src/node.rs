@@ -75,7 +75,7 @@ fn from_conda() -> Result<PathBuf> {
         .context("some tests need Node.js 22.18 or later; install it, or install micromamba")
 }
 
-/// Formatting and lints of the files that `biome.json` lists.
+/// Formatting and lints of JavaScript, TypeScript and CSS, apart from the files that `biome.json` exempts.
 pub fn biome() -> Result<()> {
     tool("biome", &["ci", "--error-on-warnings"])
 }
