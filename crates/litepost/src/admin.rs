@@ -25,7 +25,7 @@ use crate::error::{ErrorContext as _, StoreError};
 use crate::schema;
 use crate::snapshot::SqliteSnapshot;
 
-const TAKING: &str = "acquiring a destination's lanes";
+const ACQUIRING_LANES: &str = "acquiring a destination's lanes";
 
 /// An operator's connection.
 #[derive(Debug)]
@@ -45,17 +45,23 @@ impl AdminConnection for SqliteAdmin {
         Ok(Box::new(SqliteSnapshot::begin(&self.0)?))
     }
 
-    fn begin(&self, doing: &'static str, commit: CommitOrder) -> Result<Box<dyn AdminTx + '_>, StoreError> {
-        // A rollback journal without full syncs could damage the file.
-        let sync_after = commit == CommitOrder::VisibleFirst && connection::journal_mode(&self.0)? == "wal";
-        self.0.pragma_update(None, "synchronous", if sync_after { "NORMAL" } else { "FULL" }).doing(doing)?;
-        let transaction = Transaction::new_unchecked(&self.0, TransactionBehavior::Immediate).doing(doing)?;
-        let transaction = WriteTransaction { transaction, doing, sync_after };
-        Ok(Box::new(SqliteTx { connection: &self.0, stored: SqliteState(&self.0), transaction }))
+    fn begin(&self, doing: &'static str, commit_order: CommitOrder) -> Result<Box<dyn AdminTx + '_>, StoreError> {
+        let Self(connection) = self;
+
+        // With `VisibleFirst`, the commit does not sync, and the WAL is synced after it. A rollback journal without
+        // full syncs could damage the file.
+        let syncs_after_commit =
+            commit_order == CommitOrder::VisibleFirst && connection::journal_mode(connection)? == "wal";
+        let synchronous = if syncs_after_commit { "NORMAL" } else { "FULL" };
+        connection.pragma_update(None, "synchronous", synchronous).doing(doing)?;
+
+        let transaction = Transaction::new_unchecked(connection, TransactionBehavior::Immediate).doing(doing)?;
+        let transaction = WriteTransaction { transaction, doing, syncs_after_commit };
+        Ok(Box::new(SqliteTx { connection, stored: SqliteState(connection), transaction }))
     }
 
     fn select_dead(&self, filter: &DeadFilter) -> Result<(SelectedDeadLetters, i64), StoreError> {
-        selection::select(&self.0, filter)
+        selection::select_dead_letters(&self.0, filter)
     }
 
     fn disputed_epoch(&self) -> Result<i64, StoreError> {
@@ -70,7 +76,7 @@ impl AdminConnection for SqliteAdmin {
 pub(crate) struct WriteTransaction<'a> {
     transaction: Transaction<'a>,
     doing: &'static str,
-    sync_after: bool,
+    syncs_after_commit: bool,
 }
 
 /// A snapshot that can write.
@@ -79,14 +85,15 @@ type SqliteTx<'a> = SqliteSnapshot<'a, WriteTransaction<'a>>;
 impl SqliteTx<'_> {
     /// Returns the number of rows changed.
     fn execute(&self, doing: &'static str, sql: &str, params: impl Params) -> Result<usize, StoreError> {
-        let changed = self.connection.prepare_cached(sql).and_then(|mut s| s.execute(params));
-        // The triggers of a moved outbox refuse some writes.
-        if let Err(rusqlite::Error::SqliteFailure(error, _)) = &changed
+        let result = self.connection.prepare_cached(sql).and_then(|mut statement| statement.execute(params));
+
+        // The triggers of an outbox that has moved to PostgreSQL refuse some writes. Report the move in that case.
+        if let Err(rusqlite::Error::SqliteFailure(error, _)) = &result
             && error.extended_code == rusqlite::ffi::SQLITE_CONSTRAINT_TRIGGER
         {
             crate::export::require_open(self.connection)?;
         }
-        changed.doing(doing)
+        result.doing(doing)
     }
 
     fn run(&self, doing: &'static str, sql: &str, params: impl Params) -> Result<(), StoreError> {
@@ -97,44 +104,48 @@ impl SqliteTx<'_> {
 impl AdminTx for SqliteTx<'_> {
     fn audit(
         &self,
-        who: &AuditAttribution,
+        attribution: &AuditAttribution,
         action: &str,
         destination: Option<&str>,
         detail: &Json,
     ) -> Result<(), StoreError> {
-        audit::write(self.connection, who, action, destination, detail)
+        audit::write_entry(self.connection, attribution, action, destination, detail)
     }
 
     fn commit(self: Box<Self>) -> Result<(), StoreError> {
-        let WriteTransaction { transaction, doing, sync_after } = self.transaction;
+        let WriteTransaction { transaction, doing, syncs_after_commit } = self.transaction;
         transaction.commit().doing(doing)?;
-        if sync_after { WalSyncer::default().sync(self.connection) } else { Ok(()) }
+        if syncs_after_commit { WalSyncer::default().sync(self.connection) } else { Ok(()) }
     }
 }
 
 impl LeaseAdmin for SqliteTx<'_> {
+    /// Asks the holders of a destination's lanes, or of all lanes, to hand them over. `nonce` identifies the requester.
     fn request_lanes(
         &self,
         destination: Option<&str>,
         nonce: &str,
         holder: &str,
-        patience_ms: i64,
+        timeout_ms: i64,
     ) -> Result<(), StoreError> {
         let sql = "INSERT OR IGNORE INTO main.litepost_wanted (destination, lane, nonce, holder, patience_ms) \
             SELECT destination, lane, ?2, ?3, ?4 FROM main.litepost_cursor WHERE ?1 IS NULL OR destination = ?1";
-        self.run(TAKING, sql, params![destination, nonce, holder, patience_ms])
+        self.run(ACQUIRING_LANES, sql, params![destination, nonce, holder, timeout_ms])
     }
 
     fn withdraw_requests(&self, destination: Option<&str>, nonce: &str) -> Result<(), StoreError> {
         let sql = "DELETE FROM main.litepost_wanted WHERE (?1 IS NULL OR destination = ?1) AND nonce = ?2";
-        self.run(TAKING, sql, params![destination, nonce])
+        self.run(ACQUIRING_LANES, sql, params![destination, nonce])
     }
 
+    /// Ends the leases of a destination, or of all, and raises each lane's fencing token and heartbeat.
     fn fence(&self, destination: Option<&str>) -> Result<(), StoreError> {
+        // After an upgrade, record when the earlier version's leases ended before changing them.
         crate::lanes::record_idle(self.connection)?;
+
         // A free lane keeps the note of the relay that watches its closed file.
         let sql = "UPDATE main.litepost_cursor SET owner = NULL, holder = iif(owner IS NULL, holder, NULL), token = token + 1, \
             beat = beat + 1 WHERE ?1 IS NULL OR destination = ?1";
-        self.run(TAKING, sql, [destination])
+        self.run(ACQUIRING_LANES, sql, [destination])
     }
 }

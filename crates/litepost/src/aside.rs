@@ -34,14 +34,14 @@ pub(crate) use event_columns;
 
 /// A table expression with the log's columns that holds every stored event, whether in the log or set aside.
 pub fn all_events(connection: &Connection) -> Result<&'static str, StoreError> {
-    const BOTH: &str = concat!(
+    const ASIDE_AND_LOG: &str = concat!(
         "(SELECT ",
         event_columns!(),
         ", only_for FROM main.litepost_aside UNION ALL SELECT ",
         event_columns!(),
         ", only_for FROM main.litepost_outbox NOT INDEXED)"
     );
-    Ok(if is_available(connection)? { BOTH } else { "main.litepost_outbox" })
+    Ok(if is_available(connection)? { ASIDE_AND_LOG } else { "main.litepost_outbox" })
 }
 
 /// Whether the file's format can set events aside. Not cached, because `migrate` may run at any time.
@@ -50,20 +50,21 @@ pub(crate) fn is_available(connection: &Connection) -> Result<bool, StoreError> 
 }
 
 /// Up to this position, an event that is neither in the log nor set aside was pruned, not lost.
-pub(crate) fn upto(connection: &Connection) -> Result<Seq, StoreError> {
+pub(crate) fn pruned_upto(connection: &Connection) -> Result<Seq, StoreError> {
     routing::aside_upto(&SqliteState(connection))
 }
 
-/// Declares everything before the oldest event of the log pruned, so that a blocked line may start there.
+/// Declares everything before the oldest event of the log pruned, so that a blocked group may start there.
 pub(crate) fn cover_pruned(tx: &Connection) -> Result<(), StoreError> {
     routing::cover_pruned(&SqliteState(tx))
 }
 
 /// Stores the event of a dead letter again if it was pruned. Does nothing on a format 1 file.
-pub(crate) fn restore(tx: &Connection, dead_id: i64) -> Result<(), StoreError> {
+pub(crate) fn restore_dead_letter_event(tx: &Connection, dead_id: i64) -> Result<(), StoreError> {
     if !is_available(tx)? {
         return Ok(());
     }
+
     let sql = concat!(
         "INSERT OR IGNORE INTO main.litepost_aside (",
         event_columns!(),
@@ -77,11 +78,11 @@ pub(crate) fn restore(tx: &Connection, dead_id: i64) -> Result<(), StoreError> {
 /// See [`routing::is_taking_over`].
 pub fn is_taking_over(
     connection: &Connection,
-    old: &str,
+    predecessor: &str,
     successor: &DestinationFilter,
     last: Seq,
 ) -> Result<bool, StoreError> {
-    routing::is_taking_over(&SqliteState(connection), old, successor, last)
+    routing::is_taking_over(&SqliteState(connection), predecessor, successor, last)
 }
 
 /// See [`routing::predecessors`].
@@ -96,14 +97,15 @@ pub fn predecessors(
 /// See [`routing::check_routing`].
 pub fn check_routing(
     connection: &Connection,
-    routing: &DestinationFilter,
-    configured: &[DestinationFilter],
+    filter: &DestinationFilter,
+    configured_filters: &[DestinationFilter],
 ) -> Result<(), StoreError> {
-    let wanted = routing::ConfiguredDestination::list(routing, crate::lanes::StartPosition::Earliest, configured);
-    routing::check_routing(&SqliteState(connection), &routing.destination, &wanted)
+    let destinations =
+        routing::ConfiguredDestination::list(filter, crate::lanes::StartPosition::Earliest, configured_filters);
+    routing::check_routing(&SqliteState(connection), &filter.destination, &destinations)
 }
 
-/// Decodes invalid UTF-8 the way the log reader does, so that line names match.
-fn text<'a>(row: &'a rusqlite::Row<'_>, at: usize) -> Option<std::borrow::Cow<'a, str>> {
-    row.get_ref_unwrap(at).as_bytes().ok().map(String::from_utf8_lossy)
+/// Decodes invalid UTF-8 the way the log reader does, so that the names of ordering groups match.
+fn lossy_text<'a>(row: &'a rusqlite::Row<'_>, column: usize) -> Option<std::borrow::Cow<'a, str>> {
+    row.get_ref_unwrap(column).as_bytes().ok().map(String::from_utf8_lossy)
 }

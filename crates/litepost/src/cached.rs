@@ -9,28 +9,28 @@ use crate::error::{ErrorContext as _, StoreError};
 pub(crate) trait CachedStatements: std::borrow::Borrow<Connection> {
     /// Returns the number of rows changed.
     fn run(&self, doing: &'static str, sql: &str, params: impl Params) -> Result<usize, StoreError> {
-        self.borrow().prepare_cached(sql).and_then(|mut s| s.execute(params)).doing(doing)
+        self.borrow().prepare_cached(sql).and_then(|mut statement| statement.execute(params)).doing(doing)
     }
 
     /// Whether the query has a row.
     fn exists(&self, doing: &'static str, sql: &str, params: impl Params) -> Result<bool, StoreError> {
-        self.borrow().prepare_cached(sql).and_then(|mut s| s.exists(params)).doing(doing)
+        self.borrow().prepare_cached(sql).and_then(|mut statement| statement.exists(params)).doing(doing)
     }
 
     /// The first column of the first row, which must exist.
     fn value<T: FromSql>(&self, doing: &'static str, sql: &str, params: impl Params) -> Result<T, StoreError> {
-        self.one(doing, sql, params, |row| row.get(0))
+        self.required_row(doing, sql, params, |row| row.get(0))
     }
 
     /// The first row, which must exist.
-    fn one<T>(
+    fn required_row<T>(
         &self,
         doing: &'static str,
         sql: &str,
         params: impl Params,
-        read: impl FnOnce(&Row<'_>) -> rusqlite::Result<T>,
+        decode_row: impl FnOnce(&Row<'_>) -> rusqlite::Result<T>,
     ) -> Result<T, StoreError> {
-        self.borrow().prepare_cached(sql).and_then(|mut s| s.query_row(params, read)).doing(doing)
+        self.borrow().prepare_cached(sql).and_then(|mut statement| statement.query_row(params, decode_row)).doing(doing)
     }
 
     /// The first row, if there is one.
@@ -39,9 +39,12 @@ pub(crate) trait CachedStatements: std::borrow::Borrow<Connection> {
         doing: &'static str,
         sql: &str,
         params: impl Params,
-        read: impl FnOnce(&Row<'_>) -> rusqlite::Result<T>,
+        decode_row: impl FnOnce(&Row<'_>) -> rusqlite::Result<T>,
     ) -> Result<Option<T>, StoreError> {
-        self.borrow().prepare_cached(sql).and_then(|mut s| s.query_row(params, read).optional()).doing(doing)
+        self.borrow()
+            .prepare_cached(sql)
+            .and_then(|mut statement| statement.query_row(params, decode_row).optional())
+            .doing(doing)
     }
 
     /// All rows.
@@ -50,9 +53,12 @@ pub(crate) trait CachedStatements: std::borrow::Borrow<Connection> {
         doing: &'static str,
         sql: &str,
         params: impl Params,
-        read: impl FnMut(&Row<'_>) -> rusqlite::Result<T>,
+        decode_row: impl FnMut(&Row<'_>) -> rusqlite::Result<T>,
     ) -> Result<Vec<T>, StoreError> {
-        self.borrow().prepare_cached(sql).and_then(|mut s| s.query_map(params, read)?.collect()).doing(doing)
+        self.borrow()
+            .prepare_cached(sql)
+            .and_then(|mut statement| statement.query_map(params, decode_row)?.collect())
+            .doing(doing)
     }
 }
 

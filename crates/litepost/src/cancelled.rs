@@ -18,13 +18,13 @@ pub(crate) fn is_available(connection: &Connection) -> Result<bool, StoreError> 
 }
 
 /// A condition that the position in `column` is not that of a cancelled event.
-pub(crate) fn excluding(connection: &Connection, column: &str) -> Result<String, StoreError> {
+pub(crate) fn not_cancelled_sql(connection: &Connection, column: &str) -> Result<String, StoreError> {
     let condition = || format!("{column} NOT IN (SELECT seq FROM main.litepost_relay_cancelled)");
     Ok(if is_available(connection)? { condition() } else { "1".to_owned() })
 }
 
-/// See [`litepost_store::LogRead::cancelled_after`].
-pub(crate) fn after(connection: &Connection, after: Seq, limit: u16) -> Result<Vec<Seq>, StoreError> {
+/// The positions of the first `limit` cancelled events after `after`; see [`litepost_store::LogRead::cancelled_after`].
+pub(crate) fn positions_after(connection: &Connection, after: Seq, limit: u16) -> Result<Vec<Seq>, StoreError> {
     if !is_available(connection)? {
         return Ok(Vec::new());
     }
@@ -32,25 +32,33 @@ pub(crate) fn after(connection: &Connection, after: Seq, limit: u16) -> Result<V
     connection.rows(DOING, sql, params![after.0, limit], |row| row.get(0).map(Seq))
 }
 
-/// See [`litepost_store::LaneWrite::claim_scheduled`].
-pub(crate) fn claim(connection: &Connection, destination: &str, seqs: &[Seq]) -> Result<Vec<Seq>, StoreError> {
+/// Claims scheduled events for delivery, so that they can no longer be cancelled, and returns those that are cancelled
+/// already. An event that the destination skips is not claimed. See [`litepost_store::LaneWrite::claim_scheduled`].
+pub(crate) fn claim_scheduled(
+    connection: &Connection,
+    destination: &str,
+    seqs: &[Seq],
+) -> Result<Vec<Seq>, StoreError> {
     if !is_available(connection)? {
         return Ok(Vec::new());
     }
+
     let tx = crate::write_lock::begin(connection).doing(DOING)?;
-    let find = "SELECT 1 FROM main.litepost_relay_cancelled WHERE seq = ?1";
-    let insert = "INSERT OR IGNORE INTO main.litepost_relay_claimed (seq) SELECT ?1 \
+    let is_cancelled_sql = "SELECT 1 FROM main.litepost_relay_cancelled WHERE seq = ?1";
+    let claim_sql = "INSERT OR IGNORE INTO main.litepost_relay_claimed (seq) SELECT ?1 \
         WHERE NOT EXISTS (SELECT 1 FROM main.litepost_skip WHERE destination = ?2 AND seq = ?1)";
-    let mut cancelled = Vec::new();
+
+    let mut cancelled_seqs = Vec::new();
     for &seq in seqs {
-        if tx.exists(DOING, find, [seq.0])? {
-            cancelled.push(seq);
+        if tx.exists(DOING, is_cancelled_sql, [seq.0])? {
+            cancelled_seqs.push(seq);
         } else {
-            tx.run(DOING, insert, params![seq.0, destination])?;
+            tx.run(DOING, claim_sql, params![seq.0, destination])?;
         }
     }
+
     tx.commit().doing(DOING)?;
-    Ok(cancelled)
+    Ok(cancelled_seqs)
 }
 
 /// Claims the event of a dead letter that is replayed, and its replay. It may have been skipped before it was due.
@@ -58,6 +66,7 @@ pub(crate) fn claim_replayed(tx: &Connection, dead_id: i64) -> Result<(), StoreE
     if !is_available(tx)? {
         return Ok(());
     }
+
     let sql = "INSERT OR IGNORE INTO main.litepost_relay_claimed (seq) SELECT seq FROM main.litepost_dead d \
         WHERE dead_id = ?1 AND deliver_after > 0 AND (seq >= (SELECT min(seq) FROM main.litepost_outbox) \
           OR EXISTS (SELECT 1 FROM main.litepost_aside a WHERE a.seq = d.seq)) \
@@ -67,23 +76,26 @@ pub(crate) fn claim_replayed(tx: &Connection, dead_id: i64) -> Result<(), StoreE
 }
 
 /// Deletes the records of those events of `first..=last` that are no longer stored. The range must be pruned from the log.
-pub(crate) fn forget(tx: &Connection, first: i64, last: i64) -> Result<(), StoreError> {
+pub(crate) fn delete_records(tx: &Connection, first: i64, last: i64) -> Result<(), StoreError> {
     if !is_available(tx)? {
         return Ok(());
     }
-    let delete = |table: &str| {
+
+    let delete_from = |table: &str| {
         let sql = format!(
             "DELETE FROM main.{table} AS r WHERE seq BETWEEN ?1 AND ?2 \
              AND NOT EXISTS (SELECT 1 FROM main.litepost_aside a WHERE a.seq = r.seq)"
         );
         tx.run(DOING, &sql, [first, last])
     };
-    delete("litepost_relay_claimed")?;
-    let cancellations = delete("litepost_relay_cancelled")?;
-    if cancellations > 0 {
+    delete_from("litepost_relay_claimed")?;
+    let deleted_cancellations = delete_from("litepost_relay_cancelled")?;
+
+    // The total of cancellations includes those whose records are gone.
+    if deleted_cancellations > 0 {
         let sql = "INSERT INTO main.litepost_meta (name, value) VALUES ('cancelled_pruned', ?1) \
             ON CONFLICT (name) DO UPDATE SET value = value + excluded.value";
-        tx.execute(sql, [cancellations.to_string()]).doing(DOING)?;
+        tx.execute(sql, [deleted_cancellations.to_string()]).doing(DOING)?;
     }
     Ok(())
 }

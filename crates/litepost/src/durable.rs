@@ -42,9 +42,9 @@ impl WalSyncer {
     /// kept and its truncation, or the end of its header, is the commit.
     pub(crate) fn sync(&mut self, connection: &Connection) -> Result<(), StoreError> {
         // The WAL is open only after a first read; and a file can change its mode under an idle connection.
-        let wal =
-            connection.one(DOING, "PRAGMA main.journal_mode", [], |row| Ok(row.get_ref(0)?.as_str()? == "wal"))?;
-        connection.one(DOING, "SELECT 1 FROM main.sqlite_schema LIMIT 1", [], |_| Ok(()))?;
+        let wal = connection
+            .required_row(DOING, "PRAGMA main.journal_mode", [], |row| Ok(row.get_ref(0)?.as_str()? == "wal"))?;
+        connection.required_row(DOING, "SELECT 1 FROM main.sqlite_schema LIMIT 1", [], |_| Ok(()))?;
         let handle = if wal { ffi::SQLITE_FCNTL_JOURNAL_POINTER } else { ffi::SQLITE_FCNTL_FILE_POINTER };
         sync_handle(connection, handle)?;
         if !wal {

@@ -21,7 +21,8 @@ pub use self::OutboxExport as Export;
 const DOING: &str = "moving the outbox";
 
 /// Internal events pass, so that replication's triggers never fail a write. The pauses stop a relay that is still running.
-const CLOSE: &str = "CREATE TRIGGER IF NOT EXISTS main.litepost_moved_events BEFORE INSERT ON litepost_outbox
+const CREATE_CLOSING_TRIGGERS: &str =
+    "CREATE TRIGGER IF NOT EXISTS main.litepost_moved_events BEFORE INSERT ON litepost_outbox
     WHEN NEW.topic NOT GLOB '$litepost.*'
     BEGIN SELECT RAISE(ABORT, 'litepost: this outbox has moved to PostgreSQL; write events there'); END;
     CREATE TRIGGER IF NOT EXISTS main.litepost_moved_pauses BEFORE DELETE ON litepost_pause
@@ -55,7 +56,8 @@ pub fn has_events(connection: &Connection) -> Result<bool, StoreError> {
 /// The position of the application's newest event in the log.
 pub fn newest_event(connection: &Connection) -> Result<Option<Seq>, StoreError> {
     let sql = "SELECT (SELECT seq FROM main.litepost_outbox WHERE instr(topic, ?1) <> 1 ORDER BY seq DESC LIMIT 1)";
-    Ok(connection.query_row(sql, [INTERNAL_TOPIC_PREFIX], |row| row.get::<_, Option<i64>>(0)).doing(DOING)?.map(Seq))
+    let seq: Option<i64> = connection.query_row(sql, [INTERNAL_TOPIC_PREFIX], |row| row.get(0)).doing(DOING)?;
+    Ok(seq.map(Seq))
 }
 
 /// An outbox under its write lock. Dropping it leaves the file unchanged.
@@ -68,7 +70,9 @@ impl<'a> OutboxExport<'a> {
         connection.pragma_update(None, "synchronous", "FULL").doing(DOING)?;
         let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).doing(DOING)?;
         crate::schema::require_known(&tx)?;
-        if crate::sqloutbox::newest_waiting(&tx)? > 0 {
+
+        let has_unimported_rows = crate::sqloutbox::newest_waiting(&tx)? > 0;
+        if has_unimported_rows {
             return Err(StoreError::Refused {
                 message: "sqloutbox's queue has rows that are not imported".into(),
                 way_out: "run `litepost run --until-idle` first",
@@ -85,26 +89,28 @@ impl<'a> OutboxExport<'a> {
 
     /// Closes the file, durably.
     pub fn close(self) -> Result<(), StoreError> {
-        crate::schema::change_own(&self.0, CLOSE).doing(DOING)?;
+        crate::schema::change_own(&self.0, CREATE_CLOSING_TRIGGERS).doing(DOING)?;
         self.0.commit().doing(DOING)
     }
 }
 
-/// Visits the rows of [`TABLES`], table by table, and the log in order. The state of the destinations in `without` is left out.
+/// Visits the rows of [`TABLES`], table by table, and the log in order. Omits the state of `excluded_destinations`.
 pub fn each_row(
     connection: &Connection,
-    without: &[String],
+    excluded_destinations: &[String],
     visit: &mut dyn FnMut(&'static str, TransferredRow) -> Result<(), StoreError>,
 ) -> Result<(), StoreError> {
     let has_cancellations = crate::cancelled::is_available(connection)?;
     for table in TABLES.into_iter().filter(|table| has_cancellations || *table != "relay_cancelled") {
-        let mut statement = connection.prepare(&select(table)).doing(DOING)?;
-        let name = |at| statement.column_name(at).map(str::to_owned);
-        let names: Vec<String> = (0..statement.column_count()).map(name).collect::<Result<_, _>>().doing(DOING)?;
+        let mut statement = connection.prepare(&export_query(table)).doing(DOING)?;
+        let column_name = |index| statement.column_name(index).map(str::to_owned);
+        let column_names: Vec<String> =
+            (0..statement.column_count()).map(column_name).collect::<Result<_, _>>().doing(DOING)?;
+
         let mut rows = statement.query([]).doing(DOING)?;
         while let Some(row) = rows.next().doing(DOING)? {
-            let row = read(&names, row).doing(DOING)?;
-            if !without.iter().any(|destination| belongs_to(&row, destination)) {
+            let row = decode_row(&column_names, row).doing(DOING)?;
+            if !excluded_destinations.iter().any(|destination| belongs_to(&row, destination)) {
                 visit(table, row)?;
             }
         }
@@ -112,7 +118,8 @@ pub fn each_row(
     Ok(())
 }
 
-fn select(table: &str) -> String {
+/// The query for the rows of `litepost_{table}` that move to the other store.
+fn export_query(table: &str) -> String {
     match table {
         // `key` and `deliver_after` as relays read them; the later of two columns with one name wins.
         "outbox" | "aside" => format!(
@@ -122,43 +129,57 @@ fn select(table: &str) -> String {
             deliver_after!()
         ),
         "meta" => {
-            let wanted = meta::FAMILIES.iter().filter(|family| family.on_move == meta::MetaMovePolicy::Stays);
-            let wanted: Vec<_> = wanted.map(|family| format!("name NOT GLOB '{}'", family.pattern())).collect();
-            format!("SELECT * FROM main.litepost_meta WHERE {}", wanted.join(" AND "))
+            let staying_families = meta::FAMILIES.iter().filter(|family| family.on_move == meta::MetaMovePolicy::Stays);
+            let exclusions: Vec<_> =
+                staying_families.map(|family| format!("name NOT GLOB '{}'", family.pattern())).collect();
+            format!("SELECT * FROM main.litepost_meta WHERE {}", exclusions.join(" AND "))
         }
         _ => format!("SELECT * FROM main.litepost_{table}"),
     }
 }
 
-fn read(names: &[String], row: &Row<'_>) -> rusqlite::Result<TransferredRow> {
-    let (mut values, mut is_normalized) = (TransferredRow::new(), false);
-    for (at, name) in names.iter().enumerate() {
-        let stored = row.get_ref(at)?;
+/// Converts a row to values by column name, and adds two flags: `is_binary` for a BLOB payload, and `is_normalized` if
+/// a value is exported in another form than it is stored.
+fn decode_row(column_names: &[String], row: &Row<'_>) -> rusqlite::Result<TransferredRow> {
+    let mut values = TransferredRow::new();
+    let mut is_normalized = false;
+
+    for (index, name) in column_names.iter().enumerate() {
+        let stored_value = row.get_ref(index)?;
         // Only this store renders captured row changes.
-        let change = stored.as_blob().ok().and_then(change::render);
-        is_normalized |= change.is_some() || (name == "is_normalized" && stored == ValueRef::Integer(1));
+        let change_json = stored_value.as_blob().ok().and_then(change::render);
+        is_normalized |= change_json.is_some() || (name == "is_normalized" && stored_value == ValueRef::Integer(1));
         if name == "payload" {
-            let is_binary = change.is_none() && matches!(stored, ValueRef::Blob(_));
+            let is_binary = change_json.is_none() && matches!(stored_value, ValueRef::Blob(_));
             values.insert("is_binary".into(), StoredValue::Integer(is_binary.into()));
         }
-        let value = match (change, stored) {
+
+        let value = match (change_json, stored_value) {
             (Some(json), _) => StoredValue::Text(json),
-            (None, ValueRef::Text(bytes)) => StoredValue::from_text(bytes.to_vec(), false),
-            (None, _) => from_sqlite(row.get(at)?),
+            (None, ValueRef::Text(bytes)) => {
+                let is_truncated = false;
+                StoredValue::from_text(bytes.to_vec(), is_truncated)
+            }
+            (None, _) => from_sqlite(row.get(index)?),
         };
         values.insert(name.clone(), value);
     }
+
     values.insert("is_normalized".into(), StoredValue::Integer(is_normalized.into()));
     Ok(values)
 }
 
 /// Whether the row is delivery state of the destination. The audit trail stays complete.
 fn belongs_to(row: &TransferredRow, destination: &str) -> bool {
-    let text = |column: &str| match row.get(column) {
+    let text_column = |column: &str| match row.get(column) {
         Some(StoredValue::Text(text)) => Some(text.as_str()),
         _ => None,
     };
-    let route =
-        text("name").and_then(|name| meta::lane_of_routes(name.strip_prefix(meta::ROUTES)?)).map(|route| route.0);
-    !row.contains_key("audit_id") && text("destination").or(route) == Some(destination)
+
+    // A setting that holds a lane's routes has the destination in its name.
+    let routes_destination = text_column("name")
+        .and_then(|name| meta::lane_of_routes(name.strip_prefix(meta::ROUTES)?))
+        .map(|(destination, _lane)| destination);
+    let is_audit_entry = row.contains_key("audit_id");
+    !is_audit_entry && text_column("destination").or(routes_destination) == Some(destination)
 }

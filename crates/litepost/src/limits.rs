@@ -8,7 +8,7 @@ mod pending;
 use litepost_store::meta;
 use rusqlite::Connection;
 
-pub(crate) use self::full::reached;
+pub(crate) use self::full::reached_limit;
 pub(crate) use self::pending::free_bytes;
 #[doc(hidden)]
 pub use self::pending::{refuses_next_event, room_below_half};
@@ -43,30 +43,32 @@ pub fn set(connection: &mut Connection, limit: ByteLimit, bytes: Option<i64>) ->
     if bytes.is_some_and(|bytes| bytes < BYTES_MIN) {
         return Err(StoreError::BadSetting { setting: "a size limit", rule: "at least 1024 bytes" });
     }
-    let name = match limit {
+
+    let setting_name = match limit {
         ByteLimit::Payload => meta::MAX_PAYLOAD_BYTES,
         ByteLimit::Headers => meta::MAX_HEADER_BYTES,
-        ByteLimit::Pending => return pending::set(connection, bytes),
+        ByteLimit::Pending => return pending::set_limit(connection, bytes),
     };
+
     let bytes = bytes.unwrap_or(i64::MAX);
-    if stored(connection, name)? != Some(bytes) {
+    if read_stored_limit(connection, setting_name)? != Some(bytes) {
         let sql = "INSERT OR REPLACE INTO main.litepost_meta (value, name) VALUES (?1, ?2)";
-        connection.execute(sql, (bytes.to_string(), name)).doing(DOING)?;
+        connection.execute(sql, (bytes.to_string(), setting_name)).doing(DOING)?;
     }
     Ok(())
 }
 
 /// The size of the largest payload that the file accepts.
 pub fn max_payload_bytes(connection: &Connection) -> Result<i64, StoreError> {
-    Ok(stored(connection, meta::MAX_PAYLOAD_BYTES)?.unwrap_or(DEFAULT_MAX_PAYLOAD_BYTES))
+    Ok(read_stored_limit(connection, meta::MAX_PAYLOAD_BYTES)?.unwrap_or(DEFAULT_MAX_PAYLOAD_BYTES))
 }
 
 /// The size of the largest headers that the file accepts.
 pub fn max_header_bytes(connection: &Connection) -> Result<i64, StoreError> {
-    Ok(stored(connection, meta::MAX_HEADER_BYTES)?.unwrap_or(DEFAULT_MAX_HEADER_BYTES))
+    Ok(read_stored_limit(connection, meta::MAX_HEADER_BYTES)?.unwrap_or(DEFAULT_MAX_HEADER_BYTES))
 }
 
-fn stored(connection: &Connection, name: &str) -> Result<Option<i64>, StoreError> {
+fn read_stored_limit(connection: &Connection, setting_name: &str) -> Result<Option<i64>, StoreError> {
     let sql = "SELECT CAST(value AS INTEGER) AS bytes FROM main.litepost_meta WHERE name = ?1";
-    connection.row("reading a size limit", sql, [name], |row| row.get(0))
+    connection.row("reading a size limit", sql, [setting_name], |row| row.get(0))
 }

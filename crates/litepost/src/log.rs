@@ -165,7 +165,7 @@ impl LogReader {
             return Ok(chunk);
         };
         let snapshot = self.connection.unchecked_transaction().doing(DOING)?;
-        let upto = aside::upto(&snapshot)?;
+        let upto = aside::pruned_upto(&snapshot)?;
         if upto <= after {
             return Ok(chunk);
         }

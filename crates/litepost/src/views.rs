@@ -45,7 +45,7 @@ pub fn create(connection: &mut Connection) -> Result<(), StoreError> {
         ", 0), 0) AS deliver_after"
     );
     // A cancelled event has none of the pattern's states.
-    let is_listed = crate::cancelled::excluding(&tx, "seq")?.replace("main.", "");
+    let is_listed = crate::cancelled::not_cancelled_sql(&tx, "seq")?.replace("main.", "");
     let source = format!("FROM ({read} FROM {events} WHERE {is_listed}) o");
     tx.execute_batch(&DDL.replace("FROM litepost_outbox o", &source)).doing(DOING)?;
     tx.commit().doing(DOING)

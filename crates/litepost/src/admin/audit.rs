@@ -10,14 +10,15 @@ use crate::cached::CachedStatements as _;
 use crate::clock;
 use crate::error::StoreError;
 
-pub(crate) fn write(
+pub(crate) fn write_entry(
     tx: &Connection,
-    who: &AuditAttribution,
+    attribution: &AuditAttribution,
     action: &str,
     destination: Option<&str>,
     detail: &Json,
 ) -> Result<(), StoreError> {
     let sql = "INSERT INTO main.litepost_audit (at, actor, action, destination, reason, detail) VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
-    let values = params![clock::wall().0, who.actor, action, destination, who.reason, detail.to_string()];
+    let now = clock::wall();
+    let values = params![now.0, attribution.actor, action, destination, attribution.reason, detail.to_string()];
     tx.run("writing the audit trail", sql, values).map(drop)
 }

@@ -19,26 +19,34 @@ const DOING: &str = "updating a destination's lanes";
 
 impl SqliteTx<'_> {
     /// Runs an UPDATE or DELETE on the selected keys. `now` is the value of its parameter, if it has one.
-    fn change_keys(&self, change: &str, now: Option<Millis>, filter: &KeyFilter<'_>) -> Result<(), StoreError> {
-        let (conditions, values) = key_conditions(filter);
-        let values = now.map(|now| now.0.into()).into_iter().chain(values);
-        self.run("updating blocked keys", &format!("{change} WHERE {conditions}"), params_from_iter(values))
+    fn change_blocked_keys(
+        &self,
+        statement: &str,
+        now: Option<Millis>,
+        filter: &KeyFilter<'_>,
+    ) -> Result<(), StoreError> {
+        let (conditions, condition_values) = key_conditions(filter);
+        let now_value = now.map(|now| now.0.into());
+        let values = now_value.into_iter().chain(condition_values);
+        self.run("updating blocked keys", &format!("{statement} WHERE {conditions}"), params_from_iter(values))
     }
 }
 
 impl CursorAdmin for SqliteTx<'_> {
+    /// Updates a lane's position, counters and health. Fails if the lane does not exist.
     fn save_cursor(&self, cursor: &Cursor) -> Result<(), StoreError> {
         let sql = "UPDATE main.litepost_cursor SET generation = ?3, start_after = ?4, acked = ?5, \
             acked_above = coalesce(?6, acked_above), reached = ?7, delivered = ?8, dead = ?9, expired = ?10, skipped = ?11, \
             unrouted = ?12, adjusted = ?13, purged = ?14, updated_at = ?15, state = ?16, state_error = ?17 \
             WHERE destination = ?1 AND lane = ?2";
+        let max_ranges = usize::MAX;
         let values = params![
             cursor.destination,
             cursor.lane,
             cursor.generation,
             cursor.start_after.0,
             cursor.acked.0,
-            cursor.acked_above.as_ref().map(|above| above.to_text(usize::MAX)),
+            cursor.acked_above.as_ref().map(|settled_ranges| settled_ranges.to_text(max_ranges)),
             cursor.reached.0,
             cursor.counters.delivered,
             cursor.counters.dead,
@@ -51,7 +59,9 @@ impl CursorAdmin for SqliteTx<'_> {
             cursor.state,
             cursor.state_error,
         ];
-        match self.execute(DOING, sql, values)? {
+
+        let updated_rows = self.execute(DOING, sql, values)?;
+        match updated_rows {
             0 => Err(StoreError::UnknownLane { destination: cursor.destination.clone(), lane: cursor.lane }),
             _ => Ok(()),
         }
@@ -60,15 +70,18 @@ impl CursorAdmin for SqliteTx<'_> {
     fn replace_lanes(
         &self,
         destination: &str,
-        split: &LaneAssignment,
+        assignment: &LaneAssignment,
         cursors: &[Cursor],
-        settled: &routing::SettledByLanes,
+        settled_by_lane: &routing::SettledByLanes,
     ) -> Result<(), StoreError> {
-        routing::with_new_lanes(&self.stored, destination, settled, || {
+        // `with_new_lanes` runs the closure, and gives the new lanes the filter of the old ones.
+        routing::with_new_lanes(&self.stored, destination, settled_by_lane, || {
             self.run(DOING, "DELETE FROM main.litepost_cursor WHERE destination = ?1", [destination])?;
+
             let sql = "INSERT INTO main.litepost_cursor (destination, lane, lanes, token, ledger, ordering, priority, \
             start_after, acked, updated_at) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, 0, 0, 0)";
-            let (ordering, priority) = (split.ordering.as_str(), split.priority.to_text());
+            let ordering = assignment.ordering.as_str();
+            let priority = assignment.priority.to_text();
             for cursor in cursors {
                 self.run(
                     DOING,
@@ -81,57 +94,78 @@ impl CursorAdmin for SqliteTx<'_> {
         })
     }
 
+    /// Inserts or replaces a blocked ordering group.
     fn save_key(&self, destination: &str, key: &BlockedGroupInLane) -> Result<(), StoreError> {
-        lanes::block(self.connection, destination, key.lane, &key.line, &key.row)
+        let BlockedGroupInLane { lane, line: group, row } = key;
+        lanes::block(self.connection, destination, *lane, group, row)
     }
 
     fn delete_keys(&self, filter: &KeyFilter<'_>) -> Result<(), StoreError> {
-        self.change_keys("DELETE FROM main.litepost_blocked", None, filter)
+        self.change_blocked_keys("DELETE FROM main.litepost_blocked", None, filter)
     }
 
     fn release_keys(&self, filter: &KeyFilter<'_>, now: Millis) -> Result<(), StoreError> {
         let sql = "UPDATE main.litepost_blocked SET state = 'releasing', next_attempt = ?, error_code = nullif(error_code, 'paused')";
-        self.change_keys(sql, Some(now), filter)
+        self.change_blocked_keys(sql, Some(now), filter)
     }
 
     fn expedite_keys(&self, filter: &KeyFilter<'_>, now: Millis) -> Result<(), StoreError> {
-        self.change_keys("UPDATE main.litepost_blocked SET next_attempt = min(next_attempt, ?)", Some(now), filter)
+        self.change_blocked_keys(
+            "UPDATE main.litepost_blocked SET next_attempt = min(next_attempt, ?)",
+            Some(now),
+            filter,
+        )
     }
 
+    /// Inserts a former lane assignment that ends now. For a stored one, updates only `counts` (whether what was
+    /// applied under it still counts as applied) and `reached` (how far each of its lanes came).
     fn save_split(&self, destination: &str, former: &FormerAssignment) -> Result<(), StoreError> {
         let sql = "INSERT INTO main.litepost_split (destination, generation, lanes, ordering, priority, counts, reached, \
             ended_at, newest) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9) \
             ON CONFLICT (destination, generation) DO UPDATE SET counts = ?6, reached = ?7";
+        let assignment = &former.split;
+        let reached_by_lane = former.reached.iter().map(Seq::to_string).collect::<Vec<_>>().join(",");
+        let ended_at = clock::wall();
+        let log_head = newest(self.connection)?;
+
         let values = params![
             destination,
             former.generation,
-            former.split.lanes,
-            former.split.ordering.as_str(),
-            former.split.priority.to_text(),
+            assignment.lanes,
+            assignment.ordering.as_str(),
+            assignment.priority.to_text(),
             former.counts,
-            former.reached.iter().map(Seq::to_string).collect::<Vec<_>>().join(","),
-            clock::wall().0,
-            newest(self.connection)?.0,
+            reached_by_lane,
+            ended_at.0,
+            log_head.0,
         ];
         self.run(DOING, sql, values)
     }
 
+    /// Keeps a later destination with this name from inheriting the routes, or from taking the former lane
+    /// assignments (`litepost_split`) for a rewind.
     fn disown(&self, destination: &str) -> Result<(), StoreError> {
         routing::disown(&self.stored, destination)?;
         self.run(DOING, "UPDATE main.litepost_split SET newest = 0 WHERE destination = ?1", [destination])
     }
 
-    fn delete_splits(&self, destination: &str, before: Millis, settled: Seq) -> Result<(), StoreError> {
+    /// Deletes the former lane assignments that ended before `ended_before`, when the log had no event after
+    /// `settled_upto`.
+    fn delete_splits(&self, destination: &str, ended_before: Millis, settled_upto: Seq) -> Result<(), StoreError> {
         let sql = "DELETE FROM main.litepost_split WHERE destination = ?1 AND ended_at < ?2 AND newest <= ?3";
-        self.run(DOING, sql, params![destination, before.0, settled.0])
+        self.run(DOING, sql, params![destination, ended_before.0, settled_upto.0])
     }
 
-    fn add_rewound(&self, destination: &str, topic: &[u8], events: i64) -> Result<(), StoreError> {
+    /// Adds to the number of events of `topic` that the destination reads again after a rewind.
+    fn add_rewound(&self, destination: &str, topic: &[u8], event_count: i64) -> Result<(), StoreError> {
         let sql = "INSERT INTO main.litepost_tally (destination, topic, again) VALUES (?1, ?2, ?3) \
             ON CONFLICT (destination, topic) DO UPDATE SET again = again + excluded.again";
-        self.run(DOING, sql, params![destination, ToSqlOutput::Borrowed(ValueRef::Text(topic)), events])
+        // A producer may have written invalid UTF-8, so the bytes are bound as text without a check.
+        let topic_text = ToSqlOutput::Borrowed(ValueRef::Text(topic));
+        self.run(DOING, sql, params![destination, topic_text, event_count])
     }
 
+    /// Makes the per-topic counters agree with the cursors, after an operator has moved those.
     fn rebase_tallies(&self, destination: &str) -> Result<(), StoreError> {
         tally::set_anew(self.connection, destination)
     }

@@ -11,7 +11,7 @@ use super::SqliteTx;
 use crate::aside::{SqliteState, all_events};
 use crate::error::StoreError;
 
-const MARKING: &str = "skipping events";
+const SKIPPING_EVENTS: &str = "skipping events";
 
 impl DecisionAdmin for SqliteTx<'_> {
     fn save_pause(&self, pause: &PauseRecord) -> Result<(), StoreError> {
@@ -33,12 +33,14 @@ impl DecisionAdmin for SqliteTx<'_> {
         SqliteState(self.connection).mark_skipped(destination, seq)
     }
 
+    /// Marks an event as replaced by a replay or a copy, if it is still stored. The negative position tells this mark
+    /// from a request to skip the event.
     fn mark_replaced(&self, destination: &str, seq: Seq) -> Result<(), StoreError> {
         let sql = format!(
             "INSERT OR IGNORE INTO main.litepost_skip (destination, seq) SELECT ?1, -?2 WHERE EXISTS (SELECT 1 FROM {} WHERE seq = ?2)",
             all_events(self.connection)?
         );
-        self.run(MARKING, &sql, params![destination, seq.0])
+        self.run(SKIPPING_EVENTS, &sql, params![destination, seq.0])
     }
 
     fn delete_marks(&self, destination: &str, limit: u32) -> Result<usize, StoreError> {
@@ -47,15 +49,21 @@ impl DecisionAdmin for SqliteTx<'_> {
         self.execute("deleting skip marks", sql, params![destination, limit])
     }
 
+    /// Cancels scheduled events. False if there was none to cancel; `None` if the file's format cannot cancel events.
     fn cancel(&self, cancellation: &Cancellation) -> Result<Option<bool>, StoreError> {
         crate::export::require_open(self.connection)?;
-        let insert = || self.execute("cancelling events", crate::contract::CANCEL, cancellation.columns());
-        Ok(crate::cancelled::is_available(self.connection)?.then(insert).transpose()?.map(|rows| rows > 0))
+        if !crate::cancelled::is_available(self.connection)? {
+            return Ok(None);
+        }
+
+        let inserted_rows = self.execute("cancelling events", crate::contract::CANCEL, cancellation.columns())?;
+        Ok(Some(inserted_rows > 0))
     }
 
-    fn accept_gap(&self, first: Seq, last: Seq, who: &AuditAttribution, now: Millis) -> Result<(), StoreError> {
+    /// Records that an operator accepts the loss of the events `first..=last`, or extends such a record.
+    fn accept_gap(&self, first: Seq, last: Seq, attribution: &AuditAttribution, now: Millis) -> Result<(), StoreError> {
         let sql = "INSERT INTO main.litepost_hole (first_seq, last_seq, accepted_at, actor, reason) VALUES (?1, ?2, ?3, ?4, ?5) \
             ON CONFLICT (first_seq) DO UPDATE SET last_seq = max(last_seq, excluded.last_seq)";
-        self.run("skipping gaps", sql, params![first.0, last.0, now.0, who.actor, who.reason])
+        self.run("skipping gaps", sql, params![first.0, last.0, now.0, attribution.actor, attribution.reason])
     }
 }

@@ -1,4 +1,4 @@
-//! Lines whose blocked events were settled within `retain`; see [`litepost_store::retention`].
+//! Ordering groups whose blocked events were settled within `retain`; see [`litepost_store::retention`].
 
 use litepost_core::pipeline::Settlement;
 use litepost_store::StoredState as _;
@@ -10,19 +10,32 @@ use super::{DOING, SqliteState};
 use crate::error::{ErrorContext as _, StoreError};
 use crate::lanes::Lease;
 
-/// Records the lines whose first event is settled. Must run before the settlement changes them.
-pub(crate) fn record(tx: &Connection, lease: &Lease, settlement: &Settlement) -> Result<(), StoreError> {
+/// Records each blocked ordering group whose first event this settlement settles, so that pruning keeps the group's
+/// events for the retention time. Must run before the settlement changes `litepost_blocked`.
+pub(crate) fn record_groups(tx: &Connection, lease: &Lease, settlement: &Settlement) -> Result<(), StoreError> {
     if settlement.blocked.is_empty() && settlement.released.is_empty() {
         return Ok(());
     }
-    let Some(prefix) = SqliteState(tx).setting(meta::RETAIN_CURRENT)? else { return Ok(()) };
+    // The records are settings whose names begin with the current generation's prefix. Without retention there is none.
+    let Some(generation_prefix) = SqliteState(tx).setting(meta::RETAIN_CURRENT)? else { return Ok(()) };
+
+    // Positions are padded with zeros, so that they compare correctly as text.
     let sql = "INSERT INTO main.litepost_meta (name, value) SELECT ?1 || line_kind || ':' || line, printf('%020d', first_seq) \
         FROM main.litepost_blocked WHERE destination = ?2 AND lane = ?3 AND line_kind = ?4 AND line = ?5 AND first_seq < ?6 \
         ON CONFLICT (name) DO UPDATE SET value = min(value, excluded.value)";
     let mut statement = tx.prepare_cached(sql).doing("settling")?;
-    let advanced = settlement.blocked.iter().map(|(line, row)| (line, row.first.0));
-    for (line, first) in advanced.chain(settlement.released.iter().map(|line| (line, i64::MAX))) {
-        let values = params![prefix, &*lease.destination, lease.lane, line.kind.as_str(), &*line.name, first];
+
+    let still_blocked = settlement.blocked.iter().map(|(group, row)| (group, row.first.0));
+    let released = settlement.released.iter().map(|group| (group, i64::MAX));
+    for (group, new_first_seq) in still_blocked.chain(released) {
+        let values = params![
+            generation_prefix,
+            &*lease.destination,
+            lease.lane,
+            group.kind.as_str(),
+            &*group.name,
+            new_first_seq
+        ];
         statement.execute(values).doing("settling")?;
     }
     Ok(())
@@ -43,14 +56,15 @@ impl<'a> ReleasedGroups<'a> {
         self.generations.is_empty()
     }
 
-    /// Only under strict ordering is an event with a key in its topic's line.
+    /// Whether the event is in a recently released ordering group, at or after that group's recorded first position.
+    /// Only under strict ordering is an event with a key in its topic's group.
     pub(super) fn contains(&self, seq: i64, topic: &str, key: Option<&str>) -> Result<bool, StoreError> {
         let sql = "SELECT 1 FROM main.litepost_meta WHERE value <= printf('%020d', ?2) AND name IN \
             (?1 || 'event:' || ?2, ?1 || 'key:' || ?4, CASE WHEN coalesce(?4, '') = '' \
               OR EXISTS (SELECT 1 FROM main.litepost_cursor WHERE ordering = 'strict') THEN ?1 || 'topic:' || ?3 END)";
-        for prefix in &self.generations {
+        for generation_prefix in &self.generations {
             let mut statement = self.connection.prepare_cached(sql).doing(DOING)?;
-            if statement.exists(params![prefix, seq, topic, key]).doing(DOING)? {
+            if statement.exists(params![generation_prefix, seq, topic, key]).doing(DOING)? {
                 return Ok(true);
             }
         }

@@ -13,14 +13,15 @@ use litepost_store::snapshot::DeadRead;
 use rusqlite::{Connection, Params, Row, TransactionBehavior, params};
 use serde_json::Value as Json;
 
-use super::{DOING, all_events, is_available, text};
+use super::{DOING, all_events, is_available, lossy_text};
 use crate::cached::CachedStatements as _;
 use crate::error::{ErrorContext as _, StoreError};
 use crate::lanes::{self, CursorRow};
 use crate::snapshot::SqliteSnapshot;
 
 const WRITING: &str = "applying a routing change";
-const DUE: &str = "SELECT seq FROM main.litepost_unrouted WHERE since <= ?1 ORDER BY since LIMIT 500";
+const SELECT_EXPIRED_UNROUTED: &str =
+    "SELECT seq FROM main.litepost_unrouted WHERE since <= ?1 ORDER BY since LIMIT 500";
 
 /// A connection, owned or borrowed, as the shared rules use it.
 #[derive(Debug)]
@@ -66,20 +67,22 @@ impl<C: Borrow<Connection>> SqliteState<C> {
         &self,
         sql: &str,
         params: impl Params,
-        read: impl FnMut(&Row<'_>) -> rusqlite::Result<T>,
+        decode_row: impl FnMut(&Row<'_>) -> rusqlite::Result<T>,
     ) -> Result<Vec<T>, StoreError> {
-        self.connection().rows(DOING, sql, params, read)
+        self.connection().rows(DOING, sql, params, decode_row)
     }
 }
 
 impl<C: Borrow<Connection>> StoredState for SqliteState<C> {
     fn begin_read(&self, doing: &'static str) -> Result<Box<dyn StateTransaction + '_>, StoreError> {
-        let begun = rusqlite::Transaction::new_unchecked(self.connection(), TransactionBehavior::Deferred);
-        Ok(Box::new(SqliteStateTransaction(begun.doing(doing)?, doing)))
+        let transaction =
+            rusqlite::Transaction::new_unchecked(self.connection(), TransactionBehavior::Deferred).doing(doing)?;
+        Ok(Box::new(SqliteStateTransaction(transaction, doing)))
     }
 
     fn begin_write(&self, doing: &'static str) -> Result<Box<dyn StateTransaction + '_>, StoreError> {
-        Ok(Box::new(SqliteStateTransaction(crate::write_lock::begin(self.connection()).doing(doing)?, doing)))
+        let transaction = crate::write_lock::begin(self.connection()).doing(doing)?;
+        Ok(Box::new(SqliteStateTransaction(transaction, doing)))
     }
 
     fn can_set_aside(&self) -> Result<bool, StoreError> {
@@ -87,13 +90,13 @@ impl<C: Borrow<Connection>> StoredState for SqliteState<C> {
     }
 
     fn reached_limit(&self) -> Result<Option<ReachedLimit>, StoreError> {
-        let reached = crate::limits::reached(self.connection())?;
+        let reached_limit = crate::limits::reached_limit(self.connection())?;
 
         // The limits refuse none of replication's own events.
-        let has_only_replicas = reached.is_some()
+        let has_only_replicas = reached_limit.is_some()
             && lanes::has_replica(self.connection()).doing(DOING)?
             && !litepost_store::routing::has_event_destination(self)?;
-        Ok(reached.filter(|_| !has_only_replicas))
+        Ok(reached_limit.filter(|_| !has_only_replicas))
     }
 
     fn setting(&self, name: &str) -> Result<Option<String>, StoreError> {
@@ -119,16 +122,20 @@ impl<C: Borrow<Connection>> StoredState for SqliteState<C> {
         self.execute(sql, [from, to]).map(drop)
     }
 
+    /// The last position that every cursor has passed. Where events cannot be set aside, it is before all blocked ones.
     fn passed_by_all(&self) -> Result<Seq, StoreError> {
         let sql = "SELECT min(bound) FROM (SELECT coalesce(min(acked), 0) AS bound FROM main.litepost_cursor \
             UNION ALL SELECT (SELECT min(first_seq) - 1 FROM main.litepost_blocked) WHERE NOT ?1)";
-        Ok(self.rows(sql, [self.can_set_aside()?], |row| row.get(0).map(Seq))?.pop().unwrap_or_default())
+        let can_set_aside = self.can_set_aside()?;
+        let mut positions = self.rows(sql, [can_set_aside], |row| row.get(0).map(Seq))?;
+        Ok(positions.pop().unwrap_or_default())
     }
 
     fn settings_under(&self, prefix: &str) -> Result<Vec<(String, String)>, StoreError> {
         self.rows(crate::statements::LIST_SETTINGS, [prefix], |row| row.try_into())
     }
 
+    /// Every lane with its cursor, lease, pause and lane assignment, sorted by destination and lane.
     fn lane_positions(&self) -> Result<Vec<LanePosition>, StoreError> {
         let sql = "SELECT destination, lane, start_after, acked, lanes, ordering, priority, token, ledger, \
             CASE WHEN owner IS NOT NULL THEN coalesce(holder, '') END, \
@@ -136,27 +143,39 @@ impl<C: Borrow<Connection>> StoredState for SqliteState<C> {
             EXISTS (SELECT 1 FROM main.litepost_meta WHERE name = 'lost_data:' || coalesce( \
             (SELECT value FROM main.litepost_meta WHERE name = 'state_name:' || c.destination), c.destination)), \
             beat, lease_ms FROM main.litepost_cursor c ORDER BY destination, lane";
+
         let lanes = self.rows(sql, [], |row| {
-            let (destination, lane, start_after, acked) =
-                (row.get(0)?, row.get(1)?, Seq(row.get(2)?), Seq(row.get(3)?));
-            let (token, has_ledger, holder, pause) = (row.get(7)?, row.get(8)?, row.get(9)?, row.get(10)?);
-            let (passed_over, has_lost_data, beat, lease_ms) = (row.get(11)?, row.get(12)?, row.get(13)?, row.get(14)?);
-            let at = |split| LanePosition {
+            let destination = row.get(0)?;
+            let lane = row.get(1)?;
+            let start_after = Seq(row.get(2)?);
+            let acked = Seq(row.get(3)?);
+            let token = row.get(7)?;
+            let has_ledger = row.get(8)?;
+            let holder = row.get(9)?;
+            let pause = row.get(10)?;
+            let events_for_others = row.get(11)?;
+            let has_lost_data = row.get(12)?;
+            let heartbeat = row.get(13)?;
+            let lease_ms = row.get(14)?;
+
+            // Decodes `lanes, ordering, priority`. Its error is not one of SQLite's, hence the nested `Result`.
+            let first_assignment_column = 4;
+            let assignment = lanes::split_of(row, first_assignment_column, "litepost_cursor");
+            Ok(assignment.map(|assignment| LanePosition {
                 destination,
                 lane,
                 start_after,
                 acked,
-                split,
+                split: assignment,
                 token,
-                beat,
+                beat: heartbeat,
                 lease_ms,
                 holder,
                 has_ledger,
                 pause,
-                passed_over,
+                passed_over: events_for_others,
                 has_lost_data,
-            };
-            Ok(lanes::split_of(row, 4, "litepost_cursor").map(at))
+            }))
         })?;
         lanes.into_iter().collect()
     }
@@ -165,12 +184,14 @@ impl<C: Borrow<Connection>> StoredState for SqliteState<C> {
         lanes::load(self.connection(), destination, lane)
     }
 
+    /// Whether the lane's cursor is before `seq`, or one of its blocked groups starts at `seq` or earlier.
     fn reaches_back_to(&self, destination: &str, lane: u32, seq: Seq) -> Result<bool, StoreError> {
         let sql = "SELECT 1 FROM main.litepost_cursor WHERE destination = ?1 AND lane = ?2 AND acked < ?3 \
             UNION ALL SELECT 1 FROM main.litepost_blocked WHERE destination = ?1 AND lane = ?2 AND first_seq <= ?3";
         self.exists(sql, params![destination, lane, seq.0])
     }
 
+    /// Where the log ended at the destination's last rewind that started a new lane assignment; otherwise 0.
     fn reapplied_upto(&self, destination: &str) -> Result<Seq, StoreError> {
         let sql = "SELECT coalesce(max(newest), 0) FROM main.litepost_split WHERE destination = ?1 AND counts = 0";
         self.connection().query_row(sql, [destination], |row| row.get(0).map(Seq)).doing(DOING)
@@ -178,18 +199,21 @@ impl<C: Borrow<Connection>> StoredState for SqliteState<C> {
 
     fn delivered_topics(&self, destination: &str) -> Result<Vec<String>, StoreError> {
         let sql = "SELECT topic FROM main.litepost_tally WHERE destination = ?1 AND delivered > 0";
-        self.rows(sql, [destination], |row| Ok(text(row, 0).unwrap_or_default().into_owned()))
+        self.rows(sql, [destination], |row| Ok(lossy_text(row, 0).unwrap_or_default().into_owned()))
     }
 
     fn oldest_position(&self) -> Result<Option<Seq>, StoreError> {
-        Ok(crate::log::bounds(self.connection())?.1.map(Seq))
+        let (_newest, oldest) = crate::log::bounds(self.connection())?;
+        Ok(oldest.map(Seq))
     }
 
     fn newest_position(&self) -> Result<Seq, StoreError> {
         crate::log::newest(self.connection())
     }
 
+    /// Visits the events after `after` and up to `last` in order, whether they are in the log or set aside.
     fn each_stored(&self, after: Seq, last: Seq, visit: EnvelopeVisitor<'_>) -> Result<(), StoreError> {
+        // Each macro expands to the SQL that reads the column of its name as a relay does.
         let sql = format!(
             "SELECT seq, topic, {}, type, nullif(headers, ''), {}, {}, created_at, expires_at FROM {} \
              WHERE seq > ?1 AND seq <= ?2 ORDER BY seq",
@@ -198,6 +222,7 @@ impl<C: Borrow<Connection>> StoredState for SqliteState<C> {
             crate::stored::deliver_after!(),
             all_events(self.connection())?
         );
+
         let mut statement = self.connection().prepare_cached(&sql).doing(DOING)?;
         let mut rows = statement.query([after.0, last.0]).doing(DOING)?;
         while let Some(row) = rows.next().doing(DOING)? {
@@ -208,6 +233,8 @@ impl<C: Borrow<Connection>> StoredState for SqliteState<C> {
         Ok(())
     }
 
+    /// The positions in a range at which this destination, or any that is registered, has a dead letter. One that was
+    /// replayed at its own position does not count, because its event is pending again.
     fn dead_positions(&self, destination: Option<&str>, after: Seq, last: Seq) -> Result<Vec<Seq>, StoreError> {
         let sql = "SELECT d.seq FROM main.litepost_cursor c CROSS JOIN main.litepost_dead d \
             ON d.destination = c.destination AND d.seq > ?1 AND d.seq <= ?2 WHERE c.lane = 0 \
@@ -220,21 +247,24 @@ impl<C: Borrow<Connection>> StoredState for SqliteState<C> {
         Some(Box::new(SqliteSnapshot { connection, stored: SqliteState(connection), transaction: () }))
     }
 
+    /// Visits the recorded unrouted events in order: position, topic, and whether a destination has taken the event.
     fn each_unrouted(&self, after: Seq, limit: i64, visit: &mut dyn FnMut(Seq, &str, bool)) -> Result<(), StoreError> {
         let sql = "SELECT seq, topic, taken FROM main.litepost_unrouted WHERE seq > ?1 ORDER BY seq LIMIT ?2";
-        let read = |row: &Row<'_>| {
-            visit(Seq(row.get(0)?), &text(row, 1).unwrap_or_default(), row.get(2)?);
+        let visit_row = |row: &Row<'_>| {
+            visit(Seq(row.get(0)?), &lossy_text(row, 1).unwrap_or_default(), row.get(2)?);
             Ok(())
         };
-        self.rows(sql, [after.0, limit], read).map(drop)
+        self.rows(sql, [after.0, limit], visit_row).map(drop)
     }
 
+    /// Records events as unrouted, or as taken by a destination. The retention (`since`) of one that is not taken
+    /// starts `now` at the earliest.
     fn record_unrouted(&self, events: &[(Seq, String, bool)], now: Millis) -> Result<(), StoreError> {
         let sql = "INSERT INTO main.litepost_unrouted (seq, topic, since, taken) VALUES (?1, ?2, ?3, ?4) \
             ON CONFLICT (seq) DO UPDATE SET taken = ?4, since = iif(?4, since, max(since, ?3))";
         events
             .iter()
-            .try_for_each(|(seq, topic, taken)| self.execute(sql, params![seq.0, topic, now.0, taken]).map(drop))
+            .try_for_each(|(seq, topic, is_taken)| self.execute(sql, params![seq.0, topic, now.0, is_taken]).map(drop))
     }
 
     fn restart_retention(&self, now: Millis) -> Result<(), StoreError> {
@@ -242,14 +272,17 @@ impl<C: Borrow<Connection>> StoredState for SqliteState<C> {
     }
 
     fn has_unrouted_since(&self, cutoff: Millis) -> Result<bool, StoreError> {
-        self.exists(DUE, [cutoff.0])
+        self.exists(SELECT_EXPIRED_UNROUTED, [cutoff.0])
     }
 
     fn delete_unrouted_since(&self, cutoff: Millis) -> Result<Vec<(String, bool)>, StoreError> {
-        let sql = format!("DELETE FROM main.litepost_unrouted WHERE seq IN ({DUE}) RETURNING topic, taken");
+        let sql = format!(
+            "DELETE FROM main.litepost_unrouted WHERE seq IN ({SELECT_EXPIRED_UNROUTED}) RETURNING topic, taken"
+        );
         self.rows(&sql, [cutoff.0], |row| row.try_into())
     }
 
+    /// The destination's events that are settled although a blocked group may start before them, in order.
     fn settled_in_lines(&self, destination: &str) -> Result<Vec<Seq>, StoreError> {
         if !self.can_set_aside()? {
             return Ok(Vec::new());
@@ -258,8 +291,8 @@ impl<C: Borrow<Connection>> StoredState for SqliteState<C> {
         self.rows(sql, [destination], |row| row.get(0).map(Seq))
     }
 
-    fn mark_settled(&self, destination: &str, events: &[Seq], settled: bool) -> Result<(), StoreError> {
-        let sql = if settled {
+    fn mark_settled(&self, destination: &str, events: &[Seq], is_settled: bool) -> Result<(), StoreError> {
+        let sql = if is_settled {
             "INSERT OR IGNORE INTO main.litepost_settled (destination, seq) VALUES (?1, ?2)"
         } else {
             "DELETE FROM main.litepost_settled WHERE destination = ?1 AND seq = ?2"
@@ -267,33 +300,50 @@ impl<C: Borrow<Connection>> StoredState for SqliteState<C> {
         events.iter().try_for_each(|seq| self.execute(sql, params![destination, seq.0]).map(drop))
     }
 
+    /// Marks an event to be skipped. False if it was marked already.
     fn mark_skipped(&self, destination: &str, seq: Seq) -> Result<bool, StoreError> {
         let sql = "INSERT OR IGNORE INTO main.litepost_skip (destination, seq) VALUES (?1, ?2)";
         Ok(self.execute(sql, params![destination, seq.0])? == 1)
     }
 
+    /// Saves some blocked groups and deletes others, so that the lane's groups contain `added_events` more events.
     fn save_lines(
         &self,
         destination: &str,
         lane: u32,
-        (lines, deleted): (&[(OrderingGroup, BlockedGroup)], &[OrderingGroup]),
-        added: i64,
+        (groups_to_save, groups_to_delete): (&[(OrderingGroup, BlockedGroup)], &[OrderingGroup]),
+        added_events: i64,
     ) -> Result<(), StoreError> {
-        lines.iter().try_for_each(|(line, row)| lanes::block(self.connection(), destination, lane, line, row))?;
-        deleted.iter().try_for_each(|line| lanes::forget_line(self.connection(), destination, lane, line))?;
+        groups_to_save
+            .iter()
+            .try_for_each(|(group, row)| lanes::block(self.connection(), destination, lane, group, row))?;
+        groups_to_delete
+            .iter()
+            .try_for_each(|group| lanes::forget_line(self.connection(), destination, lane, group))?;
+
+        // The added events were counted as for others (`unrouted`). Any excess over that count goes to `adjusted`.
         let sql = "UPDATE main.litepost_cursor SET unrouted = max(0, unrouted - ?3), \
             adjusted = adjusted + max(0, ?3 - unrouted) WHERE destination = ?1 AND lane = ?2 AND ?3 <> 0";
-        self.execute(sql, params![destination, lane, added]).map(drop)
+        self.execute(sql, params![destination, lane, added_events]).map(drop)
     }
 
-    fn pass_over(&self, at: &LanePosition, acked: Seq, above: &SeqRanges, events: i64) -> Result<(), StoreError> {
+    /// Sets a lane's cursor, and counts `event_count` events as for others.
+    fn pass_over(
+        &self,
+        lane: &LanePosition,
+        acked: Seq,
+        acked_above: &SeqRanges,
+        event_count: i64,
+    ) -> Result<(), StoreError> {
         let sql = "UPDATE main.litepost_cursor SET acked = ?3, acked_above = ?4, unrouted = unrouted + ?5 \
             WHERE destination = ?1 AND lane = ?2";
-        self.execute(sql, params![at.destination, at.lane, acked.0, above.to_text(usize::MAX), events]).map(drop)
+        let max_ranges = usize::MAX;
+        let values = params![lane.destination, lane.lane, acked.0, acked_above.to_text(max_ranges), event_count];
+        self.execute(sql, values).map(drop)
     }
 
-    fn write_audit(&self, who: &AuditAttribution, action: &str, detail: &Json) -> Result<(), StoreError> {
-        crate::admin::audit::write(self.connection(), who, action, None, detail)
+    fn write_audit(&self, attribution: &AuditAttribution, action: &str, detail: &Json) -> Result<(), StoreError> {
+        crate::admin::audit::write_entry(self.connection(), attribution, action, None, detail)
     }
 }
 
@@ -306,23 +356,26 @@ impl EventEnvelope for SqliteEnvelope<'_> {
     }
 
     fn topic(&self) -> Cow<'_, str> {
-        text(self.0, 1).unwrap_or_default()
+        lossy_text(self.0, 1).unwrap_or_default()
     }
 
     fn kind(&self) -> Cow<'_, str> {
-        text(self.0, 3).unwrap_or_default()
+        lossy_text(self.0, 3).unwrap_or_default()
     }
 
+    /// Decodes the row as an event with an empty id and payload.
     fn event(&self) -> Event {
-        let time = |at: usize| self.0.get_ref_unwrap(at).as_i64().ok().map(crate::contract::millis);
+        let Self(row) = self;
+        let read_time = |column: usize| row.get_ref_unwrap(column).as_i64().ok().map(crate::contract::millis);
+
         let mut event = Event::new(self.seq(), "", &self.topic(), "");
-        event.key = text(self.0, 2).as_deref().map(Into::into);
+        event.key = lossy_text(row, 2).as_deref().map(Into::into);
         event.kind = self.kind().into();
-        event.headers = text(self.0, 4).map(Into::into);
-        event.only_for = text(self.0, 5).map(Into::into);
-        event.deliver_after = time(6);
-        event.created_at = time(7).unwrap_or_default();
-        event.expires_at = time(8);
+        event.headers = lossy_text(row, 4).map(Into::into);
+        event.only_for = lossy_text(row, 5).map(Into::into);
+        event.deliver_after = read_time(6);
+        event.created_at = read_time(7).unwrap_or_default();
+        event.expires_at = read_time(8);
         event
     }
 }

@@ -25,30 +25,38 @@ impl LaneStore {
         now_wall: Millis,
     ) -> Result<(T, Option<PrunedBatches>), StoreError> {
         let (pruner, reader) = self.pruner()?;
-        let is_wal = budget.is_some() && journal_mode(reader)? == "wal";
-        let mut round = budget.filter(|_| is_wal).map(|budget| PruneRound::new(pruner, budget, now_wall));
+        let can_prune = budget.is_some() && journal_mode(reader)? == "wal";
+        let mut prune_round = budget.filter(|_| can_prune).map(|budget| PruneRound::new(pruner, budget, now_wall));
+
         // A `Transaction` cannot be sent to another thread.
         reader.execute_batch("BEGIN").doing(DOING)?;
         // Writes wait for readers of the newest state, see `write_lock`. A snapshot from just before a commit is not such a reader.
-        let has_more = round.as_mut().is_some_and(|round| round.step(&|| schema_version(reader).map(drop)));
-        let found = std::thread::scope(|scope| {
+        // So the snapshot is started, by a first read, right before the first batch commits.
+        let start_snapshot = || schema_version(reader).map(drop);
+        let has_more = prune_round.as_mut().is_some_and(|prune_round| prune_round.prune_batch(&start_snapshot));
+
+        let spawn_result = std::thread::scope(|scope| {
             let snapshot = &mut *reader;
-            let thread = std::thread::Builder::new().name("litepost-hash".into());
-            let reading = thread.spawn_scoped(scope, move || read(snapshot))?;
-            if let Some(round) = round.as_mut().filter(|_| has_more) {
-                while round.step(&|| Ok(())) {}
+            let builder = std::thread::Builder::new().name("litepost-hash".into());
+            let reader_thread = builder.spawn_scoped(scope, move || read(snapshot))?;
+            if let Some(prune_round) = prune_round.as_mut().filter(|_| has_more) {
+                let before_commit = || Ok(());
+                while prune_round.prune_batch(&before_commit) {}
             }
-            Ok(reading.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+            Ok(reader_thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
         });
+
         // An error may have ended the transaction.
         if !reader.is_autocommit() {
             reader.execute_batch("ROLLBACK").doing(DOING)?;
         }
-        let no_thread = |error: std::io::Error| StoreError::CannotOpen {
+
+        let spawn_error = |error: std::io::Error| StoreError::CannotOpen {
             path: reader.path().unwrap_or_default().into(),
             reason: format!("cannot start a thread: {error}"),
         };
-        Ok((found.map_err(no_thread)??, round.and_then(|round| round.done)))
+        let read_result = spawn_result.map_err(spawn_error)?;
+        Ok((read_result?, prune_round.and_then(|prune_round| prune_round.totals)))
     }
 }
 
@@ -58,31 +66,35 @@ struct PruneRound<'a> {
     budget: PruneBudget,
     now_wall: Millis,
     /// `None` after an error, which the caller meets and reports when it prunes.
-    done: Option<PrunedBatches>,
+    totals: Option<PrunedBatches>,
 }
 
 impl<'a> PruneRound<'a> {
     fn new(pruner: Pruner<'a>, budget: PruneBudget, now_wall: Millis) -> Self {
-        Self { pruner, budget, now_wall, done: Some(PrunedBatches::default()) }
+        Self { pruner, budget, now_wall, totals: Some(PrunedBatches::default()) }
     }
 
     /// Prunes in one transaction. True if another should follow.
-    fn step(&mut self, before_commit: BeforeCommit<'_>) -> bool {
-        let pruned = self
+    fn prune_batch(&mut self, before_commit: BeforeCommit<'_>) -> bool {
+        let result = self
             .pruner
             .batch_rows()
-            .and_then(|rows| self.pruner.prune_at_most(self.budget.keep, self.now_wall, rows, before_commit));
-        match (pruned, &mut self.done) {
-            (Ok(pruned), _) if pruned.rows == 0 => false,
-            (Ok(pruned), Some(done)) => {
-                self.pruner.pace.held(pruned.held);
-                done.add(pruned.rows);
+            .and_then(|max_rows| self.pruner.prune_at_most(self.budget.keep, self.now_wall, max_rows, before_commit));
+
+        match (result, &mut self.totals) {
+            (Ok(report), _) if report.rows == 0 => false,
+            (Ok(report), Some(totals)) => {
+                // The size of the next batch depends on how long this one held the write lock.
+                let lock_duration = report.held;
+                self.pruner.pace.held(lock_duration);
+                totals.add(report.rows);
                 // Lets a waiting producer take the lock.
                 std::thread::yield_now();
-                done.batches < self.budget.batches
+                totals.batches < self.budget.batches
             }
             _ => {
-                self.done = None;
+                // The error is dropped here. Without totals, the caller prunes again and reports it.
+                self.totals = None;
                 false
             }
         }

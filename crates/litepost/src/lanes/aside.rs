@@ -13,7 +13,7 @@ use crate::error::{ErrorContext as _, StoreError};
 use crate::locate::DestinationFilter;
 
 /// Events that are set aside and inspected in one step.
-const INSPECT_MAX: u32 = 500;
+const MAX_EVENTS_PER_STEP: u32 = 500;
 
 impl LaneStore {
     /// Records what a lane that was just acquired takes; call it before [`LaneStore::load`]. If the filter has changed,
@@ -25,14 +25,15 @@ impl LaneStore {
     pub fn set_routing(
         &mut self,
         lease: &Lease,
-        routing: &DestinationFilter,
+        filter: &DestinationFilter,
         configured: &[DestinationFilter],
         start: StartPosition,
         now_wall: Millis,
     ) -> Result<usize, StoreError> {
-        let wanted = ConfiguredDestination::list(routing, start, configured);
-        match routing::set_routing(&self.connection, lease, &wanted, true, now_wall)? {
-            FilterChangeOutcome::Applied(queued) => Ok(queued),
+        let destinations = ConfiguredDestination::list(filter, start, configured);
+        let ledger_is_read = true;
+        match routing::set_routing(&self.connection, lease, &destinations, ledger_is_read, now_wall)? {
+            FilterChangeOutcome::Applied(queued_events) => Ok(queued_events),
             FilterChangeOutcome::Waiting { reason, .. } => {
                 Err(StoreError::Refused { message: reason, way_out: "try again later" })
             }
@@ -45,14 +46,11 @@ impl LaneStore {
     pub fn changes_filter(
         &mut self,
         lease: &Lease,
-        routing: &DestinationFilter,
+        filter: &DestinationFilter,
         configured: &[DestinationFilter],
     ) -> Result<bool, StoreError> {
-        routing::needs_ledger(
-            &self.connection,
-            lease,
-            &ConfiguredDestination::list(routing, StartPosition::Earliest, configured),
-        )
+        let destinations = ConfiguredDestination::list(filter, StartPosition::Earliest, configured);
+        routing::needs_ledger(&self.connection, lease, &destinations)
     }
 
     /// The destinations for which [`LaneStore::set_routing`] has a change to finish, even if their filter stays the same.
@@ -64,7 +62,7 @@ impl LaneStore {
     pub fn record_applied(
         &mut self,
         lease: &Lease,
-        _routing: &DestinationFilter,
+        _filter: &DestinationFilter,
         applied: &AppliedEvents,
     ) -> Result<(), StoreError> {
         LaneWrite::record_applied(self, lease, applied)
@@ -87,35 +85,51 @@ impl LaneStore {
     }
 
     /// Records new unrouted events, ends the retention of old ones, and deletes events that are set aside and no longer
-    /// needed. Each of the three takes at most `steps` short transactions, and resumes where the last call stopped.
-    pub fn tend_aside(&mut self, steps: u32, now_wall: Millis) -> Result<AsideCleanupReport, StoreError> {
-        let (mut tended, checked) = routing::tend(&self.connection, steps, now_wall)?;
+    /// needed. Each of the three takes at most `max_steps` short transactions, and resumes where the last call stopped.
+    pub fn tend_aside(&mut self, max_steps: u32, now_wall: Millis) -> Result<AsideCleanupReport, StoreError> {
+        // This does the first two. The checkpoint says up to where events may be deleted.
+        let (mut report, checkpoint) = routing::tend(&self.connection, max_steps, now_wall)?;
         if !aside::is_available(&self.connection)? {
-            return Ok(tended);
+            return Ok(report);
         }
-        for _ in 0..steps {
-            tended.deleted += self.delete_unneeded(checked)?;
-            if self.inspected_upto == 0 {
+
+        for _ in 0..max_steps {
+            report.deleted += self.delete_unneeded(checkpoint)?;
+            let has_reached_end = self.inspected_upto == 0;
+            if has_reached_end {
                 break;
             }
         }
-        tended.more |= tended.deleted > 0;
-        Ok(tended)
+
+        report.more |= report.deleted > 0;
+        Ok(report)
     }
 
-    fn delete_unneeded(&mut self, checked: UnroutedCheckpoint) -> Result<u32, StoreError> {
+    /// Inspects the next page of set-aside events, deletes those that are no longer needed, and returns their number.
+    fn delete_unneeded(&mut self, checkpoint: UnroutedCheckpoint) -> Result<u32, StoreError> {
         let doing = "deleting set-aside events";
-        let events = keep::inspect(&self.connection, self.inspected_upto + 1, checked.upto.0, INSPECT_MAX)?;
-        self.inspected_upto = events.get(INSPECT_MAX as usize - 1).map_or(0, |&(seq, _)| seq);
-        let mut unneeded = events.iter().filter(|(_, needed)| !needed).map(|&(seq, _)| seq);
-        let Some(first) = unneeded.next() else { return Ok(0) };
-        let last = unneeded.next_back().unwrap_or(first);
+        let events = keep::classify_aside_events(
+            &self.connection,
+            self.inspected_upto + 1,
+            checkpoint.upto.0,
+            MAX_EVENTS_PER_STEP,
+        )?;
+        // After a partial page, the next call starts from the beginning.
+        let last_of_full_page = events.get(MAX_EVENTS_PER_STEP as usize - 1);
+        self.inspected_upto = last_of_full_page.map_or(0, |&(seq, _)| seq);
+
+        let mut unneeded_seqs = events.iter().filter(|(_, is_needed)| !is_needed).map(|&(seq, _)| seq);
+        let Some(first) = unneeded_seqs.next() else { return Ok(0) };
+        let last = unneeded_seqs.next_back().unwrap_or(first);
+
         let tx = crate::write_lock::begin(self.without_triggers()?).doing(doing)?;
-        if routing::routes_version(&SqliteState(&*tx))? != checked.version {
+        // The checkpoint holds only for the routes under which it was computed.
+        if routing::routes_version(&SqliteState(&*tx))? != checkpoint.version {
             return Ok(0);
         }
-        let deleted = keep::delete_unneeded(&tx, first, last)?;
+
+        let deleted_count = keep::delete_unneeded(&tx, first, last)?;
         tx.commit().doing(doing)?;
-        Ok(deleted)
+        Ok(deleted_count)
     }
 }

@@ -1,4 +1,4 @@
-//! Reads the blocked lines of a lane.
+//! Reads the blocked ordering groups of a lane.
 //!
 //! From format 3 on, `litepost_blocked_by_due` keeps these reads independent of the number of distant scheduled events.
 
@@ -13,8 +13,8 @@ use crate::error::{ErrorContext as _, StoreError};
 
 const DOING: &str = "loading blocked keys";
 
-/// The first position of the blocked lines that meet the conditions, or NULL. The `+` makes SQLite stop at the first match in
-/// the order of positions, instead of reading all of them.
+/// The first position of the blocked groups that meet the conditions, or NULL. The `+` makes SQLite stop at the first
+/// match in the order of positions, instead of reading all of them.
 macro_rules! first_blocked {
     ($present:literal, $matching:literal) => {
         concat!(
@@ -40,21 +40,23 @@ macro_rules! settled_by_all {
 
 pub(super) use {first_blocked, settled_by_all};
 
-/// The lines of a lane, except for the scheduled events that are due after `horizon`.
-pub(super) fn until(
+/// The blocked groups of a lane, except for the scheduled events that are due after `horizon`.
+pub(super) fn load_groups(
     connection: &Connection,
     destination: &str,
     lane: u32,
     horizon: Option<Millis>,
 ) -> Result<BTreeMap<OrderingGroup, BlockedGroup>, StoreError> {
-    let Some(horizon) = horizon else { return select(connection, "true", params![destination, lane]) };
-    let mut lines = select(connection, "state < 'scheduled'", params![destination, lane])?;
-    lines.append(&mut select(connection, "state > 'scheduled'", params![destination, lane])?);
-    lines.append(&mut due(connection, destination, lane, (Millis(i64::MIN), horizon))?);
-    Ok(lines)
+    let Some(horizon) = horizon else { return select_groups(connection, "true", params![destination, lane]) };
+
+    // Two ranges instead of `<>`, so that the index can skip the scheduled events.
+    let mut groups = select_groups(connection, "state < 'scheduled'", params![destination, lane])?;
+    groups.append(&mut select_groups(connection, "state > 'scheduled'", params![destination, lane])?);
+    groups.append(&mut select_due_between(connection, destination, lane, (Millis(i64::MIN), horizon))?);
+    Ok(groups)
 }
 
-/// The first position of a lane's lines, if it has a scheduled event that is due after `horizon`.
+/// The first position of a lane's blocked groups, if it has a scheduled event that is due after `horizon`.
 pub(super) fn first_if_distant(
     connection: &Connection,
     destination: &str,
@@ -68,33 +70,35 @@ pub(super) fn first_if_distant(
             " AND +lane = ?2"
         )
     );
-    let first: Option<i64> = connection.value(DOING, sql, params![destination, lane, horizon.0])?;
-    Ok(first.map(Seq))
+    let first_seq: Option<i64> = connection.value(DOING, sql, params![destination, lane, horizon.0])?;
+    Ok(first_seq.map(Seq))
 }
 
-/// See [`litepost_store::LogRead::scheduled`].
-pub(crate) fn scheduled(
+/// The rows of a lane's selected scheduled events; see [`litepost_store::LogRead::scheduled`].
+pub(crate) fn load_scheduled(
     connection: &Connection,
     destination: &str,
     lane: u32,
-    which: &ScheduledRows,
+    selection: &ScheduledRows,
 ) -> Result<Vec<BlockedGroup>, StoreError> {
-    let lines = match which {
-        ScheduledRows::Due(after, last) => due(connection, destination, lane, (*after, *last))?,
+    let groups = match selection {
+        ScheduledRows::Due(after, last) => select_due_between(connection, destination, lane, (*after, *last))?,
         ScheduledRows::Skipped(seqs) | ScheduledRows::Cancelled(seqs) => {
-            let (condition, mut lines) =
-                ("line_kind = 'event' AND line = ?3 AND +state = 'scheduled'", BTreeMap::new());
+            // A scheduled event is a group of its own, named by its position. The `+` rules out an index by state.
+            let condition = "line_kind = 'event' AND line = ?3 AND +state = 'scheduled'";
+            let mut groups = BTreeMap::new();
             for seq in seqs {
-                lines.extend(select(connection, condition, params![destination, lane, seq.to_string()])?);
+                groups.extend(select_groups(connection, condition, params![destination, lane, seq.to_string()])?);
             }
-            lines
+            groups
         }
     };
-    Ok(lines.into_values().collect())
+    Ok(groups.into_values().collect())
 }
 
-/// See [`litepost_store::LogRead::count_blocked`].
-pub(crate) fn count(
+/// Counts a lane's blocked groups, without scheduled events that are due after `due_by`; see
+/// [`litepost_store::LogRead::count_blocked`].
+pub(crate) fn count_groups(
     connection: &Connection,
     destination: &str,
     lane: u32,
@@ -106,18 +110,18 @@ pub(crate) fn count(
     Ok(usize::try_from(count).unwrap_or(usize::MAX))
 }
 
-fn due(
+fn select_due_between(
     connection: &Connection,
     destination: &str,
     lane: u32,
     (after, last): (Millis, Millis),
 ) -> Result<BTreeMap<OrderingGroup, BlockedGroup>, StoreError> {
     let condition = "state = 'scheduled' AND next_attempt > ?3 AND next_attempt <= ?4";
-    select(connection, condition, params![destination, lane, after.0, last.0])
+    select_groups(connection, condition, params![destination, lane, after.0, last.0])
 }
 
-/// The parameters begin with the destination and the lane.
-fn select(
+/// A lane's blocked groups that meet `condition`. The parameters begin with the destination and the lane.
+fn select_groups(
     connection: &Connection,
     condition: &str,
     parameters: impl Params,
@@ -128,25 +132,28 @@ fn select(
     );
     let mut statement = connection.prepare_cached(&sql).doing(DOING)?;
     let mut rows = statement.query(parameters).doing(DOING)?;
-    std::iter::from_fn(|| rows.next().doing(DOING).and_then(|row| row.map(decode).transpose()).transpose()).collect()
+
+    let mut next_group = || rows.next().doing(DOING).and_then(|row| row.map(decode_group).transpose());
+    std::iter::from_fn(|| next_group().transpose()).collect()
 }
 
-fn decode(row: &Row<'_>) -> Result<(OrderingGroup, BlockedGroup), StoreError> {
-    let bad = |column| StoreError::BadState { table: "litepost_blocked", column };
-    let text = |at: usize| row.get_ref(at).and_then(|value| Ok(value.as_str()?)).doing(DOING);
-    let line = OrderingGroup {
-        kind: OrderingGroupKind::parse(text(0)?).ok_or_else(|| bad("line_kind"))?,
-        name: text(1)?.into(),
+fn decode_group(row: &Row<'_>) -> Result<(OrderingGroup, BlockedGroup), StoreError> {
+    let invalid_column = |column| StoreError::BadState { table: "litepost_blocked", column };
+    let text_column = |index: usize| row.get_ref(index).and_then(|value| Ok(value.as_str()?)).doing(DOING);
+
+    let group = OrderingGroup {
+        kind: OrderingGroupKind::parse(text_column(0)?).ok_or_else(|| invalid_column("line_kind"))?,
+        name: text_column(1)?.into(),
     };
-    let blocked = BlockedGroup {
+    let blocked_group = BlockedGroup {
         first: Seq(row.get(2).doing(DOING)?),
         waiting: row.get(3).doing(DOING)?,
-        state: BlockedState::parse(text(4)?).ok_or_else(|| bad("state"))?,
+        state: BlockedState::parse(text_column(4)?).ok_or_else(|| invalid_column("state"))?,
         attempts: row.get(5).doing(DOING)?,
         error_code: row.get(6).doing(DOING)?,
         error: row.get(7).doing(DOING)?,
         blocked_at: Millis(row.get(8).doing(DOING)?),
         next_attempt: Millis(row.get(9).doing(DOING)?),
     };
-    Ok((line, blocked))
+    Ok((group, blocked_group))
 }

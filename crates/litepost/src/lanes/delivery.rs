@@ -31,15 +31,20 @@ impl LogRead for LogReader {
     }
 
     fn cancelled_after(&self, after: Seq, limit: u16) -> Result<Vec<Seq>, StoreError> {
-        crate::cancelled::after(self.connection(), after, limit)
+        crate::cancelled::positions_after(self.connection(), after, limit)
     }
 
-    fn scheduled(&self, destination: &str, lane: u32, which: &ScheduledRows) -> Result<Vec<BlockedGroup>, StoreError> {
-        super::blocked::scheduled(self.connection(), destination, lane, which)
+    fn scheduled(
+        &self,
+        destination: &str,
+        lane: u32,
+        selection: &ScheduledRows,
+    ) -> Result<Vec<BlockedGroup>, StoreError> {
+        super::blocked::load_scheduled(self.connection(), destination, lane, selection)
     }
 
     fn count_blocked(&self, destination: &str, lane: u32, due_by: Millis) -> Result<usize, StoreError> {
-        super::blocked::count(self.connection(), destination, lane, due_by)
+        super::blocked::count_groups(self.connection(), destination, lane, due_by)
     }
 
     fn recognise(&mut self) -> Result<(), StoreError> {
@@ -80,16 +85,21 @@ impl LaneWrite for LaneStore {
         &self.connection
     }
 
-    fn register(&mut self, destination: &str, split: LaneAssignment, start: StartPosition) -> Result<(), StoreError> {
-        Self::register(self, destination, split, start)
+    fn register(
+        &mut self,
+        destination: &str,
+        assignment: LaneAssignment,
+        start: StartPosition,
+    ) -> Result<(), StoreError> {
+        Self::register(self, destination, assignment, start)
     }
 
-    fn note_ledger(&mut self, destination: &str, ledger: bool) -> Result<(), StoreError> {
-        Self::note_ledger(self, destination, ledger)
+    fn note_ledger(&mut self, destination: &str, has_ledger: bool) -> Result<(), StoreError> {
+        Self::note_ledger(self, destination, has_ledger)
     }
 
-    fn note_stalled(&mut self, destination: &str, why: &str) -> Result<(), StoreError> {
-        Self::note_stalled(self, destination, why)
+    fn note_stalled(&mut self, destination: &str, reason: &str) -> Result<(), StoreError> {
+        Self::note_stalled(self, destination, reason)
     }
 
     fn acquire(
@@ -97,15 +107,16 @@ impl LaneWrite for LaneStore {
         destination: &str,
         lane: u32,
         claim: &LeaseClaim,
-        observed: Option<&LeaseHeartbeat>,
+        expired_heartbeat: Option<&LeaseHeartbeat>,
     ) -> Result<LeaseResponse, StoreError> {
-        Self::acquire(self, destination, lane, claim, observed)
+        Self::acquire(self, destination, lane, claim, expired_heartbeat)
     }
 
     fn holdings(&mut self, destination: &str) -> Result<Vec<LaneHolder>, StoreError> {
         super::lease::holdings(&self.connection, destination)
     }
 
+    /// Updates the description of a lease's holder, unless the lease has been lost.
     fn describe_holder(&mut self, lease: &Lease, holder_json: &str) -> Result<(), StoreError> {
         let doing = "describing the holder of a lease";
         let sql = "UPDATE main.litepost_cursor SET holder = ?5 \
@@ -123,8 +134,8 @@ impl LaneWrite for LaneStore {
         self.write("testing the write lock").map(drop)
     }
 
-    fn lapse(&mut self, wish: &HandoverRequest) -> Result<bool, StoreError> {
-        Self::lapse(self, wish)
+    fn lapse(&mut self, request: &HandoverRequest) -> Result<bool, StoreError> {
+        Self::lapse(self, request)
     }
 
     fn renew_all(&mut self, leases: &[&Lease]) -> Result<Vec<bool>, StoreError> {
@@ -140,6 +151,7 @@ impl LaneWrite for LaneStore {
         super::register::load_until(&snapshot, destination, lane, horizon)
     }
 
+    /// The id and time of the newest audit entry that concerns the destination, apart from reloads.
     fn last_operation(&self, destination: &str) -> Result<Option<(i64, Millis)>, StoreError> {
         let sql = "SELECT audit_id, at FROM main.litepost_audit WHERE coalesce(destination, ?1) = ?1 AND action <> 'reload' \
             ORDER BY audit_id DESC LIMIT 1";
@@ -147,15 +159,15 @@ impl LaneWrite for LaneStore {
     }
 
     fn claim_scheduled(&mut self, destination: &str, seqs: &[Seq]) -> Result<Option<Vec<Seq>>, StoreError> {
-        crate::cancelled::claim(&self.connection, destination, seqs).map(Some)
+        crate::cancelled::claim_scheduled(&self.connection, destination, seqs).map(Some)
     }
 
     fn settle(
         &mut self,
-        items: &[(&Lease, &Settlement)],
+        settlements: &[(&Lease, &Settlement)],
         now_wall: Millis,
     ) -> Result<Vec<SettlementOutcome>, StoreError> {
-        Self::settle(self, items, now_wall)
+        Self::settle(self, settlements, now_wall)
     }
 
     fn set_health(
@@ -182,15 +194,16 @@ impl LaneWrite for LaneStore {
         self.write_receipts_and_prune(keep_ms, now_wall, limit, Some(budget))
     }
 
-    fn tend_aside(&mut self, steps: u32, now_wall: Millis) -> Result<AsideCleanupReport, StoreError> {
-        Self::tend_aside(self, steps, now_wall)
+    fn tend_aside(&mut self, max_steps: u32, now_wall: Millis) -> Result<AsideCleanupReport, StoreError> {
+        Self::tend_aside(self, max_steps, now_wall)
     }
 
     fn data_version(&mut self) -> Result<i64, StoreError> {
-        self.sweeper()?.0.pragma_query_value(None, "data_version", |row| row.get(0)).doing("checking for commits")
+        let (pruning_connection, _schema_version) = self.sweeper()?;
+        pruning_connection.pragma_query_value(None, "data_version", |row| row.get(0)).doing("checking for commits")
     }
 
-    fn prune_some(&mut self, keep: RetentionPolicy, now_wall: Millis) -> Result<PruneReport, StoreError> {
-        Self::prune_some(self, keep, now_wall)
+    fn prune_some(&mut self, retention: RetentionPolicy, now_wall: Millis) -> Result<PruneReport, StoreError> {
+        Self::prune_some(self, retention, now_wall)
     }
 }

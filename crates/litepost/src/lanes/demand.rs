@@ -18,15 +18,17 @@ use crate::log;
 impl LaneStore {
     /// The work that the relay named `owner` has to do for `destinations`.
     pub fn demand(&self, destinations: &[String], owner: &str, now_wall: Millis) -> Result<LaneDemand, StoreError> {
-        self.pending(destinations, owner, now_wall, &[])
+        self.pending_event_demand(destinations, owner, now_wall, &[])
     }
 
-    fn pending(
+    /// Whether the destinations have events to deliver now, and when the next blocked or scheduled one is due. Work is
+    /// `ready` if the relay can start on it, and `obstructed` if its destination is unavailable.
+    fn pending_event_demand(
         &self,
         destinations: &[String],
         owner: &str,
         now_wall: Millis,
-        waiting: &[(Arc<str>, u32)],
+        lanes_in_outage: &[(Arc<str>, u32)],
     ) -> Result<LaneDemand, StoreError> {
         let doing = "checking for pending events";
         let head = self.head()?;
@@ -36,42 +38,52 @@ impl LaneStore {
                  (SELECT min(iif(b.state = 'releasing', 0, next_attempt)) FROM main.litepost_blocked AS b \
                      WHERE b.destination = ?1 AND b.lane = c.lane AND b.state <> 'held') \
                  FROM main.litepost_cursor AS c WHERE destination = ?1";
+
         let mut demand = LaneDemand::default();
         for destination in destinations {
-            let read = |row: &rusqlite::Row<'_>| <(u32, i64, i64, bool, bool, bool, Option<i64>)>::try_from(row);
-            let rows = self.connection.rows(doing, sql, params![destination, owner], read)?;
-            demand.ready |= rows.is_empty();
-            for (lane, acked, progress, is_closed, is_held_elsewhere, stopped, due) in rows {
+            let decode_row = |row: &rusqlite::Row<'_>| <(u32, i64, i64, bool, bool, bool, Option<i64>)>::try_from(row);
+            let rows = self.connection.rows(doing, sql, params![destination, owner], decode_row)?;
+            let is_unregistered = rows.is_empty();
+            demand.ready |= is_unregistered;
+
+            for (lane, acked, progress, is_breaker_closed, is_held_elsewhere, is_stopped, next_due) in rows {
                 demand.progress = demand.progress.wrapping_add(progress);
-                if stopped || (!is_closed && contains(waiting, destination, lane)) {
+                if is_stopped || (!is_breaker_closed && contains_lane(lanes_in_outage, destination, lane)) {
                     continue;
                 }
-                let (due, usable) = (due.map(Millis), is_closed || is_held_elsewhere);
-                if Seq(acked) != head || due.is_some_and(|due| due <= now_wall) {
-                    demand.ready |= usable;
-                    demand.obstructed |= !usable;
+
+                let next_due = next_due.map(Millis);
+                // Another relay's lane counts too, because that relay may have died.
+                let is_usable = is_breaker_closed || is_held_elsewhere;
+                let has_work = Seq(acked) != head || next_due.is_some_and(|due_at| due_at <= now_wall);
+                if has_work {
+                    demand.ready |= is_usable;
+                    demand.obstructed |= !is_usable;
                 } else {
-                    demand.due = demand.due.into_iter().chain(due).min();
+                    demand.due = demand.due.into_iter().chain(next_due).min();
                 }
             }
         }
         Ok(demand)
     }
 
-    /// As [`LaneStore::demand`], with the work that no pending event shows: giving the destinations these filters and splits,
-    /// settling a skipped event, and finding out whether a stopped lane can continue. The `waiting` lanes have no work while their
-    /// outage lasts.
+    /// As [`LaneStore::demand`], with the work that no pending event shows: giving the destinations these filters and
+    /// lane assignments, settling a skipped event, and finding out whether a stopped lane can continue. The
+    /// `lanes_in_outage` have no work while their outage lasts.
     #[doc(hidden)]
     pub fn demand_of(
         &self,
-        wanted: &[(DestinationFilter, LaneAssignment)],
+        configured_destinations: &[(DestinationFilter, LaneAssignment)],
         owner: &str,
         now_wall: Millis,
-        waiting: &[(Arc<str>, u32)],
+        lanes_in_outage: &[(Arc<str>, u32)],
     ) -> Result<LaneDemand, StoreError> {
-        let names: Vec<String> = wanted.iter().map(|(routing, _)| routing.destination.clone()).collect();
-        let mut demand = self.pending(&names, owner, now_wall, waiting)?;
-        let changing = routing::lanes_to_change(&self.connection, wanted)?;
+        let names: Vec<String> = configured_destinations.iter().map(|(filter, _)| filter.destination.clone()).collect();
+        let mut demand = self.pending_event_demand(&names, owner, now_wall, lanes_in_outage)?;
+        let lanes_to_change = routing::lanes_to_change(&self.connection, configured_destinations)?;
+
+        // A lane is usable if its circuit breaker is closed and no other relay holds it. It has work if it is stalled,
+        // or if the first event of a blocked group is marked to be skipped.
         let sql = "SELECT lane, state = 'closed' AND coalesce(owner, ?2) = ?2, \
                  EXISTS (SELECT 1 FROM main.litepost_pause WHERE destination = ?1 AND kind = 'destination'), \
                  state = 'stalled' OR EXISTS (SELECT 1 FROM main.litepost_skip AS s CROSS JOIN main.litepost_blocked AS b \
@@ -81,10 +93,12 @@ impl LaneStore {
             let lanes: Vec<(u32, bool, bool, bool)> =
                 self.connection.rows("checking for other work", sql, [name.as_str(), owner], |row| row.try_into())?;
             for (lane, is_usable, is_paused, has_work) in lanes {
-                let change = changing.iter().find(|at| at.destination == *name && at.lane == lane);
+                let change =
+                    lanes_to_change.iter().find(|position| position.destination == *name && position.lane == lane);
                 // A change of lanes pauses the destination itself.
                 let is_paused = is_paused && !change.is_some_and(LanePosition::is_changing_lanes);
-                let has_work = has_work && (is_usable || !contains(waiting, name, lane));
+                let has_work = has_work && (is_usable || !contains_lane(lanes_in_outage, name, lane));
+
                 if !is_paused && (has_work || change.is_some()) {
                     demand.ready |= is_usable;
                     demand.obstructed |= !is_usable;
@@ -101,8 +115,9 @@ impl LaneStore {
         if !super::has_replica(&self.connection).doing(doing)? {
             return Ok(0);
         }
+
         let sql = "SELECT coalesce(?1 - min(seq) + 1, 0) FROM main.litepost_outbox";
-        self.connection.one(doing, sql, [self.head()?.0], |row| row.get(0))
+        self.connection.required_row(doing, sql, [self.head()?.0], |row| row.get(0))
     }
 
     /// Makes the following releases record the watcher too, so that a lane never appears to have no relay.
@@ -114,11 +129,13 @@ impl LaneStore {
     /// Records which process watches the free lanes of `destinations` while it has the file closed, for `status` and `reload`.
     pub fn note_watcher(&mut self, destinations: &[String], holder_json: &str) -> Result<(), StoreError> {
         let doing = "recording the relay that watches the file";
+        // Read first, to avoid the write lock when nothing changes.
         let sql = "SELECT destination FROM main.litepost_cursor WHERE owner IS NULL AND holder IS NOT ?1";
-        let unwatched: Vec<String> = self.connection.rows(doing, sql, [holder_json], |row| row.get(0))?;
-        if !unwatched.iter().any(|destination| destinations.contains(destination)) {
+        let unwatched_destinations: Vec<String> = self.connection.rows(doing, sql, [holder_json], |row| row.get(0))?;
+        if !unwatched_destinations.iter().any(|destination| destinations.contains(destination)) {
             return Ok(());
         }
+
         let tx = self.write(doing)?;
         for destination in destinations {
             let sql = "UPDATE main.litepost_cursor SET holder = ?2 WHERE destination = ?1 AND owner IS NULL";
@@ -133,6 +150,6 @@ impl LaneStore {
     }
 }
 
-fn contains(lanes: &[(Arc<str>, u32)], destination: &str, lane: u32) -> bool {
+fn contains_lane(lanes: &[(Arc<str>, u32)], destination: &str, lane: u32) -> bool {
     lanes.iter().any(|(name, index)| **name == *destination && *index == lane)
 }

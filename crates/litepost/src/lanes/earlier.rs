@@ -26,9 +26,12 @@ pub struct DependentEvent<'a> {
 pub fn may_wait_for_earlier(
     connection: &Connection,
     event: &DependentEvent<'_>,
-    same_error: impl Fn(&str, &str) -> bool,
+    is_same_error: impl Fn(&str, &str) -> bool,
 ) -> Result<bool, StoreError> {
-    let DependentEvent { destination, lane, seq, line } = *event;
-    let (snapshot, events) = (SqliteSnapshot::begin(connection)?, [(seq, line.clone())]);
-    Ok(litepost_store::earlier::may_wait(&snapshot, destination, lane, &events, same_error)?.contains(&true))
+    let DependentEvent { destination, lane, seq, line: group } = *event;
+    let snapshot = SqliteSnapshot::begin(connection)?;
+    let events = [(seq, group.clone())];
+
+    let may_wait_by_event = litepost_store::earlier::may_wait(&snapshot, destination, lane, &events, is_same_error)?;
+    Ok(may_wait_by_event.contains(&true))
 }

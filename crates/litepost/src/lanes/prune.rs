@@ -72,7 +72,7 @@ impl LaneStore {
     pub fn prune_some(&mut self, keep: RetentionPolicy, now_wall: Millis) -> Result<PruneReport, StoreError> {
         let mut rows = self.pruner()?.0.batch_rows()?;
         let pruned = loop {
-            match self.with_space(|store| store.prune_at_most(keep, now_wall, rows)) {
+            match self.retry_if_disk_full(|store| store.prune_at_most(keep, now_wall, rows)) {
                 // Fewer rows need a smaller journal.
                 Err(StoreError::DiskFull { .. }) if rows > 1 => rows = rows.div_ceil(8),
                 pruned => break pruned?,
@@ -165,7 +165,7 @@ impl Pruner<'_> {
             return Ok(Some(PruneReport::default()));
         }
         let Some((first, bound)) = allowed(&tx, keep)? else { return Ok(Some(PruneReport::default())) };
-        let last = aside::keep::limit(&tx, first, found_last.min(bound).min(checked.upto.0))?;
+        let last = aside::keep::prunable_upto(&tx, first, found_last.min(bound).min(checked.upto.0))?;
         if last < first {
             return Ok((first <= found_last).then(PruneReport::default));
         }
@@ -180,7 +180,7 @@ impl Pruner<'_> {
             return Err(StoreError::BadState { table: "litepost_outbox", column: "seq" });
         }
         // What was to be skipped and turned out to be settled.
-        aside::keep::forget_marks(&tx, first, last)?;
+        aside::keep::delete_marks(&tx, first, last)?;
         failpoint::pass(Failpoint::PruneBeforeCommit, doing)?;
         before_commit()?;
         tx.commit().doing(doing)?;
@@ -314,7 +314,7 @@ fn allowed(tx: &Transaction<'_>, keep: RetentionPolicy) -> Result<Option<(i64, i
                    WHERE r.destination = c.destination AND r.lane = c.lane ORDER BY first_seq DESC LIMIT 1), \
                    c.start_after)) FROM main.litepost_cursor c WHERE ?2))";
     let values = params![keep.retain_rows.unwrap_or(1), keep.retain_receipts_ms.is_some()];
-    let found: (Option<i64>, Option<i64>) = tx.one("pruning the log", sql, values, |row| row.try_into())?;
+    let found: (Option<i64>, Option<i64>) = tx.required_row("pruning the log", sql, values, |row| row.try_into())?;
     Ok(found.0.zip(found.1))
 }
 
@@ -346,7 +346,8 @@ fn prunable(
     limit: u32,
 ) -> Result<Option<PrunableRange>, StoreError> {
     let Some((first, bound)) = allowed(tx, keep)? else { return Ok(None) };
-    let mut last = aside::keep::limit(tx, first, bound.min(expired.0).min(first.saturating_add(i64::from(limit)) - 1))?;
+    let mut last =
+        aside::keep::prunable_upto(tx, first, bound.min(expired.0).min(first.saturating_add(i64::from(limit)) - 1))?;
     let (mut topics, mut bytes) = (BTreeMap::<Vec<u8>, i64>::new(), 0_i64);
     let mut scan = || -> rusqlite::Result<()> {
         let mut statement = tx.prepare_cached(CANDIDATES)?;

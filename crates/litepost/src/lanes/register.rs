@@ -175,7 +175,7 @@ pub(super) fn load_until(
     let acked_above =
         SeqRanges::parse(&above).ok_or(StoreError::BadState { table: "litepost_cursor", column: "acked_above" })?;
     let first_blocked = horizon.map_or(Ok(None), |at| blocked::first_if_distant(connection, destination, lane, at))?;
-    let blocked = blocked::until(connection, destination, lane, horizon)?;
+    let blocked = blocked::load_groups(connection, destination, lane, horizon)?;
     let decisions = decisions(connection, destination)?;
     Ok(LoadedLane {
         state: LaneState { acked, acked_above, blocked, decisions, ..LaneState::default() },

@@ -42,8 +42,13 @@ impl LaneStore {
     #[doc(hidden)]
     pub fn reset(&mut self) -> Result<(), StoreError> {
         self.registered.clear();
-        (self.shown, self.durable) = (lease::WrittenHeartbeats::default(), WalSyncer::default());
-        (self.sweeper, self.watcher, self.inspected_upto) = (None, None, 0);
+        self.shown = lease::WrittenHeartbeats::default();
+        self.durable = WalSyncer::default();
+        // Dropping the sweeper closes the connection for pruning.
+        self.sweeper = None;
+        self.watcher = None;
+        self.inspected_upto = 0;
+
         self.connection.execute_batch("PRAGMA shrink_memory").doing(DOING)
     }
 }

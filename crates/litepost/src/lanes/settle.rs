@@ -32,7 +32,7 @@ impl LaneStore {
         if items.is_empty() {
             return Ok(Vec::new());
         }
-        self.with_space(|store| store.try_settle(items, now_wall))
+        self.retry_if_disk_full(|store| store.try_settle(items, now_wall))
     }
 
     fn try_settle(
@@ -97,7 +97,7 @@ fn settle_one(
     if !move_cursor(tx, lease, settlement, now, shown)? {
         return Ok(SettlementOutcome::LeaseLost);
     }
-    released::record(tx, lease, settlement)?;
+    released::record_groups(tx, lease, settlement)?;
     for (line, waits) in &settlement.blocked {
         block(tx, &lease.destination, lease.lane, line, waits)?;
     }

@@ -6,7 +6,7 @@ use litepost_store::health::ReachedLimit;
 use litepost_store::meta;
 use rusqlite::Connection;
 
-use super::pending::{self, SETTLED};
+use super::pending::{self, SETTLED_UPTO_SQL};
 use crate::cached::CachedStatements as _;
 use crate::error::StoreError;
 use crate::{log, schema};
@@ -14,27 +14,31 @@ use crate::{log, schema};
 const DOING: &str = "checking whether the outbox is full";
 
 /// The limit that would refuse the next event.
-pub(crate) fn reached(connection: &Connection) -> Result<Option<ReachedLimit>, StoreError> {
-    // Most files have no limit, and finding a trigger scans the schema.
+pub(crate) fn reached_limit(connection: &Connection) -> Result<Option<ReachedLimit>, StoreError> {
+    // Most files have no limit, and finding a trigger scans the schema. So first look for the setting of `max_pending`,
+    // or for the running totals (`bytes:…`) of `max_pending_bytes`.
     let sql = "SELECT 1 FROM main.litepost_meta WHERE name = ?1 OR (name > 'bytes:' AND name < 'bytes;')";
     if !connection.exists(DOING, sql, [meta::MAX_PENDING])? {
         return Ok(None);
     }
 
     if let Some(limit) = schema::max_pending(connection)? {
+        // Count blocked events only if the limit's trigger does.
         let sql = "SELECT 1 FROM main.sqlite_schema WHERE name = ?1 AND instr(sql, 'litepost_blocked')";
         let counts_blocked = connection.exists(DOING, sql, [schema::MAX_PENDING_TRIGGER])?;
-        let (events, slowest) = largest_backlog(connection, counts_blocked)?;
-        if events >= limit {
-            return Ok(Some(ReachedLimit::new(meta::MAX_PENDING, limit, slowest)));
+        let (pending_events, slowest_destinations) = largest_backlog(connection, counts_blocked)?;
+        if pending_events >= limit {
+            return Ok(Some(ReachedLimit::new(meta::MAX_PENDING, limit, slowest_destinations)));
         }
     }
 
-    if pending::free_bytes(connection)?.is_none_or(|free| free > 0) {
+    if pending::free_bytes(connection)?.is_none_or(|free_bytes| free_bytes > 0) {
         return Ok(None);
     }
-    let (_, slowest) = largest_backlog(connection, false)?;
-    Ok(pending::limit(connection)?.map(|limit| ReachedLimit::new(meta::MAX_PENDING_BYTES, limit, slowest)))
+    let counts_blocked = false;
+    let (_, slowest_destinations) = largest_backlog(connection, counts_blocked)?;
+    Ok(pending::read_limit(connection)?
+        .map(|limit| ReachedLimit::new(meta::MAX_PENDING_BYTES, limit, slowest_destinations)))
 }
 
 /// The number of events in the largest backlog, and the destinations that have it.
@@ -46,11 +50,12 @@ fn largest_backlog(connection: &Connection, counts_blocked: bool) -> Result<(i64
                WHERE destination = c.destination AND state <> 'scheduled'), 0) \
                FROM main.litepost_cursor AS c GROUP BY destination";
     let positions: Vec<(String, i64)> = connection.rows(DOING, sql, [counts_blocked], |row| row.try_into())?;
-    let settled = match positions.iter().map(|(_, position)| *position).min() {
+    let settled_upto = match positions.iter().map(|(_, position)| *position).min() {
         Some(position) => position,
-        None => connection.value(DOING, &format!("SELECT {SETTLED}"), [])?,
+        None => connection.value(DOING, &format!("SELECT {SETTLED_UPTO_SQL}"), [])?,
     };
 
-    let slowest = positions.into_iter().filter(|(_, position)| *position == settled).map(|(name, _)| name);
-    Ok((head - settled, slowest.collect()))
+    let slowest_destinations =
+        positions.into_iter().filter(|(_, position)| *position == settled_upto).map(|(name, _)| name);
+    Ok((head - settled_upto, slowest_destinations.collect()))
 }

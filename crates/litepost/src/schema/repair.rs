@@ -120,7 +120,7 @@ fn run(connection: &mut Connection) -> Result<(MigrationReport, RepairReport), S
         repair.recreated.extend((!is_upgrade).then(|| name.into()));
     }
     if !repair.is_empty() {
-        audit::write(
+        audit::write_entry(
             &tx,
             &AuditAttribution { actor: APPLIED_BY.into(), reason: None },
             "repair",

@@ -8,7 +8,7 @@ use rusqlite::{Connection, params};
 use super::{SqliteSnapshot, optional_millis, text};
 use crate::aside::{SqliteState, is_available};
 use crate::cached::CachedStatements as _;
-use crate::cancelled::excluding;
+use crate::cancelled::not_cancelled_sql;
 use crate::error::StoreError;
 
 const DOING: &str = "reading set-aside events";
@@ -58,5 +58,8 @@ impl<Tx> AsideRead for SqliteSnapshot<'_, Tx> {
 /// The unrouted events, with the topic as `?1`. An `OR` would keep SQLite from using the index by topic.
 fn matching(connection: &Connection, topic: Option<&str>) -> Result<String, StoreError> {
     let condition = if topic.is_some() { "topic = ?1" } else { "?1 IS NULL" };
-    Ok(format!("FROM main.litepost_unrouted WHERE taken = 0 AND {condition} AND {}", excluding(connection, "seq")?))
+    Ok(format!(
+        "FROM main.litepost_unrouted WHERE taken = 0 AND {condition} AND {}",
+        not_cancelled_sql(connection, "seq")?
+    ))
 }

@@ -87,7 +87,7 @@ impl<Tx> CursorRead for SqliteSnapshot<'_, Tx> {
                 errors_differ: row.get(9)?,
             })
         };
-        self.connection.one(DOING, &sql, [destination], read)
+        self.connection.required_row(DOING, &sql, [destination], read)
     }
 
     fn oldest_retry_error(&self, destination: &str) -> Result<Option<String>, StoreError> {
@@ -138,7 +138,7 @@ fn matching(connection: &Connection, wait: WaitReason, destination: Option<&str>
 
 /// Leaves out the cancelled events that no relay has settled yet.
 fn not_cancelled(connection: &Connection) -> Result<String, StoreError> {
-    Ok(format!("(line_kind <> 'event' OR {})", cancelled::excluding(connection, "first_seq")?))
+    Ok(format!("(line_kind <> 'event' OR {})", cancelled::not_cancelled_sql(connection, "first_seq")?))
 }
 
 pub(super) fn blocked_key(row: &Row<'_>) -> rusqlite::Result<BlockedKey> {

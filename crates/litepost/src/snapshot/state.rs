@@ -30,7 +30,7 @@ const DEAD: &str = "reading the dead letters";
 impl<Tx> SqliteSnapshot<'_, Tx> {
     /// The quoted names of litepost's tables that have `column`. The audit trail keeps the names of its time, and a ledger in this
     /// file belongs to the outboxes that deliver into it, so both are left out.
-    pub(crate) fn tables_with(&self, column: &str) -> Result<Vec<String>, StoreError> {
+    pub(crate) fn tables_with_column(&self, column: &str) -> Result<Vec<String>, StoreError> {
         let sql = "SELECT printf('main.\"%w\"', name) FROM main.sqlite_master t WHERE type = 'table' AND name GLOB 'litepost_*' \
             AND name NOT IN ('litepost_audit', 'litepost_relay_applied') AND name NOT GLOB 'litepost_ledger*' \
             AND EXISTS (SELECT 1 FROM pragma_table_info(t.name) c WHERE c.name = ?1)";
@@ -206,7 +206,7 @@ impl<Tx> StateRead for SqliteSnapshot<'_, Tx> {
                 [destination],
             )
         };
-        let rows = self.tables_with("destination")?.into_iter().map(count).sum::<Result<i64, _>>()?;
+        let rows = self.tables_with_column("destination")?.into_iter().map(count).sum::<Result<i64, _>>()?;
         Ok(usize::try_from(rows).unwrap_or(usize::MAX))
     }
 

@@ -146,7 +146,7 @@ fn finish(
     doing: &'static str,
 ) -> Result<(), StoreError> {
     if matches!(schema::version(&tx)?, SchemaState::Current(_) | SchemaState::Older(_)) {
-        audit::write(&tx, &deed.who, action, None, detail)?;
+        audit::write_entry(&tx, &deed.who, action, None, detail)?;
     }
     tx.commit().doing(doing)
 }

@@ -249,7 +249,7 @@ impl<'a> RowMover<'a> {
             String::from_utf8_lossy(value.as_bytes_or_null().ok().flatten().unwrap_or_default()).into_owned()
         };
         let read = |row: &Row<'_>| Ok((lossy(row.get_ref(0)?), lossy(row.get_ref(1)?)));
-        let (tag, text) = self.tx.one(DOING, sql, params![namespace, seq], read)?;
+        let (tag, text) = self.tx.required_row(DOING, sql, params![namespace, seq], read)?;
         let (kind, body) = if statements || payload::is_array(&text) {
             (litepost_core::statement::STATEMENT_KIND.to_owned(), payload::statement(&tag, &text))
         } else {
