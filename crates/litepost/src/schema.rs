@@ -71,16 +71,18 @@ pub fn statements() -> Vec<String> {
 #[doc(hidden)]
 pub fn upgrade_statements(from: u32) -> Vec<String> {
     let pending = MIGRATIONS.iter().filter(|(number, _)| *number > from);
-    pending.flat_map(|(number, sql)| text::split(sql).into_iter().chain([record(*number, "ddl")])).collect()
+    pending.flat_map(|(number, sql)| text::split_statements(sql).into_iter().chain([record(*number, "ddl")])).collect()
 }
 
 /// The statements that create one version directly: its migrations, without what a later statement drops.
 pub(crate) fn definitions(version: u32) -> Vec<String> {
-    let mut statements = text::split(VERSION_TABLE);
-    for statement in MIGRATIONS.iter().filter(|(number, _)| *number <= version).flat_map(|(_, sql)| text::split(sql)) {
-        if let Some(dropped) = text::subject(&statement, "DROP") {
+    let mut statements = text::split_statements(VERSION_TABLE);
+    for statement in
+        MIGRATIONS.iter().filter(|(number, _)| *number <= version).flat_map(|(_, sql)| text::split_statements(sql))
+    {
+        if let Some(dropped) = text::object_name(&statement, "DROP") {
             let attached = format!(" ON {dropped}\n");
-            statements.retain(|kept| text::subject(kept, "CREATE") != Some(dropped) && !kept.contains(&attached));
+            statements.retain(|kept| text::object_name(kept, "CREATE") != Some(dropped) && !kept.contains(&attached));
         } else {
             statements.push(statement);
         }

@@ -62,9 +62,10 @@ impl<'a> SqliteSnapshot<'a> {
     pub(crate) fn begin(connection: &'a Connection) -> Result<Self, StoreError> {
         let mut transaction = None;
         if connection.is_autocommit() {
-            let begun = connection.unchecked_transaction().doing("starting a read")?;
+            let mut read_transaction = connection.unchecked_transaction().doing("starting a read")?;
             // A rollback would call the application's rollback hook.
-            transaction.insert(begun).set_drop_behavior(DropBehavior::Commit);
+            read_transaction.set_drop_behavior(DropBehavior::Commit);
+            transaction = Some(read_transaction);
         }
         Ok(Self { connection, stored: SqliteState(connection), transaction })
     }
@@ -88,20 +89,25 @@ impl<Tx> Snapshot for SqliteSnapshot<'_, Tx> {
         self.connection.path().is_some_and(|path| matches!(marked(self.connection, path), Ok(CopyStatus::Copy)))
     }
 
+    /// Whether the file is certainly no copy: it is the one that was delivered from (`Same`), or none was yet (`Not`).
     fn is_original(&self) -> Result<bool, StoreError> {
         let Some(path) = self.connection.path() else { return Ok(true) };
         Ok(matches!(marked(self.connection, path)?, CopyStatus::Same | CopyStatus::Not))
     }
 
     fn disk_usage(&self) -> Result<OutboxSize, StoreError> {
-        let page = connection::page_bytes(self.connection)?;
+        let page_bytes = connection::page_bytes(self.connection)?;
         // Opening and closing the WAL would drop this process's locks; reading its metadata does not.
-        let wal = self.connection.path().and_then(|path| std::fs::metadata(format!("{path}-wal")).ok());
+        let wal_metadata = self.connection.path().and_then(|path| std::fs::metadata(format!("{path}-wal")).ok());
+
         Ok(OutboxSize {
             log_rows: 0,
-            file_bytes: self.connection.value::<i64>(DOING, "PRAGMA main.page_count", [])?.saturating_mul(page),
-            free_bytes: self.connection.value::<i64>(DOING, "PRAGMA main.freelist_count", [])?.saturating_mul(page),
-            wal_bytes: wal.map_or(0, |wal| i64::try_from(wal.len()).unwrap_or(i64::MAX)),
+            file_bytes: self.connection.value::<i64>(DOING, "PRAGMA main.page_count", [])?.saturating_mul(page_bytes),
+            free_bytes: self
+                .connection
+                .value::<i64>(DOING, "PRAGMA main.freelist_count", [])?
+                .saturating_mul(page_bytes),
+            wal_bytes: wal_metadata.map_or(0, |metadata| i64::try_from(metadata.len()).unwrap_or(i64::MAX)),
         })
     }
 
@@ -120,20 +126,20 @@ impl<Tx> Snapshot for SqliteSnapshot<'_, Tx> {
 }
 
 /// A text column, with invalid UTF-8 replaced.
-fn optional_text(row: &Row<'_>, at: usize) -> rusqlite::Result<Option<String>> {
-    Ok(row.get_ref(at)?.as_bytes_or_null()?.map(|bytes| String::from_utf8_lossy(bytes).into_owned()))
+fn optional_text(row: &Row<'_>, column: usize) -> rusqlite::Result<Option<String>> {
+    Ok(row.get_ref(column)?.as_bytes_or_null()?.map(|bytes| String::from_utf8_lossy(bytes).into_owned()))
 }
 
-fn text(row: &Row<'_>, at: usize) -> rusqlite::Result<String> {
-    optional_text(row, at).map(Option::unwrap_or_default)
+fn text(row: &Row<'_>, column: usize) -> rusqlite::Result<String> {
+    optional_text(row, column).map(Option::unwrap_or_default)
 }
 
 /// A time that litepost wrote, so it is in milliseconds.
-fn optional_millis(row: &Row<'_>, at: usize) -> rusqlite::Result<Option<Millis>> {
-    Ok(row.get::<_, Option<i64>>(at)?.map(Millis))
+fn optional_millis(row: &Row<'_>, column: usize) -> rusqlite::Result<Option<Millis>> {
+    Ok(row.get::<_, Option<i64>>(column)?.map(Millis))
 }
 
-fn order(direction: ScanDirection) -> &'static str {
+fn order_keyword(direction: ScanDirection) -> &'static str {
     match direction {
         ScanDirection::Ascending => "ASC",
         ScanDirection::Descending => "DESC",

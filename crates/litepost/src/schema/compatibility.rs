@@ -6,7 +6,7 @@
 /// The objects that a producer requires in a newer schema. The others may have been replaced.
 pub const PRODUCER_OBJECTS: [&str; 2] = ["litepost_outbox", "litepost_outbox_insert"];
 
-/// Whether that row's value admits a producer of schema version `own`.
-pub fn admits_producer(value: Option<&str>, own: u32) -> bool {
-    value.and_then(|value| value.parse::<u32>().ok()).is_some_and(|oldest| oldest <= own)
+/// Whether the value of a `min_producer_version_N` row admits a producer of schema version `producer_version`.
+pub fn admits_producer(value: Option<&str>, producer_version: u32) -> bool {
+    value.and_then(|value| value.parse::<u32>().ok()).is_some_and(|min_version| min_version <= producer_version)
 }

@@ -22,9 +22,9 @@ pub(super) struct SchemaDamage {
 struct LossRule {
     table: &'static str,
     /// An expression that is positive if the rule applies.
-    found: &'static str,
+    detect: &'static str,
     fix: &'static str,
-    /// `{n}` is the value of `found`. Empty if nothing is lost.
+    /// `{n}` is the value of `detect`. Empty if nothing is lost.
     message: &'static str,
 }
 
@@ -60,7 +60,7 @@ const FRAGMENTS: [(&str, &str); 13] = [
         "$columns",
         "id, topic, key, type, payload, headers, version, dedup_key, source, created_at, deliver_after, expires_at",
     ),
-    // Whether the event `e` waits in the blocked line `d`.
+    // Whether the event `e` waits in the blocked group `d`.
     (
         "$in_line",
         "(e.seq >= d.first_seq AND $is_open AND CASE d.line_kind WHEN 'event' THEN d.line = CAST(e.seq AS TEXT)
@@ -105,7 +105,7 @@ const FRAGMENTS: [(&str, &str); 13] = [
 
 const DEAD_LETTERS: LossRule = LossRule {
     table: "litepost_dead",
-    found: "(SELECT sum(max(n, 0)) FROM (SELECT sum(dead + expired + skipped - purged) - $stored_letters AS n
+    detect: "(SELECT sum(max(n, 0)) FROM (SELECT sum(dead + expired + skipped - purged) - $stored_letters AS n
              FROM litepost_cursor t GROUP BY destination))",
     fix: "",
     message: "{n} dead letters",
@@ -115,7 +115,7 @@ const DEAD_LETTERS: LossRule = LossRule {
 /// blocked again before the ledger is asked.
 const CURSORS: LossRule = LossRule {
     table: "litepost_cursor",
-    found: "EXISTS $without_cursor OR 'litepost_cursor' IN $dropped
+    detect: "EXISTS $without_cursor OR 'litepost_cursor' IN $dropped
             OR $damaged AND $has_run AND NOT EXISTS (SELECT 1 FROM litepost_cursor)",
     fix: "$dead_letter FROM $without_cursor d, litepost_aside e
             WHERE $is_open AND NOT $is_unrouted AND NOT $is_cancelled AND NOT EXISTS (SELECT 1 FROM litepost_blocked);
@@ -132,7 +132,7 @@ const CURSORS: LossRule = LossRule {
 
 const BLOCKED: LossRule = LossRule {
     table: "litepost_blocked",
-    found: "(SELECT sum(max($unsettled, 0)) FROM litepost_cursor
+    detect: "(SELECT sum(max($unsettled, 0)) FROM litepost_cursor
              WHERE NOT $restarted AND NOT EXISTS (SELECT 1 FROM litepost_blocked))",
     fix: "$dead_letter FROM (SELECT destination FROM litepost_cursor WHERE $unsettled > 0) d, litepost_aside e
             WHERE $is_open AND NOT $is_unrouted AND NOT $is_cancelled;
@@ -147,7 +147,7 @@ const BLOCKED: LossRule = LossRule {
 /// Set-aside events return to the log, because their old positions will be used again. A new epoch starts new ledgers.
 const LOG: LossRule = LossRule {
     table: "litepost_outbox",
-    found: "$restarted",
+    detect: "$restarted",
     fix: "$dead_letter FROM litepost_cursor d, litepost_aside e WHERE $is_open AND NOT $is_unrouted AND NOT $is_cancelled
             AND NOT EXISTS (SELECT 1 FROM litepost_blocked);
           INSERT INTO litepost_outbox ($columns, only_for) SELECT $columns, recipient FROM (
@@ -178,16 +178,17 @@ const LOG: LossRule = LossRule {
 
 const ASIDE_UPTO: LossRule = LossRule {
     table: "litepost_meta",
-    found: "(SELECT max(seq) FROM litepost_aside) >
+    detect: "(SELECT max(seq) FROM litepost_aside) >
             coalesce((SELECT CAST(value AS INTEGER) FROM litepost_meta WHERE name = 'aside_upto'), 0)",
     fix: "INSERT OR REPLACE INTO litepost_meta (name, value) VALUES ('aside_upto', CAST($oldest - 1 AS TEXT))",
     message: "",
 };
 
-/// [`recount_lines`] completes the fix.
+/// [`recount_blocked_groups`] completes the fix.
 const ASIDE: LossRule = LossRule {
     table: "litepost_aside",
-    found: "NOT EXISTS (SELECT 1 FROM litepost_aside) AND (EXISTS (SELECT 1 FROM litepost_unrouted WHERE seq < $oldest)
+    detect:
+        "NOT EXISTS (SELECT 1 FROM litepost_aside) AND (EXISTS (SELECT 1 FROM litepost_unrouted WHERE seq < $oldest)
             OR EXISTS (SELECT 1 FROM litepost_blocked d WHERE first_seq < $oldest AND waiting > 0 AND (state = 'backoff'
               OR waiting > (SELECT count(*) FROM litepost_outbox e WHERE $in_line AND e.seq <=
                 (SELECT iif(acked_above = '', acked, e.seq) FROM litepost_cursor c
@@ -199,7 +200,7 @@ const ASIDE: LossRule = LossRule {
 /// Pruning would delete set-aside events that nothing refers to. The relay classifies them again if it has the routes.
 const UNROUTED: LossRule = LossRule {
     table: "litepost_unrouted",
-    found: "NOT EXISTS (SELECT 1 FROM litepost_unrouted) AND ($damaged AND NOT EXISTS (SELECT 1 FROM litepost_cursor)
+    detect: "NOT EXISTS (SELECT 1 FROM litepost_unrouted) AND ($damaged AND NOT EXISTS (SELECT 1 FROM litepost_cursor)
               OR 'litepost_unrouted' IN $dropped OR EXISTS (SELECT 1 FROM litepost_cursor WHERE unrouted > 0)
               AND EXISTS (SELECT 1 FROM litepost_aside e WHERE e.seq NOT IN (SELECT seq FROM litepost_dead)
                 AND NOT EXISTS (SELECT 1 FROM litepost_blocked d WHERE $in_line)))",
@@ -212,9 +213,9 @@ const UNROUTED: LossRule = LossRule {
 };
 
 /// A cursor passes a gap only after an operator has accepted it.
-const HOLES: LossRule = LossRule {
+const GAPS: LossRule = LossRule {
     table: "litepost_hole",
-    found: "'litepost_hole' IN $dropped",
+    detect: "'litepost_hole' IN $dropped",
     fix: "INSERT INTO litepost_hole (first_seq, last_seq, accepted_at, actor)
           SELECT previous + 1, seq - 1, $now, 'repair'
           FROM (SELECT seq, lag(seq) OVER (ORDER BY seq) AS previous FROM litepost_outbox)
@@ -225,7 +226,7 @@ const HOLES: LossRule = LossRule {
 /// Differences go to `purged`, and to the empty topic.
 const COUNTERS: LossRule = LossRule {
     table: "litepost_tally",
-    found: "EXISTS (SELECT 1 FROM (
+    detect: "EXISTS (SELECT 1 FROM (
               SELECT destination, delivered AS d, dead + expired + skipped AS b FROM litepost_cursor
               UNION ALL SELECT destination, -delivered, -buried FROM litepost_tally)
               GROUP BY destination HAVING sum(d) <> 0 OR sum(b) <> 0)
@@ -249,7 +250,7 @@ const COUNTERS: LossRule = LossRule {
 
 const VERSIONS: LossRule = LossRule {
     table: "litepost_version",
-    found: "EXISTS (SELECT 1 FROM litepost_outbox e WHERE version IS NOT NULL AND key IS NOT NULL AND NOT EXISTS
+    detect: "EXISTS (SELECT 1 FROM litepost_outbox e WHERE version IS NOT NULL AND key IS NOT NULL AND NOT EXISTS
              (SELECT 1 FROM litepost_version v WHERE v.topic = e.topic AND v.key = e.key AND v.version >= e.version))",
     fix: "INSERT INTO litepost_version (topic, key, version) SELECT topic, key, max(version) FROM (
             SELECT topic, key, version FROM litepost_outbox UNION ALL SELECT topic, key, version FROM litepost_aside)
@@ -260,10 +261,10 @@ const VERSIONS: LossRule = LossRule {
 
 /// In the order of application.
 const RULES: [LossRule; 10] =
-    [DEAD_LETTERS, CURSORS, BLOCKED, LOG, ASIDE_UPTO, ASIDE, UNROUTED, HOLES, COUNTERS, VERSIONS];
+    [DEAD_LETTERS, CURSORS, BLOCKED, LOG, ASIDE_UPTO, ASIDE, UNROUTED, GAPS, COUNTERS, VERSIONS];
 
 /// What a dropped table may have held, reported unless a rule has found more.
-const DROPPED: [(&str, &str); 12] = [
+const DROPPED_TABLE_LOSSES: [(&str, &str); 12] = [
     ("litepost_blocked", "any state of waiting events. A destination with a ledger skips those events"),
     ("litepost_aside", "any events that were set aside"),
     ("litepost_dead", "any dead letters"),
@@ -285,98 +286,121 @@ const DROPPED: [(&str, &str); 12] = [
 /// Runs the SQL of rules on one file.
 struct LossRuleRunner<'a> {
     connection: &'a Connection,
-    values: Vec<(&'static str, String)>,
+    placeholders: Vec<(&'static str, String)>,
 }
 
 impl<'a> LossRuleRunner<'a> {
+    /// Defines the `$name` placeholders that the SQL of the rules may use.
     fn new(connection: &'a Connection, damage: &SchemaDamage) -> Result<Self, StoreError> {
         // These are litepost's own names, which need no escaping.
-        let list = |names: &[String]| format!("('{}')", names.join("', '"));
-        let mut values: Vec<_> = FRAGMENTS.iter().map(|(name, sql)| (*name, (*sql).to_owned())).collect();
-        values.extend([
-            ("$dropped", list(&damage.dropped)),
-            ("$changed", list(&damage.changed)),
+        let sql_list = |names: &[String]| format!("('{}')", names.join("', '"));
+        let mut placeholders: Vec<_> = FRAGMENTS.iter().map(|(name, sql)| (*name, (*sql).to_owned())).collect();
+        placeholders.extend([
+            ("$dropped", sql_list(&damage.dropped)),
+            ("$changed", sql_list(&damage.changed)),
             ("$damaged", (!damage.changed.is_empty()).to_string()),
             ("$now", clock::wall().0.to_string()),
         ]);
-        let mut script = Self { connection, values };
-        let restarted = script.number(LOG_RESTARTED)?;
-        script.values.push(("$restarted", restarted.to_string()));
-        Ok(script)
+
+        // Whether positions have started again at 1 is decided once, before any fix changes the evidence.
+        let mut runner = Self { connection, placeholders };
+        let has_log_restarted = runner.query_number(LOG_RESTARTED)?;
+        runner.placeholders.push(("$restarted", has_log_restarted.to_string()));
+        Ok(runner)
     }
 
-    fn expand(&self, sql: &str) -> String {
-        self.values.iter().fold(sql.to_owned(), |sql, (name, value)| sql.replace(name, value))
+    fn expand_placeholders(&self, sql: &str) -> String {
+        self.placeholders.iter().fold(sql.to_owned(), |sql, (name, value)| sql.replace(name, value))
     }
 
-    fn number(&self, expression: &str) -> Result<i64, StoreError> {
-        let sql = self.expand(&format!("SELECT coalesce(({expression}), 0)"));
+    fn query_number(&self, expression: &str) -> Result<i64, StoreError> {
+        let sql = self.expand_placeholders(&format!("SELECT coalesce(({expression}), 0)"));
         self.connection.query_row(&sql, [], |row| row.get(0)).doing(DOING)
     }
 
-    fn run(&self, sql: &str) -> Result<(), StoreError> {
-        self.connection.execute_batch(&self.expand(sql)).doing(DOING)
+    fn execute_script(&self, sql: &str) -> Result<(), StoreError> {
+        self.connection.execute_batch(&self.expand_placeholders(sql)).doing(DOING)
     }
 }
 
 /// Whether a file with a complete schema has lost rows.
-pub(super) fn any(connection: &Connection) -> Result<bool, StoreError> {
-    let script = LossRuleRunner::new(connection, &SchemaDamage::default())?;
-    RULES.iter().try_fold(false, |any, rule| Ok(any || script.number(rule.found)? > 0))
+pub(super) fn has_lost_rows(connection: &Connection) -> Result<bool, StoreError> {
+    let runner = LossRuleRunner::new(connection, &SchemaDamage::default())?;
+    RULES.iter().try_fold(false, |has_loss, rule| Ok(has_loss || runner.query_number(rule.detect)? > 0))
 }
 
 /// Applies every rule. The tables must be those of the current format, without their triggers.
-pub(super) fn reconcile(tx: &Connection, damage: &SchemaDamage, lost: &mut Vec<RepairLoss>) -> Result<(), StoreError> {
-    let script = LossRuleRunner::new(tx, damage)?;
-    let letters = "SELECT count(*) FROM litepost_dead";
-    let before = script.number(letters)?;
+pub(super) fn reconcile(
+    tx: &Connection,
+    damage: &SchemaDamage,
+    losses: &mut Vec<RepairLoss>,
+) -> Result<(), StoreError> {
+    let runner = LossRuleRunner::new(tx, damage)?;
+    let count_letters_sql = "SELECT count(*) FROM litepost_dead";
+    let letters_before = runner.query_number(count_letters_sql)?;
+
     for rule in &RULES {
-        let found = script.number(rule.found)?;
-        if found == 0 {
+        let loss_count = runner.query_number(rule.detect)?;
+        if loss_count == 0 {
             continue;
         }
-        script.run(rule.fix)?;
+
+        runner.execute_script(rule.fix)?;
         if rule.table == ASIDE.table {
-            recount_lines(tx)?;
+            recount_blocked_groups(tx)?;
         }
         if !rule.message.is_empty() {
-            lost.push(RepairLoss { table: rule.table, message: rule.message.replace("{n}", &found.to_string()) });
+            losses
+                .push(RepairLoss { table: rule.table, message: rule.message.replace("{n}", &loss_count.to_string()) });
         }
     }
-    if script.number("'litepost_split' IN $dropped AND NOT $restarted")? > 0 {
+
+    // `litepost_split` held the former lane assignments, without which their ledgers cannot be interpreted.
+    let has_lost_assignments = runner.query_number("'litepost_split' IN $dropped AND NOT $restarted")? > 0;
+    if has_lost_assignments {
         record_lost_ledgers(tx)?;
     }
-    let added = script.number(letters)? - before;
-    if added > 0 {
-        let message =
-            format!("the state of waiting events. {added} dead letters hold them now: see `litepost dead list`");
-        lost.push(RepairLoss { table: BLOCKED.table, message });
+
+    let added_letters = runner.query_number(count_letters_sql)? - letters_before;
+    if added_letters > 0 {
+        let message = format!(
+            "the state of waiting events. {added_letters} dead letters hold them now: see `litepost dead list`"
+        );
+        losses.push(RepairLoss { table: BLOCKED.table, message });
     }
-    for (table, message) in DROPPED {
-        if damage.dropped.iter().any(|name| name == table) && lost.iter().all(|loss| loss.table != table) {
-            lost.push(RepairLoss { table, message: message.into() });
+
+    // Report what each dropped table may have held, unless a rule has reported that table already.
+    for (table, message) in DROPPED_TABLE_LOSSES {
+        if damage.dropped.iter().any(|name| name == table) && losses.iter().all(|loss| loss.table != table) {
+            losses.push(RepairLoss { table, message: message.into() });
         }
     }
     Ok(())
 }
 
-/// Takes the events that are no longer stored out of their blocked lines.
-fn recount_lines(tx: &Connection) -> Result<(), StoreError> {
+/// Takes the events that are no longer stored out of their blocked ordering groups.
+fn recount_blocked_groups(tx: &Connection) -> Result<(), StoreError> {
+    // Declare the positions before the log pruned, so that the missing events do not count as a gap.
     aside::cover_pruned(tx)?;
+
     let lanes: Vec<(String, u32)> = tx
         .prepare(
             "SELECT DISTINCT destination, lane FROM litepost_blocked JOIN litepost_cursor USING (destination, lane)",
         )
-        .and_then(|mut s| s.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?.collect())
+        .and_then(|mut statement| statement.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?.collect())
         .doing(DOING)?;
+
+    // The procedure that follows a rewind recounts a lane's groups from the stored events.
     for (destination, lane) in lanes {
         litepost_store::routing::after_rewind(&aside::SqliteState(tx), &destination, lane, clock::wall())?;
     }
+
     tx.execute_batch("DELETE FROM litepost_blocked WHERE waiting = 0 AND (state <> 'held' OR line_kind = 'event')")
         .doing(DOING)
 }
 
-/// Records a [`litepost_store::lineage::RepairRecord`]. The cursors of an earlier one stay, because its events may still be held.
+/// Records a [`litepost_store::lineage::RepairRecord`]: a JSON array of the log's end, the time and each destination's
+/// cursor. The cursors of an earlier record stay, because its events may still be held.
 fn record_lost_ledgers(tx: &Connection) -> Result<(), StoreError> {
     let sql = "INSERT OR REPLACE INTO litepost_meta (name, value) \
         SELECT ?1, json_array(coalesce(max(seq), 0), ?2, json(coalesce((SELECT value -> 2 FROM litepost_meta WHERE name = ?1), \
@@ -387,23 +411,28 @@ fn record_lost_ledgers(tx: &Connection) -> Result<(), StoreError> {
 
 /// Gives the file a new origin, also when only the epoch was lost: a guessed epoch could select an old ledger.
 pub(super) fn replace_identity(tx: &Connection) -> Result<RepairLoss, StoreError> {
-    let script = LossRuleRunner::new(tx, &SchemaDamage::default())?;
-    script.run(
+    let runner = LossRuleRunner::new(tx, &SchemaDamage::default())?;
+    // Also forget the state that refers to the old ledgers. `$fence` ends all leases.
+    runner.execute_script(
         "UPDATE litepost_meta SET value = lower(hex(randomblob(16))) WHERE name = 'origin';
          UPDATE litepost_cursor SET reached = 0; DELETE FROM litepost_split;
          DELETE FROM litepost_meta WHERE name GLOB 'out_of_order*'; $fence",
     )?;
     record_lost_ledgers(tx)?;
-    if script.number("$oldest")? > 1 {
+
+    let oldest_seq = runner.query_number("$oldest")?;
+    if oldest_seq > 1 {
+        // Record that the earlier events were pruned, not lost.
         aside::cover_pruned(tx)?;
     }
-    let repeated = script.number(
+
+    let pending_events = runner.query_number(
         "SELECT count(*) FROM litepost_outbox WHERE seq > coalesce((SELECT min(acked) FROM litepost_cursor), 0)",
     )?;
     let mut message = "the outbox's identity. It has a new origin, so destinations start new ledgers".to_owned();
-    if repeated > 0 {
+    if pending_events > 0 {
         message = format!(
-            "{message}. Of the {repeated} pending events, those that a SQL destination may have applied become dead letters, \
+            "{message}. Of the {pending_events} pending events, those that a SQL destination may have applied become dead letters, \
              and other destinations may get them twice"
         );
     }

@@ -9,6 +9,9 @@ use rusqlite::{Connection, Result};
 use super::text::is_equivalent;
 use super::{VERSION, definitions};
 
+/// Fewer column names, such as `name` and `value`, do not prove by themselves that a table is litepost's.
+const MIN_DISTINCTIVE_COLUMNS: usize = 5;
+
 /// A row of `sqlite_schema`, with names in lower case.
 #[derive(Clone, Debug)]
 pub(super) struct SchemaObject {
@@ -28,156 +31,196 @@ struct ColumnInfo {
 /// The objects of a file, beside those of a new file of one version.
 pub(super) struct SchemaComparison<'a> {
     file: &'a Connection,
-    found: Vec<SchemaObject>,
+    actual_objects: Vec<SchemaObject>,
     reference: Connection,
-    wanted: Vec<SchemaObject>,
+    expected_objects: Vec<SchemaObject>,
 }
 
 impl<'a> SchemaComparison<'a> {
     pub(super) fn new(file: &'a Connection, version: u32) -> Result<Self> {
         let reference = Connection::open_in_memory()?;
         reference.execute_batch(&definitions(version).join(";"))?;
-        Ok(Self { file, found: objects(file)?, wanted: objects(&reference)?, reference })
+        Ok(Self { file, actual_objects: read_objects(file)?, expected_objects: read_objects(&reference)?, reference })
     }
 
     pub(super) fn find(&self, name: &str) -> Option<&SchemaObject> {
-        self.found.iter().find(|object| object.name == name)
+        self.actual_objects.iter().find(|object| object.name == name)
     }
 
     /// An object that has one of litepost's names, and is not litepost's or a tool's copy of it.
-    pub(super) fn foreign(&self) -> Result<Option<String>> {
-        let alone = self.found.iter().filter(|object| object.name.starts_with("litepost_")).count() == 1;
-        for wanted in &self.wanted {
-            let Some(found) = self.find(&wanted.name).filter(|found| !is_equivalent(&found.sql, &wanted.sql)) else {
+    pub(super) fn find_foreign_object(&self) -> Result<Option<String>> {
+        let is_only_litepost_object =
+            self.actual_objects.iter().filter(|object| object.name.starts_with("litepost_")).count() == 1;
+        for expected in &self.expected_objects {
+            let Some(actual) = self.find(&expected.name).filter(|actual| !is_equivalent(&actual.sql, &expected.sql))
+            else {
                 continue;
             };
-            let is_ours = match &*found.kind {
-                kind if kind != wanted.kind => false,
+
+            let is_ours = match &*actual.kind {
+                kind if kind != expected.kind => false,
                 "table" => {
-                    let (have, need) = (columns(self.file, &found.name)?, columns(&self.reference, &found.name)?);
-                    // A few common column names, such as `name` and `value`, prove nothing by themselves.
-                    need.iter().all(|column| have.iter().any(|other| other.name == column.name))
-                        && !(alone && need.len() < 5)
+                    let actual_columns = read_columns(self.file, &actual.name)?;
+                    let expected_columns = read_columns(&self.reference, &actual.name)?;
+                    let has_all_columns = expected_columns
+                        .iter()
+                        .all(|column| actual_columns.iter().any(|other| other.name == column.name));
+                    let may_be_coincidence =
+                        is_only_litepost_object && expected_columns.len() < MIN_DISTINCTIVE_COLUMNS;
+                    has_all_columns && !may_be_coincidence
                 }
-                "view" => found.sql.to_lowercase().contains("litepost_version"),
-                _ => found.table == wanted.table,
+                // litepost's only view, that of format 1, refers to this table.
+                "view" => actual.sql.to_lowercase().contains("litepost_version"),
+                _ => actual.table == expected.table,
             };
             if !is_ours {
-                return Ok(Some(found.name.clone()));
+                return Ok(Some(actual.name.clone()));
             }
         }
         Ok(None)
     }
 
     /// The objects that are missing or have another meaning.
-    pub(super) fn differing(&self) -> Result<Vec<SchemaObject>> {
+    pub(super) fn differing_objects(&self) -> Result<Vec<SchemaObject>> {
         let mut differing = Vec::new();
-        for wanted in &self.wanted {
-            let is_sound = match self.find(&wanted.name) {
+        for expected in &self.expected_objects {
+            let is_intact = match self.find(&expected.name) {
                 None => false,
-                Some(found) if found.kind == "table" => self.has_table(&found.name)?,
-                Some(found) => is_equivalent(&found.sql, &wanted.sql),
+                Some(actual) if actual.kind == "table" => self.is_table_intact(&actual.name)?,
+                Some(actual) => is_equivalent(&actual.sql, &expected.sql),
             };
-            if !is_sound {
-                differing.push(wanted.clone());
+            if !is_intact {
+                differing.push(expected.clone());
             }
         }
         Ok(differing)
     }
 
-    fn has_table(&self, table: &str) -> Result<bool> {
-        let options = |connection: &Connection| -> Result<(bool, bool)> {
+    /// Whether a table has the expected STRICT and WITHOUT ROWID options, and begins with the expected columns.
+    fn is_table_intact(&self, table: &str) -> Result<bool> {
+        let read_options = |connection: &Connection| -> Result<(bool, bool)> {
             let sql = "SELECT strict, wr FROM pragma_table_list(?1) WHERE schema = 'main'";
             connection.query_row(sql, [table], |row| Ok((row.get(0)?, row.get(1)?)))
         };
-        let (have, need) = (columns(self.file, table)?, columns(&self.reference, table)?);
-        let same = |(a, b): (&ColumnInfo, &ColumnInfo)| a.name == b.name && is_equivalent(&a.definition, &b.definition);
-        Ok(options(self.file)? == options(&self.reference)?
-            && have.len() >= need.len()
-            && have.iter().zip(&need).all(same))
+        let actual_columns = read_columns(self.file, table)?;
+        let expected_columns = read_columns(&self.reference, table)?;
+        let is_same_column = |(actual, expected): (&ColumnInfo, &ColumnInfo)| {
+            actual.name == expected.name && is_equivalent(&actual.definition, &expected.definition)
+        };
+
+        Ok(read_options(self.file)? == read_options(&self.reference)?
+            && actual_columns.len() >= expected_columns.len()
+            && actual_columns.iter().zip(&expected_columns).all(is_same_column))
     }
 
     /// Drops litepost's triggers and the view of format 1, and restores tables and indexes. Foreign keys must be off.
     /// Returns the statements that create the triggers again, the application's own on litepost's tables included.
     pub(super) fn restore_tables(&self) -> Result<Vec<String>> {
-        let is_wanted = |name: &str| self.wanted.iter().any(|wanted| wanted.name == name);
-        let mut triggers = Vec::new();
-        for found in self.found.iter().filter(|found| found.kind == "trigger" && is_wanted(&found.table)) {
-            self.file.execute_batch(&format!("DROP TRIGGER main.{}", quote(&found.name)))?;
-            triggers.extend((!is_wanted(&found.name)).then(|| found.sql.clone()));
+        let is_ours = |name: &str| self.expected_objects.iter().any(|expected| expected.name == name);
+        let mut application_triggers = Vec::new();
+        for trigger in self.actual_objects.iter().filter(|trigger| trigger.kind == "trigger" && is_ours(&trigger.table))
+        {
+            self.file.execute_batch(&format!("DROP TRIGGER main.{}", quote(&trigger.name)))?;
+            if !is_ours(&trigger.name) {
+                application_triggers.push(trigger.sql.clone());
+            }
         }
         self.file.execute_batch("DROP VIEW IF EXISTS main.litepost_take_version")?;
-        for table in self.differing()?.iter().filter(|object| object.kind == "table") {
+
+        for table in self.differing_objects()?.iter().filter(|object| object.kind == "table") {
             if self.find(&table.name).is_none() {
                 self.file.execute_batch(&table.sql)?;
                 continue;
             }
-            self.rebuild(table)?;
-            let added =
-                |found: &&SchemaObject| found.kind == "index" && found.table == table.name && !is_wanted(&found.name);
-            self.found.iter().filter(added).try_for_each(|index| self.file.execute_batch(&index.sql))?;
+            self.rebuild_table(table)?;
+            let is_application_index =
+                |actual: &&SchemaObject| actual.kind == "index" && actual.table == table.name && !is_ours(&actual.name);
+            self.actual_objects
+                .iter()
+                .filter(is_application_index)
+                .try_for_each(|index| self.file.execute_batch(&index.sql))?;
         }
-        for index in Self::new(self.file, VERSION)?.differing()?.iter().filter(|object| object.kind == "index") {
+
+        // Compare again, because rebuilding a table has dropped its indexes.
+        for index in Self::new(self.file, VERSION)?.differing_objects()?.iter().filter(|object| object.kind == "index")
+        {
             self.file.execute_batch(&format!("DROP INDEX IF EXISTS main.{}; {}", index.name, index.sql))?;
         }
-        let own = self.wanted.iter().filter(|wanted| wanted.kind == "trigger").map(|trigger| trigger.sql.clone());
-        Ok(own.chain(triggers).collect())
+
+        let own_triggers = self
+            .expected_objects
+            .iter()
+            .filter(|expected| expected.kind == "trigger")
+            .map(|trigger| trigger.sql.clone());
+        Ok(own_triggers.chain(application_triggers).collect())
     }
 
     /// Copies the rows out and back. ALTER TABLE RENAME would rewrite the application's references to the table.
-    fn rebuild(&self, table: &SchemaObject) -> Result<()> {
+    fn rebuild_table(&self, table: &SchemaObject) -> Result<()> {
         let SchemaObject { name, sql, .. } = table;
-        let (have, need) = (columns(self.file, name)?, columns(&self.reference, name)?);
+        let actual_columns = read_columns(self.file, name)?;
+        let expected_columns = read_columns(&self.reference, name)?;
+
         self.file.execute_batch(&format!(
             "CREATE TABLE main.litepost_repair_copy AS SELECT * FROM main.{name}; DROP TABLE main.{name}; {sql}"
         ))?;
-        for added in have.iter().filter(|column| need.iter().all(|other| other.name != column.name)) {
-            self.file.execute_batch(&format!("ALTER TABLE main.{name} ADD COLUMN {} ANY", quote(&added.name)))?;
+        for application_column in
+            actual_columns.iter().filter(|column| expected_columns.iter().all(|other| other.name != column.name))
+        {
+            self.file.execute_batch(&format!(
+                "ALTER TABLE main.{name} ADD COLUMN {} ANY",
+                quote(&application_column.name)
+            ))?;
         }
-        let names: Vec<String> = have.iter().map(|column| quote(&column.name)).collect();
-        let values = names.iter().map(|name| match name.as_str() {
+
+        let column_names: Vec<String> = actual_columns.iter().map(|column| quote(&column.name)).collect();
+        let expressions = column_names.iter().map(|name| match name.as_str() {
             // Without STRICT, a column of type ANY stores the payload '501' as a number.
             "\"payload\"" => "iif(typeof(payload) = 'blob', payload, CAST(payload AS TEXT))",
             // Drizzle copies the default expression as a string. Destinations would drop events that share it as their id.
             "\"id\"" => "iif(instr(id, '%08x-%04x-7%03x'), lower(hex(randomblob(16))), id)",
             other => other,
         });
-        let values: Vec<&str> = values.collect();
+        let expressions: Vec<&str> = expressions.collect();
+
         self.file.execute_batch(&format!(
             "INSERT INTO main.{name} ({}) SELECT {} FROM main.litepost_repair_copy; DROP TABLE main.litepost_repair_copy",
-            names.join(", "),
-            values.join(", ")
+            column_names.join(", "),
+            expressions.join(", ")
         ))
     }
 
     /// The tables whose stored definition is still formatted as in a migration script.
-    pub(super) fn unformatted(&self) -> impl Iterator<Item = &SchemaObject> {
-        self.wanted.iter().filter(|wanted| {
-            let differs = |found: &SchemaObject| {
-                ["--", " CHECK (", " DEFAULT ("].iter().any(|text| found.sql.contains(text))
-                    && is_equivalent(&found.sql, &wanted.sql)
+    pub(super) fn unformatted_tables(&self) -> impl Iterator<Item = &SchemaObject> {
+        self.expected_objects.iter().filter(|expected| {
+            let has_script_formatting = |actual: &SchemaObject| {
+                // A new file has no comments, and spells the other two differently, for the sake of schema tools.
+                ["--", " CHECK (", " DEFAULT ("].iter().any(|text| actual.sql.contains(text))
+                    && is_equivalent(&actual.sql, &expected.sql)
             };
-            wanted.kind == "table" && self.find(&wanted.name).is_some_and(differs)
+            expected.kind == "table" && self.find(&expected.name).is_some_and(has_script_formatting)
         })
     }
 }
 
 /// Replaces the stored text of upgraded tables with the equivalent text of a new file, which schema tools can parse. No
 /// row is rewritten. Other connections can keep the definitions that they have loaded.
-pub(super) fn reformat(tx: &Connection) -> Result<()> {
+pub(super) fn reformat_tables(tx: &Connection) -> Result<()> {
+    // Defensive mode forbids writing to `sqlite_schema`.
     if tx.db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE)? {
         return Ok(());
     }
+
     let comparison = SchemaComparison::new(tx, VERSION)?;
     tx.execute_batch("PRAGMA writable_schema = ON")?;
-    let written = comparison.unformatted().try_for_each(|table| {
+    let update_result = comparison.unformatted_tables().try_for_each(|table| {
         let sql = "UPDATE main.sqlite_schema SET sql = ?2 WHERE type = 'table' AND name = ?1";
         tx.execute(sql, [&table.name, &table.sql]).map(drop)
     });
-    tx.execute_batch("PRAGMA writable_schema = RESET").and(written)
+    tx.execute_batch("PRAGMA writable_schema = RESET").and(update_result)
 }
 
-fn objects(connection: &Connection) -> Result<Vec<SchemaObject>> {
+fn read_objects(connection: &Connection) -> Result<Vec<SchemaObject>> {
     connection
         .prepare("SELECT type, lower(name), lower(tbl_name), sql FROM main.sqlite_schema WHERE sql IS NOT NULL")?
         .query_map([], |row| {
@@ -186,7 +229,7 @@ fn objects(connection: &Connection) -> Result<Vec<SchemaObject>> {
         .collect()
 }
 
-fn columns(connection: &Connection, table: &str) -> Result<Vec<ColumnInfo>> {
+fn read_columns(connection: &Connection, table: &str) -> Result<Vec<ColumnInfo>> {
     connection
         .prepare(
             "SELECT lower(name), printf('%s %d %d %s', type, \"notnull\", pk, dflt_value) \

@@ -12,12 +12,14 @@ pub(crate) fn record_pruning(tx: &Connection, version: i64) -> rusqlite::Result<
 
 /// Runs statements that change only litepost's objects, and moves [`meta::SCHEMA_SEEN`] past them. Needs a write transaction.
 pub(crate) fn change_own(tx: &Connection, sql: &str) -> rusqlite::Result<()> {
-    let version = || tx.pragma_query_value(Some("main"), "schema_version", |row| row.get::<_, i64>(0));
-    let before = version()?;
+    let read_schema_version = || tx.pragma_query_value(Some("main"), "schema_version", |row| row.get::<_, i64>(0));
+    let version_before = read_schema_version()?;
     tx.execute_batch(sql)?;
+
     if tx.table_exists(Some("main"), "litepost_meta")? {
-        let advance = "UPDATE main.litepost_meta SET value = value + ?2 WHERE name = ?1";
-        tx.execute(advance, (meta::SCHEMA_SEEN, version()? - before))?;
+        let advance_sql = "UPDATE main.litepost_meta SET value = value + ?2 WHERE name = ?1";
+        let own_changes = read_schema_version()? - version_before;
+        tx.execute(advance_sql, (meta::SCHEMA_SEEN, own_changes))?;
     }
     Ok(())
 }

@@ -143,7 +143,7 @@ pub fn version(connection: &Connection) -> Result<SchemaState, StoreError> {
     };
     for format in 1..=VERSION {
         if let Some(object) =
-            SchemaComparison::new(connection, format).and_then(|found| found.foreign()).doing(doing)?
+            SchemaComparison::new(connection, format).and_then(|found| found.find_foreign_object()).doing(doing)?
         {
             return Ok(SchemaState::Foreign { object });
         }
@@ -275,8 +275,11 @@ fn run_migrations(connection: &mut Connection, upgrade: bool) -> Result<Migratio
         }
     };
     let pending = || MIGRATIONS.iter().filter(|(number, _)| Some(*number) > from);
-    let changes =
-        if from.is_none() { definitions(VERSION) } else { pending().flat_map(|(_, sql)| text::split(sql)).collect() };
+    let changes = if from.is_none() {
+        definitions(VERSION)
+    } else {
+        pending().flat_map(|(_, sql)| text::split_statements(sql)).collect()
+    };
     for statement in changes.into_iter().chain(pending().map(|(number, _)| record(*number, APPLIED_BY))) {
         super::change_own(&tx, &statement).doing(doing)?;
     }
@@ -284,7 +287,7 @@ fn run_migrations(connection: &mut Connection, upgrade: bool) -> Result<Migratio
         if let Some(limit) = stored_limit(&tx)? {
             write_max_pending(&tx, Some(limit))?;
         }
-        objects::reformat(&tx).doing(doing)?;
+        objects::reformat_tables(&tx).doing(doing)?;
     }
     tx.commit().doing(doing)?;
     Ok(MigrationReport { from, to: VERSION })
@@ -294,11 +297,11 @@ fn run_migrations(connection: &mut Connection, upgrade: bool) -> Result<Migratio
 #[doc(hidden)]
 pub fn reformat(connection: &Connection) -> Result<(), StoreError> {
     let doing = "reformatting the schema";
-    if SchemaComparison::new(connection, VERSION).doing(doing)?.unformatted().next().is_none() {
+    if SchemaComparison::new(connection, VERSION).doing(doing)?.unformatted_tables().next().is_none() {
         return Ok(());
     }
     let tx = crate::write_lock::begin(connection).doing(doing)?;
-    objects::reformat(&tx).doing(doing)?;
+    objects::reformat_tables(&tx).doing(doing)?;
     tx.commit().doing(doing)
 }
 

@@ -24,30 +24,38 @@ impl<Tx> AsideRead for SqliteSnapshot<'_, Tx> {
     }
 
     fn unrouted_topics(&self) -> Result<Vec<TopicCount>, StoreError> {
-        if !is_available(self.connection)? {
+        let has_unrouted_table = is_available(self.connection)?;
+        if !has_unrouted_table {
             return routing::count_in_log(&SqliteState(self.connection));
         }
-        let unrouted = matching(self.connection, None)?;
-        let sql = format!("SELECT topic, count(*), min(since) {unrouted} GROUP BY topic ORDER BY topic");
-        self.connection.rows(DOING, &sql, [None::<&str>], |row| {
+
+        let any_topic: Option<&str> = None;
+        let from_clause = unrouted_from_clause(self.connection, any_topic)?;
+        let sql = format!("SELECT topic, count(*), min(since) {from_clause} GROUP BY topic ORDER BY topic");
+        self.connection.rows(DOING, &sql, [any_topic], |row| {
             Ok(TopicCount { topic: text(row, 0)?, events: row.get(1)?, since: optional_millis(row, 2)? })
         })
     }
 
     fn count_unrouted(&self, topic: Option<&str>) -> Result<i64, StoreError> {
-        if !is_available(self.connection)? {
+        let has_unrouted_table = is_available(self.connection)?;
+        if !has_unrouted_table {
             return Ok(0);
         }
-        self.connection.value(DOING, &format!("SELECT count(*) {}", matching(self.connection, topic)?), [topic])
+
+        let sql = format!("SELECT count(*) {}", unrouted_from_clause(self.connection, topic)?);
+        self.connection.value(DOING, &sql, [topic])
     }
 
     fn unrouted_after(&self, topic: Option<&str>, after: Seq, limit: i64) -> Result<Vec<UnroutedEvent>, StoreError> {
-        if !is_available(self.connection)? {
+        let has_unrouted_table = is_available(self.connection)?;
+        if !has_unrouted_table {
             return Ok(Vec::new());
         }
+
         let sql = format!(
             "SELECT seq, topic, since {} AND seq > ?2 ORDER BY seq LIMIT ?3",
-            matching(self.connection, topic)?
+            unrouted_from_clause(self.connection, topic)?
         );
         self.connection.rows(DOING, &sql, params![topic, after.0, limit], |row| {
             Ok(UnroutedEvent { seq: Seq(row.get(0)?), topic: text(row, 1)?, since: Millis(row.get(2)?) })
@@ -56,7 +64,7 @@ impl<Tx> AsideRead for SqliteSnapshot<'_, Tx> {
 }
 
 /// The unrouted events, with the topic as `?1`. An `OR` would keep SQLite from using the index by topic.
-fn matching(connection: &Connection, topic: Option<&str>) -> Result<String, StoreError> {
+fn unrouted_from_clause(connection: &Connection, topic: Option<&str>) -> Result<String, StoreError> {
     let condition = if topic.is_some() { "topic = ?1" } else { "?1 IS NULL" };
     Ok(format!(
         "FROM main.litepost_unrouted WHERE taken = 0 AND {condition} AND {}",

@@ -16,8 +16,8 @@ use crate::{cancelled, lanes};
 
 const LISTING: &str = "listing undelivered events";
 
-/// The start of a query whose rows [`blocked_key`] reads.
-pub(super) const BLOCKED_KEYS: &str = "SELECT destination, lane, line_kind, line, first_seq, waiting, state, attempts, \
+/// The start of a query whose rows [`decode_blocked_key`] reads.
+pub(super) const SELECT_BLOCKED_KEYS: &str = "SELECT destination, lane, line_kind, line, first_seq, waiting, state, attempts, \
     error_code, error, blocked_at, next_attempt FROM main.litepost_blocked";
 
 impl<Tx> CursorRead for SqliteSnapshot<'_, Tx> {
@@ -25,7 +25,7 @@ impl<Tx> CursorRead for SqliteSnapshot<'_, Tx> {
         let sql = "SELECT destination, lane, lanes, generation, start_after, acked, acked_above, reached, delivered, dead, \
             expired, skipped, unrouted, adjusted, purged, owner, holder, token, lease_ms, renewed_at, updated_at, state, \
             state_error, state_since, beat, ledger FROM main.litepost_cursor ORDER BY destination, lane";
-        self.connection.rows(DOING, sql, [], cursor)
+        self.connection.rows(DOING, sql, [], decode_cursor)
     }
 
     fn load(&self, destination: &str, lane: u32) -> Result<(LaneState, CursorRow), StoreError> {
@@ -48,19 +48,23 @@ impl<Tx> CursorRead for SqliteSnapshot<'_, Tx> {
         })
     }
 
+    /// The lane's receipt that covers position `seq`, if there is one.
     fn receipt(&self, destination: &str, lane: u32, seq: Seq) -> Result<Option<Receipt>, StoreError> {
         let sql = "SELECT first_seq, last_seq, first_at, last_at FROM main.litepost_receipt \
             WHERE destination = ?1 AND lane = ?2 AND first_seq <= ?3 ORDER BY first_seq DESC LIMIT 1";
-        let nearest = self.connection.row("reading a receipt", sql, params![destination, lane, seq.0], |row| {
-            let (first, last) = (Seq(row.get(0)?), Seq(row.get(1)?));
-            Ok(Receipt { first, last, from: Millis(row.get(2)?), to: Millis(row.get(3)?) })
-        })?;
-        Ok(nearest.filter(|receipt| receipt.last >= seq))
+        let nearest_receipt =
+            self.connection.row("reading a receipt", sql, params![destination, lane, seq.0], |row| {
+                let first = Seq(row.get(0)?);
+                let last = Seq(row.get(1)?);
+                Ok(Receipt { first, last, from: Millis(row.get(2)?), to: Millis(row.get(3)?) })
+            })?;
+        Ok(nearest_receipt.filter(|receipt| receipt.last >= seq))
     }
 
+    /// Adds up a destination's blocked groups by state, without cancelled events.
     fn blocked_totals(&self, destination: &str) -> Result<BlockedTotals, StoreError> {
-        // Without its traceback, whose paths differ between servers.
-        const MESSAGE: &str =
+        // The error up to its first blank line, that is without its traceback, whose paths differ between servers.
+        const RETRY_MESSAGE: &str =
             "iif(state = 'backoff', substr(error, 1, instr(error || char(10, 10), char(10, 10)) - 1), NULL)";
         let sql = format!(
             "SELECT coalesce(sum(waiting), 0), coalesce(sum(state <> 'scheduled'), 0), \
@@ -69,11 +73,12 @@ impl<Tx> CursorRead for SqliteSnapshot<'_, Tx> {
             coalesce(sum(state = 'scheduled'), 0), min(iif(state = 'scheduled', next_attempt, NULL)), \
             coalesce(sum(state = 'backoff' AND error IS NOT NULL), 0), \
             coalesce(sum(state = 'releasing' OR (state = 'backoff' AND error IS NULL)), 0), \
-            coalesce(min({MESSAGE}) <> max({MESSAGE}), 0) \
+            coalesce(min({RETRY_MESSAGE}) <> max({RETRY_MESSAGE}), 0) \
             FROM main.litepost_blocked WHERE destination = ?1 AND {}",
-            not_cancelled(self.connection)?
+            not_cancelled_condition(self.connection)?
         );
-        let read = |row: &Row<'_>| {
+
+        let decode_totals = |row: &Row<'_>| {
             Ok(BlockedTotals {
                 events: row.get(0)?,
                 keys: row.get(1)?,
@@ -87,7 +92,7 @@ impl<Tx> CursorRead for SqliteSnapshot<'_, Tx> {
                 errors_differ: row.get(9)?,
             })
         };
-        self.connection.required_row(DOING, &sql, [destination], read)
+        self.connection.required_row(DOING, &sql, [destination], decode_totals)
     }
 
     fn oldest_retry_error(&self, destination: &str) -> Result<Option<String>, StoreError> {
@@ -96,52 +101,59 @@ impl<Tx> CursorRead for SqliteSnapshot<'_, Tx> {
         self.connection.row(DOING, sql, [destination], |row| text(row, 0))
     }
 
-    fn count_blocked(&self, wait: WaitReason, destination: Option<&str>) -> Result<i64, StoreError> {
+    fn count_blocked(&self, wait_reason: WaitReason, destination: Option<&str>) -> Result<i64, StoreError> {
         let sql = format!(
             "SELECT count(*) FROM main.litepost_blocked WHERE {}",
-            matching(self.connection, wait, destination)?
+            waiting_condition(self.connection, wait_reason, destination)?
         );
         self.connection.value(LISTING, &sql, [destination])
     }
 
+    /// One page of blocked groups or scheduled events, starting after the list position `after`.
     fn blocked_after(
         &self,
-        wait: WaitReason,
+        wait_reason: WaitReason,
         destination: Option<&str>,
         after: &WaitingListPosition,
         limit: i64,
     ) -> Result<Vec<BlockedKey>, StoreError> {
         // One sequential pass that keeps the first rows is faster than an index that leads through the other kind's rows.
-        let (due, order) = match wait {
+        // A unary `+` keeps SQLite from using an index on that column.
+        let (due_column, sort_columns) = match wait_reason {
             WaitReason::Blocked => ("0", "+first_seq, destination"),
             WaitReason::Scheduled => ("next_attempt", "next_attempt, first_seq, destination"),
         };
         let sql = format!(
-            "{BLOCKED_KEYS} WHERE {} AND ({due}, +first_seq, destination) > (?2, ?3, ?4) ORDER BY {order} LIMIT ?5",
-            matching(self.connection, wait, destination)?
+            "{SELECT_BLOCKED_KEYS} WHERE {} AND ({due_column}, +first_seq, destination) > (?2, ?3, ?4) ORDER BY {sort_columns} LIMIT ?5",
+            waiting_condition(self.connection, wait_reason, destination)?
         );
+
         self.connection.rows(
             LISTING,
             &sql,
             params![destination, after.due, after.seq, after.destination, limit],
-            blocked_key,
+            decode_blocked_key,
         )
     }
 }
 
 /// The condition on `litepost_blocked`, with the destination as `?1`. An `OR` would keep SQLite from using the primary key.
-fn matching(connection: &Connection, wait: WaitReason, destination: Option<&str>) -> Result<String, StoreError> {
-    let state = if wait == WaitReason::Scheduled { "state = 'scheduled'" } else { "state <> 'scheduled'" };
+fn waiting_condition(
+    connection: &Connection,
+    wait_reason: WaitReason,
+    destination: Option<&str>,
+) -> Result<String, StoreError> {
+    let state = if wait_reason == WaitReason::Scheduled { "state = 'scheduled'" } else { "state <> 'scheduled'" };
     let destination = if destination.is_some() { "destination = ?1" } else { "?1 IS NULL" };
-    Ok(format!("{state} AND {destination} AND {}", not_cancelled(connection)?))
+    Ok(format!("{state} AND {destination} AND {}", not_cancelled_condition(connection)?))
 }
 
 /// Leaves out the cancelled events that no relay has settled yet.
-fn not_cancelled(connection: &Connection) -> Result<String, StoreError> {
+fn not_cancelled_condition(connection: &Connection) -> Result<String, StoreError> {
     Ok(format!("(line_kind <> 'event' OR {})", cancelled::not_cancelled_sql(connection, "first_seq")?))
 }
 
-pub(super) fn blocked_key(row: &Row<'_>) -> rusqlite::Result<BlockedKey> {
+pub(super) fn decode_blocked_key(row: &Row<'_>) -> rusqlite::Result<BlockedKey> {
     Ok(BlockedKey {
         destination: text(row, 0)?,
         lane: row.get(1)?,
@@ -158,7 +170,7 @@ pub(super) fn blocked_key(row: &Row<'_>) -> rusqlite::Result<BlockedKey> {
     })
 }
 
-fn cursor(row: &Row<'_>) -> rusqlite::Result<Cursor> {
+fn decode_cursor(row: &Row<'_>) -> rusqlite::Result<Cursor> {
     Ok(Cursor {
         destination: text(row, 0)?,
         lane: row.get(1)?,

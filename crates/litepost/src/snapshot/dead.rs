@@ -6,10 +6,10 @@ use litepost_core::{Millis, Seq};
 use litepost_store::StoredValue;
 use litepost_store::dead::{DeadCount, DeadEvent, DeadFilter, DeadSummary};
 use litepost_store::snapshot::{DeadError, DeadRead, ScanDirection};
-use rusqlite::types::Value as Bound;
+use rusqlite::types::Value as SqlValue;
 use rusqlite::{Row, params, params_from_iter};
 
-use super::{SqliteSnapshot, optional_millis, optional_text, order, text};
+use super::{SqliteSnapshot, optional_millis, optional_text, order_keyword, text};
 use crate::cached::CachedStatements as _;
 use crate::contract::millis;
 use crate::error::{ErrorContext as _, StoreError};
@@ -17,46 +17,50 @@ use crate::stored::optional_time;
 
 const DOING: &str = "reading the dead letters";
 
-/// The columns that [`summary`] reads.
-pub(super) const SUMMARY: &str = "dead_id, destination, reason, attempts, error_code, error, dead_at, replayed_at, replayed_as, \
+/// The columns that [`decode_summary`] reads.
+pub(super) const SUMMARY_COLUMNS: &str = "dead_id, destination, reason, attempts, error_code, error, dead_at, replayed_at, replayed_as, \
     discarded_at, seq, id, topic, key, type";
 
 impl<Tx> DeadRead for SqliteSnapshot<'_, Tx> {
     fn dead_letters(&self, filter: &DeadFilter) -> Result<Vec<DeadSummary>, StoreError> {
-        let (conditions, mut values) = conditions(filter, !filter.in_log_order);
+        let is_sorted_by_id = !filter.in_log_order;
+        let (conditions, mut values) = filter_conditions(filter, is_sorted_by_id);
         let order = if filter.in_log_order { "seq, dead_id" } else { "dead_id" };
         values.push(filter.limit.into());
-        let sql = format!("SELECT {SUMMARY} FROM main.litepost_dead WHERE {conditions} ORDER BY {order} LIMIT ?");
-        self.connection.rows(DOING, &sql, params_from_iter(values), summary)
+
+        let sql =
+            format!("SELECT {SUMMARY_COLUMNS} FROM main.litepost_dead WHERE {conditions} ORDER BY {order} LIMIT ?");
+        self.connection.rows(DOING, &sql, params_from_iter(values), decode_summary)
     }
 
     fn count_dead(&self, filter: &DeadFilter) -> Result<i64, StoreError> {
-        let (conditions, values) = conditions(filter, false);
-        self.connection.value(
-            DOING,
-            &format!("SELECT count(*) FROM main.litepost_dead WHERE {conditions}"),
-            params_from_iter(values),
-        )
+        let is_sorted_by_id = false;
+        let (conditions, values) = filter_conditions(filter, is_sorted_by_id);
+        let sql = format!("SELECT count(*) FROM main.litepost_dead WHERE {conditions}");
+        self.connection.value(DOING, &sql, params_from_iter(values))
     }
 
     fn each_dead_error(
         &self,
         filter: &DeadFilter,
-        before: i64,
+        before_id: i64,
         direction: ScanDirection,
         visit: &mut dyn FnMut(&DeadError<'_>) -> ControlFlow<()>,
     ) -> Result<(), StoreError> {
-        let (conditions, mut values) = conditions(filter, true);
-        values.push(before.into());
+        let is_sorted_by_id = true;
+        let (conditions, mut values) = filter_conditions(filter, is_sorted_by_id);
+        values.push(before_id.into());
         let sql = format!(
             "SELECT dead_id, destination, reason, error_code, substr(error, 1, 500), dead_at FROM main.litepost_dead \
              WHERE {conditions} AND dead_id < ? ORDER BY dead_id {}",
-            order(direction)
+            order_keyword(direction)
         );
+
         let mut statement = self.connection.prepare_cached(&sql).doing(DOING)?;
         let mut rows = statement.query(params_from_iter(values)).doing(DOING)?;
         while let Some(row) = rows.next().doing(DOING)? {
-            if visit(&error(row).doing(DOING)?).is_break() {
+            let dead_error = decode_error(row).doing(DOING)?;
+            if visit(&dead_error).is_break() {
                 break;
             }
         }
@@ -68,24 +72,28 @@ impl<Tx> DeadRead for SqliteSnapshot<'_, Tx> {
         self.connection.row(DOING, sql, [dead_id], |row| row.get(0))
     }
 
-    fn dead_letter(&self, dead_id: i64, bytes_max: usize) -> Result<Option<(DeadEvent, usize)>, StoreError> {
+    /// A dead letter with at most the first `max_bytes` bytes of its payload, and the payload's full size.
+    fn dead_letter(&self, dead_id: i64, max_bytes: usize) -> Result<Option<(DeadEvent, usize)>, StoreError> {
         let sql = format!(
-            "SELECT {SUMMARY}, headers, version, source, created_at, dedup_key, deliver_after, expires_at \
+            "SELECT {SUMMARY_COLUMNS}, headers, version, source, created_at, dedup_key, deliver_after, expires_at \
              FROM main.litepost_dead WHERE dead_id = ?1"
         );
-        let Some(letter) = self.connection.row(DOING, &sql, [dead_id], letter_without_payload)? else {
+        let Some(letter) = self.connection.row(DOING, &sql, [dead_id], decode_letter_without_payload)? else {
             return Ok(None);
         };
-        let (payload, size) = self.payload("litepost_dead", dead_id, bytes_max)?;
-        Ok(Some((DeadEvent { payload, ..letter }, size)))
+
+        let (payload, payload_bytes) = self.read_payload("litepost_dead", dead_id, max_bytes)?;
+        Ok(Some((DeadEvent { payload, ..letter }, payload_bytes)))
     }
 
     fn dead_letters_at(&self, destination: &str, seq: Seq) -> Result<Vec<DeadSummary>, StoreError> {
-        let sql =
-            format!("SELECT {SUMMARY} FROM main.litepost_dead WHERE destination = ?1 AND seq = ?2 ORDER BY dead_id");
-        self.connection.rows(DOING, &sql, params![destination, seq.0], summary)
+        let sql = format!(
+            "SELECT {SUMMARY_COLUMNS} FROM main.litepost_dead WHERE destination = ?1 AND seq = ?2 ORDER BY dead_id"
+        );
+        self.connection.rows(DOING, &sql, params![destination, seq.0], decode_summary)
     }
 
+    /// The destination's dead letters whose replays were appended to the log at the positions `first..=last`.
     fn dead_letters_replayed_as(
         &self,
         destination: &str,
@@ -93,10 +101,10 @@ impl<Tx> DeadRead for SqliteSnapshot<'_, Tx> {
         last: Seq,
     ) -> Result<Vec<DeadSummary>, StoreError> {
         let sql = format!(
-            "SELECT {SUMMARY} FROM main.litepost_dead \
+            "SELECT {SUMMARY_COLUMNS} FROM main.litepost_dead \
              WHERE destination = ?1 AND replayed_as BETWEEN ?2 AND ?3 AND replayed_as <> seq"
         );
-        self.connection.rows(DOING, &sql, params![destination, first.0, last.0], summary)
+        self.connection.rows(DOING, &sql, params![destination, first.0, last.0], decode_summary)
     }
 
     fn newest_dead_of(&self, event_id: &str) -> Result<Option<i64>, StoreError> {
@@ -115,30 +123,34 @@ impl<Tx> DeadRead for SqliteSnapshot<'_, Tx> {
 
 /// The conditions that `filter` sets, and their values. Unset ones are left out, so that SQLite can look ids up.
 ///
-/// A query that is sorted `by_id` must not use the index by destination: it would sort all of a destination's rows for one page.
-fn conditions(filter: &DeadFilter, by_id: bool) -> (String, Vec<Bound>) {
-    let text = |value: &Option<String>| value.clone().map(Bound::Text);
-    let time = |value: Option<Millis>| value.map(|at| Bound::Integer(at.0));
-    let ids = (!filter.ids.is_empty()).then(|| serde_json::Value::from(filter.ids.clone()).to_string());
-    let use_index = !by_id && ids.is_none();
-    let all = [
+/// A query that is sorted by id must not use the index by destination: it would sort all of a destination's rows for
+/// one page. A unary `+` rules that index out.
+fn filter_conditions(filter: &DeadFilter, is_sorted_by_id: bool) -> (String, Vec<SqlValue>) {
+    let text_value = |value: &Option<String>| value.clone().map(SqlValue::Text);
+    let time_value = |value: Option<Millis>| value.map(|time| SqlValue::Integer(time.0));
+    let ids_json = (!filter.ids.is_empty()).then(|| serde_json::Value::from(filter.ids.clone()).to_string());
+    let use_index = !is_sorted_by_id && ids_json.is_none();
+
+    let candidates = [
         ("dead_id > ?", Some(filter.after.into())),
-        ("dead_id IN (SELECT value FROM json_each(?))", ids.map(Bound::Text)),
-        (if use_index { "destination = ?" } else { "+destination = ?" }, text(&filter.destination)),
-        ("topic = ?", text(&filter.topic)),
-        ("key = ?", text(&filter.key)),
-        ("type = ?", text(&filter.kind)),
-        ("reason = ?", text(&filter.reason)),
-        ("error_code = ?", text(&filter.error_code)),
-        ("dead_at >= ?", time(filter.dead_since)),
-        ("dead_at < ?", time(filter.dead_until)),
-        ("(replayed_at IS NOT NULL OR discarded_at IS NOT NULL) = ?", filter.done.map(Bound::from)),
+        ("dead_id IN (SELECT value FROM json_each(?))", ids_json.map(SqlValue::Text)),
+        (if use_index { "destination = ?" } else { "+destination = ?" }, text_value(&filter.destination)),
+        ("topic = ?", text_value(&filter.topic)),
+        ("key = ?", text_value(&filter.key)),
+        ("type = ?", text_value(&filter.kind)),
+        ("reason = ?", text_value(&filter.reason)),
+        ("error_code = ?", text_value(&filter.error_code)),
+        ("dead_at >= ?", time_value(filter.dead_since)),
+        ("dead_at < ?", time_value(filter.dead_until)),
+        ("(replayed_at IS NOT NULL OR discarded_at IS NOT NULL) = ?", filter.done.map(SqlValue::from)),
     ];
-    let (set, values): (Vec<_>, _) = all.into_iter().filter_map(|(sql, value)| Some((sql, value?))).unzip();
-    (set.join(" AND "), values)
+
+    let (conditions, values): (Vec<_>, _) =
+        candidates.into_iter().filter_map(|(sql, value)| Some((sql, value?))).unzip();
+    (conditions.join(" AND "), values)
 }
 
-fn error<'a>(row: &'a Row<'_>) -> rusqlite::Result<DeadError<'a>> {
+fn decode_error<'a>(row: &'a Row<'_>) -> rusqlite::Result<DeadError<'a>> {
     Ok(DeadError {
         dead_id: row.get_ref(0)?.as_i64()?,
         destination: row.get_ref(1)?.as_bytes()?,
@@ -149,7 +161,7 @@ fn error<'a>(row: &'a Row<'_>) -> rusqlite::Result<DeadError<'a>> {
     })
 }
 
-pub(super) fn summary(row: &Row<'_>) -> rusqlite::Result<DeadSummary> {
+pub(super) fn decode_summary(row: &Row<'_>) -> rusqlite::Result<DeadSummary> {
     Ok(DeadSummary {
         dead_id: row.get(0)?,
         destination: row.get(1)?,
@@ -169,9 +181,9 @@ pub(super) fn summary(row: &Row<'_>) -> rusqlite::Result<DeadSummary> {
     })
 }
 
-fn letter_without_payload(row: &Row<'_>) -> rusqlite::Result<DeadEvent> {
+fn decode_letter_without_payload(row: &Row<'_>) -> rusqlite::Result<DeadEvent> {
     Ok(DeadEvent {
-        summary: summary(row)?,
+        summary: decode_summary(row)?,
         payload: StoredValue::Null,
         headers: optional_text(row, 15)?,
         version: row.get(16)?,

@@ -8,7 +8,7 @@ use litepost_store::search::{EventWithBody, SearchHit};
 use litepost_store::snapshot::{EventRead, RowVisitor, ScanDirection, TopicCount};
 use rusqlite::{Row, params};
 
-use super::{SqliteSnapshot, optional_text, order, text};
+use super::{SqliteSnapshot, optional_text, order_keyword, text};
 use crate::aside::{self, all_events};
 use crate::cached::CachedStatements as _;
 use crate::contract::millis;
@@ -18,8 +18,8 @@ use crate::stored::optional_time;
 
 const DOING: &str = "searching the log";
 
-/// The columns that [`found`] reads.
-const FOUND: &str = "seq, id, topic, key, type, created_at, octet_length(payload)";
+/// The columns that [`decode_search_hit`] reads.
+const SEARCH_HIT_COLUMNS: &str = "seq, id, topic, key, type, created_at, octet_length(payload)";
 
 impl<Tx> EventRead for SqliteSnapshot<'_, Tx> {
     fn bounds(&self) -> Result<Option<(Seq, Seq)>, StoreError> {
@@ -33,10 +33,13 @@ impl<Tx> EventRead for SqliteSnapshot<'_, Tx> {
         direction: ScanDirection,
         visit: RowVisitor<'_, SearchHit>,
     ) -> Result<(), StoreError> {
-        let (events, order) = (all_events(self.connection)?, order(direction));
-        let sql = format!("SELECT {FOUND} FROM {events} WHERE seq BETWEEN ?1 AND ?2 ORDER BY seq {order}");
+        let events_table = all_events(self.connection)?;
+        let order = order_keyword(direction);
+        let sql =
+            format!("SELECT {SEARCH_HIT_COLUMNS} FROM {events_table} WHERE seq BETWEEN ?1 AND ?2 ORDER BY seq {order}");
+
         let mut statement = self.connection.prepare_cached(&sql).doing(DOING)?;
-        for event in statement.query_map([range.start().0, range.end().0], found).doing(DOING)? {
+        for event in statement.query_map([range.start().0, range.end().0], decode_search_hit).doing(DOING)? {
             if visit(event.doing(DOING)?).is_break() {
                 break;
             }
@@ -45,8 +48,9 @@ impl<Tx> EventRead for SqliteSnapshot<'_, Tx> {
     }
 
     fn position_of(&self, id: &str, range: RangeInclusive<Seq>) -> Result<Option<Seq>, StoreError> {
-        let events = all_events(self.connection)?;
-        let sql = format!("SELECT seq FROM {events} WHERE seq BETWEEN ?1 AND ?2 AND id = ?3 ORDER BY seq LIMIT 1");
+        let events_table = all_events(self.connection)?;
+        let sql =
+            format!("SELECT seq FROM {events_table} WHERE seq BETWEEN ?1 AND ?2 AND id = ?3 ORDER BY seq LIMIT 1");
         self.connection.row(DOING, &sql, params![range.start().0, range.end().0, id], |row| row.get(0).map(Seq))
     }
 
@@ -58,15 +62,16 @@ impl<Tx> EventRead for SqliteSnapshot<'_, Tx> {
         litepost_store::routing::envelope(&aside::SqliteState(self.connection), seq)
     }
 
-    fn event_body(&self, seq: Seq, bytes_max: usize) -> Result<Option<EventWithBody>, StoreError> {
-        let set_aside = aside::is_available(self.connection)?.then_some("litepost_aside");
-        for table in std::iter::once("litepost_outbox").chain(set_aside) {
+    /// The event at `seq`, in the log or set aside, with at most the first `max_bytes` bytes of its payload.
+    fn event_body(&self, seq: Seq, max_bytes: usize) -> Result<Option<EventWithBody>, StoreError> {
+        let aside_table = aside::is_available(self.connection)?.then_some("litepost_aside");
+        for table in std::iter::once("litepost_outbox").chain(aside_table) {
             let sql = format!(
-                "SELECT {FOUND}, headers, version, source, deliver_after, expires_at FROM main.{table} WHERE seq = ?1"
+                "SELECT {SEARCH_HIT_COLUMNS}, headers, version, source, deliver_after, expires_at FROM main.{table} WHERE seq = ?1"
             );
-            if let Some(body) = self.connection.row(DOING, &sql, [seq.0], body_without_payload)? {
-                let (payload, size) = self.payload(table, seq.0, bytes_max)?;
-                let event = SearchHit { payload_bytes: i64::try_from(size).unwrap_or(i64::MAX), ..body.event };
+            if let Some(body) = self.connection.row(DOING, &sql, [seq.0], decode_body_without_payload)? {
+                let (payload, payload_bytes) = self.read_payload(table, seq.0, max_bytes)?;
+                let event = SearchHit { payload_bytes: i64::try_from(payload_bytes).unwrap_or(i64::MAX), ..body.event };
                 return Ok(Some(EventWithBody { event, payload, ..body }));
             }
         }
@@ -81,7 +86,7 @@ impl<Tx> EventRead for SqliteSnapshot<'_, Tx> {
     }
 }
 
-fn found(row: &Row<'_>) -> rusqlite::Result<SearchHit> {
+fn decode_search_hit(row: &Row<'_>) -> rusqlite::Result<SearchHit> {
     Ok(SearchHit {
         seq: Seq(row.get(0)?),
         id: text(row, 1)?,
@@ -93,9 +98,9 @@ fn found(row: &Row<'_>) -> rusqlite::Result<SearchHit> {
     })
 }
 
-fn body_without_payload(row: &Row<'_>) -> rusqlite::Result<EventWithBody> {
+fn decode_body_without_payload(row: &Row<'_>) -> rusqlite::Result<EventWithBody> {
     Ok(EventWithBody {
-        event: found(row)?,
+        event: decode_search_hit(row)?,
         payload: StoredValue::Null,
         headers: optional_text(row, 7)?,
         version: row.get(8)?,

@@ -11,38 +11,44 @@ use crate::error::{ErrorContext as _, StoreError};
 const DOING: &str = "reading a payload";
 
 impl<Tx> SqliteSnapshot<'_, Tx> {
-    /// At most the first `bytes_max` bytes of the payload in an existing row, and its full size. `table` is one of ours.
-    pub(super) fn payload(
+    /// At most the first `max_bytes` bytes of the payload in an existing row, and its full size. `table` is one of ours.
+    pub(super) fn read_payload(
         &self,
         table: &str,
         rowid: i64,
-        bytes_max: usize,
+        max_bytes: usize,
     ) -> Result<(StoredValue, usize), StoreError> {
-        if let Some(start) = self.payload_start(table, rowid, bytes_max)? {
-            return Ok(start);
+        if let Some(prefix_and_size) = self.read_payload_prefix(table, rowid, max_bytes)? {
+            return Ok(prefix_and_size);
         }
+
         let sql = format!("SELECT payload FROM main.{table} WHERE rowid = ?1");
-        let whole = self.connection.row(DOING, &sql, [rowid], |row| {
+        let payload_and_size = self.connection.row(DOING, &sql, [rowid], |row| {
             let value = row.get_ref(0)?;
-            let rendered = value.as_blob().ok().and_then(change::render);
-            let value = rendered.as_deref().map_or(value, ValueRef::from);
-            let (ValueRef::Text(all) | ValueRef::Blob(all)) = value else {
+            // A captured row change is shown as the JSON that destinations receive.
+            let change_json = value.as_blob().ok().and_then(change::render);
+            let value = change_json.as_deref().map_or(value, ValueRef::from);
+            let (ValueRef::Text(bytes) | ValueRef::Blob(bytes)) = value else {
                 return Ok((crate::value::from_sqlite(row.get(0)?), 0));
             };
-            Ok(cut(all[..all.len().min(bytes_max)].to_vec(), all.len(), matches!(value, ValueRef::Text(_))))
+
+            let prefix = bytes[..bytes.len().min(max_bytes)].to_vec();
+            let is_text = matches!(value, ValueRef::Text(_));
+            Ok(decode_prefix(prefix, bytes.len(), is_text))
         })?;
-        Ok(whole.unwrap_or((StoredValue::Null, 0)))
+        Ok(payload_and_size.unwrap_or((StoredValue::Null, 0)))
     }
 
     /// Reads the start of a longer payload by incremental I/O, because any SQL expression would load all of it.
-    fn payload_start(
+    /// Returns it with the full size; `None` if the caller must read the whole payload.
+    fn read_payload_prefix(
         &self,
         table: &str,
         rowid: i64,
-        bytes_max: usize,
+        max_bytes: usize,
     ) -> Result<Option<(StoredValue, usize)>, StoreError> {
-        let Ok(limit) = i64::try_from(bytes_max) else { return Ok(None) };
-        // Incremental I/O returns text in the database's encoding, which may be UTF-16.
+        let Ok(limit) = i64::try_from(max_bytes) else { return Ok(None) };
+        // Incremental I/O returns text in the database's encoding. `octet_length('a') = 1` excludes UTF-16.
         let sql = format!(
             "SELECT typeof(payload) = 'text' FROM main.{table} WHERE rowid = ?1 AND octet_length(payload) > ?2 \
              AND (typeof(payload) = 'blob' OR typeof(payload) = 'text' AND octet_length('a') = 1)"
@@ -50,21 +56,29 @@ impl<Tx> SqliteSnapshot<'_, Tx> {
         let Some(is_text) = self.connection.row(DOING, &sql, [rowid, limit], |row| row.get(0))? else {
             return Ok(None);
         };
+
+        let is_read_only = true;
         // SQLite refuses some tables, such as one to which the application added a generated column.
-        let Ok(blob) = self.connection.blob_open("main", table, "payload", rowid, true) else { return Ok(None) };
+        let Ok(blob) = self.connection.blob_open("main", table, "payload", rowid, is_read_only) else {
+            return Ok(None);
+        };
+
+        // A captured row change can only be rendered as a whole.
         let mut magic = [0; change::MAGIC_BYTES_MAX];
         if blob.read_at_exact(&mut magic, 0).is_ok() && change::is_change(&magic) {
             return Ok(None);
         }
-        let mut start = vec![0; bytes_max];
-        blob.read_at_exact(&mut start, 0).doing(DOING)?;
-        Ok(Some(cut(start, blob.len(), is_text)))
+
+        let mut prefix = vec![0; max_bytes];
+        blob.read_at_exact(&mut prefix, 0).doing(DOING)?;
+        Ok(Some(decode_prefix(prefix, blob.len(), is_text)))
     }
 }
 
-fn cut(start: Vec<u8>, size: usize, is_text: bool) -> (StoredValue, usize) {
-    let is_cut = start.len() < size;
-    (if is_text { StoredValue::from_text(start, is_cut) } else { StoredValue::Blob(start) }, size)
+/// The first bytes of a payload as a value, paired with the payload's full size.
+fn decode_prefix(prefix: Vec<u8>, full_bytes: usize, is_text: bool) -> (StoredValue, usize) {
+    let is_truncated = prefix.len() < full_bytes;
+    (if is_text { StoredValue::from_text(prefix, is_truncated) } else { StoredValue::Blob(prefix) }, full_bytes)
 }
 
 #[cfg(test)]

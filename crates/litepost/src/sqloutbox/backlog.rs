@@ -63,11 +63,11 @@ impl TableBacklogReader {
         let connection = &self.connection;
         let snapshot = SqliteSnapshot::begin(connection)?;
         let mut backlog =
-            TableBacklog { first_unimported: first_unimported(connection, table)?, ..TableBacklog::default() };
+            TableBacklog { first_unimported: first_unimported_time(connection, table)?, ..TableBacklog::default() };
         if !self.has_known_schema {
             match schema::require_known(connection) {
                 Err(StoreError::NotMigrated) => return Ok(backlog),
-                checked => checked?,
+                result => result?,
             }
             self.has_known_schema = true;
         }
@@ -82,12 +82,14 @@ impl TableBacklogReader {
             Some(position) => Some(position.next()),
             None => snapshot.bounds()?.map(|(oldest, _)| oldest),
         };
-        for seq in [first_released(connection, destination)?, next_unsent].into_iter().flatten() {
+        // An event that was blocked and is released lies before the cursor, so it comes first.
+        let first_released = first_released_seq(connection, destination)?;
+        for seq in [first_released, next_unsent].into_iter().flatten() {
             backlog.first_in_log = backlog.first_in_log.or(snapshot.envelope(seq)?.map(|event| event.created_at));
         }
 
         // `max_pending` can keep a blocked table's rows in the queue.
-        if backlog.first_unimported.is_some() && is_blocked(connection, table, destination)? {
+        if backlog.first_unimported.is_some() && is_table_blocked(connection, table, destination)? {
             backlog.first_unimported = None;
         }
         Ok(backlog)
@@ -95,25 +97,26 @@ impl TableBacklogReader {
 }
 
 /// The first event that is no longer blocked, and is still to be sent. The cursor has passed it.
-fn first_released(connection: &Connection, destination: &str) -> Result<Option<Seq>, StoreError> {
+fn first_released_seq(connection: &Connection, destination: &str) -> Result<Option<Seq>, StoreError> {
     let sql = "SELECT min(first_seq) FROM main.litepost_cursor CROSS JOIN main.litepost_blocked AS blocked \
                USING (destination, lane) WHERE destination = ?1 AND blocked.state = 'releasing' AND waiting > 0";
     let seq: Option<i64> = connection.value(DOING, sql, [destination])?;
     Ok(seq.map(Seq))
 }
 
-fn is_blocked(connection: &Connection, table: &str, destination: &str) -> Result<bool, StoreError> {
+fn is_table_blocked(connection: &Connection, table: &str, destination: &str) -> Result<bool, StoreError> {
     let sql = "SELECT EXISTS (SELECT 1 FROM main.litepost_blocked \
                WHERE line_kind = 'topic' AND line = ?1 AND destination = ?2 AND state != 'releasing')";
     connection.value(DOING, sql, [table, destination])
 }
 
-fn first_unimported(connection: &Connection, table: &str) -> Result<Option<Millis>, StoreError> {
+/// When the table's first row was created that is still in sqloutbox's queue.
+fn first_unimported_time(connection: &Connection, table: &str) -> Result<Option<Millis>, StoreError> {
     if SqloutboxTables::read(connection)?.is_none() {
         return Ok(None);
     }
 
-    // Rounded as by the import. An invalid time counts as the oldest.
+    // From a Julian day to Unix milliseconds, rounded as by the import. An invalid time counts as the oldest.
     let sql = "SELECT coalesce(CAST((julianday(created_at) - 2440587.5) * 86400000.0 + 0.5 AS INTEGER), 0) \
                FROM main.outbox_queue WHERE namespace = ?1 AND synced = 0 ORDER BY seq LIMIT 1";
     connection.row(DOING, sql, [table], |row| row.get(0).map(Millis))

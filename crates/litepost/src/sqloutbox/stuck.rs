@@ -16,7 +16,7 @@ use crate::schema::{self, SchemaState};
 const DOING: &str = "finding stuck rows";
 
 /// The most rows of the log that are listed for one file.
-const LISTED_MAX: u32 = 100;
+const MAX_LISTED_ROWS: u32 = 100;
 
 /// The first pending row of a table that does not advance.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -56,40 +56,47 @@ pub enum StuckReason {
 /// The stuck rows of a file, those in the log first. In a file that is not named after a table, only statements count.
 pub fn stuck(connection: &Connection, table: &str) -> Result<Vec<StuckSqloutboxRow>, StoreError> {
     let snapshot = connection.unchecked_transaction().doing(DOING)?;
-    let mut found = Vec::new();
+
+    let mut stuck_rows = Vec::new();
     if matches!(schema::version(&snapshot)?, SchemaState::Current(_) | SchemaState::Older(_)) {
-        found = in_log(&snapshot, table)?;
+        stuck_rows = find_stuck_in_log(&snapshot, table)?;
     }
     if let Some(layout) = SqloutboxTables::read(&snapshot)? {
         for namespace in survey::namespaces(&snapshot, layout)? {
-            found.extend(in_queue(&snapshot, layout, namespace)?);
+            stuck_rows.extend(find_stuck_in_queue(&snapshot, layout, namespace)?);
         }
     }
+
     snapshot.commit().doing(DOING)?;
-    Ok(found)
+    Ok(stuck_rows)
 }
 
-fn in_log(connection: &Connection, table: &str) -> Result<Vec<StuckSqloutboxRow>, StoreError> {
+/// The log's events that stop delivery: the first of each held or failing group, and the next one of each lane whose
+/// circuit breaker is not closed.
+fn find_stuck_in_log(connection: &Connection, table: &str) -> Result<Vec<StuckSqloutboxRow>, StoreError> {
     // A blocked table is listed once. Without one, an outage names the next event of a table's own file.
-    let heads = "SELECT destination, first_seq AS position, state, attempts, error FROM main.litepost_blocked \
+    let stuck_positions_sql = "SELECT destination, first_seq AS position, state, attempts, error FROM main.litepost_blocked \
         WHERE (state = 'held' AND error_code IS NOT 'paused' AND waiting > 0) OR (state <> 'held' AND attempts > 0) \
         UNION ALL SELECT destination, coalesce( \
           (SELECT min(first_seq) FROM main.litepost_blocked WHERE destination = c.destination AND line = ?2), \
           (SELECT c.acked + 1 FROM main.litepost_outbox WHERE seq > c.acked LIMIT 1)), 'destination', 0, state_error \
         FROM main.litepost_cursor AS c WHERE state <> 'closed'";
-    let of_event = |column: &str| -> Result<String, StoreError> {
+
+    let event_column_sql = |column: &str| -> Result<String, StoreError> {
         Ok(format!("(SELECT {column} FROM {} WHERE seq = position)", crate::aside::all_events(connection)?))
     };
-    let header = format!("iif(json_valid(headers), json_extract(headers, '$.\"{SEQ_HEADER}\"'), NULL)");
-    let topic = of_event("topic")?;
+    // An imported event carries its sqloutbox number in a header. A replay (`only_for`) goes by its position instead.
+    let original_number_sql = format!("iif(json_valid(headers), json_extract(headers, '$.\"{SEQ_HEADER}\"'), NULL)");
+    let topic_sql = event_column_sql("topic")?;
     let sql = format!(
-        "SELECT coalesce({topic}, ?2) AS namespace, coalesce(CAST({} AS INTEGER), position), position, destination, \
-         iif(state = 'destination' AND {topic} IS NULL, 'lost', state), max(attempts), error FROM ({heads}) \
+        "SELECT coalesce({topic_sql}, ?2) AS namespace, coalesce(CAST({} AS INTEGER), position), position, destination, \
+         iif(state = 'destination' AND {topic_sql} IS NULL, 'lost', state), max(attempts), error FROM ({stuck_positions_sql}) \
          WHERE position IS NOT NULL AND ((namespace = ?2 AND ?2 <> '') OR (state <> 'destination' AND {} = ?1)) \
-         GROUP BY position, destination ORDER BY position, destination LIMIT {LISTED_MAX}",
-        of_event(&format!("iif(coalesce(only_for, '') = '', {header}, NULL)"))?,
-        of_event("type")?,
+         GROUP BY position, destination ORDER BY position, destination LIMIT {MAX_LISTED_ROWS}",
+        event_column_sql(&format!("iif(coalesce(only_for, '') = '', {original_number_sql}, NULL)"))?,
+        event_column_sql("type")?,
     );
+
     let mut statement = connection.prepare(&sql).doing(DOING)?;
     let rows = statement.query_map(params![STATEMENT_KIND, table], |row| {
         Ok(StuckSqloutboxRow {
@@ -110,20 +117,26 @@ fn in_log(connection: &Connection, table: &str) -> Result<Vec<StuckSqloutboxRow>
     rows.and_then(Iterator::collect).doing(DOING)
 }
 
-fn in_queue(
+/// The first pending row of a namespace in sqloutbox's queue, if it has failed or the row before it is lost.
+fn find_stuck_in_queue(
     connection: &Connection,
     layout: SqloutboxTables,
     namespace: String,
 ) -> Result<Option<StuckSqloutboxRow>, StoreError> {
-    let failure = if layout.attempts { "coalesce(attempts, 0), last_error" } else { "0, NULL" };
+    let has_attempts_column = layout.attempts;
+    let failure_columns = if has_attempts_column { "coalesce(attempts, 0), last_error" } else { "0, NULL" };
     let sql = format!(
-        "SELECT seq, prev_seq, {failure} FROM main.outbox_queue WHERE namespace = ?1 AND synced = 0 ORDER BY seq LIMIT 1"
+        "SELECT seq, prev_seq, {failure_columns} FROM main.outbox_queue WHERE namespace = ?1 AND synced = 0 ORDER BY seq LIMIT 1"
     );
-    let head = connection.query_row(&sql, [&namespace], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?, row.get(3)?)));
-    let Some((seq, prev_seq, attempts, error)) = head.optional().doing(DOING)? else { return Ok(None) };
-    let (reason, error) = match ChainChecker::new(connection, layout, &namespace).check_and_advance(seq, prev_seq)? {
-        Some(gap) if gap.kind == ChainBreakKind::Missing => {
-            (StuckReason::Lost, Some(format!("row {} is lost", gap.prev_seq)))
+    let first_row =
+        connection.query_row(&sql, [&namespace], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?, row.get(3)?)));
+    let Some((seq, prev_seq, attempts, error)) = first_row.optional().doing(DOING)? else { return Ok(None) };
+
+    // Each row names its predecessor in `prev_seq`, so a lost row breaks that chain.
+    let chain_break = ChainChecker::new(connection, layout, &namespace).check_and_advance(seq, prev_seq)?;
+    let (reason, error) = match chain_break {
+        Some(chain_break) if chain_break.kind == ChainBreakKind::Missing => {
+            (StuckReason::Lost, Some(format!("row {} is lost", chain_break.prev_seq)))
         }
         _ if attempts > 0 => (StuckReason::Rejected, error),
         _ => return Ok(None),

@@ -25,7 +25,7 @@ use crate::error::{ErrorContext as _, StoreError};
 pub const UNCONFIRMED_HEADER: &str = "sqloutbox-unconfirmed";
 
 /// Rows searched for later UPDATEs. Only one batch can be unconfirmed, and its default size is 500.
-const WINDOW: u32 = 20_000;
+const MAX_INDEXED_ROWS: u32 = 20_000;
 /// Longer values are not indexed as possible keys.
 const KEY_BYTES_MAX: usize = 512;
 
@@ -39,18 +39,18 @@ pub fn column_key(text: &str) -> String {
 /// One namespace's queue as the bridge first found it.
 #[derive(Default)]
 pub(super) struct UnconfirmedRows {
-    last: i64,
-    active: bool,
+    last_seq: i64,
+    was_daemon_active: bool,
     /// Rows whose failure sqloutbox recorded.
-    failed: Vec<i64>,
+    failed_seqs: Vec<i64>,
     /// UPDATEs by all values of their WHERE clause.
-    by_filter: HashMap<String, SameRowUpdates>,
+    updates_by_where_values: HashMap<String, SameRowUpdates>,
     /// UPDATEs by the first value of their WHERE clause; those without one are under the empty string.
-    by_first_value: HashMap<String, SameRowUpdates>,
+    updates_by_first_value: HashMap<String, SameRowUpdates>,
     /// The last relative UPDATE, by column and text of the WHERE clause.
-    relative: HashMap<String, HashMap<String, i64>>,
+    last_relative: HashMap<String, HashMap<String, i64>>,
     /// Columns assigned by `ON CONFLICT DO UPDATE`.
-    upserted: BTreeSet<String>,
+    upserted_columns: BTreeSet<String>,
     /// The numbers of `INSERT OR REPLACE` statements, ascending, by value and column.
     replacements: HashMap<String, HashMap<String, Vec<i64>>>,
 }
@@ -59,19 +59,20 @@ pub(super) struct UnconfirmedRows {
 #[derive(Default)]
 struct SameRowUpdates {
     /// In ascending order.
-    numbers: Vec<i64>,
+    seqs: Vec<i64>,
     /// Each assigned column, with the last UPDATE that assigns it.
-    columns: HashMap<String, i64>,
+    last_assignment: HashMap<String, i64>,
     /// The last UPDATE that derives a column from its old value.
-    relative: HashMap<String, i64>,
+    last_relative: HashMap<String, i64>,
     /// The last UPDATE that overwrites a column, with the text of its WHERE clause.
-    absolute: HashMap<String, (i64, String)>,
+    last_overwrite: HashMap<String, (i64, String)>,
 }
 
 impl UnconfirmedRows {
+    /// Indexes the pending statements in sqloutbox's queue, and finds out whether its daemon has worked on that queue.
     pub(super) fn read(connection: &Connection, layout: SqloutboxTables, namespace: &str) -> Result<Self, StoreError> {
         // Only the daemon removes rows or seeds the sequence, so without it the queue is numbered like the log.
-        let (last, advanced): (i64, bool) = connection
+        let (last_seq, has_daemon_traces): (i64, bool) = connection
             .query_row(
                 "SELECT coalesce((SELECT max(seq) FROM main.outbox_queue WHERE namespace = ?1), 0), \
                  EXISTS (SELECT 1 FROM main.litepost_receipt_imported WHERE namespace = ?1) \
@@ -83,175 +84,238 @@ impl UnconfirmedRows {
                 |row| Ok((row.get(0)?, row.get(1)?)),
             )
             .doing(DOING)?;
-        let mut found = Self { last, ..Self::default() };
-        let failed = if layout.attempts { "coalesce(attempts > 0, 0)" } else { "0" };
+        let mut unconfirmed = Self { last_seq, ..Self::default() };
+
+        let has_attempts_column = layout.attempts;
+        let has_failed_sql = if has_attempts_column { "coalesce(attempts > 0, 0)" } else { "0" };
         let mut statement = connection
             .prepare(&format!(
-                "SELECT seq, tag, payload, {failed} FROM main.outbox_queue WHERE namespace = ?1 AND synced = 0 \
+                "SELECT seq, tag, payload, {has_failed_sql} FROM main.outbox_queue WHERE namespace = ?1 AND synced = 0 \
                  ORDER BY seq LIMIT ?2"
             ))
             .doing(DOING)?;
-        let mut rows = statement.query(params![namespace, WINDOW]).doing(DOING)?;
+        let mut rows = statement.query(params![namespace, MAX_INDEXED_ROWS]).doing(DOING)?;
         while let Some(row) = rows.next().doing(DOING)? {
-            let text = |at: usize| row.get_ref(at).ok().and_then(|value| value.as_str().ok()).unwrap_or_default();
+            let text_column =
+                |index: usize| row.get_ref(index).ok().and_then(|value| value.as_str().ok()).unwrap_or_default();
             let seq = row.get(0).doing(DOING)?;
-            if row.get::<_, bool>(3).doing(DOING)? {
-                found.failed.push(seq);
+            let has_failed: bool = row.get(3).doing(DOING)?;
+            if has_failed {
+                unconfirmed.failed_seqs.push(seq);
             }
-            found.index(seq, text(1), text(2));
+
+            // sqloutbox stores the SQL in `tag`, and its bind values in `payload`.
+            let sql = text_column(1);
+            let args = text_column(2);
+            unconfirmed.index_statement(seq, sql, args);
         }
-        let has_run = connection.path().is_some_and(|path| lock::daemon_has_run(Path::new(path)));
-        found.active = advanced || has_run || !found.failed.is_empty();
-        Ok(found)
+
+        let has_daemon_run = connection.path().is_some_and(|path| lock::daemon_has_run(Path::new(path)));
+        unconfirmed.was_daemon_active = has_daemon_traces || has_daemon_run || !unconfirmed.failed_seqs.is_empty();
+        Ok(unconfirmed)
     }
 
-    fn index(&mut self, seq: i64, sql: &str, args: &str) {
-        let Some((set, filter)) = update(sql, args) else {
+    /// Records which rows and columns the statement `seq` writes. `args` is the JSON array of its bind values.
+    fn index_statement(&mut self, seq: i64, sql: &str, args: &str) {
+        let Some((set_clause, where_values)) = split_update(sql, args) else {
             let sql = sql.to_lowercase();
-            if let Some((_, set)) = sql.split_once("do update") {
-                self.upserted.extend(assigned(set));
+            if let Some((_, set_clause)) = sql.split_once("do update") {
+                self.upserted_columns.extend(assigned_columns(set_clause));
             }
-            for (column, value) in replacement(&sql, args).unwrap_or_default() {
-                self.replacements.entry(value.to_owned()).or_default().entry(column).or_default().push(seq);
+            for (column, value) in parse_replacement(&sql, args).unwrap_or_default() {
+                let seqs_by_column = self.replacements.entry(value.to_owned()).or_default();
+                seqs_by_column.entry(column).or_default().push(seq);
             }
             return;
         };
-        let (condition, assignments) = (&sql[set.len()..], assignments(set));
-        let first = filter.first().copied().unwrap_or_default().to_owned();
-        for updates in [self.by_filter.entry(filter.join(",")), self.by_first_value.entry(first)] {
+
+        let where_clause = &sql[set_clause.len()..];
+        let assignments = parse_assignments(set_clause);
+
+        // UPDATEs with the same values in their WHERE clauses are taken to address the same row.
+        let first_value = where_values.first().copied().unwrap_or_default().to_owned();
+        for updates in
+            [self.updates_by_where_values.entry(where_values.join(",")), self.updates_by_first_value.entry(first_value)]
+        {
             let updates = updates.or_default();
-            updates.numbers.push(seq);
-            updates.columns.extend(assigned(set).map(|column| (column, seq)));
+            updates.seqs.push(seq);
+            updates.last_assignment.extend(assigned_columns(set_clause).map(|column| (column, seq)));
         }
-        let updates = self.by_filter.entry(filter.join(",")).or_default();
+
+        // A relative assignment, such as `n = n + ?`, depends on the old value.
+        let updates = self.updates_by_where_values.entry(where_values.join(",")).or_default();
         for (column, is_relative) in assignments {
             if is_relative {
-                self.relative.entry(column.clone()).or_default().insert(condition.to_owned(), seq);
-                updates.relative.insert(column, seq);
+                self.last_relative.entry(column.clone()).or_default().insert(where_clause.to_owned(), seq);
+                updates.last_relative.insert(column, seq);
             } else {
-                updates.absolute.insert(column, (seq, condition.to_owned()));
+                updates.last_overwrite.insert(column, (seq, where_clause.to_owned()));
             }
         }
     }
 
-    /// Whether only its own number can show that an UPDATE succeeded, and the row's final values depend on it.
+    /// Whether the row's final values depend on this UPDATE, but cannot show whether it was applied. That is so if it
+    /// or a later UPDATE assigns one of its columns relatively (`n = n + ?`), and no later one overwrites that column.
     fn is_unverifiable(&self, seq: i64, sql: &str, args: &str) -> bool {
-        let Some((set, filter)) = update(sql, args).filter(|_| !self.failed.contains(&seq)) else { return false };
-        let (condition, same_row) = (&sql[set.len()..], self.by_filter.get(&filter.join(",")));
-        assignments(set).iter().any(|(column, is_relative)| {
-            let absolute = same_row.and_then(|updates| updates.absolute.get(column));
-            let is_overwritten = absolute.is_some_and(|(last, text)| *last > seq && text == condition);
+        let Some((set_clause, where_values)) = split_update(sql, args).filter(|_| !self.failed_seqs.contains(&seq))
+        else {
+            return false;
+        };
+        let where_clause = &sql[set_clause.len()..];
+        let same_row_updates = self.updates_by_where_values.get(&where_values.join(","));
+
+        parse_assignments(set_clause).iter().any(|(column, is_relative)| {
+            let last_overwrite = same_row_updates.and_then(|updates| updates.last_overwrite.get(column));
+            let is_overwritten =
+                last_overwrite.is_some_and(|(overwrite_seq, clause)| *overwrite_seq > seq && clause == where_clause);
+
             // A WHERE clause with another text may select the same row.
-            let others = self.relative.get(column).into_iter().flatten().filter(|(text, _)| *text != condition);
-            let mut relative = others.map(|(_, last)| last).chain(same_row.and_then(|own| own.relative.get(column)));
-            !is_overwritten && (*is_relative || relative.any(|last| *last > seq))
+            let relative_by_clause = self.last_relative.get(column).into_iter().flatten();
+            let other_clause_seqs =
+                relative_by_clause.filter(|(clause, _)| *clause != where_clause).map(|(_, relative_seq)| relative_seq);
+            let same_row_seq = same_row_updates.and_then(|updates| updates.last_relative.get(column));
+            let mut relative_seqs = other_clause_seqs.chain(same_row_seq);
+            !is_overwritten && (*is_relative || relative_seqs.any(|relative_seq| *relative_seq > seq))
         })
     }
 
     /// The value of [`UNCONFIRMED_HEADER`] for a row; `None` if it was enqueued after the bridge started.
+    ///
+    /// It tells a destination which later statements may hide that sqloutbox has applied this one already.
     pub(super) fn header(&self, seq: i64, sql: &str, args: &str) -> Option<Value> {
-        if seq > self.last {
+        if seq > self.last_seq {
             return None;
         }
-        let mut header = json!({ "last": self.last, "active": self.active });
-        let mut changed: BTreeSet<&str> = self.upserted.iter().map(String::as_str).collect();
-        let mut later: Option<(i64, i64)> = None;
+        let mut header = json!({ "last": self.last_seq, "active": self.was_daemon_active });
+
+        let mut changed_columns: BTreeSet<&str> = self.upserted_columns.iter().map(String::as_str).collect();
+        let mut later_update_range: Option<(i64, i64)> = None;
         for updates in self.updates_of_the_same_row(seq, sql, args) {
-            let after = &updates.numbers[updates.numbers.partition_point(|&number| number <= seq)..];
-            if let (Some(&first), Some(&last)) = (after.first(), after.last()) {
-                later = Some(later.map_or((first, last), |(from, to)| (from.min(first), to.max(last))));
+            let first_later_index = updates.seqs.partition_point(|&update_seq| update_seq <= seq);
+            let later_seqs = &updates.seqs[first_later_index..];
+            if let (Some(&first), Some(&last)) = (later_seqs.first(), later_seqs.last()) {
+                later_update_range =
+                    Some(later_update_range.map_or((first, last), |(from, to)| (from.min(first), to.max(last))));
             }
-            changed.extend(updates.columns.iter().filter(|(_, last)| **last > seq).map(|(column, _)| column.as_str()));
+            let later_assignments = updates.last_assignment.iter().filter(|(_, update_seq)| **update_seq > seq);
+            changed_columns.extend(later_assignments.map(|(column, _)| column.as_str()));
         }
-        if let Some(later) = later {
-            header["later"] = json!(later);
+
+        if let Some(later_update_range) = later_update_range {
+            header["later"] = json!(later_update_range);
         }
         if self.is_unverifiable(seq, sql, args) {
             header["unverifiable"] = json!(true);
         }
-        if !changed.is_empty() {
-            header["changed"] = json!(changed);
+        if !changed_columns.is_empty() {
+            header["changed"] = json!(changed_columns);
         }
-        let replaced = self.next_replacements(seq, sql, args);
-        if !replaced.is_empty() {
-            header["replaced"] = json!(replaced);
+        let replacement_by_column = self.next_replacements(seq, sql, args);
+        if !replacement_by_column.is_empty() {
+            header["replaced"] = json!(replacement_by_column);
         }
         Some(header)
     }
 
+    /// By column, the first `INSERT OR REPLACE` after `seq` that stores one of this statement's values in it. Of an
+    /// UPDATE, only the values of the WHERE clause count.
     fn next_replacements(&self, seq: i64, sql: &str, args: &str) -> BTreeMap<&str, i64> {
-        let mut next = BTreeMap::new();
+        let mut next_by_column = BTreeMap::new();
         if self.replacements.is_empty() {
-            return next;
+            return next_by_column;
         }
-        let values = update(sql, args).map_or_else(|| payload::values(args), |(_, filter)| filter);
-        for (column, numbers) in values.into_iter().filter_map(|value| self.replacements.get(value)).flatten() {
-            if let Some(&number) = numbers.get(numbers.partition_point(|&number| number <= seq)) {
-                next.entry(column.as_str()).and_modify(|first: &mut i64| *first = number.min(*first)).or_insert(number);
+
+        let values = split_update(sql, args).map_or_else(|| payload::values(args), |(_, where_values)| where_values);
+        for (column, seqs) in values.into_iter().filter_map(|value| self.replacements.get(value)).flatten() {
+            let first_later_index = seqs.partition_point(|&replacement_seq| replacement_seq <= seq);
+            if let Some(&next_seq) = seqs.get(first_later_index) {
+                next_by_column
+                    .entry(column.as_str())
+                    .and_modify(|earliest_seq: &mut i64| *earliest_seq = next_seq.min(*earliest_seq))
+                    .or_insert(next_seq);
             }
         }
-        next
+        next_by_column
     }
 
     /// The UPDATEs whose success shows that sqloutbox sent this statement before them.
     fn updates_of_the_same_row(&self, seq: i64, sql: &str, args: &str) -> Vec<&SameRowUpdates> {
-        if self.by_filter.is_empty() || self.failed.contains(&seq) {
+        if self.updates_by_where_values.is_empty() || self.failed_seqs.contains(&seq) {
             return Vec::new();
         }
-        if let Some((_, filter)) = update(sql, args) {
-            return self.by_filter.get(&filter.join(",")).into_iter().collect();
+        if let Some((_, where_values)) = split_update(sql, args) {
+            return self.updates_by_where_values.get(&where_values.join(",")).into_iter().collect();
         }
+
+        // Any value of another statement may be its row's key. UPDATEs without a WHERE value are under "".
         let values = payload::values(args).into_iter().chain([""]);
-        values.filter_map(|value| self.by_first_value.get(value)).collect()
+        values.filter_map(|value| self.updates_by_first_value.get(value)).collect()
     }
 }
 
 /// An UPDATE's text up to its WHERE clause, and that clause's values. sqloutbox splits it at the same word.
-fn update<'a>(sql: &'a str, args: &'a str) -> Option<(&'a str, Vec<&'a str>)> {
+fn split_update<'a>(sql: &'a str, args: &'a str) -> Option<(&'a str, Vec<&'a str>)> {
     if !sql.trim_start().get(..6)?.eq_ignore_ascii_case("update") {
         return None;
     }
-    let (set, filter) = sql.split_at(sql.to_ascii_lowercase().find(" where ").unwrap_or(sql.len()));
+
+    let where_offset = sql.to_ascii_lowercase().find(" where ").unwrap_or(sql.len());
+    let (set_clause, where_clause) = sql.split_at(where_offset);
+
+    // The WHERE clause has the statement's last parameters.
     let mut values = payload::values(args);
-    let filter = values.split_off(values.len().saturating_sub(filter.matches('?').count()));
-    Some((set, filter))
+    let where_parameter_count = where_clause.matches('?').count();
+    let where_values = values.split_off(values.len().saturating_sub(where_parameter_count));
+    Some((set_clause, where_values))
 }
 
 /// The columns and bind values of an `INSERT OR REPLACE`, given in lower case.
-fn replacement<'a>(sql: &str, args: &'a str) -> Option<Vec<(String, &'a str)>> {
-    let (head, rest) = sql.split_once('(')?;
-    head.split_whitespace().take(3).eq(["insert", "or", "replace"]).then_some(())?;
-    let (columns, rest) = rest.split_once(')')?;
-    let expressions = rest.split_once('(')?.1.split([',', ')']);
+fn parse_replacement<'a>(sql: &str, args: &'a str) -> Option<Vec<(String, &'a str)>> {
+    let (before_columns, rest) = sql.split_once('(')?;
+    if !before_columns.split_whitespace().take(3).eq(["insert", "or", "replace"]) {
+        return None;
+    }
+
+    let (columns, after_columns) = rest.split_once(')')?;
+    let (_, values_list) = after_columns.split_once('(')?;
+    let expressions = values_list.split([',', ')']);
     let mut values = payload::values(args).into_iter();
+
     // Columns and values stay aligned only up to the first expression that is not a parameter.
-    let bound = columns.split(',').zip(expressions).take_while(|(_, expression)| expression.trim() == "?");
-    let pairs = bound.filter_map(|(column, _)| Some((column_key(column), values.next()?)));
+    let parameter_columns = columns.split(',').zip(expressions).take_while(|(_, expression)| expression.trim() == "?");
+    let pairs = parameter_columns.filter_map(|(column, _)| Some((column_key(column), values.next()?)));
     Some(pairs.filter(|(_, value)| value.len() <= KEY_BYTES_MAX).collect())
 }
 
 /// The columns that an UPDATE assigns, each with whether its new value reads one of them.
-fn assignments(update: &str) -> Vec<(String, bool)> {
+fn parse_assignments(update_sql: &str) -> Vec<(String, bool)> {
     // Without string literals, which may contain anything.
-    let text = update.split('\'').step_by(2).collect::<String>().to_lowercase();
-    let mut depth = 0_i32;
+    let text = update_sql.split('\'').step_by(2).collect::<String>().to_lowercase();
+
+    let mut parenthesis_depth = 0_i32;
     let items = text.split(|c| {
-        depth += i32::from(c == '(') - i32::from(c == ')');
-        c == ',' && depth == 0
+        parenthesis_depth += i32::from(c == '(') - i32::from(c == ')');
+        c == ',' && parenthesis_depth == 0
     });
-    let items: Vec<_> =
-        items.filter_map(|item| item.split_once('=')).map(|(name, value)| (column_key(name), value)).collect();
+    let assignments: Vec<_> = items
+        .filter_map(|item| item.split_once('='))
+        .map(|(target, expression)| (column_key(target), expression))
+        .collect();
+
     // The name of a function is not a column.
-    let reads = |value: &str| {
-        let words = value.split_inclusive(|c: char| !c.is_alphanumeric() && c != '_');
-        words.filter(|word| !word.ends_with('(')).map(column_key).any(|word| items.iter().any(|(own, _)| *own == word))
+    let reads_assigned_column = |expression: &str| {
+        let words = expression.split_inclusive(|c: char| !c.is_alphanumeric() && c != '_');
+        words
+            .filter(|word| !word.ends_with('('))
+            .map(column_key)
+            .any(|word| assignments.iter().any(|(column, _)| *column == word))
     };
-    items.iter().map(|(column, value)| (column.clone(), reads(value))).collect()
+    assignments.iter().map(|(column, expression)| (column.clone(), reads_assigned_column(expression))).collect()
 }
 
 /// The columns before each `=`.
-fn assigned(set: &str) -> impl Iterator<Item = String> {
-    set.rsplit('=').skip(1).map(column_key)
+fn assigned_columns(set_clause: &str) -> impl Iterator<Item = String> {
+    set_clause.rsplit('=').skip(1).map(column_key)
 }
 
 #[cfg(test)]
@@ -265,7 +329,8 @@ mod tests {
             ("n = coalesce(\"N\", 0) + ?, date = date(?, 'utc')", [true, false]),
             ("a = b, b = CASE WHEN c = ? THEN a END", [true, true]),
         ] {
-            let found: Vec<bool> = assignments(&format!("UPDATE t SET {set}")).iter().map(|item| item.1).collect();
+            let found: Vec<bool> =
+                parse_assignments(&format!("UPDATE t SET {set}")).iter().map(|item| item.1).collect();
             assert_eq!(found, expected, "{set}");
         }
     }
