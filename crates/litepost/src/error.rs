@@ -24,7 +24,7 @@ pub(crate) fn from_code(doing: &'static str, code: i32, message: &str) -> StoreE
 /// As `from_code`, for errors on opening, which name the path.
 pub(crate) fn from_open(path: &Path, code: i32, message: &str) -> StoreError {
     if code == crate::wal_sharing::REFUSED {
-        return crate::wal_sharing::refusal(path, message);
+        return crate::wal_sharing::refusal_error(path, message);
     }
     match SqliteErrorKind::of(code, message) {
         SqliteErrorKind::NotADatabase => StoreError::NotADatabase { path: path.to_owned() },

@@ -12,8 +12,8 @@ pub use pattern::{PathPattern, is_pattern, real};
 #[doc(no_inline)]
 pub use self::PathPattern as Pattern;
 
-const FORMS: &str = "use a file path, sqlite:///relative.db or sqlite:////absolute.db";
-const IN_MEMORY: &str = "an in-memory database (:memory:) cannot be shared between processes; use a file";
+const ACCEPTED_FORMS_HINT: &str = "use a file path, sqlite:///relative.db or sqlite:////absolute.db";
+const IN_MEMORY_ERROR: &str = "an in-memory database (:memory:) cannot be shared between processes; use a file";
 
 /// Whether `name` stands for an outbox in PostgreSQL. Such a name comes from a relay's configuration, and is not a path.
 #[doc(hidden)]
@@ -48,20 +48,26 @@ pub fn beside(path: &Path, suffix: &str) -> PathBuf {
 /// ```
 pub fn database_path(name: &str) -> Result<String, String> {
     if name == ":memory:" {
-        return Err(IN_MEMORY.into());
+        return Err(IN_MEMORY_ERROR.into());
     }
+
+    // A single letter is a Windows drive. A name without a scheme gets an empty one.
     let is_scheme =
         |text: &str| text.len() > 1 && text.chars().all(|c| c.is_ascii_alphanumeric() || "+-_.".contains(c));
     let (scheme, rest) = name.trim().split_once(':').filter(|(scheme, _)| is_scheme(scheme)).unwrap_or_default();
     let scheme = scheme.to_ascii_lowercase();
-    match scheme.split('+').next().unwrap_or_default() {
-        "sqlite" | "file" => url_path(&scheme, rest),
+
+    let scheme_without_driver = scheme.split('+').next().unwrap_or_default();
+    match scheme_without_driver {
+        "sqlite" | "file" => path_from_url(&scheme, rest),
         // Rails reads three slashes as an absolute path, and SQLAlchemy as a relative one.
-        "sqlite3" if !rest.starts_with("//") => url_path(&scheme, rest),
-        known @ ("jdbc" | "libsql" | "mysql" | "postgres" | "postgresql") => Err(unsupported(known)),
-        _ if rest.starts_with("//") => Err(unsupported(&scheme)),
+        "sqlite3" if !rest.starts_with("//") => path_from_url(&scheme, rest),
+        server_scheme @ ("jdbc" | "libsql" | "mysql" | "postgres" | "postgresql") => {
+            Err(unsupported_scheme_error(server_scheme))
+        }
+        _ if rest.starts_with("//") => Err(unsupported_scheme_error(&scheme)),
         _ if name.contains("://") || has_password(name) => {
-            Err(format!("a connection string does not name a SQLite file; {FORMS}"))
+            Err(format!("a connection string does not name a SQLite file; {ACCEPTED_FORMS_HINT}"))
         }
         _ => Ok(name.to_owned()),
     }
@@ -69,40 +75,48 @@ pub fn database_path(name: &str) -> Result<String, String> {
 
 /// Whether `name` looks like a connection string, or like a mistyped URL with `user:password@`. Such a file name needs a leading `./`.
 fn has_password(name: &str) -> bool {
-    let lower = name.trim().to_ascii_lowercase();
-    let is_file = [".db", ".sqlite", ".sqlite3"].iter().any(|end| lower.ends_with(end) && !lower.contains("//"))
-        || lower.starts_with(['.', '/', '\\']) && !lower.starts_with("//")
-        || matches!(lower.as_bytes(), [_, b':', b'/' | b'\\', ..]);
-    let has_login = lower.rsplit_once('@').is_some_and(|(login, _)| login.contains(':'));
-    lower.contains("password=") || !is_file && (has_login || lower.contains("pwd="))
+    let lowercase = name.trim().to_ascii_lowercase();
+    let has_database_suffix =
+        [".db", ".sqlite", ".sqlite3"].iter().any(|suffix| lowercase.ends_with(suffix) && !lowercase.contains("//"));
+    let starts_like_path = lowercase.starts_with(['.', '/', '\\']) && !lowercase.starts_with("//");
+    let has_drive_letter = matches!(lowercase.as_bytes(), [_, b':', b'/' | b'\\', ..]);
+    let is_file = has_database_suffix || starts_like_path || has_drive_letter;
+
+    let has_login = lowercase.rsplit_once('@').is_some_and(|(login, _)| login.contains(':'));
+    lowercase.contains("password=") || !is_file && (has_login || lowercase.contains("pwd="))
 }
 
-fn unsupported(scheme: &str) -> String {
-    format!("a {scheme}: URL does not name a SQLite file; {FORMS}")
+fn unsupported_scheme_error(scheme: &str) -> String {
+    format!("a {scheme}: URL does not name a SQLite file; {ACCEPTED_FORMS_HINT}")
 }
 
-fn url_path(scheme: &str, rest: &str) -> Result<String, String> {
-    let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
-    let path = match rest.strip_prefix("//") {
-        None => Some(rest),
+/// The file that a SQLite URL names. Fails for a URL with a host, and for an in-memory database.
+fn path_from_url(scheme: &str, after_scheme: &str) -> Result<String, String> {
+    let (location, query) = after_scheme.split_once('?').unwrap_or((after_scheme, ""));
+    let path = match location.strip_prefix("//") {
+        None => Some(location),
         Some("" | ":memory:") => Some(""),
-        Some(rest) if scheme == "file" => {
-            Some(rest.strip_prefix("localhost").unwrap_or(rest)).filter(|path| path.starts_with('/'))
+        Some(host_and_path) if scheme == "file" => {
+            Some(host_and_path.strip_prefix("localhost").unwrap_or(host_and_path)).filter(|path| path.starts_with('/'))
         }
-        Some(rest) => rest.strip_prefix('/'),
+        // The third slash ends the empty host, so an absolute path needs a fourth.
+        Some(host_and_path) => host_and_path.strip_prefix('/'),
     };
-    let path = path.ok_or_else(|| format!("a {scheme}: URL cannot have a host or a user; {FORMS}"))?;
-    if path.is_empty() || query.split('&').any(|option| matches!(option, "mode=memory" | "vfs=memdb")) {
-        return Err(IN_MEMORY.into());
+    let path = path.ok_or_else(|| format!("a {scheme}: URL cannot have a host or a user; {ACCEPTED_FORMS_HINT}"))?;
+
+    let is_in_memory = path.is_empty() || query.split('&').any(|option| matches!(option, "mode=memory" | "vfs=memdb"));
+    if is_in_memory {
+        return Err(IN_MEMORY_ERROR.into());
     }
-    let path = decode(path).ok_or_else(|| format!("the {scheme}: URL has an invalid percent escape"))?;
+
+    let path = percent_decode(path).ok_or_else(|| format!("the {scheme}: URL has an invalid percent escape"))?;
     // On Windows, a slash comes before the drive letter.
-    let drive = path.strip_prefix('/').filter(|rest| cfg!(windows) && rest.get(1..2) == Some(":"));
+    let path_from_drive = path.strip_prefix('/').filter(|rest| cfg!(windows) && rest.get(1..2) == Some(":"));
     // SQLAlchemy allows `sqlite:///file:shop.db?uri=true`.
-    database_path(drive.unwrap_or(&path))
+    database_path(path_from_drive.unwrap_or(&path))
 }
 
-fn decode(text: &str) -> Option<String> {
+fn percent_decode(text: &str) -> Option<String> {
     percent_encoding::percent_decode_str(text).decode_utf8().ok().map(String::from).filter(|text| !text.contains('\0'))
 }
 

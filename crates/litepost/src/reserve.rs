@@ -15,9 +15,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use crate::platform;
 
 /// The leading dot hides it from a `database` pattern.
-const NAME: &str = ".litepost-reserve";
+const FILE_NAME: &str = ".litepost-reserve";
 /// The file grows and shrinks by this many bytes at a time.
-const STEP: u64 = 64 << 10;
+const STEP_BYTES: u64 = 64 << 10;
 
 /// The reserves that this process has used. It is locked while one of them is changed.
 static SIZES: Mutex<BTreeMap<PathBuf, ReserveSize>> = Mutex::new(BTreeMap::new());
@@ -43,38 +43,43 @@ enum ReservePurpose {
 
 /// The reserve of one directory, which need not exist.
 #[derive(Debug)]
-pub(crate) struct DiskReserve(PathBuf);
+pub(crate) struct DiskReserve {
+    path: PathBuf,
+}
 
 impl DiskReserve {
     pub(crate) fn beside(file: &Path) -> Self {
-        Self(file.with_file_name(NAME))
+        Self { path: file.with_file_name(FILE_NAME) }
     }
 
     /// The space that it holds now.
     pub(crate) fn bytes(&self) -> u64 {
-        self.0.symlink_metadata().map_or(0, |found| found.len())
+        self.path.symlink_metadata().map_or(0, |metadata| metadata.len())
     }
 
     /// The last [`ReserveSize::full`] that this process has set.
     pub(crate) fn full_bytes(&self) -> u64 {
-        sizes().get(&self.0).map_or(0, |size| size.full)
+        lock_sizes().get(&self.path).map_or(0, |size| size.full)
     }
 
     /// Creates the file for the users of `database`, and makes it as large as `size` and the disk allow.
     pub(crate) fn resize(&self, size: ReserveSize, database: &Path) {
-        let mut sizes = sizes();
-        sizes.insert(self.0.clone(), size);
-        let bytes = self.bytes();
-        if bytes == 0 && size.target > 0 {
+        let mut sizes = lock_sizes();
+        sizes.insert(self.path.clone(), size);
+
+        // Errors are ignored: the file holds no data, so a failure only loses the reserve.
+        let previous_bytes = self.bytes();
+        if previous_bytes == 0 && size.target > 0 {
             let _ = self.create(database);
         }
-        if bytes > size.target {
+        if previous_bytes > size.target {
             let _ = self.open().and_then(|file| file.set_len(size.target));
         } else {
             let _ = self.grow(size.target);
         }
         drop(sizes);
-        if self.bytes() > bytes {
+
+        if self.bytes() > previous_bytes {
             let _ = self.sync();
         }
     }
@@ -82,69 +87,79 @@ impl DiskReserve {
     /// Without this, a power cut can leave the file empty, or without its name.
     fn sync(&self) -> io::Result<()> {
         self.open()?.sync_all()?;
-        File::open(crate::location::directory(&self.0))?.sync_all()
+        File::open(crate::location::directory(&self.path))?.sync_all()
     }
 
-    /// Releases one step. False if there is no more for this purpose.
-    fn borrow(&self, purpose: ReservePurpose) -> bool {
-        let mut sizes = sizes();
-        let bytes @ 1.. = self.bytes() else { return false };
-        let size = sizes.entry(self.0.clone()).or_insert(ReserveSize { full: bytes, target: bytes, floor: bytes / 2 });
-        let least = if purpose == ReservePurpose::Journal { size.floor } else { 0 };
-        bytes > least && self.open().and_then(|file| file.set_len(bytes.saturating_sub(STEP).max(least))).is_ok()
+    /// Shrinks the file by one step, to free space for a write. False if there is no more for this purpose.
+    fn release_step(&self, purpose: ReservePurpose) -> bool {
+        let mut sizes = lock_sizes();
+        let current_bytes @ 1.. = self.bytes() else { return false };
+        let size = sizes.entry(self.path.clone()).or_insert(ReserveSize {
+            full: current_bytes,
+            target: current_bytes,
+            floor: current_bytes / 2,
+        });
+
+        // A journal must leave some, because its pages may need as much again in the database.
+        let min_bytes = if purpose == ReservePurpose::Journal { size.floor } else { 0 };
+        let new_bytes = current_bytes.saturating_sub(STEP_BYTES).max(min_bytes);
+        current_bytes > min_bytes && self.open().and_then(|file| file.set_len(new_bytes)).is_ok()
     }
 
     /// Takes back as much of the borrowed space as is free.
     fn refill(&self) {
-        if let Some(size) = sizes().get(&self.0) {
+        if let Some(size) = lock_sizes().get(&self.path) {
             let _ = self.grow(size.target);
         }
     }
 
-    fn grow(&self, target: u64) -> io::Result<()> {
-        if self.bytes() >= target {
+    fn grow(&self, target_bytes: u64) -> io::Result<()> {
+        if self.bytes() >= target_bytes {
             return Ok(());
         }
+
         let mut file = self.open()?;
-        let mut missing = target.saturating_sub(file.seek(SeekFrom::End(0))?);
-        while missing > 0 {
-            let step = missing.min(STEP);
-            file.write_all(&noise(step))?;
-            missing -= step;
+        let current_bytes = file.seek(SeekFrom::End(0))?;
+        let mut missing_bytes = target_bytes.saturating_sub(current_bytes);
+        while missing_bytes > 0 {
+            let step_bytes = missing_bytes.min(STEP_BYTES);
+            file.write_all(&random_bytes(step_bytes))?;
+            missing_bytes -= step_bytes;
         }
         Ok(())
     }
 
+    /// Creates the empty file with the database's mode, and with its owner and group as far as this user may.
     fn create(&self, database: &Path) -> io::Result<()> {
-        let file = File::create_new(&self.0)?;
+        let file = File::create_new(&self.path)?;
         platform::share_like(&file, &database.metadata()?)
     }
 
     /// Refuses a symbolic link, through which the directory's owner could have root truncate any file.
     fn open(&self) -> io::Result<File> {
-        platform::open_unless_link(&self.0)
+        platform::open_unless_link(&self.path)
     }
 }
 
-fn sizes() -> MutexGuard<'static, BTreeMap<PathBuf, ReserveSize>> {
+fn lock_sizes() -> MutexGuard<'static, BTreeMap<PathBuf, ReserveSize>> {
     SIZES.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Zeros would take no space on a file system that compresses.
-fn noise(bytes: u64) -> Vec<u8> {
+fn random_bytes(length: u64) -> Vec<u8> {
     let hasher = RandomState::new();
-    let mut noise = vec![0; usize::try_from(bytes).unwrap_or(0)];
-    for (index, word) in noise.chunks_exact_mut(8).enumerate() {
+    let mut buffer = vec![0; usize::try_from(length).unwrap_or(0)];
+    for (index, word) in buffer.chunks_exact_mut(8).enumerate() {
         word.copy_from_slice(&hasher.hash_one(index).to_le_bytes());
     }
-    noise
+    buffer
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const SIZE: ReserveSize = ReserveSize { full: 5 * STEP, target: 5 * STEP, floor: 5 * STEP / 2 };
+    const SIZE: ReserveSize = ReserveSize { full: 5 * STEP_BYTES, target: 5 * STEP_BYTES, floor: 5 * STEP_BYTES / 2 };
 
     fn database(directory: &tempfile::TempDir) -> PathBuf {
         let path = directory.path().join("shop.db");
@@ -157,10 +172,10 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let database = database(&directory);
         let reserve = DiskReserve::beside(&database);
-        assert!(!reserve.borrow(ReservePurpose::Database), "there is no reserve yet");
+        assert!(!reserve.release_step(ReservePurpose::Database), "there is no reserve yet");
         reserve.resize(SIZE, &database);
         for (purpose, left) in [(ReservePurpose::Journal, SIZE.floor), (ReservePurpose::Database, 0)] {
-            while reserve.borrow(purpose) {}
+            while reserve.release_step(purpose) {}
             assert_eq!(reserve.bytes(), left);
         }
         reserve.refill();
@@ -173,9 +188,9 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let database = database(&directory);
         let reserve = DiskReserve::beside(&database);
-        std::os::unix::fs::symlink(&database, &reserve.0).unwrap();
+        std::os::unix::fs::symlink(&database, &reserve.path).unwrap();
         reserve.resize(SIZE, &database);
-        assert!(!reserve.borrow(ReservePurpose::Database));
+        assert!(!reserve.release_step(ReservePurpose::Database));
         assert_eq!(std::fs::read_to_string(&database).unwrap(), "data");
     }
 }

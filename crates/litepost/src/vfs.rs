@@ -13,9 +13,9 @@ use rusqlite::{Connection, TransactionState, ffi};
 /// The size of a region of the -shm.
 const REGION_BYTES: c_int = 32_768;
 /// Positions in the -shm, in 32-bit words: the number of committed frames, of checkpointed frames, and the first read mark.
-const COMMITTED: usize = 4;
-const CHECKPOINTED: usize = 24;
-const READ_MARKS: usize = 25;
+const COMMITTED_FRAMES_WORD: usize = 4;
+const CHECKPOINTED_FRAMES_WORD: usize = 24;
+const FIRST_READ_MARK_WORD: usize = 25;
 /// The lock of each read mark. A read transaction holds one of them.
 const READ_LOCKS: [c_int; 5] = [3, 4, 5, 6, 7];
 
@@ -35,31 +35,43 @@ pub(crate) fn has_current_reader(connection: &Connection) -> bool {
     if !matches!(connection.transaction_state(Some("main")), Ok(TransactionState::None)) {
         return false;
     }
+
     let file = main_file(connection);
     // SAFETY: `file` is null or valid, and its methods are static.
     let methods = unsafe { file.as_ref().and_then(|file| file.pMethods.as_ref()) };
-    let Some((map, lock)) = methods.filter(|m| m.iVersion >= 2).and_then(|m| m.xShmMap.zip(m.xShmLock)) else {
+    // The methods for shared memory exist from version 2 on.
+    let Some((shm_map, shm_lock)) =
+        methods.filter(|methods| methods.iVersion >= 2).and_then(|methods| methods.xShmMap.zip(methods.xShmLock))
+    else {
         return false;
     };
+
     let mut region = ptr::null_mut::<c_void>();
-    // SAFETY: returns the mapping that the connection already uses, or null. The 0 forbids extending the file.
-    if unsafe { map(file, 0, REGION_BYTES, 0, &raw mut region) } != ffi::SQLITE_OK || region.is_null() {
+    let region_index = 0;
+    let may_extend = 0;
+    // SAFETY: returns the mapping that the connection already uses, or null. It does not extend the file.
+    let code = unsafe { shm_map(file, region_index, REGION_BYTES, may_extend, &raw mut region) };
+    if code != ffi::SQLITE_OK || region.is_null() {
         return false;
     }
+
     // SAFETY: the region is page-aligned and stays mapped while the connection is open. Other connections write to it.
-    let word = |index| unsafe { AtomicU32::from_ptr(region.cast::<u32>().add(index)) }.load(Ordering::Relaxed);
+    let read_word = |index| unsafe { AtomicU32::from_ptr(region.cast::<u32>().add(index)) }.load(Ordering::Relaxed);
     // SAFETY: the connection holds no lock on the -shm, and this one is released at once. A checkpoint tests it the same way.
-    let is_held = |slot| unsafe {
-        let code = lock(file, slot, 1, ffi::SQLITE_SHM_LOCK | ffi::SQLITE_SHM_EXCLUSIVE);
+    let is_lock_held = |slot| unsafe {
+        let code = shm_lock(file, slot, 1, ffi::SQLITE_SHM_LOCK | ffi::SQLITE_SHM_EXCLUSIVE);
         if code == ffi::SQLITE_OK {
-            lock(file, slot, 1, ffi::SQLITE_SHM_UNLOCK | ffi::SQLITE_SHM_EXCLUSIVE);
+            shm_lock(file, slot, 1, ffi::SQLITE_SHM_UNLOCK | ffi::SQLITE_SHM_EXCLUSIVE);
         }
         code == ffi::SQLITE_BUSY
     };
-    READ_LOCKS.into_iter().enumerate().any(|(mark, slot)| {
+
+    // Each reader holds the lock of a read mark, which is the number of WAL frames that it sees.
+    READ_LOCKS.into_iter().enumerate().any(|(mark_index, slot)| {
         // The first lock is for readers that ignore the WAL, because all of it was checkpointed.
-        let snapshot = word(if mark == 0 { CHECKPOINTED } else { READ_MARKS + mark });
-        snapshot == word(COMMITTED) && is_held(slot)
+        let visible_frames =
+            read_word(if mark_index == 0 { CHECKPOINTED_FRAMES_WORD } else { FIRST_READ_MARK_WORD + mark_index });
+        visible_frames == read_word(COMMITTED_FRAMES_WORD) && is_lock_held(slot)
     })
 }
 
@@ -84,8 +96,8 @@ mod descriptor {
     }
 
     /// The bytes that readers lock in a database, and those that connections lock in a -shm: start and length.
-    const SHARED_BYTES: (i32, i32) = (0x4000_0002, 510);
-    const SHM_BYTES: (i32, i32) = (120, 9);
+    const SHARED_LOCK_RANGE: (i32, i32) = (0x4000_0002, 510);
+    const SHM_LOCK_RANGE: (i32, i32) = (120, 9);
 
     /// The number of a descriptor that SQLite owns. Once that is closed, no locks are reported.
     #[derive(Clone, Copy, Debug)]
@@ -97,7 +109,9 @@ mod descriptor {
     impl SqliteDescriptor {
         /// The descriptor of the connection's main database.
         pub(crate) fn of(connection: &Connection) -> Option<Self> {
-            let (file, mut vfs) = (super::main_file(connection), ptr::null_mut::<ffi::sqlite3_vfs>());
+            let file = super::main_file(connection);
+            let mut vfs = ptr::null_mut::<ffi::sqlite3_vfs>();
+
             // SAFETY: the operation writes one pointer to a registered VFS, which has a name. SQLite allocates `szOsFile` bytes
             // for the handle, and the VFS named "unix" initialises them when it opens the file, also for the reserve's VFS.
             let number = unsafe {
@@ -111,57 +125,68 @@ mod descriptor {
                 }
                 (*file.cast::<UnixFile>()).descriptor
             };
+
             Some(Self { number, file: file_id(Path::new(connection.path()?)).ok()? })
         }
 
         /// The descriptor of this database's -shm, if this process has it open.
-        pub(crate) fn shm(self, path: &Path) -> Option<Self> {
+        pub(crate) fn find_shm(self, path: &Path) -> Option<Self> {
             let file = file_id(path).ok()?;
-            let is_it = |number| Some(Self { number, file }).filter(|found| found.is_open());
+            let if_same_file = |number| Some(Self { number, file }).filter(|descriptor| descriptor.is_open());
+
             // It is usually opened right after the database, which saves listing all descriptors.
-            (self.number..self.number.saturating_add(8)).find_map(is_it).or_else(|| {
-                let all = std::fs::read_dir("/proc/self/fd").ok()?.flatten();
-                all.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).find_map(is_it)
+            let mut nearby_numbers = self.number..self.number.saturating_add(8);
+            nearby_numbers.find_map(if_same_file).or_else(|| {
+                let entries = std::fs::read_dir("/proc/self/fd").ok()?.flatten();
+                entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).find_map(if_same_file)
             })
         }
 
         /// Whether the number still refers to the file.
         pub(crate) fn is_open(self) -> bool {
             // SAFETY: `stat64` is plain data, which the call fills in. A number that is not open causes an error.
-            let (code, found) = unsafe {
-                let mut found: libc::stat64 = std::mem::zeroed();
-                (libc::fstat64(self.number, &raw mut found), found)
+            let (code, stat) = unsafe {
+                let mut stat: libc::stat64 = std::mem::zeroed();
+                (libc::fstat64(self.number, &raw mut stat), stat)
             };
-            code == 0 && FileId { device: found.st_dev, inode: found.st_ino } == self.file
+            code == 0 && FileId { device: stat.st_dev, inode: stat.st_ino } == self.file
         }
 
         /// Whether another process has a shared lock on this database. In WAL mode, every connection that has read keeps one.
         pub(crate) fn has_other_reader(self) -> bool {
-            self.other_reader().is_some()
+            self.other_reader_pid().is_some()
         }
 
         /// The id of one such process. It is not positive if this process cannot see the holder.
-        pub(crate) fn other_reader(self) -> Option<i32> {
-            self.other_lock(SHARED_BYTES).filter(|(kind, _)| *kind == libc::F_RDLCK).map(|(_, holder)| holder)
+        pub(crate) fn other_reader_pid(self) -> Option<i32> {
+            self.find_other_process_lock(SHARED_LOCK_RANGE)
+                .filter(|(lock_type, _)| *lock_type == libc::F_RDLCK)
+                .map(|(_, holder_pid)| holder_pid)
         }
 
         /// Whether `path` leads to the open file.
         pub(crate) fn is_at(self, path: &Path) -> bool {
-            file_id(path).is_ok_and(|found| found == self.file)
+            file_id(path).is_ok_and(|id| id == self.file)
         }
 
         /// Whether another process is connected to this -shm.
         pub(crate) fn has_other_user(self) -> bool {
-            self.other_lock(SHM_BYTES).is_some_and(|(kind, _)| kind != libc::F_UNLCK)
+            self.find_other_process_lock(SHM_LOCK_RANGE).is_some_and(|(lock_type, _)| lock_type != libc::F_UNLCK)
         }
 
+        /// The type and holder of another process's lock on a range of bytes. The type is `F_UNLCK` if there is none.
         /// Unlike `/proc/locks`, this also finds processes in other containers.
-        fn other_lock(self, (start, length): (i32, i32)) -> Option<(c_int, libc::pid_t)> {
+        fn find_other_process_lock(self, (start, length): (i32, i32)) -> Option<(c_int, libc::pid_t)> {
             // SAFETY: `flock` is plain data. `F_GETLK` only fills it in, and changes no lock.
             let mut lock: libc::flock = unsafe { std::mem::zeroed() };
-            (lock.l_type, lock.l_start, lock.l_len) = (libc::F_WRLCK.try_into().ok()?, start.into(), length.into());
+            // A write lock conflicts with every other lock, so asking about one finds them all.
+            lock.l_type = libc::F_WRLCK.try_into().ok()?;
+            lock.l_start = start.into();
+            lock.l_len = length.into();
+
             // SAFETY: as above.
             let code = unsafe { libc::fcntl(self.number, libc::F_GETLK, &raw mut lock) };
+            // SQLite may have closed the descriptor, and its number may belong to another file by now.
             (code == 0 && self.is_open()).then_some((lock.l_type.into(), lock.l_pid))
         }
     }
@@ -178,7 +203,7 @@ mod descriptor {
             None
         }
 
-        pub(crate) fn shm(self, _: &std::path::Path) -> Option<Self> {
+        pub(crate) fn find_shm(self, _: &std::path::Path) -> Option<Self> {
             match self {}
         }
 
@@ -190,7 +215,7 @@ mod descriptor {
             match self {}
         }
 
-        pub(crate) fn other_reader(self) -> Option<i32> {
+        pub(crate) fn other_reader_pid(self) -> Option<i32> {
             match self {}
         }
 

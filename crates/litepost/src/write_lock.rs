@@ -17,43 +17,48 @@ use crate::vfs::{self, SqliteDescriptor};
 use crate::{busy, clock};
 
 /// The longest wait for a moment without readers.
-const WAIT_MAX: Duration = Duration::from_millis(250);
+const MAX_WAIT: Duration = Duration::from_millis(250);
 /// A wait is paid back by so many times as long without waiting.
-const PAYBACK: u32 = 3;
-/// A wait takes at most one such part of a lease, so that a renewal is not late.
-const PARTS_OF_LEASE: u32 = 8;
-const PAUSE: Duration = Duration::from_micros(200);
+const PAYBACK_FACTOR: u32 = 3;
+/// A wait takes at most the lease time divided by this, so that a renewal is not late.
+const LEASE_SHARE_DIVISOR: u32 = 8;
+const POLL_INTERVAL: Duration = Duration::from_micros(200);
 
 thread_local! {
     // The relay has one writing thread per database, with several connections.
-    static BUDGET: Cell<ReaderWaitBudget> = const { Cell::new(ReaderWaitBudget { limit: WAIT_MAX, spent: Duration::ZERO, at: None }) };
+    static BUDGET: Cell<ReaderWaitBudget> =
+        const { Cell::new(ReaderWaitBudget { limit: MAX_WAIT, spent: Duration::ZERO, last_wait_end: None }) };
 }
 
 /// How long a thread may wait for readers.
 #[derive(Clone, Copy, Debug)]
 struct ReaderWaitBudget {
     limit: Duration,
-    /// The waiting that was not paid back at the time `at`.
+    /// The waiting that was not paid back at the time `last_wait_end`.
     spent: Duration,
-    at: Option<Instant>,
+    last_wait_end: Option<Instant>,
 }
 
 impl ReaderWaitBudget {
-    fn left(self, now: Instant) -> Duration {
-        let paid = self.at.map_or(Duration::ZERO, |at| now.saturating_duration_since(at) / PAYBACK);
-        self.limit.saturating_sub(self.spent.saturating_sub(paid))
+    /// How long a wait that starts `now` may last. The time since the last wait refills the budget.
+    fn remaining(self, now: Instant) -> Duration {
+        let paid_back = self
+            .last_wait_end
+            .map_or(Duration::ZERO, |last_wait_end| now.saturating_duration_since(last_wait_end) / PAYBACK_FACTOR);
+        self.limit.saturating_sub(self.spent.saturating_sub(paid_back))
     }
 
-    fn after_wait(self, from: Instant, until: Instant) -> Self {
-        let left = self.left(from).saturating_sub(until.saturating_duration_since(from));
-        Self { spent: self.limit.saturating_sub(left), at: Some(until), ..self }
+    fn after_wait(self, wait_start: Instant, wait_end: Instant) -> Self {
+        let remaining = self.remaining(wait_start).saturating_sub(wait_end.saturating_duration_since(wait_start));
+        Self { spent: self.limit.saturating_sub(remaining), last_wait_end: Some(wait_end), ..self }
     }
 }
 
 /// Shortens this thread's waits so that it can renew a lease of this length in time.
 pub(crate) fn limit_wait_for_lease(lease_ms: i64) {
-    let (budget, lease) = (BUDGET.get(), Duration::from_millis(lease_ms.try_into().unwrap_or(0)));
-    BUDGET.set(ReaderWaitBudget { limit: budget.limit.min(lease / PARTS_OF_LEASE), ..budget });
+    let budget = BUDGET.get();
+    let lease_time = Duration::from_millis(lease_ms.try_into().unwrap_or(0));
+    BUDGET.set(ReaderWaitBudget { limit: budget.limit.min(lease_time / LEASE_SHARE_DIVISOR), ..budget });
 }
 
 /// Shortens the waits for migrations of the connection's file in the same way.
@@ -64,18 +69,21 @@ pub(crate) fn limit_migration_wait(connection: &Connection, lease_ms: i64) {
 }
 
 /// Repeats `attempt` until it has a result or the budget is used up.
-fn poll<T>(mut attempt: impl FnMut() -> Option<T>) -> Option<T> {
+fn poll_within_budget<T>(mut attempt: impl FnMut() -> Option<T>) -> Option<T> {
     if let Some(result) = attempt() {
         return Some(result);
     }
-    let (budget, started) = (BUDGET.get(), clock::mono());
-    let deadline = started + budget.left(started);
+
+    let budget = BUDGET.get();
+    let started_at = clock::mono();
+    let deadline = started_at + budget.remaining(started_at);
     let mut result = None;
     while result.is_none() && clock::mono() < deadline {
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(POLL_INTERVAL);
         result = attempt();
     }
-    BUDGET.set(budget.after_wait(started, clock::mono()));
+
+    BUDGET.set(budget.after_wait(started_at, clock::mono()));
     result
 }
 
@@ -83,34 +91,40 @@ fn poll<T>(mut attempt: impl FnMut() -> Option<T>) -> Option<T> {
 /// writer. `connection` must come from [`crate::connection`].
 pub fn begin(connection: &Connection) -> rusqlite::Result<Transaction<'_>> {
     let Some(guard) = MigrationGuard::of(connection) else { return take_lock(connection) };
-    guard.wait(connection)?;
+    guard.wait_for_migration(connection)?;
     let tx = take_lock(connection)?;
     // The lock's last holder may have begun a migration.
     if !guard.may_be_migrating(&tx) {
         return Ok(tx);
     }
+
     drop(tx);
-    guard.wait(connection)?;
+    guard.wait_for_migration(connection)?;
     take_lock(connection)
 }
 
+/// Begins a write transaction at a moment without readers. Once the budget for waiting is spent, ignores the readers.
 fn take_lock(connection: &Connection) -> rusqlite::Result<Transaction<'_>> {
-    let wal = is_wal(connection)?;
+    let uses_wal = is_wal(connection)?;
     // With a rollback journal, an exclusive lock is granted only without readers, and keeps new ones out. Even a refused
     // attempt holds the write lock for a moment, so none is made while a reader is known.
-    let behavior = if wal { TransactionBehavior::Immediate } else { TransactionBehavior::Exclusive };
-    let database = if wal { None } else { SqliteDescriptor::of(connection) };
-    let begun = poll(|| {
-        if database.is_some_and(SqliteDescriptor::has_other_reader) || (wal && vfs::has_current_reader(connection)) {
+    let behavior = if uses_wal { TransactionBehavior::Immediate } else { TransactionBehavior::Exclusive };
+    let descriptor = if uses_wal { None } else { SqliteDescriptor::of(connection) };
+
+    let result = poll_within_budget(|| {
+        let has_reader = descriptor.is_some_and(SqliteDescriptor::has_other_reader)
+            || (uses_wal && vfs::has_current_reader(connection));
+        if has_reader {
             return None;
         }
         // SQLite's own waiting would take the lock without regard to readers.
         match busy::without_waiting(|| Transaction::new_unchecked(connection, behavior)) {
             Err(error) if error.sqlite_error_code() == Some(ErrorCode::DatabaseBusy) => None,
-            begun => Some(begun),
+            result => Some(result),
         }
     });
-    begun.unwrap_or_else(|| Transaction::new_unchecked(connection, TransactionBehavior::Immediate))
+
+    result.unwrap_or_else(|| Transaction::new_unchecked(connection, TransactionBehavior::Immediate))
 }
 
 // The name in release 0.1.1.
@@ -124,7 +138,7 @@ pub(crate) fn would_fail_a_reader(connection: &Connection) -> rusqlite::Result<b
 /// Waits for a moment at which a write to the WAL fails no reader, if one comes in time.
 pub(crate) fn wait_for_readers(connection: &Connection) -> rusqlite::Result<()> {
     if would_fail_a_reader(connection)? {
-        poll(|| (!vfs::has_current_reader(connection)).then_some(()));
+        poll_within_budget(|| (!vfs::has_current_reader(connection)).then_some(()));
     }
     Ok(())
 }
@@ -245,9 +259,9 @@ mod tests {
     fn waits_share_a_budget_that_is_paid_back_and_fits_the_shortest_lease() {
         let (start, ms) = (clock::mono(), Duration::from_millis);
         let budget = BUDGET.get().after_wait(start, start + ms(100)).after_wait(start + ms(100), start + ms(400));
-        assert_eq!([400, 700, 9_000].map(|at| budget.left(start + ms(at))), [ms(0), ms(100), WAIT_MAX]);
+        assert_eq!([400, 700, 9_000].map(|at| budget.remaining(start + ms(at))), [ms(0), ms(100), MAX_WAIT]);
         limit_wait_for_lease(1_000);
         limit_wait_for_lease(15_000);
-        assert_eq!(BUDGET.get().left(start), ms(125));
+        assert_eq!(BUDGET.get().remaining(start), ms(125));
     }
 }

@@ -7,7 +7,7 @@ use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 
 /// Files that SQLite, or a backup in progress, keeps beside a database.
-const NOT_DATABASES: [&str; 4] = ["-wal", "-shm", "-journal", ".part"];
+const COMPANION_SUFFIXES: [&str; 4] = ["-wal", "-shm", "-journal", ".part"];
 
 /// Whether `path` has a wildcard in a part that does not exist under that name.
 #[must_use]
@@ -28,39 +28,54 @@ pub struct PathPattern {
 impl PathPattern {
     /// `None` if `path`, which starts at `folder`, names a single file.
     pub fn new(folder: &Path, path: &Path) -> Option<Self> {
-        let (mut base, mut parts) = (folder.to_owned(), Vec::new());
+        let mut base = folder.to_owned();
+        let mut parts = Vec::new();
+
         for component in path.components() {
             let name = component.as_os_str().to_string_lossy();
-            let has_wildcard = name.contains(['*', '?']) || name.find('[').is_some_and(|at| name[at..].contains(']'));
+            let has_wildcard =
+                name.contains(['*', '?']) || name.find('[').is_some_and(|index| name[index..].contains(']'));
             let is_name = matches!(component, std::path::Component::Normal(_));
-            if parts.is_empty() && !(is_name && has_wildcard && base.join(component).symlink_metadata().is_err()) {
-                base.push(component);
-            } else {
+            // The pattern starts at the first wildcard that is not part of an existing file's literal name.
+            let belongs_to_pattern =
+                !parts.is_empty() || (is_name && has_wildcard && base.join(component).symlink_metadata().is_err());
+            if belongs_to_pattern {
                 parts.push(PatternComponent::new(&name));
+            } else {
+                base.push(component);
             }
         }
+
         (!parts.is_empty()).then(|| Self { base, parts, skipped: HashSet::new() })
     }
 
     /// The files that match now, sorted. A file that also matches through a symbolic link is listed once.
     pub fn files(&self) -> Vec<PathBuf> {
-        let mut found = vec![(self.base.clone(), false)];
+        // Descend one component at a time. Each path comes with whether it leads through a symbolic link.
+        let mut matches = vec![(self.base.clone(), false)];
         for (depth, part) in self.parts.iter().enumerate() {
             let is_last = depth + 1 == self.parts.len();
-            let below = |(directory, linked): &(PathBuf, bool)| {
-                let linked = *linked;
-                entries(directory, part, is_last).into_iter().map(move |(path, is_link)| (path, linked || is_link))
+            let matching_children = |(directory, is_via_link): &(PathBuf, bool)| {
+                let is_via_link = *is_via_link;
+                matching_entries(directory, part, is_last)
+                    .into_iter()
+                    .map(move |(path, is_link)| (path, is_via_link || is_link))
             };
-            found = found.iter().flat_map(below).collect();
+            matches = matches.iter().flat_map(matching_children).collect();
         }
-        if found.iter().any(|(_, linked)| *linked) {
-            found.sort_by(|a, b| (a.1, a.0.as_os_str()).cmp(&(b.1, b.0.as_os_str())));
-            let mut seen = HashSet::new();
-            found.retain(|(path, _)| seen.insert(real(path)));
+
+        if matches.iter().any(|(_, is_via_link)| *is_via_link) {
+            // Sort direct paths first, so that they are the ones kept.
+            matches.sort_by(|(left, left_is_via_link), (right, right_is_via_link)| {
+                (left_is_via_link, left.as_os_str()).cmp(&(right_is_via_link, right.as_os_str()))
+            });
+            let mut real_paths = HashSet::new();
+            matches.retain(|(path, _)| real_paths.insert(real(path)));
         }
-        let mut files: Vec<PathBuf> = found.into_iter().map(|(path, _)| path).collect();
+
+        let mut files: Vec<PathBuf> = matches.into_iter().map(|(path, _)| path).collect();
         files.retain(|path| !self.skipped.contains(path));
-        files.sort_by(|a, b| a.as_os_str().cmp(b.as_os_str()));
+        files.sort_by(|left, right| left.as_os_str().cmp(right.as_os_str()));
         files
     }
 
@@ -77,9 +92,9 @@ impl PathPattern {
 
     /// Whether a file at `path` would match.
     pub fn covers(&self, path: &Path) -> bool {
-        real(path).strip_prefix(real(&self.base)).is_ok_and(|rest| {
-            rest.iter().count() == self.parts.len()
-                && rest.iter().zip(&self.parts).all(|(name, part)| matches(part, &name.to_string_lossy()))
+        real(path).strip_prefix(real(&self.base)).is_ok_and(|relative_path| {
+            relative_path.iter().count() == self.parts.len()
+                && relative_path.iter().zip(&self.parts).all(|(name, part)| matches_name(part, &name.to_string_lossy()))
         })
     }
 }
@@ -87,9 +102,11 @@ impl PathPattern {
 /// A path without links, `.` and `..`, as far as it exists.
 pub fn real(path: &Path) -> PathBuf {
     let absolute = std::path::absolute(path).unwrap_or_else(|_| path.to_path_buf());
-    if let Ok(real) = absolute.canonicalize() {
-        return real;
+    if let Ok(canonical) = absolute.canonicalize() {
+        return canonical;
     }
+
+    // The path does not exist, so resolve its parent. A path without a file name ends in `..`.
     match (absolute.parent(), absolute.file_name()) {
         (Some(parent), Some(name)) => real(parent).join(name),
         (Some(parent), None) => real(parent).parent().map_or_else(|| absolute.clone(), Path::to_path_buf),
@@ -98,23 +115,30 @@ pub fn real(path: &Path) -> PathBuf {
 }
 
 /// The matching files, or directories, of `directory`, and whether each is a symbolic link.
-fn entries(directory: &Path, part: &PatternComponent, files: bool) -> Vec<(PathBuf, bool)> {
-    let listed = std::fs::read_dir(if directory.as_os_str().is_empty() { Path::new(".") } else { directory });
-    let matching = |entry: std::fs::DirEntry| {
+fn matching_entries(directory: &Path, part: &PatternComponent, wants_files: bool) -> Vec<(PathBuf, bool)> {
+    let listing = std::fs::read_dir(if directory.as_os_str().is_empty() { Path::new(".") } else { directory });
+    let match_entry = |entry: std::fs::DirEntry| {
         let name = entry.file_name();
-        let text = name.to_string_lossy();
-        if (files && NOT_DATABASES.iter().any(|end| text.ends_with(end))) || !matches(part, &text) {
+        let name_text = name.to_string_lossy();
+        if (wants_files && COMPANION_SUFFIXES.iter().any(|suffix| name_text.ends_with(suffix)))
+            || !matches_name(part, &name_text)
+        {
             return None;
         }
-        let (path, kind) = (directory.join(&name), entry.file_type().ok()?);
-        let target = if kind.is_symlink() { path.metadata().ok()?.file_type() } else { kind };
-        (if files { target.is_file() } else { target.is_dir() }).then_some((path, kind.is_symlink()))
+
+        let path = directory.join(&name);
+        let entry_type = entry.file_type().ok()?;
+        let target_type = if entry_type.is_symlink() { path.metadata().ok()?.file_type() } else { entry_type };
+        let has_right_type = if wants_files { target_type.is_file() } else { target_type.is_dir() };
+        has_right_type.then_some((path, entry_type.is_symlink()))
     };
-    listed.into_iter().flatten().flatten().filter_map(matching).collect()
+
+    // A directory or an entry that cannot be read is skipped.
+    listing.into_iter().flatten().flatten().filter_map(match_entry).collect()
 }
 
 /// As in a shell, a wildcard does not match a leading dot.
-fn matches(part: &PatternComponent, name: &str) -> bool {
+fn matches_name(part: &PatternComponent, name: &str) -> bool {
     let options = glob::MatchOptions { require_literal_leading_dot: true, ..glob::MatchOptions::new() };
     name == part.text || part.pattern.matches_with(name, options)
 }
@@ -130,9 +154,11 @@ impl PatternComponent {
     fn new(text: &str) -> Self {
         let mut chars: Vec<char> = text.replace("[^", "[!").chars().collect();
         chars.dedup_by(|next, last| (*next, *last) == ('*', '*'));
+
         loop {
             match glob::Pattern::new(&String::from_iter(&chars)) {
                 Ok(pattern) => return Self { text: text.to_owned(), pattern },
+                // Escape the unclosed bracket as `[[]`, and try again.
                 Err(unclosed) => drop(chars.splice(unclosed.pos..=unclosed.pos, ['[', '[', ']'])),
             }
         }

@@ -34,8 +34,8 @@ pub struct Operator(operations::Operator);
 
 impl Operator {
     /// Opens the outbox in `path`, which must be migrated.
-    pub fn open(path: impl AsRef<Path>, who: AuditAttribution) -> Result<Self, StoreError> {
-        operations::Operator::open(&SqliteStore::new(path.as_ref()), who).map(Self)
+    pub fn open(path: impl AsRef<Path>, attribution: AuditAttribution) -> Result<Self, StoreError> {
+        operations::Operator::open(&SqliteStore::new(path.as_ref()), attribution).map(Self)
     }
 
     /// The operator's connection, for reading.
@@ -49,8 +49,8 @@ impl Operator {
 
     /// How long a relay is given to hand over its lanes.
     #[must_use]
-    pub fn patience(self, patience: Duration) -> Self {
-        Self(self.0.patience(patience))
+    pub fn patience(self, timeout: Duration) -> Self {
+        Self(self.0.patience(timeout))
     }
 
     /// Waits at least long enough to know that the holder of the destination's lanes is dead.
@@ -159,19 +159,19 @@ impl Operator {
     pub fn reapply_lost(
         &mut self,
         destination: &str,
-        lost: &DestinationLoss,
+        loss: &DestinationLoss,
         from: Option<RewindTo>,
     ) -> Result<RewindReport, StoreError> {
-        self.0.reapply_lost(destination, lost, from)
+        self.0.reapply_lost(destination, loss, from)
     }
 
     /// Assigns a destination's events to lanes in another way.
     pub fn change_lanes(
         &mut self,
         destination: &str,
-        to: impl Into<LaneAssignment>,
+        assignment: impl Into<LaneAssignment>,
     ) -> Result<LaneChangeReport, StoreError> {
-        self.0.change_lanes(destination, to)
+        self.0.change_lanes(destination, assignment)
     }
 
     /// Starts a new epoch that is delivered from the saved cursors on.

@@ -10,14 +10,19 @@ use rustix::process::{getegid, geteuid, getgroups};
 
 use super::{FileId, SharedAccess};
 
+const OWNER_WRITE_BIT: u32 = 0o200;
+const GROUP_WRITE_BIT: u32 = 0o020;
+const OTHERS_WRITE_BIT: u32 = 0o002;
+const READ_WRITE_BITS: u32 = 0o666;
+
 /// The identity of the file at `path`, without opening it.
 pub fn file_id(path: &Path) -> io::Result<FileId> {
-    fs::metadata(path).map(|found| id_of(&found))
+    fs::metadata(path).map(|metadata| id_of(&metadata))
 }
 
 /// The identity of an open file.
 pub fn open_file_id(file: &File) -> io::Result<FileId> {
-    file.metadata().map(|found| id_of(&found))
+    file.metadata().map(|metadata| id_of(&metadata))
 }
 
 fn id_of(metadata: &Metadata) -> FileId {
@@ -26,9 +31,10 @@ fn id_of(metadata: &Metadata) -> FileId {
 
 /// Inode and creation time, because inode numbers are reused. Device numbers are left out: they can change at a reboot.
 pub(crate) fn file_mark(path: &Path) -> Option<String> {
-    let found = fs::metadata(path).ok()?;
-    let created = found.created().ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok()).map_or(0, |at| at.as_nanos());
-    Some(format!("{}:{created}", found.ino()))
+    let metadata = fs::metadata(path).ok()?;
+    let since_epoch = metadata.created().ok().and_then(|created_at| created_at.duration_since(UNIX_EPOCH).ok());
+    let created_ns = since_epoch.map_or(0, |duration| duration.as_nanos());
+    Some(format!("{}:{created_ns}", metadata.ino()))
 }
 
 /// Takes an exclusive lock that lasts until the file is closed and does not block readers.
@@ -61,13 +67,13 @@ pub fn check_writable(path: &Path) -> io::Result<()> {
 
 /// Lets the owner write.
 pub(crate) fn make_writable(permissions: &mut Permissions) {
-    permissions.set_mode(permissions.mode() | 0o200);
+    permissions.set_mode(permissions.mode() | OWNER_WRITE_BIT);
 }
 
 pub(crate) fn copy_owner(from: &Path, to: &Path) -> io::Result<()> {
-    let owner = |path: &Path| fs::metadata(path).map(|found| (found.uid(), found.gid()));
-    let (user, group) = owner(from)?;
-    if owner(to)? == (user, group) { Ok(()) } else { chown(to, Some(user), Some(group)) }
+    let owner_of = |path: &Path| fs::metadata(path).map(|metadata| (metadata.uid(), metadata.gid()));
+    let (user, group) = owner_of(from)?;
+    if owner_of(to)? == (user, group) { Ok(()) } else { chown(to, Some(user), Some(group)) }
 }
 
 /// Opens an existing file for writing, but not through a symbolic link.
@@ -78,33 +84,39 @@ pub(crate) fn open_unless_link(path: &Path) -> io::Result<File> {
 /// Gives `file` the mode of `other`, and its group and owner as far as this user may.
 pub(crate) fn share_like(file: &File, other: &Metadata) -> io::Result<()> {
     let _ = fchown(file, geteuid().is_root().then(|| other.uid()), Some(other.gid()));
-    file.set_permissions(Permissions::from_mode(other.mode() & 0o666))
+    file.set_permissions(Permissions::from_mode(other.mode() & READ_WRITE_BITS))
 }
 
-/// `None` if files that SQLite creates beside the database need no attention.
+/// The database's owner, and whether that user could write the files that SQLite creates beside it for this process.
+/// `None` if those files need no attention.
 pub(crate) fn shared_access(database: &Path) -> Option<SharedAccess> {
-    let found = fs::metadata(database).ok().filter(|_| !geteuid().is_root())?;
-    let (is_owner, group_writes) = (found.uid() == geteuid().as_raw(), found.mode() & 0o020 != 0);
-    let is_primary_group = found.gid() == getegid().as_raw();
-    if found.mode() & 0o002 != 0 || (is_owner && (is_primary_group || !group_writes)) {
+    // SQLite gives root's files to the database's owner.
+    let metadata = fs::metadata(database).ok().filter(|_| !geteuid().is_root())?;
+    let is_owner = metadata.uid() == geteuid().as_raw();
+    let is_group_writable = metadata.mode() & GROUP_WRITE_BIT != 0;
+    let is_world_writable = metadata.mode() & OTHERS_WRITE_BIT != 0;
+    let is_primary_group = metadata.gid() == getegid().as_raw();
+    if is_world_writable || (is_owner && (is_primary_group || !is_group_writable)) {
         return None;
     }
-    let is_member = is_primary_group || getgroups().is_ok_and(|all| all.iter().any(|id| id.as_raw() == found.gid()));
-    Some(SharedAccess { owner: found.uid(), owner_can_write: is_owner || (group_writes && is_member) })
+
+    let is_group_member =
+        is_primary_group || getgroups().is_ok_and(|groups| groups.iter().any(|group| group.as_raw() == metadata.gid()));
+    Some(SharedAccess { owner: metadata.uid(), owner_can_write: is_owner || (is_group_writable && is_group_member) })
 }
 
 /// Gives `to` the group of `from`, if this user may.
 pub(crate) fn copy_group(from: &Path, to: &Path) {
-    let _ = fs::metadata(from).and_then(|found| lchown(to, None, Some(found.gid())));
+    let _ = fs::metadata(from).and_then(|metadata| lchown(to, None, Some(metadata.gid())));
 }
 
 /// Gives a file or directory that root has just created to the owner of its directory.
 pub(crate) fn inherit_owner(path: &Path) {
-    if let Ok(above) = fs::metadata(crate::location::directory(path))
+    if let Ok(directory) = fs::metadata(crate::location::directory(path))
         && geteuid().is_root()
-        && above.uid() != 0
+        && directory.uid() != 0
     {
-        let _ = lchown(path, Some(above.uid()), Some(above.gid()));
+        let _ = lchown(path, Some(directory.uid()), Some(directory.gid()));
     }
 }
 
@@ -129,7 +141,7 @@ pub fn descriptor_limit() -> Option<u64> {
 
 /// Whether the file has no name any more.
 pub fn is_deleted(file: &File) -> bool {
-    file.metadata().is_ok_and(|found| found.nlink() == 0)
+    file.metadata().is_ok_and(|metadata| metadata.nlink() == 0)
 }
 
 /// The space available to this user; `None` when the file system reports no size.

@@ -24,64 +24,76 @@ use super::FileId;
 
 /// The upper half of the locked byte's offset. Windows locks block reads, so the byte lies beyond any file's end.
 const LOCK_OFFSET_HIGH: u32 = 0x7fff_ffff;
+const NO_ACCESS: u32 = 0;
+/// A lock is shared unless a flag makes it exclusive.
+const SHARED_LOCK_FLAGS: u32 = 0;
 
 /// Opens a file or a directory with exactly these access rights.
-fn handle(path: &Path, access: u32) -> io::Result<File> {
+fn open_with_access(path: &Path, access: u32) -> io::Result<File> {
     OpenOptions::new().access_mode(access).custom_flags(FILE_FLAG_BACKUP_SEMANTICS).open(path)
 }
 
-fn is(error: &io::Error, code: u32) -> bool {
+fn has_error_code(error: &io::Error, code: u32) -> bool {
     error.raw_os_error() == Some(code.cast_signed())
 }
 
 /// The identity of the file at `path`, without access to its contents.
 pub fn file_id(path: &Path) -> io::Result<FileId> {
-    open_file_id(&handle(path, 0)?)
+    open_file_id(&open_with_access(path, NO_ACCESS)?)
 }
 
 /// The identity of an open file.
 pub fn open_file_id(file: &File) -> io::Result<FileId> {
-    let found = winapi_util::file::information(file)?;
-    Ok(FileId { device: found.volume_serial_number(), inode: found.file_index() })
+    let info = winapi_util::file::information(file)?;
+    Ok(FileId { device: info.volume_serial_number(), inode: info.file_index() })
 }
 
 /// Volume serial number and file id; `None` on FAT, which has no lasting ids. The creation time is left out: a file that
 /// is renamed over another inherits it, and NTFS ids already include a reuse counter.
 pub(crate) fn file_mark(path: &Path) -> Option<String> {
-    let file = handle(path, 0).ok()?;
-    let (mut info, size) = (FILE_ID_INFO::default(), u32::try_from(size_of::<FILE_ID_INFO>()).ok()?);
+    let file = open_with_access(path, NO_ACCESS).ok()?;
+    let mut info = FILE_ID_INFO::default();
+    let size = u32::try_from(size_of::<FILE_ID_INFO>()).ok()?;
     // SAFETY: the handle is open, and the call writes at most `size` bytes to `info`.
-    let done = unsafe { GetFileInformationByHandleEx(file.as_raw_handle(), FileIdInfo, (&raw mut info).cast(), size) };
+    let status =
+        unsafe { GetFileInformationByHandleEx(file.as_raw_handle(), FileIdInfo, (&raw mut info).cast(), size) };
+
     let id = u128::from_le_bytes(info.FileId.Identifier);
-    (done != 0 && id != 0).then(|| format!("{:x}:{id:x}", info.VolumeSerialNumber))
+    (status != 0 && id != 0).then(|| format!("{:x}:{id:x}", info.VolumeSerialNumber))
 }
 
 /// Takes an exclusive lock that lasts until the file is closed and does not block readers.
 pub fn try_lock(file: &File) -> Result<(), TryLockError> {
-    lock(file, LOCKFILE_EXCLUSIVE_LOCK)
+    try_lock_byte(file, LOCKFILE_EXCLUSIVE_LOCK)
 }
 
 pub(crate) fn try_lock_shared(file: &File) -> Result<(), TryLockError> {
-    lock(file, 0)
+    try_lock_byte(file, SHARED_LOCK_FLAGS)
 }
 
 /// Turns an exclusive lock into a shared one. A handle may hold both, and the first unlock releases the exclusive lock.
 pub(crate) fn downgrade_lock(file: &File) -> Result<(), TryLockError> {
     try_lock_shared(file)?;
     // SAFETY: the handle is open; the other arguments are integers.
-    let done = unsafe { UnlockFile(file.as_raw_handle(), 0, LOCK_OFFSET_HIGH, 1, 0) };
-    if done == 0 { Err(TryLockError::Error(io::Error::last_os_error())) } else { Ok(()) }
+    let status = unsafe { UnlockFile(file.as_raw_handle(), 0, LOCK_OFFSET_HIGH, 1, 0) };
+    if status == 0 { Err(TryLockError::Error(io::Error::last_os_error())) } else { Ok(()) }
 }
 
-fn lock(file: &File, flags: u32) -> Result<(), TryLockError> {
+/// Locks one byte beyond any file's end, without waiting. Windows locks block reads of the bytes that they cover.
+fn try_lock_byte(file: &File, flags: u32) -> Result<(), TryLockError> {
     let mut range = OVERLAPPED::default();
     range.Anonymous.Anonymous.OffsetHigh = LOCK_OFFSET_HIGH;
     // SAFETY: the handle is open and synchronous, so `range` is not used after the call returns.
     if unsafe { LockFileEx(file.as_raw_handle(), flags | LOCKFILE_FAIL_IMMEDIATELY, 0, 1, 0, &raw mut range) } != 0 {
         return Ok(());
     }
+
     let error = io::Error::last_os_error();
-    Err(if is(&error, ERROR_LOCK_VIOLATION) { TryLockError::WouldBlock } else { TryLockError::Error(error) })
+    Err(if has_error_code(&error, ERROR_LOCK_VIOLATION) {
+        TryLockError::WouldBlock
+    } else {
+        TryLockError::Error(error)
+    })
 }
 
 /// Flushing needs write access.
@@ -91,8 +103,8 @@ pub(crate) fn sync_file(path: &Path) -> io::Result<()> {
 
 /// Makes the creation, renaming and removal of the directory's files durable, on file systems that can flush a directory.
 pub fn sync_directory(path: &Path) -> io::Result<()> {
-    match handle(path, FILE_ADD_FILE)?.sync_all() {
-        Err(error) if is(&error, ERROR_INVALID_FUNCTION) => Ok(()),
+    match open_with_access(path, FILE_ADD_FILE)?.sync_all() {
+        Err(error) if has_error_code(&error, ERROR_INVALID_FUNCTION) => Ok(()),
         other => other,
     }
 }
@@ -100,10 +112,10 @@ pub fn sync_directory(path: &Path) -> io::Result<()> {
 /// Fails for a directory that this process may not add files to, and for a read-only file. A file's access control list
 /// is not checked, because that means opening it.
 pub fn check_writable(path: &Path) -> io::Result<()> {
-    let found = fs::metadata(path)?;
-    if found.is_dir() {
-        handle(path, FILE_ADD_FILE).map(drop)
-    } else if found.permissions().readonly() {
+    let metadata = fs::metadata(path)?;
+    if metadata.is_dir() {
+        open_with_access(path, FILE_ADD_FILE).map(drop)
+    } else if metadata.permissions().readonly() {
         Err(io::ErrorKind::PermissionDenied.into())
     } else {
         Ok(())
@@ -124,11 +136,12 @@ pub(crate) fn copy_owner(_from: &Path, _to: &Path) -> io::Result<()> {
 /// The space available to this user.
 pub fn free_bytes(directory: &Path) -> Option<u64> {
     // A network path must end with a separator.
-    let name: Vec<u16> = directory.join("").as_os_str().encode_wide().chain([0]).collect();
-    let mut free = 0;
-    // SAFETY: `name` ends with NUL, `free` is writable, and the other two results are optional.
-    let done = unsafe { GetDiskFreeSpaceExW(name.as_ptr(), &raw mut free, ptr::null_mut(), ptr::null_mut()) };
-    (done != 0).then_some(free)
+    let wide_path: Vec<u16> = directory.join("").as_os_str().encode_wide().chain([0]).collect();
+    let mut available_bytes = 0;
+    // SAFETY: `wide_path` ends with NUL, `available_bytes` is writable, and the other two results are optional.
+    let status =
+        unsafe { GetDiskFreeSpaceExW(wide_path.as_ptr(), &raw mut available_bytes, ptr::null_mut(), ptr::null_mut()) };
+    (status != 0).then_some(available_bytes)
 }
 
 /// New files inherit their directory's permissions on Windows.

@@ -23,20 +23,22 @@ const WAL_WRITE_LOCK: c_int = 0;
 /// Registers the VFS and returns its name. `None` if the program has its own default VFS, which must not be bypassed.
 pub(crate) fn register() -> Option<&'static CStr> {
     static REGISTERED: Once = Once::new();
-    let system = system();
+    let system_vfs = find_system_vfs();
     // SAFETY: a null name asks for the default VFS.
-    if system.is_null() || system != unsafe { ffi::sqlite3_vfs_find(ptr::null()) } {
+    if system_vfs.is_null() || system_vfs != unsafe { ffi::sqlite3_vfs_find(ptr::null()) } {
         return None;
     }
+
     // SAFETY: SQLite's own VFS is static, and its other methods work with a copy. That is leaked, as registration requires.
     REGISTERED.call_once(|| unsafe {
-        let vfs = sqlite3_vfs { zName: NAME.as_ptr(), pNext: ptr::null_mut(), xOpen: Some(open), ..*system };
-        ffi::sqlite3_vfs_register(Box::into_raw(Box::new(vfs)), 0);
+        let vfs = sqlite3_vfs { zName: NAME.as_ptr(), pNext: ptr::null_mut(), xOpen: Some(open), ..*system_vfs };
+        let make_default = 0;
+        ffi::sqlite3_vfs_register(Box::into_raw(Box::new(vfs)), make_default);
     });
     Some(NAME)
 }
 
-fn system() -> *mut sqlite3_vfs {
+fn find_system_vfs() -> *mut sqlite3_vfs {
     // SAFETY: the name is a C string.
     unsafe { ffi::sqlite3_vfs_find(SYSTEM_NAME.as_ptr()) }
 }
@@ -46,7 +48,7 @@ fn system() -> *mut sqlite3_vfs {
 struct FileHooks {
     /// Must be first.
     methods: sqlite3_io_methods,
-    system: &'static sqlite3_io_methods,
+    system_methods: &'static sqlite3_io_methods,
     reserve: DiskReserve,
     purpose: ReservePurpose,
     /// Only a database has locks. Its journal is written under them.
@@ -61,7 +63,8 @@ impl FileHooks {
         unsafe { &*(*file).pMethods.cast() }
     }
 
-    fn before_unlock(&self) {
+    /// If the write lock is about to be released, takes borrowed space back before the application can use it.
+    fn refill_before_unlock(&self) {
         if self.has_write_lock.replace(false) {
             self.reserve.refill();
         }
@@ -79,6 +82,8 @@ macro_rules! forward {
     };
 }
 
+/// `xOpen`: opens the file through the system's VFS. A database, journal or WAL then gets methods that can borrow from
+/// the disk reserve.
 unsafe extern "C" fn open(
     _: *mut sqlite3_vfs,
     name: *const c_char,
@@ -86,16 +91,18 @@ unsafe extern "C" fn open(
     flags: c_int,
     out_flags: *mut c_int,
 ) -> c_int {
-    let vfs = system();
+    let vfs = find_system_vfs();
     // SAFETY: `register` has found this VFS.
     let system_open = unsafe { (*vfs).xOpen };
     let code = forward!(system_open, vfs, name, file, flags, out_flags);
-    let kinds = ffi::SQLITE_OPEN_MAIN_DB | ffi::SQLITE_OPEN_MAIN_JOURNAL | ffi::SQLITE_OPEN_WAL;
-    if code != ffi::SQLITE_OK || name.is_null() || flags & kinds == 0 {
+    let hooked_file_kinds = ffi::SQLITE_OPEN_MAIN_DB | ffi::SQLITE_OPEN_MAIN_JOURNAL | ffi::SQLITE_OPEN_WAL;
+    if code != ffi::SQLITE_OK || name.is_null() || flags & hooked_file_kinds == 0 {
         return code;
     }
+
     // SAFETY: the name is a C string, and the file is open. The methods of the system's VFS are static.
-    let (Ok(path), Some(system)) = (unsafe { (CStr::from_ptr(name).to_str(), (*file).pMethods.as_ref()) }) else {
+    let (Ok(path), Some(system_methods)) = (unsafe { (CStr::from_ptr(name).to_str(), (*file).pMethods.as_ref()) })
+    else {
         return code;
     };
     let mut methods = sqlite3_io_methods {
@@ -103,17 +110,18 @@ unsafe extern "C" fn open(
         xWrite: Some(write),
         xLock: Some(lock),
         xUnlock: Some(unlock),
-        ..*system
+        ..*system_methods
     };
-    if system.xShmMap.is_some() {
+    if system_methods.xShmMap.is_some() {
         methods.xShmMap = Some(shm_map);
         methods.xShmLock = Some(shm_lock);
     }
+
     let purpose =
         if flags & ffi::SQLITE_OPEN_MAIN_DB == 0 { ReservePurpose::Journal } else { ReservePurpose::Database };
     let hooks = FileHooks {
         methods,
-        system,
+        system_methods,
         reserve: DiskReserve::beside(Path::new(path)),
         purpose,
         has_write_lock: false.into(),
@@ -123,73 +131,84 @@ unsafe extern "C" fn open(
     code
 }
 
+/// `xClose`: restores the system's methods, frees the hooks and closes the file.
 unsafe extern "C" fn close(file: *mut sqlite3_file) -> c_int {
     // SAFETY: `open` has leaked this box, and SQLite closes a file once. The file does not point to it afterwards.
     let hooks = unsafe {
         let hooks = Box::from_raw((*file).pMethods.cast::<FileHooks>().cast_mut());
-        (*file).pMethods = hooks.system;
+        (*file).pMethods = hooks.system_methods;
         hooks
     };
-    hooks.before_unlock();
-    forward!(hooks.system.xClose, file)
+
+    hooks.refill_before_unlock();
+    forward!(hooks.system_methods.xClose, file)
 }
 
+/// `xWrite`: while the disk is full, releases space from the reserve and repeats the write.
 unsafe extern "C" fn write(file: *mut sqlite3_file, data: *const c_void, length: c_int, offset: i64) -> c_int {
     // SAFETY: SQLite has found this function in the methods of `file`.
     let hooks = unsafe { FileHooks::of(file) };
     // A passive checkpoint has no write lock. It would spend the reserve on emptying the WAL for the application.
     let may_borrow = hooks.purpose == ReservePurpose::Journal || hooks.has_write_lock.get();
+
     loop {
-        let code = forward!(hooks.system.xWrite, file, data, length, offset);
-        if code != ffi::SQLITE_FULL || !may_borrow || !hooks.reserve.borrow(hooks.purpose) {
+        let code = forward!(hooks.system_methods.xWrite, file, data, length, offset);
+        if code != ffi::SQLITE_FULL || !may_borrow || !hooks.reserve.release_step(hooks.purpose) {
             return code;
         }
     }
 }
 
+/// `xLock`: records when the connection gains the database's write lock.
 unsafe extern "C" fn lock(file: *mut sqlite3_file, level: c_int) -> c_int {
     // SAFETY: as in `write`.
     let hooks = unsafe { FileHooks::of(file) };
-    let code = forward!(hooks.system.xLock, file, level);
+    let code = forward!(hooks.system_methods.xLock, file, level);
     if code == ffi::SQLITE_OK && level >= ffi::SQLITE_LOCK_RESERVED {
         hooks.has_write_lock.set(true);
     }
     code
 }
 
+/// `xUnlock`: refills the reserve before the database's write lock is released.
 unsafe extern "C" fn unlock(file: *mut sqlite3_file, level: c_int) -> c_int {
     // SAFETY: as in `write`.
     let hooks = unsafe { FileHooks::of(file) };
-    hooks.before_unlock();
-    forward!(hooks.system.xUnlock, file, level)
+    hooks.refill_before_unlock();
+    forward!(hooks.system_methods.xUnlock, file, level)
 }
 
-unsafe extern "C" fn shm_lock(file: *mut sqlite3_file, first: c_int, count: c_int, flags: c_int) -> c_int {
+/// `xShmLock`: records when the WAL's write lock is gained, and refills the reserve before it is released.
+unsafe extern "C" fn shm_lock(file: *mut sqlite3_file, first_slot: c_int, slot_count: c_int, flags: c_int) -> c_int {
     // SAFETY: as in `write`.
     let hooks = unsafe { FileHooks::of(file) };
-    if first == WAL_WRITE_LOCK && flags & ffi::SQLITE_SHM_UNLOCK != 0 {
-        hooks.before_unlock();
+    if first_slot == WAL_WRITE_LOCK && flags & ffi::SQLITE_SHM_UNLOCK != 0 {
+        hooks.refill_before_unlock();
     }
-    let code = forward!(hooks.system.xShmLock, file, first, count, flags);
-    if code == ffi::SQLITE_OK && first == WAL_WRITE_LOCK && flags == ffi::SQLITE_SHM_LOCK | ffi::SQLITE_SHM_EXCLUSIVE {
+
+    let code = forward!(hooks.system_methods.xShmLock, file, first_slot, slot_count, flags);
+    let requests_write_lock = first_slot == WAL_WRITE_LOCK && flags == ffi::SQLITE_SHM_LOCK | ffi::SQLITE_SHM_EXCLUSIVE;
+    if code == ffi::SQLITE_OK && requests_write_lock {
         hooks.has_write_lock.set(true);
     }
     code
 }
 
+/// `xShmMap`: if the -shm cannot grow, releases space from the reserve and tries once more.
 unsafe extern "C" fn shm_map(
     file: *mut sqlite3_file,
     region: c_int,
-    bytes: c_int,
+    region_bytes: c_int,
     may_extend: c_int,
     address: *mut *mut c_void,
 ) -> c_int {
     // SAFETY: as in `write`.
     let hooks = unsafe { FileHooks::of(file) };
-    let map = || forward!(hooks.system.xShmMap, file, region, bytes, may_extend, address);
-    let mut code = map();
-    if code == ffi::SQLITE_IOERR_SHMSIZE && hooks.reserve.borrow(ReservePurpose::Database) {
-        code = map();
+    let map_region = || forward!(hooks.system_methods.xShmMap, file, region, region_bytes, may_extend, address);
+
+    let mut code = map_region();
+    if code == ffi::SQLITE_IOERR_SHMSIZE && hooks.reserve.release_step(ReservePurpose::Database) {
+        code = map_region();
         hooks.reserve.refill();
     }
     code

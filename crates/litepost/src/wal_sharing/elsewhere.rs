@@ -13,14 +13,14 @@ use crate::clock;
 use crate::location::beside;
 
 /// How long the tables are reused, by all databases of this process.
-pub(super) const READ_EVERY: Duration = Duration::from_secs(10);
+pub(super) const MOUNT_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A line of `/proc/PID/mountinfo`. The paths keep their escapes.
 struct MountEntry {
     device: String,
     /// The mounted file or directory, within its file system.
     root: PathBuf,
-    point: PathBuf,
+    mount_point: PathBuf,
     is_writable: bool,
 }
 
@@ -29,16 +29,25 @@ type MountTable = Vec<MountEntry>;
 /// Whether a process can write to the database through a mount that has another -shm beside it.
 pub(super) fn is_mounted_elsewhere(database: &Path) -> bool {
     static TABLES: Mutex<Option<(Instant, Vec<MountTable>)>> = Mutex::new(None);
-    let Some(path) = escaped(database) else { return false };
-    let (mut cached, now) = (TABLES.lock().unwrap_or_else(PoisonError::into_inner), clock::mono());
-    cached.take_if(|(read_at, _)| now >= *read_at + READ_EVERY);
-    let (_, tables) = cached.get_or_insert_with(|| (now, read_tables()));
-    let Some((device, file)) = tables.first().and_then(|own| resolve(own, &path)) else { return false };
-    let is_it = |mount: &&MountEntry| mount.is_writable && mount.device == device && mount.root == file;
-    let shm = Some((device, beside(&file, "-shm")));
-    tables
-        .iter()
-        .any(|table| table.iter().filter(is_it).any(|mount| resolve(table, &beside(&mount.point, "-shm")) != shm))
+    let Some(path) = escaped_real_path(database) else { return false };
+
+    let mut cached = TABLES.lock().unwrap_or_else(PoisonError::into_inner);
+    let now = clock::mono();
+    cached.take_if(|(read_at, _)| now >= *read_at + MOUNT_REFRESH_INTERVAL);
+    let (_, tables) = cached.get_or_insert_with(|| (now, read_mount_tables()));
+
+    // The first table is this process's own. A mount's `root` is the path on the device that it makes visible.
+    let Some((device, path_on_device)) = tables.first().and_then(|own_table| resolve_in_table(own_table, &path)) else {
+        return false;
+    };
+    let mounts_database =
+        |mount: &&MountEntry| mount.is_writable && mount.device == device && mount.root == path_on_device;
+    let own_shm = Some((device, beside(&path_on_device, "-shm")));
+    tables.iter().any(|table| {
+        let has_other_shm =
+            |mount: &MountEntry| resolve_in_table(table, &beside(&mount.mount_point, "-shm")) != own_shm;
+        table.iter().filter(mounts_database).any(has_other_shm)
+    })
 }
 
 /// Whether this process or the process `pid` mounts the database alone, by their tables as they are now. `None` if that is unknown.
@@ -47,51 +56,56 @@ pub(super) fn is_mounted_here_or_by(pid: i32, database: &Path) -> Option<bool> {
     if std::fs::read_link("/proc/self").ok()?.to_str()?.parse() != Ok(std::process::id()) {
         return None;
     }
-    let read = |process: &str| {
+
+    let read_table = |process: &str| {
         let text = std::fs::read(format!("/proc/{process}/mountinfo")).ok().filter(|text| !text.is_empty())?;
-        String::from_utf8_lossy(&text).lines().map(parse).collect::<Option<MountTable>>()
+        String::from_utf8_lossy(&text).lines().map(parse_mount_entry).collect::<Option<MountTable>>()
     };
-    let (other, own) = (read(&pid.to_string())?, read("self")?);
-    let (device, file) = resolve(&own, &escaped(database)?)?;
-    Some(own.iter().chain(&other).any(|mount| mount.device == device && mount.root == file))
+    let other_table = read_table(&pid.to_string())?;
+    let own_table = read_table("self")?;
+
+    let (device, path_on_device) = resolve_in_table(&own_table, &escaped_real_path(database)?)?;
+    Some(own_table.iter().chain(&other_table).any(|mount| mount.device == device && mount.root == path_on_device))
 }
 
 /// The real path, as a mount table writes it.
-fn escaped(path: &Path) -> Option<PathBuf> {
-    let escape = |text: String, c: char| text.replace(c, &format!("\\{:03o}", u32::from(c)));
-    let real = path.canonicalize().ok()?.to_string_lossy().into_owned();
-    Some(['\\', ' ', '\t', '\n'].into_iter().fold(real, escape).into())
+fn escaped_real_path(path: &Path) -> Option<PathBuf> {
+    let escape_as_octal = |text: String, c: char| text.replace(c, &format!("\\{:03o}", u32::from(c)));
+    let real_path = path.canonicalize().ok()?.to_string_lossy().into_owned();
+    Some(['\\', ' ', '\t', '\n'].into_iter().fold(real_path, escape_as_octal).into())
 }
 
 /// The file system that has `path`, and the path within it.
-fn resolve<'t>(table: &'t [MountEntry], path: &Path) -> Option<(&'t str, PathBuf)> {
-    let above = table.iter().filter_map(|mount| Some((mount, path.strip_prefix(&mount.point).ok()?)));
-    let (mount, rest) = above.max_by_key(|(mount, _)| mount.point.as_os_str().len())?;
-    Some((&mount.device, mount.root.iter().chain(rest).collect()))
+fn resolve_in_table<'t>(table: &'t [MountEntry], path: &Path) -> Option<(&'t str, PathBuf)> {
+    let enclosing_mounts = table.iter().filter_map(|mount| Some((mount, path.strip_prefix(&mount.mount_point).ok()?)));
+    let (mount, relative_path) = enclosing_mounts.max_by_key(|(mount, _)| mount.mount_point.as_os_str().len())?;
+    Some((&mount.device, mount.root.iter().chain(relative_path).collect()))
 }
 
 /// The table of each mount namespace, beginning with that of this process.
-fn read_tables() -> Vec<MountTable> {
+fn read_mount_tables() -> Vec<MountTable> {
     let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let processes = entries.filter(|entry| entry.file_name().to_string_lossy().parse::<u32>().is_ok());
-    let mut seen = HashSet::new();
-    let read = |process: PathBuf| {
+
+    let mut seen_first_lines = HashSet::new();
+    let read_table = |process: PathBuf| {
         // The first line has a unique id, and a small buffer saves generating the rest of a known table.
         let file = BufReader::with_capacity(256, File::open(process.join("mountinfo")).ok()?);
         let mut lines = file.split(b'\n').map_while(Result::ok).peekable();
-        let is_new = seen.insert(lines.peek()?.clone());
-        is_new.then(|| lines.filter_map(|line| parse(&String::from_utf8_lossy(&line))).collect())
+        let is_new = seen_first_lines.insert(lines.peek()?.clone());
+        is_new.then(|| lines.filter_map(|line| parse_mount_entry(&String::from_utf8_lossy(&line))).collect())
     };
-    ["/proc/self".into()].into_iter().chain(processes.map(|entry| entry.path())).filter_map(read).collect()
+
+    ["/proc/self".into()].into_iter().chain(processes.map(|entry| entry.path())).filter_map(read_table).collect()
 }
 
 /// For example `721 603 8:1 /srv/shop/shop.db /data/shop.db rw,relatime - ext4 /dev/sda1 rw`.
-fn parse(line: &str) -> Option<MountEntry> {
-    let [_, _, device, root, point, options, ..] = line.split(' ').collect::<Vec<_>>()[..] else { return None };
+fn parse_mount_entry(line: &str) -> Option<MountEntry> {
+    let [_, _, device, root, mount_point, options, ..] = line.split(' ').collect::<Vec<_>>()[..] else { return None };
     Some(MountEntry {
         device: device.into(),
         root: root.into(),
-        point: point.into(),
+        mount_point: mount_point.into(),
         is_writable: options.starts_with("rw"),
     })
 }

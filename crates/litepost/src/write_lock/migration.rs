@@ -17,10 +17,10 @@ use crate::vfs::{self, SqliteDescriptor};
 use crate::{busy, clock};
 
 /// A migration is over after this long with neither a commit nor a current reader.
-const QUIET: Duration = Duration::from_millis(500);
-const WAIT_MAX: Duration = Duration::from_secs(5);
-const PARTS_OF_LEASE: u32 = 3;
-const PAUSE: Duration = Duration::from_millis(5);
+const QUIET_PERIOD: Duration = Duration::from_millis(500);
+const MAX_WAIT: Duration = Duration::from_secs(5);
+const LEASE_SHARE_DIVISOR: u32 = 3;
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// By the path of the database. A relay writes to a file from several threads and connections.
 static GUARDS: Mutex<BTreeMap<String, Weak<MigrationGuard>>> = Mutex::new(BTreeMap::new());
@@ -42,7 +42,7 @@ struct GuardState {
 impl MigrationGuard {
     /// A wait is skipped, or ends, when `may_wait` returns false.
     pub fn new(may_wait: impl Fn() -> bool + Send + Sync + 'static) -> Arc<Self> {
-        let budget = ReaderWaitBudget { limit: WAIT_MAX, spent: Duration::ZERO, at: None };
+        let budget = ReaderWaitBudget { limit: MAX_WAIT, spent: Duration::ZERO, last_wait_end: None };
         Arc::new(Self {
             may_wait: Box::new(may_wait),
             state: Mutex::new(GuardState { file: None, schema: None, budget }),
@@ -51,13 +51,22 @@ impl MigrationGuard {
 
     /// To be called whenever the file is opened. A change of its schema since the last time counts as a migration.
     pub fn watch(self: &Arc<Self>, connection: &Connection) {
-        let (Some(path), mut state) = (connection.path(), lock(&self.state)) else { return };
-        let file = file_of(connection);
-        if std::mem::replace(&mut state.file, file) != file {
-            state.schema = read_schema(connection, None);
+        let path = connection.path();
+        let mut state = lock(&self.state);
+        let Some(path) = path else { return };
+
+        // Another file's schema is a new baseline, not a migration.
+        let file = database_file_id(connection);
+        let previous_file = std::mem::replace(&mut state.file, file);
+        if previous_file != file {
+            let cached_schema = None;
+            state.schema = read_schema(connection, cached_schema);
         }
+
         let mut guards = lock(&GUARDS);
-        if guards.insert(path.to_owned(), Arc::downgrade(self)).is_none() && guards.len().is_power_of_two() {
+        let is_new_path = guards.insert(path.to_owned(), Arc::downgrade(self)).is_none();
+        // Remove dropped guards only now and then, because that scans the whole map.
+        if is_new_path && guards.len().is_power_of_two() {
             guards.retain(|_, guard| guard.strong_count() > 0);
         }
     }
@@ -66,9 +75,9 @@ impl MigrationGuard {
         lock(&GUARDS).get(connection.path()?)?.upgrade()
     }
 
-    pub(super) fn limit_for_lease(&self, lease: Duration) {
+    pub(super) fn limit_for_lease(&self, lease_time: Duration) {
         let budget = &mut lock(&self.state).budget;
-        budget.limit = budget.limit.min(lease / PARTS_OF_LEASE);
+        budget.limit = budget.limit.min(lease_time / LEASE_SHARE_DIVISOR);
     }
 
     /// Whether a migration has begun, or another thread may be waiting for one. Does not block.
@@ -77,26 +86,37 @@ impl MigrationGuard {
     }
 
     /// Waits if the application has changed the schema. Fails if the file has lost its name meanwhile.
-    pub(super) fn wait(&self, connection: &Connection) -> rusqlite::Result<()> {
+    pub(super) fn wait_for_migration(&self, connection: &Connection) -> rusqlite::Result<()> {
         let called_at = clock::mono();
         let mut state = lock(&self.state);
+
         if state.has_new_schema(connection) {
-            let began = clock::mono();
-            let deadline = began + state.budget.left(began);
-            let (mut active_at, mut seen) = (began, None);
+            let started_at = clock::mono();
+            let deadline = started_at + state.budget.remaining(started_at);
+            let mut last_activity_at = started_at;
+            let mut last_version = None;
+
+            // The migration is over after a quiet period with neither a commit nor a reader.
             while clock::mono() < deadline && (self.may_wait)() {
                 let version = idle_data_version(connection);
-                if std::mem::replace(&mut seen, version) != version || version.is_none() {
-                    active_at = clock::mono();
-                } else if clock::mono() >= active_at + QUIET {
+                let previous_version = std::mem::replace(&mut last_version, version);
+                let is_in_use = version.is_none();
+                if previous_version != version || is_in_use {
+                    last_activity_at = clock::mono();
+                } else if clock::mono() >= last_activity_at + QUIET_PERIOD {
                     break;
                 }
-                std::thread::sleep(PAUSE);
+                std::thread::sleep(POLL_INTERVAL);
             }
-            state.budget = state.budget.after_wait(began, clock::mono());
-            state.schema = read_schema(connection, None).or(state.schema);
+
+            state.budget = state.budget.after_wait(started_at, clock::mono());
+            let cached_schema = None;
+            state.schema = read_schema(connection, cached_schema).or(state.schema);
         }
-        if clock::mono() >= called_at + PAUSE && file_of(connection) != state.file {
+
+        // The wait may also have been for another thread that held `state`.
+        let has_waited = clock::mono() >= called_at + POLL_INTERVAL;
+        if has_waited && database_file_id(connection) != state.file {
             let message = "the database was moved or replaced".to_owned();
             return Err(rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_READONLY_DBMOVED), Some(message)));
         }
@@ -105,9 +125,11 @@ impl MigrationGuard {
 }
 
 impl GuardState {
+    /// Whether the application's schema differs from the recorded one. If not, records its version, which saves
+    /// computing the digest next time.
     fn has_new_schema(&mut self, connection: &Connection) -> bool {
         let Some((version, digest)) = read_schema(connection, self.schema) else { return false };
-        let is_new = self.schema.is_some_and(|(_, known)| known != digest);
+        let is_new = self.schema.is_some_and(|(_, recorded_digest)| recorded_digest != digest);
         if !is_new {
             self.schema = Some((version, digest));
         }
@@ -115,17 +137,18 @@ impl GuardState {
     }
 }
 
-fn file_of(connection: &Connection) -> Option<FileId> {
+fn database_file_id(connection: &Connection) -> Option<FileId> {
     file_id(Path::new(connection.path()?)).ok()
 }
 
 /// The schema's version, and a digest without litepost's own objects, which relays change. `None` while the file is locked.
-fn read_schema(connection: &Connection, known: Option<(i64, u64)>) -> Option<(i64, u64)> {
-    let version = read(connection, "PRAGMA main.schema_version")?;
-    known.filter(|(known, _)| *known == version).or_else(|| {
+fn read_schema(connection: &Connection, cached_schema: Option<(i64, u64)>) -> Option<(i64, u64)> {
+    let version = query_without_waiting(connection, "PRAGMA main.schema_version")?;
+    cached_schema.filter(|(cached_version, _)| *cached_version == version).or_else(|| {
         let sql = "SELECT CAST(group_concat(rootpage || sql) AS BLOB) FROM main.sqlite_schema WHERE name NOT GLOB 'litepost_*'";
         let mut hasher = DefaultHasher::new();
-        read::<Option<Vec<u8>>>(connection, sql)?.hash(&mut hasher);
+        let definitions: Option<Vec<u8>> = query_without_waiting(connection, sql)?;
+        definitions.hash(&mut hasher);
         Some((version, hasher.finish()))
     })
 }
@@ -137,10 +160,10 @@ fn idle_data_version(connection: &Connection) -> Option<i64> {
     } else {
         SqliteDescriptor::of(connection).is_some_and(SqliteDescriptor::has_other_reader)
     };
-    if has_reader { None } else { read(connection, "PRAGMA main.data_version") }
+    if has_reader { None } else { query_without_waiting(connection, "PRAGMA main.data_version") }
 }
 
-fn read<T: rusqlite::types::FromSql>(connection: &Connection, sql: &str) -> Option<T> {
+fn query_without_waiting<T: rusqlite::types::FromSql>(connection: &Connection, sql: &str) -> Option<T> {
     busy::without_waiting(|| connection.prepare_cached(sql)?.query_row([], |row| row.get(0))).ok()
 }
 
