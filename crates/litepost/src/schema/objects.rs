@@ -69,7 +69,7 @@ impl<'a> SchemaComparison<'a> {
                         is_only_litepost_object && expected_columns.len() < MIN_DISTINCTIVE_COLUMNS;
                     has_all_columns && !may_be_coincidence
                 }
-                // litepost's only view, that of format 1, refers to this table.
+                // The only view that a migration creates, in format 1, refers to this table.
                 "view" => actual.sql.to_lowercase().contains("litepost_version"),
                 _ => actual.table == expected.table,
             };

@@ -156,6 +156,7 @@ impl UnconfirmedRows {
 
     /// Whether the row's final values depend on this UPDATE, but cannot show whether it was applied. That is so if it
     /// or a later UPDATE assigns one of its columns relatively (`n = n + ?`), and no later one overwrites that column.
+    /// Only the UPDATE's own number can then show that it succeeded.
     fn is_unverifiable(&self, seq: i64, sql: &str, args: &str) -> bool {
         let Some((set_clause, where_values)) = split_update(sql, args).filter(|_| !self.failed_seqs.contains(&seq))
         else {
