@@ -15,15 +15,15 @@ use litepost_store::{Snapshot, StoreError, clock};
 use serde_json::Value as Json;
 
 use crate::db::{Db, Params, RowColumns as _};
-use crate::lanes::clean;
+use crate::lanes::replace_nul;
 use crate::snapshot::{PostgresSnapshot, SqlConditions};
 use crate::{PostgresStore, lock, schema};
 
-const TAKING: &str = "acquiring a destination's lanes";
+const ACQUIRING_LANES: &str = "acquiring a destination's lanes";
 
 pub(crate) fn open(store: &PostgresStore) -> Result<Box<dyn AdminConnection>, StoreError> {
-    let db = store.db()?;
-    schema::require_known(&db)?;
+    let db = store.open_db()?;
+    schema::require_supported(&db)?;
     Ok(Box::new(PostgresAdmin(db)))
 }
 
@@ -36,22 +36,29 @@ impl AdminConnection for PostgresAdmin {
     }
 
     fn begin(&self, doing: &'static str, _: CommitOrder) -> Result<Box<dyn AdminTx + '_>, StoreError> {
-        let tx = self.0.write(doing)?;
-        lock::state(&tx)?;
+        let Self(db) = self;
+        let tx = db.begin_read_write(doing)?;
+        lock::lock_delivery_state(&tx)?;
         Ok(Box::new(PostgresSnapshot { tx }))
     }
 
-    /// Keeps 16 bytes for each dead letter: a cursor that outlived its transaction would not work behind a pooler.
+    /// The ids and positions of the selected dead letters, and their number. Keeps 16 bytes in memory for each: a
+    /// cursor that outlived its transaction would not work behind a pooler.
     fn select_dead(&self, filter: &DeadFilter) -> Result<(SelectedDeadLetters, i64), StoreError> {
         const DOING: &str = "listing the selected dead letters";
-        let (selected, limit) = (SqlConditions::of_dead(filter), filter.limit);
+        let Self(db) = self;
+
+        let conditions = SqlConditions::for_dead_letters(filter);
+        let limit = filter.limit;
         let order = if filter.in_log_order { "seq, dead_id" } else { "dead_id" };
-        let sql = format!("SELECT dead_id, seq FROM litepost_dead WHERE {selected} ORDER BY {order} LIMIT {limit}");
+        let sql = format!("SELECT dead_id, seq FROM litepost_dead WHERE {conditions} ORDER BY {order} LIMIT {limit}");
+
         let mut letters: Vec<(i64, Seq)> = Vec::new();
-        self.0.read(DOING)?.each(DOING, &sql, &selected.params(), |row| {
+        db.begin_read_only(DOING)?.for_each_row(DOING, &sql, &conditions.params(), |row| {
             letters.push((row.column(0)?, row.seq(1)?));
             Ok(std::ops::ControlFlow::Continue(()))
         })?;
+
         let count = i64::try_from(letters.len()).unwrap_or(i64::MAX);
         Ok((Box::new(letters.into_iter().map(Ok)), count))
     }
@@ -67,11 +74,11 @@ impl AdminConnection for PostgresAdmin {
 
 impl PostgresSnapshot<'_> {
     /// Returns the number of rows changed.
-    fn execute(&self, doing: &'static str, sql: &str, params: Params<'_>) -> Result<usize, StoreError> {
+    fn execute_and_count(&self, doing: &'static str, sql: &str, params: Params<'_>) -> Result<usize, StoreError> {
         Ok(usize::try_from(self.tx.execute(doing, sql, params)?).unwrap_or(usize::MAX))
     }
 
-    fn run(&self, doing: &'static str, sql: &str, params: Params<'_>) -> Result<(), StoreError> {
+    fn execute(&self, doing: &'static str, sql: &str, params: Params<'_>) -> Result<(), StoreError> {
         self.tx.execute(doing, sql, params).map(drop)
     }
 }
@@ -79,16 +86,17 @@ impl PostgresSnapshot<'_> {
 impl AdminTx for PostgresSnapshot<'_> {
     fn audit(
         &self,
-        who: &AuditAttribution,
+        attribution: &AuditAttribution,
         action: &str,
         destination: Option<&str>,
         detail: &Json,
     ) -> Result<(), StoreError> {
         let sql = "INSERT INTO litepost_audit (at, actor, action, destination, reason, detail) VALUES ($1, $2, $3, $4, $5, $6)";
-        let (actor, reason) = (clean(&who.actor), who.reason.as_deref().map(clean));
+        let actor = replace_nul(&attribution.actor);
+        let reason = attribution.reason.as_deref().map(replace_nul);
         let values: Params<'_> =
             &[&clock::wall().0, &&*actor, &action, &destination, &reason.as_deref(), &detail.to_string()];
-        self.run("writing the audit trail", sql, values)
+        self.execute("writing the audit trail", sql, values)
     }
 
     fn commit(self: Box<Self>) -> Result<(), StoreError> {
@@ -97,27 +105,30 @@ impl AdminTx for PostgresSnapshot<'_> {
 }
 
 impl LeaseAdmin for PostgresSnapshot<'_> {
+    /// Stores a handover request for each lane that has none, of one destination or of all. `nonce` identifies the
+    /// requester.
     fn request_lanes(
         &self,
         destination: Option<&str>,
         nonce: &str,
         holder: &str,
-        patience_ms: i64,
+        timeout_ms: i64,
     ) -> Result<(), StoreError> {
         let sql = "INSERT INTO litepost_wanted (destination, lane, nonce, holder, patience_ms) \
             SELECT destination, lane, $2, $3, $4 FROM litepost_cursor WHERE $1 IS NULL OR destination = $1 \
             ON CONFLICT DO NOTHING";
-        self.run(TAKING, sql, &[&destination, &nonce, &holder, &patience_ms])
+        self.execute(ACQUIRING_LANES, sql, &[&destination, &nonce, &holder, &timeout_ms])
     }
 
     fn withdraw_requests(&self, destination: Option<&str>, nonce: &str) -> Result<(), StoreError> {
         let sql = "DELETE FROM litepost_wanted WHERE ($1 IS NULL OR destination = $1) AND nonce = $2";
-        self.run(TAKING, sql, &[&destination, &nonce])
+        self.execute(ACQUIRING_LANES, sql, &[&destination, &nonce])
     }
 
+    /// Revokes the leases of one destination or of all. The higher token makes the former holders' writes fail.
     fn fence(&self, destination: Option<&str>) -> Result<(), StoreError> {
         let sql = "UPDATE litepost_cursor SET owner = NULL, holder = NULL, token = token + 1, beat = beat + 1 \
             WHERE $1 IS NULL OR destination = $1";
-        self.run(TAKING, sql, &[&destination])
+        self.execute(ACQUIRING_LANES, sql, &[&destination])
     }
 }

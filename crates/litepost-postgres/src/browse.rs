@@ -7,7 +7,7 @@ use litepost_core::{LogChunk, Seq};
 use litepost_store::StoreError;
 
 use crate::db::{Db, RowColumns as _};
-use crate::log::{self, columns, range};
+use crate::log::{self, columns, range_sql};
 use crate::{PostgresStore, identity, sequencer};
 
 const DOING: &str = "reading the log";
@@ -22,7 +22,7 @@ pub struct LogBrowser {
 impl PostgresStore {
     /// Connects. Fails unless the schema is complete and supported.
     pub fn browse(&self) -> Result<LogBrowser, StoreError> {
-        Ok(LogBrowser { db: self.migrated_db()?, dedup_keys: BTreeMap::new() })
+        Ok(LogBrowser { db: self.open_migrated_db()?, dedup_keys: BTreeMap::new() })
     }
 }
 
@@ -30,7 +30,7 @@ impl LogBrowser {
     /// Gives a position to every committed event; that needs no right to write if all have one. Does nothing in a copy, where
     /// `fast-forward` must not pass the events that were committed after the failover.
     pub fn sequence(&self) -> Result<(), StoreError> {
-        if log::unsequenced(&self.db)? > 0 && identity::may_sequence(&self.db)? {
+        if log::count_unsequenced(&self.db)? > 0 && identity::may_sequence(&self.db)? {
             sequencer::sequence_all(&self.db)?;
         }
         Ok(())
@@ -38,21 +38,27 @@ impl LogBrowser {
 
     /// The newest position.
     pub fn head(&self) -> Result<Seq, StoreError> {
-        log::head(&self.db)
+        log::read_head(&self.db)
     }
 
     /// The oldest position that is not pruned.
     pub fn oldest(&self) -> Result<Option<Seq>, StoreError> {
-        Ok(self.db.value(DOING, "SELECT seq FROM litepost_log ORDER BY seq LIMIT 1", &[])?.map(Seq))
+        Ok(self.db.query_value(DOING, "SELECT seq FROM litepost_log ORDER BY seq LIMIT 1", &[])?.map(Seq))
     }
 
     /// At most `max_events` events after `after`, and no further one once they weigh `max_bytes`.
     pub fn read_after(&mut self, after: Seq, max_events: usize, max_bytes: usize) -> Result<Arc<LogChunk>, StoreError> {
-        let [events, bytes] = [max_events, max_bytes].map(|limit| i64::try_from(limit).unwrap_or(i64::MAX));
-        let chunk = log::decode(&self.db.query(DOING, range!("litepost_log"), &[&after.0, &events, &bytes])?)?;
-        let last = chunk.events().last().map_or(after, |event| event.seq);
+        let [max_events, max_bytes] = [max_events, max_bytes].map(|limit| i64::try_from(limit).unwrap_or(i64::MAX));
+        let chunk = log::decode_chunk(&self.db.query(
+            DOING,
+            range_sql!("litepost_log"),
+            &[&after.0, &max_events, &max_bytes],
+        )?)?;
+
+        // The chunk's events lack their deduplication keys, so those are kept beside it.
+        let last_seq = chunk.events().last().map_or(after, |event| event.seq);
         let sql = "SELECT seq, dedup_key FROM litepost_log WHERE seq > $1 AND seq <= $2 AND dedup_key <> ''";
-        let rows = self.db.query(DOING, sql, &[&after.0, &last.0])?;
+        let rows = self.db.query(DOING, sql, &[&after.0, &last_seq.0])?;
         self.dedup_keys =
             rows.iter().map(|row| Ok((row.seq(0)?, row.column(1)?))).collect::<Result<_, StoreError>>()?;
         Ok(chunk)

@@ -16,41 +16,48 @@ const DOING: &str = "checking for cancelled events";
 const CANCELLED: &str = "litepost_relay_cancelled JOIN litepost_relay_scheduled c USING (arrival)";
 
 /// Whether the outbox's format can cancel events. Not cached, because `migrate` may run at any time.
-pub(crate) fn is_available(db: &Db) -> Result<bool, StoreError> {
-    Ok(db.first(DOING, "SELECT FROM litepost_schema WHERE version = 2", &[])?.is_some())
+pub(crate) fn supports_cancellation(db: &Db) -> Result<bool, StoreError> {
+    Ok(db.query_first(DOING, "SELECT FROM litepost_schema WHERE version = 2", &[])?.is_some())
 }
 
-/// A condition that the outer query's `position` is not that of a cancelled event.
-pub(crate) fn excluding(db: &Db, position: &str) -> Result<String, StoreError> {
-    let condition = || format!("NOT EXISTS (SELECT FROM {CANCELLED} WHERE c.seq = {position})");
-    Ok(if is_available(db)? { condition() } else { "true".to_owned() })
+/// A condition that the outer query's `seq_expression` is not that of a cancelled event.
+pub(crate) fn not_cancelled_sql(db: &Db, seq_expression: &str) -> Result<String, StoreError> {
+    let condition = || format!("NOT EXISTS (SELECT FROM {CANCELLED} WHERE c.seq = {seq_expression})");
+    Ok(if supports_cancellation(db)? { condition() } else { "true".to_owned() })
 }
 
-/// See [`litepost_store::LogRead::cancelled_after`].
-pub(crate) fn after(db: &Db, after: Seq, limit: u16) -> Result<Vec<Seq>, StoreError> {
-    if !is_available(db)? {
+/// The first `limit` positions of cancelled events after `after`, in order.
+pub(crate) fn positions_after(db: &Db, after: Seq, limit: u16) -> Result<Vec<Seq>, StoreError> {
+    if !supports_cancellation(db)? {
         return Ok(Vec::new());
     }
+
     // The subquery keeps the planner from walking all scheduled events in order of position.
     let sql = "SELECT seq FROM (SELECT (SELECT seq FROM litepost_relay_scheduled s WHERE s.arrival = c.arrival) \
         FROM litepost_relay_cancelled c OFFSET 0) cancelled WHERE seq > $1 ORDER BY seq LIMIT $2";
-    db.atomically(DOING, lock::PLANNER, sql, &[&after.0, &i64::from(limit)])?.iter().map(|row| row.seq(0)).collect()
+    db.query_atomically(DOING, lock::PLANNER_SETTINGS, sql, &[&after.0, &i64::from(limit)])?
+        .iter()
+        .map(|row| row.seq(0))
+        .collect()
 }
 
-/// See [`litepost_store::LaneWrite::claim_scheduled`].
+/// Makes later cancellations of these scheduled events fail, and returns those that are already cancelled. `None` while
+/// a transaction that may have cancelled one is open. See [`litepost_store::LaneWrite::claim_scheduled`].
 pub(crate) fn claim(db: &Db, destination: &str, seqs: &[Seq]) -> Result<Option<Vec<Seq>>, StoreError> {
-    if !is_available(db)? {
+    if !supports_cancellation(db)? {
         return Ok(Some(Vec::new()));
     }
+
     let seqs: Vec<i64> = seqs.iter().map(|seq| seq.0).collect();
-    let rows = lock::run(db, DOING, CommitDurability::Lazy, "SELECT litepost_claim($1, $2)", &[&destination, &seqs])?;
-    let cancelled = rows.first().map(|row| row.column::<Option<Vec<i64>>>(0)).transpose()?.flatten();
-    Ok(cancelled.map(|seqs| seqs.into_iter().map(Seq).collect()))
+    let rows =
+        lock::query_locked(db, DOING, CommitDurability::Lazy, "SELECT litepost_claim($1, $2)", &[&destination, &seqs])?;
+    let cancelled_seqs = rows.first().map(|row| row.column::<Option<Vec<i64>>>(0)).transpose()?.flatten();
+    Ok(cancelled_seqs.map(|seqs| seqs.into_iter().map(Seq).collect()))
 }
 
 /// Claims the event of a dead letter that is replayed. It may have been skipped before it was due.
 pub(crate) fn claim_replayed(tx: &Db, dead_id: i64) -> Result<(), StoreError> {
-    if is_available(tx)? {
+    if supports_cancellation(tx)? {
         let sql = "SELECT litepost_claim(NULL, ARRAY[seq]) FROM litepost_dead WHERE dead_id = $1 AND deliver_after > 0";
         tx.query(DOING, sql, &[&dead_id])?;
     }
@@ -59,20 +66,20 @@ pub(crate) fn claim_replayed(tx: &Db, dead_id: i64) -> Result<(), StoreError> {
 
 impl CancelledRead for PostgresSnapshot<'_> {
     fn cancelled_at(&self, seq: Seq) -> Result<Option<Millis>, StoreError> {
-        if !is_available(&self.tx)? {
+        if !supports_cancellation(&self.tx)? {
             return Ok(None);
         }
-        Ok(self
-            .tx
-            .value(DOING, &format!("SELECT cancelled_at FROM {CANCELLED} WHERE seq = $1"), &[&seq.0])?
-            .map(Millis))
+
+        let sql = format!("SELECT cancelled_at FROM {CANCELLED} WHERE seq = $1");
+        Ok(self.tx.query_value(DOING, &sql, &[&seq.0])?.map(Millis))
     }
 
     fn count_cancelled(&self) -> Result<i64, StoreError> {
-        if !is_available(&self.tx)? {
+        if !supports_cancellation(&self.tx)? {
             return Ok(0);
         }
+
         let sql = "SELECT count(*) + litepost_setting('cancelled_pruned', 0) FROM litepost_relay_cancelled";
-        Ok(self.tx.value(DOING, sql, &[])?.unwrap_or(0))
+        Ok(self.tx.query_value(DOING, sql, &[])?.unwrap_or(0))
     }
 }

@@ -40,30 +40,45 @@ pub struct OutboxInsert {
 impl OutboxInsert {
     /// Gives `event` an id unless it has one.
     pub fn new(event: &NewEvent) -> Self {
-        let row = litepost::contract::OutboxInsert::new(event);
-        let [id, topic, key, kind, payload, headers, version, dedup_key, source, _, deliver_after, expires_at] =
-            row.binds();
-        let text =
-            |bind: InsertValue<'_>| if let InsertValue::Text(text) = bind { Some(text.into_owned()) } else { None };
-        let integer = |bind: InsertValue<'_>| if let InsertValue::Integer(number) = bind { Some(number) } else { None };
+        let sqlite_row = litepost::contract::OutboxInsert::new(event);
+        let [
+            id,
+            topic,
+            key,
+            kind,
+            payload,
+            headers,
+            version,
+            dedup_key,
+            source,
+            _created_at,
+            deliver_after,
+            expires_at,
+        ] = sqlite_row.binds();
+
+        let into_text =
+            |value: InsertValue<'_>| if let InsertValue::Text(text) = value { Some(text.into_owned()) } else { None };
+        let into_integer =
+            |value: InsertValue<'_>| if let InsertValue::Integer(number) = value { Some(number) } else { None };
         let (payload, is_binary) = match payload {
             InsertValue::Blob(bytes) => (bytes.to_vec(), true),
-            other => (text(other).unwrap_or_default().into_bytes(), false),
+            other => (into_text(other).unwrap_or_default().into_bytes(), false),
         };
+
         Self {
-            topic: text(topic).unwrap_or_default(),
+            topic: into_text(topic).unwrap_or_default(),
             payload,
             is_binary,
-            key: text(key),
-            kind: text(kind).unwrap_or_default(),
-            headers: text(headers),
-            version: integer(version),
-            next_version: row.takes_next_version(),
-            dedup_key: text(dedup_key),
-            source: text(source),
-            deliver_after: integer(deliver_after),
-            expires_at: integer(expires_at),
-            id: text(id).unwrap_or_default(),
+            key: into_text(key),
+            kind: into_text(kind).unwrap_or_default(),
+            headers: into_text(headers),
+            version: into_integer(version),
+            next_version: sqlite_row.takes_next_version(),
+            dedup_key: into_text(dedup_key),
+            source: into_text(source),
+            deliver_after: into_integer(deliver_after),
+            expires_at: into_integer(expires_at),
+            id: into_text(id).unwrap_or_default(),
         }
     }
 }
@@ -99,12 +114,18 @@ impl Enqueued {
 
 /// Makes the error from the server's SQLSTATE and primary message. Use `08006` for a failed connection.
 pub fn explain(sqlstate: &str, message: &str) -> EnqueueError {
+    const UNDEFINED_TABLE: &str = "42P01";
+    const UNDEFINED_FUNCTION: &str = "42883";
+    const NO_ACTIVE_TRANSACTION: &str = "25P01";
+    const IN_FAILED_TRANSACTION: &str = "25P02";
+    const NO_SQLITE_CODE: i32 = 0;
+
     match sqlstate {
-        // The guards have the same messages in both databases.
-        _ if message.starts_with("litepost: ") => EnqueueError::from_sqlite(0, message),
-        "42P01" if message.contains("litepost_relay_cancel") => EnqueueError::CancelNotMigrated,
-        "42883" | "42P01" if message.contains("litepost_") => EnqueueError::NotMigrated,
-        "25P01" | "25P02" => EnqueueError::NoTransaction,
+        // The triggers have the same messages in both databases.
+        _ if message.starts_with("litepost: ") => EnqueueError::from_sqlite(NO_SQLITE_CODE, message),
+        UNDEFINED_TABLE if message.contains("litepost_relay_cancel") => EnqueueError::CancelNotMigrated,
+        UNDEFINED_FUNCTION | UNDEFINED_TABLE if message.contains("litepost_") => EnqueueError::NotMigrated,
+        NO_ACTIVE_TRANSACTION | IN_FAILED_TRANSACTION => EnqueueError::NoTransaction,
         _ => EnqueueError::Postgres { code: sqlstate.to_owned(), message: message.to_owned() },
     }
 }

@@ -23,7 +23,7 @@ use tokio_postgres::{Client, Error, Row, SimpleQueryMessage};
 pub(crate) use self::access::DatabaseAccess;
 use self::connection::ServerConnection;
 pub(crate) use self::pool::ConnectionPurpose;
-use self::pool::{BorrowedConnection, SILENT};
+use self::pool::{BorrowedConnection, SILENT_SERVER_MESSAGE};
 
 /// Opens a connection and spawns its task on the current runtime. The error must contain no secret.
 pub type ConnectFn = Arc<dyn Fn() -> BoxFuture<'static, Result<Client, String>> + Send + Sync>;
@@ -31,22 +31,25 @@ pub type ConnectFn = Arc<dyn Fn() -> BoxFuture<'static, Result<Client, String>> 
 /// The server ends the transaction if its client is silent, so that a frozen process keeps no lock.
 const BEGIN_WRITE: &str = "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL idle_in_transaction_session_timeout = '5s'";
 
-const CLOSED: &str = "the connection was closed";
+/// For a transaction that needs no statements before its own.
+const NO_SETUP: &str = "";
+
+const CLOSED_MESSAGE: &str = "the connection was closed";
 
 /// A statement parameter, which knows its PostgreSQL type.
 pub(crate) trait Param: Sync {
-    fn typed(&self) -> (&(dyn ToSql + Sync), Type);
+    fn with_type(&self) -> (&(dyn ToSql + Sync), Type);
 }
 
 macro_rules! params {
     ($($rust:ty => $postgres:ident,)*) => {$(
         impl Param for $rust {
-            fn typed(&self) -> (&(dyn ToSql + Sync), Type) {
+            fn with_type(&self) -> (&(dyn ToSql + Sync), Type) {
                 (self, Type::$postgres)
             }
         }
         impl Param for Option<$rust> {
-            fn typed(&self) -> (&(dyn ToSql + Sync), Type) {
+            fn with_type(&self) -> (&(dyn ToSql + Sync), Type) {
                 (self, Type::$postgres)
             }
         }
@@ -79,7 +82,7 @@ pub(crate) struct Db {
     /// The connection of the open transaction, unless it is lost.
     loan: RefCell<Option<BorrowedConnection>>,
     in_transaction: Cell<bool>,
-    /// Whether [`Db::call`] tries [`Db::call_in_batch`] first.
+    /// Whether [`Db::query_text_row`] tries [`Db::call_in_batch`] first.
     pub(crate) batches_calls: Cell<bool>,
 }
 
@@ -111,6 +114,8 @@ impl Db {
             in_transaction: Cell::new(false),
             batches_calls: Cell::new(false),
         };
+
+        // Borrowing a connection proves that the server can be reached.
         drop(db.borrow_connection("connecting")?);
         Ok(db)
     }
@@ -125,47 +130,59 @@ impl Db {
     }
 
     /// Whether this process sequences several outboxes through this login.
-    pub(crate) fn has_neighbours(&self) -> bool {
-        self.access.pool.sequencers(self.access.login) > 1
+    pub(crate) fn shares_login_with_other_outboxes(&self) -> bool {
+        self.access.pool.sequencer_count(self.access.login) > 1
     }
 
     /// Makes later transactions use new connections, which may reach a server or get a session that accepts writes.
     pub(crate) fn reconnect(&self) {
-        self.access.pool.retire(self.access.login);
+        self.access.pool.retire_connections(self.access.login);
     }
 
     /// Runs a query. `doing` names it in errors.
     pub(crate) fn query(&self, doing: &'static str, sql: &str, params: Params<'_>) -> Result<Vec<Row>, StoreError> {
-        self.atomically(doing, "", sql, params)
+        self.query_atomically(doing, NO_SETUP, sql, params)
     }
 
     /// Runs `setup` and one statement as a transaction, in one round trip. The server does not wait for this client in between,
     /// so a slow or frozen client prolongs no lock. After an error the transaction may have been committed.
-    pub(crate) fn atomically(
+    pub(crate) fn query_atomically(
         &self,
         doing: &'static str,
         setup: &str,
         sql: &str,
         params: Params<'_>,
     ) -> Result<Vec<Row>, StoreError> {
-        self.statement(doing, setup, async |on| on.client.query_typed(&on.tagged(sql), &typed(params)).await)
+        self.run_statement(doing, setup, async |connection| {
+            connection.client.query_typed(&connection.with_tag(sql), &typed_params(params)).await
+        })
     }
 
     /// The first row of a query.
-    pub(crate) fn first(&self, doing: &'static str, sql: &str, params: Params<'_>) -> Result<Option<Row>, StoreError> {
+    pub(crate) fn query_first(
+        &self,
+        doing: &'static str,
+        sql: &str,
+        params: Params<'_>,
+    ) -> Result<Option<Row>, StoreError> {
         Ok(self.query(doing, sql, params)?.into_iter().next())
     }
 
     /// The first column of the first row; `None` if there is no row or the value is NULL.
-    pub(crate) fn value<T>(&self, doing: &'static str, sql: &str, params: Params<'_>) -> Result<Option<T>, StoreError>
+    pub(crate) fn query_value<T>(
+        &self,
+        doing: &'static str,
+        sql: &str,
+        params: Params<'_>,
+    ) -> Result<Option<T>, StoreError>
     where
         T: for<'a> FromSql<'a>,
     {
-        self.first(doing, sql, params)?.map_or(Ok(None), |row| row.column(0))
+        self.query_first(doing, sql, params)?.map_or(Ok(None), |row| row.column(0))
     }
 
     /// Visits the rows of a query until `visit` breaks, with a bounded number in memory. Needs a transaction.
-    pub(crate) fn each(
+    pub(crate) fn for_each_row(
         &self,
         doing: &'static str,
         sql: &str,
@@ -173,143 +190,171 @@ impl Db {
         mut visit: impl FnMut(&Row) -> Result<ControlFlow<()>, StoreError>,
     ) -> Result<(), StoreError> {
         self.execute(doing, &format!("DECLARE litepost_rows NO SCROLL CURSOR FOR {sql}"), params)?;
-        // Many callers want only the first rows.
-        let mut page = 16;
+
+        // Many callers want only the first rows, so pages start small and grow.
+        let mut page_size = 16;
         'pages: loop {
-            let rows = self.query(doing, &format!("FETCH {page} FROM litepost_rows"), &[])?;
+            let rows = self.query(doing, &format!("FETCH {page_size} FROM litepost_rows"), &[])?;
             for row in &rows {
                 if visit(row)?.is_break() {
                     break 'pages;
                 }
             }
-            if rows.len() < page {
+            if rows.len() < page_size {
                 break;
             }
-            page = (page * 8).min(4096);
+            page_size = (page_size * 8).min(4096);
         }
-        self.batch(doing, "CLOSE litepost_rows")
+
+        self.execute_batch(doing, "CLOSE litepost_rows")
     }
 
     /// Runs a statement, and returns the number of rows that it changed.
     pub(crate) fn execute(&self, doing: &'static str, sql: &str, params: Params<'_>) -> Result<u64, StoreError> {
-        self.statement(doing, "", async |on| on.client.execute_typed(&on.tagged(sql), &typed(params)).await)
+        self.run_statement(doing, NO_SETUP, async |connection| {
+            connection.client.execute_typed(&connection.with_tag(sql), &typed_params(params)).await
+        })
     }
 
     /// Runs statements without parameters.
-    pub(crate) fn batch(&self, doing: &'static str, sql: &str) -> Result<(), StoreError> {
-        let sql = self.as_transaction(sql);
-        self.run(doing, async |on| on.client.batch_execute(&on.tagged(&sql)).await)
+    pub(crate) fn execute_batch(&self, doing: &'static str, sql: &str) -> Result<(), StoreError> {
+        let sql = self.with_transaction_setup(sql);
+        self.send_and_wait(doing, async |connection| connection.client.batch_execute(&connection.with_tag(&sql)).await)
     }
 
     /// Runs one statement, and returns its first row as text. Outside a transaction, the server commits without waiting for
     /// this client, so a frozen client keeps no lock.
-    pub(crate) fn call(&self, doing: &'static str, sql: &str) -> Result<TextRow, StoreError> {
+    pub(crate) fn query_text_row(&self, doing: &'static str, sql: &str) -> Result<TextRow, StoreError> {
         let is_batched = self.batches_calls.get() && !self.in_transaction.get();
-        match is_batched.then(|| self.call_in_batch(doing, sql)).flatten() {
-            Some(row) => Ok(row),
-            None => Ok(self.text_rows(doing, sql)?.into_iter().next().unwrap_or_default()),
+        if is_batched && let Some(row) = self.call_in_batch(doing, sql) {
+            return Ok(row);
         }
+
+        // After a failed batch, the statement runs alone.
+        Ok(self.query_text_rows(doing, sql)?.into_iter().next().unwrap_or_default())
     }
 
-    fn text_rows(&self, doing: &'static str, sql: &str) -> Result<Vec<TextRow>, StoreError> {
-        let sql = self.as_transaction(sql);
-        let messages = self.run(doing, async |on| on.client.simple_query(&on.tagged(&sql)).await)?;
+    fn query_text_rows(&self, doing: &'static str, sql: &str) -> Result<Vec<TextRow>, StoreError> {
+        let sql = self.with_transaction_setup(sql);
+        let messages = self.send_and_wait(doing, async |connection| {
+            connection.client.simple_query(&connection.with_tag(&sql)).await
+        })?;
+
         let rows = messages.into_iter().filter_map(|message| match message {
-            SimpleQueryMessage::Row(row) => Some((0..row.len()).map(|at| row.get(at).map(str::to_owned)).collect()),
+            SimpleQueryMessage::Row(row) => {
+                Some((0..row.len()).map(|index| row.get(index).map(str::to_owned)).collect())
+            }
             _ => None,
         });
         Ok(rows.collect())
     }
 
     /// Begins a read-only transaction with one snapshot.
-    pub(crate) fn read(&self, doing: &'static str) -> Result<Tx<'_>, StoreError> {
-        self.begin(doing, "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY", "")
+    pub(crate) fn begin_read_only(&self, doing: &'static str) -> Result<Tx<'_>, StoreError> {
+        self.begin_transaction(doing, "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY", NO_SETUP)
     }
 
     /// Begins a transaction in which each statement sees all earlier commits.
-    pub(crate) fn write(&self, doing: &'static str) -> Result<Tx<'_>, StoreError> {
-        self.write_with(doing, "")
+    pub(crate) fn begin_read_write(&self, doing: &'static str) -> Result<Tx<'_>, StoreError> {
+        self.begin_read_write_with(doing, NO_SETUP)
     }
 
-    /// As [`Db::write`], and runs `setup` in the same round trip.
-    pub(crate) fn write_with(&self, doing: &'static str, setup: &str) -> Result<Tx<'_>, StoreError> {
-        self.begin(doing, BEGIN_WRITE, setup)
+    /// As [`Db::begin_read_write`], and runs `setup` in the same round trip.
+    pub(crate) fn begin_read_write_with(&self, doing: &'static str, setup: &str) -> Result<Tx<'_>, StoreError> {
+        self.begin_transaction(doing, BEGIN_WRITE, setup)
     }
 
     /// A handle for reads in the caller's transaction, which stays open when the handle is dropped.
-    pub(crate) fn join(&self, doing: &'static str) -> Tx<'_> {
+    pub(crate) fn join_transaction(&self, doing: &'static str) -> Tx<'_> {
         Tx { db: self, doing, is_joined: true }
     }
 
-    fn begin(&self, doing: &'static str, begin: &str, setup: &str) -> Result<Tx<'_>, StoreError> {
-        self.loan.replace(Some(self.borrow_connection(doing)?));
+    fn begin_transaction(&self, doing: &'static str, begin_sql: &str, setup: &str) -> Result<Tx<'_>, StoreError> {
+        let loan = self.borrow_connection(doing)?;
+        self.loan.replace(Some(loan));
         self.in_transaction.set(true);
+
+        // Created first, so that its drop rolls back if the statements below fail.
         let tx = Tx { db: self, doing, is_joined: false };
-        self.batch(doing, &format!("{begin}; {}; {setup}", self.access.settings()))?;
+        self.execute_batch(doing, &format!("{begin_sql}; {}; {setup}", self.access.settings_sql()))?;
         Ok(tx)
     }
 
     /// Gives the connection back, for use by others if the transaction has certainly ended.
-    fn end(&self, has_ended: bool) {
+    fn end_transaction(&self, has_ended: bool) {
         self.in_transaction.set(false);
         if let Some(mut loan) = self.loan.take() {
             loan.is_reusable = has_ended;
         }
     }
 
-    /// The server runs the statements of one message as a transaction.
-    fn as_transaction(&self, sql: &str) -> String {
+    /// Outside a transaction, puts the isolation level and the settings before `sql`. They apply to it because the
+    /// server runs the statements of one message as a transaction.
+    fn with_transaction_setup(&self, sql: &str) -> String {
         if self.in_transaction.get() {
             return sql.to_owned();
         }
-        format!("SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {}; {sql}", self.access.settings())
+        format!("SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {}; {sql}", self.access.settings_sql())
     }
 
     /// Runs a statement in the open transaction, or else after `setup` in one of its own.
-    fn statement<T>(
+    fn run_statement<T>(
         &self,
         doing: &'static str,
         setup: &str,
         send: impl AsyncFnOnce(&ServerConnection) -> Result<T, Error>,
     ) -> Result<T, StoreError> {
         if self.in_transaction.get() {
-            return self.run(doing, send);
+            return self.send_and_wait(doing, send);
         }
-        self.run(doing, async |on| {
-            let begin = on.tagged(&format!("{BEGIN_WRITE}; {}; {setup}", self.access.settings()));
+
+        self.send_and_wait(doing, async |connection| {
+            let begin_sql = connection.with_tag(&format!("{BEGIN_WRITE}; {}; {setup}", self.access.settings_sql()));
             // The first poll of each future sends its request. After a failure, COMMIT rolls back.
-            let (begun, answer, committed) =
-                join3(on.client.batch_execute(&begin), send(on), on.client.batch_execute(&on.tagged("COMMIT"))).await;
-            begun.and(answer).and_then(|answer| committed.map(|()| answer))
+            let (begin_result, answer, commit_result) = join3(
+                connection.client.batch_execute(&begin_sql),
+                send(connection),
+                connection.client.batch_execute(&connection.with_tag("COMMIT")),
+            )
+            .await;
+            begin_result.and(answer).and_then(|answer| commit_result.map(|()| answer))
         })
     }
 
+    /// Takes the open transaction's connection, or outside a transaction one from the pool.
     fn borrow_connection(&self, doing: &'static str) -> Result<BorrowedConnection, StoreError> {
         if self.in_transaction.get() {
-            return self.loan.take().ok_or_else(|| unavailable(doing, CLOSED));
+            return self.loan.take().ok_or_else(|| unavailable(doing, CLOSED_MESSAGE));
         }
         let DatabaseAccess { pool, login, connect, .. } = &*self.access;
-        pool.lend(*login, self.purpose, connect).map_err(|reason| unavailable(doing, reason))
+        pool.lend_connection(*login, self.purpose, connect).map_err(|reason| unavailable(doing, reason))
     }
 
-    fn run<T>(
+    /// Runs `send` on a borrowed connection, and blocks until the server answers or the connection is lost.
+    fn send_and_wait<T>(
         &self,
         doing: &'static str,
         send: impl AsyncFnOnce(&ServerConnection) -> Result<T, Error>,
     ) -> Result<T, StoreError> {
         let mut loan = self.borrow_connection(doing)?;
+        // An early return must not put the connection back into the pool.
         loan.is_reusable = false;
-        let connection = loan.connection.as_ref().ok_or_else(|| unavailable(doing, CLOSED))?;
+        let connection = loan.connection.as_ref().ok_or_else(|| unavailable(doing, CLOSED_MESSAGE))?;
+
         let sent_at = clock::instant();
-        let Some(answer) = connection.wait(&self.access.pool, &self.access.connect, send(connection)) else {
-            return Err(unavailable(doing, SILENT));
+        let Some(answer) = connection.wait_for_answer(&self.access.pool, &self.access.connect, send(connection)) else {
+            return Err(unavailable(doing, SILENT_SERVER_MESSAGE));
         };
+
         let error = answer.as_ref().err();
         match error.and_then(Error::code) {
+            // A new connection may reach a server that accepts writes.
             Some(&SqlState::READ_ONLY_SQL_TRANSACTION) => self.reconnect(),
             Some(&SqlState::LOCK_NOT_AVAILABLE) => self.access.note_lock_timeout(sent_at),
             _ => {}
         }
+
+        // An open transaction keeps its connection. Otherwise dropping the loan returns it.
         if self.in_transaction.get() {
             self.loan.replace(Some(loan));
         } else {
@@ -319,6 +364,7 @@ impl Db {
     }
 }
 
+/// Whether the server refused only the statement, as opposed to a fatal error or a failed connection.
 fn leaves_session_usable(error: &Error) -> bool {
     error.as_db_error().is_some_and(|error| error.parsed_severity() == Some(Severity::Error))
 }
@@ -327,15 +373,17 @@ fn leaves_session_usable(error: &Error) -> bool {
 pub(crate) struct Tx<'a> {
     db: &'a Db,
     doing: &'static str,
-    /// See [`Db::join`].
+    /// See [`Db::join_transaction`].
     is_joined: bool,
 }
 
 impl Tx<'_> {
     pub(crate) fn commit(self) -> Result<(), StoreError> {
-        // A plain COMMIT of a failed transaction reports success.
-        self.db.batch(self.doing, "SELECT; COMMIT")?;
-        self.db.end(true);
+        // A plain COMMIT of a failed transaction reports success. The SELECT before it fails instead.
+        self.db.execute_batch(self.doing, "SELECT; COMMIT")?;
+
+        let has_ended = true;
+        self.db.end_transaction(has_ended);
         Ok(())
     }
 }
@@ -351,7 +399,8 @@ impl std::ops::Deref for Tx<'_> {
 impl Drop for Tx<'_> {
     fn drop(&mut self) {
         if !self.is_joined && self.db.in_transaction.get() {
-            self.db.end(self.db.batch(self.doing, "ROLLBACK").is_ok());
+            let has_ended = self.db.execute_batch(self.doing, "ROLLBACK").is_ok();
+            self.db.end_transaction(has_ended);
         }
     }
 }
@@ -384,36 +433,40 @@ pub(crate) trait RowColumns {
 
 impl RowColumns for Row {
     fn column<'a, T: FromSql<'a>>(&'a self, index: usize) -> Result<T, StoreError> {
-        self.try_get(index).map_err(|error| StoreError::Server { doing: "reading a row", message: describe(&error) })
+        self.try_get(index)
+            .map_err(|error| StoreError::Server { doing: "reading a row", message: describe_error(&error) })
     }
 }
 
-pub(crate) fn typed(params: Params<'_>) -> Vec<(&(dyn ToSql + Sync), Type)> {
-    params.iter().map(|param| param.typed()).collect()
+pub(crate) fn typed_params(params: Params<'_>) -> Vec<(&(dyn ToSql + Sync), Type)> {
+    params.iter().map(|param| param.with_type()).collect()
 }
 
 fn unavailable(doing: &'static str, reason: impl fmt::Display) -> StoreError {
     StoreError::Unavailable { doing, reason: reason.to_string() }
 }
 
-fn describe(error: &Error) -> String {
+fn describe_error(error: &Error) -> String {
     std::error::Error::source(error).map_or_else(|| error.to_string(), |source| format!("{error}: {source}"))
 }
 
-/// Uses only the server's primary message, because the detail may quote a row.
+/// Converts a driver error. Uses only the server's primary message, because the detail may quote a row.
 pub(crate) fn store_error(doing: &'static str, error: &Error) -> StoreError {
-    let Some(refusal) = error.as_db_error() else { return unavailable(doing, describe(error)) };
-    match refusal.code() {
+    let Some(server_error) = error.as_db_error() else { return unavailable(doing, describe_error(error)) };
+
+    match server_error.code() {
         &SqlState::UNDEFINED_TABLE => StoreError::NotMigrated,
-        // A migration says itself what it has waited for.
-        &SqlState::LOCK_NOT_AVAILABLE if !refusal.message().starts_with("litepost:") => StoreError::Locked { doing },
+        // A migration's own message, which begins with "litepost:", is kept: it names what was locked.
+        &SqlState::LOCK_NOT_AVAILABLE if !server_error.message().starts_with("litepost:") => {
+            StoreError::Locked { doing }
+        }
         &SqlState::IDLE_IN_TRANSACTION_SESSION_TIMEOUT | &SqlState::READ_ONLY_SQL_TRANSACTION => {
-            unavailable(doing, refusal.message())
+            unavailable(doing, server_error.message())
         }
         // Connection, rollback, resource, lock and shutdown errors.
         code if ["08", "40", "53", "55P03", "57", "58"].iter().any(|class| code.code().starts_with(class)) => {
-            unavailable(doing, refusal.message())
+            unavailable(doing, server_error.message())
         }
-        _ => StoreError::Server { doing, message: refusal.message().to_owned() },
+        _ => StoreError::Server { doing, message: server_error.message().to_owned() },
     }
 }

@@ -6,7 +6,7 @@ use litepost::{Cancellation, EnqueueError, NewEvent};
 use tokio_postgres::Transaction;
 
 use crate::contract::{CANCEL, ENQUEUE, Enqueued, OutboxInsert, explain};
-use crate::db::{Param, typed};
+use crate::db::{Param, typed_params};
 
 /// Writes one event in the transaction. It is delivered once the transaction has committed, and not otherwise.
 ///
@@ -25,10 +25,12 @@ use crate::db::{Param, typed};
 /// ```
 pub async fn enqueue(tx: &Transaction<'_>, event: &NewEvent) -> Result<Enqueued, EnqueueError> {
     litepost::contract::check_topic(event.topic())?;
+
     let row = OutboxInsert::new(event);
-    let values = values(&row);
-    let values = typed(&values);
-    outcome(&tx.query_typed(ENQUEUE, &values).await.map_err(|error| refusal(&error))?)
+    let values = insert_params(&row);
+    let values = typed_params(&values);
+    let rows = tx.query_typed(ENQUEUE, &values).await.map_err(|error| refusal(&error))?;
+    decode_enqueued(&rows)
 }
 
 /// Writes events in the transaction, all or none: after a refusal, the transaction is as it was before the call.
@@ -37,10 +39,11 @@ pub async fn enqueue_many<'a>(
     events: impl IntoIterator<Item = &'a NewEvent>,
 ) -> Result<Vec<Enqueued>, EnqueueError> {
     tx.batch_execute("SAVEPOINT litepost_events").await.map_err(|error| refusal(&error))?;
-    let mut written = Vec::new();
+
+    let mut enqueued_events = Vec::new();
     for event in events {
         match enqueue(tx, event).await {
-            Ok(enqueued) => written.push(enqueued),
+            Ok(enqueued) => enqueued_events.push(enqueued),
             Err(error) => {
                 // If this fails too, the connection is lost, which the first error says.
                 let _ = tx.batch_execute("ROLLBACK TO litepost_events; RELEASE litepost_events").await;
@@ -48,8 +51,9 @@ pub async fn enqueue_many<'a>(
             }
         }
     }
+
     tx.batch_execute("RELEASE litepost_events").await.map_err(|error| refusal(&error))?;
-    Ok(written)
+    Ok(enqueued_events)
 }
 
 /// Cancels a scheduled event in the transaction, and frees its `dedup_key`. If this returns true and the transaction commits, no
@@ -57,11 +61,12 @@ pub async fn enqueue_many<'a>(
 pub async fn cancel(tx: &Transaction<'_>, cancellation: &Cancellation) -> Result<bool, EnqueueError> {
     let [id, topic, dedup_key] = cancellation.columns();
     let values: [&dyn Param; 3] = [&id, &topic, &dedup_key];
-    let values = typed(&values);
-    Ok(tx.execute_typed(CANCEL, &values).await.map_err(|error| refusal(&error))? > 0)
+    let values = typed_params(&values);
+    let changed_rows = tx.execute_typed(CANCEL, &values).await.map_err(|error| refusal(&error))?;
+    Ok(changed_rows > 0)
 }
 
-fn values(row: &OutboxInsert) -> [&dyn Param; 13] {
+fn insert_params(row: &OutboxInsert) -> [&dyn Param; 13] {
     [
         &row.topic,
         &row.payload,
@@ -79,16 +84,18 @@ fn values(row: &OutboxInsert) -> [&dyn Param; 13] {
     ]
 }
 
-fn outcome(rows: &[tokio_postgres::Row]) -> Result<Enqueued, EnqueueError> {
+fn decode_enqueued(rows: &[tokio_postgres::Row]) -> Result<Enqueued, EnqueueError> {
     let row = rows.first().ok_or(EnqueueError::NotMigrated)?;
-    let read = || Ok(Enqueued::from_row(row.try_get(0)?, row.try_get(1)?));
-    read().map_err(|error: tokio_postgres::Error| refusal(&error))
+    let decode_id_and_version = || Ok(Enqueued::from_row(row.try_get(0)?, row.try_get(1)?));
+    decode_id_and_version().map_err(|error: tokio_postgres::Error| refusal(&error))
 }
 
 /// Converts a driver error. It uses only the primary message, because the detail may quote the event.
 pub fn refusal(error: &tokio_postgres::Error) -> EnqueueError {
+    const CONNECTION_FAILURE: &str = "08006";
+
     match error.as_db_error() {
         Some(error) => explain(error.code().code(), error.message()),
-        None => explain("08006", &error.to_string()),
+        None => explain(CONNECTION_FAILURE, &error.to_string()),
     }
 }

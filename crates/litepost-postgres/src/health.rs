@@ -15,13 +15,13 @@ const OLD_TRANSACTION_MS: i64 = 60_000;
 /// The same in transactions, for sessions whose start time the role may not see.
 const OLD_TRANSACTION_XIDS: i64 = 100_000;
 /// Autovacuum runs about once a minute, so a busy intake always has some dead rows.
-const BLOAT_BYTES: i64 = 256 << 20;
-const DEAD_ROWS: i64 = 500_000;
+const BLOAT_BYTES_MAX: i64 = 256 << 20;
+const DEAD_ROWS_MAX: i64 = 500_000;
 /// An event without a position after this long means that no relay is running.
-const UNSEQUENCED_MS: i64 = 30_000;
+const SEQUENCER_STALL_MS: i64 = 30_000;
 
 /// Everything that holds back vacuum in this database, oldest first.
-const OLDEST: &str = "SELECT what, (date_part('epoch', clock_timestamp() - since) * 1000)::bigint, coalesce(xids, 0)::bigint FROM ( \
+const OLDEST_TRANSACTION_SQL: &str = "SELECT what, (date_part('epoch', clock_timestamp() - since) * 1000)::bigint, coalesce(xids, 0)::bigint FROM ( \
       SELECT 'the transaction of process ' || pid AS what, xact_start AS since, \
         greatest(age(backend_xid), age(backend_xmin)) AS xids FROM pg_stat_activity \
       WHERE datname = current_database() AND pid <> pg_backend_pid() AND usesysid IS NOT NULL \
@@ -31,7 +31,7 @@ const OLDEST: &str = "SELECT what, (date_part('epoch', clock_timestamp() - since
       UNION ALL SELECT 'replication slot ' || slot_name, NULL, age(xmin) FROM pg_replication_slots WHERE xmin IS NOT NULL \
     ) holder ORDER BY xids >= $1 OR since < clock_timestamp() - $2 * interval '1 ms' DESC NULLS LAST, xids DESC, since LIMIT 1";
 
-const FACTS: &str = "SELECT i.events, i.stored, pg_total_relation_size('litepost_outbox'), \
+const HEALTH_SQL: &str = "SELECT i.events, i.stored, pg_total_relation_size('litepost_outbox'), \
       pg_stat_get_dead_tuples('litepost_outbox'::regclass), \
       (SELECT litepost_now() - litepost_millis(created_at) FROM litepost_outbox ORDER BY arrival LIMIT 1), \
       p.count, p.bytes + pg_total_relation_size('litepost_log_data'), \
@@ -113,15 +113,17 @@ impl PostgresStore {
     /// Inspects the server and the outbox's tables.
     #[doc(hidden)]
     pub fn health(&self) -> Result<ServerHealth, StoreError> {
-        let db = self.migrated_db()?;
-        let row = db.first(DOING, FACTS, &[])?.ok_or_else(log::no_head)?;
+        let db = self.open_migrated_db()?;
+        let row = db.query_first(DOING, HEALTH_SQL, &[])?.ok_or_else(log::missing_head_error)?;
         let intake_bytes: i64 = row.column(2)?;
+
         Ok(ServerHealth {
-            oldest_transaction: oldest_transaction(&db)?,
+            oldest_transaction: read_oldest_transaction(&db)?,
             unsequenced: row.column(0)?,
             unsequenced_age_ms: row.column(4)?,
             intake_bytes,
-            // Twice, because binary payloads are stored as hex.
+            // Column 1 has the bytes of the intake's events. They count twice, because binary payloads are stored as
+            // hex.
             intake_bloat_bytes: (intake_bytes - 2 * row.column::<i64>(1)?).max(0),
             intake_dead_rows: row.column(3)?,
             partitions: row.column(5)?,
@@ -137,8 +139,11 @@ impl PostgresStore {
     }
 }
 
-fn oldest_transaction(db: &Db) -> Result<Option<OldTransaction>, StoreError> {
-    let Some(row) = db.first(DOING, OLDEST, &[&OLD_TRANSACTION_XIDS, &OLD_TRANSACTION_MS])? else { return Ok(None) };
+fn read_oldest_transaction(db: &Db) -> Result<Option<OldTransaction>, StoreError> {
+    let Some(row) = db.query_first(DOING, OLDEST_TRANSACTION_SQL, &[&OLD_TRANSACTION_XIDS, &OLD_TRANSACTION_MS])?
+    else {
+        return Ok(None);
+    };
     Ok(Some(OldTransaction { what: row.column(0)?, age_ms: row.column(1)?, age_transactions: row.column(2)? }))
 }
 
@@ -146,13 +151,14 @@ impl ServerHealth {
     /// One finding for each check, including those that passed.
     pub fn findings(&self) -> Vec<ServerFinding> {
         let finding = |check, problem, message, hint| ServerFinding { check, problem, message, hint };
-        let on_off = |on| if on { "on" } else { "off" };
+        let on_off = |is_on| if is_on { "on" } else { "off" };
+
         vec![
-            self.transactions(),
-            self.sequencing(),
+            self.check_old_transactions(),
+            self.check_sequencer(),
             finding(
                 "intake_bloat",
-                self.intake_bloat_bytes > BLOAT_BYTES || self.intake_dead_rows > DEAD_ROWS,
+                self.intake_bloat_bytes > BLOAT_BYTES_MAX || self.intake_dead_rows > DEAD_ROWS_MAX,
                 format!(
                     "litepost_outbox takes {} MiB for {} events and {} dead rows",
                     self.intake_bytes >> 20,
@@ -163,7 +169,7 @@ impl ServerHealth {
             ),
             finding(
                 "log_bloat",
-                self.log_bloat_bytes > BLOAT_BYTES,
+                self.log_bloat_bytes > BLOAT_BYTES_MAX,
                 format!(
                     "the log takes {} MiB, of which {} MiB are pruned and not yet deleted",
                     self.log_bytes >> 20,
@@ -204,37 +210,40 @@ impl ServerHealth {
         ]
     }
 
-    fn transactions(&self) -> ServerFinding {
+    fn check_old_transactions(&self) -> ServerFinding {
         let oldest = self.oldest_transaction.as_ref();
         let message = match oldest {
             None => "no open transaction holds back vacuum".to_owned(),
-            Some(OldTransaction { what, age_ms: Some(age), .. }) => {
-                format!("{what} has been open for {} s", age / 1_000)
+            Some(OldTransaction { what, age_ms: Some(age_ms), .. }) => {
+                format!("{what} has been open for {} s", age_ms / 1_000)
             }
             Some(OldTransaction { what, age_transactions, .. }) => {
                 format!("{what} is {age_transactions} transactions old")
             }
         };
+
         ServerFinding {
             check: "old_transaction",
-            problem: oldest.is_some_and(|old| {
-                old.age_ms >= Some(OLD_TRANSACTION_MS) || old.age_transactions >= OLD_TRANSACTION_XIDS
+            problem: oldest.is_some_and(|transaction| {
+                transaction.age_ms >= Some(OLD_TRANSACTION_MS) || transaction.age_transactions >= OLD_TRANSACTION_XIDS
             }),
             message,
             hint: "end it; delivery continues, but litepost_outbox grows until vacuum can remove its dead rows",
         }
     }
 
-    fn sequencing(&self) -> ServerFinding {
-        let last = self.sequenced_ago_ms.map_or_else(
+    fn check_sequencer(&self) -> ServerFinding {
+        let last_batch_text = self.sequenced_ago_ms.map_or_else(
             || "no relay has sequenced any yet".to_owned(),
-            |ago| format!("the last batch was sequenced {} s ago", ago / 1_000),
+            |ago_ms| format!("the last batch was sequenced {} s ago", ago_ms / 1_000),
         );
+
+        let has_overdue_event = self.unsequenced_age_ms >= Some(SEQUENCER_STALL_MS);
+        let is_sequencer_inactive = self.sequenced_ago_ms.is_none_or(|ago_ms| ago_ms >= SEQUENCER_STALL_MS);
         ServerFinding {
             check: "sequencer",
-            problem: self.unsequenced_age_ms >= Some(UNSEQUENCED_MS)
-                && self.sequenced_ago_ms.is_none_or(|ago| ago >= UNSEQUENCED_MS),
-            message: format!("{} events have no position; {last}", self.unsequenced),
+            problem: has_overdue_event && is_sequencer_inactive,
+            message: format!("{} events have no position; {last_batch_text}", self.unsequenced),
             hint: "start a relay, or check its log",
         }
     }

@@ -16,13 +16,13 @@ const READING: &str = "reading the outbox's identity";
 const RECORDING: &str = "recording the outbox's identity";
 
 /// The first relay stores `file_mark`. Until then there is only `first_mark`, and the outbox may be a template.
-const COMPARE: &str = "SELECT pg_is_in_recovery(), is_copy, claimed.value IS NOT NULL, stored = mark, \
+const COMPARE_MARKS_SQL: &str = "SELECT pg_is_in_recovery(), is_copy, claimed.value IS NOT NULL, stored = mark, \
       regexp_replace(stored, '/[^/]*', '') = regexp_replace(mark, '/[^/]*', '') \
     FROM litepost_identity() LEFT JOIN litepost_meta claimed ON name = 'file_mark', \
       coalesce(claimed.value, (SELECT value FROM litepost_meta WHERE name = 'first_mark'), mark) stored";
 
 /// Whether any event was written before this server started.
-const HAS_OLDER_EVENTS: &str = "SELECT EXISTS (SELECT FROM litepost_outbox \
+const HAS_EVENTS_FROM_BEFORE_START: &str = "SELECT EXISTS (SELECT FROM litepost_outbox \
     WHERE litepost_millis(created_at) < date_part('epoch', pg_postmaster_start_time()) * 1000)";
 
 /// Where the log ended when this server took over. Operators may have appended replays since; 0 if events were sequenced.
@@ -46,55 +46,69 @@ impl PostgresStore {
     /// a copy. A relay calls this first.
     #[doc(hidden)]
     pub fn claim(&self) -> Result<(), StoreError> {
-        claim(&self.migrated_db()?)
+        claim(&self.open_migrated_db()?)
     }
 
     /// Whether this is a standby, a clone or a restored dump of an outbox that was delivered from.
     pub fn is_copy(&self) -> Result<bool, StoreError> {
-        is_copy(&self.migrated_db()?)
+        is_copy(&self.open_migrated_db()?)
     }
 }
 
+/// Compares the server's mark (its start time, the database and the table) with the stored one. If only the start time
+/// differs, the address tells a restart or a failover from a clone.
 fn server_relation(db: &Db) -> Result<ServerRelation, StoreError> {
-    let row = db.first(READING, COMPARE, &[])?.ok_or_else(log::no_head)?;
-    let [is_standby, is_stopped, is_claimed, is_same, has_same_tables] =
-        [0, 1, 2, 3, 4].map(|at| row.column::<bool>(at));
-    let (is_claimed, is_same, has_same_tables) = (is_claimed?, is_same?, has_same_tables?);
+    let row = db.query_first(READING, COMPARE_MARKS_SQL, &[])?.ok_or_else(log::missing_head_error)?;
+    let [is_standby, has_mark_mismatch, is_claimed, has_same_mark, has_same_tables] =
+        [0, 1, 2, 3, 4].map(|index| row.column::<bool>(index));
+    let is_claimed = is_claimed?;
+    let has_same_mark = has_same_mark?;
+    let has_same_tables = has_same_tables?;
+
     if is_standby? {
         return Ok(ServerRelation::Standby);
     }
-    if is_same || !has_same_tables {
-        return Ok(match (is_claimed, is_same) {
+    if has_same_mark || !has_same_tables {
+        return Ok(match (is_claimed, has_same_mark) {
             (false, _) => ServerRelation::Unclaimed,
             (true, true) => ServerRelation::Original,
             (true, false) => ServerRelation::Copy,
         });
     }
+
     // A clone that is older than the first relay cannot know that the original was delivered from.
-    let is_successor = match addresses::is_known(db)? {
+    let is_successor = match addresses::is_current_known(db)? {
         Some(true) => true,
-        _ if is_stopped? => false,
-        Some(false) => db.value(READING, HAS_OLDER_EVENTS, &[])? == Some(false),
+        _ if has_mark_mismatch? => false,
+        Some(false) => db.query_value(READING, HAS_EVENTS_FROM_BEFORE_START, &[])? == Some(false),
+        // No address has been recorded.
         None => true,
     };
     Ok(if is_successor { ServerRelation::Successor } else { ServerRelation::Copy })
 }
 
+/// Records this server as the one that is delivered from. Fails for a standby or a copy.
 fn claim(db: &Db) -> Result<(), StoreError> {
     match server_relation(db)? {
-        ServerRelation::Original if addresses::is_known(db)? == Some(true) => return Ok(()),
-        ServerRelation::Standby | ServerRelation::Copy => return Err(refusal(db, db.name())),
+        ServerRelation::Original if addresses::is_current_known(db)? == Some(true) => return Ok(()),
+        ServerRelation::Standby | ServerRelation::Copy => return Err(refusal_error(db, db.name())),
         _ => {}
     }
-    let tx = lock::begin(db, RECORDING)?;
-    let found = server_relation(db)?;
-    match found {
-        ServerRelation::Standby | ServerRelation::Copy => return Err(refusal(db, db.name())),
-        ServerRelation::Successor => begin_term(db, true)?,
-        ServerRelation::Unclaimed | ServerRelation::Original => mark(db)?,
+
+    // Check again under the lock, because another relay may have claimed the outbox meanwhile.
+    let tx = lock::begin_locked(db, RECORDING)?;
+    let relation = server_relation(db)?;
+    match relation {
+        ServerRelation::Standby | ServerRelation::Copy => return Err(refusal_error(db, db.name())),
+        ServerRelation::Successor => {
+            let is_failover = true;
+            begin_term(db, is_failover)?;
+        }
+        ServerRelation::Unclaimed | ServerRelation::Original => store_server_mark(db)?,
     }
     tx.commit()?;
-    if found == ServerRelation::Successor {
+
+    if relation == ServerRelation::Successor {
         tracing::info!(outbox = db.name(), "the server was restarted or failed over; resuming");
     }
     Ok(())
@@ -104,7 +118,7 @@ fn claim(db: &Db) -> Result<(), StoreError> {
 pub(crate) fn may_sequence(db: &Db) -> Result<bool, StoreError> {
     match server_relation(db)? {
         ServerRelation::Successor => claim(db).map(|()| true),
-        found => Ok(matches!(found, ServerRelation::Unclaimed | ServerRelation::Original)),
+        relation => Ok(matches!(relation, ServerRelation::Unclaimed | ServerRelation::Original)),
     }
 }
 
@@ -117,8 +131,8 @@ pub(crate) fn is_original(db: &Db) -> Result<bool, StoreError> {
 }
 
 /// Whether the stored mark is not the server's, so that no lease holds.
-pub(crate) fn is_stopped(db: &Db) -> Result<bool, StoreError> {
-    Ok(db.value(READING, "SELECT is_copy FROM litepost_identity()", &[])? == Some(true))
+pub(crate) fn has_mark_mismatch(db: &Db) -> Result<bool, StoreError> {
+    Ok(db.query_value(READING, "SELECT is_copy FROM litepost_identity()", &[])? == Some(true))
 }
 
 pub(crate) fn has_failed_over(db: &Db) -> Result<bool, StoreError> {
@@ -127,8 +141,8 @@ pub(crate) fn has_failed_over(db: &Db) -> Result<bool, StoreError> {
 
 /// Records where a migration ran, unless an address is known already.
 pub(crate) fn note_installation(db: &Db) -> Result<(), StoreError> {
-    if addresses::is_url(db.name()) && addresses::is_known(db)?.is_none() && is_original(db)? {
-        addresses::add(db)?;
+    if addresses::is_url(db.name()) && addresses::is_current_known(db)?.is_none() && is_original(db)? {
+        addresses::record_current(db)?;
     }
     Ok(())
 }
@@ -136,32 +150,41 @@ pub(crate) fn note_installation(db: &Db) -> Result<(), StoreError> {
 /// Makes this the original, whatever it was. Only for the transaction that starts a new epoch, before it does so.
 pub(crate) fn adopt(db: &Db) -> Result<(), StoreError> {
     match server_relation(db)? {
-        ServerRelation::Unclaimed | ServerRelation::Original => mark(db),
-        ServerRelation::Successor => begin_term(db, true),
-        ServerRelation::Standby | ServerRelation::Copy => addresses::clear(db).and_then(|()| begin_term(db, false)),
+        ServerRelation::Unclaimed | ServerRelation::Original => store_server_mark(db),
+        ServerRelation::Successor => {
+            let is_failover = true;
+            begin_term(db, is_failover)
+        }
+        ServerRelation::Standby | ServerRelation::Copy => {
+            addresses::clear(db)?;
+            let is_failover = false;
+            begin_term(db, is_failover)
+        }
     }
 }
 
 /// Stores the server's mark and address.
-pub(crate) fn mark(db: &Db) -> Result<(), StoreError> {
+pub(crate) fn store_server_mark(db: &Db) -> Result<(), StoreError> {
     let sql = "INSERT INTO litepost_meta (name, value) VALUES ('file_mark', litepost_mark()) \
                ON CONFLICT (name) DO UPDATE SET value = excluded.value";
-    db.batch(RECORDING, sql)?;
-    addresses::add(db)
+    db.execute_batch(RECORDING, sql)?;
+    addresses::record_current(db)
 }
 
 /// Fences the former server's relays. Their lanes stay theirs until the leases expire, because they may still be delivering.
 fn begin_term(db: &Db, is_failover: bool) -> Result<(), StoreError> {
-    let head = Seq(db.value(RECORDING, INHERITED_HEAD, &[])?.unwrap_or(0));
+    let inherited_head = Seq(db.query_value(RECORDING, INHERITED_HEAD, &[])?.unwrap_or(0));
     // The former server may have sequenced these events too, and then a ledger looks for them in the log.
     sequencer::sequence_all(db)?;
-    let first_token = lineage::end_term(db, head, is_failover)?;
+
+    // A term is the outbox's time on one running server. Each has its own range of fencing tokens.
+    let first_token = lineage::end_term(db, inherited_head, is_failover)?;
     db.execute(RECORDING, "UPDATE litepost_cursor SET token = $1", &[&first_token])?;
-    mark(db)
+    store_server_mark(db)
 }
 
 /// Why no lease holds. Only a copy needs an operator: a standby's address may lead to the primary again.
-pub(crate) fn refusal(db: &Db, name: &str) -> StoreError {
+pub(crate) fn refusal_error(db: &Db, name: &str) -> StoreError {
     match server_relation(db) {
         Ok(ServerRelation::Standby) => {
             StoreError::Unavailable { doing: READING, reason: "the server is a standby".to_owned() }

@@ -13,7 +13,7 @@ use crate::db::RowColumns as _;
 use crate::lanes::StoredLeases;
 
 /// When the destinations `$1` next have work: 0 for now, NULL for never. A held key waits for a repair, not for a time.
-const NEXT_WORK: &str = "WITH active AS (SELECT destination FROM unnest($1) destination \
+const NEXT_WORK_SQL: &str = "WITH active AS (SELECT destination FROM unnest($1) destination \
       EXCEPT SELECT destination FROM litepost_pause WHERE kind = 'destination') \
     SELECT CASE WHEN (SELECT min(arrival) FROM litepost_outbox) IS NOT NULL OR EXISTS (SELECT FROM active \
         LEFT JOIN litepost_cursor c USING (destination) WHERE c.acked IS DISTINCT FROM (SELECT seq FROM litepost_head WHERE one)) THEN 0 \
@@ -35,34 +35,39 @@ struct IdleCacheState {
 }
 
 impl IdleCache {
-    fn state(&self) -> MutexGuard<'_, IdleCacheState> {
+    fn lock_state(&self) -> MutexGuard<'_, IdleCacheState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn set(&self, period: Option<(Instant, Instant)>) {
-        self.state().period = period;
+    /// Sets the start of the idle period, and until when it is confirmed. `None` ends it.
+    pub(crate) fn set_period(&self, period: Option<(Instant, Instant)>) {
+        self.lock_state().period = period;
     }
 
-    /// See [`PostgresStore::idle_since`].
-    pub(crate) fn since(&self) -> Option<Instant> {
-        self.state().period.filter(|(_, until)| clock::instant() < *until).map(|(since, _)| since)
+    /// The start of the current idle period; see [`PostgresStore::idle_since`].
+    pub(crate) fn idle_since(&self) -> Option<Instant> {
+        self.lock_state()
+            .period
+            .filter(|(_, confirmed_until)| clock::instant() < *confirmed_until)
+            .map(|(since, _)| since)
     }
 
     /// While the outbox is idle: the leases, if the last poll read them and began after `after`. The next poll reads them again.
-    pub(crate) fn leases(&self, after: Instant) -> Option<StoredLeases> {
-        self.since()?;
-        let mut state = self.state();
+    pub(crate) fn request_leases(&self, after: Instant) -> Option<StoredLeases> {
+        self.idle_since()?;
+
+        let mut state = self.lock_state();
         state.wants_leases = true;
-        state.leases.clone().filter(|(at, _)| *at > after).map(|(_, leases)| leases)
+        state.leases.clone().filter(|(read_at, _)| *read_at > after).map(|(_, leases)| leases)
     }
 
     /// Whether this poll should read the leases.
     pub(crate) fn take_request_for_leases(&self) -> bool {
-        std::mem::take(&mut self.state().wants_leases)
+        std::mem::take(&mut self.lock_state().wants_leases)
     }
 
     pub(crate) fn set_leases(&self, leases: Option<(Instant, StoredLeases)>) {
-        self.state().leases = leases;
+        self.lock_state().leases = leases;
     }
 }
 
@@ -71,21 +76,27 @@ impl IdleCache {
 pub(crate) struct CachedResult<T>(Option<(Instant, Instant, T)>);
 
 impl<T: Clone> CachedResult<T> {
-    pub(crate) const NOTHING: Self = Self(None);
+    pub(crate) const EMPTY: Self = Self(None);
 
     /// Calls `read`, unless that was done in this idle period and less than `max_age` ago.
-    pub(crate) fn get(
+    pub(crate) fn get_or_read(
         &mut self,
         idle: &IdleCache,
         max_age: std::time::Duration,
         read: impl FnOnce() -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
-        let (period, now) = (idle.since(), clock::instant());
-        match &self.0 {
-            Some((since, at, value)) if Some(*since) == period && now < *at + max_age => Ok(value.clone()),
+        let Self(entry) = self;
+        let idle_since = idle.idle_since();
+        let now = clock::instant();
+
+        match &*entry {
+            Some((period_start, read_at, value)) if Some(*period_start) == idle_since && now < *read_at + max_age => {
+                Ok(value.clone())
+            }
             _ => {
                 let value = read()?;
-                self.0 = period.map(|since| (since, now, value.clone()));
+                // Nothing is cached outside an idle period.
+                *entry = idle_since.map(|period_start| (period_start, now, value.clone()));
                 Ok(value)
             }
         }
@@ -97,13 +108,14 @@ impl PostgresStore {
     /// until that has lasted for a few seconds.
     #[doc(hidden)]
     pub fn idle_since(&self) -> Option<Instant> {
-        self.idle.since()
+        self.idle.idle_since()
     }
 
     /// When one of `destinations` has something to do even if no event is written; `None` if never.
     #[doc(hidden)]
     pub fn next_work(&self, destinations: &[String]) -> Result<Option<Millis>, StoreError> {
-        let row = self.db()?.first("checking for pending events", NEXT_WORK, &[&destinations.to_vec()])?;
+        let row =
+            self.open_db()?.query_first("checking for pending events", NEXT_WORK_SQL, &[&destinations.to_vec()])?;
         row.map_or(Ok(None), |row| row.optional_millis(0))
     }
 }

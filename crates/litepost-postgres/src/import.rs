@@ -15,14 +15,16 @@ use crate::{PostgresStore, identity, lanes, lock};
 
 const DOING: &str = "moving the outbox";
 
-/// The most rows and bytes in one statement.
-const BATCH: (usize, usize) = (5_000, 4 << 20);
+/// The most rows in one statement.
+const BATCH_ROWS_MAX: usize = 5_000;
+/// The most bytes in one statement.
+const BATCH_BYTES_MAX: usize = 4 << 20;
 
 /// The columns of a dead letter in which a character that PostgreSQL cannot store may be replaced.
-const MESSAGES: [&str; 2] = ["error", "error_code"];
+const MESSAGE_COLUMNS: [&str; 2] = ["error", "error_code"];
 
 /// Runs after the last row.
-const FINISH: &str = "SELECT count(litepost_take_dedup_key(topic, dedup_key, created_at))
+const FINISH_IMPORT_SQL: &str = "SELECT count(litepost_take_dedup_key(topic, dedup_key, created_at))
       FROM (SELECT * FROM litepost_log WHERE dedup_key <> ''
         AND NOT EXISTS (SELECT FROM litepost_relay_cancelled WHERE arrival = -seq) ORDER BY seq) keyed;
     SELECT litepost_record_scheduled();
@@ -33,7 +35,7 @@ const FINISH: &str = "SELECT count(litepost_take_dedup_key(topic, dedup_key, cre
 impl PostgresStore {
     /// True if the outbox `origin` has arrived, false if there is room for it, and an error if another outbox is in use here.
     pub fn has_imported(&self, origin: &str) -> Result<bool, StoreError> {
-        match has_imported(&self.db()?, origin) {
+        match has_imported(&self.open_db()?, origin) {
             Err(StoreError::NotMigrated) => Ok(false),
             answer => answer,
         }
@@ -47,22 +49,26 @@ impl PostgresStore {
         fill: impl FnOnce(&mut OutboxImport<'_>) -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
         self.migrate()?;
-        let db = self.migrated_db()?;
-        let tx = db.write(DOING)?;
-        tx.batch(DOING, LIFT_TRANSACTION_TIMEOUT)?;
-        lock::state(&tx)?;
+        let db = self.open_migrated_db()?;
+
+        let tx = db.begin_read_write(DOING)?;
+        tx.execute_batch(DOING, LIFT_TRANSACTION_TIMEOUT)?;
+        lock::lock_delivery_state(&tx)?;
         // The source may take a while to sync. No producer may slip an event in ahead of the older ones.
-        tx.batch(
+        tx.execute_batch(
             DOING,
             "SET LOCAL idle_in_transaction_session_timeout = '2min'; LOCK litepost_outbox IN EXCLUSIVE MODE",
         )?;
         if has_imported(&tx, origin)? {
             return Ok(());
         }
+
+        // Delete the unused outbox's own state, except for what says which producers its schema admits.
         for table in TABLES.into_iter().filter(|table| *table != "outbox") {
-            let kept = if table == "meta" { "name ^@ 'min_producer_version_'" } else { "false" };
-            tx.batch(DOING, &format!("DELETE FROM litepost_{table} WHERE NOT {kept}"))?;
+            let keep_condition = if table == "meta" { "name ^@ 'min_producer_version_'" } else { "false" };
+            tx.execute_batch(DOING, &format!("DELETE FROM litepost_{table} WHERE NOT {keep_condition}"))?;
         }
+
         let mut import =
             OutboxImport { db: &tx, table: "", rows: Vec::new(), bytes: 0, head: None, is_normalized: false };
         fill(&mut import)?;
@@ -70,11 +76,13 @@ impl PostgresStore {
     }
 }
 
+/// True if the outbox `origin` is here, and false if the outbox here is unused. Otherwise the query gives NULL, and
+/// this fails.
 fn has_imported(db: &Db, origin: &str) -> Result<bool, StoreError> {
     let sql = "SELECT CASE WHEN EXISTS (SELECT FROM litepost_meta WHERE name = 'origin' AND value = $1) THEN true \
         WHEN seq = 0 AND NOT EXISTS (SELECT FROM litepost_outbox) \
           AND NOT EXISTS (SELECT FROM litepost_cursor WHERE owner IS NOT NULL) THEN false END FROM litepost_head";
-    db.value(DOING, sql, &[&origin])?.ok_or_else(|| StoreError::Refused {
+    db.query_value(DOING, sql, &[&origin])?.ok_or_else(|| StoreError::Refused {
         message: "the target has an outbox that holds events, or that a relay is using".into(),
         way_out: "stop that relay, or move to a database or schema that has no outbox",
     })
@@ -97,8 +105,12 @@ pub struct OutboxImport<'a> {
 impl OutboxImport<'_> {
     /// Fails if [`OutboxImport::add`] would refuse the row.
     pub fn check(table: &str, row: &TransferredRow) -> Result<(), StoreError> {
-        let unfit = row.iter().find(|(column, value)| !fits(column, value));
-        let (Some((column, _)), Some(StoredValue::Integer(seq))) = (unfit, row.get("seq")) else { return Ok(()) };
+        let unstorable_column = row.iter().find(|(column, value)| !is_storable(column, value));
+        // Only a row that belongs to an event, and so has a `seq`, is refused.
+        let (Some((column, _)), Some(StoredValue::Integer(seq))) = (unstorable_column, row.get("seq")) else {
+            return Ok(());
+        };
+
         Err(StoreError::Refused {
             message: format!(
                 "PostgreSQL cannot store the {column} of event {seq} in litepost_{table}: it is too long, is not UTF-8 or has a NUL"
@@ -111,88 +123,118 @@ impl OutboxImport<'_> {
     pub fn add(&mut self, table: &'static str, mut row: TransferredRow) -> Result<(), StoreError> {
         Self::check(table, &row)?;
         // No event can have this key here, so nothing would ever be compared with its version.
-        if table == "version" && !row.iter().all(|(column, value)| fits(column, value)) {
+        if table == "version" && !row.iter().all(|(column, value)| is_storable(column, value)) {
             return Ok(());
         }
-        if table != self.table || self.rows.len() >= BATCH.0 || self.bytes >= BATCH.1 {
-            self.flush()?;
+
+        let is_batch_full = self.rows.len() >= BATCH_ROWS_MAX || self.bytes >= BATCH_BYTES_MAX;
+        if table != self.table || is_batch_full {
+            self.write_buffered_rows()?;
             self.table = table;
         }
+
+        // Cancellations are keyed by the intake's arrival number. An imported event uses its negated position.
         if let ("relay_cancelled", Some(&StoredValue::Integer(seq))) = (table, row.get("seq")) {
             row.insert("arrival".into(), StoredValue::Integer(-seq));
         }
+
+        // Convert times to milliseconds; a schedule or expiry that is not positive means none. Any such change, here or
+        // in the source, alters the event's hash, so `finish` must know of it.
         self.is_normalized |= row.remove("is_normalized") == Some(StoredValue::Integer(1));
         for column in ["created_at", "deliver_after", "expires_at"] {
-            let Some(stored @ StoredValue::Integer(_)) = row.get_mut(column) else { continue };
-            let time = match *stored {
+            let Some(stored_time @ StoredValue::Integer(_)) = row.get_mut(column) else { continue };
+            let normalized_time = match *stored_time {
                 StoredValue::Integer(time) if time > 0 || column == "created_at" => {
                     StoredValue::Integer(millis(time).0)
                 }
                 _ => StoredValue::Null,
             };
-            self.is_normalized |= std::mem::replace(stored, time.clone()) != time;
+            self.is_normalized |= *stored_time != normalized_time;
+            *stored_time = normalized_time;
         }
-        self.bytes += row.values().map(size).sum::<usize>();
+
+        self.bytes += row.values().map(byte_length).sum::<usize>();
         self.rows.push(row);
         Ok(())
     }
 
     /// Writes the remaining rows and what follows from them. Afterwards only the commit can fail.
     pub fn finish(&mut self) -> Result<(), StoreError> {
-        self.flush()?;
-        self.db.batch(DOING, FINISH)?;
+        self.write_buffered_rows()?;
+        self.db.execute_batch(DOING, FINISH_IMPORT_SQL)?;
+
+        // An event that was converted on the way has another hash.
         if self.is_normalized {
             self.hash_receipts_again()?;
         }
-        identity::mark(self.db)
+        identity::store_server_mark(self.db)
     }
 
-    fn flush(&mut self) -> Result<(), StoreError> {
+    fn write_buffered_rows(&mut self) -> Result<(), StoreError> {
         let rows = std::mem::take(&mut self.rows);
         self.bytes = 0;
         if rows.is_empty() {
             return Ok(());
         }
-        let table = if self.table == "outbox" { self.advance_head(&rows).map(|()| "log_data")? } else { self.table };
-        let objects: Json = rows.iter().map(object).collect();
+
+        // The events already have positions, so they bypass the intake and go straight into the log.
+        let table = if self.table == "outbox" {
+            self.advance_head(&rows)?;
+            "log_data"
+        } else {
+            self.table
+        };
+
+        let json_rows: Json = rows.iter().map(row_to_json).collect();
         let sql = format!(
             "INSERT INTO litepost_{table} SELECT * FROM json_populate_recordset(NULL::litepost_{table}, $1::json)"
         );
-        self.db.execute(DOING, &sql, &[&objects.to_string()]).map(drop)
+        self.db.execute(DOING, &sql, &[&json_rows.to_string()]).map(drop)
     }
 
     /// Moves the head over `events`, and over any accepted gaps between them.
     fn advance_head(&mut self, events: &[TransferredRow]) -> Result<(), StoreError> {
-        let mut totals = Vec::new();
+        let mut running_byte_totals = Vec::new();
         for event in events {
             let Some(&StoredValue::Integer(seq)) = event.get("seq") else {
                 return Err(StoreError::BadState { table: "litepost_outbox", column: "seq" });
             };
+            // Everything before the first event counts as pruned.
             if self.head.is_none() {
                 self.db.execute(DOING, "UPDATE litepost_head SET seq = $1, pruned = $1", &[&(seq - 1)])?;
             }
-            let before = totals.last().copied().unwrap_or(0);
-            totals.extend((self.head.replace(seq).unwrap_or(seq) + 1..seq).map(|_| before));
-            let bytes: usize = ["payload", "headers"].iter().filter_map(|column| event.get(*column)).map(size).sum();
-            totals.push(before + i64::try_from(bytes).unwrap_or(i64::MAX));
+
+            // Every position needs a total, and those in a gap add no bytes.
+            let bytes_so_far = running_byte_totals.last().copied().unwrap_or(0);
+            let previous_seq = self.head.replace(seq).unwrap_or(seq);
+            let gap = previous_seq + 1..seq;
+            running_byte_totals.extend(gap.map(|_| bytes_so_far));
+
+            let event_bytes: usize =
+                ["payload", "headers"].iter().filter_map(|column| event.get(*column)).map(byte_length).sum();
+            running_byte_totals.push(bytes_so_far + i64::try_from(event_bytes).unwrap_or(i64::MAX));
         }
-        self.db.query(DOING, "SELECT litepost_advance($1)", &[&totals]).map(drop)
+
+        self.db.query(DOING, "SELECT litepost_advance($1)", &[&running_byte_totals]).map(drop)
     }
 
+    /// Recomputes the digest of each receipt whose events are all still in the log.
     fn hash_receipts_again(&self) -> Result<(), StoreError> {
         let sql = "SELECT DISTINCT first_seq, last_seq FROM litepost_receipt WHERE first_seq > (SELECT pruned FROM litepost_head)";
         for range in self.db.query(DOING, sql, &[])? {
-            let (first, last): (i64, i64) = (range.column(0)?, range.column(1)?);
+            let first_seq: i64 = range.column(0)?;
+            let last_seq: i64 = range.column(1)?;
             let mut digest = RangeDigest::default();
-            lanes::hashes(self.db, first, last, &mut |_, hash| digest.add(hash))?;
+            lanes::visit_hashes(self.db, first_seq, last_seq, &mut |_, hash| digest.add(hash))?;
+
             let sql = "UPDATE litepost_receipt SET digest = $3 WHERE first_seq = $1 AND last_seq = $2";
-            self.db.execute(DOING, sql, &[&first, &last, &digest.to_text()])?;
+            self.db.execute(DOING, sql, &[&first_seq, &last_seq, &digest.to_text()])?;
         }
         Ok(())
     }
 }
 
-fn bytes(value: &StoredValue) -> Option<&[u8]> {
+fn as_bytes(value: &StoredValue) -> Option<&[u8]> {
     match value {
         StoredValue::Text(text) => Some(text.as_bytes()),
         StoredValue::Blob(bytes) => Some(bytes),
@@ -200,33 +242,35 @@ fn bytes(value: &StoredValue) -> Option<&[u8]> {
     }
 }
 
-fn size(value: &StoredValue) -> usize {
-    bytes(value).map_or(0, <[u8]>::len)
+fn byte_length(value: &StoredValue) -> usize {
+    as_bytes(value).map_or(0, <[u8]>::len)
 }
 
-/// Whether an event can have this value, by the rules of the guard.
-fn fits(column: &str, value: &StoredValue) -> bool {
-    let bytes_max = match column {
-        "payload" => return bytes(value).is_some(),
-        _ if MESSAGES.contains(&column) => return true,
+/// Whether an event can have this value, by the rules of the trigger that validates events.
+fn is_storable(column: &str, value: &StoredValue) -> bool {
+    let max_bytes = match column {
+        "payload" => return as_bytes(value).is_some(),
+        // A message's unstorable characters are replaced when it is written.
+        _ if MESSAGE_COLUMNS.contains(&column) => return true,
         "topic" => 400,
         "key" => 2_000,
         _ => usize::MAX,
     };
+
     match value {
         StoredValue::Null | StoredValue::Integer(_) => true,
-        StoredValue::Text(text) => !text.contains('\0') && text.len() <= bytes_max,
+        StoredValue::Text(text) => !text.contains('\0') && text.len() <= max_bytes,
         StoredValue::Real(_) | StoredValue::Blob(_) => false,
     }
 }
 
 /// The row as `json_populate_recordset` reads it.
-fn object(row: &TransferredRow) -> Json {
-    let json = |column: &str, value: &StoredValue| match (value, bytes(value)) {
+fn row_to_json(row: &TransferredRow) -> Json {
+    let to_json = |column: &str, value: &StoredValue| match (value, as_bytes(value)) {
         (_, Some(bytes)) if column == "payload" => format!("\\x{}", hex::encode(bytes)).into(),
-        (_, Some(bytes)) => lanes::clean(&String::from_utf8_lossy(bytes)).into(),
+        (_, Some(bytes)) => lanes::replace_nul(&String::from_utf8_lossy(bytes)).into(),
         (StoredValue::Integer(number), _) => (*number).into(),
         _ => Json::Null,
     };
-    row.iter().map(|(column, value)| (column.clone(), json(column, value))).collect()
+    row.iter().map(|(column, value)| (column.clone(), to_json(column, value))).collect()
 }

@@ -1,4 +1,4 @@
-//! Writes the delivery state: cursors, leases, blocked lines, dead letters and receipts.
+//! Writes the delivery state: cursors, leases, blocked groups, dead letters and receipts.
 //!
 //! Only SQL is here; the rules are in `litepost-store`. Invariants: every write holds the state lock; a write that names a lease
 //! changes nothing once that lease is lost; frequent writes take one round trip.
@@ -31,11 +31,13 @@ use litepost_store::routing;
 use litepost_store::{LaneWrite, LoadedLane, Store as _, StoreError};
 use tokio_postgres::Row;
 
-pub(crate) use self::aside::restore;
-pub(crate) use self::events::{each_envelope, envelope, hashes};
-pub(crate) use self::lease::{StoredLeases, decode_leases, leases_sql, wishes};
-pub(crate) use self::load::{count_blocked, decisions, former, load, scheduled, split};
-pub(crate) use self::settle::block;
+pub(crate) use self::aside::restore_pruned_event;
+pub(crate) use self::events::{each_envelope, envelope, visit_hashes};
+pub(crate) use self::lease::{StoredLeases, decode_leases, leases_sql, read_handover_requests};
+pub(crate) use self::load::{
+    count_blocked, load_lane, read_assignment, read_decisions, read_former_assignments, read_scheduled,
+};
+pub(crate) use self::settle::upsert_blocked_group;
 use crate::PostgresStore;
 use crate::db::{ConnectionPurpose, Db, RowColumns as _};
 use crate::idle::{CachedResult, IdleCache};
@@ -46,48 +48,49 @@ struct PostgresLaneWriter {
     name: String,
     charset: Charset,
     /// The lane assignments that this process has registered.
-    registered: HashMap<String, LaneAssignment>,
-    shown: WrittenHeartbeats,
+    registered_assignments: HashMap<String, LaneAssignment>,
+    written_heartbeats: WrittenHeartbeats,
     /// Where the inspection of set-aside events resumes.
-    inspected_upto: i64,
-    /// When, and with which settings, pruning last reached the events that retention keeps.
-    caught_up: Option<(Millis, RetentionPolicy)>,
+    aside_inspected_upto: i64,
+    /// When, and with which settings, pruning last reached the events that their deduplication window keeps.
+    last_dedup_stop: Option<(Millis, RetentionPolicy)>,
     idle: Arc<IdleCache>,
     /// Leases that were read after this time show this handle's changes. `None` directly after a change.
-    leases_written_by: Option<Instant>,
-    newest: CachedResult<i64>,
+    leases_fresh_after: Option<Instant>,
+    cached_head: CachedResult<i64>,
 }
 
 pub(crate) fn open(store: &PostgresStore) -> Result<Box<dyn LaneWrite>, StoreError> {
-    let db = store.delivery_db(ConnectionPurpose::Delivery)?;
-    let is_utf8 = db.value("connecting", "SELECT getdatabaseencoding() = 'UTF8'", &[])? == Some(true);
+    let db = store.open_delivery_db(ConnectionPurpose::Delivery)?;
+    let is_utf8 = db.query_value("connecting", "SELECT getdatabaseencoding() = 'UTF8'", &[])? == Some(true);
     let charset = if is_utf8 { Charset::Unicode } else { Charset::Ascii };
+
     Ok(Box::new(PostgresLaneWriter {
         db,
         name: store.id(),
         charset,
-        registered: HashMap::new(),
-        shown: WrittenHeartbeats::default(),
-        inspected_upto: 0,
-        caught_up: None,
+        registered_assignments: HashMap::new(),
+        written_heartbeats: WrittenHeartbeats::default(),
+        aside_inspected_upto: 0,
+        last_dedup_stop: None,
         idle: Arc::clone(&store.idle),
-        leases_written_by: None,
-        newest: CachedResult::NOTHING,
+        leases_fresh_after: None,
+        cached_head: CachedResult::EMPTY,
     }))
 }
 
 impl PostgresStore {
     /// Sets how long unrouted events are kept, in milliseconds: 0 drops them, `None` keeps them for ever.
-    pub fn set_retain_unrouted(&self, keep_ms: Option<i64>) -> Result<(), StoreError> {
-        let db = self.db()?;
-        let tx = crate::lock::begin(&db, "setting the retention of unrouted events")?;
-        routing::set_retention(&db, keep_ms)?;
+    pub fn set_retain_unrouted(&self, retention_ms: Option<i64>) -> Result<(), StoreError> {
+        let db = self.open_db()?;
+        let tx = crate::lock::begin_locked(&db, "setting the retention of unrouted events")?;
+        routing::set_retention(&db, retention_ms)?;
         tx.commit()
     }
 }
 
 /// Replaces NUL, which PostgreSQL cannot store in text.
-pub(crate) fn clean(text: &str) -> Cow<'_, str> {
+pub(crate) fn replace_nul(text: &str) -> Cow<'_, str> {
     if text.contains('\0') { text.replace('\0', "\u{fffd}").into() } else { text.into() }
 }
 
@@ -100,8 +103,8 @@ enum Charset {
 
 impl Charset {
     /// A destination's message, changed so that storing it cannot fail.
-    fn fit(self, text: &str) -> String {
-        let text = clean(text);
+    fn make_storable(self, text: &str) -> String {
+        let text = replace_nul(text);
         if self == Self::Unicode {
             return text.into_owned();
         }
@@ -110,8 +113,8 @@ impl Charset {
 }
 
 /// A `bigint` column of `table` that holds a lane or a small count.
-fn small(row: &Row, at: usize, table: &'static str, column: &'static str) -> Result<u32, StoreError> {
-    u32::try_from(row.column::<i64>(at)?).map_err(|_| StoreError::BadState { table, column })
+fn decode_u32(row: &Row, index: usize, table: &'static str, column: &'static str) -> Result<u32, StoreError> {
+    u32::try_from(row.column::<i64>(index)?).map_err(|_| StoreError::BadState { table, column })
 }
 
 impl LaneWrite for PostgresLaneWriter {
@@ -119,19 +122,24 @@ impl LaneWrite for PostgresLaneWriter {
         &self.db
     }
 
-    fn register(&mut self, destination: &str, split: LaneAssignment, start: StartPosition) -> Result<(), StoreError> {
-        litepost_store::lease::check_lanes(&split)?;
-        self.registered.insert(destination.to_owned(), split.clone());
-        self.leases_written_by = None;
-        register::register(&self.db, destination, &split, start)
+    fn register(
+        &mut self,
+        destination: &str,
+        assignment: LaneAssignment,
+        start: StartPosition,
+    ) -> Result<(), StoreError> {
+        litepost_store::lease::check_lanes(&assignment)?;
+        self.registered_assignments.insert(destination.to_owned(), assignment.clone());
+        self.leases_fresh_after = None;
+        register::register(&self.db, destination, &assignment, start)
     }
 
-    fn note_ledger(&mut self, destination: &str, ledger: bool) -> Result<(), StoreError> {
-        register::note_ledger(&self.db, destination, ledger)
+    fn note_ledger(&mut self, destination: &str, has_ledger: bool) -> Result<(), StoreError> {
+        register::note_ledger(&self.db, destination, has_ledger)
     }
 
-    fn note_stalled(&mut self, destination: &str, why: &str) -> Result<(), StoreError> {
-        register::note_stalled(&self.db, destination, &self.charset.fit(why))
+    fn note_stalled(&mut self, destination: &str, reason: &str) -> Result<(), StoreError> {
+        register::note_stalled(&self.db, destination, &self.charset.make_storable(reason))
     }
 
     fn acquire(
@@ -145,20 +153,20 @@ impl LaneWrite for PostgresLaneWriter {
     }
 
     fn holdings(&mut self, destination: &str) -> Result<Vec<LaneHolder>, StoreError> {
-        lease::holdings(self, destination)
+        lease::lane_holders(self, destination)
     }
 
     fn describe_holder(&mut self, lease: &Lease, holder_json: &str) -> Result<(), StoreError> {
-        self.leases_written_by = None;
+        self.leases_fresh_after = None;
         lease::describe_holder(&self.db, lease, holder_json)
     }
 
     fn ask_for_share(&mut self, destination: &str, lane: u32, claim: &LeaseClaim) -> Result<bool, StoreError> {
-        lease::ask_for_share(self, destination, lane, claim)
+        lease::request_handover(self, destination, lane, claim)
     }
 
-    fn lapse(&mut self, wish: &HandoverRequest) -> Result<bool, StoreError> {
-        lease::lapse(&self.db, wish)
+    fn lapse(&mut self, request: &HandoverRequest) -> Result<bool, StoreError> {
+        lease::delete_handover_request(&self.db, request)
     }
 
     fn renew_all(&mut self, leases: &[&Lease]) -> Result<Vec<bool>, StoreError> {
@@ -166,12 +174,12 @@ impl LaneWrite for PostgresLaneWriter {
     }
 
     fn release(&mut self, lease: &Lease) -> Result<bool, StoreError> {
-        self.leases_written_by = None;
+        self.leases_fresh_after = None;
         lease::release(&self.db, lease)
     }
 
     fn load_until(&self, destination: &str, lane: u32, horizon: Option<Millis>) -> Result<LoadedLane, StoreError> {
-        let _snapshot = self.db.read("loading a lane")?;
+        let _snapshot = self.db.begin_read_only("loading a lane")?;
         load::load_until(&self.db, destination, lane, horizon)
     }
 
@@ -184,7 +192,7 @@ impl LaneWrite for PostgresLaneWriter {
         items: &[(&Lease, &Settlement)],
         now_wall: Millis,
     ) -> Result<Vec<SettlementOutcome>, StoreError> {
-        settle::settle(&self.db, &mut self.shown, self.charset, items, now_wall)
+        settle::settle(&self.db, &mut self.written_heartbeats, self.charset, items, now_wall)
     }
 
     fn set_health(
@@ -194,22 +202,30 @@ impl LaneWrite for PostgresLaneWriter {
         error: Option<&str>,
         now_wall: Millis,
     ) -> Result<bool, StoreError> {
-        lease::set_health(&self.db, lease, state, error.map(|error| self.charset.fit(error)).as_deref(), now_wall)
+        lease::set_health(
+            &self.db,
+            lease,
+            state,
+            error.map(|error| self.charset.make_storable(error)).as_deref(),
+            now_wall,
+        )
     }
 
-    fn write_receipts(&mut self, keep_ms: i64, now_wall: Millis, limit: u32) -> Result<usize, StoreError> {
-        receipts::write(&self.db, keep_ms, now_wall, limit)
+    fn write_receipts(&mut self, retention_ms: i64, now_wall: Millis, limit: u32) -> Result<usize, StoreError> {
+        receipts::write_receipts(&self.db, retention_ms, now_wall, limit)
     }
 
     fn tend_aside(&mut self, steps: u32, now_wall: Millis) -> Result<AsideCleanupReport, StoreError> {
         aside::clean_up(self, steps, now_wall)
     }
 
+    /// The newest position serves as the version.
     fn data_version(&mut self) -> Result<i64, StoreError> {
-        self.newest.get(&self.idle, Duration::from_secs(60), || Ok(self.db.newest_position()?.0))
+        let max_age = Duration::from_secs(60);
+        self.cached_head.get_or_read(&self.idle, max_age, || Ok(self.db.newest_position()?.0))
     }
 
-    fn prune_some(&mut self, keep: RetentionPolicy, now_wall: Millis) -> Result<PruneReport, StoreError> {
-        prune::prune_some(self, keep, now_wall)
+    fn prune_some(&mut self, policy: RetentionPolicy, now_wall: Millis) -> Result<PruneReport, StoreError> {
+        prune::prune_some(self, policy, now_wall)
     }
 }

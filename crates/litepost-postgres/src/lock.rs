@@ -9,11 +9,12 @@ use tokio_postgres::Row;
 
 use crate::db::{Db, Params, TextRow, Tx};
 
-const LOCK: &str = "SELECT pg_advisory_xact_lock(1819308917, 'litepost_cursor'::regclass::oid::int)";
-const LAZY: &str = "SET LOCAL synchronous_commit = off";
+const LOCK_SQL: &str = "SELECT pg_advisory_xact_lock(1819308917, 'litepost_cursor'::regclass::oid::int)";
+const LAZY_COMMIT_SQL: &str = "SET LOCAL synchronous_commit = off";
 
 /// The state tables are cached, and probed once per event. By default the planner would scan a small one each time.
-pub(crate) const PLANNER: &str = "SET LOCAL jit = off; SET LOCAL seq_page_cost = 1; SET LOCAL random_page_cost = 0.1";
+pub(crate) const PLANNER_SETTINGS: &str =
+    "SET LOCAL jit = off; SET LOCAL seq_page_cost = 1; SET LOCAL random_page_cost = 0.1";
 
 /// When a commit returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,43 +25,45 @@ pub(crate) enum CommitDurability {
     Lazy,
 }
 
-/// Waits longer than for other locks, because an operator's transaction may have this one.
-fn acquire(durability: CommitDurability) -> String {
-    let commit = match durability {
+/// SQL that sets the commit's durability and takes the lock. It waits longer than for other locks, because an
+/// operator's transaction may have this one.
+fn acquire_sql(durability: CommitDurability) -> String {
+    let durability_sql = match durability {
         CommitDurability::Synced => {
             "SELECT set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') = 'off'"
         }
-        CommitDurability::Lazy => LAZY,
+        CommitDurability::Lazy => LAZY_COMMIT_SQL,
     };
-    format!("{commit}; {PLANNER}; SET LOCAL lock_timeout = '20s'; {LOCK}")
+    format!("{durability_sql}; {PLANNER_SETTINGS}; SET LOCAL lock_timeout = '20s'; {LOCK_SQL}")
 }
 
-fn setup(db: &Db, durability: CommitDurability) -> String {
-    format!("{}; {}", acquire(durability), db.access().lock_timeout())
+/// SQL that takes the lock, and then restores the ordinary lock timeout.
+fn setup_sql(db: &Db, durability: CommitDurability) -> String {
+    format!("{}; {}", acquire_sql(durability), db.access().lock_timeout_sql())
 }
 
 /// Takes the lock in an operator's open transaction, which keeps the longer timeout, and makes its commit durable.
-pub(crate) fn state(tx: &Db) -> Result<(), StoreError> {
-    tx.batch("locking the delivery state", &acquire(CommitDurability::Synced))
+pub(crate) fn lock_delivery_state(tx: &Db) -> Result<(), StoreError> {
+    tx.execute_batch("locking the delivery state", &acquire_sql(CommitDurability::Synced))
 }
 
 /// Begins a durable transaction that has the lock.
-pub(crate) fn begin<'a>(db: &'a Db, doing: &'static str) -> Result<Tx<'a>, StoreError> {
-    db.write_with(doing, &setup(db, CommitDurability::Synced))
+pub(crate) fn begin_locked<'a>(db: &'a Db, doing: &'static str) -> Result<Tx<'a>, StoreError> {
+    db.begin_read_write_with(doing, &setup_sql(db, CommitDurability::Synced))
 }
 
-/// Runs one statement under the lock, see [`Db::atomically`].
-pub(crate) fn run(
+/// Runs one statement under the lock, see [`Db::query_atomically`].
+pub(crate) fn query_locked(
     db: &Db,
     doing: &'static str,
     durability: CommitDurability,
     sql: &str,
     params: Params<'_>,
 ) -> Result<Vec<Row>, StoreError> {
-    db.atomically(doing, &setup(db, durability), sql, params)
+    db.query_atomically(doing, &setup_sql(db, durability), sql, params)
 }
 
 /// Runs one statement that returns a row under the lock, with a lazy commit; see [`Db::call_in_batch`].
-pub(crate) fn run_in_batch(db: &Db, doing: &'static str, sql: &str) -> Option<TextRow> {
-    db.call_in_batch(doing, &format!("{LAZY}; {PLANNER}; {LOCK}; {sql}"))
+pub(crate) fn query_locked_in_batch(db: &Db, doing: &'static str, sql: &str) -> Option<TextRow> {
+    db.call_in_batch(doing, &format!("{LAZY_COMMIT_SQL}; {PLANNER_SETTINGS}; {LOCK_SQL}; {sql}"))
 }

@@ -45,22 +45,22 @@ const MIGRATIONS: [Migration; VERSION as usize] = [
 const CHECKING: &str = "checking the schema";
 const MIGRATING: &str = "migrating";
 const VERSION_ROW: &str = "the row of litepost_schema";
-/// Begins the name of what [`UNLINKED`] finds.
-const LINK: &str = "the link to this renamed or copied schema in ";
+/// Begins the name of what [`STALE_LINK_SQL`] finds.
+const STALE_LINK_PREFIX: &str = "the link to this renamed or copied schema in ";
 
 /// The names of litepost's relations, functions and enabled triggers in the first schema of `search_path`.
-const PRESENT: &str = "WITH here AS (SELECT oid FROM pg_namespace WHERE nspname = current_schema()), \
+const PRESENT_OBJECTS_SQL: &str = "WITH here AS (SELECT oid FROM pg_namespace WHERE nspname = current_schema()), \
     relation AS (SELECT oid, relname FROM pg_class WHERE relnamespace = (TABLE here) AND relname ^@ 'litepost_') \
     SELECT relname::text FROM relation \
     UNION ALL SELECT proname::text FROM pg_proc WHERE pronamespace = (TABLE here) AND proname ^@ 'litepost_' \
     UNION ALL SELECT tgname::text FROM pg_trigger WHERE tgrelid IN (SELECT oid FROM relation) AND tgenabled IN ('O', 'A')";
 
-const MISSING_ROW: &str = "SELECT 'litepost_meta.' || name FROM unnest(ARRAY['origin', 'epoch', 'incarnation']) name \
+const MISSING_ROW_SQL: &str = "SELECT 'litepost_meta.' || name FROM unnest(ARRAY['origin', 'epoch', 'incarnation']) name \
     WHERE name NOT IN (SELECT m.name FROM litepost_meta m) \
     UNION ALL SELECT 'the row of litepost_head' WHERE NOT EXISTS (SELECT FROM litepost_head)";
 
 /// An object that uses another schema's tables, because this schema was renamed or cloned.
-const UNLINKED: &str = "WITH here AS (SELECT oid FROM pg_namespace WHERE nspname = current_schema()) \
+const STALE_LINK_SQL: &str = "WITH here AS (SELECT oid FROM pg_namespace WHERE nspname = current_schema()) \
     SELECT proname::text FROM pg_proc, unnest(proconfig) setting \
       WHERE pronamespace = (TABLE here) AND proname = ANY ($1::name[]) AND setting ^@ 'search_path=' \
         AND strpos(', ' || substr(setting, 13) || ',', ', ' || quote_ident(current_schema()) || ',') = 0 \
@@ -72,7 +72,7 @@ const UNLINKED: &str = "WITH here AS (SELECT oid FROM pg_namespace WHERE nspname
     LIMIT 1";
 
 /// Another schema whose `litepost_enqueue` inserts into this one. That of format 2 refuses to.
-const FOREIGN_PRODUCER: &str = "SELECT pronamespace::regnamespace::text FROM pg_proc WHERE proname = 'litepost_enqueue' \
+const FOREIGN_PRODUCER_SQL: &str = "SELECT pronamespace::regnamespace::text FROM pg_proc WHERE proname = 'litepost_enqueue' \
     AND pronamespace <> (SELECT oid FROM pg_namespace WHERE nspname = current_schema()) \
     AND 'search_path=' || quote_ident(current_schema()) || ', pg_temp' = ANY (proconfig) \
     AND strpos(prosrc, 'renamed or copied') = 0 LIMIT 1";
@@ -95,7 +95,7 @@ const IS_PARTLY_EMPTIED: &str = "SELECT NOT EXISTS (TABLE litepost_head) \
 
 /// Runs last. If the log and the cursors were emptied but not the head, a new cursor would wait for the deleted events. The
 /// subquery keeps to the statement's snapshot, so events that are sequenced meanwhile stay.
-const PASS_EMPTIED_LOG: &str = "DO $$ BEGIN \
+const MARK_EMPTIED_LOG_PRUNED: &str = "DO $$ BEGIN \
       IF NOT current_setting('transaction_read_only')::boolean AND has_table_privilege('litepost_log_data', 'TRUNCATE') \
           AND NOT (row_security_active('litepost_log_data') OR row_security_active('litepost_cursor')) THEN \
         UPDATE litepost_head SET pruned = (SELECT seq FROM litepost_head) WHERE pruned < seq AND NOT (EXISTS (TABLE litepost_cursor) \
@@ -138,14 +138,14 @@ pub struct MigrationReport {
 
 /// The whole schema as SQL, for migration tools. Run it in one transaction, in a schema without litepost tables.
 pub fn ddl() -> String {
-    scripts(&MIGRATIONS).collect::<Vec<_>>().join("\n")
+    all_scripts(&MIGRATIONS).collect::<Vec<_>>().join("\n")
 }
 
-fn scripts(migrations: &[Migration]) -> impl Iterator<Item = &'static str> {
+fn all_scripts(migrations: &[Migration]) -> impl Iterator<Item = &'static str> {
     migrations.iter().flat_map(|migration| [migration.tables].into_iter().chain(migration.routines.iter().copied()))
 }
 
-fn routines(migrations: &[Migration]) -> impl Iterator<Item = &'static str> {
+fn routine_scripts(migrations: &[Migration]) -> impl Iterator<Item = &'static str> {
     migrations.iter().flat_map(|migration| migration.routines.iter().copied())
 }
 
@@ -153,139 +153,159 @@ impl PostgresStore {
     /// Creates or upgrades the outbox, and repairs functions and triggers, a renamed schema and emptied tables. A newer outbox
     /// stays as it is, and is refused only if the producer's contract has changed.
     pub fn migrate(&self) -> Result<MigrationReport, StoreError> {
-        let db = self.db()?;
-        let tx = db.write_with(MIGRATING, "SET LOCAL lock_timeout TO DEFAULT")?;
+        let db = self.open_db()?;
+        let tx = db.begin_read_write_with(MIGRATING, "SET LOCAL lock_timeout TO DEFAULT")?;
         // The client libraries take the same lock.
-        tx.batch(MIGRATING, "SELECT pg_advisory_xact_lock(1819308916, 0)")?;
-        let from = match state(&tx)? {
+        tx.execute_batch(MIGRATING, "SELECT pg_advisory_xact_lock(1819308916, 0)")?;
+
+        let old_version = match inspect_schema(&tx)? {
             SchemaState::Absent => require_own_producers(&tx).map(|()| None)?,
             SchemaState::Damaged { missing } if is_repairable(&missing) => {
-                let present = present(&tx)?;
+                // The version's row may be missing, so the tables show which migrations are installed.
+                let present_objects = list_present_objects(&tx)?;
                 let is_installed = |migration: &&Migration| {
-                    objects(migration.tables).any(|name| present.iter().any(|found| found == name))
+                    created_object_names(migration.tables)
+                        .any(|name| present_objects.iter().any(|object| object == name))
                 };
-                let installed = MIGRATIONS.iter().take_while(is_installed).count();
+                let installed_count = MIGRATIONS.iter().take_while(is_installed).count();
+
                 // Hidden rows would look like emptied tables.
-                tx.batch(MIGRATING, &format!("SET LOCAL row_security = off; {BEFORE_REPAIR}"))?;
-                if tx.value(MIGRATING, IS_PARTLY_EMPTIED, &[])? == Some(true) {
+                tx.execute_batch(MIGRATING, &format!("SET LOCAL row_security = off; {BEFORE_REPAIR}"))?;
+                if tx.query_value(MIGRATING, IS_PARTLY_EMPTIED, &[])? == Some(true) {
                     return Err(StoreError::Refused {
                         message: "litepost_head is empty, but events or cursors remain".into(),
                         way_out: "restore a backup, or in a test database empty all litepost tables and migrate again",
                     });
                 }
-                tx.batch(MIGRATING, &routines(&MIGRATIONS[..installed]).collect::<String>())?;
-                u32::try_from(installed).ok()
+                // Running the routines again restores missing functions, triggers and first rows.
+                tx.execute_batch(MIGRATING, &routine_scripts(&MIGRATIONS[..installed_count]).collect::<String>())?;
+                u32::try_from(installed_count).ok()
             }
             _ => Some(producer_version(&tx)?),
         };
-        if let Some(pending @ [_, ..]) = MIGRATIONS.get(from.unwrap_or(0) as usize..) {
-            tx.batch(MIGRATING, &scripts(pending).collect::<String>())?;
+
+        if let Some(pending_migrations @ [_, ..]) = MIGRATIONS.get(old_version.unwrap_or(0) as usize..) {
+            tx.execute_batch(MIGRATING, &all_scripts(pending_migrations).collect::<String>())?;
             crate::identity::note_installation(&tx)?;
         }
-        let to = producer_version(&tx)?;
-        if to == VERSION {
-            tx.batch(MIGRATING, PASS_EMPTIED_LOG)?;
+
+        let new_version = producer_version(&tx)?;
+        if new_version == VERSION {
+            tx.execute_batch(MIGRATING, MARK_EMPTIED_LOG_PRUNED)?;
         }
         tx.commit()?;
-        Ok(MigrationReport { from, to })
+        Ok(MigrationReport { from: old_version, to: new_version })
     }
 
     /// Inspects the schema, and changes nothing.
     pub fn schema_state(&self) -> Result<SchemaState, StoreError> {
-        state(&self.db()?)
+        inspect_schema(&self.open_db()?)
     }
 
     /// Connects, and fails unless the schema is complete and supported.
-    pub(crate) fn migrated_db(&self) -> Result<Db, StoreError> {
-        let db = self.db()?;
-        require_known(&db).map(|()| db)
+    pub(crate) fn open_migrated_db(&self) -> Result<Db, StoreError> {
+        let db = self.open_db()?;
+        require_supported(&db).map(|()| db)
     }
 
     /// Connects, and fails unless an application can enqueue.
-    pub(crate) fn producer_db(&self) -> Result<Db, StoreError> {
-        let db = self.db()?;
+    pub(crate) fn open_producer_db(&self) -> Result<Db, StoreError> {
+        let db = self.open_db()?;
         producer_version(&db).map(|_| db)
     }
 }
 
-fn present(db: &Db) -> Result<Vec<String>, StoreError> {
-    db.query(CHECKING, PRESENT, &[])?.iter().map(|row| row.column(0)).collect()
+fn list_present_objects(db: &Db) -> Result<Vec<String>, StoreError> {
+    db.query(CHECKING, PRESENT_OBJECTS_SQL, &[])?.iter().map(|row| row.column(0)).collect()
 }
 
-pub(crate) fn state(db: &Db) -> Result<SchemaState, StoreError> {
-    let found = present(db)?;
-    let has = |found: &[String], name: &str| found.iter().any(|object| object == name);
-    if !has(&found, "litepost_schema") {
-        let foreign = scripts(&MIGRATIONS).flat_map(objects).find(|name| has(&found, name));
-        return Ok(foreign.map_or(SchemaState::Absent, |name| SchemaState::Foreign { object: name.to_owned() }));
+pub(crate) fn inspect_schema(db: &Db) -> Result<SchemaState, StoreError> {
+    let present_objects = list_present_objects(db)?;
+    let contains = |present_objects: &[String], name: &str| present_objects.iter().any(|object| object == name);
+    if !contains(&present_objects, "litepost_schema") {
+        let foreign_object =
+            all_scripts(&MIGRATIONS).flat_map(created_object_names).find(|name| contains(&present_objects, name));
+        return Ok(foreign_object.map_or(SchemaState::Absent, |name| SchemaState::Foreign { object: name.to_owned() }));
     }
-    let version = db.value::<i64>(CHECKING, "SELECT max(version)::bigint FROM litepost_schema", &[])?;
+
+    let version = db.query_value::<i64>(CHECKING, "SELECT max(version)::bigint FROM litepost_schema", &[])?;
     let version = match version.map(|version| u32::try_from(version).unwrap_or(u32::MAX)) {
         Some(newer) if newer > VERSION => return Ok(SchemaState::Newer(newer)),
         None | Some(0) => return Ok(SchemaState::Damaged { missing: VERSION_ROW.to_owned() }),
         Some(version) => version,
     };
-    let first_missing =
-        |found: &[String]| scripts(&MIGRATIONS[..version as usize]).flat_map(objects).find(|name| !has(found, name));
-    // An upgrade may have committed between the two queries.
-    let missing = if first_missing(&found).is_some() { first_missing(&present(db)?) } else { None };
+
+    let first_missing = |present_objects: &[String]| {
+        all_scripts(&MIGRATIONS[..version as usize])
+            .flat_map(created_object_names)
+            .find(|name| !contains(present_objects, name))
+    };
+    // An upgrade may have committed between the two queries, so list the objects again before reporting one.
+    let missing =
+        if first_missing(&present_objects).is_some() { first_missing(&list_present_objects(db)?) } else { None };
     let missing = if let Some(name) = missing {
         Some(name.to_owned())
     } else {
-        let names: Vec<&str> = routines(&MIGRATIONS).flat_map(objects).collect();
-        let sql = format!("{MISSING_ROW} UNION ALL SELECT $2 || name FROM ({UNLINKED}) u (name)");
-        db.value(CHECKING, &sql, &[&names, &LINK])?
+        // All objects exist. Look for a missing row, or an object that still refers to another schema.
+        let routine_names: Vec<&str> = routine_scripts(&MIGRATIONS).flat_map(created_object_names).collect();
+        let sql = format!("{MISSING_ROW_SQL} UNION ALL SELECT $2 || name FROM ({STALE_LINK_SQL}) u (name)");
+        db.query_value(CHECKING, &sql, &[&routine_names, &STALE_LINK_PREFIX])?
     };
-    let sound = if version < VERSION { SchemaState::Older(version) } else { SchemaState::Current(version) };
-    Ok(missing.map_or(sound, |missing| SchemaState::Damaged { missing }))
+
+    let undamaged_state = if version < VERSION { SchemaState::Older(version) } else { SchemaState::Current(version) };
+    Ok(missing.map_or(undamaged_state, |missing| SchemaState::Damaged { missing }))
 }
 
 /// Fails unless the schema is complete and supported, and this role sees all its rows.
-pub(crate) fn require_known(db: &Db) -> Result<(), StoreError> {
-    crate::visibility::require_all_rows(db)?;
-    let tx = db.write(CHECKING)?;
-    let checked = known(state(&tx)?).and_then(|()| require_own_producers(&tx));
-    checked.and(tx.commit())
+pub(crate) fn require_supported(db: &Db) -> Result<(), StoreError> {
+    crate::visibility::require_all_rows_visible(db)?;
+
+    let tx = db.begin_read_write(CHECKING)?;
+    let check_result = require_usable_state(inspect_schema(&tx)?).and_then(|()| require_own_producers(&tx));
+    check_result.and(tx.commit())
 }
 
 /// Fails if the producers of a renamed or copied schema of format 1 would write to this outbox.
 pub(crate) fn require_own_producers(db: &Db) -> Result<(), StoreError> {
-    let Some(other) = db.call(CHECKING, FOREIGN_PRODUCER)?.pop().flatten() else { return Ok(()) };
+    let Some(other_schema) = db.query_text_row(CHECKING, FOREIGN_PRODUCER_SQL)?.pop().flatten() else { return Ok(()) };
     Err(StoreError::Refused {
-        message: format!("the schema {other} was renamed or copied, and its producers still write to this one"),
+        message: format!("the schema {other_schema} was renamed or copied, and its producers still write to this one"),
         way_out: "run `litepost migrate` on that schema or drop it, and check this outbox for its events",
     })
 }
 
 /// The schema version, if it is supported or is a newer one that admits this version's producers.
 fn producer_version(db: &Db) -> Result<u32, StoreError> {
-    let found = match state(db)? {
-        SchemaState::Newer(found) => found,
-        SchemaState::Older(found) => return Ok(found),
-        state => return known(state).map(|()| VERSION),
+    let version = match inspect_schema(db)? {
+        SchemaState::Newer(version) => version,
+        SchemaState::Older(version) => return Ok(version),
+        state => return require_usable_state(state).map(|()| VERSION),
     };
-    let present = present(db)?;
-    let has = |name: &str| present.iter().any(|object| object == name);
+
+    // A newer schema records the oldest version whose producers it admits.
+    let present_objects = list_present_objects(db)?;
+    let is_present = |name: &str| present_objects.iter().any(|object| object == name);
     let sql = "SELECT value FROM litepost_meta WHERE litepost_meta.name = $1";
-    let oldest = if has("litepost_meta") {
-        db.value::<String>(CHECKING, sql, &[&meta::min_producer_version(found)])?
+    let min_producer_version = if is_present("litepost_meta") {
+        db.query_value::<String>(CHECKING, sql, &[&meta::min_producer_version(version)])?
     } else {
         None
     };
-    if !admits_producer(oldest.as_deref(), VERSION) {
-        return Err(StoreError::SchemaNewer { found, known: VERSION });
+    if !admits_producer(min_producer_version.as_deref(), VERSION) {
+        return Err(StoreError::SchemaNewer { found: version, known: VERSION });
     }
-    let missing = PRODUCER_OBJECTS.into_iter().find(|name| !has(name));
-    missing.map_or(Ok(found), |name| Err(StoreError::SchemaDamaged { missing: name.to_owned() }))
+
+    let missing = PRODUCER_OBJECTS.into_iter().find(|name| !is_present(name));
+    missing.map_or(Ok(version), |name| Err(StoreError::SchemaDamaged { missing: name.to_owned() }))
 }
 
-fn known(state: SchemaState) -> Result<(), StoreError> {
+fn require_usable_state(state: SchemaState) -> Result<(), StoreError> {
     match state {
         SchemaState::Current(_) | SchemaState::Older(_) => Ok(()),
         SchemaState::Absent => Err(StoreError::NotMigrated),
         SchemaState::Newer(found) => Err(StoreError::SchemaNewer { found, known: VERSION }),
         SchemaState::Foreign { object } => Err(StoreError::ForeignObject { object }),
-        SchemaState::Damaged { missing } => Err(match missing.strip_prefix(LINK) {
+        SchemaState::Damaged { missing } => Err(match missing.strip_prefix(STALE_LINK_PREFIX) {
             Some(object) => StoreError::Refused {
                 message: format!(
                     "the outbox's schema was renamed or copied, and {object} still refers to the former one"
@@ -299,21 +319,22 @@ fn known(state: SchemaState) -> Result<(), StoreError> {
 
 /// The first object that a migrated outbox lacks.
 pub(crate) fn missing_object(db: &Db) -> Result<Option<String>, StoreError> {
-    Ok(if let SchemaState::Damaged { missing } = state(db)? { Some(missing) } else { None })
+    Ok(if let SchemaState::Damaged { missing } = inspect_schema(db)? { Some(missing) } else { None })
 }
 
 /// Anything but a table, an index or a sequence. A missing row comes back only if the tables were emptied.
 fn is_repairable(name: &str) -> bool {
-    !tables().contains(&name) || routines(&MIGRATIONS).flat_map(objects).any(|routine| routine == name)
+    !table_names().contains(&name)
+        || routine_scripts(&MIGRATIONS).flat_map(created_object_names).any(|routine| routine == name)
 }
 
 /// The names of the tables, and of the objects that are created with them.
-pub(crate) fn tables() -> Vec<&'static str> {
-    MIGRATIONS.iter().flat_map(|migration| objects(migration.tables)).collect()
+pub(crate) fn table_names() -> Vec<&'static str> {
+    MIGRATIONS.iter().flat_map(|migration| created_object_names(migration.tables)).collect()
 }
 
 /// The names of the objects that `sql` creates. Triggers are rows of a list, because PostgreSQL 13 cannot replace one.
-fn objects(sql: &str) -> impl Iterator<Item = &str> {
+fn created_object_names(sql: &str) -> impl Iterator<Item = &str> {
     let definitions = sql.lines().filter(|line| line.starts_with("CREATE ") || line.starts_with("    ('litepost_"));
     definitions.filter_map(|line| line.split([' ', '(', '\'']).find(|word| word.starts_with("litepost_")))
 }

@@ -14,7 +14,7 @@ use litepost_store::lanes::HolderInfo;
 use litepost_store::quote::postgres_literal;
 use litepost_store::{Store as _, StoreError, clock};
 
-use crate::db::{ConnectionPurpose, Db};
+use crate::db::{ConnectionPurpose, Db, TextRow};
 use crate::idle::IdleCache;
 use crate::{PostgresStore, identity, lanes, log, schema, upkeep, visibility};
 
@@ -32,9 +32,10 @@ const PAUSE_BUSY: Duration = Duration::from_millis(25);
 /// After a poll that found nothing, the pause is the time since the last change divided by this, and at least [`PAUSE_QUIET`].
 const QUIET_PER_PAUSE: u32 = 16;
 const PAUSE_QUIET: Duration = Duration::from_millis(10);
-/// It is at most this for each outbox of the process, within the bounds of [`PAUSE_IDLE`].
+/// It is at most this for each outbox of the process, between [`PAUSE_IDLE_MIN`] and [`PAUSE_IDLE_MAX`].
 const PAUSE_PER_OUTBOX: Duration = Duration::from_millis(100);
-const PAUSE_IDLE: (Duration, Duration) = (Duration::from_millis(600), Duration::from_secs(2));
+const PAUSE_IDLE_MIN: Duration = Duration::from_millis(600);
+const PAUSE_IDLE_MAX: Duration = Duration::from_secs(2);
 /// Idle outboxes of one login poll together, at the multiples of the longest of these that is within their pause.
 const TICKS_MS: [u16; 5] = [2_000, 1_000, 500, 250, 125];
 /// Their upkeep follows the first poll after each multiple of this.
@@ -46,24 +47,25 @@ const IDLE_AFTER: Duration = Duration::from_secs(2);
 /// They stop doing so if a poll is this late.
 const POLL_GRACE: Duration = Duration::from_secs(1);
 
-/// Between two rounds of upkeep: while more is left, normally, and in an idle outbox.
-const UPKEEP_EVERY: (Duration, Duration, Duration) =
-    (Duration::from_millis(20), Duration::from_secs(5), Duration::from_secs(15));
+// The time between two rounds of upkeep: while more is left, normally, and in an idle outbox.
+const UPKEEP_INTERVAL_BUSY: Duration = Duration::from_millis(20);
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
+const UPKEEP_INTERVAL_IDLE: Duration = Duration::from_secs(15);
 
 /// What a poll reads beside the sequencer's result.
-const ALSO: &str = "(SELECT string_agg(w::text, '') FROM litepost_wanted w), (SELECT value FROM litepost_meta WHERE name = 'origin'), \
+const EXTRA_POLL_COLUMNS: &str = "(SELECT string_agg(w::text, '') FROM litepost_wanted w), (SELECT value FROM litepost_meta WHERE name = 'origin'), \
     current_setting('transaction_read_only')";
 
 /// How long dropping a [`Sequencer`] waits for a server that does not answer.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The sequencers of this process.
-static RUNNING: AtomicU32 = AtomicU32::new(0);
+static RUNNING_SEQUENCERS: AtomicU32 = AtomicU32::new(0);
 
 /// A running sequencer. It stops when it is dropped.
 #[derive(Debug)]
 pub struct Sequencer {
-    stop: mpsc::Sender<()>,
+    stop_sender: mpsc::Sender<()>,
     thread: JoinHandle<()>,
 }
 
@@ -71,14 +73,16 @@ impl Sequencer {
     /// How many run in this process.
     #[doc(hidden)]
     pub fn running() -> u32 {
-        RUNNING.load(Ordering::Relaxed)
+        RUNNING_SEQUENCERS.load(Ordering::Relaxed)
     }
 }
 
 impl Drop for Sequencer {
     fn drop(&mut self) {
-        RUNNING.fetch_sub(1, Ordering::Relaxed);
-        let _ = self.stop.send(());
+        RUNNING_SEQUENCERS.fetch_sub(1, Ordering::Relaxed);
+        let _ = self.stop_sender.send(());
+
+        // The thread is not joined, because it may be waiting for a server that does not answer.
         let deadline = clock::instant() + STOP_TIMEOUT;
         while !self.thread.is_finished() && clock::instant() < deadline {
             std::thread::sleep(Duration::from_millis(1));
@@ -99,37 +103,44 @@ impl PostgresStore {
         // Every version of the head row repeats this, so it has only what `doctor` shows.
         let HolderInfo { host, pid, .. } = HolderInfo::current();
         let mut worker = SequencerWorker {
-            db: self.delivery_db(ConnectionPurpose::Sequencing)?,
+            db: self.open_delivery_db(ConnectionPurpose::Sequencing)?,
             idle: Arc::clone(&self.idle),
             name: self.id(),
-            holder: postgres_literal(&serde_json::json!({ "host": host, "pid": pid }).to_string()),
+            holder_literal: postgres_literal(&serde_json::json!({ "host": host, "pid": pid }).to_string()),
             token: None,
-            seen: None,
-            reported: None,
+            last_seen: None,
+            last_reported: None,
             changed_at: clock::instant(),
-            failures: 0,
-            upkeep_at: clock::instant(),
+            consecutive_failures: 0,
+            next_upkeep_at: clock::instant(),
             is_reclaiming: false,
-            is_shared: false,
+            may_have_foreign_producers: false,
         };
-        let (stop, stopped) = mpsc::channel();
-        let run = move || while stopped.recv_timeout(worker.step(&mut on_change)) == Err(RecvTimeoutError::Timeout) {};
-        let thread = std::thread::Builder::new().name("litepost-sequence".into()).spawn(run);
+
+        let (stop_sender, stop_receiver) = mpsc::channel();
+        let poll_until_stopped = move || loop {
+            let pause = worker.poll_and_report(&mut on_change);
+            if stop_receiver.recv_timeout(pause) != Err(RecvTimeoutError::Timeout) {
+                break;
+            }
+        };
+        let thread = std::thread::Builder::new().name("litepost-sequence".into()).spawn(poll_until_stopped);
         let thread = thread.map_err(|error| StoreError::Unavailable { doing: DOING, reason: error.to_string() })?;
-        RUNNING.fetch_add(1, Ordering::Relaxed);
-        Ok(Sequencer { stop, thread })
+
+        RUNNING_SEQUENCERS.fetch_add(1, Ordering::Relaxed);
+        Ok(Sequencer { stop_sender, thread })
     }
 
     /// Sequences all committed events, regardless of which relay holds the lease. Returns the newest position.
     pub fn sequence_all(&self) -> Result<Seq, StoreError> {
-        sequence_all(&self.migrated_db()?)
+        sequence_all(&self.open_migrated_db()?)
     }
 
     /// The committed events that have no position yet; `None` if there are none.
     #[doc(hidden)]
     pub fn backlog(&self) -> Result<Option<IntakeBacklog>, StoreError> {
-        let db = self.migrated_db()?;
-        Ok(last_arrival(&db)?.map(|last| IntakeBacklog { db, last }))
+        let db = self.open_migrated_db()?;
+        Ok(read_last_arrival(&db)?.map(|last_arrival| IntakeBacklog { db, last_arrival }))
     }
 }
 
@@ -137,57 +148,64 @@ impl PostgresStore {
 #[derive(Debug)]
 pub struct IntakeBacklog {
     db: Db,
-    last: i64,
+    last_arrival: i64,
 }
 
 impl IntakeBacklog {
-    /// Sequences one batch, regardless of the lease, unless the log already ends after `read` or nothing is left.
-    pub fn sequence_after(&self, read: Seq) -> Result<(), StoreError> {
-        let sql = format!("{} AND (SELECT seq FROM litepost_head WHERE one) <= {}", move_batch(self.last), read.0);
-        self.db.call(DOING, &sql).map(drop)
+    /// Sequences one batch, regardless of the lease, unless the log already ends after `read_upto` or nothing is left.
+    pub fn sequence_after(&self, read_upto: Seq) -> Result<(), StoreError> {
+        let sql = format!(
+            "{} AND (SELECT seq FROM litepost_head WHERE one) <= {}",
+            move_batch_sql(self.last_arrival),
+            read_upto.0
+        );
+        self.db.query_text_row(DOING, &sql).map(drop)
     }
 }
 
-fn last_arrival(db: &Db) -> Result<Option<i64>, StoreError> {
-    db.value(DOING, "SELECT max(arrival) FROM litepost_outbox", &[])
+fn read_last_arrival(db: &Db) -> Result<Option<i64>, StoreError> {
+    db.query_value(DOING, "SELECT max(arrival) FROM litepost_outbox", &[])
 }
 
-/// SQL that moves a batch if the intake has an event up to the arrival `last`, and returns whether the batch was full.
-fn move_batch(last: i64) -> String {
+/// SQL that moves a batch if the intake has an event up to `last_arrival`, and returns whether the batch was full.
+fn move_batch_sql(last_arrival: i64) -> String {
     format!(
         "SELECT (litepost_move({BATCH_EVENTS}, {BATCH_BYTES})).more \
-         WHERE (SELECT min(arrival) FROM litepost_outbox) <= {last}"
+         WHERE (SELECT min(arrival) FROM litepost_outbox) <= {last_arrival}"
     )
 }
 
-/// Inside a transaction, this keeps the head locked until the transaction ends.
+/// Sequences all committed events, and returns the newest position. Inside a transaction, this keeps the head locked
+/// until the transaction ends.
 pub(crate) fn sequence_all(db: &Db) -> Result<Seq, StoreError> {
     // Bounded by what is there now, so that it ends beside fast producers.
-    if let Some(sql) = last_arrival(db)?.map(move_batch) {
-        while db.call(DOING, &sql)?.first().is_some_and(|more| more.as_deref() == Some("t")) {}
+    if let Some(sql) = read_last_arrival(db)?.map(move_batch_sql) {
+        // The row comes as text, in which true is "t".
+        let is_batch_full = |row: TextRow| row.first().is_some_and(|value| value.as_deref() == Some("t"));
+        while is_batch_full(db.query_text_row(DOING, &sql)?) {}
     }
-    log::head(db)
+    log::read_head(db)
 }
 
 struct SequencerWorker {
     db: Db,
     name: String,
     /// An SQL literal.
-    holder: String,
+    holder_literal: String,
     token: Option<i64>,
     /// The head at the last poll, and its history.
-    seen: Option<(Seq, String)>,
+    last_seen: Option<(Seq, String)>,
     idle: Arc<IdleCache>,
     /// The last poll that `on_change` knows of.
-    reported: Option<PolledOutboxState>,
+    last_reported: Option<PolledOutboxState>,
     changed_at: Instant,
     /// Polls that have failed in a row.
-    failures: u32,
-    upkeep_at: Instant,
+    consecutive_failures: u32,
+    next_upkeep_at: Instant,
     /// Whether the last round of upkeep left work.
     is_reclaiming: bool,
     /// Whether the producers of another schema may be writing to this outbox.
-    is_shared: bool,
+    may_have_foreign_producers: bool,
 }
 
 /// What the other threads of a relay wait for.
@@ -196,105 +214,142 @@ struct PolledOutboxState {
     head: Seq,
     history: String,
     origin: Option<String>,
-    wishes: Option<String>,
+    handover_requests: Option<String>,
 }
 
 impl SequencerWorker {
     /// Polls once, and returns the pause before the next poll.
-    fn step(&mut self, on_change: &mut impl FnMut(Result<Seq, &StoreError>)) -> Duration {
-        let (polled, more) = match self.poll() {
-            Ok(found) => found,
+    fn poll_and_report(&mut self, on_change: &mut impl FnMut(Result<Seq, &StoreError>)) -> Duration {
+        let (state, is_batch_full) = match self.poll() {
+            Ok(result) => result,
             Err(error) => {
-                self.idle.set(None);
+                self.idle.set_period(None);
                 self.db.batches_calls.set(false);
-                // The check names the cause, and notices policies that were added since the last one.
-                let cause = matches!(error, StoreError::Server { .. }).then(|| schema::require_known(&self.db).err());
-                on_change(Err(&cause.flatten().unwrap_or(error)));
-                (self.reported, self.failures) = (None, self.failures.saturating_add(1));
-                return PAUSE_FAILED * self.failures.min(4);
+                // A schema check names the cause, and notices new row-level security policies.
+                let schema_error =
+                    matches!(error, StoreError::Server { .. }).then(|| schema::require_supported(&self.db).err());
+                on_change(Err(&schema_error.flatten().unwrap_or(error)));
+                self.last_reported = None;
+                self.consecutive_failures = self.consecutive_failures.saturating_add(1);
+                return PAUSE_FAILED * self.consecutive_failures.min(4);
             }
         };
-        let (now, has_changed) = (clock::instant(), self.reported.as_ref() != Some(&polled));
-        if has_changed || polled.wishes.is_some() {
+
+        // The longer nothing changes, the longer the pause.
+        let now = clock::instant();
+        let has_changed = self.last_reported.as_ref() != Some(&state);
+        if has_changed || state.handover_requests.is_some() {
             self.changed_at = now;
         }
-        let quiet = now.duration_since(self.changed_at);
-        let longest = (PAUSE_PER_OUTBOX * Sequencer::running()).clamp(PAUSE_IDLE.0, PAUSE_IDLE.1);
-        let pause = (quiet / QUIET_PER_PAUSE).clamp(PAUSE_QUIET, longest);
-        self.idle.set((quiet >= IDLE_AFTER).then(|| (self.changed_at, now + pause + POLL_GRACE)));
+        let quiet_time = now.duration_since(self.changed_at);
+        let max_pause = (PAUSE_PER_OUTBOX * Sequencer::running()).clamp(PAUSE_IDLE_MIN, PAUSE_IDLE_MAX);
+        let pause = (quiet_time / QUIET_PER_PAUSE).clamp(PAUSE_QUIET, max_pause);
+
+        // While the outbox is idle, the relay's other threads rely on this poll until the next one is overdue.
+        let is_idle = quiet_time >= IDLE_AFTER;
+        self.idle.set_period(is_idle.then(|| (self.changed_at, now + pause + POLL_GRACE)));
         if has_changed {
-            on_change(Ok(polled.head));
+            on_change(Ok(state.head));
         }
-        (self.reported, self.failures) = (Some(polled), 0);
-        let is_batched = quiet >= IDLE_AFTER && !self.is_reclaiming && self.db.has_neighbours();
+        self.last_reported = Some(state);
+        self.consecutive_failures = 0;
+
+        // Idle outboxes of one login poll in one transaction, so they wake at the same tick of the clock.
+        let is_batched = is_idle && !self.is_reclaiming && self.db.shares_login_with_other_outboxes();
         self.db.batches_calls.set(is_batched);
-        self.keep_up(pause >= PAUSE_IDLE.0);
+        let is_long_idle = pause >= PAUSE_IDLE_MIN;
+        self.run_upkeep_if_due(is_long_idle);
+
         let tick_ms = TICKS_MS.into_iter().find(|ms| pause.as_millis() >= u128::from(*ms));
-        if more {
+        if is_batch_full {
             Duration::ZERO
         } else if let Some(tick_ms) = tick_ms.filter(|_| is_batched) {
             next_tick(tick_ms.into()).saturating_duration_since(clock::instant())
         } else if has_changed && self.token.is_some() {
+            // This relay has the sequencer's lease. Events that commit during the pause share one batch.
             PAUSE_BUSY
         } else {
-            pause.min(self.upkeep_at.saturating_duration_since(clock::instant()))
+            pause.min(self.next_upkeep_at.saturating_duration_since(clock::instant()))
         }
     }
 
-    /// Also returns whether the batch was full.
+    /// Moves one batch into the log, unless another relay has the sequencer's lease. Returns the outbox's state, and
+    /// whether the batch was full.
     fn poll(&mut self) -> Result<(PolledOutboxState, bool), StoreError> {
-        if self.is_shared {
+        if self.may_have_foreign_producers {
             schema::require_own_producers(&self.db)?;
-            self.is_shared = false;
+            self.may_have_foreign_producers = false;
         }
+
+        // With the last head that was seen, the server notices a log that was rolled back. The lanes' leases are read
+        // only if a lane that stands by has asked for them.
         let token = self.token.map_or_else(|| "NULL".to_owned(), |token| token.to_string());
-        let seen = self
-            .seen
+        let last_seen_arguments = self
+            .last_seen
             .as_ref()
             .map_or_else(String::new, |(head, history)| format!(", {}, {}", head.0, postgres_literal(history)));
-        let began = clock::instant();
-        let leases = if self.idle.take_request_for_leases() { lanes::leases_sql("true") } else { "NULL".to_owned() };
+        let started_at = clock::instant();
+        let leases_sql =
+            if self.idle.take_request_for_leases() { lanes::leases_sql("true") } else { "NULL".to_owned() };
         let sql = format!(
-            "SELECT *, {ALSO}, ({leases}) FROM litepost_sequence({token}, {}, {LEASE_MS}, {BATCH_EVENTS}, {BATCH_BYTES}{seen})",
-            self.holder
+            "SELECT *, {EXTRA_POLL_COLUMNS}, ({leases_sql}) FROM litepost_sequence({token}, {}, {LEASE_MS}, {BATCH_EVENTS}, {BATCH_BYTES}{last_seen_arguments})",
+            self.holder_literal
         );
-        let Ok([Some(head), token, Some(more), Some(history), Some(is_copy), wishes, origin, Some(read_only), leases]) =
-            <[_; 9]>::try_from(self.db.call(DOING, &sql)?)
+        let Ok(
+            [
+                Some(head),
+                token,
+                Some(is_batch_full),
+                Some(history),
+                Some(is_copy),
+                handover_requests,
+                origin,
+                Some(read_only),
+                leases,
+            ],
+        ) = <[_; 9]>::try_from(self.db.query_text_row(DOING, &sql)?)
         else {
-            return Err(log::no_head());
+            return Err(log::missing_head_error());
         };
+
+        // The columns are text, in which true is "t".
         if is_copy == "t" || read_only == "on" {
             self.token = None;
-            let refusal = (is_copy == "t").then(|| identity::refusal(&self.db, &self.name));
+            let refusal = (is_copy == "t").then(|| identity::refusal_error(&self.db, &self.name));
             if read_only == "on" {
+                // A new connection may reach a server that accepts writes.
                 self.db.reconnect();
             }
             let reason = "the database is read-only".to_owned();
             return Err(refusal.unwrap_or(StoreError::Unavailable { doing: DOING, reason }));
         }
-        let head = Seq(head.parse().map_err(|_| log::no_head())?);
-        self.idle.set_leases(leases.and_then(|json| Some((began, lanes::decode_leases(&json).ok()?))));
+
+        let head = Seq(head.parse().map_err(|_| log::missing_head_error())?);
+        self.idle.set_leases(leases.and_then(|json| Some((started_at, lanes::decode_leases(&json).ok()?))));
         self.token = token.and_then(|token| token.parse().ok());
-        self.seen = Some((head, history.clone()));
-        Ok((PolledOutboxState { head, history, origin, wishes }, more == "t"))
+        self.last_seen = Some((head, history.clone()));
+        Ok((PolledOutboxState { head, history, origin, handover_requests }, is_batch_full == "t"))
     }
 
-    fn keep_up(&mut self, is_idle: bool) {
-        if clock::instant() < self.upkeep_at {
+    /// Rechecks the schema, frees some space, and schedules the next round.
+    fn run_upkeep_if_due(&mut self, is_idle: bool) {
+        if clock::instant() < self.next_upkeep_at {
             return;
         }
-        // Policies may have changed, which can make the other threads' statements fail or succeed.
-        let _ = visibility::require_all_rows(&self.db);
-        self.is_shared = schema::require_own_producers(&self.db).is_err();
-        self.is_reclaiming = upkeep::run(&self.db).unwrap_or_else(|error| {
+
+        // Row-level security policies may have changed, making the other threads' statements fail or succeed.
+        let _ = visibility::require_all_rows_visible(&self.db);
+        self.may_have_foreign_producers = schema::require_own_producers(&self.db).is_err();
+        self.is_reclaiming = upkeep::reclaim_some(&self.db).unwrap_or_else(|error| {
             tracing::warn!(outbox = %self.name, %error, hint = error.hint(), "cannot free the space of pruned events");
             false
         });
-        self.upkeep_at = match (self.is_reclaiming, is_idle) {
-            (true, _) => clock::instant() + UPKEEP_EVERY.0,
+
+        self.next_upkeep_at = match (self.is_reclaiming, is_idle) {
+            (true, _) => clock::instant() + UPKEEP_INTERVAL_BUSY,
             _ if self.db.batches_calls.get() => next_tick(UPKEEP_TICK_MS),
-            (false, false) => clock::instant() + UPKEEP_EVERY.1,
-            (false, true) => clock::instant() + UPKEEP_EVERY.2,
+            (false, false) => clock::instant() + UPKEEP_INTERVAL,
+            (false, true) => clock::instant() + UPKEEP_INTERVAL_IDLE,
         };
     }
 }

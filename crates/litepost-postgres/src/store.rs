@@ -21,7 +21,7 @@ pub struct PostgresStore {
 impl PostgresStore {
     /// Connects to nothing yet. `id` names the outbox in messages, and must contain no secret.
     pub fn new(id: impl Into<String>, connect: ConnectFn) -> Self {
-        Self { id: id.into(), access: Arc::new(DatabaseAccess::private(connect)), idle: Arc::default() }
+        Self { id: id.into(), access: Arc::new(DatabaseAccess::with_own_pool(connect)), idle: Arc::default() }
     }
 
     /// As [`PostgresStore::new`], within the connection limit of all stores on `server`. Stores with the same `login` use each
@@ -32,14 +32,14 @@ impl PostgresStore {
         Self { id: id.to_owned(), access, idle: Arc::default() }
     }
 
-    pub(crate) fn db(&self) -> Result<Db, StoreError> {
+    pub(crate) fn open_db(&self) -> Result<Db, StoreError> {
         Db::open(&self.access, &self.id, ConnectionPurpose::Command)
     }
 
     /// A handle for one of a relay's threads. Fails unless the schema is complete and supported.
-    pub(crate) fn delivery_db(&self, purpose: ConnectionPurpose) -> Result<Db, StoreError> {
+    pub(crate) fn open_delivery_db(&self, purpose: ConnectionPurpose) -> Result<Db, StoreError> {
         let db = Db::open(&self.access, &self.id, purpose)?;
-        crate::schema::require_known(&db).map(|()| db)
+        crate::schema::require_supported(&db).map(|()| db)
     }
 }
 
@@ -71,8 +71,8 @@ impl Store for PostgresStore {
     }
 
     fn stored_state(&self) -> Result<Box<dyn StoredState>, StoreError> {
-        let db = self.db()?;
-        crate::visibility::require_all_rows(&db)?;
+        let db = self.open_db()?;
+        crate::visibility::require_all_rows_visible(&db)?;
         Ok(Box::new(db))
     }
 }

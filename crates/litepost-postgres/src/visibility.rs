@@ -10,7 +10,7 @@ const DOING: &str = "checking row-level security";
 
 /// The tables among `$1` whose policies apply, the role, and whether they may hide a row from it. The view of the log and the
 /// function that deletes from it have the owner's rights. A refused INSERT is an error anyway.
-const SECURED: &str = "SELECT relname::text, rolname::text, EXISTS (SELECT FROM unnest('{r,w,d}'::\"char\"[]) command \
+const SECURED_TABLE_SQL: &str = "SELECT relname::text, rolname::text, EXISTS (SELECT FROM unnest('{r,w,d}'::\"char\"[]) command \
       WHERE (SELECT bool_or(polpermissive AND shows_all) AND bool_and(polpermissive OR shows_all) \
         FROM pg_policy, coalesce(pg_get_expr(polqual, polrelid) = 'true', NOT polpermissive) shows_all \
         WHERE polrelid = c.oid AND polcmd IN ('*', command) AND EXISTS (SELECT FROM unnest(polroles) grantee \
@@ -23,14 +23,20 @@ const SECURED: &str = "SELECT relname::text, rolname::text, EXISTS (SELECT FROM 
     ORDER BY 3 DESC, 1 LIMIT 1";
 
 /// Fails if row-level security may hide rows of the outbox from this role.
-pub(crate) fn require_all_rows(db: &Db) -> Result<(), StoreError> {
-    let secured = db.call(DOING, &SECURED.replace("$1", &format!("'{{{}}}'", crate::schema::tables().join(","))))?;
-    let hidden = match &secured[..] {
-        [Some(table), Some(role), Some(hides)] if hides == "t" => Some((table, role)),
+pub(crate) fn require_all_rows_visible(db: &Db) -> Result<(), StoreError> {
+    let tables_literal = format!("'{{{}}}'", crate::schema::table_names().join(","));
+    let secured_table = db.query_text_row(DOING, &SECURED_TABLE_SQL.replace("$1", &tables_literal))?;
+    let hiding_table = match &secured_table[..] {
+        [Some(table), Some(role), Some(may_hide_rows)] if may_hide_rows == "t" => Some((table, role)),
         _ => None,
     };
-    db.access().refuse_row_security(hidden.is_some() || secured.is_empty());
-    let Some((table, role)) = hidden else { return Ok(()) };
+
+    // Only policies that are known to show every row may apply. If there are none, one that is added later must make
+    // statements fail instead of hiding rows.
+    let has_no_policies = secured_table.is_empty();
+    db.access().refuse_row_security(hiding_table.is_some() || has_no_policies);
+
+    let Some((table, role)) = hiding_table else { return Ok(()) };
     Err(StoreError::Refused {
         message: format!("row-level security can hide rows of {table} from the role {role}"),
         way_out: "give that role a policy `FOR ALL USING (true)` on each litepost table that has row-level security, or \

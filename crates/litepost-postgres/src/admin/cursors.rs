@@ -11,14 +11,18 @@ use crate::lanes::{self, tally};
 use crate::snapshot::{PostgresSnapshot, SqlConditions};
 
 const DOING: &str = "updating a destination's lanes";
-const KEYS: &str = "updating blocked keys";
+const UPDATING_KEYS: &str = "updating blocked keys";
 
 impl PostgresSnapshot<'_> {
     /// Updates the selected keys. `?` in `assignments` stands for `now`.
     fn update_keys(&self, assignments: &str, filter: &KeyFilter<'_>, now: Millis) -> Result<(), StoreError> {
-        let mut selected = SqlConditions::of_keys(filter);
-        let assignments = assignments.replace('?', &selected.bind(now.0));
-        self.run(KEYS, &format!("UPDATE litepost_blocked SET {assignments} WHERE {selected}"), &selected.params())
+        let mut conditions = SqlConditions::for_blocked_keys(filter);
+        let assignments = assignments.replace('?', &conditions.bind(now.0));
+        self.execute(
+            UPDATING_KEYS,
+            &format!("UPDATE litepost_blocked SET {assignments} WHERE {conditions}"),
+            &conditions.params(),
+        )
     }
 }
 
@@ -47,7 +51,9 @@ impl CursorAdmin for PostgresSnapshot<'_> {
             &cursor.state,
             &cursor.state_error,
         ];
-        match self.execute(DOING, sql, values)? {
+
+        // No row changes if the lane does not exist.
+        match self.execute_and_count(DOING, sql, values)? {
             0 => Err(StoreError::UnknownLane { destination: cursor.destination.clone(), lane: cursor.lane }),
             _ => Ok(()),
         }
@@ -56,18 +62,28 @@ impl CursorAdmin for PostgresSnapshot<'_> {
     fn replace_lanes(
         &self,
         destination: &str,
-        split: &LaneAssignment,
+        assignment: &LaneAssignment,
         cursors: &[Cursor],
         settled: &routing::SettledByLanes,
     ) -> Result<(), StoreError> {
+        // The wrapper gives the new lanes the routing filter of the old ones.
         routing::with_new_lanes(&*self.tx, destination, settled, || {
-            self.run(DOING, "DELETE FROM litepost_cursor WHERE destination = $1", &[&destination])?;
+            self.execute(DOING, "DELETE FROM litepost_cursor WHERE destination = $1", &[&destination])?;
+
+            // Each row is inserted with zero positions, which `save_cursor` then overwrites.
             let sql = "INSERT INTO litepost_cursor (destination, lane, lanes, token, ledger, ordering, priority, \
             start_after, acked, updated_at) VALUES ($1, $2, $3, $4, $5, $6, $7, 0, 0, 0)";
-            let (ordering, priority) = (split.ordering.as_str(), split.priority.to_text());
+            let ordering = assignment.ordering.as_str();
+            let priority = assignment.priority.to_text();
             for cursor in cursors {
-                let (lane, lanes, ledger) = (i64::from(cursor.lane), i64::from(cursor.lanes), i64::from(cursor.ledger));
-                self.run(DOING, sql, &[&destination, &lane, &lanes, &cursor.token, &ledger, &ordering, &priority])?;
+                let lane = i64::from(cursor.lane);
+                let lane_count = i64::from(cursor.lanes);
+                let has_ledger = i64::from(cursor.ledger);
+                self.execute(
+                    DOING,
+                    sql,
+                    &[&destination, &lane, &lane_count, &cursor.token, &has_ledger, &ordering, &priority],
+                )?;
                 self.save_cursor(cursor)?;
             }
             Ok(())
@@ -75,12 +91,12 @@ impl CursorAdmin for PostgresSnapshot<'_> {
     }
 
     fn save_key(&self, destination: &str, key: &BlockedGroupInLane) -> Result<(), StoreError> {
-        lanes::block(&self.tx, destination, key.lane, &key.line, &key.row)
+        lanes::upsert_blocked_group(&self.tx, destination, key.lane, &key.line, &key.row)
     }
 
     fn delete_keys(&self, filter: &KeyFilter<'_>) -> Result<(), StoreError> {
-        let selected = SqlConditions::of_keys(filter);
-        self.run(KEYS, &format!("DELETE FROM litepost_blocked WHERE {selected}"), &selected.params())
+        let conditions = SqlConditions::for_blocked_keys(filter);
+        self.execute(UPDATING_KEYS, &format!("DELETE FROM litepost_blocked WHERE {conditions}"), &conditions.params())
     }
 
     fn release_keys(&self, filter: &KeyFilter<'_>, now: Millis) -> Result<(), StoreError> {
@@ -95,40 +111,46 @@ impl CursorAdmin for PostgresSnapshot<'_> {
         self.update_keys("next_attempt = least(next_attempt, ?)", filter, now)
     }
 
+    /// Inserts a former lane assignment that ends now, at the log's head, or updates an existing one.
     fn save_split(&self, destination: &str, former: &FormerAssignment) -> Result<(), StoreError> {
         let sql = "INSERT INTO litepost_split (destination, generation, lanes, ordering, priority, counts, reached, \
             ended_at, newest) SELECT $1, $2, $3, $4, $5, $6, $7, $8, seq FROM litepost_head \
             ON CONFLICT (destination, generation) DO UPDATE SET counts = $6, reached = $7";
+
+        let events_stay_applied = former.counts;
+        let confirmed_seq_per_lane = former.reached.iter().map(Seq::to_string).collect::<Vec<_>>().join(",");
         let values: Params<'_> = &[
             &destination,
             &former.generation,
             &i64::from(former.split.lanes),
             &former.split.ordering.as_str(),
             &former.split.priority.to_text(),
-            &i64::from(former.counts),
-            &former.reached.iter().map(Seq::to_string).collect::<Vec<_>>().join(","),
+            &i64::from(events_stay_applied),
+            &confirmed_seq_per_lane,
             &clock::wall().0,
         ];
-        self.run(DOING, sql, values)
+        self.execute(DOING, sql, values)
     }
 
+    /// Keeps a later destination with this name from inheriting the routes and the former lane assignments.
     fn disown(&self, destination: &str) -> Result<(), StoreError> {
         routing::disown(&*self.tx, destination)?;
-        self.run(DOING, "UPDATE litepost_split SET newest = 0 WHERE destination = $1", &[&destination])
+        self.execute(DOING, "UPDATE litepost_split SET newest = 0 WHERE destination = $1", &[&destination])
     }
 
-    fn delete_splits(&self, destination: &str, before: Millis, settled: Seq) -> Result<(), StoreError> {
+    fn delete_splits(&self, destination: &str, ended_before: Millis, settled_upto: Seq) -> Result<(), StoreError> {
         let sql = "DELETE FROM litepost_split WHERE destination = $1 AND ended_at < $2 AND newest <= $3";
-        self.run(DOING, sql, &[&destination, &before.0, &settled.0])
+        self.execute(DOING, sql, &[&destination, &ended_before.0, &settled_upto.0])
     }
 
-    fn add_rewound(&self, destination: &str, topic: &[u8], events: i64) -> Result<(), StoreError> {
+    /// Adds to `again`, the number of the topic's events that the destination reads a second time.
+    fn add_rewound(&self, destination: &str, topic: &[u8], event_count: i64) -> Result<(), StoreError> {
         let sql = "INSERT INTO litepost_tally AS t (destination, topic, again) VALUES ($1, convert_from($2, 'UTF8'), $3) \
             ON CONFLICT (destination, topic) DO UPDATE SET again = t.again + excluded.again";
-        self.run(DOING, sql, &[&destination, &topic, &events])
+        self.execute(DOING, sql, &[&destination, &topic, &event_count])
     }
 
     fn rebase_tallies(&self, destination: &str) -> Result<(), StoreError> {
-        tally::rebase(&self.tx, destination)
+        tally::rebase_counters(&self.tx, destination)
     }
 }

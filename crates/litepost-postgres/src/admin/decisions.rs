@@ -5,7 +5,7 @@ use litepost_store::admin::DecisionAdmin;
 use litepost_store::operations::{AuditAttribution, PauseRecord};
 use litepost_store::{Cancellation, StoreError};
 
-use crate::snapshot::{EVENTS, PostgresSnapshot};
+use crate::snapshot::{PostgresSnapshot, STORED_EVENTS};
 
 const MARKING: &str = "skipping events";
 
@@ -14,12 +14,12 @@ impl DecisionAdmin for PostgresSnapshot<'_> {
         let sql = "INSERT INTO litepost_pause (destination, kind, name, paused_at, actor, reason) VALUES ($1, $2, $3, $4, $5, $6) \
             ON CONFLICT (destination, kind, name) DO UPDATE SET paused_at = $4, actor = $5, reason = $6";
         let PauseRecord { destination, kind, name, paused_at, actor, reason } = pause;
-        self.run("pausing", sql, &[destination, kind, name, &paused_at.0, actor, reason])
+        self.execute("pausing", sql, &[destination, kind, name, &paused_at.0, actor, reason])
     }
 
     fn delete_pause(&self, destination: &str, kind: &str, name: &str) -> Result<(), StoreError> {
         let sql = "DELETE FROM litepost_pause WHERE destination = $1 AND kind = $2 AND name = $3";
-        self.run("resuming", sql, &[&destination, &kind, &name])
+        self.execute("resuming", sql, &[&destination, &kind, &name])
     }
 
     fn mark_skipped(&self, destination: &str, seq: Seq) -> Result<bool, StoreError> {
@@ -27,27 +27,34 @@ impl DecisionAdmin for PostgresSnapshot<'_> {
     }
 
     fn mark_replaced(&self, destination: &str, seq: Seq) -> Result<(), StoreError> {
+        // A negative position marks the event as replaced, and a positive one as skipped.
         let sql = format!(
-            "INSERT INTO litepost_skip (destination, seq) SELECT $1, -seq FROM {EVENTS} WHERE seq = $2 ON CONFLICT DO NOTHING"
+            "INSERT INTO litepost_skip (destination, seq) SELECT $1, -seq FROM {STORED_EVENTS} WHERE seq = $2 ON CONFLICT DO NOTHING"
         );
-        self.run(MARKING, &sql, &[&destination, &seq.0])
+        self.execute(MARKING, &sql, &[&destination, &seq.0])
     }
 
     fn delete_marks(&self, destination: &str, limit: u32) -> Result<usize, StoreError> {
         let sql = "DELETE FROM litepost_skip WHERE destination = $1 AND seq IN \
             (SELECT seq FROM litepost_skip WHERE destination = $1 ORDER BY seq LIMIT $2)";
-        self.execute("deleting skip marks", sql, &[&destination, &i64::from(limit)])
+        self.execute_and_count("deleting skip marks", sql, &[&destination, &i64::from(limit)])
     }
 
+    /// Whether there was a scheduled event to cancel; `None` if the outbox's format cannot cancel.
     fn cancel(&self, cancellation: &Cancellation) -> Result<Option<bool>, StoreError> {
+        if !crate::cancelled::supports_cancellation(&self.tx)? {
+            return Ok(None);
+        }
+
         let [id, topic, dedup_key] = cancellation.columns();
-        let insert = || self.execute("cancelling events", crate::contract::CANCEL, &[&id, &topic, &dedup_key]);
-        Ok(crate::cancelled::is_available(&self.tx)?.then(insert).transpose()?.map(|rows| rows > 0))
+        let changed_rows =
+            self.execute_and_count("cancelling events", crate::contract::CANCEL, &[&id, &topic, &dedup_key])?;
+        Ok(Some(changed_rows > 0))
     }
 
-    fn accept_gap(&self, first: Seq, last: Seq, who: &AuditAttribution, now: Millis) -> Result<(), StoreError> {
+    fn accept_gap(&self, first: Seq, last: Seq, attribution: &AuditAttribution, now: Millis) -> Result<(), StoreError> {
         let sql = "INSERT INTO litepost_hole AS h (first_seq, last_seq, accepted_at, actor, reason) VALUES ($1, $2, $3, $4, $5) \
             ON CONFLICT (first_seq) DO UPDATE SET last_seq = greatest(h.last_seq, excluded.last_seq)";
-        self.run("skipping gaps", sql, &[&first.0, &last.0, &now.0, &who.actor, &who.reason])
+        self.execute("skipping gaps", sql, &[&first.0, &last.0, &now.0, &attribution.actor, &attribution.reason])
     }
 }

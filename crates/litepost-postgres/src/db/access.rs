@@ -15,9 +15,10 @@ use super::pool::ConnectionPool;
 /// A locked outbox fails like an unreachable one, so that it holds up neither other outboxes nor a stop. This outlasts litepost's
 /// own locks on tables and rows, and the default `deadlock_timeout`.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
-/// After that has passed in vain, this applies for [`LOCKED_FOR`], so that the waits of a series of transactions do not add up.
-const LOCK_TIMEOUT_AGAIN: Duration = Duration::from_millis(100);
-const LOCKED_FOR: Duration = Duration::from_secs(10);
+/// After a lock has timed out, this applies for [`SHORT_TIMEOUT_PERIOD`], so that the waits of a series of
+/// transactions do not add up.
+const SHORT_LOCK_TIMEOUT: Duration = Duration::from_millis(100);
+const SHORT_TIMEOUT_PERIOD: Duration = Duration::from_secs(10);
 
 pub(crate) struct DatabaseAccess {
     pub(super) connect: ConnectFn,
@@ -26,48 +27,48 @@ pub(crate) struct DatabaseAccess {
     /// The statement that sets `search_path`; empty for the login's default.
     set_search_path: String,
     refuses_row_security: AtomicBool,
-    locked_until: Mutex<Option<Instant>>,
+    short_timeout_until: Mutex<Option<Instant>>,
 }
 
 impl DatabaseAccess {
-    /// With a pool of its own.
-    pub(crate) fn private(connect: ConnectFn) -> Self {
-        let (pool, set_search_path) = (Arc::default(), String::new());
+    /// Access through a pool that no other outbox shares, so one login id is enough.
+    pub(crate) fn with_own_pool(connect: ConnectFn) -> Self {
         Self {
             connect,
-            pool,
+            pool: Arc::default(),
             login: 0,
-            set_search_path,
+            set_search_path: String::new(),
             refuses_row_security: AtomicBool::new(false),
-            locked_until: Mutex::default(),
+            short_timeout_until: Mutex::default(),
         }
     }
 
-    /// See [`crate::PostgresStore::pooled`].
+    /// Access through the pool that all outboxes on `server` share; see [`crate::PostgresStore::pooled`].
     pub(crate) fn pooled(connect: ConnectFn, server: &str, login: u64, search_path: Option<&str>) -> Self {
         // Not `set_config`, because a query would take the transaction's snapshot.
-        let set = |path: &str| format!("SET LOCAL search_path = {}; ", schemas(path).join(", "));
-        let set_search_path = search_path.map(set).unwrap_or_default();
-        Self { pool: ConnectionPool::of(server), login, set_search_path, ..Self::private(connect) }
+        let to_statement = |path: &str| format!("SET LOCAL search_path = {}; ", schema_literals(path).join(", "));
+        let set_search_path = search_path.map(to_statement).unwrap_or_default();
+        Self { pool: ConnectionPool::for_server(server), login, set_search_path, ..Self::with_own_pool(connect) }
     }
 
-    /// From now on, a statement fails if row-level security applies to it, or no longer does.
+    /// Sets whether later statements fail if row-level security applies to them.
     pub(crate) fn refuse_row_security(&self, refuses: bool) {
         self.refuses_row_security.store(refuses, Ordering::Relaxed);
     }
 
     /// The statements with which a transaction begins.
-    pub(super) fn settings(&self) -> String {
+    pub(super) fn settings_sql(&self) -> String {
+        // With `row_security = off`, a statement fails instead of having its rows filtered.
         let refuses = self.refuses_row_security.load(Ordering::Relaxed);
         let row_security = if refuses { "off" } else { "on" };
-        format!("{}SET LOCAL row_security = {row_security}; {}", self.set_search_path, self.lock_timeout())
+        format!("{}SET LOCAL row_security = {row_security}; {}", self.set_search_path, self.lock_timeout_sql())
     }
 
     /// The statement that limits each wait for a lock.
-    pub(crate) fn lock_timeout(&self) -> String {
-        let until = *self.locked_until.lock().unwrap_or_else(PoisonError::into_inner);
-        let timeout =
-            if until.is_some_and(|until| clock::instant() < until) { LOCK_TIMEOUT_AGAIN } else { LOCK_TIMEOUT };
+    pub(crate) fn lock_timeout_sql(&self) -> String {
+        let short_timeout_until = *self.short_timeout_until.lock().unwrap_or_else(PoisonError::into_inner);
+        let timed_out_recently = short_timeout_until.is_some_and(|until| clock::instant() < until);
+        let timeout = if timed_out_recently { SHORT_LOCK_TIMEOUT } else { LOCK_TIMEOUT };
         format!("SET LOCAL lock_timeout = {}", timeout.as_millis())
     }
 
@@ -75,21 +76,23 @@ impl DatabaseAccess {
     pub(super) fn note_lock_timeout(&self, sent_at: Instant) {
         let now = clock::instant();
         if now.duration_since(sent_at) >= LOCK_TIMEOUT {
-            *self.locked_until.lock().unwrap_or_else(PoisonError::into_inner) = Some(now + LOCKED_FOR);
+            *self.short_timeout_until.lock().unwrap_or_else(PoisonError::into_inner) = Some(now + SHORT_TIMEOUT_PERIOD);
         }
     }
 }
 
 /// The names in a value of `search_path`, as literals.
-fn schemas(path: &str) -> Vec<String> {
+fn schema_literals(search_path: &str) -> Vec<String> {
+    // Split at the commas outside double quotes.
     let mut is_quoted = false;
-    let names = path.split(|c: char| {
+    let names = search_path.split(|c: char| {
         is_quoted ^= c == '"';
         c == ',' && !is_quoted
     });
-    let name = |text: &str| match text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
+
+    let parse_identifier = |text: &str| match text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
         Some(quoted) => quoted.replace("\"\"", "\""),
         None => text.to_ascii_lowercase(),
     };
-    names.map(|text| postgres_literal(&name(text.trim_ascii()))).collect()
+    names.map(|text| postgres_literal(&parse_identifier(text.trim_ascii()))).collect()
 }

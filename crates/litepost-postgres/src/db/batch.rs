@@ -12,7 +12,7 @@ use std::time::Duration;
 use super::{Db, TextRow};
 
 /// How long the first caller waits for the others. Callers wake at the same tick of the clock.
-const GATHER_FOR: Duration = Duration::from_millis(50);
+const GATHER_TIME: Duration = Duration::from_millis(50);
 /// Bounds the locks that one transaction holds.
 const CALLS_MAX: usize = 32;
 
@@ -22,48 +22,56 @@ pub(super) struct CallBatches(Mutex<HashMap<(u64, &'static str), Vec<BatchedCall
 
 struct BatchedCall {
     sql: String,
-    answer: Sender<TextRow>,
+    row_sender: Sender<TextRow>,
 }
 
 impl CallBatches {
-    fn waiting(&self) -> MutexGuard<'_, HashMap<(u64, &'static str), Vec<BatchedCall>>> {
+    fn lock_waiting_calls(&self) -> MutexGuard<'_, HashMap<(u64, &'static str), Vec<BatchedCall>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Db {
-    /// As [`Db::call`], together with the other outboxes' calls for `doing`. `None` if the batch has failed; it may have committed.
+    /// As [`Db::query_text_row`], together with the other outboxes' calls for `doing`. `None` if the batch has failed;
+    /// it may have committed.
     pub(crate) fn call_in_batch(&self, doing: &'static str, sql: &str) -> Option<TextRow> {
-        let (batches, key) = (&self.access.pool.batches, (self.access.login, doing));
-        let (answer, answered) = mpsc::channel();
-        let is_first = {
-            let mut waiting = batches.waiting();
-            let calls = waiting.entry(key).or_default();
+        let batches = &self.access.pool.batches;
+        let batch_key = (self.access.login, doing);
+        let (row_sender, row_receiver) = mpsc::channel();
+
+        let is_first_caller = {
+            let mut waiting_calls = batches.lock_waiting_calls();
+            let calls = waiting_calls.entry(batch_key).or_default();
             calls.push(BatchedCall {
-                sql: format!("{}; SET LOCAL lock_timeout = '100ms'; {sql}", self.access.settings()),
-                answer,
+                sql: format!("{}; SET LOCAL lock_timeout = '100ms'; {sql}", self.access.settings_sql()),
+                row_sender,
             });
             calls.len() == 1
         };
-        if is_first {
-            std::thread::sleep(GATHER_FOR);
-            let mut calls = batches.waiting().remove(&key).unwrap_or_default();
+
+        // The first caller waits for the others, and then runs everyone's calls.
+        if is_first_caller {
+            std::thread::sleep(GATHER_TIME);
+            let mut calls = batches.lock_waiting_calls().remove(&batch_key).unwrap_or_default();
             // The text begins with the schema, so all relays take their locks in the same order.
             calls.sort_by(|a, b| a.sql.cmp(&b.sql));
             calls.chunks(CALLS_MAX).for_each(|calls| self.run_batch(doing, calls));
         }
-        answered.recv().ok()
+
+        row_receiver.recv().ok()
     }
 
+    /// Runs `calls` in one message, and sends each caller its last row. Sends nothing if the message fails.
     fn run_batch(&self, doing: &'static str, calls: &[BatchedCall]) {
         let mut sql = String::new();
         for call in calls {
             // A row without columns ends each answer.
             let _ = write!(sql, "{}; SELECT; ", call.sql);
         }
-        let Ok(rows) = self.text_rows(doing, &sql) else { return };
-        for (call, rows) in calls.iter().zip(rows.split(Vec::is_empty)) {
-            let _ = call.answer.send(rows.last().cloned().unwrap_or_default());
+
+        let Ok(rows) = self.query_text_rows(doing, &sql) else { return };
+        for (call, call_rows) in calls.iter().zip(rows.split(Vec::is_empty)) {
+            let _ = call.row_sender.send(call_rows.last().cloned().unwrap_or_default());
         }
     }
 }

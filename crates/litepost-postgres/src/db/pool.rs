@@ -17,26 +17,27 @@ use super::connection::{ConnectionRuntime, ServerConnection};
 /// One more is opened briefly to ask about a statement that gets no answer.
 const CONNECTIONS_MAX: usize = 8;
 /// Of those, for everything but delivery. Slow searches must not make a lease expire.
-const COMMANDS_MAX: usize = 4;
+const COMMAND_CONNECTIONS_MAX: usize = 4;
 /// An unused connection is closed after this time.
-const IDLE_MAX: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// After this wait a caller goes first, and may replace a connection of another login. Sooner, many busy databases would
 /// reconnect for every transaction.
-const TURN: Duration = Duration::from_millis(200);
-/// A new connection stays with its login for this long, unless it is unused for [`GAP`]. Transactions come in series.
-const NEW_FOR: Duration = Duration::from_millis(500);
-const GAP: Duration = Duration::from_millis(30);
+const PRIORITY_AFTER: Duration = Duration::from_millis(200);
+/// A new connection stays with its login for this long, unless it is unused for [`TRANSACTION_GAP_MAX`]. Transactions
+/// come in series.
+const NEW_CONNECTION_PERIOD: Duration = Duration::from_millis(500);
+const TRANSACTION_GAP_MAX: Duration = Duration::from_millis(30);
 const WAIT_MAX: Duration = Duration::from_secs(30);
 /// How long the server counts as silent after the last report.
 const SILENT_FOR: Duration = Duration::from_secs(3);
 
-pub(super) const SILENT: &str = "the server does not answer on an open connection";
+pub(super) const SILENT_SERVER_MESSAGE: &str = "the server does not answer on an open connection";
 
 static POOLS: LazyLock<Mutex<HashMap<String, Arc<ConnectionPool>>>> = LazyLock::new(Mutex::default);
 
 thread_local! {
     /// The connections that this thread has borrowed. It does not wait for a second one, which could deadlock.
-    static BORROWED: Cell<usize> = const { Cell::new(0) };
+    static BORROWED_BY_THREAD: Cell<usize> = const { Cell::new(0) };
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,31 +53,31 @@ pub(crate) enum ConnectionPurpose {
 #[derive(Default)]
 pub(super) struct ConnectionPool {
     state: Mutex<PoolState>,
-    returned: Condvar,
+    availability_changed: Condvar,
     /// Held while the extra connection is open.
-    pub(super) probing: tokio::sync::Mutex<()>,
+    pub(super) probe_lock: tokio::sync::Mutex<()>,
     pub(super) batches: CallBatches,
 }
 
 #[derive(Default)]
 struct PoolState {
-    driver: Option<Arc<ConnectionRuntime>>,
+    runtime: Option<Arc<ConnectionRuntime>>,
     logins: HashMap<u64, LoginState>,
     /// The least recently used comes first.
     idle: Vec<IdleConnection>,
-    lent: usize,
+    lent_count: usize,
     lent_to_commands: usize,
     /// The waiting callers by ticket.
-    waiting: BTreeMap<u64, (ConnectionPurpose, Instant)>,
-    tickets: u64,
+    waiters: BTreeMap<u64, (ConnectionPurpose, Instant)>,
+    last_ticket: u64,
     silent_until: Option<Instant>,
 }
 
 /// A role in a database.
 #[derive(Default)]
 struct LoginState {
-    handles: usize,
-    sequencers: usize,
+    handle_count: usize,
+    sequencer_count: usize,
     /// Connections of earlier generations are not used again.
     generation: u64,
     /// When the server behind the newest connection was started.
@@ -90,143 +91,173 @@ struct IdleConnection {
 }
 
 impl PoolState {
-    fn admits(&self, purpose: ConnectionPurpose) -> bool {
-        purpose != ConnectionPurpose::Command || self.lent_to_commands < COMMANDS_MAX
+    fn has_quota_for(&self, purpose: ConnectionPurpose) -> bool {
+        purpose != ConnectionPurpose::Command || self.lent_to_commands < COMMAND_CONNECTIONS_MAX
     }
 
     fn generation(&self, login: u64) -> u64 {
         self.logins.get(&login).map_or(0, |login| login.generation)
     }
 
-    fn retire(&mut self, login: u64) {
+    /// Closes the login's idle connections. The new generation keeps its lent ones from being reused.
+    fn retire_connections(&mut self, login: u64) {
         self.idle.retain(|idle| idle.login != login);
         self.logins.entry(login).and_modify(|login| login.generation += 1);
     }
 
+    /// Takes the login's most recently used idle connection.
     fn take_idle(&mut self, login: u64) -> Option<ServerConnection> {
-        let at = self.idle.iter().rposition(|idle| idle.login == login)?;
-        Some(self.idle.remove(at).connection)
+        let index = self.idle.iter().rposition(|idle| idle.login == login)?;
+        Some(self.idle.remove(index).connection)
     }
 
     /// Whether the caller with `ticket` can have an idle connection or open one. Closes another login's if necessary.
     fn make_room(&mut self, login: u64, ticket: u64, now: Instant) -> bool {
-        self.idle.retain(|idle| idle.connection.is_usable() && now < idle.since + IDLE_MAX);
-        let Some(&(purpose, since)) = self.waiting.get(&ticket) else { return false };
-        let goes_first = |&(purpose, since): &(ConnectionPurpose, Instant)| self.admits(purpose) && now >= since + TURN;
-        let is_new = |idle: &IdleConnection| now < idle.connection.opened_at + NEW_FOR;
-        let own = self.idle.iter().rfind(|idle| idle.login == login);
-        let is_behind = self.waiting.range(..ticket).any(|(_, earlier)| goes_first(earlier));
-        if !self.admits(purpose) || is_behind && !own.is_some_and(is_new) {
+        self.idle.retain(|idle| idle.connection.is_usable() && now < idle.since + IDLE_TIMEOUT);
+        let Some(&(purpose, waiting_since)) = self.waiters.get(&ticket) else { return false };
+
+        // Earlier callers that have waited long go first, except for a connection that this login has just opened.
+        let has_priority = |&(purpose, waiting_since): &(ConnectionPurpose, Instant)| {
+            self.has_quota_for(purpose) && now >= waiting_since + PRIORITY_AFTER
+        };
+        let is_new = |idle: &IdleConnection| now < idle.connection.opened_at + NEW_CONNECTION_PERIOD;
+        let own_idle = self.idle.iter().rfind(|idle| idle.login == login);
+        let must_yield = self.waiters.range(..ticket).any(|(_, earlier)| has_priority(earlier));
+        if !self.has_quota_for(purpose) || must_yield && !own_idle.is_some_and(is_new) {
             return false;
         }
-        if own.is_some() || self.lent + self.idle.len() < CONNECTIONS_MAX {
+
+        if own_idle.is_some() || self.lent_count + self.idle.len() < CONNECTIONS_MAX {
             return true;
         }
-        let is_free =
-            |idle: &IdleConnection| now >= idle.since.min(since) + TURN && (!is_new(idle) || now >= idle.since + GAP);
-        self.idle.iter().position(is_free).map(|at| self.idle.remove(at)).is_some()
+
+        // The pool is full. Another login's connection can go once it has been idle, or the caller has waited, for long
+        // enough. A new one stays while its series of transactions continues.
+        let can_close = |idle: &IdleConnection| {
+            now >= idle.since.min(waiting_since) + PRIORITY_AFTER
+                && (!is_new(idle) || now >= idle.since + TRANSACTION_GAP_MAX)
+        };
+        let Some(index) = self.idle.iter().position(can_close) else { return false };
+        self.idle.remove(index);
+        true
     }
 }
 
 impl ConnectionPool {
     /// The pool of this process for `server`.
-    pub(super) fn of(server: &str) -> Arc<Self> {
+    pub(super) fn for_server(server: &str) -> Arc<Self> {
         Arc::clone(POOLS.lock().unwrap_or_else(PoisonError::into_inner).entry(server.to_owned()).or_default())
     }
 
-    fn state(&self) -> MutexGuard<'_, PoolState> {
+    fn lock_state(&self) -> MutexGuard<'_, PoolState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn sequencers(&self, login: u64) -> usize {
-        self.state().logins.get(&login).map_or(0, |login| login.sequencers)
+    pub(super) fn sequencer_count(&self, login: u64) -> usize {
+        self.lock_state().logins.get(&login).map_or(0, |login| login.sequencer_count)
     }
 
     pub(super) fn add_handle(&self, login: u64, purpose: ConnectionPurpose) {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         let login = state.logins.entry(login).or_default();
-        login.handles += 1;
-        login.sequencers += usize::from(purpose == ConnectionPurpose::Sequencing);
+        login.handle_count += 1;
+        login.sequencer_count += usize::from(purpose == ConnectionPurpose::Sequencing);
     }
 
     pub(super) fn remove_handle(&self, login: u64, purpose: ConnectionPurpose) {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         state.logins.entry(login).and_modify(|login| {
-            login.handles -= 1;
-            login.sequencers -= usize::from(purpose == ConnectionPurpose::Sequencing);
+            login.handle_count -= 1;
+            login.sequencer_count -= usize::from(purpose == ConnectionPurpose::Sequencing);
         });
-        if state.logins.get(&login).is_some_and(|login| login.handles == 0) {
-            state.retire(login);
+
+        // A login without handles keeps no connection.
+        if state.logins.get(&login).is_some_and(|login| login.handle_count == 0) {
+            state.retire_connections(login);
             state.logins.remove(&login);
-            self.returned.notify_all();
+            self.availability_changed.notify_all();
         }
     }
 
     /// Replaces the connections of `login`.
-    pub(super) fn retire(&self, login: u64) {
-        self.state().retire(login);
-        self.returned.notify_all();
+    pub(super) fn retire_connections(&self, login: u64) {
+        self.lock_state().retire_connections(login);
+        self.availability_changed.notify_all();
     }
 
-    /// Whether a connection of `driver` was lost.
-    pub(super) fn has_retired(&self, driver: &Arc<ConnectionRuntime>) -> bool {
-        self.state().driver.as_ref().is_none_or(|current| !Arc::ptr_eq(current, driver))
+    /// Whether the pool has given up `runtime`, because one of its connections was lost.
+    pub(super) fn has_retired(&self, runtime: &Arc<ConnectionRuntime>) -> bool {
+        self.lock_state().runtime.as_ref().is_none_or(|current| !Arc::ptr_eq(current, runtime))
     }
 
-    /// Replaces all connections of `driver`. It ends with them, because nothing else closes a socket that owes an answer.
-    pub(super) fn retire_all(&self, driver: &Arc<ConnectionRuntime>) {
-        if self.has_retired(driver) {
+    /// Replaces all connections of `runtime`. It ends with them, because nothing else closes a socket that owes an
+    /// answer.
+    pub(super) fn retire_all(&self, runtime: &Arc<ConnectionRuntime>) {
+        if self.has_retired(runtime) {
             return;
         }
-        let mut state = self.state();
-        (state.driver, state.idle) = (None, Vec::new());
+
+        let mut state = self.lock_state();
+        state.runtime = None;
+        state.idle = Vec::new();
         state.logins.values_mut().for_each(|login| login.generation += 1);
-        self.returned.notify_all();
+        self.availability_changed.notify_all();
     }
 
     /// Makes commands fail at once for a moment, so that a health check reports the silence and does not wait in it.
     pub(super) fn note_silence(&self) {
-        self.state().silent_until = Some(clock::instant() + SILENT_FOR);
+        self.lock_state().silent_until = Some(clock::instant() + SILENT_FOR);
     }
 
     /// Waits for a connection of `login`.
-    pub(super) fn lend(
+    pub(super) fn lend_connection(
         self: &Arc<Self>,
         login: u64,
         purpose: ConnectionPurpose,
         connect: &ConnectFn,
     ) -> Result<BorrowedConnection, String> {
-        let (began, mut state) = (clock::instant(), self.state());
-        if purpose == ConnectionPurpose::Command && state.silent_until.is_some_and(|until| began < until) {
-            return Err(SILENT.to_owned());
+        let requested_at = clock::instant();
+        let mut state = self.lock_state();
+        if purpose == ConnectionPurpose::Command && state.silent_until.is_some_and(|until| requested_at < until) {
+            return Err(SILENT_SERVER_MESSAGE.to_owned());
         }
-        state.tickets += 1;
-        let ticket = state.tickets;
-        state.waiting.insert(ticket, (purpose, began));
+
+        // Queue until there is room. A thread that already has a connection does not wait, which could deadlock.
+        state.last_ticket += 1;
+        let ticket = state.last_ticket;
+        state.waiters.insert(ticket, (purpose, requested_at));
         let is_admitted = loop {
             let now = clock::instant();
-            let is_admitted = state.make_room(login, ticket, now) || BORROWED.get() > 0;
-            if is_admitted || now >= began + WAIT_MAX {
+            let is_admitted = state.make_room(login, ticket, now) || BORROWED_BY_THREAD.get() > 0;
+            if is_admitted || now >= requested_at + WAIT_MAX {
                 break is_admitted;
             }
-            state = self.returned.wait_timeout(state, TURN / 4).unwrap_or_else(PoisonError::into_inner).0;
+            (state, _) = self
+                .availability_changed
+                .wait_timeout(state, PRIORITY_AFTER / 4)
+                .unwrap_or_else(PoisonError::into_inner);
         };
-        state.waiting.remove(&ticket);
-        self.returned.notify_all();
+        state.waiters.remove(&ticket);
+        self.availability_changed.notify_all();
         if !is_admitted {
             return Err(format!("all connections to the server were busy for {} s", WAIT_MAX.as_secs()));
         }
-        let driver = state.driver.clone().map_or_else(ConnectionRuntime::start, Ok)?;
-        state.driver = Some(Arc::clone(&driver));
-        state.lent += 1;
+
+        // Take the slot under the lock.
+        let runtime = state.runtime.clone().map_or_else(ConnectionRuntime::start, Ok)?;
+        state.runtime = Some(Arc::clone(&runtime));
+        state.lent_count += 1;
         state.lent_to_commands += usize::from(purpose == ConnectionPurpose::Command);
-        BORROWED.set(BORROWED.get() + 1);
-        let (connection, generation) = (state.take_idle(login), state.generation(login));
+        BORROWED_BY_THREAD.set(BORROWED_BY_THREAD.get() + 1);
+        let connection = state.take_idle(login);
+        let generation = state.generation(login);
         drop(state);
+
+        // Connect without the lock. If that fails, dropping the loan frees the slot.
         let mut loan =
             BorrowedConnection { pool: Arc::clone(self), login, purpose, generation, connection, is_reusable: true };
         if loan.connection.is_none() {
-            let connection = ServerConnection::open(driver, connect)?;
+            let connection = ServerConnection::open(runtime, connect)?;
             loan.generation = self.note_server(login, &connection.server_start);
             loan.connection = Some(connection);
         }
@@ -235,11 +266,14 @@ impl ConnectionPool {
 
     /// Records a new connection, and retires the others of `login` if they lead to another server. Returns the generation.
     fn note_server(&self, login: u64, server_start: &str) -> u64 {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         state.silent_until = None;
-        let before = state.logins.get_mut(&login).and_then(|login| login.server_start.replace(server_start.to_owned()));
-        if before.is_some_and(|before| before != server_start) {
-            state.retire(login);
+
+        // A server is recognised by its start time.
+        let previous_start =
+            state.logins.get_mut(&login).and_then(|login| login.server_start.replace(server_start.to_owned()));
+        if previous_start.is_some_and(|previous_start| previous_start != server_start) {
+            state.retire_connections(login);
         }
         state.generation(login)
     }
@@ -258,16 +292,18 @@ pub(super) struct BorrowedConnection {
 
 impl Drop for BorrowedConnection {
     fn drop(&mut self) {
-        let mut state = self.pool.state();
-        state.lent -= 1;
+        let mut state = self.pool.lock_state();
+        state.lent_count -= 1;
         state.lent_to_commands -= usize::from(self.purpose == ConnectionPurpose::Command);
-        BORROWED.set(BORROWED.get().saturating_sub(1));
-        let is_kept = self.is_reusable
+        BORROWED_BY_THREAD.set(BORROWED_BY_THREAD.get().saturating_sub(1));
+
+        // A connection of an earlier generation was retired while it was lent.
+        let returns_to_pool = self.is_reusable
             && self.generation == state.generation(self.login)
-            && state.lent + state.idle.len() < CONNECTIONS_MAX;
-        if let Some(connection) = self.connection.take().filter(|_| is_kept) {
+            && state.lent_count + state.idle.len() < CONNECTIONS_MAX;
+        if let Some(connection) = self.connection.take().filter(|_| returns_to_pool) {
             state.idle.push(IdleConnection { login: self.login, since: clock::instant(), connection });
         }
-        self.pool.returned.notify_all();
+        self.pool.availability_changed.notify_all();
     }
 }

@@ -14,20 +14,23 @@ use litepost_store::{StoreError, clock};
 use serde_json::{Value as Json, json};
 use tokio_postgres::Row;
 
-use super::load::decode_split;
-use super::{PostgresLaneWriter, small};
+use super::load::decode_assignment;
+use super::{PostgresLaneWriter, decode_u32};
 use crate::db::{Db, RowColumns as _};
 use crate::identity;
 use crate::lock::{self, CommitDurability};
 
-/// The columns of [`identify`], for `json_to_recordset`.
+/// The columns of [`lease_to_json`], for `json_to_recordset`.
 pub(super) const LEASE_COLUMNS: &str =
     "n bigint, destination text, lane bigint, token bigint, owner text, beat_from bigint, beat_to bigint";
 
 /// No lease holds on a promoted standby or a restored backup, where other events may have the positions that were read.
 pub(super) const IS_ORIGINAL: &str = "(SELECT is_copy FROM litepost_identity()) IS NOT TRUE";
 
-const UNREADABLE: StoreError = StoreError::BadState { table: "litepost_cursor", column: "lane" };
+const UNREADABLE_LEASE: StoreError = StoreError::BadState { table: "litepost_cursor", column: "lane" };
+
+/// Selects every lane of a destination.
+const ALL_LANES: Option<u32> = None;
 
 /// Sorted by lane.
 pub(crate) type StoredLeases = Arc<[StoredLease]>;
@@ -38,90 +41,117 @@ pub(crate) struct StoredLease {
     destination: String,
     lane: u32,
     lease: LeaseRow,
-    wanted: Option<HandoverRequest>,
+    handover_request: Option<HandoverRequest>,
     is_paused: bool,
 }
 
-/// The lease at index `n` of a request, and the beats that its row may have.
-pub(super) fn identify(n: usize, lease: &Lease, shown: &WrittenHeartbeats) -> Json {
-    let (from, to) = shown.of(lease);
+/// The lease at `index` of a request as JSON, with the range of heartbeats that its row may have.
+pub(super) fn lease_to_json(index: usize, lease: &Lease, written_heartbeats: &WrittenHeartbeats) -> Json {
+    let (min_heartbeat, max_heartbeat) = written_heartbeats.of(lease);
     json!({
-        "n": n, "destination": &*lease.destination, "lane": lease.lane, "token": lease.token, "owner": &*lease.owner,
-        "beat_from": from, "beat_to": to,
+        "n": index, "destination": &*lease.destination, "lane": lease.lane, "token": lease.token, "owner": &*lease.owner,
+        "beat_from": min_heartbeat, "beat_to": max_heartbeat,
     })
 }
 
-/// Reads an index that [`identify`] wrote.
-pub(super) fn index_of(row: &Row) -> Result<usize, StoreError> {
+/// Reads an index that [`lease_to_json`] wrote.
+pub(super) fn decode_lease_index(row: &Row) -> Result<usize, StoreError> {
     Ok(usize::try_from(row.column::<i64>(0)?).unwrap_or(usize::MAX))
 }
 
+/// Grants the lane to `claim`, or says why not. `observed` is a holder's heartbeat that the requester has seen stop.
 pub(super) fn acquire(
-    lanes: &mut PostgresLaneWriter,
+    writer: &mut PostgresLaneWriter,
     destination: &str,
     lane: u32,
     claim: &LeaseClaim,
     observed: Option<&LeaseHeartbeat>,
 ) -> Result<LeaseResponse, StoreError> {
     let doing = "acquiring a lease";
-    let recent = recent(lanes, destination, Some(lane))?;
-    let (db, asks) =
-        (&lanes.db, LeaseRequester { owner: &claim.owner, known: lanes.registered.get(destination), observed });
+    let leases = recent_leases(writer, destination, Some(lane))?;
+    let db = &writer.db;
+    let expected_assignment = writer.registered_assignments.get(destination);
+    let requester = LeaseRequester { owner: &claim.owner, known: expected_assignment, observed };
+
     // A standby asks often and gets nothing, which must not take the lock.
-    if let (_, Some(refusal)) = check_lease(&recent, destination, lane, &asks)? {
+    if let (_, Some(refusal)) = check_lease(&leases, destination, lane, &requester)? {
         return Ok(refusal);
     }
-    lanes.leases_written_by = None;
-    let tx = lock::begin(db, doing)?;
-    if identity::is_stopped(db)? {
-        return Err(identity::refusal(db, &lanes.name));
+
+    // Invalidate the cached leases, and check again under the lock.
+    writer.leases_fresh_after = None;
+    let tx = lock::begin_locked(db, doing)?;
+    // No lease is granted on a restarted, promoted or copied server until the outbox is resumed or adopted.
+    if identity::has_mark_mismatch(db)? {
+        return Err(identity::refusal_error(db, &writer.name));
     }
-    let (row, refusal) = check_lease(&read(db, destination, Some(lane))?, destination, lane, &asks)?;
+    let (previous_lease, refusal) =
+        check_lease(&read_leases(db, destination, Some(lane))?, destination, lane, &requester)?;
     if let Some(refusal) = refusal {
         return Ok(refusal);
     }
+
+    // Take the lane with a new fencing token, and delete this process's own handover request.
     let sql = "WITH granted AS (DELETE FROM litepost_wanted WHERE destination = $1 AND lane = $2 AND nonce = $3) \
         UPDATE litepost_cursor SET owner = $3, holder = $4, token = token + 1, beat = beat + 1, lease_ms = $5, renewed_at = $6 \
         WHERE destination = $1 AND lane = $2";
-    let (index, now) = (i64::from(lane), clock::wall().0);
-    db.execute(doing, sql, &[&destination, &index, &claim.owner, &claim.holder_json, &claim.lease_ms, &now])?;
+    let lane_index = i64::from(lane);
+    let now_ms = clock::wall().0;
+    db.execute(doing, sql, &[&destination, &lane_index, &claim.owner, &claim.holder_json, &claim.lease_ms, &now_ms])?;
     failpoint::pass(Failpoint::AcquireBeforeCommit, doing)?;
     tx.commit()?;
     failpoint::hit(Failpoint::AcquireAfterCommit);
+
     let lease = Lease {
         destination: destination.into(),
         lane,
-        token: row.token + 1,
+        token: previous_lease.token + 1,
         owner: claim.owner.as_str().into(),
         lease_ms: claim.lease_ms,
-        taken_over: row.owner.is_some(),
+        taken_over: previous_lease.owner.is_some(),
     };
-    lanes.shown.set(&lease, row.beat + 1);
+    writer.written_heartbeats.set(&lease, previous_lease.beat + 1);
     Ok(LeaseResponse::Granted(lease))
 }
 
 /// The lane's lease, and why it cannot be granted now.
 fn check_lease(
-    stored: &[StoredLease],
+    leases: &[StoredLease],
     destination: &str,
     lane: u32,
-    asks: &LeaseRequester<'_>,
+    requester: &LeaseRequester<'_>,
 ) -> Result<(LeaseRow, Option<LeaseResponse>), StoreError> {
-    let Some(found) = stored.iter().find(|found| found.destination == destination && found.lane == lane) else {
+    let Some(stored_lease) =
+        leases.iter().find(|stored_lease| stored_lease.destination == destination && stored_lease.lane == lane)
+    else {
         return Err(StoreError::UnknownLane { destination: destination.into(), lane });
     };
-    Ok((found.lease.clone(), asks.refusal(destination, &found.lease, found.wanted.clone(), found.is_paused)?))
+
+    let refusal = requester.refusal(
+        destination,
+        &stored_lease.lease,
+        stored_lease.handover_request.clone(),
+        stored_lease.is_paused,
+    )?;
+    Ok((stored_lease.lease.clone(), refusal))
 }
 
-/// At least these lanes. In an idle outbox they may be out of date, which can only delay a grant.
-fn recent(lanes: &mut PostgresLaneWriter, destination: &str, lane: Option<u32>) -> Result<StoredLeases, StoreError> {
-    let polled = lanes.idle.leases(*lanes.leases_written_by.get_or_insert_with(clock::instant));
-    polled.map_or_else(|| read(&lanes.db, destination, lane), Ok)
+/// The leases of at least this lane, or of all the destination's lanes for `None`. In an idle outbox they come from the
+/// sequencer's last poll and may be out of date, which can only delay a grant.
+fn recent_leases(
+    writer: &mut PostgresLaneWriter,
+    destination: &str,
+    lane: Option<u32>,
+) -> Result<StoredLeases, StoreError> {
+    // Only a poll that began after this handle's last change shows that change.
+    let fresh_after = *writer.leases_fresh_after.get_or_insert_with(clock::instant);
+    let cached_leases = writer.idle.request_leases(fresh_after);
+    cached_leases.map_or_else(|| read_leases(&writer.db, destination, lane), Ok)
 }
 
-fn read(db: &Db, destination: &str, lane: Option<u32>) -> Result<StoredLeases, StoreError> {
+fn read_leases(db: &Db, destination: &str, lane: Option<u32>) -> Result<StoredLeases, StoreError> {
     let sql = leases_sql("destination = $1 AND lane = coalesce($2, lane)");
-    let json: Option<String> = db.value("reading a lease", &sql, &[&destination, &lane.map(i64::from)])?;
+    let json: Option<String> = db.query_value("reading a lease", &sql, &[&destination, &lane.map(i64::from)])?;
     decode_leases(&json.unwrap_or_default())
 }
 
@@ -136,27 +166,34 @@ pub(crate) fn leases_sql(condition: &str) -> String {
     )
 }
 
+/// Decodes the JSON array that [`leases_sql`] selects.
 pub(crate) fn decode_leases(json: &str) -> Result<StoredLeases, StoreError> {
     type HolderColumns = (Option<String>, Option<String>, i64, i64, i64);
     type LeaseColumns = (String, u32, Option<(String, String, i64)>, HolderColumns, (u32, String, String), bool);
-    let stored = |(destination, lane, wanted, holder, (lanes, ordering, priority), is_paused): LeaseColumns| {
-        let (owner, holder, token, beat, lease_ms) = holder;
-        let split = decode_split(lanes, &ordering, &priority, "litepost_cursor")?;
-        let wanted = wanted.map(|(nonce, holder, patience_ms)| HandoverRequest {
+
+    let decode_lease = |columns: LeaseColumns| {
+        let (destination, lane, request_columns, holder_columns, assignment_columns, is_paused) = columns;
+        let (lane_count, ordering, priority) = assignment_columns;
+        let (owner, holder, token, beat, lease_ms) = holder_columns;
+
+        let assignment = decode_assignment(lane_count, &ordering, &priority, "litepost_cursor")?;
+        let handover_request = request_columns.map(|(nonce, holder, patience_ms)| HandoverRequest {
             destination: destination.as_str().into(),
             lane,
             nonce,
             holder,
             patience_ms,
         });
-        let lease = LeaseRow { owner, holder, token, beat, lease_ms, split };
-        Ok(StoredLease { destination, lane, lease, wanted, is_paused })
+        let lease = LeaseRow { owner, holder, token, beat, lease_ms, split: assignment };
+        Ok(StoredLease { destination, lane, lease, handover_request, is_paused })
     };
-    serde_json::from_str::<Vec<LeaseColumns>>(json).map_err(|_| UNREADABLE)?.into_iter().map(stored).collect()
+
+    let rows: Vec<LeaseColumns> = serde_json::from_str(json).map_err(|_| UNREADABLE_LEASE)?;
+    rows.into_iter().map(decode_lease).collect()
 }
 
 /// The open requests for lanes.
-pub(crate) fn wishes(db: &Db) -> Result<Vec<HandoverRequest>, StoreError> {
+pub(crate) fn read_handover_requests(db: &Db) -> Result<Vec<HandoverRequest>, StoreError> {
     let sql = "SELECT destination, lane, nonce, holder, patience_ms FROM litepost_wanted ORDER BY destination, lane";
     db.query("reading operator requests", sql, &[])?.iter().map(decode_handover_request).collect()
 }
@@ -164,70 +201,102 @@ pub(crate) fn wishes(db: &Db) -> Result<Vec<HandoverRequest>, StoreError> {
 fn decode_handover_request(row: &Row) -> Result<HandoverRequest, StoreError> {
     Ok(HandoverRequest {
         destination: row.column::<&str>(0)?.into(),
-        lane: small(row, 1, "litepost_wanted", "lane")?,
+        lane: decode_u32(row, 1, "litepost_wanted", "lane")?,
         nonce: row.column(2)?,
         holder: row.column(3)?,
         patience_ms: row.column(4)?,
     })
 }
 
-pub(super) fn holdings(lanes: &mut PostgresLaneWriter, destination: &str) -> Result<Vec<LaneHolder>, StoreError> {
-    Ok(holdings_in(&recent(lanes, destination, None)?, destination))
+pub(super) fn lane_holders(writer: &mut PostgresLaneWriter, destination: &str) -> Result<Vec<LaneHolder>, StoreError> {
+    Ok(lane_holders_in(&recent_leases(writer, destination, ALL_LANES)?, destination))
 }
 
-fn holdings_in(stored: &[StoredLease], destination: &str) -> Vec<LaneHolder> {
-    let own = stored.iter().filter(|found| found.destination == destination);
-    own.map(|found| LaneHolder { owner: found.lease.owner.clone(), holder: found.lease.holder.clone() }).collect()
+fn lane_holders_in(leases: &[StoredLease], destination: &str) -> Vec<LaneHolder> {
+    let destination_leases = leases.iter().filter(|stored_lease| stored_lease.destination == destination);
+    destination_leases
+        .map(|stored_lease| LaneHolder {
+            owner: stored_lease.lease.owner.clone(),
+            holder: stored_lease.lease.holder.clone(),
+        })
+        .collect()
 }
 
 pub(super) fn describe_holder(db: &Db, lease: &Lease, holder_json: &str) -> Result<(), StoreError> {
     let doing = "describing the holder of a lease";
     let sql =
         "UPDATE litepost_cursor SET holder = $5 WHERE destination = $1 AND lane = $2 AND token = $3 AND owner = $4";
-    let (destination, lane, owner) = (&*lease.destination, i64::from(lease.lane), &*lease.owner);
-    lock::run(db, doing, CommitDurability::Lazy, sql, &[&destination, &lane, &lease.token, &owner, &holder_json])
-        .map(drop)
+    let destination = &*lease.destination;
+    let lane = i64::from(lease.lane);
+    let owner = &*lease.owner;
+
+    lock::query_locked(
+        db,
+        doing,
+        CommitDurability::Lazy,
+        sql,
+        &[&destination, &lane, &lease.token, &owner, &holder_json],
+    )
+    .map(drop)
 }
 
-pub(super) fn ask_for_share(
-    lanes: &mut PostgresLaneWriter,
+/// Asks the lane's holder to hand it over. True if this process's request for the lane is now stored.
+pub(super) fn request_handover(
+    writer: &mut PostgresLaneWriter,
     destination: &str,
     lane: u32,
     claim: &LeaseClaim,
 ) -> Result<bool, StoreError> {
-    let (doing, index) = ("requesting a share of the lanes", i64::from(lane));
-    // The answer, unless a request is to be made. One request per destination is enough.
-    let answer = |stored: &[StoredLease]| {
-        let own = || stored.iter().filter(|found| found.destination == destination);
-        let is_ours = |wish: &HandoverRequest| wish.lane == lane && wish.nonce == claim.owner;
-        let asked = own().filter_map(|found| found.wanted.as_ref()).map(is_ours).max();
-        asked.or((!may_request(&holdings_in(stored, destination), &claim.owner, lane)).then_some(false))
+    let doing = "requesting a share of the lanes";
+    let lane_index = i64::from(lane);
+
+    // `None` if a request is to be made. One request per destination is enough.
+    let answer_without_writing = |leases: &[StoredLease]| {
+        let destination_leases = leases.iter().filter(|stored_lease| stored_lease.destination == destination);
+        let open_requests = destination_leases.filter_map(|stored_lease| stored_lease.handover_request.as_ref());
+        let is_ours = |request: &HandoverRequest| request.lane == lane && request.nonce == claim.owner;
+        // The maximum is `None` without open requests, and otherwise says whether any is ours.
+        let is_requested = open_requests.map(is_ours).max();
+        let is_allowed = may_request(&lane_holders_in(leases, destination), &claim.owner, lane);
+        if is_allowed { is_requested } else { is_requested.or(Some(false)) }
     };
-    if let Some(asked) = answer(&recent(lanes, destination, None)?) {
-        return Ok(asked);
+    if let Some(is_requested) = answer_without_writing(&recent_leases(writer, destination, ALL_LANES)?) {
+        return Ok(is_requested);
     }
-    lanes.leases_written_by = None;
-    let db = &lanes.db;
-    let tx = lock::begin(db, doing)?;
-    if let Some(asked) = answer(&read(db, destination, None)?) {
-        return Ok(asked);
+
+    // Invalidate the cached leases, and check again under the lock.
+    writer.leases_fresh_after = None;
+    let db = &writer.db;
+    let tx = lock::begin_locked(db, doing)?;
+    if let Some(is_requested) = answer_without_writing(&read_leases(db, destination, ALL_LANES)?) {
+        return Ok(is_requested);
     }
+
     let sql = "INSERT INTO litepost_wanted (destination, lane, nonce, holder, patience_ms) VALUES ($1, $2, $3, $4, $5)";
-    db.execute(doing, sql, &[&destination, &index, &claim.owner, &claim.holder_json, &claim.lease_ms])?;
+    db.execute(doing, sql, &[&destination, &lane_index, &claim.owner, &claim.holder_json, &claim.lease_ms])?;
     tx.commit().map(|()| true)
 }
 
-pub(super) fn lapse(db: &Db, wish: &HandoverRequest) -> Result<bool, StoreError> {
+/// True if the request was still there.
+pub(super) fn delete_handover_request(db: &Db, request: &HandoverRequest) -> Result<bool, StoreError> {
     let sql = "DELETE FROM litepost_wanted WHERE destination = $1 AND lane = $2 AND nonce = $3 RETURNING 1";
-    let (destination, lane) = (&*wish.destination, i64::from(wish.lane));
-    Ok(!lock::run(db, "clearing a handover request", CommitDurability::Lazy, sql, &[&destination, &lane, &wish.nonce])?
-        .is_empty())
+    let destination = &*request.destination;
+    let lane = i64::from(request.lane);
+
+    let doing = "clearing a handover request";
+    let deleted_rows =
+        lock::query_locked(db, doing, CommitDurability::Lazy, sql, &[&destination, &lane, &request.nonce])?;
+    Ok(!deleted_rows.is_empty())
 }
 
-pub(super) fn renew_all(lanes: &mut PostgresLaneWriter, leases: &[&Lease]) -> Result<Vec<bool>, StoreError> {
-    let (doing, PostgresLaneWriter { db, shown, idle, .. }) = ("renewing a lease", lanes);
-    let sql = |shown: &WrittenHeartbeats| {
-        let named: Json = leases.iter().enumerate().map(|(n, lease)| identify(n, lease, shown)).collect();
+/// Raises the heartbeat of each lease, and returns for each whether it is still held.
+pub(super) fn renew_all(writer: &mut PostgresLaneWriter, leases: &[&Lease]) -> Result<Vec<bool>, StoreError> {
+    let doing = "renewing a lease";
+    let PostgresLaneWriter { db, written_heartbeats, idle, .. } = writer;
+
+    let renewal_sql = |written_heartbeats: &WrittenHeartbeats| {
+        let leases_json: Json =
+            leases.iter().enumerate().map(|(index, lease)| lease_to_json(index, lease, written_heartbeats)).collect();
         format!(
             "WITH renewed AS (UPDATE litepost_cursor c SET beat = beat + 1, renewed_at = {} \
                FROM json_to_recordset({}) AS l({LEASE_COLUMNS}) \
@@ -235,51 +304,72 @@ pub(super) fn renew_all(lanes: &mut PostgresLaneWriter, leases: &[&Lease]) -> Re
                AND beat BETWEEN beat_from AND beat_to AND {IS_ORIGINAL} RETURNING n, beat) \
              SELECT coalesce(json_agg(json_build_array(n, beat)), '[]')::text FROM renewed",
             clock::wall().0,
-            postgres_literal(&named.to_string())
+            postgres_literal(&leases_json.to_string())
         )
     };
-    // A renewal that has failed may have been committed.
-    let doubt = |shown: &mut WrittenHeartbeats| {
-        let mut renewed = WrittenHeartbeats::default();
+
+    // A renewal that has failed may have been committed, so the next heartbeat must be accepted too.
+    let note_uncertain_renewal = |written_heartbeats: &mut WrittenHeartbeats| {
+        let mut possible_heartbeats = WrittenHeartbeats::default();
         for lease in leases {
-            renewed.set(lease, shown.of(lease).1.saturating_add(1));
+            let (_, max_heartbeat) = written_heartbeats.of(lease);
+            possible_heartbeats.set(lease, max_heartbeat.saturating_add(1));
         }
-        shown.doubt(renewed);
+        written_heartbeats.doubt(possible_heartbeats);
     };
+
     failpoint::pass(Failpoint::RenewBeforeCommit, doing)?;
-    let mut beats = None;
-    if idle.since().is_some() && db.has_neighbours() {
-        beats = lock::run_in_batch(db, doing, &sql(shown)).and_then(|mut row| row.pop().flatten());
-        if beats.is_none() {
-            doubt(shown);
+    // Idle outboxes of one login renew in a shared transaction. Otherwise, or if that fails, renew alone.
+    let mut renewed_json = None;
+    if idle.idle_since().is_some() && db.shares_login_with_other_outboxes() {
+        renewed_json = lock::query_locked_in_batch(db, doing, &renewal_sql(written_heartbeats))
+            .and_then(|mut row| row.pop().flatten());
+        if renewed_json.is_none() {
+            note_uncertain_renewal(written_heartbeats);
         }
     }
-    if beats.is_none() {
-        let rows = lock::run(db, doing, CommitDurability::Lazy, &sql(shown), &[]).inspect_err(|_| doubt(shown))?;
-        beats = rows.first().map(|row| row.column(0)).transpose()?;
+    if renewed_json.is_none() {
+        let rows = lock::query_locked(db, doing, CommitDurability::Lazy, &renewal_sql(written_heartbeats), &[])
+            .inspect_err(|_| note_uncertain_renewal(written_heartbeats))?;
+        renewed_json = rows.first().map(|row| row.column(0)).transpose()?;
     }
-    let beats: Vec<(usize, i64)> = serde_json::from_str(&beats.unwrap_or_default()).map_err(|_| UNREADABLE)?;
-    let mut kept = vec![false; leases.len()];
-    for (n, beat) in beats {
-        shown.set(leases[n], beat);
-        kept[n] = true;
+
+    // The statement returns the index and the new heartbeat of each lease that it has renewed.
+    let renewals: Vec<(usize, i64)> =
+        serde_json::from_str(&renewed_json.unwrap_or_default()).map_err(|_| UNREADABLE_LEASE)?;
+    let mut is_still_held = vec![false; leases.len()];
+    for (index, heartbeat) in renewals {
+        written_heartbeats.set(leases[index], heartbeat);
+        is_still_held[index] = true;
     }
     failpoint::hit(Failpoint::RenewAfterCommit);
-    Ok(kept)
+    Ok(is_still_held)
 }
 
-/// Durable, so that everything the holder has settled is.
+/// Frees the lane; false if the lease was already lost. The commit is synced, which makes everything that the holder
+/// has settled durable too.
 pub(super) fn release(db: &Db, lease: &Lease) -> Result<bool, StoreError> {
     let doing = "releasing a lease";
     let sql = "UPDATE litepost_cursor SET owner = NULL, holder = NULL, beat = beat + 1, renewed_at = $5 \
         WHERE destination = $1 AND lane = $2 AND token = $3 AND owner = $4 RETURNING 1";
-    let (destination, lane, owner, now) = (&*lease.destination, i64::from(lease.lane), &*lease.owner, clock::wall().0);
+    let destination = &*lease.destination;
+    let lane = i64::from(lease.lane);
+    let owner = &*lease.owner;
+    let now_ms = clock::wall().0;
+
     failpoint::pass(Failpoint::ReleaseBeforeCommit, doing)?;
-    let rows = lock::run(db, doing, CommitDurability::Synced, sql, &[&destination, &lane, &lease.token, &owner, &now])?;
+    let updated_rows = lock::query_locked(
+        db,
+        doing,
+        CommitDurability::Synced,
+        sql,
+        &[&destination, &lane, &lease.token, &owner, &now_ms],
+    )?;
     failpoint::hit(Failpoint::ReleaseAfterCommit);
-    Ok(!rows.is_empty())
+    Ok(!updated_rows.is_empty())
 }
 
+/// Stores the lane's state and error; false if the lease is lost.
 pub(super) fn set_health(
     db: &Db,
     lease: &Lease,
@@ -290,13 +380,16 @@ pub(super) fn set_health(
     let doing = "writing the state of a destination";
     let sql = "UPDATE litepost_cursor SET state_since = CASE WHEN state = $5 THEN coalesce(state_since, $7) ELSE $7 END, \
         state = $5, state_error = $6 WHERE destination = $1 AND lane = $2 AND token = $3 AND owner = $4 RETURNING 1";
-    let (destination, lane, owner) = (&*lease.destination, i64::from(lease.lane), &*lease.owner);
-    let rows = lock::run(
+    let destination = &*lease.destination;
+    let lane = i64::from(lease.lane);
+    let owner = &*lease.owner;
+
+    let updated_rows = lock::query_locked(
         db,
         doing,
         CommitDurability::Lazy,
         sql,
         &[&destination, &lane, &lease.token, &owner, &state, &error, &now.0],
     )?;
-    Ok(!rows.is_empty())
+    Ok(!updated_rows.is_empty())
 }

@@ -12,7 +12,7 @@ use litepost_store::lanes::{CursorRow, FormerAssignment, LeaseHeartbeat};
 use litepost_store::{LoadedLane, StoreError};
 use tokio_postgres::Row;
 
-use super::small;
+use super::decode_u32;
 use crate::db::{Db, Params, RowColumns as _};
 
 const DOING: &str = "loading a lane";
@@ -25,12 +25,14 @@ macro_rules! settled_by_all {
     };
 }
 
-/// See [`litepost_store::LaneWrite::load`].
-pub(crate) fn load(db: &Db, destination: &str, lane: u32) -> Result<(LaneState, CursorRow), StoreError> {
-    load_until(db, destination, lane, None).map(|loaded| (loaded.state, loaded.row))
+/// Reads a lane's state, with all its scheduled events, and its cursor; see [`litepost_store::LaneWrite::load`].
+pub(crate) fn load_lane(db: &Db, destination: &str, lane: u32) -> Result<(LaneState, CursorRow), StoreError> {
+    let no_horizon = None;
+    load_until(db, destination, lane, no_horizon).map(|loaded| (loaded.state, loaded.row))
 }
 
-/// See [`litepost_store::LaneWrite::load_until`].
+/// Reads a lane without the scheduled events that are due after `horizon`; see
+/// [`litepost_store::LaneWrite::load_until`].
 pub(super) fn load_until(
     db: &Db,
     destination: &str,
@@ -46,29 +48,39 @@ pub(super) fn load_until(
          THEN (SELECT min(first_seq) FROM litepost_blocked WHERE destination = $1 AND lane = $2) END \
          FROM litepost_cursor WHERE destination = $1 AND lane = $2"
     );
-    let (index, horizon) = (i64::from(lane), horizon.map_or(i64::MAX, |at| at.0));
-    let Some(row) = db.first(DOING, sql, &[&destination, &index, &horizon])? else {
+    let lane_index = i64::from(lane);
+    let horizon_ms = horizon.map_or(i64::MAX, |time| time.0);
+    let Some(row) = db.query_first(DOING, sql, &[&destination, &lane_index, &horizon_ms])? else {
         return Err(StoreError::UnknownLane { destination: destination.into(), lane });
     };
-    let unreadable = StoreError::BadState { table: "litepost_cursor", column: "acked_above" };
-    let near = "(state < 'scheduled' OR state > 'scheduled' OR state = 'scheduled' AND next_attempt <= $3)";
+
+    let invalid_ranges = StoreError::BadState { table: "litepost_cursor", column: "acked_above" };
+    let within_horizon = "(state < 'scheduled' OR state > 'scheduled' OR state = 'scheduled' AND next_attempt <= $3)";
     let state = LaneState {
         acked: Seq(row.column(2)?),
-        acked_above: SeqRanges::parse(row.column(3)?).ok_or(unreadable)?,
-        blocked: blocked(db, near, &[&destination, &index, &horizon])?,
-        decisions: decisions(db, destination)?,
+        acked_above: SeqRanges::parse(row.column(3)?).ok_or(invalid_ranges)?,
+        blocked: read_blocked_groups(db, within_horizon, &[&destination, &lane_index, &horizon_ms])?,
+        decisions: read_decisions(db, destination)?,
         ..LaneState::default()
     };
+
+    // The query's last column, which is NULL unless scheduled events were left out.
     let first_blocked = row.column::<Option<i64>>(21)?.map(Seq);
-    Ok(LoadedLane { state, row: cursor(&row, lane, former(db, destination)?)?, first_blocked })
+    let former_assignments = read_former_assignments(db, destination)?;
+    Ok(LoadedLane { state, row: decode_cursor_row(&row, lane, former_assignments)?, first_blocked })
 }
 
-fn cursor(row: &Row, lane: u32, former: Vec<FormerAssignment>) -> Result<CursorRow, StoreError> {
-    let (holder, token, beat, lease_ms) = (row.column(10)?, row.column(11)?, row.column(12)?, row.column(13)?);
+/// Decodes the row of `litepost_cursor` that [`load_until`] selects.
+fn decode_cursor_row(row: &Row, lane: u32, former_assignments: Vec<FormerAssignment>) -> Result<CursorRow, StoreError> {
+    let holder = row.column(10)?;
+    let token = row.column(11)?;
+    let beat = row.column(12)?;
+    let lease_ms = row.column(13)?;
+
     Ok(CursorRow {
-        lane: Lane { index: lane, count: small(row, 0, "litepost_cursor", "lanes")? },
+        lane: Lane { index: lane, count: decode_u32(row, 0, "litepost_cursor", "lanes")? },
         generation: row.column(19)?,
-        former: former.into(),
+        former: former_assignments.into(),
         settled_by_all: Seq(row.column(20)?),
         start_after: Seq(row.column(1)?),
         counters: DeliveryCounters {
@@ -87,71 +99,75 @@ fn cursor(row: &Row, lane: u32, former: Vec<FormerAssignment>) -> Result<CursorR
     })
 }
 
-/// See [`litepost_store::LogRead::scheduled`].
-pub(crate) fn scheduled(
+/// Reads the selected scheduled events of a lane; see [`litepost_store::LogRead::scheduled`].
+pub(crate) fn read_scheduled(
     db: &Db,
     destination: &str,
     lane: u32,
-    which: &ScheduledRows,
+    selection: &ScheduledRows,
 ) -> Result<Vec<BlockedGroup>, StoreError> {
     let lane = i64::from(lane);
-    let lines = match which {
-        ScheduledRows::Due(after, last) => {
+    let groups = match selection {
+        ScheduledRows::Due(due_after, due_by) => {
             let condition = "state = 'scheduled' AND next_attempt > $3 AND next_attempt <= $4";
-            blocked(db, condition, &[&destination, &lane, &after.0, &last.0])?
+            read_blocked_groups(db, condition, &[&destination, &lane, &due_after.0, &due_by.0])?
         }
         ScheduledRows::Skipped(seqs) | ScheduledRows::Cancelled(seqs) => {
-            let names: Vec<String> = seqs.iter().map(Seq::to_string).collect();
-            blocked(
+            // A scheduled event is a group of its own, named after its position.
+            let group_names: Vec<String> = seqs.iter().map(Seq::to_string).collect();
+            read_blocked_groups(
                 db,
                 "line_kind = 'event' AND line = ANY($3) AND state = 'scheduled'",
-                &[&destination, &lane, &names],
+                &[&destination, &lane, &group_names],
             )?
         }
     };
-    Ok(lines.into_values().collect())
+    Ok(groups.into_values().collect())
 }
 
-/// See [`litepost_store::LogRead::count_blocked`].
+/// Counts a lane's blocked groups, except for the scheduled events that are due after `due_by`.
 pub(crate) fn count_blocked(db: &Db, destination: &str, lane: u32, due_by: Millis) -> Result<usize, StoreError> {
     let sql = "SELECT count(*) FROM litepost_blocked WHERE destination = $1 AND lane = $2 \
         AND (state <> 'scheduled' OR next_attempt <= $3)";
-    let count =
-        db.first(DOING, sql, &[&destination, &i64::from(lane), &due_by.0])?.map_or(Ok(0_i64), |row| row.column(0))?;
+    let count = db
+        .query_first(DOING, sql, &[&destination, &i64::from(lane), &due_by.0])?
+        .map_or(Ok(0_i64), |row| row.column(0))?;
     Ok(usize::try_from(count).unwrap_or(usize::MAX))
 }
 
-/// The parameters begin with the destination and the lane.
-fn blocked(
+/// Reads a lane's blocked groups that meet `condition`. `parameters` begins with the destination and the lane.
+fn read_blocked_groups(
     db: &Db,
     condition: &str,
     parameters: Params<'_>,
 ) -> Result<BTreeMap<OrderingGroup, BlockedGroup>, StoreError> {
-    let bad = |column| StoreError::BadState { table: "litepost_blocked", column };
+    let invalid_column = |column| StoreError::BadState { table: "litepost_blocked", column };
     let sql = format!(
         "SELECT line_kind, line, first_seq, waiting, state, attempts, error_code, error, blocked_at, next_attempt \
          FROM litepost_blocked WHERE destination = $1 AND lane = $2 AND {condition}"
     );
-    let mut lines = BTreeMap::new();
+
+    let mut groups = BTreeMap::new();
     for row in db.query(DOING, &sql, parameters)? {
-        let kind = OrderingGroupKind::parse(row.column(0)?).ok_or_else(|| bad("line_kind"))?;
-        let waits = BlockedGroup {
+        let kind = OrderingGroupKind::parse(row.column(0)?).ok_or_else(|| invalid_column("line_kind"))?;
+        let blocked_group = BlockedGroup {
             first: Seq(row.column(2)?),
             waiting: row.column(3)?,
-            state: BlockedState::parse(row.column(4)?).ok_or_else(|| bad("state"))?,
-            attempts: small(&row, 5, "litepost_blocked", "attempts")?,
+            state: BlockedState::parse(row.column(4)?).ok_or_else(|| invalid_column("state"))?,
+            attempts: decode_u32(&row, 5, "litepost_blocked", "attempts")?,
             error_code: row.column(6)?,
             error: row.column(7)?,
             blocked_at: Millis(row.column(8)?),
             next_attempt: Millis(row.column(9)?),
         };
-        lines.insert(OrderingGroup { kind, name: row.column::<&str>(1)?.into() }, waits);
+        let name: &str = row.column(1)?;
+        groups.insert(OrderingGroup { kind, name: name.into() }, blocked_group);
     }
-    Ok(lines)
+    Ok(groups)
 }
 
 /// What operators have decided. Of the dead letters, only those count that may be read again.
-pub(crate) fn decisions(db: &Db, destination: &str) -> Result<OperatorDecisions, StoreError> {
+pub(crate) fn read_decisions(db: &Db, destination: &str) -> Result<OperatorDecisions, StoreError> {
     let sql = concat!(
         "SELECT 'skip', seq, 0::bigint, '' FROM litepost_skip WHERE destination = $1 \
          UNION ALL SELECT 'dead', seq, coalesce(replayed_as, 0), '' FROM litepost_dead \
@@ -161,73 +177,93 @@ pub(crate) fn decisions(db: &Db, destination: &str) -> Result<OperatorDecisions,
          UNION ALL SELECT kind, 0, 0, name FROM litepost_pause WHERE destination = $1 \
          UNION ALL SELECT 'hole', first_seq, last_seq, '' FROM litepost_hole"
     );
+
     let mut decisions = OperatorDecisions::default();
     for row in db.query("loading operator decisions", sql, &[&destination])? {
-        let (seq, other, name) = (Seq(row.column(1)?), Seq(row.column(2)?), row.column::<&str>(3)?);
-        match row.column::<&str>(0)? {
-            // A replay stands for the event, and its dead letter was purged.
+        let seq = row.seq(1)?;
+        // The position of a dead letter's replay, or the end of an accepted gap.
+        let related_seq = row.seq(2)?;
+        let name: &str = row.column(3)?;
+        let kind: &str = row.column(0)?;
+
+        match kind {
+            // A negative mark: a replay stands for the event, and its dead letter was purged.
             "skip" if seq.0 < 0 => decisions.replayed.extend([Seq(-seq.0)]),
             "skip" => decisions.skips.extend([seq]),
             "dead" => {
                 decisions.buried.insert(seq);
-                decisions.replayed.extend((other > seq).then_some(seq));
+                let has_later_replay = related_seq > seq;
+                decisions.replayed.extend(has_later_replay.then_some(seq));
             }
             "topic" => _ = decisions.paused_topics.insert(name.into()),
             "key" => _ = decisions.paused_keys.insert(name.into()),
-            "hole" => _ = decisions.holes.insert_range(seq, other),
+            "hole" => _ = decisions.holes.insert_range(seq, related_seq),
             _ => {}
         }
     }
     Ok(decisions)
 }
 
-/// The events that are settled although a blocked line may start before them, in order.
-pub(super) fn settled(db: &Db, destination: &str) -> Result<Vec<Seq>, StoreError> {
+/// The events that are settled although a blocked group may start before them, in order.
+pub(super) fn read_settled_seqs(db: &Db, destination: &str) -> Result<Vec<Seq>, StoreError> {
     let sql = "SELECT seq FROM litepost_settled WHERE destination = $1 ORDER BY seq";
     db.query(DOING, sql, &[&destination])?.iter().map(|row| row.column(0).map(Seq)).collect()
 }
 
 /// The earlier lane assignments, oldest first.
-pub(crate) fn former(db: &Db, destination: &str) -> Result<Vec<FormerAssignment>, StoreError> {
+pub(crate) fn read_former_assignments(db: &Db, destination: &str) -> Result<Vec<FormerAssignment>, StoreError> {
     let sql = "SELECT generation, counts <> 0, lanes, ordering, priority, reached FROM litepost_split WHERE destination = $1 \
         ORDER BY generation";
-    let read = |row: &Row| {
-        let lanes = row.column::<&str>(5)?.split(',').filter(|lane| !lane.is_empty());
-        let reached: Result<Vec<Seq>, _> = lanes.map(|lane| lane.parse().map(Seq)).collect();
+
+    let decode_row = |row: &Row| {
+        // `reached` lists, for each lane, the position that the destination had confirmed.
+        let seq_texts = row.column::<&str>(5)?.split(',').filter(|text| !text.is_empty());
+        let reached: Result<Vec<Seq>, _> = seq_texts.map(|text| text.parse().map(Seq)).collect();
         Ok(FormerAssignment {
             generation: row.column(0)?,
-            split: split_of(row, 2, "litepost_split")?,
+            split: assignment_from_row(row, 2, "litepost_split")?,
+            // Whether the events that were applied under this assignment stay applied.
             counts: row.column(1)?,
             reached: reached.map_err(|_| StoreError::BadState { table: "litepost_split", column: "reached" })?,
         })
     };
-    db.query(DOING, sql, &[&destination])?.iter().map(read).collect()
+
+    db.query(DOING, sql, &[&destination])?.iter().map(decode_row).collect()
 }
 
 /// The destination's lane assignment.
-pub(crate) fn split(db: &Db, destination: &str) -> Result<LaneAssignment, StoreError> {
+pub(crate) fn read_assignment(db: &Db, destination: &str) -> Result<LaneAssignment, StoreError> {
     let sql = "SELECT lanes, ordering, priority FROM litepost_cursor WHERE destination = $1 LIMIT 1";
-    match db.first("reading the lane assignment", sql, &[&destination])? {
-        Some(row) => split_of(&row, 0, "litepost_cursor"),
+    match db.query_first("reading the lane assignment", sql, &[&destination])? {
+        Some(row) => assignment_from_row(&row, 0, "litepost_cursor"),
         None => Err(StoreError::UnknownDestination { destination: destination.into() }),
     }
 }
 
-/// Reads the columns `lanes, ordering, priority` of `table`, the first of which is at `at`.
-pub(super) fn split_of(row: &Row, at: usize, table: &'static str) -> Result<LaneAssignment, StoreError> {
-    decode_split(small(row, at, table, "lanes")?, row.column(at + 1)?, row.column(at + 2)?, table)
+/// Reads the columns `lanes, ordering, priority` of `table`, the first of which is at `first_index`.
+pub(super) fn assignment_from_row(
+    row: &Row,
+    first_index: usize,
+    table: &'static str,
+) -> Result<LaneAssignment, StoreError> {
+    decode_assignment(
+        decode_u32(row, first_index, table, "lanes")?,
+        row.column(first_index + 1)?,
+        row.column(first_index + 2)?,
+        table,
+    )
 }
 
-pub(super) fn decode_split(
+pub(super) fn decode_assignment(
     lanes: u32,
     ordering: &str,
     priority: &str,
     table: &'static str,
 ) -> Result<LaneAssignment, StoreError> {
-    let bad = |column| StoreError::BadState { table, column };
+    let invalid_column = |column| StoreError::BadState { table, column };
     Ok(LaneAssignment {
         lanes,
-        ordering: Ordering::parse(ordering).ok_or_else(|| bad("ordering"))?,
-        priority: TopicFilter::from_text(priority).ok_or_else(|| bad("priority"))?,
+        ordering: Ordering::parse(ordering).ok_or_else(|| invalid_column("ordering"))?,
+        priority: TopicFilter::from_text(priority).ok_or_else(|| invalid_column("priority"))?,
     })
 }

@@ -8,14 +8,14 @@ use litepost_store::lease::must_be;
 use litepost_store::routing::check_ledger_change;
 use litepost_store::{StoreError, clock};
 
-use super::load::split_of;
+use super::load::assignment_from_row;
 use crate::db::{Db, RowColumns as _};
 use crate::lock::{self, CommitDurability};
 
 const DOING: &str = "registering a destination";
 
 /// Tokens start above those that ledgers remember, and the first new lane counts the purged dead letters.
-const INSERT: &str = "INSERT INTO litepost_cursor (destination, lane, lanes, start_after, acked, updated_at, ordering, priority, \
+const INSERT_CURSORS: &str = "INSERT INTO litepost_cursor (destination, lane, lanes, start_after, acked, updated_at, ordering, priority, \
       token, purged, ledger, generation) \
     SELECT $1, n, $2, $3, $3, $4, $5, $6, \
       coalesce((SELECT value::bigint FROM litepost_meta WHERE name = 'first_token'), 0), \
@@ -26,36 +26,48 @@ const INSERT: &str = "INSERT INTO litepost_cursor (destination, lane, lanes, sta
       FROM litepost_cursor WHERE destination = $1) known \
     ON CONFLICT DO NOTHING";
 
+/// Creates the destination's missing cursors. They start where its existing lanes did, or else at `start`.
 pub(super) fn register(
     db: &Db,
     destination: &str,
-    split: &LaneAssignment,
+    assignment: &LaneAssignment,
     start: StartPosition,
 ) -> Result<(), StoreError> {
-    if starts(db, destination, split)?.len() == split.lanes as usize {
+    let has_all_lanes = read_lane_starts(db, destination, assignment)?.len() == assignment.lanes as usize;
+    if has_all_lanes {
         return Ok(());
     }
+
     // Committed events that are still in the intake belong before a start that is now.
     if start != StartPosition::Earliest {
         crate::sequencer::sequence_all(db)?;
     }
     // Times have no index. The log is read without the lock, and under it only what has come since.
-    let passed = if let StartPosition::At(time) = start { before_time(db, time, 0)? } else { 0 };
-    let tx = lock::begin(db, DOING)?;
+    let searched_upto = if let StartPosition::At(time) = start { position_before_time(db, time, 0)? } else { 0 };
+
+    let tx = lock::begin_locked(db, DOING)?;
     // Counters without a cursor mean that the cursor was lost. Starting later would skip its pending events.
-    let counted = db.first(DOING, "SELECT FROM litepost_tally WHERE destination = $1 LIMIT 1", &[&destination])?;
-    let start = if counted.is_some() { StartPosition::Earliest } else { start };
-    let begin = match (starts(db, destination, split)?.into_iter().min(), start) {
-        (Some(first), _) => first,
+    let counter_row =
+        db.query_first(DOING, "SELECT FROM litepost_tally WHERE destination = $1 LIMIT 1", &[&destination])?;
+    let start = if counter_row.is_some() { StartPosition::Earliest } else { start };
+    let start_after = match (read_lane_starts(db, destination, assignment)?.into_iter().min(), start) {
+        (Some(earliest_lane_start), _) => earliest_lane_start,
         (None, StartPosition::Earliest) => {
             let sql = "SELECT coalesce((SELECT min(seq) - 1 FROM litepost_log), pruned) FROM litepost_head";
-            db.value(DOING, sql, &[])?.unwrap_or(0)
+            db.query_value(DOING, sql, &[])?.unwrap_or(0)
         }
         (None, StartPosition::Now) => db.newest_position()?.0,
-        (None, StartPosition::At(time)) => before_time(db, time, passed)?,
+        (None, StartPosition::At(time)) => position_before_time(db, time, searched_upto)?,
     };
-    let (lanes, ordering, priority) = (i64::from(split.lanes), split.ordering.as_str(), split.priority.to_text());
-    db.execute(DOING, INSERT, &[&destination, &lanes, &begin, &clock::wall().0, &ordering, &priority])?;
+
+    let lane_count = i64::from(assignment.lanes);
+    let ordering = assignment.ordering.as_str();
+    let priority = assignment.priority.to_text();
+    db.execute(
+        DOING,
+        INSERT_CURSORS,
+        &[&destination, &lane_count, &start_after, &clock::wall().0, &ordering, &priority],
+    )?;
     failpoint::pass(Failpoint::RegisterBeforeCommit, DOING)?;
     tx.commit()?;
     failpoint::hit(Failpoint::RegisterAfterCommit);
@@ -63,32 +75,40 @@ pub(super) fn register(
 }
 
 /// Where each existing lane began. Fails if the lanes are assigned in another way.
-fn starts(db: &Db, destination: &str, asked: &LaneAssignment) -> Result<Vec<i64>, StoreError> {
+fn read_lane_starts(db: &Db, destination: &str, expected_assignment: &LaneAssignment) -> Result<Vec<i64>, StoreError> {
     let sql = "SELECT start_after, lanes, ordering, priority FROM litepost_cursor WHERE destination = $1";
     let rows = db.query(DOING, sql, &[&destination])?;
     rows.iter()
-        .map(|row| must_be(destination, &split_of(row, 1, "litepost_cursor")?, asked).and(row.column(0)))
+        .map(|row| {
+            let stored_assignment = assignment_from_row(row, 1, "litepost_cursor")?;
+            must_be(destination, &stored_assignment, expected_assignment)?;
+            row.column(0)
+        })
         .collect()
 }
 
-/// The position before the first event after `passed` that was written at `time` or later; the newest if there is none.
-fn before_time(db: &Db, time: Millis, passed: i64) -> Result<i64, StoreError> {
+/// The position before the first event after `searched_upto` that was written at `time` or later; the newest if there
+/// is none.
+fn position_before_time(db: &Db, time: Millis, searched_upto: i64) -> Result<i64, StoreError> {
     let sql = "SELECT coalesce((SELECT min(seq) - 1 FROM litepost_log WHERE seq > $2 AND created_at >= $1), h.seq) \
         FROM litepost_head h";
-    Ok(db.value(DOING, sql, &[&time.0, &passed])?.unwrap_or(0))
+    Ok(db.query_value(DOING, sql, &[&time.0, &searched_upto])?.unwrap_or(0))
 }
 
-pub(super) fn note_ledger(db: &Db, destination: &str, ledger: bool) -> Result<(), StoreError> {
-    check_ledger_change(db, destination, ledger)?;
+/// Records whether the destination keeps a ledger. A change resets `reached`, the positions that it has confirmed, in
+/// its cursors and its former lane assignments.
+pub(super) fn note_ledger(db: &Db, destination: &str, has_ledger: bool) -> Result<(), StoreError> {
+    check_ledger_change(db, destination, has_ledger)?;
     let sql = "WITH changed AS (UPDATE litepost_cursor SET ledger = $2, reached = 0 WHERE destination = $1 \
           AND EXISTS (SELECT FROM litepost_cursor WHERE destination = $1 AND ledger <> $2) RETURNING 1) \
         UPDATE litepost_split SET reached = '' WHERE destination = $1 AND reached <> '' AND EXISTS (SELECT FROM changed)";
-    lock::run(db, DOING, CommitDurability::Synced, sql, &[&destination, &i64::from(ledger)]).map(drop)
+    lock::query_locked(db, DOING, CommitDurability::Synced, sql, &[&destination, &i64::from(has_ledger)]).map(drop)
 }
 
-pub(super) fn note_stalled(db: &Db, destination: &str, why: &str) -> Result<(), StoreError> {
+/// Marks the destination's lanes that have no holder as stalled.
+pub(super) fn note_stalled(db: &Db, destination: &str, reason: &str) -> Result<(), StoreError> {
     let sql = "UPDATE litepost_cursor SET state_since = CASE WHEN state = 'stalled' THEN state_since ELSE $3 END, \
         state = 'stalled', state_error = $2 WHERE destination = $1 AND owner IS NULL";
     let doing = "writing the state of a destination";
-    lock::run(db, doing, CommitDurability::Lazy, sql, &[&destination, &why, &clock::wall().0]).map(drop)
+    lock::query_locked(db, doing, CommitDurability::Lazy, sql, &[&destination, &reason, &clock::wall().0]).map(drop)
 }

@@ -13,8 +13,8 @@ use litepost_store::{StoreError, clock};
 use serde_json::Value as Json;
 use tokio_postgres::Row;
 
-use super::load::{self, split_of};
-use super::{events, settle, small};
+use super::load::{self, assignment_from_row};
+use super::{decode_u32, events, settle};
 use crate::db::{Db, Params, RowColumns as _, Tx};
 use crate::lock;
 use crate::snapshot::PostgresSnapshot;
@@ -23,14 +23,14 @@ const READING: &str = "reading the routing history";
 const WRITING: &str = "applying a routing change";
 
 /// Rows that one statement reads or writes.
-const PAGE: u16 = 10_000;
+const PAGE_SIZE: u16 = 10_000;
 
-fn exists(db: &Db, sql: &str, params: Params<'_>) -> Result<bool, StoreError> {
-    Ok(db.value(READING, &format!("SELECT EXISTS ({sql})"), params)?.unwrap_or(false))
+fn has_rows(db: &Db, sql: &str, params: Params<'_>) -> Result<bool, StoreError> {
+    Ok(db.query_value(READING, &format!("SELECT EXISTS ({sql})"), params)?.unwrap_or(false))
 }
 
 /// The first two columns of each row.
-fn pairs<A, B, All>(rows: &[Row]) -> Result<All, StoreError>
+fn decode_pairs<A, B, All>(rows: &[Row]) -> Result<All, StoreError>
 where
     A: tokio_postgres::types::FromSqlOwned,
     B: tokio_postgres::types::FromSqlOwned,
@@ -47,14 +47,14 @@ impl StateTransaction for Tx<'_> {
 
 impl StoredState for Db {
     fn begin_read(&self, doing: &'static str) -> Result<Box<dyn StateTransaction + '_>, StoreError> {
-        let snapshot = self.read(doing)?;
+        let snapshot = self.begin_read_only(doing)?;
         // A dropped partition would vanish even from an earlier snapshot.
-        self.batch(doing, "LOCK TABLE ONLY litepost_log_data IN ACCESS SHARE MODE")?;
+        self.execute_batch(doing, "LOCK TABLE ONLY litepost_log_data IN ACCESS SHARE MODE")?;
         Ok(Box::new(snapshot))
     }
 
     fn begin_write(&self, doing: &'static str) -> Result<Box<dyn StateTransaction + '_>, StoreError> {
-        Ok(Box::new(lock::begin(self, doing)?))
+        Ok(Box::new(lock::begin_locked(self, doing)?))
     }
 
     fn can_set_aside(&self) -> Result<bool, StoreError> {
@@ -62,11 +62,11 @@ impl StoredState for Db {
     }
 
     fn reached_limit(&self) -> Result<Option<ReachedLimit>, StoreError> {
-        crate::limits::reached(self)
+        crate::limits::find_reached_limit(self)
     }
 
     fn setting(&self, name: &str) -> Result<Option<String>, StoreError> {
-        self.value("reading a setting", "SELECT value FROM litepost_meta WHERE name = $1", &[&name])
+        self.query_value("reading a setting", "SELECT value FROM litepost_meta WHERE name = $1", &[&name])
     }
 
     fn save_setting(&self, name: &str, value: &str) -> Result<(), StoreError> {
@@ -79,7 +79,7 @@ impl StoredState for Db {
     }
 
     fn has_settings(&self, from: &str, to: &str) -> Result<bool, StoreError> {
-        exists(self, "SELECT FROM litepost_meta WHERE name >= $1 AND name < $2", &[&from, &to])
+        has_rows(self, "SELECT FROM litepost_meta WHERE name >= $1 AND name < $2", &[&from, &to])
     }
 
     fn delete_settings(&self, from: &str, to: &str) -> Result<(), StoreError> {
@@ -89,14 +89,17 @@ impl StoredState for Db {
     }
 
     fn passed_by_all(&self) -> Result<Seq, StoreError> {
-        Ok(Seq(self.value(READING, "SELECT min(acked) FROM litepost_cursor", &[])?.unwrap_or(0)))
+        Ok(Seq(self.query_value(READING, "SELECT min(acked) FROM litepost_cursor", &[])?.unwrap_or(0)))
     }
 
+    /// The settings whose names begin with `prefix`, with the prefix removed.
     fn settings_under(&self, prefix: &str) -> Result<Vec<(String, String)>, StoreError> {
         let sql = "SELECT substr(name, length($1::text) + 1), value FROM litepost_meta WHERE name > $1 AND name < $2 ORDER BY name";
-        pairs(&self.query(READING, sql, &[&prefix, &meta::after(prefix)])?)
+        let upper_bound = meta::after(prefix);
+        decode_pairs(&self.query(READING, sql, &[&prefix, &upper_bound])?)
     }
 
+    /// Reads every lane's cursor, assignment and lease, and whether its destination is paused or has lost data.
     fn lane_positions(&self) -> Result<Vec<LanePosition>, StoreError> {
         let sql = "SELECT destination, lane, start_after, acked, lanes, ordering, priority, token, ledger <> 0, \
             CASE WHEN owner IS NOT NULL THEN coalesce(holder, '') END, \
@@ -104,13 +107,14 @@ impl StoredState for Db {
             EXISTS (SELECT FROM litepost_meta WHERE name = 'lost_data:' || coalesce( \
             (SELECT value FROM litepost_meta WHERE name = 'state_name:' || c.destination), c.destination)), \
             beat, lease_ms FROM litepost_cursor c ORDER BY 1, 2";
-        let read = |row: &Row| {
+
+        let decode_row = |row: &Row| {
             Ok(LanePosition {
                 destination: row.column(0)?,
-                lane: small(row, 1, "litepost_cursor", "lane")?,
+                lane: decode_u32(row, 1, "litepost_cursor", "lane")?,
                 start_after: Seq(row.column(2)?),
                 acked: Seq(row.column(3)?),
-                split: split_of(row, 4, "litepost_cursor")?,
+                split: assignment_from_row(row, 4, "litepost_cursor")?,
                 token: row.column(7)?,
                 has_ledger: row.column(8)?,
                 holder: row.column(9)?,
@@ -121,22 +125,23 @@ impl StoredState for Db {
                 lease_ms: row.column(14)?,
             })
         };
-        self.query(READING, sql, &[])?.iter().map(read).collect()
+        self.query(READING, sql, &[])?.iter().map(decode_row).collect()
     }
 
     fn load_lane(&self, destination: &str, lane: u32) -> Result<(LaneState, CursorRow), StoreError> {
-        load::load(self, destination, lane)
+        load::load_lane(self, destination, lane)
     }
 
     fn reaches_back_to(&self, destination: &str, lane: u32, seq: Seq) -> Result<bool, StoreError> {
         let sql = "SELECT FROM litepost_cursor WHERE destination = $1 AND lane = $2 AND acked < $3 \
             UNION ALL SELECT FROM litepost_blocked WHERE destination = $1 AND lane = $2 AND first_seq <= $3";
-        exists(self, sql, &[&destination, &i64::from(lane), &seq.0])
+        has_rows(self, sql, &[&destination, &i64::from(lane), &seq.0])
     }
 
+    /// Where the log ended at the destination's last rewind, which is a former lane assignment with `counts = 0`.
     fn reapplied_upto(&self, destination: &str) -> Result<Seq, StoreError> {
         let sql = "SELECT max(newest) FROM litepost_split WHERE destination = $1 AND counts = 0";
-        Ok(Seq(self.value(READING, sql, &[&destination])?.unwrap_or(0)))
+        Ok(Seq(self.query_value(READING, sql, &[&destination])?.unwrap_or(0)))
     }
 
     fn delivered_topics(&self, destination: &str) -> Result<Vec<String>, StoreError> {
@@ -145,11 +150,11 @@ impl StoredState for Db {
     }
 
     fn oldest_position(&self) -> Result<Option<Seq>, StoreError> {
-        Ok(self.value(READING, "SELECT min(seq) FROM litepost_log", &[])?.map(Seq))
+        Ok(self.query_value(READING, "SELECT min(seq) FROM litepost_log", &[])?.map(Seq))
     }
 
     fn newest_position(&self) -> Result<Seq, StoreError> {
-        crate::log::head(self)
+        crate::log::read_head(self)
     }
 
     fn each_stored(&self, after: Seq, last: Seq, visit: EnvelopeVisitor<'_>) -> Result<(), StoreError> {
@@ -161,6 +166,7 @@ impl StoredState for Db {
     }
 
     fn dead_positions(&self, destination: Option<&str>, after: Seq, last: Seq) -> Result<Vec<Seq>, StoreError> {
+        // A dead letter that was replayed at its own position is pending again. An empty name selects all destinations.
         let sql = "SELECT seq FROM litepost_dead WHERE seq > $1 AND seq <= $2 AND replayed_as IS DISTINCT FROM seq \
             AND destination = ANY(ARRAY(SELECT destination FROM litepost_cursor WHERE lane = 0 AND $3 IN (destination, '')))";
         let destination = destination.unwrap_or_default();
@@ -168,31 +174,40 @@ impl StoredState for Db {
     }
 
     fn dead_reader(&self) -> Option<Box<dyn DeadRead + '_>> {
-        Some(Box::new(PostgresSnapshot { tx: self.join(READING) }))
+        Some(Box::new(PostgresSnapshot { tx: self.join_transaction(READING) }))
     }
 
     fn each_unrouted(&self, after: Seq, limit: i64, visit: &mut dyn FnMut(Seq, &str, bool)) -> Result<(), StoreError> {
         let sql = "SELECT seq, topic, taken <> 0 FROM litepost_unrouted WHERE seq > $1 ORDER BY seq LIMIT $2";
-        let (mut after, mut left) = (after.0, limit);
-        while left > 0 {
-            let rows = self.query(READING, sql, &[&after, &left.min(PAGE.into())])?;
+        let Seq(mut after) = after;
+        let mut remaining = limit;
+
+        while remaining > 0 {
+            let rows = self.query(READING, sql, &[&after, &remaining.min(PAGE_SIZE.into())])?;
             for row in &rows {
                 after = row.column(0)?;
-                visit(Seq(after), row.column(1)?, row.column(2)?);
+                let topic = row.column(1)?;
+                let is_taken = row.column(2)?;
+                visit(Seq(after), topic, is_taken);
             }
-            left = if rows.len() < PAGE.into() { 0 } else { left - i64::from(PAGE) };
+
+            let is_last_page = rows.len() < PAGE_SIZE.into();
+            remaining = if is_last_page { 0 } else { remaining - i64::from(PAGE_SIZE) };
         }
         Ok(())
     }
 
+    /// Inserts or updates the records of unrouted events. The retention of an event that is not taken restarts at
+    /// `now`.
     fn record_unrouted(&self, events: &[(Seq, String, bool)], now: Millis) -> Result<(), StoreError> {
         let sql = "INSERT INTO litepost_unrouted AS u (seq, topic, taken, since) SELECT *, $4 FROM unnest($1, $2, $3) \
             ON CONFLICT (seq) DO UPDATE SET taken = excluded.taken, \
               since = CASE WHEN excluded.taken = 0 THEN greatest(u.since, $4) ELSE u.since END";
-        events.chunks(PAGE.into()).try_for_each(|some| {
-            let (seqs, topics, taken): (Vec<i64>, Vec<&str>, Vec<i64>) =
-                some.iter().map(|(seq, topic, taken)| (seq.0, topic.as_str(), i64::from(*taken))).collect();
-            self.execute(WRITING, sql, &[&seqs, &topics, &taken, &now.0]).map(drop)
+
+        events.chunks(PAGE_SIZE.into()).try_for_each(|page| {
+            let (seqs, topics, taken_flags): (Vec<i64>, Vec<&str>, Vec<i64>) =
+                page.iter().map(|(seq, topic, is_taken)| (seq.0, topic.as_str(), i64::from(*is_taken))).collect();
+            self.execute(WRITING, sql, &[&seqs, &topics, &taken_flags, &now.0]).map(drop)
         })
     }
 
@@ -201,22 +216,22 @@ impl StoredState for Db {
     }
 
     fn has_unrouted_since(&self, cutoff: Millis) -> Result<bool, StoreError> {
-        let oldest: Option<i64> = self.value(READING, "SELECT min(since) FROM litepost_unrouted", &[])?;
+        let oldest: Option<i64> = self.query_value(READING, "SELECT min(since) FROM litepost_unrouted", &[])?;
         Ok(oldest.is_some_and(|since| since <= cutoff.0))
     }
 
     fn delete_unrouted_since(&self, cutoff: Millis) -> Result<Vec<(String, bool)>, StoreError> {
         let sql = "DELETE FROM litepost_unrouted WHERE seq = ANY(ARRAY( \
             SELECT seq FROM litepost_unrouted WHERE since <= $1 ORDER BY since LIMIT 500)) RETURNING topic, taken <> 0";
-        pairs(&self.query(WRITING, sql, &[&cutoff.0])?)
+        decode_pairs(&self.query(WRITING, sql, &[&cutoff.0])?)
     }
 
     fn settled_in_lines(&self, destination: &str) -> Result<Vec<Seq>, StoreError> {
-        load::settled(self, destination)
+        load::read_settled_seqs(self, destination)
     }
 
-    fn mark_settled(&self, destination: &str, events: &[Seq], settled: bool) -> Result<(), StoreError> {
-        let sql = if settled {
+    fn mark_settled(&self, destination: &str, events: &[Seq], is_settled: bool) -> Result<(), StoreError> {
+        let sql = if is_settled {
             "INSERT INTO litepost_settled (destination, seq) SELECT $1, unnest($2) ON CONFLICT DO NOTHING"
         } else {
             "DELETE FROM litepost_settled WHERE destination = $1 AND seq = ANY($2)"
@@ -230,34 +245,53 @@ impl StoredState for Db {
         Ok(self.execute(WRITING, sql, &[&destination, &seq.0])? == 1)
     }
 
+    /// Saves some blocked groups and deletes others, so that they contain `added_events` more events.
     fn save_lines(
         &self,
         destination: &str,
         lane: u32,
-        (lines, deleted): (&[(OrderingGroup, BlockedGroup)], &[OrderingGroup]),
-        added: i64,
+        (saved_groups, deleted_groups): (&[(OrderingGroup, BlockedGroup)], &[OrderingGroup]),
+        added_events: i64,
     ) -> Result<(), StoreError> {
-        settle::block_all(self, destination, lane, lines)?;
+        settle::upsert_blocked_groups(self, destination, lane, saved_groups)?;
+
         let (kinds, names): (Vec<&str>, Vec<&str>) =
-            deleted.iter().map(|line| (line.kind.as_str(), &*line.name)).collect();
+            deleted_groups.iter().map(|group| (group.kind.as_str(), &*group.name)).collect();
         let sql = "DELETE FROM litepost_blocked b USING unnest($3, $4) d (line_kind, line) \
             WHERE (b.destination, b.lane, b.line_kind, b.line) = ($1, $2, d.line_kind, d.line)";
         self.execute(WRITING, sql, &[&destination, &i64::from(lane), &kinds, &names])?;
+
+        // The added events no longer count as for other destinations. What that counter lacks goes to `adjusted`.
         let sql = "UPDATE litepost_cursor SET unrouted = greatest(0, unrouted - $3), \
             adjusted = adjusted + greatest(0, $3 - unrouted) WHERE destination = $1 AND lane = $2 AND $3 <> 0";
-        self.execute(WRITING, sql, &[&destination, &i64::from(lane), &added]).map(drop)
+        self.execute(WRITING, sql, &[&destination, &i64::from(lane), &added_events]).map(drop)
     }
 
-    fn pass_over(&self, at: &LanePosition, acked: Seq, above: &SeqRanges, events: i64) -> Result<(), StoreError> {
+    /// Sets a lane's cursor, and counts the events that it passes as for other destinations.
+    fn pass_over(
+        &self,
+        position: &LanePosition,
+        acked: Seq,
+        acked_above: &SeqRanges,
+        event_count: i64,
+    ) -> Result<(), StoreError> {
         let sql = "UPDATE litepost_cursor SET acked = $3, acked_above = $4, unrouted = unrouted + $5 \
             WHERE destination = $1 AND lane = $2";
-        let (destination, lane, above) = (&*at.destination, i64::from(at.lane), above.to_text(usize::MAX));
-        self.execute(WRITING, sql, &[&destination, &lane, &acked.0, &above, &events]).map(drop)
+        let destination = &*position.destination;
+        let lane = i64::from(position.lane);
+        let acked_above = acked_above.to_text(usize::MAX);
+        self.execute(WRITING, sql, &[&destination, &lane, &acked.0, &acked_above, &event_count]).map(drop)
     }
 
-    fn write_audit(&self, who: &AuditAttribution, action: &str, detail: &Json) -> Result<(), StoreError> {
+    fn write_audit(&self, attribution: &AuditAttribution, action: &str, detail: &Json) -> Result<(), StoreError> {
         let sql = "INSERT INTO litepost_audit (at, actor, action, reason, detail) VALUES ($1, $2, $3, $4, $5)";
-        let (now, detail) = (clock::wall().0, detail.to_string());
-        self.execute("writing the audit trail", sql, &[&now, &who.actor, &action, &who.reason, &detail]).map(drop)
+        let now_ms = clock::wall().0;
+        let detail = detail.to_string();
+        self.execute(
+            "writing the audit trail",
+            sql,
+            &[&now_ms, &attribution.actor, &action, &attribution.reason, &detail],
+        )
+        .map(drop)
     }
 }

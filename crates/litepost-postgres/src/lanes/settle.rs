@@ -14,8 +14,8 @@ use litepost_store::lanes::{Lease, SettlementOutcome};
 use litepost_store::lease::WrittenHeartbeats;
 use serde_json::{Value as Json, json};
 
-use super::lease::{IS_ORIGINAL, LEASE_COLUMNS, identify, index_of};
-use super::{Charset, clean};
+use super::lease::{IS_ORIGINAL, LEASE_COLUMNS, decode_lease_index, lease_to_json};
+use super::{Charset, replace_nul};
 use crate::db::{Db, RowColumns as _};
 use crate::lock::{self, CommitDurability};
 
@@ -26,7 +26,7 @@ const PROGRESS_COLUMNS: &str = "next_beat bigint, acked bigint, above text, deli
     skipped bigint, unrouted bigint, reached bigint, witness_seq bigint, witness_id text, letters json";
 
 /// Finds the items whose leases and witnesses hold (`held`), and those to write (`accepted`).
-const JUDGE: &str = "event AS MATERIALIZED (SELECT * FROM litepost_log WHERE seq = ANY($2) UNION ALL SELECT * FROM litepost_aside WHERE seq = ANY($2)), \
+const CHECK_AND_MOVE_CURSORS: &str = "event AS MATERIALIZED (SELECT * FROM litepost_log WHERE seq = ANY($2) UNION ALL SELECT * FROM litepost_aside WHERE seq = ANY($2)), \
     held AS (SELECT i.*, c.acked AS found, coalesce(next_beat, beat + 1) AS beat, \
         (SELECT min(seq::bigint) FROM json_array_elements_text(letters) seq WHERE seq::bigint NOT IN (SELECT e.seq FROM event e)) AS missing \
       FROM item i JOIN litepost_cursor c USING (destination, lane, token, owner) \
@@ -37,14 +37,15 @@ const JUDGE: &str = "event AS MATERIALIZED (SELECT * FROM litepost_log WHERE seq
         unrouted = c.unrouted + a.unrouted, updated_at = $3, reached = greatest(c.reached, a.reached), beat = a.beat \
       FROM accepted a WHERE (c.destination, c.lane) = (a.destination, a.lane))";
 
-const ACCEPTED: &str = "JOIN accepted USING (destination, lane)";
+const JOIN_ACCEPTED: &str = "JOIN accepted USING (destination, lane)";
 
-const RELEASE: &str = ", released AS (DELETE FROM litepost_blocked b \
+const RELEASE_GROUPS: &str = ", released AS (DELETE FROM litepost_blocked b \
     USING json_populate_recordset(NULL::litepost_blocked, $6::json) r JOIN accepted USING (destination, lane) \
     WHERE (b.destination, b.lane, b.line_kind, b.line) = (r.destination, r.lane, r.line_kind, r.line))";
 
-/// Records the lines whose first event is settled; see [`litepost_store::retention`]. It reads them as they were before.
-const RETAIN: &str = ", retained AS (INSERT INTO litepost_meta AS m (name, value) \
+/// Records the groups whose first event is settled; see [`litepost_store::retention`]. It reads them as they were
+/// before.
+const RETAIN_GROUPS: &str = ", retained AS (INSERT INTO litepost_meta AS m (name, value) \
     SELECT g.value || line_kind || ':' || line, lpad(min(b.first_seq)::text, 20, '0') FROM litepost_meta g, \
       (SELECT * FROM json_populate_recordset(NULL::litepost_blocked, $5::json) \
        UNION ALL SELECT * FROM json_populate_recordset(NULL::litepost_blocked, $6::json)) r \
@@ -53,7 +54,7 @@ const RETAIN: &str = ", retained AS (INSERT INTO litepost_meta AS m (name, value
     ON CONFLICT (name) DO UPDATE SET value = least(m.value, excluded.value))";
 
 /// The copy is made in the server, so no byte can change on the way. `dead_id` gives the order.
-const BURY: &str = ", letter AS (SELECT l.* FROM json_populate_recordset(NULL::litepost_dead, $7::json) l \
+const INSERT_DEAD_LETTERS: &str = ", letter AS (SELECT l.* FROM json_populate_recordset(NULL::litepost_dead, $7::json) l \
       JOIN accepted USING (destination, lane)), \
     buried AS (INSERT INTO litepost_dead (destination, lane, reason, attempts, error_code, error, dead_at, seq, id, topic, key, \
         type, payload, is_binary, headers, version, dedup_key, source, created_at, deliver_after, expires_at) \
@@ -68,7 +69,7 @@ const BURY: &str = ", letter AS (SELECT l.* FROM json_populate_recordset(NULL::l
 struct SettlementRows {
     items: Vec<Json>,
     /// The witnesses and the events of dead letters.
-    events: Vec<i64>,
+    event_seqs: Vec<i64>,
     delivered: Vec<Json>,
     blocked: Vec<Json>,
     released: Vec<Json>,
@@ -76,86 +77,122 @@ struct SettlementRows {
 }
 
 impl SettlementRows {
-    fn add(&mut self, n: usize, lease: &Lease, settlement: &Settlement, shown: &WrittenHeartbeats, charset: Charset) {
-        let (destination, lane, added) = (&*lease.destination, lease.lane, &settlement.added);
+    /// Adds the rows for one lane's settlement. `index` identifies it in the statement's result.
+    fn add_settlement(
+        &mut self,
+        index: usize,
+        lease: &Lease,
+        settlement: &Settlement,
+        written_heartbeats: &WrittenHeartbeats,
+        charset: Charset,
+    ) {
+        let destination = &*lease.destination;
+        let lane = lease.lane;
+        let added = &settlement.added;
+
+        // The witness is an event that must still be at its position, or the database was restored.
         let (witness_seq, witness_id) = settlement.witness.as_ref().map(|event| (event.seq.0, &*event.id)).unzip();
-        let letters: Vec<i64> = settlement.dead.iter().map(|letter| letter.seq.0).collect();
-        self.events.extend(witness_seq.iter().chain(&letters));
-        let mut item = identify(n, lease, shown);
+        let dead_seqs: Vec<i64> = settlement.dead.iter().map(|letter| letter.seq.0).collect();
+        self.event_seqs.extend(witness_seq.iter().chain(&dead_seqs));
+
+        let mut item = lease_to_json(index, lease, written_heartbeats);
+        let (_, max_heartbeat) = written_heartbeats.of(lease);
         let progress = json!({
-            "next_beat": shown.of(lease).1.checked_add(1), "acked": settlement.acked.0,
+            "next_beat": max_heartbeat.checked_add(1), "acked": settlement.acked.0,
             "above": settlement.acked_above.to_text(usize::MAX), "delivered": added.delivered, "dead": added.dead,
             "expired": added.expired, "skipped": added.skipped, "unrouted": added.unrouted, "reached": settlement.reached.0,
-            "witness_seq": witness_seq, "witness_id": witness_id.map(clean), "letters": letters,
+            "witness_seq": witness_seq, "witness_id": witness_id.map(replace_nul), "letters": dead_seqs,
         });
         if let (Json::Object(item), Json::Object(progress)) = (&mut item, progress) {
             item.extend(progress);
         }
         self.items.push(item);
 
-        let of_no_topic = added.delivered - settlement.delivered.iter().map(|(_, count)| count).sum::<i64>();
-        let topics = settlement.delivered.iter().map(|(topic, count)| (&**topic, *count)).chain([("", of_no_topic)]);
+        let count_without_topic = added.delivered - settlement.delivered.iter().map(|(_, count)| count).sum::<i64>();
+        let topics =
+            settlement.delivered.iter().map(|(topic, count)| (&**topic, *count)).chain([("", count_without_topic)]);
         for (topic, count) in topics.filter(|(_, count)| *count != 0) {
-            self.delivered.push(json!({ "n": n, "topic": topic, "events": count }));
+            self.delivered.push(json!({ "n": index, "topic": topic, "events": count }));
         }
-        // A statement may change a row only once: the last state of a line counts, and a release comes after it.
-        let mut lines: BTreeMap<&OrderingGroup, &BlockedGroup> =
-            settlement.blocked.iter().map(|(line, row)| (line, row)).collect();
-        for line in &settlement.released {
-            lines.remove(line);
+
+        // A statement may change a row only once: the last state of a group counts, and a release comes after it.
+        let mut groups: BTreeMap<&OrderingGroup, &BlockedGroup> =
+            settlement.blocked.iter().map(|(group, row)| (group, row)).collect();
+        for group in &settlement.released {
+            groups.remove(group);
             self.released.push(json!({
-                "destination": destination, "lane": lane, "line_kind": line.kind.as_str(), "line": clean(&line.name),
+                "destination": destination, "lane": lane, "line_kind": group.kind.as_str(), "line": replace_nul(&group.name),
             }));
         }
-        self.blocked.extend(lines.into_iter().map(|(line, row)| line_row(destination, lane, line, row, charset)));
-        let fit = |text| charset.fit(text);
+        self.blocked.extend(
+            groups.into_iter().map(|(group, row)| blocked_group_to_json(destination, lane, group, row, charset)),
+        );
+
+        let make_storable = |text| charset.make_storable(text);
         for letter in &settlement.dead {
+            // This `dead_id` only orders the rows. The table assigns the real one.
             self.dead.push(json!({
                 "dead_id": self.dead.len(), "destination": destination, "lane": lane, "seq": letter.seq.0,
                 "reason": letter.reason.as_str(), "attempts": letter.attempts,
-                "error_code": letter.error_code.as_deref().map(fit), "error": letter.error.as_deref().map(fit),
+                "error_code": letter.error_code.as_deref().map(make_storable), "error": letter.error.as_deref().map(make_storable),
             }));
         }
     }
 
-    /// Leaves out the parts that have no rows, because the server plans the statement each time.
-    fn sql(&self) -> String {
+    /// Builds the statement. Leaves out the parts that have no rows, because the server plans it each time.
+    fn build_sql(&self) -> String {
         let block = if self.blocked.is_empty() {
             String::new()
         } else {
-            format!(", blocked AS ({})", upsert_lines("$5", ACCEPTED))
+            format!(", blocked AS ({})", upsert_groups_sql("$5", JOIN_ACCEPTED))
         };
-        let release = if self.released.is_empty() { "" } else { RELEASE };
-        let retain = if self.blocked.is_empty() && self.released.is_empty() { "" } else { RETAIN };
-        let (bury, buried) = if self.dead.is_empty() {
+        let release = if self.released.is_empty() { "" } else { RELEASE_GROUPS };
+        let retain = if self.blocked.is_empty() && self.released.is_empty() { "" } else { RETAIN_GROUPS };
+
+        let (dead_letter, count_dead) = if self.dead.is_empty() {
             ("", "")
         } else {
-            (BURY, "UNION ALL SELECT destination, topic, 0, 1 FROM buried")
+            (INSERT_DEAD_LETTERS, "UNION ALL SELECT destination, topic, 0, 1 FROM buried")
         };
+
+        // The result has a row for each settlement whose lease holds: its index, its new heartbeat, the cursor as it
+        // was stored, and the first dead letter whose event is missing.
         format!(
             "WITH item AS (SELECT * FROM json_to_recordset($1::json) AS i({LEASE_COLUMNS}, {PROGRESS_COLUMNS}) WHERE {IS_ORIGINAL}), \
-             {JUDGE}{block}{release}{retain}{bury}, \
+             {CHECK_AND_MOVE_CURSORS}{block}{release}{retain}{dead_letter}, \
              counted AS (INSERT INTO litepost_tally AS t (destination, topic, delivered, buried) \
                SELECT destination, topic, sum(events), sum(letters) FROM (SELECT destination, topic, events, 0 AS letters \
-                 FROM json_to_recordset($4::json) AS d(n bigint, topic text, events bigint) JOIN accepted USING (n) {buried}) added \
+                 FROM json_to_recordset($4::json) AS d(n bigint, topic text, events bigint) JOIN accepted USING (n) {count_dead}) added \
                GROUP BY destination, topic ON CONFLICT (destination, topic) \
                DO UPDATE SET delivered = t.delivered + excluded.delivered, buried = t.buried + excluded.buried) \
              SELECT n, beat, found, missing FROM held ORDER BY n"
         )
     }
 
-    fn run(self, db: &Db, durability: CommitDurability, now: Millis) -> Result<Vec<tokio_postgres::Row>, StoreError> {
-        let sql = self.sql();
+    fn execute(
+        self,
+        db: &Db,
+        durability: CommitDurability,
+        now: Millis,
+    ) -> Result<Vec<tokio_postgres::Row>, StoreError> {
+        let sql = self.build_sql();
         let [items, delivered, blocked, released, dead] =
             [self.items, self.delivered, self.blocked, self.released, self.dead]
                 .map(|rows| Json::Array(rows).to_string());
-        lock::run(db, DOING, durability, &sql, &[&items, &self.events, &now.0, &delivered, &blocked, &released, &dead])
+        lock::query_locked(
+            db,
+            DOING,
+            durability,
+            &sql,
+            &[&items, &self.event_seqs, &now.0, &delivered, &blocked, &released, &dead],
+        )
     }
 }
 
+/// Writes the settlements in one statement, and returns an outcome for each.
 pub(super) fn settle(
     db: &Db,
-    shown: &mut WrittenHeartbeats,
+    written_heartbeats: &mut WrittenHeartbeats,
     charset: Charset,
     items: &[(&Lease, &Settlement)],
     now: Millis,
@@ -163,100 +200,128 @@ pub(super) fn settle(
     if items.is_empty() {
         return Ok(Vec::new());
     }
+
     let mut request = SettlementRows::default();
-    for n in newest_per_lane(items)? {
-        request.add(n, items[n].0, items[n].1, shown, charset);
+    for index in newest_per_lane(items)? {
+        let (lease, settlement) = items[index];
+        request.add_settlement(index, lease, settlement, written_heartbeats, charset);
     }
-    let durability =
-        if items.iter().any(|item| item.1.durable) { CommitDurability::Synced } else { CommitDurability::Lazy };
+    let needs_sync = items.iter().any(|(_, settlement)| settlement.durable);
+    let durability = if needs_sync { CommitDurability::Synced } else { CommitDurability::Lazy };
+
     failpoint::pass(Failpoint::SettleBeforeCommit, DOING)?;
-    let rows = request.run(db, durability, now).inspect_err(|_| {
-        // The beat of a lease from another connection is unknown, so a repetition could not be recognised.
+    let rows = request.execute(db, durability, now).inspect_err(|_| {
+        // The heartbeat of a lease from another connection is unknown (`i64::MAX`), so a repetition could not be
+        // recognised. Give such a lease up, by expecting a heartbeat that no row has.
         for (lease, _) in items {
-            if shown.of(lease).1 == i64::MAX {
-                shown.set(lease, i64::MIN);
+            let (_, max_heartbeat) = written_heartbeats.of(lease);
+            if max_heartbeat == i64::MAX {
+                written_heartbeats.set(lease, i64::MIN);
             }
         }
     })?;
+
+    // There is a row for each lease that holds. Nothing was written if a cursor would move back, or if the event of a
+    // dead letter is missing.
     for row in &rows {
-        let ((lease, settlement), found) = (items[index_of(row)?], Seq(row.column(2)?));
-        if found > settlement.acked {
+        let (lease, settlement) = items[decode_lease_index(row)?];
+        let stored_acked = row.seq(2)?;
+        if stored_acked > settlement.acked {
             let destination = lease.destination.to_string();
-            return Err(StoreError::CursorBack { destination, lane: lease.lane, found, asked: settlement.acked });
+            return Err(StoreError::CursorBack {
+                destination,
+                lane: lease.lane,
+                found: stored_acked,
+                asked: settlement.acked,
+            });
         }
-        if let Some(seq) = row.column::<Option<i64>>(3)? {
-            return Err(StoreError::EventMissing { seq: Seq(seq) });
+        if let Some(missing_seq) = row.column::<Option<i64>>(3)? {
+            return Err(StoreError::EventMissing { seq: Seq(missing_seq) });
         }
     }
-    let written = if failpoint::hit(Failpoint::SettleAfterCommit) {
+
+    let outcome = if failpoint::hit(Failpoint::SettleAfterCommit) {
         SettlementOutcome::Unsynced
     } else {
         SettlementOutcome::Committed
     };
-    let mut settled = vec![SettlementOutcome::LeaseLost; items.len()];
+    let mut outcomes = vec![SettlementOutcome::LeaseLost; items.len()];
     for row in &rows {
-        let n = index_of(row)?;
-        shown.set(items[n].0, row.column(1)?);
-        settled[n] = written;
+        let index = decode_lease_index(row)?;
+        let (lease, _) = items[index];
+        let heartbeat = row.column(1)?;
+        written_heartbeats.set(lease, heartbeat);
+        outcomes[index] = outcome;
     }
-    Ok(settled)
+    Ok(outcomes)
 }
 
 /// The index of the item with the highest token for each lane, ascending. The other leases are lost.
 fn newest_per_lane(items: &[(&Lease, &Settlement)]) -> Result<Vec<usize>, StoreError> {
-    let mut newest = HashMap::new();
-    for (n, (lease, _)) in items.iter().enumerate() {
-        let known = newest.entry((&*lease.destination, lease.lane)).or_insert(n);
-        if *known != n && items[*known].0.token == lease.token {
+    let mut newest_by_lane = HashMap::new();
+    for (index, (lease, _)) in items.iter().enumerate() {
+        let newest_index = newest_by_lane.entry((&*lease.destination, lease.lane)).or_insert(index);
+        let (newest_lease, _) = items[*newest_index];
+        if *newest_index != index && newest_lease.token == lease.token {
             return Err(StoreError::BadSetting { setting: "settlements", rule: "at most one per lease in a call" });
         }
-        if items[*known].0.token < lease.token {
-            *known = n;
+        if newest_lease.token < lease.token {
+            *newest_index = index;
         }
     }
-    let mut indexes: Vec<usize> = newest.into_values().collect();
+
+    let mut indexes: Vec<usize> = newest_by_lane.into_values().collect();
     indexes.sort_unstable();
     Ok(indexes)
 }
 
-/// Inserts or replaces a blocked line.
-pub(crate) fn block(
+/// Inserts or replaces a blocked group.
+pub(crate) fn upsert_blocked_group(
     db: &Db,
     destination: &str,
     lane: u32,
-    line: &OrderingGroup,
+    group: &OrderingGroup,
     row: &BlockedGroup,
 ) -> Result<(), StoreError> {
-    block_all(db, destination, lane, &[(line.clone(), row.clone())])
+    upsert_blocked_groups(db, destination, lane, &[(group.clone(), row.clone())])
 }
 
-pub(super) fn block_all(
+pub(super) fn upsert_blocked_groups(
     db: &Db,
     destination: &str,
     lane: u32,
-    lines: &[(OrderingGroup, BlockedGroup)],
+    groups: &[(OrderingGroup, BlockedGroup)],
 ) -> Result<(), StoreError> {
-    lines.chunks(1_000).try_for_each(|lines| {
-        let rows: Json =
-            lines.iter().map(|(line, row)| line_row(destination, lane, line, row, Charset::Unicode)).collect();
-        db.execute("saving blocked keys", &upsert_lines("$1", ""), &[&rows.to_string()]).map(drop)
+    groups.chunks(1_000).try_for_each(|groups| {
+        let rows: Json = groups
+            .iter()
+            .map(|(group, row)| blocked_group_to_json(destination, lane, group, row, Charset::Unicode))
+            .collect();
+        let no_join = "";
+        db.execute("saving blocked keys", &upsert_groups_sql("$1", no_join), &[&rows.to_string()]).map(drop)
     })
 }
 
-fn line_row(destination: &str, lane: u32, line: &OrderingGroup, row: &BlockedGroup, charset: Charset) -> Json {
-    let fit = |text| charset.fit(text);
+fn blocked_group_to_json(
+    destination: &str,
+    lane: u32,
+    group: &OrderingGroup,
+    row: &BlockedGroup,
+    charset: Charset,
+) -> Json {
+    let make_storable = |text| charset.make_storable(text);
     json!({
-        "destination": destination, "lane": lane, "line_kind": line.kind.as_str(), "line": clean(&line.name),
+        "destination": destination, "lane": lane, "line_kind": group.kind.as_str(), "line": replace_nul(&group.name),
         "first_seq": row.first.0, "waiting": row.waiting, "state": row.state.as_str(), "attempts": row.attempts,
-        "error_code": row.error_code.as_deref().map(fit), "error": row.error.as_deref().map(fit),
+        "error_code": row.error_code.as_deref().map(make_storable), "error": row.error.as_deref().map(make_storable),
         "blocked_at": row.blocked_at.0, "next_attempt": row.next_attempt.0,
     })
 }
 
-/// Writes the [`line_row`]s in the parameter `rows` that `join` keeps.
-fn upsert_lines(rows: &str, join: &str) -> String {
+/// SQL that inserts or replaces the blocked groups in the JSON parameter `placeholder`, as far as `join` keeps them.
+fn upsert_groups_sql(placeholder: &str, join: &str) -> String {
     format!(
-        "INSERT INTO litepost_blocked SELECT b.* FROM json_populate_recordset(NULL::litepost_blocked, {rows}::json) b {join} \
+        "INSERT INTO litepost_blocked SELECT b.* FROM json_populate_recordset(NULL::litepost_blocked, {placeholder}::json) b {join} \
          ON CONFLICT (destination, lane, line_kind, line) DO UPDATE SET first_seq = excluded.first_seq, \
            waiting = excluded.waiting, state = excluded.state, attempts = excluded.attempts, error_code = excluded.error_code, \
            error = excluded.error, blocked_at = excluded.blocked_at, next_attempt = excluded.next_attempt"

@@ -20,7 +20,7 @@ macro_rules! only_for {
 }
 pub(crate) use only_for;
 
-/// The columns of `litepost_log` or `litepost_aside` that [`decode`] reads.
+/// The columns of `litepost_log` or `litepost_aside` that [`decode_chunk`] reads.
 macro_rules! columns {
     () => {
         concat!(
@@ -34,40 +34,41 @@ macro_rules! columns {
 pub(crate) use columns;
 
 /// Decodes rows that start with [`columns`].
-pub(crate) fn decode(rows: &[Row]) -> Result<Arc<LogChunk>, StoreError> {
-    events(rows).map(LogChunk::new)
+pub(crate) fn decode_chunk(rows: &[Row]) -> Result<Arc<LogChunk>, StoreError> {
+    decode_events(rows).map(LogChunk::new)
 }
 
-pub(super) fn events(rows: &[Row]) -> Result<Vec<Event>, StoreError> {
+pub(super) fn decode_events(rows: &[Row]) -> Result<Vec<Event>, StoreError> {
     let mut events = Vec::with_capacity(rows.len());
     for row in rows {
-        events.push(event(events.last(), row)?);
+        events.push(decode_event(events.last(), row)?);
     }
     Ok(events)
 }
 
 /// Shares the topic and the type with `previous` if they are equal.
-fn event(previous: Option<&Event>, row: &Row) -> Result<Event, StoreError> {
-    let shared = |known: Option<&Arc<str>>, text: &str| {
-        known.filter(|known| &***known == text).map_or_else(|| Arc::from(text), Arc::clone)
+fn decode_event(previous: Option<&Event>, row: &Row) -> Result<Event, StoreError> {
+    let share_or_allocate = |previous_text: Option<&Arc<str>>, text: &str| {
+        previous_text.filter(|previous_text| &***previous_text == text).map_or_else(|| Arc::from(text), Arc::clone)
     };
-    let text = |index| row.column::<Option<&str>>(index).map(|text| text.filter(|text| !text.is_empty()));
-    let time = |index| row.column::<Option<i64>>(index).map(|time| time.map(Millis));
+    let non_empty_text = |index| row.column::<Option<&str>>(index).map(|text| text.filter(|text| !text.is_empty()));
     let payload = Bytes::copy_from_slice(row.column(5)?);
+
     Ok(Event {
         seq: Seq(row.column(0)?),
         id: row.column::<&str>(1)?.into(),
-        topic: shared(previous.map(|event| &event.topic), row.column(2)?),
-        key: text(3)?.map(Into::into),
-        kind: shared(previous.map(|event| &event.kind), row.column(4)?),
+        topic: share_or_allocate(previous.map(|event| &event.topic), row.column(2)?),
+        key: non_empty_text(3)?.map(Into::into),
+        kind: share_or_allocate(previous.map(|event| &event.kind), row.column(4)?),
+        // Column 6 is `is_binary`.
         payload: if row.column(6)? { Payload::Blob(payload) } else { Payload::Text(payload) },
         created_at: Millis(row.column(7)?),
-        headers: text(8)?.map(Into::into),
+        headers: non_empty_text(8)?.map(Into::into),
         version: row.column(9)?,
-        source: text(10)?.map(Into::into),
-        deliver_after: time(11)?,
-        expires_at: time(12)?,
-        only_for: text(13)?.map(Into::into),
+        source: non_empty_text(10)?.map(Into::into),
+        deliver_after: row.optional_millis(11)?,
+        expires_at: row.optional_millis(12)?,
+        only_for: non_empty_text(13)?.map(Into::into),
         defect: None,
     })
 }

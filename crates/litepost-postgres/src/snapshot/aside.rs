@@ -5,20 +5,20 @@ use litepost_store::snapshot::{AsideRead, TopicCount, UnroutedEvent};
 use litepost_store::{StoreError, routing};
 
 use super::PostgresSnapshot;
-use super::events::topic_count;
+use super::events::decode_topic_count;
 use crate::db::{Db, RowColumns as _};
 
 const DOING: &str = "reading set-aside events";
 
 /// The unrouted events of the topic `$1`, or all if it is NULL.
-fn unrouted(db: &Db) -> Result<String, StoreError> {
-    let not_cancelled = crate::cancelled::excluding(db, "u.seq")?;
+fn from_unrouted_sql(db: &Db) -> Result<String, StoreError> {
+    let not_cancelled = crate::cancelled::not_cancelled_sql(db, "u.seq")?;
     Ok(format!("FROM litepost_unrouted u WHERE taken = 0 AND ($1 IS NULL OR topic = $1) AND {not_cancelled}"))
 }
 
 impl AsideRead for PostgresSnapshot<'_> {
     fn count_aside(&self) -> Result<Option<i64>, StoreError> {
-        self.tx.value(DOING, "SELECT count(*) FROM litepost_aside", &[])
+        self.tx.query_value(DOING, "SELECT count(*) FROM litepost_aside", &[])
     }
 
     fn unrouted_retention(&self) -> Result<Option<i64>, StoreError> {
@@ -26,17 +26,22 @@ impl AsideRead for PostgresSnapshot<'_> {
     }
 
     fn unrouted_topics(&self) -> Result<Vec<TopicCount>, StoreError> {
-        let sql = format!("SELECT topic, count(*), min(since) {} GROUP BY topic ORDER BY topic", unrouted(&self.tx)?);
-        self.rows(DOING, &sql, &[&None::<&str>], topic_count)
+        let sql = format!(
+            "SELECT topic, count(*), min(since) {} GROUP BY topic ORDER BY topic",
+            from_unrouted_sql(&self.tx)?
+        );
+        let any_topic: Option<&str> = None;
+        self.query_rows(DOING, &sql, &[&any_topic], decode_topic_count)
     }
 
     fn count_unrouted(&self, topic: Option<&str>) -> Result<i64, StoreError> {
-        self.number(DOING, &format!("SELECT count(*) {}", unrouted(&self.tx)?), &[&topic])
+        self.query_number(DOING, &format!("SELECT count(*) {}", from_unrouted_sql(&self.tx)?), &[&topic])
     }
 
     fn unrouted_after(&self, topic: Option<&str>, after: Seq, limit: i64) -> Result<Vec<UnroutedEvent>, StoreError> {
-        let sql = format!("SELECT seq, topic, since {} AND seq > $2 ORDER BY seq LIMIT $3", unrouted(&self.tx)?);
-        self.rows(DOING, &sql, &[&topic, &after.0, &limit], |row| {
+        let sql =
+            format!("SELECT seq, topic, since {} AND seq > $2 ORDER BY seq LIMIT $3", from_unrouted_sql(&self.tx)?);
+        self.query_rows(DOING, &sql, &[&topic, &after.0, &limit], |row| {
             Ok(UnroutedEvent { seq: row.seq(0)?, topic: row.column(1)?, since: row.millis(2)? })
         })
     }

@@ -15,23 +15,25 @@ pub(crate) struct SqlConditions {
 }
 
 impl SqlConditions {
-    /// On `litepost_blocked`.
-    pub(crate) fn of_keys(filter: &KeyFilter<'_>) -> Self {
-        let text = |value: Option<&str>| value.map(str::to_owned);
+    /// The conditions on `litepost_blocked` for the fields of `filter` that are set.
+    pub(crate) fn for_blocked_keys(filter: &KeyFilter<'_>) -> Self {
+        let to_owned = |value: Option<&str>| value.map(str::to_owned);
+        let (group_kind, group_name) = filter.line.unzip();
+
         Self::default()
-            .and("destination = ?", text(Some(filter.destination)))
+            .and("destination = ?", to_owned(Some(filter.destination)))
             .and("lane = ?", filter.lane.map(i64::from))
-            .and("line_kind = ?", text(filter.line.map(|line| line.0)))
-            .and("line = ?", text(filter.line.map(|line| line.1)))
+            .and("line_kind = ?", to_owned(group_kind))
+            .and("line = ?", to_owned(group_name))
             .and("state = ?", filter.state.map(|state| state.as_str().to_owned()))
-            .and("error_code = ?", text(filter.error_code))
+            .and("error_code = ?", to_owned(filter.error_code))
             .and("first_seq > ?", filter.after.map(|seq| seq.0))
             .and("first_seq <= ?", filter.last.map(|seq| seq.0))
             .and("waiting > ?", filter.has_events.then_some(0_i64))
     }
 
-    /// On `litepost_dead`.
-    pub(crate) fn of_dead(filter: &DeadFilter) -> Self {
+    /// The conditions on `litepost_dead` for the fields of `filter` that are set.
+    pub(crate) fn for_dead_letters(filter: &DeadFilter) -> Self {
         Self::default()
             .and("dead_id > ?", Some(filter.after))
             .and("dead_id = ANY (?)", (!filter.ids.is_empty()).then(|| filter.ids.clone()))
@@ -41,16 +43,16 @@ impl SqlConditions {
             .and("type = ?", filter.kind.clone())
             .and("reason = ?", filter.reason.clone())
             .and("error_code = ?", filter.error_code.clone())
-            .and("dead_at >= ?", filter.dead_since.map(|at| at.0))
-            .and("dead_at < ?", filter.dead_until.map(|at| at.0))
+            .and("dead_at >= ?", filter.dead_since.map(|time| time.0))
+            .and("dead_at < ?", filter.dead_until.map(|time| time.0))
             .and("(replayed_at IS NOT NULL OR discarded_at IS NOT NULL) = ?", filter.done)
     }
 
     /// Adds `term` if there is a value for its `?`.
     pub(crate) fn and(mut self, term: &str, value: Option<impl Param + 'static>) -> Self {
         if let Some(value) = value {
-            let parameter = self.bind(value);
-            self.terms.push(term.replace('?', &parameter));
+            let placeholder = self.bind(value);
+            self.terms.push(term.replace('?', &placeholder));
         }
         self
     }

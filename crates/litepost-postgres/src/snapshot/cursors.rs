@@ -16,8 +16,8 @@ use crate::lanes;
 
 const LISTING: &str = "listing undelivered events";
 
-/// The start of a query whose rows [`blocked_key`] reads.
-pub(super) const BLOCKED_KEYS: &str = "SELECT destination, lane, line_kind, line, first_seq, waiting, state, attempts, \
+/// The start of a query whose rows [`decode_blocked_key`] reads.
+pub(super) const SELECT_BLOCKED_KEYS: &str = "SELECT destination, lane, line_kind, line, first_seq, waiting, state, attempts, \
     error_code, error, blocked_at, next_attempt FROM litepost_blocked";
 
 impl CursorRead for PostgresSnapshot<'_> {
@@ -25,24 +25,24 @@ impl CursorRead for PostgresSnapshot<'_> {
         let sql = "SELECT destination, lane, lanes, generation, start_after, acked, acked_above, reached, delivered, dead, \
             expired, skipped, unrouted, adjusted, purged, owner, holder, token, lease_ms, renewed_at, updated_at, state, \
             state_error, state_since, beat, ledger <> 0 FROM litepost_cursor ORDER BY destination, lane";
-        self.rows(DOING, sql, &[], cursor)
+        self.query_rows(DOING, sql, &[], decode_cursor)
     }
 
     fn load(&self, destination: &str, lane: u32) -> Result<(LaneState, CursorRow), StoreError> {
-        lanes::load(&self.tx, destination, lane)
+        lanes::load_lane(&self.tx, destination, lane)
     }
 
     fn split(&self, destination: &str) -> Result<LaneAssignment, StoreError> {
-        lanes::split(&self.tx, destination)
+        lanes::read_assignment(&self.tx, destination)
     }
 
     fn former_splits(&self, destination: &str) -> Result<Vec<FormerAssignment>, StoreError> {
-        lanes::former(&self.tx, destination)
+        lanes::read_former_assignments(&self.tx, destination)
     }
 
     fn pauses(&self) -> Result<Vec<PauseRecord>, StoreError> {
         let sql = "SELECT destination, kind, name, paused_at, actor, reason FROM litepost_pause ORDER BY 1, 2, 3";
-        self.rows("reading pauses", sql, &[], |row| {
+        self.query_rows("reading pauses", sql, &[], |row| {
             Ok(PauseRecord {
                 destination: row.column(0)?,
                 kind: row.column(1)?,
@@ -57,14 +57,16 @@ impl CursorRead for PostgresSnapshot<'_> {
     fn receipt(&self, destination: &str, lane: u32, seq: Seq) -> Result<Option<Receipt>, StoreError> {
         let sql = "SELECT first_seq, last_seq, first_at, last_at FROM litepost_receipt \
             WHERE destination = $1 AND lane = $2 AND first_seq <= $3 ORDER BY first_seq DESC LIMIT 1";
-        let nearest = self.row("reading a receipt", sql, &[&destination, &i64::from(lane), &seq.0], |row| {
-            Ok(Receipt { first: row.seq(0)?, last: row.seq(1)?, from: row.millis(2)?, to: row.millis(3)? })
-        })?;
-        Ok(nearest.filter(|receipt| receipt.last >= seq))
+        let nearest_receipt =
+            self.query_row("reading a receipt", sql, &[&destination, &i64::from(lane), &seq.0], |row| {
+                Ok(Receipt { first: row.seq(0)?, last: row.seq(1)?, from: row.millis(2)?, to: row.millis(3)? })
+            })?;
+        Ok(nearest_receipt.filter(|receipt| receipt.last >= seq))
     }
 
+    /// Summarises a destination's blocked groups by state. An aggregate always returns a row.
     fn blocked_totals(&self, destination: &str) -> Result<BlockedTotals, StoreError> {
-        // Without its traceback, whose paths differ between servers.
+        // A retrying group's error without its traceback, whose paths differ between servers.
         const MESSAGE: &str = "CASE WHEN state = 'backoff' THEN split_part(error, repeat(chr(10), 2), 1) END";
         let sql = format!(
             "SELECT coalesce(sum(waiting), 0)::bigint, count(*) FILTER (WHERE state <> 'scheduled'), \
@@ -75,9 +77,10 @@ impl CursorRead for PostgresSnapshot<'_> {
             count(*) FILTER (WHERE state = 'releasing' OR (state = 'backoff' AND error IS NULL)), \
             coalesce(min({MESSAGE}) <> max({MESSAGE}), false) \
             FROM litepost_blocked WHERE destination = $1 AND {}",
-            not_cancelled(&self.tx)?
+            not_cancelled_condition(&self.tx)?
         );
-        let totals = self.row(DOING, &sql, &[&destination], |row| {
+
+        let totals = self.query_row(DOING, &sql, &[&destination], |row| {
             Ok(BlockedTotals {
                 events: row.column(0)?,
                 keys: row.column(1)?,
@@ -97,46 +100,55 @@ impl CursorRead for PostgresSnapshot<'_> {
     fn oldest_retry_error(&self, destination: &str) -> Result<Option<String>, StoreError> {
         let sql = "SELECT error FROM litepost_blocked WHERE destination = $1 AND state = 'backoff' \
             AND error IS NOT NULL ORDER BY blocked_at, first_seq LIMIT 1";
-        self.tx.value(DOING, sql, &[&destination])
+        self.tx.query_value(DOING, sql, &[&destination])
     }
 
-    fn count_blocked(&self, wait: WaitReason, destination: Option<&str>) -> Result<i64, StoreError> {
-        self.number(
+    fn count_blocked(&self, wait_reason: WaitReason, destination: Option<&str>) -> Result<i64, StoreError> {
+        self.query_number(
             LISTING,
-            &format!("SELECT count(*) FROM litepost_blocked WHERE {}", matching(&self.tx, wait)?),
+            &format!("SELECT count(*) FROM litepost_blocked WHERE {}", wait_condition_sql(&self.tx, wait_reason)?),
             &[&destination],
         )
     }
 
+    /// The next page of blocked groups. Scheduled events are sorted by their due time first, and others by position.
     fn blocked_after(
         &self,
-        wait: WaitReason,
+        wait_reason: WaitReason,
         destination: Option<&str>,
         after: &WaitingListPosition,
         limit: i64,
     ) -> Result<Vec<BlockedKey>, StoreError> {
-        let due = if wait == WaitReason::Scheduled { "next_attempt" } else { "0::bigint" };
-        let order = format!("{due}, first_seq, destination");
+        let due_column = if wait_reason == WaitReason::Scheduled { "next_attempt" } else { "0::bigint" };
+        let sort_key = format!("{due_column}, first_seq, destination");
         let sql = format!(
-            "{BLOCKED_KEYS} WHERE {} AND ({order}) > ($2, $3, $4) ORDER BY {order} LIMIT $5",
-            matching(&self.tx, wait)?
+            "{SELECT_BLOCKED_KEYS} WHERE {} AND ({sort_key}) > ($2, $3, $4) ORDER BY {sort_key} LIMIT $5",
+            wait_condition_sql(&self.tx, wait_reason)?
         );
-        self.rows(LISTING, &sql, &[&destination, &after.due, &after.seq, &after.destination, &limit], blocked_key)
+        self.query_rows(
+            LISTING,
+            &sql,
+            &[&destination, &after.due, &after.seq, &after.destination, &limit],
+            decode_blocked_key,
+        )
     }
 }
 
 /// The condition on `litepost_blocked`, with the destination or NULL as `$1`.
-fn matching(db: &Db, wait: WaitReason) -> Result<String, StoreError> {
-    let comparison = if wait == WaitReason::Scheduled { "=" } else { "<>" };
-    Ok(format!("state {comparison} 'scheduled' AND ($1 IS NULL OR destination = $1) AND {}", not_cancelled(db)?))
+fn wait_condition_sql(db: &Db, wait_reason: WaitReason) -> Result<String, StoreError> {
+    let comparison = if wait_reason == WaitReason::Scheduled { "=" } else { "<>" };
+    Ok(format!(
+        "state {comparison} 'scheduled' AND ($1 IS NULL OR destination = $1) AND {}",
+        not_cancelled_condition(db)?
+    ))
 }
 
 /// Leaves out the cancelled events that no relay has settled yet.
-fn not_cancelled(db: &Db) -> Result<String, StoreError> {
-    crate::cancelled::excluding(db, "CASE WHEN line_kind = 'event' THEN first_seq END")
+fn not_cancelled_condition(db: &Db) -> Result<String, StoreError> {
+    crate::cancelled::not_cancelled_sql(db, "CASE WHEN line_kind = 'event' THEN first_seq END")
 }
 
-pub(super) fn blocked_key(row: &Row) -> Result<BlockedKey, StoreError> {
+pub(super) fn decode_blocked_key(row: &Row) -> Result<BlockedKey, StoreError> {
     Ok(BlockedKey {
         destination: row.column(0)?,
         lane: row.lane(1)?,
@@ -153,7 +165,7 @@ pub(super) fn blocked_key(row: &Row) -> Result<BlockedKey, StoreError> {
     })
 }
 
-fn cursor(row: &Row) -> Result<Cursor, StoreError> {
+fn decode_cursor(row: &Row) -> Result<Cursor, StoreError> {
     Ok(Cursor {
         destination: row.column(0)?,
         lane: row.lane(1)?,
