@@ -41,8 +41,9 @@ pub(crate) fn positions_after(db: &Db, after: Seq, limit: u16) -> Result<Vec<Seq
         .collect()
 }
 
-/// Makes later cancellations of these scheduled events fail, and returns those that are already cancelled. `None` while
-/// a transaction that may have cancelled one is open. See [`litepost_store::LaneWrite::claim_scheduled`].
+/// Makes later cancellations of these scheduled events fail, unless `destination` skips them, and returns those that
+/// are already cancelled. `None` while a transaction that may have cancelled one is open. See
+/// [`litepost_store::LaneWrite::claim_scheduled`].
 pub(crate) fn claim(db: &Db, destination: &str, seqs: &[Seq]) -> Result<Option<Vec<Seq>>, StoreError> {
     if !supports_cancellation(db)? {
         return Ok(Some(Vec::new()));
