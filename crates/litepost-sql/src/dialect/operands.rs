@@ -6,7 +6,7 @@
 use super::Dialect;
 use super::lexer::{Token, TokenKind};
 use super::passed::{ExpressionParser, NESTING_MAX};
-use super::tokens::{Tokens, bracketed, is_any, is_name, starts, unquoted, until};
+use super::tokens::{Tokens, is_any_keyword, is_name, split_before, split_bracketed_list, starts_with, unquoted};
 
 /// Functions that return a float in MySQL and PostgreSQL.
 const FLOAT_FUNCTIONS: [&str; 13] =
@@ -39,60 +39,75 @@ pub enum TypeClass {
 }
 
 impl ExpressionParser {
-    /// Adds the operands of an expression to `found`.
-    pub(super) fn operands(&self, mut tokens: Tokens<'_>, depth: usize, found: &mut Vec<Operand>) {
+    /// Appends the parts of an expression that decide its type to `operands`.
+    pub(super) fn collect_operands(&self, mut tokens: Tokens<'_>, depth: usize, operands: &mut Vec<Operand>) {
         let is_mysql = self.dialect != Dialect::Postgres;
         while let Some((token, mut rest)) = tokens.split_first().filter(|_| depth < NESTING_MAX) {
-            let before = found.len();
-            if is_any(token, &["CASE", "WHEN", "FROM"]) {
-                rest = until(rest, |_, next| is_any(next, &["THEN", "UNION"])).1;
+            let previous_operand_count = operands.len();
+
+            if is_any_keyword(token, &["CASE", "WHEN", "FROM"]) {
+                // Conditions and the clauses of a query do not affect the result's type.
+                (_, rest) = split_before(rest, |_, next| is_any_keyword(next, &["THEN", "UNION"]));
             } else if token.is("AS") {
+                // Skip the alias.
                 rest = rest.get(1..).unwrap_or_default();
-            } else if is_any(token, &["IF", "NVL2", "NULLIF", "CAST", "CONVERT"])
-                && let Some((items, after)) = bracketed(rest, "(")
+            } else if is_any_keyword(token, &["IF", "NVL2", "NULLIF", "CAST", "CONVERT"])
+                && let Some((arguments, after_call)) = split_bracketed_list(rest, "(")
             {
-                rest = after;
-                if is_any(token, &["CAST", "CONVERT"]) {
-                    let ty = items.get(1).copied().or_else(|| until(items[0], |_, next| next.is("AS")).1.get(1..));
-                    found.extend(ty.and_then(<[_]>::first).and_then(|ty| named(ty, is_mysql)));
+                rest = after_call;
+                if is_any_keyword(token, &["CAST", "CONVERT"]) {
+                    // The forms are `CONVERT(value, type)` and `CAST(value AS type)`.
+                    let type_tokens = arguments.get(1).copied().or_else(|| {
+                        let (_, as_clause) = split_before(arguments[0], |_, next| next.is("AS"));
+                        as_clause.get(1..)
+                    });
+                    let type_name = type_tokens.and_then(<[_]>::first);
+                    operands.extend(type_name.and_then(|type_name| cast_operand(type_name, is_mysql)));
                 } else {
-                    for item in if token.is("NULLIF") { &items[..1] } else { &items[1..] } {
-                        self.operands(item, depth + 1, found);
+                    // `NULLIF` returns its first argument. `IF` and `NVL2` test theirs, and return one of the others.
+                    let possible_results = if token.is("NULLIF") { &arguments[..1] } else { &arguments[1..] };
+                    for argument in possible_results {
+                        self.collect_operands(argument, depth + 1, operands);
                     }
                 }
-            } else if is_name(token) && starts(rest, "(") {
-                if is_any(token, &FLOAT_FUNCTIONS) || is_mysql && is_any(token, &MYSQL_FLOAT_FUNCTIONS) {
-                    found.push(Operand::Known(TypeClass::Double));
+            } else if is_name(token) && starts_with(rest, "(") {
+                if is_any_keyword(token, &FLOAT_FUNCTIONS) || is_mysql && is_any_keyword(token, &MYSQL_FLOAT_FUNCTIONS)
+                {
+                    operands.push(Operand::Known(TypeClass::Double));
                 }
-            } else if !starts(rest, ".") {
-                found.extend(self.operand(token, is_mysql));
+            } else if !starts_with(rest, ".") {
+                // A token before a dot would only qualify a name.
+                operands.extend(self.classify_token(token, is_mysql));
             }
+
             // PostgreSQL's cast replaces the type of the operand before it.
-            if let [Token { text: "::", .. }, ty, after @ ..] = rest {
-                found.truncate(before);
-                found.extend(named(ty, is_mysql));
+            if let [Token { text: "::", .. }, type_name, after @ ..] = rest {
+                operands.truncate(previous_operand_count);
+                operands.extend(cast_operand(type_name, is_mysql));
                 rest = after;
             }
             tokens = rest;
         }
     }
 
-    fn operand(&self, token: &Token<'_>, is_mysql: bool) -> Option<Operand> {
+    /// The operand that a single token is; `None` unless it is a literal, a name or a parameter.
+    fn classify_token(&self, token: &Token<'_>, is_mysql: bool) -> Option<Operand> {
         Some(match token.kind {
+            // MySQL reads a number with an exponent as a double. In `0x1e`, the `e` is a hexadecimal digit.
             TokenKind::Number if is_mysql && token.text.contains(['e', 'E']) && !token.text.contains(['x', 'X']) => {
                 Operand::Known(TypeClass::Double)
             }
             TokenKind::Number => Operand::Known(TypeClass::Exact),
             TokenKind::Text => Operand::Known(TypeClass::Text),
             TokenKind::Word | TokenKind::Name => Operand::Column(unquoted(token).to_lowercase()),
-            _ => Operand::Parameter(self.parameter(std::slice::from_ref(token))?),
+            _ => Operand::Parameter(self.parameter_index(std::slice::from_ref(token))?),
         })
     }
 }
 
-/// The operand that a cast to `ty` is.
-fn named(ty: &Token<'_>, is_mysql: bool) -> Option<Operand> {
-    Some(Operand::Known(match &*ty.text.to_ascii_uppercase() {
+/// The operand that results from a cast to `type_name`; `None` if the type is not recognised.
+fn cast_operand(type_name: &Token<'_>, is_mysql: bool) -> Option<Operand> {
+    Some(Operand::Known(match &*type_name.text.to_ascii_uppercase() {
         "REAL" | "FLOAT4" if !is_mysql => TypeClass::Single,
         "REAL" | "FLOAT" | "FLOAT8" | "DOUBLE" => TypeClass::Double,
         "SIGNED" | "UNSIGNED" | "INT" | "INTEGER" | "DECIMAL" => TypeClass::Exact,

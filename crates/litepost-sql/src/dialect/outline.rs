@@ -4,7 +4,7 @@
 
 use super::Dialect;
 use super::lexer::Token;
-use super::tokens::{self, Tokens, is_any, is_name, path, unquoted};
+use super::tokens::{self, Tokens, is_any_keyword, is_name, split_qualified_name, unquoted};
 use super::writes::{StatementWrites, StoredParameter};
 
 /// What a statement does, as far as its text shows.
@@ -39,60 +39,74 @@ pub struct StatementOutline {
     pub stores: Vec<StoredParameter>,
 }
 
-const WRITES: [&str; 4] = ["INSERT", "UPDATE", "DELETE", "MERGE"];
-const QUERIES: [&str; 3] = ["SELECT", "VALUES", "TABLE"];
+const WRITE_VERBS: [&str; 4] = ["INSERT", "UPDATE", "DELETE", "MERGE"];
+const QUERY_VERBS: [&str; 3] = ["SELECT", "VALUES", "TABLE"];
 
 impl StatementOutline {
-    /// Reads `sql`.
+    /// Outlines the PostgreSQL statement `sql`.
     pub fn of(sql: &str) -> Self {
-        let tokens = tokens::read(sql, Dialect::Postgres);
-        let names = |wanted: &str| tokens.iter().any(|token| is_name(token) && folded(token) == wanted);
-        let (verb, returns_rows) = verb(&tokens);
+        let tokens = tokens::tokenize(sql, Dialect::Postgres);
+        let uses_name = |name: &str| tokens.iter().any(|token| is_name(token) && fold_identifier(token) == name);
+        let (verb, returns_rows) = classify_statement(&tokens);
+
         let writes = if verb == StatementKind::Utility {
             StatementWrites::default()
         } else {
-            StatementWrites::read(&tokens, Dialect::Postgres, folded)
+            StatementWrites::parse(&tokens, Dialect::Postgres, fold_identifier)
         };
+
         Self {
             verb,
             returns_rows,
-            reads_sequence: names("lastval") || names("currval"),
-            names_found: names("found"),
+            reads_sequence: uses_name("lastval") || uses_name("currval"),
+            // PL/pgSQL declares a variable of this name.
+            names_found: uses_name("found"),
             tables: writes.tables.into_iter().map(|table| table.written).collect(),
-            procedure: if verb == StatementKind::Call { path(&tokens[1..]).0.last().map(folded) } else { None },
+            procedure: if verb == StatementKind::Call {
+                let (name_parts, _) = split_qualified_name(&tokens[1..]);
+                name_parts.last().map(fold_identifier)
+            } else {
+                None
+            },
             stores: writes.stores,
         }
     }
 }
 
 /// The main verb, which follows any `WITH` queries, and whether the statement returns rows.
-fn verb(tokens: Tokens<'_>) -> (StatementKind, bool) {
+fn classify_statement(tokens: Tokens<'_>) -> (StatementKind, bool) {
     let mut depth = 0_usize;
-    let outer: Vec<&Token<'_>> = tokens
+    let top_level_tokens: Vec<&Token<'_>> = tokens
         .iter()
         .filter(|token| {
             depth = (depth + usize::from(token.text == "(")).saturating_sub(usize::from(token.text == ")"));
             depth == 0
         })
         .collect();
-    let has = |word: &str| outer.iter().any(|token| token.is(word));
-    let main = match tokens.first() {
+    let has_keyword = |keyword: &str| top_level_tokens.iter().any(|token| token.is(keyword));
+
+    let main_verb = match tokens.first() {
         Some(first) if first.text == "(" => return (StatementKind::Query, true),
-        Some(first) if first.is("WITH") => {
-            outer.iter().copied().find(|token| is_any(token, &WRITES) || is_any(token, &QUERIES))
-        }
+        Some(first) if first.is("WITH") => top_level_tokens
+            .iter()
+            .copied()
+            .find(|token| is_any_keyword(token, &WRITE_VERBS) || is_any_keyword(token, &QUERY_VERBS)),
         first => first,
     };
-    match main {
-        Some(main) if is_any(main, &WRITES) => (StatementKind::Write, has("RETURNING")),
+
+    match main_verb {
+        Some(main_verb) if is_any_keyword(main_verb, &WRITE_VERBS) => (StatementKind::Write, has_keyword("RETURNING")),
         // SELECT INTO creates a table.
-        Some(main) if is_any(main, &QUERIES) && !has("INTO") => (StatementKind::Query, true),
-        Some(main) if main.is("CALL") => (StatementKind::Call, false),
+        Some(main_verb) if is_any_keyword(main_verb, &QUERY_VERBS) && !has_keyword("INTO") => {
+            (StatementKind::Query, true)
+        }
+        Some(main_verb) if main_verb.is("CALL") => (StatementKind::Call, false),
         _ => (StatementKind::Utility, false),
     }
 }
 
-fn folded(name: &Token<'_>) -> String {
+/// A name as PostgreSQL compares it: in lower case, unless it is quoted.
+fn fold_identifier(name: &Token<'_>) -> String {
     if name.text.starts_with('"') { unquoted(name) } else { name.text.to_ascii_lowercase() }
 }
 

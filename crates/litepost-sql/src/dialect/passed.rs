@@ -8,10 +8,13 @@ use std::sync::Arc;
 use litepost_core::BindValue;
 
 use super::lexer::{Token, TokenKind};
-use super::tokens::{Tokens, after, bracketed, is_any, is_name, rows, starts, unquoted, until};
+use super::tokens::{
+    Tokens, is_any_keyword, is_name, parse_rows, skip_if_starts_with, split_before, split_bracketed_list, starts_with,
+    unquoted,
+};
 use super::{ColumnRef, Dialect, Operand};
 
-/// Expressions are followed to this depth, and so many earlier arguments of `COALESCE` are remembered.
+/// The maximum depth to which expressions are followed, and number of earlier `COALESCE` arguments that are remembered.
 pub(super) const NESTING_MAX: usize = 32;
 
 /// A parameter that may be the value of an expression, or a part of it.
@@ -27,38 +30,42 @@ pub struct PassedParameter {
     pub is_compared: bool,
     /// The operands of all values that it shares a type with, including itself. Empty if it stands alone.
     pub operands: Arc<[Operand]>,
-    unless: Vec<PassException>,
+    exceptions: Vec<PassException>,
 }
 
 /// A condition under which a parameter is not the result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum PassException {
     /// `NULLIF(?, literal)`
-    IsLiteral(String),
+    EqualsLiteral(String),
     /// `NULLIF(?, ?)`
-    IsParameter(usize),
+    EqualsParameter(usize),
     /// An earlier argument of `COALESCE` is this parameter, and it is not NULL.
-    Given(usize),
+    EarlierIsNotNull(usize),
 }
 
 impl PassedParameter {
-    /// False if the values show that the parameter is not the result.
+    /// Whether the expression may evaluate to this parameter. False if the bound `values` make an outer `NULLIF` or
+    /// `COALESCE` discard it.
     pub fn is_taken(&self, values: &[BindValue]) -> bool {
-        let text = |at: usize| match values.get(at)? {
-            BindValue::Text(t)
-            | BindValue::Decimal(t)
-            | BindValue::Timestamp(t)
-            | BindValue::Uuid(t)
-            | BindValue::Json(t) => Some(t.clone()),
-            BindValue::Integer(i) => Some(i.to_string()),
-            BindValue::Real(r) => Some(r.to_string()),
+        let value_as_text = |index: usize| match values.get(index)? {
+            BindValue::Text(text)
+            | BindValue::Decimal(text)
+            | BindValue::Timestamp(text)
+            | BindValue::Uuid(text)
+            | BindValue::Json(text) => Some(text.clone()),
+            BindValue::Integer(integer) => Some(integer.to_string()),
+            BindValue::Real(real) => Some(real.to_string()),
             BindValue::Blob(bytes) => String::from_utf8(bytes.clone()).ok(),
             _ => None,
         };
-        !self.unless.iter().any(|unless| match unless {
-            PassException::IsLiteral(literal) => text(self.parameter).as_ref() == Some(literal),
-            PassException::IsParameter(other) => values.get(*other) == values.get(self.parameter),
-            PassException::Given(other) => !matches!(values.get(*other), None | Some(BindValue::Null)),
+
+        !self.exceptions.iter().any(|exception| match exception {
+            PassException::EqualsLiteral(literal) => value_as_text(self.parameter).as_ref() == Some(literal),
+            PassException::EqualsParameter(other_index) => values.get(*other_index) == values.get(self.parameter),
+            PassException::EarlierIsNotNull(other_index) => {
+                !matches!(values.get(*other_index), None | Some(BindValue::Null))
+            }
         })
     }
 }
@@ -66,134 +73,182 @@ impl PassedParameter {
 pub(super) struct ExpressionParser {
     pub(super) dialect: Dialect,
     /// Where each `?` is in memory: in MySQL, a parameter's index is its rank.
-    marks: Vec<usize>,
+    placeholder_addresses: Vec<usize>,
 }
 
 impl ExpressionParser {
     pub(super) fn new(tokens: Tokens<'_>, dialect: Dialect) -> Self {
-        let marks = tokens.iter().filter(|token| token.kind == TokenKind::Anonymous && dialect != Dialect::Postgres);
-        Self { dialect, marks: marks.map(|token| token.text.as_ptr().addr()).collect() }
+        // A `?` has no number, so it is identified by its address within the statement's text. In PostgreSQL it is an
+        // operator.
+        let placeholders =
+            tokens.iter().filter(|token| token.kind == TokenKind::Anonymous && dialect != Dialect::Postgres);
+        Self { dialect, placeholder_addresses: placeholders.map(|token| token.text.as_ptr().addr()).collect() }
     }
 
-    /// The parameters that `values` pass on. Several values are one column of a query, and are converted to one type.
-    pub(super) fn passed(&self, values: &[Tokens<'_>]) -> Vec<PassedParameter> {
-        let mut found: Vec<PassedParameter> = values.iter().flat_map(|value| self.follow(value, 0)).collect();
-        if self.dialect == Dialect::Sqlite || !found.iter().any(|passed| passed.is_indirect || values.len() > 1) {
-            return found;
+    /// The parameters that `expressions` may return unchanged, each with the operands that decide its type. Several
+    /// expressions are one column of a query, and are converted to one type.
+    pub(super) fn find_passed_parameters(&self, expressions: &[Tokens<'_>]) -> Vec<PassedParameter> {
+        let depth = 0;
+        let mut parameters: Vec<PassedParameter> =
+            expressions.iter().flat_map(|expression| self.follow_expression(expression, depth)).collect();
+
+        // An indirect parameter is inside a construct such as `CASE`. SQLite converts nothing to a common type.
+        let shares_type = |parameter: &PassedParameter| parameter.is_indirect || expressions.len() > 1;
+        if self.dialect == Dialect::Sqlite || !parameters.iter().any(shares_type) {
+            return parameters;
         }
+
         let mut operands = Vec::new();
-        for value in values {
-            self.operands(value, 0, &mut operands);
+        for expression in expressions {
+            self.collect_operands(expression, depth, &mut operands);
         }
         let operands: Arc<[Operand]> = operands.into();
+
         // The fields of a composite value have types of their own.
-        for passed in found.iter_mut().filter(|passed| passed.fields.is_empty()) {
-            passed.operands = Arc::clone(&operands);
+        for parameter in parameters.iter_mut().filter(|parameter| parameter.fields.is_empty()) {
+            parameter.operands = Arc::clone(&operands);
         }
-        found
+        parameters
     }
 
-    pub(super) fn parameter(&self, value: Tokens<'_>) -> Option<usize> {
-        match value {
+    /// The index, from 0, of the parameter that is the whole `expression`.
+    pub(super) fn parameter_index(&self, expression: Tokens<'_>) -> Option<usize> {
+        match expression {
+            // `$1` or `?1`.
             [Token { kind: TokenKind::Numbered, text }] => text[1..].parse::<usize>().ok()?.checked_sub(1),
-            [Token { kind: TokenKind::Anonymous, text }] => self.marks.binary_search(&text.as_ptr().addr()).ok(),
+            // The index of a `?` is its rank among the statement's placeholders.
+            [Token { kind: TokenKind::Anonymous, text }] => {
+                self.placeholder_addresses.binary_search(&text.as_ptr().addr()).ok()
+            }
             _ => None,
         }
     }
 
-    fn follow(&self, value: Tokens<'_>, depth: usize) -> Vec<PassedParameter> {
-        let Some((first, rest)) = value.split_first().filter(|_| depth < NESTING_MAX) else { return Vec::new() };
-        if let Some(parameter) = self.parameter(&value[..1]).filter(|_| is_alias(rest)) {
+    /// The parameters that `expression` may return unchanged, as its value or as a part of it.
+    fn follow_expression(&self, expression: Tokens<'_>, depth: usize) -> Vec<PassedParameter> {
+        let Some((first, rest)) = expression.split_first().filter(|_| depth < NESTING_MAX) else { return Vec::new() };
+        if let Some(parameter) = self.parameter_index(&expression[..1]).filter(|_| is_empty_or_alias(rest)) {
             return vec![PassedParameter { parameter, ..PassedParameter::default() }];
         }
-        let whole = |tokens, open| bracketed(tokens, open).filter(|(_, rest)| is_alias(rest)).map(|(items, _)| items);
-        let each = |items: &[Tokens<'_>]| items.iter().flat_map(|item| self.follow(item, depth + 1)).collect();
-        let mut found: Vec<PassedParameter> = if first.is("CASE") {
-            each(&branches(rest))
-        } else if let Some(items) = whole(after(value, "ARRAY", 1), "[") {
-            each(&items)
-        } else if let Some(items) = whole(value, "(") {
-            if starts(rest, "SELECT") {
-                each(&rows(rest).iter().filter_map(|row| row.first().copied()).collect::<Vec<_>>())
+
+        // A list that is followed by more than an alias is part of a computation, which changes its values.
+        let parse_whole_list = |tokens, opening_bracket| {
+            split_bracketed_list(tokens, opening_bracket)
+                .filter(|(_, rest)| is_empty_or_alias(rest))
+                .map(|(items, _)| items)
+        };
+        let follow_each =
+            |items: &[Tokens<'_>]| items.iter().flat_map(|item| self.follow_expression(item, depth + 1)).collect();
+
+        let mut parameters: Vec<PassedParameter> = if first.is("CASE") {
+            follow_each(&case_results(rest))
+        } else if let Some(items) = parse_whole_list(skip_if_starts_with(expression, "ARRAY", 1), "[") {
+            follow_each(&items)
+        } else if let Some(items) = parse_whole_list(expression, "(") {
+            if starts_with(rest, "SELECT") {
+                let first_column: Vec<_> = parse_rows(rest).iter().filter_map(|row| row.first().copied()).collect();
+                follow_each(&first_column)
             } else if let [item] = &items[..] {
-                return self.follow(item, depth + 1);
+                // Parentheses alone do not make a parameter indirect.
+                return self.follow_expression(item, depth + 1);
             } else {
-                self.call("ROW", &items, depth)
+                // `(a, b)` is short for `ROW(a, b)`.
+                self.follow_call("ROW", &items, depth)
             }
-        } else if let Some(items) = whole(rest, "(").filter(|_| first.kind == TokenKind::Word) {
-            self.call(&first.text.to_ascii_uppercase(), &items, depth)
+        } else if let Some(items) = parse_whole_list(rest, "(").filter(|_| first.kind == TokenKind::Word) {
+            self.follow_call(&first.text.to_ascii_uppercase(), &items, depth)
         } else {
             Vec::new()
         };
-        for passed in &mut found {
-            passed.is_indirect = true;
+
+        for parameter in &mut parameters {
+            parameter.is_indirect = true;
         }
-        found
+        parameters
     }
 
-    fn call(&self, function: &str, arguments: &[Tokens<'_>], depth: usize) -> Vec<PassedParameter> {
-        let mut found = Vec::new();
-        let compares = if self.dialect == Dialect::Sqlite { ["MAX", "MIN"] } else { ["GREATEST", "LEAST"] };
-        let compares = compares.contains(&function);
-        for (place, argument) in arguments.iter().enumerate() {
-            let (mut unless, mut field) = (Vec::new(), None);
-            match (function, self.dialect == Dialect::Postgres) {
+    /// The parameters that a call may return unchanged, each with the conditions under which it does not. `function` is
+    /// in upper case.
+    fn follow_call(&self, function: &str, arguments: &[Tokens<'_>], depth: usize) -> Vec<PassedParameter> {
+        let mut parameters = Vec::new();
+        let is_postgres = self.dialect == Dialect::Postgres;
+        let comparison_functions = if self.dialect == Dialect::Sqlite { ["MAX", "MIN"] } else { ["GREATEST", "LEAST"] };
+        let is_comparison = comparison_functions.contains(&function);
+
+        for (index, argument) in arguments.iter().enumerate() {
+            let mut exceptions = Vec::new();
+            let mut composite_field = None;
+            // Every arm but the last matches an argument that the function may return.
+            match (function, is_postgres) {
                 ("COALESCE", _) | ("IFNULL" | "NVL", false) => {
-                    let earlier = arguments[..place].iter().take(NESTING_MAX);
-                    unless.extend(earlier.filter_map(|earlier| self.parameter(earlier)).map(PassException::Given));
+                    let earlier_arguments = arguments[..index].iter().take(NESTING_MAX);
+                    let earlier_parameters = earlier_arguments.filter_map(|argument| self.parameter_index(argument));
+                    exceptions.extend(earlier_parameters.map(PassException::EarlierIsNotNull));
                 }
-                ("NULLIF", _) if place == 0 => unless.extend(arguments.get(1).and_then(|other| self.sentinel(other))),
+                ("NULLIF", _) if index == 0 => {
+                    exceptions.extend(arguments.get(1).and_then(|sentinel| self.nullif_exception(sentinel)));
+                }
                 // Conditions and results alternate, and a last result may stand alone.
-                ("IF" | "IIF", false) if place % 2 == 1 || place + 1 == arguments.len() => {}
-                ("NVL2", false) if place > 0 => {}
-                ("ROW", true) => field = Some(ColumnRef::At(place)),
-                _ if compares => {}
+                ("IF" | "IIF", false) if index % 2 == 1 || index + 1 == arguments.len() => {}
+                ("NVL2", false) if index > 0 => {}
+                ("ROW", true) => composite_field = Some(ColumnRef::At(index)),
+                _ if is_comparison => {}
                 _ => continue,
             }
-            for mut passed in self.follow(argument, depth + 1) {
-                passed.is_compared |= compares;
-                passed.unless.extend_from_slice(&unless);
-                passed.fields = field.iter().cloned().chain(passed.fields).collect();
-                found.push(passed);
+
+            for mut parameter in self.follow_expression(argument, depth + 1) {
+                parameter.is_compared |= is_comparison;
+                parameter.exceptions.extend_from_slice(&exceptions);
+                parameter.fields = composite_field.iter().cloned().chain(parameter.fields).collect();
+                parameters.push(parameter);
             }
         }
-        found
+        parameters
     }
 
-    /// The second argument of `NULLIF`.
-    fn sentinel(&self, value: Tokens<'_>) -> Option<PassException> {
-        match value {
+    /// The condition under which `NULLIF(?, sentinel)` discards its parameter; `None` unless `sentinel` is a literal or
+    /// a parameter.
+    fn nullif_exception(&self, sentinel: Tokens<'_>) -> Option<PassException> {
+        match sentinel {
             [literal @ Token { kind: TokenKind::Text | TokenKind::Number, .. }] => {
-                Some(PassException::IsLiteral(unquoted(literal)))
+                Some(PassException::EqualsLiteral(unquoted(literal)))
             }
             [Token { text: "-", .. }, Token { kind: TokenKind::Number, text }] => {
-                Some(PassException::IsLiteral(format!("-{text}")))
+                Some(PassException::EqualsLiteral(format!("-{text}")))
             }
-            _ => self.parameter(value).map(PassException::IsParameter),
+            _ => self.parameter_index(sentinel).map(PassException::EqualsParameter),
         }
     }
 }
 
-/// The results of a `CASE`, given the tokens after that word. None if the `CASE` is part of a larger expression.
-fn branches(mut tokens: Tokens<'_>) -> Vec<Tokens<'_>> {
-    let (mut results, mut is_result) = (Vec::new(), false);
+/// The results of a `CASE`, given the tokens after that word. Empty if the `CASE` is part of a larger expression.
+fn case_results(mut tokens: Tokens<'_>) -> Vec<Tokens<'_>> {
+    let mut results = Vec::new();
+    let mut is_result = false;
+
     loop {
-        let (part, rest) = until(tokens, |_, token| is_any(token, &["WHEN", "THEN", "ELSE", "END"]));
-        results.extend(is_result.then_some(part));
+        let (expression, rest) =
+            split_before(tokens, |_, token| is_any_keyword(token, &["WHEN", "THEN", "ELSE", "END"]));
+        results.extend(is_result.then_some(expression));
+
         match rest.split_first() {
-            Some((end, rest)) if end.is("END") && is_alias(rest) => return results,
-            Some((word, rest)) if !word.is("END") => (tokens, is_result) = (rest, !word.is("WHEN")),
+            Some((end, rest)) if end.is("END") && is_empty_or_alias(rest) => return results,
+            Some((keyword, rest)) if !keyword.is("END") => {
+                tokens = rest;
+                is_result = !keyword.is("WHEN");
+            }
             _ => return Vec::new(),
         }
     }
 }
 
 /// Whether what follows a value only names it.
-fn is_alias(rest: Tokens<'_>) -> bool {
-    starts(rest, "AS")
-        || match rest {
+fn is_empty_or_alias(after_value: Tokens<'_>) -> bool {
+    starts_with(after_value, "AS")
+        || match after_value {
             [] => true,
-            [name] => is_name(name) && !is_any(name, &["ISNULL", "NOTNULL"]),
+            // These two words are postfix operators.
+            [name] => is_name(name) && !is_any_keyword(name, &["ISNULL", "NOTNULL"]),
             _ => false,
         }
 }

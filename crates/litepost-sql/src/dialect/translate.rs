@@ -83,7 +83,7 @@ pub fn translate_with_writes(
     let writes = if order.is_empty() {
         StatementWrites::default()
     } else {
-        StatementWrites::read(&tokens::read(&out, dialect), dialect, tokens::unquoted)
+        StatementWrites::parse(&tokens::tokenize(&out, dialect), dialect, tokens::unquoted)
     };
     let assigned = assigned::summary(&writes);
     let last_id = ["LAST_INSERT_ID", "LAST_INSERT_ROWID", "LASTVAL", "@@IDENTITY", "@@LAST_INSERT_ID"];

@@ -8,15 +8,15 @@ use std::ops::Range;
 use super::lexer::Token;
 use super::passed::{ExpressionParser, PassedParameter};
 use super::tokens::{
-    LIST_ENDS, Tokens, after, after_all, after_group, bracketed, is_any, is_name, list, path, rows, starts, unquoted,
-    until,
+    LIST_ENDS, Tokens, is_any_keyword, is_name, parse_rows, skip_bracketed_clause, skip_if_starts_with, skip_leading,
+    split_before, split_bracketed_list, split_list, split_qualified_name, starts_with, unquoted,
 };
 use super::{ColumnRef, Dialect, Operand, derived};
 
 /// Words between the verb and the table, in MySQL and SQLite.
 const MODIFIERS: [&str; 5] = ["LOW_PRIORITY", "HIGH_PRIORITY", "DELAYED", "IGNORE", "INTO"];
 /// Keywords that can follow a table of an UPDATE, and are no alias.
-const AFTER_TABLE: [&str; 13] = [
+const KEYWORDS_AFTER_TABLE: [&str; 13] = [
     "SET",
     "JOIN",
     "STRAIGHT_JOIN",
@@ -32,8 +32,13 @@ const AFTER_TABLE: [&str; 13] = [
     "IGNORE",
 ];
 
-/// So many `FROM` clauses of a statement are searched for tables.
-const FROMS_MAX: usize = 64;
+/// The maximum number of a statement's `FROM` clauses that are searched for tables.
+const FROM_CLAUSES_MAX: usize = 64;
+
+/// An empty range of indexes into [`StatementWrites::tables`].
+const NO_TABLES: Range<usize> = 0..0;
+/// The field path of a value that fills its whole column.
+const NO_FIELDS: &[ColumnRef] = &[];
 
 /// What a statement stores.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -66,221 +71,293 @@ pub struct StoredParameter {
 }
 
 impl StatementWrites {
-    /// Reads a statement. `name` gives a column's name as the caller compares it.
-    pub(super) fn read(tokens: Tokens<'_>, dialect: Dialect, name: fn(&Token<'_>) -> String) -> Self {
-        let expressions = ExpressionParser::new(tokens, dialect);
-        let mut reader = WritesParser { dialect, name, expressions, writes: Self::default(), current: 0..0 };
-        if starts(tokens, "CALL") {
-            reader.call(path(&tokens[1..]).1);
+    /// Finds a statement's tables and stored parameters. `normalize_name` gives a column's name as the caller compares
+    /// it.
+    pub(super) fn parse(tokens: Tokens<'_>, dialect: Dialect, normalize_name: fn(&Token<'_>) -> String) -> Self {
+        let expression_parser = ExpressionParser::new(tokens, dialect);
+        let mut parser = WritesParser {
+            dialect,
+            normalize_name,
+            expression_parser,
+            writes: Self::default(),
+            current_tables: NO_TABLES,
+        };
+
+        if starts_with(tokens, "CALL") {
+            let (_procedure, arguments) = split_qualified_name(&tokens[1..]);
+            parser.parse_call_arguments(arguments);
         } else {
-            reader.statement(tokens);
-            if matches!(dialect, Dialect::MySql(_)) && reader.writes.has_column_operands() {
-                reader.read_tables(tokens);
+            parser.parse_statement(tokens);
+            // A column that decides a stored value's type may belong to a table that is only read.
+            if matches!(dialect, Dialect::MySql(_)) && parser.writes.has_column_operands() {
+                parser.parse_from_clauses(tokens);
             }
         }
-        reader.writes
+        parser.writes
     }
 
+    /// Whether the type of some stored parameter depends on a column, as in `coalesce(?, price)`.
     fn has_column_operands(&self) -> bool {
         let is_column = |operand: &Operand| matches!(operand, Operand::Column(_));
-        self.stores.iter().any(|store| store.value.operands.iter().any(is_column))
+        self.stores.iter().any(|stored_parameter| stored_parameter.value.operands.iter().any(is_column))
     }
 
     /// The tables that may get a parameter, or decide its type.
     pub fn targets(&self) -> impl Iterator<Item = &TableRef> {
-        let all = self.tables.len() > 1 && self.has_column_operands();
-        let is_target = move |at: &usize| all || self.stores.iter().any(|store| store.tables.contains(at));
-        (0..self.tables.len()).filter(is_target).map(|at| &self.tables[at])
+        let any_may_decide_type = self.tables.len() > 1 && self.has_column_operands();
+        let is_target = move |index: &usize| {
+            any_may_decide_type || self.stores.iter().any(|parameter| parameter.tables.contains(index))
+        };
+        (0..self.tables.len()).filter(is_target).map(|index| &self.tables[index])
     }
 }
 
 struct WritesParser {
     dialect: Dialect,
-    name: fn(&Token<'_>) -> String,
-    expressions: ExpressionParser,
+    normalize_name: fn(&Token<'_>) -> String,
+    expression_parser: ExpressionParser,
     writes: StatementWrites,
     /// The tables of the last INSERT, UPDATE or MERGE.
-    current: Range<usize>,
+    current_tables: Range<usize>,
 }
 
 impl WritesParser {
-    fn statement(&mut self, tokens: Tokens<'_>) {
+    /// Records the tables and stored parameters of every write in the statement.
+    fn parse_statement(&mut self, tokens: Tokens<'_>) {
         let is_postgres = self.dialect == Dialect::Postgres;
-        for (at, token) in tokens.iter().enumerate() {
-            let rest = &tokens[at + 1..];
-            let follows = |text: &str| at > 0 && starts(&tokens[at - 1..], text);
+        for (index, token) in tokens.iter().enumerate() {
+            let rest = &tokens[index + 1..];
+            let follows = |text: &str| index > 0 && starts_with(&tokens[index - 1..], text);
+
             // Only PostgreSQL writes inside WITH. Elsewhere these words are also functions and columns.
-            let is_verb = if is_postgres {
-                if token.is("UPDATE") { rest.first().is_some_and(is_name) } else { starts(rest, "INTO") }
+            let is_in_verb_position = if is_postgres {
+                if token.is("UPDATE") { rest.first().is_some_and(is_name) } else { starts_with(rest, "INTO") }
             } else {
-                (at == 0 || follows(")")) && self.writes.tables.is_empty()
+                (index == 0 || follows(")")) && self.writes.tables.is_empty()
             };
+
             if token.is("INSERT") && is_postgres && follows("THEN") {
-                self.insert(rest);
-            } else if is_verb && is_any(token, &["INSERT", "REPLACE", "MERGE"]) {
-                let rest = self.first_table(rest);
+                // A MERGE's `WHEN NOT MATCHED THEN INSERT`, whose table is known.
+                self.parse_insert(rest);
+            } else if is_in_verb_position && is_any_keyword(token, &["INSERT", "REPLACE", "MERGE"]) {
+                let rest = self.parse_target_table(rest);
                 if !token.is("MERGE") {
-                    self.insert(after(rest, "AS", 2));
+                    let after_alias = skip_if_starts_with(rest, "AS", 2);
+                    self.parse_insert(after_alias);
                 }
             } else if token.is("UPDATE") && (follows("DO") || follows("THEN") || follows("FOR")) {
                 // The table is known, and any assignments follow `SET`.
             } else if token.is("UPDATE") && follows("KEY") {
+                // MySQL's `ON DUPLICATE KEY UPDATE` has no `SET`. PostgreSQL's `FOR NO KEY UPDATE` only locks.
                 if !is_postgres {
-                    self.assignments(rest);
+                    self.parse_assignments(rest);
                 }
-            } else if token.is("UPDATE") && is_verb {
-                let rest = self.first_table(rest);
-                self.joined_tables(rest);
-            } else if token.is("SET") && !follows("CHARACTER") && !self.current.is_empty() {
-                self.assignments(rest);
+            } else if token.is("UPDATE") && is_in_verb_position {
+                let rest = self.parse_target_table(rest);
+                self.parse_joined_tables(rest);
+            } else if token.is("SET") && !follows("CHARACTER") && !self.current_tables.is_empty() {
+                self.parse_assignments(rest);
             }
         }
     }
 
-    fn first_table<'t>(&mut self, tokens: Tokens<'t>) -> Tokens<'t> {
-        self.current = self.writes.tables.len()..self.writes.tables.len();
-        self.table(match self.dialect {
-            Dialect::Postgres => after_all(tokens, &["INTO", "ONLY"]),
-            _ => after_all(after(tokens, "OR", 2), &MODIFIERS),
-        })
+    /// Starts a new range of current tables with the one after a verb. Returns the tokens from its alias on.
+    fn parse_target_table<'t>(&mut self, tokens: Tokens<'t>) -> Tokens<'t> {
+        self.current_tables = self.writes.tables.len()..self.writes.tables.len();
+
+        let after_modifiers = match self.dialect {
+            Dialect::Postgres => skip_leading(tokens, &["INTO", "ONLY"]),
+            // SQLite's conflict clause has two tokens, as in `OR REPLACE`.
+            _ => skip_leading(skip_if_starts_with(tokens, "OR", 2), &MODIFIERS),
+        };
+        self.parse_table(after_modifiers)
     }
 
-    /// Reads a table's name, and returns the tokens from its alias on. A subquery is skipped.
-    fn table<'t>(&mut self, tokens: Tokens<'t>) -> Tokens<'t> {
-        let inner = after_all(tokens, &["("]);
-        if ["SELECT", "WITH", "VALUES", "TABLE"].iter().any(|word| starts(inner, word)) && inner.len() < tokens.len() {
-            return &tokens[tokens.len() - inner.len() - 1..];
+    /// Adds the leading table to the current tables, and returns the tokens from its alias on. For a subquery, adds
+    /// nothing and returns the tokens from its opening bracket on.
+    fn parse_table<'t>(&mut self, tokens: Tokens<'t>) -> Tokens<'t> {
+        let after_brackets = skip_leading(tokens, &["("]);
+        let is_query = ["SELECT", "WITH", "VALUES", "TABLE"].iter().any(|keyword| starts_with(after_brackets, keyword));
+        if is_query && after_brackets.len() < tokens.len() {
+            let last_bracket_index = tokens.len() - after_brackets.len() - 1;
+            return &tokens[last_bracket_index..];
         }
-        let (parts, rest) = path(inner);
-        let rest = after_group(rest, "PARTITION");
+
+        let (name_parts, rest) = split_qualified_name(after_brackets);
+        let rest = skip_bracketed_clause(rest, "PARTITION");
         // A third part can only name the current database.
-        let parts = &parts[parts.len().saturating_sub(2)..];
-        if !parts.is_empty() {
-            let alias = after(rest, "AS", 1).first().filter(|alias| is_name(alias) && !is_any(alias, &AFTER_TABLE));
+        let name_parts = &name_parts[name_parts.len().saturating_sub(2)..];
+
+        if !name_parts.is_empty() {
+            let alias = skip_if_starts_with(rest, "AS", 1)
+                .first()
+                .filter(|alias| is_name(alias) && !is_any_keyword(alias, &KEYWORDS_AFTER_TABLE));
             self.writes.tables.push(TableRef {
-                written: parts.iter().map(|part| part.text).collect::<Vec<_>>().join("."),
-                path: parts.iter().map(unquoted).collect(),
+                written: name_parts.iter().map(|part| part.text).collect::<Vec<_>>().join("."),
+                path: name_parts.iter().map(unquoted).collect(),
                 alias: alias.map(unquoted),
             });
-            self.current.end += 1;
+            self.current_tables.end += 1;
         }
         rest
     }
 
-    /// Reads the other tables of a MySQL UPDATE.
-    fn joined_tables(&mut self, mut tokens: Tokens<'_>) {
+    /// Records each table that follows a comma or a join, up to `SET`, as in a MySQL UPDATE of several tables.
+    fn parse_joined_tables(&mut self, mut tokens: Tokens<'_>) {
         loop {
-            let is_end = |_, token: &Token<'_>| token.text == "," || is_any(token, &["SET", "JOIN", "STRAIGHT_JOIN"]);
-            let (before, rest) = until(tokens, is_end);
+            let is_separator =
+                |_, token: &Token<'_>| token.text == "," || is_any_keyword(token, &["SET", "JOIN", "STRAIGHT_JOIN"]);
+            let (skipped_tokens, rest) = split_before(tokens, is_separator);
+
             // `FOR JOIN` is part of an index hint.
-            let is_hint = before.last().is_some_and(|last| last.is("FOR"));
+            let is_index_hint = skipped_tokens.last().is_some_and(|last| last.is("FOR"));
             tokens = match rest.split_first() {
-                Some((end, rest)) if end.text == ")" || is_hint => rest,
-                Some((end, rest)) if !end.is("SET") => self.table(rest),
+                Some((separator, rest)) if separator.text == ")" || is_index_hint => rest,
+                Some((separator, rest)) if !separator.is("SET") => self.parse_table(rest),
                 _ => return,
             };
         }
     }
 
     /// Reads the tables of every `FROM`.
-    fn read_tables(&mut self, tokens: Tokens<'_>) {
-        for (at, _) in tokens.iter().enumerate().filter(|(_, token)| token.is("FROM")).take(FROMS_MAX) {
-            let ends = ["WHERE", "GROUP", "HAVING", "ORDER", "LIMIT", "UNION", "DUPLICATE", "SET"];
-            let rest = self.table(until(&tokens[at + 1..], |_, token| is_any(token, &ends)).0);
-            self.joined_tables(rest);
+    fn parse_from_clauses(&mut self, tokens: Tokens<'_>) {
+        for (index, _) in tokens.iter().enumerate().filter(|(_, token)| token.is("FROM")).take(FROM_CLAUSES_MAX) {
+            let end_keywords = ["WHERE", "GROUP", "HAVING", "ORDER", "LIMIT", "UNION", "DUPLICATE", "SET"];
+            let (from_clause, _) = split_before(&tokens[index + 1..], |_, token| is_any_keyword(token, &end_keywords));
+
+            let rest = self.parse_table(from_clause);
+            self.parse_joined_tables(rest);
         }
     }
 
-    fn insert(&mut self, mut tokens: Tokens<'_>) {
-        let mut targets = Vec::new();
-        if !after_all(tokens, &["("]).first().is_some_and(|next| is_any(next, &["SELECT", "VALUES", "WITH"]))
-            && let Some((items, rest)) = bracketed(tokens, "(")
-        {
-            (targets, tokens) = (items, rest);
+    /// Records the parameters that an INSERT stores, given the tokens after its table.
+    fn parse_insert(&mut self, mut tokens: Tokens<'_>) {
+        let mut target_columns = Vec::new();
+        let starts_with_query = skip_leading(tokens, &["("])
+            .first()
+            .is_some_and(|next| is_any_keyword(next, &["SELECT", "VALUES", "WITH"]));
+        if !starts_with_query && let Some((column_list, rest)) = split_bracketed_list(tokens, "(") {
+            target_columns = column_list;
+            tokens = rest;
         }
-        let source = after(tokens, "OVERRIDING", 3);
-        let rows = derived::rows(source, 0);
+
+        // The clause has three tokens, as in `OVERRIDING SYSTEM VALUE`.
+        let source = skip_if_starts_with(tokens, "OVERRIDING", 3);
+        let depth = 0;
+        let rows = derived::resolve_rows(source, depth);
+
         // The rows of a query are converted to common types; those of a plain VALUES are not.
-        let together = if starts(source, "VALUES") || starts(source, "VALUE") { 1 } else { rows.len().max(1) };
-        for rows in rows.chunks(together) {
-            for place in 0..rows.iter().map(Vec::len).max().unwrap_or(0) {
-                let mut values: Vec<Tokens<'_>> = rows.iter().filter_map(|row| row.get(place).copied()).collect();
+        let is_plain_values = starts_with(source, "VALUES") || starts_with(source, "VALUE");
+        let rows_sharing_types = if is_plain_values { 1 } else { rows.len().max(1) };
+        for rows in rows.chunks(rows_sharing_types) {
+            let column_count = rows.iter().map(Vec::len).max().unwrap_or(0);
+            for column_index in 0..column_count {
+                let mut values: Vec<Tokens<'_>> =
+                    rows.iter().filter_map(|row| row.get(column_index).copied()).collect();
                 // An item of the select list is the same for every row of its subquery.
                 values.dedup_by(|a, b| std::ptr::eq(*a, *b));
-                match targets.get(place) {
-                    Some(target) => self.assign(target, &values),
-                    None => self.store(self.current.clone(), &ColumnRef::At(place), &[], &values),
+
+                if let Some(target) = target_columns.get(column_index) {
+                    self.record_assignment(target, &values);
+                } else {
+                    let column = ColumnRef::At(column_index);
+                    self.record_stored_parameters(self.current_tables.clone(), &column, NO_FIELDS, &values);
                 }
             }
         }
     }
 
-    fn assignments(&mut self, tokens: Tokens<'_>) {
-        for item in list(tokens, &LIST_ENDS).0 {
-            let (target, value) = until(item, |_, token| token.text == "=");
-            let Some(value) = value.get(1..) else { continue };
-            let Some((targets, _)) = bracketed(target, "(") else {
-                self.assign(target, &[value]);
+    /// Records the parameters that a list of `column = value` or `(columns) = row` stores.
+    fn parse_assignments(&mut self, tokens: Tokens<'_>) {
+        let (assignments, _) = split_list(tokens, &LIST_ENDS);
+        for assignment in assignments {
+            let (target, from_equals_sign) = split_before(assignment, |_, token| token.text == "=");
+            let Some(value) = from_equals_sign.get(1..) else { continue };
+            let Some((targets, _)) = split_bracketed_list(target, "(") else {
+                self.record_assignment(target, &[value]);
                 continue;
             };
-            let mut rows = rows(value);
+
+            // Several columns get their values from a subquery, or else from `[ROW] (…)`.
+            let mut rows = parse_rows(value);
             if rows.is_empty() {
-                rows.extend(bracketed(after(value, "ROW", 1), "(").map(|(values, _)| values));
+                let row_constructor = split_bracketed_list(skip_if_starts_with(value, "ROW", 1), "(");
+                rows.extend(row_constructor.map(|(values, _)| values));
             }
             for (target, value) in rows.into_iter().flat_map(|row| targets.iter().zip(row)) {
-                self.assign(target, &[value]);
+                self.record_assignment(target, &[value]);
             }
         }
     }
 
-    /// PostgreSQL reads `a.b` as a field of the column `a`, the others as a column of the table `a`.
-    fn assign(&mut self, target: Tokens<'_>, values: &[Tokens<'_>]) {
-        let (mut names, mut rest) = path(target);
-        while let Some((_, after_subscript)) = bracketed(rest, "[") {
-            let (more, after_names) = path(after(after_subscript, ".", 1));
-            names.extend(more);
+    /// Records the parameters that `values` store in `target`. PostgreSQL reads the target `a.b` as a field of the
+    /// column `a`, the others as a column of the table `a`.
+    fn record_assignment(&mut self, target: Tokens<'_>, values: &[Tokens<'_>]) {
+        // Subscripts are left out, so `a[1].b` becomes `a.b`.
+        let (mut names, mut rest) = split_qualified_name(target);
+        while let Some((_, after_subscript)) = split_bracketed_list(rest, "[") {
+            let (field_names, after_names) = split_qualified_name(skip_if_starts_with(after_subscript, ".", 1));
+            names.extend(field_names);
             rest = after_names;
         }
-        let names: Vec<String> = names.iter().map(self.name).collect();
+        let names: Vec<String> = names.iter().map(self.normalize_name).collect();
+
         if self.dialect == Dialect::Postgres {
             let names: Vec<ColumnRef> = names.into_iter().map(ColumnRef::Named).collect();
             if let Some((column, fields)) = names.split_first() {
-                self.store(self.current.clone(), column, fields, values);
+                self.record_stored_parameters(self.current_tables.clone(), column, fields, values);
             }
         } else if let Some((column, qualifier)) = names.split_last() {
-            self.store(self.qualified(qualifier), &ColumnRef::Named(column.clone()), &[], values);
+            let tables = self.resolve_qualifier(qualifier);
+            self.record_stored_parameters(tables, &ColumnRef::Named(column.clone()), NO_FIELDS, values);
         }
     }
 
-    /// The tables that `qualifier` can mean. Whether case matters is a setting of the server's.
-    fn qualified(&self, qualifier: &[String]) -> Range<usize> {
-        if qualifier.is_empty() || self.current.len() == 1 {
-            return self.current.clone();
+    /// The indexes of the current tables that a column's `qualifier` can mean.
+    fn resolve_qualifier(&self, qualifier: &[String]) -> Range<usize> {
+        if qualifier.is_empty() || self.current_tables.len() == 1 {
+            return self.current_tables.clone();
         }
-        let find = |is_same: fn(&str, &str) -> bool| {
-            self.current.clone().find(|&at| {
-                let TableRef { path, alias, .. } = &self.writes.tables[at];
+
+        let find_table = |names_match: fn(&str, &str) -> bool| {
+            self.current_tables.clone().find(|&index| {
+                let TableRef { path, alias, .. } = &self.writes.tables[index];
+                // Compare from right to left: the table, or its alias if it has one, and then the schema.
                 let names = alias.iter().chain(path.iter().rev().skip(usize::from(alias.is_some())));
-                names.zip(qualifier.iter().rev()).all(|(name, part)| is_same(name, part))
+                names.zip(qualifier.iter().rev()).all(|(name, part)| names_match(name, part))
             })
         };
-        find(|a, b| a == b).or_else(|| find(str::eq_ignore_ascii_case)).map_or(0..0, |at| at..at + 1)
+
+        // Whether case matters is a setting of the server's, so an exact match is preferred but not required.
+        let table_index = find_table(|name, part| name == part).or_else(|| find_table(str::eq_ignore_ascii_case));
+        table_index.map_or(NO_TABLES, |index| index..index + 1)
     }
 
-    fn call(&mut self, tokens: Tokens<'_>) {
-        for (place, item) in bracketed(tokens, "(").map(|(items, _)| items).unwrap_or_default().into_iter().enumerate()
-        {
-            match item {
+    /// Records the parameters that a CALL passes, as if the procedure's arguments were columns.
+    fn parse_call_arguments(&mut self, tokens: Tokens<'_>) {
+        let arguments = split_bracketed_list(tokens, "(").map(|(items, _)| items).unwrap_or_default();
+        for (index, argument) in arguments.into_iter().enumerate() {
+            match argument {
+                // `name => value` or `name := value`.
                 [name, first, second, value @ ..] if matches!((first.text, second.text), ("=", ">") | (":", "=")) => {
-                    self.store(0..0, &ColumnRef::Named((self.name)(name)), &[], &[value]);
+                    let column = ColumnRef::Named((self.normalize_name)(name));
+                    self.record_stored_parameters(NO_TABLES, &column, NO_FIELDS, &[value]);
                 }
-                _ => self.store(0..0, &ColumnRef::At(place), &[], &[item]),
+                _ => self.record_stored_parameters(NO_TABLES, &ColumnRef::At(index), NO_FIELDS, &[argument]),
             }
         }
     }
 
-    fn store(&mut self, tables: Range<usize>, column: &ColumnRef, fields: &[ColumnRef], values: &[Tokens<'_>]) {
-        for mut value in self.expressions.passed(values) {
+    /// Records each parameter that `expressions` pass unchanged into `column`. `fields` is the path to the assigned
+    /// field of a composite column; a `ROW(…)` around the parameter extends it.
+    fn record_stored_parameters(
+        &mut self,
+        tables: Range<usize>,
+        column: &ColumnRef,
+        fields: &[ColumnRef],
+        expressions: &[Tokens<'_>],
+    ) {
+        for mut value in self.expression_parser.find_passed_parameters(expressions) {
             value.fields = [fields, &value.fields].concat();
             self.writes.stores.push(StoredParameter { value, tables: tables.clone(), column: column.clone() });
         }
@@ -295,7 +372,7 @@ mod tests {
     const MYSQL: Dialect = Dialect::MySql(MySqlModes { ansi_quotes: false, no_backslash_escapes: false });
 
     fn stores(sql: &str, dialect: Dialect) -> String {
-        let writes = StatementWrites::read(&tokens::read(sql, dialect), dialect, unquoted);
+        let writes = StatementWrites::parse(&tokens::tokenize(sql, dialect), dialect, unquoted);
         let shown = writes.stores.iter().map(|store| {
             let tables: Vec<&str> = writes.tables[store.tables.clone()].iter().map(|table| &*table.written).collect();
             let columns = [&store.column].into_iter().chain(&store.value.fields).map(|column| match column {

@@ -7,7 +7,7 @@ use super::Dialect;
 use super::lexer::{self, Token, TokenKind};
 
 /// Words that end an UPDATE's SET or WHERE clause.
-const CLAUSES: [&str; 5] = ["FROM", "WHERE", "RETURNING", "ORDER", "LIMIT"];
+const CLAUSE_END_KEYWORDS: [&str; 5] = ["FROM", "WHERE", "RETURNING", "ORDER", "LIMIT"];
 
 /// The row that a statement writes.
 #[derive(Debug, PartialEq, Eq)]
@@ -29,87 +29,116 @@ struct NestedToken<'a> {
     parameter: Option<usize>,
 }
 
-/// Reads `sql`, whose parameters are in the dialect's form.
+/// The table that a single-row INSERT or an UPDATE writes, and the columns that then hold a parameter's value. `None`
+/// for any other statement. The parameters of `sql` are in the dialect's form.
 pub fn written_row(sql: &str, dialect: Dialect) -> Option<WrittenRow> {
-    let parts = parts(sql, dialect)?;
-    let (verb, mut rest) = parts.split_first()?;
-    let (is_update, mut replaces) = (verb.token.is("UPDATE"), false);
+    let tokens = tokenize_with_depth(sql, dialect)?;
+    let (verb, mut rest) = tokens.split_first()?;
+    let is_update = verb.token.is("UPDATE");
+
+    let mut replaces = false;
     if rest.first()?.token.is("OR") {
         replaces = rest.get(1)?.token.is("REPLACE");
         rest = rest.get(2..)?;
     }
     if verb.token.is("INSERT") {
-        rest = rest.get(rest.iter().position(|part| part.token.is("INTO"))? + 1..)?;
+        let into_index = rest.iter().position(|nested| nested.token.is("INTO"))?;
+        rest = rest.get(into_index + 1..)?;
     } else if !is_update {
         return None;
     }
-    let qualifiers = rest.chunks_exact(2).take_while(|pair| pair[1].token.text == ".").count();
-    let (name, rest) = rest.split_at_checked(2 * qualifiers + 1)?;
-    if !name.iter().step_by(2).all(is_name) {
+
+    // In `schema.table`, names and dots alternate.
+    let qualifier_count = rest.chunks_exact(2).take_while(|pair| pair[1].token.text == ".").count();
+    let (table_name, rest) = rest.split_at_checked(2 * qualifier_count + 1)?;
+    if !table_name.iter().step_by(2).all(is_name) {
         return None;
     }
-    let columns = if verb.token.is("INSERT") { inserted(rest)? } else { updated(rest)? };
-    Some(WrittenRow { table: name.iter().map(|part| part.token.text).collect(), columns, is_update, replaces })
+
+    let columns = if verb.token.is("INSERT") { parse_inserted_columns(rest)? } else { parse_updated_columns(rest)? };
+    Some(WrittenRow {
+        table: table_name.iter().map(|nested| nested.token.text).collect(),
+        columns,
+        is_update,
+        replaces,
+    })
 }
 
-fn parts(sql: &str, dialect: Dialect) -> Option<Vec<NestedToken<'_>>> {
-    let (mut depth, mut anonymous, mut parts) = (0_usize, 0.., Vec::new());
+/// The tokens of `sql` without blanks, each with its depth in parentheses and, for a parameter, its index from 0.
+fn tokenize_with_depth(sql: &str, dialect: Dialect) -> Option<Vec<NestedToken<'_>>> {
+    let mut depth = 0_usize;
+    let mut anonymous_indexes = 0..;
+    let mut tokens = Vec::new();
+
     for token in lexer::lex(sql, dialect).ok()?.into_iter().filter(|token| !token.is_blank()) {
         let parameter = match token.kind {
-            TokenKind::Anonymous if dialect != Dialect::Postgres => anonymous.next(),
+            TokenKind::Anonymous if dialect != Dialect::Postgres => anonymous_indexes.next(),
             TokenKind::Numbered => token.text.get(1..)?.parse::<usize>().ok()?.checked_sub(1),
             _ => None,
         };
+
+        // A parenthesis has the depth of the tokens around its pair.
         depth = depth.checked_sub(usize::from(token.text == ")"))?;
-        parts.push(NestedToken { token, depth, parameter });
+        tokens.push(NestedToken { token, depth, parameter });
         depth += usize::from(token.text == "(");
     }
-    Some(parts)
+    Some(tokens)
 }
 
-fn is_name(part: &NestedToken<'_>) -> bool {
-    matches!(part.token.kind, TokenKind::Word | TokenKind::Name)
+fn is_name(nested: &NestedToken<'_>) -> bool {
+    matches!(nested.token.kind, TokenKind::Word | TokenKind::Name)
 }
 
-/// Reads `(a, b) VALUES (?, ?)`.
-fn inserted(parts: &[NestedToken<'_>]) -> Option<Vec<(String, usize)>> {
-    let mut lists = parts.split(|part| part.depth == 0).filter(|list| !list.is_empty());
-    let (names, values) = (lists.next()?, lists.next()?);
-    parts.iter().find(|part| part.depth == 0 && part.token.is("VALUES"))?;
-    let comma = |part: &NestedToken<'_>| part.depth == 1 && part.token.text == ",";
-    let pairs = names.split(comma).zip(values.split(comma)).filter_map(|pair| match pair {
+/// Parses `(a, b) VALUES (?, ?)` into the columns whose value is a parameter, each with that parameter's index.
+fn parse_inserted_columns(tokens: &[NestedToken<'_>]) -> Option<Vec<(String, usize)>> {
+    // Splitting at the top-level tokens leaves the contents of the parentheses.
+    let mut lists = tokens.split(|nested| nested.depth == 0).filter(|list| !list.is_empty());
+    let names = lists.next()?;
+    let values = lists.next()?;
+    // Without `VALUES`, the second list is not a row.
+    tokens.iter().find(|nested| nested.depth == 0 && nested.token.is("VALUES"))?;
+
+    let is_list_comma = |nested: &NestedToken<'_>| nested.depth == 1 && nested.token.text == ",";
+    let columns = names.split(is_list_comma).zip(values.split(is_list_comma)).filter_map(|pair| match pair {
         ([name], [value]) if is_name(name) => Some((name.token.text.to_owned(), value.parameter?)),
         _ => None,
     });
-    Some(pairs.collect())
+    Some(columns.collect())
 }
 
-/// Reads `SET a = ? WHERE b = ? AND c = ?`. The row still matches the conditions on columns that were not assigned.
-fn updated(parts: &[NestedToken<'_>]) -> Option<Vec<(String, usize)>> {
-    let set = clause(parts, "SET")?;
+/// Parses `SET a = ? WHERE b = ? AND c = ?` into columns, each with its parameter's index. The row still matches the
+/// conditions on columns that were not assigned.
+fn parse_updated_columns(tokens: &[NestedToken<'_>]) -> Option<Vec<(String, usize)>> {
+    let set_clause = find_clause(tokens, "SET")?;
     let mut columns: Vec<_> =
-        set.split(|part| part.depth == 0 && part.token.text == ",").filter_map(equality).collect();
-    let joins = clause(parts, "FROM").is_some();
-    let only_and =
-        |filter: &&[NestedToken<'_>]| !joins && !filter.iter().any(|part| part.depth == 0 && part.token.is("OR"));
-    if let Some(filter) = clause(parts, "WHERE").filter(only_and) {
-        let conditions = filter.split(|part| part.depth == 0 && part.token.is("AND")).filter_map(equality);
-        let assigns = |name: &str| {
-            set.windows(2).any(|pair| pair[0].token.text.eq_ignore_ascii_case(name) && pair[1].token.text == "=")
+        set_clause.split(|nested| nested.depth == 0 && nested.token.text == ",").filter_map(parse_equality).collect();
+
+    let has_joins = find_clause(tokens, "FROM").is_some();
+    let is_plain_conjunction = |where_clause: &&[NestedToken<'_>]| {
+        !has_joins && !where_clause.iter().any(|nested| nested.depth == 0 && nested.token.is("OR"))
+    };
+    if let Some(where_clause) = find_clause(tokens, "WHERE").filter(is_plain_conjunction) {
+        let conditions =
+            where_clause.split(|nested| nested.depth == 0 && nested.token.is("AND")).filter_map(parse_equality);
+        let is_assigned = |name: &str| {
+            set_clause.windows(2).any(|pair| pair[0].token.text.eq_ignore_ascii_case(name) && pair[1].token.text == "=")
         };
-        columns.extend(conditions.filter(|(name, _)| !assigns(name)));
+        columns.extend(conditions.filter(|(name, _)| !is_assigned(name)));
     }
     Some(columns)
 }
 
-fn clause<'p, 'a>(parts: &'p [NestedToken<'a>], word: &str) -> Option<&'p [NestedToken<'a>]> {
-    let rest = parts.get(parts.iter().position(|part| part.depth == 0 && part.token.is(word))? + 1..)?;
-    rest.split(|part| part.depth == 0 && CLAUSES.iter().any(|end| part.token.is(end))).next()
+/// The tokens between the top-level `keyword` and the next clause.
+fn find_clause<'p, 'a>(tokens: &'p [NestedToken<'a>], keyword: &str) -> Option<&'p [NestedToken<'a>]> {
+    let keyword_index = tokens.iter().position(|nested| nested.depth == 0 && nested.token.is(keyword))?;
+    let rest = tokens.get(keyword_index + 1..)?;
+    rest.split(|nested| nested.depth == 0 && CLAUSE_END_KEYWORDS.iter().any(|end| nested.token.is(end))).next()
 }
 
-fn equality(parts: &[NestedToken<'_>]) -> Option<(String, usize)> {
-    match parts {
-        [name, sign, value] if is_name(name) && sign.token.text == "=" => {
+/// Parses `column = ?` into the column's name and the parameter's index.
+fn parse_equality(tokens: &[NestedToken<'_>]) -> Option<(String, usize)> {
+    match tokens {
+        [name, operator, value] if is_name(name) && operator.token.text == "=" => {
             Some((name.token.text.to_owned(), value.parameter?))
         }
         _ => None,
