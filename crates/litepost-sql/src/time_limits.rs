@@ -14,12 +14,15 @@ pub struct TimeLimits {
 }
 
 impl TimeLimits {
-    pub(crate) fn from_ms(connect: u64, batch: u64) -> Result<Self, SinkConfigError> {
-        let checked = |key: &str, ms: u64| match ms {
-            1..=86_400_000 => Ok(Duration::from_millis(ms)),
+    pub(crate) fn from_ms(connect_ms: u64, batch_ms: u64) -> Result<Self, SinkConfigError> {
+        let validate_timeout = |key: &str, timeout_ms: u64| match timeout_ms {
+            1..=86_400_000 => Ok(Duration::from_millis(timeout_ms)),
             _ => Err(SinkConfigError::new(format!("connection.{key}"), "must be between 1 and 86400000 milliseconds")),
         };
-        Ok(Self { connect: checked("connect_timeout_ms", connect)?, batch: checked("batch_timeout_ms", batch)? })
+
+        let connect = validate_timeout("connect_timeout_ms", connect_ms)?;
+        let batch = validate_timeout("batch_timeout_ms", batch_ms)?;
+        Ok(Self { connect, batch })
     }
 }
 

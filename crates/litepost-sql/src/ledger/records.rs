@@ -10,8 +10,8 @@ use litepost_engine::recovery::{LaneLedgerRow, LedgerCleanup, RecordRange};
 use litepost_engine::sink::SinkContext;
 use litepost_store::clock;
 
-use super::statements::{WHO, key};
-use super::{LedgerStatement, integer, once};
+use super::statements::{DESTINATION_KEY_LEN, GENERATION_KEY_LEN, LANE_FILTER, LANE_KEY_LEN, lane_key};
+use super::{LedgerStatement, integer, once as build_statement};
 use crate::dialect::Dialect;
 
 // Names from earlier releases.
@@ -29,8 +29,10 @@ pub(super) const INSERT: &str = "INSERT INTO litepost_relay_applied \
 pub(super) const ROW_BYTES: i64 = 250;
 /// The most that the lanes of one destination keep in one epoch.
 const BYTES_MAX: i64 = 256 << 20;
-/// A lane connects again, and so deletes, after this time or this fraction of its bytes.
-const RENEW_AFTER: (i64, i64) = (6 * 3_600_000, 16);
+/// A lane connects again, and so deletes old records, after this time.
+const RENEW_AFTER_MS: i64 = 6 * 3_600_000;
+/// It also does so this many times while it writes its quota of bytes.
+const RENEWALS_PER_QUOTA: i64 = 16;
 /// The most records that one statement deletes. A connection writes fewer.
 const DELETED_MAX: i64 = 100_000;
 
@@ -55,37 +57,43 @@ impl LedgerStatement {
 /// Statements that change nothing, and fail unless the relay may write the table.
 pub fn probes(dialect: Dialect) -> Result<[LedgerStatement; 2], Unavailable> {
     let insert = format!("INSERT INTO {TABLE} SELECT * FROM {TABLE} WHERE 1 = 0");
-    Ok([once(&insert, &[], dialect)?, once(&format!("DELETE FROM {TABLE} WHERE 1 = 0"), &[], dialect)?])
+    let delete = format!("DELETE FROM {TABLE} WHERE 1 = 0");
+    Ok([build_statement(&insert, &[], dialect)?, build_statement(&delete, &[], dialect)?])
 }
 
 /// The ends of a lane's records.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RecordBounds {
     /// The position, running total and time of the oldest and the newest.
-    ends: Option<[[i64; 3]; 2]>,
+    oldest_and_newest: Option<[[i64; 3]; 2]>,
 }
 
 impl RecordBounds {
-    /// Selects what [`RecordBounds::read`] needs.
+    /// Selects the lane's oldest and newest record, for [`RecordBounds::read`].
     pub fn query(context: &SinkContext, dialect: Dialect) -> Result<LedgerStatement, Unavailable> {
-        let end = |order| {
+        let select_first = |order| {
             format!(
-                "SELECT * FROM (SELECT seq, total_bytes, applied_at FROM {TABLE} WHERE {WHO} ORDER BY seq {order} LIMIT 1) AS one"
+                "SELECT * FROM (SELECT seq, total_bytes, applied_at FROM {TABLE} WHERE {LANE_FILTER} ORDER BY seq {order} LIMIT 1) AS one"
             )
         };
-        once(&format!("{} UNION ALL {}", end("ASC"), end("DESC")), &key(context), dialect)
+
+        let sql = format!("{} UNION ALL {}", select_first("ASC"), select_first("DESC"));
+        build_statement(&sql, &lane_key(context), dialect)
     }
 
     /// Reads the answer to [`RecordBounds::query`].
     #[must_use]
     pub fn read(rows: &[Vec<BindValue>]) -> Self {
-        let ends = rows.iter().map(|row| [0, 1, 2].map(|at| integer(row.get(at))));
-        Self { ends: ends.clone().min().zip(ends.max()).map(Into::into) }
+        // Each record is `[seq, total_bytes, applied_at]`, so they compare by position.
+        let records = rows.iter().map(|row| [0, 1, 2].map(|column| integer(row.get(column))));
+        let oldest = records.clone().min();
+        let newest = records.max();
+        Self { oldest_and_newest: oldest.zip(newest).map(Into::into) }
     }
 
     /// The bytes of all records that the lane has written.
     pub(super) fn total_bytes(self) -> i64 {
-        self.ends.map_or(0, |[_, [_, total, _]]| total)
+        self.oldest_and_newest.map_or(0, |[_oldest, [_seq, running_total_bytes, _applied_at]]| running_total_bytes)
     }
 
     /// Deletes the records beyond the lane's `watermark`, which are not its own. It must succeed before the lane writes one.
@@ -95,10 +103,13 @@ impl RecordBounds {
         watermark: i64,
         dialect: Dialect,
     ) -> Result<Option<LedgerStatement>, Unavailable> {
-        let has_foreign = self.ends.is_some_and(|[_, [seq, ..]]| seq > watermark);
-        has_foreign
-            .then(|| once(&format!("DELETE FROM {TABLE} WHERE {WHO} AND seq > {watermark}"), &key(context), dialect))
-            .transpose()
+        let has_foreign_records = self.oldest_and_newest.is_some_and(|[_, [newest_seq, ..]]| newest_seq > watermark);
+        if !has_foreign_records {
+            return Ok(None);
+        }
+
+        let sql = format!("DELETE FROM {TABLE} WHERE {LANE_FILTER} AND seq > {watermark}");
+        build_statement(&sql, &lane_key(context), dialect).map(Some)
     }
 
     /// Deletes old records, and those that exceed the lane's share of the bytes.
@@ -108,40 +119,50 @@ impl RecordBounds {
         cleanup: &LedgerCleanup,
         dialect: Dialect,
     ) -> Result<Vec<LedgerStatement>, Unavailable> {
-        let (before, excess) = (cleanup.records_before, self.total_bytes() - share(context));
-        // Each deletion reads all of the lane's records, so it waits until it is worth that.
-        let slack = (clock::wall().0 - before) / 32;
-        let is_due =
-            self.ends.is_some_and(|[[_, total, at], _]| total < excess - share(context) / 32 || at < before - slack);
-        let own = is_due.then(|| (format!("{WHO} AND (applied_at < {before} OR total_bytes < {excess})"), 5));
-        let former = (!context.former.is_empty()).then(|| {
-            (
-                format!(
-                    "origin = ?1 AND epoch = ?2 AND destination = ?3 AND generation < ?4 AND applied_at < {before}"
-                ),
-                4,
-            )
+        let cutoff_ms = cleanup.records_before;
+        // Each record stores a running total of bytes. Those with a total below the excess no longer fit the quota.
+        let excess_bytes = self.total_bytes() - lane_quota_bytes(context);
+
+        // Each deletion reads all of the lane's records, so it waits until a limit is exceeded by a 32nd.
+        let now_ms = clock::wall().0;
+        let slack_ms = (now_ms - cutoff_ms) / 32;
+        let slack_bytes = lane_quota_bytes(context) / 32;
+        let is_due = self.oldest_and_newest.is_some_and(|[[_, oldest_total_bytes, oldest_applied_at], _]| {
+            oldest_total_bytes < excess_bytes - slack_bytes || oldest_applied_at < cutoff_ms - slack_ms
         });
-        let ended = cleanup.ended_epoch.map(|epoch| {
-            (
-                format!(
-                    "origin = ?1 AND epoch <= {epoch} AND epoch < ?2 AND destination = ?3 AND applied_at < {before}"
-                ),
-                3,
-            )
+
+        // Each filter comes with the number of leading values of the lane's key that it binds.
+        let own_lane = is_due.then(|| {
+            (format!("{LANE_FILTER} AND (applied_at < {cutoff_ms} OR total_bytes < {excess_bytes})"), LANE_KEY_LEN)
         });
-        let delete = |(filter, columns): (String, usize)| {
-            let place = "epoch, generation, lane, seq";
-            let oldest = format!("SELECT {place} FROM {TABLE} WHERE {filter} ORDER BY {place} LIMIT {DELETED_MAX}");
-            let sql =
-                format!("DELETE FROM {TABLE} WHERE {filter} AND ({place}) IN (SELECT * FROM ({oldest}) AS oldest)");
-            once(&sql, &key(context)[..columns], dialect)
+        let earlier_assignments = (!context.former.is_empty()).then(|| {
+            let filter = format!(
+                "origin = ?1 AND epoch = ?2 AND destination = ?3 AND generation < ?4 AND applied_at < {cutoff_ms}"
+            );
+            (filter, GENERATION_KEY_LEN)
+        });
+        let ended_epochs = cleanup.ended_epoch.map(|epoch| {
+            let filter = format!(
+                "origin = ?1 AND epoch <= {epoch} AND epoch < ?2 AND destination = ?3 AND applied_at < {cutoff_ms}"
+            );
+            (filter, DESTINATION_KEY_LEN)
+        });
+
+        let build_delete = |(filter, key_len): (String, usize)| {
+            let key_columns = "epoch, generation, lane, seq";
+            let oldest =
+                format!("SELECT {key_columns} FROM {TABLE} WHERE {filter} ORDER BY {key_columns} LIMIT {DELETED_MAX}");
+            let sql = format!(
+                "DELETE FROM {TABLE} WHERE {filter} AND ({key_columns}) IN (SELECT * FROM ({oldest}) AS oldest)"
+            );
+            build_statement(&sql, &lane_key(context)[..key_len], dialect)
         };
-        [own, former, ended].into_iter().flatten().map(delete).collect()
+        [own_lane, earlier_assignments, ended_epochs].into_iter().flatten().map(build_delete).collect()
     }
 }
 
-fn share(context: &SinkContext) -> i64 {
+/// The bytes of records that one lane may keep: an equal share of its destination's limit.
+fn lane_quota_bytes(context: &SinkContext) -> i64 {
     BYTES_MAX / i64::from(context.lane.count.max(1))
 }
 
@@ -149,69 +170,81 @@ fn share(context: &SinkContext) -> i64 {
 #[derive(Clone, Debug)]
 pub struct RecordQueries {
     key: Vec<BindValue>,
-    filter: String,
-    needed: String,
+    from_where: String,
+    is_needed_condition: String,
     dialect: Dialect,
 }
 
 impl RecordQueries {
-    /// For the records that the lane of `context` wants.
+    /// The queries for the records in `range` that belong to `row`, a ledger row of another epoch.
     #[must_use]
-    pub fn new(context: &SinkContext, row: &LaneLedgerRow, wanted: RecordRange, dialect: Dialect) -> Self {
-        let mut key = key(context);
-        [key[1], key[3], key[4]] = [row.epoch, row.generation, row.lane.into()].map(BindValue::Integer);
-        let filter = format!("FROM {TABLE} WHERE {WHO} AND seq > {}", wanted.after);
-        let needed = format!("(previous_seq < {} OR replays > 0 OR seq = {})", wanted.before, row.mark.seq);
-        Self { key, filter, needed, dialect }
+    pub fn new(context: &SinkContext, row: &LaneLedgerRow, range: RecordRange, dialect: Dialect) -> Self {
+        // The key is origin, epoch, destination, generation and lane. Only the origin and the destination stay.
+        let mut key = lane_key(context);
+        key[1] = BindValue::Integer(row.epoch);
+        key[3] = BindValue::Integer(row.generation);
+        key[4] = BindValue::Integer(row.lane.into());
+
+        let from_where = format!("FROM {TABLE} WHERE {LANE_FILTER} AND seq > {}", range.after);
+        // The lane needs the records that begin before `range.before`, those with replays, and the row's last one.
+        let is_needed_condition = format!("(previous_seq < {} OR replays > 0 OR seq = {})", range.before, row.mark.seq);
+        Self { key, from_where, is_needed_condition, dialect }
     }
 
-    /// Selects the arguments of `LoadedRecords::set_extent`.
+    /// Selects where the records start and how many positions they span, for `LoadedRecords::set_extent`.
     pub fn extent(&self) -> Result<LedgerStatement, Unavailable> {
-        let integer = if matches!(self.dialect, Dialect::MySql(_)) { "SIGNED" } else { "bigint" };
-        let sql = format!("SELECT min(previous_seq), CAST(sum(seq - previous_seq) AS {integer}) {}", self.filter);
-        once(&sql, &self.key, self.dialect)
+        let integer_type = if matches!(self.dialect, Dialect::MySql(_)) { "SIGNED" } else { "bigint" };
+        let sql =
+            format!("SELECT min(previous_seq), CAST(sum(seq - previous_seq) AS {integer_type}) {}", self.from_where);
+        build_statement(&sql, &self.key, self.dialect)
     }
 
-    /// Selects `seq`, `previous_seq` and `events` of the next `limit` records after the position `after`.
-    pub fn page(&self, after: i64, limit: usize) -> Result<LedgerStatement, Unavailable> {
-        let Self { filter, needed, .. } = self;
+    /// Selects `seq`, `previous_seq` and `events` of the next `limit` needed records after `after_seq`.
+    pub fn page(&self, after_seq: i64, limit: usize) -> Result<LedgerStatement, Unavailable> {
+        let Self { from_where, is_needed_condition, .. } = self;
         let sql = format!(
-            "SELECT seq, previous_seq, events {filter} AND seq > {after} AND {needed} ORDER BY seq LIMIT {limit}"
+            "SELECT seq, previous_seq, events {from_where} AND seq > {after_seq} AND {is_needed_condition} ORDER BY seq LIMIT {limit}"
         );
-        once(&sql, &self.key, self.dialect)
+        build_statement(&sql, &self.key, self.dialect)
     }
 }
 
 /// The state of a connection's ledger that other threads can read.
 #[derive(Debug)]
 pub struct LedgerGauge {
-    reached: AtomicI64,
+    watermark: AtomicI64,
     pub(super) total_bytes: AtomicI64,
     renew_at_bytes: i64,
-    connected_at: i64,
+    connected_at_ms: i64,
 }
 
 impl LedgerGauge {
-    pub(super) fn new(context: &SinkContext, reached: i64, total_bytes: i64) -> Self {
-        let renew_at_bytes = total_bytes + share(context) / RENEW_AFTER.1;
-        Self { reached: reached.into(), total_bytes: total_bytes.into(), renew_at_bytes, connected_at: clock::wall().0 }
+    pub(super) fn new(context: &SinkContext, watermark: i64, total_bytes: i64) -> Self {
+        let renew_at_bytes = total_bytes + lane_quota_bytes(context) / RENEWALS_PER_QUOTA;
+        Self {
+            watermark: watermark.into(),
+            total_bytes: total_bytes.into(),
+            renew_at_bytes,
+            connected_at_ms: clock::wall().0,
+        }
     }
 
     /// The watermark after the last transaction that committed.
     #[must_use]
     pub fn reached(&self) -> i64 {
-        self.reached.load(Ordering::Relaxed)
+        self.watermark.load(Ordering::Relaxed)
     }
 
-    pub(super) fn advance(&self, reached: i64, bytes: i64) {
-        self.reached.store(reached, Ordering::Relaxed);
-        self.total_bytes.fetch_add(bytes, Ordering::Relaxed);
+    /// Notes a committed transaction.
+    pub(super) fn advance(&self, watermark: i64, record_bytes: i64) {
+        self.watermark.store(watermark, Ordering::Relaxed);
+        self.total_bytes.fetch_add(record_bytes, Ordering::Relaxed);
     }
 
     /// Whether the lane should connect again, which deletes old rows in the ledger and in memory.
     #[must_use]
     pub fn is_due(&self) -> bool {
         self.total_bytes.load(Ordering::Relaxed) > self.renew_at_bytes
-            || (clock::wall().0 - self.connected_at).abs() > RENEW_AFTER.0
+            || (clock::wall().0 - self.connected_at_ms).abs() > RENEW_AFTER_MS
     }
 }

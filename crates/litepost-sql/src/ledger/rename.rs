@@ -11,39 +11,58 @@ use crate::dialect::Dialect;
 /// A query that returns a row if `from` has ledger rows, in any epoch.
 pub fn pending(from: &LedgerSelector, dialect: Dialect) -> Result<LedgerStatement, Unavailable> {
     let sql = "SELECT seq FROM litepost_ledger WHERE origin = ?1 AND destination = ?2";
-    Ok(LedgerSql::new(sql, 2, dialect)?.guard(&names(from, &from.destination), None))
+    let parameter_count = 2;
+    let query = LedgerSql::new(sql, parameter_count, dialect)?;
+
+    // `guard` binds the values. The query does not use the third, which is the new name.
+    let values = bind_origin_and_names(from, &from.destination);
+    let expected_row_count = None;
+    Ok(query.guard(&values, expected_row_count))
 }
 
-/// The writes, to be run only if [`pending`] has found a row. Rows that `to` has are from an earlier destination of that
-/// name, or have applied nothing.
+/// The statements that move the ledger rows of `from` to the name `to`. Run them only if [`pending`] has found a row.
+/// Rows that `to` already has are deleted: they are from an earlier destination of that name, or have applied nothing.
 pub fn writes(
     from: &LedgerSelector,
     to: &str,
     with_records: bool,
     dialect: Dialect,
 ) -> Result<Vec<LedgerStatement>, Unavailable> {
-    // Asked again, for a second command that has moved the rows since. The derived table is for MySQL.
-    let still =
+    // A concurrent command may have moved the rows since `pending` ran. The derived table is for MySQL.
+    let is_still_pending =
         "EXISTS (SELECT 1 FROM (SELECT seq FROM litepost_ledger WHERE origin = ?1 AND destination = ?2 LIMIT 1) one)";
-    // First locks the rows, so that two commands take turns.
+
+    // Each statement comes with its number of parameters: ?1 is the origin, ?2 the old name and ?3 the new name.
+    // The first one locks the rows, so that two commands take turns.
     let mut statements =
         vec![(2, "UPDATE litepost_ledger SET token = token WHERE origin = ?1 AND destination = ?2".into())];
-    for table in with_records.then_some(super::records::TABLE).into_iter().chain(super::TABLES.into_iter().rev()) {
-        statements.push((3, format!("DELETE FROM {table} WHERE origin = ?1 AND destination = ?3 AND {still}")));
+    let records_table = with_records.then_some(super::records::TABLE);
+    // The tables are reversed so that `litepost_ledger`, which `is_still_pending` reads, changes last.
+    for table in records_table.into_iter().chain(super::TABLES.into_iter().rev()) {
+        statements
+            .push((3, format!("DELETE FROM {table} WHERE origin = ?1 AND destination = ?3 AND {is_still_pending}")));
         if table == super::records::TABLE {
-            // The relay needs no other privilege on this table than to insert and delete.
+            // Copy and delete, so that the relay needs no UPDATE privilege on this table.
             let columns = "generation, lane, seq, previous_seq, replays, total_bytes, applied_at, events";
-            let own = format!("FROM {table} WHERE origin = ?1 AND destination = ?2 AND {still}");
-            statements.push((3, format!("INSERT INTO {table} SELECT origin, epoch, ?3, {columns} {own}")));
-            statements.push((2, format!("DELETE {own}")));
+            let from_old_rows = format!("FROM {table} WHERE origin = ?1 AND destination = ?2 AND {is_still_pending}");
+            statements.push((3, format!("INSERT INTO {table} SELECT origin, epoch, ?3, {columns} {from_old_rows}")));
+            statements.push((2, format!("DELETE {from_old_rows}")));
         } else {
             statements.push((3, format!("UPDATE {table} SET destination = ?3 WHERE origin = ?1 AND destination = ?2")));
         }
     }
-    let values = names(from, to);
-    statements.iter().map(|(count, sql)| Ok(LedgerSql::new(sql, *count, dialect)?.guard(&values, None))).collect()
+
+    // `guard` binds the values.
+    let values = bind_origin_and_names(from, to);
+    let expected_row_count = None;
+    statements
+        .iter()
+        .map(|(parameter_count, sql)| {
+            Ok(LedgerSql::new(sql, *parameter_count, dialect)?.guard(&values, expected_row_count))
+        })
+        .collect()
 }
 
-fn names(from: &LedgerSelector, to: &str) -> [BindValue; 3] {
+fn bind_origin_and_names(from: &LedgerSelector, to: &str) -> [BindValue; 3] {
     [&*from.origin, &*from.destination, to].map(|text| BindValue::Text(text.to_owned()))
 }

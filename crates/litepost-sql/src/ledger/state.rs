@@ -15,7 +15,7 @@ use litepost_engine::sink::SinkContext;
 use litepost_store::clock;
 
 use super::records::{self, LedgerGauge, RecordBounds};
-use super::statements::{INSERT_ENTRY, LedgerStatements, TOUCH, WHO, entry_values, key};
+use super::statements::{BUMP_UPDATED_AT, INSERT_ENTRY, LANE_FILTER, LedgerStatements, entry_values, lane_key};
 use super::{LedgerSql, LedgerStatement};
 use crate::dialect::Dialect;
 
@@ -57,7 +57,7 @@ impl LedgerState {
         progress.keep_records(claim.records.is_some());
         let mut cleanup = Vec::new();
         if let Some(plan) = &plan {
-            cleanup = LedgerStatements::new(context, dialect).forget(plan, progress.mark().watermark())?;
+            cleanup = LedgerStatements::new(context, dialect).delete_old_entries(plan, progress.mark().watermark())?;
             cleanup.extend(
                 claim.records.map(|kept| kept.delete_old(context, plan, dialect)).transpose()?.into_iter().flatten(),
             );
@@ -65,7 +65,7 @@ impl LedgerState {
         let text = |sql: &str, values: usize| LedgerSql::new(sql, values, dialect);
         Ok(Self {
             context: context.clone(),
-            key: key(context),
+            key: lane_key(context),
             gauge: Arc::new(LedgerGauge::new(
                 context,
                 progress.mark().seq,
@@ -73,25 +73,31 @@ impl LedgerState {
             )),
             cleanup,
             progress,
-            read: text(&format!("SELECT seq, last_hash, updated_at, token FROM litepost_ledger WHERE {WHO}"), 5)?,
+            read: text(
+                &format!("SELECT seq, last_hash, updated_at, token FROM litepost_ledger WHERE {LANE_FILTER}"),
+                5,
+            )?,
             // `seq` always grows here, so a database that counts changed rows counts this one.
             advance: text(
                 &format!(
-                    "UPDATE litepost_ledger SET seq = ?9, last_hash = ?10, updated_at = ?11 WHERE {WHO} AND {AS_LEFT}"
+                    "UPDATE litepost_ledger SET seq = ?9, last_hash = ?10, updated_at = ?11 WHERE {LANE_FILTER} AND {AS_LEFT}"
                 ),
                 11,
             )?,
             // Locks the row against a relay with a newer token until the commit.
-            hold: text(&format!("UPDATE litepost_ledger SET {TOUCH} WHERE {WHO} AND {AS_LEFT}"), 8)?,
+            hold: text(&format!("UPDATE litepost_ledger SET {BUMP_UPDATED_AT} WHERE {LANE_FILTER} AND {AS_LEFT}"), 8)?,
             // Fails with an integer overflow.
             fence: text(
                 &format!(
-                    "SELECT abs(-9223372036854775807 - (1 - (SELECT count(*) FROM litepost_ledger WHERE {WHO} AND {AS_LEFT})))"
+                    "SELECT abs(-9223372036854775807 - (1 - (SELECT count(*) FROM litepost_ledger WHERE {LANE_FILTER} AND {AS_LEFT})))"
                 ),
                 8,
             )?,
             insert_entry: text(INSERT_ENTRY, 8)?,
-            delete_stamp: text(&format!("DELETE FROM litepost_ledger_event WHERE {WHO} AND seq = {STAMP_SEQ}"), 5)?,
+            delete_stamp: text(
+                &format!("DELETE FROM litepost_ledger_event WHERE {LANE_FILTER} AND seq = {STAMP_SEQ}"),
+                5,
+            )?,
             insert_record: text(records::INSERT, 11)?,
         })
     }

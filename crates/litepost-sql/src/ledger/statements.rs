@@ -12,36 +12,53 @@ use litepost_engine::recovery::{
 };
 use litepost_engine::sink::{LedgerSelector, SinkContext};
 
-use super::{LedgerStatement, integer, once, text};
+use super::{LedgerStatement, integer, once as build_statement, text};
 use crate::dialect::Dialect;
 
-pub(super) const WHO: &str = "origin = ?1 AND epoch = ?2 AND destination = ?3 AND generation = ?4 AND lane = ?5";
-const WHOSE: &str = "origin = ?1 AND epoch = ?2 AND destination = ?3";
-pub(super) const TOUCH: &str = "updated_at = updated_at + 1";
+pub(super) const LANE_FILTER: &str =
+    "origin = ?1 AND epoch = ?2 AND destination = ?3 AND generation = ?4 AND lane = ?5";
+const DESTINATION_FILTER: &str = "origin = ?1 AND epoch = ?2 AND destination = ?3";
+pub(super) const BUMP_UPDATED_AT: &str = "updated_at = updated_at + 1";
+
+/// The number of leading values of [`lane_key`] that identify a destination in one epoch.
+pub(super) const DESTINATION_KEY_LEN: usize = 3;
+/// The number that identify one of its lane assignments.
+pub(super) const GENERATION_KEY_LEN: usize = 4;
+/// The number that identify a lane.
+pub(super) const LANE_KEY_LEN: usize = 5;
 
 pub(super) const INSERT_ENTRY: &str =
     "INSERT INTO litepost_ledger_event (origin, epoch, destination, generation, lane, seq, hash, applied_at)
      VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8)";
 
 /// Selects a destination's rows of all epochs. See [`litepost_engine::sink::SinkFactory::whole_ledger`].
-pub fn whole(owner: &LedgerSelector, with_events: bool, dialect: Dialect) -> Result<LedgerStatement, Unavailable> {
-    select(owner, &if with_events { format!(" OR epoch = {}", owner.epoch) } else { String::new() }, dialect)
+pub fn whole(selector: &LedgerSelector, with_events: bool, dialect: Dialect) -> Result<LedgerStatement, Unavailable> {
+    let extra_entries = if with_events { format!(" OR epoch = {}", selector.epoch) } else { String::new() };
+    select_ledger(selector, &extra_entries, dialect)
 }
 
-/// The rows, with their signatures, stamps and recoveries, the events of later epochs, and the entries that `more` adds.
-fn select(owner: &LedgerSelector, more: &str, dialect: Dialect) -> Result<LedgerStatement, Unavailable> {
+/// Selects a destination's lane rows and some of their entries. `extra_entries` is empty, or an ` OR …` that adds more.
+fn select_ledger(
+    selector: &LedgerSelector,
+    extra_entries: &str,
+    dialect: Dialect,
+) -> Result<LedgerStatement, Unavailable> {
+    // An entry has -1 in place of `lanes`. Its `seq` gives its kind: an event if positive, a signature if 0, and a
+    // stamp or a recovery at or below `STAMP_SEQ`.
     let sql = format!(
         "SELECT epoch, generation, lane, lanes, seq, last_hash, updated_at, token FROM litepost_ledger \
          WHERE origin = ?1 AND destination = ?2 \
          UNION ALL SELECT epoch, generation, lane, -1, seq, hash, applied_at, 0 FROM litepost_ledger_event \
-         WHERE origin = ?1 AND destination = ?2 AND (seq = 0 OR seq <= {STAMP_SEQ} OR (epoch > {} AND seq > 0){more})",
-        owner.epoch
+         WHERE origin = ?1 AND destination = ?2 AND (seq = 0 OR seq <= {STAMP_SEQ} OR (epoch > {} AND seq > 0){extra_entries})",
+        selector.epoch
     );
-    once(&sql, &[BindValue::Text(owner.origin.clone()), BindValue::Text(owner.destination.clone())], dialect)
+
+    let values = [BindValue::Text(selector.origin.clone()), BindValue::Text(selector.destination.clone())];
+    build_statement(&sql, &values, dialect)
 }
 
-/// The values of [`WHO`].
-pub(super) fn key(context: &SinkContext) -> Vec<BindValue> {
+/// The values of [`LANE_FILTER`].
+pub(super) fn lane_key(context: &SinkContext) -> Vec<BindValue> {
     vec![
         BindValue::Text(context.origin.to_string()),
         BindValue::Integer(context.epoch),
@@ -65,121 +82,173 @@ impl<'a> LedgerStatements<'a> {
         Self { context, dialect }
     }
 
-    /// `sql` takes the first `columns` of the lane's key, and then `more`.
-    fn with<const N: usize>(&self, sql: &str, columns: usize, more: [i64; N]) -> Result<LedgerStatement, Unavailable> {
+    /// Binds the first `key_len` values of the lane's key to `sql`, and then `extra_values`.
+    fn build_with_key<const N: usize>(
+        &self,
+        sql: &str,
+        key_len: usize,
+        extra_values: [i64; N],
+    ) -> Result<LedgerStatement, Unavailable> {
         let values: Vec<BindValue> =
-            key(self.context).into_iter().take(columns).chain(more.map(BindValue::Integer)).collect();
-        once(sql, &values, self.dialect)
+            lane_key(self.context).into_iter().take(key_len).chain(extra_values.map(BindValue::Integer)).collect();
+        build_statement(sql, &values, self.dialect)
     }
 
     /// Selects the ledger with the entries of this lane and of earlier lane assignments. With `inherits_after`, it adds the gaps of other
     /// epochs, and their events after that position.
     pub fn read(&self, inherits_after: Option<i64>) -> Result<LedgerStatement, Unavailable> {
-        let (epoch, generation, lane) = (self.context.epoch, self.context.generation, self.context.lane.index);
-        let earlier = inherits_after.map(|after| format!(" OR (epoch <> {epoch} AND (seq < 0 OR seq > {after}))"));
-        let more = format!(
+        let SinkContext { epoch, generation, .. } = *self.context;
+        let lane = self.context.lane.index;
+
+        // The entry of a gap has a negative `seq`.
+        let other_epochs =
+            inherits_after.map(|after_seq| format!(" OR (epoch <> {epoch} AND (seq < 0 OR seq > {after_seq}))"));
+        let extra_entries = format!(
             " OR (epoch = {epoch} AND (generation < {generation} OR (generation = {generation} AND lane = {lane}))){}",
-            earlier.unwrap_or_default()
+            other_epochs.unwrap_or_default()
         );
-        select(&self.context.ledger_of(), &more, self.dialect)
+
+        let selector = self.context.ledger_of();
+        select_ledger(&selector, &extra_entries, self.dialect)
     }
 
     /// Selects the ledger under the outbox's first origin, while events from that time are pending.
     pub fn read_first_origin(&self) -> Result<Option<LedgerStatement>, Unavailable> {
-        let first = self.context.lineage().first_origin.as_ref().filter(|(_, end)| end.head > self.context.acked);
-        let owner =
-            first.map(|(origin, _)| LedgerSelector { origin: origin.clone(), epoch: 0, ..self.context.ledger_of() });
-        owner.map(|owner| select(&owner, " OR seq < 0", self.dialect)).transpose()
+        let settled_seq = self.context.acked;
+        let first_origin = self.context.lineage().first_origin.as_ref();
+        let pending_origin = first_origin.filter(|(_, final_state)| final_state.head > settled_seq);
+        let selector = pending_origin.map(|(origin, _)| LedgerSelector {
+            origin: origin.clone(),
+            epoch: 0,
+            ..self.context.ledger_of()
+        });
+
+        let gap_entries = " OR seq < 0";
+        selector.map(|selector| select_ledger(&selector, gap_entries, self.dialect)).transpose()
     }
 
-    /// Creates the lane's row.
+    /// Creates the lane's row, at the position up to which the outbox has settled the lane's events.
     pub fn insert(&self, now: i64) -> Result<LedgerStatement, Unavailable> {
         let sql = "INSERT INTO litepost_ledger (origin, epoch, destination, generation, lane, lanes, seq, token, updated_at, last_hash)
             VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10)";
-        let mark = LedgerMark::new(self.context.acked, self.context.token, now);
-        let numbers = [self.context.lane.count.into(), mark.seq, mark.token, mark.updated_at].map(BindValue::Integer);
-        let values: Vec<BindValue> =
-            key(self.context).into_iter().chain(numbers).chain([BindValue::Text(mark.last_hash)]).collect();
-        once(sql, &values, self.dialect)
+
+        let initial_state = LedgerMark::new(self.context.acked, self.context.token, now);
+        let numbers =
+            [self.context.lane.count.into(), initial_state.seq, initial_state.token, initial_state.updated_at]
+                .map(BindValue::Integer);
+        let values: Vec<BindValue> = lane_key(self.context)
+            .into_iter()
+            .chain(numbers)
+            .chain([BindValue::Text(initial_state.last_hash)])
+            .collect();
+        build_statement(sql, &values, self.dialect)
     }
 
     /// Keeps older leases and earlier lane assignments from committing, and waits for the transactions that they have under way.
     pub fn claim(&self) -> Result<[LedgerStatement; 2], Unavailable> {
-        let own = format!("UPDATE litepost_ledger SET token = ?6, {TOUCH} WHERE {WHO} AND token <= ?6");
-        let former = format!("UPDATE litepost_ledger SET token = ?5 WHERE {WHOSE} AND generation < ?4 AND token < ?5");
-        Ok([self.with(&own, 5, [self.context.token])?, self.with(&former, 4, [self.context.token])?])
+        let claim_own_row =
+            format!("UPDATE litepost_ledger SET token = ?6, {BUMP_UPDATED_AT} WHERE {LANE_FILTER} AND token <= ?6");
+        let fence_earlier_assignments = format!(
+            "UPDATE litepost_ledger SET token = ?5 WHERE {DESTINATION_FILTER} AND generation < ?4 AND token < ?5"
+        );
+
+        Ok([
+            self.build_with_key(&claim_own_row, LANE_KEY_LEN, [self.context.token])?,
+            self.build_with_key(&fence_earlier_assignments, GENERATION_KEY_LEN, [self.context.token])?,
+        ])
     }
 
     /// Makes the relays that still deliver in an earlier epoch connect again. After a failover, it stops them.
     pub fn fence_earlier_epochs(&self) -> Result<LedgerStatement, Unavailable> {
-        let earlier = "origin = ?1 AND epoch < ?2 AND destination = ?3";
+        let earlier_epochs = "origin = ?1 AND epoch < ?2 AND destination = ?3";
         if self.context.lineage().failed_over_in(self.context.epoch - 1) {
-            return self.with(
-                &format!("UPDATE litepost_ledger SET token = ?4 WHERE {earlier} AND token < ?4"),
-                3,
-                [self.context.token],
-            );
+            let raise_tokens = format!("UPDATE litepost_ledger SET token = ?4 WHERE {earlier_epochs} AND token < ?4");
+            return self.build_with_key(&raise_tokens, DESTINATION_KEY_LEN, [self.context.token]);
         }
-        self.with(&format!("UPDATE litepost_ledger SET {TOUCH} WHERE {earlier}"), 3, [])
+
+        // A relay that finds its row changed connects again.
+        let touch_rows = format!("UPDATE litepost_ledger SET {BUMP_UPDATED_AT} WHERE {earlier_epochs}");
+        self.build_with_key(&touch_rows, DESTINATION_KEY_LEN, [])
     }
 
     /// Adds an entry to the lane's row.
     pub fn add(&self, entry: &LedgerEventRow, now: i64) -> Result<LedgerStatement, Unavailable> {
-        once(INSERT_ENTRY, &[key(self.context), entry_values(entry, now).into()].concat(), self.dialect)
+        let values = [lane_key(self.context), entry_values(entry, now).into()].concat();
+        build_statement(INSERT_ENTRY, &values, self.dialect)
     }
 
     /// Deletes old entries. Of each row's events, the last one stays as a marker, so that a restored outbox can tell how much is
     /// forgotten.
-    pub(super) fn forget(&self, cleanup: &LedgerCleanup, watermark: i64) -> Result<Vec<LedgerStatement>, Unavailable> {
-        let old = format!(
-            "{WHOSE} AND seq > 0 AND applied_at < ?8 \
+    pub(super) fn delete_old_entries(
+        &self,
+        cleanup: &LedgerCleanup,
+        watermark: i64,
+    ) -> Result<Vec<LedgerStatement>, Unavailable> {
+        // ?6 is the settled position of this lane, ?7 that of all lanes, and ?8 the time before which an entry is old.
+        let is_old = format!(
+            "{DESTINATION_FILTER} AND seq > 0 AND applied_at < ?8 \
              AND ((generation = ?4 AND lane = ?5 AND seq <= ?6) OR (generation < ?4 AND seq <= ?7))"
         );
         // MySQL reads the table that it changes only through a derived table.
-        let last = format!(
+        let is_last = format!(
             "(generation, lane, seq) IN (SELECT * FROM (SELECT generation, lane, max(seq) AS seq FROM litepost_ledger_event \
-             WHERE {old} GROUP BY generation, lane) AS newest)"
+             WHERE {is_old} GROUP BY generation, lane) AS newest)"
         );
+
         let mut writes = Vec::new();
-        if let Some(up_to) = cleanup.events {
-            let values = [up_to.lane, up_to.all, cleanup.entries_before];
-            let mark =
-                format!("UPDATE litepost_ledger_event SET applied_at = 0 WHERE {old} AND applied_at > 0 AND {last}");
-            let delete = format!("DELETE FROM litepost_ledger_event WHERE {old} AND NOT ({last})");
-            writes.extend([self.with(&mark, 5, values)?, self.with(&delete, 5, values)?]);
+        if let Some(settled_positions) = cleanup.events {
+            let values = [settled_positions.lane, settled_positions.all, cleanup.entries_before];
+            let make_markers = format!(
+                "UPDATE litepost_ledger_event SET applied_at = 0 WHERE {is_old} AND applied_at > 0 AND {is_last}"
+            );
+            let delete_others = format!("DELETE FROM litepost_ledger_event WHERE {is_old} AND NOT ({is_last})");
+            writes.extend([
+                self.build_with_key(&make_markers, LANE_KEY_LEN, values)?,
+                self.build_with_key(&delete_others, LANE_KEY_LEN, values)?,
+            ]);
         }
-        if let Some(last) = cleanup.gaps {
+
+        // A gap's entry has its negated end as `seq`. Delete the old gaps that end by `max_gap_end`, and any beyond the
+        // watermark, which remain if someone deletes the lane's row.
+        if let Some(max_gap_end) = cleanup.gaps {
             let sql = format!(
-                "DELETE FROM litepost_ledger_event WHERE {WHO} AND seq < 0 AND seq > {STAMP_SEQ} \
+                "DELETE FROM litepost_ledger_event WHERE {LANE_FILTER} AND seq < 0 AND seq > {STAMP_SEQ} \
                  AND ((applied_at < ?6 AND seq >= ?7) OR seq < ?8)"
             );
-            writes.push(self.with(&sql, 5, [cleanup.entries_before, -last, -watermark])?);
+            writes.push(self.build_with_key(&sql, LANE_KEY_LEN, [cleanup.entries_before, -max_gap_end, -watermark])?);
         }
         Ok(writes)
     }
 
-    /// Selects what the rows that a repair has lost track of have applied at the lane's pending positions.
+    /// After a repair, the outbox may not know some ledger rows: those of another origin or an older lane assignment.
+    /// Selects the events that they have applied at the lane's pending positions. `None` without an unfinished repair.
     pub fn strays(&self) -> Result<Option<LedgerStatement>, Unavailable> {
         let context = self.context;
         let Some(repair) = OutboxEvidence::of_lane(context).unfinished_repair() else { return Ok(None) };
-        let unknown = "(l.origin <> ?1 OR l.generation < ?5) AND l.destination = ?2";
+
+        // ?3 is the lane's settled position, and ?4 the head of the log at the repair.
+        let is_unknown_row = "(l.origin <> ?1 OR l.generation < ?5) AND l.destination = ?2";
         let sql = format!(
-            "SELECT seq, last_hash, lane, lanes, generation FROM litepost_ledger l WHERE {unknown} AND seq > ?3 AND seq <= ?4 \
+            "SELECT seq, last_hash, lane, lanes, generation FROM litepost_ledger l WHERE {is_unknown_row} AND seq > ?3 AND seq <= ?4 \
              UNION ALL SELECT e.seq, e.hash, l.lane, l.lanes, l.generation FROM litepost_ledger l JOIN litepost_ledger_event e \
              ON e.origin = l.origin AND e.epoch = l.epoch AND e.destination = l.destination AND e.generation = l.generation \
-             AND e.lane = l.lane WHERE {unknown} AND e.seq > ?3 AND e.seq <= ?4 ORDER BY 1 DESC"
+             AND e.lane = l.lane WHERE {is_unknown_row} AND e.seq > ?3 AND e.seq <= ?4 ORDER BY 1 DESC"
         );
-        let first_known = context.former.iter().map(|former| former.generation).fold(context.generation, i64::min);
+
+        let first_known_generation =
+            context.former.iter().map(|assignment| assignment.generation).fold(context.generation, i64::min);
         let names = [&context.origin, &context.destination].map(|name| BindValue::Text(name.to_string()));
-        let values: Vec<BindValue> =
-            names.into_iter().chain([context.acked, repair.head, first_known].map(BindValue::Integer)).collect();
-        once(&sql, &values, self.dialect).map(Some)
+        let values: Vec<BindValue> = names
+            .into_iter()
+            .chain([context.acked, repair.head, first_known_generation].map(BindValue::Integer))
+            .collect();
+        build_statement(&sql, &values, self.dialect).map(Some)
     }
 
-    /// Adds the answer to [`LedgerStatements::strays`].
+    /// Adds the `rows` that [`LedgerStatements::strays`] has selected to `ledger`.
     pub fn add_strays(ledger: &mut Ledger, rows: &[Vec<BindValue>]) {
         ledger.strays.extend(rows.iter().map(|row| {
-            let [seq, lane, lanes, generation] = [0, 2, 3, 4].map(|at| integer(row.get(at)));
+            let [seq, lane, lanes, generation] = [0, 2, 3, 4].map(|column| integer(row.get(column)));
             StrayLedgerEvent { seq, hash: text(row.get(1)), generation, lane, lanes }
         }));
     }
@@ -187,6 +256,6 @@ impl<'a> LedgerStatements<'a> {
 
 /// The last three values of [`INSERT_ENTRY`].
 pub(super) fn entry_values(entry: &LedgerEventRow, now: i64) -> [BindValue; 3] {
-    let (seq, text, applied_at) = entry.columns(now);
-    [BindValue::Integer(seq), BindValue::Text(text), BindValue::Integer(applied_at)]
+    let (seq, hash, applied_at) = entry.columns(now);
+    [BindValue::Integer(seq), BindValue::Text(hash), BindValue::Integer(applied_at)]
 }

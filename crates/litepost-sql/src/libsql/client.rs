@@ -98,8 +98,9 @@ impl HranaClient {
     /// Finds out what the server speaks, and whether it can hold a ledger at all.
     pub async fn connect(database: &Database) -> Result<Self, Unavailable> {
         litepost_connect::tls::ensure_provider();
-        let unusable =
-            |e: &dyn std::fmt::Display| Unavailable::new(UnavailableKind::Connect, format!("{}: {e}", database.shown));
+        let unusable = |e: &dyn std::fmt::Display| {
+            Unavailable::new(UnavailableKind::Connect, format!("{}: {e}", database.display_url))
+        };
         let mut builder = reqwest::Client::builder();
         if let Some(path) = &database.tls_root_cert {
             let read = std::fs::read(path).map_err(|e| unusable(&format!("{} cannot be read: {e}", path.display())))?;
@@ -118,9 +119,9 @@ impl HranaClient {
             .map_err(|e| unusable(&e))?;
         let mut client = Self {
             http,
-            base: database.base.clone(),
-            shown: database.shown.clone(),
-            token: database.token.clone(),
+            base: database.base_url.clone(),
+            shown: database.display_url.clone(),
+            token: database.auth_header.clone(),
             secrets: database.secrets.clone(),
             version: "v2",
             whole: true,

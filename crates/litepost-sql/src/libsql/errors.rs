@@ -12,7 +12,7 @@ use crate::SqlFault;
 /// The error's code; for a replica's error, the primary's if it can be recovered.
 fn code_of(error: &HranaError) -> &str {
     match error.code.as_deref().unwrap_or("") {
-        proxied::CODE => proxied::code(&error.message).unwrap_or(proxied::CODE),
+        proxied::CODE => proxied::primary_code(&error.message).unwrap_or(proxied::CODE),
         code => code,
     }
 }

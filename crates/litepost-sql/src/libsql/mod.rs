@@ -46,9 +46,9 @@ pub struct Connection {
 pub struct Database {
     /// The timeouts.
     pub limits: TimeLimits,
-    base: Url,
-    shown: String,
-    token: Option<HeaderValue>,
+    base_url: Url,
+    display_url: String,
+    auth_header: Option<HeaderValue>,
     secrets: SecretMasks,
     tls_root_cert: Option<PathBuf>,
 }
@@ -61,6 +61,7 @@ impl Database {
         if address.token.is_some() && connection.auth_token.is_some() {
             return Err(SinkConfigError::new("connection.auth_token", "is also set in url; remove one of them"));
         }
+
         let tls_root_cert = match &connection.tls_root_cert {
             Some(_) if address.base.scheme() != "https" => {
                 return Err(SinkConfigError::new(
@@ -71,29 +72,32 @@ impl Database {
             Some(path) => Some(settings::path(settings, path, "connection.tls_root_cert")?),
             None => None,
         };
-        let given = connection.auth_token.map(|token| token.expose_secret().to_owned());
-        let secret = given.or(address.token).filter(|token| !token.is_empty());
+
+        let configured_token = connection.auth_token.map(|token| token.expose_secret().to_owned());
+        let auth_token = configured_token.or(address.token).filter(|token| !token.is_empty());
         let mut secrets = SecretMasks::default();
-        secrets.add(secret.as_deref().unwrap_or_default(), HIDDEN);
-        let token = match &secret {
-            Some(secret) => {
-                // The value is a secret: not repeated here.
-                let mut token = HeaderValue::from_str(&format!("Bearer {secret}")).map_err(|_| {
+        secrets.add(auth_token.as_deref().unwrap_or_default(), HIDDEN);
+
+        let auth_header = match &auth_token {
+            Some(auth_token) => {
+                // The error must not repeat the token.
+                let mut header = HeaderValue::from_str(&format!("Bearer {auth_token}")).map_err(|_| {
                     SinkConfigError::new("connection.auth_token", "contains a line break or another invalid character")
                 })?;
-                token.set_sensitive(true);
-                Some(token)
+                header.set_sensitive(true);
+                Some(header)
             }
             None => None,
         };
+
         let limits = TimeLimits::from_ms(connection.connect_timeout_ms, connection.batch_timeout_ms)?;
-        let shown = without_secrets(&address.base).trim_end_matches('/').to_owned();
-        Ok(Self { limits, base: address.base, shown, token, secrets, tls_root_cert })
+        let display_url = without_secrets(&address.base).trim_end_matches('/').to_owned();
+        Ok(Self { limits, base_url: address.base, display_url, auth_header, secrets, tls_root_cert })
     }
 }
 
 impl fmt::Display for Database {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str(&self.shown)
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.display_url)
     }
 }

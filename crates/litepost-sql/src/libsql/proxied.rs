@@ -7,10 +7,10 @@
 pub const CODE: &str = "PROXY_ERROR";
 
 /// What the replica writes before the primary's message.
-const PREFIX: &str = "error executing a request on the primary: ";
+const REPLICA_PREFIX: &str = "error executing a request on the primary: ";
 
 /// How the messages of sqld and SQLite begin, and the code that the primary itself would have answered.
-const MESSAGES: &[(&str, &str)] = &[
+const CODES_BY_MESSAGE_START: &[(&str, &str)] = &[
     ("Operation was blocked", "BLOCKED"),
     ("Not authorized", "BLOCKED"),
     ("Authorization forbidden", "BLOCKED"),
@@ -54,12 +54,12 @@ const MESSAGES: &[(&str, &str)] = &[
 ];
 
 /// The primary's own message.
-pub fn message(proxied: &str) -> &str {
-    proxied.strip_prefix(PREFIX).unwrap_or(proxied)
+pub fn message(replica_message: &str) -> &str {
+    replica_message.strip_prefix(REPLICA_PREFIX).unwrap_or(replica_message)
 }
 
 /// The primary's code, if its message is a known one.
-pub(super) fn code(proxied: &str) -> Option<&'static str> {
-    let message = message(proxied);
-    MESSAGES.iter().find(|(start, _)| message.starts_with(start)).map(|(_, code)| *code)
+pub(super) fn primary_code(replica_message: &str) -> Option<&'static str> {
+    let primary_message = message(replica_message);
+    CODES_BY_MESSAGE_START.iter().find(|(start, _)| primary_message.starts_with(start)).map(|(_, code)| *code)
 }

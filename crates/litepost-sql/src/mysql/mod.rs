@@ -53,25 +53,35 @@ impl Database {
     /// Reads the `connection` table.
     pub fn new(settings: &SinkSettings) -> Result<Self, SinkConfigError> {
         let connection: Connection = settings::connection(settings)?;
-        let wrong = |message: String| SinkConfigError::new("connection.url", message);
-        let url = MySqlUrl::parse(connection.url.expose(), &settings.base_dir).map_err(wrong)?;
+        let url_error = |message: String| SinkConfigError::new("connection.url", message);
+        let url = MySqlUrl::parse(connection.url.expose(), &settings.base_dir).map_err(url_error)?;
         if url.opts().db_name().is_none() {
-            return Err(wrong("has no database name; use mysql://user:password@host:port/database".into()));
+            return Err(url_error("has no database name; use mysql://user:password@host:port/database".into()));
         }
+
         let mut url = url.with_opts(|opts| opts.tcp_nodelay(true).client_found_rows(true).stmt_cache_size(256_usize));
         if let Some(path) = &connection.tls_root_cert {
-            url = url.verified(Some(settings::path(settings, path, "connection.tls_root_cert")?)).map_err(wrong)?;
+            let root_cert = settings::path(settings, path, "connection.tls_root_cert")?;
+            url = url.with_verified_tls(Some(root_cert)).map_err(url_error)?;
         } else if connection.tls {
-            url = url.verified(None).map_err(wrong)?;
+            let root_cert = None;
+            url = url.with_verified_tls(root_cert).map_err(url_error)?;
         }
+
         let limits = TimeLimits::from_ms(connection.connect_timeout_ms, connection.batch_timeout_ms)?;
         Ok(Self { url, limits, combines: connection.combine_statements })
     }
 }
 
 impl fmt::Display for Database {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let opts = self.url.opts();
-        write!(out, "mysql://{}:{}/{}", opts.ip_or_hostname(), opts.tcp_port(), opts.db_name().unwrap_or_default())
+        write!(
+            formatter,
+            "mysql://{}:{}/{}",
+            opts.ip_or_hostname(),
+            opts.tcp_port(),
+            opts.db_name().unwrap_or_default()
+        )
     }
 }

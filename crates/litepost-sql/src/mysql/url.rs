@@ -12,7 +12,7 @@ use reqwest::Url;
 
 /// Options of other clients that change nothing here, in lower case without `-` and `_`. The connection always uses
 /// utf8mb4, and the server converts to each column's character set.
-const IGNORED: [&str; 20] = [
+const IGNORED_OPTIONS: [&str; 20] = [
     "charset",
     "characterencoding",
     "encoding",
@@ -64,24 +64,30 @@ struct TlsOptions {
 impl MySqlUrl {
     /// Reads `url`. Relative paths in it start from `directory`.
     pub fn parse(url: &str, directory: &Path) -> Result<Self, String> {
-        let given = url.strip_prefix("jdbc:").unwrap_or(url);
-        let (scheme, rest) = given.split_once(':').unwrap_or_default();
+        let without_jdbc = url.strip_prefix("jdbc:").unwrap_or(url);
+        let (scheme, rest) = without_jdbc.split_once(':').unwrap_or_default();
         if !Self::has_scheme(scheme) {
             return Err("must begin with mysql:// or mariadb://".into());
         }
-        let mut url = Url::parse(&format!("mysql:{rest}")).map_err(|e| format!("is not a URL: {e}"))?;
+        let mut url = Url::parse(&format!("mysql:{rest}")).map_err(|error| format!("is not a URL: {error}"))?;
         let options: Vec<(String, String)> = url.query_pairs().into_owned().collect();
+
         // An unescaped /, ? or # has ended the password early.
-        let ends_login = |text: &str| text.split_once('@').is_some_and(|(_, host)| host.contains(['/', ':', '.']));
-        let is_misread = |text: &str| text.contains('@');
-        if ends_login(url.path())
-            || url.fragment().is_some_and(is_misread)
-            || options.iter().any(|(name, _)| is_misread(name))
+        let has_host_after_at_sign =
+            |text: &str| text.split_once('@').is_some_and(|(_, host)| host.contains(['/', ':', '.']));
+        let has_at_sign = |text: &str| text.contains('@');
+        if has_host_after_at_sign(url.path())
+            || url.fragment().is_some_and(has_at_sign)
+            || options.iter().any(|(name, _)| has_at_sign(name))
         {
             return Err(litepost_connect::uri::AMBIGUOUS.into());
         }
+
+        // Take out the options that are handled here, and put the others back for the driver.
         url.set_query(None);
-        let (mut tls, mut user, mut password) = (TlsOptions::default(), None, None);
+        let mut tls = TlsOptions::default();
+        let mut user = None;
+        let mut password = None;
         for (name, value) in options {
             match name.to_ascii_lowercase().replace(['-', '_'], "").as_str() {
                 "sslca" | "sslrootcert" => tls.ca = Some(directory.join(value)),
@@ -89,28 +95,34 @@ impl MySqlUrl {
                 "sslkey" => tls.key = Some(directory.join(value)),
                 "user" => user = Some(value),
                 "password" => password = Some(value),
-                key if IGNORED.contains(&key) => {}
+                key if IGNORED_OPTIONS.contains(&key) => {}
                 // `require_ssl` is the driver's; `requireSSL` is JDBC's.
-                key if name != "require_ssl" && is_mode(key) => {
-                    let known = "DISABLED, PREFERRED, REQUIRED, VERIFY_CA and VERIFY_IDENTITY";
-                    let unknown = || format!("has an unknown value for {name}; the values of ssl-mode are {known}");
-                    tls.mode = tls.mode.max(Some(mode(key, &value).ok_or_else(unknown)?));
+                key if name != "require_ssl" && is_tls_mode_option(key) => {
+                    let valid_modes = "DISABLED, PREFERRED, REQUIRED, VERIFY_CA and VERIFY_IDENTITY";
+                    let unknown_value_error =
+                        || format!("has an unknown value for {name}; the values of ssl-mode are {valid_modes}");
+                    let requested_mode = parse_tls_mode(key, &value).ok_or_else(unknown_value_error)?;
+                    // The strictest of several options wins.
+                    tls.mode = tls.mode.max(Some(requested_mode));
                 }
                 _ => drop(url.query_pairs_mut().append_pair(&name, &value)),
             }
         }
+
         match (&tls.cert, &tls.key, &tls.ca) {
             // Prisma's name for the certificate to trust.
             (Some(_), None, None) => tls.ca = tls.cert.take(),
             (Some(_), None, _) | (None, Some(_), _) => return Err("needs both ssl-cert and ssl-key, or neither".into()),
             _ => {}
         }
+
         let opts = Opts::from_url(url.as_str()).map_err(|error| match error {
             UrlError::InvalidParamValue { param, .. } => format!("has an unknown value for {param}"),
             other => one_line(&other),
         })?;
         let user = user.or_else(|| opts.user().map(str::to_owned));
         let password = password.or_else(|| opts.pass().map(str::to_owned));
+
         // A forwarded port may lead to another server than the socket file of the same name.
         let opts = OptsBuilder::from_opts(opts).user(user).pass(password).prefer_socket(false);
         Ok(Self { opts: Redacted::new(opts.into()), tls })
@@ -127,73 +139,86 @@ impl MySqlUrl {
     }
 
     pub(super) fn with_opts(self, change: impl FnOnce(OptsBuilder) -> OptsBuilder) -> Self {
-        Self { opts: Redacted::new(change(OptsBuilder::from_opts(self.opts().clone())).into()), ..self }
+        let builder = change(OptsBuilder::from_opts(self.opts().clone()));
+        Self { opts: Redacted::new(builder.into()), ..self }
     }
 
     /// Demands a checked certificate, signed by `ca` if given. Only an explicit `VERIFY_CA` leaves the host name out.
-    pub(super) fn verified(mut self, ca: Option<PathBuf>) -> Result<Self, String> {
+    pub(super) fn with_verified_tls(mut self, ca: Option<PathBuf>) -> Result<Self, String> {
         if self.tls.mode == Some(TlsMode::Disabled) {
             return Err("disables TLS, but connection.tls or connection.tls_root_cert requires it".into());
         }
+
         self.tls.mode = self.tls.mode.filter(|mode| *mode == TlsMode::VerifyCa).or(Some(TlsMode::VerifyIdentity));
         self.tls.ca = ca.or(self.tls.ca);
         Ok(self)
     }
 
     /// The mode in effect; `None` leaves TLS to the driver's own options. As in MySQL's client, a CA is always used.
-    fn mode(&self) -> Option<TlsMode> {
+    fn effective_tls_mode(&self) -> Option<TlsMode> {
         let TlsOptions { mode, ca, cert, .. } = &self.tls;
-        let drivers =
+        // Beside a mode or a CA, the driver's own `require_ssl` counts as full verification.
+        let driver_mode =
             self.opts().ssl_opts().map(|_| TlsMode::VerifyIdentity).filter(|_| mode.is_some() || ca.is_some());
-        let implied = ca.as_ref().map(|_| TlsMode::VerifyCa).or(cert.as_ref().map(|_| TlsMode::Required));
-        drivers.max(if *mode == Some(TlsMode::Disabled) { *mode } else { implied.max(*mode) })
+        let implied_by_files = ca.as_ref().map(|_| TlsMode::VerifyCa).or(cert.as_ref().map(|_| TlsMode::Required));
+
+        // Modes are ordered from the weakest, so `max` picks the stricter one.
+        let requested_mode = if *mode == Some(TlsMode::Disabled) { *mode } else { implied_by_files.max(*mode) };
+        driver_mode.max(requested_mode)
     }
 
     /// Connects.
     pub async fn connect(&self) -> Result<Conn, Error> {
         litepost_connect::tls::ensure_provider();
-        let with = |ssl: Option<SslOpts>| Conn::new(OptsBuilder::from_opts(self.opts().clone()).ssl_opts(ssl));
-        let mode = match self.mode() {
+        let connect_with_ssl =
+            |ssl: Option<SslOpts>| Conn::new(OptsBuilder::from_opts(self.opts().clone()).ssl_opts(ssl));
+        let mode = match self.effective_tls_mode() {
             None => return Conn::new(self.opts().clone()).await,
-            Some(TlsMode::Disabled) => return with(None).await,
+            Some(TlsMode::Disabled) => return connect_with_ssl(None).await,
             Some(mode) => mode,
         };
+
         let mut ssl = SslOpts::default().with_danger_accept_invalid_certs(mode < TlsMode::VerifyCa);
         if let Some(ca) = &self.tls.ca {
-            ssl = ssl.with_root_certs(vec![read(ca).await?.into()]).with_disable_built_in_roots(true);
+            ssl = ssl.with_root_certs(vec![read_tls_file(ca).await?.into()]).with_disable_built_in_roots(true);
         }
         if let (Some(cert), Some(key)) = (&self.tls.cert, &self.tls.key) {
-            let identity = ClientIdentity::new(read(cert).await?.into(), read(key).await?.into());
+            let identity = ClientIdentity::new(read_tls_file(cert).await?.into(), read_tls_file(key).await?.into());
             ssl = ssl.with_client_identity(Some(identity));
         }
-        match with(Some(ssl.clone())).await {
+
+        match connect_with_ssl(Some(ssl.clone())).await {
             Err(Error::Driver(DriverError::NoClientSslFlagFromServer)) if mode == TlsMode::Preferred => {
-                with(None).await
+                connect_with_ssl(None).await
             }
-            // The driver's switch for this does not recognise the error of current rustls. The chain is checked again.
+            // `VERIFY_CA` ignores the host name, but the driver's switch for that does not recognise the error of
+            // current rustls. So retry with the name that the certificate presents. The chain is checked again.
             Err(error) if mode == TlsMode::VerifyCa => match presented_name(&one_line(&error)) {
-                Some(name) => with(Some(ssl.with_danger_tls_hostname_override(Some(name)))).await,
+                Some(name) => connect_with_ssl(Some(ssl.with_danger_tls_hostname_override(Some(name)))).await,
                 None => Err(error),
             },
-            connected => connected,
+            result => result,
         }
     }
 }
 
 /// Reads a certificate or key file; the error names it.
-async fn read(path: &Path) -> std::io::Result<Vec<u8>> {
-    let named = |e: std::io::Error| std::io::Error::new(e.kind(), format!("{} cannot be read: {e}", path.display()));
-    tokio::fs::read(path).await.map_err(named)
+async fn read_tls_file(path: &Path) -> std::io::Result<Vec<u8>> {
+    let add_path = |error: std::io::Error| {
+        std::io::Error::new(error.kind(), format!("{} cannot be read: {error}", path.display()))
+    };
+    tokio::fs::read(path).await.map_err(add_path)
 }
 
 /// Whether an option, in lower case without `-` and `_`, is some client's way to say `ssl-mode`.
-fn is_mode(key: &str) -> bool {
+fn is_tls_mode_option(key: &str) -> bool {
     let switches = ["usessl", "requiressl", "verifyservercertificate", "sslverifycert", "sslverifyidentity"];
     matches!(key, "sslmode" | "ssl" | "tls" | "sslaccept") || switches.contains(&key)
 }
 
-/// The least that such an option asks for.
-fn mode(key: &str, value: &str) -> Option<TlsMode> {
+/// The weakest mode that satisfies a TLS option in any client's spelling; `None` for an unknown value. `key` is in
+/// lower case without `-` and `_`.
+fn parse_tls_mode(key: &str, value: &str) -> Option<TlsMode> {
     let value = value.to_ascii_lowercase().replace(['-', '_', ' ', '"', '\''], "");
     Some(match (key, value.as_str()) {
         (_, "disabled" | "disable") | ("ssl" | "tls" | "usessl", "false" | "0") => TlsMode::Disabled,
@@ -211,8 +236,11 @@ fn mode(key: &str, value: &str) -> Option<TlsMode> {
 /// The first name of a certificate that rustls has refused only for its names.
 fn presented_name(error: &str) -> Option<String> {
     let (_, names) = error.split_once("is only valid for ")?;
-    let (_, name) = ["DnsName(", "IpAddress("].iter().find_map(|kind| names.split_once(kind))?;
-    Some(name.split_once(')')?.0.trim_matches('"').replace('*', "any"))
+    let (_, name_and_rest) = ["DnsName(", "IpAddress("].iter().find_map(|kind| names.split_once(kind))?;
+    let (quoted_name, _) = name_and_rest.split_once(')')?;
+
+    // A wildcard is not a valid host name, but matches any label in its place.
+    Some(quoted_name.trim_matches('"').replace('*', "any"))
 }
 
 #[cfg(test)]
@@ -244,7 +272,7 @@ mod tests {
             ("jdbc:mysql://h/d?user=u&password=p&useSSL=true&requireSSL=false", Some(TlsMode::Required)),
         ] {
             let read = parse(url).unwrap();
-            assert_eq!(read.mode(), mode, "{url}");
+            assert_eq!(read.effective_tls_mode(), mode, "{url}");
             let opts = read.opts();
             assert_eq!((opts.user(), opts.pass(), opts.db_name()), (Some("u"), Some("p"), Some("d")), "{url}");
         }
@@ -263,6 +291,6 @@ mod tests {
             let error = parse(url).unwrap_err();
             assert!(error.contains(expected) && !error.contains("hunter2"), "{error}");
         }
-        assert!(parse("mysql://h/d?ssl-mode=DISABLED").unwrap().verified(None).is_err());
+        assert!(parse("mysql://h/d?ssl-mode=DISABLED").unwrap().with_verified_tls(None).is_err());
     }
 }

@@ -13,8 +13,10 @@ use tokio_postgres::config::SslNegotiation;
 use super::conninfo::{self, ConninfoOptions};
 use super::tls::{TlsMode, TlsOptions};
 
+const DEFAULT_PORT: u16 = 5432;
+
 /// Options that the driver reads as libpq does.
-const DRIVER: [&str; 9] = [
+const DRIVER_OPTIONS: [&str; 9] = [
     "user",
     "dbname",
     "application_name",
@@ -26,7 +28,7 @@ const DRIVER: [&str; 9] = [
     "keepalives_retries",
 ];
 /// Options without effect here: libpq's, then those that hosting consoles add for other client libraries.
-const IGNORED: [&str; 13] = [
+const IGNORED_OPTIONS: [&str; 13] = [
     "client_encoding",
     "sslcompression",
     "krbsrvname",
@@ -47,8 +49,8 @@ pub struct PostgresAddress {
     /// Everything except the servers, TLS and `options`.
     pub(super) config: Config,
     pub(super) servers: Vec<HostEntry>,
-    pub(super) shuffle: bool,
-    pub(super) wanted: TargetSessionAttrs,
+    pub(super) shuffles_servers: bool,
+    pub(super) required_role: TargetSessionAttrs,
     pub(super) tls: TlsOptions,
     /// The startup parameter of that name.
     pub(super) options: Option<String>,
@@ -59,8 +61,8 @@ pub struct PostgresAddress {
 }
 
 impl std::fmt::Debug for PostgresAddress {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.debug_struct("PostgresAddress").finish_non_exhaustive()
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("PostgresAddress").finish_non_exhaustive()
     }
 }
 
@@ -82,54 +84,55 @@ pub(super) enum TargetSessionAttrs {
     PreferStandby,
 }
 
-struct UnreadOptions(ConninfoOptions);
+/// The options of a connection string that have not been interpreted yet.
+struct UnreadOptions {
+    values: ConninfoOptions,
+}
 
 impl UnreadOptions {
-    /// An empty value counts as none.
-    fn text(&mut self, key: &str) -> Result<Option<String>, String> {
-        let value = self.0.remove(key).filter(|value| !value.is_empty());
-        value
-            .map(|value| String::from_utf8(value).ok().filter(|text| !text.contains('\0')).ok_or_else(|| invalid(key)))
-            .transpose()
+    /// Removes an option and returns its text. An empty value counts as none.
+    fn take_text(&mut self, key: &str) -> Result<Option<String>, String> {
+        let Some(bytes) = self.values.remove(key).filter(|value| !value.is_empty()) else { return Ok(None) };
+        let valid_text = String::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
+        valid_text.map(Some).ok_or_else(|| invalid_value_message(key))
     }
 
-    fn number<T: std::str::FromStr>(&mut self, key: &str) -> Result<Option<T>, String> {
-        self.text(key)?.map(|text| text.trim().parse().map_err(|_| invalid(key))).transpose()
+    fn take_number<T: std::str::FromStr>(&mut self, key: &str) -> Result<Option<T>, String> {
+        self.take_text(key)?.map(|text| text.trim().parse().map_err(|_| invalid_value_message(key))).transpose()
     }
 
     /// Zero and less mean no limit.
-    fn duration(&mut self, key: &str, unit: fn(u64) -> Duration) -> Result<Option<Duration>, String> {
-        Ok(self
-            .number::<i32>(key)?
-            .and_then(|number| u64::try_from(number).ok())
-            .filter(|number| *number > 0)
-            .map(unit))
+    fn take_duration(&mut self, key: &str, to_duration: fn(u64) -> Duration) -> Result<Option<Duration>, String> {
+        let number = self.take_number::<i32>(key)?;
+        let positive_number = number.and_then(|number| u64::try_from(number).ok()).filter(|number| *number > 0);
+        Ok(positive_number.map(to_duration))
     }
 
-    fn choice<T: Copy>(&mut self, key: &str, choices: &[(&str, T)]) -> Result<Option<T>, String> {
-        let Some(text) = self.text(key)? else { return Ok(None) };
-        let found = choices.iter().find(|(name, _)| *name == text).map(|(_, choice)| *choice);
-        found.map(Some).ok_or_else(|| {
+    /// Removes an option and looks its text up in `choices`. Any other text is an error.
+    fn take_choice<T: Copy>(&mut self, key: &str, choices: &[(&str, T)]) -> Result<Option<T>, String> {
+        let Some(text) = self.take_text(key)? else { return Ok(None) };
+        let matching_choice = choices.iter().find(|(name, _)| *name == text).map(|(_, choice)| *choice);
+        matching_choice.map(Some).ok_or_else(|| {
             let names: Vec<&str> = choices.iter().map(|(name, _)| *name).collect();
-            format!("{}; use {}", invalid(key), names.join(", "))
+            format!("{}; use {}", invalid_value_message(key), names.join(", "))
         })
     }
 
-    fn list(&mut self, key: &str) -> Result<Vec<String>, String> {
-        Ok(self.text(key)?.map_or_else(Vec::new, |text| text.split(',').map(str::to_owned).collect()))
+    fn take_list(&mut self, key: &str) -> Result<Vec<String>, String> {
+        Ok(self.take_text(key)?.map_or_else(Vec::new, |text| text.split(',').map(str::to_owned).collect()))
     }
 }
 
-fn invalid(key: &str) -> String {
+fn invalid_value_message(key: &str) -> String {
     format!("invalid value for option `{key}`")
 }
 
 impl PostgresAddress {
     /// Reads a URL or a `keyword=value` list. Relative file names start at `directory`.
     pub fn parse(text: &str, directory: &Path, application_name: &str) -> Result<Self, String> {
-        let mut unread = UnreadOptions(conninfo::parse(text)?);
-        let config = driver(&mut unread, application_name)?;
-        let wanted = [
+        let mut unread_options = UnreadOptions { values: conninfo::parse(text)? };
+        let config = take_driver_config(&mut unread_options, application_name)?;
+        let roles = [
             ("any", TargetSessionAttrs::Any),
             ("read-write", TargetSessionAttrs::ReadWrite),
             ("read-only", TargetSessionAttrs::ReadOnly),
@@ -137,24 +140,35 @@ impl PostgresAddress {
             ("standby", TargetSessionAttrs::Standby),
             ("prefer-standby", TargetSessionAttrs::PreferStandby),
         ];
-        let mut options = unread.text("options")?;
+
+        let mut options = unread_options.take_text("options")?;
         // Prisma's spelling of the search path.
-        if let Some(schema) = unread.text("schema")?.filter(|schema| schema != "public") {
-            let quoted = litepost_store::quote::identifier(&schema).replace('\\', r"\\").replace(' ', r"\ ");
-            options = Some(format!("{} -c search_path={quoted}", options.unwrap_or_default()));
+        if let Some(schema) = unread_options.take_text("schema")?.filter(|schema| schema != "public") {
+            let escaped_schema = litepost_store::quote::identifier(&schema).replace('\\', r"\\").replace(' ', r"\ ");
+            options = Some(format!("{} -c search_path={escaped_schema}", options.unwrap_or_default()));
         }
+
+        let is_direct_tls = config.get_ssl_negotiation() == SslNegotiation::Direct;
         let address = Self {
-            servers: servers(&mut unread)?,
-            shuffle: unread.choice("load_balance_hosts", &[("disable", false), ("random", true)])?.unwrap_or(false),
-            wanted: unread.choice("target_session_attrs", &wanted)?.unwrap_or(TargetSessionAttrs::Any),
-            tls: tls(&mut unread, directory, config.get_ssl_negotiation() == SslNegotiation::Direct)?,
-            settings: conninfo::settings(options.as_deref().unwrap_or_default()),
+            servers: take_servers(&mut unread_options)?,
+            shuffles_servers: unread_options
+                .take_choice("load_balance_hosts", &[("disable", false), ("random", true)])?
+                .unwrap_or(false),
+            required_role: unread_options
+                .take_choice("target_session_attrs", &roles)?
+                .unwrap_or(TargetSessionAttrs::Any),
+            tls: take_tls_options(&mut unread_options, directory, is_direct_tls)?,
+            settings: conninfo::parse_settings(options.as_deref().unwrap_or_default()),
             options,
-            connect_timeout: unread.duration("connect_timeout", Duration::from_secs)?,
+            connect_timeout: unread_options.take_duration("connect_timeout", Duration::from_secs)?,
             config,
         };
-        unread.choice("gssencmode", &[("disable", ()), ("prefer", ())])?;
-        match unread.0.keys().find(|key| !IGNORED.contains(&key.as_str())) {
+
+        // GSS encryption is not supported, so only the modes that work without it are accepted.
+        unread_options.take_choice("gssencmode", &[("disable", ()), ("prefer", ())])?;
+
+        // A key that does not look like an option may be part of a password, and is not shown.
+        match unread_options.values.keys().find(|key| !IGNORED_OPTIONS.contains(&key.as_str())) {
             Some(key) if key.bytes().all(|byte| byte.is_ascii_alphabetic() || byte == b'_') => {
                 Err(format!("unknown or unsupported option `{key}`; remove it"))
             }
@@ -164,52 +178,69 @@ impl PostgresAddress {
     }
 }
 
-fn driver(unread: &mut UnreadOptions, application_name: &str) -> Result<Config, String> {
+/// Removes the options that the driver applies, and returns them as its configuration.
+fn take_driver_config(unread_options: &mut UnreadOptions, application_name: &str) -> Result<Config, String> {
     let mut pairs = Vec::new();
-    for key in DRIVER {
-        let value = unread.text(key)?;
+    for key in DRIVER_OPTIONS {
+        let value = unread_options.take_text(key)?;
         pairs.extend(value.map(|value| format!("{key}='{}'", value.replace('\\', r"\\").replace('\'', r"\'"))));
     }
     // The parser's message names the option and never its value.
     let mut config: Config = pairs.join(" ").parse().map_err(|error| litepost_connect::one_line(&error))?;
-    if let Some(password) = unread.0.remove("password").filter(|password| !password.is_empty()) {
+
+    if let Some(password) = unread_options.values.remove("password").filter(|password| !password.is_empty()) {
         config.password(password);
     }
-    let fallback = unread.text("fallback_application_name")?;
+    let fallback_name = unread_options.take_text("fallback_application_name")?;
     if config.get_application_name().is_none() {
-        config.application_name(fallback.as_deref().unwrap_or(application_name));
+        config.application_name(fallback_name.as_deref().unwrap_or(application_name));
     }
-    if let Some(count) = unread.number("keepalives_count")?.filter(|count: &u32| *count > 0) {
+
+    if let Some(count) = unread_options.take_number("keepalives_count")?.filter(|count: &u32| *count > 0) {
         config.keepalives_retries(count);
     }
-    if let Some(timeout) = unread.duration("tcp_user_timeout", Duration::from_millis)? {
+    if let Some(timeout) = unread_options.take_duration("tcp_user_timeout", Duration::from_millis)? {
         config.tcp_user_timeout(timeout);
     }
     Ok(config)
 }
 
-fn servers(unread: &mut UnreadOptions) -> Result<Vec<HostEntry>, String> {
-    let (hosts, addresses, ports) = (unread.list("host")?, unread.list("hostaddr")?, unread.list("port")?);
-    let count = hosts.len().max(addresses.len());
-    if [hosts.len(), addresses.len()].iter().any(|len| ![0, count].contains(len))
-        || ![0, 1, count].contains(&ports.len())
-    {
+/// Combines the parallel lists `host`, `hostaddr` and `port` into one entry per server.
+fn take_servers(unread_options: &mut UnreadOptions) -> Result<Vec<HostEntry>, String> {
+    let hosts = unread_options.take_list("host")?;
+    let addresses = unread_options.take_list("hostaddr")?;
+    let ports = unread_options.take_list("port")?;
+
+    // Any list may be absent, and a single port applies to all servers.
+    let server_count = hosts.len().max(addresses.len());
+    let has_host_mismatch = [hosts.len(), addresses.len()].iter().any(|len| ![0, server_count].contains(len));
+    let has_port_mismatch = ![0, 1, server_count].contains(&ports.len());
+    if has_host_mismatch || has_port_mismatch {
         return Err("`host`, `hostaddr` and `port` list different numbers of servers".to_owned());
     }
-    let entry = |list: &[String], at: usize| list.get(at).filter(|entry| !entry.is_empty()).cloned();
-    let server = |at: usize| -> Result<HostEntry, String> {
-        let host = entry(&hosts, at).or(entry(&addresses, at));
-        let port = entry(&ports, if ports.len() == 1 { 0 } else { at });
+
+    let entry_at = |list: &[String], index: usize| list.get(index).filter(|entry| !entry.is_empty()).cloned();
+    let build_server = |index: usize| -> Result<HostEntry, String> {
+        let host = entry_at(&hosts, index).or(entry_at(&addresses, index));
+        let port = entry_at(&ports, if ports.len() == 1 { 0 } else { index });
         Ok(HostEntry {
             host: host.ok_or("has no host; use postgres://user:password@host:port/database")?,
-            address: entry(&addresses, at).map(|text| text.parse().map_err(|_| invalid("hostaddr"))).transpose()?,
-            port: port.map_or(Ok(5432), |text| text.parse().map_err(|_| invalid("port")))?,
+            address: entry_at(&addresses, index)
+                .map(|text| text.parse().map_err(|_| invalid_value_message("hostaddr")))
+                .transpose()?,
+            port: port.map_or(Ok(DEFAULT_PORT), |text| text.parse().map_err(|_| invalid_value_message("port")))?,
         })
     };
-    (0..count.max(1)).map(server).collect()
+    // Build at least one, so that a missing host is an error.
+    (0..server_count.max(1)).map(build_server).collect()
 }
 
-fn tls(unread: &mut UnreadOptions, directory: &Path, direct: bool) -> Result<TlsOptions, String> {
+/// Removes and validates the TLS options. Relative file names start at `directory`.
+fn take_tls_options(
+    unread_options: &mut UnreadOptions,
+    directory: &Path,
+    is_direct_tls: bool,
+) -> Result<TlsOptions, String> {
     let modes = [
         ("disable", TlsMode::Disable),
         ("allow", TlsMode::Allow),
@@ -219,36 +250,43 @@ fn tls(unread: &mut UnreadOptions, directory: &Path, direct: bool) -> Result<Tls
         ("verify-ca", TlsMode::VerifyCa),
         ("verify-full", TlsMode::VerifyFull),
     ];
-    let switch =
+    let boolean_modes =
         [("true", TlsMode::Require), ("1", TlsMode::Require), ("false", TlsMode::Prefer), ("0", TlsMode::Prefer)];
-    let mode =
-        unread.choice("sslmode", &modes)?.or(unread.choice("ssl", &switch)?).or(unread.choice("requiressl", &switch)?);
-    let root = unread.text("sslrootcert")?;
-    let system = root.as_deref() == Some("system");
+    let mode = unread_options
+        .take_choice("sslmode", &modes)?
+        .or(unread_options.take_choice("ssl", &boolean_modes)?)
+        .or(unread_options.take_choice("requiressl", &boolean_modes)?);
+
+    let root_cert = unread_options.take_text("sslrootcert")?;
+    let uses_system_roots = root_cert.as_deref() == Some("system");
     let mode = match mode {
-        None | Some(TlsMode::VerifyFull) if system => TlsMode::VerifyFull,
-        Some(_) if system => return Err("sslrootcert=system needs sslmode=verify-full".to_owned()),
+        None | Some(TlsMode::VerifyFull) if uses_system_roots => TlsMode::VerifyFull,
+        Some(_) if uses_system_roots => return Err("sslrootcert=system needs sslmode=verify-full".to_owned()),
         mode => mode.unwrap_or(TlsMode::Prefer),
     };
-    if direct && mode < TlsMode::Require {
+    if is_direct_tls && mode < TlsMode::Require {
         return Err("sslnegotiation=direct needs sslmode=require or stricter".to_owned());
     }
-    let mut file = |key: &str| unread.text(key).map(|name| name.map(|name| directory.join(name)));
-    let (certificate, key, revoked) = (file("sslcert")?, file("sslkey")?, file("sslcrl")?);
+
+    let mut take_path = |key: &str| unread_options.take_text(key).map(|name| name.map(|name| directory.join(name)));
+    let certificate = take_path("sslcert")?;
+    let key = take_path("sslkey")?;
+    let revocation_list = take_path("sslcrl")?;
     if certificate.is_none() && key.is_some() {
         return Err("sslkey needs sslcert".to_owned());
     }
-    let versions = [("TLSv1", false), ("TLSv1.1", false), ("TLSv1.2", false), ("TLSv1.3", true)];
+
+    let is_tls13_by_version = [("TLSv1", false), ("TLSv1.1", false), ("TLSv1.2", false), ("TLSv1.3", true)];
     Ok(TlsOptions {
         mode,
-        root: root.filter(|_| !system).map(|name| directory.join(name)),
-        configured_root: None,
+        root_cert: root_cert.filter(|_| !uses_system_roots).map(|name| directory.join(name)),
+        configured_root_cert: None,
         // One file may hold both.
-        client: certificate.map(|certificate| (certificate.clone(), key.unwrap_or(certificate))),
-        revoked,
-        only_tls13: unread.choice("ssl_min_protocol_version", &versions)?.unwrap_or(false),
-        sni: unread.choice("sslsni", &[("0", false), ("1", true)])?.unwrap_or(true),
-        alpn: direct,
+        client_cert_and_key: certificate.map(|certificate| (certificate.clone(), key.unwrap_or(certificate))),
+        revocation_list,
+        only_tls13: unread_options.take_choice("ssl_min_protocol_version", &is_tls13_by_version)?.unwrap_or(false),
+        sni: unread_options.take_choice("sslsni", &[("0", false), ("1", true)])?.unwrap_or(true),
+        alpn: is_direct_tls,
     })
 }
 

@@ -16,7 +16,7 @@ use tokio_postgres::{Client, Error};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
 use super::address::{HostEntry, PostgresAddress, TargetSessionAttrs};
-use super::errors::refused;
+use super::errors::refused as connection_outage;
 use super::tls::TlsMode;
 
 /// An open connection.
@@ -24,7 +24,7 @@ pub struct OpenConnection {
     /// The driver's client.
     pub client: Client,
     /// Whether TLS is used with a certificate that could not be verified.
-    pub(super) untrusted: bool,
+    pub(super) is_untrusted: bool,
     /// The settings of `options` that each transaction must apply.
     pub settings: Vec<(String, String)>,
 }
@@ -32,13 +32,15 @@ pub struct OpenConnection {
 impl PostgresAddress {
     /// A client whose session has the settings in `options`. A pooler that does not pass them on is an error.
     pub async fn connect(&self, timeout: Duration) -> Result<Client, Unavailable> {
-        const APPLIED: &str =
+        const IS_APPLIED_SQL: &str =
             "SELECT pg_catalog.current_setting($1, true) IS NOT DISTINCT FROM pg_catalog.set_config($1, $2, true)";
         let OpenConnection { client, settings, .. } = self.open(timeout).await?;
-        for (at, (name, value)) in settings.iter().enumerate() {
-            let row = client.query_typed_one(APPLIED, &[(name, Type::TEXT), (value, Type::TEXT)]).await;
-            let applied: bool = row.and_then(|row| row.try_get(0)).map_err(|error| refused(&error))?;
-            if !applied && !settings[at + 1..].iter().any(|(later, _)| later == name) {
+
+        for (index, (name, value)) in settings.iter().enumerate() {
+            let row = client.query_typed_one(IS_APPLIED_SQL, &[(name, Type::TEXT), (value, Type::TEXT)]).await;
+            let is_applied: bool = row.and_then(|row| row.try_get(0)).map_err(|error| connection_outage(&error))?;
+            let is_overridden = || settings[index + 1..].iter().any(|(later_name, _)| later_name == name);
+            if !is_applied && !is_overridden() {
                 let message = format!(
                     "the connection pooler does not pass on the setting {name} in `options`; set it with ALTER ROLE and \
                      remove it from the URL"
@@ -49,59 +51,73 @@ impl PostgresAddress {
         Ok(client)
     }
 
-    /// Connects. The caller applies [`OpenConnection::settings`].
+    /// Connects to the first server that accepts the login and has the required role. The caller applies
+    /// [`OpenConnection::settings`].
     pub async fn open(&self, timeout: Duration) -> Result<OpenConnection, Unavailable> {
         let mut servers: Vec<&HostEntry> = self.servers.iter().collect();
-        if self.shuffle {
+        if self.shuffles_servers {
+            // An identity is a random string.
             servers.sort_by_cached_key(|_| rng::identity());
         }
-        let share = timeout / u32::try_from(servers.len()).unwrap_or(u32::MAX).max(1);
-        let share = self.connect_timeout.map_or(share, |own| own.min(share));
-        let (mut failures, mut primary): (Vec<Unavailable>, _) = (Vec::new(), None);
+
+        let equal_share = timeout / u32::try_from(servers.len()).unwrap_or(u32::MAX).max(1);
+        let server_timeout = self.connect_timeout.map_or(equal_share, |url_timeout| url_timeout.min(equal_share));
+
+        let mut failures: Vec<Unavailable> = Vec::new();
+        let mut fallback_primary = None;
         for server in servers {
-            let answer = tokio::time::timeout(share, self.open_server(server)).await.unwrap_or_else(|_| {
+            let result = tokio::time::timeout(server_timeout, self.open_server(server)).await.unwrap_or_else(|_| {
                 Err(Unavailable::new(
                     UnavailableKind::Timeout,
-                    format!("no connection within {} ms", share.as_millis()),
+                    format!("no connection within {} ms", server_timeout.as_millis()),
                 ))
             });
-            match answer {
-                Ok((connected, None)) => return Ok(connected),
-                Ok((connected, Some(_))) if self.wanted == TargetSessionAttrs::PreferStandby => {
-                    primary = primary.or(Some(connected));
+
+            // A connection comes with the server's role only if that is not the required one.
+            match result {
+                Ok((connection, None)) => return Ok(connection),
+                Ok((connection, Some(_))) if self.required_role == TargetSessionAttrs::PreferStandby => {
+                    fallback_primary = fallback_primary.or(Some(connection));
                 }
-                Ok((_, Some(role))) => {
-                    let message = format!("the server is {role}, which target_session_attrs excludes");
+                Ok((_, Some(excluded_role))) => {
+                    let message = format!("the server is {excluded_role}, which target_session_attrs excludes");
                     failures.push(Unavailable::new(UnavailableKind::Connect, message));
                 }
                 Err(failure) => failures.push(failure),
             }
         }
-        primary.ok_or_else(|| {
+
+        fallback_primary.ok_or_else(|| {
             // A refused login matters more than a server that is down.
-            let denied = failures.iter().find(|failure| failure.kind == UnavailableKind::Denied);
-            let kind = denied.or(failures.last()).map_or(UnavailableKind::Connect, |failure| failure.kind);
+            let refused_login = failures.iter().find(|failure| failure.kind == UnavailableKind::Denied);
+            let kind = refused_login.or(failures.last()).map_or(UnavailableKind::Connect, |failure| failure.kind);
             Unavailable::new(kind, failures.iter().map(|failure| &*failure.message).collect::<Vec<_>>().join("; "))
         })
     }
 
-    /// With the server's role, when that is not the wanted one.
+    /// Connects to one server. Also returns the server's role if `target_session_attrs` excludes it.
     async fn open_server(&self, server: &HostEntry) -> Result<(OpenConnection, Option<&'static str>), Unavailable> {
-        let untrusted = Arc::new(AtomicBool::new(false));
+        let is_untrusted = Arc::new(AtomicBool::new(false));
         let tls = self
             .tls
-            .connector(Arc::clone(&untrusted))
-            .map_err(|why| Unavailable::new(UnavailableKind::Connect, why))?;
-        let (client, with_options) = match self.log_in(server, &tls, true).await {
+            .build_connector(Arc::clone(&is_untrusted))
+            .map_err(|message| Unavailable::new(UnavailableKind::Connect, message))?;
+
+        // A pooler may refuse the startup parameter `options`. Each transaction then applies its settings instead.
+        let mut with_options = true;
+        let login_result = match self.log_in(server, &tls, with_options).await {
             Err(error) if !self.settings.is_empty() && refuses_options(&error) => {
-                (self.log_in(server, &tls, false).await, false)
+                with_options = false;
+                self.log_in(server, &tls, with_options).await
             }
-            answer => (answer, true),
+            result => result,
         };
-        let client = client.map_err(|error| refused(&error))?;
-        let role = self.unwanted_role(&client).await.map_err(|error| refused(&error))?;
-        let settings = self.local_settings(&client, with_options).await.map_err(|error| refused(&error))?;
-        Ok((OpenConnection { client, untrusted: untrusted.load(Ordering::Relaxed), settings }, role))
+        let client = login_result.map_err(|error| connection_outage(&error))?;
+
+        let excluded_role = self.query_excluded_role(&client).await.map_err(|error| connection_outage(&error))?;
+        let settings =
+            self.query_transaction_settings(&client, with_options).await.map_err(|error| connection_outage(&error))?;
+        Ok((OpenConnection { client, is_untrusted: is_untrusted.load(Ordering::Relaxed), settings }, excluded_role))
     }
 
     /// Tries the transports of `sslmode` in libpq's order.
@@ -114,64 +130,80 @@ impl PostgresAddress {
         if let Some(options) = self.options.as_ref().filter(|_| with_options) {
             config.options(options);
         }
-        let (first, second) = match self.tls.mode {
-            _ if server.host.starts_with('/') && server.address.is_none() => (SslMode::Disable, None),
+
+        let is_unix_socket = server.host.starts_with('/') && server.address.is_none();
+        let (first_mode, fallback_mode) = match self.tls.mode {
+            _ if is_unix_socket => (SslMode::Disable, None),
             TlsMode::Disable => (SslMode::Disable, None),
             TlsMode::Allow => (SslMode::Disable, Some(SslMode::Require)),
-            TlsMode::Prefer => (SslMode::Prefer, (!self.tls.verifies()).then_some(SslMode::Disable)),
+            TlsMode::Prefer => {
+                (SslMode::Prefer, (!self.tls.requires_trusted_certificate()).then_some(SslMode::Disable))
+            }
             TlsMode::Require | TlsMode::VerifyCa | TlsMode::VerifyFull => (SslMode::Require, None),
         };
-        config.ssl_mode(first);
-        let (client, connection) = match (config.connect(tls.clone()).await, second) {
-            (Err(error), Some(second)) if refuses_transport(&error) => {
-                config.ssl_mode(second);
-                config
-                    .connect(tls.clone())
-                    .await
-                    .map_err(|later| if later.as_db_error().is_some() { later } else { error })?
+
+        config.ssl_mode(first_mode);
+        let (client, connection) = match (config.connect(tls.clone()).await, fallback_mode) {
+            (Err(error), Some(fallback_mode)) if refuses_transport(&error) => {
+                config.ssl_mode(fallback_mode);
+                config.connect(tls.clone()).await.map_err(|fallback_error| {
+                    if fallback_error.as_db_error().is_some() { fallback_error } else { error }
+                })?
             }
-            (answer, _) => answer?,
+            (result, _) => result?,
         };
+
         // Ends when the client is dropped or the connection breaks; the client's own calls report the error.
         tokio::spawn(connection);
         Ok(client)
     }
 
-    async fn unwanted_role(&self, client: &Client) -> Result<Option<&'static str>, Error> {
-        const ROLE: &str =
+    /// Describes the server's role if `target_session_attrs` excludes it; `None` if the server is acceptable.
+    async fn query_excluded_role(&self, client: &Client) -> Result<Option<&'static str>, Error> {
+        const ROLE_SQL: &str =
             "SELECT pg_catalog.pg_is_in_recovery(), pg_catalog.current_setting('transaction_read_only') = 'on'";
-        if self.wanted == TargetSessionAttrs::Any {
+        if self.required_role == TargetSessionAttrs::Any {
             return Ok(None);
         }
-        let row = client.query_typed_one(ROLE, &[]).await?;
-        let (standby, read_only): (bool, bool) = (row.try_get(0)?, row.try_get(1)?);
-        Ok(match self.wanted {
-            TargetSessionAttrs::ReadWrite if read_only => Some("read-only"),
-            TargetSessionAttrs::ReadOnly if !read_only => Some("writable"),
-            TargetSessionAttrs::Primary if standby => Some("a standby"),
-            TargetSessionAttrs::Standby | TargetSessionAttrs::PreferStandby if !standby => Some("a primary"),
+
+        let row = client.query_typed_one(ROLE_SQL, &[]).await?;
+        let is_standby: bool = row.try_get(0)?;
+        let is_read_only: bool = row.try_get(1)?;
+
+        Ok(match self.required_role {
+            TargetSessionAttrs::ReadWrite if is_read_only => Some("read-only"),
+            TargetSessionAttrs::ReadOnly if !is_read_only => Some("writable"),
+            TargetSessionAttrs::Primary if is_standby => Some("a standby"),
+            TargetSessionAttrs::Standby | TargetSessionAttrs::PreferStandby if !is_standby => Some("a primary"),
             _ => None,
         })
     }
 
-    /// Leaves out settings that only a login can make, and unknown ones, which a proxy has taken for itself.
-    async fn local_settings(&self, client: &Client, with_options: bool) -> Result<Vec<(String, String)>, Error> {
-        const SETTABLE: &str =
+    /// The settings of `options` that each transaction must apply. If the login sent `options`, this leaves out those
+    /// that only a login can make, and unknown ones, which a proxy has taken for itself.
+    async fn query_transaction_settings(
+        &self,
+        client: &Client,
+        login_sent_options: bool,
+    ) -> Result<Vec<(String, String)>, Error> {
+        const IS_SETTABLE_SQL: &str =
             "SELECT (pg_catalog.current_setting($1, true) IS NOT NULL OR pg_catalog.strpos($1, '.') > 0)
             AND NOT EXISTS (SELECT FROM pg_catalog.pg_settings WHERE name = $1 AND context LIKE '%backend')";
-        let mut local = Vec::new();
+
+        let mut transaction_settings = Vec::new();
         for setting in &self.settings {
-            if !with_options
-                || client.query_typed_one(SETTABLE, &[(&setting.0, Type::TEXT)]).await?.try_get::<_, bool>(0)?
+            let (name, _) = setting;
+            if !login_sent_options
+                || client.query_typed_one(IS_SETTABLE_SQL, &[(name, Type::TEXT)]).await?.try_get::<_, bool>(0)?
             {
-                local.push(setting.clone());
+                transaction_settings.push(setting.clone());
             }
         }
-        Ok(local)
+        Ok(transaction_settings)
     }
 }
 
-/// Poolers report all their errors with one code, so only the message tells.
+/// Whether a pooler has refused a startup parameter. Poolers use one code for all errors, so this checks the message.
 fn refuses_options(error: &Error) -> bool {
     error.as_db_error().is_some_and(|error| error.message().contains("startup parameter"))
 }

@@ -7,36 +7,42 @@ use std::collections::BTreeMap;
 /// Keywords and their values. Values are bytes because a percent-encoded password need not be UTF-8.
 pub(super) type ConninfoOptions = BTreeMap<String, Vec<u8>>;
 
-/// Reads either form.
+/// Parses a URL or a `keyword=value` list.
 pub(super) fn parse(text: &str) -> Result<ConninfoOptions, String> {
     match text.trim_start().strip_prefix("postgres://").or_else(|| text.trim_start().strip_prefix("postgresql://")) {
-        Some(rest) => url(rest),
-        None => keywords(text),
+        Some(after_scheme) => parse_url(after_scheme),
+        None => parse_keyword_list(text),
     }
 }
 
-fn url(mut rest: &str) -> Result<ConninfoOptions, String> {
-    let mut found = ConninfoOptions::new();
-    let is_query = |before: &str| {
-        before
+/// Parses a URL after its scheme: `[user[:password]@]host[:port][,…][/database][?query]`.
+fn parse_url(mut rest: &str) -> Result<ConninfoOptions, String> {
+    let mut options = ConninfoOptions::new();
+
+    // An `@` ends the login unless it is in the query. A `?` after `user:` may be part of the password.
+    let has_query = |prefix: &str| {
+        prefix
             .split_once('?')
             .is_some_and(|(path, query)| query.contains('=') && (path.contains('/') || !path.contains(':')))
     };
-    if let Some((login, after)) = rest.split_once('@').filter(|(before, _)| !is_query(before)) {
+    if let Some((login, after_login)) = rest.split_once('@').filter(|(prefix, _)| !has_query(prefix)) {
         let (user, password) = login.split_once(':').unwrap_or((login, ""));
-        found.extend([("user".to_owned(), decoded(user)), ("password".to_owned(), decoded(password))]);
-        rest = after;
+        options.extend([("user".to_owned(), percent_decode(user)), ("password".to_owned(), percent_decode(password))]);
+        rest = after_login;
     }
+
     let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
     let (authority, database) = rest.split_once('/').unwrap_or((rest, ""));
     // The rest of a password with an unescaped @ would be shown as the host or the database.
     if authority.contains('@') || database.split_once('@').is_some_and(|(_, host)| host.contains(['/', ':', '.'])) {
         return Err(litepost_connect::uri::AMBIGUOUS.to_owned());
     }
-    let (mut hosts, mut ports) = (Vec::new(), Vec::new());
+
+    let mut hosts = Vec::new();
+    let mut ports = Vec::new();
     for server in authority.split(',') {
         let (host, port) = match server.strip_prefix('[') {
-            Some(inner) => match inner.split_once(']') {
+            Some(after_bracket) => match after_bracket.split_once(']') {
                 Some((host, port)) if port.is_empty() || port.starts_with(':') => (host, port.trim_start_matches(':')),
                 _ => return Err("invalid IPv6 address; write it as [::1]:5432".to_owned()),
             },
@@ -46,58 +52,65 @@ fn url(mut rest: &str) -> Result<ConninfoOptions, String> {
         ports.push(port);
     }
     for (keyword, value) in [("host", hosts.join(",")), ("port", ports.join(",")), ("dbname", database.to_owned())] {
-        found.insert(keyword.to_owned(), decoded(&value));
+        options.insert(keyword.to_owned(), percent_decode(&value));
     }
+
+    // The query is collected separately, so that its hosts and ports replace those above instead of adding to them.
     let mut parameters = ConninfoOptions::new();
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
         let (keyword, value) = pair.split_once('=').ok_or("a query parameter has no `=`")?;
-        add(&mut parameters, &String::from_utf8_lossy(&decoded(keyword)), decoded(value));
+        add_option(&mut parameters, &String::from_utf8_lossy(&percent_decode(keyword)), percent_decode(value));
     }
-    found.extend(parameters);
-    Ok(found)
+    options.extend(parameters);
+    Ok(options)
 }
 
-fn keywords(text: &str) -> Result<ConninfoOptions, String> {
-    let mut found = ConninfoOptions::new();
+/// Parses `keyword=value` pairs that are separated by white space. A value may be in single quotes.
+fn parse_keyword_list(text: &str) -> Result<ConninfoOptions, String> {
+    let mut options = ConninfoOptions::new();
     let mut rest = text.trim_start();
     while !rest.is_empty() {
-        let expected = "expected postgres://user:password@host:port/database, or keyword=value pairs";
-        let (keyword, after) = rest.split_once('=').ok_or(expected)?;
+        let syntax_error = "expected postgres://user:password@host:port/database, or keyword=value pairs";
+        let (keyword, after_equals) = rest.split_once('=').ok_or(syntax_error)?;
         let keyword = keyword.trim_end();
         if keyword.is_empty() || !keyword.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_') {
-            return Err(expected.to_owned());
+            return Err(syntax_error.to_owned());
         }
-        let (value, after) = if let Some(quoted) = after.trim_start().strip_prefix('\'') {
-            let (value, after) = word(quoted, |c| c == '\'');
-            (value, after.ok_or("a quoted value has no closing quote")?)
+
+        let (value, after_value) = if let Some(quoted_text) = after_equals.trim_start().strip_prefix('\'') {
+            let (value, after_quote) = split_word(quoted_text, |character| character == '\'');
+            (value, after_quote.ok_or("a quoted value has no closing quote")?)
         } else {
-            let (value, after) = word(after.trim_start(), char::is_whitespace);
-            (value, after.unwrap_or(""))
+            let (value, after_space) = split_word(after_equals.trim_start(), char::is_whitespace);
+            (value, after_space.unwrap_or(""))
         };
-        add(&mut found, keyword, value.into_bytes());
-        rest = after.trim_start();
+
+        add_option(&mut options, keyword, value.into_bytes());
+        rest = after_value.trim_start();
     }
-    Ok(found)
+    Ok(options)
 }
 
 /// A repeated host, address or port adds a server. Any other keyword replaces its earlier value.
-fn add(found: &mut ConninfoOptions, keyword: &str, value: Vec<u8>) {
-    match found.get_mut(keyword) {
+fn add_option(options: &mut ConninfoOptions, keyword: &str, value: Vec<u8>) {
+    match options.get_mut(keyword) {
         Some(list) if ["host", "hostaddr", "port"].contains(&keyword) => {
             list.push(b',');
             list.extend(value);
         }
-        _ => drop(found.insert(keyword.to_owned(), value)),
+        _ => drop(options.insert(keyword.to_owned(), value)),
     }
 }
 
-/// The text up to an unescaped `end`, and the text after that character if there is one.
-fn word(text: &str, end: impl Fn(char) -> bool) -> (String, Option<&str>) {
-    let (mut value, mut characters) = (String::new(), text.chars());
+/// The text up to an unescaped delimiter, and the text after that delimiter if there is one.
+fn split_word(text: &str, is_delimiter: impl Fn(char) -> bool) -> (String, Option<&str>) {
+    let mut value = String::new();
+    let mut characters = text.chars();
+
     while let Some(character) = characters.next() {
         match character {
             '\\' => value.extend(characters.next()),
-            _ if end(character) => return (value, Some(characters.as_str())),
+            _ if is_delimiter(character) => return (value, Some(characters.as_str())),
             _ => value.push(character),
         }
     }
@@ -106,27 +119,34 @@ fn word(text: &str, end: impl Fn(char) -> bool) -> (String, Option<&str>) {
 
 /// The settings in the value of `options`: `-c name=value` and `--name=value`. Other words, such as the `endpoint=…` by which a
 /// proxy routes, are not settings.
-pub(super) fn settings(options: &str) -> Vec<(String, String)> {
-    let (mut found, mut rest, mut after_flag) = (Vec::new(), Some(options), false);
+pub(super) fn parse_settings(options: &str) -> Vec<(String, String)> {
+    let mut settings = Vec::new();
+    let mut rest = Some(options);
+    let mut follows_c_flag = false;
+
     while let Some(text) = rest {
-        let argument;
-        (argument, rest) = word(text.trim_start(), char::is_whitespace);
+        let (argument, after_argument) = split_word(text.trim_start(), char::is_whitespace);
+        rest = after_argument;
+
         let setting =
-            if after_flag { Some(&*argument) } else { argument.strip_prefix("-c").or(argument.strip_prefix("--")) };
+            if follows_c_flag { Some(&*argument) } else { argument.strip_prefix("-c").or(argument.strip_prefix("--")) };
         if let Some((name, value)) = setting.and_then(|setting| setting.split_once('=')) {
-            found.push((name.replace('-', "_"), value.to_owned()));
+            settings.push((name.replace('-', "_"), value.to_owned()));
         }
-        after_flag = argument == "-c";
+        follows_c_flag = argument == "-c";
     }
-    found
+    settings
 }
 
 /// The words of `options`, without the values of `search_path`.
 pub(super) fn without_search_path(options: &str) -> Vec<String> {
-    let (mut words, mut rest) = (Vec::new(), Some(options));
+    let mut words = Vec::new();
+    let mut rest = Some(options);
+
     while let Some(text) = rest {
-        let argument;
-        (argument, rest) = word(text.trim_start(), char::is_whitespace);
+        let (argument, after_argument) = split_word(text.trim_start(), char::is_whitespace);
+        rest = after_argument;
+
         let name = argument.split_once('=').map(|(name, _)| name.trim_start_matches("--").trim_start_matches("-c"));
         words.push(if name == Some("search_path") { "search_path".to_owned() } else { argument });
     }
@@ -134,7 +154,7 @@ pub(super) fn without_search_path(options: &str) -> Vec<String> {
 }
 
 /// A `%` that begins no escape stays as it is.
-fn decoded(text: &str) -> Vec<u8> {
+fn percent_decode(text: &str) -> Vec<u8> {
     percent_encoding::percent_decode_str(text).collect()
 }
 
@@ -172,7 +192,7 @@ mod tests {
 
     #[test]
     fn settings_are_taken_from_options() {
-        let found = settings(r"endpoint=ep-1  -c search_path=a,\ b -cwork_mem=1MB --lock-timeout=5");
+        let found = parse_settings(r"endpoint=ep-1  -c search_path=a,\ b -cwork_mem=1MB --lock-timeout=5");
         let found: Vec<String> = found.iter().map(|(name, value)| format!("{name}={value}")).collect();
         assert_eq!(found, ["search_path=a, b", "work_mem=1MB", "lock_timeout=5"]);
     }

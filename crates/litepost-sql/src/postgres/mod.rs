@@ -29,8 +29,8 @@ use crate::time_limits::{TimeLimits, default_batch_ms, default_connect_ms};
 #[doc(no_inline)]
 pub use self::{OpenConnection as Connected, PoolKey as Sharing};
 
-const UNTRUSTED: &str = "the connection is encrypted, but the server's certificate is not trusted";
-const TRUST: &str = "set sslmode=verify-full, with sslrootcert if the authority is private";
+const UNTRUSTED_WARNING: &str = "the connection is encrypted, but the server's certificate is not trusted";
+const TRUST_HINT: &str = "set sslmode=verify-full, with sslrootcert if the authority is private";
 
 /// `[app.N.db.D.connection]` of a postgres destination.
 #[derive(Debug, Deserialize, schemars::JsonSchema)]
@@ -64,7 +64,7 @@ pub struct Database {
     /// `combine_statements`.
     pub combines: bool,
     destination: Arc<str>,
-    warned: Once,
+    untrusted_warning: Once,
 }
 
 impl Database {
@@ -72,39 +72,51 @@ impl Database {
     pub fn new(settings: &SinkSettings) -> Result<Self, SinkConfigError> {
         let connection: Connection = settings::connection(settings)?;
         let destination = Arc::clone(&settings.destination);
-        let name = format!("litepost {destination}");
-        let mut address = PostgresAddress::parse(connection.url.expose(), &settings.base_dir, &name)
+
+        let application_name = format!("litepost {destination}");
+        let mut address = PostgresAddress::parse(connection.url.expose(), &settings.base_dir, &application_name)
             .map_err(|message| SinkConfigError::new("connection.url", message))?;
-        address.tls.configured_root = settings::file(settings, connection.tls_root_cert.as_deref(), "tls_root_cert")?;
+        address.tls.configured_root_cert =
+            settings::file(settings, connection.tls_root_cert.as_deref(), "tls_root_cert")?;
+
         let limits = TimeLimits::from_ms(connection.connect_timeout_ms, connection.batch_timeout_ms)?;
-        Ok(Self { address, limits, combines: connection.combine_statements, destination, warned: Once::new() })
+        Ok(Self {
+            address,
+            limits,
+            combines: connection.combine_statements,
+            destination,
+            untrusted_warning: Once::new(),
+        })
     }
 
     /// Connects in order to write. The first connection with an untrusted certificate logs a warning.
     pub async fn connect(&self) -> Result<OpenConnection, Unavailable> {
-        let connected = self.address.open(self.limits.connect).await?;
-        if connected.untrusted {
-            self.warned.call_once(|| tracing::warn!(destination = %self.destination, "{UNTRUSTED}; {TRUST}"));
+        let connection = self.address.open(self.limits.connect).await?;
+        if connection.is_untrusted {
+            self.untrusted_warning
+                .call_once(|| tracing::warn!(destination = %self.destination, "{UNTRUSTED_WARNING}; {TRUST_HINT}"));
         }
-        Ok(connected)
+        Ok(connection)
     }
 }
 
 impl OpenConnection {
-    /// The same warning as a finding.
+    /// A finding that the connection's security is weakened, if the server's certificate could not be verified.
     pub fn tls_finding(&self) -> Option<InspectionFinding> {
-        self.untrusted.then(|| InspectionFinding::weaker(UNTRUSTED, TRUST))
+        self.is_untrusted.then(|| InspectionFinding::weaker(UNTRUSTED_WARNING, TRUST_HINT))
     }
 }
 
 impl fmt::Display for Database {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let address = &self.address;
-        let servers: Vec<String> = address.servers.iter().map(|at| format!("{}:{}", at.host, at.port)).collect();
+        let servers: Vec<String> =
+            address.servers.iter().map(|server| format!("{}:{}", server.host, server.port)).collect();
         let database = address.config.get_dbname().or(address.config.get_user()).unwrap_or_default();
-        write!(out, "postgres://{}/{database}", servers.join(","))?;
+        write!(formatter, "postgres://{}/{database}", servers.join(","))?;
+
         match address.settings.iter().rfind(|(name, _)| name == "search_path") {
-            Some((_, path)) => write!(out, "?schema={}", path.trim_matches('"')),
+            Some((_, search_path)) => write!(formatter, "?schema={}", search_path.trim_matches('"')),
             None => Ok(()),
         }
     }

@@ -32,13 +32,13 @@ pub(super) enum TlsMode {
 pub(super) struct TlsOptions {
     pub(super) mode: TlsMode,
     /// `sslrootcert`, unless it is `system`.
-    pub(super) root: Option<PathBuf>,
+    pub(super) root_cert: Option<PathBuf>,
     /// `connection.tls_root_cert`. It also requires the host name to match, except with `verify-ca`.
-    pub(super) configured_root: Option<PathBuf>,
+    pub(super) configured_root_cert: Option<PathBuf>,
     /// `sslcert` and `sslkey`.
-    pub(super) client: Option<(PathBuf, PathBuf)>,
+    pub(super) client_cert_and_key: Option<(PathBuf, PathBuf)>,
     /// `sslcrl`.
-    pub(super) revoked: Option<PathBuf>,
+    pub(super) revocation_list: Option<PathBuf>,
     pub(super) only_tls13: bool,
     pub(super) sni: bool,
     /// Direct negotiation requires ALPN.
@@ -47,59 +47,69 @@ pub(super) struct TlsOptions {
 
 impl TlsOptions {
     /// Whether an untrusted certificate is refused.
-    pub(super) fn verifies(&self) -> bool {
-        self.mode >= TlsMode::VerifyCa || self.root.is_some() || self.configured_root.is_some()
+    pub(super) fn requires_trusted_certificate(&self) -> bool {
+        self.mode >= TlsMode::VerifyCa || self.root_cert.is_some() || self.configured_root_cert.is_some()
     }
 
-    /// The driver's connector. It sets `untrusted` when it accepts a certificate that it cannot verify.
-    pub(super) fn connector(&self, untrusted: Arc<AtomicBool>) -> Result<MakeRustlsConnect, String> {
+    /// The driver's connector. It sets `untrusted_flag` when it accepts a certificate that it cannot verify.
+    pub(super) fn build_connector(&self, untrusted_flag: Arc<AtomicBool>) -> Result<MakeRustlsConnect, String> {
         let provider = Arc::new(crypto::ring::default_provider());
-        let used = self.mode != TlsMode::Disable;
-        let root = self.configured_root.as_ref().or(self.root.as_ref()).filter(|_| used);
-        let pinned: Vec<CertificateDer<'static>> = root.map(|path| read(path)).transpose()?.unwrap_or_default();
+        let uses_tls = self.mode != TlsMode::Disable;
+
+        let root_cert = self.configured_root_cert.as_ref().or(self.root_cert.as_ref()).filter(|_| uses_tls);
+        let pinned_certificates: Vec<CertificateDer<'static>> =
+            root_cert.map(|path| read_pem_items(path)).transpose()?.unwrap_or_default();
         let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(pinned.iter().cloned());
-        let roots = if root.is_none() && used { machine_roots() } else { Arc::new(roots) };
-        let revoked = self.revoked.as_deref().filter(|_| used).map(read).transpose()?.unwrap_or_default();
-        let chain = WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(&provider)).with_crls(revoked);
-        let chain = match chain.allow_unknown_revocation_status().build() {
-            Err(error) if used && self.verifies() => {
+        roots.add_parsable_certificates(pinned_certificates.iter().cloned());
+        let roots = if root_cert.is_none() && uses_tls { machine_roots() } else { Arc::new(roots) };
+
+        let revocation_list =
+            self.revocation_list.as_deref().filter(|_| uses_tls).map(read_pem_items).transpose()?.unwrap_or_default();
+        let verifier_builder =
+            WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(&provider)).with_crls(revocation_list);
+        let chain_verifier = match verifier_builder.allow_unknown_revocation_status().build() {
+            Err(error) if uses_tls && self.requires_trusted_certificate() => {
                 return Err(format!(
                     "no usable root certificates ({error}); install ca-certificates, or set sslrootcert"
                 ));
             }
-            chain => chain.ok(),
+            result => result.ok(),
         };
+
         // Any site can get a certificate from a public authority, so without a root of one's own the name must match.
-        let check_name = root.is_none()
+        let checks_host_name = root_cert.is_none()
             || self.mode == TlsMode::VerifyFull
-            || self.configured_root.is_some() && self.mode != TlsMode::VerifyCa;
+            || self.configured_root_cert.is_some() && self.mode != TlsMode::VerifyCa;
         let algorithms = provider.signature_verification_algorithms;
         let verifier = CertificateVerifier {
-            chain,
-            pinned,
-            check_name,
-            untrusted: (!self.verifies()).then_some(untrusted),
+            chain_verifier,
+            pinned_certificates,
+            checks_host_name,
+            untrusted_flag: (!self.requires_trusted_certificate()).then_some(untrusted_flag),
             algorithms,
         };
+
         let versions = if self.only_tls13 { &[&rustls::version::TLS13][..] } else { rustls::ALL_VERSIONS };
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider)).with_protocol_versions(versions);
-        let builder =
-            builder.map_err(|e| e.to_string())?.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
-        let mut config = match self.client.as_ref().filter(|_| used) {
-            Some((certificate, path)) => {
-                let unusable =
-                    || format!("{} contains no usable private key; it must be unencrypted PEM", path.display());
-                let pem = std::fs::read(path).map_err(|error| format!("{} cannot be read: {error}", path.display()))?;
-                let key = PrivateKeyDer::from_pem_slice(&pem).map_err(|_| unusable())?;
-                let key = provider.key_provider.load_private_key(key).map_err(|_| unusable())?;
-                builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(CertifiedKey::new(
-                    read(certificate)?,
-                    key,
-                ))))
+        let builder = builder
+            .map_err(|error| error.to_string())?
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(verifier));
+        let mut config = match self.client_cert_and_key.as_ref().filter(|_| uses_tls) {
+            Some((certificate_path, key_path)) => {
+                let unusable_key_error =
+                    || format!("{} contains no usable private key; it must be unencrypted PEM", key_path.display());
+                let pem = std::fs::read(key_path)
+                    .map_err(|error| format!("{} cannot be read: {error}", key_path.display()))?;
+                let key = PrivateKeyDer::from_pem_slice(&pem).map_err(|_| unusable_key_error())?;
+                let key = provider.key_provider.load_private_key(key).map_err(|_| unusable_key_error())?;
+
+                let certified_key = CertifiedKey::new(read_pem_items(certificate_path)?, key);
+                builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(certified_key)))
             }
             None => builder.with_no_client_auth(),
         };
+
         config.enable_sni = self.sni;
         if self.alpn {
             config.alpn_protocols = vec![b"postgresql".to_vec()];
@@ -108,7 +118,7 @@ impl TlsOptions {
     }
 }
 
-fn read<T: PemObject>(path: &Path) -> Result<Vec<T>, String> {
+fn read_pem_items<T: PemObject>(path: &Path) -> Result<Vec<T>, String> {
     match T::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<T>, _>>) {
         Ok(items) if items.is_empty() => Err(format!("{} contains no certificate", path.display())),
         Ok(items) => Ok(items),
@@ -118,12 +128,12 @@ fn read<T: PemObject>(path: &Path) -> Result<Vec<T>, String> {
 
 #[derive(Debug)]
 struct CertificateVerifier {
-    chain: Option<Arc<WebPkiServerVerifier>>,
+    chain_verifier: Option<Arc<WebPkiServerVerifier>>,
     /// The certificates of the root file. A self-signed server presents one of them.
-    pinned: Vec<CertificateDer<'static>>,
-    check_name: bool,
+    pinned_certificates: Vec<CertificateDer<'static>>,
+    checks_host_name: bool,
     /// Present when an untrusted certificate is accepted.
-    untrusted: Option<Arc<AtomicBool>>,
+    untrusted_flag: Option<Arc<AtomicBool>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
@@ -136,28 +146,33 @@ impl ServerCertVerifier for CertificateVerifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let verified = match &self.chain {
-            Some(chain) => chain.verify_server_cert(certificate, intermediates, name, ocsp, now).map(drop),
+        let verification = match &self.chain_verifier {
+            Some(verifier) => verifier.verify_server_cert(certificate, intermediates, name, ocsp, now).map(drop),
             None => Err(CertificateError::UnknownIssuer.into()),
         };
-        let verified = match verified {
+
+        let verification = match verification {
             // The name is checked last, after the chain.
             Err(Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
-            )) if !self.check_name => Ok(()),
+            )) if !self.checks_host_name => Ok(()),
             // `openssl req -x509` marks a self-signed certificate as an authority, which rustls refuses for a server.
-            Err(Error::InvalidCertificate(CertificateError::Other(_))) if self.pinned.contains(certificate) => {
-                if self.check_name {
+            Err(Error::InvalidCertificate(CertificateError::Other(_)))
+                if self.pinned_certificates.contains(certificate) =>
+            {
+                if self.checks_host_name {
                     verify_server_name(&ParsedCertificate::try_from(certificate)?, name)
                 } else {
                     Ok(())
                 }
             }
-            verified => verified,
+            verification => verification,
         };
-        match (verified, &self.untrusted) {
+
+        // There is a flag only if the options accept an untrusted certificate.
+        match (verification, &self.untrusted_flag) {
             (Ok(()), _) => {}
-            (Err(_), Some(untrusted)) => untrusted.store(true, Ordering::Relaxed),
+            (Err(_), Some(untrusted_flag)) => untrusted_flag.store(true, Ordering::Relaxed),
             (Err(error), None) => return Err(error),
         }
         Ok(ServerCertVerified::assertion())
@@ -193,7 +208,9 @@ fn public_key(certificate: &CertificateDer<'_>) -> Result<SubjectPublicKeyInfoDe
     store.add(certificate.clone())?;
     let contents: &[u8] = store.roots.first().map_or(&[], |anchor| anchor.subject_public_key_info.as_ref());
     let length = u16::try_from(contents.len()).map_err(|_| CertificateError::BadEncoding)?;
-    // An anchor keeps the contents of the DER sequence without its header.
+
+    // An anchor keeps the contents of the DER sequence without its header. That is the tag 0x30 and the length; from
+    // 0x80 on, the length follows a byte of 0x80 plus its size.
     let header = match length.to_be_bytes() {
         [0, low] if low < 0x80 => vec![0x30, low],
         [0, low] => vec![0x30, 0x81, low],

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use litepost_store::quote::postgres_literal as literal;
+use litepost_store::quote::postgres_literal;
 
 /// A statement that makes the server drop the connection if the client's host is silent for `limit` during this transaction.
 ///
@@ -13,9 +13,9 @@ use litepost_store::quote::postgres_literal as literal;
 /// were never acknowledged.
 #[must_use]
 pub fn detect(limit: Duration) -> String {
-    let ms = limit.as_millis();
+    let limit_ms = limit.as_millis();
     format!(
-        "SET LOCAL tcp_keepalives_idle = 10; SET LOCAL tcp_keepalives_interval = 5; SELECT set_config('tcp_user_timeout', '{ms}', true) \
+        "SET LOCAL tcp_keepalives_idle = 10; SET LOCAL tcp_keepalives_interval = 5; SELECT set_config('tcp_user_timeout', '{limit_ms}', true) \
          WHERE current_setting('tcp_user_timeout', true) <> '';"
     )
 }
@@ -27,7 +27,10 @@ pub fn detect(limit: Duration) -> String {
 /// ledger yet, or that the session belongs to another role.
 #[must_use]
 pub fn terminate(origin: &str, destination: &str, lane: u32, token: i64) -> String {
-    let (origin, destination) = (literal(origin), literal(destination));
+    let origin = postgres_literal(origin);
+    let destination = postgres_literal(destination);
+
+    // A row's `xmax` is the transaction that has locked or changed it.
     format!(
         "SELECT pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity WHERE state = 'active' AND wait_event = 'ClientRead' \
          AND backend_xid = ANY (ARRAY(SELECT xmax FROM litepost_ledger WHERE origin = {origin} AND destination = {destination} \

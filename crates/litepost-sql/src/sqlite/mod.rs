@@ -29,12 +29,14 @@ pub struct Database {
 impl Database {
     /// Reads the `connection` table, and resolves its path.
     pub fn new(settings: &SinkSettings) -> Result<Self, SinkConfigError> {
-        let given: Self = settings::connection(settings)?;
-        let invalid = |why: String| SinkConfigError::new("connection.path", format!("is invalid: {why}"));
-        let path = PathBuf::from(database_path(&given.path.to_string_lossy()).map_err(invalid)?);
+        let database: Self = settings::connection(settings)?;
+
+        let path_error = |reason: String| SinkConfigError::new("connection.path", format!("is invalid: {reason}"));
+        let path = PathBuf::from(database_path(&database.path.to_string_lossy()).map_err(path_error)?);
         if PathPattern::new(&settings.base_dir, &path).is_some() {
-            return Err(invalid("it is a pattern, but a destination is a single file".into()));
+            return Err(path_error("it is a pattern, but a destination is a single file".into()));
         }
-        Ok(Self { path: settings::path(settings, &path, "connection.path")?, ..given })
+
+        Ok(Self { path: settings::path(settings, &path, "connection.path")?, ..database })
     }
 }

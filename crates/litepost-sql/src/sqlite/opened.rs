@@ -24,22 +24,27 @@ impl OpenedFiles {
     /// To be called before the database is opened.
     #[must_use]
     pub fn new(path: &Path) -> Self {
+        let [wal_path, _] = wal_files(path);
+        let database_id = Cell::new(file_id(path).ok());
         // Until the connection has read, another one may delete the -wal when it closes.
-        let [wal, _] = wal_files(path);
-        Self { files: [(path.to_owned(), Cell::new(file_id(path).ok())), (wal, Cell::new(None))] }
+        let wal_id = Cell::new(None);
+
+        Self { files: [(path.to_owned(), database_id), (wal_path, wal_id)] }
     }
 
-    /// Fails if one of them has moved; the connection must then be closed. To be called after the connection's first read,
-    /// before each transaction and after each commit.
+    /// Fails if the database or its -wal was deleted or replaced; the connection must then be closed. To be called
+    /// after the connection's first read, before each transaction and after each commit.
     pub fn check(&self, db: &Connection) -> Result<(), Unavailable> {
-        for (path, known) in &self.files {
+        for (path, original_id) in &self.files {
             let has_moved = match file_id(path) {
-                Ok(id) => {
-                    known.set(known.get().or(Some(id)));
-                    known.get() != Some(id)
+                Ok(current_id) => {
+                    // A file's identity is recorded when it is first seen.
+                    original_id.set(original_id.get().or(Some(current_id)));
+                    original_id.get() != Some(current_id)
                 }
-                Err(error) => known.get().is_some() && error.kind() == ErrorKind::NotFound,
+                Err(error) => original_id.get().is_some() && error.kind() == ErrorKind::NotFound,
             };
+
             if has_moved {
                 // A checkpoint would write the old -wal into a database that was restored in place.
                 let _ = db.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true);
