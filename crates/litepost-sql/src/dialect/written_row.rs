@@ -29,8 +29,8 @@ struct NestedToken<'a> {
     parameter: Option<usize>,
 }
 
-/// The table that a single-row INSERT or an UPDATE writes, and the columns that then hold a parameter's value. `None`
-/// for any other statement. The parameters of `sql` are in the dialect's form.
+/// The table that an `INSERT … VALUES` or an UPDATE writes, and the columns that then hold a parameter's value. Only an
+/// INSERT's first row is read. `None` for any other statement. The parameters of `sql` are in the dialect's form.
 pub fn written_row(sql: &str, dialect: Dialect) -> Option<WrittenRow> {
     let tokens = tokenize_with_depth(sql, dialect)?;
     let (verb, mut rest) = tokens.split_first()?;

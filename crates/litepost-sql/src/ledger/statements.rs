@@ -37,7 +37,8 @@ pub fn whole(selector: &LedgerSelector, with_events: bool, dialect: Dialect) -> 
     select_ledger(selector, &extra_entries, dialect)
 }
 
-/// Selects a destination's lane rows and some of their entries. `extra_entries` is empty, or an ` OR …` that adds more.
+/// Selects a destination's lane rows with their signatures, stamps and recoveries, and the events of later epochs.
+/// `extra_entries` is empty, or an ` OR …` that adds more.
 fn select_ledger(
     selector: &LedgerSelector,
     extra_entries: &str,
