@@ -60,9 +60,9 @@ impl CredentialChain {
     }
 
     /// An error when the chain has no credentials.
-    pub(super) async fn check(&self, shown: &str) -> Result<(), Unavailable> {
-        self.get().await.map(drop).map_err(|error| {
-            let message = format!("{shown}: no AWS credentials: {}", litepost_connect::one_line(&error));
+    pub(super) async fn check(&self, display_name: &str) -> Result<(), Unavailable> {
+        self.get_or_fetch().await.map(drop).map_err(|error| {
+            let message = format!("{display_name}: no AWS credentials: {}", litepost_connect::one_line(&error));
             Unavailable::new(UnavailableKind::Denied, message).unsent()
         })
     }
@@ -72,15 +72,20 @@ impl CredentialChain {
         *self.cache.lock().await = None;
     }
 
-    async fn get(&self) -> provider::Result {
+    /// The cached credentials, or new ones if they are due for renewal.
+    async fn get_or_fetch(&self) -> provider::Result {
         let mut cache = self.cache.lock().await;
-        if let Some((credentials, _)) = cache.as_ref().filter(|(_, until)| clock::instant() < *until) {
+        if let Some((credentials, _)) = cache.as_ref().filter(|(_, refresh_at)| clock::instant() < *refresh_at) {
             return Ok(credentials.clone());
         }
+
         let credentials = Box::pin(self.fetch()).await?;
+
         let now = UNIX_EPOCH + Duration::from_millis(clock::wall().0.unsigned_abs());
-        let left = credentials.expiry().map(|expiry| expiry.duration_since(now + RENEW_BEFORE).unwrap_or_default());
-        *cache = Some((credentials.clone(), clock::instant() + left.unwrap_or(CACHE_MAX).clamp(CACHE_MIN, CACHE_MAX)));
+        let time_to_renewal =
+            credentials.expiry().map(|expiry| expiry.duration_since(now + RENEW_BEFORE).unwrap_or_default());
+        let cache_lifetime = time_to_renewal.unwrap_or(CACHE_MAX).clamp(CACHE_MIN, CACHE_MAX);
+        *cache = Some((credentials.clone(), clock::instant() + cache_lifetime));
         Ok(credentials)
     }
 
@@ -88,10 +93,13 @@ impl CredentialChain {
     async fn fetch(&self) -> provider::Result {
         let region = Region::new(self.region.clone());
         let config = ProviderConfig::without_region().with_region(Some(region.clone())).with_http_client(http_client());
+
         if let Some(name) = &self.profile {
-            let profile = ProfileFileCredentialsProvider::builder().configure(&config).profile_name(name).build();
-            return profile.provide_credentials().await;
+            let profile_provider =
+                ProfileFileCredentialsProvider::builder().configure(&config).profile_name(name).build();
+            return profile_provider.provide_credentials().await;
         }
+
         DefaultCredentialsChain::builder().configure(config).region(region).build().await.provide_credentials().await
     }
 }
@@ -107,7 +115,7 @@ impl ProvideCredentials for CredentialChain {
     where
         Self: 'a,
     {
-        future::ProvideCredentials::new(self.get())
+        future::ProvideCredentials::new(self.get_or_fetch())
     }
 }
 
@@ -120,14 +128,15 @@ impl object_store::CredentialProvider for CredentialChain {
         Self: 'future,
     {
         Box::pin(async move {
-            let found = self.get().await.map_err(|error| object_store::Error::Unauthenticated {
+            let credentials = self.get_or_fetch().await.map_err(|error| object_store::Error::Unauthenticated {
                 path: "credentials".into(),
                 source: litepost_connect::one_line(&error).into(),
             })?;
+
             Ok(Arc::new(AwsCredential {
-                key_id: found.access_key_id().to_owned(),
-                secret_key: found.secret_access_key().to_owned(),
-                token: found.session_token().map(str::to_owned),
+                key_id: credentials.access_key_id().to_owned(),
+                secret_key: credentials.secret_access_key().to_owned(),
+                token: credentials.session_token().map(str::to_owned),
             }))
         })
     }

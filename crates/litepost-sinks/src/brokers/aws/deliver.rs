@@ -82,7 +82,9 @@ impl SinkFactory for Factory {
     }
 
     fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<InspectionFinding>, Unavailable>> {
-        Box::pin(async move { super::inspect::look(&self.settings, &*self.client().await?.service, context).await })
+        Box::pin(async move {
+            super::inspect::inspect_targets(&self.settings, &*self.client().await?.service, context).await
+        })
     }
 }
 

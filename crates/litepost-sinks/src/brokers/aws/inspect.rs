@@ -7,34 +7,37 @@ use super::keys::Settings;
 use crate::inspect::InspectionFinding;
 use crate::sink::SinkContext;
 
-pub(super) async fn look(
+/// Looks up each target, which is a queue or a topic. Fails if the service is unavailable.
+pub(super) async fn inspect_targets(
     settings: &Settings,
     service: &dyn BatchService,
     context: &SinkContext,
 ) -> Result<Vec<InspectionFinding>, Unavailable> {
-    let Settings { what, shown, .. } = *settings;
+    let Settings { what: target_kind, shown: display_name, .. } = *settings;
     let targets = settings.target.names(&context.topics);
+
     // Only events name the targets. Asking for a made-up one still checks the endpoint and the login.
     if targets.is_empty()
         && let Err(failure) = service.look(&settings.target.with_every_value("litepost-check")).await
         && !failure.is_missing_permission()
-        && let Outcome::Unavailable(trouble) = failure.outcome(shown)
+        && let Outcome::Unavailable(outage) = failure.outcome(display_name)
     {
-        return Err(trouble);
+        return Err(outage);
     }
-    let mut all = Vec::new();
+
+    let mut findings = Vec::new();
     for target in targets {
         match service.look(&target).await {
-            Ok(found) => all.extend(found),
-            Err(failure) => match failure.outcome(shown) {
-                Outcome::Unavailable(trouble) => return Err(trouble),
-                Outcome::Rejected(why) => all.push(InspectionFinding::broken(
-                    format!("the {what} {target}: {}", why.message),
+            Ok(target_findings) => findings.extend(target_findings),
+            Err(failure) => match failure.outcome(display_name) {
+                Outcome::Unavailable(outage) => return Err(outage),
+                Outcome::Rejected(rejection) => findings.push(InspectionFinding::broken(
+                    format!("the {target_kind} {target}: {}", rejection.message),
                     "create it; its events stay pending until it exists",
                 )),
                 Outcome::Delivered | Outcome::Deferred => {}
             },
         }
     }
-    Ok(all)
+    Ok(findings)
 }

@@ -183,7 +183,7 @@ struct Factory {
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
     let given: Connection = settings::connection(settings)?;
     let error = |key: &str, message: String| SinkConfigError::new(format!("connection.{key}"), message);
-    let brokers = security::brokers(&given.brokers).map_err(|why| error("brokers", why.into()))?;
+    let brokers = security::parse_brokers(&given.brokers).map_err(|why| error("brokers", why.into()))?;
     settings::within([
         ("connect_timeout_ms", given.connect_timeout_ms, Some(600_000)),
         ("delivery_timeout_ms", given.delivery_timeout_ms, Some(600_000)),
@@ -350,7 +350,7 @@ mod tests {
     fn tls_and_scram_are_available_and_trust_the_system_by_default() {
         let configured = |keys: &str| {
             let given: Connection = toml::from_str(keys).unwrap();
-            let config = config(&given, &security::brokers(&given.brokers).unwrap(), "app.out").unwrap();
+            let config = config(&given, &security::parse_brokers(&given.brokers).unwrap(), "app.out").unwrap();
             (config.get("security.protocol").unwrap().to_owned(), config.get("ssl.ca.location").map(str::to_owned))
         };
         let system = Some(security::ca_location(std::env::var_os));

@@ -14,39 +14,45 @@ pub(super) struct BrokerList {
 }
 
 /// Accepts `SASL_SSL://host:9092` and `kafka+ssl://host:9096`, as hosted services print them.
-pub(super) fn brokers(given: &str) -> Result<BrokerList, &'static str> {
-    const WRONG: &str = "must be host:port, or several separated by commas; SSL:// or SASL_SSL:// may precede each";
+pub(super) fn parse_brokers(setting: &str) -> Result<BrokerList, &'static str> {
+    const INVALID_FORMAT: &str =
+        "must be host:port, or several separated by commas; SSL:// or SASL_SSL:// may precede each";
+
     let mut brokers = BrokerList { addresses: String::new(), tls: false };
-    let mut plaintext = false;
+    let mut has_plaintext_prefix = false;
     let mut addresses = Vec::new();
-    for broker in given.split(',').map(str::trim).filter(|broker| !broker.is_empty()) {
+    for broker in setting.split(',').map(str::trim).filter(|broker| !broker.is_empty()) {
         let (prefix, address) = broker.split_once("://").unwrap_or(("", broker));
         match prefix.to_ascii_lowercase().as_str() {
             "" => {}
-            "plaintext" | "sasl_plaintext" => plaintext = true,
+            "plaintext" | "sasl_plaintext" => has_plaintext_prefix = true,
             "ssl" | "sasl_ssl" | "kafka+ssl" => brokers.tls = true,
-            _ => return Err(WRONG),
+            _ => return Err(INVALID_FORMAT),
         }
+
         if address.is_empty() || address.contains('@') {
-            return Err(WRONG);
+            return Err(INVALID_FORMAT);
         }
         addresses.push(address.trim_end_matches('/'));
     }
+
     if addresses.is_empty() {
-        return Err(WRONG);
+        return Err(INVALID_FORMAT);
     }
-    if plaintext && brokers.tls {
+    if has_plaintext_prefix && brokers.tls {
         return Err("mixes addresses with and without TLS");
     }
+
     brokers.addresses = addresses.join(",");
     Ok(brokers)
 }
 
 /// The default of `ssl.ca.location`. The linked OpenSSL does not know where this system keeps its certificates, so
 /// librdkafka is told to search the usual places, unless the environment names a file or directory.
-pub(super) fn ca_location(variable: impl Fn(&'static str) -> Option<OsString>) -> String {
-    let mut named = ["SSL_CERT_FILE", "SSL_CERT_DIR"].into_iter().filter_map(|name| variable(name)?.into_string().ok());
-    named.find(|path| !path.is_empty()).unwrap_or_else(|| "probe".into())
+pub(super) fn ca_location(read_env_var: impl Fn(&'static str) -> Option<OsString>) -> String {
+    let mut paths =
+        ["SSL_CERT_FILE", "SSL_CERT_DIR"].into_iter().filter_map(|name| read_env_var(name)?.into_string().ok());
+    paths.find(|path| !path.is_empty()).unwrap_or_else(|| "probe".into())
 }
 
 #[cfg(test)]
@@ -61,10 +67,10 @@ mod tests {
             ("SASL_SSL://a:9092", "a:9092", true),
             ("kafka+ssl://a:9096,kafka+ssl://b:9096", "a:9096,b:9096", true),
         ] {
-            assert_eq!(brokers(given), Ok(BrokerList { addresses: addresses.into(), tls }));
+            assert_eq!(parse_brokers(given), Ok(BrokerList { addresses: addresses.into(), tls }));
         }
         for wrong in ["", " , ", "https://a", "SSL://a,PLAINTEXT://b", "SSL://user:secret@a"] {
-            assert!(brokers(wrong).is_err(), "{wrong}");
+            assert!(parse_brokers(wrong).is_err(), "{wrong}");
         }
     }
 

@@ -19,24 +19,29 @@ pub(super) struct BrokerAddress {
     pub(super) password: Option<SecretString>,
 }
 
+/// Parses the broker's URL. The error is a message for the user.
 pub(super) fn parse(url: &str) -> Result<BrokerAddress, &'static str> {
-    const WRONG: &str = "is not a URL such as mqtt://host:1883 or mqtts://host:8883";
+    const INVALID_URL: &str = "is not a URL such as mqtt://host:1883 or mqtts://host:8883";
+
     // Without a scheme, only the TLS port says whether the connection is encrypted.
-    let implied = if !url.contains("://") && url.ends_with(&format!(":{TLS_PORT}")) { "mqtts://" } else { "" };
-    let url = Url::parse(&format!("{implied}{url}")).map_err(|_| WRONG)?;
-    let (tls, port) = match url.scheme() {
+    let implies_tls = !url.contains("://") && url.ends_with(&format!(":{TLS_PORT}"));
+    let implied_scheme = if implies_tls { "mqtts://" } else { "" };
+    let url = Url::parse(&format!("{implied_scheme}{url}")).map_err(|_| INVALID_URL)?;
+
+    let (tls, default_port) = match url.scheme() {
         "mqtt" | "tcp" => (false, 1_883),
         "mqtts" | "ssl" | "tls" | "mqtt+ssl" => (true, TLS_PORT),
         "ws" | "wss" => return Err("MQTT over WebSocket is not supported; use the broker's mqtts:// address"),
-        _ => return Err(WRONG),
+        _ => return Err(INVALID_URL),
     };
     if !matches!(url.path(), "" | "/") || url.query().is_some() {
         return Err("must not have a path or query; set the topic in connection.topic");
     }
-    let host = url.host_str().filter(|host| !host.is_empty()).ok_or(WRONG)?;
+
+    let host = url.host_str().filter(|host| !host.is_empty()).ok_or(INVALID_URL)?;
     Ok(BrokerAddress {
         host: host.trim_matches(['[', ']']).to_owned(),
-        port: url.port().unwrap_or(port),
+        port: url.port().unwrap_or(default_port),
         tls,
         user: Some(decoded(url.username())).filter(|user| !user.is_empty()),
         password: url.password().map(|password| decoded(password).into()),

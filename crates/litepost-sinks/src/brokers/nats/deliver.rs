@@ -16,7 +16,7 @@ use litepost_core::{EventRef, Ordering, Outcome, Rejection, Unavailable, Unavail
 use super::Settings;
 use super::connection::{self, ConnectedClient, unavailable};
 use super::stream::{self, StreamStatus};
-use super::subjects::overlap;
+use super::subjects::subjects_overlap;
 use crate::clock;
 use crate::shared::lines::in_turn;
 use crate::shared::message::{CONTENT_ENCODING, MessageEncoder, sender};
@@ -61,7 +61,7 @@ impl NatsSink {
         if !self.connected.may_ask() {
             return Ok(true);
         }
-        let now = stream::prepare(&self.settings, &self.connected).await?;
+        let now = stream::prepare_stream(&self.settings, &self.connected).await?;
         let earlier = std::mem::replace(&mut self.stream, now);
         self.checked_at = clock::instant();
         Ok(self.stream.continues(&earlier))
@@ -132,9 +132,9 @@ impl NatsSink {
         let id = format!("{}@{}", event.id, self.sender);
         let StreamStatus::NeedsInterest(interests) = &self.stream else { return Ok(id) };
         let why = "the stream has interest retention and no consumer for this subject, so it would discard the event";
-        let interest = interests.iter().find(|interest| overlap(subject, &interest.filter));
+        let interest = interests.iter().find(|interest| subjects_overlap(subject, &interest.filter));
         // The stream also remembers the id of a discarded message, and would call the copy for a new consumer a duplicate.
-        Ok(format!("{id}@{}", interest.ok_or_else(|| Rejection::hold("no_consumer", why))?.mark()))
+        Ok(format!("{id}@{}", interest.ok_or_else(|| Rejection::hold("no_consumer", why))?.creation_stamp()))
     }
 
     fn message(&self, event: &EventRef) -> Result<(String, PublishMessage), Rejection> {

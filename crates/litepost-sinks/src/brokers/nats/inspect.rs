@@ -8,110 +8,137 @@ use litepost_core::Unavailable;
 use super::Settings;
 use super::connection::{self, ConnectedClient};
 use super::stream::{self, StreamLookup};
-use super::subjects::{overlap, wildcard};
+use super::subjects::{subjects_overlap, wildcard_pattern};
 use crate::inspect::InspectionFinding;
 
-const UNCHECKED: &str =
+const UNCHECKED_HINT: &str =
     "make sure that it exists, and that its retention and limits keep events until they are consumed";
 /// A client cannot tell a leaf node without a JetStream domain from a single server.
-const ON_A_LEAF: &str = "if this server is a leaf node and the stream is on its hub, set connection.create_stream = false: \
+const LEAF_NODE_HINT: &str = "if this server is a leaf node and the stream is on its hub, set connection.create_stream = false: \
     a second stream here would acknowledge events that the hub never receives";
 
+/// Connects, and checks that the stream would accept and keep the events of `topics`.
 pub(super) async fn findings(settings: &Settings, topics: &[String]) -> Result<Vec<InspectionFinding>, Unavailable> {
     let connected = connection::connect(settings).await?;
     let name = &settings.stream;
-    let stream = match stream::find(settings, &connected).await? {
+    let stream = match stream::find_stream(settings, &connected).await? {
         StreamLookup::Stream(stream) => stream,
-        StreamLookup::Missing => return Ok(vec![missing(settings, &connected)]),
-        StreamLookup::Unknown(why) => {
-            return Ok(vec![InspectionFinding::weaker(format!("the stream {name} was not checked: {why}"), UNCHECKED)]);
+        StreamLookup::Missing => return Ok(vec![report_missing_stream(settings, &connected)]),
+        StreamLookup::Unknown(reason) => {
+            return Ok(vec![InspectionFinding::weaker(
+                format!("the stream {name} was not checked: {reason}"),
+                UNCHECKED_HINT,
+            )]);
         }
     };
     let config = &stream.cached_info().config;
+
     let mut subjects = settings.subject.names(topics);
     if subjects.is_empty() {
-        subjects.push(wildcard(&settings.subject));
+        // The subjects depend on the events, so check the pattern that covers all of them.
+        subjects.push(wildcard_pattern(&settings.subject));
     }
-    let mut found = refusals(config, &subjects);
-    found.extend(losses(config));
+
+    let mut findings = check_accepts_events(config, &subjects);
+    findings.extend(check_keeps_events(config));
     if config.retention == RetentionPolicy::Interest {
-        found.extend(interest(settings, &connected, &stream, &subjects).await?);
+        findings.extend(check_consumer_interest(settings, &connected, &stream, &subjects).await?);
     }
-    Ok(found)
+    Ok(findings)
 }
 
-fn missing(settings: &Settings, connected: &ConnectedClient) -> InspectionFinding {
+/// The finding for a stream that the server does not have: whether a relay would create it.
+fn report_missing_stream(settings: &Settings, connected: &ConnectedClient) -> InspectionFinding {
     let name = &settings.stream;
     if let Some(domain) = connected.domain() {
         let message = format!(
             "the stream {name} was not checked: it is not in the JetStream domain {domain}, and create_stream creates no \
              stream in a domain"
         );
-        return InspectionFinding::weaker(message, UNCHECKED);
+        return InspectionFinding::weaker(message, UNCHECKED_HINT);
     }
+
     if !settings.create_stream {
         let hint = "create it, or set connection.create_stream = true";
         return InspectionFinding::broken(format!("there is no stream {name}"), hint);
     }
-    match stream::obstacle(settings, connected) {
-        Some((why, hint)) => InspectionFinding::broken(format!("there is no stream {name}, and {why}"), hint),
-        None => {
-            InspectionFinding { hint: ON_A_LEAF.to_owned(), ..InspectionFinding::creates(format!("the stream {name}")) }
-        }
+
+    match stream::creation_obstacle(settings, connected) {
+        Some((reason, hint)) => InspectionFinding::broken(format!("there is no stream {name}, and {reason}"), hint),
+        None => InspectionFinding {
+            hint: LEAF_NODE_HINT.to_owned(),
+            ..InspectionFinding::creates(format!("the stream {name}"))
+        },
     }
 }
 
-fn refusals(config: &Config, subjects: &[String]) -> Vec<InspectionFinding> {
-    let (name, mut found) = (&config.name, Vec::new());
+/// Reports each reason why the stream would not accept or acknowledge messages on `subjects`.
+fn check_accepts_events(config: &Config, subjects: &[String]) -> Vec<InspectionFinding> {
+    let name = &config.name;
+    let mut findings = Vec::new();
+
     if config.no_ack {
         let message = format!("the stream {name} has no_ack set, so events would never be acknowledged");
-        found.push(InspectionFinding::broken(message, "disable no_ack on the stream"));
+        findings.push(InspectionFinding::broken(message, "disable no_ack on the stream"));
     }
     if config.sealed {
         let message = format!("the stream {name} is sealed: it accepts no messages");
-        found.push(InspectionFinding::broken(message, "use another stream"));
+        findings.push(InspectionFinding::broken(message, "use another stream"));
     }
-    for subject in subjects.iter().filter(|subject| !config.subjects.iter().any(|bound| overlap(subject, bound))) {
+
+    let is_bound =
+        |subject: &str| config.subjects.iter().any(|stream_subject| subjects_overlap(subject, stream_subject));
+    for subject in subjects.iter().filter(|subject| !is_bound(subject)) {
         let message = format!("the stream {name} is not bound to {subject}: its subjects are {:?}", config.subjects);
-        found.push(InspectionFinding::broken(message, "add the subject to the stream, or change connection.subject"));
+        findings
+            .push(InspectionFinding::broken(message, "add the subject to the stream, or change connection.subject"));
     }
-    found
+    findings
 }
 
-fn losses(config: &Config) -> Vec<InspectionFinding> {
-    let (name, mut found) = (&config.name, Vec::new());
+/// Reports each setting with which the stream could lose acknowledged messages.
+fn check_keeps_events(config: &Config) -> Vec<InspectionFinding> {
+    let name = &config.name;
+    let mut findings = Vec::new();
+
     if config.storage == StorageType::Memory {
         let message =
             format!("the stream {name} is stored in memory: restarting its servers loses acknowledged events");
-        found.push(InspectionFinding::weaker(message, "use a stream with file storage"));
+        findings.push(InspectionFinding::weaker(message, "use a stream with file storage"));
     }
     if config.discard == DiscardPolicy::Old && (config.max_messages > 0 || config.max_bytes > 0) {
         let message = format!("the stream {name} discards its oldest messages when it is full, even unconsumed ones");
-        found.push(InspectionFinding::weaker(message, "set discard to new, so that events stay pending instead"));
+        findings.push(InspectionFinding::weaker(message, "set discard to new, so that events stay pending instead"));
     }
     if config.max_messages_per_subject > 0 && !config.discard_new_per_subject {
-        let most = config.max_messages_per_subject;
-        let message = format!("the stream {name} keeps only the last {most} messages of each subject");
-        found.push(InspectionFinding::weaker(message, "remove max_msgs_per_subject, or set discard_new_per_subject"));
+        let max_messages = config.max_messages_per_subject;
+        let message = format!("the stream {name} keeps only the last {max_messages} messages of each subject");
+        findings
+            .push(InspectionFinding::weaker(message, "remove max_msgs_per_subject, or set discard_new_per_subject"));
     }
-    found
+    findings
 }
 
-async fn interest(
+/// Reports the `subjects` without a durable consumer, whose messages a stream with interest retention would discard.
+async fn check_consumer_interest(
     settings: &Settings,
     connected: &ConnectedClient,
     stream: &Stream,
     subjects: &[String],
 ) -> Result<Vec<InspectionFinding>, Unavailable> {
-    let start = format!("the stream {} has interest retention", settings.stream);
-    let Some(interests) = stream::interests(settings, connected, stream).await? else {
-        let message = format!("{start}, and the user may not list its consumers: an event without one is lost");
+    let message_prefix = format!("the stream {} has interest retention", settings.stream);
+    let Some(consumer_filters) = stream::list_consumer_filters(settings, connected, stream).await? else {
+        let message =
+            format!("{message_prefix}, and the user may not list its consumers: an event without one is lost");
         return Ok(vec![InspectionFinding::weaker(message, "allow the user to publish to $JS.API.CONSUMER.LIST.*")]);
     };
-    let unwanted = subjects.iter().filter(|subject| !interests.iter().any(|one| overlap(subject, &one.filter)));
-    let finding = |subject: &String| {
-        let message = format!("{start} and no consumer for {subject}: those events stay pending");
+
+    let unconsumed_subjects = subjects
+        .iter()
+        .filter(|subject| !consumer_filters.iter().any(|consumer| subjects_overlap(subject, &consumer.filter)));
+    let to_finding = |subject: &String| {
+        let message = format!("{message_prefix} and no consumer for {subject}: those events stay pending");
         InspectionFinding::broken(message, "create a durable consumer")
     };
-    Ok(unwanted.map(finding).collect())
+    Ok(unconsumed_subjects.map(to_finding).collect())
 }

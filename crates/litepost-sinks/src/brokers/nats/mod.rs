@@ -280,7 +280,7 @@ impl SinkFactory for Factory {
         Box::pin(async move {
             let mapping = self.settings.messages.mapping(&context.origin);
             let connected = connection::connect(&self.settings).await?;
-            let stream = stream::prepare(&self.settings, &connected).await?;
+            let stream = stream::prepare_stream(&self.settings, &connected).await?;
             let sink = NatsSink::new(Arc::clone(&self.settings), connected, stream, mapping, context);
             Ok(Box::new(sink) as Box<dyn Sink>)
         })

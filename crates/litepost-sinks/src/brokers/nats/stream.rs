@@ -11,7 +11,7 @@ use litepost_core::{Unavailable, UnavailableKind};
 
 use super::Settings;
 use super::connection::{ConnectedClient, unavailable};
-use super::subjects::wildcard;
+use super::subjects::wildcard_pattern;
 
 pub(super) enum StreamLookup {
     Stream(Box<Stream>),
@@ -21,38 +21,47 @@ pub(super) enum StreamLookup {
     Unknown(&'static str),
 }
 
-pub(super) async fn find(settings: &Settings, connected: &ConnectedClient) -> Result<StreamLookup, Unavailable> {
+/// Looks up the configured stream.
+pub(super) async fn find_stream(settings: &Settings, connected: &ConnectedClient) -> Result<StreamLookup, Unavailable> {
+    // `ask` returns `None` if the user may not send the request.
     let error = match connected.ask(connected.context.get_stream(&settings.stream)).await {
         Some(Ok(stream)) => return Ok(StreamLookup::Stream(Box::new(stream))),
         Some(Err(error)) => error,
         None => return Ok(StreamLookup::Unknown("the user may not use the JetStream API")),
     };
-    let disabled = [ErrorCode::JETSTREAM_NOT_ENABLED, ErrorCode::JETSTREAM_NOT_ENABLED_FOR_ACCOUNT];
+
+    let disabled_codes = [ErrorCode::JETSTREAM_NOT_ENABLED, ErrorCode::JETSTREAM_NOT_ENABLED_FOR_ACCOUNT];
     match error.kind() {
-        GetStreamErrorKind::JetStream(answer) if answer.error_code() == ErrorCode::STREAM_NOT_FOUND => {
+        GetStreamErrorKind::JetStream(api_error) if api_error.error_code() == ErrorCode::STREAM_NOT_FOUND => {
             Ok(StreamLookup::Missing)
         }
-        GetStreamErrorKind::JetStream(answer) if !disabled.contains(&answer.error_code()) => {
+        GetStreamErrorKind::JetStream(api_error) if !disabled_codes.contains(&api_error.error_code()) => {
             Err(unavailable(settings, UnavailableKind::Server, &error))
         }
+        // The server has JetStream, but the request itself has failed.
         _ if connected.context.client().server_info().jetstream && error.kind() == GetStreamErrorKind::Request => {
             let cause = std::error::Error::source(&error).and_then(|cause| cause.downcast_ref::<RequestError>());
-            let is_late = cause.is_some_and(|cause| cause.kind() == RequestErrorKind::TimedOut);
-            Err(unavailable(settings, if is_late { UnavailableKind::Timeout } else { UnavailableKind::Server }, &error))
+            let has_timed_out = cause.is_some_and(|cause| cause.kind() == RequestErrorKind::TimedOut);
+            let kind = if has_timed_out { UnavailableKind::Timeout } else { UnavailableKind::Server };
+            Err(unavailable(settings, kind, &error))
         }
         _ => Ok(StreamLookup::Unknown("JetStream is not enabled here")),
     }
 }
 
 /// Why `create_stream` does not create the missing stream, and what to do instead.
-pub(super) fn obstacle(settings: &Settings, connected: &ConnectedClient) -> Option<(String, &'static str)> {
-    let subjects = wildcard(&settings.subject);
+pub(super) fn creation_obstacle(settings: &Settings, connected: &ConnectedClient) -> Option<(String, &'static str)> {
+    let subjects = wildcard_pattern(&settings.subject);
     if let Some(domain) = connected.domain() {
-        let why = format!("it may exist outside the JetStream domain {domain}, so create_stream does not create it");
-        Some((why, "if it exists nowhere, create it in the domain that should store it"))
+        let reason = format!("it may exist outside the JetStream domain {domain}, so create_stream does not create it");
+        Some((reason, "if it exists nowhere, create it in the domain that should store it"))
     } else if subjects.starts_with("*.") {
-        let why = format!("create_stream cannot bind it to {subjects}, which also matches the server's own subjects");
-        Some((why, "begin connection.subject with fixed text and a dot, such as events.{topic}, or create the stream"))
+        let reason =
+            format!("create_stream cannot bind it to {subjects}, which also matches the server's own subjects");
+        Some((
+            reason,
+            "begin connection.subject with fixed text and a dot, such as events.{topic}, or create the stream",
+        ))
     } else {
         None
     }
@@ -72,8 +81,11 @@ impl StreamStatus {
     /// Whether the stream has kept the messages that it acknowledged since `earlier`.
     pub(super) fn continues(&self, earlier: &Self) -> bool {
         match (self, earlier) {
-            (Self::Stores { created }, Self::Stores { created: before }) => created == before,
-            (Self::NeedsInterest(now), Self::NeedsInterest(before)) => before.iter().all(|one| now.contains(one)),
+            // A stream that was deleted and recreated has another creation time.
+            (Self::Stores { created }, Self::Stores { created: earlier_created }) => created == earlier_created,
+            (Self::NeedsInterest(filters), Self::NeedsInterest(earlier_filters)) => {
+                earlier_filters.iter().all(|filter| filters.contains(filter))
+            }
             (Self::Unseen(_), Self::Unseen(_)) => true,
             _ => false,
         }
@@ -90,60 +102,73 @@ pub(super) struct ConsumerFilter {
 
 impl ConsumerFilter {
     /// Distinguishes the consumer from its successors. It omits the fraction of a second, which a server's restart can change.
-    pub(super) fn mark(&self) -> String {
+    pub(super) fn creation_stamp(&self) -> String {
         self.created.chars().take_while(|c| *c != '.').filter(char::is_ascii_digit).collect()
     }
 }
 
 /// Finds the stream, and creates it if that is wanted and safe.
-pub(super) async fn prepare(settings: &Settings, connected: &ConnectedClient) -> Result<StreamStatus, Unavailable> {
+pub(super) async fn prepare_stream(
+    settings: &Settings,
+    connected: &ConnectedClient,
+) -> Result<StreamStatus, Unavailable> {
     let name = &settings.stream;
-    let stores = |stream: &Stream| StreamStatus::Stores { created: stream.cached_info().created.to_string() };
-    Ok(match find(settings, connected).await? {
+    let storing_status = |stream: &Stream| StreamStatus::Stores { created: stream.cached_info().created.to_string() };
+
+    Ok(match find_stream(settings, connected).await? {
         StreamLookup::Stream(stream) if stream.cached_info().config.retention == RetentionPolicy::Interest => {
-            interests(settings, connected, &stream).await?.map_or_else(|| stores(&stream), StreamStatus::NeedsInterest)
+            let filters = list_consumer_filters(settings, connected, &stream).await?;
+            filters.map_or_else(|| storing_status(&stream), StreamStatus::NeedsInterest)
         }
-        StreamLookup::Stream(stream) => stores(&stream),
-        StreamLookup::Unknown(why) => {
+        StreamLookup::Stream(stream) => storing_status(&stream),
+        StreamLookup::Unknown(reason) => {
+            // Send no more API requests: the server logs each denied one, and an unanswered one delays delivery.
             connected.stop_asking();
-            StreamStatus::Unseen(format!("the stream {name:?} does not answer, and {why}"))
+            StreamStatus::Unseen(format!("the stream {name:?} does not answer, and {reason}"))
         }
         StreamLookup::Missing if !settings.create_stream => {
             StreamStatus::Unseen(format!("there is no stream {name:?}; create it, or set create_stream = true"))
         }
         StreamLookup::Missing => {
-            if let Some((why, hint)) = obstacle(settings, connected) {
-                return Ok(StreamStatus::Unseen(format!("the stream {name:?} does not answer; {why}; {hint}")));
+            if let Some((reason, hint)) = creation_obstacle(settings, connected) {
+                return Ok(StreamStatus::Unseen(format!("the stream {name:?} does not answer; {reason}; {hint}")));
             }
+
             let config =
-                Config { name: name.clone(), subjects: vec![wildcard(&settings.subject)], ..Config::default() };
-            let created = connected.ask(connected.context.get_or_create_stream(config)).await.ok_or_else(|| {
-                let message = format!("{}: the user may not create the stream {name:?}", settings.shown);
-                Unavailable::new(UnavailableKind::Denied, message)
-            })?;
-            stores(&created.map_err(|error| unavailable(settings, UnavailableKind::Server, &error))?)
+                Config { name: name.clone(), subjects: vec![wildcard_pattern(&settings.subject)], ..Config::default() };
+            let creation_result =
+                connected.ask(connected.context.get_or_create_stream(config)).await.ok_or_else(|| {
+                    let message = format!("{}: the user may not create the stream {name:?}", settings.shown);
+                    Unavailable::new(UnavailableKind::Denied, message)
+                })?;
+            let stream = creation_result.map_err(|error| unavailable(settings, UnavailableKind::Server, &error))?;
+            storing_status(&stream)
         }
     })
 }
 
-/// The interests of the stream's durable consumers, oldest first; an ephemeral one takes its unread messages with it. `None` if
-/// the user may not list them.
-pub(super) async fn interests(
+/// The subject filters of the stream's durable consumers, oldest first; `None` if the user may not list them.
+/// Ephemeral consumers are left out, because their unread messages are deleted with them.
+pub(super) async fn list_consumer_filters(
     settings: &Settings,
     connected: &ConnectedClient,
     stream: &Stream,
 ) -> Result<Option<Vec<ConsumerFilter>>, Unavailable> {
-    let Some(listed) = connected.ask(stream.consumers().try_collect::<Vec<_>>()).await else { return Ok(None) };
-    let mut listed = listed.map_err(|error| unavailable(settings, UnavailableKind::Server, &error))?;
-    listed.sort_by_key(|consumer| consumer.created);
-    let mut interests = Vec::new();
-    for consumer in listed.into_iter().filter(|consumer| consumer.config.durable_name.is_some()) {
-        let (one, mut filters) = (consumer.config.filter_subject, consumer.config.filter_subjects);
+    let Some(consumers) = connected.ask(stream.consumers().try_collect::<Vec<_>>()).await else { return Ok(None) };
+    let mut consumers = consumers.map_err(|error| unavailable(settings, UnavailableKind::Server, &error))?;
+    consumers.sort_by_key(|consumer| consumer.created);
+
+    let mut consumer_filters = Vec::new();
+    for consumer in consumers.into_iter().filter(|consumer| consumer.config.durable_name.is_some()) {
+        // A consumer has a list of filters or a single one. With neither it takes every subject, which is `>`.
+        let single_filter = consumer.config.filter_subject;
+        let mut filters = consumer.config.filter_subjects;
         if filters.is_empty() {
-            filters.push(if one.is_empty() { ">".to_owned() } else { one });
+            filters.push(if single_filter.is_empty() { ">".to_owned() } else { single_filter });
         }
+
         let created = consumer.created.to_string();
-        interests.extend(filters.into_iter().map(|filter| ConsumerFilter { filter, created: created.clone() }));
+        consumer_filters.extend(filters.into_iter().map(|filter| ConsumerFilter { filter, created: created.clone() }));
     }
-    Ok(Some(interests))
+    Ok(Some(consumer_filters))
 }

@@ -2,22 +2,27 @@
 
 use crate::shared::template::NameTemplate;
 
-/// The subjects that a template can have: a token with a value in it is any token.
-pub(super) fn wildcard(subject: &NameTemplate) -> String {
-    // A control character stands in no subject, so it marks the values.
-    const MARK: &str = "\u{1}";
-    let tokens = subject.with_every_value(MARK);
-    let tokens: Vec<&str> = tokens.split('.').map(|token| if token.contains(MARK) { "*" } else { token }).collect();
+/// The pattern of all subjects that a template can produce: each token that has a placeholder becomes `*`.
+pub(super) fn wildcard_pattern(subject: &NameTemplate) -> String {
+    // No subject contains a control character, so one can mark the placeholders.
+    const PLACEHOLDER_MARK: &str = "\u{1}";
+
+    let marked_subject = subject.with_every_value(PLACEHOLDER_MARK);
+    let tokens: Vec<&str> =
+        marked_subject.split('.').map(|token| if token.contains(PLACEHOLDER_MARK) { "*" } else { token }).collect();
     tokens.join(".")
 }
 
-/// Whether some subject matches both `ours`, which may contain `*`, and the stream's filter `bound`.
-pub(super) fn overlap(ours: &str, bound: &str) -> bool {
-    let (mut ours, mut bound) = (ours.split('.'), bound.split('.'));
+/// Whether some subject matches both `subject`, which may contain `*`, and the stream's `filter`.
+pub(super) fn subjects_overlap(subject: &str, filter: &str) -> bool {
+    let mut subject_tokens = subject.split('.');
+    let mut filter_tokens = filter.split('.');
+
+    // `*` matches one token, and `>` all remaining ones.
     loop {
-        match (ours.next(), bound.next()) {
+        match (subject_tokens.next(), filter_tokens.next()) {
             (None, None) | (Some(_), Some(">")) => return true,
-            (Some(a), Some(b)) if a == b || a == "*" || b == "*" => {}
+            (Some(token), Some(filter_token)) if token == filter_token || token == "*" || filter_token == "*" => {}
             _ => return false,
         }
     }
@@ -30,10 +35,10 @@ mod tests {
     #[test]
     fn subjects_are_compared_token_by_token() {
         for (ours, bound) in [("a.b", "a.b"), ("a.b", "a.*"), ("a.b.c", "a.>"), ("*.b", "a.*"), ("a", ">")] {
-            assert!(overlap(ours, bound), "{ours} {bound}");
+            assert!(subjects_overlap(ours, bound), "{ours} {bound}");
         }
         for (ours, bound) in [("a.b", "a"), ("a", "a.>"), ("a.*", "b.>"), ("a.b.c", "a.*")] {
-            assert!(!overlap(ours, bound), "{ours} {bound}");
+            assert!(!subjects_overlap(ours, bound), "{ours} {bound}");
         }
     }
 
@@ -41,7 +46,7 @@ mod tests {
     fn a_template_names_the_subjects_of_its_stream() {
         for (template, subjects) in [("{topic}", "*"), ("a.b", "a.b"), ("a.x-{key}.{type|t}.z", "a.*.*.z")] {
             let template = NameTemplate::compile(template, &super::super::SUBJECT).unwrap();
-            assert_eq!(wildcard(&template), subjects);
+            assert_eq!(wildcard_pattern(&template), subjects);
         }
     }
 }

@@ -13,6 +13,8 @@ use lapin::Event;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The client never answers a request to close that races with a failure of the connection.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// AMQP's reply code for a normal close.
+const REPLY_SUCCESS: u16 = 200;
 
 /// A connection that knows why it is blocked.
 pub(super) struct WatchedConnection {
@@ -45,10 +47,11 @@ impl WatchedConnection {
                 _ => {}
             }
         }
+
         notifications.alarm.clone().filter(|_| self.is_connected())
     }
 
-    /// Returns the broker's reason.
+    /// Waits until the broker blocks the connection, and returns its reason.
     pub(super) async fn wait_until_blocked(&self) -> String {
         loop {
             if let Some(reason) = self.alarm() {
@@ -58,19 +61,19 @@ impl WatchedConnection {
         }
     }
 
-    /// Also returns when the connection ends.
+    /// Waits until the alarm or the connection ends.
     pub(super) async fn wait_while_blocked(&self) {
         while self.alarm().is_some() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Does not wait for a broker that has stopped reading.
+    /// Closes the connection, without waiting for a broker that has stopped reading.
     pub(super) async fn close(&self) {
         tokio::select! {
             biased;
             _ = self.wait_until_blocked() => {}
-            _ = tokio::time::timeout(CLOSE_TIMEOUT, self.client.close(200, "OK".into())) => {}
+            _ = tokio::time::timeout(CLOSE_TIMEOUT, self.client.close(REPLY_SUCCESS, "OK".into())) => {}
         }
     }
 }
@@ -78,18 +81,20 @@ impl WatchedConnection {
 /// Keeps one blocked connection of a destination, to learn when the alarm ends. A sink cannot do that alone, because it ends with
 /// each operator command and each turn of a file.
 #[derive(Default)]
-pub(super) struct AlarmMonitor(Mutex<Option<Arc<WatchedConnection>>>);
+pub(super) struct AlarmMonitor {
+    blocked_connection: Mutex<Option<Arc<WatchedConnection>>>,
+}
 
 impl AlarmMonitor {
     pub(super) fn keep_if_blocked(&self, connection: &Arc<WatchedConnection>) {
         if connection.alarm().is_some() {
-            *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::clone(connection));
+            *self.blocked_connection.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::clone(connection));
         }
     }
 
     /// The reason of the current alarm. Releases the connection once there is none.
-    pub(super) fn check(&self) -> Option<String> {
-        let mut connection = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(super) fn current_alarm(&self) -> Option<String> {
+        let mut connection = self.blocked_connection.lock().unwrap_or_else(PoisonError::into_inner);
         let reason = connection.as_ref()?.alarm();
         if reason.is_none() {
             *connection = None;

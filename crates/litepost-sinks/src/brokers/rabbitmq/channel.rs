@@ -39,6 +39,7 @@ impl ConfirmChannel {
         connection: &WatchedConnection,
         messages: Vec<OutgoingMessage>,
     ) -> Result<Confirms, lapin::Error> {
+        // An earlier call may have been dropped with its messages still unconfirmed.
         self.finish_window().await;
         connection.wait_while_blocked().await;
         if self.replace_at.is_some_and(|replace_at| replace_at <= clock::instant()) {
@@ -49,6 +50,7 @@ impl ConfirmChannel {
         Ok(self.finish_window().await)
     }
 
+    /// Waits for the confirms of the messages in flight. After an error or a nack, schedules the channel's replacement.
     async fn finish_window(&mut self) -> Confirms {
         let Some(in_flight) = &mut self.in_flight else { return Vec::new() };
         let confirms = in_flight.await;
@@ -63,13 +65,14 @@ impl ConfirmChannel {
     }
 }
 
+/// Publishes all `messages`, and then waits for their confirms.
 async fn publish_window(channel: Channel, messages: Vec<OutgoingMessage>) -> Confirms {
     let channel = &channel;
     let options = BasicPublishOptions { mandatory: true, ..BasicPublishOptions::default() };
 
     // Each is queued when it is first polled, in this order; together they are written without a pause.
-    let published = join_all(messages.into_iter().map(|message| async move {
+    let publish_all = join_all(messages.into_iter().map(|message| async move {
         channel.basic_publish(message.exchange, message.routing_key, options, &message.body, message.properties).await
     }));
-    join_all(published.await.into_iter().map(|confirm| async move { confirm?.await })).await
+    join_all(publish_all.await.into_iter().map(|pending_confirm| async move { pending_confirm?.await })).await
 }

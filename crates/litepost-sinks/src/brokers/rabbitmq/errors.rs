@@ -5,11 +5,16 @@ use litepost_core::{Unavailable, UnavailableKind};
 
 use super::Settings;
 
+const ACCESS_REFUSED: u16 = 403;
+const NOT_ALLOWED: u16 = 530;
+
 /// An error of the connection as a whole.
 pub(super) fn unavailable(settings: &Settings, error: &lapin::Error) -> Unavailable {
     let kind = match error.kind() {
-        // ACCESS_REFUSED and NOT_ALLOWED: user, password, virtual host or permissions.
-        ErrorKind::ProtocolError(e) if matches!(e.get_id(), 403 | 530) => UnavailableKind::Denied,
+        // The user, the password, the virtual host or the permissions are wrong.
+        ErrorKind::ProtocolError(amqp_error) if matches!(amqp_error.get_id(), ACCESS_REFUSED | NOT_ALLOWED) => {
+            UnavailableKind::Denied
+        }
         ErrorKind::ProtocolError(_) => UnavailableKind::Server,
         ErrorKind::MissingHeartbeatError => UnavailableKind::Timeout,
         _ => UnavailableKind::Connect,
@@ -29,7 +34,7 @@ pub(super) fn blocked(settings: &Settings, reason: &str) -> Unavailable {
 /// The broker's address and the error's message.
 pub(super) fn describe(settings: &Settings, error: &lapin::Error) -> String {
     let text = match error.kind() {
-        ErrorKind::ProtocolError(e) => format!("{} {}", e.get_id(), e.get_message()),
+        ErrorKind::ProtocolError(amqp_error) => format!("{} {}", amqp_error.get_id(), amqp_error.get_message()),
         _ => error.to_string(),
     };
     format!("{}: {text}", settings.shown)
@@ -38,7 +43,7 @@ pub(super) fn describe(settings: &Settings, error: &lapin::Error) -> String {
 /// The broker's code; 0 when the error is the client's own.
 pub(super) fn code(error: &lapin::Error) -> u16 {
     match error.kind() {
-        ErrorKind::ProtocolError(e) => e.get_id(),
+        ErrorKind::ProtocolError(amqp_error) => amqp_error.get_id(),
         _ => 0,
     }
 }

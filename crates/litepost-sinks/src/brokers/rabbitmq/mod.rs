@@ -150,7 +150,7 @@ struct Settings {
 impl Settings {
     /// Fails while an alarm is known, so that no further connection gets blocked.
     fn check_alarm(&self) -> Result<(), Unavailable> {
-        self.alarm_monitor.check().map_or(Ok(()), |reason| Err(errors::blocked(self, &reason).unsent()))
+        self.alarm_monitor.current_alarm().map_or(Ok(()), |reason| Err(errors::blocked(self, &reason).unsent()))
     }
 }
 

@@ -146,7 +146,7 @@ pub(super) async fn recheck(
     context: &SinkContext,
     connection: &mut (impl ConnectionLike + Send),
 ) -> Result<Option<Unavailable>, Unavailable> {
-    if let Some((_, cause)) = super::earlier::loss(settings, context, connection).await? {
+    if let Some((_, cause)) = super::earlier::find_loss(settings, context, connection).await? {
         return Ok(Some(loss_error(settings, context, cause)));
     }
     let state = state_of(context, context.generation, context.lane.index);
@@ -170,7 +170,7 @@ pub(super) async fn claim(
     context: &SinkContext,
     connection: &mut (impl ConnectionLike + Send),
 ) -> Result<LaneClaim, Unavailable> {
-    if let Some((confirmed, cause)) = super::earlier::loss(settings, context, connection).await? {
+    if let Some((confirmed, cause)) = super::earlier::find_loss(settings, context, connection).await? {
         on_loss(settings, context, confirmed, &cause).await?;
     }
     let failed = |e: RedisError| unavailable(&settings.shown, &e);

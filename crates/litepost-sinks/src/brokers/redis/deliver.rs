@@ -103,13 +103,13 @@ impl RedisSink {
         let in_order = batch.order == DeliveryOrder::InOrder;
         let RedisSession { connection, claim, .. } = &mut self.session;
         if let Err(unavailable) =
-            super::gaps::before_batch(&self.settings, &self.context, connection, claim, batch).await
+            super::gaps::check_and_store_gaps(&self.settings, &self.context, connection, claim, batch).await
         {
             return vec![Outcome::Unavailable(unavailable.unsent()); outcomes.len()];
         }
-        let mut entries = self.entries(batch, self.session.limit.most, &mut outcomes);
-        let unproven = self.session.limit.unproven(entries.iter());
-        match self.session.limit.refused(&self.settings, unproven).await {
+        let mut entries = self.entries(batch, self.session.limit.max_bytes, &mut outcomes);
+        let unproven = self.session.limit.unproven_sizes(entries.iter());
+        match self.session.limit.find_smallest_refused(&self.settings, unproven).await {
             Ok(None) => {}
             Ok(Some(bytes)) => {
                 outcomes.fill(Outcome::Deferred);

@@ -17,7 +17,7 @@ use crate::sink::{Batch, SinkContext};
 const RANGES_MAX: usize = 1_024;
 
 /// Stores `ARGV[2]` in the lane's state `KEYS[1]` if `ARGV[1]` is its token. Returns the token that it has.
-const STORE: &str = "local token = redis.call('HGET', KEYS[1], 'token') \
+const STORE_GAPS_SCRIPT: &str = "local token = redis.call('HGET', KEYS[1], 'token') \
     if token == ARGV[1] then redis.call('HSET', KEYS[1], 'gaps', ARGV[2]) end return token or '0'";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,24 +36,29 @@ impl LaneGaps {
 
     /// The positions after `acked` whose events were certainly not added in order.
     pub(super) fn passed(&self, acked: i64) -> SeqRanges {
-        let (after, mut passed) = (self.exact_after.max(Seq(acked)), SeqRanges::default());
-        for &(first, last) in self.ranges.as_slice().iter().filter(|(_, last)| *last > after) {
-            passed.insert_range(first.max(after.next()), last);
+        // Up to `exact_after`, the ranges may also contain added events.
+        let lower_bound = self.exact_after.max(Seq(acked));
+
+        let mut passed_seqs = SeqRanges::default();
+        for &(first, last) in self.ranges.as_slice().iter().filter(|(_, last)| *last > lower_bound) {
+            passed_seqs.insert_range(first.max(lower_bound.next()), last);
         }
-        passed
+        passed_seqs
     }
 }
 
-/// The gaps in the lane's state `state`. Without a record, every position counts as one.
+/// The gaps in the lane's state `state_key`. Without a record, every position counts as one.
 pub(super) async fn read(
     settings: &Settings,
     connection: &mut (impl ConnectionLike + Send),
-    state: &str,
+    state_key: &str,
 ) -> Result<LaneGaps, Unavailable> {
-    let text = cmd("HGET").arg(state).arg("gaps").query_async(connection).await;
+    let text = cmd("HGET").arg(state_key).arg("gaps").query_async(connection).await;
     let text: Option<String> = text.map_err(|error| unavailable(&settings.shown, &error))?;
+
     Ok(text.as_deref().and_then(LaneGaps::parse).unwrap_or_else(|| {
-        let (mut ranges, exact_after) = (SeqRanges::default(), Seq(i64::MAX - 1));
+        let exact_after = Seq(i64::MAX - 1);
+        let mut ranges = SeqRanges::default();
         ranges.insert_range(Seq(1), exact_after);
         LaneGaps { ranges, exact_after }
     }))
@@ -65,7 +70,7 @@ pub(super) fn added(context: &SinkContext, gaps: &LaneGaps, watermark: Seq) -> S
 }
 
 /// Refuses a batch with an event that the watermark has passed, and stores the gaps that the batch leaves.
-pub(super) async fn before_batch(
+pub(super) async fn check_and_store_gaps(
     settings: &Settings,
     context: &SinkContext,
     connection: &mut (impl ConnectionLike + Send),
@@ -75,44 +80,63 @@ pub(super) async fn before_batch(
     if batch.order != DeliveryOrder::InOrder {
         return Ok(());
     }
-    let (passed, mut previous) = (context.passed(), Seq(claim.reached));
-    // Gaps beyond the watermark belong to a batch that was not added.
-    let (mut gaps, mut exact_after) = (SeqRanges::default(), claim.gaps.exact_after.min(previous));
-    for &(first, last) in claim.gaps.ranges.as_slice().iter().filter(|(first, _)| *first <= previous) {
-        gaps.insert_range(first, last.min(previous));
+
+    // Includes the dead letters, and the blocked or scheduled events, which the watermark passes without adding them.
+    let passed_seqs = context.passed();
+    let watermark = Seq(claim.reached);
+
+    // Gaps beyond the watermark belong to a batch that was not added. Up to `exact_after`, gaps may also contain added
+    // events.
+    let mut gaps = SeqRanges::default();
+    let mut exact_after = claim.gaps.exact_after.min(watermark);
+    for &(first, last) in claim.gaps.ranges.as_slice().iter().filter(|(first, _)| *first <= watermark) {
+        gaps.insert_range(first, last.min(watermark));
     }
+
+    let mut previous_seq = watermark;
     for event in &batch.events {
         let seq = event.seq;
-        if seq <= previous {
-            let is_added = claim.alone.contains(&seq) || claim.former.added(event, batch.order);
-            let counts = seq > exact_after || context.lineage().failed_over_in(context.epoch);
-            if counts && !is_added && claim.gaps.ranges.contains(seq) {
+        if seq <= previous_seq {
+            // An event in a gap may have been added out of order (`alone`), or under a former lane assignment.
+            let was_added = claim.alone.contains(&seq) || claim.former.added(event, batch.order);
+            let trusts_gaps = seq > exact_after || context.lineage().failed_over_in(context.epoch);
+            if trusts_gaps && !was_added && claim.gaps.ranges.contains(seq) {
                 return Err(recovery::refuse(context, &LedgerConflict::Passed { seq: seq.0 }));
             }
             continue;
         }
-        let (first, last) = (previous.next(), Seq(seq.0 - 1));
-        if passed.overlaps(first, last) {
-            gaps.insert_range(first, last);
+
+        let gap_start = previous_seq.next();
+        let gap_end = Seq(seq.0 - 1);
+        if passed_seqs.overlaps(gap_start, gap_end) {
+            gaps.insert_range(gap_start, gap_end);
         }
-        previous = seq;
+        previous_seq = seq;
     }
+
+    // Bound the record's size by merging the older half of the gaps into one.
     if gaps.as_slice().len() > RANGES_MAX {
-        let last = gaps.as_slice()[RANGES_MAX / 2].1;
-        gaps.insert_range(gaps.as_slice()[0].0, last);
-        exact_after = exact_after.max(last);
+        let (_, merged_end) = gaps.as_slice()[RANGES_MAX / 2];
+        let (merged_start, _) = gaps.as_slice()[0];
+        gaps.insert_range(merged_start, merged_end);
+        exact_after = exact_after.max(merged_end);
     }
+
     let gaps = LaneGaps { ranges: gaps, exact_after };
     if gaps == claim.gaps {
         return Ok(());
     }
+
+    // The script stores the gaps only if the lane still has this fencing token.
     let text = format!("{} {}", exact_after.0, gaps.ranges.to_text(usize::MAX));
-    let mut store = cmd("EVAL");
-    store.arg(STORE).arg(1).arg(&claim.state).arg(context.token).arg(text);
-    let token: String = store.query_async(connection).await.map_err(|error| unavailable(&settings.shown, &error))?;
-    if token != context.token.to_string() {
-        return Err(fenced(context, &token));
+    let mut command = cmd("EVAL");
+    command.arg(STORE_GAPS_SCRIPT).arg(1).arg(&claim.state).arg(context.token).arg(text);
+    let stored_token: String =
+        command.query_async(connection).await.map_err(|error| unavailable(&settings.shown, &error))?;
+    if stored_token != context.token.to_string() {
+        return Err(fenced(context, &stored_token));
     }
+
     claim.gaps = gaps;
     Ok(())
 }

@@ -184,7 +184,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
 fn servers(settings: &SinkSettings, given: &Connection) -> Result<ConfiguredServers, SinkConfigError> {
     let error = |message: String| SinkConfigError::new("connection", message);
     if given.url.expose().split_once("://").is_some_and(|(scheme, _)| scheme.contains("sentinel")) {
-        return Err(SinkConfigError::new("connection.url", topology::SENTINEL));
+        return Err(SinkConfigError::new("connection.url", topology::SENTINEL_UNSUPPORTED));
     }
     litepost_connect::tls::ensure_provider();
     let root = settings::file(settings, given.tls_root_cert.as_deref(), "tls_root_cert")?;
@@ -193,7 +193,7 @@ fn servers(settings: &SinkSettings, given: &Connection) -> Result<ConfiguredServ
     let certificates =
         root.map(read).transpose()?.map(|pem| TlsCertificates { client_tls: None, root_cert: Some(pem) });
     let mut clients = Vec::new();
-    for url in topology::urls(given.url.expose()) {
+    for url in topology::split_urls(given.url.expose()) {
         // The parser's message may repeat the URL, and with it a password.
         let info = url.into_connection_info().map_err(|_| {
             SinkConfigError::new("connection.url", "is not a URL such as redis://host:6379/0 or rediss://host:6380/0")
@@ -225,7 +225,7 @@ impl SinkFactory for Factory {
             let mapping = self.settings.messages.mapping(&context.origin);
             let settings = Arc::clone(&self.settings);
             let ConnectedServer { mut server, cluster } = topology::connect(&settings).await?;
-            let limit = limit::SizeLimitEstimate::ask(&mut server).await;
+            let limit = limit::SizeLimitEstimate::read_from_server(&mut server).await;
             if let Some(cluster) = cluster {
                 let sink = ClusterSink::open(settings, cluster, limit, mapping, context).await?;
                 return Ok(Box::new(sink) as Box<dyn Sink>);

@@ -13,7 +13,7 @@ use super::Settings;
 use super::connection::{STATE, unavailable};
 
 /// Why Sentinel is refused.
-pub(super) const SENTINEL: &str =
+pub(super) const SENTINEL_UNSUPPORTED: &str =
     "Redis Sentinel is not supported; use the address of the primary, or of a proxy that follows it";
 /// How often the cluster client follows a redirect or reconnects for one request. The relay retries beyond that.
 const REDIRECTS_MAX: u32 = 5;
@@ -34,40 +34,49 @@ pub(super) struct ConnectedServer {
 }
 
 /// The URLs of the `url` setting. Only a comma before a scheme separates them: a password may contain commas.
-pub(super) fn urls(text: &str) -> Vec<&str> {
-    let is_url = |rest: &str| {
+pub(super) fn split_urls(text: &str) -> Vec<&str> {
+    let starts_with_scheme = |rest: &str| {
         rest.trim_start()
             .split_once("://")
             .is_some_and(|(scheme, _)| ["redis", "rediss", "valkey", "valkeys"].contains(&scheme))
     };
-    let (mut urls, mut from) = (Vec::new(), 0);
-    for (at, _) in text.match_indices(',').filter(|(at, _)| is_url(&text[at + 1..])) {
-        urls.push(text[from..at].trim());
-        from = at + 1;
+
+    let mut urls = Vec::new();
+    let mut url_start = 0;
+    for (comma_index, _) in
+        text.match_indices(',').filter(|(comma_index, _)| starts_with_scheme(&text[comma_index + 1..]))
+    {
+        urls.push(text[url_start..comma_index].trim());
+        url_start = comma_index + 1;
     }
-    urls.push(text[from..].trim());
+    urls.push(text[url_start..].trim());
     urls
 }
 
+/// Connects to the first reachable server, and to its cluster if it is in one. Refuses a Sentinel.
 pub(super) async fn connect(settings: &Settings) -> Result<ConnectedServer, Unavailable> {
-    let failed = |error: RedisError| unavailable(&settings.shown, &error);
+    let to_outage = |error: RedisError| unavailable(&settings.shown, &error);
     let servers = settings.servers.expose();
-    let mut server = first_reachable(settings).await?;
+    let mut server = connect_to_first_reachable(settings).await?;
+
+    // Probe with a script whose keys are in different hash slots, which a cluster refuses.
     let keys = [format!("{STATE}a"), format!("{STATE}b")];
-    let error = match cmd("EVAL").arg("return 1").arg(keys.len()).arg(&keys).exec_async(&mut server).await {
+    let probe_error = match cmd("EVAL").arg("return 1").arg(keys.len()).arg(&keys).exec_async(&mut server).await {
         Ok(()) => None,
         Err(error) if error.is_cluster_error() || error.code() == Some("CROSSSLOT") => {
-            return Ok(ConnectedServer { cluster: Some(cluster(settings, &mut server).await?), server });
+            let cluster = connect_to_cluster(settings, &mut server).await?;
+            return Ok(ConnectedServer { cluster: Some(cluster), server });
         }
         // An ACL may allow the lane's own keys and not these.
         Err(error) if error.code() == Some("NOPERM") => None,
         Err(error) => Some(error),
     };
-    match error {
-        Some(error) if error.code() == Some("ERR") && role(&mut server).await.as_deref() == Some("sentinel") => {
-            Err(Unavailable::new(UnavailableKind::Server, format!("{}: {SENTINEL}", settings.shown)))
+
+    match probe_error {
+        Some(error) if error.code() == Some("ERR") && query_role(&mut server).await.as_deref() == Some("sentinel") => {
+            Err(Unavailable::new(UnavailableKind::Server, format!("{}: {SENTINEL_UNSUPPORTED}", settings.shown)))
         }
-        Some(error) => Err(failed(error)),
+        Some(error) => Err(to_outage(error)),
         None if servers.clients.len() > 1 => {
             let message =
                 format!("{}: several URLs are configured, but this server is not in a cluster", settings.shown);
@@ -77,30 +86,37 @@ pub(super) async fn connect(settings: &Settings) -> Result<ConnectedServer, Unav
     }
 }
 
-pub(super) async fn first_reachable(settings: &Settings) -> Result<MultiplexedConnection, Unavailable> {
+/// Tries the configured servers in order, until one connects or refuses the credentials.
+pub(super) async fn connect_to_first_reachable(settings: &Settings) -> Result<MultiplexedConnection, Unavailable> {
     let config = AsyncConnectionConfig::new()
         .set_connection_timeout(Some(settings.connect_timeout))
         .set_response_timeout(Some(settings.timeout));
-    let mut trouble = Unavailable::new(UnavailableKind::Connect, "no server is configured");
+
+    let mut outage = Unavailable::new(UnavailableKind::Connect, "no server is configured");
     for client in &settings.servers.expose().clients {
         match client.get_multiplexed_async_connection_with_config(&config).await {
             Ok(connection) => return Ok(connection),
-            Err(error) => trouble = unavailable(&settings.shown, &error),
+            Err(error) => outage = unavailable(&settings.shown, &error),
         }
-        if trouble.kind == UnavailableKind::Denied {
+        if outage.kind == UnavailableKind::Denied {
             break;
         }
     }
-    Err(trouble)
+    Err(outage)
 }
 
-async fn cluster(settings: &Settings, server: &mut MultiplexedConnection) -> Result<ClusterConnection, Unavailable> {
-    let failed = |error: RedisError| unavailable(&settings.shown, &error);
+/// Opens a cluster client, after checking that `server` shows the cluster's slots.
+async fn connect_to_cluster(
+    settings: &Settings,
+    server: &mut MultiplexedConnection,
+) -> Result<ClusterConnection, Unavailable> {
+    let to_outage = |error: RedisError| unavailable(&settings.shown, &error);
     if let Err(error) = cmd("CLUSTER").arg("SLOTS").exec_async(server).await {
-        let mut trouble = failed(error);
-        trouble.message.push_str(" (the database is sharded: enable its Redis Cluster API and allow CLUSTER SLOTS)");
-        return Err(trouble);
+        let mut outage = to_outage(error);
+        outage.message.push_str(" (the database is sharded: enable its Redis Cluster API and allow CLUSTER SLOTS)");
+        return Err(outage);
     }
+
     let ConfiguredServers { clients, certificates } = settings.servers.expose();
     let mut builder = ClusterClient::builder(clients.iter().map(|client| client.get_connection_info().clone()))
         .connection_timeout(settings.connect_timeout)
@@ -111,11 +127,11 @@ async fn cluster(settings: &Settings, server: &mut MultiplexedConnection) -> Res
     if let Some(certificates) = certificates {
         builder = builder.certs(certificates.clone());
     }
-    builder.build().map_err(failed)?.get_async_connection().await.map_err(failed)
+    builder.build().map_err(to_outage)?.get_async_connection().await.map_err(to_outage)
 }
 
 /// `master`, `slave` or `sentinel`; `None` when the server does not allow the question.
-pub(super) async fn role(server: &mut MultiplexedConnection) -> Option<String> {
+pub(super) async fn query_role(server: &mut MultiplexedConnection) -> Option<String> {
     let answer: Vec<Value> = cmd("ROLE").query_async(server).await.ok()?;
     redis::from_redis_value(answer.into_iter().next()?).ok()
 }
@@ -126,7 +142,7 @@ mod tests {
 
     #[test]
     fn a_comma_in_a_password_does_not_separate_urls() {
-        assert_eq!(urls("redis://:a,b@h"), ["redis://:a,b@h"]);
-        assert_eq!(urls("rediss://:a,b@h:1, rediss://:a,b@i:2"), ["rediss://:a,b@h:1", "rediss://:a,b@i:2"]);
+        assert_eq!(split_urls("redis://:a,b@h"), ["redis://:a,b@h"]);
+        assert_eq!(split_urls("rediss://:a,b@h:1, rediss://:a,b@i:2"), ["rediss://:a,b@h:1", "rediss://:a,b@i:2"]);
     }
 }
