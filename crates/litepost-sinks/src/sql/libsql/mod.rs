@@ -58,7 +58,7 @@ impl ServerBackend for LibSql {
         self.database.limits
     }
 
-    async fn session(&self, _read_only: bool) -> Result<HranaSession, Unavailable> {
+    async fn open_session(&self, _read_only: bool) -> Result<HranaSession, Unavailable> {
         let late = format!("{self}: no answer within {} ms", self.database.limits.connect.as_millis());
         within(self.database.limits.connect, late, HranaClient::connect(&self.database))
             .await
@@ -70,7 +70,7 @@ impl ServerBackend for LibSql {
         _: &SinkContext,
         _: &SqlSinkOptions,
     ) -> Result<(HranaSession, Vec<InspectionFinding>), Unavailable> {
-        let mut session = self.session(true).await?;
+        let mut session = self.open_session(true).await?;
         let hint = "use a token with write access, and check that the database is not blocked or over its quota";
         let refusal = session.refuses_writes().await;
         let found =

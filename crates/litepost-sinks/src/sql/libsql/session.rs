@@ -16,7 +16,7 @@ use litepost_sql::libsql::wire::{
 };
 use litepost_sql::libsql::{errors, proxied};
 
-use super::request::{self, BatchStatement, TransactionPart, pipeline, returning, unstored};
+use super::request::{self, BatchStatement, TransactionPart, build_requests, texts_worth_storing, unstored_texts};
 use super::time_limit;
 use crate::sql::shared::affinity::{self, AffinityChecks};
 use crate::sql::shared::{SqlSession, TransactionFailure, TransactionPlan};
@@ -208,11 +208,11 @@ impl HranaSession {
         items: &[BatchStatement<'_>],
         events: usize,
     ) -> Result<(), BatchFailure> {
-        let texts = if self.stores { returning(items) } else { Vec::new() };
+        let texts = if self.stores { texts_worth_storing(items) } else { Vec::new() };
         if !request::has_room(&texts, &self.stream.stored) {
             self.end_stream().await;
         }
-        let sent = self.send(|stored| pipeline(part, items, &texts, stored)).await;
+        let sent = self.send(|stored| build_requests(part, items, &texts, stored)).await;
         let last = match sent {
             // A server with lower limits has not stored a text, and refuses the batch that refers to it.
             Err(refusal) if refusal.status == Some(400) && !texts.is_empty() => None,
@@ -238,7 +238,7 @@ impl HranaSession {
             return Box::pin(self.batch(part, items, events)).await;
         };
         if self.stream.baton.is_some() {
-            for (sql, id) in unstored(&texts, &self.stream.stored) {
+            for (sql, id) in unstored_texts(&texts, &self.stream.stored) {
                 self.stream.stored.insert(sql.to_owned(), id);
             }
         }
@@ -377,7 +377,7 @@ impl SqlSession for HranaSession {
             // In one transaction: half a ledger would be taken for a whole one.
             let statements = ddl.split(';').map(str::trim).filter(|sql| !sql.is_empty());
             let items: Vec<BatchStatement<'_>> =
-                statements.map(|sql| BatchStatement { sql, args: Vec::new(), returns: false }).collect();
+                statements.map(|sql| BatchStatement { sql, args: Vec::new(), is_recurring: false }).collect();
             self.transaction(&items, 0).await.map_err(|stop| match stop {
                 BatchFailure::Item(_, r)
                 | BatchFailure::Other(TransactionFailure::Step(_, r) | TransactionFailure::Whole(r)) => {
@@ -413,17 +413,21 @@ impl SqlSession for HranaSession {
             for (at, step) in work.steps.iter().enumerate() {
                 let encode =
                     |values: &[BindValue]| wire::encode_all(values).map_err(|r| TransactionFailure::Step(at, r));
-                for check in if self.allows_affinity { Vec::new() } else { affinities.checks(step) } {
-                    items.push(BatchStatement { sql: affinity::CHECK, args: encode(&check.values)?, returns: true });
+                for check in if self.allows_affinity { Vec::new() } else { affinities.new_checks_for(step) } {
+                    items.push(BatchStatement {
+                        sql: affinity::CHECK,
+                        args: encode(&check.values)?,
+                        is_recurring: true,
+                    });
                     owners.push((at, Some(check.rejection)));
                 }
-                affinities.note(&step.text.sql);
-                items.push(BatchStatement { sql: &step.text.sql, args: encode(&step.values)?, returns: false });
+                affinities.note_statement(&step.text.sql);
+                items.push(BatchStatement { sql: &step.text.sql, args: encode(&step.values)?, is_recurring: false });
                 owners.push((at, None));
             }
             for guard in work.guards {
                 let args = wire::encode_all(&guard.values).map_err(TransactionFailure::Whole)?;
-                items.push(BatchStatement { sql: &guard.sql, args, returns: true });
+                items.push(BatchStatement { sql: &guard.sql, args, is_recurring: true });
             }
             self.transaction(&items, work.steps.len()).await.map_err(|stop| match stop {
                 BatchFailure::Item(item, error) => match owners.into_iter().nth(item) {

@@ -43,7 +43,7 @@ impl CompoundStatementWriter {
         }
         for text in wanted {
             // The warnings of such a statement must be read after each execution.
-            if ignore::is_in(text) {
+            if ignore::may_have_ignore(text) {
                 self.named.keep(text, None);
                 continue;
             }

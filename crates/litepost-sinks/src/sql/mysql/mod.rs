@@ -74,14 +74,14 @@ impl ServerBackend for MySql {
         self.database.limits
     }
 
-    async fn session(&self, _read_only: bool) -> Result<MySqlSession, Unavailable> {
+    async fn open_session(&self, _read_only: bool) -> Result<MySqlSession, Unavailable> {
         let Database { url, limits, combines } = &self.database;
         let late = format!("no connection within {} ms", limits.connect.as_millis());
         within(limits.connect, late, MySqlSession::connect(url, limits.batch, *combines)).await
     }
 
-    async fn lane_session(&self, _: &SinkContext, options: &SqlSinkOptions) -> Result<MySqlSession, Unavailable> {
-        let mut session = self.session(false).await?;
+    async fn open_lane_session(&self, _: &SinkContext, options: &SqlSinkOptions) -> Result<MySqlSession, Unavailable> {
+        let mut session = self.open_session(false).await?;
         if options.keeps_ledger() {
             let late = "information_schema did not answer in time";
             within(self.limits().batch, late, self.refuse_unsafe_tables(&mut session)).await?;
@@ -94,9 +94,10 @@ impl ServerBackend for MySql {
         _: &SinkContext,
         options: &SqlSinkOptions,
     ) -> Result<(MySqlSession, Vec<InspectionFinding>), Unavailable> {
-        let mut session = self.session(true).await?;
+        let mut session = self.open_session(true).await?;
         let unsafe_table = self.refuse_unsafe_tables(&mut session).await;
-        let mut found = Vec::from_iter(inspect::writes(session.conn().map_err(shared::unavailable)?, options).await?);
+        let mut found =
+            Vec::from_iter(inspect::check_write_access(session.conn().map_err(shared::unavailable)?, options).await?);
         match unsafe_table {
             Ok(()) => {}
             Err(why) if why.kind != UnavailableKind::Denied => return Err(why),

@@ -15,63 +15,73 @@ use litepost_sql::SqlFault;
 use litepost_sql::mysql::errors;
 use mysql_async::consts::ColumnType;
 use mysql_async::prelude::Queryable as _;
-use mysql_async::{Column, Conn, Statement, Value as My};
+use mysql_async::{Column, Conn, Statement, Value as MySqlValue};
 
 use crate::sql::shared::PlannedStatement;
 
 /// The statements by their text.
 #[derive(Debug, Default)]
-pub(super) struct PreparedStatementCache(HashMap<String, CachedStatement>);
+pub(super) struct PreparedStatementCache {
+    by_sql: HashMap<String, CachedStatement>,
+}
 
 #[derive(Debug)]
 struct CachedStatement {
     /// As it was first prepared, if its parameters must be compared at the end.
-    first: Option<Statement>,
-    open: Statement,
-    /// The types of the values that `open` was executed with; `None` if it must not be executed again.
-    types: Option<Vec<Discriminant<My>>>,
+    original: Option<Statement>,
+    statement: Statement,
+    /// The types of the values that `statement` was executed with; `None` if it must not be executed again.
+    value_types: Option<Vec<Discriminant<MySqlValue>>>,
 }
 
 impl PreparedStatementCache {
     /// Prepares `sql`, which is the text of `step` or several rows of it, for one execution with `values`.
-    pub(super) async fn add(
+    pub(super) async fn prepare(
         &mut self,
         conn: &mut Conn,
         sql: &str,
         step: &PlannedStatement,
-        values: &[My],
+        values: &[MySqlValue],
     ) -> Result<Statement, SqlFault> {
-        if let Some(known) = self.0.get(sql)
-            && (known.types.is_none() || known.types != types(&known.open, values))
+        // A statement is reused only with values of the same types, because MySQL would convert others.
+        if let Some(cached) = self.by_sql.get(sql)
+            && (cached.value_types.is_none() || cached.value_types != reusable_value_types(&cached.statement, values))
         {
             // This also removes it from the driver's cache.
-            conn.close(known.open.clone()).await.map_err(|e| errors::sort(&e))?;
+            conn.close(cached.statement.clone()).await.map_err(|error| errors::sort(&error))?;
         }
-        let open = conn.prep(sql).await.map_err(|e| errors::of_statement(&e))?;
-        let types = types(&open, values);
-        if let Some(known) = self.0.get_mut(sql) {
-            (known.open, known.types) = (open.clone(), types);
+
+        let statement = conn.prep(sql).await.map_err(|error| errors::of_statement(&error))?;
+        let value_types = reusable_value_types(&statement, values);
+
+        if let Some(cached) = self.by_sql.get_mut(sql) {
+            cached.statement = statement.clone();
+            cached.value_types = value_types;
         } else {
             // The types of a plain INSERT follow from its table's definition, which is compared anyway.
-            let first = (!step.values.is_empty() && step.text.insert.is_none()).then(|| open.clone());
-            self.0.insert(sql.to_owned(), CachedStatement { first, open: open.clone(), types });
+            let must_compare_at_close = !step.values.is_empty() && step.text.insert.is_none();
+            let original = must_compare_at_close.then(|| statement.clone());
+            self.by_sql.insert(sql.to_owned(), CachedStatement { original, statement: statement.clone(), value_types });
         }
-        Ok(open)
+        Ok(statement)
     }
 
-    /// Closes all statements. With `compare`, returns whether their parameters had the types that they would get now.
-    pub(super) async fn close(&mut self, conn: &mut Conn, compare: bool) -> Result<bool, SqlFault> {
-        let statements = std::mem::take(&mut self.0);
-        // First all of them: the driver answers from its cache for as long as a text is open.
-        for entry in statements.values() {
-            conn.close(entry.open.clone()).await.map_err(|e| errors::sort(&e))?;
+    /// Closes all statements. With `compare_types`, returns whether their parameters had the types that they would get
+    /// now; DDL may have changed those.
+    pub(super) async fn close(&mut self, conn: &mut Conn, compare_types: bool) -> Result<bool, SqlFault> {
+        let statements = std::mem::take(&mut self.by_sql);
+        // Close all of them first: the driver answers from its cache for as long as a text is open.
+        for cached in statements.values() {
+            conn.close(cached.statement.clone()).await.map_err(|error| errors::sort(&error))?;
         }
-        for (sql, entry) in &statements {
-            let Some(then) = entry.first.as_ref().filter(|_| compare) else { continue };
-            let now = conn.prep(sql.as_str()).await.map_err(|e| errors::of_statement(&e))?;
-            let is_same = now.params().iter().map(kind).eq(then.params().iter().map(kind));
-            conn.close(now).await.map_err(|e| errors::sort(&e))?;
-            if !is_same {
+
+        for (sql, cached) in &statements {
+            let Some(original) = cached.original.as_ref().filter(|_| compare_types) else { continue };
+            let current = conn.prep(sql.as_str()).await.map_err(|error| errors::of_statement(&error))?;
+            let has_same_types =
+                current.params().iter().map(parameter_type).eq(original.params().iter().map(parameter_type));
+            conn.close(current).await.map_err(|error| errors::sort(&error))?;
+            if !has_same_types {
                 return Ok(false);
             }
         }
@@ -81,17 +91,24 @@ impl PreparedStatementCache {
 
 /// The types of `values`. `None` if more than its type decides how the server reads one: text that may be out of range for an
 /// integer parameter turns that into a decimal.
-fn types(statement: &Statement, values: &[My]) -> Option<Vec<Discriminant<My>>> {
+fn reusable_value_types(statement: &Statement, values: &[MySqlValue]) -> Option<Vec<Discriminant<MySqlValue>>> {
     use ColumnType::{MYSQL_TYPE_BIT, MYSQL_TYPE_DOUBLE, MYSQL_TYPE_FLOAT, MYSQL_TYPE_NEWDECIMAL, MYSQL_TYPE_YEAR};
+
     let is_integer = |parameter: &Column| match parameter.column_type() {
         MYSQL_TYPE_NEWDECIMAL | MYSQL_TYPE_DOUBLE | MYSQL_TYPE_FLOAT => false,
         other => other.is_numeric_type() || matches!(other, MYSQL_TYPE_BIT | MYSQL_TYPE_YEAR),
     };
-    let is_in_range = |text: &[u8]| text.len() <= 18 && text.iter().all(u8::is_ascii_digit);
-    let may_retype = |(parameter, value): (&Column, &My)| matches!(value, My::Bytes(text) if is_integer(parameter) && !is_in_range(text));
-    (!statement.params().iter().zip(values).any(may_retype)).then(|| values.iter().map(discriminant).collect())
+    // Any 18 digits fit into 64 bits.
+    let surely_fits_integer = |text: &[u8]| text.len() <= 18 && text.iter().all(u8::is_ascii_digit);
+    let may_change_type = |(parameter, value): (&Column, &MySqlValue)| match value {
+        MySqlValue::Bytes(text) => is_integer(parameter) && !surely_fits_integer(text),
+        _ => false,
+    };
+
+    let is_reusable = !statement.params().iter().zip(values).any(may_change_type);
+    is_reusable.then(|| values.iter().map(discriminant).collect())
 }
 
-fn kind(parameter: &Column) -> impl PartialEq + use<> {
+fn parameter_type(parameter: &Column) -> impl PartialEq + use<> {
     (parameter.column_type(), parameter.flags(), parameter.decimals(), parameter.character_set())
 }

@@ -60,13 +60,13 @@ impl MySqlSession {
             SqlFault::Rejected(r) => Unavailable::new(UnavailableKind::Denied, format!("{} ({})", r.message, r.code)),
         };
         let mut conn = url.connect().await.map_err(|e| refused(&e))?;
-        let server = ServerInfo::ask(&mut conn, batch_timeout.as_secs().max(1)).await.map_err(|e| refused(&e))?;
+        let server = ServerInfo::read(&mut conn, batch_timeout.as_secs().max(1)).await.map_err(|e| refused(&e))?;
         let packet = usize::try_from(server.max_allowed_packet).unwrap_or(usize::MAX);
         Ok(Self {
             conn: Some(conn),
             url: url.clone(),
             batch_timeout,
-            brackets: server.brackets,
+            brackets: server.commands,
             modes: server.modes,
             packet_bytes_max: packet.saturating_sub(PACKET_OVERHEAD_BYTES),
             combines,
@@ -166,8 +166,8 @@ impl MySqlSession {
             self.prepare(sql, first, &values).await.map_err(|fault| of_step(fault, at))?;
             self.exec(sql, values).await.map_err(|fault| of_step(fault, at))?;
             let conn = self.conn().map_err(whole)?;
-            if conn.get_warnings() > 0 && ignore::is_in(&first.text.sql) {
-                ignore::must_be_exact(conn, rows > 1).await.map_err(|fault| of_step(fault, at))?;
+            if conn.get_warnings() > 0 && ignore::may_have_ignore(&first.text.sql) {
+                ignore::reject_changed_values(conn, rows > 1).await.map_err(|fault| of_step(fault, at))?;
             }
             at += rows;
         }
@@ -185,7 +185,7 @@ impl MySqlSession {
     async fn prepare(&mut self, sql: &str, step: &PlannedStatement, values: &[My]) -> Result<(), SqlFault> {
         let Some(conn) = &mut self.conn else { return Err(closed()) };
         if self.compound.is_none() {
-            let statement = self.prepared.add(conn, sql, step, values).await?;
+            let statement = self.prepared.prepare(conn, sql, step, values).await?;
             self.tables.check_spelling(step, statement.params()).map_err(SqlFault::Rejected)?;
         }
         Ok(())
@@ -205,7 +205,7 @@ impl MySqlSession {
         join: bool,
         limit: Option<Duration>,
     ) -> Result<(), TransactionFailure> {
-        let written = tables::written(work.steps);
+        let written = tables::target_tables(work.steps);
         // The record travels with the commit, so that it costs no round trip.
         let record = work.guards.last().filter(|last| last.is_record());
         let commit = record.and_then(|record| self.brackets.commit_after(record, self.modes));
@@ -247,7 +247,7 @@ impl MySqlSession {
         if !self.are_current(written).await? {
             return Ok(false);
         }
-        self.tables.must_undo(work)?;
+        self.tables.require_rollback_support(work)?;
         if let (true, Some(compound), Some(conn)) = (join, &mut self.compound, &mut self.conn) {
             compound.prepare(conn, work.steps).await.map_err(whole)?;
         }
@@ -264,7 +264,7 @@ impl MySqlSession {
         written: &[&TableRef],
         time: Duration,
     ) -> Result<bool, TransactionFailure> {
-        let (url, settings) = (self.url.clone(), self.brackets.limited(time));
+        let (url, settings) = (self.url.clone(), self.brackets.lock_timeout_sql(time));
         let conn = self.conn().map_err(whole)?;
         if let Some(settings) = &settings {
             conn.query_drop(settings.as_str()).await.map_err(|e| whole(errors::sort(&e)))?;

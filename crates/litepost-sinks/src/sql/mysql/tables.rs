@@ -27,10 +27,11 @@ pub(super) struct TableCache {
 }
 
 /// The tables that `steps` store parameters in, each once.
-pub(super) fn written<'a>(steps: &[&'a PlannedStatement]) -> Vec<&'a TableRef> {
+pub(super) fn target_tables<'a>(steps: &[&'a PlannedStatement]) -> Vec<&'a TableRef> {
     let mut tables: Vec<&TableRef> = Vec::new();
     for table in steps.iter().flat_map(|step| step.writes.targets()) {
-        if !tables.iter().any(|known| known.written == table.written) {
+        // `written` is the table's name as the statement spells it.
+        if !tables.iter().any(|listed| listed.written == table.written) {
             tables.push(table);
         }
     }
@@ -41,16 +42,18 @@ impl TableCache {
     /// Whether the tables are defined as they were when their columns were read. If not, the columns are forgotten.
     /// Called inside a transaction, whose settings decide how the server prints a definition.
     pub(super) async fn are_current(&mut self, conn: &mut Conn, tables: &[&TableRef]) -> Result<bool, Unavailable> {
-        let mut current = true;
+        let mut are_all_current = true;
         for table in tables {
-            let now = definition(conn, table).await?;
-            if self.definitions.get(&table.written) != Some(&now) {
-                self.definitions.insert(table.written.clone(), now);
+            let definition = read_definition(conn, table).await?;
+            // `written` is the table's name as statements spell it.
+            if self.definitions.get(&table.written) != Some(&definition) {
+                self.definitions.insert(table.written.clone(), definition);
                 self.columns.clear();
             }
-            current &= !self.columns.misses(table);
+            let has_cached_columns = !self.columns.misses(table);
+            are_all_current &= has_cached_columns;
         }
-        Ok(current)
+        Ok(are_all_current)
     }
 
     /// Reads the columns that are not known. Called after [`TableCache::are_current`], in a new transaction: MySQL reads
@@ -61,33 +64,40 @@ impl TableCache {
         tables: &[&TableRef],
     ) -> Result<(), Unavailable> {
         for table in tables {
-            if !self.columns.misses(table) {
+            let is_cached = !self.columns.misses(table);
+            if is_cached {
                 continue;
             }
-            let found = columns(conn, table).await?;
+
+            let column_rows = read_columns(conn, table).await?;
+            // The rows also show whether the table's engine has transactions.
             self.without_rollback.remove(&table.written);
-            if found.iter().any(|row| types::cannot_undo(row)) {
+            if column_rows.iter().any(|row| types::cannot_undo(row)) {
                 self.without_rollback.insert(table.written.clone());
             }
-            self.columns.tell(table, found.iter().map(|row| types::held(row)).collect());
+
+            let columns_to_cache = column_rows.iter().map(|row| types::held(row)).collect();
+            self.columns.tell(table, columns_to_cache);
         }
         Ok(())
     }
 
-    /// With a ledger, no statement may write where a failed batch would stay.
-    pub(super) fn must_undo(&self, work: &TransactionPlan<'_>) -> Result<(), TransactionFailure> {
-        if work.guards.is_empty() || self.without_rollback.is_empty() {
+    /// With a ledger, holds the first statement that stores a parameter in a table whose engine cannot roll back.
+    pub(super) fn require_rollback_support(&self, plan: &TransactionPlan<'_>) -> Result<(), TransactionFailure> {
+        let writes_ledger = !plan.guards.is_empty();
+        if !writes_ledger || self.without_rollback.is_empty() {
             return Ok(());
         }
-        for (at, step) in work.steps.iter().enumerate() {
-            let mut tables = step.writes.stores.iter().filter_map(|store| self.columns.find(&step.writes, store));
+
+        for (index, step) in plan.steps.iter().enumerate() {
+            let mut tables = step.writes.stores.iter().filter_map(|stored| self.columns.find(&step.writes, stored));
             if let Some((table, _)) = tables.find(|(table, _)| self.without_rollback.contains(&table.written)) {
                 let message = format!(
                     "the engine of the table {} cannot roll back a failed batch, so statements cannot be applied \
                      exactly once; run ALTER TABLE {} ENGINE = InnoDB",
                     table.written, table.written
                 );
-                return Err(TransactionFailure::Step(at, Rejection::hold("engine", message)));
+                return Err(TransactionFailure::Step(index, Rejection::hold("engine", message)));
             }
         }
         Ok(())
@@ -95,58 +105,72 @@ impl TableCache {
 
     /// Refuses a value that its column would change.
     pub(super) fn check(&mut self, step: &PlannedStatement, is_mariadb: bool) -> Result<(), Rejection> {
-        if step.writes.stores.is_empty() {
+        let stored_parameters = &step.writes.stores;
+        if stored_parameters.is_empty() {
             return Ok(());
         }
+
         self.columns.check(&step.text.sql, &step.writes, &step.values)?;
-        floats::check(&self.columns, step, |store| floats::is_converted(&self.columns, step, store, is_mariadb))
+        floats::check_conversions(&self.columns, step, |stored| {
+            floats::is_converted_to_float(&self.columns, step, stored, is_mariadb)
+        })
     }
 
-    /// Refuses text that MySQL would read as a number, or a number that it would read as a float, given the types of the prepared `parameters`.
+    /// Refuses text that MySQL would read as a number, or a number that it would read as a float, given the types of
+    /// the prepared `parameters`.
     pub(super) fn check_spelling(&self, step: &PlannedStatement, parameters: &[Column]) -> Result<(), Rejection> {
-        for store in step.writes.stores.iter().filter(|store| store.value.is_indirect) {
-            let at = store.value.parameter;
-            if let Some(BindValue::Text(text) | BindValue::Decimal(text) | BindValue::Json(text)) = step.values.get(at)
-                && parameters.get(at).is_some_and(|parameter| parameter.column_type().is_numeric_type())
-                && let Some((_, column)) = self.columns.find(&step.writes, store)
+        // An indirect parameter is inside an expression, and is taken unless the values show that the expression yields
+        // something else. For example, `COALESCE(?, 0)` turns the text `007` into 7.
+        for stored in step.writes.stores.iter().filter(|stored| stored.value.is_indirect) {
+            let index = stored.value.parameter;
+            if let Some(BindValue::Text(text) | BindValue::Decimal(text) | BindValue::Json(text)) =
+                step.values.get(index)
+                && parameters.get(index).is_some_and(|parameter| parameter.column_type().is_numeric_type())
+                && let Some((_, column)) = self.columns.find(&step.writes, stored)
                 && column.is_text
-                && store.value.is_taken(&step.values)
+                && stored.value.is_taken(&step.values)
             {
-                must_keep_spelling(text, &column.name, at + 1)?;
+                must_keep_spelling(text, &column.name, index + 1)?;
             }
         }
-        floats::check(&self.columns, step, |store: &StoredParameter| {
-            let ty = parameters.get(store.value.parameter).map(Column::column_type);
-            matches!(ty, Some(ColumnType::MYSQL_TYPE_DOUBLE | ColumnType::MYSQL_TYPE_FLOAT))
+
+        floats::check_conversions(&self.columns, step, |stored: &StoredParameter| {
+            let parameter_type = parameters.get(stored.value.parameter).map(Column::column_type);
+            matches!(parameter_type, Some(ColumnType::MYSQL_TYPE_DOUBLE | ColumnType::MYSQL_TYPE_FLOAT))
         })
     }
 }
 
 /// A text that changes whenever the table's columns or engine do.
-async fn definition(conn: &mut Conn, table: &TableRef) -> Result<String, Unavailable> {
-    let shown: Result<Option<Row>, _> = conn.query_first(format!("SHOW CREATE TABLE {}", table.written)).await;
-    match shown.map_err(|e| errors::of_statement(&e)) {
+async fn read_definition(conn: &mut Conn, table: &TableRef) -> Result<String, Unavailable> {
+    let create_table_row: Result<Option<Row>, _> =
+        conn.query_first(format!("SHOW CREATE TABLE {}", table.written)).await;
+    match create_table_row.map_err(|error| errors::of_statement(&error)) {
         // A view has four columns, and its text does not change with the table under it.
         Ok(Some(row)) if row.len() == 2 => {
             let text = String::from_utf8_lossy(&row.get::<Vec<u8>, _>(1).unwrap_or_default()).into_owned();
+            // Leave out the counter, which inserts change.
             Ok(text.split(' ').filter(|word| !word.starts_with("AUTO_INCREMENT=")).collect::<Vec<_>>().join(" "))
         }
         // Also for a missing table, and for a user with privileges on single columns.
-        Ok(_) | Err(SqlFault::Rejected(_)) => Ok(format!("{:?}", columns(conn, table).await?)),
-        Err(SqlFault::Unavailable(why)) => Err(why),
+        Ok(_) | Err(SqlFault::Rejected(_)) => Ok(format!("{:?}", read_columns(conn, table).await?)),
+        Err(SqlFault::Unavailable(outage)) => Err(outage),
     }
 }
 
-async fn columns(conn: &mut Conn, table: &TableRef) -> Result<Vec<Vec<BindValue>>, Unavailable> {
-    let mut path = table.path.iter().rev().cloned();
-    let (name, schema) = (path.next(), path.next());
+/// The table's columns, as rows of `information_schema`.
+async fn read_columns(conn: &mut Conn, table: &TableRef) -> Result<Vec<Vec<BindValue>>, Unavailable> {
+    let mut reversed_path = table.path.iter().rev().cloned();
+    let name = reversed_path.next();
+    let schema = reversed_path.next();
+
     let rows: Result<Vec<Row>, _> = conn.exec(types::COLUMNS, (schema, name)).await;
-    rows.map(types::decode).map_err(|e| match errors::sort(&e) {
+    rows.map(types::decode).map_err(|error| match errors::sort(&error) {
         // The event's names are bound, so it is never at fault. Nothing is written unchecked.
-        SqlFault::Rejected(r) => {
-            let message = format!("information_schema cannot be read: {} ({})", r.message, r.code);
+        SqlFault::Rejected(rejection) => {
+            let message = format!("information_schema cannot be read: {} ({})", rejection.message, rejection.code);
             Unavailable::new(UnavailableKind::Server, message)
         }
-        SqlFault::Unavailable(why) => why,
+        SqlFault::Unavailable(outage) => outage,
     })
 }

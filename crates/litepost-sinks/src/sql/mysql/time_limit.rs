@@ -14,10 +14,10 @@ use mysql_async::{Conn, Error};
 use tokio::time::timeout;
 
 pub(super) struct TransactionTimeLimit {
-    time: Duration,
+    limit: Duration,
     url: MySqlUrl,
     /// The server's id of the connection, and a text that names the server and the client's address.
-    thread: Option<(u64, String)>,
+    server_thread: Option<(u64, String)>,
 }
 
 pub(super) enum TimedResult<T> {
@@ -31,54 +31,65 @@ pub(super) enum TimedResult<T> {
 }
 
 impl TransactionTimeLimit {
-    pub(super) async fn new(conn: &mut Conn, url: MySqlUrl, time: Duration) -> Self {
-        Self { time, url, thread: identify(conn, "connection_id()").await.ok().flatten() }
+    pub(super) async fn new(conn: &mut Conn, url: MySqlUrl, limit: Duration) -> Self {
+        Self { limit, url, server_thread: identify_thread(conn, "connection_id()").await.ok().flatten() }
     }
 
     /// Awaits `statements`, and interrupts them at the limit.
     pub(super) async fn enforce<T>(&self, statements: impl Future<Output = T>) -> TimedResult<T> {
         let mut statements = pin!(statements);
-        if let Ok(answer) = timeout(self.time, statements.as_mut()).await {
+        if let Ok(answer) = timeout(self.limit, statements.as_mut()).await {
             return TimedResult::InTime(answer);
         }
-        let (mut answer, mut was_running) = (None, false);
-        let kill = async {
-            let Some((id, _)) = &self.thread else { return Ok(()) };
+
+        let mut answer = None;
+        let mut was_running = false;
+        let kill_query = async {
+            let Some((thread_id, _)) = &self.server_thread else { return Ok(()) };
+            // Use a second connection. Its transaction keeps a proxy from moving it to another server connection.
             let mut conn = self.url.connect().await?;
             conn.query_drop("START TRANSACTION").await?;
-            if identify(&mut conn, &id.to_string()).await? == self.thread {
-                was_running = is_running(&mut conn, *id).await.unwrap_or(false);
+
+            // Kill only if the id means the same thread here, and the statements have not just finished.
+            if identify_thread(&mut conn, &thread_id.to_string()).await? == self.server_thread {
+                was_running = is_running(&mut conn, *thread_id).await.unwrap_or(false);
                 answer = statements.as_mut().now_or_never();
                 if answer.is_none() {
                     // A proxy would take a plain number for the id of one of its own clients.
-                    conn.query_drop(format!("KILL QUERY {id} + 0")).await?;
+                    conn.query_drop(format!("KILL QUERY {thread_id} + 0")).await?;
                 }
             }
+
             conn.query_drop("ROLLBACK").await?;
             conn.disconnect().await
         };
-        if let Err(error) = kill.await {
+        if let Err(error) = kill_query.await {
             tracing::debug!(%error, "cannot stop the statement");
         }
+
+        // Give the interrupted statements a moment to answer.
         if answer.is_none() {
-            answer = timeout(self.time / 10, statements).await.ok();
+            answer = timeout(self.limit / 10, statements).await.ok();
         }
         TimedResult::Late { answer, was_running }
     }
 }
 
-async fn identify(conn: &mut Conn, id: &str) -> Result<Option<(u64, String)>, Error> {
+/// The id of the thread that the SQL expression `id` selects, and a text that names its server and client address.
+async fn identify_thread(conn: &mut Conn, id: &str) -> Result<Option<(u64, String)>, Error> {
     let columns = "id, concat_ws(' ', @@hostname, @@port, @@server_id, host)";
     conn.query_first(format!("SELECT {columns} FROM information_schema.processlist WHERE id = {id}")).await
 }
 
 /// False if the thread may be waiting for a lock. Without the PROCESS privilege, only the number of row lock waits is visible.
 async fn is_running(conn: &mut Conn, id: u64) -> Result<bool, Error> {
-    let waits: Option<(String, String)> =
+    let row_lock_waits: Option<(String, String)> =
         conn.query_first("SHOW GLOBAL STATUS LIKE 'Innodb_row_lock_current_waits'").await?;
     let state: Option<String> = conn
         .query_first(format!("SELECT coalesce(state, '') FROM information_schema.processlist WHERE id = {id}"))
         .await?;
-    Ok(waits.is_some_and(|(_, count)| count == "0")
-        && state.is_some_and(|state| !state.starts_with("Waiting") && state != "User lock"))
+
+    let has_no_row_lock_waits = row_lock_waits.is_some_and(|(_, count)| count == "0");
+    let is_thread_active = state.is_some_and(|state| !state.starts_with("Waiting") && state != "User lock");
+    Ok(has_no_row_lock_waits && is_thread_active)
 }

@@ -10,7 +10,10 @@ use litepost_core::BindValue;
 use litepost_sql::dialect::MySqlModes;
 use litepost_sql::ledger::{self, LedgerStatement};
 use mysql_async::prelude::Queryable as _;
-use mysql_async::{Conn, Error, Row, Value as My};
+use mysql_async::{Conn, Error, Row, Value as MySqlValue};
+
+/// For `as_sql`: a quote is doubled, and not escaped with a backslash.
+const NO_BACKSLASH_ESCAPES: bool = true;
 
 /// The messages that begin and end a transaction on one connection.
 #[derive(Debug)]
@@ -29,21 +32,25 @@ impl TransactionCommands {
         let [commit] = &self.commit[..] else { return None };
         let literals = write.values.iter().map(|value| match value {
             BindValue::Integer(number) => number.to_string(),
-            text => My::from(ledger::text(Some(text))).as_sql(modes.no_backslash_escapes),
+            text => MySqlValue::from(ledger::text(Some(text))).as_sql(modes.no_backslash_escapes),
         });
+
+        // Each `?` is replaced by its literal, and the commit follows the last piece of SQL.
         let parts = write.sql.split('?').zip(literals.chain([format!("; {commit}")]));
         Some(parts.flat_map(|(sql, literal)| [sql.to_owned(), literal]).collect())
     }
 
     /// The statement that makes lock waits fail well before `limit`, until the transaction ends. `None` if `limit` is too short for
     /// that: MySQL waits for at least a second, and notices the end up to a second late.
-    pub(super) fn limited(&self, limit: Duration) -> Option<String> {
-        let seconds = u8::from(limit > Duration::from_millis(2_200));
-        let locks = format!("SET SESSION innodb_lock_wait_timeout = {seconds}, lock_wait_timeout = {seconds}");
+    pub(super) fn lock_timeout_sql(&self, limit: Duration) -> Option<String> {
+        let lock_wait_secs = u8::from(limit > Duration::from_millis(2_200));
+        let set_lock_timeouts =
+            format!("SET SESSION innodb_lock_wait_timeout = {lock_wait_secs}, lock_wait_timeout = {lock_wait_secs}");
         if self.is_mariadb {
-            Some(format!("{locks}, max_statement_time = {:.3}", limit.as_secs_f64() * 1.02 + 0.001))
+            // MariaDB can also stop the statement itself, just after the limit.
+            Some(format!("{set_lock_timeouts}, max_statement_time = {:.3}", limit.as_secs_f64() * 1.02 + 0.001))
         } else {
-            (seconds > 0).then_some(locks)
+            (lock_wait_secs > 0).then_some(set_lock_timeouts)
         }
     }
 }
@@ -51,7 +58,7 @@ impl TransactionCommands {
 /// The server's properties, read from a new connection.
 #[derive(Debug)]
 pub(super) struct ServerInfo {
-    pub(super) brackets: TransactionCommands,
+    pub(super) commands: TransactionCommands,
     pub(super) modes: MySqlModes,
     pub(super) version: String,
     pub(super) max_allowed_packet: u64,
@@ -60,70 +67,89 @@ pub(super) struct ServerInfo {
 }
 
 impl ServerInfo {
-    /// Reads the connection's settings and changes none. A transaction may wait, or be silent, for `seconds`.
-    pub(super) async fn ask(conn: &mut Conn, seconds: u64) -> Result<Self, Error> {
-        let facts = "SELECT @@sql_mode, @@max_allowed_packet, version(), connection_id() + 0, @@collation_database";
-        let found: Option<(String, u64, String, u64, String)> = conn.query_first(facts).await?;
-        let (mode, max_allowed_packet, version, id, collation) = found.unwrap_or_default();
-        let is_direct = id == u64::from(conn.id());
-        // Strict, so that a value is stored as it is or refused.
-        let strict = format!("'{mode},STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION'").replace("',", "'");
-        let allow_empty_strings = mode
+    /// Reads the connection's settings and changes none. A transaction may wait, or be silent, for `timeout_secs`.
+    pub(super) async fn read(conn: &mut Conn, timeout_secs: u64) -> Result<Self, Error> {
+        let properties_query =
+            "SELECT @@sql_mode, @@max_allowed_packet, version(), connection_id() + 0, @@collation_database";
+        let properties: Option<(String, u64, String, u64, String)> = conn.query_first(properties_query).await?;
+        let (sql_mode, max_allowed_packet, version, connection_id, collation) = properties.unwrap_or_default();
+        // A multiplexing proxy announces an id of its own in the handshake.
+        let is_direct = connection_id == u64::from(conn.id());
+
+        // Strict, so that a value is stored as it is or refused. The replacement drops the comma after an empty mode.
+        let strict_mode = format!("'{sql_mode},STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION'").replace("',", "'");
+        let allow_empty_strings = sql_mode
             .contains("EMPTY_STRING_IS_NULL")
-            .then(|| format!("SET SESSION sql_mode = {}", strict.replace("EMPTY_STRING_IS_NULL,", "")));
-        let mut settings = vec![("sql_mode", strict), ("time_zone", "'+00:00'".into())];
+            .then(|| format!("SET SESSION sql_mode = {}", strict_mode.replace("EMPTY_STRING_IS_NULL,", "")));
+        let mut settings = vec![("sql_mode", strict_mode), ("time_zone", "'+00:00'".into())];
+
         // A relay that has vanished must not hold its locks for hours. MySQL has one timeout for all silence.
         let is_mariadb = version.contains("MariaDB");
-        let timeouts: &[&str] = if is_mariadb {
+        let timeout_variables: &[&str] = if is_mariadb {
             &["innodb_lock_wait_timeout", "lock_wait_timeout", "max_statement_time", "idle_write_transaction_timeout"]
         } else {
             &["innodb_lock_wait_timeout", "lock_wait_timeout", "wait_timeout"]
         };
-        settings.extend(timeouts.iter().map(|name| (*name, seconds.to_string())));
+        settings.extend(timeout_variables.iter().map(|name| (*name, timeout_secs.to_string())));
+
         // `init_connect` may override what the handshake asks for.
         settings.extend(["character_set_client", "character_set_results"].map(|name| (name, "'utf8mb4'".into())));
         // Text that a statement computes has this collation, and cannot be compared with a column that has another.
         let collation = if collation.starts_with("utf8mb4_") { collation.as_str() } else { "utf8mb4_general_ci" };
-        settings.push(("collation_connection", My::from(collation).as_sql(true)));
+        settings.push(("collation_connection", MySqlValue::from(collation).as_sql(NO_BACKSLASH_ESCAPES)));
+
+        // Each transaction applies the settings, and restores their original values before it ends.
         let names: Vec<String> = settings.iter().map(|(name, _)| format!("@@{name}")).collect();
-        let before: Option<Row> = conn.query_first(format!("SELECT {}", names.join(", "))).await?;
-        let (mut set, mut reset) = (Vec::new(), Vec::new());
-        for ((name, ours), theirs) in settings.iter().zip(before.map(Row::unwrap).unwrap_or_default()) {
-            let theirs = literal(&theirs);
-            if !(ours.starts_with("'utf8mb4") && *ours == theirs) {
-                set.push(format!("{name} = {ours}"));
-                reset.push(format!("{name} = {theirs}"));
+        let original_row: Option<Row> = conn.query_first(format!("SELECT {}", names.join(", "))).await?;
+        let mut apply_settings = Vec::new();
+        let mut restore_settings = Vec::new();
+        for ((name, required_value), original_value) in
+            settings.iter().zip(original_row.map(Row::unwrap).unwrap_or_default())
+        {
+            let original_value = to_sql_literal(&original_value);
+            let is_unchanged_charset = required_value.starts_with("'utf8mb4") && *required_value == original_value;
+            if !is_unchanged_charset {
+                apply_settings.push(format!("{name} = {required_value}"));
+                restore_settings.push(format!("{name} = {original_value}"));
             }
         }
-        let [set, reset] = [set, reset].map(|list| format!("SET SESSION {}", list.join(", ")));
+        let [apply_settings, restore_settings] =
+            [apply_settings, restore_settings].map(|assignments| format!("SET SESSION {}", assignments.join(", ")));
+
         // Some proxies take no two statements in one message.
-        let joined = is_direct && accepts(conn, "DO 0; DO 0").await?;
-        let messages = |first: &str, second: &str| {
-            if joined { vec![format!("{first}; {second}")] } else { vec![first.to_owned(), second.to_owned()] }
+        let allows_multi_statements = is_direct && server_accepts(conn, "DO 0; DO 0").await?;
+        let to_messages = |first: &str, second: &str| {
+            if allows_multi_statements {
+                vec![format!("{first}; {second}")]
+            } else {
+                vec![first.to_owned(), second.to_owned()]
+            }
         };
-        let brackets = TransactionCommands {
-            begin: messages("START TRANSACTION", &set),
-            commit: messages(&reset, "COMMIT"),
-            rollback: messages(&reset, "ROLLBACK"),
+        let commands = TransactionCommands {
+            begin: to_messages("START TRANSACTION", &apply_settings),
+            commit: to_messages(&restore_settings, "COMMIT"),
+            rollback: to_messages(&restore_settings, "ROLLBACK"),
             allow_empty_strings,
             is_mariadb,
         };
-        Ok(Self { brackets, modes: MySqlModes::parse(&mode), version, max_allowed_packet, is_direct })
+        Ok(Self { commands, modes: MySqlModes::parse(&sql_mode), version, max_allowed_packet, is_direct })
     }
 }
 
 /// A variable's value as SQL. The text protocol returns numbers as text, and a numeric variable accepts no string.
-fn literal(value: &My) -> String {
+fn to_sql_literal(value: &MySqlValue) -> String {
     match value {
-        My::Bytes(bytes) if !bytes.is_empty() && bytes.iter().all(|b| b.is_ascii_digit() || *b == b'.') => {
+        MySqlValue::Bytes(bytes)
+            if !bytes.is_empty() && bytes.iter().all(|byte| byte.is_ascii_digit() || *byte == b'.') =>
+        {
             String::from_utf8_lossy(bytes).into_owned()
         }
-        other => other.as_sql(true),
+        other => other.as_sql(NO_BACKSLASH_ESCAPES),
     }
 }
 
-/// Whether the server executes it; an error is one of the connection.
-async fn accepts(conn: &mut Conn, sql: &str) -> Result<bool, Error> {
+/// Whether the server executes `sql`. Fails only if the connection does.
+async fn server_accepts(conn: &mut Conn, sql: &str) -> Result<bool, Error> {
     match conn.query_drop(sql).await {
         Ok(()) => Ok(true),
         Err(Error::Server(_)) => Ok(false),

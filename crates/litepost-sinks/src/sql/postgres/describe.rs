@@ -1,8 +1,9 @@
 //! Asks the server for the types of a statement's parameters and of the columns they are stored in.
 //!
 //! Called by the session, inside a transaction. Invariants: the statement that is prepared for the question is deallocated in the
-//! same transaction; a remembered description is used only in a transaction that ends with [`recheck`], which fails when DDL has
-//! changed anything it was built from. The locks of that transaction keep other sessions' DDL out until it commits.
+//! same transaction; a remembered description is used only in a transaction that ends with [`recheck_messages`], which
+//! fails when DDL has changed anything it was built from. The locks of that transaction keep other sessions' DDL out
+//! until it commits.
 
 use std::sync::LazyLock;
 
@@ -20,6 +21,10 @@ use super::exact::ValueTarget;
 use super::transaction::{INPUT, QueryMessage, QueryPurpose, quoted_array};
 use super::types::{EncodedValue, encode};
 use crate::sql::shared::{FloatConversion, must_keep_spelling};
+
+/// The significant digits that a cast to `numeric` keeps of a `float4` and of a `float8`.
+const FLOAT4_DIGITS: usize = 6;
+const FLOAT8_DIGITS: usize = 15;
 
 /// A statement with the types that the server has inferred for it.
 #[derive(Debug)]
@@ -42,41 +47,50 @@ pub(super) struct DescribedParameter {
     /// The columns that store it unchanged.
     targets: Vec<(StoredParameter, ValueTarget)>,
     /// The columns that get it as a float, and whether that has 32 bits.
-    floats: Vec<(StoredParameter, ValueTarget, bool)>,
+    float_targets: Vec<(StoredParameter, ValueTarget, bool)>,
 }
 
 impl DescribedStatement {
     /// The values as they are sent, or why one would not be stored exactly.
     pub(super) fn encode(&self, values: &[BindValue]) -> Result<Vec<EncodedValue>, Rejection> {
-        let one = |(at, (value, parameter)): (usize, (&BindValue, &DescribedParameter))| {
-            let mut encoded = encode(value, &parameter.ty, at + 1)?;
-            if let EncodedValue::Text(text) = &mut encoded {
-                for (_, target) in parameter.targets.iter().filter(|(store, _)| store.value.is_taken(values)) {
-                    exact::fit(text, target, at + 1)?;
-                    if [Type::INT2, Type::INT4, Type::INT8, Type::NUMERIC, Type::FLOAT4, Type::FLOAT8]
+        let encode_parameter = |(index, (value, parameter)): (usize, (&BindValue, &DescribedParameter))| {
+            let position = index + 1;
+            let mut encoded = encode(value, &parameter.ty, position)?;
+            let EncodedValue::Text(text) = &mut encoded else { return Ok(encoded) };
+
+            // The values can show that an expression such as COALESCE yields something else.
+            let reaches_column = |stored: &StoredParameter| stored.value.is_taken(values);
+
+            for (_, target) in parameter.targets.iter().filter(|(stored, _)| reaches_column(stored)) {
+                exact::require_exact_fit(text, target, position)?;
+
+                // `007` would arrive as `7`.
+                let is_number_for_text_column =
+                    [Type::INT2, Type::INT4, Type::INT8, Type::NUMERIC, Type::FLOAT4, Type::FLOAT8]
                         .contains(&parameter.ty)
-                        && [Type::TEXT, Type::VARCHAR, Type::BPCHAR].contains(&target.ty)
-                    {
-                        must_keep_spelling(text, &target.name, at + 1)?;
+                        && [Type::TEXT, Type::VARCHAR, Type::BPCHAR].contains(&target.ty);
+                if is_number_for_text_column {
+                    must_keep_spelling(text, &target.name, position)?;
+                }
+            }
+
+            // These columns get the value after it has become a float.
+            for (_, target, is_single) in parameter.float_targets.iter().filter(|(stored, ..)| reaches_column(stored)) {
+                let conversion = match target.ty {
+                    Type::INT2 | Type::INT4 | Type::INT8 => FloatConversion::Whole,
+                    Type::NUMERIC => FloatConversion::Digits(if *is_single { FLOAT4_DIGITS } else { FLOAT8_DIGITS }),
+                    Type::FLOAT8 if *is_single => FloatConversion::Shortest,
+                    Type::TEXT | Type::VARCHAR | Type::BPCHAR if !matches!(value, BindValue::Real(_)) => {
+                        FloatConversion::Text
                     }
-                }
-                for (_, target, is_single) in parameter.floats.iter().filter(|(store, ..)| store.value.is_taken(values))
-                {
-                    let conversion = match target.ty {
-                        Type::INT2 | Type::INT4 | Type::INT8 => FloatConversion::Whole,
-                        Type::NUMERIC => FloatConversion::Digits(if *is_single { 6 } else { 15 }),
-                        Type::FLOAT8 if *is_single => FloatConversion::Shortest,
-                        Type::TEXT | Type::VARCHAR | Type::BPCHAR if !matches!(value, BindValue::Real(_)) => {
-                            FloatConversion::Text
-                        }
-                        _ => continue,
-                    };
-                    conversion.check(text, *is_single, &target.name, at + 1)?;
-                }
+                    _ => continue,
+                };
+                conversion.check(text, *is_single, &target.name, position)?;
             }
             Ok(encoded)
         };
-        values.iter().zip(&self.parameters).enumerate().map(one).collect()
+
+        values.iter().zip(&self.parameters).enumerate().map(encode_parameter).collect()
     }
 
     /// Whether its meaning depends on types at all.
@@ -85,9 +99,9 @@ impl DescribedStatement {
     }
 }
 
-/// The fingerprint of the prepared statement `name`, the columns of `tables` and `composites`, and the procedures
-/// called `procedure`.
-fn fingerprint(name: &str, tables: &str, procedure: &str, composites: &str) -> String {
+/// A SQL expression for the fingerprint of the prepared statement `name`, the columns of `tables` and `composites`, and
+/// the procedures called `procedure`. The arguments are SQL expressions too.
+fn fingerprint_sql(name: &str, tables: &str, procedure: &str, composites: &str) -> String {
     format!(
         "pg_catalog.concat(
   (SELECT s.parameter_types::oid[] FROM pg_catalog.pg_prepared_statements s WHERE s.name = {name}),
@@ -101,7 +115,7 @@ fn fingerprint(name: &str, tables: &str, procedure: &str, composites: &str) -> S
 /// One row for each parameter (owner -1), procedure argument (owner 0), column (owner: its table, from 1) and field of the composite
 /// types `$4` (owner: minus its relation). Domains, arrays and ranges are followed to the type whose input function reads the values.
 /// Following fields here too would raise the estimated cost enough to trigger JIT compilation.
-static TYPES: LazyLock<String> = LazyLock::new(|| {
+static TYPES_QUERY: LazyLock<String> = LazyLock::new(|| {
     format!(
         "WITH RECURSIVE chain (owner, place, name, declared, type, modifier, around, depth) AS (
   SELECT -1::int8, u.place, ''::text COLLATE \"C\", u.type, u.type, -1, ''::text, 0
@@ -128,12 +142,12 @@ SELECT c.owner, c.place, c.name, c.type, c.around, pg_catalog.format_type(c.decl
   {}, (SELECT t.typrelid FROM pg_catalog.pg_type t WHERE t.oid = c.type)
 FROM (SELECT DISTINCT ON (owner, place, name, declared) * FROM chain ORDER BY owner, place, name, declared, depth DESC) c
 ORDER BY c.owner, c.place",
-        fingerprint("$1", "$2", "$3", "$4")
+        fingerprint_sql("$1", "$2", "$3", "$4")
     )
 });
 
 /// Reads the name for prepared statements, then five values for each statement, from the input cursor.
-static RECHECK: LazyLock<String> = LazyLock::new(|| {
+static RECHECK_BLOCK: LazyLock<String> = LazyLock::new(|| {
     format!(
         "DO $litepost$ DECLARE input refcursor := '{INPUT}'; given text[]; actual text; BEGIN
   FETCH input INTO given; CLOSE input;
@@ -147,95 +161,117 @@ EXCEPTION WHEN OTHERS OR query_canceled THEN
   IF EXISTS (SELECT FROM pg_catalog.pg_prepared_statements s WHERE s.name = given[1]) THEN EXECUTE 'DEALLOCATE ' || given[1]; END IF;
   RAISE;
 END $litepost$",
-        fingerprint("given[1]", "given[i + 1]", "given[i + 2]", "given[i + 3]")
+        fingerprint_sql("given[1]", "given[i + 1]", "given[i + 2]", "given[i + 3]")
     )
 });
 
 /// Messages that fail unless every description is still current. They go after the statements, whose locks they rely on.
-pub(super) fn recheck<'d>(name: &str, statements: impl Iterator<Item = &'d DescribedStatement>) -> Vec<QueryMessage> {
-    let mut given = vec![Some(name.to_owned())];
+pub(super) fn recheck_messages<'d>(
+    prepared_name: &str,
+    statements: impl Iterator<Item = &'d DescribedStatement>,
+) -> Vec<QueryMessage> {
+    // The block's input is the name to prepare statements under, and then five values for each statement.
+    let mut input = vec![Some(prepared_name.to_owned())];
     for described in statements.filter(|described| described.is_typed()) {
         let DescribedStatement { sql, outline, fingerprint, composites, .. } = described;
+        // A CALL cannot be prepared.
         let sql = (outline.verb != StatementKind::Call).then(|| sql.clone());
-        given.extend([sql, Some(quoted_array(&outline.tables)), outline.procedure.clone()]);
-        given.extend([
+        input.extend([sql, Some(quoted_array(&outline.tables)), outline.procedure.clone()]);
+        input.extend([
             Some(quoted_array(&composites.iter().map(u32::to_string).collect::<Vec<_>>())),
             Some(fingerprint.clone()),
         ]);
     }
-    if given.len() == 1 { Vec::new() } else { QueryMessage::block(RECHECK.clone(), given, QueryPurpose::Block).into() }
+
+    let has_nothing_to_check = input.len() == 1;
+    if has_nothing_to_check {
+        return Vec::new();
+    }
+    QueryMessage::block(RECHECK_BLOCK.clone(), input, QueryPurpose::Block).into()
 }
 
-/// Describes `sql`, which has `count` parameters. `name` is unique to the session.
+/// Asks the server for the types of the parameters of `sql`. `prepared_name` is unique to the session.
 ///
 /// After [`SqlFault::Unavailable`] the prepared statement may remain. The caller must then close the connection without ending the
 /// transaction, so that a pooler discards the server connection too.
 pub(super) async fn describe(
     client: &Client,
-    name: &str,
+    prepared_name: &str,
     sql: &str,
-    count: usize,
+    parameter_count: usize,
 ) -> Result<DescribedStatement, SqlFault> {
+    const FINGERPRINT_COLUMN: usize = 8;
     let outline = StatementOutline::of(sql);
-    let (mut rows, mut found, mut composites) = (Vec::new(), Vec::<TypeRow>::new(), Vec::new());
-    let mut is_complete = count == 0 || outline.verb == StatementKind::Utility;
+    let mut rows = Vec::new();
+    let mut type_rows: Vec<TypeRow> = Vec::new();
+    let mut composites = Vec::new();
+    let mut is_complete = parameter_count == 0 || outline.verb == StatementKind::Utility;
+
     // Once more for each level of composite types, so that the last answer is consistent with its fingerprint.
     while !is_complete {
-        rows = ask(client, name, sql, &outline, &composites).await?;
-        found = rows.iter().map(TypeRow::read).collect::<Result<_, _>>().map_err(|error| unreadable(&error))?;
+        rows = query_types(client, prepared_name, sql, &outline, &composites).await?;
+        type_rows = rows.iter().map(TypeRow::read).collect::<Result<_, _>>().map_err(|error| catalog_fault(&error))?;
+
         is_complete = true;
-        for relation in found.iter().filter_map(|row| row.relation) {
+        for relation in type_rows.iter().filter_map(|row| row.relation) {
             if !composites.contains(&relation) {
                 composites.push(relation);
                 is_complete = false;
             }
         }
     }
-    let fingerprint = rows.first().map(|row| row.try_get(8)).transpose().map_err(|error| unreadable(&error))?;
-    let parameters = (0..count).map(|at| parameter(at, &outline, &found)).collect();
+
+    let fingerprint = rows.first().map(|row| row.try_get(FINGERPRINT_COLUMN));
+    let fingerprint = fingerprint.transpose().map_err(|error| catalog_fault(&error))?;
+    let parameters = (0..parameter_count).map(|index| describe_parameter(index, &outline, &type_rows)).collect();
     // A procedure that does not exist yet has no rows, and must be described again once it does.
-    let missing = if count > 0 && outline.verb == StatementKind::Call { "missing" } else { "" };
+    let fallback_fingerprint = if parameter_count > 0 && outline.verb == StatementKind::Call { "missing" } else { "" };
     Ok(DescribedStatement {
         sql: sql.to_owned(),
         outline,
-        fingerprint: fingerprint.unwrap_or_else(|| missing.to_owned()),
+        fingerprint: fingerprint.unwrap_or_else(|| fallback_fingerprint.to_owned()),
         composites,
         parameters,
     })
 }
 
-/// The rows of [`TYPES`].
-async fn ask(
+/// Prepares `sql`, runs [`TYPES_QUERY`] and deallocates the statement, all in one round trip.
+async fn query_types(
     client: &Client,
-    name: &str,
+    prepared_name: &str,
     sql: &str,
     outline: &StatementOutline,
     composites: &[u32],
 ) -> Result<Vec<Row>, SqlFault> {
-    let prepared = outline.verb != StatementKind::Call;
-    let run = |sql: String| async move { if prepared { client.execute_typed(&sql, &[]).await } else { Ok(0) } };
+    let is_preparable = outline.verb != StatementKind::Call;
+    let run_if_preparable =
+        |sql: String| async move { if is_preparable { client.execute_typed(&sql, &[]).await } else { Ok(0) } };
     let tables = quoted_array(&outline.tables);
-    let (prepare, types, deallocate) = join3(
-        run(format!("PREPARE {name} AS {sql}")),
+
+    let (prepare_result, types_result, deallocate_result) = join3(
+        run_if_preparable(format!("PREPARE {prepared_name} AS {sql}")),
         client.query_typed(
-            &TYPES,
+            &TYPES_QUERY,
             &[
-                (&name, Type::TEXT),
+                (&prepared_name, Type::TEXT),
                 (&tables, Type::TEXT),
                 (&outline.procedure, Type::TEXT),
                 (&composites, Type::OID_ARRAY),
             ],
         ),
-        run(format!("DEALLOCATE {name}")),
+        run_if_preparable(format!("DEALLOCATE {prepared_name}")),
     )
     .await;
-    prepare.map_err(|error| errors::sort(&error))?;
-    let rows = types.map_err(|error| unreadable(&error))?;
-    deallocate.map_err(|error| unreadable(&error))?;
+
+    // Only a failure to prepare can be the event's fault.
+    prepare_result.map_err(|error| errors::sort(&error))?;
+    let rows = types_result.map_err(|error| catalog_fault(&error))?;
+    deallocate_result.map_err(|error| catalog_fault(&error))?;
     Ok(rows)
 }
 
-fn unreadable(error: &Error) -> SqlFault {
+/// Classifies the error of a catalog query, which is never the event's fault.
+fn catalog_fault(error: &Error) -> SqlFault {
     match errors::sort(error) {
         SqlFault::Rejected(_) => {
             let message = format!("the server's catalog cannot be read: {}", one_line(error));
@@ -245,39 +281,49 @@ fn unreadable(error: &Error) -> SqlFault {
     }
 }
 
-/// A row of [`TYPES`].
+/// The [`TypeRow::owner`] of a statement's parameter.
+const PARAMETER_OWNER: i64 = -1;
+
+/// A row of [`TYPES_QUERY`].
 struct TypeRow {
     owner: i64,
     /// The relation of a composite type.
     relation: Option<u32>,
     /// From 0.
-    place: usize,
+    index: usize,
     ty: Type,
     target: ValueTarget,
     declaration: Option<String>,
 }
 
 impl TypeRow {
-    /// Its target, with the fields that `found` has for it. No composite type can contain itself.
-    fn with_fields(&self, found: &[Self]) -> ValueTarget {
-        let fields = found.iter().filter(|row| self.relation.is_some_and(|relation| row.owner == -i64::from(relation)));
-        ValueTarget { fields: fields.map(|field| field.with_fields(found)).collect(), ..self.target.clone() }
+    /// Its target, with the fields that `type_rows` has for it. No composite type can contain itself.
+    fn target_with_fields(&self, type_rows: &[Self]) -> ValueTarget {
+        // A field's owner is the negated relation id of its composite type.
+        let fields =
+            type_rows.iter().filter(|row| self.relation.is_some_and(|relation| row.owner == -i64::from(relation)));
+        ValueTarget { fields: fields.map(|field| field.target_with_fields(type_rows)).collect(), ..self.target.clone() }
     }
 
+    /// Decodes a row of [`TYPES_QUERY`].
     fn read(row: &Row) -> Result<Self, Error> {
-        let (oid, around, shown): (u32, String, String) = (row.try_get(3)?, row.try_get(4)?, row.try_get(5)?);
-        let other = || Type::new(shown.clone(), 0, Kind::Simple, "public".to_owned());
-        let element = Type::from_oid(oid).unwrap_or_else(other);
+        let oid: u32 = row.try_get(3)?;
+        // The arrays and ranges around the element type.
+        let containers: String = row.try_get(4)?;
+        let declared_name: String = row.try_get(5)?;
+
+        let opaque_type = || Type::new(declared_name.clone(), 0, Kind::Simple, "public".to_owned());
+        let element_type = Type::from_oid(oid).unwrap_or_else(opaque_type);
         Ok(Self {
             owner: row.try_get(0)?,
             relation: row.try_get::<_, Option<u32>>(9)?.filter(|relation| *relation != 0),
-            place: usize::try_from(row.try_get::<_, i64>(1)? - 1).unwrap_or(0),
-            ty: if around.is_empty() { element.clone() } else { other() },
+            index: usize::try_from(row.try_get::<_, i64>(1)? - 1).unwrap_or(0),
+            ty: if containers.is_empty() { element_type.clone() } else { opaque_type() },
             target: ValueTarget {
                 name: row.try_get(2)?,
-                ty: element,
+                ty: element_type,
                 modifier: row.try_get(6)?,
-                around,
+                containers,
                 fields: Vec::new(),
             },
             declaration: row.try_get(7)?,
@@ -285,61 +331,77 @@ impl TypeRow {
     }
 }
 
-fn parameter(at: usize, outline: &StatementOutline, found: &[TypeRow]) -> DescribedParameter {
-    let own = found.iter().find(|row| row.owner == -1 && row.place == at);
-    let (mut ty, mut targets, mut floats) = (own.map(|row| row.ty.clone()), Vec::new(), Vec::new());
-    for store in outline.stores.iter().filter(|store| store.value.parameter == at) {
-        let owned = found.iter().filter(|row| usize::try_from(row.owner) == Ok(store.tables.end));
-        let matching: Vec<&TypeRow> = owned
-            .filter(|row| match &store.column {
-                ColumnRef::At(place) => row.place == *place,
+/// The type of the parameter at `index`, and the columns or procedure arguments that store it.
+fn describe_parameter(index: usize, outline: &StatementOutline, type_rows: &[TypeRow]) -> DescribedParameter {
+    let parameter_row = type_rows.iter().find(|row| row.owner == PARAMETER_OWNER && row.index == index);
+    let mut ty = parameter_row.map(|row| row.ty.clone());
+    let mut targets = Vec::new();
+    let mut float_targets = Vec::new();
+
+    for stored in outline.stores.iter().filter(|stored| stored.value.parameter == index) {
+        // A row's owner is its table's number, from 1, or 0 for a procedure. That is where `tables` ends.
+        let table_rows = type_rows.iter().filter(|row| usize::try_from(row.owner) == Ok(stored.tables.end));
+        let column_rows: Vec<&TypeRow> = table_rows
+            .filter(|row| match &stored.column {
+                ColumnRef::At(column_index) => row.index == *column_index,
                 ColumnRef::Named(name) => row.target.name == *name,
             })
             .collect();
         // Overloaded procedures may disagree about an argument.
-        let column = matching.first().filter(|first| matching.iter().all(|row| row.ty == first.ty));
-        let Some(mut target) = column.and_then(|column| column.with_fields(found).field(&store.value.fields)) else {
+        let column = column_rows.first().filter(|first| column_rows.iter().all(|row| row.ty == first.ty));
+        let Some(mut target) =
+            column.and_then(|column| column.target_with_fields(type_rows).field(&stored.value.fields))
+        else {
             continue;
         };
-        if ty.is_none() && target.around.is_empty() {
+
+        // If the server has not typed the parameter, it takes the type of a target that is no array or range.
+        if ty.is_none() && target.containers.is_empty() {
             ty = Some(target.ty.clone());
         }
-        if let Some(float) = own.and_then(|own| float_type(&own.ty, store, found)) {
-            floats.push((store.clone(), target.clone(), float == TypeClass::Single));
+        if let Some(float) = parameter_row.and_then(|parameter_row| float_type(&parameter_row.ty, stored, type_rows)) {
+            float_targets.push((stored.clone(), target.clone(), float == TypeClass::Single));
         }
+
         // The other branches of a CASE or COALESCE decide the type that reads the value first.
-        if let Some(own) = own.filter(|own| own.target.ty != target.ty) {
-            targets.push((store.clone(), ValueTarget { name: target.name.clone(), ..own.target.clone() }));
-            if own.target.ty == Type::TIMESTAMPTZ && target.ty == Type::TIMESTAMP {
+        if let Some(parameter_row) = parameter_row.filter(|parameter_row| parameter_row.target.ty != target.ty) {
+            targets.push((stored.clone(), ValueTarget { name: target.name.clone(), ..parameter_row.target.clone() }));
+            if parameter_row.target.ty == Type::TIMESTAMPTZ && target.ty == Type::TIMESTAMP {
                 target.ty = Type::TIMESTAMPTZ;
             }
         }
-        targets.push((store.clone(), target));
+        targets.push((stored.clone(), target));
     }
+
     DescribedParameter {
         ty: ty.unwrap_or(Type::UNKNOWN),
-        declaration: own.and_then(|row| row.declaration.clone()),
+        declaration: parameter_row.and_then(|row| row.declaration.clone()),
         targets,
-        floats,
+        float_targets,
     }
 }
 
-/// The narrowest float that a parameter of the type `own` becomes before it is stored. Another use may have given it that type.
-fn float_type(own: &Type, store: &StoredParameter, found: &[TypeRow]) -> Option<TypeClass> {
-    let class = |ty: &Type| match *ty {
+/// The narrowest float that a parameter becomes before it is stored: through its own type, which another use may have
+/// given it, or through an operand that it shares a type with.
+fn float_type(parameter_type: &Type, stored: &StoredParameter, type_rows: &[TypeRow]) -> Option<TypeClass> {
+    let float_class = |ty: &Type| match *ty {
         Type::FLOAT4 => Some(TypeClass::Single),
         Type::FLOAT8 => Some(TypeClass::Double),
         _ => None,
     };
-    let has = |wanted: TypeClass| {
-        store.value.operands.iter().any(|operand| match operand {
-            Operand::Known(known) => *known == wanted,
+
+    let has_operand_of = |class: TypeClass| {
+        stored.value.operands.iter().any(|operand| match operand {
+            Operand::Known(known_class) => *known_class == class,
             Operand::Parameter(_) => false,
-            Operand::Column(name) => found
-                .iter()
-                .any(|row| row.owner > 0 && class(&row.ty) == Some(wanted) && row.target.name.to_lowercase() == *name),
+            // Rows with a positive owner are the columns of tables.
+            Operand::Column(name) => type_rows.iter().any(|row| {
+                row.owner > 0 && float_class(&row.ty) == Some(class) && row.target.name.to_lowercase() == *name
+            }),
         })
     };
-    let is_exact = [Type::INT2, Type::INT4, Type::INT8, Type::NUMERIC].contains(own);
-    class(own).or_else(|| [TypeClass::Double, TypeClass::Single].into_iter().find(|float| is_exact && has(*float)))
+
+    let is_exact = [Type::INT2, Type::INT4, Type::INT8, Type::NUMERIC].contains(parameter_type);
+    float_class(parameter_type)
+        .or_else(|| [TypeClass::Double, TypeClass::Single].into_iter().find(|float| is_exact && has_operand_of(*float)))
 }

@@ -8,12 +8,14 @@ use litepost_core::Rejection;
 use litepost_sql::dialect::ColumnRef;
 use tokio_postgres::types::Type;
 
-use crate::sql::shared::DecimalNumber;
+use crate::sql::shared::{DecimalNumber, INVALID_PARAMETER_VALUE};
 
 /// Digits of a second that the server keeps at most.
-const SECOND_DIGITS: i32 = 6;
+const SECOND_DIGITS_MAX: i32 = 6;
 /// Bytes of a `name`.
-const NAME_BYTES: usize = 63;
+const NAME_BYTES_MAX: usize = 63;
+/// The modifier of a `varchar` or a `numeric` is stored with this added.
+const MODIFIER_OFFSET: i32 = 4;
 
 /// A column, a field of a composite value, or an argument of a procedure.
 #[derive(Clone, Debug)]
@@ -24,7 +26,7 @@ pub(super) struct ValueTarget {
     /// The type modifier, or -1. For `money`, the digits after the decimal point.
     pub(super) modifier: i32,
     /// What is around `ty`, outermost first: `a` for an array, `r` for a range.
-    pub(super) around: String,
+    pub(super) containers: String,
     /// The fields of a composite `ty`.
     pub(super) fields: Vec<ValueTarget>,
 }
@@ -34,7 +36,7 @@ impl ValueTarget {
     pub(super) fn field(&self, path: &[ColumnRef]) -> Option<Self> {
         let Some((first, rest)) = path.split_first() else { return Some(self.clone()) };
         let field = match first {
-            ColumnRef::At(place) => self.fields.get(*place),
+            ColumnRef::At(index) => self.fields.get(*index),
             ColumnRef::Named(name) => self.fields.iter().find(|field| field.name == *name),
         };
         let field = field?.field(rest)?;
@@ -42,142 +44,170 @@ impl ValueTarget {
     }
 }
 
-/// Checks parameter `position` (from 1). An RFC 3339 text for a `timestamp` is converted to UTC, like a tagged timestamp.
-pub(super) fn fit(text: &mut String, target: &ValueTarget, position: usize) -> Result<(), Rejection> {
+/// Refuses the text of parameter `position` (from 1) if `target` would change it. An RFC 3339 text for a `timestamp` is
+/// converted to UTC, like a tagged timestamp.
+pub(super) fn require_exact_fit(text: &mut String, target: &ValueTarget, position: usize) -> Result<(), Rejection> {
     if target.ty == Type::TIMESTAMP
         && let Ok(instant) = text.trim().parse::<Timestamp>()
     {
         *text = instant.to_string();
     }
-    let checked = check_all(text, &target.around, target);
-    checked.map_err(|why| {
+
+    let check_result = check_nested(text, &target.containers, target);
+    check_result.map_err(|change| {
         let message = format!(
-            "parameter {position}: the column {} would {why}; if that is intended, convert it in the statement, as in \
+            "parameter {position}: the column {} would {change}; if that is intended, convert it in the statement, as in \
              round(?, 2) or CAST(? AS date)",
             target.name
         );
-        Rejection::new("22023", message)
+        Rejection::new(INVALID_PARAMETER_VALUE, message)
     })
 }
 
-/// Checks a value and everything in it. For an array, the value may also be one element.
-fn check_all(text: &str, around: &str, target: &ValueTarget) -> Result<(), String> {
-    let start = text.trim_start();
-    let parts = match around.as_bytes().first() {
-        Some(b'a') if start.starts_with('{') || start.starts_with('[') && start.contains("={") => elements(text),
-        Some(b'a') => return check_all(text, &around[1..], target),
-        Some(_) => members(text),
-        None if target.fields.is_empty() => return check(text, target),
+/// Checks a value and everything in it. `containers` lists what is around the target's type, outermost first: `a` for
+/// an array, `r` for a range. For an array, the value may also be one element.
+fn check_nested(text: &str, containers: &str, target: &ValueTarget) -> Result<(), String> {
+    // An array may begin with its bounds, as in `[0:1]={1,2}`.
+    let trimmed = text.trim_start();
+    let is_array_literal = || trimmed.starts_with('{') || trimmed.starts_with('[') && trimmed.contains("={");
+
+    let parts = match containers.as_bytes().first() {
+        Some(b'a') if is_array_literal() => split_array_elements(text),
+        Some(b'a') => return check_nested(text, &containers[1..], target),
+        Some(_) => split_members(text),
+        None if target.fields.is_empty() => return check_scalar(text, target),
         None => {
-            let mut fields = members(text).into_iter().zip(&target.fields);
-            return fields.try_for_each(|(text, field)| check_all(&text, &field.around, field));
+            let mut fields = split_members(text).into_iter().zip(&target.fields);
+            return fields.try_for_each(|(text, field)| check_nested(&text, &field.containers, field));
         }
     };
-    parts.iter().try_for_each(|part| check_all(part, &around[1..], target))
+    parts.iter().try_for_each(|part| check_nested(part, &containers[1..], target))
 }
 
-fn check(text: &str, target: &ValueTarget) -> Result<(), String> {
+/// Checks a single value. The error says what the column would do to it, such as "round …".
+fn check_scalar(text: &str, target: &ValueTarget) -> Result<(), String> {
     let modifier = target.modifier;
-    let length = || usize::try_from(modifier - 4).unwrap_or(usize::MAX);
+    let max_chars = || usize::try_from(modifier - MODIFIER_OFFSET).unwrap_or(usize::MAX);
+
     match target.ty {
-        // The scale has eleven bits, one of them its sign.
-        Type::NUMERIC if modifier >= 4 => scale(text, (((modifier - 4) & 0x7ff) ^ 0x400) - 0x400),
-        Type::MONEY => scale(&text.replace(|c: char| !c.is_ascii_digit() && !".eE-".contains(c), ""), modifier),
-        // The same parameter may also be used where it has a wider type.
-        Type::INT2 | Type::INT4 | Type::INT8 if text.contains(['.', 'e', 'E']) => scale(text, 0),
-        Type::FLOAT4 => float(text, text.trim().parse::<f32>().map(f64::from).ok()),
-        Type::FLOAT8 => float(text, text.trim().parse().ok()),
-        // Other excess characters are an error of the server's.
-        Type::VARCHAR if text.ends_with(' ') && text.chars().count() > length() => {
-            Err(format!("cut the text to {} characters", length()))
+        Type::NUMERIC if modifier >= MODIFIER_OFFSET => {
+            // The scale has eleven bits, one of them its sign.
+            let scale = (((modifier - MODIFIER_OFFSET) & 0x7ff) ^ 0x400) - 0x400;
+            check_scale(text, scale)
         }
-        Type::NAME if text.len() > NAME_BYTES => Err(format!("cut the text to {NAME_BYTES} bytes")),
+        Type::MONEY => {
+            let amount = text.replace(|c: char| !c.is_ascii_digit() && !".eE-".contains(c), "");
+            check_scale(&amount, modifier)
+        }
+        // The same parameter may also be used where it has a wider type.
+        Type::INT2 | Type::INT4 | Type::INT8 if text.contains(['.', 'e', 'E']) => check_scale(text, 0),
+        Type::FLOAT4 => check_float(text, text.trim().parse::<f32>().map(f64::from).ok()),
+        Type::FLOAT8 => check_float(text, text.trim().parse().ok()),
+        // The server cuts excess spaces silently, and refuses other excess characters itself.
+        Type::VARCHAR if text.ends_with(' ') && text.chars().count() > max_chars() => {
+            Err(format!("cut the text to {} characters", max_chars()))
+        }
+        Type::NAME if text.len() > NAME_BYTES_MAX => Err(format!("cut the text to {NAME_BYTES_MAX} bytes")),
         Type::CHAR if text.len() > 1 => Err("cut the text to one byte".to_owned()),
         Type::DATE | Type::TIME | Type::TIMETZ | Type::TIMESTAMP | Type::TIMESTAMPTZ => {
-            seconds(text, if modifier < 0 { SECOND_DIGITS } else { modifier })?;
-            parts(text, &target.ty)
+            check_fractional_seconds(text, if modifier < 0 { SECOND_DIGITS_MAX } else { modifier })?;
+            check_date_time_parts(text, &target.ty)
         }
-        Type::INTERVAL => interval(text, modifier),
+        Type::INTERVAL => check_interval(text, modifier),
         _ => Ok(()),
     }
 }
 
-fn scale(text: &str, kept: i32) -> Result<(), String> {
+/// Refuses a number with too many digits after the decimal point.
+fn check_scale(text: &str, max_fraction_digits: i32) -> Result<(), String> {
+    // `digits` are the significant ones, so zero has none. `point` is the decimal point's position among them.
+    let fraction_digits = |number: &DecimalNumber| digit_count(number).saturating_sub(number.point);
     match DecimalNumber::read(text) {
-        Some(number) if !number.digits.is_empty() && digits(&number).saturating_sub(number.point) > kept => {
-            Err(format!("round {text} to {kept} digits after the decimal point"))
+        Some(number) if !number.digits.is_empty() && fraction_digits(&number) > max_fraction_digits => {
+            Err(format!("round {text} to {max_fraction_digits} digits after the decimal point"))
         }
         _ => Ok(()),
     }
 }
 
-fn digits(number: &DecimalNumber) -> i32 {
+fn digit_count(number: &DecimalNumber) -> i32 {
     i32::try_from(number.digits.len()).unwrap_or(i32::MAX)
 }
 
-/// A float keeps a number if it prints as that number with as many digits.
-fn float(text: &str, stored: Option<f64>) -> Result<(), String> {
+/// Refuses a number unless `stored_float` prints as that number, in its shortest form or with as many digits.
+fn check_float(text: &str, stored_float: Option<f64>) -> Result<(), String> {
     /// A float's exact decimal expansion is never longer.
     const DIGITS_MAX: usize = 800;
-    let (Some(number), Some(stored)) = (DecimalNumber::read(text), stored) else { return Ok(()) };
+
+    let (Some(number), Some(stored_float)) = (DecimalNumber::read(text), stored_float) else { return Ok(()) };
     let precision = number.digits.len().clamp(1, DIGITS_MAX) - 1;
-    let is = |printed: String| DecimalNumber::read(&printed).as_ref() == Some(&number);
-    if is(format!("{stored:e}")) || is(format!("{stored:.precision$e}")) {
+    let equals_number = |printed: String| DecimalNumber::read(&printed).as_ref() == Some(&number);
+    if equals_number(format!("{stored_float:e}")) || equals_number(format!("{stored_float:.precision$e}")) {
         Ok(())
     } else {
         Err(format!("round {text} to the nearest float"))
     }
 }
 
-fn seconds(text: &str, kept: i32) -> Result<(), String> {
+fn check_fractional_seconds(text: &str, max_fraction_digits: i32) -> Result<(), String> {
     let time = split_time(text).map_or("", |(_, time, _)| time);
     let fraction = time.split_once('.').map_or("", |(_, fraction)| fraction.trim_end_matches('0'));
-    if i32::try_from(fraction.len()).is_ok_and(|digits| digits <= kept) {
+    if i32::try_from(fraction.len()).is_ok_and(|digits| digits <= max_fraction_digits) {
         Ok(())
     } else {
-        Err(format!("round {text} to {kept} digits of a second"))
+        Err(format!("round {text} to {max_fraction_digits} digits of a second"))
     }
 }
 
-/// The server ignores the parts of a date and time that a type does not have.
-fn parts(text: &str, ty: &Type) -> Result<(), String> {
-    let Some((before, time, after)) = split_time(text) else { return Ok(()) };
-    let after = after.to_ascii_lowercase();
-    let nonzero = |text: &str| text.contains(|c: char| ('1'..='9').contains(&c));
-    let mut words = after.split(|c: char| !c.is_ascii_alphabetic());
-    let has_zone = after.split_once(['+', '-']).is_some_and(|(_, offset)| nonzero(offset))
+/// Refuses a date, time of day or time zone that `ty` does not have, because the server would ignore it.
+fn check_date_time_parts(text: &str, ty: &Type) -> Result<(), String> {
+    let Some((date_part, time, suffix)) = split_time(text) else { return Ok(()) };
+    let suffix = suffix.to_ascii_lowercase();
+    let has_nonzero_digit = |text: &str| text.contains(|c: char| ('1'..='9').contains(&c));
+
+    // A zone is an offset other than zero, or a name other than UTC.
+    let mut words = suffix.split(|c: char| !c.is_ascii_alphabetic());
+    let has_zone = suffix.split_once(['+', '-']).is_some_and(|(_, offset)| has_nonzero_digit(offset))
         || words.any(|word| !["", "am", "pm", "ad", "bc", "z", "utc", "gmt"].contains(&word));
-    let lost = match *ty {
-        Type::DATE if nonzero(time) => "time of day",
-        Type::TIME | Type::TIMETZ if nonzero(before) => "date",
+
+    let lost_part = match *ty {
+        Type::DATE if has_nonzero_digit(time) => "time of day",
+        Type::TIME | Type::TIMETZ if has_nonzero_digit(date_part) => "date",
         Type::DATE | Type::TIME | Type::TIMESTAMP if has_zone => "time zone",
         _ => return Ok(()),
     };
-    Err(format!("drop the {lost} of {text}"))
+    Err(format!("drop the {lost_part} of {text}"))
 }
 
 /// The text before the time of day, the time, and the text after it.
 fn split_time(text: &str) -> Option<(&str, &str, &str)> {
-    let in_time = |c: char| c.is_ascii_digit() || c == ':' || c == '.';
+    let is_time_char = |c: char| c.is_ascii_digit() || c == ':' || c == '.';
+
     // ISO 8601's basic format has no colons: 20260304T151617.
-    let marked =
-        text.as_bytes().windows(3).position(|w| w[0].is_ascii_digit() && w[1] | 0x20 == b't' && w[2].is_ascii_digit());
-    let start = match (marked, text.find(':')) {
-        (Some(at), _) => at + 2,
+    let lowercase_bit = 0x20;
+    let is_t_between_digits =
+        |bytes: &[u8]| bytes[0].is_ascii_digit() && bytes[1] | lowercase_bit == b't' && bytes[2].is_ascii_digit();
+    let last_date_digit = text.as_bytes().windows(3).position(is_t_between_digits);
+    let start = match (last_date_digit, text.find(':')) {
+        (Some(index), _) => index + 2,
         (None, Some(colon)) => text[..colon].trim_end_matches(|c: char| c.is_ascii_digit()).len(),
         (None, None) => {
             let (date, rest) = text.split_once(' ')?;
-            let is_basic = |part: &str, count: usize| part.bytes().take_while(u8::is_ascii_digit).count() == count;
-            ((date.contains('-') || is_basic(date, 8)) && (is_basic(rest, 6) || is_basic(rest, 4)))
-                .then_some(date.len() + 1)?
+            let starts_with_digits =
+                |part: &str, count: usize| part.bytes().take_while(u8::is_ascii_digit).count() == count;
+            let is_date = date.contains('-') || starts_with_digits(date, 8);
+            let is_time = starts_with_digits(rest, 6) || starts_with_digits(rest, 4);
+            (is_date && is_time).then_some(date.len() + 1)?
         }
     };
-    let end = text[start..].find(|c| !in_time(c)).map_or(text.len(), |length| start + length);
+
+    let end = text[start..].find(|c| !is_time_char(c)).map_or(text.len(), |length| start + length);
     Some((&text[..start], &text[start..end], &text[end..]))
 }
 
+/// Refuses an interval that is more precise than its column.
 /// The modifier of an interval holds its precision and, above it, a bit for each field that it keeps.
-fn interval(text: &str, modifier: i32) -> Result<(), String> {
+fn check_interval(text: &str, modifier: i32) -> Result<(), String> {
     /// From the largest: the field's bit, and how its unit begins.
     const FIELDS: [(i32, &[&str]); 6] = [
         (2, &["y"]),
@@ -187,37 +217,51 @@ fn interval(text: &str, modifier: i32) -> Result<(), String> {
         (11, &["min"]),
         (12, &["s", "ms", "millis", "us", "micros"]),
     ];
-    let precision = (modifier & 0xffff).min(SECOND_DIGITS);
-    seconds(text, precision)?;
-    let last = FIELDS.iter().rposition(|(bit, _)| modifier >> 16 & 1 << bit != 0).unwrap_or(FIELDS.len());
-    let clock = split_time(text).map_or("", |(_, time, _)| time).split(':');
-    let mut amounts: Vec<(usize, &str)> = (3..).zip(clock).collect();
+    const HOUR_FIELD: usize = 3;
+
+    let precision = (modifier & 0xffff).min(SECOND_DIGITS_MAX);
+    check_fractional_seconds(text, precision)?;
+    let kept_field_bits = modifier >> 16;
+    let smallest_kept_field =
+        FIELDS.iter().rposition(|(bit, _)| kept_field_bits & (1 << bit) != 0).unwrap_or(FIELDS.len());
+
+    // Collect each amount with the index of its field: from `1:02:03`, and from pairs such as `5 days`.
+    let clock_parts = split_time(text).map_or("", |(_, time, _)| time).split(':');
+    let mut amounts: Vec<(usize, &str)> = (HOUR_FIELD..).zip(clock_parts).collect();
     let words: Vec<String> = text.split_whitespace().map(str::to_ascii_lowercase).collect();
     for pair in words.windows(2) {
-        let field = FIELDS.iter().position(|(_, units)| units.iter().any(|unit| pair[1].starts_with(unit)));
-        amounts.extend(field.map(|field| (field, pair[0].as_str())));
-        if pair[1].starts_with('s') {
-            scale(&pair[0], precision)?;
+        let amount = pair[0].as_str();
+        let unit = pair[1].as_str();
+        let field = FIELDS.iter().position(|(_, prefixes)| prefixes.iter().any(|prefix| unit.starts_with(prefix)));
+        amounts.extend(field.map(|field| (field, amount)));
+        if unit.starts_with('s') {
+            check_scale(amount, precision)?;
         }
     }
+
+    // Zero, which has no significant digits, can be dropped.
     let is_lost = |(field, amount): &(usize, &str)| {
-        *field > last && DecimalNumber::read(amount).is_some_and(|n| !n.digits.is_empty())
+        *field > smallest_kept_field && DecimalNumber::read(amount).is_some_and(|number| !number.digits.is_empty())
     };
     if amounts.iter().any(is_lost) { Err(format!("drop the smaller fields of {text}")) } else { Ok(()) }
 }
 
 /// The fields of a composite value, or the bounds of a range, in text form. NULL is empty.
-fn members(text: &str) -> Vec<String> {
-    let (mut members, mut member, mut quoted) = (Vec::new(), String::new(), false);
+fn split_members(text: &str) -> Vec<String> {
+    let mut members = Vec::new();
+    let mut member = String::new();
+    let mut is_in_quotes = false;
     let is_range = text.trim_end().ends_with(']');
+
+    // Skip the opening bracket.
     let mut characters = text.trim().chars().skip(1).peekable();
     while let Some(character) = characters.next() {
         match character {
             '\\' => member.extend(characters.next()),
-            '"' if quoted && characters.peek() == Some(&'"') => member.extend(characters.next()),
-            '"' => quoted = !quoted,
-            ',' | ')' if !quoted => members.push(std::mem::take(&mut member)),
-            ']' if !quoted && is_range => members.push(std::mem::take(&mut member)),
+            '"' if is_in_quotes && characters.peek() == Some(&'"') => member.extend(characters.next()),
+            '"' => is_in_quotes = !is_in_quotes,
+            ',' | ')' if !is_in_quotes => members.push(std::mem::take(&mut member)),
+            ']' if !is_in_quotes && is_range => members.push(std::mem::take(&mut member)),
             _ => member.push(character),
         }
     }
@@ -225,18 +269,22 @@ fn members(text: &str) -> Vec<String> {
 }
 
 /// The elements of an array in text form.
-fn elements(text: &str) -> Vec<String> {
-    let (mut elements, mut element, mut quoted) = (Vec::new(), String::new(), false);
+fn split_array_elements(text: &str) -> Vec<String> {
+    let mut elements = Vec::new();
+    let mut element = String::new();
+    let mut is_in_quotes = false;
+
     let mut characters = text.chars().skip_while(|character| *character != '{');
     while let Some(character) = characters.next() {
         match character {
             '\\' => element.extend(characters.next()),
-            '"' => quoted = !quoted,
-            '{' | '}' | ',' if !quoted => elements.push(std::mem::take(&mut element)),
-            ' ' if !quoted && element.is_empty() => {}
+            '"' => is_in_quotes = !is_in_quotes,
+            '{' | '}' | ',' if !is_in_quotes => elements.push(std::mem::take(&mut element)),
+            ' ' if !is_in_quotes && element.is_empty() => {}
             _ => element.push(character),
         }
     }
+
     elements.retain(|element| !element.eq_ignore_ascii_case("null"));
     elements
 }
@@ -247,9 +295,9 @@ mod tests {
 
     fn fitted(text: &str, ty: Type, modifier: i32) -> Option<String> {
         let mut text = text.to_owned();
-        let around = if text.starts_with('[') { "r" } else { "a" };
-        let target = ValueTarget { name: "c".into(), ty, modifier, around: around.into(), fields: Vec::new() };
-        fit(&mut text, &target, 1).ok().map(|()| text)
+        let containers = if text.starts_with('[') { "r" } else { "a" };
+        let target = ValueTarget { name: "c".into(), ty, modifier, containers: containers.into(), fields: Vec::new() };
+        require_exact_fit(&mut text, &target, 1).ok().map(|()| text)
     }
 
     #[test]

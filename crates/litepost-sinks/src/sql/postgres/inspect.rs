@@ -10,14 +10,15 @@ use super::session::PostgresSession;
 use crate::inspect::InspectionFinding;
 use crate::sql::shared::{SqlSession as _, SqlSinkOptions, unavailable};
 
-const READ_ONLY: &str = "SELECT CASE WHEN pg_is_in_recovery() THEN 'the server is a read-only standby'
+const READ_ONLY_REASON_QUERY: &str = "SELECT CASE WHEN pg_is_in_recovery() THEN 'the server is a read-only standby'
   WHEN current_setting('default_transaction_read_only') = 'on' THEN 'default_transaction_read_only is on' END";
 /// The privileges in `$2` that the user lacks on the table `$1`; no row when there is no such table.
-const LACKS: &str = "SELECT array_to_string(ARRAY(SELECT p FROM unnest(string_to_array($2, ', ')) p WHERE NOT CASE p
+const MISSING_PRIVILEGES_QUERY: &str =
+    "SELECT array_to_string(ARRAY(SELECT p FROM unnest(string_to_array($2, ', ')) p WHERE NOT CASE p
   WHEN 'DELETE' THEN has_table_privilege(t, p) ELSE has_any_column_privilege(t, p) END), ', ')
   FROM to_regclass($1) t WHERE t IS NOT NULL";
 /// `pg_temp` is last in the search path, and a read-only transaction cannot create it.
-const CANNOT_CREATE: &str = "SELECT CASE WHEN s IS NULL THEN 'no schema of the search path exists'
+const CANNOT_CREATE_REASON_QUERY: &str = "SELECT CASE WHEN s IS NULL THEN 'no schema of the search path exists'
   WHEN NOT has_schema_privilege(s, 'CREATE') THEN 'the user lacks CREATE on the schema ' || s END
   FROM (SELECT (SELECT n.nspname::text FROM unnest(string_to_array(current_setting('search_path'), ',')) WITH ORDINALITY p (name, at)
     JOIN pg_namespace n ON n.nspname IN (btrim(p.name, ' \"'), lower(btrim(p.name)),
@@ -25,77 +26,89 @@ const CANNOT_CREATE: &str = "SELECT CASE WHEN s IS NULL THEN 'no schema of the s
     WHERE has_schema_privilege(n.oid, 'USAGE') ORDER BY p.at LIMIT 1)) AS first (s)";
 /// What a relay does with each of [`ledger::TABLES`].
 const LEDGER_PRIVILEGES: [&str; 2] = ["SELECT, INSERT, UPDATE", "SELECT, INSERT, DELETE"];
-const WRITES: &str = "INSERT, UPDATE, DELETE";
+const WRITE_PRIVILEGES: &str = "INSERT, UPDATE, DELETE";
 
-/// Findings that prevent delivery.
-pub(super) async fn obstacles(
+/// Reports what would keep a relay from writing: a read-only server, or missing privileges.
+pub(super) async fn check_write_access(
     session: &mut PostgresSession,
     destination: &str,
     options: &SqlSinkOptions,
 ) -> Result<Vec<InspectionFinding>, Unavailable> {
-    if let Some(why) = text(session, READ_ONLY, &[]).await? {
+    if let Some(reason) = query_text(session, READ_ONLY_REASON_QUERY, &[]).await? {
         let hint = "connect to a writable primary; with several hosts, add target_session_attrs=read-write";
-        return Ok(vec![InspectionFinding::broken(format!("{why}: nothing can be written"), hint)]);
+        return Ok(vec![InspectionFinding::broken(format!("{reason}: nothing can be written"), hint)]);
     }
-    let (mut found, mut creates) = (Vec::new(), false);
-    for (table, needed) in ledger::TABLES.into_iter().zip(LEDGER_PRIVILEGES).filter(|_| options.keeps_ledger()) {
-        match text(session, LACKS, &[table, needed]).await? {
-            None => creates = options.may_create_ledger(),
-            Some(lacks) if lacks.is_empty() => {}
-            Some(lacks) => {
-                found.push(InspectionFinding::broken(
-                    format!("the user lacks {lacks} on {table}"),
-                    format!("grant {needed} on it"),
+
+    let mut findings = Vec::new();
+    let mut must_create_ledger = false;
+    for (table, required_privileges) in
+        ledger::TABLES.into_iter().zip(LEDGER_PRIVILEGES).filter(|_| options.keeps_ledger())
+    {
+        match query_text(session, MISSING_PRIVILEGES_QUERY, &[table, required_privileges]).await? {
+            // The table does not exist.
+            None => must_create_ledger = options.may_create_ledger(),
+            Some(missing_privileges) if missing_privileges.is_empty() => {}
+            Some(missing_privileges) => {
+                findings.push(InspectionFinding::broken(
+                    format!("the user lacks {missing_privileges} on {table}"),
+                    format!("grant {required_privileges} on it"),
                 ));
             }
         }
     }
-    if creates && let Some(why) = text(session, CANNOT_CREATE, &[]).await? {
+    if must_create_ledger && let Some(reason) = query_text(session, CANNOT_CREATE_REASON_QUERY, &[]).await? {
         let hint = format!(
             "grant CREATE on the schema, or have its owner run the SQL from `litepost schema --target {destination}`"
         );
-        found.push(InspectionFinding::broken(format!("the ledger cannot be created: {why}"), hint));
+        findings.push(InspectionFinding::broken(format!("the ledger cannot be created: {reason}"), hint));
     }
+
+    // Each table is checked under the first spelling that exists, and reported only if it allows no write at all.
     for table in options.tables() {
-        let names = [
+        let spellings = [
             Dialect::Postgres.quote(table),
             Dialect::Postgres.quote_path(table),
             Dialect::Postgres.quote_path(&table.to_lowercase()),
         ];
-        let mut lacks = None;
-        for name in names.into_iter().flatten() {
-            if lacks.is_none() {
-                lacks = text(session, LACKS, &[&name, WRITES]).await?;
+        let mut missing_privileges = None;
+        for name in spellings.into_iter().flatten() {
+            if missing_privileges.is_none() {
+                missing_privileges = query_text(session, MISSING_PRIVILEGES_QUERY, &[&name, WRITE_PRIVILEGES]).await?;
             }
         }
-        if lacks.as_deref() == Some(WRITES) {
+        if missing_privileges.as_deref() == Some(WRITE_PRIVILEGES) {
             let hint = "grant the privileges that its statements need";
-            found.push(InspectionFinding::broken(format!("the user lacks {WRITES} on {table}"), hint));
+            findings.push(InspectionFinding::broken(format!("the user lacks {WRITE_PRIVILEGES} on {table}"), hint));
         }
     }
-    found.extend(events_table(session, options).await?);
-    Ok(found)
+
+    findings.extend(check_events_table(session, options).await?);
+    Ok(findings)
 }
 
 /// The privilege that storing events lacks, if any.
-async fn events_table(
+async fn check_events_table(
     session: &mut PostgresSession,
     options: &SqlSinkOptions,
 ) -> Result<Option<InspectionFinding>, Unavailable> {
     let Some(table) = &options.events_table else { return Ok(None) };
-    let quoted = Dialect::Postgres.quote_path(table).unwrap_or_default();
-    let message = match text(session, LACKS, &[&quoted, "INSERT"]).await? {
-        Some(lacks) => (!lacks.is_empty()).then(|| format!("the user lacks INSERT on {table}")),
-        None if options.auto_schema && !table.contains('.') => {
-            text(session, CANNOT_CREATE, &[]).await?.map(|why| format!("{table} cannot be created: {why}"))
+    let quoted_table = Dialect::Postgres.quote_path(table).unwrap_or_default();
+
+    let message = match query_text(session, MISSING_PRIVILEGES_QUERY, &[&quoted_table, "INSERT"]).await? {
+        Some(missing_privileges) => {
+            (!missing_privileges.is_empty()).then(|| format!("the user lacks INSERT on {table}"))
         }
+        // The table does not exist. Without a schema in its name, it would be created in the search path.
+        None if options.auto_schema && !table.contains('.') => query_text(session, CANNOT_CREATE_REASON_QUERY, &[])
+            .await?
+            .map(|reason| format!("{table} cannot be created: {reason}")),
         None => None,
     };
     Ok(message.map(|message| InspectionFinding::broken(message, "grant the privilege")))
 }
 
 /// The first value of a query; `None` also when the server rejects a name in it.
-async fn text(session: &mut PostgresSession, sql: &str, values: &[&str]) -> Result<Option<String>, Unavailable> {
+async fn query_text(session: &mut PostgresSession, sql: &str, values: &[&str]) -> Result<Option<String>, Unavailable> {
     let values: Vec<BindValue> = values.iter().map(|value| BindValue::Text((*value).to_owned())).collect();
     match session.query(sql, &values).await {
         Ok(rows) => Ok(match rows.into_iter().flatten().next() {

@@ -72,12 +72,12 @@ impl ServerBackend for Database {
         self.limits
     }
 
-    async fn session(&self, read_only: bool) -> Result<PostgresSession, Unavailable> {
+    async fn open_session(&self, read_only: bool) -> Result<PostgresSession, Unavailable> {
         let connected = if read_only { self.address.open(self.limits.connect).await? } else { self.connect().await? };
         start(self, connected, read_only, None).await
     }
 
-    async fn lane_session(
+    async fn open_lane_session(
         &self,
         context: &SinkContext,
         options: &SqlSinkOptions,
@@ -95,7 +95,7 @@ impl ServerBackend for Database {
         let connected = self.address.open(self.limits.connect).await?;
         let tls = connected.tls_finding();
         let mut session = start(self, connected, true, None).await?;
-        let obstacles = inspect::obstacles(&mut session, &context.destination, options);
+        let obstacles = inspect::check_write_access(&mut session, &context.destination, options);
         let mut found = within(self.limits.batch, LATE, obstacles).await?;
         found.extend(tls);
         Ok((session, found))

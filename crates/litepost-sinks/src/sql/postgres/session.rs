@@ -173,9 +173,9 @@ impl PostgresSession {
             return Err(TransactionAbort::Retry);
         }
         let mut messages = self.preamble(work, texts.iter().any(|text| text.outline.reads_sequence))?;
-        let recheck = describe::recheck(&self.name, texts.into_iter());
+        let recheck = describe::recheck_messages(&self.name, texts.into_iter());
         if self.combines {
-            messages.extend(block::combine(bound));
+            messages.extend(block::combine_into_blocks(bound));
         } else {
             let steps = bound.into_iter().enumerate();
             messages.extend(steps.map(|(at, (described, values))| QueryMessage::step(at, &described, values)));

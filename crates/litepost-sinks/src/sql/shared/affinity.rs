@@ -9,6 +9,7 @@ use std::collections::HashSet;
 use litepost_core::{BindValue, Rejection};
 use litepost_sql::dialect::{ColumnRef, StoredParameter};
 
+use super::INVALID_PARAMETER_VALUE;
 use super::exact::fits_double;
 use super::plan::PlannedStatement;
 
@@ -37,63 +38,75 @@ pub(crate) struct AffinityCheck {
 #[derive(Debug, Default)]
 pub(crate) struct AffinityChecks {
     /// Whether the target writes a float into a TEXT column with all its digits. SQLite before 3.52 writes 15.
-    exact_floats: bool,
+    writes_floats_exactly: bool,
     /// Table, column name, column place and affinities of the checks that were made since the last DDL.
-    made: HashSet<(String, String, i64, &'static str)>,
+    issued_checks: HashSet<(String, String, i64, &'static str)>,
 }
 
 impl AffinityChecks {
     /// For the SQLite library of this process. The default is for a server of unknown version.
     pub(crate) fn local() -> Self {
-        Self { exact_floats: rusqlite::version_number() >= 3_052_000, ..Self::default() }
+        // Before 3.52, SQLite writes only 15 digits of a float into a TEXT column.
+        Self { writes_floats_exactly: rusqlite::version_number() >= 3_052_000, ..Self::default() }
     }
 
     /// Whether some column would change `value`.
     pub(crate) fn is_at_risk(&self, value: &BindValue) -> bool {
-        self.changed_by(value).is_some()
+        self.lossy_affinities(value).is_some()
     }
 
     /// Called for every statement in order: DDL invalidates the checks made so far.
-    pub(crate) fn note(&mut self, sql: &str) {
+    pub(crate) fn note_statement(&mut self, sql: &str) {
         let verb = sql.trim_start().get(..6).unwrap_or("");
-        if !self.made.is_empty() && !["INSERT", "UPDATE", "DELETE"].iter().any(|dml| verb.eq_ignore_ascii_case(dml)) {
+        if !self.issued_checks.is_empty()
+            && !["INSERT", "UPDATE", "DELETE"].iter().any(|dml_verb| verb.eq_ignore_ascii_case(dml_verb))
+        {
             self.forget();
         }
     }
 
     /// Forgets the checks made so far.
     pub(crate) fn forget(&mut self) {
-        self.made.clear();
+        self.issued_checks.clear();
     }
 
     /// The checks that must pass before `planned` is executed, without those that were returned before.
-    pub(crate) fn checks(&mut self, planned: &PlannedStatement) -> Vec<AffinityCheck> {
+    pub(crate) fn new_checks_for(&mut self, planned: &PlannedStatement) -> Vec<AffinityCheck> {
         let mut checks = Vec::new();
-        for StoredParameter { value: passed, tables, column } in &planned.writes.stores {
-            let at = passed.parameter;
-            let Some(affinities) = planned.values.get(at).and_then(|value| self.changed_by(value)) else { continue };
-            let table = planned.writes.tables[tables.clone()].first().and_then(|table| table.path.last());
-            let Some(table) = table.filter(|_| passed.is_taken(&planned.values)).cloned() else { continue };
-            let (name, place, shown) = match column {
-                ColumnRef::Named(name) => (name.clone(), -1, name.clone()),
-                ColumnRef::At(place) => (String::new(), i64::try_from(*place).unwrap_or(-1), (place + 1).to_string()),
+        for StoredParameter { value: parameter, tables, column } in &planned.writes.stores {
+            let index = parameter.parameter;
+            let Some(affinities) = planned.values.get(index).and_then(|value| self.lossy_affinities(value)) else {
+                continue;
             };
-            if !self.made.insert((table.clone(), name.clone(), place, affinities)) {
+            let table = planned.writes.tables[tables.clone()].first().and_then(|table| table.path.last());
+            // `is_taken` is false if the values show that the expression around the parameter yields something else.
+            let Some(table) = table.filter(|_| parameter.is_taken(&planned.values)).cloned() else { continue };
+
+            // The query finds the column by name or by index. The other argument matches no column.
+            let (column_name, column_index, column_label) = match column {
+                ColumnRef::Named(column_name) => (column_name.clone(), -1, column_name.clone()),
+                ColumnRef::At(column_index) => {
+                    (String::new(), i64::try_from(*column_index).unwrap_or(-1), (column_index + 1).to_string())
+                }
+            };
+            let is_new = self.issued_checks.insert((table.clone(), column_name.clone(), column_index, affinities));
+            if !is_new {
                 continue;
             }
+
             let message = format!(
-                "parameter {}: the type affinity of column {shown} of {table} would drop digits of this value; change \
+                "parameter {}: the type affinity of column {column_label} of {table} would drop digits of this value; change \
                  the column's type, or write CAST(? AS ...) if the conversion is intended",
-                at + 1
+                index + 1
             );
             checks.push(AffinityCheck {
                 values: [
                     BindValue::Text(table),
-                    BindValue::Text(name),
-                    BindValue::Integer(place),
+                    BindValue::Text(column_name),
+                    BindValue::Integer(column_index),
                     BindValue::Text(affinities.into()),
                 ],
-                rejection: Rejection::new("22023", message),
+                rejection: Rejection::new(INVALID_PARAMETER_VALUE, message),
             });
         }
         checks
@@ -101,30 +114,37 @@ impl AffinityChecks {
 
     /// The affinities that would change `value`.
     #[allow(clippy::cast_precision_loss, clippy::cast_possible_truncation, reason = "tests whether digits are lost")]
-    fn changed_by(&self, value: &BindValue) -> Option<&'static str> {
-        let integer = |i: i64| ((i as f64) as i128 != i128::from(i)).then_some("REAL");
+    fn lossy_affinities(&self, value: &BindValue) -> Option<&'static str> {
+        // A large integer does not survive the round trip through a float.
+        let check_integer = |integer: i64| ((integer as f64) as i128 != i128::from(integer)).then_some("REAL");
+
         match value {
-            BindValue::Integer(i) => integer(*i),
-            BindValue::Real(r) if !self.exact_floats && r.is_finite() => {
-                (format!("{r:.14e}").parse::<f64>() != Ok(*r)).then_some("TEXT")
+            BindValue::Integer(integer) => check_integer(*integer),
+            BindValue::Real(real) if !self.writes_floats_exactly && real.is_finite() => {
+                // A TEXT column would keep 15 significant digits.
+                (format!("{real:.14e}").parse::<f64>() != Ok(*real)).then_some("TEXT")
             }
-            BindValue::Text(t)
-            | BindValue::Decimal(t)
-            | BindValue::Timestamp(t)
-            | BindValue::Uuid(t)
-            | BindValue::Json(t) => {
-                let text = t.trim();
-                if !text.bytes().all(|b| b.is_ascii_digit() || b"+-.eE".contains(&b)) {
+            BindValue::Text(text)
+            | BindValue::Decimal(text)
+            | BindValue::Timestamp(text)
+            | BindValue::Uuid(text)
+            | BindValue::Json(text) => {
+                let text = text.trim();
+                let looks_numeric = text.bytes().all(|byte| byte.is_ascii_digit() || b"+-.eE".contains(&byte));
+                if !looks_numeric {
                     return None;
                 }
-                text.parse().map_or_else(|_| (!fits_double(text)).then_some("INTEGER NUMERIC REAL"), integer)
+                match text.parse() {
+                    Ok(integer) => check_integer(integer),
+                    Err(_) => (!fits_double(text)).then_some("INTEGER NUMERIC REAL"),
+                }
             }
             _ => None,
         }
     }
 }
 
-/// Whether an error of [`CHECK`] is its verdict, and not a fault of the target.
+/// Whether an error of [`CHECK`] is the integer overflow by which it refuses a value, and not a fault of the database.
 pub(crate) fn is_verdict(message: &str) -> bool {
     message.to_ascii_lowercase().contains("overflow")
 }

@@ -13,114 +13,139 @@ use super::{SchemaConnection, SqlSinkOptions, records, unavailable};
 use crate::clock;
 use crate::sink::{LedgerSelector, SinkContext};
 
-/// Afterwards no older lease can commit.
+/// For [`ledger::whole`]'s argument `with_events`.
+const WITHOUT_EVENTS: bool = false;
+
+/// Takes the lane in the destination's ledger, and reads that ledger. Afterwards no older lease can commit.
 pub(crate) async fn claim(
-    target: &mut impl SchemaConnection,
+    connection: &mut impl SchemaConnection,
     context: &SinkContext,
     options: &SqlSinkOptions,
 ) -> Result<LedgerClaim, Unavailable> {
-    let (statements, outbox, now) =
-        (LedgerStatements::new(context, target.dialect()), OutboxEvidence::of_lane(context), clock::wall().0);
-    let with_records = read_with_records(target, context, options).await?;
-    let has_records = with_records.is_some();
-    let before = match with_records {
+    let statements = LedgerStatements::new(context, connection.dialect());
+    let outbox = OutboxEvidence::of_lane(context);
+    let now_ms = clock::wall().0;
+
+    // Read first, so that nothing is written to a ledger that contradicts the outbox.
+    let ledger_with_records = read_with_records(connection, context, options).await?;
+    let has_records_table = ledger_with_records.is_some();
+    let ledger_before_claim = match ledger_with_records {
         Some(ledger) => ledger,
-        None => find_or_create(target, context, options).await?,
+        None => read_or_create_ledger(connection, context, options).await?,
     };
-    recovery::require_no_conflict(context, &before)?;
-    let keeps_records = has_records || records::prepare(target, options).await?;
-    if before.row(context.epoch, context.generation, context.lane.index).is_none() {
-        run(target, &[statements.insert(now)?], &[]).await.map_err(unavailable)?;
+    recovery::require_no_conflict(context, &ledger_before_claim)?;
+
+    // Create what is missing: the optional table of records, and the lane's row.
+    let keeps_records = has_records_table || records::prepare(connection, options).await?;
+    if ledger_before_claim.row(context.epoch, context.generation, context.lane.index).is_none() {
+        run_statements(connection, &[statements.insert(now_ms)?], &[]).await.map_err(unavailable)?;
     }
-    // The claim also syncs a transaction of ours that did not wait for the disk.
-    let ends = keeps_records.then(|| RecordBounds::query(context, target.dialect()));
-    let queries = ends.into_iter().chain([statements.read(None)]).collect::<Result<Vec<_>, _>>()?;
-    let mut answers = run_all(target, &statements.claim()?, &queries).await.map_err(unavailable)?;
+
+    // Claim the row and read the ledger again. The claim also syncs a transaction of ours that did not wait for the
+    // disk. The ledger's rows are the last answer, and the records' bounds the one before it.
+    let bounds_query = keeps_records.then(|| RecordBounds::query(context, connection.dialect()));
+    let queries = bounds_query.into_iter().chain([statements.read(None)]).collect::<Result<Vec<_>, _>>()?;
+    let mut answers = run_all(connection, &statements.claim()?, &queries).await.map_err(unavailable)?;
     let mut ledger = Ledger::read(&answers.pop().unwrap_or_default());
     recovery::require_no_conflict(context, &ledger)?;
 
-    let own = ledger.row(context.epoch, context.generation, context.lane.index).ok_or_else(ledger::changed)?;
-    let watermark = own.mark.watermark();
-    let writes = outbox.missing_entries(own).into_iter().map(|entry| statements.add(&entry, now));
+    // Add the entries that the lane's row lacks. If earlier epochs matter, fence their relays and read their rows.
+    let lane_row = ledger.row(context.epoch, context.generation, context.lane.index).ok_or_else(ledger::changed)?;
+    let watermark = lane_row.mark.watermark();
+    let writes = outbox.missing_entries(lane_row).into_iter().map(|entry| statements.add(&entry, now_ms));
     let writes = writes.chain(outbox.inherits_after().map(|_| statements.fence_earlier_epochs()));
     let writes = writes.collect::<Result<Vec<_>, _>>()?;
     if !writes.is_empty() {
-        ledger = write_and_read(target, &writes, statements.read(outbox.inherits_after())?).await?;
+        ledger = write_and_read(connection, &writes, statements.read(outbox.inherits_after())?).await?;
     }
+
+    // Load the remaining evidence of applied events: from rows that a repair has lost track of (strays), from the
+    // outbox's first origin, and from the records.
     if let Some(query) = statements.strays()? {
-        LedgerStatements::add_strays(&mut ledger, &target.ask(&query.sql, &query.values).await.map_err(unavailable)?);
+        let stray_rows = connection.ask(&query.sql, &query.values).await.map_err(unavailable)?;
+        LedgerStatements::add_strays(&mut ledger, &stray_rows);
     }
     if let Some(query) = statements.read_first_origin()? {
-        ledger.of_first_origin = write_and_read(target, &[], query).await?.rows;
+        ledger.of_first_origin = write_and_read(connection, &[], query).await?.rows;
     }
-    records::read(target, context, &mut ledger).await?;
+    records::read(connection, context, &mut ledger).await?;
+
     let records = match answers.pop().filter(|_| keeps_records) {
-        Some(ends) => records::continue_from(target, context, RecordBounds::read(&ends), watermark).await?,
+        Some(bounds_rows) => {
+            records::truncate_after_watermark(connection, context, RecordBounds::read(&bounds_rows), watermark).await?
+        }
         None => None,
     };
     Ok(LedgerClaim { ledger, records, period_ms: options.retain_ledger_ms })
 }
 
-/// Runs the result of [`ledger::LedgerState::take_cleanup`].
+/// Deletes old ledger rows with the `writes` from [`ledger::LedgerState::take_cleanup`]. A refusal is only logged.
 pub(crate) async fn clean_up(
-    target: &mut impl SchemaConnection,
+    connection: &mut impl SchemaConnection,
     context: &SinkContext,
     writes: &[LedgerStatement],
 ) -> Result<(), Unavailable> {
     if writes.is_empty() {
         return Ok(());
     }
-    match run(target, writes, &[]).await.map_err(unavailable) {
-        Err(why) if why.kind == UnavailableKind::Denied => {
+
+    match run_statements(connection, writes, &[]).await.map_err(unavailable) {
+        Err(outage) if outage.kind == UnavailableKind::Denied => {
             tracing::warn!(destination = %context.destination, "cannot delete old rows of the ledger; check the relay's privileges on its tables");
             Ok(())
         }
-        done => done.map(drop),
+        result => result.map(drop),
     }
 }
 
 /// See [`crate::sink::SinkFactory::whole_ledger`]. It is empty if a table is missing.
 pub(crate) async fn read_ledger(
-    target: &mut impl SchemaConnection,
-    owner: &LedgerSelector,
+    connection: &mut impl SchemaConnection,
+    selector: &LedgerSelector,
     with_events: bool,
 ) -> Result<Ledger, Unavailable> {
-    let query = ledger::whole(owner, with_events, target.dialect())?;
-    match target.ask(&query.sql, &query.values).await {
-        Err(SqlFault::Rejected(r)) if r.retry == RetryHint::Hold => Ok(Ledger::default()),
+    let query = ledger::whole(selector, with_events, connection.dialect())?;
+    match connection.ask(&query.sql, &query.values).await {
+        // A missing table is a rejection that holds.
+        Err(SqlFault::Rejected(rejection)) if rejection.retry == RetryHint::Hold => Ok(Ledger::default()),
         rows => Ok(Ledger::read(&rows.map_err(unavailable)?)),
     }
 }
 
-/// Reads the ledger in one round trip, if all three tables are usable.
+/// Reads the ledger in one round trip. `None` if records are disabled, or if any of the three tables is unusable.
 async fn read_with_records(
-    target: &mut impl SchemaConnection,
+    connection: &mut impl SchemaConnection,
     context: &SinkContext,
     options: &SqlSinkOptions,
 ) -> Result<Option<Ledger>, Unavailable> {
     if options.retain_ledger_ms == 0 {
         return Ok(None);
     }
-    let (probes, query) = (probes(target.dialect())?, ledger::whole(&context.ledger_of(), false, target.dialect())?);
-    Ok(records::unless_refused(run(target, &probes, &[query]).await)?.map(|rows| Ledger::read(&rows)))
+
+    // The probes change nothing, and fail unless the relay may write the table of records.
+    let probes = probes(connection.dialect())?;
+    let query = ledger::whole(&context.ledger_of(), WITHOUT_EVENTS, connection.dialect())?;
+    let rows = records::none_if_refused(run_statements(connection, &probes, &[query]).await)?;
+    Ok(rows.map(|rows| Ledger::read(&rows)))
 }
 
 /// Reads the ledger, and creates it if a table is missing.
-async fn find_or_create(
-    target: &mut impl SchemaConnection,
+async fn read_or_create_ledger(
+    connection: &mut impl SchemaConnection,
     context: &SinkContext,
     options: &SqlSinkOptions,
 ) -> Result<Ledger, Unavailable> {
-    let query = ledger::whole(&context.ledger_of(), false, target.dialect())?;
-    let rows = match target.ask(&query.sql, &query.values).await {
-        Err(SqlFault::Rejected(r)) if r.retry == RetryHint::Hold && options.may_create_ledger() => {
-            target.define(ledger::schema(target.dialect())).await.map_err(unavailable)?;
-            target.ask(&query.sql, &query.values).await
+    let query = ledger::whole(&context.ledger_of(), WITHOUT_EVENTS, connection.dialect())?;
+    let rows = match connection.ask(&query.sql, &query.values).await {
+        // A missing table is a rejection that holds.
+        Err(SqlFault::Rejected(rejection)) if rejection.retry == RetryHint::Hold && options.may_create_ledger() => {
+            connection.define(ledger::schema(connection.dialect())).await.map_err(unavailable)?;
+            connection.ask(&query.sql, &query.values).await
         }
-        Err(SqlFault::Rejected(r)) if r.retry == RetryHint::Hold => {
+        Err(SqlFault::Rejected(rejection)) if rejection.retry == RetryHint::Hold => {
             let message = format!(
                 "the destination has no ledger ({}); set auto_schema = true, or run the SQL from `litepost schema --target {}`",
-                r.message, context.destination
+                rejection.message, context.destination
             );
             return Err(Unavailable::new(UnavailableKind::Denied, message));
         }
@@ -129,32 +154,32 @@ async fn find_or_create(
     Ok(Ledger::read(&rows.map_err(unavailable)?))
 }
 
+/// Runs `writes`, and then reads the ledger with `query`.
 async fn write_and_read(
-    target: &mut impl SchemaConnection,
+    connection: &mut impl SchemaConnection,
     writes: &[LedgerStatement],
     query: LedgerStatement,
 ) -> Result<Ledger, Unavailable> {
-    Ok(Ledger::read(&run(target, writes, &[query]).await.map_err(unavailable)?))
+    Ok(Ledger::read(&run_statements(connection, writes, &[query]).await.map_err(unavailable)?))
 }
 
-/// The last answer of [`run_all`].
-pub(super) async fn run(
-    target: &mut impl SchemaConnection,
+/// Runs `writes` and then `queries`, and returns the rows of the last statement.
+pub(super) async fn run_statements(
+    connection: &mut impl SchemaConnection,
     writes: &[LedgerStatement],
     queries: &[LedgerStatement],
 ) -> Result<QueryRows, SqlFault> {
-    Ok(run_all(target, writes, queries).await?.pop().unwrap_or_default())
+    Ok(run_all(connection, writes, queries).await?.pop().unwrap_or_default())
 }
 
 /// Runs `writes` and then `queries`, in one round trip where the target allows.
 async fn run_all(
-    target: &mut impl SchemaConnection,
+    connection: &mut impl SchemaConnection,
     writes: &[LedgerStatement],
     queries: &[LedgerStatement],
 ) -> Result<Vec<QueryRows>, SqlFault> {
     let writes = writes.iter().map(|write| InternalStatement::Execute((&write.sql, write.values.clone())));
-    let requests: Vec<_> = writes
-        .chain(queries.iter().map(|query| InternalStatement::Query((&query.sql, query.values.clone()))))
-        .collect();
-    target.ask_all(&requests).await
+    let queries = queries.iter().map(|query| InternalStatement::Query((&query.sql, query.values.clone())));
+    let requests: Vec<_> = writes.chain(queries).collect();
+    connection.ask_all(&requests).await
 }

@@ -234,7 +234,7 @@ impl<S: SqlSession> SqlSink<S> {
         let mut stop: Option<(usize, Rejection)> = None;
         let mut planned = Vec::with_capacity(fresh.len());
         for &at in &fresh {
-            match self.plan(&events[at], planned.iter().any(planning::writes)).await {
+            match self.plan(&events[at], planned.iter().any(planning::changes_destination)).await {
                 Ok(Some(p)) => planned.push(p),
                 Ok(None) => break,
                 Err(SqlFault::Rejected(rejection)) => {
@@ -329,7 +329,7 @@ impl<S: SqlSession> Sink for SqlSink<S> {
             self.used_up = true;
             let outcomes = match batch.order {
                 DeliveryOrder::InOrder => self.in_order(&batch.events).await,
-                DeliveryOrder::OutOfOrder => self.out_of_order(&batch.events).await,
+                DeliveryOrder::OutOfOrder => self.deliver_out_of_order(&batch.events).await,
             };
             self.used_up = outcomes.iter().any(|o| matches!(o, Outcome::Unavailable(_)));
             outcomes

@@ -17,8 +17,8 @@ use crate::sink::SinkContext;
 pub(crate) struct EventsTable {
     dialect: Dialect,
     name: String,
-    quoted: String,
-    insert: String,
+    quoted_name: String,
+    insert_sql: String,
     origin: String,
     epoch: i64,
     auto_schema: bool,
@@ -32,25 +32,29 @@ impl EventsTable {
         dialect: Dialect,
         context: &SinkContext,
     ) -> Result<Self, DialectError> {
-        let quoted = if dialect == Dialect::Sqlite { dialect.quote(name)? } else { dialect.quote_path(name)? };
-        let columns = COLUMNS.map(|column| column.quoted(dialect)).join(", ");
-        let insert = format!("INSERT INTO {quoted} ({columns}) VALUES ({})", ["?"; COLUMNS.len()].join(", "));
-        let (name, origin) = (name.to_owned(), context.origin.to_string());
-        Ok(Self { dialect, name, quoted, insert, origin, epoch: context.epoch, auto_schema })
+        let quoted_name = if dialect == Dialect::Sqlite { dialect.quote(name)? } else { dialect.quote_path(name)? };
+        let columns = COLUMNS.map(|column| column.quoted_name(dialect)).join(", ");
+        let insert_sql = format!("INSERT INTO {quoted_name} ({columns}) VALUES ({})", ["?"; COLUMNS.len()].join(", "));
+
+        let name = name.to_owned();
+        let origin = context.origin.to_string();
+        Ok(Self { dialect, name, quoted_name, insert_sql, origin, epoch: context.epoch, auto_schema })
     }
 
     /// The INSERT of an event, or why it cannot be stored.
-    pub(crate) fn statement(&self, event: &Event) -> Result<Statement, Rejection> {
+    pub(crate) fn insert_statement(&self, event: &Event) -> Result<Statement, Rejection> {
         let undecodable = |message: String| Rejection::never("undecodable", message);
         if let Some(defect) = &event.defect {
             return Err(undecodable(defect.to_string()));
         }
-        let time = jiff::Timestamp::from_millisecond(event.created_at.0).map_err(|_| {
+        let created_at = jiff::Timestamp::from_millisecond(event.created_at.0).map_err(|_| {
             undecodable(format!("created_at {} is not a time in milliseconds since 1970", event.created_at.0))
         })?;
+
         let text = |text: &str| BindValue::Text(text.to_owned());
-        let bytes = event.payload.bytes();
-        let json = std::str::from_utf8(bytes).ok().filter(|text| json::is_readable(text, self.dialect));
+        let payload = event.payload.bytes();
+        let payload_json = std::str::from_utf8(payload).ok().filter(|text| json::is_readable(text, self.dialect));
+
         // In the order of `COLUMNS`.
         let values: [BindValue; COLUMNS.len()] = [
             text(&self.origin),
@@ -60,14 +64,14 @@ impl EventsTable {
             text(&event.topic),
             event.key.as_deref().map_or(BindValue::Null, text),
             text(&event.kind),
-            BindValue::Blob(bytes.to_vec()),
-            json.map_or(BindValue::Null, text),
+            BindValue::Blob(payload.to_vec()),
+            payload_json.map_or(BindValue::Null, text),
             event.headers.as_deref().map_or(BindValue::Null, text),
             event.version.map_or(BindValue::Null, BindValue::Integer),
             event.source.as_deref().map_or(BindValue::Null, text),
             // A fixed number of digits keeps SQLite's text sortable.
-            BindValue::Timestamp(format!("{time:.3}")),
+            BindValue::Timestamp(format!("{created_at:.3}")),
         ];
-        Ok(Statement { sql: self.insert.clone(), args: BindArgs::Positional(values.into()) })
+        Ok(Statement { sql: self.insert_sql.clone(), args: BindArgs::Positional(values.into()) })
     }
 }

@@ -42,3 +42,6 @@ pub(crate) use statement::statement_of;
 pub(crate) use statement_names::StatementNames;
 pub(crate) use takeover::{TakeoverVerdict, UnconfirmedHeader};
 pub(crate) use timeouts::TimeoutTracker;
+
+/// The SQLSTATE with which a value is rejected if its column would change it.
+pub(crate) const INVALID_PARAMETER_VALUE: &str = "22023";

@@ -8,61 +8,68 @@ use litepost_sql::SqlFault;
 use litepost_sql::ledger::records::{self, RecordBounds, RecordQueries};
 use litepost_sql::ledger::{integer, text};
 
-use super::claim::run;
+use super::claim::run_statements;
 use super::{SchemaConnection, SqlSinkOptions};
 use crate::inspect::InspectionFinding;
 use crate::sink::SinkContext;
 
-/// A page of records has about this many bytes of events, and at most this many rows.
-const PAGE: (usize, usize) = (1 << 20, 10_000);
+/// A page of records has about this many bytes of events.
+const PAGE_BYTES: usize = 1 << 20;
+const PAGE_ROWS_MAX: usize = 10_000;
 
 /// `None` if the target refuses the statement, because the table or a privilege is missing.
-pub(super) fn unless_refused<T>(answer: Result<T, SqlFault>) -> Result<Option<T>, Unavailable> {
+pub(super) fn none_if_refused<T>(answer: Result<T, SqlFault>) -> Result<Option<T>, Unavailable> {
     match answer {
         Ok(answer) => Ok(Some(answer)),
-        Err(SqlFault::Unavailable(why)) if why.kind != UnavailableKind::Denied => Err(why),
+        Err(SqlFault::Unavailable(outage)) if outage.kind != UnavailableKind::Denied => Err(outage),
         Err(_) => Ok(None),
     }
 }
 
 /// Whether the lane can keep records. Creates the table if necessary.
-pub(super) async fn prepare(target: &mut impl SchemaConnection, options: &SqlSinkOptions) -> Result<bool, Unavailable> {
+pub(super) async fn prepare(
+    connection: &mut impl SchemaConnection,
+    options: &SqlSinkOptions,
+) -> Result<bool, Unavailable> {
     if options.retain_ledger_ms == 0 {
         return Ok(false);
     }
-    let probes = records::probes(target.dialect())?;
-    let is_usable = unless_refused(run(target, &probes, &[]).await)?.is_some();
+
+    // The probes change nothing, and fail unless the relay may write the table.
+    let probes = records::probes(connection.dialect())?;
+    let is_usable = none_if_refused(run_statements(connection, &probes, &[]).await)?.is_some();
     if is_usable || !options.may_create_ledger() {
         return Ok(is_usable);
     }
-    // If it fails, another lane may have created the table.
-    unless_refused(target.define(records::schema(target.dialect())).await)?;
-    Ok(unless_refused(run(target, &probes, &[]).await)?.is_some())
+
+    // Probe again even if the creation is refused, because another lane may have created the table.
+    none_if_refused(connection.define(records::schema(connection.dialect())).await)?;
+    Ok(none_if_refused(run_statements(connection, &probes, &[]).await)?.is_some())
 }
 
 /// Deletes the records beyond `watermark`. `None` if that is refused, and the lane must keep none.
-pub(super) async fn continue_from(
-    target: &mut impl SchemaConnection,
+pub(super) async fn truncate_after_watermark(
+    connection: &mut impl SchemaConnection,
     context: &SinkContext,
-    kept: RecordBounds,
+    bounds: RecordBounds,
     watermark: i64,
 ) -> Result<Option<RecordBounds>, Unavailable> {
-    match kept.delete_foreign(context, watermark, target.dialect())? {
-        Some(delete) => Ok(unless_refused(run(target, &[delete], &[]).await)?.map(|_| kept)),
-        None => Ok(Some(kept)),
+    match bounds.delete_foreign(context, watermark, connection.dialect())? {
+        Some(delete) => Ok(none_if_refused(run_statements(connection, &[delete], &[]).await)?.map(|_| bounds)),
+        None => Ok(Some(bounds)),
     }
 }
 
 /// Adds the records that the lane needs to `ledger`.
 pub(super) async fn read(
-    target: &mut impl SchemaConnection,
+    connection: &mut impl SchemaConnection,
     context: &SinkContext,
     ledger: &mut Ledger,
 ) -> Result<(), Unavailable> {
-    for wanted in OutboxEvidence::of_lane(context).wanted_records(ledger) {
-        let row = &mut ledger.rows[wanted.row];
-        let reading = RecordQueries::new(context, row, wanted, target.dialect());
-        match read_row(target, &reading).await? {
+    for range in OutboxEvidence::of_lane(context).wanted_records(ledger) {
+        let row = &mut ledger.rows[range.row];
+        let queries = RecordQueries::new(context, row, range, connection.dialect());
+        match read_records_of_row(connection, &queries).await? {
             Some(records) => row.records = records,
             None => break,
         }
@@ -70,45 +77,63 @@ pub(super) async fn read(
     Ok(())
 }
 
-async fn read_row(
-    target: &mut impl SchemaConnection,
-    reading: &RecordQueries,
+/// Loads the records of one ledger row, page by page. `None` if the database refuses a query.
+async fn read_records_of_row(
+    connection: &mut impl SchemaConnection,
+    queries: &RecordQueries,
 ) -> Result<Option<LoadedRecords>, Unavailable> {
-    let (mut records, mut after, mut limit) = (LoadedRecords::default(), 0, 16);
-    let Some(extent) = unless_refused(run(target, &[], &[reading.extent()?]).await)? else { return Ok(None) };
-    let Some([BindValue::Integer(first), BindValue::Integer(positions)]) = extent.first().map(Vec::as_slice) else {
+    // The extent is where the records start, and how many positions they span. Both are NULL if there are none.
+    let mut records = LoadedRecords::default();
+    let Some(extent) = none_if_refused(run_statements(connection, &[], &[queries.extent()?]).await)? else {
+        return Ok(None);
+    };
+    let Some([BindValue::Integer(start_seq), BindValue::Integer(position_count)]) = extent.first().map(Vec::as_slice)
+    else {
         return Ok(Some(records));
     };
-    records.set_extent(*first, *positions);
+    records.set_extent(*start_seq, *position_count);
+
+    let mut after_seq = 0;
+    let mut page_rows = 16;
     loop {
-        let Some(page) = unless_refused(run(target, &[], &[reading.page(after, limit)?]).await)? else {
+        let Some(page) =
+            none_if_refused(run_statements(connection, &[], &[queries.page(after_seq, page_rows)?]).await)?
+        else {
             return Ok(None);
         };
-        let mut bytes = 1;
+
+        // Starts at 1, because it is a divisor below.
+        let mut page_bytes = 1;
         for row in &page {
+            let previous_seq = integer(row.get(1));
             let events = text(row.get(2));
-            records.add(integer(row.get(1)), &events);
-            (after, bytes) = (integer(row.first()), bytes + events.len());
+            records.add(previous_seq, &events);
+            after_seq = integer(row.first());
+            page_bytes += events.len();
         }
-        if page.len() < limit {
+        if page.len() < page_rows {
             return Ok(Some(records));
         }
-        limit = (limit * PAGE.0 / bytes).clamp(1, PAGE.1.min(limit * 8));
+
+        // Aim for `PAGE_BYTES`, but grow at most eightfold.
+        page_rows = (page_rows * PAGE_BYTES / page_bytes).clamp(1, PAGE_ROWS_MAX.min(page_rows * 8));
     }
 }
 
-/// What `check --connect` says about the table. It is no weakness that `--strict` refuses, because earlier releases had none.
+/// What `check --connect` reports if the table of records is enabled but unusable. `--strict` does not refuse that,
+/// because earlier releases had no such table.
 pub(super) async fn inspect(
-    target: &mut impl SchemaConnection,
+    connection: &mut impl SchemaConnection,
     options: &SqlSinkOptions,
 ) -> Result<Option<InspectionFinding>, Unavailable> {
     let table = records::TABLE;
     if options.retain_ledger_ms == 0
-        || unless_refused(target.ask(&format!("SELECT 1 FROM {table} WHERE 1 = 0"), &[]).await)?.is_some()
+        || none_if_refused(connection.ask(&format!("SELECT 1 FROM {table} WHERE 1 = 0"), &[]).await)?.is_some()
     {
         return Ok(None);
     }
-    let ddl = records::schema(target.dialect()).split_whitespace().collect::<Vec<_>>().join(" ");
+
+    let ddl = records::schema(connection.dialect()).split_whitespace().collect::<Vec<_>>().join(" ");
     let advice = format!(
         "without it, a restored outbox may leave events to check by hand. Run this, and grant SELECT, INSERT and DELETE on it: {ddl}"
     );

@@ -7,11 +7,11 @@ use std::time::Duration;
 use litepost_core::{RetryHint, Unavailable, UnavailableKind};
 use litepost_sql::SqlFault;
 
-use super::claim::run;
+use super::claim::run_statements;
 use super::engine::late;
 use super::ledger::records;
 use super::ledger::rename::{pending, writes};
-use super::records::unless_refused;
+use super::records::none_if_refused;
 use super::session::{SqlSession, TransactionFailure, TransactionPlan};
 use super::unavailable;
 use crate::sink::LedgerSelector;
@@ -23,30 +23,33 @@ pub(crate) async fn rename<S: SqlSession>(
     to: &str,
     deadline: Duration,
 ) -> Result<(), Unavailable> {
-    let moved = async {
-        let query = pending(from, session.dialect())?;
-        match session.query(&query.sql, &query.values).await {
+    let move_rows = async {
+        let rows_to_move_query = pending(from, session.dialect())?;
+        match session.query(&rows_to_move_query.sql, &rows_to_move_query.values).await {
             Ok(rows) if !rows.is_empty() => {}
-            Err(fault) if !matches!(&fault, SqlFault::Rejected(r) if r.retry == RetryHint::Hold) => {
+            Err(fault) if !matches!(&fault, SqlFault::Rejected(rejection) if rejection.retry == RetryHint::Hold) => {
                 return Err(unavailable(fault));
             }
             // No rows, or no ledger yet.
             _ => return Ok(()),
         }
+
         let probes = records::probes(session.dialect())?;
-        let with_records = unless_refused(run(&mut session, &probes, &[]).await)?.is_some();
-        let guards = writes(from, to, with_records, session.dialect())?;
-        session.apply(&TransactionPlan { steps: &[], guards: &guards }).await.map_err(|failure| match failure {
-            TransactionFailure::Unavailable(why) => why,
-            TransactionFailure::Step(_, refused) | TransactionFailure::Whole(refused) => {
-                unavailable(SqlFault::Rejected(refused))
+        let has_records_table = none_if_refused(run_statements(&mut session, &probes, &[]).await)?.is_some();
+        let ledger_writes = writes(from, to, has_records_table, session.dialect())?;
+        let plan = TransactionPlan { steps: &[], guards: &ledger_writes };
+        session.apply(&plan).await.map_err(|failure| match failure {
+            TransactionFailure::Unavailable(outage) => outage,
+            TransactionFailure::Step(_, rejection) | TransactionFailure::Whole(rejection) => {
+                unavailable(SqlFault::Rejected(rejection))
             }
             TransactionFailure::Guard => {
                 Unavailable::new(UnavailableKind::Denied, "the destination refused to change the ledger")
             }
         })
     };
-    let moved = tokio::time::timeout(deadline, moved).await.unwrap_or_else(|_| Err(late(deadline)));
+
+    let result = tokio::time::timeout(deadline, move_rows).await.unwrap_or_else(|_| Err(late(deadline)));
     session.close().await;
-    moved
+    result
 }

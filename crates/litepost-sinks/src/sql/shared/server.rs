@@ -22,15 +22,16 @@ pub(crate) trait ServerBackend: Send + Sync + 'static {
 
     fn limits(&self) -> TimeLimits;
 
-    fn session(&self, read_only: bool) -> impl Future<Output = Result<Self::Session, Unavailable>> + Send;
+    fn open_session(&self, read_only: bool) -> impl Future<Output = Result<Self::Session, Unavailable>> + Send;
 
     /// A session for the lane that delivers. Refuses a database to which statements cannot be delivered with these options.
-    fn lane_session(
+    fn open_lane_session(
         &self,
         _: &SinkContext,
         _: &SqlSinkOptions,
     ) -> impl Future<Output = Result<Self::Session, Unavailable>> + Send {
-        self.session(false)
+        let read_only = false;
+        self.open_session(read_only)
     }
 
     /// A read-only session, and the findings that are particular to this kind of server.
@@ -51,55 +52,68 @@ pub(crate) async fn within<T>(
 }
 
 pub(crate) fn factory(server: impl ServerBackend, options: SqlSinkOptions) -> Arc<dyn SinkFactory> {
-    Arc::new(Factory { timeout: server.limits().batch, server, options, timeouts: TimeoutTracker::default() })
+    Arc::new(Factory { timeout: server.limits().batch, server, options, timeout_tracker: TimeoutTracker::default() })
 }
 
 struct Factory<S> {
     server: S,
     options: SqlSinkOptions,
     timeout: Duration,
-    timeouts: TimeoutTracker,
+    timeout_tracker: TimeoutTracker,
 }
 
 impl<S: ServerBackend> SinkFactory for Factory<S> {
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
-            let session = self.server.lane_session(context, &self.options).await?;
-            engine::open(session, context, &self.options, self.timeout, &self.timeouts).await
+            let session = self.server.open_lane_session(context, &self.options).await?;
+            engine::open(session, context, &self.options, self.timeout, &self.timeout_tracker).await
         })
     }
 
     fn whole_ledger<'a>(
         &'a self,
-        who: &'a LedgerSelector,
+        selector: &'a LedgerSelector,
         with_events: bool,
     ) -> BoxFuture<'a, Result<Option<Ledger>, Unavailable>> {
         Box::pin(async move {
             if !self.options.keeps_ledger() {
                 return Ok(None);
             }
-            let mut session = self.server.session(true).await?;
-            let read = tokio::time::timeout(self.timeout, read_ledger(&mut session, who, with_events)).await;
+
+            let read_only = true;
+            let mut session = self.server.open_session(read_only).await?;
+            let result = tokio::time::timeout(self.timeout, read_ledger(&mut session, selector, with_events)).await;
             session.close().await;
-            read.unwrap_or_else(|_| Err(engine::late(self.timeout))).map(Some)
+            result.unwrap_or_else(|_| Err(engine::late(self.timeout))).map(Some)
         })
     }
 
-    fn ledger<'a>(&'a self, who: &'a LedgerSelector) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {
-        Box::pin(async move { Ok(self.whole_ledger(who, true).await?.map(|ledger| ledger.summary(who.epoch))) })
+    fn ledger<'a>(
+        &'a self,
+        selector: &'a LedgerSelector,
+    ) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {
+        Box::pin(async move {
+            let with_events = true;
+            let ledger = self.whole_ledger(selector, with_events).await?;
+            Ok(ledger.map(|ledger| ledger.summary(selector.epoch)))
+        })
     }
 
     fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<InspectionFinding>, Unavailable>> {
         Box::pin(async move {
-            let (session, particular) = self.server.inspect(context, &self.options).await?;
-            let mut found = inspect::inspect(session, context, &self.options, self.timeout).await?;
-            found.extend(particular);
-            Ok(found)
+            let (session, server_findings) = self.server.inspect(context, &self.options).await?;
+            let mut findings = inspect::inspect(session, context, &self.options, self.timeout).await?;
+            findings.extend(server_findings);
+            Ok(findings)
         })
     }
 
     fn rename_ledger<'a>(&'a self, from: &'a LedgerSelector, to: &'a str) -> BoxFuture<'a, Result<(), Unavailable>> {
-        Box::pin(async move { rename::rename(self.server.session(false).await?, from, to, self.timeout).await })
+        Box::pin(async move {
+            let read_only = false;
+            let session = self.server.open_session(read_only).await?;
+            rename::rename(session, from, to, self.timeout).await
+        })
     }
 
     fn needs_watermark(&self) -> bool {

@@ -15,6 +15,7 @@ pub(crate) fn statement_of(event: &Event) -> Result<Statement, Rejection> {
             event.kind
         )));
     }
+
     let payload = event.payload.as_str().ok_or_else(|| undecodable("the payload is not UTF-8 text".into()))?;
-    Statement::parse(payload).map_err(|e| undecodable(e.to_string()))
+    Statement::parse(payload).map_err(|error| undecodable(error.to_string()))
 }

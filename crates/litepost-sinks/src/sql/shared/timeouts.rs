@@ -14,9 +14,9 @@ use litepost_core::{EventRef, Ordering, Rejection, RetryHint, Seq, line_hash};
 use crate::sink::SinkContext;
 
 /// The error code of a statement that was stopped in its trial.
-const CODE: &str = "statement_timeout";
+const TRIAL_TIMEOUT_CODE: &str = "statement_timeout";
 /// Events remembered before all are forgotten.
-const MARKS_MAX: usize = 16_384;
+const TRACKED_EVENTS_MAX: usize = 16_384;
 /// Trials that cost no attempt unless another event is applied. They give the other keys a turn.
 const FREE_TRIALS: u32 = 2;
 
@@ -27,12 +27,12 @@ pub(crate) fn trial_limit(deadline: Duration) -> Duration {
 
 /// What a session answers for a statement that it stopped or abandoned at `limit`, and that cannot commit.
 pub(crate) fn stopped(limit: Duration, cause: &str) -> Rejection {
-    Rejection::hold(CODE, format!("the statement was stopped after {} ms: {cause}", limit.as_millis()))
+    Rejection::hold(TRIAL_TIMEOUT_CODE, format!("the statement was stopped after {} ms: {cause}", limit.as_millis()))
 }
 
 /// Whether [`stopped`] made the rejection.
 pub(crate) fn was_stopped(rejection: &Rejection) -> bool {
-    rejection.code == CODE
+    rejection.code == TRIAL_TIMEOUT_CODE
 }
 
 /// The timeouts of one destination.
@@ -42,73 +42,80 @@ pub(crate) struct TimeoutTracker(Arc<Mutex<TimeoutState>>);
 #[derive(Debug, Default)]
 struct TimeoutState {
     /// Events that timed out, by outbox file and position.
-    marks: HashMap<(Arc<str>, Seq), EventTimeouts>,
+    timed_out_events: HashMap<(Arc<str>, Seq), EventTimeouts>,
     /// Transactions that applied events.
-    commits: u64,
+    total_commits: u64,
     /// Trials that ended at the limit.
-    trials: u64,
+    total_trials: u64,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct EventTimeouts {
-    line: u64,
+    group: u64,
     /// Whether it timed out alone.
-    suspect: bool,
-    /// [`TimeoutState::commits`] when it timed out.
-    commits: u64,
+    is_suspect: bool,
+    /// [`TimeoutState::total_commits`] when it timed out.
+    commits_at_timeout: u64,
     trials: u32,
-    /// [`TimeoutState::trials`] at its last trial.
+    /// [`TimeoutState::total_trials`] at its last trial.
     last_trial: u64,
     /// Whether a trial has cost it an attempt.
-    charged: bool,
+    is_charged: bool,
 }
 
 impl TimeoutTracker {
     /// The view of one lane.
     pub(crate) fn of(&self, context: &SinkContext) -> LaneTimeouts {
-        LaneTimeouts { shared: self.clone(), origin: Arc::clone(&context.origin), ordering: context.ordering }
+        LaneTimeouts { tracker: self.clone(), origin: Arc::clone(&context.origin), ordering: context.ordering }
     }
 }
 
 /// The timeouts of a destination, for the events of one outbox file.
 #[derive(Clone, Debug)]
 pub(crate) struct LaneTimeouts {
-    shared: TimeoutTracker,
+    tracker: TimeoutTracker,
     origin: Arc<str>,
     ordering: Ordering,
 }
 
 impl LaneTimeouts {
-    fn state(&self) -> MutexGuard<'_, TimeoutState> {
-        self.shared.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_state(&self) -> MutexGuard<'_, TimeoutState> {
+        let TimeoutTracker(state) = &self.tracker;
+        state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn key(&self, event: &EventRef) -> (Arc<str>, Seq) {
+    fn event_key(&self, event: &EventRef) -> (Arc<str>, Seq) {
         (Arc::clone(&self.origin), event.seq)
     }
 
-    fn mark(&self, event: &EventRef) -> Option<EventTimeouts> {
-        self.state().marks.get(&self.key(event)).copied()
+    fn history_of(&self, event: &EventRef) -> Option<EventTimeouts> {
+        self.lock_state().timed_out_events.get(&self.event_key(event)).copied()
     }
 
     /// Whether the event was in a transaction that timed out.
     pub(crate) fn goes_alone(&self, event: &EventRef) -> bool {
-        self.mark(event).is_some()
+        self.history_of(event).is_some()
     }
 
     /// Whether the event's next attempt is a trial.
     pub(crate) fn is_suspect(&self, event: &EventRef) -> bool {
-        self.mark(event).is_some_and(|mark| mark.suspect)
+        self.history_of(event).is_some_and(|history| history.is_suspect)
     }
 
-    /// The only event of an out-of-order batch to send, if any of them goes alone. Suspects come last, and take turns.
-    pub(crate) fn only(&self, events: &[EventRef]) -> Option<usize> {
+    /// The index of the only event to send from an out-of-order batch, if any of its events has timed out.
+    pub(crate) fn pick_single_event(&self, events: &[EventRef]) -> Option<usize> {
         if !events.iter().any(|event| self.goes_alone(event)) {
             return None;
         }
-        let mut lines = HashSet::new();
-        let firsts = events.iter().enumerate().filter(|(_, event)| lines.insert(line_hash(event, self.ordering)));
-        firsts.min_by_key(|(_, event)| self.mark(event).map(|mark| mark.last_trial)).map(|(at, _)| at)
+
+        // Among the first events of the ordering groups, prefer one that has not timed out, and then the one whose last
+        // trial is the oldest.
+        let mut seen_groups = HashSet::new();
+        let group_heads =
+            events.iter().enumerate().filter(|(_, event)| seen_groups.insert(line_hash(event, self.ordering)));
+        group_heads
+            .min_by_key(|(_, event)| self.history_of(event).map(|history| history.last_trial))
+            .map(|(index, _)| index)
     }
 
     /// Watches a transaction. It has timed out unless the watch is told otherwise: the relay drops a delivery at its deadline.
@@ -116,39 +123,55 @@ impl LaneTimeouts {
         TransactionWatch { timeouts: self.clone(), events }
     }
 
-    /// A single event has taken `took`. If sending the other events of its transaction alone would take longer than `deadline`, as on a
-    /// slow link, they may share transactions again. The pipeline makes those smaller.
-    pub(crate) fn regroup_if_slow(&self, took: Duration, deadline: Duration) {
-        let marks = &mut self.state().marks;
-        let is_kept = |key: &(Arc<str>, Seq), mark: &EventTimeouts| mark.suspect || key.0 != self.origin;
-        let alone = marks.iter().filter(|(key, mark)| !is_kept(key, mark)).count();
-        if took.saturating_mul(u32::try_from(alone).unwrap_or(u32::MAX)) > deadline {
-            marks.retain(|key, mark| is_kept(key, mark));
+    /// A single event has taken `elapsed`. If sending the other events of its transaction alone would take longer than
+    /// `deadline`, as on a slow link, they may share transactions again. The pipeline makes those smaller.
+    pub(crate) fn regroup_if_slow(&self, elapsed: Duration, deadline: Duration) {
+        let timed_out_events = &mut self.lock_state().timed_out_events;
+        // Suspects and the events of other outboxes are not regrouped.
+        let stays_alone =
+            |(origin, _): &(Arc<str>, Seq), history: &EventTimeouts| history.is_suspect || *origin != self.origin;
+
+        let regroupable_count = timed_out_events.iter().filter(|(key, history)| !stays_alone(key, history)).count();
+        let time_one_by_one = elapsed.saturating_mul(u32::try_from(regroupable_count).unwrap_or(u32::MAX));
+        if time_one_by_one > deadline {
+            timed_out_events.retain(|key, history| stays_alone(key, history));
         }
     }
 
     /// A trial met a lock. The next attempt may wait for it as long as usual.
-    pub(crate) fn acquit(&self, event: &EventRef) {
-        if let Some(mark) = self.state().marks.get_mut(&self.key(event)) {
-            mark.suspect = false;
+    pub(crate) fn clear_suspicion(&self, event: &EventRef) {
+        if let Some(history) = self.lock_state().timed_out_events.get_mut(&self.event_key(event)) {
+            history.is_suspect = false;
         }
     }
 
     /// Decides whether a trial that was stopped costs an attempt: not while other keys time out too.
-    pub(crate) fn judge(&self, event: &EventRef, mut rejection: Rejection) -> Rejection {
-        let state = &mut *self.state();
-        state.trials += 1;
-        let own = state.marks.get(&self.key(event)).copied().unwrap_or_default();
-        let was_overtaken = own.commits < state.commits;
-        let others_time_out = state
-            .marks
-            .values()
-            .any(|other| other.line != own.line && other.commits == state.commits && !(was_overtaken && other.charged));
-        let charged = !others_time_out && (was_overtaken || own.trials >= FREE_TRIALS);
-        if let Some(mark) = state.marks.get_mut(&self.key(event)) {
-            *mark = EventTimeouts { trials: own.trials.saturating_add(1), last_trial: state.trials, charged, ..own };
+    pub(crate) fn charge_if_at_fault(&self, event: &EventRef, mut rejection: Rejection) -> Rejection {
+        let state = &mut *self.lock_state();
+        state.total_trials += 1;
+        let history = state.timed_out_events.get(&self.event_key(event)).copied().unwrap_or_default();
+
+        // A commit since the timeout shows that the database works. Another group's timeout since the last commit
+        // suggests that it does not, unless it has worked and that event was itself found to be at fault.
+        let has_commit_since_timeout = history.commits_at_timeout < state.total_commits;
+        let others_time_out = state.timed_out_events.values().any(|other| {
+            other.group != history.group
+                && other.commits_at_timeout == state.total_commits
+                && !(has_commit_since_timeout && other.is_charged)
+        });
+        let is_charged = !others_time_out && (has_commit_since_timeout || history.trials >= FREE_TRIALS);
+
+        if let Some(entry) = state.timed_out_events.get_mut(&self.event_key(event)) {
+            *entry = EventTimeouts {
+                trials: history.trials.saturating_add(1),
+                last_trial: state.total_trials,
+                is_charged,
+                ..history
+            };
         }
-        if charged {
+
+        // The rejection is a hold, which uses no attempt, until it is handed to the retry policy.
+        if is_charged {
             rejection.retry = RetryHint::Policy;
         } else {
             rejection.message.push_str("; not counted, since the database may be overloaded");
@@ -165,39 +188,48 @@ pub(crate) struct TransactionWatch<'a> {
 
 impl TransactionWatch<'_> {
     /// The events are applied.
-    pub(crate) fn committed(self) {
-        self.timeouts.state().commits += 1;
-        self.answered();
+    pub(crate) fn record_commit(self) {
+        self.timeouts.lock_state().total_commits += 1;
+        self.record_answer();
     }
 
-    /// The database has answered in time.
-    pub(crate) fn answered(self) {
+    /// The database has answered in time. An event that was sent alone no longer counts as timed out.
+    pub(crate) fn record_answer(self) {
         if let [event] = self.events {
-            self.timeouts.state().marks.remove(&self.timeouts.key(event));
+            self.timeouts.lock_state().timed_out_events.remove(&self.timeouts.event_key(event));
         }
         self.cancel();
     }
 
-    /// The transaction says nothing about its events.
+    /// Ends the watch without recording a timeout: the transaction says nothing about its events.
     pub(crate) fn cancel(mut self) {
         self.events = &[];
     }
 }
 
 impl Drop for TransactionWatch<'_> {
+    /// Records a timeout for the events, unless the watch was cancelled. One that timed out alone becomes a suspect.
     fn drop(&mut self) {
         if self.events.is_empty() {
             return;
         }
-        let state = &mut *self.timeouts.state();
-        if state.marks.len() >= MARKS_MAX {
-            state.marks.clear();
+
+        let state = &mut *self.timeouts.lock_state();
+        if state.timed_out_events.len() >= TRACKED_EVENTS_MAX {
+            state.timed_out_events.clear();
         }
+
         for event in self.events {
-            let mark = state.marks.entry(self.timeouts.key(event)).or_default();
-            if !mark.suspect {
-                let (line, suspect) = (line_hash(event, self.timeouts.ordering), self.events.len() == 1);
-                *mark = EventTimeouts { line, suspect, commits: state.commits, ..EventTimeouts::default() };
+            let history = state.timed_out_events.entry(self.timeouts.event_key(event)).or_default();
+            if !history.is_suspect {
+                let group = line_hash(event, self.timeouts.ordering);
+                let is_suspect = self.events.len() == 1;
+                *history = EventTimeouts {
+                    group,
+                    is_suspect,
+                    commits_at_timeout: state.total_commits,
+                    ..EventTimeouts::default()
+                };
             }
         }
     }

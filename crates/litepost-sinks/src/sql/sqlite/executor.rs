@@ -87,14 +87,14 @@ impl<'t> BatchExecutor<'t> {
 
     /// Refuses a value that its column's type affinity would change.
     fn must_be_exact(&mut self, statement: &Statement) -> Result<(), SqlFault> {
-        self.affinities.note(&statement.sql);
+        self.affinities.note_statement(&statement.sql);
         let at_risk = match &statement.args {
             BindArgs::Positional(values) => values.iter().any(|value| self.affinities.is_at_risk(value)),
             BindArgs::Named(values) => values.iter().any(|(_, value)| self.affinities.is_at_risk(value)),
         };
         // SQLite itself judges a statement that cannot be planned.
         let Some(Ok(planned)) = at_risk.then(|| self.planner.plan(statement.clone())) else { return Ok(()) };
-        for check in self.affinities.checks(&planned) {
+        for check in self.affinities.new_checks_for(&planned) {
             if let Err(e) = ledger::query(self.db, (affinity::CHECK, check.values.to_vec())) {
                 self.affinities.forget();
                 return Err(if affinity::is_verdict(&e.to_string()) {

@@ -146,10 +146,10 @@ impl SqliteSink {
         match outcomes.as_deref() {
             Ok([Outcome::Rejected(rejection)]) if was_stopped(rejection) => {
                 watch.cancel();
-                return vec![Outcome::Rejected(self.timeouts.judge(&batch.events[0], rejection.clone()))];
+                return vec![Outcome::Rejected(self.timeouts.charge_if_at_fault(&batch.events[0], rejection.clone()))];
             }
-            Ok(outcomes) if outcomes.contains(&Outcome::Delivered) => watch.committed(),
-            Ok(_) => watch.answered(),
+            Ok(outcomes) if outcomes.contains(&Outcome::Delivered) => watch.record_commit(),
+            Ok(_) => watch.record_answer(),
             Err(_) => watch.cancel(),
         }
         outcomes.unwrap_or_else(|unavailable| vec![Outcome::Unavailable(unavailable); batch.events.len()])
@@ -186,7 +186,7 @@ impl Sink for SqliteSink {
                 DeliveryOrder::InOrder => {
                     batch.events.first().filter(|event| self.timeouts.goes_alone(event)).map(|_| 0)
                 }
-                DeliveryOrder::OutOfOrder => self.timeouts.only(&batch.events),
+                DeliveryOrder::OutOfOrder => self.timeouts.pick_single_event(&batch.events),
             };
             let Some(at) = only else { return self.apply(batch, None).await };
             let event = &batch.events[at];

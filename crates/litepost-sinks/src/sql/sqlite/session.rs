@@ -312,7 +312,7 @@ impl SqliteSession {
                 continue;
             }
             let mut execute = || match rows {
-                Some(table) => speaker.execute(event, &table.statement(event).map_err(SqlFault::Rejected)?),
+                Some(table) => speaker.execute(event, &table.insert_statement(event).map_err(SqlFault::Rejected)?),
                 None => speaker.execute(event, &statement_of(event).map_err(SqlFault::Rejected)?),
             };
             let executed = match (poison.get(&at), *limit) {

@@ -2,29 +2,29 @@
 
 use litepost_core::{Outcome, Unavailable};
 
-/// Answers what is not settled yet with `why`.
-pub(super) fn give_up(mut answer: EventOutcomes, why: &Unavailable) -> Vec<Outcome> {
-    answer.fail(why);
-    answer.finish()
+/// Returns the outcomes, with `outage` for every event that has none yet.
+pub(super) fn give_up(mut outcomes: EventOutcomes, outage: &Unavailable) -> Vec<Outcome> {
+    outcomes.fail_remaining(outage);
+    outcomes.finish()
 }
 
 /// One outcome per event. An event without one is deferred.
 pub(super) struct EventOutcomes(Vec<Option<Outcome>>);
 
 impl EventOutcomes {
-    pub(super) fn new(events: usize) -> Self {
-        Self(vec![None; events])
+    pub(super) fn new(event_count: usize) -> Self {
+        Self(vec![None; event_count])
     }
 
-    pub(super) fn set(&mut self, at: usize, outcome: Outcome) {
-        if let Some(place) = self.0.get_mut(at) {
-            *place = Some(outcome);
+    pub(super) fn set(&mut self, index: usize, outcome: Outcome) {
+        if let Some(slot) = self.0.get_mut(index) {
+            *slot = Some(outcome);
         }
     }
 
-    pub(super) fn fail(&mut self, why: &Unavailable) {
-        for place in self.0.iter_mut().filter(|place| place.is_none()) {
-            *place = Some(Outcome::Unavailable(why.clone()));
+    pub(super) fn fail_remaining(&mut self, outage: &Unavailable) {
+        for slot in self.0.iter_mut().filter(|slot| slot.is_none()) {
+            *slot = Some(Outcome::Unavailable(outage.clone()));
         }
     }
 

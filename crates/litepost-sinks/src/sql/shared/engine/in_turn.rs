@@ -42,7 +42,7 @@ impl<S: SqlSession> SqlSink<S> {
         match &applied {
             Err(why) if why.kind == UnavailableKind::Timeout => drop(watch),
             Ok(0) | Err(_) => watch.cancel(),
-            Ok(_) => watch.committed(),
+            Ok(_) => watch.record_commit(),
         }
         let committed = applied?;
         self.swift = clock::instant().duration_since(began) < SWIFT * u32::try_from(works.len()).unwrap_or(1);

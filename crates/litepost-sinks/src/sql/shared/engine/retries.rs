@@ -25,28 +25,31 @@ struct PlannedRetry<'a> {
 type RejectedRetry<'a> = (&'a PlannedRetry<'a>, Rejection);
 
 impl<S: SqlSession> SqlSink<S> {
-    pub(super) async fn out_of_order(&mut self, events: &[EventRef]) -> Vec<Outcome> {
-        let mut answer = EventOutcomes::new(events.len());
-        match self.take_retry_turn(events, &mut answer).await {
-            Ok(()) => answer.finish(),
-            Err(outage) => give_up(answer, &outage),
+    /// Delivers retries, scheduled events and the backlogs of released keys.
+    pub(super) async fn deliver_out_of_order(&mut self, events: &[EventRef]) -> Vec<Outcome> {
+        let mut outcomes = EventOutcomes::new(events.len());
+        match self.take_retry_turn(events, &mut outcomes).await {
+            Ok(()) => outcomes.finish(),
+            Err(outage) => give_up(outcomes, &outage),
         }
     }
 
-    async fn take_retry_turn(&mut self, events: &[EventRef], answer: &mut EventOutcomes) -> Result<(), Unavailable> {
+    /// Plans and commits up to one batch of `events`. The turn ends at the database's first rejection.
+    async fn take_retry_turn(&mut self, events: &[EventRef], outcomes: &mut EventOutcomes) -> Result<(), Unavailable> {
+        // Retries that a rejection has left for this turn often fail in the same way, so the first is tried alone.
         let expects_rejection = std::mem::take(&mut self.has_deferred_retries);
         // They may have failed because the table was dropped or altered.
         self.prepare_events_table().await?;
 
         let batch = &events[..events.len().min(self.context.batch_events.max(1))];
-        let retries = self.plan_retries(batch, answer).await?;
+        let retries = self.plan_retries(batch, outcomes).await?;
 
-        let first_size = if expects_rejection { 1 } else { retries.len() };
-        if let Some((rejected, rejection)) = self.commit_retries(&retries, first_size, answer).await? {
+        let first_transaction_size = if expects_rejection { 1 } else { retries.len() };
+        if let Some((rejected, rejection)) = self.commit_retries(&retries, first_transaction_size, outcomes).await? {
             self.has_deferred_retries =
                 retries.iter().any(|retry| retry.index > rejected.index && retry.group != rejected.group);
             self.forget_prepared_table(rejected.event, &rejection);
-            answer.set(rejected.index, Outcome::Rejected(rejection));
+            outcomes.set(rejected.index, Outcome::Rejected(rejection));
         }
         Ok(())
     }
@@ -56,15 +59,16 @@ impl<S: SqlSession> SqlSink<S> {
     async fn plan_retries<'a>(
         &mut self,
         events: &'a [EventRef],
-        answer: &mut EventOutcomes,
+        outcomes: &mut EventOutcomes,
     ) -> Result<Vec<PlannedRetry<'a>>, Unavailable> {
-        let only_index = self.timeouts.only(events);
+        // After a timeout, a single event is sent.
+        let only_index = self.timeouts.pick_single_event(events);
         let mut retries: Vec<PlannedRetry<'a>> = Vec::with_capacity(events.len());
         let mut ended_groups = HashSet::new();
 
         for (index, event) in events.iter().enumerate() {
             if self.applied(event, OutOfOrder)? {
-                answer.set(index, Outcome::Delivered);
+                outcomes.set(index, Outcome::Delivered);
                 continue;
             }
             let group = OrderingGroup::of(event, self.context.ordering);
@@ -72,20 +76,21 @@ impl<S: SqlSession> SqlSink<S> {
                 continue;
             }
 
-            let follows_writes = retries.iter().any(|retry| planning::writes(&retry.statement));
+            let follows_writes = retries.iter().any(|retry| planning::changes_destination(&retry.statement));
             match self.plan(event, follows_writes).await {
                 Ok(Some(statement)) => retries.push(PlannedRetry { index, event, group, statement }),
+                // The writes planned so far must be committed first.
                 Ok(None) => break,
                 // It can be rejected only after the earlier events of its group are committed.
                 Err(SqlFault::Rejected(_)) if retries.iter().any(|retry| retry.group == group) => {
                     ended_groups.insert(group);
                 }
                 Err(SqlFault::Rejected(malformed)) if malformed.retry == RetryHint::Never => {
-                    answer.set(index, Outcome::Rejected(malformed));
+                    outcomes.set(index, Outcome::Rejected(malformed));
                     ended_groups.insert(group);
                 }
                 Err(SqlFault::Rejected(rejection)) => {
-                    answer.set(index, Outcome::Rejected(rejection));
+                    outcomes.set(index, Outcome::Rejected(rejection));
                     return Ok(Vec::new());
                 }
                 Err(SqlFault::Unavailable(outage)) => return Err(outage),
@@ -94,38 +99,43 @@ impl<S: SqlSession> SqlSink<S> {
         Ok(retries)
     }
 
-    /// Commits the first `size` retries, and then the rest. After a failure, it commits those before the one that is at fault.
+    /// Commits the first `transaction_size` retries, and then the rest. After a failure, it commits those before the
+    /// one that is at fault, and returns that one.
     async fn commit_retries<'a>(
         &mut self,
         mut remaining: &'a [PlannedRetry<'a>],
-        mut size: usize,
-        answer: &mut EventOutcomes,
+        mut transaction_size: usize,
+        outcomes: &mut EventOutcomes,
     ) -> Result<Option<RejectedRetry<'a>>, Unavailable> {
         let mut has_failed = false;
 
         while let [first, later @ ..] = remaining {
-            let (tried, untried) = remaining.split_at(size);
+            let (attempted, unattempted) = remaining.split_at(transaction_size);
             let (statements, events): (Vec<_>, Vec<_>) =
-                tried.iter().map(|retry| (&retry.statement, retry.event)).unzip();
-            let committed = self.commit(&statements, &events, OutOfOrder).await;
-            has_failed |= committed.is_err();
+                attempted.iter().map(|retry| (&retry.statement, retry.event)).unzip();
+            let result = self.commit(&statements, &events, OutOfOrder).await;
+            has_failed |= result.is_err();
 
-            match committed {
+            match result {
                 Ok(()) => {
-                    for retry in tried {
-                        answer.set(retry.index, Outcome::Delivered);
+                    for retry in attempted {
+                        outcomes.set(retry.index, Outcome::Delivered);
                     }
-                    remaining = untried;
-                    size = if has_failed { 1 } else { remaining.len() };
+                    remaining = unattempted;
+                    transaction_size = if has_failed { 1 } else { remaining.len() };
                 }
-                Err(TransactionFailure::Step(index @ 1.., _)) if size > 1 => size = index.min(size - 1),
-                Err(TransactionFailure::Whole(_)) if size > 1 => size = 1,
+                Err(TransactionFailure::Step(index @ 1.., _)) if transaction_size > 1 => {
+                    transaction_size = index.min(transaction_size - 1);
+                }
+                // `Whole` names no statement, as when a deferred constraint fails at the commit.
+                Err(TransactionFailure::Whole(_)) if transaction_size > 1 => transaction_size = 1,
                 Err(TransactionFailure::Whole(_)) if later.iter().any(|retry| retry.group == first.group) => {
-                    return self.commit_first_group(remaining, answer).await;
+                    return self.commit_first_group(remaining, outcomes).await;
                 }
                 Err(TransactionFailure::Step(_, rejection) | TransactionFailure::Whole(rejection)) => {
                     return Ok(Some((first, rejection)));
                 }
+                // The ledger is not as this connection left it.
                 Err(TransactionFailure::Guard) => return Err(self.explain_guard().await),
                 Err(TransactionFailure::Unavailable(outage)) => return Err(outage),
             }
@@ -137,13 +147,15 @@ impl<S: SqlSession> SqlSink<S> {
     async fn commit_first_group<'a>(
         &mut self,
         retries: &'a [PlannedRetry<'a>],
-        answer: &mut EventOutcomes,
+        outcomes: &mut EventOutcomes,
     ) -> Result<Option<RejectedRetry<'a>>, Unavailable> {
         let group: Vec<_> = retries.iter().filter(|retry| retry.group == retries[0].group).collect();
         let (statements, events): (Vec<_>, Vec<_>) = group.iter().map(|retry| (&retry.statement, retry.event)).unzip();
 
-        let (committed, rejected) = self.beginning(&statements, &events, OutOfOrder, false).await?;
-        group[..committed].iter().for_each(|retry| answer.set(retry.index, Outcome::Delivered));
+        // `beginning` commits as long a prefix as the database accepts.
+        let first_only = false;
+        let (committed_count, rejected) = self.beginning(&statements, &events, OutOfOrder, first_only).await?;
+        group[..committed_count].iter().for_each(|retry| outcomes.set(retry.index, Outcome::Delivered));
         Ok(rejected.map(|(index, rejection)| (group[index], rejection)))
     }
 }

@@ -28,14 +28,18 @@ impl TransferEstimate {
         self.sample_bytes
     }
 
-    /// Takes that sample's round trip. Returns the event's transfer time, or `None` if another sample is needed.
-    pub(super) fn measured(&mut self, round_trip: Duration) -> Option<Duration> {
+    /// Records a sample's round trip. Returns the event's transfer time, or `None` if another sample is needed.
+    pub(super) fn record_sample(&mut self, round_trip: Duration) -> Option<Duration> {
+        // The shortest round trip counts as latency, and the rest as the time to transfer the sample.
         self.latency = self.latency.min(round_trip);
-        let (bytes, transfer) = (self.sample_bytes, round_trip.saturating_sub(self.latency));
-        self.sample_bytes = (bytes * 2).max(SAMPLE_BYTES_MIN);
-        let is_conclusive = transfer > self.limit / 8 || bytes >= self.event_bytes.clamp(1, SAMPLE_BYTES_MAX);
-        let factor = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX);
-        is_conclusive.then(|| transfer.saturating_mul(factor(self.event_bytes)) / factor(bytes))
+        let sent_bytes = self.sample_bytes;
+        let transfer_time = round_trip.saturating_sub(self.latency);
+        self.sample_bytes = (sent_bytes * 2).max(SAMPLE_BYTES_MIN);
+
+        // A sample that is both small and quick decides nothing, because jitter can hide its transfer time.
+        let is_conclusive = transfer_time > self.limit / 8 || sent_bytes >= self.event_bytes.clamp(1, SAMPLE_BYTES_MAX);
+        let to_u32 = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX);
+        is_conclusive.then(|| transfer_time.saturating_mul(to_u32(self.event_bytes)) / to_u32(sent_bytes))
     }
 }
 
@@ -49,7 +53,7 @@ mod tests {
         let mut estimate = TransferEstimate::new(400_000, LIMIT);
         loop {
             let took = Duration::from_millis(round_trip_ms(estimate.sample_bytes() as u64));
-            if let Some(needed) = estimate.measured(took) {
+            if let Some(needed) = estimate.record_sample(took) {
                 return needed;
             }
         }

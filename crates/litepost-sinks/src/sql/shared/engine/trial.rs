@@ -15,97 +15,120 @@ use crate::sql::shared::timeouts::{trial_limit, was_stopped};
 use crate::sql::shared::{SqlSession, TransactionFailure, TransactionPlan};
 
 /// The longest that a server which is not overloaded takes for an empty transaction.
-const PROMPT_MAX: Duration = Duration::from_secs(1);
+const HEALTH_CHECK_TIMEOUT_MAX: Duration = Duration::from_secs(1);
 /// The link is measured before the trial of an event of this size.
 const LARGE_EVENT_BYTES: usize = 8 << 10;
+/// The index of a trial's only statement.
+const TRIAL_STEP: usize = 0;
 
 impl<S: SqlSession> SqlSink<S> {
-    /// Applies `work`, the statements of `events`.
+    /// Applies `plan`, the statements of `events`, and tracks timeouts. An event that has timed out alone is a suspect,
+    /// and runs as a trial: its statement is stopped shortly before the deadline.
     pub(super) async fn apply(
         &mut self,
-        work: &TransactionPlan<'_>,
+        plan: &TransactionPlan<'_>,
         events: &[&EventRef],
     ) -> Result<(), TransactionFailure> {
         let suspect = events.first().filter(|event| events.len() == 1 && self.timeouts.is_suspect(event));
         let deadline = self.deadline.min(self.context.deadline);
         let limit = trial_limit(deadline);
+
+        // A large event may have timed out only because the link is slow.
         let is_large = matches!(events, [event] if event.weight() >= LARGE_EVENT_BYTES);
         if let Some(event) = suspect.filter(|_| is_large) {
-            let measured = tokio::time::timeout(deadline, self.require_fit(event, limit)).await;
-            measured.unwrap_or_else(|_| Err(TransactionFailure::Unavailable(late(deadline))))?;
+            let link_check = tokio::time::timeout(deadline, self.require_sendable_within(event, limit)).await;
+            link_check.unwrap_or_else(|_| Err(TransactionFailure::Unavailable(late(deadline))))?;
         }
-        let (began, was_alone) = (clock::instant(), matches!(events, [event] if self.timeouts.goes_alone(event)));
+
+        let started_at = clock::instant();
+        let was_alone = matches!(events, [event] if self.timeouts.goes_alone(event));
         let watch = self.timeouts.watch(events);
-        let applying =
-            if suspect.is_some() { self.session.apply_within(work, limit) } else { self.session.apply(work) };
-        let answer = tokio::time::timeout(self.deadline, applying).await;
-        let answer = answer.unwrap_or_else(|_| Err(TransactionFailure::Unavailable(late(self.deadline))));
-        match (&answer, suspect) {
+        let transaction =
+            if suspect.is_some() { self.session.apply_within(plan, limit) } else { self.session.apply(plan) };
+        let result = tokio::time::timeout(self.deadline, transaction).await;
+        let result = result.unwrap_or_else(|_| Err(TransactionFailure::Unavailable(late(self.deadline))));
+
+        // Dropping the watch records a timeout for the events. Each of its methods prevents that.
+        match (&result, suspect) {
             (Ok(()), _) => {
-                watch.committed();
+                watch.record_commit();
                 if was_alone {
-                    self.timeouts.regroup_if_slow(clock::instant().duration_since(began), deadline);
+                    self.timeouts.regroup_if_slow(clock::instant().duration_since(started_at), deadline);
                 }
             }
             (Err(TransactionFailure::Step(_, rejection)), Some(event)) if was_stopped(rejection) => {
                 watch.cancel();
-                return Err(self.verdict(event, rejection.clone(), limit).await);
+                return Err(self.judge_stopped_trial(event, rejection.clone(), limit).await);
             }
-            (Err(TransactionFailure::Unavailable(why)), _) if why.kind == UnavailableKind::Timeout => drop(watch),
+            (Err(TransactionFailure::Unavailable(outage)), _) if outage.kind == UnavailableKind::Timeout => drop(watch),
             // The link may drop before the timeout ends.
-            (Err(TransactionFailure::Unavailable(why)), _) if why.kind == UnavailableKind::Connect && is_large => {
+            (Err(TransactionFailure::Unavailable(outage)), _)
+                if outage.kind == UnavailableKind::Connect && is_large =>
+            {
                 drop(watch);
             }
-            (Err(TransactionFailure::Unavailable(why)), Some(event)) if why.kind == UnavailableKind::Busy => {
+            // The trial has met a lock, so the statement may not be slow itself.
+            (Err(TransactionFailure::Unavailable(outage)), Some(event)) if outage.kind == UnavailableKind::Busy => {
                 watch.cancel();
-                self.timeouts.acquit(event);
+                self.timeouts.clear_suspicion(event);
             }
             (Err(TransactionFailure::Unavailable(_) | TransactionFailure::Guard), _) => watch.cancel(),
-            (Err(TransactionFailure::Step(..) | TransactionFailure::Whole(_)), _) => watch.answered(),
+            (Err(TransactionFailure::Step(..) | TransactionFailure::Whole(_)), _) => watch.record_answer(),
         }
-        answer
+        result
     }
 
     /// Holds an event that cannot be sent within `limit`.
-    async fn require_fit(&mut self, event: &EventRef, limit: Duration) -> Result<(), TransactionFailure> {
+    async fn require_sendable_within(&mut self, event: &EventRef, limit: Duration) -> Result<(), TransactionFailure> {
         let bytes = event.payload.bytes().len();
         let mut estimate = TransferEstimate::new(bytes, limit);
-        let needed = loop {
-            let took = self.time_to_send(estimate.sample_bytes()).await?;
-            if let Some(needed) = estimate.measured(took) {
-                break needed;
+        let transfer_time = loop {
+            let round_trip = self.time_to_send(estimate.sample_bytes()).await?;
+            if let Some(transfer_time) = estimate.record_sample(round_trip) {
+                break transfer_time;
             }
         };
-        if needed <= limit {
+        if transfer_time <= limit {
             return Ok(());
         }
+
         let message = format!(
             "the event is too large for the timeout on this link: its {bytes} bytes would take about {} s; raise \
              `timeout` and `batch_timeout_ms`",
-            needed.as_secs().max(1)
+            transfer_time.as_secs().max(1)
         );
-        Err(TransactionFailure::Step(0, Rejection::hold("too_large_for_timeout", message)))
+        Err(TransactionFailure::Step(TRIAL_STEP, Rejection::hold("too_large_for_timeout", message)))
     }
 
+    /// Measures the round trip of a trivial query that is padded with this many bytes.
     async fn time_to_send(&mut self, bytes: usize) -> Result<Duration, TransactionFailure> {
-        let (sql, began) = (format!("SELECT /* {} */ 1", "x".repeat(bytes)), clock::instant());
+        let sql = format!("SELECT /* {} */ 1", "x".repeat(bytes));
+        let started_at = clock::instant();
         self.session.query(&sql, &[]).await.map_err(|fault| TransactionFailure::Unavailable(unavailable(fault)))?;
-        Ok(clock::instant().duration_since(began))
+        Ok(clock::instant().duration_since(started_at))
     }
 
-    async fn verdict(&mut self, event: &EventRef, rejection: Rejection, limit: Duration) -> TransactionFailure {
-        let prompt = (limit / 5).min(PROMPT_MAX);
-        let check = async {
-            // In libSQL, the abandoned statement may still hold the only write lock.
+    /// Rejects the event of a stopped trial if the server now answers promptly. Otherwise the server is at fault.
+    async fn judge_stopped_trial(
+        &mut self,
+        event: &EventRef,
+        rejection: Rejection,
+        limit: Duration,
+    ) -> TransactionFailure {
+        let check_timeout = (limit / 5).min(HEALTH_CHECK_TIMEOUT_MAX);
+        let health_check = async {
+            // Check with a commit to the ledger if possible. In libSQL, the abandoned statement may still hold the only
+            // write lock.
             if self.ledger.is_some() && self.session.dialect() != Dialect::Sqlite {
                 self.make_durable().await
             } else {
                 self.session.query("SELECT 1", &[]).await.map(drop).map_err(unavailable)
             }
         };
-        match tokio::time::timeout(prompt, check).await.unwrap_or_else(|_| Err(late(prompt))) {
-            Ok(()) => TransactionFailure::Step(0, self.timeouts.judge(event, rejection)),
-            Err(why) => TransactionFailure::Unavailable(why),
+
+        match tokio::time::timeout(check_timeout, health_check).await.unwrap_or_else(|_| Err(late(check_timeout))) {
+            Ok(()) => TransactionFailure::Step(TRIAL_STEP, self.timeouts.charge_if_at_fault(event, rejection)),
+            Err(outage) => TransactionFailure::Unavailable(outage),
         }
     }
 }

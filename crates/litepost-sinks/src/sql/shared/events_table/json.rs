@@ -16,17 +16,21 @@ pub(super) fn is_readable(text: &str, dialect: Dialect) -> bool {
     if !is_json(text) {
         return false;
     }
+
     let depth_max = if matches!(dialect, Dialect::MySql(_)) { MYSQL_DEPTH_MAX } else { DEPTH_MAX };
-    let (mut rest, mut depth) = (text, 0_usize);
+    let mut rest = text;
+    let mut depth = 0_usize;
+
     // Only strings contain characters beyond ASCII.
-    while let Some(first) = rest.bytes().next() {
-        let len = match first {
+    while let Some(first_byte) = rest.bytes().next() {
+        let token_len = match first_byte {
             b'"' => string_len(rest),
             b'-' | b'0'..=b'9' => rest.find(|c: char| !"+-.eE0123456789".contains(c)).unwrap_or(rest.len()),
             _ => 1,
         };
-        let (token, after) = rest.split_at(len);
-        match first {
+        let (token, after_token) = rest.split_at(token_len);
+
+        match first_byte {
             b'[' | b'{' if depth == depth_max => return false,
             b'[' | b'{' => depth += 1,
             b']' | b'}' => depth -= 1,
@@ -34,19 +38,19 @@ pub(super) fn is_readable(text: &str, dialect: Dialect) -> bool {
             b'-' | b'0'..=b'9' if !is_readable_number(token) => return false,
             _ => {}
         }
-        rest = after;
+        rest = after_token;
     }
     true
 }
 
 /// The length of the string at the start of `text`, with its quotes.
 fn string_len(text: &str) -> usize {
-    let mut at = 1;
-    while let Some(byte) = text.as_bytes().get(at) {
+    let mut index = 1;
+    while let Some(byte) = text.as_bytes().get(index) {
         match byte {
-            b'"' => return at + 1,
-            b'\\' => at += 2,
-            _ => at += 1,
+            b'"' => return index + 1,
+            b'\\' => index += 2,
+            _ => index += 1,
         }
     }
     text.len()
@@ -58,9 +62,12 @@ fn is_readable_string(token: &str, dialect: Dialect) -> bool {
         || serde_json::from_str::<String>(token).is_ok_and(|text| dialect != Dialect::Postgres || !text.contains('\0'))
 }
 
+/// Whether the number is within the range of a 64-bit float, and not too long for PostgreSQL's `numeric`.
 fn is_readable_number(token: &str) -> bool {
+    const F64_EXPONENTS: std::ops::RangeInclusive<i32> = -324..=308;
+
     let exponent = token.split_once(['e', 'E']).map_or(Ok(0), |(_, exponent)| exponent.parse::<i32>());
     token.len() <= NUMBER_BYTES_MAX
-        && exponent.is_ok_and(|exponent| (-324..=308).contains(&exponent))
+        && exponent.is_ok_and(|exponent| F64_EXPONENTS.contains(&exponent))
         && token.parse::<f64>().is_ok_and(f64::is_finite)
 }

@@ -21,9 +21,9 @@ struct ColumnTypeNames {
     accepted: &'static [&'static [&'static str]],
 }
 
-const TEXTS: &[&str] = &["text", "varchar", "character", "mediumtext", "longtext"];
+const TEXT_TYPES: &[&str] = &["text", "varchar", "character", "mediumtext", "longtext"];
 const TEXT: ColumnTypeNames =
-    ColumnTypeNames { sqlite: "TEXT", postgres: "text", mysql: "longtext", accepted: &[TEXTS] };
+    ColumnTypeNames { sqlite: "TEXT", postgres: "text", mysql: "longtext", accepted: &[TEXT_TYPES] };
 const INTEGER: ColumnTypeNames = ColumnTypeNames {
     sqlite: "INTEGER",
     postgres: "bigint",
@@ -37,18 +37,18 @@ const BYTES: ColumnTypeNames = ColumnTypeNames {
     accepted: &[&["bytea", "blob", "mediumblob", "longblob", "varbinary"]],
 };
 const JSON: ColumnTypeNames =
-    ColumnTypeNames { sqlite: "TEXT", postgres: "jsonb", mysql: "json", accepted: &[&["json", "jsonb"], TEXTS] };
+    ColumnTypeNames { sqlite: "TEXT", postgres: "jsonb", mysql: "json", accepted: &[&["json", "jsonb"], TEXT_TYPES] };
 const TIME: ColumnTypeNames = ColumnTypeNames {
     sqlite: "TEXT",
     postgres: "timestamptz",
     mysql: "datetime(3)",
-    accepted: &[&["timestamp", "datetime"], TEXTS],
+    accepted: &[&["timestamp", "datetime"], TEXT_TYPES],
 };
 
 #[derive(Clone, Copy)]
 pub(super) struct ExpectedColumn {
     name: &'static str,
-    kind: ColumnTypeNames,
+    type_names: ColumnTypeNames,
     nullable: bool,
 }
 
@@ -56,7 +56,7 @@ pub(super) const COLUMNS: [ExpectedColumn; 13] = [
     ExpectedColumn::required("origin", ColumnTypeNames { mysql: "varchar(64)", ..TEXT }),
     ExpectedColumn::required("epoch", INTEGER),
     ExpectedColumn::required("seq", INTEGER),
-    ExpectedColumn::required("id", ColumnTypeNames { accepted: &[&["uuid"], TEXTS], ..TEXT }),
+    ExpectedColumn::required("id", ColumnTypeNames { accepted: &[&["uuid"], TEXT_TYPES], ..TEXT }),
     ExpectedColumn::required("topic", TEXT),
     ExpectedColumn::optional("key", TEXT),
     ExpectedColumn::required("type", TEXT),
@@ -70,156 +70,190 @@ pub(super) const COLUMNS: [ExpectedColumn; 13] = [
 ];
 
 impl ExpectedColumn {
-    const fn required(name: &'static str, kind: ColumnTypeNames) -> Self {
-        Self { name, kind, nullable: false }
+    const fn required(name: &'static str, type_names: ColumnTypeNames) -> Self {
+        Self { name, type_names, nullable: false }
     }
 
-    const fn optional(name: &'static str, kind: ColumnTypeNames) -> Self {
-        Self { name, kind, nullable: true }
+    const fn optional(name: &'static str, type_names: ColumnTypeNames) -> Self {
+        Self { name, type_names, nullable: true }
     }
 
-    pub(super) fn quoted(&self, dialect: Dialect) -> String {
+    pub(super) fn quoted_name(&self, dialect: Dialect) -> String {
         dialect.quote(self.name).unwrap_or_default()
     }
 
     fn type_in(&self, dialect: Dialect) -> &'static str {
         match dialect {
-            Dialect::Sqlite => self.kind.sqlite,
-            Dialect::Postgres => self.kind.postgres,
-            Dialect::MySql(_) => self.kind.mysql,
+            Dialect::Sqlite => self.type_names.sqlite,
+            Dialect::Postgres => self.type_names.postgres,
+            Dialect::MySql(_) => self.type_names.mysql,
         }
     }
 
-    fn accepts(&self, declared: &str, dialect: Dialect) -> bool {
-        let base = declared.split(['(', ' ']).next().unwrap_or_default();
-        let drops_milliseconds = matches!(base, "timestamp" | "datetime")
-            && (["(0)", "(1)", "(2)"].iter().any(|digits| declared.contains(digits))
-                || (matches!(dialect, Dialect::MySql(_)) && base == declared));
-        let is_untyped = dialect == Dialect::Sqlite && matches!(base, "" | "any");
-        is_untyped || (!drops_milliseconds && self.kind.accepted.iter().any(|types| types.contains(&base)))
+    /// Whether an existing column with this type can store the column's values.
+    fn accepts(&self, declared_type: &str, dialect: Dialect) -> bool {
+        let base_type = declared_type.split(['(', ' ']).next().unwrap_or_default();
+        // In MySQL, a time type without a precision has whole seconds.
+        let drops_milliseconds = matches!(base_type, "timestamp" | "datetime")
+            && (["(0)", "(1)", "(2)"].iter().any(|digits| declared_type.contains(digits))
+                || (matches!(dialect, Dialect::MySql(_)) && base_type == declared_type));
+        let is_untyped = dialect == Dialect::Sqlite && matches!(base_type, "" | "any");
+
+        is_untyped || (!drops_milliseconds && self.type_names.accepted.iter().any(|types| types.contains(&base_type)))
     }
 }
 
 struct ExistingColumn {
     name: String,
-    declared: String,
+    declared_type: String,
     not_null: bool,
     has_default: bool,
 }
 
 impl EventsTable {
     /// Creates the table if it is missing, and fails unless events can be stored in it.
-    pub(crate) async fn prepare(&self, target: &mut impl SchemaConnection) -> Result<(), Unavailable> {
-        let mut found = self.columns(target).await?;
-        if found.is_empty() && self.auto_schema {
-            let created = target.tell(&self.ddl(), &[]).await;
+    pub(crate) async fn prepare(&self, connection: &mut impl SchemaConnection) -> Result<(), Unavailable> {
+        let mut existing_columns = self.read_columns(connection).await?;
+        if existing_columns.is_empty() && self.auto_schema {
+            let create_result = connection.tell(&self.create_table_sql(), &[]).await;
             // Another lane may have created it meanwhile.
-            match (created, self.columns(target).await) {
-                (_, Ok(columns)) if !columns.is_empty() => found = columns,
-                (Err(fault), _) => return Err(self.failure("created", fault)),
-                (Ok(()), columns) => found = columns?,
+            match (create_result, self.read_columns(connection).await) {
+                (_, Ok(columns)) if !columns.is_empty() => existing_columns = columns,
+                (Err(fault), _) => return Err(self.to_outage("created", fault)),
+                (Ok(()), columns) => existing_columns = columns?,
             }
         }
-        self.obstacle(&found).map_or(Ok(()), |InspectionFinding { message, hint, .. }| {
-            Err(Unavailable::new(UnavailableKind::Denied, format!("{message}; {hint}")))
-        })
+
+        match self.find_obstacle(&existing_columns) {
+            Some(InspectionFinding { message, hint, .. }) => {
+                Err(Unavailable::new(UnavailableKind::Denied, format!("{message}; {hint}")))
+            }
+            None => Ok(()),
+        }
     }
 
     /// What [`Self::prepare`] would do.
-    pub(crate) async fn inspect(&self, target: &mut impl SchemaConnection) -> Result<InspectionFinding, Unavailable> {
-        let found = self.columns(target).await?;
-        let usable = || InspectionFinding::found(format!("the events table {}", self.name));
-        Ok(if found.is_empty() { self.when_missing() } else { self.obstacle(&found).unwrap_or_else(usable) })
+    pub(crate) async fn inspect(
+        &self,
+        connection: &mut impl SchemaConnection,
+    ) -> Result<InspectionFinding, Unavailable> {
+        let existing_columns = self.read_columns(connection).await?;
+        let usable_finding = || InspectionFinding::found(format!("the events table {}", self.name));
+        Ok(if existing_columns.is_empty() {
+            self.when_missing()
+        } else {
+            self.find_obstacle(&existing_columns).unwrap_or_else(usable_finding)
+        })
     }
 
     /// The finding for a database without the table.
     pub(crate) fn when_missing(&self) -> InspectionFinding {
         let columns = COLUMNS.map(|column| column.name).join(", ");
-        let creates = || InspectionFinding::creates(format!("the events table {} ({columns})", self.name));
-        self.obstacle(&[]).filter(|_| !self.auto_schema).unwrap_or_else(creates)
+        let creation_finding = || InspectionFinding::creates(format!("the events table {} ({columns})", self.name));
+        // No columns stand for a missing table, which is an obstacle only without `auto_schema`.
+        self.find_obstacle(&[]).filter(|_| !self.auto_schema).unwrap_or_else(creation_finding)
     }
 
-    fn obstacle(&self, found: &[ExistingColumn]) -> Option<InspectionFinding> {
-        if found.is_empty() {
-            let hint = format!("set auto_schema = true, or run: {}", self.ddl());
+    /// Why a table with these columns cannot store events; `None` if it can.
+    fn find_obstacle(&self, existing_columns: &[ExistingColumn]) -> Option<InspectionFinding> {
+        if existing_columns.is_empty() {
+            let hint = format!("set auto_schema = true, or run: {}", self.create_table_sql());
             return Some(InspectionFinding::broken(format!("the events table {} does not exist", self.name), hint));
         }
+
         let mut faults = Vec::new();
         for column in &COLUMNS {
             let name = column.name;
-            match found.iter().find(|other| other.name == name) {
+            match existing_columns.iter().find(|existing| existing.name == name) {
                 None => faults.push(format!("{name} is missing")),
-                Some(other) if !column.accepts(&other.declared, self.dialect) => {
-                    faults.push(format!("{name} is {} instead of {}", other.declared, column.type_in(self.dialect)));
+                Some(existing) if !column.accepts(&existing.declared_type, self.dialect) => {
+                    faults.push(format!(
+                        "{name} is {} instead of {}",
+                        existing.declared_type,
+                        column.type_in(self.dialect)
+                    ));
                 }
-                Some(other) if other.not_null && column.nullable => faults.push(format!("{name} must allow NULL")),
+                Some(existing) if existing.not_null && column.nullable => {
+                    faults.push(format!("{name} must allow NULL"));
+                }
                 Some(_) => {}
             }
         }
-        let extra = found.iter().filter(|other| COLUMNS.iter().all(|column| column.name != other.name));
-        let required = extra.filter(|other| other.not_null && !other.has_default);
-        faults.extend(required.map(|other| format!("{} needs a default", other.name)));
+
+        // The INSERT gives no value to any other column.
+        let extra_columns =
+            existing_columns.iter().filter(|existing| COLUMNS.iter().all(|column| column.name != existing.name));
+        let required_columns = extra_columns.filter(|existing| existing.not_null && !existing.has_default);
+        faults.extend(required_columns.map(|existing| format!("{} needs a default", existing.name)));
+
         (!faults.is_empty()).then(|| {
             let message = format!("the table {} cannot store events: {}", self.name, faults.join(", "));
             InspectionFinding::broken(message, "change its columns, or set events_table to another name")
         })
     }
 
-    fn ddl(&self) -> String {
+    fn create_table_sql(&self) -> String {
         let dialect = self.dialect;
         let columns = COLUMNS.map(|column| {
             let constraint = if column.nullable { "" } else { " NOT NULL" };
-            format!("{} {}{constraint}", column.quoted(dialect), column.type_in(dialect))
+            format!("{} {}{constraint}", column.quoted_name(dialect), column.type_in(dialect))
         });
         let options = match dialect {
             Dialect::MySql(_) => " ENGINE = InnoDB CHARACTER SET utf8mb4 COLLATE utf8mb4_bin",
             _ => "",
         };
-        let (table, columns) = (&self.quoted, columns.join(", "));
+
+        let table = &self.quoted_name;
+        let columns = columns.join(", ");
         format!("CREATE TABLE IF NOT EXISTS {table} ({columns}, PRIMARY KEY (origin, epoch, seq)){options}")
     }
 
     /// The table's columns; none if it does not exist.
-    async fn columns(&self, target: &mut impl SchemaConnection) -> Result<Vec<ExistingColumn>, Unavailable> {
-        let value = |name: &str| BindValue::Text(name.to_owned());
+    async fn read_columns(&self, connection: &mut impl SchemaConnection) -> Result<Vec<ExistingColumn>, Unavailable> {
+        let text_value = |name: &str| BindValue::Text(name.to_owned());
         let (sql, values) = match self.dialect {
             Dialect::Sqlite => (
                 "SELECT lower(name), type, \"notnull\", dflt_value IS NOT NULL OR (pk AND upper(type) = 'INTEGER')
                  FROM pragma_table_info(?1)",
-                vec![value(&self.name)],
+                vec![text_value(&self.name)],
             ),
             Dialect::Postgres => (
                 "SELECT attname::text, format_type(atttypid, atttypmod), attnotnull::int::bigint,
                    (atthasdef OR attidentity <> '')::int::bigint
                  FROM pg_attribute WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT attisdropped",
-                vec![value(&self.quoted)],
+                vec![text_value(&self.quoted_name)],
             ),
             Dialect::MySql(_) => (
                 "SELECT lower(column_name), column_type, is_nullable = 'NO',
                    column_default IS NOT NULL OR coalesce(extra, '') <> ''
                  FROM information_schema.columns WHERE table_schema = coalesce(?, DATABASE()) AND table_name = ?",
                 match self.name.split_once('.') {
-                    Some((schema, table)) => vec![value(schema), value(table)],
-                    None => vec![BindValue::Null, value(&self.name)],
+                    Some((schema, table)) => vec![text_value(schema), text_value(table)],
+                    None => vec![BindValue::Null, text_value(&self.name)],
                 },
             ),
         };
-        let rows = target.ask(sql, &values).await.map_err(|fault| self.failure("inspected", fault))?;
-        let column = |row: &Vec<BindValue>| ExistingColumn {
+
+        let rows = connection.ask(sql, &values).await.map_err(|fault| self.to_outage("inspected", fault))?;
+        let decode_column = |row: &Vec<BindValue>| ExistingColumn {
             name: text(row.first()),
-            declared: text(row.get(1)).to_lowercase(),
+            declared_type: text(row.get(1)).to_lowercase(),
             not_null: integer(row.get(2)) != 0,
             has_default: integer(row.get(3)) != 0,
         };
-        Ok(rows.iter().map(column).collect())
+        Ok(rows.iter().map(decode_column).collect())
     }
 
-    fn failure(&self, action: &str, fault: SqlFault) -> Unavailable {
+    /// Describes a failure of the table's own statements. `action` completes "cannot be …".
+    fn to_outage(&self, action: &str, fault: SqlFault) -> Unavailable {
         match fault {
-            SqlFault::Unavailable(why) => why,
-            SqlFault::Rejected(why) => Unavailable::new(
+            SqlFault::Unavailable(outage) => outage,
+            SqlFault::Rejected(rejection) => Unavailable::new(
                 UnavailableKind::Denied,
-                format!("the events table {} cannot be {action}: {} ({})", self.name, why.message, why.code),
+                format!(
+                    "the events table {} cannot be {action}: {} ({})",
+                    self.name, rejection.message, rejection.code
+                ),
             ),
         }
     }
