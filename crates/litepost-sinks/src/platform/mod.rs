@@ -8,7 +8,8 @@ use std::path::Path;
 pub(crate) const PYTHON: &str = if cfg!(windows) { "python.exe" } else { "python3" };
 
 /// Keeps the terminal's Ctrl-C from reaching the child.
-pub(crate) fn own_process_group(command: &mut tokio::process::Command) {
+pub(crate) fn use_own_process_group(command: &mut tokio::process::Command) {
+    // Group 0 is a new group with the child's id.
     #[cfg(unix)]
     command.process_group(0);
     #[cfg(windows)]
@@ -18,34 +19,37 @@ pub(crate) fn own_process_group(command: &mut tokio::process::Command) {
     }
 }
 
-/// Asks the processes in the group of `leader` to end, or kills them. Windows has no such signals.
-pub(crate) fn signal_process_group(leader: u32, kill: bool) {
+/// Asks the processes in the group of `leader_pid` to end, or kills them. Windows has no such signals.
+pub(crate) fn signal_process_group(leader_pid: u32, kill: bool) {
     #[cfg(unix)]
-    if let Some(group) = i32::try_from(leader).ok().and_then(rustix::process::Pid::from_raw) {
+    if let Some(group) = i32::try_from(leader_pid).ok().and_then(rustix::process::Pid::from_raw) {
         use rustix::process::Signal;
         // It fails if the group is empty.
         let _ = rustix::process::kill_process_group(group, if kill { Signal::KILL } else { Signal::TERM });
     }
     #[cfg(windows)]
-    let _ = (leader, kill);
+    let _ = (leader_pid, kill);
 }
 
-/// Starts a shell that kills the group of `leader` if this process dies. Dropping the result ends only that shell. `None` on Windows,
-/// and where there is no shell, as in a container whose processes end with the relay anyway.
-pub(crate) fn watch_process_group(leader: u32) -> Option<tokio::process::Child> {
+/// Starts a shell that kills the group of `leader_pid` if this process dies. Dropping the result ends only that shell.
+/// `None` on Windows, and where there is no shell, as in a container whose processes end with the relay anyway.
+pub(crate) fn watch_process_group(leader_pid: u32) -> Option<tokio::process::Child> {
     #[cfg(unix)]
     {
         use std::process::Stdio;
+
+        // The shell joins the group. Its `read` returns when this process's end of the pipe closes, and `kill` with 0
+        // then signals the whole group.
         let mut shell = tokio::process::Command::new("/bin/sh");
         shell
             .args(["-c", "trap '' INT TERM; read _; kill -KILL 0"])
-            .process_group(leader.try_into().ok()?)
+            .process_group(leader_pid.try_into().ok()?)
             .kill_on_drop(true);
         shell.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().ok()
     }
     #[cfg(windows)]
     {
-        let _ = leader;
+        let _ = leader_pid;
         None
     }
 }

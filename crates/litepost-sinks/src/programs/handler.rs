@@ -36,10 +36,10 @@ pub(crate) const HANDLER: SinkType = SinkType {
 };
 
 /// How long a call waits for its turn to run alone before it is deferred, so that a stop is not delayed.
-const TURN_WITHIN: Duration = Duration::from_secs(1);
+const TURN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An outage replaces only a process of this age, because importing an application is expensive.
-const RESTART_AFTER: Duration = Duration::from_secs(30);
+const MIN_AGE_FOR_RESTART: Duration = Duration::from_secs(30);
 
 /// Starts the program of the application's own `litepost` package.
 const NODE_HOST: &str = "import('litepost/handler').then(host => host.serve(), error => { \
@@ -97,101 +97,122 @@ struct HandlerOptions {
     detect_outages: bool,
 }
 
+/// Checks a handler's settings and builds its factory. Starts no process.
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
     let connection: Connection = settings::connection(settings)?;
     let HandlerOptions { mut environment, workers, detect_outages } = settings::options(settings)?;
     settings::within([("processes", connection.processes.unwrap_or(1) as u64, None)])?;
-    let shared = connection.processes.filter(|processes| *processes < workers.unwrap_or(usize::MAX));
+
+    // With fewer processes than concurrent calls (`workers`), the calls share them.
+    let shared_process_count = connection.processes.filter(|processes| *processes < workers.unwrap_or(usize::MAX));
     let (program, arguments) = connection.command_line(&settings.base_dir)?;
     let Connection { python, node, env, cwd, batch, processes, .. } = connection;
-    let function = python.as_ref().or(node.as_ref());
-    let options = function.map_or_else(
+
+    // The Python or Node.js host gets these options when it starts. A plain `command` gets none.
+    let function_name = python.as_ref().or(node.as_ref());
+    let options = function_name.map_or_else(
         || serde_json::json!({}),
         |name| {
             serde_json::json!({
                 "handler": name,
                 "revision": wire::HANDLER_REVISION,
-                "concurrent": shared.is_some(),
+                "concurrent": shared_process_count.is_some(),
                 "detect_outages": detect_outages,
             })
         },
     );
+
     // A relative path would be resolved from `cwd`.
-    let is_path = program.components().count() > 1;
-    let program = std::path::absolute(&program).ok().filter(|_| is_path).unwrap_or(program);
+    let has_directory = program.components().count() > 1;
+    let program = std::path::absolute(&program).ok().filter(|_| has_directory).unwrap_or(program);
     environment.extend(env);
     let folder = cwd.map_or_else(|| settings.base_dir.clone(), |cwd| settings.base_dir.join(cwd));
     let launch =
         LaunchSpec { program, arguments, env: environment, folder, options: Redacted::new(options), statements: false };
-    let code = function.map(|name| super::code::directories(&launch, python.is_some(), name)).unwrap_or_default();
-    let (destination, shared) = (settings.destination.to_string(), shared.unwrap_or(0));
-    let pool = ProcessPool::of(PoolSpec {
-        destination,
+    let code_directories =
+        function_name.map(|name| super::code::directories(&launch, python.is_some(), name)).unwrap_or_default();
+
+    let pool = ProcessPool::find_or_create(PoolSpec {
+        destination: settings.destination.to_string(),
         launch,
         takes_batches: batch,
-        shared,
+        shared_process_count: shared_process_count.unwrap_or(0),
         processes_max: processes,
         detect_outages,
     });
-    Ok(ExtraSettings::attach(Arc::new(Factory(pool)), |extra| {
-        (extra.program, extra.code, extra.calls_with_batches) = (Some(ProgramKind::Handler), code.into(), batch);
+    Ok(ExtraSettings::attach(Arc::new(Factory { pool }), |extra| {
+        extra.program = Some(ProgramKind::Handler);
+        extra.code = code_directories.into();
+        extra.calls_with_batches = batch;
     }))
 }
 
 impl Connection {
     /// The program to start, and its arguments.
     fn command_line(&self, base_dir: &Path) -> Result<(PathBuf, Vec<String>), SinkConfigError> {
-        let (name, key, form, default, host) = match (&self.python, &self.node, &self.command) {
-            (Some(name), None, None) => {
-                (name, "python", "package.module:function", writer::python(), ["-m", "litepost._handler_host"])
-            }
-            (None, Some(name), None) => {
-                let named = std::env::var_os("LITEPOST_NODE").filter(|name| !name.is_empty());
-                (
-                    name,
-                    "node",
-                    "./file.js:export",
-                    named.map_or_else(|| "node".into(), PathBuf::from),
-                    ["-e", NODE_HOST],
-                )
-            }
-            (None, None, Some(command)) => {
-                let others = [
-                    ("interpreter", self.interpreter.is_some()),
-                    ("processes", self.processes.is_some()),
-                    ("batch", self.batch),
-                ];
-                if let Some((key, _)) = others.into_iter().find(|(_, is_set)| *is_set) {
-                    let why = "cannot be used with command; each call has its own process and one event";
-                    return Err(SinkConfigError::new(format!("connection.{key}"), why));
+        let (function_name, key, expected_form, default_interpreter, host_arguments) =
+            match (&self.python, &self.node, &self.command) {
+                (Some(function_name), None, None) => (
+                    function_name,
+                    "python",
+                    "package.module:function",
+                    writer::find_python(),
+                    ["-m", "litepost._handler_host"],
+                ),
+                (None, Some(function_name), None) => {
+                    let configured_node = std::env::var_os("LITEPOST_NODE").filter(|path| !path.is_empty());
+                    let node = configured_node.map_or_else(|| "node".into(), PathBuf::from);
+                    (function_name, "node", "./file.js:export", node, ["-e", NODE_HOST])
                 }
-                return split_command(command, "connection.command", base_dir);
-            }
-            _ => return Err(SinkConfigError::new("connection", "requires exactly one of python, node and command")),
-        };
-        if !name.rsplit_once(':').is_some_and(|(module, function)| !module.is_empty() && !function.is_empty()) {
-            return Err(SinkConfigError::new(format!("connection.{key}"), format!("must be {form:?}, not {name:?}")));
+                (None, None, Some(command)) => {
+                    let conflicting_keys = [
+                        ("interpreter", self.interpreter.is_some()),
+                        ("processes", self.processes.is_some()),
+                        ("batch", self.batch),
+                    ];
+                    if let Some((key, _)) = conflicting_keys.into_iter().find(|(_, is_set)| *is_set) {
+                        let reason = "cannot be used with command; each call has its own process and one event";
+                        return Err(SinkConfigError::new(format!("connection.{key}"), reason));
+                    }
+                    return split_command(command, "connection.command", base_dir);
+                }
+                _ => {
+                    return Err(SinkConfigError::new("connection", "requires exactly one of python, node and command"));
+                }
+            };
+
+        let is_well_formed =
+            function_name.rsplit_once(':').is_some_and(|(module, function)| !module.is_empty() && !function.is_empty());
+        if !is_well_formed {
+            return Err(SinkConfigError::new(
+                format!("connection.{key}"),
+                format!("must be {expected_form:?}, not {function_name:?}"),
+            ));
         }
+
         let (program, mut arguments) = match &self.interpreter {
             Some(words) => split_command(words, "connection.interpreter", base_dir)?,
-            None => (default, Vec::new()),
+            None => (default_interpreter, Vec::new()),
         };
-        arguments.extend(host.map(str::to_owned));
+        arguments.extend(host_arguments.map(str::to_owned));
         Ok((program, arguments))
     }
 }
 
+/// Splits a command into its program and arguments. A program with a path is relative to `base_dir`.
 fn split_command(words: &[String], key: &str, base_dir: &Path) -> Result<(PathBuf, Vec<String>), SinkConfigError> {
     match words {
-        [program, rest @ ..] if program.contains(std::path::is_separator) => {
-            Ok((base_dir.join(program), rest.to_vec()))
+        [program, arguments @ ..] if program.contains(std::path::is_separator) => {
+            Ok((base_dir.join(program), arguments.to_vec()))
         }
-        [program, rest @ ..] if !program.is_empty() => Ok((program.into(), rest.to_vec())),
+        [program, arguments @ ..] if !program.is_empty() => Ok((program.into(), arguments.to_vec())),
         _ => Err(SinkConfigError::new(key, "must name a program")),
     }
 }
 
-struct Factory(Arc<ProcessPool>);
+struct Factory {
+    pool: Arc<ProcessPool>,
+}
 
 impl SinkFactory for Factory {
     fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<DeliveryPreview, Rejection> {
@@ -200,27 +221,31 @@ impl SinkFactory for Factory {
 
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
-            let process =
-                self.0.connect(context).await?.map_or(ProcessAssignment::PerCall(None), ProcessAssignment::Own);
-            let (pool, context) = (Arc::clone(&self.0), context.clone());
+            let process = match self.pool.connect(context).await? {
+                Some(borrowed) => ProcessAssignment::Own(borrowed),
+                None => ProcessAssignment::PerCall(None),
+            };
+
+            let pool = Arc::clone(&self.pool);
+            let context = context.clone();
             Ok(Box::new(HandlerSink { pool, process, context, attempt: 1, retries: Vec::new() }) as Box<dyn Sink>)
         })
     }
 
-    /// A running process would not show whether the present code can be imported.
+    /// Starts and closes a new process, because a running one would not show whether the present code can be imported.
     fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<InspectionFinding>, Unavailable>> {
         Box::pin(async move {
-            self.0.start(context).await?.close().await;
+            self.pool.start_process(context).await?.close().await;
             Ok(Vec::new())
         })
     }
 
     fn close_shared(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.0.close())
+        Box::pin(self.pool.close())
     }
 
     fn per_event(&self) -> Option<PerEventSettings> {
-        (!self.0.recipe.takes_batches).then_some(PerEventSettings { parallel: 1, limits_time: true })
+        (!self.pool.spec.takes_batches).then_some(PerEventSettings { parallel: 1, limits_time: true })
     }
 
     fn survives_outages(&self) -> bool {
@@ -249,8 +274,9 @@ impl HandlerSink {
     async fn call_with_list(&self, events: &[EventRef]) -> Outcome {
         match self.call(CallArgument::List(events, &self.retries)).await {
             Outcome::Rejected(rejection) if events.len() > 1 => {
-                // The message may quote a payload.
-                let (destination, error_code) = (&self.context.destination, rejection.code);
+                // Only the code is logged, because the message may quote a payload.
+                let destination = &self.context.destination;
+                let error_code = rejection.code;
                 tracing::warn!(%destination, events = events.len(), error_code, "a batch has failed; splitting it");
                 Outcome::Deferred
             }
@@ -258,79 +284,92 @@ impl HandlerSink {
         }
     }
 
+    /// Calls the handler. An event whose process once ended during several calls runs alone, to find the cause.
     async fn call(&self, argument: CallArgument<'_>) -> Outcome {
-        let was_interrupted = matches!(argument.events(), [event] if self.pool.interrupted().contains(&event.id));
+        let was_interrupted =
+            matches!(argument.events(), [event] if self.pool.lock_interrupted_ids().contains(&event.id));
         let outcome = match &self.process {
             ProcessAssignment::Own(_) | ProcessAssignment::PerCall(Some(Ok(_))) if was_interrupted => {
                 self.call_alone(argument).await
             }
-            ProcessAssignment::Own(loan) | ProcessAssignment::PerCall(Some(Ok(loan))) => {
-                self.call_in(&loan.host, argument).await
+            ProcessAssignment::Own(borrowed) | ProcessAssignment::PerCall(Some(Ok(borrowed))) => {
+                self.call_in_process(&borrowed.process, argument).await
             }
-            ProcessAssignment::PerCall(Some(Err(trouble))) => Outcome::Unavailable(trouble.clone().unsent()),
+            ProcessAssignment::PerCall(Some(Err(outage))) => Outcome::Unavailable(outage.clone().unsent()),
             ProcessAssignment::PerCall(None) | ProcessAssignment::Closed => Outcome::Deferred,
         };
+
+        // A call that has run without a rejection clears its events of that suspicion.
         if matches!(outcome, Outcome::Delivered | Outcome::Unavailable(Unavailable { unsent: false, .. })) {
-            self.pool.interrupted().retain(|id| argument.events().iter().all(|event| event.id != *id));
+            self.pool.lock_interrupted_ids().retain(|id| argument.events().iter().all(|event| event.id != *id));
         }
         outcome
     }
 
-    async fn call_in(&self, host: &HandlerProcess, argument: CallArgument<'_>) -> Outcome {
-        match host.call(argument, &self.context.origin, self.context.deadline).await {
+    /// Calls the handler in `process`, and turns the reply into an outcome.
+    async fn call_in_process(&self, process: &HandlerProcess, argument: CallArgument<'_>) -> Outcome {
+        match process.call(argument, &self.context.origin, self.context.deadline).await {
+            // The handler could not connect to its service. Holding the event uses no attempt.
             CallReply::Outcome(Outcome::Rejected(rejection))
-                if self.pool.recipe.detect_outages
+                if self.pool.spec.detect_outages
                     && rejection.code == Rejection::CONNECT_FAILED
                     && rejection.retry == RetryHint::Policy =>
             {
                 Outcome::Rejected(Rejection { retry: RetryHint::Hold, ..rejection })
             }
             CallReply::Outcome(outcome) => {
-                // The handler may connect to its service only when it is imported.
-                if matches!(outcome, Outcome::Unavailable(_)) && host.age() >= RESTART_AFTER {
-                    host.retire();
+                // Replace the process, because the handler may connect to its service only when it is imported.
+                if matches!(outcome, Outcome::Unavailable(_)) && process.age() >= MIN_AGE_FOR_RESTART {
+                    process.retire();
                 }
                 outcome
             }
-            CallReply::Unsent if host.was_used() || host.is_outdated() => Outcome::Deferred,
+            // The process has worked before, or a reload has ended it, so another one can take the call.
+            CallReply::Unsent if process.has_had_several_calls() || process.is_outdated() => Outcome::Deferred,
             CallReply::Unsent => {
                 let message = "the handler's process ended before its first call";
                 Outcome::Unavailable(Unavailable::new(UnavailableKind::Connect, message).unsent())
             }
             CallReply::Interrupted => {
                 let [event] = argument.events() else { return Outcome::Deferred };
-                let (destination, event_id) = (&self.context.destination, &*event.id);
+                let destination = &self.context.destination;
+                let event_id = &*event.id;
                 tracing::warn!(%destination, event_id, "the handler's process ended during several calls; repeating this one alone");
-                self.pool.interrupted().insert(event.id.clone());
+                self.pool.lock_interrupted_ids().insert(event.id.clone());
                 Outcome::Deferred
             }
         }
     }
 
-    /// Uses a process of its own, for as long as the event is rejected.
+    /// Makes the call in a new process of its own. Only one such call runs at a time; one that waits too long for its
+    /// turn is deferred.
     async fn call_alone(&self, argument: CallArgument<'_>) -> Outcome {
-        let Ok(_turn) = tokio::time::timeout(TURN_WITHIN, self.pool.alone.lock()).await else {
+        let Ok(_turn) = tokio::time::timeout(TURN_TIMEOUT, self.pool.solo_call_lock.lock()).await else {
             return Outcome::Deferred;
         };
-        match self.pool.start_in_time(&self.context).await {
-            Ok(host) => self.call_in(&host, argument).await,
-            Err(trouble) => Outcome::Unavailable(trouble.unsent()),
+
+        match self.pool.start_with_timeout(&self.context).await {
+            Ok(process) => self.call_in_process(&process, argument).await,
+            Err(outage) => Outcome::Unavailable(outage.unsent()),
         }
     }
 
-    async fn borrow(&mut self) {
-        if let ProcessAssignment::PerCall(loan @ None) = &mut self.process {
-            *loan = Some(self.pool.borrow(&self.context).await);
+    /// Borrows a process for the next delivery, unless this connection has one or has already tried.
+    async fn ensure_process(&mut self) {
+        if let ProcessAssignment::PerCall(borrowed @ None) = &mut self.process {
+            *borrowed = Some(self.pool.borrow(&self.context).await);
         }
     }
 
+    /// Calls the handler once per event, until one is not delivered or the time is up. The remaining ones are deferred.
     async fn call_each(&self, events: &[EventRef]) -> Vec<Outcome> {
         let mut outcomes = vec![Outcome::Deferred; events.len()];
+
         // The relay sends one event, unless an embedding program has wrapped the factory.
-        let until = crate::clock::instant() + TURN_WITHIN;
+        let deadline = crate::clock::instant() + TURN_TIMEOUT;
         for (event, outcome) in events.iter().zip(&mut outcomes) {
             *outcome = self.call(CallArgument::Event(event, self.attempt)).await;
-            if *outcome != Outcome::Delivered || crate::clock::instant() >= until {
+            if *outcome != Outcome::Delivered || crate::clock::instant() >= deadline {
                 break;
             }
         }
@@ -341,16 +380,19 @@ impl HandlerSink {
 impl Sink for HandlerSink {
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
         Box::pin(async move {
-            self.borrow().await;
-            let outcomes = if self.pool.recipe.takes_batches {
-                vec![self.call_with_list(&batch.events).await; batch.events.len()]
+            self.ensure_process().await;
+            let outcomes = if self.pool.spec.takes_batches {
+                let outcome = self.call_with_list(&batch.events).await;
+                vec![outcome; batch.events.len()]
             } else {
                 self.call_each(&batch.events).await
             };
+
             match &mut self.process {
-                // A new connection reads rotated secrets.
+                // No process could be started. Close this connection, because a new one reads rotated secrets.
                 ProcessAssignment::PerCall(Some(Err(_))) => self.process = ProcessAssignment::Closed,
-                ProcessAssignment::PerCall(loan) => *loan = None,
+                // Dropping the process returns it to the pool.
+                ProcessAssignment::PerCall(borrowed) => *borrowed = None,
                 ProcessAssignment::Own(_) | ProcessAssignment::Closed => {}
             }
             outcomes
@@ -359,7 +401,7 @@ impl Sink for HandlerSink {
 
     fn prepare_call(&mut self, attempt: u32) -> BoxFuture<'_, ()> {
         self.attempt = attempt;
-        Box::pin(self.borrow())
+        Box::pin(self.ensure_process())
     }
 
     fn note_retries(&mut self, attempts: &[(Seq, u32)]) {
@@ -368,7 +410,7 @@ impl Sink for HandlerSink {
 
     fn is_closed(&mut self) -> bool {
         match &self.process {
-            ProcessAssignment::Own(loan) => !self.pool.is_usable(&loan.host),
+            ProcessAssignment::Own(borrowed) => !self.pool.is_usable(&borrowed.process),
             ProcessAssignment::PerCall(_) => false,
             ProcessAssignment::Closed => true,
         }
@@ -376,8 +418,8 @@ impl Sink for HandlerSink {
 
     fn close(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            if let ProcessAssignment::Own(loan) = std::mem::replace(&mut self.process, ProcessAssignment::Closed) {
-                loan.close().await;
+            if let ProcessAssignment::Own(borrowed) = std::mem::replace(&mut self.process, ProcessAssignment::Closed) {
+                borrowed.close().await;
             }
         })
     }

@@ -19,19 +19,20 @@ use crate::platform::{signal_process_group, watch_process_group};
 use crate::sink::SinkContext;
 
 /// How long a cancelled call may take to clean up.
-const CLEAN_UP_WITHIN: Duration = Duration::from_secs(5);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Tells the processes that their code is outdated.
-static RELOADS: LazyLock<watch::Sender<()>> = LazyLock::new(watch::Sender::default);
+static RELOAD_SIGNAL: LazyLock<watch::Sender<()>> = LazyLock::new(watch::Sender::default);
 
 /// Makes all handlers of this process use new processes for their next calls. Running calls continue.
 pub fn reload_handlers() {
-    RELOADS.send_replace(());
+    RELOAD_SIGNAL.send_replace(());
 }
 
 /// As [`reload_handlers`], after a long wait for SQLite's lock. A transaction that a finished call has left open ends with its process.
 pub fn release_handler_locks() {
-    if RELOADS.receiver_count() > 0 {
+    // Each running handler process subscribes to the signal.
+    if RELOAD_SIGNAL.receiver_count() > 0 {
         tracing::warn!(
             "a database has been locked for a long time; replacing the handlers' processes after their running calls, in case a \
              job has left a transaction open"
@@ -51,7 +52,7 @@ pub(super) enum CallReply {
 enum HostRequest {
     Call {
         line: Vec<u8>,
-        number: u64,
+        call_id: u64,
         reply: oneshot::Sender<CallReply>,
     },
     Cancel(u64),
@@ -64,50 +65,57 @@ enum HostRequest {
 pub(super) struct HandlerProcess {
     requests: mpsc::UnboundedSender<HostRequest>,
     task: JoinHandle<()>,
-    calls: AtomicU64,
+    call_count: AtomicU64,
     reloads: watch::Receiver<()>,
     is_retired: Arc<AtomicBool>,
-    started: Instant,
+    started_at: Instant,
     /// The wall time before its code was loaded.
     pub(super) launched_at: Millis,
     /// See [`wire::ProgramCapabilities::confirms_late_calls`].
     confirms_late_calls: bool,
     /// Whether the process knows [`wire::HANDLER_REVISION`].
-    pub(super) is_current: bool,
+    pub(super) has_current_protocol: bool,
     /// See [`wire::ProgramCapabilities::takes_lists`].
     pub(super) takes_lists: bool,
 }
 
 impl HandlerProcess {
+    /// Starts the program, waits for its handshake, and spawns the task that owns it.
     pub(super) async fn start(launch: &LaunchSpec, context: &SinkContext) -> Result<Self, Unavailable> {
-        let (reloads, launched_at) = (RELOADS.subscribe(), litepost_engine::clock::wall());
+        let reloads = RELOAD_SIGNAL.subscribe();
+        let launched_at = litepost_engine::clock::wall();
         let mut program = RunningProgram::start(launch, &context.destination)?;
-        let group = program.id();
+        let process_group = program.id();
+
         let wire::ProgramCapabilities { revision, confirms_late_calls, takes_lists, .. } =
             program.hello(&wire::hello(launch, context)).await?;
-        let (is_current, started) = (revision >= wire::HANDLER_REVISION, crate::clock::instant());
-        let (requests, inbox) = mpsc::unbounded_channel();
+        let has_current_protocol = revision >= wire::HANDLER_REVISION;
+        let started_at = crate::clock::instant();
+
+        let (requests, request_receiver) = mpsc::unbounded_channel();
         let is_retired = Arc::new(AtomicBool::new(false));
-        let owner = HandlerProcessTask {
-            _watchdog: group.filter(|_| !is_current).and_then(watch_process_group),
+        let process_task = HandlerProcessTask {
+            // A current host ends itself if the relay crashes. Any other program needs a watchdog.
+            _watchdog: process_group.filter(|_| !has_current_protocol).and_then(watch_process_group),
             program,
-            group,
+            process_group,
             has_timed_out: false,
-            calls: HashMap::new(),
-            outgoing: VecDeque::new(),
+            pending_calls: HashMap::new(),
+            stdin_buffer: VecDeque::new(),
             is_retired: Arc::clone(&is_retired),
         };
-        let task = tokio::spawn(owner.run(inbox, reloads.clone()));
+        let task = tokio::spawn(process_task.run(request_receiver, reloads.clone()));
+
         Ok(Self {
             requests,
             task,
-            calls: AtomicU64::new(0),
+            call_count: AtomicU64::new(0),
             reloads,
             is_retired,
-            started,
+            started_at,
             launched_at,
             confirms_late_calls,
-            is_current,
+            has_current_protocol,
             takes_lists,
         })
     }
@@ -119,22 +127,24 @@ impl HandlerProcess {
 
     /// Whether the process has ended by itself before it got a call.
     pub(super) fn has_failed_unused(&self) -> bool {
-        !self.is_usable() && !self.is_outdated() && self.calls.load(Ordering::Relaxed) == 0
+        !self.is_usable() && !self.is_outdated() && self.call_count.load(Ordering::Relaxed) == 0
     }
 
+    /// Whether the handlers were reloaded since this process started.
     pub(super) fn is_outdated(&self) -> bool {
         self.reloads.has_changed().unwrap_or(false)
     }
 
     pub(super) fn age(&self) -> Duration {
-        crate::clock::instant().duration_since(self.started)
+        crate::clock::instant().duration_since(self.started_at)
     }
 
     /// Whether there has been more than one call.
-    pub(super) fn was_used(&self) -> bool {
-        self.calls.load(Ordering::Relaxed) > 1
+    pub(super) fn has_had_several_calls(&self) -> bool {
+        self.call_count.load(Ordering::Relaxed) > 1
     }
 
+    /// Makes the process take no new calls, and end after its running ones.
     pub(super) fn retire(&self) {
         if !self.is_retired.swap(true, Ordering::Relaxed) {
             self.send(HostRequest::Retire);
@@ -143,38 +153,49 @@ impl HandlerProcess {
 
     /// Calls the handler, and cancels the call after `timeout`. Dropping the future kills the process.
     pub(super) async fn call(&self, argument: wire::CallArgument<'_>, origin: &str, timeout: Duration) -> CallReply {
-        let number = self.calls.fetch_add(1, Ordering::Relaxed) + 1;
-        let (reply, mut answer) = oneshot::channel();
-        let kill = KillOnDrop(self);
-        self.send(HostRequest::Call { line: wire::call(number, argument, origin), number, reply });
-        let reply = match tokio::time::timeout(timeout, &mut answer).await {
+        let call_id = self.call_count.fetch_add(1, Ordering::Relaxed) + 1;
+        let (reply, mut reply_receiver) = oneshot::channel();
+        let kill_guard = KillOnDrop(self);
+        self.send(HostRequest::Call { line: wire::call(call_id, argument, origin), call_id, reply });
+
+        let reply = match tokio::time::timeout(timeout, &mut reply_receiver).await {
             Ok(reply) => reply.unwrap_or(CallReply::Unsent),
-            Err(_) => CallReply::Outcome(self.cancel(number, answer, timeout).await),
+            Err(_) => CallReply::Outcome(self.cancel(call_id, reply_receiver, timeout).await),
         };
-        std::mem::forget(kill);
+
+        // The call has ended, so disarm the guard.
+        std::mem::forget(kill_guard);
         reply
     }
 
-    /// Retires the process. The call has failed even if it returns now, unless the process confirms it: it may have swallowed
-    /// the cancellation without finishing its work.
-    async fn cancel(&self, number: u64, mut answer: oneshot::Receiver<CallReply>, timeout: Duration) -> Outcome {
-        let mut ended = None;
-        if self.is_current {
-            self.send(HostRequest::Cancel(number));
-            ended = tokio::time::timeout(CLEAN_UP_WITHIN, &mut answer).await.ok();
+    /// Ends a call that has timed out, and retires the process. The call has failed even if it returns now, unless the
+    /// process confirms it: it may have swallowed the cancellation without finishing its work.
+    async fn cancel(
+        &self,
+        call_id: u64,
+        mut reply_receiver: oneshot::Receiver<CallReply>,
+        timeout: Duration,
+    ) -> Outcome {
+        // Only a host of the current protocol revision understands a cancellation.
+        let mut late_reply = None;
+        if self.has_current_protocol {
+            self.send(HostRequest::Cancel(call_id));
+            late_reply = tokio::time::timeout(CLEANUP_TIMEOUT, &mut reply_receiver).await.ok();
         }
-        let how = if ended.is_some() { "cancelled" } else { "killed" };
-        let mut message = format!("the handler was {how} after {timeout:?}; raise `timeout` if it needs longer");
-        match ended {
+
+        let action = if late_reply.is_some() { "cancelled" } else { "killed" };
+        let mut message = format!("the handler was {action} after {timeout:?}; raise `timeout` if it needs longer");
+        match late_reply {
             Some(Ok(CallReply::Outcome(Outcome::Delivered))) if self.confirms_late_calls => return Outcome::Delivered,
             Some(Ok(CallReply::Outcome(Outcome::Rejected(rejection)))) => {
-                message
-                    .extend(split_traceback(&rejection.message).1.into_iter().flat_map(|text| [TRACEBACK_MARK, text]));
+                let (_, traceback) = split_traceback(&rejection.message);
+                message.extend(traceback.into_iter().flat_map(|text| [TRACEBACK_MARK, text]));
             }
             Some(_) => {}
-            None => self.send(HostRequest::GiveUp(number)),
+            None => self.send(HostRequest::GiveUp(call_id)),
         }
-        // The call's children may run until the process has ended.
+
+        // The call's children may run until the process has ended, which closes this channel.
         self.requests.closed().await;
         Outcome::Rejected(Rejection::new("timeout", message))
     }
@@ -196,8 +217,15 @@ struct KillOnDrop<'a>(&'a HandlerProcess);
 
 impl Drop for KillOnDrop<'_> {
     fn drop(&mut self) {
-        self.0.send(HostRequest::Kill);
+        let Self(process) = self;
+        process.send(HostRequest::Kill);
     }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ChildSignal {
+    Terminate,
+    Kill,
 }
 
 struct PendingCall {
@@ -209,66 +237,77 @@ struct HandlerProcessTask {
     /// The client packages' hosts end themselves if the relay crashes. Another program could finish its call after the repeat.
     _watchdog: Option<tokio::process::Child>,
     program: RunningProgram,
-    group: Option<u32>,
+    process_group: Option<u32>,
     has_timed_out: bool,
-    calls: HashMap<u64, PendingCall>,
-    outgoing: VecDeque<u8>,
+    pending_calls: HashMap<u64, PendingCall>,
+    stdin_buffer: VecDeque<u8>,
     is_retired: Arc<AtomicBool>,
 }
 
 /// Also runs when the relay stops at once.
 impl Drop for HandlerProcessTask {
     fn drop(&mut self) {
-        self.signal_children(true);
+        self.signal_children(ChildSignal::Kill);
     }
 }
 
 impl HandlerProcessTask {
-    /// `inbox` stays open until the process has ended.
-    async fn run(mut self, mut inbox: mpsc::UnboundedReceiver<HostRequest>, reloads: watch::Receiver<()>) {
-        let fault = self.serve(&mut inbox, reloads).await.err();
+    /// Serves calls, ends the process, and answers the calls that remain. `request_receiver` stays open until the
+    /// process has ended.
+    async fn run(mut self, mut request_receiver: mpsc::UnboundedReceiver<HostRequest>, reloads: watch::Receiver<()>) {
+        let fault = self.serve_calls(&mut request_receiver, reloads).await.err();
         self.is_retired.store(true, Ordering::Relaxed);
-        if self.calls.is_empty() {
+
+        if self.pending_calls.is_empty() {
             // The host ignores this signal. Python would wait for its children before it exits.
-            self.signal_children(false);
+            self.signal_children(ChildSignal::Terminate);
             self.program.close().await;
         }
-        self.signal_children(true);
-        self.group = None;
+        self.signal_children(ChildSignal::Kill);
+        self.process_group = None;
         self.program.kill().await;
-        let only_cause = fault.filter(|_| self.calls.len() == 1);
-        for (_, call) in self.calls.drain() {
-            let reply =
-                only_cause.clone().map_or(CallReply::Interrupted, |fault| CallReply::Outcome(Outcome::Rejected(fault)));
+
+        // The fault is blamed on a call only if no other call was running.
+        let sole_call_fault = fault.filter(|_| self.pending_calls.len() == 1);
+        for (_, call) in self.pending_calls.drain() {
+            let reply = match sole_call_fault.clone() {
+                Some(fault) => CallReply::Outcome(Outcome::Rejected(fault)),
+                None => CallReply::Interrupted,
+            };
             let _ = call.reply.send(reply);
         }
     }
 
-    /// After an orderly end, children are left alone, like those of any program.
-    fn signal_children(&self, kill: bool) {
-        if let Some(group) = self.group.filter(|_| self.has_timed_out || !self.calls.is_empty()) {
-            signal_process_group(group, kill);
+    /// Signals the process group after a timeout or during a call. After an orderly end, children are left alone, like
+    /// those of any program.
+    fn signal_children(&self, signal: ChildSignal) {
+        let has_unfinished_work = self.has_timed_out || !self.pending_calls.is_empty();
+        if let Some(process_group) = self.process_group.filter(|_| has_unfinished_work) {
+            signal_process_group(process_group, signal == ChildSignal::Kill);
         }
     }
 
-    /// Returns when the process is to end, or with its fault.
-    async fn serve(
+    /// Passes requests to the process and its replies back. Returns when the process is to end, or with its fault.
+    async fn serve_calls(
         &mut self,
-        inbox: &mut mpsc::UnboundedReceiver<HostRequest>,
+        request_receiver: &mut mpsc::UnboundedReceiver<HostRequest>,
         mut reloads: watch::Receiver<()>,
     ) -> Result<(), Rejection> {
         let mut line = Vec::new();
-        while !self.is_retired.load(Ordering::Relaxed) || self.calls.values().any(|call| !call.is_given_up) {
+        // A retired process goes on while somebody still waits for one of its calls.
+        while !self.is_retired.load(Ordering::Relaxed) || self.pending_calls.values().any(|call| !call.is_given_up) {
             tokio::select! {
                 biased;
                 Ok(()) = reloads.changed() => self.is_retired.store(true, Ordering::Relaxed),
-                request = inbox.recv() => match request {
+                request = request_receiver.recv() => match request {
                     None | Some(HostRequest::Kill) => break,
-                    Some(request) => self.take(request),
+                    Some(request) => self.handle_request(request),
                 },
-                read = self.program.read_line(&mut self.outgoing, &mut line) => {
-                    read.map_err(|ended| Rejection::new("exited", ended.message))?;
-                    self.answer(&line).map_err(|why| Rejection::new("protocol", self.program.blame(&why)))?;
+                // This also writes the buffer to the process.
+                read_result = self.program.read_line(&mut self.stdin_buffer, &mut line) => {
+                    read_result.map_err(|outage| Rejection::new("exited", outage.message))?;
+                    self.forward_reply(&line)
+                        .map_err(|reason| Rejection::new("protocol", self.program.blame(&reason)))?;
                     line.clear();
                 }
             }
@@ -276,28 +315,34 @@ impl HandlerProcessTask {
         Ok(())
     }
 
-    fn take(&mut self, request: HostRequest) {
+    fn handle_request(&mut self, request: HostRequest) {
         match request {
-            HostRequest::Call { line, number, reply } if !self.is_retired.load(Ordering::Relaxed) => {
-                self.outgoing.extend(line);
-                self.calls.insert(number, PendingCall { reply, is_given_up: false });
+            HostRequest::Call { line, call_id, reply } if !self.is_retired.load(Ordering::Relaxed) => {
+                self.stdin_buffer.extend(line);
+                self.pending_calls.insert(call_id, PendingCall { reply, is_given_up: false });
             }
-            HostRequest::Cancel(number) => {
+            HostRequest::Cancel(call_id) => {
                 self.is_retired.store(true, Ordering::Relaxed);
                 self.has_timed_out = true;
-                self.outgoing.extend(wire::cancel(number));
+                self.stdin_buffer.extend(wire::cancel(call_id));
             }
-            HostRequest::GiveUp(number) => {
+            HostRequest::GiveUp(call_id) => {
                 self.is_retired.store(true, Ordering::Relaxed);
-                self.calls.entry(number).and_modify(|call| call.is_given_up = true);
+                self.pending_calls.entry(call_id).and_modify(|call| call.is_given_up = true);
             }
+            // A retired process drops the call, whose caller then sees it as unsent. `Retire` only wakes the loop in
+            // `serve_calls`, which also handles `Kill`.
             HostRequest::Call { .. } | HostRequest::Retire | HostRequest::Kill => {}
         }
     }
 
-    fn answer(&mut self, line: &[u8]) -> Result<(), String> {
-        let (number, outcome) = wire::reply(line)?;
-        let call = self.calls.remove(&number).ok_or_else(|| format!("replied to batch {number}, which is not open"))?;
+    /// Passes a reply from the process to the call that waits for it.
+    fn forward_reply(&mut self, line: &[u8]) -> Result<(), String> {
+        let (call_id, outcome) = wire::reply(line)?;
+        let call = self
+            .pending_calls
+            .remove(&call_id)
+            .ok_or_else(|| format!("replied to batch {call_id}, which is not open"))?;
         let _ = call.reply.send(CallReply::Outcome(outcome));
         Ok(())
     }

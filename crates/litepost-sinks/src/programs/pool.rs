@@ -18,8 +18,10 @@ use super::LaunchSpec;
 use super::host::HandlerProcess;
 use crate::sink::SinkContext;
 
-/// An unused process ends after this long, without and with `sleep`.
-const IDLE_MS: (u32, u32) = (600_000, 10_000);
+/// An unused process ends after this long.
+const IDLE_MS: u32 = 600_000;
+/// The same with `sleep`.
+const IDLE_WITH_SLEEP_MS: u32 = 10_000;
 /// How often a call that waits at the limit checks whether a process has ended or was retired.
 const CHECK_LIMIT_EVERY: Duration = Duration::from_millis(100);
 const LOG_LIMIT_EVERY_MS: i64 = 60_000;
@@ -31,7 +33,7 @@ pub(super) struct PoolSpec {
     pub(super) launch: LaunchSpec,
     pub(super) takes_batches: bool,
     /// The number of processes that run several calls at once; 0 if each call has its own.
-    pub(super) shared: usize,
+    pub(super) shared_process_count: usize,
     /// The most processes that calls can borrow. Retired ones do not count.
     pub(super) processes_max: Option<usize>,
     /// Whether a failure to connect uses no attempt.
@@ -39,16 +41,16 @@ pub(super) struct PoolSpec {
 }
 
 pub(super) struct ProcessPool {
-    pub(super) recipe: PoolSpec,
-    /// The places of the shared processes.
-    shared: Vec<tokio::sync::Mutex<Weak<HandlerProcess>>>,
-    /// Importing an application takes a core.
-    starts: Arc<Semaphore>,
+    pub(super) spec: PoolSpec,
+    /// One slot for each shared process.
+    shared_slots: Vec<tokio::sync::Mutex<Weak<HandlerProcess>>>,
+    /// One per core, because importing an application takes a core.
+    start_permits: Arc<Semaphore>,
     state: Mutex<PoolState>,
     /// The ids of events whose process has ended during several calls. Each runs alone next, to find the cause.
-    interrupted: Mutex<HashSet<InlineStr>>,
+    interrupted_ids: Mutex<HashSet<InlineStr>>,
     /// Held during such a call.
-    pub(super) alone: tokio::sync::Mutex<()>,
+    pub(super) solo_call_lock: tokio::sync::Mutex<()>,
 }
 
 #[derive(Default)]
@@ -56,28 +58,29 @@ struct PoolState {
     /// With the time at which each ends. The last one is used next, so that a surplus ends.
     idle: Vec<(Arc<HandlerProcess>, Millis)>,
     /// The processes that calls borrow, idle or not, and the number of those that are starting.
-    started: Vec<Weak<HandlerProcess>>,
-    starting: usize,
+    processes: Vec<Weak<HandlerProcess>>,
+    starting_count: usize,
     limit_logged_at: Option<Millis>,
     /// The calls that wait for a process.
-    waiting: VecDeque<oneshot::Sender<BorrowedProcess>>,
+    waiters: VecDeque<oneshot::Sender<BorrowedProcess>>,
     /// See [`ResourceSharing::operated_at`].
-    operated_at: Option<Millis>,
+    last_command_at: Option<Millis>,
     /// Whether a task is ending the idle processes.
-    is_watched: bool,
+    has_idle_reaper: bool,
 }
 
 impl PoolState {
+    /// Forgets the processes that take no more calls, and counts the others.
     fn count_usable(&mut self) -> usize {
-        let operated_at = self.operated_at;
-        self.started.retain(|host| host.upgrade().is_some_and(|host| is_usable(&host, operated_at)));
-        self.started.len()
+        let last_command_at = self.last_command_at;
+        self.processes.retain(|process| process.upgrade().is_some_and(|process| is_usable(&process, last_command_at)));
+        self.processes.len()
     }
 }
 
 /// Returns to its pool when dropped.
 pub(super) struct BorrowedProcess {
-    pub(super) host: Arc<HandlerProcess>,
+    pub(super) process: Arc<HandlerProcess>,
     /// Unset if the process ends with its connections.
     pool: Weak<ProcessPool>,
     idle_ms: i64,
@@ -86,62 +89,67 @@ pub(super) struct BorrowedProcess {
 impl BorrowedProcess {
     /// Returns the process, or lets it end and waits for that.
     pub(super) async fn close(self) {
-        let host = Arc::clone(&self.host);
+        let process = Arc::clone(&self.process);
         drop(self);
-        close(host).await;
+        close_if_last_user(process).await;
     }
 }
 
 impl Drop for BorrowedProcess {
     fn drop(&mut self) {
         if let Some(pool) = self.pool.upgrade() {
-            pool.give_back(Arc::clone(&self.host), self.idle_ms);
+            pool.give_back(Arc::clone(&self.process), self.idle_ms);
         }
     }
 }
 
 impl ProcessPool {
-    /// The pool of an earlier configuration with the same recipe, or a new one. After a reload that finds broken code, the closed
-    /// files thus keep the running processes too.
-    pub(super) fn of(recipe: PoolSpec) -> Arc<Self> {
-        static ALL: Mutex<Vec<Weak<ProcessPool>>> = Mutex::new(Vec::new());
-        let mut all = ALL.lock().unwrap_or_else(PoisonError::into_inner);
-        all.retain(|pool| pool.strong_count() > 0);
-        if let Some(known) = all.iter().filter_map(Weak::upgrade).find(|pool| pool.recipe == recipe) {
-            return known;
+    /// The pool of an earlier configuration with the same `spec`, or a new one. After a reload that finds broken code,
+    /// the closed files thus keep the running processes too.
+    pub(super) fn find_or_create(spec: PoolSpec) -> Arc<Self> {
+        static POOLS: Mutex<Vec<Weak<ProcessPool>>> = Mutex::new(Vec::new());
+
+        let mut pools = POOLS.lock().unwrap_or_else(PoisonError::into_inner);
+        pools.retain(|pool| pool.strong_count() > 0);
+        if let Some(existing_pool) = pools.iter().filter_map(Weak::upgrade).find(|pool| pool.spec == spec) {
+            return existing_pool;
         }
+
         let pool = Arc::new(Self {
-            shared: (0..recipe.shared).map(|_| tokio::sync::Mutex::default()).collect(),
-            starts: Arc::new(Semaphore::new(std::thread::available_parallelism().map_or(1, NonZeroUsize::get))),
+            shared_slots: (0..spec.shared_process_count).map(|_| tokio::sync::Mutex::default()).collect(),
+            start_permits: Arc::new(Semaphore::new(std::thread::available_parallelism().map_or(1, NonZeroUsize::get))),
             state: Mutex::default(),
-            interrupted: Mutex::default(),
-            alone: tokio::sync::Mutex::default(),
-            recipe,
+            interrupted_ids: Mutex::default(),
+            solo_call_lock: tokio::sync::Mutex::default(),
+            spec,
         });
-        all.push(Arc::downgrade(&pool));
+        pools.push(Arc::downgrade(&pool));
         pool
     }
 
     /// Starts a process that belongs to the caller.
-    pub(super) async fn start(&self, context: &SinkContext) -> Result<HandlerProcess, Unavailable> {
-        let launch = &self.recipe.launch;
-        let host =
-            HandlerProcess::start(launch, context).await.map_err(|trouble| with_package_hint(launch, trouble))?;
-        let key = if self.recipe.takes_batches && !host.takes_lists {
+    pub(super) async fn start_process(&self, context: &SinkContext) -> Result<HandlerProcess, Unavailable> {
+        let launch = &self.spec.launch;
+        let process =
+            HandlerProcess::start(launch, context).await.map_err(|outage| with_package_hint(launch, outage))?;
+
+        // An older client package may lack a feature that the settings need.
+        let unsupported_key = if self.spec.takes_batches && !process.takes_lists {
             "batch"
-        } else if !self.shared.is_empty() && !host.is_current {
+        } else if !self.shared_slots.is_empty() && !process.has_current_protocol {
             "processes"
         } else {
-            return Ok(host);
+            return Ok(process);
         };
-        let message = format!("connection.{key} requires a newer litepost package in the application; upgrade it");
+        let message =
+            format!("connection.{unsupported_key} requires a newer litepost package in the application; upgrade it");
         Err(Unavailable::new(UnavailableKind::Connect, message))
     }
 
-    /// As [`ProcessPool::start`], within the destination's `timeout`.
-    pub(super) async fn start_in_time(&self, context: &SinkContext) -> Result<HandlerProcess, Unavailable> {
-        let late = |_| Err(litepost_engine::slow_start(context.deadline));
-        tokio::time::timeout(context.deadline, self.start(context)).await.unwrap_or_else(late)
+    /// As [`ProcessPool::start_process`], within the destination's `timeout`.
+    pub(super) async fn start_with_timeout(&self, context: &SinkContext) -> Result<HandlerProcess, Unavailable> {
+        let to_timeout_error = |_| Err(litepost_engine::slow_start(context.deadline));
+        tokio::time::timeout(context.deadline, self.start_process(context)).await.unwrap_or_else(to_timeout_error)
     }
 
     /// The process of a new connection; `None` if each of its calls must borrow one.
@@ -149,173 +157,210 @@ impl ProcessPool {
         self: &Arc<Self>,
         context: &SinkContext,
     ) -> Result<Option<BorrowedProcess>, Unavailable> {
+        // `sharing` is set if the processes outlive the connection, as those of a pattern of files do.
         let sharing = context.sharing();
-        // A time in the future would retire every process.
-        if let Some(at) = sharing.and_then(|sharing| sharing.operated_at).filter(|at| *at <= clock::wall()) {
-            let mut state = self.state();
-            state.operated_at = state.operated_at.max(Some(at));
+        // Processes older than an operator's last command are retired. A time in the future would retire every process.
+        let command_time = sharing.and_then(|sharing| sharing.operated_at);
+        if let Some(command_time) = command_time.filter(|time| *time <= clock::wall()) {
+            let mut state = self.lock_state();
+            state.last_command_at = state.last_command_at.max(Some(command_time));
         }
-        let Some(at) = (context.lane.index as usize + context.slot).checked_rem(self.shared.len()) else {
+
+        let connection_number = context.lane.index as usize + context.slot;
+        let Some(slot_index) = connection_number.checked_rem(self.shared_slots.len()) else {
+            // There are no shared slots, so each call has a process to itself.
             // A trial does not wait behind the calls of a full pool, whose processes show that the handler starts.
-            let is_full = self.recipe.processes_max.is_some_and(|max| self.state().count_usable() >= max);
+            let is_full = self.spec.processes_max.is_some_and(|max| self.lock_state().count_usable() >= max);
             return match sharing {
                 Some(ResourceSharing { is_trial: true, .. }) if !is_full => self.borrow(context).await.map(Some),
                 Some(_) => Ok(None),
-                None => Ok(Some(self.lend(self.start(context).await?.into(), None))),
+                None => {
+                    let process = Arc::new(self.start_process(context).await?);
+                    Ok(Some(self.lend(process, sharing)))
+                }
             };
         };
-        let mut place = self.shared[at].lock().await;
-        let host = match place.upgrade().filter(|host| self.is_usable(host)) {
-            Some(host) => host,
-            None => Arc::new(self.start(context).await?),
+
+        let mut slot = self.shared_slots[slot_index].lock().await;
+        let process = match slot.upgrade().filter(|process| self.is_usable(process)) {
+            Some(process) => process,
+            None => Arc::new(self.start_process(context).await?),
         };
-        *place = Arc::downgrade(&host);
-        Ok(Some(self.lend(host, sharing)))
+        *slot = Arc::downgrade(&process);
+        Ok(Some(self.lend(process, sharing)))
     }
 
     /// Takes an idle process. If there is none it starts one, within the limit, and takes whichever is free first. Calls are
     /// served in order.
     pub(super) async fn borrow(self: &Arc<Self>, context: &SinkContext) -> Result<BorrowedProcess, Unavailable> {
-        let (sender, mut lent) = oneshot::channel();
+        let (sender, mut receiver) = oneshot::channel();
         {
-            let mut state = self.state();
-            let operated_at = state.operated_at;
-            state.idle.retain(|(host, _)| is_usable(host, operated_at));
-            if let Some((host, _)) = state.idle.pop() {
-                return Ok(self.lend(host, context.sharing()));
+            let mut state = self.lock_state();
+            let last_command_at = state.last_command_at;
+            state.idle.retain(|(process, _)| is_usable(process, last_command_at));
+            if let Some((process, _)) = state.idle.pop() {
+                return Ok(self.lend(process, context.sharing()));
             }
-            state.waiting.retain(|waiting| !waiting.is_closed());
-            state.waiting.push_back(sender);
+
+            state.waiters.retain(|waiter| !waiter.is_closed());
+            state.waiters.push_back(sender);
         }
+
+        // A new process goes to the first waiter, which may be another call, so keep adding.
         loop {
             tokio::select! {
                 biased;
-                Ok(loan) = &mut lent => return Ok(loan),
-                added = self.add_process(context) => added?,
+                Ok(borrowed) = &mut receiver => return Ok(borrowed),
+                result = self.add_process(context) => result?,
             }
         }
     }
 
     /// Gives the pool one more process, or pauses if it has enough. A start that has begun goes on if this is cancelled.
     async fn add_process(self: &Arc<Self>, context: &SinkContext) -> Result<(), Unavailable> {
-        let starting = Arc::clone(&self.starts).acquire_owned().await;
+        let start_permit = Arc::clone(&self.start_permits).acquire_owned().await;
         if !self.reserve_process() {
-            drop(starting);
+            drop(start_permit);
             tokio::time::sleep(CHECK_LIMIT_EVERY).await;
             return Ok(());
         }
-        let (pool, context) = (Arc::clone(self), context.clone());
-        let start = tokio::spawn(async move {
-            let started = pool.start_in_time(&context).await.map(Arc::new);
+
+        let pool = Arc::clone(self);
+        let context = context.clone();
+        let start_task = tokio::spawn(async move {
+            let start_result = pool.start_with_timeout(&context).await.map(Arc::new);
             {
-                let mut state = pool.state();
-                state.starting -= 1;
-                state.started.extend(started.iter().map(Arc::downgrade));
+                let mut state = pool.lock_state();
+                state.starting_count -= 1;
+                state.processes.extend(start_result.iter().map(Arc::downgrade));
             }
-            let added = started.map(|host| pool.give_back(host, idle_ms(context.sharing())));
-            drop(starting);
-            added
+
+            let result = start_result.map(|process| pool.give_back(process, idle_ms(context.sharing())));
+            drop(start_permit);
+            result
         });
-        start.await.unwrap_or_else(|error| Err(Unavailable::new(UnavailableKind::Connect, error.to_string())))
+        start_task.await.unwrap_or_else(|error| Err(Unavailable::new(UnavailableKind::Connect, error.to_string())))
     }
 
+    /// Counts one more process as starting, if the limit allows it. Returns whether it does.
     fn reserve_process(&self) -> bool {
-        let mut state = self.state();
-        let has_room = state.count_usable() + state.starting < self.recipe.processes_max.unwrap_or(usize::MAX);
-        state.starting += usize::from(has_room);
+        let mut state = self.lock_state();
+        let has_room = state.count_usable() + state.starting_count < self.spec.processes_max.unwrap_or(usize::MAX);
+        state.starting_count += usize::from(has_room);
+
+        // If nothing is starting, the call must wait for a busy process. Log that now and then.
         let now = clock::mono();
-        if state.starting == 0 && state.limit_logged_at.is_none_or(|at| at.plus(LOG_LIMIT_EVERY_MS) <= now) {
+        if state.starting_count == 0
+            && state.limit_logged_at.is_none_or(|logged_at| logged_at.plus(LOG_LIMIT_EVERY_MS) <= now)
+        {
             state.limit_logged_at = Some(now);
-            tracing::info!(destination = %self.recipe.destination, "a call waits for a process; connection.processes allows no more");
+            tracing::info!(destination = %self.spec.destination, "a call waits for a process; connection.processes allows no more");
         }
         has_room
     }
 
-    fn lend(self: &Arc<Self>, host: Arc<HandlerProcess>, sharing: Option<ResourceSharing>) -> BorrowedProcess {
+    /// Wraps `process` for a borrower. Only with `sharing` does it return to the pool afterwards.
+    fn lend(self: &Arc<Self>, process: Arc<HandlerProcess>, sharing: Option<ResourceSharing>) -> BorrowedProcess {
         BorrowedProcess {
-            host,
+            process,
             pool: sharing.map_or_else(Weak::new, |_| Arc::downgrade(self)),
             idle_ms: idle_ms(sharing),
         }
     }
 
+    /// Hands `process` to the first waiting call, or keeps it idle for `idle_ms`.
     /// A process that has ended before its first call goes to a waiting call too, which then reports that.
-    fn give_back(self: &Arc<Self>, host: Arc<HandlerProcess>, idle_ms: i64) {
-        let mut state = self.state();
-        let is_usable = is_usable(&host, state.operated_at);
-        if (is_usable || host.has_failed_unused())
-            && let Some(waiting) = state.waiting.pop_front()
+    fn give_back(self: &Arc<Self>, process: Arc<HandlerProcess>, idle_ms: i64) {
+        let mut state = self.lock_state();
+        let is_usable = is_usable(&process, state.last_command_at);
+        if (is_usable || process.has_failed_unused())
+            && let Some(waiter) = state.waiters.pop_front()
         {
             drop(state);
-            // If that call has left, the loan is dropped and returns here.
-            return drop(waiting.send(BorrowedProcess { host, pool: Arc::downgrade(self), idle_ms }));
+            // If that call has left, the `BorrowedProcess` is dropped and returns here, so the lock must be free.
+            drop(waiter.send(BorrowedProcess { process, pool: Arc::downgrade(self), idle_ms }));
+            return;
         }
-        state.idle.retain(|(known, _)| !Arc::ptr_eq(known, &host));
-        state.idle.extend(is_usable.then(|| (host, clock::mono().plus(idle_ms))));
-        if let (false, Ok(runtime)) = (state.is_watched, tokio::runtime::Handle::try_current()) {
-            state.is_watched = true;
-            runtime.spawn(end_idle(Arc::downgrade(self)));
+
+        state.idle.retain(|(idle_process, _)| !Arc::ptr_eq(idle_process, &process));
+        state.idle.extend(is_usable.then(|| {
+            let expires_at = clock::mono().plus(idle_ms);
+            (process, expires_at)
+        }));
+
+        if !state.has_idle_reaper
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            state.has_idle_reaper = true;
+            runtime.spawn(reap_idle_processes(Arc::downgrade(self)));
         }
     }
 
-    pub(super) fn is_usable(&self, host: &HandlerProcess) -> bool {
-        is_usable(host, self.state().operated_at)
+    pub(super) fn is_usable(&self, process: &HandlerProcess) -> bool {
+        is_usable(process, self.lock_state().last_command_at)
     }
 
     /// Lets the idle processes end, and waits for them.
     pub(super) async fn close(&self) {
-        let idle = std::mem::take(&mut self.state().idle);
-        join_all(idle.into_iter().map(|(host, _)| close(host))).await;
+        let idle = std::mem::take(&mut self.lock_state().idle);
+        join_all(idle.into_iter().map(|(process, _)| close_if_last_user(process))).await;
     }
 
-    pub(super) fn interrupted(&self) -> MutexGuard<'_, HashSet<InlineStr>> {
-        self.interrupted.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn lock_interrupted_ids(&self) -> MutexGuard<'_, HashSet<InlineStr>> {
+        self.interrupted_ids.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn state(&self) -> MutexGuard<'_, PoolState> {
+    fn lock_state(&self) -> MutexGuard<'_, PoolState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn with_package_hint(launch: &LaunchSpec, mut trouble: Unavailable) -> Unavailable {
-    if ["No module named 'litepost'", "No module named litepost"].iter().any(|text| trouble.message.contains(text)) {
+/// Adds installation advice to the error of a Python that cannot import litepost.
+fn with_package_hint(launch: &LaunchSpec, mut outage: Unavailable) -> Unavailable {
+    if ["No module named 'litepost'", "No module named litepost"].iter().any(|text| outage.message.contains(text)) {
         let interpreter = launch.program.display();
-        trouble.message = format!(
+        outage.message = format!(
             "{}; the interpreter {interpreter} lacks the package: install litepost's Python client for it \
              (see docs/start/install.md), or set connection.interpreter to the application's Python, such as \
              [\".venv/bin/python\"]",
-            trouble.message
+            outage.message
         );
     }
-    trouble
+    outage
 }
 
-fn is_usable(host: &HandlerProcess, operated_at: Option<Millis>) -> bool {
-    host.is_usable() && operated_at.is_none_or(|at| host.launched_at >= at)
+/// Whether `process` takes calls, and is not older than an operator's last command.
+fn is_usable(process: &HandlerProcess, last_command_at: Option<Millis>) -> bool {
+    process.is_usable() && last_command_at.is_none_or(|command_time| process.launched_at >= command_time)
 }
 
+/// How long an unused process is kept. Tests can shorten that through `timer_ms`.
 fn idle_ms(sharing: Option<ResourceSharing>) -> i64 {
-    timer_ms(if sharing.is_some_and(|sharing| sharing.sleeps) { IDLE_MS.1 } else { IDLE_MS.0 }).into()
+    let is_sleep_enabled = sharing.is_some_and(|sharing| sharing.sleeps);
+    timer_ms(if is_sleep_enabled { IDLE_WITH_SLEEP_MS } else { IDLE_MS }).into()
 }
 
 /// Does nothing while the process has another user.
-async fn close(host: Arc<HandlerProcess>) {
-    if let Some(host) = Arc::into_inner(host) {
-        host.close().await;
+async fn close_if_last_user(process: Arc<HandlerProcess>) {
+    if let Some(process) = Arc::into_inner(process) {
+        process.close().await;
     }
 }
 
-/// A process ends gracefully when it is dropped.
-async fn end_idle(pool: Weak<ProcessPool>) {
+/// Drops idle processes as they expire, until none is left. A process ends gracefully when it is dropped.
+async fn reap_idle_processes(pool: Weak<ProcessPool>) {
     loop {
-        let left_ms = {
+        let next_expiry_ms = {
             let Some(pool) = pool.upgrade() else { return };
-            let (mut state, now) = (pool.state(), clock::mono());
-            state.idle.retain(|(_, until)| *until > now);
-            state.is_watched = !state.idle.is_empty();
-            let Some(left_ms) = state.idle.iter().map(|(_, until)| until.since(now)).min() else { return };
-            left_ms
+            let mut state = pool.lock_state();
+            let now = clock::mono();
+            state.idle.retain(|(_, expires_at)| *expires_at > now);
+            state.has_idle_reaper = !state.idle.is_empty();
+            let Some(next_expiry_ms) = state.idle.iter().map(|(_, expires_at)| expires_at.since(now)).min() else {
+                return;
+            };
+            next_expiry_ms
         };
-        tokio::time::sleep(Duration::from_millis(left_ms.unsigned_abs())).await;
+        tokio::time::sleep(Duration::from_millis(next_expiry_ms.unsigned_abs())).await;
     }
 }

@@ -55,7 +55,7 @@ impl RunningProgram {
         }
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         // A Ctrl+C in the terminal is the relay's: it finishes with the program before it ends it.
-        crate::platform::own_process_group(&mut command);
+        crate::platform::use_own_process_group(&mut command);
         let mut child = command.spawn().map_err(|error| cannot(error.to_string()))?;
         let (Some(stdin), Some(stdout), Some(stderr)) = (child.stdin.take(), child.stdout.take(), child.stderr.take())
         else {

@@ -17,9 +17,9 @@ use crate::clock;
 use crate::sink::{Batch, Sink, SinkContext, SinkFactory};
 
 /// How long the program may take to answer the hello.
-const START_WITHIN: Duration = Duration::from_secs(120);
+const START_TIMEOUT: Duration = Duration::from_secs(120);
 /// After an outage this long the program is restarted: a writer may connect only in its constructor.
-const RESTART_AFTER: Duration = Duration::from_secs(30);
+const RESTART_AFTER_OUTAGE: Duration = Duration::from_secs(30);
 /// The longest wait for other lanes to join a batch.
 const LINGER_MAX: Duration = Duration::from_millis(50);
 
@@ -37,16 +37,16 @@ struct ProgramRequest {
 /// The factory. The task ends when the factory and all its sinks are dropped.
 pub(super) struct SharedProgram {
     launch: Arc<LaunchSpec>,
-    joined_bytes: usize,
+    max_joined_bytes: usize,
     reads_outbox: bool,
     /// The task's queue, and the ordering with which it was started.
-    jobs: Mutex<Option<(mpsc::UnboundedSender<ProgramRequest>, Ordering)>>,
+    running_task: Mutex<Option<(mpsc::UnboundedSender<ProgramRequest>, Ordering)>>,
 }
 
 impl SharedProgram {
-    /// Deliveries are joined up to `joined_bytes`. `reads_outbox` if the program can open the outbox's file.
-    pub(super) fn new(launch: LaunchSpec, joined_bytes: usize, reads_outbox: bool) -> Self {
-        Self { launch: Arc::new(launch), joined_bytes, reads_outbox, jobs: Mutex::new(None) }
+    /// Deliveries are joined up to `max_joined_bytes`. `reads_outbox` is whether the program can open the outbox file.
+    pub(super) fn new(launch: LaunchSpec, max_joined_bytes: usize, reads_outbox: bool) -> Self {
+        Self { launch: Arc::new(launch), max_joined_bytes, reads_outbox, running_task: Mutex::new(None) }
     }
 
     /// The name under which the program remembers confirmed events. One that cannot look up rewinds gets a new name with
@@ -59,40 +59,44 @@ impl SharedProgram {
     }
 
     /// The task's queue. Starts the task unless it runs.
-    fn jobs(&self, context: &SinkContext) -> mpsc::UnboundedSender<ProgramRequest> {
-        let mut known = self.jobs.lock().unwrap_or_else(PoisonError::into_inner);
+    fn request_sender(&self, context: &SinkContext) -> mpsc::UnboundedSender<ProgramRequest> {
+        let mut running_task = self.running_task.lock().unwrap_or_else(PoisonError::into_inner);
         // Without the outbox's file, the program has no journal and relies on the ordering.
-        if let Some((jobs, ordering)) = known.as_ref()
-            && !jobs.is_closed()
+        if let Some((request_sender, ordering)) = running_task.as_ref()
+            && !request_sender.is_closed()
             && (self.reads_outbox || *ordering == context.ordering)
         {
-            return jobs.clone();
+            return request_sender.clone();
         }
-        let (jobs, queue) = mpsc::unbounded_channel();
-        let owner = SharedProgramTask {
+
+        let (request_sender, queue) = mpsc::unbounded_channel();
+        let task = SharedProgramTask {
             launch: Arc::clone(&self.launch),
             destination: Arc::clone(&context.destination),
             hello: wire::writer_hello(&self.launch, context),
             program: None,
-            batch: 0,
+            batch_number: 0,
             failing_since: None,
         };
-        tokio::spawn(owner.run(queue, self.joined_bytes));
-        *known = Some((jobs.clone(), context.ordering));
-        jobs
+        tokio::spawn(task.run(queue, self.max_joined_bytes));
+
+        *running_task = Some((request_sender.clone(), context.ordering));
+        request_sender
     }
 }
 
 impl SinkFactory for SharedProgram {
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
-            let handle = SharedProgramSink {
-                jobs: self.jobs(context),
+            let sink = SharedProgramSink {
+                request_sender: self.request_sender(context),
                 origin: self.origin(context),
                 table_gate: context.table_gate(),
             };
-            handle.ask(Vec::new()).await?;
-            Ok(Box::new(handle) as Box<dyn Sink>)
+
+            // A request without events only starts the program.
+            sink.submit_events(Vec::new()).await?;
+            Ok(Box::new(sink) as Box<dyn Sink>)
         })
     }
 
@@ -104,26 +108,35 @@ impl SinkFactory for SharedProgram {
 
 /// A lane's access to the program.
 struct SharedProgramSink {
-    jobs: mpsc::UnboundedSender<ProgramRequest>,
+    request_sender: mpsc::UnboundedSender<ProgramRequest>,
     origin: Arc<str>,
     table_gate: Option<Arc<dyn TableGate>>,
 }
 
 impl SharedProgramSink {
-    async fn ask(&self, events: Vec<EventRef>) -> BatchOutcomes {
-        let (reply, answer) = oneshot::channel();
+    /// Queues `events` for the task that owns the program, and waits for their outcomes.
+    async fn submit_events(&self, events: Vec<EventRef>) -> BatchOutcomes {
+        let (reply, reply_receiver) = oneshot::channel();
         let finished_tables = self.table_gate.as_ref().map(|gate| gate.finished_tables()).unwrap_or_default();
-        // A job that cannot be queued is dropped with its `reply`.
-        let _ = self.jobs.send(ProgramRequest { origin: Arc::clone(&self.origin), events, finished_tables, reply });
-        answer.await.unwrap_or_else(|_| Err(Unavailable::new(UnavailableKind::Connect, "the writer has stopped")))
+
+        // A request that cannot be queued is dropped with its `reply`.
+        let _ = self.request_sender.send(ProgramRequest {
+            origin: Arc::clone(&self.origin),
+            events,
+            finished_tables,
+            reply,
+        });
+        reply_receiver
+            .await
+            .unwrap_or_else(|_| Err(Unavailable::new(UnavailableKind::Connect, "the writer has stopped")))
     }
 }
 
 impl Sink for SharedProgramSink {
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
         Box::pin(async move {
-            let answer = self.ask(batch.events.clone()).await;
-            answer.unwrap_or_else(|trouble| vec![Outcome::Unavailable(trouble); batch.events.len()])
+            let result = self.submit_events(batch.events.clone()).await;
+            result.unwrap_or_else(|outage| vec![Outcome::Unavailable(outage); batch.events.len()])
         })
     }
 }
@@ -133,99 +146,115 @@ struct SharedProgramTask {
     destination: Arc<str>,
     hello: Vec<u8>,
     program: Option<RunningProgram>,
-    batch: u64,
+    batch_number: u64,
     failing_since: Option<Instant>,
 }
 
 impl SharedProgramTask {
-    async fn run(mut self, mut queue: mpsc::UnboundedReceiver<ProgramRequest>, joined_bytes: usize) {
+    /// Joins queued requests into batches and sends them one by one, until the queue closes.
+    async fn run(mut self, mut queue: mpsc::UnboundedReceiver<ProgramRequest>, max_joined_bytes: usize) {
+        // How long to wait for other lanes to join a batch: a tenth of the time that the last batch took.
         let mut linger = Duration::ZERO;
-        while let Some(first) = queue.recv().await {
-            let mut jobs = vec![first];
+        while let Some(first_request) = queue.recv().await {
+            let mut requests = vec![first_request];
             if linger >= Duration::from_millis(1) {
-                let _ = tokio::time::timeout(linger, gather(&mut queue, &mut jobs)).await;
+                let _ = tokio::time::timeout(linger, gather_requests(&mut queue, &mut requests)).await;
             }
-            jobs.extend(std::iter::from_fn(|| queue.try_recv().ok()));
-            while !jobs.is_empty() {
-                let rest = jobs.split_off(fitting(&jobs, joined_bytes));
-                let began = clock::instant();
-                self.serve(jobs).await;
-                linger = (clock::instant().duration_since(began) / 10).min(LINGER_MAX);
-                jobs = rest;
+            requests.extend(std::iter::from_fn(|| queue.try_recv().ok()));
+
+            while !requests.is_empty() {
+                let remaining_requests = requests.split_off(count_fitting_requests(&requests, max_joined_bytes));
+                let started_at = clock::instant();
+                self.serve_requests(requests).await;
+                linger = (clock::instant().duration_since(started_at) / 10).min(LINGER_MAX);
+                requests = remaining_requests;
             }
         }
-        self.stop().await;
+
+        self.stop_program().await;
     }
 
-    async fn serve(&mut self, mut jobs: Vec<ProgramRequest>) {
-        jobs.retain(|job| !job.reply.is_closed());
-        if jobs.is_empty() {
+    /// Sends the requests whose lanes still wait as one batch, and gives each its share of the outcomes.
+    async fn serve_requests(&mut self, mut requests: Vec<ProgramRequest>) {
+        requests.retain(|request| !request.reply.is_closed());
+        if requests.is_empty() {
             return;
         }
-        let mut answer = self.exchange(&jobs).await.map(Vec::into_iter);
-        for job in jobs {
-            let own = answer.as_mut().map(|outcomes| outcomes.take(job.events.len()).collect());
+
+        let mut batch_result = self.send_joined_batch(&requests).await.map(Vec::into_iter);
+        for request in requests {
+            let request_outcomes = batch_result.as_mut().map(|outcomes| outcomes.take(request.events.len()).collect());
             // The lane may have timed out. The host answers from its journal when the events come again.
-            let _ = job.reply.send(own.map_err(|trouble| trouble.clone()));
+            let _ = request.reply.send(request_outcomes.map_err(|outage| outage.clone()));
         }
-        if self.failing_since.is_some_and(|since| clock::instant().duration_since(since) >= RESTART_AFTER) {
-            self.stop().await;
+
+        // A writer may connect only in its constructor, so stop it after a long outage. The next batch restarts it.
+        if self.failing_since.is_some_and(|since| clock::instant().duration_since(since) >= RESTART_AFTER_OUTAGE) {
+            self.stop_program().await;
         }
     }
 
-    /// The outcomes of all jobs, in order. A program that fails is dropped, which closes its stdin.
-    async fn exchange(&mut self, jobs: &[ProgramRequest]) -> BatchOutcomes {
+    /// The outcomes of all requests, in order. A program that fails is dropped, which closes its stdin.
+    async fn send_joined_batch(&mut self, requests: &[ProgramRequest]) -> BatchOutcomes {
         let mut program = match self.program.take() {
             Some(program) => program,
-            None => self.start().await?,
+            None => self.start_program().await?,
         };
-        let count = jobs.iter().map(|job| job.events.len()).sum();
+
+        let event_count = requests.iter().map(|request| request.events.len()).sum();
         let mut outcomes = Vec::new();
-        if count > 0 {
-            self.batch += 1;
-            let parts: Vec<_> = jobs.iter().map(|job| (&*job.origin, job.events.as_slice())).collect();
-            let finished_tables: Vec<_> = jobs.iter().map(|job| job.finished_tables.as_slice()).collect();
-            let answer = program.ask(&wire::joined(self.batch, &parts, &finished_tables)).await?;
-            outcomes = wire::outcomes(&answer, self.batch, count)
-                .map_err(|why| Unavailable::new(UnavailableKind::Server, program.blame(&why)))?;
+        if event_count > 0 {
+            self.batch_number += 1;
+            let parts: Vec<_> = requests.iter().map(|request| (&*request.origin, request.events.as_slice())).collect();
+            let finished_tables: Vec<_> = requests.iter().map(|request| request.finished_tables.as_slice()).collect();
+            let batch_line = wire::joined(self.batch_number, &parts, &finished_tables);
+            let answer = program.ask(&batch_line).await?;
+            outcomes = wire::outcomes(&answer, self.batch_number, event_count)
+                .map_err(|reason| Unavailable::new(UnavailableKind::Server, program.blame(&reason)))?;
+
             let is_outage = outcomes.iter().all(|outcome| matches!(outcome, Outcome::Unavailable(_)));
             self.failing_since = is_outage.then(|| self.failing_since.unwrap_or_else(clock::instant));
         }
+
         self.program = Some(program);
         Ok(outcomes)
     }
 
-    async fn start(&mut self) -> Result<RunningProgram, Unavailable> {
-        (self.batch, self.failing_since) = (0, None);
+    /// Starts the program, and waits for its answer to the `hello` line.
+    async fn start_program(&mut self) -> Result<RunningProgram, Unavailable> {
+        self.batch_number = 0;
+        self.failing_since = None;
+
         let mut program = RunningProgram::start(&self.launch, &self.destination)?;
-        let Ok(greeted) = tokio::time::timeout(START_WITHIN, program.hello(&self.hello)).await else {
+        let Ok(handshake) = tokio::time::timeout(START_TIMEOUT, program.hello(&self.hello)).await else {
             program.close().await;
             return Err(Unavailable::new(UnavailableKind::Timeout, program.blame("did not start in time")));
         };
-        greeted.map(|_| program)
+        handshake.map(|_| program)
     }
 
-    async fn stop(&mut self) {
+    async fn stop_program(&mut self) {
         if let Some(mut program) = self.program.take() {
             program.close().await;
         }
     }
 }
 
-/// Waits until every lane has a job, which saves calls of a slow writer. Each lane holds a sender, and so does the factory.
-async fn gather(queue: &mut mpsc::UnboundedReceiver<ProgramRequest>, jobs: &mut Vec<ProgramRequest>) {
-    while jobs.len() + 1 < queue.sender_strong_count() {
-        let Some(job) = queue.recv().await else { return };
-        jobs.push(job);
+/// Waits until every lane has a request, which saves calls of a slow writer. Each lane holds a sender, and so does the
+/// factory.
+async fn gather_requests(queue: &mut mpsc::UnboundedReceiver<ProgramRequest>, requests: &mut Vec<ProgramRequest>) {
+    while requests.len() + 1 < queue.sender_strong_count() {
+        let Some(request) = queue.recv().await else { return };
+        requests.push(request);
     }
 }
 
-/// How many of the first jobs fit into `bytes`; at least one.
-fn fitting(jobs: &[ProgramRequest], bytes: usize) -> usize {
-    let mut total = 0;
-    let fits = |job: &&ProgramRequest| {
-        total += job.events.iter().map(|event| event.weight()).sum::<usize>();
-        total <= bytes
+/// How many of the first requests fit into `max_bytes`; at least one.
+fn count_fitting_requests(requests: &[ProgramRequest], max_bytes: usize) -> usize {
+    let mut total_bytes = 0;
+    let fits = |request: &&ProgramRequest| {
+        total_bytes += request.events.iter().map(|event| event.weight()).sum::<usize>();
+        total_bytes <= max_bytes
     };
-    jobs.iter().take_while(fits).count().max(1)
+    requests.iter().take_while(fits).count().max(1)
 }

@@ -28,7 +28,7 @@ pub(crate) const PYTHON: SinkType = SinkType {
 };
 
 /// How much of several tables goes into one call, unless `max_batch_bytes` is given.
-const JOINED_BYTES: usize = 16 << 20;
+const DEFAULT_MAX_JOINED_BYTES: usize = 16 << 20;
 
 /// What a `python` destination has beside its connection; see `config/writer.rs`.
 #[derive(Deserialize)]
@@ -44,16 +44,20 @@ struct WriterOptions {
     environment: BTreeMap<String, SecretString>,
 }
 
+/// Checks `writer_class`, and builds the factory that runs it in litepost's Python host.
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
     let WriterOptions { writer_class, db_dir, database, max_batch_bytes, layout, environment } =
         settings::options(settings)?;
+
     let Some(class) = writer_class else {
         return Err(SinkConfigError::new("writer_class", "is required, in the form \"package.module:Class\""));
     };
-    let plain = |name: &str| !name.is_empty() && name.chars().all(|c| c.is_alphanumeric() || c == '_' || c == '.');
-    if !class.split_once(':').is_some_and(|(module, name)| plain(module) && plain(name)) {
+    let is_dotted_name =
+        |name: &str| !name.is_empty() && name.chars().all(|c| c.is_alphanumeric() || c == '_' || c == '.');
+    if !class.split_once(':').is_some_and(|(module, name)| is_dotted_name(module) && is_dotted_name(name)) {
         return Err(SinkConfigError::new("writer_class", format!("must be \"package.module:Class\", not {class:?}")));
     }
+
     let connection = serde_json::to_value(&settings.connection);
     let connection = connection.map_err(|error| SinkConfigError::new("connection", error.to_string()))?;
     let reads_outbox = db_dir.is_some() || database.is_some();
@@ -65,24 +69,27 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         "db_dir": db_dir,
         "database": database,
     });
+
     let launch = LaunchSpec {
-        program: python(),
+        program: find_python(),
         arguments: vec!["-m".into(), "litepost.host".into(), class],
         env: environment,
-        // As under sqloutbox: modules beside where the daemon was started are found.
+        // As under sqloutbox, modules are found in the directory where the daemon was started.
         folder: std::env::current_dir().unwrap_or_else(|_| settings.base_dir.clone()),
         options: Redacted::new(options),
         statements: true,
     };
-    Ok(Arc::new(SharedProgram::new(launch, max_batch_bytes.unwrap_or(JOINED_BYTES), reads_outbox)))
+    Ok(Arc::new(SharedProgram::new(launch, max_batch_bytes.unwrap_or(DEFAULT_MAX_JOINED_BYTES), reads_outbox)))
 }
 
 /// The interpreter: the one named by `LITEPOST_PYTHON`, the one beside this very program (a virtual environment that
 /// litepost was installed into), or the one in PATH.
-pub(super) fn python() -> PathBuf {
-    if let Some(named) = std::env::var_os("LITEPOST_PYTHON").filter(|name| !name.is_empty()) {
-        return named.into();
+pub(super) fn find_python() -> PathBuf {
+    if let Some(configured_path) = std::env::var_os("LITEPOST_PYTHON").filter(|name| !name.is_empty()) {
+        return configured_path.into();
     }
-    let beside = std::env::current_exe().ok().and_then(|here| Some(here.parent()?.join(crate::platform::PYTHON)));
-    beside.filter(|python| python.exists()).unwrap_or_else(|| Path::new(crate::platform::PYTHON).to_owned())
+
+    let sibling_python =
+        std::env::current_exe().ok().and_then(|executable| Some(executable.parent()?.join(crate::platform::PYTHON)));
+    sibling_python.filter(|python| python.exists()).unwrap_or_else(|| Path::new(crate::platform::PYTHON).to_owned())
 }
