@@ -14,13 +14,14 @@ pub fn is_unsafe(c: char) -> bool {
 /// Escapes the unsafe characters other than line feeds and tabs. The escapes are JSON's, so a JSON document keeps its value.
 #[must_use]
 pub fn escape(text: &str) -> Cow<'_, str> {
-    let is_escaped = |c: char| is_unsafe(c) && !matches!(c, '\n' | '\t');
-    if !text.contains(is_escaped) {
+    let needs_escape = |c: char| is_unsafe(c) && !matches!(c, '\n' | '\t');
+    if !text.contains(needs_escape) {
         return Cow::Borrowed(text);
     }
+
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
-        if is_escaped(c) {
+        if needs_escape(c) {
             // Writing into a String cannot fail.
             let _ = write!(escaped, "\\u{:04x}", u32::from(c));
         } else {

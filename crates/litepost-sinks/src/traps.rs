@@ -10,19 +10,25 @@ pub use crate::shared::template::placeholder_as_fallback;
 pub fn compares_quoted_boolean(expression: &str) -> bool {
     let Ok(tokens) = lex(expression, Dialect::Sqlite) else { return false };
     let tokens: Vec<&Token<'_>> = tokens.iter().filter(|token| !token.is_blank()).collect();
-    // A header is a string, and a function's result is no direct comparison.
-    let shape = |at: usize| match tokens[at].kind {
-        TokenKind::Text if matches!(tokens[at].text, "'true'" | "'false'") => "B",
+
+    // Reduce the expression to a shape with one symbol per token: B is a quoted boolean, S another string, C a column,
+    // F a function, and H the `headers` column. A header is a string, and a function's result is no direct comparison.
+    let symbol_at = |index: usize| match tokens[index].kind {
+        TokenKind::Text if matches!(tokens[index].text, "'true'" | "'false'") => "B",
         TokenKind::Text => "S",
-        TokenKind::Word if tokens[at].is("is") => "=",
-        TokenKind::Word if tokens[at].is("not") => "",
-        TokenKind::Word if tokens[at].is("headers") => "H",
-        TokenKind::Word if ["and", "or", "when", "then", "else", "where"].iter().any(|word| tokens[at].is(word)) => " ",
-        TokenKind::Word if tokens.get(at + 1).is_some_and(|next| next.text == "(") => "F",
+        TokenKind::Word if tokens[index].is("is") => "=",
+        TokenKind::Word if tokens[index].is("not") => "",
+        TokenKind::Word if tokens[index].is("headers") => "H",
+        TokenKind::Word if ["and", "or", "when", "then", "else", "where"].iter().any(|word| tokens[index].is(word)) => {
+            " "
+        }
+        TokenKind::Word if tokens.get(index + 1).is_some_and(|next| next.text == "(") => "F",
         TokenKind::Word => "C",
-        _ => tokens[at].text,
+        _ => tokens[index].text,
     };
-    let shape: String = (0..tokens.len()).map(shape).collect();
+    let shape: String = (0..tokens.len()).map(symbol_at).collect();
+
+    // Simplify it: every test for equality becomes `=`, a `->` path is still a column, and the result of `->>` is V.
     let mut shape = shape.replace("==", "=").replace("!=", "=").replace("<>", "=");
     while shape.contains("C->S") {
         shape = shape.replace("C->S", "C");

@@ -12,62 +12,81 @@ use super::query::EventExpression;
 use super::sandbox::ExpressionSandbox;
 
 /// The error code of a rejected event.
-const CODE: &str = "expression";
+const REJECTION_CODE: &str = "expression";
 
 pub(crate) struct ExpressionEvaluator {
     pub(super) destination: Arc<str>,
-    idle: Mutex<Vec<ExpressionSandbox>>,
+    idle_sandboxes: Mutex<Vec<ExpressionSandbox>>,
 }
 
 impl ExpressionEvaluator {
     pub(crate) fn new(destination: Arc<str>) -> Self {
-        Self { destination, idle: Mutex::default() }
+        Self { destination, idle_sandboxes: Mutex::default() }
     }
 
-    fn idle(&self) -> MutexGuard<'_, Vec<ExpressionSandbox>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_idle_sandboxes(&self) -> MutexGuard<'_, Vec<ExpressionSandbox>> {
+        self.idle_sandboxes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// `key` is the setting that has the expression.
-    pub(super) fn run<T>(
+    /// Runs `evaluate` in an idle or new sandbox. `setting_key` names the expression in an error.
+    pub(super) fn run_in_sandbox<T>(
         &self,
-        key: &str,
+        setting_key: &str,
         evaluate: impl FnOnce(&ExpressionSandbox) -> Result<T, String>,
     ) -> Result<T, Rejection> {
-        let idle = self.idle().pop();
-        let sandbox = idle.map_or_else(ExpressionSandbox::open, Ok).map_err(|why| Rejection::hold(CODE, why))?;
+        // A sandbox that cannot be opened holds the event, while a failed expression is never retried.
+        let idle_sandbox = self.lock_idle_sandboxes().pop();
+        let sandbox = idle_sandbox
+            .map_or_else(ExpressionSandbox::open, Ok)
+            .map_err(|reason| Rejection::hold(REJECTION_CODE, reason))?;
+
         let result = evaluate(&sandbox);
-        self.idle().push(sandbox);
-        result
-            .map_err(|why| Rejection::never(CODE, format!("`{key}` failed: {}", mask::apply(&self.destination, &why))))
+        self.lock_idle_sandboxes().push(sandbox);
+
+        result.map_err(|reason| {
+            Rejection::never(
+                REJECTION_CODE,
+                format!("`{setting_key}` failed: {}", mask::apply(&self.destination, &reason)),
+            )
+        })
     }
 
     /// Whether `condition` is true for `event`.
-    pub(crate) fn selects(&self, key: &str, condition: &EventExpression, event: &Event) -> Result<bool, Rejection> {
-        let advice = if key == "where" {
+    pub(crate) fn is_true_for_event(
+        &self,
+        setting_key: &str,
+        condition: &EventExpression,
+        event: &Event,
+    ) -> Result<bool, Rejection> {
+        let advice_if_null = if setting_key == "where" {
             "check the field names, or write (…) IS TRUE to leave such events out"
         } else {
             "check the field names, or write (…) IS TRUE to take it for false"
         };
-        self.run(key, |sandbox| sandbox.evaluate(condition, event, |value| truth(value, advice)).flatten())
+        self.run_in_sandbox(setting_key, |sandbox| {
+            sandbox.evaluate(condition, event, |value| to_bool(value, advice_if_null)).flatten()
+        })
     }
 
     /// Whether `condition`, which is from [`EventExpression::of_response`], is true for a response.
-    pub(crate) fn accepts(
+    pub(crate) fn is_true_for_response(
         &self,
-        key: &str,
+        setting_key: &str,
         condition: &EventExpression,
         status: u16,
         body: &str,
     ) -> Result<bool, Rejection> {
-        let (row, read) = ([ValueRef::Integer(status.into()), body.into()], |value: ValueRef<'_>| {
-            truth(value, "check the field names; the API may have acted, so a replay can repeat the request")
-        });
-        self.run(key, |sandbox| sandbox.evaluate_row(condition, row, body.len(), read).flatten())
+        let row = [ValueRef::Integer(status.into()), body.into()];
+        let read_result = |value: ValueRef<'_>| {
+            to_bool(value, "check the field names; the API may have acted, so a replay can repeat the request")
+        };
+        self.run_in_sandbox(setting_key, |sandbox| {
+            sandbox.evaluate_row(condition, row, body.len(), read_result).flatten()
+        })
     }
 }
 
-fn truth(value: ValueRef<'_>, advice_if_null: &str) -> Result<bool, String> {
+fn to_bool(value: ValueRef<'_>, advice_if_null: &str) -> Result<bool, String> {
     match value {
         ValueRef::Integer(number) => Ok(number != 0),
         ValueRef::Real(number) => Ok(number != 0.0),

@@ -31,25 +31,26 @@ pub fn attach(
     condition: Option<EventExpression>,
     body: Option<EventExpression>,
 ) -> Arc<dyn SinkFactory> {
-    let all = ExpressionTransform {
+    let transform = ExpressionTransform {
         evaluator: ExpressionEvaluator::new(destination),
         factory: Arc::clone(&factory),
         condition,
         body,
     };
-    ExtraSettings::attach(factory, |extra| extra.transform = Some(Arc::new(all)))
+    ExtraSettings::attach(factory, |extra| extra.transform = Some(Arc::new(transform)))
 }
 
 /// Runs `evaluate`, on another thread if it `may_block`.
-pub(crate) async fn evaluated<T: Send + 'static>(
+pub(crate) async fn run_evaluation<T: Send + 'static>(
     may_block: bool,
     evaluate: impl FnOnce() -> Result<T, Rejection> + Send + 'static,
 ) -> Result<T, Rejection> {
     if !may_block {
         return evaluate();
     }
-    let aborted = |_| Err(Rejection::new("expression", "evaluating an expression was aborted"));
-    tokio::task::spawn_blocking(evaluate).await.unwrap_or_else(aborted)
+
+    let reject_as_aborted = |_| Err(Rejection::new("expression", "evaluating an expression was aborted"));
+    tokio::task::spawn_blocking(evaluate).await.unwrap_or_else(reject_as_aborted)
 }
 
 struct ExpressionTransform {
@@ -60,21 +61,26 @@ struct ExpressionTransform {
 }
 
 impl EventTransform for ExpressionTransform {
+    /// Returns the event to send, or `None` if `where` leaves it out.
     fn apply(&self, event: &EventRef) -> Result<Option<EventRef>, Rejection> {
         if let Some(condition) = &self.condition
-            && !self.evaluator.selects("where", condition, event)?
+            && !self.evaluator.is_true_for_event("where", condition, event)?
         {
             return Ok(None);
         }
+
         let Some(body) = self.body.as_ref().filter(|_| self.factory.sends_payload(event)) else {
             return Ok(Some(event.clone()));
         };
-        let payload = self.evaluator.run("body", |sandbox| sandbox.evaluate(body, event, payload).flatten())?;
-        Ok(Some(event.replaced_by(Event { payload, headers: without_content_headers(event), ..Event::clone(event) })))
+
+        let payload =
+            self.evaluator.run_in_sandbox("body", |sandbox| sandbox.evaluate(body, event, to_payload).flatten())?;
+        let transformed_event = Event { payload, headers: without_content_headers(event), ..Event::clone(event) };
+        Ok(Some(event.replaced_by(transformed_event)))
     }
 
     fn may_block(&self) -> bool {
-        self.condition.iter().chain(&self.body).any(|query| query.has_subquery)
+        self.condition.iter().chain(&self.body).any(|expression| expression.has_subquery)
     }
 }
 
@@ -84,7 +90,7 @@ impl fmt::Debug for ExpressionTransform {
     }
 }
 
-fn payload(value: ValueRef<'_>) -> Result<Payload, String> {
+fn to_payload(value: ValueRef<'_>) -> Result<Payload, String> {
     match value {
         ValueRef::Text(bytes) => Ok(Payload::Text(Bytes::copy_from_slice(bytes))),
         ValueRef::Blob(bytes) => Ok(Payload::Blob(Bytes::copy_from_slice(bytes))),
@@ -96,11 +102,18 @@ fn payload(value: ValueRef<'_>) -> Result<Payload, String> {
 
 /// The event's headers without those that describe its original payload.
 fn without_content_headers(event: &Event) -> Option<Box<str>> {
-    let text = event.headers.as_deref()?;
-    let mut all = litepost_core::headers(text).unwrap_or_default();
-    let count = all.len();
-    all.retain(|name, _| !["content-type", "content-encoding"].iter().any(|other| name.eq_ignore_ascii_case(other)));
-    if all.len() == count { Some(text.into()) } else { serde_json::to_string(&all).ok().map(Into::into) }
+    let headers_json = event.headers.as_deref()?;
+    let mut headers = litepost_core::headers(headers_json).unwrap_or_default();
+    let original_count = headers.len();
+
+    headers.retain(|name, _| {
+        !["content-type", "content-encoding"].iter().any(|content_header| name.eq_ignore_ascii_case(content_header))
+    });
+    if headers.len() == original_count {
+        Some(headers_json.into())
+    } else {
+        serde_json::to_string(&headers).ok().map(Into::into)
+    }
 }
 
 #[cfg(test)]

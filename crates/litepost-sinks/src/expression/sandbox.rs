@@ -16,7 +16,7 @@ use crate::clock;
 
 const TIME_MAX: Duration = Duration::from_secs(1);
 /// SQLite's instructions between two checks of the time.
-const CHECK_EVERY: i32 = 100;
+const INSTRUCTIONS_PER_CHECK: i32 = 100;
 /// At most this much of the time between two checks counts, so that a suspended process rejects no event.
 const INTERVAL_MAX: Duration = Duration::from_millis(250);
 /// A value may have this many bytes more than twice the event.
@@ -30,9 +30,11 @@ struct Stopwatch {
 }
 
 impl Stopwatch {
-    fn is_over(&mut self) -> bool {
+    /// Adds the time since the last check. Each interval is capped, so that a suspended process rejects no event.
+    fn is_out_of_time(&mut self) -> bool {
         let now = clock::instant();
-        self.elapsed += now.duration_since(self.checked_at.replace(now).unwrap_or(now)).min(INTERVAL_MAX);
+        let previous_check = self.checked_at.replace(now).unwrap_or(now);
+        self.elapsed += now.duration_since(previous_check).min(INTERVAL_MAX);
         self.elapsed >= TIME_MAX
     }
 }
@@ -43,50 +45,55 @@ pub(super) struct ExpressionSandbox {
 }
 
 impl ExpressionSandbox {
+    /// Opens an in-memory database that has `form_encode`, a time limit and an authorizer.
     pub(super) fn open() -> Result<Self, String> {
         let stopwatch = Arc::<Mutex<Stopwatch>>::default();
-        let shared = Arc::clone(&stopwatch);
-        let is_over = move || shared.lock().unwrap_or_else(PoisonError::into_inner).is_over();
+        let handler_stopwatch = Arc::clone(&stopwatch);
+        let is_out_of_time = move || handler_stopwatch.lock().unwrap_or_else(PoisonError::into_inner).is_out_of_time();
+
         #[allow(unused_mut, reason = "older versions of rusqlite set hooks through a shared reference")]
-        let mut connection = Connection::open_in_memory().map_err(describe)?;
-        connection.pragma_update(None, "temp_store", "MEMORY").map_err(describe)?;
-        connection.progress_handler(CHECK_EVERY, Some(is_over)).map_err(describe)?;
-        super::form::register(&connection).map_err(describe)?;
-        connection.authorizer(Some(authorize)).map_err(describe)?;
+        let mut connection = Connection::open_in_memory().map_err(describe_error)?;
+        connection.pragma_update(None, "temp_store", "MEMORY").map_err(describe_error)?;
+        connection.progress_handler(INSTRUCTIONS_PER_CHECK, Some(is_out_of_time)).map_err(describe_error)?;
+        super::form::register(&connection).map_err(describe_error)?;
+        connection.authorizer(Some(authorize)).map_err(describe_error)?;
         Ok(Self { connection, stopwatch })
     }
 
     pub(super) fn compile(&self, sql: &str) -> Result<(), String> {
-        self.connection.prepare(sql).map(drop).map_err(describe)
+        self.connection.prepare(sql).map(drop).map_err(describe_error)
     }
 
-    /// Evaluates `query` for `event`, and passes the result to `read`.
+    /// Evaluates `expression` for `event`, and passes the result to `read_result`.
     pub(super) fn evaluate<T>(
         &self,
-        query: &EventExpression,
+        expression: &EventExpression,
         event: &Event,
-        read: impl FnOnce(ValueRef<'_>) -> T,
+        read_result: impl FnOnce(ValueRef<'_>) -> T,
     ) -> Result<T, String> {
-        self.evaluate_row(query, query.values(event), event.weight(), read)
+        self.evaluate_row(expression, expression.values(event), event.weight(), read_result)
     }
 
-    /// The same for the values of `row`, which have about this many `bytes`.
+    /// Evaluates `expression` for `row`, within the limits on time and on the size of values. `row_bytes` is the row's
+    /// approximate size.
     pub(super) fn evaluate_row<'a, T>(
         &self,
-        query: &EventExpression,
+        expression: &EventExpression,
         row: impl IntoIterator<Item = ValueRef<'a>>,
-        bytes: usize,
-        read: impl FnOnce(ValueRef<'_>) -> T,
+        row_bytes: usize,
+        read_result: impl FnOnce(ValueRef<'_>) -> T,
     ) -> Result<T, String> {
         *self.stopwatch.lock().unwrap_or_else(PoisonError::into_inner) = Stopwatch::default();
-        let bytes_max = i32::try_from(EXTRA_BYTES_MAX + 2 * bytes).unwrap_or(i32::MAX);
-        self.connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, bytes_max).map_err(describe)?;
+        let max_value_bytes = i32::try_from(EXTRA_BYTES_MAX + 2 * row_bytes).unwrap_or(i32::MAX);
+        self.connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, max_value_bytes).map_err(describe_error)?;
+
         let values = rusqlite::params_from_iter(row.into_iter().map(ToSqlOutput::Borrowed));
-        let mut statement = self.connection.prepare_cached(&query.sql).map_err(describe)?;
-        statement.query_row(values, |row| row.get_ref(0).map(read)).map_err(describe)
+        let mut statement = self.connection.prepare_cached(&expression.sql).map_err(describe_error)?;
+        statement.query_row(values, |row| row.get_ref(0).map(read_result)).map_err(describe_error)
     }
 }
 
+/// Allows only queries that load no code and read none of SQLite's own tables.
 fn authorize(context: AuthContext<'_>) -> Authorization {
     let is_allowed = match context.action {
         AuthAction::Select | AuthAction::Recursive => true,
@@ -101,7 +108,7 @@ fn authorize(context: AuthContext<'_>) -> Authorization {
 }
 
 /// SQLite's message, without the query that rusqlite adds.
-fn describe(error: rusqlite::Error) -> String {
+fn describe_error(error: rusqlite::Error) -> String {
     match error {
         rusqlite::Error::SqlInputError { msg, .. } => msg,
         _ if error.sqlite_error_code() == Some(ErrorCode::OperationInterrupted) => {

@@ -16,7 +16,7 @@ fn order() -> Event {
 }
 
 fn evaluate(expression: &str) -> Result<Payload, String> {
-    ExpressionSandbox::open()?.evaluate(&EventExpression::new(expression)?, &order(), payload).flatten()
+    ExpressionSandbox::open()?.evaluate(&EventExpression::new(expression)?, &order(), to_payload).flatten()
 }
 
 #[test]
@@ -39,7 +39,7 @@ fn an_expression_means_what_it_means_on_the_outbox_table() {
     ];
     for expression in of_columns.chain(others.map(str::to_owned)) {
         let sql = format!("SELECT {expression}\nFROM litepost_outbox AS event");
-        let expected = table.query_row(&sql, [], |row| row.get_ref(0).map(payload)).unwrap().unwrap();
+        let expected = table.query_row(&sql, [], |row| row.get_ref(0).map(to_payload)).unwrap().unwrap();
         assert_eq!(evaluate(&expression), Ok(expected), "{expression}");
     }
 }
@@ -78,7 +78,7 @@ fn an_evaluation_is_limited_in_time_and_size() {
 fn only_a_number_is_a_truth_value() {
     let of = |text| {
         ExpressionEvaluator::new("shop.api".into())
-            .selects("where", &EventExpression::new(text).unwrap(), &order())
+            .is_true_for_event("where", &EventExpression::new(text).unwrap(), &order())
             .ok()
     };
     let results = ["key = 7", "0.0", "payload ->> 'totl' > 1", "(payload ->> 'totl' > 1) IS TRUE", "'true'"].map(of);
@@ -97,7 +97,7 @@ proptest::proptest! {
     fn a_form_has_each_text_in_its_own_field(text in "([&=+%; \n\0]|%26|.){0,8}") {
         let event = Event { key: Some(text.as_str().into()), ..order() };
         let query = EventExpression::new("form_encode('a', key, key, 'b')").unwrap();
-        let form = ExpressionSandbox::open().unwrap().evaluate(&query, &event, payload).flatten().unwrap();
+        let form = ExpressionSandbox::open().unwrap().evaluate(&query, &event, to_payload).flatten().unwrap();
         let fields: Vec<_> = form_urlencoded::parse(form.bytes()).into_owned().collect();
         proptest::prop_assert_eq!(fields, [("a".to_owned(), text.clone()), (text, "b".to_owned())]);
     }

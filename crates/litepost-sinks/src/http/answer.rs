@@ -15,7 +15,7 @@ use reqwest::{Method, Response, StatusCode};
 use super::Endpoint;
 use super::addresses::RefusedHostError;
 use super::route::{RequestRoute, RequestUrl};
-use crate::expression::evaluated;
+use crate::expression::run_evaluation;
 
 /// How much of an error's body is looked at, bytes.
 const ERROR_BODY_MAX: usize = 2 << 10;
@@ -39,7 +39,7 @@ pub(super) async fn outcome(
     mut response: Response,
 ) -> reqwest::Result<Outcome> {
     let (status, mut body) = (response.status(), Vec::new());
-    let Some((key, condition)) = route.delivered_if.of(status) else {
+    let Some((key, condition)) = route.delivered_if.condition_for(status) else {
         let is_deleted = method == Method::DELETE && matches!(status, StatusCode::NOT_FOUND | StatusCode::GONE);
         let is_delivered = status.is_success() || is_deleted;
         // The status has already decided.
@@ -54,8 +54,9 @@ pub(super) async fn outcome(
     } else {
         let (evaluator, condition, key) = (Arc::clone(&endpoint.routes.evaluator), Arc::clone(condition), key.clone());
         let may_block = condition.may_block(body.len());
-        let accepts = move || evaluator.accepts(&key, &condition, status.as_u16(), &String::from_utf8_lossy(&body));
-        evaluated(may_block, accepts).await
+        let accepts =
+            move || evaluator.is_true_for_response(&key, &condition, status.as_u16(), &String::from_utf8_lossy(&body));
+        run_evaluation(may_block, accepts).await
     };
     let rejection = match judged {
         Ok(true) => return Ok(Outcome::Delivered),

@@ -15,7 +15,7 @@ use super::method::has_body;
 use super::request::{self, RequestParts};
 use super::{Endpoint, SharedClient, answer};
 use crate::clock;
-use crate::expression::evaluated;
+use crate::expression::run_evaluation;
 use crate::shared::lines::{InFlightLimits, side_by_side};
 use crate::shared::message::MessageEncoder;
 use crate::sink::{Batch, Sink};
@@ -80,7 +80,8 @@ impl Sink for HttpSink {
 impl HttpSink {
     async fn request(&self, event: &EventRef) -> Result<RequestParts, Rejection> {
         let (endpoint, original) = (Arc::clone(&self.endpoint), event.original().clone());
-        let route = evaluated(endpoint.routes.may_block(&original), move || endpoint.routes.of(&original)).await?;
+        let route =
+            run_evaluation(endpoint.routes.may_block(&original), move || endpoint.routes.route_for(&original)).await?;
         request::single(&self.endpoint, route, &self.mapping, event)
     }
 

@@ -11,7 +11,7 @@ use super::error;
 use crate::expression::EventExpression;
 use crate::sink::SinkConfigError;
 
-const SUCCESS: &str = "2xx";
+const ANY_SUCCESS_KEY: &str = "2xx";
 
 /// Expressions by status.
 pub(super) type DeliveredIfSetting = BTreeMap<String, String>;
@@ -20,21 +20,27 @@ pub(super) type DeliveredIfSetting = BTreeMap<String, String>;
 pub(super) struct DeliveredIf(BTreeMap<String, Arc<EventExpression>>);
 
 impl DeliveredIf {
-    pub(super) fn new(key: &str, given: &DeliveredIfSetting) -> Result<Self, SinkConfigError> {
+    /// Compiles each status's expression. `key` names the setting in an error.
+    pub(super) fn new(key: &str, setting: &DeliveredIfSetting) -> Result<Self, SinkConfigError> {
         let compile = |(status, expression): (&String, &String)| {
             let key = format!("{key}.{status}");
-            if status != SUCCESS && !status.parse::<StatusCode>().is_ok_and(|status| status.is_client_error()) {
+            let is_allowed_status =
+                status == ANY_SUCCESS_KEY || status.parse::<StatusCode>().is_ok_and(|status| status.is_client_error());
+            if !is_allowed_status {
                 return Err(error(&key, "is not allowed; use 2xx, or one status from 400 to 499"));
             }
-            let query = EventExpression::of_response(expression)
-                .map_err(|why| error(&key, format!("{why}; write one SQLite expression over status and response")))?;
-            Ok((status.clone(), Arc::new(query)))
+
+            let condition = EventExpression::of_response(expression).map_err(|reason| {
+                error(&key, format!("{reason}; write one SQLite expression over status and response"))
+            })?;
+            Ok((status.clone(), Arc::new(condition)))
         };
-        given.iter().map(compile).collect::<Result<_, _>>().map(Self)
+
+        setting.iter().map(compile).collect::<Result<_, _>>().map(Self)
     }
 
     /// The key that lists `status`, and its expression.
-    pub(super) fn of(&self, status: StatusCode) -> Option<(&String, &Arc<EventExpression>)> {
-        self.0.get_key_value(if status.is_success() { SUCCESS } else { status.as_str() })
+    pub(super) fn condition_for(&self, status: StatusCode) -> Option<(&String, &Arc<EventExpression>)> {
+        self.0.get_key_value(if status.is_success() { ANY_SUCCESS_KEY } else { status.as_str() })
     }
 }

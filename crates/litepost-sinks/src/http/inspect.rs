@@ -19,10 +19,12 @@ use super::{ConfiguredHeaderValue, Endpoint, answer, client};
 #[error("connected")]
 struct StopAfterConnect;
 
+/// Drops a connection that has succeeded, and fails with [`StopAfterConnect`] instead.
 fn hang_up<C>(connection: Result<C, BoxError>) -> Result<C, BoxError> {
     connection.and(Err(StopAfterConnect.into()))
 }
 
+/// Whether the request was ended on purpose, by [`hang_up`].
 fn has_connected(error: &(dyn Error + 'static)) -> bool {
     std::iter::successors(Some(error), |&error| error.source()).any(<dyn Error>::is::<StopAfterConnect>)
 }
@@ -30,11 +32,13 @@ fn has_connected(error: &(dyn Error + 'static)) -> bool {
 /// An error when no delivery could succeed.
 pub(super) async fn inspect(endpoint: &Endpoint) -> Result<(), Unavailable> {
     let url = endpoint.base.url.expose();
-    let secrets = endpoint.headers.iter().filter_map(|(name, value)| match value {
+    let secret_headers = endpoint.headers.iter().filter_map(|(name, value)| match value {
         ConfiguredHeaderValue::Secret(value) => Some((name.clone(), value.clone())),
         ConfiguredHeaderValue::Template(_) => None,
     });
-    let headers: reqwest::header::HeaderMap = secrets.collect();
+    let headers: reqwest::header::HeaderMap = secret_headers.collect();
+
+    // Without credentials to check, connecting is enough: hang up before the request is sent.
     let has_credentials = !url.username().is_empty() || url.password().is_some() || !headers.is_empty();
     let client = client(endpoint, |builder| {
         if has_credentials { builder } else { builder.connector_layer(MapResultLayer::new(hang_up)) }
@@ -44,11 +48,14 @@ pub(super) async fn inspect(endpoint: &Endpoint) -> Result<(), Unavailable> {
         Err(error) if has_connected(&error) => return Ok(()),
         Err(error) => return Err(answer::failed(&endpoint.base, error)),
     };
+
     // This request is not signed, so a receiver that verifies signatures may answer 401 whatever the credentials are.
     // 403 is inconclusive: gateways use it for methods that they do not route.
     let status = response.status();
-    let challenged = response.headers().contains_key(WWW_AUTHENTICATE) || !endpoint.signer.signs();
-    if (status == StatusCode::UNAUTHORIZED && challenged) || status == StatusCode::PROXY_AUTHENTICATION_REQUIRED {
+    let is_about_credentials = response.headers().contains_key(WWW_AUTHENTICATE) || !endpoint.signer.signs();
+    let is_denied = (status == StatusCode::UNAUTHORIZED && is_about_credentials)
+        || status == StatusCode::PROXY_AUTHENTICATION_REQUIRED;
+    if is_denied {
         let message = format!("{} refused the credentials ({status})", endpoint.base.shown);
         return Err(Unavailable::new(UnavailableKind::Denied, message));
     }

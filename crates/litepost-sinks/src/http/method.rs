@@ -30,21 +30,26 @@ pub(super) enum MethodRule {
 }
 
 impl MethodRule {
-    pub(super) fn new(key: &str, given: &MethodSetting) -> Result<Self, SinkConfigError> {
-        match given {
-            MethodSetting::One(name) => parse(key, name).map(Self::One),
-            MethodSetting::ByType(all) if all.is_empty() => Err(error(key, "must name at least one event type")),
-            MethodSetting::ByType(all) => {
-                let parsed = all.iter().map(|(kind, name)| Ok((kind.clone(), parse(&format!("{key}.{kind}"), name)?)));
-                parsed.collect::<Result<_, _>>().map(Self::ByType)
+    /// Parses the method names. `key` names the setting in an error.
+    pub(super) fn new(key: &str, setting: &MethodSetting) -> Result<Self, SinkConfigError> {
+        match setting {
+            MethodSetting::One(name) => parse_method(key, name).map(Self::One),
+            MethodSetting::ByType(names_by_type) if names_by_type.is_empty() => {
+                Err(error(key, "must name at least one event type"))
+            }
+            MethodSetting::ByType(names_by_type) => {
+                let methods = names_by_type.iter().map(|(event_type, name)| {
+                    Ok((event_type.clone(), parse_method(&format!("{key}.{event_type}"), name)?))
+                });
+                methods.collect::<Result<_, _>>().map(Self::ByType)
             }
         }
     }
 
-    pub(super) fn of(&self, event: &Event) -> Result<&Method, Rejection> {
+    pub(super) fn method_for(&self, event: &Event) -> Result<&Method, Rejection> {
         match self {
             Self::One(method) => Ok(method),
-            Self::ByType(all) => all.get(&*event.kind).ok_or_else(|| {
+            Self::ByType(methods_by_type) => methods_by_type.get(&*event.kind).ok_or_else(|| {
                 let message = format!(
                     "connection.method has no entry for the event type {:?}; add one, or leave the type out with `where`",
                     event.kind
@@ -64,8 +69,8 @@ pub(super) fn has_body(method: &Method) -> bool {
     !matches!(*method, Method::DELETE | Method::GET)
 }
 
-fn parse(key: &str, name: &str) -> Result<Method, SinkConfigError> {
-    let known = [Method::POST, Method::PUT, Method::PATCH, Method::DELETE, Method::GET];
-    let found = known.into_iter().find(|method| method.as_str().eq_ignore_ascii_case(name));
-    found.ok_or_else(|| error(key, format!("must be POST, PUT, PATCH, DELETE or GET, not {name:?}")))
+fn parse_method(key: &str, name: &str) -> Result<Method, SinkConfigError> {
+    let allowed_methods = [Method::POST, Method::PUT, Method::PATCH, Method::DELETE, Method::GET];
+    let method = allowed_methods.into_iter().find(|method| method.as_str().eq_ignore_ascii_case(name));
+    method.ok_or_else(|| error(key, format!("must be POST, PUT, PATCH, DELETE or GET, not {name:?}")))
 }

@@ -349,7 +349,10 @@ impl SinkFactory for Factory {
     }
 
     fn sends_payload(&self, event: &Event) -> bool {
-        self.endpoint.routes.of(event).is_ok_and(|route| route.methods.of(event).is_ok_and(method::has_body))
+        self.endpoint
+            .routes
+            .route_for(event)
+            .is_ok_and(|route| route.methods.method_for(event).is_ok_and(method::has_body))
     }
 
     fn per_event(&self) -> Option<PerEventSettings> {

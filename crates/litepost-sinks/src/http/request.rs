@@ -74,7 +74,7 @@ pub(super) fn preview(
     mapping: &MessageEncoder,
     event: &EventRef,
 ) -> Result<DeliveryPreview, Rejection> {
-    let route = endpoint.routes.of(event.original())?;
+    let route = endpoint.routes.route_for(event.original())?;
     let RequestParts { method, mut url, headers, uncompressed, .. } = single(endpoint, route, mapping, event)?;
     let shown = |(name, value): (&HeaderName, &HeaderValue)| {
         let value = if value.is_sensitive() { HIDDEN.into() } else { String::from_utf8_lossy(value.as_bytes()) };
@@ -98,7 +98,7 @@ pub(super) fn single(
     if endpoint.batch.is_some() {
         return batch(endpoint, mapping, std::slice::from_ref(event));
     }
-    let has_body = has_body(route.methods.of(event)?);
+    let has_body = has_body(route.methods.method_for(event)?);
     // `body` was skipped for a method without one, so this request would carry the whole payload.
     if has_body && endpoint.has_body && std::ptr::eq(event.original(), event) {
         return Err(Rejection::new(
@@ -173,7 +173,7 @@ pub(super) fn batch(
         [event] => event.id.to_string(),
         _ => batch_id(events),
     };
-    finish(endpoint, endpoint.routes.of(&events[0])?, &events[0], headers, &id, body.into())
+    finish(endpoint, endpoint.routes.route_for(&events[0])?, &events[0], headers, &id, body.into())
 }
 
 /// Adds a payload as exactly one JSON value on one line. An encrypted one becomes a string.
@@ -204,7 +204,7 @@ fn finish(
     id: &str,
     plain: Bytes,
 ) -> Result<RequestParts, Rejection> {
-    let (method, url) = (route.methods.of(event)?.clone(), route.target.render(event)?);
+    let (method, url) = (route.methods.method_for(event)?.clone(), route.target.render(event)?);
     let (body, coding) = match endpoint.compression {
         Some(compression) => compression.compressed(plain.clone()),
         None => (plain.clone(), None),

@@ -49,14 +49,17 @@ pub(super) struct RequestUrl {
 }
 
 impl RequestUrl {
-    /// `key` is the setting that an error names.
-    pub(super) fn new(given: &Connection, key: &str, text: &str) -> Result<Self, SinkConfigError> {
-        let template = UrlTemplate::compile(text).map_err(|why| error(key, why))?;
-        let url_with = |value| match &template {
-            Some(template) => url(given, &template.with_every_value(value)),
-            None => url(given, text),
+    /// Parses `text`, which may have placeholders. `key` is the setting that an error names.
+    pub(super) fn new(connection: &Connection, key: &str, text: &str) -> Result<Self, SinkConfigError> {
+        let template = UrlTemplate::compile(text).map_err(|reason| error(key, reason))?;
+        let fill_placeholders = |value| match &template {
+            Some(template) => parse_allowed_url(connection, &template.with_every_value(value)),
+            None => parse_allowed_url(connection, text),
         };
-        Ok(Self { url: Redacted::new(url_with("")?), shown: without_secrets(&url_with("*")?), template })
+
+        let url = Redacted::new(fill_placeholders("")?);
+        let display_url = without_secrets(&fill_placeholders("*")?);
+        Ok(Self { url, shown: display_url, template })
     }
 
     pub(super) fn is_templated(&self) -> bool {
@@ -69,34 +72,41 @@ impl RequestUrl {
 }
 
 impl RequestRoute {
-    /// `prefix` begins the entry's keys in an error.
-    fn new(given: &Connection, entry: &RequestSetting, prefix: &str) -> Result<Self, SinkConfigError> {
-        let key = |name: &str, is_own: bool| format!("{}{name}", if is_own { prefix } else { "" });
+    /// Combines `entry` with the connection's defaults. In an error, `prefix` begins the keys that the entry sets.
+    fn new(connection: &Connection, entry: &RequestSetting, prefix: &str) -> Result<Self, SinkConfigError> {
+        let error_key =
+            |name: &str, is_set_in_entry: bool| format!("{}{name}", if is_set_in_entry { prefix } else { "" });
         let when = entry
             .when
             .as_deref()
             .map(EventExpression::new)
             .transpose()
-            .map_err(|why| error(&key("when", true), why))?;
-        let (base, path_key) = (given.url.expose(), key("path", entry.path.is_some()));
+            .map_err(|reason| error(&error_key("when", entry.when.is_some()), reason))?;
+
+        let base_url = connection.url.expose();
+        let path_key = error_key("path", entry.path.is_some());
         let target = match &entry.path {
-            None => RequestUrl::new(given, "url", base)?,
+            None => RequestUrl::new(connection, "url", base_url)?,
             Some(path) if !path.starts_with('/') => return Err(error(&path_key, "must begin with /")),
-            Some(_) if base.contains(['?', '#']) => {
+            Some(_) if base_url.contains(['?', '#']) => {
                 return Err(error("url", "cannot have a query if `requests` appends a path; move it to each path"));
             }
-            Some(path) => {
-                RequestUrl::new(given, &path_key, &format!("{}{path}", base.strip_suffix('/').unwrap_or(base)))?
-            }
+            Some(path) => RequestUrl::new(
+                connection,
+                &path_key,
+                &format!("{}{path}", base_url.strip_suffix('/').unwrap_or(base_url)),
+            )?,
         };
-        let (method, delivered_if) = (entry.method.as_ref(), entry.delivered_if.as_ref());
+
+        let method = entry.method.as_ref();
+        let delivered_if = entry.delivered_if.as_ref();
         Ok(Self {
             when,
             target,
-            methods: MethodRule::new(&key("method", method.is_some()), method.unwrap_or(&given.method))?,
+            methods: MethodRule::new(&error_key("method", method.is_some()), method.unwrap_or(&connection.method))?,
             delivered_if: DeliveredIf::new(
-                &key("delivered_if", delivered_if.is_some()),
-                delivered_if.unwrap_or(&given.delivered_if),
+                &error_key("delivered_if", delivered_if.is_some()),
+                delivered_if.unwrap_or(&connection.delivered_if),
             )?,
         })
     }
@@ -104,65 +114,77 @@ impl RequestRoute {
 
 /// There is at least one.
 pub(super) struct RequestRoutes {
-    all: Vec<Arc<RequestRoute>>,
+    routes: Vec<Arc<RequestRoute>>,
     pub(super) evaluator: Arc<ExpressionEvaluator>,
 }
 
 impl RequestRoutes {
-    pub(super) fn new(given: &Connection, destination: &Arc<str>) -> Result<Self, SinkConfigError> {
+    /// Builds one route per entry of `requests`, or a single one from the connection's own settings.
+    pub(super) fn new(connection: &Connection, destination: &Arc<str>) -> Result<Self, SinkConfigError> {
         // The connection's own settings are checked even if every entry replaces them.
-        let plain = RequestRoute::new(given, &RequestSetting::default(), "")?;
-        let all = match &given.requests {
-            None => vec![Arc::new(plain)],
-            Some(_) if given.batch.is_some() => return Err(error("batch", "cannot be combined with `requests`")),
+        let default_route = RequestRoute::new(connection, &RequestSetting::default(), "")?;
+        let routes = match &connection.requests {
+            None => vec![Arc::new(default_route)],
+            Some(_) if connection.batch.is_some() => return Err(error("batch", "cannot be combined with `requests`")),
             Some(entries) if entries.is_empty() => return Err(error("requests", "must have at least one entry")),
             Some(entries) => {
-                let route = |(at, entry)| RequestRoute::new(given, entry, &format!("requests[{at}].")).map(Arc::new);
-                entries.iter().enumerate().map(route).collect::<Result<_, _>>()?
+                let build_route =
+                    |(index, entry)| RequestRoute::new(connection, entry, &format!("requests[{index}].")).map(Arc::new);
+                entries.iter().enumerate().map(build_route).collect::<Result<_, _>>()?
             }
         };
-        if given.batch.is_some() && (all[0].target.is_templated() || !all[0].methods.allows_batches()) {
+
+        // With `batch`, the default route is the only one.
+        if connection.batch.is_some() && (routes[0].target.is_templated() || !routes[0].methods.allows_batches()) {
             return Err(error("batch", "requires a url without placeholders, and one method: POST, PUT or PATCH"));
         }
-        Ok(Self { all, evaluator: Arc::new(ExpressionEvaluator::new(Arc::clone(destination))) })
+        Ok(Self { routes, evaluator: Arc::new(ExpressionEvaluator::new(Arc::clone(destination))) })
     }
 
     /// The parts of the URLs that no message may show.
     pub(super) fn secrets(&self) -> SecretMasks {
         let mut secrets = SecretMasks::default();
-        self.all.iter().for_each(|route| secrets.extend(&hidden_parts(route.target.url.expose())));
+        self.routes.iter().for_each(|route| secrets.extend(&hidden_parts(route.target.url.expose())));
         secrets
     }
 
-    /// Whether [`RequestRoutes::of`] may take long.
+    /// Whether [`RequestRoutes::route_for`] may take long.
     pub(super) fn may_block(&self, event: &Event) -> bool {
-        self.all.iter().filter_map(|route| route.when.as_ref()).any(|when| when.may_block(event.weight()))
+        self.routes.iter().filter_map(|route| route.when.as_ref()).any(|when| when.may_block(event.weight()))
     }
 
+    /// The first route whose `when` is absent or true.
     /// `event` is the original one, before `body` has replaced its payload.
-    pub(super) fn of(&self, event: &Event) -> Result<Arc<RequestRoute>, Rejection> {
-        for route in &self.all {
-            if route.when.as_ref().map_or(Ok(true), |when| self.evaluator.selects("when", when, event))? {
+    pub(super) fn route_for(&self, event: &Event) -> Result<Arc<RequestRoute>, Rejection> {
+        for route in &self.routes {
+            let is_match = match &route.when {
+                Some(condition) => self.evaluator.is_true_for_event("when", condition, event)?,
+                None => true,
+            };
+            if is_match {
                 return Ok(Arc::clone(route));
             }
         }
+
         let message = "no entry of connection.requests matches the event; add one, or leave the event out with `where`";
         Err(Rejection::never("expression", message))
     }
 }
 
-fn url(given: &Connection, text: &str) -> Result<Url, SinkConfigError> {
-    let url = Url::parse(text).map_err(|e| error("url", format!("is not a URL: {e}")))?;
+/// Parses a URL, and checks its scheme and address against the connection's settings.
+fn parse_allowed_url(connection: &Connection, text: &str) -> Result<Url, SinkConfigError> {
+    let url = Url::parse(text).map_err(|parse_error| error("url", format!("is not a URL: {parse_error}")))?;
     if !matches!(url.scheme(), "http" | "https") {
         return Err(error("url", format!("must begin with http:// or https://, not {}:", url.scheme())));
     }
-    if given.tls_root_cert.is_some() && url.scheme() != "https" {
+    if connection.tls_root_cert.is_some() && url.scheme() != "https" {
         return Err(error("url", "must begin with https:// when tls_root_cert is set"));
     }
-    // Names are judged when they are resolved; an address never is.
+
+    // Host names are checked when they are resolved. An IP address is never resolved, so check it here.
     let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
     match host.parse::<IpAddr>() {
-        Ok(address) if !given.allow_private_addresses && !addresses::is_public(address) => Err(error(
+        Ok(address) if !connection.allow_private_addresses && !addresses::is_public(address) => Err(error(
             "url",
             format!(
                 "points to {address}, which is not a public address; set allow_private_addresses = true to allow it"

@@ -26,19 +26,23 @@ pub(super) struct UrlTemplate(NameTemplate);
 impl UrlTemplate {
     /// `None` if `text` has no braces.
     pub(super) fn compile(text: &str) -> Result<Option<Self>, String> {
-        let Some(first) = text.find(['{', '}']) else { return Ok(None) };
+        let Some(first_brace) = text.find(['{', '}']) else { return Ok(None) };
         // URL parsers drop these, which could join two values into `..`.
         if text.contains(char::is_control) || text.trim() != text {
             return Err("must not contain control characters or surrounding spaces".into());
         }
-        let after_scheme = text[..first].split_once("://").map_or("", |(_, rest)| rest.trim_start_matches(SLASHES));
-        if !after_scheme.contains(['/', '?']) || text.contains('#') {
+
+        let after_scheme =
+            text[..first_brace].split_once("://").map_or("", |(_, rest)| rest.trim_start_matches(SLASHES));
+        let is_past_host = after_scheme.contains(['/', '?']);
+        if !is_past_host || text.contains('#') {
             return Err("can have placeholders only in its path and query; write a literal brace as %7B or %7D".into());
         }
+
         let template = Self(NameTemplate::compile(text, &RULES).map_err(|error| error.message)?);
-        let sample = template.with_every_value("x");
-        let is_escape = |rest: &str| rest.bytes().take_while(u8::is_ascii_hexdigit).count() >= 2;
-        if has_dot_segment(&sample) || !sample.split('%').skip(1).all(is_escape) {
+        let sample_url = template.with_every_value("x");
+        let starts_with_hex_pair = |rest: &str| rest.bytes().take_while(u8::is_ascii_hexdigit).count() >= 2;
+        if has_dot_segment(&sample_url) || !sample_url.split('%').skip(1).all(starts_with_hex_pair) {
             return Err("must not have `.` or `..` in its path, nor an incomplete % escape".into());
         }
         Ok(Some(template))
@@ -57,10 +61,11 @@ impl UrlTemplate {
     }
 }
 
+/// Whether the URL's path has a segment `.` or `..`.
 /// Such a segment is resolved even if it is escaped. Some servers ignore what follows a semicolon in it.
 fn has_dot_segment(url: &str) -> bool {
-    let mut segments =
-        url.split('?').next().unwrap_or_default().split(SLASHES).filter_map(|part| part.split(';').next());
+    let before_query = url.split('?').next().unwrap_or_default();
+    let mut segments = before_query.split(SLASHES).filter_map(|segment| segment.split(';').next());
     segments.any(|segment| matches!(&*percent_decode_str(segment).decode_utf8_lossy(), "." | ".."))
 }
 

@@ -12,14 +12,19 @@ pub(crate) const CLAIM_HEADER: &str = "claim-check";
 /// The producer's `content-type` among an event's headers, unless the payload was replaced or some broker could not carry the value.
 pub(crate) fn declared(headers: &[(String, String)]) -> Option<&str> {
     const BYTES_MAX: usize = 255;
-    let value = |wanted: &str| {
-        headers.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted)).map(|(_, value)| value.trim())
+
+    let header_value = |header_name: &str| {
+        headers.iter().find(|(name, _)| name.eq_ignore_ascii_case(header_name)).map(|(_, value)| value.trim())
     };
-    let is_plain =
+    let is_short_ascii =
         |text: &&str| (1..=BYTES_MAX).contains(&text.len()) && text.bytes().all(|byte| matches!(byte, b' '..=b'~'));
-    value("content-type").filter(is_plain).filter(|_| value(ENCRYPTION_HEADER).or(value(CLAIM_HEADER)).is_none())
+
+    let content_type = header_value("content-type").filter(is_short_ascii)?;
+    let is_payload_replaced = header_value(ENCRYPTION_HEADER).or(header_value(CLAIM_HEADER)).is_some();
+    (!is_payload_replaced).then_some(content_type)
 }
 
+/// Infers the media type from the payload itself.
 pub(crate) fn media_type(event: &Event) -> &'static str {
     match event.payload.as_str() {
         Some(text) if is_json(text) => "application/json",
@@ -37,6 +42,6 @@ pub(crate) fn is_json(text: &str) -> bool {
 
 fn is_encrypted(event: &Event) -> bool {
     // The headers are parsed only if the name occurs at all.
-    let all = event.headers.as_deref().filter(|text| text.contains(ENCRYPTION_HEADER)).and_then(headers);
-    all.and_then(|mut all| header_text(all.remove(ENCRYPTION_HEADER)?)).is_some()
+    let parsed_headers = event.headers.as_deref().filter(|text| text.contains(ENCRYPTION_HEADER)).and_then(headers);
+    parsed_headers.and_then(|mut parsed_headers| header_text(parsed_headers.remove(ENCRYPTION_HEADER)?)).is_some()
 }

@@ -32,84 +32,95 @@ pub(super) struct Journal {
     file: File,
     pub(super) sync: bool,
     /// The length before the last intent.
-    settled_bytes: u64,
+    bytes_before_intent: u64,
     /// Oldest first.
     lines: Vec<LineIdentity>,
-    keys: HashSet<u128>,
+    line_keys: HashSet<u128>,
     /// Where the last stored line ends.
     pub(super) end: FilePosition,
-    /// So many of the newest lines are kept although they are settled, to tell whose lines the file has.
-    window: usize,
+    /// This many of the newest lines are kept even if settled, to identify the outboxes that wrote the file's lines.
+    min_lines_kept: usize,
     /// The lanes that have reported their progress, and the lines that were recorded since the first of them did.
-    reported: HashSet<u64>,
+    reported_lanes: HashSet<u64>,
     lines_since_report: usize,
 }
 
 /// A batch without a result.
 struct WriteIntent {
-    place: FilePosition,
+    position: FilePosition,
     /// Where its lines begin in the journal.
-    start: u64,
+    lines_offset: u64,
     lines: Vec<LineIdentity>,
 }
 
 /// The journal of the file at `path`.
-pub(super) fn path_of(path: &Path) -> PathBuf {
+pub(super) fn journal_path_of(path: &Path) -> PathBuf {
     let name = path.file_name().unwrap_or_default().as_encoded_bytes();
     path.with_file_name(format!(".litepost-file-{:032x}", digest(name)))
 }
 
-/// As [`FilePosition::require_kept`] for the last finished batch, without the file's lock. Passes if there is nothing to compare.
+/// Fails if the file at `path` was truncated, and no copy has its last finished batch. Needs no lock on the file.
+/// Passes if there is nothing to compare.
 pub(super) fn require_kept(path: &Path) -> Result<(), Unavailable> {
-    let last_record = || -> io::Result<[u64; 8]> {
-        let (mut journal, mut words) = (File::open(path_of(path))?, [[0; 8]; 8]);
-        let records = journal.metadata()?.len() / RECORD_BYTES;
-        journal.seek(SeekFrom::Start(records.saturating_sub(1) * RECORD_BYTES))?;
+    let read_last_record = || -> io::Result<[u64; 8]> {
+        let mut journal = File::open(journal_path_of(path))?;
+        let record_count = journal.metadata()?.len() / RECORD_BYTES;
+        journal.seek(SeekFrom::Start(record_count.saturating_sub(1) * RECORD_BYTES))?;
+
+        // A record is eight little-endian words.
+        let mut words = [[0; 8]; 8];
         journal.read_exact(words.as_flattened_mut())?;
         Ok(words.map(u64::from_le_bytes))
     };
-    let Ok([DONE, offset, file, anchor, modified, ..]) = last_record() else { return Ok(()) };
-    let Ok(mut events) = File::open(path) else { return Ok(()) };
-    FilePosition { offset, file, anchor, modified }.require_kept(path, &mut events)
+
+    let Ok([DONE, offset, file_id, anchor_digest, modified_secs, ..]) = read_last_record() else { return Ok(()) };
+    let Ok(mut event_file) = File::open(path) else { return Ok(()) };
+    FilePosition { offset, file_id, anchor_digest, modified_secs }.require_kept(path, &mut event_file)
 }
 
 impl Journal {
-    /// Opens the journal of the locked file `events` at `path`, and resolves an interrupted batch. `None` if this user may not write it.
-    pub(super) fn open(path: &Path, events: &mut File, sync: bool) -> Result<Option<Self>, Unavailable> {
-        let own = path_of(path);
-        let failed = |e: io::Error| unavailable(&own, "cannot be used as the file's journal", &e);
-        let is_new = !own.exists();
-        let mut file = match open_event_file(&own) {
-            Err(e) if matches!(e.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem) => {
-                let path = own.display();
-                tracing::warn!(%path, error = %e, "cannot write the journal; a crash around a rotation may repeat lines");
+    /// Opens the journal of the locked `event_file` at `path`, and resolves an interrupted batch. `None` if this user
+    /// may not write the journal.
+    pub(super) fn open(path: &Path, event_file: &mut File, sync: bool) -> Result<Option<Self>, Unavailable> {
+        let journal_path = journal_path_of(path);
+        let to_outage = |error: io::Error| unavailable(&journal_path, "cannot be used as the file's journal", &error);
+
+        let is_new = !journal_path.exists();
+        let mut file = match open_event_file(&journal_path) {
+            Err(error)
+                if matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem) =>
+            {
+                let path = journal_path.display();
+                tracing::warn!(%path, error = %error, "cannot write the journal; a crash around a rotation may repeat lines");
                 return Ok(None);
             }
-            opened => opened.map_err(failed)?,
+            result => result.map_err(to_outage)?,
         };
         if is_new && sync {
-            sync_directory(directory(path)).map_err(failed)?;
+            sync_directory(directory(path)).map_err(to_outage)?;
         }
-        let (mut lines, mut end, intent) = read(&mut file).map_err(failed)?;
+
+        let (mut lines, mut end, intent) = read_journal(&mut file).map_err(to_outage)?;
         if let Some(intent) = intent {
-            let count = intent.place.count_written(&intent.lines, path, events)?;
-            file.set_len(intent.start + count as u64 * RECORD_BYTES).map_err(failed)?;
+            // The last batch has no result. Keep the records of only those lines that reached the event file.
+            let written_count = intent.position.count_written(&intent.lines, path, event_file)?;
+            file.set_len(intent.lines_offset + written_count as u64 * RECORD_BYTES).map_err(to_outage)?;
             end = FilePosition::default();
-            append(&mut file, &marker(DONE, end)).map_err(failed)?;
-            lines.extend(&intent.lines[..count]);
+            append_records(&mut file, &encode_marker(DONE, end)).map_err(to_outage)?;
+            lines.extend(&intent.lines[..written_count]);
         }
-        let keys = lines.iter().map(|line| line.key_in_run()).collect();
-        let (window, reported) = (LINES_MAX, HashSet::new());
+
+        let line_keys = lines.iter().map(|line| line.key_in_run()).collect();
         Ok(Some(Self {
-            path: own,
+            path: journal_path,
             file,
             sync,
-            settled_bytes: 0,
+            bytes_before_intent: 0,
             lines,
-            keys,
+            line_keys,
             end,
-            window,
-            reported,
+            min_lines_kept: LINES_MAX,
+            reported_lanes: HashSet::new(),
             lines_since_report: 0,
         }))
     }
@@ -119,147 +130,174 @@ impl Journal {
         &self.lines
     }
 
-    pub(super) fn has(&self, event: LineIdentity) -> bool {
-        [event, LineIdentity { event: 0, ..event }].iter().any(|known| self.keys.contains(&known.key_in_run()))
+    /// Whether the line's run has already written it.
+    pub(super) fn contains(&self, line: LineIdentity) -> bool {
+        // The journals of version 0.1.2 have no fingerprints.
+        let legacy_line = LineIdentity { fingerprint: 0, ..line };
+        [line, legacy_line].iter().any(|candidate| self.line_keys.contains(&candidate.key_in_run()))
     }
 
-    /// The positions of those `events`, all of one run, that a later line of their key follows.
-    pub(super) fn passed(&self, events: &[LineIdentity]) -> Vec<Seq> {
+    /// The positions of those `events` whose ordering group has a later event in the journal. All are of one run.
+    pub(super) fn overtaken_seqs(&self, events: &[LineIdentity]) -> Vec<Seq> {
         let Some(run) = events.first().map(|event| event.writer.run) else { return Vec::new() };
-        let mut newest: HashMap<u64, Seq> = events.iter().map(|event| (event.group, Seq::ZERO)).collect();
+
+        let mut newest_seq_by_group: HashMap<u64, Seq> = events.iter().map(|event| (event.group, Seq::ZERO)).collect();
         for line in self.lines.iter().filter(|line| line.writer.run == run) {
-            newest.entry(line.group).and_modify(|seq| *seq = line.seq.max(*seq));
+            newest_seq_by_group.entry(line.group).and_modify(|seq| *seq = line.seq.max(*seq));
         }
-        events.iter().filter(|event| event.seq < newest[&event.group]).map(|event| event.seq).collect()
+
+        events.iter().filter(|event| event.seq < newest_seq_by_group[&event.group]).map(|event| event.seq).collect()
     }
 
     /// Records lines that the file already has, and where it ends.
-    pub(super) fn found(&mut self, events: &[LineIdentity], end: FilePosition) -> io::Result<()> {
-        if events.is_empty() && end == self.end {
+    pub(super) fn record_existing(&mut self, lines: &[LineIdentity], end: FilePosition) -> io::Result<()> {
+        if lines.is_empty() && end == self.end {
             return Ok(());
         }
-        append(&mut self.file, &records(events))?;
-        self.done(events, end)
+
+        append_records(&mut self.file, &encode_lines(lines))?;
+        self.record_done(lines, end)
     }
 
-    /// Records that these lines are about to be appended at `place`.
-    pub(super) fn intend(&mut self, place: FilePosition, events: &[LineIdentity]) -> io::Result<()> {
-        if self.file.metadata()?.len() / RECORD_BYTES > (self.lines.len() + self.window) as u64 {
-            self.shorten()?;
+    /// Records that these lines are about to be appended at `position`.
+    pub(super) fn record_intent(&mut self, position: FilePosition, lines: &[LineIdentity]) -> io::Result<()> {
+        let record_count = self.file.metadata()?.len() / RECORD_BYTES;
+        let has_many_obsolete_records = record_count > (self.lines.len() + self.min_lines_kept) as u64;
+        if has_many_obsolete_records {
+            self.compact()?;
         }
-        self.settled_bytes = self.file.metadata()?.len();
-        let intent = [marker(INTENT, place), records(events)].concat();
-        let recorded =
-            append(&mut self.file, &intent).and_then(|()| if self.sync { self.file.sync_data() } else { Ok(()) });
-        if recorded.is_err() {
-            let _ = self.retract();
+
+        self.bytes_before_intent = self.file.metadata()?.len();
+        let intent = [encode_marker(INTENT, position), encode_lines(lines)].concat();
+        let result = append_records(&mut self.file, &intent)
+            .and_then(|()| if self.sync { self.file.sync_data() } else { Ok(()) });
+        if result.is_err() {
+            let _ = self.retract_intent();
         }
-        recorded
+        result
     }
 
     /// Records that none of the intended lines was written. This needs no space on a full disk.
-    pub(super) fn retract(&mut self) -> io::Result<()> {
-        self.file.set_len(self.settled_bytes)
+    pub(super) fn retract_intent(&mut self) -> io::Result<()> {
+        self.file.set_len(self.bytes_before_intent)
     }
 
     /// Records that the intended lines are stored. The next intent syncs this.
-    pub(super) fn done(&mut self, events: &[LineIdentity], end: FilePosition) -> io::Result<()> {
-        append(&mut self.file, &marker(DONE, end))?;
+    pub(super) fn record_done(&mut self, lines: &[LineIdentity], end: FilePosition) -> io::Result<()> {
+        append_records(&mut self.file, &encode_marker(DONE, end))?;
+
         self.end = end;
-        self.lines.extend(events);
-        self.keys.extend(events.iter().map(|event| event.key_in_run()));
-        self.lines_since_report += events.len();
-        if self.lines_since_report > self.window / 2 {
-            self.reported.clear();
+        self.lines.extend(lines);
+        self.line_keys.extend(lines.iter().map(|line| line.key_in_run()));
+
+        // Periodically ask every lane for its progress again, so that settled lines can be forgotten.
+        self.lines_since_report += lines.len();
+        if self.lines_since_report > self.min_lines_kept / 2 {
+            self.reported_lanes.clear();
             self.lines_since_report = 0;
         }
         Ok(())
     }
 
-    /// Whether it is time to call [`Journal::forget`] for this lane.
+    /// Whether it is time to call [`Journal::forget_settled`] for this lane.
     pub(super) fn asks(&self, writer: LineAuthor) -> bool {
-        self.lines.len() > self.window && !self.reported.contains(&writer.lane)
+        self.lines.len() > self.min_lines_kept && !self.reported_lanes.contains(&writer.lane)
     }
 
     /// Forgets the older lines that the writer's outbox will not send again.
-    pub(super) fn forget(&mut self, writer: LineAuthor, saved: &SettledEvents) {
-        self.reported.insert(writer.lane);
+    pub(super) fn forget_settled(&mut self, writer: LineAuthor, settled_events: &SettledEvents) {
+        self.reported_lanes.insert(writer.lane);
+
         let is_settled = |line: &LineIdentity| match line.writer {
-            of if of.lane == writer.lane => saved.is_settled(line.seq, line.group),
-            of if of.run == writer.run => saved.is_settled_by_all(line.seq),
-            of => of.outbox == writer.outbox,
+            author if author.lane == writer.lane => settled_events.is_settled(line.seq, line.group),
+            author if author.run == writer.run => settled_events.is_settled_by_all(line.seq),
+            // The lines of this outbox's other runs are obsolete. Those of other outboxes stay.
+            author => author.outbox == writer.outbox,
         };
-        let older = self.lines.len().saturating_sub(self.window);
-        for line in self.lines.extract_if(..older, |line| is_settled(line)) {
-            self.keys.remove(&line.key_in_run());
+
+        let forgettable_count = self.lines.len().saturating_sub(self.min_lines_kept);
+        for line in self.lines.extract_if(..forgettable_count, |line| is_settled(line)) {
+            self.line_keys.remove(&line.key_in_run());
         }
     }
 
-    fn shorten(&mut self) -> io::Result<()> {
-        let next = self.path.with_extension("new");
-        let mut file = open_event_file(&next)?;
+    /// Atomically replaces the journal with one that has only the remembered lines.
+    fn compact(&mut self) -> io::Result<()> {
+        let temporary_path = self.path.with_extension("new");
+        let mut file = open_event_file(&temporary_path)?;
         file.set_len(0)?;
-        append(&mut file, &records(&self.lines))?;
-        append(&mut file, &marker(DONE, self.end))?;
+        append_records(&mut file, &encode_lines(&self.lines))?;
+        append_records(&mut file, &encode_marker(DONE, self.end))?;
         file.sync_data()?;
-        std::fs::rename(&next, &self.path)?;
+
+        std::fs::rename(&temporary_path, &self.path)?;
         self.file = file;
         sync_directory(directory(&self.path))
     }
 }
 
-fn append(file: &mut File, records: &[u8]) -> io::Result<()> {
+fn append_records(file: &mut File, records: &[u8]) -> io::Result<()> {
     file.seek(SeekFrom::End(0))?;
     file.write_all(records)
 }
 
-fn marker(kind: u64, FilePosition { offset, file, anchor, modified }: FilePosition) -> Vec<u8> {
-    [kind, offset, file, anchor, modified, 0, 0, 0].map(u64::to_le_bytes).concat()
+/// The record that begins (`INTENT`) or ends (`DONE`) a batch, padded to eight words.
+fn encode_marker(kind: u64, FilePosition { offset, file_id, anchor_digest, modified_secs }: FilePosition) -> Vec<u8> {
+    [kind, offset, file_id, anchor_digest, modified_secs, 0, 0, 0].map(u64::to_le_bytes).concat()
 }
 
-fn records(events: &[LineIdentity]) -> Vec<u8> {
+/// One record per line: six little-endian words, and the 128-bit digest.
+fn encode_lines(lines: &[LineIdentity]) -> Vec<u8> {
     let mut bytes = Vec::new();
-    for &LineIdentity { line, writer: LineAuthor { outbox, run, lane }, seq, event, group } in events {
-        let words = [outbox, run, lane, seq.0.cast_unsigned(), group, event];
+    for &LineIdentity { digest, writer: LineAuthor { outbox, run, lane }, seq, fingerprint, group } in lines {
+        let words = [outbox, run, lane, seq.0.cast_unsigned(), group, fingerprint];
         bytes.extend_from_slice(words.map(u64::to_le_bytes).as_flattened());
-        bytes.extend_from_slice(&line.to_le_bytes());
+        bytes.extend_from_slice(&digest.to_le_bytes());
     }
     bytes
 }
 
 /// The lines that were written, where they end, and the last batch if it has no result. An incomplete record is removed.
-fn read(file: &mut File) -> io::Result<(Vec<LineIdentity>, FilePosition, Option<WriteIntent>)> {
-    let length = file.metadata()?.len();
-    if !length.is_multiple_of(RECORD_BYTES) {
-        file.set_len(length - length % RECORD_BYTES)?;
+fn read_journal(file: &mut File) -> io::Result<(Vec<LineIdentity>, FilePosition, Option<WriteIntent>)> {
+    let length_bytes = file.metadata()?.len();
+    if !length_bytes.is_multiple_of(RECORD_BYTES) {
+        file.set_len(length_bytes - length_bytes % RECORD_BYTES)?;
     }
+
     file.rewind()?;
     let mut reader = BufReader::with_capacity(1 << 16, file);
-    let (mut lines, mut end, mut intent) = (Vec::new(), FilePosition::default(), None::<WriteIntent>);
-    for number in 1..=length / RECORD_BYTES {
+    let mut lines = Vec::new();
+    let mut end = FilePosition::default();
+    let mut intent: Option<WriteIntent> = None;
+    for record_number in 1..=length_bytes / RECORD_BYTES {
+        // A record is eight little-endian words. The first tells a marker from a line.
         let mut words = [[0; 8]; 8];
         reader.read_exact(words.as_flattened_mut())?;
         match words.map(u64::from_le_bytes) {
+            // A power cut can leave zeros.
             [BLANK, ..] => {}
-            [kind @ (INTENT | DONE), offset, file, anchor, modified, ..] => {
-                lines.extend(intent.take().into_iter().flat_map(|earlier| earlier.lines));
-                end = FilePosition { offset, file, anchor, modified };
+            [kind @ (INTENT | DONE), offset, file_id, anchor_digest, modified_secs, ..] => {
+                // Any marker shows that the batch before it was written.
+                lines.extend(intent.take().into_iter().flat_map(|finished_intent| finished_intent.lines));
+                end = FilePosition { offset, file_id, anchor_digest, modified_secs };
                 intent = (kind == INTENT).then(|| WriteIntent {
-                    place: end,
-                    start: number * RECORD_BYTES,
+                    position: end,
+                    lines_offset: record_number * RECORD_BYTES,
                     lines: Vec::new(),
                 });
             }
-            [outbox, run, lane, seq, group, event, low, high] => {
-                let line = (u128::from(high) << 64) | u128::from(low);
-                let event = LineIdentity {
-                    line,
+            [outbox, run, lane, seq, group, fingerprint, digest_low, digest_high] => {
+                let line = LineIdentity {
+                    digest: (u128::from(digest_high) << 64) | u128::from(digest_low),
                     writer: LineAuthor { outbox, run, lane },
                     seq: Seq(seq.cast_signed()),
-                    event,
+                    fingerprint,
                     group,
                 };
-                intent.as_mut().map_or(&mut lines, |intent| &mut intent.lines).push(event);
+                match &mut intent {
+                    Some(intent) => intent.lines.push(line),
+                    None => lines.push(line),
+                }
             }
         }
     }
@@ -274,12 +312,15 @@ mod tests {
     use super::*;
 
     fn open(path: &Path) -> Journal {
-        Journal { window: 4, ..Journal::open(path, &mut open_event_file(path).unwrap(), false).unwrap().unwrap() }
+        Journal {
+            min_lines_kept: 4,
+            ..Journal::open(path, &mut open_event_file(path).unwrap(), false).unwrap().unwrap()
+        }
     }
 
     fn write(journal: &mut Journal, event: LineIdentity) {
-        journal.intend(FilePosition::default(), &[event]).unwrap();
-        journal.done(&[event], FilePosition::default()).unwrap();
+        journal.record_intent(FilePosition::default(), &[event]).unwrap();
+        journal.record_done(&[event], FilePosition::default()).unwrap();
     }
 
     fn topic(name: &str) -> OrderingGroup {
@@ -320,14 +361,14 @@ mod tests {
         let mut journal = open(&path);
         for seq in 5..100 {
             if journal.asks(north) {
-                journal.forget(north, &SettledEvents::new(&state, Seq(2)));
+                journal.forget_settled(north, &SettledEvents::new(&state, Seq(2)));
             }
             write(&mut journal, event(north, seq, "a"));
             state.acked = Seq(seq);
         }
         let journal = open(&path);
-        assert_eq!(unsettled.map(|event| journal.has(event)), [true; 4]);
-        assert_eq!(settled.map(|event| journal.has(event)), [false; 3]);
+        assert_eq!(unsettled.map(|event| journal.contains(event)), [true; 4]);
+        assert_eq!(settled.map(|event| journal.contains(event)), [false; 3]);
         assert!(journal.file.metadata().unwrap().len() < 20 * RECORD_BYTES);
     }
 
@@ -336,9 +377,9 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("events");
         let [old, new] = [1, 2].map(|seq| event(LineAuthor::of("north", "", ""), seq, "a"));
-        append(&mut open(&path).file, &[vec![0; 64], records(&[old]), vec![7; 3]].concat()).unwrap();
+        append_records(&mut open(&path).file, &[vec![0; 64], encode_lines(&[old]), vec![7; 3]].concat()).unwrap();
         write(&mut open(&path), new);
         let journal = open(&path);
-        assert!(journal.has(old) && journal.has(new));
+        assert!(journal.contains(old) && journal.contains(new));
     }
 }

@@ -233,12 +233,12 @@ impl Sink for FileSink {
 
     fn skips<'a>(&'a mut self, events: &'a [EventRef], _: DeliveryOrder) -> BoxFuture<'a, Vec<Seq>> {
         self.ask_journal(events, |journal, events| {
-            events.iter().filter(|event| journal.has(**event)).map(|event| event.seq).collect()
+            events.iter().filter(|event| journal.contains(**event)).map(|event| event.seq).collect()
         })
     }
 
     fn has_passed<'a>(&'a mut self, events: &'a [EventRef], _: DeliveryOrder) -> BoxFuture<'a, Vec<Seq>> {
-        self.ask_journal(events, Journal::passed)
+        self.ask_journal(events, Journal::overtaken_seqs)
     }
 }
 
@@ -258,7 +258,10 @@ impl FileSink {
 }
 
 fn identify(event: &EventRef, line: &[u8], writer: LineAuthor, ordering: Ordering) -> LineIdentity {
-    LineIdentity { event: fingerprint(event), ..LineIdentity::new(line, writer, event.seq, line_hash(event, ordering)) }
+    LineIdentity {
+        fingerprint: fingerprint(event),
+        ..LineIdentity::new(line, writer, event.seq, line_hash(event, ordering))
+    }
 }
 
 /// The lines of the events, and where each ends.

@@ -21,7 +21,7 @@ pub(super) const LINES_MAX: usize = 262_144;
 const TAIL_SCAN_BYTES: u64 = 64 << 20;
 
 /// One of these is in every line with an encrypted payload, which differs with each attempt.
-const ENCRYPTED: [&str; 2] = [ENCRYPTION_HEADER, "application/jose"];
+const ENCRYPTION_MARKERS: [&str; 2] = [ENCRYPTION_HEADER, "application/jose"];
 
 /// The outbox, run and lane that wrote a line.
 #[derive(Clone, Copy)]
@@ -34,6 +34,7 @@ pub(super) struct LineAuthor {
 }
 
 impl LineAuthor {
+    /// Hashes each name together with those before it, so that runs and lanes are distinct across outboxes.
     pub(super) fn of(origin: &str, run: &str, lane: &str) -> Self {
         let [outbox, run, lane] = [origin, &format!("{origin} {run}"), &format!("{origin} {run} {lane}")]
             .map(|name| short_digest(name.as_bytes()));
@@ -44,33 +45,36 @@ impl LineAuthor {
 /// An event, by its line and its writer.
 #[derive(Clone, Copy)]
 pub(super) struct LineIdentity {
-    pub(super) line: u128,
+    pub(super) digest: u128,
     pub(super) writer: LineAuthor,
     pub(super) seq: Seq,
     /// See [`fingerprint`]. It is 0 in the journals of version 0.1.2.
-    pub(super) event: u64,
+    pub(super) fingerprint: u64,
     /// The event's [`litepost_core::line_hash`], which only decides when it is forgotten.
     pub(super) group: u64,
 }
 
 /// Distinguishes the events that have had one position. Unlike their lines, it does not depend on the sink's `body` or format.
 pub(super) fn fingerprint(event: &Event) -> u64 {
+    // Never 0, which stands for a missing fingerprint.
     (fnv1a(event.id.as_bytes()) ^ event.created_at.0.cast_unsigned()).max(1)
 }
 
 impl LineIdentity {
     pub(super) fn new(line: &[u8], writer: LineAuthor, seq: Seq, group: u64) -> Self {
-        Self { line: line_digest(line), writer, seq, event: 0, group }
+        Self { digest: line_digest(line), writer, seq, fingerprint: 0, group }
     }
 
-    fn key(self) -> u128 {
-        self.line ^ u128::from(self.writer.outbox)
+    /// Identifies the line's text together with the outbox that wrote it.
+    fn key_in_outbox(self) -> u128 {
+        self.digest ^ u128::from(self.writer.outbox)
     }
 
+    /// Identifies the event within its writer's run: by fingerprint and position, or without a fingerprint by its text.
     pub(super) fn key_in_run(self) -> u128 {
-        match self.event {
-            0 => self.line ^ u128::from(self.writer.run),
-            event => (u128::from(event ^ self.writer.run) << 64) | u128::from(self.seq.0.cast_unsigned()),
+        match self.fingerprint {
+            0 => self.digest ^ u128::from(self.writer.run),
+            fingerprint => (u128::from(fingerprint ^ self.writer.run) << 64) | u128::from(self.seq.0.cast_unsigned()),
         }
     }
 }
@@ -78,57 +82,62 @@ impl LineIdentity {
 /// The newest lines of a file. Those that were found in it have no outbox until the journal names one, or one claims them.
 #[derive(Default)]
 pub(super) struct RecentLines {
-    queue: VecDeque<u128>,
-    set: HashSet<u128>,
+    eviction_queue: VecDeque<u128>,
+    keys: HashSet<u128>,
 }
 
 impl RecentLines {
+    /// Remembers the digests of the lines at the end of `file`.
     pub(super) fn read(file: &mut File) -> io::Result<Self> {
         let start = file.metadata()?.len().saturating_sub(TAIL_SCAN_BYTES);
         file.seek(SeekFrom::Start(start))?;
-        let (mut recent, mut line) = (Self::default(), Vec::new());
+
+        let mut recent = Self::default();
+        let mut line = Vec::new();
         let mut reader = BufReader::with_capacity(1 << 16, file);
         while reader.read_until(b'\n', &mut line)? > 0 {
-            recent.push(line_digest(&line));
+            recent.insert_key(line_digest(&line));
             line.clear();
         }
         Ok(recent)
     }
 
-    /// Assigns the lines that were found to the outboxes that wrote them.
-    pub(super) fn assign(&mut self, written: &[LineIdentity]) {
-        let found: Vec<_> = written.iter().filter(|event| self.set.contains(&event.line)).collect();
-        for event in found {
-            self.set.remove(&event.line);
-            self.set.insert(event.key());
+    /// Assigns the file's lines to the outboxes that wrote them: each bare digest becomes a key that names the outbox.
+    pub(super) fn assign_to_outboxes(&mut self, journal_lines: &[LineIdentity]) {
+        let lines_in_file: Vec<_> = journal_lines.iter().filter(|line| self.keys.contains(&line.digest)).collect();
+        for line in lines_in_file {
+            self.keys.remove(&line.digest);
+            self.keys.insert(line.key_in_outbox());
         }
     }
 
     /// Whether the file holds the event. One line counts for one outbox only.
-    pub(super) fn claims(&mut self, event: LineIdentity) -> bool {
-        if self.set.remove(&event.line) {
+    pub(super) fn claims(&mut self, line: LineIdentity) -> bool {
+        // A bare digest is a line that no outbox has claimed yet.
+        if self.keys.remove(&line.digest) {
             // The queue keeps its length, so that no line is forgotten before its own event is resent.
-            self.set.insert(event.key());
+            self.keys.insert(line.key_in_outbox());
         }
-        self.set.contains(&event.key())
+        self.keys.contains(&line.key_in_outbox())
     }
 
-    pub(super) fn remember(&mut self, event: LineIdentity) {
-        self.push(event.key());
+    pub(super) fn remember(&mut self, line: LineIdentity) {
+        self.insert_key(line.key_in_outbox());
     }
 
-    fn push(&mut self, key: u128) {
-        if self.set.insert(key) {
-            self.queue.push_back(key);
+    fn insert_key(&mut self, key: u128) {
+        if self.keys.insert(key) {
+            self.eviction_queue.push_back(key);
         }
-        if self.queue.len() > LINES_MAX
-            && let Some(oldest) = self.queue.pop_front()
+        if self.eviction_queue.len() > LINES_MAX
+            && let Some(oldest) = self.eviction_queue.pop_front()
         {
-            self.set.remove(&oldest);
+            self.keys.remove(&oldest);
         }
     }
 }
 
+/// The digest of a line. An encrypted payload differs with each attempt, so such a line is identified by id and time.
 pub(super) fn line_digest(line: &[u8]) -> u128 {
     #[derive(Deserialize)]
     struct StableEventFields {
@@ -136,20 +145,23 @@ pub(super) fn line_digest(line: &[u8]) -> u128 {
         created_at: Option<i64>,
         time: Option<String>,
     }
-    let encrypted = std::str::from_utf8(line).ok().filter(|text| ENCRYPTED.iter().any(|mark| text.contains(mark)));
-    match encrypted.and_then(|text| serde_json::from_str(text).ok()) {
+
+    let encrypted_line =
+        std::str::from_utf8(line).ok().filter(|text| ENCRYPTION_MARKERS.iter().any(|marker| text.contains(marker)));
+    match encrypted_line.and_then(|text| serde_json::from_str(text).ok()) {
         Some(StableEventFields { id, created_at, time }) => digest(format!("{created_at:?} {time:?} {id}").as_bytes()),
         None => digest(line),
     }
 }
 
-/// 128 bits of SHA-256: two texts that share them will not be met, and a collision would lose an event.
+/// The first 128 bits of SHA-256. A collision would lose an event, and at this length none will occur.
 pub(super) fn digest(text: &[u8]) -> u128 {
-    Sha256::digest(text).iter().take(16).fold(0, |sum, &byte| (sum << 8) | u128::from(byte))
+    Sha256::digest(text).iter().take(16).fold(0, |value, &byte| (value << 8) | u128::from(byte))
 }
 
+/// The first 64 bits of SHA-256.
 pub(super) fn short_digest(text: &[u8]) -> u64 {
-    Sha256::digest(text).iter().take(8).fold(0, |sum, &byte| (sum << 8) | u64::from(byte))
+    Sha256::digest(text).iter().take(8).fold(0, |value, &byte| (value << 8) | u64::from(byte))
 }
 
 #[cfg(test)]

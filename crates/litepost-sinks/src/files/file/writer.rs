@@ -80,7 +80,7 @@ impl EventFile {
         // After `end` is taken, so that no truncation falls between the two.
         journal.as_ref().map_or(Ok(()), |journal| journal.end.require_kept(path, &mut file))?;
         let mut recent = RecentLines::read(&mut file).map_err(|e| unavailable(path, "cannot be read", &e))?;
-        recent.assign(journal.as_ref().map_or(&[], Journal::lines));
+        recent.assign_to_outboxes(journal.as_ref().map_or(&[], Journal::lines));
         if sync {
             // What a killed relay wrote may not be on disk yet, and what is found here counts as delivered.
             file.sync_data()
@@ -88,12 +88,12 @@ impl EventFile {
                 .map_err(|e| unavailable(path, "cannot be synced", &e))?;
         }
         let mut opened = Self { path: path.to_owned(), file, sync, recent, journal, end, is_rotated: false };
-        opened.record(|journal| journal.found(&[], end))?;
+        opened.record(|journal| journal.record_existing(&[], end))?;
         Ok(opened)
     }
 
     pub(super) fn is_truncated(&mut self) -> bool {
-        !self.end.is_in(&mut self.file)
+        !self.end.is_intact_in(&mut self.file)
     }
 
     /// Whether it is time to call [`EventFile::forget`] for this lane.
@@ -103,7 +103,7 @@ impl EventFile {
 
     pub(super) fn forget(&mut self, writer: LineAuthor, saved: &SettledEvents) {
         if let Some(journal) = &mut self.journal {
-            journal.forget(writer, saved);
+            journal.forget_settled(writer, saved);
         }
     }
 
@@ -121,7 +121,7 @@ impl EventFile {
     pub(super) fn append(&mut self, lines: &[(LineIdentity, &[u8])]) -> Result<bool, Unavailable> {
         let (mut found, mut fresh, mut text) = (Vec::new(), Vec::new(), Vec::new());
         for &(event, line) in lines {
-            if self.journal.as_ref().is_some_and(|journal| journal.has(event)) {
+            if self.journal.as_ref().is_some_and(|journal| journal.contains(event)) {
                 continue;
             }
             if self.recent.claims(event) {
@@ -132,7 +132,7 @@ impl EventFile {
             }
         }
         let end = self.end;
-        self.record(|journal| journal.found(&found, end))?;
+        self.record(|journal| journal.record_existing(&found, end))?;
         if fresh.is_empty() {
             return Ok(true);
         }
@@ -141,15 +141,16 @@ impl EventFile {
         if place != self.end && self.is_truncated() {
             return Ok(false);
         }
-        self.record(|journal| journal.intend(place, &fresh))?;
+        self.record(|journal| journal.record_intent(place, &fresh))?;
         // The journal's sync takes long enough for a rotation to start compressing the file.
         self.is_rotated = !self.still_at(&self.path);
         let is_written =
             !self.is_rotated && self.write(&text, place.offset).map_err(|error| self.undo(place.offset, &error))?;
         if !is_written {
-            return self.record(Journal::retract).map(|()| false);
+            return self.record(Journal::retract_intent).map(|()| false);
         }
-        let end = place.after(&text, &mut self.file).map_err(|e| unavailable(&self.path, "cannot be read", &e))?;
+        let end =
+            place.end_after_append(&text, &mut self.file).map_err(|e| unavailable(&self.path, "cannot be read", &e))?;
         let Some(end) = end.filter(|_| !self.is_rotated) else {
             // The lines may have missed the rotated file or its copy. As after a crash, that file decides.
             self.is_rotated = true;
@@ -164,7 +165,7 @@ impl EventFile {
         for event in &fresh {
             self.recent.remember(*event);
         }
-        self.record(|journal| journal.done(&fresh, end)).map(|()| true)
+        self.record(|journal| journal.record_done(&fresh, end)).map(|()| true)
     }
 
     fn record(&mut self, step: impl FnOnce(&mut Journal) -> io::Result<()>) -> Result<(), Unavailable> {
@@ -179,7 +180,7 @@ impl EventFile {
             return unavailable(&self.path, &problem, &again);
         }
         // An intent that remains is resolved when the file is opened again.
-        let _ = self.record(Journal::retract);
+        let _ = self.record(Journal::retract_intent);
         unavailable(&self.path, "cannot be written", error)
     }
 

@@ -4,12 +4,13 @@ use litepost_core::Event;
 
 /// The event's headers with `name` set to `value`. Headers that are not a JSON object are returned unchanged.
 pub(super) fn with_header(event: &Event, name: &str, value: &str) -> Option<Box<str>> {
-    let Some(mut all) = litepost_core::headers(event.headers.as_deref().unwrap_or("{}")) else {
+    let Some(mut headers) = litepost_core::headers(event.headers.as_deref().unwrap_or("{}")) else {
         return event.headers.clone();
     };
     let Ok(value) = serde_json::value::to_raw_value(value) else { return event.headers.clone() };
-    all.insert(name.to_owned(), &value);
-    serde_json::to_string(&all).ok().map(Into::into).or_else(|| event.headers.clone())
+
+    headers.insert(name.to_owned(), &value);
+    serde_json::to_string(&headers).ok().map(Into::into).or_else(|| event.headers.clone())
 }
 
 #[cfg(test)]
