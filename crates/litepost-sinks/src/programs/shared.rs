@@ -207,8 +207,7 @@ impl SharedProgramTask {
             self.batch_number += 1;
             let parts: Vec<_> = requests.iter().map(|request| (&*request.origin, request.events.as_slice())).collect();
             let finished_tables: Vec<_> = requests.iter().map(|request| request.finished_tables.as_slice()).collect();
-            let batch_line = wire::joined(self.batch_number, &parts, &finished_tables);
-            let answer = program.ask(&batch_line).await?;
+            let answer = program.ask(&wire::joined(self.batch_number, &parts, &finished_tables)).await?;
             outcomes = wire::outcomes(&answer, self.batch_number, event_count)
                 .map_err(|reason| Unavailable::new(UnavailableKind::Server, program.blame(&reason)))?;
 

@@ -67,7 +67,7 @@ impl<S: SqlSession> SqlSink<S> {
             {
                 drop(watch);
             }
-            // The trial has met a lock, so the statement may not be slow itself.
+            // The trial has met a lock or, in libSQL, has finished a slow dry run. Neither shows a timeout.
             (Err(TransactionFailure::Unavailable(outage)), Some(event)) if outage.kind == UnavailableKind::Busy => {
                 watch.cancel();
                 self.timeouts.clear_suspicion(event);
