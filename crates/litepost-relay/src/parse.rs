@@ -9,34 +9,41 @@ use litepost_core::Millis;
 
 /// Reads a date, a date and time with an optional offset, or a Unix time.
 pub fn time(text: &str) -> Result<Millis, String> {
-    instant(text.trim()).ok_or_else(|| format!("{text:?} is not a time such as 2026-11-30T04:05:06Z"))
+    parse_instant(text.trim()).ok_or_else(|| format!("{text:?} is not a time such as 2026-11-30T04:05:06Z"))
 }
 
 /// Reads a [`time`], or an age such as `2h` or `2h ago`.
 pub fn time_or_age(text: &str, now: Millis) -> Result<Millis, String> {
-    let age = || duration(text.trim_end().strip_suffix(" ago").unwrap_or(text), None);
-    instant(text.trim()).or_else(|| Some(now.plus(-age()?))).ok_or_else(|| {
+    let default_unit_ms = None;
+    let parse_age_ms = || duration(text.trim_end().strip_suffix(" ago").unwrap_or(text), default_unit_ms);
+
+    parse_instant(text.trim()).or_else(|| Some(now.plus(-parse_age_ms()?))).ok_or_else(|| {
         format!("{text:?} is not a time such as 2026-11-30T04:05:06Z or 2026-11-30, or an age such as 1h30m")
     })
 }
 
-fn instant(text: &str) -> Option<Millis> {
+/// Parses a Unix time, or a date with an optional time and offset. Without an offset it is UTC.
+fn parse_instant(text: &str) -> Option<Millis> {
     // Seconds, milliseconds, microseconds and nanoseconds. Eight digits are a date; other lengths are ambiguous.
     if [10, 13, 16, 19].contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_digit()) {
-        let at = litepost::contract::millis(text.parse().ok()?);
-        return (1_000_000_000_000..10_000_000_000_000).contains(&at.0).then_some(at);
+        // `millis` infers the unit from the magnitude. The range covers the years 2001 to 2286.
+        let Millis(unix_ms) = litepost::contract::millis(text.parse().ok()?);
+        return (1_000_000_000_000..10_000_000_000_000).contains(&unix_ms).then_some(Millis(unix_ms));
     }
+
+    // Rewrite a zone or an offset that follows a space into the form of RFC 3339.
     let text = match text.rsplit_once(' ') {
-        Some((local, "UTC" | "utc" | "GMT" | "Z")) => format!("{local}Z"),
-        Some((local, offset)) if offset.starts_with(['+', '-']) => format!("{local}{offset}"),
+        Some((local_time, "UTC" | "utc" | "GMT" | "Z")) => format!("{local_time}Z"),
+        Some((local_time, offset)) if offset.starts_with(['+', '-']) => format!("{local_time}{offset}"),
         _ => text.to_owned(),
     };
-    if let Ok(at) = text.parse::<jiff::Timestamp>() {
-        return Some(Millis(at.as_millisecond()));
+    if let Ok(timestamp) = text.parse::<jiff::Timestamp>() {
+        return Some(Millis(timestamp.as_millisecond()));
     }
+
     // The parser of local times would ignore a zone name such as [Europe/Paris].
-    let local = text.parse::<DateTime>().ok().filter(|_| !text.contains('['))?;
-    Some(Millis(TimeZone::UTC.to_timestamp(local).ok()?.as_millisecond()))
+    let local_time = text.parse::<DateTime>().ok().filter(|_| !text.contains('['))?;
+    Some(Millis(TimeZone::UTC.to_timestamp(local_time).ok()?.as_millisecond()))
 }
 
 /// Reads `250ms`, `1.5s`, `1h30m` or `2 days` as milliseconds. A number without a unit counts in `default_unit_ms`, and is
@@ -44,28 +51,32 @@ fn instant(text: &str) -> Option<Millis> {
 pub fn duration(text: &str, default_unit_ms: Option<u32>) -> Option<i64> {
     let mut rest = text.trim();
     if let Ok(number) = rest.parse::<f64>() {
-        return rounded(number * f64::from(default_unit_ms?)).filter(|_| number >= 0.0);
+        return round_to_i64(number * f64::from(default_unit_ms?)).filter(|_| number >= 0.0);
     }
-    let (mut total, mut last_unit) = (None, u32::MAX);
+
+    let mut total_ms = None;
+    let mut previous_unit_ms = u32::MAX;
     while !rest.is_empty() {
-        let (number, word, after) = quantity(rest)?;
-        let unit = duration_unit(word)?;
+        let (number, unit_name, after_quantity) = split_quantity(rest)?;
+        let unit_ms = duration_unit_ms(unit_name)?;
         // Descending units only: "5m1h" is more likely a mistake than a sum.
-        if unit >= last_unit {
+        if unit_ms >= previous_unit_ms {
             return None;
         }
-        total = Some(rounded(number * f64::from(unit))? + total.unwrap_or(0));
-        (last_unit, rest) = (unit, after);
+
+        total_ms = Some(round_to_i64(number * f64::from(unit_ms))? + total_ms.unwrap_or(0));
+        previous_unit_ms = unit_ms;
+        rest = after_quantity;
     }
-    total
+    total_ms
 }
 
-fn duration_unit(word: &str) -> Option<u32> {
-    Some(match word.to_ascii_lowercase().as_str() {
+fn duration_unit_ms(unit_name: &str) -> Option<u32> {
+    Some(match unit_name.to_ascii_lowercase().as_str() {
         "ms" | "msec" | "millisecond" | "milliseconds" => 1,
         "s" | "sec" | "secs" | "second" | "seconds" => 1_000,
         // A capital M often means months.
-        "m" | "min" | "mins" | "minute" | "minutes" if word != "M" => 60_000,
+        "m" | "min" | "mins" | "minute" | "minutes" if unit_name != "M" => 60_000,
         "h" | "hr" | "hrs" | "hour" | "hours" => 3_600_000,
         "d" | "day" | "days" => 86_400_000,
         "w" | "week" | "weeks" => 604_800_000,
@@ -75,8 +86,9 @@ fn duration_unit(word: &str) -> Option<u32> {
 
 /// Reads `4096`, `64 kB`, `4MiB` or `1.5GiB` as bytes.
 pub fn size(text: &str) -> Option<i64> {
-    let (number, word, "") = quantity(text.trim())? else { return None };
-    let unit = match word.to_ascii_lowercase().as_str() {
+    let (number, unit_name, "") = split_quantity(text.trim())? else { return None };
+
+    let unit_bytes = match unit_name.to_ascii_lowercase().as_str() {
         // In "1.000", the point may separate thousands.
         "" | "b" | "byte" | "bytes" if !text.contains('.') => 1.0,
         "k" | "kb" => 1e3,
@@ -89,19 +101,24 @@ pub fn size(text: &str) -> Option<i64> {
         "ti" | "tib" => 1_099_511_627_776.0,
         _ => return None,
     };
-    rounded(number * unit)
+    round_to_i64(number * unit_bytes)
 }
 
-/// Splits off a number and the word after it.
-fn quantity(text: &str) -> Option<(f64, &str, &str)> {
-    let (number, rest) = text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len()));
+/// Splits `text` into a leading number, the name of its unit, and the rest.
+fn split_quantity(text: &str) -> Option<(f64, &str, &str)> {
+    let number_end = text.find(|character: char| !character.is_ascii_digit() && character != '.');
+    let (number, rest) = text.split_at(number_end.unwrap_or(text.len()));
+
     let rest = rest.trim_start();
-    let (word, rest) = rest.split_at(rest.find(|c: char| !c.is_alphabetic()).unwrap_or(rest.len()));
-    Some((number.parse().ok()?, word, rest.trim_start()))
+    let unit_end = rest.find(|character: char| !character.is_alphabetic());
+    let (unit_name, rest) = rest.split_at(unit_end.unwrap_or(rest.len()));
+
+    Some((number.parse().ok()?, unit_name, rest.trim_start()))
 }
 
+/// `None` if the number is not finite, or so large that an `f64` may not hold its integer part exactly.
 #[allow(clippy::cast_possible_truncation, reason = "checked against a limit below 2^53 first")]
-pub(crate) fn rounded(number: f64) -> Option<i64> {
+pub(crate) fn round_to_i64(number: f64) -> Option<i64> {
     (number.abs() < 9e15).then_some(number.round() as i64)
 }
 

@@ -114,11 +114,16 @@ impl RecurringEvent {
 
     /// Reads when it occurs next. `snapshot` is `None` for an outbox that does not exist yet.
     pub fn outlook(&self, snapshot: Option<&dyn Snapshot>, now: Millis) -> Result<RecurringStatus, StoreError> {
-        let ScheduleRow { cron, time_zone, time, last_at, last_seq } =
-            self.registered(snapshot.map(|state| self.read(state)).transpose()?.flatten(), now);
-        let time = Millis(time);
-        let next_at = self.cron.latest(&self.zone, time, now).or_else(|| self.next(time)).filter(|_| self.enabled);
-        let if_due = snapshot.filter(|_| next_at.is_some_and(|at| at <= now));
+        let stored_row = snapshot.map(|snapshot| self.read_row(snapshot)).transpose()?.flatten();
+        let ScheduleRow { cron, time_zone, time, last_at, last_seq } = self.row_for_definition(stored_row, now);
+        // No occurrence up to this time is enqueued any more.
+        let handled_until = Millis(time);
+
+        let due_at = self.cron.latest_due(&self.zone, handled_until, now);
+        let next_at = due_at.or_else(|| self.next_after(handled_until)).filter(|_| self.enabled);
+        let is_due = next_at.is_some_and(|next_at| next_at <= now);
+        let snapshot_if_due = snapshot.filter(|_| is_due);
+
         Ok(RecurringStatus {
             app: self.app.clone(),
             name: self.name.clone(),
@@ -129,54 +134,65 @@ impl RecurringEvent {
             next_at,
             last_at: last_at.map(Millis),
             last_seq: last_seq.map(Seq),
-            waiting_for: if_due.map(|state| self.pending_occurrence(state)).transpose()?.flatten(),
-            warning: clock_warning(time, now),
+            waiting_for: snapshot_if_due.map(|snapshot| self.pending_occurrence(snapshot)).transpose()?.flatten(),
+            warning: clock_warning(handled_until, now),
         })
     }
 
-    /// What a due occurrence would wait for.
+    /// The last occurrence, if it is still pending at the destination of `wait_for`. A due occurrence waits for it.
     pub(crate) fn pending_occurrence(&self, snapshot: &dyn Snapshot) -> Result<Option<PendingOccurrence>, StoreError> {
         let Some(destination) = self.wait_for.clone() else { return Ok(None) };
-        let Some(seq) = self.read(snapshot)?.and_then(|row| row.last_seq).map(Seq) else { return Ok(None) };
-        // After a repair of the log, another event may have the position.
+        let Some(seq) = self.read_row(snapshot)?.and_then(|row| row.last_seq).map(Seq) else { return Ok(None) };
+
+        // After a repair of the log, another event may have the position. An occurrence has this name as its key.
         let Some(event) = snapshot.event(seq)?.filter(|event| event.key.as_deref() == Some(&self.name)) else {
             return Ok(None);
         };
-        Ok(locate::is_pending(snapshot, &destination, &event.id, seq)?
-            .then_some(PendingOccurrence { destination, seq }))
+
+        let is_pending = locate::is_pending(snapshot, &destination, &event.id, seq)?;
+        Ok(is_pending.then_some(PendingOccurrence { destination, seq }))
     }
 
-    pub(crate) fn next(&self, after: Millis) -> Option<Millis> {
-        self.cron.next(&self.zone, after)
+    pub(crate) fn next_after(&self, after: Millis) -> Option<Millis> {
+        self.cron.next_after(&self.zone, after)
     }
 
-    /// Enqueues the latest occurrence that is due, if no relay has. `is_first` marks this relay's first attempt with this expression
-    /// and zone; later ones leave another relay's expression alone.
+    /// Enqueues the latest occurrence that is due, if no relay has. Only a relay's first attempt with this expression
+    /// and zone stores them; later ones leave another relay's expression alone.
     pub(crate) fn enqueue(
         &self,
         admin: &dyn AdminConnection,
-        is_first: bool,
+        is_first_attempt: bool,
         now: Millis,
     ) -> Result<ScheduleState, StoreError> {
         let tx = admin.begin("enqueueing a recurring event", CommitOrder::VisibleFirst)?;
+        // No occurrence may be enqueued in a copy of the outbox.
         RecurringOccurrence::require_original(&*tx)?;
-        let mut row = match self.read(&*tx)? {
-            Some(row) if !is_first => row,
-            stored => self.registered(stored, now),
+        let mut row = match self.read_row(&*tx)? {
+            Some(row) if !is_first_attempt => row,
+            stored_row => self.row_for_definition(stored_row, now),
         };
-        let due = self.cron.latest(&self.zone, Millis(row.time), now);
-        let waiting_for = if due.is_some() { self.pending_occurrence(&*tx)? } else { None };
-        let enqueued = due.filter(|_| waiting_for.is_none());
-        if let Some(occurrence) = enqueued {
-            let seq = self.occurrence(&tx.identity()?.origin, occurrence).append(&*tx, now)?;
-            (row.time, row.last_at, row.last_seq) = (occurrence.0, Some(occurrence.0), Some(seq.0));
+
+        // No occurrence up to `row.time` is enqueued any more.
+        let due_at = self.cron.latest_due(&self.zone, Millis(row.time), now);
+        let waiting_for = if due_at.is_some() { self.pending_occurrence(&*tx)? } else { None };
+        let occurrence_time = due_at.filter(|_| waiting_for.is_none());
+        if let Some(Millis(occurrence_ms)) = occurrence_time {
+            let occurrence = self.build_occurrence(&tx.identity()?.origin, Millis(occurrence_ms));
+            let Seq(seq) = occurrence.append(&*tx, now)?;
+            row.time = occurrence_ms;
+            row.last_at = Some(occurrence_ms);
+            row.last_seq = Some(seq);
         }
-        let json = serde_json::json!(row).to_string();
-        if tx.stored().setting(&meta::recurring(&self.name))?.as_ref() != Some(&json) {
-            tx.stored().save_setting(&meta::recurring(&self.name), &json)?;
+
+        // An unchanged row means that nothing was enqueued, so there is nothing to commit.
+        let row_json = serde_json::json!(row).to_string();
+        if tx.stored().setting(&meta::recurring(&self.name))?.as_ref() != Some(&row_json) {
+            tx.stored().save_setting(&meta::recurring(&self.name), &row_json)?;
             tx.commit()?;
         }
-        if let Some(occurrence) = enqueued.map(rfc_3339) {
+
+        if let Some(occurrence) = occurrence_time.map(rfc_3339) {
             tracing::info!(
                 app = self.app,
                 recurring = self.name,
@@ -188,19 +204,19 @@ impl RecurringEvent {
         Ok(ScheduleState { time: Millis(row.time), waiting_for })
     }
 
-    fn read(&self, snapshot: &dyn Snapshot) -> Result<Option<ScheduleRow>, StoreError> {
-        let row = snapshot
-            .stored()
-            .setting(&meta::recurring(&self.name))?
-            .map(|json| serde_json::from_str(&json))
-            .transpose();
+    fn read_row(&self, snapshot: &dyn Snapshot) -> Result<Option<ScheduleRow>, StoreError> {
+        let row_json = snapshot.stored().setting(&meta::recurring(&self.name))?;
+        let row = row_json.map(|json| serde_json::from_str(&json)).transpose();
         row.map_err(|_| StoreError::BadState { table: "litepost_meta", column: "value" })
     }
 
-    /// The row after a relay has started with this definition.
-    fn registered(&self, stored: Option<ScheduleRow>, now: Millis) -> ScheduleRow {
-        let (cron, time_zone) = (self.cron.text(), self.zone.iana_name().unwrap_or("UTC").to_owned());
-        match stored {
+    /// The row after a relay has started with this definition. A new or changed schedule starts no earlier than `now`,
+    /// so none of its past occurrences is due.
+    fn row_for_definition(&self, stored_row: Option<ScheduleRow>, now: Millis) -> ScheduleRow {
+        let cron = self.cron.normalized_text();
+        let time_zone = self.zone.iana_name().unwrap_or("UTC").to_owned();
+
+        match stored_row {
             Some(row) if row.cron == cron && row.time_zone == time_zone => row,
             Some(row) => ScheduleRow { cron, time_zone, time: row.time.max(now.0), ..row },
             None => ScheduleRow { cron, time_zone, time: now.0, last_at: None, last_seq: None },
@@ -211,20 +227,26 @@ impl RecurringEvent {
     /// occurrence with the same one.
     #[must_use]
     pub fn extra_occurrence(&self, now: Millis) -> Option<RecurringOccurrence> {
-        self.enabled.then(|| self.occurrence(&litepost_engine::rng::identity(), now))
+        self.enabled.then(|| {
+            let random_origin = litepost_engine::rng::identity();
+            self.build_occurrence(&random_origin, now)
+        })
     }
 
-    fn occurrence(&self, origin: &str, time: Millis) -> RecurringOccurrence {
+    fn build_occurrence(&self, origin: &str, time: Millis) -> RecurringOccurrence {
         let Self { name, topic, kind, payload, .. } = self.clone();
-        RecurringOccurrence { name, id: self.id(origin, time), topic, kind, payload, time: rfc_3339(time) }
+        RecurringOccurrence { name, id: self.occurrence_id(origin, time), topic, kind, payload, time: rfc_3339(time) }
     }
 
     /// A UUID of version 7 whose random bits are a hash, so that an occurrence which a restore repeats keeps its id.
-    fn id(&self, origin: &str, occurrence: Millis) -> String {
-        let input = serde_json::json!([origin, self.name, occurrence.0]).to_string();
-        let hash = ring::digest::digest(&ring::digest::SHA256, input.as_bytes());
-        let bits = hash.as_ref().first_chunk().unwrap_or(&[0; 10]);
-        uuid::Builder::from_unix_timestamp_millis(occurrence.0.unsigned_abs(), bits).into_uuid().to_string()
+    fn occurrence_id(&self, origin: &str, occurrence_time: Millis) -> String {
+        let hash_input = serde_json::json!([origin, self.name, occurrence_time.0]).to_string();
+        let hash = ring::digest::digest(&ring::digest::SHA256, hash_input.as_bytes());
+
+        let random_bytes = hash.as_ref().first_chunk().unwrap_or(&[0; 10]);
+        uuid::Builder::from_unix_timestamp_millis(occurrence_time.0.unsigned_abs(), random_bytes)
+            .into_uuid()
+            .to_string()
     }
 }
 

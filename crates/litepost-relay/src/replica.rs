@@ -43,8 +43,9 @@ pub fn summaries(database: &Path) -> Result<Vec<ReplicaSummary>, Error> {
 pub fn default_name(target: &TargetAddress) -> String {
     let digest =
         ring::digest::digest(&ring::digest::SHA256, format!("{} {}", target.kind(), target.identity()).as_bytes());
-    let short = digest.as_ref().iter().take(4).fold(0_u32, |short, byte| (short << 8) | u32::from(*byte));
-    format!("{short:08x}")
+    let hash_prefix =
+        digest.as_ref().iter().take(4).fold(0_u32, |hash_prefix, byte| (hash_prefix << 8) | u32::from(*byte));
+    format!("{hash_prefix:08x}")
 }
 
 /// Whether a relay creates the outbox tables of `source`, as it does for a database that is replicated.
@@ -53,20 +54,29 @@ pub fn creates_outbox(source: &SourceConfig) -> bool {
     source.destinations.iter().any(is_replica)
 }
 
+/// Only a replica subscribes to litepost's internal events and no others.
 pub(crate) fn is_replica(destination: &DestinationConfig) -> bool {
     destination.pipeline.topics.is_internal()
 }
 
 /// Creates the outbox tables of a replicated database that has none. Never creates the file.
 pub(crate) fn create_outbox(source: &OutboxConfig) -> Result<(), StoreError> {
-    static WARNED: Once = Once::new();
+    static OLD_SQLITE_WARNING: Once = Once::new();
+
     let mut connection = connection::open(&source.path, AccessMode::ReadWrite)?;
     if schema::version(&connection)? != SchemaState::Absent {
         return Ok(());
     }
-    WARNED.call_once(|| tracing::warn!(database = %source.path.display(), "{}", litepost_replicate::OLD_SQLITE));
-    // No command prepares the files of a pattern. If this is not recorded, `--remove` only needs `--purge`.
-    if schema::migrate(&mut connection)?.from.is_none() && source.tenant.is_some() {
+
+    // The new tables are STRICT, which programs with an old SQLite cannot open.
+    OLD_SQLITE_WARNING
+        .call_once(|| tracing::warn!(database = %source.path.display(), "{}", litepost_replicate::OLD_SQLITE));
+    let has_created_tables = schema::migrate(&mut connection)?.from.is_none();
+
+    // Record that the tables exist for a replica, so that `--remove` may drop them. No command does that for the files
+    // of a pattern. A failure is ignored: `--remove` then only needs `--purge`.
+    let is_file_of_pattern = source.tenant.is_some();
+    if has_created_tables && is_file_of_pattern {
         let _ = litepost_replicate::claim_outbox(&connection);
     }
     Ok(())

@@ -79,7 +79,7 @@ impl OutboxLocation {
         match self {
             Self::File(_) => None,
             #[cfg(feature = "postgres")]
-            Self::Postgres(outbox) => outbox.state().trouble.clone(),
+            Self::Postgres(outbox) => outbox.state().last_error.clone(),
         }
     }
 
@@ -124,7 +124,7 @@ pub struct PostgresUrl {
     #[cfg(feature = "postgres")]
     address: Arc<PostgresAddress>,
     #[cfg(feature = "postgres")]
-    sharing: PoolKey,
+    pool_key: PoolKey,
     /// The app's `sleep`.
     #[cfg_attr(not(feature = "postgres"), allow(dead_code, reason = "no URL is accepted"))]
     pub(crate) sleep_ms: Option<i64>,
@@ -138,21 +138,23 @@ impl PostgresUrl {
         let (scheme, rest) = text.trim().split_once("://")?;
         // SQLAlchemy adds its driver, as in `postgresql+psycopg`.
         let scheme = scheme.split('+').next()?.to_ascii_lowercase();
-        ["postgres", "postgresql"].contains(&&*scheme).then(|| Self::of(&format!("postgres://{rest}"), directory))
+        let is_postgres = ["postgres", "postgresql"].contains(&&*scheme);
+        is_postgres.then(|| Self::from_normalized_url(&format!("postgres://{rest}"), directory))
     }
 
     #[cfg(feature = "postgres")]
-    fn of(url: &str, directory: &Path) -> Result<Self, String> {
+    fn from_normalized_url(url: &str, directory: &Path) -> Result<Self, String> {
         let password = std::env::var_os("PGPASSWORD").filter(|password| !password.is_empty());
         let password = password.as_deref().map(OsStr::as_encoded_bytes);
-        let invalid = |why| format!("invalid PostgreSQL URL: {why}");
-        let (address, name) = PostgresAddress::of_outbox(url, directory, password).map_err(invalid)?;
-        let sharing = address.sharing(url, directory).map_err(invalid)?;
-        Ok(Self { name, address: Arc::new(address), sharing, sleep_ms: None })
+
+        let invalid_url = |reason| format!("invalid PostgreSQL URL: {reason}");
+        let (address, name) = PostgresAddress::of_outbox(url, directory, password).map_err(invalid_url)?;
+        let pool_key = address.sharing(url, directory).map_err(invalid_url)?;
+        Ok(Self { name, address: Arc::new(address), pool_key, sleep_ms: None })
     }
 
     #[cfg(not(feature = "postgres"))]
-    fn of(_: &str, _: &Path) -> Result<Self, String> {
+    fn from_normalized_url(_: &str, _: &Path) -> Result<Self, String> {
         let hint = litepost_connect::rebuild_hint("postgres");
         Err(format!("a postgres: URL needs the Cargo feature \"postgres\", which this build does not have; {hint}"))
     }

@@ -17,10 +17,12 @@ pub struct ListenAddress(pub SocketAddr);
 impl ValueKind for ListenAddress {
     fn read(node: &TomlNode) -> Result<Self, String> {
         match &node.value {
+            // `expected` is the error that names the expected and the actual value.
             TomlValue::Text(text) => text.parse().map(Self).or_else(|_| expected(&Self::describe(), node)),
             _ => expected(&Self::describe(), node),
         }
     }
+
     fn describe() -> String {
         "an address and a port, such as \"127.0.0.1:8765\" or \"[::1]:8765\"".into()
     }
@@ -61,6 +63,7 @@ impl ValueKind for AdminToken {
             _ => Err("expected a string".into()),
         }
     }
+
     fn describe() -> String {
         format!("a string of at least {TOKEN_CHARACTERS_MIN} characters")
     }
@@ -86,12 +89,13 @@ impl PartialEq for HeartbeatUrl {
 
 impl ValueKind for HeartbeatUrl {
     fn read(node: &TomlNode) -> Result<Self, String> {
-        let is_http = |text| reqwest::Url::parse(text).is_ok_and(|url| matches!(url.scheme(), "http" | "https"));
+        let is_http_url = |text| reqwest::Url::parse(text).is_ok_and(|url| matches!(url.scheme(), "http" | "https"));
         match &node.value {
-            TomlValue::Text(text) if is_http(text) => Ok(Self(text.clone().into())),
+            TomlValue::Text(text) if is_http_url(text) => Ok(Self(text.clone().into())),
             _ => Err(format!("expected {}", Self::describe())),
         }
     }
+
     fn describe() -> String {
         "an http:// or https:// URL".into()
     }

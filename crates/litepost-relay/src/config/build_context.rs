@@ -11,7 +11,7 @@ pub(crate) struct BuildContext<'a> {
     /// Values that must not appear in messages, with their replacements.
     pub(crate) masks: &'a [(String, String)],
     /// Ignore `connection`: its variables are not resolved.
-    pub(crate) skip: bool,
+    pub(crate) skip_connections: bool,
     /// The sources of the variables that handlers and writers get.
     pub(crate) variables: &'a VariableSources,
 }

@@ -20,9 +20,10 @@ pub struct DeclaredTables(pub(super) Vec<DeclaredTable>);
 impl ValueKind for DeclaredTables {
     fn read(node: &TomlNode) -> Result<Self, String> {
         let TomlValue::Array(items) = &node.value else { return expected(&Self::describe(), node) };
+
         let mut tables: Vec<DeclaredTable> = Vec::new();
         for item in items {
-            let table = table(item)?;
+            let table = read_declared_table(item)?;
             if tables.iter().any(|other| other.name.eq_ignore_ascii_case(&table.name)) {
                 return Err(format!("the table {} is listed twice", quoted(&table.name)));
             }
@@ -44,24 +45,30 @@ impl ValueKind for DeclaredTables {
     }
 }
 
-fn table(item: &TomlNode) -> Result<DeclaredTable, String> {
+/// Reads one item of `changes`: a table's name, or `{ name, topic, exclude }`.
+fn read_declared_table(item: &TomlNode) -> Result<DeclaredTable, String> {
     let Some(entries) = item.entries() else {
-        return Ok(DeclaredTable { name: text(item, "a table's name")?, ..DeclaredTable::default() });
+        return Ok(DeclaredTable { name: read_nonempty_text(item, "a table's name")?, ..DeclaredTable::default() });
     };
+
     let mut table = DeclaredTable::default();
     for entry in entries {
+        // An entry without a value has already been reported as unreadable.
         let Some(node) = &entry.node else { continue };
         match (entry.key.as_str(), &node.value) {
-            ("name", _) => table.name = text(node, "a table's name")?,
-            ("topic", _) => table.topic = Some(text(node, "a topic")?),
+            ("name", _) => table.name = read_nonempty_text(node, "a table's name")?,
+            ("topic", _) => table.topic = Some(read_nonempty_text(node, "a topic")?),
             ("exclude", TomlValue::Array(columns)) => {
-                table.exclude =
-                    columns.iter().map(|column| text(column, "a column's name")).collect::<Result<_, _>>()?;
+                table.exclude = columns
+                    .iter()
+                    .map(|column| read_nonempty_text(column, "a column's name"))
+                    .collect::<Result<_, _>>()?;
             }
             ("exclude", _) => return expected("exclude to be a list of columns", node),
             (key, _) => return Err(format!("unknown key {}; a table has name, topic and exclude", quoted(key))),
         }
     }
+
     if table.name.is_empty() {
         return Err("a table has no name".into());
     }
@@ -71,17 +78,19 @@ fn table(item: &TomlNode) -> Result<DeclaredTable, String> {
     Ok(table)
 }
 
-fn text(node: &TomlNode, what: &str) -> Result<String, String> {
+fn read_nonempty_text(node: &TomlNode, description: &str) -> Result<String, String> {
     match &node.value {
         TomlValue::Text(text) if !text.is_empty() && !text.contains('\0') => Ok(text.clone()),
-        _ => expected(what, node),
+        _ => expected(description, node),
     }
 }
 
-/// Only an application's own SQLite database has tables to capture.
-pub(super) fn check(spec: &AppSpec, problems: &mut Vec<ConfigProblem>) {
-    if let Some(changes) =
-        spec.changes.changes.as_ref().filter(|_| spec.keys.db_dir.is_some() || spec.postgres.is_some())
+/// Reports `changes` in an app with a `db_dir` or PostgreSQL. Only an application's own SQLite database has tables to
+/// capture.
+pub(super) fn check(app: &AppSpec, problems: &mut Vec<ConfigProblem>) {
+    let is_unsupported_outbox = app.keys.db_dir.is_some() || app.postgres.is_some();
+    if let Some(changes) = &app.changes.changes
+        && is_unsupported_outbox
     {
         problems.push(
             ConfigProblem::error(&changes.key, format!("{} needs database to be a SQLite file", changes.key))
@@ -96,21 +105,26 @@ impl Config {
     /// The tables whose changes are captured, by database, for [`crate::relay::UnroutedRetention::set_changes`].
     #[must_use]
     pub fn changes(&self) -> HashMap<PathBuf, CaptureDeclaration> {
-        let mut all = HashMap::new();
-        for app in self.apps.iter().filter(|app| matches!(app.outbox, AppOutbox::Database(_)) && app.postgres.is_none())
-        {
-            let tables = app.changes.changes.as_ref().map_or(&[][..], |given| &given.value.0);
-            let format = app.change_format.changes_format.as_ref().map(|given| given.value).unwrap_or_default();
-            let snapshots_after_gap = app.change_format.snapshot_after_gap.as_ref().is_some_and(|given| given.value);
+        let mut declarations = HashMap::new();
+        let sqlite_apps =
+            self.apps.iter().filter(|app| matches!(app.outbox, AppOutbox::Database(_)) && app.postgres.is_none());
+        for app in sqlite_apps {
+            let tables = app.changes.changes.as_ref().map_or(&[][..], |setting| &setting.value.0);
+            let format = app.change_format.changes_format.as_ref().map(|setting| setting.value).unwrap_or_default();
+            let snapshots_after_gap =
+                app.change_format.snapshot_after_gap.as_ref().is_some_and(|setting| setting.value);
+
             // A relay that only has replicas may run beside the one that declares the app's change events.
-            if tables.is_empty() && !app.destinations.is_empty() && app.replicas.len() == app.destinations.len() {
+            let has_only_replicas = !app.destinations.is_empty() && app.replicas.len() == app.destinations.len();
+            if tables.is_empty() && has_only_replicas {
                 continue;
             }
+
             for file in app.files() {
-                let stem = file.path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
-                let database = app.pattern.as_ref().map_or(stem, |pattern| pattern.name_of(&file.path));
+                let file_stem = file.path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
+                let database = app.pattern.as_ref().map_or(file_stem, |pattern| pattern.name_of(&file.path));
                 let tables = tables.to_vec();
-                all.entry(file.path).or_insert(CaptureDeclaration {
+                declarations.entry(file.path).or_insert(CaptureDeclaration {
                     app: app.name.clone(),
                     database,
                     tables,
@@ -119,6 +133,6 @@ impl Config {
                 });
             }
         }
-        all
+        declarations
     }
 }

@@ -16,67 +16,89 @@ use crate::inspect::InspectionFinding;
 use crate::sink::{Batch, LedgerRow, LedgerSelector, Sink, SinkContext, SinkFactory};
 
 /// Stands for the key `path` of a webhook's `requests`.
-const URL_PATH: &str = "url_path";
+const URL_PATH_KEY: &str = "url_path";
 
 /// `factory` with masked messages; itself if the connection has no secret.
-pub(super) fn wrap(
+pub(super) fn with_masked_secrets(
     destination: &Arc<str>,
     connection: &[TomlEntry],
     factory: Arc<dyn SinkFactory>,
 ) -> Arc<dyn SinkFactory> {
     let mut secrets = SecretMasks::default();
-    add_entries(connection, &mut secrets);
+    collect_table_secrets(connection, &mut secrets);
     if secrets.is_empty() {
         return factory;
     }
+
     mask::register(destination, secrets);
     Arc::new(SecretMasker { inner: factory, destination: Arc::clone(destination) })
 }
 
-fn add_entries(entries: &[TomlEntry], secrets: &mut SecretMasks) {
-    fn add_node(key: &str, node: &TomlNode, secrets: &mut SecretMasks) {
+/// Adds the secrets of all strings in `entries`, at any depth, to `secrets`.
+fn collect_table_secrets(entries: &[TomlEntry], secrets: &mut SecretMasks) {
+    fn collect_node_secrets(key: &str, node: &TomlNode, secrets: &mut SecretMasks) {
         match &node.value {
-            TomlValue::Text(text) => add_text(key, text, &node.inserted, secrets),
-            TomlValue::Array(items) => items.iter().for_each(|item| add_node(key, item, secrets)),
+            TomlValue::Text(text) => collect_text_secrets(key, text, &node.inserted, secrets),
+            TomlValue::Array(items) => items.iter().for_each(|item| collect_node_secrets(key, item, secrets)),
             TomlValue::Table(entries) => {
-                add_entries(entries, secrets);
+                collect_table_secrets(entries, secrets);
+
                 // Unlike a file's path, that of a request is part of a URL.
-                let paths = entries.iter().filter(|entry| key == "requests" && entry.key == "path");
-                paths.filter_map(|entry| entry.node.as_ref()).for_each(|path| add_node(URL_PATH, path, secrets));
+                let request_paths = entries.iter().filter(|entry| key == "requests" && entry.key == "path");
+                request_paths
+                    .filter_map(|entry| entry.node.as_ref())
+                    .for_each(|path| collect_node_secrets(URL_PATH_KEY, path, secrets));
             }
             _ => {}
         }
     }
+
     for entry in entries {
-        entry.node.iter().for_each(|node| add_node(&entry.key, node, secrets));
+        entry.node.iter().for_each(|node| collect_node_secrets(&entry.key, node, secrets));
     }
 }
 
-/// Adds the secrets in the value of `key`. `inserted` has the resolved references in it, each with its text in the file.
-pub(super) fn add_text(key: &str, text: &str, inserted: &[(String, String)], secrets: &mut SecretMasks) {
+/// Adds the secrets in `text`, the value of `key`. `substitutions` are the values that were inserted into it, each with
+/// the `${…}` reference that it replaced.
+pub(super) fn collect_text_secrets(
+    key: &str,
+    text: &str,
+    substitutions: &[(String, String)],
+    secrets: &mut SecretMasks,
+) {
     // An error about a file must name it.
-    let name = key.rsplit('.').next().unwrap_or(key);
-    if name == "path" || name.starts_with("tls_") {
+    let last_key = key.rsplit('.').next().unwrap_or(key);
+    if last_key == "path" || last_key.starts_with("tls_") {
         return;
     }
-    for (value, reference) in inserted {
+
+    for (value, reference) in substitutions {
         // A default or a command may contain a secret too, so only a plain variable is named.
-        let name = reference.strip_prefix("${").and_then(|rest| rest.strip_suffix('}')).unwrap_or("?");
-        let shown = if name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_') {
+        let reference_body = reference.strip_prefix("${").and_then(|rest| rest.strip_suffix('}')).unwrap_or("?");
+        let is_plain_variable =
+            reference_body.chars().all(|character| character.is_ascii_alphanumeric() || character == '_');
+        let replacement = if is_plain_variable {
             reference
-        } else if REFERENCES.iter().any(|word| name.starts_with(word)) {
+        } else if REFERENCES.iter().any(|prefix| reference_body.starts_with(prefix)) {
+            // The value is from a file, a command or a credential.
             HIDDEN
         } else {
             continue;
         };
-        secrets.add_within(text, value, shown);
-        if text.starts_with("http") || key == URL_PATH {
+        secrets.add_within(text, value, replacement);
+
+        if text.starts_with("http") || key == URL_PATH_KEY {
             // A receiver may repeat any part of a path or a query, and any part may be the token.
-            let path = value.split_once("://").map_or(&**value, |(_, url)| url.split_once('/').unwrap_or_default().1);
-            let parts = path.split(['/', '?', '&']).map(|part| part.split_once('=').map_or(part, |(_, value)| value));
+            let path_and_query = value.split_once("://").map_or(&**value, |(_, url)| {
+                let (_host, path_and_query) = url.split_once('/').unwrap_or_default();
+                path_and_query
+            });
+            let parts =
+                path_and_query.split(['/', '?', '&']).map(|part| part.split_once('=').map_or(part, |(_, value)| value));
             parts.for_each(|part| secrets.add(part, HIDDEN));
         }
     }
+
     secrets.add_logins(text);
     if is_secret(key) {
         secrets.add(text, HIDDEN);
@@ -94,7 +116,7 @@ impl<T> SecretMasker<T> {
         *text = mask::apply(&self.destination, text);
     }
 
-    fn error(&self, mut error: Unavailable) -> Unavailable {
+    fn mask_error(&self, mut error: Unavailable) -> Unavailable {
         self.mask(&mut error.message);
         error
     }
@@ -107,14 +129,14 @@ impl SinkFactory for SecretMasker<Arc<dyn SinkFactory>> {
 
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
-            let inner = self.inner.connect(context).await.map_err(|error| self.error(error))?;
+            let inner = self.inner.connect(context).await.map_err(|error| self.mask_error(error))?;
             Ok(Box::new(SecretMasker { inner, destination: Arc::clone(&self.destination) }) as Box<dyn Sink>)
         })
     }
 
     fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<InspectionFinding>, Unavailable>> {
         Box::pin(async move {
-            let mut findings = self.inner.inspect(context).await.map_err(|error| self.error(error))?;
+            let mut findings = self.inner.inspect(context).await.map_err(|error| self.mask_error(error))?;
             for finding in &mut findings {
                 self.mask(&mut finding.message);
                 self.mask(&mut finding.hint);
@@ -124,30 +146,35 @@ impl SinkFactory for SecretMasker<Arc<dyn SinkFactory>> {
     }
 
     fn inherited<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Seq>, Unavailable>> {
-        Box::pin(async move { self.inner.inherited(context).await.map_err(|error| self.error(error)) })
+        Box::pin(async move { self.inner.inherited(context).await.map_err(|error| self.mask_error(error)) })
     }
 
     fn whole_ledger<'a>(
         &'a self,
-        who: &'a LedgerSelector,
+        selector: &'a LedgerSelector,
         with_events: bool,
     ) -> BoxFuture<'a, Result<Option<Ledger>, Unavailable>> {
-        Box::pin(async move { self.inner.whole_ledger(who, with_events).await.map_err(|error| self.error(error)) })
+        Box::pin(
+            async move { self.inner.whole_ledger(selector, with_events).await.map_err(|error| self.mask_error(error)) },
+        )
     }
 
-    fn ledger<'a>(&'a self, who: &'a LedgerSelector) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {
-        Box::pin(async move { self.inner.ledger(who).await.map_err(|error| self.error(error)) })
+    fn ledger<'a>(
+        &'a self,
+        selector: &'a LedgerSelector,
+    ) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {
+        Box::pin(async move { self.inner.ledger(selector).await.map_err(|error| self.mask_error(error)) })
     }
 
     fn recheck<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Option<Unavailable>, Unavailable>> {
         Box::pin(async move {
-            let loss = self.inner.recheck(context).await.map_err(|error| self.error(error))?;
-            Ok(loss.map(|error| self.error(error)))
+            let loss = self.inner.recheck(context).await.map_err(|error| self.mask_error(error))?;
+            Ok(loss.map(|error| self.mask_error(error)))
         })
     }
 
     fn rename_ledger<'a>(&'a self, from: &'a LedgerSelector, to: &'a str) -> BoxFuture<'a, Result<(), Unavailable>> {
-        Box::pin(async move { self.inner.rename_ledger(from, to).await.map_err(|error| self.error(error)) })
+        Box::pin(async move { self.inner.rename_ledger(from, to).await.map_err(|error| self.mask_error(error)) })
     }
 }
 

@@ -80,7 +80,7 @@ pub(crate) fn build(
     context: &BuildContext<'_>,
     problems: &mut Vec<ConfigProblem>,
 ) -> Option<(Arc<dyn SinkFactory>, u64)> {
-    if context.skip {
+    if context.skip_connections {
         return Some((Arc::new(PlaceholderFactory), 0));
     }
     if is_unusable(kind, target, problems) {
@@ -104,7 +104,7 @@ pub(crate) fn build(
         settings.options.insert("body".into(), true.into());
     }
     if target.writer_class.is_some() {
-        writer::complete(&mut settings, app, target, context, problems)?;
+        writer::complete_settings(&mut settings, app, target, context, problems)?;
     } else {
         without_outbox_seq(kind, &mut settings, app, target, problems)?;
     }
@@ -112,8 +112,8 @@ pub(crate) fn build(
         Ok(factory) => {
             problems.extend(unknown_message_limit(kind, &settings, target));
             let fingerprint = fingerprint(kind, &settings);
-            let factory = rotation::follow(kind, settings, &target.connection, factory);
-            let factory = super::conceal::wrap(name, &target.connection, factory);
+            let factory = rotation::with_secret_rotation(kind, settings, &target.connection, factory);
+            let factory = super::conceal::with_masked_secrets(name, &target.connection, factory);
             Some(super::expressions::apply((factory, fingerprint), name, &target.expressions, problems))
         }
         Err(mut error) => {

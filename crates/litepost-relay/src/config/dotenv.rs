@@ -11,99 +11,141 @@ pub(super) type DotenvEntries = BTreeMap<String, Result<String, usize>>;
 /// References can double a value on every line.
 const VALUE_BYTES_MAX: usize = 1 << 20;
 
-/// Parses a file. In references, `environment` overrides earlier lines.
+const BYTE_ORDER_MARK: char = '\u{feff}';
+/// What decoding puts in place of invalid bytes.
+const REPLACEMENT_CHARACTER: char = '\u{fffd}';
+
+/// Whether a backslash escapes the next character.
+const WITH_ESCAPES: bool = true;
+const WITHOUT_ESCAPES: bool = false;
+
+/// Parses a file into each variable's value, or the number of its line if that is malformed. In references,
+/// `environment` overrides earlier lines.
 pub(super) fn parse(bytes: &[u8], environment: impl Fn(&str) -> Option<String>) -> DotenvEntries {
-    let text = decode(bytes).replace("\r\n", "\n").replace('\r', "\n");
-    let (mut entries, mut rest, mut number) = (DotenvEntries::new(), text.trim_start_matches('\u{feff}'), 1);
+    let text = decode_text(bytes).replace("\r\n", "\n").replace('\r', "\n");
+    let mut entries = DotenvEntries::new();
+    let mut rest = text.trim_start_matches(BYTE_ORDER_MARK);
+    let mut line_number = 1;
+
     while !rest.is_empty() {
-        let mut end = rest;
-        if let Some((name, start)) = assignment(rest) {
+        let mut after_entry = rest;
+        if let Some((name, value_text)) = split_assignment(rest) {
             let lookup = |name: &str| environment(name).map(Ok).or_else(|| entries.get(name).cloned());
-            let found = value(start, &lookup);
-            end = found.as_ref().map_or(rest, |(_, after)| *after);
-            let valid = found.map(|(value, _)| value).filter(|value| !value.contains(['\0', '\u{fffd}']));
-            entries.insert(name.to_owned(), valid.ok_or(number));
+            let parsed_value = parse_value(value_text, &lookup);
+            after_entry = parsed_value.as_ref().map_or(rest, |(_, after_value)| *after_value);
+
+            let valid_value =
+                parsed_value.map(|(value, _)| value).filter(|value| !value.contains(['\0', REPLACEMENT_CHARACTER]));
+            entries.insert(name.to_owned(), valid_value.ok_or(line_number));
         }
-        let next = end.split_once('\n').map_or("", |(_, next)| next);
-        number += rest[..rest.len() - next.len()].matches('\n').count();
-        rest = next;
+
+        // A quoted value may have spanned several lines.
+        let next_lines = after_entry.split_once('\n').map_or("", |(_, next_lines)| next_lines);
+        line_number += rest[..rest.len() - next_lines.len()].matches('\n').count();
+        rest = next_lines;
     }
     entries
 }
 
-/// Windows PowerShell writes UTF-16.
-fn decode(bytes: &[u8]) -> String {
-    let unit: fn([u8; 2]) -> u16 = match bytes {
+/// Decodes UTF-8, or UTF-16 with a byte order mark, which Windows PowerShell writes.
+fn decode_text(bytes: &[u8]) -> String {
+    let decode_unit: fn([u8; 2]) -> u16 = match bytes {
         [0xff, 0xfe, ..] => u16::from_le_bytes,
         [0xfe, 0xff, ..] => u16::from_be_bytes,
         _ => return String::from_utf8_lossy(bytes).into_owned(),
     };
-    String::from_utf16_lossy(&bytes.as_chunks::<2>().0.iter().copied().map(unit).collect::<Vec<_>>())
+
+    let (byte_pairs, _) = bytes.as_chunks::<2>();
+    let code_units: Vec<u16> = byte_pairs.iter().copied().map(decode_unit).collect();
+    String::from_utf16_lossy(&code_units)
 }
 
-fn is_blank(c: char) -> bool {
-    c != '\n' && c.is_whitespace()
+fn is_blank(character: char) -> bool {
+    character != '\n' && character.is_whitespace()
 }
 
-/// The name that the first line assigns, and the text after its `=`.
-fn assignment(text: &str) -> Option<(&str, &str)> {
-    fn plain(text: &str) -> Option<(&str, &str)> {
+/// Splits a leading `[export] NAME=…` or `NAME: …` into the name and all text after the separator.
+fn split_assignment(text: &str) -> Option<(&str, &str)> {
+    fn split_at_separator(text: &str) -> Option<(&str, &str)> {
         let text = text.trim_start_matches(is_blank);
-        let (name, rest) = text.split_at(text.find(|c: char| c.is_whitespace() || "=#\0".contains(c))?);
-        let found = match rest.trim_start_matches(is_blank).strip_prefix('=') {
+        let name_end = text.find(|character: char| character.is_whitespace() || "=#\0".contains(character))?;
+        let (name, rest) = text.split_at(name_end);
+
+        let name_and_value = match rest.trim_start_matches(is_blank).strip_prefix('=') {
             Some(value) => (name.trim_matches('\''), value),
             None => (name.strip_suffix(':')?, rest),
         };
-        Some(found).filter(|(name, _)| !name.is_empty())
+        Some(name_and_value).filter(|(name, _)| !name.is_empty())
     }
-    let exported = text.trim_start_matches(is_blank).strip_prefix("export").filter(|rest| rest.starts_with(is_blank));
-    exported.and_then(plain).or_else(|| plain(text))
+
+    // `export` may also be the variable's name.
+    let after_export =
+        text.trim_start_matches(is_blank).strip_prefix("export").filter(|rest| rest.starts_with(is_blank));
+    after_export.and_then(split_at_separator).or_else(|| split_at_separator(text))
 }
 
 type VariableLookup<'a> = dyn Fn(&str) -> Option<Result<String, usize>> + 'a;
 
-/// The value at the start of `text`, and the text after it.
-fn value<'a>(text: &'a str, lookup: &VariableLookup<'_>) -> Option<(String, &'a str)> {
-    let start = text.trim_start_matches(is_blank);
-    if let Some(inner) = start.strip_prefix('\'') {
-        let literal = quoted(inner, '\'', false).map(|(raw, after)| (raw.to_owned(), after));
-        return literal.or_else(|| quoted(inner, '\'', true).map(|(raw, after)| (raw.replace("\\'", "'"), after)));
+/// The value at the start of `text`, and the text after it; `None` if it is malformed.
+fn parse_value<'a>(text: &'a str, lookup: &VariableLookup<'_>) -> Option<(String, &'a str)> {
+    let trimmed_text = text.trim_start_matches(is_blank);
+
+    // Single quotes are literal. `\'` is an escape only if the value cannot be read otherwise.
+    if let Some(after_quote) = trimmed_text.strip_prefix('\'') {
+        let literal = split_at_closing_quote(after_quote, '\'', WITHOUT_ESCAPES)
+            .map(|(raw_value, rest)| (raw_value.to_owned(), rest));
+        return literal.or_else(|| {
+            let (raw_value, rest) = split_at_closing_quote(after_quote, '\'', WITH_ESCAPES)?;
+            Some((raw_value.replace("\\'", "'"), rest))
+        });
     }
-    if let Some(inner) = start.strip_prefix('"') {
-        let (raw, after) = quoted(inner, '"', true).or_else(|| quoted(inner, '"', false))?;
-        return Some((expand(raw, true, lookup)?, after));
+
+    // In double quotes, the second attempt accepts a value that ends with a backslash.
+    if let Some(after_quote) = trimmed_text.strip_prefix('"') {
+        let (raw_value, rest) = split_at_closing_quote(after_quote, '"', WITH_ESCAPES)
+            .or_else(|| split_at_closing_quote(after_quote, '"', WITHOUT_ESCAPES))?;
+        return Some((expand_text(raw_value, WITH_ESCAPES, lookup)?, rest));
     }
-    let (line, after) = text.split_at(text.find('\n').unwrap_or(text.len()));
-    let comment = line.match_indices('#').map(|(at, _)| at).find(|at| line[..*at].ends_with(is_blank));
-    Some((expand(line[..comment.unwrap_or(line.len())].trim(), false, lookup)?, after))
+
+    // An unquoted value ends with its line, or at a `#` that follows a blank.
+    let (line, rest) = text.split_at(text.find('\n').unwrap_or(text.len()));
+    let comment_start =
+        line.match_indices('#').map(|(index, _)| index).find(|index| line[..*index].ends_with(is_blank));
+    let raw_value = line[..comment_start.unwrap_or(line.len())].trim();
+    Some((expand_text(raw_value, WITHOUT_ESCAPES, lookup)?, rest))
 }
 
 /// Splits at the closing quote, which only a comment may follow.
-fn quoted(text: &str, quote: char, escapes: bool) -> Option<(&str, &str)> {
-    let mut escaped = false;
-    let end = text.find(|c: char| {
-        let closes = c == quote && !escaped;
-        escaped = escapes && c == '\\' && !escaped;
-        closes
+fn split_at_closing_quote(text: &str, quote: char, allows_escapes: bool) -> Option<(&str, &str)> {
+    let mut is_escaped = false;
+    let quote_index = text.find(|character: char| {
+        let is_closing_quote = character == quote && !is_escaped;
+        is_escaped = allows_escapes && character == '\\' && !is_escaped;
+        is_closing_quote
     })?;
-    let after = text[end + 1..].trim_start_matches(is_blank);
-    (after.is_empty() || after.starts_with(['\n', '#'])).then_some((&text[..end], after))
+
+    let rest = text[quote_index + 1..].trim_start_matches(is_blank);
+    (rest.is_empty() || rest.starts_with(['\n', '#'])).then_some((&text[..quote_index], rest))
 }
 
 /// Replaces references and escapes. `None` if a referenced variable is malformed or the result is too long.
-fn expand(mut rest: &str, escapes: bool, lookup: &VariableLookup<'_>) -> Option<String> {
+fn expand_text(mut rest: &str, allows_escapes: bool, lookup: &VariableLookup<'_>) -> Option<String> {
     let mut value = String::new();
-    while let Some(at) = rest.find(['\\', '$']) {
-        value.push_str(&rest[..at]);
-        let (sign, after) = rest[at..].split_at(1);
-        let replaced = if sign == "$" {
-            reference(after, lookup)
+    while let Some(index) = rest.find(['\\', '$']) {
+        value.push_str(&rest[..index]);
+        let (sign, after_sign) = rest[index..].split_at(1);
+
+        let replacement_and_rest = if sign == "$" {
+            resolve_reference(after_sign, lookup)
         } else {
-            escape(after, escapes).map(|c| (Ok(c.into()), &after[1..]))
+            decode_escape(after_sign, allows_escapes).map(|character| (Ok(character.into()), &after_sign[1..]))
         };
-        let (text, next) = replaced.unwrap_or_else(|| (Ok(sign.to_owned()), after));
-        value.push_str(&text.ok()?);
-        rest = next;
+        // A sign that begins neither a reference nor an escape stands for itself.
+        let (replacement, after_replacement) =
+            replacement_and_rest.unwrap_or_else(|| (Ok(sign.to_owned()), after_sign));
+
+        value.push_str(&replacement.ok()?);
+        rest = after_replacement;
         if value.len() > VALUE_BYTES_MAX {
             return None;
         }
@@ -111,21 +153,34 @@ fn expand(mut rest: &str, escapes: bool, lookup: &VariableLookup<'_>) -> Option<
     Some(value + rest)
 }
 
-fn escape(text: &str, is_quoted: bool) -> Option<char> {
-    let at = "$\\'\"abfnrtv".find(text.chars().next()?).filter(|at| is_quoted || *at == 0)?;
-    Some(char::from(b"$\\'\"\x07\x08\x0c\n\r\t\x0b"[at]))
+/// The character that a backslash before `text` stands for. Without `allows_escapes`, only `\$` is recognised.
+fn decode_escape(text: &str, allows_escapes: bool) -> Option<char> {
+    const ESCAPE_LETTERS: &str = "$\\'\"abfnrtv";
+    const DECODED_BYTES: &[u8] = b"$\\'\"\x07\x08\x0c\n\r\t\x0b";
+    const DOLLAR_INDEX: usize = 0;
+
+    let letter = text.chars().next()?;
+    let index = ESCAPE_LETTERS.find(letter).filter(|index| allows_escapes || *index == DOLLAR_INDEX)?;
+    Some(char::from(DECODED_BYTES[index]))
 }
 
-/// The value of the reference after a `$`, and the text after it. `None` if the `$` is an ordinary character.
-fn reference<'a>(text: &'a str, lookup: &VariableLookup<'_>) -> Option<(Result<String, usize>, &'a str)> {
-    if let Some(braced) = text.strip_prefix('{') {
-        let (inner, after) = braced.split_once('}')?;
-        let (name, default) = inner.split_once(":-").unwrap_or((inner, ""));
-        return (!name.contains(':')).then(|| (lookup(name).unwrap_or_else(|| Ok(default.to_owned())), after));
+/// The value of the reference after a `$`, and the text after it. The error is the line number of a malformed variable.
+/// `None` if the `$` is an ordinary character.
+fn resolve_reference<'a>(text: &'a str, lookup: &VariableLookup<'_>) -> Option<(Result<String, usize>, &'a str)> {
+    // `${NAME}` or `${NAME:-default}`.
+    if let Some(after_brace) = text.strip_prefix('{') {
+        let (reference, rest) = after_brace.split_once('}')?;
+        let (name, default) = reference.split_once(":-").unwrap_or((reference, ""));
+        return (!name.contains(':')).then(|| (lookup(name).unwrap_or_else(|| Ok(default.to_owned())), rest));
     }
-    let (name, after) =
-        text.split_at(text.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(text.len()));
-    name.starts_with(|c: char| c.is_ascii_alphabetic()).then(|| lookup(name))?.map(|found| (found, after))
+
+    // `$NAME` is a reference only if the variable exists.
+    let name_end = text.find(|character: char| !character.is_ascii_alphanumeric() && character != '_');
+    let (name, rest) = text.split_at(name_end.unwrap_or(text.len()));
+    if !name.starts_with(|character: char| character.is_ascii_alphabetic()) {
+        return None;
+    }
+    lookup(name).map(|value| (value, rest))
 }
 
 #[cfg(test)]

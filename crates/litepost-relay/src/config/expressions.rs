@@ -20,7 +20,7 @@ use crate::sink::SinkFactory;
 pub struct ExpressionText {
     text: String,
     /// See [`TomlNode::inserted`].
-    inserted: Vec<(String, String)>,
+    substitutions: Vec<(String, String)>,
 }
 
 impl ExpressionText {
@@ -37,7 +37,7 @@ impl fmt::Debug for ExpressionText {
 
 impl ValueKind for ExpressionText {
     fn read(node: &TomlNode) -> Result<Self, String> {
-        Ok(Self { text: String::read(node)?, inserted: node.inserted.clone() })
+        Ok(Self { text: String::read(node)?, substitutions: node.inserted.clone() })
     }
 
     fn describe() -> String {
@@ -45,70 +45,84 @@ impl ValueKind for ExpressionText {
     }
 }
 
-/// Adds the expressions, if there are any, to a factory and its fingerprint.
+/// Attaches `where` and `body`, if either is set, to a factory. They also go into its fingerprint, by which a reload
+/// detects changed settings.
 pub(super) fn apply(
     (factory, fingerprint): (Arc<dyn SinkFactory>, u64),
     destination: &Arc<str>,
     keys: &ExpressionKeys,
     problems: &mut Vec<ConfigProblem>,
 ) -> (Arc<dyn SinkFactory>, u64) {
-    let given = [&keys.r#where, &keys.body].map(Option::as_ref);
-    if given == [None, None] {
+    let settings = [&keys.r#where, &keys.body].map(Option::as_ref);
+    if settings == [None, None] {
         return (factory, fingerprint);
     }
+
+    let expression_texts = settings.map(|setting| setting.map(|setting| &setting.value));
     let mut hasher = DefaultHasher::new();
-    (fingerprint, given.map(|given| given.map(|given| &given.value))).hash(&mut hasher);
-    let [condition, body] = given.map(|given| compile(destination, given?, problems));
+    (fingerprint, expression_texts).hash(&mut hasher);
+
+    let [condition, body] = settings.map(|setting| compile_expression(destination, setting?, problems));
     (expression::attach(factory, Arc::clone(destination), condition, body), hasher.finish())
 }
 
-fn compile(
+/// Registers the expression's secrets for masking, and compiles it. `None` if a problem was reported.
+fn compile_expression(
     destination: &str,
-    given: &ConfiguredValue<ExpressionText>,
+    setting: &ConfiguredValue<ExpressionText>,
     problems: &mut Vec<ConfigProblem>,
 ) -> Option<EventExpression> {
-    let (ExpressionText { text, inserted }, mut secrets) = (&given.value, SecretMasks::default());
-    super::conceal::add_text(&given.key, text, inserted, &mut secrets);
+    let ExpressionText { text, substitutions } = &setting.value;
+    let mut secrets = SecretMasks::default();
+    super::conceal::collect_text_secrets(&setting.key, text, substitutions, &mut secrets);
     mask::register(destination, secrets.clone());
-    let report = |why: String| {
-        add_words(text, inserted, &mut secrets);
+
+    let report_error = |reason: String| {
+        mask_substituted_words(text, substitutions, &mut secrets);
         let hint =
             format!("write one SQLite expression over the columns {}", EventExpression::column_names().join(", "));
-        problems
-            .push(given.error(format!("{}: {}", given.key, secrets.mask(&why))).label("this expression").hint(hint));
+        let message = format!("{}: {}", setting.key, secrets.mask(&reason));
+        problems.push(setting.error(message).label("this expression").hint(hint));
     };
-    EventExpression::new(text).map_err(report).ok()
+    EventExpression::new(text).map_err(report_error).ok()
 }
 
-/// SQLite's error quotes a single token, which may be any word of an inserted value.
-fn add_words(text: &str, inserted: &[(String, String)], secrets: &mut SecretMasks) {
-    let words = inserted.iter().filter(|(value, _)| value != text).flat_map(|(value, _)| value.split(is_separator));
+/// Masks each word of the values that were inserted into `text`, because SQLite's error quotes a single token. A value
+/// that is the whole expression is left out.
+fn mask_substituted_words(text: &str, substitutions: &[(String, String)], secrets: &mut SecretMasks) {
+    let words =
+        substitutions.iter().filter(|(value, _)| value != text).flat_map(|(value, _)| value.split(is_separator));
     words.for_each(|word| secrets.add(word, mask::HIDDEN));
 }
 
 /// Masks the variables of a webhook's `when` and `delivered_if` in an error about its connection.
 pub(super) fn mask_error(connection: &[TomlEntry], message: &str) -> String {
-    fn add(entries: &[TomlEntry], in_expression: bool, secrets: &mut SecretMasks) {
+    fn collect_expression_secrets(entries: &[TomlEntry], in_expression: bool, secrets: &mut SecretMasks) {
         for (key, node) in entries.iter().filter_map(|entry| Some((&entry.key, entry.node.as_ref()?))) {
             let is_expression = in_expression || key == "when" || key == "delivered_if";
             match &node.value {
                 TomlValue::Text(text) if is_expression => {
-                    super::conceal::add_text(key, text, &node.inserted, secrets);
-                    add_words(text, &node.inserted, secrets);
+                    super::conceal::collect_text_secrets(key, text, &node.inserted, secrets);
+                    mask_substituted_words(text, &node.inserted, secrets);
                 }
-                TomlValue::Table(entries) => add(entries, is_expression, secrets),
+                TomlValue::Table(entries) => collect_expression_secrets(entries, is_expression, secrets),
                 TomlValue::Array(items) => {
-                    items.iter().filter_map(TomlNode::entries).for_each(|entries| add(entries, false, secrets));
+                    let in_expression = false;
+                    for entries in items.iter().filter_map(TomlNode::entries) {
+                        collect_expression_secrets(entries, in_expression, secrets);
+                    }
                 }
                 _ => {}
             }
         }
     }
+
     let mut secrets = SecretMasks::default();
-    add(connection, false, &mut secrets);
+    let in_expression = false;
+    collect_expression_secrets(connection, in_expression, &mut secrets);
     secrets.mask(message)
 }
 
-fn is_separator(c: char) -> bool {
-    !c.is_alphanumeric() && c != '_'
+fn is_separator(character: char) -> bool {
+    !character.is_alphanumeric() && character != '_'
 }

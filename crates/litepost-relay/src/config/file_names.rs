@@ -1,8 +1,9 @@
 //! The table names that are safe as file names in a `db_dir`.
 
-/// Whether a table's name can be a file's name in `db_dir` and nothing else.
+/// Checks that a table's name is safe as a file name in a `db_dir`. The error says what is wrong with it.
 pub fn table_name(name: &str) -> Result<(), &'static str> {
     const BYTES_MAX: usize = 200;
+
     match name {
         "" => Err("is empty"),
         _ if name.contains(['/', '\\']) => Err("contains a path separator"),

@@ -19,7 +19,7 @@ pub struct OutboxFile {
     pub path: PathBuf,
     /// The table whose file it is, in an app with `db_dir`.
     pub table: Option<String>,
-    /// What holds for it.
+    /// The settings of the file as a whole.
     pub policy: FilePolicy,
     /// What is delivered from it, with the policy that holds for this file.
     pub routes: Vec<(Destination, DeliveryPolicy)>,
@@ -40,23 +40,25 @@ impl App {
     pub fn files(&self) -> Vec<OutboxFile> {
         match &self.outbox {
             AppOutbox::Database(path) => {
-                let file = |path| OutboxFile {
+                let database_file = |path| OutboxFile {
                     app: self.name.clone(),
                     path,
                     table: None,
                     policy: self.database_policy(),
-                    routes: self.destinations.iter().map(|d| (d.clone(), d.policy.clone())).collect(),
+                    routes: self
+                        .destinations
+                        .iter()
+                        .map(|destination| (destination.clone(), destination.policy.clone()))
+                        .collect(),
                 };
-                self.pattern
-                    .as_ref()
-                    .map_or_else(|| vec![path.clone()], PathPattern::files)
-                    .into_iter()
-                    .map(file)
-                    .collect()
+
+                let paths = self.pattern.as_ref().map_or_else(|| vec![path.clone()], PathPattern::files);
+                paths.into_iter().map(database_file).collect()
             }
             AppOutbox::Folder(folder) => {
-                let lookup: Vec<DestinationLookup<'_>> = self.destinations.iter().map(DestinationLookup::new).collect();
-                self.tables(folder).into_iter().map(|table| self.table_file(folder, table, &lookup)).collect()
+                let lookups: Vec<DestinationLookup<'_>> =
+                    self.destinations.iter().map(DestinationLookup::new).collect();
+                self.table_names(folder).into_iter().map(|table| self.table_file(folder, table, &lookups)).collect()
             }
         }
     }
@@ -80,48 +82,54 @@ impl App {
         }
     }
 
-    /// What holds for the one file of all tables: receipts stay as long as any of them asks for.
+    /// The policy of a database that all tables share: the app's, with the longest `retain_log_days` of any table.
     fn database_policy(&self) -> FilePolicy {
-        let policy = FilePolicy::of(&self.level.delivery);
+        let app_policy = FilePolicy::of(&self.level.delivery);
         let tables = self.destinations.iter().flat_map(|destination| destination.tables.iter());
-        let longest = tables.map(|table| FilePolicy::of(&table.file).retain_log_days).max();
+        let longest_retention_days = tables.map(|table| FilePolicy::of(&table.file).retain_log_days).max();
+
         FilePolicy {
-            retain_log_days: longest.map_or(policy.retain_log_days, |days| days.max(policy.retain_log_days)),
-            ..policy
+            retain_log_days: longest_retention_days
+                .map_or(app_policy.retain_log_days, |days| days.max(app_policy.retain_log_days)),
+            ..app_policy
         }
     }
 
-    fn tables(&self, folder: &Path) -> Vec<String> {
+    /// The tables of a `db_dir`: those that a destination names literally, then the outboxes in `folder` that match a
+    /// topic filter.
+    fn table_names(&self, folder: &Path) -> Vec<String> {
         let mut names: Vec<String> = Vec::new();
-        let mut seen = HashSet::new();
-        let mut add = |name: String| {
-            if seen.insert(name.clone()) {
+        let mut seen_names = HashSet::new();
+        let mut add_unique = |name: String| {
+            if seen_names.insert(name.clone()) {
                 names.push(name);
             }
         };
+
         for destination in &self.destinations {
-            destination.tables.iter().for_each(|table| add(table.name.clone()));
+            destination.tables.iter().for_each(|table| add_unique(table.name.clone()));
             destination
                 .topics
                 .iter()
                 .filter(|topic| !topic.contains('*') && super::table_name(topic).is_ok())
-                .for_each(|topic| add(topic.clone()));
+                .for_each(|topic| add_unique(topic.clone()));
         }
-        // Other databases in the folder are nobody's business here. One that cannot be read is met again, and told, by whoever uses it.
-        for name in self.matching(folder) {
+
+        // Other databases in the folder are ignored. An unreadable file is included, so that its user reports it.
+        for name in self.matching_file_stems(folder) {
             if litepost::sqloutbox::is_outbox(folder.join(format!("{name}.db"))).unwrap_or(true) {
-                add(name);
+                add_unique(name);
             }
         }
         names
     }
 
-    /// The tables of the files in the folder that a pattern takes, whether they hold an outbox or not yet.
-    fn matching(&self, folder: &Path) -> Vec<String> {
+    /// The names, without `.db`, of the files in `folder` that match a topic filter, even if they hold no outbox yet.
+    fn matching_file_stems(&self, folder: &Path) -> Vec<String> {
         let filters: Vec<_> = self.destinations.iter().map(Destination::filter).collect();
-        let mut found = checks::files_in(folder);
-        found.retain(|name| filters.iter().any(|filter| filter.matches(name)));
-        found
+        let mut file_stems = checks::files_in(folder);
+        file_stems.retain(|name| filters.iter().any(|filter| filter.matches(name)));
+        file_stems
     }
 
     /// Files that may hold events of the app, by their names alone: those that `database` matches as a pattern, and those of a
@@ -131,25 +139,28 @@ impl App {
         match &self.outbox {
             AppOutbox::Database(_) => self.pattern.as_ref().map(PathPattern::files).unwrap_or_default(),
             AppOutbox::Folder(folder) => {
-                self.matching(folder).into_iter().map(|name| folder.join(format!("{name}.db"))).collect()
+                self.matching_file_stems(folder).into_iter().map(|name| folder.join(format!("{name}.db"))).collect()
             }
         }
     }
 
-    fn table_file(&self, folder: &Path, table: String, lookup: &[DestinationLookup<'_>]) -> OutboxFile {
-        let listed = lookup.iter().find_map(|found| found.tables.get(&*table));
-        let routes = lookup
+    /// The outbox file of one table in a `db_dir`, with the destinations that take the table.
+    fn table_file(&self, folder: &Path, table: String, lookups: &[DestinationLookup<'_>]) -> OutboxFile {
+        let configured_table = lookups.iter().find_map(|lookup| lookup.tables.get(&*table));
+        let routes = lookups
             .iter()
-            .filter(|found| found.takes(&table))
-            .map(|found| {
-                let policy = found.tables.get(&*table).map_or(&found.destination.policy, |table| &table.policy);
-                (found.destination.clone(), policy.clone())
+            .filter(|lookup| lookup.takes_topic(&table))
+            .map(|lookup| {
+                let policy = lookup.tables.get(&*table).map_or(&lookup.destination.policy, |table| &table.policy);
+                (lookup.destination.clone(), policy.clone())
             })
             .collect();
+
         OutboxFile {
             app: self.name.clone(),
             path: folder.join(format!("{table}.db")),
-            policy: FilePolicy::of(listed.map_or(&self.level.delivery, |t| &t.file)),
+            // `file` holds the table's keys that apply to its whole file.
+            policy: FilePolicy::of(configured_table.map_or(&self.level.delivery, |table| &table.file)),
             table: Some(table),
             routes,
         }
@@ -169,8 +180,8 @@ impl<'a> DestinationLookup<'a> {
         Self { destination, filter: destination.filter(), tables }
     }
 
-    fn takes(&self, topic: &str) -> bool {
-        // The same as the filter says, without looking at every table.
+    fn takes_topic(&self, topic: &str) -> bool {
+        // For statements, the map gives the same answer as the filter without scanning every table.
         if self.destination.takes_statements() { self.tables.contains_key(topic) } else { self.filter.matches(topic) }
     }
 }

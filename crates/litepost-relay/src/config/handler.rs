@@ -27,6 +27,8 @@ pub(super) fn complete_settings(
     if export_dotenv.is_none() {
         problems.extend(override_warnings(settings, target, context.variables));
     }
+
+    // The additions are the variables that a child process would not inherit.
     let environment = match export_dotenv {
         Some(false) => context.variables.without_dotenv().additions(),
         Some(true) | None => context.variables.additions(),
@@ -34,8 +36,10 @@ pub(super) fn complete_settings(
     settings.options.insert("environment".into(), environment.into());
 
     let delivery_keys = target.level.delivery.clone().or(&app.level.delivery);
-    let policy = DeliveryPolicy::of(&delivery_keys, &RetryKeys::default(), false);
-    let workers = i64::try_from(policy.concurrency).unwrap_or(1) * i64::from(policy.split().lanes);
+    let uses_sqloutbox_retries = false;
+    let policy = DeliveryPolicy::of(&delivery_keys, &RetryKeys::default(), uses_sqloutbox_retries);
+    let lane_assignment = policy.split();
+    let workers = i64::try_from(policy.concurrency).unwrap_or(1) * i64::from(lane_assignment.lanes);
     settings.options.insert("workers".into(), workers.into());
 
     let has_default_retry = [&target.level, &app.level].iter().all(|level| level.retry == RetryKeys::default());
@@ -46,20 +50,21 @@ pub(super) fn complete_settings(
 fn override_warnings(settings: &SinkSettings, target: &TargetSpec, variables: &VariableSources) -> Vec<ConfigProblem> {
     let cwd = settings.connection.get("cwd").and_then(toml::Value::as_str).unwrap_or_default();
     let directories = BTreeSet::from([settings.base_dir.clone(), settings.base_dir.join(cwd)]);
-    let is_configured = |name: &String| settings.connection.get("env").is_some_and(|env| env.get(name).is_some());
+    let is_set_in_connection =
+        |name: &String| settings.connection.get("env").is_some_and(|env| env.get(name).is_some());
 
     let mut warnings = Vec::new();
     for file in FRAMEWORK_FILES {
-        let overridden: BTreeSet<String> = directories
+        let overridden_names: BTreeSet<String> = directories
             .iter()
             .flat_map(|directory| variables.overridden_by_dotenv(&directory.join(file)))
-            .filter(|name| !is_configured(name))
+            .filter(|name| !is_set_in_connection(name))
             .collect();
-        if overridden.is_empty() {
+        if overridden_names.is_empty() {
             continue;
         }
 
-        let names = Vec::from_iter(overridden).join(", ");
+        let names = Vec::from_iter(overridden_names).join(", ");
         let message = format!("{}: the handler gets {names} from .env, although {file} has another value", target.path);
         let hint = format!(
             "set connection.export_dotenv = false if the handler loads {file} itself, or true to keep the values of .env"

@@ -194,7 +194,7 @@ fn finish(
             );
         }
         if admin.as_ref().is_none_or(|admin| admin.freshness_ms.is_none()) {
-            problems.extend(specs.iter().flat_map(super::traps::long_timeouts));
+            problems.extend(specs.iter().flat_map(super::traps::long_timeout_warnings));
         }
         resolve::resolve(specs, &folder, masks, variables, purpose == LoadPurpose::Look, &mut problems)
     };

@@ -8,6 +8,7 @@ use std::path::Path;
 use super::keys::ConfiguredValue;
 use super::problem::ConfigProblem;
 use super::spec::AppSpec;
+use super::values::TimeOrNever;
 use crate::stores::PostgresUrl;
 
 impl AppSpec {
@@ -17,40 +18,44 @@ impl AppSpec {
     }
 }
 
-/// Moves a PostgreSQL URL from `database` to [`AppSpec::postgres`]. Problems have no span, since the line may show a password.
-pub(super) fn take_url(spec: &mut AppSpec, folder: &Path, problems: &mut Vec<ConfigProblem>) {
-    parse_url(spec, folder, problems);
-    let Some(sleep) = spec.server.sleep.as_ref().filter(|sleep| sleep.value.0.is_some()) else { return };
-    if let Some(url) = &mut spec.postgres {
-        url.sleep_ms = sleep.value.0;
-    } else if spec.keys.db_dir.is_some() {
+/// Moves a PostgreSQL URL from `database` to [`AppSpec::postgres`], together with `sleep`.
+pub(super) fn take_url(app: &mut AppSpec, folder: &Path, problems: &mut Vec<ConfigProblem>) {
+    replace_url_with_name(app, folder, problems);
+
+    let Some(sleep) = &app.server.sleep else { return };
+    let TimeOrNever(Some(sleep_ms)) = sleep.value else { return };
+    if let Some(url) = &mut app.postgres {
+        url.sleep_ms = Some(sleep_ms);
+    } else if app.keys.db_dir.is_some() {
         problems.push(sleep.error(format!("{} does not apply to a db_dir", sleep.key)).hint("remove it"));
     }
 }
 
-fn parse_url(spec: &mut AppSpec, folder: &Path, problems: &mut Vec<ConfigProblem>) {
-    let Some(given) = &mut spec.keys.database else { return };
-    match PostgresUrl::parse(&given.value, folder) {
+/// If `database` is a PostgreSQL URL, stores it parsed and leaves only the outbox's name, which has no password.
+fn replace_url_with_name(app: &mut AppSpec, folder: &Path, problems: &mut Vec<ConfigProblem>) {
+    let Some(database) = &mut app.keys.database else { return };
+    match PostgresUrl::parse(&database.value, folder) {
         None => {}
         Some(Ok(url)) => {
-            url.name().clone_into(&mut given.value);
-            spec.postgres = Some(url);
+            url.name().clone_into(&mut database.value);
+            app.postgres = Some(url);
         }
-        Some(Err(why)) => {
-            problems.push(ConfigProblem::error(&given.key, format!("{}: {why}", given.key)));
-            given.value.clone_from(&given.key);
+        Some(Err(reason)) => {
+            // The URL may contain a password, so the problem has no span and the value is overwritten with its key.
+            problems.push(ConfigProblem::error(&database.key, format!("{}: {reason}", database.key)));
+            database.value.clone_from(&database.key);
         }
     }
 }
 
 /// Reports apps that share an outbox.
-pub(super) fn check(specs: &[AppSpec], problems: &mut Vec<ConfigProblem>) {
-    let mut seen = HashMap::new();
-    for (spec, url) in specs.iter().filter_map(|spec| Some((spec, spec.postgres.as_ref()?))) {
-        if let Some(first) = seen.insert(url.name(), &spec.path) {
-            let message = format!("{first} and {} use the same outbox location", spec.path);
+pub(super) fn check(apps: &[AppSpec], problems: &mut Vec<ConfigProblem>) {
+    let mut app_by_outbox = HashMap::new();
+    for (app, url) in apps.iter().filter_map(|app| Some((app, app.postgres.as_ref()?))) {
+        if let Some(other_app) = app_by_outbox.insert(url.name(), &app.path) {
+            let message = format!("{other_app} and {} use the same outbox location", app.path);
             let hint = "merge them into one app with several destinations, or give each a schema of its own";
-            problems.push(ConfigProblem::error(format!("{}.database", spec.path), message).hint(hint));
+            problems.push(ConfigProblem::error(format!("{}.database", app.path), message).hint(hint));
         }
     }
 }

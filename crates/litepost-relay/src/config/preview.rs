@@ -8,7 +8,7 @@ use litepost_connect::mask::{self, HIDDEN};
 use litepost_core::{EventRef, Rejection};
 
 use super::resolve::Destination;
-use super::webhook::names_credential;
+use super::webhook::is_credential_header;
 use crate::sink::DeliveryPreview;
 
 /// The request or message for an event of the outbox `origin`; `None` if `where` leaves the event out.
@@ -20,18 +20,22 @@ pub fn preview(
     if let Some(defect) = &event.defect {
         return Err(Rejection::never("malformed", &**defect));
     }
-    let masked = |text: &str| mask::apply(&destination.name, text);
+
+    let mask_secrets = |text: &str| mask::apply(&destination.name, text);
     let event = match destination.factory.extra_settings().transform {
         Some(transform) => transform.apply(&event)?,
         None => Some(event),
     };
     let Some(event) = event else { return Ok(None) };
-    let built = destination.factory.preview(&event, origin);
+
+    let unmasked_preview = destination.factory.preview(&event, origin);
     let DeliveryPreview { target, mut headers, body } =
-        built.map_err(|why| Rejection { message: masked(&why.message), ..why })?;
+        unmasked_preview.map_err(|rejection| Rejection { message: mask_secrets(&rejection.message), ..rejection })?;
     for (name, value) in &mut headers {
-        *value = if names_credential(name) { HIDDEN.to_owned() } else { masked(value) };
+        *value = if is_credential_header(name) { HIDDEN.to_owned() } else { mask_secrets(value) };
     }
-    let body = body.utf8_chunks().flat_map(|chunk| [masked(chunk.valid()).as_bytes(), chunk.invalid()].concat());
-    Ok(Some(DeliveryPreview { target: target.as_deref().map(masked), headers, body: body.collect() }))
+
+    // The body may be binary, so only its runs of valid UTF-8 are masked.
+    let body = body.utf8_chunks().flat_map(|chunk| [mask_secrets(chunk.valid()).as_bytes(), chunk.invalid()].concat());
+    Ok(Some(DeliveryPreview { target: target.as_deref().map(mask_secrets), headers, body: body.collect() }))
 }

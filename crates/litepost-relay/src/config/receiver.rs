@@ -33,48 +33,62 @@ const ADDRESS: [&str; 15] = [
 ];
 
 /// A URL's parameter is a credential if its name ends with one of these.
-const CREDENTIALS: [&str; 8] = ["token", "password", "passphrase", "secret", "key", "sig", "signature", "auth"];
+const CREDENTIAL_SUFFIXES: [&str; 8] = ["token", "password", "passphrase", "secret", "key", "sig", "signature", "auth"];
 
-/// Marks the factory of a sink without a ledger with its receiver, and it and its fingerprint with `start = "continue"`.
+/// Marks the factory of a sink without a ledger with a hash of where it delivers, by which the outbox recognises it
+/// under another name. `start = "continue"` is marked too, and changes the fingerprint.
 pub(super) fn attach(
     (factory, fingerprint): (Arc<dyn SinkFactory>, u64),
     kind: &SinkType,
     app: &AppSpec,
     target: &TargetSpec,
 ) -> (Arc<dyn SinkFactory>, u64) {
-    if kind.statements || factory.remembers() {
+    let has_ledger = kind.statements || factory.remembers();
+    if has_ledger {
         return (factory, fingerprint);
     }
-    let (start, succession) = match [&target.level, &app.level].into_iter().find(|level| level.delivery.start.is_some())
-    {
+
+    // The destination's `start` overrides the app's.
+    let level_with_start = [&target.level, &app.level].into_iter().find(|level| level.delivery.start.is_some());
+    let (start, succession) = match level_with_start {
         None => (None, Some(SuccessionPolicy::Unspecified)),
         Some(level) if level.continues => (None, Some(SuccessionPolicy::Continue)),
-        Some(level) => (level.delivery.start.as_ref().map(|given| given.value), None),
+        Some(level) => (level.delivery.start.as_ref().map(|setting| setting.value), None),
     };
     let start = start.map(|start| match start {
         StartSetting::Earliest => json!("earliest"),
         StartSetting::Now => json!("now"),
         StartSetting::At(time) => json!(time),
     });
-    let value = |key: &str| target.connection.iter().find(|entry| entry.key == key)?.node.as_ref().map(as_written);
-    let address: Vec<Json> = ADDRESS.iter().filter_map(|key| Some(json!([key, value(key)?]))).collect();
+
+    let address_value =
+        |key: &str| target.connection.iter().find(|entry| entry.key == key)?.node.as_ref().map(stable_address_value);
+    let address: Vec<Json> = ADDRESS.iter().filter_map(|key| Some(json!([key, address_value(key)?]))).collect();
     let digest = ring::digest::digest(&ring::digest::SHA256, json!([kind.name, start, address]).to_string().as_bytes());
     let hash = digest.as_ref().iter().take(16).fold(String::new(), |mut hash, byte| {
         let _ = write!(hash, "{byte:02x}");
         hash
     });
-    let fingerprint = fingerprint.wrapping_add((succession == Some(SuccessionPolicy::Continue)).into());
-    (ExtraSettings::attach(factory, |extra| (extra.receiver, extra.succession) = (Some(hash), succession)), fingerprint)
+
+    let continues_predecessor = succession == Some(SuccessionPolicy::Continue);
+    let fingerprint = fingerprint.wrapping_add(continues_predecessor.into());
+    let factory = ExtraSettings::attach(factory, |extra| {
+        extra.receiver = Some(hash);
+        extra.succession = succession;
+    });
+    (factory, fingerprint)
 }
 
-fn as_written(node: &TomlNode) -> Json {
+/// A value as it is written in the file, with its `${…}` unresolved and without credentials.
+fn stable_address_value(node: &TomlNode) -> Json {
     match &node.value {
         TomlValue::Text(text) => without_credentials(node.written.as_ref().unwrap_or(text)).into(),
-        TomlValue::Array(items) => items.iter().map(as_written).collect(),
+        TomlValue::Array(items) => items.iter().map(stable_address_value).collect(),
         // An entry of a webhook's `requests`.
         TomlValue::Table(entries) => {
             let path = entries.iter().find(|entry| entry.key == "path").and_then(|entry| entry.node.as_ref());
             let Some(TomlNode { value: TomlValue::Text(text), written, .. }) = path else { return Json::Null };
+            // The prefix makes the path count as a URL, so that its query is cleaned.
             without_credentials(&format!("://{}", written.as_ref().unwrap_or(text))).into()
         }
         _ => Json::Null,
@@ -83,19 +97,23 @@ fn as_written(node: &TomlNode) -> Json {
 
 /// Removes the logins of the URLs in `text`, and the parameters that are named like a credential.
 fn without_credentials(text: &str) -> String {
-    let clean = |url: &str| {
-        let (place, query) = url.split_once('?').unwrap_or((url, ""));
-        let (authority, path) = place.split_at(place.find('/').unwrap_or(place.len()));
+    let clean_url = |url: &str| {
+        let (authority_and_path, query) = url.split_once('?').unwrap_or((url, ""));
+        let (authority, path) =
+            authority_and_path.split_at(authority_and_path.find('/').unwrap_or(authority_and_path.len()));
         let host = authority.rsplit('@').next().unwrap_or_default();
+
         let is_credential = |pair: &str| {
             let name = pair.split('=').next().unwrap_or_default().to_lowercase();
-            CREDENTIALS.iter().any(|word| name.ends_with(word))
+            CREDENTIAL_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
         };
-        let kept: Vec<&str> = query.split('&').filter(|pair| !is_credential(pair)).collect();
-        format!("://{host}{path}?{}", kept.join("&"))
+        let public_parameters: Vec<&str> = query.split('&').filter(|pair| !is_credential(pair)).collect();
+        format!("://{host}{path}?{}", public_parameters.join("&"))
     };
+
+    // Every part but the first is a URL without its scheme.
     let mut parts = text.split("://");
-    parts.next().map(str::to_owned).into_iter().chain(parts.map(clean)).collect()
+    parts.next().map(str::to_owned).into_iter().chain(parts.map(clean_url)).collect()
 }
 
 /// In the system tier, whose build has the brokers.

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use litepost::location::PathPattern;
 use litepost_replicate::{Replication, ReplicationOptions};
 
-pub(super) use self::kinds::{KINDS, is_kind};
+pub(super) use self::kinds::{REPLICA_TYPES, is_kind};
 pub(super) use self::values::{ColumnTypes, ColumnZones, ExcludedNames, TableNames, ZoneName};
 use super::build_context::BuildContext;
 use super::connection;
@@ -26,7 +26,7 @@ use crate::sink::{SinkFactory, SinkSettings, SinkType};
 use crate::sinks;
 
 /// The form of its table.
-pub(super) const FORM: &str = "[app.NAME.replica.R]";
+pub(super) const TABLE_HEADER: &str = "[app.NAME.replica.R]";
 
 /// The delivery keys that apply to a replica.
 pub(super) const DELIVERY_KEYS: [&str; 3] = ["lease", "timeout", "freshness"];
@@ -63,7 +63,8 @@ impl ConfiguredReplica {
         let Some((pattern, column)) = self.pattern.as_ref().zip(self.source_column.as_ref()) else {
             return vec![self.clone()];
         };
-        let of = |database: std::path::PathBuf| Self {
+
+        let replica_of_file = |database: std::path::PathBuf| Self {
             name: Arc::clone(&self.name),
             options: self.options.clone(),
             replication: self.replication.as_ref().map(|template| template.for_match(pattern, column, &database)),
@@ -72,20 +73,23 @@ impl ConfiguredReplica {
             pattern: None,
             database,
         };
-        pattern.files().into_iter().map(of).collect()
+        pattern.files().into_iter().map(replica_of_file).collect()
     }
 }
 
 /// The types that a replica can have in this build.
 pub fn replica_types() -> impl Iterator<Item = &'static str> {
-    KINDS.iter().map(|kind| kind.name)
+    REPLICA_TYPES.iter().map(|kind| kind.name)
 }
 
 /// Reads the table of one replica.
 pub(super) fn read(name: String, entry: &TomlEntry, path: String, problems: &mut Vec<ConfigProblem>) -> TargetSpec {
     let mut spec = TargetSpec { span: entry.key_span.clone(), name, ..TargetSpec::default() };
-    let (mut keys, found_before) = (ReplicaKeys::default(), problems.len());
-    for entry in spec::table_entries(entry, &path, FORM, problems) {
+    let mut keys = ReplicaKeys::default();
+    let earlier_problem_count = problems.len();
+
+    // Each `take` stores the entry if the key is one of its own, and returns whether it is.
+    for entry in spec::table_entries(entry, &path, TABLE_HEADER, problems) {
         let key = entry.key.as_str();
         if key == "type" {
             spec.kind = read_key(entry, &path, problems);
@@ -93,7 +97,7 @@ pub(super) fn read(name: String, entry: &TomlEntry, path: String, problems: &mut
             spec.take_connection(entry, &path, problems);
         } else if DELIVERY_KEYS.contains(&key) {
             spec.level.delivery.take(entry, &path, problems);
-        } else if let Some(hint) = why_not(key) {
+        } else if let Some(hint) = inapplicable_key_hint(key) {
             let key = join(&path, key);
             let problem = ConfigProblem::error(&key, format!("{key}: {} does not apply to a replica", entry.key));
             problems.push(problem.at(entry.key_span.clone()).label("not allowed here").hint(hint));
@@ -101,23 +105,21 @@ pub(super) fn read(name: String, entry: &TomlEntry, path: String, problems: &mut
             && !spec.conversion.take(entry, &path, problems)
             && !spec.sources.take(entry, &path, problems)
         {
-            let others = [&["type", "connection"][..], &DELIVERY_KEYS].concat();
-            spec::unknown(
-                entry,
-                &path,
-                &[ReplicaKeys::KEYS, ConversionKeys::KEYS, SourceKeys::KEYS],
-                &others,
-                problems,
-            );
+            // Report the key, and suggest the nearest known one.
+            let key_tables = [ReplicaKeys::KEYS, ConversionKeys::KEYS, SourceKeys::KEYS];
+            let other_keys = [&["type", "connection"][..], &DELIVERY_KEYS].concat();
+            spec::unknown(entry, &path, &key_tables, &other_keys, problems);
         }
     }
-    spec.broken = problems.len() > found_before || entry.node.is_none();
+
+    // A broken table has had an error reported, so a key that it lacks is not reported again.
+    spec.broken = problems.len() > earlier_problem_count || entry.node.is_none();
     TargetSpec { path, replica: Some(keys), ..spec }
 }
 
-/// The hint for a key that other destinations have and a replica cannot have.
-fn why_not(key: &str) -> Option<&'static str> {
-    let delivery = DeliveryKeys::KEYS.iter().find(|known| known.name == key);
+/// The hint for a key that other destinations have and a replica cannot have; `None` for any other key.
+fn inapplicable_key_hint(key: &str) -> Option<&'static str> {
+    let delivery_key = DeliveryKeys::KEYS.iter().find(|key_spec| key_spec.name == key);
     Some(match key {
         "topics" | "headers" | "events_table" | "writer_class" => {
             "remove it; use `tables` to choose what is replicated"
@@ -125,7 +127,9 @@ fn why_not(key: &str) -> Option<&'static str> {
         "retry" | "max_attempts" | "backoff_cap_minutes" | "on_dead" | "max_dead" => {
             "remove it; a replica retries until it succeeds, and has no dead letters"
         }
-        _ if delivery?.scope == super::keys::KeyScope::File => "set it in [app.NAME]; it applies to the outbox file",
+        _ if delivery_key?.scope == super::keys::KeyScope::File => {
+            "set it in [app.NAME]; it applies to the outbox file"
+        }
         _ => "remove it; a replica applies whole transactions of the source, one after another",
     })
 }
@@ -138,34 +142,44 @@ pub(super) fn resolve(
     context: &BuildContext<'_>,
     problems: &mut Vec<ConfigProblem>,
 ) -> Option<(Destination, ConfiguredReplica)> {
-    let (database, kind) = (sources::database(app, target, context, problems), kind(target, problems)?);
-    let ((database, pattern), options) = (database?, options(keys));
-    let found = sources::problems(&target.sources, keys, kind.name, pattern.is_some());
-    if !found.is_empty() {
-        problems.extend(found);
+    // Both checks run before either ends the function, so that both report their problems.
+    let source_database = sources::source_database(app, target, context, problems);
+    let kind = resolve_type(target, problems)?;
+    let (database, pattern) = source_database?;
+
+    let options = replication_options(keys);
+    let source_problems = sources::check_source_keys(&target.sources, keys, kind.name, pattern.is_some());
+    if !source_problems.is_empty() {
+        problems.extend(source_problems);
         return None;
     }
+
     let name: Arc<str> = format!("{}.{}", app.name, target.name).into();
-    let (mut factory, mut fingerprint, mut replication) =
-        (Arc::new(connection::PlaceholderFactory) as Arc<dyn SinkFactory>, 0, None);
-    if !context.skip {
+    let mut factory: Arc<dyn SinkFactory> = Arc::new(connection::PlaceholderFactory);
+    let mut fingerprint = 0;
+    let mut replication = None;
+    if !context.skip_connections {
         if connection::is_unusable(kind, target, problems) {
             return None;
         }
+
         let settings = SinkSettings {
             destination: Arc::clone(&name),
             base_dir: context.folder.to_path_buf(),
             connection: table_of(&target.connection),
-            options: kinds::pack(database, &options, target),
+            options: kinds::encode_options(database, &options, target),
             tables: std::collections::BTreeMap::new(),
         };
-        let refused = |error| problems.push(connection::refused(&error, target, context.masks));
-        let (built, own) = kinds::build(kind.name, &settings).map_err(refused).ok()?;
+        let report_error = |error| problems.push(connection::refused(&error, target, context.masks));
+        let (built_replication, base_factory) =
+            kinds::build_replication(kind.name, &settings).map_err(report_error).ok()?;
+
         fingerprint = connection::fingerprint(kind, &settings);
-        factory = rotation::follow(kind, settings, &target.connection, own);
-        factory = super::conceal::wrap(&name, &target.connection, factory);
-        replication = Some(built);
+        factory = rotation::with_secret_rotation(kind, settings, &target.connection, base_factory);
+        factory = super::conceal::with_masked_secrets(&name, &target.connection, factory);
+        replication = Some(built_replication);
     }
+
     let destination = Destination {
         name: Arc::clone(&name),
         short: target.name.clone(),
@@ -175,49 +189,57 @@ pub(super) fn resolve(
         topics: vec![litepost_replicate::TOPIC.to_owned()],
         headers: Vec::new(),
         tables: Arc::new([]),
-        policy: policy(app, target),
+        policy: delivery_policy(app, target),
     };
-    let [source_column, source] =
-        [&target.sources.source_column, &target.sources.source].map(|given| Some(given.as_ref()?.value.clone()));
+
+    let source_column = target.sources.source_column.as_ref().map(|setting| setting.value.clone());
+    let source = target.sources.source.as_ref().map(|setting| setting.value.clone());
     let database = context.folder.join(database);
     Some((destination, ConfiguredReplica { name, database, options, replication, source_column, source, pattern }))
 }
 
-fn kind(target: &TargetSpec, problems: &mut Vec<ConfigProblem>) -> Option<&'static SinkType> {
+/// The replica's type; `None` if it is missing or not in this build, which is reported.
+fn resolve_type(target: &TargetSpec, problems: &mut Vec<ConfigProblem>) -> Option<&'static SinkType> {
     let hint = format!("set type to one of: {}", replica_types().collect::<Vec<_>>().join(", "));
-    let Some(given) = &target.kind else {
-        if !target.broken {
+    let Some(setting) = &target.kind else {
+        let has_reported_error = target.broken;
+        if !has_reported_error {
             let problem = ConfigProblem::error(&target.path, format!("{} has no type", target.path));
             problems.push(problem.at(target.span.clone()).label("needs type = \"…\"").hint(hint));
         }
         return None;
     };
-    let found = KINDS.iter().find(|kind| kind.name == given.value);
-    if found.is_none() {
-        let message = format!("{}: this build cannot replicate to {}", given.key, quoted(&given.value));
-        let feature = sinks::missing_feature(&given.value).filter(|feature| matches!(*feature, "postgres" | "mysql"));
-        let problem = given.error(message).label("not a type of replica");
-        problems.push(problem.hint(feature.map_or(hint, sinks::rebuild_hint)));
+
+    let replica_type = REPLICA_TYPES.iter().find(|kind| kind.name == setting.value);
+    if replica_type.is_none() {
+        let message = format!("{}: this build cannot replicate to {}", setting.key, quoted(&setting.value));
+        let missing_feature = sinks::missing_feature(&setting.value)
+            .filter(|missing_feature| matches!(*missing_feature, "postgres" | "mysql"));
+        let problem = setting.error(message).label("not a type of replica");
+        problems.push(problem.hint(missing_feature.map_or(hint, sinks::rebuild_hint)));
     }
-    found
+    replica_type
 }
 
-fn options(keys: &ReplicaKeys) -> ReplicationOptions {
+fn replication_options(keys: &ReplicaKeys) -> ReplicationOptions {
     ReplicationOptions {
-        tables: keys.tables.as_ref().map(|given| given.value.0.clone()),
-        exclude: keys.exclude.iter().flat_map(|given| given.value.0.iter().cloned()).collect(),
-        types: keys.types.iter().flat_map(|given| given.value.0.iter().cloned()).collect(),
-        overwrite: keys.overwrite.as_ref().is_some_and(|given| given.value),
-        drop_removed: keys.drop_removed.as_ref().is_some_and(|given| given.value),
+        tables: keys.tables.as_ref().map(|setting| setting.value.0.clone()),
+        exclude: keys.exclude.iter().flat_map(|setting| setting.value.0.iter().cloned()).collect(),
+        types: keys.types.iter().flat_map(|setting| setting.value.0.iter().cloned()).collect(),
+        overwrite: keys.overwrite.as_ref().is_some_and(|setting| setting.value),
+        drop_removed: keys.drop_removed.as_ref().is_some_and(|setting| setting.value),
     }
 }
 
-/// The app's other delivery keys are meant for its destinations for events.
-fn policy(app: &AppSpec, target: &TargetSpec) -> DeliveryPolicy {
+/// Strict ordering, with the replica's or else the app's `lease`, `timeout` and `freshness`. The app's other delivery
+/// keys are meant for destinations of events.
+fn delivery_policy(app: &AppSpec, target: &TargetSpec) -> DeliveryPolicy {
     let DeliveryKeys { lease, timeout, freshness, .. } = target.level.delivery.clone().or(&app.level.delivery);
     let keys = DeliveryKeys { lease, timeout, freshness, ..DeliveryKeys::default() };
+
+    let uses_sqloutbox_retries = false;
     DeliveryPolicy {
         ordering: litepost_core::Ordering::Strict,
-        ..DeliveryPolicy::of(&keys, &RetryKeys::default(), false)
+        ..DeliveryPolicy::of(&keys, &RetryKeys::default(), uses_sqloutbox_retries)
     }
 }

@@ -140,7 +140,7 @@ pub(crate) fn resolve(
             }
         }
     }
-    let context = BuildContext { folder, masks, skip: skip_connections, variables };
+    let context = BuildContext { folder, masks, skip_connections, variables };
     let placed = apps_with_outbox_errors(problems);
     let apps: Vec<App> = specs.iter().filter_map(|spec| app(spec, &placed, &context, problems)).collect();
     super::postgres::check(&specs, problems);
@@ -277,7 +277,7 @@ fn destination(
     let built = connection::build(kind, &name, app, target, context, problems)?;
     let built = super::table_order::apply(built, app, target);
     // `doctor` skips the connections, and would fail for any warning.
-    problems.extend(super::table_order::advice(app, target).filter(|_| !context.skip));
+    problems.extend(super::table_order::advice(app, target).filter(|_| !context.skip_connections));
     let (factory, settings) =
         super::receiver::attach(super::keyed::apply(built, app, target, problems), kind, app, target);
     let mut policy = DeliveryPolicy::of(&delivery, &retry, minutes);

@@ -16,25 +16,26 @@ use crate::clock;
 use crate::sink::{Batch, Sink, SinkContext, SinkFactory, SinkSettings, SinkType};
 
 /// Least time between two reads when the destination denies access.
-const AFTER_DENIAL_MS: i64 = 1_000;
+const REFRESH_AFTER_DENIAL_MS: i64 = 1_000;
 /// The same after any other failure. A command may be slow, or billed by the call.
-const AFTER_FAILURE_MS: i64 = 30_000;
+const REFRESH_AFTER_FAILURE_MS: i64 = 30_000;
 
-/// The strings of `entries` that come from files and commands.
-fn references(entries: &mut [TomlEntry]) -> Vec<(&SecretReference, &mut String)> {
-    fn of_node(node: &mut TomlNode) -> Vec<(&SecretReference, &mut String)> {
+/// The strings of `entries` that come from files and commands, each with the reference that resolves it again.
+fn external_secrets(entries: &mut [TomlEntry]) -> Vec<(&SecretReference, &mut String)> {
+    fn secrets_in_node(node: &mut TomlNode) -> Vec<(&SecretReference, &mut String)> {
         match &mut node.value {
             TomlValue::Text(text) => node.reference.as_deref().map(|reference| (reference, text)).into_iter().collect(),
-            TomlValue::Array(items) => items.iter_mut().flat_map(of_node).collect(),
-            TomlValue::Table(entries) => references(entries),
+            TomlValue::Array(items) => items.iter_mut().flat_map(secrets_in_node).collect(),
+            TomlValue::Table(entries) => external_secrets(entries),
             _ => Vec::new(),
         }
     }
-    entries.iter_mut().filter_map(|entry| entry.node.as_mut()).flat_map(of_node).collect()
+
+    entries.iter_mut().filter_map(|entry| entry.node.as_mut()).flat_map(secrets_in_node).collect()
 }
 
-/// `factory`, made again when its secrets have changed; itself when it has none to read.
-pub(super) fn follow(
+/// Wraps `factory` so that it is rebuilt when its secrets change. Returns it unchanged if it has none to read again.
+pub(super) fn with_secret_rotation(
     kind: &'static SinkType,
     settings: SinkSettings,
     connection: &[TomlEntry],
@@ -42,11 +43,14 @@ pub(super) fn follow(
 ) -> Arc<dyn SinkFactory> {
     let mut entries = connection.to_vec();
     // An exclusive destination has no login, and a second factory would be locked out by the first.
-    if factory.is_exclusive() || references(&mut entries).is_empty() {
+    if factory.is_exclusive() || external_secrets(&mut entries).is_empty() {
         return factory;
     }
-    let state = RotationState { factory, settings, interval_ms: None, read_at: None, reading: false };
-    Arc::new(RotatingFactory(Arc::new(RotatingSecrets { kind, entries, state: Mutex::new(state) })))
+
+    let state =
+        RotationState { factory, settings, refresh_interval_ms: None, refreshed_at: None, is_refreshing: false };
+    let secrets = Arc::new(RotatingSecrets { kind, entries, state: Mutex::new(state) });
+    Arc::new(RotatingFactory { secrets })
 }
 
 struct RotatingSecrets {
@@ -59,98 +63,119 @@ struct RotationState {
     factory: Arc<dyn SinkFactory>,
     /// What `factory` was made from.
     settings: SinkSettings,
-    /// Set by a failure: the secrets are read again this long after `read_at`.
-    interval_ms: Option<i64>,
-    read_at: Option<Millis>,
-    reading: bool,
+    /// Set by a failure: the secrets are read again this long after `refreshed_at`.
+    refresh_interval_ms: Option<i64>,
+    refreshed_at: Option<Millis>,
+    is_refreshing: bool,
 }
 
 impl RotatingSecrets {
-    fn state(&self) -> MutexGuard<'_, RotationState> {
+    fn lock_state(&self) -> MutexGuard<'_, RotationState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn factory(&self) -> Arc<dyn SinkFactory> {
-        Arc::clone(&self.state().factory)
+    fn current_factory(&self) -> Arc<dyn SinkFactory> {
+        Arc::clone(&self.lock_state().factory)
     }
 
-    fn failed(&self, kind: UnavailableKind) {
-        let interval = if kind == UnavailableKind::Denied { AFTER_DENIAL_MS } else { AFTER_FAILURE_MS };
-        let mut state = self.state();
-        state.interval_ms = Some(state.interval_ms.map_or(interval, |before| before.min(interval)));
+    /// Requests a refresh of the secrets. Of several failures, the one with the shortest interval counts.
+    fn record_failure(&self, kind: UnavailableKind) {
+        let interval_ms =
+            if kind == UnavailableKind::Denied { REFRESH_AFTER_DENIAL_MS } else { REFRESH_AFTER_FAILURE_MS };
+        let mut state = self.lock_state();
+        state.refresh_interval_ms =
+            Some(state.refresh_interval_ms.map_or(interval_ms, |previous_ms| previous_ms.min(interval_ms)));
     }
 
-    /// Whether a read is due. The caller must then call [`RotatingSecrets::read`].
-    fn begin_read(&self) -> bool {
-        let mut state = self.state();
-        let is_due = |interval| state.read_at.is_none_or(|at| clock::mono().since(at) >= interval);
-        let begins = !state.reading && state.interval_ms.is_some_and(is_due);
-        if begins {
-            (state.reading, state.interval_ms) = (true, None);
+    /// Claims a refresh if one is due and none is running. After `true`, the caller must call [`Self::refresh`].
+    fn try_begin_refresh(&self) -> bool {
+        let mut state = self.lock_state();
+        let is_due = |interval_ms| {
+            state.refreshed_at.is_none_or(|refreshed_at| clock::mono().since(refreshed_at) >= interval_ms)
+        };
+        let should_begin = !state.is_refreshing && state.refresh_interval_ms.is_some_and(is_due);
+
+        if should_begin {
+            state.is_refreshing = true;
+            state.refresh_interval_ms = None;
         }
-        begins
+        should_begin
     }
 
-    /// Blocks while commands run.
-    fn read(&self) {
-        let mut settings = self.state().settings.clone();
-        let made = self.remake(&mut settings);
-        let mut state = self.state();
-        (state.reading, state.read_at) = (false, Some(clock::mono()));
+    /// Reads the secrets again, and replaces the factory if they have changed. Blocks while commands run.
+    fn refresh(&self) {
+        let mut settings = self.lock_state().settings.clone();
+        let rebuild_result = self.rebuild_factory(&mut settings);
+
+        let mut state = self.lock_state();
+        state.is_refreshing = false;
+        state.refreshed_at = Some(clock::mono());
+
         let destination = &settings.destination;
-        match made {
+        match rebuild_result {
             Ok(None) => {}
             Ok(Some(factory)) => {
                 tracing::info!(%destination, "a secret has changed; new connections use it");
-                (state.factory, state.settings) = (factory, settings);
+                state.factory = factory;
+                state.settings = settings;
             }
             Err(error) => tracing::warn!(%destination, %error, "cannot refresh the secrets; keeping the current ones"),
         }
     }
 
-    /// A new factory, if the connection has changed.
-    fn remake(&self, settings: &mut SinkSettings) -> Result<Option<Arc<dyn SinkFactory>>, String> {
-        let (mut entries, mut secrets) = (self.entries.clone(), mask::SecretMasks::default());
-        for (reference, text) in references(&mut entries) {
+    /// Resolves the secrets into `settings`, and builds a factory from them. `None` if they have not changed.
+    fn rebuild_factory(&self, settings: &mut SinkSettings) -> Result<Option<Arc<dyn SinkFactory>>, String> {
+        let mut entries = self.entries.clone();
+        let mut secrets = mask::SecretMasks::default();
+        for (reference, text) in external_secrets(&mut entries) {
             *text = reference.resolve(&settings.base_dir, &mut secrets)?;
         }
+
         let connection = table_of(&entries);
         if connection == settings.connection {
             return Ok(None);
         }
+
         mask::register(&settings.destination, secrets);
         settings.connection = connection;
         // The error's message may quote the value.
-        let invalid = |_| "the new value is invalid; run `litepost check` for details".to_owned();
-        let factory = self.kind.make(settings).map_err(invalid)?;
-        let traits =
-            |of: &dyn SinkFactory| (of.needs_watermark(), of.remembers(), of.batches_at_once(), of.per_event());
-        if traits(&*factory) != traits(&*self.factory()) {
+        let generic_error = |_| "the new value is invalid; run `litepost check` for details".to_owned();
+        let factory = self.kind.make(settings).map_err(generic_error)?;
+
+        let delivery_properties = |factory: &dyn SinkFactory| {
+            (factory.needs_watermark(), factory.remembers(), factory.batches_at_once(), factory.per_event())
+        };
+        if delivery_properties(&*factory) != delivery_properties(&*self.current_factory()) {
             return Err("the new value changes how events are delivered; run `litepost reload`".to_owned());
         }
         Ok(Some(factory))
     }
 }
 
-struct RotatingFactory(Arc<RotatingSecrets>);
+struct RotatingFactory {
+    secrets: Arc<RotatingSecrets>,
+}
 
 impl SinkFactory for RotatingFactory {
     fn wrapped_factory(&self) -> Option<Arc<dyn SinkFactory>> {
-        Some(self.0.factory())
+        Some(self.secrets.current_factory())
     }
 
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
-            let secrets = Arc::clone(&self.0);
-            if secrets.begin_read() {
+            let secrets = Arc::clone(&self.secrets);
+            if secrets.try_begin_refresh() {
                 // A slow command finishes in the background, for a later connection.
-                let reading = tokio::task::spawn_blocking(move || secrets.read());
-                let _ = tokio::time::timeout(context.deadline / 4, reading).await;
+                let refresh_task = tokio::task::spawn_blocking(move || secrets.refresh());
+                let _ = tokio::time::timeout(context.deadline / 4, refresh_task).await;
             }
-            let mut call = CallFailureGuard::begin(&self.0);
-            let connected = self.0.factory().connect(context).await;
-            call.failure = connected.as_ref().err().map(|trouble| trouble.kind);
-            Ok(Box::new(RotatingSink { sink: connected?, secrets: Arc::clone(&self.0) }) as Box<dyn Sink>)
+
+            // When it is dropped, the guard records its `failure`, which is a timeout until the call has returned.
+            let mut failure_guard = CallFailureGuard::begin(&self.secrets);
+            let connect_result = self.secrets.current_factory().connect(context).await;
+            failure_guard.failure = connect_result.as_ref().err().map(|outage| outage.kind);
+
+            Ok(Box::new(RotatingSink { sink: connect_result?, secrets: Arc::clone(&self.secrets) }) as Box<dyn Sink>)
         })
     }
 }
@@ -162,6 +187,7 @@ struct CallFailureGuard<'a> {
 }
 
 impl<'a> CallFailureGuard<'a> {
+    /// Assumes a timeout, which remains if the call is cancelled before it sets its result.
     fn begin(secrets: &'a RotatingSecrets) -> Self {
         Self { secrets, failure: Some(UnavailableKind::Timeout) }
     }
@@ -170,7 +196,7 @@ impl<'a> CallFailureGuard<'a> {
 impl Drop for CallFailureGuard<'_> {
     fn drop(&mut self) {
         if let Some(kind) = self.failure {
-            self.secrets.failed(kind);
+            self.secrets.record_failure(kind);
         }
     }
 }
@@ -184,10 +210,11 @@ struct RotatingSink {
 impl Sink for RotatingSink {
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
         Box::pin(async move {
-            let mut call = CallFailureGuard::begin(&self.secrets);
+            // When it is dropped, the guard records its `failure`, which is a timeout until the call has returned.
+            let mut failure_guard = CallFailureGuard::begin(&self.secrets);
             let outcomes = self.sink.deliver(batch).await;
-            call.failure = outcomes.iter().find_map(|outcome| match outcome {
-                Outcome::Unavailable(trouble) => Some(trouble.kind),
+            failure_guard.failure = outcomes.iter().find_map(|outcome| match outcome {
+                Outcome::Unavailable(outage) => Some(outage.kind),
                 _ => None,
             });
             outcomes

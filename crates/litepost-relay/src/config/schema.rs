@@ -176,7 +176,7 @@ fn replicas() -> Value {
     own.insert("connection".into(), json!({ "type": "object" }));
     let mut target = object(&[ReplicaKeys::KEYS, ConversionKeys::KEYS, super::keys::SourceKeys::KEYS], own);
     target["required"] = json!(["type", "connection"]);
-    by_name(target, replica::KINDS)
+    by_name(target, replica::REPLICA_TYPES)
 }
 
 /// Tables by name, each a `target` with the connection of its type.

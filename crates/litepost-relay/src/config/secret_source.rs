@@ -13,29 +13,44 @@ use super::variables::VariableSources;
 #[derive(Debug)]
 pub(crate) struct SecretReference {
     text: String,
-    path: String,
+    key_path: String,
     variables: VariableSources,
 }
 
 impl SecretReference {
     /// `None` unless resolving `text` has read a file or run a command. It added the masks from `first_mask` on.
-    pub(super) fn of(text: &str, path: &str, resolver: &VariableResolver<'_>, first_mask: usize) -> Option<Arc<Self>> {
-        let is_external =
-            |shown: &str| shown.strip_prefix("${").is_some_and(|rest| REFERENCES.iter().any(|w| rest.starts_with(w)));
-        let external = resolver.masks.iter().skip(first_mask).any(|(_, shown)| is_external(shown));
-        external.then(|| Arc::new(Self { text: text.into(), path: path.into(), variables: resolver.variables.clone() }))
+    pub(super) fn of(
+        text: &str,
+        key_path: &str,
+        resolver: &VariableResolver<'_>,
+        first_mask: usize,
+    ) -> Option<Arc<Self>> {
+        // A mask pairs a resolved value with its reference, such as `${file:…}`, `${cmd:…}` or `${credential:…}`.
+        let is_external = |reference: &str| {
+            reference.strip_prefix("${").is_some_and(|rest| REFERENCES.iter().any(|prefix| rest.starts_with(prefix)))
+        };
+        let has_external_source = resolver.masks.iter().skip(first_mask).any(|(_, reference)| is_external(reference));
+
+        has_external_source.then(|| {
+            Arc::new(Self { text: text.into(), key_path: key_path.into(), variables: resolver.variables.clone() })
+        })
     }
 
     /// The current value. Paths are relative to `folder`. Its secret parts are added to `secrets`.
     pub(super) fn resolve(&self, folder: &Path, secrets: &mut SecretMasks) -> Result<String, String> {
         let variables = &mut self.variables.clone();
         let mut resolver = VariableResolver { variables, folder, skip_connections: false, masks: Vec::new() };
-        match resolve_text(&self.text, &self.path, true, &mut resolver) {
+
+        let is_in_connection = true;
+        match resolve_text(&self.text, &self.key_path, is_in_connection, &mut resolver) {
             Ok((text, _)) => {
-                super::conceal::add_text(&self.path, &text, &resolver.masks, secrets);
+                super::conceal::collect_text_secrets(&self.key_path, &text, &resolver.masks, secrets);
                 Ok(text)
             }
-            Err(fault) => Err(fault.into_problem(&self.path, 0..0).message),
+            Err(error) => {
+                let unused_span = 0..0;
+                Err(error.into_problem(&self.key_path, unused_span).message)
+            }
         }
     }
 }

@@ -218,13 +218,13 @@ fn app(name: String, entry: &TomlEntry, path: String, problems: &mut Vec<ConfigP
             }
             "replica" => {
                 let found_before = problems.len();
-                let list = named(entry, &path, replica::FORM, |_| false, problems);
+                let list = named(entry, &path, replica::TABLE_HEADER, |_| false, problems);
                 spec.broken_targets |= problems.len() > found_before;
                 spec.targets
                     .extend(list.into_iter().map(|(name, entry, path)| replica::read(name, entry, path, problems)));
             }
             "recurring" => {
-                for (name, entry, path) in named(entry, &path, recurring::FORM, |_| false, problems) {
+                for (name, entry, path) in named(entry, &path, recurring::TABLE_HEADER, |_| false, problems) {
                     spec.recurring.extend(recurring::read(&spec.name, name, entry, &path, problems));
                     spec.recurring_at.get_or_insert((path, entry.key_span.clone()));
                 }

@@ -10,15 +10,15 @@ use super::problem::ConfigProblem;
 use super::spec::{AppSpec, TargetSpec};
 use crate::sink::SinkFactory;
 
-/// Adds the order to a factory and to its fingerprint.
+/// Adds the order of the tables to a factory and to its fingerprint, if `ordered_tables` or a `writer_class` is set.
 pub(super) fn apply(
     (factory, fingerprint): (Arc<dyn SinkFactory>, u64),
     app: &AppSpec,
     target: &TargetSpec,
 ) -> (Arc<dyn SinkFactory>, u64) {
-    let is_writer = target.writer_class.is_some();
-    let is_requested = target.table_order.ordered_tables.as_ref().is_some_and(|given| given.value);
-    if !is_writer && !is_requested {
+    let has_writer_class = target.writer_class.is_some();
+    let is_requested = target.table_order.ordered_tables.as_ref().is_some_and(|ordered_tables| ordered_tables.value);
+    if !has_writer_class && !is_requested {
         return (factory, fingerprint);
     }
 
@@ -26,31 +26,31 @@ pub(super) fn apply(
     let mut hasher = DefaultHasher::new();
     (fingerprint, is_requested, &tables).hash(&mut hasher);
 
-    let order = has_several_files(app, target).then(|| TableOrder::new(tables, is_writer));
+    let order = has_several_files(app, target).then(|| TableOrder::new(tables, has_writer_class));
     (ExtraSettings::attach(factory, |extra| extra.table_order = order), hasher.finish())
 }
 
-/// Advises setting the key where it matters, and removing it where it misleads.
+/// Advises setting `ordered_tables` where it matters, and removing it where it misleads.
 pub(super) fn advice(app: &AppSpec, target: &TargetSpec) -> Option<ConfigProblem> {
-    let is_writer = target.writer_class.is_some();
-    let Some(given) = &target.table_order.ordered_tables else {
-        return (has_several_files(app, target) && !is_writer).then(|| missing_key(target));
+    let has_writer_class = target.writer_class.is_some();
+    let Some(ordered_tables) = &target.table_order.ordered_tables else {
+        return (has_several_files(app, target) && !has_writer_class).then(|| missing_key_advice(target));
     };
 
-    let hint = match given.value {
+    let hint = match ordered_tables.value {
         true if app.keys.db_dir.is_none() => "remove it: in one outbox, give related statements the same key",
-        false if is_writer => "remove it: a writer_class always gets the earlier tables of a db_dir first",
+        false if has_writer_class => "remove it: a writer_class always gets the earlier tables of a db_dir first",
         _ => return None,
     };
-    let message = format!("{}: applies only to a built-in type in an app with db_dir", given.key);
-    Some(ConfigProblem::advice(&given.key, message).at(given.span.clone()).hint(hint))
+    let message = format!("{}: applies only to a built-in type in an app with db_dir", ordered_tables.key);
+    Some(ConfigProblem::advice(&ordered_tables.key, message).at(ordered_tables.span.clone()).hint(hint))
 }
 
 fn has_several_files(app: &AppSpec, target: &TargetSpec) -> bool {
     app.keys.db_dir.is_some() && target.tables.len() > 1
 }
 
-fn missing_key(target: &TargetSpec) -> ConfigProblem {
+fn missing_key_advice(target: &TargetSpec) -> ConfigProblem {
     let message = format!(
         "{}: ordered_tables is not set, so tables can overtake each other, and a cascade or trigger can lose data",
         target.path

@@ -99,7 +99,7 @@ impl<const MIN_MS: i64> ValueKind for DurationMs<MIN_MS> {
     fn read(node: &TomlNode) -> Result<Self, String> {
         let ms = match &node.value {
             TomlValue::Integer(seconds) => seconds.checked_mul(1_000),
-            TomlValue::Float(seconds) => parse::rounded(*seconds * 1_000.0),
+            TomlValue::Float(seconds) => parse::round_to_i64(*seconds * 1_000.0),
             TomlValue::Text(text) => parse_duration(text),
             _ => None,
         };

@@ -5,9 +5,10 @@ use super::policy::DeliveryPolicy;
 use super::problem::{ConfigProblem, quoted};
 use super::reader::TomlValue;
 use super::spec::TargetSpec;
+use super::values::HeaderPatterns;
 
 /// Parts of the names of headers that carry credentials, in lower case and without separators.
-const CREDENTIALS: [&str; 8] =
+const CREDENTIAL_NAME_PARTS: [&str; 8] =
     ["authorization", "apikey", "authtoken", "accesstoken", "secret", "password", "cookie", "signature"];
 /// Other headers that clients set on a request, in the same form.
 const REQUEST_HEADERS: [&str; 4] = ["accept", "useragent", "contenttype", "idempotencykey"];
@@ -15,9 +16,9 @@ const REQUEST_HEADERS: [&str; 4] = ["accept", "useragent", "contenttype", "idemp
 const TIMEOUT_MS_MAX: i64 = 86_400_000;
 
 /// Whether a header of this name usually carries a credential.
-pub(super) fn names_credential(header: &str) -> bool {
-    let plain = header.to_ascii_lowercase().replace(['-', '_'], "");
-    CREDENTIALS.iter().any(|part| plain.contains(part)) || plain.ends_with("token")
+pub(super) fn is_credential_header(header: &str) -> bool {
+    let normalized_name = header.to_ascii_lowercase().replace(['-', '_'], "");
+    CREDENTIAL_NAME_PARTS.iter().any(|part| normalized_name.contains(part)) || normalized_name.ends_with("token")
 }
 
 pub(super) fn is_webhook(target: &TargetSpec) -> bool {
@@ -26,36 +27,41 @@ pub(super) fn is_webhook(target: &TargetSpec) -> bool {
 
 /// Warns if the `headers` filter looks like headers to send, because no event would pass it.
 pub(super) fn check_headers(target: &TargetSpec, problems: &mut Vec<ConfigProblem>) {
-    let Some(given) = &target.keys.headers else { return };
+    let Some(setting) = &target.keys.headers else { return };
+
     // Someone who sets both keys knows the difference.
     let may_be_confused = is_webhook(target) && target.connection.iter().all(|entry| entry.key != "headers");
-    let is_suspect = |(name, value): &&(String, String)| {
-        let plain = name.to_ascii_lowercase().replace(['-', '_'], "");
-        let is_credential = CREDENTIALS.iter().any(|part| plain.contains(part))
+    let looks_like_request_header = |(name, value): &&(String, String)| {
+        let normalized_name = name.to_ascii_lowercase().replace(['-', '_'], "");
+        let is_credential = CREDENTIAL_NAME_PARTS.iter().any(|part| normalized_name.contains(part))
             || ["Bearer ", "Basic "].iter().any(|scheme| value.starts_with(scheme));
-        let is_http = REQUEST_HEADERS.contains(&&*plain)
-            || plain.ends_with("token")
-            || (name.contains('-') && name.starts_with(|c: char| c.is_ascii_uppercase()));
-        !value.contains('*') && (is_credential || (may_be_confused && is_http))
+        let has_http_name = REQUEST_HEADERS.contains(&&*normalized_name)
+            || normalized_name.ends_with("token")
+            || (name.contains('-') && name.starts_with(|character: char| character.is_ascii_uppercase()));
+        let is_pattern = value.contains('*');
+        !is_pattern && (is_credential || (may_be_confused && has_http_name))
     };
-    let Some((name, _)) = given.value.0.iter().find(is_suspect) else { return };
+
+    let HeaderPatterns(headers) = &setting.value;
+    let Some((name, _)) = headers.iter().find(looks_like_request_header) else { return };
+
     let message = format!(
         "{}: {} looks like a request header, but `headers` is a filter here: only events that have it are delivered",
-        given.key,
+        setting.key,
         quoted(name)
     );
-    // Without a place in the file, whose line would be shown with the credential.
+    // The problem gets no span, because its line would be shown with the credential.
     let hint = format!("to send headers, move them to [{}.connection]", target.path);
-    problems.push(ConfigProblem::advice(&given.key, message).hint(hint));
+    problems.push(ConfigProblem::advice(&setting.key, message).hint(hint));
 }
 
 /// Raises the default of `timeout` to a webhook's `timeout_ms`, which it would otherwise cut short.
 pub(super) fn extend_timeout(target: &TargetSpec, keys: &DeliveryKeys, policy: &mut DeliveryPolicy) {
     let node = target.connection.iter().find(|entry| entry.key == "timeout_ms").and_then(|entry| entry.node.as_ref());
-    if let Some(TomlValue::Integer(ms)) = node.map(|node| &node.value)
+    if let Some(TomlValue::Integer(request_timeout_ms)) = node.map(|node| &node.value)
         && is_webhook(target)
         && keys.timeout.is_none()
     {
-        policy.timeout_ms = policy.timeout_ms.max(TIMEOUT_MS_MAX.min(*ms));
+        policy.timeout_ms = policy.timeout_ms.max(TIMEOUT_MS_MAX.min(*request_timeout_ms));
     }
 }

@@ -12,62 +12,75 @@ use super::spec::{AppSpec, TableSpec, TargetSpec};
 use super::words::Dedupe;
 use crate::sink::SinkSettings;
 
-/// Adds them to `settings`. `None` if the target asks for a deduplication that its writer cannot do.
-pub(super) fn complete(
+/// Adds the outbox's location, the tables' layout, the environment and the defaults to the `settings` of a
+/// `writer_class`. `None` if the target asks for a deduplication that its writer cannot do, which is reported.
+pub(super) fn complete_settings(
     settings: &mut SinkSettings,
     app: &AppSpec,
     target: &TargetSpec,
     context: &BuildContext<'_>,
     problems: &mut Vec<ConfigProblem>,
 ) -> Option<()> {
-    let tables = target.tables.iter().map(|table| &table.level.delivery);
-    let levels: Vec<&DeliveryKeys> = tables.chain([&target.level.delivery, &app.level.delivery]).collect();
-    let mut dedupes = levels.iter().filter_map(|keys| keys.dedupe.as_ref());
-    if let Some(given) = dedupes.find(|given| given.value == Dedupe::Ledger) {
+    // The delivery keys of every level, nearest first: the tables, the destination, the app.
+    let table_levels = target.tables.iter().map(|table| &table.level.delivery);
+    let levels: Vec<&DeliveryKeys> = table_levels.chain([&target.level.delivery, &app.level.delivery]).collect();
+
+    let mut dedupe_settings = levels.iter().filter_map(|keys| keys.dedupe.as_ref());
+    if let Some(setting) = dedupe_settings.find(|setting| setting.value == Dedupe::Ledger) {
         problems.push(
-            given
-                .error(format!("{}: a writer_class does not support the ledger", given.key))
+            setting
+                .error(format!("{}: a writer_class does not support the ledger", setting.key))
                 .label("must be \"outbox_seq\" or \"none\"")
                 .hint("change dedupe, or use a built-in type such as \"sqlite\" or \"postgres\""),
         );
         return None;
     }
+
     // `db_dir` is sqloutbox's layout, and brings its default.
-    let default = if app.keys.db_dir.is_some() { Dedupe::OutboxSeq } else { Dedupe::None };
+    let default_dedupe = if app.keys.db_dir.is_some() { Dedupe::OutboxSeq } else { Dedupe::None };
     for table in settings.tables.values_mut() {
-        table.entry("dedupe").or_insert_with(|| default.as_str().into());
+        table.entry("dedupe").or_insert_with(|| default_dedupe.as_str().into());
     }
+
     // The numbers are kept in a journal beside the outbox's file. Relays on several hosts could give two rows one number.
-    let is_numbered = |table: &toml::Table| table["dedupe"].as_str() == Some(Dedupe::OutboxSeq.as_str());
-    if let Some(class) = target.writer_class.as_ref().filter(|_| app.postgres.is_some())
-        && settings.tables.values().any(is_numbered)
+    let uses_outbox_seq = |table: &toml::Table| table["dedupe"].as_str() == Some(Dedupe::OutboxSeq.as_str());
+    if let Some(writer_class) = target.writer_class.as_ref().filter(|_| app.postgres.is_some())
+        && settings.tables.values().any(uses_outbox_seq)
     {
         problems.push(
-            class
-                .error(format!("{}: outbox_seq with a writer_class needs an outbox in SQLite", class.key))
+            writer_class
+                .error(format!("{}: outbox_seq with a writer_class needs an outbox in SQLite", writer_class.key))
                 .hint("use a built-in type such as \"postgres\", or set dedupe = \"none\""),
         );
         return None;
     }
+
     let options = &mut settings.options;
     options.retain(|key, _| key == "writer_class");
-    for (key, given) in [("db_dir", app.keys.db_dir.as_ref()), ("database", app.database_file())] {
-        if let Some(given) = given {
-            options.insert(key.into(), context.folder.join(&given.value).to_string_lossy().into_owned().into());
+    for (key, setting) in [("db_dir", app.keys.db_dir.as_ref()), ("database", app.database_file())] {
+        if let Some(setting) = setting {
+            options.insert(key.into(), context.folder.join(&setting.value).to_string_lossy().into_owned().into());
         }
     }
-    if let Some(bytes) = levels.iter().filter_map(|keys| keys.max_batch_bytes.as_ref()).map(|given| given.value.0).min()
-    {
+    let byte_limits = levels.iter().filter_map(|keys| keys.max_batch_bytes.as_ref());
+    if let Some(bytes) = byte_limits.map(|setting| setting.value.0).min() {
         options.insert("max_batch_bytes".into(), bytes.into());
     }
-    let batch_size = levels.iter().filter_map(|keys| keys.batch_size.as_ref()).map(|given| given.value.0).max();
-    let layout = [("order", table_names(target)), ("peers", peers(app, target)), ("holding", holding(app, target))];
+
+    let batch_size = levels.iter().filter_map(|keys| keys.batch_size.as_ref()).map(|setting| setting.value.0).max();
+    let layout = [
+        ("order", table_names(target)),
+        ("peers", peer_tables(app, target)),
+        ("holding", tables_holding_on_dead(app, target)),
+    ];
     let layout = layout.into_iter().chain(batch_size.map(|size| ("batch_size", size.into())));
-    // Without a journal on disk, only the relay remembers confirmations, and only those that are in order.
+    // An outbox in PostgreSQL has no journal on disk. Only the relay then remembers confirmations, and only those that
+    // are in order, so the writer needs the ordering.
     let ordering = levels.iter().find_map(|keys| keys.ordering.as_ref());
-    let ordering = ordering.map_or(Ordering::Key, |given| given.value).as_str();
+    let ordering = ordering.map_or(Ordering::Key, |setting| setting.value).as_str();
     let layout = layout.chain(app.postgres.as_ref().map(|_| ("ordering", ordering.into())));
     options.insert("layout".into(), toml::Value::Table(layout.map(|(key, value)| (key.into(), value)).collect()));
+
     options.insert("environment".into(), context.variables.additions().into());
     Some(())
 }
@@ -78,16 +91,17 @@ fn table_names(target: &TargetSpec) -> toml::Value {
 }
 
 /// The tables whose statements wait behind a dead letter.
-fn holding(app: &AppSpec, target: &TargetSpec) -> toml::Value {
-    let holds = |table: &&TableSpec| {
-        let on_dead = [&table.level, &target.level, &app.level].into_iter().find_map(|l| l.delivery.on_dead.as_ref());
-        on_dead.is_some_and(|given| given.value == OnDead::Hold)
+fn tables_holding_on_dead(app: &AppSpec, target: &TargetSpec) -> toml::Value {
+    let holds_on_dead = |table: &&TableSpec| {
+        let on_dead =
+            [&table.level, &target.level, &app.level].into_iter().find_map(|level| level.delivery.on_dead.as_ref());
+        on_dead.is_some_and(|setting| setting.value == OnDead::Hold)
     };
-    target.tables.iter().filter(holds).map(|table| table.name.as_str()).collect::<Vec<_>>().into()
+    target.tables.iter().filter(holds_on_dead).map(|table| table.name.as_str()).collect::<Vec<_>>().into()
 }
 
 /// The tables of the app's other SQL destinations. The writer needs them to tell a moved table from a shared one.
-fn peers(app: &AppSpec, target: &TargetSpec) -> toml::Value {
-    let others = app.targets.iter().filter(|other| other.takes_statements() && other.name != target.name);
-    toml::Value::Table(others.map(|other| (format!("{}.{}", app.name, other.name), table_names(other))).collect())
+fn peer_tables(app: &AppSpec, target: &TargetSpec) -> toml::Value {
+    let peers = app.targets.iter().filter(|peer| peer.takes_statements() && peer.name != target.name);
+    toml::Value::Table(peers.map(|peer| (format!("{}.{}", app.name, peer.name), table_names(peer))).collect())
 }

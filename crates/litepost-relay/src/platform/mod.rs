@@ -2,13 +2,13 @@
 
 use std::process::Command;
 
-/// Runs a command line in the system's shell.
-pub(crate) fn shell(line: &str) -> Command {
+/// A command that runs `command_line` in the system's shell.
+pub(crate) fn shell(command_line: &str) -> Command {
     let mut command = Command::new(if cfg!(windows) { "cmd" } else { "sh" });
     #[cfg(unix)]
-    command.args(["-c", line]);
+    command.args(["-c", command_line]);
     // With /S, cmd removes the outer quotes and leaves the rest as written.
     #[cfg(windows)]
-    std::os::windows::process::CommandExt::raw_arg(&mut command, format!("/D /S /C \"{line}\""));
+    std::os::windows::process::CommandExt::raw_arg(&mut command, format!("/D /S /C \"{command_line}\""));
     command
 }

@@ -20,9 +20,10 @@ impl CronExpression {
         // As in Vixie cron, lists and ranges of times are fixed times too.
         let parser = CronParser::builder().seconds(Seconds::Optional).year(Year::Disallowed);
         let parser = parser.fixed_time_rule(FixedTimeRule::NoWildcard).build();
+
         parser.parse(text).map(Self).map_err(|error| match text.split_whitespace().collect::<Vec<_>>()[..] {
-            [first, ..] if first.contains("TZ=") => "remove the zone from the expression, and set `time_zone`".into(),
-            [first, ..] if first.starts_with('@') => "for an interval, write \"*/5 * * * *\" (every five minutes); the names are \
+            [first_field, ..] if first_field.contains("TZ=") => "remove the zone from the expression, and set `time_zone`".into(),
+            [first_field, ..] if first_field.starts_with('@') => "for an interval, write \"*/5 * * * *\" (every five minutes); the names are \
                 @hourly, @daily, @weekly, @monthly and @yearly".into(),
             [_, _, _, _, _] | [_, _, _, _, _, _] => error.to_string(),
             _ => "write five fields (minute, hour, day of the month, month, day of the week), or six with the second first".into(),
@@ -31,30 +32,47 @@ impl CronExpression {
 
     /// Whether either day field may match, although Vixie cron would require both because one starts with `*`.
     pub(crate) fn has_ambiguous_days(&self) -> bool {
-        let [.., day, _, weekday] = self.0.as_str().split_whitespace().collect::<Vec<_>>()[..] else { return false };
-        [day, weekday].iter().any(|field| field.starts_with("*/"))
-            && [day, weekday].iter().all(|field| !matches!(*field, "*" | "?") && !field.starts_with('+'))
+        let Self(cron) = self;
+        let [.., day, _month, weekday] = cron.as_str().split_whitespace().collect::<Vec<_>>()[..] else { return false };
+
+        let has_wildcard_step = [day, weekday].iter().any(|field| field.starts_with("*/"));
+        // `*` and `?` leave the choice to the other field, and a leading `+` requires both to match.
+        let either_may_match =
+            [day, weekday].iter().all(|field| !matches!(*field, "*" | "?") && !field.starts_with('+'));
+        has_wildcard_step && either_may_match
     }
 
     /// Its text, in a form that does not depend on case or spacing.
-    pub(crate) fn text(&self) -> String {
+    pub(crate) fn normalized_text(&self) -> String {
         self.0.as_str().split_whitespace().collect::<Vec<_>>().join(" ")
     }
 
     /// The first occurrence after `after`.
-    pub(crate) fn next(&self, zone: &TimeZone, after: Millis) -> Option<Millis> {
-        let start = ZonedCronTime(Timestamp::from_second(after.0.div_euclid(1_000)).ok()?.to_zoned(zone.clone()));
-        Some(Millis(self.0.find_next_occurrence(&start, false).ok()?.0.timestamp().as_millisecond()))
+    pub(crate) fn next_after(&self, zone: &TimeZone, after: Millis) -> Option<Millis> {
+        let Self(cron) = self;
+        let Millis(after_ms) = after;
+        let start = ZonedCronTime(Timestamp::from_second(after_ms.div_euclid(1_000)).ok()?.to_zoned(zone.clone()));
+
+        let includes_start = false;
+        let ZonedCronTime(occurrence) = cron.find_next_occurrence(&start, includes_start).ok()?;
+        Some(Millis(occurrence.timestamp().as_millisecond()))
     }
 
     /// The latest occurrence after `after` and not after `now`. It bisects, because years of seconds may lie between them.
-    pub(crate) fn latest(&self, zone: &TimeZone, after: Millis, now: Millis) -> Option<Millis> {
-        let due_after = |time| self.next(zone, time).filter(|next| *next <= now);
-        // No occurrence after `end` is due.
-        let (mut latest, mut end) = (due_after(after)?, now);
-        while let Some(later) = due_after(latest) {
-            let middle = Millis(later.0.midpoint(end.0));
-            (latest, end) = due_after(middle).map_or((later, middle), |found| (found, end));
+    pub(crate) fn latest_due(&self, zone: &TimeZone, after: Millis, now: Millis) -> Option<Millis> {
+        let next_due_after = |time| self.next_after(zone, time).filter(|next| *next <= now);
+
+        let mut latest = next_due_after(after)?;
+        // No occurrence after this time is due.
+        let mut upper_bound = now;
+        while let Some(next_occurrence) = next_due_after(latest) {
+            let middle = Millis(next_occurrence.0.midpoint(upper_bound.0));
+            if let Some(occurrence) = next_due_after(middle) {
+                latest = occurrence;
+            } else {
+                latest = next_occurrence;
+                upper_bound = middle;
+            }
         }
         Some(latest)
     }
@@ -66,9 +84,16 @@ struct ZonedCronTime(Zoned);
 
 impl CronDateTime for ZonedCronTime {
     fn to_civil(&self) -> CivilDateTime {
-        let (at, part) = (&self.0, |value: i8| u32::from(value.unsigned_abs()));
-        let date = croner::CivilDate::from_parts_unchecked(at.year().into(), part(at.month()), part(at.day()));
-        let time = croner::CivilTime::from_parts_unchecked(part(at.hour()), part(at.minute()), part(at.second()));
+        let Self(zoned) = self;
+        let to_u32 = |value: i8| u32::from(value.unsigned_abs());
+
+        let date =
+            croner::CivilDate::from_parts_unchecked(zoned.year().into(), to_u32(zoned.month()), to_u32(zoned.day()));
+        let time = croner::CivilTime::from_parts_unchecked(
+            to_u32(zoned.hour()),
+            to_u32(zoned.minute()),
+            to_u32(zoned.second()),
+        );
         CivilDateTime::new(date, time)
     }
 
@@ -76,19 +101,28 @@ impl CronDateTime for ZonedCronTime {
         Weekday::from_days_from_sunday(self.0.weekday().to_sunday_zero_offset().unsigned_abs().into())
     }
 
+    /// The instants that a local time has in this zone: two when the clocks go back, and none when they skip it.
     fn resolve_civil(&self, civil: CivilDateTime) -> Result<Resolution<Self>, CronError> {
+        // A part that does not fit becomes a value that `DateTime::new` refuses.
         let [month, day, hour, minute, second] =
             [civil.month(), civil.day(), civil.hour(), civil.minute(), civil.second()]
                 .map(|part| i8::try_from(part).unwrap_or(i8::MAX));
         let year = i16::try_from(civil.year()).unwrap_or(i16::MAX);
-        let (zone, invalid) = (self.0.time_zone(), |_| CronError::InvalidDate);
-        let time = jiff::civil::DateTime::new(year, month, day, hour, minute, second, 0).map_err(invalid)?;
-        let at = |offset: jiff::tz::Offset| {
-            offset.to_timestamp(time).map(|at| Self(at.to_zoned(zone.clone()))).map_err(invalid)
+        let nanosecond = 0;
+        let invalid_date = |_| CronError::InvalidDate;
+        let local_time =
+            jiff::civil::DateTime::new(year, month, day, hour, minute, second, nanosecond).map_err(invalid_date)?;
+
+        let zone = self.0.time_zone();
+        let with_offset = |offset: jiff::tz::Offset| {
+            offset
+                .to_timestamp(local_time)
+                .map(|timestamp| Self(timestamp.to_zoned(zone.clone())))
+                .map_err(invalid_date)
         };
-        Ok(match zone.to_ambiguous_timestamp(time).offset() {
-            AmbiguousOffset::Unambiguous { offset } => Resolution::Single(at(offset)?),
-            AmbiguousOffset::Fold { before, after } => Resolution::Ambiguous(at(before)?, at(after)?),
+        Ok(match zone.to_ambiguous_timestamp(local_time).offset() {
+            AmbiguousOffset::Unambiguous { offset } => Resolution::Single(with_offset(offset)?),
+            AmbiguousOffset::Fold { before, after } => Resolution::Ambiguous(with_offset(before)?, with_offset(after)?),
             AmbiguousOffset::Gap { .. } => Resolution::Gap,
         })
     }
@@ -112,7 +146,7 @@ mod tests {
 
     fn occurrences(cron: &str, zone: &TimeZone, after: Millis, until: Millis) -> Vec<Millis> {
         let cron = CronExpression::parse(cron).unwrap();
-        std::iter::successors(cron.next(zone, after), |last| cron.next(zone, *last))
+        std::iter::successors(cron.next_after(zone, after), |last| cron.next_after(zone, *last))
             .take_while(|at| *at <= until)
             .collect()
     }
@@ -146,7 +180,7 @@ mod tests {
             let (zone, start) = (TimeZone::get(zone).unwrap(), at(start));
             let (after, now) = (start.plus(offset), start.plus(offset + downtime));
             let expected = occurrences(cron, &zone, start, now).pop().filter(|last| *last > after);
-            proptest::prop_assert_eq!(CronExpression::parse(cron).unwrap().latest(&zone, after, now), expected);
+            proptest::prop_assert_eq!(CronExpression::parse(cron).unwrap().latest_due(&zone, after, now), expected);
         }
     }
 }

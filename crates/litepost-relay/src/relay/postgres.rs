@@ -113,7 +113,7 @@ fn on_sequenced(
     move |poll_result| {
         let error = poll_result.err().map(explain);
         if let OutboxLocation::Postgres(shared_outbox) = &location {
-            shared_outbox.state().trouble = poll_result.err().map(StoreError::to_string);
+            shared_outbox.state().last_error = poll_result.err().map(StoreError::to_string);
         }
 
         match &error {

@@ -28,7 +28,7 @@ pub(crate) struct RenameDetector {
     topics: TopicFilter,
     headers: Option<HeaderFilter>,
     /// The destinations that the configuration lists for the app. One that has left this file gave up its table.
-    configured: Vec<Arc<str>>,
+    configured_names: Vec<Arc<str>>,
     /// Set for a destination that begins at the start of a file of a `db_dir`.
     table: Option<FolderTable>,
     /// ` --config PATH`, quoted for a shell; empty for a configuration without a file.
@@ -39,9 +39,9 @@ pub(crate) struct RenameDetector {
 #[derive(Clone)]
 struct FolderTable {
     /// The destinations that take it.
-    takers: Vec<Arc<str>>,
+    destination_names: Vec<Arc<str>>,
     /// Whether the detector's destination is a `writer_class`.
-    to_writer: bool,
+    is_writer_class: bool,
 }
 
 /// The outbox's side of the evidence.
@@ -49,8 +49,8 @@ struct RenameEvidence {
     origin: String,
     epoch: i64,
     /// The destination's own lane assignments.
-    splits: Vec<i64>,
-    unfinished: Vec<(String, String)>,
+    own_generations: Vec<i64>,
+    unfinished_renames: Vec<(String, String)>,
     candidates: Vec<RenameCandidate>,
 }
 
@@ -59,17 +59,18 @@ pub fn findings(config: &Config, destination: &Destination) -> impl Future<Outpu
     let files = config.files();
     let files = files.iter().filter(|file| file.routes.iter().any(|(route, _)| route.name == destination.name));
     let detectors: Vec<RenameDetector> = files.map(|file| RenameDetector::new(config, file, destination)).collect();
+
     async move {
-        let mut found = Vec::new();
+        let mut findings = Vec::new();
         for detector in detectors {
             // A file or a destination that cannot be read is reported by its own check.
-            if let Ok(Some(finding)) = detector.find().await
-                && !found.contains(&finding)
+            if let Ok(Some(finding)) = detector.find_rename().await
+                && !findings.contains(&finding)
             {
-                found.push(finding);
+                findings.push(finding);
             }
         }
-        found
+        findings
     }
 }
 
@@ -82,20 +83,30 @@ pub fn former_taker(
     destination: &Destination,
 ) -> Result<Option<String>, StoreError> {
     let detector = RenameDetector::new(config, file, destination);
-    file.location().store().read(|snapshot| detector.former_taker(snapshot))
+    file.location().store().read(|snapshot| detector.previous_table_destination(snapshot))
 }
 
 impl RenameDetector {
     pub(crate) fn new(config: &Config, file: &OutboxFile, destination: &Destination) -> Self {
-        let path = config.source.path.as_ref().map(|path| std::path::absolute(path).unwrap_or_else(|_| path.clone()));
-        let destinations = config.apps.iter().filter(|app| app.name == file.app).flat_map(|app| &app.destinations);
-        let replays = |(route, policy): &(Destination, DeliveryPolicy)| {
+        let config_path = config
+            .source
+            .path
+            .as_ref()
+            .map(|config_path| std::path::absolute(config_path).unwrap_or_else(|_| config_path.clone()));
+        let app_destinations = config.apps.iter().filter(|app| app.name == file.app).flat_map(|app| &app.destinations);
+
+        // Only a file of a `db_dir` has a table.
+        let replays_statements_from_start = |(route, policy): &(Destination, DeliveryPolicy)| {
             route.name == destination.name && route.takes_statements() && matches!(policy.start, StartSetting::Earliest)
         };
-        let table = file.table.as_ref().filter(|_| file.routes.iter().any(replays)).map(|_| FolderTable {
-            takers: file.routes.iter().map(|(route, _)| Arc::clone(&route.name)).collect(),
-            to_writer: destination.kind.name == "python",
+        let table = file.table.as_ref().filter(|_| file.routes.iter().any(replays_statements_from_start)).map(|_| {
+            FolderTable {
+                destination_names: file.routes.iter().map(|(route, _)| Arc::clone(&route.name)).collect(),
+                // This is the type of a destination with a `writer_class`.
+                is_writer_class: destination.kind.name == "python",
+            }
         });
+
         Self {
             table,
             outbox: file.location(),
@@ -103,53 +114,68 @@ impl RenameDetector {
             factory: Arc::clone(&destination.factory),
             topics: file.table.as_ref().map_or_else(|| destination.filter(), |table| TopicFilter::exact([table])),
             headers: (!destination.headers.is_empty()).then(|| destination.header_filter()),
-            configured: destinations.map(|other| Arc::clone(&other.name)).collect(),
-            config_flag: path.map(|path| format!(" --config {}", quoted(&path.to_string_lossy()))).unwrap_or_default(),
+            configured_names: app_destinations.map(|other| Arc::clone(&other.name)).collect(),
+            config_flag: config_path
+                .map(|config_path| format!(" --config {}", shell_quote(&config_path.to_string_lossy())))
+                .unwrap_or_default(),
         }
     }
 
-    /// The reason not to deliver, if there is one.
-    pub(crate) async fn find(&self) -> Result<Option<InspectionFinding>, Unavailable> {
+    /// The reason not to deliver, if the destination would repeat statements that were applied under another name.
+    pub(crate) async fn find_rename(&self) -> Result<Option<InspectionFinding>, Unavailable> {
+        // A table of a `db_dir` may have moved between a `writer_class` and a built-in type.
         if self.table.is_some()
-            && let Some(from) = self.in_file(Self::former_taker).await?
+            && let Some(from) = self.read_outbox(Self::previous_table_destination).await?
         {
             let message = format!("{} would receive statements that {from} may have delivered", self.name);
             let hint = format!(
                 "if both use the same database, make sure that {from} has nothing pending, then run {}; otherwise run \
                  `litepost forget --reapply {}{}`",
-                self.command(&from, &self.name),
-                quoted(&from),
+                self.rename_command(&from, &self.name),
+                shell_quote(&from),
                 self.config_flag
             );
             return Ok(Some(InspectionFinding::broken(message, hint)));
         }
-        if !self.factory.remembers() || !self.factory.needs_watermark() {
+
+        let has_ledger = self.factory.remembers() && self.factory.needs_watermark();
+        if !has_ledger {
             return Ok(None);
         }
-        let known = self.in_file(Self::known).await?;
-        if let Some((from, to)) = known.unfinished.iter().find(|(from, to)| *self.name == *from || *self.name == *to) {
+
+        let evidence = self.read_outbox(Self::read_evidence).await?;
+        if let Some((from, to)) =
+            evidence.unfinished_renames.iter().find(|(from, to)| *self.name == *from || *self.name == *to)
+        {
             let message = format!("the rename of {from} to {to} is not finished");
-            return Ok(Some(InspectionFinding::broken(message, format!("run {}", self.command(from, to)))));
+            return Ok(Some(InspectionFinding::broken(message, format!("run {}", self.rename_command(from, to)))));
         }
-        if known.candidates.is_empty() {
+
+        // The candidates for its old name have delivered with a ledger, and are no longer configured.
+        if evidence.candidates.is_empty() {
             return Ok(None);
         }
-        for epoch in (1..=known.epoch).rev() {
-            if self.rows(&known, &self.name, epoch).await?.iter().any(|row| known.splits.contains(&row.generation)) {
+
+        // A destination that has ledger rows of its own is not new to this database.
+        for epoch in (1..=evidence.epoch).rev() {
+            let rows = self.ledger_rows(&evidence, &self.name, epoch).await?;
+            if rows.iter().any(|row| evidence.own_generations.contains(&row.generation)) {
                 return Ok(None);
             }
         }
-        for old in &known.candidates {
-            if self.would_repeat(&known, old).await? {
-                let (from, to) = (&old.destination, &*self.name);
+
+        for candidate in &evidence.candidates {
+            if self.would_repeat(&evidence, candidate).await? {
+                let from = &candidate.destination;
+                let to = &*self.name;
                 let message = format!(
                     "{to} would reapply statements that {from} already applied to the same database; {from} is no \
                      longer in the configuration"
                 );
                 let hint = format!(
                     "if it was renamed, run {}; to apply them again, run `litepost forget --reapply {}{}`",
-                    self.command(from, to),
-                    quoted(from),
+                    self.rename_command(from, to),
+                    shell_quote(from),
                     self.config_flag
                 );
                 return Ok(Some(InspectionFinding::broken(message, hint)));
@@ -159,87 +185,116 @@ impl RenameDetector {
     }
 
     /// The destination that had the table before this one began, if exactly one of them is a `writer_class`.
-    fn former_taker(&self, snapshot: &dyn Snapshot) -> Result<Option<String>, StoreError> {
+    fn previous_table_destination(&self, snapshot: &dyn Snapshot) -> Result<Option<String>, StoreError> {
         let Some(table) = &self.table else { return Ok(None) };
         if !snapshot.delivered_topics(&self.name)?.is_empty() {
             return Ok(None);
         }
-        let app = |name: &str| name.split('.').next().map(str::to_owned);
+
+        let app_of = |name: &str| name.split('.').next().map(str::to_owned);
         for lane in snapshot.cursors()? {
-            let old = lane.destination;
-            let journal = self.outbox.name().with_file_name(format!(".litepost-writer-{old}.state"));
-            let is_other_kind = if table.to_writer { lane.ledger } else { !lane.ledger && journal.exists() };
-            // Its counters prove nothing: they lack a batch that was interrupted, and rows behind a failing one.
-            if is_other_kind && app(&old) == app(&self.name) && !table.takers.iter().any(|name| **name == old) {
-                return Ok(Some(old));
+            let candidate = lane.destination;
+            // A built-in type keeps a ledger, and a `writer_class` keeps a journal beside the outbox.
+            let journal = self.outbox.name().with_file_name(format!(".litepost-writer-{candidate}.state"));
+            let is_other_kind = if table.is_writer_class { lane.ledger } else { !lane.ledger && journal.exists() };
+            let still_takes_table = || table.destination_names.iter().any(|name| **name == candidate);
+
+            // Its counters are not consulted: they lack a batch that was interrupted, and rows after a failing one.
+            if is_other_kind && app_of(&candidate) == app_of(&self.name) && !still_takes_table() {
+                return Ok(Some(candidate));
             }
         }
         Ok(None)
     }
 
-    /// Whether `old` has a ledger in this target, and has applied events that this destination takes.
-    async fn would_repeat(&self, known: &RenameEvidence, old: &RenameCandidate) -> Result<bool, Unavailable> {
-        let name = old.destination.clone();
-        let first = self.in_file(move |this, _| first_era(&*this.outbox.store().stored_state()?, &name)).await?;
+    /// Whether `candidate` has a ledger in this target, and has applied events that this destination takes.
+    async fn would_repeat(&self, evidence: &RenameEvidence, candidate: &RenameCandidate) -> Result<bool, Unavailable> {
+        // An era is an epoch and a generation. Rows of earlier eras belong to a forgotten destination of that name.
+        let name = candidate.destination.clone();
+        let earliest_era =
+            self.read_outbox(move |detector, _| first_era(&*detector.outbox.store().stored_state()?, &name)).await?;
+
         // After `litepost adopt` its rows are those of an earlier epoch.
-        for epoch in (1..=known.epoch).rev() {
-            let mut rows = self.rows(known, &old.destination, epoch).await?;
-            rows.retain(|row| (epoch, row.generation) >= first);
+        for epoch in (1..=evidence.epoch).rev() {
+            let mut rows = self.ledger_rows(evidence, &candidate.destination, epoch).await?;
+            rows.retain(|row| (epoch, row.generation) >= earliest_era);
             if rows.is_empty() {
                 continue;
             }
-            if self.headers.is_none() && old.topics.iter().any(|topic| self.topics.matches(topic)) {
+
+            // The outbox's counters show which topics the candidate has delivered.
+            if self.headers.is_none() && candidate.topics.iter().any(|topic| self.topics.matches(topic)) {
                 return Ok(true);
             }
-            // After a crash the ledger is ahead of the file's counters.
-            let last = rows.iter().filter(|row| !row.hash.is_empty()).map(|row| row.seq);
-            let single = rows.iter().flat_map(|row| row.events.iter().map(|(seq, _)| *seq));
-            let applied: Vec<Seq> = last.chain(single).map(Seq).collect();
-            let read = move |_: &Self, snapshot: &dyn Snapshot| {
-                applied.iter().filter_map(|seq| snapshot.envelope(*seq).transpose()).collect::<Result<Vec<_>, _>>()
+
+            // After a crash the ledger is ahead of those counters, so check the events that it names. A row without a
+            // hash names none by its watermark.
+            let watermark_seqs = rows.iter().filter(|row| !row.hash.is_empty()).map(|row| row.seq);
+            let individual_seqs = rows.iter().flat_map(|row| row.events.iter().map(|(seq, _)| *seq));
+            let applied_seqs: Vec<Seq> = watermark_seqs.chain(individual_seqs).map(Seq).collect();
+            let read_envelopes = move |_: &Self, snapshot: &dyn Snapshot| {
+                applied_seqs.iter().filter_map(|seq| snapshot.envelope(*seq).transpose()).collect::<Result<Vec<_>, _>>()
             };
-            let events = self.in_file(read).await?;
-            let wanted = |headers: Option<&str>| self.headers.as_ref().is_none_or(|filter| filter.matches(headers));
-            if events.iter().any(|event| self.topics.matches(&event.topic) && wanted(event.headers.as_deref())) {
+            let events = self.read_outbox(read_envelopes).await?;
+
+            let matches_headers =
+                |headers: Option<&str>| self.headers.as_ref().is_none_or(|filter| filter.matches(headers));
+            if events.iter().any(|event| self.topics.matches(&event.topic) && matches_headers(event.headers.as_deref()))
+            {
                 return Ok(true);
             }
         }
         Ok(false)
     }
 
-    async fn rows(&self, known: &RenameEvidence, destination: &str, epoch: i64) -> Result<Vec<LedgerRow>, Unavailable> {
-        let who = LedgerSelector { origin: known.origin.clone(), epoch, destination: destination.to_owned() };
-        Ok(self.factory.ledger(&who).await?.unwrap_or_default())
+    async fn ledger_rows(
+        &self,
+        evidence: &RenameEvidence,
+        destination: &str,
+        epoch: i64,
+    ) -> Result<Vec<LedgerRow>, Unavailable> {
+        let selector = LedgerSelector { origin: evidence.origin.clone(), epoch, destination: destination.to_owned() };
+        Ok(self.factory.ledger(&selector).await?.unwrap_or_default())
     }
 
-    fn known(&self, snapshot: &dyn Snapshot) -> Result<RenameEvidence, StoreError> {
+    /// Reads the outbox's evidence of a rename. The candidates for the old name are no longer configured.
+    fn read_evidence(&self, snapshot: &dyn Snapshot) -> Result<RenameEvidence, StoreError> {
         let mut candidates = delivered_with_ledger(snapshot)?;
-        candidates.retain(|old| !self.configured.iter().any(|name| **name == old.destination));
+        candidates.retain(|candidate| !self.configured_names.iter().any(|name| **name == candidate.destination));
+
         let OutboxIdentity { origin, epoch } = snapshot.identity()?;
-        let splits = LaneHistory::read(snapshot, &self.name)?.splits_that_count();
-        Ok(RenameEvidence { origin, epoch, splits, unfinished: snapshot.unfinished_renames()?, candidates })
+        let own_generations = LaneHistory::read(snapshot, &self.name)?.splits_that_count();
+        Ok(RenameEvidence {
+            origin,
+            epoch,
+            own_generations,
+            unfinished_renames: snapshot.unfinished_renames()?,
+            candidates,
+        })
     }
 
     /// Reads the outbox file on a thread that may block.
-    async fn in_file<T: Send + 'static>(
+    async fn read_outbox<T: Send + 'static>(
         &self,
         read: impl FnOnce(&Self, &dyn Snapshot) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, Unavailable> {
-        let this = self.clone();
-        let read = move || this.outbox.store().read(|snapshot| read(&this, snapshot));
-        let read = tokio::task::spawn_blocking(move || read().map_err(|error| error.to_string())).await;
-        let failed = |why| Unavailable::new(UnavailableKind::Server, format!("the outbox cannot be read: {why}"));
-        read.unwrap_or_else(|error| Err(error.to_string())).map_err(failed)
+        let detector = self.clone();
+        let read_snapshot = move || detector.outbox.store().read(|snapshot| read(&detector, snapshot));
+        let task_result = tokio::task::spawn_blocking(move || read_snapshot().map_err(|error| error.to_string())).await;
+
+        let to_outage =
+            |reason| Unavailable::new(UnavailableKind::Server, format!("the outbox cannot be read: {reason}"));
+        task_result.unwrap_or_else(|join_error| Err(join_error.to_string())).map_err(to_outage)
     }
 
-    fn command(&self, from: &str, to: &str) -> String {
-        format!("`litepost rename {} {}{}`", quoted(from), quoted(to), self.config_flag)
+    fn rename_command(&self, from: &str, to: &str) -> String {
+        format!("`litepost rename {} {}{}`", shell_quote(from), shell_quote(to), self.config_flag)
     }
 }
 
 /// `word` as one argument of a POSIX shell.
-fn quoted(word: &str) -> String {
-    if word.chars().all(|c| c.is_ascii_alphanumeric() || "_-./".contains(c)) {
+fn shell_quote(word: &str) -> String {
+    if word.chars().all(|character| character.is_ascii_alphanumeric() || "_-./".contains(character)) {
         return word.to_owned();
     }
     format!("'{}'", word.replace('\'', r"'\''"))

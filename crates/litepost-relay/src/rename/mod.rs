@@ -33,23 +33,31 @@ pub enum RenameError {
 }
 
 impl From<Unavailable> for RenameError {
-    fn from(why: Unavailable) -> Self {
-        Self::Ledger(why.message)
+    fn from(outage: Unavailable) -> Self {
+        Self::Ledger(outage.message)
     }
 }
 
-/// The last event that the ledger in the database of `successor` shows `old` to have applied; `None` if that database has no
-/// ledger of `old`.
-pub async fn last_applied(outbox: &OutboxFile, old: &str, successor: &Destination) -> Result<Option<Seq>, RenameError> {
-    let OutboxIdentity { origin, epoch: newest } = outbox.location().store().read(|snapshot| snapshot.identity())?;
-    let mut last = None;
-    for epoch in 1..=newest {
-        let who = LedgerSelector { origin: origin.clone(), epoch, destination: old.to_owned() };
-        for row in successor.factory.ledger(&who).await?.unwrap_or_default() {
-            last = last.max(row.events.iter().map(|(seq, _)| *seq).chain([row.seq]).max());
+/// The last event that the ledger in the database of `successor` shows `old_name` to have applied; `None` if that
+/// database has no ledger of that name.
+pub async fn last_applied(
+    outbox: &OutboxFile,
+    old_name: &str,
+    successor: &Destination,
+) -> Result<Option<Seq>, RenameError> {
+    let OutboxIdentity { origin, epoch: newest_epoch } =
+        outbox.location().store().read(|snapshot| snapshot.identity())?;
+
+    let mut last_seq = None;
+    for epoch in 1..=newest_epoch {
+        let selector = LedgerSelector { origin: origin.clone(), epoch, destination: old_name.to_owned() };
+        for row in successor.factory.ledger(&selector).await?.unwrap_or_default() {
+            // `row.seq` is the lane's watermark, and `row.events` were recorded individually.
+            let last_seq_in_row = row.events.iter().map(|(seq, _)| *seq).chain([row.seq]).max();
+            last_seq = last_seq.max(last_seq_in_row);
         }
     }
-    Ok(last.map(Seq))
+    Ok(last_seq.map(Seq))
 }
 
 /// Moves the state of the destination `from` to `to`, first in the outbox file that `operator` has open, then in the
@@ -61,18 +69,25 @@ pub async fn rename(
     to: &Destination,
     dry_run: bool,
 ) -> Result<(), RenameError> {
-    let read = |snapshot: &dyn Snapshot| Ok((snapshot.identity()?, LaneHistory::read(snapshot, &to.name)?));
-    let (OutboxIdentity { origin, epoch }, history) = outbox.location().store().read(read)?;
-    let old = LedgerSelector { origin, epoch, destination: from.to_owned() };
-    let new = LedgerSelector { destination: to.name.to_string(), ..old.clone() };
-    let splits = history.splits_that_count();
+    let read_outbox = |snapshot: &dyn Snapshot| Ok((snapshot.identity()?, LaneHistory::read(snapshot, &to.name)?));
+    let (OutboxIdentity { origin, epoch }, history) = outbox.location().store().read(read_outbox)?;
+    let old_selector = LedgerSelector { origin, epoch, destination: from.to_owned() };
+    let new_selector = LedgerSelector { destination: to.name.to_string(), ..old_selector.clone() };
+    let valid_generations = history.splits_that_count();
 
-    let begun =
-        operator.admin().snapshot()?.unfinished_renames()?.contains(&(from.to_owned(), new.destination.clone()));
-    if !begun {
+    let has_begun = operator
+        .admin()
+        .snapshot()?
+        .unfinished_renames()?
+        .contains(&(from.to_owned(), new_selector.destination.clone()));
+    if !has_begun {
         // Also finds an unreachable destination before anything is changed.
-        let rows = to.factory.ledger(&new).await?.unwrap_or_default();
-        if rows.iter().any(|row| splits.contains(&row.generation) && !(row.hash.is_empty() && row.events.is_empty())) {
+        let rows = to.factory.ledger(&new_selector).await?.unwrap_or_default();
+        let has_applied_events = rows.iter().any(|row| {
+            let is_unused = row.hash.is_empty() && row.events.is_empty();
+            valid_generations.contains(&row.generation) && !is_unused
+        });
+        if has_applied_events {
             let message = format!("{} has already applied statements under its new name", to.name);
             let way_out = "check the destination for statements that were applied twice, then remove the old name with \
                  `litepost forget OLD_NAME`";
@@ -83,15 +98,22 @@ pub async fn rename(
     if dry_run {
         return Ok(());
     }
-    to.factory.rename_ledger(&old, &to.name).await?;
-    let left = to.factory.ledger(&old).await?;
-    if left.as_ref().is_some_and(|rows| !rows.is_empty()) {
+
+    to.factory.rename_ledger(&old_selector, &to.name).await?;
+    let remaining_rows = to.factory.ledger(&old_selector).await?;
+    if remaining_rows.as_ref().is_some_and(|rows| !rows.is_empty()) {
         return Err(RenameError::Ledger(format!("it still has rows for {from}")));
     }
-    if left.is_some() {
-        let moved = to.factory.whole_ledger(&new, false).await?.unwrap_or_default();
-        operator.record_moved_rows(&to.name, &moved.watermarks())?;
+
+    let has_ledger = remaining_rows.is_some();
+    if has_ledger {
+        let with_events = false;
+        let moved_ledger = to.factory.whole_ledger(&new_selector, with_events).await?.unwrap_or_default();
+        operator.record_moved_rows(&to.name, &moved_ledger.watermarks())?;
     }
+
     // Brokers keep their state under the first name; see `litepost::operate::state_name`.
-    Ok(operator.finish_rename(from, &to.name, left.is_some() || !to.kind.statements)?)
+    let is_sql_database = to.kind.statements;
+    let keeps_state = has_ledger || !is_sql_database;
+    Ok(operator.finish_rename(from, &to.name, keeps_state)?)
 }

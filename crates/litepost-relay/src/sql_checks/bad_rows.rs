@@ -6,23 +6,30 @@ use litepost_core::{Event, Rejection, RetryHint, Statement};
 use litepost_sql::dialect::{SEQ_COLUMN, lexer};
 
 /// Makes the rejection permanent if a plain INSERT has violated a NOT NULL, CHECK or unique constraint.
-pub(super) fn reject_for_good(event: &Event, rejection: &mut Rejection) {
+pub(super) fn make_rejection_permanent(event: &Event, rejection: &mut Rejection) {
     if rejection.retry == RetryHint::Policy && is_ignored_constraint(rejection) && is_plain_insert(event) {
         rejection.retry = RetryHint::Never;
     }
 }
 
+/// Whether the row violates a NOT NULL, unique or CHECK constraint, so that `INSERT OR IGNORE` would have dropped it.
 fn is_ignored_constraint(Rejection { code, message, .. }: &Rejection) -> bool {
-    const POSTGRES: [&str; 3] = ["23502", "23505", "23514"];
-    const MYSQL: [&str; 6] = ["1048", "1062", "1364", "1586", "3819", "4025"];
+    // NOT NULL, unique and CHECK.
+    const POSTGRES_CODES: [&str; 3] = ["23502", "23505", "23514"];
+    // NULL value, duplicate key, missing default, duplicate named key, and CHECK in MySQL and in MariaDB.
+    const MYSQL_CODES: [&str; 6] = ["1048", "1062", "1364", "1586", "3819", "4025"];
     // sqld and tursodb have no extended result codes.
-    const SQLITE: [&str; 3] = ["NOT NULL constraint failed", "UNIQUE constraint failed", "CHECK constraint failed"];
-    let is_known =
-        POSTGRES.contains(&&**code) || MYSQL.contains(&&**code) || SQLITE.iter().any(|s| message.contains(s));
+    const SQLITE_MESSAGES: [&str; 3] =
+        ["NOT NULL constraint failed", "UNIQUE constraint failed", "CHECK constraint failed"];
+
+    let is_constraint_violation = POSTGRES_CODES.contains(&&**code)
+        || MYSQL_CODES.contains(&&**code)
+        || SQLITE_MESSAGES.iter().any(|text| message.contains(text));
     // A conflict of the relay's own numbers is not the row's fault.
-    is_known && !message.contains(SEQ_COLUMN)
+    is_constraint_violation && !message.contains(SEQ_COLUMN)
 }
 
+/// Whether the event's statement begins with `INSERT INTO`, without a modifier such as `OR REPLACE`.
 fn is_plain_insert(event: &Event) -> bool {
     let Some(Ok(statement)) = event.payload.as_str().map(Statement::parse) else { return false };
     matches!(&lexer::scan(&statement.sql)[..], [(_, verb), (_, next), ..] if verb.is("INSERT") && next.is("INTO"))
@@ -53,7 +60,7 @@ mod tests {
         ] {
             let payload = serde_json::json!({ "sql": sql, "args": [] }).to_string();
             let mut rejection = Rejection::new(code, message);
-            reject_for_good(&Event::new(Seq(1), "id", "t", &payload), &mut rejection);
+            make_rejection_permanent(&Event::new(Seq(1), "id", "t", &payload), &mut rejection);
             assert_eq!(rejection.retry == RetryHint::Never, is_permanent, "{sql}: {message}");
         }
     }

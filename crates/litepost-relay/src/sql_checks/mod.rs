@@ -32,9 +32,9 @@ use crate::stores::OutboxLocation;
 pub(crate) struct CheckedFactory {
     pub(crate) inner: Arc<dyn SinkFactory>,
     pub(crate) outbox: OutboxLocation,
-    pub(crate) renames: RenameDetector,
+    pub(crate) rename_detector: RenameDetector,
     /// The filters of the file's other SQL destinations; `None` if this one executes no statements.
-    pub(crate) others: Option<Arc<[DestinationFilter]>>,
+    pub(crate) other_filters: Option<Arc<[DestinationFilter]>>,
     /// In a `db_dir`, the files of the tables that the destination lists before this one.
     pub(crate) earlier_files: Arc<[PathBuf]>,
     /// Whether sqloutbox would have sent this file's INSERTs as `INSERT OR IGNORE`.
@@ -52,22 +52,24 @@ impl SinkFactory for CheckedFactory {
 
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
-            if let Some(InspectionFinding { message, hint, .. }) = self.renames.find().await? {
+            if let Some(InspectionFinding { message, hint, .. }) = self.rename_detector.find_rename().await? {
                 return Err(Unavailable::stopped(StopReason::Renamed, &message, &hint));
             }
+
             let inner = self.inner.connect(context).await?;
-            let moved = MovedTableCheck::new(
+            let moved_table_check = MovedTableCheck::new(
                 Arc::clone(&self.inner),
                 self.outbox.clone(),
-                self.others.clone(),
+                self.other_filters.clone(),
                 context.clone(),
             );
-            let uncertain = UncertainEvents::new(self.outbox.clone(), context.clone());
+            let uncertain_events = UncertainEvents::new(self.outbox.clone(), context.clone());
+
             Ok(Box::new(CheckedSink {
                 inner,
-                moved,
-                uncertain,
-                parents: ParentTables::new(Arc::clone(&self.earlier_files), Arc::clone(&context.destination)),
+                moved_table_check,
+                uncertain_events,
+                parent_tables: ParentTables::new(Arc::clone(&self.earlier_files), Arc::clone(&context.destination)),
                 drops_bad_rows: self.drops_bad_rows,
                 outbox: self.outbox.clone(),
                 context: context.clone(),
@@ -75,73 +77,93 @@ impl SinkFactory for CheckedFactory {
         })
     }
 
+    /// The pending events with an expiry that the table's previous destination has already applied.
     fn inherited<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Seq>, Unavailable>> {
         Box::pin(
-            MovedTableCheck::new(Arc::clone(&self.inner), self.outbox.clone(), self.others.clone(), context.clone())
-                .expiring(),
+            MovedTableCheck::new(
+                Arc::clone(&self.inner),
+                self.outbox.clone(),
+                self.other_filters.clone(),
+                context.clone(),
+            )
+            .applied_expiring_events(),
         )
     }
 }
 
 struct CheckedSink {
     inner: Box<dyn Sink>,
-    moved: MovedTableCheck,
-    uncertain: UncertainEvents,
-    parents: ParentTables,
+    moved_table_check: MovedTableCheck,
+    uncertain_events: UncertainEvents,
+    parent_tables: ParentTables,
     drops_bad_rows: bool,
     outbox: OutboxLocation,
     context: SinkContext,
 }
 
 impl CheckedSink {
-    /// Delivers the events before the first one that an operator must decide about, or rejects that one.
-    async fn deliver_certain(&mut self, batch: &Batch) -> Result<Vec<Outcome>, Unavailable> {
-        let mut refused = self.uncertain.first(batch).await?;
-        let certain = &batch.events[..refused.as_ref().map_or(batch.events.len(), |(at, _)| *at)];
-        let events: Vec<&Event> = certain.iter().map(|event| &**event).collect();
-        let MovedEventMatches { applied, superseded } = self.moved.find(&events, || batch.is_late()).await?;
-        for at in superseded {
-            if !self.uncertain.was_put_back(batch, at, moved::SUPERSEDED).await? {
-                refused = Some((at, moved::rejection()));
+    /// Delivers the events before the first one that an operator must decide about, or rejects that one if it leads the
+    /// batch. The remaining events are deferred.
+    async fn deliver_until_uncertain(&mut self, batch: &Batch) -> Result<Vec<Outcome>, Unavailable> {
+        // An event is uncertain if it may have been applied before the outbox was restored, repaired or failed over.
+        let mut first_rejection = self.uncertain_events.find_first_uncertain(batch).await?;
+        let certain_count = first_rejection.as_ref().map_or(batch.events.len(), |(index, _)| *index);
+        let events: Vec<&Event> = batch.events[..certain_count].iter().map(|event| &**event).collect();
+
+        // An event is superseded if its table's previous destination may have applied later statements. It is rejected
+        // too, unless an operator has already replayed it.
+        let MovedEventMatches { applied_indexes, superseded_indexes } =
+            self.moved_table_check.find_moved_events(&events, || batch.is_late()).await?;
+        for index in superseded_indexes {
+            if !self.uncertain_events.was_replayed_in_place(batch, index, moved::SUPERSEDED).await? {
+                first_rejection = Some((index, moved::superseded_rejection()));
                 break;
             }
         }
-        let mut outcomes = match refused {
-            None => return Ok(self.deliver_new(batch, &applied).await),
+
+        let mut outcomes = match first_rejection {
+            None => return Ok(self.deliver_unapplied(batch, &applied_indexes).await),
             Some((0, rejection)) => vec![Outcome::Rejected(rejection)],
-            Some((at, _)) => {
-                let (events, upcoming) = (batch.events[..at].to_vec(), Arc::new([]));
-                let first = Batch { order: batch.order, events, upcoming, begin_until: batch.begin_until };
-                self.deliver_new(&first, &applied).await
+            Some((index, _)) => {
+                let events = batch.events[..index].to_vec();
+                let leading_batch =
+                    Batch { order: batch.order, events, upcoming: Arc::new([]), begin_until: batch.begin_until };
+                self.deliver_unapplied(&leading_batch, &applied_indexes).await
             }
         };
         outcomes.resize(batch.events.len(), Outcome::Deferred);
         Ok(outcomes)
     }
 
-    /// Delivers the events except those at the indexes `applied`, which the database has from another destination.
-    async fn deliver_new(&mut self, batch: &Batch, applied: &[usize]) -> Vec<Outcome> {
-        if applied.is_empty() {
+    /// Delivers the events except those at `applied_indexes`, which the database has from another destination.
+    async fn deliver_unapplied(&mut self, batch: &Batch, applied_indexes: &[usize]) -> Vec<Outcome> {
+        if applied_indexes.is_empty() {
             return self.inner.deliver(batch).await;
         }
-        let new: Vec<usize> = (0..batch.events.len()).filter(|at| applied.binary_search(at).is_err()).collect();
+
+        let unapplied_indexes: Vec<usize> =
+            (0..batch.events.len()).filter(|index| applied_indexes.binary_search(index).is_err()).collect();
         let mut outcomes = vec![Outcome::Delivered; batch.events.len()];
-        if new.is_empty() {
+        if unapplied_indexes.is_empty() {
             return outcomes;
         }
-        let events = new.iter().map(|&at| batch.events[at].clone()).collect();
-        let rest = Batch { order: batch.order, events, upcoming: Arc::new([]), begin_until: batch.begin_until };
-        let mut answers = self.inner.deliver(&rest).await.into_iter();
-        let mut stopped = HashSet::new();
-        for (at, event) in batch.events.iter().enumerate() {
-            let line = OrderingGroup::of(event, self.context.ordering);
-            if new.binary_search(&at).is_ok() {
-                outcomes[at] = answers.next().unwrap_or(Outcome::Deferred);
-            } else if stopped.contains(&line) {
-                outcomes[at] = Outcome::Deferred;
+
+        let events = unapplied_indexes.iter().map(|&index| batch.events[index].clone()).collect();
+        let unapplied_batch =
+            Batch { order: batch.order, events, upcoming: Arc::new([]), begin_until: batch.begin_until };
+        let mut sink_outcomes = self.inner.deliver(&unapplied_batch).await.into_iter();
+
+        // An applied event counts as delivered, unless an earlier event of its ordering group was not delivered.
+        let mut stopped_groups = HashSet::new();
+        for (index, event) in batch.events.iter().enumerate() {
+            let group = OrderingGroup::of(event, self.context.ordering);
+            if unapplied_indexes.binary_search(&index).is_ok() {
+                outcomes[index] = sink_outcomes.next().unwrap_or(Outcome::Deferred);
+            } else if stopped_groups.contains(&group) {
+                outcomes[index] = Outcome::Deferred;
             }
-            if !matches!(outcomes[at], Outcome::Delivered) {
-                stopped.insert(line);
+            if !matches!(outcomes[index], Outcome::Delivered) {
+                stopped_groups.insert(group);
             }
         }
         outcomes
@@ -151,24 +173,32 @@ impl CheckedSink {
 impl Sink for CheckedSink {
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
         Box::pin(async move {
-            let mut outcomes = match self.deliver_certain(batch).await {
+            let mut outcomes = match self.deliver_until_uncertain(batch).await {
                 Ok(outcomes) => outcomes,
-                Err(why) => return vec![Outcome::Unavailable(why.unsent()); batch.events.len()],
+                Err(outage) => return vec![Outcome::Unavailable(outage.unsent()); batch.events.len()],
             };
+
             for (outcome, event) in outcomes.iter_mut().zip(&batch.events) {
                 let Outcome::Rejected(rejection) = outcome else { continue };
                 if self.drops_bad_rows {
-                    bad_rows::reject_for_good(event, rejection);
+                    bad_rows::make_rejection_permanent(event, rejection);
                 }
             }
-            if let Some(at) = outcomes.iter().position(is_violation)
-                && self.parents.may_arrive(&batch.events[at]).await
+
+            // In a `db_dir`, the missing parent row may be pending in an earlier table's file. Then try again.
+            if let Some(index) = outcomes.iter().position(is_foreign_key_violation)
+                && self.parent_tables.wait_for_parent(&batch.events[index]).await
             {
-                outcomes.iter_mut().filter(|outcome| is_violation(outcome)).for_each(|one| *one = Outcome::Deferred);
+                outcomes
+                    .iter_mut()
+                    .filter(|outcome| is_foreign_key_violation(outcome))
+                    .for_each(|outcome| *outcome = Outcome::Deferred);
             }
+
+            // It may also come from an earlier event of this outbox. Then the violation costs no attempt.
             let mut violations: Vec<(&mut Rejection, (Seq, OrderingGroup))> = Vec::new();
             for (outcome, event) in outcomes.iter_mut().zip(&batch.events) {
-                if is_violation(outcome)
+                if is_foreign_key_violation(outcome)
                     && let Outcome::Rejected(rejection) = outcome
                 {
                     violations.push((rejection, (event.seq, OrderingGroup::of(event, self.context.ordering))));
@@ -176,11 +206,17 @@ impl Sink for CheckedSink {
             }
             if !violations.is_empty() {
                 let events: Vec<(Seq, OrderingGroup)> = violations.iter().map(|(_, event)| event.clone()).collect();
-                let (outbox, context) = (self.outbox.clone(), self.context.clone());
-                let asked = tokio::task::spawn_blocking(move || dependents(&outbox, &context, &events)).await;
+                let outbox = self.outbox.clone();
+                let context = self.context.clone();
+                let task_result =
+                    tokio::task::spawn_blocking(move || may_depend_on_earlier_events(&outbox, &context, &events)).await;
+
                 // If the file cannot be read, no attempt is counted.
-                let waits = asked.ok().and_then(Result::ok).unwrap_or_else(|| vec![true; violations.len()]);
-                for ((rejection, _), _) in violations.into_iter().zip(waits).filter(|(_, waits)| *waits) {
+                let dependency_flags =
+                    task_result.ok().and_then(Result::ok).unwrap_or_else(|| vec![true; violations.len()]);
+                let dependent_violations =
+                    violations.into_iter().zip(dependency_flags).filter(|(_, may_depend)| *may_depend);
+                for ((rejection, _), _) in dependent_violations {
                     rejection.retry = RetryHint::Hold;
                     rejection.message.push_str(" (not counted while an earlier event is blocked or pending)");
                 }
@@ -193,19 +229,20 @@ impl Sink for CheckedSink {
 }
 
 /// For each event, whether it may depend on an earlier one that is not delivered yet.
-fn dependents(
+fn may_depend_on_earlier_events(
     outbox: &OutboxLocation,
     context: &SinkContext,
     events: &[(Seq, OrderingGroup)],
 ) -> Result<Vec<bool>, StoreError> {
-    let (destination, lane) = (&*context.destination, context.lane.index);
+    let destination = &*context.destination;
+    let lane = context.lane.index;
     outbox
         .store()
         .read(|snapshot| earlier::may_wait(snapshot, destination, lane, events, Rejection::violates_foreign_key))
 }
 
-/// Whether a foreign key violation would cost the event an attempt.
-fn is_violation(outcome: &Outcome) -> bool {
+/// Whether the outcome is a foreign key violation that would cost the event an attempt.
+fn is_foreign_key_violation(outcome: &Outcome) -> bool {
     let Outcome::Rejected(Rejection { retry, code, message, .. }) = outcome else { return false };
     *retry == RetryHint::Policy && Rejection::violates_foreign_key(code, message)
 }

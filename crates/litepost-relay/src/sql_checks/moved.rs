@@ -18,14 +18,14 @@ use crate::sink::{LedgerRow, LedgerSelector, SinkContext, SinkFactory};
 use crate::stores::OutboxLocation;
 
 /// Both destinations start at the same time, so the other one's new filter is expected in a moment.
-const POLL_EVERY: Duration = Duration::from_millis(50);
-const PATIENCE: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same while no relay holds its lanes.
-const FREE_PATIENCE: Duration = Duration::from_secs(2);
+const UNLEASED_HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) const SUPERSEDED: &str = litepost_core::pipeline::OperatorDecisions::SUPERSEDED;
 
-pub(super) fn rejection() -> Rejection {
+pub(super) fn superseded_rejection() -> Rejection {
     Rejection::never(
         SUPERSEDED,
         "the table's previous destination on this database began after this statement, and may have applied later ones; \
@@ -37,25 +37,25 @@ pub(super) fn rejection() -> Rejection {
 #[derive(Default)]
 pub(super) struct MovedEventMatches {
     /// The database has them.
-    pub(super) applied: Vec<usize>,
-    /// The database may have later statements of their tables, so they get a [`rejection`].
-    pub(super) superseded: Vec<usize>,
+    pub(super) applied_indexes: Vec<usize>,
+    /// The database may have later statements of their tables, so they get a [`superseded_rejection`].
+    pub(super) superseded_indexes: Vec<usize>,
 }
 
 /// The check for one connection.
 pub(super) struct MovedTableCheck {
     factory: Arc<dyn SinkFactory>,
     outbox: OutboxLocation,
-    others: Arc<[DestinationFilter]>,
+    other_filters: Arc<[DestinationFilter]>,
     context: SinkContext,
     /// `None` until the file is read.
-    known: Option<Vec<PredecessorLedger>>,
+    predecessor_ledgers: Option<Vec<PredecessorLedger>>,
 }
 
 struct PredecessorLedger {
     predecessor: PredecessorDestination,
     /// Lane, lane assignment and position that its database has confirmed.
-    confirmed: Vec<(u32, i64, Seq)>,
+    confirmed_positions: Vec<(u32, i64, Seq)>,
     /// Its rows in this database, read when an event needs them.
     rows: Option<Vec<LedgerRow>>,
 }
@@ -64,165 +64,213 @@ impl MovedTableCheck {
     pub(super) fn new(
         factory: Arc<dyn SinkFactory>,
         outbox: OutboxLocation,
-        others: Option<Arc<[DestinationFilter]>>,
+        other_filters: Option<Arc<[DestinationFilter]>>,
         context: SinkContext,
     ) -> Self {
-        let known = (!factory.remembers() || others.is_none()).then(Vec::new);
-        Self { factory, outbox, others: others.unwrap_or_default(), context, known }
+        // Without a ledger or statements there is nothing to check. An empty list saves reading the outbox.
+        let has_nothing_to_check = !factory.remembers() || other_filters.is_none();
+        let predecessor_ledgers = has_nothing_to_check.then(Vec::new);
+        Self { factory, outbox, other_filters: other_filters.unwrap_or_default(), context, predecessor_ledgers }
     }
 
-    /// The pending events that have an `expires_at` and must not be applied.
-    pub(super) async fn expiring(mut self) -> Result<Vec<Seq>, Unavailable> {
-        let known = match self.known.take() {
-            Some(known) => known,
-            None => self.read().await?,
+    /// The pending events that have an `expires_at`, and that a previous destination of their table has applied.
+    pub(super) async fn applied_expiring_events(mut self) -> Result<Vec<Seq>, Unavailable> {
+        let ledgers = match self.predecessor_ledgers.take() {
+            Some(ledgers) => ledgers,
+            None => self.read_predecessors().await?,
         };
-        let (outbox, after) = (self.outbox.clone(), Seq(self.context.acked));
-        let Some(last) = known.iter().map(|other| other.predecessor.last()).max().filter(|last| *last > after) else {
+
+        let outbox = self.outbox.clone();
+        let settled_seq = Seq(self.context.acked);
+        let last_predecessor_seq = ledgers.iter().map(|ledger| ledger.predecessor.last()).max();
+        let Some(last_seq) = last_predecessor_seq.filter(|seq| *seq > settled_seq) else {
             return Ok(Vec::new());
         };
-        self.known = Some(known);
-        let events = in_outbox(move || {
+        self.predecessor_ledgers = Some(ledgers);
+
+        let read_expiring_events = access_outbox(move || {
             let mut events = Vec::new();
-            let mut keep = |event: Event| events.extend(event.expires_at.is_some().then_some(event));
-            outbox.store().read(|snapshot| snapshot.each_envelope(after, last, &mut keep))?;
+            let mut collect_if_expiring = |event: Event| events.extend(event.expires_at.is_some().then_some(event));
+            outbox.store().read(|snapshot| snapshot.each_envelope(settled_seq, last_seq, &mut collect_if_expiring))?;
             Ok(events)
         });
-        let events = events.await?;
-        let found = self.find(&events.iter().collect::<Vec<_>>(), || false).await?;
-        Ok(found.applied.into_iter().map(|at| events[at].seq).collect())
+        let events = read_expiring_events.await?;
+
+        let is_late = || false;
+        let matches = self.find_moved_events(&events.iter().collect::<Vec<_>>(), is_late).await?;
+        Ok(matches.applied_indexes.into_iter().map(|index| events[index].seq).collect())
     }
 
-    /// The events that must not be applied.
-    pub(super) async fn find(
+    /// The events that a previous destination of their table has applied or superseded. While such a destination may
+    /// still take them, this polls, and fails after a timeout or once `is_late`.
+    pub(super) async fn find_moved_events(
         &mut self,
         events: &[&Event],
         is_late: impl Fn() -> bool,
     ) -> Result<MovedEventMatches, Unavailable> {
-        let began = clock::instant();
-        let mut held_at = began;
+        let started_at = clock::instant();
+        let mut last_leased_at = started_at;
+
         loop {
-            let other = match self.check(events).await? {
-                Ok(found) => return Ok(found),
-                Err(other) => other,
+            let active_predecessor = match self.classify_events(events).await? {
+                Ok(matches) => return Ok(matches),
+                Err(active_predecessor) => active_predecessor,
             };
-            let (now, mut known) = (clock::instant(), self.known.take().into_iter().flatten());
-            if known.any(|known| known.predecessor.destination() == other && known.predecessor.is_held()) {
-                held_at = now;
+
+            // Taking the cached ledgers makes the next round read them again.
+            let now = clock::instant();
+            let mut ledgers = self.predecessor_ledgers.take().into_iter().flatten();
+            let is_leased = ledgers
+                .any(|ledger| ledger.predecessor.destination() == active_predecessor && ledger.predecessor.is_held());
+            if is_leased {
+                last_leased_at = now;
             }
-            if now >= (began + PATIENCE).min(held_at + FREE_PATIENCE) || is_late() {
+
+            let deadline = (started_at + HANDOVER_TIMEOUT).min(last_leased_at + UNLEASED_HANDOVER_TIMEOUT);
+            if now >= deadline || is_late() {
                 let message = format!(
-                    "{other} may still apply the same statements to this database; resume it if it is paused, pause \
+                    "{active_predecessor} may still apply the same statements to this database; resume it if it is paused, pause \
                      it if it was removed from the configuration, and restart any relay that has not read the current \
                      configuration"
                 );
                 return Err(Unavailable::new(UnavailableKind::Denied, message));
             }
-            tokio::time::sleep(POLL_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// As [`MovedTableCheck::find`], or the name of a destination that has not given up the events yet.
-    async fn check(&mut self, events: &[&Event]) -> Result<Result<MovedEventMatches, String>, Unavailable> {
-        if self.known.is_none() {
-            self.known = Some(self.read().await?);
+    /// Finds the events that a previous destination of their table has applied or superseded. The inner error names a
+    /// destination that has not given up the events yet.
+    async fn classify_events(&mut self, events: &[&Event]) -> Result<Result<MovedEventMatches, String>, Unavailable> {
+        if self.predecessor_ledgers.is_none() {
+            self.predecessor_ledgers = Some(self.read_predecessors().await?);
         }
-        let MovedEventMatches { mut applied, mut superseded } = MovedEventMatches::default();
-        for other in self.known.iter_mut().flatten() {
-            let before = applied.len();
-            for (at, event) in events.iter().enumerate() {
-                let (lane, undecided) = (other.predecessor.settled_in(event), other.predecessor.may_take(event));
-                let (unsettled, is_older) =
-                    (other.predecessor.unsettled_in(event), other.predecessor.began_after(event));
-                if lane.is_none() && unsettled.is_none() && !undecided && !is_older {
+
+        let MovedEventMatches { mut applied_indexes, mut superseded_indexes } = MovedEventMatches::default();
+        for ledger in self.predecessor_ledgers.iter_mut().flatten() {
+            let earlier_applied_count = applied_indexes.len();
+            for (index, event) in events.iter().enumerate() {
+                // The outbox shows how the predecessor relates to the event. For one that it left unsettled, it gives
+                // the keys of the ledger rows that may show the event as applied.
+                let settling_lane = ledger.predecessor.settled_in(event);
+                let may_still_take = ledger.predecessor.may_take(event);
+                let candidate_rows = ledger.predecessor.unsettled_in(event);
+                let precedes_its_start = ledger.predecessor.began_after(event);
+                if settling_lane.is_none() && candidate_rows.is_none() && !may_still_take && !precedes_its_start {
                     continue;
                 }
-                if other.rows.is_none() {
-                    other.rows = Some(rows(&*self.factory, &self.context, &other.predecessor).await?);
+
+                if ledger.rows.is_none() {
+                    ledger.rows =
+                        Some(read_predecessor_rows(&*self.factory, &self.context, &ledger.predecessor).await?);
                 }
-                if lane.is_some_and(|lane| other.has_applied(event, lane))
-                    || unsettled.is_some_and(|(rows, in_order)| other.shows(event, &rows, in_order))
-                {
-                    applied.push(at);
-                } else if other.rows.as_ref().is_some_and(|rows| !rows.is_empty()) {
-                    if undecided {
-                        return Ok(Err(other.predecessor.destination().to_owned()));
+                let is_same_database = ledger.rows.as_ref().is_some_and(|rows| !rows.is_empty());
+                let is_applied = settling_lane.is_some_and(|lane| ledger.has_settled_event(event, lane))
+                    || candidate_rows.is_some_and(|(row_keys, watermark_counts)| {
+                        ledger.has_unsettled_event(event, &row_keys, watermark_counts)
+                    });
+
+                if is_applied {
+                    applied_indexes.push(index);
+                } else if is_same_database {
+                    if may_still_take {
+                        return Ok(Err(ledger.predecessor.destination().to_owned()));
                     }
-                    superseded.extend(is_older.then_some(at));
+                    superseded_indexes.extend(precedes_its_start.then_some(index));
                 }
             }
-            let skipped: Vec<Seq> = applied[before..].iter().map(|at| events[*at].seq).collect();
-            if !skipped.is_empty() && !other.predecessor.is_forgotten() {
-                let (outbox, to) = (self.outbox.clone(), Arc::clone(&self.context.destination));
-                let from = other.predecessor.destination().to_owned();
-                in_outbox(move || undelivered::inherit(&*outbox.store(), &from, &to, &skipped)).await?;
+
+            // This destination skips those events, so it inherits the record of any that were settled undelivered.
+            let skipped_seqs: Vec<Seq> =
+                applied_indexes[earlier_applied_count..].iter().map(|index| events[*index].seq).collect();
+            if !skipped_seqs.is_empty() && !ledger.predecessor.is_forgotten() {
+                let outbox = self.outbox.clone();
+                let successor = Arc::clone(&self.context.destination);
+                let predecessor = ledger.predecessor.destination().to_owned();
+                access_outbox(move || undelivered::inherit(&*outbox.store(), &predecessor, &successor, &skipped_seqs))
+                    .await?;
             }
         }
-        applied.sort_unstable();
-        applied.dedup();
-        superseded.retain(|at| applied.binary_search(at).is_err());
-        superseded.sort_unstable();
-        Ok(Ok(MovedEventMatches { applied, superseded }))
+
+        applied_indexes.sort_unstable();
+        applied_indexes.dedup();
+        superseded_indexes.retain(|index| applied_indexes.binary_search(index).is_err());
+        superseded_indexes.sort_unstable();
+        Ok(Ok(MovedEventMatches { applied_indexes, superseded_indexes }))
     }
 
-    fn read(&self) -> impl Future<Output = Result<Vec<PredecessorLedger>, Unavailable>> + use<> {
-        let (outbox, others, name) =
-            (self.outbox.clone(), Arc::clone(&self.others), Arc::clone(&self.context.destination));
-        in_outbox(move || {
+    /// Reads from the outbox which destinations had this one's tables before. Their ledger rows are loaded later.
+    fn read_predecessors(&self) -> impl Future<Output = Result<Vec<PredecessorLedger>, Unavailable>> + use<> {
+        let outbox = self.outbox.clone();
+        let other_filters = Arc::clone(&self.other_filters);
+        let destination = Arc::clone(&self.context.destination);
+
+        access_outbox(move || {
             let store = outbox.store();
-            let found = predecessors(&*store.stored_state()?, &name, &others)?;
-            let other = |predecessor: PredecessorDestination| {
-                let confirmed =
+            let previous_destinations = predecessors(&*store.stored_state()?, &destination, &other_filters)?;
+            let to_ledger = |predecessor: PredecessorDestination| {
+                let confirmed_positions =
                     store.read(|snapshot| LaneHistory::read(snapshot, predecessor.destination()))?.confirmed();
-                Ok(PredecessorLedger { predecessor, confirmed, rows: None })
+                Ok(PredecessorLedger { predecessor, confirmed_positions, rows: None })
             };
-            found.into_iter().map(other).collect()
+            previous_destinations.into_iter().map(to_ledger).collect()
         })
     }
 }
 
-/// Reads the outbox on a thread that may block.
-pub(super) async fn in_outbox<T: Send + 'static>(
-    read: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
+/// Runs an operation on the outbox, on a thread that may block.
+pub(super) async fn access_outbox<T: Send + 'static>(
+    operation: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, Unavailable> {
-    let read = tokio::task::spawn_blocking(move || read().map_err(|error| error.to_string())).await;
-    let failed = |why| Unavailable::new(UnavailableKind::Server, format!("the outbox cannot be read: {why}"));
-    read.unwrap_or_else(|error| Err(error.to_string())).map_err(failed)
+    let task_result = tokio::task::spawn_blocking(move || operation().map_err(|error| error.to_string())).await;
+
+    let to_outage = |reason| Unavailable::new(UnavailableKind::Server, format!("the outbox cannot be read: {reason}"));
+    task_result.unwrap_or_else(|join_error| Err(join_error.to_string())).map_err(to_outage)
 }
 
 impl PredecessorLedger {
-    /// Whether this database has an event that the destination settled in `lane`.
-    fn has_applied(&self, event: &Event, lane: u32) -> bool {
+    /// Whether this database has an event that the predecessor settled in `lane`.
+    fn has_settled_event(&self, event: &Event, lane: u32) -> bool {
         let rows = self.rows.as_deref().unwrap_or_default();
-        let has = |&(lane, generation, seq): &(u32, i64, Seq)| {
+        let has_reached = |&(lane, generation, seq): &(u32, i64, Seq)| {
             rows.iter().any(|row| (row.lane, row.generation) == (lane, generation) && row.seq >= seq.0)
         };
         // A copy of the database has only the events up to its own watermark.
-        let covers = |row: &LedgerRow| {
+        let covers_event = |row: &LedgerRow| {
             (row.lane == lane && event.seq.0 <= row.seq) || row.events.iter().any(|(seq, _)| *seq == event.seq.0)
         };
-        let complete = !self.predecessor.is_forgotten() && self.confirmed.iter().all(has);
-        !rows.is_empty() && (complete || rows.iter().any(covers))
+
+        // For a forgotten predecessor, the outbox no longer knows which positions were confirmed.
+        let has_all_confirmed = !self.predecessor.is_forgotten() && self.confirmed_positions.iter().all(has_reached);
+        !rows.is_empty() && (has_all_confirmed || rows.iter().any(covers_event))
     }
 
-    /// Whether one of the ledger rows `of` shows an event that the destination did not settle.
-    fn shows(&self, event: &Event, of: &[(i64, u32)], in_order: bool) -> bool {
-        let mut rows = self.rows.iter().flatten().filter(|row| of.contains(&(row.generation, row.lane)));
-        rows.any(|row| (in_order && event.seq.0 <= row.seq) || row.events.iter().any(|(seq, _)| *seq == event.seq.0))
+    /// Whether a ledger row with one of `row_keys` shows an event that the predecessor did not settle: individually, or
+    /// by its watermark if that counts for the event.
+    fn has_unsettled_event(&self, event: &Event, row_keys: &[(i64, u32)], watermark_counts: bool) -> bool {
+        let mut rows = self.rows.iter().flatten().filter(|row| row_keys.contains(&(row.generation, row.lane)));
+        rows.any(|row| {
+            (watermark_counts && event.seq.0 <= row.seq) || row.events.iter().any(|(seq, _)| *seq == event.seq.0)
+        })
     }
 }
 
-/// The ledger rows of `other` in the newest epoch that has any.
-async fn rows(
+/// The ledger rows of `predecessor` in the newest epoch that has any.
+async fn read_predecessor_rows(
     factory: &dyn SinkFactory,
     context: &SinkContext,
-    other: &PredecessorDestination,
+    predecessor: &PredecessorDestination,
 ) -> Result<Vec<LedgerRow>, Unavailable> {
     for epoch in (1..=context.epoch).rev() {
-        let who =
-            LedgerSelector { origin: context.origin.to_string(), epoch, destination: other.destination().to_owned() };
-        let mut rows = factory.ledger(&who).await?.unwrap_or_default();
-        rows.retain(|row| other.wrote((epoch, row.generation)));
+        let selector = LedgerSelector {
+            origin: context.origin.to_string(),
+            epoch,
+            destination: predecessor.destination().to_owned(),
+        };
+        let mut rows = factory.ledger(&selector).await?.unwrap_or_default();
+
+        // An earlier or later destination may have had the same name.
+        rows.retain(|row| predecessor.wrote((epoch, row.generation)));
         if !rows.is_empty() {
             return Ok(rows);
         }

@@ -14,7 +14,7 @@ use litepost_core::{Event, Millis, Seq};
 use crate::stores::OutboxLocation;
 
 /// A parent may be this much newer than its child: sqloutbox collects rows for as long, and then sends them table by table.
-const NEWER_BY_MS: i64 = 6_000;
+const PARENT_NEWER_BY_MS_MAX: i64 = 6_000;
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// Earlier tables that make no progress for this long have stopped.
@@ -31,9 +31,9 @@ pub(super) struct ParentTables {
 struct ParentWait {
     seq: Seq,
     /// The cursors of the earlier tables that were behind before its last attempt.
-    behind: Vec<Seq>,
+    lagging_cursors: Vec<Seq>,
     /// For how long those have not moved.
-    idle: Duration,
+    idle_time: Duration,
 }
 
 impl ParentTables {
@@ -42,39 +42,54 @@ impl ParentTables {
     }
 
     /// Whether `event`, which has violated a foreign key, is to be tried again at once. Pauses if its parent may be pending.
-    pub(super) async fn may_arrive(&mut self, event: &Event) -> bool {
-        let last = self.wait.take().filter(|wait| wait.seq == event.seq);
-        if self.files.is_empty()
-            || last.as_ref().is_some_and(|wait| wait.behind.is_empty() || wait.idle > STOPPED_AFTER)
-        {
+    pub(super) async fn wait_for_parent(&mut self, event: &Event) -> bool {
+        let previous_wait = self.wait.take().filter(|wait| wait.seq == event.seq);
+        // Give up if the earlier tables had already caught up before this attempt, or have stopped.
+        let is_wait_over = previous_wait
+            .as_ref()
+            .is_some_and(|wait| wait.lagging_cursors.is_empty() || wait.idle_time > STOPPED_AFTER);
+        if self.files.is_empty() || is_wait_over {
             return false;
         }
-        let (files, destination) = (Arc::clone(&self.files), Arc::clone(&self.destination));
-        let until = event.created_at.plus(NEWER_BY_MS);
+
+        let files = Arc::clone(&self.files);
+        let destination = Arc::clone(&self.destination);
+        let created_until = event.created_at.plus(PARENT_NEWER_BY_MS_MAX);
         // A file that is missing or unreadable delivers nothing.
-        let read = move || files.iter().filter_map(|file| cursor_if_behind(file, &destination, until).ok()?).collect();
-        let behind: Vec<Seq> = tokio::task::spawn_blocking(read).await.unwrap_or_default();
-        let idle = last.filter(|wait| wait.behind == behind).map_or(Duration::ZERO, |wait| wait.idle);
-        let pause = if behind.is_empty() { Duration::ZERO } else { idle.clamp(PAUSE_MIN, PAUSE_MAX) };
+        let read_cursors =
+            move || files.iter().filter_map(|file| cursor_if_behind(file, &destination, created_until).ok()?).collect();
+        let lagging_cursors: Vec<Seq> = tokio::task::spawn_blocking(read_cursors).await.unwrap_or_default();
+
+        // The pause grows while the cursors do not move.
+        let idle_time = previous_wait
+            .filter(|wait| wait.lagging_cursors == lagging_cursors)
+            .map_or(Duration::ZERO, |wait| wait.idle_time);
+        let pause = if lagging_cursors.is_empty() { Duration::ZERO } else { idle_time.clamp(PAUSE_MIN, PAUSE_MAX) };
         tokio::time::sleep(pause).await;
-        self.wait = Some(ParentWait { seq: event.seq, behind, idle: idle + pause });
+
+        self.wait = Some(ParentWait { seq: event.seq, lagging_cursors, idle_time: idle_time + pause });
         true
     }
 }
 
-/// The destination's position in `file`, if it has yet to try events that were created by `until`.
-fn cursor_if_behind(file: &Path, destination: &str, until: Millis) -> Result<Option<Seq>, StoreError> {
-    // Asked first, because its rows move to the log.
+/// The destination's position in `file`, if it has yet to try events that were created by `created_until`. `None` also
+/// if it is stalled or paused there.
+fn cursor_if_behind(file: &Path, destination: &str, created_until: Millis) -> Result<Option<Seq>, StoreError> {
+    // sqloutbox's queue is read first, because its rows move to the log. 0 means that it is empty.
     let is_importing = litepost::sqloutbox::newest_waiting(&connection::open(file, AccessMode::ReadOnly)?)? > 0;
-    let in_log = OutboxLocation::of(file).store().read(|snapshot| {
+
+    let lagging_cursor = OutboxLocation::of(file).store().read(|snapshot| {
         let mut cursors = snapshot.cursors()?;
         cursors.retain(|cursor| cursor.destination == destination);
         let is_stopped = cursors.iter().any(|cursor| cursor.state == "stalled")
             || snapshot.pauses()?.iter().any(|pause| pause.destination == destination && pause.kind == "destination");
-        let acked = cursors.iter().map(|cursor| cursor.acked).min().unwrap_or(Seq::ZERO);
-        let is_behind = is_importing || snapshot.envelope(acked.next())?.is_some_and(|next| next.created_at <= until);
-        Ok((is_behind && !is_stopped).then_some(acked))
+
+        let settled_seq = cursors.iter().map(|cursor| cursor.acked).min().unwrap_or(Seq::ZERO);
+        let is_behind = is_importing
+            || snapshot.envelope(settled_seq.next())?.is_some_and(|next_event| next_event.created_at <= created_until);
+        Ok((is_behind && !is_stopped).then_some(settled_seq))
     });
+
     // sqloutbox's file has no log before the relay has opened it.
-    in_log.or_else(|error| if is_importing { Ok(Some(Seq::ZERO)) } else { Err(error) })
+    lagging_cursor.or_else(|error| if is_importing { Ok(Some(Seq::ZERO)) } else { Err(error) })
 }

@@ -17,7 +17,7 @@ use super::PostgresUrl;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A released struct has room only for the name, so its conversion finds the address here.
-static BY_NAME: Mutex<BTreeMap<Arc<str>, PostgresOutbox>> = Mutex::new(BTreeMap::new());
+static OUTBOXES_BY_NAME: Mutex<BTreeMap<Arc<str>, PostgresOutbox>> = Mutex::new(BTreeMap::new());
 
 /// An outbox in PostgreSQL. Values of one name are equal and share their address, so that a reloaded password applies to
 /// the next connection of each.
@@ -32,16 +32,17 @@ pub struct PostgresOutbox {
 pub(crate) struct ServerOutboxState {
     url: Option<PostgresUrl>,
     /// See [`super::OutboxLocation::trouble`].
-    pub(crate) trouble: Option<String>,
+    pub(crate) last_error: Option<String>,
     /// See [`super::OutboxLocation::is_asleep`].
     pub(crate) is_asleep: bool,
 }
 
 impl PostgresOutbox {
+    /// The process-wide handle of the outbox with this name, which is created on first use.
     pub(super) fn named(name: &str) -> Self {
-        let mut known = BY_NAME.lock().unwrap_or_else(PoisonError::into_inner);
-        let new = |name: &Arc<str>| Self { name: Arc::clone(name), state: Arc::default() };
-        known.entry(name.into()).or_insert_with_key(new).clone()
+        let mut outboxes = OUTBOXES_BY_NAME.lock().unwrap_or_else(PoisonError::into_inner);
+        let new_outbox = |name: &Arc<str>| Self { name: Arc::clone(name), state: Arc::default() };
+        outboxes.entry(name.into()).or_insert_with_key(new_outbox).clone()
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, ServerOutboxState> {
@@ -67,22 +68,23 @@ impl PostgresOutbox {
         let address = self.state().url.as_ref().map(|url| Arc::clone(&url.address));
         async move {
             let address = address.ok_or("no configuration has this URL as its `database`")?;
-            address.connect(CONNECT_TIMEOUT).await.map_err(|why| why.message)
+            address.connect(CONNECT_TIMEOUT).await.map_err(|outage| outage.message)
         }
     }
 
-    /// Connects to nothing yet.
+    /// The outbox's store, which connects on demand. If its URL is known, it shares a connection pool.
     #[must_use]
     pub fn store(&self) -> PostgresStore {
         let outbox = self.clone();
         let connect: ConnectFn = Arc::new(move || outbox.connect().boxed());
-        match self.state().url.as_ref().map(|url| &url.sharing) {
-            Some(sharing) => PostgresStore::pooled(
+
+        match self.state().url.as_ref().map(|url| &url.pool_key) {
+            Some(pool_key) => PostgresStore::pooled(
                 self.name(),
                 connect,
-                &sharing.server,
-                sharing.login,
-                sharing.search_path.as_deref(),
+                &pool_key.server,
+                pool_key.login,
+                pool_key.search_path.as_deref(),
             ),
             None => PostgresStore::new(self.name(), connect),
         }

@@ -17,9 +17,10 @@ const SETTLED_AFTER: Duration = Duration::from_secs(2);
 /// The identity, size and modification time of a file that has content.
 pub(crate) type FileStamp = Option<(FileId, u64, SystemTime)>;
 
+/// The file's identity, size and modification time; `None` if it is missing, empty or unreadable.
 pub(crate) fn stamp(path: &Path) -> FileStamp {
-    let found = path.metadata().ok().filter(|found| found.len() > 0)?;
-    Some((file_id(path).ok()?, found.len(), found.modified().ok()?))
+    let metadata = path.metadata().ok().filter(|metadata| metadata.len() > 0)?;
+    Some((file_id(path).ok()?, metadata.len(), metadata.modified().ok()?))
 }
 
 /// The metadata of a database and of its -wal.
@@ -31,10 +32,10 @@ pub struct FileStamps {
 
 impl FileStamps {
     pub(crate) fn of(database: &Path) -> Self {
-        Self::with_wal(database, &wal_of(database))
+        Self::with_wal(database, &wal_path_of(database))
     }
 
-    /// Saves resolving symbolic links.
+    /// Takes the path of the -wal from the caller, which saves resolving symbolic links.
     pub(crate) fn with_wal(database: &Path, wal: &Path) -> Self {
         Self { database: stamp(database), wal: stamp(wal) }
     }
@@ -43,13 +44,15 @@ impl FileStamps {
     /// as this returns the same value.
     #[must_use]
     pub fn settled(database: &Path, now: Millis) -> Option<Self> {
-        let (found, now) = (Self::of(database), UNIX_EPOCH + Duration::from_millis(now.0.unsigned_abs()));
-        let is_old = |(.., written): (FileId, u64, SystemTime)| written + SETTLED_AFTER <= now;
-        (found.database.is_some_and(is_old) && found.wal.is_none_or(is_old)).then_some(found)
+        let stamps = Self::of(database);
+        let now = UNIX_EPOCH + Duration::from_millis(now.0.unsigned_abs());
+
+        let is_settled = |(.., modified_at): (FileId, u64, SystemTime)| modified_at + SETTLED_AFTER <= now;
+        (stamps.database.is_some_and(is_settled) && stamps.wal.is_none_or(is_settled)).then_some(stamps)
     }
 }
 
-pub(crate) fn wal_of(database: &Path) -> PathBuf {
+pub(crate) fn wal_path_of(database: &Path) -> PathBuf {
     let [wal, _] = wal_files(database);
     wal
 }

@@ -222,8 +222,8 @@ fn factory(config: &Config, file: &OutboxFile, destination: &Destination) -> Arc
     Arc::new(CheckedFactory {
         inner,
         outbox: file.location(),
-        renames: RenameDetector::new(config, file, destination),
-        others,
+        rename_detector: RenameDetector::new(config, file, destination),
+        other_filters: others,
         earlier_files: earlier.iter().map(|table| file.path.with_file_name(format!("{}.db", table.name))).collect(),
         drops_bad_rows: rank.is_some_and(|rank| destination.tables[rank].allows_outbox_seq()),
     })

@@ -11,6 +11,7 @@ use litepost_replicate::destination::TargetAddress;
 use litepost_replicate::{MaxBacklog, Replication, ReplicationOptions, TimeZones};
 
 use crate::config::spec::TargetSpec;
+use crate::config::values::BytesOrNever;
 use crate::sink::{SinkConfigError, SinkFactory, SinkSettings, SinkType};
 use crate::sinks;
 
@@ -32,13 +33,13 @@ macro_rules! kind {
                 }
                 schema
             },
-            build: |settings| factory($name, settings),
+            build: |settings| build_factory($name, settings),
         }
     };
 }
 
 /// Every type of replica in this build.
-pub(in crate::config) static KINDS: &[SinkType] = &[
+pub(in crate::config) static REPLICA_TYPES: &[SinkType] = &[
     #[cfg(feature = "postgres")]
     kind!("postgres"),
     #[cfg(feature = "mysql")]
@@ -48,13 +49,13 @@ pub(in crate::config) static KINDS: &[SinkType] = &[
     kind!("turso"),
 ];
 
-/// Whether `kind` is one of [`KINDS`]. The SQL destinations have the same names.
+/// Whether `kind` is one of [`REPLICA_TYPES`]. Addresses are compared, because SQL destinations have the same names.
 pub(in crate::config) fn is_kind(kind: &SinkType) -> bool {
-    KINDS.iter().any(|known| std::ptr::eq(known, kind))
+    REPLICA_TYPES.iter().any(|replica_type| std::ptr::eq(replica_type, kind))
 }
 
 /// The source and the options as [`SinkSettings::options`], from which a factory is built again when a secret changes.
-pub(super) fn pack(database: &str, options: &ReplicationOptions, target: &TargetSpec) -> toml::Table {
+pub(super) fn encode_options(database: &str, options: &ReplicationOptions, target: &TargetSpec) -> toml::Table {
     let TargetSpec { conversion, sources, .. } = target;
     let mut table = toml::Table::new();
     table.insert("database".into(), database.into());
@@ -63,60 +64,72 @@ pub(super) fn pack(database: &str, options: &ReplicationOptions, target: &Target
     table.insert("types".into(), options.types.clone().into());
     table.insert("overwrite".into(), options.overwrite.into());
     table.insert("drop_removed".into(), options.drop_removed.into());
-    table.insert("round".into(), conversion.round.as_ref().is_some_and(|given| given.value).into());
-    table.extend(conversion.time_zone.as_ref().map(|given| ("time_zone".to_owned(), given.value.0.clone().into())));
-    let zones = conversion.time_zones.iter().flat_map(|given| given.value.0.iter().cloned());
-    table.insert("time_zones".into(), zones.collect::<BTreeMap<_, _>>().into());
-    let limit =
-        sources.max_backlog.as_ref().map(|given| given.value.0.map_or(MaxBacklog::Unlimited, MaxBacklog::Bytes));
-    table.extend(limit.and_then(|limit| Some(("max_backlog".to_owned(), toml::Value::try_from(limit).ok()?))));
-    for (key, given) in [("source_column", &sources.source_column), ("source", &sources.source)] {
-        table.extend(given.as_ref().map(|given| (key.to_owned(), given.value.clone().into())));
+
+    table.insert("round".into(), conversion.round.as_ref().is_some_and(|setting| setting.value).into());
+    table.extend(conversion.time_zone.as_ref().map(|setting| ("time_zone".to_owned(), setting.value.0.clone().into())));
+    let column_zones = conversion.time_zones.iter().flat_map(|setting| setting.value.0.iter().cloned());
+    table.insert("time_zones".into(), column_zones.collect::<BTreeMap<_, _>>().into());
+
+    let max_backlog = sources.max_backlog.as_ref().map(|setting| {
+        let BytesOrNever(max_bytes) = setting.value;
+        max_bytes.map_or(MaxBacklog::Unlimited, MaxBacklog::Bytes)
+    });
+    table.extend(max_backlog.and_then(|limit| Some(("max_backlog".to_owned(), toml::Value::try_from(limit).ok()?))));
+
+    for (key, setting) in [("source_column", &sources.source_column), ("source", &sources.source)] {
+        table.extend(setting.as_ref().map(|setting| (key.to_owned(), setting.value.clone().into())));
     }
     table
 }
 
-fn read<T: serde::de::DeserializeOwned>(table: &toml::Table, key: &str) -> Option<T> {
+fn read_option<T: serde::de::DeserializeOwned>(table: &toml::Table, key: &str) -> Option<T> {
     table.get(key)?.clone().try_into().ok()
 }
 
-fn unpack(table: &toml::Table) -> Option<(PathBuf, ReplicationOptions)> {
+/// The source database and the options that [`encode_options`] has stored.
+fn decode_options(table: &toml::Table) -> Option<(PathBuf, ReplicationOptions)> {
     let options = ReplicationOptions {
-        tables: read(table, "tables"),
-        exclude: read(table, "exclude")?,
-        types: read(table, "types")?,
-        overwrite: read(table, "overwrite")?,
-        drop_removed: read(table, "drop_removed")?,
+        tables: read_option(table, "tables"),
+        exclude: read_option(table, "exclude")?,
+        types: read_option(table, "types")?,
+        overwrite: read_option(table, "overwrite")?,
+        drop_removed: read_option(table, "drop_removed")?,
     };
-    Some((read(table, "database")?, options))
+    Some((read_option(table, "database")?, options))
 }
 
-fn factory(kind: &str, settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
-    build(kind, settings).map(|(_, factory)| factory)
+fn build_factory(kind: &str, settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
+    build_replication(kind, settings).map(|(_, factory)| factory)
 }
 
-pub(super) fn build(
+/// Builds a replica, and the factory through which a relay delivers to it.
+pub(super) fn build_replication(
     kind: &str,
     settings: &SinkSettings,
 ) -> Result<(Replication, Arc<dyn SinkFactory>), SinkConfigError> {
-    let (database, options) = unpack(&settings.options).ok_or_else(|| SinkConfigError::new("", "is not a replica"))?;
+    let (database, options) =
+        decode_options(&settings.options).ok_or_else(|| SinkConfigError::new("", "is not a replica"))?;
     let target = TargetAddress::configured(kind, settings)?;
-    let rounds = settings.options.get("round").and_then(toml::Value::as_bool).unwrap_or(false);
+
+    let allows_rounding = settings.options.get("round").and_then(toml::Value::as_bool).unwrap_or(false);
     let mut zones = TimeZones::default();
-    zones.default = read(&settings.options, "time_zone");
-    zones.columns = read(&settings.options, "time_zones").unwrap_or_default();
+    zones.default = read_option(&settings.options, "time_zone");
+    zones.columns = read_option(&settings.options, "time_zones").unwrap_or_default();
     let mut replication = Replication::new(settings.base_dir.join(&database), &settings.destination, target, options)
-        .rounding(rounds)
+        .rounding(allows_rounding)
         .with_time_zones(zones)
-        .with_max_backlog(read(&settings.options, "max_backlog"));
-    let [column, source] = ["source_column", "source"].map(|key| read::<String>(&settings.options, key));
-    let factory = match (column, source) {
+        .with_max_backlog(read_option(&settings.options, "max_backlog"));
+
+    let source_column = read_option::<String>(&settings.options, "source_column");
+    let source_name = read_option::<String>(&settings.options, "source");
+    let factory = match (source_column, source_name) {
         (None, _) => replication.sink_factory(),
-        (Some(column), Some(name)) => {
-            replication = replication.with_source(&column, &name);
+        (Some(column), Some(source_name)) => {
+            replication = replication.with_source(&column, &source_name);
             replication.sink_factory()
         }
         (Some(column), None) => {
+            // Without a name, the source must be a pattern, whose files are named by their paths.
             let pattern = PathPattern::new(&settings.base_dir, &database);
             replication.pattern_factory(pattern.ok_or_else(|| SinkConfigError::new("", "has no source name"))?, &column)
         }

@@ -21,9 +21,11 @@ impl ValueKind for TableNames {
             _ => expected(&Self::describe(), node),
         }
     }
+
     fn schema() -> serde_json::Value {
         json!({"type": "array", "minItems": 1, "items": String::schema()})
     }
+
     fn describe() -> String {
         "a list of table names".into()
     }
@@ -38,9 +40,11 @@ impl ValueKind for ExcludedNames {
         let TomlValue::Array(items) = &node.value else { return expected(&Self::describe(), node) };
         items.iter().map(String::read).collect::<Result<_, _>>().map(Self)
     }
+
     fn schema() -> serde_json::Value {
         json!({"type": "array", "items": String::schema()})
     }
+
     fn describe() -> String {
         "a list of tables and columns such as [\"sessions\", \"users.password\"]".into()
     }
@@ -53,11 +57,12 @@ pub struct ColumnTypes(pub Vec<(String, String)>);
 impl ValueKind for ColumnTypes {
     fn read(node: &TomlNode) -> Result<Self, String> {
         let Some(entries) = node.entries() else { return expected(&Self::describe(), node) };
+
         let mut types = Vec::new();
         for (key, node) in entries.iter().filter_map(|entry| Some((&entry.key, entry.node.as_ref()?))) {
             // TOML reads an unquoted `table.column` as a nested table.
             let Some(columns) = node.entries() else {
-                types.push((column(key.clone())?, String::read(node)?));
+                types.push((require_qualified_column(key.clone())?, String::read(node)?));
                 continue;
             };
             for (name, node) in columns.iter().filter_map(|entry| Some((&entry.key, entry.node.as_ref()?))) {
@@ -66,16 +71,18 @@ impl ValueKind for ColumnTypes {
         }
         Ok(Self(types))
     }
+
     fn schema() -> serde_json::Value {
-        let nested = json!({"type": "object", "additionalProperties": String::schema()});
-        json!({"type": "object", "additionalProperties": {"anyOf": [String::schema(), nested]}})
+        let nested_table = json!({"type": "object", "additionalProperties": String::schema()});
+        json!({"type": "object", "additionalProperties": {"anyOf": [String::schema(), nested_table]}})
     }
+
     fn describe() -> String {
         "a table such as { \"orders.total\" = \"numeric(12,2)\" }".into()
     }
 }
 
-fn column(name: String) -> Result<String, String> {
+fn require_qualified_column(name: String) -> Result<String, String> {
     if name.trim_matches('.').contains('.') {
         return Ok(name);
     }
@@ -91,9 +98,11 @@ impl ValueKind for ZoneName {
         let TomlValue::Text(name) = &node.value else { return expected(&Self::describe(), node) };
         TimeZones::check(name).map(|()| Self(name.clone()))
     }
+
     fn schema() -> serde_json::Value {
         String::schema()
     }
+
     fn describe() -> String {
         "a time zone such as \"America/Chicago\"".into()
     }
@@ -108,12 +117,16 @@ impl ValueKind for ColumnZones {
         if node.entries().is_none() {
             return expected(&Self::describe(), node);
         }
+
+        // Zones have the same form as types: a string for each `table.column`.
         let ColumnTypes(zones) = ColumnTypes::read(node)?;
         zones.iter().try_for_each(|(_, name)| TimeZones::check(name)).map(|()| Self(zones))
     }
+
     fn schema() -> serde_json::Value {
         ColumnTypes::schema()
     }
+
     fn describe() -> String {
         "a table such as { \"orders.created_at\" = \"UTC\" }".into()
     }

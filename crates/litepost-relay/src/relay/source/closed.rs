@@ -18,7 +18,7 @@ use super::turns::{QueuedAcquire, TurnPermit};
 use crate::clock;
 use crate::relay::connection::FileConnection;
 use crate::relay::unrouted::FileSettings;
-use crate::stores::stamps::{FileStamps, wal_of};
+use crate::stores::stamps::{FileStamps, wal_path_of};
 
 /// Between two checks of the metadata, without and with notifications.
 const POLL_MS: i64 = 250;
@@ -102,7 +102,7 @@ impl SourceTask {
         let _subscription =
             is_watched.then(|| self.notifier.watch(&self.config.path, Arc::new(move || signal_sender.notify_one())));
 
-        let wal_path = wal_of(&self.config.path);
+        let wal_path = wal_path_of(&self.config.path);
         let initial_settings = self.unrouted.file_settings(&self.config.path);
         // A write before the subscription has no notification.
         if is_watched && FileStamps::with_wal(&self.config.path, &wal_path) != *last_stamps {

@@ -228,7 +228,7 @@ impl ScheduleEntry {
                 self.next_attempt_at = if waiting_for.is_some() {
                     clock::wall().plus(RETRY_MS)
                 } else {
-                    self.recurring.next(time).unwrap_or(NEVER)
+                    self.recurring.next_after(time).unwrap_or(NEVER)
                 };
                 self.stored_time = Some(time);
                 self.waiting_for = waiting_for;

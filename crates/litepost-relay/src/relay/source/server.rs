@@ -74,7 +74,7 @@ impl SourceTask {
                 Some(Err(error)) => {
                     self.handle_open_error(&error, &mut logged_error);
                     // For the health check.
-                    outbox.state().trouble = Some(error.to_string());
+                    outbox.state().last_error = Some(error.to_string());
                     // A start or reload must not wait for an outbox that cannot be opened.
                     self.orders.waiting.clear();
 
