@@ -8,7 +8,7 @@ use litepost_store::text::quoted;
 
 use super::dialect::{ServerProfile, write_copy_field};
 use super::layout::TableLayout;
-use super::value::{ColumnCodec, ConversionError, TargetValue, TypeKind, show_key};
+use super::value::{ColumnCodec, ConversionError, TargetValue, TypeKind, display_values};
 use crate::Error;
 use crate::table::SourceValue;
 
@@ -29,71 +29,92 @@ pub(super) struct StatementTemplate {
     pub(super) table: String,
     pub(super) head: String,
     pub(super) tail: String,
-    pub(super) form: RowListSyntax,
-    /// Values per row.
-    pub(super) width: usize,
+    pub(super) syntax: RowListSyntax,
+    pub(super) values_per_row: usize,
 }
 
 impl StatementTemplate {
-    /// Inserts rows, and replaces existing ones if `replace` is set.
-    pub(super) fn insert(engine: &ServerProfile, layout: &TableLayout, replace: bool) -> Arc<Self> {
-        let fields = || layout.fields.iter().filter(|field| !field.generated);
-        let columns = engine.list(layout.tagged(fields().map(|field| field.name.as_str())));
-        let identity = if engine.dialect == Dialect::Postgres { "OVERRIDING SYSTEM VALUE " } else { "" };
-        let others: Vec<&str> = fields().filter(|field| !field.is_key).map(|field| field.name.as_str()).collect();
+    /// Inserts rows, and replaces existing ones if `replaces_existing` is set.
+    pub(super) fn insert(server: &ServerProfile, layout: &TableLayout, replaces_existing: bool) -> Arc<Self> {
+        let written_columns = || layout.target_columns.iter().filter(|target_column| !target_column.is_generated);
+        let columns = server
+            .quote_list(layout.with_tag_column(written_columns().map(|target_column| target_column.name.as_str())));
+        let identity_override = if server.dialect == Dialect::Postgres { "OVERRIDING SYSTEM VALUE " } else { "" };
+        let non_key_columns: Vec<&str> = written_columns()
+            .filter(|target_column| !target_column.is_key)
+            .map(|target_column| target_column.name.as_str())
+            .collect();
+
         Arc::new(Self {
             table: layout.source.name.clone(),
-            head: format!("INSERT INTO {} ({columns}) {identity}", layout.written),
-            tail: if replace { engine.on_conflict(&layout.primary_key(), &others) } else { String::new() },
-            form: RowListSyntax::Values,
-            width: fields().count(),
+            head: format!("INSERT INTO {} ({columns}) {identity_override}", layout.quoted_table),
+            tail: if replaces_existing {
+                server.on_conflict_clause(&layout.primary_key(), &non_key_columns)
+            } else {
+                String::new()
+            },
+            syntax: RowListSyntax::Values,
+            values_per_row: written_columns().count(),
         })
     }
 
     /// The fastest way to insert many new rows.
-    pub(super) fn load(engine: &ServerProfile, layout: &TableLayout) -> Arc<Self> {
-        if engine.dialect != Dialect::Postgres {
-            return Self::insert(engine, layout, false);
+    pub(super) fn bulk_load(server: &ServerProfile, layout: &TableLayout) -> Arc<Self> {
+        if server.dialect != Dialect::Postgres {
+            return Self::insert(server, layout, false);
         }
-        let fields = || layout.fields.iter().filter(|field| !field.generated);
+
+        let written_columns = || layout.target_columns.iter().filter(|target_column| !target_column.is_generated);
         let head = format!(
             "COPY {} ({}) FROM STDIN",
-            layout.written,
-            engine.list(layout.tagged(fields().map(|field| field.name.as_str())))
+            layout.quoted_table,
+            server
+                .quote_list(layout.with_tag_column(written_columns().map(|target_column| target_column.name.as_str())))
         );
         Arc::new(Self {
             table: layout.source.name.clone(),
             head,
             tail: String::new(),
-            form: RowListSyntax::Copy,
-            width: fields().count(),
+            syntax: RowListSyntax::Copy,
+            values_per_row: written_columns().count(),
         })
     }
 
     /// `action`, such as `DELETE`, on the rows with the given keys.
-    pub(super) fn by_key(engine: &ServerProfile, layout: &TableLayout, action: &str) -> Arc<Self> {
-        let (table, key) = (&layout.written, layout.key_names());
-        let mut head =
-            format!("{action} FROM {}", layout.own_rows(engine, Some(format!("({}) IN (", engine.list(&key)))));
+    pub(super) fn by_key(server: &ServerProfile, layout: &TableLayout, action: &str) -> Arc<Self> {
+        let table = &layout.quoted_table;
+        let key_names = layout.key_names();
+        let key_condition_start = format!("({}) IN (", server.quote_list(&key_names));
+        let mut head = format!("{action} FROM {}", layout.table_and_filter(server, Some(key_condition_start)));
         let mut tail = ")".to_owned();
+
         // For a list of row values SQLite searches by the first column only. A join searches by all of them.
-        if engine.dialect == Dialect::Sqlite && key.len() > 1 {
-            let has_rowid = super::ddl::sqlite_options(engine, layout).is_empty()
-                && layout.existing.as_ref().is_none_or(|existing| !existing.hides_rowid)
-                && layout.find("_rowid_").is_none();
-            let identity = if has_rowid { &["_rowid_"][..] } else { &key };
-            let found: Vec<String> = identity.iter().map(|name| format!("found.{}", engine.quote(name))).collect();
-            let same =
-                key.iter().zip(1..).map(|(name, at)| format!("found.{} = wanted.column{at}", engine.quote(name)));
+        if server.dialect == Dialect::Sqlite && key_names.len() > 1 {
+            // The only table option is WITHOUT ROWID.
+            let has_rowid = super::ddl::sqlite_table_options(server, layout).is_empty()
+                && layout.existing_table.as_ref().is_none_or(|existing| !existing.hides_rowid)
+                && layout.find_column("_rowid_").is_none();
+            let row_id_columns = if has_rowid { &["_rowid_"][..] } else { &key_names };
+
+            let selected_columns: Vec<String> =
+                row_id_columns.iter().map(|name| format!("found.{}", server.quote(name))).collect();
+            let join_conditions = key_names
+                .iter()
+                .zip(1..)
+                .map(|(name, number)| format!("found.{} = wanted.column{number}", server.quote(name)));
             head = format!(
                 "{action} FROM {table} WHERE ({}) IN (SELECT {} FROM (",
-                engine.list(identity),
-                found.join(", ")
+                server.quote_list(row_id_columns),
+                selected_columns.join(", ")
             );
-            tail = format!(") AS wanted CROSS JOIN {table} AS found ON {})", same.collect::<Vec<_>>().join(" AND "));
+            tail = format!(
+                ") AS wanted CROSS JOIN {table} AS found ON {})",
+                join_conditions.collect::<Vec<_>>().join(" AND ")
+            );
         }
-        let form = if engine.dialect == MYSQL { RowListSyntax::List } else { RowListSyntax::Values };
-        Arc::new(Self { table: layout.source.name.clone(), head, tail, form, width: key.len() })
+
+        let syntax = if server.dialect == MYSQL { RowListSyntax::List } else { RowListSyntax::Values };
+        Arc::new(Self { table: layout.source.name.clone(), head, tail, syntax, values_per_row: key_names.len() })
     }
 }
 
@@ -101,7 +122,7 @@ impl StatementTemplate {
 pub(super) struct RowBatch {
     pub(super) template: Arc<StatementTemplate>,
     pub(super) body: String,
-    /// For each row, its place in `body` and its key for messages.
+    /// For each row, its byte range in `body` and its key for messages.
     pub(super) rows: Vec<(Range<usize>, String)>,
 }
 
@@ -110,93 +131,123 @@ impl RowBatch {
         Self { template: Arc::clone(template), body: String::new(), rows: Vec::new() }
     }
 
-    /// Whether a row of `bytes` bytes should still be added.
-    pub(super) fn has_room(&self, bytes: usize, engine: &ServerProfile) -> bool {
-        let (rows, size) =
-            if self.template.form == RowListSyntax::Copy { (usize::MAX, 4 << 20) } else { (500, 512 << 10) };
-        let frame = self.template.head.len() + self.template.tail.len();
+    /// Whether a row of `row_bytes` bytes should still be added.
+    pub(super) fn has_room(&self, row_bytes: usize, server: &ServerProfile) -> bool {
+        let (max_rows, max_bytes) =
+            if self.template.syntax == RowListSyntax::Copy { (usize::MAX, 4 << 20) } else { (500, 512 << 10) };
+        let template_bytes = self.template.head.len() + self.template.tail.len();
+
+        // The first row is always accepted.
         self.rows.is_empty()
-            || (self.rows.len() < rows && frame + self.body.len() + bytes < size.min(engine.statement_max))
+            || (self.rows.len() < max_rows
+                && template_bytes + self.body.len() + row_bytes < max_bytes.min(server.max_statement_bytes))
     }
 
-    pub(super) fn push(&mut self, encoded: &str, key: String) {
-        if !self.rows.is_empty() && self.template.form != RowListSyntax::Copy {
+    pub(super) fn push(&mut self, encoded_row: &str, display_key: String) {
+        if !self.rows.is_empty() && self.template.syntax != RowListSyntax::Copy {
             self.body.push(',');
         }
-        self.rows.push((self.body.len()..self.body.len() + encoded.len(), key));
-        self.body.push_str(encoded);
+
+        self.rows.push((self.body.len()..self.body.len() + encoded_row.len(), display_key));
+        self.body.push_str(encoded_row);
     }
 
     /// The first `count` rows.
-    pub(super) fn first(&self, count: usize) -> Self {
+    pub(super) fn first_rows(&self, count: usize) -> Self {
         let rows = self.rows[..count].to_vec();
-        let body = self.body[..rows.last().map_or(0, |(place, _)| place.end)].to_owned();
+        let body = self.body[..rows.last().map_or(0, |(byte_range, _)| byte_range.end)].to_owned();
         Self { template: Arc::clone(&self.template), body, rows }
     }
 
     pub(super) fn sql(&self) -> String {
-        let keyword = if self.template.form == RowListSyntax::Values { "VALUES " } else { "" };
+        let keyword = if self.template.syntax == RowListSyntax::Values { "VALUES " } else { "" };
         [&self.template.head, keyword, &self.body, &self.template.tail].concat()
     }
 }
 
 /// The key of `row`, for messages.
-pub(super) fn key_text(layout: &TableLayout, row: &[SourceValue]) -> String {
-    show_key(layout.source.key.iter().map(|at| &row[*at]))
+pub(super) fn display_row_key(layout: &TableLayout, row: &[SourceValue]) -> String {
+    display_values(layout.source.key.iter().map(|column_index| &row[*column_index]))
 }
 
-/// Why `value` does not fit the column `at`, and which option would make it fit.
+/// Why `value` does not fit the column `column_index`, and which option would make it fit.
 pub(super) fn explain_misfit(
-    engine: &ServerProfile,
+    server: &ServerProfile,
     layout: &TableLayout,
-    at: usize,
+    column_index: usize,
     value: &SourceValue,
     reason: &str,
 ) -> String {
-    let field = &layout.fields[at];
-    let mut rounding = field.codec.clone();
-    rounding.allow_rounding();
-    let remedy = if field.codec.encode(value).is_err() && rounding.encode(value).is_ok() {
+    let target_column = &layout.target_columns[column_index];
+    let mut rounding_codec = target_column.codec.clone();
+    rounding_codec.allow_rounding();
+
+    let remedy = if target_column.codec.encode(value).is_err() && rounding_codec.encode(value).is_ok() {
         "; --round permits this".to_owned()
     } else {
-        conversion(engine, layout, at, value).or_else(|| binary_type(engine, layout, at, value)).unwrap_or_default()
+        coercion_hint(server, layout, column_index, value)
+            .or_else(|| binary_type_hint(server, layout, column_index, value))
+            .unwrap_or_default()
     };
-    format!("{reason} (the target type is {}){remedy}", field.shown_type())
+    format!("{reason} (the target type is {}){remedy}", target_column.display_type())
 }
 
 /// Names the types that would take a BLOB which its column refuses. Only the user knows which one the application expects.
-fn binary_type(engine: &ServerProfile, layout: &TableLayout, at: usize, value: &SourceValue) -> Option<String> {
-    let (field, SourceValue::Blob(bytes)) = (&layout.fields[at], value) else { return None };
-    if !layout.record.created || matches!(field.codec.kind, TypeKind::Bytes { .. }) || field.codec.encode(value).is_ok()
-    {
+fn binary_type_hint(
+    server: &ServerProfile,
+    layout: &TableLayout,
+    column_index: usize,
+    value: &SourceValue,
+) -> Option<String> {
+    let target_column = &layout.target_columns[column_index];
+    let SourceValue::Blob(bytes) = value else { return None };
+    let is_binary_column = matches!(target_column.codec.kind, TypeKind::Bytes { .. });
+    if !layout.is_created_by_litepost() || is_binary_column || target_column.codec.encode(value).is_ok() {
         return None;
     }
-    let column = quoted(&format!("{}.{}", layout.source.name, layout.source.columns[at].name));
-    let option = |sql_type: &str| format!("--type {column}={}", quoted(sql_type));
-    Some(match engine.dialect {
+
+    let column = quoted(&format!("{}.{}", layout.source.name, layout.source.columns[column_index].name));
+    let type_flag = |sql_type: &str| format!("--type {column}={}", quoted(sql_type));
+    Some(match server.dialect {
         Dialect::Sqlite => return None,
         Dialect::Postgres if bytes.len() == 16 => {
-            format!("; use {} for UUIDs, or else {}", option("uuid"), option("bytea"))
+            format!("; use {} for UUIDs, or else {}", type_flag("uuid"), type_flag("bytea"))
         }
-        Dialect::Postgres => format!("; use {}", option("bytea")),
-        Dialect::MySql(_) => format!("; use {}", option(if field.is_key { "varbinary(255)" } else { "longblob" })),
+        Dialect::Postgres => format!("; use {}", type_flag("bytea")),
+        Dialect::MySql(_) => {
+            format!("; use {}", type_flag(if target_column.is_key { "varbinary(255)" } else { "longblob" }))
+        }
     })
 }
 
 /// Explains how to allow the conversion that `value` needs, if it is refused only because its column has no affinity.
-fn conversion(engine: &ServerProfile, layout: &TableLayout, at: usize, value: &SourceValue) -> Option<String> {
-    let (column, field) = (&layout.source.columns[at], &layout.fields[at]);
-    if field.codec.converts || field.is_key || !layout.record.created || field.codec.encode(value).is_ok() {
+fn coercion_hint(
+    server: &ServerProfile,
+    layout: &TableLayout,
+    column_index: usize,
+    value: &SourceValue,
+) -> Option<String> {
+    let column = &layout.source.columns[column_index];
+    let target_column = &layout.target_columns[column_index];
+    if target_column.codec.allows_coercion
+        || target_column.is_key
+        || !layout.is_created_by_litepost()
+        || target_column.codec.encode(value).is_ok()
+    {
         return None;
     }
-    let sql_type = match (field.codec.kind, engine.dialect) {
+
+    let sql_type = match (target_column.codec.kind, server.dialect) {
         (_, Dialect::Sqlite) => return None,
-        (TypeKind::Bytes { .. }, _) => field.sql_type.as_str(),
+        (TypeKind::Bytes { .. }, _) => target_column.sql_type.as_str(),
         (_, Dialect::Postgres) => "text",
         (_, Dialect::MySql(_)) => "longtext",
     };
-    let mut codec = ColumnCodec::new(engine, column, false, sql_type);
-    codec.converts = true;
+
+    // Suggest the type only if it would accept the value.
+    let is_key = false;
+    let mut codec = ColumnCodec::new(server, column, is_key, sql_type);
+    codec.allows_coercion = true;
     codec.encode(value).ok()?;
     Some(format!(
         "; SQLite keeps values such as 1 and '1' apart in this column, so litepost converts them only with --type {}.{}={sql_type}",
@@ -206,83 +257,95 @@ fn conversion(engine: &ServerProfile, layout: &TableLayout, at: usize, value: &S
 
 /// Replaces `out` with `row` in the form that `template` takes.
 pub(super) fn encode_row(
-    engine: &ServerProfile,
+    server: &ServerProfile,
     layout: &TableLayout,
     template: &StatementTemplate,
     row: &[SourceValue],
     out: &mut String,
 ) -> Result<(), Error> {
-    let unfit = |at: usize, reason: ConversionError| Error::Unfit {
+    let unfit_error = |column_index: usize, reason: ConversionError| Error::Unfit {
         table: layout.source.name.clone(),
-        key: key_text(layout, row),
-        column: layout.source.columns[at].name.clone(),
-        reason: explain_misfit(engine, layout, at, &row[at], &reason),
+        key: display_row_key(layout, row),
+        column: layout.source.columns[column_index].name.clone(),
+        reason: explain_misfit(server, layout, column_index, &row[column_index], &reason),
     };
-    let is_copy = template.form == RowListSyntax::Copy;
-    let mut largest = (0, 0);
-    out.clear();
-    out.push_str(if is_copy { "" } else { "(" });
-    let write = |cell: &TargetValue<'_>, out: &mut String| {
+    let is_copy = template.syntax == RowListSyntax::Copy;
+    let write_with_separator = |target_value: &TargetValue<'_>, out: &mut String| {
         if is_copy {
-            write_copy_field(cell, out);
+            write_copy_field(target_value, out);
         } else {
-            engine.write_literal(cell, out);
+            server.write_literal(target_value, out);
         }
         out.push(if is_copy { '\t' } else { ',' });
     };
-    if let Some(tag) = &layout.tag {
-        write(&TargetValue::Text(tag.name.as_str().into()), out);
+
+    out.clear();
+    out.push_str(if is_copy { "" } else { "(" });
+    if let Some(tag) = &layout.source_tag {
+        write_with_separator(&TargetValue::Text(tag.name.as_str().into()), out);
     }
-    for (at, (field, value)) in layout.fields.iter().zip(row).enumerate().filter(|(_, (field, _))| !field.generated) {
-        let (cell, start) = (field.codec.encode(value).map_err(|reason| unfit(at, reason))?, out.len());
-        write(&cell, out);
-        largest = largest.max((out.len() - start, at));
+
+    // The largest value's size and column are tracked, so that an oversized row can be blamed on it.
+    let mut largest_value = (0, 0);
+    for (column_index, (target_column, value)) in
+        layout.target_columns.iter().zip(row).enumerate().filter(|(_, (target_column, _))| !target_column.is_generated)
+    {
+        let target_value = target_column.codec.encode(value).map_err(|reason| unfit_error(column_index, reason))?;
+        let value_start = out.len();
+        write_with_separator(&target_value, out);
+        largest_value = largest_value.max((out.len() - value_start, column_index));
     }
+
+    // Replace the last separator with the row's terminator.
     out.pop();
     out.push(if is_copy { '\n' } else { ')' });
-    if template.head.len() + template.tail.len() + out.len() > engine.statement_max {
-        let setting = if engine.dialect == MYSQL { ", which max_allowed_packet sets" } else { "" };
-        return Err(unfit(
-            largest.1,
-            format!("the row exceeds the limit of {} bytes{setting}", engine.statement_max).into(),
-        ));
+
+    if template.head.len() + template.tail.len() + out.len() > server.max_statement_bytes {
+        let setting = if server.dialect == MYSQL { ", which max_allowed_packet sets" } else { "" };
+        let (_, largest_column_index) = largest_value;
+        let reason = format!("the row exceeds the limit of {} bytes{setting}", server.max_statement_bytes);
+        return Err(unfit_error(largest_column_index, reason.into()));
     }
     Ok(())
 }
 
 /// The literals of a key; `None` if no row of the target can have it.
 pub(super) fn key_literals<'a>(
-    engine: &ServerProfile,
+    server: &ServerProfile,
     layout: &TableLayout,
     key: impl Iterator<Item = &'a SourceValue>,
 ) -> Option<Vec<String>> {
-    let literal = |(at, value): (&usize, &SourceValue)| {
-        let field = &layout.fields[*at];
-        let cell = field.codec.encode(value).ok().filter(|cell| *cell != TargetValue::Null)?;
-        let literal = Some(engine.literal(&cell)).filter(|literal| literal.len() < engine.statement_max / 2)?;
-        let is_typed =
-            engine.dialect != Dialect::Postgres || matches!(field.codec.kind, TypeKind::Text { padded: false, .. });
-        Some(if is_typed { literal } else { format!("{literal}::{}", field.sql_type) })
+    let to_literal = |(column_index, value): (&usize, &SourceValue)| {
+        let target_column = &layout.target_columns[*column_index];
+        let target_value =
+            target_column.codec.encode(value).ok().filter(|target_value| *target_value != TargetValue::Null)?;
+        let literal =
+            Some(server.literal(&target_value)).filter(|literal| literal.len() < server.max_statement_bytes / 2)?;
+
+        let needs_no_cast = server.dialect != Dialect::Postgres
+            || matches!(target_column.codec.kind, TypeKind::Text { padded: false, .. });
+        Some(if needs_no_cast { literal } else { format!("{literal}::{}", target_column.sql_type) })
     };
-    layout.source.key.iter().zip(key).map(literal).collect()
+    layout.source.key.iter().zip(key).map(to_literal).collect()
 }
 
 /// The statements of `template` for those of `keys` that can exist in the target.
 pub(super) fn key_batches<'a, K: Iterator<Item = &'a SourceValue> + Clone>(
-    engine: &ServerProfile,
+    server: &ServerProfile,
     layout: &TableLayout,
     template: &Arc<StatementTemplate>,
     keys: impl Iterator<Item = K>,
 ) -> Vec<RowBatch> {
     let mut batches: Vec<RowBatch> = Vec::new();
     for key in keys {
-        let Some(literals) = key_literals(engine, layout, key.clone()) else { continue };
-        let encoded = format!("({})", literals.join(","));
-        if !batches.last().is_some_and(|batch| batch.has_room(encoded.len(), engine)) {
+        let Some(literals) = key_literals(server, layout, key.clone()) else { continue };
+        let encoded_key = format!("({})", literals.join(","));
+
+        if !batches.last().is_some_and(|batch| batch.has_room(encoded_key.len(), server)) {
             batches.push(RowBatch::new(template));
         }
         if let Some(batch) = batches.last_mut() {
-            batch.push(&encoded, show_key(key));
+            batch.push(&encoded_key, display_values(key));
         }
     }
     batches

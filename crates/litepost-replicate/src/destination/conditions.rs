@@ -4,14 +4,14 @@
 
 use litepost_sql::dialect::Dialect;
 
-use super::batch::key_text;
+use super::batch::display_row_key;
 use super::layout::{ReplicaLayout, TableLayout};
-use super::session::{StepFault, TargetSession, flag, integer, text};
+use super::session::{StepFault, TargetSession, bool_at, integer_at, text_at};
 use crate::table::SourceRow;
 
 /// For each condition: its table, its name, whether it is an index, the rows that it concerns, the index's key, and the
 /// names and types of its columns. A column of the whole row, or a system column, has no name.
-const CONDITIONS: &str = "SELECT c.relname, k.name, k.key IS NOT NULL, k.filter, k.key,
+const CONSTRAINTS_QUERY: &str = "SELECT c.relname, k.name, k.key IS NOT NULL, k.filter, k.key,
       (SELECT json_agg(json_build_array(coalesce(attname, ''), concat(
          CASE t.typtype WHEN 'd' THEN format_type(t.typbasetype, t.typtypmod) ELSE format_type(atttypid, atttypmod) END,
          (SELECT format(' COLLATE %s.%I', collnamespace::regnamespace, collname) FROM pg_collation WHERE oid = attcollation)))
@@ -40,7 +40,7 @@ pub(super) struct TargetConstraint<'a> {
     pub(super) name: String,
     pub(super) is_index: bool,
     /// The replicated columns that it uses.
-    pub(super) columns: Vec<usize>,
+    pub(super) column_indexes: Vec<usize>,
     /// The parts of its query before and after the rows; `None` if it needs a value that only the target assigns.
     query: Option<(String, String)>,
 }
@@ -53,50 +53,66 @@ pub(super) enum ConstraintVerdict {
     Failed(String, String),
 }
 
-/// The conditions that use a replicated column; none for other targets than PostgreSQL.
-pub(super) fn read<'a>(
+/// Reads the CHECK constraints and the partial or expression-based unique indexes that use a replicated column, and
+/// prepares a query that evaluates each. Empty for other targets than PostgreSQL.
+pub(super) fn read_constraints<'a>(
     session: &mut dyn TargetSession,
     layouts: &'a ReplicaLayout,
 ) -> Result<Vec<TargetConstraint<'a>>, StepFault> {
-    let engine = session.engine().clone();
-    let mut conditions = Vec::new();
-    for row in if engine.dialect == Dialect::Postgres { session.query(CONDITIONS)? } else { Vec::new() } {
-        let Some(layout) = layouts.by_target_name(&text(&row, 0)).filter(|layout| !layout.record.created) else {
+    let server = session.server().clone();
+    let rows = if server.dialect == Dialect::Postgres { session.query(CONSTRAINTS_QUERY)? } else { Vec::new() };
+
+    let mut constraints = Vec::new();
+    for row in rows {
+        let table_name = text_at(&row, 0);
+        let Some(layout) = layouts.by_target_name(&table_name).filter(|layout| !layout.is_created_by_litepost()) else {
             continue;
         };
-        let used: Vec<(String, String)> = serde_json::from_str(&text(&row, 5)).unwrap_or_default();
-        let (mut columns, mut values, mut is_known) = (Vec::new(), String::new(), true);
-        for (name, sql_type) in &used {
-            let value = if let Some(at) = layout.fields.iter().position(|field| field.name == *name) {
-                columns.push(at);
-                format!("column{}", columns.len() + 1)
+
+        // Give each column of the VALUES list the name and type that the constraint expects.
+        let used_columns: Vec<(String, String)> = serde_json::from_str(&text_at(&row, 5)).unwrap_or_default();
+        let mut column_indexes = Vec::new();
+        let mut select_list = String::new();
+        let mut are_values_known = true;
+        for (name, sql_type) in &used_columns {
+            let value = if let Some(column_index) =
+                layout.target_columns.iter().position(|target_column| target_column.name == *name)
+            {
+                column_indexes.push(column_index);
+                // `column1` is the row's index.
+                format!("column{}", column_indexes.len() + 1)
             } else {
-                let kept = layout.kept.iter().find(|column| column.name == *name);
-                is_known &= kept.is_some_and(|column| !column.has_default && !column.automatic && !column.generated);
+                // A column that is not replicated is NULL, unless the target assigns it a value.
+                let extra_column = layout.extra_columns.iter().find(|column| column.name == *name);
+                are_values_known &= extra_column
+                    .is_some_and(|column| !column.has_default && !column.is_auto_increment && !column.is_generated);
                 "NULL".to_owned()
             };
-            values += &[", ", &value, "::", sql_type, " AS ", &engine.quote(name)].concat();
+            select_list += &[", ", &value, "::", sql_type, " AS ", &server.quote(name)].concat();
         }
-        let is_index = flag(&row, 2);
-        let shown = if is_index { text(&row, 4) } else { engine.list(used.iter().map(|(name, _)| name)) };
+
+        let is_index = bool_at(&row, 2);
+        let reported_values =
+            if is_index { text_at(&row, 4) } else { server.quote_list(used_columns.iter().map(|(name, _)| name)) };
+        let row_filter = text_at(&row, 3);
         // OFFSET keeps the planner from evaluating the key of a row that the filter excludes.
-        let query = (
-            format!(
-                "SELECT litepost_row, ROW({shown})::text FROM (SELECT column1 AS litepost_row{values} FROM (VALUES "
-            ),
-            format!(") AS litepost_sent OFFSET 0) AS {} WHERE {}", engine.quote(&layout.name), text(&row, 3)),
+        let query_head = format!(
+            "SELECT litepost_row, ROW({reported_values})::text FROM (SELECT column1 AS litepost_row{select_list} FROM (VALUES "
         );
-        if !columns.is_empty() || used.iter().any(|(name, _)| name.is_empty()) {
-            conditions.push(TargetConstraint {
+        let query_tail = format!(") AS litepost_sent OFFSET 0) AS {} WHERE {}", server.quote(&layout.name), row_filter);
+
+        // An empty name stands for the whole row or a system column.
+        if !column_indexes.is_empty() || used_columns.iter().any(|(name, _)| name.is_empty()) {
+            constraints.push(TargetConstraint {
                 layout,
-                name: text(&row, 1),
+                name: text_at(&row, 1),
                 is_index,
-                columns,
-                query: is_known.then_some(query),
+                column_indexes,
+                query: are_values_known.then_some((query_head, query_tail)),
             });
         }
     }
-    Ok(conditions)
+    Ok(constraints)
 }
 
 impl TargetConstraint<'_> {
@@ -104,39 +120,48 @@ impl TargetConstraint<'_> {
         self.query.is_some()
     }
 
-    /// Leaves out rows with a value that does not fit its column.
+    /// Has the server evaluate the constraint for `rows`. Leaves out rows with a value that does not fit its column.
     pub(super) fn evaluate(
         &self,
         session: &mut dyn TargetSession,
         rows: &[SourceRow],
     ) -> Result<ConstraintVerdict, StepFault> {
-        let (layout, engine) = (self.layout, session.engine());
-        let tuple = |(index, row): (usize, &SourceRow)| {
-            let literal = |at: &usize| Some(engine.literal(&layout.fields[*at].codec.encode(&row[*at]).ok()?));
-            Some(format!("({index}, {})", self.columns.iter().map(literal).collect::<Option<Vec<_>>>()?.join(", ")))
+        let layout = self.layout;
+        let server = session.server();
+        let to_sql_tuple = |(row_index, row): (usize, &SourceRow)| {
+            let to_literal = |column_index: &usize| {
+                Some(server.literal(&layout.target_columns[*column_index].codec.encode(&row[*column_index]).ok()?))
+            };
+            Some(format!(
+                "({row_index}, {})",
+                self.column_indexes.iter().map(to_literal).collect::<Option<Vec<_>>>()?.join(", ")
+            ))
         };
-        let tuples: Vec<String> = rows.iter().enumerate().filter_map(tuple).collect();
+        let tuples: Vec<String> = rows.iter().enumerate().filter_map(to_sql_tuple).collect();
         let Some((head, tail)) = self.query.as_ref().filter(|_| !tuples.is_empty()) else {
             return Ok(ConstraintVerdict::Rows(Vec::new()));
         };
+
         match session.query(&[head.as_str(), &tuples.join(", "), tail].concat()) {
             Err(StepFault::Rejected { message, .. }) if rows.len() == 1 => {
-                Ok(ConstraintVerdict::Failed(key_text(layout, &rows[0]), message))
+                Ok(ConstraintVerdict::Failed(display_row_key(layout, &rows[0]), message))
             }
             Err(StepFault::Rejected { code, message, context }) => {
+                // Bisect to find the row for which the expression fails.
                 for half in rows.chunks(rows.len().div_ceil(2)) {
-                    if let failed @ ConstraintVerdict::Failed(..) = self.evaluate(session, half)? {
-                        return Ok(failed);
+                    if let failure @ ConstraintVerdict::Failed(..) = self.evaluate(session, half)? {
+                        return Ok(failure);
                     }
                 }
                 Err(StepFault::Rejected { code, message, context })
             }
-            found => {
-                let key =
-                    |found: &SourceRow| Some(key_text(layout, rows.get(usize::try_from(integer(found, 0)).ok()?)?));
-                Ok(ConstraintVerdict::Rows(
-                    found?.iter().filter_map(|found| Some((key(found)?, text(found, 1)))).collect(),
-                ))
+            result => {
+                // The query returns an index into `rows`, and the values to report.
+                let key_and_value = |result_row: &SourceRow| {
+                    let row_index = usize::try_from(integer_at(result_row, 0)).ok()?;
+                    Some((display_row_key(layout, rows.get(row_index)?), text_at(result_row, 1)))
+                };
+                Ok(ConstraintVerdict::Rows(result?.iter().filter_map(key_and_value).collect()))
             }
         }
     }

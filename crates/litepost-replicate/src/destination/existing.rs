@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use litepost_sql::dialect::Dialect;
 
 use super::dialect::ServerProfile;
-use super::session::{StepFault, TargetSession, flag, integer, text};
+use super::session::{StepFault, TargetSession, bool_at, integer_at, text_at};
 use super::tokens::{self, Token};
 use crate::table::SourceRow;
 
@@ -22,23 +22,23 @@ pub(super) struct ExistingTable {
     /// Whether PostgreSQL may apply a statement to other rows than it names: the table has inheriting tables, an `INSTEAD`
     /// rule, or policies that can hide rows.
     pub(super) diverts_writes: bool,
-    pub(super) has_marker: bool,
+    pub(super) has_litepost_marker: bool,
     /// Its OID in PostgreSQL, which changes when it is dropped and created again.
-    pub(super) id: i64,
+    pub(super) oid: i64,
     /// Whether it has triggers in PostgreSQL.
     pub(super) has_triggers: bool,
     /// Whether it has a unique index besides the primary key.
-    pub(super) has_unique: bool,
+    pub(super) has_unique_index: bool,
     /// The number of PostgreSQL's foreign keys that start or end at it.
-    pub(super) foreign_keys: i64,
+    pub(super) foreign_key_count: i64,
     /// Whether it is `WITHOUT ROWID` in SQLite, or has a column that hides the rowid.
     pub(super) hides_rowid: bool,
     /// The names of its indexes and constraints.
-    pub(super) names: BTreeSet<String>,
+    pub(super) index_and_constraint_names: BTreeSet<String>,
     /// The name of its primary key in PostgreSQL.
-    pub(super) key_name: String,
+    pub(super) primary_key_name: String,
     /// The statements that create its indexes and triggers in SQLite.
-    pub(super) dependents: Vec<String>,
+    pub(super) index_and_trigger_sql: Vec<String>,
 }
 
 /// A column in the target.
@@ -48,26 +48,26 @@ pub(super) struct ExistingColumn {
     pub(super) name: String,
     pub(super) sql_type: String,
     pub(super) not_null: bool,
-    pub(super) generated: bool,
+    pub(super) is_generated: bool,
     pub(super) is_key: bool,
     /// Whether the server assigns its values from a sequence.
-    pub(super) automatic: bool,
+    pub(super) is_auto_increment: bool,
     pub(super) collation: String,
     pub(super) has_default: bool,
     /// The quoted name of the PostgreSQL sequence that its default uses or that it owns; empty if there is none.
     pub(super) sequence: String,
     /// The labels, if it is an enum or an array of one.
-    pub(super) labels: Option<Vec<String>>,
+    pub(super) enum_labels: Option<Vec<String>>,
 }
 
 impl ExistingTable {
-    pub(super) fn column(&self, engine: &ServerProfile, name: &str) -> Option<&ExistingColumn> {
-        self.columns.iter().find(|column| engine.same_column(&column.name, name))
+    pub(super) fn column(&self, server: &ServerProfile, name: &str) -> Option<&ExistingColumn> {
+        self.columns.iter().find(|column| server.is_same_column(&column.name, name))
     }
 }
 
 /// Queries for the tables, their columns, and the names of their indexes and constraints. `{names}` is a list of tables.
-const POSTGRES: [&str; 3] = [
+const POSTGRES_QUERIES: [&str; 3] = [
     "SELECT c.relname, c.relkind IN ('r', 'p'), obj_description(c.oid, 'pg_class'),
        EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND (indisunique OR indisexclusion)
          AND NOT (indisprimary AND indimmediate)),
@@ -104,10 +104,10 @@ const POSTGRES: [&str; 3] = [
 ];
 /// [`ExistingColumn::sql_type`] of the attribute `a`, whose type is `t`.
 pub(super) const POSTGRES_TYPE: &str = "CASE t.typtype WHEN 'd' THEN format_type(t.typbasetype, t.typtypmod) ELSE format_type(a.atttypid, a.atttypmod) END";
-const POSTGRES_HERE: &str =
+const POSTGRES_TABLE_FILTER: &str =
     "c.relnamespace = (SELECT oid FROM pg_namespace WHERE nspname = current_schema()) AND c.relname IN ({names})";
 
-const MYSQL: [&str; 3] = [
+const MYSQL_QUERIES: [&str; 3] = [
     "SELECT table_name, engine IN (SELECT engine FROM information_schema.engines WHERE transactions = 'YES'), table_comment
      FROM information_schema.tables WHERE {here}",
     "SELECT table_name, column_name, column_type, is_nullable = 'NO', coalesce(generation_expression, '') <> '',
@@ -116,129 +116,162 @@ const MYSQL: [&str; 3] = [
     "SELECT table_name, constraint_name, constraint_type = 'UNIQUE' FROM information_schema.table_constraints WHERE {here}
      UNION ALL SELECT table_name, index_name, 0 FROM information_schema.statistics WHERE {here}",
 ];
-const MYSQL_HERE: &str = "table_schema = DATABASE() AND table_name IN ({names})";
+const MYSQL_TABLE_FILTER: &str = "table_schema = DATABASE() AND table_name IN ({names})";
 
-fn ask(session: &mut dyn TargetSession, query: &str, names: &[&str]) -> Result<Vec<SourceRow>, StepFault> {
-    let engine = session.engine();
-    let here = if engine.dialect == Dialect::Postgres { POSTGRES_HERE } else { MYSQL_HERE };
-    let names: Vec<String> = names.iter().map(|name| engine.text(&engine.fold_table(name))).collect();
-    session.query(&query.replace("{type}", POSTGRES_TYPE).replace("{here}", here).replace("{names}", &names.join(", ")))
+/// Fills in the placeholders of a catalog query, so that it is about the tables `names`, and runs it.
+fn query_catalog(session: &mut dyn TargetSession, query: &str, names: &[&str]) -> Result<Vec<SourceRow>, StepFault> {
+    let server = session.server();
+    let table_filter = if server.dialect == Dialect::Postgres { POSTGRES_TABLE_FILTER } else { MYSQL_TABLE_FILTER };
+    let names: Vec<String> = names.iter().map(|name| server.text_literal(&server.fold_table_name(name))).collect();
+    session.query(
+        &query.replace("{type}", POSTGRES_TYPE).replace("{here}", table_filter).replace("{names}", &names.join(", ")),
+    )
 }
 
+/// Whether all of these tables exist.
 pub(super) fn has_tables(session: &mut dyn TargetSession, names: &[&str]) -> Result<bool, StepFault> {
-    let rows = match session.engine().dialect {
-        Dialect::Postgres => ask(session, "SELECT c.relname FROM pg_class c WHERE {here}", names)?,
-        Dialect::MySql(_) => ask(session, MYSQL[0], names)?,
+    let rows = match session.server().dialect {
+        Dialect::Postgres => query_catalog(session, "SELECT c.relname FROM pg_class c WHERE {here}", names)?,
+        Dialect::MySql(_) => {
+            let [tables_query, ..] = MYSQL_QUERIES;
+            query_catalog(session, tables_query, names)?
+        }
         Dialect::Sqlite => session.query("SELECT name FROM sqlite_master WHERE type = 'table'")?,
     };
-    Ok(names.iter().all(|name| rows.iter().any(|row| text(row, 0) == *name)))
+    Ok(names.iter().all(|name| rows.iter().any(|row| text_at(row, 0) == *name)))
 }
 
-/// Those of `names` that exist, by folded name.
-pub(super) fn read(
+/// The definitions of those of `names` that exist, by the form in which the server compares their names.
+pub(super) fn read_tables(
     session: &mut dyn TargetSession,
     names: &[&str],
 ) -> Result<BTreeMap<String, ExistingTable>, StepFault> {
-    let engine = session.engine().clone();
-    let [tables, columns, objects] = match engine.dialect {
+    let server = session.server().clone();
+    let [tables_query, columns_query, indexes_and_constraints_query] = match server.dialect {
         _ if names.is_empty() => return Ok(BTreeMap::new()),
-        Dialect::Postgres => POSTGRES,
-        Dialect::MySql(_) => MYSQL,
-        Dialect::Sqlite => return read_sqlite(session, names),
+        Dialect::Postgres => POSTGRES_QUERIES,
+        Dialect::MySql(_) => MYSQL_QUERIES,
+        Dialect::Sqlite => return read_sqlite_tables(session, names),
     };
-    let mut found = BTreeMap::new();
-    for row in ask(session, tables, names)? {
+
+    // Every query returns the table's name first.
+    let mut existing_tables = BTreeMap::new();
+    for row in query_catalog(session, tables_query, names)? {
         let table = ExistingTable {
-            is_table: flag(&row, 1),
-            has_marker: text(&row, 2).contains(MARKER),
-            has_unique: flag(&row, 3),
-            foreign_keys: integer(&row, 4),
-            key_name: text(&row, 5),
-            id: integer(&row, 6),
-            has_triggers: flag(&row, 7),
-            diverts_writes: flag(&row, 8),
+            is_table: bool_at(&row, 1),
+            has_litepost_marker: text_at(&row, 2).contains(MARKER),
+            has_unique_index: bool_at(&row, 3),
+            foreign_key_count: integer_at(&row, 4),
+            primary_key_name: text_at(&row, 5),
+            oid: integer_at(&row, 6),
+            has_triggers: bool_at(&row, 7),
+            diverts_writes: bool_at(&row, 8),
             ..ExistingTable::default()
         };
-        found.insert(engine.fold_table(&text(&row, 0)), table);
+        existing_tables.insert(server.fold_table_name(&text_at(&row, 0)), table);
     }
-    for row in ask(session, columns, names)? {
-        let Some(table) = found.get_mut(&engine.fold_table(&text(&row, 0))) else { continue };
+
+    for row in query_catalog(session, columns_query, names)? {
+        let Some(table) = existing_tables.get_mut(&server.fold_table_name(&text_at(&row, 0))) else { continue };
         table.columns.push(ExistingColumn {
-            name: text(&row, 1),
-            sql_type: text(&row, 2),
-            not_null: flag(&row, 3),
-            generated: flag(&row, 4),
-            is_key: flag(&row, 5),
-            automatic: flag(&row, 6),
-            collation: text(&row, 7),
-            has_default: flag(&row, 8),
-            sequence: text(&row, 9),
-            labels: serde_json::from_str(&text(&row, 10)).ok().or_else(|| mysql_labels(&text(&row, 2))),
+            name: text_at(&row, 1),
+            sql_type: text_at(&row, 2),
+            not_null: bool_at(&row, 3),
+            is_generated: bool_at(&row, 4),
+            is_key: bool_at(&row, 5),
+            is_auto_increment: bool_at(&row, 6),
+            collation: text_at(&row, 7),
+            has_default: bool_at(&row, 8),
+            sequence: text_at(&row, 9),
+            enum_labels: serde_json::from_str(&text_at(&row, 10)).ok().or_else(|| mysql_enum_labels(&text_at(&row, 2))),
         });
     }
-    for row in ask(session, objects, names)? {
-        let Some(table) = found.get_mut(&engine.fold_table(&text(&row, 0))) else { continue };
-        table.names.insert(text(&row, 1));
-        table.has_unique |= flag(&row, 2);
+
+    for row in query_catalog(session, indexes_and_constraints_query, names)? {
+        let Some(table) = existing_tables.get_mut(&server.fold_table_name(&text_at(&row, 0))) else { continue };
+        table.index_and_constraint_names.insert(text_at(&row, 1));
+        table.has_unique_index |= bool_at(&row, 2);
     }
-    Ok(found)
+    Ok(existing_tables)
 }
 
 /// The labels in a type such as `enum('a','b')`. One with an escape sequence is left out, so its value is refused.
-fn mysql_labels(sql_type: &str) -> Option<Vec<String>> {
-    let label = |token| if let Token::Text(label) = token { Some(label) } else { None };
-    let labels = tokens::split(sql_type.strip_prefix("enum(")?).into_iter().filter_map(label);
-    Some(labels.filter(|label| !label.contains('\\')).collect())
+fn mysql_enum_labels(sql_type: &str) -> Option<Vec<String>> {
+    let as_label = |token| if let Token::Text(label) = token { Some(label) } else { None };
+    let enum_labels = tokens::tokenize(sql_type.strip_prefix("enum(")?).into_iter().filter_map(as_label);
+    Some(enum_labels.filter(|label| !label.contains('\\')).collect())
 }
 
-fn read_sqlite(session: &mut dyn TargetSession, names: &[&str]) -> Result<BTreeMap<String, ExistingTable>, StepFault> {
+/// The definitions of those of `names` that exist, by their names in lower case.
+fn read_sqlite_tables(
+    session: &mut dyn TargetSession,
+    names: &[&str],
+) -> Result<BTreeMap<String, ExistingTable>, StepFault> {
+    const TYPE: usize = 0;
+    const NAME: usize = 1;
+    const TABLE_NAME: usize = 2;
+    const SQL: usize = 3;
     let objects = session.query("SELECT type, name, tbl_name, sql FROM sqlite_master WHERE sql IS NOT NULL")?;
-    let mut found = BTreeMap::new();
+
+    let mut existing_tables = BTreeMap::new();
     for name in names {
-        let is_named = |row: &&SourceRow| text(row, 0) != "trigger" && text(row, 1).eq_ignore_ascii_case(name);
-        let Some(own) = objects.iter().find(is_named) else { continue };
-        let definition = tokens::split(&text(own, 3));
+        let has_name =
+            |row: &&SourceRow| text_at(row, TYPE) != "trigger" && text_at(row, NAME).eq_ignore_ascii_case(name);
+        let Some(object) = objects.iter().find(has_name) else { continue };
+        let definition = tokens::tokenize(&text_at(object, SQL));
         let mut table = ExistingTable {
             is_table: definition.get(1).is_some_and(|token| token.is("table")),
-            has_marker: definition.iter().any(|token| token.name() == Some(SQLITE_MARKER)),
-            has_unique: definition.iter().any(|token| token.is("unique")),
+            has_litepost_marker: definition.iter().any(|token| token.name() == Some(SQLITE_MARKER)),
+            has_unique_index: definition.iter().any(|token| token.is("unique")),
             hides_rowid: definition.iter().any(|token| {
                 token.is("without") || token.name().is_some_and(|name| name.eq_ignore_ascii_case("_rowid_"))
             }),
             ..ExistingTable::default()
         };
-        for row in objects.iter().filter(|row| text(row, 0) != "table" && text(row, 2).eq_ignore_ascii_case(name)) {
-            table.has_unique |= tokens::split(&text(row, 3)).get(1).is_some_and(|token| token.is("unique"));
-            table.names.insert(text(row, 1));
-            table.dependents.push(text(row, 3));
+
+        for row in objects
+            .iter()
+            .filter(|row| text_at(row, TYPE) != "table" && text_at(row, TABLE_NAME).eq_ignore_ascii_case(name))
+        {
+            table.has_unique_index |=
+                tokens::tokenize(&text_at(row, SQL)).get(1).is_some_and(|token| token.is("unique"));
+            table.index_and_constraint_names.insert(text_at(row, NAME));
+            table.index_and_trigger_sql.push(text_at(row, SQL));
         }
+
         if table.is_table {
-            let folds = !table.has_marker && key_has_collation(session, name)?;
-            for row in session.query(&format!("PRAGMA table_xinfo({})", session.engine().text(name)))? {
+            let has_collated_key = !table.has_litepost_marker && key_has_collation(session, name)?;
+            // The columns are: cid, name, type, notnull, dflt_value, pk, hidden (2 or 3 if generated).
+            for row in session.query(&format!("PRAGMA table_xinfo({})", session.server().text_literal(name)))? {
                 table.columns.push(ExistingColumn {
-                    name: text(&row, 1),
-                    sql_type: text(&row, 2),
-                    not_null: flag(&row, 3),
-                    generated: integer(&row, 6) >= 2,
-                    is_key: flag(&row, 5),
-                    collation: if folds { "inexact".into() } else { String::new() },
-                    has_default: flag(&row, 5) || !text(&row, 4).is_empty(),
+                    name: text_at(&row, 1),
+                    sql_type: text_at(&row, 2),
+                    not_null: bool_at(&row, 3),
+                    is_generated: integer_at(&row, 6) >= 2,
+                    is_key: bool_at(&row, 5),
+                    collation: if has_collated_key { "inexact".into() } else { String::new() },
+                    has_default: bool_at(&row, 5) || !text_at(&row, 4).is_empty(),
                     ..ExistingColumn::default()
                 });
             }
         }
-        found.insert(name.to_ascii_lowercase(), table);
+        existing_tables.insert(name.to_ascii_lowercase(), table);
     }
-    Ok(found)
+    Ok(existing_tables)
 }
 
 /// SQLite has no comments on tables, so a constraint has this name. It is a CHECK, because tursodb drops the name of a
 /// primary key, which releases up to 0.1.3 used, when a column is added.
 pub(super) const SQLITE_MARKER: &str = "replicated_by_litepost";
 
+/// Whether the primary key of a SQLite table uses another collation than BINARY.
 fn key_has_collation(session: &mut dyn TargetSession, table: &str) -> Result<bool, StepFault> {
-    let indexes = session.query(&format!("PRAGMA index_list({})", session.engine().text(table)))?;
-    let Some(key) = indexes.iter().find(|row| text(row, 3) == "pk") else { return Ok(false) };
-    let parts = session.query(&format!("PRAGMA index_xinfo({})", session.engine().text(&text(key, 1))))?;
-    Ok(parts.iter().any(|row| flag(row, 5) && !text(row, 4).eq_ignore_ascii_case("binary")))
+    // The columns are: seq, name, unique, origin.
+    let indexes = session.query(&format!("PRAGMA index_list({})", session.server().text_literal(table)))?;
+    let Some(key_index) = indexes.iter().find(|row| text_at(row, 3) == "pk") else { return Ok(false) };
+
+    // The columns are: seqno, cid, name, desc, coll, key.
+    let parts =
+        session.query(&format!("PRAGMA index_xinfo({})", session.server().text_literal(&text_at(key_index, 1))))?;
+    Ok(parts.iter().any(|row| bool_at(row, 5) && !text_at(row, 4).eq_ignore_ascii_case("binary")))
 }

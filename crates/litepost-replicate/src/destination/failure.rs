@@ -3,19 +3,19 @@
 use super::layout::{ColumnLayout, TableLayout};
 use super::session::StepFault;
 use super::value::{Affinity, TypeKind};
-use super::writer::{TOO_BIG, WriteFailure};
+use super::writer::{ROW_TOO_BIG_CODE, WriteFailure};
 use crate::Error;
 
 /// Why an operation stopped. A failure of the target still has to be explained.
 pub(super) enum OperationFailure {
     Error(Error),
-    Failed(WriteFailure),
+    Write(WriteFailure),
 }
 
 impl OperationFailure {
     /// Names `table` in the server's refusal.
-    pub(super) fn about(mut self, table: &str) -> Self {
-        if let Self::Failed(WriteFailure { fault: StepFault::Rejected { message, .. }, .. }) = &mut self {
+    pub(super) fn with_table_name(mut self, table: &str) -> Self {
+        if let Self::Write(WriteFailure { fault: StepFault::Rejected { message, .. }, .. }) = &mut self {
             *message = format!("table {table}: {message}");
         }
         self
@@ -29,42 +29,58 @@ impl From<Error> for OperationFailure {
 }
 
 impl From<WriteFailure> for OperationFailure {
-    fn from(failed: WriteFailure) -> Self {
-        Self::Failed(failed)
+    fn from(failure: WriteFailure) -> Self {
+        Self::Write(failure)
     }
 }
 
 impl From<StepFault> for OperationFailure {
     fn from(fault: StepFault) -> Self {
-        Self::Failed(fault.into())
+        Self::Write(fault.into())
     }
 }
 
-/// The columns that the server's `context` names; otherwise those that can cause `code`, or the key.
+/// The columns to blame for a refused row, separated by commas: those that the server's error `context` names;
+/// otherwise those that can cause `code`, or the key.
 pub(super) fn blamed_columns(layout: &TableLayout, code: &str, context: &str) -> String {
-    let is_named = |name: &str| {
-        let forms = [
+    // Each server quotes a column's name in its own way.
+    let is_named_in_error = |name: &str| {
+        let spellings = [
             format!("\"{name}\""),
             format!("'{name}'"),
             format!("`{name}` at"),
             format!(".{name} "),
             format!(".{name},"),
         ];
-        forms.iter().any(|form| context.contains(form)) || context.ends_with(&format!(".{name}"))
+        spellings.iter().any(|spelling| context.contains(spelling)) || context.ends_with(&format!(".{name}"))
     };
-    let columns = |wanted: &dyn Fn(&ColumnLayout) -> bool| {
-        let found = layout.source.columns.iter().zip(&layout.fields).filter(|(_, field)| wanted(field));
-        Some(found.map(|(column, _)| column.name.as_str()).collect::<Vec<_>>().join(", "))
+    let columns_where = |predicate: &dyn Fn(&ColumnLayout) -> bool| {
+        let matching_columns = layout
+            .source
+            .columns
+            .iter()
+            .zip(&layout.target_columns)
+            .filter(|(_, target_column)| predicate(target_column));
+        Some(matching_columns.map(|(column, _)| column.name.as_str()).collect::<Vec<_>>().join(", "))
             .filter(|names| !names.is_empty())
     };
-    let is_long = |field: &ColumnLayout| matches!(field.codec.kind, TypeKind::Native(Affinity::Text | Affinity::None));
-    columns(&|field| if code == TOO_BIG { is_long(field) } else { is_named(&field.name) })
-        .or_else(|| layout.kept.iter().find(|column| is_named(&column.name)).map(|column| column.name.clone()))
-        .or_else(|| columns(&|field| field.codec.kind == TypeKind::Other || field.needs_round_trip()))
-        .or_else(|| columns(&|field| field.is_key))
-        .unwrap_or_default()
+    let can_be_long = |target_column: &ColumnLayout| {
+        matches!(target_column.codec.kind, TypeKind::Native(Affinity::Text | Affinity::None))
+    };
+
+    columns_where(&|target_column| {
+        if code == ROW_TOO_BIG_CODE { can_be_long(target_column) } else { is_named_in_error(&target_column.name) }
+    })
+    .or_else(|| {
+        layout.extra_columns.iter().find(|column| is_named_in_error(&column.name)).map(|column| column.name.clone())
+    })
+    .or_else(|| {
+        columns_where(&|target_column| target_column.codec.kind == TypeKind::Other || target_column.needs_round_trip())
+    })
+    .or_else(|| columns_where(&|target_column| target_column.is_key))
+    .unwrap_or_default()
 }
 
-pub(super) fn misuse(message: &str) -> Error {
+pub(super) fn misuse_error(message: &str) -> Error {
     super::refused(message, "start replication again")
 }

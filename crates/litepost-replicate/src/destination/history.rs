@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::existing::ExistingTable;
-use super::session::{StepFault, TargetSession, text};
+use super::session::{StepFault, TargetSession, text_at};
 use crate::table::SourceRow;
 
 /// A table of migrations.
@@ -15,19 +15,24 @@ pub struct MigrationHistory {
 }
 
 impl MigrationHistory {
-    pub(crate) fn new<'a>(names: impl Iterator<Item = &'a str>, rows: &[SourceRow]) -> Self {
-        let column = |(at, name): (usize, &str)| {
-            let mut values: Vec<String> = rows.iter().map(|row| text(row, at)).collect();
+    pub(crate) fn new<'a>(column_names: impl Iterator<Item = &'a str>, rows: &[SourceRow]) -> Self {
+        let sorted_column = |(column_index, name): (usize, &str)| {
+            let mut values: Vec<String> = rows.iter().map(|row| text_at(row, column_index)).collect();
             values.sort();
             (name.to_ascii_lowercase(), values)
         };
-        Self { columns: names.enumerate().map(column).collect(), rows: rows.len().try_into().unwrap_or(i64::MAX) }
+        Self {
+            columns: column_names.enumerate().map(sorted_column).collect(),
+            rows: rows.len().try_into().unwrap_or(i64::MAX),
+        }
     }
 
     /// Reads the target's table `name`.
     pub(super) fn read(session: &mut dyn TargetSession, name: &str, table: &ExistingTable) -> Result<Self, StepFault> {
-        let (engine, names) = (session.engine(), table.columns.iter().map(|column| column.name.as_str()));
-        let sql = format!("SELECT {} FROM {}", engine.list(names.clone()), engine.table(name));
-        Ok(Self::new(names, &session.query(&sql)?))
+        let server = session.server();
+        let column_names = table.columns.iter().map(|column| column.name.as_str());
+        let sql = format!("SELECT {} FROM {}", server.quote_list(column_names.clone()), server.qualified_table(name));
+        let rows = session.query(&sql)?;
+        Ok(Self::new(column_names, &rows))
     }
 }

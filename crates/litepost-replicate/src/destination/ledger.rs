@@ -6,20 +6,20 @@
 
 use std::collections::BTreeMap;
 
-use litepost_core::{Unavailable, UnavailableKind};
+use litepost_core::{Millis, Unavailable, UnavailableKind};
 use litepost_sql::dialect::Dialect;
 use serde::{Deserialize, Serialize};
 
 use super::dialect::ServerProfile;
-use super::session::{StepFault, TargetSession, TransactionStep, integer, text};
+use super::session::{StepFault, TargetSession, TransactionStep, integer_at, text_at};
 use super::value::KeyForm;
 use super::{ReplicaOwner, ReplicaPosition, existing, refused};
 use crate::Error;
 use crate::table::SourceRow;
 
-const STATE: &str = "litepost_target_state";
-const TABLES: &str = "litepost_target_table";
-const KEY: [&str; 5] = ["origin", "epoch", "destination", "generation", "lane"];
+const STATE_TABLE: &str = "litepost_target_state";
+const RECORDS_TABLE: &str = "litepost_target_table";
+const LEDGER_KEY_COLUMNS: [&str; 5] = ["origin", "epoch", "destination", "generation", "lane"];
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -60,56 +60,77 @@ pub(super) struct TableRecord {
 }
 
 impl TableRecord {
-    /// Whether the rows that were copied under this record are those that `wanted` describes.
-    pub(super) fn has_rows_of(&self, wanted: &Self) -> bool {
-        (&self.shape, &self.forms, &self.zones) == (&wanted.shape, &wanted.forms, &wanted.zones)
+    /// Whether the rows that were copied under this record are those that `other` describes.
+    pub(super) fn has_same_row_format(&self, other: &Self) -> bool {
+        (&self.shape, &self.forms, &self.zones) == (&other.shape, &other.forms, &other.zones)
     }
 
-    pub(super) fn save(&self, engine: &ServerProfile, name: &str) -> TransactionStep {
-        let record = engine.text(&serde_json::to_string(self).unwrap_or_default());
-        let (name, replace) = (engine.text(&engine.fold_table(name)), engine.on_conflict(&["name"], &["record"]));
-        TransactionStep::Sql(format!("INSERT INTO {TABLES} (name, record) VALUES ({name}, {record}){replace}"))
+    pub(super) fn save_step(&self, server: &ServerProfile, name: &str) -> TransactionStep {
+        let record = server.text_literal(&serde_json::to_string(self).unwrap_or_default());
+        let name = server.text_literal(&server.fold_table_name(name));
+        let on_conflict_clause = server.on_conflict_clause(&["name"], &["record"]);
+        TransactionStep::Sql(format!(
+            "INSERT INTO {RECORDS_TABLE} (name, record) VALUES ({name}, {record}){on_conflict_clause}"
+        ))
     }
 
-    /// Makes this the record of a table. Fails with [`StepFault::Moved`] unless the table has no record, or that of this or the
-    /// `previous` owner.
-    pub(super) fn claim(&self, engine: &ServerProfile, name: &str, previous: Option<&Self>) -> [TransactionStep; 2] {
-        let record = engine.text(&serde_json::to_string(self).unwrap_or_default());
-        let (name, ignore) = (engine.text(&engine.fold_table(name)), engine.on_conflict(&["name"], &[]));
-        let filter =
-            format!("name = {name} AND ({} OR {})", self.is_owner(engine), previous.unwrap_or(self).is_owner(engine));
+    /// Makes this the record of a table. Fails with [`StepFault::GuardFailed`] unless the table has no record, or that
+    /// of this or the `previous` owner.
+    pub(super) fn claim_steps(
+        &self,
+        server: &ServerProfile,
+        name: &str,
+        previous: Option<&Self>,
+    ) -> [TransactionStep; 2] {
+        let record = server.text_literal(&serde_json::to_string(self).unwrap_or_default());
+        let name = server.text_literal(&server.fold_table_name(name));
+        let ignore_conflict = server.on_conflict_clause(&["name"], &[]);
+        let filter = format!(
+            "name = {name} AND ({} OR {})",
+            self.owner_condition(server),
+            previous.unwrap_or(self).owner_condition(server)
+        );
+
         [
-            TransactionStep::Sql(format!("INSERT INTO {TABLES} (name, record) VALUES ({name}, {record}){ignore}")),
-            TransactionStep::Guard { table: TABLES, set: format!("record = {record}"), filter },
+            TransactionStep::Sql(format!(
+                "INSERT INTO {RECORDS_TABLE} (name, record) VALUES ({name}, {record}){ignore_conflict}"
+            )),
+            TransactionStep::Guard { table: RECORDS_TABLE, set: format!("record = {record}"), filter },
         ]
     }
 
-    /// Locks the record of a table. Fails with [`StepFault::Moved`] unless it still has this owner.
-    pub(super) fn hold(&self, engine: &ServerProfile, name: &str) -> TransactionStep {
-        let filter = format!("name = {} AND {}", engine.text(&engine.fold_table(name)), self.is_owner(engine));
-        TransactionStep::Guard { table: TABLES, set: "record = record".to_owned(), filter }
+    /// Locks the record of a table. Fails with [`StepFault::GuardFailed`] unless it still has this owner.
+    pub(super) fn lock_step(&self, server: &ServerProfile, name: &str) -> TransactionStep {
+        let filter = format!(
+            "name = {} AND {}",
+            server.text_literal(&server.fold_table_name(name)),
+            self.owner_condition(server)
+        );
+        TransactionStep::Guard { table: RECORDS_TABLE, set: "record = record".to_owned(), filter }
     }
 
-    fn is_owner(&self, engine: &ServerProfile) -> String {
+    /// SQL that tests whether a stored record has this one's origin and epoch, which are the first fields of its JSON.
+    fn owner_condition(&self, server: &ServerProfile) -> String {
         let epoch = self.epoch.map(|epoch| format!("\"epoch\":{epoch},")).unwrap_or_default();
-        let start = format!("{{\"origin\":{},{epoch}\"source\":", serde_json::json!(self.origin));
-        format!("substr(record, 1, {}) = {}", start.chars().count(), engine.text(&start))
+        let json_prefix = format!("{{\"origin\":{},{epoch}\"source\":", serde_json::json!(self.origin));
+        format!("substr(record, 1, {}) = {}", json_prefix.chars().count(), server.text_literal(&json_prefix))
     }
 
-    pub(super) fn forget(engine: &ServerProfile, name: &str) -> TransactionStep {
-        TransactionStep::Sql(format!("DELETE FROM {TABLES} WHERE name = {}", engine.text(name)))
+    pub(super) fn delete_step(server: &ServerProfile, name: &str) -> TransactionStep {
+        TransactionStep::Sql(format!("DELETE FROM {RECORDS_TABLE} WHERE name = {}", server.text_literal(name)))
     }
 
-    /// By the table's folded name.
+    /// Reads the records of all tables, by the form in which the server compares their names.
     pub(super) fn read_all(session: &mut dyn TargetSession) -> Result<BTreeMap<String, Self>, Error> {
         if !is_installed(session)? {
             return Ok(BTreeMap::new());
         }
-        let rows = session.query(&format!("SELECT name, record FROM {TABLES}"))?;
-        let read = rows.iter().map(|row| Ok((text(row, 0), serde_json::from_str(&text(row, 1))?)));
-        read.collect::<serde_json::Result<_>>().map_err(|_| {
+
+        let rows = session.query(&format!("SELECT name, record FROM {RECORDS_TABLE}"))?;
+        let records = rows.iter().map(|row| Ok((text_at(row, 0), serde_json::from_str(&text_at(row, 1))?)));
+        records.collect::<serde_json::Result<_>>().map_err(|_| {
             refused(
-                format!("the target's table {TABLES} is damaged"),
+                format!("the target's table {RECORDS_TABLE} is damaged"),
                 "delete its rows, and replicate with --overwrite",
             )
         })
@@ -126,128 +147,142 @@ pub(super) struct ReplicaLedgerRow {
 }
 
 impl ReplicaLedgerRow {
-    /// The mark after a transaction that ends at `position`.
-    pub(super) fn next(&self, position: Option<&ReplicaPosition>) -> Self {
-        let revision = litepost_store::clock::wall().0.max(self.revision + 1);
+    /// The row after a transaction that ends at `position`, or that keeps the position if that is `None`.
+    pub(super) fn next_revision(&self, position: Option<&ReplicaPosition>) -> Self {
+        let Millis(now_ms) = litepost_store::clock::wall();
+        let revision = now_ms.max(self.revision + 1);
         Self { token: self.token, revision, position: position.or(self.position.as_ref()).cloned() }
     }
 }
 
 pub(super) struct ReplicaLedgerSql {
-    engine: ServerProfile,
+    server: ServerProfile,
     owner: ReplicaOwner,
     /// The owner as a list of literals, and as a condition.
-    values: String,
-    filter: String,
+    key_literals: String,
+    key_filter: String,
     is_installed: bool,
 }
 
 impl ReplicaLedgerSql {
-    pub(super) fn new(engine: &ServerProfile, owner: &ReplicaOwner) -> Self {
-        let (origin, epoch, destination) = (engine.text(&owner.origin), owner.epoch, engine.text(&owner.destination));
+    pub(super) fn new(server: &ServerProfile, owner: &ReplicaOwner) -> Self {
+        let origin = server.text_literal(&owner.origin);
+        let epoch = owner.epoch;
+        let destination = server.text_literal(&owner.destination);
+
         Self {
-            engine: engine.clone(),
+            server: server.clone(),
             owner: owner.clone(),
-            values: format!("{origin}, {epoch}, {destination}, 0, 0"),
-            filter: format!(
+            key_literals: format!("{origin}, {epoch}, {destination}, 0, 0"),
+            key_filter: format!(
                 "origin = {origin} AND epoch = {epoch} AND destination = {destination} AND generation = 0 AND lane = 0"
             ),
             is_installed: false,
         }
     }
 
+    /// Reads the replica's row; `None` if it or the ledger does not exist yet.
     pub(super) fn read(&mut self, session: &mut dyn TargetSession) -> Result<Option<ReplicaLedgerRow>, StepFault> {
         self.is_installed = self.is_installed || is_installed(session)?;
         if !self.is_installed {
             return Ok(None);
         }
-        let filter = &self.filter;
+
+        let filter = &self.key_filter;
         let rows = session.query(&format!(
-            "SELECT token, updated_at, seq, last_hash, (SELECT state FROM {STATE} WHERE {filter}) FROM litepost_ledger WHERE {filter}"
+            "SELECT token, updated_at, seq, last_hash, (SELECT state FROM {STATE_TABLE} WHERE {filter}) FROM litepost_ledger WHERE {filter}"
         ))?;
+
         Ok(rows.first().map(|row| {
-            let position = ReplicaPosition { seq: integer(row, 2), hash: text(row, 3), state: text(row, 4) };
+            let position = ReplicaPosition { seq: integer_at(row, 2), hash: text_at(row, 3), state: text_at(row, 4) };
             let has_committed = row.get(4).is_some_and(|state| *state != crate::table::SourceValue::Null);
             ReplicaLedgerRow {
-                token: integer(row, 0),
-                revision: integer(row, 1),
+                token: integer_at(row, 0),
+                revision: integer_at(row, 1),
                 position: has_committed.then_some(position),
             }
         }))
     }
 
-    /// Creates the row if necessary. With a `token`, also records it and invalidates every other connection's mark.
+    /// Creates the ledger's row if necessary. With a fencing `token`, also records it and raises the row's revision, so
+    /// that every other connection's next transaction fails.
     pub(super) fn claim(
         &mut self,
         session: &mut dyn TargetSession,
         token: Option<i64>,
     ) -> Result<ReplicaLedgerRow, Error> {
         if !self.is_installed && !is_installed(session)? {
-            session.run(&Self::definitions(&self.engine), true)?;
+            session.run_and_commit(&Self::create_tables_steps(&self.server))?;
         }
         self.is_installed = true;
         if let Some(token) = token {
-            session.terminate_vanished(&self.owner, token)?;
+            session.terminate_orphaned_session(&self.owner, token)?;
         }
+
         let mut steps = vec![TransactionStep::Sql(format!(
             "INSERT INTO litepost_ledger ({}, lanes, seq, token, last_hash, updated_at) VALUES ({}, 1, 0, 0, '', 0){}",
-            KEY.join(", "),
-            self.values,
-            self.engine.on_conflict(&KEY, &[])
+            LEDGER_KEY_COLUMNS.join(", "),
+            self.key_literals,
+            self.server.on_conflict_clause(&LEDGER_KEY_COLUMNS, &[])
         ))];
         steps.extend(token.map(|token| {
-            let filter = &self.filter;
+            let filter = &self.key_filter;
             TransactionStep::Sql(format!(
                 "UPDATE litepost_ledger SET token = {token}, updated_at = updated_at + 1 WHERE {filter} AND token <= {token}"
             ))
         }));
-        session.run(&steps, true)?;
-        let mark = self.read(session)?.ok_or(StepFault::Moved)?;
-        if token.is_some_and(|token| mark.token > token) { Err(fenced()) } else { Ok(mark) }
+        session.run_and_commit(&steps)?;
+
+        let ledger_row = self.read(session)?.ok_or(StepFault::GuardFailed)?;
+        if token.is_some_and(|token| ledger_row.token > token) { Err(fenced_error()) } else { Ok(ledger_row) }
     }
 
     /// Locks the row and changes it from `from` to `to`.
-    pub(super) fn advance(&self, from: &ReplicaLedgerRow, to: &ReplicaLedgerRow) -> TransactionStep {
+    pub(super) fn advance_step(&self, from: &ReplicaLedgerRow, to: &ReplicaLedgerRow) -> TransactionStep {
         let (seq, hash) = to.position.as_ref().map_or((0, ""), |position| (position.seq, position.hash.as_str()));
         TransactionStep::Guard {
             table: "litepost_ledger",
-            set: format!("seq = {seq}, last_hash = {}, updated_at = {}", self.engine.text(hash), to.revision),
-            filter: format!("{} AND updated_at = {}", self.filter, from.revision),
+            set: format!("seq = {seq}, last_hash = {}, updated_at = {}", self.server.text_literal(hash), to.revision),
+            filter: format!("{} AND updated_at = {}", self.key_filter, from.revision),
         }
     }
 
     pub(super) fn save_state(&self, state: &str) -> TransactionStep {
-        let (state, replace) = (self.engine.text(state), self.engine.on_conflict(&KEY, &["state"]));
+        let state = self.server.text_literal(state);
+        let on_conflict_clause = self.server.on_conflict_clause(&LEDGER_KEY_COLUMNS, &["state"]);
         TransactionStep::Sql(format!(
-            "INSERT INTO {STATE} ({}, state) VALUES ({}, {state}){replace}",
-            KEY.join(", "),
-            self.values
+            "INSERT INTO {STATE_TABLE} ({}, state) VALUES ({}, {state}){on_conflict_clause}",
+            LEDGER_KEY_COLUMNS.join(", "),
+            self.key_literals
         ))
     }
 
     /// Deletes the positions and states of the origin that the SQL expression `origin` gives.
-    pub(super) fn forget(origin: &str) -> [TransactionStep; 2] {
-        ["litepost_ledger", STATE]
+    pub(super) fn delete_origin_steps(origin: &str) -> [TransactionStep; 2] {
+        ["litepost_ledger", STATE_TABLE]
             .map(|table| TransactionStep::Sql(format!("DELETE FROM {table} WHERE origin = {origin}")))
     }
 
     /// The table of records comes last, so that its existence implies that of the others.
-    pub(super) fn definitions(engine: &ServerProfile) -> Vec<TransactionStep> {
-        let (short, long, options) = match engine.dialect {
+    pub(super) fn create_tables_steps(server: &ServerProfile) -> Vec<TransactionStep> {
+        let (short_text, long_text, options) = match server.dialect {
             Dialect::Postgres => ("text", "text", String::new()),
-            Dialect::MySql(_) => ("varchar(255)", "longtext", super::ddl::mysql_options(engine)),
+            Dialect::MySql(_) => ("varchar(255)", "longtext", super::ddl::mysql_table_options(server)),
             Dialect::Sqlite => ("TEXT", "TEXT", String::new()),
         };
-        let ledger = litepost_sql::ledger::schema(engine.dialect);
-        let state = format!(
-            "CREATE TABLE IF NOT EXISTS {STATE} (origin {short} NOT NULL, epoch bigint NOT NULL, destination {short} NOT NULL, \
-             generation bigint NOT NULL, lane bigint NOT NULL, state {long} NOT NULL, PRIMARY KEY ({})){options}",
-            KEY.join(", ")
+
+        let ledger_sql = litepost_sql::ledger::schema(server.dialect);
+        let state_sql = format!(
+            "CREATE TABLE IF NOT EXISTS {STATE_TABLE} (origin {short_text} NOT NULL, epoch bigint NOT NULL, destination {short_text} NOT NULL, \
+             generation bigint NOT NULL, lane bigint NOT NULL, state {long_text} NOT NULL, PRIMARY KEY ({})){options}",
+            LEDGER_KEY_COLUMNS.join(", ")
         );
-        let tables =
-            format!("CREATE TABLE IF NOT EXISTS {TABLES} (name {short} PRIMARY KEY, record {long} NOT NULL){options}");
-        let ledger = ledger.split(';').map(str::trim).filter(|sql| !sql.is_empty()).map(str::to_owned);
-        ledger.chain([state, tables]).map(TransactionStep::Sql).collect()
+        let records_sql = format!(
+            "CREATE TABLE IF NOT EXISTS {RECORDS_TABLE} (name {short_text} PRIMARY KEY, record {long_text} NOT NULL){options}"
+        );
+
+        let ledger_sql = ledger_sql.split(';').map(str::trim).filter(|sql| !sql.is_empty()).map(str::to_owned);
+        ledger_sql.chain([state_sql, records_sql]).map(TransactionStep::Sql).collect()
     }
 }
 
@@ -260,19 +295,27 @@ pub(super) fn tables_of_other_replicas(
     struct TableRecords {
         tables: serde_json::Map<String, serde_json::Value>,
     }
-    let [origin, own] = [&owner.origin, &owner.destination].map(|name| session.engine().text(name));
+
+    let [origin, own_destination] = [&owner.origin, &owner.destination].map(|name| session.server().text_literal(name));
     let epoch = owner.epoch;
-    let sql = format!("SELECT state FROM {STATE} WHERE origin = {origin} AND epoch = {epoch} AND destination <> {own}");
-    let tables = |row: &SourceRow| {
-        serde_json::from_str::<TableRecords>(&text(row, 0)).unwrap_or_default().tables.into_iter().map(|(name, _)| name)
+    let sql = format!(
+        "SELECT state FROM {STATE_TABLE} WHERE origin = {origin} AND epoch = {epoch} AND destination <> {own_destination}"
+    );
+
+    let table_names_in_state = |row: &SourceRow| {
+        serde_json::from_str::<TableRecords>(&text_at(row, 0))
+            .unwrap_or_default()
+            .tables
+            .into_iter()
+            .map(|(name, _)| name)
     };
-    Ok(session.query(&sql)?.iter().flat_map(tables).collect())
+    Ok(session.query(&sql)?.iter().flat_map(table_names_in_state).collect())
 }
 
 fn is_installed(session: &mut dyn TargetSession) -> Result<bool, StepFault> {
-    existing::has_tables(session, &["litepost_ledger", STATE, TABLES])
+    existing::has_tables(session, &["litepost_ledger", STATE_TABLE, RECORDS_TABLE])
 }
 
-pub(super) fn fenced() -> Error {
+pub(super) fn fenced_error() -> Error {
     Error::Target(Unavailable::new(UnavailableKind::Fenced, "another relay has taken over this replica"))
 }

@@ -8,21 +8,26 @@ use super::session::TargetSession;
 use super::{ReplicaOwner, ReplicaSchema, existing, ownership};
 use crate::Error;
 
-/// A note for each such table and column.
-pub(super) fn find(
+/// A note for each table and column that is left out now, but still has copied values in the target.
+pub(super) fn find_leftovers(
     session: &mut dyn TargetSession,
     owner: &ReplicaOwner,
     schema: &ReplicaSchema,
     layouts: &ReplicaLayout,
 ) -> Result<Vec<String>, Error> {
-    let mut notes = tables(session, owner, schema)?;
-    for layout in layouts.tables.values().filter(|layout| !layout.is_frozen) {
-        notes.extend(columns(session, schema, layout)?);
+    let mut notes = leftover_table_notes(session, owner, schema)?;
+    for layout in layouts.tables.values().filter(|layout| !layout.is_handed_over) {
+        notes.extend(leftover_column_notes(session, schema, layout)?);
     }
     Ok(notes)
 }
 
-fn tables(session: &mut dyn TargetSession, owner: &ReplicaOwner, schema: &ReplicaSchema) -> Result<Vec<String>, Error> {
+/// A note for each table that the source still has and no longer replicates, if its copy has rows.
+fn leftover_table_notes(
+    session: &mut dyn TargetSession,
+    owner: &ReplicaOwner,
+    schema: &ReplicaSchema,
+) -> Result<Vec<String>, Error> {
     let mut records = TableRecord::read_all(session)?;
     records.retain(|_, record| {
         let is_left_out = schema.table_sql(&record.source).is_some() && schema.table(&record.source).is_none();
@@ -31,44 +36,50 @@ fn tables(session: &mut dyn TargetSession, owner: &ReplicaOwner, schema: &Replic
     if records.is_empty() {
         return Ok(Vec::new());
     }
-    let (others, mut notes) = (ledger::tables_of_other_replicas(session, owner)?, Vec::new());
-    let found = existing::read(session, &records.keys().map(String::as_str).collect::<Vec<_>>())?;
-    for (name, record) in records.iter().filter(|(_, record)| !others.contains(&record.source)) {
-        let table = session.engine().table(name);
-        if ownership::current(Some(record), found.get(name), &owner.origin).is_some()
+
+    let other_replicas_tables = ledger::tables_of_other_replicas(session, owner)?;
+    let mut notes = Vec::new();
+    let existing_tables = existing::read_tables(session, &records.keys().map(String::as_str).collect::<Vec<_>>())?;
+    for (name, record) in records.iter().filter(|(_, record)| !other_replicas_tables.contains(&record.source)) {
+        let table = session.server().qualified_table(name);
+        if ownership::valid_record(Some(record), existing_tables.get(name), &owner.origin).is_some()
             && !session.query(&format!("SELECT 1 FROM {table} LIMIT 1"))?.is_empty()
         {
-            let remove = if record.created { "DROP TABLE" } else { "DELETE FROM" };
-            notes.push(note(&format!("table {}", record.source), &format!("{remove} {table}")));
+            let removal_sql = if record.created { "DROP TABLE" } else { "DELETE FROM" };
+            notes.push(leftover_note(&format!("table {}", record.source), &format!("{removal_sql} {table}")));
         }
     }
     Ok(notes)
 }
 
-fn columns(
+/// A note for each column that was replicated and is excluded now, if it still has values in the target.
+fn leftover_column_notes(
     session: &mut dyn TargetSession,
     schema: &ReplicaSchema,
     layout: &TableLayout,
 ) -> Result<Vec<String>, Error> {
-    let (engine, table, mut notes) = (session.engine().clone(), &layout.written, Vec::new());
-    for column in layout.kept.iter().filter(|column| layout.record.types.contains_key(&column.name)) {
-        let name = engine.quote(&column.name);
-        if schema.excludes(&engine, &layout.source.name, &column.name)
+    let server = session.server().clone();
+    let table = &layout.quoted_table;
+
+    let mut notes = Vec::new();
+    for column in layout.extra_columns.iter().filter(|column| layout.planned_record.types.contains_key(&column.name)) {
+        let name = server.quote(&column.name);
+        if schema.excludes(&server, &layout.source.name, &column.name)
             && !session.query(&format!("SELECT 1 FROM {table} WHERE {name} IS NOT NULL LIMIT 1"))?.is_empty()
         {
-            let remove = if layout.record.created {
+            let removal_sql = if layout.is_created_by_litepost() {
                 format!("ALTER TABLE {table} DROP COLUMN {name}")
             } else {
                 format!("UPDATE {table} SET {name} = NULL")
             };
-            notes.push(note(&format!("column {}.{}", layout.source.name, column.name), &remove));
+            notes.push(leftover_note(&format!("column {}.{}", layout.source.name, column.name), &removal_sql));
         }
     }
     Ok(notes)
 }
 
-fn note(what: &str, remove: &str) -> String {
+fn leftover_note(subject: &str, removal_sql: &str) -> String {
     format!(
-        "{what} is left out, but the target still has the values that were copied before; to remove them, run there: {remove}"
+        "{subject} is left out, but the target still has the values that were copied before; to remove them, run there: {removal_sql}"
     )
 }

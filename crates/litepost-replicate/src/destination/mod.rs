@@ -195,10 +195,10 @@ pub trait ReplicaTarget: Send {
     }
 
     /// Checks every row of `schema`'s tables against the target. Changes nothing. Not allowed inside a transaction.
-    fn scan(&mut self, schema: &ReplicaSchema, next: NextRows<'_>) -> Result<Vec<CompatibilityProblem>, Error>;
+    fn scan(&mut self, schema: &ReplicaSchema, next_rows: NextRows<'_>) -> Result<Vec<CompatibilityProblem>, Error>;
 
-    /// Starts a transaction in which the tables in `reset` are created or altered as planned, and are empty.
-    fn begin(&mut self, reset: &[String]) -> Result<(), Error>;
+    /// Starts a transaction in which the tables in `tables_to_reset` are created or altered as planned, and are empty.
+    fn begin(&mut self, tables_to_reset: &[String]) -> Result<(), Error>;
 
     /// Multiplies the time that the target has for each statement of a transaction. Not allowed inside one.
     fn set_timeout_factor(&mut self, factor: u32) -> Result<(), Error>;

@@ -13,93 +13,130 @@ use crate::table::ROWID_COLUMN;
 pub(crate) const NOT_COMPARED: &str = "is generated in the target, and is not compared";
 
 /// The notes for the start of a replica.
-pub(super) fn at_start(layouts: &ReplicaLayout, engine: &ServerProfile, schema: &ReplicaSchema) -> Vec<String> {
-    let mut notes = layouts.replaced.clone();
-    let is_adopted = |layout: &&TableLayout| layout.recorded.is_none() && !layout.record.created;
-    let adopted = layouts.tables.values().filter(is_adopted).count();
-    if adopted > 0 {
-        let total = layouts.tables.len();
-        notes.push(format!("tables that exist in the target keep their types and constraints: {adopted} of {total}"));
-        let missing = layouts.tables.values().filter(|layout| layout.existing.is_none());
-        notes
-            .extend(missing.map(|layout| format!("table {} is not in the target's schema, and is added", layout.name)));
+pub(super) fn startup_notes(layouts: &ReplicaLayout, server: &ServerProfile, schema: &ReplicaSchema) -> Vec<String> {
+    let mut notes = layouts.overwrite_notes.clone();
+    // The application created such a table, and this replica has not filled it yet.
+    let is_newly_adopted = |layout: &&TableLayout| layout.current_record.is_none() && !layout.is_created_by_litepost();
+    let adopted_count = layouts.tables.values().filter(is_newly_adopted).count();
+    if adopted_count > 0 {
+        let table_count = layouts.tables.len();
+        notes.push(format!(
+            "tables that exist in the target keep their types and constraints: {adopted_count} of {table_count}"
+        ));
+        let missing_tables = layouts.tables.values().filter(|layout| layout.existing_table.is_none());
+        notes.extend(
+            missing_tables.map(|layout| format!("table {} is not in the target's schema, and is added", layout.name)),
+        );
     }
+
     for layout in layouts.tables.values() {
-        about_table(layout, engine, &mut notes);
+        add_table_notes(layout, server, &mut notes);
     }
-    notes.extend(lasting(layouts, engine, schema));
+    notes.extend(lasting_notes(layouts, server, schema));
     notes
 }
 
 /// The notes that still matter at the cutover.
-pub(super) fn lasting(layouts: &ReplicaLayout, engine: &ServerProfile, schema: &ReplicaSchema) -> Vec<String> {
-    const STALE: &str =
+pub(super) fn lasting_notes(layouts: &ReplicaLayout, server: &ServerProfile, schema: &ReplicaSchema) -> Vec<String> {
+    const OLD_DATA_HINT: &str =
         "the target keeps its old data; drop it there, or use --drop-removed if litepost created the table";
-    let history = |name: &String| {
-        if layouts.uncopied.contains(name) {
+
+    let migration_table_note = |name: &String| {
+        if layouts.uncopied_tables.contains(name) {
             format!("table {name} is not copied, because {UNCOPIED_REASON}; {UNCOPIED_HINT}")
         } else {
             format!("table {name} is not copied, because it lists the migrations of the target's schema")
         }
     };
-    let mut notes: Vec<String> = layouts.histories.keys().map(history).collect();
-    notes.extend(layouts.obsolete.iter().map(|name| format!("table {name} is no longer in the source, but {STALE}")));
+    let mut notes: Vec<String> = layouts.migration_tables.keys().map(migration_table_note).collect();
+    notes.extend(
+        layouts
+            .obsolete_tables
+            .iter()
+            .map(|name| format!("table {name} is no longer in the source, but {OLD_DATA_HINT}")),
+    );
+
     for layout in layouts.tables.values() {
         let table = &layout.source.name;
-        let obsolete = layout.kept.iter().filter(|column| layout.record.types.contains_key(&column.name));
+        // The record has a type for every column that was ever replicated.
+        let obsolete_columns =
+            layout.extra_columns.iter().filter(|column| layout.planned_record.types.contains_key(&column.name));
         notes.extend(
-            obsolete.map(|column| format!("column {table}.{} is no longer replicated, but {STALE}", column.name)),
+            obsolete_columns
+                .map(|column| format!("column {table}.{} is no longer replicated, but {OLD_DATA_HINT}", column.name)),
         );
-        let generated = layout.source.columns.iter().zip(&layout.fields).filter(|(_, field)| !field.is_compared());
-        notes.extend(generated.map(|(column, _)| format!("column {table}.{} {NOT_COMPARED}", column.name)));
-        if schema.is_django() && layout.record.created && layout.tag.is_none() {
-            about_django(layout, engine, &mut notes);
+        let generated_columns = layout
+            .source
+            .columns
+            .iter()
+            .zip(&layout.target_columns)
+            .filter(|(_, target_column)| !target_column.is_compared());
+        notes.extend(generated_columns.map(|(column, _)| format!("column {table}.{} {NOT_COMPARED}", column.name)));
+        if schema.is_django() && layout.is_created_by_litepost() && layout.source_tag.is_none() {
+            add_django_notes(layout, server, &mut notes);
         }
     }
     notes
 }
 
-fn about_table(layout: &TableLayout, engine: &ServerProfile, notes: &mut Vec<String>) {
+/// Notes the names that differ in the target, and the columns that only one side has.
+fn add_table_notes(layout: &TableLayout, server: &ServerProfile, notes: &mut Vec<String>) {
     let table = &layout.source.name;
     if !layout.name.eq_ignore_ascii_case(table) {
         notes.push(format!("table {table} is named {} in the target", layout.name));
     }
-    for (column, field) in layout.source.columns.iter().zip(&layout.fields) {
-        if !column.name.eq_ignore_ascii_case(&field.name) {
-            notes.push(format!("column {table}.{} is named {} in the target", column.name, field.name));
+
+    for (column, target_column) in layout.source.columns.iter().zip(&layout.target_columns) {
+        if !column.name.eq_ignore_ascii_case(&target_column.name) {
+            notes.push(format!("column {table}.{} is named {} in the target", column.name, target_column.name));
         }
-        if field.change == ColumnChange::Add && !layout.record.created && field.name != ROWID_COLUMN {
+        if target_column.change == ColumnChange::Add
+            && !layout.is_created_by_litepost()
+            && target_column.name != ROWID_COLUMN
+        {
             notes.push(format!("column {table}.{} is not in the target's table, and is added", column.name));
         }
     }
-    let loses = !super::ddl::keeps_values(layout, engine) || layout.replaces_by_deleting(engine);
-    for column in layout.kept.iter().filter(|column| !layout.record.types.contains_key(&column.name)) {
-        let values = if loses && !column.generated { "; rows lose its value when they are written again" } else { "" };
-        notes.push(format!("column {table}.{} is not replicated, and is kept in the target{values}", column.name));
+
+    // A column without a recorded type was never replicated.
+    let loses_extra_values = !super::ddl::has_unchanged_key(layout, server) || layout.replaces_by_deleting(server);
+    for column in layout.extra_columns.iter().filter(|column| !layout.planned_record.types.contains_key(&column.name)) {
+        let warning = if loses_extra_values && !column.is_generated {
+            "; rows lose its value when they are written again"
+        } else {
+            ""
+        };
+        notes.push(format!("column {table}.{} is not replicated, and is kept in the target{warning}", column.name));
     }
 }
 
 /// Django's tables in SQLite tell neither a duration from a `bigint`, nor how many places a decimal has.
-fn about_django(layout: &TableLayout, engine: &ServerProfile, notes: &mut Vec<String>) {
+fn add_django_notes(layout: &TableLayout, server: &ServerProfile, notes: &mut Vec<String>) {
     let table = &layout.source;
-    for (column, field) in table.columns.iter().zip(&layout.fields) {
+    for (column, target_column) in table.columns.iter().zip(&layout.target_columns) {
         if column.target_type.is_some() || table.foreign_keys.iter().any(|key| key.columns.contains(&column.name)) {
             continue;
         }
+
         let name = format!("{}.{}", table.name, column.name);
-        let remedy = |after: &str, before: String| {
-            if layout.is_frozen { after.to_owned() } else { format!("replicate with {before} before the cutover") }
+        let choose_remedy = |after_cutover: &str, flags: String| {
+            if layout.is_handed_over {
+                after_cutover.to_owned()
+            } else {
+                format!("replicate with {flags} before the cutover")
+            }
         };
-        match (column.declared.to_ascii_lowercase().as_str(), field.codec.kind) {
-            ("bigint", TypeKind::Integer { .. }) if engine.dialect == Dialect::Postgres && !field.is_key => {
-                let remedy = remedy(
+
+        match (column.declared.to_ascii_lowercase().as_str(), target_column.codec.kind) {
+            ("bigint", TypeKind::Integer { .. }) if server.dialect == Dialect::Postgres && !target_column.is_key => {
+                let remedy = choose_remedy(
                     "alter its type to interval in the target, multiplying its values by interval '1 microsecond'",
                     format!("--type {name}=interval"),
                 );
                 notes.push(format!("if {name} is a DurationField, Django cannot use it as bigint: {remedy}"));
             }
             ("decimal", TypeKind::Decimal(_) | TypeKind::Double) => {
-                let remedy = remedy(
+                let remedy = choose_remedy(
                     "alter its type to numeric(MAX_DIGITS,DECIMAL_PLACES) in the target",
                     format!("--round --type '{name}=numeric(MAX_DIGITS,DECIMAL_PLACES)'"),
                 );

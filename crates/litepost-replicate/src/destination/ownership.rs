@@ -42,20 +42,22 @@ pub(super) enum TableOwnership {
 
 /// `record`, unless the table that it describes has been dropped or replaced since. A cutover of `origin` lasts
 /// even then, because the application's migrations may have rebuilt the table.
-pub(super) fn current<'a>(
+pub(super) fn valid_record<'a>(
     record: Option<&'a TableRecord>,
     existing: Option<&ExistingTable>,
     origin: &str,
 ) -> Option<&'a TableRecord> {
     let (record, existing) = record.zip(existing)?;
-    let is_same = match record.adopted {
-        Some(id) => id == existing.id || (record.cut_over && record.origin == origin),
-        None => existing.has_marker || !record.created || record.cut_over || record.source_column.is_some(),
+    // A table that the application created is recognised by its OID, and one that litepost created by its marker.
+    let is_same_table = match record.adopted {
+        Some(adopted_oid) => adopted_oid == existing.oid || (record.cut_over && record.origin == origin),
+        None => existing.has_litepost_marker || !record.created || record.cut_over || record.source_column.is_some(),
     };
-    is_same.then_some(record)
+    is_same_table.then_some(record)
 }
 
-pub(super) fn holder(
+/// Decides whose rows the target's table `name` holds. `Free` means that this replica may fill it.
+pub(super) fn determine_ownership(
     session: &mut dyn TargetSession,
     name: &str,
     existing: Option<&ExistingTable>,
@@ -65,9 +67,10 @@ pub(super) fn holder(
     overwrite: bool,
 ) -> Result<TableOwnership, StepFault> {
     let Some(existing) = existing else { return Ok(TableOwnership::Free) };
-    let any_row = format!("SELECT 1 FROM {} LIMIT 1", session.engine().table(name));
+    let any_row_query = format!("SELECT 1 FROM {} LIMIT 1", session.server().qualified_table(name));
     // Another SQLite database has the same history as the source.
-    let is_server = session.engine().dialect != litepost_sql::dialect::Dialect::Sqlite;
+    let is_server = session.server().dialect != litepost_sql::dialect::Dialect::Sqlite;
+
     Ok(match record {
         _ if !existing.is_table => TableOwnership::NotATable,
         _ if existing.diverts_writes && record.is_none_or(|record| !record.cut_over) => TableOwnership::Diverted,
@@ -78,8 +81,9 @@ pub(super) fn holder(
         }
         Some(record) if record.origin == owner.origin => TableOwnership::Free,
         Some(_) => TableOwnership::OtherSource,
-        None if session.query(&any_row)?.is_empty() => TableOwnership::Free,
-        None if is_server && !existing.has_marker && is_migration_history(name) => {
+        None if session.query(&any_row_query)?.is_empty() => TableOwnership::Free,
+        None if is_server && !existing.has_litepost_marker && is_migration_history(name) => {
+            // The name alone is not proof: a table called `version` may hold the application's data.
             if options.protects_rows || !is_application_version_table(name, existing) {
                 TableOwnership::MigrationHistory
             } else if overwrite {
@@ -104,71 +108,99 @@ fn is_migration_history(name: &str) -> bool {
         efmigrationshistory flyway goose gorp knex kysely mikro phinxlog prisma refinery seaql sequelizemeta sqlx \
         typeorm yoyo";
     const TOPICS: &str = "schema migration migrations migrate pgmigrations schemaversions";
-    const OTHERS: &str = "applied compat db deltas history info lock log orm revisions version versions";
+    const GENERIC_WORDS: &str = "applied compat db deltas history info lock log orm revisions version versions";
+
     let name = name.to_ascii_lowercase();
     let words: Vec<&str> = name.split('_').filter(|word| !word.is_empty()).collect();
-    let has = |list: &str, word: &str| list.split(' ').any(|known| known == word);
-    let is_specific = |word: &&str| has(TOOLS, word) || has(TOPICS, word);
+    let list_contains = |list: &str, word: &str| list.split(' ').any(|entry| entry == word);
+    let is_specific = |word: &&str| list_contains(TOOLS, word) || list_contains(TOPICS, word);
+
     match words[..] {
         ["version"] | ["db", "version"] => true,
         ["schema" | "atlas"] => false,
-        _ => words.iter().any(is_specific) && words.iter().all(|word| is_specific(word) || has(OTHERS, word)),
+        _ => {
+            words.iter().any(is_specific)
+                && words.iter().all(|word| is_specific(word) || list_contains(GENERIC_WORDS, word))
+        }
     }
 }
 
-/// The refusals for the target's tables, given with their holders, and the notes on what `--overwrite` replaces.
+/// Given each target table's ownership, returns the reasons not to start, and the notes on what `--overwrite` replaces.
 pub(super) fn check_tables(
     tables: &[(String, TableOwnership)],
     schema: &ReplicaSchema,
     options: &LayoutOptions,
 ) -> (Vec<StartRefusal>, Vec<String>) {
     // An uncopied table causes no refusal, but the `--overwrite` that a refusal suggests would replace it too.
-    let has_filled_table = tables.iter().any(|(_, holder)| *holder == TableOwnership::Application);
-    let listed_as = |holder| match holder {
+    let has_filled_table = tables.iter().any(|(_, ownership)| *ownership == TableOwnership::Application);
+    let listed_as = |ownership| match ownership {
         TableOwnership::Uncopied if has_filled_table => TableOwnership::Application,
-        _ => holder,
+        _ => ownership,
     };
 
-    let named = |wanted: TableOwnership, one: &str, many: &str| {
-        let names: Vec<&str> =
-            tables.iter().filter(|(_, holder)| listed_as(*holder) == wanted).map(|(name, _)| name.as_str()).collect();
-        let (noun, rest) = if names.len() == 1 { ("table", one) } else { ("tables", many) };
-        (!names.is_empty()).then(|| format!("the target's {noun} {} {rest}", names.join(", ")))
+    let describe_tables = |expected: TableOwnership, singular: &str, plural: &str| {
+        let names: Vec<&str> = tables
+            .iter()
+            .filter(|(_, ownership)| listed_as(*ownership) == expected)
+            .map(|(name, _)| name.as_str())
+            .collect();
+        let (noun, predicate) = if names.len() == 1 { ("table", singular) } else { ("tables", plural) };
+        (!names.is_empty()).then(|| format!("the target's {noun} {} {predicate}", names.join(", ")))
     };
-    let others =
-        named(TableOwnership::OtherSource, "is the replica of another database", "are the replica of another database");
-    let filled = named(
+    let other_source_message = describe_tables(
+        TableOwnership::OtherSource,
+        "is the replica of another database",
+        "are the replica of another database",
+    );
+    let has_rows_message = describe_tables(
         TableOwnership::Application,
         "has rows, and litepost did not create it",
         "have rows, and litepost did not create them",
     );
-    let unusable =
-        named(TableOwnership::NotATable, "is not a table with transactions", "are not tables with transactions");
+
+    // `--overwrite` does not lift the next three refusals.
+    let not_a_table_message = describe_tables(
+        TableOwnership::NotATable,
+        "is not a table with transactions",
+        "are not tables with transactions",
+    );
     let hint = "drop it, leave the table out, or in MySQL convert it to InnoDB";
-    let mut refusals = Vec::from_iter(unusable.map(|message| StartRefusal { message, hint }));
-    let diverted = named(
+    let mut refusals = Vec::from_iter(not_a_table_message.map(|message| StartRefusal { message, hint }));
+
+    let diverted_message = describe_tables(
         TableOwnership::Diverted,
         "has inheriting tables, an INSTEAD rule or row-level security, so a write could miss its row or reach another",
         "have inheriting tables, INSTEAD rules or row-level security, so a write could miss its row or reach another",
     );
     let hint = "until the cutover, use NO INHERIT, DISABLE RULE, or a role that the policies do not restrict; or leave the table out";
-    refusals.extend(diverted.map(|message| StartRefusal { message, hint }));
-    let shared = named(TableOwnership::ManySources, "holds the rows of many sources", "hold the rows of many sources");
-    let hint = "add this file as one of them with --source-column and --source, or use another database or schema";
-    refusals.extend(shared.map(|message| StartRefusal { message, hint }));
+    refusals.extend(diverted_message.map(|message| StartRefusal { message, hint }));
 
+    let shared_message =
+        describe_tables(TableOwnership::ManySources, "holds the rows of many sources", "hold the rows of many sources");
+    let hint = "add this file as one of them with --source-column and --source, or use another database or schema";
+    refusals.extend(shared_message.map(|message| StartRefusal { message, hint }));
+
+    // After a cutover, rows without a record may be the application's live data.
     if options.protects_rows {
         refusals.extend(unrecorded_after_cutover(tables));
     }
-    let yields = options.yields || options.protects_rows;
-    let filled = filled.filter(|_| !options.protects_rows);
-    if schema.overwrite && !(yields && others.is_some()) {
-        return (refusals, others.into_iter().chain(filled).map(|note| note + "; the rows are replaced").collect());
+    let spares_other_sources = options.yields_tables || options.protects_rows;
+    let has_rows_message = has_rows_message.filter(|_| !options.protects_rows);
+    if schema.overwrite && !(spares_other_sources && other_source_message.is_some()) {
+        return (
+            refusals,
+            other_source_message
+                .into_iter()
+                .chain(has_rows_message)
+                .map(|note| note + "; the rows are replaced")
+                .collect(),
+        );
     }
-    let hint = if others.is_some() && options.yields && !options.protects_rows {
+
+    let hint = if other_source_message.is_some() && options.yields_tables && !options.protects_rows {
         "it has taken the table from this replica; give one of them another database or schema, or stop the other and \
          start this one again with --overwrite"
-    } else if others.is_some() {
+    } else if other_source_message.is_some() {
         "use another database or schema, or leave these tables out; drop them only if nothing uses them any more; \
          if this file filled them before a --remove, see \"Remove a replica\" in the manual"
     } else {
@@ -176,14 +208,17 @@ pub(super) fn check_tables(
          migration history; otherwise use another database, or leave these tables out"
     };
     refusals.extend(
-        others.into_iter().chain(filled.filter(|_| !schema.overwrite)).map(|message| StartRefusal { message, hint }),
+        other_source_message
+            .into_iter()
+            .chain(has_rows_message.filter(|_| !schema.overwrite))
+            .map(|message| StartRefusal { message, hint }),
     );
     (refusals, Vec::new())
 }
 
 /// Refuses the tables that have rows and no record. The records may have been dropped after the application moved in.
 fn unrecorded_after_cutover(tables: &[(String, TableOwnership)]) -> Option<StartRefusal> {
-    let filled_tables = tables.iter().filter(|(_, holder)| *holder == TableOwnership::Application);
+    let filled_tables = tables.iter().filter(|(_, ownership)| *ownership == TableOwnership::Application);
     let names: Vec<&str> = filled_tables.map(|(name, _)| name.as_str()).collect();
 
     (!names.is_empty()).then(|| StartRefusal {
@@ -197,22 +232,26 @@ fn unrecorded_after_cutover(tables: &[(String, TableOwnership)]) -> Option<Start
 }
 
 /// Why a table that the cutover has handed to the application is not written.
-pub(super) fn handed_over(layout: &TableLayout) -> Error {
-    let (table, recorded) = (&layout.source.name, layout.recorded.clone().unwrap_or_default());
-    let again = match (recorded.overwrote, recorded.created) {
+pub(super) fn cut_over_error(layout: &TableLayout) -> Error {
+    let table = &layout.source.name;
+    let current_record = layout.current_record.clone().unwrap_or_default();
+
+    // An `--overwrite` that was already set before the cutover cannot undo it.
+    let restart_hint = match (current_record.overwrote, current_record.created) {
         (true, false) => "use a new database or schema",
         (true, true) => "drop the target's tables",
         (false, _) => "use --repair --overwrite",
     };
-    let (change, undo) = if recorded.zones == layout.record.zones {
+    let (change, undo_hint) = if current_record.zones == layout.planned_record.zones {
         ("has changed in the source", "")
     } else {
         ("has another time zone now", "give the earlier zone again, or ")
     };
+
     refused(
         format!("table {table} {change}, but the cutover has handed it to the application"),
         format!(
-            "{undo}delete this replica's service or configuration; to replicate again and lose the application's writes to all tables, {again}"
+            "{undo_hint}delete this replica's service or configuration; to replicate again and lose the application's writes to all tables, {restart_hint}"
         ),
     )
 }

@@ -4,32 +4,40 @@ use super::dialect::ServerProfile;
 use super::layout::ReplicaLayout;
 use super::{ReplicaSchema, TargetPlan, ddl, notes, shared};
 
-pub(super) fn of(layouts: &ReplicaLayout, engine: &ServerProfile, schema: &ReplicaSchema) -> TargetPlan {
-    let notes = notes::at_start(layouts, engine, schema);
+/// Lists the tables to copy, the statements that prepare the target, and the notes for the user.
+pub(super) fn build_target_plan(layouts: &ReplicaLayout, server: &ServerProfile, schema: &ReplicaSchema) -> TargetPlan {
+    let notes = notes::startup_notes(layouts, server, schema);
     let mut plan =
-        TargetPlan { notes, histories: layouts.histories.keys().cloned().collect(), ..TargetPlan::default() };
+        TargetPlan { notes, histories: layouts.migration_tables.keys().cloned().collect(), ..TargetPlan::default() };
+
     // The first copy is committed in parts only if it includes every table.
-    if !layouts.tables.is_empty() && layouts.tables.values().all(|layout| layout.recorded.is_none()) {
+    if !layouts.tables.is_empty() && layouts.tables.values().all(|layout| layout.current_record.is_none()) {
         plan.copy.clone_from(&plan.histories);
     }
-    let frozen = layouts.tables.values().filter(|layout| layout.is_frozen);
-    plan.cut_over = frozen.map(|layout| layout.source.name.clone()).collect();
-    let is_reset = |name: &String| layouts.tables.get(name).is_some_and(|layout| layout.is_stale);
-    let in_the_way = layouts.added_keys.iter().filter(|key| key.tables.iter().any(is_reset));
-    plan.statements.extend(in_the_way.map(|key| key.drop.clone()));
-    for layout in layouts.tables.values().filter(|layout| layout.is_stale) {
+    let cut_over_tables = layouts.tables.values().filter(|layout| layout.is_handed_over);
+    plan.cut_over = cut_over_tables.map(|layout| layout.source.name.clone()).collect();
+
+    let will_be_reset = |name: &String| layouts.tables.get(name).is_some_and(|layout| layout.needs_copy);
+    let keys_to_drop = layouts.added_foreign_keys.iter().filter(|key| key.tables.iter().any(will_be_reset));
+    plan.statements.extend(keys_to_drop.map(|key| key.drop_sql.clone()));
+    for layout in layouts.tables.values().filter(|layout| layout.needs_copy) {
         plan.copy.push(layout.source.name.clone());
-        if layout.tag.is_some() {
-            plan.statements.extend(shared::ddl::statements(engine, layout));
+        if layout.source_tag.is_some() {
+            plan.statements.extend(shared::ddl::create_or_alter_sql(server, layout));
         }
-        plan.statements.extend(ddl::reset(engine, layout).statements());
+        plan.statements.extend(ddl::plan_reset(server, layout).statements());
     }
-    plan.statements.extend_from_slice(&layouts.cleanup);
-    plan.statements.extend(layouts.removed.iter().map(|(name, _)| ddl::drop_table(engine, name)));
+    plan.statements.extend_from_slice(&layouts.cleanup_statements);
+    plan.statements.extend(layouts.tables_to_drop.iter().map(|(name, _)| ddl::drop_table_sql(server, name)));
+
     for layout in layouts.tables.values() {
-        let instants =
-            layout.source.columns.iter().zip(&layout.fields).filter(|(_, field)| field.codec.holds_instants());
-        plan.instants.extend(instants.map(|(column, _)| (layout.source.name.clone(), column.name.clone())));
+        let instant_columns = layout
+            .source
+            .columns
+            .iter()
+            .zip(&layout.target_columns)
+            .filter(|(_, target_column)| target_column.codec.holds_instants());
+        plan.instants.extend(instant_columns.map(|(column, _)| (layout.source.name.clone(), column.name.clone())));
     }
     plan
 }

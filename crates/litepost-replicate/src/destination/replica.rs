@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use litepost_sql::dialect::MYSQL;
 
-use super::batch::{StatementTemplate, encode_row, key_batches, key_literals, key_text};
+use super::batch::{StatementTemplate, display_row_key, encode_row, key_batches, key_literals};
 use super::dialect::ServerProfile;
-use super::failure::{OperationFailure, blamed_columns, misuse};
-use super::held::{HeldRows, held_id};
+use super::failure::{OperationFailure, blamed_columns, misuse_error};
+use super::held::{HeldRows, held_row_id};
 use super::layout::{self, ColumnChange, LayoutOptions, ReplicaLayout, TableLayout};
-use super::ledger::{ReplicaLedgerRow, ReplicaLedgerSql, TableRecord, fenced};
-use super::session::{StepFault, TargetSession, TransactionStep, integer};
+use super::ledger::{ReplicaLedgerRow, ReplicaLedgerSql, TableRecord, fenced_error};
+use super::session::{StepFault, TargetSession, TransactionStep, integer_at};
 use super::shared::{self, SharedTableAccess};
 use super::writer::{TargetWriter, WriteFailure};
 use super::{
@@ -23,34 +23,34 @@ use crate::table::{RowKey, SourceRow};
 use crate::{Error, TimeZones};
 
 /// Fewer rows than this are not worth the round trips of `COPY`.
-const COPY_ROWS_MIN: usize = 50;
+const MIN_ROWS_FOR_COPY: usize = 50;
 
 pub(super) struct SqlReplica {
-    engine: ServerProfile,
+    server: ServerProfile,
     owner: ReplicaOwner,
     writer: TargetWriter,
     ledger: ReplicaLedgerSql,
     /// `None` until the replica has been claimed or joined.
-    mark: Option<ReplicaLedgerRow>,
+    ledger_row: Option<ReplicaLedgerRow>,
     schema: ReplicaSchema,
-    allowed: LayoutOptions,
+    options: LayoutOptions,
     layouts: ReplicaLayout,
     transaction: Option<ReplicaTransaction>,
 }
 
 struct ReplicaTransaction {
-    /// The mark before the transaction, and the one that its first step sets.
-    from: ReplicaLedgerRow,
-    locked: ReplicaLedgerRow,
+    /// The ledger's row before the transaction, and as its first step leaves it.
+    initial_row: ReplicaLedgerRow,
+    locked_row: ReplicaLedgerRow,
     /// The tables that it resets.
     resets: BTreeMap<String, ddl::TableResetSql>,
     /// The newest statement for loading rows, so that consecutive calls share a `COPY`.
-    loading: Option<Arc<StatementTemplate>>,
-    held: Option<HeldRows>,
+    bulk_template: Option<Arc<StatementTemplate>>,
+    held_rows: Option<HeldRows>,
     /// The tables whose foreign keys and triggers it has suspended.
-    suspended: BTreeSet<String>,
+    suspended_tables: BTreeSet<String>,
     /// The tables whose records it has locked.
-    owned: BTreeSet<String>,
+    locked_tables: BTreeSet<String>,
 }
 
 impl SqlReplica {
@@ -59,31 +59,34 @@ impl SqlReplica {
         owner: ReplicaOwner,
         sharing: Option<SharedTableAccess>,
     ) -> Self {
-        let engine = session.engine().clone();
+        let server = session.server().clone();
         Self {
-            ledger: ReplicaLedgerSql::new(&engine, &owner),
-            engine,
+            ledger: ReplicaLedgerSql::new(&server, &owner),
+            server,
             owner,
             writer: TargetWriter::new(session),
-            mark: None,
+            ledger_row: None,
             schema: ReplicaSchema::default(),
-            allowed: LayoutOptions { sharing, ..LayoutOptions::default() },
+            options: LayoutOptions { sharing, ..LayoutOptions::default() },
             layouts: ReplicaLayout::default(),
             transaction: None,
         }
     }
 
-    fn take_mark(&mut self, token: Option<i64>) -> Result<Option<ReplicaPosition>, Error> {
-        if let Some(sharing) = &self.allowed.sharing {
-            shared::names::bind(self.writer.session()?, &sharing.tag.name, &self.owner)?;
+    /// Reads or creates the ledger's row, and returns its position. A `token` fences earlier connections.
+    fn claim_ledger_row(&mut self, token: Option<i64>) -> Result<Option<ReplicaPosition>, Error> {
+        if let Some(sharing) = &self.options.sharing {
+            shared::names::bind_name(self.writer.session()?, &sharing.tag.name, &self.owner)?;
         }
-        let mark = self.ledger.claim(self.writer.session()?, token)?;
-        self.allowed.has_position = mark.position.is_some();
-        Ok(self.mark.insert(mark).position.clone())
+
+        let ledger_row = self.ledger.claim(self.writer.session()?, token)?;
+        self.options.has_position = ledger_row.position.is_some();
+        Ok(self.ledger_row.insert(ledger_row).position.clone())
     }
 
     fn read_layouts(&mut self) -> Result<(), Error> {
-        self.layouts = layout::read(self.writer.session()?, &self.owner, &self.schema, &self.allowed)?.accepted()?;
+        self.layouts = layout::read_layouts(self.writer.session()?, &self.owner, &self.schema, &self.options)?
+            .require_no_refusals()?;
         Ok(())
     }
 
@@ -92,18 +95,20 @@ impl SqlReplica {
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<T, OperationFailure>,
     ) -> Result<T, Error> {
-        work(self).map_err(|stop| {
-            let error = match stop {
+        work(self).map_err(|failure| {
+            let error = match failure {
                 OperationFailure::Error(error) => error,
-                OperationFailure::Failed(failed) => self.explain(failed),
+                OperationFailure::Write(write_failure) => self.explain_failure(write_failure),
             };
+
             self.transaction = None;
             self.writer.close();
-            shared::layout::with_remedy(error, &self.engine, &self.layouts)
+            shared::layout::with_shared_table_hint(error, &self.server, &self.layouts)
         })
     }
 
-    fn explain(&mut self, WriteFailure { fault, row }: WriteFailure) -> Error {
+    /// Converts a failed write into an error that names its cause: a row, a statement or another writer.
+    fn explain_failure(&mut self, WriteFailure { fault, row }: WriteFailure) -> Error {
         match (fault, row) {
             (StepFault::Rejected { code, message, context }, Some((table, key))) => {
                 let column = self
@@ -118,288 +123,345 @@ impl SqlReplica {
                 Error::from(fault).to_string(),
                 "check the role's privileges and the statements of --dry-run; --tables, --exclude and --type change them",
             ),
-            (StepFault::Moved, _) => {
-                let now = self.writer.session().and_then(|session| self.ledger.read(session)).ok().flatten();
-                let is_taken = now.zip(self.mark.as_ref()).is_some_and(|(now, own)| now.token > own.token);
+            (StepFault::GuardFailed, _) => {
+                // Either another relay has a higher fencing token, or another source may have taken a table.
+                let latest_row = self.writer.session().and_then(|session| self.ledger.read(session)).ok().flatten();
+                let is_fenced = latest_row
+                    .zip(self.ledger_row.as_ref())
+                    .is_some_and(|(latest_row, own_row)| latest_row.token > own_row.token);
                 match self.read_layouts() {
-                    _ if is_taken => fenced(),
+                    _ if is_fenced => fenced_error(),
                     Err(refusal @ Error::Refused { .. }) => refusal,
-                    _ => StepFault::Moved.into(),
+                    _ => StepFault::GuardFailed.into(),
                 }
             }
             (fault, _) => fault.into(),
         }
     }
 
-    fn with_notes(&self, mut cutover: CutoverReport) -> CutoverReport {
-        cutover.notes.extend(notes::lasting(&self.layouts, &self.engine, &self.schema));
-        cutover
+    fn with_notes(&self, mut report: CutoverReport) -> CutoverReport {
+        report.notes.extend(notes::lasting_notes(&self.layouts, &self.server, &self.schema));
+        report
     }
 
-    fn current_mark(&self) -> Result<ReplicaLedgerRow, Error> {
-        self.mark.clone().ok_or_else(|| misuse("the replica has not been claimed"))
+    fn claimed_ledger_row(&self) -> Result<ReplicaLedgerRow, Error> {
+        self.ledger_row.clone().ok_or_else(|| misuse_error("the replica has not been claimed"))
     }
 
     /// Commits `steps` in a transaction of their own that leaves the position unchanged.
-    fn run_alone(&mut self, steps: impl IntoIterator<Item = TransactionStep>) -> Result<(), OperationFailure> {
-        let from = self.current_mark()?;
-        let to = from.next(None);
-        let steps: Vec<TransactionStep> = [self.ledger.advance(&from, &to)].into_iter().chain(steps).collect();
+    fn commit_separately(&mut self, steps: impl IntoIterator<Item = TransactionStep>) -> Result<(), OperationFailure> {
+        let initial_row = self.claimed_ledger_row()?;
+        let final_row = initial_row.next_revision(None);
+        let steps: Vec<TransactionStep> =
+            [self.ledger.advance_step(&initial_row, &final_row)].into_iter().chain(steps).collect();
+
         let session = self.writer.session()?;
-        if let Err(fault) = session.run(&steps, true) {
-            if matches!(fault, StepFault::Moved) {
+        if let Err(fault) = session.run_and_commit(&steps) {
+            if matches!(fault, StepFault::GuardFailed) {
                 session.rollback()?;
             }
             return Err(fault.into());
         }
-        self.mark = Some(to);
+
+        self.ledger_row = Some(final_row);
         Ok(())
     }
 
-    fn start(&mut self, reset: &[String]) -> Result<(), OperationFailure> {
+    /// Starts a transaction, and queues the statements that create or alter `tables_to_reset` and empty them.
+    fn begin_transaction(&mut self, tables_to_reset: &[String]) -> Result<(), OperationFailure> {
+        // Fails if the connection is lost or already in a transaction.
         self.writer.session()?;
-        if reset.iter().any(|name| self.layouts.tables.get(name).is_some_and(|layout| layout.was_reset)) {
+
+        // After an earlier reset, a layout no longer describes the target's table.
+        if tables_to_reset.iter().any(|name| self.layouts.tables.get(name).is_some_and(|layout| layout.was_reset)) {
             self.read_layouts()?;
         }
-        if let Some(SharedTableAccess { tag, ddl }) = &self.allowed.sharing
-            && self.layouts.tables.values().any(TableLayout::needs_columns)
+        // Shared tables are altered first, in short transactions of their own.
+        if let Some(SharedTableAccess { tag, ddl_gate }) = &self.options.sharing
+            && self.layouts.tables.values().any(TableLayout::needs_column_changes)
         {
-            let read = |session: &mut dyn TargetSession| {
-                layout::read(session, &self.owner, &self.schema, &self.allowed)?.accepted()
+            let read_layouts = |session: &mut dyn TargetSession| {
+                layout::read_layouts(session, &self.owner, &self.schema, &self.options)?.require_no_refusals()
             };
-            self.layouts = ddl.apply(self.writer.session()?, tag, read)?;
+            self.layouts = ddl_gate.alter_tables(self.writer.session()?, tag, read_layouts)?;
         }
+
+        // MySQL commits DDL at once, so it runs before the transaction.
         let mut resets = BTreeMap::new();
-        for name in reset.iter().filter(|name| !self.layouts.histories.contains_key(*name)).collect::<BTreeSet<_>>() {
-            let layout = self.layouts.usable(name)?;
-            let reset = ddl::reset(&self.engine, layout);
-            if !reset.before.is_empty() {
+        let is_replicated = |name: &&String| !self.layouts.migration_tables.contains_key(*name);
+        let sorted_names: BTreeSet<_> = tables_to_reset.iter().filter(is_replicated).collect();
+        for name in sorted_names {
+            let layout = self.layouts.writable_table(name)?;
+            let reset = ddl::plan_reset(&self.server, layout);
+            if !reset.before_transaction.is_empty() {
                 // If the transaction does not follow, the record says that the table must still be copied.
-                let first = (layout.may_clear || layout.existing.is_none()).then(|| layout.claim(&self.engine));
-                let steps = first.into_iter().flatten().chain(reset.before.iter().cloned().map(TransactionStep::Slow));
-                self.run_alone(steps).map_err(|stop| stop.about(name))?;
+                let claim_steps = (layout.may_delete_rows || layout.existing_table.is_none())
+                    .then(|| layout.claim_steps(&self.server));
+                let steps = claim_steps
+                    .into_iter()
+                    .flatten()
+                    .chain(reset.before_transaction.iter().cloned().map(TransactionStep::SlowSql));
+                self.commit_separately(steps).map_err(|failure| failure.with_table_name(name))?;
             }
             resets.insert(name.clone(), reset);
         }
-        let from = self.current_mark()?;
-        let locked = from.next(None);
-        self.writer.push(self.ledger.advance(&from, &locked));
-        if let Some(sharing) = &self.allowed.sharing {
-            self.writer.push(shared::names::hold(&self.engine, &sharing.tag.name, &self.owner));
+
+        // The first step locks the ledger's row, and fails if another connection has changed it.
+        let initial_row = self.claimed_ledger_row()?;
+        let locked_row = initial_row.next_revision(None);
+        self.writer.push(self.ledger.advance_step(&initial_row, &locked_row));
+        if let Some(sharing) = &self.options.sharing {
+            self.writer.push(shared::names::lock_name_step(&self.server, &sharing.tag.name, &self.owner));
         }
         self.transaction = Some(ReplicaTransaction {
-            from,
-            locked,
+            initial_row,
+            locked_row,
             resets: BTreeMap::new(),
-            loading: None,
-            held: None,
-            suspended: BTreeSet::new(),
-            owned: resets.keys().cloned().collect(),
+            bulk_template: None,
+            held_rows: None,
+            suspended_tables: BTreeSet::new(),
+            locked_tables: resets.keys().cloned().collect(),
         });
+
         for (name, mut reset) in resets {
             if let Some(layout) = self.layouts.tables.get_mut(&name) {
-                layout.claim(&self.engine).into_iter().for_each(|step| self.writer.push(step));
-                (layout.is_stale, layout.was_reset) = (false, true);
-                layout.written = reset.shadow.clone().unwrap_or_else(|| self.engine.table(&layout.name));
-                layout.fields.iter_mut().for_each(|field| field.change = ColumnChange::None);
+                layout.claim_steps(&self.server).into_iter().for_each(|step| self.writer.push(step));
+                layout.needs_copy = false;
+                layout.was_reset = true;
+                layout.quoted_table =
+                    reset.shadow_table.clone().unwrap_or_else(|| self.server.qualified_table(&layout.name));
+                layout.target_columns.iter_mut().for_each(|target_column| target_column.change = ColumnChange::None);
             }
             self.prepare_to_write(&name)?;
-            reset.setup.drain(..).for_each(|sql| self.writer.push_setup(sql));
-            open(&mut self.transaction)?.resets.insert(name, reset);
+            reset.before_rows.drain(..).for_each(|sql| self.writer.push_setup(sql));
+            require_transaction(&mut self.transaction)?.resets.insert(name, reset);
         }
         Ok(())
     }
 
+    /// Before the transaction's first write to `table`, locks its record and suspends its foreign keys and triggers.
     fn prepare_to_write(&mut self, table: &str) -> Result<(), Error> {
-        if self.layouts.usable(table)?.is_stale {
-            return Err(misuse(&format!("the target's table {table} has to be copied again")));
+        if self.layouts.writable_table(table)?.needs_copy {
+            return Err(misuse_error(&format!("the target's table {table} has to be copied again")));
         }
-        if open(&mut self.transaction)?.owned.insert(table.to_owned()) {
-            self.layouts.planned(table)?.hold(&self.engine).into_iter().for_each(|step| self.writer.push(step));
+
+        let is_first_write = require_transaction(&mut self.transaction)?.locked_tables.insert(table.to_owned());
+        if is_first_write {
+            for step in self.layouts.planned_table(table)?.lock_steps(&self.server) {
+                self.writer.push(step);
+            }
         }
-        for drop in self.layouts.take_added_keys(table) {
-            self.writer.push_setup(drop);
+        for drop_sql in self.layouts.take_foreign_key_drops(table) {
+            self.writer.push_setup(drop_sql);
         }
-        let (layout, transaction) = (self.layouts.planned(table)?, open(&mut self.transaction)?);
-        if layout.has_side_effects() && transaction.suspended.insert(table.to_owned()) {
-            self.writer.push_setup(constraints::suspend(&self.engine, &layout.written));
+
+        let layout = self.layouts.planned_table(table)?;
+        let transaction = require_transaction(&mut self.transaction)?;
+        if layout.has_side_effects() && transaction.suspended_tables.insert(table.to_owned()) {
+            self.writer.push_setup(constraints::suspend_sql(&self.server, &layout.quoted_table));
         }
         Ok(())
     }
 
-    fn write(&mut self, table: &str, rows: &[SourceRow], replace: bool) -> Result<(), OperationFailure> {
-        if rows.is_empty() || self.layouts.histories.contains_key(table) {
+    /// Queues `rows` in the open transaction. The target's own migration tables are never written.
+    fn write_rows(&mut self, table: &str, rows: &[SourceRow], replaces_existing: bool) -> Result<(), OperationFailure> {
+        if rows.is_empty() || self.layouts.migration_tables.contains_key(table) {
             return Ok(());
         }
+
         self.prepare_to_write(table)?;
-        let (engine, layout, transaction) = (&self.engine, self.layouts.usable(table)?, open(&mut self.transaction)?);
-        let holds = layout.replaces_by_deleting(engine);
-        let template = match &transaction.loading {
-            _ if !holds && (replace || rows.len() < COPY_ROWS_MIN) => {
-                StatementTemplate::insert(engine, layout, replace)
+        let server = &self.server;
+        let layout = self.layouts.writable_table(table)?;
+        let transaction = require_transaction(&mut self.transaction)?;
+
+        // Where an upsert could fail, the old rows are deleted now, and the new ones are inserted at the commit.
+        let holds_rows_back = layout.replaces_by_deleting(server);
+        let template = match &transaction.bulk_template {
+            _ if !holds_rows_back && (replaces_existing || rows.len() < MIN_ROWS_FOR_COPY) => {
+                StatementTemplate::insert(server, layout, replaces_existing)
             }
-            Some(loading) if loading.table == table => Arc::clone(loading),
-            _ => Arc::clone(transaction.loading.insert(StatementTemplate::load(engine, layout))),
+            Some(bulk_template) if bulk_template.table == table => Arc::clone(bulk_template),
+            _ => Arc::clone(transaction.bulk_template.insert(StatementTemplate::bulk_load(server, layout))),
         };
-        if holds && transaction.held.is_none() {
-            transaction.held = Some(HeldRows::new()?);
+        if holds_rows_back && transaction.held_rows.is_none() {
+            transaction.held_rows = Some(HeldRows::new()?);
         }
-        let keys = rows.iter().map(|row| layout.source.key.iter().map(move |at| &row[*at]));
-        let mut encoded = String::new();
+
+        let keys = rows.iter().map(|row| layout.source.key.iter().map(move |column_index| &row[*column_index]));
+        let mut encoded_row = String::new();
         for (row, key) in rows.iter().zip(keys.clone()) {
-            encode_row(engine, layout, &template, row, &mut encoded)?;
-            match transaction.held.as_ref().filter(|_| holds) {
-                Some(held) => {
-                    held.put(table, &held_id(key_literals(engine, layout, key)), &encoded, &key_text(layout, row))?;
+            encode_row(server, layout, &template, row, &mut encoded_row)?;
+            match transaction.held_rows.as_ref().filter(|_| holds_rows_back) {
+                Some(held_rows) => {
+                    let row_id = held_row_id(key_literals(server, layout, key));
+                    held_rows.put(table, &row_id, &encoded_row, &display_row_key(layout, row))?;
                 }
-                None => self.writer.push_row(&template, &encoded, key_text(layout, row))?,
+                None => self.writer.push_row(&template, &encoded_row, display_row_key(layout, row))?,
             }
         }
-        round_trip::require_exact(&mut self.writer, engine, layout, rows)?;
-        if holds && replace {
-            for batch in key_batches(engine, layout, &StatementTemplate::by_key(engine, layout, "DELETE"), keys) {
+        round_trip::require_exact(&mut self.writer, server, layout, rows)?;
+
+        if holds_rows_back && replaces_existing {
+            for batch in key_batches(server, layout, &StatementTemplate::by_key(server, layout, "DELETE"), keys) {
                 self.writer.push(TransactionStep::Rows(batch));
             }
         }
         Ok(self.writer.send_if_full()?)
     }
 
-    fn remove(&mut self, table: &str, keys: &[RowKey]) -> Result<(), OperationFailure> {
-        if keys.is_empty() || self.layouts.histories.contains_key(table) {
+    fn delete_rows(&mut self, table: &str, keys: &[RowKey]) -> Result<(), OperationFailure> {
+        if keys.is_empty() || self.layouts.migration_tables.contains_key(table) {
             return Ok(());
         }
+
         self.prepare_to_write(table)?;
-        let (engine, layout) = (&self.engine, self.layouts.usable(table)?);
-        if let Some(held) = &open(&mut self.transaction)?.held {
-            keys.iter().try_for_each(|key| held.remove(table, &held_id(key_literals(engine, layout, key.iter()))))?;
+        let server = &self.server;
+        let layout = self.layouts.writable_table(table)?;
+
+        // A row that is held back for the commit must not be inserted after its deletion.
+        if let Some(held_rows) = &require_transaction(&mut self.transaction)?.held_rows {
+            keys.iter()
+                .try_for_each(|key| held_rows.remove(table, &held_row_id(key_literals(server, layout, key.iter()))))?;
         }
-        for batch in key_batches(
-            engine,
-            layout,
-            &StatementTemplate::by_key(engine, layout, "DELETE"),
-            keys.iter().map(|key| key.iter()),
-        ) {
+
+        let template = StatementTemplate::by_key(server, layout, "DELETE");
+        for batch in key_batches(server, layout, &template, keys.iter().map(|key| key.iter())) {
             self.writer.push(TransactionStep::Rows(batch));
             self.writer.send_if_full()?;
         }
         Ok(())
     }
 
-    fn release(&mut self, held: &HeldRows) -> Result<(), OperationFailure> {
+    /// Queues the rows that were held back until the commit. Rows of one table share a template, so that they are
+    /// batched.
+    fn insert_held_rows(&mut self, held_rows: &HeldRows) -> Result<(), OperationFailure> {
         let mut template: Option<Arc<StatementTemplate>> = None;
-        held.each(|table, encoded, key| {
-            let current = match template.take().filter(|template| template.table == table) {
+        held_rows.for_each_row(|table, encoded_row, display_key| {
+            let table_template = match template.take().filter(|template| template.table == table) {
                 Some(template) => template,
-                None => StatementTemplate::load(&self.engine, self.layouts.usable(&table)?),
+                None => StatementTemplate::bulk_load(&self.server, self.layouts.writable_table(&table)?),
             };
-            Ok(self.writer.push_row(template.insert(current), &encoded, key)?)
+            Ok(self.writer.push_row(template.insert(table_template), &encoded_row, display_key)?)
         })
     }
 
-    fn finish(&mut self, position: &ReplicaPosition) -> Result<(), OperationFailure> {
-        let ReplicaTransaction { from, locked, resets, held, suspended, .. } =
-            self.transaction.take().ok_or_else(|| misuse(NO_TRANSACTION))?;
-        if let Some(held) = held {
-            self.release(&held)?;
+    /// Completes the resets, restores suspended constraints, drops removed tables, and commits together with
+    /// `position`.
+    fn commit_transaction(&mut self, position: &ReplicaPosition) -> Result<(), OperationFailure> {
+        let ReplicaTransaction { initial_row, locked_row, resets, held_rows, suspended_tables, .. } =
+            self.transaction.take().ok_or_else(|| misuse_error(NO_TRANSACTION))?;
+        if let Some(held_rows) = held_rows {
+            self.insert_held_rows(&held_rows)?;
         }
-        let mut after = Vec::new();
+
+        // MySQL commits DDL at once, so its renames and drops wait until the rows are committed.
+        let mut after_commit_steps = Vec::new();
         for (name, reset) in resets {
             let Some(layout) = self.layouts.tables.get_mut(&name) else { continue };
-            layout.written = self.engine.table(&layout.name);
-            reset.finish.into_iter().for_each(|sql| self.writer.push(TransactionStep::Slow(sql)));
-            let record = layout.save(&self.engine);
-            if reset.after.is_empty() {
-                self.writer.push(record);
+            layout.quoted_table = self.server.qualified_table(&layout.name);
+            reset.after_rows.into_iter().for_each(|sql| self.writer.push(TransactionStep::SlowSql(sql)));
+            let save_record = layout.save_record_step(&self.server);
+            if reset.after_commit.is_empty() {
+                self.writer.push(save_record);
             } else {
-                after.extend(reset.after.into_iter().map(TransactionStep::Slow).chain([record]));
+                after_commit_steps
+                    .extend(reset.after_commit.into_iter().map(TransactionStep::SlowSql).chain([save_record]));
             }
         }
-        if !suspended.is_empty() {
-            self.writer.push(TransactionStep::Sql(constraints::RESTORE.into()));
+        if !suspended_tables.is_empty() {
+            self.writer.push(TransactionStep::Sql(constraints::RESTORE_SQL.into()));
         }
-        self.layouts.cleanup.drain(..).for_each(|sql| self.writer.push(TransactionStep::Slow(sql)));
-        for (name, record) in std::mem::take(&mut self.layouts.removed) {
-            self.writer.push(record.hold(&self.engine, &name));
-            let steps =
-                [TransactionStep::Slow(ddl::drop_table(&self.engine, &name)), TableRecord::forget(&self.engine, &name)];
-            if self.engine.dialect == MYSQL {
-                after.extend(steps);
+
+        self.layouts.cleanup_statements.drain(..).for_each(|sql| self.writer.push(TransactionStep::SlowSql(sql)));
+        for (name, record) in std::mem::take(&mut self.layouts.tables_to_drop) {
+            self.writer.push(record.lock_step(&self.server, &name));
+            let steps = [
+                TransactionStep::SlowSql(ddl::drop_table_sql(&self.server, &name)),
+                TableRecord::delete_step(&self.server, &name),
+            ];
+            if self.server.dialect == MYSQL {
+                after_commit_steps.extend(steps);
             } else {
                 for step in steps {
                     self.writer.push(step);
                 }
             }
         }
-        if from.position.as_ref().is_none_or(|before| before.state != position.state) {
+
+        if initial_row.position.as_ref().is_none_or(|previous| previous.state != position.state) {
             self.writer.push(self.ledger.save_state(&position.state));
         }
-        let to = locked.next(Some(position));
-        self.writer.commit(self.ledger.advance(&from, &to), self.ledger.advance(&locked, &to))?;
-        self.mark = Some(to);
-        if after.is_empty() { Ok(()) } else { self.run_alone(after) }
+        let final_row = locked_row.next_revision(Some(position));
+        let guard_if_unsent = self.ledger.advance_step(&initial_row, &final_row);
+        let guard_if_sent = self.ledger.advance_step(&locked_row, &final_row);
+        self.writer.commit(guard_if_unsent, guard_if_sent)?;
+        self.ledger_row = Some(final_row);
+
+        if after_commit_steps.is_empty() { Ok(()) } else { self.commit_separately(after_commit_steps) }
     }
 }
 
 impl ReplicaTarget for SqlReplica {
     fn position(&mut self) -> Result<Option<ReplicaPosition>, Error> {
-        let position = self.ledger.read(self.writer.session()?)?.and_then(|mark| mark.position);
-        self.allowed.has_position = position.is_some();
+        let position = self.ledger.read(self.writer.session()?)?.and_then(|ledger_row| ledger_row.position);
+        self.options.has_position = position.is_some();
         Ok(position)
     }
 
     fn claim(&mut self, token: i64) -> Result<Option<ReplicaPosition>, Error> {
-        self.take_mark(Some(token))
+        self.claim_ledger_row(Some(token))
     }
 
     fn join(&mut self) -> Result<Option<ReplicaPosition>, Error> {
-        self.take_mark(None)
+        let fencing_token = None;
+        self.claim_ledger_row(fencing_token)
     }
 
     fn plan(&mut self, schema: &ReplicaSchema) -> Result<TargetPlan, Error> {
         self.schema = schema.clone();
         self.read_layouts()?;
-        Ok(plan::of(&self.layouts, &self.engine, schema))
+        Ok(plan::build_target_plan(&self.layouts, &self.server, schema))
     }
 
     fn leftovers(&mut self) -> Result<Vec<String>, Error> {
-        if self.allowed.sharing.is_some() {
-            return Ok(shared::layout::unapplied_types(&self.engine, &self.layouts));
+        if self.options.sharing.is_some() {
+            return Ok(shared::layout::unapplied_type_notes(&self.server, &self.layouts));
         }
-        leftovers::find(self.writer.session()?, &self.owner, &self.schema, &self.layouts)
+        leftovers::find_leftovers(self.writer.session()?, &self.owner, &self.schema, &self.layouts)
     }
 
     fn set_time_zones(&mut self, time_zones: TimeZones) {
-        self.allowed.time_zones = time_zones;
+        self.options.time_zones = time_zones;
     }
 
     fn allow_rounding(&mut self) {
-        self.allowed.rounding = true;
+        self.options.allows_rounding = true;
     }
 
     fn yield_tables(&mut self) {
-        self.allowed.yields = true;
+        self.options.yields_tables = true;
     }
 
     fn allow_discarding(&mut self) {
-        self.allowed.discarding = true;
+        self.options.allows_discarding = true;
     }
 
     fn protect_rows(&mut self) {
-        self.allowed.protects_rows = true;
+        self.options.protects_rows = true;
     }
 
     fn uncopied_tables(&self) -> &[String] {
-        &self.layouts.uncopied
+        &self.layouts.uncopied_tables
     }
 
-    fn scan(&mut self, schema: &ReplicaSchema, next: NextRows<'_>) -> Result<Vec<CompatibilityProblem>, Error> {
+    fn scan(&mut self, schema: &ReplicaSchema, next_rows: NextRows<'_>) -> Result<Vec<CompatibilityProblem>, Error> {
         let session = self.writer.session()?;
-        let layouts = layout::read(session, &self.owner, schema, &self.allowed)?;
-        scan::run(session, &layouts, next)
+        let layouts = layout::read_layouts(session, &self.owner, schema, &self.options)?;
+        scan::scan_source(session, &layouts, next_rows)
     }
 
-    fn begin(&mut self, reset: &[String]) -> Result<(), Error> {
-        self.disconnect_on_error(|replica| replica.start(reset))
+    fn begin(&mut self, tables_to_reset: &[String]) -> Result<(), Error> {
+        self.disconnect_on_error(|replica| replica.begin_transaction(tables_to_reset))
     }
 
     fn set_timeout_factor(&mut self, factor: u32) -> Result<(), Error> {
@@ -408,91 +470,108 @@ impl ReplicaTarget for SqlReplica {
     }
 
     fn append(&mut self, table: &str, rows: &[SourceRow]) -> Result<(), Error> {
-        self.disconnect_on_error(|replica| replica.write(table, rows, false))
+        let replaces_existing = false;
+        self.disconnect_on_error(|replica| replica.write_rows(table, rows, replaces_existing))
     }
 
     fn upsert(&mut self, table: &str, rows: &[SourceRow]) -> Result<(), Error> {
-        self.disconnect_on_error(|replica| replica.write(table, rows, true))
+        let replaces_existing = true;
+        self.disconnect_on_error(|replica| replica.write_rows(table, rows, replaces_existing))
     }
 
     fn delete(&mut self, table: &str, keys: &[RowKey]) -> Result<(), Error> {
-        self.disconnect_on_error(|replica| replica.remove(table, keys))
+        self.disconnect_on_error(|replica| replica.delete_rows(table, keys))
     }
 
     fn commit(&mut self, position: &ReplicaPosition) -> Result<(), Error> {
-        self.disconnect_on_error(|replica| replica.finish(position))
+        self.disconnect_on_error(|replica| replica.commit_transaction(position))
     }
 
     fn compare(&mut self, table: &str, rows: &[SourceRow]) -> Result<Vec<(usize, RowDifference)>, Error> {
-        if self.layouts.histories.contains_key(table) {
+        if self.layouts.migration_tables.contains_key(table) {
             return Ok(Vec::new());
         }
-        verify::compare(self.writer.session()?, self.layouts.planned(table)?, rows)
+        verify::compare_rows(self.writer.session()?, self.layouts.planned_table(table)?, rows)
     }
 
     fn compare_all(&mut self, table: &str, rows: &[SourceRow]) -> Result<(u64, u64), Error> {
-        verify::compare_all(self.writer.session()?, self.layouts.planned(table)?, rows)
+        verify::compare_all(self.writer.session()?, self.layouts.planned_table(table)?, rows)
     }
 
     fn history(&mut self, table: &str) -> Result<MigrationHistory, Error> {
-        let Some((name, existing)) = self.layouts.histories.get(table) else { return Ok(MigrationHistory::default()) };
+        let Some((name, existing)) = self.layouts.migration_tables.get(table) else {
+            return Ok(MigrationHistory::default());
+        };
         Ok(MigrationHistory::read(self.writer.session()?, name, existing)?)
     }
 
     fn count(&mut self, table: &str) -> Result<i64, Error> {
-        let sql = format!("SELECT count(*) FROM {}", self.layouts.planned(table)?.own_rows(&self.engine, None));
-        Ok(self.writer.session()?.query(&sql)?.first().map_or(0, |row| integer(row, 0)))
+        let sql =
+            format!("SELECT count(*) FROM {}", self.layouts.planned_table(table)?.table_and_filter(&self.server, None));
+        Ok(self.writer.session()?.query(&sql)?.first().map_or(0, |row| integer_at(row, 0)))
     }
 
     fn keys(&mut self, table: &str, after: Option<&RowKey>, limit: usize) -> Result<Vec<RowKey>, Error> {
-        if self.layouts.histories.contains_key(table) {
+        if self.layouts.migration_tables.contains_key(table) {
             return Ok(Vec::new());
         }
-        verify::keys(self.writer.session()?, self.layouts.planned(table)?, after, limit)
+        verify::read_keys(self.writer.session()?, self.layouts.planned_table(table)?, after, limit)
     }
 
     fn require_sequences(&mut self, sequences: &BTreeMap<String, i64>) -> Result<(), Error> {
-        let work = cutover::plan(self.writer.session()?, &self.schema, &self.layouts, sequences)?;
-        work.require_in_range()?;
-        work.describe().require_sequences()
+        let plan = cutover::plan_cutover(self.writer.session()?, &self.schema, &self.layouts, sequences)?;
+        plan.require_sequences_in_range()?;
+        plan.into_report().require_sequences()
     }
 
     fn cutover(&mut self, sequences: &BTreeMap<String, i64>, dry_run: bool) -> Result<CutoverReport, Error> {
         self.disconnect_on_error(|replica| {
             replica.read_layouts()?;
-            let mut work = cutover::plan(replica.writer.session()?, &replica.schema, &replica.layouts, sequences)?;
-            work.require_in_range()?;
+            let mut plan =
+                cutover::plan_cutover(replica.writer.session()?, &replica.schema, &replica.layouts, sequences)?;
+            plan.require_sequences_in_range()?;
             if dry_run {
-                work.try_indexes(replica.writer.session()?, &replica.layouts)?;
-                return Ok(replica.with_notes(work.describe()));
+                plan.try_indexes(replica.writer.session()?, &replica.layouts)?;
+                return Ok(replica.with_notes(plan.into_report()));
             }
-            if let Some(layout) = replica.layouts.tables.values().find(|layout| layout.is_stale && !layout.is_frozen) {
+            if let Some(layout) =
+                replica.layouts.tables.values().find(|layout| layout.needs_copy && !layout.is_handed_over)
+            {
                 let message = format!("table {} has not been copied yet", layout.source.name);
                 return Err(refused(message, "let replication catch up, then repeat the cutover").into());
             }
-            let records = replica.layouts.tables.values().flat_map(|layout| {
-                let recorded = layout.recorded.clone().unwrap_or_default();
-                let overwrote = recorded.overwrote || replica.schema.overwrite;
-                let record = TableRecord { cut_over: true, overwrote, ..recorded };
-                record.claim(&replica.engine, &layout.name, layout.stored.as_ref())
+
+            // Record that each table now belongs to the application.
+            let record_steps = replica.layouts.tables.values().flat_map(|layout| {
+                let current_record = layout.current_record.clone().unwrap_or_default();
+                let overwrote = current_record.overwrote || replica.schema.overwrite;
+                let record = TableRecord { cut_over: true, overwrote, ..current_record };
+                record.claim_steps(&replica.server, &layout.name, layout.stored_record.as_ref())
             });
-            let records: Vec<TransactionStep> = records.collect();
-            let from = replica.current_mark()?;
-            let (locked, session) = (from.next(None), replica.writer.session()?);
-            let to = locked.next(None);
-            let last = [replica.ledger.advance(&locked, &to)].into_iter().chain(records).collect::<Vec<_>>();
-            let done = work.run(session, replica.ledger.advance(&from, &locked), &last)?;
-            replica.mark = Some(to);
+            let record_steps: Vec<TransactionStep> = record_steps.collect();
+
+            // The first and the last step both check that no other connection has changed the ledger's row.
+            let initial_row = replica.claimed_ledger_row()?;
+            let locked_row = initial_row.next_revision(None);
+            let session = replica.writer.session()?;
+            let final_row = locked_row.next_revision(None);
+            let last_steps: Vec<_> =
+                [replica.ledger.advance_step(&locked_row, &final_row)].into_iter().chain(record_steps).collect();
+            let first_step = replica.ledger.advance_step(&initial_row, &locked_row);
+            let report = plan.run(session, first_step, &last_steps)?;
+            replica.ledger_row = Some(final_row);
+
+            // An `overwrite` that was already set before the cutover cannot undo it.
             replica.read_layouts()?;
-            let mut records = replica.layouts.tables.values().filter_map(|layout| layout.recorded.as_ref());
+            let mut records = replica.layouts.tables.values().filter_map(|layout| layout.current_record.as_ref());
             let is_final = records.any(|record| record.overwrote);
-            Ok(replica.with_notes(CutoverReport { is_final, ..done }))
+            Ok(replica.with_notes(CutoverReport { is_final, ..report }))
         })
     }
 }
 
 const NO_TRANSACTION: &str = "no transaction is open in the target";
 
-fn open(transaction: &mut Option<ReplicaTransaction>) -> Result<&mut ReplicaTransaction, Error> {
-    transaction.as_mut().ok_or_else(|| misuse(NO_TRANSACTION))
+fn require_transaction(transaction: &mut Option<ReplicaTransaction>) -> Result<&mut ReplicaTransaction, Error> {
+    transaction.as_mut().ok_or_else(|| misuse_error(NO_TRANSACTION))
 }

@@ -6,19 +6,19 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use super::batch::{RowListSyntax, StatementTemplate, key_text};
+use super::batch::{RowListSyntax, StatementTemplate, display_row_key};
 use super::dialect::ServerProfile;
 use super::layout::{ColumnLayout, TableLayout};
-use super::session::{StepFault, TargetSession, flag, text};
+use super::session::{StepFault, TargetSession, bool_at, text_at};
 use super::value::{TargetValue, TypeKind};
 use super::writer::{TargetWriter, WriteFailure};
 use crate::table::{SourceRow, SourceValue};
 
 /// The text in the error that an inexact value causes. The column's quoted name follows it.
-pub(super) const ALTERED: &str = "litepost: the value is altered in ";
+pub(super) const ALTERED_VALUE_MARKER: &str = "litepost: the value is altered in ";
 
 /// Why such a value does not fit.
-pub(super) const INEXACT: &str = "the target would store other text, and litepost does not know whether the type keeps the value; --round permits this";
+pub(super) const INEXACT_REASON: &str = "the target would store other text, and litepost does not know whether the type keeps the value; --round permits this";
 
 /// A value as the server would store it.
 pub(super) struct RoundTripValue {
@@ -27,95 +27,120 @@ pub(super) struct RoundTripValue {
 }
 
 /// SQL for the stored text of `column1`, and for whether that is exact. A cast to `text` need not give what a query returns.
-fn expressions(field: &ColumnLayout) -> (String, String) {
-    let stored = format!("format('%s', column1::{})", field.sql_type);
+fn round_trip_sql(target_column: &ColumnLayout) -> (String, String) {
+    let stored_sql = format!("format('%s', column1::{})", target_column.sql_type);
     // The server quotes the elements of both arrays alike.
-    let sent = if field.codec.kind == TypeKind::Array { "column1::text[]::text" } else { "column1" };
-    let is_exact = format!("{stored} = {sent}");
-    (stored, is_exact)
+    let sent_sql = if target_column.codec.kind == TypeKind::Array { "column1::text[]::text" } else { "column1" };
+    let is_exact_sql = format!("{stored_sql} = {sent_sql}");
+    (stored_sql, is_exact_sql)
 }
 
-/// The rows that have a value to send for the column `at`, by index, with its literal.
-fn literals(engine: &ServerProfile, layout: &TableLayout, at: usize, rows: &[SourceRow]) -> Vec<(usize, String)> {
-    let literal = |(index, row): (usize, &SourceRow)| {
-        let cell = layout.fields[at].codec.encode(&row[at]).ok().filter(|cell| *cell != TargetValue::Null)?;
-        Some((index, engine.literal(&cell)))
+/// The rows that have a value to send for the column `column_index`, by index, with its literal.
+fn column_literals(
+    server: &ServerProfile,
+    layout: &TableLayout,
+    column_index: usize,
+    rows: &[SourceRow],
+) -> Vec<(usize, String)> {
+    let to_literal = |(row_index, row): (usize, &SourceRow)| {
+        let target_value = layout.target_columns[column_index]
+            .codec
+            .encode(&row[column_index])
+            .ok()
+            .filter(|target_value| *target_value != TargetValue::Null)?;
+        Some((row_index, server.literal(&target_value)))
     };
-    rows.iter().enumerate().filter_map(literal).collect()
+    rows.iter().enumerate().filter_map(to_literal).collect()
 }
 
 /// Adds the statements that fail the transaction if the server has altered a value of `rows`.
 pub(super) fn require_exact(
     writer: &mut TargetWriter,
-    engine: &ServerProfile,
+    server: &ServerProfile,
     layout: &TableLayout,
     rows: &[SourceRow],
 ) -> Result<(), WriteFailure> {
-    for (at, field) in layout.fields.iter().enumerate() {
-        if !field.needs_round_trip() || field.codec.rounds {
+    for (column_index, target_column) in layout.target_columns.iter().enumerate() {
+        if !target_column.needs_round_trip() || target_column.codec.allows_rounding {
             continue;
         }
-        let (is_exact, error) = (expressions(field).1, engine.text(&format!("{ALTERED}\"{}\"", field.name)));
+
+        // For an altered value, the cast to integer fails with an error that quotes this text.
+        let (_, is_exact_sql) = round_trip_sql(target_column);
+        let error_literal = server.text_literal(&format!("{ALTERED_VALUE_MARKER}\"{}\"", target_column.name));
         let template = Arc::new(StatementTemplate {
             table: layout.source.name.clone(),
-            head: format!("SELECT (CASE WHEN bool_and({is_exact}) THEN '1' ELSE {error} END)::integer FROM ("),
+            head: format!(
+                "SELECT (CASE WHEN bool_and({is_exact_sql}) THEN '1' ELSE {error_literal} END)::integer FROM ("
+            ),
             tail: ") AS sent".to_owned(),
-            form: RowListSyntax::Values,
-            width: 1,
+            syntax: RowListSyntax::Values,
+            values_per_row: 1,
         });
-        for (index, literal) in literals(engine, layout, at, rows) {
-            writer.push_row(&template, &format!("({literal})"), key_text(layout, &rows[index]))?;
+
+        for (row_index, literal) in column_literals(server, layout, column_index, rows) {
+            writer.push_row(&template, &format!("({literal})"), display_row_key(layout, &rows[row_index]))?;
         }
     }
     Ok(())
 }
 
 /// What the server makes of each of `literals`; `None` for one that it cannot read, which is found by bisection.
-pub(super) fn ask(
+pub(super) fn query_stored_values(
     session: &mut dyn TargetSession,
-    field: &ColumnLayout,
+    target_column: &ColumnLayout,
     literals: &[String],
 ) -> Result<Vec<Option<RoundTripValue>>, StepFault> {
     if literals.is_empty() {
         return Ok(Vec::new());
     }
-    let (stored, is_exact) = expressions(field);
-    let values: Vec<String> = literals.iter().enumerate().map(|(at, literal)| format!("({literal}, {at})")).collect();
-    let sql = format!("SELECT {stored}, {is_exact} FROM (VALUES {}) AS sent ORDER BY column2", values.join(", "));
+
+    let (stored_sql, is_exact_sql) = round_trip_sql(target_column);
+    let values: Vec<String> =
+        literals.iter().enumerate().map(|(position, literal)| format!("({literal}, {position})")).collect();
+    let sql =
+        format!("SELECT {stored_sql}, {is_exact_sql} FROM (VALUES {}) AS sent ORDER BY column2", values.join(", "));
+
     match session.query(&sql) {
         Err(StepFault::Rejected { .. }) if literals.len() == 1 => Ok(vec![None]),
         Err(StepFault::Rejected { .. }) => {
-            let (first, second) = literals.split_at(literals.len() / 2);
-            let mut answers = ask(session, field, first)?;
-            answers.extend(ask(session, field, second)?);
-            Ok(answers)
+            let (first_half, second_half) = literals.split_at(literals.len() / 2);
+            let mut stored_values = query_stored_values(session, target_column, first_half)?;
+            stored_values.extend(query_stored_values(session, target_column, second_half)?);
+            Ok(stored_values)
         }
-        rows => {
-            Ok(rows?.iter().map(|row| Some(RoundTripValue { text: text(row, 0), is_exact: flag(row, 1) })).collect())
-        }
+        rows => Ok(rows?
+            .iter()
+            .map(|row| Some(RoundTripValue { text: text_at(row, 0), is_exact: bool_at(row, 1) }))
+            .collect()),
     }
 }
 
 /// `rows`, with the values that the server may alter replaced by what it stores.
-pub(super) fn rounded<'a>(
+pub(super) fn apply_server_rounding<'a>(
     session: &mut dyn TargetSession,
     layout: &TableLayout,
     rows: &'a [SourceRow],
 ) -> Result<Cow<'a, [SourceRow]>, StepFault> {
     const VALUES_PER_QUERY: usize = 2_000;
-    let mut rounded = Cow::Borrowed(rows);
-    for (at, field) in layout.fields.iter().enumerate() {
-        if !field.needs_round_trip() || !field.codec.rounds {
+
+    let mut rounded_rows = Cow::Borrowed(rows);
+    for (column_index, target_column) in layout.target_columns.iter().enumerate() {
+        if !target_column.needs_round_trip() || !target_column.codec.allows_rounding {
             continue;
         }
-        let (indexes, sent): (Vec<_>, Vec<_>) = literals(session.engine(), layout, at, rows).into_iter().unzip();
-        for (indexes, sent) in indexes.chunks(VALUES_PER_QUERY).zip(sent.chunks(VALUES_PER_QUERY)) {
-            for (index, stored) in indexes.iter().zip(ask(session, field, sent)?) {
-                if let Some(stored) = stored.filter(|stored| !stored.is_exact) {
-                    rounded.to_mut()[*index][at] = SourceValue::Text(stored.text.into());
+
+        let (row_indexes, literals): (Vec<_>, Vec<_>) =
+            column_literals(session.server(), layout, column_index, rows).into_iter().unzip();
+        for (row_indexes, literals) in row_indexes.chunks(VALUES_PER_QUERY).zip(literals.chunks(VALUES_PER_QUERY)) {
+            for (row_index, stored_value) in
+                row_indexes.iter().zip(query_stored_values(session, target_column, literals)?)
+            {
+                if let Some(stored_value) = stored_value.filter(|stored_value| !stored_value.is_exact) {
+                    rounded_rows.to_mut()[*row_index][column_index] = SourceValue::Text(stored_value.text.into());
                 }
             }
         }
     }
-    Ok(rounded)
+    Ok(rounded_rows)
 }

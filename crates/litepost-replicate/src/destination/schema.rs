@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use rusqlite::Connection;
 
 use super::dialect::ServerProfile;
-use super::session::stored;
+use super::session::to_source_value;
 use super::type_map;
 use crate::catalog::quote;
 use crate::table::{Column, SourceValue, Table};
@@ -39,26 +39,32 @@ pub(super) struct SchemaObject {
 impl ReplicaSchema {
     /// Describes `tables`, which are in `source`. Reads a bounded number of rows.
     pub fn read(source: &Connection, tables: Vec<Table>, options: &ReplicationOptions) -> Result<Self, Error> {
-        const OBJECTS: &str = "SELECT type, name, tbl_name, coalesce(sql, '') FROM main.sqlite_master
+        const OBJECTS_QUERY: &str = "SELECT type, name, tbl_name, coalesce(sql, '') FROM main.sqlite_master
             WHERE type <> 'index' AND name NOT LIKE 'litepost\\_%' ESCAPE '\\' ORDER BY name";
         let objects = source
-            .prepare(OBJECTS)?
+            .prepare(OBJECTS_QUERY)?
             .query_map([], |row| {
                 Ok(SchemaObject { kind: row.get(0)?, name: row.get(1)?, table: row.get(2)?, sql: row.get(3)? })
             })?
             .collect::<Result<_, _>>()?;
+
+        // Sample the columns whose values decide their target type, their conversion or the spelling of a key.
         let mut samples = BTreeMap::new();
         for table in &tables {
-            let is_sampled = |(at, column): &(usize, &Column)| {
+            let is_sampled = |(column_index, column): &(usize, &Column)| {
                 type_map::depends_on_values(column)
                     || column.target_type.is_some()
-                    || (table.key.contains(at)
+                    || (table.key.contains(column_index)
                         && (table.key.len() > 1 || !column.declared.eq_ignore_ascii_case("integer")))
             };
             for (_, column) in table.columns.iter().enumerate().filter(is_sampled) {
-                samples.insert((table.name.clone(), column.name.clone()), sample(source, &table.name, &column.name)?);
+                samples.insert(
+                    (table.name.clone(), column.name.clone()),
+                    sample_column(source, &table.name, &column.name)?,
+                );
             }
         }
+
         let ReplicationOptions { overwrite, drop_removed, .. } = *options;
         let exclude = options.exclude.clone();
         Ok(Self { tables, overwrite, drop_removed, exclude, objects, samples, ..Self::default() })
@@ -74,15 +80,18 @@ impl ReplicaSchema {
     pub fn sequences(&self, source: &Connection) -> Result<BTreeMap<String, i64>, Error> {
         let mut sequences = BTreeMap::new();
         for table in self.tables.iter().filter(|table| table.key_is_rowid) {
-            let (name, key) = (quote(&table.name), quote(&table.columns[table.key[0]].name));
-            let mut last: i64 =
+            let name = quote(&table.name);
+            let key = quote(&table.columns[table.key[0]].name);
+            let mut last_number: i64 =
                 source.query_row(&format!("SELECT coalesce(max({key}), 0) FROM main.{name}"), [], |row| row.get(0))?;
             if self.table_sql("sqlite_sequence").is_some() {
-                let used = "SELECT coalesce(max(CAST(seq AS INTEGER)), 0) FROM main.sqlite_sequence WHERE name = ?1";
-                last = last.max(source.query_row(used, [&table.name], |row| row.get(0))?);
+                let autoincrement_query =
+                    "SELECT coalesce(max(CAST(seq AS INTEGER)), 0) FROM main.sqlite_sequence WHERE name = ?1";
+                last_number = last_number.max(source.query_row(autoincrement_query, [&table.name], |row| row.get(0))?);
             }
-            sequences.insert(table.name.clone(), last);
+            sequences.insert(table.name.clone(), last_number);
         }
+
         for object in self.objects.iter().filter(|object| object.kind == "table" && self.table(&object.name).is_none())
         {
             // A virtual table may need a module that is not loaded.
@@ -90,10 +99,10 @@ impl ReplicaSchema {
                 continue;
             };
             if select.column_count() == 1
-                && let [SourceValue::Integer(last)] =
-                    select.query_map([], |row| row.get_ref(0).map(stored))?.collect::<Result<Vec<_>, _>>()?[..]
+                && let [SourceValue::Integer(last_number)] =
+                    select.query_map([], |row| row.get_ref(0).map(to_source_value))?.collect::<Result<Vec<_>, _>>()?[..]
             {
-                sequences.insert(object.name.clone(), last);
+                sequences.insert(object.name.clone(), last_number);
             }
         }
         Ok(sequences)
@@ -101,22 +110,23 @@ impl ReplicaSchema {
 
     /// The `CREATE TABLE` statement of a source table, replicated or not.
     pub(super) fn table_sql(&self, name: &str) -> Option<&str> {
-        let found = self.objects.iter().find(|object| object.kind == "table" && object.name.eq_ignore_ascii_case(name));
-        found.map(|object| object.sql.as_str())
+        let table_object =
+            self.objects.iter().find(|object| object.kind == "table" && object.name.eq_ignore_ascii_case(name));
+        table_object.map(|object| object.sql.as_str())
     }
 
     pub(super) fn table(&self, name: &str) -> Option<&Table> {
         self.tables.iter().find(|table| table.name.eq_ignore_ascii_case(name))
     }
 
-    /// Whether the column that `engine` calls `column` is excluded from the source's `table`.
-    pub(super) fn excludes(&self, engine: &ServerProfile, table: &str, column: &str) -> bool {
+    /// Whether the column that `server` calls `column` is excluded from the source's `table`.
+    pub(super) fn excludes(&self, server: &ServerProfile, table: &str, column: &str) -> bool {
         let mut names = self.exclude.iter().filter_map(|path| crate::catalog::column_part(path, table));
-        names.any(|name| engine.column_name(name).eq_ignore_ascii_case(column))
+        names.any(|name| server.column_name(name).eq_ignore_ascii_case(column))
     }
 
-    pub(super) fn samples(&self, table: &Table, at: usize) -> &[SourceValue] {
-        self.samples.get(&(table.name.clone(), table.columns[at].name.clone())).map_or(&[], Vec::as_slice)
+    pub(super) fn samples(&self, table: &Table, column_index: usize) -> &[SourceValue] {
+        self.samples.get(&(table.name.clone(), table.columns[column_index].name.clone())).map_or(&[], Vec::as_slice)
     }
 
     pub(super) fn is_django(&self) -> bool {
@@ -132,13 +142,13 @@ impl ReplicaSchema {
     }
 }
 
-/// Long values are cut, because only their storage class matters.
-fn sample(source: &Connection, table: &str, column: &str) -> rusqlite::Result<Vec<SourceValue>> {
+/// Reads some of a column's values that are not NULL. Long ones are cut, because only their storage class matters.
+fn sample_column(source: &Connection, table: &str, column: &str) -> rusqlite::Result<Vec<SourceValue>> {
     let sql = format!(
         "SELECT CASE typeof(v) WHEN 'text' THEN substr(v, 1, 64) WHEN 'blob' THEN coalesce(substr(v, 1, 64), v) ELSE v END
          FROM (SELECT {} COLLATE BINARY AS v FROM main.{} LIMIT 10000) WHERE v IS NOT NULL LIMIT 200",
         quote(column),
         quote(table)
     );
-    source.prepare(&sql)?.query_map([], |row| row.get_ref(0).map(stored))?.collect()
+    source.prepare(&sql)?.query_map([], |row| row.get_ref(0).map(to_source_value))?.collect()
 }

@@ -8,7 +8,7 @@ use super::batch::{StatementTemplate, key_batches, key_literals};
 use super::dialect::ServerProfile;
 use super::layout::{ColumnChange, ColumnLayout, TableLayout};
 use super::session::TargetSession;
-use super::value::{TypeKind, show_key};
+use super::value::{TypeKind, display_values};
 use super::{RowDifference, refused, round_trip};
 use crate::Error;
 use crate::table::{ROWID_COLUMN, RowKey, SourceRow, SourceValue};
@@ -16,167 +16,214 @@ use crate::table::{ROWID_COLUMN, RowKey, SourceRow, SourceValue};
 /// The source bytes whose rows are fetched together. libSQL limits the size of an answer.
 const FETCH_BYTES: usize = 1 << 20;
 
-fn selected(engine: &ServerProfile, field: &ColumnLayout) -> String {
-    let name = engine.quote(&field.name);
-    match field.codec.kind {
-        _ if field.change != ColumnChange::None || !field.is_compared() => "NULL".into(),
+/// The SQL that reads a column for comparison; NULL if it is not compared, or has yet to be added or retyped.
+fn select_expression(server: &ServerProfile, target_column: &ColumnLayout) -> String {
+    let name = server.quote(&target_column.name);
+    match target_column.codec.kind {
+        _ if target_column.change != ColumnChange::None || !target_column.is_compared() => "NULL".into(),
         TypeKind::Interval => format!("(extract(epoch FROM {name}) * 1000000)::bigint AS litepost_microseconds"),
         _ => name,
     }
 }
 
 /// Whether rows can be found by the source's key.
-fn has_key(layout: &TableLayout, engine: &ServerProfile) -> bool {
-    layout.existing.is_some() && super::ddl::keeps_values(layout, engine) || layout.was_reset
+fn can_find_by_key(layout: &TableLayout, server: &ServerProfile) -> bool {
+    layout.existing_table.is_some() && super::ddl::has_unchanged_key(layout, server) || layout.was_reset
 }
 
-pub(super) fn compare(
+/// The rows that differ in the target, by index into `rows`. They are fetched in parts of a bounded size.
+pub(super) fn compare_rows(
     session: &mut dyn TargetSession,
     layout: &TableLayout,
     rows: &[SourceRow],
 ) -> Result<Vec<(usize, RowDifference)>, Error> {
-    let size = |value: &SourceValue| {
+    let estimated_bytes = |value: &SourceValue| {
         if let SourceValue::Text(bytes) | SourceValue::Blob(bytes) = value { bytes.len() } else { 40 }
     };
-    let (mut differences, mut start, mut bytes) = (Vec::new(), 0, 0);
-    for (at, row) in rows.iter().enumerate() {
-        bytes += row.iter().map(size).sum::<usize>();
-        if bytes >= FETCH_BYTES || at + 1 == rows.len() {
-            let found = compare_part(session, layout, &rows[start..=at])?;
-            differences.extend(found.into_iter().map(|(index, difference)| (start + index, difference)));
-            (start, bytes) = (at + 1, 0);
+
+    let mut differences = Vec::new();
+    let mut part_start = 0;
+    let mut part_bytes = 0;
+    for (row_index, row) in rows.iter().enumerate() {
+        part_bytes += row.iter().map(estimated_bytes).sum::<usize>();
+        if part_bytes >= FETCH_BYTES || row_index + 1 == rows.len() {
+            let part_differences = compare_part(session, layout, &rows[part_start..=row_index])?;
+            differences
+                .extend(part_differences.into_iter().map(|(index, difference)| (part_start + index, difference)));
+            part_start = row_index + 1;
+            part_bytes = 0;
         }
     }
     Ok(differences)
 }
 
+/// Fetches the target's rows with the keys of `rows`, and returns the differences by index into `rows`.
 fn compare_part(
     session: &mut dyn TargetSession,
     layout: &TableLayout,
     rows: &[SourceRow],
 ) -> Result<Vec<(usize, RowDifference)>, Error> {
-    let (engine, table) = (session.engine().clone(), &layout.source);
-    let rows = round_trip::rounded(session, layout, rows)?;
-    let mut stored: HashMap<Vec<String>, SourceRow> = HashMap::new();
-    if has_key(layout, &engine) {
-        let columns: Vec<String> = layout.fields.iter().map(|field| selected(&engine, field)).collect();
-        let template = StatementTemplate::by_key(&engine, layout, &format!("SELECT {}", columns.join(", ")));
-        for batch in
-            key_batches(&engine, layout, &template, rows.iter().map(|row| table.key.iter().map(move |at| &row[*at])))
-        {
+    let server = session.server().clone();
+    let table = &layout.source;
+    let rows = round_trip::apply_server_rounding(session, layout, rows)?;
+
+    // The rows of both sides are matched by the SQL literals of their keys.
+    let mut target_rows: HashMap<Vec<String>, SourceRow> = HashMap::new();
+    if can_find_by_key(layout, &server) {
+        let columns: Vec<String> =
+            layout.target_columns.iter().map(|target_column| select_expression(&server, target_column)).collect();
+        let template = StatementTemplate::by_key(&server, layout, &format!("SELECT {}", columns.join(", ")));
+        let source_keys = rows.iter().map(|row| table.key.iter().map(move |column_index| &row[*column_index]));
+        for batch in key_batches(&server, layout, &template, source_keys) {
             for row in session.query(&batch.sql())? {
-                let key: RowKey =
-                    table.key.iter().map(|at| layout.fields[*at].codec.decode(row[*at].clone())).collect();
-                stored.extend(key_literals(&engine, layout, key.iter()).map(|key| (key, row)));
+                let key: RowKey = table
+                    .key
+                    .iter()
+                    .map(|column_index| layout.target_columns[*column_index].codec.decode(row[*column_index].clone()))
+                    .collect();
+                target_rows.extend(key_literals(&server, layout, key.iter()).map(|key| (key, row)));
             }
         }
     }
+
     let mut differences = Vec::new();
-    for (at, row) in rows.iter().enumerate() {
-        let key = key_literals(&engine, layout, table.key.iter().map(|at| &row[*at]));
-        let Some(found) = key.and_then(|key| stored.remove(&key)) else {
-            differences.push((at, RowDifference::Missing));
+    for (row_index, row) in rows.iter().enumerate() {
+        let key = key_literals(&server, layout, table.key.iter().map(|column_index| &row[*column_index]));
+        let Some(target_row) = key.and_then(|key| target_rows.remove(&key)) else {
+            differences.push((row_index, RowDifference::Missing));
             continue;
         };
-        let columns = table.columns.iter().zip(&layout.fields).zip(row.iter().zip(found));
-        let differing = columns.filter_map(|((column, field), (value, found))| {
-            (field.is_compared() && !field.codec.matches(value, found)).then(|| column.name.clone())
+
+        let columns = table.columns.iter().zip(&layout.target_columns).zip(row.iter().zip(target_row));
+        let differing_columns = columns.filter_map(|((column, target_column), (value, stored_value))| {
+            (target_column.is_compared() && !target_column.codec.matches(value, stored_value))
+                .then(|| column.name.clone())
         });
-        let differing: Vec<String> = differing.collect();
-        if !differing.is_empty() {
-            differences.push((at, RowDifference::Columns(differing)));
+        let differing_columns: Vec<String> = differing_columns.collect();
+        if !differing_columns.is_empty() {
+            differences.push((row_index, RowDifference::Columns(differing_columns)));
         }
     }
     Ok(differences)
 }
 
-/// The number of `rows` that the target lacks, and of rows that only the target has.
+/// Matches rows by their values, for a table without a key. Returns the number of `rows` that the target lacks, and of
+/// rows that only the target has.
 pub(super) fn compare_all(
     session: &mut dyn TargetSession,
     layout: &TableLayout,
     rows: &[SourceRow],
 ) -> Result<(u64, u64), Error> {
-    let (engine, rows) = (session.engine().clone(), round_trip::rounded(session, layout, rows)?);
-    let fields = &layout.fields[..layout.fields.iter().take_while(|field| field.name != ROWID_COLUMN).count()];
-    // Rows that match agree in these values, which have one spelling.
-    let group = |value: &dyn Fn(usize) -> SourceValue| -> Vec<Option<String>> {
-        let plain = fields.iter().enumerate().filter(|(_, field)| {
-            field.is_compared()
+    let server = session.server().clone();
+    let rows = round_trip::apply_server_rounding(session, layout, rows)?;
+    // The rowid column comes last, and the cutover has dropped it.
+    let column_count =
+        layout.target_columns.iter().take_while(|target_column| target_column.name != ROWID_COLUMN).count();
+    let target_columns = &layout.target_columns[..column_count];
+
+    // Rows are put in buckets by the values that have only one spelling, in which matching rows must agree.
+    let bucket_key = |value_at: &dyn Fn(usize) -> SourceValue| -> Vec<Option<String>> {
+        let exact_columns = target_columns.iter().enumerate().filter(|(_, target_column)| {
+            target_column.is_compared()
                 && matches!(
-                    field.codec.kind,
+                    target_column.codec.kind,
                     TypeKind::Integer { .. } | TypeKind::Text { padded: false, .. } | TypeKind::Native(_)
                 )
         });
-        plain.map(|(at, field)| field.codec.encode(&value(at)).ok().map(|cell| engine.literal(&cell))).collect()
+        exact_columns
+            .map(|(column_index, target_column)| {
+                target_column
+                    .codec
+                    .encode(&value_at(column_index))
+                    .ok()
+                    .map(|target_value| server.literal(&target_value))
+            })
+            .collect()
     };
-    let mut unmatched: HashMap<_, VecDeque<&SourceRow>> = HashMap::new();
+    let mut unmatched_rows: HashMap<_, VecDeque<&SourceRow>> = HashMap::new();
     for row in &*rows {
-        unmatched.entry(group(&|at| row[at].clone())).or_default().push_back(row);
+        unmatched_rows.entry(bucket_key(&|column_index| row[column_index].clone())).or_default().push_back(row);
     }
-    let columns: Vec<String> = fields.iter().map(|field| selected(&engine, field)).collect();
-    let (mut missing, mut extra) = (rows.len() as u64, 0);
-    for found in session.query(&format!("SELECT {} FROM {}", columns.join(", "), layout.written))? {
+
+    let columns: Vec<String> =
+        target_columns.iter().map(|target_column| select_expression(&server, target_column)).collect();
+    let mut missing_count = rows.len() as u64;
+    let mut extra_count = 0;
+    for target_row in session.query(&format!("SELECT {} FROM {}", columns.join(", "), layout.quoted_table))? {
         let is_equal = |row: &&SourceRow| {
-            fields
-                .iter()
-                .zip(row.iter().zip(&found))
-                .all(|(field, (own, other))| !field.is_compared() || field.codec.matches(own, other.clone()))
+            target_columns.iter().zip(row.iter().zip(&target_row)).all(
+                |(target_column, (source_value, stored_value))| {
+                    !target_column.is_compared() || target_column.codec.matches(source_value, stored_value.clone())
+                },
+            )
         };
-        let candidates = unmatched.get_mut(&group(&|at| fields[at].codec.decode(found[at].clone())));
+        let candidates = unmatched_rows.get_mut(&bucket_key(&|column_index| {
+            target_columns[column_index].codec.decode(target_row[column_index].clone())
+        }));
         match candidates.and_then(|rows| rows.remove(rows.iter().position(is_equal)?)) {
-            Some(_) => missing -= 1,
-            None => extra += 1,
+            Some(_) => missing_count -= 1,
+            None => extra_count += 1,
         }
     }
-    Ok((missing, extra))
+    Ok((missing_count, extra_count))
 }
 
-pub(super) fn keys(
+/// Up to `limit` keys that follow `after` in the target's order, as the source would store them.
+pub(super) fn read_keys(
     session: &mut dyn TargetSession,
     layout: &TableLayout,
     after: Option<&RowKey>,
     limit: usize,
 ) -> Result<Vec<RowKey>, Error> {
-    let engine = session.engine().clone();
-    if !has_key(layout, &engine) {
+    let server = session.server().clone();
+    if !can_find_by_key(layout, &server) {
         return Ok(Vec::new());
     }
-    let fields: Vec<&ColumnLayout> = layout.source.key.iter().map(|at| &layout.fields[*at]).collect();
-    let names = engine.list(layout.key_names());
-    let filter = match after.map(|key| key_literals(&engine, layout, key.iter())) {
+
+    let key_columns: Vec<&ColumnLayout> =
+        layout.source.key.iter().map(|column_index| &layout.target_columns[*column_index]).collect();
+    let key_names = server.quote_list(layout.key_names());
+    let filter = match after.map(|key| key_literals(&server, layout, key.iter())) {
         None => None,
         // MySQL uses no index for comparing rows.
-        Some(Some(literals)) if engine.dialect == MYSQL => {
-            let parts = fields.iter().zip(&literals).rev();
-            let nested = parts.fold("FALSE".to_owned(), |rest, (field, literal)| {
-                format!("({0} > {literal} OR {0} = {literal} AND {rest})", engine.quote(&field.name))
+        Some(Some(literals)) if server.dialect == MYSQL => {
+            let parts = key_columns.iter().zip(&literals).rev();
+            let condition = parts.fold("FALSE".to_owned(), |later_columns_condition, (target_column, literal)| {
+                format!(
+                    "({0} > {literal} OR {0} = {literal} AND {later_columns_condition})",
+                    server.quote(&target_column.name)
+                )
             });
-            Some(nested)
+            Some(condition)
         }
-        Some(Some(literals)) => Some(format!("({names}) > ({})", literals.join(", "))),
-        Some(None) => return Err(foreign_key(layout, after.map_or(&[], Vec::as_slice))),
+        Some(Some(literals)) => Some(format!("({key_names}) > ({})", literals.join(", "))),
+        Some(None) => return Err(impossible_key_error(layout, after.map_or(&[], Vec::as_slice))),
     };
-    let columns: Vec<String> = fields.iter().map(|field| selected(&engine, field)).collect();
+
+    let columns: Vec<String> =
+        key_columns.iter().map(|target_column| select_expression(&server, target_column)).collect();
     let limit = limit.min(100_000_000);
     let rows = session.query(&format!(
-        "SELECT {} FROM {} ORDER BY {names} LIMIT {limit}",
+        "SELECT {} FROM {} ORDER BY {key_names} LIMIT {limit}",
         columns.join(", "),
-        layout.own_rows(&engine, filter)
+        layout.table_and_filter(&server, filter)
     ))?;
-    let decode =
-        |row: SourceRow| -> RowKey { fields.iter().zip(row).map(|(field, value)| field.codec.decode(value)).collect() };
-    let keys: Vec<RowKey> = rows.into_iter().map(decode).collect();
-    match keys.iter().find(|key| key_literals(&engine, layout, key.iter()).is_none()) {
-        Some(key) => Err(foreign_key(layout, key)),
+
+    let decode_key = |row: SourceRow| -> RowKey {
+        key_columns.iter().zip(row).map(|(target_column, value)| target_column.codec.decode(value)).collect()
+    };
+    let keys: Vec<RowKey> = rows.into_iter().map(decode_key).collect();
+    match keys.iter().find(|key| key_literals(&server, layout, key.iter()).is_none()) {
+        Some(key) => Err(impossible_key_error(layout, key)),
         None => Ok(keys),
     }
 }
 
-fn foreign_key(layout: &TableLayout, key: &[SourceValue]) -> Error {
+fn impossible_key_error(layout: &TableLayout, key: &[SourceValue]) -> Error {
     let message = format!(
         "the target's table {} has the key {}, which cannot come from SQLite",
         layout.name,
-        show_key(key.iter())
+        display_values(key.iter())
     );
     refused(message, "delete that row in the target")
 }

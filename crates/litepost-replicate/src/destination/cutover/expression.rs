@@ -7,7 +7,7 @@ use rusqlite::Connection;
 
 use super::TableCutoverPlanner;
 use crate::destination::layout::ColumnLayout;
-use crate::destination::session::stored;
+use crate::destination::session::to_source_value;
 use crate::destination::tokens::{self, Token};
 use crate::destination::value::{Affinity, ColumnCodec, TypeKind};
 use crate::table::Column;
@@ -17,17 +17,19 @@ const KEYWORDS: [&str; 14] =
 const ARITHMETIC: [&str; 4] = ["+", "-", "*", "/"];
 
 /// `sql` in the target's dialect; `None` if it uses anything that may behave differently there.
-pub(super) fn translate(context: &TableCutoverPlanner<'_>, sql: &str) -> Option<String> {
-    let (engine, tokens) = (context.engine, tokens::split(sql));
-    let is_postgres = engine.dialect == Dialect::Postgres;
+pub(super) fn translate(planner: &TableCutoverPlanner<'_>, sql: &str) -> Option<String> {
+    let server = planner.server;
+    let tokens = tokens::tokenize(sql);
+    let is_postgres = server.dialect == Dialect::Postgres;
     let has_arithmetic = tokens.iter().any(|token| ARITHMETIC.iter().any(|symbol| token.is(symbol)));
-    let mut out: Vec<String> = Vec::new();
-    let mut after_boolean = false;
-    for (at, token) in tokens.iter().enumerate() {
-        let next_is = |text: &str| tokens.get(at + 1).is_some_and(|next| next.is(text));
-        let word = match token {
+
+    let mut pieces: Vec<String> = Vec::new();
+    let mut follows_boolean_column = false;
+    for (index, token) in tokens.iter().enumerate() {
+        let next_is = |text: &str| tokens.get(index + 1).is_some_and(|next| next.is(text));
+        let translation = match token {
             Token::Word(word) if KEYWORDS.iter().any(|keyword| token.is(keyword)) => {
-                after_boolean &= token.is("in") || token.is("not");
+                follows_boolean_column &= token.is("in") || token.is("not");
                 word.to_ascii_uppercase()
             }
             Token::Word(name) | Token::Name(name) if next_is("(") => match name.to_ascii_lowercase().as_str() {
@@ -40,17 +42,21 @@ pub(super) fn translate(context: &TableCutoverPlanner<'_>, sql: &str) -> Option<
             // The table's name before a column.
             Token::Word(_) | Token::Name(_) if next_is(".") => continue,
             Token::Word(name) | Token::Name(name) => {
-                let (_, field) = context.layout.find(name).filter(|(column, _)| column.collation.is_none())?;
-                after_boolean = field.codec.kind == TypeKind::Boolean;
-                engine.quote(&field.name)
+                let (_, target_column) =
+                    planner.layout.find_column(name).filter(|(column, _)| column.collation.is_none())?;
+                follows_boolean_column = target_column.codec.kind == TypeKind::Boolean;
+                server.quote(&target_column.name)
             }
-            Token::Text(text) => engine.text(text),
-            Token::Number(digits) if after_boolean && is_postgres && matches!(digits.as_str(), "0" | "1") => {
+            Token::Text(text) => server.text_literal(text),
+            // PostgreSQL compares a boolean with '0' or '1', but not with a number.
+            Token::Number(digits) if follows_boolean_column && is_postgres && matches!(digits.as_str(), "0" | "1") => {
                 format!("'{digits}'")
             }
             Token::Number(digits) => digits.parse::<f64>().ok().map(|_| digits.clone())?,
             Token::Symbol(symbol) => match symbol.as_str() {
-                "." if at > 0 && tokens[at - 1].name().is_some() && tokens.get(at + 1)?.name().is_some() => continue,
+                "." if index > 0 && tokens[index - 1].name().is_some() && tokens.get(index + 1)?.name().is_some() => {
+                    continue;
+                }
                 "==" => "=".into(),
                 "=" | "<>" | "!=" | "<" | "<=" | ">" | ">=" | "+" | "-" | "*" | "(" | ")" | "," => symbol.clone(),
                 // MySQL divides integers with a fraction, and reads `||` as OR. In PostgreSQL `||` binds less tightly.
@@ -59,69 +65,87 @@ pub(super) fn translate(context: &TableCutoverPlanner<'_>, sql: &str) -> Option<
                 _ => return None,
             },
         };
-        let joins = matches!(word.as_str(), ")" | ",")
-            || out.last().is_none_or(|last| last == "(")
-            || (word == "("
-                && tokens[at - 1].name().is_some()
-                && !KEYWORDS.iter().any(|keyword| tokens[at - 1].is(keyword)));
-        out.extend((!joins).then(|| " ".to_owned()));
-        out.push(word);
+
+        let opens_function_call = translation == "("
+            && !pieces.is_empty()
+            && tokens[index - 1].name().is_some()
+            && !KEYWORDS.iter().any(|keyword| tokens[index - 1].is(keyword));
+        let needs_no_space = matches!(translation.as_str(), ")" | ",")
+            || pieces.last().is_none_or(|last| last == "(")
+            || opens_function_call;
+        if !needs_no_space {
+            pieces.push(" ".to_owned());
+        }
+        pieces.push(translation);
     }
-    Some(out.concat())
+    Some(pieces.concat())
 }
 
-/// The column's default in the target's dialect.
-pub(super) fn default(context: &TableCutoverPlanner<'_>, column: &Column, field: &ColumnLayout) -> Option<String> {
+/// The column's default in the target's dialect; `None` if it has none, or none that can be translated.
+pub(super) fn translate_default(
+    planner: &TableCutoverPlanner<'_>,
+    column: &Column,
+    target_column: &ColumnLayout,
+) -> Option<String> {
     let sql = column.default.as_deref()?;
-    let tokens = tokens::split(sql);
+    let tokens = tokens::tokenize(sql);
+    // `x` starts a BLOB literal.
     let is_constant =
         |token: &Token| token.name().is_none() || ["true", "false", "null", "x"].iter().any(|word| token.is(word));
     // SQLite takes a single name for text here.
-    let is_word = matches!(&tokens[..], [Token::Name(_)])
+    let is_single_name = matches!(&tokens[..], [Token::Name(_)])
         || matches!(&tokens[..], [Token::Word(word)] if !word.to_ascii_lowercase().starts_with("current_"));
-    if !is_word && !tokens.iter().all(is_constant) {
-        return clock(context.engine.dialect, &tokens, field.codec.kind).map(str::to_owned);
+    if !is_single_name && !tokens.iter().all(is_constant) {
+        return translate_current_time(planner.server.dialect, &tokens, target_column.codec.kind).map(str::to_owned);
     }
-    // The column's affinity decides what is stored: in a REAL column, '0.5' is a number.
-    let declared = match Affinity::of(&column.declared) {
+
+    // Let SQLite evaluate the constant. The column's affinity decides what is stored: in a REAL column, '0.5' is a
+    // number.
+    let affinity_type = match Affinity::of(&column.declared) {
         Affinity::Integer | Affinity::Numeric => "NUMERIC",
         Affinity::Real => "REAL",
         Affinity::Text => "TEXT",
         Affinity::None => "",
     };
-    let (db, sql) = (Connection::open_in_memory().ok()?, if is_word { sql.to_owned() } else { format!("({sql}\n)") });
-    db.execute_batch(&format!("CREATE TABLE t (c {declared} DEFAULT {sql}\n); INSERT INTO t DEFAULT VALUES")).ok()?;
-    let value = db.query_row("SELECT c FROM t", [], |row| row.get_ref(0).map(stored)).ok()?;
-    let mut codec: ColumnCodec = field.codec.clone();
-    codec.converts = true;
-    Some(context.engine.literal(&codec.encode(&value).ok()?))
+    let db = Connection::open_in_memory().ok()?;
+    let sql = if is_single_name { sql.to_owned() } else { format!("({sql}\n)") };
+    db.execute_batch(&format!("CREATE TABLE t (c {affinity_type} DEFAULT {sql}\n); INSERT INTO t DEFAULT VALUES"))
+        .ok()?;
+    let value = db.query_row("SELECT c FROM t", [], |row| row.get_ref(0).map(to_source_value)).ok()?;
+
+    let mut codec: ColumnCodec = target_column.codec.clone();
+    codec.allows_coercion = true;
+    Some(planner.server.literal(&codec.encode(&value).ok()?))
 }
 
-/// The current time in UTC, for SQLite's ways to ask for it.
-fn clock(dialect: Dialect, tokens: &[Token], kind: TypeKind) -> Option<&'static str> {
+/// The target's SQL for the current time in UTC, if `tokens` are one of SQLite's ways to ask for it.
+fn translate_current_time(dialect: Dialect, tokens: &[Token], kind: TypeKind) -> Option<&'static str> {
+    // Without punctuation, `datetime('now')` becomes `datetime now`.
     let words = tokens.iter().filter_map(|token| match token {
         Token::Word(word) | Token::Text(word) | Token::Number(word) => Some(word.to_ascii_lowercase()),
         _ => None,
     });
     let words = words.collect::<Vec<_>>().join(" ");
+
     let is_now = matches!(words.as_str(), "current_timestamp" | "datetime now" | "datetime");
-    let is_millis = words == "cast round julianday now 2440587.5 86400000.0 as integer";
-    let is_precise =
-        is_millis || (words.starts_with("strftime %y-%m-%d") && words.contains("%h:%m:%") && words.ends_with(" now"));
+    let is_epoch_millis = words == "cast round julianday now 2440587.5 86400000.0 as integer";
+    let is_precise_now = is_epoch_millis
+        || (words.starts_with("strftime %y-%m-%d") && words.contains("%h:%m:%") && words.ends_with(" now"));
     let is_today = matches!(words.as_str(), "current_date" | "date now" | "date");
-    let is_epoch =
+    let is_epoch_seconds =
         matches!(words.as_str(), "unixepoch" | "unixepoch now" | "strftime %s now" | "cast strftime %s now as integer");
-    let (postgres, mysql) = match kind {
-        TypeKind::Timestamp { zoned: true, .. } if is_now || is_precise => ("now()", "now(6)"),
-        TypeKind::Timestamp { .. } if is_now || is_precise => ("now() AT TIME ZONE 'UTC'", "utc_timestamp(6)"),
+
+    let (postgres_sql, mysql_sql) = match kind {
+        TypeKind::Timestamp { has_time_zone: true, .. } if is_now || is_precise_now => ("now()", "now(6)"),
+        TypeKind::Timestamp { .. } if is_now || is_precise_now => ("now() AT TIME ZONE 'UTC'", "utc_timestamp(6)"),
         TypeKind::Text { .. } if is_now => {
             ("to_char(now() AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS')", "utc_timestamp()")
         }
         TypeKind::Text { .. } if is_today => ("to_char(now() AT TIME ZONE 'UTC', 'YYYY-MM-DD')", "utc_date()"),
         TypeKind::Date if is_today => ("(now() AT TIME ZONE 'UTC')::date", "utc_date()"),
         TypeKind::Time(_) if words == "current_time" => ("(now() AT TIME ZONE 'UTC')::time", "utc_time()"),
-        TypeKind::Integer { .. } if is_epoch => ("floor(extract(epoch FROM now()))", "unix_timestamp()"),
+        TypeKind::Integer { .. } if is_epoch_seconds => ("floor(extract(epoch FROM now()))", "unix_timestamp()"),
         _ => return None,
     };
-    Some(if dialect == Dialect::Postgres { postgres } else { mysql })
+    Some(if dialect == Dialect::Postgres { postgres_sql } else { mysql_sql })
 }

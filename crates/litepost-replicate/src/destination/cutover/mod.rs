@@ -26,7 +26,7 @@ use crate::table::{Index, IndexPart};
 
 /// Statements that succeed or fail together, and what they add.
 struct CutoverAction {
-    what: String,
+    description: String,
     statements: Vec<String>,
     /// Whether the cutover fails without it.
     is_required: bool,
@@ -41,257 +41,303 @@ pub(super) struct CutoverPlan {
     notes: Vec<String>,
     unset_sequences: Vec<String>,
     /// Why sequences cannot take their values.
-    out_of_range: Vec<String>,
+    sequence_range_errors: Vec<String>,
 }
 
 /// A foreign key that a cutover has added. It is dropped when `overwrite` undoes the cutover, because a column's type may
 /// change; the next cutover adds it again.
-pub(super) struct AddedKey {
+pub(super) struct AddedForeignKey {
     /// The source's names of the tables that it joins.
     pub(super) tables: [String; 2],
-    pub(super) drop: String,
+    pub(super) drop_sql: String,
 }
 
-pub(super) fn added_keys(engine: &ServerProfile, layouts: &ReplicaLayout) -> Vec<AddedKey> {
-    let mut added = Vec::new();
-    for layout in layouts.tables.values().filter(|_| engine.dialect == Dialect::Postgres) {
-        let was_cut_over = layout.recorded.as_ref().is_some_and(|record| record.cut_over);
-        let Some(existing) = layout.existing.as_ref().filter(|_| was_cut_over) else { continue };
-        for (key, name) in server::named_keys(engine, layout) {
-            if existing.names.contains(&name) {
-                let drop = format!("ALTER TABLE {} DROP CONSTRAINT IF EXISTS {}", layout.written, engine.quote(&name));
-                added.push(AddedKey { tables: [layout.source.name.clone(), key.parent.clone()], drop });
+/// The foreign keys that an earlier cutover added to a PostgreSQL target, and that still exist.
+pub(super) fn added_foreign_keys(server: &ServerProfile, layouts: &ReplicaLayout) -> Vec<AddedForeignKey> {
+    let mut foreign_keys = Vec::new();
+    for layout in layouts.tables.values().filter(|_| server.dialect == Dialect::Postgres) {
+        let was_cut_over = layout.current_record.as_ref().is_some_and(|record| record.cut_over);
+        let Some(existing) = layout.existing_table.as_ref().filter(|_| was_cut_over) else { continue };
+
+        for (key, name) in server::named_foreign_keys(server, layout) {
+            if existing.index_and_constraint_names.contains(&name) {
+                let drop_sql =
+                    format!("ALTER TABLE {} DROP CONSTRAINT IF EXISTS {}", layout.quoted_table, server.quote(&name));
+                foreign_keys
+                    .push(AddedForeignKey { tables: [layout.source.name.clone(), key.parent.clone()], drop_sql });
             }
         }
     }
-    added
+    foreign_keys
 }
 
 struct TableCutoverPlanner<'a> {
-    engine: &'a ServerProfile,
+    server: &'a ServerProfile,
     schema: &'a ReplicaSchema,
     layout: &'a TableLayout,
     /// The source's `CREATE TABLE` statement.
-    definition: Vec<Token>,
+    create_table_tokens: Vec<Token>,
     /// The highest key that SQLite has assigned, if it assigns them.
-    sequence: Option<i64>,
+    last_assigned_key: Option<i64>,
 }
 
-pub(super) fn plan(
+/// Plans the statements that give the target the source's indexes, constraints, defaults and sequences. `last_keys` has
+/// the highest number that the source has assigned, by table.
+pub(super) fn plan_cutover(
     session: &mut dyn TargetSession,
     schema: &ReplicaSchema,
     layouts: &ReplicaLayout,
-    sequences: &BTreeMap<String, i64>,
+    last_keys: &BTreeMap<String, i64>,
 ) -> Result<CutoverPlan, StepFault> {
-    let engine = session.engine().clone();
-    let contexts = layouts.tables.values().map(|layout| TableCutoverPlanner {
-        engine: &engine,
+    let server = session.server().clone();
+    let planners = layouts.tables.values().map(|layout| TableCutoverPlanner {
+        server: &server,
         schema,
         layout,
-        definition: tokens::split(schema.table_sql(&layout.source.name).unwrap_or_default()),
-        sequence: sequences.get(&layout.source.name).copied(),
+        create_table_tokens: tokens::tokenize(schema.table_sql(&layout.source.name).unwrap_or_default()),
+        last_assigned_key: last_keys.get(&layout.source.name).copied(),
     });
-    let contexts: Vec<TableCutoverPlanner<'_>> = contexts.collect();
-    let mut work = CutoverPlan::default();
-    for context in &contexts {
-        if context.layout.record.created {
-            context.name_omissions(&mut work);
+    let planners: Vec<TableCutoverPlanner<'_>> = planners.collect();
+
+    let mut plan = CutoverPlan::default();
+    for planner in &planners {
+        if planner.layout.is_created_by_litepost() {
+            planner.report_unsupported_clauses(&mut plan);
         }
-        keyless::drop_key(context, &mut work);
-        if engine.dialect == Dialect::Sqlite {
-            sqlite::table(context, &mut work);
+        keyless::plan_key_removal(planner, &mut plan);
+        if server.dialect == Dialect::Sqlite {
+            sqlite::plan_table(planner, &mut plan);
         } else {
-            server::table(session, context, &mut work)?;
+            server::plan_table(session, planner, &mut plan)?;
         }
     }
+
     // Foreign keys need the unique indexes of every table.
-    for context in contexts.iter().filter(|_| engine.dialect != Dialect::Sqlite) {
-        server::finish(context, layouts, &mut work);
+    for planner in planners.iter().filter(|_| server.dialect != Dialect::Sqlite) {
+        server::plan_foreign_keys_and_statistics(planner, layouts, &mut plan);
     }
-    if engine.dialect == Dialect::Postgres {
-        sequences::standalone(session, schema, &contexts, sequences, &mut work)?;
-        validate_own_keys(session, layouts, &mut work)?;
+    if server.dialect == Dialect::Postgres {
+        sequences::plan_standalone_sequences(session, schema, &planners, last_keys, &mut plan)?;
+        validate_preexisting_foreign_keys(session, layouts, &mut plan)?;
     }
-    let existing = contexts.iter().filter(|context| !context.layout.record.created).count();
-    if existing > 0 {
-        let total = contexts.len();
-        work.notes.push(format!(
-            "tables that existed in the target keep their own indexes and constraints: {existing} of {total}"
+
+    let preexisting_count = planners.iter().filter(|planner| !planner.layout.is_created_by_litepost()).count();
+    if preexisting_count > 0 {
+        let table_count = planners.len();
+        plan.notes.push(format!(
+            "tables that existed in the target keep their own indexes and constraints: {preexisting_count} of {table_count}"
         ));
     }
+
     for object in &schema.objects {
         if object.kind == "view" || (object.kind == "trigger" && schema.table(&object.table).is_some()) {
-            work.skip(&format!("{} {}", object.kind, object.name), "views and triggers are not copied");
+            plan.report_omission(&format!("{} {}", object.kind, object.name), "views and triggers are not copied");
         }
     }
-    Ok(work)
+    Ok(plan)
 }
 
 /// Checks the rows against the foreign keys that the target had already. One that they violate stays `NOT VALID`.
-fn validate_own_keys(
+fn validate_preexisting_foreign_keys(
     session: &mut dyn TargetSession,
     layouts: &ReplicaLayout,
-    work: &mut CutoverPlan,
+    plan: &mut CutoverPlan,
 ) -> Result<(), StepFault> {
-    let engine = session.engine().clone();
-    for key in constraints::foreign_keys(session)? {
-        let ends = [&key.child, &key.parent].map(|end| layouts.by_target_name(&end.table));
-        let is_added =
-            |child: &TableLayout| server::named_keys(&engine, child).iter().any(|(_, name)| *name == key.name);
-        let was_written = ends.iter().flatten().any(|layout| !layout.is_frozen);
-        if ends.iter().all(Option::is_none) || ends[0].is_some_and(is_added) || (key.is_valid && !was_written) {
+    let server = session.server().clone();
+    for key in constraints::read_foreign_keys(session)? {
+        let joined_tables = [&key.child, &key.parent].map(|columns| layouts.by_target_name(&columns.table));
+        let [child_layout, _] = joined_tables;
+        let is_unrelated = joined_tables.iter().all(Option::is_none);
+        let is_added_by_cutover =
+            |child: &TableLayout| server::named_foreign_keys(&server, child).iter().any(|(_, name)| *name == key.name);
+        let was_written = joined_tables.iter().flatten().any(|layout| !layout.is_handed_over);
+        if is_unrelated || child_layout.is_some_and(is_added_by_cutover) || (key.is_valid && !was_written) {
             continue;
         }
-        let what = format!("checking existing rows against the foreign key {} of {}", key.name, key.table);
-        let alter = |verb: &str| format!("ALTER TABLE {} {verb} CONSTRAINT {}", key.table, engine.quote(&key.name));
+
+        let description = format!("checking existing rows against the foreign key {} of {}", key.name, key.table);
+        let alter_constraint =
+            |verb: &str| format!("ALTER TABLE {} {verb} CONSTRAINT {}", key.table, server.quote(&key.name));
         if key.is_valid {
-            work.add(&what, [alter("DROP"), key.add.clone()]);
+            // Replication bypassed the key, and VALIDATE skips a valid one. So it is added again as NOT VALID.
+            plan.add_action(&description, [alter_constraint("DROP"), key.add_sql.clone()]);
         }
-        work.add(&what, [alter("VALIDATE")]);
+        plan.add_action(&description, [alter_constraint("VALIDATE")]);
     }
     Ok(())
 }
 
 impl CutoverPlan {
-    fn add(&mut self, what: &str, statements: impl IntoIterator<Item = String>) {
+    /// Adds statements that the server may refuse without failing the cutover.
+    fn add_action(&mut self, description: &str, statements: impl IntoIterator<Item = String>) {
         let statements = statements.into_iter().collect();
-        self.actions.push(CutoverAction { what: what.to_owned(), statements, is_required: false, trial: None });
+        self.actions.push(CutoverAction {
+            description: description.to_owned(),
+            statements,
+            is_required: false,
+            trial: None,
+        });
     }
 
-    fn require(&mut self, what: &str, statement: String) {
+    fn add_required_action(&mut self, description: &str, statement: String) {
         self.actions.push(CutoverAction {
-            what: what.to_owned(),
+            description: description.to_owned(),
             statements: vec![statement],
             is_required: true,
             trial: None,
         });
     }
 
-    fn add_index(&mut self, what: &str, statement: String, trial: IndexTrial) {
+    /// Adds an optional index. A dry run uses `trial` to find out whether the server would accept it.
+    fn add_index(&mut self, description: &str, statement: String, trial: IndexTrial) {
         self.actions.push(CutoverAction {
-            what: what.to_owned(),
+            description: description.to_owned(),
             statements: vec![statement],
             is_required: false,
             trial: Some(trial),
         });
     }
 
-    fn skip(&mut self, what: &str, why: &str) {
-        self.untranslated.push(format!("{what}: {why}"));
+    /// Tells the user that a part of the source's schema is not created in the target.
+    fn report_omission(&mut self, description: &str, reason: &str) {
+        self.untranslated.push(format!("{description}: {reason}"));
     }
 
-    pub(super) fn require_in_range(&self) -> Result<(), Error> {
-        if self.out_of_range.is_empty() {
+    pub(super) fn require_sequences_in_range(&self) -> Result<(), Error> {
+        if self.sequence_range_errors.is_empty() {
             return Ok(());
         }
         let hint = "widen the range with ALTER SEQUENCE, or correct the value if --sequence has given it";
-        Err(refused(self.out_of_range.join("; "), hint))
+        Err(refused(self.sequence_range_errors.join("; "), hint))
     }
 
-    pub(super) fn describe(mut self) -> CutoverReport {
+    pub(super) fn into_report(mut self) -> CutoverReport {
         self.untranslated.dedup();
         let statements = self.actions.into_iter().flat_map(|action| action.statements).collect();
         let Self { untranslated, notes, unset_sequences, .. } = self;
         CutoverReport { statements, untranslated, notes, unset_sequences, ..CutoverReport::default() }
     }
 
-    /// Runs `first`, each action that the server accepts, and `last`; in one transaction where the server can.
+    /// Runs `first_step`, each action that the server accepts, and `last_steps`; in one transaction where the server
+    /// can.
     pub(super) fn run(
         mut self,
         session: &mut dyn TargetSession,
-        first: TransactionStep,
-        last: &[TransactionStep],
+        first_step: TransactionStep,
+        last_steps: &[TransactionStep],
     ) -> Result<CutoverReport, StepFault> {
-        let is_atomic = session.engine().dialect != MYSQL && !session.engine().is_libsql;
-        let savepoint = |verb: &str| is_atomic.then(|| TransactionStep::Sql(format!("{verb}SAVEPOINT litepost")));
-        session.run(&[first], !is_atomic)?;
+        let is_atomic = session.server().dialect != MYSQL && !session.server().is_libsql;
+        let savepoint_step = |verb: &str| is_atomic.then(|| TransactionStep::Sql(format!("{verb}SAVEPOINT litepost")));
+        let commits_each_action = !is_atomic;
+        session.run(&[first_step], commits_each_action)?;
+
+        // Only the actions that succeed are put back, for the report.
         for action in std::mem::take(&mut self.actions) {
-            let steps = savepoint("").into_iter().chain(action.statements.iter().cloned().map(TransactionStep::Slow));
-            match session.run(&steps.chain(savepoint("RELEASE ")).collect::<Vec<_>>(), !is_atomic) {
+            let steps =
+                savepoint_step("").into_iter().chain(action.statements.iter().cloned().map(TransactionStep::SlowSql));
+            let steps: Vec<_> = steps.chain(savepoint_step("RELEASE ")).collect();
+            match session.run(&steps, commits_each_action) {
                 Ok(()) => self.actions.push(action),
                 Err(StepFault::Rejected { code, message, context }) if action.is_required => {
-                    return Err(StepFault::Rejected { code, message: format!("{}: {message}", action.what), context });
+                    return Err(StepFault::Rejected {
+                        code,
+                        message: format!("{}: {message}", action.description),
+                        context,
+                    });
                 }
                 Err(StepFault::Rejected { message, .. }) => {
-                    self.skip(&action.what, &message);
-                    match savepoint("ROLLBACK TO ") {
-                        Some(undo) => session.run(&[undo], false)?,
+                    self.report_omission(&action.description, &message);
+                    match savepoint_step("ROLLBACK TO ") {
+                        Some(rollback_step) => session.run_uncommitted(&[rollback_step])?,
                         None => session.rollback()?,
                     }
                 }
                 Err(fault) => return Err(fault),
             }
         }
-        session.run(last, true)?;
-        Ok(self.describe())
+
+        session.run_and_commit(last_steps)?;
+        Ok(self.into_report())
     }
 }
 
 impl TableCutoverPlanner<'_> {
-    /// Names the parts of the source's definition that the table's description does not carry.
-    fn name_omissions(&self, work: &mut CutoverPlan) {
+    /// Reports the clauses of the source's `CREATE TABLE` that the target does not get.
+    fn report_unsupported_clauses(&self, plan: &mut CutoverPlan) {
         let table = &self.layout.source;
-        if self.definition.windows(2).any(|pair| pair[0].is("on") && pair[1].is("conflict")) {
-            work.skip(&format!("the ON CONFLICT clauses of {}", table.name), "a conflict is an error in the target");
+        if self.create_table_tokens.windows(2).any(|pair| pair[0].is("on") && pair[1].is("conflict")) {
+            plan.report_omission(
+                &format!("the ON CONFLICT clauses of {}", table.name),
+                "a conflict is an error in the target",
+            );
         }
-        if self.definition.iter().filter(|token| token.is("references")).count() > table.foreign_keys.len() {
-            work.skip(
+
+        let declared_foreign_keys = self.create_table_tokens.iter().filter(|token| token.is("references")).count();
+        if declared_foreign_keys > table.foreign_keys.len() {
+            plan.report_omission(
                 &format!("some foreign keys of {}", table.name),
                 "they use tables or columns that are not replicated",
             );
         }
-        let mut options = self.definition.iter().rev().take_while(|token| !token.is(")"));
-        if self.engine.dialect == Dialect::Sqlite && options.any(|token| token.is("strict")) {
-            work.skip(&format!("STRICT on {}", table.name), "the target's table takes values of any type");
+
+        // Table options follow the last parenthesis.
+        let mut options = self.create_table_tokens.iter().rev().take_while(|token| !token.is(")"));
+        if self.server.dialect == Dialect::Sqlite && options.any(|token| token.is("strict")) {
+            plan.report_omission(&format!("STRICT on {}", table.name), "the target's table takes values of any type");
         }
     }
 
-    fn has(&self, name: &str) -> bool {
-        self.layout.existing.as_ref().is_some_and(|existing| existing.names.contains(name))
+    fn has_index_or_constraint(&self, name: &str) -> bool {
+        self.layout.existing_table.as_ref().is_some_and(|existing| existing.index_and_constraint_names.contains(name))
     }
 
-    /// The name that the source gives the constraint `keyword (…)` whose content passes `is_it`. Django's migrations
-    /// refer to constraints by these names.
-    fn constraint_name(&self, keyword: &str, is_it: impl Fn(&[Token]) -> bool) -> Option<&str> {
-        (0..self.definition.len()).find_map(|at| match &self.definition[at..] {
+    /// The name that the source gives the constraint `keyword (…)` whose content passes `matches_content`. Django's
+    /// migrations refer to constraints by these names.
+    fn constraint_name(&self, keyword: &str, matches_content: impl Fn(&[Token]) -> bool) -> Option<&str> {
+        (0..self.create_table_tokens.len()).find_map(|start| match &self.create_table_tokens[start..] {
             [constraint, name, kind, rest @ ..] if constraint.is("constraint") && kind.is(keyword) => {
-                tokens::enclosed(rest).filter(|content| is_it(content)).and(name.name())
+                tokens::inside_parentheses(rest).filter(|content| matches_content(content)).and(name.name())
             }
             _ => None,
         })
     }
 
+    /// The name that `index` gets in the target.
     fn index_name(&self, index: &Index) -> String {
-        if !is_constraint(index) {
-            return self.engine.object_name(&index.name);
+        if !is_unique_constraint(index) {
+            return self.server.object_name(&index.name);
         }
+
         let columns: Vec<&str> = index.parts.iter().filter_map(|part| part.column.as_deref()).collect();
-        let declared = self
+        let declared_name = self
             .constraint_name("unique", |content| content.iter().filter_map(Token::name).eq(columns.iter().copied()));
+
         // SQLite lets several tables use one constraint name, but an index's name must be unique.
-        let is_shared = |name: &&str| {
-            let others = self.schema.objects.iter().filter(|object| object.name != self.layout.source.name);
-            others
+        let is_used_elsewhere = |name: &&str| {
+            let other_objects = self.schema.objects.iter().filter(|object| object.name != self.layout.source.name);
+            other_objects
                 .filter(|object| object.sql.contains(*name))
-                .any(|object| tokens::split(&object.sql).iter().any(|token| token.name() == Some(*name)))
+                .any(|object| tokens::tokenize(&object.sql).iter().any(|token| token.name() == Some(*name)))
         };
-        let usual = format!("{}_{}_key", self.layout.name, columns.join("_"));
-        self.engine.object_name(declared.filter(|name| !is_shared(name)).unwrap_or(&usual))
+
+        let default_name = format!("{}_{}_key", self.layout.name, columns.join("_"));
+        self.server.object_name(declared_name.filter(|name| !is_used_elsewhere(name)).unwrap_or(&default_name))
     }
 }
 
-/// What the target can keep of a unique index with a collation of the application: values differ at least in their bytes.
-fn exact_index(context: &TableCutoverPlanner<'_>, index: &Index) -> Option<Index> {
-    let exact = |part: &IndexPart| match &part.collation {
+/// A bytewise version of a unique index that uses an application-defined collation, which the target lacks. It still
+/// rejects identical values. `None` for any other index.
+fn binary_collation_index(planner: &TableCutoverPlanner<'_>, index: &Index) -> Option<Index> {
+    let with_binary_collation = |part: &IndexPart| match &part.collation {
         name if is_own_collation(name) => IndexPart { collation: "BINARY".to_owned(), ..part.clone() },
         _ => part.clone(),
     };
-    let parts: Vec<IndexPart> = index.parts.iter().map(exact).collect();
-    let name = format!("{}_exact", context.index_name(index));
+    let parts: Vec<IndexPart> = index.parts.iter().map(with_binary_collation).collect();
+    let name = format!("{}_exact", planner.index_name(index));
     (index.unique && parts != index.parts).then(|| Index { name, parts, ..index.clone() })
 }
 
 /// Whether the index was declared as a UNIQUE constraint.
-fn is_constraint(index: &Index) -> bool {
+fn is_unique_constraint(index: &Index) -> bool {
     index.name.starts_with("sqlite_autoindex_")
 }

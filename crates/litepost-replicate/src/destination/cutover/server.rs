@@ -3,261 +3,318 @@
 use litepost_sql::dialect::Dialect;
 
 use super::trial::{self, IndexTrial};
-use super::{CutoverPlan, TableCutoverPlanner, exact_index, expression, is_constraint, sequences};
+use super::{CutoverPlan, TableCutoverPlanner, binary_collation_index, expression, is_unique_constraint, sequences};
 use crate::destination::dialect::ServerProfile;
 use crate::destination::existing::ExistingColumn;
 use crate::destination::layout::{ColumnLayout, ReplicaLayout, TableLayout};
 use crate::destination::session::{StepFault, TargetSession};
 use crate::destination::tokens::{self, Token};
-use crate::destination::type_map::is_json_check;
+use crate::destination::type_map::is_django_json_check;
 use crate::destination::value::{TypeKind, split_type};
 use crate::table::{Column, ForeignKey, Index, IndexPart};
 
 const NO_EQUIVALENT: &str = "its expression has no exact equivalent";
 /// The characters of a long value that a MySQL index covers.
-const PREFIX: usize = 191;
+const INDEX_PREFIX_CHARS: usize = 191;
 
 impl TableCutoverPlanner<'_> {
     fn is_postgres(&self) -> bool {
-        self.engine.dialect == Dialect::Postgres
+        self.server.dialect == Dialect::Postgres
     }
 
     /// Whether the column has a TEXT, BLOB or JSON type, on which MySQL allows less than MariaDB.
-    fn is_long_in_mysql(&self, field: &ColumnLayout) -> bool {
-        let name = split_type(&field.sql_type).0;
-        !self.is_postgres() && !self.engine.is_mariadb && ["text", "blob", "json"].iter().any(|end| name.ends_with(end))
+    fn is_long_in_mysql(&self, target_column: &ColumnLayout) -> bool {
+        let (type_name, _) = split_type(&target_column.sql_type);
+        !self.is_postgres()
+            && !self.server.is_mariadb
+            && ["text", "blob", "json"].iter().any(|suffix| type_name.ends_with(suffix))
     }
 
-    fn alter(&self, clause: &str) -> String {
-        format!("ALTER TABLE {} {clause}", self.layout.written)
+    fn alter_table_sql(&self, clause: &str) -> String {
+        format!("ALTER TABLE {} {clause}", self.layout.quoted_table)
     }
 
-    fn present(&self, field: &ColumnLayout) -> Option<&ExistingColumn> {
-        self.layout.existing.as_ref()?.column(self.engine, &field.name)
+    fn existing_column(&self, target_column: &ColumnLayout) -> Option<&ExistingColumn> {
+        self.layout.existing_table.as_ref()?.column(self.server, &target_column.name)
     }
 
     fn columns(&self) -> impl Iterator<Item = (&Column, &ColumnLayout)> {
-        self.layout.source.columns.iter().zip(&self.layout.fields)
+        self.layout.source.columns.iter().zip(&self.layout.target_columns)
     }
 }
 
-/// Everything except foreign keys and statistics.
-pub(super) fn table(
+/// Plans a table's sequences, column properties, CHECK constraints and indexes.
+pub(super) fn plan_table(
     session: &mut dyn TargetSession,
-    context: &TableCutoverPlanner<'_>,
-    work: &mut CutoverPlan,
+    planner: &TableCutoverPlanner<'_>,
+    plan: &mut CutoverPlan,
 ) -> Result<(), StepFault> {
-    let source = &context.layout.source;
-    sequences::of_columns(session, context, work)?;
-    sequence(context, work);
-    if !context.layout.record.created {
+    let source = &planner.layout.source;
+    sequences::plan_column_sequences(session, planner, plan)?;
+    plan_auto_increment(planner, plan);
+    // A table that the application created keeps its own definition.
+    if !planner.layout.is_created_by_litepost() {
         return Ok(());
     }
-    for (column, field) in context.columns().filter(|(_, field)| !field.generated) {
-        generated(session, context, column, field, work)?;
+
+    for (column, target_column) in planner.columns().filter(|(_, target_column)| !target_column.is_generated) {
+        plan_generated_column(session, planner, column, target_column, plan)?;
     }
-    not_null(context, work);
-    for (column, field) in context.columns() {
-        let name = format!("{}.{}", source.name, column.name);
-        match expression::default(context, column, field) {
+    plan_not_null(planner, plan);
+
+    for (column, target_column) in planner.columns() {
+        let column_path = format!("{}.{}", source.name, column.name);
+        match expression::translate_default(planner, column, target_column) {
             _ if column.default.as_ref().is_none_or(|default| default.eq_ignore_ascii_case("null")) => {}
             Some(default) => {
-                let quoted = context.engine.quote(&field.name);
+                let quoted_column = planner.server.quote(&target_column.name);
                 // MySQL accepts the default of a long column only as part of its definition.
-                let clause = if context.is_long_in_mysql(field) {
+                let clause = if planner.is_long_in_mysql(target_column) {
                     let not_null = if column.not_null { " NOT NULL" } else { "" };
-                    format!("MODIFY COLUMN {quoted} {}{not_null} DEFAULT ({default})", field.sql_type)
+                    format!("MODIFY COLUMN {quoted_column} {}{not_null} DEFAULT ({default})", target_column.sql_type)
                 } else {
-                    format!("ALTER COLUMN {quoted} SET DEFAULT ({default})")
+                    format!("ALTER COLUMN {quoted_column} SET DEFAULT ({default})")
                 };
-                work.add(&format!("the default of {name}"), [context.alter(&clause)]);
+                plan.add_action(&format!("the default of {column_path}"), [planner.alter_table_sql(&clause)]);
             }
-            None => work.skip(&format!("the default of {name}"), NO_EQUIVALENT),
+            None => plan.report_omission(&format!("the default of {column_path}"), NO_EQUIVALENT),
         }
+
         if let Some(collation) = &column.collation {
-            work.skip(&format!("the collation {collation} of {name}"), "the target compares the column exactly");
+            plan.report_omission(
+                &format!("the collation {collation} of {column_path}"),
+                "the target compares the column exactly",
+            );
         }
     }
-    checks(context, work);
-    let exact: Vec<Index> = source.indexes.iter().filter_map(|index| exact_index(context, index)).collect();
-    for index in source.indexes.iter().chain(&exact).chain(&collated_key(context)) {
-        self::index(context, index, work);
-        if let Some(lookup) = lookup_index(context, index) {
-            self::index(context, &lookup, work);
+
+    plan_checks(planner, plan);
+    let binary_indexes: Vec<Index> =
+        source.indexes.iter().filter_map(|index| binary_collation_index(planner, index)).collect();
+    for index in source.indexes.iter().chain(&binary_indexes).chain(&collated_key_index(planner)) {
+        plan_index(planner, index, plan);
+        if let Some(lookup) = lookup_index(planner, index) {
+            plan_index(planner, &lookup, plan);
         }
     }
     Ok(())
 }
 
 /// Makes the target assign the key that SQLite assigns.
-fn sequence(context: &TableCutoverPlanner<'_>, work: &mut CutoverPlan) {
-    let (Some(last), layout, engine) = (context.sequence, context.layout, context.engine) else { return };
-    let field = &layout.fields[layout.source.key[0]];
-    let (what, column, table) =
-        (format!("the sequence of {}", layout.source.name), engine.quote(&field.name), &layout.written);
-    let is_missing = !context.present(field).is_some_and(|present| present.automatic);
-    if is_missing && layout.record.adopted.is_some() {
+fn plan_auto_increment(planner: &TableCutoverPlanner<'_>, plan: &mut CutoverPlan) {
+    let Some(last_key) = planner.last_assigned_key else { return };
+    let layout = planner.layout;
+    let server = planner.server;
+    let target_column = &layout.target_columns[layout.source.key[0]];
+    let description = format!("the sequence of {}", layout.source.name);
+    let column = server.quote(&target_column.name);
+    let table = &layout.quoted_table;
+
+    let lacks_auto_increment =
+        !planner.existing_column(target_column).is_some_and(|existing_column| existing_column.is_auto_increment);
+    let is_application_table = layout.planned_record.adopted.is_some();
+    if lacks_auto_increment && is_application_table {
         // A key that refers to another table is always given.
         let name = &layout.source.columns[layout.source.key[0]].name;
         if !layout.source.foreign_keys.iter().any(|key| key.columns.contains(name)) {
-            work.skip(&what, "the target's table has none, so the application must supply the key");
+            plan.report_omission(&description, "the target's table has none, so the application must supply the key");
         }
         return;
     }
-    if !is_missing && context.is_postgres() {
+    // `plan_column_sequences` advances a sequence that exists already.
+    if !lacks_auto_increment && planner.is_postgres() {
         return;
     }
-    if !matches!(field.codec.kind, TypeKind::Integer { .. }) {
-        return work.skip(&what, "the key is not an integer in the target");
+    if !matches!(target_column.codec.kind, TypeKind::Integer { .. }) {
+        return plan.report_omission(&description, "the key is not an integer in the target");
     }
-    if context.is_postgres() {
+
+    if planner.is_postgres() {
         // Active Record would dump an identity column to `schema.rb` as a key without a default.
-        let add = if context.schema.is_rails() {
-            let name = engine.table(&engine.object_name(&format!("{}_{}_seq", layout.name, field.name)));
-            let default = format!("ALTER COLUMN {column} SET DEFAULT nextval({})", engine.text(&name));
-            vec![format!("CREATE SEQUENCE {name} OWNED BY {table}.{column}"), context.alter(&default)]
+        let create_statements = if planner.schema.is_rails() {
+            let sequence_name =
+                server.qualified_table(&server.object_name(&format!("{}_{}_seq", layout.name, target_column.name)));
+            let default_clause =
+                format!("ALTER COLUMN {column} SET DEFAULT nextval({})", server.text_literal(&sequence_name));
+            vec![
+                format!("CREATE SEQUENCE {sequence_name} OWNED BY {table}.{column}"),
+                planner.alter_table_sql(&default_clause),
+            ]
         } else {
-            vec![context.alter(&format!("ALTER COLUMN {column} ADD GENERATED BY DEFAULT AS IDENTITY"))]
+            vec![planner.alter_table_sql(&format!("ALTER COLUMN {column} ADD GENERATED BY DEFAULT AS IDENTITY"))]
         };
-        let set = format!(
+        let setval_sql = format!(
             "SELECT setval(name, last) FROM pg_get_serial_sequence({}, {}) AS name, \
-             greatest({last}, pg_sequence_last_value(name), (SELECT max({column}) FROM {table})) AS last WHERE last > 0",
-            engine.text(table),
-            engine.text(&field.name)
+             greatest({last_key}, pg_sequence_last_value(name), (SELECT max({column}) FROM {table})) AS last WHERE last > 0",
+            server.text_literal(table),
+            server.text_literal(&target_column.name)
         );
-        work.add(&what, add.into_iter().chain([set]));
-    } else if is_missing || !layout.is_frozen {
+        plan.add_action(&description, create_statements.into_iter().chain([setval_sql]));
+    } else if lacks_auto_increment || !layout.is_handed_over {
         // InnoDB raises the counter above the highest key by itself.
-        let add = is_missing.then(|| format!("MODIFY COLUMN {column} {} NOT NULL AUTO_INCREMENT, ", field.sql_type));
-        work.add(
-            &what,
-            [context.alter(&format!("{}AUTO_INCREMENT = {}", add.unwrap_or_default(), last.max(0).saturating_add(1)))],
-        );
+        let modify_clause = lacks_auto_increment
+            .then(|| format!("MODIFY COLUMN {column} {} NOT NULL AUTO_INCREMENT, ", target_column.sql_type));
+        let next_key = last_key.max(0).saturating_add(1);
+        let clause = format!("{}AUTO_INCREMENT = {}", modify_clause.unwrap_or_default(), next_key);
+        plan.add_action(&description, [planner.alter_table_sql(&clause)]);
     }
 }
 
 /// A column becomes generated only if the target computes the same value for every row.
-fn generated(
+fn plan_generated_column(
     session: &mut dyn TargetSession,
-    context: &TableCutoverPlanner<'_>,
+    planner: &TableCutoverPlanner<'_>,
     column: &Column,
-    field: &ColumnLayout,
-    work: &mut CutoverPlan,
+    target_column: &ColumnLayout,
+    plan: &mut CutoverPlan,
 ) -> Result<(), StepFault> {
-    let Some(source) = &column.generated else { return Ok(()) };
-    let what =
-        format!("the generated column {}.{}, which stays a plain column", context.layout.source.name, column.name);
-    let Some(sql) = expression::translate(context, source) else {
-        work.skip(&what, NO_EQUIVALENT);
+    let Some(source_expression) = &column.generated else { return Ok(()) };
+    let description =
+        format!("the generated column {}.{}, which stays a plain column", planner.layout.source.name, column.name);
+    let Some(sql) = expression::translate(planner, source_expression) else {
+        plan.report_omission(&description, NO_EQUIVALENT);
         return Ok(());
     };
-    let name = context.engine.quote(&field.name);
-    let same = if context.is_postgres() { "IS NOT DISTINCT FROM" } else { "<=>" };
-    let differing = format!("SELECT 1 FROM {} WHERE NOT ({name} {same} ({sql})) LIMIT 1", context.layout.written);
-    let definition = format!("{name} {} GENERATED ALWAYS AS ({sql}) STORED", field.sql_type);
-    match if context.present(field).is_some() { session.query(&differing) } else { Ok(Vec::new()) } {
-        Ok(rows) if !rows.is_empty() => work.skip(&what, "the target would compute other values"),
-        Ok(_) if context.is_postgres() => {
-            work.add(&what, [context.alter(&format!("DROP COLUMN {name}, ADD COLUMN {definition}"))]);
+
+    let name = planner.server.quote(&target_column.name);
+    let null_safe_equals = if planner.is_postgres() { "IS NOT DISTINCT FROM" } else { "<=>" };
+    let mismatch_query =
+        format!("SELECT 1 FROM {} WHERE NOT ({name} {null_safe_equals} ({sql})) LIMIT 1", planner.layout.quoted_table);
+    let definition = format!("{name} {} GENERATED ALWAYS AS ({sql}) STORED", target_column.sql_type);
+
+    let mismatches =
+        if planner.existing_column(target_column).is_some() { session.query(&mismatch_query) } else { Ok(Vec::new()) };
+    match mismatches {
+        Ok(rows) if !rows.is_empty() => plan.report_omission(&description, "the target would compute other values"),
+        Ok(_) if planner.is_postgres() => {
+            plan.add_action(
+                &description,
+                [planner.alter_table_sql(&format!("DROP COLUMN {name}, ADD COLUMN {definition}"))],
+            );
         }
-        Ok(_) => work.add(&what, [context.alter(&format!("MODIFY COLUMN {definition}"))]),
-        Err(StepFault::Rejected { message, .. }) => work.skip(&what, &message),
+        Ok(_) => plan.add_action(&description, [planner.alter_table_sql(&format!("MODIFY COLUMN {definition}"))]),
+        Err(StepFault::Rejected { message, .. }) => plan.report_omission(&description, &message),
         Err(fault) => return Err(fault),
     }
     Ok(())
 }
 
-/// One statement for all columns, because each reads or rebuilds the table.
-fn not_null(context: &TableCutoverPlanner<'_>, work: &mut CutoverPlan) {
-    let (table, mut clauses) = (&context.layout.source.name, Vec::new());
-    for (column, field) in context.columns().filter(|(column, field)| column.not_null && !field.is_key) {
-        let name = context.engine.quote(&field.name);
-        match () {
-            () if context.present(field).is_some_and(|present| present.not_null) => {}
-            () if context.is_postgres() => clauses.push(format!("ALTER COLUMN {name} SET NOT NULL")),
-            () if column.generated.is_some() => {
-                work.skip(&format!("NOT NULL on {table}.{}", column.name), "the column is generated");
-            }
-            () => clauses.push(format!("MODIFY COLUMN {name} {} NOT NULL", field.sql_type)),
+/// Adds the NOT NULL constraints in one statement, because each statement reads or rebuilds the table.
+fn plan_not_null(planner: &TableCutoverPlanner<'_>, plan: &mut CutoverPlan) {
+    let table = &planner.layout.source.name;
+    let mut clauses = Vec::new();
+    for (column, target_column) in
+        planner.columns().filter(|(column, target_column)| column.not_null && !target_column.is_key)
+    {
+        let name = planner.server.quote(&target_column.name);
+        if planner.existing_column(target_column).is_some_and(|existing_column| existing_column.not_null) {
+            continue;
+        }
+
+        if planner.is_postgres() {
+            clauses.push(format!("ALTER COLUMN {name} SET NOT NULL"));
+        } else if column.generated.is_some() {
+            plan.report_omission(&format!("NOT NULL on {table}.{}", column.name), "the column is generated");
+        } else {
+            clauses.push(format!("MODIFY COLUMN {name} {} NOT NULL", target_column.sql_type));
         }
     }
+
     if !clauses.is_empty() {
-        work.add(&format!("the NOT NULL constraints of {table}"), [context.alter(&clauses.join(", "))]);
+        plan.add_action(
+            &format!("the NOT NULL constraints of {table}"),
+            [planner.alter_table_sql(&clauses.join(", "))],
+        );
     }
 }
 
-fn checks(context: &TableCutoverPlanner<'_>, work: &mut CutoverPlan) {
-    let is_inside = |token: &&Token| !token.is("(") && !token.is(")");
-    let layout = context.layout;
-    for (at, check) in layout.source.checks.iter().enumerate() {
-        let content = tokens::split(check);
-        let is_it = |other: &[Token]| other.iter().filter(is_inside).eq(content.iter().filter(is_inside));
-        let usual = format!("{}_check{}", layout.name, at + 1);
-        let name = context.engine.object_name(context.constraint_name("check", is_it).unwrap_or(&usual));
-        let by_type = context
-            .columns()
-            .any(|(column, field)| matches!(field.codec.kind, TypeKind::Json { .. }) && is_json_check(check, column));
-        let what = format!("CHECK ({check}) on {}", layout.source.name);
-        match expression::translate(context, check) {
-            _ if by_type || context.has(&name) => {}
-            Some(sql) => work
-                .add(&what, [context.alter(&format!("ADD CONSTRAINT {} CHECK ({sql})", context.engine.quote(&name)))]),
-            None => work.skip(&what, NO_EQUIVALENT),
+/// Adds the source's CHECK constraints, under their declared names if they have any.
+fn plan_checks(planner: &TableCutoverPlanner<'_>, plan: &mut CutoverPlan) {
+    let is_not_parenthesis = |token: &&Token| !token.is("(") && !token.is(")");
+    let layout = planner.layout;
+    for (check_index, check) in layout.source.checks.iter().enumerate() {
+        let check_tokens = tokens::tokenize(check);
+        let is_same_check = |other: &[Token]| {
+            other.iter().filter(is_not_parenthesis).eq(check_tokens.iter().filter(is_not_parenthesis))
+        };
+        let default_name = format!("{}_check{}", layout.name, check_index + 1);
+        let name = planner.server.object_name(planner.constraint_name("check", is_same_check).unwrap_or(&default_name));
+
+        let is_enforced_by_json_type = planner.columns().any(|(column, target_column)| {
+            matches!(target_column.codec.kind, TypeKind::Json { .. }) && is_django_json_check(check, column)
+        });
+        let description = format!("CHECK ({check}) on {}", layout.source.name);
+        match expression::translate(planner, check) {
+            _ if is_enforced_by_json_type || planner.has_index_or_constraint(&name) => {}
+            Some(sql) => plan.add_action(
+                &description,
+                [planner.alter_table_sql(&format!("ADD CONSTRAINT {} CHECK ({sql})", planner.server.quote(&name)))],
+            ),
+            None => plan.report_omission(&description, NO_EQUIVALENT),
         }
     }
 }
 
-/// The target's primary key is exact, so the source's collation needs an index of its own.
-fn collated_key(context: &TableCutoverPlanner<'_>) -> Option<Index> {
-    let source = &context.layout.source;
-    let part = |(at, collation): (&usize, &String)| IndexPart {
-        column: Some(source.columns[*at].name.clone()),
+/// A unique index that enforces the collation of the source's primary key, because the target's key compares bytes.
+/// `None` if the source's does too.
+fn collated_key_index(planner: &TableCutoverPlanner<'_>) -> Option<Index> {
+    let source = &planner.layout.source;
+    let to_index_part = |(column_index, collation): (&usize, &String)| IndexPart {
+        column: Some(source.columns[*column_index].name.clone()),
         expression: String::new(),
         collation: collation.clone(),
         descending: false,
     };
-    (source.has_primary_key() && source.key_collations.iter().any(|collation| collation != "BINARY")).then(|| Index {
+
+    let has_collated_key =
+        source.has_primary_key() && source.key_collations.iter().any(|collation| collation != "BINARY");
+    has_collated_key.then(|| Index {
         name: format!("{}_collated_key", source.name),
         unique: true,
-        parts: source.key.iter().zip(&source.key_collations).map(part).collect(),
+        parts: source.key.iter().zip(&source.key_collations).map(to_index_part).collect(),
         predicate: None,
     })
 }
 
-/// A unique index on hashes serves no query, so it gets a companion on prefixes.
-fn lookup_index(context: &TableCutoverPlanner<'_>, index: &Index) -> Option<Index> {
-    let is_exact = index.predicate.is_none() && index.parts.iter().all(|part| part.collation == "BINARY");
-    let mut fields = index.parts.iter().filter_map(|part| context.layout.find(part.column.as_ref()?));
-    (index.unique && is_exact && fields.any(|(_, field)| context.is_long_in_mysql(field))).then(|| Index {
-        name: format!("{}_lookup", context.index_name(index)),
-        unique: false,
-        ..index.clone()
-    })
+/// In MySQL, a unique index on long columns is built on hashes, and so serves no query. Returns a non-unique companion
+/// for it, which is built on prefixes.
+fn lookup_index(planner: &TableCutoverPlanner<'_>, index: &Index) -> Option<Index> {
+    let is_full_and_binary = index.predicate.is_none() && index.parts.iter().all(|part| part.collation == "BINARY");
+    let mut indexed_columns = index.parts.iter().filter_map(|part| planner.layout.find_column(part.column.as_ref()?));
+    (index.unique
+        && is_full_and_binary
+        && indexed_columns.any(|(_, target_column)| planner.is_long_in_mysql(target_column)))
+    .then(|| Index { name: format!("{}_lookup", planner.index_name(index)), unique: false, ..index.clone() })
 }
 
-fn index_part(context: &TableCutoverPlanner<'_>, index: &Index, part: &IndexPart) -> Result<String, &'static str> {
-    let field = part.column.as_ref().and_then(|name| context.layout.find(name)).map(|(_, field)| field);
-    let sql = match field {
-        Some(field) => context.engine.quote(&field.name),
-        None if context.engine.is_mariadb => return Err("MariaDB has no indexes on expressions"),
-        None => format!("({})", expression::translate(context, &part.expression).ok_or(NO_EQUIVALENT)?),
+/// One column or expression of an index in the target's dialect, or the reason why it cannot be translated.
+fn index_part_sql(planner: &TableCutoverPlanner<'_>, index: &Index, part: &IndexPart) -> Result<String, &'static str> {
+    let target_column =
+        part.column.as_ref().and_then(|name| planner.layout.find_column(name)).map(|(_, target_column)| target_column);
+    let sql = match target_column {
+        Some(target_column) => planner.server.quote(&target_column.name),
+        None if planner.server.is_mariadb => return Err("MariaDB has no indexes on expressions"),
+        None => format!("({})", expression::translate(planner, &part.expression).ok_or(NO_EQUIVALENT)?),
     };
+
     let order = if part.descending { " DESC" } else { "" };
-    match (part.collation.as_str(), field.map(|field| field.codec.kind)) {
+    match (part.collation.as_str(), target_column.map(|target_column| target_column.codec.kind)) {
         // A prefix would refuse different values that start alike.
-        ("BINARY", _) if index.unique && field.is_some_and(|field| context.is_long_in_mysql(field)) => {
+        ("BINARY", _)
+            if index.unique && target_column.is_some_and(|target_column| planner.is_long_in_mysql(target_column)) =>
+        {
             Ok(format!("(sha2({sql}, 256))"))
         }
         ("BINARY", Some(TypeKind::Text { max, .. } | TypeKind::Bytes { max, .. }))
-            if !context.is_postgres() && !index.unique && max > 255 =>
+            if !planner.is_postgres() && !index.unique && max > 255 =>
         {
-            Ok(format!("{sql}({PREFIX}){order}"))
+            Ok(format!("{sql}({INDEX_PREFIX_CHARS}){order}"))
         }
         // With the C collation `lower` changes only ASCII letters, which is what NOCASE ignores.
-        ("NOCASE", None | Some(TypeKind::Text { .. })) if context.is_postgres() => {
+        ("NOCASE", None | Some(TypeKind::Text { .. })) if planner.is_postgres() => {
             Ok(format!("lower({sql} COLLATE \"C\"){order}"))
         }
-        ("RTRIM", None | Some(TypeKind::Text { .. })) if context.is_postgres() => Ok(format!("rtrim({sql}){order}")),
+        ("RTRIM", None | Some(TypeKind::Text { .. })) if planner.is_postgres() => Ok(format!("rtrim({sql}){order}")),
         (collation, None | Some(TypeKind::Text { .. })) if collation != "BINARY" => {
             Err("the target does not have its collation")
         }
@@ -265,101 +322,126 @@ fn index_part(context: &TableCutoverPlanner<'_>, index: &Index, part: &IndexPart
     }
 }
 
-fn index(context: &TableCutoverPlanner<'_>, index: &Index, work: &mut CutoverPlan) {
-    let name = context.index_name(index);
-    if context.has(&name) {
+fn plan_index(planner: &TableCutoverPlanner<'_>, index: &Index, plan: &mut CutoverPlan) {
+    let name = planner.index_name(index);
+    if planner.has_index_or_constraint(&name) {
         return;
     }
+
     let unique = if index.unique { "UNIQUE " } else { "" };
-    let what = format!("{}index {name} on {}", unique.to_lowercase(), context.layout.source.name);
-    let parts = match index.parts.iter().map(|part| index_part(context, index, part)).collect::<Result<Vec<_>, _>>() {
+    let description = format!("{}index {name} on {}", unique.to_lowercase(), planner.layout.source.name);
+    let parts = match index.parts.iter().map(|part| index_part_sql(planner, index, part)).collect::<Result<Vec<_>, _>>()
+    {
         Ok(parts) => parts.join(", "),
-        Err(why) => return work.skip(&what, why),
+        Err(reason) => return plan.report_omission(&description, reason),
     };
-    let predicate = match index.predicate.as_ref().map(|predicate| expression::translate(context, predicate)) {
+    let predicate = match index.predicate.as_ref().map(|predicate| expression::translate(planner, predicate)) {
         None => String::new(),
-        Some(_) if !context.is_postgres() => return work.skip(&what, "MySQL has no partial indexes"),
+        Some(_) if !planner.is_postgres() => return plan.report_omission(&description, "MySQL has no partial indexes"),
         Some(Some(sql)) => format!(" WHERE {sql}"),
-        Some(None) => return work.skip(&what, NO_EQUIVALENT),
+        Some(None) => return plan.report_omission(&description, NO_EQUIVALENT),
     };
+
     let is_plain = predicate.is_empty()
         && index.parts.iter().all(|part| part.column.is_some() && part.collation == "BINARY" && !part.descending);
-    let name = context.engine.quote(&name);
-    let create = |table: &str| format!("CREATE {unique}INDEX {name} ON {table} ({parts}){predicate}");
+    let name = planner.server.quote(&name);
+    let create_index_on = |table: &str| format!("CREATE {unique}INDEX {name} ON {table} ({parts}){predicate}");
     // Django creates an index in SQLite for what it later drops as a constraint in PostgreSQL.
-    let statement = if index.unique && is_plain && (is_constraint(index) || context.schema.is_django()) {
-        context.alter(&format!("ADD CONSTRAINT {name} UNIQUE ({parts})"))
+    let statement = if index.unique && is_plain && (is_unique_constraint(index) || planner.schema.is_django()) {
+        planner.alter_table_sql(&format!("ADD CONSTRAINT {name} UNIQUE ({parts})"))
     } else {
-        create(&context.layout.written)
+        create_index_on(&planner.layout.quoted_table)
     };
-    work.add_index(&what, statement, IndexTrial::new(context.layout, index, create(trial::COPY)));
+    // A dry run tries the index on a temporary copy of the table.
+    plan.add_index(
+        &description,
+        statement,
+        IndexTrial::new(planner.layout, index, create_index_on(trial::TRIAL_TABLE)),
+    );
 }
 
-/// Foreign keys and statistics.
-pub(super) fn finish(context: &TableCutoverPlanner<'_>, layouts: &ReplicaLayout, work: &mut CutoverPlan) {
-    let layout = context.layout;
-    for (key, name) in named_keys(context.engine, layout) {
-        foreign_key(context, layouts, key, &name, work);
+pub(super) fn plan_foreign_keys_and_statistics(
+    planner: &TableCutoverPlanner<'_>,
+    layouts: &ReplicaLayout,
+    plan: &mut CutoverPlan,
+) {
+    let layout = planner.layout;
+    for (key, name) in named_foreign_keys(planner.server, layout) {
+        plan_foreign_key(planner, layouts, key, &name, plan);
     }
-    let verb = if context.is_postgres() { "ANALYZE" } else { "ANALYZE TABLE" };
-    work.add(&format!("the statistics of {}", layout.name), [format!("{verb} {}", layout.written)]);
+
+    let verb = if planner.is_postgres() { "ANALYZE" } else { "ANALYZE TABLE" };
+    plan.add_action(&format!("the statistics of {}", layout.name), [format!("{verb} {}", layout.quoted_table)]);
 }
 
 /// The foreign keys that a cutover gives a table, with their names.
-pub(super) fn named_keys<'a>(engine: &ServerProfile, layout: &'a TableLayout) -> Vec<(&'a ForeignKey, String)> {
+pub(super) fn named_foreign_keys<'a>(server: &ServerProfile, layout: &'a TableLayout) -> Vec<(&'a ForeignKey, String)> {
     let keys = &layout.source.foreign_keys;
-    let named = |(at, key): (usize, &'a ForeignKey)| {
-        let repeats = keys[..at].iter().filter(|earlier| earlier.columns == key.columns).count();
-        let number = if repeats > 0 { repeats.to_string() } else { String::new() };
-        (key, engine.object_name(&format!("{}_{}_fkey{number}", layout.name, key.columns.join("_"))))
+    let with_name = |(key_index, key): (usize, &'a ForeignKey)| {
+        // Several foreign keys on the same columns are told apart by a number.
+        let repeat_count = keys[..key_index].iter().filter(|earlier| earlier.columns == key.columns).count();
+        let suffix = if repeat_count > 0 { repeat_count.to_string() } else { String::new() };
+        (key, server.object_name(&format!("{}_{}_fkey{suffix}", layout.name, key.columns.join("_"))))
     };
-    keys.iter().enumerate().filter(|_| layout.record.created).map(named).collect()
+    keys.iter().enumerate().filter(|_| layout.is_created_by_litepost()).map(with_name).collect()
 }
 
-fn foreign_key(
-    context: &TableCutoverPlanner<'_>,
+fn plan_foreign_key(
+    planner: &TableCutoverPlanner<'_>,
     layouts: &ReplicaLayout,
     key: &ForeignKey,
     name: &str,
-    work: &mut CutoverPlan,
+    plan: &mut CutoverPlan,
 ) {
-    let engine = context.engine;
-    let what =
-        format!("the foreign key from {} ({}) to {}", context.layout.source.name, key.columns.join(", "), key.parent);
+    let server = planner.server;
+    let description =
+        format!("the foreign key from {} ({}) to {}", planner.layout.source.name, key.columns.join(", "), key.parent);
     let Some(parent) = layouts.tables.values().find(|layout| layout.source.name.eq_ignore_ascii_case(&key.parent))
     else {
-        return work.skip(&what, "that table is not replicated");
+        return plan.report_omission(&description, "that table is not replicated");
     };
-    let own: Option<Vec<_>> = key.columns.iter().map(|name| Some(&context.layout.find(name)?.1.name)).collect();
-    let referenced: Option<Vec<_>> = key.parent_columns.iter().map(|name| Some(&parent.find(name)?.1.name)).collect();
-    let Some((own, referenced)) = own.zip(referenced) else {
-        return work.skip(&what, "one of its columns is not replicated");
+
+    let child_columns: Option<Vec<_>> = key
+        .columns
+        .iter()
+        .map(|name| planner.layout.find_column(name).map(|(_, target_column)| &target_column.name))
+        .collect();
+    let parent_columns: Option<Vec<_>> = key
+        .parent_columns
+        .iter()
+        .map(|name| parent.find_column(name).map(|(_, target_column)| &target_column.name))
+        .collect();
+    let Some((child_columns, parent_columns)) = child_columns.zip(parent_columns) else {
+        return plan.report_omission(&description, "one of its columns is not replicated");
     };
-    let ending = match (context.is_postgres(), key.deferred) {
+
+    let constraint_options = match (planner.is_postgres(), key.deferred) {
         (true, true) => " DEFERRABLE INITIALLY DEFERRED NOT VALID",
         (true, false) => " NOT VALID",
         (false, _) => "",
     };
-    if key.deferred && !context.is_postgres() {
-        work.skip(&format!("deferring {what}"), "MySQL checks it at once");
+    if key.deferred && !planner.is_postgres() {
+        plan.report_omission(&format!("deferring {description}"), "MySQL checks it at once");
     }
-    if !context.has(name) {
+
+    if !planner.has_index_or_constraint(name) {
         let clause = format!(
-            "ADD CONSTRAINT {} FOREIGN KEY ({}) REFERENCES {} ({}) ON UPDATE {} ON DELETE {}{ending}",
-            engine.quote(name),
-            engine.list(own),
-            parent.written,
-            engine.list(referenced),
+            "ADD CONSTRAINT {} FOREIGN KEY ({}) REFERENCES {} ({}) ON UPDATE {} ON DELETE {}{constraint_options}",
+            server.quote(name),
+            server.quote_list(child_columns),
+            parent.quoted_table,
+            server.quote_list(parent_columns),
             key.on_update,
             key.on_delete
         );
-        work.add(&what, [context.alter(&clause)]);
+        plan.add_action(&description, [planner.alter_table_sql(&clause)]);
     }
+
     // SQLite checks foreign keys only on request, so old rows may violate one. It then still applies to new rows.
-    if context.is_postgres() {
-        work.add(
-            &format!("checking existing rows against {what}"),
-            [context.alter(&format!("VALIDATE CONSTRAINT {}", engine.quote(name)))],
+    if planner.is_postgres() {
+        plan.add_action(
+            &format!("checking existing rows against {description}"),
+            [planner.alter_table_sql(&format!("VALIDATE CONSTRAINT {}", server.quote(name)))],
         );
     }
 }

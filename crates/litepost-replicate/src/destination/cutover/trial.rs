@@ -9,31 +9,32 @@ use litepost_sql::dialect::{Dialect, MYSQL};
 
 use super::CutoverPlan;
 use crate::catalog::columns_used;
-use crate::destination::ddl::copy_key;
+use crate::destination::ddl::temporary_key_clause;
 use crate::destination::layout::{ReplicaLayout, TableLayout};
 use crate::destination::session::{StepFault, TargetSession, TransactionStep};
 use crate::table::Index;
 
 /// The temporary table.
-pub(super) const COPY: &str = "litepost_trial";
+pub(super) const TRIAL_TABLE: &str = "litepost_trial";
 
 pub(super) struct IndexTrial {
     /// The table's name in the source.
     table: String,
     columns: Vec<usize>,
-    /// Creates the index on [`COPY`] or, in SQLite, on the table itself.
+    /// Creates the index on [`TRIAL_TABLE`] or, in SQLite, on the table itself.
     statement: String,
 }
 
 impl IndexTrial {
+    /// Records which columns `index` reads, so that only those are copied.
     pub(super) fn new(layout: &TableLayout, index: &Index, statement: String) -> Self {
         let table = &layout.source;
-        let named = index
+        let plain_columns = index
             .parts
             .iter()
-            .filter_map(|part| table.columns.iter().position(|own| Some(&own.name) == part.column.as_ref()));
-        let texts = index.parts.iter().map(|part| &part.expression).chain(&index.predicate);
-        let columns = texts.flat_map(|text| columns_used(table, text)).chain(named).collect();
+            .filter_map(|part| table.columns.iter().position(|column| Some(&column.name) == part.column.as_ref()));
+        let expressions = index.parts.iter().map(|part| &part.expression).chain(&index.predicate);
+        let columns = expressions.flat_map(|sql| columns_used(table, sql)).chain(plain_columns).collect();
         Self { table: table.name.clone(), columns, statement }
     }
 }
@@ -45,25 +46,33 @@ impl CutoverPlan {
         session: &mut dyn TargetSession,
         layouts: &ReplicaLayout,
     ) -> Result<(), StepFault> {
-        let mut refused = BTreeMap::new();
+        let mut refusals = BTreeMap::new();
         for layout in layouts.tables.values() {
-            let trials = self.actions.iter().enumerate().filter_map(|(at, action)| Some((at, action.trial.as_ref()?)));
+            let trials = self
+                .actions
+                .iter()
+                .enumerate()
+                .filter_map(|(action_index, action)| Some((action_index, action.trial.as_ref()?)));
             let trials: Vec<(usize, &IndexTrial)> =
                 trials.filter(|(_, trial)| trial.table == layout.source.name).collect();
-            let tried = match session.engine().dialect {
-                _ if trials.is_empty() || session.engine().is_libsql => continue,
-                _ if layout.is_stale => Err("the table has not been copied yet".to_owned()),
-                Dialect::Sqlite => Ok(compile(session, &trials)?),
-                _ => build(session, layout, &trials)?,
+
+            let trial_result = match session.server().dialect {
+                _ if trials.is_empty() || session.server().is_libsql => continue,
+                _ if layout.needs_copy => Err("the table has not been copied yet".to_owned()),
+                Dialect::Sqlite => Ok(compile_indexes(session, &trials)?),
+                _ => build_indexes_on_copy(session, layout, &trials)?,
             };
-            match tried {
-                Ok(found) => refused.extend(found),
-                Err(why) => self.notes.push(format!("the indexes of {} were not tried: {why}", layout.source.name)),
+            match trial_result {
+                Ok(table_refusals) => refusals.extend(table_refusals),
+                Err(reason) => {
+                    self.notes.push(format!("the indexes of {} were not tried: {reason}", layout.source.name));
+                }
             }
         }
-        for (at, action) in std::mem::take(&mut self.actions).into_iter().enumerate() {
-            match refused.get(&at) {
-                Some(why) => self.skip(&action.what, why),
+
+        for (action_index, action) in std::mem::take(&mut self.actions).into_iter().enumerate() {
+            match refusals.get(&action_index) {
+                Some(reason) => self.report_omission(&action.description, reason),
                 None => self.actions.push(action),
             }
         }
@@ -75,7 +84,7 @@ impl CutoverPlan {
 type RefusedActions = Vec<(usize, String)>;
 
 /// The server's message if it has refused a statement.
-fn refusal<T>(result: Result<T, StepFault>) -> Result<Option<String>, StepFault> {
+fn refusal_message<T>(result: Result<T, StepFault>) -> Result<Option<String>, StepFault> {
     match result {
         Ok(_) => Ok(None),
         Err(StepFault::Rejected { message, .. }) => Ok(Some(message)),
@@ -83,46 +92,63 @@ fn refusal<T>(result: Result<T, StepFault>) -> Result<Option<String>, StepFault>
     }
 }
 
-/// SQLite takes the same rows as the source, but may lack a function of the application.
-fn compile(session: &mut dyn TargetSession, trials: &[(usize, &IndexTrial)]) -> Result<RefusedActions, StepFault> {
-    let mut refused = Vec::new();
-    for (at, trial) in trials {
-        refused.extend(refusal(session.query(&format!("EXPLAIN {}", trial.statement)))?.map(|why| (*at, why)));
+/// Returns the indexes that SQLite cannot compile. It accepts the same rows as the source, but may lack a function of
+/// the application.
+fn compile_indexes(
+    session: &mut dyn TargetSession,
+    trials: &[(usize, &IndexTrial)],
+) -> Result<RefusedActions, StepFault> {
+    let mut refusals = Vec::new();
+    for (action_index, trial) in trials {
+        let result = session.query(&format!("EXPLAIN {}", trial.statement));
+        if let Some(reason) = refusal_message(result)? {
+            refusals.push((*action_index, reason));
+        }
     }
-    Ok(refused)
+    Ok(refusals)
 }
 
-/// The inner error says why the server has refused the copy.
-fn build(
+/// Builds each index on a temporary copy of the table, and returns those that the server refuses. The inner error says
+/// why it has refused the copy itself.
+fn build_indexes_on_copy(
     session: &mut dyn TargetSession,
     layout: &TableLayout,
     trials: &[(usize, &IndexTrial)],
 ) -> Result<Result<RefusedActions, String>, StepFault> {
-    let (engine, mut refused) = (session.engine().clone(), Vec::new());
-    let is_mysql = engine.dialect == MYSQL;
-    let key = layout.source.key.iter().filter(|_| engine.requires_key);
-    let used: BTreeSet<usize> = trials.iter().flat_map(|(_, trial)| &trial.columns).chain(key).copied().collect();
-    let (columns, key) = (engine.list(used.iter().map(|at| &layout.fields[*at].name)), copy_key(&engine, layout));
+    let server = session.server().clone();
+    let is_mysql = server.dialect == MYSQL;
+    let required_key = layout.source.key.iter().filter(|_| server.requires_primary_key);
+    let copied_columns: BTreeSet<usize> =
+        trials.iter().flat_map(|(_, trial)| &trial.columns).chain(required_key).copied().collect();
+    let columns =
+        server.quote_list(copied_columns.iter().map(|column_index| &layout.target_columns[*column_index].name));
+    let key_clause = temporary_key_clause(&server, layout);
+
     if is_mysql {
         // Otherwise the copy locks the rows that it reads.
         session.query("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")?;
     }
-    let copy = format!("CREATE TEMPORARY TABLE {COPY}{key} AS SELECT {columns} FROM {}", layout.written);
-    if let Some(why) = refusal(session.run(&[TransactionStep::Slow(copy)], false))? {
-        return session.rollback().map(|()| Err(why));
+    let copy_sql =
+        format!("CREATE TEMPORARY TABLE {TRIAL_TABLE}{key_clause} AS SELECT {columns} FROM {}", layout.quoted_table);
+    if let Some(reason) = refusal_message(session.run_uncommitted(&[TransactionStep::SlowSql(copy_sql)]))? {
+        return session.rollback().map(|()| Err(reason));
     }
-    let savepoint =
+
+    let savepoint_steps =
         |verb: &str| Vec::from_iter((!is_mysql).then(|| TransactionStep::Sql(format!("{verb}SAVEPOINT litepost"))));
-    session.run(&savepoint(""), false)?;
-    for (at, trial) in trials {
-        refused.extend(
-            refusal(session.run(&[TransactionStep::Slow(trial.statement.clone())], false))?.map(|why| (*at, why)),
-        );
-        session.run(&savepoint("ROLLBACK TO "), false)?;
+    session.run_uncommitted(&savepoint_steps(""))?;
+    let mut refusals = Vec::new();
+    for (action_index, trial) in trials {
+        let result = session.run_uncommitted(&[TransactionStep::SlowSql(trial.statement.clone())]);
+        if let Some(reason) = refusal_message(result)? {
+            refusals.push((*action_index, reason));
+        }
+        session.run_uncommitted(&savepoint_steps("ROLLBACK TO "))?;
     }
+
     session.rollback()?;
     if is_mysql {
-        session.query(&format!("DROP TEMPORARY TABLE {COPY}"))?;
+        session.query(&format!("DROP TEMPORARY TABLE {TRIAL_TABLE}"))?;
     }
-    Ok(Ok(refused))
+    Ok(Ok(refusals))
 }

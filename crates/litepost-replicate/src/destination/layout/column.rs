@@ -9,7 +9,7 @@ pub(in crate::destination) struct ColumnLayout {
     pub(in crate::destination) codec: ColumnCodec,
     pub(in crate::destination) is_key: bool,
     /// Whether the target computes the value itself.
-    pub(in crate::destination) generated: bool,
+    pub(in crate::destination) is_generated: bool,
     pub(in crate::destination) change: ColumnChange,
 }
 
@@ -23,15 +23,15 @@ pub(in crate::destination) enum ColumnChange {
 impl ColumnLayout {
     /// Whether PostgreSQL must be asked what it stores for a value.
     pub(in crate::destination) fn needs_round_trip(&self) -> bool {
-        self.codec.needs_round_trip() && !self.generated
+        self.codec.needs_round_trip() && !self.is_generated
     }
 
-    /// The target's own value need not be the source's.
+    /// Whether verification compares the column. A value that the target generates need not equal the source's.
     pub(in crate::destination) fn is_compared(&self) -> bool {
-        self.is_key || !self.generated
+        self.is_key || !self.is_generated
     }
 
-    pub(in crate::destination) fn shown_type(&self) -> &str {
+    pub(in crate::destination) fn display_type(&self) -> &str {
         if self.sql_type.is_empty() { "untyped" } else { &self.sql_type }
     }
 }

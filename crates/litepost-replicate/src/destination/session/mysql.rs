@@ -11,90 +11,112 @@ use mysql_async::Conn;
 use mysql_async::prelude::Queryable as _;
 
 use super::{
-    BlockingRuntime, StepFault, TargetSession, TransactionStep, flag, integer, silence_limit, text, time_limit,
+    BlockingRuntime, StepFault, TargetSession, TransactionStep, bool_at, idle_transaction_timeout, integer_at, text_at,
+    timeout_for_steps,
 };
 use crate::Error;
 use crate::destination::dialect::ServerProfile;
 use crate::table::{SourceRow, SourceValue};
 
 /// Foreign keys are off because rows arrive table by table, and because their actions have already run in the source.
-const SETTINGS: &str = "SET NAMES utf8mb4, time_zone = '+00:00', autocommit = 1, foreign_key_checks = 0,
+const SESSION_SETTINGS_SQL: &str = "SET NAMES utf8mb4, time_zone = '+00:00', autocommit = 1, foreign_key_checks = 0,
     sql_mode = 'STRICT_ALL_TABLES,NO_AUTO_VALUE_ON_ZERO,NO_ENGINE_SUBSTITUTION', sql_select_limit = 18446744073709551615,
     sql_safe_updates = 0, lock_wait_timeout = 20";
-/// MySQL's name for that setting, and MariaDB's.
-const REQUIRES_KEY: &str =
+/// MySQL and MariaDB have different names for the setting.
+const REQUIRES_PRIMARY_KEY_QUERY: &str =
     "SHOW VARIABLES WHERE variable_name IN ('sql_require_primary_key', 'innodb_force_primary_key')";
 /// Warnings about deprecated syntax and about the binary log.
-const HARMLESS: [i64; 3] = [1287, 1592, 1681];
+const HARMLESS_WARNING_CODES: [i64; 3] = [1287, 1592, 1681];
 
 pub(in crate::destination) struct MySqlSession {
     conn: Conn,
     runtime: BlockingRuntime,
-    engine: ServerProfile,
+    server: ServerProfile,
     timeout: Duration,
     timeout_factor: u32,
     in_transaction: bool,
 }
 
 impl MySqlSession {
-    pub(in crate::destination) fn connect(server: &Database) -> Result<Self, Error> {
+    pub(in crate::destination) fn connect(database: &Database) -> Result<Self, Error> {
         let runtime = BlockingRuntime::new()?;
-        let conn =
-            runtime.wait(server.limits.connect, async { server.url.connect().await.map_err(|error| fault(&error)) })?;
-        let engine = ServerProfile::new(MYSQL);
+        let conn = runtime.block_on(database.limits.connect, async {
+            database.url.connect().await.map_err(|error| to_step_fault(&error))
+        })?;
+        let server = ServerProfile::new(MYSQL);
         let mut session =
-            Self { conn, runtime, engine, timeout: server.limits.batch, timeout_factor: 1, in_transaction: false };
-        session.query(SETTINGS)?;
+            Self { conn, runtime, server, timeout: database.limits.batch, timeout_factor: 1, in_transaction: false };
+        session.query(SESSION_SETTINGS_SQL)?;
+
         let row = session
             .query("SELECT @@version, @@max_allowed_packet, @@lower_case_table_names, @@collation_database")?
             .pop()
             .unwrap_or_default();
-        session.engine.collation = "utf8mb4_0900_bin";
-        if text(&row, 0).contains("MariaDB") {
-            (session.engine.is_mariadb, session.engine.collation) = (true, "utf8mb4_nopad_bin");
-            let seconds = silence_limit(session.timeout).as_secs();
+        session.server.collation = "utf8mb4_0900_bin";
+        if text_at(&row, 0).contains("MariaDB") {
+            session.server.is_mariadb = true;
+            session.server.collation = "utf8mb4_nopad_bin";
+            let seconds = idle_transaction_timeout(session.timeout).as_secs();
             session.query(&format!("SET idle_transaction_timeout = {seconds}, max_statement_time = 0"))?;
         }
-        session.engine.statement_max = usize::try_from(integer(&row, 1)).unwrap_or(0).saturating_sub(1024);
-        session.engine.folds_tables = flag(&row, 2);
-        session.engine.requires_key = session.query(REQUIRES_KEY)?.iter().any(|row| text(row, 1) == "ON");
-        if text(&row, 3).starts_with("utf8mb4_") {
+
+        let max_packet_bytes = usize::try_from(integer_at(&row, 1)).unwrap_or(0);
+        session.server.max_statement_bytes = max_packet_bytes.saturating_sub(1024);
+        session.server.ignores_table_name_case = bool_at(&row, 2);
+        session.server.requires_primary_key =
+            session.query(REQUIRES_PRIMARY_KEY_QUERY)?.iter().any(|row| text_at(row, 1) == "ON");
+
+        let database_collation = text_at(&row, 3);
+        if database_collation.starts_with("utf8mb4_") {
             session.query("SET collation_connection = @@collation_database")?;
         }
         Ok(session)
     }
 
-    /// MySQL has one timeout for all silence, so it is shortened only while a transaction is open.
+    /// MySQL has one idle timeout, so it is shortened only while a transaction is open. MariaDB has a separate one for
+    /// transactions, which is set when connecting.
     fn set_in_transaction(&mut self, in_transaction: bool) -> Result<(), StepFault> {
         self.in_transaction = in_transaction;
-        if self.engine.is_mariadb {
+        if self.server.is_mariadb {
             return Ok(());
         }
-        let seconds = if in_transaction { silence_limit(self.timeout).as_secs().to_string() } else { "DEFAULT".into() };
+
+        let seconds = if in_transaction {
+            idle_transaction_timeout(self.timeout).as_secs().to_string()
+        } else {
+            "DEFAULT".into()
+        };
         self.query(&format!("SET wait_timeout = {seconds}")).map(drop)
     }
 }
 
-fn fault(error: &mysql_async::Error) -> StepFault {
+fn to_step_fault(error: &mysql_async::Error) -> StepFault {
     errors::sort(error).into()
 }
 
-async fn rows(conn: &mut Conn, sql: &str) -> Result<Vec<SourceRow>, StepFault> {
-    let rows: Vec<mysql_async::Row> = conn.query(sql).await.map_err(|error| fault(&error))?;
-    let field = |value| match value {
+async fn query_rows(conn: &mut Conn, sql: &str) -> Result<Vec<SourceRow>, StepFault> {
+    let rows: Vec<mysql_async::Row> = conn.query(sql).await.map_err(|error| to_step_fault(&error))?;
+    let to_value = |value| match value {
         Some(mysql_async::Value::Bytes(bytes)) => SourceValue::Text(bytes),
         _ => SourceValue::Null,
     };
-    Ok(rows.into_iter().map(|row| row.unwrap_raw().into_iter().map(field).collect()).collect())
+    Ok(rows.into_iter().map(|row| row.unwrap_raw().into_iter().map(to_value).collect()).collect())
 }
 
-async fn execute(conn: &mut Conn, step: &TransactionStep) -> Result<(), StepFault> {
-    rows(conn, &step.sql()).await?;
+/// Runs one step. A guard must match exactly one row, and a warning about a written value counts as an error.
+async fn execute_step(conn: &mut Conn, step: &TransactionStep) -> Result<(), StepFault> {
+    query_rows(conn, &step.sql()).await?;
+
     match step {
-        TransactionStep::Guard { .. } if conn.affected_rows() != 1 => Err(StepFault::Moved),
+        TransactionStep::Guard { .. } if conn.affected_rows() != 1 => Err(StepFault::GuardFailed),
         TransactionStep::Rows(_) if conn.get_warnings() > 0 => {
-            match rows(conn, "SHOW WARNINGS").await?.iter().find(|row| !HARMLESS.contains(&integer(row, 1))) {
-                Some(row) => Err(Rejection::new(text(row, 1), text(row, 2)).into()),
+            // The columns are: level, code, message.
+            match query_rows(conn, "SHOW WARNINGS")
+                .await?
+                .iter()
+                .find(|row| !HARMLESS_WARNING_CODES.contains(&integer_at(row, 1)))
+            {
+                Some(row) => Err(Rejection::new(text_at(row, 1), text_at(row, 2)).into()),
                 None => Ok(()),
             }
         }
@@ -103,24 +125,26 @@ async fn execute(conn: &mut Conn, step: &TransactionStep) -> Result<(), StepFaul
 }
 
 impl TargetSession for MySqlSession {
-    fn engine(&self) -> &ServerProfile {
-        &self.engine
+    fn server(&self) -> &ServerProfile {
+        &self.server
     }
 
     fn query(&mut self, sql: &str) -> Result<Vec<SourceRow>, StepFault> {
-        self.runtime.wait(self.timeout, rows(&mut self.conn, sql))
+        self.runtime.block_on(self.timeout, query_rows(&mut self.conn, sql))
     }
 
-    fn run(&mut self, steps: &[TransactionStep], commit: bool) -> Result<(), StepFault> {
+    fn run(&mut self, steps: &[TransactionStep], should_commit: bool) -> Result<(), StepFault> {
         if !self.in_transaction {
             self.set_in_transaction(true)?;
             self.query("START TRANSACTION")?;
         }
+
         for step in steps {
-            let limit = time_limit(std::slice::from_ref(step), self.timeout * self.timeout_factor);
-            self.runtime.wait(limit, execute(&mut self.conn, step))?;
+            let timeout = timeout_for_steps(std::slice::from_ref(step), self.timeout * self.timeout_factor);
+            self.runtime.block_on(timeout, execute_step(&mut self.conn, step))?;
         }
-        if commit {
+
+        if should_commit {
             self.query("COMMIT")?;
             self.set_in_transaction(false)?;
         }
@@ -133,7 +157,7 @@ impl TargetSession for MySqlSession {
 
     fn rollback(&mut self) -> Result<(), StepFault> {
         self.in_transaction = false;
-        self.runtime.wait(super::WHOLE_TABLE, rows(&mut self.conn, "ROLLBACK"))?;
+        self.runtime.block_on(super::WHOLE_TABLE_TIMEOUT, query_rows(&mut self.conn, "ROLLBACK"))?;
         self.set_in_transaction(false)
     }
 }

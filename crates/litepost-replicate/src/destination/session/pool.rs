@@ -15,47 +15,47 @@ use crate::destination::ReplicaOwner;
 use crate::destination::dialect::ServerProfile;
 use crate::table::SourceRow;
 
-const CONNECTIONS_MAX: usize = 6;
-const LONG_MAX: usize = 3;
+const MAX_CONNECTIONS: usize = 6;
+const MAX_LONG_TRANSACTIONS: usize = 3;
 /// An unused connection is closed after one to two times this long, so that idle devices hold none.
-const IDLE: Duration = Duration::from_secs(5);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest wait of a query or small transaction for a connection.
-const WAIT_MAX: Duration = Duration::from_secs(60);
+const MAX_CONNECTION_WAIT: Duration = Duration::from_secs(60);
 
 type ConnectFn = dyn Fn() -> Result<Box<dyn TargetSession>, Error> + Send + Sync;
 
 pub(in crate::destination) struct SessionPool {
     connect: Box<ConnectFn>,
     state: Mutex<PoolState>,
-    changed: Condvar,
+    state_changed: Condvar,
 }
 
 #[derive(Default)]
 struct PoolState {
     /// With the time of their last use; the newest is last.
-    idle: Vec<(Box<dyn TargetSession>, Millis)>,
-    lent: usize,
-    /// Those of the lent connections whose transaction is sent in parts.
-    long: usize,
+    idle_sessions: Vec<(Box<dyn TargetSession>, Millis)>,
+    borrowed_count: usize,
+    /// The borrowed connections whose transaction is sent in parts.
+    long_transaction_count: usize,
     /// Whether new long transactions have to wait.
     is_draining: bool,
     /// Whether a thread is closing the idle connections.
-    is_watched: bool,
+    has_cleanup_thread: bool,
     /// Why the last connection failed, and whether another attempt is under way.
     outage: Option<(Unavailable, bool)>,
 }
 
 struct ConnectionPermit {
     pool: Arc<SessionPool>,
-    is_long: bool,
+    is_long_transaction: bool,
 }
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let mut state = self.pool.state();
-        state.lent -= 1;
-        state.long -= usize::from(self.is_long);
-        self.pool.changed.notify_all();
+        let mut state = self.pool.lock_state();
+        state.borrowed_count -= 1;
+        state.long_transaction_count -= usize::from(self.is_long_transaction);
+        self.pool.state_changed.notify_all();
     }
 }
 
@@ -67,25 +67,30 @@ struct BorrowedSession {
 }
 
 impl BorrowedSession {
-    fn give_back(self) {
-        let mut state = self.permit.pool.state();
-        state.idle.push((self.session, clock::mono()));
-        if !state.is_watched {
-            let (pool, thread) = (Arc::downgrade(&self.permit.pool), std::thread::Builder::new());
-            state.is_watched = thread.name("litepost-pool".into()).spawn(move || close_idle(&pool)).is_ok();
+    fn return_to_pool(self) {
+        let mut state = self.permit.pool.lock_state();
+        state.idle_sessions.push((self.session, clock::mono()));
+
+        if !state.has_cleanup_thread {
+            let pool = Arc::downgrade(&self.permit.pool);
+            let thread = std::thread::Builder::new();
+            state.has_cleanup_thread =
+                thread.name("litepost-pool".into()).spawn(move || close_idle_sessions(&pool)).is_ok();
         }
     }
 }
 
-fn close_idle(pool: &Weak<SessionPool>) {
+/// Closes the connections that stay unused for a whole period, until none is idle or the pool is dropped.
+fn close_idle_sessions(pool: &Weak<SessionPool>) {
     loop {
-        let start = clock::mono();
-        std::thread::sleep(IDLE);
+        let sleep_started_at = clock::mono();
+        std::thread::sleep(IDLE_TIMEOUT);
+
         let Some(pool) = pool.upgrade() else { return };
-        let mut state = pool.state();
-        state.idle.retain(|(_, used)| *used > start);
-        if state.idle.is_empty() {
-            state.is_watched = false;
+        let mut state = pool.lock_state();
+        state.idle_sessions.retain(|(_, last_used_at)| *last_used_at > sleep_started_at);
+        if state.idle_sessions.is_empty() {
+            state.has_cleanup_thread = false;
             return;
         }
     }
@@ -93,90 +98,114 @@ fn close_idle(pool: &Weak<SessionPool>) {
 
 impl SessionPool {
     pub(in crate::destination) fn new(connect: Box<ConnectFn>) -> Arc<Self> {
-        Arc::new(Self { connect, state: Mutex::default(), changed: Condvar::new() })
+        Arc::new(Self { connect, state: Mutex::default(), state_changed: Condvar::new() })
     }
 
-    fn state(&self) -> MutexGuard<'_, PoolState> {
+    fn lock_state(&self) -> MutexGuard<'_, PoolState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// A session that borrows its connections from this pool.
     pub(in crate::destination) fn session(self: &Arc<Self>) -> Result<Box<dyn TargetSession>, Error> {
-        let loan = self.lend(false)?;
-        let engine = loan.session.engine().clone();
-        loan.give_back();
-        Ok(Box::new(PooledSession { pool: Arc::clone(self), engine, timeout_factor: 1, transaction: None }))
+        let is_long_transaction = false;
+        let borrowed_session = self.borrow_session(is_long_transaction)?;
+        let server = borrowed_session.session.server().clone();
+        borrowed_session.return_to_pool();
+        Ok(Box::new(PooledSession { pool: Arc::clone(self), server, timeout_factor: 1, transaction_session: None }))
     }
 
     /// Runs `work` once the long transactions have ended, or after `timeout`. New ones wait meanwhile.
-    pub(in crate::destination) fn between_long<T>(&self, timeout: Duration, work: impl FnOnce() -> T) -> T {
-        self.state().is_draining = true;
-        drop(self.changed.wait_timeout_while(self.state(), timeout, |state| state.long > 0));
+    pub(in crate::destination) fn run_between_long_transactions<T>(
+        &self,
+        timeout: Duration,
+        work: impl FnOnce() -> T,
+    ) -> T {
+        self.lock_state().is_draining = true;
+        drop(
+            self.state_changed.wait_timeout_while(self.lock_state(), timeout, |state| state.long_transaction_count > 0),
+        );
+
         let result = work();
-        self.state().is_draining = false;
-        self.changed.notify_all();
+
+        self.lock_state().is_draining = false;
+        self.state_changed.notify_all();
         result
     }
 
-    fn lend(self: &Arc<Self>, is_long: bool) -> Result<BorrowedSession, Error> {
+    /// Waits for capacity, then reuses the newest idle connection or opens one.
+    fn borrow_session(self: &Arc<Self>, is_long_transaction: bool) -> Result<BorrowedSession, Error> {
         let is_full = |state: &mut PoolState| {
-            state.lent == CONNECTIONS_MAX || (is_long && (state.long == LONG_MAX || state.is_draining))
+            state.borrowed_count == MAX_CONNECTIONS
+                || (is_long_transaction && (state.long_transaction_count == MAX_LONG_TRANSACTIONS || state.is_draining))
         };
-        let timeout = if is_long { super::WHOLE_TABLE } else { WAIT_MAX };
-        let (mut state, waited) =
-            self.changed.wait_timeout_while(self.state(), timeout, is_full).unwrap_or_else(PoisonError::into_inner);
-        if waited.timed_out() {
+        let timeout = if is_long_transaction { super::WHOLE_TABLE_TIMEOUT } else { MAX_CONNECTION_WAIT };
+        let (mut state, wait_result) = self
+            .state_changed
+            .wait_timeout_while(self.lock_state(), timeout, is_full)
+            .unwrap_or_else(PoisonError::into_inner);
+        if wait_result.timed_out() {
             return Err(unavailable(UnavailableKind::Busy, "all connections to the target are in use").into());
         }
-        state.lent += 1;
-        state.long += usize::from(is_long);
-        let idle = state.idle.pop().map(|(session, _)| session);
+
+        state.borrowed_count += 1;
+        state.long_transaction_count += usize::from(is_long_transaction);
+        let idle_session = state.idle_sessions.pop().map(|(session, _)| session);
         drop(state);
-        let permit = ConnectionPermit { pool: Arc::clone(self), is_long };
-        Ok(BorrowedSession { is_reused: idle.is_some(), session: idle.map_or_else(|| self.open(), Ok)?, permit })
+
+        // Dropping the permit lowers the counts again, also if the connection fails.
+        let permit = ConnectionPermit { pool: Arc::clone(self), is_long_transaction };
+        let is_reused = idle_session.is_some();
+        let session = idle_session.map_or_else(|| self.open_session(), Ok)?;
+        Ok(BorrowedSession { session, permit, is_reused })
     }
 
-    /// During an outage, only one source at a time waits for the server.
-    fn open(&self) -> Result<Box<dyn TargetSession>, Error> {
-        if let Some((trouble, is_probing)) = &mut self.state().outage
+    /// Connects. During an outage, only one source at a time waits for the server, and the others get its last error.
+    fn open_session(&self) -> Result<Box<dyn TargetSession>, Error> {
+        if let Some((outage, is_probing)) = &mut self.lock_state().outage
             && std::mem::replace(is_probing, true)
         {
-            return Err(Error::Target(trouble.clone()));
+            return Err(Error::Target(outage.clone()));
         }
-        let opened = (self.connect)();
-        self.state().outage =
-            if let Err(Error::Target(trouble)) = &opened { Some((trouble.clone(), false)) } else { None };
-        opened
+
+        let result = (self.connect)();
+        let is_probing = false;
+        self.lock_state().outage =
+            if let Err(Error::Target(outage)) = &result { Some((outage.clone(), is_probing)) } else { None };
+        result
     }
 }
 
 struct PooledSession {
     pool: Arc<SessionPool>,
-    engine: ServerProfile,
+    server: ServerProfile,
     timeout_factor: u32,
-    transaction: Option<BorrowedSession>,
+    transaction_session: Option<BorrowedSession>,
 }
 
 impl PooledSession {
-    fn lend(&self, is_long: bool) -> Result<BorrowedSession, StepFault> {
-        self.pool.lend(is_long).map_err(|error| match error {
-            Error::Target(trouble) => StepFault::Unavailable(trouble),
+    fn borrow_session(&self, is_long_transaction: bool) -> Result<BorrowedSession, StepFault> {
+        self.pool.borrow_session(is_long_transaction).map_err(|error| match error {
+            Error::Target(outage) => StepFault::Unavailable(outage),
             other => unavailable(UnavailableKind::Denied, other.to_string()),
         })
     }
 
-    /// Runs something that can be repeated. The server may have closed the idle connections, which is no outage.
-    fn ask<T>(&self, work: impl Fn(&mut dyn TargetSession) -> Result<T, StepFault>) -> Result<T, StepFault> {
-        let mut may_repeat = true;
+    /// Runs `work`, and repeats it once if a reused connection fails. The server may have closed the idle connections,
+    /// which is no outage.
+    fn run_with_retry<T>(&self, work: impl Fn(&mut dyn TargetSession) -> Result<T, StepFault>) -> Result<T, StepFault> {
+        let is_long_transaction = false;
+        let mut may_retry = true;
         loop {
-            let mut loan = self.lend(false)?;
-            let result = work(loan.session.as_mut());
-            let Err(StepFault::Unavailable(trouble)) = &result else {
-                loan.give_back();
+            let mut borrowed_session = self.borrow_session(is_long_transaction)?;
+            let result = work(borrowed_session.session.as_mut());
+            let Err(StepFault::Unavailable(outage)) = &result else {
+                borrowed_session.return_to_pool();
                 return result;
             };
-            self.pool.state().idle.clear();
-            if !std::mem::take(&mut may_repeat) || !loan.is_reused || trouble.kind == UnavailableKind::Timeout {
+
+            self.pool.lock_state().idle_sessions.clear();
+            if !std::mem::take(&mut may_retry) || !borrowed_session.is_reused || outage.kind == UnavailableKind::Timeout
+            {
                 return result;
             }
         }
@@ -184,39 +213,42 @@ impl PooledSession {
 }
 
 impl TargetSession for PooledSession {
-    fn engine(&self) -> &ServerProfile {
-        &self.engine
+    fn server(&self) -> &ServerProfile {
+        &self.server
     }
 
     fn query(&mut self, sql: &str) -> Result<Vec<SourceRow>, StepFault> {
-        match &mut self.transaction {
-            Some(loan) => loan.session.query(sql),
-            None => self.ask(|session| session.query(sql)),
+        match &mut self.transaction_session {
+            Some(borrowed_session) => borrowed_session.session.query(sql),
+            None => self.run_with_retry(|session| session.query(sql)),
         }
     }
 
-    fn run(&mut self, steps: &[TransactionStep], commit: bool) -> Result<(), StepFault> {
-        let mut loan = self.transaction.take().map_or_else(|| self.lend(!commit), Ok)?;
-        loan.session.set_timeout_factor(self.timeout_factor);
-        let result = loan.session.run(steps, commit);
-        if commit && result.is_ok() {
-            loan.give_back();
+    fn run(&mut self, steps: &[TransactionStep], should_commit: bool) -> Result<(), StepFault> {
+        let is_long_transaction = !should_commit;
+        let mut borrowed_session =
+            self.transaction_session.take().map_or_else(|| self.borrow_session(is_long_transaction), Ok)?;
+        borrowed_session.session.set_timeout_factor(self.timeout_factor);
+        let result = borrowed_session.session.run(steps, should_commit);
+
+        if should_commit && result.is_ok() {
+            borrowed_session.return_to_pool();
         } else {
-            self.transaction = Some(loan);
+            self.transaction_session = Some(borrowed_session);
         }
         result
     }
 
     fn rollback(&mut self) -> Result<(), StepFault> {
-        let Some(mut loan) = self.transaction.take() else { return Ok(()) };
-        loan.session.rollback().map(|()| loan.give_back())
+        let Some(mut borrowed_session) = self.transaction_session.take() else { return Ok(()) };
+        borrowed_session.session.rollback().map(|()| borrowed_session.return_to_pool())
     }
 
     fn set_timeout_factor(&mut self, factor: u32) {
         self.timeout_factor = factor;
     }
 
-    fn terminate_vanished(&mut self, owner: &ReplicaOwner, token: i64) -> Result<(), StepFault> {
-        self.ask(|session| session.terminate_vanished(owner, token))
+    fn terminate_orphaned_session(&mut self, owner: &ReplicaOwner, token: i64) -> Result<(), StepFault> {
+        self.run_with_retry(|session| session.terminate_orphaned_session(owner, token))
     }
 }

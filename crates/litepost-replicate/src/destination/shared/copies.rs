@@ -8,51 +8,68 @@ use super::SourceTag;
 use crate::destination::dialect::ServerProfile;
 use crate::destination::layout::TableLayout;
 use crate::destination::ledger::TableRecord;
-use crate::destination::session::{StepFault, TargetSession, TransactionStep, text};
+use crate::destination::session::{StepFault, TargetSession, TransactionStep, text_at};
 
-const COPIES: &str = "litepost_target_copy";
+const COPIES_TABLE: &str = "litepost_target_copy";
 
-pub(super) const DEFINITION: &str = "CREATE TABLE IF NOT EXISTS litepost_target_copy (source text, name text,
+pub(super) const CREATE_TABLE_SQL: &str = "CREATE TABLE IF NOT EXISTS litepost_target_copy (source text, name text,
     record jsonb NOT NULL, PRIMARY KEY (source, name))";
 
-fn key(engine: &ServerProfile, tag: &SourceTag, table: &str) -> String {
-    format!("source = {} AND name = {}", engine.text(&tag.name), engine.text(table))
+fn key_condition(server: &ServerProfile, tag: &SourceTag, table: &str) -> String {
+    format!("source = {} AND name = {}", server.text_literal(&tag.name), server.text_literal(table))
 }
 
-/// By the table's name in the target. An unreadable record is an empty one, so its table is copied again.
-pub(super) fn read(
+/// Reads a source's records, by the table's name in the target. An unreadable record is an empty one, so its table is
+/// copied again.
+pub(super) fn read_records(
     session: &mut dyn TargetSession,
     tag: &SourceTag,
 ) -> Result<BTreeMap<String, TableRecord>, StepFault> {
-    let sql = format!("SELECT name, record FROM {COPIES} WHERE source = {}", session.engine().text(&tag.name));
+    let sql =
+        format!("SELECT name, record FROM {COPIES_TABLE} WHERE source = {}", session.server().text_literal(&tag.name));
     let rows = session.query(&sql)?;
-    Ok(rows.iter().map(|row| (text(row, 0), serde_json::from_str(&text(row, 1)).unwrap_or_default())).collect())
+    Ok(rows.iter().map(|row| (text_at(row, 0), serde_json::from_str(&text_at(row, 1)).unwrap_or_default())).collect())
 }
 
-pub(in crate::destination) fn save(engine: &ServerProfile, tag: &SourceTag, layout: &TableLayout) -> TransactionStep {
-    let record = serde_json::to_string(&layout.record).unwrap_or_default();
-    let values = [&tag.name, &layout.name, &record].map(|value| engine.text(value)).join(", ");
-    let replace = engine.on_conflict(&["source", "name"], &["record"]);
-    TransactionStep::Sql(format!("INSERT INTO {COPIES} (source, name, record) VALUES ({values}){replace}"))
-}
-
-pub(super) fn forget(engine: &ServerProfile, tag: &SourceTag, table: &str) -> String {
-    format!("DELETE FROM {COPIES} WHERE {}", key(engine, tag, table))
-}
-
-/// Invalidates the copies of a table or column that is being created. There are any only if somebody has dropped it.
-pub(super) fn invalidate(engine: &ServerProfile, table: &str, column: Option<&str>) -> TransactionStep {
-    let having = column.map(|name| format!(" AND record -> 'types' ? {}", engine.text(name)));
-    let (table, having) = (engine.text(table), having.unwrap_or_default());
-    TransactionStep::Sql(format!("UPDATE {COPIES} SET record = record - 'shape' WHERE name = {table}{having}"))
-}
-
-/// Fails with [`StepFault::Moved`] unless the source's copy is still valid.
-pub(in crate::destination) fn require_valid(
-    engine: &ServerProfile,
+/// Records that the source has copied the table with this layout.
+pub(in crate::destination) fn save_step(
+    server: &ServerProfile,
     tag: &SourceTag,
     layout: &TableLayout,
 ) -> TransactionStep {
-    let (key, shape) = (key(engine, tag, &layout.name), engine.text(&layout.record.shape));
-    TransactionStep::require(&format!("EXISTS (SELECT FROM {COPIES} WHERE {key} AND record ->> 'shape' = {shape})"))
+    let record = serde_json::to_string(&layout.planned_record).unwrap_or_default();
+    let values = [&tag.name, &layout.name, &record].map(|value| server.text_literal(value)).join(", ");
+    let on_conflict_clause = server.on_conflict_clause(&["source", "name"], &["record"]);
+    TransactionStep::Sql(format!(
+        "INSERT INTO {COPIES_TABLE} (source, name, record) VALUES ({values}){on_conflict_clause}"
+    ))
+}
+
+pub(super) fn delete_record_sql(server: &ServerProfile, tag: &SourceTag, table: &str) -> String {
+    format!("DELETE FROM {COPIES_TABLE} WHERE {}", key_condition(server, tag, table))
+}
+
+/// Invalidates the copies of a table or column that is being created. There are any only if somebody has dropped it.
+pub(super) fn invalidate_step(server: &ServerProfile, table: &str, column: Option<&str>) -> TransactionStep {
+    let column_filter = column.map(|name| format!(" AND record -> 'types' ? {}", server.text_literal(name)));
+    let table = server.text_literal(table);
+    let column_filter = column_filter.unwrap_or_default();
+
+    // A record without a shape matches no layout, so its source copies the table again.
+    TransactionStep::Sql(format!(
+        "UPDATE {COPIES_TABLE} SET record = record - 'shape' WHERE name = {table}{column_filter}"
+    ))
+}
+
+/// Fails with [`StepFault::GuardFailed`] unless the source's copy is still valid.
+pub(in crate::destination) fn require_valid_step(
+    server: &ServerProfile,
+    tag: &SourceTag,
+    layout: &TableLayout,
+) -> TransactionStep {
+    let key = key_condition(server, tag, &layout.name);
+    let shape = server.text_literal(&layout.planned_record.shape);
+    TransactionStep::require(&format!(
+        "EXISTS (SELECT FROM {COPIES_TABLE} WHERE {key} AND record ->> 'shape' = {shape})"
+    ))
 }

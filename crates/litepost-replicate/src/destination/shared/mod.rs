@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::dialect::ServerProfile;
 
 /// Serialises the creation of tables, which fails in odd ways if two sessions try it at once.
-const CREATION_LOCK: &str = "SELECT pg_advisory_xact_lock(hashtext('litepost'), hashtext(current_schema()))";
+const CREATION_LOCK_SQL: &str = "SELECT pg_advisory_xact_lock(hashtext('litepost'), hashtext(current_schema()))";
 
 /// What marks the rows of one source in shared tables.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,8 +33,15 @@ impl SourceTag {
         if column.trim().is_empty() || column.len() > 63 || column.contains(char::is_control) {
             return Err("expected a column name of 1 to 63 bytes, such as \"tenant\"");
         }
-        let is_renamed = ServerProfile::new(litepost_sql::dialect::Dialect::Postgres).column_name(column) != column;
-        if is_renamed || column == crate::table::ROWID_COLUMN { Err("this column name is reserved") } else { Ok(()) }
+
+        // `column_name` renames only those that collide with PostgreSQL's system columns.
+        let is_system_column =
+            ServerProfile::new(litepost_sql::dialect::Dialect::Postgres).column_name(column) != column;
+        if is_system_column || column == crate::table::ROWID_COLUMN {
+            Err("this column name is reserved")
+        } else {
+            Ok(())
+        }
     }
 
     /// Says what is wrong with a name for a source.
@@ -46,13 +53,13 @@ impl SourceTag {
     }
 
     /// The condition that selects the source's rows.
-    pub(super) fn filter(&self, engine: &ServerProfile) -> String {
-        format!("{} = {}", engine.quote(&self.column), engine.text(&self.name))
+    pub(super) fn row_filter(&self, server: &ServerProfile) -> String {
+        format!("{} = {}", server.quote(&self.column), server.text_literal(&self.name))
     }
 
     /// The statement that deletes the source's rows from a table.
-    pub(super) fn clear(&self, engine: &ServerProfile, table: &str) -> String {
-        format!("DELETE FROM {} WHERE {}", engine.table(table), self.filter(engine))
+    pub(super) fn delete_rows_sql(&self, server: &ServerProfile, table: &str) -> String {
+        format!("DELETE FROM {} WHERE {}", server.qualified_table(table), self.row_filter(server))
     }
 }
 
@@ -60,5 +67,5 @@ impl SourceTag {
 #[derive(Clone)]
 pub(super) struct SharedTableAccess {
     pub(super) tag: SourceTag,
-    pub(super) ddl: Arc<ddl::DdlGate>,
+    pub(super) ddl_gate: Arc<ddl::DdlGate>,
 }

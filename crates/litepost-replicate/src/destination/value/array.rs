@@ -9,7 +9,7 @@ use crate::table::SourceValue;
 
 const NOT_AN_ARRAY: &str = "the value is neither a JSON array nor an array literal";
 /// PostgreSQL's limit.
-const DIMENSIONS_MAX: usize = 6;
+const MAX_DIMENSIONS: usize = 6;
 
 #[derive(Default)]
 struct ArrayLiteralWriter {
@@ -24,94 +24,111 @@ impl ArrayLiteralWriter {
         self.outline.push(punctuation);
     }
 
-    /// The server refuses most irregular arrays, and some versions reshape the others.
+    /// Returns the literal if the array is rectangular. The server refuses most irregular arrays, and some versions
+    /// reshape the others.
     fn finish(self) -> Result<String, ConversionError> {
-        if self.outline == "{}" || dimensions(&self.outline, 0).is_some_and(|(_, rest)| rest.is_empty()) {
+        if self.outline == "{}" || parse_dimensions(&self.outline, 0).is_some_and(|(_, rest)| rest.is_empty()) {
             return Ok(self.text);
         }
         Err("the array is malformed, or its inner arrays are empty or differ in size".into())
     }
 }
 
-/// The lengths of the array or element at the start of `outline`, and what follows it. `None` unless it is rectangular.
-fn dimensions(outline: &str, depth: usize) -> Option<(Vec<usize>, &str)> {
+/// Parses the array or element at the start of an `outline` such as `{{x,x},{x,x}}`. Returns its lengths, innermost
+/// first, and the remaining text. `None` unless it is rectangular.
+fn parse_dimensions(outline: &str, depth: usize) -> Option<(Vec<usize>, &str)> {
     if let Some(rest) = outline.strip_prefix('x') {
         return Some((Vec::new(), rest));
     }
-    let inside = outline.strip_prefix('{').filter(|_| depth < DIMENSIONS_MAX)?;
-    let (mut lengths, mut rest) = dimensions(inside, depth + 1)?;
+
+    let inside = outline.strip_prefix('{').filter(|_| depth < MAX_DIMENSIONS)?;
+    let (mut lengths, mut rest) = parse_dimensions(inside, depth + 1)?;
     let mut count = 1;
     while let Some(next) = rest.strip_prefix(',') {
-        rest = dimensions(next, depth + 1).filter(|(others, _)| *others == lengths)?.1;
+        (_, rest) = parse_dimensions(next, depth + 1).filter(|(sibling_lengths, _)| *sibling_lengths == lengths)?;
         count += 1;
     }
+
     lengths.push(count);
     Some((lengths, rest.strip_prefix('}')?))
 }
 
-/// The literal for `text`. Equal arrays get the same literal.
-pub(super) fn literal(text: &str, element: &ColumnCodec) -> Result<String, ConversionError> {
+/// Converts a JSON array or an array literal to PostgreSQL's literal. Equal arrays get the same literal.
+pub(super) fn to_literal(text: &str, element_codec: &ColumnCodec) -> Result<String, ConversionError> {
     let mut out = ArrayLiteralWriter::default();
     if text.starts_with('{') {
-        let read = |item: String| match item.strip_prefix(r"\x").and_then(|digits| hex::decode(digits).ok()) {
-            Some(bytes) if matches!(element.kind, TypeKind::Bytes { .. }) => SourceValue::Blob(bytes),
+        let parse_element = |item: String| match item.strip_prefix(r"\x").and_then(|digits| hex::decode(digits).ok()) {
+            Some(bytes) if matches!(element_codec.kind, TypeKind::Bytes { .. }) => SourceValue::Blob(bytes),
             _ => SourceValue::Text(item.into()),
         };
-        from_literal(text, element, &read, &mut out)?;
+        write_literal_array(text, element_codec, &parse_element, &mut out)?;
     } else {
-        from_json(text, element, 1, &mut out)?;
+        let depth = 1;
+        write_json_array(text, element_codec, depth, &mut out)?;
     }
     out.finish()
 }
 
-/// The same for a literal that PostgreSQL has written, whose elements are already rounded and have its time zone offsets.
-pub(super) fn stored(text: &str, element: &ColumnCodec) -> Option<String> {
-    let (mut out, element) = (ArrayLiteralWriter::default(), &ColumnCodec { zone: None, ..element.clone() });
-    from_literal(text, element, &|item| element.read(SourceValue::Text(item.into())), &mut out).ok()?;
+/// Normalises a literal that PostgreSQL has written, whose elements are already rounded and have its time zone offsets.
+pub(super) fn normalize_stored(text: &str, element_codec: &ColumnCodec) -> Option<String> {
+    let mut out = ArrayLiteralWriter::default();
+    let element_codec = &ColumnCodec { zone: None, ..element_codec.clone() };
+    write_literal_array(
+        text,
+        element_codec,
+        &|item| element_codec.parse_stored(SourceValue::Text(item.into())),
+        &mut out,
+    )
+    .ok()?;
     Some(out.text)
 }
 
-fn from_json(
+/// Writes the JSON array `text` as a PostgreSQL array literal.
+fn write_json_array(
     text: &str,
-    element: &ColumnCodec,
+    element_codec: &ColumnCodec,
     depth: usize,
     out: &mut ArrayLiteralWriter,
 ) -> Result<(), ConversionError> {
     let items: Vec<&RawValue> = serde_json::from_str(text).map_err(|_| NOT_AN_ARRAY)?;
+
     out.push('{');
-    for (at, item) in items.iter().map(|item| item.get()).enumerate() {
-        if at > 0 {
+    for (index, item) in items.iter().map(|item| item.get()).enumerate() {
+        if index > 0 {
             out.push(',');
         }
+
+        // The first byte of a JSON value tells its type: `n` starts `null`.
         let value = match item.as_bytes().first() {
             Some(b'n') => SourceValue::Null,
-            _ if matches!(element.kind, TypeKind::Json { .. }) => SourceValue::Text(item.into()),
-            Some(b'[') if depth < DIMENSIONS_MAX => {
-                from_json(item, element, depth + 1, out)?;
+            _ if matches!(element_codec.kind, TypeKind::Json { .. }) => SourceValue::Text(item.into()),
+            Some(b'[') if depth < MAX_DIMENSIONS => {
+                write_json_array(item, element_codec, depth + 1, out)?;
                 continue;
             }
             Some(b'[' | b'{') => return Err("an element of the array is not a single value".into()),
             Some(b'"') => SourceValue::Text(serde_json::from_str::<String>(item).map_err(|_| NOT_AN_ARRAY)?.into()),
             _ => SourceValue::Text(item.into()),
         };
-        write_element(&value, element, out)?;
+        write_element(&value, element_codec, out)?;
     }
     out.push('}');
     Ok(())
 }
 
-fn from_literal(
+/// Copies the PostgreSQL array literal `text` to `out`, converting each quoted or unquoted element.
+fn write_literal_array(
     text: &str,
-    element: &ColumnCodec,
-    read: &dyn Fn(String) -> SourceValue,
+    element_codec: &ColumnCodec,
+    parse_element: &dyn Fn(String) -> SourceValue,
     out: &mut ArrayLiteralWriter,
 ) -> Result<(), ConversionError> {
     let mut chars = text.chars().peekable();
-    while let Some(first) = chars.next() {
+    while let Some(first_char) = chars.next() {
         let mut item = String::new();
-        match first {
-            '{' | '}' | ',' => out.push(first),
-            _ if first.is_ascii_whitespace() => {}
+        match first_char {
+            '{' | '}' | ',' => out.push(first_char),
+            _ if first_char.is_ascii_whitespace() => {}
             '"' => {
                 loop {
                     match chars.next().ok_or(NOT_AN_ARRAY)? {
@@ -120,17 +137,17 @@ fn from_literal(
                         other => item.push(other),
                     }
                 }
-                write_element(&read(item), element, out)?;
+                write_element(&parse_element(item), element_codec, out)?;
             }
             _ => {
-                item.push(first);
+                item.push(first_char);
                 item.extend(std::iter::from_fn(|| chars.next_if(|next| !matches!(next, '}' | ','))));
                 let value = match item.trim_ascii_end() {
                     item if item.contains(['\\', '"', '{']) => return Err(NOT_AN_ARRAY.into()),
                     item if item.eq_ignore_ascii_case("null") => SourceValue::Null,
-                    item => read(item.to_owned()),
+                    item => parse_element(item.to_owned()),
                 };
-                write_element(&value, element, out)?;
+                write_element(&value, element_codec, out)?;
             }
         }
     }
@@ -139,19 +156,22 @@ fn from_literal(
 
 fn write_element(
     value: &SourceValue,
-    element: &ColumnCodec,
+    element_codec: &ColumnCodec,
     out: &mut ArrayLiteralWriter,
 ) -> Result<(), ConversionError> {
+    // The outline has an `x` for each element, and is later used to check the array's shape.
     out.outline.push('x');
     let out = &mut out.text;
-    let _ = match element.convert(value).map_err(|reason| format!("in the array, {reason}"))? {
+
+    let _ = match element_codec.convert(value).map_err(|reason| format!("in the array, {reason}"))? {
         TargetValue::Null => out.write_str("NULL"),
         TargetValue::Integer(number) => write!(out, "{number}"),
         TargetValue::Real(number) => write!(out, "{number:?}"),
         TargetValue::Decimal(digits) => out.write_str(&digits),
         TargetValue::Text(text) => {
-            let is_binary = element.kind == TypeKind::Json { binary: true };
-            let text = if is_binary { spelling::json(&text, true)?.into() } else { text };
+            let is_jsonb = element_codec.kind == TypeKind::Json { binary: true };
+            let allows_repeated_keys = true;
+            let text = if is_jsonb { spelling::normalize_json(&text, allows_repeated_keys)?.into() } else { text };
             write!(out, "\"{}\"", text.replace('\\', r"\\").replace('"', "\\\""))
         }
         TargetValue::Bytes(bytes) | TargetValue::InvalidText(bytes) => write!(out, r#""\\x{}""#, hex::encode(bytes)),

@@ -29,15 +29,15 @@ pub(in crate::destination) enum KeyForm {
 
 impl KeyForm {
     /// The source's spelling of the target's `text`.
-    fn spell(&self, text: &str, kind: TypeKind) -> Option<SourceValue> {
-        let spelled = match self {
+    fn to_source_spelling(&self, text: &str, kind: TypeKind) -> Option<SourceValue> {
+        let source_spelling = match self {
             Self::Blob if kind == TypeKind::Uuid => {
                 return hex::decode(text.replace('-', "")).ok().map(SourceValue::Blob);
             }
             Self::Blob => return Some(SourceValue::Blob(text.into())),
-            Self::Epoch(unit) => return unit.count(text).map(SourceValue::Integer),
+            Self::Epoch(unit) => return unit.units_since_epoch(text).map(SourceValue::Integer),
             Self::Uuid { hyphens, upper } => {
-                let uuid = super::spelling::uuid(text)?;
+                let uuid = super::spelling::normalize_uuid(text)?;
                 let uuid = if *hyphens { uuid } else { uuid.replace('-', "") };
                 if *upper { uuid.to_ascii_uppercase() } else { uuid }
             }
@@ -49,25 +49,28 @@ impl KeyForm {
                 format!("{}{point}{fraction}{suffix}", whole.replace(' ', &separator.to_string()))
             }
         };
-        Some(SourceValue::Text(spelled.into()))
+        Some(SourceValue::Text(source_spelling.into()))
     }
 }
 
 impl ColumnCodec {
-    /// Selects the first form that all `samples` have, starting with the `recorded` one.
-    pub(in crate::destination) fn choose_form(&mut self, recorded: Option<&KeyForm>, samples: &[SourceValue]) {
-        let others = samples.first().map(|sample| self.forms_of(sample)).unwrap_or_default();
-        for form in [recorded.cloned(), None].into_iter().chain(others.into_iter().map(Some)) {
-            self.form = form;
+    /// Selects the first spelling of keys that all `samples` have. It tries the recorded one, the target's own
+    /// (`None`), and those that the first sample suggests.
+    pub(in crate::destination) fn choose_key_form(&mut self, recorded_form: Option<&KeyForm>, samples: &[SourceValue]) {
+        let candidates = samples.first().map(|sample| self.candidate_forms(sample)).unwrap_or_default();
+        for form in [recorded_form.cloned(), None].into_iter().chain(candidates.into_iter().map(Some)) {
+            self.key_form = form;
             if samples.iter().all(|value| self.encode(value).is_ok()) {
                 return;
             }
         }
-        self.form = recorded.cloned();
+
+        self.key_form = recorded_form.cloned();
     }
 
+    /// The spellings that a key column may use, judging by one of its values.
     #[allow(clippy::cast_precision_loss, reason = "only the magnitude matters")]
-    fn forms_of(&self, sample: &SourceValue) -> Vec<KeyForm> {
+    fn candidate_forms(&self, sample: &SourceValue) -> Vec<KeyForm> {
         match (sample, self.kind) {
             (SourceValue::Blob(_), TypeKind::Uuid | TypeKind::Text { .. }) => vec![KeyForm::Blob],
             (SourceValue::Text(_), TypeKind::Uuid) => [(true, false), (false, false), (true, true), (false, true)]
@@ -78,24 +81,28 @@ impl ColumnCodec {
             }
             (SourceValue::Text(bytes), TypeKind::Timestamp { .. } | TypeKind::Time(_)) => {
                 let text = String::from_utf8_lossy(bytes);
+                // In `YYYY-MM-DDTHH:MM:SS.fffZ`, the separator is at offset 10, and `:MM:SS` has six characters.
                 let separator = if text.get(10..11) == Some("T") { 'T' } else { ' ' };
-                let rest = text.find(':').and_then(|colon| text.get(colon + 6..)).unwrap_or_default();
-                let suffix = rest.trim_start_matches(|c: char| c == '.' || c.is_ascii_digit());
-                let digits = (rest.len() - suffix.len()).saturating_sub(1);
+                let after_seconds = text.find(':').and_then(|colon| text.get(colon + 6..)).unwrap_or_default();
+                let suffix = after_seconds.trim_start_matches(|c: char| c == '.' || c.is_ascii_digit());
+                let digits = (after_seconds.len() - suffix.len()).saturating_sub(1);
                 [Some(digits), None].map(|digits| KeyForm::Time { separator, digits, suffix: suffix.into() }).into()
             }
             _ => Vec::new(),
         }
     }
 
-    pub(super) fn check_key(&self, value: &SourceValue, cell: &TargetValue<'_>) -> Result<(), ConversionError> {
-        let written = match (value, cell, self.kind) {
+    /// Fails if another source key could become the same `target_value`. A key with several spellings must decode back
+    /// to `value`.
+    pub(super) fn check_key(&self, value: &SourceValue, target_value: &TargetValue<'_>) -> Result<(), ConversionError> {
+        // `None` marks a conversion that cannot be reversed, and is always refused.
+        let text_to_verify = match (value, target_value, self.kind) {
             (SourceValue::Null, ..) => return Err("a primary key cannot be NULL in the target".into()),
-            (_, TargetValue::Text(text), _) if self.pads_keys && text.ends_with(' ') => {
+            (_, TargetValue::Text(text), _) if self.ignores_trailing_spaces && text.ends_with(' ') => {
                 return Err("the key ends in a space, which the column's collation ignores".into());
             }
-            (_, TargetValue::Text(text), _) if self.form.is_some() => Some(text.as_ref()),
-            (SourceValue::Blob(_), _, TypeKind::Bytes { .. }) if self.source == Affinity::Text => None,
+            (_, TargetValue::Text(text), _) if self.key_form.is_some() => Some(text.as_ref()),
+            (SourceValue::Blob(_), _, TypeKind::Bytes { .. }) if self.source_affinity == Affinity::Text => None,
             (SourceValue::Blob(_), _, TypeKind::Text { .. })
             | (SourceValue::Text(_) | SourceValue::Real(_), _, TypeKind::Interval) => None,
             (_, _, TypeKind::Interval) if self.unit.is_some() => None,
@@ -106,25 +113,33 @@ impl ColumnCodec {
             (_, TargetValue::Text(text), _) => Some(text.as_ref()),
             _ => return Ok(()),
         };
-        if written.is_some_and(|text| self.decode(SourceValue::Text(text.into())) == *value) {
+
+        if text_to_verify.is_some_and(|text| self.decode(SourceValue::Text(text.into())) == *value) {
             return Ok(());
         }
         Err("the key is not in the column's standard form, so it could collide with another key".into())
     }
 
     /// The source's key for one that was read from the target.
-    pub(in crate::destination) fn decode(&self, stored: SourceValue) -> SourceValue {
-        let mut value = self.read(stored);
+    pub(in crate::destination) fn decode(&self, stored_value: SourceValue) -> SourceValue {
+        let mut value = self.parse_stored(stored_value);
+
+        // A time without an offset was read in the column's zone, so it is converted back from UTC.
         let is_local =
-            self.form.as_ref().is_none_or(|form| matches!(form, KeyForm::Time { suffix, .. } if suffix.is_empty()));
-        if let (SourceValue::Text(utc), Some(zone), true) = (&value, &self.zone, is_local)
-            && let Some(local) = super::time::in_zone(&String::from_utf8_lossy(utc), zone)
+            self.key_form.as_ref().is_none_or(|form| matches!(form, KeyForm::Time { suffix, .. } if suffix.is_empty()));
+        if is_local
+            && let SourceValue::Text(utc) = &value
+            && let Some(zone) = &self.zone
+            && let Some(local) = super::time::utc_to_local(&String::from_utf8_lossy(utc), zone)
         {
             value = SourceValue::Text(local.into());
         }
-        let spelled = match (&value, &self.form, self.source) {
+
+        let source_spelling = match (&value, &self.key_form, self.source_affinity) {
             _ if matches!(self.kind, TypeKind::Native(_)) => None,
-            (SourceValue::Text(bytes), Some(form), _) => form.spell(&String::from_utf8_lossy(bytes), self.kind),
+            (SourceValue::Text(bytes), Some(form), _) => {
+                form.to_source_spelling(&String::from_utf8_lossy(bytes), self.kind)
+            }
             // The column's affinity has converted such keys in the source.
             (SourceValue::Integer(number), _, Affinity::Text) => Some(SourceValue::Text(number.to_string().into())),
             (SourceValue::Text(bytes), _, Affinity::Integer | Affinity::Numeric) => {
@@ -133,6 +148,6 @@ impl ColumnCodec {
             }
             _ => None,
         };
-        spelled.unwrap_or(value)
+        source_spelling.unwrap_or(value)
     }
 }

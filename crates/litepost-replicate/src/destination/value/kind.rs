@@ -15,14 +15,15 @@ pub(in crate::destination) enum Affinity {
 }
 
 impl Affinity {
+    /// Applies SQLite's rules for the affinity of a declared type, in their order.
     pub(in crate::destination) fn of(declared: &str) -> Self {
         let declared = declared.to_ascii_lowercase();
-        let has = |parts: &[&str]| parts.iter().any(|part| declared.contains(part));
+        let contains_any = |parts: &[&str]| parts.iter().any(|part| declared.contains(part));
         match () {
-            () if has(&["int"]) => Self::Integer,
-            () if has(&["char", "clob", "text"]) => Self::Text,
-            () if declared.is_empty() || has(&["blob"]) => Self::None,
-            () if has(&["real", "floa", "doub"]) => Self::Real,
+            () if contains_any(&["int"]) => Self::Integer,
+            () if contains_any(&["char", "clob", "text"]) => Self::Text,
+            () if declared.is_empty() || contains_any(&["blob"]) => Self::None,
+            () if contains_any(&["real", "floa", "doub"]) => Self::Real,
             () => Self::Numeric,
         }
     }
@@ -62,7 +63,7 @@ pub(in crate::destination) enum TypeKind {
     Time(usize),
     Timestamp {
         digits: usize,
-        zoned: bool,
+        has_time_zone: bool,
     },
     /// PostgreSQL's `interval`, from a number of microseconds.
     Interval,
@@ -87,52 +88,60 @@ pub(in crate::destination) enum TypeKind {
 }
 
 impl TypeKind {
-    pub(in crate::destination) fn of(sql_type: &str, engine: &ServerProfile) -> Self {
-        if engine.dialect == Dialect::Sqlite {
+    /// Classifies a type by its name and arguments, with the server's defaults for those that are left out.
+    pub(in crate::destination) fn of(sql_type: &str, server: &ServerProfile) -> Self {
+        if server.dialect == Dialect::Sqlite {
             return Self::Native(Affinity::of(sql_type));
         }
-        let (name, numbers) = split_type(sql_type);
-        let unsigned = name.contains(" unsigned");
+
+        let (name, arguments) = split_type(sql_type);
+        let is_unsigned = name.contains(" unsigned");
         let name = name.replace(" unsigned", "").replace(" signed", "");
-        let postgres = engine.dialect == Dialect::Postgres;
-        let first = numbers.first().copied();
-        let digits = first.unwrap_or(if postgres { 6 } else { 0 }).min(6);
-        let integer = |bits: u32| match (unsigned, i64::MAX >> (64 - bits)) {
+        let is_postgres = server.dialect == Dialect::Postgres;
+        let first_argument = arguments.first().copied();
+        // The fractional digits of a time.
+        let digits = first_argument.unwrap_or(if is_postgres { 6 } else { 0 }).min(6);
+        let integer_with_bits = |bits: u32| match (is_unsigned, i64::MAX >> (64 - bits)) {
             (true, max) => Self::Integer { min: 0, max: max.saturating_mul(2).saturating_add(1) },
             (false, max) => Self::Integer { min: -max - 1, max },
         };
+
         match name.as_str() {
-            "tinyint" if first == Some(1) => Self::Boolean,
-            "tinyint" => integer(8),
-            "smallint" | "int2" => integer(16),
-            "mediumint" => integer(24),
-            "integer" | "int" | "int4" => integer(32),
-            "bigint" | "int8" => integer(64),
+            "tinyint" if first_argument == Some(1) => Self::Boolean,
+            "tinyint" => integer_with_bits(8),
+            "smallint" | "int2" => integer_with_bits(16),
+            "mediumint" => integer_with_bits(24),
+            "integer" | "int" | "int4" => integer_with_bits(32),
+            "bigint" | "int8" => integer_with_bits(64),
             "boolean" | "bool" => Self::Boolean,
-            "double" | "double precision" | "float" | "real" if numbers.len() > 1 => Self::Lossy,
-            "float" if first.map_or(postgres, |bits| bits > 24) => Self::Double,
-            "real" if !postgres => Self::Double,
+            // MySQL's `float(M,D)` rounds to D places.
+            "double" | "double precision" | "float" | "real" if arguments.len() > 1 => Self::Lossy,
+            "float" if first_argument.map_or(is_postgres, |bits| bits > 24) => Self::Double,
+            "real" if !is_postgres => Self::Double,
             "double" | "double precision" | "float8" => Self::Double,
-            "float4" | "real" | "float" if postgres => Self::Single,
+            "float4" | "real" | "float" if is_postgres => Self::Single,
+            // A negative scale rounds to tens or more.
             "numeric" | "decimal" | "dec" if sql_type.contains('-') => Self::Lossy,
             "numeric" | "decimal" | "dec" => {
-                let precision = first.or((!postgres).then_some(10));
-                Self::Decimal(precision.map(|precision| (precision, numbers.get(1).copied().unwrap_or(0))))
+                let precision = first_argument.or((!is_postgres).then_some(10));
+                Self::Decimal(precision.map(|precision| (precision, arguments.get(1).copied().unwrap_or(0))))
             }
             "text" | "tinytext" | "mediumtext" | "longtext" => Self::Text { max: usize::MAX, padded: false },
-            "varchar" | "character varying" => Self::Text { max: first.unwrap_or(usize::MAX), padded: false },
-            "char" | "character" | "bpchar" => Self::Text { max: first.unwrap_or(1), padded: true },
+            "varchar" | "character varying" => Self::Text { max: first_argument.unwrap_or(usize::MAX), padded: false },
+            "char" | "character" | "bpchar" => Self::Text { max: first_argument.unwrap_or(1), padded: true },
             "bytea" | "blob" | "tinyblob" | "mediumblob" | "longblob" => Self::Bytes { max: usize::MAX, padded: false },
-            "varbinary" | "binary" => Self::Bytes { max: first.unwrap_or(1), padded: name == "binary" },
+            "varbinary" | "binary" => Self::Bytes { max: first_argument.unwrap_or(1), padded: name == "binary" },
             "date" => Self::Date,
             "time" | "time without time zone" => Self::Time(digits),
-            "datetime" | "timestamp" | "timestamp without time zone" => Self::Timestamp { digits, zoned: false },
-            "timestamptz" | "timestamp with time zone" => Self::Timestamp { digits, zoned: true },
-            "interval" if numbers.is_empty() => Self::Interval,
+            "datetime" | "timestamp" | "timestamp without time zone" => {
+                Self::Timestamp { digits, has_time_zone: false }
+            }
+            "timestamptz" | "timestamp with time zone" => Self::Timestamp { digits, has_time_zone: true },
+            "interval" if arguments.is_empty() => Self::Interval,
             "uuid" => Self::Uuid,
             "inet" => Self::Inet,
             // MariaDB reports its JSON type as `longtext`, so MySQL's is the only one seen after a table exists.
-            "json" => Self::Json { binary: !postgres },
+            "json" => Self::Json { binary: !is_postgres },
             "jsonb" => Self::Json { binary: true },
             "float" | "money" | "name" | "\"char\"" | "year" | "bit" | "set" | "timetz" | "time with time zone" => {
                 Self::Lossy

@@ -16,7 +16,7 @@ use std::net::IpAddr;
 use jiff::tz::TimeZone;
 use litepost_sql::dialect::{Dialect, MYSQL};
 
-pub(super) use self::display::show_key;
+pub(super) use self::display::display_values;
 pub(super) use self::key::KeyForm;
 pub(super) use self::kind::{Affinity, TypeKind, split_type};
 use self::time::TimePrecision;
@@ -46,31 +46,31 @@ pub(super) struct ColumnCodec {
     pub(super) kind: TypeKind,
     dialect: Dialect,
     is_libsql: bool,
-    source: Affinity,
+    source_affinity: Affinity,
     is_key: bool,
     /// Whether numbers may become text and text may become numbers or bytes.
-    pub(super) converts: bool,
+    pub(super) allows_coercion: bool,
     /// Whether the source writes UUIDs without hyphens.
-    compact_uuid: bool,
+    omits_uuid_hyphens: bool,
     /// Whether the user or the application's own schema has chosen the type. That permits further conversions.
-    is_chosen: bool,
+    is_type_chosen: bool,
     /// The unit of a number in a column of times or durations, if it is known.
     pub(super) unit: Option<TimeUnit>,
     /// Whether the size of a number may decide its unit.
     detects_unit: bool,
     /// Whether values may be changed as the server would change the application's own writes.
-    pub(super) rounds: bool,
+    pub(super) allows_rounding: bool,
     /// Whether decimals are rounded half to even, as Django does when it reads them from SQLite.
     pub(super) ties_to_even: bool,
     /// Whether the column is a Django `DecimalField`, whose floats Django reads with 15 digits.
     pub(super) is_django_decimal: bool,
-    pub(super) form: Option<KeyForm>,
+    pub(super) key_form: Option<KeyForm>,
     /// The labels of an enum.
-    labels: Vec<String>,
+    enum_labels: Vec<String>,
     /// The conversion for the elements of an array.
     element: Option<Box<Self>>,
     /// Whether the server ignores trailing spaces when it compares keys.
-    pub(super) pads_keys: bool,
+    pub(super) ignores_trailing_spaces: bool,
     /// Whether the server shows a value in each session's time zone.
     is_instant: bool,
     /// The zone of a time without an offset, unless that is UTC.
@@ -78,58 +78,73 @@ pub(super) struct ColumnCodec {
 }
 
 impl ColumnCodec {
-    pub(super) fn new(engine: &ServerProfile, column: &Column, is_key: bool, sql_type: &str) -> Self {
-        let source = Affinity::of(&column.declared);
+    /// The strictest conversion from `column` to the target's `sql_type`. The setters permit more.
+    pub(super) fn new(server: &ServerProfile, column: &Column, is_key: bool, sql_type: &str) -> Self {
+        let source_affinity = Affinity::of(&column.declared);
+        // An array's elements have a codec of their own. The server is asked what it stores for those of a lossy type.
         let element = sql_type.strip_suffix("[]").map(|sql_type| {
-            let element = Self { source: Affinity::None, ..Self::new(engine, column, false, sql_type) };
+            let is_key = false;
+            let element = Self { source_affinity: Affinity::None, ..Self::new(server, column, is_key, sql_type) };
             let kind = if element.kind == TypeKind::Lossy { TypeKind::Other } else { element.kind };
-            Box::new(Self { kind, converts: true, is_chosen: true, ..element })
+            Box::new(Self { kind, allows_coercion: true, is_type_chosen: true, ..element })
         });
-        let kind = TypeKind::of(sql_type, engine);
+        let kind = TypeKind::of(sql_type, server);
+        let (_, declared_arguments) = split_type(&column.declared);
+        let chosen_type_and_unit = column.target_type.as_deref().map(TimeUnit::split);
+        let is_named_timestamp = || {
+            let (type_name, _) = split_type(sql_type);
+            type_name == "timestamp"
+        };
+
         Self {
             kind,
-            dialect: engine.dialect,
-            is_libsql: engine.is_libsql,
-            source,
+            dialect: server.dialect,
+            is_libsql: server.is_libsql,
+            source_affinity,
             is_key,
             // With an affinity, SQLite has already merged 1 and '1'. Without one they differ, unless the user says not.
-            converts: source != Affinity::None || (column.target_type.is_some() && !is_key),
-            compact_uuid: split_type(&column.declared).1 == [32],
-            is_chosen: false,
-            unit: column.target_type.as_deref().and_then(|chosen| TimeUnit::split(chosen).1),
+            allows_coercion: source_affinity != Affinity::None || (column.target_type.is_some() && !is_key),
+            omits_uuid_hyphens: declared_arguments == [32],
+            is_type_chosen: false,
+            unit: chosen_type_and_unit.and_then(|(_, unit)| unit),
             detects_unit: false,
-            rounds: false,
+            allows_rounding: false,
             ties_to_even: false,
             is_django_decimal: false,
-            form: None,
-            labels: Vec::new(),
+            key_form: None,
+            enum_labels: Vec::new(),
             element,
-            pads_keys: false,
-            is_instant: matches!(kind, TypeKind::Timestamp { zoned: true, .. })
-                || (engine.dialect == MYSQL && split_type(sql_type).0 == "timestamp"),
+            ignores_trailing_spaces: false,
+            is_instant: matches!(kind, TypeKind::Timestamp { has_time_zone: true, .. })
+                || (server.dialect == MYSQL && is_named_timestamp()),
             zone: None,
         }
     }
 
-    /// Permits the conversions of a chosen type. `samples` are some of the column's values.
+    /// Permits the conversions for a type that the user or the application has chosen. `samples` are some of the
+    /// column's values.
     #[allow(clippy::cast_precision_loss, reason = "only the magnitude matters")]
-    pub(super) fn set_chosen(&mut self, samples: &[SourceValue]) {
+    pub(super) fn mark_type_as_chosen(&mut self, samples: &[SourceValue]) {
+        // A number's size may decide its time unit only if all samples suggest the same one.
         let mut units = samples.iter().filter_map(|value| match value {
             SourceValue::Integer(number) => TimeUnit::detect(*number as f64),
             SourceValue::Real(number) => TimeUnit::detect(*number),
             _ => None,
         });
-        let first = units.next();
-        (self.is_chosen, self.detects_unit) = (true, units.all(|unit| Some(unit) == first));
-        self.converts |= !self.is_key;
+        let first_unit = units.next();
+        self.detects_unit = units.all(|unit| Some(unit) == first_unit);
+
+        self.is_type_chosen = true;
+        self.allows_coercion |= !self.is_key;
     }
 
     /// Makes the type, or that of its elements, an enum.
-    pub(super) fn set_labels(&mut self, labels: Vec<String>) {
+    pub(super) fn set_enum_labels(&mut self, enum_labels: Vec<String>) {
         if let Some(element) = &mut self.element {
-            element.set_labels(labels);
+            element.set_enum_labels(enum_labels);
         } else {
-            (self.kind, self.labels) = (TypeKind::Enum, labels);
+            self.kind = TypeKind::Enum;
+            self.enum_labels = enum_labels;
         }
     }
 
@@ -147,7 +162,7 @@ impl ColumnCodec {
 
     /// Permits rounding, except in a key.
     pub(super) fn allow_rounding(&mut self) {
-        self.rounds = !self.is_key;
+        self.allows_rounding = !self.is_key;
         self.element.iter_mut().for_each(|element| element.allow_rounding());
     }
 
@@ -157,99 +172,119 @@ impl ColumnCodec {
         self.dialect == Dialect::Postgres && matches!(kind, TypeKind::Other | TypeKind::SearchVector)
     }
 
+    /// Converts a source value for the target, and checks that a key stays distinct from all others.
     pub(super) fn encode<'a>(&self, value: &'a SourceValue) -> Result<TargetValue<'a>, ConversionError> {
-        let cell = self.convert(value)?;
+        let target_value = self.convert(value)?;
         if self.is_key {
-            self.check_key(value, &cell)?;
+            self.check_key(value, &target_value)?;
         }
-        Ok(cell)
+        Ok(target_value)
     }
 
+    /// Converts a source value to the target's type, or says why it does not fit.
     fn convert<'a>(&self, value: &'a SourceValue) -> Result<TargetValue<'a>, ConversionError> {
         match (value, self.kind) {
             (SourceValue::Null, _) => Ok(TargetValue::Null),
-            (_, TypeKind::Native(affinity)) => self.native(value, affinity),
-            (SourceValue::Integer(number), _) => self.integer(*number),
-            (SourceValue::Real(number), _) => self.real(*number),
-            (SourceValue::Blob(bytes), TypeKind::Bytes { max, padded }) => sized(bytes, max, padded),
-            (SourceValue::Blob(bytes), TypeKind::Uuid) if bytes.len() == 16 => uuid(&hex::encode(bytes)),
+            (_, TypeKind::Native(affinity)) => self.convert_for_sqlite(value, affinity),
+            (SourceValue::Integer(number), _) => self.convert_integer(*number),
+            (SourceValue::Real(number), _) => self.convert_real(*number),
+            (SourceValue::Blob(bytes), TypeKind::Bytes { max, padded }) => fit_bytes(bytes, max, padded),
+            (SourceValue::Blob(bytes), TypeKind::Uuid) if bytes.len() == 16 => convert_uuid(&hex::encode(bytes)),
             (
                 SourceValue::Blob(bytes),
                 TypeKind::Text { .. } | TypeKind::Json { .. } | TypeKind::Uuid | TypeKind::Enum | TypeKind::Array,
-            ) if self.is_chosen => {
-                self.text(std::str::from_utf8(bytes).map_err(|_| "the value is a BLOB that is not UTF-8 text")?)
+            ) if self.is_type_chosen => {
+                self.convert_text(std::str::from_utf8(bytes).map_err(|_| "the value is a BLOB that is not UTF-8 text")?)
             }
             (SourceValue::Blob(_), _) => Err("the value is a BLOB".into()),
-            (SourceValue::Text(bytes), TypeKind::Bytes { max, padded }) if self.converts => sized(bytes, max, padded),
-            (SourceValue::Text(bytes), _) => self.text(std::str::from_utf8(bytes).map_err(|_| NOT_UTF8)?),
+            (SourceValue::Text(bytes), TypeKind::Bytes { max, padded }) if self.allows_coercion => {
+                fit_bytes(bytes, max, padded)
+            }
+            (SourceValue::Text(bytes), _) => self.convert_text(std::str::from_utf8(bytes).map_err(|_| NOT_UTF8)?),
         }
     }
 
     #[allow(clippy::cast_precision_loss, clippy::cast_possible_truncation, reason = "the result is compared")]
-    fn integer(&self, number: i64) -> Result<TargetValue<'static>, ConversionError> {
+    fn convert_integer(&self, number: i64) -> Result<TargetValue<'static>, ConversionError> {
         match self.kind {
             TypeKind::Integer { min, max } if (min..=max).contains(&number) => Ok(TargetValue::Integer(number)),
             TypeKind::Integer { .. } => Err("the number is out of range".into()),
             TypeKind::Boolean if matches!(number, 0 | 1) => Ok(TargetValue::Integer(number)),
             TypeKind::Boolean => Err("the value is neither 0 nor 1".into()),
-            TypeKind::Double | TypeKind::Single if self.rounds || number as f64 as i128 == i128::from(number) => {
-                self.real(number as f64)
+            TypeKind::Double | TypeKind::Single
+                if self.allows_rounding || number as f64 as i128 == i128::from(number) =>
+            {
+                self.convert_real(number as f64)
             }
-            TypeKind::Double | TypeKind::Single => Err(ROUNDED.into()),
-            TypeKind::Decimal(limits) => self.decimal(number.to_string(), limits),
-            _ if self.takes_counts() => self.count(&number.to_string()),
+            TypeKind::Double | TypeKind::Single => Err(WOULD_BE_ROUNDED.into()),
+            TypeKind::Decimal(precision_and_scale) => self.fit_decimal(number.to_string(), precision_and_scale),
+            _ if self.reads_numbers_as_time() => self.convert_numeric_time(&number.to_string()),
             _ => self.number_as_text(&number.to_string()),
         }
     }
 
     #[allow(clippy::cast_possible_truncation, clippy::float_cmp, reason = "the conversions must be exact")]
-    fn real(&self, number: f64) -> Result<TargetValue<'static>, ConversionError> {
-        let postgres = self.dialect == Dialect::Postgres;
+    fn convert_real(&self, number: f64) -> Result<TargetValue<'static>, ConversionError> {
+        let is_postgres = self.dialect == Dialect::Postgres;
         match self.kind {
             TypeKind::Single if f64::from(number as f32) != number => match number as f32 {
-                nearest if self.rounds && nearest.is_normal() => Ok(TargetValue::Real(nearest.into())),
-                _ => Err(ROUNDED.into()),
+                nearest if self.allows_rounding && nearest.is_normal() => Ok(TargetValue::Real(nearest.into())),
+                _ => Err(WOULD_BE_ROUNDED.into()),
             },
-            TypeKind::Double | TypeKind::Single if postgres => Ok(TargetValue::Real(number)),
+            TypeKind::Double | TypeKind::Single if is_postgres => Ok(TargetValue::Real(number)),
             _ if !number.is_finite() => Err("the value is infinite".into()),
             // MySQL has no negative zero.
             TypeKind::Double | TypeKind::Single => Ok(TargetValue::Real(number + 0.0)),
-            TypeKind::Decimal(limits) => self.decimal(self.digits(number, limits.map(|(_, scale)| scale))?, limits),
-            TypeKind::Integer { .. } if self.rounds && self.is_chosen && number.fract() != 0.0 => {
-                self.real(number.round())
+            TypeKind::Decimal(precision_and_scale) => self.fit_decimal(
+                self.float_to_decimal(number, precision_and_scale.map(|(_, scale)| scale))?,
+                precision_and_scale,
+            ),
+            TypeKind::Integer { .. } if self.allows_rounding && self.is_type_chosen && number.fract() != 0.0 => {
+                self.convert_real(number.round())
             }
             TypeKind::Integer { .. } | TypeKind::Boolean => match i64::try_from(number as i128) {
-                Ok(whole) if number.fract() == 0.0 => self.integer(whole),
+                Ok(whole) if number.fract() == 0.0 => self.convert_integer(whole),
                 _ => Err("the value is not a 64-bit integer".into()),
             },
-            _ if self.takes_counts() => self.count(&number.to_string()),
+            _ if self.reads_numbers_as_time() => self.convert_numeric_time(&number.to_string()),
             _ => self.number_as_text(&format!("{number:?}")),
         }
     }
 
-    /// A float that has to be rounded to `scale` places counts with 15 digits, as in PostgreSQL's cast. A Django decimal always does.
-    fn digits(&self, number: f64, scale: Option<usize>) -> Result<String, ConversionError> {
-        let exact = (number + 0.0).to_string();
-        let places = exact.split_once('.').map_or(0, |(_, fraction)| fraction.len());
-        let is_shortened = scale.is_some_and(|scale| {
-            if places > scale { self.rounds } else { self.is_django_decimal && self.is_chosen && !self.is_key }
+    /// The decimal text of a float. One that has to be rounded to `scale` places is first cut to 15 significant digits,
+    /// as in PostgreSQL's cast. So is a Django decimal, which Django reads in that way.
+    fn float_to_decimal(&self, number: f64, scale: Option<usize>) -> Result<String, ConversionError> {
+        // Adding zero turns -0.0 into 0.0.
+        let exact_digits = (number + 0.0).to_string();
+        let places = exact_digits.split_once('.').map_or(0, |(_, fraction)| fraction.len());
+        let uses_15_digits = scale.is_some_and(|scale| {
+            if places > scale {
+                self.allows_rounding
+            } else {
+                self.is_django_decimal && self.is_type_chosen && !self.is_key
+            }
         });
-        match is_shortened.then(|| spelling::decimal(&format!("{number:.14e}"))).flatten() {
-            Some(short) if self.rounds => Ok(short),
-            Some(short) if short != exact => Err("the number has more than the 15 digits that Django shows".into()),
-            _ => Ok(exact),
+
+        match uses_15_digits.then(|| spelling::normalize_decimal(&format!("{number:.14e}"))).flatten() {
+            Some(shortened_digits) if self.allows_rounding => Ok(shortened_digits),
+            Some(shortened_digits) if shortened_digits != exact_digits => {
+                Err("the number has more than the 15 digits that Django shows".into())
+            }
+            _ => Ok(exact_digits),
         }
     }
 
-    fn decimal(
+    /// Checks a decimal against the type's precision and scale, after rounding it if that is allowed.
+    fn fit_decimal(
         &self,
         mut digits: String,
-        limits: Option<(usize, usize)>,
+        precision_and_scale: Option<(usize, usize)>,
     ) -> Result<TargetValue<'static>, ConversionError> {
-        if let Some((precision, scale)) = limits {
-            if self.rounds {
-                digits = spelling::round(&digits, scale, self.ties_to_even).ok_or(ROUNDED)?;
+        if let Some((precision, scale)) = precision_and_scale {
+            if self.allows_rounding {
+                digits = spelling::round_decimal(&digits, scale, self.ties_to_even).ok_or(WOULD_BE_ROUNDED)?;
             }
+
             let (whole, fraction) = digits.split_once('.').unwrap_or((&digits, ""));
             if fraction.len() > scale {
                 return Err(format!("the number has more than {scale} decimal places, and would be rounded").into());
@@ -262,58 +297,67 @@ impl ColumnCodec {
     }
 
     /// Whether a number is a duration, or a time since 1970.
-    fn takes_counts(&self) -> bool {
+    fn reads_numbers_as_time(&self) -> bool {
         match self.kind {
-            TypeKind::Timestamp { .. } => self.is_chosen || self.unit.is_some(),
-            TypeKind::Date => self.is_chosen,
+            TypeKind::Timestamp { .. } => self.is_type_chosen || self.unit.is_some(),
+            TypeKind::Date => self.is_type_chosen,
             kind => kind == TypeKind::Interval,
         }
     }
 
-    fn count(&self, number: &str) -> Result<TargetValue<'static>, ConversionError> {
+    /// Converts a number of time units to an interval, or to a time that long after the start of 1970.
+    fn convert_numeric_time(&self, number: &str) -> Result<TargetValue<'static>, ConversionError> {
         const NO_UNIT: &str = "the number's unit is unclear; add :s, :ms, :us or :ns to the type in --type";
-        let unit = match (self.unit, &self.form) {
+        let unit = match (self.unit, &self.key_form) {
             (Some(unit), _) | (None, &Some(KeyForm::Epoch(unit))) => unit,
             _ if self.kind == TypeKind::Interval || number == "0" => TimeUnit::Micros,
             _ => number.parse().ok().filter(|_| self.detects_unit).and_then(TimeUnit::detect).ok_or(NO_UNIT)?,
         };
-        let length = unit.duration(number, self.rounds)?;
+
+        let duration = unit.to_duration(number, self.allows_rounding)?;
         Ok(match self.kind {
-            TypeKind::Timestamp { digits, zoned } => {
-                self.stamp(time::after_epoch(length, self.precision(digits))?, zoned)
+            TypeKind::Timestamp { digits, has_time_zone } => {
+                self.timestamp_value(time::timestamp_after_epoch(duration, self.precision(digits))?, has_time_zone)
             }
             TypeKind::Date => {
-                TargetValue::Text(time::date(&time::after_epoch(length, self.precision(6))?)?.to_owned().into())
+                let timestamp = time::timestamp_after_epoch(duration, self.precision(6))?;
+                TargetValue::Text(time::normalize_date(&timestamp)?.to_owned().into())
             }
-            _ => TargetValue::Text(time::interval(length, self.rounds)?.into()),
+            _ => TargetValue::Text(time::format_interval(duration, self.allows_rounding)?.into()),
         })
     }
 
     fn precision(&self, digits: usize) -> TimePrecision {
-        TimePrecision { digits, rounds: self.rounds }
+        TimePrecision { digits, allows_rounding: self.allows_rounding }
     }
 
     fn number_as_text(&self, digits: &str) -> Result<TargetValue<'static>, ConversionError> {
         match self.kind {
-            TypeKind::Text { .. } | TypeKind::Json { .. } | TypeKind::Enum | TypeKind::Other if self.converts => {
-                self.text(digits)?;
+            TypeKind::Text { .. } | TypeKind::Json { .. } | TypeKind::Enum | TypeKind::Other
+                if self.allows_coercion =>
+            {
+                // This only validates the text, because its result would borrow `digits`.
+                self.convert_text(digits)?;
                 Ok(TargetValue::Text(digits.to_owned().into()))
             }
             _ => Err("the value is a number".into()),
         }
     }
 
-    fn text<'a>(&self, text: &'a str) -> Result<TargetValue<'a>, ConversionError> {
-        const TEXT: &str = "the value is text";
+    fn convert_text<'a>(&self, text: &'a str) -> Result<TargetValue<'a>, ConversionError> {
+        const UNEXPECTED_TEXT: &str = "the value is text";
         if self.dialect == Dialect::Postgres && text.contains('\0') {
             return Err("the text contains a NUL character".into());
         }
-        if self.takes_counts()
+
+        if self.reads_numbers_as_time()
             && !text.contains(':')
-            && let Some(number) = spelling::decimal(text)
+            && let Some(number) = spelling::normalize_decimal(text)
         {
-            return self.count(&number);
+            return self.convert_numeric_time(&number);
         }
+
+        // An arm that does not return accepts the text unchanged.
         match self.kind {
             TypeKind::Text { max, .. } if text.len() > max && text.chars().count() > max => {
                 return Err(format!("the text is longer than {max} characters").into());
@@ -322,66 +366,80 @@ impl ColumnCodec {
                 return Err("the text ends in a space, which the type would remove".into());
             }
             TypeKind::Text { max, padded: true } if self.dialect == Dialect::Postgres && text.chars().count() < max => {
-                if self.rounds {
+                if self.allows_rounding {
                     return Ok(TargetValue::Text((text.to_owned() + &" ".repeat(max - text.chars().count())).into()));
                 }
                 return Err(format!("the text is shorter than {max} characters, and would be padded").into());
             }
             TypeKind::Text { .. } | TypeKind::Other => {}
-            TypeKind::Json { binary: true } => drop(spelling::json(text, self.rounds)?),
+            TypeKind::Json { binary: true } => drop(spelling::normalize_json(text, self.allows_rounding)?),
             TypeKind::Json { binary: false } => _ = spelling::check_json(text)?,
-            TypeKind::Enum if self.labels.iter().any(|label| label == text) => {}
+            TypeKind::Enum if self.enum_labels.iter().any(|label| label == text) => {}
             TypeKind::Enum => return Err("the value is not a label of the enum".into()),
+            // PostgreSQL quotes each word of a `tsvector`.
             TypeKind::SearchVector if text.is_empty() || text.starts_with('\'') => {}
             TypeKind::SearchVector => return Err(NOT_A_SEARCH_VECTOR.into()),
             TypeKind::Array => {
-                return Ok(TargetValue::Text(array::literal(text, self.element.as_ref().ok_or(TEXT)?)?.into()));
-            }
-            TypeKind::Date => return Ok(TargetValue::Text(time::date(text)?.into())),
-            TypeKind::Time(digits) => return Ok(TargetValue::Text(time::time(text, self.precision(digits))?.into())),
-            TypeKind::Timestamp { digits, zoned } => {
-                return Ok(self.stamp(time::timestamp(text, self.precision(digits), zoned, self.zone.as_ref())?, zoned));
-            }
-            TypeKind::Interval => {
                 return Ok(TargetValue::Text(
-                    time::interval(time::since_epoch(text).ok_or(TEXT)?, self.rounds)?.into(),
+                    array::to_literal(text, self.element.as_ref().ok_or(UNEXPECTED_TEXT)?)?.into(),
                 ));
             }
-            TypeKind::Uuid => return uuid(text),
+            TypeKind::Date => return Ok(TargetValue::Text(time::normalize_date(text)?.into())),
+            TypeKind::Time(digits) => {
+                return Ok(TargetValue::Text(time::normalize_time(text, self.precision(digits))?.into()));
+            }
+            TypeKind::Timestamp { digits, has_time_zone } => {
+                let utc = time::normalize_timestamp(text, self.precision(digits), has_time_zone, self.zone.as_ref())?;
+                return Ok(self.timestamp_value(utc, has_time_zone));
+            }
+            TypeKind::Interval => {
+                // SQLAlchemy stores an interval as a time after the start of 1970.
+                let duration = time::duration_since_epoch(text).ok_or(UNEXPECTED_TEXT)?;
+                return Ok(TargetValue::Text(time::format_interval(duration, self.allows_rounding)?.into()));
+            }
+            TypeKind::Uuid => return convert_uuid(text),
             TypeKind::Inet => {
                 let address: IpAddr = text.parse().map_err(|_| "the value is not an IP address")?;
                 return Ok(TargetValue::Text(address.to_string().into()));
             }
-            TypeKind::Decimal(limits) if self.converts => {
-                return self.decimal(spelling::decimal(text).ok_or(TEXT)?, limits);
+            TypeKind::Decimal(precision_and_scale) if self.allows_coercion => {
+                return self
+                    .fit_decimal(spelling::normalize_decimal(text).ok_or(UNEXPECTED_TEXT)?, precision_and_scale);
             }
-            TypeKind::Double | TypeKind::Single if self.converts && self.is_chosen && !self.is_key => {
-                let digits = spelling::decimal(text).ok_or(TEXT)?;
-                let number = digits.parse().ok().filter(|number: &f64| self.rounds || number.to_string() == digits);
-                return self.real(number.filter(|number| number.is_finite()).ok_or(ROUNDED)?);
+            TypeKind::Double | TypeKind::Single if self.allows_coercion && self.is_type_chosen && !self.is_key => {
+                let digits = spelling::normalize_decimal(text).ok_or(UNEXPECTED_TEXT)?;
+                let number =
+                    digits.parse().ok().filter(|number: &f64| self.allows_rounding || number.to_string() == digits);
+                return self.convert_real(number.filter(|number| number.is_finite()).ok_or(WOULD_BE_ROUNDED)?);
             }
             TypeKind::Boolean if !self.is_key && text.starts_with(char::is_alphabetic) => {
-                return Ok(TargetValue::Integer(spelling::boolean(text).ok_or(TEXT)?.into()));
+                return Ok(TargetValue::Integer(spelling::parse_boolean(text).ok_or(UNEXPECTED_TEXT)?.into()));
             }
-            TypeKind::Integer { .. } | TypeKind::Boolean if self.converts => {
-                return self.integer(text.parse().ok().filter(|number: &i64| number.to_string() == text).ok_or(TEXT)?);
+            TypeKind::Integer { .. } | TypeKind::Boolean if self.allows_coercion => {
+                return self.convert_integer(
+                    text.parse().ok().filter(|number: &i64| number.to_string() == text).ok_or(UNEXPECTED_TEXT)?,
+                );
             }
-            _ => return Err(TEXT.into()),
+            _ => return Err(UNEXPECTED_TEXT.into()),
         }
         Ok(TargetValue::Text(text.into()))
     }
 
-    fn stamp(&self, mut utc: String, zoned: bool) -> TargetValue<'static> {
-        if zoned && self.dialect == Dialect::Postgres {
+    fn timestamp_value(&self, mut utc: String, has_time_zone: bool) -> TargetValue<'static> {
+        if has_time_zone && self.dialect == Dialect::Postgres {
             utc.push_str("+00");
         }
         TargetValue::Text(utc.into())
     }
 
     /// With the source's affinity SQLite stores every value unchanged. With another, it converts some.
-    fn native<'a>(&self, value: &'a SourceValue, affinity: Affinity) -> Result<TargetValue<'a>, ConversionError> {
-        let numeric = matches!(affinity, Affinity::Integer | Affinity::Numeric);
-        let (cell, changes) = match value {
+    fn convert_for_sqlite<'a>(
+        &self,
+        value: &'a SourceValue,
+        affinity: Affinity,
+    ) -> Result<TargetValue<'a>, ConversionError> {
+        let is_numeric = matches!(affinity, Affinity::Integer | Affinity::Numeric);
+        let (target_value, would_change) = match value {
             SourceValue::Null => (TargetValue::Null, false),
             SourceValue::Blob(bytes) => (TargetValue::Bytes(bytes), false),
             SourceValue::Integer(number) => {
@@ -391,26 +449,28 @@ impl ColumnCodec {
                 return Err("the value is infinite, which libSQL's protocol cannot carry".into());
             }
             SourceValue::Real(number) => {
-                (TargetValue::Real(*number), affinity == Affinity::Text || (numeric && number.fract() == 0.0))
+                (TargetValue::Real(*number), affinity == Affinity::Text || (is_numeric && number.fract() == 0.0))
             }
             SourceValue::Text(bytes) => match std::str::from_utf8(bytes) {
                 Ok(text) => {
-                    let converted = affinity != self.source && (numeric || affinity == Affinity::Real);
-                    (TargetValue::Text(text.into()), converted && text.trim().parse::<f64>().is_ok())
+                    let parses_numbers = affinity != self.source_affinity && (is_numeric || affinity == Affinity::Real);
+                    (TargetValue::Text(text.into()), parses_numbers && text.trim().parse::<f64>().is_ok())
                 }
                 Err(_) if self.is_libsql => return Err(NOT_UTF8.into()),
                 Err(_) => (TargetValue::InvalidText(bytes), false),
             },
         };
-        if changes && affinity != self.source {
+
+        if would_change && affinity != self.source_affinity {
             Err("the type's affinity would convert the value".into())
         } else {
-            Ok(cell)
+            Ok(target_value)
         }
     }
 
-    /// A source value that converts to one read from the target. PostgreSQL and MySQL answer in text.
-    fn read(&self, value: SourceValue) -> SourceValue {
+    /// Turns a value that was read from the target into a source value that converts to it. PostgreSQL and MySQL answer
+    /// in text.
+    fn parse_stored(&self, value: SourceValue) -> SourceValue {
         let SourceValue::Text(bytes) = value else { return value };
         if matches!(self.kind, TypeKind::Bytes { .. }) {
             let bytes = if self.dialect == Dialect::Postgres {
@@ -418,12 +478,21 @@ impl ColumnCodec {
             } else {
                 bytes
             };
-            return if self.source == Affinity::Text { SourceValue::Text(bytes) } else { SourceValue::Blob(bytes) };
+            return if self.source_affinity == Affinity::Text {
+                SourceValue::Text(bytes)
+            } else {
+                SourceValue::Blob(bytes)
+            };
         }
-        std::str::from_utf8(&bytes).ok().and_then(|text| self.parse(text)).unwrap_or(SourceValue::Text(bytes))
+
+        std::str::from_utf8(&bytes)
+            .ok()
+            .and_then(|text| self.parse_stored_text(text))
+            .unwrap_or(SourceValue::Text(bytes))
     }
 
-    fn parse(&self, text: &str) -> Option<SourceValue> {
+    /// Parses the server's text for a value into the form that the source would have; `None` leaves it as it is.
+    fn parse_stored_text(&self, text: &str) -> Option<SourceValue> {
         let from_text = |text: String| SourceValue::Text(text.into_bytes());
         match self.kind {
             TypeKind::Boolean if matches!(text, "t" | "f") => Some(SourceValue::Integer((text == "t").into())),
@@ -433,57 +502,70 @@ impl ColumnCodec {
             TypeKind::Double => text.parse().ok().map(SourceValue::Real),
             TypeKind::Single => text.parse::<f32>().ok().map(|number| SourceValue::Real(number.into())),
             TypeKind::Decimal(_) => {
-                let digits = spelling::decimal(text)?;
-                let real =
+                let digits = spelling::normalize_decimal(text)?;
+                let as_exact_real =
                     || digits.parse().ok().filter(|number: &f64| number.to_string() == digits).map(SourceValue::Real);
-                let number = digits.parse().ok().map(SourceValue::Integer).or_else(real);
-                Some(number.filter(|_| self.source != Affinity::Text).unwrap_or_else(|| from_text(digits)))
+                let number = digits.parse().ok().map(SourceValue::Integer).or_else(as_exact_real);
+                Some(number.filter(|_| self.source_affinity != Affinity::Text).unwrap_or_else(|| from_text(digits)))
             }
-            TypeKind::Time(digits) => time::time(text, self.precision(digits)).ok().map(from_text),
+            TypeKind::Time(digits) => time::normalize_time(text, self.precision(digits)).ok().map(from_text),
             TypeKind::Timestamp { digits, .. } => {
-                time::timestamp(text, self.precision(digits), true, None).ok().map(from_text)
+                let accepts_offset = true;
+                let local_zone = None;
+                time::normalize_timestamp(text, self.precision(digits), accepts_offset, local_zone).ok().map(from_text)
             }
-            TypeKind::Array => array::stored(text, self.element.as_ref()?).map(from_text),
-            TypeKind::Uuid if self.compact_uuid => Some(from_text(text.replace('-', ""))),
+            TypeKind::Array => array::normalize_stored(text, self.element.as_ref()?).map(from_text),
+            TypeKind::Uuid if self.omits_uuid_hyphens => Some(from_text(text.replace('-', ""))),
             _ => None,
         }
     }
 
-    /// Whether `stored`, which was read from the target, is what `value` must become.
-    pub(super) fn matches(&self, value: &SourceValue, stored: SourceValue) -> bool {
-        let stored = self.read(stored);
-        let reader = match self.kind {
+    /// Whether `stored_value`, which was read from the target, is what `value` must become.
+    pub(super) fn matches(&self, value: &SourceValue, stored_value: SourceValue) -> bool {
+        let stored_value = self.parse_stored(stored_value);
+        // Both values are converted to the target's form. The source's unit and time zone do not apply to the stored
+        // one.
+        let stored_codec = match self.kind {
             TypeKind::Enum | TypeKind::Array => Cow::Borrowed(self),
-            _ => Cow::Owned(Self { converts: true, unit: None, is_django_decimal: false, zone: None, ..self.clone() }),
+            _ => Cow::Owned(Self {
+                allows_coercion: true,
+                unit: None,
+                is_django_decimal: false,
+                zone: None,
+                ..self.clone()
+            }),
         };
-        match (self.convert(value), reader.convert(&stored)) {
-            (Ok(TargetValue::Real(one)), Ok(TargetValue::Real(other))) => one.to_bits() == other.to_bits(),
-            (Ok(TargetValue::Text(one)), Ok(TargetValue::Text(other)))
+
+        match (self.convert(value), stored_codec.convert(&stored_value)) {
+            (Ok(TargetValue::Real(expected)), Ok(TargetValue::Real(actual))) => expected.to_bits() == actual.to_bits(),
+            (Ok(TargetValue::Text(expected)), Ok(TargetValue::Text(actual)))
                 if self.kind == (TypeKind::Json { binary: true }) =>
             {
-                spelling::json(&one, true) == spelling::json(&other, true)
+                let allows_repeated_keys = true;
+                spelling::normalize_json(&expected, allows_repeated_keys)
+                    == spelling::normalize_json(&actual, allows_repeated_keys)
             }
-            (Ok(one), Ok(other)) => one == other,
+            (Ok(expected), Ok(actual)) => expected == actual,
             _ => false,
         }
     }
 }
 
-const ROUNDED: &str = "the number would be rounded";
+const WOULD_BE_ROUNDED: &str = "the number would be rounded";
 const NOT_A_SEARCH_VECTOR: &str =
     "the value is plain text; leave the table out, and let the application rebuild its search index";
 const NOT_UTF8: &str = "the text is not valid UTF-8";
 
-fn sized(bytes: &[u8], max: usize, padded: bool) -> Result<TargetValue<'_>, ConversionError> {
+fn fit_bytes(bytes: &[u8], max_bytes: usize, is_padded: bool) -> Result<TargetValue<'_>, ConversionError> {
     match bytes.len() {
-        length if length > max => Err(format!("the value is longer than {max} bytes").into()),
-        length if padded && length < max => {
-            Err(format!("the value is shorter than {max} bytes, and would be padded").into())
+        length if length > max_bytes => Err(format!("the value is longer than {max_bytes} bytes").into()),
+        length if is_padded && length < max_bytes => {
+            Err(format!("the value is shorter than {max_bytes} bytes, and would be padded").into())
         }
         _ => Ok(TargetValue::Bytes(bytes)),
     }
 }
 
-fn uuid(text: &str) -> Result<TargetValue<'static>, ConversionError> {
-    Ok(TargetValue::Text(spelling::uuid(text).ok_or("the value is not a UUID")?.into()))
+fn convert_uuid(text: &str) -> Result<TargetValue<'static>, ConversionError> {
+    Ok(TargetValue::Text(spelling::normalize_uuid(text).ok_or("the value is not a UUID")?.into()))
 }

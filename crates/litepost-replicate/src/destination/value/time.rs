@@ -19,18 +19,21 @@ const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 #[derive(Clone, Copy)]
 pub(super) struct TimePrecision {
     pub(super) digits: usize,
-    pub(super) rounds: bool,
+    pub(super) allows_rounding: bool,
 }
 
 impl TimePrecision {
     /// The nanoseconds to add to `nanos` so that the type holds it.
-    fn correction(self, nanos: i32) -> Result<SignedDuration, ConversionError> {
-        let step = [1_000_000_000, 100_000_000, 10_000_000, 1_000_000, 100_000, 10_000, 1_000][self.digits.min(6)];
-        match i64::from(nanos).rem_euclid(step) {
+    fn rounding_correction(self, nanos: i32) -> Result<SignedDuration, ConversionError> {
+        let resolution_ns =
+            [1_000_000_000, 100_000_000, 10_000_000, 1_000_000, 100_000, 10_000, 1_000][self.digits.min(6)];
+        match i64::from(nanos).rem_euclid(resolution_ns) {
             0 => Ok(SignedDuration::ZERO),
-            excess if self.rounds => {
-                Ok(SignedDuration::from_nanos(if excess * 2 < step { -excess } else { step - excess }))
-            }
+            excess_ns if self.allows_rounding => Ok(SignedDuration::from_nanos(if excess_ns * 2 < resolution_ns {
+                -excess_ns
+            } else {
+                resolution_ns - excess_ns
+            })),
             _ => Err(format!("the value has more than {} fractional digits, and would be rounded", self.digits).into()),
         }
     }
@@ -47,25 +50,28 @@ pub(in crate::destination) enum TimeUnit {
 }
 
 impl TimeUnit {
-    const NAMED: [(&str, Self); 4] =
+    const SUFFIXES: [(&str, Self); 4] =
         [("s", Self::Seconds), ("ms", Self::Millis), ("us", Self::Micros), ("ns", Self::Nanos)];
 
-    /// Splits a chosen type such as `timestamptz:ms`.
-    pub(in crate::destination) fn split(chosen: &str) -> (&str, Option<Self>) {
-        let split = chosen.rsplit_once(':').and_then(|(sql_type, name)| {
-            Self::NAMED.iter().find(|(known, _)| *known == name.trim()).map(|(_, unit)| (sql_type, Some(*unit)))
+    /// Splits a chosen type such as `timestamptz:ms` into the SQL type and the unit, if it names one.
+    pub(in crate::destination) fn split(chosen_type: &str) -> (&str, Option<Self>) {
+        let type_and_unit = chosen_type.rsplit_once(':').and_then(|(sql_type, name)| {
+            Self::SUFFIXES.iter().find(|(suffix, _)| *suffix == name.trim()).map(|(_, unit)| (sql_type, Some(*unit)))
         });
-        split.unwrap_or((chosen, None))
+        type_and_unit.unwrap_or((chosen_type, None))
     }
 
     /// The only unit in which `number` is a time between 1973 and 2103.
     pub(super) fn detect(number: f64) -> Option<Self> {
-        let is_plausible = |unit: &Self| (1e8..4.2e9).contains(&(number * 10_f64.powi(i32::from(unit.exponent()) - 9)));
-        Self::NAMED.into_iter().map(|(_, unit)| unit).find(is_plausible)
+        let is_plausible = |unit: &Self| {
+            let seconds = number * 10_f64.powi(i32::from(unit.nanos_exponent()) - 9);
+            (1e8..4.2e9).contains(&seconds)
+        };
+        Self::SUFFIXES.into_iter().map(|(_, unit)| unit).find(is_plausible)
     }
 
     /// The unit is ten to this power of nanoseconds.
-    fn exponent(self) -> u8 {
+    fn nanos_exponent(self) -> u8 {
         match self {
             Self::Seconds => 9,
             Self::Millis => 6,
@@ -75,88 +81,107 @@ impl TimeUnit {
     }
 
     /// The duration that the decimal `number` stands for.
-    pub(super) fn duration(self, number: &str, rounds: bool) -> Result<SignedDuration, ConversionError> {
-        let nanos = spelling::decimal(&format!("{number}e{}", self.exponent())).ok_or(OUT_OF_RANGE)?;
+    pub(super) fn to_duration(self, number: &str, allows_rounding: bool) -> Result<SignedDuration, ConversionError> {
+        let nanos = spelling::normalize_decimal(&format!("{number}e{}", self.nanos_exponent())).ok_or(OUT_OF_RANGE)?;
         let (whole, fraction) = nanos.split_once('.').unwrap_or((&nanos, ""));
-        if !fraction.is_empty() && !rounds {
-            return Err(super::ROUNDED.into());
+        if !fraction.is_empty() && !allows_rounding {
+            return Err(super::WOULD_BE_ROUNDED.into());
         }
+
         let nanos: i128 = whole.parse().map_err(|_| OUT_OF_RANGE)?;
         let seconds = i64::try_from(nanos / 1_000_000_000).map_err(|_| OUT_OF_RANGE)?;
         Ok(SignedDuration::new(seconds, i32::try_from(nanos % 1_000_000_000).map_err(|_| OUT_OF_RANGE)?))
     }
 
     /// The whole units from 1970 to the time `text`.
-    pub(super) fn count(self, text: &str) -> Option<i64> {
-        i64::try_from(since_epoch(text)?.as_nanos() / 10_i128.pow(self.exponent().into())).ok()
+    pub(super) fn units_since_epoch(self, text: &str) -> Option<i64> {
+        i64::try_from(duration_since_epoch(text)?.as_nanos() / 10_i128.pow(self.nanos_exponent().into())).ok()
     }
 }
 
-fn number<T: std::str::FromStr>(text: &str, from: usize, to: usize) -> Option<T> {
-    text.get(from..to).filter(|digits| digits.bytes().all(|byte| byte.is_ascii_digit()))?.parse().ok()
+fn parse_digits<T: std::str::FromStr>(text: &str, start: usize, end: usize) -> Option<T> {
+    text.get(start..end).filter(|digits| digits.bytes().all(|byte| byte.is_ascii_digit()))?.parse().ok()
 }
 
-/// The date at the start of `text`, and the rest.
+/// Parses `YYYY-MM-DD` at the start of `text`, and returns the rest too.
 fn read_date(text: &str) -> Option<(Date, &str)> {
-    (text.get(4..5)? == "-" && text.get(7..8)? == "-").then_some(())?;
-    let date = Date::new(number(text, 0, 4)?, number(text, 5, 7)?, number(text, 8, 10)?).ok()?;
+    if text.get(4..5)? != "-" || text.get(7..8)? != "-" {
+        return None;
+    }
+
+    let year = parse_digits(text, 0, 4)?;
+    let month = parse_digits(text, 5, 7)?;
+    let day = parse_digits(text, 8, 10)?;
+    let date = Date::new(year, month, day).ok()?;
     (date.year() > 0).then(|| (date, &text[10..]))
 }
 
-/// The time at the start of `text`, and the rest.
+/// Parses `HH:MM[:SS[.fraction]]` at the start of `text`, and returns the rest too.
 fn read_time(text: &str) -> Option<(Time, &str)> {
-    (text.get(2..3)? == ":").then_some(())?;
-    let (hour, minute) = (number(text, 0, 2)?, number(text, 3, 5)?);
-    let (mut second, mut nanos, mut rest) = (0, 0, &text[5..]);
+    if text.get(2..3)? != ":" {
+        return None;
+    }
+    let hour = parse_digits(text, 0, 2)?;
+    let minute = parse_digits(text, 3, 5)?;
+
+    let mut second = 0;
+    let mut nanos = 0;
+    let mut rest = &text[5..];
     if rest.starts_with(':') {
-        (second, rest) = (number(rest, 1, 3)?, rest.get(3..)?);
+        second = parse_digits(rest, 1, 3)?;
+        rest = rest.get(3..)?;
         if let Some(fraction) = rest.strip_prefix('.') {
-            let length = fraction.bytes().take_while(u8::is_ascii_digit).count();
-            let scale = 10_i32.pow(9_u32.checked_sub(u32::try_from(length).ok()?)?);
-            (nanos, rest) = (number::<i32>(fraction, 0, length)? * scale, &fraction[length..]);
+            let digit_count = fraction.bytes().take_while(u8::is_ascii_digit).count();
+            let nanos_per_unit = 10_i32.pow(9_u32.checked_sub(u32::try_from(digit_count).ok()?)?);
+            nanos = parse_digits::<i32>(fraction, 0, digit_count)? * nanos_per_unit;
+            rest = &fraction[digit_count..];
         }
     }
     Some((Time::new(hour, minute, second, nanos).ok()?, rest))
 }
 
-/// The offset in minutes.
-fn read_offset(text: &str) -> Option<i64> {
+/// Parses an offset from UTC: `Z`, `+HH`, `+HHMM` or `+HH:MM`.
+fn read_offset_minutes(text: &str) -> Option<i64> {
     // Go's `Time.String` adds the zone's abbreviation and a monotonic clock reading to the offset.
     let text = text.split_once(" m=").map_or(text, |(text, _)| text);
     let text = text.strip_suffix(" UTC").unwrap_or(text).trim_start_matches(' ');
+
     // Many zones have a number for an abbreviation, and Guam has `ChST`.
-    let is_zone = |name: &str| match name.strip_prefix(['+', '-']) {
+    let is_zone_abbreviation = |name: &str| match name.strip_prefix(['+', '-']) {
         Some(digits) => matches!(digits.len(), 2 | 4) && digits.bytes().all(|byte| byte.is_ascii_digit()),
         None => {
             name.len() > 2 && name.ends_with(char::is_uppercase) && name.bytes().all(|byte| byte.is_ascii_alphabetic())
         }
     };
-    let text = text.split_once(' ').filter(|(_, name)| is_zone(name)).map_or(text, |(offset, _)| offset);
+    let text = text.split_once(' ').filter(|(_, name)| is_zone_abbreviation(name)).map_or(text, |(offset, _)| offset);
     if matches!(text, "" | "Z" | "z") {
         return Some(0);
     }
+
     let minutes: i64 = match text.len() {
         3 => 0,
-        5 => number(text, 3, 5)?,
-        6 if text.get(3..4)? == ":" => number(text, 4, 6)?,
+        5 => parse_digits(text, 3, 5)?,
+        6 if text.get(3..4)? == ":" => parse_digits(text, 4, 6)?,
         _ => return None,
     };
-    let total = number::<i64>(text, 1, 3).filter(|hours| *hours < 24 && minutes < 60)? * 60 + minutes;
+    let total_minutes = parse_digits::<i64>(text, 1, 3).filter(|hours| *hours < 24 && minutes < 60)? * 60 + minutes;
     match text.get(..1)? {
-        "+" => Some(total),
-        "-" => Some(-total),
+        "+" => Some(total_minutes),
+        "-" => Some(-total_minutes),
         _ => None,
     }
 }
 
-/// The time, and its offset if it has one.
+/// Parses a date with an optional time. Also returns its offset from UTC in minutes, if it has one.
 fn read_timestamp(text: &str) -> Option<(DateTime, Option<i64>)> {
     let (date, rest) = read_date(text)?;
     if rest.is_empty() {
         return Some((date.to_datetime(Time::midnight()), None));
     }
+
     let (time, rest) = read_time(rest.strip_prefix([' ', 'T'])?)?;
-    Some((date.to_datetime(time), if rest.trim_ascii().is_empty() { None } else { Some(read_offset(rest)?) }))
+    let offset_minutes = if rest.trim_ascii().is_empty() { None } else { Some(read_offset_minutes(rest)?) };
+    Some((date.to_datetime(time), offset_minutes))
 }
 
 /// Appends `HH:MM:SS`, with six fractional digits unless they are all zero.
@@ -167,98 +192,111 @@ fn write_time(time: Time, out: &mut String) {
         out.push(':');
         write_digits(part.into(), 2, out);
     }
+
     if nanos != 0 {
         out.push('.');
         write_digits(nanos / 1000, 6, out);
     }
 }
 
+/// Appends `number` as `width` decimal digits, with leading zeros.
 fn write_digits(number: i32, width: u32, out: &mut String) {
     let digit = |place| char::from_digit(number.unsigned_abs() / 10_u32.pow(place) % 10, 10);
     out.extend((0..width).rev().filter_map(digit));
 }
 
-fn write_timestamp(at: DateTime, precision: TimePrecision) -> Result<String, ConversionError> {
-    let at = match at.subsec_nanosecond() {
-        0 => at,
-        nanos => at.checked_add(precision.correction(nanos)?).map_err(|_| OUT_OF_RANGE)?,
+/// Formats `YYYY-MM-DD HH:MM:SS[.ffffff]`. Fails if the time needs rounding and `precision` does not allow it.
+fn format_timestamp(datetime: DateTime, precision: TimePrecision) -> Result<String, ConversionError> {
+    let datetime = match datetime.subsec_nanosecond() {
+        0 => datetime,
+        nanos => datetime.checked_add(precision.rounding_correction(nanos)?).map_err(|_| OUT_OF_RANGE)?,
     };
-    if at.year() < 1 {
+    if datetime.year() < 1 {
         return Err("the value is before the year 1".into());
     }
+
     let mut out = String::with_capacity(32);
-    for (part, width, separator) in [(at.year().into(), 4, '-'), (at.month().into(), 2, '-'), (at.day().into(), 2, ' ')]
+    for (part, width, separator) in
+        [(datetime.year().into(), 4, '-'), (datetime.month().into(), 2, '-'), (datetime.day().into(), 2, ' ')]
     {
         write_digits(part, width, &mut out);
         out.push(separator);
     }
-    write_time(at.time(), &mut out);
+    write_time(datetime.time(), &mut out);
     Ok(out)
 }
 
-/// A date, or midnight of a date.
-pub(super) fn date(text: &str) -> Result<&str, ConversionError> {
+/// The `YYYY-MM-DD` of a date, or of a timestamp at midnight in UTC.
+pub(super) fn normalize_date(text: &str) -> Result<&str, ConversionError> {
     match read_timestamp(text) {
-        Some((at, None | Some(0))) if at.time() == Time::midnight() => Ok(&text[..10]),
+        Some((datetime, None | Some(0))) if datetime.time() == Time::midnight() => Ok(&text[..10]),
         _ => Err(NOT_A_DATE.into()),
     }
 }
 
-pub(super) fn time(text: &str, precision: TimePrecision) -> Result<String, ConversionError> {
+pub(super) fn normalize_time(text: &str, precision: TimePrecision) -> Result<String, ConversionError> {
     // Rails stores a time of day with this date.
     let Some((time, "")) = read_time(text.strip_prefix("2000-01-01 ").unwrap_or(text)) else {
         return Err(NOT_A_TIME.into());
     };
+
     let mut out = String::new();
-    let time = time.checked_add(precision.correction(time.subsec_nanosecond())?);
+    let time = time.checked_add(precision.rounding_correction(time.subsec_nanosecond())?);
     write_time(time.map_err(|_| "the time would be rounded to the next day")?, &mut out);
     Ok(out)
 }
 
-/// The time in UTC, without an offset. An offset other than zero is accepted only if the target type is `zoned`.
+/// The time in UTC, without an offset. An offset other than zero is accepted only if the target type has a time zone.
 ///
 /// A time without an offset is in `zone`. An hour that is repeated or skipped is read as PostgreSQL reads it, so that the
 /// application finds its rows there.
-pub(super) fn timestamp(
+pub(super) fn normalize_timestamp(
     text: &str,
     precision: TimePrecision,
-    zoned: bool,
+    has_time_zone: bool,
     zone: Option<&TimeZone>,
 ) -> Result<String, ConversionError> {
-    let (at, minutes) = read_timestamp(text).ok_or(NOT_A_TIMESTAMP)?;
-    let offset = match (minutes, zone) {
-        (Some(0), _) | (None, None) => return write_timestamp(at, precision),
-        (Some(minutes), _) if zoned => SignedDuration::from_mins(minutes),
+    let (datetime, offset_minutes) = read_timestamp(text).ok_or(NOT_A_TIMESTAMP)?;
+    let offset = match (offset_minutes, zone) {
+        (Some(0), _) | (None, None) => return format_timestamp(datetime, precision),
+        (Some(offset_minutes), _) if has_time_zone => SignedDuration::from_mins(offset_minutes),
         (Some(_), _) => return Err("the value has a time zone offset, which the type would lose".into()),
         (None, Some(zone)) => {
             let (AmbiguousOffset::Unambiguous { offset }
             | AmbiguousOffset::Gap { before: offset, .. }
-            | AmbiguousOffset::Fold { after: offset, .. }) = zone.to_ambiguous_timestamp(at).offset();
+            | AmbiguousOffset::Fold { after: offset, .. }) = zone.to_ambiguous_timestamp(datetime).offset();
             SignedDuration::from_secs(offset.seconds().into())
         }
     };
-    write_timestamp(at.checked_sub(offset).map_err(|_| OUT_OF_RANGE)?, precision)
+    format_timestamp(datetime.checked_sub(offset).map_err(|_| OUT_OF_RANGE)?, precision)
 }
 
-/// The time in `zone` for a result of [`timestamp`].
-pub(super) fn in_zone(utc: &str, zone: &TimeZone) -> Option<String> {
-    let instant = TimeZone::UTC.to_timestamp(read_timestamp(utc)?.0).ok()?;
-    write_timestamp(zone.to_datetime(instant), TimePrecision { digits: 6, rounds: false }).ok()
+/// The time in `zone` for a result of [`normalize_timestamp`].
+pub(super) fn utc_to_local(utc: &str, zone: &TimeZone) -> Option<String> {
+    let (utc_datetime, _) = read_timestamp(utc)?;
+    let instant = TimeZone::UTC.to_timestamp(utc_datetime).ok()?;
+    format_timestamp(zone.to_datetime(instant), TimePrecision { digits: 6, allows_rounding: false }).ok()
 }
 
 /// The time that is `elapsed` after the start of 1970.
-pub(super) fn after_epoch(elapsed: SignedDuration, precision: TimePrecision) -> Result<String, ConversionError> {
-    write_timestamp(EPOCH.checked_add(elapsed).map_err(|_| OUT_OF_RANGE)?, precision)
+pub(super) fn timestamp_after_epoch(
+    elapsed: SignedDuration,
+    precision: TimePrecision,
+) -> Result<String, ConversionError> {
+    format_timestamp(EPOCH.checked_add(elapsed).map_err(|_| OUT_OF_RANGE)?, precision)
 }
 
-/// The inverse of [`after_epoch`]. SQLAlchemy stores an interval in this way.
-pub(super) fn since_epoch(text: &str) -> Option<SignedDuration> {
-    read_timestamp(text).filter(|(_, offset)| offset.unwrap_or(0) == 0).map(|(at, _)| at.duration_since(EPOCH))
+/// The inverse of [`timestamp_after_epoch`]. SQLAlchemy stores an interval in this way.
+pub(super) fn duration_since_epoch(text: &str) -> Option<SignedDuration> {
+    read_timestamp(text)
+        .filter(|(_, offset)| offset.unwrap_or(0) == 0)
+        .map(|(datetime, _)| datetime.duration_since(EPOCH))
 }
 
 /// The text of a PostgreSQL interval.
-pub(super) fn interval(length: SignedDuration, rounds: bool) -> Result<String, ConversionError> {
-    let correction = TimePrecision { digits: 6, rounds }.correction(length.subsec_nanos())?;
-    let micros = i64::try_from((length.as_nanos() + correction.as_nanos()) / 1000);
+pub(super) fn format_interval(duration: SignedDuration, allows_rounding: bool) -> Result<String, ConversionError> {
+    let rounding_correction =
+        TimePrecision { digits: 6, allows_rounding }.rounding_correction(duration.subsec_nanos())?;
+    let micros = i64::try_from((duration.as_nanos() + rounding_correction.as_nanos()) / 1000);
     Ok(format!("{} microseconds", micros.map_err(|_| "the duration is out of range")?))
 }
