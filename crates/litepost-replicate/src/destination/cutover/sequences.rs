@@ -156,8 +156,8 @@ pub(super) fn plan_standalone_sequences(
             choices = choices_for("*");
         }
 
-        // The user must choose a value, unless litepost created every table, so that the sequence belongs to another
-        // schema, or an earlier cutover has dealt with it.
+        // The user must choose a value, unless an earlier cutover has dealt with the sequence, or litepost created
+        // every table, so that the sequence did not come with them.
         let mut preexisting_tables =
             planners.iter().map(|planner| planner.layout).filter(|layout| !layout.is_created_by_litepost()).peekable();
         if choices.is_empty() && preexisting_tables.peek().is_none() {

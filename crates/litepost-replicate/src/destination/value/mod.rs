@@ -251,8 +251,8 @@ impl ColumnCodec {
         }
     }
 
-    /// The decimal text of a float. One that has to be rounded to `scale` places is first cut to 15 significant digits,
-    /// as in PostgreSQL's cast. So is a Django decimal, which Django reads in that way.
+    /// The decimal text of a float. One that has to be rounded to `scale` places is first rounded to 15 significant
+    /// digits, as in PostgreSQL's cast. So is a Django decimal, which Django reads in that way.
     fn float_to_decimal(&self, number: f64, scale: Option<usize>) -> Result<String, ConversionError> {
         // Adding zero turns -0.0 into 0.0.
         let exact_digits = (number + 0.0).to_string();
