@@ -14,15 +14,15 @@ use litepost_store::meta;
 use rusqlite::{Connection, OptionalExtension as _};
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::evidence::{renew_seal, replaceable_column};
+pub(crate) use self::evidence::{renew_seal, replaceable_last_column};
 use crate::Error;
-use crate::catalog::{rows, text};
+use crate::catalog::{column_text, rows};
 
 /// The application's schema, compared with the one that was seen last. Change capture and replicas share it.
 pub(crate) struct SchemaAudit {
     /// How often statements were unexplained, including now. A replica that has stored another number may have a gap.
     pub(crate) suspicions: i64,
-    /// See [`SchemaAudit::gaps`].
+    /// See [`SchemaAudit::gap_count`].
     gaps: BTreeMap<String, i64>,
     /// Whether [`renew_seal`] and [`SchemaAudit::save`] have nothing to do.
     pub(crate) is_saved: bool,
@@ -46,87 +46,115 @@ struct StoredAudit {
 }
 
 impl SchemaAudit {
-    /// Only reads. Needs a transaction.
+    /// Compares the schema with the one that was audited last, and counts a suspicion if more statements ran than the
+    /// differences explain. Only reads. Needs a transaction.
     pub(crate) fn read(snapshot: &Connection) -> Result<Self, Error> {
-        let setting = |name: &str| snapshot.query_row(READ_SETTING, [name], |row| text(row, 0)).optional();
-        let Some((version, seen)) = setting(meta::SCHEMA_SEEN)?.zip(setting(meta::SCHEMA_SEEN_OBJECTS)?) else {
+        let read_setting = |name: &str| snapshot.query_row(READ_SETTING, [name], |row| column_text(row, 0)).optional();
+        let stored_version = read_setting(meta::SCHEMA_SEEN)?;
+        let stored_json = read_setting(meta::SCHEMA_SEEN_OBJECTS)?;
+        let Some((stored_version, stored_json)) = stored_version.zip(stored_json) else {
             return Ok(Self { suspicions: 0, gaps: BTreeMap::new(), is_saved: false });
         };
-        let seen: StoredAudit = serde_json::from_str(&seen).unwrap_or_default();
-        let statements = schema_version(snapshot)?.saturating_sub(version.parse().unwrap_or(0));
-        if statements == 0 {
-            return Ok(Self { suspicions: seen.suspicions, gaps: seen.gaps, is_saved: evidence::is_sealed(snapshot)? });
+        let previous: StoredAudit = serde_json::from_str(&stored_json).unwrap_or_default();
+
+        // Each schema statement raises the version by one.
+        let executed_statements = schema_version(snapshot)?.saturating_sub(stored_version.parse().unwrap_or(0));
+        if executed_statements == 0 {
+            // Nothing needs saving, unless the seal (a trigger that follows the audited objects) must be renewed.
+            let is_saved = evidence::is_sealed(snapshot)?;
+            return Ok(Self { suspicions: previous.suspicions, gaps: previous.gaps, is_saved });
         }
-        // A restore can lower the version.
-        let unexplained = u64::try_from(statements - seen.fewest_statements_to(&StoredAudit::read(snapshot)?)).ok();
-        let mut gaps = seen.gaps;
-        for id in evidence::suspects(snapshot, &seen.marks, unexplained)? {
-            *gaps.entry(id).or_default() += 1;
+
+        let explained_statements = previous.min_statements_to_reach(&StoredAudit::read(snapshot)?);
+        // `None` if it is negative: a restore can lower the version.
+        let unexplained_statements = u64::try_from(executed_statements - explained_statements).ok();
+
+        // Count, for each table, how often its change events may have had a gap.
+        let mut gaps = previous.gaps;
+        for table_id in evidence::find_suspect_tables(snapshot, &previous.marks, unexplained_statements)? {
+            *gaps.entry(table_id).or_default() += 1;
         }
+
         // VACUUM and a rename take one statement.
-        let suspicions = seen.suspicions + i64::from(!matches!(unexplained, Some(0 | 1)));
+        let is_suspicious = !matches!(unexplained_statements, Some(0 | 1));
+        let suspicions = previous.suspicions + i64::from(is_suspicious);
         Ok(Self { suspicions, gaps, is_saved: false })
     }
 
-    /// How often the change events of the table `id` may have had a gap, including now.
-    pub(crate) fn gaps(&self, id: &str) -> i64 {
-        self.gaps.get(id).copied().unwrap_or(0)
+    /// How often the change events of the table `table_id` may have had a gap, including now.
+    pub(crate) fn gap_count(&self, table_id: &str) -> i64 {
+        self.gaps.get(table_id).copied().unwrap_or(0)
     }
 
     /// Stores the present schema. The caller's own changes since [`SchemaAudit::read`], in the same transaction, raise no suspicion.
     pub(crate) fn save(self, tx: &Connection) -> Result<(), Error> {
         let Self { suspicions, gaps, .. } = self;
-        let seen = StoredAudit { suspicions, gaps, marks: evidence::AuditMarks::read(tx)?, ..StoredAudit::read(tx)? };
-        tx.execute(SAVE_SETTING, (meta::SCHEMA_SEEN_OBJECTS, serde_json::json!(seen).to_string()))?;
+        let audit = StoredAudit { suspicions, gaps, marks: evidence::AuditMarks::read(tx)?, ..StoredAudit::read(tx)? };
+
+        tx.execute(SAVE_SETTING, (meta::SCHEMA_SEEN_OBJECTS, serde_json::json!(audit).to_string()))?;
         tx.execute(SAVE_SETTING, (meta::SCHEMA_SEEN, schema_version(tx)?.to_string()))?;
+        // This flag says that the log was pruned after a migration that no audit had seen.
         tx.execute(DELETE_SETTING, [meta::SCHEMA_UNSEEN_PRUNED])?;
         Ok(())
     }
 }
 
 impl StoredAudit {
+    /// Lists the application's tables and other schema objects as they are now. The counters stay at zero.
     fn read(connection: &Connection) -> rusqlite::Result<Self> {
         let sql = "SELECT rowid, type, lower(name), lower(tbl_name), \
             iif(type = 'table' AND rootpage > 0, (SELECT count(*) FROM pragma_table_xinfo(s.name, 'main')), 0) \
             FROM main.sqlite_master s ORDER BY rowid";
-        let object =
-            |row: &rusqlite::Row<'_>| Ok((row.get(0)?, text(row, 1)?, text(row, 2)?, text(row, 3)?, row.get(4)?));
-        let mut seen = Self::default();
-        for (rowid, kind, name, table, columns) in rows(connection, sql, (), object)? {
-            seen.newest = rowid;
+        let decode_object = |row: &rusqlite::Row<'_>| {
+            Ok((row.get(0)?, column_text(row, 1)?, column_text(row, 2)?, column_text(row, 3)?, row.get(4)?))
+        };
+
+        let mut schema = Self::default();
+        for (rowid, kind, name, table, column_count) in rows(connection, sql, (), decode_object)? {
+            schema.newest = rowid;
             if name.starts_with("sqlite_") || name.starts_with("litepost_") {
                 continue;
             }
+
             if kind == "table" {
-                seen.tables.insert(name.clone(), columns);
-                seen.rowids.insert(name, rowid);
+                schema.tables.insert(name.clone(), column_count);
+                schema.rowids.insert(name, rowid);
             } else {
-                seen.others.insert(format!("{kind} {name}"), table);
+                schema.others.insert(format!("{kind} {name}"), table);
             }
         }
-        Ok(seen)
+        Ok(schema)
     }
 
-    /// A lower bound for the number of statements that have turned this schema into `now`.
-    fn fewest_statements_to(&self, now: &Self) -> i64 {
-        // VACUUM can only lower a table's rowid.
-        let is_created = |table: &String| now.rowids.get(table).is_some_and(|rowid| *rowid > self.newest);
-        let is_kept = |table: &String| now.tables.contains_key(table) && !is_created(table);
-        // One statement drops or renames a virtual table together with its data tables.
-        if self.tables.iter().any(|(table, columns)| *columns == 0 && !is_kept(table)) {
+    /// A lower bound for the number of statements that have turned this schema into `current`.
+    fn min_statements_to_reach(&self, current: &Self) -> i64 {
+        // `newest` is the highest rowid that this schema had in `sqlite_schema`. VACUUM can only lower a table's rowid.
+        let is_created = |table: &String| current.rowids.get(table).is_some_and(|rowid| *rowid > self.newest);
+        let is_kept = |table: &String| current.tables.contains_key(table) && !is_created(table);
+
+        // One statement drops or renames a virtual table (stored with 0 columns) together with its data tables.
+        if self.tables.iter().any(|(table, column_count)| *column_count == 0 && !is_kept(table)) {
             return 0;
         }
-        let named = now.tables.keys().filter(|table| is_created(table) || !self.tables.contains_key(*table)).count();
-        let created = now.tables.keys().filter(|table| is_created(table)).count();
-        let dropped = (self.tables.len() + created).saturating_sub(now.tables.len());
-        let added = now.others.iter().filter(|(name, table)| is_created(table) || !self.others.contains_key(*name));
+
+        let newly_named_tables =
+            current.tables.keys().filter(|table| is_created(table) || !self.tables.contains_key(*table)).count();
+        let created_tables = current.tables.keys().filter(|table| is_created(table)).count();
+        let dropped_tables = (self.tables.len() + created_tables).saturating_sub(current.tables.len());
+        // `others` maps each index, trigger and view to its table.
+        let added_objects =
+            current.others.iter().filter(|(name, table)| is_created(table) || !self.others.contains_key(*name));
+
         // A rebuild can remove any number of columns and indexes, so each table or view counts once.
-        let resized = self.tables.iter().filter(|(table, columns)| now.tables.get(*table) != Some(columns));
-        let reduced = self.others.iter().filter(|(name, _)| !now.others.contains_key(*name));
-        let altered: BTreeSet<&String> = (resized.map(|(table, _)| table).chain(reduced.map(|(_, table)| table)))
-            .filter(|table| is_kept(table) || !self.tables.contains_key(*table))
-            .collect();
-        i64::try_from(named + dropped + added.count() + altered.len()).unwrap_or(0)
+        let resized_tables =
+            self.tables.iter().filter(|(table, column_count)| current.tables.get(*table) != Some(column_count));
+        let removed_objects = self.others.iter().filter(|(name, _)| !current.others.contains_key(*name));
+        let altered_tables: BTreeSet<&String> =
+            (resized_tables.map(|(table, _)| table).chain(removed_objects.map(|(_, table)| table)))
+                .filter(|table| is_kept(table) || !self.tables.contains_key(*table))
+                .collect();
+
+        i64::try_from(newly_named_tables + dropped_tables + added_objects.count() + altered_tables.len()).unwrap_or(0)
     }
 }
 

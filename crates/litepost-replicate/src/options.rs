@@ -22,24 +22,24 @@ pub struct ReplicationOptions {
 
 impl ReplicationOptions {
     /// Whether the table called `name` is selected and not excluded.
-    pub(crate) fn takes(&self, name: &str) -> bool {
+    pub(crate) fn selects_table(&self, name: &str) -> bool {
         let is_named = |other: &String| other.eq_ignore_ascii_case(name);
         self.tables.as_ref().is_none_or(|names| names.iter().any(is_named)) && !self.exclude.iter().any(is_named)
     }
 
     /// These options without the names that `other` has too.
-    pub(crate) fn without(&self, other: &Self) -> Self {
-        let mut new = self.clone();
-        if let Some((tables, known)) = new.tables.as_mut().zip(other.tables.as_ref()) {
-            tables.retain(|name| !known.contains(name));
+    pub(crate) fn without_names_in(&self, other: &Self) -> Self {
+        let mut remaining = self.clone();
+        if let Some((tables, other_tables)) = remaining.tables.as_mut().zip(other.tables.as_ref()) {
+            tables.retain(|name| !other_tables.contains(name));
         }
-        new.exclude.retain(|path| !other.exclude.contains(path));
-        new.types.retain(|path, _| !other.types.contains_key(path));
-        new
+        remaining.exclude.retain(|path| !other.exclude.contains(path));
+        remaining.types.retain(|path, _| !other.types.contains_key(path));
+        remaining
     }
 
     /// Whether both choose the same tables, columns and types.
-    pub(crate) fn selects_like(&self, other: &Self) -> bool {
+    pub(crate) fn has_same_selection(&self, other: &Self) -> bool {
         (&self.tables, &self.exclude, &self.types) == (&other.tables, &other.exclude, &other.types)
     }
 }

@@ -150,7 +150,7 @@ impl Table {
     }
 
     /// The quoted name by which the source knows a column.
-    pub(crate) fn source_name(&self, column: usize) -> String {
+    pub(crate) fn column_sql_name(&self, column: usize) -> String {
         match &self.identity {
             RowIdentity::Rowid(name) if self.key == [column] => name.clone(),
             _ => crate::catalog::quote(&self.columns[column].name),
@@ -158,17 +158,17 @@ impl Table {
     }
 
     /// A name for the rowid that no column hides. Needs a table that has all its columns.
-    pub(crate) fn rowid_name(&self) -> Option<&'static str> {
+    pub(crate) fn visible_rowid_name(&self) -> Option<&'static str> {
         let is_free = |name: &&str| !self.columns.iter().any(|column| column.name.eq_ignore_ascii_case(name));
         ROWID_NAMES.into_iter().find(is_free).filter(|_| !self.without_rowid)
     }
 
     /// If this is an inbox that litepost created, its column that holds milliseconds and is a timestamp in PostgreSQL.
     pub(crate) fn inbox_time(&self) -> Option<usize> {
-        let is_keyed = self.key.iter().map(|at| self.columns[*at].name.as_str()).eq(["scope", "message_id"]);
-        let is_time = |column: &Column| {
+        let has_inbox_key = self.key.iter().map(|index| self.columns[*index].name.as_str()).eq(["scope", "message_id"]);
+        let is_processed_at = |column: &Column| {
             column.name == "processed_at" && column.default.as_ref().is_some_and(|sql| sql.contains(NOW_IN_MILLIS))
         };
-        is_keyed.then(|| self.columns.iter().position(is_time)).flatten()
+        has_inbox_key.then(|| self.columns.iter().position(is_processed_at)).flatten()
     }
 }

@@ -22,26 +22,29 @@ pub struct TimeZones {
 impl TimeZones {
     /// Fails unless `name` is a time zone.
     pub fn check(name: &str) -> Result<(), String> {
-        zone(name).map(drop).map_err(|error| format!("{error}; {}", error.hint()))
+        parse_zone(name).map(drop).map_err(|error| format!("{error}; {}", error.hint()))
     }
 
     /// The zone that was chosen for a column.
-    pub(crate) fn name_of(&self, table: &str, column: &str) -> Option<&str> {
-        let own = self.columns.iter().find(|(path, _)| names(path, table, column));
-        own.map(|(_, name)| name).or(self.default.as_ref()).map(String::as_str)
+    pub(crate) fn zone_name_of(&self, table: &str, column: &str) -> Option<&str> {
+        let column_override = self.columns.iter().find(|(path, _)| path_names_column(path, table, column));
+        column_override.map(|(_, name)| name).or(self.default.as_ref()).map(String::as_str)
     }
 
     /// The zone of a column, unless that is UTC.
     pub(crate) fn of(&self, table: &str, column: &str) -> Result<Option<TimeZone>, Error> {
-        self.name_of(table, column).filter(|name| !name.eq_ignore_ascii_case("UTC")).map(zone).transpose()
+        self.zone_name_of(table, column).filter(|name| !name.eq_ignore_ascii_case("UTC")).map(parse_zone).transpose()
     }
 
     /// Fails if a column does not exist, unless it is among the `stored` ones: a migration may have dropped that.
-    pub(crate) fn require_columns(&self, catalog: &Catalog, stored: &Self) -> Result<(), Error> {
-        let exists = |path: &str| {
-            catalog.tables.iter().any(|table| table.columns.iter().any(|column| names(path, &table.name, &column.name)))
+    pub(crate) fn require_columns_exist(&self, catalog: &Catalog, stored: &Self) -> Result<(), Error> {
+        let column_exists = |path: &str| {
+            catalog
+                .tables
+                .iter()
+                .any(|table| table.columns.iter().any(|column| path_names_column(path, &table.name, &column.name)))
         };
-        match self.columns.keys().find(|path| !stored.columns.contains_key(*path) && !exists(path)) {
+        match self.columns.keys().find(|path| !stored.columns.contains_key(*path) && !column_exists(path)) {
             None => Ok(()),
             Some(path) => Err(Error::Refused {
                 message: format!("the source has no column {path:?}"),
@@ -51,11 +54,11 @@ impl TimeZones {
     }
 }
 
-fn names(path: &str, table: &str, column: &str) -> bool {
+fn path_names_column(path: &str, table: &str, column: &str) -> bool {
     column_part(path, table).is_some_and(|name| name.eq_ignore_ascii_case(column))
 }
 
-fn zone(name: &str) -> Result<TimeZone, Error> {
+fn parse_zone(name: &str) -> Result<TimeZone, Error> {
     TimeZone::get(name).ok().filter(|zone| !zone.is_unknown()).ok_or_else(|| Error::Refused {
         message: format!("{name:?} is not a time zone"),
         hint: "use a name such as America/Chicago, or UTC".to_owned(),

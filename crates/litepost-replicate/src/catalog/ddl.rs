@@ -24,30 +24,44 @@ pub(super) struct IndexText {
 }
 
 /// Reads a `CREATE TABLE` statement. The keywords it looks for are reserved, so they are never bare names.
-pub(super) fn table(sql: &str) -> TableText {
-    let statement = tokens::scan(sql);
+pub(super) fn parse_create_table(sql: &str) -> TableText {
+    let statement = tokens::tokenize(sql);
     let mut table = TableText::default();
-    for definition in list(&statement) {
+
+    for definition in parenthesized_items(&statement) {
         let mut column = ColumnText::default();
-        for at in 0..definition.len() {
-            let (word, rest) = (&definition[at], &definition[at + 1..]);
-            let expression = || rest.first().and_then(Token::group).map(|inner| tokens::text(sql, inner));
-            if word.is("CHECK") {
-                table.checks.extend(expression());
-            } else if word.is("AS") {
-                column.generated = expression();
-            } else if word.is("COLLATE") {
-                column.collation = rest.first().map(|name| collation(&name.name())).filter(|name| name != "BINARY");
-            } else if word.is("REFERENCES") {
+        for position in 0..definition.len() {
+            let word = &definition[position];
+            let following = &definition[position + 1..];
+            let next_parenthesized_text =
+                || following.first().and_then(Token::group).map(|inner| tokens::source_text(sql, inner));
+
+            if word.is_keyword("CHECK") {
+                table.checks.extend(next_parenthesized_text());
+            } else if word.is_keyword("AS") {
+                column.generated = next_parenthesized_text();
+            } else if word.is_keyword("COLLATE") {
+                column.collation = following
+                    .first()
+                    .map(|name| normalize_collation(&name.unquoted_name()))
+                    .filter(|name| name != "BINARY");
+            } else if word.is_keyword("REFERENCES") {
+                // One flag for each foreign key; a later DEFERRABLE clause can set it.
                 table.deferred.push(false);
-            } else if let (true, Some(deferred)) = (word.is("DEFERRABLE"), table.deferred.last_mut()) {
-                let negated = at > 0 && definition[at - 1].is("NOT");
-                *deferred = !negated
-                    && matches!(rest, [initially, mode, ..] if initially.is("INITIALLY") && mode.is("DEFERRED"));
+            } else if word.is_keyword("DEFERRABLE")
+                && let Some(is_deferred) = table.deferred.last_mut()
+            {
+                let is_negated = position > 0 && definition[position - 1].is_keyword("NOT");
+                *is_deferred = !is_negated
+                    && matches!(following, [initially, mode, ..]
+                        if initially.is_keyword("INITIALLY") && mode.is_keyword("DEFERRED"));
             }
         }
-        let starts_with = |word: &&str| definition.first().is_some_and(|first| first.is(word));
-        if !["CONSTRAINT", "PRIMARY", "UNIQUE", "CHECK", "FOREIGN"].iter().any(starts_with) {
+
+        let starts_with_keyword = |word: &&str| definition.first().is_some_and(|first| first.is_keyword(word));
+        let is_table_constraint =
+            ["CONSTRAINT", "PRIMARY", "UNIQUE", "CHECK", "FOREIGN"].iter().any(starts_with_keyword);
+        if !is_table_constraint {
             table.columns.push(column);
         }
     }
@@ -55,65 +69,70 @@ pub(super) fn table(sql: &str) -> TableText {
 }
 
 /// Reads a `CREATE INDEX` statement.
-pub(super) fn index(sql: &str) -> IndexText {
-    let statement = tokens::scan(sql);
-    let condition = statement.iter().position(|word| word.is("WHERE"));
+pub(super) fn parse_create_index(sql: &str) -> IndexText {
+    let statement = tokens::tokenize(sql);
+    let where_position = statement.iter().position(|word| word.is_keyword("WHERE"));
     IndexText {
-        parts: list(&statement).map(|part| tokens::text(sql, sorted_expression(part))).collect(),
-        predicate: condition.map(|at| tokens::text(sql, &statement[at + 1..])),
+        parts: parenthesized_items(&statement)
+            .map(|part| tokens::source_text(sql, strip_order_and_collation(part)))
+            .collect(),
+        predicate: where_position.map(|position| tokens::source_text(sql, &statement[position + 1..])),
     }
 }
 
-fn sorted_expression<'t, 'a>(part: &'t [Token<'a>]) -> &'t [Token<'a>] {
+/// The expression of an index part, without a trailing `ASC`, `DESC` or `COLLATE name`.
+fn strip_order_and_collation<'t, 'a>(part: &'t [Token<'a>]) -> &'t [Token<'a>] {
     let part = match part {
         // After an operator, `asc` and `desc` are columns.
-        [.., before, order]
-            if (order.is("ASC") || order.is("DESC")) && !matches!(before.kind, DdlTokenKind::Symbol) =>
+        [.., previous, order]
+            if (order.is_keyword("ASC") || order.is_keyword("DESC"))
+                && !matches!(previous.kind, DdlTokenKind::Symbol) =>
         {
             &part[..part.len() - 1]
         }
         _ => part,
     };
+
     match part {
         // After anything longer than a call or parentheses, COLLATE belongs to the last operand.
-        [operand @ .., collate, _] if collate.is("COLLATE") && operand.len() <= 2 => operand,
+        [operand @ .., collate, _] if collate.is_keyword("COLLATE") && operand.len() <= 2 => operand,
         _ => part,
     }
 }
 
 /// The module that a `CREATE VIRTUAL TABLE` statement names, in lower case.
-pub(super) fn module(sql: &str) -> String {
-    let statement = tokens::scan(sql);
+pub(super) fn virtual_table_module(sql: &str) -> String {
+    let statement = tokens::tokenize(sql);
     statement
         .iter()
-        .skip_while(|word| !word.is("USING"))
+        .skip_while(|word| !word.is_keyword("USING"))
         .nth(1)
-        .map(|name| name.name().to_ascii_lowercase())
+        .map(|name| name.unquoted_name().to_ascii_lowercase())
         .unwrap_or_default()
 }
 
 /// Whether the body of a `CREATE TRIGGER` statement inserts into, updates or deletes from `table`.
-pub(crate) fn writes_to(sql: &str, table: &str) -> bool {
-    let statement = tokens::scan(sql);
-    let is_table = |name: &Token<'_>| name.name().eq_ignore_ascii_case(table);
+pub(crate) fn trigger_writes_to(sql: &str, table: &str) -> bool {
+    let statement = tokens::tokenize(sql);
+    let is_table = |name: &Token<'_>| name.unquoted_name().eq_ignore_ascii_case(table);
     statement.windows(3).any(|words| {
         let [first, second, third] = words else { return false };
-        (is_table(second) && (first.is("INTO") || third.is("SET")))
-            || (first.is("DELETE") && second.is("FROM") && is_table(third))
+        (is_table(second) && (first.is_keyword("INTO") || third.is_keyword("SET")))
+            || (first.is_keyword("DELETE") && second.is_keyword("FROM") && is_table(third))
     })
 }
 
 /// `expression` without surrounding comments.
-pub(super) fn trimmed(expression: &str) -> String {
-    tokens::text(expression, &tokens::scan(expression))
+pub(super) fn trim_comments(expression: &str) -> String {
+    tokens::source_text(expression, &tokens::tokenize(expression))
 }
 
 /// The name of a collation, in upper case if it is built in.
-pub(super) fn collation(name: &str) -> String {
-    super::COLLATIONS.into_iter().find(|known| known.eq_ignore_ascii_case(name)).unwrap_or(name).to_owned()
+pub(super) fn normalize_collation(name: &str) -> String {
+    super::BUILTIN_COLLATIONS.into_iter().find(|builtin| builtin.eq_ignore_ascii_case(name)).unwrap_or(name).to_owned()
 }
 
 /// The items between the first parentheses of a statement.
-fn list<'t, 'a>(statement: &'t [Token<'a>]) -> impl Iterator<Item = &'t [Token<'a>]> {
+fn parenthesized_items<'t, 'a>(statement: &'t [Token<'a>]) -> impl Iterator<Item = &'t [Token<'a>]> {
     statement.iter().find_map(Token::group).unwrap_or_default().split(|token| token.text == ",")
 }

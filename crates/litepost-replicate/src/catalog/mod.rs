@@ -9,10 +9,10 @@ mod tokens;
 pub use litepost_store::quote::{identifier as quote, literal};
 
 use crate::table::Table;
-pub(crate) use ddl::writes_to;
-pub(crate) use keyless::{best_index, by_index, by_rowid, without_key};
+pub(crate) use ddl::trigger_writes_to;
+pub(crate) use keyless::{best_key_index, demote_primary_key, keyed_by_index, keyed_by_rowid};
 pub use read::read;
-pub(crate) use read::{rows, text};
+pub(crate) use read::{column_text, rows};
 pub(crate) use select::column_part;
 pub use select::{select, select_existing};
 use tokens::{DdlTokenKind, Token};
@@ -33,14 +33,14 @@ pub struct Catalog {
 }
 
 /// Why a shadow table is skipped. It is left out together with its virtual table.
-const SHADOW: &str = "it holds the data of a virtual table";
+const SHADOW_TABLE_REASON: &str = "it holds the data of a virtual table";
 
 /// SQLite's own collations. litepost never registers another: with a substitute, lookups in an index would miss rows.
-const COLLATIONS: [&str; 3] = ["BINARY", "NOCASE", "RTRIM"];
+const BUILTIN_COLLATIONS: [&str; 3] = ["BINARY", "NOCASE", "RTRIM"];
 
 /// Whether only the application has this collation.
 pub(crate) fn is_own_collation(name: &str) -> bool {
-    !COLLATIONS.contains(&name)
+    !BUILTIN_COLLATIONS.contains(&name)
 }
 
 /// A table that cannot be captured.
@@ -60,7 +60,7 @@ impl Catalog {
     }
 
     /// Whether there is such a table, even one that cannot be captured.
-    pub(crate) fn has(&self, name: &str) -> bool {
+    pub(crate) fn contains_table(&self, name: &str) -> bool {
         self.table(name).is_some() || self.skipped.iter().any(|skipped| skipped.name.eq_ignore_ascii_case(name))
     }
 }
@@ -71,45 +71,54 @@ impl Catalog {
 #[must_use]
 pub fn columns_used(table: &Table, expression: &str) -> Vec<usize> {
     let mut names = Vec::new();
-    collect_names(&tokens::scan(expression), &mut names);
+    collect_column_names(&tokens::tokenize(expression), &mut names);
     let is_used = |column: &usize| names.iter().any(|name| name.eq_ignore_ascii_case(&table.columns[*column].name));
     (0..table.columns.len()).filter(is_used).collect()
 }
 
 /// `expression` without the table and schema names before its columns.
-pub(crate) fn unqualified(expression: &str) -> String {
+pub(crate) fn strip_qualifiers(expression: &str) -> String {
     fn render(tokens: &[Token<'_>], sql: &str) -> String {
-        let is_name = |at: usize| tokens.get(at).is_some_and(|token| !matches!(token.kind, DdlTokenKind::Literal));
-        let is_dot = |at: usize| is_name(at + 1) && tokens[at].text == ".";
+        let may_be_name =
+            |index: usize| tokens.get(index).is_some_and(|token| !matches!(token.kind, DdlTokenKind::Literal));
+        let is_qualifier_dot = |index: usize| may_be_name(index + 1) && tokens[index].text == ".";
+
         let mut text = String::new();
-        let mut is_column = false;
-        for (at, token) in tokens.iter().enumerate() {
-            if is_dot(at) || is_dot(at + 1) {
-                is_column = true;
+        let mut follows_qualifier = false;
+        for (index, token) in tokens.iter().enumerate() {
+            // Skip each dot, and the table or schema name before it.
+            if is_qualifier_dot(index) || is_qualifier_dot(index + 1) {
+                follows_qualifier = true;
                 text.push(' ');
                 continue;
             }
+
             // An operator such as `->>` is several tokens, which must stay together.
-            if at > 0 && tokens::text(sql, &tokens[at - 1..=at]).len() > tokens[at - 1].text.len() + token.text.len() {
+            let has_space_before = index > 0
+                && tokens::source_text(sql, &tokens[index - 1..=index]).len()
+                    > tokens[index - 1].text.len() + token.text.len();
+            if has_space_before {
                 text.push(' ');
             }
+
             let rendered = match token.group() {
                 Some(inner) => format!("({})", render(inner, sql)),
-                None if is_column => quote(&token.name()),
+                None if follows_qualifier => quote(&token.unquoted_name()),
                 None => token.text.to_owned(),
             };
             text.push_str(&rendered);
-            is_column = false;
+            follows_qualifier = false;
         }
         text
     }
-    render(&tokens::scan(expression), expression)
+
+    render(&tokens::tokenize(expression), expression)
 }
 
 /// The name that `expression` consists of, if it is nothing else.
 pub(crate) fn sole_name(expression: &str) -> Option<String> {
-    match tokens::scan(expression).as_slice() {
-        [token] if matches!(token.kind, DdlTokenKind::Word | DdlTokenKind::Quoted) => Some(token.name()),
+    match tokens::tokenize(expression).as_slice() {
+        [token] if matches!(token.kind, DdlTokenKind::Word | DdlTokenKind::Quoted) => Some(token.unquoted_name()),
         _ => None,
     }
 }
@@ -123,25 +132,29 @@ pub(crate) fn default_sql(default: &str) -> String {
     }
 }
 
-fn collect_names(tokens: &[Token<'_>], names: &mut Vec<String>) {
-    for (at, token) in tokens.iter().enumerate() {
-        let previous = at.checked_sub(1).map(|at| &tokens[at]);
-        let is_function_or_table = tokens.get(at + 1).is_some_and(|next| next.group().is_some() || next.text == ".");
-        let is_collation_or_type = previous.is_some_and(|word| word.is("COLLATE") || word.is("AS"));
+/// Adds every name in `tokens` that may refer to a column, including those in parentheses.
+fn collect_column_names(tokens: &[Token<'_>], names: &mut Vec<String>) {
+    for (index, token) in tokens.iter().enumerate() {
+        let previous = index.checked_sub(1).map(|index| &tokens[index]);
+        let is_function_or_table = tokens.get(index + 1).is_some_and(|next| next.group().is_some() || next.text == ".");
+        let is_collation_or_type = previous.is_some_and(|word| word.is_keyword("COLLATE") || word.is_keyword("AS"));
+
         let is_name = match &token.kind {
             DdlTokenKind::Group(inner) => {
-                collect_names(inner, names);
+                collect_column_names(inner, names);
                 false
             }
             DdlTokenKind::Word => !["AND", "OR", "NOT", "NULL", "IS", "IN", "CASE", "WHEN", "THEN", "ELSE"]
                 .iter()
-                .any(|word| token.is(word)),
+                .any(|word| token.is_keyword(word)),
             DdlTokenKind::Quoted => true,
-            DdlTokenKind::String => previous.is_some_and(|dot| dot.text == "."),
+            // SQLite accepts `table.'column'`.
+            DdlTokenKind::String => previous.is_some_and(|previous| previous.text == "."),
             DdlTokenKind::Literal | DdlTokenKind::Symbol => false,
         };
+
         if is_name && !is_function_or_table && !is_collation_or_type {
-            names.push(token.name());
+            names.push(token.unquoted_name());
         }
     }
 }

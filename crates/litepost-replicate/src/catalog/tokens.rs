@@ -27,7 +27,7 @@ pub(super) struct Token<'a> {
 }
 
 impl<'a> Token<'a> {
-    pub(super) fn is(&self, keyword: &str) -> bool {
+    pub(super) fn is_keyword(&self, keyword: &str) -> bool {
         matches!(self.kind, DdlTokenKind::Word) && self.text.eq_ignore_ascii_case(keyword)
     }
 
@@ -39,35 +39,39 @@ impl<'a> Token<'a> {
     }
 
     /// The text without its quotes.
-    pub(super) fn name(&self) -> String {
+    pub(super) fn unquoted_name(&self) -> String {
         lexer::unquoted(self.text)
     }
 }
 
 /// The part of `sql` from the first of `tokens` to the last. It never ends in a comment.
-pub(super) fn text(sql: &str, tokens: &[Token<'_>]) -> String {
+pub(super) fn source_text(sql: &str, tokens: &[Token<'_>]) -> String {
     match (tokens.first(), tokens.last()) {
         (Some(first), Some(last)) => sql[first.span.start..last.span.end].to_owned(),
         _ => String::new(),
     }
 }
 
-/// The tokens of `sql`, without comments.
-pub(super) fn scan(sql: &str) -> Vec<Token<'_>> {
-    let mut open = Vec::new();
+/// The tokens of `sql`, without comments. Each pair of parentheses becomes one token that holds those inside it.
+pub(super) fn tokenize(sql: &str) -> Vec<Token<'_>> {
+    // For each unclosed parenthesis: its offset, and the tokens before it.
+    let mut open_groups = Vec::new();
     let mut tokens = Vec::new();
+
     for (start, lexer::Token { kind, text }) in lexer::scan(sql) {
         let end = start + text.len();
-        let is_blob_prefix = |last: &mut Token<'_>| last.is("x") && last.span.end == start;
+        let is_blob_prefix = |previous: &mut Token<'_>| previous.is_keyword("x") && previous.span.end == start;
         let (kind, start) = match kind {
             TokenKind::Symbol if text == "(" => {
-                open.push((start, std::mem::take(&mut tokens)));
+                open_groups.push((start, std::mem::take(&mut tokens)));
                 continue;
             }
             TokenKind::Symbol if text == ")" => {
-                let Some((opened, outer)) = open.pop() else { continue };
-                (DdlTokenKind::Group(std::mem::replace(&mut tokens, outer)), opened)
+                let Some((group_start, outer_tokens)) = open_groups.pop() else { continue };
+                let inner_tokens = std::mem::replace(&mut tokens, outer_tokens);
+                (DdlTokenKind::Group(inner_tokens), group_start)
             }
+            // The lexer splits the BLOB `x'00'` into a word and a string.
             TokenKind::Text if tokens.pop_if(is_blob_prefix).is_some() => (DdlTokenKind::Literal, start - 1),
             TokenKind::Text => (DdlTokenKind::String, start),
             TokenKind::Word => (DdlTokenKind::Word, start),

@@ -15,7 +15,7 @@ use rusqlite::Connection;
 use crate::audit::{self, SchemaAudit};
 use crate::{Error, catalog};
 use plan::CapturePlan;
-pub(crate) use triggers::id_of;
+pub(crate) use triggers::table_id_of_trigger;
 
 // Names from earlier releases.
 #[doc(no_inline)]
@@ -93,12 +93,12 @@ enum CaptureGoal {
 
 /// Makes the database match `declaration`. Writes nothing if it already does.
 pub fn apply(connection: &mut Connection, declaration: &CaptureDeclaration) -> Result<CaptureReport, Error> {
-    carry_out(connection, declaration, CaptureGoal::Apply)
+    reconcile_triggers(connection, declaration, CaptureGoal::Apply)
 }
 
 /// Whether [`apply`] would write nothing.
 pub fn is_applied(connection: &mut Connection, declaration: &CaptureDeclaration) -> Result<bool, Error> {
-    Ok(preview(connection, declaration, CaptureGoal::Apply)?.is_empty())
+    Ok(preview_plan(connection, declaration, CaptureGoal::Apply)?.is_empty())
 }
 
 /// Removes the capture of every table, whichever app declared it, and returns their names. Events stay in the log.
@@ -142,42 +142,54 @@ pub fn lacks(connection: &Connection) -> Result<Vec<(String, IncompleteReason)>,
     if !connection.table_exists(Some("main"), "litepost_meta")? {
         return Ok(Vec::new());
     }
-    let (records, mut lacks) = (state::records(connection)?, Vec::new());
+
+    let records = state::read_records(connection)?;
+    let mut incomplete_tables = Vec::new();
     if records.is_empty() {
-        return Ok(lacks);
+        return Ok(incomplete_tables);
     }
-    let (catalog, triggers) = (catalog::read(connection)?, state::triggers(connection)?);
-    let (audit, snapshots) = (SchemaAudit::read(connection)?, snapshot::unfinished(connection)?);
-    for (id, record) in records {
-        let fingerprint = catalog.table(&id).map(|table| state::fingerprint(table, &triggers));
-        if fingerprint != record.fingerprint || (fingerprint.is_some() && record.gaps != audit.gaps(&id)) {
-            lacks.push((id, IncompleteReason::Interrupted));
-        } else if fingerprint.is_some() && snapshots.contains(&id) {
-            lacks.push((id, IncompleteReason::Snapshot { after_gap: record.needs_snapshot }));
+
+    let catalog = catalog::read(connection)?;
+    let triggers = state::read_triggers(connection)?;
+    let audit = SchemaAudit::read(connection)?;
+    let unfinished_snapshots = snapshot::unfinished(connection)?;
+
+    for (table_id, record) in records {
+        // A hash of the table's columns, key and triggers. The record has the one from when capture was installed.
+        let fingerprint = catalog.table(&table_id).map(|table| state::fingerprint(table, &triggers));
+        let table_exists = fingerprint.is_some();
+        let audit_found_new_gap = table_exists && record.gaps != audit.gap_count(&table_id);
+        if fingerprint != record.fingerprint || audit_found_new_gap {
+            incomplete_tables.push((table_id, IncompleteReason::Interrupted));
+        } else if table_exists && unfinished_snapshots.contains(&table_id) {
+            incomplete_tables.push((table_id, IncompleteReason::Snapshot { after_gap: record.needs_snapshot }));
         } else if record.needs_snapshot {
-            lacks.push((id, IncompleteReason::Gap));
+            incomplete_tables.push((table_id, IncompleteReason::Gap));
         }
     }
-    Ok(lacks)
+    Ok(incomplete_tables)
 }
 
 /// Describes the events that a relay has yet to append: snapshots, and notices of interrupted capture. Only reads.
 pub fn unfinished(connection: &Connection) -> Result<Vec<String>, Error> {
-    Ok(lacks(connection)?
+    let incomplete_tables = lacks(connection)?;
+    // After a gap the relay has nothing to append, until a snapshot is requested.
+    Ok(incomplete_tables
         .iter()
-        .filter(|(_, lack)| *lack != IncompleteReason::Gap)
-        .map(|(id, lack)| lack.describe(id))
+        .filter(|(_, reason)| *reason != IncompleteReason::Gap)
+        .map(|(table_id, reason)| reason.describe(table_id))
         .collect())
 }
 
 /// Fails while there is [`unfinished`] work, which a cutover would abandon.
 pub fn require_finished(connection: &Connection) -> Result<(), Error> {
-    let work = unfinished(connection)?;
-    if work.is_empty() {
+    let unfinished_work = unfinished(connection)?;
+    if unfinished_work.is_empty() {
         return Ok(());
     }
+
     Err(Error::Refused {
-        message: format!("the cutover would lose change events: {}", work.join("; ")),
+        message: format!("the cutover would lose change events: {}", unfinished_work.join("; ")),
         hint:
             "wait until `litepost status` no longer reports this, or run `litepost run --until-idle`; request any snapshot that \
                its log advises, and then cut over; `litepost migrate --remove-changes` gives these events up"
@@ -194,43 +206,47 @@ pub struct SchemaFollower {
     connection: Connection,
     declaration: CaptureDeclaration,
     /// The schema version at the last successful poll.
-    seen: Option<i64>,
+    polled_version: Option<i64>,
 }
 
 impl SchemaFollower {
     /// Takes a connection that can write.
     #[must_use]
     pub fn new(connection: Connection, declaration: CaptureDeclaration) -> Self {
-        Self { connection, declaration, seen: None }
+        Self { connection, declaration, polled_version: None }
     }
 
-    /// Costs one PRAGMA unless the schema has changed. After an error, the next poll tries again.
+    /// Applies the declaration on the first call, and later repairs the triggers after each schema change. Costs one
+    /// PRAGMA unless the schema has changed. After an error, the next poll tries again.
     pub fn poll(&mut self) -> Result<CaptureReport, Error> {
         let version = audit::schema_version(&self.connection)?;
-        let report = match self.seen {
-            Some(seen) if seen == version => CaptureReport::default(),
-            Some(_) => carry_out(&mut self.connection, &self.declaration, CaptureGoal::Restore)?,
+        let report = match self.polled_version {
+            Some(polled_version) if polled_version == version => CaptureReport::default(),
+            Some(_) => reconcile_triggers(&mut self.connection, &self.declaration, CaptureGoal::Restore)?,
             None => apply(&mut self.connection, &self.declaration)?,
         };
-        self.seen = Some(version);
+        self.polled_version = Some(version);
         Ok(report)
     }
 
     /// Appends the next rows of an unfinished snapshot. Costs one query if there is none.
     pub fn continue_snapshot(&mut self) -> Result<snapshot::SnapshotStepOutcome, Error> {
-        snapshot::step(&mut self.connection, &self.declaration)
+        snapshot::append_next_chunk(&mut self.connection, &self.declaration)
     }
 }
 
-fn carry_out(
+/// Creates and drops triggers as `goal` requires. Takes the write lock only if there is something to write.
+fn reconcile_triggers(
     connection: &mut Connection,
     declaration: &CaptureDeclaration,
     goal: CaptureGoal,
 ) -> Result<CaptureReport, Error> {
-    let plan = preview(connection, declaration, goal)?;
+    let plan = preview_plan(connection, declaration, goal)?;
     if plan.is_empty() {
         return Ok(plan.report);
     }
+
+    // Plan again under the lock, because the schema may have changed since the preview.
     let transaction = litepost::write_lock::begin(connection)?;
     let report = CapturePlan::new(&transaction, declaration, goal)?.execute(&transaction)?;
     transaction.commit()?;
@@ -238,7 +254,7 @@ fn carry_out(
 }
 
 /// Plans without the write lock, and fails if the outbox could not take the events.
-fn preview(
+fn preview_plan(
     connection: &mut Connection,
     declaration: &CaptureDeclaration,
     goal: CaptureGoal,
@@ -252,5 +268,6 @@ fn preview(
             return Err(StoreError::Refused { message, way_out: "run `litepost migrate`" }.into());
         }
     }
+
     CapturePlan::new(&snapshot, declaration, goal)
 }

@@ -8,7 +8,7 @@ use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use crate::catalog::{rows, text};
+use crate::catalog::{column_text, rows};
 use crate::table::Table;
 
 /// The record of one declared table.
@@ -28,17 +28,28 @@ pub(super) struct CaptureRecord {
 }
 
 /// The records by table name in lower case. A damaged one counts as an interruption of capture.
-pub(super) fn records(connection: &Connection) -> rusqlite::Result<BTreeMap<String, CaptureRecord>> {
-    let read = |row: &rusqlite::Row<'_>| Ok((text(row, 0)?, serde_json::from_str(&text(row, 1)?).unwrap_or_default()));
-    Ok(rows(connection, LIST_SETTINGS, [meta::changes("")], read)?.into_iter().collect())
+pub(super) fn read_records(connection: &Connection) -> rusqlite::Result<BTreeMap<String, CaptureRecord>> {
+    let decode_record = |row: &rusqlite::Row<'_>| {
+        Ok((column_text(row, 0)?, serde_json::from_str(&column_text(row, 1)?).unwrap_or_default()))
+    };
+    Ok(rows(connection, LIST_SETTINGS, [meta::changes("")], decode_record)?.into_iter().collect())
 }
 
-pub(super) fn store(connection: &Connection, id: &str, record: Option<&CaptureRecord>) -> rusqlite::Result<()> {
-    put(connection, &meta::changes(id), record)
+/// Stores a table's record; `None` deletes it.
+pub(super) fn store_record(
+    connection: &Connection,
+    table_id: &str,
+    record: Option<&CaptureRecord>,
+) -> rusqlite::Result<()> {
+    store_json_setting(connection, &meta::changes(table_id), record)
 }
 
 /// Stores `value` as JSON in `litepost_meta`; `None` deletes it.
-pub(super) fn put(connection: &Connection, name: &str, value: Option<&impl Serialize>) -> rusqlite::Result<()> {
+pub(super) fn store_json_setting(
+    connection: &Connection,
+    name: &str,
+    value: Option<&impl Serialize>,
+) -> rusqlite::Result<()> {
     match value {
         Some(value) => connection.execute(SAVE_SETTING, (name, serde_json::json!(value).to_string())).map(drop),
         None => connection.execute(DELETE_SETTING, [name]).map(drop),
@@ -46,7 +57,7 @@ pub(super) fn put(connection: &Connection, name: &str, value: Option<&impl Seria
 }
 
 pub(super) fn is_utf16(connection: &Connection) -> rusqlite::Result<bool> {
-    connection.pragma_query_value(None, "encoding", |row| Ok(text(row, 0)? != "UTF-8"))
+    connection.pragma_query_value(None, "encoding", |row| Ok(column_text(row, 0)? != "UTF-8"))
 }
 
 pub(super) struct InstalledTrigger {
@@ -62,11 +73,11 @@ impl InstalledTrigger {
 }
 
 /// The triggers of the application and of change events, oldest first. SQLite runs the newest first.
-pub(super) fn triggers(connection: &Connection) -> rusqlite::Result<Vec<InstalledTrigger>> {
+pub(super) fn read_triggers(connection: &Connection) -> rusqlite::Result<Vec<InstalledTrigger>> {
     let sql = "SELECT name, tbl_name, sql FROM main.sqlite_master WHERE type = 'trigger' \
         AND (name NOT GLOB 'litepost_*' OR name GLOB 'litepost_change_*') ORDER BY rowid";
     rows(connection, sql, (), |row| {
-        Ok(InstalledTrigger { name: text(row, 0)?, table: text(row, 1)?, sql: text(row, 2)? })
+        Ok(InstalledTrigger { name: column_text(row, 0)?, table: column_text(row, 1)?, sql: column_text(row, 2)? })
     })
 }
 

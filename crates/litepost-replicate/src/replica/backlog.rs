@@ -17,12 +17,12 @@ use serde::{Deserialize, Serialize};
 use super::{fence, lease, log, progress, settings};
 use crate::Error;
 
-/// The default limit is this many times the size of the source's tables, and at least [`DEFAULT_BYTES_MIN`].
-const TABLES_FACTOR: i64 = 3;
-const DEFAULT_BYTES_MIN: i64 = 8 << 20;
+/// The default limit is this many times the size of the source's tables, and at least [`MIN_DEFAULT_LIMIT_BYTES`].
+const DEFAULT_LIMIT_FACTOR: i64 = 3;
+const MIN_DEFAULT_LIMIT_BYTES: i64 = 8 << 20;
 
 /// The size of a part of the log is estimated from this many events.
-const SAMPLES: i64 = 200;
+const SAMPLED_EVENTS: i64 = 200;
 /// What SQLite stores for an event besides its text: the cell, the record's header and the time.
 const EVENT_OVERHEAD_BYTES: i64 = 30;
 
@@ -50,11 +50,14 @@ pub(super) fn pending_recopy(source: &Connection, destination: &str) -> Result<O
     let Some(recopy) = settings::get::<RecopyRecord>(source, &meta::replica_recopy(destination))? else {
         return Ok(None);
     };
-    Ok(cursor(source, destination)?.is_some_and(|(acked, _)| acked < recopy.marker.0).then_some(recopy))
+
+    // The marker is the event that was appended when the backlog was dropped.
+    let is_pending = read_cursor(source, destination)?.is_some_and(|(acked_seq, _)| acked_seq < recopy.marker.0);
+    Ok(is_pending.then_some(recopy))
 }
 
 /// A replica's position and its last error.
-fn cursor(source: &Connection, destination: &str) -> Result<Option<(i64, Option<String>)>, Error> {
+fn read_cursor(source: &Connection, destination: &str) -> Result<Option<(i64, Option<String>)>, Error> {
     let sql = "SELECT acked, state_error FROM main.litepost_cursor WHERE destination = ?1";
     Ok(source.prepare_cached(sql)?.query_row([destination], |row| row.try_into()).optional()?)
 }
@@ -77,9 +80,10 @@ impl ReplicaBacklogs {
 
     /// Whether a backlog has to be dropped, or a dropped one is not pruned yet. Only reads.
     pub fn need_relay(&self) -> Result<bool, Error> {
-        for (destination, _) in settings::replicas(&self.source)? {
-            let marker = pending_recopy(&self.source, &destination)?.map_or(0, |recopy| recopy.marker.0);
-            if marker - self.pruned()? > Self::EVENTS_MIN || self.is_too_large(&destination)? {
+        for (destination, _) in settings::list_replicas(&self.source)? {
+            let dropped_up_to_seq = pending_recopy(&self.source, &destination)?.map_or(0, |recopy| recopy.marker.0);
+            let unpruned_events = dropped_up_to_seq - self.last_pruned_seq()?;
+            if unpruned_events > Self::EVENTS_MIN || self.must_drop_backlog(&destination)? {
                 return Ok(true);
             }
         }
@@ -88,59 +92,74 @@ impl ReplicaBacklogs {
 
     /// Drops each backlog that exceeds its limit. Waits until a relay has handed that replica over.
     pub fn limit(&self) -> Result<(), Error> {
-        for (destination, _) in settings::replicas(&self.source)? {
-            if !self.is_too_large(&destination)? {
+        for (destination, _) in settings::list_replicas(&self.source)? {
+            if !self.must_drop_backlog(&destination)? {
                 continue;
             }
-            let since = Millis(clock::wall().0 - progress::lag(&self.source, &destination)?.1);
-            let who =
+
+            let Millis(now_ms) = clock::wall();
+            let (_, lag_ms) = progress::read_lag(&self.source, &destination)?;
+            let oldest_change_at = Millis(now_ms - lag_ms);
+
+            let attribution =
                 AuditAttribution { actor: "relay".into(), reason: Some("the backlog exceeds max_backlog".into()) };
-            let mut operator = Operator::open(&SqliteStore::new(&self.database), who)?;
-            operator.drop_backlog(&destination, Seq(log::commit_marker(&self.source)?), since)?;
+            let mut operator = Operator::open(&SqliteStore::new(&self.database), attribution)?;
+            // The marker is an empty event that stays pending, so that the relay calls the replica again.
+            let marker_seq = Seq(log::commit_marker(&self.source)?);
+            operator.drop_backlog(&destination, marker_seq, oldest_change_at)?;
+
             let database = self.database.display();
             tracing::warn!(%destination, %database, "the backlog exceeds max_backlog and is dropped; the tables will be copied again");
         }
         Ok(())
     }
 
-    fn is_too_large(&self, destination: &str) -> Result<bool, Error> {
+    /// Whether a replica's backlog exceeds its limit and may be dropped. It is kept for a replica that is stopped, is
+    /// being worked on, or has been cut over.
+    fn must_drop_backlog(&self, destination: &str) -> Result<bool, Error> {
         let snapshot = self.source.unchecked_transaction()?;
-        let Some((acked, error)) = cursor(&snapshot, destination)? else { return Ok(false) };
-        // The log is the evidence that a source was restored.
+        let Some((acked_seq, error)) = read_cursor(&snapshot, destination)? else { return Ok(false) };
+
+        // A stopped replica keeps its log, which is the evidence that the source was restored.
         let is_stopped = breaker::message(error.as_deref()).is_some_and(|error| DeliveryStop::read(&error).is_some());
         if is_stopped
-            || log::head(&snapshot)? - acked < Self::EVENTS_MIN
-            || lease::is_at_work(&snapshot, destination)?
-            || fence::is_raised(&snapshot, destination)?
+            || log::head(&snapshot)? - acked_seq < Self::EVENTS_MIN
+            || lease::is_leased_by_working_relay(&snapshot, destination)?
+            || fence::is_source_read_only(&snapshot, destination)?
         {
             return Ok(false);
         }
-        let limit = match settings::get(&snapshot, &meta::replica_max_backlog(destination))? {
+
+        let limit_bytes = match settings::get(&snapshot, &meta::replica_max_backlog(destination))? {
             Some(MaxBacklog::Unlimited) => return Ok(false),
             Some(MaxBacklog::Bytes(bytes)) => bytes,
-            None => (TABLES_FACTOR * (self.used_bytes()? - self.bytes_after(self.pruned()?)?)).max(DEFAULT_BYTES_MIN),
+            None => {
+                let database_bytes = self.database_used_bytes()?;
+                let log_bytes = self.estimate_log_bytes_after(self.last_pruned_seq()?)?;
+                (DEFAULT_LIMIT_FACTOR * (database_bytes - log_bytes)).max(MIN_DEFAULT_LIMIT_BYTES)
+            }
         };
-        Ok(self.bytes_after(acked)? > limit)
+        Ok(self.estimate_log_bytes_after(acked_seq)? > limit_bytes)
     }
 
     /// The position before the oldest event.
-    fn pruned(&self) -> Result<i64, Error> {
+    fn last_pruned_seq(&self) -> Result<i64, Error> {
         Ok(self.source.query_row("SELECT coalesce(min(seq) - 1, 0) FROM main.litepost_outbox", [], |row| row.get(0))?)
     }
 
-    fn used_bytes(&self) -> Result<i64, Error> {
-        let read = |pragma| self.source.pragma_query_value(Some("main"), pragma, |row| row.get::<_, i64>(0));
-        Ok((read("page_count")? - read("freelist_count")?) * read("page_size")?)
+    fn database_used_bytes(&self) -> Result<i64, Error> {
+        let read_pragma = |pragma| self.source.pragma_query_value(Some("main"), pragma, |row| row.get::<_, i64>(0));
+        Ok((read_pragma("page_count")? - read_pragma("freelist_count")?) * read_pragma("page_size")?)
     }
 
-    /// Estimates the size of the events after `seq`.
-    fn bytes_after(&self, seq: i64) -> Result<i64, Error> {
+    /// Estimates the size of the events after `seq`, from a sample that is spread evenly over them.
+    fn estimate_log_bytes_after(&self, seq: i64) -> Result<i64, Error> {
         let sql = "WITH RECURSIVE sample(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM sample WHERE n < ?3) \
                    SELECT coalesce(sum(length(CAST(id || topic || type || coalesce(source, '') || coalesce(headers, '') || \
                    coalesce(key, '') AS BLOB)) + length(payload)) / count(*), 0) \
                    FROM sample CROSS JOIN main.litepost_outbox ON seq = ?1 + ?2 * n / ?3";
-        let events = log::head(&self.source)? - seq;
-        let average: i64 = self.source.query_row(sql, [seq, events, SAMPLES], |row| row.get(0))?;
-        Ok(events.saturating_mul(average + EVENT_OVERHEAD_BYTES))
+        let event_count = log::head(&self.source)? - seq;
+        let average_bytes: i64 = self.source.query_row(sql, [seq, event_count, SAMPLED_EVENTS], |row| row.get(0))?;
+        Ok(event_count.saturating_mul(average_bytes + EVENT_OVERHEAD_BYTES))
     }
 }

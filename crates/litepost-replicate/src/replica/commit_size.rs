@@ -2,9 +2,9 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::rows::BYTES_MAX;
+use super::rows::MAX_READ_BYTES;
 
-const AFTER_LOSS_BYTES: usize = 64 << 10;
+const BYTES_AFTER_CONNECTION_LOSS: usize = 64 << 10;
 
 /// The most bytes of rows in one commit. It has no limit of its own until a connection is lost.
 #[derive(Debug)]
@@ -17,14 +17,16 @@ impl Default for CommitSize {
 }
 
 impl CommitSize {
-    /// The bytes of one read, and the reads of one commit, which are at most `reads_max`.
-    pub(super) fn split(&self, reads_max: usize) -> (usize, usize) {
-        let bytes = self.0.load(Ordering::Relaxed);
-        (bytes.min(BYTES_MAX), (bytes / BYTES_MAX).max(1).min(reads_max))
+    /// The bytes of one read, and the reads of one commit, which are at most `max_reads`.
+    pub(super) fn split_into_reads(&self, max_reads: usize) -> (usize, usize) {
+        let commit_bytes = self.0.load(Ordering::Relaxed);
+        let bytes_per_read = commit_bytes.min(MAX_READ_BYTES);
+        let reads_per_commit = (commit_bytes / MAX_READ_BYTES).max(1).min(max_reads);
+        (bytes_per_read, reads_per_commit)
     }
 
     pub(super) fn shrink(&self) {
-        self.0.store(AFTER_LOSS_BYTES, Ordering::Relaxed);
+        self.0.store(BYTES_AFTER_CONNECTION_LOSS, Ordering::Relaxed);
     }
 
     pub(super) fn grow(&self) {

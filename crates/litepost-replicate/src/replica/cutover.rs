@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 use litepost::connection::AccessMode;
 use rusqlite::Connection;
 
-use super::log::FollowOutcome;
+use super::log::LogReadOutcome;
 use super::state::ReplicaState;
 use super::{Replication, capture, fence, history, lease, omissions, verify};
 use crate::destination::{CutoverReport, TargetPlan};
@@ -18,89 +18,109 @@ impl Replication {
     ///
     /// From then on, the source refuses writes to the replica's tables, until the replica is removed.
     pub fn cutover(&self, dry_run: bool) -> Result<CutoverReport, Error> {
-        if self.member.is_some() {
+        if self.shared_source.is_some() {
             return Err(Error::Refused {
                 message: "tables that many sources share cannot be cut over".to_owned(),
                 hint: "to move one file, replicate it to a database of its own, without a source column".to_owned(),
             });
         }
-        let source = self.open_started(if dry_run { AccessMode::ReadOnly } else { AccessMode::ReadWrite })?;
-        fence::require_followed(&self.stored_shape(&source)?.skipped)?;
+
+        let source = self.open_started_source(if dry_run { AccessMode::ReadOnly } else { AccessMode::ReadWrite })?;
+        fence::require_no_skipped_tables(&self.read_source_shape(&source)?.skipped)?;
         changes::require_finished(&source)?;
+
+        // Refuse a sequence that cannot be set now, before the source becomes read-only.
         if !dry_run && self.target.kind() == "postgres" {
-            let (mut target, mut shape) = (self.connect(&source)?, self.stored_shape(&source)?);
+            let mut target = self.connect_target(&source)?;
+            let mut shape = self.read_source_shape(&source)?;
             shape.schema.chosen_sequences.clone_from(&self.sequences);
             target.plan(&shape.schema)?;
             target.require_sequences(&shape.schema.sequences(&source)?)?;
         }
-        if dry_run { self.hand_over(true) } else { fence::around(self, &source, || self.hand_over(false)) }
+
+        if dry_run {
+            self.hand_over_target(dry_run)
+        } else {
+            fence::with_read_only_source(self, &source, || self.hand_over_target(dry_run))
+        }
     }
 
-    fn hand_over(&self, dry_run: bool) -> Result<CutoverReport, Error> {
-        let source = self.open_started(if dry_run { AccessMode::ReadOnly } else { AccessMode::ReadWrite })?;
+    /// Checks that the target equals the source, adds its indexes, constraints and sequence values, and reports what
+    /// was not carried over. A dry run only reports.
+    fn hand_over_target(&self, dry_run: bool) -> Result<CutoverReport, Error> {
+        let source = self.open_started_source(if dry_run { AccessMode::ReadOnly } else { AccessMode::ReadWrite })?;
         if dry_run {
-            omissions::require_copied(self, &source)?;
+            omissions::require_all_tables_copied(self, &source)?;
         } else {
-            capture::refresh(&source)?;
+            capture::refresh_triggers(&source)?;
             lease::catch_up(self, &source)?;
             verify::require_equal(self, &source)?;
             changes::require_finished(&source)?;
         }
-        let mut target = self.connect(&source)?;
+
+        let mut target = self.connect_target(&source)?;
+        // Both return the ledger's position. `join` also lets this connection write, without fencing off a relay.
         let position = if dry_run { target.position()? } else { target.join()? };
         let state = ReplicaState::from_ledger(position.as_ref());
-        let mut shape = self.stored_shape(&source)?;
+        let mut shape = self.read_source_shape(&source)?;
         shape.schema.chosen_sequences.clone_from(&self.sequences);
         let plan = target.plan(&shape.schema)?;
-        let behind = history::notes(&source, &shape, target.as_mut(), &plan.histories, &state.histories)?;
+        let migration_notes =
+            history::missed_migration_notes(&source, &shape, target.as_mut(), &plan.histories, &state.histories)?;
         if !dry_run {
             self.require_unchanged(&source, &state, "stop the application, and run the cutover again")?;
         }
-        let (omitted, inboxes) =
-            (omissions::list(&source, &self.options, shape.schema.tables())?, omissions::inboxes(&source)?);
-        let mut cutover = target.cutover(&shape.schema.sequences(&source)?, dry_run)?;
-        cutover.untranslated.extend(omitted);
-        cutover.notes.extend(behind);
+
+        let omitted_objects = omissions::describe_omitted_objects(&source, &self.options, shape.schema.tables())?;
+        let inboxes = omissions::find_inbox_tables(&source)?;
+        let mut report = target.cutover(&shape.schema.sequences(&source)?, dry_run)?;
+        report.untranslated.extend(omitted_objects);
+        report.notes.extend(migration_notes);
         if dry_run {
-            cutover.notes.extend(self.last_warnings(&source, &plan, &state)?);
+            report.notes.extend(self.dry_run_warnings(&source, &plan, &state)?);
         }
         // MySQL adds foreign keys without checking them.
         if self.target.kind() == "mysql" {
-            cutover.untranslated.extend(omissions::orphans(&source, shape.schema.tables()));
+            report.untranslated.extend(omissions::describe_foreign_key_violations(&source, shape.schema.tables()));
         }
+
+        // An inbox with litepost's prefix is not replicated. Another is copied like any table: MySQL never gives it an
+        // inbox's column types, and PostgreSQL only if its time column is recognised.
         for name in inboxes {
             if name.to_ascii_lowercase().starts_with("litepost_") {
-                cutover.inboxes.push(name);
-            } else if let Some(table) = shape.find(&name).map(|at| &shape.tables[at].reader.table)
+                report.inboxes.push(name);
+            } else if let Some(table) = shape.table_index(&name).map(|index| &shape.tables[index].reader.table)
                 && (self.target.kind() == "mysql" || (self.target.kind() == "postgres" && table.inbox_time().is_none()))
             {
-                cutover.notes.push(format!(
+                report.notes.push(format!(
                     "the inbox {name} is copied as an ordinary table; give it an inbox's column types; see `litepost inbox schema --help`"
                 ));
             }
         }
+
         if !dry_run {
-            let again = if cutover.is_final {
+            // A final cutover is one that --overwrite cannot undo.
+            let remedy = if report.is_final {
                 "drop the target's tables, replicate, and run the cutover again"
             } else {
                 "run --repair --overwrite, and run the cutover again"
             };
-            let hint = format!("the target lacks these changes; stop the application, {again}");
+            let hint = format!("the target lacks these changes; stop the application, {remedy}");
             self.require_unchanged(&source, &state, &hint)?;
         }
-        Ok(cutover)
+        Ok(report)
     }
 
     /// What can still be corrected before the cutover, and what its dry run could not see.
-    fn last_warnings(
+    fn dry_run_warnings(
         &self,
         source: &Connection,
         plan: &TargetPlan,
         state: &ReplicaState,
     ) -> Result<Vec<String>, Error> {
-        let is_undecided = |table: &String| self.time_zones.default.is_none() && !plan.cut_over.contains(table);
-        let mut notes = self.local_times(source, plan, is_undecided)?;
-        if matches!(self.target.kind(), "postgres" | "mysql") && self.has_changed(source, state)? {
+        let lacks_time_zone = |table: &String| self.time_zones.default.is_none() && !plan.cut_over.contains(table);
+        let mut notes = self.local_time_notes(source, plan, lacks_time_zone)?;
+        if matches!(self.target.kind(), "postgres" | "mysql") && self.has_changed_since(source, state)? {
             notes.push("the target lacks the latest changes, so no index was tried with their values".to_owned());
         }
         Ok(notes)
@@ -108,20 +128,23 @@ impl Replication {
 
     /// Fails if a replicated table has changed since `state`.
     fn require_unchanged(&self, source: &Connection, state: &ReplicaState, hint: &str) -> Result<(), Error> {
-        if self.has_changed(source, state)? {
+        if self.has_changed_since(source, state)? {
             let message = "the source is still being written to".to_owned();
             return Err(Error::Refused { message, hint: hint.to_owned() });
         }
         Ok(())
     }
 
-    fn has_changed(&self, source: &Connection, state: &ReplicaState) -> Result<bool, Error> {
-        let (shape, mut place) = (self.stored_shape(source)?, state.place.clone());
-        let mut has_changed = !shape.tables.iter().all(|table| state.has_copy(table));
-        let mut followed = FollowOutcome::Partly;
-        while followed != FollowOutcome::End && !has_changed {
-            followed = place.follow(&*source.unchecked_transaction()?, |_, table, _| {
-                has_changed |= shape.find(table).is_some();
+    /// Whether a replicated table lacks a valid copy, or has a logged change after the position in `state`.
+    fn has_changed_since(&self, source: &Connection, state: &ReplicaState) -> Result<bool, Error> {
+        let shape = self.read_source_shape(source)?;
+        let mut log_position = state.place.clone();
+        let mut has_changed = !shape.tables.iter().all(|table| state.has_complete_copy(table));
+
+        let mut outcome = LogReadOutcome::MoreRemaining;
+        while outcome != LogReadOutcome::End && !has_changed {
+            outcome = log_position.read_changed_keys(&*source.unchecked_transaction()?, |_, table, _| {
+                has_changed |= shape.table_index(table).is_some();
                 Ok(ControlFlow::Continue(()))
             })?;
         }

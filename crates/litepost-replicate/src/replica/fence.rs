@@ -13,7 +13,7 @@ use crate::Error;
 use crate::catalog::SkippedTable;
 
 /// Fails if the target would lack one of the selected tables.
-pub(super) fn require_followed(skipped: &[SkippedTable]) -> Result<(), Error> {
+pub(super) fn require_no_skipped_tables(skipped: &[SkippedTable]) -> Result<(), Error> {
     if skipped.is_empty() {
         return Ok(());
     }
@@ -25,37 +25,41 @@ pub(super) fn require_followed(skipped: &[SkippedTable]) -> Result<(), Error> {
     })
 }
 
-/// Catches up, raises the fence and calls `hand_over`. After a failure, a new fence stays only if the outcome is unknown.
-pub(super) fn around<T>(
+/// Catches up, makes the source's tables read-only (the fence) and calls `hand_over`. After a failure, a new fence
+/// stays only if the target may have been handed over.
+pub(super) fn with_read_only_source<T>(
     replication: &Replication,
     source: &Connection,
     hand_over: impl FnOnce() -> Result<T, Error>,
 ) -> Result<T, Error> {
-    capture::refresh(source)?;
+    capture::refresh_triggers(source)?;
     // Most failures show here, while the application can still write.
     lease::catch_up(replication, source)?;
 
     // A running relay has caught up with its own options, so this command's `overwrite` may have replaced nothing.
     let mut without_overwrite = replication.clone();
     without_overwrite.options.overwrite = false;
-    omissions::require_copied(&without_overwrite, source)?;
+    omissions::require_all_tables_copied(&without_overwrite, source)?;
 
-    let was_fenced = is_raised(source, &replication.destination)?;
-    set(source, &replication.destination, true)?;
+    let was_fenced = is_source_read_only(source, &replication.destination)?;
+    set_source_read_only(source, &replication.destination, true)?;
     let error = match hand_over() {
         Err(error) if !was_fenced => error,
         result => return result,
     };
+
     let is_handed_over = || {
-        let mut target = replication.connect(source)?;
-        Ok::<_, Error>(!target.plan(&replication.stored_shape(source)?.schema)?.cut_over.is_empty())
+        let mut target = replication.connect_target(source)?;
+        let plan = target.plan(&replication.read_source_shape(source)?.schema)?;
+        Ok::<_, Error>(!plan.cut_over.is_empty())
     };
     // Without an answer, the commit may still be running.
-    let is_unanswered = matches!(&error, Error::Target(trouble) if matches!(trouble.kind, Timeout | Connect));
+    let is_unanswered = matches!(&error, Error::Target(outage) if matches!(outage.kind, Timeout | Connect));
     if !is_unanswered && matches!(is_handed_over(), Ok(false)) {
-        set(source, &replication.destination, false)?;
+        set_source_read_only(source, &replication.destination, false)?;
         return Err(error);
     }
+
     Err(Error::Refused {
         message: format!("{error}; the source's tables stay read-only"),
         hint: match &error {
@@ -66,20 +70,24 @@ pub(super) fn around<T>(
 }
 
 /// Whether the replica's tables are read-only in the source.
-pub(super) fn is_raised(source: &Connection, destination: &str) -> Result<bool, Error> {
+pub(super) fn is_source_read_only(source: &Connection, destination: &str) -> Result<bool, Error> {
     Ok(settings::has_table(source, "litepost_meta")?
-        && settings::text(source, &meta::replica_fence(destination))?.is_some())
+        && settings::get_text(source, &meta::replica_fence(destination))?.is_some())
 }
 
-fn set(source: &Connection, destination: &str, is_raised: bool) -> Result<(), Error> {
+/// Stores whether the replica's tables are read-only, and adds or removes the triggers that refuse writes.
+fn set_source_read_only(source: &Connection, destination: &str, is_read_only: bool) -> Result<(), Error> {
     // The target's commit is durable, so this must be too.
     source.pragma_update(None, "synchronous", "FULL")?;
+
     let tx = litepost::write_lock::begin(source)?;
-    if is_raised {
+    if is_read_only {
         settings::set(&tx, &meta::replica_fence(destination), &true)?;
     } else {
         settings::delete(&tx, &meta::replica_fence(destination))?;
     }
-    capture::install(&tx, &BTreeSet::new())?;
+
+    let tables_to_recopy = BTreeSet::new();
+    capture::install_triggers(&tx, &tables_to_recopy)?;
     Ok(tx.commit()?)
 }

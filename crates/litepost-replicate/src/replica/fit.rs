@@ -12,30 +12,36 @@ const PAGE_ROWS: usize = 5_000;
 
 /// Whether a replica was last started with [`Replication::rounding`].
 pub fn stored_rounding(database: &std::path::Path, destination: &str) -> Result<bool, Error> {
-    Ok(settings::get_if_installed(
-        &connection::open(database, AccessMode::ReadOnly)?,
-        &meta::replica_round(destination),
-    )?
-    .unwrap_or(false))
+    let source = connection::open(database, AccessMode::ReadOnly)?;
+    let allows_rounding = settings::get_if_installed(&source, &meta::replica_round(destination))?;
+    Ok(allows_rounding.unwrap_or(false))
 }
 
 impl Replication {
     /// Sets whether values are rounded as the target would round the application's own writes. By default they must fit exactly.
     #[must_use]
-    pub fn rounding(self, rounds: bool) -> Self {
-        Self { rounds, ..self }
+    pub fn rounding(self, allows_rounding: bool) -> Self {
+        Self { allows_rounding, ..self }
     }
 
     /// Reads every replicated row, and returns all that the target would not accept. Changes neither side.
     pub fn scan(&self) -> Result<Vec<CompatibilityProblem>, Error> {
         let source = connection::open(&self.database, AccessMode::ReadOnly)?;
-        self.select(&source)?;
+        // Called only to validate the options.
+        self.select_tables(&source)?;
+
         let snapshot = source.unchecked_transaction()?;
         let shape = super::SourceShape::read(&snapshot, &super::capture::CapturedSchema::default(), self)?;
         drop(snapshot);
-        self.connect(&source)?.scan(&shape.schema, &mut |table, after| {
-            let Some(at) = shape.find(table) else { return Ok(Vec::new()) };
-            shape.tables[at].reader.range(&source, after.map(Vec::as_slice), &mut ReadBudget::new(PAGE_ROWS))
+
+        // The target pulls each table's rows through this callback, a page at a time.
+        self.connect_target(&source)?.scan(&shape.schema, &mut |table, after_key| {
+            let Some(table_index) = shape.table_index(table) else { return Ok(Vec::new()) };
+            shape.tables[table_index].reader.read_rows_after(
+                &source,
+                after_key.map(Vec::as_slice),
+                &mut ReadBudget::new(PAGE_ROWS),
+            )
         })
     }
 }

@@ -26,59 +26,79 @@ pub(super) struct HistoryBaseline {
 }
 
 impl HistoryBaseline {
+    /// Compares the source's and the target's rows in the migration history table called `name`.
     fn read(
         source: &Connection,
         shape: &SourceShape,
         target: &mut dyn ReplicaTarget,
         name: &str,
     ) -> Result<Self, Error> {
-        let (mut own, other) = (MigrationHistory::default(), target.history(name)?);
-        if let Some(reader) = shape.find(name).map(|at| &shape.tables[at].reader) {
-            let rows = reader.range(source, None, &mut ReadBudget::new(usize::MAX))?;
-            own = MigrationHistory::new(reader.table.columns.iter().map(|column| column.name.as_str()), &rows);
+        let mut source_history = MigrationHistory::default();
+        let target_history = target.history(name)?;
+        if let Some(reader) = shape.table_index(name).map(|index| &shape.tables[index].reader) {
+            let after_key = None;
+            let rows = reader.read_rows_after(source, after_key, &mut ReadBudget::new(usize::MAX))?;
+            source_history =
+                MigrationHistory::new(reader.table.columns.iter().map(|column| column.name.as_str()), &rows);
         }
-        let is_alike = |(name, values): &(&String, &Vec<String>)| {
-            other.columns.get(*name).is_some_and(|known| values.iter().all(|value| known.binary_search(value).is_ok()))
+
+        let target_has_all_values = |(name, values): &(&String, &Vec<String>)| {
+            target_history
+                .columns
+                .get(*name)
+                .is_some_and(|target_values| values.iter().all(|value| target_values.binary_search(value).is_ok()))
         };
         let digest = |history: &MigrationHistory| log::digest(history.columns.values().flatten().map(String::as_bytes));
-        let alike = own.columns.iter().filter(is_alike).map(|(name, _)| name.clone()).collect();
-        Ok(Self { source: digest(&own), target: digest(&other), surplus: own.rows - other.rows, alike })
+        let matching_columns =
+            source_history.columns.iter().filter(target_has_all_values).map(|(name, _)| name.clone()).collect();
+        Ok(Self {
+            source: digest(&source_history),
+            target: digest(&target_history),
+            surplus: source_history.rows - target_history.rows,
+            alike: matching_columns,
+        })
     }
 
-    fn is_ahead_of(&self, start: &Self) -> bool {
-        self.source != start.source
-            && (self.target == start.target || self.surplus > start.surplus || !self.alike.is_superset(&start.alike))
+    /// Whether the source has recorded migrations since `baseline` that the target has not.
+    fn is_ahead_of(&self, baseline: &Self) -> bool {
+        let source_has_changed = self.source != baseline.source;
+        let target_is_unchanged = self.target == baseline.target;
+        let source_gained_more_rows = self.surplus > baseline.surplus;
+        // `alike` lists the columns in which the target has all of the source's values.
+        let columns_have_diverged = !self.alike.is_superset(&baseline.alike);
+        source_has_changed && (target_is_unchanged || source_gained_more_rows || columns_have_diverged)
     }
 }
 
-/// Adds a baseline for each of `tables` that has none. Returns whether there was such a table.
-pub(super) fn record(
+/// Records how the source and the target compare in each migration history table that has no baseline yet. Returns
+/// whether there was such a table.
+pub(super) fn record_missing_baselines(
     source: &Connection,
     shape: &SourceShape,
     target: &mut dyn ReplicaTarget,
-    tables: &[String],
+    history_tables: &[String],
     baselines: &mut BTreeMap<String, HistoryBaseline>,
 ) -> Result<bool, Error> {
-    let before = baselines.len();
-    for name in tables {
+    let previous_count = baselines.len();
+    for name in history_tables {
         if !baselines.contains_key(name) {
             baselines.insert(name.clone(), HistoryBaseline::read(source, shape, target, name)?);
         }
     }
-    Ok(baselines.len() > before)
+    Ok(baselines.len() > previous_count)
 }
 
-/// A note for each history in which only the source has advanced.
-pub(super) fn notes(
+/// A note for each migration history table in which only the source has advanced since its baseline.
+pub(super) fn missed_migration_notes(
     source: &Connection,
     shape: &SourceShape,
     target: &mut dyn ReplicaTarget,
-    tables: &[String],
+    history_tables: &[String],
     baselines: &BTreeMap<String, HistoryBaseline>,
 ) -> Result<Vec<String>, Error> {
     let mut notes = Vec::new();
-    for (name, start) in baselines.iter().filter(|(name, _)| tables.contains(name)) {
-        if HistoryBaseline::read(source, shape, target, name)?.is_ahead_of(start) {
+    for (name, baseline) in baselines.iter().filter(|(name, _)| history_tables.contains(name)) {
+        if HistoryBaseline::read(source, shape, target, name)?.is_ahead_of(baseline) {
             notes.push(format!(
                 "the application has migrated the source since the first copy, but the target's {name} does not list that; \
                  there the migrations would run again, on tables and rows that replication has already changed; let the \

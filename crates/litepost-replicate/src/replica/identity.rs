@@ -14,7 +14,7 @@ use crate::table::{RowIdentity, Table};
 use crate::{Error, ReplicationOptions};
 
 /// Why a table is skipped whose rows cannot be looked up at all.
-pub(super) const UNREADABLE_KEY: &str = "its key has a collation of the application, and it has no rowid";
+pub(super) const UNREADABLE_KEY_REASON: &str = "its key has a collation of the application, and it has no rowid";
 
 /// What is stored about the key of a table without a primary key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,92 +26,107 @@ pub(super) struct StoredKeyChoice {
 }
 
 impl StoredKeyChoice {
-    /// The choice that `table` results from.
-    pub(super) fn of(table: &Table, before: Option<&Self>, replicas: &[ReplicationOptions]) -> Option<Self> {
-        let had_null = before.is_some_and(|before| before.had_null);
+    /// What to store about the key that `table` was given; `None` if it has a primary key. `had_null` rules out indexes
+    /// on nullable columns from then on.
+    pub(super) fn from_table(table: &Table, previous: Option<&Self>, replicas: &[ReplicationOptions]) -> Option<Self> {
+        let had_null = previous.is_some_and(|previous| previous.had_null);
         match table.identity {
             RowIdentity::PrimaryKey => None,
-            RowIdentity::UniqueIndex => Some(Self { columns: names(table, &table.key), had_null }),
+            RowIdentity::UniqueIndex => Some(Self { columns: column_names(table, &table.key), had_null }),
             RowIdentity::Rowid(_) => {
-                Some(Self { columns: Vec::new(), had_null: had_null || catalog::best_index(table, replicas).is_some() })
+                // A suitable index that is not the key counts as one that had a NULL.
+                let had_null = had_null || catalog::best_key_index(table, replicas).is_some();
+                Some(Self { columns: Vec::new(), had_null })
             }
         }
     }
 }
 
 /// The source's catalog as a replica with `options` sees it, whether or not that replica has been started.
-pub(super) fn catalog_for(
+pub(super) fn read_catalog_for_replica(
     snapshot: &Connection,
     options: &ReplicationOptions,
-    is_shared: bool,
+    uses_shared_tables: bool,
 ) -> Result<Catalog, Error> {
     let mut replicas: Vec<ReplicationOptions> =
-        settings::replicas(snapshot)?.into_iter().map(|(_, options)| options).collect();
-    let captured = if replicas.is_empty() { None } else { settings::get(snapshot, meta::REPLICA_CAPTURE)? };
+        settings::list_replicas(snapshot)?.into_iter().map(|(_, options)| options).collect();
+    let captured_schema = if replicas.is_empty() { None } else { settings::get(snapshot, meta::REPLICA_CAPTURE)? };
+
     replicas.push(options.clone());
-    catalog(snapshot, &captured.unwrap_or_default(), &replicas, is_shared)
+    read_keyed_catalog(snapshot, &captured_schema.unwrap_or_default(), &replicas, uses_shared_tables)
 }
 
 /// The source's catalog, in which the tables without a primary key have another key.
 ///
 /// In shared tables that is always the rowid, because the choice of an index depends on each source's rows and migrations.
-/// `is_shared` stands for such a replica that is not stored yet.
-pub(super) fn catalog(
+/// `has_new_shared_replica` stands for such a replica that is not stored yet.
+pub(super) fn read_keyed_catalog(
     snapshot: &Connection,
-    captured: &CapturedSchema,
+    captured_schema: &CapturedSchema,
     replicas: &[ReplicationOptions],
-    is_shared: bool,
+    has_new_shared_replica: bool,
 ) -> Result<Catalog, Error> {
-    let is_shared = is_shared || member::is_any(snapshot)?;
-    let mut whole = catalog::read(snapshot)?;
-    for table in std::mem::take(&mut whole.keyless) {
+    let uses_shared_tables = has_new_shared_replica || member::any_replica_shares_tables(snapshot)?;
+    let mut catalog = catalog::read(snapshot)?;
+
+    for table in std::mem::take(&mut catalog.keyless) {
         let name = table.name.clone();
-        whole.skipped.retain(|skipped| skipped.name != name);
-        let known = captured.tables.get(&name).and_then(|known| known.choice.as_ref());
-        let is_taken = replicas.iter().any(|options| options.takes(&name));
-        let keyed = match catalog::best_index(&table, replicas).filter(|_| is_taken && !is_shared) {
-            Some((index, key)) if !may_have_null(snapshot, &table, &key, known)? => {
-                Some(catalog::by_index(&table, index, key))
-            }
-            _ => catalog::by_rowid(table),
-        };
-        if let Some(table) = keyed {
-            whole.tables.push(table);
+        catalog.skipped.retain(|skipped| skipped.name != name);
+
+        let stored_choice = captured_schema.tables.get(&name).and_then(|stored| stored.choice.as_ref());
+        let is_replicated = replicas.iter().any(|options| options.selects_table(&name));
+        let keyed_table =
+            match catalog::best_key_index(&table, replicas).filter(|_| is_replicated && !uses_shared_tables) {
+                Some((index, key_columns)) if !key_may_have_null(snapshot, &table, &key_columns, stored_choice)? => {
+                    Some(catalog::keyed_by_index(&table, index, key_columns))
+                }
+                _ => catalog::keyed_by_rowid(table),
+            };
+        if let Some(table) = keyed_table {
+            catalog.tables.push(table);
         } else {
-            whole.skipped.push(SkippedTable { name, reason: "it has no key, and its columns hide the rowid".into() });
+            catalog.skipped.push(SkippedTable { name, reason: "it has no key, and its columns hide the rowid".into() });
         }
     }
-    let is_unreadable = |table: &mut Table| table.key_collations.iter().any(|name| catalog::is_own_collation(name));
-    for table in whole.tables.extract_if(.., is_unreadable).collect::<Vec<_>>() {
+
+    // litepost cannot search a key whose collation only the application has, so the rowid takes its place.
+    let has_application_collation =
+        |table: &mut Table| table.key_collations.iter().any(|name| catalog::is_own_collation(name));
+    for table in catalog.tables.extract_if(.., has_application_collation).collect::<Vec<_>>() {
         let name = table.name.clone();
-        match catalog::by_rowid(catalog::without_key(table)) {
-            Some(table) => whole.tables.push(table),
-            None => whole.skipped.push(SkippedTable { name, reason: UNREADABLE_KEY.into() }),
+        match catalog::keyed_by_rowid(catalog::demote_primary_key(table)) {
+            Some(table) => catalog.tables.push(table),
+            None => catalog.skipped.push(SkippedTable { name, reason: UNREADABLE_KEY_REASON.into() }),
         }
     }
-    whole.tables.sort_by(|one, other| one.name.cmp(&other.name));
-    Ok(whole)
+
+    catalog.tables.sort_by(|one, other| one.name.cmp(&other.name));
+    Ok(catalog)
 }
 
-fn may_have_null(
+/// Whether one of `key_columns` may hold NULL. Rows are searched only if `stored_choice` does not tell.
+fn key_may_have_null(
     snapshot: &Connection,
     table: &Table,
-    key: &[usize],
-    known: Option<&StoredKeyChoice>,
+    key_columns: &[usize],
+    stored_choice: Option<&StoredKeyChoice>,
 ) -> Result<bool, Error> {
-    let nullable = key.iter().map(|at| &table.columns[*at]).filter(|column| !column.not_null);
-    let tests: Vec<String> = nullable.map(|column| format!("{} IS NULL", quote(&column.name))).collect();
-    match known {
-        _ if tests.is_empty() => Ok(false),
+    let nullable_columns = key_columns.iter().map(|index| &table.columns[*index]).filter(|column| !column.not_null);
+    let null_tests: Vec<String> = nullable_columns.map(|column| format!("{} IS NULL", quote(&column.name))).collect();
+
+    match stored_choice {
+        _ if null_tests.is_empty() => Ok(false),
         // The replicator notices a NULL that is written later.
-        Some(known) if known.had_null || known.columns == names(table, key) => Ok(known.had_null),
+        Some(stored_choice) if stored_choice.had_null || stored_choice.columns == column_names(table, key_columns) => {
+            Ok(stored_choice.had_null)
+        }
         _ => {
-            let sql = format!("SELECT 1 FROM main.{} WHERE {}", quote(&table.name), tests.join(" OR "));
+            let sql = format!("SELECT 1 FROM main.{} WHERE {}", quote(&table.name), null_tests.join(" OR "));
             Ok(snapshot.prepare(&sql)?.exists([])?)
         }
     }
 }
 
-fn names(table: &Table, key: &[usize]) -> Vec<String> {
-    key.iter().map(|at| table.columns[*at].name.clone()).collect()
+fn column_names(table: &Table, column_indexes: &[usize]) -> Vec<String> {
+    column_indexes.iter().map(|index| table.columns[*index].name.clone()).collect()
 }

@@ -14,9 +14,10 @@ use crate::table::{RowIdentity, RowKey, SourceValue, Table};
 pub(super) struct TextEncoding(char);
 
 impl TextEncoding {
-    pub(super) fn of(connection: &Connection) -> Result<Self, Error> {
-        let name: String = connection.query_row("PRAGMA main.encoding", [], |row| row.get(0))?;
-        Ok(Self(match name.as_str() {
+    /// Reads the database's encoding, as the letter that tags text values in a key.
+    pub(super) fn read(connection: &Connection) -> Result<Self, Error> {
+        let encoding_name: String = connection.query_row("PRAGMA main.encoding", [], |row| row.get(0))?;
+        Ok(Self(match encoding_name.as_str() {
             "UTF-16le" => 'l',
             "UTF-16be" => 'm',
             _ => 't',
@@ -24,27 +25,33 @@ impl TextEncoding {
     }
 }
 
-/// SQL for the encoded key of a row of `table`. `row` is `NEW.`, `OLD.` or empty.
-pub(super) fn sql(table: &Table, row: &str, TextEncoding(text): TextEncoding) -> String {
-    let part = |column: &usize| {
-        let (value, column) = (format!("{row}{}", table.source_name(*column)), &table.columns[*column]);
+/// SQL for the encoded key of a row of `table`. `row_prefix` is `NEW.`, `OLD.` or empty.
+pub(super) fn encoded_key_sql(table: &Table, row_prefix: &str, TextEncoding(text_tag): TextEncoding) -> String {
+    let encode_column = |column_index: &usize| {
+        let value = format!("{row_prefix}{}", table.column_sql_name(*column_index));
+        let column = &table.columns[*column_index];
         if is_rowid(table) {
             return value;
         }
-        if text == 't' && !expects_floats(&column.declared) {
+
+        // This short form is cheaper to parse, but it rounds floats and does not name the text's encoding.
+        let is_utf8 = text_tag == 't';
+        if is_utf8 && !may_hold_floats(&column.declared) {
             return format!("typeof({value})||hex({value})");
         }
-        let numbers = if has_text_affinity(&column.declared) {
+
+        // In the long form, every value but an integer starts with a letter for its type.
+        let number_cases = if has_text_affinity(&column.declared) {
             String::new()
         } else {
-            format!("WHEN 'integer' THEN {value} WHEN 'real' THEN 'r' || {} ", real_sql(&value))
+            format!("WHEN 'integer' THEN {value} WHEN 'real' THEN 'r' || {} ", exact_float_sql(&value))
         };
         format!(
-            "CASE typeof({value}) {numbers}WHEN 'text' THEN '{text}' || hex({value}) \
+            "CASE typeof({value}) {number_cases}WHEN 'text' THEN '{text_tag}' || hex({value}) \
              WHEN 'blob' THEN 'b' || hex({value}) ELSE 'n' END"
         )
     };
-    table.key.iter().map(part).collect::<Vec<_>>().join("||','||")
+    table.key.iter().map(encode_column).collect::<Vec<_>>().join("||','||")
 }
 
 /// Whether the key is the rowid, with or without an alias.
@@ -52,21 +59,24 @@ pub(super) fn is_rowid(table: &Table) -> bool {
     table.key_is_rowid || matches!(table.identity, RowIdentity::Rowid(_))
 }
 
-/// `hex()` rounds a float. Such a key does not decode, and its table is copied again.
-fn expects_floats(declared: &str) -> bool {
-    let declared = declared.to_ascii_uppercase();
-    !["INT", "CHAR", "CLOB", "TEXT", "BLOB", "UUID", "GUID", "BOOL"].iter().any(|word| declared.contains(word))
+/// Whether floats are to be expected in a column of this type. In any other column `hex()` rounds a float. Such a key
+/// does not decode, and its table is copied again.
+fn may_hold_floats(declared_type: &str) -> bool {
+    let declared_type = declared_type.to_ascii_uppercase();
+    !["INT", "CHAR", "CLOB", "TEXT", "BLOB", "UUID", "GUID", "BOOL"].iter().any(|word| declared_type.contains(word))
 }
 
 /// Whether a column of this type converts numbers to text.
-fn has_text_affinity(declared: &str) -> bool {
-    let declared = declared.to_ascii_uppercase();
-    !declared.contains("INT") && ["CHAR", "CLOB", "TEXT"].iter().any(|word| declared.contains(word))
+fn has_text_affinity(declared_type: &str) -> bool {
+    let declared_type = declared_type.to_ascii_uppercase();
+    !declared_type.contains("INT") && ["CHAR", "CLOB", "TEXT"].iter().any(|word| declared_type.contains(word))
 }
 
 /// SQL for a float as `MANTISSApEXPONENT`, in base 2. SQLite's decimal output is not exact on every version and
 /// platform; scaling by powers of two is. ALTER TABLE cannot resolve a column inside the recursion, so none is there.
-fn real_sql(value: &str) -> String {
+fn exact_float_sql(value: &str) -> String {
+    // The query tries the exponents `litepost_e` in steps of 8, until the scaled value is a whole number that fits in
+    // 64 bits. `litepost_f` is the square root of the scale, which itself could overflow.
     let scaled =
         format!("iif(abs({value}) < 9e18, {value} * litepost_f * litepost_f, {value} / litepost_f / litepost_f)");
     format!(
@@ -79,7 +89,7 @@ fn real_sql(value: &str) -> String {
 
 /// The text of `key`. Equal keys have equal texts.
 pub(super) fn encode(key: &[SourceValue]) -> String {
-    let part = |value: &SourceValue| match value {
+    let encode_value = |value: &SourceValue| match value {
         SourceValue::Null => "n".to_owned(),
         SourceValue::Integer(number) => number.to_string(),
         // Adding zero removes the sign of a negative zero, which a trigger cannot see.
@@ -87,7 +97,7 @@ pub(super) fn encode(key: &[SourceValue]) -> String {
         SourceValue::Text(bytes) => format!("t{}", hex::encode_upper(bytes)),
         SourceValue::Blob(bytes) => format!("b{}", hex::encode_upper(bytes)),
     };
-    key.iter().map(part).collect::<Vec<_>>().join(",")
+    key.iter().map(encode_value).collect::<Vec<_>>().join(",")
 }
 
 /// Reads what [`encode`] or a trigger wrote.
@@ -95,17 +105,22 @@ pub(super) fn decode(text: &str) -> Option<RowKey> {
     text.split(',').map(decode_value).collect()
 }
 
+/// Decodes one value of a key; `None` if it is malformed or not exact.
 fn decode_value(text: &str) -> Option<SourceValue> {
-    let (kind, digits) = text.split_at(text.find(|c: char| !c.is_ascii_lowercase()).unwrap_or(text.len()));
-    let bytes = || hex::decode(digits).ok();
-    match kind {
+    // The short form of the triggers: the result of `typeof()`, followed by that of `hex()`.
+    let (type_name, digits) = text.split_at(text.find(|c: char| !c.is_ascii_lowercase()).unwrap_or(text.len()));
+    let decode_hex = || hex::decode(digits).ok();
+    match type_name {
         "null" => return Some(SourceValue::Null),
-        "integer" => return String::from_utf8(bytes()?).ok()?.parse().ok().map(SourceValue::Integer),
-        "text" => return bytes().map(SourceValue::Text),
-        "blob" => return bytes().map(SourceValue::Blob),
+        "integer" => return String::from_utf8(decode_hex()?).ok()?.parse().ok().map(SourceValue::Integer),
+        "text" => return decode_hex().map(SourceValue::Text),
+        "blob" => return decode_hex().map(SourceValue::Blob),
+        // `hex()` has rounded it.
         "real" => return None,
         _ => {}
     }
+
+    // The long form: a decimal integer, or a letter for the type and then the value.
     Some(match text.split_at_checked(1)? {
         ("n", "") => SourceValue::Null,
         ("r", number) => SourceValue::Real(decode_real(number)?),
@@ -117,6 +132,7 @@ fn decode_value(text: &str) -> Option<SourceValue> {
     })
 }
 
+/// Parses a decimal float, or `MANTISSApEXPONENT` with a binary exponent that is a multiple of 8.
 fn decode_real(text: &str) -> Option<f64> {
     let Some((mantissa, exponent)) = text.split_once('p') else { return text.parse().ok() };
     let exponent: i16 = exponent.parse().ok()?;
@@ -125,8 +141,8 @@ fn decode_real(text: &str) -> Option<f64> {
     Some((0..exponent.unsigned_abs() / 8).fold(mantissa.parse().ok()?, |number: f64, _| number * factor))
 }
 
-fn from_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Vec<u8> {
-    let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();
+fn from_utf16(bytes: &[u8], decode_unit: fn([u8; 2]) -> u16) -> Vec<u8> {
+    let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| decode_unit([pair[0], pair[1]])).collect();
     String::from_utf16_lossy(&units).into_bytes()
 }
 

@@ -12,82 +12,100 @@ use super::{Replication, Replicator, capture, log};
 use crate::Error;
 use crate::destination::ReplicaTarget;
 
-const POLL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The token that a target is shown. Lease tokens start again when a destination is forgotten; its generation does not.
-pub(super) fn token(generation: i64, lease_token: i64) -> i64 {
+pub(super) fn fencing_token(generation: i64, lease_token: i64) -> i64 {
     (generation << 40).saturating_add(lease_token)
 }
 
 /// Returns once the target has everything that the source has now. A working relay is left to do it, because a second
 /// writer would cancel its transactions.
 pub(super) fn catch_up(replication: &Replication, source: &Connection) -> Result<(), Error> {
-    let goal = log::commit_marker(source)?;
-    let mut target = replication.connect(source)?;
-    let mut heartbeat = None;
+    // An empty event marks the present end of the log.
+    let goal_seq = log::commit_marker(source)?;
+    let mut target = replication.connect_target(source)?;
+    let mut last_heartbeat = None;
+
     loop {
         let state = ReplicaState::from_ledger(target.position()?.as_ref());
-        state.place.require_same_log(source)?;
-        if state.is_complete() && state.place.seq >= goal {
+        let applied_position = &state.place;
+        applied_position.require_same_log(source)?;
+        if state.is_complete() && applied_position.seq >= goal_seq {
             return Ok(());
         }
-        if !has_working_relay(source, &replication.destination, &mut heartbeat)? {
-            match Replicator::open(replication, None, CancellationToken::new())?.catch_up() {
+
+        if !has_working_relay(source, &replication.destination, &mut last_heartbeat)? {
+            let fencing_token = None;
+            match Replicator::open(replication, fencing_token, CancellationToken::new())?.catch_up() {
                 // A relay has started meanwhile.
-                Err(Error::Target(trouble))
-                    if matches!(trouble.kind, UnavailableKind::Busy | UnavailableKind::Fenced)
-                        && has_working_relay(source, &replication.destination, &mut heartbeat)? => {}
+                Err(Error::Target(outage))
+                    if matches!(outage.kind, UnavailableKind::Busy | UnavailableKind::Fenced)
+                        && has_working_relay(source, &replication.destination, &mut last_heartbeat)? => {}
                 result => return result,
             }
         }
-        std::thread::sleep(POLL);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
 /// Returns whether the target gets everything that the source has now, without help. Waits as long as a relay works on
 /// that, but not for a first copy.
-pub(super) fn arrives(
+pub(super) fn wait_for_relay(
     replication: &Replication,
     source: &Connection,
     target: &mut dyn ReplicaTarget,
 ) -> Result<bool, Error> {
-    let (mut goal, mut heartbeat) = (None, None);
+    let mut goal_seq = None;
+    let mut last_heartbeat = None;
     loop {
-        let is_working = has_working_relay(source, &replication.destination, &mut heartbeat)?;
+        let is_relay_working = has_working_relay(source, &replication.destination, &mut last_heartbeat)?;
         // A schema change reaches the log when the relay has checked the triggers.
-        if goal.is_none() && (!is_working || capture::is_current(&*source.unchecked_transaction()?)?) {
-            goal = Some(log::newest_change(source)?);
+        if goal_seq.is_none()
+            && (!is_relay_working || capture::triggers_are_current(&*source.unchecked_transaction()?)?)
+        {
+            goal_seq = Some(log::newest_replication_seq(source)?);
         }
+
         let state = ReplicaState::from_ledger(target.position()?.as_ref());
-        let has_arrived = goal.is_some_and(|goal| state.place.seq >= goal);
-        if has_arrived || !is_working || !state.is_live {
-            return Ok(has_arrived);
+        let applied_seq = state.place.seq;
+        let has_caught_up = goal_seq.is_some_and(|goal_seq| applied_seq >= goal_seq);
+        let is_in_first_copy = !state.is_live;
+        if has_caught_up || !is_relay_working || is_in_first_copy {
+            return Ok(has_caught_up);
         }
-        std::thread::sleep(POLL);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
-/// Whether a relay holds the lease or watches the closed file, is not silent, is not paused and has not just failed. `heartbeat`
-/// is the last one seen, and when.
+/// Whether a relay holds the lease or watches the closed file, is not silent, is not paused and has not just failed.
+/// `last_heartbeat` keeps the heartbeat between calls, with the time when it was first seen.
 fn has_working_relay(
     source: &Connection,
     destination: &str,
-    heartbeat: &mut Option<(i64, Millis)>,
+    last_heartbeat: &mut Option<(i64, Millis)>,
 ) -> Result<bool, Error> {
+    // `state` is that of the circuit breaker, which is open after a failure.
     let sql = "SELECT coalesce(holder, ''), token + beat, lease_ms FROM main.litepost_cursor \
                WHERE destination = ?1 AND coalesce(owner, holder) IS NOT NULL AND state IN ('closed', 'half_open') \
                AND NOT EXISTS (SELECT 1 FROM main.litepost_pause WHERE destination = ?1)";
     let lease: Option<(String, i64, i64)> =
         source.query_row(sql, [destination], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?))).optional()?;
-    let Some((holder, beat, lease_ms)) = lease else { return Ok(false) };
+    let Some((holder, heartbeat, lease_ms)) = lease else { return Ok(false) };
+
     let now = clock::mono();
-    let since = heartbeat.filter(|(last, _)| *last == beat).map_or(now, |(_, since)| since);
-    *heartbeat = Some((beat, since));
-    Ok(now.since(since) <= lease_ms && !litepost_store::lanes::holder_is_gone(&holder))
+    let first_seen_at = match *last_heartbeat {
+        Some((previous, seen_at)) if previous == heartbeat => seen_at,
+        _ => now,
+    };
+    *last_heartbeat = Some((heartbeat, first_seen_at));
+    Ok(now.since(first_seen_at) <= lease_ms && !litepost_store::lanes::holder_is_gone(&holder))
 }
 
 /// Whether a working relay has the file open for the replica.
-pub(super) fn is_at_work(source: &Connection, destination: &str) -> Result<bool, Error> {
+pub(super) fn is_leased_by_working_relay(source: &Connection, destination: &str) -> Result<bool, Error> {
     let sql = "SELECT 1 FROM main.litepost_cursor WHERE owner IS NOT NULL AND destination = ?1";
-    Ok(source.prepare(sql)?.exists([destination])? && has_working_relay(source, destination, &mut None)?)
+    let is_leased = source.prepare(sql)?.exists([destination])?;
+    let mut last_heartbeat = None;
+    Ok(is_leased && has_working_relay(source, destination, &mut last_heartbeat)?)
 }

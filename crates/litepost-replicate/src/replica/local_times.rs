@@ -16,10 +16,10 @@ const SEARCHED_ROWS: u32 = 100_000;
 
 /// The time zones with which a replica was last started.
 pub fn stored_time_zones(database: &Path, destination: &str) -> Result<TimeZones, Error> {
-    stored(&connection::open(database, AccessMode::ReadOnly)?, destination)
+    load_time_zones(&connection::open(database, AccessMode::ReadOnly)?, destination)
 }
 
-pub(super) fn stored(source: &Connection, destination: &str) -> Result<TimeZones, Error> {
+pub(super) fn load_time_zones(source: &Connection, destination: &str) -> Result<TimeZones, Error> {
     if !settings::has_table(source, "litepost_meta")? {
         return Ok(TimeZones::default());
     }
@@ -35,9 +35,10 @@ impl Replication {
     }
 
     pub(super) fn store_time_zones(&self, source: &Connection) -> Result<(), Error> {
-        if stored(source, &self.destination)? == self.time_zones {
+        if load_time_zones(source, &self.destination)? == self.time_zones {
             return Ok(());
         }
+
         let tx = litepost::write_lock::begin(source)?;
         if self.time_zones == TimeZones::default() {
             settings::delete(&tx, &meta::replica_time_zones(&self.destination))?;
@@ -47,15 +48,17 @@ impl Replication {
         Ok(tx.commit()?)
     }
 
-    /// Names the columns whose times depend on a time zone, in the tables that `is_wanted` selects.
-    pub(super) fn local_times(
+    /// Names the columns whose times depend on a time zone, in the tables that `includes_table` selects.
+    pub(super) fn local_time_notes(
         &self,
         source: &Connection,
         plan: &TargetPlan,
-        is_wanted: impl Fn(&String) -> bool,
+        includes_table: impl Fn(&String) -> bool,
     ) -> Result<Vec<String>, Error> {
-        let mut by_zone = std::collections::BTreeMap::<&str, Vec<String>>::new();
-        for (table, column) in plan.instants.iter().filter(|(table, _)| is_wanted(table)) {
+        let mut columns_by_zone = std::collections::BTreeMap::<&str, Vec<String>>::new();
+        // `instants` lists the columns that the target stores as points in time.
+        for (table, column) in plan.instants.iter().filter(|(table, _)| includes_table(table)) {
+            // Look for a date whose time is followed by neither `Z`, `UTC` nor an offset.
             let sql = format!(
                 "SELECT 1 FROM (SELECT {} COLLATE BINARY AS v FROM main.{} LIMIT {SEARCHED_ROWS}) \
                  WHERE typeof(v) = 'text' AND v GLOB '*[0-9][0-9][0-9][0-9]-[0-9][0-9]-[0-9][0-9]*' \
@@ -64,17 +67,18 @@ impl Replication {
                 quote(table)
             );
             if source.prepare(&sql)?.exists([])? {
-                let zone = self.time_zones.name_of(table, column).unwrap_or("UTC");
-                by_zone.entry(zone).or_default().push(format!("{table}.{column}"));
+                let zone = self.time_zones.zone_name_of(table, column).unwrap_or("UTC");
+                columns_by_zone.entry(zone).or_default().push(format!("{table}.{column}"));
             }
         }
-        let note = |(zone, columns): (&str, Vec<String>)| {
+
+        let format_note = |(zone, columns): (&str, Vec<String>)| {
             format!(
                 "the times in {} have no offset, and are read as {zone}; if the application writes them in another zone, \
                  give it with --time-zone or `time_zone`",
                 columns.join(", ")
             )
         };
-        Ok(by_zone.into_iter().map(note).collect())
+        Ok(columns_by_zone.into_iter().map(format_note).collect())
     }
 }

@@ -23,36 +23,48 @@ pub struct SharedTableSource {
     pub matched: Option<PathBuf>,
 }
 
-pub(super) fn stored(source: &Connection, destination: &str) -> Result<Option<SharedTableSource>, Error> {
+pub(super) fn load_shared_source(source: &Connection, destination: &str) -> Result<Option<SharedTableSource>, Error> {
     settings::get_if_installed(source, &meta::replica_member(destination))
 }
 
-/// Needs a write transaction.
-pub(super) fn store(tx: &Connection, destination: &str, member: Option<&SharedTableSource>) -> Result<(), Error> {
-    let Some(member) = member else { return settings::delete(tx, &meta::replica_member(destination)).map(drop) };
-    if settings::text(tx, meta::REPLICA_FILE_ID)?.is_none() {
-        settings::set(tx, meta::REPLICA_FILE_ID, &super::capture::random(tx)?)?;
+/// Records that the replica is one of many sources of shared tables; `None` deletes that record. Gives the file a
+/// random id the first time. Needs a write transaction.
+pub(super) fn store_shared_source(
+    tx: &Connection,
+    destination: &str,
+    shared_source: Option<&SharedTableSource>,
+) -> Result<(), Error> {
+    let Some(shared_source) = shared_source else {
+        return settings::delete(tx, &meta::replica_member(destination)).map(drop);
+    };
+
+    if settings::get_text(tx, meta::REPLICA_FILE_ID)?.is_none() {
+        settings::set(tx, meta::REPLICA_FILE_ID, &super::capture::random_id(tx)?)?;
     }
-    settings::set(tx, &meta::replica_member(destination), member)
+    settings::set(tx, &meta::replica_member(destination), shared_source)
 }
 
 /// Whether any replica of the file writes shared tables.
-pub(super) fn is_any(source: &Connection) -> Result<bool, Error> {
-    let mut replicas = settings::replicas(source)?.into_iter();
-    replicas.try_fold(false, |found, (destination, _)| Ok(found || stored(source, &destination)?.is_some()))
+pub(super) fn any_replica_shares_tables(source: &Connection) -> Result<bool, Error> {
+    for (destination, _) in settings::list_replicas(source)? {
+        if load_shared_source(source, &destination)?.is_some() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 impl SharedTableSource {
-    pub(super) fn new(column: &str, name: &str, matched: Option<&Path>) -> Self {
+    pub(super) fn new(column: &str, name: &str, matched_path: Option<&Path>) -> Self {
         // JSON holds only UTF-8.
-        let matched = matched.map(|path| litepost::location::real(path).display().to_string().into());
-        Self { tag: SourceTag { column: column.to_owned(), name: name.to_owned() }, matched }
+        let matched_path = matched_path.map(|path| litepost::location::real(path).display().to_string().into());
+        Self { tag: SourceTag { column: column.to_owned(), name: name.to_owned() }, matched: matched_path }
     }
 
     /// What the target knows the file by. It includes the name, so that copies of one file have separate positions.
     pub(super) fn origin(&self, source: &Connection, outbox_origin: &str) -> Result<String, Error> {
-        let id = settings::text(source, meta::REPLICA_FILE_ID)?.unwrap_or_default();
-        Ok(log::digest([outbox_origin, &id, &self.tag.name].map(str::as_bytes)))
+        let file_id = settings::get_text(source, meta::REPLICA_FILE_ID)?.unwrap_or_default();
+        Ok(log::digest([outbox_origin, &file_id, &self.tag.name].map(str::as_bytes)))
     }
 }
 
@@ -61,26 +73,32 @@ impl Replication {
     #[doc(hidden)]
     #[must_use]
     pub fn with_source(self, column: &str, name: &str) -> Self {
-        Self { member: Some(SharedTableSource::new(column, name, None)), ..self }
+        let matched_path = None;
+        Self { shared_source: Some(SharedTableSource::new(column, name, matched_path)), ..self }
     }
 
     /// Gives the source's name to this file, whose next transaction then replaces the name's rows. Returns false if the file
     /// could use the name anyway.
     #[doc(hidden)]
     pub fn take_over(&self) -> Result<bool, Error> {
-        let Some(SharedTableSource { tag, matched }) = &self.member else { return Ok(false) };
-        // A target that cannot be reached must leave the file unchanged.
+        let Some(SharedTableSource { tag, matched: matched_path }) = &self.shared_source else { return Ok(false) };
+
+        // Query the target first: one that cannot be reached must leave the file unchanged.
         self.target.sources()?;
         self.prepare()?;
-        // A relay's first claim can change the origin.
+
+        // Claim the file as a relay would, because the first claim can change the origin by which the target knows it.
+        // A file that a pattern has matched is claimed as a tenant's.
         let mut store = LaneStore::open(&self.database)?;
-        match matched {
+        match matched_path {
             Some(_) => store.claim_tenant_file(&self.database, &tag.name)?,
             None => store.claim_file(&self.database)?,
         }
+
         let source = connection::open(&self.database, AccessMode::ReadWrite)?;
-        let is_taken = self.target.take_over(&tag.name, &self.owner(&source)?)?;
+        let was_taken_over = self.target.take_over(&tag.name, &self.read_replica_owner(&source)?)?;
+        // An empty event wakes the replica.
         log::commit_marker(&source)?;
-        Ok(is_taken)
+        Ok(was_taken_over)
     }
 }

@@ -67,7 +67,7 @@ use crate::table::Table;
 use crate::{Error, ReplicationOptions, TimeZones};
 
 /// The longest pause before a held replica tries again, so that it resumes soon after a row is corrected.
-const RETRY_WITHIN_MS: i64 = 5_000;
+const MAX_RETRY_DELAY_MS: i64 = 5_000;
 
 /// What a user must know before litepost's tables are added to an application's database.
 pub const OLD_SQLITE: &str = "litepost adds STRICT tables to the source; a program with SQLite older than 3.37 cannot open the \
@@ -81,15 +81,15 @@ pub struct Replication {
     target: TargetAddress,
     options: ReplicationOptions,
     /// Set if other sources share the target's tables.
-    member: Option<SharedTableSource>,
-    rounds: bool,
+    shared_source: Option<SharedTableSource>,
+    allows_rounding: bool,
     time_zones: TimeZones,
     max_backlog: Option<MaxBacklog>,
     is_repairing: bool,
     /// Whether this command asks to overwrite. A configuration may still have the option from the first copy.
     is_overwrite_explicit: bool,
     sequences: Vec<(String, String)>,
-    shared: Arc<ReplicationState>,
+    runtime: Arc<ReplicationState>,
 }
 
 /// State that outlives a connection.
@@ -100,7 +100,7 @@ struct ReplicationState {
     commit_size: commit_size::CommitSize,
     notices: Arc<notices::NoticeLog>,
     /// Whether the target has been searched for values that are no longer replicated.
-    has_sought_leftovers: AtomicBool,
+    has_checked_excluded_values: AtomicBool,
     /// Whether the target's tables have been this source's. Two running replicas must not keep taking them from each other.
     has_owned_tables: AtomicBool,
 }
@@ -161,14 +161,14 @@ impl Replication {
             destination: destination.to_owned(),
             target,
             options,
-            member: None,
-            rounds: false,
+            shared_source: None,
+            allows_rounding: false,
             time_zones: TimeZones::default(),
             max_backlog: None,
             is_repairing: false,
             is_overwrite_explicit: false,
             sequences: Vec::new(),
-            shared: ReplicationState::new(Arc::default()),
+            runtime: ReplicationState::new(Arc::default()),
         }
     }
 
@@ -199,67 +199,109 @@ impl Replication {
         &self.target
     }
 
-    /// Looks at both sides and changes neither.
+    /// Describes what starting the replica would do. Reads both sides and changes neither.
     pub fn plan(&self) -> Result<ReplicationPlan, Error> {
         let source = connection::open(&self.database, AccessMode::ReadOnly)?;
         let snapshot = source.unchecked_transaction()?;
-        let (whole, outbox) = (self.catalog(&snapshot)?, schema::version(&snapshot)?);
-        self.select(&snapshot)?;
-        let captured =
-            if outbox == SchemaState::Absent { None } else { settings::get(&snapshot, meta::REPLICA_CAPTURE)? };
-        let shape = SourceShape::read(&snapshot, &captured.unwrap_or_default(), self)?;
+        let full_catalog = self.read_catalog(&snapshot)?;
+        let outbox_schema = schema::version(&snapshot)?;
+        // Called only to validate the options.
+        self.select_tables(&snapshot)?;
+        let captured_schema =
+            if outbox_schema == SchemaState::Absent { None } else { settings::get(&snapshot, meta::REPLICA_CAPTURE)? };
+        let shape = SourceShape::read(&snapshot, &captured_schema.unwrap_or_default(), self)?;
         drop(snapshot);
-        let mut target = self.connect(&source)?;
-        let (plan, mut state) = (target.plan(&shape.schema)?, ReplicaState::from_ledger(target.position()?.as_ref()));
-        state.keep_cut_over(&shape, &plan);
-        let (mut tables, encoding) = (Vec::new(), TextEncoding::of(&source)?);
-        for table in shape.tables.iter().filter(|table| !plan.histories.iter().any(|name| name == table.name())) {
-            let (name, unselected) =
-                (table.name().to_owned(), whole.table(table.name()).unwrap_or(&table.reader.table));
+
+        let mut target = self.connect_target(&source)?;
+        let target_plan = target.plan(&shape.schema)?;
+        let mut state = ReplicaState::from_ledger(target.position()?.as_ref());
+        state.keep_cut_over_copies(&shape, &target_plan);
+
+        let mut tables = Vec::new();
+        let encoding = TextEncoding::read(&source)?;
+        let is_migration_history = |table: &str| target_plan.histories.iter().any(|name| name == table);
+        for table in shape.tables.iter().filter(|table| !is_migration_history(table.name())) {
+            let name = table.name().to_owned();
+            // The triggers also depend on excluded columns and their indexes.
+            let full_table = full_catalog.table(table.name()).unwrap_or(&table.reader.table);
             tables.push(PlannedTable {
-                rows: rows::estimate_rows(&source, unselected)?,
-                triggers: triggers::of(unselected, encoding).len(),
-                copy: !state.has_copy(table) || plan.copy.contains(&name),
+                rows: rows::estimate_rows(&source, full_table)?,
+                triggers: triggers::logging_triggers(full_table, encoding).len(),
+                copy: !state.has_complete_copy(table) || target_plan.copy.contains(&name),
                 name,
             });
         }
-        let (migrates_outbox, local_times) = (needs_migration(&outbox), self.local_times(&source, &plan, |_| true)?);
-        let notes = (outbox == SchemaState::Absent).then(|| OLD_SQLITE.to_owned()).into_iter().chain(plan.notes);
-        let notes = notes.chain(local_times).chain(target.leftovers()?).collect();
-        Ok(ReplicationPlan { migrates_outbox, tables, skipped: shape.skipped, statements: plan.statements, notes })
+
+        let migrates_outbox = needs_migration(&outbox_schema);
+        let local_time_notes = self.local_time_notes(&source, &target_plan, |_| true)?;
+        let old_sqlite_warning = (outbox_schema == SchemaState::Absent).then(|| OLD_SQLITE.to_owned());
+        let excluded_value_notes = target.leftovers()?;
+        let notes = old_sqlite_warning
+            .into_iter()
+            .chain(target_plan.notes)
+            .chain(local_time_notes)
+            .chain(excluded_value_notes)
+            .collect();
+        Ok(ReplicationPlan {
+            migrates_outbox,
+            tables,
+            skipped: shape.skipped,
+            statements: target_plan.statements,
+            notes,
+        })
     }
 
     /// Migrates the source's outbox, records the replica there and installs its triggers. Writes nothing if that is done.
     pub fn prepare(&self) -> Result<TableSelection, Error> {
         let mut source = connection::open(&self.database, AccessMode::ReadWrite)?;
-        let selection = self.select(&source)?;
-        let is_created = needs_migration(&schema::version(&source)?) && schema::migrate(&mut source)?.from.is_none();
+        let selection = self.select_tables(&source)?;
+
+        // A migration from no version creates the outbox.
+        let has_created_outbox =
+            needs_migration(&schema::version(&source)?) && schema::migrate(&mut source)?.from.is_none();
         schema::require_known(&source)?;
+        // Earlier releases stored definitions that schema tools cannot parse.
         schema::reformat(&source)?;
-        // The trigger of an older version would refuse replication's events, and with them the application's writes.
+        // Setting the limit again renews its trigger. That of an older version would refuse replication's events, and
+        // with them the application's writes.
         if let Some(limit) = schema::max_pending(&source)? {
             schema::set_max_pending(&mut source, Some(limit))?;
         }
-        settings::update(&source, &meta::replica_round(&self.destination), self.rounds.then_some(&true))?;
-        settings::update(&source, &meta::replica_max_backlog(&self.destination), self.max_backlog.as_ref())?;
+
+        settings::commit_if_changed(
+            &source,
+            &meta::replica_round(&self.destination),
+            self.allows_rounding.then_some(&true),
+        )?;
+        settings::commit_if_changed(&source, &meta::replica_max_backlog(&self.destination), self.max_backlog.as_ref())?;
         self.store_time_zones(&source)?;
-        let stored = settings::options(&source, &self.destination)?;
-        if stored.as_ref() == Some(&self.options) && member::stored(&source, &self.destination)? == self.member {
-            capture::refresh(&source)?;
+
+        let stored_options = settings::replica_options(&source, &self.destination)?;
+        let is_registered = stored_options.as_ref() == Some(&self.options)
+            && member::load_shared_source(&source, &self.destination)? == self.shared_source;
+        if is_registered {
+            capture::refresh_triggers(&source)?;
             return Ok(selection);
         }
+
         let tx = litepost::write_lock::begin(&source)?;
         settings::set(&tx, &meta::replica(&self.destination), &self.options)?;
-        member::store(&tx, &self.destination, self.member.as_ref())?;
-        if is_created {
+        member::store_shared_source(&tx, &self.destination, self.shared_source.as_ref())?;
+        if has_created_outbox {
             settings::set(&tx, meta::REPLICA_CREATED_OUTBOX, &true)?;
         }
-        if stored.is_none() {
-            let (tables, skipped) = (selection.tables.len(), selection.skipped.clone());
-            let progress = ReplicaProgress { copying: true, tables, skipped, ..ReplicaProgress::default() };
+        if stored_options.is_none() {
+            let progress = ReplicaProgress {
+                copying: true,
+                tables: selection.tables.len(),
+                skipped: selection.skipped.clone(),
+                ..ReplicaProgress::default()
+            };
             settings::set(&tx, &meta::replica_progress(&self.destination), &progress)?;
         }
-        capture::install(&tx, &BTreeSet::new())?;
+
+        let tables_to_recopy = BTreeSet::new();
+        capture::install_triggers(&tx, &tables_to_recopy)?;
         tx.commit()?;
         Ok(selection)
     }
@@ -272,38 +314,50 @@ impl Replication {
 
     /// Overrides the settings that a replica's destination cannot choose.
     pub fn configure(destination: &mut DestinationConfig) {
-        (destination.lanes, destination.start) = (1, StartPosition::Earliest);
+        destination.lanes = 1;
+        destination.start = StartPosition::Earliest;
+
         let pipeline = &mut destination.pipeline;
-        (pipeline.topics, pipeline.priority) = (TopicFilter::exact([TOPIC]), TopicFilter::default());
-        (pipeline.headers, pipeline.statements_only) = (HeaderFilter::default(), false);
-        (pipeline.ordering, pipeline.concurrency, pipeline.batch_events) = (Ordering::Strict, 1, 10_000);
-        (pipeline.retry.max_attempts, pipeline.retry.max_age_ms) = (None, None);
-        pipeline.breaker.cap_ms = pipeline.breaker.cap_ms.min(RETRY_WITHIN_MS);
+        pipeline.topics = TopicFilter::exact([TOPIC]);
+        pipeline.priority = TopicFilter::default();
+        pipeline.headers = HeaderFilter::default();
+        pipeline.statements_only = false;
+
+        pipeline.ordering = Ordering::Strict;
+        pipeline.concurrency = 1;
+        pipeline.batch_events = 10_000;
+
+        pipeline.retry.max_attempts = None;
+        pipeline.retry.max_age_ms = None;
+        pipeline.breaker.cap_ms = pipeline.breaker.cap_ms.min(MAX_RETRY_DELAY_MS);
     }
 
     /// Prepares the source, and returns a replicator that needs no relay.
     pub fn replicator(&self) -> Result<Replicator, Error> {
         self.prepare()?;
-        Replicator::open(self, None, CancellationToken::new())
+        let fencing_token = None;
+        Replicator::open(self, fencing_token, CancellationToken::new())
     }
 
     /// Compares both sides and changes neither. The application and the relay may keep running.
     pub fn verify(&self) -> Result<ReplicaComparison, Error> {
-        verify::compare(self, &self.open_started(AccessMode::ReadOnly)?)
+        verify::compare(self, &self.open_started_source(AccessMode::ReadOnly)?)
     }
 
     /// The source's tables that a comparison leaves out on purpose, each with the reason.
     pub fn ignored_tables(&self) -> Result<Vec<SkippedTable>, Error> {
-        omissions::ignored_tables(self, &self.open_started(AccessMode::ReadOnly)?)
+        omissions::ignored_tables(self, &self.open_started_source(AccessMode::ReadOnly)?)
     }
 
     /// Writes the rows that differ, and catches up. Returns the differences that it found.
     pub fn repair(&self) -> Result<ReplicaComparison, Error> {
-        let source = self.open_started(AccessMode::ReadWrite)?;
-        capture::refresh(&source)?;
-        let repairing = Self { is_repairing: true, ..self.clone() };
-        let comparison = verify::schedule_repair(&repairing, &source)?;
-        lease::catch_up(&repairing, &source)?;
+        let source = self.open_started_source(AccessMode::ReadWrite)?;
+        capture::refresh_triggers(&source)?;
+
+        let repairing_replica = Self { is_repairing: true, ..self.clone() };
+        let comparison = verify::schedule_repair(&repairing_replica, &source)?;
+        lease::catch_up(&repairing_replica, &source)?;
+
         if !comparison.is_equal()
             && let Some(table) = self.verify()?.tables.iter().find(|table| !table.is_equal())
         {
@@ -316,112 +370,136 @@ impl Replication {
     }
 
     /// The tables as they are now, without checking their triggers.
-    fn stored_shape(&self, source: &Connection) -> Result<SourceShape, Error> {
+    fn read_source_shape(&self, source: &Connection) -> Result<SourceShape, Error> {
         let snapshot = source.unchecked_transaction()?;
-        SourceShape::read(&snapshot, &settings::get(&snapshot, meta::REPLICA_CAPTURE)?.unwrap_or_default(), self)
+        let captured_schema = settings::get(&snapshot, meta::REPLICA_CAPTURE)?.unwrap_or_default();
+        SourceShape::read(&snapshot, &captured_schema, self)
     }
 
-    fn catalog(&self, source: &Connection) -> Result<catalog::Catalog, Error> {
-        identity::catalog_for(source, &self.options, self.member.is_some())
+    fn read_catalog(&self, source: &Connection) -> Result<catalog::Catalog, Error> {
+        identity::read_catalog_for_replica(source, &self.options, self.shared_source.is_some())
     }
 
     /// Whether the source has this replica, with the same tables and under the same name.
-    fn is_stored(&self, source: &Connection) -> Result<bool, Error> {
-        let tag = member::stored(source, &self.destination)?.map(|stored| stored.tag);
-        Ok(tag.as_ref() == self.member.as_ref().map(|member| &member.tag)
-            && settings::options(source, &self.destination)?.is_some_and(|stored| stored.selects_like(&self.options)))
+    fn is_registered_in(&self, source: &Connection) -> Result<bool, Error> {
+        // The tag is the column and the name that mark this source's rows in shared tables.
+        let stored_tag = member::load_shared_source(source, &self.destination)?.map(|stored| stored.tag);
+        Ok(stored_tag.as_ref() == self.shared_source.as_ref().map(|shared_source| &shared_source.tag)
+            && settings::replica_options(source, &self.destination)?
+                .is_some_and(|stored| stored.has_same_selection(&self.options)))
     }
 
     /// Whether a pattern has found the source.
-    fn is_matched(&self) -> bool {
-        self.member.as_ref().is_some_and(|member| member.matched.is_some())
+    fn is_from_pattern(&self) -> bool {
+        self.shared_source.as_ref().is_some_and(|shared_source| shared_source.matched.is_some())
     }
 
     /// Fails if the options newly name a table or column that the source lacks.
     #[doc(hidden)]
     pub fn check_names(&self) -> Result<(), Error> {
-        Self { member: None, ..self.clone() }.select(&connection::open(&self.database, AccessMode::ReadOnly)?).map(drop)
+        // Check it as a single source, because for a file of a pattern most unknown names only cause a note.
+        Self { shared_source: None, ..self.clone() }
+            .select_tables(&connection::open(&self.database, AccessMode::ReadOnly)?)
+            .map(drop)
     }
 
     /// Opens the source of a replica that was started with these options.
-    fn open_started(&self, access: AccessMode) -> Result<Connection, Error> {
+    fn open_started_source(&self, access: AccessMode) -> Result<Connection, Error> {
         let source = connection::open(&self.database, access)?;
-        let Some(stored) = settings::options(&source, &self.destination)? else {
+        let Some(stored_options) = settings::replica_options(&source, &self.destination)? else {
             return Err(Error::Refused {
                 message: format!("{} has no replica in this target", self.database.display()),
                 hint: "run `litepost replicate` without this option first".to_owned(),
             });
         };
-        let other = if !stored.selects_like(&self.options) {
+
+        let differing_options = if !stored_options.has_same_selection(&self.options) {
             "tables, exclusions or types"
-        } else if !self.is_stored(&source)? {
+        } else if !self.is_registered_in(&source)? {
             "names for the source or its column"
-        } else if local_times::stored(&source, &self.destination)? != self.time_zones {
+        } else if local_times::load_time_zones(&source, &self.destination)? != self.time_zones {
             "time zones"
         } else {
             return Ok(source);
         };
         Err(Error::Refused {
-            message: format!("the replica was started with other {other}"),
+            message: format!("the replica was started with other {differing_options}"),
             hint: "give the same ones, or replicate with the new ones first".to_owned(),
         })
     }
 
-    /// New options must name only what exists. Stored ones may name what a migration has dropped since.
-    fn select(&self, source: &Connection) -> Result<TableSelection, Error> {
-        let (whole, stored) = (self.catalog(source)?, settings::options(source, &self.destination)?);
-        let is_new = stored.is_none();
-        let (new, zones) =
-            (self.options.without(&stored.unwrap_or_default()), local_times::stored(source, &self.destination)?);
-        match catalog::select(&whole, &new).and_then(|_| self.time_zones.require_columns(&whole, &zones)) {
+    /// Validates the options and returns the tables that they select. New options must name only what exists. Stored
+    /// ones may name what a migration has dropped since.
+    fn select_tables(&self, source: &Connection) -> Result<TableSelection, Error> {
+        let full_catalog = self.read_catalog(source)?;
+        let stored_options = settings::replica_options(source, &self.destination)?;
+        let is_new_replica = stored_options.is_none();
+        let new_options = self.options.without_names_in(&stored_options.unwrap_or_default());
+        let stored_zones = local_times::load_time_zones(source, &self.destination)?;
+
+        let validation = catalog::select(&full_catalog, &new_options)
+            .and_then(|_| self.time_zones.require_columns_exist(&full_catalog, &stored_zones));
+        match validation {
             // One of many sources may not be migrated yet. An exclusion must still match, or it could miss a renamed column.
-            Err(error) if self.is_matched() => {
-                catalog::select(&whole, &ReplicationOptions { exclude: new.exclude, ..ReplicationOptions::default() })?;
+            Err(error) if self.is_from_pattern() => {
+                let only_exclusions =
+                    ReplicationOptions { exclude: new_options.exclude, ..ReplicationOptions::default() };
+                catalog::select(&full_catalog, &only_exclusions)?;
                 self.note(&format!("in at least one file, {error}"));
             }
-            checked => checked?,
+            result => result?,
         }
-        let selected = catalog::select_existing(&whole, &self.options)?;
+
+        let selection = catalog::select_existing(&full_catalog, &self.options)?;
         // A replica that runs already keeps following its other tables.
-        if let Some(table) = selected.skipped.iter().find(|table| is_new && table.reason == identity::UNREADABLE_KEY) {
+        if let Some(table) =
+            selection.skipped.iter().find(|table| is_new_replica && table.reason == identity::UNREADABLE_KEY_REASON)
+        {
             return Err(Error::Refused {
                 message: format!("cannot replicate the table {}: {}", table.name, table.reason),
                 hint: format!("leave it out with --exclude {}, or rebuild it with a rowid", table.name),
             });
         }
-        Ok(TableSelection { tables: selected.tables, skipped: selected.skipped })
+        Ok(TableSelection { tables: selection.tables, skipped: selection.skipped })
     }
 
-    fn owner(&self, source: &Connection) -> Result<ReplicaOwner, Error> {
+    /// The identity by which the target's ledger knows this replica. A source without an outbox has no origin yet.
+    fn read_replica_owner(&self, source: &Connection) -> Result<ReplicaOwner, Error> {
         let mut owner = ReplicaOwner { destination: self.destination.clone(), ..ReplicaOwner::default() };
         if settings::has_table(source, "litepost_meta")? {
-            owner.origin = settings::text(source, meta::ORIGIN)?.ok_or_else(|| settings::missing(meta::ORIGIN))?;
-            owner.epoch = settings::get(source, meta::EPOCH)?.ok_or_else(|| settings::missing(meta::EPOCH))?;
-            if let Some(member) = &self.member {
-                owner.origin = member.origin(source, &owner.origin)?;
+            owner.origin = settings::get_text(source, meta::ORIGIN)?
+                .ok_or_else(|| settings::missing_setting_error(meta::ORIGIN))?;
+            owner.epoch =
+                settings::get(source, meta::EPOCH)?.ok_or_else(|| settings::missing_setting_error(meta::EPOCH))?;
+            if let Some(shared_source) = &self.shared_source {
+                owner.origin = shared_source.origin(source, &owner.origin)?;
             }
         }
         Ok(owner)
     }
 
-    fn connect(&self, source: &Connection) -> Result<Box<dyn ReplicaTarget>, Error> {
-        let mut target = match &self.member {
-            Some(member) => self.target.connect_shared(&member.tag, self.owner(source)?)?,
-            None => self.target.connect(&self.database, self.owner(source)?)?,
+    /// Connects to the target, and sets which of its existing rows the `overwrite` option may replace.
+    fn connect_target(&self, source: &Connection) -> Result<Box<dyn ReplicaTarget>, Error> {
+        let mut target = match &self.shared_source {
+            Some(shared_source) => self.target.connect_shared(&shared_source.tag, self.read_replica_owner(source)?)?,
+            None => self.target.connect(&self.database, self.read_replica_owner(source)?)?,
         };
         target.set_time_zones(self.time_zones.clone());
-        if self.shared.has_owned_tables.load(atomic::Ordering::Relaxed) {
+        // A replica that has had the tables does not take them back from another source, or the two would alternate.
+        if self.runtime.has_owned_tables.load(atomic::Ordering::Relaxed) {
             target.yield_tables();
         }
-        if self.rounds {
+        if self.allows_rounding {
             target.allow_rounding();
         }
 
-        let is_fenced = fence::is_raised(source, &self.destination)?;
+        // After a cutover, only an explicit repair may replace rows that this source is not recorded to have written.
+        let is_fenced = fence::is_source_read_only(source, &self.destination)?;
         if is_fenced && !(self.is_repairing && self.is_overwrite_explicit) {
             target.protect_rows();
         }
-        // Without a fence the replica is a new one, and `overwrite` asks for all of its tables.
+        // Let `overwrite` take back the tables that were cut over. Without a fence the replica is a new one, and
+        // `overwrite` asks for all of its tables.
         if self.is_repairing || !is_fenced {
             target.allow_discarding();
         }
@@ -431,17 +509,17 @@ impl Replication {
 
 /// The options with which a replica was last started; `None` if the database has no such replica.
 pub fn stored_options(database: &Path, destination: &str) -> Result<Option<ReplicationOptions>, Error> {
-    settings::options(&connection::open(database, AccessMode::ReadOnly)?, destination)
+    settings::replica_options(&connection::open(database, AccessMode::ReadOnly)?, destination)
 }
 
 /// Records that litepost's tables were created for a replica, so that [`uninstall()`] may drop them.
 pub fn claim_outbox(source: &Connection) -> Result<(), Error> {
-    settings::update(source, meta::REPLICA_CREATED_OUTBOX, Some(&true))
+    settings::commit_if_changed(source, meta::REPLICA_CREATED_OUTBOX, Some(&true))
 }
 
 /// Whether a cutover has made a replica's tables read-only in the source.
 pub fn is_fenced(database: &Path, destination: &str) -> Result<bool, Error> {
-    fence::is_raised(&connection::open(database, AccessMode::ReadOnly)?, destination)
+    fence::is_source_read_only(&connection::open(database, AccessMode::ReadOnly)?, destination)
 }
 
 /// Removes a replica's state and fence from the source, and the triggers that no other replica needs. Returns whether it existed.
@@ -450,8 +528,9 @@ pub fn is_fenced(database: &Path, destination: &str) -> Result<bool, Error> {
 pub fn remove(database: &Path, destination: &str) -> Result<bool, Error> {
     let source = connection::open(database, AccessMode::ReadWrite)?;
     let tx = litepost::write_lock::begin(&source)?;
+
     let existed = settings::delete(&tx, &meta::replica(destination))?;
-    for setting in [
+    for setting_name in [
         meta::replica_progress,
         meta::replica_fence,
         meta::replica_round,
@@ -460,10 +539,12 @@ pub fn remove(database: &Path, destination: &str) -> Result<bool, Error> {
         meta::replica_member,
         meta::replica_recopy,
     ] {
-        settings::delete(&tx, &setting(destination))?;
+        settings::delete(&tx, &setting_name(destination))?;
     }
-    if existed || settings::replicas(&tx)?.is_empty() {
-        capture::install(&tx, &BTreeSet::new())?;
+
+    if existed || settings::list_replicas(&tx)?.is_empty() {
+        let tables_to_recopy = BTreeSet::new();
+        capture::install_triggers(&tx, &tables_to_recopy)?;
     }
     tx.commit()?;
     Ok(existed)

@@ -20,16 +20,21 @@ impl Replication {
     #[doc(hidden)]
     #[must_use]
     pub fn for_match(&self, pattern: &PathPattern, column: &str, file: &Path) -> Self {
-        let member = SharedTableSource::new(column, &pattern.name_of(file), Some(file));
-        let shared = ReplicationState::new(Arc::clone(&self.shared.notices));
-        Self { database: file.to_owned(), member: Some(member), shared, ..self.clone() }
+        let shared_source = SharedTableSource::new(column, &pattern.name_of(file), Some(file));
+        let runtime = ReplicationState::new(Arc::clone(&self.runtime.notices));
+        Self { database: file.to_owned(), shared_source: Some(shared_source), runtime, ..self.clone() }
     }
 
     /// As [`Replication::sink_factory`], for every file of `pattern`.
     #[doc(hidden)]
     #[must_use]
     pub fn pattern_factory(&self, pattern: PathPattern, column: &str) -> Arc<dyn SinkFactory> {
-        Arc::new(PatternFactory { template: self.clone(), pattern, column: column.to_owned(), files: Mutex::default() })
+        Arc::new(PatternFactory {
+            template: self.clone(),
+            pattern,
+            column: column.to_owned(),
+            factories: Mutex::default(),
+        })
     }
 }
 
@@ -38,34 +43,38 @@ struct PatternFactory {
     pattern: PathPattern,
     column: String,
     /// By the source's name.
-    files: Mutex<HashMap<Arc<str>, Arc<dyn SinkFactory>>>,
+    factories: Mutex<HashMap<Arc<str>, Arc<dyn SinkFactory>>>,
 }
 
 impl PatternFactory {
-    fn of(&self, file: &Path) -> Arc<dyn SinkFactory> {
+    fn new_factory_for(&self, file: &Path) -> Arc<dyn SinkFactory> {
         self.template.for_match(&self.pattern, &self.column, file).sink_factory()
     }
 
-    fn named(&self, name: &Arc<str>) -> Arc<dyn SinkFactory> {
-        let mut files = self.files.lock().unwrap_or_else(PoisonError::into_inner);
-        Arc::clone(files.entry(Arc::clone(name)).or_insert_with(|| self.of(&self.pattern.file_of(name))))
+    fn cached_factory_for(&self, column_sql_name: &Arc<str>) -> Arc<dyn SinkFactory> {
+        let mut factories = self.factories.lock().unwrap_or_else(PoisonError::into_inner);
+        Arc::clone(
+            factories
+                .entry(Arc::clone(column_sql_name))
+                .or_insert_with(|| self.new_factory_for(&self.pattern.file_of(column_sql_name))),
+        )
     }
 }
 
 impl SinkFactory for PatternFactory {
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
-            let unmatched =
+            let unmatched_error =
                 || Unavailable::new(UnavailableKind::Denied, "the replica's pattern does not match this file");
-            self.named(context.tenant().ok_or_else(unmatched)?).connect(context).await
+            self.cached_factory_for(context.tenant().ok_or_else(unmatched_error)?).connect(context).await
         })
     }
 
-    /// The first file stands for all.
+    /// Inspects the target for the first matching file, on behalf of all.
     fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<InspectionFinding>, Unavailable>> {
         Box::pin(async move {
             match self.pattern.files().first() {
-                Some(file) => self.of(file).inspect(context).await,
+                Some(file) => self.new_factory_for(file).inspect(context).await,
                 None => Ok(vec![InspectionFinding::weaker("the target was not checked, because no file matches", "")]),
             }
         })

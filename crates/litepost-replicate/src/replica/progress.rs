@@ -16,10 +16,10 @@ use crate::Error;
 use crate::catalog::SkippedTable;
 
 /// The pause between two reports of a running copy, each of which takes the application's write lock.
-const REPORT_EVERY_MS: i64 = 500;
+const REPORT_INTERVAL_MS: i64 = 500;
 
 /// Pending events that are read. Any further ones are assumed to be changes.
-const COUNT_MAX: i64 = 10_000;
+const MAX_COUNTED_EVENTS: i64 = 10_000;
 
 /// How far a replica is.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -94,112 +94,143 @@ impl ReplicaSummary {
 
 /// As [`progress`], with the rest of each replica's state.
 pub fn summaries(connection: &Connection) -> Result<Vec<ReplicaSummary>, Error> {
-    let summary = |progress: ReplicaProgress| {
+    let summarize = |progress: ReplicaProgress| {
         Ok(ReplicaSummary {
-            member: member::stored(connection, &progress.destination)?,
-            is_cut_over: fence::is_raised(connection, &progress.destination)?,
+            member: member::load_shared_source(connection, &progress.destination)?,
+            is_cut_over: fence::is_source_read_only(connection, &progress.destination)?,
             needs_recopy: backlog::pending_recopy(connection, &progress.destination)?.is_some(),
             progress,
         })
     };
-    progress(connection)?.into_iter().map(summary).collect()
+    progress(connection)?.into_iter().map(summarize).collect()
 }
 
 /// The progress of every replica of a database. It only reads, and a bounded amount.
 pub fn progress(connection: &Connection) -> Result<Vec<ReplicaProgress>, Error> {
-    let of = |destination: String| {
-        let stored = settings::get(connection, &meta::replica_progress(&destination))?.unwrap_or_default();
-        let (pending_changes, lag_ms) = lag(connection, &destination)?;
-        Ok(ReplicaProgress { destination, pending_changes, lag_ms, ..stored })
+    let progress_of = |destination: String| {
+        let stored_progress = settings::get(connection, &meta::replica_progress(&destination))?.unwrap_or_default();
+        let (pending_changes, lag_ms) = read_lag(connection, &destination)?;
+        Ok(ReplicaProgress { destination, pending_changes, lag_ms, ..stored_progress })
     };
-    settings::replicas(connection)?.into_iter().map(|(destination, _)| of(destination)).collect()
+    settings::list_replicas(connection)?.into_iter().map(|(destination, _)| progress_of(destination)).collect()
 }
 
-/// The number of pending changes, and the age of the oldest.
-pub(super) fn lag(connection: &Connection, destination: &str) -> Result<(u64, i64), Error> {
+/// The number of pending changes, and the age of the oldest in milliseconds.
+pub(super) fn read_lag(connection: &Connection, destination: &str) -> Result<(u64, i64), Error> {
+    // A replication event has its keys in `source`. One without keys is only a marker.
     let sql = "SELECT count(*) FILTER (WHERE is_change), min(created_at) FILTER (WHERE is_change), max(seq) FROM \
                (SELECT seq, topic = ?2 AND source IS NOT NULL AS is_change, iif(topic = ?2, created_at, NULL) AS created_at \
                 FROM main.litepost_outbox NOT INDEXED WHERE seq > \
                 coalesce((SELECT min(acked) FROM main.litepost_cursor WHERE destination = ?1), 0) ORDER BY seq LIMIT ?3)";
-    let (counted, oldest, last): (i64, Option<i64>, Option<i64>) = connection
+    let (counted_changes, oldest_created_at, last_read_seq): (i64, Option<i64>, Option<i64>) = connection
         .prepare_cached(sql)?
-        .query_row((destination, TOPIC, COUNT_MAX), |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?)))?;
-    let unread = last.map_or(Ok(0), |last| log::head(connection).map(|head| (head - last).max(0)))?;
+        .query_row((destination, TOPIC, MAX_COUNTED_EVENTS), |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?)))?;
+
+    // The events beyond the query's limit are assumed to be changes.
+    let unread_events = match last_read_seq {
+        Some(last_read_seq) => (log::head(connection)? - last_read_seq).max(0),
+        None => 0,
+    };
+
     // A dropped backlog counts as one change.
-    let dropped = backlog::pending_recopy(connection, destination)?.map(|recopy| recopy.since.0);
-    let (pending, oldest) = (counted + unread + i64::from(dropped.is_some()), dropped.or(oldest));
-    Ok((pending.unsigned_abs(), oldest.map_or(0, |oldest| clock::wall().0.saturating_sub(oldest).max(0))))
+    let dropped_backlog_since = backlog::pending_recopy(connection, destination)?.map(|recopy| recopy.since.0);
+    let pending_changes = counted_changes + unread_events + i64::from(dropped_backlog_since.is_some());
+    let pending_since = dropped_backlog_since.or(oldest_created_at);
+    let lag_ms = pending_since.map_or(0, |since_ms| clock::wall().0.saturating_sub(since_ms).max(0));
+    Ok((pending_changes.unsigned_abs(), lag_ms))
 }
 
 /// Stores the progress of one replicator.
 pub(super) struct ProgressRecorder {
     destination: String,
-    stored: Option<(ReplicaProgress, Millis)>,
+    last_stored: Option<(ReplicaProgress, Millis)>,
     /// The estimated rows of each table in the current copy.
-    estimates: HashMap<String, u64>,
+    row_estimates: HashMap<String, u64>,
 }
 
 impl ProgressRecorder {
     pub(super) fn new(destination: &str) -> Self {
-        Self { destination: destination.to_owned(), stored: None, estimates: HashMap::new() }
+        Self { destination: destination.to_owned(), last_stored: None, row_estimates: HashMap::new() }
     }
 
-    /// A failure does not stop replication; the next call tries again.
-    pub(super) fn report(&mut self, connection: &Connection, shape: &SourceShape, state: &ReplicaState, copying: bool) {
-        if let Err(error) = self.store(connection, shape, state, copying) {
-            tracing::debug!(destination = %self.destination, %error, "cannot store the progress of the copy");
-        }
-    }
-
-    fn store(
+    /// Stores the progress in the source. A failure does not stop replication; the next call tries again.
+    pub(super) fn report(
         &mut self,
         connection: &Connection,
         shape: &SourceShape,
         state: &ReplicaState,
-        copying: bool,
+        is_copying: bool,
+    ) {
+        if let Err(error) = self.store_progress(connection, shape, state, is_copying) {
+            tracing::debug!(destination = %self.destination, %error, "cannot store the progress of the copy");
+        }
+    }
+
+    /// Writes the progress if it has changed. During a copy that is throttled, because it takes the write lock.
+    fn store_progress(
+        &mut self,
+        connection: &Connection,
+        shape: &SourceShape,
+        state: &ReplicaState,
+        is_copying: bool,
     ) -> Result<(), Error> {
         let now = clock::mono();
-        if self.stored.as_ref().is_some_and(|(last, at)| copying && last.copying && now.since(*at) < REPORT_EVERY_MS) {
+        let is_throttled = self.last_stored.as_ref().is_some_and(|(previous, stored_at)| {
+            is_copying && previous.copying && now.since(*stored_at) < REPORT_INTERVAL_MS
+        });
+        if is_throttled {
             return Ok(());
         }
-        let total = if copying { self.estimate(connection, shape, state)? } else { 0 };
-        if !copying {
-            self.estimates.clear();
+
+        let estimated_rows = if is_copying { self.estimate_total_rows(connection, shape, state)? } else { 0 };
+        if !is_copying {
+            self.row_estimates.clear();
         }
-        let rows_copied = if copying { state.rows_copied } else { state.tables.values().map(|table| table.rows).sum() };
+        let rows_copied =
+            if is_copying { state.rows_copied } else { state.tables.values().map(|table| table.rows).sum() };
         let progress = ReplicaProgress {
-            copying,
+            copying: is_copying,
             tables: shape.tables.len(),
-            tables_copied: shape.tables.iter().filter(|table| state.has_copy(table)).count(),
+            tables_copied: shape.tables.iter().filter(|table| state.has_complete_copy(table)).count(),
             rows_copied,
-            rows_total: total.max(rows_copied),
+            rows_total: estimated_rows.max(rows_copied),
             skipped: shape.skipped.clone(),
             ..ReplicaProgress::default()
         };
-        let name = meta::replica_progress(&self.destination);
-        if self.stored.as_ref().is_some_and(|(last, _)| *last == progress) {
+
+        let setting_name = meta::replica_progress(&self.destination);
+        if self.last_stored.as_ref().is_some_and(|(previous, _)| *previous == progress) {
             return Ok(());
         }
-        if settings::get(connection, &name)?.as_ref() != Some(&progress) {
+        if settings::get(connection, &setting_name)?.as_ref() != Some(&progress) {
             let tx = litepost::write_lock::begin(connection)?;
-            if settings::text(&tx, &meta::replica(&self.destination))?.is_some() {
-                settings::set(&tx, &name, &progress)?;
+            let replica_still_exists = settings::get_text(&tx, &meta::replica(&self.destination))?.is_some();
+            if replica_still_exists {
+                settings::set(&tx, &setting_name, &progress)?;
             }
             tx.commit()?;
         }
-        self.stored = Some((progress, now));
+        self.last_stored = Some((progress, now));
         Ok(())
     }
 
-    fn estimate(&mut self, connection: &Connection, shape: &SourceShape, state: &ReplicaState) -> Result<u64, Error> {
+    /// Estimates the rows of all tables in the current copy. Each table is estimated once.
+    fn estimate_total_rows(
+        &mut self,
+        connection: &Connection,
+        shape: &SourceShape,
+        state: &ReplicaState,
+    ) -> Result<u64, Error> {
+        let is_first_copy = !state.is_live;
         for table in &shape.tables {
             // The first copy includes every table, also those that an earlier process finished.
-            let is_part =
-                !state.is_live || state.tables.get(table.name()).is_some_and(|known| known.copy != CopyProgress::All);
-            if is_part && !self.estimates.contains_key(table.name()) {
-                self.estimates.insert(table.name().to_owned(), rows::estimate_rows(connection, &table.reader.table)?);
+            let is_part_of_copy = is_first_copy
+                || state.tables.get(table.name()).is_some_and(|table_state| table_state.copy != CopyProgress::All);
+            if is_part_of_copy && !self.row_estimates.contains_key(table.name()) {
+                self.row_estimates
+                    .insert(table.name().to_owned(), rows::estimate_rows(connection, &table.reader.table)?);
             }
         }
-        Ok(self.estimates.values().sum())
+        Ok(self.row_estimates.values().sum())
     }
 }

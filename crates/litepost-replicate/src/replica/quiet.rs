@@ -16,8 +16,8 @@ use crate::Error;
 const NO_COMMIT_MS: i64 = 500;
 /// For an application that keeps writing.
 const NO_SCHEMA_CHANGE_MS: i64 = 1_000;
-const AT_MOST_MS: i64 = 10_000;
-const POLL: Duration = Duration::from_millis(50);
+const MAX_WAIT_MS: i64 = 10_000;
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Starts with the first check.
 #[derive(Debug, Default)]
@@ -25,40 +25,53 @@ pub(super) struct QuietPeriodWait(Option<ObservedActivity>);
 
 #[derive(Debug)]
 struct ObservedActivity {
-    /// `schema_version` and `data_version`.
-    versions: (i64, i64),
-    started: Millis,
-    altered: Millis,
-    committed: Millis,
+    schema_version: i64,
+    data_version: i64,
+    started_at: Millis,
+    schema_changed_at: Millis,
+    committed_at: Millis,
 }
 
 impl QuietPeriodWait {
-    /// Looks at the database. After `true`, the next call starts a new wait.
-    pub(super) fn has_come(&mut self, connection: &Connection) -> Result<bool, Error> {
-        let data: i64 = connection.pragma_query_value(Some("main"), "data_version", |row| row.get(0))?;
-        let (versions, now) = ((schema_version(connection)?, data), clock::mono());
-        let seen = self.0.get_or_insert(ObservedActivity { versions, started: now, altered: now, committed: now });
-        if versions.0 != seen.versions.0 {
-            seen.altered = now;
+    /// Whether commits or schema changes have paused, or the wait has reached its limit. After `true`, the next call
+    /// starts a new wait.
+    pub(super) fn poll_is_over(&mut self, connection: &Connection) -> Result<bool, Error> {
+        let data_version: i64 = connection.pragma_query_value(Some("main"), "data_version", |row| row.get(0))?;
+        let schema_version = schema_version(connection)?;
+        let now = clock::mono();
+
+        let activity = self.0.get_or_insert(ObservedActivity {
+            schema_version,
+            data_version,
+            started_at: now,
+            schema_changed_at: now,
+            committed_at: now,
+        });
+        let has_schema_changed = schema_version != activity.schema_version;
+        if has_schema_changed {
+            activity.schema_changed_at = now;
         }
-        if versions != seen.versions {
-            (seen.versions, seen.committed) = (versions, now);
+        if has_schema_changed || data_version != activity.data_version {
+            activity.schema_version = schema_version;
+            activity.data_version = data_version;
+            activity.committed_at = now;
         }
-        let has_come = now.since(seen.committed) >= NO_COMMIT_MS
-            || now.since(seen.altered) >= NO_SCHEMA_CHANGE_MS
-            || now.since(seen.started) >= AT_MOST_MS;
-        if has_come {
+
+        let is_over = now.since(activity.committed_at) >= NO_COMMIT_MS
+            || now.since(activity.schema_changed_at) >= NO_SCHEMA_CHANGE_MS
+            || now.since(activity.started_at) >= MAX_WAIT_MS;
+        if is_over {
             self.0 = None;
         }
-        Ok(has_come)
+        Ok(is_over)
     }
 }
 
 /// Blocks until there is a pause, or `stop` is cancelled.
-pub(super) fn wait(connection: &Connection, stop: &CancellationToken) -> Result<(), Error> {
-    let mut quiet = QuietPeriodWait::default();
-    while !stop.is_cancelled() && !quiet.has_come(connection)? {
-        std::thread::sleep(POLL);
+pub(super) fn wait_for_migration_end(connection: &Connection, stop: &CancellationToken) -> Result<(), Error> {
+    let mut quiet_period = QuietPeriodWait::default();
+    while !stop.is_cancelled() && !quiet_period.poll_is_over(connection)? {
+        std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }

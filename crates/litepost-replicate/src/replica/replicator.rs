@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::log::{self, LogPosition};
 use super::progress::ProgressRecorder;
-use super::rows::BYTES_MAX;
+use super::rows::MAX_READ_BYTES;
 use super::shape::SourceShape;
 use super::source::{ChangeBatch, ReadOutcome, SourceDatabase};
 use super::state::ReplicaState;
@@ -29,22 +29,22 @@ const ROWS_PER_READ: usize = 20_000;
 const SHARED_ROWS_PER_READ: usize = 5_000;
 const READS_PER_COMMIT: usize = 12;
 /// How far the target's timeout is extended: from 30 s to about two hours.
-const TIMEOUT_FACTOR_MAX: u32 = 256;
+const MAX_TIMEOUT_FACTOR: u32 = 256;
 
 /// Replicates without a relay. Dropping it at any moment loses nothing.
 pub struct Replicator {
     replication: Replication,
     source: SourceDatabase,
-    durable: WalSyncer,
-    reporter: ProgressRecorder,
+    wal_syncer: WalSyncer,
+    progress_recorder: ProgressRecorder,
     /// The relay's fencing token; `None` without a relay.
-    token: Option<i64>,
+    fencing_token: Option<i64>,
     stop: CancellationToken,
     session: Option<ClaimedTarget>,
-    /// The place after missing events, until a transaction that copies everything again has committed.
-    after_gap: Option<LogPosition>,
+    /// The log position after missing events, until a transaction that copies everything again has committed.
+    position_after_gap: Option<LogPosition>,
     /// The tables that must be copied again although their generation is the same, until that has begun.
-    untraceable: BTreeSet<String>,
+    tables_to_recopy: BTreeSet<String>,
     /// The tables that are known to be skipped.
     skipped: Vec<SkippedTable>,
     rows_per_read: usize,
@@ -56,11 +56,11 @@ struct ClaimedTarget {
     target: Box<dyn ReplicaTarget>,
     state: ReplicaState,
     /// The shape that the target was last planned for.
-    planned: Option<Arc<SourceShape>>,
+    planned_shape: Option<Arc<SourceShape>>,
     /// The tables that the next transaction empties.
-    reset: BTreeSet<String>,
+    tables_to_reset: BTreeSet<String>,
     /// Whether the next transaction is needed even if no row has changed.
-    has_work: bool,
+    needs_commit: bool,
 }
 
 impl std::fmt::Debug for Replicator {
@@ -70,24 +70,31 @@ impl std::fmt::Debug for Replicator {
 }
 
 impl Replicator {
-    pub(super) fn open(replication: &Replication, token: Option<i64>, stop: CancellationToken) -> Result<Self, Error> {
-        let source = SourceDatabase::open(replication, token.map(|_| stop.clone()))?;
+    /// Opens the source, unless it is a copy of another outbox's file. Only a relay has a `fencing_token`.
+    pub(super) fn open(
+        replication: &Replication,
+        fencing_token: Option<i64>,
+        stop: CancellationToken,
+    ) -> Result<Self, Error> {
+        let relay_stop = fencing_token.map(|_| stop.clone());
+        let source = SourceDatabase::open(replication, relay_stop)?;
         litepost::schema::require_known(&source.connection)?;
         if incarnation::marked(&source.connection, &replication.database)? == CopyStatus::Copy {
             return Err(StoreError::CopiedFile { path: replication.database.clone() }.into());
         }
+
         Ok(Self {
             source,
-            durable: WalSyncer::default(),
-            reporter: ProgressRecorder::new(&replication.destination),
+            wal_syncer: WalSyncer::default(),
+            progress_recorder: ProgressRecorder::new(&replication.destination),
             replication: replication.clone(),
-            token,
+            fencing_token,
             stop,
             session: None,
-            after_gap: None,
-            untraceable: BTreeSet::new(),
+            position_after_gap: None,
+            tables_to_recopy: BTreeSet::new(),
             skipped: Vec::new(),
-            rows_per_read: if replication.member.is_some() { SHARED_ROWS_PER_READ } else { ROWS_PER_READ },
+            rows_per_read: if replication.shared_source.is_some() { SHARED_ROWS_PER_READ } else { ROWS_PER_READ },
             reads_per_commit: READS_PER_COMMIT,
         })
     }
@@ -112,227 +119,296 @@ impl Replicator {
 
     /// Commits at most one transaction. Returns whether the target has caught up. May be called again after an error.
     pub fn step(&mut self) -> Result<bool, Error> {
-        let mut session = self.planned_session()?;
-        let seen = session.state.place.seen;
-        // Only tables without readers are committed in parts.
-        let is_in_parts = !session.state.is_live;
-        let (bytes, reads) = self.replication.shared.commit_size.split(self.reads_per_commit);
-        self.source.copy_bytes = if is_in_parts { bytes } else { BYTES_MAX };
+        // A session that is not put back is dropped, which rolls back its transaction. The next step then reconnects.
+        let mut session = self.take_planned_session()?;
+        let previous_event_count = session.state.place.replication_event_count;
+
+        // Only the first copy is committed in parts. After it the target is live: it may have readers.
+        let is_first_copy = !session.state.is_live;
+        let (bytes_per_read, max_reads) = self.replication.runtime.commit_size.split_into_reads(self.reads_per_commit);
+        self.source.max_copy_bytes = if is_first_copy { bytes_per_read } else { MAX_READ_BYTES };
         // A new copy passes the events that it makes obsolete, and a live target's transaction must not wait for a backlog.
-        let to_end = session.state.is_live || !session.reset.is_empty() || reads <= 1;
-        let read = self.source.read(&mut session.state, self.rows_per_read, to_end)?;
-        let Some(mut batch) = self.batch_of(read, &session.state) else {
-            // Its state may be ahead of the target.
-            self.session = Some(session).filter(|_| self.untraceable.is_empty());
+        let read_to_log_end = session.state.is_live || !session.tables_to_reset.is_empty() || max_reads <= 1;
+        let read_outcome = self.source.read_next(&mut session.state, self.rows_per_read, read_to_log_end)?;
+        let Some(mut batch) = self.accept_read(read_outcome, &session.state) else {
+            // After a change that could not be traced to its row, the session's state may be ahead of the target.
+            self.session = Some(session).filter(|_| self.tables_to_recopy.is_empty());
             return Ok(false);
         };
-        let ends_copy = batch.is_last && !session.state.is_live;
-        if session.has_work || ends_copy || !batch.is_empty() || session.state.place.seen != seen || !batch.is_last {
-            let committed = self.transact(&mut session, batch, reads);
-            match &committed {
-                Ok(Some(_)) if is_in_parts => self.replication.shared.commit_size.grow(),
-                Err(Error::Target(_)) if is_in_parts => self.replication.shared.commit_size.shrink(),
+
+        let ends_first_copy = batch.is_caught_up && !session.state.is_live;
+        let has_read_events = session.state.place.replication_event_count != previous_event_count;
+        if session.needs_commit || ends_first_copy || !batch.is_empty() || has_read_events || !batch.is_caught_up {
+            let commit_result = self.apply_in_transaction(&mut session, batch, max_reads);
+            // Smaller commits get a first copy through a link that keeps dropping.
+            match &commit_result {
+                Ok(Some(_)) if is_first_copy => self.replication.runtime.commit_size.grow(),
+                Err(Error::Target(_)) if is_first_copy => self.replication.runtime.commit_size.shrink(),
                 _ => {}
             }
-            match committed {
-                Ok(Some(last)) => batch = last,
-                Err(Error::Target(trouble)) if trouble.kind == UnavailableKind::Timeout && self.allow_more_time() => {
-                    let (destination, error) = (&self.replication.destination, trouble.message);
+            match commit_result {
+                Ok(Some(last_batch)) => batch = last_batch,
+                Err(Error::Target(outage)) if outage.kind == UnavailableKind::Timeout && self.try_extend_timeout() => {
+                    let destination = &self.replication.destination;
+                    let error = outage.message;
                     tracing::warn!(%destination, %error, "the target is slow; trying again with a longer timeout");
                     return Ok(false);
                 }
-                other => return other.map(|_| false),
+                // The transaction was abandoned.
+                Ok(None) => return Ok(false),
+                Err(error) => return Err(error),
             }
         }
-        if !self.counts_agree(&mut session, &batch.counts)? {
+
+        if !self.verify_row_counts(&mut session, &batch.row_counts)? {
             return Ok(false);
         }
-        let is_last = batch.is_last;
-        if let Some(shape) = &session.planned {
-            self.reporter.report(
-                &self.source.connection,
-                shape,
-                &session.state,
-                !is_last && session.state.is_copying(),
-            );
+
+        let is_caught_up = batch.is_caught_up;
+        if let Some(shape) = &session.planned_shape {
+            let is_copying = !is_caught_up && session.state.is_copying();
+            self.progress_recorder.report(&self.source.connection, shape, &session.state, is_copying);
         }
         self.session = Some(session);
-        Ok(is_last)
+        Ok(is_caught_up)
     }
 
-    /// Returns false once the limit is reached. The same transaction would otherwise time out forever.
-    fn allow_more_time(&self) -> bool {
-        let longer = |factor: u32| (factor < TIMEOUT_FACTOR_MAX).then_some(factor * 4);
-        self.replication.shared.timeout_factor.fetch_update(Ordering::Relaxed, Ordering::Relaxed, longer).is_ok()
+    /// Quadruples the target's timeout, because the same transaction would otherwise time out forever. Returns false
+    /// once the limit is reached.
+    fn try_extend_timeout(&self) -> bool {
+        let next_factor = |factor: u32| (factor < MAX_TIMEOUT_FACTOR).then_some(factor * 4);
+        self.replication.runtime.timeout_factor.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next_factor).is_ok()
     }
 
     /// Connects, and returns whether the target is known to need nothing.
-    pub(super) fn is_current(&mut self) -> Result<bool, Error> {
-        let session = self.planned_session()?;
-        let is_current = !session.has_work
-            && session.state.is_complete()
-            && session.state.place.seq >= log::head(&self.source.connection)?;
+    pub(super) fn is_target_current(&mut self) -> Result<bool, Error> {
+        let session = self.take_planned_session()?;
+        let applied_seq = session.state.place.seq;
+        let is_current =
+            !session.needs_commit && session.state.is_complete() && applied_seq >= log::head(&self.source.connection)?;
         self.session = Some(session);
         Ok(is_current)
     }
 
     /// The position up to which the log has been applied, after a step that caught up.
-    pub(super) fn position(&self) -> i64 {
+    pub(super) fn applied_seq(&self) -> i64 {
         self.session.as_ref().map_or(0, |session| session.state.place.seq)
     }
 
-    pub(super) fn connection(&self) -> &rusqlite::Connection {
+    pub(super) fn source_connection(&self) -> &rusqlite::Connection {
         &self.source.connection
     }
 
     /// Takes the session, connected and planned for the source's current tables.
-    fn planned_session(&mut self) -> Result<ClaimedTarget, Error> {
+    fn take_planned_session(&mut self) -> Result<ClaimedTarget, Error> {
         self.require_running()?;
-        let shape = self.source.shape()?;
-        let mut session = self.session.take().map_or_else(|| self.connect(&shape), Ok)?;
+        let shape = self.source.current_shape()?;
+        let mut session = self.session.take().map_or_else(|| self.claim_target(&shape), Ok)?;
         let options = &self.replication.options;
-        if !session.planned.as_ref().is_some_and(|planned| Arc::ptr_eq(planned, &shape)) {
+
+        let is_plan_current = session.planned_shape.as_ref().is_some_and(|planned| Arc::ptr_eq(planned, &shape));
+        if !is_plan_current {
             let plan = session.target.plan(&shape.schema)?;
-            for SkippedTable { name: table, reason } in
-                shape.skipped.iter().filter(|table| !self.skipped.contains(table))
-            {
-                if session.state.tables.contains_key(table) || session.planned.is_some() {
+            let newly_skipped = shape.skipped.iter().filter(|table| !self.skipped.contains(table));
+            for SkippedTable { name: table, reason } in newly_skipped {
+                // A table that was skipped from the start gets no warning here.
+                if session.state.tables.contains_key(table) || session.planned_shape.is_some() {
                     tracing::warn!(destination = %self.replication.destination, %table, %reason, "cannot follow a table");
                 }
             }
             self.skipped.clone_from(&shape.skipped);
-            let (source, target) = (&self.source.connection, session.target.as_mut());
+
+            let source = &self.source.connection;
+            let target = session.target.as_mut();
             self.report_notes(target, &plan)?;
-            session.has_work |= history::record(source, &shape, target, &plan.histories, &mut session.state.histories)?;
-            // Without a ledger entry, tables that exist already may have readers.
+            // Record how the migration histories compare now, to notice later if only the source is migrated.
+            session.needs_commit |= history::record_missing_baselines(
+                source,
+                &shape,
+                target,
+                &plan.histories,
+                &mut session.state.histories,
+            )?;
+
+            // Without a ledger entry, tables that exist already may have readers. Such a live target gets no partial
+            // copy.
             session.state.is_live |= session.state.tables.is_empty() && plan.copy.len() < shape.tables.len();
-            session.has_work |= !plan.statements.is_empty() || !session.state.fits(&shape);
-            session.state.keep_cut_over(&shape, &plan);
-            session.reset.retain(|name| shape.find(name).is_some());
-            session.reset.extend(session.state.align(&shape, options, |name| plan.copy.iter().any(|n| n == name))?);
+            session.needs_commit |= !plan.statements.is_empty() || !session.state.matches_shape(&shape);
+            session.state.keep_cut_over_copies(&shape, &plan);
+            session.tables_to_reset.retain(|name| shape.table_index(name).is_some());
+            let needs_copy = |name: &str| plan.copy.iter().any(|table| table == name);
+            let restarted_tables = session.state.restart_outdated_copies(&shape, options, needs_copy)?;
+            session.tables_to_reset.extend(restarted_tables);
         }
-        if let Some(place) = &self.after_gap {
-            session.state.place = place.clone();
-            session.reset.extend(session.state.align(&shape, options, |_| true)?);
+
+        // Events are missing from the log, so continue after them and copy every table again.
+        if let Some(log_position) = &self.position_after_gap {
+            session.state.place = log_position.clone();
+            let restarted_tables = session.state.restart_outdated_copies(&shape, options, |_| true)?;
+            session.tables_to_reset.extend(restarted_tables);
         }
-        if !self.untraceable.is_empty() {
-            session.reset.extend(session.state.align(&shape, options, |name| self.untraceable.contains(name))?);
+        if !self.tables_to_recopy.is_empty() {
+            let needs_copy = |name: &str| self.tables_to_recopy.contains(name);
+            let restarted_tables = session.state.restart_outdated_copies(&shape, options, needs_copy)?;
+            session.tables_to_reset.extend(restarted_tables);
         }
-        session.has_work |= !session.reset.is_empty();
-        if session.reset.is_empty() && !self.replication.shared.has_owned_tables.swap(true, Ordering::Relaxed) {
+
+        session.needs_commit |= !session.tables_to_reset.is_empty();
+        // With nothing to reset, the target's tables are this source's. If another source takes them, it may keep them.
+        if session.tables_to_reset.is_empty()
+            && !self.replication.runtime.has_owned_tables.swap(true, Ordering::Relaxed)
+        {
             session.target.yield_tables();
         }
-        session.planned = Some(shape);
+        session.planned_shape = Some(shape);
         Ok(session)
     }
 
     /// Reports the local times in the tables that are about to be copied and, once in a process, the excluded values.
     fn report_notes(&self, target: &mut dyn ReplicaTarget, plan: &TargetPlan) -> Result<(), Error> {
         let replication = &self.replication;
-        let mut notes = replication.local_times(&self.source.connection, plan, |table| plan.copy.contains(table))?;
-        if !replication.shared.has_sought_leftovers.swap(true, Ordering::Relaxed) {
-            notes.extend(target.leftovers()?);
+        let mut notes =
+            replication.local_time_notes(&self.source.connection, plan, |table| plan.copy.contains(table))?;
+        let was_checked = replication.runtime.has_checked_excluded_values.swap(true, Ordering::Relaxed);
+        if !was_checked {
+            let excluded_value_notes = target.leftovers()?;
+            notes.extend(excluded_value_notes);
         }
+
         for note in &notes {
             replication.note(note);
         }
         Ok(())
     }
 
-    fn connect(&self, shape: &SourceShape) -> Result<ClaimedTarget, Error> {
+    /// Connects to the target, gets the right to write, and reads the replica's state from its ledger.
+    fn claim_target(&self, shape: &SourceShape) -> Result<ClaimedTarget, Error> {
         let source = &self.source.connection;
-        let mut target = self.replication.connect(source)?;
-        // Before the claim, which would only report the outdated token of a restored source.
-        ReplicaState::from_ledger(target.position()?.as_ref()).place.require_same_log(source)?;
-        // A start that is refused must not bring back litepost's tables, which the claim creates.
-        if fence::is_raised(source, &self.replication.destination)? {
+        let mut target = self.replication.connect_target(source)?;
+
+        // Check for a restored source before the claim, which would only report its outdated token.
+        let applied_position = ReplicaState::from_ledger(target.position()?.as_ref()).place;
+        applied_position.require_same_log(source)?;
+        // After a cutover, planning may refuse the start. That must not bring back litepost's tables, which the claim
+        // creates.
+        if fence::is_source_read_only(source, &self.replication.destination)? {
             target.plan(&shape.schema)?;
         }
+
         self.require_running()?;
-        let position = match self.token {
-            Some(token) => target.claim(token)?,
+        // A claim fences off earlier connections; joining disturbs none.
+        let ledger_entry = match self.fencing_token {
+            Some(fencing_token) => target.claim(fencing_token)?,
             None => target.join()?,
         };
-        let mut state = ReplicaState::from_ledger(position.as_ref());
-        // Shared tables have readers already, so even the first copy is one transaction.
-        let has_work = self.replication.member.is_some() && !std::mem::replace(&mut state.is_live, true);
-        Ok(ClaimedTarget { target, state, planned: None, reset: BTreeSet::new(), has_work })
+        let mut state = ReplicaState::from_ledger(ledger_entry.as_ref());
+
+        // Shared tables have readers already (they are live), so even the first copy is one transaction.
+        let mut needs_commit = false;
+        if self.replication.shared_source.is_some() {
+            needs_commit = !state.is_live;
+            state.is_live = true;
+        }
+        Ok(ClaimedTarget { target, state, planned_shape: None, tables_to_reset: BTreeSet::new(), needs_commit })
     }
 
     /// Applies `batch` and further ones in one transaction. Returns the last of them, or `None` if the transaction must
     /// be abandoned.
-    fn transact(
+    fn apply_in_transaction(
         &mut self,
         session: &mut ClaimedTarget,
         mut batch: ChangeBatch,
-        reads_max: usize,
+        max_reads: usize,
     ) -> Result<Option<ChangeBatch>, Error> {
-        let ClaimedTarget { target, state, planned, reset, has_work } = session;
-        let tables: Vec<String> = std::mem::take(reset).into_iter().collect();
+        let ClaimedTarget { target, state, planned_shape, tables_to_reset, needs_commit } = session;
+        let tables: Vec<String> = std::mem::take(tables_to_reset).into_iter().collect();
         if !tables.is_empty() {
             tracing::info!(destination = %self.replication.destination, tables = tables.join(", "), "copying tables");
         }
-        target.set_timeout_factor(self.replication.shared.timeout_factor.load(Ordering::Relaxed))?;
+        target.set_timeout_factor(self.replication.runtime.timeout_factor.load(Ordering::Relaxed))?;
         target.begin(&tables)?;
-        let mut reads = 1;
-        while !batch.is_last && (state.is_live || reads < reads_max) {
+
+        // A live target may have readers, so it commits only when it has caught up. A first copy commits after
+        // `max_reads`.
+        let mut read_count = 1;
+        while !batch.is_caught_up && (state.is_live || read_count < max_reads) {
             self.require_running()?;
-            if let Some(shape) = planned.as_ref().filter(|_| state.is_copying()) {
-                self.reporter.report(&self.source.connection, shape, state, true);
+            if let Some(shape) = planned_shape.as_ref().filter(|_| state.is_copying()) {
+                let is_copying = true;
+                self.progress_recorder.report(&self.source.connection, shape, state, is_copying);
             }
-            let (source, rows) = (&mut self.source, self.rows_per_read);
+
+            let source = &mut self.source;
+            let max_rows = self.rows_per_read;
             // Only at the end of the log do the copied rows agree with each other, which the target's unique indexes need.
-            let to_end = !state.is_live && reads + 1 >= reads_max;
-            let read = overlap(|| source.read(state, rows, to_end), || batch.apply(target.as_mut()))?;
-            let Some(next) = self.batch_of(read, state) else { return Ok(None) };
-            batch = next;
-            reads += 1;
+            let read_to_log_end = !state.is_live && read_count + 1 >= max_reads;
+            let read_outcome = run_concurrently(
+                || source.read_next(state, max_rows, read_to_log_end),
+                || batch.apply(target.as_mut()),
+            )?;
+            let Some(next_batch) = self.accept_read(read_outcome, state) else { return Ok(None) };
+            batch = next_batch;
+            read_count += 1;
         }
-        let (durable, source) = (&mut self.durable, &mut self.source);
-        overlap(move || Ok(durable.sync_read(&source.connection)?), || batch.apply(target.as_mut()))?;
-        state.is_live |= batch.is_last;
+
+        // The target may commit only what is durable in the source.
+        let wal_syncer = &mut self.wal_syncer;
+        let source = &mut self.source;
+        run_concurrently(move || Ok(wal_syncer.sync_read(&source.connection)?), || batch.apply(target.as_mut()))?;
+        state.is_live |= batch.is_caught_up;
         target.commit(&state.to_ledger())?;
+
+        // The target's tables are this source's now. If another source takes them, it may keep them.
         target.yield_tables();
-        self.replication.shared.has_owned_tables.store(true, Ordering::Relaxed);
-        (*has_work, self.after_gap) = (false, None);
-        self.untraceable.clear();
-        // A target that stops answering must still be noticed in time.
-        if batch.is_last {
+        self.replication.runtime.has_owned_tables.store(true, Ordering::Relaxed);
+        *needs_commit = false;
+        self.position_after_gap = None;
+        self.tables_to_recopy.clear();
+
+        // Return to the normal timeout, so that a target that stops answering is noticed in time.
+        if batch.is_caught_up {
             target.set_timeout_factor(1)?;
-            self.replication.shared.timeout_factor.store(1, Ordering::Relaxed);
+            self.replication.runtime.timeout_factor.store(1, Ordering::Relaxed);
         }
         Ok(Some(batch))
     }
 
-    /// Compares the source's `counts` with the target. Tables that differ, or cannot be counted, are copied again.
-    fn counts_agree(&self, session: &mut ClaimedTarget, counts: &[(String, i64)]) -> Result<bool, Error> {
-        if counts.is_empty() {
+    /// Returns whether the target has as many rows as the source in each counted table. Tables that differ, or cannot
+    /// be counted, are copied again.
+    fn verify_row_counts(&self, session: &mut ClaimedTarget, source_counts: &[(String, i64)]) -> Result<bool, Error> {
+        if source_counts.is_empty() {
             return Ok(true);
         }
-        let differing = counts.iter().filter(|(table, rows)| session.target.count(table).ok() != Some(*rows));
-        let again: BTreeSet<String> = differing.map(|(table, _)| table.clone()).collect();
-        if !again.is_empty() {
-            return capture::copy_again(&self.source.connection, &again).map(|()| false);
+
+        let mismatches =
+            source_counts.iter().filter(|(table, row_count)| session.target.count(table).ok() != Some(*row_count));
+        let tables_to_recopy: BTreeSet<String> = mismatches.map(|(table, _)| table.clone()).collect();
+        if !tables_to_recopy.is_empty() {
+            return capture::request_recopy(&self.source.connection, &tables_to_recopy).map(|()| false);
         }
+
+        // Record in the ledger that no table is left to count, in a transaction that resets no table.
         session.state.to_count.clear();
         session.target.begin(&[])?;
         session.target.commit(&session.state.to_ledger())?;
         Ok(true)
     }
 
-    fn batch_of(&mut self, read: ReadOutcome, state: &ReplicaState) -> Option<ChangeBatch> {
-        match read {
+    /// Returns the batch of a read. If it has none, records what the next step must copy again.
+    fn accept_read(&mut self, read_outcome: ReadOutcome, state: &ReplicaState) -> Option<ChangeBatch> {
+        match read_outcome {
             ReadOutcome::Batch(batch) => return Some(batch),
-            ReadOutcome::Reshaped => {}
-            ReadOutcome::Untraceable(table) => self.untraceable.extend([table]),
+            ReadOutcome::SchemaChanged => {}
+            ReadOutcome::UntraceableChange(table) => self.tables_to_recopy.extend([table]),
             ReadOutcome::Gap => {
+                // Warn only if the target had a complete copy.
                 if state.is_live && !state.is_copying() {
                     tracing::warn!(
                         destination = %self.replication.destination,
                         "changes that the target lacks are no longer in the log; copying all tables again"
                     );
                 }
-                self.after_gap = Some(state.place.clone());
+                self.position_after_gap = Some(state.place.clone());
             }
         }
         None
@@ -347,14 +423,14 @@ impl Replicator {
 }
 
 /// Runs `read` on another thread while `write` runs on this one.
-fn overlap<T: Send>(
+fn run_concurrently<T: Send>(
     read: impl FnOnce() -> Result<T, Error> + Send,
     write: impl FnOnce() -> Result<(), Error>,
 ) -> Result<T, Error> {
     std::thread::scope(|scope| {
-        let reading = scope.spawn(read);
-        let written = write();
-        let read = reading.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-        written.and(read)
+        let reader_thread = scope.spawn(read);
+        let write_result = write();
+        let read_result = reader_thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        write_result.and(read_result)
     })
 }

@@ -13,27 +13,29 @@ pub(super) fn has_table(connection: &Connection, name: &str) -> Result<bool, Err
 }
 
 /// Every replica's destination and options; none in a database without an outbox.
-pub(super) fn replicas(connection: &Connection) -> Result<Vec<(String, ReplicationOptions)>, Error> {
+pub(super) fn list_replicas(connection: &Connection) -> Result<Vec<(String, ReplicationOptions)>, Error> {
     if !has_table(connection, "litepost_meta")? {
         return Ok(Vec::new());
     }
+
     let mut statement = connection.prepare_cached(litepost::statements::LIST_SETTINGS)?;
     let rows = statement.query_map([meta::replica("")], |row| Ok((row.get(0)?, row.get::<_, String>(1)?)))?;
-    rows.map(|row| row.map_err(Error::from).and_then(|(name, text)| Ok((name, parse(&text)?)))).collect()
+    rows.map(|row| row.map_err(Error::from).and_then(|(destination, json)| Ok((destination, parse_json(&json)?))))
+        .collect()
 }
 
 /// The options with which a replica was last started.
-pub(super) fn options(connection: &Connection, destination: &str) -> Result<Option<ReplicationOptions>, Error> {
-    Ok(replicas(connection)?.into_iter().find(|(name, _)| name == destination).map(|(_, options)| options))
+pub(super) fn replica_options(connection: &Connection, destination: &str) -> Result<Option<ReplicationOptions>, Error> {
+    Ok(list_replicas(connection)?.into_iter().find(|(name, _)| name == destination).map(|(_, options)| options))
 }
 
-pub(super) fn text(connection: &Connection, name: &str) -> Result<Option<String>, Error> {
+pub(super) fn get_text(connection: &Connection, name: &str) -> Result<Option<String>, Error> {
     let mut statement = connection.prepare_cached(litepost::statements::READ_SETTING)?;
     Ok(statement.query_row([name], |row| row.get(0)).optional()?)
 }
 
 pub(super) fn get<T: DeserializeOwned>(connection: &Connection, name: &str) -> Result<Option<T>, Error> {
-    text(connection, name)?.as_deref().map(parse).transpose()
+    get_text(connection, name)?.as_deref().map(parse_json).transpose()
 }
 
 /// As [`get`], in a database that may lack litepost's tables.
@@ -42,7 +44,7 @@ pub(super) fn get_if_installed<T: DeserializeOwned>(connection: &Connection, nam
 }
 
 /// Stores or deletes a setting in a transaction of its own. Takes no lock if it has this value already.
-pub(super) fn update<T: Serialize + DeserializeOwned + PartialEq>(
+pub(super) fn commit_if_changed<T: Serialize + DeserializeOwned + PartialEq>(
     connection: &Connection,
     name: &str,
     value: Option<&T>,
@@ -50,6 +52,7 @@ pub(super) fn update<T: Serialize + DeserializeOwned + PartialEq>(
     if get(connection, name)?.as_ref() == value {
         return Ok(());
     }
+
     let tx = litepost::write_lock::begin(connection)?;
     match value {
         Some(value) => set(&tx, name, value)?,
@@ -58,12 +61,12 @@ pub(super) fn update<T: Serialize + DeserializeOwned + PartialEq>(
     Ok(tx.commit()?)
 }
 
-pub(super) fn parse<T: DeserializeOwned>(text: &str) -> Result<T, Error> {
-    serde_json::from_str(text).map_err(|_| damaged())
+pub(super) fn parse_json<T: DeserializeOwned>(text: &str) -> Result<T, Error> {
+    serde_json::from_str(text).map_err(|_| damaged_setting_error())
 }
 
 pub(super) fn set(connection: &Connection, name: &str, value: &impl Serialize) -> Result<(), Error> {
-    let text = serde_json::to_string(value).map_err(|_| damaged())?;
+    let text = serde_json::to_string(value).map_err(|_| damaged_setting_error())?;
     connection.prepare_cached(litepost::statements::SAVE_SETTING)?.execute([name, &text])?;
     Ok(())
 }
@@ -73,11 +76,11 @@ pub(super) fn delete(connection: &Connection, name: &str) -> Result<bool, Error>
     Ok(has_table(connection, "litepost_meta")? && connection.execute(litepost::statements::DELETE_SETTING, [name])? > 0)
 }
 
-/// A framework's schema dump has litepost's tables without their rows.
-pub(super) fn missing(name: &str) -> Error {
+/// The error for a required setting. A framework's schema dump has litepost's tables without their rows.
+pub(super) fn missing_setting_error(name: &str) -> Error {
     litepost_store::StoreError::SchemaDamaged { missing: format!("litepost_meta.{name}") }.into()
 }
 
-pub(super) fn damaged() -> Error {
+pub(super) fn damaged_setting_error() -> Error {
     litepost_store::StoreError::BadState { table: "litepost_meta", column: "value" }.into()
 }

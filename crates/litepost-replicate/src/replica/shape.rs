@@ -19,14 +19,14 @@ pub(super) struct SourceShape {
     pub(super) skipped: Vec<SkippedTable>,
     pub(super) schema: ReplicaSchema,
     /// The exclusions that no longer name a table or column.
-    pub(super) unmatched: Vec<String>,
-    by_name: HashMap<String, usize>,
+    pub(super) unmatched_exclusions: Vec<String>,
+    index_by_name: HashMap<String, usize>,
 }
 
 pub(super) struct ShapedTable {
     pub(super) reader: TableReader,
     /// A copy of the table stays valid as long as this is the same. Empty if the table has no triggers.
-    pub(super) stamp: String,
+    pub(super) copy_stamp: String,
     /// See [`super::capture::CapturedTable::installation`].
     pub(super) installation: i64,
 }
@@ -38,45 +38,67 @@ impl ShapedTable {
 }
 
 impl SourceShape {
+    /// Reads the tables that the replica selects. `captured_schema` is what was stored when their triggers were
+    /// installed; a table without triggers is not in it.
     pub(super) fn read(
         snapshot: &Connection,
-        captured: &CapturedSchema,
+        captured_schema: &CapturedSchema,
         replication: &Replication,
     ) -> Result<Self, Error> {
-        let (whole, options) = (replication.catalog(snapshot)?, &replication.options);
-        let selected = catalog::select_existing(&whole, options)?;
+        let full_catalog = replication.read_catalog(snapshot)?;
+        let options = &replication.options;
+        let selection = catalog::select_existing(&full_catalog, options)?;
+
         let is_unmatched = |path: &&String| {
-            let names = |table: &Table| {
+            let has_named_column = |table: &Table| {
                 table.columns.iter().any(|column| path.eq_ignore_ascii_case(&format!("{}.{}", table.name, column.name)))
             };
-            !whole.has(path) && !whole.tables.iter().any(names)
+            !full_catalog.contains_table(path) && !full_catalog.tables.iter().any(has_named_column)
         };
-        let shaped = |table: &Table| ShapedTable {
-            stamp: captured.tables.get(&table.name).map(|known| stamp(table, known.generation)).unwrap_or_default(),
-            installation: captured.tables.get(&table.name).map_or(0, |known| known.installation),
+        let to_shaped_table = |table: &Table| ShapedTable {
+            // The stamp changes whenever the table must be copied again. The installation id changes only with its
+            // definition or its triggers.
+            copy_stamp: captured_schema
+                .tables
+                .get(&table.name)
+                .map(|captured_table| copy_stamp(table, captured_table.generation))
+                .unwrap_or_default(),
+            installation: captured_schema
+                .tables
+                .get(&table.name)
+                .map_or(0, |captured_table| captured_table.installation),
             reader: TableReader::new(table.clone()),
         };
+
         Ok(Self {
-            version: captured.version,
-            tables: selected.tables.iter().map(shaped).collect(),
-            by_name: selected.tables.iter().enumerate().map(|(at, table)| (table.name.clone(), at)).collect(),
-            unmatched: options.exclude.iter().filter(is_unmatched).cloned().collect(),
-            schema: ReplicaSchema::read(snapshot, selected.tables, options)?,
-            skipped: selected.skipped,
+            version: captured_schema.version,
+            tables: selection.tables.iter().map(to_shaped_table).collect(),
+            index_by_name: selection
+                .tables
+                .iter()
+                .enumerate()
+                .map(|(index, table)| (table.name.clone(), index))
+                .collect(),
+            unmatched_exclusions: options.exclude.iter().filter(is_unmatched).cloned().collect(),
+            schema: ReplicaSchema::read(snapshot, selection.tables, options)?,
+            skipped: selection.skipped,
         })
     }
 
     /// The index of a table in [`SourceShape::tables`].
-    pub(super) fn find(&self, name: &str) -> Option<usize> {
-        self.by_name.get(name).copied()
+    pub(super) fn table_index(&self, name: &str) -> Option<usize> {
+        self.index_by_name.get(name).copied()
     }
 }
 
-fn stamp(table: &Table, generation: i64) -> String {
+/// A digest of everything whose change invalidates the target's copy of `table`. The generation changes when rows may
+/// have changed without being logged.
+fn copy_stamp(table: &Table, generation: i64) -> String {
     let generation = generation.to_le_bytes();
     let columns = table.columns.iter();
-    let texts = columns.flat_map(|column| [column.name.as_str(), column.target_type.as_deref().unwrap_or_default()]);
+    let names_and_types =
+        columns.flat_map(|column| [column.name.as_str(), column.target_type.as_deref().unwrap_or_default()]);
     // The order of an unfinished copy depends on them, and another index can have the same columns.
     let collations = table.key_collations.iter().filter(|_| !table.has_primary_key()).map(String::as_str);
-    log::digest(texts.chain(collations).map(str::as_bytes).chain([generation.as_slice()]))
+    log::digest(names_and_types.chain(collations).map(str::as_bytes).chain([generation.as_slice()]))
 }

@@ -21,19 +21,19 @@ use super::{Replication, Replicator, lease};
 use crate::Error;
 
 /// How often the thread looks at the source without an event. A rebuilt table has no triggers to cause one.
-const POLL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// One of many sources pauses for this many times as long as its failed attempt took, so that a copy which always fails near its
 /// end does not occupy the others' connections.
 const PAUSE_FACTOR: i64 = 4;
-const PAUSE_MS_MAX: i64 = 300_000;
+const MAX_PAUSE_MS: i64 = 300_000;
 
 /// Receives the position up to which the log has been applied.
 type AppliedReply = oneshot::Sender<Result<i64, Unavailable>>;
 
 pub(super) struct Factory {
     replication: Replication,
-    memory: Arc<Mutex<WorkerCarryover>>,
+    carryover: Arc<Mutex<WorkerCarryover>>,
 }
 
 /// What one worker leaves for the next.
@@ -42,51 +42,57 @@ struct WorkerCarryover {
     /// The source is prepared once, so that a reconnection does not undo a removal.
     is_prepared: bool,
     /// A failure that is reported until this time, without another attempt.
-    held: Option<(Millis, Unavailable)>,
+    paused_failure: Option<(Millis, Unavailable)>,
 }
 
 impl Factory {
     pub(super) fn new(replication: Replication) -> Self {
-        Self { replication, memory: Arc::default() }
+        Self { replication, carryover: Arc::default() }
     }
 }
 
 impl SinkFactory for Factory {
+    /// Starts the replica's worker thread, and waits until it has connected to the target.
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
             let stop = CancellationToken::new();
-            let (requests, inbox) = mpsc::channel();
-            let (ready, started) = oneshot::channel();
+            let (requests, request_receiver) = mpsc::channel();
+            let (startup_sender, startup_receiver) = oneshot::channel();
             let worker = ReplicaWorker {
                 replication: self.replication.clone(),
-                memory: Arc::clone(&self.memory),
-                token: lease::token(context.generation, context.token),
+                carryover: Arc::clone(&self.carryover),
+                fencing_token: lease::fencing_token(context.generation, context.token),
                 stop: stop.clone(),
             };
-            let sink = ReplicaSink { requests, applied: 0, stop: stop.clone(), _stop_on_drop: stop.drop_guard() };
-            spawn(move || worker.run(ready, &inbox))?;
-            started.await.map_err(|_| ended())??;
+            let sink = ReplicaSink { requests, applied_seq: 0, stop: stop.clone(), _stop_on_drop: stop.drop_guard() };
+
+            spawn_thread(move || worker.run(startup_sender, &request_receiver))?;
+            startup_receiver.await.map_err(|_| thread_ended_error())??;
             Ok(Box::new(sink) as Box<dyn Sink>)
         })
     }
 
+    /// Reports which tables the target has, would get, or cannot get. Planning blocks, so it runs on a thread.
     fn inspect<'a>(&'a self, _: &'a SinkContext) -> BoxFuture<'a, Result<Vec<InspectionFinding>, Unavailable>> {
         Box::pin(async move {
-            let (replication, (reply, planned)) = (self.replication.clone(), oneshot::channel());
-            spawn(move || drop(reply.send(replication.plan())))?;
-            let plan = match planned.await.map_err(|_| ended())? {
+            let replication = self.replication.clone();
+            let (plan_sender, plan_receiver) = oneshot::channel();
+            spawn_thread(move || drop(plan_sender.send(replication.plan())))?;
+            let plan = match plan_receiver.await.map_err(|_| thread_ended_error())? {
                 Ok(plan) => plan,
-                Err(Error::Target(trouble)) => return Err(trouble),
+                Err(Error::Target(outage)) => return Err(outage),
                 Err(error) => return Ok(vec![InspectionFinding::broken(error.to_string(), error.hint())]),
             };
-            let tables = plan.tables.iter().map(|table| {
-                let copy = format!("a copy of table {}", table.name);
-                if table.copy { InspectionFinding::creates(copy) } else { InspectionFinding::found(copy) }
+
+            let table_findings = plan.tables.iter().map(|table| {
+                let description = format!("a copy of table {}", table.name);
+                if table.copy { InspectionFinding::creates(description) } else { InspectionFinding::found(description) }
             });
-            let skipped = plan.skipped.iter().map(|table| {
+            // A skipped table is reported as a weaker guarantee, without a hint.
+            let skipped_findings = plan.skipped.iter().map(|table| {
                 InspectionFinding::weaker(format!("table {} is skipped: {}", table.name, table.reason), "")
             });
-            Ok(tables.chain(skipped).collect())
+            Ok(table_findings.chain(skipped_findings).collect())
         })
     }
 
@@ -101,24 +107,26 @@ impl SinkFactory for Factory {
 
 struct ReplicaSink {
     requests: mpsc::Sender<AppliedReply>,
-    applied: i64,
+    applied_seq: i64,
     stop: CancellationToken,
     _stop_on_drop: DropGuard,
 }
 
 impl ReplicaSink {
+    /// Asks the worker thread to catch up, and waits for the position that it has applied.
     async fn catch_up(&mut self) -> Result<(), Unavailable> {
-        let (reply, answer) = oneshot::channel();
-        self.requests.send(reply).map_err(|_| ended())?;
-        self.applied = answer.await.map_err(|_| ended())??;
+        let (reply_sender, reply_receiver) = oneshot::channel();
+        self.requests.send(reply_sender).map_err(|_| thread_ended_error())?;
+        self.applied_seq = reply_receiver.await.map_err(|_| thread_ended_error())??;
         Ok(())
     }
 }
 
 impl Sink for ReplicaSink {
+    /// The events are not sent. They count as delivered once the worker has applied the log up to them.
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
         Box::pin(async move {
-            let is_applied = batch.events.iter().all(|event| event.seq.0 <= self.applied);
+            let is_applied = batch.events.iter().all(|event| event.seq.0 <= self.applied_seq);
             let result = if is_applied { Ok(()) } else { self.catch_up().await };
             vec![result.map_or_else(Outcome::Unavailable, |()| Outcome::Delivered); batch.events.len()]
         })
@@ -131,135 +139,167 @@ impl Sink for ReplicaSink {
 
 struct ReplicaWorker {
     replication: Replication,
-    memory: Arc<Mutex<WorkerCarryover>>,
-    token: i64,
+    carryover: Arc<Mutex<WorkerCarryover>>,
+    fencing_token: i64,
     stop: CancellationToken,
 }
 
 impl ReplicaWorker {
-    fn run(self, ready: oneshot::Sender<Result<(), Unavailable>>, inbox: &mpsc::Receiver<AppliedReply>) {
-        let _closed = self.stop.clone().drop_guard();
-        if let Some((_, trouble)) = self.memory().held.clone().filter(|(until, _)| clock::mono() < *until) {
-            return drop(ready.send(Err(trouble)));
+    /// Connects, and then catches up on every request and every change of the source. Ends at the first failure, or
+    /// when the sink is dropped. A request is a channel for the applied position.
+    fn run(
+        self,
+        startup_sender: oneshot::Sender<Result<(), Unavailable>>,
+        request_receiver: &mpsc::Receiver<AppliedReply>,
+    ) {
+        let _close_sink_on_exit = self.stop.clone().drop_guard();
+
+        // During the pause after a failure, repeat that failure without another attempt.
+        if let Some((_, outage)) =
+            self.carryover().paused_failure.clone().filter(|(paused_until, _)| clock::mono() < *paused_until)
+        {
+            return drop(startup_sender.send(Err(outage)));
         }
-        let mut replicator = match self.start() {
+        let mut replicator = match self.open_replicator() {
             Ok(replicator) => replicator,
-            Err(error) => return drop(ready.send(Err(self.failure(error, 0)))),
+            Err(error) => {
+                let elapsed_ms = 0;
+                let outage = self.record_failure(error, elapsed_ms);
+                return drop(startup_sender.send(Err(outage)));
+            }
         };
-        let _ = ready.send(Ok(()));
-        let mut idle_at = None;
+        let _ = startup_sender.send(Ok(()));
+
+        let mut last_data_version = None;
         loop {
-            let request = match inbox.recv_timeout(POLL) {
+            let request = match request_receiver.recv_timeout(POLL_INTERVAL) {
                 Err(mpsc::RecvTimeoutError::Disconnected) => return,
                 received => received.ok(),
             };
+
             // It changes with every commit of another connection.
-            let version = replicator
-                .connection()
+            let data_version = replicator
+                .source_connection()
                 .pragma_query_value(Some("main"), "data_version", |row| row.get::<_, i64>(0))
                 .ok();
-            if std::mem::replace(&mut idle_at, version) == version && version.is_some() && request.is_none() {
+            let is_source_unchanged = data_version.is_some() && data_version == last_data_version;
+            last_data_version = data_version;
+            if is_source_unchanged && request.is_none() {
                 continue;
             }
-            let began = clock::mono();
+
+            let started_at = clock::mono();
             match (replicator.catch_up(), request) {
-                (Ok(()), Some(reply)) => drop(reply.send(Ok(replicator.position()))),
+                (Ok(()), Some(reply)) => drop(reply.send(Ok(replicator.applied_seq()))),
                 (Ok(()), None) => {}
                 (Err(error), request) => {
-                    return self.fail(&replicator, self.failure(error, clock::mono().since(began)), request, inbox);
+                    let outage = self.record_failure(error, clock::mono().since(started_at));
+                    return self.report_failure(&replicator, outage, request, request_receiver);
                 }
             }
         }
     }
 
-    fn memory(&self) -> MutexGuard<'_, WorkerCarryover> {
-        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
+    fn carryover(&self) -> MutexGuard<'_, WorkerCarryover> {
+        self.carryover.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Converts the error of an attempt that took `took_ms`. A fault of one of many sources gets its name, and a pause.
-    fn failure(&self, error: Error, took_ms: i64) -> Unavailable {
-        if matches!(error, Error::Restored) && self.replication.member.is_some() {
+    /// Converts the error of an attempt that took `elapsed_ms`. If one of many sources is at fault, the message gets
+    /// its name, and its attempts pause so that it does not occupy the others' connections.
+    fn record_failure(&self, error: Error, elapsed_ms: i64) -> Unavailable {
+        if matches!(error, Error::Restored) && self.replication.shared_source.is_some() {
             let file = quoted(&self.replication.database.display().to_string());
             let remedy = format!(
                 "put the newer file back, or run `litepost adopt --in-place --database {file}` to replace the source's rows with this file's"
             );
             return Unavailable::stopped(StopReason::OutboxBehind, &error.to_string(), &remedy).unsent();
         }
-        let is_own = !matches!(error, Error::Target(_));
-        let mut trouble = unavailable(error);
-        if let Some(member) = self.replication.member.as_ref().filter(|_| is_own) {
-            trouble.message = format!("{}: {}", member.tag.name, trouble.message);
-            self.memory().held =
-                Some((clock::mono().plus((took_ms * PAUSE_FACTOR).min(PAUSE_MS_MAX)), trouble.clone()));
+
+        let is_source_fault = !matches!(error, Error::Target(_));
+        let mut outage = to_unavailable(error);
+        if let Some(shared_source) = self.replication.shared_source.as_ref().filter(|_| is_source_fault) {
+            outage.message = format!("{}: {}", shared_source.tag.name, outage.message);
+            let pause_ms = (elapsed_ms * PAUSE_FACTOR).min(MAX_PAUSE_MS);
+            let paused_until = clock::mono().plus(pause_ms);
+            self.carryover().paused_failure = Some((paused_until, outage.clone()));
         }
-        trouble
+        outage
     }
 
-    fn start(&self) -> Result<Replicator, Error> {
-        if !self.memory().is_prepared {
+    fn open_replicator(&self) -> Result<Replicator, Error> {
+        // Only the first worker prepares the source, so that a reconnection does not undo the replica's removal.
+        if !self.carryover().is_prepared {
             self.replication.prepare()?;
-            self.memory().is_prepared = true;
+            self.carryover().is_prepared = true;
         }
-        let mut replicator = Replicator::open(&self.replication, Some(self.token), self.stop.clone())?;
+
+        let mut replicator = Replicator::open(&self.replication, Some(self.fencing_token), self.stop.clone())?;
         // Another file has taken the place of the prepared one.
-        if self.replication.is_matched() && !self.replication.is_stored(replicator.connection())? {
+        if self.replication.is_from_pattern() && !self.replication.is_registered_in(replicator.source_connection())? {
             self.replication.prepare()?;
         }
-        if !replicator.is_current()? {
-            self.keep_pending(&replicator)?;
+
+        // Without a pending event, the relay would take the replica for idle.
+        if !replicator.is_target_current()? {
+            self.ensure_pending_event(&replicator)?;
         }
         Ok(replicator)
     }
 
-    /// Reports `trouble` through the next delivery, which is the only way to the relay.
-    fn fail(
+    /// Reports `outage` through the next delivery, which is the only way to the relay.
+    fn report_failure(
         &self,
         replicator: &Replicator,
-        trouble: Unavailable,
+        outage: Unavailable,
         request: Option<AppliedReply>,
-        inbox: &mpsc::Receiver<AppliedReply>,
+        request_receiver: &mpsc::Receiver<AppliedReply>,
     ) {
+        // If no delivery is waiting, a pending event causes one.
         if request.is_none()
             && !self.stop.is_cancelled()
-            && let Err(error) = self.keep_pending(replicator)
+            && let Err(error) = self.ensure_pending_event(replicator)
         {
             tracing::warn!(destination = %self.replication.destination, %error, "cannot wake the replica");
         }
-        if let Some(reply) = request.or_else(|| inbox.recv().ok()) {
-            let _ = reply.send(Err(trouble));
+
+        if let Some(reply) = request.or_else(|| request_receiver.recv().ok()) {
+            let _ = reply.send(Err(outage));
         }
     }
 
     /// Makes sure that an event is pending, so that the relay does not take unfinished work for being idle.
-    fn keep_pending(&self, replicator: &Replicator) -> Result<(), Error> {
+    fn ensure_pending_event(&self, replicator: &Replicator) -> Result<(), Error> {
         let sql = "SELECT 1 FROM main.litepost_outbox WHERE seq = (SELECT max(seq) FROM main.litepost_outbox) \
                    AND topic = ?2 AND NOT EXISTS (SELECT 1 FROM main.litepost_cursor WHERE destination = ?1 AND acked >= seq)";
-        if !replicator.connection().prepare(sql)?.exists([&self.replication.destination, TOPIC])? {
-            log::commit_marker(replicator.connection())?;
+        let is_newest_event_pending =
+            replicator.source_connection().prepare(sql)?.exists([&self.replication.destination, TOPIC])?;
+        if !is_newest_event_pending {
+            log::commit_marker(replicator.source_connection())?;
         }
         Ok(())
     }
 }
 
-fn spawn(work: impl FnOnce() + Send + 'static) -> Result<(), Unavailable> {
-    let spawned = std::thread::Builder::new().name("litepost-replica".to_owned()).spawn(in_current_span(work));
-    spawned
+fn spawn_thread(work: impl FnOnce() + Send + 'static) -> Result<(), Unavailable> {
+    let spawn_result = std::thread::Builder::new().name("litepost-replica".to_owned()).spawn(in_current_span(work));
+    spawn_result
         .map(drop)
         .map_err(|error| Unavailable::new(UnavailableKind::Server, format!("cannot start a thread: {error}")))
 }
 
-fn ended() -> Unavailable {
+fn thread_ended_error() -> Unavailable {
     Unavailable::new(UnavailableKind::Server, "the replica's thread has ended unexpectedly").unsent()
 }
 
-/// Always `unsent`: the ledger knows what arrived, so the pipeline need not find out.
-fn unavailable(error: Error) -> Unavailable {
+/// Converts an error for the pipeline. It is always marked `unsent`: the ledger knows what arrived, so the pipeline
+/// need not find out.
+fn to_unavailable(error: Error) -> Unavailable {
     let message = match error.hint() {
         "" => error.to_string(),
         hint => format!("{error} ({hint})"),
     };
     match error {
-        Error::Target(trouble) => trouble.unsent(),
+        Error::Target(outage) => outage.unsent(),
         Error::Restored => Unavailable::stopped(StopReason::OutboxBehind, &error.to_string(), error.hint()).unsent(),
         _ => Unavailable::new(UnavailableKind::Denied, message).unsent(),
     }

@@ -14,8 +14,8 @@ use rusqlite::Connection;
 use tokio_util::sync::CancellationToken;
 
 use super::capture::{self, CapturedSchema};
-use super::log::FollowOutcome;
-use super::rows::{BYTES_MAX, ReadBudget};
+use super::log::LogReadOutcome;
+use super::rows::{MAX_READ_BYTES, ReadBudget};
 use super::shape::SourceShape;
 use super::spool::RowSpool;
 use super::state::{CopyProgress, ReplicaState};
@@ -26,24 +26,24 @@ use crate::destination::ReplicaTarget;
 use crate::table::{RowIdentity, RowKey, SourceRow, SourceValue};
 
 /// The spooled rows that are passed to the target at once.
-const SPOOLED_ROWS: usize = 20_000;
+const SPOOLED_ROWS_PER_WRITE: usize = 20_000;
 
 /// The reads that may fail to gain on the writers before one transaction reads all the rest. One large commit is no reason.
-const SETBACKS_MAX: u32 = 3;
+const MAX_SETBACKS: u32 = 3;
 
 pub(super) struct SourceDatabase {
     pub(super) connection: Connection,
     /// The most bytes that one read takes of unfinished copies.
-    pub(super) copy_bytes: usize,
+    pub(super) max_copy_bytes: usize,
     replication: Replication,
-    known: Option<CachedShape>,
+    cached_shape: Option<CachedShape>,
     /// Present in a relay, which lets a migration finish before it writes. Cancelling it ends that wait.
-    patience: Option<CancellationToken>,
+    relay_stop: Option<CancellationToken>,
 }
 
 /// A shape, and the stored text and schema version that it was read with.
 struct CachedShape {
-    text: String,
+    capture_json: String,
     version: i64,
     shape: Arc<SourceShape>,
 }
@@ -51,20 +51,20 @@ struct CachedShape {
 /// The result of one read transaction.
 pub(super) enum ReadOutcome {
     Batch(ChangeBatch),
-    /// The tables are no longer those of the state, whose place was not changed.
-    Reshaped,
-    /// Events are missing. The state's place is after them.
+    /// The tables are no longer those of the state, whose log position was not changed.
+    SchemaChanged,
+    /// Events are missing. The state's log position is after them.
     Gap,
     /// A change of this table cannot be traced to its row, so the table must be copied again.
-    Untraceable(String),
+    UntraceableChange(String),
 }
 
 /// Why a read ended without a batch.
 enum ReadInterruption {
     Error(Error),
-    Reshaped,
+    SchemaChanged,
     Gap,
-    Untraceable { table: String, has_null: bool },
+    UntraceableChange { table: String, has_null: bool },
 }
 
 impl From<Error> for ReadInterruption {
@@ -86,118 +86,156 @@ pub(super) struct ChangeBatch {
     spool: Option<RowSpool>,
     /// By index into the shape's tables: the keys without a row, and the current rows.
     changes: BTreeMap<usize, (Vec<RowKey>, Vec<SourceRow>)>,
-    copies: Vec<(usize, Vec<SourceRow>)>,
+    copied_rows: Vec<(usize, Vec<SourceRow>)>,
     /// In the last batch, the source's number of rows for each table of [`ReplicaState::to_count`].
-    pub(super) counts: Vec<(String, i64)>,
+    pub(super) row_counts: Vec<(String, i64)>,
     /// Whether the target equals the source after this batch.
-    pub(super) is_last: bool,
+    pub(super) is_caught_up: bool,
 }
 
 impl ChangeBatch {
     pub(super) fn is_empty(&self) -> bool {
-        self.spool.is_none() && self.changes.is_empty() && self.copies.is_empty()
+        self.spool.is_none() && self.changes.is_empty() && self.copied_rows.is_empty()
     }
 
+    /// Writes the changes, which a large batch has spooled to disk, and then the rows of the unfinished copies.
     pub(super) fn apply(&self, target: &mut dyn ReplicaTarget) -> Result<(), Error> {
         if let Some(spool) = &self.spool {
-            spool.each(SPOOLED_ROWS, |table, is_row, values| {
-                let name = self.shape.tables[table].name();
-                if is_row { target.upsert(name, values) } else { target.delete(name, values) }
+            spool.for_each_chunk(SPOOLED_ROWS_PER_WRITE, |table_index, are_rows, values| {
+                let table_name = self.shape.tables[table_index].name();
+                if are_rows { target.upsert(table_name, values) } else { target.delete(table_name, values) }
             })?;
         }
-        for (table, (absent, present)) in &self.changes {
-            let name = self.shape.tables[*table].name();
-            if !absent.is_empty() {
-                target.delete(name, absent)?;
+
+        for (table_index, (deleted_keys, current_rows)) in &self.changes {
+            let table_name = self.shape.tables[*table_index].name();
+            if !deleted_keys.is_empty() {
+                target.delete(table_name, deleted_keys)?;
             }
-            if !present.is_empty() {
-                target.upsert(name, present)?;
+            if !current_rows.is_empty() {
+                target.upsert(table_name, current_rows)?;
             }
         }
-        self.copies.iter().try_for_each(|(table, rows)| target.append(self.shape.tables[*table].name(), rows))
+
+        self.copied_rows
+            .iter()
+            .try_for_each(|(table_index, rows)| target.append(self.shape.tables[*table_index].name(), rows))
     }
 
-    /// Moves `changes` to the spool.
-    fn spill(&mut self) -> Result<(), Error> {
+    /// Moves `changes` from memory to the spool, a temporary database.
+    fn spill_to_disk(&mut self) -> Result<(), Error> {
         let spool = self.spool.take().map_or_else(RowSpool::new, Ok)?;
-        for (at, (absent, present)) in std::mem::take(&mut self.changes) {
-            let table = &self.shape.tables[at].reader.table;
-            absent.iter().try_for_each(|key| spool.put(at, key, None))?;
-            present.iter().try_for_each(|row| spool.put(at, &table.key_of(row), Some(row)))?;
+        for (table_index, (deleted_keys, current_rows)) in std::mem::take(&mut self.changes) {
+            let table = &self.shape.tables[table_index].reader.table;
+            deleted_keys.iter().try_for_each(|key| spool.put(table_index, key, None))?;
+            current_rows.iter().try_for_each(|row| spool.put(table_index, &table.key_of(row), Some(row)))?;
         }
         self.spool = Some(spool);
         Ok(())
     }
 
-    /// Reads the current rows of the next logged keys.
+    /// Reads the next changed keys from the log, and adds each key's current row or its deletion to the batch.
     fn read_changes(
         &mut self,
         snapshot: &Connection,
         state: &mut ReplicaState,
         mut budget: ReadBudget,
-    ) -> Result<FollowOutcome, ReadInterruption> {
-        let (mut logged, mut written) = (HashSet::new(), HashSet::new());
-        let (ReplicaState { place, tables, to_count, version, .. }, mut halt) = (state, None);
-        let followed = place.follow(snapshot, |_, name, text| {
-            let (Some(at), Some(table)) = (self.shape.find(name), tables.get(name)) else {
+    ) -> Result<LogReadOutcome, ReadInterruption> {
+        let ReplicaState { place: log_position, tables, to_count, version: last_read_schema_version, .. } = state;
+        let mut visited_keys = HashSet::new();
+        let mut added_row_keys = HashSet::new();
+        let mut interruption = None;
+
+        let log_outcome = log_position.read_changed_keys(snapshot, |_, table_name, encoded_key| {
+            let (Some(table_index), Some(table_state)) = (self.shape.table_index(table_name), tables.get(table_name))
+            else {
                 return Ok(ControlFlow::Continue(()));
             };
-            let reader = &self.shape.tables[at].reader;
+            let reader = &self.shape.tables[table_index].reader;
             // A key of another length belongs to an earlier table of this name.
-            let is_due = table.copy != CopyProgress::Nothing && text.split(',').count() == reader.table.key.len();
-            if !is_due || !logged.insert((at, text.to_owned())) {
+            let has_key_length = || encoded_key.split(',').count() == reader.table.key.len();
+            let affects_target = table_state.copy != CopyProgress::Nothing && has_key_length();
+            if !affects_target || !visited_keys.insert((table_index, encoded_key.to_owned())) {
                 return Ok(ControlFlow::Continue(()));
             }
-            let key = match key::decode(text) {
+
+            // A key identifies no row if it cannot be decoded, or has a NULL in a unique index.
+            let key = match key::decode(encoded_key) {
                 Some(key) if reader.table.identity != RowIdentity::UniqueIndex || !key.contains(&SourceValue::Null) => {
                     key
                 }
                 key => {
-                    halt = Some(ReadInterruption::Untraceable { table: name.to_owned(), has_null: key.is_some() });
+                    interruption = Some(ReadInterruption::UntraceableChange {
+                        table: table_name.to_owned(),
+                        has_null: key.is_some(),
+                    });
                     return Ok(ControlFlow::Break(()));
                 }
             };
-            let row = reader.find(snapshot, &key, copy_position(&table.copy)?.as_deref())?;
+
+            // Rows beyond an unfinished copy are left to that copy.
+            let row = reader.find_row(snapshot, &key, last_copied_key(&table_state.copy)?.as_deref())?;
             budget.spend(row.as_ref().unwrap_or(&key));
-            let found = row.as_ref().map(|row| reader.table.key_of(row));
-            let (absent, present) = self.changes.entry(at).or_default();
-            present.extend(row.filter(|_| written.insert((at, found.as_deref().map(key::encode)))));
-            if found.as_ref() != Some(&key) {
-                absent.push(key);
+
+            // The row's key can be spelled differently from the logged one, as under NOCASE. The logged one is then
+            // deleted.
+            let stored_key = row.as_ref().map(|row| reader.table.key_of(row));
+            let (deleted_keys, current_rows) = self.changes.entry(table_index).or_default();
+            if let Some(row) = row
+                && added_row_keys.insert((table_index, stored_key.as_deref().map(key::encode)))
+            {
+                current_rows.push(row);
+            }
+            if stored_key.as_ref() != Some(&key) {
+                deleted_keys.push(key);
             }
             Ok(if budget.is_spent() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
         })?;
-        if *version != self.shape.version {
-            to_count.extend(self.changes.keys().map(|at| self.shape.tables[*at].name().to_owned()));
+
+        // Around a schema change, REPLACE may have deleted rows without logging them. So the rows of the changed tables
+        // are counted on both sides later.
+        if *last_read_schema_version != self.shape.version {
+            to_count.extend(self.changes.keys().map(|table_index| self.shape.tables[*table_index].name().to_owned()));
         }
-        halt.map_or(Ok(followed), Err)
+        interruption.map_or(Ok(log_outcome), Err)
     }
 
     /// Reads the next rows of the unfinished copies.
-    fn read_copies(
+    fn continue_copies(
         &mut self,
         snapshot: &Connection,
         state: &mut ReplicaState,
         mut budget: ReadBudget,
     ) -> Result<(), ReadInterruption> {
-        for (at, table) in self.shape.tables.iter().enumerate() {
-            let Some(known) = state.tables.get_mut(table.name()).filter(|known| known.copy != CopyProgress::All) else {
+        for (table_index, table) in self.shape.tables.iter().enumerate() {
+            let Some(table_state) =
+                state.tables.get_mut(table.name()).filter(|table_state| table_state.copy != CopyProgress::All)
+            else {
                 continue;
             };
-            let rows = match table.reader.range(snapshot, copy_position(&known.copy)?.as_deref(), &mut budget) {
+
+            let rows = match table.reader.read_rows_after(
+                snapshot,
+                last_copied_key(&table_state.copy)?.as_deref(),
+                &mut budget,
+            ) {
+                // A NULL in the unique index that serves as the key.
                 Err(Error::Unfit { .. }) if table.reader.table.identity == RowIdentity::UniqueIndex => {
-                    return Err(ReadInterruption::Untraceable { table: table.name().to_owned(), has_null: true });
+                    return Err(ReadInterruption::UntraceableChange { table: table.name().to_owned(), has_null: true });
                 }
                 rows => rows?,
             };
-            known.copy = match rows.last().filter(|_| budget.is_spent()) {
-                Some(last) => CopyProgress::UpTo(key::encode(&table.reader.table.key_of(last))),
+
+            // A read that leaves some of the budget has reached the end of the table.
+            table_state.copy = match rows.last().filter(|_| budget.is_spent()) {
+                Some(last_row) => CopyProgress::UpTo(key::encode(&table.reader.table.key_of(last_row))),
                 None => CopyProgress::All,
             };
-            known.rows += rows.len() as u64;
+            table_state.rows += rows.len() as u64;
             state.rows_copied += rows.len() as u64;
+
             if !rows.is_empty() {
-                self.copies.push((at, rows));
+                self.copied_rows.push((table_index, rows));
             }
             if budget.is_spent() {
                 break;
@@ -207,90 +245,136 @@ impl ChangeBatch {
     }
 }
 
-fn copy_position(copied: &CopyProgress) -> Result<Option<RowKey>, Error> {
-    let CopyProgress::UpTo(text) = copied else { return Ok(None) };
-    key::decode(text).map(Some).ok_or_else(|| Error::Refused {
+/// The key up to which a table is copied; `None` unless its copy is partial.
+fn last_copied_key(progress: &CopyProgress) -> Result<Option<RowKey>, Error> {
+    let CopyProgress::UpTo(encoded_key) = progress else { return Ok(None) };
+    key::decode(encoded_key).map(Some).ok_or_else(|| Error::Refused {
         message: "the copy position in the target's ledger is damaged".to_owned(),
         hint: "run `litepost replicate` with --repair".to_owned(),
     })
 }
 
+fn count_rows(snapshot: &Connection, table: &str) -> rusqlite::Result<i64> {
+    // SQLite would count the entries of an index, even if it lacks that index's collation.
+    let sql = format!("SELECT count(*) FROM main.{}", quote(table));
+    let sql = if snapshot.prepare(&sql).is_ok() { sql } else { sql + " NOT INDEXED" };
+    snapshot.query_row(&sql, [], |row| row.get(0))
+}
+
 impl SourceDatabase {
-    pub(super) fn open(replication: &Replication, patience: Option<CancellationToken>) -> Result<Self, Error> {
+    /// `relay_stop` is given in a relay, which waits for a migration to finish. Cancelling it ends that wait.
+    pub(super) fn open(replication: &Replication, relay_stop: Option<CancellationToken>) -> Result<Self, Error> {
         let connection = connection::open(&replication.database, AccessMode::ReadWrite)?;
         connection.set_prepared_statement_cache_capacity(128);
-        Ok(Self { connection, copy_bytes: BYTES_MAX, replication: replication.clone(), known: None, patience })
+        Ok(Self {
+            connection,
+            max_copy_bytes: MAX_READ_BYTES,
+            replication: replication.clone(),
+            cached_shape: None,
+            relay_stop,
+        })
     }
 
     /// The replica's tables now. The same `Arc` is returned as long as the schema stays the same.
-    pub(super) fn shape(&mut self) -> Result<Arc<SourceShape>, Error> {
-        self.in_snapshot(|_, shape| Ok(shape))
+    pub(super) fn current_shape(&mut self) -> Result<Arc<SourceShape>, Error> {
+        self.with_checked_snapshot(|_, shape| Ok(shape))
     }
 
-    /// Reads changed rows and up to `rows` rows of unfinished copies, and advances `state` past them. Changes are read to the
-    /// end of the log, except during a copy without `to_end`: they then share the time with the copy.
-    pub(super) fn read(&mut self, state: &mut ReplicaState, rows: usize, to_end: bool) -> Result<ReadOutcome, Error> {
-        let start = state.place.clone();
-        match self.read_batch(state, rows, to_end || !state.is_copying()) {
+    /// Reads changed rows and up to `max_rows` rows of unfinished copies, and advances `state` past them. Changes are
+    /// read to the end of the log, except during a copy without `read_to_log_end`: they then share the time with the
+    /// copy.
+    pub(super) fn read_next(
+        &mut self,
+        state: &mut ReplicaState,
+        max_rows: usize,
+        read_to_log_end: bool,
+    ) -> Result<ReadOutcome, Error> {
+        let start_position = state.place.clone();
+        match self.read_batch(state, max_rows, read_to_log_end || !state.is_copying()) {
             Ok(batch) => Ok(ReadOutcome::Batch(batch)),
             Err(ReadInterruption::Error(error)) => Err(error),
             Err(ReadInterruption::Gap) => Ok(ReadOutcome::Gap),
-            Err(ReadInterruption::Reshaped) => {
-                state.place = start;
-                Ok(ReadOutcome::Reshaped)
+            Err(ReadInterruption::SchemaChanged) => {
+                state.place = start_position;
+                Ok(ReadOutcome::SchemaChanged)
             }
-            Err(ReadInterruption::Untraceable { table, has_null }) => {
+            Err(ReadInterruption::UntraceableChange { table, has_null }) => {
+                // The unique index that serves as the key has a NULL, so the table needs another key.
                 if has_null {
                     capture::avoid_null_keys(&self.connection, &table)?;
                 }
-                state.place = start;
-                Ok(ReadOutcome::Untraceable(table))
+                state.place = start_position;
+                Ok(ReadOutcome::UntraceableChange(table))
             }
         }
     }
 
-    /// Uses a transaction for every `rows` changes as long as that gains on the writers, and then one for all the rest.
+    /// Reads changes, and then the next rows of unfinished copies. Uses a transaction for every `max_rows` changes as
+    /// long as that gains on the writers, and then one for all the rest. Changes from several reads are spooled to
+    /// disk.
     fn read_batch(
         &mut self,
         state: &mut ReplicaState,
-        rows: usize,
-        to_end: bool,
+        max_rows: usize,
+        read_to_log_end: bool,
     ) -> Result<ChangeBatch, ReadInterruption> {
-        let (mut spool, mut setbacks, mut last_head) = (None, 0, None);
-        let (stop, copy_bytes) = (self.patience.clone().unwrap_or_default(), self.copy_bytes);
+        let mut spool = None;
+        let mut setbacks = 0;
+        let mut previous_head = None;
+        let stop = self.relay_stop.clone().unwrap_or_default();
+        let max_copy_bytes = self.max_copy_bytes;
+
         loop {
-            let (mut batch, is_done) = self.in_snapshot(|snapshot, shape| {
-                if !state.fits(&shape) || stop.is_cancelled() {
-                    return Err(ReadInterruption::Reshaped);
+            let (mut batch, is_done) = self.with_checked_snapshot(|snapshot, shape| {
+                if !state.matches_shape(&shape) || stop.is_cancelled() {
+                    return Err(ReadInterruption::SchemaChanged);
                 }
-                let (changes, copies, counts) = (BTreeMap::new(), Vec::new(), Vec::new());
-                let mut batch = ChangeBatch { shape, spool: spool.take(), changes, copies, counts, is_last: false };
-                let (start, head) = (state.place.seq, log::head(snapshot)?);
-                let mut followed = batch.read_changes(snapshot, state, ReadBudget::new(rows))?;
-                setbacks +=
-                    u32::from(last_head.replace(head).is_some_and(|last| 2 * (head - last) > state.place.seq - start));
-                while followed == FollowOutcome::Partly && setbacks >= SETBACKS_MAX && !stop.is_cancelled() {
-                    batch.spill()?;
-                    followed = batch.read_changes(snapshot, state, ReadBudget::new(rows))?;
+
+                let mut batch = ChangeBatch {
+                    shape,
+                    spool: spool.take(),
+                    changes: BTreeMap::new(),
+                    copied_rows: Vec::new(),
+                    row_counts: Vec::new(),
+                    is_caught_up: false,
+                };
+                let start_seq = state.place.seq;
+                let head = log::head(snapshot)?;
+                let mut log_outcome = batch.read_changes(snapshot, state, ReadBudget::new(max_rows))?;
+
+                // It is a setback if the writers have appended more than half as many events as this read has passed.
+                let events_read = state.place.seq - start_seq;
+                let is_setback = previous_head.is_some_and(|previous_head| 2 * (head - previous_head) > events_read);
+                previous_head = Some(head);
+                setbacks += u32::from(is_setback);
+                while log_outcome == LogReadOutcome::MoreRemaining && setbacks >= MAX_SETBACKS && !stop.is_cancelled() {
+                    batch.spill_to_disk()?;
+                    log_outcome = batch.read_changes(snapshot, state, ReadBudget::new(max_rows))?;
                 }
-                match followed {
-                    FollowOutcome::Gap => return Err(ReadInterruption::Gap),
-                    FollowOutcome::Partly if to_end => return Ok((batch, false)),
-                    _ => batch.read_copies(snapshot, state, ReadBudget::new(rows).with_bytes(copy_bytes))?,
+
+                match log_outcome {
+                    LogReadOutcome::Gap => return Err(ReadInterruption::Gap),
+                    LogReadOutcome::MoreRemaining if read_to_log_end => return Ok((batch, false)),
+                    _ => {
+                        batch.continue_copies(snapshot, state, ReadBudget::new(max_rows).with_bytes(max_copy_bytes))?;
+                    }
                 }
-                if followed == FollowOutcome::End {
-                    (batch.is_last, state.version) = (!state.is_copying(), batch.shape.version);
+                if log_outcome == LogReadOutcome::End {
+                    batch.is_caught_up = !state.is_copying();
+                    state.version = batch.shape.version;
                 }
-                for table in state.to_count.iter().filter(|_| batch.is_last) {
-                    // SQLite would count the entries of an index, even if it lacks that index's collation.
-                    let sql = format!("SELECT count(*) FROM main.{}", quote(table));
-                    let sql = if snapshot.prepare(&sql).is_ok() { sql } else { sql + " NOT INDEXED" };
-                    batch.counts.push((table.clone(), snapshot.query_row(&sql, [], |row| row.get(0))?));
+
+                // The tables that were written around a schema change are counted, for comparison with the target.
+                if batch.is_caught_up {
+                    for table in &state.to_count {
+                        batch.row_counts.push((table.clone(), count_rows(snapshot, table)?));
+                    }
                 }
                 Ok((batch, true))
             })?;
+
             if !is_done || batch.spool.is_some() {
-                batch.spill()?;
+                batch.spill_to_disk()?;
             }
             if is_done {
                 return Ok(batch);
@@ -300,35 +384,37 @@ impl SourceDatabase {
     }
 
     /// Runs `read` in a transaction whose schema the triggers were checked against.
-    fn in_snapshot<T, E: From<Error> + From<rusqlite::Error>>(
+    fn with_checked_snapshot<T, E: From<Error> + From<rusqlite::Error>>(
         &mut self,
         read: impl FnOnce(&Connection, Arc<SourceShape>) -> Result<T, E>,
     ) -> Result<T, E> {
         loop {
             let snapshot = self.connection.unchecked_transaction()?;
             let version = capture::schema_version(&snapshot)?;
-            if let Some(known) = self.known.as_ref().filter(|known| known.version == version)
-                && settings::text(&snapshot, meta::REPLICA_CAPTURE)?.as_ref() == Some(&known.text)
+            if let Some(cached) = self.cached_shape.as_ref().filter(|cached| cached.version == version)
+                && settings::get_text(&snapshot, meta::REPLICA_CAPTURE)?.as_ref() == Some(&cached.capture_json)
             {
-                return read(&snapshot, Arc::clone(&known.shape));
+                return read(&snapshot, Arc::clone(&cached.shape));
             }
             drop(snapshot);
-            if let Some(stop) = &self.patience
-                && self.known.as_ref().is_some_and(|known| known.version != version)
+
+            // A relay lets a migration finish first, because its write could fail the migration's next transaction.
+            if let Some(stop) = &self.relay_stop
+                && self.cached_shape.as_ref().is_some_and(|cached| cached.version != version)
             {
-                quiet::wait(&self.connection, stop)?;
+                quiet::wait_for_migration_end(&self.connection, stop)?;
             }
-            capture::refresh(&self.connection)?;
-            self.known = self.load()?;
+            capture::refresh_triggers(&self.connection)?;
+            self.cached_shape = self.load_shape()?;
         }
     }
 
-    /// `None` if the schema has changed again since the triggers were checked.
-    fn load(&self) -> Result<Option<CachedShape>, Error> {
+    /// Reads the replica's tables. `None` if the schema has changed again since the triggers were checked.
+    fn load_shape(&self) -> Result<Option<CachedShape>, Error> {
         let snapshot = self.connection.unchecked_transaction()?;
         litepost::schema::require_known(&snapshot)?;
-        let is_stored = self.replication.is_stored(&snapshot)?;
-        let Some(text) = settings::text(&snapshot, meta::REPLICA_CAPTURE)?.filter(|_| is_stored) else {
+        let is_registered = self.replication.is_registered_in(&snapshot)?;
+        let Some(capture_json) = settings::get_text(&snapshot, meta::REPLICA_CAPTURE)?.filter(|_| is_registered) else {
             return Err(Error::Refused {
                 message: format!(
                     "the replica {} was removed, or started elsewhere with other options",
@@ -337,11 +423,13 @@ impl SourceDatabase {
                 hint: "stop this process, or start it again".to_owned(),
             });
         };
-        let captured: CapturedSchema = settings::parse(&text)?;
-        if captured.version != capture::schema_version(&snapshot)? {
+
+        let captured_schema: CapturedSchema = settings::parse_json(&capture_json)?;
+        if captured_schema.version != capture::schema_version(&snapshot)? {
             return Ok(None);
         }
-        let shape = Arc::new(SourceShape::read(&snapshot, &captured, &self.replication)?);
-        Ok(Some(CachedShape { text, version: captured.version, shape }))
+
+        let shape = Arc::new(SourceShape::read(&snapshot, &captured_schema, &self.replication)?);
+        Ok(Some(CachedShape { capture_json, version: captured_schema.version, shape }))
     }
 }

@@ -57,20 +57,24 @@ pub(super) enum CopyProgress {
 
 impl ReplicaState {
     /// Reads a ledger entry. An unreadable one counts as none, so everything is copied again.
-    pub(super) fn from_ledger(position: Option<&ReplicaPosition>) -> Self {
-        let read = |position: &ReplicaPosition| {
-            let (seen, id) = position.hash.split_once(':')?;
-            let place = LogPosition { seq: position.seq, id: id.to_owned(), seen: seen.parse().ok()? };
-            Some(Self { place, ..serde_json::from_str(&position.state).ok()? })
+    pub(super) fn from_ledger(entry: Option<&ReplicaPosition>) -> Self {
+        let parse_entry = |entry: &ReplicaPosition| {
+            let (replication_event_count, id_digest) = entry.hash.split_once(':')?;
+            let log_position = LogPosition {
+                seq: entry.seq,
+                id_digest: id_digest.to_owned(),
+                replication_event_count: replication_event_count.parse().ok()?,
+            };
+            Some(Self { place: log_position, ..serde_json::from_str(&entry.state).ok()? })
         };
-        position.and_then(read).unwrap_or_default()
+        entry.and_then(parse_entry).unwrap_or_default()
     }
 
     pub(super) fn to_ledger(&self) -> ReplicaPosition {
-        let LogPosition { seq, id, seen } = &self.place;
+        let LogPosition { seq, id_digest, replication_event_count } = &self.place;
         ReplicaPosition {
             seq: *seq,
-            hash: format!("{seen}:{id}"),
+            hash: format!("{replication_event_count}:{id_digest}"),
             state: serde_json::to_string(self).unwrap_or_default(),
         }
     }
@@ -85,87 +89,101 @@ impl ReplicaState {
     }
 
     /// Whether the target has a complete and valid copy of `table`.
-    pub(super) fn has_copy(&self, table: &ShapedTable) -> bool {
-        self.tables.get(table.name()).is_some_and(|known| known.stamp == table.stamp && known.copy == CopyProgress::All)
+    pub(super) fn has_complete_copy(&self, table: &ShapedTable) -> bool {
+        self.tables
+            .get(table.name())
+            .is_some_and(|table_state| table_state.stamp == table.copy_stamp && table_state.copy == CopyProgress::All)
     }
 
     /// Whether the copies, finished or not, are those of the tables in `shape`.
-    pub(super) fn fits(&self, shape: &SourceShape) -> bool {
-        self.tables.len() == shape.tables.len() && shape.tables.iter().all(|table| self.knows(table))
+    pub(super) fn matches_shape(&self, shape: &SourceShape) -> bool {
+        self.tables.len() == shape.tables.len() && shape.tables.iter().all(|table| self.has_current_stamp(table))
     }
 
-    fn knows(&self, table: &ShapedTable) -> bool {
-        self.tables.get(table.name()).is_some_and(|known| known.stamp == table.stamp)
+    fn has_current_stamp(&self, table: &ShapedTable) -> bool {
+        self.tables.get(table.name()).is_some_and(|table_state| table_state.stamp == table.copy_stamp)
     }
 
     /// Keeps the copies that a cutover has handed over, unless their tables have visibly changed. The fence has kept the
     /// source's rows as they were, so a VACUUM or a suspicion is no reason to copy them.
-    pub(super) fn keep_cut_over(&mut self, shape: &SourceShape, plan: &TargetPlan) {
-        for table in plan.cut_over.iter().filter_map(|name| Some(&shape.tables[shape.find(name)?])) {
-            if let Some(known) =
-                self.tables.get_mut(table.name()).filter(|known| known.installation == table.installation)
+    pub(super) fn keep_cut_over_copies(&mut self, shape: &SourceShape, plan: &TargetPlan) {
+        for table in plan.cut_over.iter().filter_map(|name| Some(&shape.tables[shape.table_index(name)?])) {
+            // The installation id changes only with the table's definition or triggers. A copy with the current stamp
+            // is valid.
+            if let Some(table_state) =
+                self.tables.get_mut(table.name()).filter(|table_state| table_state.installation == table.installation)
             {
-                known.stamp.clone_from(&table.stamp);
+                table_state.stamp.clone_from(&table.copy_stamp);
             }
         }
     }
 
-    /// Adopts `shape`. Returns the tables whose copy starts again: those that have changed, and those that `again` selects.
-    pub(super) fn align(
+    /// Adopts the tables in `shape`. Returns those whose copy starts again: the new and changed ones, and those that
+    /// `must_recopy` selects.
+    pub(super) fn restart_outdated_copies(
         &mut self,
         shape: &SourceShape,
         options: &ReplicationOptions,
-        again: impl Fn(&str) -> bool,
+        must_recopy: impl Fn(&str) -> bool,
     ) -> Result<BTreeSet<String>, Error> {
-        let mut reset = BTreeSet::new();
+        let mut restarted_tables = BTreeSet::new();
         let was_copying = self.is_copying();
         if self.tables.is_empty() {
             self.version = shape.version;
         }
+
         for table in &shape.tables {
-            if self.knows(table) && !again(table.name()) {
+            if self.has_current_stamp(table) && !must_recopy(table.name()) {
                 continue;
             }
+
             let columns: Vec<String> = table.reader.table.columns.iter().map(|column| column.name.clone()).collect();
-            self.require_exclusions(shape, table.name(), &columns)?;
+            self.require_no_renamed_exclusion(shape, table.name(), &columns)?;
+            // The names are stored only to notice when an excluded column is renamed.
             let columns = if options.exclude.is_empty() { Vec::new() } else { columns };
-            let state = TableState {
-                stamp: table.stamp.clone(),
+            let table_state = TableState {
+                stamp: table.copy_stamp.clone(),
                 installation: table.installation,
                 copy: CopyProgress::Nothing,
                 rows: 0,
                 columns,
             };
-            self.tables.insert(table.name().to_owned(), state);
-            reset.insert(table.name().to_owned());
+            self.tables.insert(table.name().to_owned(), table_state);
+            restarted_tables.insert(table.name().to_owned());
         }
-        self.tables.retain(|name, _| shape.find(name).is_some());
-        self.to_count.retain(|name| shape.find(name).is_some() && !reset.contains(name));
-        if !reset.is_empty() && (!was_copying || reset.len() == self.tables.len()) {
+
+        self.tables.retain(|name, _| shape.table_index(name).is_some());
+        self.to_count.retain(|name| shape.table_index(name).is_some() && !restarted_tables.contains(name));
+
+        let starts_new_copy =
+            !restarted_tables.is_empty() && (!was_copying || restarted_tables.len() == self.tables.len());
+        if starts_new_copy {
             self.rows_copied = 0;
         }
-        Ok(reset)
+        Ok(restarted_tables)
     }
 
     /// Fails if an excluded table or column is gone and a new one may be the same one, renamed or in a renamed table.
-    fn require_exclusions(&self, shape: &SourceShape, table: &str, columns: &[String]) -> Result<(), Error> {
-        let known = self.tables.get(table).map(|known| known.columns.as_slice());
-        for path in &shape.unmatched {
-            if known.is_none() && !path.contains('.') {
+    fn require_no_renamed_exclusion(&self, shape: &SourceShape, table: &str, columns: &[String]) -> Result<(), Error> {
+        // `None` for a table that is new to the replica.
+        let previous_columns = self.tables.get(table).map(|table_state| table_state.columns.as_slice());
+        for path in &shape.unmatched_exclusions {
+            if previous_columns.is_none() && !path.contains('.') {
                 return Err(Error::Refused {
                     message: format!("the excluded table {path} is gone, and {table} may be its new name"),
                     hint: "exclude the table under its new name, or remove the exclusion (on the command line, with --new-selection)".to_owned(),
                 });
             }
-            let lower = path.to_ascii_lowercase();
-            let is_suspect = |column: &&String| {
-                let same_table = lower.starts_with(&format!("{}.", table.to_ascii_lowercase()));
-                match known {
-                    Some(known) => same_table && !known.contains(column),
-                    None => same_table || lower.ends_with(&format!(".{}", column.to_ascii_lowercase())),
+
+            let lowercase_path = path.to_ascii_lowercase();
+            let may_be_renamed = |column: &&String| {
+                let is_same_table = lowercase_path.starts_with(&format!("{}.", table.to_ascii_lowercase()));
+                match previous_columns {
+                    Some(previous_columns) => is_same_table && !previous_columns.contains(column),
+                    None => is_same_table || lowercase_path.ends_with(&format!(".{}", column.to_ascii_lowercase())),
                 }
             };
-            if let Some(column) = columns.iter().find(is_suspect) {
+            if let Some(column) = columns.iter().find(may_be_renamed) {
                 return Err(Error::Refused {
                     message: format!("the excluded column {path} is gone, and {table}.{column} may be its new name"),
                     hint: "exclude the column under its new name, or remove the exclusion (on the command line, with --new-selection)".to_owned(),

@@ -13,7 +13,7 @@ use super::{capture, settings};
 use crate::Error;
 
 /// Queries that find another use of the tables, and what each has found.
-const USES: [(&str, &str); 5] = [
+const USAGE_QUERIES: [(&str, &str); 5] = [
     ("another destination uses them", "SELECT 1 FROM main.litepost_cursor"),
     ("change events use them", "SELECT 1 FROM main.litepost_meta WHERE name GLOB 'changes:*'"),
     (
@@ -45,58 +45,70 @@ pub enum UninstallOutcome {
 pub fn uninstall(database: &Path, any_creator: bool) -> Result<UninstallOutcome, Error> {
     let source = connection::open(database, AccessMode::ReadWrite)?;
     let tx = litepost::write_lock::begin(&source)?;
+
     let outcome = match schema::version(&tx)? {
         SchemaState::Absent => return Ok(UninstallOutcome::Absent),
-        SchemaState::Current(_) | SchemaState::Older(_) => match other_use(&tx)? {
+        SchemaState::Current(_) | SchemaState::Older(_) => match find_other_use(&tx)? {
             Some(reason) => UninstallOutcome::InUse(reason),
-            None if any_creator || settings::text(&tx, meta::REPLICA_CREATED_OUTBOX)?.is_some() => {
+            None if any_creator || settings::get_text(&tx, meta::REPLICA_CREATED_OUTBOX)?.is_some() => {
                 UninstallOutcome::Dropped
             }
             None => UninstallOutcome::Unclaimed,
         },
         _ => return Ok(UninstallOutcome::InUse("they are damaged or from a newer litepost".to_owned())),
     };
+
     if outcome == UninstallOutcome::Dropped {
-        capture::install(&tx, &std::collections::BTreeSet::new())?;
+        // With no replica left, this removes the triggers.
+        capture::install_triggers(&tx, &std::collections::BTreeSet::new())?;
         tx.execute_batch("DROP VIEW IF EXISTS main.litepost_take_version")?;
-        tables().iter().try_for_each(|table| tx.execute_batch(&format!("DROP TABLE IF EXISTS main.{table}")))?;
+        litepost_table_names()
+            .iter()
+            .try_for_each(|table| tx.execute_batch(&format!("DROP TABLE IF EXISTS main.{table}")))?;
         tx.commit()?;
     } else {
         drop(tx);
+        // The tables stay, so rewrite any definitions that schema tools cannot parse.
         schema::reformat(&source)?;
     }
     Ok(outcome)
 }
 
-fn tables() -> Vec<String> {
-    let name = |sql: &String| Some(sql.strip_prefix("CREATE TABLE ")?.split_whitespace().next()?.to_owned());
-    schema::statements().iter().filter_map(name).collect()
+fn litepost_table_names() -> Vec<String> {
+    let created_table_name =
+        |sql: &String| Some(sql.strip_prefix("CREATE TABLE ")?.split_whitespace().next()?.to_owned());
+    schema::statements().iter().filter_map(created_table_name).collect()
 }
 
-fn other_use(tx: &Connection) -> Result<Option<String>, Error> {
-    let exists = |sql: &str| tx.prepare(sql)?.exists([]);
-    if !settings::replicas(tx)?.is_empty() {
+/// The reason why litepost's tables must stay; `None` if nothing else uses them.
+fn find_other_use(tx: &Connection) -> Result<Option<String>, Error> {
+    let returns_row = |sql: &str| tx.prepare(sql)?.exists([]);
+    if !settings::list_replicas(tx)?.is_empty() {
         return Ok(Some("another replica uses them".to_owned()));
     }
     if litepost::export::has_events(tx)? {
         return Ok(Some("the application has written events".to_owned()));
     }
-    for (reason, sql) in USES {
-        if exists(sql)? {
+
+    for (reason, sql) in USAGE_QUERIES {
+        if returns_row(sql)? {
             return Ok(Some(reason.to_owned()));
         }
     }
     if settings::has_table(tx, "django_migrations")?
-        && exists("SELECT 1 FROM main.django_migrations WHERE app = 'litepost'").unwrap_or(false)
+        && returns_row("SELECT 1 FROM main.django_migrations WHERE app = 'litepost'").unwrap_or(false)
     {
         return Ok(Some("a Django migration has created them".to_owned()));
     }
+
+    // Look for a view, trigger or other object whose definition mentions one of the tables.
     let sql = "SELECT type || ' ' || name, lower(sql) FROM main.sqlite_schema \
                WHERE sql LIKE '%litepost%' AND (name NOT GLOB 'litepost_*' OR tbl_name NOT GLOB 'litepost_*' OR type = 'view') \
                AND name <> 'litepost_take_version'";
-    let objects =
-        crate::catalog::rows(tx, sql, (), |row| Ok((crate::catalog::text(row, 0)?, crate::catalog::text(row, 1)?)))?;
-    let tables = tables();
-    let user = objects.into_iter().find(|(_, sql)| tables.iter().any(|table| sql.contains(table)));
-    Ok(user.map(|(object, _)| format!("the {object} uses them")))
+    let objects = crate::catalog::rows(tx, sql, (), |row| {
+        Ok((crate::catalog::column_text(row, 0)?, crate::catalog::column_text(row, 1)?))
+    })?;
+    let litepost_tables = litepost_table_names();
+    let dependent_object = objects.into_iter().find(|(_, sql)| litepost_tables.iter().any(|table| sql.contains(table)));
+    Ok(dependent_object.map(|(object, _)| format!("the {object} uses them")))
 }

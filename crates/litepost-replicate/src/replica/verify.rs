@@ -10,7 +10,7 @@ use rusqlite::Connection;
 use serde::Serialize;
 
 use super::capture::CapturedSchema;
-use super::log::{FollowOutcome, LogPosition};
+use super::log::{LogPosition, LogReadOutcome};
 use super::rows::{ReadBudget, TableReader};
 use super::shape::SourceShape;
 use super::state::ReplicaState;
@@ -21,9 +21,9 @@ use crate::destination::{NOT_COMPARED, ReplicaTarget, RowDifference, UNCOPIED_HI
 use crate::table::{RowIdentity, RowKey};
 
 const PAGE_ROWS: usize = 5_000;
-const EXAMPLES_MAX: usize = 10;
+const MAX_EXAMPLES: usize = 10;
 /// The most rows of a table that are compared in memory, after the cutover has taken its key from the target.
-const KEYLESS_ROWS_MAX: usize = 1_000_000;
+const MAX_KEYLESS_ROWS: usize = 1_000_000;
 
 /// The differences between a source and its target.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -86,25 +86,29 @@ impl TableComparison {
         !self.needs_copy && self.missing + self.changed + self.extra == 0
     }
 
-    fn add(&mut self, key: &RowKey, difference: Option<&RowDifference>) {
-        let (count, what) = match difference {
+    /// Counts a row that differs. `difference` is `None` for a row that only the target has.
+    fn record_difference(&mut self, key: &RowKey, difference: Option<&RowDifference>) {
+        let (counter, description) = match difference {
             Some(RowDifference::Missing) => (&mut self.missing, "missing".to_owned()),
-            Some(RowDifference::Columns(names)) => (&mut self.changed, format!("differs in {}", names.join(", "))),
+            Some(RowDifference::Columns(column_names)) => {
+                (&mut self.changed, format!("differs in {}", column_names.join(", ")))
+            }
             None => (&mut self.extra, "only in the target".to_owned()),
         };
-        *count += 1;
-        if self.examples.len() < EXAMPLES_MAX {
-            self.examples.push(format!("key {}: {what}", key::describe(key)));
+        *counter += 1;
+
+        if self.examples.len() < MAX_EXAMPLES {
+            self.examples.push(format!("key {}: {description}", key::describe(key)));
         }
     }
 }
 
 struct ComparisonPage {
     /// The keys that differ. No difference stands for a row that only the target has.
-    suspects: Vec<(RowKey, Option<RowDifference>)>,
+    differing_keys: Vec<(RowKey, Option<RowDifference>)>,
     source_rows: usize,
     /// The key after which the next page starts, if there is one.
-    next: Option<RowKey>,
+    resume_after: Option<RowKey>,
 }
 
 /// The tables to compare.
@@ -120,30 +124,34 @@ struct ReplicaVerifier<'a> {
     target: Box<dyn ReplicaTarget>,
     /// A temporary database with the newest position of each logged key, since there may be any number of them.
     /// It also collects the keys that differ.
-    logged: Connection,
-    /// How far the log has been read into `logged`.
-    place: LogPosition,
+    scratch_db: Connection,
+    /// How far the log has been read into `scratch_db`.
+    log_position: LogPosition,
 }
 
 /// Compares both sides, and waits until a working relay has applied the changes that are pending before and meanwhile.
 pub(super) fn compare(replication: &Replication, source: &Connection) -> Result<ReplicaComparison, Error> {
-    // It may have tables to copy after a schema change.
-    lease::arrives(replication, source, replication.connect(source)?.as_mut())?;
-    let (mut comparison, mut verifier) = ReplicaVerifier::run(replication, source, ComparisonScope::All)?;
+    // The relay may have tables to copy after a schema change.
+    lease::wait_for_relay(replication, source, replication.connect_target(source)?.as_mut())?;
+
+    let (mut comparison, mut verifier) = ReplicaVerifier::compare_tables(replication, source, ComparisonScope::All)?;
     if comparison.tables.iter().any(|table| table.pending > 0) {
-        comparison.is_stalled = !lease::arrives(replication, source, verifier.target.as_mut())?;
+        let has_caught_up = lease::wait_for_relay(replication, source, verifier.target.as_mut())?;
+        comparison.is_stalled = !has_caught_up;
     }
     Ok(comparison)
 }
 
 /// Fails unless the tables that a cutover is about to hand over are equal. The source is fenced, and the target has caught up.
 pub(super) fn require_equal(replication: &Replication, source: &Connection) -> Result<(), Error> {
-    let tables = ReplicaVerifier::run(replication, source, ComparisonScope::NotCutOver)?.0.tables;
-    let differing = tables.iter().filter(|table| !table.is_equal() || table.pending > 0);
-    let names: Vec<&str> = differing.map(|table| table.name.as_str()).collect();
+    let (ReplicaComparison { tables, .. }, _) =
+        ReplicaVerifier::compare_tables(replication, source, ComparisonScope::NotCutOver)?;
+    let differing_tables = tables.iter().filter(|table| !table.is_equal() || table.pending > 0);
+    let names: Vec<&str> = differing_tables.map(|table| table.name.as_str()).collect();
     if names.is_empty() {
         return Ok(());
     }
+
     Err(Error::Refused {
         message: format!("the target differs from the source in these tables: {}", names.join(", ")),
         hint: "see the rows with --verify, replace them with the source's with --repair, and run the cutover again"
@@ -153,7 +161,7 @@ pub(super) fn require_equal(replication: &Replication, source: &Connection) -> R
 
 /// Compares both sides, and logs the keys that differ, so that catching up writes those rows. Returns the differences.
 pub(super) fn schedule_repair(replication: &Replication, source: &Connection) -> Result<ReplicaComparison, Error> {
-    let (comparison, verifier) = ReplicaVerifier::run(replication, source, ComparisonScope::All)?;
+    let (comparison, verifier) = ReplicaVerifier::compare_tables(replication, source, ComparisonScope::All)?;
     if !comparison.is_repairable() {
         return Err(Error::Refused {
             message: "the application owns the target's tables since the cutover, and a repair would undo its writes"
@@ -161,73 +169,90 @@ pub(super) fn schedule_repair(replication: &Replication, source: &Connection) ->
             hint: "correct the rows in the target by hand".to_owned(),
         });
     }
-    let mut statement = verifier.logged.prepare("SELECT name, key FROM differing")?;
-    let mut keys = statement.query_map([], |row| Ok((row.get::<_, String>(0)?, row.get::<_, String>(1)?)))?.peekable();
-    while keys.peek().is_some() {
+
+    // A page of keys in each transaction, because it holds the application's write lock.
+    let mut statement = verifier.scratch_db.prepare("SELECT name, key FROM differing")?;
+    let mut differing_keys =
+        statement.query_map([], |row| Ok((row.get::<_, String>(0)?, row.get::<_, String>(1)?)))?.peekable();
+    while differing_keys.peek().is_some() {
         let tx = litepost::write_lock::begin(source)?;
-        for found in keys.by_ref().take(PAGE_ROWS) {
-            let (table, key) = found?;
+        for entry in differing_keys.by_ref().take(PAGE_ROWS) {
+            let (table, key) = entry?;
             log::append_key(&tx, &table, &key)?;
         }
         tx.commit()?;
     }
-    let again = comparison.tables.iter().filter(|table| table.needs_copy).map(|table| table.name.clone());
-    capture::copy_again(source, &again.collect())?;
+
+    let tables_to_recopy = comparison.tables.iter().filter(|table| table.needs_copy).map(|table| table.name.clone());
+    capture::request_recopy(source, &tables_to_recopy.collect())?;
     Ok(comparison)
 }
 
 impl<'a> ReplicaVerifier<'a> {
-    fn run(
+    /// Compares each table in `scope`. Also returns the verifier, whose temporary database lists the keys that differ.
+    fn compare_tables(
         replication: &Replication,
         source: &'a Connection,
         scope: ComparisonScope,
     ) -> Result<(ReplicaComparison, Self), Error> {
         let snapshot = source.unchecked_transaction()?;
-        let captured: CapturedSchema = settings::get(&snapshot, meta::REPLICA_CAPTURE)?.unwrap_or_default();
-        let (shape, version) =
-            (SourceShape::read(&snapshot, &captured, replication)?, capture::schema_version(&snapshot)?);
-        let is_renumbered = captured.may_be_vacuumed(&snapshot)?;
+        let captured_schema: CapturedSchema = settings::get(&snapshot, meta::REPLICA_CAPTURE)?.unwrap_or_default();
+        let shape = SourceShape::read(&snapshot, &captured_schema, replication)?;
+        let initial_schema_version = capture::schema_version(&snapshot)?;
+        let may_be_vacuumed = captured_schema.may_be_vacuumed(&snapshot)?;
         drop(snapshot);
-        let mut target = replication.connect(source)?;
+
+        let mut target = replication.connect_target(source)?;
         let plan = target.plan(&shape.schema)?;
-        // A cutover has these among its own notes.
+        // Report what is not compared. A cutover, which has the narrower scope, has that among its own notes.
         for note in plan.notes.iter().filter(|note| scope == ComparisonScope::All && note.ends_with(NOT_COMPARED)) {
             replication.note(note);
         }
         let mut state = ReplicaState::from_ledger(target.position()?.as_ref());
-        state.keep_cut_over(&shape, &plan);
-        state.place.require_same_log(source)?;
-        let logged = Connection::open("")?;
-        logged.execute_batch(
+        state.keep_cut_over_copies(&shape, &plan);
+        let applied_position = &state.place;
+        applied_position.require_same_log(source)?;
+
+        let scratch_db = Connection::open("")?;
+        scratch_db.execute_batch(
             "CREATE TABLE logged (name, key, seq, PRIMARY KEY (name, key)) WITHOUT ROWID; CREATE TABLE differing (name, key)",
         )?;
-        let mut verifier = Self { source, target, logged, place: LogPosition::default() };
+        let mut verifier = Self { source, target, scratch_db, log_position: LogPosition::default() };
         let mut comparison = ReplicaComparison { skipped: shape.skipped.clone(), ..ReplicaComparison::default() };
         for name in verifier.target.uncopied_tables() {
             let reason = format!("{UNCOPIED_REASON}; {UNCOPIED_HINT}");
             comparison.skipped.push(SkippedTable { name: name.clone(), reason });
         }
-        for table in shape.tables.iter().filter(|table| !plan.histories.iter().any(|name| name == table.name())) {
-            let mut found = TableComparison { name: table.name().to_owned(), ..TableComparison::default() };
-            found.needs_copy = !state.has_copy(table) || plan.copy.contains(&found.name);
-            found.needs_copy |= is_renumbered && matches!(table.reader.table.identity, RowIdentity::Rowid(_));
-            found.is_cut_over = plan.cut_over.contains(&found.name);
-            if found.is_cut_over && scope == ComparisonScope::NotCutOver {
+
+        let is_migration_history = |table: &str| plan.histories.iter().any(|name| name == table);
+        for table in shape.tables.iter().filter(|table| !is_migration_history(table.name())) {
+            let mut table_result = TableComparison { name: table.name().to_owned(), ..TableComparison::default() };
+            table_result.needs_copy = !state.has_complete_copy(table) || plan.copy.contains(&table_result.name);
+            // VACUUM can renumber rowids.
+            table_result.needs_copy |= may_be_vacuumed && matches!(table.reader.table.identity, RowIdentity::Rowid(_));
+            table_result.is_cut_over = plan.cut_over.contains(&table_result.name);
+            if table_result.is_cut_over && scope == ComparisonScope::NotCutOver {
                 continue;
             }
-            if found.is_cut_over && !table.reader.table.has_primary_key() {
-                found.needs_copy = false;
-                comparison.skipped.extend(verifier.by_content(&table.reader, &mut found)?);
-            } else if !found.needs_copy {
-                match verifier.each_page(&table.reader, &mut found, Self::source_page) {
+
+            if table_result.is_cut_over && !table.reader.table.has_primary_key() {
+                // The cutover has removed the substitute key from the target.
+                table_result.needs_copy = false;
+                let too_large_table = verifier.compare_by_content(&table.reader, &mut table_result)?;
+                comparison.skipped.extend(too_large_table);
+            } else if !table_result.needs_copy {
+                // The source's pages show missing and changed rows, and the target's show extra ones.
+                match verifier.compare_pages(&table.reader, &mut table_result, Self::compare_source_page) {
                     // A NULL in the unique index that serves as the key.
-                    Err(Error::Unfit { .. }) if !table.reader.table.has_primary_key() => found.needs_copy = true,
-                    read => read.and_then(|()| verifier.each_page(&table.reader, &mut found, Self::target_page))?,
+                    Err(Error::Unfit { .. }) if !table.reader.table.has_primary_key() => table_result.needs_copy = true,
+                    Err(error) => return Err(error),
+                    Ok(()) => verifier.compare_pages(&table.reader, &mut table_result, Self::compare_target_page)?,
                 }
             }
-            comparison.tables.push(found);
+            comparison.tables.push(table_result);
         }
-        if !comparison.is_equal() && capture::schema_version(source)? != version {
+
+        if !comparison.is_equal() && capture::schema_version(source)? != initial_schema_version {
             return Err(Error::Refused {
                 message: "the source's schema changed during the comparison".to_owned(),
                 hint: "compare again".to_owned(),
@@ -237,52 +262,70 @@ impl<'a> ReplicaVerifier<'a> {
     }
 
     /// Compares a table whose key the cutover has removed from the target. Returns the table if it is too large for that.
-    fn by_content(&mut self, reader: &TableReader, found: &mut TableComparison) -> Result<Option<SkippedTable>, Error> {
+    fn compare_by_content(
+        &mut self,
+        reader: &TableReader,
+        table_result: &mut TableComparison,
+    ) -> Result<Option<SkippedTable>, Error> {
         let mut rows = Vec::new();
-        while rows.len() <= KEYLESS_ROWS_MAX {
-            let (mut budget, after) =
-                (ReadBudget::new(PAGE_ROWS), rows.last().map(|row: &Vec<_>| reader.table.key_of(row)));
-            rows.extend(reader.range(self.source, after.as_deref(), &mut budget)?);
-            if !budget.is_spent() {
-                found.rows = rows.len() as u64;
-                (found.missing, found.extra) = self.target.compare_all(&found.name, &rows)?;
+        while rows.len() <= MAX_KEYLESS_ROWS {
+            let mut budget = ReadBudget::new(PAGE_ROWS);
+            let after_key = rows.last().map(|row: &Vec<_>| reader.table.key_of(row));
+            rows.extend(reader.read_rows_after(self.source, after_key.as_deref(), &mut budget)?);
+
+            let has_all_rows = !budget.is_spent();
+            if has_all_rows {
+                table_result.rows = rows.len() as u64;
+                (table_result.missing, table_result.extra) = self.target.compare_all(&table_result.name, &rows)?;
                 return Ok(None);
             }
         }
+
         let reason = "it has no key since the cutover, and is too large to compare without one".to_owned();
-        Ok(Some(SkippedTable { name: found.name.clone(), reason }))
+        Ok(Some(SkippedTable { name: table_result.name.clone(), reason }))
     }
 
-    fn each_page(
+    /// Calls `compare_page` until the table ends, and counts the rows that differ. A row with a logged change that the
+    /// target had not applied yet counts as pending. The keys of the others are kept for a repair.
+    fn compare_pages(
         &mut self,
         reader: &TableReader,
-        found: &mut TableComparison,
-        read: fn(&mut Self, &TableReader, Option<&RowKey>) -> Result<ComparisonPage, Error>,
+        table_result: &mut TableComparison,
+        compare_page: fn(&mut Self, &TableReader, Option<&RowKey>) -> Result<ComparisonPage, Error>,
     ) -> Result<(), Error> {
-        let mut after = None;
+        let mut after_key = None;
         loop {
-            let applied = self.applied_position()?;
-            let page = read(self, reader, after.as_ref())?;
-            // Pruning may have passed `applied` since. If the target has not moved either, it has really lost changes.
-            if !page.suspects.is_empty() && !self.read_log(&applied)? && self.applied_position()? != applied {
-                continue;
+            let applied_position = self.applied_position()?;
+            let page = compare_page(self, reader, after_key.as_ref())?;
+
+            // Pruning may have passed `applied_position` since, and the page is then compared again. If the target has
+            // not moved either, it has really lost changes.
+            if !page.differing_keys.is_empty() {
+                let is_log_complete = self.record_logged_keys(&applied_position)?;
+                if !is_log_complete && self.applied_position()? != applied_position {
+                    continue;
+                }
             }
-            let tx = self.logged.unchecked_transaction()?;
-            for (key, difference) in &page.suspects {
+
+            let tx = self.scratch_db.unchecked_transaction()?;
+            for (key, difference) in &page.differing_keys {
                 let sql = "SELECT 1 FROM logged WHERE name = ?1 AND key = ?2 AND seq > ?3";
                 // No change reaches a table after its cutover.
-                if !found.is_cut_over && tx.prepare_cached(sql)?.exists((&found.name, key::encode(key), applied.seq))? {
-                    found.pending += 1;
+                let has_pending_change = !table_result.is_cut_over
+                    && tx.prepare_cached(sql)?.exists((&table_result.name, key::encode(key), applied_position.seq))?;
+                if has_pending_change {
+                    table_result.pending += 1;
                 } else {
-                    found.add(key, difference.as_ref());
+                    table_result.record_difference(key, difference.as_ref());
                     tx.prepare_cached("INSERT INTO differing VALUES (?1, ?2)")?
-                        .execute((&found.name, key::encode(key)))?;
+                        .execute((&table_result.name, key::encode(key)))?;
                 }
             }
             tx.commit()?;
-            found.rows += page.source_rows as u64;
-            after = page.next;
-            if after.is_none() {
+
+            table_result.rows += page.source_rows as u64;
+            after_key = page.resume_after;
+            if after_key.is_none() {
                 return Ok(());
             }
         }
@@ -293,44 +336,70 @@ impl<'a> ReplicaVerifier<'a> {
     }
 
     /// Finds the missing and changed rows among the source's next ones.
-    fn source_page(&mut self, reader: &TableReader, after: Option<&RowKey>) -> Result<ComparisonPage, Error> {
+    fn compare_source_page(
+        &mut self,
+        reader: &TableReader,
+        after_key: Option<&RowKey>,
+    ) -> Result<ComparisonPage, Error> {
         let mut budget = ReadBudget::new(PAGE_ROWS);
-        let rows = reader.range(self.source, after.map(Vec::as_slice), &mut budget)?;
+        let rows = reader.read_rows_after(self.source, after_key.map(Vec::as_slice), &mut budget)?;
         let differences = if rows.is_empty() { Vec::new() } else { self.target.compare(&reader.table.name, &rows)? };
+
         Ok(ComparisonPage {
-            suspects: differences.into_iter().map(|(at, how)| (reader.table.key_of(&rows[at]), Some(how))).collect(),
+            differing_keys: differences
+                .into_iter()
+                .map(|(row_index, difference)| (reader.table.key_of(&rows[row_index]), Some(difference)))
+                .collect(),
             source_rows: rows.len(),
-            next: rows.last().filter(|_| budget.is_spent()).map(|row| reader.table.key_of(row)),
+            // A read that leaves some of the budget has reached the end of the table.
+            resume_after: rows.last().filter(|_| budget.is_spent()).map(|row| reader.table.key_of(row)),
         })
     }
 
     /// Finds the extra rows among the target's next ones.
-    fn target_page(&mut self, reader: &TableReader, after: Option<&RowKey>) -> Result<ComparisonPage, Error> {
-        let keys = self.target.keys(&reader.table.name, after, PAGE_ROWS)?;
-        let next = keys.last().filter(|_| keys.len() == PAGE_ROWS).cloned();
-        let (snapshot, mut suspects) = (self.source.unchecked_transaction()?, Vec::new());
-        for key in keys {
-            if reader.find(&snapshot, &key, None)?.is_none_or(|row| reader.table.key_of(&row) != key) {
-                suspects.push((key, None));
+    fn compare_target_page(
+        &mut self,
+        reader: &TableReader,
+        after_key: Option<&RowKey>,
+    ) -> Result<ComparisonPage, Error> {
+        let target_keys = self.target.keys(&reader.table.name, after_key, PAGE_ROWS)?;
+        let resume_after = target_keys.last().filter(|_| target_keys.len() == PAGE_ROWS).cloned();
+
+        let snapshot = self.source.unchecked_transaction()?;
+        let mut differing_keys = Vec::new();
+        let max_key = None;
+        for key in target_keys {
+            // The lookup follows the key's collation, so it can find a row whose key is spelled differently.
+            let source_row = reader.find_row(&snapshot, &key, max_key)?;
+            let is_only_in_target = source_row.is_none_or(|row| reader.table.key_of(&row) != key);
+            if is_only_in_target {
+                differing_keys.push((key, None));
             }
         }
-        Ok(ComparisonPage { suspects, source_rows: 0, next })
+        Ok(ComparisonPage { differing_keys, source_rows: 0, resume_after })
     }
 
-    /// Records the keys that were logged after `applied`. Returns false if some are no longer in the log.
-    fn read_log(&mut self, applied: &LogPosition) -> Result<bool, Error> {
-        if self.place.seq < applied.seq {
-            self.place = applied.clone();
+    /// Records the keys that were logged after `applied_position`. Returns false if some are no longer in the log.
+    fn record_logged_keys(&mut self, applied_position: &LogPosition) -> Result<bool, Error> {
+        if self.log_position.seq < applied_position.seq {
+            self.log_position = applied_position.clone();
         }
-        let (tx, mut is_complete) = (self.logged.unchecked_transaction()?, true);
+
+        let tx = self.scratch_db.unchecked_transaction()?;
+        let mut is_complete = true;
         loop {
-            let followed = self.place.follow(&*self.source.unchecked_transaction()?, |seq, table, text| {
-                let key = key::decode(text).map(|key| key::encode(&key)).unwrap_or_default();
-                tx.prepare_cached("INSERT OR REPLACE INTO logged VALUES (?1, ?2, ?3)")?.execute((table, key, seq))?;
-                Ok(ControlFlow::Continue(()))
-            })?;
-            is_complete &= followed != FollowOutcome::Gap;
-            if followed == FollowOutcome::End {
+            let outcome = self.log_position.read_changed_keys(
+                &*self.source.unchecked_transaction()?,
+                |seq, table, encoded_key| {
+                    // Triggers have several spellings for a key. Encoding it again gives the one that lookups use.
+                    let key = key::decode(encoded_key).map(|key| key::encode(&key)).unwrap_or_default();
+                    tx.prepare_cached("INSERT OR REPLACE INTO logged VALUES (?1, ?2, ?3)")?
+                        .execute((table, key, seq))?;
+                    Ok(ControlFlow::Continue(()))
+                },
+            )?;
+            is_complete &= outcome != LogReadOutcome::Gap;
+            if outcome == LogReadOutcome::End {
                 tx.commit()?;
                 return Ok(is_complete);
             }
