@@ -9,11 +9,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use metrics::{Counter, Gauge, Histogram, HistogramFn, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 
 /// The relay records one value per delivered event here.
-const LATENCY: &str = "litepost_commit_to_ack_seconds";
+const LATENCY_METRIC: &str = "litepost_commit_to_ack_seconds";
 
 /// The totals by destination, shared by its clones.
 #[derive(Clone, Default)]
-pub(crate) struct DeliveryStats(Arc<Mutex<HashMap<String, Arc<DeliveryTotals>>>>);
+pub(crate) struct DeliveryStats {
+    totals: Arc<Mutex<HashMap<String, Arc<DeliveryTotals>>>>,
+}
 
 #[derive(Default)]
 struct DeliveryTotals {
@@ -24,14 +26,16 @@ struct DeliveryTotals {
 impl DeliveryStats {
     /// The events delivered to `destination` since the last call, and the sum of their latencies in milliseconds.
     pub(crate) fn take(&self, destination: &str) -> (u64, u64) {
-        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        all.get(destination).map_or((0, 0), |totals| {
-            (totals.events.swap(0, Ordering::Relaxed), totals.latency_ms.swap(0, Ordering::Relaxed))
+        let totals_by_destination = self.totals.lock().unwrap_or_else(PoisonError::into_inner);
+        totals_by_destination.get(destination).map_or((0, 0), |totals| {
+            let event_count = totals.events.swap(0, Ordering::Relaxed);
+            let latency_sum_ms = totals.latency_ms.swap(0, Ordering::Relaxed);
+            (event_count, latency_sum_ms)
         })
     }
 
     /// A recorder that feeds both these totals and `inner`.
-    pub(crate) fn around<R>(&self, inner: R) -> DeliveryRecorder<R> {
+    pub(crate) fn wrap_recorder<R>(&self, inner: R) -> DeliveryRecorder<R> {
         DeliveryRecorder { inner, deliveries: self.clone() }
     }
 }
@@ -62,13 +66,17 @@ impl<R: Recorder> Recorder for DeliveryRecorder<R> {
         self.inner.register_gauge(key, metadata)
     }
 
+    /// Wraps a destination's latency histogram so that it also feeds the totals. Other histograms pass through.
     fn register_histogram(&self, key: &Key, metadata: &Metadata<'_>) -> Histogram {
         let inner = self.inner.register_histogram(key, metadata);
-        let Some(destination) = key.labels().find(|label| key.name() == LATENCY && label.key() == "destination") else {
+        let Some(destination_label) =
+            key.labels().find(|label| key.name() == LATENCY_METRIC && label.key() == "destination")
+        else {
             return inner;
         };
-        let mut all = self.deliveries.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let totals = Arc::clone(all.entry(destination.value().to_owned()).or_default());
+
+        let mut totals_by_destination = self.deliveries.totals.lock().unwrap_or_else(PoisonError::into_inner);
+        let totals = Arc::clone(totals_by_destination.entry(destination_label.value().to_owned()).or_default());
         Histogram::from_arc(Arc::new(LatencyHistogram { inner, totals }))
     }
 }
@@ -84,10 +92,11 @@ impl HistogramFn for LatencyHistogram {
     }
 
     #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "whole, positive milliseconds")]
-    fn record_many(&self, seconds: f64, count: usize) {
-        self.inner.record_many(seconds, count);
-        let ms = (seconds * 1_000.0).round() as u64;
-        self.totals.events.fetch_add(count as u64, Ordering::Relaxed);
-        self.totals.latency_ms.fetch_add(ms.saturating_mul(count as u64), Ordering::Relaxed);
+    fn record_many(&self, latency_seconds: f64, event_count: usize) {
+        self.inner.record_many(latency_seconds, event_count);
+
+        let latency_ms = (latency_seconds * 1_000.0).round() as u64;
+        self.totals.events.fetch_add(event_count as u64, Ordering::Relaxed);
+        self.totals.latency_ms.fetch_add(latency_ms.saturating_mul(event_count as u64), Ordering::Relaxed);
     }
 }

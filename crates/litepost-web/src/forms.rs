@@ -22,7 +22,7 @@ use crate::auth::{actor, csrf};
 use crate::error::ApiError;
 use crate::events::{compact, pretty};
 use crate::operations::{FieldType, LIMIT_MAX, OperationRoute};
-use crate::pages::parts::{clip, count, link, notices};
+use crate::pages::parts::{clip, format_count, notices, outbox_url};
 use crate::pages::{ErrorPage, page};
 use crate::state::AdminState;
 
@@ -73,7 +73,7 @@ async fn act(
     }
     if confirmed {
         let path = if back.is_some() { "/blocked" } else { "/audit" };
-        let target = link(path, file, &[("destination", &back.unwrap_or_default()), ("done", "true")]);
+        let target = outbox_url(path, file, &[("destination", &back.unwrap_or_default()), ("done", "true")]);
         return Ok(Redirect::to(&target).into_response());
     }
     let groups = replay_groups(&admin, file, &answer).await?;
@@ -90,7 +90,7 @@ async fn replay_groups(admin: &Arc<AdminState>, file: usize, answer: &Value) -> 
     let mut preview = litepost_store::dead::ReplayPreview::default();
     let preview = admin.read(file, move |snapshot| preview.add(snapshot, ids).map(|()| preview)).await?;
     Ok(html! { ul { @for group in preview.groups() { li {
-        (count(group.events, "event")) " of topic " (group.topic) " with the reason " (group.reason)
+        (format_count(group.events, "event")) " of topic " (group.topic) " with the reason " (group.reason)
         @if group.not_due > 0 { "; " (group.not_due) " not due yet, and not sent before then" }
     } } } })
 }
@@ -190,10 +190,10 @@ fn preview(route: &OperationRoute, fields: &FormFields, answer: &Value, groups: 
         &html! {
             p { (route.summary) "." }
             (notices(&warnings))
-            @if let Some(events) = affects { h2 { (count(i64::try_from(events).unwrap_or(i64::MAX), "event")) } }
+            @if let Some(events) = affects { h2 { (format_count(i64::try_from(events).unwrap_or(i64::MAX), "event")) } }
             (groups)
             @if let Some(left_open) = answer["left_open"].as_i64() {
-                p { "This leaves " (count(left_open, "other dead letter")) " open (skipped earlier, or not selected)." }
+                p { "This leaves " (format_count(left_open, "other dead letter")) " open (skipped earlier, or not selected)." }
             }
             @if affects == Some(LIMIT_MAX as usize) && route.fields().any(|field| field == "limit") {
                 p class="notice warn" { "This is the most that one action covers. Repeat it for any that remain." }

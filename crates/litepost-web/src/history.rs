@@ -26,9 +26,9 @@ const READ_BUDGET: Duration = Duration::from_millis(100);
 /// One interval of one destination. The values add up across destinations.
 #[derive(Clone, Copy, Debug, Default)]
 struct ThroughputSample {
-    per_second: f32,
+    delivered_per_second: f32,
     pending: f32,
-    /// The mean latency in milliseconds, multiplied by `per_second`.
+    /// The mean latency in milliseconds, multiplied by `delivered_per_second`.
     weighted_latency: f32,
 }
 
@@ -42,43 +42,50 @@ pub(crate) struct ChartPoint {
 
 /// The samples by destination, newest first.
 #[derive(Debug, Default)]
-pub(crate) struct ThroughputHistory(Mutex<HashMap<Arc<str>, VecDeque<ThroughputSample>>>);
+pub(crate) struct ThroughputHistory {
+    samples: Mutex<HashMap<Arc<str>, VecDeque<ThroughputSample>>>,
+}
 
 impl ThroughputHistory {
     /// The points of one destination, or of all together, oldest first.
     pub(crate) fn points(&self, destination: Option<&str>) -> Vec<ChartPoint> {
-        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let samples_by_destination = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_selected = |name: &str| destination.is_none_or(|selected_name| selected_name == name);
+
+        // Samples are stored newest first, so equal indexes are the same interval at every destination.
         let mut sums: Vec<ThroughputSample> = Vec::new();
-        for (_, samples) in all.iter().filter(|(name, _)| destination.is_none_or(|wanted| wanted == &***name)) {
+        for (_, samples) in samples_by_destination.iter().filter(|(name, _)| is_selected(name)) {
             sums.resize(sums.len().max(samples.len()), ThroughputSample::default());
             for (sum, sample) in sums.iter_mut().zip(samples) {
-                sum.per_second += sample.per_second;
+                sum.delivered_per_second += sample.delivered_per_second;
                 sum.pending += sample.pending;
                 sum.weighted_latency += sample.weighted_latency;
             }
         }
-        let point = |sum: &ThroughputSample| ChartPoint {
-            delivered_per_second: sum.per_second,
+
+        let to_point = |sum: &ThroughputSample| ChartPoint {
+            delivered_per_second: sum.delivered_per_second,
             pending: sum.pending,
-            latency_ms: (sum.per_second > 0.0).then(|| sum.weighted_latency / sum.per_second),
+            latency_ms: (sum.delivered_per_second > 0.0).then(|| sum.weighted_latency / sum.delivered_per_second),
         };
-        sums.iter().rev().map(point).collect()
+        sums.iter().rev().map(to_point).collect()
     }
 
-    /// Adds a sample for each destination in `pending`, and forgets all others.
+    /// Adds a sample for each destination in `backlogs`, and forgets all others. `elapsed` is the sample's interval.
     #[allow(clippy::cast_precision_loss, reason = "a chart needs few digits")]
-    fn push(&self, pending: HashMap<Arc<str>, i64>, deliveries: &DeliveryStats, elapsed: Duration) {
+    fn push(&self, backlogs: HashMap<Arc<str>, i64>, deliveries: &DeliveryStats, elapsed: Duration) {
         let seconds = elapsed.as_secs_f32().max(1.0);
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        all.retain(|name, _| pending.contains_key(name));
-        for (name, pending) in pending {
-            let (events, latency_ms) = deliveries.take(&name);
-            let samples = all.entry(name).or_insert_with(|| VecDeque::with_capacity(SAMPLES_MAX));
+        let mut samples_by_destination = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        samples_by_destination.retain(|name, _| backlogs.contains_key(name));
+
+        for (name, pending) in backlogs {
+            let (delivered_count, latency_sum_ms) = deliveries.take(&name);
+            let samples = samples_by_destination.entry(name).or_insert_with(|| VecDeque::with_capacity(SAMPLES_MAX));
             samples.truncate(SAMPLES_MAX - 1);
             samples.push_front(ThroughputSample {
-                per_second: events as f32 / seconds,
+                delivered_per_second: delivered_count as f32 / seconds,
                 pending: pending as f32,
-                weighted_latency: latency_ms as f32 / seconds,
+                weighted_latency: latency_sum_ms as f32 / seconds,
             });
         }
     }
@@ -87,7 +94,7 @@ impl ThroughputHistory {
 /// The pending events of one file, by destination.
 #[derive(Clone, Default)]
 struct FileBacklog {
-    counts: Vec<(String, i64)>,
+    pending_counts: Vec<(String, i64)>,
     /// The file is not read again while it has these.
     stamps: Option<FileStamps>,
 }
@@ -96,56 +103,80 @@ struct FileBacklog {
 #[derive(Default)]
 struct BacklogSampler {
     /// The latest reading of each file, by its index.
-    files: Vec<FileBacklog>,
-    next: usize,
-    /// Reading time not yet paid for; a slow file delays the following readings.
-    spent: Duration,
+    backlogs: Vec<FileBacklog>,
+    next_index: usize,
+    /// Reading time that no sample's budget has covered yet. A slow file thus delays the following readings.
+    read_time_debt: Duration,
 }
 
 impl BacklogSampler {
-    fn refresh(&mut self, sources: &[ServedOutbox]) -> HashMap<Arc<str>, i64> {
-        self.files.resize(sources.len(), FileBacklog::default());
-        self.spent = self.spent.saturating_sub(READ_BUDGET);
-        for _ in 0..sources.len() {
-            if self.spent >= READ_BUDGET {
+    /// Rereads as many outboxes as the time budget allows, continuing where the last call stopped. Returns each
+    /// destination's pending events, summed over the latest readings of all outboxes.
+    fn refresh(&mut self, outboxes: &[ServedOutbox]) -> HashMap<Arc<str>, i64> {
+        self.backlogs.resize(outboxes.len(), FileBacklog::default());
+        self.read_time_debt = self.read_time_debt.saturating_sub(READ_BUDGET);
+
+        for _ in 0..outboxes.len() {
+            if self.read_time_debt >= READ_BUDGET {
                 break;
             }
-            let (at, began) = (self.next % sources.len(), Instant::now());
-            // The overview reports files that cannot be read.
-            let stamps = sources[at].location().file().and_then(|path| FileStamps::settled(path, wall()));
-            if !sources[at].is_asleep()
-                && (stamps.is_none() || stamps != self.files[at].stamps)
-                && let Ok(counts) = sources[at].store().read(status::pending)
+            let index = self.next_index % outboxes.len();
+            let started_at = Instant::now();
+            let outbox = &outboxes[index];
+
+            // There are no stamps for PostgreSQL, or for a file that is missing or was just written.
+            let stamps = outbox.location().file().and_then(|path| FileStamps::settled(path, wall()));
+            let may_have_changed = stamps.is_none() || stamps != self.backlogs[index].stamps;
+            // A sleeping database must not be woken. Read errors are left to the overview page.
+            if !outbox.is_asleep()
+                && may_have_changed
+                && let Ok(pending_counts) = outbox.store().read(status::pending)
             {
-                self.files[at] = FileBacklog { counts, stamps };
+                self.backlogs[index] = FileBacklog { pending_counts, stamps };
             }
-            self.next = at + 1;
-            self.spent += began.elapsed();
+
+            self.next_index = index + 1;
+            self.read_time_debt += started_at.elapsed();
         }
-        let mut pending = HashMap::new();
-        for (source, FileBacklog { counts, .. }) in sources.iter().zip(&self.files) {
-            for name in &source.destinations {
-                let count = counts.iter().find(|(found, _)| **found == **name).map_or(0, |(_, count)| *count);
-                *pending.entry(Arc::clone(name)).or_default() += count;
+
+        let mut pending_by_destination = HashMap::new();
+        for (outbox, FileBacklog { pending_counts, .. }) in outboxes.iter().zip(&self.backlogs) {
+            for name in &outbox.destinations {
+                let count = pending_counts
+                    .iter()
+                    .find(|(destination, _)| **destination == **name)
+                    .map_or(0, |(_, count)| *count);
+                *pending_by_destination.entry(Arc::clone(name)).or_default() += count;
             }
         }
-        pending
+        pending_by_destination
     }
 }
 
-/// Samples for as long as it is polled.
-pub(crate) async fn sample(admin: Arc<AdminState>, history: Arc<ThroughputHistory>) -> std::convert::Infallible {
-    let mut every = tokio::time::interval(Duration::from_secs(INTERVAL_S.into()));
-    every.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut backlogs, mut last) = (BacklogSampler::default(), every.tick().await);
+/// Adds a sample of each destination to `history` at every interval, for as long as the future is polled.
+pub(crate) async fn record_samples(
+    admin: Arc<AdminState>,
+    history: Arc<ThroughputHistory>,
+) -> std::convert::Infallible {
+    let mut ticks = tokio::time::interval(Duration::from_secs(INTERVAL_S.into()));
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut sampler = BacklogSampler::default();
+    let mut last_sampled_at = ticks.tick().await;
+
     loop {
-        every.tick().await;
-        let sources = admin.shown.sources();
-        let read = tokio::task::spawn_blocking(move || (backlogs.refresh(&sources), backlogs));
-        let (pending, kept) = read.await.unwrap_or_default();
+        ticks.tick().await;
+        let outboxes = admin.shown.sources();
+        // The sampler moves to the blocking thread and back.
+        let read_task = tokio::task::spawn_blocking(move || {
+            let backlogs = sampler.refresh(&outboxes);
+            (backlogs, sampler)
+        });
+        let (backlogs, returned_sampler) = read_task.await.unwrap_or_default();
+
         let now = Instant::now();
-        history.push(pending, admin.recorder.deliveries(), now - last);
-        (backlogs, last) = (kept, now);
+        history.push(backlogs, admin.recorder.deliveries(), now - last_sampled_at);
+        sampler = returned_sampler;
+        last_sampled_at = now;
     }
 }
 
@@ -160,7 +191,7 @@ mod tests {
         let (history, deliveries) = (ThroughputHistory::default(), DeliveryStats::default());
         let push = || history.push([("a".into(), 3), ("b".into(), 4)].into(), &deliveries, Duration::from_secs(10));
         (0..400).for_each(|_| push());
-        metrics::with_local_recorder(&deliveries.around(metrics::NoopRecorder), || {
+        metrics::with_local_recorder(&deliveries.wrap_recorder(metrics::NoopRecorder), || {
             histogram!("litepost_commit_to_ack_seconds", "destination" => "a").record_many(0.1, 30);
             histogram!("litepost_commit_to_ack_seconds", "destination" => "b").record_many(0.5, 10);
             histogram!("another", "destination" => "b").record(9.0);

@@ -107,7 +107,7 @@ impl AdminListener {
         let address = self.address;
         let guard = auth::AccessGuard::new(address, self.admin.token.clone(), self.failed_logins_max);
         let history = Arc::new(history::ThroughputHistory::default());
-        let sampling = history::sample(Arc::clone(&self.admin), Arc::clone(&history));
+        let sampling = history::record_samples(Arc::clone(&self.admin), Arc::clone(&history));
         let router = router(self.admin, Arc::new(guard), self.request_bytes_max).layer(Extension(history));
         let serving = axum::serve(self.socket, router.into_make_service_with_connect_info::<SocketAddr>());
         tokio::select! {

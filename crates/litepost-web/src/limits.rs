@@ -26,61 +26,68 @@ pub(crate) const LOGIN_WINDOW: Duration = Duration::from_secs(60);
 /// Further addresses count as over the limit until the window ends.
 const ADDRESSES_MAX: usize = 10_000;
 
-/// Reads the request's body within the router's `DefaultBodyLimit`, which is `bytes_max`.
+/// Middleware that buffers the request's body within the router's `DefaultBodyLimit`, which is `max_bytes`.
 pub(crate) async fn limit_body(
-    State(bytes_max): State<usize>,
+    State(max_bytes): State<usize>,
     request: Request,
     next: Next,
 ) -> Result<Response, ApiError> {
-    let too_large = || {
-        let message = format!("the request body is larger than {bytes_max} bytes");
+    let too_large_error = || {
+        let message = format!("the request body is larger than {max_bytes} bytes");
         ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, message, "send less, or raise admin.max_request_bytes")
     };
-    if request.body().size_hint().lower() > bytes_max as u64 {
-        return Err(too_large());
+    if request.body().size_hint().lower() > max_bytes as u64 {
+        return Err(too_large_error());
     }
+
+    // The declared size may be missing, so the extractor enforces the limit while it reads.
     let (parts, body) = request.into_parts();
     match Bytes::from_request(Request::from_parts(parts.clone(), body), &()).await {
         Ok(bytes) => Ok(next.run(Request::from_parts(parts, Body::from(bytes))).await),
-        Err(error) if error.status() == StatusCode::PAYLOAD_TOO_LARGE => Err(too_large()),
+        Err(error) if error.status() == StatusCode::PAYLOAD_TOO_LARGE => Err(too_large_error()),
         Err(_) => Err(ApiError::new(StatusCode::BAD_REQUEST, "the request body is incomplete", "send it again")),
     }
 }
 
 /// The wrong tokens that each address sent in the current window.
 pub(crate) struct FailedLogins {
-    allowed: u32,
+    max_failures: u32,
     window: Mutex<(Instant, HashMap<IpAddr, u32>)>,
 }
 
 impl FailedLogins {
-    pub(crate) fn new(allowed: u32) -> Self {
-        Self { allowed, window: Mutex::new((Instant::now(), HashMap::new())) }
+    pub(crate) fn new(max_failures: u32) -> Self {
+        Self { max_failures, window: Mutex::new((Instant::now(), HashMap::new())) }
     }
 
     /// Counts one failure. Returns the refusal for an address that is over the limit.
     pub(crate) fn record(&self, address: IpAddr, now: Instant) -> Option<ApiError> {
         let mut window = self.window.lock().unwrap_or_else(PoisonError::into_inner);
-        let (start, counts) = &mut *window;
-        if counts.is_empty() || now.duration_since(*start) >= LOGIN_WINDOW {
-            *start = now;
-            counts.clear();
+        let (window_start, failure_counts) = &mut *window;
+        if failure_counts.is_empty() || now.duration_since(*window_start) >= LOGIN_WINDOW {
+            *window_start = now;
+            failure_counts.clear();
         }
-        if counts.len() < ADDRESSES_MAX || counts.contains_key(&address) {
-            let count = counts.entry(address).or_default();
-            *count = count.saturating_add(1);
-            if *count <= self.allowed {
+
+        // An address for which the map has no room counts as over the limit.
+        let can_track_address = failure_counts.len() < ADDRESSES_MAX || failure_counts.contains_key(&address);
+        if can_track_address {
+            let failure_count = failure_counts.entry(address).or_default();
+            *failure_count = failure_count.saturating_add(1);
+            if *failure_count <= self.max_failures {
                 return None;
             }
-            if *count - 1 == self.allowed {
+            let is_first_refusal = *failure_count - 1 == self.max_failures;
+            if is_first_refusal {
                 tracing::warn!(client = %address, "too many failed logins to the admin listener");
             }
         }
+
         Some(ApiError::new(
             StatusCode::TOO_MANY_REQUESTS,
             format!(
                 "too many failed logins from this address; admin.max_failed_logins allows {} a minute",
-                self.allowed
+                self.max_failures
             ),
             "send the right token, which is still accepted",
         ))

@@ -21,20 +21,20 @@ use crate::history::{INTERVAL_S, ThroughputHistory};
 use crate::selectors::{ListFilter, with_warnings};
 use crate::state::AdminState;
 
-const LIMIT: u32 = 50;
+const DEFAULT_LIMIT: u32 = 50;
 const LIMIT_MAX: u32 = 1_000;
 
 pub(crate) fn routes() -> Router<Arc<AdminState>> {
     Router::new()
-        .route("/api/blocked", get(|admin, query| waiting(WaitReason::Blocked, admin, query)))
-        .route("/api/scheduled", get(|admin, query| waiting(WaitReason::Scheduled, admin, query)))
-        .route("/api/unrouted", get(unrouted))
-        .route("/api/dead/groups", get(dead_groups))
-        .route("/api/history", get(history))
+        .route("/api/blocked", get(|admin, query| list_waiting(WaitReason::Blocked, admin, query)))
+        .route("/api/scheduled", get(|admin, query| list_waiting(WaitReason::Scheduled, admin, query)))
+        .route("/api/unrouted", get(list_unrouted))
+        .route("/api/dead/groups", get(list_dead_groups))
+        .route("/api/history", get(list_chart_points))
 }
 
 /// An empty form field is absent.
-pub(crate) fn given(text: &str) -> Option<String> {
+pub(crate) fn non_empty(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| text.to_owned())
 }
 
@@ -50,25 +50,30 @@ pub(crate) struct WaitingQuery {
 }
 
 impl WaitingQuery {
+    /// Reads one page of blocked or scheduled events. Fails for an invalid cursor or an unknown destination.
     pub(crate) async fn read(
         &self,
         admin: &AdminState,
-        wait: WaitReason,
+        wait_reason: WaitReason,
     ) -> Result<ListPage<WaitingEvent, WaitingListPosition>, ApiError> {
-        let after = if self.cursor.is_empty() {
+        let start_after = if self.cursor.is_empty() {
             Some(WaitingListPosition::default())
         } else {
             WaitingListPosition::parse(&self.cursor)
         };
-        let after = after.ok_or_else(|| {
+        let start_after = start_after.ok_or_else(|| {
             ApiError::new(StatusCode::BAD_REQUEST, "the cursor is not valid", "pass next_cursor of the previous page")
         })?;
-        if let Some(unknown) =
-            ListFilter::Destination(self.destination.clone()).warnings(admin, self.file, 0).await.pop()
-        {
-            return Err(ApiError::not_found(unknown));
+
+        // Only an empty list gets the warning that its destination is unknown.
+        let row_count = 0;
+        let filter = ListFilter::Destination(self.destination.clone());
+        if let Some(warning) = filter.warnings(admin, self.file, row_count).await.pop() {
+            return Err(ApiError::not_found(warning));
         }
-        let (destination, limit) = (given(&self.destination), self.limit.unwrap_or(LIMIT).clamp(1, LIMIT_MAX));
+
+        let destination = non_empty(&self.destination);
+        let limit = self.limit.unwrap_or(DEFAULT_LIMIT).clamp(1, LIMIT_MAX);
         admin
             .read(self.file, move |snapshot| {
                 if let Some(name) = &destination
@@ -76,7 +81,7 @@ impl WaitingQuery {
                 {
                     return Err(litepost_store::StoreError::UnknownDestination { destination: name.as_str().into() });
                 }
-                browse::waiting(snapshot, wait, destination.as_deref(), &after, limit)
+                browse::waiting(snapshot, wait_reason, destination.as_deref(), &start_after, limit)
             })
             .await
     }
@@ -92,23 +97,28 @@ pub(crate) struct UnroutedQuery {
 }
 
 impl UnroutedQuery {
+    /// Reads one page of the events that no destination takes.
     pub(crate) async fn read(&self, admin: &AdminState) -> Result<ListPage<UnroutedListEntry, Seq>, ApiError> {
-        let (topic, after) = (given(&self.topic), Seq(self.after));
-        let limit = self.limit.unwrap_or(LIMIT).clamp(1, LIMIT_MAX);
-        admin.read(self.file, move |snapshot| browse::unrouted(snapshot, topic.as_deref(), after, limit)).await
+        let topic = non_empty(&self.topic);
+        let start_after = Seq(self.after);
+        let limit = self.limit.unwrap_or(DEFAULT_LIMIT).clamp(1, LIMIT_MAX);
+        admin.read(self.file, move |snapshot| browse::unrouted(snapshot, topic.as_deref(), start_after, limit)).await
     }
 }
 
-async fn waiting(
-    wait: WaitReason,
+/// `GET /api/blocked` and `GET /api/scheduled`.
+async fn list_waiting(
+    wait_reason: WaitReason,
     State(admin): State<Arc<AdminState>>,
     QueryParams(query): QueryParams<WaitingQuery>,
 ) -> Result<Json<Value>, ApiError> {
-    let page = query.read(&admin, wait).await?;
-    Ok(Json(json!({ "events": page.rows, "total": page.total, "next_cursor": page.next.map(|at| at.to_string()) })))
+    let page = query.read(&admin, wait_reason).await?;
+    let next_cursor = page.next.map(|position| position.to_string());
+    Ok(Json(json!({ "events": page.rows, "total": page.total, "next_cursor": next_cursor })))
 }
 
-async fn unrouted(
+/// `GET /api/unrouted`.
+async fn list_unrouted(
     State(admin): State<Arc<AdminState>>,
     QueryParams(query): QueryParams<UnroutedQuery>,
 ) -> Result<Json<Value>, ApiError> {
@@ -124,15 +134,18 @@ struct GroupsQuery {
     destination: String,
 }
 
-async fn dead_groups(
+/// `GET /api/dead/groups`: the groups of the dead letters that were neither replayed nor discarded.
+async fn list_dead_groups(
     State(admin): State<Arc<AdminState>>,
     QueryParams(query): QueryParams<GroupsQuery>,
 ) -> Result<Json<Value>, ApiError> {
-    let filter = DeadFilter { destination: given(&query.destination), done: Some(false), ..DeadFilter::default() };
+    let filter = DeadFilter { destination: non_empty(&query.destination), done: Some(false), ..DeadFilter::default() };
     let selection = DeadSelection { filter, same_error_as: None };
-    let found = admin.read(query.file, move |snapshot| selection.groups(snapshot)).await?;
-    let warnings = ListFilter::Destination(query.destination).warnings(&admin, query.file, found.groups.len()).await;
-    Ok(Json(with_warnings(json!(found), warnings)))
+    let dead_groups = admin.read(query.file, move |snapshot| selection.groups(snapshot)).await?;
+
+    let warnings =
+        ListFilter::Destination(query.destination).warnings(&admin, query.file, dead_groups.groups.len()).await;
+    Ok(Json(with_warnings(json!(dead_groups), warnings)))
 }
 
 #[derive(Deserialize)]
@@ -141,7 +154,8 @@ struct HistoryQuery {
     destination: Option<String>,
 }
 
-async fn history(
+/// `GET /api/history`.
+async fn list_chart_points(
     Extension(history): Extension<Arc<ThroughputHistory>>,
     QueryParams(query): QueryParams<HistoryQuery>,
 ) -> Json<Value> {

@@ -47,7 +47,7 @@ impl MetricsRecorder {
         let recorder = builder.map(PrometheusBuilder::build_recorder).map_err(|error| error.to_string())?;
         let handle = recorder.handle();
         let deliveries = DeliveryStats::default();
-        let recorder = deliveries.around(recorder);
+        let recorder = deliveries.wrap_recorder(recorder);
         match beside {
             None => metrics::set_global_recorder(recorder).map_err(|error| error.to_string())?,
             Some(meter) => {
@@ -164,7 +164,7 @@ async fn set_recurring(shown: &ConfigView) {
     for (file, source) in shown.sources().iter().enumerate() {
         names.extend(shown.details(file).recurring.iter().map(RecurringEvent::full_name));
         if !source.is_asleep() {
-            for found in crate::recurring::outlooks(shown, file).await.unwrap_or_default() {
+            for found in crate::recurring::read_statuses(shown, file).await.unwrap_or_default() {
                 set(
                     format!("{}.{}", found.app, found.name),
                     found.next_at.map_or(f64::NAN, |at| float(at.0) / 1_000.0),

@@ -63,7 +63,7 @@ pub(crate) const OPERATION_ROUTES: &[OperationRoute] = &[
         summary: "Deliver dead letters again, each to its destination",
         needs: &[],
         takes: &[WHICH],
-        parse: |body| Ok(Operation::Replay { letters: body.letters()?, interval: None }),
+        parse: |body| Ok(Operation::Replay { letters: body.dead_letters()?, interval: None }),
     },
     OperationRoute {
         name: "dead/replay-in-order",
@@ -91,7 +91,7 @@ pub(crate) const OPERATION_ROUTES: &[OperationRoute] = &[
         summary: "Mark dead letters as discarded, without deleting them",
         needs: &[],
         takes: &[WHICH],
-        parse: |body| Ok(Operation::Discard { letters: body.letters()? }),
+        parse: |body| Ok(Operation::Discard { letters: body.dead_letters()? }),
     },
     OperationRoute {
         name: "dead/purge",

@@ -28,20 +28,26 @@ pub(crate) struct OutboxReading {
 }
 
 impl OutboxReading {
-    fn of(source: &ServedOutbox, with_dead: bool) -> Result<Self, StoreError> {
-        let read = |snapshot: &dyn Snapshot| {
+    /// Reads an outbox's stored status and set-aside events in one snapshot, and then the progress of its replicas.
+    fn read(outbox: &ServedOutbox, with_dead_counts: bool) -> Result<Self, StoreError> {
+        let read_snapshot = |snapshot: &dyn Snapshot| {
             let mut recorded = RecordedStatus::read(snapshot, wall())?;
-            for routing in source.routing.iter() {
-                recorded.expect(snapshot, &routing.destination, &routing.topics)?;
+            // Adds the backlog of each configured destination that is not registered yet.
+            for route in outbox.routing.iter() {
+                recorded.expect(snapshot, &route.destination, &route.topics)?;
             }
-            let dead = with_dead.then(|| snapshot.dead_by_reason().unwrap_or_default());
+            let dead = with_dead_counts.then(|| snapshot.dead_by_reason().unwrap_or_default());
             Ok(Self { recorded, set_aside: aside::summary(snapshot)?, replicas: Vec::new(), dead })
         };
-        let location = source.location();
-        let Some(path) = location.file() else { return source.store().read(read) };
+
+        let location = outbox.location();
+        let Some(path) = location.file() else { return outbox.store().read(read_snapshot) };
         let connection = connection::open(path, AccessMode::ReadOnly)?;
-        let mut reading = SqliteStore::read_through(&connection, read)?;
-        if source.routing.iter().any(|routing| routing.topics.is_internal()) {
+        let mut reading = SqliteStore::read_through(&connection, read_snapshot)?;
+
+        // Only a replica takes nothing but litepost's internal topics.
+        let has_replicas = outbox.routing.iter().any(|route| route.topics.is_internal());
+        if has_replicas {
             reading.replicas = replica::summaries_of(&connection).unwrap_or_default();
         }
         Ok(reading)
@@ -52,55 +58,74 @@ impl OutboxReading {
 struct CachedReading {
     stamps: FileStamps,
     /// The configuration that it was read for.
-    source: ServedOutbox,
+    outbox: ServedOutbox,
     reading: OutboxReading,
 }
 
 impl CachedReading {
-    fn serves(&self, source: &ServedOutbox, with_dead: bool, now: Millis) -> bool {
-        let (old, new) = (&self.source.routing, &source.routing);
-        old.iter().map(|to| (&to.destination, &to.topics)).eq(new.iter().map(|to| (&to.destination, &to.topics)))
-            && (self.reading.dead.is_some() || !with_dead)
-            && self.reading.recorded.is_valid_at(now)
+    /// Whether the reading still applies to an unchanged file: the routes are the same, it has the dead-letter counts
+    /// if they are needed, and the passing of time has not outdated it.
+    fn is_reusable(&self, outbox: &ServedOutbox, with_dead_counts: bool, now: Millis) -> bool {
+        let cached_routes = self.outbox.routing.iter().map(|route| (&route.destination, &route.topics));
+        let current_routes = outbox.routing.iter().map(|route| (&route.destination, &route.topics));
+        let has_needed_counts = self.reading.dead.is_some() || !with_dead_counts;
+        cached_routes.eq(current_routes) && has_needed_counts && self.reading.recorded.is_valid_at(now)
     }
 }
 
 /// By the index of the file.
 #[derive(Debug, Default)]
-pub(crate) struct ReadingCache(Mutex<Vec<Arc<Mutex<Option<CachedReading>>>>>);
+pub(crate) struct ReadingCache {
+    slots: Mutex<Vec<Arc<Mutex<Option<CachedReading>>>>>,
+}
 
 impl ReadingCache {
-    /// Calls `show` with a current reading of `source`, which has this `index`. Blocks.
-    pub(crate) fn with<T>(
+    /// Calls `use_reading` with a current reading of `outbox`, which has this `index`. Only files are cached. Blocks.
+    pub(crate) fn with_reading<T>(
         &self,
         index: usize,
-        source: &ServedOutbox,
-        with_dead: bool,
-        show: impl FnOnce(&OutboxReading) -> T,
+        outbox: &ServedOutbox,
+        with_dead_counts: bool,
+        use_reading: impl FnOnce(&OutboxReading) -> T,
     ) -> Result<T, StoreError> {
-        let location = source.location();
-        let Some(path) = location.file() else { return Ok(show(&OutboxReading::of(source, with_dead)?)) };
+        let location = outbox.location();
+        let Some(path) = location.file() else {
+            return Ok(use_reading(&OutboxReading::read(outbox, with_dead_counts)?));
+        };
+
         let slot = self.slot(index);
-        let (mut slot, now) = (lock(&slot), wall());
+        let mut slot = lock(&slot);
+        let now = wall();
         let Some(stamps) = FileStamps::settled(path, now) else {
+            // The file is missing or was just written, so no stamps could show that a reading is still valid.
             *slot = None;
             drop(slot);
-            return Ok(show(&OutboxReading::of(source, with_dead)?));
+            return Ok(use_reading(&OutboxReading::read(outbox, with_dead_counts)?));
         };
-        let entry = match slot.take().filter(|entry| entry.stamps == stamps && entry.serves(source, with_dead, now)) {
+
+        let reusable_entry =
+            slot.take().filter(|entry| entry.stamps == stamps && entry.is_reusable(outbox, with_dead_counts, now));
+        let entry = match reusable_entry {
             Some(mut entry) => {
-                let free =
-                    litepost::platform::free_bytes(litepost::location::directory(&litepost::location::real(path)));
-                entry.reading.recorded.set_free_disk_bytes(free);
+                // The free space changes even if the file does not.
+                let real_path = litepost::location::real(path);
+                let free_bytes = litepost::platform::free_bytes(litepost::location::directory(&real_path));
+                entry.reading.recorded.set_free_disk_bytes(free_bytes);
                 entry
             }
-            None => CachedReading { stamps, source: source.clone(), reading: OutboxReading::of(source, with_dead)? },
+            None => CachedReading {
+                stamps,
+                outbox: outbox.clone(),
+                reading: OutboxReading::read(outbox, with_dead_counts)?,
+            },
         };
-        Ok(show(&slot.insert(entry).reading))
+        let entry = slot.insert(entry);
+        Ok(use_reading(&entry.reading))
     }
 
+    /// The cache slot of the outbox at `index`, which is created on first use.
     fn slot(&self, index: usize) -> Arc<Mutex<Option<CachedReading>>> {
-        let mut slots = lock(&self.0);
+        let mut slots = lock(&self.slots);
         if slots.len() <= index {
             slots.resize_with(index + 1, Arc::default);
         }

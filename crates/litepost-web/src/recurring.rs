@@ -15,40 +15,45 @@ use crate::error::ApiError;
 use crate::state::AdminState;
 
 /// The recurring events of one outbox, in the order of the configuration. An outbox without any is not opened.
-pub(crate) async fn outlooks(shown: &ConfigView, file: usize) -> Result<Vec<RecurringStatus>, ApiError> {
-    let details = shown.details(file);
+pub(crate) async fn read_statuses(config: &ConfigView, file_index: usize) -> Result<Vec<RecurringStatus>, ApiError> {
+    let details = config.details(file_index);
     if details.recurring.is_empty() {
         return Ok(Vec::new());
     }
-    crate::state::read(shown, file, move |state| {
-        details.recurring.iter().map(|one| one.outlook(Some(state), wall())).collect()
+    crate::state::read(config, file_index, move |snapshot| {
+        // An event's outlook is its status, including when it occurs next.
+        details.recurring.iter().map(|event| event.outlook(Some(snapshot), wall())).collect()
     })
     .await
 }
 
 /// `GET /api/recurring`.
 pub(crate) async fn list(State(admin): State<Arc<AdminState>>) -> Result<Json<Value>, ApiError> {
-    let mut rows = Vec::new();
-    for file in 0..admin.shown.sources().len() {
-        rows.extend(outlooks(&admin.shown, file).await?);
+    let mut statuses = Vec::new();
+    for file_index in 0..admin.shown.sources().len() {
+        statuses.extend(read_statuses(&admin.shown, file_index).await?);
     }
-    Ok(Json(json!({ "recurring": rows })))
+    Ok(Json(json!({ "recurring": statuses })))
 }
 
-/// An extra occurrence, and the index of its outbox. `name` is either `app.name`, or a name in the outbox `file`.
+/// Builds an unscheduled occurrence of a recurring event, and returns it with the index of its outbox. `name` is either
+/// `app.name`, or a name in the outbox at `file_index`.
 pub(crate) fn extra_occurrence(
-    shown: &ConfigView,
-    file: usize,
+    config: &ConfigView,
+    file_index: usize,
     name: &str,
 ) -> Result<(usize, RecurringOccurrence), ApiError> {
-    let find = |at: usize| {
-        let details = shown.details(at);
-        let found =
-            details.recurring.iter().find(|one| one.full_name() == name || (at == file && one.name() == name))?;
-        Some((at, found.extra_occurrence(wall())))
+    let find_in_outbox = |index: usize| {
+        let details = config.details(index);
+        let event = details
+            .recurring
+            .iter()
+            .find(|event| event.full_name() == name || (index == file_index && event.name() == name))?;
+        Some((index, event.extra_occurrence(wall())))
     };
-    match (0..shown.sources().len()).find_map(find) {
-        Some((at, Some(occurrence))) => Ok((at, occurrence)),
+
+    match (0..config.sources().len()).find_map(find_in_outbox) {
+        Some((index, Some(occurrence))) => Ok((index, occurrence)),
         Some((_, None)) => Err(ApiError::new(
             StatusCode::CONFLICT,
             format!("the recurring event {name} is disabled"),
@@ -56,7 +61,7 @@ pub(crate) fn extra_occurrence(
         )),
         None => Err(ApiError::new(
             StatusCode::NOT_FOUND,
-            format!("outbox {file} has no recurring event {name:?}"),
+            format!("outbox {file_index} has no recurring event {name:?}"),
             "write APP.NAME; /api/recurring lists them",
         )),
     }

@@ -17,51 +17,76 @@ use crate::config_view::ConfigView;
 use crate::state::AdminState;
 
 /// The calls at one moment, longest first, each with the index of its outbox.
-pub(crate) struct RunningCalls(Vec<(usize, RunningCall)>);
+pub(crate) struct RunningCalls {
+    calls: Vec<(usize, RunningCall)>,
+}
 
 impl RunningCalls {
-    pub(crate) fn now(shown: &ConfigView) -> Self {
-        let files: HashMap<String, usize> = shown.sources().iter().map(|source| source.store().id()).zip(0..).collect();
-        Self(running_calls().into_iter().filter_map(|call| Some((*files.get(&*call.outbox)?, call))).collect())
+    /// Captures this process's running calls that belong to the configured outboxes.
+    pub(crate) fn capture(config: &ConfigView) -> Self {
+        let index_by_store_id: HashMap<String, usize> =
+            config.sources().iter().map(|outbox| outbox.store().id()).zip(0..).collect();
+        let calls = running_calls().into_iter().filter_map(|call| {
+            let file_index = *index_by_store_id.get(&*call.outbox)?;
+            Some((file_index, call))
+        });
+        Self { calls: calls.collect() }
     }
 
-    pub(crate) fn of(&self, file: usize, destination: &str) -> impl Iterator<Item = &RunningCall> {
-        self.0.iter().filter(move |(at, call)| *at == file && *call.destination == *destination).map(|(_, call)| call)
+    /// The calls to `destination` from the outbox at `file_index`.
+    pub(crate) fn calls_to(&self, file_index: usize, destination: &str) -> impl Iterator<Item = &RunningCall> {
+        self.calls
+            .iter()
+            .filter(move |(call_file_index, call)| *call_file_index == file_index && *call.destination == *destination)
+            .map(|(_, call)| call)
     }
 
     /// Replaces the stored state of the event at `seq` at each destination where it is running.
-    pub(crate) fn mark(&self, file: usize, seq: Seq, mut journeys: Vec<DeliveryHistory>) -> Vec<DeliveryHistory> {
-        for journey in &mut journeys {
-            if self.of(file, &journey.destination).any(|call| call.event.seq == seq || call.others.contains(&seq)) {
-                journey.standing = "running".into();
+    pub(crate) fn mark_running(
+        &self,
+        file_index: usize,
+        seq: Seq,
+        mut histories: Vec<DeliveryHistory>,
+    ) -> Vec<DeliveryHistory> {
+        for history in &mut histories {
+            // A call names the first event of its batch, and the positions of the others.
+            let is_running = self
+                .calls_to(file_index, &history.destination)
+                .any(|call| call.event.seq == seq || call.others.contains(&seq));
+            if is_running {
+                history.standing = "running".into();
             }
         }
-        journeys
+        histories
     }
 }
 
 /// The other relays that hold lanes of the destination.
 pub(crate) fn other_relays(destination: &DestinationStatus) -> BTreeSet<String> {
+    // A leased lane has an owner's identity, and may also have a description of where that holder runs.
     let holders = destination
         .lanes
         .iter()
         .filter_map(|lane| lane.owner.as_ref().map(|owner| lane.holder.as_ref().unwrap_or(owner)));
-    let is_other = |holder: &&String| HolderInfo::of(holder) != Some(HolderInfo::current()) && !holder_is_gone(holder);
-    holders.filter(is_other).map(|holder| describe_holder(holder)).collect()
+
+    let is_other_live_process =
+        |holder: &&String| HolderInfo::of(holder) != Some(HolderInfo::current()) && !holder_is_gone(holder);
+    holders.filter(is_other_live_process).map(|holder| describe_holder(holder)).collect()
 }
 
 /// `GET /api/running`.
 pub(crate) async fn list(State(admin): State<Arc<AdminState>>) -> Json<Value> {
-    let row = |(file, RunningCall { outbox, destination, event, others, attempt, started, .. }): (
-        usize,
-        RunningCall,
-    )| {
+    let to_json = |(file_index, call): (usize, RunningCall)| {
+        let RunningCall { outbox, destination, event, others: rest_of_batch, attempt, started, .. } = call;
         let duration_ms = mono().since(started);
+        let started_at_ms = wall().0 - duration_ms;
         json!({
-            "file": file, "database": &*outbox, "destination": &*destination, "seq": event.seq, "key": event.key.as_deref(),
-            "type": &*event.kind, "events": 1 + others.len(), "attempt": attempt, "started_at": wall().0 - duration_ms,
-            "duration_ms": duration_ms,
+            "file": file_index, "database": &*outbox, "destination": &*destination, "seq": event.seq,
+            "key": event.key.as_deref(), "type": &*event.kind, "events": 1 + rest_of_batch.len(), "attempt": attempt,
+            "started_at": started_at_ms, "duration_ms": duration_ms,
         })
     };
-    Json(json!({ "running": RunningCalls::now(&admin.shown).0.into_iter().map(row).collect::<Vec<_>>() }))
+
+    let RunningCalls { calls } = RunningCalls::capture(&admin.shown);
+    Json(json!({ "running": calls.into_iter().map(to_json).collect::<Vec<_>>() }))
 }

@@ -18,32 +18,37 @@ pub(crate) enum ListFilter {
 }
 
 impl ListFilter {
-    /// The warnings for a list of `rows` rows. Only an empty list is checked, because the check may scan a table.
-    pub(crate) async fn warnings(self, admin: &AdminState, file: usize, rows: usize) -> Vec<String> {
-        let Some(store) = admin.shown.sources().get(file).filter(|_| rows == 0).map(ServedOutbox::store) else {
+    /// The warnings for a list of `row_count` rows. Only an empty list is checked, because the check may scan a table.
+    pub(crate) async fn warnings(self, admin: &AdminState, file_index: usize, row_count: usize) -> Vec<String> {
+        let Some(store) = admin.shown.sources().get(file_index).filter(|_| row_count == 0).map(ServedOutbox::store)
+        else {
             return Vec::new();
         };
-        tokio::task::spawn_blocking(move || self.check(&*store)).await.unwrap_or_default()
+        tokio::task::spawn_blocking(move || self.find_unknown_names(&*store)).await.unwrap_or_default()
     }
 
-    fn check(&self, store: &dyn Store) -> Vec<String> {
-        let check = |selector: CommandSelector<'_>| match selector.check(&[store]) {
+    /// Returns a warning for each name in the filter that the store does not know.
+    fn find_unknown_names(&self, store: &dyn Store) -> Vec<String> {
+        let check_selector = |selector: CommandSelector<'_>| match selector.check(&[store]) {
             Ok(warnings) => warnings,
             Err(error @ StoreError::Refused { .. }) => vec![error.to_string()],
             // Reading the list reports a file that cannot be read.
             Err(_) => Vec::new(),
         };
-        let given =
-            |name: &str, selector: CommandSelector<'_>| if name.is_empty() { Vec::new() } else { check(selector) };
+        let check_if_set = |name: &str, selector: CommandSelector<'_>| {
+            if name.is_empty() { Vec::new() } else { check_selector(selector) }
+        };
+
         match self {
             Self::Events { pattern, key } => [
-                given(pattern, CommandSelector::Pattern(pattern)),
-                given(key, CommandSelector::Events(&OperationScope::Key(key.clone()))),
+                check_if_set(pattern, CommandSelector::Pattern(pattern)),
+                check_if_set(key, CommandSelector::Events(&OperationScope::Key(key.clone()))),
             ]
             .concat(),
-            Self::Topic(topic) => given(topic, CommandSelector::Events(&OperationScope::Topic(topic.clone()))),
-            Self::Destination(name) => given(name, CommandSelector::Audit(name)),
-            Self::Dead(filter) => check(CommandSelector::Dead(filter)),
+            Self::Topic(topic) => check_if_set(topic, CommandSelector::Events(&OperationScope::Topic(topic.clone()))),
+            // The selector of audit entries consists of a destination's name.
+            Self::Destination(name) => check_if_set(name, CommandSelector::Audit(name)),
+            Self::Dead(filter) => check_selector(CommandSelector::Dead(filter)),
         }
     }
 }

@@ -271,7 +271,8 @@ fn read_status(
     };
     // A file that is not delivered from any more is nobody's trouble.
     if !source.destinations.is_empty() {
-        let read = shown.readings().with(index, source, with_dead, |reading| looked.add(source, reading, holders));
+        let read =
+            shown.readings().with_reading(index, source, with_dead, |reading| looked.add(source, reading, holders));
         looked.error = match read {
             Ok(()) => source.location().trouble(),
             // A file that its first event will make is no trouble.

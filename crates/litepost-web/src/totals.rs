@@ -35,30 +35,35 @@ pub(crate) const CONDITIONS: [(DestinationCondition, &str); 7] = [
 ];
 
 impl DestinationTotal {
-    pub(crate) fn add(&mut self, found: &DestinationStatus) {
-        self.pending += found.pending;
-        self.oldest_age_ms = self.oldest_age_ms.max(found.oldest_age_ms.unwrap_or(0));
-        self.blocked_keys += found.blocked_keys;
-        self.blocked_age_ms = self.blocked_age_ms.max(found.blocked_age_ms.unwrap_or(0));
-        self.scheduled += found.scheduled;
-        let is_outage_past = found.problems.iter().any(|problem| matches!(problem, HealthProblem::PastOutage { .. }));
-        let state = match found.condition {
+    /// Adds the destination's status in one outbox. Counts are summed; for ages and states the worst one is kept.
+    pub(crate) fn add(&mut self, status: &DestinationStatus) {
+        self.pending += status.pending;
+        self.oldest_age_ms = self.oldest_age_ms.max(status.oldest_age_ms.unwrap_or(0));
+        self.blocked_keys += status.blocked_keys;
+        self.blocked_age_ms = self.blocked_age_ms.max(status.blocked_age_ms.unwrap_or(0));
+        self.scheduled += status.scheduled;
+
+        let is_outage_past = status.problems.iter().any(|problem| matches!(problem, HealthProblem::PastOutage { .. }));
+        let breaker_state = match status.condition {
             DestinationCondition::Stopped => BreakerState::Stalled,
             DestinationCondition::Unavailable => BreakerState::Open,
             _ if is_outage_past => BreakerState::Closed,
-            _ => BreakerState::of(&found.state),
+            _ => BreakerState::of(&status.state),
         };
-        self.state = self.state.max(state);
-        self.condition = self.condition.max(found.condition);
-        let outcomes = [found.delivered, found.dead_total, found.expired, found.skipped, found.left_out];
+        self.state = self.state.max(breaker_state);
+        self.condition = self.condition.max(status.condition);
+
+        let outcomes = [status.delivered, status.dead_total, status.expired, status.skipped, status.left_out];
         for (total, count) in self.outcomes.iter_mut().zip(outcomes) {
             *total += count;
         }
-        for lane in &found.lanes {
-            let is_watched = lane.holder.is_some() && found.condition < DestinationCondition::NoRelayRunning;
-            let (token, held) = self.lanes.entry(lane.lane).or_insert((0, true));
-            *token = lane.token.max(*token);
-            *held &= found.has_relay() && (lane.owner.is_some() || is_watched);
+
+        for lane in &status.lanes {
+            // A relay also serves a lane that it only watches, without a lease. Conditions are ordered by severity.
+            let is_watched = lane.holder.is_some() && status.condition < DestinationCondition::NoRelayRunning;
+            let (max_token, is_served_everywhere) = self.lanes.entry(lane.lane).or_insert((0, true));
+            *max_token = lane.token.max(*max_token);
+            *is_served_everywhere &= status.has_relay() && (lane.owner.is_some() || is_watched);
         }
     }
 }

@@ -14,8 +14,10 @@ use crate::error::ApiError;
 use crate::events::time;
 
 /// The default number of dead letters in one request.
-const LIMIT: u32 = 1_000;
+const DEFAULT_LIMIT: u32 = 1_000;
 pub(crate) const LIMIT_MAX: u32 = 10_000;
+
+const NO_HINT: &str = "";
 
 /// The body of a request. Each route accepts only some of the fields.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -74,13 +76,17 @@ fn time_text<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option
 }
 
 impl OperationRequest {
-    /// For routes that require the field.
+    /// The destination, for routes that require the field.
     pub(super) fn destination(&self) -> String {
         self.destination.clone().unwrap_or_default()
     }
 
+    /// The filter that selects dead letters. Fails if `since` or `until` is not a time.
     pub(crate) fn filter(&self) -> Result<DeadFilter, ApiError> {
-        let at = |text: &Option<String>| time(text.as_deref().unwrap_or_default()).map_err(|why| bad(&why, ""));
+        let parse_time = |text: &Option<String>| {
+            time(text.as_deref().unwrap_or_default()).map_err(|message| bad_request(&message, NO_HINT))
+        };
+
         Ok(DeadFilter {
             ids: self.ids.clone(),
             destination: self.destination.clone(),
@@ -89,53 +95,60 @@ impl OperationRequest {
             kind: self.kind.clone(),
             reason: self.dead_reason.clone(),
             error_code: self.error_code.clone(),
-            dead_since: at(&self.since)?,
-            dead_until: at(&self.until)?,
-            limit: self.limit.unwrap_or(LIMIT).clamp(1, LIMIT_MAX),
+            dead_since: parse_time(&self.since)?,
+            dead_until: parse_time(&self.until)?,
+            limit: self.limit.unwrap_or(DEFAULT_LIMIT).clamp(1, LIMIT_MAX),
             ..DeadFilter::default()
         })
     }
 
-    pub(super) fn letters(&self) -> Result<DeadLetters, ApiError> {
+    pub(super) fn dead_letters(&self) -> Result<DeadLetters, ApiError> {
         Ok(DeadLetters { filter: self.filter()?, same_error_as: self.same_error_as, all: self.all })
     }
 
+    /// What the operation applies to: one topic, one key, or else the whole destination.
     pub(super) fn scope(&self) -> Result<OperationScope, ApiError> {
         match (&self.topic, &self.key) {
             (None, None) => Ok(OperationScope::Destination),
             (Some(topic), None) => Ok(OperationScope::Topic(topic.clone())),
             (None, Some(key)) => Ok(OperationScope::Key(key.clone())),
-            (Some(_), Some(_)) => Err(bad("give a topic or a key, not both", "")),
+            (Some(_), Some(_)) => Err(bad_request("give a topic or a key, not both", NO_HINT)),
         }
     }
 
+    /// The target of a rewind. The request must have either `seq` or `time`.
     pub(super) fn rewind_to(&self) -> Result<RewindTo, ApiError> {
-        match (self.seq, self.time.as_deref().map(time)) {
+        // An empty time is parsed as `Ok(None)`.
+        let parsed_time = self.time.as_deref().map(time);
+        match (self.seq, parsed_time) {
             (Some(seq), None) => Ok(RewindTo::Seq(Seq(seq))),
-            (None, Some(Ok(Some(at)))) => Ok(RewindTo::Time(at)),
-            (None, Some(Err(why))) => Err(bad(&why, "")),
-            _ => Err(bad("no position to rewind to", "give seq, or time")),
+            (None, Some(Ok(Some(target_time)))) => Ok(RewindTo::Time(target_time)),
+            (None, Some(Err(message))) => Err(bad_request(&message, NO_HINT)),
+            _ => Err(bad_request("no position to rewind to", "give seq, or time")),
         }
     }
 
+    /// The replacement payload and headers of an edited dead letter.
     pub(super) fn new_body(&self) -> Result<NewBody, ApiError> {
         let payload = match (&self.payload, &self.payload_base64) {
-            (Some(_), Some(_)) => return Err(bad("give payload or payload_base64, not both", "")),
+            (Some(_), Some(_)) => return Err(bad_request("give payload or payload_base64, not both", NO_HINT)),
             (Some(text), None) => Some(StoredValue::Text(text.clone())),
-            (None, Some(text)) => {
-                Some(StoredValue::Blob(BASE64.decode(text).map_err(|_| bad("payload_base64 is not valid base64", ""))?))
-            }
+            (None, Some(text)) => Some(StoredValue::Blob(
+                BASE64.decode(text).map_err(|_| bad_request("payload_base64 is not valid base64", NO_HINT))?,
+            )),
             (None, None) => None,
         };
+
+        // `None` keeps the headers, and `Some(None)` removes them.
         let headers = match (&self.headers, self.remove_headers) {
-            (Some(_), true) => return Err(bad("give headers or remove_headers, not both", "")),
+            (Some(_), true) => return Err(bad_request("give headers or remove_headers, not both", NO_HINT)),
             (Some(headers), false) => Some(Some(headers.to_string())),
-            (None, remove) => remove.then_some(None),
+            (None, should_remove) => should_remove.then_some(None),
         };
         Ok(NewBody { payload, headers })
     }
 }
 
-fn bad(message: &str, hint: &str) -> ApiError {
+fn bad_request(message: &str, hint: &str) -> ApiError {
     ApiError::new(StatusCode::BAD_REQUEST, message, hint)
 }

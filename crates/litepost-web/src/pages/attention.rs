@@ -7,16 +7,17 @@ use litepost_store::status::DestinationStatus;
 use maud::{Markup, html};
 
 use super::FACT_CHARACTERS_MAX;
-use super::code_spans::{with_code, with_commands};
-use super::parts::{clip, clip_to, count, destination_link, link};
+use super::code_spans::{render_with_code, render_with_commands};
+use super::parts::{clip, clip_to, destination_url, format_count, outbox_url};
 use crate::state::OutboxStatus;
 
 /// Problems that are listed; the most severe come first.
-const SHOWN_MAX: usize = 12;
+const LISTED_PROBLEMS_MAX: usize = 12;
+const LISTED_TOPICS_MAX: usize = 10;
 
 pub(super) struct AttentionItem {
     /// Whether it makes `/ready` fail.
-    severe: bool,
+    is_severe: bool,
     title: String,
     /// The cause, and what to do.
     details: Vec<Markup>,
@@ -25,100 +26,118 @@ pub(super) struct AttentionItem {
 }
 
 /// The problems of one outbox file and its destinations.
-pub(super) fn of_file(index: usize, file: &OutboxStatus, freshness_ms: i64) -> Vec<AttentionItem> {
+pub(super) fn outbox_problems(file_index: usize, outbox: &OutboxStatus, freshness_ms: i64) -> Vec<AttentionItem> {
     let mut problems = Vec::new();
-    if let Some(error) = &file.error {
-        let title = format!("{} cannot be read", file.database);
+    if let Some(error) = &outbox.error {
+        let title = format!("{} cannot be read", outbox.database);
         problems.push(AttentionItem {
-            severe: true,
+            is_severe: true,
             title,
-            details: vec![with_commands(&clip_to(error, FACT_CHARACTERS_MAX))],
+            details: vec![render_with_commands(&clip_to(error, FACT_CHARACTERS_MAX))],
             action: None,
         });
     }
-    for found in file.destinations() {
-        problems.extend(of_destination(index, file, found, freshness_ms));
+
+    for destination in outbox.destinations() {
+        problems.extend(destination_problems(file_index, outbox, destination, freshness_ms));
     }
-    if let Some(summary) = file.set_aside.as_ref().filter(|summary| !summary.unrouted.is_empty()) {
-        let topics: Vec<_> = summary.unrouted.iter().take(10).map(|topic| clip(&topic.topic)).collect();
+
+    if let Some(summary) = outbox.set_aside.as_ref().filter(|summary| !summary.unrouted.is_empty()) {
+        let topics: Vec<_> = summary.unrouted.iter().take(LISTED_TOPICS_MAX).map(|topic| clip(&topic.topic)).collect();
         problems.push(AttentionItem {
-            severe: false,
-            title: format!("{} has {}", file.database, count(summary.unrouted_events(), "unrouted event")),
+            is_severe: false,
+            title: format!("{} has {}", outbox.database, format_count(summary.unrouted_events(), "unrouted event")),
             details: vec![html! { "No destination takes: " (clip(&topics.join(", "))) }],
-            action: Some(("View unrouted events", link("/unrouted", index, &[]))),
+            action: Some(("View unrouted events", outbox_url("/unrouted", file_index, &[]))),
         });
     }
     problems
 }
 
-pub(super) fn of_destination(
-    index: usize,
-    file: &OutboxStatus,
-    found: &DestinationStatus,
+/// The problems of one destination, each with a link to the page that helps. `freshness_ms` is the default for how long
+/// an event may be pending.
+pub(super) fn destination_problems(
+    file_index: usize,
+    outbox: &OutboxStatus,
+    destination: &DestinationStatus,
     freshness_ms: i64,
 ) -> Vec<AttentionItem> {
-    let name = found.destination.as_str();
-    let list = |text, path| Some((text, link(path, index, &[("destination", name)])));
-    let problem = |finding: HealthFinding| {
+    let name = destination.destination.as_str();
+    let link_to_list = |text, path| Some((text, outbox_url(path, file_index, &[("destination", name)])));
+
+    let to_item = |finding: HealthFinding| {
         let action = match finding.kind {
-            _ if found.lanes.is_empty() => None,
-            "held" | "rejected" => list("View blocked keys", "/blocked"),
-            "dead_letters" => list("View dead letters", "/dead"),
+            // The outbox has not registered the destination yet.
+            _ if destination.lanes.is_empty() => None,
+            "held" | "rejected" => link_to_list("View blocked keys", "/blocked"),
+            "dead_letters" => link_to_list("View dead letters", "/dead"),
             "no_relay" | "silent_relay" => Some(("View leases", "/leases".to_owned())),
-            _ => Some(("Open destination", destination_link(index, name))),
+            _ => Some(("Open destination", destination_url(file_index, name))),
         };
         AttentionItem {
-            severe: finding.severity == Severity::Error,
-            title: format!("{}: {}", file.label(name), finding.summary),
-            details: details(&finding),
+            is_severe: finding.severity == Severity::Error,
+            title: format!("{}: {}", outbox.label(name), finding.summary),
+            details: render_details(&finding),
             action,
         }
     };
-    file.findings(found, freshness_ms).into_iter().map(problem).collect()
+
+    outbox.findings(destination, freshness_ms).into_iter().map(to_item).collect()
 }
 
-/// The cause and the next step. Only the cause of a stop is litepost's own text.
-fn details(finding: &HealthFinding) -> Vec<Markup> {
+/// Renders the finding's cause, if it has one, and its next step. Only the cause of a stop is litepost's own text, so
+/// only there do commands become code.
+fn render_details(finding: &HealthFinding) -> Vec<Markup> {
     let cause = finding.cause.as_deref().map(|cause| {
         if finding.kind == "stopped" {
-            with_commands(&clip_to(cause, FACT_CHARACTERS_MAX))
+            render_with_commands(&clip_to(cause, FACT_CHARACTERS_MAX))
         } else {
             html! { (clip(cause)) }
         }
     });
-    cause.into_iter().chain([with_code(&clip_to(&finding.next_step, FACT_CHARACTERS_MAX))]).collect()
+    let next_step = render_with_code(&clip_to(&finding.next_step, FACT_CHARACTERS_MAX));
+    cause.into_iter().chain([next_step]).collect()
 }
 
 /// Why a destination that needs no attention waits, or still shows an error.
-pub(super) fn notices(status: &DestinationStatus) -> Markup {
+pub(super) fn render_notices(status: &DestinationStatus) -> Markup {
     let notices = status.problems.iter().filter(|problem| {
         matches!(
             problem,
             HealthProblem::Handover { .. } | HealthProblem::AwaitingTurn { .. } | HealthProblem::PastOutage { .. }
         )
     });
+
     html! {
         @for finding in notices.map(|problem| HealthFinding::of(problem, &status.destination)) {
-            p { (status.destination) ": " (clip(&finding.summary)) @for detail in details(&finding) { small { (detail) } } }
+            p {
+                (status.destination) ": " (clip(&finding.summary))
+                @for detail in render_details(&finding) { small { (detail) } }
+            }
         }
     }
 }
 
-/// Lists the problems. Links to `here`, the current page, are left out.
-pub(super) fn list(mut problems: Vec<AttentionItem>, here: &str) -> Markup {
-    problems.sort_by_key(|problem| !problem.severe);
-    let more = i64::try_from(problems.len().saturating_sub(SHOWN_MAX)).unwrap_or(0);
+/// Lists the problems, severe ones first. Links to the current page are left out.
+pub(super) fn render_problems(mut problems: Vec<AttentionItem>, current_url: &str) -> Markup {
+    problems.sort_by_key(|problem| !problem.is_severe);
+    let unlisted_count = i64::try_from(problems.len().saturating_sub(LISTED_PROBLEMS_MAX)).unwrap_or(0);
+
     html! {
         @if !problems.is_empty() {
-            ul class="problems" { @for problem in problems.iter().take(SHOWN_MAX) {
-                li class=(if problem.severe { "notice bad" } else { "notice warn" }) {
+            ul class="problems" { @for problem in problems.iter().take(LISTED_PROBLEMS_MAX) {
+                li class=(if problem.is_severe { "notice bad" } else { "notice warn" }) {
                     div { strong { (clip(&problem.title)) } @for detail in &problem.details { small { (detail) } } }
-                    @if let Some((text, target)) = problem.action.as_ref().filter(|(_, target)| target != here) {
+                    @if let Some((text, target)) = problem.action.as_ref().filter(|(_, target)| target != current_url) {
                         a class="button" href=(target) { (text) }
                     }
                 }
             } }
         }
-        @if more > 0 { p { "And " (count(more, "more problem")) ". Affected destinations are listed first below." } }
+        @if unlisted_count > 0 {
+            p {
+                "And " (format_count(unlisted_count, "more problem")) ". Affected destinations are listed first below."
+            }
+        }
     }
 }

@@ -5,27 +5,30 @@
 use litepost_store::hints::read_command;
 use maud::{Markup, html};
 
-/// A hint or a next step.
-pub(super) fn with_code(text: &str) -> Markup {
-    render(text, "`")
+/// Renders a hint or a next step. Everything in backticks becomes code.
+pub(super) fn render_with_code(text: &str) -> Markup {
+    render_spans(text, "`")
 }
 
 /// A message that may also quote the user's text. Only litepost's commands become code.
-pub(super) fn with_commands(text: &str) -> Markup {
-    render(text, "`litepost ")
+pub(super) fn render_with_commands(text: &str) -> Markup {
+    render_spans(text, "`litepost ")
 }
 
-fn render(mut text: &str, opening: &str) -> Markup {
+/// Renders each span from `opening`, which starts with a backtick, to its closing backtick as code.
+fn render_spans(mut text: &str, opening: &str) -> Markup {
     let mut spans = Vec::new();
-    while let Some(start) = text.find(opening)
-        && let Some((_, length)) = read_command(&text[start + 1..])
+    while let Some(opening_index) = text.find(opening)
+        && let Some((_, code_length)) = read_command(&text[opening_index + 1..])
     {
-        let end = start + 1 + length;
-        spans.push((&text[..start], &text[start + 1..end]));
-        text = &text[end + 1..];
+        let closing_index = opening_index + 1 + code_length;
+        let plain_text = &text[..opening_index];
+        let code_text = &text[opening_index + 1..closing_index];
+        spans.push((plain_text, code_text));
+        text = &text[closing_index + 1..];
     }
 
-    html! { @for (before, span) in spans { (before) code { (span) } } (text) }
+    html! { @for (plain_text, code_text) in spans { (plain_text) code { (code_text) } } (text) }
 }
 
 #[cfg(test)]
@@ -34,7 +37,7 @@ mod tests {
 
     #[test]
     fn other_and_unpaired_backticks_stay_text() {
-        let markup = with_commands("table `é` is gone; run `litepost verify` or `litepost sk…");
+        let markup = render_with_commands("table `é` is gone; run `litepost verify` or `litepost sk…");
         assert_eq!(markup.0, "table `é` is gone; run <code>litepost verify</code> or `litepost sk…");
     }
 }

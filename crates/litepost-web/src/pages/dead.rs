@@ -14,8 +14,11 @@ use litepost_store::dead::{DeadFilter, DeadSummary};
 use maud::{Markup, html};
 use serde::Deserialize;
 
-use super::dead_letter::is_done;
-use super::parts::{HtmlTable, badge, count, event_summary, link, notices, number, optional, pager, relative};
+use super::dead_letter::is_resolved;
+use super::parts::{
+    HtmlTable, badge, event_summary, format_count, format_number, notices, outbox_url, pager, relative_time,
+    text_or_dash,
+};
 use super::{ErrorPage, destinations, field, files, operation_form, page};
 use crate::auth::csrf;
 use crate::error::ApiError;
@@ -87,7 +90,7 @@ impl DeadPageQuery {
         let [group, before] = [same_error_as, before].map(|id| id.map(|id| id.to_string()).unwrap_or_default());
         let mut fields = self.fields();
         fields.extend([("done", self.done.as_str()), ("same_error_as", group.as_str()), ("before", before.as_str())]);
-        link("/dead", self.file, &fields)
+        outbox_url("/dead", self.file, &fields)
     }
 
     fn filter(&self) -> Result<DeadFilter, ApiError> {
@@ -128,7 +131,7 @@ async fn dead(State(admin): State<Arc<AdminState>>, Asked(query): Asked<DeadPage
     let body = html! {
         (elsewhere)
         div class="toolbar" {
-            h2 { (count(found.total, "dead letter")) @if query.same_error_as.is_some() { " with this error" } }
+            h2 { (format_count(found.total, "dead letter")) @if query.same_error_as.is_some() { " with this error" } }
             @if query.same_error_as.is_some() { a class="button" href=(query.link(None, None)) { "Show all errors" } }
             @if found.total > 0 { (bulk(&query, query.same_error_as, " all that match…")) }
         }
@@ -159,7 +162,7 @@ async fn other_files(admin: &AdminState, shown: usize) -> Markup {
         div class="notice warn" { div {
             strong { "Other outboxes have dead letters" }
             @for (file, dead) in others.iter().take(LINKS_MAX) {
-                p { a href=(link("/dead", *file, &[])) { (files[*file].database) } ": " (count(*dead, "dead letter")) }
+                p { a href=(outbox_url("/dead", *file, &[])) { (files[*file].database) } ": " (format_count(*dead, "dead letter")) }
             }
             @if others.len() > LINKS_MAX { p { "and " (others.len() - LINKS_MAX) " more; see the " a href="/" { "overview" } } }
         } }
@@ -169,22 +172,22 @@ async fn other_files(admin: &AdminState, shown: usize) -> Markup {
 fn groups(query: &DeadPageQuery, found: &DeadGroups) -> Markup {
     let partial = found.grouped < found.total;
     let cells = |group: &DeadGroup| {
-        let error = optional(group.error.as_deref().or(group.error_code.as_deref()).or(Some(&group.reason)));
+        let error = text_or_dash(group.error.as_deref().or(group.error_code.as_deref()).or(Some(&group.reason)));
         GROUPS.cells([
             html! {
                 a href=(query.link(Some(group.dead_id), None)) { (error) }
-                small { (group.reason) @if group.error_code.is_some() { ", " (optional(group.error_code.as_deref())) } }
+                small { (group.reason) @if group.error_code.is_some() { ", " (text_or_dash(group.error_code.as_deref())) } }
             },
             html! { (group.destination) },
-            html! { strong { (number(group.count)) @if partial { "+" } } },
-            relative(group.newest_at.0),
+            html! { strong { (format_number(group.count)) @if partial { "+" } } },
+            relative_time(group.newest_at.0),
             bulk(query, Some(group.dead_id), " group…"),
         ])
     };
     html! {
         h2 { "By error" }
         (GROUPS.render(&html! { @for group in found.groups.iter().take(GROUPS_MAX) { tr { (cells(group)) } } }))
-        @if partial { p class="lead" { "Groups are counted among the newest " (count(found.grouped, "dead letter")) "." } }
+        @if partial { p class="lead" { "Groups are counted among the newest " (format_count(found.grouped, "dead letter")) "." } }
         @if found.groups.len() > GROUPS_MAX { p class="lead" { "Only the " (GROUPS_MAX) " newest errors are shown. Filter to see others." } }
     }
 }
@@ -214,19 +217,19 @@ fn table(query: &DeadPageQuery, letters: &[DeadSummary], previews: &[EventPrevie
         let id = letter.dead_id;
         LETTERS.cells([
             html! {
-                @if !is_done(letter) { input type="checkbox" name="ids" value=(id) aria-label={ "Select dead letter " (id) }; " " }
+                @if !is_resolved(letter) { input type="checkbox" name="ids" value=(id) aria-label={ "Select dead letter " (id) }; " " }
                 a href={ "/dead/" (query.file) "/" (id) } { (id) }
                 @if letter.replayed_at.is_some() { " " (badge("good", "replayed")) }
                 @if letter.discarded_at.is_some() { " " (badge("", "discarded")) }
             },
             html! { (letter.destination) },
-            html! { (optional(letter.key.as_deref())) small { (optional(Some(&letter.topic))) } },
+            html! { (text_or_dash(letter.key.as_deref())) small { (text_or_dash(Some(&letter.topic))) } },
             event_summary(&letter.kind, preview),
             html! {
-                (optional(letter.error.as_deref().or(letter.error_code.as_deref()).or(Some(&letter.reason))))
+                (text_or_dash(letter.error.as_deref().or(letter.error_code.as_deref()).or(Some(&letter.reason))))
                 small { (preview.attempt()) }
             },
-            relative(letter.dead_at.0),
+            relative_time(letter.dead_at.0),
         ])
     };
     html! {

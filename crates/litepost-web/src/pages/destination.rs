@@ -12,8 +12,8 @@ use litepost_store::operations::PauseRecord;
 use litepost_store::status::DestinationStatus;
 use maud::{Markup, html};
 
-use super::charts::charts;
-use super::parts::{badge, clip, destination_link, link, number, relative, state};
+use super::charts::render_charts;
+use super::parts::{badge, clip, destination_url, format_number, outbox_url, relative_time, state_class_and_label};
 use super::running::DestinationCalls;
 use super::waiting::blocked_table;
 use super::{ErrorPage, age, attention, facts, field, operation_form, page, replicas, when};
@@ -47,37 +47,37 @@ async fn destination(
         found.problems.iter().any(|problem| matches!(problem, HealthProblem::Stopped { .. } | HealthProblem::Copied));
     let rows: Vec<(&str, String)> = vec![
         ("Outbox", looked.database.clone()),
-        ("Skipped", number(found.skipped)),
-        ("Left out by where", number(found.left_out)),
-        ("Expired", number(found.expired)),
+        ("Skipped", format_number(found.skipped)),
+        ("Left out by where", format_number(found.left_out)),
+        ("Expired", format_number(found.expired)),
         ("Error", found.error.clone().filter(|_| !is_stopped).unwrap_or_default()),
         ("State since", found.state_since.map(|at| when(at.0)).unwrap_or_default()),
     ];
     let index = file.to_string();
     let this = [("file", index.as_str()), ("destination", name.as_str())];
-    let (class, label) = state(found);
-    let problems = attention::of_destination(file, &looked, found, admin.freshness_ms);
-    let running = RunningCalls::now(&admin.shown);
+    let (class, label) = state_class_and_label(found);
+    let problems = attention::destination_problems(file, &looked, found, admin.freshness_ms);
+    let running = RunningCalls::capture(&admin.shown);
     let body = html! {
         div id="state" data-live {
             div class="toolbar" { p { (badge(class, label)) } (operation_form("destinations/retry", &this, &html! {}, "Retry now…")) }
-            (attention::list(problems, &destination_link(file, &name)))
-            (attention::notices(found))
+            (attention::render_problems(problems, &destination_url(file, &name)))
+            (attention::render_notices(found))
             @for pause in status.pauses.iter().filter(|pause| pause.destination == name) { (paused(&this, pause)) }
             (totals(file, found))
         }
-        (replicas::section(looked.replicas.iter().filter(|found| found.progress.destination == name).map(|found| (file, found))))
+        (replicas::render_section(looked.replicas.iter().filter(|found| found.progress.destination == name).map(|found| (file, found))))
         div id="running" data-live {
-            @if let Some(calls) = DestinationCalls::of(&running, file, &looked, found) { (calls.section()) }
+            @if let Some(calls) = DestinationCalls::of(&running, file, &looked, found) { (calls.render_section()) }
         }
         div id="blocked" data-live {
             @if !blocked.rows.is_empty() { h2 { "Oldest blocked keys" } (table) }
         }
         h2 { "Last hour" }
-        div id="charts" data-live { (charts(&history.points(Some(&name)))) }
+        div id="charts" data-live { (render_charts(&history.points(Some(&name)))) }
         h2 { "Actions" }
         (actions(&this, found))
-        div class="toolbar" { h2 { "Details" } a class="button" href=(link("/audit", file, &this[1..])) { "View audit log" } }
+        div class="toolbar" { h2 { "Details" } a class="button" href=(outbox_url("/audit", file, &this[1..])) { "View audit log" } }
         (facts(&rows))
     };
     Ok(page("/", &looked.label(&name), &body))
@@ -91,12 +91,12 @@ fn totals(file: usize, found: &DestinationStatus) -> Markup {
     ];
     html! {
         dl class="totals" {
-            div { dt { "Pending" } dd { (number(found.pending)) } }
+            div { dt { "Pending" } dd { (format_number(found.pending)) } }
             div { dt { "Oldest" } dd { (found.oldest_age_ms.map_or_else(|| "-".to_owned(), age)) } }
             @for (name, path, value) in lists {
-                div { dt { (name) } dd { a href=(link(path, file, &[("destination", &found.destination)])) { (number(value)) } } }
+                div { dt { (name) } dd { a href=(outbox_url(path, file, &[("destination", &found.destination)])) { (format_number(value)) } } }
             }
-            div { dt { "Delivered" } dd { (number(found.delivered)) } }
+            div { dt { "Delivered" } dd { (format_number(found.delivered)) } }
         }
     }
 }
@@ -112,7 +112,7 @@ fn paused(this: &[(&str, &str)], pause: &PauseRecord) -> Markup {
     html! {
         div class="notice warn" {
             div {
-                strong { (clip(&pause.actor)) " paused " (words) " " (relative(pause.paused_at.0)) }
+                strong { (clip(&pause.actor)) " paused " (words) " " (relative_time(pause.paused_at.0)) }
                 @if let Some(reason) = &pause.reason { small { (clip(reason)) } }
             }
             (operation_form("destinations/resume", &hidden, &html! {}, &format!("Resume {words}…")))

@@ -11,7 +11,9 @@ use litepost_store::operations::{self, DeliveryHistory};
 use litepost_store::search::SearchHit;
 use maud::{Markup, html};
 
-use super::parts::{HtmlTable, badge, clip, destination_link, event_link, link, notices, optional, pager, relative};
+use super::parts::{
+    HtmlTable, badge, clip, destination_url, event_link, notices, outbox_url, pager, relative_time, text_or_dash,
+};
 use super::payload::{self, SHOWN_BYTES_MAX};
 use super::{ErrorPage, facts, field, files, page, size, when};
 use crate::error::ApiError;
@@ -46,12 +48,12 @@ async fn events(
     query.limit.get_or_insert(PAGE);
     let (search, file) = (query.search()?, query.file);
     let routing = admin.shown.sources().get(file).map(|source| Arc::clone(&source.routing)).unwrap_or_default();
-    let running = RunningCalls::now(&admin.shown);
+    let running = RunningCalls::capture(&admin.shown);
     let read = move |snapshot: &dyn Snapshot| {
         let results = litepost_store::search::search(snapshot, &search)?;
         let delivery = |event: &SearchHit| {
             operations::journeys(snapshot, event.seq, &routing)
-                .map(|found| delivery(&running.mark(file, event.seq, found)))
+                .map(|found| delivery(&running.mark_running(file, event.seq, found)))
         };
         Ok((results.events.iter().map(delivery).collect::<Result<Vec<_>, _>>()?, results))
     };
@@ -61,10 +63,10 @@ async fn events(
         EVENTS.cells([
             event_link(file, event.seq),
             delivery,
-            optional(Some(&event.topic)),
-            optional(event.key.as_deref()),
-            optional(Some(&event.kind)),
-            relative(event.created_at.0),
+            text_or_dash(Some(&event.topic)),
+            text_or_dash(event.key.as_deref()),
+            text_or_dash(Some(&event.kind)),
+            relative_time(event.created_at.0),
             html! { (size(event.payload_bytes.unsigned_abs())) },
         ])
     };
@@ -79,7 +81,7 @@ async fn events(
             ("until", until),
             ("before", before),
         ];
-        link("/events", file, &filters)
+        outbox_url("/events", file, &filters)
     };
     let body = html! {
         form method="get" role="search" aria-label="Find events" {
@@ -139,7 +141,7 @@ async fn event(
     let body = admin.read(file, read).await?;
     let routing = admin.shown.sources().get(file).map(|source| Arc::clone(&source.routing)).unwrap_or_default();
     let journeys = admin.read(file, move |snapshot| operations::journeys(snapshot, Seq(seq), &routing)).await?;
-    let journeys = RunningCalls::now(&admin.shown).mark(file, Seq(seq), journeys);
+    let journeys = RunningCalls::capture(&admin.shown).mark_running(file, Seq(seq), journeys);
     let Some(body) = body else { return gone(seq, file, &journeys) };
     let event = &body.event;
     let rows: Vec<(&str, String)> = vec![
@@ -160,7 +162,7 @@ async fn event(
         &html! {
             (facts(&rows))
             (timeline(file, &journeys))
-            (payload::section(&format!("/events/{file}/{seq}"), &body.payload, event.payload_bytes.unsigned_abs()))
+            (payload::render_section(&format!("/events/{file}/{seq}"), &body.payload, event.payload_bytes.unsigned_abs()))
         },
     ))
 }
@@ -185,7 +187,7 @@ fn timeline(file: usize, journeys: &[DeliveryHistory]) -> Markup {
                 table class="cards" {
                     thead { tr { th scope="col" { "Destination" } th scope="col" { "Status" } th scope="col" { "Timeline" } } }
                     tbody { @for journey in journeys { tr {
-                        th scope="row" { a href=(destination_link(file, &journey.destination)) { (journey.destination) } }
+                        th scope="row" { a href=(destination_url(file, &journey.destination)) { (journey.destination) } }
                         @let (class, text) = state_label(&journey.standing);
                         td { (badge(class, text)) }
                         td class="wide" {

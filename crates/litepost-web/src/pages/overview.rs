@@ -10,8 +10,8 @@ use litepost_store::status::DestinationStatus;
 use maud::{Markup, html};
 use serde::Deserialize;
 
-use super::charts::{charts, rate};
-use super::parts::{HtmlTable, badge, destination_link, link, number, pager, state};
+use super::charts::{format_rate, render_charts};
+use super::parts::{HtmlTable, badge, destination_url, format_number, outbox_url, pager, state_class_and_label};
 use super::running::DestinationCalls;
 use super::sources::{ReplicaTotals, needs_attention};
 use super::{age, attention, page, replicas, size};
@@ -20,9 +20,9 @@ use crate::running::RunningCalls;
 use crate::state::{AdminState, OutboxStatus};
 
 /// Destinations, and outbox files, on one page.
-const PAGE: usize = 100;
+const PAGE_SIZE: usize = 100;
 
-const DESTINATIONS: HtmlTable<10> = HtmlTable(
+const DESTINATIONS_TABLE: HtmlTable<10> = HtmlTable(
     "Destinations",
     [
         ("Destination", ""),
@@ -37,7 +37,7 @@ const DESTINATIONS: HtmlTable<10> = HtmlTable(
         ("Rate", "number"),
     ],
 );
-const FILES: HtmlTable<5> = HtmlTable(
+const OUTBOXES_TABLE: HtmlTable<5> = HtmlTable(
     "Outboxes",
     [("Outbox", "text"), ("Newest event", "number"), ("Size", "number"), ("WAL", "number"), ("Free space", "number")],
 );
@@ -48,89 +48,114 @@ pub(super) struct PagingQuery {
     skip: usize,
 }
 
+/// `GET /`. `skip` is the number of destinations, and of outboxes, on earlier pages.
 pub(super) async fn overview(
     State(admin): State<Arc<AdminState>>,
     Extension(history): Extension<Arc<ThroughputHistory>>,
     Query(PagingQuery { skip }): Query<PagingQuery>,
 ) -> Markup {
-    let files = admin.look().await;
-    let (mut problems, mut destinations) = (Vec::new(), Vec::new());
-    for (index, file) in files.iter().enumerate() {
-        problems.extend(attention::of_file(index, file, admin.freshness_ms));
-        destinations.extend(file.status.iter().flat_map(|status| &status.destinations).map(|found| (index, found)));
+    let outboxes: Vec<OutboxStatus> = admin.look().await;
+    let mut problems = Vec::new();
+    let mut destinations = Vec::new();
+    for (index, outbox) in outboxes.iter().enumerate() {
+        problems.extend(attention::outbox_problems(index, outbox, admin.freshness_ms));
+        destinations.extend(
+            outbox.status.iter().flat_map(|status| &status.destinations).map(|destination| (index, destination)),
+        );
     }
-    let totals = ReplicaTotals::of(&files, admin.freshness_ms);
-    let is_listed =
-        |file: &OutboxStatus, name: &str| !totals.has(name) || needs_attention(file, name, admin.freshness_ms);
-    destinations.retain(|(index, found)| is_listed(&files[*index], &found.destination));
-    let outboxes: Vec<&OutboxStatus> =
-        files.iter().filter(|file| file.replicated_by.iter().all(|name| is_listed(file, name))).collect();
-    let single =
-        files.iter().enumerate().flat_map(|(index, file)| file.replicas.iter().map(move |found| (index, found)));
-    let single = single.filter(|(_, found)| !totals.has(&found.progress.destination));
-    destinations.sort_by_key(|(_, found)| ["bad", "warn", "good"].iter().position(|class| *class == state(found).0));
-    let end = skip.saturating_add(PAGE);
-    let next = (end < destinations.len().max(outboxes.len())).then(|| format!("/?skip={end}"));
-    let running = RunningCalls::now(&admin.shown);
+
+    // A replica with many source files is shown as totals. Such a file is listed only if it needs attention.
+    let replica_totals = ReplicaTotals::of(&outboxes, admin.freshness_ms);
+    let is_listed = |outbox: &OutboxStatus, name: &str| {
+        !replica_totals.contains(name) || needs_attention(outbox, name, admin.freshness_ms)
+    };
+    destinations.retain(|(index, destination)| is_listed(&outboxes[*index], &destination.destination));
+    let listed_outboxes: Vec<&OutboxStatus> =
+        outboxes.iter().filter(|outbox| outbox.replicated_by.iter().all(|name| is_listed(outbox, name))).collect();
+    let single_source_replicas = outboxes
+        .iter()
+        .enumerate()
+        .flat_map(|(index, outbox)| outbox.replicas.iter().map(move |replica| (index, replica)))
+        .filter(|(_, replica)| !replica_totals.contains(&replica.progress.destination));
+
+    // The worst come first, so that paging hides no problem.
+    destinations.sort_by_key(|(_, destination)| {
+        let (state_class, _) = state_class_and_label(destination);
+        ["bad", "warn", "good"].iter().position(|class| *class == state_class)
+    });
+    let page_end = skip.saturating_add(PAGE_SIZE);
+    let has_next_page = page_end < destinations.len().max(listed_outboxes.len());
+    let next_page_url = has_next_page.then(|| format!("/?skip={page_end}"));
+
+    let running_calls = RunningCalls::capture(&admin.shown);
     let body = html! {
-        (totals.section())
+        (replica_totals.render_section())
         div id="attention" data-live {
             @if problems.is_empty() { p class="notice good" { strong { "No problems found." } } }
-            @else { h2 { "Needs attention" } (attention::list(problems, "/")) }
+            @else { h2 { "Needs attention" } (attention::render_problems(problems, "/")) }
         }
         h2 { "Last hour" }
-        div id="charts" data-live { (charts(&history.points(None))) }
+        div id="charts" data-live { (render_charts(&history.points(None))) }
         div id="destinations" data-live { @if !destinations.is_empty() {
             h2 { "Destinations" }
-            (DESTINATIONS.render(&html! {
-                @for (index, found) in destinations.iter().skip(skip).take(PAGE) { (destination(*index, &files[*index], found, &history, &running)) }
+            (DESTINATIONS_TABLE.render(&html! {
+                @for (index, destination) in destinations.iter().skip(skip).take(PAGE_SIZE) {
+                    (render_destination_row(*index, &outboxes[*index], destination, &history, &running_calls))
+                }
             }))
         } }
-        (replicas::section(single))
-        div id="files" data-live { @if !outboxes.is_empty() {
+        (replicas::render_section(single_source_replicas))
+        div id="files" data-live { @if !listed_outboxes.is_empty() {
             h2 { "Outboxes" }
-            (FILES.render(&html! { @for file in outboxes.iter().skip(skip).take(PAGE) { (outbox(file)) } }))
+            (OUTBOXES_TABLE.render(&html! {
+                @for outbox in listed_outboxes.iter().skip(skip).take(PAGE_SIZE) { (render_outbox_row(outbox)) }
+            }))
         } }
-        (pager((skip > 0).then(|| "/".to_owned()), next))
+        (pager((skip > 0).then(|| "/".to_owned()), next_page_url))
     };
     page("/", "Overview", &body)
 }
 
-fn destination(
-    file: usize,
-    looked: &OutboxStatus,
-    found: &DestinationStatus,
+fn render_destination_row(
+    file_index: usize,
+    outbox: &OutboxStatus,
+    status: &DestinationStatus,
     history: &ThroughputHistory,
-    running: &RunningCalls,
+    running_calls: &RunningCalls,
 ) -> Markup {
-    let name = found.destination.as_str();
-    let (class, label) = state(found);
-    let listed = |path, value: i64| {
-        html! { @if value == 0 { "0" } @else { a href=(link(path, file, &[("destination", name)])) { (number(value)) } } }
+    let name = status.destination.as_str();
+    let (state_class, state_label) = state_class_and_label(status);
+    let linked_count = |path, value: i64| {
+        html! {
+            @if value == 0 { "0" }
+            @else { a href=(outbox_url(path, file_index, &[("destination", name)])) { (format_number(value)) } }
+        }
     };
-    let latest = history.points(Some(name)).last().map(|point| rate(point.delivered_per_second));
+    let latest_rate = history.points(Some(name)).last().map(|point| format_rate(point.delivered_per_second));
+
     let cells = [
-        html! { a href=(destination_link(file, name)) { (looked.label(name)) } },
-        badge(class, label),
-        html! { (number(found.pending)) },
-        DestinationCalls::of(running, file, looked, found).map_or_else(|| html! { "-" }, |calls| calls.count()),
-        html! { (found.oldest_age_ms.map_or_else(|| "-".to_owned(), age)) },
-        listed("/blocked", found.blocked_keys),
-        listed("/scheduled", found.scheduled),
-        listed("/dead", found.dead),
-        html! { (number(found.delivered)) },
-        html! { (latest.as_deref().unwrap_or("-")) },
+        html! { a href=(destination_url(file_index, name)) { (outbox.label(name)) } },
+        badge(state_class, state_label),
+        html! { (format_number(status.pending)) },
+        DestinationCalls::of(running_calls, file_index, outbox, status)
+            .map_or_else(|| html! { "-" }, |calls| calls.render_count()),
+        html! { (status.oldest_age_ms.map_or_else(|| "-".to_owned(), age)) },
+        linked_count("/blocked", status.blocked_keys),
+        linked_count("/scheduled", status.scheduled),
+        linked_count("/dead", status.dead),
+        html! { (format_number(status.delivered)) },
+        html! { (latest_rate.as_deref().unwrap_or("-")) },
     ];
-    html! { tr data-destination=(name) { (DESTINATIONS.cells(cells)) } }
+    html! { tr data-destination=(name) { (DESTINATIONS_TABLE.cells(cells)) } }
 }
 
-fn outbox(file: &OutboxStatus) -> Markup {
+fn render_outbox_row(outbox: &OutboxStatus) -> Markup {
     let cells = [
-        html! { code { (file.database) } },
-        html! { (file.status.as_ref().map_or_else(|| "-".to_owned(), |status| number(status.head.0))) },
-        html! { (size(file.database_bytes)) },
-        html! { (size(file.wal_bytes)) },
-        html! { (file.free_bytes.map_or_else(|| "-".to_owned(), size)) },
+        html! { code { (outbox.database) } },
+        html! { (outbox.status.as_ref().map_or_else(|| "-".to_owned(), |status| format_number(status.head.0))) },
+        html! { (size(outbox.database_bytes)) },
+        html! { (size(outbox.wal_bytes)) },
+        html! { (outbox.free_bytes.map_or_else(|| "-".to_owned(), size)) },
     ];
-    html! { tr { (FILES.cells(cells)) } }
+    html! { tr { (OUTBOXES_TABLE.cells(cells)) } }
 }

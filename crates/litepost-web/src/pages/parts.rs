@@ -22,10 +22,11 @@ pub(super) struct HtmlTable<const N: usize>(pub(super) &'static str, pub(super) 
 
 impl<const N: usize> HtmlTable<N> {
     pub(super) fn render(&self, rows: &Markup) -> Markup {
+        let Self(name, columns) = *self;
         html! {
-            div class="scroll" tabindex="0" role="region" aria-label=(self.0) {
+            div class="scroll" tabindex="0" role="region" aria-label=(name) {
                 table class="cards" {
-                    thead { tr { @for (heading, class) in self.1 { th scope="col" class=(class) { (heading) } } } }
+                    thead { tr { @for (heading, class) in columns { th scope="col" class=(class) { (heading) } } } }
                     tbody { (rows) }
                 }
             }
@@ -34,39 +35,41 @@ impl<const N: usize> HtmlTable<N> {
 
     /// The cells of one row; the first is its heading.
     pub(super) fn cells(&self, cells: [Markup; N]) -> Markup {
+        let Self(_, columns) = self;
         html! {
-            @for (at, ((heading, class), cell)) in self.1.iter().zip(cells).enumerate() {
-                @if at == 0 { th scope="row" class=(class) { (cell) } }
+            @for (index, ((heading, class), cell)) in columns.iter().zip(cells).enumerate() {
+                @if index == 0 { th scope="row" class=(class) { (cell) } }
                 @else { td class=(class) data-label=(heading) { (cell) } }
             }
         }
     }
 }
 
-/// A link to `path` in one outbox file. Empty parameters are left out.
-pub(crate) fn link(path: &str, file: usize, parameters: &[(&str, &str)]) -> String {
+/// The URL of `path` for one outbox file. Empty parameters are left out.
+pub(crate) fn outbox_url(path: &str, file_index: usize, parameters: &[(&str, &str)]) -> String {
     let mut query = form_urlencoded::Serializer::new(String::new());
-    query.append_pair("file", &file.to_string());
+    query.append_pair("file", &file_index.to_string());
     query.extend_pairs(parameters.iter().filter(|(_, value)| !value.is_empty()));
     format!("{path}?{}", query.finish())
 }
 
-pub(super) fn destination_link(file: usize, name: &str) -> String {
-    let name: String = form_urlencoded::byte_serialize(name.as_bytes()).collect();
-    format!("/destinations/{file}/{}", name.replace('+', "%20"))
+pub(super) fn destination_url(file_index: usize, name: &str) -> String {
+    let encoded_name: String = form_urlencoded::byte_serialize(name.as_bytes()).collect();
+    // Form encoding writes a space as `+`, which a path would take literally.
+    format!("/destinations/{file_index}/{}", encoded_name.replace('+', "%20"))
 }
 
-pub(super) fn event_link(file: usize, seq: litepost_core::Seq) -> Markup {
-    html! { a href={ "/events/" (file) "/" (seq) } { (seq) } }
+pub(super) fn event_link(file_index: usize, seq: litepost_core::Seq) -> Markup {
+    html! { a href={ "/events/" (file_index) "/" (seq) } { (seq) } }
 }
 
 /// Links to the first and the next page of a list, where they exist.
-pub(super) fn pager(first: Option<String>, next: Option<String>) -> Markup {
+pub(super) fn pager(first_page_url: Option<String>, next_page_url: Option<String>) -> Markup {
     html! {
-        @if first.is_some() || next.is_some() {
+        @if first_page_url.is_some() || next_page_url.is_some() {
             p class="row" {
-                @if let Some(first) = first { a class="button" href=(first) { "First page" } }
-                @if let Some(next) = next { a class="button" rel="next" href=(next) { "Next page" } }
+                @if let Some(first_page_url) = first_page_url { a class="button" href=(first_page_url) { "First page" } }
+                @if let Some(next_page_url) = next_page_url { a class="button" rel="next" href=(next_page_url) { "Next page" } }
             }
         }
     }
@@ -82,11 +85,11 @@ pub(super) fn badge(class: &str, text: &str) -> Markup {
 }
 
 /// The CSS class and label of a destination's state. A problem that needs attention rules out green.
-pub(super) fn state(found: &DestinationStatus) -> (&'static str, &'static str) {
-    let label = found.condition.label();
-    match found.condition {
+pub(super) fn state_class_and_label(status: &DestinationStatus) -> (&'static str, &'static str) {
+    let label = status.condition.label();
+    match status.condition {
         DestinationCondition::Delivering
-            if found.problems.iter().any(|problem| problem.severity() > Severity::Notice) =>
+            if status.problems.iter().any(|problem| problem.severity() > Severity::Notice) =>
         {
             ("warn", "needs attention")
         }
@@ -99,46 +102,53 @@ pub(super) fn state(found: &DestinationStatus) -> (&'static str, &'static str) {
 }
 
 /// An integer with thousands separators.
-pub(super) fn number(value: i64) -> String {
+pub(super) fn format_number(value: i64) -> String {
     let mut text = value.to_string();
-    let (mut at, sign) = (text.len(), usize::from(value < 0));
-    while at > 3 + sign {
-        at -= 3;
-        text.insert(at, ',');
+    let sign_length = usize::from(value < 0);
+    let mut comma_index = text.len();
+    while comma_index > 3 + sign_length {
+        comma_index -= 3;
+        text.insert(comma_index, ',');
     }
     text
 }
 
 /// "1 key", "2 keys".
-pub(crate) fn count(value: i64, noun: &str) -> String {
-    format!("{} {noun}{}", number(value), if value == 1 { "" } else { "s" })
+pub(crate) fn format_count(value: i64, noun: &str) -> String {
+    format!("{} {noun}{}", format_number(value), if value == 1 { "" } else { "s" })
 }
 
-/// At most the first `characters_max` characters of `text`, with an ellipsis if it is longer.
-pub(crate) fn clip_to(text: &str, characters_max: usize) -> Cow<'_, str> {
-    text.char_indices().nth(characters_max).map_or(Cow::Borrowed(text), |(end, _)| format!("{}…", &text[..end]).into())
+/// At most the first `max_characters` characters of `text`, with an ellipsis if it is longer.
+pub(crate) fn clip_to(text: &str, max_characters: usize) -> Cow<'_, str> {
+    text.char_indices().nth(max_characters).map_or(Cow::Borrowed(text), |(end, _)| format!("{}…", &text[..end]).into())
 }
 
+/// Shortens `text` to fit a table cell.
 pub(crate) fn clip(text: &str) -> Cow<'_, str> {
     clip_to(text, CELL_CHARACTERS_MAX)
 }
 
-/// A cell that may be absent.
-pub(super) fn optional(text: Option<&str>) -> Markup {
+/// A cell's shortened text, or a dash if it is absent or empty.
+pub(super) fn text_or_dash(text: Option<&str>) -> Markup {
     html! { (clip(text.filter(|text| !text.is_empty()).unwrap_or("-"))) }
 }
 
 /// An event's type and the start of its payload.
 pub(super) fn event_summary(kind: &str, preview: &EventPreview) -> Markup {
-    html! { (optional(Some(kind))) small { (preview.payload_start) } }
+    html! { (text_or_dash(Some(kind))) small { (preview.payload_start) } }
 }
 
 /// "5 min ago" or "in 5 min", with the exact time as a tooltip.
-pub(super) fn relative(ms: i64) -> Markup {
-    let ahead = ms.saturating_sub(wall().0);
+pub(super) fn relative_time(unix_ms: i64) -> Markup {
+    let now_ms = wall().0;
+    let ahead_ms = unix_ms.saturating_sub(now_ms);
+    let exact_time = when(unix_ms);
+
     html! {
-        time title=(when(ms)) {
-            @if ahead >= 1_000 { "in " (age(ahead)) } @else if ahead > -1_000 { "now" } @else { (age(ahead.saturating_neg())) " ago" }
+        time title=(exact_time) {
+            @if ahead_ms >= 1_000 { "in " (age(ahead_ms)) }
+            @else if ahead_ms > -1_000 { "now" }
+            @else { (age(ahead_ms.saturating_neg())) " ago" }
         }
     }
 }
@@ -149,7 +159,10 @@ mod tests {
 
     #[test]
     fn numbers_are_grouped_and_nouns_agree() {
-        assert_eq!([0, 1, 999, 1_234_567].map(|n| count(n, "key")), ["0 keys", "1 key", "999 keys", "1,234,567 keys"]);
+        assert_eq!(
+            [0, 1, 999, 1_234_567].map(|n| format_count(n, "key")),
+            ["0 keys", "1 key", "999 keys", "1,234,567 keys"]
+        );
         assert_eq!([clip_to("äöü", 2), clip_to("äö", 2)], ["äö…", "äö"]);
     }
 }

@@ -23,42 +23,45 @@ pub(super) const SHOWN_BYTES_MAX: usize = 64 << 10;
 
 pub(super) fn routes() -> Router<Arc<AdminState>> {
     Router::new()
-        .route("/events/{file}/{seq}/payload", get(of_event))
-        .route("/dead/{file}/{dead_id}/payload", get(of_dead_letter))
+        .route("/events/{file}/{seq}/payload", get(download_event_payload))
+        .route("/dead/{file}/{dead_id}/payload", get(download_dead_letter_payload))
 }
 
-/// Shows `start`, the beginning of a payload of `bytes` bytes. `path` is the path of the page.
-pub(super) fn section(path: &str, start: &StoredValue, bytes: u64) -> Markup {
-    let shown = SHOWN_BYTES_MAX as u64;
+/// Shows the start of a payload, with a link that downloads all `total_bytes` of it.
+pub(super) fn render_section(page_path: &str, payload_start: &StoredValue, total_bytes: u64) -> Markup {
+    let max_shown_bytes = SHOWN_BYTES_MAX as u64;
     html! {
         div class="toolbar" {
             h2 { "Payload" }
-            a class="button" href={ (path) "/payload" } download { "Download (" (size(bytes)) ")" }
+            a class="button" href={ (page_path) "/payload" } download { "Download (" (size(total_bytes)) ")" }
         }
-        @if bytes > shown { p class="lead" { "Truncated to the first " (size(shown)) "." } }
-        pre class="payload" tabindex="0" { (pretty(start)) }
+        @if total_bytes > max_shown_bytes { p class="lead" { "Truncated to the first " (size(max_shown_bytes)) "." } }
+        pre class="payload" tabindex="0" { (pretty(payload_start)) }
     }
 }
 
-async fn of_event(
+async fn download_event_payload(
     State(admin): State<Arc<AdminState>>,
-    Path((file, seq)): Path<(usize, i64)>,
+    Path((file_index, seq)): Path<(usize, i64)>,
 ) -> Result<Response, ErrorPage> {
-    let body = admin.read(file, move |snapshot| litepost_store::search::body(snapshot, Seq(seq), usize::MAX)).await?;
+    let max_bytes = usize::MAX;
+    let body =
+        admin.read(file_index, move |snapshot| litepost_store::search::body(snapshot, Seq(seq), max_bytes)).await?;
     let body = body.ok_or_else(|| ApiError::not_found(format!("event {seq} is not in the log")))?;
-    Ok(download(&format!("event-{seq}"), body.payload))
+    Ok(attachment_response(&format!("event-{seq}"), body.payload))
 }
 
-async fn of_dead_letter(
+async fn download_dead_letter_payload(
     State(admin): State<Arc<AdminState>>,
-    Path((file, dead_id)): Path<(usize, i64)>,
+    Path((file_index, dead_id)): Path<(usize, i64)>,
 ) -> Result<Response, ErrorPage> {
-    let letter = admin.read(file, move |snapshot| litepost_store::dead::show(snapshot, dead_id)).await?;
+    let letter = admin.read(file_index, move |snapshot| litepost_store::dead::show(snapshot, dead_id)).await?;
     let letter = letter.ok_or_else(|| ApiError::not_found(format!("there is no dead letter {dead_id}")))?;
-    Ok(download(&format!("dead-letter-{dead_id}"), letter.payload))
+    Ok(attachment_response(&format!("dead-letter-{dead_id}"), letter.payload))
 }
 
-fn download(name: &str, payload: StoredValue) -> Response {
+/// A response that a browser saves as a file, and never renders.
+fn attachment_response(file_stem: &str, payload: StoredValue) -> Response {
     let (extension, bytes) = match payload {
         StoredValue::Text(text) => ("txt", text.into_bytes()),
         StoredValue::Blob(bytes) => ("bin", bytes),
@@ -66,7 +69,7 @@ fn download(name: &str, payload: StoredValue) -> Response {
     };
     let headers = [
         (header::CONTENT_TYPE, "application/octet-stream".to_owned()),
-        (header::CONTENT_DISPOSITION, format!("attachment; filename=\"{name}.{extension}\"")),
+        (header::CONTENT_DISPOSITION, format!("attachment; filename=\"{file_stem}.{extension}\"")),
     ];
     (headers, bytes).into_response()
 }

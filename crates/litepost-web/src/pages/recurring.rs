@@ -9,13 +9,13 @@ use litepost_store::operations::journeys;
 use maud::{Markup, html};
 
 use super::events::delivery;
-use super::parts::{HtmlTable, badge, clip, destination_link, event_link, optional, relative};
+use super::parts::{HtmlTable, badge, clip, destination_url, event_link, relative_time, text_or_dash};
 use super::{operation_form, when};
 use crate::error::ApiError;
 use crate::running::RunningCalls;
 use crate::state::AdminState;
 
-const RECURRING: HtmlTable<6> = HtmlTable(
+const RECURRING_TABLE: HtmlTable<6> = HtmlTable(
     "Recurring events",
     [
         ("Name", "text"),
@@ -27,67 +27,84 @@ const RECURRING: HtmlTable<6> = HtmlTable(
     ],
 );
 
-/// Those of all outboxes. One that cannot be read hides no other.
-pub(super) async fn section(admin: &AdminState) -> Markup {
-    let (mut rows, mut errors) = (Vec::new(), Vec::new());
-    for (file, source) in admin.shown.sources().iter().enumerate() {
-        match rows_of(admin, file).await {
-            Ok(found) => rows.extend(found),
+/// Renders the recurring events of all outboxes. An outbox that cannot be read gets a warning, and hides no other.
+pub(super) async fn render_section(admin: &AdminState) -> Markup {
+    let mut rows = Vec::new();
+    let mut errors = Vec::new();
+    for (file_index, outbox) in admin.shown.sources().iter().enumerate() {
+        match render_outbox_rows(admin, file_index).await {
+            Ok(outbox_rows) => rows.extend(outbox_rows),
             Err(error) => errors.push(format!(
                 "The recurring events of {} cannot be read: {}",
-                source.path.display(),
+                outbox.path.display(),
                 error.message
             )),
         }
     }
+
     html! { div id="recurring" data-live {
         @if !rows.is_empty() {
             h2 { "Recurring events" }
-            (RECURRING.render(&html! { @for row in rows { tr { (row) } } }))
+            (RECURRING_TABLE.render(&html! { @for row in rows { tr { (row) } } }))
         }
         (super::parts::notices(&errors))
     } }
 }
 
-async fn rows_of(admin: &AdminState, file: usize) -> Result<Vec<Markup>, ApiError> {
+/// The table cells of each recurring event of one outbox.
+async fn render_outbox_rows(admin: &AdminState, file_index: usize) -> Result<Vec<Markup>, ApiError> {
     let mut rows = Vec::new();
-    for found in crate::recurring::outlooks(&admin.shown, file).await? {
-        let last = html! {
-            @if let Some((at, seq)) = found.last_at.zip(found.last_seq) { (relative(at.0)) " " (last_event(admin, file, seq).await?) }
-            @else { "-" }
+    for status in crate::recurring::read_statuses(&admin.shown, file_index).await? {
+        let last_occurrence = html! {
+            @if let Some((occurred_at, seq)) = status.last_at.zip(status.last_seq) {
+                (relative_time(occurred_at.0)) " " (render_last_event(admin, file_index, seq).await?)
+            } @else { "-" }
         };
-        let name = format!("{}.{}", found.app, found.name);
-        rows.push(RECURRING.cells([
-            html! { (clip(&name)) },
-            optional(Some(&found.kind)),
-            html! { code { (clip(&found.cron)) } small { (found.time_zone) } },
-            last,
-            next(file, &found),
-            html! { @if found.enabled { (operation_form("recurring/run", &[("name", &name)], &html! {}, "Run now…")) } },
+
+        let full_name = format!("{}.{}", status.app, status.name);
+        rows.push(RECURRING_TABLE.cells([
+            html! { (clip(&full_name)) },
+            text_or_dash(Some(&status.kind)),
+            html! { code { (clip(&status.cron)) } small { (status.time_zone) } },
+            last_occurrence,
+            render_next_occurrence(file_index, &status),
+            html! { @if status.enabled { (operation_form("recurring/run", &[("name", &full_name)], &html! {}, "Run now…")) } },
         ]));
     }
     Ok(rows)
 }
 
-/// The event's badges, and a link while it has a page.
-async fn last_event(admin: &AdminState, file: usize, seq: Seq) -> Result<Markup, ApiError> {
-    let routing = admin.shown.sources().get(file).map(|source| Arc::clone(&source.routing)).unwrap_or_default();
-    let read = move |state: &dyn Snapshot| Ok((state.envelope(seq)?.is_some(), journeys(state, seq, &routing)?));
-    let (is_stored, found) = admin.read(file, read).await?;
-    let has_page = is_stored || found.iter().any(|journey| !journey.moments.is_empty());
+/// The delivery badges of the event at `seq`, and a link while it has a page.
+async fn render_last_event(admin: &AdminState, file_index: usize, seq: Seq) -> Result<Markup, ApiError> {
+    let routing = admin.shown.sources().get(file_index).map(|outbox| Arc::clone(&outbox.routing)).unwrap_or_default();
+    let read_event = move |snapshot: &dyn Snapshot| {
+        let is_stored = snapshot.envelope(seq)?.is_some();
+        let delivery_histories = journeys(snapshot, seq, &routing)?;
+        Ok((is_stored, delivery_histories))
+    };
+    let (is_stored, histories) = admin.read(file_index, read_event).await?;
+
+    // A pruned event keeps its page while its history at some destination has entries.
+    let has_page = is_stored || histories.iter().any(|history| !history.moments.is_empty());
+    let histories = RunningCalls::capture(&admin.shown).mark_running(file_index, seq, histories);
+    let delivery_badges = delivery(&histories);
     Ok(html! {
-        (delivery(&RunningCalls::now(&admin.shown).mark(file, seq, found)))
-        small { "event " @if has_page { (event_link(file, seq)) } @else { (seq) ", pruned" } }
+        (delivery_badges)
+        small { "event " @if has_page { (event_link(file_index, seq)) } @else { (seq) ", pruned" } }
     })
 }
 
-fn next(file: usize, found: &RecurringStatus) -> Markup {
+/// When the event occurs next, or why it does not: it is disabled, or waits for its last occurrence.
+fn render_next_occurrence(file_index: usize, status: &RecurringStatus) -> Markup {
     html! {
-        @if !found.enabled { (badge("", "disabled")) }
-        @else if let Some(last) = &found.waiting_for {
+        @if !status.enabled { (badge("", "disabled")) }
+        @else if let Some(last_event) = &status.waiting_for {
             (badge("warn", "waiting"))
-            small { "for event " (event_link(file, last.seq)) " at " a href=(destination_link(file, &last.destination)) { (last.destination) } }
-        } @else if let Some(at) = found.next_at { (relative(at.0)) small { (when(at.0)) } }
-        @if let Some(warning) = &found.warning { small { (warning) } }
+            small {
+                "for event " (event_link(file_index, last_event.seq))
+                " at " a href=(destination_url(file_index, &last_event.destination)) { (last_event.destination) }
+            }
+        } @else if let Some(next_at) = status.next_at { (relative_time(next_at.0)) small { (when(next_at.0)) } }
+        @if let Some(warning) = &status.warning { small { (warning) } }
     }
 }

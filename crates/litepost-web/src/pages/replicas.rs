@@ -3,10 +3,10 @@
 use maud::{Markup, html};
 
 use super::age;
-use super::parts::{HtmlTable, badge, destination_link, number};
+use super::parts::{HtmlTable, badge, destination_url, format_number};
 use crate::state::ReplicaStatus;
 
-const REPLICAS: HtmlTable<6> = HtmlTable(
+const REPLICAS_TABLE: HtmlTable<6> = HtmlTable(
     "Replicas",
     [
         ("Replica", ""),
@@ -19,25 +19,27 @@ const REPLICAS: HtmlTable<6> = HtmlTable(
 );
 
 /// A section for these replicas, each with the index of its outbox file; empty if there are none.
-pub(super) fn section<'a>(replicas: impl Iterator<Item = (usize, &'a ReplicaStatus)>) -> Markup {
-    let rows: Vec<Markup> = replicas.map(|(file, replica)| row(file, replica)).collect();
+pub(super) fn render_section<'a>(replicas: impl Iterator<Item = (usize, &'a ReplicaStatus)>) -> Markup {
+    let rows: Vec<Markup> = replicas.map(|(file_index, replica)| render_replica_row(file_index, replica)).collect();
     html! {
         div id="replicas" data-live {
-            @if !rows.is_empty() { h2 { "Replication" } (REPLICAS.render(&html! { @for row in &rows { (row) } })) }
+            @if !rows.is_empty() { h2 { "Replication" } (REPLICAS_TABLE.render(&html! { @for row in &rows { (row) } })) }
         }
     }
 }
 
-fn row(file: usize, ReplicaStatus { progress: replica, phase, .. }: &ReplicaStatus) -> Markup {
-    let count = |value: u64| number(i64::try_from(value).unwrap_or(i64::MAX));
-    let of = |done: u64, total: u64| html! { @if replica.copying { (count(done)) " of " } (count(total)) };
+fn render_replica_row(file_index: usize, ReplicaStatus { progress, phase, .. }: &ReplicaStatus) -> Markup {
+    let format_u64 = |value: u64| format_number(i64::try_from(value).unwrap_or(i64::MAX));
+    let copied_of_total =
+        |copied: u64, total: u64| html! { @if progress.copying { (format_u64(copied)) " of " } (format_u64(total)) };
+
     let cells = [
-        html! { a href=(destination_link(file, &replica.destination)) { (replica.destination) } },
+        html! { a href=(destination_url(file_index, &progress.destination)) { (progress.destination) } },
         badge("", phase),
-        of(replica.tables_copied as u64, replica.tables as u64),
-        of(replica.rows_copied, replica.rows_total),
-        html! { (count(replica.pending_changes)) },
-        html! { (age(replica.lag_ms)) },
+        copied_of_total(progress.tables_copied as u64, progress.tables as u64),
+        copied_of_total(progress.rows_copied, progress.rows_total),
+        html! { (format_u64(progress.pending_changes)) },
+        html! { (age(progress.lag_ms)) },
     ];
-    html! { tr { (REPLICAS.cells(cells)) } }
+    html! { tr { (REPLICAS_TABLE.cells(cells)) } }
 }

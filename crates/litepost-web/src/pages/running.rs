@@ -10,58 +10,61 @@ use litepost_store::status::DestinationStatus;
 use maud::{Markup, html};
 
 use super::age;
-use super::parts::{HtmlTable, clip, count, event_link, optional};
+use super::parts::{HtmlTable, clip, event_link, format_count, text_or_dash};
 use crate::running::{RunningCalls, other_relays};
 use crate::state::OutboxStatus;
 
 const ROWS_MAX: usize = 50;
-const RUNNING: HtmlTable<5> = HtmlTable(
+const RUNNING_TABLE: HtmlTable<5> = HtmlTable(
     "Running",
     [("Event", ""), ("Type", "text"), ("Key", "text"), ("Attempt", "number"), ("Duration", "number")],
 );
 
 pub(super) struct DestinationCalls<'a> {
-    file: usize,
+    file_index: usize,
     calls: Vec<&'a RunningCall>,
     other_relays: BTreeSet<String>,
 }
 
 impl<'a> DestinationCalls<'a> {
-    /// `None` unless the destination is a handler or a webhook.
+    /// Collects a destination's running calls. `None` unless the destination is a handler or a webhook.
     pub(super) fn of(
         running: &'a RunningCalls,
-        file: usize,
-        looked: &OutboxStatus,
-        found: &DestinationStatus,
+        file_index: usize,
+        outbox: &OutboxStatus,
+        status: &DestinationStatus,
     ) -> Option<Self> {
-        let has_calls = looked.details.calling.iter().any(|name| **name == found.destination);
-        has_calls.then(|| Self {
-            file,
-            calls: running.of(file, &found.destination).collect(),
-            other_relays: other_relays(found),
+        let lists_calls = outbox.details.calling.iter().any(|name| **name == status.destination);
+        lists_calls.then(|| Self {
+            file_index,
+            calls: running.calls_to(file_index, &status.destination).collect(),
+            other_relays: other_relays(status),
         })
     }
 
-    pub(super) fn count(&self) -> Markup {
+    pub(super) fn render_count(&self) -> Markup {
         html! {
             (self.calls.len())
             @if !self.other_relays.is_empty() { "+" small { "partial: this relay only" } }
         }
     }
 
-    pub(super) fn section(&self) -> Markup {
-        let cells = |call: &RunningCall| {
-            RUNNING.cells([
+    /// Renders the table of the longest-running calls, with a warning if other relays may have more.
+    pub(super) fn render_section(&self) -> Markup {
+        let render_cells = |call: &RunningCall| {
+            let duration_ms = mono().since(call.started);
+            RUNNING_TABLE.cells([
                 html! {
-                    (event_link(self.file, call.event.seq))
+                    (event_link(self.file_index, call.event.seq))
                     @if !call.others.is_empty() { small { "batch of " (call.others.len() + 1) } }
                 },
-                optional(Some(&call.event.kind)),
-                optional(call.event.key.as_deref()),
+                text_or_dash(Some(&call.event.kind)),
+                text_or_dash(call.event.key.as_deref()),
                 html! { (call.attempt) },
-                html! { (age(mono().since(call.started))) },
+                html! { (age(duration_ms)) },
             ])
         };
+
         html! {
             h2 { "Running" }
             @if !self.other_relays.is_empty() {
@@ -71,12 +74,12 @@ impl<'a> DestinationCalls<'a> {
                 } }
             }
             p {
-                "This relay is running " (count(i64::try_from(self.calls.len()).unwrap_or(i64::MAX), "call"))
+                "This relay is running " (format_count(i64::try_from(self.calls.len()).unwrap_or(i64::MAX), "call"))
                 @if self.calls.len() > ROWS_MAX { "; these are the " (ROWS_MAX) " longest" } "."
                 @if !self.calls.is_empty() { " The actions on this page wait for running calls, and are refused after 25 seconds." }
             }
             @if !self.calls.is_empty() {
-                (RUNNING.render(&html! { @for call in self.calls.iter().take(ROWS_MAX) { tr { (cells(call)) } } }))
+                (RUNNING_TABLE.render(&html! { @for call in self.calls.iter().take(ROWS_MAX) { tr { (render_cells(call)) } } }))
             }
         }
     }

@@ -10,7 +10,9 @@ use litepost_store::aside::{self, UnroutedTopic};
 use litepost_store::browse::UnroutedListEntry;
 use maud::{Markup, html};
 
-use super::parts::{HtmlTable, clip, count, event_link, link, notices, number, optional, pager, relative};
+use super::parts::{
+    HtmlTable, clip, event_link, format_count, format_number, notices, outbox_url, pager, relative_time, text_or_dash,
+};
 use super::{ErrorPage, field, files, page};
 use crate::lists::UnroutedQuery;
 use crate::selectors::ListFilter;
@@ -19,30 +21,47 @@ use crate::state::AdminState;
 /// Topics that are summarised; the largest come first.
 const TOPICS_MAX: usize = 20;
 
-const TOPICS: HtmlTable<3> =
+const TOPICS_TABLE: HtmlTable<3> =
     HtmlTable("Unrouted topics", [("Topic", "text"), ("Events", "number"), ("First deleted", "number")]);
-const EVENTS: HtmlTable<5> =
+const EVENTS_TABLE: HtmlTable<5> =
     HtmlTable("Unrouted events", [("Event", ""), ("Topic", "text"), ("Key", "text"), ("Found", ""), ("Deleted", "")]);
 
+/// `GET /unrouted`: the largest topics that no destination takes, and one page of their events.
 pub(super) async fn unrouted(
     State(admin): State<Arc<AdminState>>,
     Query(query): Query<UnroutedQuery>,
 ) -> Result<Markup, ErrorPage> {
-    let (file, found) = (query.file, query.read(&admin).await?);
-    let mut summary = admin.read(file, aside::summary).await?;
-    let warnings = ListFilter::Topic(query.topic.clone()).warnings(&admin, file, found.rows.len()).await;
+    let file_index = query.file;
+    let list_page = query.read(&admin).await?;
+    let mut summary = admin.read(file_index, aside::summary).await?;
+    let warnings = ListFilter::Topic(query.topic.clone()).warnings(&admin, file_index, list_page.rows.len()).await;
     summary.unrouted.sort_by_key(|topic| -topic.events);
-    let deleted = |at: Option<Millis>| at.map_or_else(|| html! { "never" }, |at| relative(at.0));
-    let topic = |row: &UnroutedTopic| {
+
+    let render_expiry = |expires_at: Option<Millis>| {
+        expires_at.map_or_else(|| html! { "never" }, |Millis(unix_ms)| relative_time(unix_ms))
+    };
+    let render_topic_cells = |row: &UnroutedTopic| {
         let name = clip(&row.topic);
-        let name = html! { a href=(link("/unrouted", file, &[("topic", &name)])) { (name) } };
-        TOPICS.cells([name, html! { (number(row.events)) }, deleted(row.expires_at)])
+        let topic_link = html! { a href=(outbox_url("/unrouted", file_index, &[("topic", &name)])) { (name) } };
+        TOPICS_TABLE.cells([topic_link, html! { (format_number(row.events)) }, render_expiry(row.expires_at)])
     };
-    let event = |row: &UnroutedListEntry| {
-        let (topic, key) = (optional(Some(&row.topic)), optional(row.key.as_deref()));
-        EVENTS.cells([event_link(file, row.seq), topic, key, relative(row.since.0), deleted(row.expires_at)])
+    let render_event_cells = |row: &UnroutedListEntry| {
+        let topic = text_or_dash(Some(&row.topic));
+        let key = text_or_dash(row.key.as_deref());
+        EVENTS_TABLE.cells([
+            event_link(file_index, row.seq),
+            topic,
+            key,
+            relative_time(row.since.0),
+            render_expiry(row.expires_at),
+        ])
     };
-    let at = |after: &str| link("/unrouted", file, &[("topic", &query.topic), ("after", after)]);
+
+    let page_url = |after: &str| outbox_url("/unrouted", file_index, &[("topic", &query.topic), ("after", after)]);
+    let first_page_url = (query.after > 0).then(|| page_url(""));
+    let next_page_url = list_page.next.map(|seq| page_url(&seq.to_string()));
+    let file_picker = files(&admin, file_index);
+
     let body = html! {
         p class="lead" {
             "No destination takes these events. To deliver them, add their topic to a destination's "
@@ -50,20 +69,24 @@ pub(super) async fn unrouted(
             "Otherwise they are deleted after " code { "retain_unrouted" } "; set it to " code { "\"0s\"" } " to drop them."
         }
         form method="get" role="search" aria-label="Filter the list" {
-            (files(&admin, file)) (field("topic", "Topic", &query.topic, "text")) button type="submit" { "Filter" }
+            (file_picker) (field("topic", "Topic", &query.topic, "text")) button type="submit" { "Filter" }
         }
         (notices(&warnings))
         @if !summary.unrouted.is_empty() {
             h2 { "Largest topics" }
-            (TOPICS.render(&html! { @for row in summary.unrouted.iter().take(TOPICS_MAX) { tr { (topic(row)) } } }))
+            (TOPICS_TABLE.render(&html! {
+                @for row in summary.unrouted.iter().take(TOPICS_MAX) { tr { (render_topic_cells(row)) } }
+            }))
         }
         @if summary.needs_migration && !summary.unrouted.is_empty() {
             p class="notice warn" { span { "These events stop pruning and cannot be listed until you run " code { "litepost migrate" } "." } }
         } @else {
-            h2 { (count(found.total, "unrouted event")) }
+            h2 { (format_count(list_page.total, "unrouted event")) }
         }
-        @if !found.rows.is_empty() { (EVENTS.render(&html! { @for row in &found.rows { tr { (event(row)) } } })) }
-        (pager((query.after > 0).then(|| at("")), found.next.map(|next| at(&next.to_string()))))
+        @if !list_page.rows.is_empty() {
+            (EVENTS_TABLE.render(&html! { @for row in &list_page.rows { tr { (render_event_cells(row)) } } }))
+        }
+        (pager(first_page_url, next_page_url))
     };
     Ok(page("/unrouted", "Unrouted events", &body))
 }

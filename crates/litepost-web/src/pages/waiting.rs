@@ -12,13 +12,14 @@ use litepost_store::browse::{EventPreview, ListPage, WaitReason, WaitingEvent, W
 use maud::{Markup, html};
 
 use super::parts::{
-    HtmlTable, badge, clip, count, destination_link, event_link, event_summary, link, optional, pager, relative,
+    HtmlTable, badge, clip, destination_url, event_link, event_summary, format_count, outbox_url, pager, relative_time,
+    text_or_dash,
 };
 use super::{ErrorPage, destinations, files, operation_form, page, when};
 use crate::lists::WaitingQuery;
 use crate::state::AdminState;
 
-const BLOCKED: HtmlTable<6> = HtmlTable(
+const BLOCKED_TABLE: HtmlTable<6> = HtmlTable(
     "Blocked keys",
     [
         ("Key", "text"),
@@ -29,7 +30,7 @@ const BLOCKED: HtmlTable<6> = HtmlTable(
         ("Actions", "actions"),
     ],
 );
-const SCHEDULED: HtmlTable<7> = HtmlTable(
+const SCHEDULED_TABLE: HtmlTable<7> = HtmlTable(
     "Scheduled events",
     [
         ("Event", ""),
@@ -43,143 +44,180 @@ const SCHEDULED: HtmlTable<7> = HtmlTable(
 );
 
 pub(super) fn routes() -> Router<Arc<AdminState>> {
-    Router::new().route("/blocked", get(blocked)).route("/scheduled", get(scheduled))
+    Router::new().route("/blocked", get(blocked_page)).route("/scheduled", get(scheduled_page))
 }
 
-async fn blocked(State(admin): State<Arc<AdminState>>, Query(query): Query<WaitingQuery>) -> Result<Markup, ErrorPage> {
-    let found = query.read(&admin, WaitReason::Blocked).await?;
-    let table = blocked_table(&admin, &query, &found.rows).await?;
-    let file = query.file.to_string();
-    let mut retriable: Vec<&str> =
-        found.rows.iter().filter(|row| row.state == "backoff").map(|row| row.destination.as_str()).collect();
-    retriable.sort_unstable();
-    retriable.dedup();
+/// `GET /blocked`: the blocked keys, with a retry button for each destination that has one in backoff.
+async fn blocked_page(
+    State(admin): State<Arc<AdminState>>,
+    Query(query): Query<WaitingQuery>,
+) -> Result<Markup, ErrorPage> {
+    let list_page = query.read(&admin, WaitReason::Blocked).await?;
+    let table = blocked_table(&admin, &query, &list_page.rows).await?;
+
+    let file_index = query.file.to_string();
+    let mut retriable_destinations: Vec<&str> = list_page
+        .rows
+        .iter()
+        .filter(|event| event.state == "backoff")
+        .map(|event| event.destination.as_str())
+        .collect();
+    retriable_destinations.sort_unstable();
+    retriable_destinations.dedup();
+
     let body = html! {
         @if query.done { p role="status" class="notice good" { "Retry requested. A key leaves this list once it is delivered." } }
         p class="lead" { "A rejected event blocks the later events of its key. Fix the cause, then retry." }
-        (filter(&admin, &query))
+        (filter_form(&admin, &query))
         div id="list" data-live {
             div class="toolbar" {
-                h2 { (count(found.total, "blocked key")) }
-                @for name in retriable {
-                    @let fields = [("file", file.as_str()), ("destination", name), ("confirmed", "yes"), ("back", query.destination.as_str())];
-                    (operation_form("destinations/retry", &fields, &html! {}, &format!("Retry all of {name} now")))
+                h2 { (format_count(list_page.total, "blocked key")) }
+                @for name in retriable_destinations {
+                    // `back` is the destination filter of the list to return to.
+                    @let hidden_fields = [
+                        ("file", file_index.as_str()), ("destination", name),
+                        ("confirmed", "yes"), ("back", query.destination.as_str()),
+                    ];
+                    (operation_form("destinations/retry", &hidden_fields, &html! {}, &format!("Retry all of {name} now")))
                 }
             }
             (table)
-            (pages("/blocked", &query, &found))
+            (render_pager("/blocked", &query, &list_page))
         }
     };
     Ok(page("/blocked", "Blocked keys", &body))
 }
 
+/// Renders a row for the first event of each blocked key; nothing if there are none.
 pub(super) async fn blocked_table(
     admin: &AdminState,
     query: &WaitingQuery,
-    rows: &[WaitingEvent],
+    events: &[WaitingEvent],
 ) -> Result<Markup, ErrorPage> {
-    let (limits, listed) = (admin.shown.attempt_limits(query.file), rows.to_vec());
-    let read = move |snapshot: &dyn Snapshot| {
-        listed
+    let attempt_limits = admin.shown.attempt_limits(query.file);
+    let owned_events = events.to_vec();
+    let read_previews = move |snapshot: &dyn Snapshot| {
+        owned_events
             .iter()
-            .map(|row| EventPreview::of_waiting(snapshot, row, limits.get(&*row.destination).copied()))
+            .map(|event| EventPreview::of_waiting(snapshot, event, attempt_limits.get(&*event.destination).copied()))
             .collect()
     };
-    let previews: Vec<EventPreview> = admin.read(query.file, read).await?;
-    let cells = |(row, preview): (&WaitingEvent, &EventPreview)| {
-        let name = match (row.blocks.as_str(), &row.key) {
+    let previews: Vec<EventPreview> = admin.read(query.file, read_previews).await?;
+
+    let render_cells = |(event, preview): (&WaitingEvent, &EventPreview)| {
+        // `blocks` says what waits: the event's whole key, its whole topic, or only the event itself.
+        let group_label = match (event.blocks.as_str(), &event.key) {
             ("event", None) => "no key".to_owned(),
-            ("topic", _) | (_, None) => format!("topic {}", clip(&row.topic)),
+            ("topic", _) | (_, None) => format!("topic {}", clip(&event.topic)),
             (_, Some(key)) => clip(key).into_owned(),
         };
-        BLOCKED.cells([
+        BLOCKED_TABLE.cells([
             html! {
-                (name) small { "event " (event_link(query.file, row.seq)) ", " (relative(row.since.0)) }
-                small { @if row.blocks == "event" { "delays no other event in " (clip(&row.topic)) } @else { (count(row.events, "event")) " waiting" } }
+                (group_label) small { "event " (event_link(query.file, event.seq)) ", " (relative_time(event.since.0)) }
+                small {
+                    @if event.blocks == "event" { "delays no other event in " (clip(&event.topic)) }
+                    @else { (format_count(event.events, "event")) " waiting" }
+                }
             },
-            html! { a href=(destination_link(query.file, &row.destination)) { (row.destination) } },
-            event_summary(&row.kind, preview),
+            html! { a href=(destination_url(query.file, &event.destination)) { (event.destination) } },
+            event_summary(&event.kind, preview),
             html! {
-                (optional(row.error.as_deref().or(row.error_code.as_deref())))
+                (text_or_dash(event.error.as_deref().or(event.error_code.as_deref())))
                 small { (preview.attempt()) }
-                @if let Some(traceback) = &row.traceback {
+                @if let Some(traceback) = &event.traceback {
                     details { summary { "Traceback" } pre tabindex="0" { (traceback) } }
                 }
             },
-            row.next_attempt.map_or_else(|| badge("warn", &row.state), |at| relative(at.0)),
-            actions(query, row),
+            event.next_attempt.map_or_else(|| badge("warn", &event.state), |attempt_at| relative_time(attempt_at.0)),
+            blocked_key_actions(query, event),
         ])
     };
-    let body = html! { @for row in rows.iter().zip(&previews) { tr { (cells(row)) } } };
-    Ok(html! { @if !rows.is_empty() { (BLOCKED.render(&body)) } })
+
+    let body =
+        html! { @for event_and_preview in events.iter().zip(&previews) { tr { (render_cells(event_and_preview)) } } };
+    Ok(html! { @if !events.is_empty() { (BLOCKED_TABLE.render(&body)) } })
 }
 
-fn actions(query: &WaitingQuery, row: &WaitingEvent) -> Markup {
-    let (file, seq) = (query.file.to_string(), row.seq.to_string());
-    let (file, destination) = (("file", file.as_str()), ("destination", row.destination.as_str()));
-    let retry = [file, destination, ("seq", seq.as_str()), ("confirmed", "yes"), ("back", query.destination.as_str())];
+/// The buttons that suit the state of a blocked key, whose first event is `event`.
+fn blocked_key_actions(query: &WaitingQuery, event: &WaitingEvent) -> Markup {
+    let file_index = query.file.to_string();
+    let seq = event.seq.to_string();
+    let destination_field = ("destination", event.destination.as_str());
+    // `back` is the destination filter of the list to return to.
+    let retry_fields = [
+        ("file", file_index.as_str()),
+        destination_field,
+        ("seq", seq.as_str()),
+        ("confirmed", "yes"),
+        ("back", query.destination.as_str()),
+    ];
+
     // A shortened key would select nothing.
-    let key = row.key.as_deref().filter(|key| row.blocks == "key" && clip(key) == *key).unwrap_or_default();
+    let key = event.key.as_deref().filter(|key| event.blocks == "key" && clip(key) == *key).unwrap_or_default();
+
     html! {
-        @match row.state.as_str() {
+        @match event.state.as_str() {
             "backoff" => {
-                (operation_form("destinations/retry", &retry, &html! {}, "Retry now"))
-                (skip_form(query.file, row))
+                (operation_form("destinations/retry", &retry_fields, &html! {}, "Retry now"))
+                (skip_form(query.file, event))
             }
-            "held" => { a class="button" href=(link("/dead", query.file, &[destination, ("key", key)])) { "View dead letters" } }
-            "paused" => { a class="button" href=(destination_link(query.file, &row.destination)) { "View pauses" } }
+            "held" => { a class="button" href=(outbox_url("/dead", query.file, &[destination_field, ("key", key)])) { "View dead letters" } }
+            "paused" => { a class="button" href=(destination_url(query.file, &event.destination)) { "View pauses" } }
             _ => { "being sent" }
         }
     }
 }
 
-fn skip_form(file: usize, row: &WaitingEvent) -> Markup {
-    let (file, seq) = (file.to_string(), row.seq.to_string());
-    operation_form(
-        "destinations/skip",
-        &[("file", &file), ("destination", &row.destination), ("seqs", &seq)],
-        &html! {},
-        "Skip…",
-    )
+fn skip_form(file_index: usize, event: &WaitingEvent) -> Markup {
+    let file_index = file_index.to_string();
+    let seq = event.seq.to_string();
+    let hidden_fields = [("file", &*file_index), ("destination", &event.destination), ("seqs", &seq)];
+    let visible_fields = html! {};
+    operation_form("destinations/skip", &hidden_fields, &visible_fields, "Skip…")
 }
 
-async fn scheduled(
+/// `GET /scheduled`: the recurring events, and one page of the events that wait for their due time.
+async fn scheduled_page(
     State(admin): State<Arc<AdminState>>,
     Query(query): Query<WaitingQuery>,
 ) -> Result<Markup, ErrorPage> {
-    let found = query.read(&admin, WaitReason::Scheduled).await?;
-    let cells = |row: &WaitingEvent| {
-        SCHEDULED.cells([
-            event_link(query.file, row.seq),
-            html! { a href=(destination_link(query.file, &row.destination)) { (row.destination) } },
-            optional(Some(&row.topic)),
-            optional(row.key.as_deref()),
-            optional(Some(&row.kind)),
-            html! { @if let Some(at) = row.next_attempt { (relative(at.0)) small { (when(at.0)) } } },
+    let list_page = query.read(&admin, WaitReason::Scheduled).await?;
+    let render_cells = |event: &WaitingEvent| {
+        SCHEDULED_TABLE.cells([
+            event_link(query.file, event.seq),
+            html! { a href=(destination_url(query.file, &event.destination)) { (event.destination) } },
+            text_or_dash(Some(&event.topic)),
+            text_or_dash(event.key.as_deref()),
+            text_or_dash(Some(&event.kind)),
+            html! { @if let Some(due_at) = event.next_attempt { (relative_time(due_at.0)) small { (when(due_at.0)) } } },
             html! {
-                (operation_form("outbox/cancel", &[("file", &query.file.to_string()), ("id", &row.id)], &html! {}, "Cancel…"))
-                (skip_form(query.file, row))
+                (operation_form("outbox/cancel", &[("file", &query.file.to_string()), ("id", &event.id)], &html! {}, "Cancel…"))
+                (skip_form(query.file, event))
             },
         ])
     };
-    let recurring = super::recurring::section(&admin).await;
+
+    let recurring_section = super::recurring::render_section(&admin).await;
     let body = html! {
-        (recurring)
-        h2 { (count(found.total, "scheduled event")) }
+        (recurring_section)
+        h2 { (format_count(list_page.total, "scheduled event")) }
         p {
             "These events are sent at their " code { "deliver_after" } " time, and are listed once per destination. "
             "Cancelling one stops it for every destination. Skipping one makes it a dead letter of that destination. "
             "To send one at another time, cancel it and enqueue it again. "
-            "Events that wait for a retry are under " a href=(link("/blocked", query.file, &[])) { "Blocked" } "."
+            "Events that wait for a retry are under " a href=(outbox_url("/blocked", query.file, &[])) { "Blocked" } "."
         }
-        (filter(&admin, &query))
-        @if !found.rows.is_empty() { (SCHEDULED.render(&html! { @for row in &found.rows { tr { (cells(row)) } } })) }
-        (pages("/scheduled", &query, &found))
+        (filter_form(&admin, &query))
+        @if !list_page.rows.is_empty() {
+            (SCHEDULED_TABLE.render(&html! { @for event in &list_page.rows { tr { (render_cells(event)) } } }))
+        }
+        (render_pager("/scheduled", &query, &list_page))
     };
     Ok(page("/scheduled", "Scheduled events", &body))
 }
 
-fn filter(admin: &AdminState, query: &WaitingQuery) -> Markup {
+/// A form with two drop-down lists: the outbox files and the destinations.
+fn filter_form(admin: &AdminState, query: &WaitingQuery) -> Markup {
     html! {
         form method="get" role="search" aria-label="Filter the list" {
             (files(admin, query.file))
@@ -189,7 +227,10 @@ fn filter(admin: &AdminState, query: &WaitingQuery) -> Markup {
     }
 }
 
-fn pages(path: &str, query: &WaitingQuery, found: &ListPage<WaitingEvent, WaitingListPosition>) -> Markup {
-    let at = |cursor: &str| link(path, query.file, &[("destination", &query.destination), ("cursor", cursor)]);
-    pager((!query.cursor.is_empty()).then(|| at("")), found.next.as_ref().map(|next| at(&next.to_string())))
+fn render_pager(path: &str, query: &WaitingQuery, list_page: &ListPage<WaitingEvent, WaitingListPosition>) -> Markup {
+    let page_url =
+        |cursor: &str| outbox_url(path, query.file, &[("destination", &query.destination), ("cursor", cursor)]);
+    let first_page_url = (!query.cursor.is_empty()).then(|| page_url(""));
+    let next_page_url = list_page.next.as_ref().map(|position| page_url(&position.to_string()));
+    pager(first_page_url, next_page_url)
 }
