@@ -137,7 +137,7 @@ pub(crate) fn run(command: &DoctorCommand) -> Result<(), CommandError> {
             chart.add("change events", level, table.summary, &table.next_step);
         }
         for table in unimported::find(&file) {
-            chart.add("import", CheckLevel::Error, table.found(), &table.hint());
+            chart.add("import", CheckLevel::Error, table.describe_problem(), &table.hint());
         }
     }
     destinations(&mut chart, &place);

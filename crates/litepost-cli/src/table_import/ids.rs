@@ -9,46 +9,61 @@ use rusqlite::Connection;
 
 use super::locator::RowLocator;
 use super::mapping::TableMapping;
-use super::sql::{identifier, is_integer};
+use super::sql::{UNQUALIFIED, has_integer_id_sql, identifier};
 use super::triggers;
 
-fn list(mapping: &TableMapping) -> String {
-    triggers::name(mapping, "ids")
+/// The name of the table that lists the rows which keep their integer ids.
+fn kept_ids_table(mapping: &TableMapping) -> String {
+    triggers::object_name(mapping, "ids")
 }
 
 /// Lists the rows that keep their ids, if nothing was imported into the outbox yet. An insert that reuses one unlists it.
-pub(super) fn list_rows(tx: &Connection, outbox: &Connection, mapping: &TableMapping) -> rusqlite::Result<()> {
-    if outbox.prepare(READ_SETTING)?.exists([meta::IMPORT_FIRST])? {
+pub(super) fn list_kept_ids(tx: &Connection, outbox: &Connection, mapping: &TableMapping) -> rusqlite::Result<()> {
+    let has_earlier_import = outbox.prepare(READ_SETTING)?.exists([meta::IMPORT_FIRST])?;
+    if has_earlier_import {
         return Ok(());
     }
-    drop_list(tx, mapping)?;
-    let [list, table, locator] = [&list(mapping), &mapping.table, &mapping.locator].map(|name| identifier(name));
+
+    drop_kept_ids(tx, mapping)?;
+    let list_table = identifier(&kept_ids_table(mapping));
+    let table = identifier(&mapping.table);
+    let locator_column = identifier(&mapping.locator);
     tx.execute_batch(&format!(
-        "CREATE TABLE {list} (locator PRIMARY KEY); \
-         INSERT OR IGNORE INTO {list} SELECT {locator} FROM {table} WHERE {} IS NOT 'published' AND {}",
-        mapping.state(""),
-        is_integer(mapping, "")
+        "CREATE TABLE {list_table} (locator PRIMARY KEY); \
+         INSERT OR IGNORE INTO {list_table} SELECT {locator_column} FROM {table} WHERE {} IS NOT 'published' AND {}",
+        mapping.state_sql(UNQUALIFIED),
+        has_integer_id_sql(mapping, UNQUALIFIED)
     ))?;
-    let body = format!("BEGIN DELETE FROM {list} WHERE locator = +NEW.{locator}; END");
-    triggers::replace(tx, mapping, "reuse", "AFTER INSERT", &body)
+
+    let body = format!("BEGIN DELETE FROM {list_table} WHERE locator = +NEW.{locator_column}; END");
+    triggers::replace_trigger(tx, mapping, "reuse", "AFTER INSERT", &body)
 }
 
 /// Records `table` as the outbox's first one. False if another table came before it.
-pub(super) fn claim(outbox: &Connection, table: &str) -> rusqlite::Result<bool> {
+pub(super) fn claim_first_import(outbox: &Connection, table: &str) -> rusqlite::Result<bool> {
     let tx = litepost::write_lock::begin(outbox)?;
     tx.execute("INSERT OR IGNORE INTO main.litepost_meta (name, value) VALUES (?1, ?2)", [meta::IMPORT_FIRST, table])?;
-    let first: String = tx.query_row(READ_SETTING, [meta::IMPORT_FIRST], |row| row.get(0))?;
+    let first_table: String = tx.query_row(READ_SETTING, [meta::IMPORT_FIRST], |row| row.get(0))?;
     tx.commit()?;
-    Ok(first == table)
+    Ok(first_table == table)
 }
 
-pub(super) fn is_listed(tx: &Connection, mapping: &TableMapping, row: &RowLocator) -> rusqlite::Result<bool> {
-    let list = list(mapping);
-    Ok(tx.prepare_cached("SELECT 1 FROM main.sqlite_schema WHERE name = ?1 AND type = 'table'")?.exists([&list])?
-        && tx.prepare_cached(&format!("SELECT 1 FROM {} WHERE locator = ?1", identifier(&list)))?.exists([row])?)
+/// Whether the row is listed as keeping its integer id. False if there is no list.
+pub(super) fn keeps_id(tx: &Connection, mapping: &TableMapping, locator: &RowLocator) -> rusqlite::Result<bool> {
+    let list_table = kept_ids_table(mapping);
+    let list_exists = tx
+        .prepare_cached("SELECT 1 FROM main.sqlite_schema WHERE name = ?1 AND type = 'table'")?
+        .exists([&list_table])?;
+    if !list_exists {
+        return Ok(false);
+    }
+
+    tx.prepare_cached(&format!("SELECT 1 FROM {} WHERE locator = ?1", identifier(&list_table)))?.exists([locator])
 }
 
-pub(super) fn drop_list(tx: &Connection, mapping: &TableMapping) -> rusqlite::Result<()> {
-    let (trigger, list) = (identifier(&triggers::name(mapping, "reuse")), identifier(&list(mapping)));
-    tx.execute_batch(&format!("DROP TRIGGER IF EXISTS {trigger}; DROP TABLE IF EXISTS {list}"))
+/// Drops the list of the rows that keep their ids, and the trigger that maintains it.
+pub(super) fn drop_kept_ids(tx: &Connection, mapping: &TableMapping) -> rusqlite::Result<()> {
+    let trigger = identifier(&triggers::object_name(mapping, "reuse"));
+    let list_table = identifier(&kept_ids_table(mapping));
+    tx.execute_batch(&format!("DROP TRIGGER IF EXISTS {trigger}; DROP TABLE IF EXISTS {list_table}"))
 }

@@ -6,10 +6,11 @@
 const TOKEN_LENGTH: &str = "CASE WHEN rest GLOB '\"*' THEN 1 + instr(substr(rest, 2), '\"') \
     ELSE max(1, length(rest) - length(ltrim(rest, '0123456789+-.Eaeflnrstu'))) END";
 
-/// An SQL condition: the expression `text` is a JSON object.
-pub(super) fn is_object(text: &str) -> String {
+/// An SQL condition: the value of `expression` is a JSON object.
+pub(super) fn is_object_sql(expression: &str) -> String {
     let lines = include_str!("json_object.sql").lines().map(str::trim).filter(|line| !line.starts_with("--"));
-    lines.collect::<Vec<_>>().join(" ").replace("TOKEN_LENGTH", TOKEN_LENGTH).replace("HEADERS", text)
+    let template = lines.collect::<Vec<_>>().join(" ");
+    template.replace("TOKEN_LENGTH", TOKEN_LENGTH).replace("HEADERS", expression)
 }
 
 #[cfg(test)]
@@ -26,7 +27,7 @@ mod system {
     #[test]
     fn it_agrees_with_a_json_parser_on_every_edit_of_one_character() {
         let db = Connection::open_in_memory().unwrap();
-        let mut check = db.prepare(&format!("SELECT {}", super::is_object("?1"))).unwrap();
+        let mut check = db.prepare(&format!("SELECT {}", super::is_object_sql("?1"))).unwrap();
         let mut accepted = 0;
         for sample in SAMPLES {
             for (at, old) in sample.char_indices() {

@@ -18,7 +18,7 @@ pub(crate) struct MappingArgs {
     #[arg(long, value_name = "NAME")]
     table: Option<String>,
     /// Read a field from this column, or from none with FIELD=; repeatable
-    #[arg(long, value_name = "FIELD=COLUMN", value_delimiter = ',', value_parser = assignment)]
+    #[arg(long, value_name = "FIELD=COLUMN", value_delimiter = ',', value_parser = parse_column_flag)]
     column: Vec<(ColumnRole, String)>,
     /// The topic of all events, instead of a column
     #[arg(long, value_name = "NAME")]
@@ -41,7 +41,7 @@ impl MappingArgs {
 
     /// The flags as they are typed in a shell.
     pub(crate) fn flags(&self) -> String {
-        let columns: Vec<String> = self.column.iter().map(|(field, name)| format!("{}={name}", field.name())).collect();
+        let columns: Vec<String> = self.column.iter().map(|(role, name)| format!("{}={name}", role.name())).collect();
         let flags = [
             ("table", self.table.as_slice()),
             ("topic", self.topic.as_slice()),
@@ -50,8 +50,12 @@ impl MappingArgs {
             ("published", &self.published[..]),
             ("failed", &self.failed[..]),
         ];
-        let given = flags.iter().filter(|(_, values)| !values.is_empty());
-        given.map(|(flag, values)| format!("--{flag}={}", quoted(&values.join(",")))).collect::<Vec<_>>().join(" ")
+
+        let given_flags = flags.iter().filter(|(_, values)| !values.is_empty());
+        given_flags
+            .map(|(flag, values)| format!("--{flag}={}", quoted(&values.join(","))))
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 }
 
@@ -113,12 +117,15 @@ impl ColumnRole {
     }
 }
 
-fn assignment(text: &str) -> Result<(ColumnRole, String), String> {
-    let parsed =
-        text.split_once('=').and_then(|(field, name)| Some((ColumnRole::from_str(field, true).ok()?, name.into())));
+/// Parses the `FIELD=COLUMN` of `--column`.
+fn parse_column_flag(text: &str) -> Result<(ColumnRole, String), String> {
+    let ignore_case = true;
+    let parsed = text
+        .split_once('=')
+        .and_then(|(role, column)| Some((ColumnRole::from_str(role, ignore_case).ok()?, column.into())));
     parsed.ok_or_else(|| {
-        let fields: Vec<String> = ColumnRole::value_variants().iter().map(|field| field.name()).collect();
-        format!("expected FIELD=COLUMN, where FIELD is one of {}", fields.join(", "))
+        let roles: Vec<String> = ColumnRole::value_variants().iter().map(|role| role.name()).collect();
+        format!("expected FIELD=COLUMN, where FIELD is one of {}", roles.join(", "))
     })
 }
 
@@ -136,57 +143,75 @@ pub(crate) struct TableMapping {
     pub(crate) locator: String,
     pub(crate) has_rowid: bool,
     /// Whether an integer primary key gives the order of the rows.
-    pub(crate) is_numbered: bool,
+    pub(crate) has_integer_key: bool,
     /// The declared type of `published_at`, in upper case.
-    pub(crate) published_type: String,
+    pub(crate) published_at_type: String,
     /// A value of `published_at`, as an SQL literal.
-    pub(crate) published_example: Option<String>,
+    pub(crate) published_at_example: Option<String>,
     /// Whether the column of the due time was neither named by a flag nor is called `deliver_after`.
     pub(crate) is_due_guessed: bool,
     pub(crate) args: MappingArgs,
 }
 
 impl TableMapping {
+    /// Finds the table and the role of each column, from the flags and the usual names. Fails if a required column is
+    /// missing, or if a status is given as both published and unpublished.
     pub(crate) fn resolve(source: &Connection, args: &MappingArgs) -> Result<Self, CommandError> {
         let (table, has_rowid) = find_table(source, args.table.as_deref())?;
-        let declared: Vec<(String, String, bool)> = source
+        let declared_columns: Vec<(String, String, bool)> = source
             .prepare("SELECT name, type, pk > 0 FROM pragma_table_xinfo(?1, 'main')")?
             .query_map([&table], |row| row.try_into())?
             .collect::<Result<_, _>>()?;
-        let names: Vec<&String> = declared.iter().map(|(name, ..)| name).collect();
-        let columns = find_columns(&table, &names, args)?;
-        let key: Vec<_> = declared.iter().filter(|(.., is_key)| *is_key).collect();
-        let locator = match key[..] {
+        let column_names: Vec<&String> = declared_columns.iter().map(|(name, ..)| name).collect();
+        let columns = find_columns(&table, &column_names, args)?;
+
+        // The locator is the column that finds a row again.
+        let primary_key: Vec<_> = declared_columns.iter().filter(|(.., is_key)| *is_key).collect();
+        let locator = match primary_key[..] {
             [(name, ..)] => name.clone(),
             _ if has_rowid => "_rowid_".to_owned(),
             _ => columns[&ColumnRole::Id].clone(),
         };
-        let or = |given: &[String], usual: &[&str]| {
-            if given.is_empty() { usual.iter().map(|&status| status.to_owned()).collect() } else { given.to_vec() }
+
+        let given_or_default = |given_statuses: &[String], defaults: &[&str]| {
+            if given_statuses.is_empty() {
+                defaults.iter().map(|&status| status.to_owned()).collect()
+            } else {
+                given_statuses.to_vec()
+            }
         };
-        let published_at = declared.iter().find(|(name, ..)| columns.get(&ColumnRole::PublishedAt) == Some(name));
+        let published_at_column =
+            declared_columns.iter().find(|(name, ..)| columns.get(&ColumnRole::PublishedAt) == Some(name));
+        let has_integer_key =
+            matches!(primary_key[..], [(_, declared_type, _)] if declared_type.to_ascii_uppercase().contains("INT"));
+        let has_due_column_flag = args.column.iter().any(|(role, _)| *role == ColumnRole::DeliverAfter);
         let mapping = Self {
-            published_type: published_at.map(|(_, kind, _)| kind.to_ascii_uppercase()).unwrap_or_default(),
-            published_example: published_at.map_or(Ok(None), |(name, ..)| example(source, &table, name))?,
-            is_due_guessed: args.column.iter().all(|(field, _)| *field != ColumnRole::DeliverAfter)
-                && columns.get(&ColumnRole::DeliverAfter).is_some_and(|name| !is_called(name, "deliverafter")),
+            published_at_type: published_at_column
+                .map(|(_, declared_type, _)| declared_type.to_ascii_uppercase())
+                .unwrap_or_default(),
+            published_at_example: published_at_column
+                .map_or(Ok(None), |(name, ..)| read_example_value(source, &table, name))?,
+            is_due_guessed: !has_due_column_flag
+                && columns.get(&ColumnRole::DeliverAfter).is_some_and(|name| !matches_usual_name(name, "deliverafter")),
             args: args.clone(),
-            unused: names.into_iter().filter(|name| !columns.values().any(|used| used == *name)).cloned().collect(),
+            unused: column_names
+                .into_iter()
+                .filter(|name| !columns.values().any(|used_name| used_name == *name))
+                .cloned()
+                .collect(),
             topic: args.topic.clone(),
-            pending: or(&args.pending, &["pending", "publishing"]),
-            published: or(&args.published, &["published"]),
-            failed: or(&args.failed, &["failed"]),
-            is_numbered: matches!(key[..], [(_, kind, _)] if kind.to_ascii_uppercase().contains("INT")),
+            pending: given_or_default(&args.pending, &["pending", "publishing"]),
+            published: given_or_default(&args.published, &["published"]),
+            failed: given_or_default(&args.failed, &["failed"]),
+            has_integer_key,
             table,
             columns,
             locator,
             has_rowid,
         };
-        match mapping
-            .published
-            .iter()
-            .find(|status| mapping.pending.iter().chain(&mapping.failed).any(|s| s == *status))
-        {
+
+        let is_unpublished = |status: &String| mapping.pending.contains(status) || mapping.failed.contains(status);
+        match mapping.published.iter().find(|status| is_unpublished(status)) {
             Some(status) => Err(CommandError::user(
                 format!("the status {status:?} is both published and unpublished"),
                 "give each status to only one of --pending, --published and --failed",
@@ -196,43 +221,52 @@ impl TableMapping {
     }
 
     /// The columns of those fields that have one.
-    pub(crate) fn columns_of<'a>(&'a self, fields: &'a [ColumnRole]) -> impl Iterator<Item = &'a String> {
-        fields.iter().filter_map(|field| self.columns.get(field))
+    pub(crate) fn columns_of<'a>(&'a self, roles: &'a [ColumnRole]) -> impl Iterator<Item = &'a String> {
+        roles.iter().filter_map(|role| self.columns.get(role))
     }
 
     /// The default of the status column, unless the flags list it.
     pub(crate) fn unknown_default(&self, source: &Connection) -> rusqlite::Result<Option<String>> {
+        // char(34, 39) are the double and the single quote.
         let sql = "SELECT trim(dflt_value, char(34, 39)) FROM pragma_table_xinfo(?1, 'main') \
             WHERE name = ?2 AND upper(dflt_value) <> 'NULL'";
-        let status = self.columns.get(&ColumnRole::Status);
-        let default: Option<String> = source.query_row(sql, (&self.table, status), |row| row.get(0)).optional()?;
-        Ok(default.filter(|status| [&self.pending, &self.published, &self.failed].iter().all(|s| !s.contains(status))))
+        let status_column = self.columns.get(&ColumnRole::Status);
+        let default_status: Option<String> =
+            source.query_row(sql, (&self.table, status_column), |row| row.get(0)).optional()?;
+
+        let status_lists = [&self.pending, &self.published, &self.failed];
+        Ok(default_status.filter(|status| status_lists.iter().all(|statuses| !statuses.contains(status))))
     }
 }
 
-fn is_called(column: &str, usual: &str) -> bool {
-    column.replace('_', "").eq_ignore_ascii_case(usual)
+fn matches_usual_name(column: &str, usual_name: &str) -> bool {
+    column.replace('_', "").eq_ignore_ascii_case(usual_name)
 }
 
-fn example(source: &Connection, table: &str, column: &str) -> rusqlite::Result<Option<String>> {
-    let (table, column) = (identifier(table), identifier(column));
+/// A value of the column that is neither empty nor zero, as an SQL literal.
+fn read_example_value(source: &Connection, table: &str, column: &str) -> rusqlite::Result<Option<String>> {
+    let table = identifier(table);
+    let column = identifier(column);
     let sql = format!(
         "SELECT quote({column}) FROM main.{table} WHERE CAST({column} AS TEXT) NOT IN ('', '0', '0.0') LIMIT 1"
     );
     source.query_row(&sql, [], |row| row.get(0)).optional()
 }
 
-/// The table's name, and whether it has a rowid.
-fn find_table(source: &Connection, named: Option<&str>) -> Result<(String, bool), CommandError> {
+/// Finds the requested table, or else the only one with "outbox" in its name. Returns its name, and whether it has a
+/// rowid.
+fn find_table(source: &Connection, requested_name: Option<&str>) -> Result<(String, bool), CommandError> {
+    // `wr` is SQLite's flag for WITHOUT ROWID.
     let sql = "SELECT name, NOT wr FROM pragma_table_list WHERE schema = 'main' AND type = 'table' \
         AND lower(name) NOT GLOB 'litepost_*' AND coalesce(lower(name) = lower(?1), name LIKE '%outbox%') ORDER BY name";
     let mut tables: Vec<(String, bool)> =
-        source.prepare(sql)?.query_map([named], |row| row.try_into())?.collect::<Result<_, _>>()?;
+        source.prepare(sql)?.query_map([requested_name], |row| row.try_into())?.collect::<Result<_, _>>()?;
     if tables.len() == 1 {
         return Ok(tables.remove(0));
     }
+
     let names: Vec<String> = tables.into_iter().map(|(name, _)| name).collect();
-    let message = match named {
+    let message = match requested_name {
         Some(name) => format!("there is no application table {name:?}"),
         None if names.is_empty() => "found neither a sqloutbox queue nor an outbox table".to_owned(),
         None => format!("several tables may be the outbox: {}", names.join(", ")),
@@ -240,48 +274,54 @@ fn find_table(source: &Connection, named: Option<&str>) -> Result<(String, bool)
     Err(CommandError::user(message, "check --from, and name the table with --table"))
 }
 
+/// Assigns a column to each role: the one that `--column` names, or else one with a usual name. Fails if a required
+/// role has none.
 fn find_columns(
     table: &str,
-    names: &[&String],
+    column_names: &[&String],
     args: &MappingArgs,
 ) -> Result<BTreeMap<ColumnRole, String>, CommandError> {
-    let refuse = |message: String, hint: &str| {
-        let names: Vec<&str> = names.iter().map(|name| name.as_str()).collect();
-        CommandError::user(format!("{table} {message}; its columns are {}", names.join(", ")), hint)
+    let column_error = |message: String, hint: &str| {
+        let column_names: Vec<&str> = column_names.iter().map(|name| name.as_str()).collect();
+        CommandError::user(format!("{table} {message}; its columns are {}", column_names.join(", ")), hint)
     };
+
     let mut columns = BTreeMap::new();
-    for &field in ColumnRole::value_variants() {
-        let found = match args.column.iter().rfind(|(given, _)| *given == field) {
-            Some((_, given)) if given.is_empty() => None,
-            Some((_, given)) => Some(
-                names
+    for &role in ColumnRole::value_variants() {
+        let last_flag = args.column.iter().rfind(|(flag_role, _)| *flag_role == role);
+        let column = match last_flag {
+            Some((_, given_name)) if given_name.is_empty() => None,
+            Some((_, given_name)) => Some(
+                column_names
                     .iter()
-                    .find(|name| name.eq_ignore_ascii_case(given))
-                    .ok_or_else(|| refuse(format!("has no column {given:?}"), "correct --column"))?,
+                    .find(|name| name.eq_ignore_ascii_case(given_name))
+                    .ok_or_else(|| column_error(format!("has no column {given_name:?}"), "correct --column"))?,
             ),
-            None if field == ColumnRole::Topic && args.topic.is_some() => None,
-            None => (field.usual_names().iter()).find_map(|usual| names.iter().find(|name| is_called(name, usual))),
+            None if role == ColumnRole::Topic && args.topic.is_some() => None,
+            None => (role.usual_names().iter())
+                .find_map(|usual_name| column_names.iter().find(|name| matches_usual_name(name, usual_name))),
         };
-        columns.extend(found.map(|name| (field, (*name).clone())));
+        columns.extend(column.map(|name| (role, (*name).clone())));
     }
-    let has = |field| columns.contains_key(&field);
-    let has_statuses = [&args.pending, &args.published, &args.failed].iter().any(|given| !given.is_empty());
-    let required = [
-        (ColumnRole::Id, has(ColumnRole::Id), "pass --column id=COLUMN"),
-        (ColumnRole::Payload, has(ColumnRole::Payload), "pass --column payload=COLUMN"),
+
+    let has_column = |role| columns.contains_key(&role);
+    let has_status_flags = [&args.pending, &args.published, &args.failed].iter().any(|statuses| !statuses.is_empty());
+    let requirements = [
+        (ColumnRole::Id, has_column(ColumnRole::Id), "pass --column id=COLUMN"),
+        (ColumnRole::Payload, has_column(ColumnRole::Payload), "pass --column payload=COLUMN"),
         (
             ColumnRole::Topic,
-            has(ColumnRole::Topic) || args.topic.is_some(),
+            has_column(ColumnRole::Topic) || args.topic.is_some(),
             "pass --column topic=COLUMN or --topic NAME",
         ),
         (
             ColumnRole::Status,
-            has(ColumnRole::Status) || has(ColumnRole::PublishedAt) && !has_statuses,
+            has_column(ColumnRole::Status) || has_column(ColumnRole::PublishedAt) && !has_status_flags,
             "pass --column status=COLUMN, or --column published_at=COLUMN without any status",
         ),
     ];
-    match required.into_iter().find(|(_, is_there, _)| !is_there) {
-        Some((field, _, hint)) => Err(refuse(format!("has no known column for the {}", field.name()), hint)),
+    match requirements.into_iter().find(|(_, is_met, _)| !is_met) {
+        Some((role, _, hint)) => Err(column_error(format!("has no known column for the {}", role.name()), hint)),
         None => Ok(columns),
     }
 }

@@ -16,15 +16,20 @@ use litepost_core::pipeline::OnDead;
 use litepost_relay::config::OutboxFile;
 
 /// Ends the hint of a failure.
-const REPEAT: &str = "then repeat the import";
+const REPEAT_HINT: &str = "then repeat the import";
 
 /// The configuration of the outbox that receives the rows.
 pub(crate) struct ImportDestinations(pub(crate) Vec<OutboxFile>);
 
 impl ImportDestinations {
-    /// The destinations of an event, and whether each holds a key after a dead letter.
-    fn taking<'a>(&'a self, topic: &'a str, headers: Option<&'a str>) -> impl Iterator<Item = (&'a str, bool)> {
-        let routes = self.0.iter().flat_map(|outbox| &outbox.routes);
+    /// The name of each destination that takes an event, and whether it holds back the key after a dead letter.
+    fn destinations_of<'a>(
+        &'a self,
+        topic: &'a str,
+        headers: Option<&'a str>,
+    ) -> impl Iterator<Item = (&'a str, bool)> {
+        let Self(outboxes) = self;
+        let routes = outboxes.iter().flat_map(|outbox| &outbox.routes);
         routes
             .filter(move |(destination, _)| {
                 destination.filter().matches(topic) && destination.header_filter().matches(headers)

@@ -6,13 +6,29 @@ use rusqlite::{Connection, OptionalExtension as _, Row};
 
 use super::locator::RowLocator;
 use super::mapping::{ColumnRole, TableMapping};
-use super::sql::identifier;
-use super::{ImportDestinations, REPEAT, limits, sql, unimported};
+use super::sql::{NEVER_KEEPS_ID, UNQUALIFIED, identifier};
+use super::{ImportDestinations, REPEAT_HINT, limits, sql, unimported};
 use crate::failure::CommandError;
 use crate::output::{self, harmless};
 
 /// Rows that an error lists.
-const LISTED: usize = 10;
+const LISTED_PROBLEMS_MAX: usize = 10;
+
+/// The columns of the query in [`scan_table`].
+mod column {
+    pub(super) const STATE: usize = 0;
+    pub(super) const TOPIC: usize = 1;
+    pub(super) const KEY: usize = 2;
+    pub(super) const VERSION: usize = 3;
+    pub(super) const ID: usize = 4;
+    pub(super) const DEFECT: usize = 5;
+    pub(super) const LOCATOR: usize = 6;
+    pub(super) const HEADERS: usize = 7;
+    pub(super) const SORT_KEY: usize = 8;
+    pub(super) const ROWID: usize = 9;
+    pub(super) const PAYLOAD_BYTES: usize = 10;
+    pub(super) const HEADER_BYTES: usize = 11;
+}
 
 /// A topic and a key.
 pub(crate) type AggregateKey = (String, String);
@@ -26,9 +42,9 @@ struct UnpublishedRow {
     headers: Option<String>,
     has_failed: bool,
     /// The bytes of its payload, and at most those of its headers.
-    sizes: [i64; 2],
+    payload_and_header_bytes: [i64; 2],
     /// Its creation time, or its integer primary key; then its rowid.
-    order: (i64, i64),
+    sort_key: (i64, i64),
 }
 
 #[derive(Default)]
@@ -43,162 +59,199 @@ pub(crate) struct ImportPlan {
     pub(crate) published: u64,
 }
 
-/// `outbox` is `None` before litepost's tables exist. `copied` names the rows that an interrupted import has yet to mark.
+/// Checks every unpublished row and decides their order, or fails with the problems. An aggregate is a topic and a key.
+///
+/// `outbox` is `None` before litepost's tables exist. `copied_rows` were left unmarked by an interrupted import.
 pub(crate) fn read(
     source: &Connection,
     outbox: Option<&Connection>,
     mapping: &TableMapping,
     destinations: &ImportDestinations,
-    copied: &[RowLocator],
+    copied_rows: &[RowLocator],
 ) -> Result<ImportPlan, CommandError> {
-    let (mut plan, mut problems) = (ImportPlan::default(), Vec::new());
+    let mut plan = ImportPlan::default();
+    let mut problems = Vec::new();
     let snapshot = source.unchecked_transaction()?;
-    let mut rows = scan(source, mapping, &mut plan, &mut problems)?;
-    let copied: HashSet<&RowLocator> = copied.iter().collect();
-    rows.retain(|row| !copied.contains(&row.locator));
-    sort(&mut rows);
-    let (mut ids, mut versions, mut held) = (HashSet::new(), HashMap::new(), HashSet::new());
-    let limits = limits::of_event(outbox)?;
+    let mut rows = scan_table(source, mapping, &mut plan, &mut problems)?;
+    let copied_rows: HashSet<&RowLocator> = copied_rows.iter().collect();
+    rows.retain(|row| !copied_rows.contains(&row.locator));
+    sort_for_import(&mut rows);
+
+    let limits = limits::read_event_limits(outbox)?;
+    let is_same_file = outbox.is_some_and(|outbox| std::ptr::eq(outbox, source));
     // Once a table is taken over, newer events can pass a row that was not forwarded. It then gets the next free version.
-    let renumbers =
-        outbox.is_some_and(|outbox| std::ptr::eq(outbox, source)) && unimported::is_remembered(source, mapping)?;
+    let may_renumber = is_same_file && unimported::was_imported_before(source, mapping)?;
+
+    let mut seen_ids = HashSet::new();
+    let mut last_versions = HashMap::new();
+    let mut held_aggregates = HashSet::new();
     for row in &rows {
-        let mut problem = |text: &str| problems.push(format!("row {:?} {text}", row.id));
-        if !ids.insert(&row.id) {
-            problem("has the id of another row");
+        let mut add_problem = |text: &str| problems.push(format!("row {:?} {text}", row.id));
+        if !seen_ids.insert(&row.id) {
+            add_problem("has the id of another row");
         }
+
         if row.has_failed {
             plan.failed += 1;
-            let takers: Vec<_> = destinations.taking(&row.aggregate.0, row.headers.as_deref()).collect();
-            if takers.is_empty() {
-                problem("has failed, and no configured destination takes its dead letter (see --config)");
+            let (topic, _) = &row.aggregate;
+            let row_destinations: Vec<_> = destinations.destinations_of(topic, row.headers.as_deref()).collect();
+            if row_destinations.is_empty() {
+                add_problem("has failed, and no configured destination takes its dead letter (see --config)");
             }
-            held.extend(takers.iter().any(|(_, holds)| *holds).then_some(&row.aggregate));
+            if row_destinations.iter().any(|(_, holds_key)| *holds_key) {
+                held_aggregates.insert(&row.aggregate);
+            }
             continue;
         }
+
         plan.pending += 1;
-        for (size, (name, limit)) in row.sizes.into_iter().zip(limits) {
+        for (size, (setting, limit)) in row.payload_and_header_bytes.into_iter().zip(limits) {
             plan.pending_bytes += size;
             if size > limit {
-                problem(&format!("needs {size} bytes, but {name} is {limit} (raise it and run `litepost migrate`)"));
+                add_problem(&format!(
+                    "needs {size} bytes, but {setting} is {limit} (raise it and run `litepost migrate`)"
+                ));
             }
         }
-        if held.contains(&row.aggregate) {
-            problem("must not overtake a failed row under on_dead = \"hold\" (add the failed status to --pending)");
+        if held_aggregates.contains(&row.aggregate) {
+            add_problem("must not overtake a failed row under on_dead = \"hold\" (add the failed status to --pending)");
         }
-        let Some(version) = row.version.filter(|version| *version > 0 && !renumbers) else { continue };
-        if versions.insert(&row.aggregate, version) == Some(version) {
-            problem(&format!("repeats version {version} of its aggregate"));
+
+        let Some(version) = row.version.filter(|version| *version > 0 && !may_renumber) else { continue };
+        let previous_version = last_versions.insert(&row.aggregate, version);
+        if previous_version == Some(version) {
+            add_problem(&format!("repeats version {version} of its aggregate"));
         } else if let Some(outbox) = outbox
-            && let Some(used) = used_version(outbox, &row.aggregate)?.filter(|used| *used >= version)
+            && let Some(used_version) =
+                read_used_version(outbox, &row.aggregate)?.filter(|used_version| *used_version >= version)
         {
-            problem(&format!("has version {version}, but litepost already has version {used} of its aggregate"));
+            add_problem(&format!(
+                "has version {version}, but litepost already has version {used_version} of its aggregate"
+            ));
         }
     }
     snapshot.commit()?;
+
     plan.rows = rows.into_iter().map(|row| row.locator).collect();
-    if problems.is_empty() { Ok(plan) } else { Err(refusal(mapping, &problems)) }
+    if problems.is_empty() { Ok(plan) } else { Err(invalid_rows_error(mapping, &problems)) }
 }
 
-pub(crate) fn refusal(mapping: &TableMapping, problems: &[String]) -> CommandError {
-    let listed: Vec<String> = problems.iter().take(LISTED).map(|problem| harmless(problem)).collect();
+/// The error that lists the first of the rows' problems, escaped for a terminal.
+pub(crate) fn invalid_rows_error(mapping: &TableMapping, problems: &[String]) -> CommandError {
+    let escaped_problems: Vec<String> =
+        problems.iter().take(LISTED_PROBLEMS_MAX).map(|problem| harmless(problem)).collect();
     CommandError::user(
         format!(
             "{} has {}:\n  {}",
             harmless(&mapping.table),
             output::count(problems.len(), "problem"),
-            listed.join("\n  ")
+            escaped_problems.join("\n  ")
         ),
-        format!("correct the rows, or describe them with --pending, --published, --failed and --column; {REPEAT}"),
+        format!("correct the rows, or describe them with --pending, --published, --failed and --column; {REPEAT_HINT}"),
     )
 }
 
-fn used_version(outbox: &Connection, (topic, key): &AggregateKey) -> rusqlite::Result<Option<i64>> {
+fn read_used_version(outbox: &Connection, (topic, key): &AggregateKey) -> rusqlite::Result<Option<i64>> {
     let sql = "SELECT version FROM main.litepost_version WHERE topic = ?1 AND key = ?2";
     outbox.prepare_cached(sql)?.query_row([topic, key], |row| row.get(0)).optional()
 }
 
-fn scan(
+/// Reads the whole table, and returns its valid unpublished rows. Defective ones go to `problems`. `plan` gets the
+/// number of published rows, and the highest version of each topic and key.
+fn scan_table(
     source: &Connection,
     mapping: &TableMapping,
     plan: &mut ImportPlan,
     problems: &mut Vec<String>,
 ) -> rusqlite::Result<Vec<UnpublishedRow>> {
-    let (state, locator) = (mapping.state(""), identifier(&mapping.locator));
-    let value = |field| mapping.value("", field);
-    let order = if mapping.is_numbered { format!("CAST({locator} AS INTEGER)") } else { value(ColumnRole::CreatedAt) };
-    let details = [value(ColumnRole::Id), mapping.defect_on_import(), locator, value(ColumnRole::Headers), order]
-        .map(|detail| format!("CASE WHEN {state} IS NOT 'published' THEN {detail} END"));
-    let sizes = [ColumnRole::Payload, ColumnRole::Headers].map(|field| {
-        let value = sql::event_value(mapping, "", field, "0");
+    let state = mapping.state_sql(UNQUALIFIED);
+    let locator = identifier(&mapping.locator);
+    let value = |role| mapping.value_sql(UNQUALIFIED, role);
+    let sort_key =
+        if mapping.has_integer_key { format!("CAST({locator} AS INTEGER)") } else { value(ColumnRole::CreatedAt) };
+    let unpublished_details =
+        [value(ColumnRole::Id), mapping.import_defect_sql(), locator, value(ColumnRole::Headers), sort_key]
+            .map(|detail| format!("CASE WHEN {state} IS NOT 'published' THEN {detail} END"));
+    let payload_and_header_bytes = [ColumnRole::Payload, ColumnRole::Headers].map(|role| {
+        let value = sql::event_value_sql(mapping, UNQUALIFIED, role, NEVER_KEEPS_ID);
         format!("CASE WHEN {state} = 'pending' THEN coalesce(length(CAST({value} AS BLOB)), 0) ELSE 0 END")
     });
     let sql = format!(
         "SELECT {state}, {}, {}, CAST({} AS INTEGER), {}, {}, {} FROM main.{}",
         value(ColumnRole::Topic),
         value(ColumnRole::Key),
-        mapping.stored("", ColumnRole::Version),
-        details.join(", "),
+        mapping.column_sql(UNQUALIFIED, ColumnRole::Version),
+        unpublished_details.join(", "),
         if mapping.has_rowid { "_rowid_" } else { "0" },
-        sizes.join(", "),
+        payload_and_header_bytes.join(", "),
         identifier(&mapping.table)
     );
+
     let mut statement = source.prepare(&sql)?;
-    let (mut rows, mut unpublished) = (statement.query([])?, Vec::new());
+    let mut rows = statement.query([])?;
+    let mut unpublished_rows = Vec::new();
     while let Some(row) = rows.next()? {
-        if let (Ok(topic), Ok(key), Ok(version @ 1..)) = (row.get(1), row.get(2), row.get(3)) {
-            let highest = plan.versions.entry((topic, key)).or_default();
-            *highest = version.max(*highest);
+        if let (Ok(topic), Ok(key), Ok(version @ 1..)) =
+            (row.get(column::TOPIC), row.get(column::KEY), row.get(column::VERSION))
+        {
+            let highest_version = plan.versions.entry((topic, key)).or_default();
+            *highest_version = version.max(*highest_version);
         }
-        if lossy(row, 0)? == "published" {
+        if read_text(row, column::STATE)? == "published" {
             plan.published += 1;
             continue;
         }
-        match (lossy(row, 5)?, decode(row)) {
-            (defect, Ok(row)) if defect.is_empty() => unpublished.push(row),
-            (defect, _) => {
+
+        let defect = read_text(row, column::DEFECT)?;
+        match decode_unpublished_row(row) {
+            Ok(row) if defect.is_empty() => unpublished_rows.push(row),
+            _ => {
                 let defect = if defect.is_empty() { "has an unreadable id, topic or key" } else { &defect };
-                problems.push(format!("row {:?} {defect}", lossy(row, 4)?));
+                problems.push(format!("row {:?} {defect}", read_text(row, column::ID)?));
             }
         }
     }
-    Ok(unpublished)
+    Ok(unpublished_rows)
 }
 
 /// A text column; empty for NULL.
-pub(crate) fn lossy(row: &Row<'_>, at: usize) -> rusqlite::Result<String> {
-    Ok(String::from_utf8_lossy(row.get_ref(at)?.as_bytes().unwrap_or_default()).into_owned())
+pub(crate) fn read_text(row: &Row<'_>, index: usize) -> rusqlite::Result<String> {
+    Ok(String::from_utf8_lossy(row.get_ref(index)?.as_bytes().unwrap_or_default()).into_owned())
 }
 
-fn decode(row: &Row<'_>) -> rusqlite::Result<UnpublishedRow> {
+fn decode_unpublished_row(row: &Row<'_>) -> rusqlite::Result<UnpublishedRow> {
     Ok(UnpublishedRow {
-        has_failed: lossy(row, 0)? == "failed",
-        aggregate: (row.get(1)?, row.get::<_, Option<String>>(2)?.unwrap_or_default()),
-        version: row.get(3)?,
-        id: row.get(4)?,
-        locator: row.get(6)?,
-        headers: row.get(7)?,
-        order: (row.get(8)?, row.get(9)?),
-        sizes: [row.get(10)?, row.get(11)?],
+        has_failed: read_text(row, column::STATE)? == "failed",
+        aggregate: (row.get(column::TOPIC)?, row.get::<_, Option<String>>(column::KEY)?.unwrap_or_default()),
+        version: row.get(column::VERSION)?,
+        id: row.get(column::ID)?,
+        locator: row.get(column::LOCATOR)?,
+        headers: row.get(column::HEADERS)?,
+        sort_key: (row.get(column::SORT_KEY)?, row.get(column::ROWID)?),
+        payload_and_header_bytes: [row.get(column::PAYLOAD_BYTES)?, row.get(column::HEADER_BYTES)?],
     })
 }
 
 /// Sorts by age. The versioned rows of an aggregate then swap places until their versions ascend, since clocks can go back.
-fn sort(rows: &mut Vec<UnpublishedRow>) {
-    rows.sort_by_key(|row| row.order);
-    let mut aggregates: HashMap<&AggregateKey, Vec<usize>> = HashMap::new();
-    for (place, row) in rows.iter().enumerate().filter(|(_, row)| row.version.is_some()) {
-        aggregates.entry(&row.aggregate).or_default().push(place);
+fn sort_for_import(rows: &mut Vec<UnpublishedRow>) {
+    rows.sort_by_key(|row| row.sort_key);
+
+    let mut indexes_by_aggregate: HashMap<&AggregateKey, Vec<usize>> = HashMap::new();
+    for (index, row) in rows.iter().enumerate().filter(|(_, row)| row.version.is_some()) {
+        indexes_by_aggregate.entry(&row.aggregate).or_default().push(index);
     }
-    let mut new_places: Vec<usize> = (0..rows.len()).collect();
-    for places in aggregates.into_values() {
-        let mut by_version = places.clone();
-        by_version.sort_by_key(|&place| rows[place].version);
-        for (old, new) in by_version.into_iter().zip(places) {
-            new_places[old] = new;
+
+    // Each aggregate keeps the indexes that its rows occupy, and fills them in the order of their versions.
+    let mut new_indexes: Vec<usize> = (0..rows.len()).collect();
+    for indexes in indexes_by_aggregate.into_values() {
+        let mut indexes_by_version = indexes.clone();
+        indexes_by_version.sort_by_key(|&index| rows[index].version);
+        for (old_index, new_index) in indexes_by_version.into_iter().zip(indexes) {
+            new_indexes[old_index] = new_index;
         }
     }
-    let mut placed: Vec<_> = new_places.into_iter().zip(rows.drain(..)).collect();
-    placed.sort_by_key(|(place, _)| *place);
-    rows.extend(placed.into_iter().map(|(_, row)| row));
+
+    let mut indexed_rows: Vec<_> = new_indexes.into_iter().zip(rows.drain(..)).collect();
+    indexed_rows.sort_by_key(|(index, _)| *index);
+    rows.extend(indexed_rows.into_iter().map(|(_, row)| row));
 }

@@ -15,17 +15,18 @@ use serde::{Deserialize, Serialize};
 
 use super::locator::RowLocator;
 use super::mapping::{ColumnRole, TableMapping};
-use super::plan::{AggregateKey, lossy, refusal};
-use super::sql::{EVENT_COLUMNS, EVENT_FIELDS, free_version, identifier};
-use super::{ImportDestinations, REPEAT, ids, markable, triggers, unimported};
+use super::plan::{AggregateKey, invalid_rows_error, read_text};
+use super::sql::{EVENT_COLUMNS, EVENT_FIELDS, UNQUALIFIED, free_version_sql, identifier};
+use super::{ImportDestinations, REPEAT_HINT, ids, markable, triggers, unimported};
 use crate::clock;
 use crate::failure::CommandError;
 
 /// The most rows, and about the most bytes of payload, in one transaction.
-const ROWS_MAX: usize = 250;
-const BYTES_MAX: usize = 1 << 20;
+const BATCH_ROWS_MAX: usize = 250;
+const BATCH_BYTES_MAX: usize = 1 << 20;
 
-/// The columns of [`RowTransfer::select`]. The first nine are [`EVENT_FIELDS`], and the next three complete a dead letter.
+/// The columns of [`RowTransfer::select_unpublished_sql`]. The first nine are [`EVENT_FIELDS`], and the next three
+/// complete a dead letter.
 mod column {
     pub(crate) const ID: usize = 0;
     pub(crate) const TOPIC: usize = 1;
@@ -55,10 +56,11 @@ pub(crate) struct SeparateOutbox {
 }
 
 impl SeparateOutbox {
+    /// The rows of the last batch that this outbox committed. They may not be marked in their table yet.
     pub(crate) fn read_journal(&self) -> Result<Vec<CopiedRow>, CommandError> {
-        let text: Option<String> =
+        let journal_json: Option<String> =
             self.connection.query_row(READ_SETTING, [&self.journal], |row| row.get(0)).optional()?;
-        text.map_or(Ok(Vec::new()), |text| serde_json::from_str(&text)).map_err(|error| {
+        journal_json.map_or(Ok(Vec::new()), |journal_json| serde_json::from_str(&journal_json)).map_err(|error| {
             CommandError::unexpected(
                 format!("the journal of an earlier import is unreadable: {error}"),
                 CommandError::OURS,
@@ -69,58 +71,78 @@ impl SeparateOutbox {
 
 pub(crate) struct RowTransfer<'a> {
     source: &'a Connection,
-    other: Option<&'a SeparateOutbox>,
+    separate_outbox: Option<&'a SeparateOutbox>,
     mapping: &'a TableMapping,
     destinations: &'a ImportDestinations,
     /// Reads the row with the locator `?1`, unless it is published. `?2` says whether it keeps an integer id.
-    select: String,
-    mark: String,
+    select_unpublished_sql: String,
+    mark_published_sql: String,
     pub(crate) events: u64,
     pub(crate) dead: u64,
 }
 
 impl<'a> RowTransfer<'a> {
+    /// Builds the two statements that run for each row, whose locator is `?1`: one reads it, and one marks it.
     pub(crate) fn new(
         source: &'a Connection,
-        other: Option<&'a SeparateOutbox>,
+        separate_outbox: Option<&'a SeparateOutbox>,
         mapping: &'a TableMapping,
         destinations: &'a ImportDestinations,
     ) -> Self {
-        let fields = EVENT_FIELDS.into_iter().chain([ColumnRole::Attempts, ColumnRole::Error, ColumnRole::FailedAt]);
-        let values: Vec<String> = fields.map(|field| super::sql::event_value(mapping, "", field, "?2")).collect();
+        let roles = EVENT_FIELDS.into_iter().chain([ColumnRole::Attempts, ColumnRole::Error, ColumnRole::FailedAt]);
+        let keeps_id_parameter = "?2";
+        let values: Vec<String> =
+            roles.map(|role| super::sql::event_value_sql(mapping, UNQUALIFIED, role, keeps_id_parameter)).collect();
+        // The fingerprint tells a row from a later one that reuses its locator.
         let fingerprint = [ColumnRole::Id, ColumnRole::Key, ColumnRole::Version, ColumnRole::CreatedAt]
-            .map(|field| format!("quote({})", mapping.stored("", field)));
-        let select = format!(
+            .map(|role| format!("quote({})", mapping.column_sql(UNQUALIFIED, role)));
+        let select_unpublished_sql = format!(
             "SELECT {}, {state}, {}, {} FROM main.{} WHERE {} = ?1 AND {state} IS NOT 'published'",
             values.join(", "),
-            mapping.defect_on_import(),
+            mapping.import_defect_sql(),
             fingerprint.join(" || ' ' || "),
             identifier(&mapping.table),
             identifier(&mapping.locator),
-            state = mapping.state(""),
+            state = mapping.state_sql(UNQUALIFIED),
         );
-        let mark = mapping.update("UPDATE", &mapping.marks(), "?1");
-        Self { source, other, mapping, destinations, select, mark, events: 0, dead: 0 }
+
+        let mark_published_sql = mapping.update_row_sql("UPDATE", &mapping.mark_published_assignments(), "?1");
+        Self {
+            source,
+            separate_outbox,
+            mapping,
+            destinations,
+            select_unpublished_sql,
+            mark_published_sql,
+            events: 0,
+            dead: 0,
+        }
     }
 
     /// Stops the old publisher, and starts to keep track of new rows.
     pub(crate) fn prepare(&self) -> Result<(), CommandError> {
-        let outbox = self.other.map_or(self.source, |other| &other.connection);
+        let outbox = self.separate_outbox.map_or(self.source, |separate_outbox| &separate_outbox.connection);
         let tx = self.lock_source()?;
-        triggers::drop_renamed(&tx, self.mapping)?;
-        markable::require(&tx, self.mapping)?;
-        triggers::fence(&tx, self.mapping)?;
-        ids::list_rows(&tx, outbox, self.mapping)?;
-        if let Some(other) = self.other {
-            unimported::remember_file(outbox, &other.source, self.mapping)?;
+        triggers::drop_stale_triggers(&tx, self.mapping)?;
+        markable::require_markable(&tx, self.mapping)?;
+        triggers::fence_old_publisher(&tx, self.mapping)?;
+        ids::list_kept_ids(&tx, outbox, self.mapping)?;
+
+        if let Some(separate_outbox) = self.separate_outbox {
+            unimported::record_import_from_file(outbox, &separate_outbox.source, self.mapping)?;
         } else {
-            unimported::remember(&tx, self.mapping)?;
-            if !triggers::is_forwarding(&tx, self.mapping)? || triggers::was_full(&tx, self.mapping)? {
+            unimported::record_import(&tx, self.mapping)?;
+            // Earlier rows are still to be copied, so new ones are queued, and cannot overtake them.
+            if !triggers::is_forwarding(&tx, self.mapping)? || triggers::was_outbox_full(&tx, self.mapping)? {
                 triggers::start_queue(&tx, self.mapping)?;
             }
         }
         tx.commit()?;
-        if ids::claim(outbox, self.other.map_or(&self.mapping.table, |other| &other.journal))? {
+
+        // Only the outbox's first table keeps its integer ids. One in another file goes by the name of its journal.
+        let import_name = self.separate_outbox.map_or(&self.mapping.table, |separate_outbox| &separate_outbox.journal);
+        let is_first_table = ids::claim_first_import(outbox, import_name)?;
+        if is_first_table {
             return Ok(());
         }
         self.stop_keeping_ids()
@@ -129,148 +151,201 @@ impl<'a> RowTransfer<'a> {
     /// Gives every later integer id a suffix.
     pub(crate) fn stop_keeping_ids(&self) -> Result<(), CommandError> {
         let tx = self.lock_source()?;
-        ids::drop_list(&tx, self.mapping)?;
+        ids::drop_kept_ids(&tx, self.mapping)?;
         Ok(tx.commit()?)
     }
 
     /// Completes an interrupted batch, and imports the rows in order.
-    pub(crate) fn copy(&mut self, mut rows: &[RowLocator]) -> Result<(), CommandError> {
+    pub(crate) fn copy(&mut self, mut remaining_rows: &[RowLocator]) -> Result<(), CommandError> {
         // The last batch is empty, and deletes the journal.
-        yielding(|| {
+        repeat_with_pauses(|| {
             let tx = self.lock_source()?;
-            if self.complete_marks()? {
+            let has_completed_old_batch = self.mark_journaled_rows()?;
+            if has_completed_old_batch {
                 tx.commit()?;
-                return Ok(true);
+                return Ok(NextStep::Repeat);
             }
-            let done = self.batch(rows)?;
+
+            let processed_count = self.import_batch(remaining_rows)?;
             tx.commit()?;
-            rows = &rows[done..];
-            Ok(done > 0)
+            remaining_rows = &remaining_rows[processed_count..];
+            Ok(if processed_count > 0 { NextStep::Repeat } else { NextStep::Stop })
         })
     }
 
-    /// Makes each aggregate's next version follow the table's highest. Pending rows may have lower ones, so they come first.
+    /// Makes the next version of each topic and key follow the table's highest. Pending rows may have lower versions,
+    /// so they must be copied first.
     pub(crate) fn raise_versions(&self, versions: HashMap<AggregateKey, i64>) -> Result<(), CommandError> {
-        let outbox = self.other.map_or(self.source, |other| &other.connection);
+        let outbox = self.separate_outbox.map_or(self.source, |separate_outbox| &separate_outbox.connection);
         let mut versions: Vec<_> = versions.into_iter().collect();
         versions.sort_unstable();
-        let mut chunks = versions.chunks(4 * ROWS_MAX);
-        yielding(|| {
-            let Some(chunk) = chunks.next() else { return Ok(false) };
+
+        let mut chunks = versions.chunks(4 * BATCH_ROWS_MAX);
+        repeat_with_pauses(|| {
+            let Some(chunk) = chunks.next() else { return Ok(NextStep::Stop) };
             let tx = write_lock::begin(outbox)?;
             for ((topic, key), version) in chunk {
                 raise_version(&tx, topic, key, *version)?;
             }
             tx.commit()?;
-            Ok(true)
+            Ok(NextStep::Repeat)
         })
     }
 
-    /// Imports the rows that were inserted meanwhile. The transaction that takes the last one starts the forwarding.
+    /// Imports the rows that a trigger has queued during the import. The transaction that takes the last one starts the
+    /// forwarding, which turns later inserts into events directly.
     pub(crate) fn catch_up(&mut self) -> Result<(), CommandError> {
-        let queue = triggers::queue(self.mapping);
-        yielding(|| {
-            let (tx, mut more) = (self.lock_source()?, false);
+        let queue = triggers::queue_table(self.mapping);
+        repeat_with_pauses(|| {
+            let tx = self.lock_source()?;
+            let mut has_more_rows = false;
             if !triggers::is_forwarding(&tx, self.mapping)? {
-                let first = |rows: usize| format!("FROM {queue} ORDER BY rowid LIMIT {rows}");
-                let rows: Vec<RowLocator> = tx
-                    .prepare(&format!("SELECT locator {}", first(ROWS_MAX + 1)))?
+                let from_oldest = |limit: usize| format!("FROM {queue} ORDER BY rowid LIMIT {limit}");
+                // One row more than a batch takes shows whether any are left.
+                let queued_rows: Vec<RowLocator> = tx
+                    .prepare(&format!("SELECT locator {}", from_oldest(BATCH_ROWS_MAX + 1)))?
                     .query_map([], |row| row.get(0))?
                     .collect::<Result<_, _>>()?;
-                let done = self.batch(&rows)?;
-                tx.execute(&format!("DELETE FROM {queue} WHERE rowid IN (SELECT rowid {})", first(done)), [])?;
-                more = done < rows.len();
+                let processed_count = self.import_batch(&queued_rows)?;
+                tx.execute(
+                    &format!("DELETE FROM {queue} WHERE rowid IN (SELECT rowid {})", from_oldest(processed_count)),
+                    [],
+                )?;
+                has_more_rows = processed_count < queued_rows.len();
             }
-            if !more {
+
+            if !has_more_rows {
                 triggers::start_forwarding(&tx, self.mapping)?;
             }
             tx.commit()?;
-            Ok(more)
+            Ok(if has_more_rows { NextStep::Repeat } else { NextStep::Stop })
         })
     }
 
+    /// Begins a write transaction in the file that has the table.
     fn lock_source(&self) -> rusqlite::Result<Transaction<'a>> {
-        match self.other {
+        match self.separate_outbox {
             None => write_lock::begin(self.source),
             Some(_) => Transaction::new_unchecked(self.source, TransactionBehavior::Immediate),
         }
     }
 
     /// Marks the rows that an interrupted batch has copied. True if there were any.
-    fn complete_marks(&self) -> Result<bool, CommandError> {
-        let mut marked = false;
-        for copied in self.other.map_or(Ok(Vec::new()), SeparateOutbox::read_journal)? {
-            let mut select = self.source.prepare_cached(&self.select)?;
-            let found = select.query_row((&copied.locator, true), |row| lossy(row, column::FINGERPRINT)).optional()?;
-            if found == Some(copied.fingerprint) {
-                self.mark(&copied.locator)?;
-                marked = true;
+    fn mark_journaled_rows(&self) -> Result<bool, CommandError> {
+        let journal = self.separate_outbox.map_or(Ok(Vec::new()), SeparateOutbox::read_journal)?;
+        let keeps_id = true;
+
+        let mut has_marked_any = false;
+        for copied_row in journal {
+            let mut select = self.source.prepare_cached(&self.select_unpublished_sql)?;
+            let fingerprint = select
+                .query_row((&copied_row.locator, keeps_id), |row| read_text(row, column::FINGERPRINT))
+                .optional()?;
+            // Another fingerprint means that a later row has reused the locator.
+            if fingerprint == Some(copied_row.fingerprint) {
+                self.mark_published(&copied_row.locator)?;
+                has_marked_any = true;
             }
         }
-        Ok(marked)
+        Ok(has_marked_any)
     }
 
-    fn mark(&self, locator: &RowLocator) -> Result<(), CommandError> {
-        self.source.prepare_cached(&self.mark)?.execute([locator])?;
-        if self.source.prepare_cached(&self.select)?.exists((locator, true))? {
+    /// Marks a row as published, and fails if that had no effect.
+    fn mark_published(&self, locator: &RowLocator) -> Result<(), CommandError> {
+        self.source.prepare_cached(&self.mark_published_sql)?.execute([locator])?;
+
+        let keeps_id = true;
+        let is_still_unpublished =
+            self.source.prepare_cached(&self.select_unpublished_sql)?.exists((locator, keeps_id))?;
+        if is_still_unpublished {
             let message = format!("a row of {} stays unpublished after it was marked", self.mapping.table);
-            return Err(CommandError::user(message, format!("check the table's triggers and constraints; {REPEAT}")));
+            return Err(CommandError::user(
+                message,
+                format!("check the table's triggers and constraints; {REPEAT_HINT}"),
+            ));
         }
         Ok(())
     }
 
-    /// Imports the first rows within the caller's transaction of the source, and returns how many it has passed.
-    fn batch(&mut self, rows: &[RowLocator]) -> Result<usize, CommandError> {
-        let other_tx = self.other.map(|other| write_lock::begin(&other.connection)).transpose()?;
-        let outbox = other_tx.as_deref().unwrap_or(self.source);
-        let mut select = self.source.prepare_cached(&self.select)?;
-        let (mut done, mut bytes, mut journal) = (0, 0, Vec::new());
-        while done < rows.len().min(ROWS_MAX) && bytes < BYTES_MAX {
-            let locator = &rows[done];
-            done += 1;
-            let mut found = select.query((locator, ids::is_listed(self.source, self.mapping, locator)?))?;
-            let Some(row) = found.next()? else { continue };
-            self.write(outbox, row)?;
-            bytes += row.get_ref(column::PAYLOAD)?.as_bytes().map_or(0, <[u8]>::len);
-            journal.push(CopiedRow { locator: locator.clone(), fingerprint: lossy(row, column::FINGERPRINT)? });
+    /// Imports and marks the first rows, within the caller's transaction of the source. Returns how many it has
+    /// processed, including those that were published or deleted meanwhile.
+    fn import_batch(&mut self, rows: &[RowLocator]) -> Result<usize, CommandError> {
+        let outbox_tx =
+            self.separate_outbox.map(|separate_outbox| write_lock::begin(&separate_outbox.connection)).transpose()?;
+        let outbox = outbox_tx.as_deref().unwrap_or(self.source);
+
+        let mut select = self.source.prepare_cached(&self.select_unpublished_sql)?;
+        let mut processed_count = 0;
+        let mut payload_bytes = 0;
+        let mut journal = Vec::new();
+        while processed_count < rows.len().min(BATCH_ROWS_MAX) && payload_bytes < BATCH_BYTES_MAX {
+            let locator = &rows[processed_count];
+            processed_count += 1;
+            let keeps_id = ids::keeps_id(self.source, self.mapping, locator)?;
+            let mut selected_rows = select.query((locator, keeps_id))?;
+            let Some(row) = selected_rows.next()? else { continue };
+            self.import_row(outbox, row)?;
+            payload_bytes += row.get_ref(column::PAYLOAD)?.as_bytes().map_or(0, <[u8]>::len);
+            journal.push(CopiedRow { locator: locator.clone(), fingerprint: read_text(row, column::FINGERPRINT)? });
         }
         drop(select);
-        journal.iter().try_for_each(|copied| self.mark(&copied.locator))?;
-        if let (Some(tx), Some(other)) = (other_tx, self.other) {
+
+        journal.iter().try_for_each(|copied_row| self.mark_published(&copied_row.locator))?;
+
+        // A separate outbox commits before the source. If the marks are then lost, its journal lets them be repeated.
+        if let (Some(tx), Some(separate_outbox)) = (outbox_tx, self.separate_outbox) {
             if journal.is_empty() {
-                tx.execute(DELETE_SETTING, [&other.journal])?;
+                tx.execute(DELETE_SETTING, [&separate_outbox.journal])?;
             } else {
-                tx.execute(SAVE_SETTING, [&other.journal, &serde_json::json!(journal).to_string()])?;
+                tx.execute(SAVE_SETTING, [&separate_outbox.journal, &serde_json::json!(journal).to_string()])?;
             }
             tx.commit()?;
         }
-        Ok(done)
+        Ok(processed_count)
     }
 
-    fn write(&mut self, outbox: &Connection, row: &Row<'_>) -> Result<(), CommandError> {
-        let (id, defect) = (lossy(row, column::ID)?, lossy(row, column::DEFECT)?);
+    /// Writes an unpublished row to the outbox: a pending one as an event, and a failed one as a dead letter of each
+    /// destination that takes it.
+    fn import_row(&mut self, outbox: &Connection, row: &Row<'_>) -> Result<(), CommandError> {
+        let id = read_text(row, column::ID)?;
+        let defect = read_text(row, column::DEFECT)?;
         if !defect.is_empty() {
-            return Err(refusal(self.mapping, &[format!("row {id:?} {defect}")]));
+            return Err(invalid_rows_error(self.mapping, &[format!("row {id:?} {defect}")]));
         }
-        let values = |count: usize| (0..count).map(|at| ToSqlOutput::Borrowed(row.get_ref_unwrap(at)));
-        if lossy(row, column::STATE)? == "pending" {
-            let version = if self.other.is_none() { free_version("?7", "?2", "?3") } else { "?7".to_owned() };
+
+        let leading_values = |count: usize| (0..count).map(|index| ToSqlOutput::Borrowed(row.get_ref_unwrap(index)));
+        if read_text(row, column::STATE)? == "pending" {
+            // In the table's own file, a newer event may have taken the version (?7) of this topic (?2) and key (?3).
+            let version =
+                if self.separate_outbox.is_none() { free_version_sql("?7", "?2", "?3") } else { "?7".to_owned() };
             let sql = format!(
                 "INSERT INTO main.litepost_outbox ({EVENT_COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, {version}, ?8, ?9)"
             );
-            outbox.prepare_cached(&sql)?.execute(params_from_iter(values(EVENT_FIELDS.len()))).map_err(|error| {
-                let error = EnqueueError::from(error);
-                CommandError::user(format!("cannot import row {id:?}: {error}"), format!("{}; {REPEAT}", error.hint()))
-            })?;
+            outbox.prepare_cached(&sql)?.execute(params_from_iter(leading_values(EVENT_FIELDS.len()))).map_err(
+                |error| {
+                    let error = EnqueueError::from(error);
+                    CommandError::user(
+                        format!("cannot import row {id:?}: {error}"),
+                        format!("{}; {REPEAT_HINT}", error.hint()),
+                    )
+                },
+            )?;
             self.events += 1;
             return Ok(());
         }
-        let (topic, headers) = (lossy(row, column::TOPIC)?, row.get::<_, Option<String>>(column::HEADERS)?);
-        let mut takers = self.destinations.taking(&topic, headers.as_deref()).peekable();
-        if takers.peek().is_none() {
-            return Err(refusal(self.mapping, &[format!("row {id:?} has failed, and no destination takes it")]));
+
+        let topic = read_text(row, column::TOPIC)?;
+        let headers: Option<String> = row.get(column::HEADERS)?;
+        let mut destinations = self.destinations.destinations_of(&topic, headers.as_deref()).peekable();
+        if destinations.peek().is_none() {
+            return Err(invalid_rows_error(
+                self.mapping,
+                &[format!("row {id:?} has failed, and no destination takes it")],
+            ));
         }
-        for (destination, _) in takers {
+
+        // The columns before the state are those of a dead letter.
+        for (destination, _) in destinations {
             // Position 0: the event was never in the log.
             let sql = format!(
                 "INSERT INTO main.litepost_dead ({EVENT_COLUMNS}, attempts, error, dead_at, destination, lane, reason, seq) \
@@ -278,9 +353,10 @@ impl<'a> RowTransfer<'a> {
             );
             outbox
                 .prepare_cached(&sql)?
-                .execute(params_from_iter(values(column::STATE).chain([destination.into()])))?;
+                .execute(params_from_iter(leading_values(column::STATE).chain([destination.into()])))?;
             count_dead_letter(outbox, destination, &topic)?;
         }
+
         if let (Some(key), Some(version)) = (row.get::<_, Option<String>>(column::KEY)?, row.get(column::VERSION)?) {
             raise_version(outbox, &topic, &key, version)?;
         }
@@ -289,13 +365,14 @@ impl<'a> RowTransfer<'a> {
     }
 }
 
-/// Balances the delivery counters for a dead letter that no event of the log became.
+/// Balances the delivery counters for an imported dead letter. No event of the log became it, so it is counted as a
+/// negative purge.
 fn count_dead_letter(tx: &Connection, destination: &str, topic: &str) -> rusqlite::Result<()> {
-    let lane = "UPDATE main.litepost_cursor SET purged = purged - 1 WHERE destination = ?1 AND lane = 0";
-    let by_topic = "INSERT INTO main.litepost_tally (destination, topic, purged) VALUES (?1, ?2, -1) \
+    let update_lane_sql = "UPDATE main.litepost_cursor SET purged = purged - 1 WHERE destination = ?1 AND lane = 0";
+    let update_topic_sql = "INSERT INTO main.litepost_tally (destination, topic, purged) VALUES (?1, ?2, -1) \
         ON CONFLICT (destination, topic) DO UPDATE SET purged = purged - 1";
-    tx.prepare_cached(lane)?.execute([destination])?;
-    tx.prepare_cached(by_topic)?.execute([destination, topic]).map(drop)
+    tx.prepare_cached(update_lane_sql)?.execute([destination])?;
+    tx.prepare_cached(update_topic_sql)?.execute([destination, topic]).map(drop)
 }
 
 fn raise_version(tx: &Connection, topic: &str, key: &str, version: i64) -> rusqlite::Result<()> {
@@ -304,13 +381,20 @@ fn raise_version(tx: &Connection, topic: &str, key: &str, version: i64) -> rusql
     tx.prepare_cached(sql)?.execute(params![topic, key, version]).map(drop)
 }
 
-/// Repeats a transaction while it returns true, and leaves the database to the application for half of the time.
-fn yielding(mut transaction: impl FnMut() -> Result<bool, CommandError>) -> Result<(), CommandError> {
+/// What follows a transaction of [`repeat_with_pauses`].
+#[derive(PartialEq)]
+enum NextStep {
+    Repeat,
+    Stop,
+}
+
+/// Repeats a transaction until it says to stop, and leaves the database to the application for half of the time.
+fn repeat_with_pauses(mut transaction: impl FnMut() -> Result<NextStep, CommandError>) -> Result<(), CommandError> {
     loop {
-        let began = clock::start();
-        if !transaction()? {
+        let started_at = clock::start();
+        if transaction()? == NextStep::Stop {
             return Ok(());
         }
-        std::thread::sleep(began.elapsed());
+        std::thread::sleep(started_at.elapsed());
     }
 }

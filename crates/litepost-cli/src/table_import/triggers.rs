@@ -11,11 +11,11 @@ use litepost_store::meta;
 use rusqlite::Connection;
 
 use super::mapping::{ColumnRole, TableMapping};
-use super::sql::{EVENT_COLUMNS, EVENT_FIELDS, free_version, identifier, literal};
+use super::sql::{EVENT_COLUMNS, EVENT_FIELDS, NEVER_KEEPS_ID, UNQUALIFIED, free_version_sql, identifier, literal};
 use super::{json, limits};
 
 /// The fields that only the application writes. The publisher's retries change the due time too.
-const CONTENT: [ColumnRole; 7] = [
+const CONTENT_ROLES: [ColumnRole; 7] = [
     ColumnRole::Id,
     ColumnRole::Topic,
     ColumnRole::Key,
@@ -29,164 +29,194 @@ const CONTENT: [ColumnRole; 7] = [
 const CLAIM_WORDS: [&str; 12] =
     ["lease", "lock", "claim", "reserv", "owner", "worker", "token", "until", "process", "attempt", "retr", "taken"];
 
-pub(crate) fn name(mapping: &TableMapping, role: &str) -> String {
-    name_for(&mapping.table, role)
+/// The name of one of the import's triggers or helper tables.
+pub(crate) fn object_name(mapping: &TableMapping, suffix: &str) -> String {
+    object_name_for_table(&mapping.table, suffix)
 }
 
-pub(crate) fn name_for(table: &str, role: &str) -> String {
-    format!("litepost_import_{table}_{role}")
+pub(crate) fn object_name_for_table(table: &str, suffix: &str) -> String {
+    format!("litepost_import_{table}_{suffix}")
 }
 
 /// The queue's quoted name. Its column `locator` names the rows in the order of its rowid.
-pub(crate) fn queue(mapping: &TableMapping) -> String {
-    identifier(&name(mapping, "queue"))
+pub(crate) fn queue_table(mapping: &TableMapping) -> String {
+    identifier(&object_name(mapping, "queue"))
 }
 
 /// Whether `table` has the trigger. A migration that renames a table takes its triggers along.
-pub(crate) fn is_on(source: &Connection, trigger: &str, table: &str) -> rusqlite::Result<bool> {
+pub(crate) fn table_has_trigger(source: &Connection, trigger: &str, table: &str) -> rusqlite::Result<bool> {
     let sql = "SELECT 1 FROM main.sqlite_schema WHERE type = 'trigger' AND name = ?1 AND tbl_name = ?2 COLLATE NOCASE";
     source.prepare_cached(sql)?.exists([trigger, table])
 }
 
 pub(crate) fn is_forwarding(source: &Connection, mapping: &TableMapping) -> rusqlite::Result<bool> {
-    is_on(source, &name(mapping, "forward"), &mapping.table)
+    table_has_trigger(source, &object_name(mapping, "forward"), &mapping.table)
 }
 
 /// The setting that a full outbox leaves. While it exists no row is forwarded, so that none overtakes those that found no room.
-fn full_setting(mapping: &TableMapping) -> String {
+fn outbox_full_setting(mapping: &TableMapping) -> String {
     meta::import_full(&mapping.table)
 }
 
-pub(crate) fn was_full(outbox: &Connection, mapping: &TableMapping) -> rusqlite::Result<bool> {
-    outbox.prepare(READ_SETTING)?.exists([full_setting(mapping)])
+/// Whether forwarding has stopped because a row found no room in the outbox.
+pub(crate) fn was_outbox_full(outbox: &Connection, mapping: &TableMapping) -> rusqlite::Result<bool> {
+    outbox.prepare(READ_SETTING)?.exists([outbox_full_setting(mapping)])
 }
 
-pub(crate) fn replace(
+/// Creates or replaces the trigger with this name suffix on the imported table.
+pub(crate) fn replace_trigger(
     tx: &Connection,
     mapping: &TableMapping,
-    role: &str,
+    suffix: &str,
     event: &str,
     body: &str,
 ) -> rusqlite::Result<()> {
-    let (trigger, table) = (identifier(&name(mapping, role)), identifier(&mapping.table));
+    let trigger = identifier(&object_name(mapping, suffix));
+    let table = identifier(&mapping.table);
     tx.execute_batch(&format!("DROP TRIGGER IF EXISTS {trigger}; CREATE TRIGGER {trigger} {event} ON {table} {body}"))
 }
 
 /// Drops the triggers that the table has from an import under an earlier name. They follow that import's flags.
-pub(crate) fn drop_renamed(tx: &Connection, mapping: &TableMapping) -> rusqlite::Result<()> {
+pub(crate) fn drop_stale_triggers(tx: &Connection, mapping: &TableMapping) -> rusqlite::Result<()> {
+    // `rtrim` removes the name's suffix, and leaves the prefix that contains the table's name.
     let sql = "SELECT name FROM main.sqlite_schema WHERE type = 'trigger' AND tbl_name = ?1 COLLATE NOCASE \
         AND name GLOB 'litepost_import_*' AND rtrim(name, 'abcdefghijklmnopqrstuvwxyz') <> ?2";
-    let names: Vec<String> = tx
-        .prepare(sql)?
-        .query_map([&mapping.table, &name(mapping, "")], |row| row.get(0))?
-        .collect::<Result<_, _>>()?;
-    names.iter().try_for_each(|name| tx.execute_batch(&format!("DROP TRIGGER {}", identifier(name))))
+    let current_prefix = object_name(mapping, "");
+    let stale_triggers: Vec<String> =
+        tx.prepare(sql)?.query_map([&mapping.table, &current_prefix], |row| row.get(0))?.collect::<Result<_, _>>()?;
+
+    stale_triggers.iter().try_for_each(|name| tx.execute_batch(&format!("DROP TRIGGER {}", identifier(name))))
 }
 
 /// An SQL condition: the UPDATE changes one of the columns.
-fn changes<'a>(columns: impl IntoIterator<Item = &'a String>) -> String {
-    let changed = columns.into_iter().map(|name| format!("NEW.{name} IS NOT OLD.{name}", name = identifier(name)));
-    format!("({})", changed.chain(["0".to_owned()]).collect::<Vec<_>>().join(" OR "))
+fn any_changed_sql<'a>(columns: impl IntoIterator<Item = &'a String>) -> String {
+    let comparisons = columns.into_iter().map(|name| format!("NEW.{name} IS NOT OLD.{name}", name = identifier(name)));
+    // The final 0 keeps the condition valid without any column.
+    format!("({})", comparisons.chain(["0".to_owned()]).collect::<Vec<_>>().join(" OR "))
 }
 
-/// Ignores claims and retries of unpublished rows. An acknowledgement, and a correction of the event or of an unknown status,
-/// still take effect.
+/// Installs the triggers that stop the old publisher. They ignore claims and retries of unpublished rows. An
+/// acknowledgement, and a correction of the event or of an unknown status, still take effect.
 ///
-/// An ORM that saves an imported row writes its stale status back, and fails if no row changes. So that UPDATE succeeds, and the
-/// row is marked again.
-pub(crate) fn fence(tx: &Connection, mapping: &TableMapping) -> rusqlite::Result<()> {
-    let (old, new) = (mapping.state("OLD."), mapping.state("NEW."));
-    let unpublishes = format!("{new} IS NOT 'published' AND NOT {}", changes(mapping.columns_of(&CONTENT)));
-    let leases = mapping.unused.iter().filter(|name| CLAIM_WORDS.iter().any(|word| name.to_lowercase().contains(word)));
-    let progress = [ColumnRole::Status, ColumnRole::Attempts, ColumnRole::Error, ColumnRole::FailedAt];
-    let claims = changes(mapping.columns_of(&progress).chain(leases));
-    let body =
-        format!("WHEN {old} IN ('pending', 'failed') AND {unpublishes} AND {claims} BEGIN SELECT RAISE(IGNORE); END");
-    replace(tx, mapping, "fence", "BEFORE UPDATE", &body)?;
+/// An ORM that saves an imported row writes its stale status back, and fails if no row changes. So that UPDATE
+/// succeeds, and the row is marked again.
+pub(crate) fn fence_old_publisher(tx: &Connection, mapping: &TableMapping) -> rusqlite::Result<()> {
+    let old_state = mapping.state_sql("OLD.");
+    let new_state = mapping.state_sql("NEW.");
+    let is_unpublished_and_unedited =
+        format!("{new_state} IS NOT 'published' AND NOT {}", any_changed_sql(mapping.columns_of(&CONTENT_ROLES)));
 
-    let marks = mapping.columns_of(&[ColumnRole::Status, ColumnRole::PublishedAt]);
-    let marks: Vec<String> = marks.map(|name| format!("{name} = OLD.{name}", name = identifier(name))).collect();
-    let restore = mapping.update("UPDATE OR IGNORE", &marks.join(", "), &new_locator(mapping));
-    let body = format!("WHEN {} AND {unpublishes} BEGIN {restore}; END", mapping.is_marked("OLD."));
-    replace(tx, mapping, "keep", "AFTER UPDATE", &body)
+    let claim_columns =
+        mapping.unused.iter().filter(|name| CLAIM_WORDS.iter().any(|word| name.to_lowercase().contains(word)));
+    let progress_roles = [ColumnRole::Status, ColumnRole::Attempts, ColumnRole::Error, ColumnRole::FailedAt];
+    let is_claim_or_retry = any_changed_sql(mapping.columns_of(&progress_roles).chain(claim_columns));
+    let body = format!(
+        "WHEN {old_state} IN ('pending', 'failed') AND {is_unpublished_and_unedited} AND {is_claim_or_retry} BEGIN SELECT RAISE(IGNORE); END"
+    );
+    replace_trigger(tx, mapping, "fence", "BEFORE UPDATE", &body)?;
+
+    let mark_columns = mapping.columns_of(&[ColumnRole::Status, ColumnRole::PublishedAt]);
+    let assignments: Vec<String> =
+        mark_columns.map(|name| format!("{name} = OLD.{name}", name = identifier(name))).collect();
+    let restore_marks = mapping.update_row_sql("UPDATE OR IGNORE", &assignments.join(", "), &new_locator_sql(mapping));
+    let body =
+        format!("WHEN {} AND {is_unpublished_and_unedited} BEGIN {restore_marks}; END", mapping.is_marked_sql("OLD."));
+    replace_trigger(tx, mapping, "keep", "AFTER UPDATE", &body)
 }
 
-fn new_locator(mapping: &TableMapping) -> String {
+fn new_locator_sql(mapping: &TableMapping) -> String {
     format!("NEW.{}", identifier(&mapping.locator))
 }
 
-/// Queues new rows instead of forwarding them.
+/// Installs triggers that list new rows in a queue table, instead of forwarding them to the outbox.
 pub(crate) fn start_queue(tx: &Connection, mapping: &TableMapping) -> rusqlite::Result<()> {
-    let (queue, forward) = (queue(mapping), identifier(&name(mapping, "forward")));
-    tx.execute_batch(&format!("DROP TRIGGER IF EXISTS {forward}; CREATE TABLE IF NOT EXISTS {queue} (locator)"))?;
-    tx.execute(DELETE_SETTING, [full_setting(mapping)])?;
-    let body = format!("BEGIN INSERT INTO {queue} VALUES (coalesce({}, '')); END", new_locator(mapping));
-    replace(tx, mapping, "insert", "AFTER INSERT", &body)?;
-    replace(tx, mapping, "ready", "AFTER UPDATE", &format!("WHEN {} {body}", becomes_ready(mapping)))
+    let queue = queue_table(mapping);
+    let forward_trigger = identifier(&object_name(mapping, "forward"));
+    tx.execute_batch(&format!(
+        "DROP TRIGGER IF EXISTS {forward_trigger}; CREATE TABLE IF NOT EXISTS {queue} (locator)"
+    ))?;
+    tx.execute(DELETE_SETTING, [outbox_full_setting(mapping)])?;
+
+    let body = format!("BEGIN INSERT INTO {queue} VALUES (coalesce({}, '')); END", new_locator_sql(mapping));
+    replace_trigger(tx, mapping, "insert", "AFTER INSERT", &body)?;
+    replace_trigger(tx, mapping, "ready", "AFTER UPDATE", &format!("WHEN {} {body}", becomes_ready_sql(mapping)))
 }
 
 /// An SQL condition: the UPDATE makes a draft pending, or leaves a pending row with other content or another due time.
-fn becomes_ready(mapping: &TableMapping) -> String {
+fn becomes_ready_sql(mapping: &TableMapping) -> String {
     format!(
         "{} = 'pending' AND ({} OR NOT {} AND ({} IS NOT 'pending' OR {}))",
-        mapping.state("NEW."),
-        changes(mapping.columns_of(&CONTENT)),
-        mapping.is_marked("OLD."),
-        mapping.state("OLD."),
-        changes(mapping.columns_of(&[ColumnRole::DeliverAfter]))
+        mapping.state_sql("NEW."),
+        any_changed_sql(mapping.columns_of(&CONTENT_ROLES)),
+        mapping.is_marked_sql("OLD."),
+        mapping.state_sql("OLD."),
+        any_changed_sql(mapping.columns_of(&[ColumnRole::DeliverAfter]))
     )
 }
 
-fn event_value(mapping: &TableMapping, field: ColumnRole) -> String {
-    let value = |field| super::sql::event_value(mapping, "NEW.", field, "0");
-    match field {
-        ColumnRole::Version => free_version(&value(field), &value(ColumnRole::Topic), &value(ColumnRole::Key)),
-        _ => value(field),
+/// SQL for one field of the event that a trigger makes of its `NEW` row.
+fn new_event_value_sql(mapping: &TableMapping, role: ColumnRole) -> String {
+    let value = |role| super::sql::event_value_sql(mapping, "NEW.", role, NEVER_KEEPS_ID);
+    match role {
+        ColumnRole::Version => free_version_sql(&value(role), &value(ColumnRole::Topic), &value(ColumnRole::Key)),
+        _ => value(role),
     }
 }
 
 /// An SQL condition: the outbox's insert trigger accepts the new row's event.
-fn is_acceptable(mapping: &TableMapping) -> String {
+fn is_acceptable_sql(mapping: &TableMapping) -> String {
     let [payload, headers, version] =
-        [ColumnRole::Payload, ColumnRole::Headers, ColumnRole::Version].map(|field| event_value(mapping, field));
+        [ColumnRole::Payload, ColumnRole::Headers, ColumnRole::Version].map(|role| new_event_value_sql(mapping, role));
+
     let mut conditions = vec![
-        format!("{} IS NULL", mapping.defect("NEW.")),
+        format!("{} IS NULL", mapping.defect_sql("NEW.")),
         // Such an id would corrupt the header that it is copied to.
-        format!("NOT instr({}, char(0))", mapping.value("NEW.", ColumnRole::Id)),
+        format!("NOT instr({}, char(0))", mapping.value_sql("NEW.", ColumnRole::Id)),
         format!("coalesce({version}, 0) < {}", i64::MAX),
-        limits::event_fits([&payload, &headers]),
+        limits::event_fits_sql([&payload, &headers]),
     ];
     if mapping.columns.contains_key(&ColumnRole::Headers) {
-        let given = mapping.value("NEW.", ColumnRole::Headers);
-        conditions.push(format!("({given} IS NULL OR {})", json::is_object(&given)));
+        let original_headers = mapping.value_sql("NEW.", ColumnRole::Headers);
+        conditions.push(format!("({original_headers} IS NULL OR {})", json::is_object_sql(&original_headers)));
     }
     conditions.join(" AND ")
 }
 
-/// Replaces the queue, which must be empty.
+/// Replaces the queue, which must be empty, with triggers that turn each pending row into an event.
 pub(crate) fn start_forwarding(tx: &Connection, mapping: &TableMapping) -> rusqlite::Result<()> {
-    let (queuing, queue) = (identifier(&name(mapping, "insert")), queue(mapping));
-    tx.execute_batch(&format!("DROP TRIGGER IF EXISTS {queuing}; DROP TABLE IF EXISTS {queue}"))?;
-    let full = literal(&full_setting(mapping));
-    let has_room = format!("NOT EXISTS (SELECT 1 FROM litepost_meta WHERE name = {full})");
+    let queue_trigger = identifier(&object_name(mapping, "insert"));
+    let queue = queue_table(mapping);
+    tx.execute_batch(&format!("DROP TRIGGER IF EXISTS {queue_trigger}; DROP TABLE IF EXISTS {queue}"))?;
+
+    // Once a row finds the outbox full, this setting stops all forwarding, so that no later row overtakes it.
+    let full_setting = literal(&outbox_full_setting(mapping));
+    let has_room = format!("NOT EXISTS (SELECT 1 FROM litepost_meta WHERE name = {full_setting})");
     // The triggers of replicas and change capture write events too, when the row is marked.
-    let other_events = format!(
+    let other_event_count = format!(
         "(SELECT count(*) FROM sqlite_master WHERE type = 'trigger' AND tbl_name = {} COLLATE NOCASE \
            AND name GLOB 'litepost_*' AND name NOT GLOB 'litepost_import_*')",
         literal(&mapping.table)
     );
+
+    // The trigger records a full outbox, marks the row if there is room, and inserts the event if the mark was made.
     // The mark comes first: a constraint may skip it, and a trigger of the application may have caused it already.
     let body = format!(
         "AND {} BEGIN \
-           INSERT INTO litepost_meta (name, value) SELECT {full}, '' WHERE {has_room} AND {}; \
+           INSERT INTO litepost_meta (name, value) SELECT {full_setting}, '' WHERE {has_room} AND {}; \
            {} AND {} = 'pending' AND {has_room}; \
            INSERT INTO litepost_outbox ({EVENT_COLUMNS}) SELECT {} WHERE changes() > 0; END",
-        is_acceptable(mapping),
-        litepost::limits::refuses_next_event(&other_events),
-        mapping.update("UPDATE OR IGNORE", &mapping.marks(), &new_locator(mapping)),
-        mapping.state(""),
-        EVENT_FIELDS.map(|field| event_value(mapping, field)).join(", "),
+        is_acceptable_sql(mapping),
+        litepost::limits::refuses_next_event(&other_event_count),
+        mapping.update_row_sql("UPDATE OR IGNORE", &mapping.mark_published_assignments(), &new_locator_sql(mapping)),
+        mapping.state_sql(UNQUALIFIED),
+        EVENT_FIELDS.map(|role| new_event_value_sql(mapping, role)).join(", "),
     );
-    replace(tx, mapping, "forward", "AFTER INSERT", &format!("WHEN {} = 'pending' {body}", mapping.state("NEW.")))?;
-    replace(tx, mapping, "ready", "AFTER UPDATE", &format!("WHEN {} {body}", becomes_ready(mapping)))
+    replace_trigger(
+        tx,
+        mapping,
+        "forward",
+        "AFTER INSERT",
+        &format!("WHEN {} = 'pending' {body}", mapping.state_sql("NEW.")),
+    )?;
+    replace_trigger(tx, mapping, "ready", "AFTER UPDATE", &format!("WHEN {} {body}", becomes_ready_sql(mapping)))
 }

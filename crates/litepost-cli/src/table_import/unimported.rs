@@ -11,7 +11,7 @@ use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
 use super::mapping::{ColumnRole, MappingArgs, TableMapping};
-use super::sql::identifier;
+use super::sql::{UNQUALIFIED, identifier};
 use super::triggers;
 use crate::failure::CommandError;
 use crate::hints::{complete, quoted};
@@ -39,7 +39,8 @@ impl UnimportedRows {
         self.rows != Some(0)
     }
 
-    pub(crate) fn found(&self) -> String {
+    /// What is wrong with the table, escaped for a terminal.
+    pub(crate) fn describe_problem(&self) -> String {
         let mut facts = Vec::new();
         if self.triggers_dropped {
             facts.push("has lost the triggers of its import".to_owned());
@@ -51,17 +52,21 @@ impl UnimportedRows {
             }
             None => facts.push("cannot be checked for rows that are not imported".to_owned()),
         }
+
         let status = self.unknown_status.as_ref().map(|status| format!(" (the status {status} is unknown)"));
         harmless(&format!("{} {}{}", self.table, facts.join(" and "), status.unwrap_or_default()))
     }
 
+    /// The import command to run, escaped for a terminal.
     pub(crate) fn hint(&self) -> String {
-        let flags = self.unknown_status.as_ref().map(|_| " with that status in --pending, --published or --failed");
-        format!("run `{}`{}", harmless(&self.command), flags.unwrap_or_default())
+        let status_advice =
+            self.unknown_status.as_ref().map(|_| " with that status in --pending, --published or --failed");
+        format!("run `{}`{}", harmless(&self.command), status_advice.unwrap_or_default())
     }
 
+    /// The database, the problem and its hint on one line.
     pub(crate) fn line(&self) -> String {
-        format!("{}: {}; {}", harmless(&self.database), self.found(), complete(&self.hint()))
+        format!("{}: {}; {}", harmless(&self.database), self.describe_problem(), complete(&self.hint()))
     }
 }
 
@@ -73,100 +78,126 @@ struct EarlierImport {
     args: MappingArgs,
 }
 
-pub(super) fn remember(tx: &Connection, mapping: &TableMapping) -> rusqlite::Result<()> {
+/// Stores the flags of an import within the outbox's own file.
+pub(super) fn record_import(tx: &Connection, mapping: &TableMapping) -> rusqlite::Result<()> {
     tx.execute(SAVE_SETTING, [meta::import_flags(&mapping.table), serde_json::json!(mapping.args).to_string()])
         .map(drop)
 }
 
-pub(super) fn is_remembered(outbox: &Connection, mapping: &TableMapping) -> rusqlite::Result<bool> {
+pub(super) fn was_imported_before(outbox: &Connection, mapping: &TableMapping) -> rusqlite::Result<bool> {
     outbox.prepare(READ_SETTING)?.exists([meta::import_flags(&mapping.table)])
 }
 
 /// Stores the flags of an import from another file.
-pub(super) fn remember_file(outbox: &Connection, file: &Path, mapping: &TableMapping) -> rusqlite::Result<()> {
+pub(super) fn record_import_from_file(
+    outbox: &Connection,
+    file: &Path,
+    mapping: &TableMapping,
+) -> rusqlite::Result<()> {
     let file = file.display().to_string();
-    let name = meta::import_from(&file, &mapping.table);
-    let source = EarlierImport { file: Some(file.into()), table: mapping.table.clone(), args: mapping.args.clone() };
-    outbox.execute(SAVE_SETTING, [name, serde_json::json!(source).to_string()]).map(drop)
+    let setting = meta::import_from(&file, &mapping.table);
+    let import = EarlierImport { file: Some(file.into()), table: mapping.table.clone(), args: mapping.args.clone() };
+    outbox.execute(SAVE_SETTING, [setting, serde_json::json!(import).to_string()]).map(drop)
 }
 
 /// The tables of an outbox that need another import. Other checks report a file that is unreadable or no outbox.
-pub(crate) fn find(file: &ReadOnlyStore) -> Vec<UnimportedRows> {
-    let Ok(Some(outbox)) = file.connection() else { return Vec::new() };
-    let mut found = Vec::new();
-    for source in sources(outbox).unwrap_or_default() {
-        let database = file.location.to_string();
-        let from = match &source.file {
+pub(crate) fn find(store: &ReadOnlyStore) -> Vec<UnimportedRows> {
+    let Ok(Some(outbox)) = store.connection() else { return Vec::new() };
+
+    let mut reports = Vec::new();
+    for import in read_earlier_imports(outbox).unwrap_or_default() {
+        let database = store.location.to_string();
+        let from_arguments = match &import.file {
             Some(file) if matches!(file.try_exists(), Ok(false)) => continue,
             Some(file) => format!("{} --database {}", quoted(&file.display().to_string()), quoted(&database)),
             None => quoted(&database),
         };
-        let report = |table: &str| UnimportedRows {
+        let new_report = |table: &str| UnimportedRows {
             database: database.clone(),
             table: table.to_owned(),
-            command: format!("litepost import --from {from} {}", source.args.clone().for_table(table).flags()),
+            command: format!(
+                "litepost import --from {from_arguments} {}",
+                import.args.clone().for_table(table).flags()
+            ),
             ..UnimportedRows::default()
         };
-        let checked = match &source.file {
+
+        let check_result = match &import.file {
             Some(file) => connection::open(file, AccessMode::ReadOnly)
                 .map_err(CommandError::from)
-                .and_then(|other| check(&other, &source, report)),
-            None => check(outbox, &source, report),
+                .and_then(|connection| check_import(&connection, &import, new_report)),
+            None => check_import(outbox, &import, new_report),
         };
-        found.extend(checked.unwrap_or_else(|_| vec![report(&source.table)]));
+        // A report without a row count says that the table cannot be checked.
+        reports.extend(check_result.unwrap_or_else(|_| vec![new_report(&import.table)]));
     }
-    found
+    reports
 }
 
-fn sources(outbox: &Connection) -> rusqlite::Result<Vec<EarlierImport>> {
+/// Reads the imports that the outbox's settings record.
+fn read_earlier_imports(outbox: &Connection) -> rusqlite::Result<Vec<EarlierImport>> {
     let sql = "SELECT name, value FROM main.litepost_meta WHERE name GLOB ?1 || '*' ORDER BY name";
     let settings: Vec<(String, String)> =
         outbox.prepare(sql)?.query_map([meta::IMPORTS], |row| row.try_into())?.collect::<Result<_, _>>()?;
-    let source = |(name, value): (String, String)| {
+
+    // An import from another file is stored whole. Otherwise the name has the table, and the value only the flags.
+    let parse_setting = |(name, value): (String, String)| {
         if meta::is_import_from(&name) {
             return serde_json::from_str(&value).ok();
         }
         let table = meta::table_of_import_flags(&name)?.to_owned();
         Some(EarlierImport { file: None, table, args: serde_json::from_str(&value).unwrap_or_default() })
     };
-    Ok(settings.into_iter().filter_map(source).collect())
+    Ok(settings.into_iter().filter_map(parse_setting).collect())
 }
 
-/// Checks the table of that name, and the one that has its triggers after a rename. A dropped table needs nothing.
-fn check(
-    db: &Connection,
-    source: &EarlierImport,
-    report: impl Fn(&str) -> UnimportedRows,
+/// Reports an earlier import's table if it has unpublished rows or has lost its triggers. Checks the table of that
+/// name, and the one that has its triggers after a rename. A dropped table needs nothing.
+fn check_import(
+    connection: &Connection,
+    import: &EarlierImport,
+    new_report: impl Fn(&str) -> UnimportedRows,
 ) -> Result<Vec<UnimportedRows>, CommandError> {
     let sql = "SELECT name FROM main.sqlite_schema WHERE type = 'table' AND (name = ?1 COLLATE NOCASE \
         OR name IN (SELECT tbl_name FROM main.sqlite_schema WHERE type = 'trigger' AND name = ?2)) ORDER BY name";
-    let names = [&source.table, &triggers::name_for(&source.table, "fence")];
-    let tables: Vec<String> = db.prepare(sql)?.query_map(names, |row| row.get(0))?.collect::<Result<_, _>>()?;
-    let mut found = Vec::new();
+    let table_and_trigger = [&import.table, &triggers::object_name_for_table(&import.table, "fence")];
+    let tables: Vec<String> =
+        connection.prepare(sql)?.query_map(table_and_trigger, |row| row.get(0))?.collect::<Result<_, _>>()?;
+
+    let mut reports = Vec::new();
     for table in tables {
-        let has = |role| triggers::is_on(db, &triggers::name_for(&source.table, role), &table);
-        let triggers_dropped = !(has("fence")? && (source.file.is_some() || has("forward")? || has("insert")?));
-        let (rows, unknown_status) = count(db, &source.args.clone().for_table(&table)).ok().unzip();
+        let has_trigger = |suffix| {
+            triggers::table_has_trigger(connection, &triggers::object_name_for_table(&import.table, suffix), &table)
+        };
+        // Every table needs the trigger that stops its old publisher. One in the outbox's own file also needs a
+        // trigger that forwards or queues new rows.
+        let triggers_dropped =
+            !(has_trigger("fence")? && (import.file.is_some() || has_trigger("forward")? || has_trigger("insert")?));
+        // `rows` is `None` if the table can no longer be read with the import's flags.
+        let (rows, unknown_status) =
+            count_unpublished_rows(connection, &import.args.clone().for_table(&table)).ok().unzip();
         if triggers_dropped || rows != Some(0) {
-            found.push(UnimportedRows {
+            reports.push(UnimportedRows {
                 rows,
                 unknown_status: unknown_status.flatten(),
                 triggers_dropped,
-                ..report(&table)
+                ..new_report(&table)
             });
         }
     }
-    Ok(found)
+    Ok(reports)
 }
 
-/// The unpublished rows, and an unknown status among them.
-fn count(db: &Connection, args: &MappingArgs) -> Result<(i64, Option<String>), CommandError> {
-    let mapping = TableMapping::resolve(db, args)?;
-    let (table, state, status) =
-        (identifier(&mapping.table), mapping.state(""), mapping.stored("", ColumnRole::Status));
+/// The number of unpublished rows, and one unknown status among them.
+fn count_unpublished_rows(connection: &Connection, args: &MappingArgs) -> Result<(i64, Option<String>), CommandError> {
+    let mapping = TableMapping::resolve(connection, args)?;
+    let table = identifier(&mapping.table);
+    let state = mapping.state_sql(UNQUALIFIED);
+    let status = mapping.column_sql(UNQUALIFIED, ColumnRole::Status);
+
     let sql = format!(
         "SELECT count(*), min(quote({status})) FILTER (WHERE {state} IS NULL) FROM main.{table} \
          WHERE {state} IS NOT 'published'"
     );
-    Ok(db.query_row(&sql, [], |row| row.try_into())?)
+    Ok(connection.query_row(&sql, [], |row| row.try_into())?)
 }
