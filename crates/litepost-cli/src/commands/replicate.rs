@@ -103,13 +103,13 @@ pub(crate) struct ReplicateCommand {
     #[arg(long, value_name = "TABLE[.COLUMN],…", value_delimiter = ',', requires = "database", conflicts_with = "config", help_heading = SELECTION)]
     exclude: Vec<String>,
     /// Give a column this type in the target; repeatable
-    #[arg(long = "type", value_name = "TABLE.COLUMN=TYPE", value_parser = column_type, requires = "database", conflicts_with = "config", help_heading = SELECTION)]
+    #[arg(long = "type", value_name = "TABLE.COLUMN=TYPE", value_parser = parse_column_type, requires = "database", conflicts_with = "config", help_heading = SELECTION)]
     types: Vec<(String, String)>,
     /// Round values as the target would round the application's own writes, such as nanoseconds and decimal places
     #[arg(long, requires = "database", conflicts_with = "config", help_heading = SELECTION)]
     round: bool,
     /// Read times without an offset in this zone, in all columns or in one; repeatable [default: UTC]
-    #[arg(long, value_name = "[TABLE.COLUMN=]ZONE", value_parser = time_zone, requires = "database", conflicts_with = "config", help_heading = SELECTION)]
+    #[arg(long, value_name = "[TABLE.COLUMN=]ZONE", value_parser = parse_time_zone, requires = "database", conflicts_with = "config", help_heading = SELECTION)]
     time_zone: Vec<(Option<String>, String)>,
     /// Discard the --tables, --exclude, --type, --round, --time-zone and --max-backlog of earlier runs, and use only those given now
     #[arg(long, requires = "database", conflicts_with_all = ["action", "repair", "config"], help_heading = SELECTION)]
@@ -130,7 +130,7 @@ pub(crate) struct ReplicateCommand {
     #[arg(long, group = "action", help_heading = ACTIONS)]
     cutover: bool,
     /// With --cutover: continue a sequence that no column uses after TABLE.COLUMN or a number, or `keep` it; NAME may be * for all others; repeatable
-    #[arg(long, value_name = "NAME=AFTER", value_parser = sequence, requires = "cutover", help_heading = ACTIONS)]
+    #[arg(long, value_name = "NAME=AFTER", value_parser = parse_sequence, requires = "cutover", help_heading = ACTIONS)]
     sequence: Vec<(String, String)>,
     /// Stop replicating, lift a cutover's fence, and remove what the replica added to the source; the target keeps its tables
     #[arg(long, group = "action", help_heading = ACTIONS)]
@@ -153,20 +153,28 @@ pub(crate) struct ReplicateCommand {
 }
 
 impl ReplicateCommand {
+    /// Whether the action compares the target with the source: `--verify`, `--repair` or `--cutover`.
+    fn compares_target(&self) -> bool {
+        self.verify || self.repair || self.cutover
+    }
+
     /// SOURCE: a file or a pattern.
-    fn database(&self) -> Option<&Path> {
+    fn source_path(&self) -> Option<&Path> {
         if let Some(SourceOrTarget::Source(path)) = &self.first { Some(path) } else { None }
     }
 }
 
-fn column_type(text: &str) -> Result<(String, String), String> {
+fn parse_column_type(text: &str) -> Result<(String, String), String> {
     match text.rsplit_once('=') {
-        Some((column, kind)) if column.contains('.') && !kind.trim().is_empty() => Ok((column.into(), kind.into())),
+        Some((column, sql_type)) if column.contains('.') && !sql_type.trim().is_empty() => {
+            Ok((column.into(), sql_type.into()))
+        }
         _ => Err("expected TABLE.COLUMN=TYPE, such as 'orders.total=numeric(12,2)'".into()),
     }
 }
 
-fn time_zone(text: &str) -> Result<(Option<String>, String), String> {
+/// Parses `[TABLE.COLUMN=]ZONE` into the column, if there is one, and the zone.
+fn parse_time_zone(text: &str) -> Result<(Option<String>, String), String> {
     let (column, zone) = text.rsplit_once('=').map_or((None, text), |(column, zone)| (Some(column), zone));
     if column.is_some_and(|column| !column.trim_matches('.').contains('.')) {
         return Err("expected ZONE or TABLE.COLUMN=ZONE, such as orders.created_at=UTC".into());
@@ -174,7 +182,8 @@ fn time_zone(text: &str) -> Result<(Option<String>, String), String> {
     TimeZones::check(zone).map(|()| (column.map(str::to_owned), zone.to_owned()))
 }
 
-fn sequence(text: &str) -> Result<(String, String), String> {
+/// Parses `--sequence` into the sequence's name and what it continues after.
+fn parse_sequence(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((name, after)) if after == "keep" || after.contains('.') || after.parse::<i64>().is_ok() => {
             Ok((name.into(), after.into()))
@@ -191,32 +200,37 @@ pub(crate) fn run(command: &ReplicateCommand) -> Result<(), CommandError> {
             "give SOURCE and TARGET; separate table names with commas, and quote a pattern",
         ));
     }
-    if matches!(command.first, Some(SourceOrTarget::Target(_)))
-        && (command.remove_source.is_empty() || command.target.is_some())
-    {
+    // Only `--remove-source` needs no SOURCE, so only there may the target be the one argument.
+    let starts_with_target = matches!(command.first, Some(SourceOrTarget::Target(_)));
+    if starts_with_target && (command.remove_source.is_empty() || command.target.is_some()) {
         let message = "a postgres: URL does not name a SQLite file, which SOURCE must be";
         return Err(CommandError::user(message, format!("give the file first, and then the target; {SQLITE_ONLY}")));
     }
+
     if !command.remove_source.is_empty() {
-        return names::remove(command);
+        return names::remove_sources(command);
     }
     if command.remove {
         return remove::run(command);
     }
-    let config = select::config(command)?;
-    let mut replicas = select::replicas(&config);
+
+    let config = select::load_config(command)?;
+    let mut replicas = select::active_replicas(&config);
     if command.overwrite {
-        select::overwrite(command, &mut replicas)?;
+        select::apply_overwrite(command, &mut replicas)?;
     }
-    for replica in replicas.iter().filter_map(|replica| replica.sources().into_iter().next()) {
-        select::require_source(&replica.database, command.any_file_system)?;
+    for first_file in replicas.iter().filter_map(|replica| replica.sources().into_iter().next()) {
+        select::require_source(&first_file.database, command.any_file_system)?;
     }
-    if !(command.verify || command.repair || command.cutover || command.take_over || command.dry_run) {
+
+    let has_action = command.compares_target() || command.take_over || command.dry_run;
+    if !has_action {
         return follow::run(command, &config, &replicas);
     }
-    let sources = select::sources(command, &replicas)?;
+
+    let sources = select::source_files(command, &replicas)?;
     if command.verify || command.repair {
-        names::note_without_file(command, &replicas)?;
+        names::note_sources_without_file(command, &replicas)?;
         verify::run(command, &sources)
     } else if command.cutover {
         cutover::run(command, &sources)
@@ -228,7 +242,7 @@ pub(crate) fn run(command: &ReplicateCommand) -> Result<(), CommandError> {
 }
 
 /// The operations on a replica whose connection was loaded.
-fn operations(replica: &ConfiguredReplica) -> Result<&Replication, CommandError> {
+fn replication_of(replica: &ConfiguredReplica) -> Result<&Replication, CommandError> {
     replica
         .replication
         .as_ref()
@@ -252,46 +266,52 @@ impl<T> ReplicaResult<T> {
 }
 
 /// The replica's name in messages, with that of its source if it is one of many.
-fn label(replica: &ConfiguredReplica) -> String {
+fn display_name(replica: &ConfiguredReplica) -> String {
     replica
         .source
         .as_ref()
         .map_or_else(|| replica.name.to_string(), |source| harmless(&format!("{} ({source})", replica.name)))
 }
 
-/// Runs `action` on each replica and prints the results, as JSON or through `show`.
-fn each<T: Serialize>(
+/// Runs `action` on each replica and prints the results, as JSON or through `print_result`. If one of many sources
+/// fails, the others still run, and the command fails at the end.
+fn run_on_each<T: Serialize>(
     command: &ReplicateCommand,
     replicas: &[ConfiguredReplica],
     action: impl Fn(&ConfiguredReplica) -> Result<T, CommandError>,
-    show: impl Fn(&mut BufferedStdout, &str, &T) -> Result<(), CommandError>,
+    print_result: impl Fn(&mut BufferedStdout, &str, &T) -> Result<(), CommandError>,
 ) -> Result<Vec<ReplicaResult<T>>, CommandError> {
-    let (mut results, mut failed) = (Vec::new(), Vec::new());
+    let mut results = Vec::new();
+    let mut failures = Vec::new();
     for replica in replicas {
         match action(replica) {
             Ok(result) => {
                 if !command.json {
                     let mut out = BufferedStdout::new();
-                    show(&mut out, &label(replica), &result)?;
+                    print_result(&mut out, &display_name(replica), &result)?;
                     out.flush()?;
                 }
                 results.push(ReplicaResult::new(replica, result));
             }
-            Err(failure) => failed.push(ReplicaResult::new(replica, totals::tolerate(replica, replicas, failure)?)),
+            Err(error) => {
+                let failure = totals::tolerate_source_failure(replica, replicas, error)?;
+                failures.push(ReplicaResult::new(replica, failure));
+            }
         }
     }
+
     if command.json {
-        let mut all = serde_json::json!({ "dry_run": command.dry_run, "replicas": results });
-        if !failed.is_empty() {
-            all["failed"] = serde_json::json!(failed);
+        let mut document = serde_json::json!({ "dry_run": command.dry_run, "replicas": results });
+        if !failures.is_empty() {
+            document["failed"] = serde_json::json!(failures);
         }
-        output::json(&all)?;
+        output::json(&document)?;
     }
-    if failed.is_empty() { Ok(results) } else { Err(CommandError::Finding) }
+    if failures.is_empty() { Ok(results) } else { Err(CommandError::Finding) }
 }
 
 /// Prints SQL, indented and with its line breaks.
-fn statements(out: &mut BufferedStdout, statements: &[String]) -> Result<(), CommandError> {
+fn print_statements(out: &mut BufferedStdout, statements: &[String]) -> Result<(), CommandError> {
     for statement in statements {
         for line in format!("{statement};").lines() {
             out.line(format_args!("    {}", harmless(line)))?;
@@ -302,7 +322,8 @@ fn statements(out: &mut BufferedStdout, statements: &[String]) -> Result<(), Com
 
 impl From<Error> for CommandError {
     fn from(error: Error) -> Self {
-        let (message, hint) = (harmless(&error.to_string()), error.hint().to_owned());
+        let message = harmless(&error.to_string());
+        let hint = error.hint().to_owned();
         match error {
             Error::Store(error) => error.into(),
             Error::Target(_) if hint.is_empty() => Self::user(message, "check the target's address, login and state"),

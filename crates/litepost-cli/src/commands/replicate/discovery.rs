@@ -13,36 +13,45 @@ use crate::{places, report};
 /// How long a reload is awaited.
 const RELOAD_WAIT: Duration = Duration::from_secs(1);
 
-pub(super) fn files(relay: &RelayConfig) -> BTreeSet<PathBuf> {
-    relay.sources.iter().map(|source| source.path.clone()).collect()
+pub(super) fn source_paths(relay_config: &RelayConfig) -> BTreeSet<PathBuf> {
+    relay_config.sources.iter().map(|source| source.path.clone()).collect()
 }
 
-/// Runs until the relay, which was started with the files in `known`, has ended.
-pub(super) async fn follow(
+/// Reloads the relay, which was started with `current_files`, whenever its files change. Returns when it has ended.
+pub(super) async fn watch_patterns(
     config: Config,
-    mut known: BTreeSet<PathBuf>,
+    mut current_files: BTreeSet<PathBuf>,
     reloader: Reloader,
     monitoring: MonitoringHandle,
 ) {
-    let mut matched = None;
+    let mut candidates = None;
     loop {
-        tokio::time::sleep(places::listing_pause(known.len())).await;
-        let found: Vec<PathBuf> = config.apps.iter().flat_map(App::candidates).collect();
-        if matched.replace(found) == matched {
+        tokio::time::sleep(places::listing_pause(current_files.len())).await;
+        let new_candidates: Vec<PathBuf> = config.apps.iter().flat_map(App::candidates).collect();
+        let previous_candidates = candidates.replace(new_candidates);
+        if previous_candidates == candidates {
             continue;
         }
-        let relay = config.relay();
-        let before = std::mem::replace(&mut known, files(&relay));
-        if before == known {
+
+        let relay_config = config.relay();
+        let previous_files = std::mem::replace(&mut current_files, source_paths(&relay_config));
+        if previous_files == current_files {
             continue;
         }
-        for gone in before.difference(&known) {
-            report::say(&format!("note: {} is gone; the target keeps its rows until --remove-source", gone.display()));
+        for removed_file in previous_files.difference(&current_files) {
+            report::say(&format!(
+                "note: {} is gone; the target keeps its rows until --remove-source",
+                removed_file.display()
+            ));
         }
-        crate::commands::run::allow_warm_files(&relay);
-        monitoring.update(&relay, &config);
+
+        // Raises the limit on file descriptors, for files that take turns.
+        crate::commands::run::allow_warm_files(&relay_config);
+        monitoring.update(&relay_config, &config);
         // A reload is complete only when each new file has had its turn, which must not delay the next one.
-        if let Ok(None) = tokio::time::timeout(RELOAD_WAIT, reloader.reload(relay)).await {
+        let has_relay_ended =
+            matches!(tokio::time::timeout(RELOAD_WAIT, reloader.reload(relay_config)).await, Ok(None));
+        if has_relay_ended {
             return;
         }
     }

@@ -16,7 +16,7 @@ use serde::Serialize;
 
 use super::progress::ProgressReporter;
 use super::stored::has_content;
-use super::{ReplicateCommand, discovery, operations, select, totals, verify};
+use super::{ReplicateCommand, discovery, replication_of, select, totals, verify};
 use crate::commands::run::{stopped, systemd};
 use crate::commands::run_admin;
 use crate::failure::CommandError;
@@ -47,6 +47,7 @@ struct PreparedTables {
     skipped: Vec<SkippedTable>,
 }
 
+/// Runs a relay for the replicas until it is stopped, they are all removed, or `--until-idle` has caught up.
 pub(super) fn run(
     command: &ReplicateCommand,
     config: &Config,
@@ -59,58 +60,74 @@ pub(super) fn run(
             hint,
         ));
     }
-    // A configuration may have `on_copy`.
-    if command.database().is_some() {
+    // A copied file is refused here only without a configuration, whose `on_copy` may allow it.
+    if command.source_path().is_some() {
         replicas.iter().try_for_each(require_original)?;
     }
+
     let telemetry = TelemetryGuard::start();
     let runtime = crate::operation_args::runtime(tokio::runtime::Builder::new_multi_thread(), "try again")?;
-    let sources = config.relay();
-    let listening = runtime.block_on(run_admin::start(&command.admin, config, &sources, telemetry.meter()))?;
-    let prepared: Vec<PreparedTables> = replicas
-        .iter()
-        .map(|replica| if replica.is_pattern() { announce(command, replica) } else { prepare(replica, replicas) })
-        .collect::<Result<_, _>>()?;
-    let (lanes, files) = (lanes(&sources), discovery::files(&sources));
-    crate::commands::run::allow_warm_files(&sources);
-    let mut relay = Relay::new(sources).enqueues_recurring(false).when_ready(systemd::ready);
+    let relay_config = config.relay();
+    let admin_listener =
+        runtime.block_on(run_admin::start(&command.admin, config, &relay_config, telemetry.meter()))?;
+    let prepared_tables: Vec<PreparedTables> =
+        replicas
+            .iter()
+            .map(|replica| {
+                if replica.is_pattern() {
+                    announce_pattern(command, replica)
+                } else {
+                    prepare_replica(replica, replicas)
+                }
+            })
+            .collect::<Result<_, _>>()?;
+
+    let lanes = list_lanes(&relay_config);
+    let files = discovery::source_paths(&relay_config);
+    // Raises the limit on file descriptors, for files that take turns.
+    crate::commands::run::allow_warm_files(&relay_config);
+    let mut relay = Relay::new(relay_config).enqueues_recurring(false).when_ready(systemd::ready);
     if !command.until_idle && replicas.iter().any(ConfiguredReplica::is_pattern) {
-        runtime.spawn(discovery::follow(config.clone(), files, relay.reloader(), listening.monitoring()));
+        runtime.spawn(discovery::watch_patterns(config.clone(), files, relay.reloader(), admin_listener.monitoring()));
     }
-    // Change events are left to `litepost run`.
+
+    // Change events are left to `litepost run`: a file without an entry keeps its capture triggers.
     relay.unrouted_retention().set_changes(HashMap::new());
     // Without a configuration file, the retention and size limits stored in the source stay as they are.
-    if command.database().is_none() {
+    if command.source_path().is_none() {
         relay.unrouted_retention().set(config.retain_unrouted());
         relay.unrouted_retention().set_byte_limits(config.byte_limits());
     }
     runtime.spawn(systemd::watchdog(relay.pulse()));
-    let mut reporter = ProgressReporter::new(replicas, command.json && !command.until_idle);
-    let done = runtime.block_on(async {
-        let stop = async {
+
+    let prints_json_progress = command.json && !command.until_idle;
+    let mut reporter = ProgressReporter::new(replicas, prints_json_progress);
+    let run_report = runtime.block_on(async {
+        let stop_signal = async {
             tokio::select! {
                 () = stopped(command.timeout) => {}
-                () = reporter.until_removed() => {}
+                () = reporter.report_until_removed() => {}
             }
         };
-        if command.until_idle { relay.run_until_idle(stop).await } else { relay.run(stop).await }
+        if command.until_idle { relay.run_until_idle(stop_signal).await } else { relay.run(stop_signal).await }
     });
-    drop((reporter, listening));
+
+    drop((reporter, admin_listener));
     // A replica's thread may wait for a target that does not answer.
     runtime.shutdown_timeout(Duration::from_millis(500));
     drop(telemetry);
-    if command.until_idle { conclude(command, replicas, &prepared, &lanes, &done) } else { Ok(()) }
+    if command.until_idle { report_outcomes(command, replicas, &prepared_tables, &lanes, &run_report) } else { Ok(()) }
 }
 
 /// The file and replica of each lane, in the order of the relay's reports.
-fn lanes(relay: &RelayConfig) -> Vec<(PathBuf, Arc<str>)> {
+fn list_lanes(relay: &RelayConfig) -> Vec<(PathBuf, Arc<str>)> {
     let files = relay.sources.iter();
     files
         .flat_map(|file| file.destinations.iter().map(|replica| (file.path.clone(), Arc::clone(&replica.name))))
         .collect()
 }
 
-/// Fails for one of many sources that is a copy. The relay's own error is about events.
+/// Fails if `file` is one of many sources and is a copy of another file. The relay's own error would speak of events.
 fn require_original(file: &ConfiguredReplica) -> Result<(), CommandError> {
     if file.source.is_some() && replicas::is_copy(&file.database) {
         let message = format!("{} is a copy of another file, or a restored backup", file.database.display());
@@ -123,29 +140,36 @@ pub(super) fn print_note(name: &str, note: &str) {
     report::say(&format!("{name}: note: {}", harmless(note)));
 }
 
-/// Fails if no file of a pattern can be replicated. The relay prepares each file in its turn, so that none delays another.
-fn announce(command: &ReplicateCommand, replica: &ConfiguredReplica) -> Result<PreparedTables, CommandError> {
-    let (name, pattern) = (&replica.name, replica.database.display());
-    operations(replica)?.print_notes(print_note);
+/// Reports how many files a pattern matches, and fails if none of them can be replicated. Returns no tables: the relay
+/// prepares each file in its turn, so that none delays another.
+fn announce_pattern(command: &ReplicateCommand, replica: &ConfiguredReplica) -> Result<PreparedTables, CommandError> {
+    let name = &replica.name;
+    let pattern = replica.database.display();
+    replication_of(replica)?.print_notes(print_note);
     let mut files = replica.sources();
     files.retain(|file| has_content(&file.database));
+
     let is_started = |file: &ConfiguredReplica| {
-        select::installed(&file.database).is_ok_and(|names| names.iter().any(|own| **own == **name))
+        select::installed_replica_names(&file.database)
+            .is_ok_and(|names| names.iter().any(|installed_name| **installed_name == **name))
     };
     let is_first_start = !files.iter().any(is_started);
     if is_first_start {
-        operations(replica)?.target().sources()?;
+        // Only tests the target. A first start fails if it is unusable, whereas a later one waits for it.
+        replication_of(replica)?.target().sources()?;
     }
-    let check = |file: &ConfiguredReplica| -> Result<(), CommandError> {
-        operations(file)?.check_names()?;
+
+    let check_file = |file: &ConfiguredReplica| -> Result<(), CommandError> {
+        replication_of(file)?.check_names()?;
         if is_first_start {
-            operations(file)?.plan()?;
+            replication_of(file)?.plan()?;
         }
         warn_of_locks(&file.database)
     };
-    let mut checked = files.iter().map(|file| check(file).map_err(|failure| failure.about(&file.database)));
-    match checked.next() {
-        Some(Err(failure)) if !checked.any(|other| other.is_ok()) => return Err(failure),
+    // The iterator is lazy, so the checks end at the first file that passes.
+    let mut check_results = files.iter().map(|file| check_file(file).map_err(|failure| failure.about(&file.database)));
+    match check_results.next() {
+        Some(Err(failure)) if !check_results.any(|result| result.is_ok()) => return Err(failure),
         Some(_) => report::say(&format!("{name}: replicating {} of {pattern}", output::count(files.len(), "file"))),
         None if command.until_idle => {}
         None => report::say(&format!("{name}: waiting for a file that matches {pattern}")),
@@ -154,16 +178,22 @@ fn announce(command: &ReplicateCommand, replica: &ConfiguredReplica) -> Result<P
 }
 
 /// Installs the triggers, and reports what is replicated and what is not.
-fn prepare(replica: &ConfiguredReplica, all: &[ConfiguredReplica]) -> Result<PreparedTables, CommandError> {
-    let (name, source) = (&replica.name, replica.database.display());
-    let is_installed = select::installed(&replica.database)?.iter().any(|installed| **installed == **name);
-    let notes = if is_installed { Vec::new() } else { operations(replica)?.plan()?.notes };
-    operations(replica)?.print_notes(print_note);
-    // Before the source is changed.
+fn prepare_replica(
+    replica: &ConfiguredReplica,
+    all_replicas: &[ConfiguredReplica],
+) -> Result<PreparedTables, CommandError> {
+    let name = &replica.name;
+    let source = replica.database.display();
+    let is_installed =
+        select::installed_replica_names(&replica.database)?.iter().any(|installed_name| **installed_name == **name);
+    let notes = if is_installed { Vec::new() } else { replication_of(replica)?.plan()?.notes };
+    replication_of(replica)?.print_notes(print_note);
+    // The plan's notes are printed before the source is changed.
     for note in &notes {
-        operations(replica)?.note(note);
+        replication_of(replica)?.note(note);
     }
-    let selection = operations(replica)?.prepare()?;
+
+    let selection = replication_of(replica)?.prepare()?;
     report::say(&format!("{name}: replicating {} of {source}", output::count(selection.tables.len(), "table")));
     for SkippedTable { name: table, reason } in &selection.skipped {
         report::say(&format!("{name}: skipping table {}: {reason}", harmless(table)));
@@ -171,22 +201,25 @@ fn prepare(replica: &ConfiguredReplica, all: &[ConfiguredReplica]) -> Result<Pre
     if !selection.skipped.is_empty() {
         report::say("  hint: --verify and --cutover fail until such a table is left out with --exclude TABLE");
     }
+
     if litepost_replicate::is_fenced(&replica.database, name)? {
         report::say(&format!(
             "{name}: note: the replica was cut over; --overwrite copies only the tables with a new column or type"
         ));
     }
     warn_of_locks(&replica.database)?;
-    let unconsumed = replicas::unconsumed(&OutboxLocation::File(replica.database.clone()));
-    for other in
-        unconsumed.iter().map(|other| &other.destination).filter(|other| all.iter().all(|own| *own.name != **other))
-    {
+
+    // These replicas have triggers in the file, but no relay reads their changes.
+    let stopped_replicas = replicas::unconsumed(&OutboxLocation::File(replica.database.clone()));
+    let starts_now = |name: &str| all_replicas.iter().any(|replica| *replica.name == *name);
+    for other_name in stopped_replicas.iter().map(|progress| &progress.destination).filter(|name| !starts_now(name)) {
         report::say(&format!(
             "note: the replica {} is not running, so the log keeps its changes\n  hint: {}",
-            harmless(other),
-            replicas::restart_or_remove(&replica.database, other)
+            harmless(other_name),
+            replicas::restart_or_remove(&replica.database, other_name)
         ));
     }
+
     Ok(PreparedTables {
         tables: selection.tables.into_iter().map(|table| table.name).collect(),
         skipped: selection.skipped,
@@ -195,8 +228,9 @@ fn prepare(replica: &ConfiguredReplica, all: &[ConfiguredReplica]) -> Result<Pre
 
 /// Says how replication can delay or fail the application's transactions.
 pub(super) fn warn_of_locks(database: &Path) -> Result<(), CommandError> {
-    let (source, file) = (database.display(), connection::open(database, AccessMode::ReadOnly)?);
-    if connection::journal_mode(&file)? != "wal" {
+    let source = database.display();
+    let source_connection = connection::open(database, AccessMode::ReadOnly)?;
+    if connection::journal_mode(&source_connection)? != "wal" {
         report::say(&format!(
             "warning: {source} is not in WAL mode, so the application waits for replication's reads and writes; \
              without a busy timeout, its own writes can fail with \"database is locked\"\n  \
@@ -204,7 +238,9 @@ pub(super) fn warn_of_locks(database: &Path) -> Result<(), CommandError> {
              transactions with BEGIN IMMEDIATE"
         ));
     }
-    if file.table_exists(None, "django_migrations").unwrap_or(false) {
+
+    let is_django_database = source_connection.table_exists(None, "django_migrations").unwrap_or(false);
+    if is_django_database {
         report::say(
             "note: with Django's default settings, a transaction that reads and then writes can occasionally fail with \
              \"database is locked\" while litepost saves its progress\n  \
@@ -214,66 +250,90 @@ pub(super) fn warn_of_locks(database: &Path) -> Result<(), CommandError> {
     Ok(())
 }
 
-fn conclude(
+/// Prints how `--until-idle` ended for each source file, and fails unless all are up to date. `prepared_tables`
+/// parallels `replicas`, and `lanes` has each lane's file and replica in the order of the relay's reports.
+fn report_outcomes(
     command: &ReplicateCommand,
     replicas: &[ConfiguredReplica],
-    prepared: &[PreparedTables],
+    prepared_tables: &[PreparedTables],
     lanes: &[(PathBuf, Arc<str>)],
-    done: &RunReport,
+    run_report: &RunReport,
 ) -> Result<(), CommandError> {
-    // A report does not name its file, and a file that was stopped before its turn has none.
-    let mut results = HashMap::new();
+    // A report does not name its file, and a file that was stopped before its turn has none. So reports are matched by
+    // position, and only if none is missing.
+    let mut outcome_by_lane = HashMap::new();
     for replica in replicas {
-        let own: Vec<_> = lanes.iter().filter(|(_, name)| *name == replica.name).collect();
-        let reports: Vec<_> = done.lanes.iter().filter(|lane| lane.destination == *replica.name).collect();
-        for (at, lane) in own.iter().enumerate() {
-            results
-                .insert(*lane, if reports.len() == own.len() { &reports[at].drained } else { &DrainOutcome::Stopped });
+        let replica_lanes: Vec<_> = lanes.iter().filter(|(_, name)| *name == replica.name).collect();
+        let reports: Vec<_> = run_report.lanes.iter().filter(|lane| lane.destination == *replica.name).collect();
+        let has_all_reports = reports.len() == replica_lanes.len();
+        for (index, lane) in replica_lanes.iter().enumerate() {
+            let outcome = if has_all_reports { &reports[index].drained } else { &DrainOutcome::Stopped };
+            outcome_by_lane.insert(*lane, outcome);
         }
     }
-    let result = |file: &ConfiguredReplica| results.get(&(file.database.clone(), Arc::clone(&file.name))).copied();
-    let mut files = select::sources(command, replicas)?;
+    let outcome_of =
+        |file: &ConfiguredReplica| outcome_by_lane.get(&(file.database.clone(), Arc::clone(&file.name))).copied();
+
+    let mut files = select::source_files(command, replicas)?;
     // A file that has appeared meanwhile is left to the next run.
-    files.retain(|file| file.source.is_none() || result(file).is_some());
-    let ended = |replica: &ConfiguredReplica| {
-        let drained = result(replica).cloned().unwrap_or(DrainOutcome::Stopped);
+    files.retain(|file| file.source.is_none() || outcome_of(file).is_some());
+
+    let build_report = |replica: &ConfiguredReplica| {
+        let drained = outcome_of(replica).cloned().unwrap_or(DrainOutcome::Stopped);
         if matches!(drained, DrainOutcome::Failed { .. }) {
+            // A copied file gets a clearer error than the relay's.
             require_original(replica)?;
         }
-        let own = replicas.iter().zip(prepared).find(|(other, _)| other.name == replica.name);
-        let prepared = own.map(|(_, prepared)| prepared.clone()).unwrap_or_default();
-        let tables = if drained == DrainOutcome::Everything && replica.source.is_none() {
-            verify::diverged(replica)?
-        } else {
-            Vec::new()
-        };
-        let up_to_date = drained == DrainOutcome::Everything && tables.is_empty();
-        let diverged = tables.into_iter().map(|table| table.name).collect();
+        let prepared = replicas
+            .iter()
+            .zip(prepared_tables)
+            .find(|(other, _)| other.name == replica.name)
+            .map(|(_, tables)| tables.clone())
+            .unwrap_or_default();
+
+        // After a cutover, the target can differ although every change was applied.
+        let is_caught_up = drained == DrainOutcome::Everything;
+        let diverged_tables =
+            if is_caught_up && replica.source.is_none() { verify::find_diverged_tables(replica)? } else { Vec::new() };
+        let up_to_date = is_caught_up && diverged_tables.is_empty();
+        let diverged = diverged_tables.into_iter().map(|table| table.name).collect();
         let database = replica.database.display().to_string();
         Ok(ReplicaRunReport { replica: Arc::clone(&replica.name), database, up_to_date, diverged, drained, prepared })
     };
-    let ended = totals::each(command, &files, ended, show, ("up to date", |ended| ended.up_to_date))?;
-    if ended.iter().all(|named| named.result.up_to_date) { Ok(()) } else { Err(CommandError::Finding) }
+
+    let results = totals::run_and_summarise(
+        command,
+        &files,
+        build_report,
+        print_outcome,
+        ("up to date", |report| report.up_to_date),
+    )?;
+    if results.iter().all(|replica| replica.result.up_to_date) { Ok(()) } else { Err(CommandError::Finding) }
 }
 
-fn show(out: &mut BufferedStdout, name: &str, ended: &ReplicaRunReport) -> Result<(), CommandError> {
-    let (why, hint) = match &ended.drained {
-        DrainOutcome::Everything if ended.up_to_date => return out.line(format_args!("{name}: up to date")),
+/// Prints that the replica is up to date, or else an error with the reason and a hint.
+fn print_outcome(out: &mut BufferedStdout, name: &str, run_report: &ReplicaRunReport) -> Result<(), CommandError> {
+    let (reason, hint) = match &run_report.drained {
+        DrainOutcome::Everything if run_report.up_to_date => return out.line(format_args!("{name}: up to date")),
         DrainOutcome::Everything => {
             let hint = "they keep their rows, which is right if the application runs on the target; to discard its writes, use \
                 --repair --overwrite, or after an earlier --overwrite, --remove the replica and use an empty database";
-            let tables = harmless(&ended.diverged.join(", "));
+            let tables = harmless(&run_report.diverged.join(", "));
             (format!("these tables have changed in the target since the cutover: {tables}"), hint.to_owned())
         }
         DrainOutcome::Unavailable { error } | DrainOutcome::Failed { error } => (harmless(error), String::new()),
-        DrainOutcome::Paused => ("it is paused".to_owned(), format!("run `litepost resume {}`", ended.replica)),
-        DrainOutcome::HeldElsewhere { by } => (
-            format!("another process replicates it: {}", harmless(by)),
-            format!("wait with `litepost drain {}`", ended.replica),
+        DrainOutcome::Paused => ("it is paused".to_owned(), format!("run `litepost resume {}`", run_report.replica)),
+        DrainOutcome::HeldElsewhere { by: holder } => (
+            format!("another process replicates it: {}", harmless(holder)),
+            format!("wait with `litepost drain {}`", run_report.replica),
         ),
         DrainOutcome::Stopped => ("stopped early".to_owned(), "run the same command to resume".to_owned()),
         _ => ("it cannot continue".to_owned(), "see `litepost status`".to_owned()),
     };
-    report::error(&format!("{name} is not up to date: {why}"), &crate::hints::for_outbox(&hint, &ended.database));
+
+    report::error(
+        &format!("{name} is not up to date: {reason}"),
+        &crate::hints::for_outbox(&hint, &run_report.database),
+    );
     Ok(())
 }

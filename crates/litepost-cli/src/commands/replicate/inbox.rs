@@ -23,70 +23,82 @@ const PAGE_ROWS: usize = 1_000;
 struct MarkerColumns {
     scopes: Vec<String>,
     ids: Vec<String>,
-    millis: Vec<i64>,
+    processed_at_ms: Vec<i64>,
     results: Vec<Option<Vec<u8>>>,
     digests: Vec<Option<Vec<u8>>>,
 }
 
-/// Creates the inbox `table` in the target if it is missing, and adds the source's markers in one transaction.
-pub(super) fn copy(source: &Path, table: &str, target: &TargetAddress) -> Result<(), CommandError> {
-    let failed = |why: &str| {
-        let message = harmless(&format!("cannot copy the inbox {table}: {why}"));
+/// Creates the inbox `table` in the target if it is missing, and adds the source's markers of processed messages in one
+/// transaction.
+pub(super) fn copy_markers(source: &Path, table: &str, target: &TargetAddress) -> Result<(), CommandError> {
+    let copy_error = |reason: &str| {
+        let message = harmless(&format!("cannot copy the inbox {table}: {reason}"));
         CommandError::user(message, "correct that, and run the cutover again before you start the application")
     };
-    let refused =
-        |error: tokio_postgres::Error| failed(error.as_db_error().map_or("the connection failed", |db| db.message()));
-    let server = target.postgres().ok_or_else(|| failed("the target is not PostgreSQL"))?;
-    let file = connection::open(source, AccessMode::ReadOnly)?;
-    let options = options(&file, table).map_err(Error::from)?;
+    let target_error = |error: tokio_postgres::Error| {
+        copy_error(error.as_db_error().map_or("the connection failed", |db_error| db_error.message()))
+    };
+    let server = target.postgres().ok_or_else(|| copy_error("the target is not PostgreSQL"))?;
+
+    let source_connection = connection::open(source, AccessMode::ReadOnly)?;
+    let options = detect_options(&source_connection, table).map_err(Error::from)?;
     let schema = Inbox::with_options(table, options)?.schema(Dialect::Postgres);
-    let (select, insert) = statements(table, options);
-    let mut select = file.prepare(&select).map_err(Error::from)?;
+    let (select_sql, insert_sql) = build_statements(table, options);
+    let mut select = source_connection.prepare(&select_sql).map_err(Error::from)?;
     let mut rows = select.query([]).map_err(Error::from)?;
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(|error| failed(&error.to_string()))?.block_on(async {
-        let mut client = server.address.connect(server.limits.connect).await.map_err(|why| failed(&why.message))?;
-        let tx = client.transaction().await.map_err(refused)?;
-        tx.batch_execute(LIFT_TRANSACTION_TIMEOUT).await.map_err(refused)?;
-        tx.batch_execute(&schema).await.map_err(refused)?;
+    runtime.map_err(|error| copy_error(&error.to_string()))?.block_on(async {
+        let mut client =
+            server.address.connect(server.limits.connect).await.map_err(|reason| copy_error(&reason.message))?;
+        let tx = client.transaction().await.map_err(target_error)?;
+        tx.batch_execute(LIFT_TRANSACTION_TIMEOUT).await.map_err(target_error)?;
+        tx.batch_execute(&schema).await.map_err(target_error)?;
+
         loop {
             let page = read_page(&mut rows).map_err(Error::from)?;
             tx.query_typed(
-                &insert,
+                &insert_sql,
                 &[
                     (&page.scopes, Type::TEXT_ARRAY),
                     (&page.ids, Type::TEXT_ARRAY),
-                    (&page.millis, Type::INT8_ARRAY),
+                    (&page.processed_at_ms, Type::INT8_ARRAY),
                     (&page.results, Type::BYTEA_ARRAY),
                     (&page.digests, Type::BYTEA_ARRAY),
                 ],
             )
             .await
-            .map_err(refused)?;
+            .map_err(target_error)?;
             if page.ids.len() < PAGE_ROWS {
-                return tx.commit().await.map_err(refused);
+                return tx.commit().await.map_err(target_error);
             }
         }
     })
 }
 
-fn options(file: &Connection, table: &str) -> rusqlite::Result<InboxOptions> {
-    let has =
-        |column: &str| file.prepare("SELECT 1 FROM pragma_table_info(?1) WHERE name = ?2")?.exists([table, column]);
-    Ok(InboxOptions { results: has("result")?, digests: has("digest")?, ..InboxOptions::default() })
+/// Finds out which optional columns the inbox has.
+fn detect_options(source_connection: &Connection, table: &str) -> rusqlite::Result<InboxOptions> {
+    let has_column = |column: &str| {
+        source_connection.prepare("SELECT 1 FROM pragma_table_info(?1) WHERE name = ?2")?.exists([table, column])
+    };
+    Ok(InboxOptions { results: has_column("result")?, digests: has_column("digest")?, ..InboxOptions::default() })
 }
 
 /// The query that reads a [`MarkerColumns`]'s columns, and the statement that writes them.
-fn statements(table: &str, options: InboxOptions) -> (String, String) {
-    let (table, optional) = (quote(table), [("result", options.results), ("digest", options.digests)]);
-    let read = optional.map(|(column, exists)| if exists { column } else { "NULL" }).join(", ");
-    let written = optional.map(|(column, exists)| if exists { format!(", {column}") } else { String::new() }).concat();
-    let insert = format!(
-        "INSERT INTO {table} (scope, message_id, processed_at{written}) \
-         SELECT scope, id, timestamptz 'epoch' + millis * interval '1 millisecond'{written} \
+fn build_statements(table: &str, options: InboxOptions) -> (String, String) {
+    let table = quote(table);
+    let optional_columns = [("result", options.results), ("digest", options.digests)];
+    let selected_columns = optional_columns.map(|(column, exists)| if exists { column } else { "NULL" }).join(", ");
+    let inserted_columns =
+        optional_columns.map(|(column, exists)| if exists { format!(", {column}") } else { String::new() }).concat();
+
+    let select_sql = format!("SELECT scope, message_id, processed_at, {selected_columns} FROM main.{table}");
+    let insert_sql = format!(
+        "INSERT INTO {table} (scope, message_id, processed_at{inserted_columns}) \
+         SELECT scope, id, timestamptz 'epoch' + millis * interval '1 millisecond'{inserted_columns} \
          FROM unnest($1, $2, $3, $4, $5) AS page (scope, id, millis, result, digest) ON CONFLICT DO NOTHING"
     );
-    (format!("SELECT scope, message_id, processed_at, {read} FROM main.{table}"), insert)
+    (select_sql, insert_sql)
 }
 
 fn read_page(rows: &mut Rows<'_>) -> rusqlite::Result<MarkerColumns> {
@@ -96,7 +108,7 @@ fn read_page(rows: &mut Rows<'_>) -> rusqlite::Result<MarkerColumns> {
     {
         page.scopes.push(row.get(0)?);
         page.ids.push(row.get(1)?);
-        page.millis.push(row.get(2)?);
+        page.processed_at_ms.push(row.get(2)?);
         page.results.push(row.get(3)?);
         page.digests.push(row.get(4)?);
     }

@@ -7,7 +7,7 @@ use litepost_replicate::destination::TargetAddress;
 use serde::Serialize;
 use serde_json::json;
 
-use super::{ReplicateCommand, operations, select, totals};
+use super::{ReplicateCommand, replication_of, select, totals};
 use crate::failure::CommandError;
 use crate::output::{self, BufferedStdout, harmless};
 use crate::replicas::some_of;
@@ -18,39 +18,46 @@ struct NameTakeoverOutput {
     taken_over: bool,
 }
 
+/// `--take-over`: gives each file its source's name in the target. With `--until-idle`, also replaces its rows.
 pub(super) fn take_over(command: &ReplicateCommand, sources: &[ConfiguredReplica]) -> Result<(), CommandError> {
     const UNCHANGED: &str = "no other file had the name";
-    if sources.iter().any(|source| source.source.is_none()) {
+    if sources.iter().any(|file| file.source.is_none()) {
         let hint = "give --source-column and --source, or select such a replica with --name";
         return Err(CommandError::user("--take-over needs a replica with a source column", hint));
     }
-    let take = |source: &ConfiguredReplica| {
-        let taken_over = operations(source)?.take_over()?;
+
+    let take_name = |file: &ConfiguredReplica| {
+        let taken_over = replication_of(file)?.take_over()?;
         if command.until_idle {
-            operations(source)?.repair()?;
+            replication_of(file)?.repair()?;
         }
         Ok(NameTakeoverOutput { taken_over })
     };
-    let show = |out: &mut BufferedStdout, name: &str, result: &NameTakeoverOutput| {
-        let taken = if command.until_idle {
+    let print_result = |out: &mut BufferedStdout, name: &str, result: &NameTakeoverOutput| {
+        let success_message = if command.until_idle {
             "the name and the source's rows are now this file's"
         } else {
             "the name now belongs to this file; replicating it replaces the source's rows"
         };
-        out.line(format_args!("{name}: {}", if result.taken_over { taken } else { UNCHANGED }))
+        out.line(format_args!("{name}: {}", if result.taken_over { success_message } else { UNCHANGED }))
     };
-    totals::each(command, sources, take, show, (UNCHANGED, |result| !result.taken_over)).map(drop)
+
+    totals::run_and_summarise(command, sources, take_name, print_result, (UNCHANGED, |result| !result.taken_over))
+        .map(drop)
 }
 
-pub(super) fn remove(command: &ReplicateCommand) -> Result<(), CommandError> {
-    let (target, given) = (target(command)?, &command.remove_source);
+/// `--remove-source`: deletes the named sources, or all for `*`, and their rows from the target.
+pub(super) fn remove_sources(command: &ReplicateCommand) -> Result<(), CommandError> {
+    let target = resolve_target(command)?;
+    let requested_names = &command.remove_source;
     let mut names: Vec<String> = target.sources()?.into_iter().map(|source| source.name).collect();
-    if let Some(unknown) = given.iter().find(|name| *name != "*" && !names.contains(name)) {
+    if let Some(unknown_name) = requested_names.iter().find(|name| *name != "*" && !names.contains(name)) {
         let hint =
             if names.is_empty() { "it has no sources".to_owned() } else { format!("it has {}", some_of(&names)) };
-        return Err(CommandError::user(format!("the target has no source {}", harmless(unknown)), hint));
+        return Err(CommandError::user(format!("the target has no source {}", harmless(unknown_name)), hint));
     }
-    names.retain(|name| given.iter().any(|given| given == name || given == "*"));
+
+    names.retain(|name| requested_names.iter().any(|pattern| pattern == name || pattern == "*"));
     for name in &names {
         if !command.dry_run {
             target.remove_source(name)?;
@@ -60,6 +67,7 @@ pub(super) fn remove(command: &ReplicateCommand) -> Result<(), CommandError> {
             output::line(format_args!("{verb} the source {} and its rows from the target", harmless(name)))?;
         }
     }
+
     match (command.json, names.is_empty()) {
         (true, _) => output::json(&json!({ "dry_run": command.dry_run, "removed_sources": names })),
         (false, true) => output::line("the target has no sources"),
@@ -67,38 +75,39 @@ pub(super) fn remove(command: &ReplicateCommand) -> Result<(), CommandError> {
     }
 }
 
-/// TARGET, or else that of the one declared replica with a source column.
-fn target(command: &ReplicateCommand) -> Result<TargetAddress, CommandError> {
+/// The address in TARGET, or else that of the one declared replica with a source column.
+fn resolve_target(command: &ReplicateCommand) -> Result<TargetAddress, CommandError> {
     if command.config.is_none()
-        && let Some((_, address)) = select::target(command)?
+        && let Some((_, address)) = select::parse_target(command)?
     {
         return Ok(address);
     }
-    if command.database().is_some() {
-        return Err(select::no_target());
+    if command.source_path().is_some() {
+        return Err(select::no_target_error());
     }
-    let mut replicas = select::replicas(&select::declared(command, LoadPurpose::Deliver)?);
+
+    let mut replicas = select::active_replicas(&select::load_declared_replicas(command, LoadPurpose::Deliver)?);
     replicas.retain(|replica| replica.source_column.is_some());
     match &replicas[..] {
-        [replica] => Ok(operations(replica)?.target().clone()),
+        [replica] => Ok(replication_of(replica)?.target().clone()),
         [] => Err(CommandError::user("no declared replica has a source_column", "give the target's URL")),
         _ => Err(CommandError::user("several replicas have a source_column", "select one with --name")),
     }
 }
 
-/// Names the sources that a comparison of all files leaves out.
-pub(super) fn note_without_file(
+/// Names the sources that the target has but no file matches, since a comparison of all files leaves them out.
+pub(super) fn note_sources_without_file(
     command: &ReplicateCommand,
     replicas: &[ConfiguredReplica],
 ) -> Result<(), CommandError> {
     for replica in replicas.iter().filter(|replica| replica.is_pattern() && command.source.is_none()) {
-        let files: BTreeSet<String> = replica.sources().into_iter().filter_map(|file| file.source).collect();
-        let known = operations(replica)?.target().sources()?.into_iter().map(|source| source.name);
-        let others: Vec<String> = known.filter(|name| !files.contains(name)).collect();
-        if !others.is_empty() {
+        let names_with_file: BTreeSet<String> = replica.sources().into_iter().filter_map(|file| file.source).collect();
+        let names_in_target = replication_of(replica)?.target().sources()?.into_iter().map(|source| source.name);
+        let names_without_file: Vec<String> = names_in_target.filter(|name| !names_with_file.contains(name)).collect();
+        if !names_without_file.is_empty() {
             report::say(&format!(
                 "note: the rows of {} are not compared, because their files are elsewhere or gone",
-                some_of(&others)
+                some_of(&names_without_file)
             ));
         }
     }

@@ -22,7 +22,7 @@ use crate::failure::CommandError;
 use crate::store;
 
 /// Marks the pauses that stop the source's relays. They are not moved.
-const REASON: &str = "the cutover moves the outbox to PostgreSQL";
+const PAUSE_REASON: &str = "the cutover moves the outbox to PostgreSQL";
 
 /// A move that has passed its checks.
 pub(super) struct OutboxMove<'a> {
@@ -30,26 +30,30 @@ pub(super) struct OutboxMove<'a> {
     target: PostgresStore,
     origin: String,
     /// The application's newest event before the tables caught up.
-    newest: Option<Seq>,
+    newest_seq: Option<Seq>,
     /// Whether an earlier run has closed the source, and so has finished with the tables.
     pub(super) is_closed: bool,
 }
 
 impl<'a> OutboxMove<'a> {
-    /// Changes nothing. `None` if the target is not PostgreSQL, or the application does not use the outbox.
+    /// Checks that the outbox can be moved, and changes nothing. `None` if the target is not PostgreSQL, or the
+    /// application does not use the outbox.
     pub(super) fn plan(source: &'a Path, target: &TargetAddress) -> Result<Option<Self>, CommandError> {
-        let Some(target) = outbox_in(target) else { return Ok(None) };
-        let file = connection::open(source, AccessMode::ReadOnly)?;
-        let is_closed = export::is_closed(&file)?;
-        // First, because a snapshot adds events.
+        let Some(target) = postgres_store_in(target) else { return Ok(None) };
+        let source_connection = connection::open(source, AccessMode::ReadOnly)?;
+        // An earlier, possibly interrupted move may have closed the source.
+        let is_closed = export::is_closed(&source_connection)?;
+
+        // Change capture must have finished before the events are checked, because its snapshots add events.
         if !is_closed {
-            changes::require_finished(&file)?;
+            changes::require_finished(&source_connection)?;
         }
-        match export::has_events(&file) {
+        match export::has_events(&source_connection) {
             Ok(false) | Err(StoreError::NotMigrated) => return Ok(None),
-            answer => answer?,
+            result => result?,
         };
-        let newest = export::newest_event(&file)?;
+        let newest_seq = export::newest_event(&source_connection)?;
+
         let (identity, is_copy) = store::read(&OutboxLocation::File(source.into()), |snapshot| {
             Ok((snapshot.identity()?, snapshot.is_copy()))
         })?;
@@ -62,37 +66,47 @@ impl<'a> OutboxMove<'a> {
                 "move it to a database or schema that has no outbox",
             ));
         }
-        export::each_row(&file, &[], &mut |table, row| OutboxImport::check(table, &row))?;
-        Ok(Some(Self { source, target, origin: identity.origin, newest, is_closed }))
+
+        let excluded_destinations = [];
+        export::each_row(&source_connection, &excluded_destinations, &mut |table, row| {
+            OutboxImport::check(table, &row)
+        })?;
+        Ok(Some(Self { source, target, origin: identity.origin, newest_seq, is_closed }))
     }
 
     /// Pauses the destinations, so that their relays save their progress, and moves the outbox. After a failure that leaves the
     /// source open, they are resumed.
-    pub(super) fn run(&self, replicas: &[String]) -> Result<(), CommandError> {
-        let moved = self.pause(replicas).and_then(|()| self.transfer(replicas));
-        if moved.is_err() && !export::is_closed(&connection::open(self.source, AccessMode::ReadOnly)?)? {
-            let mut operator = self.operator()?;
+    pub(super) fn run(&self, replica_names: &[String]) -> Result<(), CommandError> {
+        let move_result = self.pause_destinations(replica_names).and_then(|()| self.transfer_rows(replica_names));
+
+        let must_resume =
+            move_result.is_err() && !export::is_closed(&connection::open(self.source, AccessMode::ReadOnly)?)?;
+        if must_resume {
+            let mut operator = self.open_operator()?;
             for pause in operator.read(|snapshot| snapshot.pauses())? {
-                if pause.reason.as_deref() == Some(REASON) {
+                if pause.reason.as_deref() == Some(PAUSE_REASON) {
                     operator.resume(&pause.destination, &OperationScope::Destination)?;
                 }
             }
         }
-        Ok(moved?)
+        Ok(move_result?)
     }
 
-    fn operator(&self) -> Result<Operator, StoreError> {
+    /// Opens the source for operator actions, which the audit log attributes to the cutover.
+    fn open_operator(&self) -> Result<Operator, StoreError> {
         Operator::open(
             &*OutboxLocation::File(self.source.into()).store(),
-            AuditAttribution { actor: "cutover".into(), reason: Some(REASON.into()) },
+            AuditAttribution { actor: "cutover".into(), reason: Some(PAUSE_REASON.into()) },
         )
         .map(|operator| operator.on_wait(crate::operation_args::report_wait))
     }
 
-    fn pause(&self, replicas: &[String]) -> Result<(), StoreError> {
-        for cursor in self.operator()?.read(|snapshot| snapshot.cursors())? {
-            if cursor.lane == 0 && !replicas.contains(&cursor.destination) {
-                self.operator()?
+    /// Pauses every destination except the replicas. Waits long enough for a dead relay's leases to expire.
+    fn pause_destinations(&self, replica_names: &[String]) -> Result<(), StoreError> {
+        for cursor in self.open_operator()?.read(|snapshot| snapshot.cursors())? {
+            // There is a cursor per lane, so lane 0 stands for its destination.
+            if cursor.lane == 0 && !replica_names.contains(&cursor.destination) {
+                self.open_operator()?
                     .outlast_leases(&cursor.destination)?
                     .pause(&cursor.destination, &OperationScope::Destination)?;
             }
@@ -100,24 +114,28 @@ impl<'a> OutboxMove<'a> {
         Ok(())
     }
 
-    fn transfer(&self, replicas: &[String]) -> Result<(), StoreError> {
-        let mut file = connection::open(self.source, AccessMode::ReadWrite)?;
+    /// Copies the outbox's rows to the target, without the replicas' state and the cutover's own pauses. Closes the
+    /// source before the target commits, so that both can never deliver.
+    fn transfer_rows(&self, replica_names: &[String]) -> Result<(), StoreError> {
+        let mut source_connection = connection::open(self.source, AccessMode::ReadWrite)?;
         self.target.import(&self.origin, |import| {
-            let export = OutboxExport::begin(&mut file)?;
+            let export = OutboxExport::begin(&mut source_connection)?;
             if !self.is_closed {
+                // The move would abandon unfinished change capture.
                 changes::require_finished(export.connection()).map_err(|error| match error {
                     Error::Store(error) => error,
                     other => StoreError::Refused { message: other.to_string(), way_out: "run the command again" },
                 })?;
             }
-            if export::newest_event(export.connection())? > self.newest {
+            if export::newest_event(export.connection())? > self.newest_seq {
                 return Err(StoreError::Refused {
                     message: "an event was written during the cutover, so the outbox was not moved".into(),
                     way_out: "stop the application, request no snapshot, and run the command again",
                 });
             }
-            export::each_row(export.connection(), replicas, &mut |table, row| {
-                if table == "pause" && is_ours(&row) { Ok(()) } else { import.add(table, row) }
+
+            export::each_row(export.connection(), replica_names, &mut |table, row| {
+                if table == "pause" && is_cutover_pause(&row) { Ok(()) } else { import.add(table, row) }
             })?;
             import.finish()?;
             export.close()
@@ -125,19 +143,21 @@ impl<'a> OutboxMove<'a> {
     }
 }
 
-fn outbox_in(target: &TargetAddress) -> Option<PostgresStore> {
-    let (id, target) = (target.postgres()?.to_string(), target.clone());
+/// The outbox store in the target's database; `None` unless that is PostgreSQL.
+fn postgres_store_in(target: &TargetAddress) -> Option<PostgresStore> {
+    let store_id = target.postgres()?.to_string();
+    let target = target.clone();
     let connect = move || {
         let target = target.clone();
         async move {
             let server = target.postgres().ok_or("the target is not PostgreSQL")?;
-            server.address.connect(server.limits.connect).await.map_err(|why| why.message)
+            server.address.connect(server.limits.connect).await.map_err(|error| error.message)
         }
         .boxed()
     };
-    Some(PostgresStore::new(id, Arc::new(connect)))
+    Some(PostgresStore::new(store_id, Arc::new(connect)))
 }
 
-fn is_ours(pause: &TransferredRow) -> bool {
-    matches!(pause.get("reason"), Some(StoredValue::Text(reason)) if reason == REASON)
+fn is_cutover_pause(pause: &TransferredRow) -> bool {
+    matches!(pause.get("reason"), Some(StoredValue::Text(reason)) if reason == PAUSE_REASON)
 }

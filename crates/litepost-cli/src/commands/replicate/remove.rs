@@ -22,68 +22,84 @@ struct RemovalReport {
     /// Its name among many sources.
     source: Option<String>,
     existed: bool,
-    was_fenced: bool,
+    was_cut_over: bool,
     /// The logged changes that the target never got.
     pending_changes: u64,
 }
 
+/// Removes the selected replicas from their files. A removal that fails in one file does not stop the others.
 pub(super) fn run(command: &ReplicateCommand) -> Result<(), CommandError> {
-    let (files, mut results, mut failures) = (files(command)?, Vec::new(), Vec::new());
+    let files = select_files(command)?;
     for (database, name) in &files {
-        require_unmatched(database, name.as_deref())?;
+        require_no_running_pattern(database, name.as_deref())?;
     }
-    let mut databases = BTreeSet::new();
+
+    let mut removals = Vec::new();
+    let mut failures = Vec::new();
+    let mut processed_databases = BTreeSet::new();
     for (database, name) in files {
-        let remove_all = |names: Vec<String>| {
-            names.into_iter().map(|name| remove(&database, name, command.dry_run)).collect::<Result<Vec<_>, _>>()
+        let remove_replicas = |names: Vec<String>| {
+            names
+                .into_iter()
+                .map(|name| remove_replica(&database, name, command.dry_run))
+                .collect::<Result<Vec<_>, _>>()
         };
-        match names(command, &database, name).and_then(remove_all) {
-            Ok(removed) => {
-                results.extend(removed);
-                databases.insert(database);
+        match select_replica_names(command, &database, name).and_then(remove_replicas) {
+            Ok(file_removals) => {
+                removals.extend(file_removals);
+                processed_databases.insert(database);
             }
             Err(failure) => failures.push(failure.about(&database)),
         }
     }
-    if !databases.is_empty() {
-        finish(command, &databases, &results)?;
+    if !processed_databases.is_empty() {
+        uninstall_and_report(command, &processed_databases, &removals)?;
     }
-    let last = failures.pop();
+
+    // The caller prints the failure that is returned.
+    let last_failure = failures.pop();
     failures.iter().for_each(report::failure);
-    last.map_or(Ok(()), Err)
+    last_failure.map_or(Ok(()), Err)
 }
 
 /// Drops litepost's tables, and prints the results.
-fn finish(
+fn uninstall_and_report(
     command: &ReplicateCommand,
     databases: &BTreeSet<PathBuf>,
-    results: &[RemovalReport],
+    removals: &[RemovalReport],
 ) -> Result<(), CommandError> {
-    let mut dropped = Vec::new();
+    let mut uninstalled_databases = Vec::new();
     for database in databases.iter().filter(|database| !command.dry_run && database.is_file()) {
-        dropped.extend(uninstall(command, database)?.then_some(database));
+        let has_dropped_tables = drop_unused_tables(command, database)?;
+        if has_dropped_tables {
+            uninstalled_databases.push(database);
+        }
     }
-    if command.database().is_none() && command.source.is_none() && !command.dry_run {
+
+    if command.source_path().is_none() && command.source.is_none() && !command.dry_run {
         report::say("note: remove the replica from the configuration too, or the next `litepost run` starts it again");
     }
-    for removed in results {
-        warn(removed, command.dry_run);
+    for removal in removals {
+        warn_of_consequences(removal, command.dry_run);
     }
+
     if command.json {
-        let named = |one: &RemovalReport| ReplicaResult {
-            name: one.name.clone(),
-            source: one.source.clone(),
-            result: json!({ "removed": one.existed }),
+        let to_result = |removal: &RemovalReport| ReplicaResult {
+            name: removal.name.clone(),
+            source: removal.source.clone(),
+            result: json!({ "removed": removal.existed }),
         };
-        let results: Vec<_> = results.iter().map(named).collect();
+        let results: Vec<_> = removals.iter().map(to_result).collect();
         return output::json(&json!({ "dry_run": command.dry_run, "replicas": results }));
     }
+
     let mut out = BufferedStdout::new();
-    if results.is_empty() {
+    if removals.is_empty() {
         out.line("there is no replica to remove")?;
     }
-    for RemovalReport { database, name, existed, .. } in results {
-        let (database, name) = (database.display(), harmless(name));
+    for RemovalReport { database, name, existed, .. } in removals {
+        let database = database.display();
+        let name = harmless(name);
         let verb = if command.dry_run { "would remove" } else { "removed" };
         if *existed {
             out.line(format_args!("{verb} {name} and its triggers from {database}; the target keeps its tables"))?;
@@ -91,33 +107,37 @@ fn finish(
             out.line(format_args!("{database} has no replica {name}"))?;
         }
     }
-    for file in &dropped {
+    for file in &uninstalled_databases {
         out.line(format_args!("dropped litepost's tables from {}", file.display()))?;
     }
-    if results.iter().any(|removed| removed.source.is_some()) {
+
+    if removals.iter().any(|removal| removal.source.is_some()) {
         out.line("--remove-source NAME deletes a source's rows from the target; to replicate a file again, use --take-over first")?;
-    } else if !dropped.is_empty() {
+    } else if !uninstalled_databases.is_empty() {
         out.line("to replicate again, use an empty database, or replace the target's rows with --overwrite")?;
     }
     out.flush()
 }
 
-fn warn(removed: &RemovalReport, dry_run: bool) {
-    let (database, name) = (removed.database.display(), harmless(&removed.name));
-    if removed.pending_changes > 0 {
-        let changes = output::count(removed.pending_changes, "change");
+/// Warns of changes that the target may lack, and of a source that was read-only since its cutover.
+fn warn_of_consequences(removal: &RemovalReport, dry_run: bool) {
+    let database = removal.database.display();
+    let name = harmless(&removal.name);
+
+    if removal.pending_changes > 0 {
+        let changes = output::count(removal.pending_changes, "change");
         report::say(&format!("warning: the target of {name} may lack {changes}, not applied according to the source"));
     }
-    if removed.was_fenced {
+    if removal.was_cut_over {
         let verb = if dry_run { "would accept" } else { "accepts" };
         report::say(&format!("note: {database} {verb} writes again, and the target will not get them"));
-        replicas::warn_of_lifted_fence(&removed.name);
+        replicas::warn_of_lifted_fence(&removal.name);
     }
 }
 
 /// Drops litepost's tables unless something may need them, and says why they stay. Returns whether it did.
-fn uninstall(command: &ReplicateCommand, database: &Path) -> Result<bool, CommandError> {
-    let why = match litepost_replicate::uninstall(database, command.purge)? {
+fn drop_unused_tables(command: &ReplicateCommand, database: &Path) -> Result<bool, CommandError> {
+    let reason_to_keep = match litepost_replicate::uninstall(database, command.purge)? {
         UninstallOutcome::InUse(reason) => harmless(&reason),
         UninstallOutcome::Unclaimed => {
             "the application may have created them\n  hint: if it writes no events, drop them with --remove --purge"
@@ -125,56 +145,76 @@ fn uninstall(command: &ReplicateCommand, database: &Path) -> Result<bool, Comman
         }
         outcome => return Ok(outcome == UninstallOutcome::Dropped),
     };
-    report::say(&format!("note: litepost's tables stay in {}, because {why}", database.display()));
+    report::say(&format!("note: litepost's tables stay in {}, because {reason_to_keep}", database.display()));
     Ok(false)
 }
 
-/// Each file, and the name of the replica to remove from it, unless that is its only one.
-fn files(command: &ReplicateCommand) -> Result<Vec<(PathBuf, Option<String>)>, CommandError> {
-    let Some(source) = command.database() else {
-        let declared = select::sources(command, &select::replicas(&select::declared(command, LoadPurpose::Look)?))?;
-        return Ok(declared.into_iter().map(|replica| (replica.database, Some(replica.name.to_string()))).collect());
+/// Each selected file, with the name of the replica to remove from it. Without a name, its only replica is meant.
+fn select_files(command: &ReplicateCommand) -> Result<Vec<(PathBuf, Option<String>)>, CommandError> {
+    let Some(source) = command.source_path() else {
+        // `Look` loads the configuration without the target's secrets.
+        let config = select::load_declared_replicas(command, LoadPurpose::Look)?;
+        let declared_files = select::source_files(command, &select::active_replicas(&config))?;
+        return Ok(declared_files
+            .into_iter()
+            .map(|replica| (replica.database, Some(replica.name.to_string())))
+            .collect());
     };
+
     let files = match PathPattern::new(Path::new(""), source) {
-        Some(pattern) => select::chosen(
-            command,
-            pattern.files().into_iter().map(|file| (Some(pattern.name_of(&file)), file)).collect(),
-            PathBuf::as_path,
-        )?,
+        Some(pattern) => {
+            let named_files = pattern.files().into_iter().map(|file| (Some(pattern.name_of(&file)), file)).collect();
+            select::filter_by_source_flag(command, named_files, PathBuf::as_path)?
+        }
         None => vec![source.to_owned()],
     };
     select::require_source(&files[0], command.any_file_system)?;
-    let name = select::name(command, select::target(command)?.map(|(_, address)| address).as_ref());
+
+    let target_address = select::parse_target(command)?.map(|(_, address)| address);
+    let name = select::full_replica_name(command, target_address.as_ref());
     Ok(files.into_iter().map(|file| (file, name.clone())).collect())
 }
 
-/// The replicas to remove from one of [`files`].
-fn names(command: &ReplicateCommand, source: &Path, name: Option<String>) -> Result<Vec<String>, CommandError> {
-    let installed = select::installed(source)?;
-    let choose = || format!("select one with --name: {}", harmless(&installed.join(", ")));
+/// The replicas to remove from `source`: the named one, or else its only one, if it has any.
+fn select_replica_names(
+    command: &ReplicateCommand,
+    source: &Path,
+    name: Option<String>,
+) -> Result<Vec<String>, CommandError> {
+    let installed_names = select::installed_replica_names(source)?;
+    let selection_hint = || format!("select one with --name: {}", harmless(&installed_names.join(", ")));
+
     match name {
         // Succeeding would suggest that the triggers are gone.
-        Some(name) if command.database().is_some() && !installed.is_empty() && !installed.contains(&name) => {
-            Err(CommandError::user(format!("{} has no replica {}", source.display(), harmless(&name)), choose()))
+        Some(name)
+            if command.source_path().is_some() && !installed_names.is_empty() && !installed_names.contains(&name) =>
+        {
+            Err(CommandError::user(
+                format!("{} has no replica {}", source.display(), harmless(&name)),
+                selection_hint(),
+            ))
         }
         Some(name) => Ok(vec![name]),
-        None if installed.len() > 1 => {
-            Err(CommandError::user(format!("{} has several replicas", source.display()), choose()))
+        None if installed_names.len() > 1 => {
+            Err(CommandError::user(format!("{} has several replicas", source.display()), selection_hint()))
         }
-        None => Ok(installed),
+        None => Ok(installed_names),
     }
 }
 
 /// Fails if a running process would take the file for a new one of its pattern, and replicate it again.
-fn require_unmatched(database: &Path, name: Option<&str>) -> Result<(), CommandError> {
-    for found in replica::summaries(database).unwrap_or_default() {
-        let (own, matched) = (found.progress.destination, found.member.and_then(|member| member.matched));
-        if name.is_none_or(|name| name == own)
-            && matched == Some(real(database))
-            && replicas::unconsumed(&OutboxLocation::File(database.into()))
-                .iter()
-                .all(|stopped| stopped.destination != own)
-        {
+fn require_no_running_pattern(database: &Path, name: Option<&str>) -> Result<(), CommandError> {
+    for summary in replica::summaries(database).unwrap_or_default() {
+        let replica_name = summary.progress.destination;
+        let is_selected = name.is_none_or(|name| name == replica_name);
+        // The real path at which a pattern found the file, if one did.
+        let matched_path = summary.member.and_then(|member| member.matched);
+        let is_running = || {
+            let stopped_replicas = replicas::unconsumed(&OutboxLocation::File(database.into()));
+            stopped_replicas.iter().all(|replica| replica.destination != replica_name)
+        };
+
+        if is_selected && matched_path == Some(real(database)) && is_running() {
             return Err(CommandError::user(
                 format!("{} matches the pattern of a running replica, which would add it again", database.display()),
                 "stop that process, or move the file out of the pattern first",
@@ -184,32 +224,39 @@ fn require_unmatched(database: &Path, name: Option<&str>) -> Result<(), CommandE
     Ok(())
 }
 
-fn remove(database: &Path, name: String, dry_run: bool) -> Result<RemovalReport, CommandError> {
-    let found = replica::summaries(database)?.into_iter().find(|found| found.progress.destination == name);
-    let (existed, was_fenced) = (found.is_some(), found.as_ref().is_some_and(|found| found.is_cut_over));
-    let (progress, member) = found.map(|found| (found.progress, found.member)).unzip();
+/// Removes one replica from a file, unless this is a dry run, and reports the state that it had.
+fn remove_replica(database: &Path, name: String, dry_run: bool) -> Result<RemovalReport, CommandError> {
+    let summary = replica::summaries(database)?.into_iter().find(|summary| summary.progress.destination == name);
+    let existed = summary.is_some();
+    let was_cut_over = summary.as_ref().is_some_and(|summary| summary.is_cut_over);
+    let (progress, member) = summary.map(|summary| (summary.progress, summary.member)).unzip();
+    // Only a file that is one of many sources has a source name.
     let source = member.flatten().map(|member| member.tag.name);
     // A cutover applies all changes, but does not move the cursor by which they are counted.
-    let pending_changes = progress.filter(|_| !was_fenced).map_or(0, |progress| progress.pending_changes);
+    let pending_changes = progress.filter(|_| !was_cut_over).map_or(0, |progress| progress.pending_changes);
+
     if existed && !dry_run {
-        forget(database, &name)?;
+        delete_cursor_and_triggers(database, &name)?;
     }
-    Ok(RemovalReport { database: database.to_owned(), name, source, existed, was_fenced, pending_changes })
+    Ok(RemovalReport { database: database.to_owned(), name, source, existed, was_cut_over, pending_changes })
 }
 
-fn forget(database: &Path, name: &str) -> Result<(), CommandError> {
+fn delete_cursor_and_triggers(database: &Path, name: &str) -> Result<(), CommandError> {
     // First the cursor: a running relay hands over its lane, and without one it cannot install the triggers again.
     let outbox = OutboxLocation::File(database.into());
-    if store::read(&outbox, operations::destinations)?.iter().any(|known| known == name) {
-        let who = AuditAttribution {
+    let has_cursor = store::read(&outbox, operations::destinations)?.iter().any(|destination| destination == name);
+    if has_cursor {
+        let attribution = AuditAttribution {
             actor: platform::user_name().unwrap_or_else(|| "unknown".into()),
             reason: Some("replicate --remove".into()),
         };
-        Operator::open(&*outbox.store(), who)?
+        // Waits long enough for a dead relay's lease to expire.
+        Operator::open(&*outbox.store(), attribution)?
             .on_wait(crate::operation_args::report_wait)
             .outlast_leases(name)?
             .forget(name)?;
     }
+
     litepost_replicate::remove(database, name)?;
     Ok(())
 }

@@ -19,30 +19,42 @@ pub(super) struct StoredReplicaOptions {
 
 /// Whether a file has content. SQLite deletes the -wal of an empty one, which its creator may be about to use.
 pub(super) fn has_content(file: &Path) -> bool {
-    file.metadata().is_ok_and(|found| found.len() > 0)
+    file.metadata().is_ok_and(|metadata| metadata.len() > 0)
 }
 
 impl StoredReplicaOptions {
-    /// For a pattern, the choices of the first file that has the replica, with the exclusions of all.
-    pub(super) fn read(source: &Path, name: &str) -> Result<Self, Error> {
-        let Some(pattern) = PathPattern::new(Path::new(""), source) else { return Self::of_file(source, name) };
-        let options = |file: PathBuf| Some((litepost_replicate::stored_options(&file, name).ok()??, file));
-        let mut started = pattern.files().into_iter().filter(|file| has_content(file)).filter_map(options);
-        let mut stored = started.find_map(|(_, file)| Self::of_file(&file, name).ok()).unwrap_or_default();
+    /// Reads the choices of earlier runs. For a pattern, they are those of the first file that has the replica,
+    /// with the exclusions of all.
+    pub(super) fn read(source: &Path, replica_name: &str) -> Result<Self, Error> {
+        let Some(pattern) = PathPattern::new(Path::new(""), source) else {
+            return Self::read_file(source, replica_name);
+        };
+
+        let with_stored_options = |file: PathBuf| {
+            let options = litepost_replicate::stored_options(&file, replica_name).ok().flatten()?;
+            Some((options, file))
+        };
+        let mut started_files =
+            pattern.files().into_iter().filter(|file| has_content(file)).filter_map(with_stored_options);
+
+        let mut stored =
+            started_files.find_map(|(_, file)| Self::read_file(&file, replica_name).ok()).unwrap_or_default();
         if let Some(options) = &mut stored.options {
-            options.exclude.extend(started.flat_map(|(other, _)| other.exclude));
+            options.exclude.extend(started_files.flat_map(|(other_options, _)| other_options.exclude));
         }
         Ok(stored)
     }
 
-    fn of_file(file: &Path, name: &str) -> Result<Self, Error> {
-        let Some(options) = litepost_replicate::stored_options(file, name)? else { return Ok(Self::default()) };
-        let summary = replica::summaries(file)?.into_iter().find(|summary| summary.progress.destination == name);
+    /// Reads one file's choices; the defaults if it does not have the replica.
+    fn read_file(file: &Path, replica_name: &str) -> Result<Self, Error> {
+        let Some(options) = litepost_replicate::stored_options(file, replica_name)? else { return Ok(Self::default()) };
+        let summary =
+            replica::summaries(file)?.into_iter().find(|summary| summary.progress.destination == replica_name);
         Ok(Self {
             options: Some(options),
-            rounds: litepost_replicate::stored_rounding(file, name)?,
-            time_zones: litepost_replicate::stored_time_zones(file, name)?,
-            max_backlog: litepost_replicate::stored_max_backlog(file, name)?,
+            rounds: litepost_replicate::stored_rounding(file, replica_name)?,
+            time_zones: litepost_replicate::stored_time_zones(file, replica_name)?,
+            max_backlog: litepost_replicate::stored_max_backlog(file, replica_name)?,
             tag: summary.and_then(|summary| summary.member).map(|member| member.tag),
         })
     }

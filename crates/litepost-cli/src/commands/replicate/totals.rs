@@ -7,7 +7,7 @@ use std::cell::Cell;
 use litepost_relay::config::ConfiguredReplica;
 use serde::Serialize;
 
-use super::{ReplicaResult, ReplicateCommand, label};
+use super::{ReplicaResult, ReplicateCommand, display_name};
 use crate::failure::CommandError;
 use crate::output::{self, BufferedStdout, count};
 use crate::{hints, report};
@@ -18,46 +18,55 @@ pub(super) struct SourceFailure {
     error: String,
 }
 
-fn is_many(replicas: &[ConfiguredReplica]) -> bool {
+fn has_many_sources(replicas: &[ConfiguredReplica]) -> bool {
     replicas.iter().filter(|replica| replica.source.is_some()).nth(1).is_some()
 }
 
-/// Reports the failure of one of many sources, and returns any other.
-pub(super) fn tolerate(
+/// Prints the failure of one of many sources and returns `Ok`, so that the others go on. Any other failure is an `Err`.
+pub(super) fn tolerate_source_failure(
     replica: &ConfiguredReplica,
-    all: &[ConfiguredReplica],
+    all_replicas: &[ConfiguredReplica],
     failure: CommandError,
 ) -> Result<SourceFailure, CommandError> {
     match failure {
-        CommandError::User { message, hint } | CommandError::Unexpected { message, hint } if is_many(all) => {
+        CommandError::User { message, hint } | CommandError::Unexpected { message, hint }
+            if has_many_sources(all_replicas) =>
+        {
             let hint = hints::for_database(&hint, &replica.database.display().to_string());
-            report::error(&format!("{}: {message}", label(replica)), &hint);
+            report::error(&format!("{}: {message}", display_name(replica)), &hint);
             Ok(SourceFailure { error: message })
         }
         other => Err(other),
     }
 }
 
-/// As [`super::each`]. Among many sources, the results that pass `is_plain` are only counted, as `plain`.
-pub(super) fn each<T: Serialize>(
+/// Runs `action` on each replica and prints the results, as [`super::run_on_each`] does. Among many sources, those that
+/// pass `is_routine` are only counted, in a last line that has `routine_label`.
+pub(super) fn run_and_summarise<T: Serialize>(
     command: &ReplicateCommand,
     replicas: &[ConfiguredReplica],
     action: impl Fn(&ConfiguredReplica) -> Result<T, CommandError>,
-    show: impl Fn(&mut BufferedStdout, &str, &T) -> Result<(), CommandError>,
-    (plain, is_plain): (&str, impl Fn(&T) -> bool),
+    print_result: impl Fn(&mut BufferedStdout, &str, &T) -> Result<(), CommandError>,
+    (routine_label, is_routine): (&str, impl Fn(&T) -> bool),
 ) -> Result<Vec<ReplicaResult<T>>, CommandError> {
-    if command.json || !is_many(replicas) {
-        return super::each(command, replicas, action, show);
+    if command.json || !has_many_sources(replicas) {
+        return super::run_on_each(command, replicas, action, print_result);
     }
-    let counted = Cell::new(0_usize);
-    let results = super::each(command, replicas, action, |out, name, result| {
-        if !is_plain(result) {
-            return show(out, name, result);
+
+    let routine_count = Cell::new(0_usize);
+    let results = super::run_on_each(command, replicas, action, |out, name, result| {
+        if !is_routine(result) {
+            return print_result(out, name, result);
         }
-        counted.set(counted.get() + 1);
+        routine_count.set(routine_count.get() + 1);
         Ok(())
     });
-    let others = if counted.get() < replicas.len() { "; the rest are listed above" } else { "" };
-    output::line(format_args!("{} of {}: {plain}{others}", counted.get(), count(replicas.len(), "source")))?;
+
+    let suffix = if routine_count.get() < replicas.len() { "; the rest are listed above" } else { "" };
+    output::line(format_args!(
+        "{} of {}: {routine_label}{suffix}",
+        routine_count.get(),
+        count(replicas.len(), "source")
+    ))?;
     results
 }
