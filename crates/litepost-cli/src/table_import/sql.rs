@@ -66,7 +66,7 @@ pub(crate) fn event_value_sql(mapping: &TableMapping, row_prefix: &str, role: Co
     )
 }
 
-/// An SQL condition: the id looks like a number, whatever its type. It has only digits, dots and a leading minus.
+/// An SQL condition: the id is not a blob, and its text has only digits, dots and a leading minus.
 pub(crate) fn has_integer_id_sql(mapping: &TableMapping, row_prefix: &str) -> String {
     let id = mapping.column_sql(row_prefix, ColumnRole::Id);
     format!(

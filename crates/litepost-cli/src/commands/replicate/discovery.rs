@@ -28,8 +28,9 @@ pub(super) async fn watch_patterns(
     loop {
         tokio::time::sleep(places::listing_pause(current_files.len())).await;
         let new_candidates: Vec<PathBuf> = config.apps.iter().flat_map(App::candidates).collect();
-        let previous_candidates = candidates.replace(new_candidates);
-        if previous_candidates == candidates {
+        let is_unchanged = candidates.as_ref() == Some(&new_candidates);
+        candidates = Some(new_candidates);
+        if is_unchanged {
             continue;
         }
 
