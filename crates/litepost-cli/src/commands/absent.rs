@@ -2,10 +2,10 @@
 
 use crate::failure::CommandError;
 
-/// The error for something that needs `feature`.
-pub(super) fn missing(what: &str, feature: &str) -> CommandError {
+/// The error for a command or option, named by `subject`, that needs the Cargo feature `feature`.
+pub(super) fn missing_feature_error(subject: &str, feature: &str) -> CommandError {
     CommandError::user(
-        format!("{what} needs the Cargo feature \"{feature}\", which this build does not have"),
+        format!("{subject} needs the Cargo feature \"{feature}\", which this build does not have"),
         litepost_relay::sinks::rebuild_hint(feature),
     )
 }
@@ -23,7 +23,7 @@ pub(crate) mod top {
     pub(crate) use super::AnyArguments as TopCommand;
 
     pub(crate) fn run(_: &TopCommand) -> Result<(), super::CommandError> {
-        Err(super::missing("litepost top", "top"))
+        Err(super::missing_feature_error("litepost top", "top"))
     }
 }
 
@@ -38,6 +38,6 @@ pub(crate) mod torture {
             let hint = "run `litepost demo` for a short crash test";
             return Err(super::CommandError::user("litepost torture is only available on Linux", hint));
         }
-        Err(super::missing("litepost torture", "torture"))
+        Err(super::missing_feature_error("litepost torture", "torture"))
     }
 }

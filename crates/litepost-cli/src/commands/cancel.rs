@@ -3,7 +3,7 @@
 //! Invariant: exit status 0 means that an event was cancelled, or in a dry run that one would be.
 
 use clap::Args;
-use litepost_core::Seq;
+use litepost_core::{Millis, Seq};
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::operations::{Operation, OperationOutcome, positions_of};
 use litepost_store::{Cancellation, Snapshot, StoreError};
@@ -51,39 +51,49 @@ pub(crate) struct CancelCommand {
 
 /// Cancels the event in each outbox that has it.
 pub(crate) fn run(command: &CancelCommand) -> Result<(), CommandError> {
-    let mut files = operation_args::files(&command.place)?;
-    let id = match (&files[..], command.seq) {
-        ([location], _) => id_in(location, command)?,
+    let mut locations = operation_args::files(&command.place)?;
+    let event_id = match (&locations[..], command.seq) {
+        ([location], _) => resolve_event_id(location, command)?,
         (_, Some(_)) => return Err(event_name::ambiguous_position()),
         (_, None) => command.event_id.clone(),
     };
-    if id.is_none() && command.dedup_key.is_none() {
-        files.clear();
+    // The given position has no event, so there is nothing to cancel.
+    if event_id.is_none() && command.dedup_key.is_none() {
+        locations.clear();
     }
-    let cancellation = Cancellation::from_columns(id, command.topic.clone(), command.dedup_key.clone());
+
+    let cancellation = Cancellation::from_columns(event_id, command.topic.clone(), command.dedup_key.clone());
     let operation = Operation::Cancel { cancellation };
-    let (mut databases, mut out) = (Vec::new(), BufferedStdout::new());
-    for location in files {
-        let mut cancelled = false;
-        command.hands.run(&location, HandoverArgs::NONE, &operation, |outcome| {
-            cancelled = matches!(outcome, OperationOutcome::Cancelled(true));
+    let audit = &command.hands;
+
+    let mut changed_databases = Vec::new();
+    let mut out = BufferedStdout::new();
+    for location in locations {
+        let mut is_cancelled = false;
+        audit.run(&location, HandoverArgs::NONE, &operation, |outcome| {
+            is_cancelled = matches!(outcome, OperationOutcome::Cancelled(true));
         })?;
+
         let database = location.to_string();
-        // At once, because a later outbox may fail.
-        if cancelled && !command.json {
-            let verb = command.hands.would("cancelled", "would cancel");
+        // Printed at once, because a later outbox may fail.
+        if is_cancelled && !command.json {
+            let verb = audit.would("cancelled", "would cancel");
             out.line(format_args!("{}: {verb} the scheduled event", harmless(&database)))?;
             out.flush()?;
         }
-        databases.extend(cancelled.then_some(database));
+        changed_databases.extend(is_cancelled.then_some(database));
     }
     drop(out);
-    let cancelled = !databases.is_empty();
+
+    let is_cancelled = !changed_databases.is_empty();
     if command.json {
-        let dry_run = command.hands.dry_run;
-        output::json(&serde_json::json!({ "dry_run": dry_run, "cancelled": cancelled, "databases": databases }))?;
+        let dry_run = audit.dry_run;
+        let report =
+            serde_json::json!({ "dry_run": dry_run, "cancelled": is_cancelled, "databases": changed_databases });
+        output::json(&report)?;
     }
-    match (cancelled, command.json) {
+
+    match (is_cancelled, command.json) {
         (true, _) => Ok(()),
         (false, true) => Err(CommandError::Finding),
         (false, false) => Err(CommandError::user(
@@ -93,31 +103,43 @@ pub(crate) fn run(command: &CancelCommand) -> Result<(), CommandError> {
     }
 }
 
-/// The id that the arguments name; `None` if they give none, or a position without a scheduled event.
-fn id_in(location: &OutboxLocation, command: &CancelCommand) -> Result<Option<String>, CommandError> {
-    let name = command.event_id.as_deref().unwrap_or_default();
-    if command.seq.is_none() && name.parse::<i64>().is_err() {
+/// The id of the event that the arguments name by id or position. `None` if they give neither, or a position without an
+/// event.
+fn resolve_event_id(location: &OutboxLocation, command: &CancelCommand) -> Result<Option<String>, CommandError> {
+    let id_or_position = command.event_id.as_deref().unwrap_or_default();
+    if command.seq.is_none() && id_or_position.parse::<i64>().is_err() {
         return Ok(command.event_id.clone());
     }
+
     store::sequence(location)?;
     store::read(location, |snapshot| {
+        // A number counts as a position only if no event has it as its id.
+        let any_destination = None;
         let seq = match command.seq {
             Some(seq) => Some(Seq(seq)),
-            None if positions_of(snapshot, name, None)?.is_empty() => event_name::as_position(snapshot, name)?,
+            None if positions_of(snapshot, id_or_position, any_destination)?.is_empty() => {
+                event_name::as_position(snapshot, id_or_position)?
+            }
             None => None,
         };
-        seq.map_or_else(|| Ok(command.event_id.clone()), |seq| id_at(snapshot, seq))
+        seq.map_or_else(|| Ok(command.event_id.clone()), |seq| unambiguous_id_at(snapshot, seq))
     })
 }
 
-/// Events are cancelled by id, so no other scheduled event may have it.
-fn id_at(snapshot: &dyn Snapshot, seq: Seq) -> Result<Option<String>, StoreError> {
-    let Some(body) = snapshot.event_body(seq, 0)? else { return Ok(None) };
-    for other in positions_of(snapshot, &body.event.id, None)?.into_iter().filter(|other| *other != seq) {
-        let due = snapshot.envelope(other)?.and_then(|event| event.deliver_after);
-        if due.is_some_and(|due| due.0 > clock::wall_ms()) && snapshot.cancelled_at(other)?.is_none() {
+/// The id of the event at `seq`, if there is one. Events are cancelled by id, so this fails if another scheduled event
+/// has the same id.
+fn unambiguous_id_at(snapshot: &dyn Snapshot, seq: Seq) -> Result<Option<String>, StoreError> {
+    let max_payload_bytes = 0;
+    let Some(body) = snapshot.event_body(seq, max_payload_bytes)? else { return Ok(None) };
+
+    let any_destination = None;
+    let positions_with_id = positions_of(snapshot, &body.event.id, any_destination)?;
+    for other_seq in positions_with_id.into_iter().filter(|other_seq| *other_seq != seq) {
+        let due_at = snapshot.envelope(other_seq)?.and_then(|event| event.deliver_after);
+        let is_scheduled = due_at.is_some_and(|Millis(due_ms)| due_ms > clock::wall_ms());
+        if is_scheduled && snapshot.cancelled_at(other_seq)?.is_none() {
             return Err(StoreError::Refused {
-                message: format!("event {other} has the same id as event {seq}, and would be cancelled too"),
+                message: format!("event {other_seq} has the same id as event {seq}, and would be cancelled too"),
                 way_out: "give the id to cancel every scheduled event that has it",
             });
         }

@@ -124,7 +124,7 @@ pub(crate) fn run(command: &CheckCommand) -> Result<(), CommandError> {
             ok,
             problems: problems.iter().map(|problem| found(&config.source, problem)).collect(),
             destinations: destinations(&config),
-            notes: notes::all(&config),
+            notes: notes::collect_notes(&config),
             outboxes,
             plan,
         })?;
@@ -245,7 +245,8 @@ fn outboxes(config: &Config, connects: bool) -> (Vec<OutboxRow>, Vec<ConfigProbl
                 let (database, state) = (file.path.display().to_string(), "not checked without --connect".into());
                 return OutboxRow { app: file.app, database, state, journal_mode: None };
             }
-            let (state, journal_mode) = inspect_outbox(&file, obstacles::on_copy(config, &file), &key, &mut problems);
+            let (state, journal_mode) =
+                inspect_outbox(&file, obstacles::on_copy_setting(config, &file), &key, &mut problems);
             too_many_dead(&file, &mut problems);
             OutboxRow { app: file.app, database: file.path.display().to_string(), state, journal_mode }
         })
@@ -438,6 +439,6 @@ fn print_report(
     if let Some(plan) = plan {
         connect::print_reports(&mut out, plan)?;
     }
-    notes::all(config).iter().try_for_each(|note| out.line(format_args!("\nnote: {note}")))?;
+    notes::collect_notes(config).iter().try_for_each(|note| out.line(format_args!("\nnote: {note}")))?;
     out.flush()
 }

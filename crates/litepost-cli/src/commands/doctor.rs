@@ -209,7 +209,7 @@ fn examine(chart: &mut DoctorReport, location: &OutboxLocation) {
     let path = match location {
         OutboxLocation::File(path) => path,
         #[cfg(feature = "postgres")]
-        OutboxLocation::Postgres(outbox) => return postgres::examine(chart, &outbox.store()),
+        OutboxLocation::Postgres(outbox) => return postgres::examine_store(chart, &outbox.store()),
     };
     file_system(chart, path);
     let metadata = match std::fs::metadata(path) {

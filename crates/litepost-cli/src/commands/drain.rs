@@ -188,7 +188,7 @@ fn problem_of(
 /// to the relay.
 fn require_no_loss(command: &DrainCommand, location: &OutboxLocation, is_file: bool) -> Result<(), CommandError> {
     if is_file || lost::has_ledger(location, &command.destination)? {
-        match lost::ask(&command.place, location, &command.destination)? {
+        match lost::check_for_loss(&command.place, location, &command.destination)? {
             LossCheckOutcome::Lost(failure) if hints::has_several_outboxes() => return Err(failure.about(location)),
             LossCheckOutcome::Lost(failure) => return Err(failure),
             LossCheckOutcome::Accepted(loss) => {

@@ -190,7 +190,7 @@ impl EnqueueCommand {
         })?;
         let payload = match (&self.payload, &self.payload_file) {
             (Some(text), _) => NewPayload::Text(text.clone()),
-            (None, Some(file)) => payload::read(file, &place.outbox_for(self.app.as_deref(), &topic)?)?,
+            (None, Some(file)) => payload::read_payload_file(file, &place.outbox_for(self.app.as_deref(), &topic)?)?,
             (None, None) => {
                 return Err(CommandError::user(
                     "no payload",

@@ -102,7 +102,7 @@ pub(crate) fn adopt(AdoptCommand { place, how }: &AdoptCommand) -> Result<(), Co
     let in_directory = place.directory_or_file().map(|directory| directory.join("*.db"));
     let place = place.load(LoadPurpose::Look)?;
     if let Some(files) = place.matches()? {
-        return pattern::adopt(&files, how);
+        return pattern::adopt_copies(&files, how);
     }
     let patterns = place.patterns().map(|(_, pattern)| pattern).chain(in_directory.as_deref());
     let command = |pattern: &Path| format!("`litepost adopt --database {}`", quoted(&pattern.to_string_lossy()));

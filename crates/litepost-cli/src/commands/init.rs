@@ -103,12 +103,12 @@ pub(crate) fn run(command: &InitCommand) -> Result<(), CommandError> {
     std::fs::create_dir_all(&command.folder).map_err(|error| cannot_write(&command.folder, &error))?;
     let mut files = vec![("litepost.toml", configuration(&answers))];
     if is_handler {
-        files.extend(handler::starter(&command.folder, &answers.to));
+        files.extend(handler::starter_file(&command.folder, &answers.to));
     }
     if command.systemd {
         files.push(("litepost.service", unit(&command.folder, &answers)?));
     }
-    let mut names = files.iter().map(|(name, _)| *name).chain(command.compose.then_some(compose::FILE));
+    let mut names = files.iter().map(|(name, _)| *name).chain(command.compose.then_some(compose::FILE_NAME));
     if !command.force
         && let Some(name) = names.find(|name| command.folder.join(name).exists())
     {
@@ -126,7 +126,7 @@ pub(crate) fn run(command: &InitCommand) -> Result<(), CommandError> {
         out.line(format_args!("wrote {}", path.display()))?;
     }
     if command.compose {
-        compose::write(&command.folder, &answers, &mut out)?;
+        compose::write_compose_file(&command.folder, &answers, &mut out)?;
     }
     // What is written must pass, whatever was answered.
     Config::load(&command.folder.join("litepost.toml"), LoadPurpose::Deliver)?;
@@ -135,7 +135,7 @@ pub(crate) fn run(command: &InitCommand) -> Result<(), CommandError> {
             "litepost.toml holds a URL, so keep it private: if the relay runs as another user, make that user its owner",
         )?;
     }
-    if is_handler && let Some(registry) = handler::needed_package(&command.folder, &answers.to) {
+    if is_handler && let Some(registry) = handler::needed_package_registry(&command.folder, &answers.to) {
         out.line(format_args!("the handler needs litepost's {registry} package"))?;
     }
     out.line("\nNext:")?;
@@ -146,7 +146,7 @@ pub(crate) fn run(command: &InitCommand) -> Result<(), CommandError> {
     } else if command.folder == Path::new(".") {
         out.line("  docker compose up")?;
     } else {
-        out.line(format_args!("  docker compose -f {} up", place(compose::FILE)))?;
+        out.line(format_args!("  docker compose -f {} up", place(compose::FILE_NAME)))?;
     }
     out.flush()
 }
@@ -230,7 +230,7 @@ fn configuration(answers: &InitAnswers) -> String {
     let app = table_name(app);
     let topics: Vec<String> = topics.iter().map(|topic| quoted(topic)).collect();
     let (name, kind, connection) = match sink {
-        SinkKind::Handler => ("handler", "handler", format!("{} = {}", handler::language(to), quoted(to))),
+        SinkKind::Handler => ("handler", "handler", format!("{} = {}", handler::language_key(to), quoted(to))),
         SinkKind::File => ("audit", "file", format!("path = {}", quoted(to))),
         SinkKind::Http if to == DEFAULT_URL => {
             ("webhook", "http", format!("url = {}\nallow_private_addresses = true", quoted(to)))
@@ -290,8 +290,9 @@ fn systemd_word(path: &Path) -> String {
 /// The folders that the relay writes to: a path with `..` in it is none for systemd.
 fn writable(folder: &Path, answers: &InitAnswers) -> Vec<PathBuf> {
     let written = paths::written_files(answers);
-    paths::outermost(
-        std::iter::once(paths::normalize(folder)).chain(written.iter().map(|file| paths::directory(folder, file))),
+    paths::outermost_directories(
+        std::iter::once(paths::normalize(folder))
+            .chain(written.iter().map(|file| paths::containing_directory(folder, file))),
     )
 }
 

@@ -34,66 +34,83 @@ pub(super) fn has_ledger(location: &OutboxLocation, destination: &str) -> Result
 }
 
 /// Whether a configured outbox is the one at `location`, however their paths are spelled.
-pub(super) fn is_at(outbox: &OutboxFile, location: &OutboxLocation) -> bool {
+pub(super) fn is_same_outbox(outbox: &OutboxFile, location: &OutboxLocation) -> bool {
     let path = location.name();
-    let is_same_file =
-        || outbox.path.canonicalize().is_ok_and(|own| path.canonicalize().is_ok_and(|other| own == other));
+    let is_same_file = || {
+        outbox
+            .path
+            .canonicalize()
+            .is_ok_and(|outbox_path| path.canonicalize().is_ok_and(|other_path| outbox_path == other_path))
+    };
     outbox.path == path || (outbox.path.file_name() == path.file_name() && is_same_file())
 }
 
-/// Asks `destination` about the events of the outbox at `location`.
-pub(super) fn ask(
-    place: &OutboxArgs,
+/// Connects to the destination, and asks whether it has lost confirmed events of the outbox at `location`.
+pub(super) fn check_for_loss(
+    outbox_args: &OutboxArgs,
     location: &OutboxLocation,
-    destination: &str,
+    destination_name: &str,
 ) -> Result<LossCheckOutcome, CommandError> {
-    let Ok(loaded) = place.load(LoadPurpose::Deliver) else { return Ok(LossCheckOutcome::Unknown) };
-    let (outboxes, name) = (loaded.outboxes(), harmless(destination));
-    let Some(outbox) = outboxes.iter().find(|outbox| is_at(outbox, location)) else {
+    let Ok(selection) = outbox_args.load(LoadPurpose::Deliver) else { return Ok(LossCheckOutcome::Unknown) };
+    let outboxes = selection.outboxes();
+    let display_name = harmless(destination_name);
+    let Some(outbox) = outboxes.iter().find(|outbox| is_same_outbox(outbox, location)) else {
         return Ok(LossCheckOutcome::Unknown);
     };
-    let Some((route, _)) = outbox.routes.iter().find(|(route, _)| *route.name == *destination) else {
+    let Some((destination, _)) = outbox.routes.iter().find(|(destination, _)| *destination.name == *destination_name)
+    else {
         return Ok(LossCheckOutcome::Unknown);
     };
-    Ok(match operation_args::asking(remote::lost(outbox, route))?? {
-        RemoteLoss::NoLedger => match recheck(outbox, route)? {
+
+    // `asking` blocks on the future. The outer error is the runtime's, and the inner one the store's.
+    let ledger_loss = operation_args::asking(remote::lost(outbox, destination))??;
+    Ok(match ledger_loss {
+        RemoteLoss::NoLedger => match recheck_destination(outbox, destination)? {
             RecheckOutcome::Intact => LossCheckOutcome::Intact,
             RecheckOutcome::Unknown | RecheckOutcome::Failed(..) => LossCheckOutcome::Unknown,
-            RecheckOutcome::Lost(_, loss) => match DeliveryStop::read(&loss) {
-                Some(DeliveryStop { cause, remedy, .. }) => {
-                    LossCheckOutcome::Lost(CommandError::user(harmless(&format!("{name}: {cause}")), harmless(remedy)))
-                }
-                None => LossCheckOutcome::Accepted(harmless(&format!("{name}: {loss}"))),
+            // The message parses as a stop unless the configuration lets delivery continue.
+            RecheckOutcome::Lost(_, loss_message) => match DeliveryStop::read(&loss_message) {
+                Some(DeliveryStop { cause, remedy, .. }) => LossCheckOutcome::Lost(CommandError::user(
+                    harmless(&format!("{display_name}: {cause}")),
+                    harmless(remedy),
+                )),
+                None => LossCheckOutcome::Accepted(harmless(&format!("{display_name}: {loss_message}"))),
             },
         },
         RemoteLoss::Unreachable(_) => LossCheckOutcome::Unknown,
-        RemoteLoss::Of(lost) if lost.is_empty() => LossCheckOutcome::Intact,
+        RemoteLoss::Of(loss) if loss.is_empty() => LossCheckOutcome::Intact,
         RemoteLoss::Of(_) | RemoteLoss::TooOld => LossCheckOutcome::Lost(CommandError::user(
-            format!("{name} has lost events that it had confirmed; it may have been restored from a backup"),
-            format!("restore its data, or run `litepost rewind {name} --lost` or `litepost skip {name} --lost`"),
+            format!("{display_name} has lost events that it had confirmed; it may have been restored from a backup"),
+            format!(
+                "restore its data, or run `litepost rewind {display_name} --lost` or `litepost skip {display_name} --lost`"
+            ),
         )),
     })
 }
 
 /// Warns if the outbox records that `destination` has continued without some events.
 pub(super) fn warn_of_earlier_loss(location: &OutboxLocation, destination: &str) -> Result<(), CommandError> {
-    let last = location.store().stored_state().and_then(|state| undelivered::last_possibly_lost(&*state, destination));
-    if let Some(last) = last.map_err(|error| CommandError::from(error).about(location))? {
-        let name = harmless(destination);
+    let last_lost_seq =
+        location.store().stored_state().and_then(|state| undelivered::last_possibly_lost(&*state, destination));
+    if let Some(last_lost_seq) = last_lost_seq.map_err(|error| CommandError::from(error).about(location))? {
+        let display_name = harmless(destination);
         report::say(&format!(
-            "warning: {location}: {name} lost data earlier, so events up to {last} may be missing there"
+            "warning: {location}: {display_name} lost data earlier, so events up to {last_lost_seq} may be missing there"
         ));
     }
     Ok(())
 }
 
 /// The finding for a destination that has stopped because the outbox lacks data. Only its relay can compare all of that.
-pub(super) fn disputed(location: &OutboxLocation, destination: &str) -> Result<Option<VerifyProblem>, CommandError> {
+pub(super) fn find_dispute(
+    location: &OutboxLocation,
+    destination: &str,
+) -> Result<Option<VerifyProblem>, CommandError> {
     let lanes = store::read(location, |snapshot| snapshot.cursors())?;
     Ok(lanes.iter().filter(|cursor| cursor.destination == destination).find_map(|cursor| {
         let DeliveryStop { cause, remedy, .. } = lineage::dispute_of(cursor)?;
-        let found = LedgerProblem::DataLost { cause: cause.to_owned(), remedy: remedy.to_owned() };
-        Some(VerifyProblem::Ledger { destination: destination.to_owned(), lane: cursor.lane, found })
+        let problem = LedgerProblem::DataLost { cause: cause.to_owned(), remedy: remedy.to_owned() };
+        Some(VerifyProblem::Ledger { destination: destination.to_owned(), lane: cursor.lane, found: problem })
     }))
 }
 
@@ -110,42 +127,55 @@ pub(super) enum RecheckOutcome {
 
 impl RecheckOutcome {
     /// The finding for `verify`.
-    pub(super) fn problem(self, destination: &str) -> Option<VerifyProblem> {
-        let (lane, found) = match self {
+    pub(super) fn into_problem(self, destination: &str) -> Option<VerifyProblem> {
+        let (lane, problem) = match self {
             Self::Intact | Self::Unknown => return None,
             Self::Failed(lane, error) => (lane, LedgerProblem::Unreachable { error }),
-            Self::Lost(lane, loss) => {
-                let rewind =
+            Self::Lost(lane, loss_message) => {
+                let default_remedy =
                     format!("run `litepost rewind {destination} --to SEQ --reapply` with the first missing event");
-                let (cause, remedy) =
-                    DeliveryStop::read(&loss).map_or((&*loss, &*rewind), |stop| (stop.cause, stop.remedy));
+                let (cause, remedy) = DeliveryStop::read(&loss_message)
+                    .map_or((&*loss_message, &*default_remedy), |stop| (stop.cause, stop.remedy));
                 (lane, LedgerProblem::DataLost { cause: cause.to_owned(), remedy: remedy.to_owned() })
             }
         };
-        Some(VerifyProblem::Ledger { destination: destination.to_owned(), lane, found })
+        Some(VerifyProblem::Ledger { destination: destination.to_owned(), lane, found: problem })
     }
 }
 
-/// Asks a destination that is not a SQL database, as each of its idle lanes would.
-pub(super) fn recheck(outbox: &OutboxFile, route: &Destination) -> Result<RecheckOutcome, CommandError> {
-    let mut lanes = store::read(&outbox.location(), |snapshot| LaneHistory::read(snapshot, &route.name))?.confirmed();
-    let mut context = super::check::context(route, std::slice::from_ref(outbox));
+/// Asks a destination that is not a SQL database whether it still has what it confirmed, as each of its idle lanes
+/// would. Returns the first loss or failure.
+pub(super) fn recheck_destination(
+    outbox: &OutboxFile,
+    destination: &Destination,
+) -> Result<RecheckOutcome, CommandError> {
+    let mut confirmed_positions =
+        store::read(&outbox.location(), |snapshot| LaneHistory::read(snapshot, &destination.name))?.confirmed();
+    let mut context = super::check::context(destination, std::slice::from_ref(outbox));
     // The outbox could not be read just now, so the context names another one.
     if context.epoch == 0 {
         return Ok(RecheckOutcome::Unknown);
     }
-    if lanes.is_empty() {
-        lanes.push((0, context.generation, Seq::ZERO));
+    if confirmed_positions.is_empty() {
+        let first_lane = 0;
+        confirmed_positions.push((first_lane, context.generation, Seq::ZERO));
     }
+
     let location = outbox.location();
-    let lineage = location.store().stored_state().and_then(|state| OutboxLineage::read(&*state, &route.name));
+    let lineage = location.store().stored_state().and_then(|state| OutboxLineage::read(&*state, &destination.name));
     context.set_lineage(lineage.map_err(|error| CommandError::from(error).about(&location))?);
+
+    // `asking` blocks on the future.
     operation_args::asking(async {
-        for (lane, generation, confirmed) in lanes {
-            (context.lane.index, context.generation, context.confirmed) = (lane, generation, confirmed.0);
-            match route.factory.recheck(&context).await {
+        for (lane, generation, Seq(confirmed_seq)) in confirmed_positions {
+            context.lane.index = lane;
+            context.generation = generation;
+            context.confirmed = confirmed_seq;
+
+            match destination.factory.recheck(&context).await {
                 Ok(None) => {}
-                Ok(Some(loss)) if route.factory.remembers() || DeliveryStop::read(&loss.message).is_some() => {
+                // The error is a loss if the destination records what it has received, or if it stops delivery.
+                Ok(Some(loss)) if destination.factory.remembers() || DeliveryStop::read(&loss.message).is_some() => {
                     return RecheckOutcome::Lost(lane, loss.message);
                 }
                 Ok(Some(error)) | Err(error) => return RecheckOutcome::Failed(lane, error.message),

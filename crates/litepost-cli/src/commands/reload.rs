@@ -103,7 +103,7 @@ pub(crate) fn run(command: &ReloadCommand) -> Result<(), CommandError> {
         }
         std::thread::sleep(LOOK_EVERY);
     }
-    let waiting = changes::wait(&config, &served(answers.values()), deadline);
+    let waiting = changes::wait_until_applied(&config, &served(answers.values()), deadline);
     let answer = |(pid, mut detail): (u32, serde_json::Value)| {
         let own = served([&detail]);
         let waiting: Vec<_> = waiting.iter().filter(|change| own.contains(&*change.destination)).collect();

@@ -44,32 +44,38 @@ pub(crate) struct RetryCommand {
 
 /// Makes the blocked keys due.
 pub(crate) fn run(command: &RetryCommand) -> Result<(), CommandError> {
-    let (mut files, mut seq) = (operation_args::files_of(&command.place, &command.destination)?, None);
-    if let Some(name) = &command.seq {
-        let (location, found) = event_name::resolve(name, &files, Some(&command.destination))?;
-        (files, seq) = (vec![location], Some(found));
+    let RetryCommand { place: outbox_args, taking: handover, hands: audit, .. } = command;
+    let mut locations = operation_args::files_of(outbox_args, &command.destination)?;
+    let mut seq = None;
+    if let Some(id_or_position) = &command.seq {
+        let (location, event_seq) = event_name::resolve(id_or_position, &locations, Some(&command.destination))?;
+        locations = vec![location];
+        seq = Some(event_seq);
     }
-    let (destination, key) = (command.destination.clone(), command.key.clone());
-    let operation = Operation::Retry { destination, key, seq };
+
+    let operation = Operation::Retry { destination: command.destination.clone(), key: command.key.clone(), seq };
     let mut total = RetryReport::default();
-    let mut add = |outcome| {
-        if let OperationOutcome::Retried(retried) = outcome {
-            total.keys += retried.keys;
-            total.held += retried.held;
-            total.paused |= retried.paused;
+    let mut add_to_total = |outcome| {
+        if let OperationOutcome::Retried(report) = outcome {
+            total.keys += report.keys;
+            total.held += report.held;
+            total.paused |= report.paused;
         }
     };
     if command.key.is_some() {
-        command.hands.run_where_possible(&files, command.taking, &operation, add)?;
+        // The key need not be in every outbox, so this fails only if all of them refuse.
+        audit.run_where_possible(&locations, *handover, &operation, add_to_total)?;
     } else {
-        files.iter().try_for_each(|location| command.hands.run(location, command.taking, &operation, &mut add))?;
+        locations.iter().try_for_each(|location| audit.run(location, *handover, &operation, &mut add_to_total))?;
     }
+
     if command.json {
-        return output::json(&serde_json::json!({ "dry_run": command.hands.dry_run, "retried": total }));
+        return output::json(&serde_json::json!({ "dry_run": audit.dry_run, "retried": total }));
     }
+
     let name = harmless(&command.destination);
     let mut out = BufferedStdout::new();
-    let verb = command.hands.would("retrying", "would retry");
+    let verb = audit.would("retrying", "would retry");
     out.line(format_args!("{verb} {name}; blocked keys that are due now: {}", total.keys))?;
     if total.held > 0 {
         out.line(format_args!(
@@ -77,11 +83,12 @@ pub(crate) fn run(command: &RetryCommand) -> Result<(), CommandError> {
             total.held
         ))?;
     }
-    if total.paused && files.len() > 1 {
+
+    if total.paused && locations.len() > 1 {
         out.line(crate::hints::complete(&format!("{name} is paused in at least one file; see `litepost status`")))?;
     } else if total.paused {
         let line = format!("{name} is paused: nothing is sent until `litepost resume {name}`");
-        out.line(crate::hints::complete(&crate::hints::for_outbox(&line, &files[0].to_string())))?;
+        out.line(crate::hints::complete(&crate::hints::for_outbox(&line, &locations[0].to_string())))?;
     }
     out.flush()
 }

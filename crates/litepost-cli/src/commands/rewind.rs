@@ -140,7 +140,7 @@ fn lost(
     location: &OutboxLocation,
 ) -> Result<DestinationLoss, CommandError> {
     let (destination, outboxes) = (&command.destination, config_args.load_usable(LoadPurpose::Deliver)?.outboxes());
-    let routes = outboxes.iter().filter(|outbox| super::lost::is_at(outbox, location));
+    let routes = outboxes.iter().filter(|outbox| super::lost::is_same_outbox(outbox, location));
     let mut routes = routes.flat_map(|outbox| outbox.routes.iter().map(move |(route, _)| (outbox, route)));
     let Some((outbox, route)) = routes.find(|(_, route)| route.name.to_string() == *destination) else {
         return Err(CommandError::user(

@@ -138,10 +138,10 @@ fn deliver(command: &RunCommand, others: OnRunningRelay) -> Result<(), CommandEr
     let _alone = if others == OnRunningRelay::End { alone(&relay)? } else { Vec::new() };
     check_files(&config, &relay, command.any_file_system, |_| !command.until_idle)?;
     if command.supervised && !command.until_idle {
-        supervised::settle_copies(&relay)?;
+        supervised::detach_copies(&relay)?;
     }
     warn_of_format_1(&relay);
-    let writers = if others == OnRunningRelay::End { writers::of(&config) } else { Vec::new() };
+    let writers = if others == OnRunningRelay::End { writers::writer_destinations(&config) } else { Vec::new() };
     let telemetry = TelemetryGuard::start();
     let runtime = crate::operation_args::runtime(tokio::runtime::Builder::new_multi_thread(), "restart the relay")?;
     let files = ServedFiles::default();
@@ -153,7 +153,8 @@ fn deliver(command: &RunCommand, others: OnRunningRelay) -> Result<(), CommandEr
     };
     let listening = runtime.block_on(run_admin::start(&command.admin, &config, &relay, telemetry.meter()))?;
     let drained = (command.supervised && command.until_idle).then(|| relay.sources.clone());
-    let mut relay = Relay::new(relay).when_ready(if command.supervised { supervised::ready } else { systemd::ready });
+    let mut relay =
+        Relay::new(relay).when_ready(if command.supervised { supervised::report_ready } else { systemd::ready });
     relay = relay.final_drain(command.timeout.filter(|_| command.supervised)).enqueues_recurring(drained.is_none());
     relay.unrouted_retention().set(config.retain_unrouted());
     relay.unrouted_retention().set_byte_limits(config.byte_limits());
@@ -169,9 +170,13 @@ fn deliver(command: &RunCommand, others: OnRunningRelay) -> Result<(), CommandEr
         runtime.spawn(again::reload_when_asked(requests, asked, relay.reloader(), files));
     }
     let stop = async {
-        if command.supervised { supervised::stopped(command.timeout).await } else { stopped(command.timeout).await }
+        if command.supervised {
+            supervised::wait_for_stop(command.timeout).await;
+        } else {
+            stopped(command.timeout).await;
+        }
     };
-    let stop = runtime.block_on(writers::start(writers, stop))?;
+    let stop = runtime.block_on(writers::start_unless_stopped(writers, stop))?;
     let _readiness = (!command.supervised).then(|| runtime.spawn(systemd::ready_in_time()));
     let (done, details) = if command.until_idle {
         runtime.block_on(relay.drain(stop))

@@ -71,9 +71,9 @@ pub(crate) fn run(command: &SchemaCommand) -> Result<(), CommandError> {
         out.line(if command.drop { drop } else { create }.trim_end())?;
     } else if command.postgres {
         #[cfg(feature = "postgres")]
-        out.line(command.format.render(&postgres::migration(command.namespace.as_deref())).trim_end())?;
+        out.line(command.format.render(&postgres::build_migration(command.namespace.as_deref())).trim_end())?;
         #[cfg(not(feature = "postgres"))]
-        return Err(super::absent::missing("litepost schema --postgres", "postgres"));
+        return Err(super::absent::missing_feature_error("litepost schema --postgres", "postgres"));
     } else if command.of_config {
         let text = serde_json::to_string_pretty(&config::json_schema()).map_err(|error| {
             CommandError::unexpected(format!("cannot serialize the schema: {error}"), "report this as a bug")

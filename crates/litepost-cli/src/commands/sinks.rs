@@ -55,7 +55,7 @@ pub(crate) fn run(command: &SinksCommand) -> Result<(), CommandError> {
     };
     let Some(row) = rows.iter().find(|row| row.name == name) else {
         if let Some(feature) = sinks::missing_feature(name) {
-            return Err(super::absent::missing(&format!("the type {name:?}"), feature));
+            return Err(super::absent::missing_feature_error(&format!("the type {name:?}"), feature));
         }
         let names: Vec<&str> = rows.iter().map(|row| row.name).collect();
         return Err(CommandError::user(

@@ -167,7 +167,7 @@ fn accept_loss(command: &SkipCommand) -> Result<(), CommandError> {
 fn is_intact(config_args: &OutboxArgs, location: &OutboxLocation, destination: &str) -> Result<bool, CommandError> {
     Ok(lost::has_ledger(location, destination)?
         && !crate::store::read(location, |snapshot| snapshot.has_lost_data(destination))?
-        && matches!(lost::ask(config_args, location, destination)?, LossCheckOutcome::Intact))
+        && matches!(lost::check_for_loss(config_args, location, destination)?, LossCheckOutcome::Intact))
 }
 
 /// The operation for each file; `named` is the one that the arguments give.

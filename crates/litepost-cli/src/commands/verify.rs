@@ -155,16 +155,16 @@ fn compare(
         let found = operation_args::asking(remote::compare(outbox))?;
         problems.extend(found.map_err(|error| CommandError::from(error).about(location))?);
         for (route, _) in &outbox.routes {
-            let answer = lost::recheck(outbox, route)?;
+            let answer = lost::recheck_destination(outbox, route)?;
             if matches!(answer, RecheckOutcome::Unknown)
                 || (matches!(answer, RecheckOutcome::Intact) && !route.factory.remembers())
             {
                 unchecked.push(route.name.to_string());
             }
-            problems.extend(answer.problem(&route.name));
+            problems.extend(answer.into_problem(&route.name));
             let is_about_it = |problem: &VerifyProblem| matches!(problem, VerifyProblem::Ledger { destination, .. } if **destination == *route.name);
             if !problems.iter().any(is_about_it) {
-                problems.extend(lost::disputed(location, &route.name)?);
+                problems.extend(lost::find_dispute(location, &route.name)?);
             }
             lost::warn_of_earlier_loss(location, &route.name)?;
         }

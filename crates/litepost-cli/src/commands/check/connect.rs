@@ -53,7 +53,7 @@ impl ConnectionReport {
 pub(super) fn inspect_all(config: &Config, any_file_system: bool) -> Result<Vec<ConnectionReport>, CommandError> {
     let files: Arc<[OutboxFile]> = config.files().into();
     let mut looked: Vec<ConnectionReport> =
-        files.iter().map(|file| source(file, obstacles::on_copy(config, file), any_file_system)).collect();
+        files.iter().map(|file| source(file, obstacles::on_copy_setting(config, file), any_file_system)).collect();
     if config.apps.iter().all(|app| app.destinations.is_empty()) {
         looked.push(ConnectionReport {
             place: config.source.name(),
@@ -95,8 +95,8 @@ pub(crate) fn context(destination: &Destination, files: &[OutboxFile]) -> SinkCo
     let known = files.iter().find_map(|file| {
         let (_, policy) = file.routes.iter().find(|(routed, _)| routed.name == destination.name)?;
         let status = status(&file.location())?;
-        let generation = obstacles::outlook(&file.location(), destination, policy).ok()?.generation;
-        let lanes = obstacles::confirmed(file, destination)?;
+        let generation = obstacles::forecast_routing(&file.location(), destination, policy).ok()?.generation;
+        let lanes = obstacles::confirmed_positions(file, destination)?;
         let first = lanes.into_iter().find(|&(lane, of, _)| (lane, of) == (0, generation));
         let name = store::read(&file.location(), |snapshot| snapshot.state_name(&destination.name)).ok()?;
         Some((
@@ -144,7 +144,7 @@ async fn target(
         Ok(Ok(mut findings)) => {
             // A ledger that cannot be used has been reported already.
             if findings.iter().all(|finding| finding.kind != FindingKind::Broken) {
-                findings.extend(obstacles::of_ledger(destination, files, on_copy, patience).await);
+                findings.extend(obstacles::inspect_ledger(destination, files, on_copy, patience).await);
             }
             (true, findings)
         }
@@ -171,7 +171,7 @@ fn status(location: &OutboxLocation) -> Option<FileStatus> {
 /// What a relay would do to the outbox file, and what would stop it.
 fn source(file: &OutboxFile, on_copy: OnCopy, any_file_system: bool) -> ConnectionReport {
     let outbox = file.location();
-    let mut findings = obstacles::of_file(file, on_copy, any_file_system);
+    let mut findings = obstacles::inspect_outbox(file, on_copy, any_file_system);
     if let Some(status) = status(&file.location()) {
         cursors(file, &status, &mut findings);
         if file.policy.max_pending.is_some() && file.policy.max_pending != status.max_pending {

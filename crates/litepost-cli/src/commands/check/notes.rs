@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use litepost_relay::config::Config;
+use litepost_relay::config::{Config, Destination, OutboxFile};
 
-pub(super) fn all(config: &Config) -> Vec<String> {
-    retention(config).into_iter().chain(keyless_events(config)).collect()
+pub(super) fn collect_notes(config: &Config) -> Vec<String> {
+    retention_notes(config).into_iter().chain(keyless_event_notes(config)).collect()
 }
 
-fn keyless_events(config: &Config) -> impl Iterator<Item = String> {
+/// A note for each sink that has several lanes and `ordering = "keyed"`.
+fn keyless_event_notes(config: &Config) -> impl Iterator<Item = String> {
     let destinations = config.apps.iter().flat_map(|app| &app.destinations);
     destinations.filter(|sink| sink.policy.lanes > 1 && sink.factory.extra_settings().is_keyed).map(|sink| {
         format!(
@@ -19,20 +20,26 @@ fn keyless_events(config: &Config) -> impl Iterator<Item = String> {
     })
 }
 
-/// The SQL destinations of each app that could not be filled again after a restore, because the outbox keeps no delivered events.
-fn retention(config: &Config) -> Vec<String> {
-    let mut names = BTreeMap::<String, BTreeSet<String>>::new();
-    for file in config.files().iter().filter(|file| file.policy.retain_ms == Some(0) && file.policy.retain_rows == 0) {
-        let routes = file.routes.iter().map(|(destination, _)| destination);
-        for destination in routes.filter(|destination| destination.kind.statements && destination.factory.remembers()) {
-            names.entry(file.app.clone()).or_default().insert(destination.name.to_string());
+/// A note for each app whose SQL destinations could not be filled again after a restore, because its outbox keeps no
+/// delivered events.
+fn retention_notes(config: &Config) -> Vec<String> {
+    let keeps_no_events = |file: &&OutboxFile| file.policy.retain_ms == Some(0) && file.policy.retain_rows == 0;
+    let is_sql_with_ledger =
+        |destination: &&Destination| destination.kind.statements && destination.factory.remembers();
+
+    let mut names_by_app = BTreeMap::<String, BTreeSet<String>>::new();
+    for file in config.files().iter().filter(keeps_no_events) {
+        let destinations = file.routes.iter().map(|(destination, _)| destination);
+        for destination in destinations.filter(is_sql_with_ledger) {
+            names_by_app.entry(file.app.clone()).or_default().insert(destination.name.to_string());
         }
     }
-    let note = |(app, names): (String, BTreeSet<String>)| {
+
+    let format_note = |(app, destination_names): (String, BTreeSet<String>)| {
         format!(
             "delivered events are not kept, so a restored {} cannot be filled again; set retain = \"7d\" in [app.{app}]",
-            Vec::from_iter(names).join(" or ")
+            Vec::from_iter(destination_names).join(" or ")
         )
     };
-    names.into_iter().map(note).collect()
+    names_by_app.into_iter().map(format_note).collect()
 }

@@ -22,34 +22,47 @@ use litepost_store::routing::{ConfiguredDestination, DestinationProfile, check_r
 use crate::failure::CommandError;
 use crate::{filesystem, store};
 
-fn broken(error: &StoreError) -> InspectionFinding {
+/// A finding that `error` prevents delivery.
+fn error_finding(error: &StoreError) -> InspectionFinding {
     InspectionFinding::broken(error.to_string(), error.hint())
 }
 
 /// What is wrong with the file itself, or with its destinations' state in it.
-pub(super) fn of_file(file: &OutboxFile, on_copy: OnCopy, any_file_system: bool) -> Vec<InspectionFinding> {
+pub(super) fn inspect_outbox(
+    file: &OutboxFile,
+    on_copy: OnCopy,
+    allows_any_file_system: bool,
+) -> Vec<InspectionFinding> {
     // A table's file is created by its first event.
     if file.routes.is_empty() || (file.table.is_some() && !file.path.exists()) {
         return Vec::new();
     }
-    if file.location().file().is_none() {
-        return of_state(file, on_copy)
+
+    let is_postgres = file.location().file().is_none();
+    if is_postgres {
+        return inspect_delivery_state(file, on_copy)
             .unwrap_or_else(|error| vec![InspectionFinding::broken(error.to_string(), error.hint())]);
     }
+
     let mut findings = Vec::new();
-    if !any_file_system && let Err(CommandError::User { message, hint }) = filesystem::refuse_broken(&file.path) {
+    if !allows_any_file_system && let Err(CommandError::User { message, hint }) = filesystem::refuse_broken(&file.path)
+    {
         findings.push(InspectionFinding::broken(message, hint));
     }
-    findings.extend(unwritable(&file.path));
-    let opened = connection::open(&file.path, AccessMode::ReadOnly);
-    if opened.is_ok_and(|connection| wal_sharing::is_mounted_alone(&connection, &file.path)) {
+    findings.extend(find_write_obstacle(&file.path));
+
+    // A file that is mounted without its directory only weakens a guarantee.
+    let open_result = connection::open(&file.path, AccessMode::ReadOnly);
+    if open_result.is_ok_and(|connection| wal_sharing::is_mounted_alone(&connection, &file.path)) {
         findings.push(InspectionFinding::weaker(wal_sharing::MOUNTED_ALONE, wal_sharing::HINT));
     }
-    match stored(file, on_copy) {
+
+    match inspect_sqlite_contents(file, on_copy) {
         Ok(obstacles) => findings.extend(obstacles),
-        Err(error) => findings.push(broken(&error)),
+        Err(error) => findings.push(error_finding(&error)),
     }
 
+    // Restrict the suggested commands to this file.
     let database = file.path.to_string_lossy();
     for finding in &mut findings {
         finding.message = crate::hints::for_outbox(&finding.message, &database);
@@ -58,11 +71,13 @@ pub(super) fn of_file(file: &OutboxFile, on_copy: OnCopy, any_file_system: bool)
     findings
 }
 
-fn stored(file: &OutboxFile, on_copy: OnCopy) -> Result<Vec<InspectionFinding>, StoreError> {
+/// The obstacles inside a SQLite file. Missing outbox tables are no obstacle where the relay would create them.
+fn inspect_sqlite_contents(file: &OutboxFile, on_copy: OnCopy) -> Result<Vec<InspectionFinding>, StoreError> {
     let connection = connection::open(&file.path, AccessMode::ReadOnly)?;
     if sqloutbox::is_present(&connection)? {
         let folder = directory(&file.path);
         if folder.join(LOCK_FILE).exists() {
+            // Fails while sqloutbox's daemon or an import holds the directory's lock.
             DrainLock::shared(folder)?;
         }
         // The relay creates its tables beside sqloutbox's.
@@ -70,20 +85,23 @@ fn stored(file: &OutboxFile, on_copy: OnCopy) -> Result<Vec<InspectionFinding>, 
             return Ok(Vec::new());
         }
     }
+
     let has_replica = file.routes.iter().any(|(destination, _)| destination.is_replica());
     if has_replica && schema::version(&connection)? == SchemaState::Absent {
         return Ok(vec![InspectionFinding::creates("litepost's tables")]);
     }
-    of_state(file, on_copy)
+
+    inspect_delivery_state(file, on_copy)
 }
 
 /// The `on_copy` of the app that has `file`.
-pub(super) fn on_copy(config: &Config, file: &OutboxFile) -> OnCopy {
+pub(super) fn on_copy_setting(config: &Config, file: &OutboxFile) -> OnCopy {
     config.apps.iter().find(|app| app.name == file.app).map(|app| app.on_copy).unwrap_or_default()
 }
 
-/// The obstacles that any store can have.
-fn of_state(file: &OutboxFile, on_copy: OnCopy) -> Result<Vec<InspectionFinding>, StoreError> {
+/// The obstacles that any store can have: the outbox is a copy, or a destination's configured lanes or filter conflict
+/// with its stored state.
+fn inspect_delivery_state(file: &OutboxFile, on_copy: OnCopy) -> Result<Vec<InspectionFinding>, StoreError> {
     let mut obstacles = Vec::new();
     if file.location().store().read(|snapshot| Ok(snapshot.is_copy()))? {
         obstacles.push(match on_copy {
@@ -91,11 +109,12 @@ fn of_state(file: &OutboxFile, on_copy: OnCopy) -> Result<Vec<InspectionFinding>
             OnCopy::New => InspectionFinding::changes(
                 "this copy of the outbox, which becomes independent and skips its pending events",
             ),
-            _ => broken(&StoreError::CopiedFile { path: file.path.clone() }),
+            _ => error_finding(&StoreError::CopiedFile { path: file.path.clone() }),
         });
     }
+
     for (destination, policy) in &file.routes {
-        let forecast = outlook(&file.location(), destination, policy)?;
+        let forecast = forecast_routing(&file.location(), destination, policy)?;
         if forecast.is_change_postponed {
             let message = format!("{}: {}", destination.name, postponement::SUMMARY);
             obstacles.push(InspectionFinding::weaker(message, postponement::NEXT_STEP));
@@ -104,24 +123,29 @@ fn of_state(file: &OutboxFile, on_copy: OnCopy) -> Result<Vec<InspectionFinding>
             obstacles.push(InspectionFinding::broken(error.to_string(), error.hint_for(&destination.name)));
         }
     }
-    // With `retain_unrouted = "0s"` in the file, which a relay stores at its start, this finds nothing.
-    let (configured, state) = (crate::commands::locate::routing(file), file.location().store().stored_state()?);
-    let to_wanted = |(routing, (_, policy)): (_, &(Destination, DeliveryPolicy))| ConfiguredDestination {
+
+    let filters = crate::commands::locate::routing(file);
+    let stored_state = file.location().store().stored_state()?;
+    let to_config = |(routing, (_, policy)): (_, &(Destination, DeliveryPolicy))| ConfiguredDestination {
         routing,
         start: lanes::StartPosition::Earliest,
         continues: false,
         is_table_file: false,
         profile: DestinationProfile { receiver: None, holds: policy.on_dead == litepost_core::pipeline::OnDead::Hold },
     };
-    let wanted: Vec<_> = configured.into_iter().zip(&file.routes).map(to_wanted).collect();
-    for own in &wanted {
-        let refusal = check_routing(&*state, &own.routing.destination, &wanted).err().as_ref().map(broken);
+    let configs: Vec<_> = filters.into_iter().zip(&file.routes).map(to_config).collect();
+
+    // With `retain_unrouted = "0s"` in the file, which a relay stores at its start, this finds nothing.
+    for config in &configs {
+        let routing_error = check_routing(&*stored_state, &config.routing.destination, &configs).err();
+        let refusal = routing_error.as_ref().map(error_finding);
         obstacles.extend(refusal.filter(|refusal| !obstacles.contains(refusal)));
     }
     Ok(obstacles)
 }
 
-pub(super) fn outlook(
+/// Predicts the obstacles that a relay would meet when it applies the lane assignment and start of `policy`.
+pub(super) fn forecast_routing(
     location: &OutboxLocation,
     destination: &Destination,
     policy: &DeliveryPolicy,
@@ -129,34 +153,41 @@ pub(super) fn outlook(
     let start = match policy.start {
         StartSetting::Earliest => lanes::StartPosition::Earliest,
         StartSetting::Now => lanes::StartPosition::Now,
-        StartSetting::At(time) => lanes::StartPosition::At(litepost_core::Millis(time)),
+        StartSetting::At(time_ms) => lanes::StartPosition::At(litepost_core::Millis(time_ms)),
     };
-    location.store().read(|snapshot| operations::outlook(snapshot, &destination.name, &policy.split(), start))
+
+    location.store().read(|snapshot| {
+        let assignment = policy.split();
+        operations::outlook(snapshot, &destination.name, &assignment, start)
+    })
 }
 
-/// Asks the operating system: opening the database for writing could checkpoint it.
-fn unwritable(database: &Path) -> Option<InspectionFinding> {
+/// A finding if the database cannot be written, for lack of permission or of space. Only the operating system is asked,
+/// because opening the database for writing could checkpoint it.
+fn find_write_obstacle(database: &Path) -> Option<InspectionFinding> {
     let database = database.canonicalize().ok()?;
     let [wal, shm] = ["-wal", "-shm"].map(|suffix| beside(&database, suffix));
     let folder = directory(&database);
+
     // SQLite creates its journal or WAL in the directory.
-    let needed = [&*database, if wal.exists() { &wal } else { folder }, &shm];
-    let denied = needed.into_iter().filter(|path| path.exists()).find_map(|path| {
+    let written_paths = [&*database, if wal.exists() { &wal } else { folder }, &shm];
+    let permission_finding = written_paths.into_iter().filter(|path| path.exists()).find_map(|path| {
         let error = litepost::platform::check_writable(path).err()?;
         Some(InspectionFinding::broken(
             format!("{} cannot be written, and the relay stores its progress there: {error}", path.display()),
             "run the relay, and this check, as a user who may write the database and its directory",
         ))
     });
-    let is_full = litepost::platform::free_bytes(folder) == Some(0);
-    denied.or_else(|| {
-        is_full
+
+    let is_disk_full = litepost::platform::free_bytes(folder) == Some(0);
+    permission_finding.or_else(|| {
+        is_disk_full
             .then(|| InspectionFinding::broken(format!("the disk of {} is full", folder.display()), "free some space"))
     })
 }
 
 /// Where a destination's ledger disagrees with the files that are delivered to it.
-pub(super) async fn of_ledger(
+pub(super) async fn inspect_ledger(
     destination: &Destination,
     files: &[OutboxFile],
     on_copy: OnCopy,
@@ -164,28 +195,32 @@ pub(super) async fn of_ledger(
 ) -> Vec<InspectionFinding> {
     let mut findings = Vec::new();
     for file in files {
-        let routes = file.routes.iter().filter(|(routed, _)| routed.name == destination.name).cloned().collect();
+        // A copy of the file's configuration that has only this destination.
+        let routes = file.routes.iter().filter(|(other, _)| other.name == destination.name).cloned().collect();
         let file =
             OutboxFile { routes, path: file.path.clone(), app: file.app.clone(), table: None, policy: file.policy };
-        // The relay settles a copy first, and its ledger is judged afterwards.
+
+        // The relay adopts or detaches a copy first, and compares the ledger only afterwards.
         let is_copy = || file.location().store().read(|snapshot| Ok(snapshot.is_copy())).unwrap_or(false);
         if file.routes.is_empty() || (on_copy != OnCopy::Stop && is_copy()) {
             continue;
         }
+
         let problems = match tokio::time::timeout(timeout, remote::compare(&file)).await {
             Ok(Ok(problems)) => problems,
-            // Reported for the file, if it matters.
+            // An outbox that cannot be read is reported by `inspect_outbox`, if it matters.
             Ok(Err(_)) => continue,
-            Err(_) => {
+            Err(_elapsed) => {
                 let message = format!("the ledger was not read within {} ms", timeout.as_millis());
                 return vec![InspectionFinding::broken(message, "check the destination, or raise timeout")];
             }
         };
+
         for problem in problems {
             let hint = match problem {
                 // A target that the relay would create has no ledger yet.
                 VerifyProblem::Ledger { found: LedgerProblem::Unreachable { .. }, .. }
-                    if !has_confirmed(&file, destination) =>
+                    if !has_confirmed_events(&file, destination) =>
                 {
                     continue;
                 }
@@ -200,16 +235,20 @@ pub(super) async fn of_ledger(
     findings
 }
 
-fn has_confirmed(file: &OutboxFile, destination: &Destination) -> bool {
-    confirmed(file, destination).is_some_and(|lanes| !lanes.is_empty())
+fn has_confirmed_events(file: &OutboxFile, destination: &Destination) -> bool {
+    confirmed_positions(file, destination).is_some_and(|lanes| !lanes.is_empty())
 }
 
-/// See [`LaneHistory::confirmed`]; `None` if the outbox cannot be read.
-pub(super) fn confirmed(file: &OutboxFile, destination: &Destination) -> Option<Vec<(u32, i64, litepost_core::Seq)>> {
+/// The lane, generation and position of everything that the destination has confirmed. `None` if the outbox cannot be
+/// read.
+pub(super) fn confirmed_positions(
+    file: &OutboxFile,
+    destination: &Destination,
+) -> Option<Vec<(u32, i64, litepost_core::Seq)>> {
     store::read(&file.location(), |snapshot| Ok(LaneHistory::read(snapshot, &destination.name)?.confirmed())).ok()
 }
 
 /// Whether the outbox's server does not answer, or refuses the login.
-pub(super) fn is_unreachable(name: &OutboxLocation) -> bool {
-    matches!(name.store().reader(), Err(StoreError::Unavailable { .. }))
+pub(super) fn is_unreachable(location: &OutboxLocation) -> bool {
+    matches!(location.store().reader(), Err(StoreError::Unavailable { .. }))
 }

@@ -5,21 +5,25 @@ use litepost_store::{Store, StoreError};
 
 use super::{CheckLevel, DoctorReport, delivery};
 
-pub(super) fn examine(chart: &mut DoctorReport, store: &PostgresStore) {
-    if let Err(error) = inside(chart, store) {
-        chart.add("database", CheckLevel::Error, error.to_string(), error.hint());
+/// Adds the results of all checks to `report`. An error that ends them is added as a failed check.
+pub(super) fn examine_store(report: &mut DoctorReport, store: &PostgresStore) {
+    if let Err(error) = run_checks(report, store) {
+        report.add("database", CheckLevel::Error, error.to_string(), error.hint());
     }
 }
 
-fn inside(chart: &mut DoctorReport, store: &PostgresStore) -> Result<(), StoreError> {
-    let version = if let SchemaState::Older(older) = store.schema_state()? { older } else { schema::VERSION };
+/// Checks the schema's version, the state of delivery, and the server's health.
+fn run_checks(report: &mut DoctorReport, store: &PostgresStore) -> Result<(), StoreError> {
+    let version = if let SchemaState::Older(version) = store.schema_state()? { version } else { schema::VERSION };
     (store as &dyn Store).read(|snapshot| {
-        chart.add("schema", CheckLevel::Fine, format!("version {version}"), "");
-        delivery(chart, snapshot)
+        let no_hint = "";
+        report.add("schema", CheckLevel::Fine, format!("version {version}"), no_hint);
+        delivery(report, snapshot)
     })?;
+
     for finding in store.health()?.findings() {
         let level = if finding.problem { CheckLevel::Warning } else { CheckLevel::Fine };
-        chart.add(finding.check, level, finding.message, finding.hint);
+        report.add(finding.check, level, finding.message, finding.hint);
     }
     Ok(())
 }

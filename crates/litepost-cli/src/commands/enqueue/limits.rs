@@ -15,48 +15,60 @@ pub(super) const HINT: &str =
 
 /// `max_payload_bytes` and `max_header_bytes` of the outboxes that have been read.
 #[derive(Default)]
-pub(super) struct SizeLimitCache(BTreeMap<OutboxLocation, [i64; 2]>);
+pub(super) struct SizeLimitCache {
+    limits_by_outbox: BTreeMap<OutboxLocation, [i64; 2]>,
+}
 
 impl SizeLimitCache {
     /// Whether any limit could refuse an event of these sizes.
     pub(super) fn may_refuse(sizes: EventSizes) -> bool {
-        is_above(sizes.payload.max(sizes.headers), BYTES_MIN)
+        exceeds_limit(sizes.payload.max(sizes.headers), BYTES_MIN)
     }
 
-    /// Reads the limits of `outbox`. If that fails, the earlier ones stay, and writing the event reports the failure.
-    pub(super) fn read(&mut self, outbox: &OutboxLocation) -> [i64; 2] {
-        let known = self.0.entry(outbox.to_owned()).or_insert([i64::MAX; 2]);
+    /// Reads, caches and returns the payload and header limits of `outbox`, in bytes. If reading fails, the earlier
+    /// limits stay, and writing the event reports the failure.
+    pub(super) fn refresh_limits(&mut self, outbox: &OutboxLocation) -> [i64; 2] {
+        const UNLIMITED: [i64; 2] = [i64::MAX; 2];
+
+        let cached_limits = self.limits_by_outbox.entry(outbox.to_owned()).or_insert(UNLIMITED);
         if !outbox.exists() {
-            *known = [DEFAULT_MAX_PAYLOAD_BYTES, DEFAULT_MAX_HEADER_BYTES];
+            *cached_limits = [DEFAULT_MAX_PAYLOAD_BYTES, DEFAULT_MAX_HEADER_BYTES];
         } else if crate::outdated::is_format_1(outbox) {
-            *known = [i64::MAX; 2];
-        } else if let Ok(limits) = stored(outbox) {
-            *known = limits;
+            *cached_limits = UNLIMITED;
+        } else if let Ok(limits) = read_stored_limits(outbox) {
+            *cached_limits = limits;
         }
-        *known
+        *cached_limits
     }
 
-    /// The limits are read again before a refusal, because they may have been raised while a pipe was open.
+    /// Fails if an event of these sizes is too large for `outbox`. The limits are read again before a refusal, because
+    /// they may have been raised while a pipe was open.
     pub(super) fn check(&mut self, outbox: &OutboxLocation, sizes: EventSizes) -> Result<(), String> {
-        let fits = |[payload, headers]: [i64; 2]| {
-            if is_above(sizes.payload, payload) {
-                Err(format!("the payload is larger than max_payload_bytes ({payload} bytes)"))
-            } else if is_above(sizes.headers, headers) {
-                Err(format!("the headers are larger than max_header_bytes ({headers} bytes)"))
+        let check_against = |[max_payload_bytes, max_header_bytes]: [i64; 2]| {
+            if exceeds_limit(sizes.payload, max_payload_bytes) {
+                Err(format!("the payload is larger than max_payload_bytes ({max_payload_bytes} bytes)"))
+            } else if exceeds_limit(sizes.headers, max_header_bytes) {
+                Err(format!("the headers are larger than max_header_bytes ({max_header_bytes} bytes)"))
             } else {
                 Ok(())
             }
         };
-        if self.0.get(outbox).is_some_and(|known| fits(*known).is_ok()) { Ok(()) } else { fits(self.read(outbox)) }
+
+        if self.limits_by_outbox.get(outbox).is_some_and(|cached_limits| check_against(*cached_limits).is_ok()) {
+            return Ok(());
+        }
+
+        let current_limits = self.refresh_limits(outbox);
+        check_against(current_limits)
     }
 }
 
-fn is_above(bytes: usize, limit: i64) -> bool {
+fn exceeds_limit(bytes: usize, limit: i64) -> bool {
     i64::try_from(bytes).unwrap_or(i64::MAX) > limit
 }
 
 /// `max_payload_bytes` and `max_header_bytes`.
-pub(super) fn stored(outbox: &OutboxLocation) -> Result<[i64; 2], StoreError> {
+pub(super) fn read_stored_limits(outbox: &OutboxLocation) -> Result<[i64; 2], StoreError> {
     let connection = match outbox {
         OutboxLocation::File(path) => connection::open(path, AccessMode::ReadOnly)?,
         #[cfg(feature = "postgres")]

@@ -212,7 +212,7 @@ impl LineEnqueuer<'_> {
             input = self.validate_and_spool(input, location, stop, bar)?;
         }
         // Without WAL, the transaction can lock a second connection out.
-        self.limits.read(location);
+        self.limits.refresh_limits(location);
         let mut tx = connection.begin()?;
         while self.next_or_abort(&mut input, stop, bar)? {
             for (number, event) in self.batch.drain(..) {
@@ -284,7 +284,7 @@ impl LineEnqueuer<'_> {
         })?;
         let line = match read {
             InputItem::Line(line) => line,
-            InputItem::Quiet => return Ok(ParsedInput::Quiet),
+            InputItem::CommitDue => return Ok(ParsedInput::Quiet),
             InputItem::Stopped => return Ok(ParsedInput::Stopped),
             InputItem::End => return Ok(ParsedInput::End),
             InputItem::TooLong => {

@@ -10,29 +10,35 @@ use litepost_relay::stores::OutboxLocation;
 use crate::failure::CommandError;
 
 /// Reads a payload for `outbox` from `file`, or from standard input if that is `-`.
-pub(super) fn read(file: &Path, outbox: &OutboxLocation) -> Result<NewPayload, CommandError> {
+pub(super) fn read_payload_file(file: &Path, outbox: &OutboxLocation) -> Result<NewPayload, CommandError> {
+    // Neither SQLite nor PostgreSQL stores a larger value.
+    const MAX_STORABLE_BYTES: i64 = 1_000_000_000;
+
     // If the outbox cannot be opened, writing the event reports that.
-    let limit = super::limits::stored(outbox).map(|[payload, _]| payload);
-    // Neither database stores a larger value.
-    let limit = limit.unwrap_or(DEFAULT_MAX_PAYLOAD_BYTES).clamp(0, 1_000_000_000).unsigned_abs();
+    let stored_limit = super::limits::read_stored_limits(outbox).map(|[max_payload_bytes, _]| max_payload_bytes);
+    let max_bytes = stored_limit.unwrap_or(DEFAULT_MAX_PAYLOAD_BYTES).clamp(0, MAX_STORABLE_BYTES).unsigned_abs();
+
+    // One extra byte shows that the payload is too large.
     let mut bytes = Vec::new();
-    let mut read = |input: &mut dyn Read| Read::take(input, limit + 1).read_to_end(&mut bytes);
-    let read = if file == Path::new("-") {
-        read(&mut std::io::stdin().lock())
+    let mut read_bounded = |input: &mut dyn Read| Read::take(input, max_bytes + 1).read_to_end(&mut bytes);
+    let read_result = if file == Path::new("-") {
+        read_bounded(&mut std::io::stdin().lock())
     } else {
-        std::fs::File::open(file).and_then(|mut input| read(&mut input))
+        std::fs::File::open(file).and_then(|mut input| read_bounded(&mut input))
     };
-    read.map_err(|error| {
+    read_result.map_err(|error| {
         CommandError::user(format!("the payload's file {} cannot be read: {error}", file.display()), "check the path")
     })?;
-    if bytes.len() as u64 > limit {
+
+    if bytes.len() as u64 > max_bytes {
         return Err(CommandError::user(
-            format!("the payload is larger than max_payload_bytes ({limit} bytes); nothing was written"),
+            format!("the payload is larger than max_payload_bytes ({max_bytes} bytes); nothing was written"),
             "send a reference to it, or raise max_payload_bytes in the configuration and run `litepost migrate`",
         ));
     }
+
     Ok(match String::from_utf8(bytes) {
         Ok(text) => NewPayload::Text(text),
-        Err(error) => error.into_bytes().into(),
+        Err(not_utf8) => not_utf8.into_bytes().into(),
     })
 }

@@ -7,7 +7,7 @@ use litepost_store::StoreError;
 use tokio::runtime::{Builder, Runtime};
 use tokio_postgres::{Client, IsolationLevel};
 
-use super::producer::{EnqueueOutcome, Producer, ProducerTransaction, one_by_one};
+use super::producer::{EnqueueOutcome, Producer, ProducerTransaction, enqueue_one_by_one};
 use crate::failure::CommandError;
 
 pub(super) struct PostgresProducer {
@@ -16,10 +16,11 @@ pub(super) struct PostgresProducer {
 }
 
 pub(super) fn connect(outbox: &PostgresOutbox) -> Result<PostgresProducer, CommandError> {
-    // Its own thread, so that a dropped transaction is rolled back while the command waits for input.
+    // The runtime has its own thread, so that a dropped transaction is rolled back while the command waits for input.
     let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let runtime = runtime
         .map_err(|error| CommandError::unexpected(format!("cannot start the async runtime: {error}"), "try again"))?;
+
     let client = runtime.block_on(outbox.connect());
     Ok(PostgresProducer {
         client: client.map_err(|reason| StoreError::Unavailable { doing: "connecting", reason })?,
@@ -29,11 +30,9 @@ pub(super) fn connect(outbox: &PostgresOutbox) -> Result<PostgresProducer, Comma
 
 impl Producer for PostgresProducer {
     fn begin(&mut self) -> Result<Box<dyn ProducerTransaction + '_>, EnqueueError> {
-        let begin = self.client.build_transaction().isolation_level(IsolationLevel::ReadCommitted).start();
-        Ok(Box::new(PostgresTransaction {
-            tx: self.runtime.block_on(begin).map_err(|error| refusal(&error))?,
-            runtime: &self.runtime,
-        }))
+        let builder = self.client.build_transaction().isolation_level(IsolationLevel::ReadCommitted);
+        let tx = self.runtime.block_on(builder.start()).map_err(|error| refusal(&error))?;
+        Ok(Box::new(PostgresTransaction { tx, runtime: &self.runtime }))
     }
 }
 
@@ -43,26 +42,29 @@ struct PostgresTransaction<'a> {
 }
 
 impl PostgresTransaction<'_> {
-    /// All of `events` or none; the transaction stays usable after a refusal.
-    fn attempt(&self, events: &[&NewEvent]) -> Result<Vec<EnqueueOutcome>, EnqueueError> {
+    /// Enqueues all of `events` or none. The transaction stays usable after a refusal.
+    fn enqueue_atomically(&self, events: &[&NewEvent]) -> Result<Vec<EnqueueOutcome>, EnqueueError> {
         let results = self.runtime.block_on(litepost_postgres::enqueue_many(&self.tx, events.iter().copied()))?;
-        Ok(results.into_iter().map(enqueued).collect())
+        Ok(results.into_iter().map(to_outcome).collect())
     }
 }
 
 impl ProducerTransaction for PostgresTransaction<'_> {
     fn enqueue(&mut self, event: &NewEvent) -> Result<EnqueueOutcome, EnqueueError> {
-        self.runtime.block_on(litepost_postgres::enqueue(&self.tx, event)).map(enqueued)
+        self.runtime.block_on(litepost_postgres::enqueue(&self.tx, event)).map(to_outcome)
     }
 
     fn enqueue_each(
         &mut self,
         events: &[&NewEvent],
-        continues: &dyn Fn(&EnqueueError) -> bool,
+        should_continue: &dyn Fn(&EnqueueError) -> bool,
     ) -> Vec<Result<EnqueueOutcome, EnqueueError>> {
-        match self.attempt(events) {
-            Ok(results) => results.into_iter().map(Ok).collect(),
-            Err(_) => one_by_one(events, continues, |event| Ok(self.attempt(&[event])?.remove(0))),
+        match self.enqueue_atomically(events) {
+            Ok(outcomes) => outcomes.into_iter().map(Ok).collect(),
+            // Nothing was written. Single attempts show which events are refused.
+            Err(_) => {
+                enqueue_one_by_one(events, should_continue, |event| Ok(self.enqueue_atomically(&[event])?.remove(0)))
+            }
         }
     }
 
@@ -71,7 +73,7 @@ impl ProducerTransaction for PostgresTransaction<'_> {
     }
 }
 
-fn enqueued(result: litepost_postgres::Enqueued) -> EnqueueOutcome {
+fn to_outcome(result: litepost_postgres::Enqueued) -> EnqueueOutcome {
     match result {
         litepost_postgres::Enqueued::Written { id, version } => EnqueueOutcome::Written { seq: None, id, version },
         litepost_postgres::Enqueued::Duplicate => EnqueueOutcome::Duplicate,

@@ -26,38 +26,38 @@ pub(super) trait ProducerTransaction {
     /// After an error, the transaction must be dropped.
     fn enqueue(&mut self, event: &NewEvent) -> Result<EnqueueOutcome, EnqueueError>;
 
-    /// Returns the result of each event, up to the first error for which `continues` is false. The transaction keeps the events
-    /// that were accepted.
+    /// Returns the result of each event, up to the first error for which `should_continue` is false. The transaction
+    /// keeps the events that were accepted.
     fn enqueue_each(
         &mut self,
         events: &[&NewEvent],
-        continues: &dyn Fn(&EnqueueError) -> bool,
+        should_continue: &dyn Fn(&EnqueueError) -> bool,
     ) -> Vec<Result<EnqueueOutcome, EnqueueError>> {
-        one_by_one(events, continues, |event| self.enqueue(event))
+        enqueue_one_by_one(events, should_continue, |event| self.enqueue(event))
     }
 
     fn commit(self: Box<Self>) -> Result<(), EnqueueError>;
 }
 
-/// See [`ProducerTransaction::enqueue_each`].
-pub(super) fn one_by_one(
+/// Calls `enqueue` for each event and returns the results, up to the first error for which `should_continue` is false.
+pub(super) fn enqueue_one_by_one(
     events: &[&NewEvent],
-    continues: &dyn Fn(&EnqueueError) -> bool,
+    should_continue: &dyn Fn(&EnqueueError) -> bool,
     mut enqueue: impl FnMut(&NewEvent) -> Result<EnqueueOutcome, EnqueueError>,
 ) -> Vec<Result<EnqueueOutcome, EnqueueError>> {
     let mut results = Vec::with_capacity(events.len());
     for event in events {
         let result = enqueue(event);
-        let stops = result.as_ref().is_err_and(|error| !continues(error));
+        let should_stop = result.as_ref().is_err_and(|error| !should_continue(error));
         results.push(result);
-        if stops {
+        if should_stop {
             break;
         }
     }
     results
 }
 
-/// Commits. A failure that a test asks for here stands for one of the commit, or for an answer that was lost.
+/// Commits `tx`. In tests, the failpoints simulate a failed commit, and a successful one whose answer is lost.
 pub(super) fn commit(tx: Box<dyn ProducerTransaction + '_>) -> Result<(), EnqueueError> {
     if failpoint::hit(Failpoint::EnqueueBeforeCommit) {
         return Err(EnqueueError::Busy);

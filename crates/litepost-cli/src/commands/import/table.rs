@@ -36,118 +36,153 @@ struct TableImportReport {
     forwarding: bool,
 }
 
+/// Copies the table's unpublished rows into the outbox, and prints a report. If both are in one file, triggers forward
+/// new rows from then on.
 pub(super) fn run(command: &ImportCommand) -> Result<(), CommandError> {
     let access = if command.dry_run { AccessMode::ReadOnly } else { AccessMode::ReadWrite };
-    let open = |path: &Path| -> Result<Connection, CommandError> {
-        let connection = connection::open(path, access)?;
+    let open_database = |outbox_path: &Path| -> Result<Connection, CommandError> {
+        let connection = connection::open(outbox_path, access)?;
         connection.pragma_update(None, "synchronous", "FULL")?;
         Ok(connection)
     };
-    let mut source = open(&command.from)?;
+
+    let mut source = open_database(&command.from)?;
     let mapping = TableMapping::resolve(&source, &command.mapping).map_err(|failure| failure.about(&command.from))?;
-    let (path, destinations) = choose_outbox(command)?;
-    let mut other = None;
-    if real(&path) != real(&command.from) {
-        let journal = meta::import_journal(&real(&command.from).display().to_string(), &mapping.table);
-        other = Some(SeparateOutbox { connection: open(&path)?, journal, source: real(&command.from) });
+    let (outbox_path, destinations) = choose_outbox(command)?;
+
+    let mut separate_outbox = None;
+    if canonical_path(&outbox_path) != canonical_path(&command.from) {
+        // The journal lets an import into another file complete an interrupted batch.
+        let journal = meta::import_journal(&canonical_path(&command.from).display().to_string(), &mapping.table);
+        let connection = open_database(&outbox_path)?;
+        separate_outbox = Some(SeparateOutbox { connection, journal, source: canonical_path(&command.from) });
     }
+
     let was_forwarding = triggers::is_forwarding(&source, &mapping)?;
-    if was_forwarding && other.is_some() {
+    if was_forwarding && separate_outbox.is_some() {
         let message = format!("{} is already forwarded to the outbox in its own file", mapping.table);
         return Err(CommandError::user(message, "pass that file as --database"));
     }
-    let mut plan = read_plan(&source, other.as_ref(), &mapping, &destinations)?;
-    let outbox = other.as_ref().map_or(&source, |other| &other.connection);
+
+    let mut plan = read_plan(&source, separate_outbox.as_ref(), &mapping, &destinations)?;
+    let outbox = separate_outbox.as_ref().map_or(&source, |outbox| &outbox.connection);
     if schema::version(outbox)? != SchemaState::Absent {
         limits::require_room(outbox, plan.pending, plan.pending_bytes)?;
     }
-    let (pending, failed, published) = (plan.pending, plan.failed, plan.published);
-    let (mut imported, mut dead) = (0, 0);
+
+    let plan::ImportPlan { pending, failed, published, .. } = plan;
+    let mut imported_count = 0;
+    let mut dead_letter_count = 0;
     if !command.dry_run {
-        schema::install(other.as_mut().map_or(&mut source, |other| &mut other.connection))?;
-        super::register(&path, &destinations.0)?;
-        let mut transfer = RowTransfer::new(&source, other.as_ref(), &mapping, &destinations);
+        schema::install(separate_outbox.as_mut().map_or(&mut source, |outbox| &mut outbox.connection))?;
+        // Dead letters belong to a destination, which the relay may not have registered yet.
+        let ImportDestinations(configured_outboxes) = &destinations;
+        super::register(&outbox_path, configured_outboxes)?;
+
+        let mut transfer = RowTransfer::new(&source, separate_outbox.as_ref(), &mapping, &destinations);
         transfer.prepare()?;
+        // Without rows, this only completes an interrupted batch.
         transfer.copy(&[])?;
-        // Rows may have come before the fence and the queue did.
-        plan = read_plan(&source, other.as_ref(), &mapping, &destinations)?;
+
+        // Rows may have been inserted before `prepare` stopped the old publisher and began to track new rows.
+        plan = read_plan(&source, separate_outbox.as_ref(), &mapping, &destinations)?;
         transfer.copy(&plan.rows)?;
         transfer.stop_keeping_ids()?;
         transfer.raise_versions(plan.versions)?;
-        if other.is_none() {
+        if separate_outbox.is_none() {
             transfer.catch_up()?;
         }
-        (imported, dead) = (transfer.events, transfer.dead);
+
+        imported_count = transfer.events;
+        dead_letter_count = transfer.dead;
     }
-    if let Some(status) = mapping.unknown_default(&source)? {
-        crate::report::say(&format!(
-            "warning: new rows have the unknown status {status:?} by default, and are not forwarded with it; \
-             if it means pending, repeat the import with it in --pending"
-        ));
-    }
+
+    warn_of_unknown_default_status(&source, &mapping)?;
+
     let report = TableImportReport {
         file: command.from.display().to_string(),
-        outbox: path.display().to_string(),
-        forwarding: was_forwarding || other.is_none() && !command.dry_run,
+        outbox: outbox_path.display().to_string(),
+        forwarding: was_forwarding || (separate_outbox.is_none() && !command.dry_run),
         name: mapping.table,
         columns: mapping.columns,
         unused_columns: mapping.unused,
         pending,
         failed,
         published,
-        imported,
-        dead,
+        imported: imported_count,
+        dead: dead_letter_count,
     };
     if command.json {
         return output::json(&serde_json::json!({ "dry_run": command.dry_run, "files": [], "table": report }));
     }
-    print(&report, command.dry_run)
+    print_report(&report, command.dry_run)
 }
 
+/// Warns if the status column's default is not among the statuses that the flags list.
+fn warn_of_unknown_default_status(source: &Connection, mapping: &TableMapping) -> Result<(), CommandError> {
+    if let Some(status) = mapping.unknown_default(source)? {
+        crate::report::say(&format!(
+            "warning: new rows have the unknown status {status:?} by default, and are not forwarded with it; \
+             if it means pending, repeat the import with it in --pending"
+        ));
+    }
+    Ok(())
+}
+
+/// Checks the table's rows and plans their import. The journal of a separate outbox lists the rows that an interrupted
+/// import has already copied.
 fn read_plan(
     source: &Connection,
-    other: Option<&SeparateOutbox>,
+    separate_outbox: Option<&SeparateOutbox>,
     mapping: &TableMapping,
     destinations: &ImportDestinations,
 ) -> Result<plan::ImportPlan, CommandError> {
-    let outbox = other.map_or(source, |other| &other.connection);
+    let outbox = separate_outbox.map_or(source, |outbox| &outbox.connection);
     if schema::version(outbox)? == SchemaState::Absent {
-        return plan::read(source, None, mapping, destinations, &[]);
+        let no_outbox = None;
+        let copied_rows = [];
+        return plan::read(source, no_outbox, mapping, destinations, &copied_rows);
     }
-    let journal = other.map_or(Ok(Vec::new()), SeparateOutbox::read_journal)?;
-    let copied: Vec<_> = journal.into_iter().map(|copied| copied.locator).collect();
-    plan::read(source, Some(outbox), mapping, destinations, &copied)
+
+    let journal = separate_outbox.map_or(Ok(Vec::new()), SeparateOutbox::read_journal)?;
+    let copied_rows: Vec<_> = journal.into_iter().map(|entry| entry.locator).collect();
+    plan::read(source, Some(outbox), mapping, destinations, &copied_rows)
 }
 
-fn real(path: &Path) -> PathBuf {
+fn canonical_path(path: &Path) -> PathBuf {
     std::fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf())
 }
 
-/// The table's own file, unless `--database` or the configuration names only another one.
+/// The file that receives the rows, and its configured destinations. It is the table's own file, unless `--database` or
+/// the configuration names only another one.
 fn choose_outbox(command: &ImportCommand) -> Result<(PathBuf, ImportDestinations), CommandError> {
     let has_config = command.config.is_some() || Config::find(Path::new(".")).is_ok();
     let mut outboxes =
         if has_config { places::config(command.config.as_deref(), LoadPurpose::Look)?.files() } else { Vec::new() };
-    let is_at = |outbox: &OutboxFile, path: &Path| real(&outbox.path) == real(path);
+
+    let has_path = |outbox: &OutboxFile, path: &Path| canonical_path(&outbox.path) == canonical_path(path);
     let path = match (&command.database, outboxes.first()) {
         (Some(path), _) => path.clone(),
-        (None, Some(first)) if !outboxes.iter().any(|outbox| is_at(outbox, &command.from)) => {
-            if !outboxes.iter().all(|outbox| is_at(outbox, &first.path) && outbox.table.is_none()) {
+        (None, Some(first_outbox)) if !outboxes.iter().any(|outbox| has_path(outbox, &command.from)) => {
+            let is_single_database =
+                outboxes.iter().all(|outbox| has_path(outbox, &first_outbox.path) && outbox.table.is_none());
+            if !is_single_database {
                 let message = "the configuration does not say which outbox receives the rows";
                 return Err(CommandError::user(message, "name its file with --database"));
             }
-            first.path.clone()
+            first_outbox.path.clone()
         }
         (None, _) => command.from.clone(),
     };
-    outboxes.retain(|outbox| is_at(outbox, &path));
+
+    outboxes.retain(|outbox| has_path(outbox, &path));
     Ok((path, ImportDestinations(outboxes)))
 }
 
-fn print(report: &TableImportReport, dry_run: bool) -> Result<(), CommandError> {
+fn print_report(report: &TableImportReport, dry_run: bool) -> Result<(), CommandError> {
     let TableImportReport { file, name, outbox, pending, failed, published, .. } = report;
     let columns: Vec<String> =
-        report.columns.iter().map(|(field, column)| format!("{}={column}", field.name())).collect();
+        report.columns.iter().map(|(role, column)| format!("{}={column}", role.name())).collect();
     let mut lines = vec![
         format!("{file}: {name} has {pending} pending, {failed} failed and {published} published rows"),
         format!("  columns: {}", columns.join(",")),
@@ -155,14 +190,18 @@ fn print(report: &TableImportReport, dry_run: bool) -> Result<(), CommandError> 
     if !report.unused_columns.is_empty() {
         lines.push(format!("  not imported: {}", report.unused_columns.join(", ")));
     }
+
     if dry_run {
         lines.push(format!("  would import into {outbox}"));
     } else {
-        let (events, dead) = (output::count(report.imported, "event"), output::count(report.dead, "dead letter"));
-        lines.push(format!("  imported into {outbox}: {events}, {dead}"));
-        let next = if report.forwarding { "become events as they are inserted" } else { "wait for the next import" };
-        lines.push(format!("  new rows {next}"));
+        let events = output::count(report.imported, "event");
+        let dead_letters = output::count(report.dead, "dead letter");
+        lines.push(format!("  imported into {outbox}: {events}, {dead_letters}"));
+        let new_row_handling =
+            if report.forwarding { "become events as they are inserted" } else { "wait for the next import" };
+        lines.push(format!("  new rows {new_row_handling}"));
     }
+
     let mut out = BufferedStdout::new();
     lines.iter().try_for_each(|line| out.line(harmless(line)))?;
     out.flush()

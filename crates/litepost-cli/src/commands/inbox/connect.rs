@@ -47,11 +47,13 @@ impl InboxConnection {
                 #[cfg(feature = "postgres")]
                 Dialect::Postgres => postgres(url).await,
                 #[cfg(not(feature = "postgres"))]
-                Dialect::Postgres => Err(crate::commands::absent::missing("an inbox in PostgreSQL", "postgres")),
+                Dialect::Postgres => {
+                    Err(crate::commands::absent::missing_feature_error("an inbox in PostgreSQL", "postgres"))
+                }
                 #[cfg(feature = "mysql")]
                 Dialect::MySql => mysql(url).await,
                 #[cfg(not(feature = "mysql"))]
-                Dialect::MySql => Err(crate::commands::absent::missing("an inbox in MySQL", "mysql")),
+                Dialect::MySql => Err(crate::commands::absent::missing_feature_error("an inbox in MySQL", "mysql")),
                 _ => sqlite(url),
             }
         };

@@ -29,59 +29,67 @@ struct AdoptReport {
 }
 
 impl AdoptReport {
-    fn skip(&mut self, path: &Path, failure: CommandError) {
+    fn report_skipped(&mut self, path: &Path, failure: CommandError) {
         report::failure(&failure.about(path));
         self.skipped.push(path.display().to_string());
     }
 }
 
-/// Adopts the copies among `files`, and continues after an error.
-pub(super) fn adopt(files: &[PathBuf], how: &EpochChangeArgs) -> Result<(), CommandError> {
-    if how.in_place {
+/// Adopts the copies among `files`, and continues after an error. A copy is skipped if another file has its origin,
+/// because both would deliver the same pending events.
+pub(super) fn adopt_copies(files: &[PathBuf], args: &EpochChangeArgs) -> Result<(), CommandError> {
+    if args.in_place {
         return Err(CommandError::user("--in-place takes one file, not a pattern", NAME_ONE));
     }
-    let mut report = AdoptReport { dry_run: how.hands.dry_run, ..AdoptReport::default() };
-    let mut matches = Vec::new();
+
+    let audit = &args.hands;
+    let mut report = AdoptReport { dry_run: audit.dry_run, ..AdoptReport::default() };
+    let mut outboxes = Vec::new();
     for path in files {
-        match read(path) {
-            Ok(found) => matches.extend(found),
-            Err(error) => report.skip(path, error.into()),
+        match read_identity(path) {
+            Ok(outbox) => outboxes.extend(outbox),
+            Err(error) => report.report_skipped(path, error.into()),
         }
     }
-    let mut by_origin: BTreeMap<&str, Vec<&Path>> = BTreeMap::new();
-    for found in &matches {
-        by_origin.entry(&found.origin).or_default().push(found.path);
+
+    let mut paths_by_origin: BTreeMap<&str, Vec<&Path>> = BTreeMap::new();
+    for outbox in &outboxes {
+        paths_by_origin.entry(&outbox.origin).or_default().push(outbox.path);
     }
-    for MatchedOutbox { path, origin, .. } in matches.iter().filter(|found| found.is_copy) {
-        let adopted = match by_origin[origin.as_str()].iter().find(|other| *other != path) {
-            Some(other) => Err(same_origin(path, other)),
-            None => how.apply(&OutboxLocation::File(path.into()), &Operation::Adopt { in_place: false }),
+
+    for MatchedOutbox { path, origin, .. } in outboxes.iter().filter(|outbox| outbox.is_copy) {
+        let adoption_result = match paths_by_origin[origin.as_str()].iter().find(|other_path| *other_path != path) {
+            Some(other_path) => Err(same_origin_error(path, other_path)),
+            None => args.apply(&OutboxLocation::File(path.into()), &Operation::Adopt { in_place: false }),
         };
-        match adopted {
-            Ok(done) => report.adopted.extend(done),
-            Err(failure) => report.skip(path, failure),
+        match adoption_result {
+            Ok(epoch_change) => report.adopted.extend(epoch_change),
+            Err(failure) => report.report_skipped(path, failure),
         }
     }
+
     // Printed last, so that a closed pipe cannot end the command halfway.
-    let printed = print(&report, files.len(), how);
-    if report.skipped.is_empty() { printed } else { Err(CommandError::Finding) }
+    let print_result = print_report(&report, files.len(), args);
+    if report.skipped.is_empty() { print_result } else { Err(CommandError::Finding) }
 }
 
-/// `None` if the file has no outbox yet.
-fn read(path: &Path) -> Result<Option<MatchedOutbox<'_>>, StoreError> {
+/// Reads the outbox's origin, and whether it is a copy. `None` if the file has no outbox yet.
+fn read_identity(path: &Path) -> Result<Option<MatchedOutbox<'_>>, StoreError> {
     // SQLite deletes the -wal of an empty file, which its creator may be about to use.
-    if path.metadata().is_ok_and(|found| found.len() == 0) {
+    if path.metadata().is_ok_and(|metadata| metadata.len() == 0) {
         return Ok(None);
     }
+
     let store = OutboxLocation::File(path.into()).store();
-    match store.read(|outbox| Ok(MatchedOutbox { path, origin: outbox.identity()?.origin, is_copy: outbox.is_copy() }))
-    {
+    let result = store
+        .read(|snapshot| Ok(MatchedOutbox { path, origin: snapshot.identity()?.origin, is_copy: snapshot.is_copy() }));
+    match result {
         Err(StoreError::NotMigrated) => Ok(None),
-        found => found.map(Some),
+        result => result.map(Some),
     }
 }
 
-fn same_origin(copy: &Path, other: &Path) -> CommandError {
+fn same_origin_error(copy: &Path, other: &Path) -> CommandError {
     CommandError::user(
         format!("{} was not adopted, because {} has the same origin", copy.display(), other.display()),
         "move the forgotten copy out of the pattern, and repeat the command. If both are to stay, adopt them one by one; \
@@ -89,16 +97,20 @@ fn same_origin(copy: &Path, other: &Path) -> CommandError {
     )
 }
 
-fn print(report: &AdoptReport, matches: usize, how: &EpochChangeArgs) -> Result<(), CommandError> {
-    if how.json {
+fn print_report(report: &AdoptReport, file_count: usize, args: &EpochChangeArgs) -> Result<(), CommandError> {
+    if args.json {
         return output::json(report);
     }
+
     report.adopted.iter().try_for_each(EpochChangeOutput::print)?;
-    let (adopted, skipped) = (report.adopted.len(), report.skipped.len());
+
+    let audit = &args.hands;
+    let adopted_count = report.adopted.len();
+    let skipped_count = report.skipped.len();
     output::line(format_args!(
-        "{}: {adopted} {}, {skipped} skipped, {} not detected as a copy",
-        output::count(matches, "file"),
-        how.hands.would("adopted", "would be adopted"),
-        matches - adopted - skipped
+        "{}: {adopted_count} {}, {skipped_count} skipped, {} not detected as a copy",
+        output::count(file_count, "file"),
+        audit.would("adopted", "would be adopted"),
+        file_count - adopted_count - skipped_count
     ))
 }

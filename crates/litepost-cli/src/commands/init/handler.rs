@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-const PYTHON: &str = "handlers:handle";
+const DEFAULT_PYTHON_FUNCTION: &str = "handlers:handle";
 const PYTHON_SOURCE: &str = r#"from litepost.handler import Event
 
 
@@ -17,7 +17,7 @@ def handle(event: Event) -> None:
     #         raise Unavailable("the API is down")
 "#;
 
-const NODE: &str = "./handlers.mjs:handle";
+const DEFAULT_NODE_FUNCTION: &str = "./handlers.mjs:handle";
 const NODE_SOURCE: &str = r#"/** Runs after the commit, at least once per event. If it throws, the event is retried. */
 export async function handle(event) {
   console.log("handling", event.topic, event.key);
@@ -29,11 +29,11 @@ export async function handle(event) {
 
 /// The default function: for Node.js in a directory with a `package.json`, otherwise for Python.
 pub(super) fn default_function(folder: &Path) -> &'static str {
-    if folder.join("package.json").is_file() { NODE } else { PYTHON }
+    if folder.join("package.json").is_file() { DEFAULT_NODE_FUNCTION } else { DEFAULT_PYTHON_FUNCTION }
 }
 
 /// The connection key that takes `function`. Node.js names a file, and Python a module.
-pub(super) fn language(function: &str) -> &'static str {
+pub(super) fn language_key(function: &str) -> &'static str {
     let module = function.rsplit_once(':').map_or(function, |(module, _)| module);
     let extension = module.rsplit_once('.').map(|(_, extension)| extension);
     let is_file = module.contains('/') || matches!(extension, Some("js" | "mjs" | "cjs" | "ts" | "mts" | "cts"));
@@ -41,8 +41,8 @@ pub(super) fn language(function: &str) -> &'static str {
 }
 
 /// The registry of the package that `function` needs; `None` if Node.js would find the package from `folder`.
-pub(super) fn needed_package(folder: &Path, function: &str) -> Option<&'static str> {
-    if language(function) == "python" {
+pub(super) fn needed_package_registry(folder: &Path, function: &str) -> Option<&'static str> {
+    if language_key(function) == "python" {
         return Some("Python");
     }
 
@@ -51,12 +51,13 @@ pub(super) fn needed_package(folder: &Path, function: &str) -> Option<&'static s
     (!is_installed).then_some("npm")
 }
 
-/// The name and contents of the file to write for `function`.
-pub(super) fn starter(folder: &Path, function: &str) -> Option<(&'static str, String)> {
-    let (name, source) = match function {
-        PYTHON if !folder.join("handlers").exists() => ("handlers.py", PYTHON_SOURCE),
-        NODE => ("handlers.mjs", NODE_SOURCE),
+/// The name and contents of the file to write for `function`. `None` unless it is a default function whose module does
+/// not exist yet.
+pub(super) fn starter_file(folder: &Path, function: &str) -> Option<(&'static str, String)> {
+    let (file_name, source) = match function {
+        DEFAULT_PYTHON_FUNCTION if !folder.join("handlers").exists() => ("handlers.py", PYTHON_SOURCE),
+        DEFAULT_NODE_FUNCTION => ("handlers.mjs", NODE_SOURCE),
         _ => return None,
     };
-    (!folder.join(name).exists()).then(|| (name, source.to_owned()))
+    (!folder.join(file_name).exists()).then(|| (file_name, source.to_owned()))
 }

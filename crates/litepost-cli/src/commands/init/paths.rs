@@ -8,6 +8,7 @@ use super::{InitAnswers, SinkKind};
 
 /// The outbox's file or the pattern of its files, relative to the configuration. `None` for PostgreSQL.
 pub(super) fn outbox_files(answers: &InitAnswers) -> Option<PathBuf> {
+    // The answer is a configuration key and its value.
     match &answers.outbox {
         ("db_dir", directory) => Some(Path::new(directory).join("*.db")),
         (_, database) => database_path(database).ok().map(PathBuf::from),
@@ -16,36 +17,39 @@ pub(super) fn outbox_files(answers: &InitAnswers) -> Option<PathBuf> {
 
 /// [`outbox_files`], and the file of a `file` sink.
 pub(super) fn written_files(answers: &InitAnswers) -> Vec<PathBuf> {
-    let sink = (answers.sink == SinkKind::File).then(|| PathBuf::from(&answers.to));
-    outbox_files(answers).into_iter().chain(sink).collect()
+    let sink_file = (answers.sink == SinkKind::File).then(|| PathBuf::from(&answers.to));
+    outbox_files(answers).into_iter().chain(sink_file).collect()
 }
 
 /// The directory that holds `file`, or all matches of that pattern.
-pub(super) fn directory(folder: &Path, file: &Path) -> PathBuf {
-    normalize(
-        &PathPattern::new(folder, file).map_or_else(|| folder.join(file).join(".."), |pattern| pattern.file_of("")),
-    )
+pub(super) fn containing_directory(folder: &Path, file: &Path) -> PathBuf {
+    let directory = match PathPattern::new(folder, file) {
+        // Matches are named relative to the pattern's fixed directory, so the empty name gives that directory.
+        Some(pattern) => pattern.file_of(""),
+        None => folder.join(file).join(".."),
+    };
+    normalize(&directory)
 }
 
 /// An absolute `path` without `.` and `..`. Links are not followed.
 pub(super) fn normalize(path: &Path) -> PathBuf {
-    let mut plain = PathBuf::new();
-    for part in path.components() {
-        match part {
-            Component::ParentDir => _ = plain.pop(),
-            part => plain.push(part),
+    let mut normalized_path = PathBuf::new();
+    for component in path.components() {
+        match component {
+            Component::ParentDir => _ = normalized_path.pop(),
+            component => normalized_path.push(component),
         }
     }
-    plain
+    normalized_path
 }
 
 /// Leaves out each directory that an earlier one contains.
-pub(super) fn outermost(directories: impl IntoIterator<Item = PathBuf>) -> Vec<PathBuf> {
-    let mut found: Vec<PathBuf> = Vec::new();
+pub(super) fn outermost_directories(directories: impl IntoIterator<Item = PathBuf>) -> Vec<PathBuf> {
+    let mut outermost: Vec<PathBuf> = Vec::new();
     for directory in directories {
-        if !found.iter().any(|known| directory.starts_with(known)) {
-            found.push(directory);
+        if !outermost.iter().any(|earlier_directory| directory.starts_with(earlier_directory)) {
+            outermost.push(directory);
         }
     }
-    found
+    outermost
 }

@@ -8,27 +8,29 @@ use litepost_store::{Store as _, StoreError};
 
 use super::{MigrateOutput, PendingLimit};
 
+/// Creates, upgrades or repairs the outbox's tables, and stores the given limits.
 pub(super) fn migrate(
     store: &PostgresStore,
-    limit: Option<PendingLimit>,
-    bytes: &[(ByteLimit, Option<i64>)],
+    pending_limit: Option<PendingLimit>,
+    byte_limits: &[(ByteLimit, Option<i64>)],
 ) -> Result<MigrateOutput, StoreError> {
     let mut repair = RepairReport::default();
     match store.schema_state()? {
         SchemaState::Damaged { missing } => repair.recreated.push(missing),
-        SchemaState::Newer(found) => return Err(StoreError::SchemaNewer { found, known: schema::VERSION }),
+        SchemaState::Newer(version) => return Err(StoreError::SchemaNewer { found: version, known: schema::VERSION }),
         _ => {}
     }
-    let migrated = store.migrate()?;
-    if let Some(PendingLimit(limit)) = limit {
-        store.set_limit(litepost_postgres::EnqueueLimit::Pending, limit)?;
+    let versions = store.migrate()?;
+
+    if let Some(PendingLimit(max_pending)) = pending_limit {
+        store.set_limit(litepost_postgres::EnqueueLimit::Pending, max_pending)?;
     }
-    bytes.iter().try_for_each(|&(limit, bytes)| stores::set_byte_limit(store, limit, bytes))?;
+    byte_limits.iter().try_for_each(|&(limit, max_bytes)| stores::set_byte_limit(store, limit, max_bytes))?;
     Ok(MigrateOutput {
         database: store.id(),
         created: false,
-        from: migrated.from,
-        to: migrated.to,
+        from: versions.from,
+        to: versions.to,
         journal_mode: None,
         max_pending: store.limit(litepost_postgres::EnqueueLimit::Pending)?,
         repair,

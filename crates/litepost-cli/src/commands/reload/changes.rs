@@ -33,40 +33,54 @@ enum FilterChangeState {
     Obstructed(String),
 }
 
-/// Returns the changes of the `served` destinations that are unfinished at `deadline_ms`, or that wait for an operator.
-pub(super) fn wait(config: &Config, served: &BTreeSet<&str>, deadline_ms: i64) -> Vec<PendingFilterChange> {
-    let mut pending: Vec<(OutboxLocation, DestinationFilter, LaneAssignment, Arc<[ConfiguredDestination]>)> =
+/// Polls until the filter and lane assignment of each of `served_destinations` are in effect. Returns the changes that
+/// are unfinished at `deadline_ms`, or that wait for an operator.
+pub(super) fn wait_until_applied(
+    config: &Config,
+    served_destinations: &BTreeSet<&str>,
+    deadline_ms: i64,
+) -> Vec<PendingFilterChange> {
+    let mut pending_changes: Vec<(OutboxLocation, DestinationFilter, LaneAssignment, Arc<[ConfiguredDestination]>)> =
         Vec::new();
-    let filters: BTreeMap<_, _> =
+    let configs_by_path: BTreeMap<_, _> =
         config.relay().sources.iter().map(|source| (source.path.clone(), source.filters())).collect();
     for file in config.files().iter().filter(|file| file.location().exists()) {
-        let all = filters.get(&file.path).cloned().unwrap_or_default();
-        let own =
-            routing(file).into_iter().zip(&file.routes).filter(|(routing, _)| served.contains(&*routing.destination));
-        pending.extend(own.map(|(routing, (_, policy))| (file.location(), routing, policy.split(), Arc::clone(&all))));
+        let configs = configs_by_path.get(&file.path).cloned().unwrap_or_default();
+        let filters = routing(file);
+        for (filter, (_, policy)) in filters.into_iter().zip(&file.routes) {
+            if served_destinations.contains(&*filter.destination) {
+                let assignment = policy.split();
+                pending_changes.push((file.location(), filter, assignment, Arc::clone(&configs)));
+            }
+        }
     }
-    let mut progressed = clock::start();
+
+    let mut last_progress = clock::start();
     loop {
-        let (mut reasons, mut is_applying) = (BTreeMap::new(), false);
-        pending.retain(|(location, routing, assignment, all)| {
-            let reason = match location.store().read(|snapshot| state(snapshot, routing, assignment, all)) {
-                Ok(FilterChangeState::Applying) => {
-                    is_applying = true;
-                    "a relay has not applied it; reload the relays on other machines too".to_owned()
-                }
-                Ok(FilterChangeState::Obstructed(reason)) => reason,
-                Err(error) if error.is_transient() => error.to_string(),
-                // The relay waits for an outbox that it cannot use, and reports that itself.
-                Ok(FilterChangeState::Applied) | Err(_) => return false,
-            };
-            reasons.insert(routing.destination.clone(), reason);
+        let mut reason_by_destination = BTreeMap::new();
+        let mut is_applying = false;
+        pending_changes.retain(|(location, filter, assignment, configs)| {
+            let reason =
+                match location.store().read(|snapshot| read_change_state(snapshot, filter, assignment, configs)) {
+                    Ok(FilterChangeState::Applying) => {
+                        is_applying = true;
+                        "a relay has not applied it; reload the relays on other machines too".to_owned()
+                    }
+                    Ok(FilterChangeState::Obstructed(reason)) => reason,
+                    Err(error) if error.is_transient() => error.to_string(),
+                    // The relay waits for an outbox that it cannot use, and reports that itself.
+                    Ok(FilterChangeState::Applied) | Err(_) => return false,
+                };
+            reason_by_destination.insert(filter.destination.clone(), reason);
             true
         });
+
         if is_applying {
-            progressed = clock::start();
+            last_progress = clock::start();
         }
-        if pending.is_empty() || progressed.elapsed() >= OBSTACLE_TIMEOUT || clock::wall_ms() > deadline_ms {
-            return reasons
+        // An obstacle must last a while, because a lane that restarts still shows its earlier error.
+        if pending_changes.is_empty() || last_progress.elapsed() >= OBSTACLE_TIMEOUT || clock::wall_ms() > deadline_ms {
+            return reason_by_destination
                 .into_iter()
                 .map(|(destination, reason)| PendingFilterChange { destination, reason })
                 .collect();
@@ -75,29 +89,40 @@ pub(super) fn wait(config: &Config, served: &BTreeSet<&str>, deadline_ms: i64) -
     }
 }
 
-fn state(
+/// Whether a destination's configured `filter` and `assignment` are in effect, and if not, what obstructs them.
+/// `configs` has all destinations of the outbox.
+fn read_change_state(
     snapshot: &dyn Snapshot,
-    routing: &DestinationFilter,
+    filter: &DestinationFilter,
     assignment: &LaneAssignment,
-    all: &[ConfiguredDestination],
+    configs: &[ConfiguredDestination],
 ) -> Result<FilterChangeState, StoreError> {
-    let name = &routing.destination;
-    if let Some(rename) = renames(snapshot.stored(), all)?.into_iter().find(|rename| rename.to == *name) {
-        let is_held = snapshot.cursors()?.iter().any(|lane| lane.destination == rename.from && lane.owner.is_some());
+    let name = &filter.destination;
+    if let Some(rename) = renames(snapshot.stored(), configs)?.into_iter().find(|rename| rename.to == *name) {
+        let is_old_name_leased =
+            snapshot.cursors()?.iter().any(|lane| lane.destination == rename.from && lane.owner.is_some());
         let reason = format!("another relay serves it as {}; reload or stop that relay", rename.from);
-        return Ok(if is_held { FilterChangeState::Obstructed(reason) } else { FilterChangeState::Applying });
+        return Ok(if is_old_name_leased {
+            FilterChangeState::Obstructed(reason)
+        } else {
+            FilterChangeState::Applying
+        });
     }
-    if snapshot.filter_change(name, Some(routing))?.is_none() {
+
+    let is_filter_applied = snapshot.filter_change(name, Some(filter))?.is_none();
+    if is_filter_applied {
+        // There is an interim assignment while blocked events postpone the new one.
         return Ok(match postponement::interim_assignment(snapshot, name, assignment)? {
             Some(_) => FilterChangeState::Obstructed(format!("{}; {}", postponement::SUMMARY, postponement::NEXT_STEP)),
             None => FilterChangeState::Applied,
         });
     }
+
     if snapshot.pauses()?.iter().any(|pause| pause.destination == *name && pause.kind == "destination") {
         return Ok(FilterChangeState::Obstructed("it is paused".into()));
     }
+
     let mut lanes = snapshot.cursors()?.into_iter().filter(|lane| lane.destination == *name);
-    Ok(lanes
-        .find_map(|lane| litepost_store::breaker::message(lane.state_error.as_deref()))
-        .map_or(FilterChangeState::Applying, FilterChangeState::Obstructed))
+    let lane_error = lanes.find_map(|lane| litepost_store::breaker::message(lane.state_error.as_deref()));
+    Ok(lane_error.map_or(FilterChangeState::Applying, FilterChangeState::Obstructed))
 }

@@ -62,7 +62,7 @@ pub(super) async fn reload_when_asked(
     loop {
         tokio::select! {
             asked = asked.recv() => if asked.is_none() { return },
-            () = asked_for.watch.changed() => {}
+            () = asked_for.watch.wait_for_change() => {}
             () = tokio::time::sleep(places::listing_pause(matched.len())) => {
                 let changed = asked_for.matches_changed(&mut matched);
                 if (asked_for.has_newcomers(&files, &mut looked) || changed)
@@ -81,9 +81,9 @@ pub(super) async fn reload_when_asked(
         let mut detail = match loaded {
             Ok((relay, config)) => {
                 asked_for.listener_stays(&config);
-                asked_for.watch.follow(&config);
+                asked_for.watch.watch_config(&config);
                 asked_for.config = config;
-                let broken_handlers = super::handlers::reload(&asked_for.config).await;
+                let broken_handlers = super::handlers::reload_code(&asked_for.config).await;
                 let Some(reloaded) = asked_for.carry_out(relay, true, &reloader, &files).await else { return };
                 concerned.extend(files.get());
                 tracing::info!(

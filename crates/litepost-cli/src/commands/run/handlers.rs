@@ -16,28 +16,30 @@ pub(super) struct BrokenHandler {
 }
 
 /// Makes the handlers use new processes, unless some are broken; returns those.
-pub(super) async fn reload(config: &Config) -> Vec<BrokenHandler> {
+pub(super) async fn reload_code(config: &Config) -> Vec<BrokenHandler> {
     let destinations = config.apps.iter().flat_map(|app| &app.destinations);
     let handlers = destinations.filter(|destination| destination.kind.name == "handler");
-    let imports: JoinSet<Result<(), BrokenHandler>> = handlers.cloned().map(import).collect();
-    let broken: Vec<BrokenHandler> = imports.join_all().await.into_iter().filter_map(Result::err).collect();
-    for BrokenHandler { destination, error } in &broken {
+    let imports: JoinSet<Result<(), BrokenHandler>> = handlers.cloned().map(try_import).collect();
+    let broken_handlers: Vec<BrokenHandler> = imports.join_all().await.into_iter().filter_map(Result::err).collect();
+
+    for BrokenHandler { destination, error } in &broken_handlers {
         tracing::error!(%destination, %error, "cannot load the handler; running processes keep their code");
     }
-    if broken.is_empty() {
+    if broken_handlers.is_empty() {
         litepost_relay::sinks::reload_handlers();
     }
-    broken
+    broken_handlers
 }
 
 /// Imports the handler in a process of its own, without calling it.
-async fn import(destination: Destination) -> Result<(), BrokenHandler> {
-    let context = context(&destination, &[]);
-    let limit = context.deadline;
-    let error = match tokio::time::timeout(limit, destination.factory.inspect(&context)).await {
+async fn try_import(destination: Destination) -> Result<(), BrokenHandler> {
+    let no_outboxes = &[];
+    let context = context(&destination, no_outboxes);
+    let timeout = context.deadline;
+    let error = match tokio::time::timeout(timeout, destination.factory.inspect(&context)).await {
         Ok(Ok(_)) => return Ok(()),
         Ok(Err(unavailable)) => unavailable.message,
-        Err(_) => format!("the import took longer than `timeout` ({limit:?})"),
+        Err(_elapsed) => format!("the import took longer than `timeout` ({timeout:?})"),
     };
     Err(BrokenHandler { destination: destination.name.to_string(), error })
 }

@@ -14,70 +14,87 @@ use litepost_store::relays::set_registration;
 use crate::relays;
 
 /// An app can have thousands of files, and `reload` needs only one with the registration.
-const OUTBOXES_PER_APP: usize = 4;
+const MAX_OUTBOXES_PER_APP: usize = 4;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest that an attempt delays the start, or the answer to a reload.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 
 struct RegistrationUpdate {
-    /// The outboxes of each app.
-    apps: Vec<Vec<OutboxLocation>>,
+    outboxes_by_app: Vec<Vec<OutboxLocation>>,
     /// Dropped after the first attempt.
-    attempted: tokio::sync::oneshot::Sender<()>,
+    attempt_guard: tokio::sync::oneshot::Sender<()>,
 }
 
 /// A handle to the thread, which ends when this is dropped.
-pub(super) struct RelayRegistrar(Sender<RegistrationUpdate>);
+pub(super) struct RelayRegistrar {
+    sender: Sender<RegistrationUpdate>,
+}
 
 impl RelayRegistrar {
     pub(super) fn start() -> std::io::Result<Self> {
         let (sender, updates) = mpsc::channel();
-        std::thread::Builder::new().name("registration".into()).spawn(move || maintain(&updates))?;
-        Ok(Self(sender))
+        std::thread::Builder::new().name("registration".into()).spawn(move || maintain_registrations(&updates))?;
+        Ok(Self { sender })
     }
 
-    /// Registers in the outboxes of `config`, and leaves all others.
+    /// Registers this process in the outboxes of `config`, and deregisters it from all others. Waits a limited time for
+    /// the first attempt.
     pub(super) async fn update(&self, config: &Config) {
-        let apps =
+        let outboxes_by_app =
             config.apps.iter().map(|app| app.files().into_iter().map(|file| file.location()).collect()).collect();
-        let (attempted, done) = tokio::sync::oneshot::channel();
-        if self.0.send(RegistrationUpdate { apps, attempted }).is_ok() {
-            let _ = tokio::time::timeout(ATTEMPT_TIMEOUT, done).await;
+
+        // The thread drops the guard after its first attempt.
+        let (attempt_guard, attempt_finished) = tokio::sync::oneshot::channel();
+        if self.sender.send(RegistrationUpdate { outboxes_by_app, attempt_guard }).is_ok() {
+            let _ = tokio::time::timeout(ATTEMPT_TIMEOUT, attempt_finished).await;
         }
     }
 }
 
-fn maintain(updates: &Receiver<RegistrationUpdate>) {
-    let (mut apps, mut registered) = (Vec::new(), BTreeSet::new());
+/// Applies each update, and retries at intervals, until the sender is dropped.
+fn maintain_registrations(updates: &Receiver<RegistrationUpdate>) {
+    let mut outboxes_by_app = Vec::new();
+    let mut registered_outboxes = BTreeSet::new();
     loop {
         match updates.recv_timeout(RETRY_INTERVAL) {
             Ok(update) => {
-                apps = update.apps;
-                reconcile(&apps, &mut registered);
-                drop(update.attempted);
+                outboxes_by_app = update.outboxes_by_app;
+                reconcile_registrations(&outboxes_by_app, &mut registered_outboxes);
+                drop(update.attempt_guard);
             }
-            Err(RecvTimeoutError::Timeout) => reconcile(&apps, &mut registered),
+            Err(RecvTimeoutError::Timeout) => reconcile_registrations(&outboxes_by_app, &mut registered_outboxes),
             Err(RecvTimeoutError::Disconnected) => return,
         }
     }
 }
 
-fn reconcile(apps: &[Vec<OutboxLocation>], registered: &mut BTreeSet<OutboxLocation>) {
-    registered.retain(|location| {
-        apps.iter().any(|app| app.contains(location)) || (location.exists() && !write(location, None))
+/// Deregisters from the outboxes that are no longer configured, and registers in the first few of each app. A failed
+/// write is repeated by the next call.
+fn reconcile_registrations(
+    outboxes_by_app: &[Vec<OutboxLocation>],
+    registered_outboxes: &mut BTreeSet<OutboxLocation>,
+) {
+    registered_outboxes.retain(|location| {
+        let is_configured = outboxes_by_app.iter().any(|outboxes| outboxes.contains(location));
+        let try_deregister = || try_set_registration(location, None);
+        is_configured || (location.exists() && !try_deregister())
     });
-    for app in apps {
-        for location in app.iter().filter(|location| location.exists()).take(OUTBOXES_PER_APP) {
-            if !registered.contains(location) && write(location, Some(&relays::outbox_name(location))) {
-                registered.insert(location.clone());
+
+    for outboxes in outboxes_by_app {
+        for location in outboxes.iter().filter(|location| location.exists()).take(MAX_OUTBOXES_PER_APP) {
+            if !registered_outboxes.contains(location)
+                && try_set_registration(location, Some(&relays::outbox_name(location)))
+            {
+                registered_outboxes.insert(location.clone());
             }
         }
     }
 }
 
-/// Returns whether it succeeded. The relay itself reports an outbox that it cannot use.
-fn write(location: &OutboxLocation, name: Option<&str>) -> bool {
-    set_registration(&*location.store(), &HolderInfo::current(), name)
+/// Registers this process under `outbox_name`, or deregisters it with `None`. Returns whether that succeeded. The relay
+/// itself reports an outbox that it cannot use.
+fn try_set_registration(location: &OutboxLocation, outbox_name: Option<&str>) -> bool {
+    set_registration(&*location.store(), &HolderInfo::current(), outbox_name)
         .inspect_err(|error| tracing::debug!(file = %location, %error, "cannot update the relay's registration"))
         .is_ok()
 }

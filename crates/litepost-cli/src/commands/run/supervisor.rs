@@ -27,6 +27,11 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Stop signals within this time are one request. Wrappers such as npm and `timeout` repeat a signal.
 const REPEAT_WINDOW: Duration = Duration::from_secs(1);
+const NO_TIMEOUT: Option<Duration> = None;
+
+// The exit statuses that a shell uses.
+const EXIT_NOT_FOUND: i32 = 127;
+const EXIT_NOT_EXECUTABLE: i32 = 126;
 
 const STOP_SIGNALS: [Signal; 3] = [Signal::TERM, Signal::INT, Signal::QUIT];
 /// The other signals that are forwarded.
@@ -36,45 +41,49 @@ const TERMINAL_SIGNALS: [Signal; 3] = [Signal::INT, Signal::QUIT, Signal::WINCH]
 
 /// Runs the application beside a relay. Returns only if the relay's process cannot be created.
 pub(super) fn run(program: &OsStr, arguments: &[OsString], drain_timeout: Duration) -> Result<(), CommandError> {
-    let failed =
+    let relay_start_error =
         |error| CommandError::unexpected(format!("cannot start the relay: {error}"), "check the process limits");
-    let mut supervisor = Supervisor::new().map_err(failed)?;
-    supervisor.start_relay(&[]).map_err(failed)?;
+    let mut supervisor = Supervisor::new().map_err(relay_start_error)?;
+    supervisor.start_relay(&[]).map_err(relay_start_error)?;
     supervisor.wait_for_start();
+
     match Command::new(program).args(arguments).spawn().map(|child| Pid::from_child(&child)) {
         Ok(pid) => supervisor.application = ChildState::Running(pid),
         Err(error) => {
             supervisor.stop_relay();
             let message = format!("{} cannot be started: {error}", program.display());
             report::error(&message, "check its name and execute permission");
-            // The statuses of a shell.
-            exit(if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 });
+            exit(if error.kind() == io::ErrorKind::NotFound { EXIT_NOT_FOUND } else { EXIT_NOT_EXECUTABLE });
         }
     }
-    supervisor.wait(None, |state| !state.application.is_running() || !state.relay.is_running());
-    let own_status = supervisor.application.status();
-    if let (None, Some(status)) = (own_status, supervisor.relay.status()) {
+
+    supervisor
+        .wait_until(NO_TIMEOUT, |supervisor| !supervisor.application.is_running() || !supervisor.relay.is_running());
+    let application_status = supervisor.application.exit_status();
+    if let (None, Some(status)) = (application_status, supervisor.relay.exit_status()) {
         tracing::error!(%status, "the relay has failed; stopping the application");
         supervisor.stop_application();
     }
+
     supervisor.stop_relay();
-    supervisor.drain(drain_timeout);
-    match own_status {
-        Some(status) => exit_like(status),
+    supervisor.drain_outboxes(drain_timeout);
+    match application_status {
+        Some(status) => exit_with_status(status),
         None => exit(i32::from(CommandError::UNEXPECTED)),
     }
 }
 
 /// Ends this process as the application ended.
-fn exit_like(status: ExitStatus) -> ! {
+fn exit_with_status(status: ExitStatus) -> ! {
     match status.signal() {
-        Some(signal) => exit_by(signal),
+        Some(signal) => exit_by_signal(signal),
         None => exit(status.code().unwrap_or(i32::from(CommandError::UNEXPECTED))),
     }
 }
 
-/// To systemd and to a shell's loop, an end by one of these signals differs from the status 128 + N. PID 1 cannot signal itself.
-fn exit_by(signal: i32) -> ! {
+/// Ends this process by `signal` if that is SIGTERM, SIGINT or SIGHUP, and otherwise with the status 128 + `signal`. To
+/// systemd and to a shell's loop, the two differ. PID 1 cannot signal itself, so it always uses the status.
+fn exit_by_signal(signal: i32) -> ! {
     if [Signal::TERM, Signal::INT, Signal::HUP].map(Signal::as_raw).contains(&signal) && !getpid().is_init() {
         let _ = signal_hook::low_level::emulate_default_handler(signal);
     }
@@ -82,8 +91,8 @@ fn exit_by(signal: i32) -> ! {
 }
 
 enum SupervisorEvent {
-    Signal { signal: Signal, from_terminal: bool },
-    RelayBusy,
+    Signal { signal: Signal, is_from_terminal: bool },
+    RelayNeedsMoreTime,
     RelayReady,
 }
 
@@ -100,11 +109,11 @@ impl ChildState {
         matches!(self, Self::Running(_))
     }
 
-    fn status(self) -> Option<ExitStatus> {
+    fn exit_status(self) -> Option<ExitStatus> {
         if let Self::Ended(status) = self { Some(status) } else { None }
     }
 
-    fn send(self, signal: Signal) {
+    fn send_signal(self, signal: Signal) {
         if let Self::Running(pid) = self
             && let Err(error) = kill_process(pid, signal)
         {
@@ -119,133 +128,151 @@ impl ChildState {
 
 struct Supervisor {
     /// This program, found before an upgrade can replace its file.
-    litepost: PathBuf,
+    executable: PathBuf,
     sender: Sender<SupervisorEvent>,
     events: Receiver<SupervisorEvent>,
     application: ChildState,
     relay: ChildState,
     /// The other end of the relay's standard input; see `supervised.rs`.
-    link: Option<UnixStream>,
-    is_ready: bool,
+    relay_socket: Option<UnixStream>,
+    is_relay_ready: bool,
     /// Whether the relay has asked for more time to start.
-    is_busy: bool,
+    relay_needs_more_time: bool,
     /// The latest request to stop, and its time.
-    stop: Option<(Signal, Instant)>,
+    stop_request: Option<(Signal, Instant)>,
     /// Whether a repeated request has cancelled the drain.
-    is_aborted: bool,
+    is_drain_cancelled: bool,
 }
 
 impl Supervisor {
     fn new() -> io::Result<Self> {
         let (sender, events) = mpsc::channel();
-        listen(sender.clone())?;
-        let name = || std::env::args_os().next().map(PathBuf::from).unwrap_or_default();
+        listen_for_signals(sender.clone())?;
+
+        let invoked_name = || std::env::args_os().next().map(PathBuf::from).unwrap_or_default();
         Ok(Self {
-            litepost: std::env::current_exe().unwrap_or_else(|_| name()),
+            executable: std::env::current_exe().unwrap_or_else(|_| invoked_name()),
             sender,
             events,
             application: ChildState::NotStarted,
             relay: ChildState::NotStarted,
-            link: None,
-            is_ready: false,
-            is_busy: false,
-            stop: None,
-            is_aborted: false,
+            relay_socket: None,
+            is_relay_ready: false,
+            relay_needs_more_time: false,
+            stop_request: None,
+            is_drain_cancelled: false,
         })
     }
 
-    /// Starts a relay with this process's own flags, and `extra`.
-    fn start_relay(&mut self, extra: &[&str]) -> io::Result<()> {
-        let (link, stdin) = UnixStream::pair()?;
-        let (mut reader, sender) = (link.try_clone()?, self.sender.clone());
+    /// Starts a relay with this process's own flags and `extra_arguments`. Its standard input is a socket, whose bytes
+    /// a thread turns into events.
+    fn start_relay(&mut self, extra_arguments: &[&str]) -> io::Result<()> {
+        let (relay_socket, relay_stdin) = UnixStream::pair()?;
+        let mut reader = relay_socket.try_clone()?;
+        let sender = self.sender.clone();
         std::thread::Builder::new().name("relay".into()).spawn(move || {
             let mut byte = [0];
             while reader.read_exact(&mut byte).is_ok() {
-                let _ = sender.send(if byte[0] == super::supervised::WAIT {
-                    SupervisorEvent::RelayBusy
+                let event = if byte[0] == super::supervised::WAIT_REQUEST {
+                    SupervisorEvent::RelayNeedsMoreTime
                 } else {
                     SupervisorEvent::RelayReady
-                });
+                };
+                let _ = sender.send(event);
             }
         })?;
-        let mut relay = Command::new(&self.litepost);
-        relay.args(std::env::args_os().skip(1).take_while(|word| word != "--")).arg("--supervised").args(extra);
-        // The drain follows a moved link, as a reload does.
+
+        let mut command = Command::new(&self.executable);
+        let own_arguments = std::env::args_os().skip(1).take_while(|argument| argument != "--");
+        command.args(own_arguments).arg("--supervised").args(extra_arguments);
+        // If a deployment has moved a link to the working directory, the drain follows it, as a reload does.
         if let Some(directory) = workdir::moved() {
-            relay.current_dir(directory);
+            command.current_dir(directory);
         }
         // The service is the application, so only it reports to systemd.
-        relay.env_remove("NOTIFY_SOCKET").stdin(OwnedFd::from(stdin));
-        self.relay = ChildState::Running(Pid::from_child(&relay.spawn()?));
-        self.link = Some(link);
+        command.env_remove("NOTIFY_SOCKET").stdin(OwnedFd::from(relay_stdin));
+
+        let child = command.spawn()?;
+        self.relay = ChildState::Running(Pid::from_child(&child));
+        self.relay_socket = Some(relay_socket);
         Ok(())
     }
 
     /// Waits until the relay has passed its checks and registered its destinations. Exits if it fails, or on a stop signal.
     fn wait_for_start(&mut self) {
-        let is_decided = |state: &Self| state.is_ready || state.stop.is_some() || !state.relay.is_running();
-        if !(self.wait(Some(START_TIMEOUT), is_decided) || (self.is_busy && self.wait(None, is_decided))) {
+        let is_start_over = |supervisor: &Self| {
+            supervisor.is_relay_ready || supervisor.stop_request.is_some() || !supervisor.relay.is_running()
+        };
+        let has_finished_in_time = self.wait_until(Some(START_TIMEOUT), is_start_over)
+            || (self.relay_needs_more_time && self.wait_until(NO_TIMEOUT, is_start_over));
+        if !has_finished_in_time {
             tracing::warn!("the relay is slow to start; starting the application without waiting for it");
         }
-        if let Some((signal, _)) = self.stop {
+
+        if let Some((signal, _)) = self.stop_request {
             self.stop_relay();
-            exit_by(signal.as_raw());
+            exit_by_signal(signal.as_raw());
         }
-        if let Some(status) = self.relay.status() {
+        if let Some(status) = self.relay.exit_status() {
             report::say(&format!("the application was not started, because the relay failed ({status})"));
             exit(status.code().filter(|code| *code != 0).unwrap_or(i32::from(CommandError::UNEXPECTED)));
         }
     }
 
     fn stop_application(&mut self) {
-        self.application.send(Signal::TERM);
-        if !self.wait(Some(STOP_TIMEOUT), |state| !state.application.is_running()) {
+        self.application.send_signal(Signal::TERM);
+        let has_exited = self.wait_until(Some(STOP_TIMEOUT), |supervisor| !supervisor.application.is_running());
+        if !has_exited {
             tracing::error!("the application has not exited after SIGTERM; killing it");
-            self.application.send(Signal::KILL);
-            self.wait(None, |state| !state.application.is_running());
+            self.application.send_signal(Signal::KILL);
+            self.wait_until(NO_TIMEOUT, |supervisor| !supervisor.application.is_running());
         }
     }
 
     /// Lets the relay finish its deliveries in flight, and waits for it.
     fn stop_relay(&mut self) {
-        if let Some(link) = self.link.take() {
-            // It fails only if the relay has exited.
-            let _ = link.shutdown(Shutdown::Write);
+        if let Some(relay_socket) = self.relay_socket.take() {
+            // The relay stops when its socket is closed. Closing fails only if the relay has exited.
+            let _ = relay_socket.shutdown(Shutdown::Write);
         }
-        self.wait(None, |state| !state.relay.is_running());
+        self.wait_until(NO_TIMEOUT, |supervisor| !supervisor.relay.is_running());
     }
 
     /// Delivers the remaining events with a new relay, which also finds a database that was created a moment ago.
-    fn drain(&mut self, timeout: Duration) {
+    fn drain_outboxes(&mut self, timeout: Duration) {
         if timeout.is_zero() {
             return;
         }
+
         let mut is_drained = false;
-        if !self.is_aborted {
+        if !self.is_drain_cancelled {
             tracing::info!("the application has exited; delivering the remaining events");
             match self.start_relay(&["--until-idle", "--timeout", &format!("{}ms", timeout.as_millis())]) {
                 Ok(()) => {
-                    self.wait(None, |state| !state.relay.is_running());
-                    is_drained = self.relay.status().is_some_and(|status| status.success());
+                    self.wait_until(NO_TIMEOUT, |supervisor| !supervisor.relay.is_running());
+                    is_drained = self.relay.exit_status().is_some_and(|status| status.success());
                 }
                 Err(error) => tracing::error!(%error, "cannot start the relay"),
             }
         }
+
         if !is_drained {
             tracing::warn!("the drain is incomplete; undelivered events stay in the outbox for the next start");
         }
     }
 
     /// Handles events until `is_done` holds. False if `timeout` passes first.
-    fn wait(&mut self, timeout: Option<Duration>, is_done: impl Fn(&Self) -> bool) -> bool {
-        let began = clock::start();
+    fn wait_until(&mut self, timeout: Option<Duration>, is_done: impl Fn(&Self) -> bool) -> bool {
+        let started_at = clock::start();
         while !is_done(self) {
-            let left = timeout.map_or(Duration::MAX, |timeout| timeout.saturating_sub(began.elapsed()));
-            match self.events.recv_timeout(left) {
-                Ok(SupervisorEvent::RelayBusy) => self.is_busy = true,
-                Ok(SupervisorEvent::RelayReady) => self.is_ready = true,
-                Ok(SupervisorEvent::Signal { signal, .. }) if signal == Signal::CHILD => self.reap(),
-                Ok(SupervisorEvent::Signal { signal, from_terminal }) => self.on_signal(signal, from_terminal),
+            let time_left = timeout.map_or(Duration::MAX, |timeout| timeout.saturating_sub(started_at.elapsed()));
+            match self.events.recv_timeout(time_left) {
+                Ok(SupervisorEvent::RelayNeedsMoreTime) => self.relay_needs_more_time = true,
+                Ok(SupervisorEvent::RelayReady) => self.is_relay_ready = true,
+                Ok(SupervisorEvent::Signal { signal, .. }) if signal == Signal::CHILD => self.reap_children(),
+                Ok(SupervisorEvent::Signal { signal, is_from_terminal }) => {
+                    self.handle_signal(signal, is_from_terminal);
+                }
                 Err(_) => return false,
             }
         }
@@ -253,50 +280,58 @@ impl Supervisor {
     }
 
     /// Collects every child that has ended, including the orphans that PID 1 inherits.
-    fn reap(&mut self) {
+    fn reap_children(&mut self) {
         while let Ok(Some((pid, status))) = rustix::process::wait(WaitOptions::NOHANG) {
-            for process in [&mut self.application, &mut self.relay] {
-                if matches!(*process, ChildState::Running(running) if running == pid) {
-                    *process = ChildState::Ended(ExitStatus::from_raw(status.as_raw()));
+            for child in [&mut self.application, &mut self.relay] {
+                if matches!(*child, ChildState::Running(child_pid) if child_pid == pid) {
+                    *child = ChildState::Ended(ExitStatus::from_raw(status.as_raw()));
                 }
             }
         }
     }
 
-    fn on_signal(&mut self, signal: Signal, from_terminal: bool) {
+    /// Forwards `signal` to the application, and records a request to stop. While the application is not running, a
+    /// second request kills the relay and cancels the drain.
+    fn handle_signal(&mut self, signal: Signal, is_from_terminal: bool) {
         // Many servers skip their graceful shutdown on a second Ctrl-C.
-        if !(from_terminal && self.application.shares_process_group()) {
-            self.application.send(signal);
+        let application_has_signal = is_from_terminal && self.application.shares_process_group();
+        if !application_has_signal {
+            self.application.send_signal(signal);
         }
         if !STOP_SIGNALS.contains(&signal) {
             return;
         }
-        match self.stop.filter(|_| !self.application.is_running()) {
-            None => self.stop = Some((signal, clock::start())),
-            Some((_, earlier)) if earlier.elapsed() < REPEAT_WINDOW => {}
+
+        match self.stop_request.filter(|_| !self.application.is_running()) {
+            None => self.stop_request = Some((signal, clock::start())),
+            // Wrappers such as npm and `timeout` repeat a signal.
+            Some((_, requested_at)) if requested_at.elapsed() < REPEAT_WINDOW => {}
             Some(_) => {
-                self.is_aborted = true;
-                self.relay.send(Signal::KILL);
+                self.is_drain_cancelled = true;
+                self.relay.send_signal(Signal::KILL);
             }
         }
     }
 }
 
 /// Turns signals into events from now on.
-fn listen(sender: Sender<SupervisorEvent>) -> io::Result<()> {
+fn listen_for_signals(sender: Sender<SupervisorEvent>) -> io::Result<()> {
     /// `si_code` on Linux for a signal that no process has sent.
     const SI_KERNEL: i32 = 0x80;
+
     // Under `nohup`, the application must inherit that SIGHUP is ignored.
-    let others = OTHER_SIGNALS.into_iter().filter(|signal| *signal != Signal::HUP || !platform::ignores_hangup());
-    let all = others.chain(STOP_SIGNALS).chain([Signal::CHILD]).map(Signal::as_raw);
-    let mut signals = SignalsInfo::<WithRawSiginfo>::new(all)?;
+    let other_signals =
+        OTHER_SIGNALS.into_iter().filter(|signal| *signal != Signal::HUP || !platform::ignores_hangup());
+    let handled_signals = other_signals.chain(STOP_SIGNALS).chain([Signal::CHILD]).map(Signal::as_raw);
+    let mut signals = SignalsInfo::<WithRawSiginfo>::new(handled_signals)?;
+
     std::thread::Builder::new().name("signals".into()).spawn(move || {
         for info in signals.forever() {
             let Some(signal) = Signal::from_named_raw(info.si_signo) else { continue };
-            let from_kernel =
+            let is_from_kernel =
                 if cfg!(target_os = "linux") { info.si_code == SI_KERNEL } else { io::stdin().is_terminal() };
-            let from_terminal = from_kernel && TERMINAL_SIGNALS.contains(&signal);
-            let _ = sender.send(SupervisorEvent::Signal { signal, from_terminal });
+            let is_from_terminal = is_from_kernel && TERMINAL_SIGNALS.contains(&signal);
+            let _ = sender.send(SupervisorEvent::Signal { signal, is_from_terminal });
         }
     })?;
     Ok(())

@@ -16,13 +16,13 @@ use crate::failure::CommandError;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Editors and `git checkout` write in several steps, so a reload waits until nothing has changed for this long.
-const QUIET: Duration = Duration::from_millis(100);
+const DEBOUNCE_INTERVAL: Duration = Duration::from_millis(100);
 /// In a large project, polling takes at most one part in this many of the time.
 const IDLE_FACTOR: u32 = 10;
-const EXTENSIONS: [&str; 9] = ["py", "js", "mjs", "cjs", "jsx", "ts", "mts", "cts", "tsx"];
-const SKIPPED: [&str; 3] = ["node_modules", "__pycache__", "site-packages"];
+const SOURCE_EXTENSIONS: [&str; 9] = ["py", "js", "mjs", "cjs", "jsx", "ts", "mts", "cts", "tsx"];
+const DEPENDENCY_DIRECTORIES: [&str; 3] = ["node_modules", "__pycache__", "site-packages"];
 /// These mark a virtual environment, or a cache such as Cargo's `target`.
-const SKIP_MARKERS: [&str; 2] = ["pyvenv.cfg", "CACHEDIR.TAG"];
+const SKIP_MARKER_FILES: [&str; 2] = ["pyvenv.cfg", "CACHEDIR.TAG"];
 
 /// The time of modification and the size of each file.
 type WatchedFileStamps = BTreeMap<PathBuf, (Option<SystemTime>, u64)>;
@@ -30,124 +30,152 @@ type WatchedFileStamps = BTreeMap<PathBuf, (Option<SystemTime>, u64)>;
 type WatchScan = BTreeMap<PathBuf, WatchedFileStamps>;
 
 pub(super) struct CodeWatcher {
-    shared: Arc<CodeWatcherState>,
+    state: Arc<CodeWatcherState>,
 }
 
 #[derive(Default)]
 struct CodeWatcherState {
     paths: Mutex<BTreeSet<PathBuf>>,
-    changed: Notify,
+    change_notifier: Notify,
 }
 
 impl CodeWatcher {
     /// Records the current state of the files, and polls them from now on. Unless `is_enabled`, it reports no change.
     pub(super) fn new(config: &Config, is_enabled: bool) -> Result<Self, CommandError> {
-        let watch = Self { shared: Arc::default() };
+        let watcher = Self { state: Arc::default() };
         if is_enabled {
-            watch.follow(config);
-            let (known, shared) = (watch.shared.scan(), Arc::downgrade(&watch.shared));
+            watcher.watch_config(config);
+            let first_scan = watcher.state.scan_files();
+            let state = Arc::downgrade(&watcher.state);
             tracing::info!(
-                files = known.values().map(WatchedFileStamps::len).sum::<usize>(),
+                files = first_scan.values().map(WatchedFileStamps::len).sum::<usize>(),
                 "watching the configuration and code"
             );
-            let started = std::thread::Builder::new().name("watch".into()).spawn(move || poll(&shared, known));
-            started.map_err(|error| {
+
+            let spawn_result =
+                std::thread::Builder::new().name("watch".into()).spawn(move || poll_for_changes(&state, first_scan));
+            spawn_result.map_err(|error| {
                 CommandError::unexpected(format!("cannot watch files: {error}"), "check the process limits")
             })?;
         }
-        Ok(watch)
+        Ok(watcher)
     }
 
     /// Watches the files of this configuration instead of the previous one's.
-    pub(super) fn follow(&self, config: &Config) {
+    pub(super) fn watch_config(&self, config: &Config) {
         let destinations = config.apps.iter().flat_map(|app| &app.destinations);
-        let code = destinations.flat_map(|destination| destination.factory.extra_settings().code.to_vec());
+        let code_directories = destinations.flat_map(|destination| destination.factory.extra_settings().code.to_vec());
         // Without `.`, so that one directory is scanned once.
-        let code = code.map(|directory| std::path::absolute(&directory).unwrap_or(directory));
-        let paths = code.chain(config.source.path.clone()).chain([config.folder.join(".env")]).collect();
-        *self.shared.paths.lock().unwrap_or_else(PoisonError::into_inner) = paths;
+        let code_directories = code_directories.map(|directory| std::path::absolute(&directory).unwrap_or(directory));
+
+        let paths = code_directories.chain(config.source.path.clone()).chain([config.folder.join(".env")]).collect();
+        *self.state.paths.lock().unwrap_or_else(PoisonError::into_inner) = paths;
     }
 
     /// Completes when a file has changed since the last call.
-    pub(super) async fn changed(&self) {
-        self.shared.changed.notified().await;
+    pub(super) async fn wait_for_change(&self) {
+        self.state.change_notifier.notified().await;
     }
 }
 
 impl CodeWatcherState {
-    fn scan(&self) -> WatchScan {
+    fn scan_files(&self) -> WatchScan {
         let paths = self.paths.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        paths.into_iter().map(|path| (path.clone(), files_of(path))).collect()
+        paths.into_iter().map(|path| (path.clone(), read_file_stamps(path))).collect()
     }
 }
 
-fn poll(shared: &Weak<CodeWatcherState>, mut known: WatchScan) {
-    let (mut pause, mut first_change) = (POLL_INTERVAL, None);
+/// Scans the files until the watcher is dropped. Editors write in several steps, so a change is reported only when a
+/// later scan finds no further one.
+fn poll_for_changes(state: &Weak<CodeWatcherState>, mut previous_scan: WatchScan) {
+    let mut interval = POLL_INTERVAL;
+    let mut first_changed_file = None;
     loop {
-        std::thread::sleep(pause);
-        let (Some(shared), began) = (shared.upgrade(), clock::start()) else { return };
-        let found = shared.scan();
-        pause = POLL_INTERVAL.max(began.elapsed() * IDLE_FACTOR);
-        let changed = changes(&known, &found);
-        for file in &changed {
+        std::thread::sleep(interval);
+        let Some(state) = state.upgrade() else { return };
+
+        let scan_started_at = clock::start();
+        let current_scan = state.scan_files();
+        // A large project is scanned less often.
+        interval = POLL_INTERVAL.max(scan_started_at.elapsed() * IDLE_FACTOR);
+
+        let changed_paths = changed_files(&previous_scan, &current_scan);
+        for file in &changed_paths {
             remove_bytecode(file);
         }
-        if let Some(file) = changed.first() {
-            first_change.get_or_insert_with(|| file.display().to_string());
-            pause = QUIET;
-        } else if let Some(file) = first_change.take() {
+
+        if let Some(file) = changed_paths.first() {
+            first_changed_file.get_or_insert_with(|| file.display().to_string());
+            interval = DEBOUNCE_INTERVAL;
+        } else if let Some(file) = first_changed_file.take() {
             tracing::info!(file, "a watched file has changed; reloading");
-            shared.changed.notify_one();
+            state.change_notifier.notify_one();
         }
-        known = found;
+        previous_scan = current_scan;
     }
 }
 
 /// The files that were written, added or removed. A path that a reload has just added has no changes.
-fn changes<'a>(before: &'a WatchScan, after: &'a WatchScan) -> Vec<&'a PathBuf> {
-    let pairs = after.iter().filter_map(|(path, new)| Some((before.get(path)?, new)));
-    pairs.flat_map(|(old, new)| old.keys().chain(new.keys()).filter(|file| old.get(*file) != new.get(*file))).collect()
+fn changed_files<'a>(before: &'a WatchScan, after: &'a WatchScan) -> Vec<&'a PathBuf> {
+    let stamp_pairs = after.iter().filter_map(|(path, new_stamps)| Some((before.get(path)?, new_stamps)));
+    stamp_pairs
+        .flat_map(|(old_stamps, new_stamps)| {
+            old_stamps.keys().chain(new_stamps.keys()).filter(|file| old_stamps.get(*file) != new_stamps.get(*file))
+        })
+        .collect()
 }
 
-/// A file itself, or the source files below a directory.
-fn files_of(path: PathBuf) -> WatchedFileStamps {
-    let (mut files, mut pending, mut links) = (WatchedFileStamps::new(), vec![path], BTreeSet::new());
-    while let Some(path) = pending.pop() {
+/// The modification time and size of the file at `path`, or of each source file below that directory.
+fn read_file_stamps(path: PathBuf) -> WatchedFileStamps {
+    let mut stamps = WatchedFileStamps::new();
+    let mut pending_paths = vec![path];
+    let mut visited_link_targets = BTreeSet::new();
+
+    while let Some(path) = pending_paths.pop() {
         let Ok(metadata) = path.metadata() else { continue };
         if !metadata.is_dir() {
-            files.insert(path, (metadata.modified().ok(), metadata.len()));
+            stamps.insert(path, (metadata.modified().ok(), metadata.len()));
             continue;
         }
+
         for entry in path.read_dir().into_iter().flatten().flatten() {
-            let (Ok(kind), path) = (entry.file_type(), entry.path()) else { continue };
-            let is_directory = kind.is_dir() || (kind.is_symlink() && path.is_dir());
-            let is_wanted = if entry.file_name().as_encoded_bytes().starts_with(b".") {
+            let Ok(file_type) = entry.file_type() else { continue };
+            let path = entry.path();
+            let is_directory = file_type.is_dir() || (file_type.is_symlink() && path.is_dir());
+            let is_hidden = entry.file_name().as_encoded_bytes().starts_with(b".");
+            let should_visit = if is_hidden {
                 false
             } else if is_directory {
                 // Links can form a cycle, so each target is entered once.
-                has_own_code(&path) && (kind.is_dir() || path.canonicalize().is_ok_and(|target| links.insert(target)))
+                has_own_code(&path)
+                    && (file_type.is_dir()
+                        || path.canonicalize().is_ok_and(|target| visited_link_targets.insert(target)))
             } else {
-                path.extension().is_some_and(|extension| EXTENSIONS.iter().any(|known| extension == *known))
+                path.extension().is_some_and(|extension| {
+                    SOURCE_EXTENSIONS.iter().any(|source_extension| extension == *source_extension)
+                })
             };
-            pending.extend(is_wanted.then_some(path));
+            pending_paths.extend(should_visit.then_some(path));
         }
     }
-    files
+    stamps
 }
 
+/// False for a directory of dependencies, a virtual environment or a cache.
 fn has_own_code(directory: &Path) -> bool {
-    !SKIPPED.iter().any(|name| directory.ends_with(name))
-        && !SKIP_MARKERS.iter().any(|marker| directory.join(marker).exists())
+    !DEPENDENCY_DIRECTORIES.iter().any(|name| directory.ends_with(name))
+        && !SKIP_MARKER_FILES.iter().any(|marker| directory.join(marker).exists())
 }
 
-/// Python compares a file with its cached bytecode by size and whole seconds, so it can miss a quick edit.
+/// Deletes the cached bytecode of a Python file. Python compares the two by size and whole seconds, so it can miss a
+/// quick edit.
 fn remove_bytecode(file: &Path) {
     let Some(name) = file.file_name().and_then(|name| name.to_str()?.strip_suffix(".py")) else { return };
     let prefix = format!("{name}.");
-    for cached in file.with_file_name("__pycache__").read_dir().into_iter().flatten().flatten() {
-        if cached.file_name().as_encoded_bytes().starts_with(prefix.as_bytes()) {
+    for cache_entry in file.with_file_name("__pycache__").read_dir().into_iter().flatten().flatten() {
+        if cache_entry.file_name().as_encoded_bytes().starts_with(prefix.as_bytes()) {
             // If it stays, Python's own comparison applies.
-            let _ = std::fs::remove_file(cached.path());
+            let _ = std::fs::remove_file(cache_entry.path());
         }
     }
 }
@@ -166,12 +194,12 @@ mod tests {
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, "").unwrap();
         }
-        let found: Vec<PathBuf> = files_of(project.path().into()).into_keys().collect();
+        let found: Vec<PathBuf> = read_file_stamps(project.path().into()).into_keys().collect();
         assert_eq!(found, watched.map(|name| project.path().join(name)));
         #[cfg(unix)]
         {
             std::os::unix::fs::symlink(project.path(), project.path().join("cycle")).unwrap();
-            assert_eq!(files_of(project.path().into()).len(), 2 * watched.len());
+            assert_eq!(read_file_stamps(project.path().into()).len(), 2 * watched.len());
         }
     }
 }

@@ -12,25 +12,27 @@ use crate::failure::CommandError;
 use crate::output::harmless;
 
 /// How long a writer that waits for its database may delay the other destinations.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The destinations that have a `writer_class`.
-pub(super) fn of(config: &Config) -> Vec<Destination> {
-    let all = config.apps.iter().flat_map(|app| &app.destinations);
-    all.filter(|destination| destination.kind.name == "python").cloned().collect()
+pub(super) fn writer_destinations(config: &Config) -> Vec<Destination> {
+    let destinations = config.apps.iter().flat_map(|app| &app.destinations);
+    destinations.filter(|destination| destination.kind.name == "python").cloned().collect()
 }
 
 /// Starts the writers, unless `stop` completes first. Returns a future that completes once `stop` has.
-pub(super) async fn start(
+pub(super) async fn start_unless_stopped(
     writers: Vec<Destination>,
     stop: impl Future<Output = ()>,
 ) -> Result<impl Future<Output = ()>, CommandError> {
     let mut stop = Box::pin(stop);
     let has_stopped = tokio::select! {
         biased;
-        started = start_all(writers) => started.map(|()| false)?,
+        result = start_all(writers) => result.map(|()| false)?,
         () = &mut stop => true,
     };
+
+    // A future that has completed must not be polled again.
     Ok(async move {
         if !has_stopped {
             stop.await;
@@ -38,11 +40,13 @@ pub(super) async fn start(
     })
 }
 
-/// Fails with the first mistake that is found.
+/// Starts the writers concurrently. Fails with the first configuration error.
 async fn start_all(writers: Vec<Destination>) -> Result<(), CommandError> {
-    let mut starting: JoinSet<_> = writers.into_iter().map(start_one).collect();
-    while let Some(started) = starting.join_next().await {
-        started.map_err(|error| CommandError::unexpected(error.to_string(), CommandError::OURS))?.map_err(|message| {
+    let mut tasks: JoinSet<_> = writers.into_iter().map(start_writer).collect();
+    while let Some(join_result) = tasks.join_next().await {
+        let start_result =
+            join_result.map_err(|error| CommandError::unexpected(error.to_string(), CommandError::OURS))?;
+        start_result.map_err(|message| {
             CommandError::user(
                 harmless(&message),
                 "check writer_class and its connection table; LITEPOST_PYTHON names the interpreter that imports it",
@@ -52,20 +56,26 @@ async fn start_all(writers: Vec<Destination>) -> Result<(), CommandError> {
     Ok(())
 }
 
-async fn start_one(writer: Destination) -> Result<(), String> {
-    let (destination, context) = (&writer.name, context(&writer, &[]));
-    match tokio::time::timeout(TIMEOUT, writer.factory.connect(&context)).await {
+/// Connects to the writer, which starts its process. Fails only for a configuration error; an outage is logged.
+async fn start_writer(writer: Destination) -> Result<(), String> {
+    let destination = &writer.name;
+    let no_outboxes = &[];
+    let context = context(&writer, no_outboxes);
+
+    match tokio::time::timeout(START_TIMEOUT, writer.factory.connect(&context)).await {
         Ok(Ok(_)) => {}
-        Ok(Err(why)) if is_mistake(&why.message) => return Err(format!("{destination}: {}", why.message)),
-        Ok(Err(why)) => {
-            tracing::warn!(%destination, error = %why.message, "the writer is unavailable and will be retried");
+        Ok(Err(outage)) if is_configuration_error(&outage.message) => {
+            return Err(format!("{destination}: {}", outage.message));
+        }
+        Ok(Err(outage)) => {
+            tracing::warn!(%destination, error = %outage.message, "the writer is unavailable and will be retried");
         }
         Err(_) => tracing::warn!(%destination, "the writer is slow to start; continuing without waiting for it"),
     }
     Ok(())
 }
 
-/// Whether the host did not run at all, or has judged the class to be invalid.
-fn is_mistake(message: &str) -> bool {
+/// Whether `message` says that the writer's Python process did not run at all, or has found the class to be invalid.
+fn is_configuration_error(message: &str) -> bool {
     message.split_once(" cannot start: ").is_none_or(|(_, reason)| reason.starts_with("invalid writer_class "))
 }

@@ -27,7 +27,7 @@ pub(super) enum MigrationFormat {
     Goose,
 }
 
-const KNEX: &str = "\
+const KNEX_TEMPLATE: &str = "\
 const statements = {up};
 
 exports.up = async function (knex) {
@@ -37,7 +37,7 @@ exports.up = async function (knex) {
 exports.down = async function (knex) {
 {down}};";
 
-const RAILS: &str = "\
+const RAILS_TEMPLATE: &str = "\
 class InstallLitepost < ActiveRecord::Migration[6.1]
   def up
 {guard}{up}  end
@@ -46,7 +46,7 @@ class InstallLitepost < ActiveRecord::Migration[6.1]
 {down}  end
 end";
 
-const LARAVEL: &str = r"<?php
+const LARAVEL_TEMPLATE: &str = r"<?php
 
 use Illuminate\Database\Migrations\Migration;
 use Illuminate\Support\Facades\DB;
@@ -79,10 +79,12 @@ pub(super) struct Migration {
 }
 
 impl Migration {
+    /// The migration that installs the SQLite schema. It is undone by dropping each table that it creates.
     pub(super) fn sqlite() -> Self {
         let up: Vec<String> = schema::statements().iter().map(ToString::to_string).collect();
         let tables = up.iter().filter_map(|sql| sql.strip_prefix("CREATE TABLE ")?.split(' ').next());
         let down = tables.map(|table| format!("DROP TABLE IF EXISTS {table}")).collect();
+
         let script = schema::ddl();
         let shell_script = format!("SAVEPOINT litepost;\n\n{script}\nRELEASE litepost;");
         Self { up, down, script, shell_script, is_repeatable: false }
@@ -90,49 +92,56 @@ impl Migration {
 }
 
 impl MigrationFormat {
-    /// The whole file.
+    /// The whole migration file in this format.
     pub(super) fn render(self, migration: &Migration) -> String {
         let statements = &migration.up;
-        let up = |wrap: &dyn Fn(&str) -> String| statements.iter().map(|sql| wrap(sql)).collect::<String>();
-        let down = |before: &str, after: &str| {
-            let quoted = |sql: &String| if before.ends_with('"') { sql.replace('"', "\\\"") } else { sql.clone() };
-            migration.down.iter().map(|sql| [before, &quoted(sql), after, "\n"].concat()).collect::<String>()
+        let render_up = |wrap: &dyn Fn(&str) -> String| statements.iter().map(|sql| wrap(sql)).collect::<String>();
+        let render_down = |prefix: &str, suffix: &str| {
+            let escape_quotes =
+                |sql: &String| if prefix.ends_with('"') { sql.replace('"', "\\\"") } else { sql.clone() };
+            migration.down.iter().map(|sql| [prefix, &escape_quotes(sql), suffix, "\n"].concat()).collect::<String>()
         };
-        let guard = if migration.is_repeatable { "" } else { self.guard() };
-        let fill = |template: &str, up: String, down: String| {
+
+        let guard = if migration.is_repeatable { "" } else { self.existence_guard() };
+        let fill_template = |template: &str, up: String, down: String| {
             template.replace("{guard}", guard).replace("{down}", &down).replace("{up}", &up)
         };
-        let json = || format!("{:#}", serde_json::json!(statements));
+        let render_json = || format!("{:#}", serde_json::json!(statements));
+
         match self {
             Self::Sql => migration.shell_script.clone(),
-            Self::Json => json(),
+            Self::Json => render_json(),
             Self::Drizzle => statements.join(";\n--> statement-breakpoint\n") + ";",
             Self::Prisma => migration.script.clone(),
             // Knex takes a question mark for a placeholder unless it is escaped, which only PostgreSQL's SQL needs.
-            Self::Knex => fill(KNEX, json().replace('?', "\\\\?"), down("  await knex.raw(\"", "\");")),
-            Self::Rails => fill(
-                RAILS,
-                up(&|sql| format!("\n    execute <<~'SQL'\n{}    SQL\n", indent(sql, "      "))),
-                down("    execute \"", "\""),
+            Self::Knex => fill_template(
+                KNEX_TEMPLATE,
+                render_json().replace('?', "\\\\?"),
+                render_down("  await knex.raw(\"", "\");"),
             ),
-            Self::Laravel => fill(
-                LARAVEL,
-                up(&|sql| {
+            Self::Rails => fill_template(
+                RAILS_TEMPLATE,
+                render_up(&|sql| format!("\n    execute <<~'SQL'\n{}    SQL\n", indent_lines(sql, "      "))),
+                render_down("    execute \"", "\""),
+            ),
+            Self::Laravel => fill_template(
+                LARAVEL_TEMPLATE,
+                render_up(&|sql| {
                     let margin = " ".repeat(16);
-                    format!("\n            DB::unprepared(<<<'SQL'\n{}{margin}SQL);\n", indent(sql, &margin))
+                    format!("\n            DB::unprepared(<<<'SQL'\n{}{margin}SQL);\n", indent_lines(sql, &margin))
                 }),
-                down("        DB::unprepared('", "');"),
+                render_down("        DB::unprepared('", "');"),
             ),
-            Self::Goose => fill(
+            Self::Goose => fill_template(
                 "-- +goose Up\n{up}-- +goose Down\n{down}",
-                up(&|sql| format!("-- +goose StatementBegin\n{sql};\n-- +goose StatementEnd\n\n")),
-                down("", ";"),
+                render_up(&|sql| format!("-- +goose StatementBegin\n{sql};\n-- +goose StatementEnd\n\n")),
+                render_down("", ";"),
             ),
         }
     }
 
     /// The code that ends the migration if the outbox exists.
-    fn guard(self) -> &'static str {
+    fn existence_guard(self) -> &'static str {
         match self {
             Self::Knex => "  if (await knex.schema.hasTable(\"litepost_schema\")) return;\n",
             Self::Rails => "    return if table_exists?(\"litepost_schema\")\n",
@@ -142,6 +151,6 @@ impl MigrationFormat {
     }
 }
 
-fn indent(sql: &str, margin: &str) -> String {
+fn indent_lines(sql: &str, margin: &str) -> String {
     sql.lines().flat_map(|line| [margin, line, "\n"]).collect()
 }
