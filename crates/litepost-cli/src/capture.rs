@@ -17,13 +17,17 @@ pub(crate) struct IncompleteCapture {
     pub(crate) lack: IncompleteReason,
 }
 
-/// A file that cannot be read is reported with its destinations.
-pub(crate) fn incomplete(file: &ReadOnlyStore) -> Vec<IncompleteCapture> {
-    let lacks = file.connection().ok().flatten().and_then(|open| changes::lacks(open).ok()).unwrap_or_default();
-    let describe = |(table, lack): (String, IncompleteReason)| {
+/// The captured tables of `file` whose change events are incomplete. Empty for a file that cannot be read, which is
+/// reported with its destinations.
+pub(crate) fn find_incomplete_tables(file: &ReadOnlyStore) -> Vec<IncompleteCapture> {
+    let connection = file.connection().ok().flatten();
+    let incomplete_tables = connection.and_then(|connection| changes::lacks(connection).ok()).unwrap_or_default();
+
+    let describe_table = |(table, reason): (String, IncompleteReason)| {
         let database = file.location.to_string();
-        let next_step = if lack == IncompleteReason::Gap {
-            let (table, database) = (hints::quoted(&table), hints::quoted(&database));
+        let next_step = if reason == IncompleteReason::Gap {
+            let table = hints::quoted(&table);
+            let database = hints::quoted(&database);
             harmless(&format!(
                 "send its rows again with `litepost migrate --snapshot {table} --database {database}`, or set \
                  `snapshot_after_gap = true`"
@@ -31,7 +35,7 @@ pub(crate) fn incomplete(file: &ReadOnlyStore) -> Vec<IncompleteCapture> {
         } else {
             "a running relay continues it".to_owned()
         };
-        IncompleteCapture { database, summary: lack.describe(&table), table, next_step, lack }
+        IncompleteCapture { database, summary: reason.describe(&table), table, next_step, lack: reason }
     };
-    lacks.into_iter().map(describe).collect()
+    incomplete_tables.into_iter().map(describe_table).collect()
 }

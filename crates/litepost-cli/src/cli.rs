@@ -84,10 +84,10 @@ pub(crate) enum Command {
     /// Show the delivery status of one event
     Where(commands::locate::LocateCommand),
     /// List the keys that are failing, held or paused
-    #[command(after_help = commands::waiting::BLOCKED)]
+    #[command(after_help = commands::waiting::BLOCKED_HELP)]
     Blocked(commands::waiting::WaitingListArgs),
     /// List the events that are scheduled for later
-    #[command(after_help = commands::waiting::SCHEDULED)]
+    #[command(after_help = commands::waiting::SCHEDULED_HELP)]
     Scheduled(commands::waiting::WaitingListArgs),
     /// Delete delivered events now
     Prune(commands::prune::PruneCommand),
@@ -130,11 +130,11 @@ pub(crate) enum Command {
 }
 
 impl Command {
-    /// What is logged unless the environment says otherwise: a relay tells what it does, other commands what fails.
+    /// The log level unless the environment sets one. A relay logs its activity, and other commands only problems.
     pub(crate) const fn log_level(&self) -> &'static str {
         match self {
             Self::Run(_) | Self::Runservice(_) => "info",
-            // The screen is the terminal's, line by line.
+            // Log lines would corrupt the full-screen display.
             Self::Top(_) => "off",
             _ => "warn",
         }
@@ -194,10 +194,10 @@ pub(crate) fn run(cli: Cli) -> Result<(), CommandError> {
 }
 
 fn version() -> &'static str {
-    static TEXT: LazyLock<String> =
+    static VERSION_TEXT: LazyLock<String> =
         LazyLock::new(|| match option_env!("LITEPOST_COMMIT").filter(|commit| !commit.is_empty()) {
             Some(commit) => format!("{} ({commit}, SQLite {})", env!("CARGO_PKG_VERSION"), rusqlite::version()),
             None => format!("{} (SQLite {})", env!("CARGO_PKG_VERSION"), rusqlite::version()),
         });
-    &TEXT
+    &VERSION_TEXT
 }

@@ -233,7 +233,9 @@ pub(crate) fn parse(
         Ok(line) => to_event(line, topic, nesting_max, admit),
         Err(error) if measure(text).fields > FIELDS_MAX => Err(json_fault(&error)),
         Err(error) => {
-            let text = without_dead_fields(text).or_else(|| cloud::convert(text)).ok_or_else(|| json_fault(&error))?;
+            let text = without_dead_fields(text)
+                .or_else(|| cloud::convert_cloud_event(text))
+                .ok_or_else(|| json_fault(&error))?;
             to_event(serde_json::from_str(&text).map_err(|error| json_fault(&error))?, topic, nesting_max, admit)
         }
     }

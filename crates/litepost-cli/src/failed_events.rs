@@ -18,21 +18,25 @@ use crate::output::{self, harmless};
 const CELL_CHARS_MAX: usize = 100;
 
 /// `max_attempts` by outbox and destination. It is empty without a configuration.
-pub(crate) struct AttemptLimits(HashMap<PathBuf, HashMap<Arc<str>, u32>>);
+pub(crate) struct AttemptLimits {
+    by_outbox: HashMap<PathBuf, HashMap<Arc<str>, u32>>,
+}
 
 impl AttemptLimits {
-    pub(crate) fn load(place: &OutboxArgs) -> Result<Self, CommandError> {
-        let outboxes = place.load(LoadPurpose::Look)?.outboxes().into_iter().map(|outbox| {
+    /// Reads each destination's `max_attempts` from the configuration, if the arguments select one.
+    pub(crate) fn load(outbox_args: &OutboxArgs) -> Result<Self, CommandError> {
+        let limits_by_outbox = outbox_args.load(LoadPurpose::Look)?.outboxes().into_iter().map(|outbox| {
             let routes = outbox.routes.iter();
-            let limits = routes.filter_map(|(to, policy)| Some((Arc::clone(&to.name), policy.retry.max_attempts?)));
+            let limits = routes
+                .filter_map(|(destination, policy)| Some((Arc::clone(&destination.name), policy.retry.max_attempts?)));
             let limits = limits.collect();
             (outbox.path, limits)
         });
-        Ok(Self(outboxes.collect()))
+        Ok(Self { by_outbox: limits_by_outbox.collect() })
     }
 
-    pub(crate) fn of(&self, location: &OutboxLocation, destination: &str) -> Option<u32> {
-        self.0.get(location.name())?.get(destination).copied()
+    pub(crate) fn max_attempts(&self, location: &OutboxLocation, destination: &str) -> Option<u32> {
+        self.by_outbox.get(location.name())?.get(destination).copied()
     }
 }
 
@@ -43,31 +47,35 @@ pub(crate) struct DetailTable {
 }
 
 impl DetailTable {
-    pub(crate) fn new<const N: usize>(head: [&str; N]) -> Self {
-        let mut table = output::table(head);
+    pub(crate) fn new<const N: usize>(headings: [&str; N]) -> Self {
+        let mut table = output::table(headings);
         table.set_content_arrangement(ContentArrangement::Disabled);
         Self { table, details: Vec::new() }
     }
 
-    /// Adds an event. An empty cell is shown as `-`.
-    pub(crate) fn add(&mut self, name: &str, cells: &[&str], preview: &EventPreview, error: Option<&str>) {
-        let cell = |text: &&str| if text.is_empty() { "-".into() } else { harmless(&clip(text, CELL_CHARS_MAX)) };
-        self.table.add_row(std::iter::once(harmless(name)).chain(cells.iter().map(cell)).collect::<Vec<_>>());
+    /// Adds a row for an event, and the lines with its payload and last attempt. An empty cell is shown as `-`.
+    pub(crate) fn add_event(&mut self, event_name: &str, cells: &[&str], preview: &EventPreview, error: Option<&str>) {
+        let format_cell =
+            |text: &&str| if text.is_empty() { "-".into() } else { harmless(&clip(text, CELL_CHARS_MAX)) };
+        self.table
+            .add_row(std::iter::once(harmless(event_name)).chain(cells.iter().map(format_cell)).collect::<Vec<_>>());
+
         let error = error.map(|error| format!(": {}", harmless(error))).unwrap_or_default();
         self.details.push(format!("  payload: {}\n  {}{error}", harmless(&preview.payload_start), preview.attempt()));
     }
 
-    pub(crate) fn text(&self) -> String {
+    /// The table as text, with each row followed by its details.
+    pub(crate) fn render(&self) -> String {
         let table = output::trimmed(&self.table);
         let mut rows = table.lines();
-        let head = rows.next();
-        let events = rows.zip(&self.details).flat_map(|(row, details)| [row, details]);
-        head.into_iter().chain(events).collect::<Vec<_>>().join("\n")
+        let headings = rows.next();
+        let event_lines = rows.zip(&self.details).flat_map(|(row, details)| [row, details]);
+        headings.into_iter().chain(event_lines).collect::<Vec<_>>().join("\n")
     }
 }
 
 /// The JSON of a row, with its preview and its outbox.
-pub(crate) fn document(
+pub(crate) fn row_to_json(
     row: &impl serde::Serialize,
     preview: &EventPreview,
     location: &OutboxLocation,

@@ -88,7 +88,7 @@ impl CommandError {
 
 impl From<StoreError> for CommandError {
     fn from(error: StoreError) -> Self {
-        let (message, hint) = (error.to_string(), crate::hints::of(&error));
+        let (message, hint) = (error.to_string(), crate::hints::for_error(&error));
         match error {
             StoreError::Missing { .. }
             | StoreError::NotAFile { .. }

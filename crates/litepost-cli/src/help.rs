@@ -24,62 +24,79 @@ const GROUPS: &[(&str, &[&str])] = &[
 
 /// The parser, with grouped help.
 pub(crate) fn command() -> Command {
-    let root = reflowed(Cli::command());
+    let root = reflow_after_help(Cli::command());
     let style = *root.get_styles().get_header();
     let width = GROUPS.iter().flat_map(|(_, names)| *names).map(|name| name.len()).max().unwrap_or(0);
+
     let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
     // Writing into a String cannot fail.
     for (heading, names) in GROUPS {
         let _ = writeln!(template, "\n{style}{heading}:{style:#}");
-        for found in names.iter().filter_map(|name| root.find_subcommand(name)) {
-            let about = found.get_about().map(|text| text.ansi().to_string()).unwrap_or_default();
-            let _ = writeln!(template, "  {:width$}  {about}", found.get_name());
+        for subcommand in names.iter().filter_map(|name| root.find_subcommand(name)) {
+            let about = subcommand.get_about().map(|text| text.ansi().to_string()).unwrap_or_default();
+            let _ = writeln!(template, "  {:width$}  {about}", subcommand.get_name());
         }
     }
+
     let _ = write!(template, "\n{style}Options:{style:#}\n{{options}}{{after-help}}");
     root.help_template(template)
 }
 
-/// The source wraps the text below the options, and clap would wrap each of those lines again.
-fn reflowed(command: Command) -> Command {
-    let command = command.mut_subcommands(reflowed);
+/// Joins the lines of each prose paragraph below the options, and wraps the examples, in all subcommands too. The
+/// source wraps that text, and clap would wrap each of those lines again.
+fn reflow_after_help(command: Command) -> Command {
+    let command = command.mut_subcommands(reflow_after_help);
     // The texts have no styles, and `to_string` would search them for some at every start.
     let Some(text) = command.get_after_help().map(|text| text.ansi().to_string()) else { return command };
-    let paragraph = |text: &str| match text.split_once('\n') {
+
+    let reflow_paragraph = |text: &str| match text.split_once('\n') {
         Some((heading @ ("Example:" | "Examples:"), lines)) => {
-            lines.lines().fold(heading.to_owned(), |all, line| all + &example(line))
+            lines.lines().fold(heading.to_owned(), |wrapped_text, line| wrapped_text + &wrap_example(line))
         }
+        // A paragraph with indented lines keeps its layout.
         _ if text.contains("\n ") => text.to_owned(),
         _ => text.replace('\n', " "),
     };
-    command.after_help(text.split("\n\n").map(paragraph).collect::<Vec<_>>().join("\n\n"))
+    command.after_help(text.split("\n\n").map(reflow_paragraph).collect::<Vec<_>>().join("\n\n"))
 }
 
-/// Puts a command on lines of its own, which a shell joins again, and its description below it.
-fn example(line: &str) -> String {
+/// Wraps one line of an example. The command is split into lines that end in `\`, and its description goes below it.
+fn wrap_example(line: &str) -> String {
     const WIDTH: usize = 78;
-    const DESCRIPTION_FROM: usize = 12;
-    let (text, indent) = (line.trim_start(), line.len() - line.trim_start().len());
+    const MIN_DESCRIPTION_INDENT: usize = 12;
+    const CONTINUATION_INDENT: usize = 4;
+    const CONTINUATION_MARK: &str = " \\";
+
+    // A description follows its command after two spaces, or has a deeply indented line of its own.
+    let text = line.trim_start();
+    let source_indent = line.len() - text.len();
     let (command, description) =
-        if indent >= DESCRIPTION_FROM { ("", text) } else { text.split_once("  ").unwrap_or((text, "")) };
-    let (mut all, mut rest, mut indent) = (String::new(), command, indent.min(4));
+        if source_indent >= MIN_DESCRIPTION_INDENT { ("", text) } else { text.split_once("  ").unwrap_or((text, "")) };
+
+    let mut wrapped_text = String::new();
+    let mut rest = command;
+    let mut indent = source_indent.min(CONTINUATION_INDENT);
     while !rest.is_empty() {
-        let is_gap = |at: &usize| {
-            let is_quoted = ['\'', '"'].iter().any(|quote| rest[..*at].matches(*quote).count() % 2 == 1);
-            rest[*at..].starts_with(' ')
-                && !is_quoted
-                && !rest[..*at].rsplit(' ').next().is_some_and(|word| word.starts_with("--"))
+        let can_break_at = |index: &usize| {
+            let (before, after) = rest.split_at(*index);
+            let is_quoted = ['\'', '"'].iter().any(|quote| before.matches(*quote).count() % 2 == 1);
+            let follows_flag = || before.rsplit(' ').next().is_some_and(|word| word.starts_with("--"));
+            after.starts_with(' ') && !is_quoted && !follows_flag()
         };
-        let gaps = rest.char_indices().map(|(at, _)| at).take_while(|at| indent + at <= WIDTH - 2);
-        let end = if indent + rest.len() <= WIDTH { None } else { gaps.filter(is_gap).last() };
-        let (part, mark) = end.map_or((rest, ""), |end| (&rest[..end], " \\"));
-        let _ = write!(all, "\n{:indent$}{part}{mark}", "");
-        (rest, indent) = (rest[part.len()..].trim_start(), 4);
+        let indices = rest.char_indices().map(|(index, _)| index);
+        let fitting_indices = indices.take_while(|index| indent + index <= WIDTH - CONTINUATION_MARK.len());
+        let break_index = if indent + rest.len() <= WIDTH { None } else { fitting_indices.filter(can_break_at).last() };
+
+        let (part, mark) = break_index.map_or((rest, ""), |index| (&rest[..index], CONTINUATION_MARK));
+        let _ = write!(wrapped_text, "\n{:indent$}{part}{mark}", "");
+        rest = rest[part.len()..].trim_start();
+        indent = CONTINUATION_INDENT;
     }
+
     if !description.is_empty() {
-        let _ = write!(all, "\n        {}", description.trim_start());
+        let _ = write!(wrapped_text, "\n        {}", description.trim_start());
     }
-    all
+    wrapped_text
 }
 
 #[cfg(test)]

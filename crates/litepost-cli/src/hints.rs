@@ -22,29 +22,32 @@ use crate::args::SourceOrTarget;
 type ParserFactory = fn() -> Command;
 
 /// The arguments that select outbox files: clap's id, and the flag.
-const FLAGS: [(&str, &str); 3] = [("config", "--config"), ("database", "--database"), ("db_dir", "--db-dir")];
+const OUTBOX_FLAGS: [(&str, &str); 3] = [("config", "--config"), ("database", "--database"), ("db_dir", "--db-dir")];
 
 /// The flag that the user gave, its value, and the parser.
-static GIVEN: OnceLock<(&str, String, ParserFactory)> = OnceLock::new();
+static GIVEN_OUTBOX_FLAG: OnceLock<(&str, String, ParserFactory)> = OnceLock::new();
 
-static PARSER: OnceLock<ParserFactory> = OnceLock::new();
+static PARSER_FACTORY: OnceLock<ParserFactory> = OnceLock::new();
 
 /// The destination that the command line names.
-static DESTINATION: OnceLock<String> = OnceLock::new();
+static GIVEN_DESTINATION: OnceLock<String> = OnceLock::new();
 
 /// Whether the command has loaded a directory, or a configuration that can have several outboxes.
 static HAS_SEVERAL_OUTBOXES: AtomicBool = AtomicBool::new(false);
 
-/// Records the destination and which of the flags the command line has.
-pub(crate) fn remember(matches: &ArgMatches, parser: ParserFactory) {
-    if let Some((_, inner)) = matches.subcommand() {
-        return remember(inner, parser);
+/// Records the destination that the command line names, and its flag that selects outboxes, for later hints.
+pub(crate) fn remember_arguments(matches: &ArgMatches, build_parser: ParserFactory) {
+    if let Some((_, subcommand_matches)) = matches.subcommand() {
+        return remember_arguments(subcommand_matches, build_parser);
     }
-    PARSER.get_or_init(|| parser);
+
+    PARSER_FACTORY.get_or_init(|| build_parser);
     if let Ok(Some(name)) = matches.try_get_one::<String>("destination") {
-        DESTINATION.get_or_init(|| name.clone());
+        GIVEN_DESTINATION.get_or_init(|| name.clone());
     }
-    for (id, flag) in FLAGS {
+
+    for (id, flag) in OUTBOX_FLAGS {
+        // The type of the value differs between commands.
         let value = match (
             matches.try_get_one::<OutboxLocation>(id),
             matches.try_get_one::<PathBuf>(id),
@@ -58,7 +61,7 @@ pub(crate) fn remember(matches: &ArgMatches, parser: ParserFactory) {
             (Ok(Some(_)), ..) => "postgres://...".to_owned(),
             _ => continue,
         };
-        GIVEN.get_or_init(|| (flag, value, parser));
+        GIVEN_OUTBOX_FLAG.get_or_init(|| (flag, value, build_parser));
     }
 }
 
@@ -74,12 +77,15 @@ pub(crate) fn has_several_outboxes() -> bool {
 
 /// Whether `--database` is a pattern. Few commands accept one, so no single command selects the same files.
 pub(crate) fn is_pattern_given() -> bool {
-    GIVEN.get().is_some_and(|(flag, value, _)| *flag == "--database" && is_pattern(Path::new(value)))
+    GIVEN_OUTBOX_FLAG.get().is_some_and(|(flag, value, _)| *flag == "--database" && is_pattern(Path::new(value)))
 }
 
-/// Returns `hint` with the recorded flag added to each command in backticks that accepts it.
+/// Returns `hint` with the user's `--config`, `--database` or `--db-dir` added to each command in backticks that
+/// accepts it.
 pub(crate) fn complete(hint: &str) -> String {
-    GIVEN.get().map_or_else(|| hint.to_owned(), |(flag, value, parser)| with_flag(hint, flag, value, *parser))
+    GIVEN_OUTBOX_FLAG
+        .get()
+        .map_or_else(|| hint.to_owned(), |(flag, value, build_parser)| with_flag(hint, flag, value, *build_parser))
 }
 
 /// Returns a `hint` about one outbox, with its commands for events restricted to that outbox if it is one of several files.
@@ -90,36 +96,39 @@ pub(crate) fn for_outbox(hint: &str, outbox: &str) -> String {
 
     // With `--lost`, a command also needs the destination's connection settings.
     extend_commands(&for_file(hint, outbox), |words| {
-        let (flag, value, _) = GIVEN.get().filter(|(flag, ..)| *flag == "--config")?;
-        (has_flag(words, &["--lost"]) && !has_flag(words, &[flag])).then(|| flag_with_value(flag, value))
+        let (flag, value, _) = GIVEN_OUTBOX_FLAG.get().filter(|(flag, ..)| *flag == "--config")?;
+        let needs_config = has_flag(words, &["--lost"]) && !has_flag(words, &[flag]);
+        needs_config.then(|| flag_with_value(flag, value))
     })
 }
 
 /// Returns `hint` with every command restricted to the file `database`. This suits a replica's source, which needs no configuration.
 pub(crate) fn for_database(hint: &str, database: &str) -> String {
     // The name of an outbox in PostgreSQL lacks its password, and parsing it would replace the registered URL.
-    let parser = PARSER.get().filter(|_| OutboxLocation::of(Path::new(database)).file().is_some());
-    parser.map_or_else(|| hint.to_owned(), |parser| with_flag(hint, "--database", database, *parser))
+    let build_parser = PARSER_FACTORY.get().filter(|_| OutboxLocation::of(Path::new(database)).file().is_some());
+    build_parser.map_or_else(|| hint.to_owned(), |build_parser| with_flag(hint, "--database", database, *build_parser))
 }
 
 /// The error's hint, for the destination that the command line names.
-pub(crate) fn of(error: &StoreError) -> String {
-    DESTINATION.get().map_or_else(|| error.hint().to_owned(), |name| error.hint_for(name))
+pub(crate) fn for_error(error: &StoreError) -> String {
+    GIVEN_DESTINATION.get().map_or_else(|| error.hint().to_owned(), |name| error.hint_for(name))
 }
 
-fn with_flag(hint: &str, flag: &str, value: &str, parser: ParserFactory) -> String {
+/// Returns `hint` with `flag` and `value` added to each command in backticks that selects no outbox yet, and that the
+/// parser accepts with them.
+fn with_flag(hint: &str, flag: &str, value: &str, build_parser: ParserFactory) -> String {
     // With a mistyped path, `migrate` would create a database that nothing uses.
     let is_missing_file = flag == "--database" && !OutboxLocation::of(Path::new(value)).exists();
     extend_commands(hint, |words| {
-        let command = words.get(1)?;
+        let subcommand = words.get(1)?;
         // The parser would refuse this placeholder.
         let arguments = words.iter().map(|word| if word == "AGE" { "1d" } else { word });
 
         // The flags of `init` describe the file to write.
-        let is_accepted = command != "init"
-            && !(command == "migrate" && is_missing_file)
-            && !has_flag(words, &FLAGS.map(|(_, known)| known))
-            && parser().try_get_matches_from(arguments.chain([&*format!("{flag}={value}")])).is_ok();
+        let is_accepted = subcommand != "init"
+            && !(subcommand == "migrate" && is_missing_file)
+            && !has_flag(words, &OUTBOX_FLAGS.map(|(_, outbox_flag)| outbox_flag))
+            && build_parser().try_get_matches_from(arguments.chain([&*format!("{flag}={value}")])).is_ok();
         is_accepted.then(|| flag_with_value(flag, value))
     })
 }

@@ -62,7 +62,7 @@ fn run() -> ExitCode {
     // Two TLS providers in one process make rustls panic, so ours is named before anything opens a connection; another
     // one cannot be there yet.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let parsed = help::command().try_get_matches().inspect(|matches| hints::remember(matches, help::command));
+    let parsed = help::command().try_get_matches().inspect(|matches| hints::remember_arguments(matches, help::command));
     let cli = match parsed.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) => return usage(&error),

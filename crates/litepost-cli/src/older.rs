@@ -23,39 +23,50 @@ pub(crate) struct OlderEventTotals {
     should_continue: bool,
 }
 
-/// Reads the outboxes of `config`; those in PostgreSQL only if `connects`. Callers report one that cannot be read.
-pub(crate) fn count(config: &Config, connects: bool) -> Vec<OlderEventTotals> {
-    let mut all = BTreeMap::<String, OlderEventTotals>::new();
-    let is_readable = |file: &OutboxFile| file.location().file().map_or(connects, Path::exists);
+/// Counts the older events, which some lane has already passed, that each new or changed sink would receive. Outboxes
+/// in PostgreSQL are read only if `may_connect`. Callers report an outbox that cannot be read.
+pub(crate) fn count_older_events(config: &Config, may_connect: bool) -> Vec<OlderEventTotals> {
+    let mut totals_by_sink = BTreeMap::<String, OlderEventTotals>::new();
+    let is_readable = |file: &OutboxFile| file.location().file().map_or(may_connect, Path::exists);
     // The destinations of a copy that becomes independent get no older event.
     let is_detaching = |file: &OutboxFile| {
         config.apps.iter().any(|app| app.name == file.app && app.on_copy == OnCopy::New)
             && file.location().store().read(|snapshot| Ok(snapshot.is_copy())).unwrap_or(false)
     };
+
     for source in config.relay_for(&|file| is_readable(file) && !is_detaching(file)).sources {
-        let (outbox, filters) = (source.location().store(), source.filters());
-        let Ok(state) = outbox.stored_state() else { continue };
-        for one in older_events(&*state, &filters, &|_| true).unwrap_or_default() {
-            let older = all.entry(one.destination).or_insert_with_key(|name| OlderEventTotals::none(name));
-            older.events += one.events;
-            older.is_new |= one.is_new;
+        let store = source.location().store();
+        let filters = source.filters();
+        let Ok(state) = store.stored_state() else { continue };
+
+        let every_sink = |_: &_| true;
+        for sink_count in older_events(&*state, &filters, &every_sink).unwrap_or_default() {
+            let totals =
+                totals_by_sink.entry(sink_count.destination).or_insert_with_key(|name| OlderEventTotals::empty(name));
+            totals.events += sink_count.events;
+            totals.is_new |= sink_count.is_new;
         }
-        let heirs = would_continue(&*state, &filters).unwrap_or_default();
-        for sink in source.destinations.iter().filter(|sink| heirs.iter().any(|name| **name == *sink.name)) {
+
+        // New sinks that take a topic from another sink. Their `start` was probably not chosen for that.
+        let possible_successors = would_continue(&*state, &filters).unwrap_or_default();
+        for sink in
+            source.destinations.iter().filter(|sink| possible_successors.iter().any(|name| **name == *sink.name))
+        {
             if sink.start == StartPosition::Now
                 || sink.factory.extra_settings().succession == Some(SuccessionPolicy::Unspecified)
             {
-                all.entry(sink.name.to_string())
-                    .or_insert_with_key(|name| OlderEventTotals::none(name))
+                totals_by_sink
+                    .entry(sink.name.to_string())
+                    .or_insert_with_key(|name| OlderEventTotals::empty(name))
                     .should_continue = true;
             }
         }
     }
-    all.into_values().collect()
+    totals_by_sink.into_values().collect()
 }
 
 impl OlderEventTotals {
-    fn none(destination: &str) -> Self {
+    fn empty(destination: &str) -> Self {
         Self { destination: destination.to_owned(), events: 0, is_new: false, should_continue: false }
     }
 
@@ -63,19 +74,23 @@ impl OlderEventTotals {
         self.events > 0
     }
 
+    /// The warning about this sink's older events, or about its taking a topic without `start = "continue"`.
     pub(crate) fn warning(&self) -> ConfigProblem {
         let Self { destination, events, is_new, should_continue } = self;
         let key = format!("app.{}", destination.replacen('.', ".sink.", 1));
         let events = output::count(*events, "older event");
+
         if *should_continue {
             let app = destination.split('.').next().unwrap_or_default();
-            let repeats = if self.has_events() { format!(", and will receive {events}") } else { String::new() };
-            let message = format!("{destination} is a new destination that takes a topic from another sink{repeats}");
+            let events_clause = if self.has_events() { format!(", and will receive {events}") } else { String::new() };
+            let message =
+                format!("{destination} is a new destination that takes a topic from another sink{events_clause}");
             return ConfigProblem::warning(key, message).hint(format!(
                 "set start = \"continue\" in [app.{app}], and no other start in the sink, before a relay reads this \
                  configuration; it then gets the pending and scheduled events, and no finished ones"
             ));
         }
+
         if !is_new {
             return ConfigProblem::warning(
                 key,

@@ -68,7 +68,8 @@ impl AuditArgs {
         let who = AuditAttribution { actor: self.actor(), reason: self.reason.clone() };
         let operator =
             Operator::open(&*location.store(), who).map_err(|error| CommandError::from(error).about(location))?;
-        let operator = operator.dry_run(self.dry_run).on_progress(crate::listing::progress()).force(taking.force);
+        let operator =
+            operator.dry_run(self.dry_run).on_progress(crate::listing::progress_reporter()).force(taking.force);
         let operator = operator.on_wait(report_wait);
         Ok(match taking.wait {
             Some(wait) => operator.patience(wait),
@@ -97,7 +98,7 @@ impl AuditArgs {
         each: impl FnMut(OperationOutcome),
     ) -> Result<usize, CommandError> {
         if matches!(operation, Operation::Skip { .. } | Operation::FastForward { .. }) {
-            store::sequence(location)?;
+            store::sequence_events(location)?;
         }
         self.open(location, taking)?.run_selected(operation, selection, each).map_err(|error| failure(error, location))
     }

@@ -20,19 +20,21 @@ pub(crate) const ADOPT_SOURCE: &str = "run `litepost adopt`; the file's rows the
 /// Whether a file is a copy that has not been adopted.
 pub(crate) fn is_copy(file: &Path) -> bool {
     connection::open(file, AccessMode::ReadOnly)
-        .and_then(|found| incarnation::marked(&found, file))
-        .is_ok_and(|found| found == CopyStatus::Copy)
+        .and_then(|connection| incarnation::marked(&connection, file))
+        .is_ok_and(|status| status == CopyStatus::Copy)
 }
 
 /// The replicas whose triggers write to the log while no relay reads it for them.
 pub(crate) fn unconsumed(database: &OutboxLocation) -> Vec<ReplicaProgress> {
     let mut replicas = replica::progress(database.name()).unwrap_or_default();
     replicas.retain(|replica| !is_cut_over(database, replica));
+
     if !replicas.is_empty()
-        && let Ok(status) = store::status(database)
+        && let Ok(file_status) = store::status(database)
     {
-        let served = status.destinations.iter().filter(|found| found.condition != DestinationCondition::NoRelayRunning);
-        replicas.retain(|replica| served.clone().all(|found| found.destination != replica.destination));
+        let served_destinations =
+            file_status.destinations.iter().filter(|status| status.condition != DestinationCondition::NoRelayRunning);
+        replicas.retain(|replica| served_destinations.clone().all(|status| status.destination != replica.destination));
     }
     replicas
 }
@@ -58,36 +60,44 @@ pub(crate) fn restart_or_remove(database: &Path, name: &str) -> String {
 
 /// The command that removes a replica, in backticks.
 fn remove_command(database: &Path, name: &str) -> String {
-    let (database, name) = (hints::quoted(&database.display().to_string()), hints::quoted(name));
+    let database = hints::quoted(&database.display().to_string());
+    let name = hints::quoted(name);
     harmless(&format!("`litepost replicate {database} --name {name} --remove`"))
 }
 
 /// The first few of `names`, and how many more there are.
 pub(crate) fn some_of(names: &[impl AsRef<str>]) -> String {
-    const SHOWN: usize = 5;
-    let shown = harmless(&names.iter().take(SHOWN).map(AsRef::as_ref).collect::<Vec<_>>().join(", "));
-    if names.len() > SHOWN { format!("{shown} and {} more", names.len() - SHOWN) } else { shown }
+    const MAX_LISTED: usize = 5;
+    let listed_names = harmless(&names.iter().take(MAX_LISTED).map(AsRef::as_ref).collect::<Vec<_>>().join(", "));
+    if names.len() > MAX_LISTED {
+        format!("{listed_names} and {} more", names.len() - MAX_LISTED)
+    } else {
+        listed_names
+    }
 }
 
-/// Prints a table of the rows that are replicas, if there are any.
-pub(crate) fn table(rows: &[StatusRow], out: &mut BufferedStdout) -> Result<(), CommandError> {
+/// Prints a table of the rows that are replicas, if there are any, then their sources' totals and skipped tables.
+pub(crate) fn print_table(rows: &[StatusRow], out: &mut BufferedStdout) -> Result<(), CommandError> {
     let mut table = output::table(["REPLICA", "PHASE", "TABLES", "ROWS COPIED", "LAG"]);
     for (row, replica) in rows.iter().filter_map(|row| Some((row, row.replica.as_ref()?))) {
-        let of = |done: String, total: String| if replica.copying { format!("{done} of {total}") } else { total };
+        let format_progress =
+            |done: String, total: String| if replica.copying { format!("{done} of {total}") } else { total };
         table.add_row([
             harmless(&replica.destination),
             row.phase.to_owned(),
-            of(replica.tables_copied.to_string(), replica.tables.to_string()),
-            of(replica.rows_copied.to_string(), replica.rows_total.to_string()),
+            format_progress(replica.tables_copied.to_string(), replica.tables.to_string()),
+            format_progress(replica.rows_copied.to_string(), replica.rows_total.to_string()),
             output::age(replica.lag_ms),
         ]);
     }
     if !table.is_empty() {
         out.line(format_args!("\n{}", output::trimmed(&table)))?;
     }
+
     for row in rows.iter().filter(|row| !row.sources.is_empty()) {
-        out.line(harmless(&format!("{}: {}", row.full_name(), sources::totals(&row.sources))))?;
+        out.line(harmless(&format!("{}: {}", row.full_name(), sources::describe_totals(&row.sources))))?;
     }
+
     for replica in rows.iter().filter_map(|row| row.replica.as_ref()) {
         for table in &replica.skipped {
             let line = format!("{} does not follow table {}: {}", replica.destination, table.name, table.reason);

@@ -111,12 +111,12 @@ impl StatusRow {
         self.replica.get_or_insert_default().add(&summary.progress);
         let database = location.to_string();
         if let Some(source) = self.sources.last_mut().filter(|source| source.database == database) {
-            source.add(summary);
+            source.apply_summary(summary);
         }
     }
 
     pub(crate) fn describe(&mut self) {
-        self.findings = findings::of(self);
+        self.findings = findings::describe_row(self);
     }
 }
 
@@ -447,7 +447,7 @@ pub(crate) fn find_holds(rows: &mut [StatusRow]) -> Result<(), CommandError> {
     for row in rows {
         let name = row.full_name();
         let held_files = row.outboxes.iter_mut().filter(|outbox| outbox.status.problem("held").is_some());
-        for outbox in held_files.take(findings::FILES_MAX) {
+        for outbox in held_files.take(findings::MAX_DESCRIBED_FILES) {
             outbox.status.hold = store::read(&outbox.location, |state| oldest_hold(state, &name))?;
         }
 

@@ -24,7 +24,7 @@ impl ReadOnlyStore {
         Self { location, connection: OnceCell::new() }
     }
 
-    /// `None` for an outbox in PostgreSQL.
+    /// The file's read-only connection, which the first call opens. `None` for an outbox in PostgreSQL.
     pub(crate) fn connection(&self) -> Result<Option<&Connection>, StoreError> {
         if let (Some(path), None) = (self.location.file(), self.connection.get()) {
             let _ = self.connection.set(connection::open(path, AccessMode::ReadOnly)?);
@@ -60,24 +60,28 @@ pub(crate) fn status(outbox: &OutboxLocation) -> Result<FileStatus, CommandError
 }
 
 /// Gives a position to every committed event, so that a command that names positions includes them.
-pub(crate) fn sequence(outbox: &OutboxLocation) -> Result<(), CommandError> {
-    let sequenced: Result<(), StoreError> = match outbox {
+pub(crate) fn sequence_events(outbox: &OutboxLocation) -> Result<(), CommandError> {
+    let result: Result<(), StoreError> = match outbox {
         OutboxLocation::File(_) => Ok(()),
         #[cfg(feature = "postgres")]
         OutboxLocation::Postgres(server) => server.store().browse().and_then(|log| log.sequence()),
     };
-    sequenced.map_err(|error| CommandError::from(error).about(outbox))
+    result.map_err(|error| CommandError::from(error).about(outbox))
 }
 
-/// As [`sequence`], for a command that also works with a read-only role or on a standby.
-pub(crate) fn try_sequence(outbox: &OutboxLocation) {
-    if sequence(outbox).is_err() && outbox.store().read(|_| Ok(())).is_ok() {
+/// Gives a position to every committed event, or warns if the outbox can only be read, as with a read-only role or on a
+/// standby.
+pub(crate) fn try_sequence_events(outbox: &OutboxLocation) {
+    if sequence_events(outbox).is_err() && outbox.store().read(|_| Ok(())).is_ok() {
         crate::report::say(&format!("warning: {outbox}: events that no relay has moved to the log yet are left out"));
     }
 }
 
-/// The outbox's file, or the error for `what` on an outbox in PostgreSQL.
-pub(crate) fn require_sqlite<'a>(outbox: &'a OutboxLocation, what: &str) -> Result<&'a std::path::Path, CommandError> {
-    let refusal = || CommandError::user(format!("{what} needs an outbox in SQLite"), crate::args::SQLITE_ONLY);
+/// The outbox's file, or the error for `subject` on an outbox in PostgreSQL.
+pub(crate) fn require_sqlite<'a>(
+    outbox: &'a OutboxLocation,
+    subject: &str,
+) -> Result<&'a std::path::Path, CommandError> {
+    let refusal = || CommandError::user(format!("{subject} needs an outbox in SQLite"), crate::args::SQLITE_ONLY);
     outbox.file().ok_or_else(|| refusal().about(outbox))
 }

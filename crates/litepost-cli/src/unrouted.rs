@@ -2,6 +2,7 @@
 //!
 //! Called by `litepost status` and `litepost doctor`. Invariant: opens files read-only.
 
+use litepost_core::Millis;
 use litepost_store::aside::{self, AsideSummary, UnroutedTopic};
 use litepost_store::lanes::DestinationFilter;
 use litepost_store::routing::FilterChange;
@@ -13,14 +14,14 @@ use crate::store::ReadOnlyStore;
 use crate::{clock, output};
 
 /// Topics named in one sentence.
-const TOPICS_MAX: usize = 10;
+const MAX_LISTED_TOPICS: usize = 10;
 
 #[derive(Debug, Serialize)]
 pub(crate) struct FileAsideSummary {
     pub(crate) database: String,
     #[serde(flatten)]
     pub(crate) summary: AsideSummary,
-    /// See [`describe`].
+    /// See [`describe_unrouted`].
     #[serde(skip)]
     pub(crate) unrouted: Vec<(String, &'static str)>,
 }
@@ -28,39 +29,46 @@ pub(crate) struct FileAsideSummary {
 /// The file's events that are set aside, unrouted or cancelled, if it has any.
 pub(crate) fn read_summary(
     file: &ReadOnlyStore,
-    configured: &[DestinationFilter],
+    configured_filters: &[DestinationFilter],
 ) -> Result<Option<FileAsideSummary>, CommandError> {
-    let read = file.read(|snapshot| {
+    let result = file.read(|snapshot| {
         let summary = aside::summary(snapshot)?;
-        let unrouted = describe(snapshot, &summary, configured)?;
+        let unrouted = describe_unrouted(snapshot, &summary, configured_filters)?;
         Ok(FileAsideSummary { database: file.location.to_string(), summary, unrouted })
     });
-    match read {
+    match result {
         Ok(aside) => Ok(Some(aside).filter(|aside| !aside.summary.is_empty())),
         Err(StoreError::NotMigrated) => Ok(None),
         Err(error) => Err(file.failure(error)),
     }
 }
 
-/// Describes the unrouted events, each group with its next step. Those that `configured` will route come first.
-pub(crate) fn describe(
+/// Describes the unrouted events in up to two groups, each with its next step. The topics that `configured_filters`
+/// will route come first.
+pub(crate) fn describe_unrouted(
     snapshot: &dyn Snapshot,
     summary: &AsideSummary,
-    configured: &[DestinationFilter],
+    configured_filters: &[DestinationFilter],
 ) -> Result<Vec<(String, &'static str)>, StoreError> {
     if summary.unrouted.is_empty() {
         return Ok(Vec::new());
     }
-    let (cursors, mut changing) = (snapshot.cursors()?, Vec::new());
-    for routing in configured {
-        let is_new = cursors.iter().all(|lane| lane.destination != routing.destination);
-        if is_new || snapshot.filter_change(&routing.destination, Some(routing))? == Some(FilterChange::MayGain) {
-            changing.push(&routing.topics);
+
+    // The topics of new destinations, and of those whose unfinished filter change may give them more events.
+    let cursors = snapshot.cursors()?;
+    let mut upcoming_topic_filters = Vec::new();
+    for filter in configured_filters {
+        let is_new = cursors.iter().all(|lane| lane.destination != filter.destination);
+        if is_new || snapshot.filter_change(&filter.destination, Some(filter))? == Some(FilterChange::MayGain) {
+            upcoming_topic_filters.push(&filter.topics);
         }
     }
-    let (waiting, others): (Vec<_>, Vec<_>) =
-        summary.unrouted.iter().partition(|found| changing.iter().any(|topics| topics.matches(&found.topic)));
-    let steps = if summary.needs_migration {
+    let (configured_topics, unconfigured_topics): (Vec<_>, Vec<_>) = summary
+        .unrouted
+        .iter()
+        .partition(|unrouted| upcoming_topic_filters.iter().any(|topics| topics.matches(&unrouted.topic)));
+
+    let next_steps = if summary.needs_migration {
         [
             "the configuration has these topics; run `litepost migrate`, then start the relay or run `litepost reload`",
             "run `litepost migrate` and add the topics to a destination, or set retain_unrouted = \"0s\" to drop them",
@@ -71,22 +79,29 @@ pub(crate) fn describe(
             "add the topics to a destination to deliver them (a SQL destination takes only statements unless it sets events_table, and none gets events from before its start), or set retain_unrouted = \"0s\" to drop them",
         ]
     };
-    let groups = [waiting, others].into_iter().zip(steps).filter(|(topics, _)| !topics.is_empty());
-    Ok(groups.map(|(topics, step)| (sentence(&topics, summary.needs_migration), step)).collect())
+
+    let groups =
+        [configured_topics, unconfigured_topics].into_iter().zip(next_steps).filter(|(topics, _)| !topics.is_empty());
+    Ok(groups.map(|(topics, next_step)| (describe_topics(&topics, summary.needs_migration), next_step)).collect())
 }
 
-fn sentence(unrouted: &[&UnroutedTopic], needs_migration: bool) -> String {
-    let named = unrouted.iter().take(TOPICS_MAX);
+/// One sentence with the number of unrouted events, their topics, and how long they are kept.
+fn describe_topics(unrouted: &[&UnroutedTopic], needs_migration: bool) -> String {
+    let listed_topics = unrouted.iter().take(MAX_LISTED_TOPICS);
     let mut topics: Vec<String> =
-        named.map(|topic| format!("{} ({})", output::harmless(&topic.topic), topic.events)).collect();
-    if unrouted.len() > TOPICS_MAX {
-        topics.push(format!("and {} more", unrouted.len() - TOPICS_MAX));
+        listed_topics.map(|topic| format!("{} ({})", output::harmless(&topic.topic), topic.events)).collect();
+    if unrouted.len() > MAX_LISTED_TOPICS {
+        topics.push(format!("and {} more", unrouted.len() - MAX_LISTED_TOPICS));
     }
-    let kept = match unrouted.iter().filter_map(|topic| topic.expires_at).min() {
+
+    let retention_clause = match unrouted.iter().filter_map(|topic| topic.expires_at).min() {
         _ if needs_migration => "they stop pruning in a format 1 file".to_owned(),
-        Some(at) => format!("the first is deleted in {}", output::age(at.0.saturating_sub(clock::wall_ms()).max(0))),
+        Some(Millis(expiry_ms)) => {
+            format!("the first is deleted in {}", output::age(expiry_ms.saturating_sub(clock::wall_ms()).max(0)))
+        }
         None => "they are kept without a time limit".to_owned(),
     };
-    let events: i64 = unrouted.iter().map(|topic| topic.events).sum();
-    format!("no destination takes {}: {}; {kept}", output::count(events, "event"), topics.join(", "))
+
+    let event_count: i64 = unrouted.iter().map(|topic| topic.events).sum();
+    format!("no destination takes {}: {}; {retention_clause}", output::count(event_count, "event"), topics.join(", "))
 }

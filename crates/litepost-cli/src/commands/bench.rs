@@ -58,7 +58,7 @@ pub(crate) struct BenchCommand {
     #[arg(long, default_value_t = 5_000, value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
     events: u32,
     /// Time to spend measuring each kind of commit
-    #[arg(long, value_name = "MS", default_value = "2000", value_parser = |text: &str| crate::flags::within(text, 1, 10, 600_000))]
+    #[arg(long, value_name = "MS", default_value = "2000", value_parser = |text: &str| crate::flags::duration_within(text, 1, 10, 600_000))]
     time: std::time::Duration,
     /// Print JSON
     #[arg(long)]

@@ -54,7 +54,7 @@ pub(crate) fn run(command: &CancelCommand) -> Result<(), CommandError> {
     let mut locations = operation_args::files(&command.place)?;
     let event_id = match (&locations[..], command.seq) {
         ([location], _) => resolve_event_id(location, command)?,
-        (_, Some(_)) => return Err(event_name::ambiguous_position()),
+        (_, Some(_)) => return Err(event_name::ambiguous_position_error()),
         (_, None) => command.event_id.clone(),
     };
     // The given position has no event, so there is nothing to cancel.
@@ -111,7 +111,7 @@ fn resolve_event_id(location: &OutboxLocation, command: &CancelCommand) -> Resul
         return Ok(command.event_id.clone());
     }
 
-    store::sequence(location)?;
+    store::sequence_events(location)?;
     store::read(location, |snapshot| {
         // A number counts as a position only if no event has it as its id.
         let any_destination = None;

@@ -117,7 +117,7 @@ pub(crate) fn run(command: &CheckCommand) -> Result<(), CommandError> {
         let message = format!("{}: {}", file.path.display(), outdated::RISK);
         problems.push(ConfigProblem::warning(format!("app.{}", file.app), message).hint(outdated::FIX));
     }
-    problems.extend(older::count(&config, command.connect).iter().map(older::OlderEventTotals::warning));
+    problems.extend(older::count_older_events(&config, command.connect).iter().map(older::OlderEventTotals::warning));
     if command.json {
         output::json(&CheckReport {
             config: config.source.name(),

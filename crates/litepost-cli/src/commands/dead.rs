@@ -132,7 +132,8 @@ fn list_all(list: &DeadListCommand) -> Result<(), CommandError> {
         };
         let letters: Vec<_> = store::read(location, |snapshot| {
             let with_preview = |letter: DeadSummary| {
-                let preview = EventPreview::of_dead(snapshot, &letter, limits.of(location, &letter.destination))?;
+                let preview =
+                    EventPreview::of_dead(snapshot, &letter, limits.max_attempts(location, &letter.destination))?;
                 Ok((location, letter, preview))
             };
             snapshot.dead_letters(&filter)?.into_iter().map(with_preview).collect()
@@ -141,7 +142,7 @@ fn list_all(list: &DeadListCommand) -> Result<(), CommandError> {
     }
     if list.json {
         let letters =
-            found.iter().map(|(location, letter, preview)| failed_events::document(letter, preview, location));
+            found.iter().map(|(location, letter, preview)| failed_events::row_to_json(letter, preview, location));
         return output::json(&serde_json::json!({ "dead": letters.collect::<Vec<_>>() }));
     }
     if found.is_empty() {
@@ -152,9 +153,9 @@ fn list_all(list: &DeadListCommand) -> Result<(), CommandError> {
         let id = if several { format!("{location} {}", letter.dead_id) } else { letter.dead_id.to_string() };
         let (seq, key) = (letter.seq.to_string(), letter.key.as_deref().unwrap_or_default());
         let cells = [&letter.destination, &seq, &letter.topic, key, &letter.reason, &letter.kind];
-        listing.add(&id, &cells, preview, letter.error.as_deref().or(letter.error_code.as_deref()));
+        listing.add_event(&id, &cells, preview, letter.error.as_deref().or(letter.error_code.as_deref()));
     }
-    output::line(listing.text())
+    output::line(listing.render())
 }
 
 fn show_one(show: &DeadShowCommand) -> Result<(), CommandError> {

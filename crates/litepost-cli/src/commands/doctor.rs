@@ -53,7 +53,7 @@ pub(crate) struct DoctorCommand {
     #[command(flatten)]
     place: OutboxArgs,
     /// How long a transaction must last to be reported, in milliseconds
-    #[arg(long, value_name = "MS", default_value = "1000", value_parser = |text: &str| crate::flags::within(text, 1, 100, 60_000))]
+    #[arg(long, value_name = "MS", default_value = "1000", value_parser = |text: &str| crate::flags::duration_within(text, 1, 100, 60_000))]
     watch: std::time::Duration,
     /// Print JSON
     #[arg(long)]
@@ -128,7 +128,7 @@ pub(crate) fn run(command: &DoctorCommand) -> Result<(), CommandError> {
 
         replicas(&mut chart, location, &place);
         let file = crate::store::ReadOnlyStore::new(location.clone());
-        for table in crate::capture::incomplete(&file) {
+        for table in crate::capture::find_incomplete_tables(&file) {
             let level = if table.lack == (IncompleteReason::Snapshot { after_gap: false }) {
                 CheckLevel::Fine
             } else {
@@ -367,7 +367,7 @@ fn inside(chart: &mut DoctorReport, path: &Path) -> Result<(), litepost::StoreEr
 
 /// The checks that apply to every store.
 fn delivery(chart: &mut DoctorReport, snapshot: &dyn Snapshot) -> Result<(), litepost::StoreError> {
-    for (found, hint) in crate::unrouted::describe(snapshot, &aside::summary(snapshot)?, &chart.configured)? {
+    for (found, hint) in crate::unrouted::describe_unrouted(snapshot, &aside::summary(snapshot)?, &chart.configured)? {
         chart.add("unrouted", CheckLevel::Warning, found, hint);
     }
     // Otherwise it is reported for the slowest destination.

@@ -77,7 +77,7 @@ pub(crate) fn run(command: &DrainCommand) -> Result<(), CommandError> {
     };
     let mut files: Vec<(OutboxLocation, DestinationBacklog)> = Vec::new();
     for location in operation_args::files_of(&command.place, &command.destination)? {
-        store::sequence(&location)?;
+        store::sequence_events(&location)?;
         if let Some(path) = location.file().filter(|_| !command.hands.dry_run) {
             wait_for_capture(path, is_late)?;
         }

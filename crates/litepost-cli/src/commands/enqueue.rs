@@ -104,7 +104,7 @@ pub(crate) struct EnqueueCommand {
     #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     batch: u32,
     /// Maximum length of a line
-    #[arg(long, value_name = "SIZE", default_value = "256MiB", value_parser = crate::flags::size)]
+    #[arg(long, value_name = "SIZE", default_value = "256MiB", value_parser = crate::flags::parse_size_bytes)]
     max_line_bytes: usize,
     /// Maximum nesting of a line's headers, at most 1000
     #[arg(long, value_name = "LEVELS", default_value_t = 128, value_parser = clap::value_parser!(u16).range(1..=crate::events::headers::NESTING_MAX))]

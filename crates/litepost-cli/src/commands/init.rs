@@ -299,7 +299,7 @@ fn writable(folder: &Path, answers: &InitAnswers) -> Vec<PathBuf> {
 fn unit(folder: &Path, answers: &InitAnswers) -> Result<String, CommandError> {
     let folder = workdir::absolute(folder).map_err(|error| cannot_write(folder, &error))?;
     // systemd's PATH has none of the directories into which pip, npm and cargo install.
-    let program = workdir::program().map_or_else(|| "/usr/bin/env litepost".into(), |path| systemd_word(&path));
+    let program = workdir::program_path().map_or_else(|| "/usr/bin/env litepost".into(), |path| systemd_word(&path));
     let config = systemd_word(&folder.join("litepost.toml"));
     let writable: Vec<String> = writable(&folder, answers).iter().map(|folder| systemd_word(folder)).collect();
     // Here the whole line is the path.

@@ -61,7 +61,7 @@ pub(crate) fn run(command: &LocateCommand) -> Result<(), CommandError> {
     for location in place.files() {
         let outbox = outboxes.iter().find(|outbox| outbox.location() == location);
         if outbox.is_none_or(|outbox| outbox.table.is_none()) || location.exists() {
-            store::try_sequence(&location);
+            store::try_sequence_events(&location);
             files.push((location, outbox.map(routing).unwrap_or_default()));
         }
     }

@@ -53,7 +53,7 @@ pub(super) fn check_for_loss(
 ) -> Result<LossCheckOutcome, CommandError> {
     let Ok(selection) = outbox_args.load(LoadPurpose::Deliver) else { return Ok(LossCheckOutcome::Unknown) };
     let outboxes = selection.outboxes();
-    let display_name = harmless(destination_name);
+    let name = harmless(destination_name);
     let Some(outbox) = outboxes.iter().find(|outbox| is_same_outbox(outbox, location)) else {
         return Ok(LossCheckOutcome::Unknown);
     };
@@ -70,20 +70,17 @@ pub(super) fn check_for_loss(
             RecheckOutcome::Unknown | RecheckOutcome::Failed(..) => LossCheckOutcome::Unknown,
             // The message parses as a stop unless the configuration lets delivery continue.
             RecheckOutcome::Lost(_, loss_message) => match DeliveryStop::read(&loss_message) {
-                Some(DeliveryStop { cause, remedy, .. }) => LossCheckOutcome::Lost(CommandError::user(
-                    harmless(&format!("{display_name}: {cause}")),
-                    harmless(remedy),
-                )),
-                None => LossCheckOutcome::Accepted(harmless(&format!("{display_name}: {loss_message}"))),
+                Some(DeliveryStop { cause, remedy, .. }) => {
+                    LossCheckOutcome::Lost(CommandError::user(harmless(&format!("{name}: {cause}")), harmless(remedy)))
+                }
+                None => LossCheckOutcome::Accepted(harmless(&format!("{name}: {loss_message}"))),
             },
         },
         RemoteLoss::Unreachable(_) => LossCheckOutcome::Unknown,
         RemoteLoss::Of(loss) if loss.is_empty() => LossCheckOutcome::Intact,
         RemoteLoss::Of(_) | RemoteLoss::TooOld => LossCheckOutcome::Lost(CommandError::user(
-            format!("{display_name} has lost events that it had confirmed; it may have been restored from a backup"),
-            format!(
-                "restore its data, or run `litepost rewind {display_name} --lost` or `litepost skip {display_name} --lost`"
-            ),
+            format!("{name} has lost events that it had confirmed; it may have been restored from a backup"),
+            format!("restore its data, or run `litepost rewind {name} --lost` or `litepost skip {name} --lost`"),
         )),
     })
 }
@@ -93,9 +90,9 @@ pub(super) fn warn_of_earlier_loss(location: &OutboxLocation, destination: &str)
     let last_lost_seq =
         location.store().stored_state().and_then(|state| undelivered::last_possibly_lost(&*state, destination));
     if let Some(last_lost_seq) = last_lost_seq.map_err(|error| CommandError::from(error).about(location))? {
-        let display_name = harmless(destination);
+        let name = harmless(destination);
         report::say(&format!(
-            "warning: {location}: {display_name} lost data earlier, so events up to {last_lost_seq} may be missing there"
+            "warning: {location}: {name} lost data earlier, so events up to {last_lost_seq} may be missing there"
         ));
     }
     Ok(())

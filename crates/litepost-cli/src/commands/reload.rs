@@ -73,7 +73,7 @@ pub(crate) fn run(command: &ReloadCommand) -> Result<(), CommandError> {
         config.files().into_iter().map(|file| file.location()).filter(OutboxLocation::exists).collect();
     files.dedup();
     let pids = find_relays(command.pid, &files, command.timeout)?;
-    let older = older::count(&config, true);
+    let older = older::count_older_events(&config, true);
     report::findings(&config.source, &older.iter().map(older::OlderEventTotals::warning).collect::<Vec<_>>());
     let before: BTreeMap<&OutboxLocation, i64> = files.iter().filter_map(|file| Some((file, newest(file)?))).collect();
     for &pid in &pids {
@@ -232,7 +232,7 @@ fn find_relays(pid: Option<u32>, files: &[OutboxLocation], timeout: Duration) ->
     loop {
         let found = match pid {
             Some(pid) => platform::may_request_reload(pid).then_some(pid).into_iter().collect(),
-            None => relays::reloadable(files),
+            None => relays::reloadable_pids(files),
         };
         if !found.is_empty() {
             return Ok(found);

@@ -48,7 +48,7 @@ pub(crate) fn run(command: &RetryCommand) -> Result<(), CommandError> {
     let mut locations = operation_args::files_of(outbox_args, &command.destination)?;
     let mut seq = None;
     if let Some(id_or_position) = &command.seq {
-        let (location, event_seq) = event_name::resolve(id_or_position, &locations, Some(&command.destination))?;
+        let (location, event_seq) = event_name::resolve_event(id_or_position, &locations, Some(&command.destination))?;
         locations = vec![location];
         seq = Some(event_seq);
     }

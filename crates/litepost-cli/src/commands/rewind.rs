@@ -57,10 +57,10 @@ fn target(text: &str, files: &mut Vec<OutboxLocation>) -> Result<RewindTo, Comma
     let parsed = match text.parse::<i64>() {
         Ok(seq) if seq > 0 => Ok(RewindTo::Seq(Seq(seq))),
         Ok(_) => Err("a seq must be 1 or more".into()),
-        Err(_) => crate::flags::past(text).map(RewindTo::Time),
+        Err(_) => crate::flags::parse_past_time(text).map(RewindTo::Time),
     };
     if !matches!(parsed, Ok(RewindTo::Time(_)))
-        && let Some((location, seq)) = event_name::find_id(text, files, None)?
+        && let Some((location, seq)) = event_name::find_by_id(text, files, None)?
     {
         *files = vec![location];
         return Ok(RewindTo::Seq(seq));
@@ -98,7 +98,7 @@ pub(crate) fn run(command: &RewindCommand) -> Result<(), CommandError> {
     let mut files = operation_args::files_of(&outbox_args, &command.destination)?;
     let to = command.to.as_deref().map(|text| target(text, &mut files)).transpose()?;
     if files.len() > 1 && matches!(to, Some(RewindTo::Seq(_))) {
-        return Err(event_name::ambiguous_position());
+        return Err(event_name::ambiguous_position_error());
     }
     let mut done: Vec<RewindReport> = Vec::new();
     for location in files {

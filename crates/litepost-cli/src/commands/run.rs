@@ -102,7 +102,7 @@ pub(crate) enum OnRunningRelay {
 
 /// Runs the relay, and the application if there is one.
 pub(crate) fn run(command: &RunCommand, others: OnRunningRelay) -> Result<(), CommandError> {
-    crate::workdir::remember();
+    crate::workdir::remember_logical_path();
     match command.application.split_first() {
         None => deliver(command, others),
         #[cfg(unix)]
@@ -198,7 +198,7 @@ fn deliver(command: &RunCommand, others: OnRunningRelay) -> Result<(), CommandEr
 async fn accept_reloads(config: &Config) -> Result<(ControlRequests, RelayRegistrar), CommandError> {
     let failed =
         |error| CommandError::unexpected(format!("cannot accept reload requests: {error}"), "restart the relay");
-    let requests = platform::requests(ControlRequest::Reload).map_err(failed)?;
+    let requests = platform::listen_for_requests(ControlRequest::Reload).map_err(failed)?;
     let registrar = RelayRegistrar::start().map_err(failed)?;
     registrar.update(config).await;
     Ok((requests, registrar))
@@ -332,7 +332,7 @@ async fn signal() {
 
 /// SIGUSR1 has the files verified, as with sqloutbox's daemon; the answer is in the log, and delivery goes on.
 async fn verify_when_asked(files: ServedFiles) {
-    let Ok(mut asked) = platform::requests(ControlRequest::Verify) else { return };
+    let Ok(mut asked) = platform::listen_for_requests(ControlRequest::Verify) else { return };
     while asked.recv().await.is_some() {
         let files = files.get();
         let _ =

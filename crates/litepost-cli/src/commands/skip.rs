@@ -189,7 +189,7 @@ fn meant(
     let destination = command.destination.as_deref().unwrap_or_default();
     let files = operation_args::files_of(&command.place, destination)?;
     if let Some(name) = &command.up_to {
-        let (location, last) = event_name::resolve(name, &files, None)?;
+        let (location, last) = event_name::resolve_event(name, &files, None)?;
         let (destination, scope) = (destination.to_owned(), command.of.scope());
         return Ok(vec![(
             location,
@@ -201,7 +201,7 @@ fn meant(
     }
     let mut positions: BTreeMap<OutboxLocation, Vec<Seq>> = BTreeMap::new();
     for name in &command.seqs {
-        let (location, seq) = event_name::resolve(name, &files, Some(destination))?;
+        let (location, seq) = event_name::resolve_event(name, &files, Some(destination))?;
         positions.entry(location).or_default().push(seq);
     }
     Ok(positions
@@ -218,7 +218,7 @@ fn stuck_rows(command: &SkipCommand) -> Result<Vec<StuckRow>, CommandError> {
     let others =
         place.outboxes().into_iter().filter(|file| file.table.as_ref().is_some_and(|table| table != namespace));
     let others: Vec<PathBuf> = others.map(|file| file.path).collect();
-    let mut rows = stuck::find(&place, |path| !others.contains(path))?;
+    let mut rows = stuck::find_rows(&place, |path| !others.contains(path))?;
     rows.retain(|stuck| stuck.row.namespace == *namespace && stuck.row.seq == seq);
     Ok(rows)
 }

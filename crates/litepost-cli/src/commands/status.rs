@@ -70,20 +70,20 @@ pub(crate) fn run(command: &StatusCommand) -> Result<(), CommandError> {
     let (mut has_read, mut failed_apps) = (false, Vec::new());
     for (location, configured) in place.each_outbox() {
         let (file, configured) = (ReadOnlyStore::new(location), configured.as_ref());
-        if patterns.skips(&file, configured) {
+        if patterns.skip_if_unreadable(&file, configured) {
             continue;
         }
         if survey.add(&file, configured) {
             has_read = true;
             notes.add(&file, configured)?;
-            notes.recurring.extend(recurring::of(&place, &file, configured)?);
+            notes.recurring.extend(recurring::read_statuses(&place, &file, configured)?);
         } else {
             failed_apps.extend(configured.map(|outbox| outbox.app.clone()));
         }
     }
     survey.describe();
     let StatusCollector { mut rows, failures, unserved, .. } = survey;
-    let skipped = patterns.add_to(&mut rows);
+    let skipped = patterns.annotate_rows(&mut rows);
     if !has_read && !failures.is_empty() {
         return report_all(failures);
     }
@@ -125,9 +125,9 @@ impl StatusNotes {
         if file.location.exists() {
             self.aside
                 .extend(unrouted::read_summary(file, &configured.map(super::locate::routing).unwrap_or_default())?);
-            self.stuck.extend(stuck::of(file, configured)?);
+            self.stuck.extend(stuck::read_rows(file, configured)?);
             self.unimported.extend(unimported::find(file));
-            self.capture.extend(capture::incomplete(file));
+            self.capture.extend(capture::find_incomplete_tables(file));
         }
         Ok(())
     }
@@ -179,7 +179,7 @@ impl StatusNotes {
         lines.extend(self.capture.iter().map(|IncompleteCapture { database, summary, next_step, .. }| {
             format!("\n{database}: {}; {next_step}", output::harmless(summary))
         }));
-        if is_bounded { patterns::bounded(lines.into_iter(), patterns::JSON) } else { lines }
+        if is_bounded { patterns::truncate_list(lines.into_iter(), patterns::JSON_STATUS_COMMAND) } else { lines }
     }
 }
 
@@ -199,8 +199,8 @@ fn print_status(rows: &[StatusRow], notes: &StatusNotes, patterns: &PatternStatu
     } else {
         table(rows, patterns, &mut out)?;
     }
-    recurring::print(&notes.recurring, &mut out)?;
-    stuck::print(&notes.stuck, !patterns.is_empty(), &mut out)?;
+    recurring::print_statuses(&notes.recurring, &mut out)?;
+    stuck::print_rows(&notes.stuck, !patterns.is_empty(), &mut out)?;
     notes.lines(!patterns.is_empty()).iter().try_for_each(|line| out.line(line))?;
     out.flush()
 }
@@ -224,7 +224,7 @@ fn table(rows: &[StatusRow], patterns: &PatternStatuses, out: &mut BufferedStdou
     }
     out.line(output::trimmed(&table))?;
     patterns.print_totals(rows, out)?;
-    crate::replicas::table(rows, out)?;
+    crate::replicas::print_table(rows, out)?;
     sizes(rows, patterns, out)?;
     patterns.print_attention(rows, out)?;
     for row in rows {
@@ -246,8 +246,11 @@ fn sizes(rows: &[StatusRow], patterns: &PatternStatuses, out: &mut BufferedStdou
     }
     let mut files = BTreeMap::<&str, (StatusGroup<'_>, &OutboxRow)>::new();
     for row in rows {
-        let shared =
-            if row.sources.len() > 1 { Some(StatusGroup::Sources) } else { patterns.of(row).map(StatusGroup::Pattern) };
+        let shared = if row.sources.len() > 1 {
+            Some(StatusGroup::Sources)
+        } else {
+            patterns.pattern_of(row).map(StatusGroup::Pattern)
+        };
         for file in &row.outboxes {
             let (group, _) = files.entry(&file.database).or_insert((StatusGroup::File(&file.database), file));
             *group = shared.iter().fold(&*group, Ord::max).clone();

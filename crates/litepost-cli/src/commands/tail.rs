@@ -75,7 +75,7 @@ const CHUNK_BYTES: usize = 4 << 20;
 pub(crate) fn run(command: &TailCommand) -> Result<(), CommandError> {
     let place =
         command.place.load_usable(if command.preview.is_some() { LoadPurpose::Deliver } else { LoadPurpose::Look })?;
-    let routes = command.preview.as_deref().map(|name| PreviewRoute::all(&place, name)).transpose()?;
+    let routes = command.preview.as_deref().map(|name| PreviewRoute::for_sink(&place, name)).transpose()?;
     let route_in = |location: &OutboxLocation| routes.iter().flatten().find(|route| route.location == *location);
     let mut files = place.files();
     files.retain(|location| routes.is_none() || route_in(location).is_some());
@@ -94,7 +94,7 @@ pub(crate) fn run(command: &TailCommand) -> Result<(), CommandError> {
         if files.len() > 1 && !location.exists() {
             continue;
         }
-        let (log, previewer) = (log::open(location)?, route_in(location).map(PreviewPrinter::open).transpose()?);
+        let (log, previewer) = (log::open_log(location)?, route_in(location).map(PreviewPrinter::open).transpose()?);
         logs.push(LogPrinter { log, previewer, filter: &filter, json: command.json });
     }
     if logs.is_empty() {
@@ -128,7 +128,7 @@ fn start(name: &str, files: &mut Vec<OutboxLocation>) -> Result<Seq, CommandErro
     if files.len() > 1 {
         files.retain(OutboxLocation::exists);
     }
-    let (location, seq) = crate::event_name::resolve(name, files, None)?;
+    let (location, seq) = crate::event_name::resolve_event(name, files, None)?;
     *files = vec![location];
     Ok(seq)
 }
@@ -166,7 +166,7 @@ impl LogPrinter<'_> {
 
     /// The position before the last `most` events that pass the filter.
     fn begin_of_last(&mut self, head: Seq, most: usize) -> Result<Seq, CommandError> {
-        let tail = self.log.oldest()?.unwrap_or(Seq(1));
+        let tail = self.log.oldest_seq()?.unwrap_or(Seq(1));
         let mut end = head;
         let mut found = 0;
         while found < most && end >= tail {

@@ -59,7 +59,7 @@ pub(crate) struct TopCommand {
 }
 
 fn seconds(text: &str) -> Result<Duration, String> {
-    crate::flags::within(text, 1_000, 100, 3_600_000)
+    crate::flags::duration_within(text, 1_000, 100, 3_600_000)
 }
 
 /// Watches until the user has seen enough.
@@ -81,7 +81,7 @@ pub(crate) fn run(command: &TopCommand) -> Result<(), CommandError> {
     let (inputs, inbox) = channel();
     let (deeds, todo) = channel();
     let (again, nudges) = channel();
-    let stop = crate::stop::flag(crate::platform::StopSignals::listen_with_hangup);
+    let stop = crate::stop::flag_on_signal(crate::platform::StopSignals::listen_with_hangup);
     let mut terminal = RawTerminal::take()?;
     let (every, from_looks) = (command.every, inputs.clone());
     std::thread::spawn(move || watch(&place, every, began, &nudges, &from_looks));

@@ -283,7 +283,7 @@ fn pace(text: &str) -> Result<ProducerRate, String> {
 }
 
 fn minutes(text: &str) -> Result<f64, String> {
-    match crate::flags::within(text, 60_000, 0, u64::MAX).map(|time| time.as_secs_f64() / 60.0) {
+    match crate::flags::duration_within(text, 60_000, 0, u64::MAX).map(|time| time.as_secs_f64() / 60.0) {
         Ok(minutes) if (0.01..=40_000.0).contains(&minutes) => Ok(minutes),
         _ => Err("give a number of minutes between 0.01 and 40000".to_owned()),
     }

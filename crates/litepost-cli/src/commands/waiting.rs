@@ -1,6 +1,7 @@
 //! `litepost blocked` and `litepost scheduled`: list the events that a relay has read and not delivered.
 
 use clap::Args;
+use litepost_core::Millis;
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::browse::{self, EventPreview, WaitReason, WaitingEvent, WaitingListPosition};
 
@@ -11,7 +12,7 @@ use crate::failure::CommandError;
 use crate::output::{self, BufferedStdout, harmless};
 use crate::{operation_args, report, store};
 
-pub(crate) const BLOCKED: &str = "\
+pub(crate) const BLOCKED_HELP: &str = "\
 Examples:
   litepost blocked
   litepost blocked --destination shop.webhook --json
@@ -20,7 +21,7 @@ Lists the first event of each key that is failing, held or paused, in log order.
 events that wait in that key. The lines below a row show the start of the payload, and the last
 failed attempt. Pass SEQ to `where` or `skip`.";
 
-pub(crate) const SCHEDULED: &str = "\
+pub(crate) const SCHEDULED_HELP: &str = "\
 Examples:
   litepost scheduled
   litepost scheduled --destination shop.webhook --limit 10 --json
@@ -45,40 +46,49 @@ pub(crate) struct WaitingListArgs {
 }
 
 /// Lists the events that wait for this reason.
-pub(crate) fn run(command: &WaitingListArgs, wait: WaitReason) -> Result<(), CommandError> {
+pub(crate) fn run(command: &WaitingListArgs, reason: WaitReason) -> Result<(), CommandError> {
     let destination = command.destination.as_deref();
-    let files = destination
-        .map_or_else(|| operation_args::files(&command.place), |name| operation_args::files_of(&command.place, name))?;
-    let limits = AttemptLimits::load(&command.place)?;
-    let (mut rows, mut total) = (Vec::<WaitingRow<'_>>::new(), 0);
-    for location in &files {
-        let (found, count) = store::read(location, |snapshot| {
-            let page = browse::waiting(snapshot, wait, destination, &WaitingListPosition::default(), command.limit)?;
+    let outbox_args = &command.place;
+    let locations = match destination {
+        Some(name) => operation_args::files_of(outbox_args, name)?,
+        None => operation_args::files(outbox_args)?,
+    };
+    let attempt_limits = AttemptLimits::load(outbox_args)?;
+
+    let mut rows = Vec::<WaitingRow<'_>>::new();
+    let mut total = 0;
+    for location in &locations {
+        let (outbox_rows, outbox_total) = store::read(location, |snapshot| {
+            let page = browse::waiting(snapshot, reason, destination, &WaitingListPosition::default(), command.limit)?;
             let with_preview = |row: WaitingEvent| {
-                EventPreview::of_waiting(snapshot, &row, limits.of(location, &row.destination))
-                    .map(|preview| (location, row, preview))
+                let max_attempts = attempt_limits.max_attempts(location, &row.destination);
+                EventPreview::of_waiting(snapshot, &row, max_attempts).map(|preview| (location, row, preview))
             };
             Ok((page.rows.into_iter().map(with_preview).collect::<Result<Vec<_>, _>>()?, page.total))
         })?;
-        rows.extend(found);
-        total += count;
+        rows.extend(outbox_rows);
+        total += outbox_total;
     }
+
     if command.json {
-        let events = rows.iter().map(|(location, row, preview)| failed_events::document(row, preview, location));
+        let events = rows.iter().map(|(location, row, preview)| failed_events::row_to_json(row, preview, location));
         return output::json(&serde_json::json!({ "events": events.collect::<Vec<_>>(), "total": total }));
     }
+
     let mut out = BufferedStdout::new();
     if rows.is_empty() {
-        out.line(if wait == WaitReason::Blocked {
+        out.line(if reason == WaitReason::Blocked {
             "no blocked events"
         } else {
             "no scheduled events that a relay has read"
         })?;
     } else {
-        let table = if wait == WaitReason::Blocked { blocked } else { scheduled };
-        out.line(table(&rows, files.len() > 1))?;
+        let render_table = if reason == WaitReason::Blocked { render_blocked_table } else { render_scheduled_table };
+        let shows_outbox = locations.len() > 1;
+        out.line(render_table(&rows, shows_outbox))?;
     }
     out.flush()?;
+
     if usize::try_from(total).is_ok_and(|total| total > rows.len()) {
         report::say(&format!("showing {} of {total}; raise --limit to see more", rows.len()));
     }
@@ -87,28 +97,29 @@ pub(crate) fn run(command: &WaitingListArgs, wait: WaitReason) -> Result<(), Com
 
 type WaitingRow<'a> = (&'a OutboxLocation, WaitingEvent, EventPreview);
 
-fn position(location: &OutboxLocation, row: &WaitingEvent, names_outbox: bool) -> String {
-    if names_outbox { format!("{location} {}", row.seq) } else { row.seq.to_string() }
+fn format_position(location: &OutboxLocation, row: &WaitingEvent, shows_outbox: bool) -> String {
+    if shows_outbox { format!("{location} {}", row.seq) } else { row.seq.to_string() }
 }
 
-fn blocked(rows: &[WaitingRow<'_>], names_outbox: bool) -> String {
-    let mut listing = DetailTable::new(["SEQ", "DESTINATION", "TOPIC", "KEY", "STATE", "EVENTS", "TYPE"]);
+fn render_blocked_table(rows: &[WaitingRow<'_>], shows_outbox: bool) -> String {
+    let mut table = DetailTable::new(["SEQ", "DESTINATION", "TOPIC", "KEY", "STATE", "EVENTS", "TYPE"]);
     for (location, row, preview) in rows {
-        let (key, events) = (row.key.as_deref().unwrap_or_default(), row.events.to_string());
-        let cells = [&row.destination, &row.topic, key, &row.state, &events, &row.kind];
+        let key = row.key.as_deref().unwrap_or_default();
+        let event_count = row.events.to_string();
+        let cells = [&row.destination, &row.topic, key, &row.state, &event_count, &row.kind];
         let error = row.error.as_deref().or(row.error_code.as_deref());
-        listing.add(&position(location, row, names_outbox), &cells, preview, error);
+        table.add_event(&format_position(location, row, shows_outbox), &cells, preview, error);
     }
-    listing.text()
+    table.render()
 }
 
-fn scheduled(rows: &[WaitingRow<'_>], names_outbox: bool) -> String {
+fn render_scheduled_table(rows: &[WaitingRow<'_>], shows_outbox: bool) -> String {
     let mut table = output::table(["SEQ", "DESTINATION", "TOPIC", "KEY", "DUE"]);
     for (location, row, _) in rows {
         let key = row.key.as_deref().map_or_else(|| "-".into(), harmless);
         let mut cells =
-            vec![position(location, row, names_outbox), harmless(&row.destination), harmless(&row.topic), key];
-        cells.extend(row.next_attempt.map(|due| time(due.0)));
+            vec![format_position(location, row, shows_outbox), harmless(&row.destination), harmless(&row.topic), key];
+        cells.extend(row.next_attempt.map(|Millis(due_ms)| time(due_ms)));
         table.add_row(cells);
     }
     output::trimmed(&table)

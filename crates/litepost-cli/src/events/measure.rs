@@ -12,27 +12,34 @@ pub(super) struct JsonMeasurements {
     pub(super) bytes_min: usize,
 }
 
+/// Finds the depth, the number of top-level fields and a lower bound for the serialised size of `json` in one pass.
 pub(super) fn measure(json: &str) -> JsonMeasurements {
-    let mut found = JsonMeasurements::default();
-    let (mut depth, mut in_string, mut in_number) = (0_usize, false, false);
+    let mut measurements = JsonMeasurements::default();
+    let mut depth = 0_usize;
+    let mut in_string = false;
+    let mut in_number = false;
+
     let mut bytes = json.bytes();
     while let Some(byte) = bytes.next() {
-        let is_digit = !in_string && matches!(byte, b'0'..=b'9' | b'-' | b'+' | b'.' | b'e' | b'E');
-        let is_free = is_digit && in_number || !in_string && byte.is_ascii_whitespace();
-        found.bytes_min += usize::from(!is_free);
-        in_number = is_digit;
+        // A number counts as one byte, and white space outside strings as none.
+        let is_number_byte = !in_string && matches!(byte, b'0'..=b'9' | b'-' | b'+' | b'.' | b'e' | b'E');
+        let is_uncounted = (is_number_byte && in_number) || (!in_string && byte.is_ascii_whitespace());
+        measurements.bytes_min += usize::from(!is_uncounted);
+        in_number = is_number_byte;
+
         match byte {
+            // Skips the escaped character, and the four digits after `\u`.
             b'\\' => _ = bytes.next().filter(|escape| *escape == b'u').and_then(|_| bytes.nth(3)),
             b'"' => in_string = !in_string,
             _ if in_string => {}
             b'{' | b'[' => depth += 1,
             b'}' | b']' => depth = depth.saturating_sub(1),
-            b':' if depth == 1 => found.fields += 1,
+            b':' if depth == 1 => measurements.fields += 1,
             _ => {}
         }
-        found.depth = found.depth.max(depth);
+        measurements.depth = measurements.depth.max(depth);
     }
-    found
+    measurements
 }
 
 #[cfg(test)]

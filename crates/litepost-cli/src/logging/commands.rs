@@ -32,6 +32,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for FileNameLayer {
         if attributes.metadata().target() == OUTBOX_SPAN
             && let Some(span) = context.span(id)
         {
+            // The span's only field is the database's name.
             attributes.record(&mut |_: &Field, database: &dyn fmt::Debug| {
                 span.extensions_mut().replace(FileName(format!("{database:?}").into()));
             });
@@ -39,7 +40,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for FileNameLayer {
     }
 }
 
-/// Wraps a format, which can then call [`restrict`].
+/// Wraps a format, which can then call [`restrict_to_current_file`].
 pub(super) struct FileScopedFormat<F>(pub(super) F);
 
 impl<S, N, F> FormatEvent<S, N> for FileScopedFormat<F>
@@ -48,22 +49,25 @@ where
     N: for<'a> FormatFields<'a> + 'static,
     F: FormatEvent<S, N>,
 {
+    /// Formats the event with the wrapped format, while `CURRENT_FILE` holds the file of its span.
     fn format_event(&self, context: &FmtContext<'_, S, N>, writer: Writer<'_>, event: &Event<'_>) -> fmt::Result {
+        let Self(inner_format) = self;
         let mut spans = context.event_scope().into_iter().flatten();
         CURRENT_FILE.set(spans.find_map(|span| span.extensions().get::<FileName>().cloned()));
-        let result = self.0.format_event(context, writer, event);
+        let result = inner_format.format_event(context, writer, event);
         CURRENT_FILE.set(None);
         result
     }
 }
 
 /// Returns `text` with its commands restricted to the event's file, or `None` if that changes nothing.
-pub(super) fn restrict(text: &str) -> Option<String> {
-    let file = CURRENT_FILE.with_borrow(Clone::clone).filter(|_| text.contains('`'))?;
-    Some(crate::hints::for_outbox(text, &file.0)).filter(|restricted| restricted != text)
+pub(super) fn restrict_to_current_file(text: &str) -> Option<String> {
+    // Suggested commands stand in backticks.
+    let FileName(file) = CURRENT_FILE.with_borrow(Clone::clone).filter(|_| text.contains('`'))?;
+    Some(crate::hints::for_outbox(text, &file)).filter(|restricted_text| restricted_text != text)
 }
 
-/// Applies [`restrict`] to the strings of a line in JSON, and keeps the order of its fields.
+/// Applies [`restrict_to_current_file`] to the strings of a line in JSON, and keeps the order of its fields.
 pub(super) fn restrict_json(mut line: String) -> String {
     if !line.contains('`') {
         return line;
@@ -71,8 +75,8 @@ pub(super) fn restrict_json(mut line: String) -> String {
 
     let fields: serde_json::Map<String, serde_json::Value> = serde_json::from_str(&line).unwrap_or_default();
     for value in fields.values() {
-        if let Some(restricted) = value.as_str().and_then(restrict) {
-            line = line.replace(&value.to_string(), &serde_json::Value::from(restricted).to_string());
+        if let Some(restricted_text) = value.as_str().and_then(restrict_to_current_file) {
+            line = line.replace(&value.to_string(), &serde_json::Value::from(restricted_text).to_string());
         }
     }
     line

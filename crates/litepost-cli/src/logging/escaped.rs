@@ -8,7 +8,7 @@ use tracing_subscriber::field::{RecordFields, VisitOutput as _};
 use tracing_subscriber::fmt::FormatFields;
 use tracing_subscriber::fmt::format::{DefaultVisitor, Writer};
 
-use super::commands::restrict;
+use super::commands::restrict_to_current_file;
 
 /// Standard error for the JSON format, which leaves most of these characters as they are. Each write is a whole line.
 pub(super) struct EscapedStderr;
@@ -28,20 +28,23 @@ pub(super) struct EscapedFields;
 
 impl<'w> FormatFields<'w> for EscapedFields {
     fn format_fields<R: RecordFields>(&self, writer: Writer<'w>, fields: R) -> fmt::Result {
-        let mut visitor = EscapingVisitor(DefaultVisitor::new(writer, true));
+        let is_first_field = true;
+        let mut visitor = EscapingVisitor { inner: DefaultVisitor::new(writer, is_first_field) };
         fields.record(&mut visitor);
-        visitor.0.finish()
+        visitor.inner.finish()
     }
 }
 
-struct EscapingVisitor<'w>(DefaultVisitor<'w>);
+struct EscapingVisitor<'w> {
+    inner: DefaultVisitor<'w>,
+}
 
 impl Visit for EscapingVisitor<'_> {
     /// Further lines, as of a traceback, are indented so that they cannot pass for entries of the log.
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         let text = format!("{value:?}");
-        let text = escape(&restrict(&text).unwrap_or(text)).replace('\n', "\n    ");
-        self.0.record_debug(field, &format_args!("{text}"));
+        let text = escape(&restrict_to_current_file(&text).unwrap_or(text)).replace('\n', "\n    ");
+        self.inner.record_debug(field, &format_args!("{text}"));
     }
 
     fn record_str(&mut self, field: &Field, value: &str) {
@@ -49,7 +52,7 @@ impl Visit for EscapingVisitor<'_> {
             "message" => self.record_debug(field, &format_args!("{value}")),
             "traceback" => self.record_debug(field, &format_args!("\n{}", value.trim_end())),
             // Escaped quotes and backslashes would change a command's arguments.
-            _ if restrict(value).is_some() => self.record_debug(field, &format_args!("\"{value}\"")),
+            _ if restrict_to_current_file(value).is_some() => self.record_debug(field, &format_args!("\"{value}\"")),
             _ => self.record_debug(field, &value),
         }
     }

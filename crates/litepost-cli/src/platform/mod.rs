@@ -21,7 +21,7 @@ pub(crate) enum ControlRequest {
     Verify,
 }
 
-/// Numeric ids.
+/// The numeric ids of a file's user and group.
 #[derive(Clone, Copy)]
 #[cfg_attr(windows, allow(dead_code, reason = "Windows has no such ids"))]
 pub(crate) struct FileOwner {
@@ -31,8 +31,8 @@ pub(crate) struct FileOwner {
 
 /// The login name from the environment.
 pub(crate) fn user_name() -> Option<String> {
-    let names: &[&str] = if cfg!(windows) { &["USERNAME"] } else { &["USER", "LOGNAME"] };
-    names.iter().find_map(|name| std::env::var(name).ok().filter(|value| !value.is_empty()))
+    let variable_names: &[&str] = if cfg!(windows) { &["USERNAME"] } else { &["USER", "LOGNAME"] };
+    variable_names.iter().find_map(|name| std::env::var(name).ok().filter(|value| !value.is_empty()))
 }
 
 /// Whether the open files and locks of processes can be read from `/proc`.

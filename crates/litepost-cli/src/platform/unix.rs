@@ -16,22 +16,25 @@ use tokio::signal::unix::{self, SignalKind, signal};
 use super::{ControlRequest, FileOwner};
 use crate::filesystem::MountedFileSystem;
 
-/// Allows `wanted` open files, or as many as the system does.
-pub(crate) fn raise_descriptor_limit(wanted: Option<u64>) {
+/// Raises the limit on open files to `requested_limit`, or as far as the system allows. `None` means unlimited, in the
+/// system's limits too.
+pub(crate) fn raise_descriptor_limit(requested_limit: Option<u64>) {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    let raised = wanted.into_iter().chain(maximum).min();
-    if current.is_some_and(|current| raised.is_none_or(|raised| raised > current)) {
-        let _ = setrlimit(Resource::Nofile, Rlimit { current: raised, maximum });
+    let new_limit = requested_limit.into_iter().chain(maximum).min();
+    let is_increase = current.is_some_and(|current| new_limit.is_none_or(|new_limit| new_limit > current));
+    if is_increase {
+        let _ = setrlimit(Resource::Nofile, Rlimit { current: new_limit, maximum });
     }
 }
 
 /// Writes a file that only its owner may read.
 pub(crate) fn write_private(path: &Path, text: &str) -> io::Result<()> {
-    const MODE: u32 = 0o600;
-    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(MODE).open(path)?;
+    const OWNER_ONLY_MODE: u32 = 0o600;
+    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(OWNER_ONLY_MODE).open(path)?;
     // An existing file has kept its mode.
-    file.set_permissions(Permissions::from_mode(MODE))?;
+    file.set_permissions(Permissions::from_mode(OWNER_ONLY_MODE))?;
     file.write_all(text.as_bytes())
 }
 
@@ -49,7 +52,8 @@ pub(crate) struct StopSignals {
 
 impl StopSignals {
     pub(crate) fn listen() -> io::Result<Self> {
-        let (terminate, interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+        let terminate = signal(SignalKind::terminate())?;
+        let interrupt = signal(SignalKind::interrupt())?;
         Ok(Self { terminate, interrupt, hangup: None })
     }
 
@@ -60,10 +64,10 @@ impl StopSignals {
 
     /// Waits for the next signal.
     pub(crate) async fn recv(&mut self) {
-        self.next().await;
+        self.next_signal().await;
     }
 
-    async fn next(&mut self) -> Signal {
+    async fn next_signal(&mut self) -> Signal {
         tokio::select! {
             _ = self.terminate.recv() => Signal::TERM,
             _ = self.interrupt.recv() => Signal::INT,
@@ -79,9 +83,9 @@ pub(crate) async fn run_to_end(mut command: tokio::process::Command) -> io::Resu
     loop {
         tokio::select! {
             status = child.wait() => return status,
-            received = signals.next() => if let (Signal::TERM, Some(pid)) = (received, child.id()) {
+            signal = signals.next_signal() => if let (Signal::TERM, Some(pid)) = (signal, child.id()) {
                 // It may just have exited.
-                let _ = send(pid, Signal::TERM);
+                let _ = send_signal(pid, Signal::TERM);
             },
         }
     }
@@ -89,15 +93,16 @@ pub(crate) async fn run_to_end(mut command: tokio::process::Command) -> io::Resu
 
 /// Stops a child and waits for it. `None` when the signal itself ended the child, before it had installed a handler.
 pub(crate) fn terminate(child: &mut Child) -> io::Result<Option<ExitStatus>> {
-    send(child.id(), Signal::TERM)?;
-    Ok(Some(child.wait()?).filter(|status| status.signal() != Some(Signal::TERM.as_raw())))
+    send_signal(child.id(), Signal::TERM)?;
+    let status = child.wait()?;
+    Ok(Some(status).filter(|status| status.signal() != Some(Signal::TERM.as_raw())))
 }
 
 /// The requests of one kind.
 pub(crate) type ControlRequests = unix::Signal;
 
 /// Receives one kind of request: SIGHUP to reload, SIGUSR1 to verify.
-pub(crate) fn requests(kind: ControlRequest) -> io::Result<ControlRequests> {
+pub(crate) fn listen_for_requests(kind: ControlRequest) -> io::Result<ControlRequests> {
     signal(match kind {
         ControlRequest::Reload => SignalKind::hangup(),
         ControlRequest::Verify => SignalKind::user_defined1(),
@@ -112,53 +117,64 @@ pub(crate) fn may_request_reload(pid: u32) -> bool {
     is_litepost && (!super::has_procfs() || (is_run_command(pid) && handles_hangup(pid)))
 }
 
+/// Whether the process is `litepost run` or `runservice` without an application to supervise.
 fn is_run_command(pid: u32) -> bool {
-    let arguments = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-    let mut words = arguments.split(|&byte| byte == 0).skip(1);
+    // Each argument ends with a NUL byte, so the last piece is empty.
+    let command_line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    let mut arguments = command_line.split(|&byte| byte == 0).skip(1);
+    if !matches!(arguments.next(), Some(b"run" | b"runservice")) {
+        return false;
+    }
+
     // With `-- COMMAND` the process would forward SIGHUP to the application. Its relay is a child.
-    matches!(words.next(), Some(b"run" | b"runservice"))
-        && words.skip_while(|word| *word != b"--").nth(1).is_none_or(<[u8]>::is_empty)
+    let application = arguments.skip_while(|argument| *argument != b"--").nth(1);
+    application.is_none_or(<[u8]>::is_empty)
 }
 
+/// Whether the process has installed a handler for SIGHUP. False without `/proc`.
 fn handles_hangup(pid: u32) -> bool {
-    has_hangup(pid, "SigCgt:")
+    mask_contains_hangup(pid, "SigCgt:")
 }
 
 /// Whether this process ignores SIGHUP. False without `/proc`.
 pub(crate) fn ignores_hangup() -> bool {
-    has_hangup(std::process::id(), "SigIgn:")
+    mask_contains_hangup(std::process::id(), "SigIgn:")
 }
 
-/// Whether SIGHUP is in one of the signal masks of a process.
-fn has_hangup(pid: u32, mask: &str) -> bool {
+/// Whether SIGHUP is in the signal mask that follows `mask_label` in `/proc/PID/status`.
+fn mask_contains_hangup(pid: u32, mask_label: &str) -> bool {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let found = status.lines().find_map(|line| u128::from_str_radix(line.strip_prefix(mask)?.trim(), 16).ok());
-    found.is_some_and(|mask| mask & (1 << (Signal::HUP.as_raw() - 1)) != 0)
+    let mask = status.lines().find_map(|line| u128::from_str_radix(line.strip_prefix(mask_label)?.trim(), 16).ok());
+    let hangup_bit = 1 << (Signal::HUP.as_raw() - 1);
+    mask.is_some_and(|mask| mask & hangup_bit != 0)
 }
 
 pub(crate) fn request_reload(pid: u32) -> io::Result<()> {
-    send(pid, Signal::HUP)
+    send_signal(pid, Signal::HUP)
 }
 
-fn send(pid: u32, signal: Signal) -> io::Result<()> {
+fn send_signal(pid: u32, signal: Signal) -> io::Result<()> {
     let pid = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or(rustix::io::Errno::SRCH)?;
     Ok(kill_process(pid, signal)?)
 }
 
 /// Sends `KEY=value` lines to systemd, if it started this process.
 pub(crate) fn notify_service_manager(state: &str) -> io::Result<()> {
-    sd_notify::notify(false, &[NotifyState::Custom(state)])
+    let unset_environment = false;
+    sd_notify::notify(unset_environment, &[NotifyState::Custom(state)])
 }
 
 /// The timeout of systemd's watchdog, if it is enabled.
 pub(crate) fn watchdog_timeout() -> Option<Duration> {
-    let mut micros = 0;
-    (sd_notify::watchdog_enabled(false, &mut micros) && micros > 0).then(|| Duration::from_micros(micros))
+    let unset_environment = false;
+    let mut timeout_micros = 0;
+    let is_enabled = sd_notify::watchdog_enabled(unset_environment, &mut timeout_micros);
+    (is_enabled && timeout_micros > 0).then(|| Duration::from_micros(timeout_micros))
 }
 
 /// `None` if the file does not exist.
-pub(crate) fn owner(path: &Path) -> Option<FileOwner> {
-    path.metadata().ok().map(|file| FileOwner { user: file.uid(), group: file.gid() })
+pub(crate) fn file_owner(path: &Path) -> Option<FileOwner> {
+    path.metadata().ok().map(|metadata| FileOwner { user: metadata.uid(), group: metadata.gid() })
 }
 
 /// Creates a directory and its parents. If root does so, the directory gets this owner.
@@ -170,8 +186,8 @@ pub(crate) fn create_directory_for(path: &Path, owner: Option<FileOwner>) -> io:
 
 /// A file's permission bits and its owner's user id.
 #[allow(clippy::unnecessary_wraps, reason = "the signature is the same on every platform")]
-pub(crate) fn mode_and_owner(file: &Metadata) -> Option<(u32, u32)> {
-    Some((file.mode() & 0o777, file.uid()))
+pub(crate) fn mode_and_owner(metadata: &Metadata) -> Option<(u32, u32)> {
+    Some((metadata.mode() & 0o777, metadata.uid()))
 }
 
 /// The file system that holds a canonical path.
@@ -183,10 +199,13 @@ pub(crate) fn mount_of(path: &Path) -> Option<MountedFileSystem> {
 /// The file system that holds a canonical path.
 #[cfg(target_os = "macos")]
 pub(crate) fn mount_of(path: &Path) -> Option<MountedFileSystem> {
-    let text = |field: &[i8]| {
+    let decode_c_string = |field: &[i8]| {
         let bytes: Vec<u8> = field.iter().map(|byte| byte.cast_unsigned()).take_while(|&byte| byte != 0).collect();
         String::from_utf8_lossy(&bytes).into_owned()
     };
-    let found = rustix::fs::statfs(path).ok()?;
-    Some(MountedFileSystem { kind: text(&found.f_fstypename), at: text(&found.f_mntonname).into() })
+    let stats = rustix::fs::statfs(path).ok()?;
+    Some(MountedFileSystem {
+        kind: decode_c_string(&stats.f_fstypename),
+        at: decode_c_string(&stats.f_mntonname).into(),
+    })
 }

@@ -32,11 +32,21 @@ pub(crate) fn run_main<T: Send + 'static>(main: fn() -> T) -> T {
 }
 
 /// Handles Ctrl-C, Ctrl-Break, closing the console and shutdown from its creation on.
-pub(crate) struct StopSignals(CtrlC, CtrlBreak, CtrlClose, CtrlShutdown);
+pub(crate) struct StopSignals {
+    ctrl_c: CtrlC,
+    ctrl_break: CtrlBreak,
+    close: CtrlClose,
+    shutdown: CtrlShutdown,
+}
 
 impl StopSignals {
     pub(crate) fn listen() -> io::Result<Self> {
-        Ok(Self(windows::ctrl_c()?, windows::ctrl_break()?, windows::ctrl_close()?, windows::ctrl_shutdown()?))
+        Ok(Self {
+            ctrl_c: windows::ctrl_c()?,
+            ctrl_break: windows::ctrl_break()?,
+            close: windows::ctrl_close()?,
+            shutdown: windows::ctrl_shutdown()?,
+        })
     }
 
     /// The same as `listen`: closing the console always ends the process.
@@ -47,17 +57,17 @@ impl StopSignals {
     /// Waits for the next event.
     pub(crate) async fn recv(&mut self) {
         tokio::select! {
-            _ = self.0.recv() => {}
-            _ = self.1.recv() => {}
-            _ = self.2.recv() => {}
-            _ = self.3.recv() => {}
+            _ = self.ctrl_c.recv() => {}
+            _ = self.ctrl_break.recv() => {}
+            _ = self.close.recv() => {}
+            _ = self.shutdown.recv() => {}
         }
     }
 }
 
 /// Runs a command to its end, whatever console events arrive. The console sends them to both processes.
 pub(crate) async fn run_to_end(mut command: tokio::process::Command) -> io::Result<ExitStatus> {
-    let _handled = StopSignals::listen()?;
+    let _signal_guard = StopSignals::listen()?;
     command.status().await
 }
 
@@ -79,25 +89,29 @@ fn pipe_name(kind: ControlRequest, pid: u32) -> String {
 pub(crate) type ControlRequests = mpsc::Receiver<()>;
 
 /// Receives one kind of request: a client connects to the pipe and writes a byte.
-pub(crate) fn requests(kind: ControlRequest) -> io::Result<ControlRequests> {
+pub(crate) fn listen_for_requests(kind: ControlRequest) -> io::Result<ControlRequests> {
     let name = pipe_name(kind, std::process::id());
-    let create = move |first| ServerOptions::new().access_outbound(false).first_pipe_instance(first).create(&name);
-    let mut listening = create(true)?;
+    let create_pipe = move |is_first_instance| {
+        ServerOptions::new().access_outbound(false).first_pipe_instance(is_first_instance).create(&name)
+    };
+    let mut listening_pipe = create_pipe(true)?;
+
     let (sender, receiver) = mpsc::channel(1);
     tokio::spawn(async move {
         loop {
-            let connected = listening.connect().await;
+            let connect_result = listening_pipe.connect().await;
             // The next instance is created first, so that the name never disappears.
-            let mut client = match create(false) {
-                Ok(next) => std::mem::replace(&mut listening, next),
+            let mut connected_pipe = match create_pipe(false) {
+                Ok(next_pipe) => std::mem::replace(&mut listening_pipe, next_pipe),
                 Err(error) => {
                     tracing::error!(%error, "cannot accept further requests; restart the relay");
                     return;
                 }
             };
+
             let sender = sender.clone();
             tokio::spawn(async move {
-                if connected.is_ok() && client.read_u8().await.is_ok() {
+                if connect_result.is_ok() && connected_pipe.read_u8().await.is_ok() {
                     // A full channel means that a request is already pending.
                     let _ = sender.try_send(());
                 }
@@ -131,7 +145,7 @@ pub(crate) fn watchdog_timeout() -> Option<Duration> {
 }
 
 /// Windows has no numeric user ids.
-pub(crate) fn owner(_path: &Path) -> Option<FileOwner> {
+pub(crate) fn file_owner(_path: &Path) -> Option<FileOwner> {
     None
 }
 
@@ -141,15 +155,15 @@ pub(crate) fn create_directory_for(path: &Path, _owner: Option<FileOwner>) -> io
 }
 
 /// Windows has access control lists instead of permission bits.
-pub(crate) fn mode_and_owner(_file: &Metadata) -> Option<(u32, u32)> {
+pub(crate) fn mode_and_owner(_metadata: &Metadata) -> Option<(u32, u32)> {
     None
 }
 
 /// The network share that holds a canonical path; `None` on a local drive. Canonical paths resolve mapped drives to shares.
 pub(crate) fn mount_of(path: &Path) -> Option<MountedFileSystem> {
     let Component::Prefix(prefix) = path.components().next()? else { return None };
-    let remote = matches!(prefix.kind(), Prefix::UNC(..) | Prefix::VerbatimUNC(..));
-    remote.then(|| MountedFileSystem { kind: NETWORK_SHARE.into(), at: prefix.as_os_str().into() })
+    let is_network_share = matches!(prefix.kind(), Prefix::UNC(..) | Prefix::VerbatimUNC(..));
+    is_network_share.then(|| MountedFileSystem { kind: NETWORK_SHARE.into(), at: prefix.as_os_str().into() })
 }
 
 /// Windows has no such limit.

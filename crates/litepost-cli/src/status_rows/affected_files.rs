@@ -7,9 +7,10 @@ use litepost_store::health::{HealthFinding, HealthProblem};
 use super::StatusRow;
 use crate::{hints, replicas};
 
-/// Describes a problem of such a kind, with the files that have it. The file that has waited longest comes first.
-pub(super) fn finding(row: &StatusRow, merged: &HealthProblem) -> Option<HealthFinding> {
-    let names_files = match merged {
+/// One finding for a problem that needs no command for each file; `None` for any other problem. Where it names the
+/// affected files, the one that has waited longest comes first.
+pub(super) fn summarize_problem(row: &StatusRow, merged_problem: &HealthProblem) -> Option<HealthFinding> {
+    let should_name_files = match merged_problem {
         HealthProblem::AwaitingTurn { .. } => true,
         HealthProblem::OutboxFull(_)
         | HealthProblem::Handover { .. }
@@ -19,15 +20,16 @@ pub(super) fn finding(row: &StatusRow, merged: &HealthProblem) -> Option<HealthF
         _ => return None,
     };
 
-    let files = row.outboxes.iter().filter_map(|file| Some((&*file.database, file.status.problem(merged.kind())?)));
+    let files =
+        row.outboxes.iter().filter_map(|file| Some((&*file.database, file.status.problem(merged_problem.kind())?)));
     let mut files: Vec<_> = files.collect();
     files.sort_by_key(|(_, problem)| match problem {
         HealthProblem::AwaitingTurn { age_ms } => Reverse(*age_ms),
         _ => Reverse(0),
     });
 
-    let mut finding = HealthFinding::of(merged, &row.full_name());
-    if names_files {
+    let mut finding = HealthFinding::of(merged_problem, &row.full_name());
+    if should_name_files {
         let names: Vec<&str> = files.into_iter().map(|(name, _)| name).collect();
         finding.summary = format!("{}: {}", replicas::some_of(&names), finding.summary);
     }

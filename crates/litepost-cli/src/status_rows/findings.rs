@@ -2,6 +2,7 @@
 //!
 //! Invariant: a command that changes events acts only on the files that its finding names.
 
+use litepost_core::Millis;
 use litepost_store::breaker::BreakerState;
 use litepost_store::browse::WaitingEvent;
 use litepost_store::health::{HealthFinding, HealthProblem, Severity};
@@ -12,11 +13,11 @@ use crate::commands::locate;
 use crate::{clock, hints, output, replicas};
 
 /// The most files that get a finding of their own for one kind of problem.
-pub(super) const FILES_MAX: usize = 5;
+pub(super) const MAX_DESCRIBED_FILES: usize = 5;
 
 /// The findings of a destination, the most urgent first, with commands that are ready to paste.
-pub(super) fn of(row: &StatusRow) -> Vec<HealthFinding> {
-    let mut findings = if row.sources.len() > 1 { of_sources(row) } else { of_destination(row) };
+pub(super) fn describe_row(row: &StatusRow) -> Vec<HealthFinding> {
+    let mut findings = if row.sources.len() > 1 { describe_sources(row) } else { describe_destination(row) };
     for finding in &mut findings {
         finding.cause = finding.cause.as_deref().map(hints::complete);
         finding.next_step = hints::complete(&finding.next_step);
@@ -25,17 +26,18 @@ pub(super) fn of(row: &StatusRow) -> Vec<HealthFinding> {
 }
 
 /// The pauses that one command may end, given each file's problems: every file has them, from the same operator for the same reason.
-pub(crate) fn common_pauses<'a>(files: impl Iterator<Item = &'a [HealthProblem]>) -> Vec<PauseRecord> {
+pub(crate) fn common_pauses<'a>(problems_by_file: impl Iterator<Item = &'a [HealthProblem]>) -> Vec<PauseRecord> {
+    // No single command selects the files of a pattern.
     if hints::is_pattern_given() {
         return Vec::new();
     }
 
-    let mut files = files.map(pauses_among);
-    let mut common = files.next().unwrap_or_default().to_vec();
-    for pauses in files {
-        common.retain(|pause| has_pause(pauses, pause));
+    let mut pauses_by_file = problems_by_file.map(pauses_among);
+    let mut shared_pauses = pauses_by_file.next().unwrap_or_default().to_vec();
+    for pauses in pauses_by_file {
+        shared_pauses.retain(|pause| has_pause(pauses, pause));
     }
-    common
+    shared_pauses
 }
 
 fn pauses_among(problems: &[HealthProblem]) -> &[PauseRecord] {
@@ -46,6 +48,7 @@ fn pauses_among(problems: &[HealthProblem]) -> &[PauseRecord] {
     pauses.unwrap_or_default()
 }
 
+/// Whether `pauses` has one with the scope, operator and reason of `pause`.
 fn has_pause(pauses: &[PauseRecord], pause: &PauseRecord) -> bool {
     pauses.iter().any(|other| {
         other.kind == pause.kind
@@ -55,11 +58,13 @@ fn has_pause(pauses: &[PauseRecord], pause: &PauseRecord) -> bool {
     })
 }
 
-fn of_sources(row: &StatusRow) -> Vec<HealthFinding> {
-    let mut findings = super::sources::findings(&row.sources);
+/// The findings of a replica that has several source files.
+fn describe_sources(row: &StatusRow) -> Vec<HealthFinding> {
+    let mut findings = super::sources::grouped_findings(&row.sources);
 
-    // Those have only the first warning of each source.
-    for finding in row.assessed.iter().filter_map(|problem| affected_files::finding(row, problem)) {
+    // Those cover only the first warning of each source.
+    let merged_problems = &row.assessed;
+    for finding in merged_problems.iter().filter_map(|problem| affected_files::summarize_problem(row, problem)) {
         if findings.iter().all(|other| other.kind != finding.kind) {
             findings.push(finding);
         }
@@ -67,28 +72,37 @@ fn of_sources(row: &StatusRow) -> Vec<HealthFinding> {
     findings
 }
 
-fn of_destination(row: &StatusRow) -> Vec<HealthFinding> {
-    let name = row.full_name();
-    let mut findings: Vec<HealthFinding> = unconfigured(row, &name).into_iter().collect();
+/// The findings of any destination except a replica with several sources.
+fn describe_destination(row: &StatusRow) -> Vec<HealthFinding> {
+    let destination = row.full_name();
+    let merged_problems = &row.assessed;
+    let mut findings: Vec<HealthFinding> = describe_unconfigured(row, &destination).into_iter().collect();
+
     // No relay will deliver to it, so its other problems have the same remedy.
     if row.configured == Some(false) && row.replica.is_none() {
-        let full = row.assessed.iter().find(|problem| matches!(problem, HealthProblem::OutboxFull(_)));
-        findings.extend(full.and_then(|problem| affected_files::finding(row, problem)));
+        let full_outbox = merged_problems.iter().find(|problem| matches!(problem, HealthProblem::OutboxFull(_)));
+        findings.extend(full_outbox.and_then(|problem| affected_files::summarize_problem(row, problem)));
         return findings;
     }
-    findings.extend(after_cutover(row));
+
+    findings.extend(describe_cutover(row));
     // After a cutover, the remedies of these problems would fail or do nothing.
-    let has_ended = row.cut_over || (!row.outboxes.is_empty() && row.outboxes.iter().all(|outbox| outbox.moved));
-    let problems = row.assessed.iter().filter(|problem| {
-        !has_ended
+    let is_cut_over = row.cut_over || (!row.outboxes.is_empty() && row.outboxes.iter().all(|outbox| outbox.moved));
+    let problems = merged_problems.iter().filter(|problem| {
+        !is_cut_over
             || !matches!(
                 problem,
                 HealthProblem::NoRelay { .. } | HealthProblem::Overdue { .. } | HealthProblem::Paused(_)
             )
     });
+
     // One file's notice must not precede another file's warning.
-    let (notices, urgent): (Vec<_>, Vec<_>) = problems.partition(|problem| problem.severity() == Severity::Notice);
-    findings.extend(urgent.into_iter().chain(notices).flat_map(|problem| of_problem(row, &name, problem)));
+    let (notices, urgent_problems): (Vec<_>, Vec<_>) =
+        problems.partition(|problem| problem.severity() == Severity::Notice);
+    findings.extend(
+        urgent_problems.into_iter().chain(notices).flat_map(|problem| describe_problem(row, &destination, problem)),
+    );
+
     if row.in_sqloutbox > 0 && BreakerState::of(&row.state) == BreakerState::Closed && findings.is_empty() {
         let summary =
             format!("{} still in the sqloutbox queue", output::agreeing(row.in_sqloutbox, "row is", "rows are"));
@@ -102,51 +116,63 @@ fn of_destination(row: &StatusRow) -> Vec<HealthFinding> {
 }
 
 /// Describes a problem that is merged from all files: once, or for each file if its remedy concerns one.
-fn of_problem(row: &StatusRow, name: &str, merged: &HealthProblem) -> Vec<HealthFinding> {
-    if matches!(merged, HealthProblem::Paused(_)) && !row.outboxes.is_empty() {
-        return of_pauses(row, name);
+fn describe_problem(row: &StatusRow, destination: &str, merged_problem: &HealthProblem) -> Vec<HealthFinding> {
+    if matches!(merged_problem, HealthProblem::Paused(_)) && !row.outboxes.is_empty() {
+        return describe_pauses(row, destination);
     }
-    if let Some(finding) = affected_files::finding(row, merged) {
+    if let Some(finding) = affected_files::summarize_problem(row, merged_problem) {
         return vec![finding];
     }
 
-    let files = row.outboxes.iter().filter_map(|file| Some((file, file.status.problem(merged.kind())?.clone())));
-    let files: Vec<_> = files.collect();
-    let concerns_one_file = files.iter().any(|(file, problem)| match problem {
+    let file_problems =
+        row.outboxes.iter().filter_map(|file| Some((file, file.status.problem(merged_problem.kind())?.clone())));
+    let file_problems: Vec<_> = file_problems.collect();
+    let concerns_one_file = file_problems.iter().any(|(file, problem)| match problem {
         HealthProblem::Copied | HealthProblem::Held { .. } | HealthProblem::Stopped { .. } => true,
         // A refused move of a topic suggests commands in its error.
         HealthProblem::Unavailable { error } => hints::for_outbox(error, &file.database) != *error,
         _ => false,
     });
-    if concerns_one_file { of_files(row, name, &files) } else { Vec::from_iter(finding(row, name, merged)) }
+
+    if concerns_one_file {
+        describe_per_file(row, destination, &file_problems)
+    } else {
+        Vec::from_iter(describe_for_all_files(row, destination, merged_problem))
+    }
 }
 
-fn of_pauses(row: &StatusRow, name: &str) -> Vec<HealthFinding> {
-    let common = common_pauses(row.outboxes.iter().map(|file| file.status.problems.as_slice()));
-    let files = row.outboxes.iter().filter_map(|file| {
-        let mut own = pauses_among(&file.status.problems).to_vec();
-        own.retain(|pause| !has_pause(&common, pause));
-        (!own.is_empty()).then_some((file, HealthProblem::Paused(own)))
+/// One finding for the pauses that all files share, followed by those of the files that have further pauses.
+fn describe_pauses(row: &StatusRow, destination: &str) -> Vec<HealthFinding> {
+    let shared_pauses = common_pauses(row.outboxes.iter().map(|file| file.status.problems.as_slice()));
+    let file_problems = row.outboxes.iter().filter_map(|file| {
+        let mut own_pauses = pauses_among(&file.status.problems).to_vec();
+        own_pauses.retain(|pause| !has_pause(&shared_pauses, pause));
+        (!own_pauses.is_empty()).then_some((file, HealthProblem::Paused(own_pauses)))
     });
 
-    let mut findings = of_files(row, name, &files.collect::<Vec<_>>());
-    if !common.is_empty() {
-        findings.insert(0, HealthFinding::of(&HealthProblem::Paused(common), name));
+    let mut findings = describe_per_file(row, destination, &file_problems.collect::<Vec<_>>());
+    if !shared_pauses.is_empty() {
+        findings.insert(0, HealthFinding::of(&HealthProblem::Paused(shared_pauses), destination));
     }
     findings
 }
 
 /// Describes the first files that have one kind of problem, and counts the rest.
-fn of_files(row: &StatusRow, name: &str, files: &[(&OutboxRow, HealthProblem)]) -> Vec<HealthFinding> {
+fn describe_per_file(
+    row: &StatusRow,
+    destination: &str,
+    file_problems: &[(&OutboxRow, HealthProblem)],
+) -> Vec<HealthFinding> {
     let mut findings = Vec::new();
-    for (file, problem) in files.iter().take(FILES_MAX) {
-        let mut finding = HealthFinding::of(problem, name);
+    for (file, problem) in file_problems.iter().take(MAX_DESCRIBED_FILES) {
+        let mut finding = HealthFinding::of(problem, destination);
         finding.summary.insert_str(0, &output::outbox_prefix(&file.database, row.outboxes.len() > 1));
         match (problem, &file.status.hold) {
             (HealthProblem::Copied, _) => finding.summary = HealthFinding::copy_summary(&file.database),
-            (HealthProblem::Held { .. }, Some(hold)) => finding.next_step = release(name, hold),
+            (HealthProblem::Held { .. }, Some(hold)) => finding.next_step = release_hint(destination, hold),
             // The reason tells a suspended tenant from one that was paused for a deployment.
             (HealthProblem::Paused(pauses), _) => {
+                // A pause of the whole destination is preferred.
                 let shown_pause = pauses.iter().min_by_key(|pause| pause.kind != "destination");
                 let reason =
                     shown_pause.filter(|pause| !pause.is_unfinished_command()).and_then(|pause| pause.reason.as_ref());
@@ -160,35 +186,36 @@ fn of_files(row: &StatusRow, name: &str, files: &[(&OutboxRow, HealthProblem)]) 
         findings.push(finding);
     }
 
-    if let Some((next_file, problem)) = files.get(FILES_MAX) {
-        let count = output::agreeing(files.len() - FILES_MAX, "more file has", "more files have");
+    if let Some((next_file, problem)) = file_problems.get(MAX_DESCRIBED_FILES) {
+        let count = output::agreeing(file_problems.len() - MAX_DESCRIBED_FILES, "more file has", "more files have");
         let next_step = hints::for_database("see each one's commands, as with `litepost status`", &next_file.database);
-        let mut rest = HealthFinding::warning(problem.kind(), format!("{count} this problem"), next_step);
-        rest.severity = problem.severity();
-        findings.push(rest);
+        let mut remainder = HealthFinding::warning(problem.kind(), format!("{count} this problem"), next_step);
+        remainder.severity = problem.severity();
+        findings.push(remainder);
     }
     findings
 }
 
-fn finding(row: &StatusRow, name: &str, problem: &HealthProblem) -> Option<HealthFinding> {
-    let mut finding = HealthFinding::of(problem, name);
+/// One finding for a problem, whichever files have it. `None` if it needs no report.
+fn describe_for_all_files(row: &StatusRow, destination: &str, problem: &HealthProblem) -> Option<HealthFinding> {
+    let mut finding = HealthFinding::of(problem, destination);
     match (problem, &row.blocked_topic) {
         (HealthProblem::NoRelay { .. }, ..) if row.replica.is_some() && row.configured != Some(true) => {
-            let next_step = replicas::restart_or_remove(row.outboxes.first()?.database.as_ref(), name);
+            let next_step = replicas::restart_or_remove(row.outboxes.first()?.database.as_ref(), destination);
             return Some(HealthFinding::warning(
                 finding.kind,
                 "is not running, so the log keeps its changes".into(),
                 next_step,
             ));
         }
-        // The state or the outage says it, and there is nothing to do.
+        // The destination's state or its outage already shows this, and there is nothing to do.
         (HealthProblem::NoRelay { is_needed: false } | HealthProblem::Waiting { .. }, ..) => return None,
-        (HealthProblem::Unavailable { .. }, ..) => finding.next_step.extend(pause(row, name)),
-        (HealthProblem::Rejected { .. }, Some((database, first))) => {
-            let total = std::mem::take(&mut finding.summary);
-            explain_topic(&mut finding, first);
+        (HealthProblem::Unavailable { .. }, ..) => finding.next_step.extend(describe_next_attempt(row, destination)),
+        (HealthProblem::Rejected { .. }, Some((database, rejected_event))) => {
+            let overall_summary = std::mem::take(&mut finding.summary);
+            explain_blocked_topic(&mut finding, rejected_event);
             if row.outboxes.len() > 1 {
-                finding.summary = format!("{total}; in {database}, {}", finding.summary);
+                finding.summary = format!("{overall_summary}; in {database}, {}", finding.summary);
             }
         }
         (HealthProblem::DeadLetters { .. }, ..) if row.too_many_dead => {
@@ -199,11 +226,12 @@ fn finding(row: &StatusRow, name: &str, problem: &HealthProblem) -> Option<Healt
     Some(finding)
 }
 
-/// Until when an unavailable destination waits.
-fn pause(row: &StatusRow, name: &str) -> Option<String> {
-    let until = row.next_attempt?.0;
-    let (time, left) = (locate::time(until), output::age(until - clock::wall_ms()));
-    let remedy = format!("waits until {time} (in {left}), or run `litepost retry {name}`");
+/// A clause for a hint: until when an unavailable destination waits, and how to retry now. `None` if it does not wait.
+fn describe_next_attempt(row: &StatusRow, destination: &str) -> Option<String> {
+    let Millis(next_attempt_ms) = row.next_attempt?;
+    let time = locate::time(next_attempt_ms);
+    let time_left = output::age(next_attempt_ms - clock::wall_ms());
+    let remedy = format!("waits until {time} (in {time_left}), or run `litepost retry {destination}`");
     if !hints::is_pattern_given() && row.outboxes.iter().all(|file| file.status.problem("unavailable").is_some()) {
         return Some(format!("; delivery {remedy}"));
     }
@@ -211,15 +239,15 @@ fn pause(row: &StatusRow, name: &str) -> Option<String> {
     // In another file, a retry would use up attempts of rejected events.
     let mut waiting_files = row.outboxes.iter().filter(|file| file.status.problem("waiting").is_some());
     let database = &waiting_files.next()?.database;
-    let others = match waiting_files.count() {
+    let other_files_clause = match waiting_files.count() {
         0 => String::new(),
         count => format!("; {}", output::agreeing(count, "more file waits", "more files wait")),
     };
-    Some(format!("; for {database}, delivery {}{others}", hints::for_outbox(&remedy, database)))
+    Some(format!("; for {database}, delivery {}{other_files_clause}", hints::for_outbox(&remedy, database)))
 }
 
 /// Reports a replica that was cut over, or an outbox that a cutover has moved.
-fn after_cutover(row: &StatusRow) -> Option<HealthFinding> {
+fn describe_cutover(row: &StatusRow) -> Option<HealthFinding> {
     if row.cut_over {
         let database = &row.outboxes.first()?.database;
         let next_step = "if --cutover did not finish, run it again; then delete the replica's service or configuration";
@@ -228,13 +256,15 @@ fn after_cutover(row: &StatusRow) -> Option<HealthFinding> {
         finding.severity = Severity::Notice;
         return Some(finding);
     }
+
     let database = &row.outboxes.iter().find(|outbox| outbox.moved)?.database;
     let next_step = "set `database` to the URL that the cutover was given; if --cutover did not finish, run it again";
     Some(HealthFinding::warning("moved", format!("the outbox in {database} has moved to PostgreSQL"), next_step.into()))
 }
 
 /// Reports state that the configuration no longer accounts for. `litepost replicate` needs no configuration.
-fn unconfigured(row: &StatusRow, name: &str) -> Option<HealthFinding> {
+fn describe_unconfigured(row: &StatusRow, name: &str) -> Option<HealthFinding> {
+    // A file that has the destination's state, although the configuration no longer routes it there.
     let file = row.left_behind.as_ref().filter(|_| row.replica.is_none())?;
     let (summary, next_step) = if row.configured == Some(false) {
         (
@@ -253,33 +283,36 @@ fn unconfigured(row: &StatusRow, name: &str) -> Option<HealthFinding> {
     Some(HealthFinding::warning("unconfigured", summary, next_step))
 }
 
-fn explain_topic(finding: &mut HealthFinding, first: &WaitingEvent) {
+/// Rewrites `finding` for a rejected event that blocks its whole topic because it has no key.
+fn explain_blocked_topic(finding: &mut HealthFinding, rejected_event: &WaitingEvent) {
     finding.summary = format!(
         "topic {} is blocked, with {}, by rejected event {}, which has no key and will be retried",
-        first.topic,
-        output::count(first.events, "pending event"),
-        first.seq,
+        rejected_event.topic,
+        output::count(rejected_event.events, "pending event"),
+        rejected_event.seq,
     );
-    finding.cause.clone_from(&first.error);
+    finding.cause.clone_from(&rejected_event.error);
     finding.next_step =
         "events without a key are ordered per topic, so give them keys or, for a sink, set ordering = \"keyed\"".into();
 }
 
-/// The commands that end a hold.
-fn release(name: &str, hold: &HeldGroup) -> String {
-    let scope = format!(" --{}={}", hold.scope.kind(), hints::quoted(hold.scope.name()));
-    let id = hold.holding_letter.as_ref().map(|letter| format!("{} ", letter.argument)).unwrap_or_default();
+/// A hint with the commands that release the events that are held behind a dead letter.
+fn release_hint(name: &str, hold: &HeldGroup) -> String {
+    let scope_flag = format!(" --{}={}", hold.scope.kind(), hints::quoted(hold.scope.name()));
+    let letter_id = hold.holding_letter.as_ref().map(|letter| format!("{} ", letter.argument)).unwrap_or_default();
+
+    // `refusal` says why the dead letter cannot be replayed in order.
     match &hold.refusal {
         None if hold.is_in_doubt => format!(
             "the destination may have applied those events, so check its data for each one in `litepost dead list \
              --destination {name}`; discard those that it has, and replay the others"
         ),
         None => format!(
-            "run `litepost dead replay {id}--in-order --destination {name}{scope}` to resend it in order, or \
-             `litepost resume {name}{scope}` to continue without it"
+            "run `litepost dead replay {letter_id}--in-order --destination {name}{scope_flag}` to resend it in order, or \
+             `litepost resume {name}{scope_flag}` to continue without it"
         ),
-        Some(why) => format!(
-            "run `litepost resume {name}{scope}` to deliver the held events; a replay in order is not possible: {why}"
+        Some(reason) => format!(
+            "run `litepost resume {name}{scope_flag}` to deliver the held events; a replay in order is not possible: {reason}"
         ),
     }
 }

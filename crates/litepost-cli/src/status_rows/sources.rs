@@ -17,7 +17,7 @@ use crate::replicas::{ADOPT_SOURCE, some_of};
 use crate::{hints, output};
 
 /// The different problems that are described.
-const PROBLEMS_MAX: usize = 10;
+const MAX_DESCRIBED_PROBLEMS: usize = 10;
 const NOT_STARTED: &str = "not started";
 
 /// One file of a replica.
@@ -36,9 +36,10 @@ pub(crate) struct SourceRow {
 }
 
 impl SourceRow {
+    /// A source with a finding for each of its warnings and errors. [`SourceRow::apply_summary`] adds its progress.
     pub(super) fn new(location: &OutboxLocation, destination: &str, problems: &[HealthProblem]) -> Self {
         let database = location.to_string();
-        let finding = |problem: &HealthProblem| {
+        let describe_problem = |problem: &HealthProblem| {
             let mut finding = HealthFinding::of(problem, destination);
             match problem {
                 HealthProblem::NoRelay { .. } => {
@@ -56,30 +57,36 @@ impl SourceRow {
             }
             finding
         };
-        let assessed = problems.to_vec();
-        let mut problems: Vec<HealthFinding> =
-            problems.iter().map(finding).filter(|found| found.severity > Severity::Notice).collect();
-        // The last error says more than that nothing is running.
-        problems.sort_by_key(|found| (found.kind == "overdue", found.kind == "no_relay"));
-        Self { assessed, ..Self::unstarted(database, problems) }
+
+        let mut findings: Vec<HealthFinding> =
+            problems.iter().map(describe_problem).filter(|finding| finding.severity > Severity::Notice).collect();
+        // These two kinds come last, because an error is more informative than that nothing is running.
+        findings.sort_by_key(|finding| (finding.kind == "overdue", finding.kind == "no_relay"));
+        Self { assessed: problems.to_vec(), ..Self::unstarted(database, findings) }
     }
 
     /// A file that has no outbox yet, or cannot be read.
-    pub(crate) fn unread(path: &Path, error: &StoreError) -> Self {
+    pub(crate) fn from_read_error(path: &Path, error: &StoreError) -> Self {
         let mut finding = HealthFinding::warning("unreadable", "cannot be read".into(), error.hint().into());
-        (finding.severity, finding.cause) = (Severity::Error, Some(error.to_string()));
-        let is_new = matches!(error, StoreError::NotMigrated | StoreError::Missing { .. });
-        Self::unstarted(path.display().to_string(), Vec::from_iter((!is_new).then_some(finding)))
+        finding.severity = Severity::Error;
+        finding.cause = Some(error.to_string());
+
+        let has_no_outbox = matches!(error, StoreError::NotMigrated | StoreError::Missing { .. });
+        let findings = Vec::from_iter((!has_no_outbox).then_some(finding));
+        Self::unstarted(path.display().to_string(), findings)
     }
 
     fn unstarted(database: String, problems: Vec<HealthFinding>) -> Self {
         Self { database, name: None, phase: NOT_STARTED, pending_changes: 0, lag_ms: 0, problems, assessed: Vec::new() }
     }
 
-    pub(super) fn add(&mut self, summary: &ReplicaSummary) {
+    /// Takes the source's name in the target and its progress from `summary`.
+    pub(super) fn apply_summary(&mut self, summary: &ReplicaSummary) {
         self.name = summary.member.as_ref().map(|member| member.tag.name.clone());
-        (self.phase, self.pending_changes, self.lag_ms) =
-            (summary.phase(), summary.progress.pending_changes, summary.progress.lag_ms);
+        self.phase = summary.phase();
+        self.pending_changes = summary.progress.pending_changes;
+        self.lag_ms = summary.progress.lag_ms;
+
         // The relay puts the name before an error, for its log.
         let prefix = format!("{}: ", self.name.as_deref().unwrap_or_default());
         for cause in self.problems.iter_mut().filter_map(|finding| finding.cause.as_mut()) {
@@ -89,51 +96,60 @@ impl SourceRow {
 }
 
 /// How many sources there are, and what they are doing.
-pub(crate) fn totals(sources: &[SourceRow]) -> String {
-    let mut counts = BTreeMap::<&str, usize>::new();
+pub(crate) fn describe_totals(sources: &[SourceRow]) -> String {
+    let mut count_by_state = BTreeMap::<&str, usize>::new();
     for source in sources {
         let state = match source.problems.first() {
             None => source.phase,
             Some(finding) if finding.kind == "no_relay" => "not running",
             Some(_) => "with a problem",
         };
-        *counts.entry(state).or_default() += 1;
+        *count_by_state.entry(state).or_default() += 1;
     }
-    let counts: Vec<String> = counts.iter().map(|(state, count)| format!("{count} {state}")).collect();
+
+    let counts: Vec<String> = count_by_state.iter().map(|(state, count)| format!("{count} {state}")).collect();
     format!("{}: {}", output::count(sources.len(), "source"), counts.join(", "))
 }
 
-/// One finding for each group of sources whose first problem is the same. The smallest groups come first.
-pub(crate) fn findings(sources: &[SourceRow]) -> Vec<HealthFinding> {
-    let pauses = common_pauses(sources.iter().map(|source| source.assessed.as_slice()));
-    let pause_of_all =
-        pauses.first().map(|pause| HealthFinding::of(&HealthProblem::Paused(pauses.clone()), &pause.destination));
+/// One finding for each group of sources whose first problem is the same. The most severe groups come first, and among
+/// those the smallest.
+pub(crate) fn grouped_findings(sources: &[SourceRow]) -> Vec<HealthFinding> {
+    // Pauses that every source has get one finding, with one command that ends them.
+    let shared_pauses = common_pauses(sources.iter().map(|source| source.assessed.as_slice()));
+    let shared_pause_finding = shared_pauses
+        .first()
+        .map(|pause| HealthFinding::of(&HealthProblem::Paused(shared_pauses.clone()), &pause.destination));
 
     let mut groups = BTreeMap::<_, (HealthFinding, Vec<&str>)>::new();
     for source in sources {
-        let Some(first) = source.problems.first() else { continue };
-        let first = pause_of_all.as_ref().filter(|pause| pause.kind == first.kind).unwrap_or(first);
-        let (finding, files) =
-            groups.entry((first.kind, &first.cause, &first.next_step)).or_insert_with(|| (first.clone(), Vec::new()));
-        finding.severity = source.problems.iter().map(|found| found.severity).fold(finding.severity, Severity::max);
+        let Some(first_problem) = source.problems.first() else { continue };
+        let first_problem =
+            shared_pause_finding.as_ref().filter(|pause| pause.kind == first_problem.kind).unwrap_or(first_problem);
+
+        let group_key = (first_problem.kind, &first_problem.cause, &first_problem.next_step);
+        let (finding, files) = groups.entry(group_key).or_insert_with(|| (first_problem.clone(), Vec::new()));
+        finding.severity = source.problems.iter().map(|problem| problem.severity).fold(finding.severity, Severity::max);
         files.push(&source.database);
     }
+
     let mut groups: Vec<_> = groups.into_values().collect();
     groups.sort_by_key(|(finding, files)| (std::cmp::Reverse(finding.severity), files.len()));
-    let others: Vec<&str> = groups.iter().skip(PROBLEMS_MAX).flat_map(|(_, files)| files).copied().collect();
-    let more = (!others.is_empty()).then(|| {
+    let remaining_files: Vec<&str> =
+        groups.iter().skip(MAX_DESCRIBED_PROBLEMS).flat_map(|(_, files)| files).copied().collect();
+    let remainder = (!remaining_files.is_empty()).then(|| {
         HealthFinding::warning(
             "more_sources",
-            format!("{}: other problems", some_of(&others)),
+            format!("{}: other problems", some_of(&remaining_files)),
             "see `litepost status --json`".into(),
         )
     });
-    let named = |(mut finding, files): (HealthFinding, Vec<&str>)| {
+
+    let add_file_names = |(mut finding, files): (HealthFinding, Vec<&str>)| {
         finding.summary = format!("{}: {}", some_of(&files), finding.summary);
         if let [file] = files[..] {
             finding.next_step = hints::for_database(&finding.next_step, file);
         }
         finding
     };
-    groups.into_iter().take(PROBLEMS_MAX).map(named).chain(more).collect()
+    groups.into_iter().take(MAX_DESCRIBED_PROBLEMS).map(add_file_names).chain(remainder).collect()
 }

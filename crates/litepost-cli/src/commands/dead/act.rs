@@ -65,7 +65,7 @@ pub(super) struct PurgeCommand {
     #[command(flatten)]
     place: OutboxArgs,
     /// Only events dead-lettered longer ago than this, such as 30d
-    #[arg(long, value_name = "AGE", value_parser = crate::flags::age)]
+    #[arg(long, value_name = "AGE", value_parser = crate::flags::parse_age_ms)]
     older_than: i64,
     #[command(flatten)]
     hands: AuditArgs,

@@ -51,10 +51,10 @@ pub(super) struct DeadFilterArgs {
     #[arg(long, value_name = "CODE")]
     error_code: Option<String>,
     /// Dead-lettered since this time (2026-01-31, "2026-01-31 12:00", or an age such as 2h); UTC unless it has an offset
-    #[arg(long, value_name = "TIME", value_parser = flags::past)]
+    #[arg(long, value_name = "TIME", value_parser = flags::parse_past_time)]
     since: Option<Millis>,
     /// Dead-lettered before this time
-    #[arg(long, value_name = "TIME", value_parser = flags::past)]
+    #[arg(long, value_name = "TIME", value_parser = flags::parse_past_time)]
     until: Option<Millis>,
 }
 

@@ -49,7 +49,7 @@ pub(super) fn run(command: &EnqueueCommand, place: &OutboxSelection, file: &Path
     let stop = if command.atomic {
         crate::stop::immediate_flag()
     } else {
-        crate::stop::flag(crate::platform::StopSignals::listen)
+        crate::stop::flag_on_signal(crate::platform::StopSignals::listen)
     };
     let input = LineReader::new(source, size.is_none(), command.max_line_bytes, Arc::clone(&stop));
     let bar = progress(size);

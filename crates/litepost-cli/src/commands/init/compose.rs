@@ -28,7 +28,7 @@ pub(super) fn write_compose_file(
     let folder = real(folder);
     let config_path = folder.join("litepost.toml");
     let application_user = database_owner(&folder, answers);
-    let container_user = application_user.or_else(|| platform::owner(&config_path));
+    let container_user = application_user.or_else(|| platform::file_owner(&config_path));
 
     let (mountable_files, unmountable_files): (Vec<_>, Vec<_>) =
         paths::written_files(answers).into_iter().partition(|file| is_mountable(&folder, file));
@@ -74,14 +74,14 @@ fn database_owner(folder: &Path, answers: &InitAnswers) -> Option<FileOwner> {
     let path_or_pattern = paths::outbox_files(answers)?;
     let files = PathPattern::new(folder, &path_or_pattern)
         .map_or_else(|| vec![folder.join(&path_or_pattern)], |pattern| pattern.files());
-    platform::owner(files.first()?)
+    platform::file_owner(files.first()?)
 }
 
 /// Whether the mode of `path` denies the user any of `permission_bits` (`rwx`). The container has no capabilities, so
 /// the mode applies to root too.
 fn lacks_permission(container_user: FileOwner, path: &Path, permission_bits: u32) -> bool {
     let mode = path.metadata().ok().as_ref().and_then(platform::mode_and_owner);
-    platform::owner(path).zip(mode).is_some_and(|(owner, (mode, _))| {
+    platform::file_owner(path).zip(mode).is_some_and(|(owner, (mode, _))| {
         // The mode has three bits each for the owner, the group and all others.
         let shift = match owner {
             _ if owner.user == container_user.user => 6,

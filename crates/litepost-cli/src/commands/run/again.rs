@@ -189,7 +189,7 @@ impl ReloadContext {
 
 /// As [`load`]. If a link to the working directory has moved to a release with a valid configuration, the process follows it.
 fn load_release(path: &Path, any_file_system: bool, known: &[PathBuf]) -> Result<(RelayConfig, Config), String> {
-    let Some(directory) = workdir::moved() else { return load(path, any_file_system, known) };
+    let Some(directory) = workdir::moved_directory() else { return load(path, any_file_system, known) };
     // The running relay knows its files by relative paths, so it must not move for a configuration that is refused.
     load(&directory.join(path), any_file_system, known)?;
     let previous = std::env::current_dir();

@@ -186,7 +186,7 @@ impl Supervisor {
         let own_arguments = std::env::args_os().skip(1).take_while(|argument| argument != "--");
         command.args(own_arguments).arg("--supervised").args(extra_arguments);
         // If a deployment has moved a link to the working directory, the drain follows it, as a reload does.
-        if let Some(directory) = workdir::moved() {
+        if let Some(directory) = workdir::moved_directory() {
             command.current_dir(directory);
         }
         // The service is the application, so only it reports to systemd.

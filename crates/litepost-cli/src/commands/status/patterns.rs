@@ -18,108 +18,131 @@ use crate::status_rows::{OutboxRow, StatusRow};
 use crate::store::ReadOnlyStore;
 
 /// The most files that are named in one list.
-const FILES_MAX: usize = 20;
+const MAX_LISTED_FILES: usize = 20;
 
 struct PatternStatus {
     /// `None` for the pattern of `--database`.
     app: Option<String>,
-    text: PathBuf,
+    glob: PathBuf,
     /// Whether its unreadable files count among the sources of a replica.
-    has_sources: bool,
-    unread: Vec<(PathBuf, StoreError)>,
+    is_replica_source: bool,
+    skipped_files: Vec<(PathBuf, StoreError)>,
 }
 
 impl PatternStatus {
-    fn has(&self, row: &StatusRow) -> bool {
+    /// Whether the destination of `row` belongs to this pattern's app. The pattern of `--database` covers all.
+    fn covers_row(&self, row: &StatusRow) -> bool {
         self.app.as_ref().is_none_or(|app| *app == row.app)
     }
 }
 
-pub(super) struct PatternStatuses(Vec<PatternStatus>);
+pub(super) struct PatternStatuses {
+    patterns: Vec<PatternStatus>,
+}
 
 impl PatternStatuses {
-    /// Finds the patterns of `place`, and expands one that was given as `--database`.
-    pub(super) fn expand(place: &mut OutboxSelection) -> Result<Self, CommandError> {
-        let pattern = |app: Option<&str>, text: PathBuf, has_sources| PatternStatus {
+    /// Finds the patterns of `selection`, and expands one that was given as `--database`.
+    pub(super) fn expand(selection: &mut OutboxSelection) -> Result<Self, CommandError> {
+        let new_status = |app: Option<&str>, glob: PathBuf, is_replica_source| PatternStatus {
             app: app.map(str::to_owned),
-            text,
-            has_sources,
-            unread: Vec::new(),
+            glob,
+            is_replica_source,
+            skipped_files: Vec::new(),
         };
-        if let (Some(files), OutboxSelection::Database(given)) = (place.matches()?, &*place) {
-            let given = pattern(None, given.name().to_owned(), true);
-            *place = OutboxSelection::Folder(files, Vec::new());
-            return Ok(Self(vec![given]));
+
+        if let (Some(matching_files), OutboxSelection::Database(location)) = (selection.matches()?, &*selection) {
+            let app = None;
+            let is_replica_source = true;
+            let status = new_status(app, location.name().to_owned(), is_replica_source);
+
+            let unreadable_files = Vec::new();
+            *selection = OutboxSelection::Folder(matching_files, unreadable_files);
+            return Ok(Self { patterns: vec![status] });
         }
-        let apps = if let OutboxSelection::Config(config) = place { &config.apps[..] } else { &[] };
-        let replicated: Vec<String> =
+
+        let apps = if let OutboxSelection::Config(config) = selection { &config.apps[..] } else { &[] };
+        let replicated_apps: Vec<String> =
             apps.iter().filter(|app| !app.replicas().is_empty()).map(|app| app.name.clone()).collect();
-        let of_app =
-            |(app, text): (&str, &Path)| pattern(Some(app), text.to_owned(), replicated.iter().any(|name| name == app));
-        Ok(Self(place.patterns().map(of_app).collect()))
+        let status_of_app = |(app, glob): (&str, &Path)| {
+            let is_replica_source = replicated_apps.iter().any(|name| name == app);
+            new_status(Some(app), glob.to_owned(), is_replica_source)
+        };
+        Ok(Self { patterns: selection.patterns().map(status_of_app).collect() })
     }
 
-    /// Whether `file` is a match that has no outbox or cannot be read. It is then kept for [`PatternStatuses::add_to`].
-    pub(super) fn skips(&mut self, file: &ReadOnlyStore, outbox: Option<&OutboxFile>) -> bool {
+    /// Whether `file` matches a pattern, and has no outbox or cannot be read. It is then kept for
+    /// [`PatternStatuses::annotate_rows`]. A transient error counts only for a replica's source.
+    pub(super) fn skip_if_unreadable(&mut self, file: &ReadOnlyStore, outbox: Option<&OutboxFile>) -> bool {
         let app = outbox.map(|outbox| &outbox.app);
-        let Some(pattern) = self.0.iter_mut().find(|pattern| pattern.app.as_ref() == app) else { return false };
+        let Some(pattern) = self.patterns.iter_mut().find(|pattern| pattern.app.as_ref() == app) else { return false };
+
         // SQLite deletes the -wal of an empty file, which its creator may be about to use.
-        let is_empty = file.location.name().metadata().is_ok_and(|found| found.len() == 0);
+        let is_empty = file.location.name().metadata().is_ok_and(|metadata| metadata.len() == 0);
         let error = if is_empty { Some(StoreError::NotMigrated) } else { file.read(|_| Ok(())).err() };
-        let Some(error) = error.filter(|error| pattern.has_sources || !error.is_transient()) else { return false };
-        pattern.unread.push((file.location.name().to_owned(), error));
+        let Some(error) = error.filter(|error| pattern.is_replica_source || !error.is_transient()) else {
+            return false;
+        };
+
+        pattern.skipped_files.push((file.location.name().to_owned(), error));
         true
     }
 
     /// Names the problems of each file, and adds the skipped files to their replicas or reports them. True if one cannot be read.
-    pub(super) fn add_to(&self, rows: &mut [StatusRow]) -> bool {
-        for pattern in &self.0 {
-            for outbox in rows.iter_mut().filter(|row| pattern.has(row)).flat_map(|row| &mut row.outboxes) {
+    pub(super) fn annotate_rows(&self, rows: &mut [StatusRow]) -> bool {
+        for pattern in &self.patterns {
+            for outbox in rows.iter_mut().filter(|row| pattern.covers_row(row)).flat_map(|row| &mut row.outboxes) {
                 let problems = outbox.status.problems.iter().filter(|problem| problem.severity() > Severity::Notice);
                 outbox.problems = problems.map(HealthProblem::kind).collect();
 
-                let waits = outbox.status.problems.iter().filter(|problem| {
+                let wait_notices = outbox.status.problems.iter().filter(|problem| {
                     matches!(problem, HealthProblem::AwaitingTurn { .. } | HealthProblem::Handover { .. })
                 });
-                outbox.notices = waits.map(HealthProblem::kind).collect();
+                outbox.notices = wait_notices.map(HealthProblem::kind).collect();
             }
-            if pattern.has_sources {
-                add_sources(pattern, rows);
+
+            if pattern.is_replica_source {
+                add_skipped_sources(pattern, rows);
             } else {
-                let line = |(path, error): &(PathBuf, StoreError)| format!("skipping {}: {error}", path.display());
-                for line in bounded(pattern.unread.iter().map(line), "`litepost doctor`") {
+                let describe_skip =
+                    |(path, error): &(PathBuf, StoreError)| format!("skipping {}: {error}", path.display());
+                for line in truncate_list(pattern.skipped_files.iter().map(describe_skip), "`litepost doctor`") {
                     report::say(&format!("warning: {line}"));
                 }
             }
         }
-        let mut errors = self.0.iter().flat_map(|pattern| &pattern.unread).map(|(_, error)| error);
+
+        let mut errors = self.patterns.iter().flat_map(|pattern| &pattern.skipped_files).map(|(_, error)| error);
         errors.any(|error| !matches!(error, StoreError::NotMigrated | StoreError::Missing { .. }))
     }
 
     /// The pattern whose files have this destination.
-    pub(super) fn of(&self, row: &StatusRow) -> Option<String> {
-        self.0.iter().find(|pattern| pattern.has(row)).map(|pattern| pattern.text.display().to_string())
+    pub(super) fn pattern_of(&self, row: &StatusRow) -> Option<String> {
+        self.patterns.iter().find(|pattern| pattern.covers_row(row)).map(|pattern| pattern.glob.display().to_string())
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.patterns.is_empty()
     }
 
     /// The destinations that have several files. A replica's sources are summed up with its progress.
-    fn spread<'a>(&self, rows: &'a [StatusRow]) -> impl Iterator<Item = &'a StatusRow> {
-        rows.iter().filter(|row| self.of(row).is_some() && row.outboxes.len() > 1 && row.sources.is_empty())
+    fn multi_file_rows<'a>(&self, rows: &'a [StatusRow]) -> impl Iterator<Item = &'a StatusRow> {
+        rows.iter().filter(|row| self.pattern_of(row).is_some() && row.outboxes.len() > 1 && row.sources.is_empty())
     }
 
     /// Prints how many files of each destination are in which state.
     pub(super) fn print_totals(&self, rows: &[StatusRow], out: &mut BufferedStdout) -> Result<(), CommandError> {
-        for (at, row) in self.spread(rows).enumerate() {
-            let mut counts = BTreeMap::<_, usize>::new();
-            row.outboxes.iter().for_each(|outbox| *counts.entry(outbox.status.condition).or_default() += 1);
+        for (index, row) in self.multi_file_rows(rows).enumerate() {
+            let mut count_by_condition = BTreeMap::<_, usize>::new();
+            for outbox in &row.outboxes {
+                *count_by_condition.entry(outbox.status.condition).or_default() += 1;
+            }
+
             let counts: Vec<String> =
-                counts.iter().map(|(state, files)| format!("{files} {}", state.label())).collect();
+                count_by_condition.iter().map(|(condition, count)| format!("{count} {}", condition.label())).collect();
             let line =
                 format!("{}: {}: {}", row.full_name(), output::count(row.outboxes.len(), "file"), counts.join(", "));
-            out.line(format_args!("{}{}", if at == 0 { "\n" } else { "" }, harmless(&line)))?;
+            let separator = if index == 0 { "\n" } else { "" };
+            out.line(format_args!("{}{}", separator, harmless(&line)))?;
         }
         Ok(())
     }
@@ -130,69 +153,76 @@ impl PatternStatuses {
         self.print_files(rows, ["WAITING", "NOTICES"], |outbox| &outbox.notices, out)
     }
 
-    /// Prints the files that have `kinds` of problems, the most urgent first.
+    /// Prints a table of the files for which `problem_kinds` returns any, the most urgent first.
     fn print_files(
         &self,
         rows: &[StatusRow],
         [file_heading, kinds_heading]: [&'static str; 2],
-        kinds: fn(&OutboxRow) -> &[&'static str],
+        problem_kinds: fn(&OutboxRow) -> &[&'static str],
         out: &mut BufferedStdout,
     ) -> Result<(), CommandError> {
-        let all = self.spread(rows).flat_map(|row| row.outboxes.iter().map(move |outbox| (row, outbox)));
-        let mut troubled: Vec<(&StatusRow, &OutboxRow)> = all.filter(|(_, outbox)| !kinds(outbox).is_empty()).collect();
-        troubled.sort_by_key(|(_, outbox)| {
+        let all_files = self.multi_file_rows(rows).flat_map(|row| row.outboxes.iter().map(move |outbox| (row, outbox)));
+        let mut affected_files: Vec<(&StatusRow, &OutboxRow)> =
+            all_files.filter(|(_, outbox)| !problem_kinds(outbox).is_empty()).collect();
+        affected_files.sort_by_key(|(_, outbox)| {
             let severity = outbox.status.problems.iter().map(HealthProblem::severity).max();
             std::cmp::Reverse((severity, outbox.status.oldest_age_ms))
         });
+
         let mut table = output::table([file_heading, "DESTINATION", "PENDING", "OLDEST", kinds_heading]);
-        for (row, outbox) in troubled.iter().take(FILES_MAX) {
+        for (row, outbox) in affected_files.iter().take(MAX_LISTED_FILES) {
             table.add_row([
                 harmless(&outbox.database),
                 harmless(&row.full_name()),
                 outbox.pending.to_string(),
                 outbox.status.oldest_age_ms.map_or_else(|| "-".into(), output::age),
-                kinds(outbox).join(", ").replace('_', " "),
+                problem_kinds(outbox).join(", ").replace('_', " "),
             ]);
         }
-        if !troubled.is_empty() {
+
+        if !affected_files.is_empty() {
             out.line(format_args!("\n{}", output::trimmed(&table)))?;
         }
-        match troubled.len().checked_sub(FILES_MAX) {
-            Some(others @ 1..) => out.line(more(others, JSON)),
+        match affected_files.len().checked_sub(MAX_LISTED_FILES) {
+            Some(unlisted_count @ 1..) => out.line(describe_remainder(unlisted_count, JSON_STATUS_COMMAND)),
             _ => Ok(()),
         }
     }
 }
 
-pub(super) const JSON: &str = "`litepost status --json`";
+pub(super) const JSON_STATUS_COMMAND: &str = "`litepost status --json`";
 
-fn more(count: usize, see: &str) -> String {
-    crate::hints::complete(&format!("and {count} more; see {see}"))
+fn describe_remainder(count: usize, full_list_command: &str) -> String {
+    crate::hints::complete(&format!("and {count} more; see {full_list_command}"))
 }
 
-/// The first of `lines`, and the number of the others.
-pub(super) fn bounded(lines: impl Iterator<Item = String>, see: &str) -> Vec<String> {
+/// The first few of `lines`, followed by a line that counts the others and refers to `full_list_command`.
+pub(super) fn truncate_list(lines: impl Iterator<Item = String>, full_list_command: &str) -> Vec<String> {
     let mut lines: Vec<String> = lines.collect();
-    let others = lines.drain(lines.len().min(FILES_MAX)..).count();
-    lines.extend((others > 0).then(|| more(others, see)));
+    let unlisted_count = lines.drain(lines.len().min(MAX_LISTED_FILES)..).count();
+    lines.extend((unlisted_count > 0).then(|| describe_remainder(unlisted_count, full_list_command)));
     lines
 }
 
 /// Adds the skipped files to the pattern's replicas, or reports them if none has started.
-fn add_sources(pattern: &PatternStatus, rows: &mut [StatusRow]) {
-    let files: Vec<SourceRow> = pattern.unread.iter().map(|(path, error)| SourceRow::unread(path, error)).collect();
-    if files.is_empty() {
+fn add_skipped_sources(pattern: &PatternStatus, rows: &mut [StatusRow]) {
+    let skipped_sources: Vec<SourceRow> =
+        pattern.skipped_files.iter().map(|(path, error)| SourceRow::from_read_error(path, error)).collect();
+    if skipped_sources.is_empty() {
         return;
     }
-    let mut replicas = rows.iter_mut().filter(|row| !row.sources.is_empty() && pattern.has(row)).peekable();
-    if replicas.peek().is_none() {
-        report::say(&format!("warning: skipping {}", sources::totals(&files)));
-        for finding in sources::findings(&files) {
+
+    let mut replica_rows = rows.iter_mut().filter(|row| !row.sources.is_empty() && pattern.covers_row(row)).peekable();
+    if replica_rows.peek().is_none() {
+        report::say(&format!("warning: skipping {}", sources::describe_totals(&skipped_sources)));
+        for finding in sources::grouped_findings(&skipped_sources) {
             report::say(&harmless(&finding.to_string()));
         }
     }
-    for row in replicas {
-        row.sources.extend_from_slice(&files);
+
+    for row in replica_rows {
+        row.sources.extend_from_slice(&skipped_sources);
+        // Recomputes the row's findings.
         row.describe();
     }
 }

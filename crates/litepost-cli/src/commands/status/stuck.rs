@@ -25,35 +25,46 @@ pub(crate) struct StuckRow {
     is_shared: bool,
 }
 
+/// Serialises a path as text, with a replacement character for invalid UTF-8.
 fn lossy<S: serde::Serializer>(path: &Path, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_str(&path.display())
 }
 
-/// The stuck rows of the `wanted` SQLite files of `place`.
-pub(crate) fn find(place: &OutboxSelection, wanted: impl Fn(&PathBuf) -> bool) -> Result<Vec<StuckRow>, CommandError> {
-    let mut found = Vec::new();
-    for (location, configured) in place.each_outbox() {
-        if location.file().is_some_and(|path| wanted(&path.to_path_buf()) && path.exists()) {
-            found.extend(of(&ReadOnlyStore::new(location), configured.as_ref())?);
+/// The stuck rows of the SQLite files in `selection` that `is_selected` accepts.
+pub(crate) fn find_rows(
+    selection: &OutboxSelection,
+    is_selected: impl Fn(&PathBuf) -> bool,
+) -> Result<Vec<StuckRow>, CommandError> {
+    let mut stuck_rows = Vec::new();
+    for (location, outbox_config) in selection.each_outbox() {
+        if location.file().is_some_and(|path| is_selected(&path.to_path_buf()) && path.exists()) {
+            stuck_rows.extend(read_rows(&ReadOnlyStore::new(location), outbox_config.as_ref())?);
         }
     }
-    Ok(found)
+    Ok(stuck_rows)
 }
 
 /// The stuck rows of one outbox.
-pub(super) fn of(file: &ReadOnlyStore, configured: Option<&OutboxFile>) -> Result<Vec<StuckRow>, CommandError> {
+pub(super) fn read_rows(
+    file: &ReadOnlyStore,
+    outbox_config: Option<&OutboxFile>,
+) -> Result<Vec<StuckRow>, CommandError> {
     let Some(connection) = file.connection().map_err(|error| file.failure(error))? else { return Ok(Vec::new()) };
-    let (database, is_table) = (file.location.name(), configured.is_none_or(|outbox| outbox.table.is_some()));
-    let stem = database.file_stem().filter(|_| is_table).unwrap_or_default();
-    let mut rows = sqloutbox::stuck(connection, &stem.to_string_lossy()).map_err(|error| file.failure(error))?;
 
-    // The error of a stopped destination includes its remedy.
+    // In a `db_dir`, each file is named after its table.
+    let database = file.location.name();
+    let is_table_file = outbox_config.is_none_or(|outbox| outbox.table.is_some());
+    let table = database.file_stem().filter(|_| is_table_file).unwrap_or_default();
+    let mut rows = sqloutbox::stuck(connection, &table.to_string_lossy()).map_err(|error| file.failure(error))?;
+
+    // The error of a stopped destination suggests commands, which need the flags that select this outbox.
     for row in rows.iter_mut().filter(|row| row.reason == StuckReason::Destination) {
         row.error = row.error.as_ref().map(|error| complete(&for_outbox(error, &file.location.to_string())));
     }
 
+    // Whether another destination takes the row's table too.
     let is_shared = |row: &StuckSqloutboxRow| {
-        let mut routes = configured.iter().flat_map(|outbox| &outbox.routes);
+        let mut routes = outbox_config.iter().flat_map(|outbox| &outbox.routes);
         routes.any(|(other, _)| other.takes(&row.namespace) && row.destination.as_deref() != Some(&*other.name))
     };
     Ok(rows
@@ -63,13 +74,15 @@ pub(super) fn of(file: &ReadOnlyStore, configured: Option<&OutboxFile>) -> Resul
 }
 
 /// Prints each row, and how to continue. With `is_bounded`, it prints the first ones and counts the rest.
-pub(super) fn print(rows: &[StuckRow], is_bounded: bool, out: &mut BufferedStdout) -> Result<(), CommandError> {
-    let entries = rows.iter().map(describe);
-    let entries = if is_bounded { patterns::bounded(entries, patterns::JSON) } else { entries.collect() };
+pub(super) fn print_rows(rows: &[StuckRow], is_bounded: bool, out: &mut BufferedStdout) -> Result<(), CommandError> {
+    let entries = rows.iter().map(describe_row);
+    let entries =
+        if is_bounded { patterns::truncate_list(entries, patterns::JSON_STATUS_COMMAND) } else { entries.collect() };
     entries.iter().try_for_each(|entry| out.line(entry))
 }
 
-fn describe(StuckRow { database, row, is_shared }: &StuckRow) -> String {
+/// A line that says where the table is stuck and why, and a hint if an operator can act.
+fn describe_row(StuckRow { database, row, is_shared }: &StuckRow) -> String {
     let file = database.display().to_string();
     let state = match (row.reason, row.attempts) {
         // The attempts and the error are the dead letter's. The row itself has not failed.
@@ -85,12 +98,14 @@ fn describe(StuckRow { database, row, is_shared }: &StuckRow) -> String {
     let line = harmless(&format!("{subject}: table {} is {state}{error}", row.namespace));
 
     // `--namespace` skips the row at every destination of its table.
-    let selection = match (&row.destination, row.position) {
+    let skip_arguments = match (&row.destination, row.position) {
         (Some(destination), Some(position)) if *is_shared => format!("{} {position}", quoted(destination)),
         _ => format!("--namespace={} --seq={}", quoted(&row.namespace), row.seq),
     };
     let hint = match row.reason {
-        StuckReason::Rejected => format!("fix the cause, or make it a dead letter with `litepost skip {selection}`"),
+        StuckReason::Rejected => {
+            format!("fix the cause, or make it a dead letter with `litepost skip {skip_arguments}`")
+        }
         StuckReason::Lost => "see `litepost verify`".to_owned(),
         _ => return format!("\n{line}"),
     };

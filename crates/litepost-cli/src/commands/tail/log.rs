@@ -11,23 +11,24 @@ use crate::failure::CommandError;
 
 pub(super) trait TailedLog {
     fn head(&self) -> Result<Seq, StoreError>;
-    fn oldest(&self) -> Result<Option<Seq>, StoreError>;
+    fn oldest_seq(&self) -> Result<Option<Seq>, StoreError>;
     fn read_after(&mut self, after: Seq, max_events: usize, max_bytes: usize) -> Result<Arc<LogChunk>, StoreError>;
-    /// Of an event of the last chunk.
+    /// The deduplication key of an event in the chunk that was read last.
     fn dedup_key(&self, seq: Seq) -> Result<Option<String>, StoreError>;
 }
 
-pub(super) fn open(location: &OutboxLocation) -> Result<Box<dyn TailedLog>, CommandError> {
-    let about = |error| CommandError::from(error).about(location);
+pub(super) fn open_log(location: &OutboxLocation) -> Result<Box<dyn TailedLog>, CommandError> {
+    let to_command_error = |error| CommandError::from(error).about(location);
     Ok(match location {
         // A user who may not write to the file may still read it.
         OutboxLocation::File(path) => {
-            Box::new(LogReader::open(path).or_else(|error| LogReader::look(path).map_err(|_| error)).map_err(about)?)
+            let open_read_only = |first_error| LogReader::look(path).map_err(|_| first_error);
+            Box::new(LogReader::open(path).or_else(open_read_only).map_err(to_command_error)?)
         }
         #[cfg(feature = "postgres")]
         OutboxLocation::Postgres(outbox) => {
-            crate::store::try_sequence(location);
-            Box::new(outbox.store().browse().map_err(about)?)
+            crate::store::try_sequence_events(location);
+            Box::new(outbox.store().browse().map_err(to_command_error)?)
         }
     })
 }
@@ -37,7 +38,7 @@ impl TailedLog for LogReader {
         self.head()
     }
 
-    fn oldest(&self) -> Result<Option<Seq>, StoreError> {
+    fn oldest_seq(&self) -> Result<Option<Seq>, StoreError> {
         self.tail()
     }
 
@@ -53,12 +54,12 @@ impl TailedLog for LogReader {
 #[cfg(feature = "postgres")]
 impl TailedLog for litepost_postgres::LogBrowser {
     fn head(&self) -> Result<Seq, StoreError> {
-        // `open` has warned if this is not possible.
+        // Moves committed events into the log. `open_log` has warned if that is not possible.
         let _ = self.sequence();
         self.head()
     }
 
-    fn oldest(&self) -> Result<Option<Seq>, StoreError> {
+    fn oldest_seq(&self) -> Result<Option<Seq>, StoreError> {
         self.oldest()
     }
 
