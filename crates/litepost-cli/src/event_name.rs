@@ -32,7 +32,7 @@ pub(crate) fn resolve_event(
 
 /// The outbox and position of the event with this id. A number is an id only if no outbox has reached that position.
 /// With a `destination`, the events that are pending there match; otherwise the first one of each outbox does. Fails if
-/// several match.
+/// several match. If all of an outbox's events with the id are cancelled or not pending, its newest one matches.
 pub(crate) fn find_by_id(
     id_or_position: &str,
     locations: &[OutboxLocation],

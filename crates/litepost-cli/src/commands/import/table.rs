@@ -40,8 +40,8 @@ struct TableImportReport {
 /// new rows from then on.
 pub(super) fn run(command: &ImportCommand) -> Result<(), CommandError> {
     let access = if command.dry_run { AccessMode::ReadOnly } else { AccessMode::ReadWrite };
-    let open_database = |outbox_path: &Path| -> Result<Connection, CommandError> {
-        let connection = connection::open(outbox_path, access)?;
+    let open_database = |path: &Path| -> Result<Connection, CommandError> {
+        let connection = connection::open(path, access)?;
         connection.pragma_update(None, "synchronous", "FULL")?;
         Ok(connection)
     };
