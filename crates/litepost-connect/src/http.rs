@@ -8,16 +8,18 @@ const RETRY_AFTER_MAX_MS: i64 = 86_400_000;
 /// `Retry-After` in seconds or as an HTTP date, as milliseconds from now.
 pub fn retry_after(value: &str) -> Option<i64> {
     let value = value.trim();
-    let ms = match value.parse::<i64>() {
+    let delay_ms = match value.parse::<i64>() {
         Ok(seconds) => seconds.saturating_mul(1_000),
         Err(_) => from_now_ms(value)?,
     };
-    Some(ms.clamp(0, RETRY_AFTER_MAX_MS))
+    Some(delay_ms.clamp(0, RETRY_AFTER_MAX_MS))
 }
 
 /// An HTTP date as milliseconds from now; negative when it is in the past.
 pub fn from_now_ms(date: &str) -> Option<i64> {
-    Some(jiff::fmt::rfc2822::parse(date).ok()?.timestamp().as_millisecond() - clock::wall().0)
+    let date_ms = jiff::fmt::rfc2822::parse(date).ok()?.timestamp().as_millisecond();
+    let now_ms = clock::wall().0;
+    Some(date_ms - now_ms)
 }
 
 #[cfg(test)]

@@ -19,6 +19,8 @@ pub fn one_line(error: &dyn std::error::Error) -> String {
             text = format!("{text}: {cause}");
         }
     }
+
+    // An error about the server's certificate gets an explanation.
     tls::explained(&text.replace(['\n', '\r'], " "))
 }
 

@@ -20,20 +20,25 @@ pub fn is_mysql_url(url: &str) -> bool {
 /// `text` as a URI reference: unchanged when it is one, otherwise percent-encoded.
 pub fn reference(text: &str) -> String {
     // Keep the structure where possible: `https://shop.example/my jobs` stays a URL.
-    let kept = encode(text, |at, byte| is_uri_byte(byte) || is_escape(&text.as_bytes()[at..]));
-    if is_well_formed(&kept) { kept } else { encode(text, |_, byte| is_unreserved(byte) || byte == b'/') }
+    let with_delimiters =
+        percent_encode_unless(text, |index, byte| is_uri_byte(byte) || starts_with_escape(&text.as_bytes()[index..]));
+    if is_well_formed(&with_delimiters) {
+        with_delimiters
+    } else {
+        percent_encode_unless(text, |_, byte| is_unreserved(byte) || byte == b'/')
+    }
 }
 
-fn encode(text: &str, keep: impl Fn(usize, u8) -> bool) -> String {
-    let mut out = String::with_capacity(text.len());
-    for (at, byte) in text.bytes().enumerate() {
-        if keep(at, byte) {
-            out.push(char::from(byte));
+fn percent_encode_unless(text: &str, should_keep: impl Fn(usize, u8) -> bool) -> String {
+    let mut encoded = String::with_capacity(text.len());
+    for (index, byte) in text.bytes().enumerate() {
+        if should_keep(index, byte) {
+            encoded.push(char::from(byte));
         } else {
-            out.push_str(percent_encode_byte(byte));
+            encoded.push_str(percent_encode_byte(byte));
         }
     }
-    out
+    encoded
 }
 
 fn is_unreserved(byte: u8) -> bool {
@@ -44,42 +49,49 @@ fn is_uri_byte(byte: u8) -> bool {
     is_unreserved(byte) || b":/?#[]@!$&'()*+,;=".contains(&byte)
 }
 
-fn is_escape(bytes: &[u8]) -> bool {
+fn starts_with_escape(bytes: &[u8]) -> bool {
     matches!(bytes, [b'%', high, low, ..] if high.is_ascii_hexdigit() && low.is_ascii_hexdigit())
 }
 
 /// Whether the delimiters are where the grammar allows them. `text` has only characters that a URI may contain.
 fn is_well_formed(text: &str) -> bool {
-    let delimiter = |text: &str| text.find(['/', '?', '#']).unwrap_or(text.len());
+    let first_segment_end = |text: &str| text.find(['/', '?', '#']).unwrap_or(text.len());
     let mut rest = text;
-    if let Some((scheme, _)) = text[..delimiter(text)].split_once(':') {
-        let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte);
-        if !scheme.starts_with(|c: char| c.is_ascii_alphabetic()) || !scheme.bytes().all(allowed) {
+
+    if let Some((scheme, _)) = text[..first_segment_end(text)].split_once(':') {
+        let is_scheme_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte);
+        if !scheme.starts_with(|c: char| c.is_ascii_alphabetic()) || !scheme.bytes().all(is_scheme_byte) {
             return false;
         }
         rest = &text[scheme.len() + 1..];
     }
-    if let Some(after) = rest.strip_prefix("//") {
-        let (authority, path) = after.split_at(delimiter(after));
+
+    if let Some(after_slashes) = rest.strip_prefix("//") {
+        let (authority, path) = after_slashes.split_at(first_segment_end(after_slashes));
         if !is_authority(authority) {
             return false;
         }
         rest = path;
     }
+
+    // Brackets are allowed only around a host, and there is at most one fragment.
     !rest.contains(['[', ']']) && rest.matches('#').count() <= 1
 }
 
+/// Whether `authority` has the form `[user@]host[:port]`.
 fn is_authority(authority: &str) -> bool {
     let (user, address) = authority.split_once('@').unwrap_or(("", authority));
     let (host, port) = match address.rsplit_once(':') {
+        // A colon inside the brackets of an IPv6 address begins no port.
         Some((host, port)) if !address.ends_with(']') => (host, port),
         _ => (address, ""),
     };
-    let is_host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
-        Some(literal) => literal.parse::<Ipv6Addr>().is_ok(),
+
+    let is_valid_host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
+        Some(ipv6_literal) => ipv6_literal.parse::<Ipv6Addr>().is_ok(),
         None => !host.contains([':', '@', '[', ']']),
     };
-    is_host && !user.contains(['[', ']']) && port.bytes().all(|byte| byte.is_ascii_digit())
+    is_valid_host && !user.contains(['[', ']']) && port.bytes().all(|byte| byte.is_ascii_digit())
 }
 
 /// A part of a URL without its `%XX`; unchanged when the result would not be UTF-8.
