@@ -16,12 +16,15 @@ use tokio_postgres::{Client, Error};
 
 /// Whether the process that runs the client's statements is the one that it logged in to.
 pub(super) async fn is_direct(client: &Client) -> Result<bool, Error> {
+    // The driver reveals the process id from the login only in a cancel request. The recorder stands in for both the
+    // socket and TLS, so that request is never sent.
     let recorder = RecordingStream::default();
     client.cancel_token().cancel_query_raw(recorder.clone(), recorder.clone()).await?;
-    let request = recorder.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
-    let serving: i32 = client.query_typed_one("SELECT pg_catalog.pg_backend_pid()", &[]).await?.try_get(0)?;
+    let cancel_request = recorder.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+
+    let serving_pid: i32 = client.query_typed_one("SELECT pg_catalog.pg_backend_pid()", &[]).await?.try_get(0)?;
     // The request ends with the process id and a key, four bytes each.
-    Ok(request.last_chunk::<8>().is_some_and(|end| end[..4] == serving.to_be_bytes()))
+    Ok(cancel_request.last_chunk::<8>().is_some_and(|end| end[..4] == serving_pid.to_be_bytes()))
 }
 
 /// A stream that records what is written and agrees to TLS.
@@ -30,6 +33,7 @@ struct RecordingStream(Arc<Mutex<Vec<u8>>>);
 
 impl AsyncRead for RecordingStream {
     fn poll_read(self: Pin<&mut Self>, _: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        // A server answers `S` to accept a request for TLS.
         buffer.put_slice(b"S");
         Poll::Ready(Ok(()))
     }

@@ -1,7 +1,7 @@
 //! Ends a Kafka consumer's membership in its group without hanging.
 //!
 //! Dropping a consumer polls it until librdkafka reports that it is closed. That can take for ever if the close meets a
-//! rebalance that has not been served. Invariant: a drop returns within [`CLOSE_MAX`].
+//! rebalance that has not been served. Invariant: a drop returns within [`CLOSE_TIMEOUT`].
 
 use std::ops::Deref;
 use std::sync::{Arc, mpsc};
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use rdkafka::consumer::{ConsumerContext, StreamConsumer};
 
-const CLOSE_MAX: Duration = Duration::from_secs(10);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A consumer that is closed on a thread of its own.
 pub(super) struct GroupMember<C: ConsumerContext + 'static> {
@@ -37,13 +37,17 @@ impl<C: ConsumerContext + 'static> Deref for GroupMember<C> {
 
 impl<C: ConsumerContext + 'static> Drop for ConsumerCloser<C> {
     fn drop(&mut self) {
-        let (consumer, (closing, closed)) = (self.0.take(), mpsc::channel::<()>());
-        // Without a thread, the closure is dropped here, and so is the consumer.
+        let consumer = self.0.take();
+        // Nothing is sent: dropping the sender signals that the consumer is closed.
+        let (done_sender, done_receiver) = mpsc::channel::<()>();
+
+        // If the thread cannot start, the closure is dropped here, and so is the consumer.
         let _ = std::thread::Builder::new().name("kafka-close".into()).spawn(move || {
             drop(consumer);
-            drop(closing);
+            drop(done_sender);
         });
-        if closed.recv_timeout(CLOSE_MAX) == Err(mpsc::RecvTimeoutError::Timeout) {
+
+        if done_receiver.recv_timeout(CLOSE_TIMEOUT) == Err(mpsc::RecvTimeoutError::Timeout) {
             tracing::warn!("the Kafka consumer did not close in time; its group waits for the session to expire");
         }
     }
