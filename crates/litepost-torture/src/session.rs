@@ -31,7 +31,7 @@ impl PostgresSession {
 
     /// The rows of a query for a producer and a number.
     pub(crate) fn names(&self, sql: &str) -> Result<Vec<EventName>, TortureError> {
-        let number = |row: &Row, at: usize| row.try_get(at).map(i64::unsigned_abs);
-        self.query(sql)?.iter().map(|row| Ok((number(row, 0)?, number(row, 1)?))).collect()
+        let read_u64 = |row: &Row, index: usize| row.try_get(index).map(i64::unsigned_abs);
+        self.query(sql)?.iter().map(|row| Ok((read_u64(row, 0)?, read_u64(row, 1)?))).collect()
     }
 }
