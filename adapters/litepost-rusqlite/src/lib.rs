@@ -15,7 +15,7 @@ use rusqlite::{Connection, ToSql, params_from_iter};
 pub fn enqueue(tx: &Connection, event: &NewEvent) -> Result<Enqueued, EnqueueError> {
     require_transaction(tx)?;
     litepost::contract::check_topic(event.topic())?;
-    insert(tx, OutboxInsert::new(event)).map_err(convert)
+    insert_event(tx, OutboxInsert::new(event)).map_err(to_enqueue_error)
 }
 
 /// Writes all of the events or none: after an error, the transaction is as it was before the call.
@@ -24,22 +24,25 @@ pub fn enqueue_many<'e>(
     events: impl IntoIterator<Item = &'e NewEvent>,
 ) -> Result<Vec<Enqueued>, EnqueueError> {
     require_transaction(tx)?;
-    tx.execute_batch("SAVEPOINT litepost_enqueue_many").map_err(convert)?;
-    let written: Result<Vec<_>, _> = events.into_iter().map(|event| enqueue(tx, event)).collect();
-    if written.is_ok() {
-        tx.execute_batch("RELEASE litepost_enqueue_many").map_err(convert)?;
+    tx.execute_batch("SAVEPOINT litepost_enqueue_many").map_err(to_enqueue_error)?;
+    let result: Result<Vec<_>, _> = events.into_iter().map(|event| enqueue(tx, event)).collect();
+
+    // SQLite may have rolled the whole transaction back by itself, and then the savepoint is gone.
+    if result.is_ok() {
+        tx.execute_batch("RELEASE litepost_enqueue_many").map_err(to_enqueue_error)?;
     } else if !tx.is_autocommit() {
-        tx.execute_batch("ROLLBACK TO litepost_enqueue_many; RELEASE litepost_enqueue_many").map_err(convert)?;
+        tx.execute_batch("ROLLBACK TO litepost_enqueue_many; RELEASE litepost_enqueue_many")
+            .map_err(to_enqueue_error)?;
     }
-    written
+    result
 }
 
 /// Cancels a scheduled event in the transaction, and frees its `dedup_key`. If this returns true and the transaction commits, no
 /// destination receives the event. False means that there is no such event, or that it is due or cancelled already.
 pub fn cancel(tx: &Connection, cancellation: &Cancellation) -> Result<bool, EnqueueError> {
     require_transaction(tx)?;
-    let rows = tx.prepare_cached(CANCEL).and_then(|mut statement| statement.execute(cancellation.columns()));
-    Ok(rows.map_err(convert)? > 0)
+    let changed_rows = tx.prepare_cached(CANCEL).and_then(|mut statement| statement.execute(cancellation.columns()));
+    Ok(changed_rows.map_err(to_enqueue_error)? > 0)
 }
 
 /// SQLite rolls back by itself when the disk is full. Without this check, the event would then be committed alone.
@@ -47,20 +50,23 @@ fn require_transaction(tx: &Connection) -> Result<(), EnqueueError> {
     if tx.is_autocommit() { Err(EnqueueError::NoTransaction) } else { Ok(()) }
 }
 
-fn insert(tx: &Connection, row: OutboxInsert<'_>) -> rusqlite::Result<Enqueued> {
+fn insert_event(tx: &Connection, row: OutboxInsert<'_>) -> rusqlite::Result<Enqueued> {
     let binds = row.binds();
-    let values = params_from_iter(binds.iter().map(value));
+    let values = params_from_iter(binds.iter().map(as_sql_value));
+
+    // The database assigns the version, and returns it with the position. A duplicate returns no row.
     if row.takes_next_version() {
         let mut statement = tx.prepare_cached(INSERT_NEXT)?;
-        let returned = statement.query_map(values, |row| Ok((row.get(0)?, row.get(1)?)))?;
-        let mut returned: Vec<(i64, i64)> = returned.collect::<Result<_, _>>()?;
-        return Ok(row.enqueued_next(returned.pop()));
+        let seqs_and_versions = statement.query_map(values, |row| Ok((row.get(0)?, row.get(1)?)))?;
+        let mut seqs_and_versions: Vec<(i64, i64)> = seqs_and_versions.collect::<Result<_, _>>()?;
+        return Ok(row.enqueued_next(seqs_and_versions.pop()));
     }
-    let rows = tx.prepare_cached(INSERT)?.execute(values)?;
-    Ok(row.enqueued(rows as u64, tx.last_insert_rowid()))
+
+    let changed_rows = tx.prepare_cached(INSERT)?.execute(values)?;
+    Ok(row.enqueued(changed_rows as u64, tx.last_insert_rowid()))
 }
 
-fn value<'a>(bind: &'a InsertValue<'_>) -> &'a dyn ToSql {
+fn as_sql_value<'a>(bind: &'a InsertValue<'_>) -> &'a dyn ToSql {
     match bind {
         InsertValue::Null => &Null,
         InsertValue::Integer(number) => number,
@@ -70,7 +76,7 @@ fn value<'a>(bind: &'a InsertValue<'_>) -> &'a dyn ToSql {
 }
 
 #[allow(clippy::useless_conversion, reason = "the code is a NonZero from rusqlite 0.44 on")]
-fn convert(error: rusqlite::Error) -> EnqueueError {
+fn to_enqueue_error(error: rusqlite::Error) -> EnqueueError {
     let code = error.sqlite_error().map_or(0, |failure| i32::from(failure.extended_code));
     match error {
         rusqlite::Error::SqliteFailure(_, Some(message)) => EnqueueError::from_sqlite(code, &message),
