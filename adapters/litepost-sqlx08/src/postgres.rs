@@ -25,9 +25,9 @@ use sqlx::{Executor as _, PgConnection, Postgres, Row as _, Transaction};
 /// Lock or update the aggregate's row first, so that its events keep their order. The call uses a savepoint, so the transaction is
 /// still usable after a refusal. If you drop the future before it completes, roll the transaction back.
 pub async fn enqueue(tx: &mut Transaction<'_, Postgres>, event: &NewEvent) -> Result<Enqueued, EnqueueError> {
-    control(tx, SAVEPOINT).await?;
-    let written = write(tx, OutboxInsert::new(event)).await;
-    finish(tx, written).await
+    execute_raw(tx, SAVEPOINT).await?;
+    let result = insert_event(tx, OutboxInsert::new(event)).await;
+    finish_savepoint(tx, result).await
 }
 
 /// Writes events in the transaction, all or none, with one savepoint for all of them.
@@ -35,47 +35,56 @@ pub async fn enqueue_many<'e>(
     tx: &mut Transaction<'_, Postgres>,
     events: impl IntoIterator<Item = &'e NewEvent>,
 ) -> Result<Vec<Enqueued>, EnqueueError> {
-    control(tx, SAVEPOINT).await?;
-    let mut written = Vec::new();
+    execute_raw(tx, SAVEPOINT).await?;
+
+    let mut enqueued_events = Vec::new();
     for event in events {
-        match write(tx, OutboxInsert::new(event)).await {
-            Ok(one) => written.push(one),
-            Err(error) => return finish(tx, Err(error)).await,
+        match insert_event(tx, OutboxInsert::new(event)).await {
+            Ok(enqueued) => enqueued_events.push(enqueued),
+            Err(error) => return finish_savepoint(tx, Err(error)).await,
         }
     }
-    finish(tx, Ok(written)).await
+
+    finish_savepoint(tx, Ok(enqueued_events)).await
 }
 
 /// Cancels a scheduled event in the transaction, and frees its `dedup_key`. If this returns true and the transaction commits, no
 /// destination receives the event. False means that there is no such event, or that it is due or cancelled already.
 pub async fn cancel(tx: &mut Transaction<'_, Postgres>, cancellation: &Cancellation) -> Result<bool, EnqueueError> {
-    control(tx, SAVEPOINT).await?;
+    execute_raw(tx, SAVEPOINT).await?;
+
     let [id, topic, dedup_key] = cancellation.columns();
     let query = sqlx::query::<Postgres>(CANCEL).persistent(false).bind(id).bind(topic).bind(dedup_key);
-    let cancelled = query.execute(&mut **tx).await.map(|done| done.rows_affected() > 0);
-    finish(tx, cancelled.map_err(|error| explain(&error))).await
+    let was_cancelled = query.execute(&mut **tx).await.map(|result| result.rows_affected() > 0);
+
+    finish_savepoint(tx, was_cancelled.map_err(|error| to_enqueue_error(&error))).await
 }
 
 // Not `Transaction::begin`: when its savepoint is refused, sqlx rolls back the caller's transaction.
 const SAVEPOINT: &str = "SAVEPOINT litepost";
 
 /// Keeps or undoes everything since the savepoint.
-async fn finish<T>(connection: &mut PgConnection, result: Result<T, EnqueueError>) -> Result<T, EnqueueError> {
+async fn finish_savepoint<T>(
+    connection: &mut PgConnection,
+    result: Result<T, EnqueueError>,
+) -> Result<T, EnqueueError> {
     if result.is_ok() {
-        control(connection, "RELEASE litepost").await?;
+        execute_raw(connection, "RELEASE litepost").await?;
     } else {
         // If the connection is lost, the first error is the one to report.
-        let _ = control(connection, "ROLLBACK TO litepost; RELEASE litepost").await;
+        let _ = execute_raw(connection, "ROLLBACK TO litepost; RELEASE litepost").await;
     }
     result
 }
 
-async fn control(connection: &mut PgConnection, sql: &'static str) -> Result<(), EnqueueError> {
-    connection.execute(sqlx::raw_sql(sql)).await.map(drop).map_err(|error| explain(&error))
+async fn execute_raw(connection: &mut PgConnection, sql: &'static str) -> Result<(), EnqueueError> {
+    connection.execute(sqlx::raw_sql(sql)).await.map(drop).map_err(|error| to_enqueue_error(&error))
 }
 
-async fn write(connection: &mut PgConnection, row: OutboxInsert) -> Result<Enqueued, EnqueueError> {
+async fn insert_event(connection: &mut PgConnection, row: OutboxInsert) -> Result<Enqueued, EnqueueError> {
     litepost::contract::check_topic(&row.topic)?;
+
+    // A statement that is not persistent is not prepared by name, so a pooler in transaction mode works.
     let query = sqlx::query::<Postgres>(ENQUEUE)
         .persistent(false)
         .bind(row.topic)
@@ -91,13 +100,18 @@ async fn write(connection: &mut PgConnection, row: OutboxInsert) -> Result<Enque
         .bind(row.deliver_after)
         .bind(row.expires_at)
         .bind(row.id);
-    let returned = query.fetch_one(connection).await;
-    returned.and_then(|row| Ok(Enqueued::from_row(row.try_get(0)?, row.try_get(1)?))).map_err(|error| explain(&error))
+
+    let returned_row = query.fetch_one(connection).await.map_err(|error| to_enqueue_error(&error))?;
+    let id = returned_row.try_get(0).map_err(|error| to_enqueue_error(&error))?;
+    let version = returned_row.try_get(1).map_err(|error| to_enqueue_error(&error))?;
+    Ok(Enqueued::from_row(id, version))
 }
 
-fn explain(error: &sqlx::Error) -> EnqueueError {
+fn to_enqueue_error(error: &sqlx::Error) -> EnqueueError {
+    const CONNECTION_FAILURE: &str = "08006";
+
     match error.as_database_error() {
-        Some(database) => contract::explain(&database.code().unwrap_or_default(), database.message()),
-        None => contract::explain("08006", &error.to_string()),
+        Some(database_error) => contract::explain(&database_error.code().unwrap_or_default(), database_error.message()),
+        None => contract::explain(CONNECTION_FAILURE, &error.to_string()),
     }
 }
