@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::evidence::{renew_seal, replaceable_last_column};
 use crate::Error;
-use crate::catalog::{column_text, rows};
+use crate::catalog::{column_text, query_rows};
 
 /// The application's schema, compared with the one that was seen last. Change capture and replicas share it.
 pub(crate) struct SchemaAudit {
@@ -110,7 +110,7 @@ impl StoredAudit {
         };
 
         let mut schema = Self::default();
-        for (rowid, kind, name, table, column_count) in rows(connection, sql, (), decode_object)? {
+        for (rowid, kind, name, table, column_count) in query_rows(connection, sql, (), decode_object)? {
             schema.newest = rowid;
             if name.starts_with("sqlite_") || name.starts_with("litepost_") {
                 continue;

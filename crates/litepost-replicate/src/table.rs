@@ -164,7 +164,7 @@ impl Table {
     }
 
     /// If this is an inbox that litepost created, its column that holds milliseconds and is a timestamp in PostgreSQL.
-    pub(crate) fn inbox_time(&self) -> Option<usize> {
+    pub(crate) fn inbox_time_column(&self) -> Option<usize> {
         let has_inbox_key = self.key.iter().map(|index| self.columns[*index].name.as_str()).eq(["scope", "message_id"]);
         let is_processed_at = |column: &Column| {
             column.name == "processed_at" && column.default.as_ref().is_some_and(|sql| sql.contains(NOW_IN_MILLIS))

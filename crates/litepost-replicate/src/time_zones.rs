@@ -6,7 +6,7 @@ use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
-use crate::catalog::{Catalog, column_part};
+use crate::catalog::{Catalog, column_name_in_path};
 
 /// Time zones by their IANA names. They are not among the `ReplicationOptions`, which programs build with literals.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,7 +32,7 @@ impl TimeZones {
     }
 
     /// The zone of a column, unless that is UTC.
-    pub(crate) fn of(&self, table: &str, column: &str) -> Result<Option<TimeZone>, Error> {
+    pub(crate) fn non_utc_zone_of(&self, table: &str, column: &str) -> Result<Option<TimeZone>, Error> {
         self.zone_name_of(table, column).filter(|name| !name.eq_ignore_ascii_case("UTC")).map(parse_zone).transpose()
     }
 
@@ -55,7 +55,7 @@ impl TimeZones {
 }
 
 fn path_names_column(path: &str, table: &str, column: &str) -> bool {
-    column_part(path, table).is_some_and(|name| name.eq_ignore_ascii_case(column))
+    column_name_in_path(path, table).is_some_and(|name| name.eq_ignore_ascii_case(column))
 }
 
 fn parse_zone(name: &str) -> Result<TimeZone, Error> {

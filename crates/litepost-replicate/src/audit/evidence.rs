@@ -9,7 +9,7 @@ use litepost_store::meta;
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
-use crate::catalog::{self, column_text, literal, quote, rows};
+use crate::catalog::{self, column_text, literal, query_rows, quote};
 use crate::table::{Index, RowIdentity, Table};
 use crate::{Error, changes};
 
@@ -59,7 +59,8 @@ impl SchemaObjectOrder {
     /// Reads the rowids of triggers and indexes, which show the order in which they were created.
     fn read(connection: &Connection) -> rusqlite::Result<Self> {
         let sql = "SELECT rowid, type, name FROM main.sqlite_master ORDER BY rowid";
-        let objects = rows(connection, sql, (), |row| Ok((row.get(0)?, column_text(row, 1)?, column_text(row, 2)?)))?;
+        let objects =
+            query_rows(connection, sql, (), |row| Ok((row.get(0)?, column_text(row, 1)?, column_text(row, 2)?)))?;
 
         let mut order = Self::default();
         let mut previous_rowid = 0;
@@ -258,9 +259,10 @@ impl RowWriteCounts {
 
         let sql = "SELECT topic, count(*) FILTER (WHERE type IN ('row.created', 'row.updated')), count(*) \
             FROM (SELECT topic, type FROM main.litepost_outbox WHERE seq > ?1 LIMIT ?2) GROUP BY topic";
-        let topic_counts: Vec<(String, i64, i64)> = rows(snapshot, sql, (after_seq, MAX_COUNTED_EVENTS), |row| {
-            Ok((column_text(row, 0)?, row.get(1)?, row.get(2)?))
-        })?;
+        let topic_counts: Vec<(String, i64, i64)> =
+            query_rows(snapshot, sql, (after_seq, MAX_COUNTED_EVENTS), |row| {
+                Ok((column_text(row, 0)?, row.get(1)?, row.get(2)?))
+            })?;
 
         let is_complete = topic_counts.iter().map(|(.., events)| events).sum::<i64>() < MAX_COUNTED_EVENTS;
         Ok(Self(is_complete.then(|| topic_counts.into_iter().map(|(topic, writes, _)| (topic, writes)).collect())))

@@ -1,7 +1,7 @@
 //! Gives a table without a primary key another key: a unique index, or else its rowid.
 
 use super::select::path_names_column;
-use super::{is_own_collation, quote};
+use super::{is_application_collation, quote};
 use crate::ReplicationOptions;
 use crate::table::{Column, Index, IndexPart, ROWID_COLUMN, RowIdentity, Table};
 
@@ -31,7 +31,8 @@ pub(crate) fn best_key_index<'a>(table: &'a Table, replicas: &[ReplicationOption
 
     let candidates = table.indexes.iter().filter(|index| index.unique && index.predicate.is_none());
     // litepost cannot search an index whose collation only the application has.
-    let candidates = candidates.filter(|index| !index.parts.iter().any(|part| is_own_collation(&part.collation)));
+    let candidates =
+        candidates.filter(|index| !index.parts.iter().any(|part| is_application_collation(&part.collation)));
     let rank = |key_columns: &[usize]| {
         let is_nullable = key_columns.iter().any(|position| !table.columns[*position].not_null);
         (is_nullable, key_columns.len(), key_columns.to_vec())

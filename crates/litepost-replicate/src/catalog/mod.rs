@@ -12,8 +12,8 @@ use crate::table::Table;
 pub(crate) use ddl::trigger_writes_to;
 pub(crate) use keyless::{best_key_index, demote_primary_key, keyed_by_index, keyed_by_rowid};
 pub use read::read;
-pub(crate) use read::{column_text, rows};
-pub(crate) use select::column_part;
+pub(crate) use read::{column_text, query_rows};
+pub(crate) use select::column_name_in_path;
 pub use select::{select, select_existing};
 use tokens::{DdlTokenKind, Token};
 
@@ -39,7 +39,7 @@ const SHADOW_TABLE_REASON: &str = "it holds the data of a virtual table";
 const BUILTIN_COLLATIONS: [&str; 3] = ["BINARY", "NOCASE", "RTRIM"];
 
 /// Whether only the application has this collation.
-pub(crate) fn is_own_collation(name: &str) -> bool {
+pub(crate) fn is_application_collation(name: &str) -> bool {
     !BUILTIN_COLLATIONS.contains(&name)
 }
 

@@ -26,10 +26,10 @@ pub fn read(connection: &Connection) -> Result<Catalog, Error> {
 
     let sql = "SELECT name, sql FROM main.sqlite_master WHERE type IN ('table', 'index') AND sql IS NOT NULL";
     let statements: CreateStatements =
-        rows(connection, sql, (), |row| Ok((column_text(row, 0)?, column_text(row, 1)?)))?.into_iter().collect();
+        query_rows(connection, sql, (), |row| Ok((column_text(row, 0)?, column_text(row, 1)?)))?.into_iter().collect();
     let sql =
         "SELECT name, type, wr, strict FROM pragma_table_list WHERE schema = 'main' AND type <> 'view' ORDER BY name";
-    let table_list = rows(connection, sql, (), |row| {
+    let table_list = query_rows(connection, sql, (), |row| {
         Ok(TableListRow {
             name: column_text(row, 0)?,
             kind: column_text(row, 1)?,
@@ -39,7 +39,8 @@ pub fn read(connection: &Connection) -> Result<Catalog, Error> {
     })?;
 
     // SQLite marks the data tables of a virtual table as `shadow` only if its module is loaded.
-    let loaded_modules = rows(connection, "SELECT lower(name) FROM pragma_module_list", (), |row| column_text(row, 0))?;
+    let loaded_modules =
+        query_rows(connection, "SELECT lower(name) FROM pragma_module_list", (), |row| column_text(row, 0))?;
     let unloaded_virtual_tables: Vec<(String, String)> = (table_list.iter().filter(|entry| entry.kind == "virtual"))
         .map(|entry| {
             (entry.name.to_ascii_lowercase(), ddl::virtual_table_module(create_statement_of(&statements, &entry.name)))
@@ -102,7 +103,7 @@ fn read_table(connection: &Connection, entry: &TableListRow, statements: &Create
     let mut parsed_columns = parsed_ddl.columns.into_iter();
 
     let sql = r#"SELECT name, type, "notnull", dflt_value, pk FROM pragma_table_xinfo(?1, 'main') ORDER BY cid"#;
-    let (columns, is_key_column): (Vec<Column>, Vec<bool>) = rows(connection, sql, [&entry.name], |row| {
+    let (columns, is_key_column): (Vec<Column>, Vec<bool>) = query_rows(connection, sql, [&entry.name], |row| {
         let ddl::ColumnText { collation, generated } = parsed_columns.next().unwrap_or_default();
         // `ANY` in a STRICT table means the same as no type.
         let declared_type = Some(column_text(row, 1)?)
@@ -137,8 +138,9 @@ fn read_table(connection: &Connection, entry: &TableListRow, statements: &Create
     };
 
     let sql = r#"SELECT name, "unique", origin = 'pk' FROM pragma_index_list(?1, 'main') ORDER BY name"#;
-    let index_list =
-        rows(connection, sql, [&entry.name], |row| Ok((column_text(row, 0)?, row.get(1)?, row.get::<_, bool>(2)?)))?;
+    let index_list = query_rows(connection, sql, [&entry.name], |row| {
+        Ok((column_text(row, 0)?, row.get(1)?, row.get::<_, bool>(2)?))
+    })?;
     for (name, unique, is_primary_key) in index_list {
         let index = read_index(connection, name, unique, statements)?;
         if is_primary_key {
@@ -181,7 +183,7 @@ fn read_index(
     let mut parsed_expressions = parsed_ddl.parts.into_iter();
 
     let sql = r#"SELECT cid >= 0, name, coll, "desc" FROM pragma_index_xinfo(?1, 'main') WHERE "key" ORDER BY seqno"#;
-    let parts = rows(connection, sql, [&name], |row| {
+    let parts = query_rows(connection, sql, [&name], |row| {
         let expression = parsed_expressions.next().unwrap_or_default();
         let is_plain_column = row.get::<_, bool>(0)?;
         let column = is_plain_column.then(|| column_text(row, 1)).transpose()?;
@@ -206,7 +208,7 @@ fn read_foreign_keys(
     let sql = r#"SELECT seq = 0, "table", "from", "to", on_update, on_delete FROM pragma_foreign_key_list(?1, 'main') ORDER BY id DESC, seq"#;
 
     let mut foreign_keys: Vec<ForeignKey> = Vec::new();
-    rows(connection, sql, [table], |row| {
+    query_rows(connection, sql, [table], |row| {
         // The pragma has a row for each column of each key.
         let is_first_column = row.get::<_, bool>(0)?;
         if is_first_column {
@@ -259,7 +261,7 @@ fn create_statement_of<'a>(statements: &'a CreateStatements, name: &str) -> &'a 
 }
 
 /// Runs a query and collects its mapped rows.
-pub(crate) fn rows<T>(
+pub(crate) fn query_rows<T>(
     connection: &Connection,
     sql: &str,
     params: impl Params,

@@ -26,7 +26,7 @@ pub fn select(catalog: &Catalog, options: &ReplicationOptions) -> Result<Catalog
         let has_column =
             |table: &Table| table.columns.iter().any(|column| path_names_column(path, &table.name, column));
         if !catalog.tables.iter().any(has_column) {
-            let hint = match catalog.tables.iter().find(|table| column_part(path, &table.name).is_some()) {
+            let hint = match catalog.tables.iter().find(|table| column_name_in_path(path, &table.name).is_some()) {
                 Some(table) => format!(
                     "the columns of {} are: {}",
                     table.name,
@@ -119,7 +119,7 @@ fn apply_column_options(full_table: &Table, options: &ReplicationOptions) -> Res
 
 /// Whether `path` is `table.column`. Either name may contain dots.
 pub(super) fn path_names_column(path: &str, table: &str, column: &Column) -> bool {
-    column_part(path, table).is_some_and(|name| name.eq_ignore_ascii_case(&column.name))
+    column_name_in_path(path, table).is_some_and(|name| name.eq_ignore_ascii_case(&column.name))
 }
 
 /// Whether `path` names the same column in the table of which `table` seems to be a migration's working copy.
@@ -140,7 +140,7 @@ fn path_names_original_column(path: &str, table: &str, column: &Column) -> bool 
 }
 
 /// The column that `path` names, if it has the form `table.column` for this table.
-pub(crate) fn column_part<'a>(path: &'a str, table: &str) -> Option<&'a str> {
+pub(crate) fn column_name_in_path<'a>(path: &'a str, table: &str) -> Option<&'a str> {
     let (table_part, rest) = path.split_at_checked(table.len())?;
     rest.strip_prefix('.').filter(|_| table_part.eq_ignore_ascii_case(table))
 }

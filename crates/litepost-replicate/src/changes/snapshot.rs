@@ -13,7 +13,7 @@ use super::triggers::{CaptureTriggerBuilder, ChangeStream};
 use super::{CaptureDeclaration, DeclaredTable, state};
 use crate::Error;
 use crate::audit::schema_version;
-use crate::catalog::{self, column_text, quote, rows};
+use crate::catalog::{self, column_text, query_rows, quote};
 use crate::table::Table;
 
 // Names from earlier releases.
@@ -109,7 +109,7 @@ pub fn request(connection: &mut Connection, name: &str) -> Result<(), Error> {
 
 /// The tables whose snapshot is not yet in the log, in lower case.
 pub fn unfinished(connection: &Connection) -> Result<Vec<String>, Error> {
-    Ok(rows(connection, LIST_SETTINGS, [meta::snapshot("")], |row| column_text(row, 0))?)
+    Ok(query_rows(connection, LIST_SETTINGS, [meta::snapshot("")], |row| column_text(row, 0))?)
 }
 
 /// Schedules a snapshot of a table, in the transaction that creates its triggers.
@@ -328,7 +328,7 @@ fn sort_columns(table: &Table) -> Vec<SortColumn> {
     let key_columns = table.key.iter().zip(&table.key_collations);
     // BINARY replaces a collation that only the application has. Any total order will do, although one that no index
     // has costs a sort for each chunk.
-    let usable_collation = |name: &str| quote(if catalog::is_own_collation(name) { "BINARY" } else { name });
+    let usable_collation = |name: &str| quote(if catalog::is_application_collation(name) { "BINARY" } else { name });
     let key_columns = key_columns
         .map(|(index, collation)| (format!("NEW.{}", quote(&table.columns[*index].name)), usable_collation(collation)));
     key_columns.chain(table.visible_rowid_name().map(|rowid| (format!("NEW.{rowid}"), "BINARY".to_owned()))).collect()

@@ -8,7 +8,7 @@ use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use crate::catalog::{column_text, rows};
+use crate::catalog::{column_text, query_rows};
 use crate::table::Table;
 
 /// The record of one declared table.
@@ -32,7 +32,7 @@ pub(super) fn read_records(connection: &Connection) -> rusqlite::Result<BTreeMap
     let decode_record = |row: &rusqlite::Row<'_>| {
         Ok((column_text(row, 0)?, serde_json::from_str(&column_text(row, 1)?).unwrap_or_default()))
     };
-    Ok(rows(connection, LIST_SETTINGS, [meta::changes("")], decode_record)?.into_iter().collect())
+    Ok(query_rows(connection, LIST_SETTINGS, [meta::changes("")], decode_record)?.into_iter().collect())
 }
 
 /// Stores a table's record; `None` deletes it.
@@ -76,7 +76,7 @@ impl InstalledTrigger {
 pub(super) fn read_triggers(connection: &Connection) -> rusqlite::Result<Vec<InstalledTrigger>> {
     let sql = "SELECT name, tbl_name, sql FROM main.sqlite_master WHERE type = 'trigger' \
         AND (name NOT GLOB 'litepost_*' OR name GLOB 'litepost_change_*') ORDER BY rowid";
-    rows(connection, sql, (), |row| {
+    query_rows(connection, sql, (), |row| {
         Ok(InstalledTrigger { name: column_text(row, 0)?, table: column_text(row, 1)?, sql: column_text(row, 2)? })
     })
 }

@@ -206,7 +206,7 @@ impl CaptureTriggerBuilder<'_> {
         let mut value = format!("+{row}.{}", quote(column_name));
         let column = self.table.columns.iter().find(|column| column.name == column_name);
         // The trigger must not depend on a collation that only the application has.
-        if column.and_then(|column| column.collation.as_deref()).is_some_and(crate::catalog::is_own_collation) {
+        if column.and_then(|column| column.collation.as_deref()).is_some_and(crate::catalog::is_application_collation) {
             value.push_str(" COLLATE BINARY");
         }
         if self.stream.declaration.format == ChangeFormat::Sqlite {

@@ -531,7 +531,7 @@ pub(super) fn build_column_layout(
     let mut codec = type_map.codec(table, column_index, &sql_type);
     let is_key = table.key.contains(&column_index);
     if codec.holds_instants()
-        && let Some(zone) = zones.of(&table.name, &table.columns[column_index].name)?
+        && let Some(zone) = zones.non_utc_zone_of(&table.name, &table.columns[column_index].name)?
     {
         layout.planned_record.zones.insert(name.clone(), zone.iana_name().unwrap_or_default().to_owned());
         codec.set_zone(Some(zone));

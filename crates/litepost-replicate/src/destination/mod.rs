@@ -36,7 +36,7 @@ use std::collections::BTreeMap;
 
 pub use self::address::TargetAddress;
 pub use self::history::MigrationHistory;
-pub(crate) use self::notes::NOT_COMPARED;
+pub(crate) use self::notes::NOT_COMPARED_SUFFIX;
 pub(crate) use self::ownership::{UNCOPIED_HINT, UNCOPIED_REASON};
 pub use self::schema::ReplicaSchema;
 pub use self::shared::SourceTag;

@@ -10,7 +10,7 @@ use super::value::TypeKind;
 use crate::table::ROWID_COLUMN;
 
 /// Ends the note about a column that a comparison leaves out.
-pub(crate) const NOT_COMPARED: &str = "is generated in the target, and is not compared";
+pub(crate) const NOT_COMPARED_SUFFIX: &str = "is generated in the target, and is not compared";
 
 /// The notes for the start of a replica.
 pub(super) fn startup_notes(layouts: &ReplicaLayout, server: &ServerProfile, schema: &ReplicaSchema) -> Vec<String> {
@@ -71,7 +71,9 @@ pub(super) fn lasting_notes(layouts: &ReplicaLayout, server: &ServerProfile, sch
             .iter()
             .zip(&layout.target_columns)
             .filter(|(_, target_column)| !target_column.is_compared());
-        notes.extend(generated_columns.map(|(column, _)| format!("column {table}.{} {NOT_COMPARED}", column.name)));
+        notes.extend(
+            generated_columns.map(|(column, _)| format!("column {table}.{} {NOT_COMPARED_SUFFIX}", column.name)),
+        );
         if schema.is_django() && layout.is_created_by_litepost() && layout.source_tag.is_none() {
             add_django_notes(layout, server, &mut notes);
         }

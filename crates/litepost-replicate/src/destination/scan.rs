@@ -388,7 +388,7 @@ impl CompatibilityScan<'_> {
         let mut unreadable_count = 0;
         let truncation_note = loop {
             let mut literals: Vec<String> =
-                crate::catalog::rows(&self.temp_db, &next_page_sql, [&last_literal], |row| row.get(0))
+                crate::catalog::query_rows(&self.temp_db, &next_page_sql, [&last_literal], |row| row.get(0))
                     .map_err(spool_error)?;
             if unreadable_count >= MAX_SERVER_CHECKS && !literals.is_empty() {
                 break "; the rest of the column was not checked";

@@ -121,7 +121,7 @@ impl ReplicaSchema {
 
     /// Whether the column that `server` calls `column` is excluded from the source's `table`.
     pub(super) fn excludes(&self, server: &ServerProfile, table: &str, column: &str) -> bool {
-        let mut names = self.exclude.iter().filter_map(|path| crate::catalog::column_part(path, table));
+        let mut names = self.exclude.iter().filter_map(|path| crate::catalog::column_name_in_path(path, table));
         names.any(|name| server.column_name(name).eq_ignore_ascii_case(column))
     }
 

@@ -111,7 +111,7 @@ impl TypeMap<'_> {
             ColumnCodec::new(self.server, &table.columns[column_index], table.key.contains(&column_index), sql_type);
         // Prisma and litepost's own inbox store times as milliseconds.
         if matches!(codec.kind, TypeKind::Timestamp { .. })
-            && (self.schema.is_prisma() || table.inbox_time() == Some(column_index))
+            && (self.schema.is_prisma() || table.inbox_time_column() == Some(column_index))
         {
             codec.unit.get_or_insert(TimeUnit::Millis);
         }
@@ -224,7 +224,7 @@ impl TypeMap<'_> {
         let candidates: &[&str] = match (type_family(&column.declared), &type_arguments[..]) {
             (TypeFamily::Boolean, _) => &["boolean"],
             // litepost's own inbox stores its time as milliseconds in SQLite.
-            (TypeFamily::Integer, _) if table.inbox_time() == Some(column_index) => &["timestamptz"],
+            (TypeFamily::Integer, _) if table.inbox_time_column() == Some(column_index) => &["timestamptz"],
             (TypeFamily::Integer, _) => &["bigint"],
             (TypeFamily::Real, _) => &[DOUBLE],
             (TypeFamily::Decimal, &[precision @ 1..=1000, scale]) if scale <= precision => {

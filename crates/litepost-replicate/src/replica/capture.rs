@@ -395,7 +395,7 @@ impl CapturedSchema {
     /// then. The rowid before it was left unused, and VACUUM closes that gap.
     pub(super) fn may_be_vacuumed(&self, snapshot: &Connection) -> Result<bool, Error> {
         let sql = "SELECT rowid, name FROM main.sqlite_schema WHERE rowid IN (?1 - 1, ?1)";
-        let objects_at_seal = catalog::rows(snapshot, sql, [self.seal], |row| {
+        let objects_at_seal = catalog::query_rows(snapshot, sql, [self.seal], |row| {
             Ok((row.get::<_, i64>(0)?, catalog::column_text(row, 1)?))
         })?;
         Ok(objects_at_seal != [(self.seal, SEAL_TRIGGER.to_owned())])

@@ -90,7 +90,8 @@ impl Replication {
             if name.to_ascii_lowercase().starts_with("litepost_") {
                 report.inboxes.push(name);
             } else if let Some(table) = shape.table_index(&name).map(|index| &shape.tables[index].reader.table)
-                && (self.target.kind() == "mysql" || (self.target.kind() == "postgres" && table.inbox_time().is_none()))
+                && (self.target.kind() == "mysql"
+                    || (self.target.kind() == "postgres" && table.inbox_time_column().is_none()))
             {
                 report.notes.push(format!(
                     "the inbox {name} is copied as an ordinary table; give it an inbox's column types; see `litepost inbox schema --help`"

@@ -91,7 +91,7 @@ pub(super) fn read_keyed_catalog(
 
     // litepost cannot search a key whose collation only the application has, so the rowid takes its place.
     let has_application_collation =
-        |table: &mut Table| table.key_collations.iter().any(|name| catalog::is_own_collation(name));
+        |table: &mut Table| table.key_collations.iter().any(|name| catalog::is_application_collation(name));
     for table in catalog.tables.extract_if(.., has_application_collation).collect::<Vec<_>>() {
         let name = table.name.clone();
         match catalog::keyed_by_rowid(catalog::demote_primary_key(table)) {

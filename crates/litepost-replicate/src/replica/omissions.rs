@@ -81,7 +81,8 @@ pub(super) fn describe_foreign_key_violations(source: &Connection, replicated_ta
     let violations_of = |table: &Table| {
         let sql = "SELECT DISTINCT parent FROM pragma_foreign_key_check(?1, 'main')";
         // The check fails for a key without a unique parent, which the target refuses too.
-        let parents = catalog::rows(source, sql, [&table.name], |row| catalog::column_text(row, 0)).unwrap_or_default();
+        let parents =
+            catalog::query_rows(source, sql, [&table.name], |row| catalog::column_text(row, 0)).unwrap_or_default();
         let describe_violation = |parent: String| {
             format!(
                 "checking existing rows against the foreign key from {} to {parent}: some have no parent",
@@ -95,7 +96,7 @@ pub(super) fn describe_foreign_key_violations(source: &Connection, replicated_ta
 
 /// The source's inbox tables.
 pub(super) fn find_inbox_tables(source: &Connection) -> Result<Vec<String>, Error> {
-    Ok(catalog::rows(source, FIND_INBOXES_SQL, (), |row| catalog::column_text(row, 0))?)
+    Ok(catalog::query_rows(source, FIND_INBOXES_SQL, (), |row| catalog::column_text(row, 0))?)
 }
 
 /// Adds a description of each excluded column of `full_table`, and of what depends on one.

@@ -105,7 +105,7 @@ fn find_other_use(tx: &Connection) -> Result<Option<String>, Error> {
     let sql = "SELECT type || ' ' || name, lower(sql) FROM main.sqlite_schema \
                WHERE sql LIKE '%litepost%' AND (name NOT GLOB 'litepost_*' OR tbl_name NOT GLOB 'litepost_*' OR type = 'view') \
                AND name <> 'litepost_take_version'";
-    let objects = crate::catalog::rows(tx, sql, (), |row| {
+    let objects = crate::catalog::query_rows(tx, sql, (), |row| {
         Ok((crate::catalog::column_text(row, 0)?, crate::catalog::column_text(row, 1)?))
     })?;
     let litepost_tables = litepost_table_names();

@@ -17,7 +17,7 @@ use super::state::ReplicaState;
 use super::{Replication, capture, key, lease, log, settings};
 use crate::Error;
 use crate::catalog::SkippedTable;
-use crate::destination::{NOT_COMPARED, ReplicaTarget, RowDifference, UNCOPIED_HINT, UNCOPIED_REASON};
+use crate::destination::{NOT_COMPARED_SUFFIX, ReplicaTarget, RowDifference, UNCOPIED_HINT, UNCOPIED_REASON};
 use crate::table::{RowIdentity, RowKey};
 
 const PAGE_ROWS: usize = 5_000;
@@ -205,7 +205,9 @@ impl<'a> ReplicaVerifier<'a> {
         let mut target = replication.connect_target(source)?;
         let plan = target.plan(&shape.schema)?;
         // Report what is not compared. A cutover, which has the narrower scope, has that among its own notes.
-        for note in plan.notes.iter().filter(|note| scope == ComparisonScope::All && note.ends_with(NOT_COMPARED)) {
+        for note in
+            plan.notes.iter().filter(|note| scope == ComparisonScope::All && note.ends_with(NOT_COMPARED_SUFFIX))
+        {
             replication.note(note);
         }
         let mut state = ReplicaState::from_ledger(target.position()?.as_ref());

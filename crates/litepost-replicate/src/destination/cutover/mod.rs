@@ -21,7 +21,7 @@ use super::session::{StepFault, TargetSession, TransactionStep};
 use super::tokens::{self, Token};
 use super::{CutoverReport, ReplicaSchema, constraints, refused};
 use crate::Error;
-use crate::catalog::is_own_collation;
+use crate::catalog::is_application_collation;
 use crate::table::{Index, IndexPart};
 
 /// Statements that succeed or fail together, and what they add.
@@ -329,7 +329,7 @@ impl TableCutoverPlanner<'_> {
 /// rejects identical values. `None` for any other index.
 fn binary_collation_index(planner: &TableCutoverPlanner<'_>, index: &Index) -> Option<Index> {
     let with_binary_collation = |part: &IndexPart| match &part.collation {
-        name if is_own_collation(name) => IndexPart { collation: "BINARY".to_owned(), ..part.clone() },
+        name if is_application_collation(name) => IndexPart { collation: "BINARY".to_owned(), ..part.clone() },
         _ => part.clone(),
     };
     let parts: Vec<IndexPart> = index.parts.iter().map(with_binary_collation).collect();

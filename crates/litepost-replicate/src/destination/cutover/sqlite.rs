@@ -2,7 +2,7 @@
 
 use super::trial::IndexTrial;
 use super::{CutoverPlan, TableCutoverPlanner, binary_collation_index};
-use crate::catalog::{is_own_collation, literal, quote};
+use crate::catalog::{is_application_collation, literal, quote};
 use crate::destination::ddl::sqlite_table_options;
 use crate::destination::existing::SQLITE_MARKER;
 use crate::destination::layout::ColumnLayout;
@@ -24,7 +24,7 @@ pub(super) fn plan_table(planner: &TableCutoverPlanner<'_>, plan: &mut CutoverPl
 
     // The target lacks the collations that the application defines itself.
     for column in layout.source.columns.iter().filter(|_| layout.is_created_by_litepost()) {
-        if let Some(collation) = column.collation.as_ref().filter(|name| is_own_collation(name)) {
+        if let Some(collation) = column.collation.as_ref().filter(|name| is_application_collation(name)) {
             plan.report_omission(
                 &format!("the collation {collation} of {}.{}", layout.name, column.name),
                 NO_COLLATION,
@@ -41,7 +41,7 @@ pub(super) fn plan_table(planner: &TableCutoverPlanner<'_>, plan: &mut CutoverPl
             continue;
         }
 
-        if index.parts.iter().any(|part| is_own_collation(&part.collation)) {
+        if index.parts.iter().any(|part| is_application_collation(&part.collation)) {
             plan.report_omission(&description, NO_COLLATION);
         } else {
             let statement = create_index_sql(index, &name, &layout.quoted_table);
@@ -109,7 +109,7 @@ fn rebuild_table_sql(planner: &TableCutoverPlanner<'_>, has_autoincrement: bool)
 
 /// Appends a COLLATE clause, unless the collation is the default or is defined by the application.
 fn with_collation(sql: &str, collation: &str) -> String {
-    if collation == "BINARY" || is_own_collation(collation) {
+    if collation == "BINARY" || is_application_collation(collation) {
         sql.to_owned()
     } else {
         format!("{sql} COLLATE {}", quote(collation))
