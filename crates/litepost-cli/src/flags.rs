@@ -19,7 +19,7 @@ pub(crate) fn parse_age_ms(text: &str) -> Result<i64, String> {
 }
 
 /// A duration; a number without a unit is seconds.
-pub(crate) fn seconds(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_seconds(text: &str) -> Result<Duration, String> {
     let unit_ms = 1_000;
     parse_duration(text, unit_ms)
 }

@@ -39,7 +39,7 @@ pub(crate) struct AuditArgs {
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct HandoverArgs {
     /// Maximum time to wait for a relay to hand over its lanes [default: the destination's timeout plus 10]
-    #[arg(long, value_name = "SECONDS", value_parser = crate::flags::seconds)]
+    #[arg(long, value_name = "SECONDS", value_parser = crate::flags::parse_seconds)]
     pub(crate) wait: Option<Duration>,
     /// Take lanes that are not handed over in time; in-flight events may be delivered twice
     #[arg(long)]

@@ -14,7 +14,7 @@ use crate::status_rows::{StatusRow, sources};
 use crate::{hints, store};
 
 /// What to do about one of many sources that is a copy of another file.
-pub(crate) const ADOPT_SOURCE: &str = "run `litepost adopt`; the file's rows then replace any that the target has under its source name, \
+pub(crate) const ADOPT_SOURCE_HINT: &str = "run `litepost adopt`; the file's rows then replace any that the target has under its source name, \
                                        so a clone needs a name of its own";
 
 /// Whether a file is a copy that has not been adopted.
@@ -25,7 +25,7 @@ pub(crate) fn is_copy(file: &Path) -> bool {
 }
 
 /// The replicas whose triggers write to the log while no relay reads it for them.
-pub(crate) fn unconsumed(database: &OutboxLocation) -> Vec<ReplicaProgress> {
+pub(crate) fn find_unconsumed(database: &OutboxLocation) -> Vec<ReplicaProgress> {
     let mut replicas = replica::progress(database.name()).unwrap_or_default();
     replicas.retain(|replica| !is_cut_over(database, replica));
 
@@ -54,7 +54,7 @@ pub(crate) fn warn_of_lifted_fence(name: &str) {
 }
 
 /// What to do about a replica that is not running.
-pub(crate) fn restart_or_remove(database: &Path, name: &str) -> String {
+pub(crate) fn restart_or_remove_hint(database: &Path, name: &str) -> String {
     format!("start it again, or end it with {}", remove_command(database, name))
 }
 
@@ -66,7 +66,7 @@ fn remove_command(database: &Path, name: &str) -> String {
 }
 
 /// The first few of `names`, and how many more there are.
-pub(crate) fn some_of(names: &[impl AsRef<str>]) -> String {
+pub(crate) fn abbreviate_list(names: &[impl AsRef<str>]) -> String {
     const MAX_LISTED: usize = 5;
     let listed_names = harmless(&names.iter().take(MAX_LISTED).map(AsRef::as_ref).collect::<Vec<_>>().join(", "));
     if names.len() > MAX_LISTED {

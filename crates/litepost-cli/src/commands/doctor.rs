@@ -257,7 +257,9 @@ fn replicas(chart: &mut DoctorReport, location: &OutboxLocation, place: &OutboxS
         let OutboxSelection::Config(config) = place else { return false };
         config.apps.iter().flat_map(App::replicas).any(|replica| *replica.name == *name)
     };
-    for replica in crate::replicas::unconsumed(location).iter().filter(|replica| !is_configured(&replica.destination)) {
+    for replica in
+        crate::replicas::find_unconsumed(location).iter().filter(|replica| !is_configured(&replica.destination))
+    {
         let pending = output::agreeing(replica.pending_changes, "change is", "changes are");
         let found = format!("{} has triggers here and is not running; {pending} pending", replica.destination);
         let hint = "start it again, or remove its triggers with `litepost replicate SOURCE --name NAME --remove`";

@@ -47,7 +47,7 @@ pub(crate) struct DrainCommand {
     /// The destination, as APP.NAME
     destination: String,
     /// Maximum time to wait
-    #[arg(long, value_name = "SECONDS", default_value = "300", value_parser = crate::flags::seconds)]
+    #[arg(long, value_name = "SECONDS", default_value = "300", value_parser = crate::flags::parse_seconds)]
     timeout: Duration,
     /// Pause the destination once it is drained
     #[arg(long)]

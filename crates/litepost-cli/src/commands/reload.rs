@@ -51,7 +51,7 @@ pub(crate) struct ReloadCommand {
     #[arg(long)]
     pid: Option<u32>,
     /// Maximum time to wait for the relay
-    #[arg(long, value_name = "SECONDS", default_value = "60", value_parser = crate::flags::seconds)]
+    #[arg(long, value_name = "SECONDS", default_value = "60", value_parser = crate::flags::parse_seconds)]
     timeout: Duration,
     /// Print JSON
     #[arg(long)]

@@ -80,7 +80,7 @@ pub(crate) struct ReplicateCommand {
     #[arg(long)]
     until_idle: bool,
     /// With --until-idle: stop after this many seconds at the latest
-    #[arg(long, value_name = "SECONDS", requires = "until_idle", value_parser = crate::flags::seconds)]
+    #[arg(long, value_name = "SECONDS", requires = "until_idle", value_parser = crate::flags::parse_seconds)]
     timeout: Option<Duration>,
     /// Print what would be done and which values would not fit, without changing anything
     #[arg(long)]

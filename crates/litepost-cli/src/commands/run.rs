@@ -75,13 +75,13 @@ pub(crate) struct RunCommand {
     #[arg(long)]
     any_file_system: bool,
     /// With --until-idle: stop after this many seconds at the latest
-    #[arg(long, value_name = "SECONDS", requires = "until_idle", value_parser = crate::flags::seconds)]
+    #[arg(long, value_name = "SECONDS", requires = "until_idle", value_parser = crate::flags::parse_seconds)]
     timeout: Option<Duration>,
     /// With --until-idle: print the result as JSON
     #[arg(long, requires = "until_idle")]
     json: bool,
     /// With a COMMAND: how long to start deliveries after it has exited; 0 skips that
-    #[arg(long, value_name = "SECONDS", default_value = "5", value_parser = crate::flags::seconds)]
+    #[arg(long, value_name = "SECONDS", default_value = "5", value_parser = crate::flags::parse_seconds)]
     drain_timeout: Duration,
     /// This is the relay that `run -- COMMAND` has started
     #[arg(long, hide = true)]

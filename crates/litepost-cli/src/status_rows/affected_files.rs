@@ -31,7 +31,7 @@ pub(super) fn summarize_problem(row: &StatusRow, merged_problem: &HealthProblem)
     let mut finding = HealthFinding::of(merged_problem, &row.full_name());
     if should_name_files {
         let names: Vec<&str> = files.into_iter().map(|(name, _)| name).collect();
-        finding.summary = format!("{}: {}", replicas::some_of(&names), finding.summary);
+        finding.summary = format!("{}: {}", replicas::abbreviate_list(&names), finding.summary);
     }
     Some(finding)
 }

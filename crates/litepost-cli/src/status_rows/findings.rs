@@ -201,7 +201,7 @@ fn describe_for_all_files(row: &StatusRow, destination: &str, problem: &HealthPr
     let mut finding = HealthFinding::of(problem, destination);
     match (problem, &row.blocked_topic) {
         (HealthProblem::NoRelay { .. }, ..) if row.replica.is_some() && row.configured != Some(true) => {
-            let next_step = replicas::restart_or_remove(row.outboxes.first()?.database.as_ref(), destination);
+            let next_step = replicas::restart_or_remove_hint(row.outboxes.first()?.database.as_ref(), destination);
             return Some(HealthFinding::warning(
                 finding.kind,
                 "is not running, so the log keeps its changes".into(),

@@ -13,7 +13,7 @@ use litepost_store::hints::for_file;
 use serde::Serialize;
 
 use super::findings::common_pauses;
-use crate::replicas::{ADOPT_SOURCE, some_of};
+use crate::replicas::{ADOPT_SOURCE_HINT, abbreviate_list};
 use crate::{hints, output};
 
 /// The different problems that are described.
@@ -49,7 +49,7 @@ impl SourceRow {
                         HealthFinding::warning(problem.kind(), "is not being replicated".into(), next_step.into());
                 }
                 HealthProblem::Unavailable { .. } => finding.next_step = "it is retried automatically".into(),
-                HealthProblem::Copied => finding.next_step = hints::for_database(ADOPT_SOURCE, &database),
+                HealthProblem::Copied => finding.next_step = hints::for_database(ADOPT_SOURCE_HINT, &database),
                 HealthProblem::Paused(_) | HealthProblem::Stopped { .. } => {
                     finding.next_step = for_file(&finding.next_step, &database);
                 }
@@ -139,13 +139,13 @@ pub(crate) fn grouped_findings(sources: &[SourceRow]) -> Vec<HealthFinding> {
     let remainder = (!remaining_files.is_empty()).then(|| {
         HealthFinding::warning(
             "more_sources",
-            format!("{}: other problems", some_of(&remaining_files)),
+            format!("{}: other problems", abbreviate_list(&remaining_files)),
             "see `litepost status --json`".into(),
         )
     });
 
     let add_file_names = |(mut finding, files): (HealthFinding, Vec<&str>)| {
-        finding.summary = format!("{}: {}", some_of(&files), finding.summary);
+        finding.summary = format!("{}: {}", abbreviate_list(&files), finding.summary);
         if let [file] = files[..] {
             finding.next_step = hints::for_database(&finding.next_step, file);
         }

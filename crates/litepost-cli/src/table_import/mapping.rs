@@ -134,7 +134,7 @@ pub(crate) struct TableMapping {
     pub(crate) table: String,
     pub(crate) columns: BTreeMap<ColumnRole, String>,
     /// The columns that are not imported.
-    pub(crate) unused: Vec<String>,
+    pub(crate) unused_columns: Vec<String>,
     pub(crate) topic: Option<String>,
     pub(crate) pending: Vec<String>,
     pub(crate) published: Vec<String>,
@@ -194,7 +194,7 @@ impl TableMapping {
             is_due_guessed: !has_due_column_flag
                 && columns.get(&ColumnRole::DeliverAfter).is_some_and(|name| !matches_usual_name(name, "deliverafter")),
             args: args.clone(),
-            unused: column_names
+            unused_columns: column_names
                 .into_iter()
                 .filter(|name| !columns.values().any(|used_name| used_name == *name))
                 .cloned()
@@ -226,7 +226,7 @@ impl TableMapping {
     }
 
     /// The default of the status column, unless the flags list it.
-    pub(crate) fn unknown_default(&self, source: &Connection) -> rusqlite::Result<Option<String>> {
+    pub(crate) fn unknown_default_status(&self, source: &Connection) -> rusqlite::Result<Option<String>> {
         // char(34, 39) are the double and the single quote.
         let sql = "SELECT trim(dflt_value, char(34, 39)) FROM pragma_table_xinfo(?1, 'main') \
             WHERE name = ?2 AND upper(dflt_value) <> 'NULL'";

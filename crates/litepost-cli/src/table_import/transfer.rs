@@ -50,7 +50,7 @@ pub(crate) struct CopiedRow {
 pub(crate) struct SeparateOutbox {
     pub(crate) connection: Connection,
     /// The name of the journal in `litepost_meta`.
-    pub(crate) journal: String,
+    pub(crate) journal_setting: String,
     /// The file that has the table.
     pub(crate) source: PathBuf,
 }
@@ -59,7 +59,7 @@ impl SeparateOutbox {
     /// The rows of the last batch that this outbox committed. They may not be marked in their table yet.
     pub(crate) fn read_journal(&self) -> Result<Vec<CopiedRow>, CommandError> {
         let journal_json: Option<String> =
-            self.connection.query_row(READ_SETTING, [&self.journal], |row| row.get(0)).optional()?;
+            self.connection.query_row(READ_SETTING, [&self.journal_setting], |row| row.get(0)).optional()?;
         journal_json.map_or(Ok(Vec::new()), |journal_json| serde_json::from_str(&journal_json)).map_err(|error| {
             CommandError::unexpected(
                 format!("the journal of an earlier import is unreadable: {error}"),
@@ -77,8 +77,8 @@ pub(crate) struct RowTransfer<'a> {
     /// Reads the row with the locator `?1`, unless it is published. `?2` says whether it keeps an integer id.
     select_unpublished_sql: String,
     mark_published_sql: String,
-    pub(crate) events: u64,
-    pub(crate) dead: u64,
+    pub(crate) event_count: u64,
+    pub(crate) dead_letter_count: u64,
 }
 
 impl<'a> RowTransfer<'a> {
@@ -114,8 +114,8 @@ impl<'a> RowTransfer<'a> {
             destinations,
             select_unpublished_sql,
             mark_published_sql,
-            events: 0,
-            dead: 0,
+            event_count: 0,
+            dead_letter_count: 0,
         }
     }
 
@@ -140,7 +140,8 @@ impl<'a> RowTransfer<'a> {
         tx.commit()?;
 
         // Only the outbox's first table keeps its integer ids. One in another file goes by the name of its journal.
-        let import_name = self.separate_outbox.map_or(&self.mapping.table, |separate_outbox| &separate_outbox.journal);
+        let import_name =
+            self.separate_outbox.map_or(&self.mapping.table, |separate_outbox| &separate_outbox.journal_setting);
         let is_first_table = ids::claim_first_import(outbox, import_name)?;
         if is_first_table {
             return Ok(());
@@ -156,7 +157,7 @@ impl<'a> RowTransfer<'a> {
     }
 
     /// Completes an interrupted batch, and imports the rows in order.
-    pub(crate) fn copy(&mut self, mut remaining_rows: &[RowLocator]) -> Result<(), CommandError> {
+    pub(crate) fn copy_rows(&mut self, mut remaining_rows: &[RowLocator]) -> Result<(), CommandError> {
         // The last batch is empty, and deletes the journal.
         repeat_with_pauses(|| {
             let tx = self.lock_source()?;
@@ -295,9 +296,9 @@ impl<'a> RowTransfer<'a> {
         // A separate outbox commits before the source. If the marks are then lost, its journal lets them be repeated.
         if let (Some(tx), Some(separate_outbox)) = (outbox_tx, self.separate_outbox) {
             if journal.is_empty() {
-                tx.execute(DELETE_SETTING, [&separate_outbox.journal])?;
+                tx.execute(DELETE_SETTING, [&separate_outbox.journal_setting])?;
             } else {
-                tx.execute(SAVE_SETTING, [&separate_outbox.journal, &serde_json::json!(journal).to_string()])?;
+                tx.execute(SAVE_SETTING, [&separate_outbox.journal_setting, &serde_json::json!(journal).to_string()])?;
             }
             tx.commit()?;
         }
@@ -330,7 +331,7 @@ impl<'a> RowTransfer<'a> {
                     )
                 },
             )?;
-            self.events += 1;
+            self.event_count += 1;
             return Ok(());
         }
 
@@ -360,7 +361,7 @@ impl<'a> RowTransfer<'a> {
         if let (Some(key), Some(version)) = (row.get::<_, Option<String>>(column::KEY)?, row.get(column::VERSION)?) {
             raise_version(outbox, &topic, &key, version)?;
         }
-        self.dead += 1;
+        self.dead_letter_count += 1;
         Ok(())
     }
 }

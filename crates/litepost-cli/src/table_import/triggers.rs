@@ -107,7 +107,7 @@ pub(crate) fn fence_old_publisher(tx: &Connection, mapping: &TableMapping) -> ru
         format!("{new_state} IS NOT 'published' AND NOT {}", any_changed_sql(mapping.columns_of(&CONTENT_ROLES)));
 
     let claim_columns =
-        mapping.unused.iter().filter(|name| CLAIM_WORDS.iter().any(|word| name.to_lowercase().contains(word)));
+        mapping.unused_columns.iter().filter(|name| CLAIM_WORDS.iter().any(|word| name.to_lowercase().contains(word)));
     let progress_roles = [ColumnRole::Status, ColumnRole::Attempts, ColumnRole::Error, ColumnRole::FailedAt];
     let is_claim_or_retry = any_changed_sql(mapping.columns_of(&progress_roles).chain(claim_columns));
     let body = format!(

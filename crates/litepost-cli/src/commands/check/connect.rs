@@ -223,7 +223,7 @@ fn cursors(file: &OutboxFile, status: &FileStatus, findings: &mut Vec<Inspection
         }
     }
     let replicas = litepost_relay::replica::progress(&file.path).unwrap_or_default();
-    let unconsumed = crate::replicas::unconsumed(&file.location());
+    let unconsumed = crate::replicas::find_unconsumed(&file.location());
     let has = |list: &[ReplicaProgress], name: &str| list.iter().any(|replica| replica.destination == name);
     for known in &status.destinations {
         // `litepost replicate` needs no configuration.

@@ -53,9 +53,10 @@ pub(super) fn run(command: &ImportCommand) -> Result<(), CommandError> {
     let mut separate_outbox = None;
     if canonical_path(&outbox_path) != canonical_path(&command.from) {
         // The journal lets an import into another file complete an interrupted batch.
-        let journal = meta::import_journal(&canonical_path(&command.from).display().to_string(), &mapping.table);
+        let journal_setting =
+            meta::import_journal(&canonical_path(&command.from).display().to_string(), &mapping.table);
         let connection = open_database(&outbox_path)?;
-        separate_outbox = Some(SeparateOutbox { connection, journal, source: canonical_path(&command.from) });
+        separate_outbox = Some(SeparateOutbox { connection, journal_setting, source: canonical_path(&command.from) });
     }
 
     let was_forwarding = triggers::is_forwarding(&source, &mapping)?;
@@ -82,19 +83,19 @@ pub(super) fn run(command: &ImportCommand) -> Result<(), CommandError> {
         let mut transfer = RowTransfer::new(&source, separate_outbox.as_ref(), &mapping, &destinations);
         transfer.prepare()?;
         // Without rows, this only completes an interrupted batch.
-        transfer.copy(&[])?;
+        transfer.copy_rows(&[])?;
 
         // Rows may have been inserted before `prepare` stopped the old publisher and began to track new rows.
         plan = read_plan(&source, separate_outbox.as_ref(), &mapping, &destinations)?;
-        transfer.copy(&plan.rows)?;
+        transfer.copy_rows(&plan.rows)?;
         transfer.stop_keeping_ids()?;
         transfer.raise_versions(plan.versions)?;
         if separate_outbox.is_none() {
             transfer.catch_up()?;
         }
 
-        imported_count = transfer.events;
-        dead_letter_count = transfer.dead;
+        imported_count = transfer.event_count;
+        dead_letter_count = transfer.dead_letter_count;
     }
 
     warn_of_unknown_default_status(&source, &mapping)?;
@@ -105,7 +106,7 @@ pub(super) fn run(command: &ImportCommand) -> Result<(), CommandError> {
         forwarding: was_forwarding || (separate_outbox.is_none() && !command.dry_run),
         name: mapping.table,
         columns: mapping.columns,
-        unused_columns: mapping.unused,
+        unused_columns: mapping.unused_columns,
         pending,
         failed,
         published,
@@ -120,7 +121,7 @@ pub(super) fn run(command: &ImportCommand) -> Result<(), CommandError> {
 
 /// Warns if the status column's default is not among the statuses that the flags list.
 fn warn_of_unknown_default_status(source: &Connection, mapping: &TableMapping) -> Result<(), CommandError> {
-    if let Some(status) = mapping.unknown_default(source)? {
+    if let Some(status) = mapping.unknown_default_status(source)? {
         crate::report::say(&format!(
             "warning: new rows have the unknown status {status:?} by default, and are not forwarded with it; \
              if it means pending, repeat the import with it in --pending"

@@ -60,13 +60,13 @@ pub(super) struct InboxCleanCommand {
     #[command(flatten)]
     place: InboxArgs,
     /// How long a marker is kept: 30d, 12h
-    #[arg(long, value_name = "TIME", value_parser = crate::flags::seconds)]
+    #[arg(long, value_name = "TIME", value_parser = crate::flags::parse_seconds)]
     retention: Duration,
     /// Longest time after which a message can be redelivered, including replays and backfills
-    #[arg(long, value_name = "TIME", value_parser = crate::flags::seconds)]
+    #[arg(long, value_name = "TIME", value_parser = crate::flags::parse_seconds)]
     redelivery: Duration,
     /// Longest normal idle time of a consumer; longer gaps count as downtime, during which markers do not age
-    #[arg(long, value_name = "TIME", value_parser = crate::flags::seconds, default_value = "0s")]
+    #[arg(long, value_name = "TIME", value_parser = crate::flags::parse_seconds, default_value = "0s")]
     downtime: Duration,
     /// Markers per transaction
     #[arg(long, value_name = "N", default_value_t = 1_000)]

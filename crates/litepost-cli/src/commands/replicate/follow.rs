@@ -131,7 +131,7 @@ fn list_lanes(relay: &RelayConfig) -> Vec<(PathBuf, Arc<str>)> {
 fn require_original(file: &ConfiguredReplica) -> Result<(), CommandError> {
     if file.source.is_some() && replicas::is_copy(&file.database) {
         let message = format!("{} is a copy of another file, or a restored backup", file.database.display());
-        return Err(CommandError::user(message, replicas::ADOPT_SOURCE));
+        return Err(CommandError::user(message, replicas::ADOPT_SOURCE_HINT));
     }
     Ok(())
 }
@@ -210,13 +210,13 @@ fn prepare_replica(
     warn_of_locks(&replica.database)?;
 
     // These replicas have triggers in the file, but no relay reads their changes.
-    let stopped_replicas = replicas::unconsumed(&OutboxLocation::File(replica.database.clone()));
+    let stopped_replicas = replicas::find_unconsumed(&OutboxLocation::File(replica.database.clone()));
     let starts_now = |name: &str| all_replicas.iter().any(|replica| *replica.name == *name);
     for other_name in stopped_replicas.iter().map(|progress| &progress.destination).filter(|name| !starts_now(name)) {
         report::say(&format!(
             "note: the replica {} is not running, so the log keeps its changes\n  hint: {}",
             harmless(other_name),
-            replicas::restart_or_remove(&replica.database, other_name)
+            replicas::restart_or_remove_hint(&replica.database, other_name)
         ));
     }
 

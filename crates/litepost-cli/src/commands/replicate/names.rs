@@ -10,7 +10,7 @@ use serde_json::json;
 use super::{ReplicateCommand, replication_of, select, totals};
 use crate::failure::CommandError;
 use crate::output::{self, BufferedStdout, harmless};
-use crate::replicas::some_of;
+use crate::replicas::abbreviate_list;
 use crate::report;
 
 #[derive(Serialize)]
@@ -52,8 +52,11 @@ pub(super) fn remove_sources(command: &ReplicateCommand) -> Result<(), CommandEr
     let requested_names = &command.remove_source;
     let mut names: Vec<String> = target.sources()?.into_iter().map(|source| source.name).collect();
     if let Some(unknown_name) = requested_names.iter().find(|name| *name != "*" && !names.contains(name)) {
-        let hint =
-            if names.is_empty() { "it has no sources".to_owned() } else { format!("it has {}", some_of(&names)) };
+        let hint = if names.is_empty() {
+            "it has no sources".to_owned()
+        } else {
+            format!("it has {}", abbreviate_list(&names))
+        };
         return Err(CommandError::user(format!("the target has no source {}", harmless(unknown_name)), hint));
     }
 
@@ -107,7 +110,7 @@ pub(super) fn note_sources_without_file(
         if !names_without_file.is_empty() {
             report::say(&format!(
                 "note: the rows of {} are not compared, because their files are elsewhere or gone",
-                some_of(&names_without_file)
+                abbreviate_list(&names_without_file)
             ));
         }
     }

@@ -210,7 +210,7 @@ fn require_no_running_pattern(database: &Path, name: Option<&str>) -> Result<(),
         // The real path at which a pattern found the file, if one did.
         let matched_path = summary.member.and_then(|member| member.matched);
         let is_running = || {
-            let stopped_replicas = replicas::unconsumed(&OutboxLocation::File(database.into()));
+            let stopped_replicas = replicas::find_unconsumed(&OutboxLocation::File(database.into()));
             stopped_replicas.iter().all(|replica| replica.destination != replica_name)
         };
 

@@ -19,7 +19,7 @@ use super::stored::{StoredReplicaOptions, has_content};
 use crate::args::{SecretArg, SourceOrTarget};
 use crate::failure::CommandError;
 use crate::output::harmless;
-use crate::replicas::some_of;
+use crate::replicas::abbreviate_list;
 use crate::{filesystem, places, report};
 
 /// The app of a replica that is not in a configuration file.
@@ -82,7 +82,7 @@ pub(super) fn filter_by_source_flag<T>(
             let hint = if names.is_empty() {
                 "there are no named sources".to_owned()
             } else {
-                format!("the sources are {}", some_of(&names))
+                format!("the sources are {}", abbreviate_list(&names))
             };
             Err(CommandError::user(format!("there is no file for the source {}", harmless(name)), hint))
         }
