@@ -65,8 +65,9 @@ pub fn newest_event(connection: &Connection) -> Result<Option<Seq>, StoreError> 
 pub struct OutboxExport<'a>(Transaction<'a>);
 
 impl<'a> OutboxExport<'a> {
-    /// Takes the write lock. Fails if the file cannot be moved as a whole.
+    /// Takes the write lock, to move the outbox to another store. Fails if some events would be left behind.
     pub fn begin(connection: &'a mut Connection) -> Result<Self, StoreError> {
+        // The commit that closes this file to new events must survive a power cut.
         connection.pragma_update(None, "synchronous", "FULL").doing(DOING)?;
         let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).doing(DOING)?;
         crate::schema::require_known(&tx)?;
@@ -121,7 +122,8 @@ pub fn each_row(
 /// The query for the rows of `litepost_{table}` that move to the other store.
 fn export_query(table: &str) -> String {
     match table {
-        // `key` and `deliver_after` as relays read them; the later of two columns with one name wins.
+        // The macros read an empty `key` and a non-positive `deliver_after` as relays do, usually as NULL, and
+        // `is_normalized` flags such rows. The later of two columns with one name wins.
         "outbox" | "aside" => format!(
             "SELECT *, {} AS key, {} AS deliver_after, key = '' OR deliver_after <= 0 AS is_normalized \
              FROM main.litepost_{table} ORDER BY seq",
@@ -129,6 +131,7 @@ fn export_query(table: &str) -> String {
             deliver_after!()
         ),
         "meta" => {
+            // A family is a kind of record, with a pattern for its names. Some kinds apply only to this file.
             let staying_families = meta::FAMILIES.iter().filter(|family| family.on_move == meta::MetaMovePolicy::Stays);
             let exclusions: Vec<_> =
                 staying_families.map(|family| format!("name NOT GLOB '{}'", family.pattern())).collect();

@@ -59,12 +59,13 @@ impl DiskReserve {
 
     /// The last [`ReserveSize::full`] that this process has set.
     pub(crate) fn full_bytes(&self) -> u64 {
-        lock_sizes().get(&self.path).map_or(0, |size| size.full)
+        lock_sizes_by_path().get(&self.path).map_or(0, |size| size.full)
     }
 
-    /// Creates the file for the users of `database`, and makes it as large as `size` and the disk allow.
+    /// Records `size`, and shrinks or grows the reserve file to `size.target` bytes, as far as the disk allows. A new
+    /// file gets the permissions of `database`.
     pub(crate) fn resize(&self, size: ReserveSize, database: &Path) {
-        let mut sizes = lock_sizes();
+        let mut sizes = lock_sizes_by_path();
         sizes.insert(self.path.clone(), size);
 
         // Errors are ignored: the file holds no data, so a failure only loses the reserve.
@@ -92,8 +93,9 @@ impl DiskReserve {
 
     /// Shrinks the file by one step, to free space for a write. False if there is no more for this purpose.
     fn release_step(&self, purpose: ReservePurpose) -> bool {
-        let mut sizes = lock_sizes();
+        let mut sizes = lock_sizes_by_path();
         let current_bytes @ 1.. = self.bytes() else { return false };
+        // If this process has not chosen a size yet, the file's present size counts as its full size.
         let size = sizes.entry(self.path.clone()).or_insert(ReserveSize {
             full: current_bytes,
             target: current_bytes,
@@ -108,11 +110,12 @@ impl DiskReserve {
 
     /// Takes back as much of the borrowed space as is free.
     fn refill(&self) {
-        if let Some(size) = lock_sizes().get(&self.path) {
+        if let Some(size) = lock_sizes_by_path().get(&self.path) {
             let _ = self.grow(size.target);
         }
     }
 
+    /// Extends the file to `target_bytes` with random data. Zeros would take no space on a compressing file system.
     fn grow(&self, target_bytes: u64) -> io::Result<()> {
         if self.bytes() >= target_bytes {
             return Ok(());
@@ -141,7 +144,7 @@ impl DiskReserve {
     }
 }
 
-fn lock_sizes() -> MutexGuard<'static, BTreeMap<PathBuf, ReserveSize>> {
+fn lock_sizes_by_path() -> MutexGuard<'static, BTreeMap<PathBuf, ReserveSize>> {
     SIZES.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

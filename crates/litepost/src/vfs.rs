@@ -107,7 +107,8 @@ mod descriptor {
     }
 
     impl SqliteDescriptor {
-        /// The descriptor of the connection's main database.
+        /// The file descriptor of the connection's main database, read from SQLite's private file handle, whose start
+        /// `UnixFile` mirrors. `None` if the file is not open, or its VFS may have another layout.
         pub(crate) fn of(connection: &Connection) -> Option<Self> {
             let file = super::main_file(connection);
             let mut vfs = ptr::null_mut::<ffi::sqlite3_vfs>();

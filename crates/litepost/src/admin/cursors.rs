@@ -35,6 +35,7 @@ impl SqliteTx<'_> {
 impl CursorAdmin for SqliteTx<'_> {
     /// Updates a lane's position, counters and health. Fails if the lane does not exist.
     fn save_cursor(&self, cursor: &Cursor) -> Result<(), StoreError> {
+        // `acked_above`, the settled ranges after the cursor, is `None` if it was unreadable, and then stays as stored.
         let sql = "UPDATE main.litepost_cursor SET generation = ?3, start_after = ?4, acked = ?5, \
             acked_above = coalesce(?6, acked_above), reached = ?7, delivered = ?8, dead = ?9, expired = ?10, skipped = ?11, \
             unrouted = ?12, adjusted = ?13, purged = ?14, updated_at = ?15, state = ?16, state_error = ?17 \
@@ -67,6 +68,8 @@ impl CursorAdmin for SqliteTx<'_> {
         }
     }
 
+    /// Replaces the destination's lanes with `cursors`. `settled_by_lane` has the positions that each old and each new
+    /// lane has settled.
     fn replace_lanes(
         &self,
         destination: &str,
@@ -78,6 +81,7 @@ impl CursorAdmin for SqliteTx<'_> {
         routing::with_new_lanes(&self.stored, destination, settled_by_lane, || {
             self.run(DOING, "DELETE FROM main.litepost_cursor WHERE destination = ?1", [destination])?;
 
+            // The zeros are placeholders, which `save_cursor` overwrites.
             let sql = "INSERT INTO main.litepost_cursor (destination, lane, lanes, token, ledger, ordering, priority, \
             start_after, acked, updated_at) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, 0, 0, 0)";
             let ordering = assignment.ordering.as_str();

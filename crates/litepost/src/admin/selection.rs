@@ -66,6 +66,7 @@ struct DeadLetterPager {
 impl Iterator for DeadLetterPager {
     type Item = Result<(i64, Seq), StoreError>;
 
+    /// The next dead letter's id and position. `rank` is the requested sort key: either of those two.
     fn next(&mut self) -> Option<Self::Item> {
         if self.page.is_empty() {
             let sql = "SELECT * FROM selected WHERE (rank, dead_id) > (?1, ?2) ORDER BY rank, dead_id LIMIT 1000";

@@ -21,6 +21,8 @@ pub(crate) fn prunable_upto(connection: &Connection, first: i64, last: i64) -> R
     let Some(first_blocked) = first_blocked_seq(connection)? else { return Ok(last) };
     let can_set_aside = is_available(connection)?;
     if !can_set_aside {
+        // Blocked events must then stay in the log. So must the event of a dead letter whose group is held for an
+        // operator, because it can be replayed in order only from there.
         let before_held_letter = first_held_letter_seq(connection, first, last)?.map_or(last, |seq| seq - 1);
         return Ok(last.min(first_blocked - 1).min(before_held_letter));
     }
@@ -73,12 +75,14 @@ pub(crate) fn set_aside(tx: &Connection, first: i64, last: i64) -> Result<(), St
             ", only_for FROM main.litepost_outbox WHERE seq = ?1"
         ))
         .doing(DOING)?;
-    for (seq, is_needed) in classify_events(tx, EventTable::Log, first, last, u32::MAX)? {
+    let max_events = u32::MAX;
+    for (seq, is_needed) in classify_events(tx, EventTable::Log, first, last, max_events)? {
         if is_needed {
             copy_statement.execute([seq]).doing(DOING)?;
         }
     }
 
+    // Record that every needed event up to `last` is set aside.
     SqliteState(tx).save_setting(meta::ASIDE_UPTO, &last.to_string())
 }
 
@@ -96,13 +100,15 @@ pub(crate) fn classify_aside_events(
 pub(crate) fn delete_unneeded(tx: &Connection, first: i64, last: i64) -> Result<u32, StoreError> {
     let mut delete_statement = tx.prepare_cached("DELETE FROM main.litepost_aside WHERE seq = ?1").doing(DOING)?;
     let mut deleted_count = 0;
-    for (seq, is_needed) in classify_aside_events(tx, first, last, u32::MAX)? {
+    let max_events = u32::MAX;
+    for (seq, is_needed) in classify_aside_events(tx, first, last, max_events)? {
         if !is_needed {
             delete_statement.execute([seq]).doing(DOING)?;
             deleted_count += 1;
         }
     }
 
+    // Also delete the records that the deleted events were skipped, settled or cancelled.
     delete_marks(tx, first, last)?;
     Ok(deleted_count)
 }
@@ -120,6 +126,7 @@ pub(crate) fn delete_marks(tx: &Connection, first: i64, last: i64) -> Result<(),
     // In `litepost_skip`, a negative position marks an event that a replay or a copy has replaced.
     let can_set_aside = is_available(tx)?;
     if !can_set_aside {
+        // Without set-aside events nothing up to `last` is still stored, so one range covers both signs.
         return delete_range("litepost_skip", -last, last, "");
     }
 
@@ -150,8 +157,9 @@ fn classify_events(
     let released_groups = ReleasedGroups::load(connection)?;
     let (table, reads_every_row) = match table {
         EventTable::Log => {
-            let may_need_groups =
-                !released_groups.is_empty() || blocked_groups.all_names.as_ref().is_none_or(|names| !names.is_empty());
+            // Unless a key or topic is blocked or was recently released, SQL alone can select the needed events.
+            let may_need_groups = !released_groups.is_empty()
+                || blocked_groups.all_names_if_few.as_ref().is_none_or(|names| !names.is_empty());
             ("litepost_outbox", may_need_groups)
         }
         EventTable::Aside => ("litepost_aside", true),
@@ -189,7 +197,7 @@ fn classify_events(
 struct BlockedGroupStarts<'a> {
     connection: &'a Connection,
     /// The names of all blocked keys and topics, unless there are many. Most events then need no query.
-    all_names: Option<Vec<String>>,
+    all_names_if_few: Option<Vec<String>>,
     cache: HashMap<(&'static str, String, bool), i64>,
 }
 
@@ -203,13 +211,13 @@ impl<'a> BlockedGroupStarts<'a> {
         names.sort_unstable();
 
         let is_complete = names.len() < usize::from(Self::MAX_NAMES);
-        Ok(Self { connection, all_names: is_complete.then_some(names), cache: HashMap::new() })
+        Ok(Self { connection, all_names_if_few: is_complete.then_some(names), cache: HashMap::new() })
     }
 
     /// The lowest position at which any destination has this group blocked; `i64::MAX` if none has. `strict_only`
     /// counts only destinations with strict ordering: elsewhere an event with a key is not in its topic's group.
     fn blocked_from(&mut self, kind: &'static str, name: &str, strict_only: bool) -> Result<i64, StoreError> {
-        if let Some(blocked_names) = &self.all_names
+        if let Some(blocked_names) = &self.all_names_if_few
             && blocked_names.binary_search_by(|blocked_name| blocked_name.as_str().cmp(name)).is_err()
         {
             return Ok(i64::MAX);

@@ -137,6 +137,8 @@ impl<C: Borrow<Connection>> StoredState for SqliteState<C> {
 
     /// Every lane with its cursor, lease, pause and lane assignment, sorted by destination and lane.
     fn lane_positions(&self) -> Result<Vec<LanePosition>, StoreError> {
+        // The subqueries read the name of a pause of the whole destination, and whether it is stopped for lost data.
+        // That record is stored under the destination's name before any rename (`state_name:`).
         let sql = "SELECT destination, lane, start_after, acked, lanes, ordering, priority, token, ledger, \
             CASE WHEN owner IS NOT NULL THEN coalesce(holder, '') END, \
             (SELECT max(name) FROM main.litepost_pause WHERE destination = c.destination AND kind = 'destination'), unrouted, \
@@ -321,13 +323,16 @@ impl<C: Borrow<Connection>> StoredState for SqliteState<C> {
             .iter()
             .try_for_each(|group| lanes::forget_line(self.connection(), destination, lane, group))?;
 
-        // The added events were counted as for others (`unrouted`). Any excess over that count goes to `adjusted`.
+        // The cursor has passed the added events, and counted them as not for this lane (`unrouted`). Take them off
+        // that count. Any excess raises `adjusted`, a correction to the number of events passed, so that the counters
+        // add up.
         let sql = "UPDATE main.litepost_cursor SET unrouted = max(0, unrouted - ?3), \
             adjusted = adjusted + max(0, ?3 - unrouted) WHERE destination = ?1 AND lane = ?2 AND ?3 <> 0";
         self.execute(sql, params![destination, lane, added_events]).map(drop)
     }
 
-    /// Sets a lane's cursor, and counts `event_count` events as for others.
+    /// Moves a lane's cursor past `event_count` events that the lane does not take, which the column `unrouted` counts.
+    /// `acked_above` has the settled ranges after the new cursor, `acked`.
     fn pass_over(
         &self,
         lane: &LanePosition,
@@ -372,7 +377,8 @@ impl EventEnvelope for SqliteEnvelope<'_> {
         event.key = lossy_text(row, 2).as_deref().map(Into::into);
         event.kind = self.kind().into();
         event.headers = lossy_text(row, 4).map(Into::into);
-        event.only_for = lossy_text(row, 5).map(Into::into);
+        let sole_destination = lossy_text(row, 5);
+        event.only_for = sole_destination.map(Into::into);
         event.deliver_after = read_time(6);
         event.created_at = read_time(7).unwrap_or_default();
         event.expires_at = read_time(8);

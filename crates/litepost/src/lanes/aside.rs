@@ -16,12 +16,15 @@ use crate::locate::DestinationFilter;
 const MAX_EVENTS_PER_STEP: u32 = 500;
 
 impl LaneStore {
-    /// Records what a lane that was just acquired takes; call it before [`LaneStore::load`]. If the filter has changed,
-    /// recounts the lane's blocked keys and queues the older events that it gains. Returns how many were queued. That includes
-    /// the pending events of destinations that `configured` does not name, and of topics that have moved.
+    /// Stores the event filter of a lane that was just acquired; call it before [`LaneStore::load`]. `configured` has
+    /// the filters of the configured destinations. A lane without a stored filter counts as taking every event.
     ///
-    /// If a topic moves to or from a lane that is held, or whose ledger has yet to be read, this fails until it has been called
-    /// for that lane too. A lane without a recorded filter counts as taking every event.
+    /// If the filter has changed, this recounts the lane's blocked keys, queues the older events that the lane now
+    /// takes, and returns their number. They include the pending events of destinations that `configured` does not
+    /// name, and of topics that have moved.
+    ///
+    /// If a topic moves to or from a lane that is leased, or whose ledger has yet to be read, this fails until it has
+    /// been called for that lane too.
     pub fn set_routing(
         &mut self,
         lease: &Lease,
@@ -31,6 +34,7 @@ impl LaneStore {
         now_wall: Millis,
     ) -> Result<usize, StoreError> {
         let destinations = ConfiguredDestination::list(filter, start, configured);
+        // The caller reads the ledger beforehand, and passes it to `record_applied`.
         let ledger_is_read = true;
         match routing::set_routing(&self.connection, lease, &destinations, ledger_is_read, now_wall)? {
             FilterChangeOutcome::Applied(queued_events) => Ok(queued_events),
@@ -106,6 +110,7 @@ impl LaneStore {
     }
 
     /// Inspects the next page of set-aside events, deletes those that are no longer needed, and returns their number.
+    /// `checkpoint` gives the last position that may be deleted.
     fn delete_unneeded(&mut self, checkpoint: UnroutedCheckpoint) -> Result<u32, StoreError> {
         let doing = "deleting set-aside events";
         let events = keep::classify_aside_events(
@@ -122,6 +127,7 @@ impl LaneStore {
         let Some(first) = unneeded_seqs.next() else { return Ok(0) };
         let last = unneeded_seqs.next_back().unwrap_or(first);
 
+        // A trigger forbids deleting set-aside events, so use the connection that runs no triggers.
         let tx = crate::write_lock::begin(self.without_triggers()?).doing(doing)?;
         // The checkpoint holds only for the routes under which it was computed.
         if routing::routes_version(&SqliteState(&*tx))? != checkpoint.version {

@@ -19,10 +19,11 @@ pub struct DependentEvent<'a> {
     pub line: &'a OrderingGroup,
 }
 
-/// Whether an earlier event of another ordering group is blocked or held, or another lane has not come as far.
+/// Whether a rejected `event` may depend on an earlier one that is not delivered yet: one of another ordering group is
+/// blocked or held, or another lane has not come as far.
 ///
 /// Scheduled events do not count. Neither does a single event that is using up its attempts on an error for which
-/// `same_error(code, message)` is true: many wrong events would otherwise become dead letters one at a time.
+/// `is_same_error(code, message)` is true: many wrong events would otherwise become dead letters one at a time.
 pub fn may_wait_for_earlier(
     connection: &Connection,
     event: &DependentEvent<'_>,

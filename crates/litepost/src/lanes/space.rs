@@ -53,9 +53,10 @@ struct DiskSpace {
 }
 
 impl DiskSpace {
-    /// Chooses the reserve's size: its full size, less a loan that lets the application write a journal and so reuse
-    /// the database's free pages. Updates `peak_footprint_bytes`, the most that the database and the reserve's space
-    /// have had together.
+    /// Chooses the size of the reserve, the file that holds disk space back for the relay. That is its full size less a
+    /// loan: space left free so that the application can write a journal, and so reuse the database's free pages.
+    ///
+    /// Updates `peak_footprint_bytes`, the highest sum so far of the database's size and the space for the reserve.
     fn reserve_size(self, previous_full_bytes: u64, peak_footprint_bytes: &mut u64) -> ReserveSize {
         // Count the space as it would be after a checkpoint that truncates the WAL. The full size never shrinks.
         let unreserved_bytes = (self.free_bytes + self.wal_bytes).saturating_sub(self.checkpoint_growth_bytes);
@@ -114,9 +115,11 @@ impl LaneStore {
 
         if needs_wal_space && can_finish_checkpoint && self.truncate_at.is_none_or(|retry_at| clock::mono() >= retry_at)
         {
+            // How long the checkpoint waits for readers before it gives up.
             let timeout_ms = if is_short_of_space { SHORT_OF_SPACE_TIMEOUT_MS } else { TRUNCATE_PATIENCE_MS };
             let result = self.truncate_under_lock(timeout_ms);
             let is_truncated = result.as_ref().is_ok_and(|checkpoint| !checkpoint.busy);
+            // Each attempt holds the write lock, so a failed one is repeated only after a delay.
             self.truncate_at = (!is_truncated).then(|| clock::mono() + TRUNCATE_RETRY_DELAY);
             result?;
         }

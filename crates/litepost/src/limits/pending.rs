@@ -58,6 +58,7 @@ pub(super) fn set_limit(connection: &mut Connection, limit_bytes: Option<i64>) -
         .doing(DOING)?;
     }
 
+    // `change_own` runs the SQL so that change capture does not take it for a migration by the application.
     crate::schema::change_own(
         &tx,
         &format!("DROP TRIGGER IF EXISTS main.{TRIGGER_NAME}; CREATE TRIGGER main.{new_trigger}"),
@@ -122,15 +123,17 @@ pub fn room_below_half(connection: &Connection) -> Result<(i64, i64), StoreError
     Ok((event_room.unwrap_or(i64::MAX), byte_room.unwrap_or(i64::MAX)))
 }
 
-/// An SQL condition for triggers that must not fail: the outbox has moved, or may be full after `preceding_events` more
-/// small events.
+/// An SQL condition that holds if an enqueue may be refused: the outbox has moved to another store, or may be full
+/// after `preceding_events` (an SQL expression) more small events. It is for triggers that must not fail.
 ///
-/// It reads the limits from their triggers, so it follows later changes.
+/// Each refusal comes from a trigger. The condition reads their text in `sqlite_master`, so it follows later changes.
 #[must_use]
 pub fn refuses_next_event(preceding_events: &str) -> String {
     let head_sql = "coalesce((SELECT max(seq) FROM litepost_outbox), 0)";
+    // Blocked events count toward `max_pending` only if its trigger's text counts them.
     let blocked_events_sql = "CASE WHEN instr(sql, 'litepost_blocked') \
         THEN (SELECT coalesce(sum(waiting), 0) FROM litepost_blocked WHERE state <> 'scheduled') ELSE 0 END";
+    let small_event_bytes = BYTES_MIN;
     // Extracts the number from the error message in the trigger's text.
     let limit_sql =
         |name: &str| format!("CAST(substr(sql, instr(sql, '{name} is ') + length('{name} is ')) AS INTEGER)");
@@ -138,7 +141,7 @@ pub fn refuses_next_event(preceding_events: &str) -> String {
     format!(
         "EXISTS (SELECT 1 FROM sqlite_master WHERE CASE name WHEN 'litepost_moved_events' THEN 1 \
          WHEN 'litepost_outbox_max_pending' THEN {head_sql} - {SETTLED_UPTO_SQL} + {blocked_events_sql} + {preceding_events} >= {} \
-         WHEN '{TRIGGER_NAME}' THEN {} + {preceding_events} * {BYTES_MIN} >= {} END)",
+         WHEN '{TRIGGER_NAME}' THEN {} + {preceding_events} * {small_event_bytes} >= {} END)",
         limit_sql("max_pending"),
         pending_bytes_sql(head_sql),
         limit_sql("max_pending_bytes")
@@ -156,7 +159,7 @@ pub(super) fn read_limit(connection: &Connection) -> Result<Option<i64>, StoreEr
 }
 
 /// SQL for a column of the last total at or before `seq`.
-fn last_total_sql(column: &str, seq: &str) -> String {
+fn running_total_at_sql(column: &str, seq: &str) -> String {
     format!(
         "(SELECT {column} FROM litepost_meta WHERE name > 'bytes:' AND name <= printf('bytes:%020d', {seq}) \
          ORDER BY name DESC LIMIT 1)"
@@ -170,16 +173,17 @@ fn pending_bytes_sql(seq: &str) -> String {
         "(SELECT value FROM litepost_meta WHERE name > 'bytes:' AND name < 'bytes;' ORDER BY name LIMIT 1)";
     format!(
         "coalesce({}, 0) - coalesce({}, {oldest_total}, 0)",
-        last_total_sql("value", seq),
-        last_total_sql("value", SETTLED_UPTO_SQL)
+        running_total_at_sql("value", seq),
+        running_total_at_sql("value", SETTLED_UPTO_SQL)
     )
 }
 
-/// The trigger from its name to its END. It runs after the INSERT, so that a duplicate is neither counted nor refused.
+/// The text after `CREATE TRIGGER` of the trigger that enforces `max_pending_bytes`. It runs after the INSERT, so that
+/// a duplicate is neither counted nor refused. litepost's internal topics are never refused.
 fn trigger_definition(limit: i64) -> String {
-    let previous_total = format!("coalesce({}, 0)", last_total_sql("value", "NEW.seq - 1"));
+    let previous_total = format!("coalesce({}, 0)", running_total_at_sql("value", "NEW.seq - 1"));
     let pending_bytes = pending_bytes_sql("NEW.seq - 1");
-    let settled_name = last_total_sql("name", SETTLED_UPTO_SQL);
+    let settled_total_name = running_total_at_sql("name", SETTLED_UPTO_SQL);
 
     // The trigger refuses the event if the outbox is full, stores the new running total of bytes as `bytes:SEQ`, and
     // deletes a few totals that every cursor has passed.
@@ -191,6 +195,6 @@ fn trigger_definition(limit: i64) -> String {
          CAST({previous_total} + length(CAST(NEW.payload AS BLOB)) + coalesce(length(CAST(NEW.headers AS BLOB)), 0) AS TEXT)) \
          ON CONFLICT (name) DO UPDATE SET value = excluded.value; \
          DELETE FROM litepost_meta WHERE name IN \
-         (SELECT name FROM litepost_meta WHERE name > 'bytes:' AND name < {settled_name} ORDER BY name LIMIT 4); END"
+         (SELECT name FROM litepost_meta WHERE name > 'bytes:' AND name < {settled_total_name} ORDER BY name LIMIT 4); END"
     )
 }

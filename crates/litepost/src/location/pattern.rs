@@ -7,7 +7,7 @@ use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 
 /// Files that SQLite, or a backup in progress, keeps beside a database.
-const COMPANION_SUFFIXES: [&str; 4] = ["-wal", "-shm", "-journal", ".part"];
+const NON_DATABASE_SUFFIXES: [&str; 4] = ["-wal", "-shm", "-journal", ".part"];
 
 /// Whether `path` has a wildcard in a part that does not exist under that name.
 #[must_use]
@@ -120,7 +120,7 @@ fn matching_entries(directory: &Path, part: &PatternComponent, wants_files: bool
     let match_entry = |entry: std::fs::DirEntry| {
         let name = entry.file_name();
         let name_text = name.to_string_lossy();
-        if (wants_files && COMPANION_SUFFIXES.iter().any(|suffix| name_text.ends_with(suffix)))
+        if (wants_files && NON_DATABASE_SUFFIXES.iter().any(|suffix| name_text.ends_with(suffix)))
             || !matches_name(part, &name_text)
         {
             return None;

@@ -81,6 +81,7 @@ pub(crate) fn downgrade_lock(file: &File) -> Result<(), TryLockError> {
 
 /// Locks one byte beyond any file's end, without waiting. Windows locks block reads of the bytes that they cover.
 fn try_lock_byte(file: &File, flags: u32) -> Result<(), TryLockError> {
+    // `range` gives the offset. The arguments `0, 1, 0` are a reserved value, and the length's low and high halves.
     let mut range = OVERLAPPED::default();
     range.Anonymous.Anonymous.OffsetHigh = LOCK_OFFSET_HIGH;
     // SAFETY: the handle is open and synchronous, so `range` is not used after the call returns.

@@ -18,7 +18,8 @@ pub(super) struct SchemaDamage {
     pub(super) changed: Vec<String>,
 }
 
-/// One kind of loss. The SQL may use the names in [`FRAGMENTS`] and those that [`LossRuleRunner::new`] defines.
+/// One kind of loss. The SQL may use the names in [`SHARED_SQL_FRAGMENTS`] and those that [`LossRuleRunner::new`]
+/// defines.
 struct LossRule {
     table: &'static str,
     /// An expression that is positive if the rule applies.
@@ -48,7 +49,7 @@ const LOG_RESTARTED: &str = "
     END IS TRUE";
 
 /// Shared pieces of SQL. Each may use the later ones.
-const FRAGMENTS: [(&str, &str); 13] = [
+const SHARED_SQL_FRAGMENTS: [(&str, &str); 13] = [
     // Followed by a FROM clause with destinations `d` and events `e`.
     (
         "$dead_letter",
@@ -290,11 +291,13 @@ struct LossRuleRunner<'a> {
 }
 
 impl<'a> LossRuleRunner<'a> {
-    /// Defines the `$name` placeholders that the SQL of the rules may use.
+    /// Defines the `$name` placeholders for the SQL of the rules that detect and fix lost rows. `damage` names the
+    /// tables that were dropped, and the schema objects that were missing or changed.
     fn new(connection: &'a Connection, damage: &SchemaDamage) -> Result<Self, StoreError> {
         // These are litepost's own names, which need no escaping.
         let sql_list = |names: &[String]| format!("('{}')", names.join("', '"));
-        let mut placeholders: Vec<_> = FRAGMENTS.iter().map(|(name, sql)| (*name, (*sql).to_owned())).collect();
+        let mut placeholders: Vec<_> =
+            SHARED_SQL_FRAGMENTS.iter().map(|(name, sql)| (*name, (*sql).to_owned())).collect();
         placeholders.extend([
             ("$dropped", sql_list(&damage.dropped)),
             ("$changed", sql_list(&damage.changed)),
@@ -329,7 +332,10 @@ pub(super) fn has_lost_rows(connection: &Connection) -> Result<bool, StoreError>
     RULES.iter().try_fold(false, |has_loss, rule| Ok(has_loss || runner.query_number(rule.detect)? > 0))
 }
 
-/// Applies every rule. The tables must be those of the current format, without their triggers.
+/// Makes the delivery state consistent after rows were lost, and appends a description of each loss to `losses`. Each
+/// rule has SQL that detects one kind of loss, and SQL that fixes it.
+///
+/// The tables must be those of the current format, without their triggers.
 pub(super) fn reconcile(
     tx: &Connection,
     damage: &SchemaDamage,
@@ -346,7 +352,8 @@ pub(super) fn reconcile(
         }
 
         runner.execute_script(rule.fix)?;
-        if rule.table == ASIDE.table {
+        let has_lost_aside_events = rule.table == ASIDE.table;
+        if has_lost_aside_events {
             recount_blocked_groups(tx)?;
         }
         if !rule.message.is_empty() {
@@ -355,7 +362,8 @@ pub(super) fn reconcile(
         }
     }
 
-    // `litepost_split` held the former lane assignments, without which their ledgers cannot be interpreted.
+    // `litepost_split` held the former lane assignments, without which their ledgers cannot be interpreted. If the
+    // log's positions have restarted at 1, new ledgers begin anyway.
     let has_lost_assignments = runner.query_number("'litepost_split' IN $dropped AND NOT $restarted")? > 0;
     if has_lost_assignments {
         record_lost_ledgers(tx)?;
@@ -395,6 +403,7 @@ fn recount_blocked_groups(tx: &Connection) -> Result<(), StoreError> {
         litepost_store::routing::after_rewind(&aside::SqliteState(tx), &destination, lane, clock::wall())?;
     }
 
+    // Delete the groups that are now empty. A held key or topic stays, because it also holds back future events.
     tx.execute_batch("DELETE FROM litepost_blocked WHERE waiting = 0 AND (state <> 'held' OR line_kind = 'event')")
         .doing(DOING)
 }
@@ -412,7 +421,8 @@ fn record_lost_ledgers(tx: &Connection) -> Result<(), StoreError> {
 /// Gives the file a new origin, also when only the epoch was lost: a guessed epoch could select an old ledger.
 pub(super) fn replace_identity(tx: &Connection) -> Result<RepairLoss, StoreError> {
     let runner = LossRuleRunner::new(tx, &SchemaDamage::default())?;
-    // Also forget the state that refers to the old ledgers. `$fence` ends all leases.
+    // Also forget what refers to the old ledgers: confirmed positions (`reached`), former lane assignments, and the
+    // records of what was applied out of order. The runner expands `$fence` to SQL that ends all leases.
     runner.execute_script(
         "UPDATE litepost_meta SET value = lower(hex(randomblob(16))) WHERE name = 'origin';
          UPDATE litepost_cursor SET reached = 0; DELETE FROM litepost_split;
@@ -429,6 +439,7 @@ pub(super) fn replace_identity(tx: &Connection) -> Result<RepairLoss, StoreError
     let pending_events = runner.query_number(
         "SELECT count(*) FROM litepost_outbox WHERE seq > coalesce((SELECT min(acked) FROM litepost_cursor), 0)",
     )?;
+    // The message names what was lost.
     let mut message = "the outbox's identity. It has a new origin, so destinations start new ledgers".to_owned();
     if pending_events > 0 {
         message = format!(

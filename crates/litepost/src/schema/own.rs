@@ -10,7 +10,10 @@ pub(crate) fn record_pruning(tx: &Connection, version: i64) -> rusqlite::Result<
     tx.prepare_cached(sql)?.execute((meta::SCHEMA_UNSEEN_PRUNED, meta::SCHEMA_SEEN, version)).map(drop)
 }
 
-/// Runs statements that change only litepost's objects, and moves [`meta::SCHEMA_SEEN`] past them. Needs a write transaction.
+/// Runs statements that change only litepost's objects. Needs a write transaction.
+///
+/// [`meta::SCHEMA_SEEN`] is the schema version up to which change capture has examined the application's migrations. It
+/// advances by these changes, so that they do not look like such a migration.
 pub(crate) fn change_own(tx: &Connection, sql: &str) -> rusqlite::Result<()> {
     let read_schema_version = || tx.pragma_query_value(Some("main"), "schema_version", |row| row.get::<_, i64>(0));
     let version_before = read_schema_version()?;

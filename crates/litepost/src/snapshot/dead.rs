@@ -93,7 +93,8 @@ impl<Tx> DeadRead for SqliteSnapshot<'_, Tx> {
         self.connection.rows(DOING, &sql, params![destination, seq.0], decode_summary)
     }
 
-    /// The destination's dead letters whose replays were appended to the log at the positions `first..=last`.
+    /// The destination's dead letters whose replays were appended to the log at the positions `first..=last`. A replay
+    /// at the event's own position (`replayed_as = seq`) appends nothing, and is left out.
     fn dead_letters_replayed_as(
         &self,
         destination: &str,
@@ -130,6 +131,7 @@ fn filter_conditions(filter: &DeadFilter, is_sorted_by_id: bool) -> (String, Vec
     let time_value = |value: Option<Millis>| value.map(|time| SqlValue::Integer(time.0));
     let ids_json = (!filter.ids.is_empty()).then(|| serde_json::Value::from(filter.ids.clone()).to_string());
     let use_index = !is_sorted_by_id && ids_json.is_none();
+    let is_resolved = filter.done;
 
     let candidates = [
         ("dead_id > ?", Some(filter.after.into())),
@@ -142,7 +144,7 @@ fn filter_conditions(filter: &DeadFilter, is_sorted_by_id: bool) -> (String, Vec
         ("error_code = ?", text_value(&filter.error_code)),
         ("dead_at >= ?", time_value(filter.dead_since)),
         ("dead_at < ?", time_value(filter.dead_until)),
-        ("(replayed_at IS NOT NULL OR discarded_at IS NOT NULL) = ?", filter.done.map(SqlValue::from)),
+        ("(replayed_at IS NOT NULL OR discarded_at IS NOT NULL) = ?", is_resolved.map(SqlValue::from)),
     ];
 
     let (conditions, values): (Vec<_>, _) =
@@ -181,6 +183,7 @@ pub(super) fn decode_summary(row: &Row<'_>) -> rusqlite::Result<DeadSummary> {
     })
 }
 
+/// Decodes a row that has the summary in columns 0 to 14, followed by the event's other fields.
 fn decode_letter_without_payload(row: &Row<'_>) -> rusqlite::Result<DeadEvent> {
     Ok(DeadEvent {
         summary: decode_summary(row)?,

@@ -122,6 +122,8 @@ impl VerifiableSnapshot for SqliteSnapshot<'_> {
 
     /// The receipts that end at or after `from`, except those that lost events to an accepted gap (`litepost_hole`).
     fn receipts_from(&self, from: Seq) -> Result<Vec<StoredReceipt>, StoreError> {
+        // A receipt has the count and digest of a range's events. It has lost some if it overlaps a gap, and counts
+        // more events than the log still has in its range.
         let sql = "SELECT destination, lane, first_seq, last_seq, events, digest FROM main.litepost_receipt r \
             WHERE last_seq >= ?1 AND NOT EXISTS (SELECT 1 FROM main.litepost_hole h \
               WHERE h.first_seq <= r.last_seq AND h.last_seq >= r.first_seq AND r.events > \

@@ -83,6 +83,7 @@ impl<Tx> StateRead for SqliteSnapshot<'_, Tx> {
         limit: u32,
     ) -> Result<Vec<Seq>, StoreError> {
         let sql = format!(
+            // The inserted FROM and WHERE use `?1` to `?3`: the destination and the range.
             "SELECT seq {} AND (?4 <> 'topic' OR topic = ?5) AND (?4 <> 'key' OR key = ?5) ORDER BY seq LIMIT ?6",
             self.addressed_events_clause()?
         );

@@ -53,7 +53,10 @@ impl TableBacklogReader {
         Ok(Self { connection: connection::open(path, AccessMode::ReadOnly)?, has_known_schema: false })
     }
 
-    /// Reads the backlog. `unsaved_cursor` returns a lane's position in memory, which may be ahead of the saved one.
+    /// Finds when `table`'s first unsent statement was created, both in the log and among the rows that are not yet
+    /// imported from sqloutbox's queue. Blocked statements do not count.
+    ///
+    /// `unsaved_cursor` returns a lane's position in memory, which may be ahead of the saved one.
     pub fn read(
         &mut self,
         table: &str,
@@ -88,7 +91,7 @@ impl TableBacklogReader {
             backlog.first_in_log = backlog.first_in_log.or(snapshot.envelope(seq)?.map(|event| event.created_at));
         }
 
-        // `max_pending` can keep a blocked table's rows in the queue.
+        // `max_pending` can keep a blocked table's rows from being imported. They count as blocked too.
         if backlog.first_unimported.is_some() && is_table_blocked(connection, table, destination)? {
             backlog.first_unimported = None;
         }

@@ -53,7 +53,8 @@ pub enum StuckReason {
     Lost,
 }
 
-/// The stuck rows of a file, those in the log first. In a file that is not named after a table, only statements count.
+/// The rows that stop a file's delivery: those in the log, then those still in sqloutbox's queue. `table` is the table
+/// that the file is named after. Events of other topics count only if they are SQL statements.
 pub fn stuck(connection: &Connection, table: &str) -> Result<Vec<StuckSqloutboxRow>, StoreError> {
     let snapshot = connection.unchecked_transaction().doing(DOING)?;
 
@@ -72,9 +73,10 @@ pub fn stuck(connection: &Connection, table: &str) -> Result<Vec<StuckSqloutboxR
 }
 
 /// The log's events that stop delivery: the first of each held or failing group, and the next one of each lane whose
-/// circuit breaker is not closed.
+/// circuit breaker is not closed. Lists only SQL statements, and events whose topic is `table`.
 fn find_stuck_in_log(connection: &Connection, table: &str) -> Result<Vec<StuckSqloutboxRow>, StoreError> {
-    // A blocked table is listed once. Without one, an outage names the next event of a table's own file.
+    // First the blocked groups, then the lanes with an outage, which get the state `destination`. Such a lane is stuck
+    // at the first blocked event of `table` (`?2`), so that both are listed as one, or else at its next event.
     let stuck_positions_sql = "SELECT destination, first_seq AS position, state, attempts, error FROM main.litepost_blocked \
         WHERE (state = 'held' AND error_code IS NOT 'paused' AND waiting > 0) OR (state <> 'held' AND attempts > 0) \
         UNION ALL SELECT destination, coalesce( \
@@ -88,6 +90,8 @@ fn find_stuck_in_log(connection: &Connection, table: &str) -> Result<Vec<StuckSq
     // An imported event carries its sqloutbox number in a header. A replay (`only_for`) goes by its position instead.
     let original_number_sql = format!("iif(json_valid(headers), json_extract(headers, '$.\"{SEQ_HEADER}\"'), NULL)");
     let topic_sql = event_column_sql("topic")?;
+
+    // Selects the fields of `StuckSqloutboxRow` in order. An outage at a position without an event counts as `lost`.
     let sql = format!(
         "SELECT coalesce({topic_sql}, ?2) AS namespace, coalesce(CAST({} AS INTEGER), position), position, destination, \
          iif(state = 'destination' AND {topic_sql} IS NULL, 'lost', state), max(attempts), error FROM ({stuck_positions_sql}) \
@@ -117,7 +121,8 @@ fn find_stuck_in_log(connection: &Connection, table: &str) -> Result<Vec<StuckSq
     rows.and_then(Iterator::collect).doing(DOING)
 }
 
-/// The first pending row of a namespace in sqloutbox's queue, if it has failed or the row before it is lost.
+/// The first unsent row of the table `namespace` in the queue of sqloutbox, the library whose files litepost imports.
+/// `None` unless that row has failed, or the row before it is lost.
 fn find_stuck_in_queue(
     connection: &Connection,
     layout: SqloutboxTables,

@@ -23,7 +23,7 @@ const LEASE_SHARE_DIVISOR: u32 = 3;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// By the path of the database. A relay writes to a file from several threads and connections.
-static GUARDS: Mutex<BTreeMap<String, Weak<MigrationGuard>>> = Mutex::new(BTreeMap::new());
+static GUARDS_BY_PATH: Mutex<BTreeMap<String, Weak<MigrationGuard>>> = Mutex::new(BTreeMap::new());
 
 /// While it exists, [`super::begin`] waits for migrations of its file, in every connection of this process.
 pub struct MigrationGuard {
@@ -49,7 +49,8 @@ impl MigrationGuard {
         })
     }
 
-    /// To be called whenever the file is opened. A change of its schema since the last time counts as a migration.
+    /// Registers this guard for the connection's file, so that this process's writes wait for the application's
+    /// migrations. Call it whenever the file is opened: a schema change since the last time counts as a migration.
     pub fn watch(self: &Arc<Self>, connection: &Connection) {
         let path = connection.path();
         let mut state = lock(&self.state);
@@ -63,7 +64,7 @@ impl MigrationGuard {
             state.schema = read_schema(connection, cached_schema);
         }
 
-        let mut guards = lock(&GUARDS);
+        let mut guards = lock(&GUARDS_BY_PATH);
         let is_new_path = guards.insert(path.to_owned(), Arc::downgrade(self)).is_none();
         // Remove dropped guards only now and then, because that scans the whole map.
         if is_new_path && guards.len().is_power_of_two() {
@@ -72,7 +73,7 @@ impl MigrationGuard {
     }
 
     pub(super) fn of(connection: &Connection) -> Option<Arc<Self>> {
-        lock(&GUARDS).get(connection.path()?)?.upgrade()
+        lock(&GUARDS_BY_PATH).get(connection.path()?)?.upgrade()
     }
 
     pub(super) fn limit_for_lease(&self, lease_time: Duration) {
@@ -85,7 +86,9 @@ impl MigrationGuard {
         self.state.try_lock().map_or(true, |mut state| state.has_new_schema(connection))
     }
 
-    /// Waits if the application has changed the schema. Fails if the file has lost its name meanwhile.
+    /// If the application has changed the schema, waits for the rest of its migration, which a commit by the relay
+    /// could make fail. Gives up when the time budget for waits is spent. Fails if the file was moved or replaced
+    /// meanwhile.
     pub(super) fn wait_for_migration(&self, connection: &Connection) -> rusqlite::Result<()> {
         let called_at = clock::mono();
         let mut state = lock(&self.state);
@@ -98,7 +101,7 @@ impl MigrationGuard {
 
             // The migration is over after a quiet period with neither a commit nor a reader.
             while clock::mono() < deadline && (self.may_wait)() {
-                let version = idle_data_version(connection);
+                let version = data_version_unless_in_use(connection);
                 let previous_version = std::mem::replace(&mut last_version, version);
                 let is_in_use = version.is_none();
                 if previous_version != version || is_in_use {
@@ -141,7 +144,8 @@ fn database_file_id(connection: &Connection) -> Option<FileId> {
     file_id(Path::new(connection.path()?)).ok()
 }
 
-/// The schema's version, and a digest without litepost's own objects, which relays change. `None` while the file is locked.
+/// The schema's version, and a digest without litepost's own objects, which relays change. `None` while the file is
+/// locked. `cached_schema` is an earlier result, which is reused if the version is the same.
 fn read_schema(connection: &Connection, cached_schema: Option<(i64, u64)>) -> Option<(i64, u64)> {
     let version = query_without_waiting(connection, "PRAGMA main.schema_version")?;
     cached_schema.filter(|(cached_version, _)| *cached_version == version).or_else(|| {
@@ -154,7 +158,7 @@ fn read_schema(connection: &Connection, cached_schema: Option<(i64, u64)>) -> Op
 }
 
 /// A number that changes with each commit; `None` while another connection reads the newest state.
-fn idle_data_version(connection: &Connection) -> Option<i64> {
+fn data_version_unless_in_use(connection: &Connection) -> Option<i64> {
     let has_reader = if busy::without_waiting(|| is_wal(connection)).ok()? {
         vfs::has_current_reader(connection)
     } else {
