@@ -34,6 +34,7 @@ pub(crate) use event_columns;
 
 /// A table expression with the log's columns that holds every stored event, whether in the log or set aside.
 pub fn all_events(connection: &Connection) -> Result<&'static str, StoreError> {
+    // `NOT INDEXED` makes SQLite read the log by position, and not through an index that the application has added.
     const ASIDE_AND_LOG: &str = concat!(
         "(SELECT ",
         event_columns!(),
@@ -41,7 +42,8 @@ pub fn all_events(connection: &Connection) -> Result<&'static str, StoreError> {
         event_columns!(),
         ", only_for FROM main.litepost_outbox NOT INDEXED)"
     );
-    Ok(if is_available(connection)? { ASIDE_AND_LOG } else { "main.litepost_outbox" })
+    let has_aside_table = is_available(connection)?;
+    Ok(if has_aside_table { ASIDE_AND_LOG } else { "main.litepost_outbox" })
 }
 
 /// Whether the file's format can set events aside. Not cached, because `migrate` may run at any time.

@@ -61,12 +61,14 @@ pub(crate) fn claim_scheduled(
     Ok(cancelled_seqs)
 }
 
-/// Claims the event of a dead letter that is replayed, and its replay. It may have been skipped before it was due.
+/// Claims a replayed dead letter's event and its replay, if they are scheduled, so that neither can be cancelled. The
+/// event has no claim yet if it was skipped before it was due.
 pub(crate) fn claim_replayed(tx: &Connection, dead_id: i64) -> Result<(), StoreError> {
     if !is_available(tx)? {
         return Ok(());
     }
 
+    // The original event, if it is still in the log or set aside, and then the replay.
     let sql = "INSERT OR IGNORE INTO main.litepost_relay_claimed (seq) SELECT seq FROM main.litepost_dead d \
         WHERE dead_id = ?1 AND deliver_after > 0 AND (seq >= (SELECT min(seq) FROM main.litepost_outbox) \
           OR EXISTS (SELECT 1 FROM main.litepost_aside a WHERE a.seq = d.seq)) \

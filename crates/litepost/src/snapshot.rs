@@ -95,6 +95,7 @@ impl<Tx> Snapshot for SqliteSnapshot<'_, Tx> {
         Ok(matches!(marked(self.connection, path)?, CopyStatus::Same | CopyStatus::Not))
     }
 
+    /// The sizes of the database file and its WAL. Rows are not counted here, so `log_rows` is 0.
     fn disk_usage(&self) -> Result<OutboxSize, StoreError> {
         let page_bytes = connection::page_bytes(self.connection)?;
         // Opening and closing the WAL would drop this process's locks; reading its metadata does not.

@@ -96,7 +96,9 @@ pub(crate) fn check_new_connection(connection: &Connection, path: &Path) -> rusq
             database.find_shm(&shm).is_none_or(SqliteDescriptor::has_other_user)
         }
     };
-    // The holder is judged while it has the lock, because it may exit right afterwards.
+    // Any lasting lock of that kind refuses the connection. But a holder that sees our files is harmless to the WAL: it
+    // may just be waiting for an exclusive lock. It is judged while it has the lock, because it may exit right
+    // afterwards.
     let mut harmless_holder = None;
     let has_unshared_lock = || {
         let Some(holder_pid) = database.other_reader_pid().filter(|_| !is_shm_shared()) else { return false };
@@ -202,6 +204,7 @@ pub struct WalConflictWatch {
 }
 
 impl WalConflictWatch {
+    /// Starts watching for a process that uses this database with a different -wal and -shm.
     pub(crate) fn new(connection: &Connection, path: &Path) -> Self {
         let [wal_path, shm_path] = wal_files(path);
         Self {
@@ -209,10 +212,12 @@ impl WalConflictWatch {
             is_mounted_alone: is_mounted_alone(connection, path),
             database: SqliteDescriptor::of(connection),
             wal_id: file_id(&wal_path).ok(),
+            // Looked up by each check, because a database with a rollback journal has none yet.
             shm: None,
             next_mount_check_at: clock::mono(),
             wal_path,
             shm_path,
+            // Opened after a conflict, to prevent the checkpoint that SQLite runs when its last connection closes.
             last_connection: None,
         }
     }

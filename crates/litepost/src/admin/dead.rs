@@ -94,8 +94,8 @@ impl DeadAdmin for SqliteTx<'_> {
         tally::letter(self.connection, dead_id, dead_change, purged_change)
     }
 
-    /// Marks about `limit` dead letters from position `first` on as replayed at their own positions. Returns the
-    /// position at which to continue, if more remain.
+    /// Resolves about `limit` dead letters from position `first` on, because a rewind delivers their events again. No
+    /// copy is appended, so each is marked as replayed at its own position. Returns where to continue, if more remain.
     fn resolve_from(&self, destination: &str, first: Seq, limit: u16, now: Millis) -> Result<Option<Seq>, StoreError> {
         let sql =
             "SELECT seq FROM main.litepost_dead WHERE destination = ?1 AND seq > ?2 ORDER BY seq LIMIT 1 OFFSET ?3";

@@ -16,7 +16,8 @@ use crate::incarnation::{self, CopyStatus, mark_of};
 const NEW_EPOCH: &str = "starting a new epoch";
 
 impl IdentityAdmin for SqliteTx<'_> {
-    /// Moves all state of a destination to a new name, and returns the number of rows moved.
+    /// Moves all state of a destination to a new name, and returns the number of rows moved. Of the state already under
+    /// that name, only pauses and the receipts imported from sqloutbox stay.
     fn move_destination(&self, old_name: &str, new_name: &str) -> Result<usize, StoreError> {
         // The fencing tokens must be above those of any lease under either name.
         let raise_tokens_sql = "UPDATE main.litepost_cursor SET token = 1 + \
@@ -38,6 +39,7 @@ impl IdentityAdmin for SqliteTx<'_> {
         for table in self.tables_with_column("only_for")? {
             let sql = format!(
                 "INSERT OR REPLACE INTO main.litepost_meta (name, value) SELECT 'only_for:' || seq, ?2 FROM {table} WHERE {} = ?1",
+                // SQL for the row's destination, after any earlier rename.
                 crate::log::only_for!()
             );
             self.run(RENAMING, &sql, [old_name, new_name])?;
@@ -83,11 +85,13 @@ impl IdentityAdmin for SqliteTx<'_> {
         }
         lineage::record_adoption(&self.stored, self, was_copy)?;
 
-        // Keep only the former lane assignments under which a pending event may have been applied.
+        // Keep only the former lane assignments under which a pending event may have been applied. `counts` is 0 after
+        // a rewind, and `newest` is the log's end when the assignment ended.
         let delete_assignments_sql = "DELETE FROM main.litepost_split AS s WHERE counts = 0 OR NOT (\
             EXISTS (SELECT 1 FROM main.litepost_cursor c WHERE c.destination = s.destination AND acked < newest) OR \
             EXISTS (SELECT 1 FROM main.litepost_blocked b WHERE b.destination = s.destination AND first_seq <= newest))";
         self.run(NEW_EPOCH, delete_assignments_sql, [])?;
+        // Forget the positions that the destinations had confirmed in the old epoch.
         self.run(NEW_EPOCH, "UPDATE main.litepost_split SET reached = ''", [])?;
         self.run(NEW_EPOCH, "DELETE FROM main.litepost_receipt WHERE last_seq > ?1", [head.0])
     }

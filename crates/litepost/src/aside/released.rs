@@ -16,7 +16,8 @@ pub(crate) fn record_groups(tx: &Connection, lease: &Lease, settlement: &Settlem
     if settlement.blocked.is_empty() && settlement.released.is_empty() {
         return Ok(());
     }
-    // The records are settings whose names begin with the current generation's prefix. Without retention there is none.
+    // The records are settings. Those that expire together form a generation, and their names share a prefix. Without
+    // retention there is none.
     let Some(generation_prefix) = SqliteState(tx).setting(meta::RETAIN_CURRENT)? else { return Ok(()) };
 
     // Positions are padded with zeros, so that they compare correctly as text.
@@ -44,25 +45,27 @@ pub(crate) fn record_groups(tx: &Connection, lease: &Lease, settlement: &Settlem
 /// Looks up the ordering groups that are recorded as released.
 pub(super) struct ReleasedGroups<'a> {
     connection: &'a Connection,
-    generations: Vec<String>,
+    generation_prefixes: Vec<String>,
 }
 
 impl<'a> ReleasedGroups<'a> {
     pub(super) fn load(connection: &'a Connection) -> Result<Self, StoreError> {
-        Ok(Self { connection, generations: retention::generations(&SqliteState(connection))? })
+        Ok(Self { connection, generation_prefixes: retention::generations(&SqliteState(connection))? })
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.generations.is_empty()
+        self.generation_prefixes.is_empty()
     }
 
     /// Whether the event is in a recently released ordering group, at or after that group's recorded first position.
     /// Only under strict ordering is an event with a key in its topic's group.
     pub(super) fn contains(&self, seq: i64, topic: &str, key: Option<&str>) -> Result<bool, StoreError> {
+        // A group that was unblocked has a setting named `<prefix><kind>:<name>`, whose value is its first position
+        // padded with zeros. Settings that expire together share a prefix.
         let sql = "SELECT 1 FROM main.litepost_meta WHERE value <= printf('%020d', ?2) AND name IN \
             (?1 || 'event:' || ?2, ?1 || 'key:' || ?4, CASE WHEN coalesce(?4, '') = '' \
               OR EXISTS (SELECT 1 FROM main.litepost_cursor WHERE ordering = 'strict') THEN ?1 || 'topic:' || ?3 END)";
-        for generation_prefix in &self.generations {
+        for generation_prefix in &self.generation_prefixes {
             let mut statement = self.connection.prepare_cached(sql).doing(DOING)?;
             if statement.exists(params![generation_prefix, seq, topic, key]).doing(DOING)? {
                 return Ok(true);

@@ -16,8 +16,9 @@ use crate::error::{ErrorContext as _, StoreError};
 const DOING: &str = "writing receipts";
 
 impl LaneStore {
-    /// Runs `read` on another thread, in one snapshot, and spends `budget` meanwhile. Returns no count if pruning is left to the
-    /// caller: after an error, and with a rollback journal, where a reader would hold up every commit.
+    /// Runs `read` on another thread, in one snapshot, while this thread prunes as much as `budget` allows. Returns the
+    /// result of `read` and the pruned totals. There are no totals if pruning is left to the caller: after an error,
+    /// and with a rollback journal, where a reader would hold up every commit.
     pub(super) fn read_while_pruning<T: Send>(
         &mut self,
         read: impl FnOnce(&Connection) -> Result<T, StoreError> + Send,
@@ -76,10 +77,11 @@ impl<'a> PruneRound<'a> {
 
     /// Prunes in one transaction. True if another should follow.
     fn prune_batch(&mut self, before_commit: BeforeCommit<'_>) -> bool {
+        let retention_policy = self.budget.keep;
         let result = self
             .pruner
             .batch_rows()
-            .and_then(|max_rows| self.pruner.prune_at_most(self.budget.keep, self.now_wall, max_rows, before_commit));
+            .and_then(|max_rows| self.pruner.prune_at_most(retention_policy, self.now_wall, max_rows, before_commit));
 
         match (result, &mut self.totals) {
             (Ok(report), _) if report.rows == 0 => false,

@@ -66,7 +66,9 @@ pub(super) fn first_if_distant(
     let sql = concat!(
         "SELECT ",
         first_blocked!(
+            // The result is NULL unless a row meets this condition.
             "destination = ?1 AND lane = ?2 AND state = 'scheduled' AND next_attempt > ?3",
+            // Which of the destination's groups to search. The `+` makes SQLite scan in order of position.
             " AND +lane = ?2"
         )
     );

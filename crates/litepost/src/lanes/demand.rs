@@ -32,6 +32,7 @@ impl LaneStore {
     ) -> Result<LaneDemand, StoreError> {
         let doing = "checking for pending events";
         let head = self.head()?;
+        // `owner` is this relay's id. A `releasing` group is due at once, and a `held` one waits for an operator.
         let sql = "SELECT lane, acked, acked + delivered + dead, state = 'closed', coalesce(owner, ?2) <> ?2, \
                  state = 'stalled' OR EXISTS (SELECT 1 FROM main.litepost_pause \
                      WHERE destination = ?1 AND kind = 'destination'), \
@@ -47,6 +48,7 @@ impl LaneStore {
             demand.ready |= is_unregistered;
 
             for (lane, acked, progress, is_breaker_closed, is_held_elsewhere, is_stopped, next_due) in rows {
+                // Only a change of this sum matters: it shows that an event was settled.
                 demand.progress = demand.progress.wrapping_add(progress);
                 if is_stopped || (!is_breaker_closed && contains_lane(lanes_in_outage, destination, lane)) {
                     continue;
@@ -67,7 +69,8 @@ impl LaneStore {
         Ok(demand)
     }
 
-    /// As [`LaneStore::demand`], with the work that no pending event shows: giving the destinations these filters and
+    /// Whether the destinations have work for the relay `owner`: `ready` on a usable lane, `obstructed` on another.
+    /// Adds to [`LaneStore::demand`] the work that no pending event shows: giving the destinations these filters and
     /// lane assignments, settling a skipped event, and finding out whether a stopped lane can continue. The
     /// `lanes_in_outage` have no work while their outage lasts.
     #[doc(hidden)]

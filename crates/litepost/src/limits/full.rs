@@ -41,7 +41,8 @@ pub(crate) fn reached_limit(connection: &Connection) -> Result<Option<ReachedLim
         .map(|limit| ReachedLimit::new(meta::MAX_PENDING_BYTES, limit, slowest_destinations)))
 }
 
-/// The number of events in the largest backlog, and the destinations that have it.
+/// The number of events in the largest backlog, and the destinations that have it. With `counts_blocked`, a backlog
+/// includes the blocked events that the cursor has already passed.
 fn largest_backlog(connection: &Connection, counts_blocked: bool) -> Result<(i64, Vec<String>), StoreError> {
     // Read first: outside a transaction, progress between the reads must not look like a backlog.
     let head = log::newest(connection)?.0;
@@ -52,6 +53,7 @@ fn largest_backlog(connection: &Connection, counts_blocked: bool) -> Result<(i64
     let positions: Vec<(String, i64)> = connection.rows(DOING, sql, [counts_blocked], |row| row.try_into())?;
     let settled_upto = match positions.iter().map(|(_, position)| *position).min() {
         Some(position) => position,
+        // No destination is registered, so the whole log is pending.
         None => connection.value(DOING, &format!("SELECT {SETTLED_UPTO_SQL}"), [])?,
     };
 

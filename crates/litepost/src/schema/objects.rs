@@ -32,22 +32,28 @@ struct ColumnInfo {
 pub(super) struct SchemaComparison<'a> {
     file: &'a Connection,
     actual_objects: Vec<SchemaObject>,
-    reference: Connection,
+    pristine_database: Connection,
     expected_objects: Vec<SchemaObject>,
 }
 
 impl<'a> SchemaComparison<'a> {
     pub(super) fn new(file: &'a Connection, version: u32) -> Result<Self> {
-        let reference = Connection::open_in_memory()?;
-        reference.execute_batch(&definitions(version).join(";"))?;
-        Ok(Self { file, actual_objects: read_objects(file)?, expected_objects: read_objects(&reference)?, reference })
+        let pristine_database = Connection::open_in_memory()?;
+        pristine_database.execute_batch(&definitions(version).join(";"))?;
+        Ok(Self {
+            file,
+            actual_objects: read_objects(file)?,
+            expected_objects: read_objects(&pristine_database)?,
+            pristine_database,
+        })
     }
 
     pub(super) fn find(&self, name: &str) -> Option<&SchemaObject> {
         self.actual_objects.iter().find(|object| object.name == name)
     }
 
-    /// An object that has one of litepost's names, and is not litepost's or a tool's copy of it.
+    /// An application's object that has one of litepost's names. An object of litepost's that a schema tool has
+    /// recreated with different SQL does not count.
     pub(super) fn find_foreign_object(&self) -> Result<Option<String>> {
         let is_only_litepost_object =
             self.actual_objects.iter().filter(|object| object.name.starts_with("litepost_")).count() == 1;
@@ -61,7 +67,7 @@ impl<'a> SchemaComparison<'a> {
                 kind if kind != expected.kind => false,
                 "table" => {
                     let actual_columns = read_columns(self.file, &actual.name)?;
-                    let expected_columns = read_columns(&self.reference, &actual.name)?;
+                    let expected_columns = read_columns(&self.pristine_database, &actual.name)?;
                     let has_all_columns = expected_columns
                         .iter()
                         .all(|column| actual_columns.iter().any(|other| other.name == column.name));
@@ -103,12 +109,12 @@ impl<'a> SchemaComparison<'a> {
             connection.query_row(sql, [table], |row| Ok((row.get(0)?, row.get(1)?)))
         };
         let actual_columns = read_columns(self.file, table)?;
-        let expected_columns = read_columns(&self.reference, table)?;
+        let expected_columns = read_columns(&self.pristine_database, table)?;
         let is_same_column = |(actual, expected): (&ColumnInfo, &ColumnInfo)| {
             actual.name == expected.name && is_equivalent(&actual.definition, &expected.definition)
         };
 
-        Ok(read_options(self.file)? == read_options(&self.reference)?
+        Ok(read_options(self.file)? == read_options(&self.pristine_database)?
             && actual_columns.len() >= expected_columns.len()
             && actual_columns.iter().zip(&expected_columns).all(is_same_column))
     }
@@ -155,11 +161,12 @@ impl<'a> SchemaComparison<'a> {
         Ok(own_triggers.chain(application_triggers).collect())
     }
 
-    /// Copies the rows out and back. ALTER TABLE RENAME would rewrite the application's references to the table.
+    /// Recreates a table with its expected definition, and keeps its rows and the application's extra columns. The rows
+    /// are copied out and back, because ALTER TABLE RENAME would rewrite the application's references to the table.
     fn rebuild_table(&self, table: &SchemaObject) -> Result<()> {
         let SchemaObject { name, sql, .. } = table;
         let actual_columns = read_columns(self.file, name)?;
-        let expected_columns = read_columns(&self.reference, name)?;
+        let expected_columns = read_columns(&self.pristine_database, name)?;
 
         self.file.execute_batch(&format!(
             "CREATE TABLE main.litepost_repair_copy AS SELECT * FROM main.{name}; DROP TABLE main.{name}; {sql}"
@@ -177,7 +184,8 @@ impl<'a> SchemaComparison<'a> {
         let expressions = column_names.iter().map(|name| match name.as_str() {
             // Without STRICT, a column of type ANY stores the payload '501' as a number.
             "\"payload\"" => "iif(typeof(payload) = 'blob', payload, CAST(payload AS TEXT))",
-            // Drizzle copies the default expression as a string. Destinations would drop events that share it as their id.
+            // The Drizzle ORM turns the id's default, a `printf` with this format, into a constant string. Destinations
+            // would drop events that share it as their id, so each gets a random one.
             "\"id\"" => "iif(instr(id, '%08x-%04x-7%03x'), lower(hex(randomblob(16))), id)",
             other => other,
         });

@@ -126,6 +126,7 @@ fn repair_in_transaction(connection: &mut Connection) -> Result<(MigrationReport
     if !state::is_limited_to(&tx, limit)? {
         let is_upgrade = state::has_known_trigger(&tx)?;
         state::write_max_pending(&tx, limit)?;
+        // If the trigger already had this limit, report the setting as the damaged part.
         let name = if limit_in_trigger == limit { "litepost_meta.max_pending" } else { MAX_PENDING_TRIGGER };
         report.recreated.extend((!is_upgrade).then(|| name.into()));
     }
@@ -168,6 +169,7 @@ fn restore_settings(
 ) -> Result<(), StoreError> {
     let missing_names = missing_settings(tx)?;
 
+    // Repeat the INSERTs that set up a new file: the default settings, and one row for each applied migration.
     let default_inserts = definitions(VERSION).into_iter().filter(|statement| statement.starts_with("INSERT"));
     let version_inserts = (1..=VERSION).map(|version| record(version, APPLIED_BY));
     for statement in default_inserts.chain(version_inserts) {

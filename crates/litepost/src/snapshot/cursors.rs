@@ -61,7 +61,9 @@ impl<Tx> CursorRead for SqliteSnapshot<'_, Tx> {
         Ok(nearest_receipt.filter(|receipt| receipt.last >= seq))
     }
 
-    /// Adds up a destination's blocked groups by state, without cancelled events.
+    /// Adds up a destination's blocked groups by state, without cancelled events. A group waits for a retry
+    /// (`backoff`), an operator (`held`) or its delivery time (`scheduled`), or is sending the events that waited
+    /// (`releasing`).
     fn blocked_totals(&self, destination: &str) -> Result<BlockedTotals, StoreError> {
         // The error up to its first blank line, that is without its traceback, whose paths differ between servers.
         const RETRY_MESSAGE: &str =
@@ -170,6 +172,7 @@ pub(super) fn decode_blocked_key(row: &Row<'_>) -> rusqlite::Result<BlockedKey> 
     })
 }
 
+/// Decodes a row of `litepost_cursor`: one lane's position, counters, lease and circuit breaker state.
 fn decode_cursor(row: &Row<'_>) -> rusqlite::Result<Cursor> {
     Ok(Cursor {
         destination: text(row, 0)?,
@@ -179,6 +182,7 @@ fn decode_cursor(row: &Row<'_>) -> rusqlite::Result<Cursor> {
         start_after: Seq(row.get(4)?),
         acked: Seq(row.get(5)?),
         acked_above: SeqRanges::parse(&text(row, 6)?),
+        // The highest position that the destination has confirmed in order.
         reached: Seq(row.get(7)?),
         counters: DeliveryCounters {
             delivered: row.get(8)?,
@@ -187,8 +191,10 @@ fn decode_cursor(row: &Row<'_>) -> rusqlite::Result<Cursor> {
             skipped: row.get(11)?,
             unrouted: row.get(12)?,
         },
+        // What rewinds and lane changes have added to the number of events passed.
         adjusted: row.get(13)?,
         purged: row.get(14)?,
+        // `owner` is the id of the relay with the lease, and `holder` says where it runs.
         owner: optional_text(row, 15)?,
         holder: optional_text(row, 16)?,
         token: row.get(17)?,
@@ -198,6 +204,7 @@ fn decode_cursor(row: &Row<'_>) -> rusqlite::Result<Cursor> {
         state: text(row, 21)?,
         state_error: optional_text(row, 22)?,
         state_since: optional_millis(row, 23)?,
+        // Grows with each renewal of the lease.
         beat: row.get(24)?,
         ledger: row.get(25)?,
     })

@@ -98,6 +98,7 @@ fn decode_search_hit(row: &Row<'_>) -> rusqlite::Result<SearchHit> {
     })
 }
 
+/// Decodes the seven [`SEARCH_HIT_COLUMNS`] and the five after them. The caller reads the payload separately.
 fn decode_body_without_payload(row: &Row<'_>) -> rusqlite::Result<EventWithBody> {
     Ok(EventWithBody {
         event: decode_search_hit(row)?,

@@ -15,7 +15,7 @@ const DOING: &str = "advancing sqloutbox's sequence";
 const HIGHEST_NUMBERS_SQL: &str = "SELECT substr(name, length('outbox_seq_base:') + 1), \
     CAST(value AS INTEGER) + (SELECT coalesce(max(seq), 0) FROM main.litepost_outbox) \
     FROM main.litepost_meta WHERE name > 'outbox_seq_base:' AND name < 'outbox_seq_base;'";
-const NEEDS_ADVANCE_SQL: &str = "SELECT coalesce((SELECT seq FROM main.sqlite_sequence WHERE name = 'outbox_queue'), 0) < ?1 \
+const IS_BEHIND_AND_DRAINED_SQL: &str = "SELECT coalesce((SELECT seq FROM main.sqlite_sequence WHERE name = 'outbox_queue'), 0) < ?1 \
     AND NOT EXISTS (SELECT 1 FROM main.outbox_queue WHERE synced = 0)";
 
 /// Records that a destination numbers the events of `table` from `base`.
@@ -25,7 +25,9 @@ pub(crate) fn record_base(connection: &Connection, table: &str, base: i64) -> Re
     connection.execute(sql, params![table, base.to_string()]).map(drop).doing(DOING)
 }
 
-/// Advances the queue's sequence. A file of a `db_dir` that has no queue gets the table from which sqloutbox seeds a new one.
+/// Keeps sqloutbox's next row number above all that litepost has used in destinations. After a switch back to
+/// sqloutbox, its daemon would drop a row whose number is taken. A file of a `db_dir` that has no queue gets the table
+/// from which sqloutbox seeds a new one.
 pub(crate) fn advance(connection: &mut Connection, in_db_dir: bool) -> Result<(), StoreError> {
     let highest_by_table: Vec<(String, i64)> =
         connection.rows(DOING, HIGHEST_NUMBERS_SQL, [], |row| Ok((row.get(0)?, row.get(1)?)))?;
@@ -40,10 +42,11 @@ pub(crate) fn advance(connection: &mut Connection, in_db_dir: bool) -> Result<()
     Ok(())
 }
 
-/// Raises the AUTOINCREMENT counter of sqloutbox's queue to `highest_number`, unless rows are still queued.
+/// Raises the AUTOINCREMENT counter of sqloutbox's queue to `highest_number`. Does nothing while rows are queued,
+/// because sqloutbox would then link its next batch wrongly.
 fn advance_queue(connection: &mut Connection, highest_number: i64) -> rusqlite::Result<()> {
     let needs_advance = |connection: &Connection| {
-        connection.query_row(NEEDS_ADVANCE_SQL, [highest_number], |row| row.get::<_, bool>(0))
+        connection.query_row(IS_BEHIND_AND_DRAINED_SQL, [highest_number], |row| row.get::<_, bool>(0))
     };
     if !needs_advance(connection)? {
         return Ok(());

@@ -48,7 +48,7 @@ pub(super) struct UnconfirmedRows {
     /// UPDATEs by the first value of their WHERE clause; those without one are under the empty string.
     updates_by_first_value: HashMap<String, SameRowUpdates>,
     /// The last relative UPDATE, by column and text of the WHERE clause.
-    last_relative: HashMap<String, HashMap<String, i64>>,
+    last_relative_by_column_and_clause: HashMap<String, HashMap<String, i64>>,
     /// Columns assigned by `ON CONFLICT DO UPDATE`.
     upserted_columns: BTreeSet<String>,
     /// The numbers of `INSERT OR REPLACE` statements, ascending, by value and column.
@@ -71,7 +71,9 @@ struct SameRowUpdates {
 impl UnconfirmedRows {
     /// Indexes the pending statements in sqloutbox's queue, and finds out whether its daemon has worked on that queue.
     pub(super) fn read(connection: &Connection, layout: SqloutboxTables, namespace: &str) -> Result<Self, StoreError> {
-        // Only the daemon removes rows or seeds the sequence, so without it the queue is numbered like the log.
+        // The daemon's traces are receipts imported from it, a queue that starts beyond the log's end, and entries of
+        // its sync log that litepost has not marked as its own (`sqloutbox_kept:`). Only the daemon removes rows or
+        // seeds the sequence, so without it the queue is numbered like the log.
         let (last_seq, has_daemon_traces): (i64, bool) = connection
             .query_row(
                 "SELECT coalesce((SELECT max(seq) FROM main.outbox_queue WHERE namespace = ?1), 0), \
@@ -118,6 +120,7 @@ impl UnconfirmedRows {
     /// Records which rows and columns the statement `seq` writes. `args` is the JSON array of its bind values.
     fn index_statement(&mut self, seq: i64, sql: &str, args: &str) {
         let Some((set_clause, where_values)) = split_update(sql, args) else {
+            // Not an UPDATE, but an upsert or an `INSERT OR REPLACE` can also change an existing row.
             let sql = sql.to_lowercase();
             if let Some((_, set_clause)) = sql.split_once("do update") {
                 self.upserted_columns.extend(assigned_columns(set_clause));
@@ -132,7 +135,8 @@ impl UnconfirmedRows {
         let where_clause = &sql[set_clause.len()..];
         let assignments = parse_assignments(set_clause);
 
-        // UPDATEs with the same values in their WHERE clauses are taken to address the same row.
+        // UPDATEs with the same values in their WHERE clauses are taken to address the same row. The index by first
+        // value serves other statements, such as the INSERT that has this value as its key.
         let first_value = where_values.first().copied().unwrap_or_default().to_owned();
         for updates in
             [self.updates_by_where_values.entry(where_values.join(",")), self.updates_by_first_value.entry(first_value)]
@@ -146,7 +150,10 @@ impl UnconfirmedRows {
         let updates = self.updates_by_where_values.entry(where_values.join(",")).or_default();
         for (column, is_relative) in assignments {
             if is_relative {
-                self.last_relative.entry(column.clone()).or_default().insert(where_clause.to_owned(), seq);
+                self.last_relative_by_column_and_clause
+                    .entry(column.clone())
+                    .or_default()
+                    .insert(where_clause.to_owned(), seq);
                 updates.last_relative.insert(column, seq);
             } else {
                 updates.last_overwrite.insert(column, (seq, where_clause.to_owned()));
@@ -156,7 +163,7 @@ impl UnconfirmedRows {
 
     /// Whether the row's final values depend on this UPDATE, but cannot show whether it was applied. That is so if it
     /// or a later UPDATE assigns one of its columns relatively (`n = n + ?`), and no later one overwrites that column.
-    /// Only the UPDATE's own number can then show that it succeeded.
+    /// Only finding this `seq` in the destination's `outbox_seq` column then shows that the UPDATE succeeded.
     fn is_unverifiable(&self, seq: i64, sql: &str, args: &str) -> bool {
         let Some((set_clause, where_values)) = split_update(sql, args).filter(|_| !self.failed_seqs.contains(&seq))
         else {
@@ -171,7 +178,7 @@ impl UnconfirmedRows {
                 last_overwrite.is_some_and(|(overwrite_seq, clause)| *overwrite_seq > seq && clause == where_clause);
 
             // A WHERE clause with another text may select the same row.
-            let relative_by_clause = self.last_relative.get(column).into_iter().flatten();
+            let relative_by_clause = self.last_relative_by_column_and_clause.get(column).into_iter().flatten();
             let other_clause_seqs =
                 relative_by_clause.filter(|(clause, _)| *clause != where_clause).map(|(_, relative_seq)| relative_seq);
             let same_row_seq = same_row_updates.and_then(|updates| updates.last_relative.get(column));
@@ -180,15 +187,16 @@ impl UnconfirmedRows {
         })
     }
 
-    /// The value of [`UNCONFIRMED_HEADER`] for a row; `None` if it was enqueued after the bridge started.
-    ///
-    /// It tells a destination which later statements may hide that sqloutbox has applied this one already.
+    /// The value of [`UNCONFIRMED_HEADER`] for a statement in sqloutbox's queue; `None` if it was enqueued after
+    /// litepost first read that queue. sqloutbox may have applied the statement without recording that. The header
+    /// tells a destination which later statements may have overwritten the evidence.
     pub(super) fn header(&self, seq: i64, sql: &str, args: &str) -> Option<Value> {
         if seq > self.last_seq {
             return None;
         }
         let mut header = json!({ "last": self.last_seq, "active": self.was_daemon_active });
 
+        // Collect the first and last later UPDATE of the same row, and the columns that may have changed since.
         let mut changed_columns: BTreeSet<&str> = self.upserted_columns.iter().map(String::as_str).collect();
         let mut later_update_range: Option<(i64, i64)> = None;
         for updates in self.updates_of_the_same_row(seq, sql, args) {
@@ -239,7 +247,8 @@ impl UnconfirmedRows {
         next_by_column
     }
 
-    /// The UPDATEs whose success shows that sqloutbox sent this statement before them.
+    /// The queued UPDATEs that appear to address this statement's row. If a later one was applied, sqloutbox has sent
+    /// this statement too. Empty for a statement that is known to have failed.
     fn updates_of_the_same_row(&self, seq: i64, sql: &str, args: &str) -> Vec<&SameRowUpdates> {
         if self.updates_by_where_values.is_empty() || self.failed_seqs.contains(&seq) {
             return Vec::new();
@@ -285,6 +294,7 @@ fn parse_replacement<'a>(sql: &str, args: &'a str) -> Option<Vec<(String, &'a st
     // Columns and values stay aligned only up to the first expression that is not a parameter.
     let parameter_columns = columns.split(',').zip(expressions).take_while(|(_, expression)| expression.trim() == "?");
     let pairs = parameter_columns.filter_map(|(column, _)| Some((column_key(column), values.next()?)));
+    // The values are used to recognise rows, so keep only those short enough to be a key.
     Some(pairs.filter(|(_, value)| value.len() <= KEY_BYTES_MAX).collect())
 }
 
@@ -298,6 +308,7 @@ fn parse_assignments(update_sql: &str) -> Vec<(String, bool)> {
         parenthesis_depth += i32::from(c == '(') - i32::from(c == ')');
         c == ',' && parenthesis_depth == 0
     });
+    // `column_key` takes the last word, which drops `UPDATE t SET`, qualifiers and quotes.
     let assignments: Vec<_> = items
         .filter_map(|item| item.split_once('='))
         .map(|(target, expression)| (column_key(target), expression))
