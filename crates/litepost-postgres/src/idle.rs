@@ -78,7 +78,8 @@ pub(crate) struct CachedResult<T>(Option<(Instant, Instant, T)>);
 impl<T: Clone> CachedResult<T> {
     pub(crate) const EMPTY: Self = Self(None);
 
-    /// Calls `read`, unless that was done in this idle period and less than `max_age` ago.
+    /// Calls `read`, unless that was done in this idle period and less than `max_age` ago. An idle period lasts while
+    /// the sequencer sees no change in the outbox.
     pub(crate) fn get_or_read(
         &mut self,
         idle: &IdleCache,

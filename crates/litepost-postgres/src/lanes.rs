@@ -63,6 +63,7 @@ struct PostgresLaneWriter {
 pub(crate) fn open(store: &PostgresStore) -> Result<Box<dyn LaneWrite>, StoreError> {
     let db = store.open_delivery_db(ConnectionPurpose::Delivery)?;
     let is_utf8 = db.query_value("connecting", "SELECT getdatabaseencoding() = 'UTF8'", &[])? == Some(true);
+    // In another encoding only ASCII is certain to be accepted, so error messages are escaped before they are stored.
     let charset = if is_utf8 { Charset::Unicode } else { Charset::Ascii };
 
     Ok(Box::new(PostgresLaneWriter {
@@ -103,7 +104,7 @@ enum Charset {
 
 impl Charset {
     /// A destination's message, changed so that storing it cannot fail.
-    fn make_storable(self, text: &str) -> String {
+    fn escape_unsupported(self, text: &str) -> String {
         let text = replace_nul(text);
         if self == Self::Unicode {
             return text.into_owned();
@@ -122,6 +123,7 @@ impl LaneWrite for PostgresLaneWriter {
         &self.db
     }
 
+    /// Creates the destination's missing cursors, and remembers `assignment` to check it when a lane is acquired.
     fn register(
         &mut self,
         destination: &str,
@@ -130,6 +132,7 @@ impl LaneWrite for PostgresLaneWriter {
     ) -> Result<(), StoreError> {
         litepost_store::lease::check_lanes(&assignment)?;
         self.registered_assignments.insert(destination.to_owned(), assignment.clone());
+        // Invalidate the cached leases, which lack the new lanes.
         self.leases_fresh_after = None;
         register::register(&self.db, destination, &assignment, start)
     }
@@ -139,7 +142,7 @@ impl LaneWrite for PostgresLaneWriter {
     }
 
     fn note_stalled(&mut self, destination: &str, reason: &str) -> Result<(), StoreError> {
-        register::note_stalled(&self.db, destination, &self.charset.make_storable(reason))
+        register::note_stalled(&self.db, destination, &self.charset.escape_unsupported(reason))
     }
 
     fn acquire(
@@ -195,6 +198,7 @@ impl LaneWrite for PostgresLaneWriter {
         settle::settle(&self.db, &mut self.written_heartbeats, self.charset, items, now_wall)
     }
 
+    /// Stores the lane's state and error; false if the lease is lost.
     fn set_health(
         &mut self,
         lease: &Lease,
@@ -206,7 +210,7 @@ impl LaneWrite for PostgresLaneWriter {
             &self.db,
             lease,
             state,
-            error.map(|error| self.charset.make_storable(error)).as_deref(),
+            error.map(|error| self.charset.escape_unsupported(error)).as_deref(),
             now_wall,
         )
     }

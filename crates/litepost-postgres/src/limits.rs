@@ -76,7 +76,8 @@ impl PostgresStore {
         };
         tx.commit()?;
 
-        // Until the commit, a producer could still be granted credit under the previous limit.
+        // The credit is how much producers may enqueue before the pending events are counted again. Reset it after the
+        // commit, because until then it could still be granted under the previous limit.
         db.execute_batch(SETTING, "SELECT setval('litepost_credit', 0)")
     }
 

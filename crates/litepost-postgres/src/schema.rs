@@ -79,7 +79,7 @@ const FOREIGN_PRODUCER_SQL: &str = "SELECT pronamespace::regnamespace::text FROM
 
 /// Runs before the routines are installed again. It drops the triggers that call another schema's functions. If the tables were
 /// emptied, it also deletes the remaining first rows: positions begin again, so destinations must see a new outbox.
-const BEFORE_REPAIR: &str = "DO $$ DECLARE item record; BEGIN \
+const DROP_STALE_TRIGGERS_AND_ROWS: &str = "DO $$ DECLARE item record; BEGIN \
       FOR item IN SELECT tgname, tgrelid::regclass FROM pg_trigger JOIN pg_class c ON c.oid = tgrelid JOIN pg_proc p ON p.oid = tgfoid \
         WHERE relnamespace = (SELECT oid FROM pg_namespace WHERE nspname = current_schema()) AND NOT relispartition \
           AND tgname ^@ 'litepost_' AND proname ^@ 'litepost_' AND pronamespace <> relnamespace \
@@ -155,10 +155,11 @@ impl PostgresStore {
     pub fn migrate(&self) -> Result<MigrationReport, StoreError> {
         let db = self.open_db()?;
         let tx = db.begin_read_write_with(MIGRATING, "SET LOCAL lock_timeout TO DEFAULT")?;
-        // The client libraries take the same lock.
+        // One migration runs at a time. The client libraries lock the same number.
         tx.execute_batch(MIGRATING, "SELECT pg_advisory_xact_lock(1819308916, 0)")?;
 
         let old_version = match inspect_schema(&tx)? {
+            // Install nothing if the producers of a renamed or copied schema would write to the new outbox.
             SchemaState::Absent => require_own_producers(&tx).map(|()| None)?,
             SchemaState::Damaged { missing } if is_repairable(&missing) => {
                 // The version's row may be missing, so the tables show which migrations are installed.
@@ -170,7 +171,7 @@ impl PostgresStore {
                 let installed_count = MIGRATIONS.iter().take_while(is_installed).count();
 
                 // Hidden rows would look like emptied tables.
-                tx.execute_batch(MIGRATING, &format!("SET LOCAL row_security = off; {BEFORE_REPAIR}"))?;
+                tx.execute_batch(MIGRATING, &format!("SET LOCAL row_security = off; {DROP_STALE_TRIGGERS_AND_ROWS}"))?;
                 if tx.query_value(MIGRATING, IS_PARTLY_EMPTIED, &[])? == Some(true) {
                     return Err(StoreError::Refused {
                         message: "litepost_head is empty, but events or cursors remain".into(),
@@ -186,6 +187,7 @@ impl PostgresStore {
 
         if let Some(pending_migrations @ [_, ..]) = MIGRATIONS.get(old_version.unwrap_or(0) as usize..) {
             tx.execute_batch(MIGRATING, &all_scripts(pending_migrations).collect::<String>())?;
+            // Record the server's address, unless one is known already.
             crate::identity::note_installation(&tx)?;
         }
 
@@ -219,6 +221,8 @@ fn list_present_objects(db: &Db) -> Result<Vec<String>, StoreError> {
     db.query(CHECKING, PRESENT_OBJECTS_SQL, &[])?.iter().map(|row| row.column(0)).collect()
 }
 
+/// Compares the database's objects with those that the migrations create. Without the version table, an object that has
+/// one of their names is `Foreign`: it belongs to something else.
 pub(crate) fn inspect_schema(db: &Db) -> Result<SchemaState, StoreError> {
     let present_objects = list_present_objects(db)?;
     let contains = |present_objects: &[String], name: &str| present_objects.iter().any(|object| object == name);

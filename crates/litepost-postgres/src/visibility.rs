@@ -25,6 +25,7 @@ const SECURED_TABLE_SQL: &str = "SELECT relname::text, rolname::text, EXISTS (SE
 /// Fails if row-level security may hide rows of the outbox from this role.
 pub(crate) fn require_all_rows_visible(db: &Db) -> Result<(), StoreError> {
     let tables_literal = format!("'{{{}}}'", crate::schema::table_names().join(","));
+    // At most one table whose policies apply, preferably one that may hide rows. `t` is PostgreSQL's text for true.
     let secured_table = db.query_text_row(DOING, &SECURED_TABLE_SQL.replace("$1", &tables_literal))?;
     let hiding_table = match &secured_table[..] {
         [Some(table), Some(role), Some(may_hide_rows)] if may_hide_rows == "t" => Some((table, role)),
@@ -34,7 +35,8 @@ pub(crate) fn require_all_rows_visible(db: &Db) -> Result<(), StoreError> {
     // Only policies that are known to show every row may apply. If there are none, one that is added later must make
     // statements fail instead of hiding rows.
     let has_no_policies = secured_table.is_empty();
-    db.access().refuse_row_security(hiding_table.is_some() || has_no_policies);
+    let must_fail_under_policies = hiding_table.is_some() || has_no_policies;
+    db.access().refuse_row_security(must_fail_under_policies);
 
     let Some((table, role)) = hiding_table else { return Ok(()) };
     Err(StoreError::Refused {

@@ -41,6 +41,8 @@ impl DeadAdmin for PostgresSnapshot<'_> {
         }
         .unzip();
 
+        // The two NULLs drop the deduplication key and the expiry. A schedule stays only if it is in the future, and
+        // the last argument addresses the copy to this destination only.
         let sql = "SELECT litepost_append(id, topic, key, type, coalesce($2, payload), coalesce($3, is_binary), \
             CASE WHEN $4 THEN $5 ELSE headers END, version, NULL, source, created_at, \
             CASE WHEN deliver_after > $6 THEN deliver_after END, NULL, destination) FROM litepost_dead WHERE dead_id = $1";
@@ -79,7 +81,8 @@ impl DeadAdmin for PostgresSnapshot<'_> {
         tally::add_dead_letter_counts(&self.tx, dead_id, dead_delta, purged_delta)
     }
 
-    /// Marks about `limit` dead letters as replayed at their own positions. Returns where to continue, if any are left.
+    /// Marks about `limit` dead letters from `first_seq` on as replayed at their own positions, that is, without a copy
+    /// being appended to the log. Returns the position at which to continue, if any are left.
     fn resolve_from(
         &self,
         destination: &str,

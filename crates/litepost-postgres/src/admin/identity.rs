@@ -58,17 +58,22 @@ impl IdentityAdmin for PostgresSnapshot<'_> {
             .try_for_each(|table| self.delete_rows("forgetting a destination", table, destination))
     }
 
+    /// Starts a new epoch in which this database counts as the original, even if it was a copy. `head` is the log's
+    /// end.
     fn begin_epoch(&self, epoch: i64, head: Seq) -> Result<(), StoreError> {
         let was_copy = identity::is_copy(&self.tx)?;
         identity::adopt(&self.tx)?;
 
         self.tx.save_setting(meta::EPOCH, &epoch.to_string())?;
+        // The second half of an id's 32 hexadecimal digits. The first half has the time.
         let random_epoch_id = &litepost::ids::random_identity()[16..];
         self.tx.save_setting(meta::INCARNATION, random_epoch_id)?;
+        // Record where the log and each lane were when the previous epoch ended.
         lineage::record_adoption(&*self.tx, self, was_copy)?;
 
         // Keep only the former lane assignments that may have applied a pending event, and forget the positions that
-        // were confirmed under them. `counts = 0` marks one that a rewind has undone.
+        // were confirmed under them. `counts = 0` marks one that a rewind has undone. `newest` was the log's end when
+        // the assignment ended.
         let delete_assignments_sql = "DELETE FROM litepost_split AS s WHERE counts = 0 OR NOT (\
             EXISTS (SELECT 1 FROM litepost_cursor c WHERE c.destination = s.destination AND acked < newest) OR \
             EXISTS (SELECT 1 FROM litepost_blocked b WHERE b.destination = s.destination AND first_seq <= newest))";

@@ -32,8 +32,8 @@ impl CallBatches {
 }
 
 impl Db {
-    /// As [`Db::query_text_row`], together with the other outboxes' calls for `doing`. `None` if the batch has failed;
-    /// it may have committed.
+    /// Runs `sql` in one transaction with the calls of other outboxes that have the same login and `doing`, and returns
+    /// its last row as text. `None` if the batch has failed; it may have committed.
     pub(crate) fn call_in_batch(&self, doing: &'static str, sql: &str) -> Option<TextRow> {
         let batches = &self.access.pool.batches;
         let batch_key = (self.access.login, doing);
@@ -42,6 +42,7 @@ impl Db {
         let is_first_caller = {
             let mut waiting_calls = batches.lock_waiting_calls();
             let calls = waiting_calls.entry(batch_key).or_default();
+            // The settings select this outbox's schema. The timeout keeps one locked outbox from stopping the others.
             calls.push(BatchedCall {
                 sql: format!("{}; SET LOCAL lock_timeout = '100ms'; {sql}", self.access.settings_sql()),
                 row_sender,

@@ -22,7 +22,7 @@ const COMMAND_CONNECTIONS_MAX: usize = 4;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// After this wait a caller goes first, and may replace a connection of another login. Sooner, many busy databases would
 /// reconnect for every transaction.
-const PRIORITY_AFTER: Duration = Duration::from_millis(200);
+const PRIORITY_AFTER_WAITING: Duration = Duration::from_millis(200);
 /// A new connection stays with its login for this long, unless it is unused for [`TRANSACTION_GAP_MAX`]. Transactions
 /// come in series.
 const NEW_CONNECTION_PERIOD: Duration = Duration::from_millis(500);
@@ -70,7 +70,7 @@ struct PoolState {
     /// The waiting callers by ticket.
     waiters: BTreeMap<u64, (ConnectionPurpose, Instant)>,
     last_ticket: u64,
-    silent_until: Option<Instant>,
+    unresponsive_until: Option<Instant>,
 }
 
 /// A role in a database.
@@ -111,14 +111,16 @@ impl PoolState {
         Some(self.idle.remove(index).connection)
     }
 
-    /// Whether the caller with `ticket` can have an idle connection or open one. Closes another login's if necessary.
+    /// Whether the caller with `ticket` can have an idle connection or open one. Closes another login's if necessary. A
+    /// login is a role in a database, and tickets number the callers in order of arrival. Commands have a quota, which
+    /// leaves connections for delivery.
     fn make_room(&mut self, login: u64, ticket: u64, now: Instant) -> bool {
         self.idle.retain(|idle| idle.connection.is_usable() && now < idle.since + IDLE_TIMEOUT);
         let Some(&(purpose, waiting_since)) = self.waiters.get(&ticket) else { return false };
 
         // Earlier callers that have waited long go first, except for a connection that this login has just opened.
         let has_priority = |&(purpose, waiting_since): &(ConnectionPurpose, Instant)| {
-            self.has_quota_for(purpose) && now >= waiting_since + PRIORITY_AFTER
+            self.has_quota_for(purpose) && now >= waiting_since + PRIORITY_AFTER_WAITING
         };
         let is_new = |idle: &IdleConnection| now < idle.connection.opened_at + NEW_CONNECTION_PERIOD;
         let own_idle = self.idle.iter().rfind(|idle| idle.login == login);
@@ -134,7 +136,7 @@ impl PoolState {
         // The pool is full. Another login's connection can go once it has been idle, or the caller has waited, for long
         // enough. A new one stays while its series of transactions continues.
         let can_close = |idle: &IdleConnection| {
-            now >= idle.since.min(waiting_since) + PRIORITY_AFTER
+            now >= idle.since.min(waiting_since) + PRIORITY_AFTER_WAITING
                 && (!is_new(idle) || now >= idle.since + TRANSACTION_GAP_MAX)
         };
         let Some(index) = self.idle.iter().position(can_close) else { return false };
@@ -164,6 +166,7 @@ impl ConnectionPool {
         login.sequencer_count += usize::from(purpose == ConnectionPurpose::Sequencing);
     }
 
+    /// Records that a database handle, which borrowed connections as `login`, was dropped.
     pub(super) fn remove_handle(&self, login: u64, purpose: ConnectionPurpose) {
         let mut state = self.lock_state();
         state.logins.entry(login).and_modify(|login| {
@@ -190,8 +193,8 @@ impl ConnectionPool {
         self.lock_state().runtime.as_ref().is_none_or(|current| !Arc::ptr_eq(current, runtime))
     }
 
-    /// Replaces all connections of `runtime`. It ends with them, because nothing else closes a socket that owes an
-    /// answer.
+    /// Stops using the async `runtime` and all connections that run on it. The runtime is dropped with the last of
+    /// them: nothing else closes a socket that still waits for an answer.
     pub(super) fn retire_all(&self, runtime: &Arc<ConnectionRuntime>) {
         if self.has_retired(runtime) {
             return;
@@ -200,16 +203,17 @@ impl ConnectionPool {
         let mut state = self.lock_state();
         state.runtime = None;
         state.idle = Vec::new();
+        // A new generation keeps lent connections from returning to the pool.
         state.logins.values_mut().for_each(|login| login.generation += 1);
         self.availability_changed.notify_all();
     }
 
     /// Makes commands fail at once for a moment, so that a health check reports the silence and does not wait in it.
     pub(super) fn note_silence(&self) {
-        self.lock_state().silent_until = Some(clock::instant() + SILENT_FOR);
+        self.lock_state().unresponsive_until = Some(clock::instant() + SILENT_FOR);
     }
 
-    /// Waits for a connection of `login`.
+    /// Waits for room in the pool, and lends an idle or new connection of `login`, a role in a database.
     pub(super) fn lend_connection(
         self: &Arc<Self>,
         login: u64,
@@ -218,7 +222,8 @@ impl ConnectionPool {
     ) -> Result<BorrowedConnection, String> {
         let requested_at = clock::instant();
         let mut state = self.lock_state();
-        if purpose == ConnectionPurpose::Command && state.silent_until.is_some_and(|until| requested_at < until) {
+        // Commands fail at once while the server is unresponsive, so that a health check reports that without hanging.
+        if purpose == ConnectionPurpose::Command && state.unresponsive_until.is_some_and(|until| requested_at < until) {
             return Err(SILENT_SERVER_MESSAGE.to_owned());
         }
 
@@ -234,7 +239,7 @@ impl ConnectionPool {
             }
             (state, _) = self
                 .availability_changed
-                .wait_timeout(state, PRIORITY_AFTER / 4)
+                .wait_timeout(state, PRIORITY_AFTER_WAITING / 4)
                 .unwrap_or_else(PoisonError::into_inner);
         };
         state.waiters.remove(&ticket);
@@ -250,6 +255,7 @@ impl ConnectionPool {
         state.lent_to_commands += usize::from(purpose == ConnectionPurpose::Command);
         BORROWED_BY_THREAD.set(BORROWED_BY_THREAD.get() + 1);
         let connection = state.take_idle(login);
+        // The connection will return to the pool only if the login still has this generation.
         let generation = state.generation(login);
         drop(state);
 
@@ -264,10 +270,11 @@ impl ConnectionPool {
         Ok(loan)
     }
 
-    /// Records a new connection, and retires the others of `login` if they lead to another server. Returns the generation.
+    /// Records that `login` has opened a connection, and stops reusing its others if they lead to another server.
+    /// Returns the login's generation, a number that grows whenever its connections are retired.
     fn note_server(&self, login: u64, server_start: &str) -> u64 {
         let mut state = self.lock_state();
-        state.silent_until = None;
+        state.unresponsive_until = None;
 
         // A server is recognised by its start time.
         let previous_start =

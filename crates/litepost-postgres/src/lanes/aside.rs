@@ -19,12 +19,12 @@ const INSPECT_PAGE_SIZE: i64 = 500;
 const EMPTY_STEP_COST: u32 = 10;
 
 /// Whether any blocked group was settled within `retain`; see [`litepost_store::retention`].
-pub(super) const HAS_RELEASED: &str =
+pub(super) const HAS_RECENTLY_RELEASED_GROUP: &str =
     "EXISTS (SELECT FROM litepost_meta WHERE name > 'retain:line:' AND name < 'retain:line;')";
 
 /// Whether the event `e` is recorded as unrouted, or is in a group that is blocked or was within `retain`. Only under
 /// strict ordering is an event with a key in its topic's group.
-pub(super) const IS_NEEDED: &str = "(EXISTS (SELECT FROM litepost_unrouted u WHERE u.seq = e.seq) \
+pub(super) const EVENT_IS_NEEDED: &str = "(EXISTS (SELECT FROM litepost_unrouted u WHERE u.seq = e.seq) \
     OR EXISTS (SELECT FROM litepost_blocked WHERE line_kind = 'event' AND line = e.seq::text) \
     OR EXISTS (SELECT FROM litepost_blocked WHERE line_kind = 'key' AND line = e.key AND first_seq <= e.seq) \
     OR EXISTS (SELECT FROM litepost_blocked WHERE line_kind = 'topic' AND line = e.topic AND first_seq <= e.seq \
@@ -35,11 +35,11 @@ pub(super) const IS_NEEDED: &str = "(EXISTS (SELECT FROM litepost_unrouted u WHE
       WHERE (SELECT value FROM litepost_meta WHERE name = prefix || line) <= lpad(e.seq::text, 20, '0')))";
 
 /// Whether the routing history still has the version `$3`.
-pub(super) const SAME_ROUTES: &str =
+pub(super) const ROUTES_ARE_UNCHANGED: &str =
     "coalesce((SELECT value::bigint FROM litepost_meta WHERE name = 'routes_version'), 0) = $3";
 
 /// WITH queries that delete the marks of events after `$1` and up to `$2` for which `abs(m.seq) {is_gone}` holds.
-pub(super) fn delete_marks_sql(is_gone: &str) -> String {
+pub(super) fn delete_skip_and_settled_marks_sql(is_gone: &str) -> String {
     // The mark of a replaced event has a negative position.
     let delete_from = |table| {
         format!(
@@ -65,6 +65,7 @@ pub(super) fn clean_up(
         report.deleted += deleted_count;
 
         let has_inspected_all = writer.aside_inspected_upto == 0;
+        // A page with nothing to delete counts as several steps, so that many scheduled events do not slow delivery.
         let step_cost = if deleted_count > 0 { 1 } else { EMPTY_STEP_COST };
         steps_left = if has_inspected_all { 0 } else { steps_left.saturating_sub(step_cost) };
     }
@@ -74,13 +75,15 @@ pub(super) fn clean_up(
 }
 
 /// Inspects the next page of set-aside events, deletes those that are not needed, and returns their number.
+/// `checkpoint` gives the last position that may be deleted, and the version of the routes for which that holds.
 fn delete_unneeded_page(writer: &mut PostgresLaneWriter, checkpoint: UnroutedCheckpoint) -> Result<u32, StoreError> {
     let db = &writer.db;
     let after = writer.aside_inspected_upto;
     let sql = format!(
-        "SELECT count(*), max(seq), bool_or(NOT {IS_NEEDED}) FROM (SELECT seq, topic, key FROM litepost_aside \
+        "SELECT count(*), max(seq), bool_or(NOT {EVENT_IS_NEEDED}) FROM (SELECT seq, topic, key FROM litepost_aside \
          WHERE seq > $1 AND seq <= $2 ORDER BY seq LIMIT {INSPECT_PAGE_SIZE}) e HAVING count(*) > 0"
     );
+    // Read without the lock first. The settings keep the planner from scanning the state tables once per event.
     let page_summary = db.query_atomically(DOING, lock::PLANNER_SETTINGS, &sql, &[&after, &checkpoint.upto.0])?.pop();
     let (event_count, last_seq, has_unneeded): (i64, i64, bool) = match page_summary {
         Some(row) => (row.column(0)?, row.column(1)?, row.column(2)?),
@@ -95,9 +98,9 @@ fn delete_unneeded_page(writer: &mut PostgresLaneWriter, checkpoint: UnroutedChe
 
     // Check again under the lock, and delete only if the routes are still those of the checkpoint.
     let sql = format!(
-        "WITH deleted AS (DELETE FROM litepost_aside e WHERE seq > $1 AND seq <= $2 AND {SAME_ROUTES} AND {IS_NEEDED} IS FALSE \
+        "WITH deleted AS (DELETE FROM litepost_aside e WHERE seq > $1 AND seq <= $2 AND {ROUTES_ARE_UNCHANGED} AND {EVENT_IS_NEEDED} IS FALSE \
            RETURNING seq), {} SELECT FROM deleted",
-        delete_marks_sql("IN (SELECT seq FROM deleted)")
+        delete_skip_and_settled_marks_sql("IN (SELECT seq FROM deleted)")
     );
     let deleted_rows =
         lock::query_locked(db, DOING, CommitDurability::Lazy, &sql, &[&after, &last_seq, &checkpoint.version])?;

@@ -25,7 +25,7 @@ pub(super) const LEASE_COLUMNS: &str =
     "n bigint, destination text, lane bigint, token bigint, owner text, beat_from bigint, beat_to bigint";
 
 /// No lease holds on a promoted standby or a restored backup, where other events may have the positions that were read.
-pub(super) const IS_ORIGINAL: &str = "(SELECT is_copy FROM litepost_identity()) IS NOT TRUE";
+pub(super) const DATABASE_IS_NOT_A_COPY: &str = "(SELECT is_copy FROM litepost_identity()) IS NOT TRUE";
 
 const UNREADABLE_LEASE: StoreError = StoreError::BadState { table: "litepost_cursor", column: "lane" };
 
@@ -59,19 +59,20 @@ pub(super) fn decode_lease_index(row: &Row) -> Result<usize, StoreError> {
     Ok(usize::try_from(row.column::<i64>(0)?).unwrap_or(usize::MAX))
 }
 
-/// Grants the lane to `claim`, or says why not. `observed` is a holder's heartbeat that the requester has seen stop.
+/// Grants the lane to the process that `claim` describes, or says why not. `stopped_heartbeat` is the holder's last
+/// heartbeat, if the requester has seen it stop.
 pub(super) fn acquire(
     writer: &mut PostgresLaneWriter,
     destination: &str,
     lane: u32,
     claim: &LeaseClaim,
-    observed: Option<&LeaseHeartbeat>,
+    stopped_heartbeat: Option<&LeaseHeartbeat>,
 ) -> Result<LeaseResponse, StoreError> {
     let doing = "acquiring a lease";
     let leases = recent_leases(writer, destination, Some(lane))?;
     let db = &writer.db;
     let expected_assignment = writer.registered_assignments.get(destination);
-    let requester = LeaseRequester { owner: &claim.owner, known: expected_assignment, observed };
+    let requester = LeaseRequester { owner: &claim.owner, known: expected_assignment, observed: stopped_heartbeat };
 
     // A standby asks often and gets nothing, which must not take the lock.
     if let (_, Some(refusal)) = check_lease(&leases, destination, lane, &requester)? {
@@ -110,6 +111,7 @@ pub(super) fn acquire(
         lease_ms: claim.lease_ms,
         taken_over: previous_lease.owner.is_some(),
     };
+    // Later writes expect this heartbeat in the row. Another one means that the server has lost commits.
     writer.written_heartbeats.set(&lease, previous_lease.beat + 1);
     Ok(LeaseResponse::Granted(lease))
 }
@@ -169,7 +171,9 @@ pub(crate) fn leases_sql(condition: &str) -> String {
 /// Decodes the JSON array that [`leases_sql`] selects.
 pub(crate) fn decode_leases(json: &str) -> Result<StoredLeases, StoreError> {
     type HolderColumns = (Option<String>, Option<String>, i64, i64, i64);
-    type LeaseColumns = (String, u32, Option<(String, String, i64)>, HolderColumns, (u32, String, String), bool);
+    type RequestColumns = (String, String, i64);
+    type AssignmentColumns = (u32, String, String);
+    type LeaseColumns = (String, u32, Option<RequestColumns>, HolderColumns, AssignmentColumns, bool);
 
     let decode_lease = |columns: LeaseColumns| {
         let (destination, lane, request_columns, holder_columns, assignment_columns, is_paused) = columns;
@@ -177,12 +181,12 @@ pub(crate) fn decode_leases(json: &str) -> Result<StoredLeases, StoreError> {
         let (owner, holder, token, beat, lease_ms) = holder_columns;
 
         let assignment = decode_assignment(lane_count, &ordering, &priority, "litepost_cursor")?;
-        let handover_request = request_columns.map(|(nonce, holder, patience_ms)| HandoverRequest {
+        let handover_request = request_columns.map(|(requester_id, requester_json, timeout_ms)| HandoverRequest {
             destination: destination.as_str().into(),
             lane,
-            nonce,
-            holder,
-            patience_ms,
+            nonce: requester_id,
+            holder: requester_json,
+            patience_ms: timeout_ms,
         });
         let lease = LeaseRow { owner, holder, token, beat, lease_ms, split: assignment };
         Ok(StoredLease { destination, lane, lease, handover_request, is_paused })
@@ -257,6 +261,7 @@ pub(super) fn request_handover(
         let is_ours = |request: &HandoverRequest| request.lane == lane && request.nonce == claim.owner;
         // The maximum is `None` without open requests, and otherwise says whether any is ours.
         let is_requested = open_requests.map(is_ours).max();
+        // A request is allowed if the holder has too many lanes, or cannot start its handler.
         let is_allowed = may_request(&lane_holders_in(leases, destination), &claim.owner, lane);
         if is_allowed { is_requested } else { is_requested.or(Some(false)) }
     };
@@ -294,6 +299,8 @@ pub(super) fn renew_all(writer: &mut PostgresLaneWriter, leases: &[&Lease]) -> R
     let doing = "renewing a lease";
     let PostgresLaneWriter { db, written_heartbeats, idle, .. } = writer;
 
+    // A row is renewed only if its heartbeat is in the range that this process may have written (`written_heartbeats`).
+    // Any other means that the server has lost commits.
     let renewal_sql = |written_heartbeats: &WrittenHeartbeats| {
         let leases_json: Json =
             leases.iter().enumerate().map(|(index, lease)| lease_to_json(index, lease, written_heartbeats)).collect();
@@ -301,14 +308,14 @@ pub(super) fn renew_all(writer: &mut PostgresLaneWriter, leases: &[&Lease]) -> R
             "WITH renewed AS (UPDATE litepost_cursor c SET beat = beat + 1, renewed_at = {} \
                FROM json_to_recordset({}) AS l({LEASE_COLUMNS}) \
                WHERE (c.destination, c.lane, c.token, c.owner) = (l.destination, l.lane, l.token, l.owner) \
-               AND beat BETWEEN beat_from AND beat_to AND {IS_ORIGINAL} RETURNING n, beat) \
+               AND beat BETWEEN beat_from AND beat_to AND {DATABASE_IS_NOT_A_COPY} RETURNING n, beat) \
              SELECT coalesce(json_agg(json_build_array(n, beat)), '[]')::text FROM renewed",
             clock::wall().0,
             postgres_literal(&leases_json.to_string())
         )
     };
 
-    // A renewal that has failed may have been committed, so the next heartbeat must be accepted too.
+    // A renewal that has failed may have been committed, so `doubt` widens that range to the next heartbeat.
     let note_uncertain_renewal = |written_heartbeats: &mut WrittenHeartbeats| {
         let mut possible_heartbeats = WrittenHeartbeats::default();
         for lease in leases {

@@ -11,7 +11,9 @@ use litepost_store::routing::{self};
 use litepost_store::{StoreError, clock, retention};
 
 use super::PostgresLaneWriter;
-use super::aside::{HAS_RELEASED, IS_NEEDED, SAME_ROUTES, delete_marks_sql};
+use super::aside::{
+    EVENT_IS_NEEDED, HAS_RECENTLY_RELEASED_GROUP, ROUTES_ARE_UNCHANGED, delete_skip_and_settled_marks_sql,
+};
 use super::receipts::JOIN_LAST_RECEIPT;
 use crate::db::{Db, RowColumns as _};
 use crate::lock::{self, CommitDurability};
@@ -24,7 +26,7 @@ const STEP_SIZES: &str = "5000, 500, 50, 5, 1";
 const BYTES_MAX: i64 = 32 << 20;
 
 /// Under steady load a few events leave their deduplication window every millisecond. They are collected for this long.
-const COLLECT_MS: i64 = 250;
+const PAUSE_AFTER_DEDUP_STOP_MS: i64 = 250;
 
 /// The last position that all cursors have passed, that is in a receipt where those are kept, and not among the newest. `h` is
 /// the head.
@@ -45,17 +47,20 @@ pub(super) fn prune_some(
     now: Millis,
 ) -> Result<PruneReport, StoreError> {
     let db = &writer.db;
+    // The events up to this position were settled longer ago than the retention time.
     let expired_upto = retention::track(db, policy.retain_ms, now)?;
     let (mut pruned_upto, mut last_seq) = next_range(db, policy, expired_upto)?;
 
     while pruned_upto < last_seq {
         // Stop before the first event that deduplication still needs. Under steady load a few leave their window every
-        // millisecond, so after one such stop they are collected for a while.
+        // millisecond, so after one such stop pruning pauses until more have accumulated.
         if let Some(first_kept_seq) = first_in_dedup_window(db, now, pruned_upto, last_seq)? {
             let is_recent = |(stopped_at, previous_policy): (Millis, RetentionPolicy)| {
-                previous_policy == policy && (1..COLLECT_MS).contains(&now.0.saturating_sub(stopped_at.0))
+                previous_policy == policy
+                    && (1..PAUSE_AFTER_DEDUP_STOP_MS).contains(&now.0.saturating_sub(stopped_at.0))
             };
-            if first_kept_seq - 1 == pruned_upto || writer.last_dedup_stop.is_some_and(is_recent) {
+            let has_nothing_to_prune = first_kept_seq - 1 == pruned_upto;
+            if has_nothing_to_prune || writer.last_dedup_stop.is_some_and(is_recent) {
                 break;
             }
             last_seq = first_kept_seq - 1;
@@ -94,6 +99,8 @@ pub(super) fn prune_some(
 /// The position up to which the log is pruned, and the last one that the next step may reach; both 0 if there is
 /// nothing to prune. Takes the largest step that stays within [`BYTES_MAX`].
 fn next_range(db: &Db, policy: RetentionPolicy, expired_upto: Seq) -> Result<(i64, i64), StoreError> {
+    // `WHERE one` selects the head's only row. Each `step` is a candidate number of events, whose size is the
+    // difference of two running totals. A single event is always allowed.
     let sql = format!(
         "WITH bounds AS MATERIALIZED (SELECT pruned, least({}, $1) AS allowed FROM litepost_head h WHERE one) \
          SELECT pruned, least(allowed, pruned + step) FROM bounds, unnest(ARRAY[{STEP_SIZES}]) step WHERE allowed > pruned AND \
@@ -121,10 +128,12 @@ fn prune_sql(policy: RetentionPolicy) -> String {
 
     // `reach`, `gapless` and `step` decide how far to prune. `keeps` has a row if the range may hold needed events,
     // which `copied` sets aside; `covered` records up to where that is done. `counted` adds to the totals per topic.
+    // `unproven` is the first position to check for gaps: each one from there must be stored, or in an accepted gap
+    // (`litepost_hole`). `WHERE one` selects the head's only row. Counting `copied` makes it run before the UPDATE.
     format!(
         "WITH reach AS MATERIALIZED (SELECT least($2, {allowed}) AS upto, (SELECT min(first_seq) FROM litepost_blocked) AS blocked, \
              coalesce((SELECT value::bigint FROM litepost_meta WHERE name = '{ASIDE_UPTO}'), 0) AS covered \
-           FROM litepost_head h WHERE one AND pruned = $1 AND {SAME_ROUTES}), \
+           FROM litepost_head h WHERE one AND pruned = $1 AND {ROUTES_ARE_UNCHANGED}), \
          gapless AS MATERIALIZED (SELECT blocked, CASE WHEN blocked IS NULL OR unproven > upto OR upto - unproven < \
                (SELECT count(*) FROM {EVENTS_IN_RANGE} AND e.seq BETWEEN unproven AND upto) + \
                (SELECT coalesce(sum(least(last_seq, upto) - greatest(first_seq, unproven) + 1), 0) FROM litepost_hole \
@@ -132,8 +141,8 @@ fn prune_sql(policy: RetentionPolicy) -> String {
            FROM reach, greatest(blocked, covered + 1) unproven), \
          step AS (SELECT * FROM gapless WHERE upto > $1), \
          keeps AS (SELECT upto FROM step WHERE blocked <= upto OR EXISTS (SELECT FROM litepost_unrouted WHERE seq > $1 AND seq <= upto) \
-           OR {HAS_RELEASED}), \
-         copied AS (INSERT INTO litepost_aside SELECT e.* FROM {EVENTS_IN_RANGE} AND e.seq <= (SELECT upto FROM keeps) AND {IS_NEEDED} \
+           OR {HAS_RECENTLY_RELEASED_GROUP}), \
+         copied AS (INSERT INTO litepost_aside SELECT e.* FROM {EVENTS_IN_RANGE} AND e.seq <= (SELECT upto FROM keeps) AND {EVENT_IS_NEEDED} \
            RETURNING seq), \
          covered AS (INSERT INTO litepost_meta (name, value) SELECT '{ASIDE_UPTO}', upto::text FROM keeps \
            ON CONFLICT (name) DO UPDATE SET value = excluded.value), \
@@ -143,7 +152,7 @@ fn prune_sql(policy: RetentionPolicy) -> String {
          UPDATE litepost_head SET pruned = upto FROM step, (SELECT coalesce(sum(events), 0)::bigint AS events FROM topics) total \
          WHERE one AND (SELECT count(*) FROM copied) >= 0 RETURNING total.events",
         allowed = prunable_upto_sql(policy),
-        marks = delete_marks_sql(
+        marks = delete_skip_and_settled_marks_sql(
             "<= (SELECT upto FROM step) AND abs(m.seq) NOT IN (SELECT seq FROM copied) \
              AND NOT EXISTS (SELECT FROM litepost_aside a WHERE a.seq = abs(m.seq))"
         ),

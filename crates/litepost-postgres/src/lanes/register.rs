@@ -42,8 +42,10 @@ pub(super) fn register(
     if start != StartPosition::Earliest {
         crate::sequencer::sequence_all(db)?;
     }
-    // Times have no index. The log is read without the lock, and under it only what has come since.
-    let searched_upto = if let StartPosition::At(time) = start { position_before_time(db, time, 0)? } else { 0 };
+    // Times have no index, so search the log before taking the lock. Under the lock, the search only resumes.
+    let log_start = 0;
+    let searched_upto =
+        if let StartPosition::At(time) = start { position_before_time(db, time, log_start)? } else { log_start };
 
     let tx = lock::begin_locked(db, DOING)?;
     // Counters without a cursor mean that the cursor was lost. Starting later would skip its pending events.
@@ -74,13 +76,14 @@ pub(super) fn register(
     Ok(())
 }
 
-/// Where each existing lane began. Fails if the lanes are assigned in another way.
+/// The position after which each existing lane began. Fails unless its stored assignment is `expected_assignment`.
 fn read_lane_starts(db: &Db, destination: &str, expected_assignment: &LaneAssignment) -> Result<Vec<i64>, StoreError> {
     let sql = "SELECT start_after, lanes, ordering, priority FROM litepost_cursor WHERE destination = $1";
     let rows = db.query(DOING, sql, &[&destination])?;
     rows.iter()
         .map(|row| {
-            let stored_assignment = assignment_from_row(row, 1, "litepost_cursor")?;
+            let first_assignment_column = 1;
+            let stored_assignment = assignment_from_row(row, first_assignment_column, "litepost_cursor")?;
             must_be(destination, &stored_assignment, expected_assignment)?;
             row.column(0)
         })

@@ -14,7 +14,7 @@ use litepost_store::lanes::{Lease, SettlementOutcome};
 use litepost_store::lease::WrittenHeartbeats;
 use serde_json::{Value as Json, json};
 
-use super::lease::{IS_ORIGINAL, LEASE_COLUMNS, decode_lease_index, lease_to_json};
+use super::lease::{DATABASE_IS_NOT_A_COPY, LEASE_COLUMNS, decode_lease_index, lease_to_json};
 use super::{Charset, replace_nul};
 use crate::db::{Db, RowColumns as _};
 use crate::lock::{self, CommitDurability};
@@ -45,7 +45,7 @@ const RELEASE_GROUPS: &str = ", released AS (DELETE FROM litepost_blocked b \
 
 /// Records the groups whose first event is settled; see [`litepost_store::retention`]. It reads them as they were
 /// before.
-const RETAIN_GROUPS: &str = ", retained AS (INSERT INTO litepost_meta AS m (name, value) \
+const RECORD_GROUPS_FOR_RETENTION: &str = ", retained AS (INSERT INTO litepost_meta AS m (name, value) \
     SELECT g.value || line_kind || ':' || line, lpad(min(b.first_seq)::text, 20, '0') FROM litepost_meta g, \
       (SELECT * FROM json_populate_recordset(NULL::litepost_blocked, $5::json) \
        UNION ALL SELECT * FROM json_populate_recordset(NULL::litepost_blocked, $6::json)) r \
@@ -69,7 +69,7 @@ const INSERT_DEAD_LETTERS: &str = ", letter AS (SELECT l.* FROM json_populate_re
 struct SettlementRows {
     items: Vec<Json>,
     /// The witnesses and the events of dead letters.
-    event_seqs: Vec<i64>,
+    witness_and_dead_seqs: Vec<i64>,
     delivered: Vec<Json>,
     blocked: Vec<Json>,
     released: Vec<Json>,
@@ -93,13 +93,16 @@ impl SettlementRows {
         // The witness is an event that must still be at its position, or the database was restored.
         let (witness_seq, witness_id) = settlement.witness.as_ref().map(|event| (event.seq.0, &*event.id)).unzip();
         let dead_seqs: Vec<i64> = settlement.dead.iter().map(|letter| letter.seq.0).collect();
-        self.event_seqs.extend(witness_seq.iter().chain(&dead_seqs));
+        self.witness_and_dead_seqs.extend(witness_seq.iter().chain(&dead_seqs));
 
         let mut item = lease_to_json(index, lease, written_heartbeats);
         let (_, max_heartbeat) = written_heartbeats.of(lease);
+        let max_ranges = usize::MAX;
+        // `acked` is the new cursor, `above` the settled ranges after it, and `reached` the highest position that the
+        // destination has confirmed in order. The counters are increments.
         let progress = json!({
             "next_beat": max_heartbeat.checked_add(1), "acked": settlement.acked.0,
-            "above": settlement.acked_above.to_text(usize::MAX), "delivered": added.delivered, "dead": added.dead,
+            "above": settlement.acked_above.to_text(max_ranges), "delivered": added.delivered, "dead": added.dead,
             "expired": added.expired, "skipped": added.skipped, "unrouted": added.unrouted, "reached": settlement.reached.0,
             "witness_seq": witness_seq, "witness_id": witness_id.map(replace_nul), "letters": dead_seqs,
         });
@@ -108,6 +111,8 @@ impl SettlementRows {
         }
         self.items.push(item);
 
+        // Deliveries that are not counted by topic go to the empty topic, so that the topics add up to the lane's
+        // total.
         let count_without_topic = added.delivered - settlement.delivered.iter().map(|(_, count)| count).sum::<i64>();
         let topics =
             settlement.delivered.iter().map(|(topic, count)| (&**topic, *count)).chain([("", count_without_topic)]);
@@ -128,18 +133,22 @@ impl SettlementRows {
             groups.into_iter().map(|(group, row)| blocked_group_to_json(destination, lane, group, row, charset)),
         );
 
-        let make_storable = |text| charset.make_storable(text);
+        let escape_unsupported = |text| charset.escape_unsupported(text);
         for letter in &settlement.dead {
             // This `dead_id` only orders the rows. The table assigns the real one.
             self.dead.push(json!({
                 "dead_id": self.dead.len(), "destination": destination, "lane": lane, "seq": letter.seq.0,
                 "reason": letter.reason.as_str(), "attempts": letter.attempts,
-                "error_code": letter.error_code.as_deref().map(make_storable), "error": letter.error.as_deref().map(make_storable),
+                "error_code": letter.error_code.as_deref().map(escape_unsupported), "error": letter.error.as_deref().map(escape_unsupported),
             }));
         }
     }
 
-    /// Builds the statement. Leaves out the parts that have no rows, because the server plans it each time.
+    /// Builds the statement that writes all settlements. Leaves out the parts that have no rows, because the server
+    /// plans it each time.
+    ///
+    /// [`CHECK_AND_MOVE_CURSORS`] defines `held`, the settlements whose lease holds, and `accepted`, those to write.
+    /// `buried` are the new dead letters, and `counted` adds them and the delivered events to the counters by topic.
     fn build_sql(&self) -> String {
         let block = if self.blocked.is_empty() {
             String::new()
@@ -147,7 +156,7 @@ impl SettlementRows {
             format!(", blocked AS ({})", upsert_groups_sql("$5", JOIN_ACCEPTED))
         };
         let release = if self.released.is_empty() { "" } else { RELEASE_GROUPS };
-        let retain = if self.blocked.is_empty() && self.released.is_empty() { "" } else { RETAIN_GROUPS };
+        let retain = if self.blocked.is_empty() && self.released.is_empty() { "" } else { RECORD_GROUPS_FOR_RETENTION };
 
         let (dead_letter, count_dead) = if self.dead.is_empty() {
             ("", "")
@@ -158,7 +167,7 @@ impl SettlementRows {
         // The result has a row for each settlement whose lease holds: its index, its new heartbeat, the cursor as it
         // was stored, and the first dead letter whose event is missing.
         format!(
-            "WITH item AS (SELECT * FROM json_to_recordset($1::json) AS i({LEASE_COLUMNS}, {PROGRESS_COLUMNS}) WHERE {IS_ORIGINAL}), \
+            "WITH item AS (SELECT * FROM json_to_recordset($1::json) AS i({LEASE_COLUMNS}, {PROGRESS_COLUMNS}) WHERE {DATABASE_IS_NOT_A_COPY}), \
              {CHECK_AND_MOVE_CURSORS}{block}{release}{retain}{dead_letter}, \
              counted AS (INSERT INTO litepost_tally AS t (destination, topic, delivered, buried) \
                SELECT destination, topic, sum(events), sum(letters) FROM (SELECT destination, topic, events, 0 AS letters \
@@ -169,6 +178,8 @@ impl SettlementRows {
         )
     }
 
+    /// Writes all settlements in one statement, with each list of rows as a JSON parameter. Returns a row for each
+    /// settlement whose lease holds.
     fn execute(
         self,
         db: &Db,
@@ -184,12 +195,13 @@ impl SettlementRows {
             DOING,
             durability,
             &sql,
-            &[&items, &self.event_seqs, &now.0, &delivered, &blocked, &released, &dead],
+            &[&items, &self.witness_and_dead_seqs, &now.0, &delivered, &blocked, &released, &dead],
         )
     }
 }
 
-/// Writes the settlements in one statement, and returns an outcome for each.
+/// Writes the settlements in one statement, and returns an outcome for each. `written_heartbeats` has the range of
+/// heartbeats that each lease's row may hold. A settlement moves the heartbeat past it, so none is written twice.
 pub(super) fn settle(
     db: &Db,
     written_heartbeats: &mut WrittenHeartbeats,
@@ -240,11 +252,8 @@ pub(super) fn settle(
         }
     }
 
-    let outcome = if failpoint::hit(Failpoint::SettleAfterCommit) {
-        SettlementOutcome::Unsynced
-    } else {
-        SettlementOutcome::Committed
-    };
+    let simulates_failed_sync = failpoint::hit(Failpoint::SettleAfterCommit);
+    let outcome = if simulates_failed_sync { SettlementOutcome::Unsynced } else { SettlementOutcome::Committed };
     let mut outcomes = vec![SettlementOutcome::LeaseLost; items.len()];
     for row in &rows {
         let index = decode_lease_index(row)?;
@@ -286,6 +295,7 @@ pub(crate) fn upsert_blocked_group(
     upsert_blocked_groups(db, destination, lane, &[(group.clone(), row.clone())])
 }
 
+/// Inserts or replaces a lane's blocked groups. Their errors are stored without escaping non-ASCII characters.
 pub(super) fn upsert_blocked_groups(
     db: &Db,
     destination: &str,
@@ -302,6 +312,7 @@ pub(super) fn upsert_blocked_groups(
     })
 }
 
+/// A row of `litepost_blocked` as JSON, without the characters that the database cannot store.
 fn blocked_group_to_json(
     destination: &str,
     lane: u32,
@@ -309,11 +320,11 @@ fn blocked_group_to_json(
     row: &BlockedGroup,
     charset: Charset,
 ) -> Json {
-    let make_storable = |text| charset.make_storable(text);
+    let escape_unsupported = |text| charset.escape_unsupported(text);
     json!({
         "destination": destination, "lane": lane, "line_kind": group.kind.as_str(), "line": replace_nul(&group.name),
         "first_seq": row.first.0, "waiting": row.waiting, "state": row.state.as_str(), "attempts": row.attempts,
-        "error_code": row.error_code.as_deref().map(make_storable), "error": row.error.as_deref().map(make_storable),
+        "error_code": row.error_code.as_deref().map(escape_unsupported), "error": row.error.as_deref().map(escape_unsupported),
         "blocked_at": row.blocked_at.0, "next_attempt": row.next_attempt.0,
     })
 }

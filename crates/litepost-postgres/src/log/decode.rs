@@ -46,7 +46,7 @@ pub(super) fn decode_events(rows: &[Row]) -> Result<Vec<Event>, StoreError> {
     Ok(events)
 }
 
-/// Shares the topic and the type with `previous` if they are equal.
+/// Decodes a row of the log. Reuses the topic and type strings of `previous` if they are equal, to save allocations.
 fn decode_event(previous: Option<&Event>, row: &Row) -> Result<Event, StoreError> {
     let share_or_allocate = |previous_text: Option<&Arc<str>>, text: &str| {
         previous_text.filter(|previous_text| &***previous_text == text).map_or_else(|| Arc::from(text), Arc::clone)

@@ -65,6 +65,9 @@ impl CursorRead for PostgresSnapshot<'_> {
     }
 
     /// Summarises a destination's blocked groups by state. An aggregate always returns a row.
+    ///
+    /// A group waits for its time (`scheduled`), an operator (`held`) or a retry (`backoff`), or is sending the events
+    /// that had queued up (`releasing`).
     fn blocked_totals(&self, destination: &str) -> Result<BlockedTotals, StoreError> {
         // A retrying group's error without its traceback, whose paths differ between servers.
         const MESSAGE: &str = "CASE WHEN state = 'backoff' THEN split_part(error, repeat(chr(10), 2), 1) END";
@@ -119,9 +122,11 @@ impl CursorRead for PostgresSnapshot<'_> {
         after: &WaitingListPosition,
         limit: i64,
     ) -> Result<Vec<BlockedKey>, StoreError> {
+        // Groups that are not scheduled all get the due time 0, so that one sort key serves both lists.
         let due_column = if wait_reason == WaitReason::Scheduled { "next_attempt" } else { "0::bigint" };
         let sort_key = format!("{due_column}, first_seq, destination");
         let sql = format!(
+            // The inserted condition selects by state, and by the destination in `$1` unless that is NULL.
             "{SELECT_BLOCKED_KEYS} WHERE {} AND ({sort_key}) > ($2, $3, $4) ORDER BY {sort_key} LIMIT $5",
             wait_condition_sql(&self.tx, wait_reason)?
         );
@@ -165,6 +170,7 @@ pub(super) fn decode_blocked_key(row: &Row) -> Result<BlockedKey, StoreError> {
     })
 }
 
+/// Decodes a row of `litepost_cursor`: a lane's position, counters, lease and health. `row.lane` reads a `u32`.
 fn decode_cursor(row: &Row) -> Result<Cursor, StoreError> {
     Ok(Cursor {
         destination: row.column(0)?,

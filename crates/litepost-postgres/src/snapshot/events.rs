@@ -59,7 +59,7 @@ impl EventRead for PostgresSnapshot<'_> {
             "SELECT {SEARCH_HIT_COLUMNS}, headers, version, source, deliver_after, expires_at, {PAYLOAD_COLUMNS} FROM {STORED_EVENTS} WHERE seq = $1"
         );
 
-        // The search hit takes columns 0 to 6.
+        // The search hit takes columns 0 to 6. The payload's columns start at 12, and cut it to `$2` bytes.
         self.query_row(DOING, &sql, &[&seq.0, &i64::try_from(max_bytes).unwrap_or(i64::MAX)], |row| {
             let event = decode_search_hit(row)?;
             let (payload, _full_size) = decode_payload(row, 12)?;

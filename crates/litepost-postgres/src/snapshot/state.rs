@@ -50,6 +50,7 @@ impl StateRead for PostgresSnapshot<'_> {
         limit: u32,
     ) -> Result<Vec<Seq>, StoreError> {
         let sql = format!(
+            // The inserted FROM and WHERE use `$1` to `$3`: the destination and the range.
             "SELECT seq {} AND ($4 <> 'topic' OR topic = $5) AND ($4 <> 'key' OR key = $5) ORDER BY seq LIMIT {limit}",
             from_addressed_events_sql()
         );
@@ -97,6 +98,7 @@ impl StateRead for PostgresSnapshot<'_> {
         self.query_rows(READING_STATE, &sql, &conditions.params(), |row| decode_blocked_key(row)?.try_into())
     }
 
+    /// Counts the selected blocked groups and their events, and finds their first position.
     fn key_totals(&self, filter: &KeyFilter<'_>) -> Result<KeyTotals, StoreError> {
         let conditions = SqlConditions::for_blocked_keys(filter);
         let sql = format!(
