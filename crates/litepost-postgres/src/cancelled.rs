@@ -32,7 +32,8 @@ pub(crate) fn positions_after(db: &Db, after: Seq, limit: u16) -> Result<Vec<Seq
         return Ok(Vec::new());
     }
 
-    // The subquery keeps the planner from walking all scheduled events in order of position.
+    // A cancellation names its event by `arrival`, its number in the intake. The subquery with `OFFSET 0` keeps the
+    // planner from walking all scheduled events in order of position, and the settings make it prefer indexes.
     let sql = "SELECT seq FROM (SELECT (SELECT seq FROM litepost_relay_scheduled s WHERE s.arrival = c.arrival) \
         FROM litepost_relay_cancelled c OFFSET 0) cancelled WHERE seq > $1 ORDER BY seq LIMIT $2";
     db.query_atomically(DOING, lock::PLANNER_SETTINGS, sql, &[&after.0, &i64::from(limit)])?

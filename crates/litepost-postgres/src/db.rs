@@ -83,7 +83,7 @@ pub(crate) struct Db {
     loan: RefCell<Option<BorrowedConnection>>,
     in_transaction: Cell<bool>,
     /// Whether [`Db::query_text_row`] tries [`Db::call_in_batch`] first.
-    pub(crate) batches_calls: Cell<bool>,
+    pub(crate) batches_with_other_outboxes: Cell<bool>,
 }
 
 impl fmt::Debug for Db {
@@ -99,12 +99,13 @@ impl Drop for Db {
 }
 
 impl Db {
-    /// Fails if no connection can be had.
+    /// Creates a handle that borrows a pooled connection for each transaction. Fails if no connection can be had.
     pub(crate) fn open(
         access: &Arc<DatabaseAccess>,
         name: &str,
         purpose: ConnectionPurpose,
     ) -> Result<Self, StoreError> {
+        // The pool keeps a login's connections only while it has handles. Dropping the `Db` removes this one.
         access.pool.add_handle(access.login, purpose);
         let db = Self {
             name: name.to_owned(),
@@ -112,7 +113,7 @@ impl Db {
             purpose,
             loan: RefCell::new(None),
             in_transaction: Cell::new(false),
-            batches_calls: Cell::new(false),
+            batches_with_other_outboxes: Cell::new(false),
         };
 
         // Borrowing a connection proves that the server can be reached.
@@ -225,7 +226,7 @@ impl Db {
     /// Runs one statement, and returns its first row as text. Outside a transaction, the server commits without waiting for
     /// this client, so a frozen client keeps no lock.
     pub(crate) fn query_text_row(&self, doing: &'static str, sql: &str) -> Result<TextRow, StoreError> {
-        let is_batched = self.batches_calls.get() && !self.in_transaction.get();
+        let is_batched = self.batches_with_other_outboxes.get() && !self.in_transaction.get();
         if is_batched && let Some(row) = self.call_in_batch(doing, sql) {
             return Ok(row);
         }

@@ -130,7 +130,9 @@ impl PostgresStore {
             log_bytes: row.column::<Option<i64>>(6)?.unwrap_or(0),
             log_bloat_bytes: row.column(7)?,
             positions_without_partition: row.column(8)?,
+            // The CACHE setting of the sequence that numbers the intake's rows.
             identity_cache: row.column(9)?,
+            // Where the relay runs that last moved events into the log.
             sequencer: row.column(10)?,
             sequenced_ago_ms: row.column(11)?,
             autovacuum: row.column(12)?,

@@ -55,11 +55,12 @@ impl PostgresStore {
     }
 }
 
-/// Compares the server's mark (its start time, the database and the table) with the stored one. If only the start time
-/// differs, the address tells a restart or a failover from a clone.
+/// Compares the server's mark (its start time, the database and the table) with the stored one, which a relay writes
+/// when it claims the outbox. If only the start time differs, the address tells a restart or a failover (`Successor`)
+/// from a clone (`Copy`).
 fn server_relation(db: &Db) -> Result<ServerRelation, StoreError> {
     let row = db.query_first(READING, COMPARE_MARKS_SQL, &[])?.ok_or_else(log::missing_head_error)?;
-    let [is_standby, has_mark_mismatch, is_claimed, has_same_mark, has_same_tables] =
+    let [is_standby, is_claimed_by_other_server, is_claimed, has_same_mark, has_same_tables] =
         [0, 1, 2, 3, 4].map(|index| row.column::<bool>(index));
     let is_claimed = is_claimed?;
     let has_same_mark = has_same_mark?;
@@ -76,10 +77,11 @@ fn server_relation(db: &Db) -> Result<ServerRelation, StoreError> {
         });
     }
 
-    // A clone that is older than the first relay cannot know that the original was delivered from.
+    // Only the start time differs. A clone taken before the first claim cannot know that the original was delivered
+    // from, so at an unknown address any inherited event makes it a copy.
     let is_successor = match addresses::is_current_known(db)? {
         Some(true) => true,
-        _ if has_mark_mismatch? => false,
+        _ if is_claimed_by_other_server? => false,
         Some(false) => db.query_value(READING, HAS_EVENTS_FROM_BEFORE_START, &[])? == Some(false),
         // No address has been recorded.
         None => true,
@@ -102,7 +104,7 @@ fn claim(db: &Db) -> Result<(), StoreError> {
         ServerRelation::Standby | ServerRelation::Copy => return Err(refusal_error(db, db.name())),
         ServerRelation::Successor => {
             let is_failover = true;
-            begin_term(db, is_failover)?;
+            take_over_from_former_server(db, is_failover)?;
         }
         ServerRelation::Unclaimed | ServerRelation::Original => store_server_mark(db)?,
     }
@@ -147,18 +149,20 @@ pub(crate) fn note_installation(db: &Db) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Makes this the original, whatever it was. Only for the transaction that starts a new epoch, before it does so.
+/// Records this server as the one that is delivered from, even if it is a copy. Only for the transaction that starts a
+/// new epoch, before it does so.
 pub(crate) fn adopt(db: &Db) -> Result<(), StoreError> {
     match server_relation(db)? {
         ServerRelation::Unclaimed | ServerRelation::Original => store_server_mark(db),
         ServerRelation::Successor => {
             let is_failover = true;
-            begin_term(db, is_failover)
+            take_over_from_former_server(db, is_failover)
         }
         ServerRelation::Standby | ServerRelation::Copy => {
+            // The recorded addresses are those of the server that this one was copied from.
             addresses::clear(db)?;
             let is_failover = false;
-            begin_term(db, is_failover)
+            take_over_from_former_server(db, is_failover)
         }
     }
 }
@@ -172,7 +176,7 @@ pub(crate) fn store_server_mark(db: &Db) -> Result<(), StoreError> {
 }
 
 /// Fences the former server's relays. Their lanes stay theirs until the leases expire, because they may still be delivering.
-fn begin_term(db: &Db, is_failover: bool) -> Result<(), StoreError> {
+fn take_over_from_former_server(db: &Db, is_failover: bool) -> Result<(), StoreError> {
     let inherited_head = Seq(db.query_value(RECORDING, INHERITED_HEAD, &[])?.unwrap_or(0));
     // The former server may have sequenced these events too, and then a ledger looks for them in the log.
     sequencer::sequence_all(db)?;
@@ -183,7 +187,8 @@ fn begin_term(db: &Db, is_failover: bool) -> Result<(), StoreError> {
     store_server_mark(db)
 }
 
-/// Why no lease holds. Only a copy needs an operator: a standby's address may lead to the primary again.
+/// The error for a server that is not the one recorded as delivered from. Only a copy needs an operator: a standby's
+/// address may lead to the primary again.
 pub(crate) fn refusal_error(db: &Db, name: &str) -> StoreError {
     match server_relation(db) {
         Ok(ServerRelation::Standby) => {

@@ -70,7 +70,7 @@ impl PostgresStore {
         }
 
         let mut import =
-            OutboxImport { db: &tx, table: "", rows: Vec::new(), bytes: 0, head: None, is_normalized: false };
+            OutboxImport { db: &tx, table: "", rows: Vec::new(), bytes: 0, head: None, needs_rehash: false };
         fill(&mut import)?;
         tx.commit()
     }
@@ -99,7 +99,7 @@ pub struct OutboxImport<'a> {
     /// The newest position that is written.
     head: Option<i64>,
     /// Whether an event is stored in another form than before, which changes its hash.
-    is_normalized: bool,
+    needs_rehash: bool,
 }
 
 impl OutboxImport<'_> {
@@ -122,7 +122,7 @@ impl OutboxImport<'_> {
     /// Adds a row to one of [`TABLES`]. The log must come in order.
     pub fn add(&mut self, table: &'static str, mut row: TransferredRow) -> Result<(), StoreError> {
         Self::check(table, &row)?;
-        // No event can have this key here, so nothing would ever be compared with its version.
+        // `version` has the latest version of each key. Skip a key that PostgreSQL cannot store: no event can have it.
         if table == "version" && !row.iter().all(|(column, value)| is_storable(column, value)) {
             return Ok(());
         }
@@ -140,7 +140,7 @@ impl OutboxImport<'_> {
 
         // Convert times to milliseconds; a schedule or expiry that is not positive means none. Any such change, here or
         // in the source, alters the event's hash, so `finish` must know of it.
-        self.is_normalized |= row.remove("is_normalized") == Some(StoredValue::Integer(1));
+        self.needs_rehash |= row.remove("is_normalized") == Some(StoredValue::Integer(1));
         for column in ["created_at", "deliver_after", "expires_at"] {
             let Some(stored_time @ StoredValue::Integer(_)) = row.get_mut(column) else { continue };
             let normalized_time = match *stored_time {
@@ -149,7 +149,7 @@ impl OutboxImport<'_> {
                 }
                 _ => StoredValue::Null,
             };
-            self.is_normalized |= *stored_time != normalized_time;
+            self.needs_rehash |= *stored_time != normalized_time;
             *stored_time = normalized_time;
         }
 
@@ -164,7 +164,7 @@ impl OutboxImport<'_> {
         self.db.execute_batch(DOING, FINISH_IMPORT_SQL)?;
 
         // An event that was converted on the way has another hash.
-        if self.is_normalized {
+        if self.needs_rehash {
             self.hash_receipts_again()?;
         }
         identity::store_server_mark(self.db)
@@ -192,7 +192,8 @@ impl OutboxImport<'_> {
         self.db.execute(DOING, &sql, &[&json_rows.to_string()]).map(drop)
     }
 
-    /// Moves the head over `events`, and over any accepted gaps between them.
+    /// Moves the log's head over `events`, and over any accepted gaps between them. `litepost_advance` takes a running
+    /// total of bytes for each new position.
     fn advance_head(&mut self, events: &[TransferredRow]) -> Result<(), StoreError> {
         let mut running_byte_totals = Vec::new();
         for event in events {

@@ -113,6 +113,7 @@ fn poll_log(db: &Db, event_seq: Option<Seq>) -> Result<LogPollResult, StoreError
         .ok_or_else(missing_head_error)?;
     Ok(LogPollResult {
         head: row.column(0)?,
+        // Identifies the server and the outbox's epoch.
         history: row.column(1)?,
         is_copy: row.column(2)?,
         handover_requests: row.column(3)?,
@@ -193,6 +194,8 @@ impl LogRead for PostgresLogReader {
         Ok((0..chunk.events().len()).filter_map(|index| EventRef::new(&chunk, index)).collect())
     }
 
+    /// The first `limit` positions of cancelled events after `after`. While the outbox is idle, a recent result is
+    /// reused.
     fn cancelled_after(&self, after: Seq, limit: u16) -> Result<Vec<Seq>, StoreError> {
         let read_page = || crate::cancelled::positions_after(&self.db, after, limit);
         if after > Seq::ZERO {

@@ -29,9 +29,9 @@ const LEASE_MS: i64 = 500;
 
 /// The pause after the head moved. Events that commit meanwhile share one batch, one read and one settlement.
 const PAUSE_BUSY: Duration = Duration::from_millis(25);
-/// After a poll that found nothing, the pause is the time since the last change divided by this, and at least [`PAUSE_QUIET`].
-const QUIET_PER_PAUSE: u32 = 16;
-const PAUSE_QUIET: Duration = Duration::from_millis(10);
+/// After a poll that found nothing, the pause is the time since the last change divided by this, and at least [`PAUSE_MIN`].
+const QUIET_TIME_DIVISOR: u32 = 16;
+const PAUSE_MIN: Duration = Duration::from_millis(10);
 /// It is at most this for each outbox of the process, between [`PAUSE_IDLE_MIN`] and [`PAUSE_IDLE_MAX`].
 const PAUSE_PER_OUTBOX: Duration = Duration::from_millis(100);
 const PAUSE_IDLE_MIN: Duration = Duration::from_millis(600);
@@ -41,7 +41,7 @@ const TICKS_MS: [u16; 5] = [2_000, 1_000, 500, 250, 125];
 /// Their upkeep follows the first poll after each multiple of this.
 const UPKEEP_TICK_MS: i64 = 14_000;
 /// The pause after an error. It grows with the first few in a row.
-const PAUSE_FAILED: Duration = Duration::from_millis(250);
+const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(250);
 /// After this long without a change, the relay's other threads rely on the sequencer's polls.
 const IDLE_AFTER: Duration = Duration::from_secs(2);
 /// They stop doing so if a poll is this late.
@@ -100,11 +100,11 @@ impl PostgresStore {
         &self,
         mut on_change: impl FnMut(Result<Seq, &StoreError>) + Send + 'static,
     ) -> Result<Sequencer, StoreError> {
-        // Every version of the head row repeats this, so it has only what `doctor` shows.
+        // The holder is stored in `litepost_head`, which each batch rewrites, so keep only what `doctor` shows.
         let HolderInfo { host, pid, .. } = HolderInfo::current();
         let mut worker = SequencerWorker {
             db: self.open_delivery_db(ConnectionPurpose::Sequencing)?,
-            idle: Arc::clone(&self.idle),
+            idle_cache: Arc::clone(&self.idle),
             name: self.id(),
             holder_literal: postgres_literal(&serde_json::json!({ "host": host, "pid": pid }).to_string()),
             token: None,
@@ -195,7 +195,7 @@ struct SequencerWorker {
     token: Option<i64>,
     /// The head at the last poll, and its history.
     last_seen: Option<(Seq, String)>,
-    idle: Arc<IdleCache>,
+    idle_cache: Arc<IdleCache>,
     /// The last poll that `on_change` knows of.
     last_reported: Option<PolledOutboxState>,
     changed_at: Instant,
@@ -223,15 +223,16 @@ impl SequencerWorker {
         let (state, is_batch_full) = match self.poll() {
             Ok(result) => result,
             Err(error) => {
-                self.idle.set_period(None);
-                self.db.batches_calls.set(false);
+                // The outbox no longer counts as idle, so the relay's other threads stop using cached results.
+                self.idle_cache.set_period(None);
+                self.db.batches_with_other_outboxes.set(false);
                 // A schema check names the cause, and notices new row-level security policies.
                 let schema_error =
                     matches!(error, StoreError::Server { .. }).then(|| schema::require_supported(&self.db).err());
                 on_change(Err(&schema_error.flatten().unwrap_or(error)));
                 self.last_reported = None;
                 self.consecutive_failures = self.consecutive_failures.saturating_add(1);
-                return PAUSE_FAILED * self.consecutive_failures.min(4);
+                return PAUSE_AFTER_ERROR * self.consecutive_failures.min(4);
             }
         };
 
@@ -243,11 +244,11 @@ impl SequencerWorker {
         }
         let quiet_time = now.duration_since(self.changed_at);
         let max_pause = (PAUSE_PER_OUTBOX * Sequencer::running()).clamp(PAUSE_IDLE_MIN, PAUSE_IDLE_MAX);
-        let pause = (quiet_time / QUIET_PER_PAUSE).clamp(PAUSE_QUIET, max_pause);
+        let pause = (quiet_time / QUIET_TIME_DIVISOR).clamp(PAUSE_MIN, max_pause);
 
         // While the outbox is idle, the relay's other threads rely on this poll until the next one is overdue.
         let is_idle = quiet_time >= IDLE_AFTER;
-        self.idle.set_period(is_idle.then(|| (self.changed_at, now + pause + POLL_GRACE)));
+        self.idle_cache.set_period(is_idle.then(|| (self.changed_at, now + pause + POLL_GRACE)));
         if has_changed {
             on_change(Ok(state.head));
         }
@@ -256,7 +257,7 @@ impl SequencerWorker {
 
         // Idle outboxes of one login poll in one transaction, so they wake at the same tick of the clock.
         let is_batched = is_idle && !self.is_reclaiming && self.db.shares_login_with_other_outboxes();
-        self.db.batches_calls.set(is_batched);
+        self.db.batches_with_other_outboxes.set(is_batched);
         let is_long_idle = pause >= PAUSE_IDLE_MIN;
         self.run_upkeep_if_due(is_long_idle);
 
@@ -276,21 +277,23 @@ impl SequencerWorker {
     /// Moves one batch into the log, unless another relay has the sequencer's lease. Returns the outbox's state, and
     /// whether the batch was full.
     fn poll(&mut self) -> Result<(PolledOutboxState, bool), StoreError> {
+        // Move nothing while the producers of a renamed or copied schema would write to this outbox.
         if self.may_have_foreign_producers {
             schema::require_own_producers(&self.db)?;
             self.may_have_foreign_producers = false;
         }
 
-        // With the last head that was seen, the server notices a log that was rolled back. The lanes' leases are read
-        // only if a lane that stands by has asked for them.
+        // With the last head that was seen and its history (the id of the server and epoch), the server notices a log
+        // that was rolled back. The lanes' leases are read only if a lane that stands by has asked for them.
         let token = self.token.map_or_else(|| "NULL".to_owned(), |token| token.to_string());
         let last_seen_arguments = self
             .last_seen
             .as_ref()
             .map_or_else(String::new, |(head, history)| format!(", {}, {}", head.0, postgres_literal(history)));
         let started_at = clock::instant();
+        let every_lane = "true";
         let leases_sql =
-            if self.idle.take_request_for_leases() { lanes::leases_sql("true") } else { "NULL".to_owned() };
+            if self.idle_cache.take_request_for_leases() { lanes::leases_sql(every_lane) } else { "NULL".to_owned() };
         let sql = format!(
             "SELECT *, {EXTRA_POLL_COLUMNS}, ({leases_sql}) FROM litepost_sequence({token}, {}, {LEASE_MS}, {BATCH_EVENTS}, {BATCH_BYTES}{last_seen_arguments})",
             self.holder_literal
@@ -325,7 +328,7 @@ impl SequencerWorker {
         }
 
         let head = Seq(head.parse().map_err(|_| log::missing_head_error())?);
-        self.idle.set_leases(leases.and_then(|json| Some((started_at, lanes::decode_leases(&json).ok()?))));
+        self.idle_cache.set_leases(leases.and_then(|json| Some((started_at, lanes::decode_leases(&json).ok()?))));
         self.token = token.and_then(|token| token.parse().ok());
         self.last_seen = Some((head, history.clone()));
         Ok((PolledOutboxState { head, history, origin, handover_requests }, is_batch_full == "t"))
@@ -337,8 +340,10 @@ impl SequencerWorker {
             return;
         }
 
-        // Row-level security policies may have changed, making the other threads' statements fail or succeed.
+        // Row-level security policies may have changed. The check also sets whether the other threads' statements fail
+        // because of them, so its own result is not needed.
         let _ = visibility::require_all_rows_visible(&self.db);
+        // The producers of a renamed or copied schema may be writing here. If so, the next poll reports it.
         self.may_have_foreign_producers = schema::require_own_producers(&self.db).is_err();
         self.is_reclaiming = upkeep::reclaim_some(&self.db).unwrap_or_else(|error| {
             tracing::warn!(outbox = %self.name, %error, hint = error.hint(), "cannot free the space of pruned events");
@@ -347,7 +352,8 @@ impl SequencerWorker {
 
         self.next_upkeep_at = match (self.is_reclaiming, is_idle) {
             (true, _) => clock::instant() + UPKEEP_INTERVAL_BUSY,
-            _ if self.db.batches_calls.get() => next_tick(UPKEEP_TICK_MS),
+            // Outboxes that share their transactions must be due at the same time.
+            _ if self.db.batches_with_other_outboxes.get() => next_tick(UPKEEP_TICK_MS),
             (false, false) => clock::instant() + UPKEEP_INTERVAL,
             (false, true) => clock::instant() + UPKEEP_INTERVAL_IDLE,
         };

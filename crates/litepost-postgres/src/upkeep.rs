@@ -31,7 +31,8 @@ pub(crate) fn reclaim_some(db: &Db) -> Result<bool, StoreError> {
          SELECT count(*) = {EXPIRED_KEYS_MAX} FROM expired"
     );
 
-    // Each statement returns whether it may have left work, as text, in which true is "t".
+    // `litepost_reclaim` deletes events up to the position `pruned`; `WHERE one` selects the head's only row. Each
+    // statement returns whether it may have left work, as text, in which true is "t".
     let mut has_more = false;
     for sql in [&*expire_keys_sql, "SELECT litepost_reclaim(pruned) > 0 FROM litepost_head WHERE one"] {
         let row = db.query_text_row(DOING, sql)?;

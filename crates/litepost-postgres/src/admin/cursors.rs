@@ -27,24 +27,29 @@ impl PostgresSnapshot<'_> {
 }
 
 impl CursorAdmin for PostgresSnapshot<'_> {
+    /// Overwrites a lane's positions, counters and circuit breaker state, but not its lease.
     fn save_cursor(&self, cursor: &Cursor) -> Result<(), StoreError> {
         let sql = "UPDATE litepost_cursor SET generation = $3, start_after = $4, acked = $5, \
             acked_above = coalesce($6, acked_above), reached = $7, delivered = $8, dead = $9, expired = $10, skipped = $11, \
             unrouted = $12, adjusted = $13, purged = $14, updated_at = $15, state = $16, state_error = $17 \
             WHERE destination = $1 AND lane = $2";
+        let max_ranges = usize::MAX;
         let values: Params<'_> = &[
             &cursor.destination,
             &i64::from(cursor.lane),
             &cursor.generation,
             &cursor.start_after.0,
             &cursor.acked.0,
-            &cursor.acked_above.as_ref().map(|above| above.to_text(usize::MAX)),
+            // The settled ranges after `acked`. `None` stands for an unreadable value, which stays as it is.
+            &cursor.acked_above.as_ref().map(|above| above.to_text(max_ranges)),
+            // The highest position that the destination has confirmed in order.
             &cursor.reached.0,
             &cursor.counters.delivered,
             &cursor.counters.dead,
             &cursor.counters.expired,
             &cursor.counters.skipped,
             &cursor.counters.unrouted,
+            // What rewinds and lane changes have added to the number of events passed.
             &cursor.adjusted,
             &cursor.purged,
             &cursor.updated_at.0,
@@ -59,6 +64,8 @@ impl CursorAdmin for PostgresSnapshot<'_> {
         }
     }
 
+    /// Replaces a destination's lanes with `cursors`. `settled` has the positions that each old and new lane has
+    /// settled.
     fn replace_lanes(
         &self,
         destination: &str,

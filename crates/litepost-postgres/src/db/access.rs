@@ -27,19 +27,20 @@ pub(crate) struct DatabaseAccess {
     /// The statement that sets `search_path`; empty for the login's default.
     set_search_path: String,
     refuses_row_security: AtomicBool,
-    short_timeout_until: Mutex<Option<Instant>>,
+    short_lock_timeout_until: Mutex<Option<Instant>>,
 }
 
 impl DatabaseAccess {
-    /// Access through a pool that no other outbox shares, so one login id is enough.
+    /// Access through a pool that no other outbox shares, with the role's default `search_path`.
     pub(crate) fn with_own_pool(connect: ConnectFn) -> Self {
         Self {
             connect,
             pool: Arc::default(),
+            // A pool groups its connections by login id. This one has a single login, so any id will do.
             login: 0,
             set_search_path: String::new(),
             refuses_row_security: AtomicBool::new(false),
-            short_timeout_until: Mutex::default(),
+            short_lock_timeout_until: Mutex::default(),
         }
     }
 
@@ -66,8 +67,8 @@ impl DatabaseAccess {
 
     /// The statement that limits each wait for a lock.
     pub(crate) fn lock_timeout_sql(&self) -> String {
-        let short_timeout_until = *self.short_timeout_until.lock().unwrap_or_else(PoisonError::into_inner);
-        let timed_out_recently = short_timeout_until.is_some_and(|until| clock::instant() < until);
+        let short_lock_timeout_until = *self.short_lock_timeout_until.lock().unwrap_or_else(PoisonError::into_inner);
+        let timed_out_recently = short_lock_timeout_until.is_some_and(|until| clock::instant() < until);
         let timeout = if timed_out_recently { SHORT_LOCK_TIMEOUT } else { LOCK_TIMEOUT };
         format!("SET LOCAL lock_timeout = {}", timeout.as_millis())
     }
@@ -76,7 +77,8 @@ impl DatabaseAccess {
     pub(super) fn note_lock_timeout(&self, sent_at: Instant) {
         let now = clock::instant();
         if now.duration_since(sent_at) >= LOCK_TIMEOUT {
-            *self.short_timeout_until.lock().unwrap_or_else(PoisonError::into_inner) = Some(now + SHORT_TIMEOUT_PERIOD);
+            *self.short_lock_timeout_until.lock().unwrap_or_else(PoisonError::into_inner) =
+                Some(now + SHORT_TIMEOUT_PERIOD);
         }
     }
 }

@@ -99,7 +99,8 @@ impl ServerConnection {
         let result = runtime.block_on(async { timeout(OPEN_TIMEOUT, connect_and_inspect).await });
         let (client, (is_read_only, server_start)) = result.map_err(|_| SILENT_SERVER_MESSAGE.to_owned())??;
 
-        // The tag lets a probe find this connection's statement in `pg_stat_activity`.
+        // The tag lets a probe find this connection's statement in `pg_stat_activity`. It takes the second half of a
+        // UUID's 32 digits, because the first half is mostly a time.
         let tag = format!("/* litepost {} */ ", &litepost::ids::random_identity()[16..]);
         Ok(Self { client, server_start, tag, opened_at: clock::instant(), is_read_only, runtime })
     }

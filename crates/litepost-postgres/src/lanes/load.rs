@@ -55,6 +55,7 @@ pub(super) fn load_until(
     };
 
     let invalid_ranges = StoreError::BadState { table: "litepost_cursor", column: "acked_above" };
+    // Two ranges instead of `<>`, so that an index can skip the distant scheduled events.
     let within_horizon = "(state < 'scheduled' OR state > 'scheduled' OR state = 'scheduled' AND next_attempt <= $3)";
     let state = LaneState {
         acked: Seq(row.column(2)?),
@@ -74,13 +75,14 @@ pub(super) fn load_until(
 fn decode_cursor_row(row: &Row, lane: u32, former_assignments: Vec<FormerAssignment>) -> Result<CursorRow, StoreError> {
     let holder = row.column(10)?;
     let token = row.column(11)?;
-    let beat = row.column(12)?;
+    let renewal_count = row.column(12)?;
     let lease_ms = row.column(13)?;
 
     Ok(CursorRow {
         lane: Lane { index: lane, count: decode_u32(row, 0, "litepost_cursor", "lanes")? },
         generation: row.column(19)?,
         former: former_assignments.into(),
+        // No lane of the destination has anything left to do up to this position.
         settled_by_all: Seq(row.column(20)?),
         start_after: Seq(row.column(1)?),
         counters: DeliveryCounters {
@@ -90,8 +92,15 @@ fn decode_cursor_row(row: &Row, lane: u32, former_assignments: Vec<FormerAssignm
             skipped: row.column(7)?,
             unrouted: row.column(8)?,
         },
+        // The highest position that the destination has confirmed in order.
         reached: Seq(row.column(18)?),
-        held_by: row.column::<Option<String>>(9)?.map(|owner| LeaseHeartbeat { token, beat, lease_ms, owner, holder }),
+        held_by: row.column::<Option<String>>(9)?.map(|owner| LeaseHeartbeat {
+            token,
+            beat: renewal_count,
+            lease_ms,
+            owner,
+            holder,
+        }),
         state: row.column(14)?,
         state_error: row.column(15)?,
         state_since: row.column::<Option<i64>>(16)?.map(Millis),
@@ -166,7 +175,8 @@ fn read_blocked_groups(
     Ok(groups)
 }
 
-/// What operators have decided. Of the dead letters, only those count that may be read again.
+/// Reads a destination's skips, dead letters and pauses, and the accepted gaps in the log. Dead letters count only
+/// after the position that all lanes have settled, because earlier events are not read again.
 pub(crate) fn read_decisions(db: &Db, destination: &str) -> Result<OperatorDecisions, StoreError> {
     let sql = concat!(
         "SELECT 'skip', seq, 0::bigint, '' FROM litepost_skip WHERE destination = $1 \
@@ -191,6 +201,7 @@ pub(crate) fn read_decisions(db: &Db, destination: &str) -> Result<OperatorDecis
             "skip" if seq.0 < 0 => decisions.replayed.extend([Seq(-seq.0)]),
             "skip" => decisions.skips.extend([seq]),
             "dead" => {
+                // A dead letter or another settled event, which must not rejoin a blocked group when it is read again.
                 decisions.buried.insert(seq);
                 let has_later_replay = related_seq > seq;
                 decisions.replayed.extend(has_later_replay.then_some(seq));

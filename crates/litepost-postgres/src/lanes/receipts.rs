@@ -34,7 +34,8 @@ const WITH_EXPIRED_RECEIPTS: &str = "WITH RECURSIVE oldest AS ( \
 /// Adds at most `max_events` settled events to each lane's receipts, and deletes some receipts that are older than
 /// `retention_ms`. Returns the number of lanes that still have events without a receipt.
 pub(super) fn write_receipts(db: &Db, retention_ms: i64, now: Millis, max_events: u32) -> Result<usize, StoreError> {
-    // Read each lane's cursor and last receipt, and hash the new events, without the lock.
+    // Read each lane's cursor and last receipt (`r`), and hash the new events, without the lock. `expired` is a limited
+    // set of receipts older than the cutoff, and `WHERE one` selects the head's only row.
     let cutoff_ms = now.0.saturating_sub(retention_ms);
     let sql = format!(
         "{WITH_EXPIRED_RECEIPTS} SELECT c.destination, c.lane, greatest(c.start_after, (SELECT pruned FROM litepost_head WHERE one)), c.acked, \
@@ -83,6 +84,7 @@ fn decode_lane_receipts(row: &Row) -> Result<LaneReceipts, StoreError> {
             first_seq,
             last_seq: row.column(6)?,
             digest: digest.ok_or(StoreError::BadState { table: "litepost_receipt", column: "digest" })?,
+            // The events delivered while this receipt grew, and then those since the lane began.
             delivered: row.column(8)?,
             delivered_total: row.column(9)?,
             first_at: row.column(11)?,
@@ -92,6 +94,7 @@ fn decode_lane_receipts(row: &Row) -> Result<LaneReceipts, StoreError> {
     Ok(LaneReceipts {
         destination: row.column(0)?,
         lane: row.column(1)?,
+        // The lane's first receipt starts after this position.
         begin: row.column(2)?,
         acked: row.column(3)?,
         delivered: row.column(4)?,

@@ -101,6 +101,7 @@ impl StoredState for Db {
 
     /// Reads every lane's cursor, assignment and lease, and whether its destination is paused or has lost data.
     fn lane_positions(&self) -> Result<Vec<LanePosition>, StoreError> {
+        // A renamed destination keeps its `lost_data:` setting under an internal name, which `state_name:` holds.
         let sql = "SELECT destination, lane, start_after, acked, lanes, ordering, priority, token, ledger <> 0, \
             CASE WHEN owner IS NOT NULL THEN coalesce(holder, '') END, \
             (SELECT max(name) FROM litepost_pause WHERE destination = c.destination AND kind = 'destination'), unrouted, \
@@ -119,6 +120,7 @@ impl StoredState for Db {
                 has_ledger: row.column(8)?,
                 holder: row.column(9)?,
                 pause: row.column(10)?,
+                // The number of events that were not meant for this destination.
                 passed_over: row.column(11)?,
                 has_lost_data: row.column(12)?,
                 beat: row.column(13)?,
@@ -177,6 +179,8 @@ impl StoredState for Db {
         Some(Box::new(PostgresSnapshot { tx: self.join_transaction(READING) }))
     }
 
+    /// Visits up to `limit` events that matched no destination, in order: position, topic, and whether a destination
+    /// has since taken the event.
     fn each_unrouted(&self, after: Seq, limit: i64, visit: &mut dyn FnMut(Seq, &str, bool)) -> Result<(), StoreError> {
         let sql = "SELECT seq, topic, taken <> 0 FROM litepost_unrouted WHERE seq > $1 ORDER BY seq LIMIT $2";
         let Seq(mut after) = after;
@@ -197,8 +201,8 @@ impl StoredState for Db {
         Ok(())
     }
 
-    /// Inserts or updates the records of unrouted events. The retention of an event that is not taken restarts at
-    /// `now`.
+    /// Inserts or updates the records of events that matched no destination: position, topic, and whether a destination
+    /// has since taken the event. The retention (`since`) of one that is not taken restarts at `now`.
     fn record_unrouted(&self, events: &[(Seq, String, bool)], now: Millis) -> Result<(), StoreError> {
         let sql = "INSERT INTO litepost_unrouted AS u (seq, topic, taken, since) SELECT *, $4 FROM unnest($1, $2, $3) \
             ON CONFLICT (seq) DO UPDATE SET taken = excluded.taken, \
@@ -261,13 +265,15 @@ impl StoredState for Db {
             WHERE (b.destination, b.lane, b.line_kind, b.line) = ($1, $2, d.line_kind, d.line)";
         self.execute(WRITING, sql, &[&destination, &i64::from(lane), &kinds, &names])?;
 
-        // The added events no longer count as for other destinations. What that counter lacks goes to `adjusted`.
+        // The lane had counted the added events as meant for other destinations (`unrouted`). That counter stops at
+        // zero, and the rest goes to `adjusted`, a correction to the number of events that the lane has passed.
         let sql = "UPDATE litepost_cursor SET unrouted = greatest(0, unrouted - $3), \
             adjusted = adjusted + greatest(0, $3 - unrouted) WHERE destination = $1 AND lane = $2 AND $3 <> 0";
         self.execute(WRITING, sql, &[&destination, &i64::from(lane), &added_events]).map(drop)
     }
 
-    /// Sets a lane's cursor, and counts the events that it passes as for other destinations.
+    /// Sets a lane's cursor (`acked`) and the settled ranges after it. Counts the `event_count` events that it passes
+    /// as meant for other destinations (`unrouted`).
     fn pass_over(
         &self,
         position: &LanePosition,
@@ -279,7 +285,8 @@ impl StoredState for Db {
             WHERE destination = $1 AND lane = $2";
         let destination = &*position.destination;
         let lane = i64::from(position.lane);
-        let acked_above = acked_above.to_text(usize::MAX);
+        let max_ranges = usize::MAX;
+        let acked_above = acked_above.to_text(max_ranges);
         self.execute(WRITING, sql, &[&destination, &lane, &acked.0, &acked_above, &event_count]).map(drop)
     }
 

@@ -6,7 +6,8 @@ use crate::db::Db;
 
 const DOING: &str = "updating the per-topic counters";
 
-/// Adds to the counts of a dead letter's topic, if its destination is registered.
+/// Adds to the per-topic counts of dead letters (`buried`) and of purged ones, for this dead letter's topic. Does
+/// nothing unless its destination is registered.
 pub(crate) fn add_dead_letter_counts(
     db: &Db,
     dead_id: i64,

@@ -98,6 +98,8 @@ impl DeadRead for PostgresSnapshot<'_> {
         self.query_rows(DOING, &sql, &[&destination, &seq.0], decode_dead_summary)
     }
 
+    /// The destination's dead letters whose replays were appended to the log at `first..=last`. One with `replayed_as =
+    /// seq` was sent again from its own position, so nothing was appended.
     fn dead_letters_replayed_as(
         &self,
         destination: &str,

@@ -54,6 +54,8 @@ impl VerifiableSnapshot for PostgresSnapshot<'_> {
         })
     }
 
+    /// The counters of each destination and topic. `buried` counts dead letters, and `again` the events that were read
+    /// again after a rewind.
     fn tallies(&self) -> Result<Vec<TopicCounters>, StoreError> {
         let sql = "SELECT destination, topic, delivered, buried, purged, again FROM litepost_tally ORDER BY 1, 2";
         self.query_rows(DOING, sql, &[], |row| {
