@@ -72,7 +72,9 @@ fn tokenize_with_depth(sql: &str, dialect: Dialect) -> Option<Vec<NestedToken<'_
 
     for token in lexer::lex(sql, dialect).ok()?.into_iter().filter(|token| !token.is_blank()) {
         let parameter = match token.kind {
+            // A bare `?`. In PostgreSQL that is an operator.
             TokenKind::Anonymous if dialect != Dialect::Postgres => anonymous_indexes.next(),
+            // `?1` or `$1`.
             TokenKind::Numbered => token.text.get(1..)?.parse::<usize>().ok()?.checked_sub(1),
             _ => None,
         };

@@ -56,6 +56,7 @@ impl TlsOptions {
         let provider = Arc::new(crypto::ring::default_provider());
         let uses_tls = self.mode != TlsMode::Disable;
 
+        // `configured_root_cert` is `connection.tls_root_cert`. It overrides `root_cert`, the URL's `sslrootcert`.
         let root_cert = self.configured_root_cert.as_ref().or(self.root_cert.as_ref()).filter(|_| uses_tls);
         let pinned_certificates: Vec<CertificateDer<'static>> =
             root_cert.map(|path| read_pem_items(path)).transpose()?.unwrap_or_default();
@@ -77,6 +78,7 @@ impl TlsOptions {
         };
 
         // Any site can get a certificate from a public authority, so without a root of one's own the name must match.
+        // `tls_root_cert` requires that too, unless `verify-ca` waives it.
         let checks_host_name = root_cert.is_none()
             || self.mode == TlsMode::VerifyFull
             || self.configured_root_cert.is_some() && self.mode != TlsMode::VerifyCa;
