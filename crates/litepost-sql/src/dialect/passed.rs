@@ -142,7 +142,7 @@ impl ExpressionParser {
 
         let mut parameters: Vec<PassedParameter> = if first.is("CASE") {
             follow_each(&case_results(rest))
-        } else if let Some(items) = parse_whole_list(skip_if_starts_with(expression, "ARRAY", 1), "[") {
+        } else if let Some(items) = parse_whole_list(skip_optional(expression, "ARRAY"), "[") {
             follow_each(&items)
         } else if let Some(items) = parse_whole_list(expression, "(") {
             if starts_with(rest, "SELECT") {
@@ -161,6 +161,7 @@ impl ExpressionParser {
             Vec::new()
         };
 
+        // These are inside a construct, which may convert them to the type of its other values.
         for parameter in &mut parameters {
             parameter.is_indirect = true;
         }
@@ -219,6 +220,12 @@ impl ExpressionParser {
             _ => self.parameter_index(sentinel).map(PassException::EqualsParameter),
         }
     }
+}
+
+/// Skips the first token if it is `text`.
+pub(super) fn skip_optional<'t>(tokens: Tokens<'t>, text: &str) -> Tokens<'t> {
+    let token_count = 1;
+    skip_if_starts_with(tokens, text, token_count)
 }
 
 /// The results of a `CASE`, given the tokens after that word. Empty if the `CASE` is part of a larger expression.

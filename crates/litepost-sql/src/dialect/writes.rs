@@ -6,7 +6,7 @@
 use std::ops::Range;
 
 use super::lexer::Token;
-use super::passed::{ExpressionParser, PassedParameter};
+use super::passed::{ExpressionParser, PassedParameter, skip_optional};
 use super::tokens::{
     LIST_ENDS, Tokens, is_any_keyword, is_name, parse_rows, skip_bracketed_clause, skip_if_starts_with, skip_leading,
     split_before, split_bracketed_list, split_list, split_qualified_name, starts_with, unquoted,
@@ -142,7 +142,8 @@ impl WritesParser {
             } else if is_in_verb_position && is_any_keyword(token, &["INSERT", "REPLACE", "MERGE"]) {
                 let rest = self.parse_target_table(rest);
                 if !token.is("MERGE") {
-                    let after_alias = skip_if_starts_with(rest, "AS", 2);
+                    let clause_token_count = 2;
+                    let after_alias = skip_if_starts_with(rest, "AS", clause_token_count);
                     self.parse_insert(after_alias);
                 }
             } else if token.is("UPDATE") && (follows("DO") || follows("THEN") || follows("FOR")) {
@@ -189,7 +190,7 @@ impl WritesParser {
         let name_parts = &name_parts[name_parts.len().saturating_sub(2)..];
 
         if !name_parts.is_empty() {
-            let alias = skip_if_starts_with(rest, "AS", 1)
+            let alias = skip_optional(rest, "AS")
                 .first()
                 .filter(|alias| is_name(alias) && !is_any_keyword(alias, &KEYWORDS_AFTER_TABLE));
             self.writes.tables.push(TableRef {
@@ -212,6 +213,7 @@ impl WritesParser {
             // `FOR JOIN` is part of an index hint.
             let is_index_hint = skipped_tokens.last().is_some_and(|last| last.is("FOR"));
             tokens = match rest.split_first() {
+                // `split_before` also stops at the bracket that closes a nested join, which no table follows.
                 Some((separator, rest)) if separator.text == ")" || is_index_hint => rest,
                 Some((separator, rest)) if !separator.is("SET") => self.parse_table(rest),
                 _ => return,
@@ -281,7 +283,7 @@ impl WritesParser {
             // Several columns get their values from a subquery, or else from `[ROW] (…)`.
             let mut rows = parse_rows(value);
             if rows.is_empty() {
-                let row_constructor = split_bracketed_list(skip_if_starts_with(value, "ROW", 1), "(");
+                let row_constructor = split_bracketed_list(skip_optional(value, "ROW"), "(");
                 rows.extend(row_constructor.map(|(values, _)| values));
             }
             for (target, value) in rows.into_iter().flat_map(|row| targets.iter().zip(row)) {
@@ -296,7 +298,7 @@ impl WritesParser {
         // Subscripts are left out, so `a[1].b` becomes `a.b`.
         let (mut names, mut rest) = split_qualified_name(target);
         while let Some((_, after_subscript)) = split_bracketed_list(rest, "[") {
-            let (field_names, after_names) = split_qualified_name(skip_if_starts_with(after_subscript, ".", 1));
+            let (field_names, after_names) = split_qualified_name(skip_optional(after_subscript, "."));
             names.extend(field_names);
             rest = after_names;
         }

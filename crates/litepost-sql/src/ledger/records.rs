@@ -112,7 +112,8 @@ impl RecordBounds {
         build_statement(&sql, &lane_key(context), dialect).map(Some)
     }
 
-    /// Deletes old records, and those that exceed the lane's share of the bytes.
+    /// The statements that delete records of applied transactions: old ones, and those beyond the lane's quota of
+    /// bytes.
     pub(super) fn delete_old(
         self,
         context: &SinkContext,
@@ -127,7 +128,7 @@ impl RecordBounds {
         let now_ms = clock::wall().0;
         let slack_ms = (now_ms - cutoff_ms) / 32;
         let slack_bytes = lane_quota_bytes(context) / 32;
-        let is_due = self.oldest_and_newest.is_some_and(|[[_, oldest_total_bytes, oldest_applied_at], _]| {
+        let is_due = self.oldest_and_newest.is_some_and(|[[_seq, oldest_total_bytes, oldest_applied_at], _newest]| {
             oldest_total_bytes < excess_bytes - slack_bytes || oldest_applied_at < cutoff_ms - slack_ms
         });
 

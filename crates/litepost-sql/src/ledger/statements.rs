@@ -45,7 +45,8 @@ fn select_ledger(
     dialect: Dialect,
 ) -> Result<LedgerStatement, Unavailable> {
     // An entry has -1 in place of `lanes`. Its `seq` gives its kind: an event if positive, a signature if 0, and a
-    // stamp or a recovery at or below `STAMP_SEQ`.
+    // stamp or a recovery at or below `STAMP_SEQ`. A signature identifies the adoption that began the epoch, and a
+    // stamp the lane's newest transaction out of log order.
     let sql = format!(
         "SELECT epoch, generation, lane, lanes, seq, last_hash, updated_at, token FROM litepost_ledger \
          WHERE origin = ?1 AND destination = ?2 \
@@ -113,13 +114,15 @@ impl<'a> LedgerStatements<'a> {
         select_ledger(&selector, &extra_entries, self.dialect)
     }
 
-    /// Selects the ledger under the outbox's first origin, while events from that time are pending.
+    /// Selects the ledger under the id that the outbox had before it derived one from its first event. `None` unless
+    /// events from that time are pending.
     pub fn read_first_origin(&self) -> Result<Option<LedgerStatement>, Unavailable> {
         let settled_seq = self.context.acked;
         let first_origin = self.context.lineage().first_origin.as_ref();
         let pending_origin = first_origin.filter(|(_, final_state)| final_state.head > settled_seq);
         let selector = pending_origin.map(|(origin, _)| LedgerSelector {
             origin: origin.clone(),
+            // The query selects the events of later epochs, so this includes all.
             epoch: 0,
             ..self.context.ledger_of()
         });
@@ -147,6 +150,7 @@ impl<'a> LedgerStatements<'a> {
 
     /// Keeps older leases and earlier lane assignments from committing, and waits for the transactions that they have under way.
     pub fn claim(&self) -> Result<[LedgerStatement; 2], Unavailable> {
+        // Both updates raise a row's fencing token to ours. The lane's own row changes even if it has that token.
         let claim_own_row =
             format!("UPDATE litepost_ledger SET token = ?6, {BUMP_UPDATED_AT} WHERE {LANE_FILTER} AND token <= ?6");
         let fence_earlier_assignments = format!(
@@ -197,6 +201,7 @@ impl<'a> LedgerStatements<'a> {
         );
 
         let mut writes = Vec::new();
+        // A marker is an entry whose `applied_at` is 0.
         if let Some(settled_positions) = cleanup.events {
             let values = [settled_positions.lane, settled_positions.all, cleanup.entries_before];
             let make_markers = format!(
@@ -209,8 +214,9 @@ impl<'a> LedgerStatements<'a> {
             ]);
         }
 
-        // A gap's entry has its negated end as `seq`. Delete the old gaps that end by `max_gap_end`, and any beyond the
-        // watermark, which remain if someone deletes the lane's row.
+        // A gap is a range that the watermark passed without applying it. Its entry has its negated end as `seq`, which
+        // is above `STAMP_SEQ`. Delete the old gaps that end by `max_gap_end`, and any beyond the watermark, which
+        // remain if someone deletes the lane's row.
         if let Some(max_gap_end) = cleanup.gaps {
             let sql = format!(
                 "DELETE FROM litepost_ledger_event WHERE {LANE_FILTER} AND seq < 0 AND seq > {STAMP_SEQ} \

@@ -59,6 +59,7 @@ impl Database {
             return Err(url_error("has no database name; use mysql://user:password@host:port/database".into()));
         }
 
+        // With `client_found_rows`, an UPDATE counts the rows that it matches, even if it leaves them unchanged.
         let mut url = url.with_opts(|opts| opts.tcp_nodelay(true).client_found_rows(true).stmt_cache_size(256_usize));
         if let Some(path) = &connection.tls_root_cert {
             let root_cert = settings::path(settings, path, "connection.tls_root_cert")?;

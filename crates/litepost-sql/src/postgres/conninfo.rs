@@ -138,7 +138,8 @@ pub(super) fn parse_settings(options: &str) -> Vec<(String, String)> {
     settings
 }
 
-/// The words of `options`, without the values of `search_path`.
+/// The server arguments in `options`, such as `-c name=value`, as words and without the value of `search_path`.
+/// Outboxes that differ only in that value then compare equal, and can share connections.
 pub(super) fn without_search_path(options: &str) -> Vec<String> {
     let mut words = Vec::new();
     let mut rest = Some(options);
