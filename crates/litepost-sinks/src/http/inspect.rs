@@ -29,9 +29,10 @@ fn has_connected(error: &(dyn Error + 'static)) -> bool {
     std::iter::successors(Some(error), |&error| error.source()).any(<dyn Error>::is::<StopAfterConnect>)
 }
 
-/// An error when no delivery could succeed.
+/// Probes the endpoint without sending an event. Fails if it is unreachable or clearly refuses the credentials.
 pub(super) async fn inspect(endpoint: &Endpoint) -> Result<(), Unavailable> {
     let url = endpoint.base.url.expose();
+    // Only fixed headers can be sent, because a template needs an event.
     let secret_headers = endpoint.headers.iter().filter_map(|(name, value)| match value {
         ConfiguredHeaderValue::Secret(value) => Some((name.clone(), value.clone())),
         ConfiguredHeaderValue::Template(_) => None,

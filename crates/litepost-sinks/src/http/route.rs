@@ -57,6 +57,7 @@ impl RequestUrl {
             None => parse_allowed_url(connection, text),
         };
 
+        // Without an event, the placeholders are left empty. Messages show each as `*`.
         let url = Redacted::new(fill_placeholders("")?);
         let display_url = without_secrets(&fill_placeholders("*")?);
         Ok(Self { url, shown: display_url, template })
@@ -122,7 +123,8 @@ impl RequestRoutes {
     /// Builds one route per entry of `requests`, or a single one from the connection's own settings.
     pub(super) fn new(connection: &Connection, destination: &Arc<str>) -> Result<Self, SinkConfigError> {
         // The connection's own settings are checked even if every entry replaces them.
-        let default_route = RequestRoute::new(connection, &RequestSetting::default(), "")?;
+        let error_key_prefix = "";
+        let default_route = RequestRoute::new(connection, &RequestSetting::default(), error_key_prefix)?;
         let routes = match &connection.requests {
             None => vec![Arc::new(default_route)],
             Some(_) if connection.batch.is_some() => return Err(error("batch", "cannot be combined with `requests`")),

@@ -38,8 +38,8 @@ pub(crate) fn watch_process_group(leader_pid: u32) -> Option<tokio::process::Chi
     {
         use std::process::Stdio;
 
-        // The shell joins the group. Its `read` returns when this process's end of the pipe closes, and `kill` with 0
-        // then signals the whole group.
+        // The shell joins the group, and ignores the INT and TERM that the group gets. Its `read` returns when this
+        // process's end of the pipe closes, and `kill` with 0 then signals the whole group.
         let mut shell = tokio::process::Command::new("/bin/sh");
         shell
             .args(["-c", "trap '' INT TERM; read _; kill -KILL 0"])

@@ -101,7 +101,9 @@ struct HandlerOptions {
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
     let connection: Connection = settings::connection(settings)?;
     let HandlerOptions { mut environment, workers, detect_outages } = settings::options(settings)?;
-    settings::within([("processes", connection.processes.unwrap_or(1) as u64, None)])?;
+    // `processes` must be at least 1.
+    let upper_bound = None;
+    settings::within([("processes", connection.processes.unwrap_or(1) as u64, upper_bound)])?;
 
     // With fewer processes than concurrent calls (`workers`), the calls share them.
     let shared_process_count = connection.processes.filter(|processes| *processes < workers.unwrap_or(usize::MAX));
@@ -127,6 +129,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
     let program = std::path::absolute(&program).ok().filter(|_| has_directory).unwrap_or(program);
     environment.extend(env);
     let folder = cwd.map_or_else(|| settings.base_dir.clone(), |cwd| settings.base_dir.join(cwd));
+    // `statements` is only for the host of a `writer_class`.
     let launch =
         LaunchSpec { program, arguments, env: environment, folder, options: Redacted::new(options), statements: false };
     let code_directories =
@@ -223,6 +226,7 @@ impl SinkFactory for Factory {
         Box::pin(async move {
             let process = match self.pool.connect(context).await? {
                 Some(borrowed) => ProcessAssignment::Own(borrowed),
+                // The connection gets no process of its own. Each delivery borrows one, and none is borrowed yet.
                 None => ProcessAssignment::PerCall(None),
             };
 

@@ -104,8 +104,8 @@ impl Drop for BorrowedProcess {
 }
 
 impl ProcessPool {
-    /// The pool of an earlier configuration with the same `spec`, or a new one. After a reload that finds broken code,
-    /// the closed files thus keep the running processes too.
+    /// The existing pool with the same `spec`, or a new one. A reloaded configuration thus finds the running processes.
+    /// If the handler's new code is broken, they go on serving all outbox files, also those that are closed now.
     pub(super) fn find_or_create(spec: PoolSpec) -> Arc<Self> {
         static POOLS: Mutex<Vec<Weak<ProcessPool>>> = Mutex::new(Vec::new());
 
@@ -166,10 +166,12 @@ impl ProcessPool {
             state.last_command_at = state.last_command_at.max(Some(command_time));
         }
 
+        // With fewer processes than connections, each process has a shared slot, and connections are spread over those.
+        // `context.slot` is the connection's index within its lane.
         let connection_number = context.lane.index as usize + context.slot;
         let Some(slot_index) = connection_number.checked_rem(self.shared_slots.len()) else {
-            // There are no shared slots, so each call has a process to itself.
-            // A trial does not wait behind the calls of a full pool, whose processes show that the handler starts.
+            // There are no shared slots, so each call has a process to itself. A trial connection only tests that the
+            // handler starts, so it needs a process now, unless a full pool already proves that.
             let is_full = self.spec.processes_max.is_some_and(|max| self.lock_state().count_usable() >= max);
             return match sharing {
                 Some(ResourceSharing { is_trial: true, .. }) if !is_full => self.borrow(context).await.map(Some),

@@ -60,7 +60,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
 
     let connection = serde_json::to_value(&settings.connection);
     let connection = connection.map_err(|error| SinkConfigError::new("connection", error.to_string()))?;
-    let reads_outbox = db_dir.is_some() || database.is_some();
+    let can_open_outbox_file = db_dir.is_some() || database.is_some();
     let options = serde_json::json!({
         "connection": connection,
         "folder": settings.base_dir.to_string_lossy(),
@@ -77,9 +77,10 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         // As under sqloutbox, modules are found in the directory where the daemon was started.
         folder: std::env::current_dir().unwrap_or_else(|_| settings.base_dir.clone()),
         options: Redacted::new(options),
+        // Marks the Python host, which outlives the relay to record the results of its last call.
         statements: true,
     };
-    Ok(Arc::new(SharedProgram::new(launch, max_batch_bytes.unwrap_or(DEFAULT_MAX_JOINED_BYTES), reads_outbox)))
+    Ok(Arc::new(SharedProgram::new(launch, max_batch_bytes.unwrap_or(DEFAULT_MAX_JOINED_BYTES), can_open_outbox_file)))
 }
 
 /// The interpreter: the one named by `LITEPOST_PYTHON`, the one beside this very program (a virtual environment that

@@ -9,7 +9,8 @@ pub(crate) const ENCRYPTION_HEADER: &str = "payload-encryption";
 /// The header that marks a payload which was replaced by a reference, and names its location.
 pub(crate) const CLAIM_HEADER: &str = "claim-check";
 
-/// The producer's `content-type` among an event's headers, unless the payload was replaced or some broker could not carry the value.
+/// The producer's `content-type` among an event's headers. `None` if some broker could not carry the value, or if the
+/// payload was replaced: by its ciphertext, or by a reference to its location (a claim check).
 pub(crate) fn declared(headers: &[(String, String)]) -> Option<&str> {
     const BYTES_MAX: usize = 255;
 

@@ -19,6 +19,7 @@ pub(super) async fn find_loss(
     context: &SinkContext,
     connection: &mut (impl ConnectionLike + Send),
 ) -> Result<Option<(i64, String)>, Unavailable> {
+    // The lineage is the outbox's history of epochs. Its carryover is what the server confirmed in an earlier one.
     let lineage = context.lineage();
     // The check applies only until the server has confirmed something in this epoch.
     let Some(carryover) = lineage.carried_over.as_ref().filter(|_| context.confirmed == 0) else { return Ok(None) };
@@ -38,13 +39,15 @@ pub(super) async fn find_loss(
         );
     }
 
-    // Let the recovery rules compare them with the outbox. Only a copy of the outbox may deliver to a new server.
+    // Let the recovery rules compare them with the outbox. The ledger is partial, because other epochs were not read.
+    // `is_known` says that this must be the same server: only a copy of the outbox may deliver to a new one.
     let ledger =
         Ledger { is_partial: true, is_known: !lineage.is_copy_since(carryover.epoch), ..Ledger::new(ledger_rows) };
     let outbox =
         OutboxEvidence { carried_over: Some(carryover), confirmed: Vec::new(), ..OutboxEvidence::of_lane(context) };
+    let log_evidence = None;
     let RecoveryVerdict::Stop(LedgerConflict::LostWatermark { lane, confirmed: expected_seq }, _) =
-        decide(&outbox, &ledger, None)
+        decide(&outbox, &ledger, log_evidence)
     else {
         return Ok(None);
     };

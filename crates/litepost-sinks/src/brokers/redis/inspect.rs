@@ -54,6 +54,7 @@ async fn check_keys(
 ) -> Result<Vec<InspectionFinding>, Unavailable> {
     // `compare` fails if the lane's state shows lost data or a copied outbox.
     let state_key = connection::compare(settings, context, connection).await?;
+    // Only the error matters here: it shows that the server accepts no writes at all.
     is_writable(settings, &state_key, connection).await?;
 
     let mut findings = Vec::new();

@@ -86,12 +86,12 @@ async fn probe_privilege(conn: &mut Conn, sql: &str) -> Result<Option<String>, U
     Ok(server_error.filter(|(code, _)| database_and_table_codes.contains(code)).map(|(_, message)| message))
 }
 
-/// The server's error number and message; an error if the connection failed.
+/// The number and message of the error that the server sent; `None` if it sent none. Fails if the connection did.
 fn to_server_error(result: Result<(), Error>) -> Result<Option<(u16, String)>, Unavailable> {
     match result {
         Ok(()) => Ok(None),
         Err(Error::Server(error)) => Ok(Some((error.code, format!("{} ({})", error.message, error.code)))),
-        Err(other) => match errors::sort(&other) {
+        Err(driver_error) => match errors::sort(&driver_error) {
             SqlFault::Unavailable(outage) => Err(outage),
             SqlFault::Rejected(_) => Ok(None),
         },

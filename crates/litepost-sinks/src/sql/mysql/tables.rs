@@ -82,7 +82,8 @@ impl TableCache {
         Ok(())
     }
 
-    /// With a ledger, holds the first statement that stores a parameter in a table whose engine cannot roll back.
+    /// If `plan` writes the ledger, rejects its first statement that stores a parameter in a table whose engine cannot
+    /// roll back. The rejection is a hold: the event waits without using up attempts.
     pub(super) fn require_rollback_support(&self, plan: &TransactionPlan<'_>) -> Result<(), TransactionFailure> {
         let writes_ledger = !plan.guards.is_empty();
         if !writes_ledger || self.without_rollback.is_empty() {
@@ -90,6 +91,7 @@ impl TableCache {
         }
 
         for (index, step) in plan.steps.iter().enumerate() {
+            // Find the table and column of each stored parameter. `written` is a table's name as the SQL spells it.
             let mut tables = step.writes.stores.iter().filter_map(|stored| self.columns.find(&step.writes, stored));
             if let Some((table, _)) = tables.find(|(table, _)| self.without_rollback.contains(&table.written)) {
                 let message = format!(
@@ -166,7 +168,8 @@ async fn read_columns(conn: &mut Conn, table: &TableRef) -> Result<Vec<Vec<BindV
 
     let rows: Result<Vec<Row>, _> = conn.exec(types::COLUMNS, (schema, name)).await;
     rows.map(types::decode).map_err(|error| match errors::sort(&error) {
-        // The event's names are bound, so it is never at fault. Nothing is written unchecked.
+        // The names are bound parameters, so the event cannot have caused this. Report an outage, because no value may
+        // be written without checking it against its column.
         SqlFault::Rejected(rejection) => {
             let message = format!("information_schema cannot be read: {} ({})", rejection.message, rejection.code);
             Unavailable::new(UnavailableKind::Server, message)

@@ -165,7 +165,8 @@ END $litepost$",
     )
 });
 
-/// Messages that fail unless every description is still current. They go after the statements, whose locks they rely on.
+/// Messages that run a `DO` block, which fails if DDL has changed the types that `statements` were described with. They
+/// go after the statements, whose locks keep further DDL out until the commit.
 pub(super) fn recheck_messages<'d>(
     prepared_name: &str,
     statements: impl Iterator<Item = &'d DescribedStatement>,
@@ -207,13 +208,14 @@ pub(super) async fn describe(
     let mut composites = Vec::new();
     let mut is_complete = parameter_count == 0 || outline.verb == StatementKind::Utility;
 
-    // Once more for each level of composite types, so that the last answer is consistent with its fingerprint.
+    // Repeat the whole query while it reveals new composite types, whose fields it must then include. The last answer
+    // thus has all types, and a matching fingerprint: a text that changes when DDL changes any of them.
     while !is_complete {
         rows = query_types(client, prepared_name, sql, &outline, &composites).await?;
         type_rows = rows.iter().map(TypeRow::read).collect::<Result<_, _>>().map_err(|error| catalog_fault(&error))?;
 
         is_complete = true;
-        for relation in type_rows.iter().filter_map(|row| row.relation) {
+        for relation in type_rows.iter().filter_map(|row| row.composite_relation) {
             if !composites.contains(&relation) {
                 composites.push(relation);
                 is_complete = false;
@@ -235,7 +237,8 @@ pub(super) async fn describe(
     })
 }
 
-/// Prepares `sql`, runs [`TYPES_QUERY`] and deallocates the statement, all in one round trip.
+/// Reads the types of the parameters of `sql`, of its tables' columns or procedure's arguments, and of the fields of
+/// the composite types `composites`. Prepares, queries and deallocates in one round trip.
 async fn query_types(
     client: &Client,
     prepared_name: &str,
@@ -263,7 +266,7 @@ async fn query_types(
     )
     .await;
 
-    // Only a failure to prepare can be the event's fault.
+    // Only a failure to prepare can be the event's fault. `sort` classifies it as a rejection or an outage.
     prepare_result.map_err(|error| errors::sort(&error))?;
     let rows = types_result.map_err(|error| catalog_fault(&error))?;
     deallocate_result.map_err(|error| catalog_fault(&error))?;
@@ -288,7 +291,7 @@ const PARAMETER_OWNER: i64 = -1;
 struct TypeRow {
     owner: i64,
     /// The relation of a composite type.
-    relation: Option<u32>,
+    composite_relation: Option<u32>,
     /// From 0.
     index: usize,
     ty: Type,
@@ -300,23 +303,26 @@ impl TypeRow {
     /// Its target, with the fields that `type_rows` has for it. No composite type can contain itself.
     fn target_with_fields(&self, type_rows: &[Self]) -> ValueTarget {
         // A field's owner is the negated relation id of its composite type.
-        let fields =
-            type_rows.iter().filter(|row| self.relation.is_some_and(|relation| row.owner == -i64::from(relation)));
+        let fields = type_rows
+            .iter()
+            .filter(|row| self.composite_relation.is_some_and(|relation| row.owner == -i64::from(relation)));
         ValueTarget { fields: fields.map(|field| field.target_with_fields(type_rows)).collect(), ..self.target.clone() }
     }
 
-    /// Decodes a row of [`TYPES_QUERY`].
+    /// Decodes a row of [`TYPES_QUERY`]: the type of a parameter, column, procedure argument or composite's field.
     fn read(row: &Row) -> Result<Self, Error> {
         let oid: u32 = row.try_get(3)?;
         // The arrays and ranges around the element type.
         let containers: String = row.try_get(4)?;
         let declared_name: String = row.try_get(5)?;
 
+        // A type that the driver does not know, an array or a range gets a placeholder with only its name.
         let opaque_type = || Type::new(declared_name.clone(), 0, Kind::Simple, "public".to_owned());
         let element_type = Type::from_oid(oid).unwrap_or_else(opaque_type);
         Ok(Self {
+            // Identifies the statement, table, procedure or composite type that it belongs to.
             owner: row.try_get(0)?,
-            relation: row.try_get::<_, Option<u32>>(9)?.filter(|relation| *relation != 0),
+            composite_relation: row.try_get::<_, Option<u32>>(9)?.filter(|relation| *relation != 0),
             index: usize::try_from(row.try_get::<_, i64>(1)? - 1).unwrap_or(0),
             ty: if containers.is_empty() { element_type.clone() } else { opaque_type() },
             target: ValueTarget {
@@ -326,6 +332,7 @@ impl TypeRow {
                 containers,
                 fields: Vec::new(),
             },
+            // The type's name for a PL/pgSQL variable, if one can stand in for a bound parameter.
             declaration: row.try_get(7)?,
         })
     }
@@ -349,6 +356,7 @@ fn describe_parameter(index: usize, outline: &StatementOutline, type_rows: &[Typ
             .collect();
         // Overloaded procedures may disagree about an argument.
         let column = column_rows.first().filter(|first| column_rows.iter().all(|row| row.ty == first.ty));
+        // The statement may assign only one field of a composite column.
         let Some(mut target) =
             column.and_then(|column| column.target_with_fields(type_rows).field(&stored.value.fields))
         else {
@@ -366,6 +374,7 @@ fn describe_parameter(index: usize, outline: &StatementOutline, type_rows: &[Typ
         // The other branches of a CASE or COALESCE decide the type that reads the value first.
         if let Some(parameter_row) = parameter_row.filter(|parameter_row| parameter_row.target.ty != target.ty) {
             targets.push((stored.clone(), ValueTarget { name: target.name.clone(), ..parameter_row.target.clone() }));
+            // Such a parameter applies the value's time zone, so the column's check must not refuse the zone as lost.
             if parameter_row.target.ty == Type::TIMESTAMPTZ && target.ty == Type::TIMESTAMP {
                 target.ty = Type::TIMESTAMPTZ;
             }
@@ -381,8 +390,8 @@ fn describe_parameter(index: usize, outline: &StatementOutline, type_rows: &[Typ
     }
 }
 
-/// The narrowest float that a parameter becomes before it is stored: through its own type, which another use may have
-/// given it, or through an operand that it shares a type with.
+/// The float type that a parameter is converted to before it is stored, if any. That is its own type, which another use
+/// may have given it, or the widest float among the operands beside it, as in `COALESCE($1, float_column)`.
 fn float_type(parameter_type: &Type, stored: &StoredParameter, type_rows: &[TypeRow]) -> Option<TypeClass> {
     let float_class = |ty: &Type| match *ty {
         Type::FLOAT4 => Some(TypeClass::Single),

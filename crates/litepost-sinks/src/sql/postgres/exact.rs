@@ -86,6 +86,8 @@ fn check_nested(text: &str, containers: &str, target: &ValueTarget) -> Result<()
 
 /// Checks a single value. The error says what the column would do to it, such as "round …".
 fn check_scalar(text: &str, target: &ValueTarget) -> Result<(), String> {
+    // PostgreSQL's type modifier encodes a declared length, precision or scale, and is -1 without one. That of
+    // `varchar` and `numeric` has an offset added. For `money`, this field holds the currency's decimal places.
     let modifier = target.modifier;
     let max_chars = || usize::try_from(modifier - MODIFIER_OFFSET).unwrap_or(usize::MAX);
 

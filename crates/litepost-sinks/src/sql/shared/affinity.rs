@@ -70,7 +70,8 @@ impl AffinityChecks {
         self.issued_checks.clear();
     }
 
-    /// The checks that must pass before `planned` is executed, without those that were returned before.
+    /// One check for each stored value of `planned` that a SQLite type affinity could change, unless it was returned
+    /// before. A check has the arguments of a query for the column's affinity, and the rejection if that is lossy.
     pub(crate) fn new_checks_for(&mut self, planned: &PlannedStatement) -> Vec<AffinityCheck> {
         let mut checks = Vec::new();
         for StoredParameter { value: parameter, tables, column } in &planned.writes.stores {
@@ -78,6 +79,7 @@ impl AffinityChecks {
             let Some(affinities) = planned.values.get(index).and_then(|value| self.lossy_affinities(value)) else {
                 continue;
             };
+            // `tables` is the range of tables that may have the column. Take the first one's name, without its schema.
             let table = planned.writes.tables[tables.clone()].first().and_then(|table| table.path.last());
             // `is_taken` is false if the values show that the expression around the parameter yields something else.
             let Some(table) = table.filter(|_| parameter.is_taken(&planned.values)).cloned() else { continue };

@@ -26,41 +26,47 @@ pub(super) fn none_if_refused<T>(answer: Result<T, SqlFault>) -> Result<Option<T
     }
 }
 
-/// Whether the lane can keep records. Creates the table if necessary.
+/// Whether the lane can write the optional table that records the events of each transaction. Creates it if necessary.
 pub(super) async fn prepare(
     connection: &mut impl SchemaConnection,
     options: &SqlSinkOptions,
 ) -> Result<bool, Unavailable> {
-    if options.retain_ledger_ms == 0 {
+    let are_records_disabled = options.retain_ledger_ms == 0;
+    if are_records_disabled {
         return Ok(false);
     }
 
     // The probes change nothing, and fail unless the relay may write the table.
     let probes = records::probes(connection.dialect())?;
-    let is_usable = none_if_refused(run_statements(connection, &probes, &[]).await)?.is_some();
+    let no_queries = &[];
+    let is_usable = none_if_refused(run_statements(connection, &probes, no_queries).await)?.is_some();
     if is_usable || !options.may_create_ledger() {
         return Ok(is_usable);
     }
 
     // Probe again even if the creation is refused, because another lane may have created the table.
     none_if_refused(connection.define(records::schema(connection.dialect())).await)?;
-    Ok(none_if_refused(run_statements(connection, &probes, &[]).await)?.is_some())
+    Ok(none_if_refused(run_statements(connection, &probes, no_queries).await)?.is_some())
 }
 
-/// Deletes the records beyond `watermark`. `None` if that is refused, and the lane must keep none.
+/// Deletes the transaction records after the lane's `watermark`, which are not its own. Returns `bounds`, its oldest
+/// and newest record, unchanged; `None` if the database refuses, and the lane must then write no records.
 pub(super) async fn truncate_after_watermark(
     connection: &mut impl SchemaConnection,
     context: &SinkContext,
     bounds: RecordBounds,
     watermark: i64,
 ) -> Result<Option<RecordBounds>, Unavailable> {
+    let no_queries = &[];
+    // `delete_foreign` only builds the DELETE, if there is anything to delete.
     match bounds.delete_foreign(context, watermark, connection.dialect())? {
-        Some(delete) => Ok(none_if_refused(run_statements(connection, &[delete], &[]).await)?.map(|_| bounds)),
+        Some(delete) => Ok(none_if_refused(run_statements(connection, &[delete], no_queries).await)?.map(|_| bounds)),
         None => Ok(Some(bounds)),
     }
 }
 
-/// Adds the records that the lane needs to `ledger`.
+/// Loads into `ledger` the records of which events each transaction has applied. Recovery wants them for the rows of
+/// other epochs that went further than the outbox had recorded.
 pub(super) async fn read(
     connection: &mut impl SchemaConnection,
     context: &SinkContext,
@@ -71,20 +77,24 @@ pub(super) async fn read(
         let queries = RecordQueries::new(context, row, range, connection.dialect());
         match read_records_of_row(connection, &queries).await? {
             Some(records) => row.records = records,
+            // The table of records is optional, and the database refuses to read it.
             None => break,
         }
     }
     Ok(())
 }
 
-/// Loads the records of one ledger row, page by page. `None` if the database refuses a query.
+/// Loads a ledger row's transaction records, page by page. Each has its position, the previous position and the events
+/// that were applied. `None` if the database refuses a query.
 async fn read_records_of_row(
     connection: &mut impl SchemaConnection,
     queries: &RecordQueries,
 ) -> Result<Option<LoadedRecords>, Unavailable> {
+    let no_writes = &[];
+
     // The extent is where the records start, and how many positions they span. Both are NULL if there are none.
     let mut records = LoadedRecords::default();
-    let Some(extent) = none_if_refused(run_statements(connection, &[], &[queries.extent()?]).await)? else {
+    let Some(extent) = none_if_refused(run_statements(connection, no_writes, &[queries.extent()?]).await)? else {
         return Ok(None);
     };
     let Some([BindValue::Integer(start_seq), BindValue::Integer(position_count)]) = extent.first().map(Vec::as_slice)
@@ -97,7 +107,7 @@ async fn read_records_of_row(
     let mut page_rows = 16;
     loop {
         let Some(page) =
-            none_if_refused(run_statements(connection, &[], &[queries.page(after_seq, page_rows)?]).await)?
+            none_if_refused(run_statements(connection, no_writes, &[queries.page(after_seq, page_rows)?]).await)?
         else {
             return Ok(None);
         };
@@ -120,13 +130,14 @@ async fn read_records_of_row(
     }
 }
 
-/// What `check --connect` reports if the table of records is enabled but unusable. `--strict` does not refuse that,
-/// because earlier releases had no such table.
+/// What `check --connect` reports if the table that records each transaction's events is enabled but unusable. The
+/// finding only informs, even with `--strict`, because earlier releases had no such table.
 pub(super) async fn inspect(
     connection: &mut impl SchemaConnection,
     options: &SqlSinkOptions,
 ) -> Result<Option<InspectionFinding>, Unavailable> {
     let table = records::TABLE;
+    // There is nothing to report if records are disabled, or if the table can be read.
     if options.retain_ledger_ms == 0
         || none_if_refused(connection.ask(&format!("SELECT 1 FROM {table} WHERE 1 = 0"), &[]).await)?.is_some()
     {

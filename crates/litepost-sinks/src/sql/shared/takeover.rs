@@ -48,6 +48,15 @@ impl UnconfirmedHeader {
         let fields = Self::deserialize(headers.get(UNCONFIRMED_HEADER)?).ok()?;
         Some(Self { number: headers.get(SEQ_HEADER)?.as_i64()?, ..fields })
     }
+
+    /// The `written_columns` that still have their values if the statement was applied: no later one assigns them.
+    fn comparable_columns(&self, written_columns: &[(String, BindValue)], is_update: bool) -> Vec<(String, BindValue)> {
+        let mut columns = written_columns.to_vec();
+        columns.retain(|(name, _)| !self.changed.contains(&column_key(name)));
+        // An inserted NULL may have become a generated key.
+        columns.retain(|(_, value)| is_update || !matches!(value, BindValue::Null));
+        columns
+    }
 }
 
 /// Whether the destination has already applied a statement.
@@ -94,21 +103,18 @@ impl SqloutboxTakeover {
             return Ok(TakeoverVerdict::Pending);
         };
 
-        // Compare only the columns that no later statement has changed.
         let with_bound_value =
             |(name, index): &(String, usize)| Some((name.clone(), planned.values.get(*index)?.clone()));
         let written_columns: Vec<(String, BindValue)> = row.columns.iter().filter_map(with_bound_value).collect();
-        let mut columns = written_columns.clone();
-        columns.retain(|(name, _)| !header.changed.contains(&column_key(name)));
-        // An inserted NULL may have become a generated key.
-        columns.retain(|(_, value)| row.is_update || !matches!(value, BindValue::Null));
+        let columns = header.comparable_columns(&written_columns, row.is_update);
 
-        // Numbers above the queue's last one come from another host or an earlier file.
+        // Numbers above the queue's last one come from another host or an earlier file. A number then counts only
+        // together with matching values, and only for an active queue.
         let has_foreign_numbers = old_rows.max_number > header.last;
         if has_foreign_numbers && (!header.active || columns.is_empty()) {
             return Ok(TakeoverVerdict::Pending);
         }
-        // Such an UPDATE is harmless to repeat.
+        // An UPDATE is harmless to repeat unless it is unverifiable: like `n = n + ?`, its effect shows in no value.
         if !header.active && row.is_update && !header.unverifiable {
             return Ok(TakeoverVerdict::Pending);
         }
@@ -130,8 +136,7 @@ impl SqloutboxTakeover {
             return Ok(verdict_on_match());
         }
 
-        // The row may have a later statement's number. That proves nothing for an unverifiable UPDATE, such as
-        // `n = n + ?`, whose effect shows in no value.
+        // The row may have a later statement's number. That proves nothing for an unverifiable UPDATE.
         if header.unverifiable {
             let later_numbers = if has_foreign_numbers { header.later } else { Some((number + 1, header.last)) };
             if let Some((first, last)) = later_numbers
@@ -149,6 +154,7 @@ impl SqloutboxTakeover {
             return Ok(verdict_on_match());
         }
 
+        // No row has the values. If one has the number alone, repeating an INSERT may duplicate it.
         let is_plain_insert = !row.is_update && !row.replaces;
         if header.active
             && !has_foreign_numbers
@@ -186,7 +192,8 @@ impl SqloutboxRows {
         format!("{} AND {SEQ_COLUMN} BETWEEN {first} AND {}", self.from_where, last.min(self.max_number))
     }
 
-    /// Whether sqloutbox has since replaced the row that has one of the statement's unique keys.
+    /// Whether a later INSERT OR REPLACE of sqloutbox has overwritten the statement's row through a unique key. A
+    /// number is a statement's position in sqloutbox's queue. Rows store it, and `max_number` is the table's highest.
     async fn was_replaced(
         &self,
         connection: &mut impl SchemaConnection,
@@ -217,6 +224,7 @@ impl SqloutboxRows {
             let replacements: Option<(Vec<i64>, Vec<_>)> =
                 text(unique_key.first()).split(',').map(replacement_of).collect();
             let Some((numbers, columns)) = replacements else { continue };
+            // A statement that stores the whole key cannot come before any of these.
             let first_number = numbers.into_iter().max().unwrap_or(i64::MAX);
             if has_matching_row(connection, &self.numbered_between(first_number, self.max_number), &columns).await? {
                 return Ok(true);

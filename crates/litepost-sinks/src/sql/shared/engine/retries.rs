@@ -34,7 +34,8 @@ impl<S: SqlSession> SqlSink<S> {
         }
     }
 
-    /// Plans and commits up to one batch of `events`. The turn ends at the database's first rejection.
+    /// Plans and commits up to one batch of `events`. At the database's first rejection, the rest are left for the next
+    /// call (turn), so that new events need not wait for them.
     async fn take_retry_turn(&mut self, events: &[EventRef], outcomes: &mut EventOutcomes) -> Result<(), Unavailable> {
         // Retries that a rejection has left for this turn often fail in the same way, so the first is tried alone.
         let expects_rejection = std::mem::take(&mut self.has_deferred_retries);
@@ -48,14 +49,15 @@ impl<S: SqlSession> SqlSink<S> {
         if let Some((rejected, rejection)) = self.commit_retries(&retries, first_transaction_size, outcomes).await? {
             self.has_deferred_retries =
                 retries.iter().any(|retry| retry.index > rejected.index && retry.group != rejected.group);
+            // If a column or index may be missing, the next attempt must check the table again.
             self.forget_prepared_table(rejected.event, &rejection);
             outcomes.set(rejected.index, Outcome::Rejected(rejection));
         }
         Ok(())
     }
 
-    /// Plans the events that are not applied yet. If the database rejects one meanwhile, it returns none, so that the others stay
-    /// together.
+    /// Builds a statement for each event that is not applied yet. If the database rejects an event during that, this
+    /// records the rejection and returns no retries, so that the others can share a transaction in a later call.
     async fn plan_retries<'a>(
         &mut self,
         events: &'a [EventRef],
@@ -64,7 +66,7 @@ impl<S: SqlSession> SqlSink<S> {
         // After a timeout, a single event is sent.
         let only_index = self.timeouts.pick_single_event(events);
         let mut retries: Vec<PlannedRetry<'a>> = Vec::with_capacity(events.len());
-        let mut ended_groups = HashSet::new();
+        let mut groups_with_rejection = HashSet::new();
 
         for (index, event) in events.iter().enumerate() {
             if self.applied(event, OutOfOrder)? {
@@ -72,7 +74,7 @@ impl<S: SqlSession> SqlSink<S> {
                 continue;
             }
             let group = OrderingGroup::of(event, self.context.ordering);
-            if only_index.is_some_and(|only| only != index) || ended_groups.contains(&group) {
+            if only_index.is_some_and(|only| only != index) || groups_with_rejection.contains(&group) {
                 continue;
             }
 
@@ -83,11 +85,11 @@ impl<S: SqlSession> SqlSink<S> {
                 Ok(None) => break,
                 // It can be rejected only after the earlier events of its group are committed.
                 Err(SqlFault::Rejected(_)) if retries.iter().any(|retry| retry.group == group) => {
-                    ended_groups.insert(group);
+                    groups_with_rejection.insert(group);
                 }
                 Err(SqlFault::Rejected(malformed)) if malformed.retry == RetryHint::Never => {
                     outcomes.set(index, Outcome::Rejected(malformed));
-                    ended_groups.insert(group);
+                    groups_with_rejection.insert(group);
                 }
                 Err(SqlFault::Rejected(rejection)) => {
                     outcomes.set(index, Outcome::Rejected(rejection));
@@ -122,13 +124,16 @@ impl<S: SqlSession> SqlSink<S> {
                         outcomes.set(retry.index, Outcome::Delivered);
                     }
                     remaining = unattempted;
+                    // After a failure, go on one by one to find the retry that is at fault.
                     transaction_size = if has_failed { 1 } else { remaining.len() };
                 }
+                // The statement at `index` has failed. Try again with only those before it.
                 Err(TransactionFailure::Step(index @ 1.., _)) if transaction_size > 1 => {
                     transaction_size = index.min(transaction_size - 1);
                 }
                 // `Whole` names no statement, as when a deferred constraint fails at the commit.
                 Err(TransactionFailure::Whole(_)) if transaction_size > 1 => transaction_size = 1,
+                // Later statements of its ordering group may satisfy that constraint.
                 Err(TransactionFailure::Whole(_)) if later.iter().any(|retry| retry.group == first.group) => {
                     return self.commit_first_group(remaining, outcomes).await;
                 }

@@ -108,7 +108,8 @@ impl<S: SqlSession> SqlSink<S> {
         Ok(clock::instant().duration_since(started_at))
     }
 
-    /// Rejects the event of a stopped trial if the server now answers promptly. Otherwise the server is at fault.
+    /// Decides who is at fault after the event's statement ran alone and was stopped at `limit`. If the server now
+    /// answers promptly, the event is rejected. Otherwise it is an outage.
     async fn judge_stopped_trial(
         &mut self,
         event: &EventRef,
@@ -127,6 +128,7 @@ impl<S: SqlSession> SqlSink<S> {
         };
 
         match tokio::time::timeout(check_timeout, health_check).await.unwrap_or_else(|_| Err(late(check_timeout))) {
+            // The rejection may use up (charge) one of the event's attempts, but not while other keys time out too.
             Ok(()) => TransactionFailure::Step(TRIAL_STEP, self.timeouts.charge_if_at_fault(event, rejection)),
             Err(outage) => TransactionFailure::Unavailable(outage),
         }
