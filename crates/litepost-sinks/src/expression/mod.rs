@@ -69,6 +69,7 @@ impl EventTransform for ExpressionTransform {
             return Ok(None);
         }
 
+        // `body` computes a new payload, which is needless if the destination sends none for this event.
         let Some(body) = self.body.as_ref().filter(|_| self.factory.sends_payload(event)) else {
             return Ok(Some(event.clone()));
         };

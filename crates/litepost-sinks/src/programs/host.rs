@@ -192,6 +192,7 @@ impl HandlerProcess {
                 message.extend(traceback.into_iter().flat_map(|text| [TRACEBACK_MARK, text]));
             }
             Some(_) => {}
+            // Let the process be killed as soon as its other calls have ended.
             None => self.send(HostRequest::GiveUp(call_id)),
         }
 
@@ -259,11 +260,13 @@ impl HandlerProcessTask {
         self.is_retired.store(true, Ordering::Relaxed);
 
         if self.pending_calls.is_empty() {
-            // The host ignores this signal. Python would wait for its children before it exits.
+            // End in an orderly way. Children that a timeout has left go first, because Python would wait for them
+            // before it exits. The handler's own process ignores this signal.
             self.signal_children(ChildSignal::Terminate);
             self.program.close().await;
         }
         self.signal_children(ChildSignal::Kill);
+        // This keeps `drop` from signalling the group again.
         self.process_group = None;
         self.program.kill().await;
 
@@ -315,6 +318,8 @@ impl HandlerProcessTask {
         Ok(())
     }
 
+    /// Queues a call or its cancellation for the process. A timeout (`Cancel` or `GiveUp`) retires the process: it
+    /// takes no new calls, and ends after those that are not given up.
     fn handle_request(&mut self, request: HostRequest) {
         match request {
             HostRequest::Call { line, call_id, reply } if !self.is_retired.load(Ordering::Relaxed) => {

@@ -58,10 +58,11 @@ impl SharedProgram {
         format!("{}/{}/{}", context.origin, context.epoch, context.token).into()
     }
 
-    /// The task's queue. Starts the task unless it runs.
+    /// The queue of the task that owns the program. Starts a task unless a suitable one runs.
     fn request_sender(&self, context: &SinkContext) -> mpsc::UnboundedSender<ProgramRequest> {
         let mut running_task = self.running_task.lock().unwrap_or_else(PoisonError::into_inner);
-        // Without the outbox's file, the program has no journal and relies on the ordering.
+        // A program that cannot read the outbox's file has no journal of its deliveries. It relies on the ordering that
+        // it was started with, so another ordering needs a new task.
         if let Some((request_sender, ordering)) = running_task.as_ref()
             && !request_sender.is_closed()
             && (self.reads_outbox || *ordering == context.ordering)
@@ -117,6 +118,7 @@ impl SharedProgramSink {
     /// Queues `events` for the task that owns the program, and waits for their outcomes.
     async fn submit_events(&self, events: Vec<EventRef>) -> BatchOutcomes {
         let (reply, reply_receiver) = oneshot::channel();
+        // The tables of a `db_dir` are delivered in order. The program must not wait for those that have drained.
         let finished_tables = self.table_gate.as_ref().map(|gate| gate.finished_tables()).unwrap_or_default();
 
         // A request that cannot be queued is dropped with its `reply`.
@@ -206,8 +208,10 @@ impl SharedProgramTask {
         if event_count > 0 {
             self.batch_number += 1;
             let parts: Vec<_> = requests.iter().map(|request| (&*request.origin, request.events.as_slice())).collect();
+            // Each request names the earlier tables of its `db_dir` that the program must not wait for.
             let finished_tables: Vec<_> = requests.iter().map(|request| request.finished_tables.as_slice()).collect();
             let answer = program.ask(&wire::joined(self.batch_number, &parts, &finished_tables)).await?;
+            // `blame` adds the program's name and the last line of its stderr.
             outcomes = wire::outcomes(&answer, self.batch_number, event_count)
                 .map_err(|reason| Unavailable::new(UnavailableKind::Server, program.blame(&reason)))?;
 

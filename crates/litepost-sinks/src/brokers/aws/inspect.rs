@@ -16,7 +16,8 @@ pub(super) async fn inspect_targets(
     let Settings { what: target_kind, shown: display_name, .. } = *settings;
     let targets = settings.target.names(&context.topics);
 
-    // Only events name the targets. Asking for a made-up one still checks the endpoint and the login.
+    // There are no names if they depend on the events. Looking up a made-up one, which changes nothing, still checks
+    // the endpoint and the login.
     if targets.is_empty()
         && let Err(failure) = service.look(&settings.target.with_every_value("litepost-check")).await
         && !failure.is_missing_permission()

@@ -83,9 +83,11 @@ impl StreamStatus {
         match (self, earlier) {
             // A stream that was deleted and recreated has another creation time.
             (Self::Stores { created }, Self::Stores { created: earlier_created }) => created == earlier_created,
+            // This stream keeps messages only for its consumers, so all of those must still exist.
             (Self::NeedsInterest(filters), Self::NeedsInterest(earlier_filters)) => {
                 earlier_filters.iter().all(|filter| filters.contains(filter))
             }
+            // The API showed the stream neither time, so there is nothing to compare.
             (Self::Unseen(_), Self::Unseen(_)) => true,
             _ => false,
         }
@@ -107,7 +109,8 @@ impl ConsumerFilter {
     }
 }
 
-/// Finds the stream, and creates it if that is wanted and safe.
+/// Finds the stream, and creates it if that is wanted and safe. `Unseen` means that the API does not show it; its text
+/// is reported if a message is then not acknowledged.
 pub(super) async fn prepare_stream(
     settings: &Settings,
     connected: &ConnectedClient,
@@ -117,6 +120,7 @@ pub(super) async fn prepare_stream(
 
     Ok(match find_stream(settings, connected).await? {
         StreamLookup::Stream(stream) if stream.cached_info().config.retention == RetentionPolicy::Interest => {
+            // Such a stream acknowledges and discards a message that matches no consumer's filter.
             let filters = list_consumer_filters(settings, connected, &stream).await?;
             filters.map_or_else(|| storing_status(&stream), StreamStatus::NeedsInterest)
         }
@@ -136,6 +140,7 @@ pub(super) async fn prepare_stream(
 
             let config =
                 Config { name: name.clone(), subjects: vec![wildcard_pattern(&settings.subject)], ..Config::default() };
+            // `ask` returns `None` if the user may not send the request.
             let creation_result =
                 connected.ask(connected.context.get_or_create_stream(config)).await.ok_or_else(|| {
                     let message = format!("{}: the user may not create the stream {name:?}", settings.shown);

@@ -62,7 +62,7 @@ struct SlotState {
     /// Events added in order whose records are still there.
     recorded_seqs: BTreeSet<i64>,
     /// Whether this connection has removed the records that earlier ones left.
-    is_swept: bool,
+    has_swept_old_records: bool,
 }
 
 /// The key of a slot's state.
@@ -78,14 +78,15 @@ fn describe_slot_loss(settings: &Settings, context: &SinkContext, tag: HashTag) 
     )
 }
 
-/// Reads from the lane's state how often slot.lua has run in each slot.
+/// Reads from the lane's state, a Redis hash, how often slot.lua has run to add events in each cluster slot.
 async fn read_recorded_slots(
     settings: &Settings,
     connection: &mut ClusterConnection,
     state_key: &str,
 ) -> Result<HashMap<HashTag, SlotState>, Unavailable> {
     let fields: Result<HashMap<String, String>, _> = cmd("HGETALL").arg(state_key).query_async(connection).await;
-    let fields = fields.map_err(|error| connection::unavailable(&settings.shown, &error))?;
+    let display_url = &settings.shown;
+    let fields = fields.map_err(|error| connection::unavailable(display_url, &error))?;
 
     let parse_slot = |(field, value): (String, String)| {
         let tag = field.strip_prefix(RUN_COUNT_PREFIX)?.parse().ok()?;
@@ -163,16 +164,17 @@ impl ClusterSink {
         context: &SinkContext,
     ) -> Result<Self, Unavailable> {
         let claim = connection::claim(&settings, context, &mut connection).await?;
-        let mut slots = read_recorded_slots(&settings, &mut connection, &claim.state).await?;
+        let state_key = &claim.state;
+        let watermark = claim.reached;
+        let mut slots = read_recorded_slots(&settings, &mut connection, state_key).await?;
 
         // A node that does not answer is checked when it gets an event.
         for (tag, run_count) in find_slots_with_loss(context, &connection, &slots).await.into_iter().flatten() {
-            connection::on_loss(&settings, context, claim.reached, &describe_slot_loss(&settings, context, tag))
-                .await?;
+            connection::on_loss(&settings, context, watermark, &describe_slot_loss(&settings, context, tag)).await?;
 
             // `on_loss` fails unless the loss is accepted. The slot's lower count then replaces the lane's.
             let mut command = cmd("HSET");
-            command.arg(&claim.state).arg(format!("{RUN_COUNT_PREFIX}{tag}")).arg(run_count);
+            command.arg(state_key).arg(format!("{RUN_COUNT_PREFIX}{tag}")).arg(run_count);
             command
                 .exec_async(&mut connection)
                 .await
@@ -297,13 +299,15 @@ impl ClusterSink {
                 [status, run_count, entry_statuses @ ..] if status == "OK" && entry_statuses.len() == entries.len() => {
                     return Ok((run_count.parse().unwrap_or(expected_run_count), entry_statuses.to_vec()));
                 }
+                // The slot remembers fewer runs than the lane does, so its node has lost data.
                 [status, _] if status == "LOST" && expected_run_count > 0 => {
                     let message = describe_slot_loss(&self.settings, &self.context, tag);
-                    connection::on_loss(&self.settings, &self.context, self.claim.reached, &message).await?;
+                    let watermark = self.claim.reached;
+                    connection::on_loss(&self.settings, &self.context, watermark, &message).await?;
                     // `on_loss` fails unless the loss is accepted. Repeat the script without its check.
                     expected_run_count = 0;
                 }
-                _ => return Err(connection::strange(&self.settings, &reply)),
+                unexpected_reply => return Err(connection::strange(&self.settings, unexpected_reply)),
             }
         }
     }
@@ -328,8 +332,8 @@ impl ClusterSink {
         let seqs_to_forget: Vec<String> = covered_seqs.map(i64::to_string).collect();
 
         // Once per connection it also sweeps out old records of settled events. An empty argument skips that.
-        let is_swept = slot.is_some_and(|slot| slot.is_swept);
-        let sweep_up_to_seq = if is_swept { String::new() } else { context.settled_by_all.to_string() };
+        let has_swept_old_records = slot.is_some_and(|slot| slot.has_swept_old_records);
+        let sweep_up_to_seq = if has_swept_old_records { String::new() } else { context.settled_by_all.to_string() };
         let sweep_before_ms = now_ms - REMEMBER_MS;
 
         // After `rewind --reapply`, earlier lane assignments no longer count, and their events are added again.
@@ -401,7 +405,7 @@ impl ClusterSink {
         let slot = self.slots.entry(tag).or_default();
         slot.recorded_seqs.retain(|seq| *seq > self.claim.reached);
         slot.run_count = run_count;
-        slot.is_swept = true;
+        slot.has_swept_old_records = true;
 
         for (entry, status) in entries.iter().zip(&entry_statuses) {
             outcomes[entry.at] = deliver::outcome(&self.settings.shown, status);
@@ -440,9 +444,10 @@ impl ClusterSink {
 
         let (watermark, watermark_id) =
             last_in_order.map_or((self.claim.reached, ""), |event| (event.seq.0, &*event.id));
+        let state_key = &self.claim.state;
         let key_count = 1;
         let mut command = cmd("EVAL");
-        command.arg(RECORD_SCRIPT).arg(key_count).arg(&self.claim.state);
+        command.arg(RECORD_SCRIPT).arg(key_count).arg(state_key);
         command.arg(self.context.token).arg(watermark).arg(watermark_id);
         for event in &out_of_order_events {
             command.arg(format!("e:{}", event.seq)).arg(format!("{} {}", clock::wall().0, event.id));
@@ -450,8 +455,9 @@ impl ClusterSink {
         for (tag, slot) in used_slots.iter().filter_map(|tag| self.slots.get_key_value(tag)) {
             command.arg(format!("{RUN_COUNT_PREFIX}{tag}")).arg(slot.run_count);
         }
-        self.run_script(&self.claim.state, command).await?;
+        self.run_script(state_key, command).await?;
 
+        // Update the copy in memory. `alone` holds the events that were added out of order.
         self.claim.reached = watermark;
         self.claim.alone.extend(out_of_order_events.iter().map(|event| event.seq));
         Ok(())
@@ -469,6 +475,7 @@ fn take_next_slot_batches<'a>(pending: &mut Vec<(HashTag, StreamEntry<'a>)>) -> 
 
     for (tag, entry) in std::mem::take(pending) {
         let group = entry.line;
+        // One run of the script is limited, because it blocks the server.
         let is_full = |slot_batch: &SlotBatch<'_>| {
             slot_batch.entries.len() == RUN_EVENTS || slot_batch.bytes + entry.bytes() > RUN_BYTES
         };

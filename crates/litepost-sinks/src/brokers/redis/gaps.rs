@@ -47,7 +47,7 @@ impl LaneGaps {
     }
 }
 
-/// The gaps in the lane's state `state_key`. Without a record, every position counts as one.
+/// Reads from the lane's state the gaps: positions that its watermark has passed without adding their events.
 pub(super) async fn read(
     settings: &Settings,
     connection: &mut (impl ConnectionLike + Send),
@@ -57,6 +57,7 @@ pub(super) async fn read(
     let text: Option<String> = text.map_err(|error| unavailable(&settings.shown, &error))?;
 
     Ok(text.as_deref().and_then(LaneGaps::parse).unwrap_or_else(|| {
+        // Without a record, any position may be in a gap. Up to `exact_after`, gaps may also contain added events.
         let exact_after = Seq(i64::MAX - 1);
         let mut ranges = SeqRanges::default();
         ranges.insert_range(Seq(1), exact_after);
@@ -69,7 +70,8 @@ pub(super) fn added(context: &SinkContext, gaps: &LaneGaps, watermark: Seq) -> S
     recovery::complement(&gaps.ranges, context.lineage().filter_changed_at.0, watermark.0)
 }
 
-/// Refuses a batch with an event that the watermark has passed, and stores the gaps that the batch leaves.
+/// Stores the gaps that the batch leaves: positions that the watermark passes without adding their events to a stream.
+/// Refuses a batch with an event in an earlier gap, because the watermark would take it for added.
 pub(super) async fn check_and_store_gaps(
     settings: &Settings,
     context: &SinkContext,
@@ -99,6 +101,7 @@ pub(super) async fn check_and_store_gaps(
         if seq <= previous_seq {
             // An event in a gap may have been added out of order (`alone`), or under a former lane assignment.
             let was_added = claim.alone.contains(&seq) || claim.former.added(event, batch.order);
+            // After a failover, which may lose the outbox's record of passed events, inexact gaps count too.
             let trusts_gaps = seq > exact_after || context.lineage().failed_over_in(context.epoch);
             if trusts_gaps && !was_added && claim.gaps.ranges.contains(seq) {
                 return Err(recovery::refuse(context, &LedgerConflict::Passed { seq: seq.0 }));
@@ -129,8 +132,10 @@ pub(super) async fn check_and_store_gaps(
 
     // The script stores the gaps only if the lane still has this fencing token.
     let text = format!("{} {}", exact_after.0, gaps.ranges.to_text(usize::MAX));
+    let state_key = &claim.state;
+    let key_count = 1;
     let mut command = cmd("EVAL");
-    command.arg(STORE_GAPS_SCRIPT).arg(1).arg(&claim.state).arg(context.token).arg(text);
+    command.arg(STORE_GAPS_SCRIPT).arg(key_count).arg(state_key).arg(context.token).arg(text);
     let stored_token: String =
         command.query_async(connection).await.map_err(|error| unavailable(&settings.shown, &error))?;
     if stored_token != context.token.to_string() {

@@ -32,9 +32,11 @@ pub(super) struct SizeLimitEstimate {
 }
 
 impl SizeLimitEstimate {
-    /// Reads the server's settings, if it shows them.
+    /// Derives from the server's settings the size up to which a value surely fits, and the size beyond which it is
+    /// rejected.
     pub(super) async fn read_from_server(connection: &mut MultiplexedConnection) -> Self {
         let mut limit = Self { proven_bytes: usize::MAX, max_bytes: usize::MAX };
+        // The query buffer needs a margin for what is read together with a value.
         for (name, margin_bytes) in [("proto-max-bulk-len", 0), ("client-query-buffer-limit", MARGIN_BYTES)] {
             let answer = cmd("CONFIG").arg("GET").arg(name).query_async::<HashMap<String, usize>>(connection).await;
             let bytes = answer.ok().and_then(|values| values.into_values().next());

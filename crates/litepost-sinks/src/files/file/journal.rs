@@ -17,7 +17,7 @@ use litepost_engine::saved::SettledEvents;
 use super::place::FilePosition;
 use super::recent::{LINES_MAX, LineAuthor, LineIdentity, digest};
 use super::writer::unavailable;
-use crate::platform::open_event_file;
+use crate::platform::open_event_file as open_or_create;
 
 /// Divides a disk's sector, so that a power cut loses whole records.
 const RECORD_BYTES: u64 = 64;
@@ -73,6 +73,7 @@ pub(super) fn require_kept(path: &Path) -> Result<(), Unavailable> {
         Ok(words.map(u64::from_le_bytes))
     };
 
+    // A `DONE` record says where a finished batch ends. `anchor_digest` hashes the bytes before that offset.
     let Ok([DONE, offset, file_id, anchor_digest, modified_secs, ..]) = read_last_record() else { return Ok(()) };
     let Ok(mut event_file) = File::open(path) else { return Ok(()) };
     FilePosition { offset, file_id, anchor_digest, modified_secs }.require_kept(path, &mut event_file)
@@ -86,7 +87,7 @@ impl Journal {
         let to_outage = |error: io::Error| unavailable(&journal_path, "cannot be used as the file's journal", &error);
 
         let is_new = !journal_path.exists();
-        let mut file = match open_event_file(&journal_path) {
+        let mut file = match open_or_create(&journal_path) {
             Err(error)
                 if matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem) =>
             {
@@ -105,6 +106,7 @@ impl Journal {
             // The last batch has no result. Keep the records of only those lines that reached the event file.
             let written_count = intent.position.count_written(&intent.lines, path, event_file)?;
             file.set_len(intent.lines_offset + written_count as u64 * RECORD_BYTES).map_err(to_outage)?;
+            // Mark the batch as finished, at an unknown position.
             end = FilePosition::default();
             append_records(&mut file, &encode_marker(DONE, end)).map_err(to_outage)?;
             lines.extend(&intent.lines[..written_count]);
@@ -204,10 +206,11 @@ impl Journal {
         self.lines.len() > self.min_lines_kept && !self.reported_lanes.contains(&writer.lane)
     }
 
-    /// Forgets the older lines that the writer's outbox will not send again.
+    /// Takes a lane's report of its progress, and forgets the older lines that its outbox will not send again.
     pub(super) fn forget_settled(&mut self, writer: LineAuthor, settled_events: &SettledEvents) {
         self.reported_lanes.insert(writer.lane);
 
+        // A lane belongs to a run. An outbox begins a new run when its events are meant to be written again.
         let is_settled = |line: &LineIdentity| match line.writer {
             author if author.lane == writer.lane => settled_events.is_settled(line.seq, line.group),
             author if author.run == writer.run => settled_events.is_settled_by_all(line.seq),
@@ -224,7 +227,7 @@ impl Journal {
     /// Atomically replaces the journal with one that has only the remembered lines.
     fn compact(&mut self) -> io::Result<()> {
         let temporary_path = self.path.with_extension("new");
-        let mut file = open_event_file(&temporary_path)?;
+        let mut file = open_or_create(&temporary_path)?;
         file.set_len(0)?;
         append_records(&mut file, &encode_lines(&self.lines))?;
         append_records(&mut file, &encode_marker(DONE, self.end))?;
@@ -314,7 +317,7 @@ mod tests {
     fn open(path: &Path) -> Journal {
         Journal {
             min_lines_kept: 4,
-            ..Journal::open(path, &mut open_event_file(path).unwrap(), false).unwrap().unwrap()
+            ..Journal::open(path, &mut open_or_create(path).unwrap(), false).unwrap().unwrap()
         }
     }
 

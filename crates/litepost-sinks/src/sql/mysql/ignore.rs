@@ -5,7 +5,7 @@
 
 use litepost_core::Rejection;
 use litepost_sql::SqlFault;
-use litepost_sql::mysql::errors;
+use litepost_sql::mysql::errors::sort as classify_error;
 use mysql_async::Conn;
 use mysql_async::prelude::Queryable as _;
 
@@ -21,7 +21,7 @@ pub(super) fn may_have_ignore(sql: &str) -> bool {
 pub(super) async fn reject_changed_values(conn: &mut Conn, has_several_events: bool) -> Result<(), SqlFault> {
     let warning_count = usize::from(conn.get_warnings());
     let warnings: Vec<(String, u16, Vec<u8>)> =
-        conn.query("SHOW WARNINGS").await.map_err(|error| errors::sort(&error))?;
+        conn.query("SHOW WARNINGS").await.map_err(|error| classify_error(&error))?;
 
     let changed_value_warning =
         warnings.iter().find(|(level, code, _)| level != "Note" && CHANGED_VALUE_CODES.contains(code));

@@ -12,7 +12,7 @@ use std::collections::HashMap;
 use std::mem::{Discriminant, discriminant};
 
 use litepost_sql::SqlFault;
-use litepost_sql::mysql::errors;
+use litepost_sql::mysql::errors::{of_statement as classify_statement_error, sort as classify_error};
 use mysql_async::consts::ColumnType;
 use mysql_async::prelude::Queryable as _;
 use mysql_async::{Column, Conn, Statement, Value as MySqlValue};
@@ -28,7 +28,7 @@ pub(super) struct PreparedStatementCache {
 #[derive(Debug)]
 struct CachedStatement {
     /// As it was first prepared, if its parameters must be compared at the end.
-    original: Option<Statement>,
+    first_prepared: Option<Statement>,
     statement: Statement,
     /// The types of the values that `statement` was executed with; `None` if it must not be executed again.
     value_types: Option<Vec<Discriminant<MySqlValue>>>,
@@ -48,20 +48,22 @@ impl PreparedStatementCache {
             && (cached.value_types.is_none() || cached.value_types != reusable_value_types(&cached.statement, values))
         {
             // This also removes it from the driver's cache.
-            conn.close(cached.statement.clone()).await.map_err(|error| errors::sort(&error))?;
+            conn.close(cached.statement.clone()).await.map_err(|error| classify_error(&error))?;
         }
 
-        let statement = conn.prep(sql).await.map_err(|error| errors::of_statement(&error))?;
+        let statement = conn.prep(sql).await.map_err(|error| classify_statement_error(&error))?;
         let value_types = reusable_value_types(&statement, values);
 
         if let Some(cached) = self.by_sql.get_mut(sql) {
             cached.statement = statement.clone();
             cached.value_types = value_types;
         } else {
-            // The types of a plain INSERT follow from its table's definition, which is compared anyway.
+            // `close` checks that DDL has not changed the parameters' types. Those of a plain INSERT follow from its
+            // table's definition, which is compared anyway.
             let must_compare_at_close = !step.values.is_empty() && step.text.insert.is_none();
-            let original = must_compare_at_close.then(|| statement.clone());
-            self.by_sql.insert(sql.to_owned(), CachedStatement { original, statement: statement.clone(), value_types });
+            let first_prepared = must_compare_at_close.then(|| statement.clone());
+            self.by_sql
+                .insert(sql.to_owned(), CachedStatement { first_prepared, statement: statement.clone(), value_types });
         }
         Ok(statement)
     }
@@ -72,15 +74,15 @@ impl PreparedStatementCache {
         let statements = std::mem::take(&mut self.by_sql);
         // Close all of them first: the driver answers from its cache for as long as a text is open.
         for cached in statements.values() {
-            conn.close(cached.statement.clone()).await.map_err(|error| errors::sort(&error))?;
+            conn.close(cached.statement.clone()).await.map_err(|error| classify_error(&error))?;
         }
 
         for (sql, cached) in &statements {
-            let Some(original) = cached.original.as_ref().filter(|_| compare_types) else { continue };
-            let current = conn.prep(sql.as_str()).await.map_err(|error| errors::of_statement(&error))?;
+            let Some(first_prepared) = cached.first_prepared.as_ref().filter(|_| compare_types) else { continue };
+            let current = conn.prep(sql.as_str()).await.map_err(|error| classify_statement_error(&error))?;
             let has_same_types =
-                current.params().iter().map(parameter_type).eq(original.params().iter().map(parameter_type));
-            conn.close(current).await.map_err(|error| errors::sort(&error))?;
+                current.params().iter().map(parameter_type).eq(first_prepared.params().iter().map(parameter_type));
+            conn.close(current).await.map_err(|error| classify_error(&error))?;
             if !has_same_types {
                 return Ok(false);
             }

@@ -15,6 +15,10 @@ use crate::sink::{LedgerSelector, SinkContext};
 
 /// For [`ledger::whole`]'s argument `with_events`.
 const WITHOUT_EVENTS: bool = false;
+/// For [`run_statements`], when it only writes.
+const NO_QUERIES: &[LedgerStatement] = &[];
+/// For [`write_and_read`], when it only reads.
+const NO_WRITES: &[LedgerStatement] = &[];
 
 /// Takes the lane in the destination's ledger, and reads that ledger. Afterwards no older lease can commit.
 pub(crate) async fn claim(
@@ -35,16 +39,18 @@ pub(crate) async fn claim(
     };
     recovery::require_no_conflict(context, &ledger_before_claim)?;
 
-    // Create what is missing: the optional table of records, and the lane's row.
+    // Create what is missing: the optional table with a record of each applied transaction, and the lane's row.
     let keeps_records = has_records_table || records::prepare(connection, options).await?;
     if ledger_before_claim.row(context.epoch, context.generation, context.lane.index).is_none() {
-        run_statements(connection, &[statements.insert(now_ms)?], &[]).await.map_err(unavailable)?;
+        run_statements(connection, &[statements.insert(now_ms)?], NO_QUERIES).await.map_err(unavailable)?;
     }
 
     // Claim the row and read the ledger again. The claim also syncs a transaction of ours that did not wait for the
     // disk. The ledger's rows are the last answer, and the records' bounds the one before it.
     let bounds_query = keeps_records.then(|| RecordBounds::query(context, connection.dialect()));
-    let queries = bounds_query.into_iter().chain([statements.read(None)]).collect::<Result<Vec<_>, _>>()?;
+    let without_other_epochs = None;
+    let queries =
+        bounds_query.into_iter().chain([statements.read(without_other_epochs)]).collect::<Result<Vec<_>, _>>()?;
     let mut answers = run_all(connection, &statements.claim()?, &queries).await.map_err(unavailable)?;
     let mut ledger = Ledger::read(&answers.pop().unwrap_or_default());
     recovery::require_no_conflict(context, &ledger)?;
@@ -66,7 +72,7 @@ pub(crate) async fn claim(
         LedgerStatements::add_strays(&mut ledger, &stray_rows);
     }
     if let Some(query) = statements.read_first_origin()? {
-        ledger.of_first_origin = write_and_read(connection, &[], query).await?.rows;
+        ledger.of_first_origin = write_and_read(connection, NO_WRITES, query).await?.rows;
     }
     records::read(connection, context, &mut ledger).await?;
 
@@ -89,7 +95,7 @@ pub(crate) async fn clean_up(
         return Ok(());
     }
 
-    match run_statements(connection, writes, &[]).await.map_err(unavailable) {
+    match run_statements(connection, writes, NO_QUERIES).await.map_err(unavailable) {
         Err(outage) if outage.kind == UnavailableKind::Denied => {
             tracing::warn!(destination = %context.destination, "cannot delete old rows of the ledger; check the relay's privileges on its tables");
             Ok(())
@@ -112,7 +118,8 @@ pub(crate) async fn read_ledger(
     }
 }
 
-/// Reads the ledger in one round trip. `None` if records are disabled, or if any of the three tables is unusable.
+/// Reads the ledger, and checks its optional table of transaction records in the same round trip. `None` if records are
+/// disabled, or if that table or one of the ledger's own two is unusable.
 async fn read_with_records(
     connection: &mut impl SchemaConnection,
     context: &SinkContext,

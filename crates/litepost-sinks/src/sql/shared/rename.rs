@@ -16,7 +16,7 @@ use super::session::{SqlSession, TransactionFailure, TransactionPlan};
 use super::unavailable;
 use crate::sink::LedgerSelector;
 
-/// Moves the rows within the deadline, and closes the session.
+/// Moves a destination's ledger rows to the name `to` within the deadline, and closes the session.
 pub(crate) async fn rename<S: SqlSession>(
     mut session: S,
     from: &LedgerSelector,
@@ -30,13 +30,15 @@ pub(crate) async fn rename<S: SqlSession>(
             Err(fault) if !matches!(&fault, SqlFault::Rejected(rejection) if rejection.retry == RetryHint::Hold) => {
                 return Err(unavailable(fault));
             }
-            // No rows, or no ledger yet.
+            // No rows, or no ledger yet: a missing table is a rejection with `Hold`.
             _ => return Ok(()),
         }
 
+        // The table of transaction records is optional. The probes change nothing, and fail unless it is writable.
         let probes = records::probes(session.dialect())?;
         let has_records_table = none_if_refused(run_statements(&mut session, &probes, &[]).await)?.is_some();
         let ledger_writes = writes(from, to, has_records_table, session.dialect())?;
+        // A plan's steps are the statements of events, and its guards the writes to the ledger.
         let plan = TransactionPlan { steps: &[], guards: &ledger_writes };
         session.apply(&plan).await.map_err(|failure| match failure {
             TransactionFailure::Unavailable(outage) => outage,

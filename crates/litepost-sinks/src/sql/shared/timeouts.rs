@@ -9,7 +9,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use litepost_core::{EventRef, Ordering, Rejection, RetryHint, Seq, line_hash};
+use litepost_core::{EventRef, Ordering, Rejection, RetryHint, Seq, line_hash as group_hash};
 
 use crate::sink::SinkContext;
 
@@ -108,11 +108,11 @@ impl LaneTimeouts {
             return None;
         }
 
-        // Among the first events of the ordering groups, prefer one that has not timed out, and then the one whose last
-        // trial is the oldest.
+        // Among the first events of the ordering groups, prefer one that has not timed out (`None` sorts first), and
+        // then the one that was least recently tried alone.
         let mut seen_groups = HashSet::new();
         let group_heads =
-            events.iter().enumerate().filter(|(_, event)| seen_groups.insert(line_hash(event, self.ordering)));
+            events.iter().enumerate().filter(|(_, event)| seen_groups.insert(group_hash(event, self.ordering)));
         group_heads
             .min_by_key(|(_, event)| self.history_of(event).map(|history| history.last_trial))
             .map(|(index, _)| index)
@@ -123,11 +123,12 @@ impl LaneTimeouts {
         TransactionWatch { timeouts: self.clone(), events }
     }
 
-    /// A single event has taken `elapsed`. If sending the other events of its transaction alone would take longer than
-    /// `deadline`, as on a slow link, they may share transactions again. The pipeline makes those smaller.
+    /// After a transaction times out, its events are sent one by one, and one of them has now taken `elapsed`. If the
+    /// rest would take longer than `deadline`, as on a slow link, forgets their timeouts so that they share
+    /// transactions again. The pipeline makes those smaller.
     pub(crate) fn regroup_if_slow(&self, elapsed: Duration, deadline: Duration) {
         let timed_out_events = &mut self.lock_state().timed_out_events;
-        // Suspects and the events of other outboxes are not regrouped.
+        // Suspects, which timed out alone, and the events of other outboxes are not regrouped.
         let stays_alone =
             |(origin, _): &(Arc<str>, Seq), history: &EventTimeouts| history.is_suspect || *origin != self.origin;
 
@@ -145,7 +146,8 @@ impl LaneTimeouts {
         }
     }
 
-    /// Decides whether a trial that was stopped costs an attempt: not while other keys time out too.
+    /// Decides whether a trial that timed out is charged, that is, costs the event an attempt: not while other keys
+    /// time out too. A trial runs, under a shorter time limit, an event that has already timed out alone.
     pub(crate) fn charge_if_at_fault(&self, event: &EventRef, mut rejection: Rejection) -> Rejection {
         let state = &mut *self.lock_state();
         state.total_trials += 1;
@@ -208,7 +210,7 @@ impl TransactionWatch<'_> {
 }
 
 impl Drop for TransactionWatch<'_> {
-    /// Records a timeout for the events, unless the watch was cancelled. One that timed out alone becomes a suspect.
+    /// Records a timeout for the transaction's events. Cancelling the watch prevents that by emptying `events`.
     fn drop(&mut self) {
         if self.events.is_empty() {
             return;
@@ -221,8 +223,9 @@ impl Drop for TransactionWatch<'_> {
 
         for event in self.events {
             let history = state.timed_out_events.entry(self.timeouts.event_key(event)).or_default();
+            // An event that times out alone becomes a suspect, and keeps its history from then on.
             if !history.is_suspect {
-                let group = line_hash(event, self.timeouts.ordering);
+                let group = group_hash(event, self.timeouts.ordering);
                 let is_suspect = self.events.len() == 1;
                 *history = EventTimeouts {
                     group,

@@ -26,8 +26,8 @@ impl<S: SqlSession> SqlSink<S> {
         result.unwrap_or_else(|_| Err(late(self.deadline)))
     }
 
-    /// The event's statement, or `None` if the writes planned before it have to be committed first. A table whose rows
-    /// carry numbers is prepared before its first INSERT.
+    /// The event's statement, or `None` if the writes planned before it (`follows_writes`) have to be committed first.
+    /// A table with the setting `outbox_seq`, which numbers its rows, is prepared before its first INSERT.
     pub(super) async fn plan(
         &mut self,
         event: &EventRef,
@@ -45,7 +45,7 @@ impl<S: SqlSession> SqlSink<S> {
         let mut planned =
             statement_of(event).and_then(|statement| self.planner.plan(statement)).map_err(SqlFault::Rejected)?;
 
-        // sqloutbox may already have applied an event that was taken over from its queue.
+        // sqloutbox may already have applied an event that was taken over from its queue, so look for its row.
         if let Some(unconfirmed) = UnconfirmedHeader::of(event) {
             let takeover_check = self.numbers.takeover.check(&mut self.session, &unconfirmed, &planned);
             let verdict = tokio::time::timeout(self.deadline, takeover_check).await;
