@@ -112,9 +112,11 @@ impl RecurringEvent {
         format!("{}.{}", self.app, self.name)
     }
 
-    /// Reads when it occurs next. `snapshot` is `None` for an outbox that does not exist yet.
+    /// Reads the event's last and next occurrence, and the pending one that a due occurrence waits for, if any.
+    /// `snapshot` is `None` for an outbox that does not exist yet.
     pub fn outlook(&self, snapshot: Option<&dyn Snapshot>, now: Millis) -> Result<RecurringStatus, StoreError> {
         let stored_row = snapshot.map(|snapshot| self.read_row(snapshot)).transpose()?.flatten();
+        // Use the row as a relay would store it: a new or changed schedule starts no earlier than `now`.
         let ScheduleRow { cron, time_zone, time, last_at, last_seq } = self.row_for_definition(stored_row, now);
         // No occurrence up to this time is enqueued any more.
         let handled_until = Millis(time);
@@ -165,6 +167,7 @@ impl RecurringEvent {
         is_first_attempt: bool,
         now: Millis,
     ) -> Result<ScheduleState, StoreError> {
+        // `VisibleFirst` may release the locks before the sync, so that producers do not wait for the disk.
         let tx = admin.begin("enqueueing a recurring event", CommitOrder::VisibleFirst)?;
         // No occurrence may be enqueued in a copy of the outbox.
         RecurringOccurrence::require_original(&*tx)?;
@@ -175,6 +178,7 @@ impl RecurringEvent {
 
         // No occurrence up to `row.time` is enqueued any more.
         let due_at = self.cron.latest_due(&self.zone, Millis(row.time), now);
+        // With `wait_for`, nothing is enqueued while the previous occurrence is pending at that destination.
         let waiting_for = if due_at.is_some() { self.pending_occurrence(&*tx)? } else { None };
         let occurrence_time = due_at.filter(|_| waiting_for.is_none());
         if let Some(Millis(occurrence_ms)) = occurrence_time {

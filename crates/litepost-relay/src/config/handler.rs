@@ -35,6 +35,7 @@ pub(super) fn complete_settings(
     };
     settings.options.insert("environment".into(), environment.into());
 
+    // `workers` is the most calls at once, over all lanes. The retry settings do not affect it.
     let delivery_keys = target.level.delivery.clone().or(&app.level.delivery);
     let uses_sqloutbox_retries = false;
     let policy = DeliveryPolicy::of(&delivery_keys, &RetryKeys::default(), uses_sqloutbox_retries);
@@ -42,6 +43,7 @@ pub(super) fn complete_settings(
     let workers = i64::try_from(policy.concurrency).unwrap_or(1) * i64::from(lane_assignment.lanes);
     settings.options.insert("workers".into(), workers.into());
 
+    // A handler's failure to connect counts as an outage, unless the user has chosen how to retry.
     let has_default_retry = [&target.level, &app.level].iter().all(|level| level.retry == RetryKeys::default());
     settings.options.insert("detect_outages".into(), has_default_retry.into());
 }

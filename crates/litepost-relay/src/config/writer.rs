@@ -42,7 +42,8 @@ pub(super) fn complete_settings(
         table.entry("dedupe").or_insert_with(|| default_dedupe.as_str().into());
     }
 
-    // The numbers are kept in a journal beside the outbox's file. Relays on several hosts could give two rows one number.
+    // With `outbox_seq`, the writer numbers the rows, and keeps the numbers in a journal beside the outbox's file. With
+    // an outbox in PostgreSQL, relays on several hosts could give two rows one number.
     let uses_outbox_seq = |table: &toml::Table| table["dedupe"].as_str() == Some(Dedupe::OutboxSeq.as_str());
     if let Some(writer_class) = target.writer_class.as_ref().filter(|_| app.postgres.is_some())
         && settings.tables.values().any(uses_outbox_seq)
@@ -67,6 +68,8 @@ pub(super) fn complete_settings(
         options.insert("max_batch_bytes".into(), bytes.into());
     }
 
+    // The layout tells the writer the order of its tables, those of the app's other SQL destinations (peers), and those
+    // whose statements wait behind a dead letter.
     let batch_size = levels.iter().filter_map(|keys| keys.batch_size.as_ref()).map(|setting| setting.value.0).max();
     let layout = [
         ("order", table_names(target)),

@@ -75,6 +75,7 @@ pub async fn rename(
     let new_selector = LedgerSelector { destination: to.name.to_string(), ..old_selector.clone() };
     let valid_generations = history.splits_that_count();
 
+    // An interrupted rename resumes with the ledger.
     let has_begun = operator
         .admin()
         .snapshot()?
@@ -84,6 +85,7 @@ pub async fn rename(
         // Also finds an unreachable destination before anything is changed.
         let rows = to.factory.ledger(&new_selector).await?.unwrap_or_default();
         let has_applied_events = rows.iter().any(|row| {
+            // `hash` is that of the last event applied in order, and `events` were applied out of order.
             let is_unused = row.hash.is_empty() && row.events.is_empty();
             valid_generations.contains(&row.generation) && !is_unused
         });
@@ -107,12 +109,14 @@ pub async fn rename(
 
     let has_ledger = remaining_rows.is_some();
     if has_ledger {
+        // If the new name was used before, this tells the moved rows from its earlier owner's in a restored ledger.
         let with_events = false;
         let moved_ledger = to.factory.whole_ledger(&new_selector, with_events).await?.unwrap_or_default();
         operator.record_moved_rows(&to.name, &moved_ledger.watermarks())?;
     }
 
-    // Brokers keep their state under the first name; see `litepost::operate::state_name`.
+    // Unless the receiver keeps its state, the outbox forgets which positions it has confirmed. Brokers keep theirs
+    // under the destination's first name; see `litepost::operate::state_name`.
     let is_sql_database = to.kind.statements;
     let keeps_state = has_ledger || !is_sql_database;
     Ok(operator.finish_rename(from, &to.name, keeps_state)?)

@@ -61,6 +61,8 @@ struct PredecessorLedger {
 }
 
 impl MovedTableCheck {
+    /// Creates the check for statements that another destination applied before their table moved to this one.
+    /// `other_filters` are those of the outbox's other SQL destinations; `None` if this one executes no statements.
     pub(super) fn new(
         factory: Arc<dyn SinkFactory>,
         outbox: OutboxLocation,
@@ -68,7 +70,8 @@ impl MovedTableCheck {
         context: SinkContext,
     ) -> Self {
         // Without a ledger or statements there is nothing to check. An empty list saves reading the outbox.
-        let has_nothing_to_check = !factory.remembers() || other_filters.is_none();
+        let has_ledger = factory.remembers();
+        let has_nothing_to_check = !has_ledger || other_filters.is_none();
         let predecessor_ledgers = has_nothing_to_check.then(Vec::new);
         Self { factory, outbox, other_filters: other_filters.unwrap_or_default(), context, predecessor_ledgers }
     }
@@ -82,6 +85,7 @@ impl MovedTableCheck {
 
         let outbox = self.outbox.clone();
         let settled_seq = Seq(self.context.acked);
+        // Only events up to the last one that a previous destination may have applied need to be read.
         let last_predecessor_seq = ledgers.iter().map(|ledger| ledger.predecessor.last()).max();
         let Some(last_seq) = last_predecessor_seq.filter(|seq| *seq > settled_seq) else {
             return Ok(Vec::new());
@@ -139,8 +143,9 @@ impl MovedTableCheck {
         }
     }
 
-    /// Finds the events that a previous destination of their table has applied or superseded. The inner error names a
-    /// destination that has not given up the events yet.
+    /// Finds the events that a previous destination of their table (a predecessor) has applied to this database. An
+    /// event from before its start is superseded, because the database may have later statements. The inner error names
+    /// a predecessor that may still apply one of the events.
     async fn classify_events(&mut self, events: &[&Event]) -> Result<Result<MovedEventMatches, String>, Unavailable> {
         if self.predecessor_ledgers.is_none() {
             self.predecessor_ledgers = Some(self.read_predecessors().await?);
@@ -166,8 +171,8 @@ impl MovedTableCheck {
                 }
                 let is_same_database = ledger.rows.as_ref().is_some_and(|rows| !rows.is_empty());
                 let is_applied = settling_lane.is_some_and(|lane| ledger.has_settled_event(event, lane))
-                    || candidate_rows.is_some_and(|(row_keys, watermark_counts)| {
-                        ledger.has_unsettled_event(event, &row_keys, watermark_counts)
+                    || candidate_rows.is_some_and(|(row_keys, is_sent_in_order)| {
+                        ledger.has_unsettled_event(event, &row_keys, is_sent_in_order)
                     });
 
                 if is_applied {
@@ -229,7 +234,8 @@ pub(super) async fn access_outbox<T: Send + 'static>(
 }
 
 impl PredecessorLedger {
-    /// Whether this database has an event that the predecessor settled in `lane`.
+    /// Whether this database has an event that the table's previous destination settled in `lane`. It does if that
+    /// destination's ledger rows here reach every position that it confirmed to the outbox, or if one covers the event.
     fn has_settled_event(&self, event: &Event, lane: u32) -> bool {
         let rows = self.rows.as_deref().unwrap_or_default();
         let has_reached = |&(lane, generation, seq): &(u32, i64, Seq)| {
@@ -255,7 +261,7 @@ impl PredecessorLedger {
     }
 }
 
-/// The ledger rows of `predecessor` in the newest epoch that has any.
+/// Reads the ledger rows that a table's previous destination left in this database, from the newest epoch that has any.
 async fn read_predecessor_rows(
     factory: &dyn SinkFactory,
     context: &SinkContext,

@@ -140,8 +140,9 @@ impl UncertainEvents {
     }
 }
 
-/// The lane's uncertain events whose key's next event, apart from those that are applied, is uncertain too. That must
-/// hold whether the events are delivered in order or not.
+/// Finds the lane's pending events that are uncertain (possibly applied already) and are followed in their ordering
+/// group by another uncertain one. Events that are certainly applied are ignored. An event counts as uncertain or
+/// applied only if it is so both when delivered in order and out of order.
 fn find_events_with_uncertain_successor(
     snapshot: &dyn Snapshot,
     context: &SinkContext,
@@ -166,7 +167,7 @@ fn find_events_with_uncertain_successor(
         let group = OrderingGroup::of(&event, assignment.ordering);
         let previous_uncertain = last_uncertain_by_group.remove(&group);
         if both_orders.iter().all(|order| possibly_applied.contains(&event, *order)) {
-            // An event that the relay never sends would hold nothing.
+            // The key is held only once the successor is rejected, so one that may never be sent does not count.
             let will_be_sent =
                 event.expires_at.is_none() && event.defect.is_none() && !snapshot.is_skipped(destination, event.seq)?;
             with_uncertain_successor.extend(previous_uncertain.filter(|_| will_be_sent));
