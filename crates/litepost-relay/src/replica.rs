@@ -73,8 +73,8 @@ pub(crate) fn create_outbox(source: &OutboxConfig) -> Result<(), StoreError> {
         .call_once(|| tracing::warn!(database = %source.path.display(), "{}", litepost_replicate::OLD_SQLITE));
     let has_created_tables = schema::migrate(&mut connection)?.from.is_none();
 
-    // Record that the tables exist for a replica, so that `--remove` may drop them. No command does that for the files
-    // of a pattern. A failure is ignored: `--remove` then only needs `--purge`.
+    // Record that the tables exist for a replica, so that `--remove` may drop them. The relay does this for a file that
+    // a path pattern has matched, because no command does. A failure is ignored: `--remove` then only needs `--purge`.
     let is_file_of_pattern = source.tenant.is_some();
     if has_created_tables && is_file_of_pattern {
         let _ = litepost_replicate::claim_outbox(&connection);

@@ -109,7 +109,8 @@ impl Config {
         let sqlite_apps =
             self.apps.iter().filter(|app| matches!(app.outbox, AppOutbox::Database(_)) && app.postgres.is_none());
         for app in sqlite_apps {
-            let tables = app.changes.changes.as_ref().map_or(&[][..], |setting| &setting.value.0);
+            let declared_tables = app.changes.changes.as_ref().map(|setting| &setting.value);
+            let tables = declared_tables.map_or(&[][..], |DeclaredTables(tables)| tables);
             let format = app.change_format.changes_format.as_ref().map(|setting| setting.value).unwrap_or_default();
             let snapshots_after_gap =
                 app.change_format.snapshot_after_gap.as_ref().is_some_and(|setting| setting.value);

@@ -102,8 +102,9 @@ pub(super) fn mask_error(connection: &[TomlEntry], message: &str) -> String {
             let is_expression = in_expression || key == "when" || key == "delivered_if";
             match &node.value {
                 TomlValue::Text(text) if is_expression => {
-                    super::conceal::collect_text_secrets(key, text, &node.inserted, secrets);
-                    mask_substituted_words(text, &node.inserted, secrets);
+                    let substitutions = &node.inserted;
+                    super::conceal::collect_text_secrets(key, text, substitutions, secrets);
+                    mask_substituted_words(text, substitutions, secrets);
                 }
                 TomlValue::Table(entries) => collect_expression_secrets(entries, is_expression, secrets),
                 TomlValue::Array(items) => {

@@ -84,8 +84,10 @@ impl App {
 
     /// The policy of a database that all tables share: the app's, with the longest `retain_log_days` of any table.
     fn database_policy(&self) -> FilePolicy {
-        let app_policy = FilePolicy::of(&self.level.delivery);
+        let app_settings = &self.level.delivery;
+        let app_policy = FilePolicy::of(app_settings);
         let tables = self.destinations.iter().flat_map(|destination| destination.tables.iter());
+        // `file` holds the table's keys that apply to its whole file.
         let longest_retention_days = tables.map(|table| FilePolicy::of(&table.file).retain_log_days).max();
 
         FilePolicy {

@@ -18,7 +18,8 @@ impl AppSpec {
     }
 }
 
-/// Moves a PostgreSQL URL from `database` to [`AppSpec::postgres`], together with `sleep`.
+/// Moves a PostgreSQL URL from `database` to [`AppSpec::postgres`], together with the setting `sleep`: how long the
+/// relay may stay disconnected from an idle outbox.
 pub(super) fn take_url(app: &mut AppSpec, folder: &Path, problems: &mut Vec<ConfigProblem>) {
     replace_url_with_name(app, folder, problems);
 

@@ -50,6 +50,7 @@ pub(super) fn attach(
 
     // The destination's `start` overrides the app's.
     let level_with_start = [&target.level, &app.level].into_iter().find(|level| level.delivery.start.is_some());
+    // With `start` omitted or "continue", the sink may succeed an earlier one. Any other `start` goes into the hash.
     let (start, succession) = match level_with_start {
         None => (None, Some(SuccessionPolicy::Unspecified)),
         Some(level) if level.continues => (None, Some(SuccessionPolicy::Continue)),
@@ -70,6 +71,7 @@ pub(super) fn attach(
         hash
     });
 
+    // A reload detects changed settings by the fingerprint.
     let continues_predecessor = succession == Some(SuccessionPolicy::Continue);
     let fingerprint = fingerprint.wrapping_add(continues_predecessor.into());
     let factory = ExtraSettings::attach(factory, |extra| {

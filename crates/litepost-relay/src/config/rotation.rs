@@ -90,6 +90,7 @@ impl RotatingSecrets {
     /// Claims a refresh if one is due and none is running. After `true`, the caller must call [`Self::refresh`].
     fn try_begin_refresh(&self) -> bool {
         let mut state = self.lock_state();
+        // A failed call requests a refresh by setting `refresh_interval_ms`. Beginning one consumes that request.
         let is_due = |interval_ms| {
             state.refreshed_at.is_none_or(|refreshed_at| clock::mono().since(refreshed_at) >= interval_ms)
         };

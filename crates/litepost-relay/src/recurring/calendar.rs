@@ -17,7 +17,8 @@ pub struct CronExpression(Cron);
 impl CronExpression {
     /// Reads five fields, or six with the seconds first.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
-        // As in Vixie cron, lists and ranges of times are fixed times too.
+        // A fixed time occurs exactly once when daylight saving repeats or skips it. As in Vixie cron, lists and ranges
+        // of times are fixed times too.
         let parser = CronParser::builder().seconds(Seconds::Optional).year(Year::Disallowed);
         let parser = parser.fixed_time_rule(FixedTimeRule::NoWildcard).build();
 

@@ -184,7 +184,8 @@ impl RenameDetector {
         Ok(None)
     }
 
-    /// The destination that had the table before this one began, if exactly one of them is a `writer_class`.
+    /// The destination that had this file's table before, if the table has moved between a `writer_class` (a user's
+    /// Python class) and a built-in type. `None` once this destination has delivered anything.
     fn previous_table_destination(&self, snapshot: &dyn Snapshot) -> Result<Option<String>, StoreError> {
         let Some(table) = &self.table else { return Ok(None) };
         if !snapshot.delivered_topics(&self.name)?.is_empty() {
@@ -196,7 +197,8 @@ impl RenameDetector {
             let candidate = lane.destination;
             // A built-in type keeps a ledger, and a `writer_class` keeps a journal beside the outbox.
             let journal = self.outbox.name().with_file_name(format!(".litepost-writer-{candidate}.state"));
-            let is_other_kind = if table.is_writer_class { lane.ledger } else { !lane.ledger && journal.exists() };
+            let keeps_ledger = lane.ledger;
+            let is_other_kind = if table.is_writer_class { keeps_ledger } else { !keeps_ledger && journal.exists() };
             let still_takes_table = || table.destination_names.iter().any(|name| **name == candidate);
 
             // Its counters are not consulted: they lack a batch that was interrupted, and rows after a failing one.
@@ -263,6 +265,7 @@ impl RenameDetector {
         candidates.retain(|candidate| !self.configured_names.iter().any(|name| **name == candidate.destination));
 
         let OutboxIdentity { origin, epoch } = snapshot.identity()?;
+        // The generations of this destination's lane assignments whose ledger rows are still valid.
         let own_generations = LaneHistory::read(snapshot, &self.name)?.splits_that_count();
         Ok(RenameEvidence {
             origin,

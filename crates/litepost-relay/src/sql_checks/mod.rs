@@ -50,6 +50,8 @@ impl SinkFactory for CheckedFactory {
         !self.earlier_files.is_empty() || self.inner.orders_lanes()
     }
 
+    /// Connects, and wraps the sink in the checks that read the outbox. Refuses a destination that seems to have been
+    /// renamed, because it would repeat statements.
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
             if let Some(InspectionFinding { message, hint, .. }) = self.rename_detector.find_rename().await? {
@@ -77,7 +79,8 @@ impl SinkFactory for CheckedFactory {
         })
     }
 
-    /// The pending events with an expiry that the table's previous destination has already applied.
+    /// The pending events with an expiry that another destination applied before their table moved to this one. They
+    /// must not expire into dead letters, because a replay would apply them again.
     fn inherited<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Seq>, Unavailable>> {
         Box::pin(
             MovedTableCheck::new(
@@ -171,6 +174,7 @@ impl CheckedSink {
 }
 
 impl Sink for CheckedSink {
+    /// Delivers the batch, and then adjusts how its constraint violations are retried.
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
         Box::pin(async move {
             let mut outcomes = match self.deliver_until_uncertain(batch).await {
@@ -180,6 +184,7 @@ impl Sink for CheckedSink {
 
             for (outcome, event) in outcomes.iter_mut().zip(&batch.events) {
                 let Outcome::Rejected(rejection) = outcome else { continue };
+                // A row that sqloutbox's `INSERT OR IGNORE` would have dropped is not retried.
                 if self.drops_bad_rows {
                     bad_rows::make_rejection_permanent(event, rejection);
                 }
@@ -216,7 +221,7 @@ impl Sink for CheckedSink {
                     task_result.ok().and_then(Result::ok).unwrap_or_else(|| vec![true; violations.len()]);
                 let dependent_violations =
                     violations.into_iter().zip(dependency_flags).filter(|(_, may_depend)| *may_depend);
-                for ((rejection, _), _) in dependent_violations {
+                for ((rejection, _event), _may_depend) in dependent_violations {
                     rejection.retry = RetryHint::Hold;
                     rejection.message.push_str(" (not counted while an earlier event is blocked or pending)");
                 }

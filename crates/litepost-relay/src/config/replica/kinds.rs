@@ -10,6 +10,7 @@ use litepost::location::PathPattern;
 use litepost_replicate::destination::TargetAddress;
 use litepost_replicate::{MaxBacklog, Replication, ReplicationOptions, TimeZones};
 
+use super::{ColumnZones, ZoneName};
 use crate::config::spec::TargetSpec;
 use crate::config::values::BytesOrNever;
 use crate::sink::{SinkConfigError, SinkFactory, SinkSettings, SinkType};
@@ -66,8 +67,10 @@ pub(super) fn encode_options(database: &str, options: &ReplicationOptions, targe
     table.insert("drop_removed".into(), options.drop_removed.into());
 
     table.insert("round".into(), conversion.round.as_ref().is_some_and(|setting| setting.value).into());
-    table.extend(conversion.time_zone.as_ref().map(|setting| ("time_zone".to_owned(), setting.value.0.clone().into())));
-    let column_zones = conversion.time_zones.iter().flat_map(|setting| setting.value.0.iter().cloned());
+    let default_zone = conversion.time_zone.as_ref().map(|setting| &setting.value);
+    table.extend(default_zone.map(|ZoneName(name)| ("time_zone".to_owned(), name.clone().into())));
+    let column_zones =
+        conversion.time_zones.iter().map(|setting| &setting.value).flat_map(|ColumnZones(zones)| zones.iter().cloned());
     table.insert("time_zones".into(), column_zones.collect::<BTreeMap<_, _>>().into());
 
     let max_backlog = sources.max_backlog.as_ref().map(|setting| {
