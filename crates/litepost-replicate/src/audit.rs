@@ -69,7 +69,8 @@ impl SchemaAudit {
         // `None` if it is negative: a restore can lower the version.
         let unexplained_statements = u64::try_from(executed_statements - explained_statements).ok();
 
-        // Count, for each table, how often its change events may have had a gap.
+        // Count, for each table, how often its change events may have had a gap. `marks` has the seal's rowid and the
+        // end of the log at the previous audit.
         let mut gaps = previous.gaps;
         for table_id in evidence::find_suspect_tables(snapshot, &previous.marks, unexplained_statements)? {
             *gaps.entry(table_id).or_default() += 1;
@@ -132,7 +133,8 @@ impl StoredAudit {
         let is_created = |table: &String| current.rowids.get(table).is_some_and(|rowid| *rowid > self.newest);
         let is_kept = |table: &String| current.tables.contains_key(table) && !is_created(table);
 
-        // One statement drops or renames a virtual table (stored with 0 columns) together with its data tables.
+        // One statement drops or renames a virtual table (stored with 0 columns) together with its data tables, so the
+        // counts below would be too high.
         if self.tables.iter().any(|(table, column_count)| *column_count == 0 && !is_kept(table)) {
             return 0;
         }
@@ -149,6 +151,7 @@ impl StoredAudit {
         let resized_tables =
             self.tables.iter().filter(|(table, column_count)| current.tables.get(*table) != Some(column_count));
         let removed_objects = self.others.iter().filter(|(name, _)| !current.others.contains_key(*name));
+        // Dropped and recreated tables are counted above. A name that was not a table is that of a view.
         let altered_tables: BTreeSet<&String> =
             (resized_tables.map(|(table, _)| table).chain(removed_objects.map(|(_, table)| table)))
                 .filter(|table| is_kept(table) || !self.tables.contains_key(*table))

@@ -55,6 +55,7 @@ pub(crate) fn demote_primary_key(mut table: Table) -> Table {
     let parts = table.key.drain(..).zip(table.key_collations.drain(..)).map(to_index_part).collect();
 
     table.indexes.push(Index {
+        // The prefix marks a UNIQUE constraint. SQLite numbers its own from 1, so this name is free.
         name: format!("sqlite_autoindex_{}_0", table.name),
         unique: true,
         parts,

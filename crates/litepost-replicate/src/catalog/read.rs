@@ -92,8 +92,10 @@ fn is_shadow_table(name: &str, virtual_table: &str, module: &str) -> bool {
         "vss0" => &["index", "data"],
         "spellfix1" => &["vocab"],
         "geopoly" => &["node", "parent", "rowid"],
+        // For an unknown module, the prefix alone decides.
         _ => return true,
     };
+    // Some of these tables are numbered, as in `vector_chunks00`.
     shadow_suffixes.contains(&suffix.trim_end_matches(|c: char| c.is_ascii_digit()))
 }
 

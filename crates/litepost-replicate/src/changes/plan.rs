@@ -142,7 +142,8 @@ impl CapturePlan {
             }
         }
 
-        // Record the new schema as audited, so that these statements are not taken for a migration.
+        // Record the new schema as audited, so that these statements are not taken for a migration. The seal is a
+        // trigger that is created last, so that any trigger after it is known to be recreated.
         audit::renew_seal(connection)?;
         audit.save(connection)?;
         Ok(self.report)
@@ -151,7 +152,8 @@ impl CapturePlan {
 
 impl CapturePlanInputs<'_> {
     /// What has to change for one declared table; `None` if nothing. `record` was stored when its triggers were last
-    /// installed, with a fingerprint of its columns, key and triggers.
+    /// installed, with a fingerprint of its columns, key and triggers. The goal `Apply` makes the table match the
+    /// declaration; `Restore` only repairs what a migration has disturbed.
     fn plan_table(
         &self,
         declared_table: &DeclaredTable,
@@ -202,16 +204,9 @@ impl CapturePlanInputs<'_> {
         let mut starts_snapshot = self.declaration.format == ChangeFormat::Debezium && was_never_captured;
         let was_interrupted = !is_intact && !is_new && !starts_snapshot;
         if was_interrupted {
-            let (reason, cause) = match recorded_fingerprint {
-                None => ("capture_resumed", "was not captured for a while"),
-                Some(_) if installed_sql.len() < statements.len() => {
-                    ("triggers_dropped", "was rebuilt or lost its triggers")
-                }
-                Some(_) if has_same_fingerprint => {
-                    ("schema_changed", "may have been changed by a migration that left no trace")
-                }
-                Some(_) => ("schema_changed", "has other columns or triggers"),
-            };
+            let has_lost_triggers = installed_sql.len() < statements.len();
+            let (reason, cause) =
+                describe_gap(recorded_fingerprint.as_deref(), has_lost_triggers, has_same_fingerprint);
             // Consumers lack nothing of a table that is new and still empty.
             needs_snapshot |= !(was_never_captured && self.has_no_rows(table));
             // The rows that an unfinished snapshot has sent may be out of date.
@@ -268,6 +263,23 @@ impl CapturePlanInputs<'_> {
             report.warnings.push(format!("there is no table {name}; its changes are captured once it exists"));
         }
         table
+    }
+}
+
+/// Why a table's capture was interrupted: the reason in the notice to consumers, and the cause in the user's warning.
+/// `recorded_fingerprint` is `None` if the table was not being captured.
+fn describe_gap(
+    recorded_fingerprint: Option<&str>,
+    has_lost_triggers: bool,
+    has_same_fingerprint: bool,
+) -> (&'static str, &'static str) {
+    match recorded_fingerprint {
+        None => ("capture_resumed", "was not captured for a while"),
+        Some(_) if has_lost_triggers => ("triggers_dropped", "was rebuilt or lost its triggers"),
+        Some(_) if has_same_fingerprint => {
+            ("schema_changed", "may have been changed by a migration that left no trace")
+        }
+        Some(_) => ("schema_changed", "has other columns or triggers"),
     }
 }
 

@@ -95,6 +95,7 @@ impl TargetAddress {
             _ => return Err(SinkConfigError::new("type", "must be postgres, mysql, sqlite or libsql")),
         };
 
+        // Sources that share tables use one pool of connections, and a gate that lets one of them run DDL at a time.
         let database = Arc::new(database);
         let pool_database = Arc::clone(&database);
         // Only a SQLite target needs the source's path, and it is never pooled.

@@ -64,6 +64,8 @@ pub(super) fn read_constraints<'a>(
 
     let mut constraints = Vec::new();
     for row in rows {
+        // The columns are: table, constraint name, whether it is an index, a filter for the rows that fail the CHECK or
+        // enter the index, the index's key, and the names and types of the columns used.
         let table_name = text_at(&row, 0);
         let Some(layout) = layouts.by_target_name(&table_name).filter(|layout| !layout.is_created_by_litepost()) else {
             continue;

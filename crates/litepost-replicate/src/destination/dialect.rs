@@ -36,6 +36,7 @@ pub(super) struct ServerProfile {
 }
 
 impl ServerProfile {
+    /// The dialect's defaults, which a session adjusts to its server when it connects.
     pub(super) fn new(dialect: Dialect) -> Self {
         Self {
             dialect,
@@ -44,6 +45,7 @@ impl ServerProfile {
             is_mariadb: false,
             ignores_table_name_case: dialect == Dialect::Sqlite,
             collation: "",
+            // Just under the limit of about 1 GB in SQLite and PostgreSQL.
             max_statement_bytes: 999_000_000,
             requires_primary_key: false,
         }
@@ -196,10 +198,12 @@ pub(super) fn write_copy_field(target_value: &TargetValue<'_>, out: &mut String)
     };
 }
 
-/// Neither SQLite's parser nor every JSON parser reads all decimal floats exactly. An integer times powers of two is exact.
+/// Writes `number` as a SQLite expression: an integer multiplied or divided by powers of two. That is exact, whereas
+/// neither SQLite's parser nor every JSON parser reads all decimal floats exactly.
 fn write_exact_float(number: f64, out: &mut String) -> std::fmt::Result {
     let sign = if number.is_sign_negative() { "-" } else { "" };
     if number.is_infinite() {
+        // SQLite reads a literal that overflows as infinity.
         return write!(out, "{sign}9e999");
     }
 

@@ -64,6 +64,7 @@ pub(super) fn blamed_columns(layout: &TableLayout, code: &str, context: &str) ->
         Some(matching_columns.map(|(column, _)| column.name.as_str()).collect::<Vec<_>>().join(", "))
             .filter(|names| !names.is_empty())
     };
+    // `Native` is a column of a SQLite target. The affinity `None` is that of BLOBs.
     let can_be_long = |target_column: &ColumnLayout| {
         matches!(target_column.codec.kind, TypeKind::Native(Affinity::Text | Affinity::None))
     };
@@ -72,9 +73,11 @@ pub(super) fn blamed_columns(layout: &TableLayout, code: &str, context: &str) ->
         if code == ROW_TOO_BIG_CODE { can_be_long(target_column) } else { is_named_in_error(&target_column.name) }
     })
     .or_else(|| {
+        // The error may name a column that only the target has.
         layout.extra_columns.iter().find(|column| is_named_in_error(&column.name)).map(|column| column.name.clone())
     })
     .or_else(|| {
+        // Otherwise suspect the types whose values only the server can check.
         columns_where(&|target_column| target_column.codec.kind == TypeKind::Other || target_column.needs_round_trip())
     })
     .or_else(|| columns_where(&|target_column| target_column.is_key))

@@ -15,6 +15,8 @@ pub struct MigrationHistory {
 }
 
 impl MigrationHistory {
+    /// Keeps each column's values as sorted text, so that two databases' migration tables can be compared whatever
+    /// their types and row order.
     pub(crate) fn new<'a>(column_names: impl Iterator<Item = &'a str>, rows: &[SourceRow]) -> Self {
         let sorted_column = |(column_index, name): (usize, &str)| {
             let mut values: Vec<String> = rows.iter().map(|row| text_at(row, column_index)).collect();

@@ -165,6 +165,8 @@ pub(super) struct ReplicaLedgerSql {
 }
 
 impl ReplicaLedgerSql {
+    /// Prepares the SQL that identifies the ledger row of the replica `owner`. A replica has one lane, so the key's
+    /// generation and lane are always 0.
     pub(super) fn new(server: &ServerProfile, owner: &ReplicaOwner) -> Self {
         let origin = server.text_literal(&owner.origin);
         let epoch = owner.epoch;
@@ -198,14 +200,15 @@ impl ReplicaLedgerSql {
             let has_committed = row.get(4).is_some_and(|state| *state != crate::table::SourceValue::Null);
             ReplicaLedgerRow {
                 token: integer_at(row, 0),
+                // Every write raises `updated_at`, so it serves as the revision.
                 revision: integer_at(row, 1),
                 position: has_committed.then_some(position),
             }
         }))
     }
 
-    /// Creates the ledger's row if necessary. With a fencing `token`, also records it and raises the row's revision, so
-    /// that every other connection's next transaction fails.
+    /// Creates the ledger's row if necessary. With a fencing `token`, also records it and raises the row's revision
+    /// (`updated_at`), so that every other connection's next transaction fails.
     pub(super) fn claim(
         &mut self,
         session: &mut dyn TargetSession,
@@ -216,6 +219,7 @@ impl ReplicaLedgerSql {
         }
         self.is_installed = true;
         if let Some(token) = token {
+            // A session that has lost its client may still hold the lock on the row.
             session.terminate_orphaned_session(&self.owner, token)?;
         }
 

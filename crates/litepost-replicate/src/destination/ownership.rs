@@ -51,12 +51,14 @@ pub(super) fn valid_record<'a>(
     // A table that the application created is recognised by its OID, and one that litepost created by its marker.
     let is_same_table = match record.adopted {
         Some(adopted_oid) => adopted_oid == existing.oid || (record.cut_over && record.origin == origin),
+        // The marker is required only of a table that litepost created for one source, and only until the cutover.
         None => existing.has_litepost_marker || !record.created || record.cut_over || record.source_column.is_some(),
     };
     is_same_table.then_some(record)
 }
 
-/// Decides whose rows the target's table `name` holds. `Free` means that this replica may fill it.
+/// Decides whose rows the target's table `name` holds. `Free` means that this replica may fill it. `record` is what the
+/// target has stored about the source that fills the table, and `owner` is this replica's identity.
 pub(super) fn determine_ownership(
     session: &mut dyn TargetSession,
     name: &str,
@@ -73,9 +75,10 @@ pub(super) fn determine_ownership(
 
     Ok(match record {
         _ if !existing.is_table => TableOwnership::NotATable,
+        // Inheritance, a rule or row-level security could make a write miss its row or reach another.
         _ if existing.diverts_writes && record.is_none_or(|record| !record.cut_over) => TableOwnership::Diverted,
         Some(record) if record.source_column.is_some() => TableOwnership::ManySources,
-        // A copy of this source was adopted, and has filled the table since.
+        // This replica has committed here before, but a copy of its source was adopted and has filled the table since.
         Some(record) if options.has_position && record.epoch > Some(owner.epoch) && !record.cut_over => {
             TableOwnership::OtherSource
         }
@@ -84,11 +87,12 @@ pub(super) fn determine_ownership(
         None if session.query(&any_row_query)?.is_empty() => TableOwnership::Free,
         None if is_server && !existing.has_litepost_marker && is_migration_history(name) => {
             // The name alone is not proof: a table called `version` may hold the application's data.
-            if options.protects_rows || !is_application_version_table(name, existing) {
+            if options.protects_cut_over_rows || !is_application_version_table(name, existing) {
                 TableOwnership::MigrationHistory
             } else if overwrite {
                 TableOwnership::Application
             } else {
+                // The table is left alone, and does not stop the replica.
                 TableOwnership::Uncopied
             }
         }
@@ -131,7 +135,8 @@ pub(super) fn check_tables(
     schema: &ReplicaSchema,
     options: &LayoutOptions,
 ) -> (Vec<StartRefusal>, Vec<String>) {
-    // An uncopied table causes no refusal, but the `--overwrite` that a refusal suggests would replace it too.
+    // An `Uncopied` table has application rows under the name of a migration history. It causes no refusal, but the
+    // `--overwrite` that a refusal suggests would replace it too.
     let has_filled_table = tables.iter().any(|(_, ownership)| *ownership == TableOwnership::Application);
     let listed_as = |ownership| match ownership {
         TableOwnership::Uncopied if has_filled_table => TableOwnership::Application,
@@ -181,32 +186,17 @@ pub(super) fn check_tables(
     refusals.extend(shared_message.map(|message| StartRefusal { message, hint }));
 
     // After a cutover, rows without a record may be the application's live data.
-    if options.protects_rows {
+    if options.protects_cut_over_rows {
         refusals.extend(unrecorded_after_cutover(tables));
     }
-    let spares_other_sources = options.yields_tables || options.protects_rows;
-    let has_rows_message = has_rows_message.filter(|_| !options.protects_rows);
-    if schema.overwrite && !(spares_other_sources && other_source_message.is_some()) {
-        return (
-            refusals,
-            other_source_message
-                .into_iter()
-                .chain(has_rows_message)
-                .map(|note| note + "; the rows are replaced")
-                .collect(),
-        );
+    let must_spare_other_sources = options.spares_other_sources || options.protects_cut_over_rows;
+    let has_rows_message = has_rows_message.filter(|_| !options.protects_cut_over_rows);
+    if schema.overwrite && !(must_spare_other_sources && other_source_message.is_some()) {
+        let messages = other_source_message.into_iter().chain(has_rows_message);
+        return (refusals, messages.map(|note| note + "; the rows are replaced").collect());
     }
 
-    let hint = if other_source_message.is_some() && options.yields_tables && !options.protects_rows {
-        "it has taken the table from this replica; give one of them another database or schema, or stop the other and \
-         start this one again with --overwrite"
-    } else if other_source_message.is_some() {
-        "use another database or schema, or leave these tables out; drop them only if nothing uses them any more; \
-         if this file filled them before a --remove, see \"Remove a replica\" in the manual"
-    } else {
-        "if these are seed rows of a new schema, replace them with --overwrite, but --exclude a table that holds the \
-         migration history; otherwise use another database, or leave these tables out"
-    };
+    let hint = occupied_tables_hint(other_source_message.is_some(), options);
     refusals.extend(
         other_source_message
             .into_iter()
@@ -214,6 +204,21 @@ pub(super) fn check_tables(
             .map(|message| StartRefusal { message, hint }),
     );
     (refusals, Vec::new())
+}
+
+/// What to do about target tables that hold the rows of another source, or else of the application.
+fn occupied_tables_hint(has_other_source: bool, options: &LayoutOptions) -> &'static str {
+    // A replica spares other sources once the tables have been its own.
+    if has_other_source && options.spares_other_sources && !options.protects_cut_over_rows {
+        "it has taken the table from this replica; give one of them another database or schema, or stop the other and \
+         start this one again with --overwrite"
+    } else if has_other_source {
+        "use another database or schema, or leave these tables out; drop them only if nothing uses them any more; \
+         if this file filled them before a --remove, see \"Remove a replica\" in the manual"
+    } else {
+        "if these are seed rows of a new schema, replace them with --overwrite, but --exclude a table that holds the \
+         migration history; otherwise use another database, or leave these tables out"
+    }
 }
 
 /// Refuses the tables that have rows and no record. The records may have been dropped after the application moved in.
@@ -237,7 +242,9 @@ pub(super) fn cut_over_error(layout: &TableLayout) -> Error {
     let current_record = layout.current_record.clone().unwrap_or_default();
 
     // An `--overwrite` that was already set before the cutover cannot undo it.
-    let restart_hint = match (current_record.overwrote, current_record.created) {
+    let was_overwrite_set = current_record.overwrote;
+    let is_created_by_litepost = current_record.created;
+    let restart_hint = match (was_overwrite_set, is_created_by_litepost) {
         (true, false) => "use a new database or schema",
         (true, true) => "drop the target's tables",
         (false, _) => "use --repair --overwrite",

@@ -129,6 +129,7 @@ impl SqlReplica {
                 let is_fenced = latest_row
                     .zip(self.ledger_row.as_ref())
                     .is_some_and(|(latest_row, own_row)| latest_row.token > own_row.token);
+                // Reading the layouts checks who owns each table, and refuses if it is another source.
                 match self.read_layouts() {
                     _ if is_fenced => fenced_error(),
                     Err(refusal @ Error::Refused { .. }) => refusal,
@@ -148,15 +149,17 @@ impl SqlReplica {
         self.ledger_row.clone().ok_or_else(|| misuse_error("the replica has not been claimed"))
     }
 
-    /// Commits `steps` in a transaction of their own that leaves the position unchanged.
+    /// Commits `steps` in a transaction of their own that leaves the position unchanged. Its first step is a guard,
+    /// which fails if another connection has changed the ledger's row.
     fn commit_separately(&mut self, steps: impl IntoIterator<Item = TransactionStep>) -> Result<(), OperationFailure> {
         let initial_row = self.claimed_ledger_row()?;
-        let final_row = initial_row.next_revision(None);
+        let final_row = initial_row.next_revision(SAME_POSITION);
         let steps: Vec<TransactionStep> =
             [self.ledger.advance_step(&initial_row, &final_row)].into_iter().chain(steps).collect();
 
         let session = self.writer.session()?;
         if let Err(fault) = session.run_and_commit(&steps) {
+            // `explain_failure` needs the session to find out who the other writer is.
             if matches!(fault, StepFault::GuardFailed) {
                 session.rollback()?;
             }
@@ -167,7 +170,8 @@ impl SqlReplica {
         Ok(())
     }
 
-    /// Starts a transaction, and queues the statements that create or alter `tables_to_reset` and empty them.
+    /// Starts a transaction, and queues the statements that create or alter `tables_to_reset` and empty them. A reset
+    /// that has a shadow table writes its rows there, and swaps the tables at the end.
     fn begin_transaction(&mut self, tables_to_reset: &[String]) -> Result<(), OperationFailure> {
         // Fails if the connection is lost or already in a transaction.
         self.writer.session()?;
@@ -208,7 +212,7 @@ impl SqlReplica {
 
         // The first step locks the ledger's row, and fails if another connection has changed it.
         let initial_row = self.claimed_ledger_row()?;
-        let locked_row = initial_row.next_revision(None);
+        let locked_row = initial_row.next_revision(SAME_POSITION);
         self.writer.push(self.ledger.advance_step(&initial_row, &locked_row));
         if let Some(sharing) = &self.options.sharing {
             self.writer.push(shared::names::lock_name_step(&self.server, &sharing.tag.name, &self.owner));
@@ -276,6 +280,7 @@ impl SqlReplica {
 
         // Where an upsert could fail, the old rows are deleted now, and the new ones are inserted at the commit.
         let holds_rows_back = layout.replaces_by_deleting(server);
+        // A bulk load (COPY in PostgreSQL) cannot replace rows, and pays off only for many.
         let template = match &transaction.bulk_template {
             _ if !holds_rows_back && (replaces_existing || rows.len() < MIN_ROWS_FOR_COPY) => {
                 StatementTemplate::insert(server, layout, replaces_existing)
@@ -299,6 +304,7 @@ impl SqlReplica {
                 None => self.writer.push_row(&template, &encoded_row, display_row_key(layout, row))?,
             }
         }
+        // Queue checks that fail the transaction if the server would alter one of these values.
         round_trip::require_exact(&mut self.writer, server, layout, rows)?;
 
         if holds_rows_back && replaces_existing {
@@ -309,6 +315,7 @@ impl SqlReplica {
         Ok(self.writer.send_if_full()?)
     }
 
+    /// Queues the deletion of `keys` in the open transaction. The target's own migration tables are never written.
     fn delete_rows(&mut self, table: &str, keys: &[RowKey]) -> Result<(), OperationFailure> {
         if keys.is_empty() || self.layouts.migration_tables.contains_key(table) {
             return Ok(());
@@ -392,6 +399,8 @@ impl SqlReplica {
             self.writer.push(self.ledger.save_state(&position.state));
         }
         let final_row = locked_row.next_revision(Some(position));
+        // The transaction's first step moves the ledger's row from `initial_row` to `locked_row`. If that step is still
+        // queued, the writer replaces it, so that the row is updated only once.
         let guard_if_unsent = self.ledger.advance_step(&initial_row, &final_row);
         let guard_if_sent = self.ledger.advance_step(&locked_row, &final_row);
         self.writer.commit(guard_if_unsent, guard_if_sent)?;
@@ -439,7 +448,7 @@ impl ReplicaTarget for SqlReplica {
     }
 
     fn yield_tables(&mut self) {
-        self.options.yields_tables = true;
+        self.options.spares_other_sources = true;
     }
 
     fn allow_discarding(&mut self) {
@@ -447,7 +456,7 @@ impl ReplicaTarget for SqlReplica {
     }
 
     fn protect_rows(&mut self) {
-        self.options.protects_rows = true;
+        self.options.protects_cut_over_rows = true;
     }
 
     fn uncopied_tables(&self) -> &[String] {
@@ -524,6 +533,8 @@ impl ReplicaTarget for SqlReplica {
         plan.into_report().require_sequences()
     }
 
+    /// Adds the source's indexes, constraints and sequence values, and hands the tables to the application. `sequences`
+    /// has the highest number that the source has assigned, by table.
     fn cutover(&mut self, sequences: &BTreeMap<String, i64>, dry_run: bool) -> Result<CutoverReport, Error> {
         self.disconnect_on_error(|replica| {
             replica.read_layouts()?;
@@ -552,9 +563,9 @@ impl ReplicaTarget for SqlReplica {
 
             // The first and the last step both check that no other connection has changed the ledger's row.
             let initial_row = replica.claimed_ledger_row()?;
-            let locked_row = initial_row.next_revision(None);
+            let locked_row = initial_row.next_revision(SAME_POSITION);
             let session = replica.writer.session()?;
-            let final_row = locked_row.next_revision(None);
+            let final_row = locked_row.next_revision(SAME_POSITION);
             let last_steps: Vec<_> =
                 [replica.ledger.advance_step(&locked_row, &final_row)].into_iter().chain(record_steps).collect();
             let first_step = replica.ledger.advance_step(&initial_row, &locked_row);
@@ -571,6 +582,9 @@ impl ReplicaTarget for SqlReplica {
 }
 
 const NO_TRANSACTION: &str = "no transaction is open in the target";
+
+/// Makes [`ReplicaLedgerRow::next_revision`] keep the position.
+const SAME_POSITION: Option<&ReplicaPosition> = None;
 
 fn require_transaction(transaction: &mut Option<ReplicaTransaction>) -> Result<&mut ReplicaTransaction, Error> {
     transaction.as_mut().ok_or_else(|| misuse_error(NO_TRANSACTION))

@@ -76,6 +76,8 @@ pub(super) fn scan_source(
 ) -> Result<Vec<CompatibilityProblem>, Error> {
     // Rules that span rows are checked last, from the values that are collected in this temporary database.
     let temp_db = Connection::open("").map_err(spool_error)?;
+    // `seen` has each column group's distinct values, with one row's key and the number of rows (`copies`). `inexact`
+    // has the values that the server would alter or cannot read.
     let create_sql = "PRAGMA journal_mode = OFF; BEGIN;
         CREATE TABLE seen (grp, value, key, copies, PRIMARY KEY (grp, value)) WITHOUT ROWID;
         CREATE TABLE inexact (grp, value, is_readable)";
@@ -150,14 +152,16 @@ fn plan_column_groups<'a>(
         .collect();
     foreign_keys.retain(|((child, _), _)| !child.is_created_by_litepost());
     for layout in layouts.tables.values().filter(|_| session.server().dialect != Dialect::Sqlite) {
+        let is_shared_by_sources = layout.source_tag.is_some();
         for key in
-            layout.source.foreign_keys.iter().filter(|_| layout.is_created_by_litepost() && layout.source_tag.is_none())
+            layout.source.foreign_keys.iter().filter(|_| layout.is_created_by_litepost() && !is_shared_by_sources)
         {
             let parent =
                 layouts.tables.get(&key.parent).and_then(|parent| resolve_source_columns(parent, &key.parent_columns));
             foreign_keys.extend(resolve_source_columns(layout, &key.columns).zip(parent));
         }
         for (column_index, target_column) in layout.target_columns.iter().enumerate() {
+            // A round trip asks the server what it would store for each value.
             if target_column.needs_round_trip() {
                 groups.push(ColumnGroup { layout, columns: vec![column_index], rule: ScanRule::RoundTrip });
             }
@@ -203,7 +207,14 @@ impl CompatibilityScan<'_> {
             let rows = match next_rows(&table.name, last_key.as_ref()) {
                 Err(Error::Unfit { key, column, reason, .. }) => {
                     let reason = format!("{reason}; the rest of the table was not checked");
-                    self.problems.push(blocking_problem(layout, column, 1, reason, Some(format!("key {key}"))));
+                    let affected_rows = 1;
+                    self.problems.push(blocking_problem(
+                        layout,
+                        column,
+                        affected_rows,
+                        reason,
+                        Some(format!("key {key}")),
+                    ));
                     break;
                 }
                 rows => rows?,
@@ -225,13 +236,9 @@ impl CompatibilityScan<'_> {
                     let new_problem = || {
                         let example =
                             format!("key {}: {}", display_row_key(layout, row), display_values([value].into_iter()));
-                        blocking_problem(
-                            layout,
-                            table.columns[column_index].name.clone(),
-                            0,
-                            reason.clone(),
-                            Some(example),
-                        )
+                        let column = table.columns[column_index].name.clone();
+                        let rows_so_far = 0;
+                        blocking_problem(layout, column, rows_so_far, reason.clone(), Some(example))
                     };
                     problems_by_cause.entry((column_index, reason.clone())).or_insert_with(new_problem).rows += 1;
                 }
@@ -242,6 +249,12 @@ impl CompatibilityScan<'_> {
         }
         self.problems.extend(problems_by_cause.into_values());
 
+        self.report_unfilled_columns(layout, row_count);
+        Ok(())
+    }
+
+    /// Reports the columns that only the target has, and that require a value in each of the source's `row_count` rows.
+    fn report_unfilled_columns(&mut self, layout: &TableLayout, row_count: u64) {
         // A column with a recorded type was once replicated, and loses NOT NULL when the table is reset.
         for column in
             layout.extra_columns.iter().filter(|column| row_count > 0 && column.not_null && !column.is_generated)
@@ -254,10 +267,10 @@ impl CompatibilityScan<'_> {
                 self.problems.push(blocking_problem(layout, column.name.clone(), row_count, reason.into(), None));
             }
         }
-        Ok(())
     }
 
-    /// Adds the values of `rows` to the table's groups. No constraint applies to NULL.
+    /// Counts the values of `rows` in the temporary database, for each group of columns that a rule checks later. Skips
+    /// NULL, to which no constraint applies, and the constraints that the server evaluates.
     fn record_group_values(&self, layout: &TableLayout, rows: &[SourceRow]) -> rusqlite::Result<()> {
         let mut insert = self.temp_db.prepare_cached(COUNT_VALUE_SQL)?;
         let takes_values = |group: &ColumnGroup<'_>| {
@@ -305,10 +318,11 @@ impl CompatibilityScan<'_> {
                 ConstraintVerdict::Failed(key, error) => {
                     let name = &self.constraints[constraint_index].name;
                     let reason = format!("the target cannot evaluate {name}: {error}; it was not checked for all rows");
+                    let affected_rows = 1;
                     self.problems.push(blocking_problem(
                         layout,
                         group.column_names(),
-                        1,
+                        affected_rows,
                         reason,
                         Some(format!("key {key}")),
                     ));
@@ -327,12 +341,15 @@ impl CompatibilityScan<'_> {
 
         if !constraint.can_be_evaluated() {
             let reason = format!("{name} was not checked, because it uses a value that the target assigns");
+            let affected_rows = 0;
+            let example = None;
             self.problems.push(CompatibilityProblem {
                 stops_replication: false,
-                ..blocking_problem(group.layout, group.column_names(), 0, reason, None)
+                ..blocking_problem(group.layout, group.column_names(), affected_rows, reason, example)
             });
             Ok(())
         } else if constraint.is_index {
+            // `copies` is the number of rows that have a value.
             self.report_matching_values(
                 group_index,
                 "copies > 1",
@@ -425,7 +442,8 @@ impl CompatibilityScan<'_> {
         )
     }
 
-    /// Adds a problem if some of the group's values pass `filter`.
+    /// Adds a problem if some of a column group's values pass the SQL `filter`. The table `seen` has each distinct
+    /// value, with the number of its rows (`copies`) and the key of one, for the example.
     fn report_matching_values(
         &mut self,
         group_index: usize,

@@ -35,6 +35,7 @@ enum TypeFamily {
     Unknown,
 }
 
+/// Classifies a SQLite column's declared type: by well-known names, and otherwise by its affinity.
 fn type_family(declared: &str) -> TypeFamily {
     let (type_name, _) = split_type(declared);
     match type_name.as_str() {
@@ -46,6 +47,7 @@ fn type_family(declared: &str) -> TypeFamily {
         "uuid" | "guid" => TypeFamily::Uuid,
         "" | "any" => TypeFamily::Untyped,
         "bytea" | "binary" | "varbinary" => TypeFamily::Blob,
+        // These contain "int", so their affinity would make them integers.
         "point" | "interval" => TypeFamily::Unknown,
         name if name.starts_with("datetime") || name.starts_with("timestamp") => TypeFamily::Timestamp,
         _ => match Affinity::of(declared) {
@@ -116,6 +118,7 @@ impl TypeMap<'_> {
             codec.unit.get_or_insert(TimeUnit::Millis);
         }
 
+        // Django rounds a decimal that it reads from SQLite: first to 15 digits, and then half to even.
         let is_django = self.schema.is_django();
         codec.ties_to_even = is_django;
         codec.is_django_decimal =
@@ -201,7 +204,8 @@ impl TypeMap<'_> {
         let declared = table.columns[column_index].declared.trim();
         let is_integer_key = table.key == [column_index] && declared.eq_ignore_ascii_case("integer");
         match Affinity::of(declared) {
-            // As INTEGER the key would become the rowid, which holds only integers.
+            // As INTEGER the key would become the rowid, which holds only integers. In libSQL, tables are always
+            // created with a rowid.
             _ if is_integer_key && !table.key_is_rowid && (self.server.is_libsql || !table.without_rowid) => "INT",
             _ if declared.is_empty() || is_type_name(declared) => declared,
             Affinity::Integer => "INT",
@@ -213,7 +217,8 @@ impl TypeMap<'_> {
         .to_owned()
     }
 
-    /// The possible types, the usual one first.
+    /// The PostgreSQL types that a source column may get, the usual one first. The others are for columns whose values
+    /// do not fit it.
     fn postgres_candidates(&self, table: &Table, column_index: usize) -> Vec<String> {
         const DOUBLE: &str = "double precision";
         let column = &table.columns[column_index];
@@ -266,7 +271,8 @@ impl TypeMap<'_> {
         candidates.iter().map(|name| (*name).to_owned()).collect()
     }
 
-    /// The possible types, the usual one first.
+    /// The MySQL types that a source column may get, the usual one first. SQLite does not enforce a declared length, so
+    /// it is kept only for Django, which expects it, and for a unique column outside the key.
     fn mysql_candidates(&self, table: &Table, column_index: usize) -> Vec<String> {
         let column = &table.columns[column_index];
         let (_, type_arguments) = split_type(&column.declared);
@@ -299,6 +305,7 @@ impl TypeMap<'_> {
             (TypeFamily::Blob, _) => &[&binary_type, &text_type],
             (TypeFamily::Uuid, _) => &["varchar(36)", "varbinary(16)"],
             (TypeFamily::Date, _) => &["date", "datetime(6)", "bigint"],
+            // One instant has many spellings, which are different keys in SQLite.
             (TypeFamily::Time | TypeFamily::Timestamp, _) if is_key && !is_django => {
                 &["varchar(64)", "bigint", "double"]
             }

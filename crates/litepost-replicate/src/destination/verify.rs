@@ -27,7 +27,7 @@ fn select_expression(server: &ServerProfile, target_column: &ColumnLayout) -> St
 }
 
 /// Whether rows can be found by the source's key.
-fn can_find_by_key(layout: &TableLayout, server: &ServerProfile) -> bool {
+fn target_has_source_key(layout: &TableLayout, server: &ServerProfile) -> bool {
     layout.existing_table.is_some() && super::ddl::has_unchanged_key(layout, server) || layout.was_reset
 }
 
@@ -37,8 +37,9 @@ pub(super) fn compare_rows(
     layout: &TableLayout,
     rows: &[SourceRow],
 ) -> Result<Vec<(usize, RowDifference)>, Error> {
+    const NUMBER_OR_NULL_BYTES: usize = 40;
     let estimated_bytes = |value: &SourceValue| {
-        if let SourceValue::Text(bytes) | SourceValue::Blob(bytes) = value { bytes.len() } else { 40 }
+        if let SourceValue::Text(bytes) | SourceValue::Blob(bytes) = value { bytes.len() } else { NUMBER_OR_NULL_BYTES }
     };
 
     let mut differences = Vec::new();
@@ -69,7 +70,7 @@ fn compare_part(
 
     // The rows of both sides are matched by the SQL literals of their keys.
     let mut target_rows: HashMap<Vec<String>, SourceRow> = HashMap::new();
-    if can_find_by_key(layout, &server) {
+    if target_has_source_key(layout, &server) {
         let columns: Vec<String> =
             layout.target_columns.iter().map(|target_column| select_expression(&server, target_column)).collect();
         let template = StatementTemplate::by_key(&server, layout, &format!("SELECT {}", columns.join(", ")));
@@ -176,7 +177,7 @@ pub(super) fn read_keys(
     limit: usize,
 ) -> Result<Vec<RowKey>, Error> {
     let server = session.server().clone();
-    if !can_find_by_key(layout, &server) {
+    if !target_has_source_key(layout, &server) {
         return Ok(Vec::new());
     }
 
@@ -185,7 +186,7 @@ pub(super) fn read_keys(
     let key_names = server.quote_list(layout.key_names());
     let filter = match after.map(|key| key_literals(&server, layout, key.iter())) {
         None => None,
-        // MySQL uses no index for comparing rows.
+        // MySQL uses no index for `(a, b) > (1, 2)`, so the comparison is written out column by column.
         Some(Some(literals)) if server.dialect == MYSQL => {
             let parts = key_columns.iter().zip(&literals).rev();
             let condition = parts.fold("FALSE".to_owned(), |later_columns_condition, (target_column, literal)| {
@@ -197,6 +198,7 @@ pub(super) fn read_keys(
             Some(condition)
         }
         Some(Some(literals)) => Some(format!("({key_names}) > ({})", literals.join(", "))),
+        // `after` cannot be converted to the types of the target's key.
         Some(None) => return Err(impossible_key_error(layout, after.map_or(&[], Vec::as_slice))),
     };
 
@@ -213,6 +215,7 @@ pub(super) fn read_keys(
         key_columns.iter().zip(row).map(|(target_column, value)| target_column.codec.decode(value)).collect()
     };
     let keys: Vec<RowKey> = rows.into_iter().map(decode_key).collect();
+    // A key that cannot be converted back could be neither looked up nor deleted.
     match keys.iter().find(|key| key_literals(&server, layout, key.iter()).is_none()) {
         Some(key) => Err(impossible_key_error(layout, key)),
         None => Ok(keys),

@@ -262,8 +262,10 @@ fn update_triggers(
         let definition = definition_digest(&table_objects, required_triggers.iter().map(|trigger| &trigger.sql));
         replacement.keep_or_replace(&table.name, &required_triggers, is_intact);
 
+        // For a table without a primary key: whether a unique index or the rowid serves as its key.
         let key_choice =
             StoredKeyChoice::from_table(table, previous.and_then(|previous| previous.choice.as_ref()), &replicas);
+        // VACUUM can renumber rowids without firing a trigger.
         let is_renumbered = may_be_vacuumed && matches!(table.identity, RowIdentity::Rowid(_));
         let triggers_always_ran = is_intact && is_funnel_intact && !may_be_recreated;
         let may_keep_copies = triggers_always_ran && !is_renumbered && !tables_to_recopy.contains(&table.name);
@@ -278,6 +280,7 @@ fn update_triggers(
             .insert(table.name.clone(), CapturedTable { definition, generation, installation, choice: key_choice });
     }
 
+    // After a VACUUM, this renews the seal even if no other trigger changes.
     replacement.execute(tx, may_be_vacuumed)?;
     let version = schema_version(tx)?;
     let seal = TriggerReplacement::new(&read_schema_objects(tx)?).seal_rowid;
@@ -290,6 +293,7 @@ fn update_triggers(
         ..previous_schema
     };
     settings::set(tx, meta::REPLICA_CAPTURE, &captured_schema)?;
+    // An empty event wakes the replicas.
     log::append_marker(tx).map(drop)
 }
 
@@ -318,6 +322,7 @@ struct TriggerReplacement<'a> {
 impl<'a> TriggerReplacement<'a> {
     /// Starts with a plan that drops all of replication's triggers, and creates none.
     fn new(schema_objects: &'a [SchemaObject]) -> Self {
+        // The seal is a trigger that litepost creates last, so its rowid tells which objects were created later.
         let seal_rowid =
             schema_objects.iter().find(|object| object.name == SEAL_TRIGGER).map_or(0, |object| object.rowid);
         let to_drop = schema_objects

@@ -27,9 +27,11 @@ impl Replication {
 
         let source = self.open_started_source(if dry_run { AccessMode::ReadOnly } else { AccessMode::ReadWrite })?;
         fence::require_no_skipped_tables(&self.read_source_shape(&source)?.skipped)?;
+        // Change capture must have no work left, or its events would be lost.
         changes::require_finished(&source)?;
 
-        // Refuse a sequence that cannot be set now, before the source becomes read-only.
+        // Refuse a sequence that cannot be set now, before the source becomes read-only. The check uses the plan, which
+        // the target keeps.
         if !dry_run && self.target.kind() == "postgres" {
             let mut target = self.connect_target(&source)?;
             let mut shape = self.read_source_shape(&source)?;
@@ -55,6 +57,7 @@ impl Replication {
             capture::refresh_triggers(&source)?;
             lease::catch_up(self, &source)?;
             verify::require_equal(self, &source)?;
+            // Change capture must have no work left, or its events would be lost.
             changes::require_finished(&source)?;
         }
 
@@ -65,6 +68,7 @@ impl Replication {
         let mut shape = self.read_source_shape(&source)?;
         shape.schema.chosen_sequences.clone_from(&self.sequences);
         let plan = target.plan(&shape.schema)?;
+        // Warn of migrations that the source has run since the first copy, and that the target's history lacks.
         let migration_notes =
             history::missed_migration_notes(&source, &shape, target.as_mut(), &plan.histories, &state.histories)?;
         if !dry_run {
@@ -112,7 +116,8 @@ impl Replication {
         Ok(report)
     }
 
-    /// What can still be corrected before the cutover, and what its dry run could not see.
+    /// Warnings for a dry run of the cutover: about times without an offset, whose zone can still be given, and about
+    /// changes that the target lacked when its indexes were tried.
     fn dry_run_warnings(
         &self,
         source: &Connection,

@@ -26,8 +26,8 @@ pub(super) struct StoredKeyChoice {
 }
 
 impl StoredKeyChoice {
-    /// What to store about the key that `table` was given; `None` if it has a primary key. `had_null` rules out indexes
-    /// on nullable columns from then on.
+    /// Records whether a unique index or the rowid serves as the key of `table`; `None` if it has a primary key.
+    /// `had_null` means that a NULL was found in such an index, and rules out nullable ones from then on.
     pub(super) fn from_table(table: &Table, previous: Option<&Self>, replicas: &[ReplicationOptions]) -> Option<Self> {
         let had_null = previous.is_some_and(|previous| previous.had_null);
         match table.identity {
@@ -50,6 +50,7 @@ pub(super) fn read_catalog_for_replica(
 ) -> Result<Catalog, Error> {
     let mut replicas: Vec<ReplicationOptions> =
         settings::list_replicas(snapshot)?.into_iter().map(|(_, options)| options).collect();
+    // Existing replicas have stored which key they chose for each table without a primary key.
     let captured_schema = if replicas.is_empty() { None } else { settings::get(snapshot, meta::REPLICA_CAPTURE)? };
 
     replicas.push(options.clone());
@@ -104,7 +105,8 @@ pub(super) fn read_keyed_catalog(
     Ok(catalog)
 }
 
-/// Whether one of `key_columns` may hold NULL. Rows are searched only if `stored_choice` does not tell.
+/// Whether one of `key_columns` may hold NULL. `stored_choice` has the columns that served as the key so far, and
+/// whether a NULL was ever found. Rows are searched only if that does not answer the question.
 fn key_may_have_null(
     snapshot: &Connection,
     table: &Table,

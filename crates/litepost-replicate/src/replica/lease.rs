@@ -49,8 +49,8 @@ pub(super) fn catch_up(replication: &Replication, source: &Connection) -> Result
     }
 }
 
-/// Returns whether the target gets everything that the source has now, without help. Waits as long as a relay works on
-/// that, but not for a first copy.
+/// Waits while a running relay brings the target up to the present end of the source's log. Returns whether the target
+/// got there. Does not wait for a first copy, or if no relay is working.
 pub(super) fn wait_for_relay(
     replication: &Replication,
     source: &Connection,
@@ -85,7 +85,8 @@ fn has_working_relay(
     destination: &str,
     last_heartbeat: &mut Option<(i64, Millis)>,
 ) -> Result<bool, Error> {
-    // `state` is that of the circuit breaker, which is open after a failure.
+    // `owner` is the lease's owner, and `holder` describes the relay's process. `token + beat` changes with each new
+    // lease and each heartbeat. `state` is that of the circuit breaker, which is open after a failure.
     let sql = "SELECT coalesce(holder, ''), token + beat, lease_ms FROM main.litepost_cursor \
                WHERE destination = ?1 AND coalesce(owner, holder) IS NOT NULL AND state IN ('closed', 'half_open') \
                AND NOT EXISTS (SELECT 1 FROM main.litepost_pause WHERE destination = ?1)";

@@ -124,7 +124,8 @@ impl LogPosition {
                 }
             }
             self.seq = seq;
-            self.replication_event_count += row.get::<_, i64>(1)?;
+            let is_replication_event: bool = row.get(1)?;
+            self.replication_event_count += i64::from(is_replication_event);
 
             let mut should_stop = seq - start_seq >= MAX_EVENTS_PER_READ;
             if let (Ok(table), Ok(keys)) = (row.get_ref(2)?.as_str(), row.get_ref(3)?.as_str()) {
@@ -153,7 +154,8 @@ impl LogPosition {
             |row| Ok((row.get(0)?, row.get(1)?)),
         )?;
 
-        // Pruning removes only the start of the log, and counts the events of each topic.
+        // Pruning removes only the start of the log, and counts the events of each topic. If it has removed just as
+        // many replication events as this position has passed, none was missed.
         let were_pruned = next_seq == oldest_seq;
         let is_harmless = were_pruned && pruned_replication_events == self.replication_event_count;
 

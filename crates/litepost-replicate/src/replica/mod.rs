@@ -215,6 +215,7 @@ impl Replication {
         let mut target = self.connect_target(&source)?;
         let target_plan = target.plan(&shape.schema)?;
         let mut state = ReplicaState::from_ledger(target.position()?.as_ref());
+        // A table that was cut over needs no new copy, unless its definition or triggers have changed.
         state.keep_cut_over_copies(&shape, &target_plan);
 
         let mut tables = Vec::new();
@@ -233,6 +234,7 @@ impl Replication {
         }
 
         let migrates_outbox = needs_migration(&outbox_schema);
+        // Name the columns, in all tables, whose times have no offset and so depend on a time zone.
         let local_time_notes = self.local_time_notes(&source, &target_plan, |_| true)?;
         let old_sqlite_warning = (outbox_schema == SchemaState::Absent).then(|| OLD_SQLITE.to_owned());
         let excluded_value_notes = target.leftovers()?;
@@ -314,6 +316,7 @@ impl Replication {
 
     /// Overrides the settings that a replica's destination cannot choose.
     pub fn configure(destination: &mut DestinationConfig) {
+        // A replica has one position in the log, and needs every event of its own topic, in order.
         destination.lanes = 1;
         destination.start = StartPosition::Earliest;
 
@@ -325,8 +328,10 @@ impl Replication {
 
         pipeline.ordering = Ordering::Strict;
         pipeline.concurrency = 1;
+        // Events only wake the replica, which reads the source itself, so a batch can be large.
         pipeline.batch_events = 10_000;
 
+        // Never give up on an event, and resume soon after the cause of a failure is corrected.
         pipeline.retry.max_attempts = None;
         pipeline.retry.max_age_ms = None;
         pipeline.breaker.cap_ms = pipeline.breaker.cap_ms.min(MAX_RETRY_DELAY_MS);
@@ -390,7 +395,7 @@ impl Replication {
     }
 
     /// Whether a pattern has found the source.
-    fn is_from_pattern(&self) -> bool {
+    fn is_from_file_pattern(&self) -> bool {
         self.shared_source.as_ref().is_some_and(|shared_source| shared_source.matched.is_some())
     }
 
@@ -441,7 +446,7 @@ impl Replication {
             .and_then(|_| self.time_zones.require_columns_exist(&full_catalog, &stored_zones));
         match validation {
             // One of many sources may not be migrated yet. An exclusion must still match, or it could miss a renamed column.
-            Err(error) if self.is_from_pattern() => {
+            Err(error) if self.is_from_file_pattern() => {
                 let only_exclusions =
                     ReplicationOptions { exclude: new_options.exclude, ..ReplicationOptions::default() };
                 catalog::select(&full_catalog, &only_exclusions)?;
@@ -472,6 +477,7 @@ impl Replication {
             owner.epoch =
                 settings::get(source, meta::EPOCH)?.ok_or_else(|| settings::missing_setting_error(meta::EPOCH))?;
             if let Some(shared_source) = &self.shared_source {
+                // In shared tables the origin covers the source's name, so copies of a file have separate positions.
                 owner.origin = shared_source.origin(source, &owner.origin)?;
             }
         }
@@ -542,6 +548,7 @@ pub fn remove(database: &Path, destination: &str) -> Result<bool, Error> {
         settings::delete(&tx, &setting_name(destination))?;
     }
 
+    // This drops the triggers that are no longer needed. Without any replica, it also clears leftover ones.
     if existed || settings::list_replicas(&tx)?.is_empty() {
         let tables_to_recopy = BTreeSet::new();
         capture::install_triggers(&tx, &tables_to_recopy)?;

@@ -132,7 +132,7 @@ pub(super) fn read_lag(connection: &Connection, destination: &str) -> Result<(u6
         None => 0,
     };
 
-    // A dropped backlog counts as one change.
+    // A backlog that was dropped in favour of a new copy counts as one change, until the replica has caught up.
     let dropped_backlog_since = backlog::pending_recopy(connection, destination)?.map(|recopy| recopy.since.0);
     let pending_changes = counted_changes + unread_events + i64::from(dropped_backlog_since.is_some());
     let pending_since = dropped_backlog_since.or(oldest_created_at);

@@ -79,7 +79,8 @@ impl Replicator {
         let relay_stop = fencing_token.map(|_| stop.clone());
         let source = SourceDatabase::open(replication, relay_stop)?;
         litepost::schema::require_known(&source.connection)?;
-        if incarnation::marked(&source.connection, &replication.database)? == CopyStatus::Copy {
+        let copy_status = incarnation::marked(&source.connection, &replication.database)?;
+        if copy_status == CopyStatus::Copy {
             return Err(StoreError::CopiedFile { path: replication.database.clone() }.into());
         }
 
@@ -127,7 +128,8 @@ impl Replicator {
         let is_first_copy = !session.state.is_live;
         let (bytes_per_read, max_reads) = self.replication.runtime.commit_size.split_into_reads(self.reads_per_commit);
         self.source.max_copy_bytes = if is_first_copy { bytes_per_read } else { MAX_READ_BYTES };
-        // A new copy passes the events that it makes obsolete, and a live target's transaction must not wait for a backlog.
+        // Read the whole log at once if the target is live, so that its transaction does not wait for a backlog; if a
+        // copy starts, which makes the table's earlier events obsolete; or if this read is the commit's only one.
         let read_to_log_end = session.state.is_live || !session.tables_to_reset.is_empty() || max_reads <= 1;
         let read_outcome = self.source.read_next(&mut session.state, self.rows_per_read, read_to_log_end)?;
         let Some(mut batch) = self.accept_read(read_outcome, &session.state) else {
@@ -199,7 +201,8 @@ impl Replicator {
         &self.source.connection
     }
 
-    /// Takes the session, connected and planned for the source's current tables.
+    /// Takes the connection to the target out of `self`, or opens one. Plans again if the source's shape (its
+    /// replicated tables and their definitions) has changed, and marks the tables that must be emptied and copied.
     fn take_planned_session(&mut self) -> Result<ClaimedTarget, Error> {
         self.require_running()?;
         let shape = self.source.current_shape()?;
@@ -234,6 +237,7 @@ impl Replicator {
             // copy.
             session.state.is_live |= session.state.tables.is_empty() && plan.copy.len() < shape.tables.len();
             session.needs_commit |= !plan.statements.is_empty() || !session.state.matches_shape(&shape);
+            // A table that was cut over needs no new copy, unless its definition or triggers have changed.
             session.state.keep_cut_over_copies(&shape, &plan);
             session.tables_to_reset.retain(|name| shape.table_index(name).is_some());
             let needs_copy = |name: &str| plan.copy.iter().any(|table| table == name);
@@ -254,7 +258,8 @@ impl Replicator {
         }
 
         session.needs_commit |= !session.tables_to_reset.is_empty();
-        // With nothing to reset, the target's tables are this source's. If another source takes them, it may keep them.
+        // With nothing to reset, the tables are this source's already. From here on, `overwrite` must not take them
+        // back from another source.
         if session.tables_to_reset.is_empty()
             && !self.replication.runtime.has_owned_tables.swap(true, Ordering::Relaxed)
         {
@@ -264,7 +269,8 @@ impl Replicator {
         Ok(session)
     }
 
-    /// Reports the local times in the tables that are about to be copied and, once in a process, the excluded values.
+    /// Tells the user about times without an offset in the tables that are about to be copied. Once in a process, also
+    /// reports values that remain in the target although their table or column is now excluded.
     fn report_notes(&self, target: &mut dyn ReplicaTarget, plan: &TargetPlan) -> Result<(), Error> {
         let replication = &self.replication;
         let mut notes =
@@ -289,8 +295,8 @@ impl Replicator {
         // Check for a restored source before the claim, which would only report its outdated token.
         let applied_position = ReplicaState::from_ledger(target.position()?.as_ref()).place;
         applied_position.require_same_log(source)?;
-        // After a cutover, planning may refuse the start. That must not bring back litepost's tables, which the claim
-        // creates.
+        // After a cutover, planning may refuse the start. Find that out first, because the claim would create
+        // litepost's tables in the target again.
         if fence::is_source_read_only(source, &self.replication.destination)? {
             target.plan(&shape.schema)?;
         }
@@ -358,7 +364,7 @@ impl Replicator {
         state.is_live |= batch.is_caught_up;
         target.commit(&state.to_ledger())?;
 
-        // The target's tables are this source's now. If another source takes them, it may keep them.
+        // The tables are this source's now. From here on, `overwrite` must not take them back from another source.
         target.yield_tables();
         self.replication.runtime.has_owned_tables.store(true, Ordering::Relaxed);
         *needs_commit = false;

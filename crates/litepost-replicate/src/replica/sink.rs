@@ -33,12 +33,12 @@ type AppliedReply = oneshot::Sender<Result<i64, Unavailable>>;
 
 pub(super) struct Factory {
     replication: Replication,
-    carryover: Arc<Mutex<WorkerCarryover>>,
+    reconnect_state: Arc<Mutex<ReconnectState>>,
 }
 
 /// What one worker leaves for the next.
 #[derive(Default)]
-struct WorkerCarryover {
+struct ReconnectState {
     /// The source is prepared once, so that a reconnection does not undo a removal.
     is_prepared: bool,
     /// A failure that is reported until this time, without another attempt.
@@ -47,7 +47,7 @@ struct WorkerCarryover {
 
 impl Factory {
     pub(super) fn new(replication: Replication) -> Self {
-        Self { replication, carryover: Arc::default() }
+        Self { replication, reconnect_state: Arc::default() }
     }
 }
 
@@ -60,7 +60,7 @@ impl SinkFactory for Factory {
             let (startup_sender, startup_receiver) = oneshot::channel();
             let worker = ReplicaWorker {
                 replication: self.replication.clone(),
-                carryover: Arc::clone(&self.carryover),
+                reconnect_state: Arc::clone(&self.reconnect_state),
                 fencing_token: lease::fencing_token(context.generation, context.token),
                 stop: stop.clone(),
             };
@@ -139,7 +139,7 @@ impl Sink for ReplicaSink {
 
 struct ReplicaWorker {
     replication: Replication,
-    carryover: Arc<Mutex<WorkerCarryover>>,
+    reconnect_state: Arc<Mutex<ReconnectState>>,
     fencing_token: i64,
     stop: CancellationToken,
 }
@@ -156,7 +156,7 @@ impl ReplicaWorker {
 
         // During the pause after a failure, repeat that failure without another attempt.
         if let Some((_, outage)) =
-            self.carryover().paused_failure.clone().filter(|(paused_until, _)| clock::mono() < *paused_until)
+            self.reconnect_state().paused_failure.clone().filter(|(paused_until, _)| clock::mono() < *paused_until)
         {
             return drop(startup_sender.send(Err(outage)));
         }
@@ -177,7 +177,7 @@ impl ReplicaWorker {
                 received => received.ok(),
             };
 
-            // It changes with every commit of another connection.
+            // SQLite's `data_version` changes with every commit of another connection.
             let data_version = replicator
                 .source_connection()
                 .pragma_query_value(Some("main"), "data_version", |row| row.get::<_, i64>(0))
@@ -200,13 +200,14 @@ impl ReplicaWorker {
         }
     }
 
-    fn carryover(&self) -> MutexGuard<'_, WorkerCarryover> {
-        self.carryover.lock().unwrap_or_else(PoisonError::into_inner)
+    fn reconnect_state(&self) -> MutexGuard<'_, ReconnectState> {
+        self.reconnect_state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Converts the error of an attempt that took `elapsed_ms`. If one of many sources is at fault, the message gets
     /// its name, and its attempts pause so that it does not occupy the others' connections.
     fn record_failure(&self, error: Error, elapsed_ms: i64) -> Unavailable {
+        // The source was restored to an older state than the target has. With many sources, the hint names the file.
         if matches!(error, Error::Restored) && self.replication.shared_source.is_some() {
             let file = quoted(&self.replication.database.display().to_string());
             let remedy = format!(
@@ -221,21 +222,24 @@ impl ReplicaWorker {
             outage.message = format!("{}: {}", shared_source.tag.name, outage.message);
             let pause_ms = (elapsed_ms * PAUSE_FACTOR).min(MAX_PAUSE_MS);
             let paused_until = clock::mono().plus(pause_ms);
-            self.carryover().paused_failure = Some((paused_until, outage.clone()));
+            self.reconnect_state().paused_failure = Some((paused_until, outage.clone()));
         }
         outage
     }
 
+    /// Prepares the source, which registers the replica there and installs its triggers, and connects to the target.
     fn open_replicator(&self) -> Result<Replicator, Error> {
         // Only the first worker prepares the source, so that a reconnection does not undo the replica's removal.
-        if !self.carryover().is_prepared {
+        if !self.reconnect_state().is_prepared {
             self.replication.prepare()?;
-            self.carryover().is_prepared = true;
+            self.reconnect_state().is_prepared = true;
         }
 
         let mut replicator = Replicator::open(&self.replication, Some(self.fencing_token), self.stop.clone())?;
         // Another file has taken the place of the prepared one.
-        if self.replication.is_from_pattern() && !self.replication.is_registered_in(replicator.source_connection())? {
+        if self.replication.is_from_file_pattern()
+            && !self.replication.is_registered_in(replicator.source_connection())?
+        {
             self.replication.prepare()?;
         }
 

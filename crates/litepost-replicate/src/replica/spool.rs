@@ -35,8 +35,10 @@ impl RowSpool {
         max_rows: usize,
         mut visit: impl FnMut(usize, bool, &[SourceRow]) -> Result<(), Error>,
     ) -> Result<(), Error> {
+        let Self(temp_db) = self;
+        // `at` is the table's index, big-endian so that it sorts, and `id` is the row's encoded key.
         let mut statement =
-            self.0.prepare("SELECT at, data FROM spool WHERE is_row = ?1 ORDER BY at, id").map_err(spool_error)?;
+            temp_db.prepare("SELECT at, data FROM spool WHERE is_row = ?1 ORDER BY at, id").map_err(spool_error)?;
         for is_row in [false, true] {
             let mut chunk_table_index = 0;
             let mut chunk = Vec::new();

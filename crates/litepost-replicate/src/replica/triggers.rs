@@ -34,9 +34,10 @@ impl TriggerDefinition {
     }
 }
 
-/// The triggers of [`FUNNEL_TABLE`], into which the tables' triggers insert. They turn a row with keys into an event,
-/// and discard every row.
+/// The triggers of [`FUNNEL_TABLE`], into which the tables' triggers insert a table's name and its changed keys. They
+/// turn a row with keys into an event, and discard every row.
 pub(super) fn funnel_triggers() -> [TriggerDefinition; 2] {
+    // The columns are: id, topic, type, source, payload. `TriggerDefinition::new` adds the closing END.
     let append_event = format!("{INSERT_EVENT_SQL} VALUES ({NEW_ID_SQL}, '{TOPIC}', NEW.name, NEW.keys, '');");
     [("append", "NOTNULL", append_event.as_str()), ("ignore", "ISNULL", "")].map(|(kind, null_test, body)| {
         TriggerDefinition::new(
@@ -55,13 +56,15 @@ pub(super) fn read_only_triggers(table: &Table) -> [TriggerDefinition; 3] {
          `litepost replicate DATABASE --remove`",
         table.name
     ));
+    // `TriggerDefinition::new` adds the closing END.
     let body = format!("BEGIN SELECT RAISE(ABORT, {message});");
     ["insert", "update", "delete"].map(|operation| {
         TriggerDefinition::new(&format!("fence_{operation}"), &format!("BEFORE {operation}"), &table.name, &body)
     })
 }
 
-/// The triggers that log the key of each changed row of `table`, which must have all its columns and indexes.
+/// The triggers that log the key of each changed row of `table`, which must have all its columns and indexes. Those
+/// named `evict` and `displace` log the rows that an INSERT or an UPDATE may replace.
 pub(super) fn logging_triggers(table: &Table, encoding: TextEncoding) -> Vec<TriggerDefinition> {
     // The funnel table's own trigger appends the keys to the log.
     let logging_trigger = |kind: &str, event: &str, keys_sql: &str| {
@@ -71,6 +74,7 @@ pub(super) fn logging_triggers(table: &Table, encoding: TextEncoding) -> Vec<Tri
 
     let old_key = key::encoded_key_sql(table, "OLD.", encoding);
     let new_key = key::encoded_key_sql(table, "NEW.", encoding);
+    // `tolerate_dropped_columns` wraps each expression, so that no trigger makes the application's DROP COLUMN fail.
     let key_columns: BTreeSet<usize> = table.key.iter().copied().collect();
     let mut triggers = vec![
         logging_trigger("insert", "AFTER INSERT", &tolerate_dropped_columns(table, &key_columns, &["NEW"], &new_key)),
@@ -104,12 +108,14 @@ pub(super) fn logging_triggers(table: &Table, encoding: TextEncoding) -> Vec<Tri
     triggers
 }
 
-/// `expression` in a form that stays valid when one of its `columns` is dropped: the name then resolves to an outer row
-/// of NULLs, of which there is one for each of `rows`.
+/// Wraps a trigger's `expression` so that it does not make DROP COLUMN fail for one of its `columns`. For each of
+/// `rows` (`NEW`, `OLD`), an outer query defines a row of NULLs with that alias, to which a dropped column resolves.
 ///
-/// A new name would have no such fallback, so RENAME COLUMN must not rewrite the expression; the table is copied again
-/// after a rename anyway. It examines a CTE out of context, and leaves it alone from the first name that it cannot resolve.
+/// A renamed column would have no such fallback, so RENAME COLUMN must not rewrite the expression; the table is copied
+/// again after a rename anyway. So the expression follows `litepost_outer` in a CTE: RENAME COLUMN examines a CTE
+/// without its outer queries, and stops at the first name that it cannot resolve.
 fn tolerate_dropped_columns(table: &Table, columns: &BTreeSet<usize>, rows: &[&str], expression: &str) -> String {
+    // SQLite refuses to drop a column of the primary key or of a UNIQUE constraint.
     let cannot_be_dropped = |column: usize| {
         let mut unique_constraints = table.indexes.iter().filter(|index| index.name.starts_with("sqlite_autoindex_"));
         let uses_column = |part: &IndexPart| part.column.as_ref() == Some(&table.columns[column].name);
@@ -146,12 +152,14 @@ fn conflicting_keys_sql(
     let probe_query = |select_list: &str, probe: &ReplaceProbe| {
         format!("SELECT {select_list} {from_clause} WHERE {}{extra_condition}", probe.condition)
     };
-    let key_sql = key::encoded_key_sql(table, "", encoding);
+    let column_prefix = "";
+    let key_sql = key::encoded_key_sql(table, column_prefix, encoding);
     if let [probe] = probes {
         return format!("({})", probe_query(&key_sql, probe));
     }
 
     let key_columns = match &table.identity {
+        // A subquery has no rowid, so the outer query needs it as a named column.
         RowIdentity::Rowid(name) => format!("{name} AS {name}"),
         _ => table.key.iter().map(|column| table.column_sql_name(*column)).collect::<Vec<_>>().join(","),
     };

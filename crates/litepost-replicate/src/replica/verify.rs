@@ -211,16 +211,19 @@ impl<'a> ReplicaVerifier<'a> {
             replication.note(note);
         }
         let mut state = ReplicaState::from_ledger(target.position()?.as_ref());
+        // A table that was cut over needs no new copy, unless its definition or triggers have changed.
         state.keep_cut_over_copies(&shape, &plan);
         let applied_position = &state.place;
         applied_position.require_same_log(source)?;
 
+        // A temporary database for the keys with changes in the log, and for the keys whose rows differ.
         let scratch_db = Connection::open("")?;
         scratch_db.execute_batch(
             "CREATE TABLE logged (name, key, seq, PRIMARY KEY (name, key)) WITHOUT ROWID; CREATE TABLE differing (name, key)",
         )?;
         let mut verifier = Self { source, target, scratch_db, log_position: LogPosition::default() };
         let mut comparison = ReplicaComparison { skipped: shape.skipped.clone(), ..ReplicaComparison::default() };
+        // These hold the application's data, but were left alone because they are named like a migration history.
         for name in verifier.target.uncopied_tables() {
             let reason = format!("{UNCOPIED_REASON}; {UNCOPIED_HINT}");
             comparison.skipped.push(SkippedTable { name: name.clone(), reason });

@@ -29,6 +29,7 @@ pub(super) fn translate(planner: &TableCutoverPlanner<'_>, sql: &str) -> Option<
         let next_is = |text: &str| tokens.get(index + 1).is_some_and(|next| next.is(text));
         let translation = match token {
             Token::Word(word) if KEYWORDS.iter().any(|keyword| token.is(keyword)) => {
+                // The numbers in `flag NOT IN (0, 1)` are still compared with the column.
                 follows_boolean_column &= token.is("in") || token.is("not");
                 word.to_ascii_uppercase()
             }
@@ -42,6 +43,7 @@ pub(super) fn translate(planner: &TableCutoverPlanner<'_>, sql: &str) -> Option<
             // The table's name before a column.
             Token::Word(_) | Token::Name(_) if next_is(".") => continue,
             Token::Word(name) | Token::Name(name) => {
+                // The target's column lacks the source's collation, so it would compare differently.
                 let (_, target_column) =
                     planner.layout.find_column(name).filter(|(column, _)| column.collation.is_none())?;
                 follows_boolean_column = target_column.codec.kind == TypeKind::Boolean;
@@ -108,12 +110,14 @@ pub(super) fn translate_default(
         Affinity::None => "",
     };
     let db = Connection::open_in_memory().ok()?;
+    // The line breaks end any `--` comment in the default.
     let sql = if is_single_name { sql.to_owned() } else { format!("({sql}\n)") };
     db.execute_batch(&format!("CREATE TABLE t (c {affinity_type} DEFAULT {sql}\n); INSERT INTO t DEFAULT VALUES"))
         .ok()?;
     let value = db.query_row("SELECT c FROM t", [], |row| row.get_ref(0).map(to_source_value)).ok()?;
 
     let mut codec: ColumnCodec = target_column.codec.clone();
+    // Let a number become text, or text a number, as the target's type requires.
     codec.allows_coercion = true;
     Some(planner.server.literal(&codec.encode(&value).ok()?))
 }
@@ -128,6 +132,7 @@ fn translate_current_time(dialect: Dialect, tokens: &[Token], kind: TypeKind) ->
     let words = words.collect::<Vec<_>>().join(" ");
 
     let is_now = matches!(words.as_str(), "current_timestamp" | "datetime now" | "datetime");
+    // The expression that litepost's inbox uses. 2440587.5 is the Julian day of the Unix epoch.
     let is_epoch_millis = words == "cast round julianday now 2440587.5 86400000.0 as integer";
     let is_precise_now = is_epoch_millis
         || (words.starts_with("strftime %y-%m-%d") && words.contains("%h:%m:%") && words.ends_with(" now"));

@@ -150,6 +150,7 @@ fn validate_preexisting_foreign_keys(
         let is_unrelated = joined_tables.iter().all(Option::is_none);
         let is_added_by_cutover =
             |child: &TableLayout| server::named_foreign_keys(&server, child).iter().any(|(_, name)| *name == key.name);
+        // Replication does not write a table that an earlier cutover has handed to the application.
         let was_written = joined_tables.iter().flatten().any(|layout| !layout.is_handed_over);
         if is_unrelated || child_layout.is_some_and(is_added_by_cutover) || (key.is_valid && !was_written) {
             continue;

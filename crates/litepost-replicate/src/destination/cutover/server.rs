@@ -89,10 +89,13 @@ pub(super) fn plan_table(
     }
 
     plan_checks(planner, plan);
+    // Further indexes keep values unique: a bytewise one for each unique index whose collation the target lacks, and
+    // one for the primary key's collation.
     let binary_indexes: Vec<Index> =
         source.indexes.iter().filter_map(|index| binary_collation_index(planner, index)).collect();
     for index in source.indexes.iter().chain(&binary_indexes).chain(&collated_key_index(planner)) {
         plan_index(planner, index, plan);
+        // In MySQL, a unique index on long columns holds hashes, so queries need a second one.
         if let Some(lookup) = lookup_index(planner, index) {
             plan_index(planner, &lookup, plan);
         }
@@ -160,7 +163,8 @@ fn plan_auto_increment(planner: &TableCutoverPlanner<'_>, plan: &mut CutoverPlan
     }
 }
 
-/// A column becomes generated only if the target computes the same value for every row.
+/// Plans to turn a column that was replicated as plain values into a generated one, if the target computes the same
+/// value for every row. Otherwise reports that it stays plain.
 fn plan_generated_column(
     session: &mut dyn TargetSession,
     planner: &TableCutoverPlanner<'_>,
@@ -186,6 +190,7 @@ fn plan_generated_column(
         if planner.existing_column(target_column).is_some() { session.query(&mismatch_query) } else { Ok(Vec::new()) };
     match mismatches {
         Ok(rows) if !rows.is_empty() => plan.report_omission(&description, "the target would compute other values"),
+        // PostgreSQL cannot make an existing column generated.
         Ok(_) if planner.is_postgres() => {
             plan.add_action(
                 &description,
@@ -299,12 +304,14 @@ fn index_part_sql(planner: &TableCutoverPlanner<'_>, index: &Index, part: &Index
 
     let order = if part.descending { " DESC" } else { "" };
     match (part.collation.as_str(), target_column.map(|target_column| target_column.codec.kind)) {
-        // A prefix would refuse different values that start alike.
+        // MySQL cannot index a whole TEXT or BLOB. A unique index uses a hash, because a prefix would refuse different
+        // values that start alike.
         ("BINARY", _)
             if index.unique && target_column.is_some_and(|target_column| planner.is_long_in_mysql(target_column)) =>
         {
             Ok(format!("(sha2({sql}, 256))"))
         }
+        // MySQL limits a key's size, so other indexes take a prefix of a column whose maximum length is large.
         ("BINARY", Some(TypeKind::Text { max, .. } | TypeKind::Bytes { max, .. }))
             if !planner.is_postgres() && !index.unique && max > 255 =>
         {
@@ -322,6 +329,7 @@ fn index_part_sql(planner: &TableCutoverPlanner<'_>, index: &Index, part: &Index
     }
 }
 
+/// Plans to create one of the source's indexes unless the target has it, or reports why it cannot be translated.
 fn plan_index(planner: &TableCutoverPlanner<'_>, index: &Index, plan: &mut CutoverPlan) {
     let name = planner.index_name(index);
     if planner.has_index_or_constraint(&name) {

@@ -134,6 +134,7 @@ fn build_indexes_on_copy(
         return session.rollback().map(|()| Err(reason));
     }
 
+    // In PostgreSQL a failed statement aborts the transaction, so each trial is rolled back to a savepoint.
     let savepoint_steps =
         |verb: &str| Vec::from_iter((!is_mysql).then(|| TransactionStep::Sql(format!("{verb}SAVEPOINT litepost"))));
     session.run_uncommitted(&savepoint_steps(""))?;
@@ -148,6 +149,7 @@ fn build_indexes_on_copy(
 
     session.rollback()?;
     if is_mysql {
+        // MySQL's rollback does not remove a temporary table.
         session.query(&format!("DROP TEMPORARY TABLE {TRIAL_TABLE}"))?;
     }
     Ok(Ok(refusals))

@@ -11,9 +11,9 @@ pub(in crate::destination) struct LayoutOptions {
     pub(in crate::destination) allows_rounding: bool,
     pub(in crate::destination) allows_discarding: bool,
     /// Whether the source is fenced, so that rows without a record may be the application's live data.
-    pub(in crate::destination) protects_rows: bool,
+    pub(in crate::destination) protects_cut_over_rows: bool,
     /// Whether `overwrite` no longer takes a table from another source.
-    pub(in crate::destination) yields_tables: bool,
+    pub(in crate::destination) spares_other_sources: bool,
     /// Whether this epoch of the source has committed a position in the target.
     pub(in crate::destination) has_position: bool,
     /// Set if the source is one of many.

@@ -95,7 +95,7 @@ impl LibsqlSession {
         };
 
         Err(match error.map(|error| self.to_step_fault(error)) {
-            // A failed guard overflows on purpose.
+            // A guard, which checks that a row is still as expected, fails by overflowing on purpose.
             Some(StepFault::Rejected { message, .. }) if message.to_lowercase().contains("integer overflow") => {
                 StepFault::GuardFailed
             }
@@ -131,6 +131,8 @@ impl LibsqlSession {
             // Named like the columns of a VALUES list.
             let columns: Vec<String> = (1..=*values_per_row).map(|number| format!("column{number}")).collect();
             statements.push(format!("CREATE TABLE {table} ({})", columns.join(", ")));
+            // The query replaces the statement's list of rows. SQLite advises a WHERE before an upsert clause, so that
+            // its ON is not read as that of a join.
             self.pending_statements.push(format!("{head}SELECT * FROM {table} WHERE true ORDER BY rowid{tail}"));
             self.pending_statements.push(format!("DROP TABLE {table}"));
             self.staged_template = Some(Arc::clone(&batch.template));
@@ -158,7 +160,8 @@ impl LibsqlSession {
             .map(|row| format!("DROP TABLE IF EXISTS {}", self.server.quote(&super::text_at(row, 0))))
             .collect();
 
-        self.staging_prefix = format!("{prefix}_{}", short_hash(&litepost_engine::rng::identity()));
+        let random_id = litepost_engine::rng::identity();
+        self.staging_prefix = format!("{prefix}_{}", short_hash(&random_id));
         if drop_statements.is_empty() { Ok(()) } else { self.run_transaction(&drop_statements, WHOLE_TABLE_TIMEOUT) }
     }
 }
@@ -217,6 +220,7 @@ impl TargetSession for LibsqlSession {
                 )),
                 _ => {}
             }
+            // Later rows need a new staging table, so that they are applied after this statement.
             self.staged_template = None;
             self.pending_statements.push(step.sql());
         }

@@ -38,6 +38,7 @@ pub(in crate::destination) struct MySqlSession {
 }
 
 impl MySqlSession {
+    /// Connects, applies the session's settings, and reads the server's variant and limits.
     pub(in crate::destination) fn connect(database: &Database) -> Result<Self, Error> {
         let runtime = BlockingRuntime::new()?;
         let conn = runtime.block_on(database.limits.connect, async {
@@ -52,6 +53,7 @@ impl MySqlSession {
             .query("SELECT @@version, @@max_allowed_packet, @@lower_case_table_names, @@collation_database")?
             .pop()
             .unwrap_or_default();
+        // Both collations compare bytes and respect trailing spaces, as SQLite does.
         session.server.collation = "utf8mb4_0900_bin";
         if text_at(&row, 0).contains("MariaDB") {
             session.server.is_mariadb = true;
@@ -61,11 +63,13 @@ impl MySqlSession {
         }
 
         let max_packet_bytes = usize::try_from(integer_at(&row, 1)).unwrap_or(0);
-        session.server.max_statement_bytes = max_packet_bytes.saturating_sub(1024);
+        let packet_margin_bytes = 1024;
+        session.server.max_statement_bytes = max_packet_bytes.saturating_sub(packet_margin_bytes);
         session.server.ignores_table_name_case = bool_at(&row, 2);
         session.server.requires_primary_key =
             session.query(REQUIRES_PRIMARY_KEY_QUERY)?.iter().any(|row| text_at(row, 1) == "ON");
 
+        // Give literals the database's collation, if that belongs to the session's character set.
         let database_collation = text_at(&row, 3);
         if database_collation.starts_with("utf8mb4_") {
             session.query("SET collation_connection = @@collation_database")?;

@@ -48,10 +48,12 @@ pub(in crate::destination) struct PostgresSession {
 impl PostgresSession {
     pub(in crate::destination) fn connect(database: &Database) -> Result<Self, Error> {
         let runtime = BlockingRuntime::new()?;
+        // `connect` has its own timeout, so this long one is only an outer bound.
         let OpenConnection { client, settings, .. } = runtime
             .block_on(WHOLE_TABLE_TIMEOUT, async { database.connect().await.map_err(StepFault::Unavailable) })?;
 
         let server = ServerProfile::new(Dialect::Postgres);
+        // Each transaction applies the URL's settings again; `true` makes them local to it.
         let set_config_sql = |(name, value): &(String, String)| {
             ["SELECT pg_catalog.set_config(", &server.text_literal(name), ", ", &server.text_literal(value), ", true);"]
                 .concat()
@@ -124,7 +126,8 @@ impl PostgresSession {
 
 /// Classifies a driver error, and sets a rejection's `context` to the quoted name of the column that caused it.
 fn to_step_fault(error: &tokio_postgres::Error) -> StepFault {
-    let mut fault = StepFault::from(errors::sort(error));
+    let classified_error = errors::sort(error);
+    let mut fault = StepFault::from(classified_error);
     if let (StepFault::Rejected { message, context, .. }, Some(error)) = (&mut fault, error.as_db_error()) {
         // litepost's own checks fail on purpose, with these texts in the message.
         if error.message().contains(GUARD_FAILED_MESSAGE) {
@@ -136,6 +139,7 @@ fn to_step_fault(error: &tokio_postgres::Error) -> StepFault {
             return fault;
         }
 
+        // PostgreSQL writes `COPY t, line 1, column c: "value"`, or `Key (a, b)=(1, 2) already exists`.
         let copy_column = error.where_().and_then(|location| {
             let (_, column_and_value) = location.split_once(", column ")?;
             column_and_value.split(": ").next()

@@ -61,7 +61,8 @@ pub(super) fn invalidate_step(server: &ServerProfile, table: &str, column: Optio
     ))
 }
 
-/// Fails with [`StepFault::GuardFailed`] unless the source's copy is still valid.
+/// A step that fails with [`StepFault::GuardFailed`] unless the source `tag` is still recorded to have copied the
+/// shared table with the planned shape, which is a hash of its columns and key.
 pub(in crate::destination) fn require_valid_step(
     server: &ServerProfile,
     tag: &SourceTag,

@@ -18,7 +18,9 @@ use crate::destination::type_map::TypeMap;
 use crate::destination::value::TypeKind;
 use crate::destination::{ReplicaOwner, ReplicaSchema, refused};
 
-/// Compares one source's tables with the target's shared tables, and decides how each is stored. Changes nothing.
+/// Compares one source's tables with the target's shared tables, and decides how each is stored. Changes nothing. `tag`
+/// is the column and the name that mark this source's rows. Each table has a record of its own, and a copy record for
+/// each source that has filled it.
 pub(in crate::destination) fn read_layouts(
     session: &mut dyn TargetSession,
     tag: &SourceTag,
@@ -36,9 +38,8 @@ pub(in crate::destination) fn read_layouts(
     // file.
     let is_own = |record: &TableRecord| record.origin == owner.origin && record.epoch == Some(owner.epoch);
     let is_of_other_replica = |record: &TableRecord| {
-        is_own(record)
-            && record.replica.as_ref() != Some(&owner.destination)
-            && schema.table_sql(&record.source).is_some()
+        let source_has_table = || schema.table_sql(&record.source).is_some();
+        is_own(record) && record.replica.as_ref() != Some(&owner.destination) && source_has_table()
     };
     let removed_tables =
         copy_records.iter().filter(|(name, record)| !names.contains(&name.as_str()) && !is_of_other_replica(record));
@@ -133,8 +134,8 @@ fn type_for_new_column(type_map: &TypeMap<'_>, layout: &TableLayout, column_inde
     })
 }
 
-/// Whether the user or this source's values ask for `desired_type`. A source without values may have chosen
-/// `existing_type`.
+/// Whether a shared column should change to `desired_type`: the user has chosen it, or only it holds this source's
+/// sampled values. A source without values may have chosen `existing_type`.
 fn needs_retype(
     type_map: &TypeMap<'_>,
     layout: &TableLayout,
@@ -161,7 +162,7 @@ fn require_shared_table(
     record: Option<&TableRecord>,
 ) -> Result<(), Error> {
     match record.and_then(|record| record.source_column.as_ref()) {
-        Some(column) if *column == tag.column => require_marker(name, table),
+        Some(column) if *column == tag.column => require_litepost_comment(name, table),
         Some(column) => Err(refused(
             format!("the target's table {name} has the source column {column}, and not {}", tag.column),
             "give all sources the same source column",
@@ -173,7 +174,7 @@ fn require_shared_table(
     }
 }
 
-pub(super) fn require_marker(name: &str, table: &ExistingTable) -> Result<(), Error> {
+pub(super) fn require_litepost_comment(name: &str, table: &ExistingTable) -> Result<(), Error> {
     if table.has_litepost_marker {
         return Ok(());
     }
@@ -202,6 +203,7 @@ fn require_independent_rows(
         return Ok(());
     }
 
+    // Find a unique or exclusion index whose key lacks the column that names each row's source.
     let server = session.server();
     let sql = format!(
         "SELECT indexrelid::regclass FROM pg_index JOIN pg_attribute ON attrelid = indrelid AND attname = {} \
@@ -294,6 +296,7 @@ pub(in crate::destination) fn with_shared_table_hint(
     // Only conversions that keep the other sources' values are suggested.
     let suggest_type =
         |sql_type| format!("correct the row, or {}", conversion_hint(server, layout, &target_column.name, sql_type));
+    // The type that this source would have chosen, if the shared column has another.
     let desired_type = differing_desired_type(server, layout, target_column);
     let hint = match target_column.codec.kind {
         _ if target_column.sql_type == "text" => "correct the row, or exclude the column".to_owned(),

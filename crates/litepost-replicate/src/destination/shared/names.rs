@@ -77,7 +77,8 @@ fn may_bind_condition(server: &ServerProfile, owner: &ReplicaOwner) -> String {
     )
 }
 
-/// Fails if the file may not use the name. Changes nothing.
+/// Fails unless the file `owner` may use the source name `name`, which marks its rows in shared tables. Changes
+/// nothing.
 pub(super) fn check_name(
     session: &mut dyn TargetSession,
     name: &str,
@@ -129,7 +130,8 @@ fn assign_name_step(server: &ServerProfile, name: &str, owner: &ReplicaOwner, co
     ))
 }
 
-/// Gives the name to the file, or fails if it may not have it.
+/// Reserves the source name `name`, which marks rows in shared tables, for the file `owner`. Fails if that file may not
+/// have it.
 pub(in crate::destination) fn bind_name(
     session: &mut dyn TargetSession,
     name: &str,
@@ -148,7 +150,8 @@ pub(in crate::destination) fn bind_name(
     check_name(session, name, owner).map(drop)
 }
 
-/// Locks the name until the transaction ends. Fails with [`StepFault::GuardFailed`] unless the file still has it.
+/// A step that locks a source's name until the transaction ends, by updating its row. It fails with
+/// [`StepFault::GuardFailed`] unless the name still belongs to the file `owner`.
 pub(in crate::destination) fn lock_name_step(
     server: &ServerProfile,
     name: &str,
@@ -163,11 +166,13 @@ pub(in crate::destination) fn lock_name_step(
     TransactionStep::Guard { table: SOURCES_TABLE, set: "last_commit = now()".into(), filter }
 }
 
-/// Takes the name from its file, and forgets that file's position. The locks are taken in the order of a source's transaction.
+/// Takes a source name from the file that has it, and deletes that file's position in the ledger. The locks are taken
+/// in the same order as in a source's transaction.
 fn release_name_steps(server: &ServerProfile, name: &str) -> Vec<TransactionStep> {
     let name = server.text_literal(name);
     let [delete_position, delete_state] =
         ReplicaLedgerSql::delete_origin_steps(&format!("(SELECT origin FROM {SOURCES_TABLE} WHERE name = {name})"));
+    // `former` lists the files that have lost the name, so that they do not take it back by themselves.
     let assignments = "origin = NULL, former = array_remove(former || origin, NULL), last_commit = NULL";
     vec![
         delete_position,
@@ -176,7 +181,8 @@ fn release_name_steps(server: &ServerProfile, name: &str) -> Vec<TransactionStep
     ]
 }
 
-/// Gives the name to the file in any case. Returns whether [`bind_name`] would have refused that.
+/// Gives the source name `name` to the file `owner`, even if another file has it. Returns whether [`bind_name`] would
+/// have refused that.
 pub(in crate::destination) fn take_over(
     session: &mut dyn TargetSession,
     name: &str,
@@ -188,17 +194,18 @@ pub(in crate::destination) fn take_over(
     }
 
     let mut steps = release_name_steps(session.server(), name);
-    steps.push(assign_name_step(session.server(), name, owner, "true"));
+    let always_true_sql = "true";
+    steps.push(assign_name_step(session.server(), name, owner, always_true_sql));
     session.run_and_commit(&steps)?;
     Ok(true)
 }
 
-/// Fences a source and deletes its rows, in one transaction.
+/// Releases a source's name, which stops its writes, and deletes its rows from all shared tables, in one transaction.
 pub(in crate::destination) fn remove_source(session: &mut dyn TargetSession, name: &str) -> Result<(), Error> {
     let server = session.server().clone();
     session.run_uncommitted(&release_name_steps(&server, name))?;
 
-    // Only now can the source fill no further table.
+    // The tables are listed after the release, so that the source cannot fill another one meanwhile.
     let records = TableRecord::read_all(session)?;
     let tables = existing::read_tables(session, &records.keys().map(String::as_str).collect::<Vec<_>>())?;
 
@@ -207,7 +214,7 @@ pub(in crate::destination) fn remove_source(session: &mut dyn TargetSession, nam
         let Some(column) = record.source_column else { continue };
         let tag = SourceTag { column, name: name.to_owned() };
         if let Some(existing) = tables.get(&table) {
-            super::layout::require_marker(&table, existing)?;
+            super::layout::require_litepost_comment(&table, existing)?;
             steps.push(TransactionStep::SlowSql(tag.delete_rows_sql(&server, &table)));
         }
         steps.push(TransactionStep::Sql(copies::delete_record_sql(&server, &tag, &table)));
