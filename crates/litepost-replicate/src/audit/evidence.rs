@@ -70,6 +70,8 @@ impl SchemaObjectOrder {
                 if let Some(table_id) = changes::table_id_of_trigger(&name) {
                     order.newest_change_triggers.insert(table_id.to_owned(), rowid);
                 }
+                // The seal is a marker that litepost creates after the change triggers, skipping one rowid. Only VACUUM
+                // or recreating the seal closes that gap.
                 if name == SEAL_TRIGGER {
                     order.seal_rowid = Some(rowid);
                     order.has_gap_before_seal = rowid > previous_rowid + 1;
@@ -89,7 +91,8 @@ pub(super) fn is_sealed(connection: &Connection) -> rusqlite::Result<bool> {
         .map(|order| order.has_gap_before_seal || order.newest_change_triggers.is_empty())
 }
 
-/// Makes the seal the newest object, or drops it if no table is captured. Needs the transaction that saves the audit.
+/// Recreates the seal, a trigger that does nothing, as the newest schema object. The next audit can then tell which
+/// triggers were created after it. Only drops it if no table is captured. Needs the transaction that saves the audit.
 pub(crate) fn renew_seal(tx: &Connection) -> rusqlite::Result<()> {
     tx.execute_batch(&format!("DROP TRIGGER IF EXISTS main.{SEAL_TRIGGER}"))?;
     if SchemaObjectOrder::read(tx)?.newest_change_triggers.is_empty() {
@@ -119,7 +122,7 @@ pub(super) fn find_suspect_tables(
     }
 
     // The seal is a trigger that litepost creates after all change triggers. Without it, the count or the log, no table
-    // can be cleared.
+    // can be ruled out.
     let has_log = snapshot.table_exists(Some("main"), "litepost_outbox")?;
     let (Some(seal_rowid), Some(unexplained_statements), true) =
         (schema_order.seal_rowid, unexplained_statements, has_log)
@@ -127,9 +130,11 @@ pub(super) fn find_suspect_tables(
         return Ok(schema_order.newest_change_triggers.into_keys().collect());
     };
 
+    // The marks are the seal's rowid, unless it was renumbered, and the end of the log (`head`).
     let current_marks = AuditMarks::read(snapshot)?;
     let catalog = catalog::read(snapshot)?;
     let seal_has_moved = current_marks.seal.is_none() || current_marks.seal != previous_marks.seal;
+    // If the log has become shorter, the old position is meaningless, and all events are counted.
     let audited_seq = if previous_marks.head <= current_marks.head { previous_marks.head } else { 0 };
     let write_counts = RowWriteCounts::read(snapshot, audited_seq)?;
     // A column can also be added under another name, and renamed once the old one is gone.
@@ -145,7 +150,7 @@ pub(super) fn find_suspect_tables(
         let may_all_be_recreated = seal_has_moved && unexplained_statements >= 2 * triggers_up_to_seal as u64;
         let mut is_suspect = *trigger_rowid > seal_rowid || may_all_be_recreated;
 
-        // The triggers are cleared, but the last column may still have been dropped and added again.
+        // The triggers were not recreated, but the last column may still have been dropped and added again.
         if let Some(table) = catalog.table(table_id).filter(|_| !is_suspect) {
             let may_be_new = |index: &Index| {
                 let follows_seal = schema_order.index_rowids.get(&index.name).is_some_and(|rowid| *rowid > seal_rowid);
@@ -253,7 +258,8 @@ impl RowWriteCounts {
     /// Counts the row writes after `after_seq` by topic. The counts are unknown (`None`) if the log was pruned since
     /// the migration, or is too long.
     fn read(snapshot: &Connection, after_seq: i64) -> rusqlite::Result<Self> {
-        if snapshot.prepare(READ_SETTING)?.exists([meta::SCHEMA_UNSEEN_PRUNED])? {
+        let was_pruned_since_migration = snapshot.prepare(READ_SETTING)?.exists([meta::SCHEMA_UNSEEN_PRUNED])?;
+        if was_pruned_since_migration {
             return Ok(Self(None));
         }
 

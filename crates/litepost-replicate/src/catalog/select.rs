@@ -7,7 +7,8 @@ use crate::{Error, ReplicationOptions};
 /// The chosen tables, without their excluded columns and with their target types.
 ///
 /// Indexes, checks and foreign keys that use something left out are removed, and a generated column that does so
-/// becomes an ordinary one. A removed unique index still evicts rows, so probes need the table of the whole catalog.
+/// becomes an ordinary one. REPLACE still deletes the rows that conflict in a removed unique index, so the triggers
+/// that look for such rows must be built from the whole catalog.
 ///
 /// A name that matches nothing is an error.
 pub fn select(catalog: &Catalog, options: &ReplicationOptions) -> Result<Catalog, Error> {
@@ -70,6 +71,7 @@ pub fn select_existing(catalog: &Catalog, options: &ReplicationOptions) -> Resul
         .skipped
         .iter()
         .filter(|skipped| options.selects_table(&skipped.name) && !is_shadow_of_excluded_table(skipped));
+    // `keyless` is for tables that have yet to be given a key; a selection has none.
     Ok(Catalog { tables, skipped: skipped.cloned().collect(), keyless: Vec::new() })
 }
 

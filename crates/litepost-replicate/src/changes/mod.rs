@@ -158,7 +158,9 @@ pub fn lacks(connection: &Connection) -> Result<Vec<(String, IncompleteReason)>,
         // A hash of the table's columns, key and triggers. The record has the one from when capture was installed.
         let fingerprint = catalog.table(&table_id).map(|table| state::fingerprint(table, &triggers));
         let table_exists = fingerprint.is_some();
-        let audit_found_new_gap = table_exists && record.gaps != audit.gap_count(&table_id);
+        // The audit counts a gap whenever a migration may have changed the table without events.
+        let gap_count_at_install = record.gaps;
+        let audit_found_new_gap = table_exists && gap_count_at_install != audit.gap_count(&table_id);
         if fingerprint != record.fingerprint || audit_found_new_gap {
             incomplete_tables.push((table_id, IncompleteReason::Interrupted));
         } else if table_exists && unfinished_snapshots.contains(&table_id) {
@@ -262,7 +264,8 @@ fn preview_plan(
     let snapshot = connection.transaction()?;
     if !declaration.tables.is_empty() {
         litepost::schema::require_known(&snapshot)?;
-        // Under `trusted_schema = OFF`, the guard of format 1 would fail the application's writes.
+        // Under `trusted_schema = OFF`, the trigger that validates events in schema version 1 would fail the
+        // application's writes.
         if litepost::schema::version(&snapshot)? == SchemaState::Older(1) {
             let message = "change events need schema version 2".to_owned();
             return Err(StoreError::Refused { message, way_out: "run `litepost migrate`" }.into());

@@ -229,8 +229,9 @@ fn append_table_chunk(
         if let Some(since_seq) = position.since {
             transaction.execute_batch(&stream.snapshot_completed_sql(since_seq))?;
         }
+        // Deleting the position marks the snapshot as finished.
         store_position(&transaction, &table_id, None)?;
-        // An interruption starts the snapshot again, so this one began after the last of them.
+        // An interruption of capture restarts the snapshot, so this one covers all changes that were missed.
         if let Some(record) =
             state::read_records(&transaction)?.remove(&table_id).filter(|record| record.needs_snapshot)
         {

@@ -30,6 +30,8 @@ const TIME_AND_POSITION_SQL: &str = "CAST((julianday('now') - 2440587.5) * 86400
 /// than `cap` is omitted, and a byte of a BLOB takes `hex_width` bytes. In Debezium's format, `column2` marks a boolean
 /// column. Twenty decimals are the only format that gives every REAL back.
 fn encode_field_sql(format: ChangeFormat, hex_width: usize) -> String {
+    // The tags are `n` (NULL), `i` (integer), `?` (boolean), `r` (real), `t` (text, after its length), `b` (BLOB, in
+    // hex), and `u` or `U` (omitted).
     let (integer_tag, omitted_blob_field) = match format {
         ChangeFormat::Sqlite => ("'i'", "'u;'"),
         ChangeFormat::Debezium => ("iif(column2, '?', 'i')", "'U;'"),
@@ -109,12 +111,12 @@ impl ChangeStream<'_> {
     fn payload_sql(&self, operation: char, body_sql: &str) -> String {
         format!(
             "CAST('{MAGIC}{operation};' || {TIME_AND_POSITION_SQL} || {} || {body_sql} AS BLOB)",
-            literal(&self.source_members())
+            literal(&self.source_names_json())
         )
     }
 
     /// The payload field that names the app, the database and the table, as members of a JSON object.
-    fn source_members(&self) -> String {
+    fn source_names_json(&self) -> String {
         let [app, database, table] =
             [self.declaration.app.as_str(), self.declaration.database.as_str(), self.declared_table.name.as_str()]
                 .map(json_string);
@@ -180,7 +182,8 @@ impl CaptureTriggerBuilder<'_> {
     fn row_event_sql(&self, operation: char, event_type: &str, rows: &[&str]) -> String {
         let (body, size_cap_subquery) = self.body_sql(rows);
 
-        // SQLite refuses to drop a column that a trigger cannot do without. Once it is gone, its name resolves to these.
+        // SQLite refuses to drop a column that a trigger cannot do without. So an outer query defines `OLD` and
+        // `NEW` again, as rows of NULLs, and the name of a dropped column resolves to those.
         let null_columns =
             self.columns.iter().map(|name| format!("NULL AS {}", quote(name))).collect::<Vec<_>>().join(", ");
         let fallback_rows =
@@ -235,9 +238,13 @@ impl CaptureTriggerBuilder<'_> {
         let hex_width = 2 * bytes_per_char;
         let value_count = values.len();
         let values = values.join(", ");
+        // Besides the values, a payload has the format's marker, the source's names, the header and each field's tag.
         // The two further fields are the time and the position.
         let overhead_bytes = bytes_per_char
-            * (MAGIC.len() + self.stream.source_members().len() + header.len() + MAX_FIELD_CHARS * (value_count + 2));
+            * (MAGIC.len()
+                + self.stream.source_names_json().len()
+                + header.len()
+                + MAX_FIELD_CHARS * (value_count + 2));
 
         // `cap` is the size above which a value is left out: no limit if all fit, an equal share otherwise, and
         // negative if not even the names fit. Its subquery has no FROM, so SQLite does not copy it into each use.
@@ -280,6 +287,8 @@ impl CaptureTriggerBuilder<'_> {
 /// SQL for one value of an event's key. A key must be valid text that fits in a header, so anything else is written in
 /// hex. `format_text` wraps the SQL for a value that is neither NULL nor a number.
 fn key_part_sql(value: &str, format_text: impl Fn(&str) -> String) -> String {
+    // Printable ASCII passes at once. Other text is checked for control characters and invalid encoding, one character
+    // at a time. That takes quadratic time, so long text counts as unprintable.
     let is_printable = format!(
         "CASE WHEN typeof({value}) = 'blob' OR instr({value}, char(0)) THEN 0 WHEN {value} NOT GLOB '*[^ -~]*' THEN 1 \
          WHEN length({value}) <= {MAX_CHECKED_KEY_CHARS} THEN NOT EXISTS (WITH RECURSIVE litepost_at(i) AS \

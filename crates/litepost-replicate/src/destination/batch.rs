@@ -61,7 +61,8 @@ impl StatementTemplate {
     /// The fastest way to insert many new rows.
     pub(super) fn bulk_load(server: &ServerProfile, layout: &TableLayout) -> Arc<Self> {
         if server.dialect != Dialect::Postgres {
-            return Self::insert(server, layout, false);
+            let replaces_existing = false;
+            return Self::insert(server, layout, replaces_existing);
         }
 
         let written_columns = || layout.target_columns.iter().filter(|target_column| !target_column.is_generated);
@@ -310,6 +311,7 @@ pub(super) fn encode_row(
 }
 
 /// The literals of a key; `None` if no row of the target can have it.
+/// That is assumed if a value is NULL, does not fit its column, or would fill half of the longest statement.
 pub(super) fn key_literals<'a>(
     server: &ServerProfile,
     layout: &TableLayout,
@@ -322,6 +324,7 @@ pub(super) fn key_literals<'a>(
         let literal =
             Some(server.literal(&target_value)).filter(|literal| literal.len() < server.max_statement_bytes / 2)?;
 
+        // PostgreSQL takes a quoted literal in a VALUES list as text, so other types need a cast.
         let needs_no_cast = server.dialect != Dialect::Postgres
             || matches!(target_column.codec.kind, TypeKind::Text { padded: false, .. });
         Some(if needs_no_cast { literal } else { format!("{literal}::{}", target_column.sql_type) })

@@ -89,12 +89,14 @@ pub(super) fn read_foreign_keys(session: &mut dyn TargetSession) -> Result<Vec<F
         return Ok(Vec::new());
     }
 
+    // `{add}` becomes the expression that builds the statement which recreates a key.
     let rows = session.query(&FOREIGN_KEYS_QUERY.replace("{add}", ADD_FOREIGN_KEY_SQL))?;
     let keys = rows.iter().map(|row| ForeignKey {
         name: text_at(row, 0),
         table: text_at(row, 1),
         is_valid: bool_at(row, 2),
         add_sql: text_at(row, 3),
+        // Each side takes two result columns: the table's name, and a JSON array of its columns.
         child: table_columns_at(row, 4),
         parent: table_columns_at(row, 6),
     });

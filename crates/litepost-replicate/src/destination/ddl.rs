@@ -67,12 +67,14 @@ pub(super) fn plan_reset(server: &ServerProfile, layout: &TableLayout) -> TableR
         || layout.target_columns.iter().any(|target_column| target_column.change == ColumnChange::Retype);
     let clauses = alter_clauses(server, layout, existing);
     let alter_sql = |table: &str| (!clauses.is_empty()).then(|| format!("ALTER TABLE {table} {}", clauses.join(", ")));
+    // Nothing may be deleted from a table that is used only because it was empty.
     let delete_sql = layout.may_delete_rows.then(|| format!("DELETE FROM {table}"));
 
     match server.dialect {
         Dialect::Postgres => reset.before_rows.extend(delete_sql.into_iter().chain(alter_sql(&table))),
         // The old rows cannot take the new type or key, and deleting them first would be visible.
         Dialect::MySql(_) if changes_key_or_type => {
+            // So the rows go to a new shadow table, which replaces the old one after the commit.
             let [new_table, old_table] =
                 ["new", "old"].map(|age| format!("litepost_{age}_{}", short_hash(&layout.name)));
             reset.before_transaction.extend([
@@ -120,6 +122,7 @@ fn plan_rowid_index(server: &ServerProfile, layout: &TableLayout, reset: &mut Ta
         .target_columns
         .iter()
         .any(|target_column| target_column.name == ROWID_COLUMN && target_column.change == ColumnChange::Add);
+    // MySQL commits DDL at once, so there it must precede the transaction.
     if is_added && !layout.is_created_by_litepost() {
         let statements = if server.dialect == MYSQL { &mut reset.before_transaction } else { &mut reset.before_rows };
         statements.push(format!(
@@ -128,6 +131,7 @@ fn plan_rowid_index(server: &ServerProfile, layout: &TableLayout, reset: &mut Ta
             server.qualified_table(&layout.name)
         ));
     } else if server.dialect == Dialect::Sqlite && layout.dropped_columns.iter().any(|name| name == ROWID_COLUMN) {
+        // This comes first, because SQLite cannot drop an indexed column.
         reset.before_rows.insert(0, format!("DROP INDEX IF EXISTS {}", rowid_index_name(layout)));
     }
 }
@@ -150,6 +154,7 @@ fn column_definition(server: &ServerProfile, name: &str, sql_type: &str) -> Stri
 
 /// The statements that create a table with only its primary key, and mark it as created by litepost.
 pub(super) fn create_table_sql(server: &ServerProfile, layout: &TableLayout) -> Vec<String> {
+    // A shared table starts with a column that names each row's source. Extra columns exist only in the target.
     let tag_column = layout.source_tag.iter().map(|tag| column_definition(server, &tag.column, "text"));
     let replicated_columns = layout
         .target_columns
@@ -209,6 +214,7 @@ fn alter_clauses(server: &ServerProfile, layout: &TableLayout, existing: &Existi
             ColumnChange::Retype if is_mysql => {
                 Some(format!("MODIFY COLUMN {}{not_null}", column_definition(server, name, sql_type)))
             }
+            // The table is emptied first, so `USING NULL` loses nothing, and it needs no cast between the types.
             ColumnChange::Retype => Some(format!("ALTER COLUMN {} TYPE {sql_type} USING NULL", server.quote(name))),
         });
     }
@@ -256,6 +262,7 @@ pub(super) fn temporary_key_clause(server: &ServerProfile, layout: &TableLayout)
 fn preserve_extra_values(server: &ServerProfile, layout: &TableLayout, reset: &mut TableResetSql) {
     let extra_names: Vec<&str> =
         layout.extra_columns.iter().filter(|column| !column.is_generated).map(|column| column.name.as_str()).collect();
+    // A backup is useful only if rows are deleted, and the primary key can match the old rows with the new ones.
     if extra_names.is_empty()
         || !layout.may_delete_rows
         || !has_unchanged_key(layout, server)

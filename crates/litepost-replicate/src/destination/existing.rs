@@ -130,6 +130,7 @@ fn query_catalog(session: &mut dyn TargetSession, query: &str, names: &[&str]) -
 
 /// Whether all of these tables exist.
 pub(super) fn has_tables(session: &mut dyn TargetSession, names: &[&str]) -> Result<bool, StepFault> {
+    // `query_catalog` replaces `{here}` with a filter for these names in the current schema.
     let rows = match session.server().dialect {
         Dialect::Postgres => query_catalog(session, "SELECT c.relname FROM pg_class c WHERE {here}", names)?,
         Dialect::MySql(_) => {
@@ -165,6 +166,7 @@ pub(super) fn read_tables(
             primary_key_name: text_at(&row, 5),
             oid: integer_at(&row, 6),
             has_triggers: bool_at(&row, 7),
+            // Inheritance, a rule or row security can apply a statement to other rows than it names.
             diverts_writes: bool_at(&row, 8),
             ..ExistingTable::default()
         };
@@ -218,6 +220,7 @@ fn read_sqlite_tables(
         let has_name =
             |row: &&SourceRow| text_at(row, TYPE) != "trigger" && text_at(row, NAME).eq_ignore_ascii_case(name);
         let Some(object) = objects.iter().find(has_name) else { continue };
+        // Token 1 is the word after CREATE: TABLE for an ordinary table, and UNIQUE for a unique index.
         let definition = tokens::tokenize(&text_at(object, SQL));
         let mut table = ExistingTable {
             is_table: definition.get(1).is_some_and(|token| token.is("table")),
@@ -249,6 +252,7 @@ fn read_sqlite_tables(
                     not_null: bool_at(&row, 3),
                     is_generated: integer_at(&row, 6) >= 2,
                     is_key: bool_at(&row, 5),
+                    // "inexact" stands for any collation under which different keys can be equal.
                     collation: if has_collated_key { "inexact".into() } else { String::new() },
                     has_default: bool_at(&row, 5) || !text_at(&row, 4).is_empty(),
                     ..ExistingColumn::default()

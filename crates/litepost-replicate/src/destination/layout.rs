@@ -255,11 +255,8 @@ pub(super) fn read_layouts(
     let removed_tables = tables_removed_from_source(&server, schema, origin, &records);
 
     let mut names: Vec<&str> = schema.tables.iter().map(|table| server.truncate_name(&table.name)).collect();
-    require_distinct_names(
-        &names,
-        |one, other| server.fold_table_name(one) == server.fold_table_name(other),
-        "tables",
-    )?;
+    let is_same_table = |one: &str, other: &str| server.fold_table_name(one) == server.fold_table_name(other);
+    require_distinct_names(&names, is_same_table, "tables")?;
     let lowercase_names: Vec<String> = names.iter().map(|name| name.to_ascii_lowercase()).collect();
     names.extend(lowercase_names.iter().filter(|_| server.dialect == Dialect::Postgres).map(String::as_str));
     names.extend(removed_tables.iter().map(|(name, _)| name.as_str()));
@@ -294,6 +291,7 @@ pub(super) fn read_layouts(
             schema.overwrite,
         )?;
         ownerships.push((name.to_owned(), ownership));
+        // The target's own migration history is left alone, as is a filled table that is only named like one.
         if matches!(ownership, TableOwnership::MigrationHistory | TableOwnership::Uncopied) {
             layouts.uncopied_tables.extend((ownership == TableOwnership::Uncopied).then(|| table.name.clone()));
             layouts.migration_tables.insert(table.name.clone(), (name.to_owned(), existing_table.unwrap_or_default()));
@@ -303,9 +301,11 @@ pub(super) fn read_layouts(
         let layout = initial_layout(&type_map, table, name, owner, existing_table, record);
         let mut layout = add_column_layouts(layout, &type_map, options)?;
         layout.stored_record = stored_record.cloned();
-        // Without a position, every table is copied anyway.
+        // Rows from another epoch of the source are replaced. If this epoch has no position in the target's ledger yet,
+        // every table is copied anyway.
         layout.needs_copy |= options.has_position && layout.has_other_epoch();
         apply_cutover_state(&mut layout, schema.overwrite, options);
+        // A free table is missing, empty or already this replica's, so it has no rows to overwrite.
         layout.may_delete_rows |= schema.overwrite && ownership != TableOwnership::Free;
         layouts.refusals.extend(
             (0..layout.target_columns.len())
@@ -318,6 +318,19 @@ pub(super) fn read_layouts(
     layouts.refusals.splice(0..0, refusals);
     layouts.overwrite_notes = overwrite_notes;
 
+    plan_removed_tables(&mut layouts, removed_tables, &existing_tables, schema);
+    layouts.added_foreign_keys = cutover::added_foreign_keys(&server, &layouts);
+    Ok(layouts)
+}
+
+/// Decides which tables are dropped from the target now that the source no longer has them. The user must have asked
+/// for that, and both the record and the table itself must say that litepost created it. The others stay as obsolete.
+fn plan_removed_tables(
+    layouts: &mut ReplicaLayout,
+    removed_tables: Vec<(&String, &TableRecord)>,
+    existing_tables: &BTreeMap<String, ExistingTable>,
+    schema: &ReplicaSchema,
+) {
     for (name, record) in removed_tables {
         let Some(table) = existing_tables.get(name) else { continue };
         if schema.drop_removed && record.created && table.has_litepost_marker {
@@ -326,8 +339,6 @@ pub(super) fn read_layouts(
             layouts.obsolete_tables.push(name.clone());
         }
     }
-    layouts.added_foreign_keys = cutover::added_foreign_keys(&server, &layouts);
-    Ok(layouts)
 }
 
 /// The names and records of the tables that this source has filled and no longer has, unless they were cut over.
@@ -340,7 +351,8 @@ fn tables_removed_from_source<'a>(
     let removed_tables = records.iter().filter(|(name, record)| {
         let is_replicated =
             schema.tables.iter().any(|table| server.fold_table_name(server.truncate_name(&table.name)) == **name);
-        record.origin == origin && !record.cut_over && !is_replicated && schema.table_sql(&record.source).is_none()
+        let is_in_source = || schema.table_sql(&record.source).is_some();
+        record.origin == origin && !record.cut_over && !is_replicated && !is_in_source()
     });
     removed_tables.collect()
 }
@@ -364,6 +376,7 @@ pub(super) fn require_distinct_names(
 }
 
 /// The layout of a table without its columns. `record` is what the target has recorded about it, for any source.
+/// It becomes `current_record` if it is this source's. `planned_record` replaces it when the table is copied.
 pub(super) fn initial_layout(
     type_map: &TypeMap<'_>,
     table: &Table,
@@ -434,6 +447,7 @@ fn add_column_layouts(
         if names.iter().any(|name| server.is_same_column(name, &column.name)) {
             continue;
         }
+        // The rowid column is litepost's own key for a table without one, so dropping it needs no permission.
         let may_drop = (type_map.schema.drop_removed && layout.is_created_by_litepost()) || column.name == ROWID_COLUMN;
         if may_drop && layout.planned_record.types.remove(&column.name).is_some() {
             layout.dropped_columns.push(column.name.clone());
@@ -462,6 +476,7 @@ fn apply_cutover_state(layout: &mut TableLayout, overwrite: bool, options: &Layo
     let is_retyped = current_record.zones != layout.planned_record.zones
         || names.any(|name| current_record.types.get(name) != layout.planned_record.types.get(name));
 
+    // `overwrite` takes a table back if its columns have changed, or in any case with `allows_discarding`.
     // An `overwrite` that was already set before the cutover is no request to undo it.
     let undoes_cutover = overwrite && !current_record.overwrote && (is_retyped || options.allows_discarding);
     layout.is_handed_over = !undoes_cutover;
@@ -559,6 +574,7 @@ pub(super) fn build_column_layout(
     }
 
     if is_key {
+        // A UUID or a time has many spellings, or forms. A key column accepts only one, so that keys cannot collide.
         codec.choose_key_form(
             layout.current_record.as_ref().and_then(|current_record| current_record.forms.get(&name)),
             samples,
@@ -589,6 +605,7 @@ pub(super) fn column_type_refusal(
     let column = format!("{}.{}", table.name, table.columns[column_index].name);
     let kind = target_column.codec.kind;
 
+    // A lossy type changes values in ways that litepost does not check, and `Other` is one that it does not know.
     if kind == TypeKind::Lossy || (target_column.is_key && !kind.can_be_key()) {
         let message = format!("the type {} cannot hold {column} exactly", target_column.sql_type);
         return Some(StartRefusal { message, hint: "choose another type for the column" });
@@ -613,6 +630,7 @@ pub(super) fn column_type_refusal(
     // In SQLite the same collation on both sides merges the same keys.
     let source_merges_keys =
         server.dialect == Dialect::Sqlite && table.key_collations.iter().any(|name| name != "BINARY");
+    // Keys are compared exactly only without a collation, or with one of MySQL's binary ones.
     let target_merges_keys = !collation.is_empty() && !collation.ends_with("_bin");
     (target_column.is_key && target_merges_keys && !source_merges_keys).then(|| StartRefusal {
         message: format!("the target's collation for {column} takes different keys for equal"),

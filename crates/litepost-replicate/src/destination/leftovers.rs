@@ -42,10 +42,11 @@ fn leftover_table_notes(
     let existing_tables = existing::read_tables(session, &records.keys().map(String::as_str).collect::<Vec<_>>())?;
     for (name, record) in records.iter().filter(|(_, record)| !other_replicas_tables.contains(&record.source)) {
         let table = session.server().qualified_table(name);
-        if ownership::valid_record(Some(record), existing_tables.get(name), &owner.origin).is_some()
-            && !session.query(&format!("SELECT 1 FROM {table} LIMIT 1"))?.is_empty()
-        {
-            let removal_sql = if record.created { "DROP TABLE" } else { "DELETE FROM" };
+        // The table may have been dropped or replaced since litepost filled it.
+        let is_same_table = ownership::valid_record(Some(record), existing_tables.get(name), &owner.origin).is_some();
+        if is_same_table && !session.query(&format!("SELECT 1 FROM {table} LIMIT 1"))?.is_empty() {
+            let is_created_by_litepost = record.created;
+            let removal_sql = if is_created_by_litepost { "DROP TABLE" } else { "DELETE FROM" };
             notes.push(leftover_note(&format!("table {}", record.source), &format!("{removal_sql} {table}")));
         }
     }

@@ -41,6 +41,7 @@ pub(super) fn lasting_notes(layouts: &ReplicaLayout, server: &ServerProfile, sch
     const OLD_DATA_HINT: &str =
         "the target keeps its old data; drop it there, or use --drop-removed if litepost created the table";
 
+    // `uncopied_tables` are only named like a migration history, and hold the application's own rows in the target.
     let migration_table_note = |name: &String| {
         if layouts.uncopied_tables.contains(name) {
             format!("table {name} is not copied, because {UNCOPIED_REASON}; {UNCOPIED_HINT}")
@@ -65,6 +66,7 @@ pub(super) fn lasting_notes(layouts: &ReplicaLayout, server: &ServerProfile, sch
             obsolete_columns
                 .map(|column| format!("column {table}.{} is no longer replicated, but {OLD_DATA_HINT}", column.name)),
         );
+        // Verification skips the values that the target generates itself.
         let generated_columns = layout
             .source
             .columns

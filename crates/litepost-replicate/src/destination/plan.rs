@@ -10,7 +10,8 @@ pub(super) fn build_target_plan(layouts: &ReplicaLayout, server: &ServerProfile,
     let mut plan =
         TargetPlan { notes, histories: layouts.migration_tables.keys().cloned().collect(), ..TargetPlan::default() };
 
-    // The first copy is committed in parts only if it includes every table.
+    // The first copy is committed in parts only if it includes every table. So while no table has been filled, it also
+    // lists `histories`: the target's own migration history tables, to which writes are ignored.
     if !layouts.tables.is_empty() && layouts.tables.values().all(|layout| layout.current_record.is_none()) {
         plan.copy.clone_from(&plan.histories);
     }

@@ -61,6 +61,8 @@ pub(super) fn require_exact(
     rows: &[SourceRow],
 ) -> Result<(), WriteFailure> {
     for (column_index, target_column) in layout.target_columns.iter().enumerate() {
+        // Check only the types for which litepost cannot predict what PostgreSQL stores, unless the user allows
+        // changes.
         if !target_column.needs_round_trip() || target_column.codec.allows_rounding {
             continue;
         }

@@ -51,6 +51,7 @@ impl ReplicaSchema {
         // Sample the columns whose values decide their target type, their conversion or the spelling of a key.
         let mut samples = BTreeMap::new();
         for table in &tables {
+            // A key that is a single INTEGER column has only one spelling.
             let is_sampled = |(column_index, column): &(usize, &Column)| {
                 type_map::depends_on_values(column)
                     || column.target_type.is_some()

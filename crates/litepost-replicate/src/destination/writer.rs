@@ -174,7 +174,8 @@ impl TargetWriter {
         let Err(fault) = result else { return Ok(session) };
 
         if matches!(fault, StepFault::GuardFailed) && session.rollback().is_ok() {
-            // The caller reads the ledger to learn who has moved it.
+            // A fencing check found that another process has written the replica. The session is kept, so that the
+            // caller can read the ledger to learn which.
             self.queue = Vec::new();
             self.has_sent_part = false;
             self.session = Some(session);
@@ -205,6 +206,7 @@ impl TargetWriter {
         steps: &[TransactionStep],
         code: &str,
     ) -> Result<Option<(String, String)>, StepFault> {
+        // The rollback has also undone the statements that the rows depend on, so those are repeated first.
         let sql_step = |sql: &str| [TransactionStep::Sql(sql.into())];
         session.run_uncommitted(
             &self.setup_statements.iter().cloned().map(TransactionStep::SlowSql).collect::<Vec<_>>(),
@@ -216,7 +218,7 @@ impl TargetWriter {
             match session.run_uncommitted(std::slice::from_ref(step)) {
                 Ok(()) => continue,
                 Err(StepFault::Rejected { code: repeated_code, .. })
-                    if repeated_code == code && is_about_values(code) => {}
+                    if repeated_code == code && may_be_caused_by_row(code) => {}
                 Err(_) => return Ok(None),
             }
 
@@ -255,7 +257,7 @@ fn largest_row(steps: &[TransactionStep]) -> Option<(String, String)> {
 }
 
 /// Whether a row's values can have caused the error `code`. Missing tables, columns and privileges are no row's fault.
-fn is_about_values(code: &str) -> bool {
+fn may_be_caused_by_row(code: &str) -> bool {
     // PostgreSQL's unsupported feature, MySQL's missing or forbidden table or column, and SQLite's generic error.
     const STATEMENT_ERROR_CODES: [&str; 6] = ["0A000", "1146", "1054", "1142", "1143", "SQLITE_ERROR"];
 

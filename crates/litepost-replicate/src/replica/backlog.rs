@@ -81,6 +81,7 @@ impl ReplicaBacklogs {
     /// Whether a backlog has to be dropped, or a dropped one is not pruned yet. Only reads.
     pub fn need_relay(&self) -> Result<bool, Error> {
         for (destination, _) in settings::list_replicas(&self.source)? {
+            // After a drop, the replica must copy its tables again. `marker` is the position where the backlog ended.
             let dropped_up_to_seq = pending_recopy(&self.source, &destination)?.map_or(0, |recopy| recopy.marker.0);
             let unpruned_events = dropped_up_to_seq - self.last_pruned_seq()?;
             if unpruned_events > Self::EVENTS_MIN || self.must_drop_backlog(&destination)? {
@@ -90,7 +91,7 @@ impl ReplicaBacklogs {
         Ok(false)
     }
 
-    /// Drops each backlog that exceeds its limit. Waits until a relay has handed that replica over.
+    /// Drops each backlog that exceeds its limit. Waits until any relay has released that replica's lease.
     pub fn limit(&self) -> Result<(), Error> {
         for (destination, _) in settings::list_replicas(&self.source)? {
             if !self.must_drop_backlog(&destination)? {
@@ -118,10 +119,12 @@ impl ReplicaBacklogs {
     /// being worked on, or has been cut over.
     fn must_drop_backlog(&self, destination: &str) -> Result<bool, Error> {
         let snapshot = self.source.unchecked_transaction()?;
-        let Some((acked_seq, error)) = read_cursor(&snapshot, destination)? else { return Ok(false) };
+        let Some((acked_seq, last_error)) = read_cursor(&snapshot, destination)? else { return Ok(false) };
 
         // A stopped replica keeps its log, which is the evidence that the source was restored.
-        let is_stopped = breaker::message(error.as_deref()).is_some_and(|error| DeliveryStop::read(&error).is_some());
+        let is_stop_reason = |message: String| DeliveryStop::read(&message).is_some();
+        let is_stopped = breaker::message(last_error.as_deref()).is_some_and(is_stop_reason);
+        // A backlog of fewer than `EVENTS_MIN` events is not worth measuring.
         if is_stopped
             || log::head(&snapshot)? - acked_seq < Self::EVENTS_MIN
             || lease::is_leased_by_working_relay(&snapshot, destination)?
@@ -134,6 +137,7 @@ impl ReplicaBacklogs {
             Some(MaxBacklog::Unlimited) => return Ok(false),
             Some(MaxBacklog::Bytes(bytes)) => bytes,
             None => {
+                // The default limit is a multiple of the size of the application's own data.
                 let database_bytes = self.database_used_bytes()?;
                 let log_bytes = self.estimate_log_bytes_after(self.last_pruned_seq()?)?;
                 (DEFAULT_LIMIT_FACTOR * (database_bytes - log_bytes)).max(MIN_DEFAULT_LIMIT_BYTES)

@@ -77,6 +77,7 @@ fn has_text_affinity(declared_type: &str) -> bool {
 fn exact_float_sql(value: &str) -> String {
     // The query tries the exponents `litepost_e` in steps of 8, until the scaled value is a whole number that fits in
     // 64 bits. `litepost_f` is the square root of the scale, which itself could overflow.
+    // 9e18 is just below 2^63, and 1080 covers the smallest float, 2^-1074. Only an infinity finds no exponent.
     let scaled =
         format!("iif(abs({value}) < 9e18, {value} * litepost_f * litepost_f, {value} / litepost_f / litepost_f)");
     format!(
@@ -126,6 +127,7 @@ fn decode_value(text: &str) -> Option<SourceValue> {
         ("r", number) => SourceValue::Real(decode_real(number)?),
         ("b", digits) => SourceValue::Blob(hex::decode(digits).ok()?),
         ("t", digits) => SourceValue::Text(hex::decode(digits).ok()?),
+        // Text from a UTF-16 database, little-endian or big-endian.
         ("l", digits) => SourceValue::Text(from_utf16(&hex::decode(digits).ok()?, u16::from_le_bytes)),
         ("m", digits) => SourceValue::Text(from_utf16(&hex::decode(digits).ok()?, u16::from_be_bytes)),
         _ => SourceValue::Integer(text.parse().ok()?),

@@ -77,8 +77,8 @@ impl Replication {
         Self { shared_source: Some(SharedTableSource::new(column, name, matched_path)), ..self }
     }
 
-    /// Gives the source's name to this file, whose next transaction then replaces the name's rows. Returns false if the file
-    /// could use the name anyway.
+    /// In shared tables, each row is tagged with a source name, which belongs to one file. Makes this file the owner of
+    /// its name, so that its next transaction replaces those rows. Returns false if the file could use the name anyway.
     #[doc(hidden)]
     pub fn take_over(&self) -> Result<bool, Error> {
         let Some(SharedTableSource { tag, matched: matched_path }) = &self.shared_source else { return Ok(false) };

@@ -160,6 +160,7 @@ pub(super) fn estimate_rows(connection: &Connection, table: &Table) -> Result<u6
     let table_name = quote(&table.name);
     let sql = match table.visible_rowid_name() {
         None => format!("SELECT count(*) FROM main.{table_name}"),
+        // Scale the sample's count by the table's range of rowids, divided by the sample's range.
         Some(rowid) => format!(
             "SELECT iif(count(*) < {SAMPLED_ROWS}, count(*), CAST(round(count(*) * \
              ((SELECT max({rowid}) FROM main.{table_name}) + 1.0 - min(id)) / (max(id) + 1.0 - min(id))) AS INTEGER)) \
@@ -167,5 +168,6 @@ pub(super) fn estimate_rows(connection: &Connection, table: &Table) -> Result<u6
         ),
     };
     let row_count: Option<i64> = connection.query_row(&sql, [], |row| row.get(0))?;
+    // The result is NULL if the rowids are so large that the sample's range rounds to zero.
     Ok(row_count.map_or(u64::from(SAMPLED_ROWS), i64::unsigned_abs))
 }

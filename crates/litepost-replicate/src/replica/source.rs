@@ -101,9 +101,13 @@ impl ChangeBatch {
     /// Writes the changes, which a large batch has spooled to disk, and then the rows of the unfinished copies.
     pub(super) fn apply(&self, target: &mut dyn ReplicaTarget) -> Result<(), Error> {
         if let Some(spool) = &self.spool {
-            spool.for_each_chunk(SPOOLED_ROWS_PER_WRITE, |table_index, are_rows, values| {
+            spool.for_each_chunk(SPOOLED_ROWS_PER_WRITE, |table_index, is_upsert, rows_or_keys| {
                 let table_name = self.shape.tables[table_index].name();
-                if are_rows { target.upsert(table_name, values) } else { target.delete(table_name, values) }
+                if is_upsert {
+                    target.upsert(table_name, rows_or_keys)
+                } else {
+                    target.delete(table_name, rows_or_keys)
+                }
             })?;
         }
 
@@ -154,7 +158,8 @@ impl ChangeBatch {
             let reader = &self.shape.tables[table_index].reader;
             // A key of another length belongs to an earlier table of this name.
             let has_key_length = || encoded_key.split(',').count() == reader.table.key.len();
-            let affects_target = table_state.copy != CopyProgress::Nothing && has_key_length();
+            let has_copy_started = table_state.copy != CopyProgress::Nothing;
+            let affects_target = has_copy_started && has_key_length();
             if !affects_target || !visited_keys.insert((table_index, encoded_key.to_owned())) {
                 return Ok(ControlFlow::Continue(()));
             }
@@ -281,14 +286,15 @@ impl SourceDatabase {
     }
 
     /// Reads changed rows and up to `max_rows` rows of unfinished copies, and advances `state` past them. Changes are
-    /// read to the end of the log, except during a copy without `read_to_log_end`: they then share the time with the
-    /// copy.
+    /// read to the end of the log, except during a copy without `read_to_log_end`: at most `max_rows` of them are read
+    /// then, so that the copy advances too.
     pub(super) fn read_next(
         &mut self,
         state: &mut ReplicaState,
         max_rows: usize,
         read_to_log_end: bool,
     ) -> Result<ReadOutcome, Error> {
+        // `place` is the position in the log. It is put back if the changes that were read are discarded.
         let start_position = state.place.clone();
         match self.read_batch(state, max_rows, read_to_log_end || !state.is_copying()) {
             Ok(batch) => Ok(ReadOutcome::Batch(batch)),
@@ -326,6 +332,7 @@ impl SourceDatabase {
 
         loop {
             let (mut batch, is_done) = self.with_checked_snapshot(|snapshot, shape| {
+                // A cancelled read is reported like a schema change, for which the caller discards it without an error.
                 if !state.matches_shape(&shape) || stop.is_cancelled() {
                     return Err(ReadInterruption::SchemaChanged);
                 }
@@ -354,6 +361,7 @@ impl SourceDatabase {
 
                 match log_outcome {
                     LogReadOutcome::Gap => return Err(ReadInterruption::Gap),
+                    // The batch is not done, and continues in the next transaction.
                     LogReadOutcome::MoreRemaining if read_to_log_end => return Ok((batch, false)),
                     _ => {
                         batch.continue_copies(snapshot, state, ReadBudget::new(max_rows).with_bytes(max_copy_bytes))?;
@@ -414,6 +422,7 @@ impl SourceDatabase {
         let snapshot = self.connection.unchecked_transaction()?;
         litepost::schema::require_known(&snapshot)?;
         let is_registered = self.replication.is_registered_in(&snapshot)?;
+        // This setting lists the tables that have replication's triggers, and the schema version they were checked at.
         let Some(capture_json) = settings::get_text(&snapshot, meta::REPLICA_CAPTURE)?.filter(|_| is_registered) else {
             return Err(Error::Refused {
                 message: format!(

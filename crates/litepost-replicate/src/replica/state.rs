@@ -128,11 +128,13 @@ impl ReplicaState {
     ) -> Result<BTreeSet<String>, Error> {
         let mut restarted_tables = BTreeSet::new();
         let was_copying = self.is_copying();
+        // A new replica starts at the source's current schema version.
         if self.tables.is_empty() {
             self.version = shape.version;
         }
 
         for table in &shape.tables {
+            // A table's stamp changes whenever it must be copied again.
             if self.has_current_stamp(table) && !must_recopy(table.name()) {
                 continue;
             }
@@ -153,6 +155,7 @@ impl ReplicaState {
         }
 
         self.tables.retain(|name, _| shape.table_index(name).is_some());
+        // `to_count` has the tables whose row counts must be compared with the target's. A fresh copy needs no check.
         self.to_count.retain(|name| shape.table_index(name).is_some() && !restarted_tables.contains(name));
 
         let starts_new_copy =

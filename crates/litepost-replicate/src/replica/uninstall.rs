@@ -53,6 +53,7 @@ pub fn uninstall(database: &Path, any_creator: bool) -> Result<UninstallOutcome,
             None if any_creator || settings::get_text(&tx, meta::REPLICA_CREATED_OUTBOX)?.is_some() => {
                 UninstallOutcome::Dropped
             }
+            // They are unused, but stay because the application may have created them.
             None => UninstallOutcome::Unclaimed,
         },
         _ => return Ok(UninstallOutcome::InUse("they are damaged or from a newer litepost".to_owned())),
@@ -60,7 +61,9 @@ pub fn uninstall(database: &Path, any_creator: bool) -> Result<UninstallOutcome,
 
     if outcome == UninstallOutcome::Dropped {
         // With no replica left, this removes the triggers.
-        capture::install_triggers(&tx, &std::collections::BTreeSet::new())?;
+        let tables_to_recopy = std::collections::BTreeSet::new();
+        capture::install_triggers(&tx, &tables_to_recopy)?;
+        // Only version 1 of litepost's schema has this view.
         tx.execute_batch("DROP VIEW IF EXISTS main.litepost_take_version")?;
         litepost_table_names()
             .iter()
@@ -102,6 +105,7 @@ fn find_other_use(tx: &Connection) -> Result<Option<String>, Error> {
     }
 
     // Look for a view, trigger or other object whose definition mentions one of the tables.
+    // litepost's own objects do not count; of the views, that is only `litepost_take_version`.
     let sql = "SELECT type || ' ' || name, lower(sql) FROM main.sqlite_schema \
                WHERE sql LIKE '%litepost%' AND (name NOT GLOB 'litepost_*' OR tbl_name NOT GLOB 'litepost_*' OR type = 'view') \
                AND name <> 'litepost_take_version'";

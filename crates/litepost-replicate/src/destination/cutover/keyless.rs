@@ -13,6 +13,7 @@ pub(super) fn plan_key_removal(planner: &TableCutoverPlanner<'_>, plan: &mut Cut
     let layout = planner.layout;
     let is_sqlite = server.dialect == Dialect::Sqlite;
     let will_be_rebuilt = is_sqlite && layout.is_created_by_litepost();
+    // An earlier cutover has dealt with the key of a table that is already handed over to the application.
     let Some(existing) = layout.existing_table.as_ref().filter(|_| !(layout.is_handed_over || will_be_rebuilt)) else {
         return;
     };

@@ -87,6 +87,7 @@ fn advance_past_column(
     let highest_sql = last_assigned
         .map_or(format!("max({number_sql})"), |last_assigned| format!("greatest(max({number_sql}), {last_assigned})"));
 
+    // The comparison of signs selects no row if the sequence (`last_value`) is already past the column (`last`).
     // A descending sequence continues below the lowest value.
     let from_clause = format!(
         "FROM {sequence} JOIN pg_sequence ON seqrelid = {}::regclass, LATERAL \
@@ -110,6 +111,8 @@ fn advance_past_number(server: &ServerProfile, sequence: &str, last_number: i64)
 
 /// The sequences that the application calls itself. It may store their numbers anywhere and in any form, so each is set
 /// from the user's choice or from a counter of the source that has its name, and never from an estimate.
+/// `counters` has the last number that each source table has assigned. A sequence without a usable value goes into
+/// `plan.unset_sequences`, which blocks the cutover.
 pub(super) fn plan_standalone_sequences(
     session: &mut dyn TargetSession,
     schema: &ReplicaSchema,
@@ -183,11 +186,12 @@ pub(super) fn plan_standalone_sequences(
 
 /// The source's table that counts for the sequence `name`, and the statement that sets it. Doctrine and SQLAlchemy let SQLite
 /// assign a key that they take from `TABLE_KEY_seq` in PostgreSQL. Hibernate keeps a table with the sequence's name.
+/// `counters` has the last number that each source table has assigned.
 fn infer_update_from_name<'a>(
     server: &ServerProfile,
     planners: &[TableCutoverPlanner<'_>],
     counters: &'a BTreeMap<String, i64>,
-    sequence: &str,
+    quoted_sequence: &str,
     name: &str,
 ) -> Option<(&'a str, SequenceUpdate)> {
     counters.iter().find_map(|(table, last_number)| {
@@ -195,7 +199,7 @@ fn infer_update_from_name<'a>(
             // The table is not replicated, and only holds a counter.
             return table
                 .eq_ignore_ascii_case(name)
-                .then(|| (table.as_str(), advance_past_number(server, sequence, *last_number)));
+                .then(|| (table.as_str(), advance_past_number(server, quoted_sequence, *last_number)));
         };
 
         let key_column = *planner.layout.key_names().first()?;
@@ -206,7 +210,8 @@ fn infer_update_from_name<'a>(
             .column(server, key_column)
             .filter(|column| column.sequence.is_empty())?;
         let is_named_after_key = name.eq_ignore_ascii_case(&format!("{}_{key_column}_seq", planner.layout.name));
-        is_named_after_key.then(|| (table.as_str(), advance_past_column(planner, column, sequence, Some(*last_number))))
+        is_named_after_key
+            .then(|| (table.as_str(), advance_past_column(planner, column, quoted_sequence, Some(*last_number))))
     })
 }
 
@@ -220,10 +225,7 @@ fn update_from_column_path(planner: &TableCutoverPlanner<'_>, path: &str, sequen
         .position(|column| path.eq_ignore_ascii_case(&format!("{}.{}", source.name, column.name)))?;
 
     let column = layout.existing_table.as_ref()?.column(planner.server, &layout.target_columns[column_index].name)?;
-    Some(advance_past_column(
-        planner,
-        column,
-        sequence,
-        planner.last_assigned_key.filter(|_| source.key == [column_index]),
-    ))
+    // The highest key that SQLite has assigned matters only if this column is the key.
+    let last_assigned = planner.last_assigned_key.filter(|_| source.key == [column_index]);
+    Some(advance_past_column(planner, column, sequence, last_assigned))
 }

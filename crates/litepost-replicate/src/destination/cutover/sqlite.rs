@@ -32,6 +32,7 @@ pub(super) fn plan_table(planner: &TableCutoverPlanner<'_>, plan: &mut CutoverPl
         }
     }
 
+    // A unique index with such a collation gets a bytewise substitute, which still rejects identical values.
     let binary_indexes: Vec<Index> =
         layout.source.indexes.iter().filter_map(|index| binary_collation_index(planner, index)).collect();
     for index in layout.source.indexes.iter().chain(&binary_indexes).filter(|_| layout.is_created_by_litepost()) {
@@ -45,6 +46,7 @@ pub(super) fn plan_table(planner: &TableCutoverPlanner<'_>, plan: &mut CutoverPl
             plan.report_omission(&description, NO_COLLATION);
         } else {
             let statement = create_index_sql(index, &name, &layout.quoted_table);
+            // The trial lets a dry run test whether the index can be built.
             plan.add_index(&description, statement.clone(), IndexTrial::new(layout, index, statement));
         }
     }

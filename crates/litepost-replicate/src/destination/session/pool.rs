@@ -224,6 +224,8 @@ impl TargetSession for PooledSession {
         }
     }
 
+    /// Runs `steps` in the open transaction, or borrows a connection for a new one. Unless it commits, the connection
+    /// is kept for further steps or the rollback.
     fn run(&mut self, steps: &[TransactionStep], should_commit: bool) -> Result<(), StepFault> {
         let is_long_transaction = !should_commit;
         let mut borrowed_session =

@@ -122,6 +122,7 @@ impl TargetSession for SqliteSession {
 
         for step in steps {
             db.execute_batch(&step.sql()).map_err(to_step_fault)?;
+            // A guard is a conditional write, which changes one row unless another process has written first.
             if matches!(step, TransactionStep::Guard { .. }) && db.changes() != 1 {
                 return Err(StepFault::GuardFailed);
             }

@@ -38,6 +38,7 @@ pub(in crate::destination) fn create_or_alter_sql(server: &ServerProfile, layout
     let to_clause = |ColumnLayout { name, sql_type, change, .. }: &ColumnLayout| match change {
         ColumnChange::None => None,
         ColumnChange::Add => Some(format!("ADD COLUMN {} {sql_type}", server.quote(name))),
+        // Only a column without values is retyped, so `USING NULL` loses nothing.
         ColumnChange::Retype => Some(format!("ALTER {} TYPE {sql_type} USING NULL", server.quote(name))),
     };
     let clauses: Vec<String> = layout.target_columns.iter().filter_map(to_clause).collect();
@@ -71,8 +72,8 @@ pub(in crate::destination) fn lock_definition_steps(
     [TransactionStep::Sql(format!("LOCK TABLE {table} IN ROW EXCLUSIVE MODE")), TransactionStep::require(&has_types)]
 }
 
-/// The transaction that creates or alters a shared table. It invalidates earlier copies of whatever it creates, and
-/// retypes only columns without values.
+/// The transaction that creates or alters a shared table. If it recreates a dropped table or column, the sources that
+/// had filled that must copy it again. It retypes only columns without values.
 fn ddl_steps(server: &ServerProfile, tag: &SourceTag, layout: &TableLayout) -> Vec<TransactionStep> {
     let name = &layout.name;
     let table = &layout.quoted_table;
@@ -86,7 +87,8 @@ fn ddl_steps(server: &ServerProfile, tag: &SourceTag, layout: &TableLayout) -> V
             source_column: Some(tag.column.clone()),
             ..TableRecord::default()
         };
-        let record_steps = [record.save_step(server, name), copies::invalidate_step(server, name, None)];
+        let only_column = None;
+        let record_steps = [record.save_step(server, name), copies::invalidate_step(server, name, only_column)];
         return [TransactionStep::Sql(CREATION_LOCK_SQL.into())]
             .into_iter()
             .chain(statements)
@@ -149,6 +151,7 @@ impl DdlGate {
         tag: &SourceTag,
         read_layouts: impl Fn(&mut dyn TargetSession) -> Result<ReplicaLayout, Error>,
     ) -> Result<ReplicaLayout, OperationFailure> {
+        // This has the time when each table was last found in use. Holding it lets one source at a time alter tables.
         let mut busy_tables = self.busy_tables.lock().unwrap_or_else(PoisonError::into_inner);
         for _ in 0..MAX_ROUNDS {
             let layouts = read_layouts(session)?;

@@ -154,6 +154,7 @@ fn write_literal_array(
     Ok(())
 }
 
+/// Converts `value` to the array's element type, and appends it in the syntax of a PostgreSQL array literal.
 fn write_element(
     value: &SourceValue,
     element_codec: &ColumnCodec,
@@ -169,6 +170,8 @@ fn write_element(
         TargetValue::Real(number) => write!(out, "{number:?}"),
         TargetValue::Decimal(digits) => out.write_str(&digits),
         TargetValue::Text(text) => {
+            // `jsonb` does not keep the spelling, so equal values are given the same one. `convert` has already checked
+            // for repeated keys.
             let is_jsonb = element_codec.kind == TypeKind::Json { binary: true };
             let allows_repeated_keys = true;
             let text = if is_jsonb { spelling::normalize_json(&text, allows_repeated_keys)?.into() } else { text };

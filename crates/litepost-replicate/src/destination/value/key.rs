@@ -85,6 +85,8 @@ impl ColumnCodec {
                 let separator = if text.get(10..11) == Some("T") { 'T' } else { ' ' };
                 let after_seconds = text.find(':').and_then(|colon| text.get(colon + 6..)).unwrap_or_default();
                 let suffix = after_seconds.trim_start_matches(|c: char| c == '.' || c.is_ascii_digit());
+                // Count the fractional digits, without the point. Keys either always have that many, or (`None`) have
+                // six or no fraction, as in the target.
                 let digits = (after_seconds.len() - suffix.len()).saturating_sub(1);
                 [Some(digits), None].map(|digits| KeyForm::Time { separator, digits, suffix: suffix.into() }).into()
             }
@@ -102,10 +104,12 @@ impl ColumnCodec {
                 return Err("the key ends in a space, which the column's collation ignores".into());
             }
             (_, TargetValue::Text(text), _) if self.key_form.is_some() => Some(text.as_ref()),
+            // A BLOB would be read back as text in these cases, and an interval always as whole microseconds.
             (SourceValue::Blob(_), _, TypeKind::Bytes { .. }) if self.source_affinity == Affinity::Text => None,
             (SourceValue::Blob(_), _, TypeKind::Text { .. })
             | (SourceValue::Text(_) | SourceValue::Real(_), _, TypeKind::Interval) => None,
             (_, _, TypeKind::Interval) if self.unit.is_some() => None,
+            // These types keep the remaining keys distinct. `Native` is a column of a SQLite target.
             (_, _, TypeKind::Native(_) | TypeKind::Text { .. } | TypeKind::Bytes { .. } | TypeKind::Interval) => {
                 return Ok(());
             }
@@ -124,6 +128,7 @@ impl ColumnCodec {
     pub(in crate::destination) fn decode(&self, stored_value: SourceValue) -> SourceValue {
         let mut value = self.parse_stored(stored_value);
 
+        // `key_form` is how the source spells its keys, if not as the target does. A time's `suffix` is its offset.
         // A time without an offset was read in the column's zone, so it is converted back from UTC.
         let is_local =
             self.key_form.as_ref().is_none_or(|form| matches!(form, KeyForm::Time { suffix, .. } if suffix.is_empty()));
@@ -136,6 +141,7 @@ impl ColumnCodec {
         }
 
         let source_spelling = match (&value, &self.key_form, self.source_affinity) {
+            // A SQLite target stores keys unchanged.
             _ if matches!(self.kind, TypeKind::Native(_)) => None,
             (SourceValue::Text(bytes), Some(form), _) => {
                 form.to_source_spelling(&String::from_utf8_lossy(bytes), self.kind)

@@ -104,6 +104,7 @@ impl ColumnCodec {
             is_key,
             // With an affinity, SQLite has already merged 1 and '1'. Without one they differ, unless the user says not.
             allows_coercion: source_affinity != Affinity::None || (column.target_type.is_some() && !is_key),
+            // A type such as `char(32)` has room for only the hex digits of a UUID.
             omits_uuid_hyphens: declared_arguments == [32],
             is_type_chosen: false,
             unit: chosen_type_and_unit.and_then(|(_, unit)| unit),
@@ -223,6 +224,8 @@ impl ColumnCodec {
         }
     }
 
+    /// Converts a float to the target's type. It is rounded only if that is allowed, and to an integer only if the user
+    /// or the application has also chosen the type.
     #[allow(clippy::cast_possible_truncation, clippy::float_cmp, reason = "the conversions must be exact")]
     fn convert_real(&self, number: f64) -> Result<TargetValue<'static>, ConversionError> {
         let is_postgres = self.dialect == Dialect::Postgres;
@@ -308,6 +311,8 @@ impl ColumnCodec {
     /// Converts a number of time units to an interval, or to a time that long after the start of 1970.
     fn convert_numeric_time(&self, number: &str) -> Result<TargetValue<'static>, ConversionError> {
         const NO_UNIT: &str = "the number's unit is unclear; add :s, :ms, :us or :ns to the type in --type";
+        // Prefer the user's unit, or the one chosen for a key column. Otherwise an interval is in microseconds, zero is
+        // the same in any unit, and the unit of a time is guessed from the number's size.
         let unit = match (self.unit, &self.key_form) {
             (Some(unit), _) | (None, &Some(KeyForm::Epoch(unit))) => unit,
             _ if self.kind == TypeKind::Interval || number == "0" => TimeUnit::Micros,
@@ -320,7 +325,8 @@ impl ColumnCodec {
                 self.timestamp_value(time::timestamp_after_epoch(duration, self.precision(digits))?, has_time_zone)
             }
             TypeKind::Date => {
-                let timestamp = time::timestamp_after_epoch(duration, self.precision(6))?;
+                let microsecond_precision = self.precision(6);
+                let timestamp = time::timestamp_after_epoch(duration, microsecond_precision)?;
                 TargetValue::Text(time::normalize_date(&timestamp)?.to_owned().into())
             }
             _ => TargetValue::Text(time::format_interval(duration, self.allows_rounding)?.into()),
@@ -344,6 +350,32 @@ impl ColumnCodec {
         }
     }
 
+    /// Checks `text` against a type of at most `max_chars` characters. `is_padded` means `char(n)`, from which MySQL
+    /// removes trailing spaces, and which PostgreSQL fills with them. Padding counts as rounding.
+    fn fit_text<'a>(
+        &self,
+        text: &'a str,
+        max_chars: usize,
+        is_padded: bool,
+    ) -> Result<TargetValue<'a>, ConversionError> {
+        if text.len() > max_chars && text.chars().count() > max_chars {
+            return Err(format!("the text is longer than {max_chars} characters").into());
+        }
+        if is_padded && self.dialect == MYSQL && text.ends_with(' ') {
+            return Err("the text ends in a space, which the type would remove".into());
+        }
+
+        if is_padded && self.dialect == Dialect::Postgres && text.chars().count() < max_chars {
+            if self.allows_rounding {
+                return Ok(TargetValue::Text((text.to_owned() + &" ".repeat(max_chars - text.chars().count())).into()));
+            }
+            return Err(format!("the text is shorter than {max_chars} characters, and would be padded").into());
+        }
+        Ok(TargetValue::Text(text.into()))
+    }
+
+    /// Converts text to the target's type, or says why it does not fit. It may become a number only with
+    /// `allows_coercion`. A key is never parsed as a float or a word such as `true`, which have several spellings.
     fn convert_text<'a>(&self, text: &'a str) -> Result<TargetValue<'a>, ConversionError> {
         const UNEXPECTED_TEXT: &str = "the value is text";
         if self.dialect == Dialect::Postgres && text.contains('\0') {
@@ -359,19 +391,8 @@ impl ColumnCodec {
 
         // An arm that does not return accepts the text unchanged.
         match self.kind {
-            TypeKind::Text { max, .. } if text.len() > max && text.chars().count() > max => {
-                return Err(format!("the text is longer than {max} characters").into());
-            }
-            TypeKind::Text { padded: true, .. } if self.dialect == MYSQL && text.ends_with(' ') => {
-                return Err("the text ends in a space, which the type would remove".into());
-            }
-            TypeKind::Text { max, padded: true } if self.dialect == Dialect::Postgres && text.chars().count() < max => {
-                if self.allows_rounding {
-                    return Ok(TargetValue::Text((text.to_owned() + &" ".repeat(max - text.chars().count())).into()));
-                }
-                return Err(format!("the text is shorter than {max} characters, and would be padded").into());
-            }
-            TypeKind::Text { .. } | TypeKind::Other => {}
+            TypeKind::Text { max, padded } => return self.fit_text(text, max, padded),
+            TypeKind::Other => {}
             TypeKind::Json { binary: true } => drop(spelling::normalize_json(text, self.allows_rounding)?),
             TypeKind::Json { binary: false } => _ = spelling::check_json(text)?,
             TypeKind::Enum if self.enum_labels.iter().any(|label| label == text) => {}
@@ -496,6 +517,7 @@ impl ColumnCodec {
         let from_text = |text: String| SourceValue::Text(text.into_bytes());
         match self.kind {
             TypeKind::Boolean if matches!(text, "t" | "f") => Some(SourceValue::Integer((text == "t").into())),
+            // The query selects an interval as a number of microseconds.
             TypeKind::Integer { .. } | TypeKind::Boolean | TypeKind::Interval => {
                 text.parse().ok().map(SourceValue::Integer)
             }
@@ -526,6 +548,7 @@ impl ColumnCodec {
         // Both values are converted to the target's form. The source's unit and time zone do not apply to the stored
         // one.
         let stored_codec = match self.kind {
+            // These use the codec as it is, which avoids cloning its labels or its element codec.
             TypeKind::Enum | TypeKind::Array => Cow::Borrowed(self),
             _ => Cow::Owned(Self {
                 allows_coercion: true,
