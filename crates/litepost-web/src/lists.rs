@@ -65,7 +65,7 @@ impl WaitingQuery {
             ApiError::new(StatusCode::BAD_REQUEST, "the cursor is not valid", "pass next_cursor of the previous page")
         })?;
 
-        // Only an empty list gets the warning that its destination is unknown.
+        // `warnings` reports an unknown destination only for an empty list, so claim that there are no rows.
         let row_count = 0;
         let filter = ListFilter::Destination(self.destination.clone());
         if let Some(warning) = filter.warnings(admin, self.file, row_count).await.pop() {
@@ -76,6 +76,7 @@ impl WaitingQuery {
         let limit = self.limit.unwrap_or(DEFAULT_LIMIT).clamp(1, LIMIT_MAX);
         admin
             .read(self.file, move |snapshot| {
+                // The check above also accepts a name that is left only in the audit log.
                 if let Some(name) = &destination
                     && !litepost_store::operations::destinations(snapshot)?.contains(name)
                 {

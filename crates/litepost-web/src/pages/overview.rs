@@ -87,7 +87,9 @@ pub(super) async fn overview(
     let has_next_page = page_end < destinations.len().max(listed_outboxes.len());
     let next_page_url = has_next_page.then(|| format!("/?skip={page_end}"));
 
-    let running_calls = RunningCalls::capture(&admin.shown);
+    let config = &admin.shown;
+    let running_calls = RunningCalls::capture(config);
+    let all_destinations = None;
     let body = html! {
         (replica_totals.render_section())
         div id="attention" data-live {
@@ -95,7 +97,7 @@ pub(super) async fn overview(
             @else { h2 { "Needs attention" } (attention::render_problems(problems, "/")) }
         }
         h2 { "Last hour" }
-        div id="charts" data-live { (render_charts(&history.points(None))) }
+        div id="charts" data-live { (render_charts(&history.points(all_destinations))) }
         div id="destinations" data-live { @if !destinations.is_empty() {
             h2 { "Destinations" }
             (DESTINATIONS_TABLE.render(&html! {
@@ -150,9 +152,10 @@ fn render_destination_row(
 }
 
 fn render_outbox_row(outbox: &OutboxStatus) -> Markup {
+    let newest_position = outbox.status.as_ref().map(|status| status.head.0);
     let cells = [
         html! { code { (outbox.database) } },
-        html! { (outbox.status.as_ref().map_or_else(|| "-".to_owned(), |status| format_number(status.head.0))) },
+        html! { (newest_position.map_or_else(|| "-".to_owned(), format_number)) },
         html! { (size(outbox.database_bytes)) },
         html! { (size(outbox.wal_bytes)) },
         html! { (outbox.free_bytes.map_or_else(|| "-".to_owned(), size)) },

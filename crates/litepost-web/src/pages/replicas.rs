@@ -33,9 +33,10 @@ fn render_replica_row(file_index: usize, ReplicaStatus { progress, phase, .. }: 
     let copied_of_total =
         |copied: u64, total: u64| html! { @if progress.copying { (format_u64(copied)) " of " } (format_u64(total)) };
 
+    let no_css_class = "";
     let cells = [
         html! { a href=(destination_url(file_index, &progress.destination)) { (progress.destination) } },
-        badge("", phase),
+        badge(no_css_class, phase),
         copied_of_total(progress.tables_copied as u64, progress.tables as u64),
         copied_of_total(progress.rows_copied, progress.rows_total),
         html! { (format_u64(progress.pending_changes)) },

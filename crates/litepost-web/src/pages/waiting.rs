@@ -65,8 +65,11 @@ async fn blocked_page(
     retriable_destinations.sort_unstable();
     retriable_destinations.dedup();
 
+    let was_retry_requested = query.done;
     let body = html! {
-        @if query.done { p role="status" class="notice good" { "Retry requested. A key leaves this list once it is delivered." } }
+        @if was_retry_requested {
+            p role="status" class="notice good" { "Retry requested. A key leaves this list once it is delivered." }
+        }
         p class="lead" { "A rejected event blocks the later events of its key. Fix the cause, then retry." }
         (filter_form(&admin, &query))
         div id="list" data-live {
@@ -94,7 +97,8 @@ pub(super) async fn blocked_table(
     query: &WaitingQuery,
     events: &[WaitingEvent],
 ) -> Result<Markup, ErrorPage> {
-    let attempt_limits = admin.shown.attempt_limits(query.file);
+    let config = &admin.shown;
+    let attempt_limits = config.attempt_limits(query.file);
     let owned_events = events.to_vec();
     let read_previews = move |snapshot: &dyn Snapshot| {
         owned_events
