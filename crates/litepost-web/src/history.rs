@@ -66,6 +66,7 @@ impl ThroughputHistory {
         let to_point = |sum: &ThroughputSample| ChartPoint {
             delivered_per_second: sum.delivered_per_second,
             pending: sum.pending,
+            // Each mean latency was weighted by its delivery rate, so this is the mean of all deliveries.
             latency_ms: (sum.delivered_per_second > 0.0).then(|| sum.weighted_latency / sum.delivered_per_second),
         };
         sums.iter().rev().map(to_point).collect()
@@ -85,6 +86,7 @@ impl ThroughputHistory {
             samples.push_front(ThroughputSample {
                 delivered_per_second: delivered_count as f32 / seconds,
                 pending: pending as f32,
+                // The mean latency times the delivery rate. Unlike a mean, it can be summed over destinations.
                 weighted_latency: latency_sum_ms as f32 / seconds,
             });
         }
@@ -114,6 +116,7 @@ impl BacklogSampler {
     /// destination's pending events, summed over the latest readings of all outboxes.
     fn refresh(&mut self, outboxes: &[ServedOutbox]) -> HashMap<Arc<str>, i64> {
         self.backlogs.resize(outboxes.len(), FileBacklog::default());
+        // Each call pays off one budget of reading time. An overrun carries over, and shortens the next calls.
         self.read_time_debt = self.read_time_debt.saturating_sub(READ_BUDGET);
 
         for _ in 0..outboxes.len() {

@@ -61,9 +61,10 @@ impl DestinationTotal {
         for lane in &status.lanes {
             // A relay also serves a lane that it only watches, without a lease. Conditions are ordered by severity.
             let is_watched = lane.holder.is_some() && status.condition < DestinationCondition::NoRelayRunning;
-            let (max_token, is_served_everywhere) = self.lanes.entry(lane.lane).or_insert((0, true));
-            *max_token = lane.token.max(*max_token);
-            *is_served_everywhere &= status.has_relay() && (lane.owner.is_some() || is_watched);
+            let is_leased = lane.owner.is_some();
+            let (max_fencing_token, is_served_everywhere) = self.lanes.entry(lane.lane).or_insert((0, true));
+            *max_fencing_token = lane.token.max(*max_fencing_token);
+            *is_served_everywhere &= status.has_relay() && (is_leased || is_watched);
         }
     }
 }

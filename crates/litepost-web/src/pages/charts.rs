@@ -89,7 +89,7 @@ fn build_svg_paths(values: &[Option<f32>], interval_count: usize, peak: f32) -> 
             let _ = write!(segments, "L{x:.1} {y:.1}");
         }
         let _ = write!(line_path, "M{start_x:.1} {start_y:.1}{segments}");
-        // The area starts and ends on the baseline.
+        // The area starts and ends on the baseline: 99 is `BASELINE_Y`.
         let _ = write!(area_path, "M{start_x:.1} 99{segments}V99Z");
     }
     (line_path, area_path)

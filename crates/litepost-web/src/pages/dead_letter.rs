@@ -110,13 +110,15 @@ fn action_forms(file_index: usize, letter: &DeadEvent, payload_bytes: usize) -> 
         _ => None,
     };
     let headers = letter.headers.as_deref().unwrap_or_default();
+    let no_inputs = html! {};
 
+    // Browsers drop the first newline in a textarea, so each gets an extra one.
     html! {
         h2 { "Replay or discard" }
         div class="row" {
-            (operation_form("dead/replay", &letter_fields, &html! {}, "Replay unchanged…"))
-            (operation_form("dead/discard", &letter_fields, &html! {}, "Discard…"))
-            (operation_form("dead/replay-in-order", &group_fields, &html! {}, &format!("Replay all of its {group_kind} in order…")))
+            (operation_form("dead/replay", &letter_fields, &no_inputs, "Replay unchanged…"))
+            (operation_form("dead/discard", &letter_fields, &no_inputs, "Discard…"))
+            (operation_form("dead/replay-in-order", &group_fields, &no_inputs, &format!("Replay all of its {group_kind} in order…")))
         }
         h2 { "Edit and replay" }
         p { "The dead letter keeps the original payload. You can review the changes before confirming them." }

@@ -21,6 +21,7 @@ const WARNING_CHARACTERS_MAX: usize = 2_000;
 pub(super) struct HtmlTable<const N: usize>(pub(super) &'static str, pub(super) [(&'static str, &'static str); N]);
 
 impl<const N: usize> HtmlTable<N> {
+    /// Renders the headings and `rows` in a region that the keyboard can scroll. On a phone each row becomes a card.
     pub(super) fn render(&self, rows: &Markup) -> Markup {
         let Self(name, columns) = *self;
         html! {

@@ -96,15 +96,19 @@ async fn render_last_event(admin: &AdminState, file_index: usize, seq: Seq) -> R
 
 /// When the event occurs next, or why it does not: it is disabled, or waits for its last occurrence.
 fn render_next_occurrence(file_index: usize, status: &RecurringStatus) -> Markup {
+    let neutral_class = "";
     html! {
-        @if !status.enabled { (badge("", "disabled")) }
+        @if !status.enabled { (badge(neutral_class, "disabled")) }
         @else if let Some(last_event) = &status.waiting_for {
             (badge("warn", "waiting"))
             small {
                 "for event " (event_link(file_index, last_event.seq))
                 " at " a href=(destination_url(file_index, &last_event.destination)) { (last_event.destination) }
             }
-        } @else if let Some(next_at) = status.next_at { (relative_time(next_at.0)) small { (when(next_at.0)) } }
+        } @else if let Some(next_at) = status.next_at {
+            @let exact_time = when(next_at.0);
+            (relative_time(next_at.0)) small { (exact_time) }
+        }
         @if let Some(warning) = &status.warning { small { (warning) } }
     }
 }
