@@ -36,6 +36,7 @@ static GIVEN_DESTINATION: OnceLock<String> = OnceLock::new();
 static HAS_SEVERAL_OUTBOXES: AtomicBool = AtomicBool::new(false);
 
 /// Records the destination that the command line names, and its flag that selects outboxes, for later hints.
+/// Those repeat the flag in the commands that they suggest, and use `build_parser` to check that the result is valid.
 pub(crate) fn remember_arguments(matches: &ArgMatches, build_parser: ParserFactory) {
     if let Some((_, subcommand_matches)) = matches.subcommand() {
         return remember_arguments(subcommand_matches, build_parser);
@@ -88,17 +89,18 @@ pub(crate) fn complete(hint: &str) -> String {
         .map_or_else(|| hint.to_owned(), |(flag, value, build_parser)| with_flag(hint, flag, value, *build_parser))
 }
 
-/// Returns a `hint` about one outbox, with its commands for events restricted to that outbox if it is one of several files.
+/// Adds `--database OUTBOX` to the commands in `hint` that act on one file, if `outbox` is one of several SQLite files.
 pub(crate) fn for_outbox(hint: &str, outbox: &str) -> String {
     if !has_several_outboxes() || OutboxLocation::of(Path::new(outbox)).file().is_none() {
         return hint.to_owned();
     }
 
-    // With `--lost`, a command also needs the destination's connection settings.
-    extend_commands(&for_file(hint, outbox), |words| {
-        let (flag, value, _) = GIVEN_OUTBOX_FLAG.get().filter(|(flag, ..)| *flag == "--config")?;
+    let hint_with_database = for_file(hint, outbox);
+    // With `--lost`, a command also needs the destination's connection settings, so append the user's `--config`.
+    extend_commands(&hint_with_database, |words| {
+        let (flag, config_path, _parser) = GIVEN_OUTBOX_FLAG.get().filter(|(flag, ..)| *flag == "--config")?;
         let needs_config = has_flag(words, &["--lost"]) && !has_flag(words, &[flag]);
-        needs_config.then(|| flag_with_value(flag, value))
+        needs_config.then(|| flag_with_value(flag, config_path))
     })
 }
 

@@ -34,11 +34,13 @@ fn find_relay_processes(snapshot: &dyn Snapshot, location: &OutboxLocation) -> R
         relays::registered(snapshot)?.into_iter().partition(|relay| relay.outbox == name);
 
     let mut processes = lease_holders(snapshot)?;
-    // A copied file also has the original's leases. A PostgreSQL outbox can have several names.
+    // A copied file also has the original's leases, so drop the holders that registered under another name. Keep them
+    // in PostgreSQL, where one outbox can have several names.
     processes.retain(|holder| {
         location.file().is_none() || relays_of_other_names.iter().all(|relay| relay.process != *holder)
     });
-    // Only /proc tells `litepost run` from other commands that hold leases. Elsewhere a relay of this version must register.
+    // Only /proc tells `litepost run` from other commands that hold leases. Without it, drop the holders of this
+    // version: those that are relays have registered, and are added below.
     processes.retain(|holder| platform::has_procfs() || holder.version.as_deref() != Some(env!("CARGO_PKG_VERSION")));
 
     processes.extend(own_relays.into_iter().map(|relay| relay.process));

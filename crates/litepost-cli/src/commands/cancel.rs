@@ -111,6 +111,7 @@ fn resolve_event_id(location: &OutboxLocation, command: &CancelCommand) -> Resul
         return Ok(command.event_id.clone());
     }
 
+    // In PostgreSQL, committed events may still be in the intake table, without a position.
     store::sequence_events(location)?;
     store::read(location, |snapshot| {
         // A number counts as a position only if no event has it as its id.
@@ -118,6 +119,7 @@ fn resolve_event_id(location: &OutboxLocation, command: &CancelCommand) -> Resul
         let seq = match command.seq {
             Some(seq) => Some(Seq(seq)),
             None if positions_of(snapshot, id_or_position, any_destination)?.is_empty() => {
+                // `None` if the event there has a numeric id too: the number is then more likely a pruned event's id.
                 event_name::as_position(snapshot, id_or_position)?
             }
             None => None,

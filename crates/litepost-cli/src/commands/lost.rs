@@ -77,6 +77,7 @@ pub(super) fn check_for_loss(
             },
         },
         RemoteLoss::Unreachable(_) => LossCheckOutcome::Unknown,
+        // `Of` has the events that the ledger lacks. A `TooOld` ledger predates all that the outbox knows of its lanes.
         RemoteLoss::Of(loss) if loss.is_empty() => LossCheckOutcome::Intact,
         RemoteLoss::Of(_) | RemoteLoss::TooOld => LossCheckOutcome::Lost(CommandError::user(
             format!("{name} has lost events that it had confirmed; it may have been restored from a backup"),
@@ -98,7 +99,8 @@ pub(super) fn warn_of_earlier_loss(location: &OutboxLocation, destination: &str)
     Ok(())
 }
 
-/// The finding for a destination that has stopped because the outbox lacks data. Only its relay can compare all of that.
+/// Finds a dispute: a lane of `destination` has stopped because the outbox lacks data, and waits for `litepost adopt`.
+/// Only a relay can make that comparison in full, so this reads the stop that it has stored with the lane's cursor.
 pub(super) fn find_dispute(
     location: &OutboxLocation,
     destination: &str,
@@ -123,7 +125,7 @@ pub(super) enum RecheckOutcome {
 }
 
 impl RecheckOutcome {
-    /// The finding for `verify`.
+    /// Converts a destination's loss, or its failure to answer, into a problem for `litepost verify`.
     pub(super) fn into_problem(self, destination: &str) -> Option<VerifyProblem> {
         let (lane, problem) = match self {
             Self::Intact | Self::Unknown => return None,
@@ -131,6 +133,7 @@ impl RecheckOutcome {
             Self::Lost(lane, loss_message) => {
                 let default_remedy =
                     format!("run `litepost rewind {destination} --to SEQ --reapply` with the first missing event");
+                // A message that stops delivery contains its own cause and remedy. Any other is just the cause.
                 let (cause, remedy) = DeliveryStop::read(&loss_message)
                     .map_or((&*loss_message, &*default_remedy), |stop| (stop.cause, stop.remedy));
                 (lane, LedgerProblem::DataLost { cause: cause.to_owned(), remedy: remedy.to_owned() })
@@ -149,10 +152,12 @@ pub(super) fn recheck_destination(
     let mut confirmed_positions =
         store::read(&outbox.location(), |snapshot| LaneHistory::read(snapshot, &destination.name))?.confirmed();
     let mut context = super::check::context(destination, std::slice::from_ref(outbox));
-    // The outbox could not be read just now, so the context names another one.
-    if context.epoch == 0 {
+    // The sink's context gets a placeholder origin and epoch if the outbox could not be read just now.
+    let is_placeholder_context = context.epoch == 0;
+    if is_placeholder_context {
         return Ok(RecheckOutcome::Unknown);
     }
+    // Ask once even if nothing was confirmed yet.
     if confirmed_positions.is_empty() {
         let first_lane = 0;
         confirmed_positions.push((first_lane, context.generation, Seq::ZERO));

@@ -7,8 +7,10 @@ use litepost_store::health::{HealthFinding, HealthProblem};
 use super::StatusRow;
 use crate::{hints, replicas};
 
-/// One finding for a problem that needs no command for each file; `None` for any other problem. Where it names the
-/// affected files, the one that has waited longest comes first.
+/// Describes `merged_problem`, which combines one kind of problem over all of a destination's files, in one finding.
+/// `None` unless its kind needs no separate command for each file.
+///
+/// Where the finding names the affected files, the one that has waited longest for its turn comes first.
 pub(super) fn summarize_problem(row: &StatusRow, merged_problem: &HealthProblem) -> Option<HealthFinding> {
     let should_name_files = match merged_problem {
         HealthProblem::AwaitingTurn { .. } => true,

@@ -36,7 +36,8 @@ pub(crate) struct SourceRow {
 }
 
 impl SourceRow {
-    /// A source with a finding for each of its warnings and errors. [`SourceRow::apply_summary`] adds its progress.
+    /// The status of one source file of a replica, with a finding for each warning and error. `assessed` keeps the raw
+    /// problems. The row counts as not started until [`SourceRow::apply_summary`] adds its progress.
     pub(super) fn new(location: &OutboxLocation, destination: &str, problems: &[HealthProblem]) -> Self {
         let database = location.to_string();
         let describe_problem = |problem: &HealthProblem| {
@@ -82,7 +83,8 @@ impl SourceRow {
 
     /// Takes the source's name in the target and its progress from `summary`.
     pub(super) fn apply_summary(&mut self, summary: &ReplicaSummary) {
-        self.name = summary.member.as_ref().map(|member| member.tag.name.clone());
+        // Only a source that shares the target's tables has a name there, which tags its rows.
+        self.name = summary.member.as_ref().map(|shared_source| shared_source.tag.name.clone());
         self.phase = summary.phase();
         self.pending_changes = summary.progress.pending_changes;
         self.lag_ms = summary.progress.lag_ms;
@@ -115,7 +117,8 @@ pub(crate) fn describe_totals(sources: &[SourceRow]) -> String {
 /// those the smallest.
 pub(crate) fn grouped_findings(sources: &[SourceRow]) -> Vec<HealthFinding> {
     // Pauses that every source has get one finding, with one command that ends them.
-    let shared_pauses = common_pauses(sources.iter().map(|source| source.assessed.as_slice()));
+    let raw_problems_by_source = sources.iter().map(|source| source.assessed.as_slice());
+    let shared_pauses = common_pauses(raw_problems_by_source);
     let shared_pause_finding = shared_pauses
         .first()
         .map(|pause| HealthFinding::of(&HealthProblem::Paused(shared_pauses.clone()), &pause.destination));

@@ -11,6 +11,7 @@ use crate::failure::CommandError;
 /// Fails if the table does not let a row be marked as published. Tries one row, or else checks the definition.
 pub(super) fn require_markable(tx: &Connection, mapping: &TableMapping) -> Result<(), CommandError> {
     let table = identifier(&mapping.table);
+    // This column identifies a row. A `RowLocator` holds only an integer, text or a blob, so the query skips the rest.
     let locator_column = identifier(&mapping.locator);
     let sql = format!(
         "SELECT {locator_column} FROM main.{table} WHERE typeof({locator_column}) NOT IN ('null', 'real') LIMIT 1"
@@ -28,11 +29,13 @@ pub(super) fn require_markable(tx: &Connection, mapping: &TableMapping) -> Resul
     })
 }
 
-/// Makes the row pending, marks it, and undoes both. Returns the error of the mark.
+/// Makes the row that `locator` identifies pending, marks it as published, and undoes both. Returns the error if the
+/// marking failed. `OR ABORT` overrides the table's own conflict clauses, which could hide that error.
 fn try_marking(tx: &Connection, mapping: &TableMapping, locator: &RowLocator) -> rusqlite::Result<Option<String>> {
     tx.execute_batch("SAVEPOINT trial")?;
     if let Some(status_column) = mapping.columns.get(&ColumnRole::Status) {
-        let set_pending = format!("{} = {}", identifier(status_column), status_literal(&mapping.pending[0]));
+        let first_pending_status = &mapping.pending[0];
+        let set_pending = format!("{} = {}", identifier(status_column), status_literal(first_pending_status));
         // The application's triggers may forbid this step. If a constraint does, the row is marked as it is.
         tx.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, false)?;
         tx.execute(&mapping.update_row_sql("UPDATE OR ABORT", &set_pending, "?1"), [locator]).ok();
@@ -52,7 +55,7 @@ fn try_marking(tx: &Connection, mapping: &TableMapping, locator: &RowLocator) ->
 fn check_definition(tx: &Connection, mapping: &TableMapping, status_column: &str) -> rusqlite::Result<Option<String>> {
     let published_status = status_literal(&mapping.published[0]);
     // Finds a CHECK constraint that names the pending status but not the published one, or a STRICT integer column that
-    // would get a quoted status.
+    // would get a quoted status. ?1 is the table, ?2 and ?3 the pending and published statuses, and ?4 their column.
     let sql = "SELECT 'its CHECK constraint does not name ' || ?3 FROM main.sqlite_schema WHERE name = ?1 \
           AND instr(substr(sql, nullif(instr(upper(sql), 'CHECK'), 0)), ?2) AND NOT instr(sql, ?3) \
         UNION ALL SELECT 'its status column cannot hold ' || ?3 FROM pragma_table_list(?1) AS t, pragma_table_info(?1) AS c \
@@ -62,7 +65,8 @@ fn check_definition(tx: &Connection, mapping: &TableMapping, status_column: &str
         return Ok(Some(reason));
     }
 
-    // The status may also be a foreign key into a table of statuses.
+    // The status may also be a foreign key into a table of statuses. One without a `to` column refers to the
+    // parent's primary key, whose columns `pk` numbers from 1 and `seq` from 0.
     let sql = "SELECT p.\"table\", c.name FROM pragma_foreign_key_list(?1) AS p, pragma_table_info(p.\"table\") AS c \
         WHERE p.\"from\" = ?2 AND coalesce(c.name = p.\"to\" COLLATE NOCASE, c.pk = 1 + p.seq)";
     let parent: Option<(String, String)> =

@@ -77,9 +77,10 @@ pub(crate) fn read(
     rows.retain(|row| !copied_rows.contains(&row.locator));
     sort_for_import(&mut rows);
 
-    let limits = limits::read_event_limits(outbox)?;
+    let payload_and_header_limits = limits::read_event_limits(outbox)?;
     let is_same_file = outbox.is_some_and(|outbox| std::ptr::eq(outbox, source));
-    // Once a table is taken over, newer events can pass a row that was not forwarded. It then gets the next free version.
+    // After an earlier import, a trigger forwards new rows, and they can overtake one that it did not forward. That row
+    // then gets the next free version, so its own is not checked.
     let may_renumber = is_same_file && unimported::was_imported_before(source, mapping)?;
 
     let mut seen_ids = HashSet::new();
@@ -98,14 +99,14 @@ pub(crate) fn read(
             if row_destinations.is_empty() {
                 add_problem("has failed, and no configured destination takes its dead letter (see --config)");
             }
-            if row_destinations.iter().any(|(_, holds_key)| *holds_key) {
+            if row_destinations.iter().any(|(_, holds_key_after_dead_letter)| *holds_key_after_dead_letter) {
                 held_aggregates.insert(&row.aggregate);
             }
             continue;
         }
 
         plan.pending += 1;
-        for (size, (setting, limit)) in row.payload_and_header_bytes.into_iter().zip(limits) {
+        for (size, (setting, limit)) in row.payload_and_header_bytes.into_iter().zip(payload_and_header_limits) {
             plan.pending_bytes += size;
             if size > limit {
                 add_problem(&format!(
@@ -164,6 +165,7 @@ fn scan_table(
     plan: &mut ImportPlan,
     problems: &mut Vec<String>,
 ) -> rusqlite::Result<Vec<UnpublishedRow>> {
+    // These are SQL expressions, whose columns have no table prefix. The locator is the column that identifies a row.
     let state = mapping.state_sql(UNQUALIFIED);
     let locator = identifier(&mapping.locator);
     let value = |role| mapping.value_sql(UNQUALIFIED, role);
@@ -172,6 +174,7 @@ fn scan_table(
     let unpublished_details =
         [value(ColumnRole::Id), mapping.import_defect_sql(), locator, value(ColumnRole::Headers), sort_key]
             .map(|detail| format!("CASE WHEN {state} IS NOT 'published' THEN {detail} END"));
+    // Assume the larger case, in which an integer id is replaced and the original is added to the headers.
     let payload_and_header_bytes = [ColumnRole::Payload, ColumnRole::Headers].map(|role| {
         let value = sql::event_value_sql(mapping, UNQUALIFIED, role, NEVER_KEEPS_ID);
         format!("CASE WHEN {state} = 'pending' THEN coalesce(length(CAST({value} AS BLOB)), 0) ELSE 0 END")
@@ -219,6 +222,8 @@ pub(crate) fn read_text(row: &Row<'_>, index: usize) -> rusqlite::Result<String>
     Ok(String::from_utf8_lossy(row.get_ref(index)?.as_bytes().unwrap_or_default()).into_owned())
 }
 
+/// Decodes a row of the query in [`scan_table`]. Its locator is the value that finds it again in the application's
+/// table, and its aggregate is the topic and key within which versions count.
 fn decode_unpublished_row(row: &Row<'_>) -> rusqlite::Result<UnpublishedRow> {
     Ok(UnpublishedRow {
         has_failed: read_text(row, column::STATE)? == "failed",
@@ -227,6 +232,7 @@ fn decode_unpublished_row(row: &Row<'_>) -> rusqlite::Result<UnpublishedRow> {
         id: row.get(column::ID)?,
         locator: row.get(column::LOCATOR)?,
         headers: row.get(column::HEADERS)?,
+        // The integer primary key or else the creation time, and the rowid to break ties.
         sort_key: (row.get(column::SORT_KEY)?, row.get(column::ROWID)?),
         payload_and_header_bytes: [row.get(column::PAYLOAD_BYTES)?, row.get(column::HEADER_BYTES)?],
     })

@@ -60,10 +60,11 @@ impl SeparateOutbox {
     pub(crate) fn read_journal(&self) -> Result<Vec<CopiedRow>, CommandError> {
         let journal_json: Option<String> =
             self.connection.query_row(READ_SETTING, [&self.journal_setting], |row| row.get(0)).optional()?;
+        let report_bug_hint = CommandError::OURS;
         journal_json.map_or(Ok(Vec::new()), |journal_json| serde_json::from_str(&journal_json)).map_err(|error| {
             CommandError::unexpected(
                 format!("the journal of an earlier import is unreadable: {error}"),
-                CommandError::OURS,
+                report_bug_hint,
             )
         })
     }
@@ -90,6 +91,7 @@ impl<'a> RowTransfer<'a> {
         destinations: &'a ImportDestinations,
     ) -> Self {
         let roles = EVENT_FIELDS.into_iter().chain([ColumnRole::Attempts, ColumnRole::Error, ColumnRole::FailedAt]);
+        // If this parameter is false, an integer id gets a random suffix, to make it unique.
         let keeps_id_parameter = "?2";
         let values: Vec<String> =
             roles.map(|role| super::sql::event_value_sql(mapping, UNQUALIFIED, role, keeps_id_parameter)).collect();
@@ -119,20 +121,23 @@ impl<'a> RowTransfer<'a> {
         }
     }
 
-    /// Stops the old publisher, and starts to keep track of new rows.
+    /// Prepares the application's table for the import: installs a trigger that stops the program that published its
+    /// rows so far, records the import, and, if the outbox is in the same file, keeps track of new rows.
     pub(crate) fn prepare(&self) -> Result<(), CommandError> {
         let outbox = self.separate_outbox.map_or(self.source, |separate_outbox| &separate_outbox.connection);
         let tx = self.lock_source()?;
         triggers::drop_stale_triggers(&tx, self.mapping)?;
         markable::require_markable(&tx, self.mapping)?;
         triggers::fence_old_publisher(&tx, self.mapping)?;
+        // Integer ids can repeat, so they get a random suffix, except in the rows that this lists.
         ids::list_kept_ids(&tx, outbox, self.mapping)?;
 
         if let Some(separate_outbox) = self.separate_outbox {
             unimported::record_import_from_file(outbox, &separate_outbox.source, self.mapping)?;
         } else {
             unimported::record_import(&tx, self.mapping)?;
-            // Earlier rows are still to be copied, so new ones are queued, and cannot overtake them.
+            // Unless a trigger already forwards new rows and no full outbox has stopped it, earlier rows are still to
+            // be copied. New ones are then queued, so that they cannot overtake those.
             if !triggers::is_forwarding(&tx, self.mapping)? || triggers::was_outbox_full(&tx, self.mapping)? {
                 triggers::start_queue(&tx, self.mapping)?;
             }
@@ -181,7 +186,8 @@ impl<'a> RowTransfer<'a> {
         let mut versions: Vec<_> = versions.into_iter().collect();
         versions.sort_unstable();
 
-        let mut chunks = versions.chunks(4 * BATCH_ROWS_MAX);
+        let versions_per_transaction = 4 * BATCH_ROWS_MAX;
+        let mut chunks = versions.chunks(versions_per_transaction);
         repeat_with_pauses(|| {
             let Some(chunk) = chunks.next() else { return Ok(NextStep::Stop) };
             let tx = write_lock::begin(outbox)?;
@@ -231,9 +237,11 @@ impl<'a> RowTransfer<'a> {
         }
     }
 
-    /// Marks the rows that an interrupted batch has copied. True if there were any.
+    /// Marks as published the rows that an interrupted batch has copied to an outbox in another file, whose journal
+    /// lists them. True if there were any.
     fn mark_journaled_rows(&self) -> Result<bool, CommandError> {
         let journal = self.separate_outbox.map_or(Ok(Vec::new()), SeparateOutbox::read_journal)?;
+        // The query's second parameter affects only the event's id and headers, which are not read here.
         let keeps_id = true;
 
         let mut has_marked_any = false;
@@ -255,6 +263,7 @@ impl<'a> RowTransfer<'a> {
     fn mark_published(&self, locator: &RowLocator) -> Result<(), CommandError> {
         self.source.prepare_cached(&self.mark_published_sql)?.execute([locator])?;
 
+        // The query's second parameter affects only the selected values, which are not read here.
         let keeps_id = true;
         let is_still_unpublished =
             self.source.prepare_cached(&self.select_unpublished_sql)?.exists((locator, keeps_id))?;
@@ -282,6 +291,7 @@ impl<'a> RowTransfer<'a> {
         while processed_count < rows.len().min(BATCH_ROWS_MAX) && payload_bytes < BATCH_BYTES_MAX {
             let locator = &rows[processed_count];
             processed_count += 1;
+            // Unless the row keeps its id, the query adds a random suffix to an integer id, to make it unique.
             let keeps_id = ids::keeps_id(self.source, self.mapping, locator)?;
             let mut selected_rows = select.query((locator, keeps_id))?;
             let Some(row) = selected_rows.next()? else { continue };
@@ -309,6 +319,7 @@ impl<'a> RowTransfer<'a> {
     /// destination that takes it.
     fn import_row(&mut self, outbox: &Connection, row: &Row<'_>) -> Result<(), CommandError> {
         let id = read_text(row, column::ID)?;
+        // Why the row cannot be imported; empty if it can.
         let defect = read_text(row, column::DEFECT)?;
         if !defect.is_empty() {
             return Err(invalid_rows_error(self.mapping, &[format!("row {id:?} {defect}")]));
@@ -346,7 +357,7 @@ impl<'a> RowTransfer<'a> {
         }
 
         // The columns before the state are those of a dead letter.
-        for (destination, _) in destinations {
+        for (destination, _holds_key) in destinations {
             // Position 0: the event was never in the log.
             let sql = format!(
                 "INSERT INTO main.litepost_dead ({EVENT_COLUMNS}, attempts, error, dead_at, destination, lane, reason, seq) \
@@ -358,6 +369,7 @@ impl<'a> RowTransfer<'a> {
             count_dead_letter(outbox, destination, &topic)?;
         }
 
+        // The dead letter uses up its version, so the key's next event must get a higher one.
         if let (Some(key), Some(version)) = (row.get::<_, Option<String>>(column::KEY)?, row.get(column::VERSION)?) {
             raise_version(outbox, &topic, &key, version)?;
         }

@@ -188,10 +188,12 @@ fn check_import(
     Ok(reports)
 }
 
-/// The number of unpublished rows, and one unknown status among them.
+/// Counts the unpublished rows of the application's table. Also returns one of their statuses that the import's flags
+/// (`args`) do not describe, if there is one.
 fn count_unpublished_rows(connection: &Connection, args: &MappingArgs) -> Result<(i64, Option<String>), CommandError> {
     let mapping = TableMapping::resolve(connection, args)?;
     let table = identifier(&mapping.table);
+    // SQL that maps the application's status to 'pending', 'published' or 'failed', or to NULL if it is unknown.
     let state = mapping.state_sql(UNQUALIFIED);
     let status = mapping.column_sql(UNQUALIFIED, ColumnRole::Status);
 

@@ -33,8 +33,10 @@ pub(super) fn inspect_outbox(
     on_copy: OnCopy,
     allows_any_file_system: bool,
 ) -> Vec<InspectionFinding> {
-    // A table's file is created by its first event.
-    if file.routes.is_empty() || (file.table.is_some() && !file.path.exists()) {
+    let has_destinations = !file.routes.is_empty();
+    // A `db_dir` has one file per table, which is created by that table's first event.
+    let is_in_db_dir = file.table.is_some();
+    if !has_destinations || (is_in_db_dir && !file.path.exists()) {
         return Vec::new();
     }
 
@@ -45,6 +47,7 @@ pub(super) fn inspect_outbox(
     }
 
     let mut findings = Vec::new();
+    // A file system is broken if SQLite's locks do not work on it.
     if !allows_any_file_system && let Err(CommandError::User { message, hint }) = filesystem::refuse_broken(&file.path)
     {
         findings.push(InspectionFinding::broken(message, hint));
@@ -74,6 +77,7 @@ pub(super) fn inspect_outbox(
 /// The obstacles inside a SQLite file. Missing outbox tables are no obstacle where the relay would create them.
 fn inspect_sqlite_contents(file: &OutboxFile, on_copy: OnCopy) -> Result<Vec<InspectionFinding>, StoreError> {
     let connection = connection::open(&file.path, AccessMode::ReadOnly)?;
+    // The file may come from sqloutbox, the tool that litepost replaces.
     if sqloutbox::is_present(&connection)? {
         let folder = directory(&file.path);
         if folder.join(LOCK_FILE).exists() {
@@ -126,6 +130,7 @@ fn inspect_delivery_state(file: &OutboxFile, on_copy: OnCopy) -> Result<Vec<Insp
 
     let filters = crate::commands::locate::routing(file);
     let stored_state = file.location().store().stored_state()?;
+    // Only the filter (`routing`) and `on_dead` come from the configuration. The other settings get fixed values.
     let to_config = |(routing, (_, policy)): (_, &(Destination, DeliveryPolicy))| ConfiguredDestination {
         routing,
         start: lanes::StartPosition::Earliest,
@@ -135,7 +140,8 @@ fn inspect_delivery_state(file: &OutboxFile, on_copy: OnCopy) -> Result<Vec<Insp
     };
     let configs: Vec<_> = filters.into_iter().zip(&file.routes).map(to_config).collect();
 
-    // With `retain_unrouted = "0s"` in the file, which a relay stores at its start, this finds nothing.
+    // A format 1 file refuses a new filter that matches older unrouted or pending events. Unrouted ones do not count
+    // with `retain_unrouted = "0s"` in the file, which a relay stores at its start.
     for config in &configs {
         let routing_error = check_routing(&*stored_state, &config.routing.destination, &configs).err();
         let refusal = routing_error.as_ref().map(error_finding);
@@ -200,13 +206,13 @@ pub(super) async fn inspect_ledger(
         let file =
             OutboxFile { routes, path: file.path.clone(), app: file.app.clone(), table: None, policy: file.policy };
 
-        // The relay adopts or detaches a copy first, and compares the ledger only afterwards.
+        // Skip a copied outbox that `on_copy` allows: the relay adopts it or makes it independent before it compares.
         let is_copy = || file.location().store().read(|snapshot| Ok(snapshot.is_copy())).unwrap_or(false);
         if file.routes.is_empty() || (on_copy != OnCopy::Stop && is_copy()) {
             continue;
         }
 
-        let problems = match tokio::time::timeout(timeout, remote::compare(&file)).await {
+        let ledger_problems = match tokio::time::timeout(timeout, remote::compare(&file)).await {
             Ok(Ok(problems)) => problems,
             // An outbox that cannot be read is reported by `inspect_outbox`, if it matters.
             Ok(Err(_)) => continue,
@@ -216,7 +222,7 @@ pub(super) async fn inspect_ledger(
             }
         };
 
-        for problem in problems {
+        for problem in ledger_problems {
             let hint = match problem {
                 // A target that the relay would create has no ledger yet.
                 VerifyProblem::Ledger { found: LedgerProblem::Unreachable { .. }, .. }

@@ -14,7 +14,7 @@ const BLOCK_BYTES: usize = 1 << 18;
 /// The part of the line buffer that is kept after a longer line.
 const RETAINED_BUFFER_BYTES: usize = 4 << 20;
 /// How long lines from a pipe wait for a full batch.
-const LINGER: Duration = Duration::from_millis(100);
+const MAX_BATCH_WAIT: Duration = Duration::from_millis(100);
 /// Blocks that are still accepted after a signal: those already read, and the contents of the pipe.
 const BLOCKS_AFTER_SIGNAL: u32 = 8;
 
@@ -138,7 +138,8 @@ impl LineReader {
     /// Waits briefly for the next block. Returns an item that the caller must pass on, or `None` if it should continue
     /// reading.
     fn receive_block(&mut self) -> io::Result<Option<InputItem<'static>>> {
-        if self.last_commit_request.is_some_and(|requested_at| requested_at.elapsed() >= LINGER) {
+        // Lines from a pipe are committed at intervals, even if the batch is not full. A file has no such timer.
+        if self.last_commit_request.is_some_and(|requested_at| requested_at.elapsed() >= MAX_BATCH_WAIT) {
             self.last_commit_request = Some(clock::start());
             return Ok(Some(InputItem::CommitDue));
         }
@@ -150,7 +151,8 @@ impl LineReader {
         }
         self.blocks_left_after_signal -= u32::from(is_stopping);
 
-        let timeout = if is_stopping { 4 * LINGER } else { LINGER };
+        // After a signal, a timeout ends the input, so wait longer.
+        let timeout = if is_stopping { 4 * MAX_BATCH_WAIT } else { MAX_BATCH_WAIT };
         match self.block_receiver.recv_timeout(timeout) {
             Ok(block) => {
                 self.block = block?;

@@ -42,10 +42,12 @@ pub(super) fn wait_until_applied(
 ) -> Vec<PendingFilterChange> {
     let mut pending_changes: Vec<(OutboxLocation, DestinationFilter, LaneAssignment, Arc<[ConfiguredDestination]>)> =
         Vec::new();
+    // The filters of all destinations of each outbox, which are needed to recognise a renamed destination.
     let configs_by_path: BTreeMap<_, _> =
         config.relay().sources.iter().map(|source| (source.path.clone(), source.filters())).collect();
     for file in config.files().iter().filter(|file| file.location().exists()) {
         let configs = configs_by_path.get(&file.path).cloned().unwrap_or_default();
+        // One filter for each destination, in the order of `file.routes`.
         let filters = routing(file);
         for (filter, (_, policy)) in filters.into_iter().zip(&file.routes) {
             if served_destinations.contains(&*filter.destination) {

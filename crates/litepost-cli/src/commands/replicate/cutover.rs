@@ -47,6 +47,7 @@ pub(super) fn run(command: &ReplicateCommand, replicas: &[ConfiguredReplica]) ->
     let results =
         run_on_each(command, replicas, action, |out, name, output| print_cutover(out, name, output, dry_run))?;
 
+    // This report exists only to raise one error for the sequences of all replicas that still lack a value.
     let unset_sequences = results.iter().flat_map(|replica| replica.result.unset_sequences.clone()).collect();
     CutoverReport { unset_sequences, ..CutoverReport::default() }.require_sequences()?;
 

@@ -53,6 +53,7 @@ pub(super) fn run(
     config: &Config,
     replicas: &[ConfiguredReplica],
 ) -> Result<(), CommandError> {
+    // Here `--source` can only give a single file its name in the target. It cannot select among files.
     if command.source.is_some() && replicas.iter().any(|replica| replica.source != command.source) {
         let hint = "leave it out, or add --verify, --repair, --take-over, --remove or --dry-run";
         return Err(CommandError::user(
@@ -91,14 +92,15 @@ pub(super) fn run(
         runtime.spawn(discovery::watch_patterns(config.clone(), files, relay.reloader(), admin_listener.monitoring()));
     }
 
-    // Change events are left to `litepost run`: a file without an entry keeps its capture triggers.
+    // Change capture is left to `litepost run`: with this empty map of settings, every file keeps its capture triggers.
     relay.unrouted_retention().set_changes(HashMap::new());
     // Without a configuration file, the retention and size limits stored in the source stay as they are.
     if command.source_path().is_none() {
         relay.unrouted_retention().set(config.retain_unrouted());
         relay.unrouted_retention().set_byte_limits(config.byte_limits());
     }
-    runtime.spawn(systemd::watchdog(relay.pulse()));
+    let lane_heartbeats = relay.pulse();
+    runtime.spawn(systemd::watchdog(lane_heartbeats));
 
     let prints_json_progress = command.json && !command.until_idle;
     let mut reporter = ProgressReporter::new(replicas, prints_json_progress);
@@ -145,7 +147,9 @@ pub(super) fn print_note(name: &str, note: &str) {
 fn announce_pattern(command: &ReplicateCommand, replica: &ConfiguredReplica) -> Result<PreparedTables, CommandError> {
     let name = &replica.name;
     let pattern = replica.database.display();
+    // Send later notes to `print_note` instead of the log.
     replication_of(replica)?.print_notes(print_note);
+
     let mut files = replica.sources();
     files.retain(|file| has_content(&file.database));
 
@@ -160,6 +164,7 @@ fn announce_pattern(command: &ReplicateCommand, replica: &ConfiguredReplica) -> 
     }
 
     let check_file = |file: &ConfiguredReplica| -> Result<(), CommandError> {
+        // Fails if the options newly name a table or column that the file lacks.
         replication_of(file)?.check_names()?;
         if is_first_start {
             replication_of(file)?.plan()?;
@@ -187,8 +192,8 @@ fn prepare_replica(
     let is_installed =
         select::installed_replica_names(&replica.database)?.iter().any(|installed_name| **installed_name == **name);
     let notes = if is_installed { Vec::new() } else { replication_of(replica)?.plan()?.notes };
+    // Send notes to `print_note` instead of the log, and emit those of the plan before the source is changed.
     replication_of(replica)?.print_notes(print_note);
-    // The plan's notes are printed before the source is changed.
     for note in &notes {
         replication_of(replica)?.note(note);
     }
@@ -202,7 +207,8 @@ fn prepare_replica(
         report::say("  hint: --verify and --cutover fail until such a table is left out with --exclude TABLE");
     }
 
-    if litepost_replicate::is_fenced(&replica.database, name)? {
+    let was_cut_over = litepost_replicate::is_fenced(&replica.database, name)?;
+    if was_cut_over {
         report::say(&format!(
             "{name}: note: the replica was cut over; --overwrite copies only the tables with a new column or type"
         ));
@@ -275,7 +281,8 @@ fn report_outcomes(
         |file: &ConfiguredReplica| outcome_by_lane.get(&(file.database.clone(), Arc::clone(&file.name))).copied();
 
     let mut files = select::source_files(command, replicas)?;
-    // A file that has appeared meanwhile is left to the next run.
+    // `source` is set for a file that shares the target's tables with others. If such a file has no outcome, it has
+    // appeared meanwhile, and is left to the next run.
     files.retain(|file| file.source.is_none() || outcome_of(file).is_some());
 
     let build_report = |replica: &ConfiguredReplica| {
@@ -301,6 +308,7 @@ fn report_outcomes(
         Ok(ReplicaRunReport { replica: Arc::clone(&replica.name), database, up_to_date, diverged, drained, prepared })
     };
 
+    // Among many files, those that are up to date are only counted.
     let results = totals::run_and_summarise(
         command,
         &files,

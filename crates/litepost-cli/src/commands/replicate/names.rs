@@ -18,7 +18,8 @@ struct NameTakeoverOutput {
     taken_over: bool,
 }
 
-/// `--take-over`: gives each file its source's name in the target. With `--until-idle`, also replaces its rows.
+/// `--take-over`. Where files share the target's tables, each source name belongs to one file. This makes each of
+/// `sources` the owner of its name. With `--until-idle`, a repair also replaces that name's rows with the file's.
 pub(super) fn take_over(command: &ReplicateCommand, sources: &[ConfiguredReplica]) -> Result<(), CommandError> {
     const UNCHANGED: &str = "no other file had the name";
     if sources.iter().any(|file| file.source.is_none()) {
@@ -42,6 +43,7 @@ pub(super) fn take_over(command: &ReplicateCommand, sources: &[ConfiguredReplica
         out.line(format_args!("{name}: {}", if result.taken_over { success_message } else { UNCHANGED }))
     };
 
+    // Among many files, the unchanged ones are only counted.
     totals::run_and_summarise(command, sources, take_name, print_result, (UNCHANGED, |result| !result.taken_over))
         .map(drop)
 }

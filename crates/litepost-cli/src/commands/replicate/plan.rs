@@ -30,10 +30,11 @@ pub(super) fn run(command: &ReplicateCommand, replicas: &[ConfiguredReplica]) ->
         let is_first = !has_shown_plan.replace(true);
         !is_first && dry_run.problems.is_empty()
     };
+    let count_label = "no problems";
     let results =
-        totals::run_and_summarise(command, replicas, plan_replica, print_dry_run, ("no problems", is_only_counted))?;
+        totals::run_and_summarise(command, replicas, plan_replica, print_dry_run, (count_label, is_only_counted))?;
 
-    // One warning stands for all files of a pattern.
+    // Warn of lock conflicts once per replica. Among a pattern's files, prefer one without WAL, where they are worst.
     for files in replicas.chunk_by(|previous, next| previous.name == next.name) {
         let example_file = files.iter().find(|file| lacks_wal(file)).unwrap_or(&files[0]);
         warn_of_locks(&example_file.database)?;
@@ -77,6 +78,7 @@ fn print_dry_run(out: &mut BufferedStdout, name: &str, dry_run: &DryRunReport) -
 
     for CompatibilityProblem { table, column, rows, reason, example, stops_replication, .. } in &dry_run.problems {
         let label = if *stops_replication { "problem" } else { "warning" };
+        // A problem concerns the whole replica, one table, or a column's values in some rows.
         let location = match (table.is_empty(), *rows) {
             (true, _) => String::new(),
             (false, 0) => format!("{table}: "),

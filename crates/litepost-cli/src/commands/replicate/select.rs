@@ -102,7 +102,8 @@ pub(super) fn apply_overwrite(
     command: &ReplicateCommand,
     replicas: &mut [ConfiguredReplica],
 ) -> Result<(), CommandError> {
-    if command.source_path().is_none() && !(command.repair || command.cutover) {
+    let uses_config_file = command.source_path().is_none();
+    if uses_config_file && !(command.repair || command.cutover) {
         return Err(CommandError::user(
             "with a configuration, --overwrite works only with --repair or --cutover",
             "set `overwrite = true` for the replica in the configuration",
@@ -111,7 +112,8 @@ pub(super) fn apply_overwrite(
     let [replica] = replicas else {
         return Err(CommandError::user("--overwrite would apply to several replicas", "select one with --name"));
     };
-    if replica.source_column.is_some() {
+    let shares_target_tables = replica.source_column.is_some();
+    if shares_target_tables {
         return Err(CommandError::user(
             "--overwrite could erase the data of other sources",
             "--repair needs no such flag",
@@ -220,8 +222,8 @@ fn config_from_arguments(command: &ReplicateCommand, source: &Path) -> Result<Co
     };
     let ReplicationOptions { tables, exclude, types, overwrite, drop_removed } =
         merge_options(command, source, &name, stored.options)?;
-    let keeps_rounding = !command.round && stored.rounds;
-    if keeps_rounding && !command.compares_target() {
+    let inherits_round_flag = !command.round && stored.rounds;
+    if inherits_round_flag && !command.compares_target() {
         report::say(&harmless(&format!("{name}: keeping --round; --new-selection discards earlier choices")));
     }
 
@@ -230,7 +232,7 @@ fn config_from_arguments(command: &ReplicateCommand, source: &Path) -> Result<Co
         .connection(if address.kind() == "sqlite" { "path" } else { "url" }, target_text)
         .exclude(Vec::from_iter(exclude))
         .types(types)
-        .round(command.round || keeps_rounding)
+        .round(command.round || inherits_round_flag)
         .overwrite(overwrite)
         .drop_removed(drop_removed);
     let zones = merge_time_zones(command, stored.time_zones, &name);
@@ -256,8 +258,8 @@ fn config_from_arguments(command: &ReplicateCommand, source: &Path) -> Result<Co
                     for a replica that was started with --name, give that again";
         return Err(CommandError::user(format!("{} is a pattern", source.display()), hint));
     }
-    if let Some(name) = command.source.clone().or(stored_source_name).filter(|_| !is_pattern(source)) {
-        replica = replica.source(name);
+    if let Some(source_name) = command.source.clone().or(stored_source_name).filter(|_| !is_pattern(source)) {
+        replica = replica.source(source_name);
     }
 
     let app = AppBuilder::new(app_name).database(path).replica(replica);
@@ -313,6 +315,7 @@ fn merge_options(
         exclude: kept_options.exclude.into_iter().chain(given_options.exclude).collect(),
         types: kept_options.types.into_iter().chain(given_options.types).collect(),
         overwrite: given_options.overwrite,
+        // Only --verify, --repair and --cutover inherit the permission to drop what the source has dropped.
         drop_removed: given_options.drop_removed || (compares_target && kept_options.drop_removed),
     })
 }

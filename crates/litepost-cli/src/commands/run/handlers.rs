@@ -31,12 +31,12 @@ pub(super) async fn reload_code(config: &Config) -> Vec<BrokenHandler> {
     broken_handlers
 }
 
-/// Imports the handler in a process of its own, without calling it.
+/// Checks that a handler's code loads. Inspecting its sink imports it in a process of its own, without calling it.
 async fn try_import(destination: Destination) -> Result<(), BrokenHandler> {
     let no_outboxes = &[];
-    let context = context(&destination, no_outboxes);
-    let timeout = context.deadline;
-    let error = match tokio::time::timeout(timeout, destination.factory.inspect(&context)).await {
+    let sink_context = context(&destination, no_outboxes);
+    let timeout = sink_context.deadline;
+    let error = match tokio::time::timeout(timeout, destination.factory.inspect(&sink_context)).await {
         Ok(Ok(_)) => return Ok(()),
         Ok(Err(unavailable)) => unavailable.message,
         Err(_elapsed) => format!("the import took longer than `timeout` ({timeout:?})"),

@@ -17,7 +17,8 @@ pub(super) fn has_events(sources: &[SourceConfig], report: &RunReport) -> bool {
         return false;
     }
 
-    // A sink is unregistered while another relay serves it under another name.
+    // A destination without a status counts as having events, unless another relay holds its lanes. That relay then
+    // serves it under another name.
     let is_renamed = |name: &str| {
         report
             .lanes

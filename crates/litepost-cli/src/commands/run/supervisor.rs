@@ -328,6 +328,7 @@ fn listen_for_signals(sender: Sender<SupervisorEvent>) -> io::Result<()> {
     std::thread::Builder::new().name("signals".into()).spawn(move || {
         for info in signals.forever() {
             let Some(signal) = Signal::from_named_raw(info.si_signo) else { continue };
+            // The kernel sends a terminal's signals, such as Ctrl-C. Outside Linux, the sender is only guessed.
             let is_from_kernel =
                 if cfg!(target_os = "linux") { info.si_code == SI_KERNEL } else { io::stdin().is_terminal() };
             let is_from_terminal = is_from_kernel && TERMINAL_SIGNALS.contains(&signal);

@@ -44,8 +44,8 @@ pub(super) async fn start_unless_stopped(
 async fn start_all(writers: Vec<Destination>) -> Result<(), CommandError> {
     let mut tasks: JoinSet<_> = writers.into_iter().map(start_writer).collect();
     while let Some(join_result) = tasks.join_next().await {
-        let start_result =
-            join_result.map_err(|error| CommandError::unexpected(error.to_string(), CommandError::OURS))?;
+        let report_bug_hint = CommandError::OURS;
+        let start_result = join_result.map_err(|error| CommandError::unexpected(error.to_string(), report_bug_hint))?;
         start_result.map_err(|message| {
             CommandError::user(
                 harmless(&message),
@@ -56,13 +56,14 @@ async fn start_all(writers: Vec<Destination>) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// Connects to the writer, which starts its process. Fails only for a configuration error; an outage is logged.
+/// Connects to a destination that has a Python `writer_class`, which starts its process. Fails only for a configuration
+/// error; an outage is logged.
 async fn start_writer(writer: Destination) -> Result<(), String> {
     let destination = &writer.name;
     let no_outboxes = &[];
-    let context = context(&writer, no_outboxes);
+    let sink_context = context(&writer, no_outboxes);
 
-    match tokio::time::timeout(START_TIMEOUT, writer.factory.connect(&context)).await {
+    match tokio::time::timeout(START_TIMEOUT, writer.factory.connect(&sink_context)).await {
         Ok(Ok(_)) => {}
         Ok(Err(outage)) if is_configuration_error(&outage.message) => {
             return Err(format!("{destination}: {}", outage.message));

@@ -14,6 +14,7 @@ pub(super) fn build_migration(namespace: Option<&str>) -> Migration {
         (format!("\"{name}\"."), format!("{create_schema_sql}  SET LOCAL search_path = \"{name}\";\n"))
     });
 
+    // One statement enters the schema, runs the DDL unless the outbox exists, and restores the search path.
     let up = format!(
         "DO $litepost$\nDECLARE\n  path text := current_setting('search_path');\nBEGIN\n{enter_schema_sql}  \
          IF to_regclass(format('%I.litepost_schema', current_schema())) IS NULL THEN\n    \
@@ -30,6 +31,7 @@ pub(super) fn build_migration(namespace: Option<&str>) -> Migration {
         }
     }
 
+    // `script` is for a migration tool. `shell_script` is for psql, and is the plain DDL unless it must enter a schema.
     let script = format!("{up};");
     let shell_script = if namespace.is_some() { script.clone() } else { ddl };
     Migration { up: vec![up], down, script, shell_script, is_repeatable: true }

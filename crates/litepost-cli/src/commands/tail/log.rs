@@ -17,6 +17,7 @@ pub(super) trait TailedLog {
     fn dedup_key(&self, seq: Seq) -> Result<Option<String>, StoreError>;
 }
 
+/// Opens the log for `litepost tail`. In PostgreSQL, first tries to move committed events from the intake into the log.
 pub(super) fn open_log(location: &OutboxLocation) -> Result<Box<dyn TailedLog>, CommandError> {
     let to_command_error = |error| CommandError::from(error).about(location);
     Ok(match location {
@@ -28,7 +29,8 @@ pub(super) fn open_log(location: &OutboxLocation) -> Result<Box<dyn TailedLog>, 
         #[cfg(feature = "postgres")]
         OutboxLocation::Postgres(outbox) => {
             crate::store::try_sequence_events(location);
-            Box::new(outbox.store().browse().map_err(to_command_error)?)
+            let log_reader = outbox.store().browse().map_err(to_command_error)?;
+            Box::new(log_reader)
         }
     })
 }
