@@ -25,7 +25,8 @@ pub(crate) fn find_incomplete_tables(file: &ReadOnlyStore) -> Vec<IncompleteCapt
 
     let describe_table = |(table, reason): (String, IncompleteReason)| {
         let database = file.location.to_string();
-        let next_step = if reason == IncompleteReason::Gap {
+        let was_capture_interrupted = reason == IncompleteReason::Gap;
+        let next_step = if was_capture_interrupted {
             let table = hints::quoted(&table);
             let database = hints::quoted(&database);
             harmless(&format!(

@@ -40,10 +40,12 @@ pub(crate) fn find_by_id(
 ) -> Result<Option<(OutboxLocation, Seq)>, CommandError> {
     let mut matches = Vec::new();
     for location in locations {
+        // In PostgreSQL, an event has no position until it is moved from the intake into the log.
         store::try_sequence_events(location);
         if let Ok(number) = id_or_position.parse()
             && store::read(location, operations::head)? >= Seq(number)
         {
+            // The log has reached this number, so it is a position.
             return Ok(None);
         }
 

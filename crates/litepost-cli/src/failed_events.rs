@@ -25,6 +25,7 @@ pub(crate) struct AttemptLimits {
 impl AttemptLimits {
     /// Reads each destination's `max_attempts` from the configuration, if the arguments select one.
     pub(crate) fn load(outbox_args: &OutboxArgs) -> Result<Self, CommandError> {
+        // `Look` loads the configuration without resolving its secrets.
         let limits_by_outbox = outbox_args.load(LoadPurpose::Look)?.outboxes().into_iter().map(|outbox| {
             let routes = outbox.routes.iter();
             let limits = routes

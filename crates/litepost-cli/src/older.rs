@@ -34,6 +34,7 @@ pub(crate) fn count_older_events(config: &Config, may_connect: bool) -> Vec<Olde
             && file.location().store().read(|snapshot| Ok(snapshot.is_copy())).unwrap_or(false)
     };
 
+    // Each source is one outbox with its destinations, as a relay would run it.
     for source in config.relay_for(&|file| is_readable(file) && !is_detaching(file)).sources {
         let store = source.location().store();
         let filters = source.filters();
@@ -47,7 +48,8 @@ pub(crate) fn count_older_events(config: &Config, may_connect: bool) -> Vec<Olde
             totals.is_new |= sink_count.is_new;
         }
 
-        // New sinks that take a topic from another sink. Their `start` was probably not chosen for that.
+        // New sinks that take a topic from another sink. If their `start` is "now" or omitted (`Unspecified`), they
+        // probably need "continue".
         let possible_successors = would_continue(&*state, &filters).unwrap_or_default();
         for sink in
             source.destinations.iter().filter(|sink| possible_successors.iter().any(|name| **name == *sink.name))
@@ -77,6 +79,7 @@ impl OlderEventTotals {
     /// The warning about this sink's older events, or about its taking a topic without `start = "continue"`.
     pub(crate) fn warning(&self) -> ConfigProblem {
         let Self { destination, events, is_new, should_continue } = self;
+        // The destination `APP.NAME` is configured under the key `app.APP.sink.NAME`.
         let key = format!("app.{}", destination.replacen('.', ".sink.", 1));
         let events = output::count(*events, "older event");
 

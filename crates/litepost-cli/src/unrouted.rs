@@ -26,7 +26,8 @@ pub(crate) struct FileAsideSummary {
     pub(crate) unrouted: Vec<(String, &'static str)>,
 }
 
-/// The file's events that are set aside, unrouted or cancelled, if it has any.
+/// Summarises the file's events that are set aside, unrouted or cancelled. `None` if it has none, or has no outbox
+/// tables yet. An error names the file.
 pub(crate) fn read_summary(
     file: &ReadOnlyStore,
     configured_filters: &[DestinationFilter],

@@ -42,7 +42,7 @@ pub(crate) struct RetryCommand {
     json: bool,
 }
 
-/// Makes the blocked keys due.
+/// Makes a destination's blocked keys due for another attempt now, and prints how many are due or still held.
 pub(crate) fn run(command: &RetryCommand) -> Result<(), CommandError> {
     let RetryCommand { place: outbox_args, taking: handover, hands: audit, .. } = command;
     let mut locations = operation_args::files_of(outbox_args, &command.destination)?;
@@ -84,6 +84,7 @@ pub(crate) fn run(command: &RetryCommand) -> Result<(), CommandError> {
         ))?;
     }
 
+    // `complete` and `for_outbox` add the flags that select the outbox to the suggested commands.
     if total.paused && locations.len() > 1 {
         out.line(crate::hints::complete(&format!("{name} is paused in at least one file; see `litepost status`")))?;
     } else if total.paused {

@@ -103,6 +103,7 @@ fn describe_destination(row: &StatusRow) -> Vec<HealthFinding> {
         urgent_problems.into_iter().chain(notices).flat_map(|problem| describe_problem(row, &destination, problem)),
     );
 
+    // Rows that no relay has taken over from sqloutbox's queue, although no outage or other finding explains it.
     if row.in_sqloutbox > 0 && BreakerState::of(&row.state) == BreakerState::Closed && findings.is_empty() {
         let summary =
             format!("{} still in the sqloutbox queue", output::agreeing(row.in_sqloutbox, "row is", "rows are"));
@@ -120,6 +121,7 @@ fn describe_problem(row: &StatusRow, destination: &str, merged_problem: &HealthP
     if matches!(merged_problem, HealthProblem::Paused(_)) && !row.outboxes.is_empty() {
         return describe_pauses(row, destination);
     }
+    // Some kinds of problem, such as a full outbox, always get one summary for all files.
     if let Some(finding) = affected_files::summarize_problem(row, merged_problem) {
         return vec![finding];
     }
@@ -129,7 +131,7 @@ fn describe_problem(row: &StatusRow, destination: &str, merged_problem: &HealthP
     let file_problems: Vec<_> = file_problems.collect();
     let concerns_one_file = file_problems.iter().any(|(file, problem)| match problem {
         HealthProblem::Copied | HealthProblem::Held { .. } | HealthProblem::Stopped { .. } => true,
-        // A refused move of a topic suggests commands in its error.
+        // The error may suggest commands, as after a refused move of a topic. `for_outbox` adds the file to those.
         HealthProblem::Unavailable { error } => hints::for_outbox(error, &file.database) != *error,
         _ => false,
     });
@@ -172,7 +174,8 @@ fn describe_per_file(
             (HealthProblem::Held { .. }, Some(hold)) => finding.next_step = release_hint(destination, hold),
             // The reason tells a suspended tenant from one that was paused for a deployment.
             (HealthProblem::Paused(pauses), _) => {
-                // A pause of the whole destination is preferred.
+                // A pause of the whole destination is preferred. If a command set it for its own work, the reason
+                // is not an operator's, and is left out.
                 let shown_pause = pauses.iter().min_by_key(|pause| pause.kind != "destination");
                 let reason =
                     shown_pause.filter(|pause| !pause.is_unfinished_command()).and_then(|pause| pause.reason.as_ref());
@@ -199,8 +202,12 @@ fn describe_per_file(
 /// One finding for a problem, whichever files have it. `None` if it needs no report.
 fn describe_for_all_files(row: &StatusRow, destination: &str, problem: &HealthProblem) -> Option<HealthFinding> {
     let mut finding = HealthFinding::of(problem, destination);
-    match (problem, &row.blocked_topic) {
-        (HealthProblem::NoRelay { .. }, ..) if row.replica.is_some() && row.configured != Some(true) => {
+    let is_unconfigured_replica = row.replica.is_some() && row.configured != Some(true);
+    // A file, and the rejected event without a key that blocks a whole topic there.
+    let topic_blocker = &row.blocked_topic;
+
+    match (problem, topic_blocker) {
+        (HealthProblem::NoRelay { .. }, ..) if is_unconfigured_replica => {
             let next_step = replicas::restart_or_remove_hint(row.outboxes.first()?.database.as_ref(), destination);
             return Some(HealthFinding::warning(
                 finding.kind,
@@ -232,11 +239,15 @@ fn describe_next_attempt(row: &StatusRow, destination: &str) -> Option<String> {
     let time = locate::time(next_attempt_ms);
     let time_left = output::age(next_attempt_ms - clock::wall_ms());
     let remedy = format!("waits until {time} (in {time_left}), or run `litepost retry {destination}`");
-    if !hints::is_pattern_given() && row.outboxes.iter().all(|file| file.status.problem("unavailable").is_some()) {
+
+    // The command cannot select all files if `--database` is a pattern.
+    let can_retry_all_files =
+        !hints::is_pattern_given() && row.outboxes.iter().all(|file| file.status.problem("unavailable").is_some());
+    if can_retry_all_files {
         return Some(format!("; delivery {remedy}"));
     }
 
-    // In another file, a retry would use up attempts of rejected events.
+    // The command is limited to one waiting file. Elsewhere, a retry would use up attempts of rejected events.
     let mut waiting_files = row.outboxes.iter().filter(|file| file.status.problem("waiting").is_some());
     let database = &waiting_files.next()?.database;
     let other_files_clause = match waiting_files.count() {
@@ -262,7 +273,8 @@ fn describe_cutover(row: &StatusRow) -> Option<HealthFinding> {
     Some(HealthFinding::warning("moved", format!("the outbox in {database} has moved to PostgreSQL"), next_step.into()))
 }
 
-/// Reports state that the configuration no longer accounts for. `litepost replicate` needs no configuration.
+/// Warns of a destination whose stored state the configuration no longer accounts for. Replicas are exempt, because
+/// `litepost replicate` can run them without a configuration.
 fn describe_unconfigured(row: &StatusRow, name: &str) -> Option<HealthFinding> {
     // A file that has the destination's state, although the configuration no longer routes it there.
     let file = row.left_behind.as_ref().filter(|_| row.replica.is_none())?;
@@ -299,6 +311,7 @@ fn explain_blocked_topic(finding: &mut HealthFinding, rejected_event: &WaitingEv
 /// A hint with the commands that release the events that are held behind a dead letter.
 fn release_hint(name: &str, hold: &HeldGroup) -> String {
     let scope_flag = format!(" --{}={}", hold.scope.kind(), hints::quoted(hold.scope.name()));
+    // The id by which `litepost dead replay` selects the dead letter.
     let letter_id = hold.holding_letter.as_ref().map(|letter| format!("{} ", letter.argument)).unwrap_or_default();
 
     // `refusal` says why the dead letter cannot be replayed in order.

@@ -17,7 +17,8 @@ fn kept_ids_table(mapping: &TableMapping) -> String {
     triggers::object_name(mapping, "ids")
 }
 
-/// Lists the rows that keep their ids, if nothing was imported into the outbox yet. An insert that reuses one unlists it.
+/// At an outbox's first import, lists the unpublished rows whose integer ids become event ids without a random suffix.
+/// A row is listed by its locator, usually its primary key. A trigger unlists it if a new row reuses that value.
 pub(super) fn list_kept_ids(tx: &Connection, outbox: &Connection, mapping: &TableMapping) -> rusqlite::Result<()> {
     let has_earlier_import = outbox.prepare(READ_SETTING)?.exists([meta::IMPORT_FIRST])?;
     if has_earlier_import {
@@ -35,6 +36,7 @@ pub(super) fn list_kept_ids(tx: &Connection, outbox: &Connection, mapping: &Tabl
         has_integer_id_sql(mapping, UNQUALIFIED)
     ))?;
 
+    // The unary `+` leaves the value without a type affinity, like the list's column.
     let body = format!("BEGIN DELETE FROM {list_table} WHERE locator = +NEW.{locator_column}; END");
     triggers::replace_trigger(tx, mapping, "reuse", "AFTER INSERT", &body)
 }

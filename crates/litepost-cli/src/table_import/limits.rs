@@ -36,7 +36,8 @@ pub(crate) fn read_event_limits(outbox: Option<&Connection>) -> rusqlite::Result
     Ok(limits)
 }
 
-/// Refuses a backlog that does not fit. Exempting it would fill the outbox, and enqueueing would fail.
+/// Fails if the rows to import would exceed the outbox's limit on pending events or bytes. Importing them anyway would
+/// fill the outbox, and the application could no longer enqueue.
 pub(crate) fn require_room(outbox: &Connection, pending_rows: u64, pending_bytes: i64) -> Result<(), CommandError> {
     if pending_rows == 0 {
         return Ok(());

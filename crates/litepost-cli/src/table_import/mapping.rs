@@ -186,11 +186,13 @@ impl TableMapping {
             matches!(primary_key[..], [(_, declared_type, _)] if declared_type.to_ascii_uppercase().contains("INT"));
         let has_due_column_flag = args.column.iter().any(|(role, _)| *role == ColumnRole::DeliverAfter);
         let mapping = Self {
+            // The type and an example decide in which format imported rows get their `published_at`.
             published_at_type: published_at_column
                 .map(|(_, declared_type, _)| declared_type.to_ascii_uppercase())
                 .unwrap_or_default(),
             published_at_example: published_at_column
                 .map_or(Ok(None), |(name, ..)| read_example_value(source, &table, name))?,
+            // A name such as `run_at` only suggests that the column holds the due time.
             is_due_guessed: !has_due_column_flag
                 && columns.get(&ColumnRole::DeliverAfter).is_some_and(|name| !matches_usual_name(name, "deliverafter")),
             args: args.clone(),

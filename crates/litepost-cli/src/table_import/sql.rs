@@ -255,6 +255,7 @@ impl TableMapping {
         let created_at = self.column_sql(UNQUALIFIED, ColumnRole::CreatedAt);
         let type_contains_any = |words: &[&str]| words.iter().any(|word| self.published_at_type.contains(word));
 
+        // Only the format of the value matters, so any date stands for a date as text.
         match &self.published_at_example {
             Some(example) => example.clone(),
             None if type_contains_any(&["BOOL"]) => "1".to_owned(),

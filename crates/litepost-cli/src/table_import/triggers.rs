@@ -99,13 +99,14 @@ fn any_changed_sql<'a>(columns: impl IntoIterator<Item = &'a String>) -> String 
 /// acknowledgement, and a correction of the event or of an unknown status, still take effect.
 ///
 /// An ORM that saves an imported row writes its stale status back, and fails if no row changes. So that UPDATE
-/// succeeds, and the row is marked again.
+/// succeeds, and a second trigger restores the columns that mark the row as published.
 pub(crate) fn fence_old_publisher(tx: &Connection, mapping: &TableMapping) -> rusqlite::Result<()> {
     let old_state = mapping.state_sql("OLD.");
     let new_state = mapping.state_sql("NEW.");
     let is_unpublished_and_unedited =
         format!("{new_state} IS NOT 'published' AND NOT {}", any_changed_sql(mapping.columns_of(&CONTENT_ROLES)));
 
+    // A publisher may claim a row without changing its status, in a column such as `locked_by`.
     let claim_columns =
         mapping.unused_columns.iter().filter(|name| CLAIM_WORDS.iter().any(|word| name.to_lowercase().contains(word)));
     let progress_roles = [ColumnRole::Status, ColumnRole::Attempts, ColumnRole::Error, ColumnRole::FailedAt];
@@ -129,12 +130,14 @@ fn new_locator_sql(mapping: &TableMapping) -> String {
 }
 
 /// Installs triggers that list new rows in a queue table, instead of forwarding them to the outbox.
+/// Each entry is a locator: the value, usually the primary key, that finds the row again.
 pub(crate) fn start_queue(tx: &Connection, mapping: &TableMapping) -> rusqlite::Result<()> {
     let queue = queue_table(mapping);
     let forward_trigger = identifier(&object_name(mapping, "forward"));
     tx.execute_batch(&format!(
         "DROP TRIGGER IF EXISTS {forward_trigger}; CREATE TABLE IF NOT EXISTS {queue} (locator)"
     ))?;
+    // Clears the flag with which a full outbox stopped the forwarding.
     tx.execute(DELETE_SETTING, [outbox_full_setting(mapping)])?;
 
     let body = format!("BEGIN INSERT INTO {queue} VALUES (coalesce({}, '')); END", new_locator_sql(mapping));
@@ -142,15 +145,16 @@ pub(crate) fn start_queue(tx: &Connection, mapping: &TableMapping) -> rusqlite::
     replace_trigger(tx, mapping, "ready", "AFTER UPDATE", &format!("WHEN {} {body}", becomes_ready_sql(mapping)))
 }
 
-/// An SQL condition: the UPDATE makes a draft pending, or leaves a pending row with other content or another due time.
+/// An SQL condition: after an UPDATE, the row is pending and should become an event. That takes changed content or,
+/// unless the row was marked as imported, a changed state or due time.
 fn becomes_ready_sql(mapping: &TableMapping) -> String {
     format!(
-        "{} = 'pending' AND ({} OR NOT {} AND ({} IS NOT 'pending' OR {}))",
-        mapping.state_sql("NEW."),
-        any_changed_sql(mapping.columns_of(&CONTENT_ROLES)),
-        mapping.is_marked_sql("OLD."),
-        mapping.state_sql("OLD."),
-        any_changed_sql(mapping.columns_of(&[ColumnRole::DeliverAfter]))
+        "{new_state} = 'pending' AND ({is_edited} OR NOT {was_imported} AND ({old_state} IS NOT 'pending' OR {is_rescheduled}))",
+        new_state = mapping.state_sql("NEW."),
+        is_edited = any_changed_sql(mapping.columns_of(&CONTENT_ROLES)),
+        was_imported = mapping.is_marked_sql("OLD."),
+        old_state = mapping.state_sql("OLD."),
+        is_rescheduled = any_changed_sql(mapping.columns_of(&[ColumnRole::DeliverAfter]))
     )
 }
 
@@ -169,9 +173,11 @@ fn is_acceptable_sql(mapping: &TableMapping) -> String {
         [ColumnRole::Payload, ColumnRole::Headers, ColumnRole::Version].map(|role| new_event_value_sql(mapping, role));
 
     let mut conditions = vec![
+        // The row has no defect, such as a missing id, topic or payload.
         format!("{} IS NULL", mapping.defect_sql("NEW.")),
         // Such an id would corrupt the header that it is copied to.
         format!("NOT instr({}, char(0))", mapping.value_sql("NEW.", ColumnRole::Id)),
+        // The outbox refuses the largest integer as a version.
         format!("coalesce({version}, 0) < {}", i64::MAX),
         limits::event_fits_sql([&payload, &headers]),
     ];
@@ -182,7 +188,8 @@ fn is_acceptable_sql(mapping: &TableMapping) -> String {
     conditions.join(" AND ")
 }
 
-/// Replaces the queue, which must be empty, with triggers that turn each pending row into an event.
+/// Installs triggers that turn each pending row into an event and mark it as published. They replace the table that
+/// queued new rows during the import, which must be empty.
 pub(crate) fn start_forwarding(tx: &Connection, mapping: &TableMapping) -> rusqlite::Result<()> {
     let queue_trigger = identifier(&object_name(mapping, "insert"));
     let queue = queue_table(mapping);
@@ -201,15 +208,19 @@ pub(crate) fn start_forwarding(tx: &Connection, mapping: &TableMapping) -> rusql
     // The trigger records a full outbox, marks the row if there is room, and inserts the event if the mark was made.
     // The mark comes first: a constraint may skip it, and a trigger of the application may have caused it already.
     let body = format!(
-        "AND {} BEGIN \
-           INSERT INTO litepost_meta (name, value) SELECT {full_setting}, '' WHERE {has_room} AND {}; \
-           {} AND {} = 'pending' AND {has_room}; \
-           INSERT INTO litepost_outbox ({EVENT_COLUMNS}) SELECT {} WHERE changes() > 0; END",
-        is_acceptable_sql(mapping),
-        litepost::limits::refuses_next_event(&other_event_count),
-        mapping.update_row_sql("UPDATE OR IGNORE", &mapping.mark_published_assignments(), &new_locator_sql(mapping)),
-        mapping.state_sql(UNQUALIFIED),
-        EVENT_FIELDS.map(|role| new_event_value_sql(mapping, role)).join(", "),
+        "AND {is_valid_event} BEGIN \
+           INSERT INTO litepost_meta (name, value) SELECT {full_setting}, '' WHERE {has_room} AND {is_outbox_full}; \
+           {mark_row} AND {row_state} = 'pending' AND {has_room}; \
+           INSERT INTO litepost_outbox ({EVENT_COLUMNS}) SELECT {event_values} WHERE changes() > 0; END",
+        is_valid_event = is_acceptable_sql(mapping),
+        is_outbox_full = litepost::limits::refuses_next_event(&other_event_count),
+        mark_row = mapping.update_row_sql(
+            "UPDATE OR IGNORE",
+            &mapping.mark_published_assignments(),
+            &new_locator_sql(mapping)
+        ),
+        row_state = mapping.state_sql(UNQUALIFIED),
+        event_values = EVENT_FIELDS.map(|role| new_event_value_sql(mapping, role)).join(", "),
     );
     replace_trigger(
         tx,

@@ -24,8 +24,11 @@ fn keyless_event_notes(config: &Config) -> impl Iterator<Item = String> {
 /// delivered events.
 fn retention_notes(config: &Config) -> Vec<String> {
     let keeps_no_events = |file: &&OutboxFile| file.policy.retain_ms == Some(0) && file.policy.retain_rows == 0;
-    let is_sql_with_ledger =
-        |destination: &&Destination| destination.kind.statements && destination.factory.remembers();
+    // `remembers` means that the destination records the events that it has received.
+    let is_sql_with_ledger = |destination: &&Destination| {
+        let executes_sql = destination.kind.statements;
+        executes_sql && destination.factory.remembers()
+    };
 
     let mut names_by_app = BTreeMap::<String, BTreeSet<String>>::new();
     for file in config.files().iter().filter(keeps_no_events) {

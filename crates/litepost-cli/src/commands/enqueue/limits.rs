@@ -34,6 +34,7 @@ impl SizeLimitCache {
         if !outbox.exists() {
             *cached_limits = [DEFAULT_MAX_PAYLOAD_BYTES, DEFAULT_MAX_HEADER_BYTES];
         } else if crate::outdated::is_format_1(outbox) {
+            // SQLite's storage format 1 has no size limits.
             *cached_limits = UNLIMITED;
         } else if let Ok(limits) = read_stored_limits(outbox) {
             *cached_limits = limits;

@@ -88,9 +88,12 @@ pub(super) fn run(command: &ImportCommand) -> Result<(), CommandError> {
         // Rows may have been inserted before `prepare` stopped the old publisher and began to track new rows.
         plan = read_plan(&source, separate_outbox.as_ref(), &mapping, &destinations)?;
         transfer.copy_rows(&plan.rows)?;
+        // Later rows get a suffix on their integer ids, which SQLite may reuse.
         transfer.stop_keeping_ids()?;
+        // Each key's next version must follow its highest one in the table.
         transfer.raise_versions(plan.versions)?;
         if separate_outbox.is_none() {
+            // Imports the rows that were inserted meanwhile, and starts the forwarding.
             transfer.catch_up()?;
         }
 
@@ -158,6 +161,7 @@ fn canonical_path(path: &Path) -> PathBuf {
 /// the configuration names only another one.
 fn choose_outbox(command: &ImportCommand) -> Result<(PathBuf, ImportDestinations), CommandError> {
     let has_config = command.config.is_some() || Config::find(Path::new(".")).is_ok();
+    // `Look` loads the configuration without resolving its secrets.
     let mut outboxes =
         if has_config { places::config(command.config.as_deref(), LoadPurpose::Look)?.files() } else { Vec::new() };
 
@@ -165,6 +169,7 @@ fn choose_outbox(command: &ImportCommand) -> Result<(PathBuf, ImportDestinations
     let path = match (&command.database, outboxes.first()) {
         (Some(path), _) => path.clone(),
         (None, Some(first_outbox)) if !outboxes.iter().any(|outbox| has_path(outbox, &command.from)) => {
+            // `table` is set in a `db_dir`, which has one file per table.
             let is_single_database =
                 outboxes.iter().all(|outbox| has_path(outbox, &first_outbox.path) && outbox.table.is_none());
             if !is_single_database {

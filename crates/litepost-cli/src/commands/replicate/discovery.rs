@@ -26,7 +26,9 @@ pub(super) async fn watch_patterns(
 ) {
     let mut candidates = None;
     loop {
+        // The more files there are, the less often they are listed.
         tokio::time::sleep(places::listing_pause(current_files.len())).await;
+        // The files whose names match. The relay's configuration is rebuilt only if they have changed.
         let new_candidates: Vec<PathBuf> = config.apps.iter().flat_map(App::candidates).collect();
         let is_unchanged = candidates.as_ref() == Some(&new_candidates);
         candidates = Some(new_candidates);

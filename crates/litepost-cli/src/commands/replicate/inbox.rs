@@ -52,6 +52,7 @@ pub(super) fn copy_markers(source: &Path, table: &str, target: &TargetAddress) -
         let mut client =
             server.address.connect(server.limits.connect).await.map_err(|reason| copy_error(&reason.message))?;
         let tx = client.transaction().await.map_err(target_error)?;
+        // A large inbox may take longer than the server's `transaction_timeout`.
         tx.batch_execute(LIFT_TRANSACTION_TIMEOUT).await.map_err(target_error)?;
         tx.batch_execute(&schema).await.map_err(target_error)?;
 

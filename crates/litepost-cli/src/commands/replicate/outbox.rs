@@ -120,6 +120,7 @@ impl<'a> OutboxMove<'a> {
         let mut source_connection = connection::open(self.source, AccessMode::ReadWrite)?;
         self.target.import(&self.origin, |import| {
             let export = OutboxExport::begin(&mut source_connection)?;
+            // An earlier, possibly interrupted move may have closed the source already.
             if !self.is_closed {
                 // The move would abandon unfinished change capture.
                 changes::require_finished(export.connection()).map_err(|error| match error {

@@ -76,7 +76,9 @@ fn uninstall_and_report(
         }
     }
 
-    if command.source_path().is_none() && command.source.is_none() && !command.dry_run {
+    // Without SOURCE the replica comes from the configuration, and without `--source` all its files are meant.
+    let is_whole_configured_replica = command.source_path().is_none() && command.source.is_none();
+    if is_whole_configured_replica && !command.dry_run {
         report::say("note: remove the replica from the configuration too, or the next `litepost run` starts it again");
     }
     for removal in removals {
@@ -111,7 +113,8 @@ fn uninstall_and_report(
         out.line(format_args!("dropped litepost's tables from {}", file.display()))?;
     }
 
-    if removals.iter().any(|removal| removal.source.is_some()) {
+    let has_shared_target = removals.iter().any(|removal| removal.source.is_some());
+    if has_shared_target {
         out.line("--remove-source NAME deletes a source's rows from the target; to replicate a file again, use --take-over first")?;
     } else if !uninstalled_databases.is_empty() {
         out.line("to replicate again, use an empty database, or replace the target's rows with --overwrite")?;
@@ -131,6 +134,7 @@ fn warn_of_consequences(removal: &RemovalReport, dry_run: bool) {
     if removal.was_cut_over {
         let verb = if dry_run { "would accept" } else { "accepts" };
         report::say(&format!("note: {database} {verb} writes again, and the target will not get them"));
+        // Nothing keeps `--overwrite` from deleting the target's newer rows any more.
         replicas::warn_of_lifted_fence(&removal.name);
     }
 }
@@ -161,13 +165,15 @@ fn select_files(command: &ReplicateCommand) -> Result<Vec<(PathBuf, Option<Strin
             .collect());
     };
 
-    let files = match PathPattern::new(Path::new(""), source) {
+    let working_directory = Path::new("");
+    let files = match PathPattern::new(working_directory, source) {
         Some(pattern) => {
             let named_files = pattern.files().into_iter().map(|file| (Some(pattern.name_of(&file)), file)).collect();
             select::filter_by_source_flag(command, named_files, PathBuf::as_path)?
         }
         None => vec![source.to_owned()],
     };
+    // There is a first file, because the filter fails if it selects none.
     select::require_source(&files[0], command.any_file_system)?;
 
     let target_address = select::parse_target(command)?.map(|(_, address)| address);

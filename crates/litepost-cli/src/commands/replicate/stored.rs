@@ -23,10 +23,11 @@ pub(super) fn has_content(file: &Path) -> bool {
 }
 
 impl StoredReplicaOptions {
-    /// Reads the choices of earlier runs. For a pattern, they are those of the first file that has the replica,
+    /// Reads the options of earlier runs. For a pattern, they are those of the first file that has the replica,
     /// with the exclusions of all.
     pub(super) fn read(source: &Path, replica_name: &str) -> Result<Self, Error> {
-        let Some(pattern) = PathPattern::new(Path::new(""), source) else {
+        let working_directory = Path::new("");
+        let Some(pattern) = PathPattern::new(working_directory, source) else {
             return Self::read_file(source, replica_name);
         };
 
@@ -45,7 +46,7 @@ impl StoredReplicaOptions {
         Ok(stored)
     }
 
-    /// Reads one file's choices; the defaults if it does not have the replica.
+    /// Reads the options that earlier runs of the replica stored in `file`; the defaults if there are none.
     fn read_file(file: &Path, replica_name: &str) -> Result<Self, Error> {
         let Some(options) = litepost_replicate::stored_options(file, replica_name)? else { return Ok(Self::default()) };
         let summary =
@@ -55,6 +56,7 @@ impl StoredReplicaOptions {
             rounds: litepost_replicate::stored_rounding(file, replica_name)?,
             time_zones: litepost_replicate::stored_time_zones(file, replica_name)?,
             max_backlog: litepost_replicate::stored_max_backlog(file, replica_name)?,
+            // The column and value that mark this file's rows, if several sources share the target's tables.
             tag: summary.and_then(|summary| summary.member).map(|member| member.tag),
         })
     }

@@ -56,19 +56,18 @@ pub(super) fn run(command: &ReplicateCommand, replicas: &[ConfiguredReplica]) ->
         }
 
         Ok(ComparisonReport {
+            // Stricter than `is_equal`: no table was skipped, and no pending change is stalled.
             equal: comparison.is_verified(),
             repaired: should_repair && !comparison.is_equal(),
             ignored,
             comparison,
         })
     };
-    let results = totals::run_and_summarise(
-        command,
-        replicas,
-        compare,
-        print_comparison,
-        ("no differences", |report| report.equal),
-    )?;
+
+    // Among many sources, routine results are not printed but counted under the label.
+    let is_routine = |report: &ComparisonReport| report.equal;
+    let results =
+        totals::run_and_summarise(command, replicas, compare, print_comparison, ("no differences", is_routine))?;
 
     let no_difference_remains =
         results.iter().all(|replica| !has_differences(&replica.result.comparison) || replica.result.repaired);

@@ -51,7 +51,8 @@ impl RelayRegistrar {
     }
 }
 
-/// Applies each update, and retries at intervals, until the sender is dropped.
+/// Keeps this process registered in the outboxes of the latest update, so that `litepost reload` finds it. Retries at
+/// intervals, until the sender is dropped.
 fn maintain_registrations(updates: &Receiver<RegistrationUpdate>) {
     let mut outboxes_by_app = Vec::new();
     let mut registered_outboxes = BTreeSet::new();
@@ -60,6 +61,7 @@ fn maintain_registrations(updates: &Receiver<RegistrationUpdate>) {
             Ok(update) => {
                 outboxes_by_app = update.outboxes_by_app;
                 reconcile_registrations(&outboxes_by_app, &mut registered_outboxes);
+                // Wakes the sender, which waits for this first attempt.
                 drop(update.attempt_guard);
             }
             Err(RecvTimeoutError::Timeout) => reconcile_registrations(&outboxes_by_app, &mut registered_outboxes),
@@ -68,8 +70,8 @@ fn maintain_registrations(updates: &Receiver<RegistrationUpdate>) {
     }
 }
 
-/// Deregisters from the outboxes that are no longer configured, and registers in the first few of each app. A failed
-/// write is repeated by the next call.
+/// Registers this process, for `litepost reload` to find, in the first few outboxes of each app. Deregisters it from
+/// those that are no longer configured. A failed write is repeated by the next call.
 fn reconcile_registrations(
     outboxes_by_app: &[Vec<OutboxLocation>],
     registered_outboxes: &mut BTreeSet<OutboxLocation>,

@@ -100,6 +100,7 @@ fn poll_for_changes(state: &Weak<CodeWatcherState>, mut previous_scan: WatchScan
         interval = POLL_INTERVAL.max(scan_started_at.elapsed() * IDLE_FACTOR);
 
         let changed_paths = changed_files(&previous_scan, &current_scan);
+        // Python could miss a quick edit and keep using its cached bytecode.
         for file in &changed_paths {
             remove_bytecode(file);
         }

@@ -41,7 +41,8 @@ pub(super) struct PatternStatuses {
 }
 
 impl PatternStatuses {
-    /// Finds the patterns of `selection`, and expands one that was given as `--database`.
+    /// Starts a status for each file pattern of `selection`. If `--database` is a pattern, `selection` becomes the list
+    /// of its matching files.
     pub(super) fn expand(selection: &mut OutboxSelection) -> Result<Self, CommandError> {
         let new_status = |app: Option<&str>, glob: PathBuf, is_replica_source| PatternStatus {
             app: app.map(str::to_owned),
@@ -52,6 +53,7 @@ impl PatternStatuses {
 
         if let (Some(matching_files), OutboxSelection::Database(location)) = (selection.matches()?, &*selection) {
             let app = None;
+            // No configuration says whether the files are replicated, so unreadable ones count for any replica found.
             let is_replica_source = true;
             let status = new_status(app, location.name().to_owned(), is_replica_source);
 

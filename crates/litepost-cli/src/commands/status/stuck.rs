@@ -44,7 +44,7 @@ pub(crate) fn find_rows(
     Ok(stuck_rows)
 }
 
-/// The stuck rows of one outbox.
+/// The rows at which the sqloutbox tables of one outbox are stuck. Empty for an outbox in PostgreSQL.
 pub(super) fn read_rows(
     file: &ReadOnlyStore,
     outbox_config: Option<&OutboxFile>,
@@ -97,7 +97,8 @@ fn describe_row(StuckRow { database, row, is_shared }: &StuckRow) -> String {
     };
     let line = harmless(&format!("{subject}: table {} is {state}{error}", row.namespace));
 
-    // `--namespace` skips the row at every destination of its table.
+    // `--namespace` skips the row at every destination of its table. If there are several, the hint names one, with
+    // the row's position in litepost's log.
     let skip_arguments = match (&row.destination, row.position) {
         (Some(destination), Some(position)) if *is_shared => format!("{} {position}", quoted(destination)),
         _ => format!("--namespace={} --seq={}", quoted(&row.namespace), row.seq),
@@ -109,5 +110,6 @@ fn describe_row(StuckRow { database, row, is_shared }: &StuckRow) -> String {
         StuckReason::Lost => "see `litepost verify`".to_owned(),
         _ => return format!("\n{line}"),
     };
-    format!("\n{line}\n  hint: {}", harmless(&complete(&for_outbox(&hint, &file))))
+    let hint_with_outbox_flags = complete(&for_outbox(&hint, &file));
+    format!("\n{line}\n  hint: {}", harmless(&hint_with_outbox_flags))
 }
