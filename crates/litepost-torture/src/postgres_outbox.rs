@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use crate::TortureError;
 use crate::check::{EventName, FaultPeriod};
-use crate::run::HANDS_MS;
+use crate::run::HANDS_MS as OWNER_POLL_INTERVAL_MS;
 use crate::session::PostgresSession;
 use crate::stage::event_of;
 
@@ -111,7 +111,7 @@ impl PostgresOutbox {
         Ok((!status.success()).then(|| String::from_utf8_lossy(&[stdout, stderr].concat()).trim().to_owned()))
     }
 
-    /// The dead letters of a destination.
+    /// The test events that are dead letters of a destination. Each is identified by the name in its payload.
     pub(crate) fn dead(&self, destination: &str) -> Result<BTreeSet<EventName>, TortureError> {
         let mut dead_events = BTreeSet::new();
         for row in self.connect()?.query("SELECT destination, convert_from(payload, 'UTF8') FROM litepost_dead")? {
@@ -138,7 +138,7 @@ fn watch_takeovers(url: &str, started_at: Instant, stop_receiver: &mpsc::Receive
     const LANE_TOKENS_SQL: &str =
         "SELECT lane, token FROM litepost_cursor WHERE destination = 'torture.webhook' ORDER BY lane";
     let elapsed_ms = || u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
-    let poll_interval = Duration::from_millis(HANDS_MS);
+    let poll_interval = Duration::from_millis(OWNER_POLL_INTERVAL_MS);
 
     let mut periods = Vec::new();
     let mut previous_poll_ms = 0;
