@@ -42,13 +42,13 @@ pub(super) fn detach_copies(relay: &RelayConfig) -> Result<(), CommandError> {
 /// Writes `byte` to standard input, which is a socket to the supervisor.
 #[cfg_attr(not(unix), allow(unused_variables, reason = "only Unix has a supervisor"))]
 fn send_to_supervisor(byte: u8) {
-    // If the supervisor is gone, `wait_for_stop` completes.
+    // If the supervisor is gone, `stopped` completes.
     #[cfg(unix)]
     let _ = rustix::io::write(std::io::stdin(), &[byte]);
 }
 
 /// Completes when the supervisor has closed the socket that is this process's standard input, or after `timeout`.
-pub(super) async fn wait_for_stop(timeout: Option<Duration>) {
+pub(super) async fn stopped(timeout: Option<Duration>) {
     let (sender, socket_closed) = tokio::sync::oneshot::channel::<()>();
     // Not a blocking task, which would delay the runtime's shutdown.
     std::thread::spawn(move || {
