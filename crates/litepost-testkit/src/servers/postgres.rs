@@ -109,6 +109,14 @@ impl Postgres {
         run(&[self.program("pg_restore"), "--exit-on-error".into(), "-d".into(), self.direct_url(), dump]);
     }
 
+    /// The server's major version, such as 15.
+    ///
+    /// # Panics
+    /// When psql fails.
+    pub fn major_version(&self) -> u32 {
+        self.psql("SELECT current_setting('server_version_num')::int / 10000").parse().expect("a version number")
+    }
+
     /// The pooler of [`Postgres::start_pooled`].
     pub fn pooler(&self) -> Option<&PgBouncer> {
         self.pooler.as_ref()

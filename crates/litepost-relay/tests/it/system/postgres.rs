@@ -122,7 +122,8 @@ async fn values_arrive_without_loss_or_are_rejected_with_the_reason() {
     ];
     desk.values("INSERT INTO stock VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", values);
     desk.drain_everything().await;
-    let row = server.psql("SELECT id, f, t, encode(b, 'hex'), d, u, j, extract(epoch from w), y FROM stock");
+    let row =
+        server.psql("SELECT id, f, t, encode(b, 'hex'), d, u, j, extract(epoch from w)::numeric(16,6), y FROM stock");
     assert_eq!(
         row.trim(),
         "-9223372036854775808|Infinity|it's \u{20AC}|00ff|12.30|01890000-0000-7000-8000-000000000000|{\"a\": [1]}|1796011506.789000|t"
@@ -175,7 +176,7 @@ async fn a_value_that_the_column_would_change_is_refused() {
     let dead = i64::try_from(refused.len() + 1).unwrap();
     assert_eq!(desk.number("SELECT count(*) FROM litepost_dead"), dead);
     assert_eq!(
-        server.psql("SELECT d, f, extract(epoch from w), u FROM stock"),
+        server.psql("SELECT d, f, extract(epoch from w)::numeric(16,6), u FROM stock"),
         "1.24|0.1|1796011506.789000|2026-11-30 04:05:06.789"
     );
     desk.verify();

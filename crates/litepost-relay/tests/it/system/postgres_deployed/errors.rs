@@ -37,6 +37,8 @@ async fn an_event_is_held_when_the_database_is_not_ready_for_it() {
 async fn inspect_fails_exactly_while_nothing_can_be_delivered() {
     let server = Postgres::start();
     server.psql("CREATE TABLE stock (id int); CREATE ROLE app LOGIN; GRANT SELECT ON stock TO app");
+    // Before version 15, every role has this privilege.
+    server.psql("REVOKE CREATE ON SCHEMA public FROM PUBLIC");
     let url = server.url().replace("postgres@", "app@");
     let write = async |origin: &str| match Writer::connect(&url, origin).await {
         Ok(mut writer) => writer.send(&[step("INSERT INTO stock VALUES (1)", [])]).await == [Outcome::Delivered],

@@ -41,7 +41,7 @@ async fn every_sslmode_verifies_what_libpq_verifies() {
     // The certificate does not have this name. The address is given, so the name is never looked up.
     let misnamed = "host=db.invalid&hostaddr=127.0.0.1";
     for (query, expected) in [
-        ("sslmode=disable".to_owned(), "no encryption"),
+        ("sslmode=disable".to_owned(), if server.major_version() < 14 { "SSL off" } else { "no encryption" }),
         ("sslmode=allow".to_owned(), "not trusted"),
         ("sslmode=prefer".to_owned(), "not trusted"),
         ("sslmode=require".to_owned(), "not trusted"),

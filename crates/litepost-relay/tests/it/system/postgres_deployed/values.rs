@@ -13,7 +13,7 @@ fn is_inexact(outcomes: &[Outcome]) -> bool {
 async fn plain_text_is_stored_exactly_or_refused() {
     let server = Postgres::start();
     // The type, a text that it would change, a text that it keeps, and how that is stored.
-    let cases = [
+    let mut cases = vec![
         ("date", "2026-03-04 15:16:17", "2026-03-04 00:00", "2026-03-04"),
         ("time", "2026-03-04 15:16:17", "15:16:17.25", "15:16:17.25"),
         ("time(0)", "15:16:17.5", "15:16:17", "15:16:17"),
@@ -24,11 +24,13 @@ async fn plain_text_is_stored_exactly_or_refused() {
         ("float8", "9007199254740993", "0.1", "0.1"),
         ("money", "1.005", "1.25", "$1.25"),
         ("varchar(3)", "abc ", "ab ", "ab "),
-        ("numeric(5,-2)", "1250", "1200", "1200"),
         ("numeric(5,2)[]", "{1,1.239}", "{1,NULL}", "{1.00,NULL}"),
         ("daterange", "[2026-03-04 12:00,)", "[2026-03-04,)", "[2026-03-04,)"),
         ("price", "1.239", "1.23", "1.23"),
     ];
+    if server.major_version() >= 15 {
+        cases.push(("numeric(5,-2)", "1250", "1200", "1200"));
+    }
     let columns: Vec<String> = cases.iter().enumerate().map(|(at, (ty, ..))| format!("c{at} {ty}")).collect();
     server.psql(&format!(
         "CREATE DOMAIN amount AS numeric(9,2); CREATE DOMAIN price AS amount; CREATE TABLE stock ({})",
@@ -55,15 +57,17 @@ async fn every_form_of_write_is_checked() {
          CREATE PROCEDURE book(due date) LANGUAGE sql AS 'UPDATE stock SET d = due'",
     );
     let mut writer = Writer::connect(&server.url(), "o").await.unwrap();
-    let forms = [
+    let mut forms = vec![
         "INSERT INTO stock AS s (id) VALUES (1) ON CONFLICT (id) DO UPDATE SET d = ?",
         "INSERT INTO stock SELECT 1, ? ON CONFLICT (id) DO UPDATE SET d = excluded.d",
         "UPDATE stock SET (id, d) = (1, ?)",
         "UPDATE stock SET d = coalesce(?, d) RETURNING id",
         "WITH w AS (UPDATE stock SET d = ? RETURNING id) SELECT * FROM w",
-        "MERGE INTO stock USING (SELECT 1 AS n) u ON id = n WHEN MATCHED THEN UPDATE SET d = ?",
         "CALL book(?)",
     ];
+    if server.major_version() >= 15 {
+        forms.push("MERGE INTO stock USING (SELECT 1 AS n) u ON id = n WHEN MATCHED THEN UPDATE SET d = ?");
+    }
     for (day, sql) in (1..).zip(forms) {
         let outcomes = writer.send(&[step(sql, [text("2026-03-04 15:16:17")])]).await;
         assert!(is_inexact(&outcomes), "{sql}: {outcomes:?}");
