@@ -51,12 +51,12 @@ impl PatternFactory {
         self.template.for_match(&self.pattern, &self.column, file).sink_factory()
     }
 
-    fn cached_factory_for(&self, column_sql_name: &Arc<str>) -> Arc<dyn SinkFactory> {
+    fn cached_factory_for(&self, source_name: &Arc<str>) -> Arc<dyn SinkFactory> {
         let mut factories = self.factories.lock().unwrap_or_else(PoisonError::into_inner);
         Arc::clone(
             factories
-                .entry(Arc::clone(column_sql_name))
-                .or_insert_with(|| self.new_factory_for(&self.pattern.file_of(column_sql_name))),
+                .entry(Arc::clone(source_name))
+                .or_insert_with(|| self.new_factory_for(&self.pattern.file_of(source_name))),
         )
     }
 }
