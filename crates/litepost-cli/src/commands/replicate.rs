@@ -200,7 +200,7 @@ pub(crate) fn run(command: &ReplicateCommand) -> Result<(), CommandError> {
             "give SOURCE and TARGET; separate table names with commas, and quote a pattern",
         ));
     }
-    // Only `--remove-source` needs no SOURCE, so only there may the target be the one argument.
+    // Only `--remove-source` accepts a target without a SOURCE.
     let starts_with_target = matches!(command.first, Some(SourceOrTarget::Target(_)));
     if starts_with_target && (command.remove_source.is_empty() || command.target.is_some()) {
         let message = "a postgres: URL does not name a SQLite file, which SOURCE must be";

@@ -108,8 +108,8 @@ fn to_unix_ms_sql(value: &str) -> String {
          FROM (SELECT ltrim(substr({value}, 20), '.0123456789 ') AS litepost_zone))"
     );
 
-    // Text, and reals in the range of today's Julian days, go through `julianday`; day 2440587.5 is the Unix epoch. The
-    // magnitude of any other number tells seconds, milliseconds, microseconds and nanoseconds apart.
+    // Text that is not a number, and reals in the range of today's Julian days, go through `julianday`; day 2440587.5 is
+    // the Unix epoch. The magnitude of any other number tells seconds, milliseconds, microseconds and nanoseconds apart.
     format!(
         "CAST(0.5 + CASE WHEN {value} GLOB '*[^0-9.e+]*' OR {value} = '' OR typeof({value}) = 'real' AND {value} BETWEEN 2.4e6 AND 2.5e6 \
            THEN (coalesce(julianday({value}), {zoned_day}) - 2440587.5) * 86400000.0 WHEN {value} + 0 < 1e11 THEN {value} * 1000 \

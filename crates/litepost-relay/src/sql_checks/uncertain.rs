@@ -60,8 +60,8 @@ impl UncertainEvents {
                     });
 
             if is_uncertain && !self.was_replayed_in_place(batch, index, MAY_BE_APPLIED_CODE).await? {
-                // A delay of 0 tells the pipeline not to hold the key yet. The hold waits for the key's last uncertain
-                // event, so that an operator gets all of them at once.
+                // Unless `on_dead` is `hold`, a delay of 0 tells the pipeline not to hold the key yet. The hold waits for
+                // the key's last uncertain event, so that an operator gets all of them at once.
                 let retry_after_ms = self.has_uncertain_successor(event.seq, possibly_applied).await?.then_some(0);
                 return Ok(Some((
                     index,

@@ -117,7 +117,7 @@ pub(super) fn compare_all(
 ) -> Result<(u64, u64), Error> {
     let server = session.server().clone();
     let rows = round_trip::apply_server_rounding(session, layout, rows)?;
-    // The rowid column comes last, and the cutover has dropped it.
+    // The rowid column comes last, and the cutover has dropped or hidden it.
     let column_count =
         layout.target_columns.iter().take_while(|target_column| target_column.name != ROWID_COLUMN).count();
     let target_columns = &layout.target_columns[..column_count];

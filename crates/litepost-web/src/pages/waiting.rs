@@ -220,7 +220,7 @@ async fn scheduled_page(
     Ok(page("/scheduled", "Scheduled events", &body))
 }
 
-/// A form with two drop-down lists: the outbox files and the destinations.
+/// A form that selects the destination, and the outbox file if there are several.
 fn filter_form(admin: &AdminState, query: &WaitingQuery) -> Markup {
     html! {
         form method="get" role="search" aria-label="Filter the list" {

@@ -202,7 +202,7 @@ impl<'a> SchemaComparison<'a> {
     pub(super) fn unformatted_tables(&self) -> impl Iterator<Item = &SchemaObject> {
         self.expected_objects.iter().filter(|expected| {
             let has_script_formatting = |actual: &SchemaObject| {
-                // A new file has no comments, and spells the other two differently, for the sake of schema tools.
+                // A new file has no `--` comments, and spells the other two differently, for the sake of schema tools.
                 ["--", " CHECK (", " DEFAULT ("].iter().any(|text| actual.sql.contains(text))
                     && is_equivalent(&actual.sql, &expected.sql)
             };

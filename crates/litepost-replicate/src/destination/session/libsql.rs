@@ -242,7 +242,7 @@ impl TargetSession for LibsqlSession {
         self.timeout_factor = factor;
     }
 
-    /// Forgets the collected statements, none of which has been sent.
+    /// Forgets the collected statements. No transaction stays open on the server, so nothing is sent.
     fn rollback(&mut self) -> Result<(), StepFault> {
         self.pending_statements = Vec::new();
         self.staging_prefix = String::new();

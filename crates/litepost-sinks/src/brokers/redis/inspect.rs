@@ -54,7 +54,7 @@ async fn check_keys(
 ) -> Result<Vec<InspectionFinding>, Unavailable> {
     // `compare` fails if the lane's state shows lost data or a copied outbox.
     let state_key = connection::compare(settings, context, connection).await?;
-    // Only the error matters here: it shows that the server accepts no writes at all.
+    // Only the error matters here: the server accepts no writes, or the user may not run a script on this key.
     is_writable(settings, &state_key, connection).await?;
 
     let mut findings = Vec::new();
@@ -79,7 +79,7 @@ async fn check_keys(
     Ok(findings)
 }
 
-/// Whether the user's ACL allows adding to `key`. Fails if the server accepts no writes.
+/// Whether the user's ACL allows adding to `key`. Fails if the server accepts no writes, or denies the script or the key.
 async fn is_writable(
     settings: &Settings,
     key: &str,
