@@ -126,11 +126,15 @@ fn steps(part: Part, summary: &mut Summary) {
 }
 
 fn api_documentation() -> Result<()> {
-    [Build::Full, Build::Adapters].into_iter().try_for_each(|build| {
-        sh(build
-            .cargo(&["doc", "--no-deps", "--keep-going", "--document-private-items"])
-            .env("RUSTDOCFLAGS", "-D warnings"))
-    })
+    let document = |build: Build, targets: &[&str]| {
+        let mut rustdoc = build.cargo(&["doc", "--no-deps", "--keep-going", "--document-private-items"]);
+        sh(rustdoc.args(targets).env("RUSTDOCFLAGS", "-D warnings"))
+    };
+
+    // The binary has `doc = false`, so its comments are checked only if it is named.
+    document(Build::Full, &["--bin=litepost"])?;
+    document(Build::Full, &[])?;
+    document(Build::Adapters, &[])
 }
 
 /// cargo-deny: licences, sources and advisories of every lock file.
