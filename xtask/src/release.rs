@@ -8,7 +8,7 @@ use anyhow::Result;
 use clap::ValueEnum;
 
 use crate::runners::{Build, MANIFESTS};
-use crate::shell::{command, run as sh, tee};
+use crate::shell::{command, run as sh, target, tee};
 use crate::summary::Summary;
 use crate::{
     applications, bench, book, cross, deb, dist, drivers, instructions, lint, npm, package, pythons, sbom, semver,
@@ -133,6 +133,9 @@ fn api_documentation() -> Result<()> {
 
     // The binary has `doc = false`, so its comments are checked only if it is named.
     document(Build::Full, &["--bin=litepost"])?;
+    // Cargo would take its pages for those of the library with the same name.
+    std::fs::remove_dir_all(target().join("doc/litepost"))?;
+
     document(Build::Full, &[])?;
     document(Build::Adapters, &[])
 }
