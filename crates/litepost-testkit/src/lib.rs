@@ -1,5 +1,8 @@
 //! Test servers, conformance suites and fault injection for litepost (never linked in production).
 
+#[cfg(unix)]
+#[allow(clippy::missing_panics_doc, clippy::unwrap_used, reason = "a test fails by panicking")]
+pub mod cli;
 mod clock;
 #[cfg(feature = "conformance")]
 #[allow(clippy::missing_panics_doc, reason = "panicking is how a test suite says no")]
