@@ -107,7 +107,8 @@ impl Operator {
     /// `filter.limit`; returns how many.
     pub fn purge(&mut self, filter: &DeadFilter, older_than_ms: i64) -> Result<usize, StoreError> {
         let cutoff = Millis(clock::wall().0.saturating_sub(older_than_ms.max(0)));
-        let resolved_filter = DeadFilter { done: Some(true), dead_until: Some(cutoff), ..filter.clone() };
+        let dead_until = filter.dead_until.map_or(cutoff, |until| until.min(cutoff));
+        let resolved_filter = DeadFilter { done: Some(true), dead_until: Some(dead_until), ..filter.clone() };
 
         let purge_letter = |tx: OperationTx<'_>, letter: DeadSummary, _bytes| {
             let was_appended_again = letter.replayed_as > Some(letter.seq);
@@ -136,7 +137,7 @@ impl Operator {
 
     /// Calls `apply` with each selected dead letter and its size in bytes, in short audited transactions. `on_chunk`
     /// receives the results of each transaction after its commit. An `interval` limits the rate to one dead letter per
-    /// interval, except in a dry run or a selection by id.
+    /// interval, except in a dry run.
     fn apply_in_chunks<T>(
         &self,
         action: &'static str,
@@ -147,7 +148,7 @@ impl Operator {
         mut on_chunk: impl FnMut(Vec<T>),
     ) -> Result<(), StoreError> {
         let selects_by_id = !filter.ids.is_empty();
-        let interval = interval.filter(|_| !selects_by_id && !self.dry_run);
+        let interval = interval.filter(|_| !self.dry_run);
 
         // If a dead letter that is named by id is missing or resolved, nothing may change.
         let requires_unresolved = selects_by_id && filter.done == Some(false);

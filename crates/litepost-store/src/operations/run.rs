@@ -66,7 +66,10 @@ impl Operator {
                 self.skip_each(destination, scope, *up_to, |chunk| on_outcome(OperationOutcome::Skipped(chunk)))?;
                 return Ok(0);
             }
-            Operation::Skip { destination, seqs, .. } => OperationOutcome::Skipped(self.skip(destination, seqs)?),
+            Operation::Skip { destination, seqs, up_to, .. } => {
+                let seqs: Vec<_> = seqs.iter().copied().filter(|seq| up_to.is_none_or(|last| *seq <= last)).collect();
+                OperationOutcome::Skipped(self.skip(destination, &seqs)?)
+            }
             Operation::Cancel { cancellation } => OperationOutcome::Cancelled(self.cancel(cancellation)?),
             Operation::RunRecurring { occurrence } => {
                 OperationOutcome::Enqueued(Box::new(occurrence.clone()), self.run_recurring(occurrence)?)
