@@ -43,8 +43,8 @@ pub use options::ReplicationOptions;
 pub use replica::{
     MaxBacklog, OLD_SQLITE, PlannedTable, ReplicaBacklogs, ReplicaComparison, ReplicaProgress, ReplicaSummary,
     Replication, ReplicationPlan, Replicator, SchemaWatcher, SharedTableSource, TOPIC, TableComparison, TableSelection,
-    UninstallOutcome, claim_outbox, is_fenced, progress, remove, stored_max_backlog, stored_options, stored_rounding,
-    stored_time_zones, summaries, uninstall,
+    UninstallOutcome, claim_outbox, is_fenced, plan_uninstall, progress, remove, stored_max_backlog, stored_options,
+    stored_rounding, stored_tables, stored_time_zones, summaries, uninstall,
 };
 pub use time_zones::TimeZones;
 

@@ -50,6 +50,7 @@ mod recurring;
 mod release;
 mod reload;
 mod reload_discovery;
+mod removal_scope;
 mod rename;
 mod repair;
 mod retry;

@@ -156,6 +156,11 @@ impl TargetAddress {
         names::list_sources(self.pooled_session()?.as_mut())
     }
 
+    /// The tables that one of [`TargetAddress::sources`] has copied, by their names in its file.
+    pub fn tables_of_source(&self, name: &str) -> Result<Vec<String>, Error> {
+        names::list_tables(self.pooled_session()?.as_mut(), name)
+    }
+
     /// Deletes the rows of one of [`TargetAddress::sources`], and keeps its file from writing any more.
     pub fn remove_source(&self, name: &str) -> Result<(), Error> {
         names::remove_source(self.pooled_session()?.as_mut(), name)

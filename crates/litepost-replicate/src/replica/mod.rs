@@ -59,7 +59,7 @@ pub use self::progress::{ReplicaProgress, ReplicaSummary, progress, summaries};
 pub use self::replicator::Replicator;
 use self::shape::SourceShape;
 use self::state::ReplicaState;
-pub use self::uninstall::{UninstallOutcome, uninstall};
+pub use self::uninstall::{UninstallOutcome, plan_uninstall, uninstall};
 pub use self::verify::{ReplicaComparison, TableComparison};
 use crate::catalog::{self, SkippedTable};
 use crate::destination::{ReplicaOwner, ReplicaTarget, TargetAddress};
@@ -516,6 +516,16 @@ impl Replication {
 /// The options with which a replica was last started; `None` if the database has no such replica.
 pub fn stored_options(database: &Path, destination: &str) -> Result<Option<ReplicationOptions>, Error> {
     settings::replica_options(&connection::open(database, AccessMode::ReadOnly)?, destination)
+}
+
+/// The names of the tables that a replica selects, by the options with which it was last started.
+pub fn stored_tables(database: &Path, destination: &str) -> Result<Vec<String>, Error> {
+    let source = connection::open(database, AccessMode::ReadOnly)?;
+    let Some(options) = settings::replica_options(&source, destination)? else { return Ok(Vec::new()) };
+
+    let uses_shared_tables = member::load_shared_source(&source, destination)?.is_some();
+    let full_catalog = identity::read_catalog_for_replica(&source, &options, uses_shared_tables)?;
+    Ok(catalog::select_existing(&full_catalog, &options)?.tables.into_iter().map(|table| table.name).collect())
 }
 
 /// Records that litepost's tables were created for a replica, so that [`uninstall()`] may drop them.

@@ -13,8 +13,7 @@ use super::{capture, settings};
 use crate::Error;
 
 /// Queries that find another use of the tables, and what each has found.
-const USAGE_QUERIES: [(&str, &str); 5] = [
-    ("another destination uses them", "SELECT 1 FROM main.litepost_cursor"),
+const USAGE_QUERIES: [(&str, &str); 4] = [
     ("change events use them", "SELECT 1 FROM main.litepost_meta WHERE name GLOB 'changes:*'"),
     (
         "the application has set limits for them",
@@ -46,18 +45,12 @@ pub fn uninstall(database: &Path, any_creator: bool) -> Result<UninstallOutcome,
     let source = connection::open(database, AccessMode::ReadWrite)?;
     let tx = litepost::write_lock::begin(&source)?;
 
-    let outcome = match schema::version(&tx)? {
-        SchemaState::Absent => return Ok(UninstallOutcome::Absent),
-        SchemaState::Current(_) | SchemaState::Older(_) => match find_other_use(&tx)? {
-            Some(reason) => UninstallOutcome::InUse(reason),
-            None if any_creator || settings::get_text(&tx, meta::REPLICA_CREATED_OUTBOX)?.is_some() => {
-                UninstallOutcome::Dropped
-            }
-            // They are unused, but stay because the application may have created them.
-            None => UninstallOutcome::Unclaimed,
-        },
-        _ => return Ok(UninstallOutcome::InUse("they are damaged or from a newer litepost".to_owned())),
-    };
+    let removed_replicas = [];
+    let outcome = decide_outcome(&tx, &removed_replicas, any_creator)?;
+    // There is nothing to drop or to rewrite.
+    if !matches!(schema::version(&tx)?, SchemaState::Current(_) | SchemaState::Older(_)) {
+        return Ok(outcome);
+    }
 
     if outcome == UninstallOutcome::Dropped {
         // With no replica left, this removes the triggers.
@@ -77,20 +70,54 @@ pub fn uninstall(database: &Path, any_creator: bool) -> Result<UninstallOutcome,
     Ok(outcome)
 }
 
+/// What [`uninstall()`] would do after the removal of `removed_replicas`. Changes nothing.
+pub fn plan_uninstall(
+    database: &Path,
+    removed_replicas: &[&str],
+    any_creator: bool,
+) -> Result<UninstallOutcome, Error> {
+    decide_outcome(&connection::open(database, AccessMode::ReadOnly)?, removed_replicas, any_creator)
+}
+
+fn decide_outcome(
+    source: &Connection,
+    removed_replicas: &[&str],
+    any_creator: bool,
+) -> Result<UninstallOutcome, Error> {
+    Ok(match schema::version(source)? {
+        SchemaState::Absent => UninstallOutcome::Absent,
+        SchemaState::Current(_) | SchemaState::Older(_) => match find_other_use(source, removed_replicas)? {
+            Some(reason) => UninstallOutcome::InUse(reason),
+            None if any_creator || settings::get_text(source, meta::REPLICA_CREATED_OUTBOX)?.is_some() => {
+                UninstallOutcome::Dropped
+            }
+            // They are unused, but stay because the application may have created them.
+            None => UninstallOutcome::Unclaimed,
+        },
+        _ => UninstallOutcome::InUse("they are damaged or from a newer litepost".to_owned()),
+    })
+}
+
 fn litepost_table_names() -> Vec<String> {
     let created_table_name =
         |sql: &String| Some(sql.strip_prefix("CREATE TABLE ")?.split_whitespace().next()?.to_owned());
     schema::statements().iter().filter_map(created_table_name).collect()
 }
 
-/// The reason why litepost's tables must stay; `None` if nothing else uses them.
-fn find_other_use(tx: &Connection) -> Result<Option<String>, Error> {
+/// The reason why litepost's tables must stay; `None` if nothing but `removed_replicas` uses them.
+fn find_other_use(tx: &Connection, removed_replicas: &[&str]) -> Result<Option<String>, Error> {
     let returns_row = |sql: &str| tx.prepare(sql)?.exists([]);
-    if !settings::list_replicas(tx)?.is_empty() {
+    let stays = |destination: &String| !removed_replicas.contains(&destination.as_str());
+    if settings::list_replicas(tx)?.iter().any(|(destination, _)| stays(destination)) {
         return Ok(Some("another replica uses them".to_owned()));
     }
     if litepost::export::has_events(tx)? {
         return Ok(Some("the application has written events".to_owned()));
+    }
+
+    let sql = "SELECT destination FROM main.litepost_cursor";
+    if crate::catalog::query_rows(tx, sql, (), |row| crate::catalog::column_text(row, 0))?.iter().any(stays) {
+        return Ok(Some("another destination uses them".to_owned()));
     }
 
     for (reason, sql) in USAGE_QUERIES {

@@ -64,6 +64,10 @@ pub(super) fn remove_sources(command: &ReplicateCommand) -> Result<(), CommandEr
 
     names.retain(|name| requested_names.iter().any(|pattern| pattern == name || pattern == "*"));
     for name in &names {
+        select::require_all_tables(command, "--remove-source", || target.tables_of_source(name))?;
+    }
+
+    for name in &names {
         if !command.dry_run {
             target.remove_source(name)?;
         }

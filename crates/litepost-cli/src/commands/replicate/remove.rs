@@ -32,6 +32,10 @@ pub(super) fn run(command: &ReplicateCommand) -> Result<(), CommandError> {
     let files = select_files(command)?;
     for (database, name) in &files {
         require_no_running_pattern(database, name.as_deref())?;
+        // The removal below reports a file whose replicas cannot be selected.
+        for name in select_replica_names(command, database, name.clone()).unwrap_or_default() {
+            select::require_all_tables(command, "--remove", || litepost_replicate::stored_tables(database, &name))?;
+        }
     }
 
     let mut removals = Vec::new();
@@ -69,8 +73,8 @@ fn uninstall_and_report(
     removals: &[RemovalReport],
 ) -> Result<(), CommandError> {
     let mut uninstalled_databases = Vec::new();
-    for database in databases.iter().filter(|database| !command.dry_run && database.is_file()) {
-        let has_dropped_tables = drop_unused_tables(command, database)?;
+    for database in databases.iter().filter(|database| database.is_file()) {
+        let has_dropped_tables = drop_unused_tables(command, database, removals)?;
         if has_dropped_tables {
             uninstalled_databases.push(database);
         }
@@ -92,7 +96,8 @@ fn uninstall_and_report(
             result: json!({ "removed": removal.existed }),
         };
         let results: Vec<_> = removals.iter().map(to_result).collect();
-        return output::json(&json!({ "dry_run": command.dry_run, "replicas": results }));
+        let paths: Vec<_> = uninstalled_databases.iter().map(|database| database.display().to_string()).collect();
+        return output::json(&json!({ "dry_run": command.dry_run, "replicas": results, "dropped_tables_from": paths }));
     }
 
     let mut out = BufferedStdout::new();
@@ -110,7 +115,8 @@ fn uninstall_and_report(
         }
     }
     for file in &uninstalled_databases {
-        out.line(format_args!("dropped litepost's tables from {}", file.display()))?;
+        let verb = if command.dry_run { "would drop" } else { "dropped" };
+        out.line(format_args!("{verb} litepost's tables from {}", file.display()))?;
     }
 
     let has_shared_target = removals.iter().any(|removal| removal.source.is_some());
@@ -139,9 +145,22 @@ fn warn_of_consequences(removal: &RemovalReport, dry_run: bool) {
     }
 }
 
-/// Drops litepost's tables unless something may need them, and says why they stay. Returns whether it did.
-fn drop_unused_tables(command: &ReplicateCommand, database: &Path) -> Result<bool, CommandError> {
-    let reason_to_keep = match litepost_replicate::uninstall(database, command.purge)? {
+/// Drops litepost's tables unless something may need them, and says why they stay. Returns whether it did, or in a
+/// dry run whether it would.
+fn drop_unused_tables(
+    command: &ReplicateCommand,
+    database: &Path,
+    removals: &[RemovalReport],
+) -> Result<bool, CommandError> {
+    let outcome = if command.dry_run {
+        let file_removals = removals.iter().filter(|removal| removal.existed && removal.database == database);
+        let removed_names: Vec<&str> = file_removals.map(|removal| removal.name.as_str()).collect();
+        litepost_replicate::plan_uninstall(database, &removed_names, command.purge)?
+    } else {
+        litepost_replicate::uninstall(database, command.purge)?
+    };
+
+    let reason_to_keep = match outcome {
         UninstallOutcome::InUse(reason) => harmless(&reason),
         UninstallOutcome::Unclaimed => {
             "the application may have created them\n  hint: if it writes no events, drop them with --remove --purge"

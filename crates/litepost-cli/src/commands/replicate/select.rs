@@ -124,6 +124,32 @@ pub(super) fn apply_overwrite(
     Ok(())
 }
 
+/// Fails if `--tables` or `--exclude` leaves out a replicated table, because `action` always applies to all of them.
+/// `list_tables` is called only if one of those flags is given.
+pub(super) fn require_all_tables(
+    command: &ReplicateCommand,
+    action: &str,
+    list_tables: impl FnOnce() -> Result<Vec<String>, litepost_replicate::Error>,
+) -> Result<(), CommandError> {
+    if command.tables.is_empty() && command.exclude.is_empty() {
+        return Ok(());
+    }
+
+    let contains = |names: &[String], table: &str| names.iter().any(|name| name.trim().eq_ignore_ascii_case(table));
+    let mut left_out = list_tables()?;
+    left_out.retain(|table| {
+        contains(&command.exclude, table) || !(command.tables.is_empty() || contains(&command.tables, table))
+    });
+    if left_out.is_empty() {
+        return Ok(());
+    }
+
+    Err(CommandError::user(
+        format!("{action} applies to all replicated tables, and cannot leave out {}", abbreviate_list(&left_out)),
+        "to apply it to all, omit --tables and --exclude; to stop replicating one table, replicate with --exclude TABLE",
+    ))
+}
+
 /// Whether `--name` selects a replica; without the flag, all are selected.
 fn matches_name(command: &ReplicateCommand, full_name: &str) -> bool {
     command.name.as_deref().is_none_or(|name| {

@@ -87,6 +87,19 @@ fn verify_repair_and_remove_apply_to_one_source_or_to_all() {
 }
 
 #[test]
+fn a_source_is_removed_only_with_all_its_tables() {
+    let tenants = Tenants::new(&["a", "b"], SHOP);
+    tenants.good(&["--until-idle"]);
+
+    has(&tenants.bad(&["--remove-source", "a.db", "--tables", "users"]), &["cannot leave out orders"]);
+    has(&tenants.bad(&["--remove-source", "*", "--exclude", "orders"]), &["cannot leave out orders"]);
+    assert_eq!(tenants.totals(), "a.db|5119 b.db|5119");
+
+    tenants.good(&["--remove-source", "a.db", "--tables", "users,Orders"]);
+    assert_eq!(tenants.totals(), "b.db|5119");
+}
+
+#[test]
 fn a_mistaken_command_changes_no_file() {
     let tenants = Tenants::new(&["a", "b"], SHOP);
     let (url, column) = (tenants.url.as_str(), "--source-column=tenant");

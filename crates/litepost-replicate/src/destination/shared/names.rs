@@ -222,6 +222,13 @@ pub(in crate::destination) fn remove_source(session: &mut dyn TargetSession, nam
     Ok(session.run_and_commit(&steps)?)
 }
 
+/// The tables that the source `name` has copied, by their names in its file.
+pub(in crate::destination) fn list_tables(session: &mut dyn TargetSession, name: &str) -> Result<Vec<String>, Error> {
+    // The records are found by the name alone.
+    let tag = SourceTag { column: String::new(), name: name.to_owned() };
+    Ok(copies::read_records(session, &tag)?.into_values().map(|record| record.source).collect())
+}
+
 /// The sources that have not been removed, by name.
 pub(in crate::destination) fn list_sources(session: &mut dyn TargetSession) -> Result<Vec<KnownSource>, Error> {
     let sql = format!(
