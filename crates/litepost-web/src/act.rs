@@ -4,9 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
+use litepost_core::Millis;
+use litepost_store::browse::DeadSelection;
+use litepost_store::dead::DeadFilter;
 use litepost_store::operations::{
-    AuditAttribution, CommandSelector, EditReport, Operation, OperationOutcome, Operator,
+    AuditAttribution, CommandSelector, EditReport, InOrderReplayReport, Operation, OperationOutcome, Operator,
 };
+use litepost_store::{Store, StoreError, clock};
 use serde_json::{Value, json};
 
 use crate::error::ApiError;
@@ -47,10 +51,21 @@ pub(crate) async fn perform(
         };
 
         let mut response = json!({ "dry_run": request.dry_run });
+        if let Some(outcome) = empty_outcome(&operation).filter(|_| request.selects_nothing) {
+            operation.validate()?;
+            merge(&mut response, render(outcome, request.file));
+            return Ok(with_warnings(response, warnings.unwrap_or_default()));
+        }
+
         let left_open = operator
             .run_selected(&operation, &selection, |outcome| merge(&mut response, render(outcome, request.file)))?;
         if left_open > 0 {
             response["left_open"] = left_open.into();
+        }
+
+        let remaining = count_remaining(&*store, &operation, &response, request.dry_run)?;
+        if remaining > 0 {
+            response["remaining"] = remaining.into();
         }
         Ok(with_warnings(response, warnings.unwrap_or_default()))
     };
@@ -58,6 +73,49 @@ pub(crate) async fn perform(
         Ok(done) => done,
         Err(error) => Err(ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string(), "report this as a bug")),
     }
+}
+
+/// The outcome of an operation that takes a list of dead letters or events, if that list is empty.
+fn empty_outcome(operation: &Operation) -> Option<OperationOutcome> {
+    match operation {
+        Operation::Replay { .. } => Some(OperationOutcome::Replayed(Vec::new())),
+        Operation::ReplayInOrder { .. } => {
+            Some(OperationOutcome::ReplayedInOrder(InOrderReplayReport { replayed: Vec::new(), put_back: false }))
+        }
+        Operation::Discard { .. } => Some(OperationOutcome::Discarded(Vec::new())),
+        Operation::Skip { .. } => Some(OperationOutcome::Skipped(Vec::new())),
+        _ => None,
+    }
+}
+
+/// Counts the selected dead letters that an operation has left out because it reached its limit.
+fn count_remaining(
+    store: &dyn Store,
+    operation: &Operation,
+    response: &Value,
+    dry_run: bool,
+) -> Result<i64, StoreError> {
+    let (selection, affected_count) = match operation {
+        Operation::Replay { letters, .. } | Operation::Discard { letters } => {
+            let filter = DeadFilter { done: Some(false), ..letters.filter.clone() };
+            let affected = response["replayed"].as_array().or(response["discarded"].as_array());
+            let affected_count = i64::try_from(affected.map_or(0, Vec::len)).unwrap_or(i64::MAX);
+            (DeadSelection { filter, same_error_as: letters.same_error_as }, affected_count)
+        }
+        Operation::Purge { filter, older_than_ms } => {
+            let cutoff = Millis(clock::wall().0.saturating_sub(*older_than_ms.max(&0)));
+            let filter = DeadFilter { done: Some(true), dead_until: Some(cutoff), ..filter.clone() };
+            (DeadSelection { filter, same_error_as: None }, response["purged"].as_i64().unwrap_or(0))
+        }
+        _ => return Ok(0),
+    };
+    if affected_count < i64::from(selection.filter.limit) {
+        return Ok(0);
+    }
+
+    let selected_count = store.read(|snapshot| selection.groups(snapshot))?.total;
+    // After a dry run, the affected dead letters are still selected.
+    Ok(if dry_run { selected_count - affected_count } else { selected_count })
 }
 
 /// Adds the fields of `part` to `response`. The lists of several chunks are concatenated.

@@ -25,10 +25,13 @@ use serde_json::{Value, json};
 use crate::auth::{ACTOR, actor};
 use crate::error::{ApiError, PathParams, QueryParams};
 use crate::events::{EventSearchParams, dead_document, document, position};
+use crate::lists::{AuditTail, LIMIT_MAX, non_empty};
 use crate::operations::{OPERATION_ROUTES, OperationRoute};
 use crate::selectors::{ListFilter, with_warnings};
 use crate::state::AdminState;
 
+/// Dead letters or audit entries in one response, unless the query gives a limit.
+const DEFAULT_LIMIT: u32 = 100;
 /// Between two looks of a stream.
 const STREAM_EVERY: Duration = Duration::from_secs(1);
 
@@ -42,7 +45,12 @@ pub(crate) const ROUTES: &[(&str, &str, &[&str], &[&str])] = &[
         &["file", "id", "key", "topic", "type", "since", "until", "before", "limit"],
     ),
     ("/api/events/{file}/{seq}", "One event in full; `seq` may also be its id", &["file", "seq"], &[]),
-    ("/api/dead", "Dead letters of one file, oldest first", &[], &["file", "destination", "after", "limit"]),
+    (
+        "/api/dead",
+        "Dead letters of one file, oldest first; pass `next_after` as `after` for the next page",
+        &[],
+        &["file", "destination", "after", "limit"],
+    ),
     ("/api/dead/{file}/{dead_id}", "One dead letter in full", &["file", "dead_id"], &[]),
     ("/api/dead/groups", "Unresolved dead letters grouped by error, newest first", &[], &["file", "destination"]),
     (
@@ -78,7 +86,12 @@ pub(crate) const ROUTES: &[(&str, &str, &[&str], &[&str])] = &[
         &[],
         &["file", "destination", "until_seq"],
     ),
-    ("/api/audit", "The audit log, oldest first", &[], &["file", "destination", "limit"]),
+    (
+        "/api/audit",
+        "The newest entries of the audit log, oldest first; `has_more` is true if there are older ones",
+        &[],
+        &["file", "destination", "limit"],
+    ),
     ("/api/config", "The configuration, secrets masked", &[], &[]),
     ("/api/stream", "Status updates as server-sent events", &[], &[]),
     ("/api/openapi.json", "This document", &[], &[]),
@@ -145,7 +158,8 @@ async fn event(
 struct DeadQuery {
     #[serde(default)]
     file: usize,
-    destination: Option<String>,
+    #[serde(default)]
+    destination: String,
     #[serde(default)]
     after: i64,
     limit: Option<u32>,
@@ -155,15 +169,23 @@ async fn dead(
     State(admin): State<Arc<AdminState>>,
     QueryParams(query): QueryParams<DeadQuery>,
 ) -> Result<Json<Value>, ApiError> {
-    let filter = ListFilter::Destination(query.destination.clone().unwrap_or_default());
+    let limit = query.limit.unwrap_or(DEFAULT_LIMIT).clamp(1, LIMIT_MAX);
+    let filter = ListFilter::Destination(query.destination.clone());
     let list = move |snapshot: &dyn Snapshot| {
-        let limit = query.limit.unwrap_or(100).clamp(1, 1_000);
-        let filter = DeadFilter { destination: query.destination, after: query.after, limit, ..DeadFilter::default() };
-        snapshot.dead_letters(&filter)
+        let all_pages = DeadFilter { destination: non_empty(&query.destination), ..DeadFilter::default() };
+        let total = snapshot.count_dead(&all_pages)?;
+        // One more than the limit shows whether there is a next page.
+        let letters = snapshot.dead_letters(&DeadFilter { after: query.after, limit: limit + 1, ..all_pages })?;
+        Ok((letters, total))
     };
-    let dead = admin.read(query.file, list).await?;
+    let (mut dead, total) = admin.read(query.file, list).await?;
+
+    let has_more = dead.len() > limit as usize;
+    dead.truncate(limit as usize);
+    let next_after = dead.last().filter(|_| has_more).map(|letter| letter.dead_id);
+
     let warnings = filter.warnings(&admin, query.file, dead.len()).await;
-    Ok(Json(with_warnings(json!({ "dead": dead }), warnings)))
+    Ok(Json(with_warnings(json!({ "dead": dead, "total": total, "next_after": next_after }), warnings)))
 }
 
 async fn dead_letter(
@@ -224,7 +246,8 @@ async fn progress(
 struct AuditQuery {
     #[serde(default)]
     file: usize,
-    destination: Option<String>,
+    #[serde(default)]
+    destination: String,
     limit: Option<u32>,
 }
 
@@ -232,12 +255,16 @@ async fn audit(
     State(admin): State<Arc<AdminState>>,
     QueryParams(query): QueryParams<AuditQuery>,
 ) -> Result<Json<Value>, ApiError> {
-    let limit = query.limit.unwrap_or(100).clamp(1, 1_000);
-    let filter = ListFilter::Destination(query.destination.clone().unwrap_or_default());
-    let look = move |snapshot: &dyn Snapshot| snapshot.audit_entries(query.destination.as_deref(), None, limit);
-    let audit = admin.read(query.file, look).await?;
-    let warnings = filter.warnings(&admin, query.file, audit.len()).await;
-    Ok(Json(with_warnings(json!({ "audit": audit }), warnings)))
+    let limit = query.limit.unwrap_or(DEFAULT_LIMIT).clamp(1, LIMIT_MAX);
+    let AuditTail { entries, has_more } = AuditTail::read(&admin, query.file, &query.destination, limit).await?;
+
+    let mut warnings = ListFilter::Destination(query.destination).warnings(&admin, query.file, entries.len()).await;
+    if has_more {
+        warnings.push(format!(
+            "older entries are left out; raise limit to at most {LIMIT_MAX}, or run `litepost audit --limit N`"
+        ));
+    }
+    Ok(Json(with_warnings(json!({ "audit": entries, "has_more": has_more }), warnings)))
 }
 
 /// Runs an operation. The JSON content type is required because a form on another site cannot send it.
@@ -311,6 +338,9 @@ fn described((path, summary, in_path, in_query): &(&str, &str, &[&str], &[&str])
         let mut schema = json!({ "type": if number { "integer" } else { "string" } });
         if matches!(name, "file" | "limit") {
             (schema["minimum"], schema["maximum"]) = (0.into(), u32::MAX.into());
+        }
+        if name == "limit" {
+            schema["description"] = format!("Rows in one response; a value above {LIMIT_MAX} counts as that").into();
         }
         json!({ "name": name, "in": place, "required": required, "schema": schema })
     };

@@ -3,6 +3,8 @@
 //! Works without a script. Invariants: a form that this process did not make is refused (CSRF); the first answer is a
 //! dry run of the same operation.
 
+mod scope;
+
 use std::sync::Arc;
 
 use axum::Router;
@@ -56,12 +58,20 @@ async fn act(
     let confirmed = take(&mut fields, "confirmed").is_some();
     // The list of blocked keys to return to, named by its destination filter.
     let back = take(&mut fields, "back");
+    let needs_key_or_topic = take(&mut fields, "needs_key_or_topic").is_some();
     if route.name == "dead/edit" && !confirmed {
         fields = only_what_changed(&admin, fields).await?;
     }
     let mut request = route.read(body_of(&fields)?)?;
+    if needs_key_or_topic && request.key.is_none() && request.topic.is_none() {
+        return Err(
+            ApiError::new(StatusCode::BAD_REQUEST, "no key or topic was entered", "go back and enter one").into()
+        );
+    }
+
     request.dry_run = !confirmed;
     let file = request.file;
+    let scope = scope::describe(&admin, route, &request)?;
     let answer = crate::act::perform(&admin, route, request, &actor(&headers)).await?;
     // The event may have become due since the preview.
     if confirmed && answer["cancelled"] == false {
@@ -77,7 +87,7 @@ async fn act(
         return Ok(Redirect::to(&target).into_response());
     }
     let groups = replay_groups(&admin, file, &answer).await?;
-    Ok(preview(route, &only_what_was_shown(route, fields, &answer), &answer, &groups).into_response())
+    Ok(preview(route, &scope, &only_what_was_shown(route, fields, &answer), &answer, &groups).into_response())
 }
 
 /// What a replay would send, by reason and topic.
@@ -105,7 +115,7 @@ fn only_what_was_shown(route: &OperationRoute, mut fields: FormFields, answer: &
         fields.retain(|(name, _)| name != "ids" && name != "all" && name != "same_error_as");
         fields.push(("ids".into(), ids.join(" ")));
     }
-    if let Some(last) = answer["skipped"].as_array().and_then(|shown| shown.last()) {
+    if let Some(last) = answer["skipped"].as_array().and_then(|shown| shown.iter().filter_map(Value::as_i64).max()) {
         fields.retain(|(name, _)| name != "up_to");
         fields.push(("up_to".into(), last.to_string()));
     }
@@ -180,7 +190,7 @@ fn changed_payload(letter: &DeadEvent, text: &str) -> Option<String> {
     }
 }
 
-fn preview(route: &OperationRoute, fields: &FormFields, answer: &Value, groups: &Markup) -> Markup {
+fn preview(route: &OperationRoute, scope: &str, fields: &FormFields, answer: &Value, groups: &Markup) -> Markup {
     let affects = ["replayed", "discarded", "skipped"].iter().find_map(|name| answer[*name].as_array()).map(Vec::len);
     let warnings: Vec<String> = serde_json::from_value(answer["warnings"].clone()).unwrap_or_default();
     let nothing = affects == Some(0) || answer["paused"] == false || answer["cancelled"] == false;
@@ -189,14 +199,15 @@ fn preview(route: &OperationRoute, fields: &FormFields, answer: &Value, groups: 
         "Preview",
         &html! {
             p { (route.summary) "." }
+            p { strong { (scope) } }
             (notices(&warnings))
             @if let Some(events) = affects { h2 { (format_count(i64::try_from(events).unwrap_or(i64::MAX), "event")) } }
             (groups)
             @if let Some(left_open) = answer["left_open"].as_i64() {
                 p { "This leaves " (format_count(left_open, "other dead letter")) " open (skipped earlier, or not selected)." }
             }
-            @if affects == Some(LIMIT_MAX as usize) && route.fields().any(|field| field == "limit") {
-                p class="notice warn" { "This is the most that one action covers. Repeat it for any that remain." }
+            @if let Some(remaining) = answer["remaining"].as_i64() {
+                p class="notice warn" { "This is the most that one action covers. Repeat it for the other " (format_count(remaining, "dead letter")) "." }
             }
             @if let Some(diff) = answer["diff"].as_object() { @for (name, both) in diff { (difference(name, both)) } }
             @if affects.is_none() { (result_details(answer)) }
@@ -235,7 +246,7 @@ fn difference(name: &str, both: &Value) -> Markup {
 fn result_details(answer: &Value) -> Markup {
     let Some(answer) = answer.as_object() else { return html! {} };
     html! {
-        @for (name, value) in answer.iter().filter(|(name, _)| !matches!(name.as_str(), "dry_run" | "diff" | "warnings" | "left_open")) {
+        @for (name, value) in answer.iter().filter(|(name, _)| !matches!(name.as_str(), "dry_run" | "diff" | "warnings" | "left_open" | "remaining")) {
             @match value {
                 Value::Array(rows) if rows.iter().all(Value::is_object) => (listed(name, rows)),
                 Value::Object(fields) => dl { @for (name, value) in fields { dt { (name.replace('_', " ")) } dd { (plain(value)) } } },
@@ -258,7 +269,7 @@ fn listed(name: &str, rows: &[Value]) -> Markup {
                 tbody { @for row in rows.iter().take(SHOWN) { tr { @for column in &columns { td { (plain(&row[*column])) } } } } }
             }
         }
-        @if rows.len() > SHOWN { p { "and " (rows.len() - SHOWN) " more" } }
+        @if rows.len() > SHOWN { p { "and " (rows.len() - SHOWN) " more; a request to the API with " code { "dry_run" } " lists them all" } }
     }
 }
 

@@ -1,6 +1,6 @@
-//! The lists of blocked, scheduled and unrouted events: their queries, shared with the pages, and their JSON routes.
+//! The lists of waiting events and audit entries: their queries, shared with the pages, and their JSON routes.
 //!
-//! Invariant: no response holds more than [`LIMIT_MAX`] rows.
+//! Invariant: no response holds more than [`LIMIT_MAX`] rows, and one that is cut says so.
 
 use std::sync::Arc;
 
@@ -13,6 +13,7 @@ use litepost_store::browse::{
     self, DeadSelection, ListPage, UnroutedListEntry, WaitReason, WaitingEvent, WaitingListPosition,
 };
 use litepost_store::dead::DeadFilter;
+use litepost_store::operations::AuditEntry;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -22,7 +23,7 @@ use crate::selectors::{ListFilter, with_warnings};
 use crate::state::AdminState;
 
 const DEFAULT_LIMIT: u32 = 50;
-const LIMIT_MAX: u32 = 1_000;
+pub(crate) const LIMIT_MAX: u32 = 1_000;
 
 pub(crate) fn routes() -> Router<Arc<AdminState>> {
     Router::new()
@@ -107,6 +108,29 @@ impl UnroutedQuery {
     }
 }
 
+/// The newest entries of the audit log.
+pub(crate) struct AuditTail {
+    /// Oldest first.
+    pub(crate) entries: Vec<AuditEntry>,
+    /// Whether there are older ones.
+    pub(crate) has_more: bool,
+}
+
+impl AuditTail {
+    /// Reads at most `limit` entries of a destination, or of all if its name is empty.
+    pub(crate) async fn read(admin: &AdminState, file: usize, destination: &str, limit: u32) -> Result<Self, ApiError> {
+        let destination = non_empty(destination);
+        let mut entries =
+            admin.read(file, move |snapshot| snapshot.audit_entries(destination.as_deref(), None, limit + 1)).await?;
+
+        let has_more = entries.len() > limit as usize;
+        if has_more {
+            entries.remove(0);
+        }
+        Ok(Self { entries, has_more })
+    }
+}
+
 /// `GET /api/blocked` and `GET /api/scheduled`.
 async fn list_waiting(
     wait_reason: WaitReason,
@@ -144,15 +168,19 @@ async fn list_dead_groups(
     let selection = DeadSelection { filter, same_error_as: None };
     let dead_groups = admin.read(query.file, move |snapshot| selection.groups(snapshot)).await?;
 
-    let warnings =
+    let mut warnings =
         ListFilter::Destination(query.destination).warnings(&admin, query.file, dead_groups.groups.len()).await;
+    let ungrouped_count = dead_groups.total - dead_groups.groups.iter().map(|group| group.count).sum::<i64>();
+    if ungrouped_count > 0 {
+        warnings.push(format!("the groups leave out {ungrouped_count} of the dead letters; /api/dead lists them all"));
+    }
     Ok(Json(with_warnings(json!(dead_groups), warnings)))
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 struct HistoryQuery {
-    destination: Option<String>,
+    destination: String,
 }
 
 /// `GET /api/history`.
@@ -160,5 +188,5 @@ async fn list_chart_points(
     Extension(history): Extension<Arc<ThroughputHistory>>,
     QueryParams(query): QueryParams<HistoryQuery>,
 ) -> Json<Value> {
-    Json(json!({ "interval_seconds": INTERVAL_S, "points": history.points(query.destination.as_deref()) }))
+    Json(json!({ "interval_seconds": INTERVAL_S, "points": history.points(non_empty(&query.destination).as_deref()) }))
 }

@@ -206,7 +206,7 @@ pub(crate) const FIELDS: &[(&str, FieldType, &str)] = &[
     ("actor", FieldType::Text, "Name to record in the audit log; default: the Basic authentication user"),
     ("reason", FieldType::Text, "Reason to record in the audit log"),
     ("dry_run", FieldType::Flag, "Return what would be done, without changing anything"),
-    ("ids", FieldType::Numbers, "Dead letter IDs"),
+    ("ids", FieldType::Numbers, "Dead letter IDs; an empty list selects none, unless `all` is true"),
     ("all", FieldType::Flag, "Select all dead letters or pending events; required if nothing else is selected"),
     ("destination", FieldType::Text, "Full name, app.name"),
     ("topic", FieldType::Text, "Only this topic"),
@@ -224,7 +224,11 @@ pub(crate) const FIELDS: &[(&str, FieldType, &str)] = &[
     ("same_error_as", FieldType::Number, "Only the group of this dead letter ID; see /api/dead/groups"),
     ("since", FieldType::Time, "Dead-lettered since this time: RFC 3339, an age such as 2h, or a Unix time"),
     ("until", FieldType::Time, "Dead-lettered before this time"),
-    ("limit", FieldType::Number, "Maximum number of dead letters; default 1000, at most 10000"),
+    (
+        "limit",
+        FieldType::Number,
+        "Maximum number of dead letters; default 1000, at most 10000. The response's `remaining` counts the others",
+    ),
     ("dead_id", FieldType::Number, "Dead letter ID"),
     ("payload", FieldType::Text, "The new payload as text; unchanged by default"),
     ("payload_base64", FieldType::Text, "The new payload as bytes"),
@@ -232,12 +236,8 @@ pub(crate) const FIELDS: &[(&str, FieldType, &str)] = &[
     ("remove_headers", FieldType::Flag, "Send no headers"),
     ("in_order", FieldType::Flag, "Replay it with the other dead letters of its key, before the key's held events"),
     ("older_than_ms", FieldType::Number, "Only events dead-lettered more than this many milliseconds ago"),
-    ("seqs", FieldType::Numbers, "Positions of events"),
-    (
-        "up_to",
-        FieldType::Number,
-        "With a topic, a key or all: skip no event after this position. Fast-forward: stop here",
-    ),
+    ("seqs", FieldType::Numbers, "Positions of events; an empty list selects none, unless `all` is true"),
+    ("up_to", FieldType::Number, "Skip no event after this position. Fast-forward: stop here"),
     (
         "seq",
         FieldType::Number,
@@ -253,7 +253,7 @@ pub(crate) const FIELDS: &[(&str, FieldType, &str)] = &[
     (
         "wait_ms",
         FieldType::Number,
-        "Milliseconds to wait for a relay to hand over its lanes; default 10000, at most 25000",
+        "Milliseconds to wait for a relay to hand over its lanes; default and maximum 25000",
     ),
     ("force", FieldType::Flag, "Take lanes that are not handed over in time; in-flight events may be delivered twice"),
 ];
@@ -278,7 +278,11 @@ impl OperationRoute {
         if let Some(missing) = self.needs.iter().find(|name| fields.get(**name).is_none_or(Value::is_null)) {
             return Err(wrong(format!("{} needs the field {missing:?}", self.name)));
         }
-        serde_json::from_value(body).map_err(|error| wrong(error.to_string()))
+
+        let is_empty_list = |name: &&str| body[*name].as_array().is_some_and(Vec::is_empty);
+        let has_empty_list = ["ids", "seqs"].iter().any(is_empty_list);
+        let request: OperationRequest = serde_json::from_value(body).map_err(|error| wrong(error.to_string()))?;
+        Ok(OperationRequest { selects_nothing: has_empty_list && !request.all, ..request })
     }
 
     /// The body as JSON Schema.

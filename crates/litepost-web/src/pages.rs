@@ -222,6 +222,6 @@ fn facts(rows: &[(&str, String)]) -> Markup {
     html! { dl { @for (name, value) in rows.iter().filter(|(_, value)| !value.is_empty()) { dt { (name) } dd { (parts::clip_to(value, FACT_CHARACTERS_MAX)) } } } }
 }
 
-fn when(ms: i64) -> String {
+pub(crate) fn when(ms: i64) -> String {
     jiff::Timestamp::from_millisecond(ms).map_or_else(|_| ms.to_string(), |at| at.strftime("%F %T%.3fZ").to_string())
 }

@@ -4,6 +4,7 @@
 
 mod admin;
 mod admin_config;
+mod admin_scope;
 mod aside;
 mod backup;
 mod check_connect;

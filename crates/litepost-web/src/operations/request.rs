@@ -65,6 +65,9 @@ pub(crate) struct OperationRequest {
     /// Looked up from `name`.
     #[serde(skip)]
     pub(crate) occurrence: RecurringOccurrence,
+    /// Whether `ids` or `seqs` is an empty list, without `all`. An operation would take that for a missing field.
+    #[serde(skip)]
+    pub(crate) selects_nothing: bool,
 }
 
 /// Reads a time that is a string or a number as text for the shared parser.
@@ -97,7 +100,7 @@ impl OperationRequest {
             error_code: self.error_code.clone(),
             dead_since: parse_time(&self.since)?,
             dead_until: parse_time(&self.until)?,
-            limit: self.limit.unwrap_or(DEFAULT_LIMIT).clamp(1, LIMIT_MAX),
+            limit: self.limit.unwrap_or(DEFAULT_LIMIT).min(LIMIT_MAX),
             ..DeadFilter::default()
         })
     }

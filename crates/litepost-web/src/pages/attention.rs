@@ -44,10 +44,14 @@ pub(super) fn outbox_problems(file_index: usize, outbox: &OutboxStatus, freshnes
 
     if let Some(summary) = outbox.set_aside.as_ref().filter(|summary| !summary.unrouted.is_empty()) {
         let topics: Vec<_> = summary.unrouted.iter().take(LISTED_TOPICS_MAX).map(|topic| clip(&topic.topic)).collect();
+        let unlisted_count = summary.unrouted.len() - topics.len();
         problems.push(AttentionItem {
             is_severe: false,
             title: format!("{} has {}", outbox.database, format_count(summary.unrouted_events(), "unrouted event")),
-            details: vec![html! { "No destination takes: " (clip(&topics.join(", "))) }],
+            details: vec![html! {
+                "No destination takes: " (clip(&topics.join(", ")))
+                @if unlisted_count > 0 { " and " (unlisted_count) " more" }
+            }],
             action: Some(("View unrouted events", outbox_url("/unrouted", file_index, &[]))),
         });
     }
@@ -136,7 +140,8 @@ pub(super) fn render_problems(mut problems: Vec<AttentionItem>, current_url: &st
         }
         @if unlisted_count > 0 {
             p {
-                "And " (format_count(unlisted_count, "more problem")) ". Affected destinations are listed first below."
+                "And " (format_count(unlisted_count, "more problem")) ". Affected destinations are listed first below, and "
+                code { "litepost status" } " describes every problem."
             }
         }
     }

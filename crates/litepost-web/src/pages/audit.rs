@@ -5,12 +5,12 @@ use std::sync::Arc;
 use axum::Router;
 use axum::extract::{Query as Asked, State};
 use axum::routing::get;
-use litepost_store::Snapshot;
 use maud::{Markup, html};
 use serde::Deserialize;
 
 use super::parts::{clip, notices};
 use super::{ErrorPage, field, files, page, when};
+use crate::lists::AuditTail;
 use crate::selectors::ListFilter;
 use crate::state::AdminState;
 
@@ -31,9 +31,7 @@ struct AuditPageQuery {
 }
 
 async fn audit(State(admin): State<Arc<AdminState>>, Asked(query): Asked<AuditPageQuery>) -> Result<Markup, ErrorPage> {
-    let destination = (!query.destination.is_empty()).then(|| query.destination.clone());
-    let look = move |snapshot: &dyn Snapshot| snapshot.audit_entries(destination.as_deref(), None, PAGE);
-    let entries = admin.read(query.file, look).await?;
+    let AuditTail { entries, has_more } = AuditTail::read(&admin, query.file, &query.destination, PAGE).await?;
     let warnings = ListFilter::Destination(query.destination.clone()).warnings(&admin, query.file, entries.len()).await;
     Ok(page(
         "/audit",
@@ -60,6 +58,9 @@ async fn audit(State(admin): State<Arc<AdminState>>, Asked(query): Asked<AuditPa
                         } } }
                     }
                 }
+            }
+            @if has_more {
+                p { "Only the newest " (PAGE) " entries are shown. For more, run " code { "litepost audit --limit N" } "." }
             }
         },
     ))

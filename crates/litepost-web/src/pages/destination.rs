@@ -13,7 +13,9 @@ use litepost_store::status::DestinationStatus;
 use maud::{Markup, html};
 
 use super::charts::render_charts;
-use super::parts::{badge, clip, destination_url, format_number, outbox_url, relative_time, state_class_and_label};
+use super::parts::{
+    badge, clip, destination_url, format_count, format_number, outbox_url, relative_time, state_class_and_label,
+};
 use super::running::DestinationCalls;
 use super::waiting::blocked_table;
 use super::{ErrorPage, age, attention, facts, field, operation_form, page, replicas, when};
@@ -72,6 +74,9 @@ async fn destination(
         }
         div id="blocked" data-live {
             @if !blocked.rows.is_empty() { h2 { "Oldest blocked keys" } (table) }
+            @if blocked.next.is_some() {
+                p { a href=(outbox_url("/blocked", file, &this[1..])) { "View all " (format_count(blocked.total, "blocked key")) } }
+            }
         }
         h2 { "Last hour" }
         div id="charts" data-live { (render_charts(&history.points(Some(&name)))) }
@@ -137,7 +142,9 @@ fn actions(this: &[(&str, &str)], found: &DestinationStatus) -> Markup {
             section {
                 h3 { "Resume a held key or topic" }
                 p { "Releases a key or topic that is held behind a dead letter." }
-                (operation_form("destinations/resume", this, &scope, "Resume…"))
+                (operation_form("destinations/resume", this, &html! {
+                    input type="hidden" name="needs_key_or_topic" value="true"; (scope)
+                }, "Resume…"))
             }
             section {
                 h3 { "Skip" }

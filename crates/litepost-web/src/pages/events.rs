@@ -92,7 +92,9 @@ async fn events(
             button type="submit" { "Find" }
         }
         (notices(&warnings))
-        @if results.events.is_empty() {
+        @if results.events.is_empty() && results.next_before.is_some() {
+            p { "None of the events searched so far matches. The next page searches older ones." }
+        } @else if results.events.is_empty() {
             p { "No event matches." }
             p { "Delivered events are pruned. To keep them for a day, set " code { "retain = \"1d\"" } " in the app's section of the configuration." }
         } @else {

@@ -76,6 +76,7 @@ impl<'a> DestinationCalls<'a> {
             p {
                 "This relay is running " (format_count(i64::try_from(self.calls.len()).unwrap_or(i64::MAX), "call"))
                 @if self.calls.len() > ROWS_MAX { "; these are the " (ROWS_MAX) " longest" } "."
+                @if self.calls.len() > ROWS_MAX { " " a href="/api/running" { "The API lists them all." } }
                 @if !self.calls.is_empty() { " The actions on this page wait for running calls, and are refused after 25 seconds." }
             }
             @if !self.calls.is_empty() {

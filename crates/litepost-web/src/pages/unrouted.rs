@@ -78,6 +78,10 @@ pub(super) async fn unrouted(
                 @for row in summary.unrouted.iter().take(TOPICS_MAX) { tr { (render_topic_cells(row)) } }
             }))
         }
+        @if summary.unrouted.len() > TOPICS_MAX {
+            p { "Only the " (TOPICS_MAX) " largest of " (summary.unrouted.len()) " topics are shown. "
+                a href="/api/status" { "The API lists them all." } }
+        }
         @if summary.needs_migration && !summary.unrouted.is_empty() {
             p class="notice warn" { span { "These events stop pruning and cannot be listed until you run " code { "litepost migrate" } "." } }
         } @else {
