@@ -6,14 +6,14 @@
 mod tests;
 
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, OnceLock, PoisonError};
 
 use clap::{ArgMatches, Command};
-use litepost_relay::config::is_pattern;
+use litepost_relay::config::{AppOutbox, Config, LoadPurpose, is_pattern};
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::StoreError;
-use litepost_store::hints::{extend_commands, flag_with_value, for_file, has_flag};
+use litepost_store::hints::{extend_commands, flag_with_value, for_file, for_table, has_flag, is_loss_recovery};
 pub(crate) use litepost_store::text::quoted;
 
 use crate::args::SourceOrTarget;
@@ -34,6 +34,9 @@ static GIVEN_DESTINATION: OnceLock<String> = OnceLock::new();
 
 /// Whether the command has loaded a directory, or a configuration that can have several outboxes.
 static HAS_SEVERAL_OUTBOXES: AtomicBool = AtomicBool::new(false);
+
+/// The `db_dir` of each app in the configuration that was loaded last; `None` before the first.
+static DB_DIRS: Mutex<Option<Vec<PathBuf>>> = Mutex::new(None);
 
 /// Records the destination that the command line names, and its flag that selects outboxes, for later hints.
 /// Those repeat the flag in the commands that they suggest, and use `build_parser` to check that the result is valid.
@@ -71,6 +74,39 @@ pub(crate) fn remember_several_outboxes() {
     HAS_SEVERAL_OUTBOXES.store(true, Ordering::Relaxed);
 }
 
+/// Records which files are the tables of a `db_dir`.
+pub(crate) fn remember_tables(config: &Config) {
+    *DB_DIRS.lock().unwrap_or_else(PoisonError::into_inner) = Some(db_dirs_of(config));
+}
+
+fn db_dirs_of(config: &Config) -> Vec<PathBuf> {
+    let directories = config.apps.iter().filter_map(|app| match &app.outbox {
+        AppOutbox::Folder(directory) => Some(directory.clone()),
+        AppOutbox::Database(_) => None,
+    });
+    directories.collect()
+}
+
+/// Whether `path` is a `db_dir`, or a file in one. A command that has loaded no configuration consults the default one,
+/// as the suggested command would. Without that too, only `--db-dir` shows it.
+fn is_in_db_dir(path: &str) -> bool {
+    let load_default = || {
+        let config = Config::load(&Config::find(Path::new(".")).ok()?, LoadPurpose::Look).ok()?;
+        remember_tables(&config);
+        Some(db_dirs_of(&config))
+    };
+    let remembered_directories = DB_DIRS.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let Some(directories) = remembered_directories.or_else(load_default) else {
+        return GIVEN_OUTBOX_FLAG.get().is_some_and(|(flag, ..)| *flag == "--db-dir");
+    };
+
+    // The file itself may be a link, so only its directory is resolved.
+    let path = Path::new(path);
+    let directory = if path.is_dir() { path } else { litepost::location::directory(path) };
+    let Ok(directory) = directory.canonicalize() else { return false };
+    directories.iter().any(|db_dir| Path::new(".").join(db_dir).canonicalize().is_ok_and(|db_dir| db_dir == directory))
+}
+
 /// Whether the command line can select more than one outbox.
 pub(crate) fn has_several_outboxes() -> bool {
     HAS_SEVERAL_OUTBOXES.load(Ordering::Relaxed) || is_pattern_given()
@@ -95,7 +131,11 @@ pub(crate) fn for_outbox(hint: &str, outbox: &str) -> String {
         return hint.to_owned();
     }
 
-    let hint_with_database = for_file(hint, outbox);
+    // Few hints differ for a table, and finding out whether the file is one can load a configuration.
+    let file_hint = for_file(hint, outbox);
+    let table_hint = for_table(hint, outbox);
+    let hint_with_database = if table_hint != file_hint && is_in_db_dir(outbox) { table_hint } else { file_hint };
+
     // With `--lost`, a command also needs the destination's connection settings, so append the user's `--config`.
     extend_commands(&hint_with_database, |words| {
         let (flag, config_path, _parser) = GIVEN_OUTBOX_FLAG.get().filter(|(flag, ..)| *flag == "--config")?;
@@ -129,6 +169,7 @@ fn with_flag(hint: &str, flag: &str, value: &str, build_parser: ParserFactory) -
         // The flags of `init` describe the file to write.
         let is_accepted = subcommand != "init"
             && !(subcommand == "migrate" && is_missing_file)
+            && !(is_loss_recovery(words) && flag != "--config" && is_in_db_dir(value))
             && !has_flag(words, &OUTBOX_FLAGS.map(|(_, outbox_flag)| outbox_flag))
             && build_parser().try_get_matches_from(arguments.chain([&*format!("{flag}={value}")])).is_ok();
         is_accepted.then(|| flag_with_value(flag, value))

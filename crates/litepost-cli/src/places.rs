@@ -141,6 +141,7 @@ pub(crate) fn config(named: Option<&Path>, purpose: LoadPurpose) -> Result<Confi
     };
 
     let config = Config::load(&path, purpose)?;
+    hints::remember_tables(&config);
     if can_have_several_outboxes(&config) {
         hints::remember_several_outboxes();
     }

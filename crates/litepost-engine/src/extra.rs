@@ -56,9 +56,13 @@ pub enum ProgramKind {
 /// The settings that a destination gets from the configuration, or from its type.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
+#[allow(clippy::struct_excessive_bools, reason = "they are independent settings")]
 pub struct ExtraSettings {
     /// The name of the outbox file, if a `database` pattern has matched it.
     pub tenant: Option<Arc<str>>,
+    /// Whether the outbox is a table's file in a `db_dir`.
+    #[doc(hidden)]
+    pub is_table: bool,
     /// `ordering = "keyed"`: events without a key are not ordered.
     pub is_keyed: bool,
     /// Whether it is a SQL database that is reached over a network.

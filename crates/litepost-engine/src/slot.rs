@@ -123,7 +123,12 @@ pub(crate) async fn connect(
     })
     .catch_unwind();
     match tokio::time::timeout(deadline, connecting).await {
-        Ok(Ok(connected)) => connected,
+        Ok(Ok(Ok(sink))) => Ok(sink),
+        Ok(Ok(Err(error))) => {
+            let adapting = crate::recovery::adapt_stop_to_pruning(factory, context, &error);
+            let adapted_error = tokio::time::timeout(deadline, adapting).await.ok().flatten();
+            Err(adapted_error.unwrap_or(error))
+        }
         Ok(Err(_)) => Err(Unavailable::new(UnavailableKind::Server, PANICKED)),
         Err(_) if factory.extra_settings().program.is_some() => Err(slow_start(deadline)),
         Err(_) => Err(Unavailable::new(UnavailableKind::Timeout, format!("no connection within {deadline:?}"))),

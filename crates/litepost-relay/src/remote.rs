@@ -90,6 +90,18 @@ pub async fn lost(outbox: &OutboxFile, destination: &Destination) -> Result<Remo
     Ok(recovery::lost(&known.outbox(), &ledger, &log).map_or(RemoteLoss::TooOld, RemoteLoss::Of))
 }
 
+/// What an operator can do if some of the events in `loss` are pruned; `None` if the log has them all.
+#[doc(hidden)]
+pub fn pruned_loss_remedy(
+    outbox: &OutboxFile,
+    destination: &str,
+    loss: &DestinationLoss,
+) -> Result<Option<String>, StoreError> {
+    let is_table = outbox.table.is_some();
+    let store = outbox.location().store();
+    store.read(|snapshot| recovery::pruned_loss_remedy(snapshot.stored(), destination, loss, is_table))
+}
+
 /// The outbox's records of a destination at one moment.
 struct DestinationRecords {
     who: LedgerSelector,

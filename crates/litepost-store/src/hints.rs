@@ -31,11 +31,26 @@ pub fn extend_commands(text: &str, extra_arguments: impl Fn(&[String]) -> Option
 
 /// Returns `text` with `--database FILE` added to each command that concerns one file.
 pub fn for_file(text: &str, file: &str) -> String {
+    extend_commands(text, |words| needs_file(words).then(|| flag_with_value("--database", file)))
+}
+
+/// As [`for_file`], for a table's file in a `db_dir`. A [recovery](is_loss_recovery) stays as it is.
+pub fn for_table(text: &str, file: &str) -> String {
     extend_commands(text, |words| {
-        let is_file_command = words.get(1).is_some_and(|name| FILE_COMMANDS.contains(&name.as_str()));
-        let is_exempt = has_flag(words, &["--config", "--database", "--db-dir", "--help", "--remote"]);
-        (is_file_command && !is_exempt).then(|| flag_with_value("--database", file))
+        (needs_file(words) && !is_loss_recovery(words)).then(|| flag_with_value("--database", file))
     })
+}
+
+/// Whether a command applies all events that a destination has lost. In a `db_dir` it must cover every table, or
+/// children would recover before their parents.
+pub fn is_loss_recovery(words: &[String]) -> bool {
+    words.get(1).is_some_and(|name| name == "rewind") && has_flag(words, &["--lost"]) && !has_flag(words, &["--to"])
+}
+
+/// Whether a command concerns one file, and selects none yet.
+fn needs_file(words: &[String]) -> bool {
+    let is_file_command = words.get(1).is_some_and(|name| FILE_COMMANDS.contains(&name.as_str()));
+    is_file_command && !has_flag(words, &["--config", "--database", "--db-dir", "--help", "--remote"])
 }
 
 /// Whether a command has one of `flags`.

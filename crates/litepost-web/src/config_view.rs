@@ -33,6 +33,8 @@ pub(crate) struct OutboxDetails {
     pub(crate) recurring: Vec<RecurringEvent>,
     /// Whether a pattern has matched the file.
     pub(crate) is_tenant: bool,
+    /// Whether it is a table's file in a `db_dir`.
+    pub(crate) is_table: bool,
     /// The destinations whose running calls are listed.
     pub(crate) calling: Vec<Arc<str>>,
 }
@@ -40,11 +42,17 @@ pub(crate) struct OutboxDetails {
 impl OutboxDetails {
     fn of(source: &SourceConfig) -> Self {
         let is_tenant = source.destinations.iter().any(|to| to.factory.extra_settings().tenant.is_some());
+        let is_table = source.destinations.iter().any(|to| to.factory.extra_settings().is_table);
         let calling = source
             .destinations
             .iter()
             .filter(|to| to.factory.per_event().is_some() || to.factory.extra_settings().calls_with_batches);
-        Self { recurring: source.recurring(), is_tenant, calling: calling.map(|to| Arc::clone(&to.name)).collect() }
+        Self {
+            recurring: source.recurring(),
+            is_tenant,
+            is_table,
+            calling: calling.map(|to| Arc::clone(&to.name)).collect(),
+        }
     }
 }
 

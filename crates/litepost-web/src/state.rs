@@ -127,13 +127,12 @@ impl OutboxStatus {
     /// Takes what `reading` says of this relay's destinations, as of now.
     fn add(&mut self, source: &ServedOutbox, reading: &OutboxReading, holders: &ProcessLivenessCache) {
         let (now, is_ours) = (wall(), |name: &str| source.destinations.iter().any(|ours| **ours == *name));
-        let status = self.status.insert(reading.recorded.status(now, holders));
+        let mut status = reading.recorded.status(now, holders);
         status.destinations.retain(|found| is_ours(&found.destination));
-        if self.is_one_of_several {
-            for error in status.destinations.iter_mut().filter_map(|found| found.error.as_mut()) {
-                *error = hints::for_file(error, &self.database);
-            }
+        for error in status.destinations.iter_mut().filter_map(|found| found.error.as_mut()) {
+            *error = self.restrict_hint(error);
         }
+        self.status = Some(status);
 
         self.unregistered = reading.recorded.unregistered(now, holders);
         self.set_aside = Some(reading.set_aside.clone()).filter(|found| !found.is_empty());
@@ -181,11 +180,20 @@ impl OutboxStatus {
     }
 
     fn restrict_commands(&self, mut finding: HealthFinding) -> HealthFinding {
-        if self.is_one_of_several {
-            finding.cause = finding.cause.map(|cause| hints::for_file(&cause, &self.database));
-            finding.next_step = hints::for_file(&finding.next_step, &self.database);
-        }
+        finding.cause = finding.cause.map(|cause| self.restrict_hint(&cause));
+        finding.next_step = self.restrict_hint(&finding.next_step);
         finding
+    }
+
+    /// Adds this file to the commands in `text` that need it.
+    fn restrict_hint(&self, text: &str) -> String {
+        if !self.is_one_of_several {
+            text.to_owned()
+        } else if self.details.is_table {
+            hints::for_table(text, &self.database)
+        } else {
+            hints::for_file(text, &self.database)
+        }
     }
 }
 

@@ -170,8 +170,8 @@ mod system {
 
     /// These commands read the configuration, or select a table.
     #[test]
-    fn a_skip_or_rewind_leaves_another_table_untouched() {
-        for remedy in REMEDIES.iter().filter(|remedy| ["skip", "rewind shop.copy --lost"].contains(&remedy.command)) {
+    fn a_skip_leaves_another_table_untouched() {
+        for remedy in REMEDIES.iter().filter(|remedy| ["skip", "skip shop.copy --lost"].contains(&remedy.command)) {
             check(remedy, "litepost.toml", "db_dir = 'data'", &[("data/t.db", "t"), ("data/u.db", "u")]);
         }
     }

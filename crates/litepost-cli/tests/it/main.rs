@@ -39,6 +39,7 @@ mod init;
 mod input;
 mod log_story;
 mod logging;
+mod loss_hints;
 mod masking;
 mod migrate;
 mod moves;

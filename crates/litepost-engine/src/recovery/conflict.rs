@@ -1,8 +1,9 @@
 //! The ways in which an outbox and a ledger can contradict each other, and what an operator is told about each.
 
 use litepost_core::{Seq, StopReason, Unavailable, UnavailableKind};
-use litepost_store::operations::LostLane;
+use litepost_store::operations::{DestinationLoss, LostLane};
 use litepost_store::verify::LedgerProblem;
+use litepost_store::{StoreError, StoredState};
 
 use crate::sink::{LedgerSelector, SinkContext};
 
@@ -190,6 +191,28 @@ fn data_loss_remedy(destination: &str) -> String {
         "Restore its data, run `litepost rewind {destination} --lost` to reapply the missing events, or run \
          `litepost skip {destination} --lost` to continue without them"
     )
+}
+
+/// The remedy for a `loss` that includes pruned events; `None` if the log has them all. `is_table` tells that the outbox
+/// is a file of a `db_dir`. Applying only a part of one table's statements there could undo those of the later tables.
+#[doc(hidden)]
+pub fn pruned_loss_remedy(
+    store: &dyn StoredState,
+    destination: &str,
+    loss: &DestinationLoss,
+    is_table: bool,
+) -> Result<Option<String>, StoreError> {
+    let Some(oldest_seq) = loss.start_after_pruning(store, destination)? else { return Ok(None) };
+
+    let rewind_clause = if is_table {
+        String::new()
+    } else {
+        format!(" run `litepost rewind {destination} --lost --to {oldest_seq}` to reapply those that remain,")
+    };
+    Ok(Some(format!(
+        "The missing events before {oldest_seq} are pruned. Restore its data,{rewind_clause} or run \
+         `litepost skip {destination} --lost` to continue without the missing events"
+    )))
 }
 
 fn foreign_rows_remedy(destination: &str) -> String {

@@ -4,7 +4,7 @@
 //! 2. **[`decide()`]**, without I/O.
 //! 3. **Act** on the [`RecoveryVerdict`]: a lane stops or delivers, and a command reports.
 //!
-//! Only `gather` and `act` do I/O. `litepost-sql` has the statements that read and write a ledger.
+//! Only `gather`, `act` and `pruned` do I/O. `litepost-sql` has the statements that read and write a ledger.
 //!
 //! The relay and the commands share all three steps. `stored.rs` alone decodes ledger rows, and [`litepost_core::DeliveryStop`] alone reads a stored
 //! stop, so no message's wording affects recovery.
@@ -29,6 +29,7 @@ mod ledger;
 mod model;
 mod outbox;
 mod progress;
+mod pruned;
 mod records;
 mod restored;
 mod stored;
@@ -36,7 +37,7 @@ mod stored;
 pub use self::act::{admit, dispute, refuse, require_no_conflict};
 pub(crate) use self::act::{check_before_connecting, check_for_loss};
 pub use self::cleanup::LedgerCleanup;
-pub use self::conflict::{LedgerConflict, lost_in_failover};
+pub use self::conflict::{LedgerConflict, lost_in_failover, pruned_loss_remedy};
 pub use self::decide::{RecoveryVerdict, decide};
 pub use self::gaps::{LedgerGap, complement};
 pub use self::gather::{read_ledger, read_log};
@@ -44,6 +45,7 @@ pub use self::hash::hash;
 pub use self::ledger::{LaneLedgerRow, Ledger, LedgerMark, StrayLedgerEvent};
 pub use self::outbox::{LeasedLane, LogEvidence, OutboxEvidence, VerdictScope};
 pub use self::progress::{LedgerChange, LedgerProgress};
+pub(crate) use self::pruned::adapt_stop_to_pruning;
 pub use self::records::{LoadedRecords, RecordRange, TransactionRecord};
 pub use self::restored::lost;
 pub use self::stored::{LedgerEventRow, RetriedEvent, STAMP_SEQ, integer, text};

@@ -142,7 +142,7 @@ fn one(config: &Config, file: &OutboxFile, destination: &Destination, policy: &D
     let LaneAssignment { lanes, ordering, priority } = policy.split();
     let mut configured = DestinationConfig {
         name: destination.name.clone(),
-        factory: for_tenant(config, file, factory(config, file, destination)),
+        factory: for_file(config, file, factory(config, file, destination)),
         pipeline: PipelineConfig {
             ordering,
             priority,
@@ -194,9 +194,11 @@ fn topics(file: &OutboxFile, destination: &Destination) -> TopicFilter {
     file.table.as_ref().map_or_else(|| destination.filter(), |table| TopicFilter::exact([table]))
 }
 
-fn for_tenant(config: &Config, file: &OutboxFile, inner: Arc<dyn SinkFactory>) -> Arc<dyn SinkFactory> {
+/// Tells the factory whether its file is a tenant's or a table's.
+fn for_file(config: &Config, file: &OutboxFile, inner: Arc<dyn SinkFactory>) -> Arc<dyn SinkFactory> {
     match config.apps.iter().find(|app| app.name == file.app).and_then(|app| app.pattern.as_ref()) {
         Some(pattern) => ExtraSettings::attach(inner, |extra| extra.tenant = Some(pattern.name_of(&file.path).into())),
+        None if file.table.is_some() => ExtraSettings::attach(inner, |extra| extra.is_table = true),
         None => inner,
     }
 }

@@ -14,7 +14,6 @@ use serde_json::json;
 use super::lanes::invalidate_ledger;
 use super::rewind::{move_cursor_back, resolve_rewind_target};
 use super::{Operator, RewindReport, RewindTo, cursors, refused};
-use crate::StoreError;
 use crate::admin::{AdminTx, KeyFilter};
 use crate::breaker::BreakerState;
 use crate::lanes::{CursorRow, FormerAssignment};
@@ -24,6 +23,7 @@ use crate::out_of_order::{LedgerStamp, OutOfOrderComparison, OutOfOrderRecord};
 use crate::routing::undelivered::UndeliveredReason;
 use crate::routing::{highest_seq, intersection, lost_after, queue_lost, seqs_between};
 use crate::snapshot::{Cursor, Snapshot};
+use crate::{StoreError, StoredState};
 
 /// What a destination has lost, according to its ledger.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -55,6 +55,24 @@ impl DestinationLoss {
             (-epoch_and_generation, stamp.lane, Seq(stamp.at))
         }));
         self
+    }
+
+    /// The log's oldest position, if some of the lost events are pruned. A recovery then has to be told to start there.
+    #[doc(hidden)]
+    pub fn start_after_pruning(&self, store: &dyn StoredState, destination: &str) -> Result<Option<Seq>, StoreError> {
+        let Some(oldest_seq) = store.oldest_position()? else { return Ok(None) };
+
+        for position in store.lane_positions()?.iter().filter(|position| position.destination == destination) {
+            let (_, row) = store.load_lane(destination, position.lane)?;
+            if find_last_kept_seq(&row, position.lane, self).is_some_and(|kept_seq| kept_seq.next() < oldest_seq) {
+                return Ok(Some(oldest_seq));
+            }
+        }
+
+        let record = OutOfOrderRecord::read(store, destination)?;
+        let out_of_order = record.partition_events(store, &self.watermarks(), &self.stamps())?;
+        // For an unknown loss, only the operator can find the start.
+        Ok((!out_of_order.has_unknown_loss && has_pruned_retries(&out_of_order, oldest_seq)).then_some(oldest_seq))
     }
 
     /// The ledger's watermarks, without the stamps that `marks` encodes under a negative generation.
@@ -332,7 +350,7 @@ fn plan_recovery(
              earlier events are then reported as possibly lost",
         ));
     }
-    if start.is_none() && (out_of_order.has_pruned_loss || out_of_order.lost.overlaps(Seq::ZERO, oldest_seq.prev())) {
+    if start.is_none() && has_pruned_retries(&out_of_order, oldest_seq) {
         return Err(pruned_error("is missing older events that were retried, paused or scheduled", oldest_seq));
     }
 
@@ -363,6 +381,11 @@ fn resolve_recovery_start(
         Some(RewindTo::Seq(seq)) if seq == cursors::head(snapshot)?.next() => Ok(seq),
         Some(target) => resolve_rewind_target(snapshot, target, time_search_start),
     }
+}
+
+/// Whether some of the lost events that were applied out of log order precede `oldest_seq`, the start of the log.
+fn has_pruned_retries(out_of_order: &OutOfOrderComparison, oldest_seq: Seq) -> bool {
+    out_of_order.has_pruned_loss || out_of_order.lost.overlaps(Seq::ZERO, oldest_seq.prev())
 }
 
 fn pruned_error(problem: &str, oldest_seq: Seq) -> StoreError {

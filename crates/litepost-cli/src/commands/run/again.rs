@@ -206,6 +206,7 @@ fn load(path: &Path, any_file_system: bool, known: &[PathBuf]) -> Result<(RelayC
         }
         other => other.to_string(),
     })?;
+    crate::hints::remember_tables(&config);
     for warning in &config.warnings {
         tracing::warn!("{}", one_line(&config.source, warning));
     }
