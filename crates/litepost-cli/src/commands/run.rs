@@ -1,12 +1,13 @@
 //! `litepost run`: the relay.
 //!
-//! Invariant: SIGTERM and SIGINT settle what is in flight, give the lanes back and exit 0; a second one does not wait.
+//! Invariant: SIGTERM and SIGINT settle what is in flight, give the lanes back and exit 0; a second request does not wait.
 //! SIGHUP has the configuration read again. With `-- COMMAND`, `supervisor.rs` handles the signals instead.
 
 mod again;
 mod handlers;
 mod registration;
 mod remaining;
+mod stopping;
 mod supervised;
 #[cfg(unix)]
 mod supervisor;
@@ -32,9 +33,10 @@ use litepost_store::lanes::HolderInfo;
 pub(crate) use self::again::RELOAD;
 use self::again::ServedFiles;
 use self::registration::RelayRegistrar;
+pub(super) use self::stopping::stopped;
 use super::run_admin::{self, AdminArgs};
 use crate::failure::CommandError;
-use crate::platform::{self, ControlRequest, ControlRequests, StopSignals};
+use crate::platform::{self, ControlRequest, ControlRequests};
 use crate::telemetry::TelemetryGuard;
 use crate::{filesystem, outdated, output, places, report};
 
@@ -296,33 +298,6 @@ fn usable(path: &Path, looked: Result<(), StoreError>, waits: bool) -> Result<()
         // A lock or a full disk passes; the relay tries again by itself.
         Err(error) if !error.is_transient() => Err(CommandError::from(error).about(path)),
         _ => Ok(()),
-    }
-}
-
-/// Completes when the process is told to stop; a second signal ends it at once.
-pub(super) async fn stopped(timeout: Option<Duration>) {
-    let first = async {
-        signal().await;
-        systemd::stopping();
-        tracing::info!("stopping after in-flight deliveries; signal again to stop immediately");
-        tokio::spawn(async {
-            signal().await;
-            std::process::exit(i32::from(CommandError::USER));
-        });
-    };
-    match timeout {
-        Some(timeout) => {
-            let _ = tokio::time::timeout(timeout, first).await;
-        }
-        None => first.await,
-    }
-}
-
-async fn signal() {
-    match StopSignals::listen() {
-        Ok(mut signals) => signals.recv().await,
-        // Without handlers the default action ends the process: leases time out, nothing is lost.
-        Err(_) => std::future::pending().await,
     }
 }
 

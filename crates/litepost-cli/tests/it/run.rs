@@ -1,6 +1,7 @@
 //! `litepost run` and `litepost demo`: drained, stopped by SIGTERM, killed by SIGKILL, started again.
 
 mod application;
+mod stopping;
 
 use std::process::{Child, Stdio};
 use std::time::Duration;

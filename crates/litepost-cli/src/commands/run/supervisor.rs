@@ -18,6 +18,7 @@ use rustix::process::{Pid, Signal, WaitOptions, getpgid, getpgrp, getpid, kill_p
 use signal_hook::iterator::SignalsInfo;
 use signal_hook::iterator::exfiltrator::WithRawSiginfo;
 
+use super::stopping::REPEAT_WINDOW;
 use crate::failure::CommandError;
 use crate::{clock, platform, report, workdir};
 
@@ -25,8 +26,6 @@ use crate::{clock, platform, report, workdir};
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the application has to exit after the relay has failed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
-/// Stop signals within this time are one request. Wrappers such as npm and `timeout` repeat a signal.
-const REPEAT_WINDOW: Duration = Duration::from_secs(1);
 const NO_TIMEOUT: Option<Duration> = None;
 
 // The exit statuses that a shell uses.
