@@ -172,7 +172,12 @@ fn deliver(command: &RunCommand, others: OnRunningRelay) -> Result<(), CommandEr
         runtime.spawn(again::reload_when_asked(requests, asked, relay.reloader(), files));
     }
     let stop = async {
-        if command.supervised { supervised::stopped(command.timeout).await } else { stopped(command.timeout).await }
+        if command.supervised {
+            supervised::stopped(command.timeout).await;
+        } else {
+            stopped(command.timeout).await;
+        }
+        tokio::spawn(stopping::report_running_calls());
     };
     let stop = runtime.block_on(writers::start_unless_stopped(writers, stop))?;
     let _readiness = (!command.supervised).then(|| runtime.spawn(systemd::ready_in_time()));

@@ -48,3 +48,15 @@ fn a_later_signal_ends_the_relay_during_the_job() {
     });
     assert_eq!(relay.wait().code(), Some(1));
 }
+
+#[test]
+fn the_supervisor_names_the_job_that_it_waits_for() {
+    let (project, mut relay) = start_job(&["run", "--", "sh", "-c", "until test -e started; do sleep 0.02; done"]);
+    relay.until_logged("waiting for a running call");
+    let log = relay.log();
+    let line = log.lines().find(|line| line.contains("waiting for a running call")).unwrap();
+    assert!(line.contains("shop.jobs") && line.contains("exports"), "{line}");
+
+    project.write("finish", "");
+    assert_eq!(relay.wait().code(), Some(0));
+}
