@@ -72,7 +72,7 @@ pub(crate) const REMEDIES: [Remedy; 13] = [
     HELD,
     Remedy { command: "dead replay", rows: &[1, 2, 3, 9], ..HELD },
     Remedy {
-        keys: "inject_outbox_seq = false\nretry = { first = '300d', cap = '300d' }",
+        keys: "ordering = 'strict'\ninject_outbox_seq = false\nretry = { first = '300d', cap = '300d' }",
         words: "is stuck at row 2",
         command: "skip",
         needs_file: true,

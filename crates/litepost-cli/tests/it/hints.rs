@@ -70,6 +70,26 @@ fn the_skip_of_a_stuck_row_leaves_it_pending_at_another_destination() {
 }
 
 #[test]
+fn only_a_row_without_a_key_makes_its_table_stuck() {
+    let place = tenants(1);
+    place.execute("copy.sqlite", "CREATE TABLE t (n CHECK (n))");
+    let retrying = SINK.replace("max_attempts = 1", "max_attempts = 100");
+    place.configure(&format!("[app.shop]\ndatabase = '0.db'\n{retrying}"));
+    let payload = r#"{"sql": "INSERT INTO t VALUES (0)"}"#;
+    place.good(&["enqueue", "--topic", "t", "--key", "a", "--type", "sql", "--payload", payload]);
+    place.bad(1, &["run", "--until-idle"]);
+
+    let status = place.good(&["status"]);
+    assert!(status.contains("has 1 blocked key: CHECK") && !status.contains("stuck"), "{status}");
+    assert_eq!(place.json(&["status"])["stuck"][0]["position"], 1);
+
+    enqueue(&place, "0.db", "INSERT INTO t VALUES (0)");
+    place.bad(1, &["run", "--until-idle"]);
+    let status = place.good(&["status"]);
+    assert!(status.contains("table t is stuck at row 2") && !status.contains("row 1"), "{status}");
+}
+
+#[test]
 fn reports_of_a_held_table_name_its_file_and_blame_no_row() {
     let place = tenants(2);
     rusqlite::Connection::open(place.path("copy.sqlite"))

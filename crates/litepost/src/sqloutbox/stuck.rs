@@ -36,6 +36,9 @@ pub struct StuckSqloutboxRow {
     pub attempts: i64,
     /// The last error.
     pub error: Option<String>,
+    /// Whether the rest of the table continues, because only the row and later ones of its key wait.
+    #[serde(skip)]
+    pub is_isolated: bool,
 }
 
 /// Why a row is stuck.
@@ -77,11 +80,12 @@ pub fn stuck(connection: &Connection, table: &str) -> Result<Vec<StuckSqloutboxR
 fn find_stuck_in_log(connection: &Connection, table: &str) -> Result<Vec<StuckSqloutboxRow>, StoreError> {
     // First the blocked groups, then the lanes with an outage, which get the state `destination`. Such a lane is stuck
     // at the first blocked event of `table` (`?2`), so that both are listed as one, or else at its next event.
-    let stuck_positions_sql = "SELECT destination, first_seq AS position, state, attempts, error FROM main.litepost_blocked \
+    let stuck_positions_sql = "SELECT destination, first_seq AS position, state, attempts, error, \
+        line_kind <> 'topic' AS is_isolated FROM main.litepost_blocked \
         WHERE (state = 'held' AND error_code IS NOT 'paused' AND waiting > 0) OR (state <> 'held' AND attempts > 0) \
         UNION ALL SELECT destination, coalesce( \
           (SELECT min(first_seq) FROM main.litepost_blocked WHERE destination = c.destination AND line = ?2), \
-          (SELECT c.acked + 1 FROM main.litepost_outbox WHERE seq > c.acked LIMIT 1)), 'destination', 0, state_error \
+          (SELECT c.acked + 1 FROM main.litepost_outbox WHERE seq > c.acked LIMIT 1)), 'destination', 0, state_error, 0 \
         FROM main.litepost_cursor AS c WHERE state <> 'closed'";
 
     let event_column_sql = |column: &str| -> Result<String, StoreError> {
@@ -92,11 +96,13 @@ fn find_stuck_in_log(connection: &Connection, table: &str) -> Result<Vec<StuckSq
     let topic_sql = event_column_sql("topic")?;
 
     // Selects the fields of `StuckSqloutboxRow` in order. An outage at a position without an event counts as `lost`.
+    // Isolated rows come last, so that the limit hides no table that is stuck as a whole.
     let sql = format!(
         "SELECT coalesce({topic_sql}, ?2) AS namespace, coalesce(CAST({} AS INTEGER), position), position, destination, \
-         iif(state = 'destination' AND {topic_sql} IS NULL, 'lost', state), max(attempts), error FROM ({stuck_positions_sql}) \
+         iif(state = 'destination' AND {topic_sql} IS NULL, 'lost', state), max(attempts), error, \
+         sum(is_isolated) = count(*) AS is_only_isolated FROM ({stuck_positions_sql}) \
          WHERE position IS NOT NULL AND ((namespace = ?2 AND ?2 <> '') OR (state <> 'destination' AND {} = ?1)) \
-         GROUP BY position, destination ORDER BY position, destination LIMIT {MAX_LISTED_ROWS}",
+         GROUP BY position, destination ORDER BY is_only_isolated, position, destination LIMIT {MAX_LISTED_ROWS}",
         event_column_sql(&format!("iif(coalesce(only_for, '') = '', {original_number_sql}, NULL)"))?,
         event_column_sql("type")?,
     );
@@ -116,9 +122,13 @@ fn find_stuck_in_log(connection: &Connection, table: &str) -> Result<Vec<StuckSq
             },
             attempts: row.get(5)?,
             error: litepost_store::breaker::message(row.get::<_, Option<String>>(6)?.as_deref()),
+            is_isolated: row.get(7)?,
         })
     });
-    rows.and_then(Iterator::collect).doing(DOING)
+
+    let mut rows: Vec<StuckSqloutboxRow> = rows.and_then(Iterator::collect).doing(DOING)?;
+    rows.sort_by(|first, second| (first.position, &first.destination).cmp(&(second.position, &second.destination)));
+    Ok(rows)
 }
 
 /// The first unsent row of the table `namespace` in the queue of sqloutbox, the library whose files litepost imports.
@@ -146,5 +156,14 @@ fn find_stuck_in_queue(
         _ if attempts > 0 => (StuckReason::Rejected, error),
         _ => return Ok(None),
     };
-    Ok(Some(StuckSqloutboxRow { namespace, seq, position: None, destination: None, reason, attempts, error }))
+    Ok(Some(StuckSqloutboxRow {
+        namespace,
+        seq,
+        position: None,
+        destination: None,
+        reason,
+        attempts,
+        error,
+        is_isolated: false,
+    }))
 }

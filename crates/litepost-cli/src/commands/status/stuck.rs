@@ -73,9 +73,10 @@ pub(super) fn read_rows(
         .collect())
 }
 
-/// Prints each row, and how to continue. With `is_bounded`, it prints the first ones and counts the rest.
+/// Prints each row that stops its whole table, and how to continue. The destination's findings summarise the blocked
+/// keys. With `is_bounded`, it prints the first rows and counts the rest.
 pub(super) fn print_rows(rows: &[StuckRow], is_bounded: bool, out: &mut BufferedStdout) -> Result<(), CommandError> {
-    let entries = rows.iter().map(describe_row);
+    let entries = rows.iter().filter(|stuck| !stuck.row.is_isolated).map(describe_row);
     let entries =
         if is_bounded { patterns::truncate_list(entries, patterns::JSON_STATUS_COMMAND) } else { entries.collect() };
     entries.iter().try_for_each(|entry| out.line(entry))
