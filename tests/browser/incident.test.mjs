@@ -59,7 +59,7 @@ test("an operator goes from the overview to a repaired key", async () => {
   await overview();
   const state = page.locator('tr[data-destination="shop.billing"] .state');
   assert.equal(await state.getAttribute("class"), "state warn");
-  const problem = page.getByRole("listitem").filter({ hasText: "shop.billing: has 2 blocked keys" });
+  const problem = page.getByRole("listitem").filter({ hasText: "shop.billing: the destination has 2 blocked keys" });
   assert.match(await problem.innerText(), /vat_id is not valid/);
   await problem.getByRole("link", { name: "View blocked keys" }).click();
 

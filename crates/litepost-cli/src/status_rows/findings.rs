@@ -211,7 +211,7 @@ fn describe_for_all_files(row: &StatusRow, destination: &str, problem: &HealthPr
             let next_step = replicas::restart_or_remove_hint(row.outboxes.first()?.database.as_ref(), destination);
             return Some(HealthFinding::warning(
                 finding.kind,
-                "is not running, so the log keeps its changes".into(),
+                "the replica is not running, so the log keeps its changes".into(),
                 next_step,
             ));
         }
@@ -262,7 +262,7 @@ fn describe_cutover(row: &StatusRow) -> Option<HealthFinding> {
     if row.cut_over {
         let database = &row.outboxes.first()?.database;
         let next_step = "if --cutover did not finish, run it again; then delete the replica's service or configuration";
-        let summary = format!("was cut over, so its tables in {database} are read-only");
+        let summary = format!("the replica was cut over, so its tables in {database} are read-only");
         let mut finding = HealthFinding::warning("cut_over", summary, next_step.into());
         finding.severity = Severity::Notice;
         return Some(finding);
@@ -280,12 +280,12 @@ fn describe_unconfigured(row: &StatusRow, name: &str) -> Option<HealthFinding> {
     let file = row.left_behind.as_ref().filter(|_| row.replica.is_none())?;
     let (summary, next_step) = if row.configured == Some(false) {
         (
-            "is not in the configuration, and keeps delivered events from being pruned".into(),
+            "the destination is not in the configuration, and keeps delivered events from being pruned".into(),
             format!("run `litepost rename {name} NEW` if it was renamed, or `litepost forget {name}` to remove it"),
         )
     } else {
         (
-            format!("no longer takes {file}, and keeps its events from being pruned"),
+            format!("the destination no longer takes {file}, and keeps its events from being pruned"),
             format!(
                 "when the table's new destination has caught up, run `litepost forget {name}`, which leaves its other \
                  tables alone"

@@ -47,7 +47,7 @@ impl SourceRow {
                     let next_step =
                         "start `litepost replicate` or `litepost run`; a new process reaches each file in turn";
                     finding =
-                        HealthFinding::warning(problem.kind(), "is not being replicated".into(), next_step.into());
+                        HealthFinding::warning(problem.kind(), "replication is not running".into(), next_step.into());
                 }
                 HealthProblem::Unavailable { .. } => finding.next_step = "it is retried automatically".into(),
                 HealthProblem::Copied => finding.next_step = hints::for_database(ADOPT_SOURCE_HINT, &database),
@@ -68,7 +68,7 @@ impl SourceRow {
 
     /// A file that has no outbox yet, or cannot be read.
     pub(crate) fn from_read_error(path: &Path, error: &StoreError) -> Self {
-        let mut finding = HealthFinding::warning("unreadable", "cannot be read".into(), error.hint().into());
+        let mut finding = HealthFinding::warning("unreadable", "the outbox cannot be read".into(), error.hint().into());
         finding.severity = Severity::Error;
         finding.cause = Some(error.to_string());
 

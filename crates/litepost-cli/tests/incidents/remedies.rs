@@ -68,7 +68,7 @@ const LOST: Remedy = Remedy {
 
 pub(crate) const REMEDIES: [Remedy; 13] = [
     PAUSED,
-    Remedy { cause: |tenant| tenant.pause(&["--key", KEY]), words: "has key", ..PAUSED },
+    Remedy { cause: |tenant| tenant.pause(&["--key", KEY]), words: "$HOME is paused by", ..PAUSED },
     HELD,
     Remedy { command: "dead replay", rows: &[1, 2, 3, 9], ..HELD },
     Remedy {
@@ -104,7 +104,7 @@ pub(crate) const REMEDIES: [Remedy; 13] = [
         rows: &[1, 9],
         ..PAUSED
     },
-    Remedy { cause: |tenant| tenant.pause(&["--topic", tenant.table]), words: "has topic", ..PAUSED },
+    Remedy { cause: |tenant| tenant.pause(&["--topic", tenant.table]), words: "topic t is paused by", ..PAUSED },
 ];
 
 impl Remedy {

@@ -81,6 +81,7 @@ fn only_a_row_without_a_key_makes_its_table_stuck() {
 
     let status = place.good(&["status"]);
     assert!(status.contains("has 1 blocked key: CHECK") && !status.contains("stuck"), "{status}");
+    assert!(status.contains("; it is retried automatically, and `litepost blocked` shows its attempts"), "{status}");
     assert_eq!(place.json(&["status"])["stuck"][0]["position"], 1);
 
     enqueue(&place, "0.db", "INSERT INTO t VALUES (0)");

@@ -105,7 +105,7 @@ fn pause_drain_skip_rewind_and_resume_beside_a_living_relay() {
     assert_eq!(place.good(&["pause", "shop.copy", "--key", "a"]), "paused key a of shop.copy\n");
     assert_eq!(place.good(&["pause", "shop.copy", "--key", "a"]), "key a of shop.copy was already paused\n");
     let status = place.good(&["status"]);
-    assert!(status.contains("shop.copy: has key a paused by"), "{status}");
+    assert!(status.contains("shop.copy: key a is paused by"), "{status}");
     statement(&place, "a", 2, 1);
     statement(&place, "a", 3, 1);
     until("it waits", || number(&place, "shop.db", "SELECT coalesce(sum(waiting), 0) FROM litepost_blocked") == 2);
@@ -177,7 +177,7 @@ fn a_destination_that_was_taken_out_is_forgotten_when_somebody_says_so() {
     assert!(refused.contains("is still in the configuration"), "{refused}");
     place.write("litepost.toml", CONFIG);
     statement(&place, "a", 2, 1);
-    assert!(place.good(&["status"]).contains("shop.old: is not in the configuration"));
+    assert!(place.good(&["status"]).contains("shop.old: the destination is not in the configuration"));
     let told = "shop.old, which had settled events up to 1; up to 1 later events will not be delivered to it\n";
     assert_eq!(place.good(&["forget", "shop.old", "--dry-run"]), format!("would forget {told}"));
     assert_eq!(place.good(&["forget", "shop.old"]), format!("forgot {told}"));

@@ -69,11 +69,15 @@ fn a_served_destination_a_blocked_key_and_one_that_nobody_configures() {
     let text = place.good(&["status"]);
     assert!(text.lines().take(4).all(|line| line.chars().count() <= 80), "{text}");
     assert!(
-        text.contains("shop.audit: is unavailable: connection refused; events remain pending and use no attempts"),
+        text.contains(
+            "shop.audit: the destination is unavailable: connection refused; events remain pending and use no attempts"
+        ),
         "{text}"
     );
     assert!(
-        text.contains("shop.old: is not in the configuration, and keeps delivered events from being pruned"),
+        text.contains(
+            "shop.old: the destination is not in the configuration, and keeps delivered events from being pruned"
+        ),
         "{text}"
     );
     let bare = json(&place, &["status", "--database", "shop.db", "--json"]);

@@ -171,7 +171,7 @@ fn a_message_about_one_file_names_it() {
     tenants.send(8, "k", "down");
     let relay = tenants.start(&[]);
     until("/ready names the file", || relay.get("/ready").contains("shop.hook (tenants/8.db): "));
-    assert!(relay.get("/").contains("shop.hook (tenants/7.db): has 1 dead letter"));
+    assert!(relay.get("/").contains("shop.hook (tenants/7.db): the destination has 1 dead letter"));
     assert!(relay.get("/dead").contains("tenants/7.db</a>: 1 dead letter"));
     assert!(!crate::daemon::log_of(&tenants.0).contains("\"delivering\""));
 }

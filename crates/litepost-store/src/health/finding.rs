@@ -17,7 +17,7 @@ pub struct HealthFinding {
     pub kind: &'static str,
     /// How urgent it is.
     pub severity: Severity,
-    /// What is wrong. Follows the destination's name.
+    /// What is wrong, as a clause with its own subject.
     pub summary: String,
     /// Why, if the summary does not say it.
     pub cause: Option<String>,
@@ -75,10 +75,10 @@ fn describe_problem<'a>(problem: &'a HealthProblem, destination: &str) -> (Strin
         HealthProblem::Stopped { error } => {
             let (cause, remedy) =
                 DeliveryStop::read(error).map_or((&**error, "see `litepost verify`"), |stop| (stop.cause, stop.remedy));
-            ("has stopped".into(), Some(cause), remedy)
+            ("delivery has stopped".into(), Some(cause), remedy)
         }
         HealthProblem::DiskFull => (
-            "is unavailable".into(),
+            "the outbox is unavailable".into(),
             Some("the disk of its database is full, so the application cannot write"),
             "free some space, or let a relay deliver and prune the backlog",
         ),
@@ -90,23 +90,19 @@ fn describe_problem<'a>(problem: &'a HealthProblem, destination: &str) -> (Strin
         HealthProblem::Paused(pauses) => return describe_pauses(pauses, destination),
         HealthProblem::NoRelay { .. } => ("no relay is running".into(), None, "start one with `litepost run`"),
         HealthProblem::Unavailable { error } => {
-            ("is unavailable".into(), Some(&**error), "events remain pending and use no attempts")
+            ("the destination is unavailable".into(), Some(&**error), "events remain pending and use no attempts")
         }
         HealthProblem::Held { keys } => (
             format!("{} held behind a dead letter", agreeing(keys, "key is", "keys are")),
             None,
-            "run `litepost status` for the commands that release them",
+            if *keys == 1 {
+                "run `litepost status` for the commands that release it"
+            } else {
+                "run `litepost status` for the commands that release them"
+            },
         ),
-        HealthProblem::Rejected { keys, error, .. } => (
-            format!("has {}", agreeing(keys, "blocked key", "blocked keys")),
-            Some(&**error),
-            "they are retried automatically, and `litepost blocked` shows their attempts; skip an event only if it cannot succeed",
-        ),
-        HealthProblem::DeadLetters { count } => (
-            format!("has {}", agreeing(count, "dead letter", "dead letters")),
-            None,
-            "run `litepost dead list` to see them",
-        ),
+        HealthProblem::Rejected { keys, error, .. } => return describe_blocked_keys(*keys, error),
+        HealthProblem::DeadLetters { count } => return describe_dead_letters(*count),
         HealthProblem::Overdue { age_ms, limit_ms } => (
             format!("the oldest event has waited {}, and the limit is {}", age(*age_ms), age(*limit_ms)),
             None,
@@ -126,16 +122,38 @@ fn describe_problem<'a>(problem: &'a HealthProblem, destination: &str) -> (Strin
         HealthProblem::AwaitingTurn { age_ms } => return describe_wait_for_turn(*age_ms),
         HealthProblem::OrderPostponed => (postponement::SUMMARY.into(), None, postponement::NEXT_STEP),
         HealthProblem::LanesUnchanged => return describe_unchanged_lanes(),
-        HealthProblem::PastOutage { error } => {
-            ("was unavailable when last tried".into(), Some(&**error), "the next due event tries it again")
-        }
+        HealthProblem::PastOutage { error } => (
+            "the destination was unavailable when last tried".into(),
+            Some(&**error),
+            "the next due event tries it again",
+        ),
     };
 
     (summary, cause, next_step.to_owned())
 }
 
+fn describe_blocked_keys(keys: i64, error: &str) -> (String, Option<&str>, String) {
+    let summary = format!("the destination has {}", agreeing(keys, "blocked key", "blocked keys"));
+    let (subject, possessive) = if keys == 1 { ("it is", "its") } else { ("they are", "their") };
+    let next_step = format!(
+        "{subject} retried automatically, and `litepost blocked` shows {possessive} attempts; skip an event only if it \
+         cannot succeed"
+    );
+    (summary, Some(error), next_step)
+}
+
+fn describe_dead_letters(count: i64) -> (String, Option<&'static str>, String) {
+    let summary = format!("the destination has {}", agreeing(count, "dead letter", "dead letters"));
+    let pronoun = if count == 1 { "it" } else { "them" };
+    (summary, None, format!("run `litepost dead list` to see {pronoun}"))
+}
+
 fn describe_next_attempt(left_ms: i64, destination: &str) -> (String, Option<&'static str>, String) {
-    (format!("is tried again in {}", age(left_ms)), None, format!("run `litepost retry {destination}` to try it now"))
+    (
+        format!("the destination is tried again in {}", age(left_ms)),
+        None,
+        format!("run `litepost retry {destination}` to try it now"),
+    )
 }
 
 fn describe_full_outbox(ReachedLimit { setting, limit, .. }: &ReachedLimit) -> (String, Option<&'static str>, String) {
@@ -154,7 +172,7 @@ fn describe_unchanged_lanes() -> (String, Option<&'static str>, String) {
 }
 
 fn describe_wait_for_turn(age_ms: i64) -> (String, Option<&'static str>, String) {
-    let summary = format!("waits for its turn or for a write lock, with an event due for {}", age(age_ms));
+    let summary = format!("delivery waits for its turn or for a write lock, with an event due for {}", age(age_ms));
     (summary, None, "if this lasts, look for a write lock with `litepost doctor`, or for long calls".into())
 }
 
@@ -162,15 +180,17 @@ fn describe_wait_for_turn(age_ms: i64) -> (String, Option<&'static str>, String)
 /// preference to one of a topic or key.
 fn describe_pauses(pauses: &[PauseRecord], destination: &str) -> (String, Option<&'static str>, String) {
     if let Some(pause) = pauses.iter().find(|pause| pause.is_unfinished_command()) {
-        return ("is paused by an unfinished command".into(), None, pause.reason.clone().unwrap_or_default());
+        return ("delivery is paused by an unfinished command".into(), None, pause.reason.clone().unwrap_or_default());
     }
 
     let main_pause = pauses.iter().min_by_key(|pause| pause.kind != "destination");
     let (summary, scope_flag) = match main_pause {
         Some(PauseRecord { kind, name, actor, .. }) if kind != "destination" => {
-            (format!("has {kind} {name} paused by {actor}"), format!(" --{kind}={}", quoted(name)))
+            (format!("{kind} {name} is paused by {actor}"), format!(" --{kind}={}", quoted(name)))
         }
-        _ => (format!("is paused by {}", main_pause.map_or("an operator", |pause| &pause.actor)), String::new()),
+        _ => {
+            (format!("delivery is paused by {}", main_pause.map_or("an operator", |pause| &pause.actor)), String::new())
+        }
     };
 
     let count_suffix = if pauses.len() > 1 { format!(" (and {} more)", pauses.len() - 1) } else { String::new() };

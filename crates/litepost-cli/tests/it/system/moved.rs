@@ -358,7 +358,7 @@ fn a_table_with_its_own_file_moves_to_another_destination() {
     place.good(&["run", "--until-idle"]);
     assert_eq!(numbers(&place, "copy.db"), [1, 2, 3]);
 
-    assert!(place.good(&["status"]).contains("shop.one: no longer takes"));
+    assert!(place.good(&["status"]).contains("shop.one: the destination no longer takes"));
     place.good(&["forget", "shop.one"]);
     assert!(place.bad(1, &["forget", "shop.one"]).contains("is still in the configuration"));
     enqueue("a", 4);

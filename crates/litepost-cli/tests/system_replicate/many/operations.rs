@@ -31,7 +31,13 @@ fn broken_sources_are_named_and_the_others_continue() {
             status = tenants.place.litepost(arguments).stdout;
             status.contains(totals)
         });
-        has(&status, &["tenants/corrupt.db: cannot be read", "tenants/<unfit>.db: is unavailable: table orders"]);
+        has(
+            &status,
+            &[
+                "tenants/corrupt.db: the outbox cannot be read",
+                "tenants/<unfit>.db: the destination is unavailable: table orders",
+            ],
+        );
         assert!(!status.contains("fine"), "{status}");
     }
     let status = tenants.place.litepost(&["status", "--json"]);
