@@ -113,6 +113,25 @@ fn reports_of_a_held_table_name_its_file_and_blame_no_row() {
 }
 
 #[test]
+fn the_dashboard_ranks_an_outage_above_a_dead_letter() {
+    let place = tenants(1);
+    place.execute("copy.sqlite", "CREATE TABLE t (n CHECK (n))");
+    let missing = "[app.shop.db.missing]\ntype = 'sqlite'\ntables = ['u']\nconnection.path = 'absent/missing.sqlite'";
+    place.configure(&format!("[app.shop]\ndatabase = '0.db'\n{SINK}{missing}"));
+    enqueue(&place, "0.db", "INSERT INTO t VALUES (0)");
+    place.good(&["enqueue", "--topic", "u", "--type", "sql", "--payload", r#"{"sql": "DELETE FROM u"}"#]);
+
+    let outage =
+        r#"<ul class="problems"><li class="notice bad"><div><strong>shop.missing: the destination is unavailable"#;
+    let dead_letter = r#"<li class="notice warn"><div><strong>shop.copy: the destination has 1 dead letter"#;
+    let mut relay = place.relay();
+    until("the outage is listed first", || {
+        let (_, page) = relay.get("/");
+        page.contains(outage) && page.contains(dead_letter)
+    });
+}
+
+#[test]
 fn drain_reports_a_file_that_awaits_its_turn() {
     let place = tenants(2);
     enqueue(&place, "1.db", "DELETE FROM t");

@@ -15,9 +15,29 @@ use crate::state::OutboxStatus;
 const LISTED_PROBLEMS_MAX: usize = 12;
 const LISTED_TOPICS_MAX: usize = 10;
 
+/// How serious a problem is, the worst first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Impact {
+    /// It makes `/ready` fail.
+    NotReady,
+    /// The destination gets nothing, although no operator has paused it.
+    NoDelivery,
+    /// It affects only some events, or was intended.
+    Limited,
+}
+
+impl Impact {
+    fn of(finding: &HealthFinding) -> Self {
+        match finding.kind {
+            _ if finding.severity == Severity::Error => Self::NotReady,
+            "unavailable" | "no_relay" | "silent_relay" => Self::NoDelivery,
+            _ => Self::Limited,
+        }
+    }
+}
+
 pub(super) struct AttentionItem {
-    /// Whether it makes `/ready` fail.
-    is_severe: bool,
+    impact: Impact,
     title: String,
     /// The cause, and what to do.
     details: Vec<Markup>,
@@ -31,7 +51,7 @@ pub(super) fn outbox_problems(file_index: usize, outbox: &OutboxStatus, freshnes
     if let Some(error) = &outbox.error {
         let title = format!("{} cannot be read", outbox.database);
         problems.push(AttentionItem {
-            is_severe: true,
+            impact: Impact::NotReady,
             title,
             details: vec![render_with_commands(&clip_to(error, FACT_CHARACTERS_MAX))],
             action: None,
@@ -46,7 +66,7 @@ pub(super) fn outbox_problems(file_index: usize, outbox: &OutboxStatus, freshnes
         let topics: Vec<_> = summary.unrouted.iter().take(LISTED_TOPICS_MAX).map(|topic| clip(&topic.topic)).collect();
         let unlisted_count = summary.unrouted.len() - topics.len();
         problems.push(AttentionItem {
-            is_severe: false,
+            impact: Impact::Limited,
             title: format!("{} has {}", outbox.database, format_count(summary.unrouted_events(), "unrouted event")),
             details: vec![html! {
                 "No destination takes: " (clip(&topics.join(", ")))
@@ -79,7 +99,7 @@ pub(super) fn destination_problems(
             _ => Some(("Open destination", destination_url(file_index, name))),
         };
         AttentionItem {
-            is_severe: finding.severity == Severity::Error,
+            impact: Impact::of(&finding),
             title: format!("{}: {}", outbox.label(name), finding.summary),
             details: render_details(&finding),
             action,
@@ -124,13 +144,13 @@ pub(super) fn render_notices(status: &DestinationStatus) -> Markup {
 
 /// Lists the problems, severe ones first. Links to the current page are left out.
 pub(super) fn render_problems(mut problems: Vec<AttentionItem>, current_url: &str) -> Markup {
-    problems.sort_by_key(|problem| !problem.is_severe);
+    problems.sort_by_key(|problem| problem.impact);
     let unlisted_count = i64::try_from(problems.len().saturating_sub(LISTED_PROBLEMS_MAX)).unwrap_or(0);
 
     html! {
         @if !problems.is_empty() {
             ul class="problems" { @for problem in problems.iter().take(LISTED_PROBLEMS_MAX) {
-                li class=(if problem.is_severe { "notice bad" } else { "notice warn" }) {
+                li class=(if problem.impact == Impact::Limited { "notice warn" } else { "notice bad" }) {
                     div { strong { (clip(&problem.title)) } @for detail in &problem.details { small { (detail) } } }
                     @if let Some((text, target)) = problem.action.as_ref().filter(|(_, target)| target != current_url) {
                         a class="button" href=(target) { (text) }
