@@ -37,6 +37,7 @@ mod inbox;
 mod incidents;
 mod init;
 mod input;
+mod key_effects;
 mod log_story;
 mod logging;
 mod loss_hints;

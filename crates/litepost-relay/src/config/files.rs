@@ -4,8 +4,10 @@ use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 
 use litepost::location::PathPattern;
+use litepost_core::TopicFilter;
 
 use super::checks;
+use super::keys::DeliveryKeys;
 use super::policy::{DeliveryPolicy, FilePolicy};
 use super::replica::ConfiguredReplica;
 use super::resolve::{App, AppOutbox, ConfiguredTable, Destination};
@@ -58,7 +60,9 @@ impl App {
             AppOutbox::Folder(folder) => {
                 let lookups: Vec<DestinationLookup<'_>> =
                     self.destinations.iter().map(DestinationLookup::new).collect();
-                self.table_names(folder).into_iter().map(|table| self.table_file(folder, table, &lookups)).collect()
+                let policies = FilePolicies::of(self);
+                let table_file = |table| self.table_file(folder, table, &lookups, &policies);
+                self.table_names(folder).into_iter().map(table_file).collect()
             }
         }
     }
@@ -147,8 +151,13 @@ impl App {
     }
 
     /// The outbox file of one table in a `db_dir`, with the destinations that take the table.
-    fn table_file(&self, folder: &Path, table: String, lookups: &[DestinationLookup<'_>]) -> OutboxFile {
-        let configured_table = lookups.iter().find_map(|lookup| lookup.tables.get(&*table));
+    fn table_file(
+        &self,
+        folder: &Path,
+        table: String,
+        lookups: &[DestinationLookup<'_>],
+        policies: &FilePolicies<'_>,
+    ) -> OutboxFile {
         let routes = lookups
             .iter()
             .filter(|lookup| lookup.takes_topic(&table))
@@ -161,18 +170,52 @@ impl App {
         OutboxFile {
             app: self.name.clone(),
             path: folder.join(format!("{table}.db")),
-            // `file` holds the table's keys that apply to its whole file.
-            policy: FilePolicy::of(configured_table.map_or(&self.level.delivery, |table| &table.file)),
+            policy: policies.of_table(&table),
             table: Some(table),
             routes,
         }
     }
 }
 
+/// The keys of a destination with `topics` that sets a retention.
+#[derive(Clone)]
+pub(crate) struct TopicRetention {
+    pub(super) topics: TopicFilter,
+    pub(super) keys: DeliveryKeys,
+}
+
+/// The settings of an app's outbox files.
+pub(super) struct FilePolicies<'a> {
+    app: &'a App,
+    /// The settings of a `database`.
+    pub(super) shared: FilePolicy,
+    /// The inherited keys of each table that a destination lists. Destinations that list the same table agree about its file.
+    table_keys: HashMap<&'a str, &'a DeliveryKeys>,
+}
+
+impl<'a> FilePolicies<'a> {
+    pub(super) fn of(app: &'a App) -> Self {
+        let tables = app.destinations.iter().flat_map(|destination| destination.tables.iter());
+        let table_keys = tables.map(|table| (&*table.name, &table.file)).collect();
+        Self { app, shared: app.database_policy(), table_keys }
+    }
+
+    pub(super) fn listed_tables(&self) -> impl Iterator<Item = &str> {
+        self.table_keys.keys().copied()
+    }
+
+    /// The settings of a file in a `db_dir`: its table's or the app's, with the longest retention of the sinks that take it.
+    pub(super) fn of_table(&self, table: &str) -> FilePolicy {
+        let keys = self.table_keys.get(table).copied().unwrap_or(&self.app.level.delivery);
+        let retentions = self.app.topic_retentions.iter().filter(|retention| retention.topics.matches(table));
+        retentions.fold(FilePolicy::of(keys), |policy, retention| policy.with_longer_retention(&retention.keys))
+    }
+}
+
 /// A destination, indexed for matching against many tables.
 struct DestinationLookup<'a> {
     destination: &'a Destination,
-    filter: litepost_core::TopicFilter,
+    filter: TopicFilter,
     tables: HashMap<&'a str, &'a ConfiguredTable>,
 }
 

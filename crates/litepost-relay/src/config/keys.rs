@@ -1,7 +1,7 @@
 //! Every key of the configuration, once: its name, kind, default and meaning.
 //!
 //! From these tables follow the reader, the builders, the JSON Schema and docs/reference/configuration.md. Invariant: a key that
-//! is not here is refused; a key that is here has an effect or is refused by name.
+//! is not here is refused; a key that is here has an effect, or is refused by name, or gets a warning from `effects.rs`.
 
 use litepost_core::Ordering;
 use litepost_core::pipeline::OnDead;
@@ -359,8 +359,9 @@ keys! {
         #[default = "\"16MiB\""]
         #[scope = Delivery]
         max_in_flight_bytes: ByteSize,
-        /// Maximum number of events per second that one relay sends to the destination, across all lanes. After an idle
-        /// period, a burst of up to this many events is allowed.
+        /// Maximum number of events per second that one relay sends to the destination from one outbox, across all lanes.
+        /// It counts separately for each table of a `db_dir` and each file of a pattern; a webhook's `host_per_second` covers
+        /// them all. After an idle period, a burst of up to this many events is allowed.
         #[default = "none (unlimited)"]
         #[scope = Delivery]
         rate_limit: BoundedCount<1, 1_000_000>,
@@ -384,7 +385,7 @@ keys! {
         #[scope = Delivery]
         max_dead: CountOrNever,
         /// Where a new destination starts in the log: at the oldest event (`earliest`), at the next event (`now`), or
-        /// at the first event written at or after a given time. `continue` is `earliest`, except that a sink
+        /// at the first event written at or after a given time; a future time means `now`. `continue` is `earliest`, except that a sink
         /// [skips what another one has settled](../operate/changing-the-configuration.md#move-a-topic) of a topic that it takes over.
         #[default = "\"earliest\""]
         #[scope = Delivery]
@@ -483,8 +484,8 @@ keys! {
         #[default = "10"]
         #[scope = Delivery]
         max_attempts: CountOrNever,
-        /// Time after its first rejection at which an event becomes a dead letter, regardless of the number of
-        /// attempts.
+        /// An event becomes a dead letter this long after its first rejection, or after `max_attempts`, whichever comes
+        /// first. Set `max_attempts = "never"` to retry for the whole time.
         #[default = "\"never\""]
         #[scope = Delivery]
         max_age: TimeOrNever,

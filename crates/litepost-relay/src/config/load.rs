@@ -215,13 +215,16 @@ fn finish(
 fn few(problems: &mut Vec<ConfigProblem>) {
     let more = problems.len().saturating_sub(FINDINGS_MAX);
     if more > 0 {
+        let is_only_advice = problems.iter().all(ConfigProblem::is_advice);
         problems.sort_by_key(|problem| problem.severity);
         problems.truncate(FINDINGS_MAX);
         // A warning when all of them are.
         let severity = problems.first().map_or(Severity::Warning, |first| first.severity);
-        problems.push(ConfigProblem {
-            severity,
-            ..ConfigProblem::error("", format!("{more} more findings are not shown"))
+        let message = format!("{more} more findings are not shown");
+        problems.push(if is_only_advice {
+            ConfigProblem::advice("", message)
+        } else {
+            ConfigProblem { severity, ..ConfigProblem::error("", message) }
         });
     }
 }

@@ -1,7 +1,7 @@
 //! The configuration: TOML or code in, destinations and outbox files out, every mistake told with its place.
 //!
 //! Called by the command line and by programs that embed a relay. Invariant: nothing in here is ignored in silence: a
-//! key is known and has an effect, or the load fails and says so.
+//! key is known and has an effect, or an error or a warning says that it has none.
 //!
 //! One rule of inheritance: a key may stand at table, target or app level, and the nearest wins.
 
@@ -15,6 +15,7 @@ mod conceal;
 mod connection;
 mod doppler;
 mod dotenv;
+mod effects;
 mod events_table;
 mod expressions;
 mod file_names;

@@ -173,6 +173,17 @@ impl FilePolicy {
         }
     }
 
+    /// This policy, with each retention that `keys` sets to a longer one.
+    pub(crate) fn with_longer_retention(self, keys: &DeliveryKeys) -> Self {
+        let other = Self::of(keys);
+        Self {
+            retain_ms: self.retain_ms.zip(other.retain_ms).map(|(own_ms, other_ms)| own_ms.max(other_ms)),
+            retain_rows: self.retain_rows.max(other.retain_rows),
+            retain_log_days: or(keys.retain_log_days.as_ref(), 0, |BoundedCount(days)| days).max(self.retain_log_days),
+            ..self
+        }
+    }
+
     /// What the store is told. In the configuration no age means for ever; for the store it means that age keeps
     /// nothing.
     #[must_use]

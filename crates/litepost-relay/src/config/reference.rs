@@ -85,7 +85,8 @@ fn inherited_keys(page: &mut String) {
             KeyScope::File,
             "The outbox file",
             "With `database`, set these keys in `[app.NAME]`, because all destinations share one file. With `db_dir`, \
-             each table has its own file, and destinations that list the same table must use the same values.",
+             each table has its own file, and destinations that list the same table must use the same values. A sink \
+             there can only lengthen `retain`, `retain_rows` and `retain_log_days`: the longest that is set for a file applies.",
         ),
         (
             KeyScope::Statements,

@@ -10,9 +10,10 @@ use std::sync::Arc;
 use super::build_context::BuildContext;
 use super::checks;
 use super::connection;
+use super::files::TopicRetention;
 use super::keys::{DeliveryKeys, RetryKeys};
 use super::policy::{self, DeliveryPolicy};
-use super::problem::ConfigProblem;
+use super::problem::{ConfigProblem, Severity};
 use super::replica::{self, ConfiguredReplica};
 use super::spec::{AppSpec, InheritableKeys, TargetSpec};
 use super::variables::VariableSources;
@@ -41,6 +42,7 @@ pub struct App {
     pub(crate) unrouted: super::keys::UnroutedKeys,
     pub(crate) limits: super::keys::LimitKeys,
     pub(crate) replicas: Vec<ConfiguredReplica>,
+    pub(crate) topic_retentions: Vec<TopicRetention>,
     /// Its `on_copy`.
     #[doc(hidden)]
     pub on_copy: super::OnCopy,
@@ -148,6 +150,10 @@ pub(crate) fn resolve(
     checks::patterns_apart(&specs, folder, problems);
     checks::targets_apart(&specs, folder, problems);
     checks::unlisted_tables(&specs, folder, problems);
+    // `doctor` skips the connections, and would fail for any warning.
+    if !skip_connections && problems.iter().all(|problem| problem.severity != Severity::Error) {
+        problems.extend(specs.iter().zip(&apps).flat_map(|(spec, app)| super::effects::advice(spec, app)));
+    }
     apps
 }
 
@@ -217,7 +223,18 @@ fn app(
         change_format: spec.change_format.clone(),
         limits: spec.limits.clone(),
         replicas,
+        topic_retentions: spec.targets.iter().filter_map(topic_retention).collect(),
     })
+}
+
+/// `None` unless `target` takes `topics` and sets a retention.
+fn topic_retention(target: &TargetSpec) -> Option<TopicRetention> {
+    let keys = &target.level.delivery;
+    let sets_retention = keys.retain.is_some() || keys.retain_rows.is_some() || keys.retain_log_days.is_some();
+    if !sets_retention || target.takes_statements() {
+        return None;
+    }
+    Some(TopicRetention { topics: litepost_core::TopicFilter::parse(topics(target)).ok()?, keys: keys.clone() })
 }
 
 /// All destinations of an app, and the details of those that are replicas.
