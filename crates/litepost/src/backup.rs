@@ -4,6 +4,8 @@
 //! (<https://sqlite.org/backup.html>); an incomplete copy never has the requested name; a restored file has a new epoch
 //! before anybody can open it, so that its positions are never mistaken for those of the lost events.
 
+mod partial;
+
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -12,6 +14,9 @@ use rusqlite::backup::{Backup, StepResult};
 use rusqlite::{Connection, OpenFlags};
 use serde::Serialize;
 
+use self::partial::PartialCopy;
+#[doc(hidden)]
+pub use self::partial::remove_own_partial_copies;
 use crate::connection::{self, AccessMode};
 use crate::error::{ErrorContext as _, StoreError};
 use crate::incarnation;
@@ -39,6 +44,8 @@ pub struct BackupReport {
 }
 
 /// Copies the outbox in `from` to `to` without stopping writers or a relay. The WAL cannot be reset meanwhile.
+///
+/// The copy is written beside `to`, and renamed at the end. If the process is killed, the next backup to `to` removes it.
 pub fn backup(from: impl AsRef<Path>, to: impl AsRef<Path>, replace: bool) -> Result<BackupReport, StoreError> {
     let (from, to) = (from.as_ref(), to.as_ref());
     let source = connection::open(from, AccessMode::ReadOnly)?;
@@ -54,16 +61,14 @@ pub fn backup(from: impl AsRef<Path>, to: impl AsRef<Path>, replace: bool) -> Re
     {
         return Err(open_elsewhere);
     }
-    let part = part_of(to);
-    let saved = copy(&source, &part).and_then(|copied| {
-        let told = describe_backup(&copied, &part, to)?;
-        drop(copied);
-        same_mode(from, &part)?;
-        publish(&part, to)?;
-        Ok(told)
-    });
-    discard(&part, saved.is_err());
-    saved
+    let partial_copy = PartialCopy::create_beside(to)?;
+    let part = partial_copy.path();
+    let copied = copy(&source, part)?;
+    let told = describe_backup(&copied, part, to)?;
+    drop(copied);
+    same_mode(from, part)?;
+    publish(part, to)?;
+    Ok(told)
 }
 
 /// Restores a backup to `to` with a new epoch. Delivery resumes from the backup's cursors. An existing `to` is
@@ -81,8 +86,9 @@ pub fn restore(
     schema::require_known(&source)?;
     free_name(to, replace)?;
     let replaced = if to.exists() { alone(to)? } else { RestoreTarget::default() };
-    let part = part_of(to);
-    let made = copy(&source, &part).and_then(|copied| {
+    let partial_copy = PartialCopy::create_beside(to)?;
+    let part = partial_copy.path().to_owned();
+    copy(&source, &part).and_then(|copied| {
         if !integrity::reports(&copied, IntegrityCheckMode::Quick, "checking the backup")?.is_empty() {
             return Err(StoreError::Corrupt { doing: "checking the backup", code: rusqlite::ffi::SQLITE_CORRUPT });
         }
@@ -110,9 +116,7 @@ pub fn restore(
             publish(&part, to)?;
         }
         Ok((told, done))
-    });
-    discard(&part, made.is_err() || replaced.in_place);
-    made
+    })
 }
 
 fn free_name(to: &Path, replace: bool) -> Result<(), StoreError> {
@@ -183,7 +187,7 @@ fn write_over(part: &Path, to: &Path) -> Result<(), StoreError> {
 /// Every page in one step: one read transaction, which a writer cannot make start again.
 fn copy(source: &Connection, part: &Path) -> Result<Connection, StoreError> {
     let doing = "copying the database";
-    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let mut target = Connection::open_with_flags(part, flags).doing(doing)?;
     step_all(source, &mut target, doing)?;
     Ok(target)
@@ -194,10 +198,6 @@ fn step_all(source: &Connection, target: &mut Connection, doing: &'static str) -
     if matches!(step, StepResult::Done) { Ok(()) } else { Err(StoreError::Busy { doing }) }
 }
 
-fn part_of(to: &Path) -> PathBuf {
-    beside(to, &format!(".{}.part", crate::ids::random_identity()))
-}
-
 fn io(path: &Path, error: &std::io::Error) -> StoreError {
     StoreError::CannotOpen { path: path.to_owned(), reason: error.to_string() }
 }
@@ -206,16 +206,6 @@ fn remove(path: &Path) -> Result<(), StoreError> {
     match std::fs::remove_file(path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(io(path, &error)),
         _ => Ok(()),
-    }
-}
-
-/// Removes what is left of the copy.
-fn discard(part: &Path, failed: bool) {
-    for suffix in ["-wal", "-shm", "-journal"] {
-        let _ = remove(&beside(part, suffix));
-    }
-    if failed {
-        let _ = remove(part);
     }
 }
 

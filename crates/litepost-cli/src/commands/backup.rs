@@ -70,6 +70,7 @@ pub(crate) struct RestoreCommand {
 
 /// Copies.
 pub(crate) fn backup(command: &BackupCommand) -> Result<(), CommandError> {
+    crate::platform::clean_up_on_stop_signal(litepost::backup::remove_own_partial_copies);
     let saved = litepost::backup::backup(&command.database, &command.to, command.replace)
         .map_err(|error| CommandError::from(error).about(&command.database))?;
     if command.json {
@@ -83,6 +84,7 @@ pub(crate) fn backup(command: &BackupCommand) -> Result<(), CommandError> {
 pub(crate) fn restore(command: &RestoreCommand) -> Result<(), CommandError> {
     let actor = command.actor.clone().or_else(crate::platform::user_name).unwrap_or_else(|| "unknown".into());
     let who = AuditAttribution { actor, reason: command.reason.clone() };
+    crate::platform::clean_up_on_stop_signal(litepost::backup::remove_own_partial_copies);
     let (saved, lanes) = litepost::backup::restore(&command.from, &command.database, who, command.replace)
         .map_err(|error| CommandError::from(error).about(&command.from))?;
     if command.json {

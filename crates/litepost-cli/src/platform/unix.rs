@@ -76,6 +76,25 @@ impl StopSignals {
     }
 }
 
+/// Makes SIGINT and SIGTERM call `clean_up` before they end the process. A signal that the process ignores stays ignored.
+pub(crate) fn clean_up_on_stop_signal(clean_up: fn()) {
+    let own_pid = std::process::id();
+    let stop_signals =
+        [Signal::INT, Signal::TERM].into_iter().filter(|signal| !mask_contains(own_pid, "SigIgn:", *signal));
+    // Without a handler, the signal ends the process as usual.
+    let Ok(mut signals) = signal_hook::iterator::Signals::new(stop_signals.map(Signal::as_raw)) else { return };
+
+    std::thread::spawn(move || {
+        let Some(signal_number) = signals.forever().next() else { return };
+        clean_up();
+        // A signal's default action does not end the first process of a container.
+        if own_pid != 1 {
+            let _ = signal_hook::low_level::emulate_default_handler(signal_number);
+        }
+        std::process::exit(128 + signal_number);
+    });
+}
+
 /// Runs a command to its end, whatever signals arrive. SIGTERM is forwarded; the terminal sends the others to both processes.
 pub(crate) async fn run_to_end(mut command: tokio::process::Command) -> io::Result<ExitStatus> {
     let mut signals = StopSignals::listen_with_hangup()?;
@@ -133,20 +152,20 @@ fn is_run_command(pid: u32) -> bool {
 
 /// Whether the process has installed a handler for SIGHUP. False without `/proc`.
 fn handles_hangup(pid: u32) -> bool {
-    mask_contains_hangup(pid, "SigCgt:")
+    mask_contains(pid, "SigCgt:", Signal::HUP)
 }
 
 /// Whether this process ignores SIGHUP. False without `/proc`.
 pub(crate) fn ignores_hangup() -> bool {
-    mask_contains_hangup(std::process::id(), "SigIgn:")
+    mask_contains(std::process::id(), "SigIgn:", Signal::HUP)
 }
 
-/// Whether SIGHUP is in the signal mask that follows `mask_label` in `/proc/PID/status`.
-fn mask_contains_hangup(pid: u32, mask_label: &str) -> bool {
+/// Whether `signal` is in the mask that follows `mask_label` in `/proc/PID/status`.
+fn mask_contains(pid: u32, mask_label: &str, signal: Signal) -> bool {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let mask = status.lines().find_map(|line| u128::from_str_radix(line.strip_prefix(mask_label)?.trim(), 16).ok());
-    let hangup_bit = 1 << (Signal::HUP.as_raw() - 1);
-    mask.is_some_and(|mask| mask & hangup_bit != 0)
+    let signal_bit = 1 << (signal.as_raw() - 1);
+    mask.is_some_and(|mask| mask & signal_bit != 0)
 }
 
 pub(crate) fn request_reload(pid: u32) -> io::Result<()> {

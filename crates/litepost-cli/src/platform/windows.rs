@@ -168,3 +168,6 @@ pub(crate) fn mount_of(path: &Path) -> Option<MountedFileSystem> {
 
 /// Windows has no such limit.
 pub(crate) fn raise_descriptor_limit(_: Option<u64>) {}
+
+/// Does nothing: Windows cannot remove a file that SQLite has open.
+pub(crate) fn clean_up_on_stop_signal(_clean_up: fn()) {}

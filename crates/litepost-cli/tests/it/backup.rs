@@ -3,6 +3,8 @@
 mod copies;
 mod epochs;
 mod gaps;
+#[cfg(unix)]
+mod interrupted;
 mod ledger;
 mod records;
 

@@ -1,6 +1,6 @@
 //! Operating system calls for files and locks, with one implementation per platform.
 //!
-//! Shared with litepost's other crates; not a stable API. Invariant: only `sync_file` and `open_unless_link` open a file's contents, and
+//! Shared with litepost's other crates; not a stable API. Invariant: only `sync_file`, `create_private` and `open_unless_link` open a file's contents, and
 //! they are never given a database in use, its -wal or its -shm.
 
 #[cfg(unix)]
@@ -17,8 +17,8 @@ pub use files::{
     check_writable, descriptor_limit, file_id, free_bytes, is_deleted, open_file_id, pin, sync_directory, try_lock,
 };
 pub(crate) use files::{
-    copy_group, copy_owner, downgrade_lock, file_mark, inherit_owner, make_writable, open_unless_link, share_like,
-    shared_access, sync_file, try_lock_shared,
+    copy_group, copy_owner, create_private, downgrade_lock, file_mark, inherit_owner, make_writable, open_unless_link,
+    share_like, shared_access, sync_file, try_lock_shared,
 };
 #[cfg(unix)]
 pub use litepost_store::platform::process_name;

@@ -14,6 +14,7 @@ const OWNER_WRITE_BIT: u32 = 0o200;
 const GROUP_WRITE_BIT: u32 = 0o020;
 const OTHERS_WRITE_BIT: u32 = 0o002;
 const READ_WRITE_BITS: u32 = 0o666;
+const OWNER_ONLY_MODE: u32 = 0o600;
 
 /// The identity of the file at `path`, without opening it.
 pub fn file_id(path: &Path) -> io::Result<FileId> {
@@ -74,6 +75,11 @@ pub(crate) fn copy_owner(from: &Path, to: &Path) -> io::Result<()> {
     let owner_of = |path: &Path| fs::metadata(path).map(|metadata| (metadata.uid(), metadata.gid()));
     let (user, group) = owner_of(from)?;
     if owner_of(to)? == (user, group) { Ok(()) } else { chown(to, Some(user), Some(group)) }
+}
+
+/// Creates a new file that only its owner may use.
+pub(crate) fn create_private(path: &Path) -> io::Result<File> {
+    File::options().write(true).create_new(true).mode(OWNER_ONLY_MODE).open(path)
 }
 
 /// Opens an existing file for writing, but not through a symbolic link.

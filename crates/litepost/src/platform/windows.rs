@@ -97,6 +97,11 @@ fn try_lock_byte(file: &File, flags: u32) -> Result<(), TryLockError> {
     })
 }
 
+/// Creates a new file. It inherits its directory's access control list.
+pub(crate) fn create_private(path: &Path) -> io::Result<File> {
+    OpenOptions::new().write(true).create_new(true).open(path)
+}
+
 /// Flushing needs write access.
 pub(crate) fn sync_file(path: &Path) -> io::Result<()> {
     OpenOptions::new().write(true).open(path)?.sync_all()
