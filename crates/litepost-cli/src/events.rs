@@ -214,13 +214,20 @@ impl InputTime {
     }
 }
 
+/// The event of one line.
+pub(crate) struct ParsedLine {
+    pub(crate) event: NewEvent,
+    /// Whether the line is from `dead export`. The event does not keep the line's destination.
+    pub(crate) is_dead_letter: bool,
+}
+
 /// Reads one line; `topic` stands in for a line that has none.
 pub(crate) fn parse(
     line: &[u8],
     topic: Option<&str>,
     nesting_max: u16,
     admit: SizeCheck<'_>,
-) -> Result<NewEvent, String> {
+) -> Result<ParsedLine, String> {
     if matches!(line, [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [b'{', 0, ..] | [0, b'{', ..]) {
         return Err("the input is UTF-16; save it as UTF-8".into());
     }
@@ -230,13 +237,14 @@ pub(crate) fn parse(
         return Err("not a JSON object".into());
     }
     match serde_json::from_str(text) {
-        Ok(line) => to_event(line, topic, nesting_max, admit),
+        Ok(line) => Ok(ParsedLine { event: to_event(line, topic, nesting_max, admit)?, is_dead_letter: false }),
         Err(error) if measure(text).fields > FIELDS_MAX => Err(json_fault(&error)),
         Err(error) => {
-            let text = without_dead_fields(text)
-                .or_else(|| cloud::convert_cloud_event(text))
-                .ok_or_else(|| json_fault(&error))?;
-            to_event(serde_json::from_str(&text).map_err(|error| json_fault(&error))?, topic, nesting_max, admit)
+            let dead_letter = without_dead_fields(text);
+            let is_dead_letter = dead_letter.is_some();
+            let text = dead_letter.or_else(|| cloud::convert_cloud_event(text)).ok_or_else(|| json_fault(&error))?;
+            let line = serde_json::from_str(&text).map_err(|error| json_fault(&error))?;
+            Ok(ParsedLine { event: to_event(line, topic, nesting_max, admit)?, is_dead_letter })
         }
     }
 }
@@ -422,7 +430,7 @@ mod tests {
     use super::*;
 
     fn parse(line: &[u8], topic: Option<&str>, nesting_max: u16) -> Result<NewEvent, String> {
-        super::parse(line, topic, nesting_max, &mut |_, _| Ok(()))
+        super::parse(line, topic, nesting_max, &mut |_, _| Ok(())).map(|parsed| parsed.event)
     }
 
     fn payload(line: &str) -> String {

@@ -28,6 +28,7 @@ mod platform;
 mod relays;
 #[cfg(test)]
 mod released;
+mod repeated_options;
 mod replicas;
 mod report;
 #[cfg(all(target_os = "linux", target_env = "gnu", target_feature = "crt-static"))]
@@ -48,6 +49,7 @@ use litepost_relay::sinks::terminal;
 
 use crate::cli::Cli;
 use crate::failure::CommandError;
+use crate::repeated_options::RepeatedOptions;
 
 fn main() -> ExitCode {
     #[cfg(all(target_os = "linux", target_env = "gnu", target_feature = "crt-static"))]
@@ -62,7 +64,12 @@ fn run() -> ExitCode {
     // Two TLS providers in one process make rustls panic, so ours is named before anything opens a connection; another
     // one cannot be there yet.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let parsed = help::command().try_get_matches().inspect(|matches| hints::remember_arguments(matches, help::command));
+    let parser = help::command();
+    let repeated_options = RepeatedOptions::find(&parser);
+    let parsed = parser.try_get_matches().inspect(|matches| {
+        hints::remember_arguments(matches, help::command);
+        repeated_options.warn(matches);
+    });
     let cli = match parsed.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) => return usage(&error),

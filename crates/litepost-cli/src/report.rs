@@ -33,6 +33,11 @@ pub(crate) fn error(message: &str, hint: &str) {
     say(&plain("error", message, Some(&crate::hints::complete(hint))));
 }
 
+/// Shows one warning without a place.
+pub(crate) fn warning(message: &str, hint: &str) {
+    say(&plain("warning", message, Some(&crate::hints::complete(hint))));
+}
+
 /// Shows findings of a configuration, each with its line.
 pub(crate) fn findings(source: &ConfigSource, problems: &[ConfigProblem]) {
     let file = NamedSource::new(source.name(), source.shown());

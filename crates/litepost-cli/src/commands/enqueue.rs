@@ -39,6 +39,7 @@ Examples:
 Each line is a JSON object: topic, key, type, payload (any JSON; a string is stored as its text) or payload_base64,
 headers, version (a number, or \"next\" to have it assigned), dedup_key, source, id, deliver_after, expires_at
 (Unix time or RFC 3339). The output of `tail --json`, `dead export` and the file destination is accepted too.
+Every destination of its topic gets such an event; `dead replay` sends a dead letter only to the one that missed it.
 
 Lines are committed 1,000 at a time (--batch), or fewer if they are large.
 An invalid line stops the command: the lines before it are written, it and the

@@ -38,6 +38,7 @@ mod incidents;
 mod init;
 mod input;
 mod key_effects;
+mod likely_mistakes;
 mod log_story;
 mod logging;
 mod loss_hints;

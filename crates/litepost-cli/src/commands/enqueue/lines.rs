@@ -62,6 +62,7 @@ pub(super) fn run(command: &EnqueueCommand, place: &OutboxSelection, file: &Path
         batch_bytes: 0,
         limits: SizeLimitCache::default(),
         spool: None,
+        has_read_dead_letter: false,
     };
     let outcome =
         if command.atomic { writer.atomic(input, size.is_none(), &stop, &bar) } else { writer.batches(input, &bar) };
@@ -102,6 +103,16 @@ fn input(file: &Path) -> Result<(Box<dyn Read + Send>, Option<u64>), CommandErro
     Ok((Box::new(opened), size.is_file().then_some(size.len())))
 }
 
+fn warn_of_dead_letters(line_number: u64) {
+    report::warning(
+        &format!(
+            "line {line_number} is a dead letter; it becomes a new event for every destination of its topic, also for those \
+             that already have it"
+        ),
+        "use `litepost dead replay ID` to send a dead letter only to the destination that missed it",
+    );
+}
+
 fn progress(size: Option<u64>) -> ProgressBar {
     if !std::io::stderr().is_terminal() {
         return ProgressBar::hidden();
@@ -129,6 +140,7 @@ struct LineEnqueuer<'a> {
     limits: SizeLimitCache,
     /// Receives a copy of each line that is read.
     spool: Option<BufWriter<File>>,
+    has_read_dead_letter: bool,
 }
 
 /// The result of reading from the input; see [`InputItem`].
@@ -321,7 +333,10 @@ impl LineEnqueuer<'_> {
             self.limits.check(&outbox, sizes).inspect_err(|_| hint = limits::HINT)
         };
         let event = events::parse(text, self.command.topic.as_deref(), self.command.max_nesting, &mut admit);
-        let event = event.map_err(|why| bad(why, hint))?;
+        let events::ParsedLine { event, is_dead_letter } = event.map_err(|why| bad(why, hint))?;
+        if is_dead_letter && !std::mem::replace(&mut self.has_read_dead_letter, true) {
+            bar.suspend(|| warn_of_dead_letters(number));
+        }
         let bytes = size_of::<NewEvent>() + text.len() + header_bytes.saturating_mul(HEADER_GROWTH);
         self.batch_bytes = self.batch_bytes.saturating_add(bytes);
         self.batch.push((number, event));

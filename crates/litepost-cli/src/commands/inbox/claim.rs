@@ -58,6 +58,15 @@ impl InboxClaimCommand {
     pub(super) fn is_bare(&self) -> bool {
         self.command.is_empty()
     }
+
+    /// Whether the command line ends with `--`, as `-- $HANDLER` does if the variable is empty.
+    fn lacks_announced_command(&self) -> bool {
+        let words: Vec<_> = std::env::args_os().collect();
+        let [.., previous_word, last_word] = &words[..] else { return false };
+        let is_value =
+            (previous_word == "--id" && self.id == "--") || (previous_word == "--scope" && self.scope == "--");
+        self.is_bare() && last_word == "--" && !is_value
+    }
 }
 
 enum ClaimedWorkOutcome {
@@ -69,6 +78,12 @@ enum ClaimedWorkOutcome {
 /// Claims.
 pub(super) async fn run(claim: &InboxClaimCommand) -> Result<(), CommandError> {
     let (scope, id) = (Scope::new(claim.scope.as_str())?, MessageId::new(claim.id.as_str())?);
+    if claim.lacks_announced_command() {
+        crate::report::warning(
+            "no command follows `--`, so the claim is committed although nothing has handled the message",
+            "give the command after `--`, or remove `--`; `inbox forget` lets the message be handled again",
+        );
+    }
     let inbox = claim.place.inbox()?;
     let database = InboxConnection::open(&claim.place.url).await?;
     let telemetry = TelemetryGuard::start();
