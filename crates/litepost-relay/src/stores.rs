@@ -94,6 +94,17 @@ impl OutboxLocation {
         }
     }
 
+    /// The URL with which this process connects to an outbox in PostgreSQL.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn url(&self) -> Option<PostgresUrl> {
+        match self {
+            Self::File(_) => None,
+            #[cfg(feature = "postgres")]
+            Self::Postgres(outbox) => outbox.state().url.clone(),
+        }
+    }
+
     /// Connects to nothing yet.
     #[must_use]
     pub fn store(&self) -> Box<dyn Store> {

@@ -40,6 +40,19 @@ impl App {
     /// in the folder that one of its sinks takes.
     #[must_use]
     pub fn files(&self) -> Vec<OutboxFile> {
+        // An unreadable file is included, so that its user reports it.
+        self.files_where(|path| litepost::sqloutbox::is_outbox(path).unwrap_or(true))
+    }
+
+    /// As [`App::files`], but opens none of them, so it may include other databases of a `db_dir`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn files_by_name(&self) -> Vec<OutboxFile> {
+        self.files_where(|_| true)
+    }
+
+    /// `is_outbox` decides about the files of a `db_dir` that only a topic pattern takes.
+    fn files_where(&self, is_outbox: fn(PathBuf) -> bool) -> Vec<OutboxFile> {
         match &self.outbox {
             AppOutbox::Database(path) => {
                 let database_file = |path| OutboxFile {
@@ -62,7 +75,7 @@ impl App {
                     self.destinations.iter().map(DestinationLookup::new).collect();
                 let policies = FilePolicies::of(self);
                 let table_file = |table| self.table_file(folder, table, &lookups, &policies);
-                self.table_names(folder).into_iter().map(table_file).collect()
+                self.table_names(folder, is_outbox).into_iter().map(table_file).collect()
             }
         }
     }
@@ -103,7 +116,7 @@ impl App {
 
     /// The tables of a `db_dir`: those that a destination names literally, then the outboxes in `folder` that match a
     /// topic filter.
-    fn table_names(&self, folder: &Path) -> Vec<String> {
+    fn table_names(&self, folder: &Path, is_outbox: fn(PathBuf) -> bool) -> Vec<String> {
         let mut names: Vec<String> = Vec::new();
         let mut seen_names = HashSet::new();
         let mut add_unique = |name: String| {
@@ -121,9 +134,9 @@ impl App {
                 .for_each(|topic| add_unique(topic.clone()));
         }
 
-        // Other databases in the folder are ignored. An unreadable file is included, so that its user reports it.
+        // Other databases in the folder are ignored.
         for name in self.matching_file_stems(folder) {
-            if litepost::sqloutbox::is_outbox(folder.join(format!("{name}.db"))).unwrap_or(true) {
+            if is_outbox(folder.join(format!("{name}.db"))) {
                 add_unique(name);
             }
         }

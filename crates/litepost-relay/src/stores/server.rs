@@ -30,7 +30,7 @@ pub struct PostgresOutbox {
 /// What this process knows of an outbox.
 #[derive(Debug, Default)]
 pub(crate) struct ServerOutboxState {
-    url: Option<PostgresUrl>,
+    pub(super) url: Option<PostgresUrl>,
     /// See [`super::OutboxLocation::trouble`].
     pub(crate) last_error: Option<String>,
     /// See [`super::OutboxLocation::is_asleep`].

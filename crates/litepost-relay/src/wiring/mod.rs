@@ -22,6 +22,15 @@ use crate::rename::RenameDetector;
 use crate::sink::SinkFactory;
 use crate::sql_checks::CheckedFactory;
 
+impl config::App {
+    /// Its `retain_unrouted`; `None` keeps those events for ever.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn retain_unrouted_ms(&self) -> Option<i64> {
+        stored(self).keep_ms.unwrap_or(Some(litepost::aside::DEFAULT_RETAIN_UNROUTED_MS))
+    }
+}
+
 impl Config {
     /// What a relay needs to know to deliver everything this configuration names.
     #[must_use]
@@ -44,8 +53,11 @@ impl Config {
     /// `retain_unrouted` of every outbox file, for [`relay::Relay::unrouted_retention`].
     #[must_use]
     pub fn retain_unrouted(&self) -> HashMap<PathBuf, Option<i64>> {
-        let keep_ms = |app| stored(app).keep_ms.unwrap_or(Some(litepost::aside::DEFAULT_RETAIN_UNROUTED_MS));
-        self.apps.iter().flat_map(|app| app.files().into_iter().map(move |file| (file.path, keep_ms(app)))).collect()
+        let of_app = |app: &config::App| {
+            let keep_ms = app.retain_unrouted_ms();
+            app.files().into_iter().map(move |file| (file.path, keep_ms))
+        };
+        self.apps.iter().flat_map(of_app).collect()
     }
 
     /// The size limits that this configuration sets, with their outbox files. `None` removes a limit.
