@@ -42,6 +42,23 @@ pub struct RewindReport {
 }
 
 impl Operator {
+    /// Fails if a rewind to `target` would be refused, and changes nothing.
+    #[doc(hidden)]
+    pub fn check_rewind(&self, destination: &str, target: RewindTo) -> Result<(), StoreError> {
+        let search_from = Seq::ZERO;
+        let check =
+            |snapshot: &dyn Snapshot| plan_rewind(snapshot, destination, target, self.reapply, search_from).map(drop);
+
+        match self.read(check) {
+            // The cursors lag while a call is in flight, so only a refusal that holds with the lanes taken is final.
+            Err(StoreError::Refused { .. }) => self.with_exclusive_lanes("rewind", destination, |tx| {
+                let no_audit_entry = Json::Null;
+                Ok((check(&*tx)?, no_audit_entry))
+            }),
+            result => result,
+        }
+    }
+
     /// Moves a destination's cursors back in one transaction, then resolves the dead letters of that range in chunks.
     /// The destination is paused until the last chunk, also after an interruption.
     pub fn rewind(&mut self, destination: &str, target: RewindTo) -> Result<RewindReport, StoreError> {
