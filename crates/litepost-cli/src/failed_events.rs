@@ -5,14 +5,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use comfy_table::{ContentArrangement, Table};
-use litepost_relay::config::LoadPurpose;
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::browse::EventPreview;
 use litepost_store::text::clip;
 
-use crate::args::OutboxArgs;
-use crate::failure::CommandError;
 use crate::output::{self, harmless};
+use crate::places::OutboxSelection;
 
 /// Characters of a topic, key or type in a row. One long key would widen every row.
 const CELL_CHARS_MAX: usize = 100;
@@ -24,16 +22,15 @@ pub(crate) struct AttemptLimits {
 
 impl AttemptLimits {
     /// Reads each destination's `max_attempts` from the configuration, if the arguments select one.
-    pub(crate) fn load(outbox_args: &OutboxArgs) -> Result<Self, CommandError> {
-        // `Look` loads the configuration without resolving its secrets.
-        let limits_by_outbox = outbox_args.load(LoadPurpose::Look)?.outboxes().into_iter().map(|outbox| {
+    pub(crate) fn of(selection: &OutboxSelection) -> Self {
+        let limits_by_outbox = selection.outboxes().into_iter().map(|outbox| {
             let routes = outbox.routes.iter();
             let limits = routes
                 .filter_map(|(destination, policy)| Some((Arc::clone(&destination.name), policy.retry.max_attempts?)));
             let limits = limits.collect();
             (outbox.path, limits)
         });
-        Ok(Self { by_outbox: limits_by_outbox.collect() })
+        Self { by_outbox: limits_by_outbox.collect() }
     }
 
     pub(crate) fn max_attempts(&self, location: &OutboxLocation, destination: &str) -> Option<u32> {

@@ -51,6 +51,15 @@ impl CommandError {
         Self::Unexpected { message: message.into(), hint: hint.into() }
     }
 
+    /// What happened, without the hint. It is empty if nothing is left to say.
+    pub(crate) fn message(&self) -> String {
+        match self {
+            Self::User { message, .. } | Self::Unexpected { message, .. } => message.clone(),
+            Self::Config(error) | Self::Deployment(error) => error.to_string(),
+            Self::Finding | Self::BrokenPipe => String::new(),
+        }
+    }
+
     /// The process's exit code.
     pub(crate) fn exit_code(&self) -> u8 {
         match self {

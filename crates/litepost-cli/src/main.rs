@@ -13,6 +13,7 @@ mod event_name;
 mod events;
 mod failed_events;
 mod failure;
+mod file_loop;
 mod filesystem;
 mod flags;
 mod help;

@@ -2,22 +2,19 @@
 //!
 //! Used by the operator's commands. Invariant: the library runs the operations; nothing here writes to a file.
 
-use std::collections::BTreeSet;
-use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
-use litepost_relay::config::LoadPurpose;
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::StoreError;
 use litepost_store::dead::DeadFilter;
 use litepost_store::operations::{
-    self, AuditAttribution, CommandSelector, Operation, OperationError, OperationOutcome, OperationScope, Operator,
+    AuditAttribution, Operation, OperationError, OperationOutcome, OperationScope, Operator,
 };
 use tokio::runtime::{Builder, Runtime};
 
-use crate::args::OutboxArgs;
 use crate::failure::CommandError;
+use crate::file_loop::NotDone;
 use crate::output::harmless;
 use crate::store;
 
@@ -97,29 +94,38 @@ impl AuditArgs {
         selection: &DeadFilter,
         each: impl FnMut(OperationOutcome),
     ) -> Result<usize, CommandError> {
+        self.prepare(location, taking, operation)?
+            .run_selected(operation, selection, each)
+            .map_err(|error| failure(error, location))
+    }
+
+    /// As [`AuditArgs::run`], for an operation whose refusal means that it has nothing to do in this outbox.
+    pub(crate) fn run_or_skip(
+        &self,
+        location: &OutboxLocation,
+        taking: HandoverArgs,
+        operation: &Operation,
+        each: impl FnMut(OperationOutcome),
+    ) -> Result<(), NotDone> {
+        self.prepare(location, taking, operation)?.run(operation, each).map_err(|error| match error {
+            OperationError::Store(StoreError::Refused { .. }) => NotDone::Skipped(error.into()),
+            _ => NotDone::Failed(failure(error, location)),
+        })
+    }
+
+    fn prepare(
+        &self,
+        location: &OutboxLocation,
+        taking: HandoverArgs,
+        operation: &Operation,
+    ) -> Result<Operator, CommandError> {
         if matches!(operation, Operation::Skip { .. } | Operation::FastForward { .. }) {
             store::sequence_events(location)?;
         }
-        self.open(location, taking)?.run_selected(operation, selection, each).map_err(|error| failure(error, location))
-    }
-
-    /// Runs `operation` on each outbox. A refusal is an error only if all of them refuse.
-    pub(crate) fn run_where_possible(
-        &self,
-        locations: &[OutboxLocation],
-        taking: HandoverArgs,
-        operation: &Operation,
-        mut each: impl FnMut(OperationOutcome),
-    ) -> Result<(), CommandError> {
-        let (mut refusal, mut done) = (None, false);
-        for location in locations {
-            match self.open(location, taking)?.run(operation, &mut each) {
-                Ok(()) => done = true,
-                Err(OperationError::Store(error @ StoreError::Refused { .. })) => refusal = Some(error),
-                Err(error) => return Err(failure(error, location)),
-            }
+        if !matches!(operation, Operation::Adopt { .. } | Operation::FastForward { .. }) {
+            store::warn_if_copy(location);
         }
-        refusal.filter(|_| !done).map_or(Ok(()), |error| Err(error.into()))
+        self.open(location, taking)
     }
 
     /// For operations on sqloutbox's own rows.
@@ -167,70 +173,6 @@ impl ScopeArgs {
             OperationScope::Key(key) => format!("key {} of {}", harmless(&key), harmless(destination)),
         }
     }
-}
-
-/// The outbox files that a command is about and that are there.
-pub(crate) fn files(place: &OutboxArgs) -> Result<Vec<OutboxLocation>, CommandError> {
-    let files = place.load_usable(LoadPurpose::Look)?.files();
-    let several = files.len() > 1;
-    Ok(files.into_iter().filter(|location| !several || location.exists()).collect())
-}
-
-/// Refuses a selector that cannot match, and warns about names that are unknown.
-pub(crate) fn check(place: &OutboxArgs, selector: CommandSelector<'_>) -> Result<(), CommandError> {
-    let effect = match selector {
-        CommandSelector::Events(_) => "the command continues, but no current event is affected",
-        _ => "this filter matches nothing now",
-    };
-    let stores: Vec<_> = files(place)?.iter().map(OutboxLocation::store).collect();
-    match selector.check(&stores.iter().map(AsRef::as_ref).collect::<Vec<_>>()) {
-        Ok(warnings) => {
-            for warning in warnings {
-                crate::report::say(&format!("warning: {warning}\n  hint: check the spelling; {effect}"));
-            }
-        }
-        Err(error @ StoreError::Refused { .. }) => return Err(error.into()),
-        // The command itself reports a file that cannot be read.
-        Err(_) => {}
-    }
-    Ok(())
-}
-
-/// Applies [`check`] to what `operation` selects.
-pub(crate) fn check_operation(place: &OutboxArgs, operation: &Operation) -> Result<(), CommandError> {
-    operation.with_selector(|selector| check(place, selector)).unwrap_or(Ok(()))
-}
-
-/// The outbox files that know a destination; it is an error when none does. For a configured destination, only those of its app
-/// are opened.
-pub(crate) fn files_of(place: &OutboxArgs, destination: &str) -> Result<Vec<OutboxLocation>, CommandError> {
-    let outboxes = place.load(LoadPurpose::Look)?.outboxes();
-    let own = outboxes.iter().find(|outbox| outbox.routes.iter().any(|(route, _)| *route.name == *destination));
-    let others: BTreeSet<&Path> = outboxes
-        .iter()
-        .filter(|outbox| own.is_some_and(|own| own.app != outbox.app))
-        .map(|outbox| &*outbox.path)
-        .collect();
-    let mut known = Vec::new();
-    let mut names = Vec::new();
-    for location in files(place)?.into_iter().filter(|location| !others.contains(location.name())) {
-        let mut found = store::read(&location, operations::destinations)?;
-        if found.iter().any(|name| name == destination) {
-            known.push(location);
-        }
-        names.append(&mut found);
-    }
-    if known.is_empty() {
-        names.sort();
-        names.dedup();
-        let hint = if names.is_empty() {
-            "start the relay once to register its destinations".to_owned()
-        } else {
-            format!("use one of {}, or start the relay to register a new destination", names.join(", "))
-        };
-        return Err(CommandError::user(format!("no outbox has a destination {destination}"), hint));
-    }
-    Ok(known)
 }
 
 /// Starts the async runtime that `builder` describes. `hint` is the advice if that fails.

@@ -1,7 +1,7 @@
 //! stdout: lines, JSON and tables.
 //!
-//! Used by every command that answers. Invariants: a reader that goes away ends the command quietly, and any other
-//! failure to write is told; no line can control a terminal.
+//! Used by every command that answers. Invariants: a reader that goes away ends the output, but neither the work nor a
+//! finding; any other failure to write is told; no line can control a terminal.
 
 use std::io::{self, BufWriter, IsTerminal as _, Write};
 
@@ -16,19 +16,26 @@ pub(crate) struct BufferedStdout {
     inner: BufWriter<io::StdoutLock<'static>>,
     has_lines: bool,
     is_terminal: bool,
+    ends_with_reader: bool,
 }
 
 impl BufferedStdout {
     /// Takes stdout.
     pub(crate) fn new() -> Self {
         let inner = BufWriter::with_capacity(1 << 16, io::stdout().lock());
-        Self { inner, has_lines: false, is_terminal: io::stdout().is_terminal() }
+        Self { inner, has_lines: false, is_terminal: io::stdout().is_terminal(), ends_with_reader: false }
+    }
+
+    /// Takes stdout for a command that only prints, and so ends when its reader has gone.
+    pub(crate) fn until_closed() -> Self {
+        Self { ends_with_reader: true, ..Self::new() }
     }
 
     /// One line, escaped. Text from an event or a destination needs [`harmless`] too, which also escapes line breaks.
     pub(crate) fn line(&mut self, text: impl std::fmt::Display) -> Result<(), CommandError> {
         self.has_lines = true;
-        writeln!(self.inner, "{}", terminal::escape(&text.to_string())).map_err(|error| fault(&error))
+        let written = writeln!(self.inner, "{}", terminal::escape(&text.to_string()));
+        self.check(written)
     }
 
     /// A line that a program must get byte for byte. It is escaped only on a terminal.
@@ -50,7 +57,7 @@ impl BufferedStdout {
         } else {
             self.inner.write_all(bytes)
         };
-        written.map_err(|error| fault(&error))
+        self.check(written)
     }
 
     /// A document, indented on a terminal and on one line elsewhere.
@@ -65,7 +72,15 @@ impl BufferedStdout {
 
     /// What was written so far goes out now.
     pub(crate) fn flush(&mut self) -> Result<(), CommandError> {
-        self.inner.flush().map_err(|error| fault(&error))
+        let written = self.inner.flush();
+        self.check(written)
+    }
+
+    fn check(&self, written: io::Result<()>) -> Result<(), CommandError> {
+        match written {
+            Err(error) if self.ends_with_reader || error.kind() != io::ErrorKind::BrokenPipe => Err(fault(&error)),
+            _ => Ok(()),
+        }
     }
 }
 
@@ -81,6 +96,24 @@ pub(crate) fn line(text: impl std::fmt::Display) -> Result<(), CommandError> {
     let mut out = BufferedStdout::new();
     out.line(text)?;
     out.flush()
+}
+
+/// Prints each line at once, for a command that goes on working. A failure to print is kept for the end.
+#[derive(Default)]
+pub(crate) struct ProgressLines {
+    failure: Option<CommandError>,
+}
+
+impl ProgressLines {
+    pub(crate) fn print(&mut self, text: impl std::fmt::Display) {
+        if self.failure.is_none() {
+            self.failure = line(text).err();
+        }
+    }
+
+    pub(crate) fn finish(self) -> Result<(), CommandError> {
+        self.failure.map_or(Ok(()), Err)
+    }
 }
 
 /// Prints bytes and nothing else.
@@ -139,6 +172,11 @@ pub(crate) fn harmless(text: &str) -> String {
 /// What begins a line about `outbox`: its name if it is one of several, and otherwise nothing.
 pub(crate) fn outbox_prefix(outbox: impl std::fmt::Display, is_one_of_several: bool) -> String {
     if is_one_of_several { harmless(&format!("{outbox}: ")) } else { String::new() }
+}
+
+/// What ends a line about `outbox`: its name if it is one of several, and otherwise nothing.
+pub(crate) fn outbox_suffix(outbox: impl std::fmt::Display, is_one_of_several: bool) -> String {
+    if is_one_of_several { harmless(&format!(" ({outbox})")) } else { String::new() }
 }
 
 /// `1 event`, `2 events`.

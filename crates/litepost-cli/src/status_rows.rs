@@ -187,8 +187,8 @@ pub(crate) fn read_all(place: &OutboxSelection) -> Result<Vec<StatusRow>, Comman
 /// The destinations of the outbox files that can be read, and why the others cannot.
 pub(crate) fn read_available(place: &OutboxSelection) -> (Vec<StatusRow>, Vec<(OutboxLocation, CommandError)>) {
     let mut survey = StatusCollector::new(place);
-    for (location, configured) in place.each_outbox() {
-        survey.add(&ReadOnlyStore::new(location), configured.as_ref());
+    for outbox in place.each_outbox() {
+        survey.add(&ReadOnlyStore::new(outbox.location.clone()), outbox.configured.as_ref());
     }
     survey.describe();
     (survey.rows, survey.failures)
@@ -206,7 +206,7 @@ pub(crate) struct StatusCollector {
 
 impl StatusCollector {
     pub(crate) fn new(place: &OutboxSelection) -> Self {
-        let freshness_ms = if let OutboxSelection::Config(config) = place { config.admin.freshness_ms } else { None };
+        let freshness_ms = place.config().and_then(|config| config.admin.freshness_ms);
         Self { freshness_ms: freshness_ms.unwrap_or(DEFAULT_FRESHNESS_MS), ..Self::default() }
     }
 

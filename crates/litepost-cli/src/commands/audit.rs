@@ -1,12 +1,13 @@
 //! `litepost audit`: who did what to delivery, when and why. Read-only.
 
 use clap::Args;
+use litepost_relay::config::LoadPurpose;
 use litepost_store::operations::{AuditEntry, CommandSelector};
 
 use crate::args::OutboxArgs;
 use crate::failure::CommandError;
 use crate::output::{self, BufferedStdout, harmless};
-use crate::{operation_args, store};
+use crate::{report, store};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -33,20 +34,32 @@ pub(crate) struct AuditCommand {
 
 /// Shows it.
 pub(crate) fn run(command: &AuditCommand) -> Result<(), CommandError> {
-    if let Some(destination) = &command.destination {
-        operation_args::check(&command.place, CommandSelector::Audit(destination))?;
+    let selection = command.place.load_usable(LoadPurpose::Look)?;
+    let destination = command.destination.as_deref();
+    if let Some(destination) = destination {
+        selection.check_selector(CommandSelector::Audit(destination))?;
     }
+
     let mut entries: Vec<AuditEntry> = Vec::new();
-    for location in operation_args::files(&command.place)? {
-        let destination = command.destination.as_deref();
-        entries.extend(store::read(&location, |snapshot| snapshot.audit_entries(destination, None, command.limit))?);
+    let mut has_more = false;
+    for outbox in selection.existing() {
+        // One further entry shows whether the list is cut.
+        let probe_limit = command.limit.saturating_add(1);
+        let newest = store::read(&outbox.location, |snapshot| snapshot.audit_entries(destination, None, probe_limit))?;
+        let is_cut = newest.len() > command.limit as usize;
+        has_more |= is_cut;
+        entries.extend(newest.into_iter().skip(is_cut.into()));
     }
     entries.sort_by_key(|entry| entry.at);
+
+    if has_more {
+        report::say(&format!("showing the newest {}; raise --limit to see more", entries.len()));
+    }
     if command.json {
-        return output::json(&serde_json::json!({ "audit": entries }));
+        return output::json(&serde_json::json!({ "audit": entries, "has_more": has_more }));
     }
     let mut out = BufferedStdout::new();
-    if entries.is_empty() {
+    if entries.is_empty() && !has_more {
         out.line("the audit log is empty")?;
     }
     for entry in entries {

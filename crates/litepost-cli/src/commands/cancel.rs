@@ -10,9 +10,9 @@ use litepost_store::{Cancellation, Snapshot, StoreError};
 
 use crate::args::OutboxArgs;
 use crate::failure::CommandError;
-use crate::operation_args::{self, AuditArgs, HandoverArgs};
-use crate::output::{self, BufferedStdout, harmless};
-use crate::{clock, event_name, store};
+use crate::operation_args::{AuditArgs, HandoverArgs};
+use crate::output::{self, ProgressLines, harmless};
+use crate::{clock, event_name, file_loop, store};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -51,15 +51,16 @@ pub(crate) struct CancelCommand {
 
 /// Cancels the event in each outbox that has it.
 pub(crate) fn run(command: &CancelCommand) -> Result<(), CommandError> {
-    let mut locations = operation_args::files(&command.place)?;
-    let event_id = match (&locations[..], command.seq) {
-        ([location], _) => resolve_event_id(location, command)?,
+    let selection = command.place.load_with_settings()?;
+    let mut outboxes = selection.existing();
+    let event_id = match (&outboxes[..], command.seq) {
+        ([outbox], _) => resolve_event_id(&outbox.location, command)?,
         (_, Some(_)) => return Err(event_name::ambiguous_position_error()),
         (_, None) => command.event_id.clone(),
     };
     // The given position has no event, so there is nothing to cancel.
     if event_id.is_none() && command.dedup_key.is_none() {
-        locations.clear();
+        outboxes.clear();
     }
 
     let cancellation = Cancellation::from_columns(event_id, command.topic.clone(), command.dedup_key.clone());
@@ -67,31 +68,32 @@ pub(crate) fn run(command: &CancelCommand) -> Result<(), CommandError> {
     let audit = &command.hands;
 
     let mut changed_databases = Vec::new();
-    let mut out = BufferedStdout::new();
-    for location in locations {
+    let mut lines = ProgressLines::default();
+    let results = file_loop::run(&selection, &outboxes, |outbox| {
         let mut is_cancelled = false;
-        audit.run(&location, HandoverArgs::NONE, &operation, |outcome| {
+        audit.run(&outbox.location, HandoverArgs::NONE, &operation, |outcome| {
             is_cancelled = matches!(outcome, OperationOutcome::Cancelled(true));
         })?;
 
-        let database = location.to_string();
-        // Printed at once, because a later outbox may fail.
+        let database = outbox.location.to_string();
         if is_cancelled && !command.json {
             let verb = audit.would("cancelled", "would cancel");
-            out.line(format_args!("{}: {verb} the scheduled event", harmless(&database)))?;
-            out.flush()?;
+            lines.print(format_args!("{}: {verb} the scheduled event", harmless(&database)));
         }
         changed_databases.extend(is_cancelled.then_some(database));
-    }
-    drop(out);
+        Ok(())
+    });
 
     let is_cancelled = !changed_databases.is_empty();
-    if command.json {
+    results.finish(|results| {
+        if !command.json {
+            return lines.finish();
+        }
         let dry_run = audit.dry_run;
         let report =
             serde_json::json!({ "dry_run": dry_run, "cancelled": is_cancelled, "databases": changed_databases });
-        output::json(&report)?;
-    }
+        output::json(&results.add_to(report))
+    })?;
 
     match (is_cancelled, command.json) {
         (true, _) => Ok(()),

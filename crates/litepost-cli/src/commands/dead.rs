@@ -9,6 +9,7 @@ mod select;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use clap::{Args, Subcommand};
+use litepost_relay::config::LoadPurpose;
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::StoredValue;
 use litepost_store::browse::EventPreview;
@@ -20,9 +21,8 @@ use super::locate::time;
 use crate::args::OutboxArgs;
 use crate::failed_events::{self, AttemptLimits, DetailTable};
 use crate::failure::CommandError;
-use crate::operation_args::files;
 use crate::output::{self, BufferedStdout, harmless};
-use crate::store;
+use crate::{places, report, store};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -118,10 +118,12 @@ pub(crate) fn run(command: &DeadCommand) -> Result<(), CommandError> {
 }
 
 fn list_all(list: &DeadListCommand) -> Result<(), CommandError> {
-    list.by.check(&list.place)?;
-    let files = files(&list.place)?;
+    let selection = list.place.load_usable(LoadPurpose::Look)?;
+    list.by.check(&selection)?;
+    let files = places::locations(&selection.existing());
     let several = files.len() > 1;
-    let limits = AttemptLimits::load(&list.place)?;
+    let limits = AttemptLimits::of(&selection);
+    let mut total = 0;
     let mut found: Vec<(&OutboxLocation, DeadSummary, EventPreview)> = Vec::new();
     for location in &files {
         let filter = DeadFilter {
@@ -136,20 +138,37 @@ fn list_all(list: &DeadListCommand) -> Result<(), CommandError> {
                     EventPreview::of_dead(snapshot, &letter, limits.max_attempts(location, &letter.destination))?;
                 Ok((location, letter, preview))
             };
+            total += snapshot.count_dead(&filter)?;
             snapshot.dead_letters(&filter)?.into_iter().map(with_preview).collect()
         })?;
         found.extend(letters);
     }
+    print_list(list, &found, total, several)?;
+
+    if let Some((_, last, _)) = found.last().filter(|_| usize::try_from(total).is_ok_and(|total| total > found.len())) {
+        // Each file has its own IDs.
+        let paging = if several { String::new() } else { format!(", or continue with --after {}", last.dead_id) };
+        report::say(&format!("showing {} of {total}; raise --limit to see more{paging}", found.len()));
+    }
+    Ok(())
+}
+
+fn print_list(
+    list: &DeadListCommand,
+    found: &[(&OutboxLocation, DeadSummary, EventPreview)],
+    total: i64,
+    several: bool,
+) -> Result<(), CommandError> {
     if list.json {
         let letters =
             found.iter().map(|(location, letter, preview)| failed_events::row_to_json(letter, preview, location));
-        return output::json(&serde_json::json!({ "dead": letters.collect::<Vec<_>>() }));
+        return output::json(&serde_json::json!({ "dead": letters.collect::<Vec<_>>(), "total": total }));
     }
     if found.is_empty() {
         return output::line("no dead letters");
     }
     let mut listing = DetailTable::new(["ID", "DESTINATION", "SEQ", "TOPIC", "KEY", "REASON", "TYPE"]);
-    for (location, letter, preview) in &found {
+    for (location, letter, preview) in found {
         let id = if several { format!("{location} {}", letter.dead_id) } else { letter.dead_id.to_string() };
         let (seq, key) = (letter.seq.to_string(), letter.key.as_deref().unwrap_or_default());
         let cells = [&letter.destination, &seq, &letter.topic, key, &letter.reason, &letter.kind];
@@ -178,8 +197,8 @@ fn show_one(show: &DeadShowCommand) -> Result<(), CommandError> {
 
 /// The dead letter with this ID or event id, and the one outbox that has it.
 fn find(place: &OutboxArgs, name: &str) -> Result<(OutboxLocation, DeadEvent), CommandError> {
-    let (files, dead_id) =
-        if let Ok(dead_id) = name.parse() { (files(place)?, dead_id) } else { only_of_event(place, name)? };
+    let files = places::locations(&place.load_usable(LoadPurpose::Look)?.existing());
+    let (files, dead_id) = if let Ok(dead_id) = name.parse() { (files, dead_id) } else { only_of_event(&files, name)? };
     let mut found = Vec::new();
     for location in files {
         let letter = store::read(&location, |snapshot| dead::show(snapshot, dead_id))?;
@@ -195,8 +214,8 @@ fn find(place: &OutboxArgs, name: &str) -> Result<(OutboxLocation, DeadEvent), C
 }
 
 /// The event's open dead letter, or else its newest one.
-fn only_of_event(place: &OutboxArgs, id: &str) -> Result<(Vec<OutboxLocation>, i64), CommandError> {
-    let (location, newest, open) = select::of_event(&files(place)?, id)?;
+fn only_of_event(files: &[OutboxLocation], id: &str) -> Result<(Vec<OutboxLocation>, i64), CommandError> {
+    let (location, newest, open) = select::of_event(files, id)?;
     match open[..] {
         [] => Ok((vec![location], newest)),
         [only] => Ok((vec![location], only)),

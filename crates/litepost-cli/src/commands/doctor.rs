@@ -103,7 +103,7 @@ pub(crate) fn run(command: &DoctorCommand) -> Result<(), CommandError> {
         chart.add("processes", CheckLevel::Fine, found, "");
     }
     let place = command.place.load(LoadPurpose::Look)?;
-    if let OutboxSelection::Config(config) = &place {
+    if let Some(config) = place.config() {
         chart.about = "the configuration".into();
         for warning in &config.warnings {
             chart.add(
@@ -115,7 +115,7 @@ pub(crate) fn run(command: &DoctorCommand) -> Result<(), CommandError> {
         }
     }
     let mut files = place.files();
-    files.dedup();
+    files.extend(place.unreadable_files());
     let outboxes = place.outboxes();
     for location in &files {
         chart.about = location.to_string();
@@ -254,7 +254,7 @@ fn destinations(chart: &mut DoctorReport, place: &OutboxSelection) {
 /// Reports triggers that fill the log for a replica that is neither running nor configured.
 fn replicas(chart: &mut DoctorReport, location: &OutboxLocation, place: &OutboxSelection) {
     let is_configured = |name: &str| {
-        let OutboxSelection::Config(config) = place else { return false };
+        let Some(config) = place.config() else { return false };
         config.apps.iter().flat_map(App::replicas).any(|replica| *replica.name == *name)
     };
     for replica in

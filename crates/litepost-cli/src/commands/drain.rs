@@ -8,19 +8,20 @@ use std::time::Duration;
 use clap::Args;
 use litepost::connection::{self, AccessMode};
 use litepost_core::{Millis, Seq};
-use litepost_relay::config::LoadPurpose;
 use litepost_relay::stores::OutboxLocation;
 use litepost_replicate::changes;
 use litepost_store::health::{HealthFinding, HealthProblem};
-use litepost_store::operations::{self, DeliveryProgress, DestinationBacklog, Operation, OperationScope};
+use litepost_store::operations::{self, DeliveryProgress, DestinationBacklog, OperationScope};
 use litepost_store::status::DestinationCondition;
 use litepost_store::{Snapshot, StoreError};
 
 use super::lost::{self, LossCheckOutcome};
+use super::pause::pause_everywhere;
 use crate::args::OutboxArgs;
 use crate::failure::CommandError;
-use crate::operation_args::{self, AuditArgs, HandoverArgs};
+use crate::operation_args::{AuditArgs, HandoverArgs};
 use crate::output::{self, BufferedStdout, harmless};
+use crate::places::{OutboxSelection, SelectedOutbox};
 use crate::status_rows::findings::common_pauses;
 use crate::{clock, hints, report, store};
 
@@ -30,8 +31,8 @@ Examples:
   litepost drain shop.webhook --timeout 600 && systemctl stop shop
   litepost drain shop.webhook --then-pause --reason 'moving the endpoint'
 
-A relay must be running. Exits with status 1 on timeout, if the destination is stopped, or if events
-remain that are paused or held. Events that are scheduled for later do not count. If the destination
+A relay must be running. Exits with status 1 on timeout, if the destination is stopped, if a file
+cannot be read, or if events remain that are paused or held. Events that are scheduled for later do not count. If the destination
 gains topics or tables, the command also waits until the relay has applied that change.";
 
 /// Time between two looks.
@@ -66,59 +67,31 @@ pub(crate) struct DrainCommand {
 /// Waits.
 pub(crate) fn run(command: &DrainCommand) -> Result<(), CommandError> {
     let began = clock::start();
-    let (due_by, outboxes) = (Millis(clock::wall_ms()), command.place.load(LoadPurpose::Look)?.outboxes());
+    let due_by = Millis(clock::wall_ms());
+    let selection = command.place.load_with_settings()?;
+    selection.warn_of_missing_settings("neither new topics nor lost events of the destination are noticed");
+    let outboxes = selection.of_destination(&command.destination)?;
     let is_late = || began.elapsed() >= command.timeout;
-    let read = |location: &OutboxLocation, until: Option<Seq>| {
-        let configured = super::locate::routing_at(&outboxes, location);
-        read_when_unlocked(location, is_late, |snapshot| {
-            let until = until.map_or_else(|| operations::head(snapshot), Ok)?;
-            operations::backlog(snapshot, &command.destination, (until, due_by), &configured)
-        })
-    };
-    let mut files: Vec<(OutboxLocation, DestinationBacklog)> = Vec::new();
-    for location in operation_args::files_of(&command.place, &command.destination)? {
-        store::sequence_events(&location)?;
-        if let Some(path) = location.file().filter(|_| !command.hands.dry_run) {
-            wait_for_capture(path, is_late)?;
-        }
-        let backlog = read(&location, None)?;
-        files.push((location, backlog));
-    }
-    let waits = !command.hands.dry_run && files.iter().any(|(_, backlog)| !backlog.is_done());
-    if waits && let Some(why) = nobody_delivers(&files, &command.destination)? {
-        report::say(&hints::complete(&why));
-    }
-    loop {
-        // Opened for each poll: a pattern may match more files than a process can have open.
-        for (location, backlog) in files.iter_mut().filter(|(_, backlog)| !backlog.is_done()) {
-            *backlog = read(location, Some(backlog.progress.until))?;
-        }
-        if is_late() || command.hands.dry_run || files.iter().all(|(_, backlog)| backlog.is_done()) {
-            break;
-        }
-        std::thread::sleep(if files.iter().any(|(location, _)| location.file().is_none()) {
-            CONNECT_EVERY
-        } else {
-            LOOK_EVERY
-        });
-    }
+    let files = wait(command, &outboxes, due_by, is_late)?;
+
     // The cursor of a stopped destination does not show what it has.
     let stop = problem_of(&files, &command.destination, DestinationCondition::Stopped)?;
-    let done = stop.is_none() && files.iter().all(|(_, backlog)| backlog.is_done());
+    let unreadable: Vec<String> =
+        selection.unreadable_beside(&outboxes).iter().map(|file| file.path.display().to_string()).collect();
+    let done = stop.is_none() && unreadable.is_empty() && files.iter().all(|(_, backlog)| backlog.is_done());
     if done {
-        let mut routes = outboxes.iter().flat_map(|outbox| &outbox.routes);
-        let is_file = routes.any(|(route, _)| *route.name == *command.destination && route.kind.name == "file");
-        files.iter().try_for_each(|(location, _)| require_no_loss(command, location, is_file))?;
+        outboxes.iter().try_for_each(|outbox| require_no_loss(command, &selection, outbox))?;
     }
-    let held: i64 = files.iter().map(|(_, backlog)| backlog.held).sum();
-    let pauses = command.then_pause && done;
-    if pauses {
-        let pause = Operation::Pause { destination: command.destination.clone(), scope: OperationScope::Destination };
-        files.iter().try_for_each(|(location, _)| command.hands.run(location, command.taking, &pause, drop))?;
+
+    let print = |paused| print_backlogs(command, &files, &unreadable, done, paused);
+    if command.then_pause && done {
+        let scope = OperationScope::Destination;
+        let (results, _) = pause_everywhere(&selection, &command.destination, &scope, &command.hands, command.taking)?;
+        results.finish(|results| print(results.is_complete()))?;
+    } else if command.json || stop.is_none() {
+        print(false)?;
     }
-    if command.json || stop.is_none() {
-        print_backlogs(command, &files, done, pauses)?;
-    }
+
     if let Some(stop) = stop {
         return Err(CommandError::user(
             harmless(&format!("{}: {}", command.destination, stop.statement())),
@@ -128,7 +101,54 @@ pub(crate) fn run(command: &DrainCommand) -> Result<(), CommandError> {
     if !done && let Some(outage) = problem_of(&files, &command.destination, DestinationCondition::Unavailable)? {
         report::say(&harmless(&format!("{}: {}", command.destination, outage.statement())));
     }
+    if !unreadable.is_empty() {
+        let message = format!("events may be pending in what cannot be read: {}", harmless(&unreadable.join(", ")));
+        return Err(CommandError::user(message, "run `litepost verify` for the details"));
+    }
+    let held: i64 = files.iter().map(|(_, backlog)| backlog.held).sum();
     if done && held == 0 { Ok(()) } else { Err(CommandError::Finding) }
+}
+
+/// Returns each outbox's backlog once all are delivered, or when it is too late.
+fn wait(
+    command: &DrainCommand,
+    outboxes: &[&SelectedOutbox],
+    due_by: Millis,
+    is_late: impl Fn() -> bool + Copy,
+) -> Result<Vec<(OutboxLocation, DestinationBacklog)>, CommandError> {
+    let read = |outbox: &SelectedOutbox, until: Option<Seq>| {
+        let configured = outbox.configured.as_ref().map(super::locate::routing).unwrap_or_default();
+        read_when_unlocked(&outbox.location, is_late, |snapshot| {
+            let until = until.map_or_else(|| operations::head(snapshot), Ok)?;
+            operations::backlog(snapshot, &command.destination, (until, due_by), &configured)
+        })
+    };
+    let mut files: Vec<(OutboxLocation, DestinationBacklog)> = Vec::new();
+    for outbox in outboxes {
+        store::sequence_events(&outbox.location)?;
+        if let Some(path) = outbox.location.file().filter(|_| !command.hands.dry_run) {
+            wait_for_capture(path, is_late)?;
+        }
+        files.push((outbox.location.clone(), read(outbox, None)?));
+    }
+    let waits = !command.hands.dry_run && files.iter().any(|(_, backlog)| !backlog.is_done());
+    if waits && let Some(why) = nobody_delivers(&files, &command.destination)? {
+        report::say(&hints::complete(&why));
+    }
+    loop {
+        // Opened for each poll: a pattern may match more files than a process can have open.
+        for (outbox, (_, backlog)) in outboxes.iter().zip(&mut files).filter(|(_, (_, backlog))| !backlog.is_done()) {
+            *backlog = read(outbox, Some(backlog.progress.until))?;
+        }
+        if is_late() || command.hands.dry_run || files.iter().all(|(_, backlog)| backlog.is_done()) {
+            return Ok(files);
+        }
+        std::thread::sleep(if files.iter().any(|(location, _)| location.file().is_none()) {
+            CONNECT_EVERY
+        } else {
+            LOOK_EVERY
+        });
+    }
 }
 
 /// As [`store::read`], but outlasts a lock such as a migration's.
@@ -186,9 +206,15 @@ fn problem_of(
 
 /// Fails if the destination lacks what it has confirmed, and warns if that was accepted. One that cannot be asked from here is left
 /// to the relay.
-fn require_no_loss(command: &DrainCommand, location: &OutboxLocation, is_file: bool) -> Result<(), CommandError> {
+fn require_no_loss(
+    command: &DrainCommand,
+    selection: &OutboxSelection,
+    outbox: &SelectedOutbox,
+) -> Result<(), CommandError> {
+    let location = &outbox.location;
+    let is_file = outbox.route(&command.destination).is_some_and(|route| route.kind.name == "file");
     if is_file || lost::has_ledger(location, &command.destination)? {
-        match lost::check_for_loss(&command.place, location, &command.destination)? {
+        match lost::check_for_loss(selection, outbox, &command.destination)? {
             LossCheckOutcome::Lost(failure) if hints::has_several_outboxes() => return Err(failure.about(location)),
             LossCheckOutcome::Lost(failure) => return Err(failure),
             LossCheckOutcome::Accepted(loss) => {
@@ -267,6 +293,7 @@ fn shows_relay(problems: &[HealthProblem]) -> bool {
 fn print_backlogs(
     command: &DrainCommand,
     files: &[(OutboxLocation, DestinationBacklog)],
+    unreadable: &[String],
     done: bool,
     paused: bool,
 ) -> Result<(), CommandError> {
@@ -279,12 +306,16 @@ fn print_backlogs(
                 document
             })
             .collect();
-        return output::json(&serde_json::json!({ "done": done, "paused": paused, "outboxes": backlog }));
+        let mut answer = serde_json::json!({ "done": done, "paused": paused, "outboxes": backlog });
+        if !unreadable.is_empty() {
+            answer["unreadable"] = unreadable.into();
+        }
+        return output::json(&answer);
     }
     let name = harmless(&command.destination);
     let mut out = BufferedStdout::new();
     for (location, backlog) in files {
-        let name = output::outbox_prefix(location, files.len() > 1) + &name;
+        let name = output::outbox_prefix(location, files.len() + unreadable.len() > 1) + &name;
         let DeliveryProgress { until, acked, retrying, waiting } = backlog.progress;
         if backlog.is_done() && waiting == 0 {
             out.line(format_args!("{name} has settled all events up to {until}"))?;
@@ -305,7 +336,7 @@ fn print_backlogs(
         }
     }
     if paused {
-        out.line(format_args!("paused {name}"))?;
+        out.line(format_args!("{} {name}", command.hands.would("paused", "would pause")))?;
     }
     out.flush()
 }

@@ -18,7 +18,7 @@ use crate::args::OutboxArgs;
 use crate::events::InputVersion;
 use crate::failure::CommandError;
 use crate::output;
-use crate::places::OutboxSelection;
+use crate::places::OutboxSource;
 use crate::telemetry::TelemetryGuard;
 
 mod input;
@@ -130,7 +130,7 @@ fn header(text: &str) -> Result<(String, String), String> {
 
 /// Writes what was given.
 pub(crate) fn run(command: &EnqueueCommand) -> Result<(), CommandError> {
-    let place = command.place.load(LoadPurpose::Look)?;
+    let place = command.place.source(LoadPurpose::Look)?;
     if let Some(file) = &command.jsonl {
         return lines::run(command, &place, file);
     }
@@ -167,11 +167,7 @@ pub(crate) fn run(command: &EnqueueCommand) -> Result<(), CommandError> {
     }
 }
 
-fn written(
-    command: &EnqueueCommand,
-    place: &OutboxSelection,
-    event: &NewEvent,
-) -> Result<EnqueueOutcome, CommandError> {
+fn written(command: &EnqueueCommand, place: &OutboxSource, event: &NewEvent) -> Result<EnqueueOutcome, CommandError> {
     let location = place.outbox_for(command.app.as_deref(), event.topic())?;
     let mut producer = open::writer(&location, place.makes_files())?;
     one(&mut *producer, event).map_err(|failure| failure.about(&location))
@@ -185,7 +181,7 @@ fn one(producer: &mut dyn Producer, event: &NewEvent) -> Result<EnqueueOutcome, 
 }
 
 impl EnqueueCommand {
-    fn event(&self, place: &OutboxSelection) -> Result<NewEvent, CommandError> {
+    fn event(&self, place: &OutboxSource) -> Result<NewEvent, CommandError> {
         let topic = self.topic.clone().ok_or_else(|| {
             CommandError::user("no topic", "give --topic NAME, or --jsonl FILE for events from a file")
         })?;
@@ -228,7 +224,7 @@ impl EnqueueCommand {
     }
 }
 
-impl OutboxSelection {
+impl OutboxSource {
     /// Whether outbox files that do not exist are made: those of a `db_dir` belong to litepost alone.
     fn makes_files(&self) -> bool {
         matches!(self, Self::Config(config) if config.apps.iter().any(|app| matches!(app.outbox, AppOutbox::Folder(_))))

@@ -1,25 +1,24 @@
 //! `litepost forget`: takes a destination out of the outbox file that nobody delivers to any more.
 //!
-//! Invariant: a destination of the configuration is not forgotten in a file that it takes, since its relay would begin it anew.
+//! Invariant: a destination of the configuration is forgotten in a file that it takes only if a flag selects the file, and with a warning.
 
 use clap::Args;
 
 use litepost_core::Seq;
-use litepost_relay::config::{LoadPurpose, OutboxFile};
+use litepost_relay::config::{Config, OutboxFile};
 use litepost_relay::rename::{former_taker, last_applied};
-use litepost_relay::stores::OutboxLocation;
 use litepost_store::health::HealthFinding;
 use litepost_store::lanes::DestinationFilter;
-use litepost_store::operations::{Operation, OperationOutcome};
+use litepost_store::operations::{ForgetReport, Operation, OperationOutcome};
 use litepost_store::routing::is_taking_over;
 use litepost_store::status::{self, DestinationCondition};
 
 use crate::args::OutboxArgs;
 use crate::failure::CommandError;
 use crate::operation_args::{self, AuditArgs, HandoverArgs};
-use crate::output::{self, BufferedStdout, harmless};
-use crate::places::OutboxSelection;
-use crate::report;
+use crate::output::{self, ProgressLines, harmless};
+use crate::places::{OutboxSelection, SelectedOutbox};
+use crate::{file_loop, report, store};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -31,7 +30,8 @@ and count toward max_pending. Afterwards they are never delivered to it. If you 
 a new destination and receives every event still in the log, unless `start` is set.
 
 With db_dir, a destination that is still configured is forgotten only in the files of tables that
-have moved to another destination. Forgetting a replica also removes its triggers.
+have moved to another destination. With --database FILE, it is reset in that file, and receives the
+events in the log again. Forgetting a replica also removes its triggers.
 
 The command is refused while another destination on the same database needs this one's state to skip
 statements that are already applied.";
@@ -59,61 +59,121 @@ pub(crate) struct ForgetCommand {
 /// Forgets.
 pub(crate) fn run(command: &ForgetCommand) -> Result<(), CommandError> {
     let name = &command.destination;
-    let files = operation_args::files_of(&command.place, name)?;
-    let place = command.place.load_usable(LoadPurpose::Look)?;
-    let outboxes = place.outboxes();
-    let has_it = |location: &OutboxLocation| {
-        let of_file = outboxes.iter().filter(|outbox| outbox.location() == *location);
-        of_file.flat_map(|outbox| &outbox.routes).any(|(destination, _)| *destination.name == **name)
+    let selection = command.place.load_with_settings()?;
+    let outboxes = files_to_forget(&selection, name)?;
+    if !command.reapply {
+        selection
+            .warn_of_missing_settings("it is not checked whether another destination would apply statements again");
+    }
+
+    // The tables of a `db_dir` depend on each other, so none is changed if one is refused.
+    let check = |outbox: &SelectedOutbox| {
+        check_guards(command, &selection, outbox).map_err(|failure| failure.about(&outbox.location))
     };
-    let (taken, files): (Vec<_>, Vec<_>) = files.into_iter().partition(has_it);
-    if let Some(location) = taken.first().filter(|_| files.is_empty()) {
-        return Err(CommandError::user(
-            format!("{} is still in the configuration", harmless(name)),
-            "remove it and run `litepost reload`; otherwise the relay would register it again",
-        )
-        .about(location));
-    }
-    for outbox in outboxes.iter().filter(|outbox| !command.reapply && files.contains(&outbox.location())) {
-        check_moved_table(name, &place, outbox).map_err(|failure| failure.about(&outbox.location()))?;
-        check_successors(command, outbox).map_err(|failure| failure.about(&outbox.location()))?;
-    }
+    outboxes.iter().copied().filter(|outbox| outbox.is_table()).try_for_each(check)?;
+
     let mut done = Vec::new();
-    for location in &files {
-        command.hands.run(location, command.taking, &Operation::Forget { destination: name.clone() }, |outcome| {
-            if let OperationOutcome::Forgotten(forgotten) = outcome {
-                done.push(forgotten);
+    let mut lines = ProgressLines::default();
+    let results = file_loop::run(&selection, &outboxes, |outbox| {
+        if !outbox.is_table() {
+            check(outbox)?;
+        }
+        Ok(forget(command, outbox, |gone| {
+            if !command.json {
+                lines.print(describe(command, &gone) + &output::outbox_suffix(&outbox.location, outboxes.len() > 1));
             }
-        })?;
-        let is_replica =
-            litepost_relay::replica::progress(location.name())?.iter().any(|found| found.destination == *name);
-        if is_replica && litepost_replicate::is_fenced(location.name(), name)? {
-            crate::replicas::warn_of_lifted_fence(name);
+            done.push(gone);
+        })?)
+    });
+
+    results.with_partial_work(!done.is_empty()).finish(|results| {
+        if command.json {
+            return output::json(
+                &results.add_to(serde_json::json!({ "dry_run": command.hands.dry_run, "forgotten": done })),
+            );
         }
-        if is_replica && !command.hands.dry_run {
-            litepost_replicate::remove(location.name(), name)?;
+        lines.finish()
+    })
+}
+
+/// The files that the destination no longer takes. If it takes all that a flag selects, it is reset in those.
+fn files_to_forget<'a>(selection: &'a OutboxSelection, name: &str) -> Result<Vec<&'a SelectedOutbox>, CommandError> {
+    let (taken, others): (Vec<_>, Vec<_>) =
+        selection.of_destination(name)?.into_iter().partition(|outbox| outbox.route(name).is_some());
+    let Some(first_taken) = taken.first() else { return Ok(others) };
+
+    let still_configured = format!("{} is still in the configuration", harmless(name));
+    match (selection.config(), others.is_empty()) {
+        (Some(_), true) => {
+            let hint = "remove it and run `litepost reload`; otherwise the relay would register it again";
+            Err(CommandError::user(still_configured, hint).about(&first_taken.location))
+        }
+        (Some(_), false) => Ok(others),
+        (None, true) => {
+            report::say(&format!(
+                "warning: {still_configured}, so this resets it: a relay registers it as a new destination, and sends \
+                 it every event in the log again, unless `start` is set"
+            ));
+            Ok(taken)
+        }
+        (None, false) => {
+            let kept = output::count(taken.len(), "file");
+            report::say(&format!("note: {still_configured}, and keeps its state in the {kept} that it takes"));
+            Ok(others)
         }
     }
-    if command.json {
-        return output::json(&serde_json::json!({ "dry_run": command.hands.dry_run, "forgotten": done }));
+}
+
+fn forget(
+    command: &ForgetCommand,
+    SelectedOutbox { location, .. }: &SelectedOutbox,
+    mut on_forgotten: impl FnMut(ForgetReport),
+) -> Result<(), CommandError> {
+    let name = &command.destination;
+    // In PostgreSQL, only events with a position are counted as pending.
+    store::try_sequence_events(location);
+    command.hands.run(location, command.taking, &Operation::Forget { destination: name.clone() }, |outcome| {
+        if let OperationOutcome::Forgotten(forgotten) = outcome {
+            on_forgotten(forgotten);
+        }
+    })?;
+
+    let is_replica = litepost_relay::replica::progress(location.name())?.iter().any(|found| found.destination == *name);
+    if is_replica && litepost_replicate::is_fenced(location.name(), name)? {
+        crate::replicas::warn_of_lifted_fence(name);
     }
-    let mut out = BufferedStdout::new();
-    for gone in done {
-        out.line(format_args!(
-            "{} {}, which had settled events up to {}; up to {} later events will not be delivered to it",
-            command.hands.would("forgot", "would forget"),
-            harmless(name),
-            gone.acked,
-            gone.events
-        ))?;
+    if is_replica && !command.hands.dry_run {
+        litepost_replicate::remove(location.name(), name)?;
     }
-    out.flush()
+    Ok(())
+}
+
+fn describe(command: &ForgetCommand, gone: &ForgetReport) -> String {
+    format!(
+        "{} {}, which had settled events up to {}; up to {} later events will not be delivered to it",
+        command.hands.would("forgot", "would forget"),
+        harmless(&command.destination),
+        gone.acked,
+        gone.events
+    )
+}
+
+/// Fails if another destination of the configuration needs this one's state, unless `--reapply` is given.
+fn check_guards(
+    command: &ForgetCommand,
+    selection: &OutboxSelection,
+    outbox: &SelectedOutbox,
+) -> Result<(), CommandError> {
+    let (Some(config), Some(file), false) = (selection.settings(), &outbox.configured, command.reapply) else {
+        return Ok(());
+    };
+    check_moved_table(&command.destination, config, file)?;
+    check_successors(command, file, |successor| ledger_position(command, selection, outbox, successor))
 }
 
 /// Fails if the table has moved between a `writer_class` and a built-in type, where no ledger prevents repeats.
-fn check_moved_table(old: &str, place: &OutboxSelection, outbox: &OutboxFile) -> Result<(), CommandError> {
-    let OutboxSelection::Config(config) = place else { return Ok(()) };
-    for (new, _) in &outbox.routes {
+fn check_moved_table(old: &str, config: &Config, outbox: &OutboxFile) -> Result<(), CommandError> {
+    for (new, _) in outbox.routes.iter().filter(|(new, _)| *new.name != *old) {
         if former_taker(config, outbox, new)?.is_some_and(|taker| taker == old) {
             return Err(CommandError::user(
                 format!("{} would receive statements that {} may have delivered", new.name, harmless(old)),
@@ -125,10 +185,14 @@ fn check_moved_table(old: &str, place: &OutboxSelection, outbox: &OutboxFile) ->
 }
 
 /// Fails if a configured destination would apply statements that the forgotten one has applied to the same database.
-fn check_successors(command: &ForgetCommand, outbox: &OutboxFile) -> Result<(), CommandError> {
+fn check_successors(
+    command: &ForgetCommand,
+    outbox: &OutboxFile,
+    ledger_position: impl Fn(&str) -> Result<Option<Seq>, CommandError>,
+) -> Result<(), CommandError> {
     let (old, state) = (&command.destination, outbox.location().store().stored_state()?);
     for successor in super::locate::routing(outbox).iter().filter(|routing| routing.statements_only) {
-        if !is_taking_over(&*state, old, successor, Seq(i64::MAX))? {
+        if successor.destination == *old || !is_taking_over(&*state, old, successor, Seq(i64::MAX))? {
             continue;
         }
         let (old_name, new) = (harmless(old), &successor.destination);
@@ -141,7 +205,7 @@ fn check_successors(command: &ForgetCommand, outbox: &OutboxFile) -> Result<(), 
                 ),
             ));
         }
-        match ledger_position(command, outbox, new) {
+        match ledger_position(new) {
             Ok(Some(last)) if is_taking_over(&*state, old, successor, last)? => {
                 return Err(CommandError::user(
                     format!("{new} has not caught up, and would reapply statements of {old_name} to the same database"),
@@ -190,10 +254,13 @@ fn has_yet_to_inherit(old: &str, successor: &DestinationFilter, outbox: &OutboxF
 }
 
 /// How far the forgotten destination has applied events in the database of `successor`. Only this step reads secrets.
-fn ledger_position(command: &ForgetCommand, outbox: &OutboxFile, successor: &str) -> Result<Option<Seq>, CommandError> {
-    let files = command.place.load_usable(LoadPurpose::Deliver)?.outboxes();
-    let mut routes = files.iter().filter(|file| file.location() == outbox.location()).flat_map(|file| &file.routes);
-    let Some((successor, _)) = routes.find(|(destination, _)| *destination.name == *successor) else { return Ok(None) };
+fn ledger_position(
+    command: &ForgetCommand,
+    selection: &OutboxSelection,
+    selected: &SelectedOutbox,
+    successor: &str,
+) -> Result<Option<Seq>, CommandError> {
+    let Some((outbox, successor)) = selection.connect_route(selected, successor)? else { return Ok(None) };
     operation_args::asking(last_applied(outbox, &command.destination, successor))?
         .map_err(|error| CommandError::user(error.to_string(), "repair the destination"))
 }

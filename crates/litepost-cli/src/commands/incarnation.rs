@@ -100,8 +100,9 @@ struct EpochChangeOutput {
 /// Adopts.
 pub(crate) fn adopt(AdoptCommand { place, how }: &AdoptCommand) -> Result<(), CommandError> {
     let in_directory = place.directory_or_file().map(|directory| directory.join("*.db"));
-    let place = place.load(LoadPurpose::Look)?;
-    if let Some(files) = place.matches()? {
+    let mut place = place.load(LoadPurpose::Look)?;
+    if place.expand_pattern()?.is_some() {
+        let files: Vec<_> = place.files().iter().map(|location| location.name().to_owned()).collect();
         return pattern::adopt_copies(&files, how);
     }
     let patterns = place.patterns().map(|(_, pattern)| pattern).chain(in_directory.as_deref());
@@ -125,9 +126,9 @@ pub(crate) fn fast_forward(command: &FastForwardCommand) -> Result<(), CommandEr
 
 /// The only outbox of `place`. Among several, only the operator knows which one was restored.
 fn only(place: &OutboxSelection, hint: &str) -> Result<OutboxLocation, CommandError> {
+    place.warn_of_unreadable();
     let mut files = place.files();
-    let subject =
-        if matches!(place, OutboxSelection::Config(_)) { "the configuration names" } else { "the directory has" };
+    let subject = if place.config().is_some() { "the configuration names" } else { "the directory has" };
     match files.pop() {
         Some(location) if files.is_empty() => Ok(location),
         Some(_) => Err(CommandError::user(format!("{subject} several outboxes"), hint)),

@@ -4,16 +4,16 @@
 
 use litepost::{LedgerProblem, VerifyProblem};
 use litepost_core::{DeliveryStop, Seq};
-use litepost_relay::config::{Destination, LoadPurpose, OutboxFile};
+use litepost_relay::config::{Destination, OutboxFile};
 use litepost_relay::remote::{self, RemoteLoss};
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::ledger::LaneHistory;
 use litepost_store::lineage::{self, OutboxLineage};
 use litepost_store::routing::undelivered;
 
-use crate::args::OutboxArgs;
 use crate::failure::CommandError;
 use crate::output::harmless;
+use crate::places::{OutboxSelection, SelectedOutbox};
 use crate::{operation_args, report, store};
 
 pub(super) enum LossCheckOutcome {
@@ -33,34 +33,16 @@ pub(super) fn has_ledger(location: &OutboxLocation, destination: &str) -> Result
     Ok(lanes.iter().any(|lane| lane.destination == destination && lane.ledger))
 }
 
-/// Whether a configured outbox is the one at `location`, however their paths are spelled.
-pub(super) fn is_same_outbox(outbox: &OutboxFile, location: &OutboxLocation) -> bool {
-    let path = location.name();
-    let is_same_file = || {
-        outbox
-            .path
-            .canonicalize()
-            .is_ok_and(|outbox_path| path.canonicalize().is_ok_and(|other_path| outbox_path == other_path))
-    };
-    outbox.path == path || (outbox.path.file_name() == path.file_name() && is_same_file())
-}
-
-/// Connects to the destination, and asks whether it has lost confirmed events of the outbox at `location`.
+/// Connects to the destination, and asks whether it has lost confirmed events of an outbox.
 pub(super) fn check_for_loss(
-    outbox_args: &OutboxArgs,
-    location: &OutboxLocation,
+    selection: &OutboxSelection,
+    selected: &SelectedOutbox,
     destination_name: &str,
 ) -> Result<LossCheckOutcome, CommandError> {
-    let Ok(selection) = outbox_args.load(LoadPurpose::Deliver) else { return Ok(LossCheckOutcome::Unknown) };
-    let outboxes = selection.outboxes();
+    let Ok(Some((outbox, destination))) = selection.connect_route(selected, destination_name) else {
+        return Ok(LossCheckOutcome::Unknown);
+    };
     let name = harmless(destination_name);
-    let Some(outbox) = outboxes.iter().find(|outbox| is_same_outbox(outbox, location)) else {
-        return Ok(LossCheckOutcome::Unknown);
-    };
-    let Some((destination, _)) = outbox.routes.iter().find(|(destination, _)| *destination.name == *destination_name)
-    else {
-        return Ok(LossCheckOutcome::Unknown);
-    };
 
     // `asking` blocks on the future. The outer error is the runtime's, and the inner one the store's.
     let ledger_loss = operation_args::asking(remote::lost(outbox, destination))??;

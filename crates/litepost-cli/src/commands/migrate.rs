@@ -21,7 +21,6 @@ use serde::Serialize;
 use crate::args::OutboxArgs;
 use crate::failure::CommandError;
 use crate::output::{self, BufferedStdout};
-use crate::places::OutboxSelection;
 use crate::report;
 
 const EXAMPLES: &str = "\
@@ -104,17 +103,17 @@ pub(crate) fn run(command: &MigrateCommand) -> Result<(), CommandError> {
         ));
     }
     let (mut all, mut failed) = (Vec::new(), false);
-    for path in place.unreadable() {
+    for path in place.unreadable_files() {
         report::error(
-            &format!("{} cannot be read", path.display()),
+            &format!("{path} cannot be read"),
             "run `litepost preflight` for details; the file was not changed",
         );
         failed = true;
     }
     let outboxes = place.outboxes();
-    let byte_limits = if let OutboxSelection::Config(config) = &place { config.byte_limits() } else { Vec::new() };
-    let declared = if let OutboxSelection::Config(config) = &place { config.changes() } else { HashMap::new() };
-    let is_database = !matches!(place, OutboxSelection::Config(_));
+    let byte_limits = if let Some(config) = place.config() { config.byte_limits() } else { Vec::new() };
+    let declared = if let Some(config) = place.config() { config.changes() } else { HashMap::new() };
+    let is_database = place.config().is_none();
     if let Some(table) =
         command.snapshot.iter().find(|table| !is_database && !declared.values().any(|all| declares(all, table)))
     {
@@ -134,7 +133,7 @@ pub(crate) fn run(command: &MigrateCommand) -> Result<(), CommandError> {
             .map_err(|failure| failure.about(&location))
         {
             Ok(done) => all.push(done),
-            Err(failure) if matches!(place, OutboxSelection::Database(_)) => return Err(failure),
+            Err(failure) if place.database().is_some() => return Err(failure),
             // The other files are none of this one's business.
             Err(failure) => {
                 report::failure(&failure);

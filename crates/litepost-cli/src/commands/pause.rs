@@ -3,13 +3,16 @@
 //! Invariant: when `pause` has answered, nothing of what it names leaves until `resume`, whatever restarts in between.
 
 use clap::Args;
-use litepost_relay::config::LoadPurpose;
-use litepost_store::operations::{Operation, OperationOutcome, OperationScope};
+use litepost_relay::stores::OutboxLocation;
+use litepost_store::operations::{Operation, OperationOutcome, OperationScope, PauseRecord};
+use serde_json::json;
 
 use crate::args::OutboxArgs;
 use crate::failure::CommandError;
-use crate::operation_args::{self, AuditArgs, HandoverArgs, ScopeArgs};
-use crate::{output, report};
+use crate::file_loop::{self, FileResults, NotDone};
+use crate::operation_args::{AuditArgs, HandoverArgs, ScopeArgs};
+use crate::places::OutboxSelection;
+use crate::{output, report, store};
 
 const PAUSE: &str = "\
 Examples:
@@ -58,69 +61,98 @@ struct PauseArgs {
 
 /// Pauses.
 pub(crate) fn pause(PauseCommand { flow: command }: &PauseCommand) -> Result<(), CommandError> {
-    let (place, scope) = (&command.place, command.of.scope());
-    let new = pause_everywhere(place, &command.destination, &scope, &command.hands, command.taking)?;
+    let selection = command.place.load_with_settings()?;
+    let scope = command.of.scope();
+    let (results, new) = pause_everywhere(&selection, &command.destination, &scope, &command.hands, command.taking)?;
     let own_app = command.destination.split_once('.').map(|(app, _)| app);
-    if let Some((_, pattern)) = place.load(LoadPurpose::Look)?.patterns().find(|(app, _)| Some(*app) == own_app) {
+    if let Some((_, pattern)) = selection.patterns().find(|(app, _)| Some(*app) == own_app) {
         report::say(&format!("note: files of {} that are created later are not paused", pattern.display()));
     }
-    if command.json {
-        return output::json(&serde_json::json!({ "dry_run": command.hands.dry_run, "paused": true, "new": new }));
-    }
-    let what = command.of.words(&command.destination);
-    if new {
-        output::line(format_args!("{} {what}", command.hands.would("paused", "would pause")))
-    } else {
-        output::line(format_args!("{what} was already paused"))
-    }
+
+    results.finish(|results| {
+        if command.json {
+            let answer = json!({ "dry_run": command.hands.dry_run, "paused": results.is_complete(), "new": new });
+            return output::json(&results.add_to(answer));
+        }
+        let what = command.of.words(&command.destination);
+        if new || !results.is_complete() {
+            output::line(format_args!("{} {what}{}", command.hands.would("paused", "would pause"), results.extent()))
+        } else {
+            output::line(format_args!("{what} was already paused"))
+        }
+    })
 }
 
 /// Pauses in every outbox file that knows the destination; whether anything was not paused before.
 pub(crate) fn pause_everywhere(
-    place: &OutboxArgs,
+    selection: &OutboxSelection,
     destination: &str,
     scope: &OperationScope,
     hands: &AuditArgs,
     taking: HandoverArgs,
-) -> Result<bool, CommandError> {
+) -> Result<(FileResults, bool), CommandError> {
     let operation = Operation::Pause { destination: destination.into(), scope: scope.clone() };
-    operation_args::check_operation(place, &operation)?;
-    let mut new = false;
+    selection.check_operation(&operation)?;
+
     // A later table of a `db_dir` would overtake an earlier one that was paused before it.
-    for location in operation_args::files_of(place, destination)?.into_iter().rev() {
-        hands.run(&location, taking, &operation, |outcome| new |= matches!(outcome, OperationOutcome::Paused(true)))?;
-    }
-    Ok(new)
+    let mut outboxes = selection.of_destination(destination)?;
+    outboxes.reverse();
+
+    let mut new = false;
+    let results = file_loop::run(selection, &outboxes, |outbox| {
+        let record = |outcome| new |= matches!(outcome, OperationOutcome::Paused(true));
+        Ok(hands.run(&outbox.location, taking, &operation, record)?)
+    });
+    Ok((results, new))
 }
 
 /// Resumes.
 pub(crate) fn resume(ResumeCommand { flow: command }: &ResumeCommand) -> Result<(), CommandError> {
-    let (place, scope) = (&command.place, command.of.scope());
-    let lines = resume_everywhere(place, &command.destination, &scope, &command.hands, command.taking)?;
-    if command.json {
-        return output::json(&serde_json::json!({ "dry_run": command.hands.dry_run, "resumed": true, "lines": lines }));
-    }
-    let what = command.of.words(&command.destination);
-    output::line(format_args!(
-        "{} {what}; keys or topics released: {lines}",
-        command.hands.would("resumed", "would resume")
-    ))
+    let selection = command.place.load_with_settings()?;
+    let scope = command.of.scope();
+    let (results, lines) = resume_everywhere(&selection, &command.destination, &scope, &command.hands, command.taking)?;
+
+    results.finish(|results| {
+        if command.json {
+            let answer = json!({ "dry_run": command.hands.dry_run, "resumed": results.is_complete(), "lines": lines });
+            return output::json(&results.add_to(answer));
+        }
+        output::line(format_args!(
+            "{} {}{}; keys or topics released: {lines}",
+            command.hands.would("resumed", "would resume"),
+            command.of.words(&command.destination),
+            results.extent()
+        ))
+    })
 }
 
 /// Resumes in every outbox file where it is paused; it is an error when it is in none. Answers how many lines flow again.
 pub(crate) fn resume_everywhere(
-    place: &OutboxArgs,
+    selection: &OutboxSelection,
     destination: &str,
     scope: &OperationScope,
     hands: &AuditArgs,
     taking: HandoverArgs,
-) -> Result<usize, CommandError> {
+) -> Result<(FileResults, usize), CommandError> {
     let operation = Operation::Resume { destination: destination.into(), scope: scope.clone() };
     let mut lines = 0;
-    hands.run_where_possible(&operation_args::files_of(place, destination)?, taking, &operation, |outcome| {
-        if let OperationOutcome::Resumed(resumed) = outcome {
-            lines += resumed.lines;
+    let results = file_loop::run(selection, &selection.of_destination(destination)?, |outbox| {
+        let result = hands.run_or_skip(&outbox.location, taking, &operation, |outcome| {
+            if let OperationOutcome::Resumed(resumed) = outcome {
+                lines += resumed.lines;
+            }
+        });
+        match result {
+            // The pause of an unfinished command is refused too, and remains.
+            Err(NotDone::Skipped(refusal)) if is_paused(&outbox.location, destination, scope)? => Err(refusal.into()),
+            result => result,
         }
-    })?;
-    Ok(lines)
+    });
+    Ok((results, lines))
+}
+
+fn is_paused(location: &OutboxLocation, destination: &str, scope: &OperationScope) -> Result<bool, CommandError> {
+    let pauses = store::read(location, |snapshot| snapshot.pauses())?;
+    let is_whole_pause = |pause: &PauseRecord| pause.destination == destination && pause.kind == "destination";
+    Ok(*scope == OperationScope::Destination && pauses.iter().any(is_whole_pause))
 }

@@ -58,7 +58,7 @@ pub(crate) fn run(command: &PreflightCommand) -> Result<(), CommandError> {
         .files()
         .into_iter()
         .filter(OutboxLocation::exists)
-        .chain(place.unreadable().iter().cloned().map(OutboxLocation::File))
+        .chain(place.unreadable_files())
         .map(|location| check_schema(&location))
         .collect();
     if command.json {

@@ -3,22 +3,18 @@
 //! A running relay prunes by itself. Invariant: only what the guards in the database allow goes, in small transactions, so
 //! that producers need not wait.
 
-use std::collections::HashMap;
-use std::path::PathBuf;
-
 use clap::Args;
 use litepost::lanes::{CheckpointMode, LaneStore, RetentionPolicy};
 use litepost_core::Millis;
-use litepost_relay::config::LoadPurpose;
+use litepost_relay::config::App;
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::{LaneWrite, StoreError};
 use serde::Serialize;
 
 use crate::args::OutboxArgs;
-use crate::clock;
 use crate::failure::CommandError;
-use crate::output::{self, BufferedStdout};
-use crate::places::OutboxSelection;
+use crate::output::{self, ProgressLines};
+use crate::{clock, file_loop, store};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -69,60 +65,74 @@ struct PruneOutput {
 
 /// Prunes every file that was named.
 pub(crate) fn run(command: &PruneCommand) -> Result<(), CommandError> {
-    let place = command.place.load_usable(LoadPurpose::Look)?;
-    let outboxes = place.outboxes();
-    let unrouted = if let OutboxSelection::Config(config) = &place { config.retain_unrouted() } else { HashMap::new() };
+    let selection = command.place.load_with_settings()?;
+    if !command.now {
+        selection.warn_of_missing_settings("`retain` and `retain_rows` do not apply");
+    }
+    let mut outboxes = selection.distinct();
+    outboxes.retain(|outbox| {
+        outbox.location.exists() || outbox.configured.as_ref().is_none_or(|file| file.table.is_none())
+    });
+
     let mut all = Vec::new();
-    for location in place.files() {
-        let outbox = outboxes.iter().find(|outbox| outbox.location() == location);
-        if outbox.is_some_and(|outbox| outbox.table.is_some()) && !location.exists() {
-            continue;
-        }
-        let configured = outbox.map(|outbox| outbox.policy.retention());
-        let keep = match configured {
+    let mut lines = ProgressLines::default();
+    let results = file_loop::run(&selection, &outboxes, |outbox| {
+        let keep = match outbox.configured.as_ref().map(|file| file.policy.retention()) {
             Some(keep) if command.now => RetentionPolicy { retain_ms: None, retain_rows: None, ..keep },
             Some(keep) => keep,
             None => RetentionPolicy { retain_receipts_ms: Some(RECEIPTS_MS), ..RetentionPolicy::default() },
         };
-        all.push(one(&location, keep, &unrouted, command.vacuum).map_err(|failure| failure.about(&location))?);
-    }
-    if command.json {
-        return output::json(&serde_json::json!({ "databases": all }));
-    }
-    let mut out = BufferedStdout::new();
-    for done in all {
-        let pruned = format!("{}: {} pruned", done.database, output::count(done.pruned, "event"));
-        let room = match (done.can_shrink, done.freed_bytes, done.free_bytes) {
-            (Some(true), Some(freed), _) => format!(", {} freed", output::size(freed)),
-            (Some(false), _, Some(free)) if free > 0 => format!(
-                "; {} are free in the file, which cannot shrink incrementally (see `litepost prune --help`)",
-                output::size(free)
-            ),
-            _ => String::new(),
-        };
-        out.line(format_args!("{pruned}{room}"))?;
-    }
-    out.flush()
+        let location = &outbox.location;
+        store::warn_if_copy(location);
+        let done =
+            one(location, keep, selection.app_of(outbox), command.vacuum).map_err(|failure| failure.about(location))?;
+        if !command.json {
+            lines.print(describe(&done));
+        }
+        all.push(done);
+        Ok(())
+    });
+
+    results.finish(|results| {
+        if command.json {
+            output::json(&results.add_to(serde_json::json!({ "databases": all })))
+        } else {
+            lines.finish()
+        }
+    })
+}
+
+fn describe(done: &PruneOutput) -> String {
+    let pruned = format!("{}: {} pruned", done.database, output::count(done.pruned, "event"));
+    let room = match (done.can_shrink, done.freed_bytes, done.free_bytes) {
+        (Some(true), Some(freed), _) => format!(", {} freed", output::size(freed)),
+        (Some(false), _, Some(free)) if free > 0 => format!(
+            "; {} are free in the file, which cannot shrink incrementally (see `litepost prune --help`)",
+            output::size(free)
+        ),
+        _ => String::new(),
+    };
+    format!("{pruned}{room}")
 }
 
 fn one(
     location: &OutboxLocation,
     keep: RetentionPolicy,
-    unrouted: &HashMap<PathBuf, Option<i64>>,
+    app: Option<&App>,
     vacuum: bool,
 ) -> Result<PruneOutput, CommandError> {
     if vacuum {
-        crate::store::require_sqlite(location, "--vacuum")?;
+        store::require_sqlite(location, "--vacuum")?;
     }
     let database = location.to_string();
-    let unrouted = unrouted.get(location.name());
+    let unrouted = app.map(App::retain_unrouted_ms);
     let mut store = match location {
         OutboxLocation::File(path) => LaneStore::open(path)?,
         #[cfg(feature = "postgres")]
         OutboxLocation::Postgres(outbox) => {
             let store = outbox.store();
             let mut lanes = litepost_store::Store::lanes(&store)?;
-            unrouted.map_or(Ok(()), |keep_ms| store.set_retain_unrouted(*keep_ms))?;
+            unrouted.map_or(Ok(()), |keep_ms| store.set_retain_unrouted(keep_ms))?;
             let pruned = prune(&mut *lanes, keep, |_| Ok(()))?;
             store.reclaim()?;
             return Ok(PruneOutput { database, pruned, freed_bytes: None, free_bytes: None, can_shrink: None });
@@ -130,7 +140,7 @@ fn one(
     };
     store.keep_reserve()?;
     store.drop_stale_statistics()?;
-    unrouted.map_or(Ok(()), |keep_ms| store.set_retain_unrouted(*keep_ms))?;
+    unrouted.map_or(Ok(()), |keep_ms| store.set_retain_unrouted(keep_ms))?;
     let pruned = prune(&mut store, keep, |store| store.checkpoint(CheckpointMode::Passive).map(drop))?;
     let vacuumed = if vacuum { Some(store.vacuum()?) } else { None };
     store.keep_reserve()?;

@@ -5,13 +5,17 @@
 use clap::Args;
 use litepost_relay::config::{Destination, LoadPurpose, OutboxFile};
 use litepost_relay::rename::{RenameError, rename};
+use litepost_store::StoreError;
 use litepost_store::operations::{Operator, destinations};
 use serde_json::json;
 
+use crate::args::OutboxArgs;
 use crate::failure::CommandError;
+use crate::file_loop::{self, NotDone};
 use crate::operation_args::{self, AuditArgs, HandoverArgs};
-use crate::output::{self, BufferedStdout, harmless};
-use crate::places;
+use crate::output::{self, ProgressLines, harmless};
+use crate::places::SelectedOutbox;
+use crate::store;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -44,11 +48,59 @@ pub(crate) struct RenameCommand {
 
 /// Moves the delivery state of each matching destination to its new name, in every outbox, and prints the results.
 pub(crate) fn run(command: &RenameCommand) -> Result<(), CommandError> {
-    let files = places::config(command.config.as_deref(), LoadPurpose::Deliver)?.files();
-    let routes = files.iter().flat_map(|file| file.routes.iter().map(move |(destination, _)| (file, destination)));
-    let renames: Vec<_> = routes
-        .filter_map(|(file, destination)| Some((file, old_name_of(command, destination)?, destination)))
-        .collect();
+    let outbox_args = OutboxArgs { config: command.config.clone(), ..OutboxArgs::default() };
+    let selection = outbox_args.load_usable(LoadPurpose::Deliver)?;
+    let mut outboxes: Vec<_> = selection.each_outbox().iter().collect();
+    outboxes.retain(|outbox| !renames_in(command, outbox).is_empty());
+    check_renames(command, &outboxes)?;
+    let is_any_unreadable = !selection.unreadable_beside(&outboxes).is_empty();
+    outboxes.retain(|outbox| outbox.location.exists());
+
+    let audit = &command.hands;
+    let mut entries = Vec::new();
+    let mut lines = ProgressLines::default();
+    let results = file_loop::run(&selection, &outboxes, |outbox| {
+        store::warn_if_copy(&outbox.location);
+        for (file, old_name, destination) in renames_in(command, outbox) {
+            let Some(is_changed) = rename_in_outbox(command, file, &old_name, destination)? else { continue };
+            let new_name = &*destination.name;
+            let database = file.path.to_string_lossy();
+            entries.push(json!({ "database": database, "from": old_name, "to": new_name, "changed": is_changed }));
+            if !command.json {
+                let verb = if is_changed { audit.would("renamed", "would rename") } else { "already renamed" };
+                lines.print(format_args!("{verb} {} to {new_name} in {database}", harmless(&old_name)));
+            }
+        }
+        Ok(())
+    });
+    if entries.is_empty() && results.is_complete() {
+        let message = format!("no outbox of {} knows {}", harmless(&command.new), harmless(&command.old));
+        return Err(CommandError::user(message, "check the old name; `litepost status` lists the destinations"));
+    }
+
+    results.with_partial_work(!entries.is_empty()).finish(|results| {
+        if command.json {
+            return output::json(&results.add_to(json!({ "dry_run": audit.dry_run, "renamed": entries })));
+        }
+        lines.finish()
+    })?;
+    // The relay would not deliver from a file that keeps the old name.
+    if is_any_unreadable { Err(CommandError::Finding) } else { Ok(()) }
+}
+
+/// The destinations of `outbox` that the command is about, each with its file and its old name.
+fn renames_in<'a>(
+    command: &RenameCommand,
+    outbox: &'a SelectedOutbox,
+) -> Vec<(&'a OutboxFile, String, &'a Destination)> {
+    let routes =
+        outbox.configured.iter().flat_map(|file| file.routes.iter().map(move |(destination, _)| (file, destination)));
+    routes.filter_map(|(file, destination)| Some((file, old_name_of(command, destination)?, destination))).collect()
+}
+
+/// Fails unless the configuration allows the renames.
+fn check_renames(command: &RenameCommand, outboxes: &[&SelectedOutbox]) -> Result<(), CommandError> {
+    let renames: Vec<_> = outboxes.iter().flat_map(|outbox| renames_in(command, outbox)).collect();
     if renames.is_empty() {
         let message = format!("the configuration has no destination {}", harmless(&command.new));
         return Err(CommandError::user(
@@ -69,34 +121,7 @@ pub(crate) fn run(command: &RenameCommand) -> Result<(), CommandError> {
             format!("keep its name, or run `litepost forget {}`; the tables are then copied again", harmless(old_name)),
         ));
     }
-
-    let mut results = Vec::new();
-    for (file, old_name, destination) in renames.iter().filter(|(file, ..)| file.location().exists()) {
-        let outcome = rename_in_outbox(command, file, old_name, destination)
-            .map_err(|failure| failure.about(&file.location()))?;
-        if let Some(is_changed) = outcome {
-            results.push((file, old_name, &*destination.name, is_changed));
-        }
-    }
-    if results.is_empty() {
-        let message = format!("no outbox of {} knows {}", harmless(&command.new), harmless(&command.old));
-        return Err(CommandError::user(message, "check the old name; `litepost status` lists the destinations"));
-    }
-
-    let audit = &command.hands;
-    if command.json {
-        let entries = results.iter().map(|(file, old_name, new_name, is_changed)| {
-            json!({ "database": file.path.to_string_lossy(), "from": old_name, "to": new_name, "changed": is_changed })
-        });
-        return output::json(&json!({ "dry_run": audit.dry_run, "renamed": entries.collect::<Vec<_>>() }));
-    }
-
-    let mut out = BufferedStdout::new();
-    for (file, old_name, new_name, is_changed) in results {
-        let verb = if is_changed { audit.would("renamed", "would rename") } else { "already renamed" };
-        out.line(format_args!("{verb} {} to {new_name} in {}", harmless(old_name), file.path.display()))?;
-    }
-    out.flush()
+    Ok(())
 }
 
 /// The old name of `destination`, if the command is about it.
@@ -117,34 +142,39 @@ fn rename_in_outbox(
     file: &OutboxFile,
     old_name: &str,
     destination: &Destination,
-) -> Result<Option<bool>, CommandError> {
+) -> Result<Option<bool>, NotDone> {
     let RenameCommand { hands: audit, taking: handover, .. } = command;
+    let about = |error: StoreError| CommandError::from(error).about(&file.location());
     let mut operator = audit.open(&file.location(), *handover)?;
-    if !has_destination(&operator, old_name)? {
-        return Ok(operator.has_renamed(old_name, &destination.name)?.then_some(false));
+    if !has_destination(&operator, old_name).map_err(about)? {
+        return Ok(operator.has_renamed(old_name, &destination.name).map_err(about)?.then_some(false));
     }
 
     // Without a ledger under the new name, the old one is not moved, so it must not be needed any more.
     let has_ledger = destination.factory.remembers();
     if !has_ledger {
-        litepost_store::routing::check_ledger_change(&*file.location().store().stored_state()?, old_name, has_ledger)?;
+        let state = file.location().store().stored_state().map_err(about)?;
+        litepost_store::routing::check_ledger_change(&*state, old_name, has_ledger).map_err(about)?;
     }
 
     // A relay that was killed holds its lanes until its lease has run out.
-    operator = operator.outlast_leases(old_name)?;
+    operator = operator.outlast_leases(old_name).map_err(about)?;
     let rename_future = rename(&mut operator, file, old_name, destination, audit.dry_run);
     // Blocks on the future in a temporary runtime.
     match operation_args::asking(rename_future)? {
         Ok(()) => Ok(Some(true)),
-        Err(RenameError::Store(error)) => Err(error.into()),
+        Err(RenameError::Store(error)) => Err(about(error).into()),
         Err(error) => {
-            Err(CommandError::user(harmless(&error.to_string()), "repair the destination and run this command again"))
+            let hint = "repair the destination and run this command again";
+            Err(NotDone::FailsEverywhere(
+                CommandError::user(harmless(&error.to_string()), hint).about(&file.location()),
+            ))
         }
     }
 }
 
 /// Whether `name` is registered in the outbox, or is the old name in an unfinished rename.
-fn has_destination(operator: &Operator, name: &str) -> Result<bool, CommandError> {
+fn has_destination(operator: &Operator, name: &str) -> Result<bool, StoreError> {
     let (registered_names, unfinished_renames) =
         operator.read(|snapshot| Ok((destinations(snapshot)?, snapshot.unfinished_renames()?)))?;
     Ok(registered_names.iter().any(|registered_name| registered_name == name)

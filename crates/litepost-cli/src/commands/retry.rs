@@ -3,13 +3,15 @@
 //! Invariant: it works with or without a running relay, in every outbox file that knows the destination.
 
 use clap::Args;
+use litepost_relay::stores::OutboxLocation;
 use litepost_store::operations::{Operation, OperationOutcome, RetryReport};
 
 use crate::args::OutboxArgs;
-use crate::event_name;
 use crate::failure::CommandError;
-use crate::operation_args::{self, AuditArgs, HandoverArgs};
+use crate::file_loop::{self, FileResults};
+use crate::operation_args::{AuditArgs, HandoverArgs};
 use crate::output::{self, BufferedStdout, harmless};
+use crate::{event_name, places};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -45,11 +47,13 @@ pub(crate) struct RetryCommand {
 /// Makes a destination's blocked keys due for another attempt now, and prints how many are due or still held.
 pub(crate) fn run(command: &RetryCommand) -> Result<(), CommandError> {
     let RetryCommand { place: outbox_args, taking: handover, hands: audit, .. } = command;
-    let mut locations = operation_args::files_of(outbox_args, &command.destination)?;
+    let selection = outbox_args.load_with_settings()?;
+    let mut outboxes = selection.of_destination(&command.destination)?;
     let mut seq = None;
     if let Some(id_or_position) = &command.seq {
+        let locations = places::locations(&outboxes);
         let (location, event_seq) = event_name::resolve_event(id_or_position, &locations, Some(&command.destination))?;
-        locations = vec![location];
+        outboxes.retain(|outbox| outbox.location == location);
         seq = Some(event_seq);
     }
 
@@ -62,21 +66,32 @@ pub(crate) fn run(command: &RetryCommand) -> Result<(), CommandError> {
             total.paused |= report.paused;
         }
     };
-    if command.key.is_some() {
-        // The key need not be in every outbox, so this fails only if all of them refuse.
-        audit.run_where_possible(&locations, *handover, &operation, add_to_total)?;
-    } else {
-        locations.iter().try_for_each(|location| audit.run(location, *handover, &operation, &mut add_to_total))?;
-    }
+    let results = file_loop::run(&selection, &outboxes, |outbox| {
+        if command.key.is_some() {
+            // The key need not be in every outbox, so this fails only if all of them refuse.
+            audit.run_or_skip(&outbox.location, *handover, &operation, &mut add_to_total)
+        } else {
+            Ok(audit.run(&outbox.location, *handover, &operation, &mut add_to_total)?)
+        }
+    });
+    results.finish(|results| print_total(command, &total, results, &places::locations(&outboxes)))
+}
 
+fn print_total(
+    command: &RetryCommand,
+    total: &RetryReport,
+    results: &FileResults,
+    locations: &[OutboxLocation],
+) -> Result<(), CommandError> {
+    let audit = &command.hands;
     if command.json {
-        return output::json(&serde_json::json!({ "dry_run": audit.dry_run, "retried": total }));
+        return output::json(&results.add_to(serde_json::json!({ "dry_run": audit.dry_run, "retried": total })));
     }
 
     let name = harmless(&command.destination);
     let mut out = BufferedStdout::new();
     let verb = audit.would("retrying", "would retry");
-    out.line(format_args!("{verb} {name}; blocked keys that are due now: {}", total.keys))?;
+    out.line(format_args!("{verb} {name}{}; blocked keys that are due now: {}", results.extent(), total.keys))?;
     if total.held > 0 {
         out.line(format_args!(
             "keys still held by a dead letter or a pause: {}; see `litepost resume --help`",

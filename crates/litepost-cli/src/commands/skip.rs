@@ -11,18 +11,19 @@ use litepost::connection::{self, AccessMode};
 use litepost::schema::SchemaState;
 use litepost::sqloutbox::SqloutboxRowStatus;
 use litepost_core::Seq;
-use litepost_relay::config::LoadPurpose;
+use litepost_relay::config::OutboxFile;
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::operations::{Operation, OperationOutcome};
 
 use super::lost::{self, LossCheckOutcome};
 use super::status::stuck::{self, StuckRow};
 use crate::args::OutboxArgs;
-use crate::event_name;
 use crate::failure::CommandError;
 use crate::listing::JsonList;
-use crate::operation_args::{self, AuditArgs, HandoverArgs, ScopeArgs};
-use crate::output::{self, BufferedStdout, harmless};
+use crate::operation_args::{AuditArgs, HandoverArgs, ScopeArgs};
+use crate::output::{self, BufferedStdout, ProgressLines, harmless};
+use crate::places::{self, OutboxSelection, SelectedOutbox};
+use crate::{event_name, file_loop};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -82,25 +83,56 @@ pub(crate) fn run(command: &SkipCommand) -> Result<(), CommandError> {
     // `meant` finds the positions; until then, only their presence matters.
     let seqs = vec![Seq::ZERO; command.seqs.len()];
     let named = operation(command, command.destination.clone().unwrap_or_default(), seqs);
-    operation_args::check_operation(&command.place, &named)?;
-    let stuck = stuck_rows(command)?;
-    if at_sqloutbox(command, &stuck)? {
+    let selection = command.place.load_with_settings()?;
+    selection.check_operation(&named)?;
+    if command.namespace.is_some() {
+        selection.warn_of_missing_settings("the destinations of the table are not known");
+    }
+    let stuck = stuck_rows(command, &selection)?;
+    if at_sqloutbox(command, &selection, &stuck)? {
         return Ok(());
     }
+
+    let mut outboxes = Vec::new();
+    let mut operations: BTreeMap<OutboxLocation, Vec<Operation>> = BTreeMap::new();
+    let by_location: BTreeMap<_, _> =
+        selection.distinct().into_iter().map(|outbox| (&outbox.location, outbox)).collect();
+    for (location, operation) in meant(command, &selection, &named, &stuck)? {
+        outboxes.extend(by_location.get(&location).copied().filter(|_| !operations.contains_key(&location)));
+        operations.entry(location).or_default().push(operation);
+    }
+
     let (mut list, mut skipped, mut holes) = (JsonList::new("skipped"), 0, Vec::new());
-    for (location, operation) in meant(command, &named, &stuck)? {
-        command.hands.run(&location, command.taking, &operation, |outcome| match outcome {
-            OperationOutcome::Skipped(seqs) => {
-                skipped += seqs.len();
-                list.extend(seqs.iter().filter(|_| command.json).map(|seq| seq.0.into()));
-            }
-            OperationOutcome::HolesAccepted(accepted) => holes.extend(accepted),
-            _ => {}
-        })?;
-    }
-    if command.json {
-        return list.finish(serde_json::json!({ "dry_run": command.hands.dry_run, "holes": holes }));
-    }
+    let results = file_loop::run(&selection, &outboxes, |outbox| {
+        for operation in &operations[&outbox.location] {
+            command.hands.run(&outbox.location, command.taking, operation, |outcome| match outcome {
+                OperationOutcome::Skipped(seqs) => {
+                    skipped += seqs.len();
+                    list.extend(seqs.iter().filter(|_| command.json).map(|seq| seq.0.into()));
+                }
+                OperationOutcome::HolesAccepted(accepted) => holes.extend(accepted),
+                _ => {}
+            })?;
+        }
+        Ok(())
+    });
+
+    results.with_partial_work(skipped > 0).finish(|results| {
+        if command.json {
+            return list
+                .finish(results.add_to(serde_json::json!({ "dry_run": command.hands.dry_run, "holes": holes })));
+        }
+        print_skipped(command, skipped, &holes, &results.extent())
+    })
+}
+
+/// `extent` is that of [`file_loop::FileResults::extent`].
+fn print_skipped(
+    command: &SkipCommand,
+    skipped: usize,
+    holes: &[(Seq, Seq)],
+    extent: &str,
+) -> Result<(), CommandError> {
     let mut out = BufferedStdout::new();
     for (first, last) in holes {
         out.line(format_args!(
@@ -109,10 +141,10 @@ pub(crate) fn run(command: &SkipCommand) -> Result<(), CommandError> {
         ))?;
     }
     if !command.hole && skipped == 0 {
-        out.line("nothing to skip: no such event is pending, or it is already marked")?;
+        out.line(format_args!("nothing to skip{extent}: no such event is pending, or it is already marked"))?;
     } else if !command.hole {
         out.line(format_args!(
-            "{} {}; those routed to the destination become dead letters when their turn comes",
+            "{} {}{extent}; those routed to the destination become dead letters when their turn comes",
             command.hands.would("skipped", "would skip"),
             output::count(skipped, "event")
         ))?;
@@ -130,54 +162,61 @@ fn operation(command: &SkipCommand, destination: String, seqs: Vec<Seq>) -> Oper
 fn accept_loss(command: &SkipCommand) -> Result<(), CommandError> {
     let destination = command.destination.as_deref().unwrap_or_default();
     let operation = Operation::AcceptLoss { destination: destination.into() };
-    let mut out = BufferedStdout::new();
+    let selection = command.place.load_for_loss()?;
+    selection.warn_of_missing_settings("the destination is not asked whether it has lost events");
+
+    let mut lines = ProgressLines::default();
     let mut all = Vec::new();
-    let (outbox_args, config_args) = command.place.split_off_config();
-    for location in operation_args::files_of(&outbox_args, destination)? {
-        let prefix = output::outbox_prefix(&location, crate::hints::has_several_outboxes());
-        if is_intact(&config_args, &location, destination)? {
+    let results = file_loop::run(&selection, &selection.of_destination(destination)?, |outbox| {
+        let prefix = output::outbox_prefix(&outbox.location, crate::hints::has_several_outboxes());
+        let name = harmless(destination);
+        if is_intact(&selection, outbox, destination)? {
             if !command.json {
-                out.line(format_args!(
-                    "{prefix}nothing to accept: {} has lost no confirmed events",
-                    harmless(destination)
-                ))?;
+                lines.print(format_args!("{prefix}nothing to accept: {name} has lost no confirmed events"));
             }
-            continue;
+            return Ok(());
         }
-        command.hands.run(&location, command.taking, &operation, |outcome| {
-            if let OperationOutcome::LossAccepted(confirmed) = outcome {
-                all.push(confirmed);
+
+        Ok(command.hands.run(&outbox.location, command.taking, &operation, |outcome| {
+            let OperationOutcome::LossAccepted(confirmed) = outcome else { return };
+            all.push(confirmed);
+            if !command.json {
+                let verb = command.hands.would("accepted", "would accept");
+                lines.print(format_args!(
+                    "{prefix}{verb} that {name} may be missing confirmed events up to {confirmed}"
+                ));
             }
-        })?;
-        if let Some(confirmed) = all.last().filter(|_| !command.json) {
-            out.line(format_args!(
-                "{prefix}{} that {} may be missing confirmed events up to {confirmed}",
-                command.hands.would("accepted", "would accept"),
-                harmless(destination)
-            ))?;
+        })?)
+    });
+
+    results.finish(|results| {
+        if command.json {
+            return output::json(&results.add_to(serde_json::json!({ "dry_run": command.hands.dry_run, "lost": all })));
         }
-    }
-    if command.json {
-        return output::json(&serde_json::json!({ "dry_run": command.hands.dry_run, "lost": all }));
-    }
-    out.flush()
+        lines.finish()
+    })
 }
 
 /// Whether no loss is stored, and the destination shows none. If it cannot be asked, the operator is believed.
-fn is_intact(config_args: &OutboxArgs, location: &OutboxLocation, destination: &str) -> Result<bool, CommandError> {
-    Ok(lost::has_ledger(location, destination)?
-        && !crate::store::read(location, |snapshot| snapshot.has_lost_data(destination))?
-        && matches!(lost::check_for_loss(config_args, location, destination)?, LossCheckOutcome::Intact))
+fn is_intact(selection: &OutboxSelection, outbox: &SelectedOutbox, destination: &str) -> Result<bool, CommandError> {
+    Ok(lost::has_ledger(&outbox.location, destination)?
+        && !crate::store::read(&outbox.location, |snapshot| snapshot.has_lost_data(destination))?
+        && matches!(lost::check_for_loss(selection, outbox, destination)?, LossCheckOutcome::Intact))
 }
 
 /// The operation for each file; `named` is the one that the arguments give.
 fn meant(
     command: &SkipCommand,
+    selection: &OutboxSelection,
     named: &Operation,
     stuck: &[StuckRow],
 ) -> Result<Vec<(OutboxLocation, Operation)>, CommandError> {
     if let (Some(namespace), Some(seq)) = (&command.namespace, command.seq) {
-        return if stuck.is_empty() { of_namespace(command, namespace, seq) } else { of_stuck(command, stuck) };
+        return if stuck.is_empty() {
+            of_namespace(command, selection, namespace, seq)
+        } else {
+            Ok(of_stuck(command, selection, stuck))
+        };
     }
     if command.destination.is_none() || command.namespace.is_some() || command.seq.is_some() {
         return Err(CommandError::user(
@@ -187,7 +226,7 @@ fn meant(
     }
     named.validate()?;
     let destination = command.destination.as_deref().unwrap_or_default();
-    let files = operation_args::files_of(&command.place, destination)?;
+    let files = places::locations(&selection.of_destination(destination)?);
     if let Some(name) = &command.up_to {
         let (location, last) = event_name::resolve_event(name, &files, None)?;
         let (destination, scope) = (destination.to_owned(), command.of.scope());
@@ -212,43 +251,50 @@ fn meant(
 
 /// The rows that `status` shows under this table and number. They take precedence, because sqloutbox's numbers, positions in
 /// the log and the tables of other apps can all coincide.
-fn stuck_rows(command: &SkipCommand) -> Result<Vec<StuckRow>, CommandError> {
+fn stuck_rows(command: &SkipCommand, selection: &OutboxSelection) -> Result<Vec<StuckRow>, CommandError> {
     let (Some(namespace), Some(seq)) = (&command.namespace, command.seq) else { return Ok(Vec::new()) };
-    let place = command.place.load_usable(LoadPurpose::Look)?;
-    let others =
-        place.outboxes().into_iter().filter(|file| file.table.as_ref().is_some_and(|table| table != namespace));
-    let others: Vec<PathBuf> = others.map(|file| file.path).collect();
-    let mut rows = stuck::find_rows(&place, |path| !others.contains(path))?;
+    let mut rows = stuck::find_rows(selection.each_outbox().iter().filter(|outbox| may_have_table(outbox, namespace)))?;
     rows.retain(|stuck| stuck.row.namespace == *namespace && stuck.row.seq == seq);
     Ok(rows)
 }
 
+/// False for the file of another table.
+fn may_have_table(outbox: &SelectedOutbox, namespace: &str) -> bool {
+    outbox.configured.as_ref().and_then(|file| file.table.as_ref()).is_none_or(|table| table == namespace)
+}
+
+/// The configured outboxes that may have this table.
+fn files_of_table<'a>(
+    selection: &'a OutboxSelection,
+    namespace: &'a str,
+) -> impl Iterator<Item = (&'a OutboxLocation, &'a OutboxFile)> {
+    let outboxes = selection.each_outbox().iter().filter(move |outbox| may_have_table(outbox, namespace));
+    outboxes.filter_map(|outbox| Some((&outbox.location, outbox.configured.as_ref()?)))
+}
+
 /// Skips stuck rows of the log where they are stuck, and at every other configured destination of their table.
-fn of_stuck(command: &SkipCommand, stuck: &[StuckRow]) -> Result<Vec<(OutboxLocation, Operation)>, CommandError> {
-    let outboxes = command.place.load_usable(LoadPurpose::Look)?.outboxes();
+fn of_stuck(
+    command: &SkipCommand,
+    selection: &OutboxSelection,
+    stuck: &[StuckRow],
+) -> Vec<(OutboxLocation, Operation)> {
     let mut meant = BTreeSet::new();
     for StuckRow { database, row, .. } in stuck {
-        let routes = outboxes.iter().filter(|outbox| outbox.path == *database).flat_map(|outbox| &outbox.routes);
+        let files = files_of_table(selection, &row.namespace).filter(|(location, _)| location.name() == database);
+        let routes = files.flat_map(|(_, file)| &file.routes);
         let takers = routes.filter(|(destination, _)| destination.takes(&row.namespace));
         for name in takers.map(|(destination, _)| destination.name.to_string()).chain(row.destination.clone()) {
             meant.extend(row.position.map(|position| (OutboxLocation::File(database.clone()), name.clone(), position)));
         }
     }
-    Ok(meant
-        .into_iter()
-        .map(|(location, name, position)| (location, operation(command, name, vec![position])))
-        .collect())
+    meant.into_iter().map(|(location, name, position)| (location, operation(command, name, vec![position]))).collect()
 }
 
 /// A row that the relay has not taken over is skipped where it is; false when there is none.
-fn at_sqloutbox(command: &SkipCommand, stuck: &[StuckRow]) -> Result<bool, CommandError> {
+fn at_sqloutbox(command: &SkipCommand, selection: &OutboxSelection, stuck: &[StuckRow]) -> Result<bool, CommandError> {
     let (Some(namespace), Some(seq)) = (&command.namespace, command.seq) else { return Ok(false) };
     let paths: Vec<PathBuf> = if stuck.is_empty() {
-        let outboxes = command.place.load_usable(LoadPurpose::Look)?.outboxes().into_iter();
-        outboxes
-            .filter(|file| file.table.as_ref().is_none_or(|table| table == namespace))
-            .map(|file| file.path)
-            .collect()
+        files_of_table(selection, namespace).map(|(location, _)| location.name().to_owned()).collect()
     } else {
         stuck.iter().filter(|stuck| stuck.row.position.is_none()).map(|stuck| stuck.database.clone()).collect()
     };
@@ -286,28 +332,27 @@ fn at_sqloutbox(command: &SkipCommand, stuck: &[StuckRow]) -> Result<bool, Comma
 /// sqloutbox names a table and a number; its rows carry that number in a header.
 fn of_namespace(
     command: &SkipCommand,
+    selection: &OutboxSelection,
     namespace: &str,
     seq: i64,
 ) -> Result<Vec<(OutboxLocation, Operation)>, CommandError> {
-    let outboxes = command.place.load_usable(LoadPurpose::Look)?.outboxes();
     let mut meant = Vec::new();
-    for outbox in outboxes.iter().filter(|outbox| outbox.table.as_deref().is_none_or(|table| table == namespace)) {
+    for (location, outbox) in files_of_table(selection, namespace) {
         let takers = outbox.routes.iter().filter(|(destination, _)| destination.takes(namespace));
         let names: Vec<String> = takers.map(|(destination, _)| destination.name.to_string()).collect();
-        if names.is_empty() || !outbox.location().exists() {
+        if names.is_empty() || !location.exists() {
             continue;
         }
         let connection =
-            connection::open(crate::store::require_sqlite(&outbox.location(), "--namespace")?, AccessMode::ReadOnly)?;
+            connection::open(crate::store::require_sqlite(location, "--namespace")?, AccessMode::ReadOnly)?;
         if litepost::schema::version(&connection)? == SchemaState::Absent
             && litepost::sqloutbox::is_present(&connection)?
         {
             continue;
         }
-        litepost::schema::require_known(&connection)
-            .map_err(|error| CommandError::from(error).about(&outbox.location()))?;
+        litepost::schema::require_known(&connection).map_err(|error| CommandError::from(error).about(location))?;
         if let Some(found) = litepost::sqloutbox::position_of(&connection, namespace, seq)? {
-            meant.extend(names.into_iter().map(|name| (outbox.location(), operation(command, name, vec![found]))));
+            meant.extend(names.into_iter().map(|name| (location.clone(), operation(command, name, vec![found]))));
         }
     }
     if meant.is_empty() {

@@ -68,8 +68,8 @@ pub(crate) fn run(command: &StatusCommand) -> Result<(), CommandError> {
     let mut patterns = PatternStatuses::expand(&mut place)?;
     let (mut survey, mut notes) = (StatusCollector::new(&place), StatusNotes::default());
     let (mut has_read, mut failed_apps) = (false, Vec::new());
-    for (location, configured) in place.each_outbox() {
-        let (file, configured) = (ReadOnlyStore::new(location), configured.as_ref());
+    for outbox in place.each_outbox() {
+        let (file, configured) = (ReadOnlyStore::new(outbox.location.clone()), outbox.configured.as_ref());
         if patterns.skip_if_unreadable(&file, configured) {
             continue;
         }
@@ -102,8 +102,8 @@ pub(crate) fn run(command: &StatusCommand) -> Result<(), CommandError> {
         status_rows::find_holds(&mut rows)?;
         print_status(&rows, &notes, &patterns)?;
     }
-    for path in place.unreadable() {
-        report::error(&format!("{} cannot be read", path.display()), "see `litepost verify`");
+    for path in place.unreadable_files() {
+        report::error(&format!("{path} cannot be read"), "see `litepost verify`");
     }
     report_all(failures)?;
     if place.unreadable().is_empty() && !skipped { Ok(()) } else { Err(CommandError::Finding) }

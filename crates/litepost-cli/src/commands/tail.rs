@@ -83,7 +83,7 @@ pub(crate) fn run(command: &TailCommand) -> Result<(), CommandError> {
     crate::platform::raise_descriptor_limit(None);
     let filter = TailFilter::new(command)?;
     for pattern in &command.topic {
-        crate::operation_args::check(&command.place, litepost_store::operations::CommandSelector::Pattern(pattern))?;
+        place.check_selector(litepost_store::operations::CommandSelector::Pattern(pattern))?;
     }
     // Before the first look: what is written after it is heard of.
     let watched: Vec<_> = files.iter().filter_map(OutboxLocation::file).map(ToOwned::to_owned).collect();
@@ -100,12 +100,15 @@ pub(crate) fn run(command: &TailCommand) -> Result<(), CommandError> {
     if logs.is_empty() {
         return Err(CommandError::user("there is no outbox file yet", "enqueue an event, or run `litepost migrate`"));
     }
-    let mut out = BufferedStdout::new();
+    let mut out = BufferedStdout::until_closed();
     let mut after = Vec::new();
     for reader in &mut logs {
         after.push(reader.print_existing(command.lines.0, from, &mut out)?);
     }
     out.flush()?;
+    if !command.follow {
+        note_cut_list(&mut logs, &after, command.lines.0, from)?;
+    }
     let is_filtered = command.key.is_some() || !command.topic.is_empty() || command.preview.is_some();
     if !out.has_lines() && !command.follow && !command.json && is_filtered {
         crate::report::say(&format!("no event matches\n  hint: {}", super::locate::KEEP_HISTORY));
@@ -116,6 +119,26 @@ pub(crate) fn run(command: &TailCommand) -> Result<(), CommandError> {
         },
         None => Ok(()),
     }
+}
+
+/// Says so if `--lines` has left out events that match. `after` has the last position seen in each log.
+fn note_cut_list(
+    logs: &mut [LogPrinter<'_>],
+    after: &[Seq],
+    most: usize,
+    from: Option<Seq>,
+) -> Result<(), CommandError> {
+    for (log, &last_seen) in logs.iter_mut().zip(after).filter(|_| most < usize::MAX) {
+        let (start, end, part) = match from {
+            Some(_) => (last_seen, log.log.head()?, "first"),
+            None => (Seq::ZERO, log.begin_of_last(last_seen, most)?, "last"),
+        };
+        if log.has_match(start, end)? {
+            crate::report::say(&format!("showing the {part} {most}; use --lines all to see the others"));
+            break;
+        }
+    }
+    Ok(())
 }
 
 /// Reads `--from`. An event's id also narrows `files` to its outbox.
@@ -162,6 +185,19 @@ impl LogPrinter<'_> {
         let begin = self.begin_of_last(head, most)?;
         self.show(begin, head, most, out)?;
         Ok(head)
+    }
+
+    /// Whether an event behind `after` up to `until` passes the filter.
+    fn has_match(&mut self, mut after: Seq, until: Seq) -> Result<bool, CommandError> {
+        while after < until {
+            let chunk = self.log.read_after(after, CHUNK_EVENTS, CHUNK_BYTES)?;
+            let Some(last) = chunk.events().last() else { break };
+            after = last.seq;
+            if chunk.events().iter().any(|event| event.seq <= until && self.passes(event)) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// The position before the last `most` events that pass the filter.

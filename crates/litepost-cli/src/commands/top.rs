@@ -25,7 +25,7 @@ use crate::args::OutboxArgs;
 use crate::clock;
 use crate::failure::CommandError;
 use crate::operation_args::{AuditArgs, HandoverArgs};
-use crate::places::OutboxSelection;
+use crate::places::{OutboxSelection, OutboxSource};
 use crate::status_rows;
 
 const EXAMPLES: &str = "\
@@ -74,7 +74,7 @@ pub(crate) fn run(command: &TopCommand) -> Result<(), CommandError> {
     // A mistake is told before the screen is taken.
     let rows = status_rows::read_all(&place)?;
     let quiet = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-    let mut screen = ScreenState::new(named(command, &place), command.every, !command.no_color && !quiet);
+    let mut screen = ScreenState::new(named(&place), command.every, !command.no_color && !quiet);
     let began = clock::start();
     screen.take(ScreenInput::Looked { rows: Ok(rows), at: Duration::ZERO });
 
@@ -84,7 +84,7 @@ pub(crate) fn run(command: &TopCommand) -> Result<(), CommandError> {
     let stop = crate::stop::flag_on_signal(crate::platform::StopSignals::listen_with_hangup);
     let mut terminal = RawTerminal::take()?;
     let (every, from_looks) = (command.every, inputs.clone());
-    std::thread::spawn(move || watch(&place, every, began, &nudges, &from_looks));
+    std::thread::spawn(move || watch(place, every, began, &nudges, &from_looks));
     let hand = ActionRunner { place: command.place.clone(), taking: command.taking, hands: command.hands.clone() };
     std::thread::spawn(move || hand.work(&todo, &inputs, &again));
 
@@ -92,20 +92,18 @@ pub(crate) fn run(command: &TopCommand) -> Result<(), CommandError> {
 }
 
 /// What is watched, for the first line.
-fn named(command: &TopCommand, place: &OutboxSelection) -> String {
-    let name = match place {
-        OutboxSelection::Database(location) => location.to_string(),
-        OutboxSelection::Folder(..) => {
-            command.place.directory_or_file().map(|folder| folder.display().to_string()).unwrap_or_default()
-        }
-        OutboxSelection::Config(config) => config.source.name(),
+fn named(place: &OutboxSelection) -> String {
+    let name = match &place.source {
+        OutboxSource::Database(location) => location.to_string(),
+        OutboxSource::Folder(folder) => folder.display().to_string(),
+        OutboxSource::Config(config) => config.source.name(),
     };
     crate::output::harmless(&name)
 }
 
 /// Looks again and again, and at once when a deed is done.
 fn watch(
-    place: &OutboxSelection,
+    mut place: OutboxSelection,
     every: Duration,
     began: std::time::Instant,
     nudges: &Receiver<()>,
@@ -116,7 +114,8 @@ fn watch(
             return;
         }
         weak_spot("looking");
-        let rows = status_rows::read_all(place).map_err(|failure| error_line(&failure));
+        let rows =
+            place.list_again().and_then(|()| status_rows::read_all(&place)).map_err(|failure| error_line(&failure));
         if inputs.send(ScreenInput::Looked { rows, at: began.elapsed() }).is_err() {
             return;
         }
@@ -143,9 +142,11 @@ impl ActionRunner {
     fn act(&self, deed: &OperatorAction) -> Result<String, CommandError> {
         weak_spot("doing");
         let (whole, hands) = (OperationScope::Destination, &self.hands);
+        let selection = self.place.load_with_settings()?;
         Ok(match deed {
             OperatorAction::Pause(name) => {
-                let new = pause::pause_everywhere(&self.place, name, &whole, hands, self.taking)?;
+                let (results, new) = pause::pause_everywhere(&selection, name, &whole, hands, self.taking)?;
+                results.into_result()?;
                 if new {
                     format!("{} {name}", hands.would("paused", "would pause"))
                 } else {
@@ -153,7 +154,8 @@ impl ActionRunner {
                 }
             }
             OperatorAction::Resume(name) => {
-                pause::resume_everywhere(&self.place, name, &whole, hands, self.taking)?;
+                let (results, _) = pause::resume_everywhere(&selection, name, &whole, hands, self.taking)?;
+                results.into_result()?;
                 format!("{} {name}", hands.would("resumed", "would resume"))
             }
         })
@@ -165,9 +167,7 @@ fn error_line(failure: &CommandError) -> String {
         CommandError::User { message, hint } | CommandError::Unexpected { message, hint } if !hint.is_empty() => {
             format!("{message} ({hint})")
         }
-        CommandError::User { message, .. } | CommandError::Unexpected { message, .. } => message.clone(),
-        CommandError::Config(error) | CommandError::Deployment(error) => error.to_string(),
-        CommandError::Finding | CommandError::BrokenPipe => String::new(),
+        _ => failure.message(),
     }
 }
 

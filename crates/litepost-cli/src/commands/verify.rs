@@ -72,10 +72,10 @@ pub(crate) fn run(command: &VerifyCommand) -> Result<(), CommandError> {
     let place = command.place.load_as_sqloutbox(purpose)?;
     let (mut rows, mut failed) = (Vec::new(), false);
     // A file that cannot be read is one whose events are lost, until somebody has looked.
-    for location in files(&place).into_iter().chain(place.unreadable().iter().cloned().map(OutboxLocation::File)) {
+    for location in files(&place).into_iter().chain(place.unreadable_files()) {
         match verify_outbox(command, &place, &location) {
             Ok(row) => rows.push(row),
-            Err(failure) if matches!(place, OutboxSelection::Database(_)) => return Err(failure),
+            Err(failure) if place.database().is_some() => return Err(failure),
             // The other files are none of this one's business.
             Err(failure) => {
                 report::failure(&failure);

@@ -2,6 +2,7 @@
 
 use clap::Args;
 use litepost_core::Millis;
+use litepost_relay::config::LoadPurpose;
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::browse::{self, EventPreview, WaitReason, WaitingEvent, WaitingListPosition};
 
@@ -10,7 +11,7 @@ use crate::args::OutboxArgs;
 use crate::failed_events::{self, AttemptLimits, DetailTable};
 use crate::failure::CommandError;
 use crate::output::{self, BufferedStdout, harmless};
-use crate::{operation_args, report, store};
+use crate::{places, report, store};
 
 pub(crate) const BLOCKED_HELP: &str = "\
 Examples:
@@ -48,12 +49,12 @@ pub(crate) struct WaitingListArgs {
 /// Lists the events that wait for this reason.
 pub(crate) fn run(command: &WaitingListArgs, reason: WaitReason) -> Result<(), CommandError> {
     let destination = command.destination.as_deref();
-    let outbox_args = &command.place;
-    let locations = match destination {
-        Some(name) => operation_args::files_of(outbox_args, name)?,
-        None => operation_args::files(outbox_args)?,
-    };
-    let attempt_limits = AttemptLimits::load(outbox_args)?;
+    let selection = command.place.load_usable(LoadPurpose::Look)?;
+    let locations = places::locations(&match destination {
+        Some(name) => selection.of_destination(name)?,
+        None => selection.existing(),
+    });
+    let attempt_limits = AttemptLimits::of(&selection);
 
     let mut rows = Vec::<WaitingRow<'_>>::new();
     let mut total = 0;

@@ -62,6 +62,7 @@ mod rotation;
 mod run;
 mod schema;
 mod servers;
+mod several_files;
 mod sqloutbox;
 mod status;
 mod support;

@@ -248,7 +248,9 @@ fn a_target_that_was_put_back_applies_what_it_lacks() {
     std::fs::copy(place.path("yesterday.db"), place.path("copy.db")).unwrap();
     let stopped = run();
     assert!(stopped.code != 0 && stopped.stderr.contains("litepost rewind shop.copy --lost"), "{stopped:?}");
+    std::fs::rename(place.path("litepost.toml"), place.path("elsewhere.toml")).unwrap();
     let asked = place.bad(1, &["rewind", "shop.copy", "--lost", "--database", "shop.db"]);
+    std::fs::rename(place.path("elsewhere.toml"), place.path("litepost.toml")).unwrap();
     assert!(
         asked.contains("the connection settings of shop.copy are unknown") && asked.contains("--config"),
         "{asked}"

@@ -176,3 +176,25 @@ fn summaries_name_lanes_and_do_not_speak_of_files() {
     shop.url = shop.url.replace("shop:", "shop:wrong");
     assert!(!shop.bad(&["migrate"]).contains("no outbox file"));
 }
+
+#[test]
+fn forget_counts_the_events_that_are_still_in_the_intake() {
+    let shop = Shop::start(FILE);
+    shop.good(&["run", "--until-idle"]);
+    shop.enqueue(1..=20);
+    shop.configure(&FILE.replace("sink.file", "sink.other"));
+
+    assert_eq!(shop.json(&["forget", "shop.file", "--dry-run"])["forgotten"][0]["events"], 20);
+}
+
+#[test]
+fn a_url_on_the_command_line_keeps_its_password_and_gets_the_configured_retention() {
+    let shop = Shop::start(FILE);
+    shop.configure(&format!("retain = '1d'\n{FILE}"));
+    shop.enqueue(1..=3);
+    shop.good(&["run", "--until-idle"]);
+
+    let outdated_url = shop.url.replace(crate::support::PASSWORD, "outdated");
+    shop.write("litepost.toml", &format!("[app.shop]\ndatabase = '{outdated_url}'\nretain = '1d'\n{FILE}"));
+    assert_eq!(shop.json(&["prune", "--database", &shop.url])["databases"][0]["pruned"], 0);
+}

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
+use litepost_relay::config::LoadPurpose;
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::dead::{DeadEvent, DeadFilter, ReplayPreview};
 use litepost_store::operations::{
@@ -16,9 +17,11 @@ use serde_json::json;
 use super::select::{DeadFilterArgs, DeadSelectionArgs};
 use crate::args::OutboxArgs;
 use crate::failure::CommandError;
+use crate::file_loop::{self, FileResults};
 use crate::listing::JsonList;
-use crate::operation_args::{self, AuditArgs, HandoverArgs};
+use crate::operation_args::{AuditArgs, HandoverArgs};
 use crate::output::{self, BufferedStdout};
+use crate::places::{self, OutboxSelection, SelectedOutbox};
 use crate::store;
 
 /// Deliver dead letters again, each to the destination that did not get it.
@@ -142,38 +145,40 @@ pub(super) fn replay(command: &ReplayCommand) -> Result<(), CommandError> {
         preview: ReplayPreview::default(),
         printed: Ok(()),
     };
-    let outcome = match &command.which.by.destination {
-        Some(destination) if command.in_order => replay_in_order(command, destination, &mut replays),
-        _ => replay_in_files(command, &mut replays),
+    let selection = command.place.load_with_settings()?;
+    let results = match &command.which.by.destination {
+        Some(destination) if command.in_order => replay_in_order(command, &selection, destination, &mut replays)?,
+        _ => replay_in_files(command, &selection, &mut replays)?,
     };
-    if outcome.is_err() && replays.count == 0 {
-        return outcome;
-    }
-    outcome.and(summarize(command, replays))
+    results.with_partial_work(replays.count > 0).finish(|results| summarize(command, replays, results))
 }
 
-fn replay_in_files(command: &ReplayCommand, replays: &mut ReplayProgress) -> Result<(), CommandError> {
-    let (letters, locations) = command.which.resolve(operation_args::files(&command.place)?)?;
+fn replay_in_files(
+    command: &ReplayCommand,
+    selection: &OutboxSelection,
+    replays: &mut ReplayProgress,
+) -> Result<FileResults, CommandError> {
+    let (letters, outboxes) = command.which.resolve(selection.existing())?;
     let interval = command.rate.map(|rate| Duration::try_from_secs_f64(1.0 / rate).unwrap_or(Duration::MAX));
     let operation = Operation::Replay { letters, interval };
     operation.validate()?;
-    operation_args::check_operation(&command.place, &operation)?;
+    selection.check_operation(&operation)?;
 
-    for location in locations {
-        command.hands.run(&location, command.taking, &operation, |outcome| {
+    Ok(file_loop::run(selection, &outboxes, |SelectedOutbox { location, .. }| {
+        Ok(command.hands.run(location, command.taking, &operation, |outcome| {
             if let OperationOutcome::Replayed(chunk) = outcome {
-                replays.add(command, &location, &chunk);
+                replays.add(command, location, &chunk);
             }
-        })?;
-    }
-    Ok(())
+        })?)
+    }))
 }
 
 fn replay_in_order(
     command: &ReplayCommand,
+    selection: &OutboxSelection,
     destination: &str,
     replays: &mut ReplayProgress,
-) -> Result<(), CommandError> {
+) -> Result<FileResults, CommandError> {
     let filters = &command.which.by;
     let scope = match (&filters.key, &filters.topic) {
         (Some(key), _) => OperationScope::Key(key.clone()),
@@ -182,45 +187,45 @@ fn replay_in_order(
     };
     let operation = Operation::ReplayInOrder { destination: destination.into(), scope: scope.clone() };
     operation.validate()?;
-    filters.check(&command.place)?;
+    filters.check(selection)?;
 
-    let mut outboxes = operation_args::files(&command.place)?;
+    let mut outboxes = selection.existing();
     if outboxes.len() > 1 {
-        outboxes = operation_args::files_of(&command.place, destination)?;
+        outboxes = selection.of_destination(destination)?;
     }
-    let (letters, mut locations) = command.which.resolve(outboxes)?;
-    if locations.len() > 1 {
-        locations = files_with_letters(locations, destination, &scope, &letters.filter)?;
+    let (letters, mut outboxes) = command.which.resolve(outboxes)?;
+    if outboxes.len() > 1 {
+        outboxes = files_with_letters(outboxes, destination, &scope, &letters.filter)?;
     }
 
-    for location in locations {
+    Ok(file_loop::run(selection, &outboxes, |SelectedOutbox { location, .. }| {
         let left_open =
-            command.hands.run_selected(&location, command.taking, &operation, &letters.filter, |outcome| {
+            command.hands.run_selected(location, command.taking, &operation, &letters.filter, |outcome| {
                 if let OperationOutcome::ReplayedInOrder(report) = outcome {
                     replays.put_back |= report.put_back;
-                    replays.add(command, &location, &report.replayed);
+                    replays.add(command, location, &report.replayed);
                 }
             })?;
         replays.left_open += left_open;
-    }
-    Ok(())
+        Ok(())
+    }))
 }
 
 /// The outboxes that have selected dead letters in `scope`. If none has, one of them, which refuses the replay. Fails if any refuses
 /// the selection, so that none is changed.
-fn files_with_letters(
-    outboxes: Vec<OutboxLocation>,
+fn files_with_letters<'a>(
+    outboxes: Vec<&'a SelectedOutbox>,
     destination: &str,
     scope: &OperationScope,
     selection: &DeadFilter,
-) -> Result<Vec<OutboxLocation>, CommandError> {
+) -> Result<Vec<&'a SelectedOutbox>, CommandError> {
     let mut with_letters = Vec::new();
     let mut other = None;
-    for location in outboxes {
-        if store::read(&location, |state| has_letters_to_replay(state, destination, scope, selection))? {
-            with_letters.push(location);
+    for outbox in outboxes {
+        if store::read(&outbox.location, |state| has_letters_to_replay(state, destination, scope, selection))? {
+            with_letters.push(outbox);
         } else {
-            other = Some(location);
+            other = Some(outbox);
         }
     }
     Ok(if with_letters.is_empty() { other.into_iter().collect() } else { with_letters })
@@ -259,7 +264,7 @@ fn print_replayed(
     out.flush()
 }
 
-fn summarize(command: &ReplayCommand, replays: ReplayProgress) -> Result<(), CommandError> {
+fn summarize(command: &ReplayCommand, replays: ReplayProgress, results: &FileResults) -> Result<(), CommandError> {
     replays.printed?;
     let groups = replays.preview.groups();
     if command.json {
@@ -267,7 +272,7 @@ fn summarize(command: &ReplayCommand, replays: ReplayProgress) -> Result<(), Com
         if replays.left_open > 0 {
             summary["left_open"] = replays.left_open.into();
         }
-        return replays.list.finish(summary);
+        return replays.list.finish(results.add_to(summary));
     }
     let mut out = BufferedStdout::new();
     if !groups.is_empty() {
@@ -288,7 +293,7 @@ fn summarize(command: &ReplayCommand, replays: ReplayProgress) -> Result<(), Com
         ))?,
     }
     match replays.count {
-        0 => out.line("no dead letter matches")?,
+        0 => out.line(format_args!("no dead letter matches{}", results.extent()))?,
         n if replays.put_back => {
             let (replayed, held) = (
                 command.hands.would("replayed", "would be replayed"),
@@ -303,55 +308,68 @@ fn summarize(command: &ReplayCommand, replays: ReplayProgress) -> Result<(), Com
 }
 
 pub(super) fn discard(command: &DiscardCommand) -> Result<(), CommandError> {
-    let (letters, locations) = command.which.resolve(operation_args::files(&command.place)?)?;
+    let selection = command.place.load_with_settings()?;
+    let (letters, outboxes) = command.which.resolve(selection.existing())?;
     let operation = Operation::Discard { letters };
     operation.validate()?;
-    operation_args::check_operation(&command.place, &operation)?;
+    selection.check_operation(&operation)?;
+
     let (mut ids, mut count) = (JsonList::new("discarded"), 0);
-    for location in locations {
-        command.hands.run(&location, HandoverArgs::NONE, &operation, |outcome| {
+    let results = file_loop::run(&selection, &outboxes, |outbox| {
+        Ok(command.hands.run(&outbox.location, HandoverArgs::NONE, &operation, |outcome| {
             if let OperationOutcome::Discarded(chunk) = outcome {
                 count += chunk.len();
                 ids.extend(chunk.iter().filter(|_| command.json).map(|letter| letter.dead_id.into()));
             }
-        })?;
-    }
-    if command.json {
-        return ids.finish(json!({ "dry_run": command.hands.dry_run }));
-    }
-    output::line(crate::hints::complete(&format!(
-        "{} {}; they are kept until you run `litepost dead purge --older-than AGE`",
-        command.hands.would("discarded", "would discard"),
-        output::count(count, "dead letter")
-    )))
+        })?)
+    });
+
+    results.with_partial_work(count > 0).finish(|results| {
+        if command.json {
+            return ids.finish(results.add_to(json!({ "dry_run": command.hands.dry_run })));
+        }
+        output::line(crate::hints::complete(&format!(
+            "{} {}{}; they are kept until you run `litepost dead purge --older-than AGE`",
+            command.hands.would("discarded", "would discard"),
+            output::count(count, "dead letter"),
+            results.extent()
+        )))
+    })
 }
 
 pub(super) fn purge(command: &PurgeCommand) -> Result<(), CommandError> {
+    let selection = command.place.load_with_settings()?;
     let operation = Operation::Purge { filter: command.by.filter(), older_than_ms: command.older_than };
-    operation_args::check_operation(&command.place, &operation)?;
+    selection.check_operation(&operation)?;
+
     let mut purged = 0;
-    for location in operation_args::files(&command.place)? {
-        command.hands.run(&location, HandoverArgs::NONE, &operation, |outcome| {
+    let results = file_loop::run(&selection, &selection.existing(), |outbox| {
+        Ok(command.hands.run(&outbox.location, HandoverArgs::NONE, &operation, |outcome| {
             if let OperationOutcome::Purged(count) = outcome {
                 purged += count;
             }
-        })?;
-    }
-    if command.json {
-        return output::json(&json!({ "dry_run": command.hands.dry_run, "purged": purged }));
-    }
-    output::line(format_args!(
-        "{} {}",
-        command.hands.would("purged", "would purge"),
-        output::count(purged, "dead letter")
-    ))
+        })?)
+    });
+
+    results.finish(|results| {
+        if command.json {
+            return output::json(&results.add_to(json!({ "dry_run": command.hands.dry_run, "purged": purged })));
+        }
+        output::line(format_args!(
+            "{} {}{}",
+            command.hands.would("purged", "would purge"),
+            output::count(purged, "dead letter"),
+            results.extent()
+        ))
+    })
 }
 
 pub(super) fn export(command: &ExportCommand) -> Result<(), CommandError> {
     const PAGE: u32 = 100;
-    command.by.check(&command.place)?;
-    let mut out = BufferedStdout::new();
-    for location in operation_args::files(&command.place)? {
+    let selection = command.place.load_usable(LoadPurpose::Look)?;
+    command.by.check(&selection)?;
+    let mut out = BufferedStdout::until_closed();
+    for location in places::locations(&selection.existing()) {
         let about = |error: StoreError| CommandError::from(error).about(&location);
         let mut reader = location.store().reader().map_err(about)?;
         let mut filter =

@@ -8,10 +8,10 @@ use litepost_relay::stores::OutboxLocation;
 use litepost_store::dead::DeadFilter;
 use litepost_store::operations::{CommandSelector, DeadLetters};
 
-use crate::args::OutboxArgs;
 use crate::failure::CommandError;
 use crate::output::harmless;
-use crate::{flags, operation_args, store};
+use crate::places::{self, OutboxSelection, SelectedOutbox};
+use crate::{flags, store};
 
 /// Dead letters, by number or by what they have in common.
 #[derive(Clone, Debug, Args)]
@@ -74,8 +74,8 @@ impl DeadFilterArgs {
     }
 
     /// Checks the filter against the stored dead letters.
-    pub(super) fn check(&self, place: &OutboxArgs) -> Result<(), CommandError> {
-        if self.is_empty() { Ok(()) } else { operation_args::check(place, CommandSelector::Dead(&self.filter())) }
+    pub(super) fn check(&self, selection: &OutboxSelection) -> Result<(), CommandError> {
+        if self.is_empty() { Ok(()) } else { selection.check_selector(CommandSelector::Dead(&self.filter())) }
     }
 
     fn is_empty(&self) -> bool {
@@ -85,28 +85,30 @@ impl DeadFilterArgs {
 
 impl DeadSelectionArgs {
     /// The selected dead letters, and those of `outboxes` to look in.
-    pub(super) fn resolve(
+    pub(super) fn resolve<'a>(
         &self,
-        outboxes: Vec<OutboxLocation>,
-    ) -> Result<(DeadLetters, Vec<OutboxLocation>), CommandError> {
+        mut outboxes: Vec<&'a SelectedOutbox>,
+    ) -> Result<(DeadLetters, Vec<&'a SelectedOutbox>), CommandError> {
         let (mut ids, mut locations) = (Vec::new(), BTreeSet::new());
         for name in &self.ids {
             if let Ok(dead_id) = name.parse() {
                 ids.push(dead_id);
                 continue;
             }
-            let (location, newest, open) = of_event(&outboxes, name)?;
+            let (location, newest, open) = of_event(&places::locations(&outboxes), name)?;
             // The operation refuses a resolved dead letter, and says why.
             ids.extend(if open.is_empty() { vec![newest] } else { open });
             locations.insert(location);
         }
         let names_dead_id = self.same_error_as.is_some() || self.ids.iter().any(|name| name.parse::<i64>().is_ok());
-        let locations = if names_dead_id || locations.is_empty() { outboxes } else { locations.into_iter().collect() };
-        if locations.len() > 1 && (names_dead_id || !ids.is_empty()) {
+        if !names_dead_id && !locations.is_empty() {
+            outboxes.retain(|outbox| locations.contains(&outbox.location));
+        }
+        if outboxes.len() > 1 && (names_dead_id || !ids.is_empty()) {
             return Err(several_outboxes());
         }
         let filter = DeadFilter { ids, ..self.by.filter() };
-        Ok((DeadLetters { filter, same_error_as: self.same_error_as, all: self.all }, locations))
+        Ok((DeadLetters { filter, same_error_as: self.same_error_as, all: self.all }, outboxes))
     }
 }
 

@@ -19,7 +19,7 @@ use super::{EnqueueCommand, open};
 use crate::events;
 use crate::failure::CommandError;
 use crate::output;
-use crate::places::OutboxSelection;
+use crate::places::OutboxSource;
 use crate::report;
 
 /// Bad lines that are reported one by one; beyond, only counted.
@@ -44,7 +44,7 @@ struct EnqueueTotals {
 }
 
 /// Writes every line of `file`.
-pub(super) fn run(command: &EnqueueCommand, place: &OutboxSelection, file: &Path) -> Result<(), CommandError> {
+pub(super) fn run(command: &EnqueueCommand, place: &OutboxSource, file: &Path) -> Result<(), CommandError> {
     let (source, size) = input(file)?;
     let stop = if command.atomic {
         crate::stop::immediate_flag()
@@ -130,7 +130,7 @@ fn progress(size: Option<u64>) -> ProgressBar {
 
 struct LineEnqueuer<'a> {
     command: &'a EnqueueCommand,
-    place: &'a OutboxSelection,
+    place: &'a OutboxSource,
     connections: BTreeMap<OutboxLocation, Box<dyn Producer>>,
     totals: EnqueueTotals,
     /// Events of the open batch with their line numbers.
@@ -212,7 +212,7 @@ impl LineEnqueuer<'_> {
         bar: &ProgressBar,
     ) -> Result<(), CommandError> {
         let location = match self.place {
-            OutboxSelection::Database(location) => Some(location.clone()),
+            OutboxSource::Database(location) => Some(location.clone()),
             // A configuration keeps the password off the command line.
             place => place.outbox_for(self.command.app.as_deref(), "").ok().filter(|name| name.file().is_none()),
         };

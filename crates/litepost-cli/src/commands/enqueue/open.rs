@@ -23,7 +23,9 @@ pub(super) fn writer(location: &OutboxLocation, make: bool) -> Result<Box<dyn Pr
             OutboxLocation::Postgres(outbox) => Ok(Box::new(super::postgres::connect(outbox)?)),
         }
     };
-    open().map_err(|failure| failure.about(location))
+    let producer = open().map_err(|failure| failure.about(location))?;
+    crate::store::warn_if_copy(location);
+    Ok(producer)
 }
 
 fn new_file(path: &Path) -> Result<Connection, CommandError> {

@@ -51,18 +51,14 @@ impl PatternStatuses {
             skipped_files: Vec::new(),
         };
 
-        if let (Some(matching_files), OutboxSelection::Database(location)) = (selection.matches()?, &*selection) {
+        if let Some(glob) = selection.expand_pattern()? {
             let app = None;
             // No configuration says whether the files are replicated, so unreadable ones count for any replica found.
             let is_replica_source = true;
-            let status = new_status(app, location.name().to_owned(), is_replica_source);
-
-            let unreadable_files = Vec::new();
-            *selection = OutboxSelection::Folder(matching_files, unreadable_files);
-            return Ok(Self { patterns: vec![status] });
+            return Ok(Self { patterns: vec![new_status(app, glob, is_replica_source)] });
         }
 
-        let apps = if let OutboxSelection::Config(config) = selection { &config.apps[..] } else { &[] };
+        let apps = selection.config().map_or(&[][..], |config| &config.apps);
         let replicated_apps: Vec<String> =
             apps.iter().filter(|app| !app.replicas().is_empty()).map(|app| app.name.clone()).collect();
         let status_of_app = |(app, glob): (&str, &Path)| {

@@ -15,7 +15,7 @@ pub(super) fn read_statuses(
     file: &ReadOnlyStore,
     outbox: Option<&OutboxFile>,
 ) -> Result<Vec<RecurringStatus>, CommandError> {
-    let (OutboxSelection::Config(config), Some(outbox)) = (selection, outbox) else { return Ok(Vec::new()) };
+    let (Some(config), Some(outbox)) = (selection.config(), outbox) else { return Ok(Vec::new()) };
 
     let now = clock::wall();
     let mut statuses = Vec::new();

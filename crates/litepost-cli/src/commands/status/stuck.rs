@@ -10,7 +10,7 @@ use super::patterns;
 use crate::failure::CommandError;
 use crate::hints::{complete, for_outbox, has_several_outboxes, quoted};
 use crate::output::{self, BufferedStdout, harmless};
-use crate::places::OutboxSelection;
+use crate::places::SelectedOutbox;
 use crate::store::ReadOnlyStore;
 
 /// A stuck row and its file.
@@ -30,16 +30,11 @@ fn lossy<S: serde::Serializer>(path: &Path, serializer: S) -> Result<S::Ok, S::E
     serializer.collect_str(&path.display())
 }
 
-/// The stuck rows of the SQLite files in `selection` that `is_selected` accepts.
-pub(crate) fn find_rows(
-    selection: &OutboxSelection,
-    is_selected: impl Fn(&PathBuf) -> bool,
-) -> Result<Vec<StuckRow>, CommandError> {
+/// The stuck rows of those of `outboxes` that are SQLite files.
+pub(crate) fn find_rows<'a>(outboxes: impl Iterator<Item = &'a SelectedOutbox>) -> Result<Vec<StuckRow>, CommandError> {
     let mut stuck_rows = Vec::new();
-    for (location, outbox_config) in selection.each_outbox() {
-        if location.file().is_some_and(|path| is_selected(&path.to_path_buf()) && path.exists()) {
-            stuck_rows.extend(read_rows(&ReadOnlyStore::new(location), outbox_config.as_ref())?);
-        }
+    for outbox in outboxes.filter(|outbox| outbox.location.file().is_some_and(Path::exists)) {
+        stuck_rows.extend(read_rows(&ReadOnlyStore::new(outbox.location.clone()), outbox.configured.as_ref())?);
     }
     Ok(stuck_rows)
 }

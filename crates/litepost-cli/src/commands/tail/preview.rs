@@ -27,7 +27,7 @@ pub(super) struct PreviewRoute {
 impl PreviewRoute {
     /// The routes of the sink `name`, one for each of its outboxes.
     pub(super) fn for_sink(selection: &OutboxSelection, name: &str) -> Result<Vec<Self>, CommandError> {
-        let OutboxSelection::Config(config) = selection else {
+        let Some(config) = selection.config() else {
             return Err(CommandError::user(
                 "--preview needs a configuration",
                 "give --config instead of --database or --db-dir",

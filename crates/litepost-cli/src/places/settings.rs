@@ -1,0 +1,102 @@
+//! Finds the configuration of selected files: their settings if a flag selects them, and their connections on demand.
+//!
+//! Invariants: no outbox is opened; a configuration that cannot be loaded never blocks `--database` or `--db-dir`.
+
+use std::cell::OnceCell;
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+
+use litepost_relay::config::{App, Config, LoadPurpose, OutboxFile};
+use litepost_relay::stores::OutboxLocation;
+
+use crate::failure::CommandError;
+use crate::hints::quoted;
+use crate::report;
+
+/// The configuration that may serve the files that `--database` or `--db-dir` selects.
+#[derive(Default)]
+pub(super) enum FlagSettings {
+    #[default]
+    Absent,
+    /// The path of one that cannot be loaded.
+    Broken(PathBuf),
+    Loaded {
+        config: Box<Config>,
+        files_by_real_name: HashMap<PathBuf, OutboxFile>,
+    },
+}
+
+impl FlagSettings {
+    /// Loads the configuration at `path`, or else that of the working folder. `database` is the flag's value.
+    pub(super) fn load(path: Option<&Path>, database: Option<&OutboxLocation>) -> Self {
+        let Some(path) = path.map(Path::to_owned).or_else(|| Config::find(Path::new("")).ok()) else {
+            return Self::Absent;
+        };
+        let Ok(config) = load_config(&path, LoadPurpose::Look, database) else { return Self::Broken(path) };
+
+        // Reversed, so that the first app of a shared file is kept.
+        let files = config.apps.iter().rev().flat_map(App::files_by_name);
+        let files_by_real_name = files.map(|file| (real_name(&file.location()), file)).collect();
+        Self::Loaded { config: Box::new(config), files_by_real_name }
+    }
+
+    pub(super) fn config(&self) -> Option<&Config> {
+        if let Self::Loaded { config, .. } = self { Some(config) } else { None }
+    }
+
+    pub(super) fn broken_path(&self) -> Option<&Path> {
+        if let Self::Broken(path) = self { Some(path) } else { None }
+    }
+
+    /// The configuration of the outbox at `location`, however the two paths are spelled.
+    pub(super) fn file_at(&self, location: &OutboxLocation) -> Option<OutboxFile> {
+        let Self::Loaded { files_by_real_name, .. } = self else { return None };
+        files_by_real_name.get(&real_name(location)).cloned()
+    }
+
+    pub(super) fn warn_if_broken(&self, consequence: &str) {
+        // A missing path may be a URL with a password.
+        if let Some(path) = self.broken_path().filter(|path| path.exists()) {
+            let path = path.to_string_lossy();
+            report::say(&format!(
+                "warning: {path} cannot be loaded, so {consequence}\n  hint: run `litepost check --config {}` to see why",
+                quoted(&path)
+            ));
+        }
+    }
+}
+
+/// A configuration's files by app and path, with resolved connections. They are loaded once, when a command needs them.
+#[derive(Default)]
+pub(super) struct ConnectedFiles(OnceCell<Option<FilesByApp>>);
+
+type FilesByApp = HashMap<(String, PathBuf), OutboxFile>;
+
+impl ConnectedFiles {
+    /// Only the first call returns the configuration's own error.
+    pub(super) fn load(&self, path: &Path, database: Option<&OutboxLocation>) -> Result<&FilesByApp, CommandError> {
+        let mut load_failure = None;
+        let files = self.0.get_or_init(|| {
+            let config = load_config(path, LoadPurpose::Deliver, database)
+                .map_err(|failure| load_failure = Some(failure))
+                .ok()?;
+            let files = config.apps.iter().flat_map(App::files_by_name);
+            Some(files.map(|file| ((file.app.clone(), file.path.clone()), file)).collect())
+        });
+
+        let repeated_failure = || CommandError::user("the configuration cannot be loaded", "run `litepost check`");
+        files.as_ref().ok_or_else(|| load_failure.unwrap_or_else(repeated_failure))
+    }
+}
+
+/// Loads a configuration, and keeps the password and options of a URL that `--database` gives for the same outbox.
+fn load_config(path: &Path, purpose: LoadPurpose, database: Option<&OutboxLocation>) -> Result<Config, CommandError> {
+    let given_url = database.and_then(OutboxLocation::url);
+    let config = super::read_config(Some(path), purpose);
+    let _ = given_url.map(|url| url.register());
+    config
+}
+
+fn real_name(location: &OutboxLocation) -> PathBuf {
+    location.file().map_or_else(|| location.name().to_owned(), litepost::location::real)
+}

@@ -1,0 +1,103 @@
+//! A file that a flag selects has the settings of the default configuration.
+
+use litepost_testkit::cli::Project;
+
+use super::{SINK, TENANTS, count, enqueue_statement, tenants, words};
+
+/// An outbox with five delivered events, which its configuration retains.
+fn retained_events() -> Project {
+    let project = Project::with_config(&format!("[app.shop]\ndatabase = 'shop.db'\nretain = '7d'\n{SINK}"));
+    project.good(&["migrate"]);
+    project.execute(
+        "shop.db",
+        "INSERT INTO litepost_outbox (topic, payload) SELECT 't', value || '' FROM json_each('[1,2,3,4,5]')",
+    );
+    project.good(&["run", "--until-idle"]);
+    project
+}
+
+#[test]
+fn prune_keeps_what_is_retained_however_the_file_is_named() {
+    let project = retained_events();
+    std::os::unix::fs::symlink("shop.db", project.path("link.db")).unwrap();
+    let secret = "[app.shop.sink.hook]\ntype = 'webhook'\nconnection.url = '${cmd:touch asked}'";
+    project.configure(&(project.read("litepost.toml") + secret));
+
+    for name in ["shop.db", "./shop.db", "link.db", project.path("shop.db").to_str().unwrap(), "."] {
+        project.good(&["prune", "--database", name]);
+        assert_eq!(count(&project, "shop.db", "litepost_outbox"), 5, "{name}");
+    }
+    assert!(!project.path("asked").exists());
+
+    project.good(&["prune", "--database", "shop.db", "--now"]);
+    assert_eq!(count(&project, "shop.db", "litepost_outbox"), 1);
+}
+
+#[test]
+fn prune_keeps_what_a_pattern_retains() {
+    let project = tenants();
+    project.good(&["prune", "--database", TENANTS[0]]);
+    project.good(&["prune", "--db-dir", "tenants"]);
+    assert_eq!(TENANTS.map(|file| count(&project, file, "litepost_outbox")), [3; 3]);
+}
+
+#[test]
+fn a_broken_configuration_does_not_block_the_flags() {
+    let project = retained_events();
+    project.configure("[app.shop");
+
+    let answer = project.litepost(&["prune", "--database", "shop.db"]);
+    assert!(answer.code == 0 && answer.stderr.contains("litepost.toml cannot be loaded, so `retain`"), "{answer:#?}");
+    assert_eq!(count(&project, "shop.db", "litepost_outbox"), 1);
+    assert_eq!(project.litepost(&["pause", "shop.audit", "--database", "shop.db"]).stderr, "");
+    assert!(project.bad(0, &["forget", "shop.audit", "--database", "shop.db"]).contains("cannot be loaded"));
+}
+
+#[test]
+fn forget_is_refused_while_another_destination_would_repeat_its_statements() {
+    let config = |name: &str| {
+        format!(
+            "[app.shop]\ndatabase = 'shop.db'\nretain = '7d'\n\
+             [app.shop.db.{name}]\ntype = 'sqlite'\ntables = ['orders']\nconnection.path = 'remote.sqlite'"
+        )
+    };
+    let project = Project::with_config(&config("old"));
+    project.good(&["migrate"]);
+    project.execute("remote.sqlite", "CREATE TABLE orders (id)");
+    enqueue_statement(&project, "shop.db", "orders", "INSERT INTO orders VALUES (1)");
+    project.good(&["run", "--until-idle"]);
+    project.configure(&config("new"));
+
+    assert!(project.bad(1, &["forget", "shop.old", "--database", "./shop.db"]).contains("would reapply"));
+    project.litepost(&["run", "--until-idle"]);
+    assert_eq!(count(&project, "remote.sqlite", "orders"), 1);
+}
+
+#[test]
+fn forget_resets_a_configured_destination_with_a_warning() {
+    let project = retained_events();
+    assert!(project.bad(1, &["forget", "shop.audit"]).contains("still in the configuration"));
+
+    let warning = project.bad(0, &["forget", "shop.audit", "--database", "shop.db"]);
+    assert!(warning.starts_with("warning: shop.audit is still in the configuration, so this resets it"), "{warning}");
+    std::fs::remove_file(project.path("events.jsonl")).unwrap();
+    project.good(&["run", "--until-idle"]);
+    assert_eq!(project.json_lines("events.jsonl").len(), 5);
+}
+
+#[test]
+fn a_command_that_changes_a_backup_warns_that_nothing_is_delivered_from_it() {
+    let project = retained_events();
+    project.good(&["backup", "--database", "shop.db", "saved.db"]);
+
+    let changes =
+        ["pause shop.audit", "resume shop.audit", "prune", "enqueue --topic t --payload 6", "dead discard --all"];
+    for line in changes {
+        for (file, is_copy) in [("saved.db", true), ("shop.db", false)] {
+            let log = project.bad(0, &[&words(line)[..], &["--database", file]].concat());
+            assert_eq!(log.contains("saved.db is a copy"), is_copy, "{line}: {log}");
+            assert_eq!(log.is_empty(), !is_copy, "{line}: {log}");
+        }
+    }
+    assert!(!project.bad(0, &["adopt", "--database", "saved.db"]).contains("is a copy"));
+}

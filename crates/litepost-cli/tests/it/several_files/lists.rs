@@ -1,0 +1,27 @@
+//! A list that is cut says so, and how to get the rest.
+
+use super::{TENANTS, tenants, words};
+
+#[test]
+fn a_list_says_when_it_is_cut_and_only_then() {
+    let project = tenants();
+    project.good(&["skip", "shop.audit", "--all"]);
+    project.litepost(&["run", "--until-idle"]);
+    project.good(&["pause", "shop.audit"]);
+    let notice = |line: &str| project.bad(0, &words(line));
+
+    assert_eq!(notice("dead list -n 1"), "showing 3 of 6; raise --limit to see more\n");
+    assert_eq!(project.json(&["dead", "list", "-n", "1"])["total"], 6);
+    assert!(
+        notice(&format!("dead list -n 1 -d {}", TENANTS[0]))
+            .contains("1 of 2; raise --limit to see more, or continue with --after 1")
+    );
+    assert!(notice("audit -n 1").contains("showing the newest 3; raise --limit"));
+    assert_eq!(project.json(&["audit", "-n", "1"])["audit"][0]["action"], "pause");
+    assert!(notice("tail -n 2").contains("showing the last 2; use --lines all"));
+    assert!(notice("tail -n 1 --from 2").contains("showing the first 1; use --lines all"));
+
+    for whole in ["dead list -n 2", "dead list -n 1 --after 1", "audit -n 2", "tail -n 3", "tail -n 2 --from 2"] {
+        assert_eq!(notice(whole), "", "{whole}");
+    }
+}
