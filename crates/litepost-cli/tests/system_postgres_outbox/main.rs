@@ -6,6 +6,7 @@ mod cancel;
 mod commands;
 mod delivery;
 mod faults;
+mod handover;
 mod health;
 mod in_order;
 #[path = "../incidents/mod.rs"]
