@@ -61,11 +61,40 @@ pub(super) fn check_for_loss(
         RemoteLoss::Unreachable(_) => LossCheckOutcome::Unknown,
         // `Of` has the events that the ledger lacks. A `TooOld` ledger predates all that the outbox knows of its lanes.
         RemoteLoss::Of(loss) if loss.is_empty() => LossCheckOutcome::Intact,
-        RemoteLoss::Of(_) | RemoteLoss::TooOld => LossCheckOutcome::Lost(CommandError::user(
-            format!("{name} has lost events that it had confirmed; it may have been restored from a backup"),
-            format!("restore its data, or run `litepost rewind {name} --lost` or `litepost skip {name} --lost`"),
-        )),
+        RemoteLoss::Of(loss) => describe_loss(&name, remote::pruned_loss_remedy(outbox, destination_name, &loss)?),
+        RemoteLoss::TooOld => describe_loss(&name, None),
     })
+}
+
+fn describe_loss(name: &str, pruned_remedy: Option<String>) -> LossCheckOutcome {
+    let remedy = pruned_remedy.unwrap_or_else(|| {
+        format!("restore its data, or run `litepost rewind {name} --lost` or `litepost skip {name} --lost`")
+    });
+    LossCheckOutcome::Lost(CommandError::user(
+        format!("{name} has lost events that it had confirmed; it may have been restored from a backup"),
+        harmless(&remedy),
+    ))
+}
+
+/// The destination that `problem` is about, if it is one of lost data.
+pub(super) fn destination_of_loss(problem: &VerifyProblem) -> Option<&str> {
+    match problem {
+        VerifyProblem::Ledger {
+            destination,
+            found: LedgerProblem::TargetBehind { .. } | LedgerProblem::DataLost { .. },
+            ..
+        } => Some(destination),
+        _ => None,
+    }
+}
+
+/// Asks a destination what it has lost, and returns the remedy if some of those events are pruned.
+pub(super) fn find_pruned_remedy(
+    outbox: &OutboxFile,
+    destination: &Destination,
+) -> Result<Option<String>, CommandError> {
+    let RemoteLoss::Of(loss) = operation_args::asking(remote::lost(outbox, destination))?? else { return Ok(None) };
+    Ok(remote::pruned_loss_remedy(outbox, &destination.name, &loss)?)
 }
 
 /// Warns if the outbox records that `destination` has continued without some events.

@@ -3,6 +3,8 @@
 //! Invariant: opens read-only, works on a file in use, changes nothing; what is found is an answer on stdout and exit
 //! code 1.
 
+use std::collections::BTreeMap;
+
 use clap::Args;
 use litepost::connection::{self, AccessMode};
 use litepost::schema::{self, SchemaState};
@@ -63,7 +65,20 @@ struct FileVerification {
     /// The destinations that `--remote` cannot compare.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     unchecked: Vec<String>,
-    hints: Vec<&'static str>,
+    hints: Vec<String>,
+    #[serde(skip)]
+    pruned_remedies: PrunedRemedies,
+}
+
+/// The remedy of each destination that has lost events which are pruned.
+#[derive(Default)]
+struct PrunedRemedies(BTreeMap<String, String>);
+
+impl PrunedRemedies {
+    /// The remedy that replaces the usual hint of `problem`.
+    fn of(&self, problem: &VerifyProblem) -> Option<String> {
+        self.0.get(lost::destination_of_loss(problem)?).cloned()
+    }
 }
 
 /// Checks every file.
@@ -101,18 +116,32 @@ fn verify_outbox(
     let (old, alone) = old(location).map_err(about)?;
     let mut found = if alone { None } else { Some(verify(&*location.store()).map_err(about)?) };
     let mut unchecked = Vec::new();
+    let mut pruned_remedies = PrunedRemedies::default();
     if let Some(found) = &mut found
         // A file that cannot be read to its end has nothing to compare.
         && command.remote
         && !found.problems.iter().any(|problem| matches!(problem, VerifyProblem::Damaged { .. }))
     {
-        unchecked = compare(place, location, &mut found.problems)?;
+        unchecked = compare(place, location, &mut found.problems, &mut pruned_remedies)?;
     }
-    let hints = found.iter().flat_map(|found| &found.problems).map(VerifyProblem::hint).collect();
+    let hint_of = |problem: &VerifyProblem| match pruned_remedies.of(problem) {
+        Some(remedy) => crate::hints::complete(&crate::hints::for_outbox(&remedy, &location.to_string())),
+        None => problem.hint().to_owned(),
+    };
+    let hints = found.iter().flat_map(|found| &found.problems).map(hint_of).collect();
     let mut unimported = unimported::find(&crate::store::ReadOnlyStore::new(location.clone()));
     unimported.retain(UnimportedRows::has_rows);
     let ok = unimported.is_empty() && found.as_ref().is_none_or(VerifyReport::is_healthy) && !old.iter().any(is_broken);
-    Ok(FileVerification { database: location.to_string(), ok, found, sqloutbox: old, unimported, unchecked, hints })
+    Ok(FileVerification {
+        database: location.to_string(),
+        ok,
+        found,
+        sqloutbox: old,
+        unimported,
+        unchecked,
+        hints,
+        pruned_remedies,
+    })
 }
 
 /// What sqloutbox has left in a file, and whether litepost has nothing in it yet.
@@ -149,12 +178,18 @@ fn compare(
     place: &OutboxSelection,
     location: &OutboxLocation,
     problems: &mut Vec<VerifyProblem>,
+    pruned_remedies: &mut PrunedRemedies,
 ) -> Result<Vec<String>, CommandError> {
     let mut unchecked = Vec::new();
     for outbox in place.outboxes().iter().filter(|outbox| outbox.path == location.name()) {
         let found = operation_args::asking(remote::compare(outbox))?;
         problems.extend(found.map_err(|error| CommandError::from(error).about(location))?);
         for (route, _) in &outbox.routes {
+            if problems.iter().any(|problem| lost::destination_of_loss(problem) == Some(&*route.name)) {
+                let remedy = lost::find_pruned_remedy(outbox, route).map_err(|failure| failure.about(location))?;
+                pruned_remedies.0.extend(remedy.map(|remedy| (route.name.to_string(), remedy)));
+            }
+
             let answer = lost::recheck_destination(outbox, route)?;
             if matches!(answer, RecheckOutcome::Unknown)
                 || (matches!(answer, RecheckOutcome::Intact) && !route.factory.remembers())
@@ -177,7 +212,7 @@ fn print_results(rows: &[FileVerification]) -> Result<(), CommandError> {
     if rows.is_empty() {
         out.line("there is no outbox file yet")?;
     }
-    for FileVerification { database, found, sqloutbox, unimported, unchecked, .. } in rows {
+    for FileVerification { database, found, sqloutbox, unimported, unchecked, pruned_remedies, .. } in rows {
         print_sqloutbox_results(&mut out, database, sqloutbox)?;
         unimported.iter().try_for_each(|table| out.line(table.line()))?;
         for name in unchecked {
@@ -217,7 +252,8 @@ fn print_results(rows: &[FileVerification]) -> Result<(), CommandError> {
         let mut shown = String::new();
         for problem in &found.problems {
             out.line(format_args!("- {}", harmless(&problem.to_string())))?;
-            let hint = crate::hints::for_outbox(&problem.next_step(), database);
+            let next_step = pruned_remedies.of(problem).unwrap_or_else(|| problem.next_step());
+            let hint = crate::hints::for_outbox(&next_step, database);
             if hint != shown {
                 out.line(format_args!("  hint: {}", harmless(&crate::hints::complete(&hint))))?;
                 shown = hint;

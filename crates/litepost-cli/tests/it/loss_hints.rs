@@ -47,6 +47,11 @@ fn paste(project: &Project, command: &str) {
     assert_eq!(answer.code, 0, "{command}: {answer:?}");
 }
 
+/// What the commands that ask the destination report, before a relay has noticed the loss.
+fn remote_reports(project: &Project) -> [String; 2] {
+    [project.litepost(&["verify", "--remote"]).stdout, project.bad(1, &["drain", "shop.copy"])]
+}
+
 fn lines(project: &Project) -> Vec<i64> {
     project.column("copy.sqlite", "SELECT order_id FROM lines ORDER BY 1")
 }
@@ -57,9 +62,10 @@ fn the_rewind_for_a_db_dir_covers_all_tables() {
     let project = shop("db_dir = 'data'\nretain = '1h'");
     lose_second_order(&project);
 
+    let mut reports = Vec::from(remote_reports(&project));
     let mut relay = project.relay();
     relay.until("both tables stop", |_| project.good(&["status"]).matches(" has stopped: ").count() == 2);
-    let mut reports = vec![relay.get("/api/status").1, relay.get("/ready").1, relay.log()];
+    reports.extend([relay.get("/api/status").1, relay.get("/ready").1, relay.log()]);
     relay.stop("TERM");
     for selection in [&[][..], &["--db-dir", "data"], &["--database", "data/lines.db"]] {
         reports.push(project.good(&[&["status"], selection].concat()));
@@ -79,12 +85,17 @@ fn the_rewind_for_a_db_dir_covers_all_tables() {
 
 #[test]
 fn the_rewind_after_pruning_starts_at_the_oldest_event() {
+    const REWIND: &str = "litepost rewind shop.copy --lost --to 6";
     let project = shop("database = 'shop.db'");
     lose_second_order(&project);
+    for report in remote_reports(&project) {
+        assert_eq!(suggested(&report, "rewind"), REWIND);
+    }
+    assert!(project.litepost(&["verify", "--remote", "--json"]).says(REWIND));
     project.bad(1, &["run", "--until-idle"]);
 
     let status = project.good(&["status"]);
-    assert_eq!(suggested(&status, "rewind"), "litepost rewind shop.copy --lost --to 6");
+    assert_eq!(suggested(&status, "rewind"), REWIND);
 
     // The hint stays valid, although the newest event is no longer the one that it names.
     enqueue(&project, "lines", "INSERT INTO lines VALUES (3)");
@@ -98,6 +109,9 @@ fn the_rewind_after_pruning_starts_at_the_oldest_event() {
 fn a_pruned_table_of_a_db_dir_gets_no_rewind() {
     let project = shop("db_dir = 'data'");
     lose_second_order(&project);
+    for report in remote_reports(&project) {
+        assert!(report.contains("events before 4 are pruned") && !report.contains("--to"), "{report}");
+    }
     project.bad(1, &["run", "--until-idle"]);
 
     let status = project.good(&["status", "--database", "data/orders.db"]);
