@@ -193,6 +193,7 @@ fn changed_payload(letter: &DeadEvent, text: &str) -> Option<String> {
 fn preview(route: &OperationRoute, scope: &str, fields: &FormFields, answer: &Value, groups: &Markup) -> Markup {
     let affects = ["replayed", "discarded", "skipped"].iter().find_map(|name| answer[*name].as_array()).map(Vec::len);
     let warnings: Vec<String> = serde_json::from_value(answer["warnings"].clone()).unwrap_or_default();
+    let has_waiting_replay = answer["replayed"].as_array().into_iter().flatten().any(|replay| replay["waits"] == true);
     let nothing = affects == Some(0) || answer["paused"] == false || answer["cancelled"] == false;
     page(
         "",
@@ -203,6 +204,12 @@ fn preview(route: &OperationRoute, scope: &str, fields: &FormFields, answer: &Va
             (notices(&warnings))
             @if let Some(events) = affects { h2 { (format_count(i64::try_from(events).unwrap_or(i64::MAX), "event")) } }
             (groups)
+            @if has_waiting_replay {
+                p class="notice warn" {
+                    "The replay of a held key waits behind its held events, and arrives after them if you resume the key. "
+                    "To send it first, replay in order, now or later."
+                }
+            }
             @if let Some(left_open) = answer["left_open"].as_i64() {
                 p { "This leaves " (format_count(left_open, "other dead letter")) " open (skipped earlier, or not selected)." }
             }

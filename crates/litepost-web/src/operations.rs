@@ -67,7 +67,7 @@ pub(crate) const OPERATION_ROUTES: &[OperationRoute] = &[
     },
     OperationRoute {
         name: "dead/replay-in-order",
-        summary: "Replay dead letters of a key, or of a topic's ordering group, before its held events",
+        summary: "Replay dead letters before the events that they hold: those of a key or topic, or else the one that holds each key",
         needs: &["destination"],
         takes: &[&["key", "topic", "ids", "type", "dead_reason", "error_code", "since", "until"], LANES],
         parse: |body| {

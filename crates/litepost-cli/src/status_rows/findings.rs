@@ -315,7 +315,7 @@ fn release_hint(name: &str, hold: &HeldGroup) -> String {
     let letter_id = hold.holding_letter.as_ref().map(|letter| format!("{} ", letter.argument)).unwrap_or_default();
 
     // `refusal` says why the dead letter cannot be replayed in order.
-    match &hold.refusal {
+    let hint_for_oldest = match &hold.refusal {
         None if hold.is_in_doubt => format!(
             "the destination may have applied those events, so check its data for each one in `litepost dead list \
              --destination {name}`; discard those that it has, and replay the others"
@@ -327,5 +327,13 @@ fn release_hint(name: &str, hold: &HeldGroup) -> String {
         Some(reason) => format!(
             "run `litepost resume {name}{scope_flag}` to deliver the held events; a replay in order is not possible: {reason}"
         ),
+    };
+    if !hold.can_release_several {
+        return hint_for_oldest;
     }
+
+    format!(
+        "run `litepost dead replay --in-order --destination {name}` to resend the event that holds each key, in order; \
+         for the oldest key alone, {hint_for_oldest}"
+    )
 }

@@ -70,7 +70,7 @@ fn status_recommends_a_replay_in_order_only_if_it_would_work() {
     write(&place, &[("a", "k", 1), ("a", "k", 3)]);
     run(&place);
     assert!(place.good(&["status"]).contains("`litepost dead replay --in-order --destination shop.copy --key=k`"));
-    place.good(&["dead", "replay", "1"]);
+    place.good(&["dead", "discard", "1"]);
     let status = place.good(&["status"]);
     assert!(!status.contains("--in-order") && status.contains("`litepost resume shop.copy --key=k`"), "{status}");
 }

@@ -4,6 +4,8 @@
 
 use std::time::{Duration, Instant};
 
+use litepost_core::Seq;
+
 use super::pause::find_pause;
 use super::types::UNFINISHED_COMMAND;
 use super::{OperationScope, Operator, PauseRecord};
@@ -14,6 +16,8 @@ use crate::{StoreError, clock};
 const CHUNK_DURATION: Duration = Duration::from_millis(8);
 /// A chunk has at least this many rows, so that a small operation is one transaction on any machine.
 pub(super) const CHUNK_ROWS_MIN: usize = 100;
+/// A search of this many positions of the log takes about as long as the change of one row.
+const POSITIONS_PER_ROW: i64 = 1_000;
 /// A chunk ends after this much payload, however few rows it has.
 const CHUNK_BYTES_MAX: i64 = 2 << 20;
 /// SQLite's `busy_timeout` sleeps for at most 2 ms more than it has waited so far, and never for more than 100 ms. A
@@ -35,6 +39,11 @@ impl TransactionBudget {
 
     pub(super) fn add_rows(&mut self, rows: usize) {
         self.rows += rows;
+    }
+
+    /// Counts a search of the log from `first` to `last`.
+    pub(super) fn add_scan(&mut self, first: Seq, last: Seq) {
+        self.rows += usize::try_from((last.0 - first.0) / POSITIONS_PER_ROW).unwrap_or(0);
     }
 
     pub(super) fn add_bytes(&mut self, bytes: i64) {

@@ -4,6 +4,8 @@
 //! replays and then the held events. [`put_back`] does that without appending anything if the log has this order already, and
 //! [`requeue`] in every other case. Invariant: an interruption leaves the order intact, and running the operation again finishes it.
 
+mod all_holds;
+mod group_letters;
 mod groups;
 mod holds;
 mod put_back;
@@ -33,7 +35,8 @@ pub struct InOrderReplayReport {
     pub put_back: bool,
 }
 
-/// A report, and the number of dead letters that stay open in the groups that were released.
+/// A report, and the number of dead letters that stay open in the groups that were released, or in the whole
+/// destination if that is the scope.
 pub(super) struct InOrderReplayOutcome {
     pub(super) report: InOrderReplayReport,
     pub(super) left_open_count: usize,
@@ -63,7 +66,8 @@ impl Operator {
         Ok(self.replay_scope_in_order(destination, &OperationScope::Key(key.into()), &DeadFilter::default())?.report)
     }
 
-    /// As [`Operator::replay_in_order`], for the selected dead letters of a key or of a topic's ordering group.
+    /// As [`Operator::replay_in_order`], for the selected dead letters of a key or of a topic's ordering group. For
+    /// a whole destination, it replays the dead letter that holds each group.
     pub(super) fn replay_scope_in_order(
         &self,
         destination: &str,
@@ -108,7 +112,7 @@ impl Operator {
             ..letter_filter(request.destination, request.scope)
         });
         let mut report = InOrderReplayReport { replayed: Vec::new(), put_back: false };
-        let mut left_open_count = count_left_unresolved(&remaining_groups);
+        let mut left_open_count = self.read(|snapshot| count_left_unresolved(snapshot, request, &remaining_groups))?;
 
         loop {
             let (chunk_report, budget) = self.with_exclusive_lanes(action, request.destination, |tx| {
@@ -118,13 +122,15 @@ impl Operator {
                     && (!has_many_letters || tx.count_dead(&filter)? > 0)
                 {
                     remaining_groups = groups::select_groups(&*tx, request)?;
-                    left_open_count = count_left_unresolved(&remaining_groups);
+                    left_open_count = count_left_unresolved(&*tx, request, &remaining_groups)?;
                 }
                 let (chunk_report, budget) = replay_chunk(tx, request, &mut remaining_groups)?;
 
                 let replays = &chunk_report.replayed;
                 let mut audit_detail = json!({ "letters": replays, "put_back": chunk_report.put_back });
-                audit_detail[request.scope.kind()] = json!(request.scope.name());
+                if *request.scope != OperationScope::Destination {
+                    audit_detail[request.scope.kind()] = json!(request.scope.name());
+                }
                 if let Some((edited_id, body)) = request.edit {
                     audit_detail["letter"] = json!(replays.iter().find(|replay| replay.dead_id == edited_id));
                     audit_detail["payload"] = json!(body.payload.is_some());
@@ -156,7 +162,9 @@ pub fn has_letters_to_replay(
     selection: &DeadFilter,
 ) -> Result<bool, StoreError> {
     let request = InOrderReplayRequest { destination, scope, selection, edit: None };
-    Ok(has_dead_letters(snapshot, destination, scope)? && !groups::select_groups(snapshot, request)?.is_empty())
+    // Resolved ones count, because a replay may be waiting.
+    let has_letters = snapshot.count_dead(&letter_filter(destination, scope))? > 0;
+    Ok(has_letters && !groups::select_groups(snapshot, request)?.is_empty())
 }
 
 /// Whether a key or topic has unresolved dead letters at a destination.
@@ -189,9 +197,41 @@ fn count_letters(groups: &[InOrderReplayGroup]) -> usize {
     groups.iter().map(|group| group.letters.len()).sum()
 }
 
-/// Counts the dead letters of `groups` that the replay leaves unresolved.
-fn count_left_unresolved(groups: &[InOrderReplayGroup]) -> usize {
-    groups.iter().map(|group| group.left_open_count).sum()
+/// Counts the dead letters that the replay of `groups` leaves unresolved: in those groups, or in the whole destination
+/// if that is the scope.
+fn count_left_unresolved(
+    snapshot: &dyn Snapshot,
+    request: InOrderReplayRequest<'_>,
+    groups: &[InOrderReplayGroup],
+) -> Result<usize, StoreError> {
+    if *request.scope != OperationScope::Destination {
+        return Ok(groups.iter().map(|group| group.left_open_count).sum());
+    }
+
+    let unresolved_letters = DeadFilter { done: Some(false), ..letter_filter(request.destination, request.scope) };
+    let unresolved_count = usize::try_from(snapshot.count_dead(&unresolved_letters)?).unwrap_or(0);
+    let selected_count = groups.iter().map(|group| groups::count_unresolved(&group.letters)).sum();
+    Ok(unresolved_count.saturating_sub(selected_count))
+}
+
+/// Refuses a request that selects nothing, with the reason.
+fn refuse_empty_selection<T>(snapshot: &dyn Snapshot, request: InOrderReplayRequest<'_>) -> Result<T, StoreError> {
+    let InOrderReplayRequest { destination, scope, .. } = request;
+    if *scope == OperationScope::Destination {
+        return Err(refused(
+            format!("{destination} has no held key or topic that this replay can release"),
+            "give --key or --topic for one that is paused or in doubt, and omit --in-order for dead letters that hold \
+             nothing; `litepost blocked` lists the held ones",
+        ));
+    }
+
+    let message = format!("{destination} has no dead letter with the {} {} to replay", scope.kind(), scope.name());
+    let hint = if has_dead_letters(snapshot, destination, scope)? {
+        "the open ones are not selected; find their IDs and keys with `litepost dead list`"
+    } else {
+        "run `litepost dead list` to see the dead letters"
+    };
+    Err(refused(message, hint))
 }
 
 /// Replays dead letters and removes them from `remaining_groups`, until the transaction's budget is used up. A dry run
@@ -202,18 +242,13 @@ fn replay_chunk(
     remaining_groups: &mut Vec<InOrderReplayGroup>,
 ) -> Result<(InOrderReplayReport, TransactionBudget), StoreError> {
     if remaining_groups.is_empty() {
-        let InOrderReplayRequest { destination, scope, .. } = request;
-        let message = format!("{destination} has no dead letter with the {} {} to replay", scope.kind(), scope.name());
-        let hint = if has_dead_letters(&*tx, destination, scope)? {
-            "the open ones are not selected; find their IDs and keys with `litepost dead list`"
-        } else {
-            "run `litepost dead list` to see the dead letters"
-        };
-        return Err(refused(message, hint));
+        return refuse_empty_selection(&*tx, request);
     }
 
     let mut budget = TransactionBudget::start();
     let mut appender = ReplayAppender::default();
+    // Reading these takes a pass over the dead letters. One group's replay does not change those of another.
+    let mut decisions = None;
     let is_dry_run = tx.writer().is_none();
     let batch_size = if is_dry_run { usize::MAX } else { CHUNK_ROWS_MIN };
     let mut report = InOrderReplayReport { replayed: Vec::new(), put_back: false };
@@ -240,7 +275,11 @@ fn replay_chunk(
             Some(held_group) => {
                 // All replays are appended at once, followed by copies of the held events.
                 let letters = std::mem::take(&mut group.letters);
-                requeue::requeue_group(tx, request, &held_group, &letters, &mut appender, &mut budget)?
+                let decisions = match &mut decisions {
+                    Some(decisions) => decisions,
+                    unread => unread.insert(tx.decisions(request.destination)?),
+                };
+                requeue::requeue_group(tx, request, &held_group, &letters, decisions, &mut appender, &mut budget)?
             }
         };
 

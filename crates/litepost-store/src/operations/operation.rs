@@ -18,6 +18,7 @@ pub enum Operation {
     /// Appends dead letters to the log again, `interval` apart if given.
     Replay { letters: DeadLetters, interval: Option<Duration> },
     /// Replays the dead letters of a key, or of a topic's ordering group, before the events that are held behind them.
+    /// For a whole destination, it replays the dead letter that holds each group.
     ReplayInOrder { destination: String, scope: OperationScope },
     /// Replays one dead letter with another body. With `in_order`, as part of a `ReplayInOrder` of its key or topic.
     Edit { dead_id: i64, body: NewBody, in_order: bool },
@@ -125,7 +126,7 @@ pub enum OperationError {
     /// There is no position, topic or key, and `all` is not set.
     #[error("no events were selected")]
     NoEvents,
-    /// A replay in order was asked for a whole destination.
+    /// Not returned any more: a replay in order may cover a whole destination.
     #[error("a replay in order needs a key or a topic")]
     NoKeyOrTopic,
     /// Positions were combined with a topic, a key or `all`.
@@ -157,7 +158,6 @@ impl Operation {
                 let has_selection = *all || same_error_as.is_some() || !filter.ids.is_empty() || has_conditions(filter);
                 has_selection.then_some(()).ok_or(OperationError::NoDeadLetters)
             }
-            Self::ReplayInOrder { scope: OperationScope::Destination, .. } => Err(OperationError::NoKeyOrTopic),
             Self::Skip { seqs, scope, all, .. } => {
                 let selects_by_position = !seqs.is_empty();
                 let selects_by_scope = *all || *scope != OperationScope::Destination;

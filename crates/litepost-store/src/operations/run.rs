@@ -21,7 +21,8 @@ impl Operator {
     }
 
     /// As [`Operator::run`]. A replay or an edit in order takes only the dead letters with the ids, topic, type, reason, error code
-    /// and times of `selection`, and returns how many stay open in the groups that it releases. Other operations return 0.
+    /// and times of `selection`, and returns how many stay open in the groups that it releases, or in the whole destination if
+    /// that is its scope. Other operations return 0.
     pub fn run_selected(
         &mut self,
         operation: &Operation,

@@ -2,11 +2,14 @@
 //!
 //! Invariant: forms name a blocked key by its first event's position, so they work for any key and any ordering.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::{Query, State};
 use axum::routing::get;
+use litepost_core::Seq;
+use litepost_core::pipeline::OperatorDecisions;
 use litepost_store::Snapshot;
 use litepost_store::browse::{EventPreview, ListPage, WaitReason, WaitingEvent, WaitingListPosition};
 use maud::{Markup, html};
@@ -83,12 +86,32 @@ async fn blocked_page(
                     ];
                     (operation_form("destinations/retry", &hidden_fields, &html! {}, &format!("Retry all of {name} now")))
                 }
+                (replay_held_keys_forms(&file_index, &list_page.rows))
             }
             (table)
             (render_pager("/blocked", &query, &list_page))
         }
     };
     Ok(page("/blocked", "Blocked keys", &body))
+}
+
+/// A button for each destination with several held keys among `events`, which replays all of its held keys in order.
+fn replay_held_keys_forms(file_index: &str, events: &[WaitingEvent]) -> Markup {
+    let mut held_counts = BTreeMap::<&str, usize>::new();
+    for event in events {
+        let is_in_doubt = event.error_code.as_deref() == Some(OperatorDecisions::MAY_BE_APPLIED);
+        if event.state == "held" && !is_in_doubt {
+            *held_counts.entry(&event.destination).or_default() += 1;
+        }
+    }
+    held_counts.retain(|_, count| *count > 1);
+
+    html! {
+        @for name in held_counts.into_keys() {
+            @let hidden_fields = [("file", file_index), ("destination", name)];
+            (operation_form("dead/replay-in-order", &hidden_fields, &html! {}, &format!("Replay all held keys of {name} in order…")))
+        }
+    }
 }
 
 /// Renders a row for the first event of each blocked key; nothing if there are none.
@@ -117,7 +140,11 @@ pub(super) async fn blocked_table(
         };
         BLOCKED_TABLE.cells([
             html! {
-                (group_label) small { "event " (event_link(query.file, event.seq)) ", " (relative_time(event.since.0)) }
+                (group_label)
+                small {
+                    @if event.seq != Seq::ZERO { "event " (event_link(query.file, event.seq)) ", " }
+                    (relative_time(event.since.0))
+                }
                 small {
                     @if event.blocks == "event" { "delays no other event in " (clip(&event.topic)) }
                     @else { (format_count(event.events, "event")) " waiting" }

@@ -278,6 +278,21 @@ async fn a_replay_in_order_takes_only_the_selected_dead_letters() {
 }
 
 #[tokio::test]
+async fn the_preview_of_a_replay_warns_that_it_waits_behind_held_events() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = outbox(folder.path());
+    hold_after_skip(&file);
+    let base = served(admin(file, None, 60_000)).await;
+
+    let (_, page) = get(&format!("{base}/dead/0/2")).await;
+    let (_, section) = page.split_once("action=\"/act/dead/replay\"").unwrap();
+    let (form, _) = section.split_once("</form>").unwrap();
+    let request = Client::new().post(format!("{base}/act/dead/replay")).header("origin", &base);
+    let preview = request.body(hidden_fields(form)).send().await.unwrap().text().await.unwrap();
+    assert!(preview.contains("waits behind its held events"), "{preview}");
+}
+
+#[tokio::test]
 async fn the_page_of_a_dead_letter_offers_to_replay_only_the_holding_event() {
     let folder = tempfile::tempdir().unwrap();
     let file = outbox(folder.path());

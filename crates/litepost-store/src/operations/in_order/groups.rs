@@ -4,13 +4,14 @@
 //! letter that holds it stays open.
 
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use litepost_core::pipeline::BlockedState;
 use litepost_core::{DeadReason, Event, LaneAssignment, Ordering, OrderingGroup, OrderingGroupKind, Seq};
 
+use super::group_letters::LaneAndGroup;
 use super::selection::LetterSelection;
-use super::{InOrderReplayRequest, holds, letter_filter, malformed_letter_error, put_back, scope_of};
+use super::{InOrderReplayRequest, all_holds, holds, letter_filter, malformed_letter_error, put_back, scope_of};
 use crate::StoreError;
 use crate::admin::{BlockedGroupInLane, KeyFilter};
 use crate::dead::{DeadFilter, DeadSummary};
@@ -23,10 +24,10 @@ use crate::snapshot::{DeadRead, Snapshot};
 #[derive(Clone)]
 pub(super) struct InOrderReplayGroup {
     /// The lane and the ordering group, if it is held.
-    pub(super) held_group: Option<(u32, OrderingGroup)>,
-    /// In the order of delivery.
+    pub(super) held_group: Option<LaneAndGroup>,
+    /// In the order of delivery. One that is resolved has a replay among the held events, which is to be moved.
     pub(super) letters: Vec<DeadSummary>,
-    /// Whether all of them could be put back when they were selected.
+    /// False if it was known at the selection that they cannot all be put back.
     pub(super) can_put_back: bool,
     /// The number of a held group's dead letters that stay open.
     pub(super) left_open_count: usize,
@@ -58,6 +59,26 @@ pub(super) fn select_groups(
     snapshot: &dyn Snapshot,
     request: InOrderReplayRequest<'_>,
 ) -> Result<Vec<InOrderReplayGroup>, StoreError> {
+    let replay_groups = match request.scope {
+        OperationScope::Destination => all_holds::select_held_groups(snapshot, request, usize::MAX)?,
+        OperationScope::Key(_) | OperationScope::Topic(_) => select_groups_of_key_or_topic(snapshot, request)?,
+    };
+
+    for &dead_id in &request.selection.ids {
+        // The read below fails for a dead letter that is resolved. A replayed one is tolerated while work remains, so
+        // that an interrupted command can be repeated with the same ids.
+        let is_replayed = snapshot.dead_summary(dead_id)?.is_some_and(|(letter, _)| letter.replayed_as.is_some());
+        if replay_groups.is_empty() || !is_replayed {
+            read_unresolved_letter(snapshot, dead_id)?;
+        }
+    }
+    Ok(replay_groups)
+}
+
+fn select_groups_of_key_or_topic(
+    snapshot: &dyn Snapshot,
+    request: InOrderReplayRequest<'_>,
+) -> Result<Vec<InOrderReplayGroup>, StoreError> {
     let assignment = snapshot.split(request.destination)?;
     let letters = letters_in_scope(snapshot, request.destination, request.scope, &assignment)?;
     if let Some((edited_id, _)) = request.edit
@@ -70,7 +91,8 @@ pub(super) fn select_groups(
     let selection = LetterSelection::from_request(request);
     // A group that is not held maps to `None`, so that it is looked up only once.
     let mut held_groups = BTreeMap::new();
-    for letter in letters.iter().filter(|letter| selection.includes(letter)) {
+    let may_be_undelivered = |letter: &DeadSummary| is_unresolved(letter) || appended_replay(letter).is_some();
+    for letter in letters.iter().filter(|letter| may_be_undelivered(letter) && selection.matches(letter)) {
         if let Entry::Vacant(entry) = held_groups.entry(lane_and_group_of_letter(letter, &assignment)) {
             let (lane, group) = entry.key();
             let held_group = find_held_group(snapshot, request.destination, *lane, group)?;
@@ -82,7 +104,7 @@ pub(super) fn select_groups(
     for letter in letters {
         match held_groups.get_mut(&lane_and_group_of_letter(&letter, &assignment)) {
             Some(Some((_, group_letters))) => group_letters.push(letter),
-            _ if selection.includes(&letter) => unheld_letters.push(letter),
+            _ if is_unresolved(&letter) && selection.matches(&letter) => unheld_letters.push(letter),
             _ => {}
         }
     }
@@ -104,15 +126,6 @@ pub(super) fn select_groups(
             left_open_count: 0,
         });
     }
-
-    for &dead_id in &request.selection.ids {
-        // The read below fails for a dead letter that is resolved. A replayed one is tolerated while work remains, so
-        // that an interrupted command can be repeated with the same ids.
-        let is_replayed = snapshot.dead_summary(dead_id)?.is_some_and(|(letter, _)| letter.replayed_as.is_some());
-        if replay_groups.is_empty() || !is_replayed {
-            read_unresolved_letter(snapshot, dead_id)?;
-        }
-    }
     Ok(replay_groups)
 }
 
@@ -132,15 +145,20 @@ fn select_in_held_group(
         holds::find_holding_letter(snapshot, &letters, assignment, held_group.lane)?.cloned()
     };
     let hold_start = holding_letter.as_ref().map_or(held_group.row.first, |letter| letter.seq);
-    letters.retain(is_unresolved);
-    let unresolved_count = letters.len();
+    let ids_with_waiting_replay = match &holding_letter {
+        Some(holding_letter) => holds::find_waiting_replays(snapshot, &held_group, holding_letter, &letters)?,
+        None => HashSet::new(),
+    };
+    letters.retain(|letter| is_unresolved(letter) || ids_with_waiting_replay.contains(&letter.dead_id));
+    let unresolved_count = count_unresolved(&letters);
 
     let selection = LetterSelection::from_request(request);
     let is_selected = |letter: &DeadSummary| {
         // An operator gave these events up before the failure that holds the group, so they must be asked for.
         let was_skipped_before_hold =
             !is_paused && letter.reason == DeadReason::Skipped.as_str() && letter.seq < hold_start;
-        selection.includes(letter) && (!was_skipped_before_hold || selection.selects_explicitly(letter))
+        let was_asked_for = !is_unresolved(letter) || selection.selects_explicitly(letter);
+        selection.matches(letter) && (!was_skipped_before_hold || was_asked_for)
     };
     let is_in_scope = |letter: &DeadSummary| match request.scope {
         OperationScope::Key(key) => letter.key.as_ref() == Some(key),
@@ -158,7 +176,9 @@ fn select_in_held_group(
                 || (holds::is_in_doubt(holding_letter) && holds::is_in_doubt(letter))
         })
     };
-    if let Some(letter) = letters.iter().find(|letter| holds_group(letter) && !is_selected(letter)) {
+    if let Some(letter) =
+        letters.iter().find(|letter| is_unresolved(letter) && holds_group(letter) && !is_selected(letter))
+    {
         return Err(refused(
             format!("dead letter {} holds {}, and is not selected", letter.dead_id, held_group.line),
             "give its ID together with those of the others, or give it up with `litepost dead discard ID`",
@@ -168,13 +188,21 @@ fn select_in_held_group(
     // The replay starts at the first selected dead letter in scope, or at an earlier one that holds the group. Later
     // ones of other keys are included: under strict ordering, the held events must not overtake them.
     let start_index = letters[..first_selected_index].iter().position(holds_group).unwrap_or(first_selected_index);
-    letters.drain(..start_index);
-    letters.retain(is_selected);
+    // A waiting replay is released with the group whatever the selection says, so it always moves to its place.
+    let letters: Vec<_> = letters
+        .into_iter()
+        .enumerate()
+        .filter(|(index, letter)| !is_unresolved(letter) || (*index >= start_index && is_selected(letter)))
+        .map(|(_, letter)| letter)
+        .collect();
 
-    letters.iter().try_for_each(|letter| require_replayable_in_order(snapshot, request, &held_group, letter))?;
+    for letter in letters.iter().filter(|letter| is_unresolved(letter)) {
+        require_replayable_in_order(snapshot, request, &held_group, letter)?;
+    }
     // To put events back is to make them pending at their own positions, instead of appending copies.
-    let can_put_back = put_back::is_possible(snapshot, request, &held_group, &letters)?;
-    let left_open_count = unresolved_count - letters.len();
+    let can_put_back =
+        ids_with_waiting_replay.is_empty() && put_back::is_possible(snapshot, request, &held_group, &letters)?;
+    let left_open_count = unresolved_count - count_unresolved(&letters);
     Ok(Some(InOrderReplayGroup {
         held_group: Some((held_group.lane, held_group.line)),
         letters,
@@ -187,13 +215,22 @@ pub(super) fn is_unresolved(letter: &DeadSummary) -> bool {
     letter.replayed_at.is_none() && letter.discarded_at.is_none()
 }
 
+pub(super) fn count_unresolved(letters: &[DeadSummary]) -> usize {
+    letters.iter().filter(|letter| is_unresolved(letter)).count()
+}
+
+/// The position of the dead letter's replay, if that was appended to the log.
+pub(super) fn appended_replay(letter: &DeadSummary) -> Option<Seq> {
+    letter.replayed_as.filter(|replay_seq| *replay_seq > letter.seq)
+}
+
 /// The lane and the ordering group of a dead letter's replay.
-pub(super) fn lane_and_group_of_letter(letter: &DeadSummary, assignment: &LaneAssignment) -> (u32, OrderingGroup) {
+pub(super) fn lane_and_group_of_letter(letter: &DeadSummary, assignment: &LaneAssignment) -> LaneAndGroup {
     lane_and_group_of(&replay_envelope(letter, letter.seq), assignment)
 }
 
 /// The lane and the ordering group of an event.
-pub(super) fn lane_and_group_of(event: &Event, assignment: &LaneAssignment) -> (u32, OrderingGroup) {
+pub(super) fn lane_and_group_of(event: &Event, assignment: &LaneAssignment) -> LaneAndGroup {
     (assignment.lane_of(event), OrderingGroup::of(event, assignment.ordering))
 }
 
@@ -213,7 +250,7 @@ pub(super) fn find_held_group(
     Ok(snapshot.keys(&group_filter, limit)?.pop())
 }
 
-/// The dead letters of a key or topic by position, resolved or not. A replay that failed again counts at the position of its original.
+/// The dead letters of a key or topic in the order of their events, resolved or not.
 pub(super) fn letters_in_scope(
     snapshot: &dyn DeadRead,
     destination: &str,
@@ -226,19 +263,24 @@ pub(super) fn letters_in_scope(
         letters.retain(|letter| letter.key.is_none());
     }
 
+    sort_by_original_position(&mut letters);
+    Ok(letters)
+}
+
+/// Moves the dead letter of a replay that failed again to the position of its original. `letters` must be in log order.
+pub(super) fn sort_by_original_position(letters: &mut [DeadSummary]) {
     let mut original_seqs: HashMap<Seq, Seq> = HashMap::new();
-    for letter in &letters {
+    for letter in &*letters {
         if let Some(replay_seq) = letter.replayed_as {
             let original_seq = original_seqs.get(&letter.seq).copied().unwrap_or(letter.seq);
             original_seqs.insert(replay_seq, original_seq);
         }
     }
     letters.sort_by_key(|letter| (original_seqs.get(&letter.seq).copied().unwrap_or(letter.seq), letter.dead_id));
-    Ok(letters)
 }
 
 /// Refuses a dead letter that cannot be delivered before the held events.
-fn require_replayable_in_order(
+pub(super) fn require_replayable_in_order(
     snapshot: &dyn Snapshot,
     request: InOrderReplayRequest<'_>,
     held_group: &BlockedGroupInLane,

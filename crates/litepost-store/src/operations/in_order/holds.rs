@@ -3,11 +3,15 @@
 //! It is not stored. Nothing is sent while a group is held, so it is the last of the group's events that was rejected.
 
 use std::cmp::Reverse;
+use std::collections::HashSet;
 
 use litepost_core::pipeline::{BlockedState, OperatorDecisions};
 use litepost_core::{LaneAssignment, OrderingGroup};
 
-use super::groups::{self, find_held_group, is_unresolved, lane_and_group_of_letter, letters_in_scope};
+use super::all_holds::select_held_groups;
+use super::groups::{
+    self, appended_replay, find_held_group, is_unresolved, lane_and_group_of_letter, letters_in_scope,
+};
 use super::{InOrderReplayRequest, replay_chunk, scope_of};
 use crate::StoreError;
 use crate::admin::{BlockedGroupInLane, KeyFilter};
@@ -31,6 +35,8 @@ pub struct HeldGroup {
     pub is_in_doubt: bool,
     /// The dead letter that a replay should name, because the key or topic has other open ones.
     pub holding_letter: Option<HoldingLetter>,
+    /// Whether a replay in order of the whole destination would release several groups.
+    pub can_release_several: bool,
 }
 
 /// The dead letter that holds a key or topic which has other open ones.
@@ -90,8 +96,9 @@ impl HoldingLetter {
     ) -> Option<Self> {
         let other_open_letters =
             || letters.iter().filter(|letter| is_unresolved(letter) && letter.dead_id != holding_letter.dead_id);
+        let is_replayable = is_unresolved(holding_letter) || appended_replay(holding_letter).is_some();
         // Dead letters that the destination may have applied hold their group together.
-        if !is_unresolved(holding_letter) || is_in_doubt(holding_letter) || other_open_letters().next().is_none() {
+        if !is_replayable || is_in_doubt(holding_letter) || other_open_letters().next().is_none() {
             return None;
         }
 
@@ -110,10 +117,12 @@ impl HoldingLetter {
 pub fn oldest_hold(snapshot: &dyn Snapshot, destination: &str) -> Result<Option<HeldGroup>, StoreError> {
     let no_limit = u32::MAX;
     let held_groups = snapshot.keys(&KeyFilter::of(destination).in_state(BlockedState::Held), no_limit)?;
-    let Some(held_group) = held_groups.into_iter().find(|held_group| !is_paused(held_group)) else { return Ok(None) };
+    let mut held_groups = held_groups.into_iter().filter(|held_group| !is_paused(held_group));
+    let Some(held_group) = held_groups.next() else { return Ok(None) };
+    let can_release_several = held_groups.next().is_some() && can_release_several_groups(snapshot, destination);
     let ordering_group = &held_group.line;
     let scope = scope_of(ordering_group);
-    let is_in_doubt = held_group.row.error_code.as_deref() == Some(OperatorDecisions::MAY_BE_APPLIED);
+    let may_be_applied = held_group.row.error_code.as_deref() == Some(OperatorDecisions::MAY_BE_APPLIED);
 
     let assignment = snapshot.split(destination)?;
     let letters = letters_in_scope(snapshot, destination, &scope, &assignment)?;
@@ -121,17 +130,40 @@ pub fn oldest_hold(snapshot: &dyn Snapshot, destination: &str) -> Result<Option<
     let letter_to_name =
         holding_letter.and_then(|letter| HoldingLetter::describe_if_needed(letter, &letters, ordering_group));
 
+    let ids_with_waiting_replay = match holding_letter {
+        Some(holding_letter) => find_waiting_replays(snapshot, &held_group, holding_letter, &letters)?,
+        None => HashSet::new(),
+    };
     // If the dead letter is back at its own position, a replay in order was interrupted and must be finished.
-    let is_resolved =
-        holding_letter.is_none_or(|letter| !is_unresolved(letter) && letter.replayed_as != Some(letter.seq));
-    let refusal = if is_resolved && !is_in_doubt {
+    let is_resolved = holding_letter.is_none_or(|letter| {
+        !is_unresolved(letter)
+            && letter.replayed_as != Some(letter.seq)
+            && !ids_with_waiting_replay.contains(&letter.dead_id)
+    });
+    let refusal = if is_resolved && !may_be_applied {
         Some(ALREADY_RESOLVED.to_owned())
     } else {
         let ids = letter_to_name.iter().map(|letter| letter.dead_id).collect();
         let selection = &DeadFilter { ids, ..DeadFilter::default() };
         predict_refusal(snapshot, InOrderReplayRequest { destination, scope: &scope, selection, edit: None })
     };
-    Ok(Some(HeldGroup { scope, refusal, is_in_doubt, holding_letter: letter_to_name }))
+
+    // An operator who has resolved every doubt, and replayed an event, has only its order left to correct.
+    let has_open_doubt = letters.iter().any(|letter| is_in_doubt(letter) && is_unresolved(letter));
+    let is_in_doubt = may_be_applied && (has_open_doubt || ids_with_waiting_replay.is_empty());
+    Ok(Some(HeldGroup { scope, refusal, is_in_doubt, holding_letter: letter_to_name, can_release_several }))
+}
+
+/// Whether a replay in order of the whole destination finds two groups, and succeeds for them in a dry run. It tries no
+/// more, because there may be thousands.
+fn can_release_several_groups(snapshot: &dyn Snapshot, destination: &str) -> bool {
+    const GROUPS_TRIED: usize = 2;
+    let scope = &OperationScope::Destination;
+    let request = InOrderReplayRequest { destination, scope, selection: &DeadFilter::default(), edit: None };
+
+    select_held_groups(snapshot, request, GROUPS_TRIED).is_ok_and(|mut groups| {
+        groups.len() == GROUPS_TRIED && replay_chunk(OperationTx::DryRun(snapshot), request, &mut groups).is_ok()
+    })
 }
 
 /// Tries `request` as a dry run. Returns the reason if it would fail, or would release no held group.
@@ -167,6 +199,35 @@ pub(super) fn find_holding_letter<'a>(
         }
     }
     Ok(None)
+}
+
+/// Returns the ids of the group's `letters` that were replayed during its hold, so that their replays wait behind the
+/// held events. Earlier replays are left out: a replay in order has placed them, or an operator has resumed the group.
+pub(super) fn find_waiting_replays(
+    snapshot: &dyn Snapshot,
+    held_group: &BlockedGroupInLane,
+    holding_letter: &DeadSummary,
+    letters: &[DeadSummary],
+) -> Result<HashSet<i64>, StoreError> {
+    let is_settled = |letter: &&DeadSummary| letter.replayed_as != Some(letter.seq);
+    let settled_seqs: HashSet<_> = letters.iter().filter(is_settled).map(|letter| letter.seq).collect();
+
+    let mut dead_ids = HashSet::new();
+    for letter in letters {
+        let Some(replay_seq) = appended_replay(letter) else { continue };
+        let was_replayed_during_hold =
+            letter.dead_id >= holding_letter.dead_id || letter.replayed_at > Some(holding_letter.dead_at);
+        if !was_replayed_during_hold || replay_seq < held_group.row.first || settled_seqs.contains(&replay_seq) {
+            continue;
+        }
+
+        // A replay that is still scheduled is not held.
+        let is_held = snapshot.envelope(replay_seq)?.is_some_and(|replay| replay.deliver_after.is_none());
+        if is_held && !snapshot.is_skipped(&letter.destination, replay_seq)? {
+            dead_ids.insert(letter.dead_id);
+        }
+    }
+    Ok(dead_ids)
 }
 
 /// Whether the dead letter's event has no `deliver_after`. A scheduled event has no place in the order of its key.

@@ -100,6 +100,8 @@ pub(super) fn reinstate_letters(
     budget: &mut TransactionBudget,
 ) -> Result<Vec<ReplayedDeadLetter>, StoreError> {
     letters.iter().try_for_each(|letter| recheck_and_add_to_budget(&*tx, letter, budget).map(drop))?;
+    // `is_possible` has searched this range.
+    budget.add_scan(letters[0].seq, held_group.row.first);
 
     tx.write(|tx| {
         let destination = &letters[0].destination;

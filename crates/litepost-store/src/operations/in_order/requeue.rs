@@ -3,9 +3,12 @@
 //! The copies are addressed to the one destination, which passes over their originals. Invariant: the whole group moves in one
 //! transaction that has locked the log, so no new event can come between.
 
-use litepost_core::Seq;
+use std::collections::HashMap;
 
-use super::groups::lane_and_group_of;
+use litepost_core::Seq;
+use litepost_core::pipeline::OperatorDecisions;
+
+use super::groups::{count_unresolved, is_unresolved, lane_and_group_of};
 use super::{InOrderReplayRequest, append_replays, scope_of};
 use crate::StoreError;
 use crate::admin::{BlockedGroupInLane, KeyFilter};
@@ -22,24 +25,36 @@ const EVENTS_MAX: usize = 10_000;
 /// The same in bytes of payload and headers.
 const BYTES_MAX: i64 = 256 << 20;
 
-/// Appends the replays of `letters` to the log, then copies of the group's held events, and ends the hold.
+/// A pending event of a held group.
+#[derive(Clone, Copy)]
+struct HeldEvent {
+    seq: Seq,
+    /// The size of its payload and headers.
+    bytes: i64,
+}
+
+/// Appends the replays of `letters` to the log, then copies of the group's held events, and ends the hold. The replay
+/// of a resolved dead letter is one of the held events, and its copy takes the place of that dead letter.
 pub(super) fn requeue_group(
     tx: OperationTx<'_>,
     request: InOrderReplayRequest<'_>,
     held_group: &BlockedGroupInLane,
     letters: &[DeadSummary],
+    decisions: &OperatorDecisions,
     appender: &mut ReplayAppender,
     budget: &mut TransactionBudget,
 ) -> Result<Vec<ReplayedDeadLetter>, StoreError> {
     let destination = request.destination;
-    let max_held_events = EVENTS_MAX.checked_sub(letters.len()).ok_or_else(|| too_large_error(held_group))?;
+    let max_held_events =
+        EVENTS_MAX.checked_sub(count_unresolved(letters)).ok_or_else(|| too_large_error(held_group))?;
 
     // A new event of the group must not be appended before the copies.
     tx.write(|tx| tx.lock_log())?;
-    let held_events = list_held_events(&*tx, destination, held_group, max_held_events)?;
+    let mut held_events = list_held_events(&*tx, destination, held_group, decisions, max_held_events)?;
+    budget.add_scan(held_group.row.first, cursors::head(&*tx)?);
 
-    let mut total_bytes: i64 = held_events.iter().map(|(_, bytes)| bytes).sum();
-    for letter in letters {
+    let mut total_bytes: i64 = held_events.iter().map(|event| event.bytes).sum();
+    for letter in letters.iter().filter(|letter| is_unresolved(letter)) {
         let (_, bytes) = read_unresolved_letter(&*tx, letter.dead_id)?;
         total_bytes += bytes;
     }
@@ -47,17 +62,24 @@ pub(super) fn requeue_group(
         return Err(too_large_error(held_group));
     }
 
-    let replays = append_replays(tx, request, letters, appender, budget)?;
-    for (original_seq, bytes) in held_events {
-        let copy_seq = appender.append_copy(tx, destination, original_seq, bytes)?;
-        budget.add_rows(1);
-        budget.add_bytes(bytes);
-        tx.write(|tx| {
-            if tx.is_skipped(destination, original_seq)? {
-                tx.mark_skipped(destination, copy_seq)?;
-            }
-            tx.mark_replaced(destination, original_seq)
-        })?;
+    let waiting_replays = take_waiting_replays(&mut held_events, letters)?;
+    let mut held_events = held_events.into_iter().peekable();
+    let mut replays = Vec::new();
+    for letter in letters {
+        let Some(&waiting_replay) = waiting_replays.get(&letter.dead_id) else {
+            replays.extend(append_replays(tx, request, std::slice::from_ref(letter), appender, budget)?);
+            continue;
+        };
+
+        // After a rewind, events from before the dead letter may be held too.
+        while let Some(earlier_event) = held_events.next_if(|event| event.seq < letter.seq) {
+            replace_with_copy(tx, destination, earlier_event, appender, budget)?;
+        }
+        let copy_seq = replace_with_copy(tx, destination, waiting_replay, appender, budget)?;
+        replays.push(ReplayedDeadLetter::new(letter, copy_seq));
+    }
+    for event in held_events {
+        replace_with_copy(tx, destination, event, appender, budget)?;
     }
 
     tx.write(|tx| {
@@ -73,14 +95,55 @@ pub(super) fn requeue_group(
     Ok(replays.into_iter().map(|replay| ReplayedDeadLetter { waits: false, ..replay }).collect())
 }
 
-/// Lists the positions and sizes of the group's pending events, including those that the lane has not read. Fails if
+/// Removes the replays of the resolved `letters` from `held_events`, and returns them by the ids of their dead letters.
+fn take_waiting_replays(
+    held_events: &mut Vec<HeldEvent>,
+    letters: &[DeadSummary],
+) -> Result<HashMap<i64, HeldEvent>, StoreError> {
+    let mut waiting_replays = HashMap::new();
+    for letter in letters {
+        let Some(replay_seq) = letter.replayed_as else { continue };
+        let Ok(index) = held_events.binary_search_by_key(&replay_seq, |event| event.seq) else {
+            return Err(refused(
+                format!("the replay of dead letter {} is no longer held", letter.dead_id),
+                "run `litepost status` to see whether its key is still held",
+            ));
+        };
+        waiting_replays.insert(letter.dead_id, held_events.remove(index));
+    }
+    Ok(waiting_replays)
+}
+
+/// Appends a copy of `event` that the destination gets in its place, and returns the position of the copy.
+fn replace_with_copy(
+    tx: OperationTx<'_>,
+    destination: &str,
+    event: HeldEvent,
+    appender: &mut ReplayAppender,
+    budget: &mut TransactionBudget,
+) -> Result<Seq, StoreError> {
+    let copy_seq = appender.append_copy(tx, destination, event.seq, event.bytes)?;
+    budget.add_rows(1);
+    budget.add_bytes(event.bytes);
+
+    tx.write(|tx| {
+        if tx.is_skipped(destination, event.seq)? {
+            tx.mark_skipped(destination, copy_seq)?;
+        }
+        tx.mark_replaced(destination, event.seq)
+    })?;
+    Ok(copy_seq)
+}
+
+/// Lists the group's pending events in order, including those that the lane has not read. Fails if
 /// there are more than `max_events`.
 fn list_held_events(
     snapshot: &dyn Snapshot,
     destination: &str,
     held_group: &BlockedGroupInLane,
+    decisions: &OperatorDecisions,
     max_events: usize,
-) -> Result<Vec<(Seq, i64)>, StoreError> {
+) -> Result<Vec<HeldEvent>, StoreError> {
     let BlockedGroupInLane { lane, line: group, row } = held_group;
     if usize::try_from(row.waiting).is_ok_and(|held_count| held_count > max_events) {
         return Err(too_large_error(held_group));
@@ -89,7 +152,6 @@ fn list_held_events(
     let assignment = snapshot.split(destination)?;
     let routing_filter = snapshot.routing(destination, *lane)?;
     let cursor = cursors::read_lane(snapshot, destination, *lane)?;
-    let decisions = snapshot.decisions(destination)?;
     let settled_seqs = &decisions.buried;
     let replaced_seqs = &decisions.replayed;
     let log_head = cursors::head(snapshot)?;
@@ -117,7 +179,7 @@ fn list_held_events(
         let payload_bytes_to_read = 0;
         let payload_bytes = snapshot.event_body(seq, payload_bytes_to_read)?.map_or(0, |body| body.event.payload_bytes);
         let header_bytes = event.headers.as_ref().map_or(0, |headers| i64::try_from(headers.len()).unwrap_or(0));
-        events.push((seq, payload_bytes + header_bytes));
+        events.push(HeldEvent { seq, bytes: payload_bytes + header_bytes });
         read_count += i64::from(is_read);
     }
 

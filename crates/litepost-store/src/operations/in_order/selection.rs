@@ -1,9 +1,8 @@
-//! Applies the ids and filters of a replay in order to the dead letters of its key or topic.
+//! Applies the ids and filters of a replay in order to the dead letters in its scope.
 
 use std::collections::HashSet;
 
 use super::InOrderReplayRequest;
-use super::groups::is_unresolved;
 use crate::dead::DeadSummary;
 
 /// Which dead letters a request asks for.
@@ -17,12 +16,11 @@ impl<'a> LetterSelection<'a> {
         Self { request, ids: request.selection.ids.iter().copied().collect() }
     }
 
-    /// Whether `letter` is unresolved and meets the conditions. Its key is not compared, because under strict ordering
+    /// Whether `letter` meets the conditions, resolved or not. Its key is not compared, because under strict ordering
     /// the topic's other keys are replayed with it.
-    pub(super) fn includes(&self, letter: &DeadSummary) -> bool {
+    pub(super) fn matches(&self, letter: &DeadSummary) -> bool {
         let filter = self.request.selection;
-        is_unresolved(letter)
-            && (self.ids.is_empty() || self.ids.contains(&letter.dead_id))
+        (self.ids.is_empty() || self.ids.contains(&letter.dead_id))
             && filter.topic.as_ref().is_none_or(|topic| *topic == letter.topic)
             && filter.kind.as_ref().is_none_or(|kind| *kind == letter.kind)
             && filter.reason.as_ref().is_none_or(|reason| *reason == letter.reason)
