@@ -8,6 +8,7 @@ mod all_holds;
 mod group_letters;
 mod groups;
 mod holds;
+mod kept_holds;
 mod put_back;
 mod requeue;
 mod selection;
@@ -18,6 +19,7 @@ use serde_json::json;
 
 use self::groups::InOrderReplayGroup;
 pub use self::holds::{HeldGroup, HoldingLetter, oldest_hold};
+pub(super) use self::kept_holds::groups_held_after_rewind;
 use super::chunks::{CHUNK_ROWS_MIN, TransactionBudget};
 use super::operator::OperationTx;
 use super::replay::{ReplayAppender, read_unresolved_letter, unknown_letter_error};

@@ -4,15 +4,12 @@
 //! a ledger needs [`Operator::reapply`], and its ledger starts again: its watermarks would claim everything before them as applied,
 //! including dead letters and blocked events that never arrived.
 
-use std::collections::BTreeMap;
-use std::ops::ControlFlow;
-
-use litepost_core::pipeline::{BlockedState, OperatorDecisions};
-use litepost_core::{Millis, Ordering, OrderingGroup, OrderingGroupKind, Seq, SeqRanges};
+use litepost_core::{Millis, Seq, SeqRanges};
 use serde::Serialize;
 use serde_json::{Value as Json, json};
 
 use super::chunks::{TransactionBudget, pause_while_unfinished};
+use super::in_order::groups_held_after_rewind;
 use super::lanes::invalidate_ledger;
 use super::{Operator, cursors, refused};
 use crate::admin::{AdminTx, BlockedGroupInLane, KeyFilter};
@@ -80,8 +77,9 @@ impl Operator {
 
             tx.write(|tx| {
                 next_letter_seq = resolve_letters(tx, destination, report.first, &mut budget)?;
+                let kept_holds = groups_held_after_rewind(tx, destination, report.first)?;
                 for lane in cursors::read_valid_lanes(tx, Some(destination))? {
-                    let unblocked_count = reset_blocked_groups(tx, destination, lane.lane, report.first)?;
+                    let unblocked_count = reset_blocked_groups(tx, destination, lane.lane, report.first, &kept_holds)?;
                     let excluded_seqs = SeqRanges::default();
                     move_cursor_back(tx, lane, report.first.prev(), excluded_seqs, unblocked_count)?;
                 }
@@ -222,7 +220,7 @@ pub(super) fn move_cursor_back(
 
 /// Resolves the dead letters from `first_seq` on, because their events are delivered again. Returns where the next
 /// chunk continues. A replayed one stays as it is, and the relay passes over its event
-/// ([`OperatorDecisions::replayed`]).
+/// ([`litepost_core::pipeline::OperatorDecisions::replayed`]).
 fn resolve_letters(
     tx: &dyn AdminTx,
     destination: &str,
@@ -243,59 +241,25 @@ fn resolve_letters(
     Ok(next_seq)
 }
 
-/// Deletes the lane's blocked groups, whose events are read again, and returns the number of those events. A group that
-/// is held by a dead letter from before `rewind_start` stays held, empty. A group that starts among the set-aside
-/// events stays as it is.
-fn reset_blocked_groups(tx: &dyn AdminTx, destination: &str, lane: u32, rewind_start: Seq) -> Result<i64, StoreError> {
-    let groups_in_log = KeyFilter { after: Some(tx.aside_upto()?), ..KeyFilter::of(destination) }.in_lane(lane);
+/// Deletes the lane's blocked groups, whose events are read again, and returns the number of those events. Those in
+/// `kept_holds` stay held, empty. A group that starts among the set-aside events stays as it is.
+fn reset_blocked_groups(
+    tx: &dyn AdminTx,
+    destination: &str,
+    lane: u32,
+    rewind_start: Seq,
+    kept_holds: &[BlockedGroupInLane],
+) -> Result<i64, StoreError> {
+    let aside_upto = tx.aside_upto()?;
+    let groups_in_log = KeyFilter { after: Some(aside_upto), ..KeyFilter::of(destination) }.in_lane(lane);
     let unblocked_count = tx.key_totals(&groups_in_log)?.events;
 
-    let max_groups = u32::MAX;
-    let mut held_groups = tx.keys(&groups_in_log.in_state(BlockedState::Held), max_groups)?;
-    // A group that an operator has paused is also stored as `Held`, but no dead letter holds it.
-    held_groups.retain(|group| group.row.error_code.as_deref() != Some(OperatorDecisions::PAUSED));
-
     tx.delete_keys(&groups_in_log)?;
-    for mut group in groups_held_from_before(tx, destination, held_groups, rewind_start)? {
+    for mut group in kept_holds.iter().filter(|group| group.lane == lane && group.row.first > aside_upto).cloned() {
         // The hold applies from `first` on, and must cover all the events that are read again.
         group.row.first = group.row.first.min(rewind_start);
         group.row.waiting = 0;
         tx.save_key(destination, &group)?;
     }
     Ok(unblocked_count)
-}
-
-/// Returns the `held_groups` whose holding dead letter comes before `rewind_start`. That is taken to be the last one
-/// before the group's held events that is neither skipped nor expired.
-fn groups_held_from_before(
-    snapshot: &dyn Snapshot,
-    destination: &str,
-    held_groups: Vec<BlockedGroupInLane>,
-    rewind_start: Seq,
-) -> Result<Vec<BlockedGroupInLane>, StoreError> {
-    let Some(latest_hold_start) = held_groups.iter().map(|group| group.row.first).max() else { return Ok(held_groups) };
-    let assignment = snapshot.split(destination)?;
-    let is_strict = assignment.ordering == Ordering::Strict;
-    let mut undecided_groups: BTreeMap<OrderingGroup, BlockedGroupInLane> =
-        held_groups.into_iter().map(|group| (group.line.clone(), group)).collect();
-
-    // Dead letters are visited highest position first, so a group's first match decides.
-    let mut still_held_groups = Vec::new();
-    snapshot.each_dead_before(destination, latest_hold_start, &mut |letter| {
-        // A dead letter may hold its key. It may hold its topic if it has no key, or if the whole topic is ordered.
-        let key_group =
-            letter.key.as_deref().map(|key| OrderingGroup { kind: OrderingGroupKind::Key, name: key.into() });
-        let topic_group = (is_strict || key_group.is_none())
-            .then(|| OrderingGroup { kind: OrderingGroupKind::Topic, name: letter.topic.as_str().into() });
-        let can_hold = !matches!(&*letter.reason, "skipped" | "expired");
-
-        for group in key_group.into_iter().chain(topic_group) {
-            if can_hold && undecided_groups.get(&group).is_some_and(|held_group| letter.seq < held_group.row.first) {
-                let held_group = undecided_groups.remove(&group);
-                still_held_groups.extend(held_group.filter(|_| letter.seq < rewind_start));
-            }
-        }
-        if undecided_groups.is_empty() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-    })?;
-    Ok(still_held_groups)
 }
