@@ -2,12 +2,15 @@
 //!
 //! Invariant: a page continues after the last row of the previous one, so rows that are delivered meanwhile shift nothing.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
-use litepost_core::{Millis, Seq};
+use litepost_core::pipeline::OperatorDecisions;
+use litepost_core::{Millis, OrderingGroup, OrderingGroupKind, Seq};
 use serde::Serialize;
 
 use crate::aside::unrouted_expiry_time;
+use crate::operations::LettersByGroup;
 use crate::snapshot::{BlockedKey, UnroutedEvent, first_event_at_or_after};
 use crate::{Snapshot, StoreError};
 
@@ -65,13 +68,13 @@ impl fmt::Display for WaitingListPosition {
     }
 }
 
-/// The first event of a blocked key, or a scheduled event.
+/// The first event of a blocked key, or a scheduled event. For a held key without events, the event that holds it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct WaitingEvent {
     /// The destination's full name.
     pub destination: String,
-    /// The event's position.
+    /// The event's position; 0 if the key has no waiting event and no holding dead letter.
     pub seq: Seq,
     /// Its id; empty if the event is missing from the log.
     pub id: String,
@@ -84,7 +87,7 @@ pub struct WaitingEvent {
     pub kind: String,
     /// What waits with it: the later events of its `key`, those of its `topic`, or only this `event`.
     pub blocks: String,
-    /// The number of waiting events, including this one.
+    /// The number of waiting events, including this one unless it is a dead letter.
     pub events: i64,
     /// `backoff`, `releasing`, `held`, `paused` or `scheduled`.
     pub state: String,
@@ -141,8 +144,42 @@ pub fn waiting(
         destination: last_key.destination.clone(),
     });
 
-    let rows = blocked_keys.into_iter().map(|key| read_waiting_event(snapshot, key)).collect::<Result<_, _>>()?;
+    let mut rows: Vec<_> =
+        blocked_keys.iter().map(|key| read_waiting_event(snapshot, key.clone())).collect::<Result<_, _>>()?;
+    describe_holding_events(snapshot, &blocked_keys, &mut rows)?;
     Ok(ListPage { rows, total, next: next_page })
+}
+
+/// Gives the `rows` of the `blocked_keys` that have no waiting event the event of their holding dead letter.
+fn describe_holding_events(
+    snapshot: &dyn Snapshot,
+    blocked_keys: &[BlockedKey],
+    rows: &mut [WaitingEvent],
+) -> Result<(), StoreError> {
+    let is_empty_hold =
+        |key: &BlockedKey| key.events == 0 && key.error_code.as_deref() != Some(OperatorDecisions::PAUSED);
+    let destinations: BTreeSet<&str> =
+        blocked_keys.iter().filter(|key| is_empty_hold(key)).map(|key| key.destination.as_str()).collect();
+
+    for destination in destinations {
+        let empty_group_of = |key: &BlockedKey| {
+            let kind = OrderingGroupKind::parse(&key.kind)?;
+            let is_selected = key.destination == destination && is_empty_hold(key);
+            is_selected.then(|| (key.lane, OrderingGroup { kind, name: key.name.as_str().into() }))
+        };
+        let letters = LettersByGroup::read(snapshot, destination, blocked_keys.iter().filter_map(empty_group_of))?;
+
+        for (key, row) in blocked_keys.iter().zip(&mut *rows) {
+            let Some(group) = empty_group_of(key) else { continue };
+            let Some(letter) = letters.holding_letter(snapshot, &group)? else { continue };
+            row.seq = letter.seq;
+            row.id.clone_from(&letter.id);
+            row.topic.clone_from(&letter.topic);
+            row.key.clone_from(&letter.key);
+            row.kind.clone_from(&letter.kind);
+        }
+    }
+    Ok(())
 }
 
 /// Combines a blocked key, topic or event with the details of its first waiting event.
@@ -164,7 +201,7 @@ fn read_waiting_event(snapshot: &dyn Snapshot, group: BlockedKey) -> Result<Wait
 
     Ok(WaitingEvent {
         destination: group.destination,
-        seq: group.first,
+        seq: if has_events { group.first } else { Seq::ZERO },
         kind: event_with_id.as_ref().map(|event| event.kind.clone()).unwrap_or_default(),
         id: event_with_id.map(|event| event.id).unwrap_or_default(),
         topic: envelope

@@ -17,6 +17,7 @@ use litepost_core::{OrderingGroup, OrderingGroupKind};
 use serde::Serialize;
 use serde_json::json;
 
+pub(crate) use self::group_letters::LettersByGroup;
 use self::groups::InOrderReplayGroup;
 pub use self::holds::{HeldGroup, HoldingLetter, oldest_hold};
 pub(super) use self::kept_holds::groups_held_after_rewind;

@@ -42,6 +42,7 @@ pub use backlog::{DestinationBacklog, backlog};
 pub use cursors::{destinations, each_pending, head, progress};
 pub use epoch::{CursorMove, EpochChangeReport};
 pub use forget::ForgetReport;
+pub(crate) use in_order::LettersByGroup;
 pub use in_order::{
     HeldGroup, HoldingLetter, InOrderReplayReport, has_dead_letters, has_letters_to_replay, oldest_hold,
 };
