@@ -1,5 +1,6 @@
 //! Replays and edits in order. `system_postgres_outbox/in_order.rs` has the seeded test.
 
+mod held_keys;
 mod selection;
 
 use serde_json::{Value, json};

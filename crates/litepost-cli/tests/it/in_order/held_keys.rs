@@ -1,0 +1,273 @@
+//! Held keys under a replay of the whole destination, a replay that waits, and a rewind. The scenarios run on both stores.
+
+use litepost_testkit::cli::Project;
+use serde_json::{Value, json};
+
+use super::statement;
+
+const REPLAY_ALL: &str = "dead replay --in-order --destination shop.copy";
+
+/// An outbox, and a destination that holds keys and rejects the numbers in its table `bad`.
+struct Shop(Project);
+
+impl Shop {
+    fn new(database: &str) -> Self {
+        let project = Project::with_config(&format!(
+            "[app.shop]\ndatabase = '{database}'\nretain = '1h'\n\
+             [app.shop.db.copy]\ntype = 'sqlite'\ntables = ['a']\non_dead = 'hold'\nmax_attempts = 1\n\
+             connection.path = 'copy.db'\n\
+             [app.shop.sink.other]\ntype = 'file'\ntopics = ['b']\nconnection.path = 'other.jsonl'\n"
+        ));
+        project.execute(
+            "copy.db",
+            "CREATE TABLE applied (n); CREATE TABLE bad (n);
+             CREATE TRIGGER refuse BEFORE INSERT ON applied WHEN new.n IN bad BEGIN SELECT raise(ABORT, 'refused'); END",
+        );
+        project.good(&["migrate"]);
+        Self(project)
+    }
+
+    #[track_caller]
+    fn good(&self, command: &str) -> String {
+        self.0.good(&command.split(' ').collect::<Vec<_>>())
+    }
+
+    #[track_caller]
+    fn refused(&self, command: &str) -> String {
+        self.0.bad(1, &command.split(' ').collect::<Vec<_>>())
+    }
+
+    #[track_caller]
+    fn json(&self, command: &str) -> Value {
+        self.0.json(&command.split(' ').collect::<Vec<_>>())
+    }
+
+    /// Enqueues a statement for each number. Its tens are its key, so 11 and 12 have the key `1`.
+    fn enqueue(&self, numbers: &[i64], flags: &[&str]) {
+        for number in numbers {
+            let key = (number / 10).to_string();
+            let payload = statement(*number);
+            self.0
+                .good(&[&["enqueue", "--topic=a", "--type=sql", "--key", &key, "--payload", &payload], flags].concat());
+        }
+    }
+
+    /// Makes the destination reject `numbers`, and no others.
+    fn reject(&self, numbers: &[i64]) {
+        self.0.execute(
+            "copy.db",
+            &format!("DELETE FROM bad; INSERT INTO bad SELECT value FROM json_each('{numbers:?}')"),
+        );
+    }
+
+    /// Delivers what can be delivered, and returns all applied numbers by key, then in their order of arrival.
+    #[track_caller]
+    fn deliver(&self) -> Vec<i64> {
+        self.0.litepost(&["run", "--until-idle"]);
+        self.good("verify");
+        self.0.column("copy.db", "SELECT n FROM applied ORDER BY n / 10, rowid")
+    }
+
+    /// The first command in `status` that replays in order.
+    #[track_caller]
+    fn replay_hint(&self) -> String {
+        let status = self.good("status");
+        let hint = status.split('`').find(|part| part.contains("--in-order"));
+        hint.and_then(|hint| hint.strip_prefix("litepost ")).unwrap_or_else(|| panic!("{status}")).to_owned()
+    }
+}
+
+/// Defines a test of each scenario for a SQLite outbox, and the same in the module `$tier` for a PostgreSQL outbox.
+macro_rules! on_both_stores {
+    ($tier:ident: $($scenario:ident),*) => {
+        $(#[test]
+        fn $scenario() {
+            scenarios::$scenario(&Shop::new("shop.db"));
+        })*
+
+        #[cfg(feature = "postgres")]
+        mod $tier {
+            $(#[test]
+            fn $scenario() {
+                let server = litepost_testkit::servers::Postgres::start_with(&["fsync=off"]);
+                super::scenarios::$scenario(&super::Shop::new(&server.url()));
+            })*
+        }
+    };
+}
+
+on_both_stores! { system:
+    one_replay_releases_all_held_keys_in_order,
+    a_rewind_keeps_a_hold_only_if_its_replay_would_be_overtaken
+}
+
+on_both_stores! { extended:
+    a_replay_of_all_keys_sends_only_their_holding_events,
+    a_replay_of_all_keys_leaves_out_paused_and_unselected_ones,
+    waiting_replays_move_to_their_places,
+    a_rewind_keeps_a_hold_whose_dead_letter_precedes_it,
+    a_held_key_without_later_events_shows_its_holding_event
+}
+
+mod scenarios {
+    use super::*;
+
+    pub(super) fn one_replay_releases_all_held_keys_in_order(shop: &Shop) {
+        shop.reject(&[11, 21, 31]);
+        shop.enqueue(&[11, 21, 31, 12, 22], &[]);
+        shop.deliver();
+        shop.enqueue(&[13], &[]);
+        shop.good("dead replay --key 2");
+        shop.reject(&[]);
+        assert_eq!(shop.replay_hint(), REPLAY_ALL);
+
+        let mut prediction = shop.json(&format!("{REPLAY_ALL} --dry-run"));
+        prediction["dry_run"] = false.into();
+        assert_eq!(shop.json(REPLAY_ALL), prediction);
+        assert!(shop.refused(REPLAY_ALL).contains("no held key or topic"));
+        assert_eq!(shop.deliver(), [11, 12, 13, 21, 22, 31]);
+    }
+
+    pub(super) fn a_replay_of_all_keys_sends_only_their_holding_events(shop: &Shop) {
+        shop.reject(&[11, 13]);
+        shop.enqueue(&[11], &[]);
+        shop.deliver();
+        shop.good("resume shop.copy --key 1");
+        shop.enqueue(&[12, 13, 14, 15, 21], &[]);
+        shop.good("skip shop.copy 4 6");
+        shop.deliver();
+        shop.reject(&[]);
+
+        assert!(shop.refused(&format!("{REPLAY_ALL} 1")).contains("dead letter 1 holds no key"));
+        assert_eq!(shop.json(REPLAY_ALL)["left_open"], 3);
+        assert_eq!(shop.deliver(), [12, 13, 15]);
+    }
+
+    pub(super) fn a_replay_of_all_keys_leaves_out_paused_and_unselected_ones(shop: &Shop) {
+        shop.reject(&[11, 21, 31]);
+        shop.enqueue(&[11, 21], &[]);
+        shop.enqueue(&[31], &["--id=third"]);
+        shop.enqueue(&[12, 22, 32], &[]);
+        shop.deliver();
+        shop.reject(&[]);
+        shop.good("pause shop.copy --key 1");
+
+        assert_eq!(shop.json(&format!("{REPLAY_ALL} third"))["left_open"], 2);
+        assert_eq!(shop.deliver(), [31, 32]);
+
+        assert_eq!(shop.json(REPLAY_ALL)["left_open"], 1);
+        shop.good("resume shop.copy --key 1");
+        assert_eq!(shop.deliver(), [21, 22, 31, 32]);
+    }
+
+    pub(super) fn waiting_replays_move_to_their_places(shop: &Shop) {
+        shop.reject(&[11, 12, 13]);
+        for number in [11, 12] {
+            shop.enqueue(&[number], &[]);
+            shop.deliver();
+            shop.good("resume shop.copy --key 1");
+        }
+        shop.enqueue(&[13, 14], &[]);
+        shop.deliver();
+        shop.reject(&[]);
+
+        assert!(shop.good("dead replay 2").contains("will wait behind a held key"));
+        shop.0.good(&["dead", "edit", "3", "--payload", &statement(19)]);
+        shop.enqueue(&[15], &[]);
+        shop.deliver();
+
+        // The hint names the holding event, so that 11 stays a dead letter.
+        assert_eq!(shop.json(&shop.replay_hint())["left_open"], 1);
+        assert_eq!(shop.deliver(), [12, 19, 14, 15]);
+    }
+
+    pub(super) fn a_rewind_keeps_a_hold_whose_dead_letter_precedes_it(shop: &Shop) {
+        shop.reject(&[11, 12]);
+        shop.enqueue(&[11], &[]);
+        shop.enqueue(&[12], &["--deliver-after=2020-01-01T00:00:00Z"]);
+        shop.enqueue(&[13], &[]);
+        shop.deliver();
+        shop.reject(&[]);
+
+        // A scheduled event holds nothing, and waits for nothing.
+        shop.good("rewind shop.copy --to 2 --reapply");
+        assert_eq!(shop.deliver(), [12]);
+
+        shop.good("rewind shop.copy --to 1 --reapply");
+        let mut applied = shop.deliver();
+        applied.retain(|number| *number != 12);
+        assert_eq!(applied, [11, 13]);
+    }
+
+    pub(super) fn a_rewind_keeps_a_hold_only_if_its_replay_would_be_overtaken(shop: &Shop) {
+        shop.reject(&[12, 21]);
+        shop.enqueue(&[11, 12, 21, 13], &[]);
+        // This event of the key 2 is for another destination.
+        shop.good("enqueue --topic b --key 2 --payload 0");
+        shop.deliver();
+        shop.reject(&[]);
+        shop.good("dead replay --all");
+        shop.enqueue(&[22], &[]);
+
+        shop.good("rewind shop.copy --to 1 --reapply");
+        assert_eq!(shop.deliver(), [11, 21, 22]);
+
+        shop.good(&shop.replay_hint());
+        assert_eq!(shop.deliver(), [11, 11, 12, 13, 21, 22]);
+    }
+
+    pub(super) fn a_held_key_without_later_events_shows_its_holding_event(shop: &Shop) {
+        shop.reject(&[11]);
+        shop.enqueue(&[11], &["--id=holder"]);
+        shop.enqueue(&[21], &[]);
+        shop.deliver();
+
+        let row = &shop.json("blocked")["events"][0];
+        assert_eq!(
+            json!([row["seq"], row["id"], row["topic"], row["key"], row["events"]]),
+            json!([1, "holder", "a", "1", 0])
+        );
+
+        shop.good("dead discard 1");
+        shop.good("dead purge --older-than 0s");
+        assert_eq!(shop.json("blocked")["events"][0]["seq"], 0);
+    }
+}
+
+#[test]
+fn a_replay_of_all_keys_leaves_out_those_in_doubt() {
+    let shop = Shop::new("shop.db");
+    shop.reject(&[11, 21]);
+    shop.enqueue(&[11, 21, 12, 22], &[]);
+    shop.deliver();
+    shop.reject(&[]);
+    shop.0.execute(
+        "shop.db",
+        "UPDATE litepost_dead SET error_code = 'may_be_applied' WHERE key = '1';
+         UPDATE litepost_blocked SET error_code = 'may_be_applied' WHERE line = '1'",
+    );
+
+    assert!(!shop.good("status").contains("--in-order"));
+    assert_eq!(shop.json(REPLAY_ALL)["left_open"], 1);
+    assert_eq!(shop.deliver(), [21, 22]);
+}
+
+#[test]
+fn the_dashboard_offers_to_replay_several_held_keys_and_links_to_their_events() {
+    let shop = Shop::new("shop.db");
+    shop.reject(&[11, 21]);
+    shop.enqueue(&[11, 21, 31], &[]);
+    shop.deliver();
+    shop.reject(&[]);
+    let mut relay = shop.0.relay();
+
+    let (_, page) = relay.get("/blocked");
+    assert!(page.contains("Replay all held keys of shop.copy in order"), "{page}");
+    assert!(page.contains("/events/0/1\"") && !page.contains("/events/0/3\""), "{page}");
+
+    let (status, body) = relay.request("POST", "/api/dead/replay-in-order", r#"{"destination": "shop.copy"}"#);
+    assert_eq!(status, 200, "{body}");
+    relay.until("both keys are delivered", |_| {
+        shop.0.column::<i64>("copy.db", "SELECT n FROM applied ORDER BY n") == [11, 21, 31]
+    });
+}
