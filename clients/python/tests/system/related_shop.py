@@ -40,6 +40,8 @@ DELETE_ORDER = "DELETE FROM orders WHERE id = ?"
 INSERT_ORDER = "INSERT INTO orders (id, customer, tier) VALUES (?, ?, (SELECT tier FROM customers WHERE id = ?))"
 INSERT_LINE = "INSERT INTO lines (id, order_id, price) VALUES (?, ?, ?)"
 INSERT_PAYMENT = "INSERT INTO payments (id, customer, amount) VALUES (?, ?, ?)"
+DOUBLE_PRICES = "UPDATE lines SET price = price * 2 WHERE order_id = ?"
+ADD_FEES = "UPDATE payments SET amount = amount + 1 WHERE customer = ?"
 SUM_LINES = "UPDATE orders SET total = (SELECT sum(price) FROM lines WHERE order_id = ?) WHERE id = ?"
 
 WRITER = """
@@ -104,7 +106,7 @@ class Shop(contextlib.ExitStack):
         (folder / "w.py").write_text(WRITER)
         self.configure()
 
-    def configure(self, keys="", *, ordered="true", tables=TABLES):
+    def configure(self, keys="", *, ordered="true", tables=TABLES, app_keys=""):
         destination = {
             "writer": "writer_class = 'w:Writer'",
             "sqlite": "type = 'sqlite'\nconnection = { path = 'remote.sqlite', foreign_keys = true }",
@@ -113,7 +115,8 @@ class Shop(contextlib.ExitStack):
         if ordered and self.layout == "db_dir" and self.kind != "writer":
             destination += f"\nordered_tables = {ordered}"
 
-        config = f"[app.shop]\n{self.layout} = 'outbox'\n[app.shop.db.main]\ntables = {tables}\n{destination}\n{keys}\n"
+        app = f"[app.shop]\n{self.layout} = 'outbox'\n{app_keys}"
+        config = f"{app}\n[app.shop.db.main]\ntables = {tables}\n{destination}\n{keys}\n"
         (self.folder / "litepost.toml").write_text(config)
 
     def push(self, table, sql, *args, key=None, is_valid=True):
@@ -169,6 +172,40 @@ class Shop(contextlib.ExitStack):
 
         status = json.loads(self.run("status", "--json").stdout)
         assert {(one["pending"], one["dead"]) for one in status["destinations"]} == {(0, 0)}
+
+    def back_up(self):
+        """Copies the destination with its ledger. Returns a function that restores the copy."""
+        if self.kind != "postgres":
+            backup = self.enter_context(contextlib.closing(sqlite3.connect(":memory:")))
+            self.remote.backup(backup)
+            return lambda: backup.backup(self.remote)
+
+        tables = [
+            name for (name,) in self.remote.execute("SELECT tablename FROM pg_tables WHERE schemaname = 'public'")
+        ]
+        self.remote.execute("DROP SCHEMA IF EXISTS backup CASCADE; CREATE SCHEMA backup")
+        self.remote.execute("; ".join(f"CREATE TABLE backup.{name} AS TABLE {name}" for name in tables))
+
+        # This role fires no trigger, and checks no foreign key.
+        statements = ["SET LOCAL session_replication_role = replica"]
+        statements += [f"DELETE FROM {name}; INSERT INTO {name} TABLE backup.{name}" for name in tables]
+        return lambda: self.remote.execute("; ".join(statements))
+
+    @contextlib.contextmanager
+    def rejecting(self, tables):
+        """Makes the destination reject every new row of ``tables``."""
+        if self.kind == "postgres":
+            add = "ALTER TABLE {0} ADD CONSTRAINT reject CHECK (false) NOT VALID"
+            drop = "ALTER TABLE {0} DROP CONSTRAINT reject"
+        else:
+            add = "CREATE TRIGGER reject_{0} BEFORE INSERT ON {0} BEGIN SELECT raise(ABORT, 'rejected'); END"
+            drop = "DROP TRIGGER reject_{0}"
+
+        for table in tables:
+            self.remote.execute(add.format(table))
+        yield
+        for table in tables:
+            self.remote.execute(drop.format(table))
 
     @contextlib.contextmanager
     def outage(self):
