@@ -32,6 +32,7 @@ Examples:
   litepost dead replay 17 18 --reason 'the bug is fixed'
   litepost dead replay --destination shop.webhook --error-code 500 --since 2h --rate 50/s --dry-run
   litepost dead replay 17 --destination shop.webhook --key order-501 --in-order
+  litepost dead replay --destination shop.webhook --in-order
   litepost dead edit 17 --payload '{\"total\": 10}' --reason 'the total was wrong'
   litepost dead edit 17 --payload '{\"total\": 10}' --in-order
   litepost dead discard --destination shop.webhook --until 2026-01-31

@@ -1,7 +1,7 @@
 //! `litepost blocked` and `litepost scheduled`: list the events that a relay has read and not delivered.
 
 use clap::Args;
-use litepost_core::Millis;
+use litepost_core::{Millis, Seq};
 use litepost_relay::config::LoadPurpose;
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::browse::{self, EventPreview, WaitReason, WaitingEvent, WaitingListPosition};
@@ -99,7 +99,9 @@ pub(crate) fn run(command: &WaitingListArgs, reason: WaitReason) -> Result<(), C
 type WaitingRow<'a> = (&'a OutboxLocation, WaitingEvent, EventPreview);
 
 fn format_position(location: &OutboxLocation, row: &WaitingEvent, shows_outbox: bool) -> String {
-    if shows_outbox { format!("{location} {}", row.seq) } else { row.seq.to_string() }
+    // A held key has no event to show once its dead letter is purged.
+    let position = if row.seq == Seq::ZERO { "-".to_owned() } else { row.seq.to_string() };
+    if shows_outbox { format!("{location} {position}") } else { position }
 }
 
 fn render_blocked_table(rows: &[WaitingRow<'_>], shows_outbox: bool) -> String {

@@ -31,6 +31,9 @@ fn describe_subject(operation: &Operation, request: &OperationRequest) -> Result
         Operation::Replay { letters, .. } | Operation::Discard { letters } => {
             describe_letters("open", &letters.filter, letters.same_error_as)
         }
+        Operation::ReplayInOrder { scope: OperationScope::Destination, .. } => {
+            describe_letters("holding", &request.filter()?, None)
+        }
         Operation::ReplayInOrder { .. } => describe_letters("open", &request.filter()?, None),
         Operation::Purge { filter, .. } => describe_letters("old, resolved", filter, None),
         Operation::Edit { dead_id, in_order: false, .. } => format!("dead letter {dead_id}"),

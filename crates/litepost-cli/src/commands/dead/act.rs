@@ -31,7 +31,7 @@ pub(super) struct ReplayCommand {
     which: DeadSelectionArgs,
     #[command(flatten)]
     place: OutboxArgs,
-    /// Replay the selected dead letters of --key at --destination before its held events; give --topic for a held topic
+    /// Replay before the held events: the dead letters of --key or --topic, or else the one that holds each key at --destination
     #[arg(long, requires = "destination", conflicts_with = "same_error_as")]
     in_order: bool,
     /// Maximum replay rate: 50, 50/s or 10/m
@@ -103,12 +103,18 @@ fn rate(text: &str) -> Result<f64, String> {
     }
 }
 
+impl ReplayCommand {
+    fn replays_all_held_keys(&self) -> bool {
+        self.in_order && self.which.by.key.is_none() && self.which.by.topic.is_none()
+    }
+}
+
 struct ReplayProgress {
     list: JsonList,
     count: usize,
     waiting: usize,
     put_back: bool,
-    /// The dead letters that stay open in the groups that were released.
+    /// The dead letters that stay open in the groups that were released, or at the destination if all were selected.
     left_open: usize,
     /// Filled in a dry run.
     preview: ReplayPreview,
@@ -185,6 +191,13 @@ fn replay_in_order(
         (None, Some(topic)) => OperationScope::Topic(topic.clone()),
         (None, None) => OperationScope::Destination,
     };
+    if command.replays_all_held_keys() && command.rate.is_some() {
+        return Err(CommandError::user(
+            "--rate cannot slow a replay in order of all held keys",
+            "omit --rate, and set rate_limit on the destination if it needs one",
+        ));
+    }
+
     let operation = Operation::ReplayInOrder { destination: destination.into(), scope: scope.clone() };
     operation.validate()?;
     filters.check(selection)?;
@@ -195,7 +208,11 @@ fn replay_in_order(
     }
     let (letters, mut outboxes) = command.which.resolve(outboxes)?;
     if outboxes.len() > 1 {
-        outboxes = files_with_letters(outboxes, destination, &scope, &letters.filter)?;
+        let (chosen_outboxes, other_outboxes) = split_by_letters(outboxes, destination, &scope, &letters.filter)?;
+        if command.replays_all_held_keys() {
+            replays.left_open += count_open_letters(&other_outboxes, destination)?;
+        }
+        outboxes = chosen_outboxes;
     }
 
     Ok(file_loop::run(selection, &outboxes, |SelectedOutbox { location, .. }| {
@@ -211,24 +228,38 @@ fn replay_in_order(
     }))
 }
 
-/// The outboxes that have selected dead letters in `scope`. If none has, one of them, which refuses the replay. Fails if any refuses
-/// the selection, so that none is changed.
-fn files_with_letters<'a>(
+/// Returns the outboxes that have selected dead letters in `scope`, and the others. If none has, the first list gets one of them,
+/// which refuses the replay. Fails if any refuses the selection, so that none is changed.
+fn split_by_letters<'a>(
     outboxes: Vec<&'a SelectedOutbox>,
     destination: &str,
     scope: &OperationScope,
     selection: &DeadFilter,
-) -> Result<Vec<&'a SelectedOutbox>, CommandError> {
+) -> Result<(Vec<&'a SelectedOutbox>, Vec<&'a SelectedOutbox>), CommandError> {
     let mut with_letters = Vec::new();
-    let mut other = None;
+    let mut others = Vec::new();
     for outbox in outboxes {
         if store::read(&outbox.location, |state| has_letters_to_replay(state, destination, scope, selection))? {
             with_letters.push(outbox);
         } else {
-            other = Some(outbox);
+            others.push(outbox);
         }
     }
-    Ok(if with_letters.is_empty() { other.into_iter().collect() } else { with_letters })
+
+    if with_letters.is_empty() {
+        with_letters.extend(others.pop());
+    }
+    Ok((with_letters, others))
+}
+
+fn count_open_letters(outboxes: &[&SelectedOutbox], destination: &str) -> Result<usize, CommandError> {
+    let open_letters = DeadFilter { destination: Some(destination.into()), done: Some(false), ..DeadFilter::default() };
+
+    let mut count = 0;
+    for outbox in outboxes {
+        count += store::read(&outbox.location, |state| state.count_dead(&open_letters))?;
+    }
+    Ok(usize::try_from(count).unwrap_or(0))
 }
 
 /// Reports the dead letters that a replay in order has left out, if there are any.
@@ -286,14 +317,19 @@ fn summarize(command: &ReplayCommand, replays: ReplayProgress, results: &FileRes
     match replays.waiting {
         0 => {}
         waiting => out.line(format_args!(
-            "{} {} behind a held key; `litepost status` shows how to release it (only \
-             --in-order replays ahead of the held events)",
+            "{} {} behind a held key; a replay with --in-order moves it ahead of the held events, and \
+             `litepost status` shows that command",
             output::count(waiting, "replayed event"),
             command.hands.would("will wait", "would wait"),
         ))?,
     }
     match replays.count {
         0 => out.line(format_args!("no dead letter matches{}", results.extent()))?,
+        n if n > 1 && command.replays_all_held_keys() => {
+            let replayed = command.hands.would("replayed", "would be replayed");
+            let held = command.hands.would("are no longer", "would no longer be");
+            out.line(format_args!("{n} {replayed} ahead of their keys' pending events; those keys {held} held"))?;
+        }
         n if replays.put_back => {
             let (replayed, held) = (
                 command.hands.would("replayed", "would be replayed"),

@@ -121,6 +121,8 @@ mod scenarios {
         shop.reject(&[]);
         assert_eq!(shop.replay_hint(), REPLAY_ALL);
 
+        assert!(shop.refused(&format!("{REPLAY_ALL} --rate 1")).contains("--rate cannot"));
+
         let mut prediction = shop.json(&format!("{REPLAY_ALL} --dry-run"));
         prediction["dry_run"] = false.into();
         assert_eq!(shop.json(REPLAY_ALL), prediction);
@@ -231,6 +233,7 @@ mod scenarios {
         shop.good("dead discard 1");
         shop.good("dead purge --older-than 0s");
         assert_eq!(shop.json("blocked")["events"][0]["seq"], 0);
+        assert!(shop.good("blocked").lines().nth(1).unwrap().starts_with("- "));
     }
 }
 
@@ -250,6 +253,29 @@ fn a_replay_of_all_keys_leaves_out_those_in_doubt() {
     assert!(!shop.good("status").contains("--in-order"));
     assert_eq!(shop.json(REPLAY_ALL)["left_open"], 1);
     assert_eq!(shop.deliver(), [21, 22]);
+}
+
+#[test]
+fn a_replay_of_all_keys_covers_every_file_and_counts_the_open_letters_of_all() {
+    let shop = Shop::new("tenant-1.db");
+    let config = shop.0.read("litepost.toml");
+    shop.reject(&[11, 21, 31]);
+    for tenant in 1..=3 {
+        shop.0.configure(&config.replace("tenant-1", &format!("tenant-{tenant}")));
+        shop.good("migrate");
+        shop.enqueue(&[tenant * 10 + 1, tenant * 10 + 2], &[]);
+    }
+    shop.0.configure(&config.replace("tenant-1", "tenant-*"));
+    shop.deliver();
+    shop.reject(&[]);
+    shop.good("resume shop.copy --key 2 --database tenant-2.db");
+
+    let output = shop.good(REPLAY_ALL);
+    assert!(
+        output.contains("those keys are no longer held") && output.contains("left 1 other dead letter"),
+        "{output}"
+    );
+    assert_eq!(shop.deliver(), [11, 12, 22, 31, 32]);
 }
 
 #[test]
