@@ -92,7 +92,7 @@ fn describe_topics(unrouted: &[&UnroutedTopic], needs_migration: bool) -> String
     let mut topics: Vec<String> =
         listed_topics.map(|topic| format!("{} ({})", output::harmless(&topic.topic), topic.events)).collect();
     if unrouted.len() > MAX_LISTED_TOPICS {
-        topics.push(format!("and {} more", unrouted.len() - MAX_LISTED_TOPICS));
+        topics.push(format!("and {} more, which `litepost status --json` lists", unrouted.len() - MAX_LISTED_TOPICS));
     }
 
     let retention_clause = match unrouted.iter().filter_map(|topic| topic.expires_at).min() {

@@ -20,7 +20,8 @@ use crate::{Store, StoreError};
 pub use self::{CounterKind as Book, VerifyProblem as Problem, VerifyReport as Verified};
 
 /// At most this many problems of one kind are listed.
-const LISTED_PROBLEMS_MAX: u16 = 100;
+#[doc(hidden)]
+pub const LISTED_PROBLEMS_MAX: u16 = 100;
 
 /// The result of a verification.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]

@@ -3,7 +3,7 @@
 //! Invariant: opens read-only, works on a file in use, changes nothing; what is found is an answer on stdout and exit
 //! code 1.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use clap::Args;
 use litepost::connection::{self, AccessMode};
@@ -13,7 +13,7 @@ use litepost::{VerifyProblem, VerifyReport};
 use litepost_relay::config::LoadPurpose;
 use litepost_relay::remote;
 use litepost_relay::stores::OutboxLocation;
-use litepost_store::verify::verify;
+use litepost_store::verify::{LISTED_PROBLEMS_MAX, verify};
 use serde::Serialize;
 
 use super::lost::{self, RecheckOutcome};
@@ -104,7 +104,22 @@ pub(crate) fn run(command: &VerifyCommand) -> Result<(), CommandError> {
     } else if !failed || !rows.is_empty() {
         print_results(&rows)?;
     }
+    rows.iter().for_each(note_cut_findings);
     if ok { Ok(()) } else { Err(CommandError::Finding) }
+}
+
+fn note_cut_findings(row: &FileVerification) {
+    let mut counts_by_kind = HashMap::new();
+    for problem in row.found.iter().flat_map(|found| &found.problems) {
+        *counts_by_kind.entry(std::mem::discriminant(problem)).or_insert(0) += 1;
+    }
+
+    if counts_by_kind.values().any(|count| *count >= usize::from(LISTED_PROBLEMS_MAX)) {
+        report::say(&format!(
+            "note: {}: at most {LISTED_PROBLEMS_MAX} findings of a kind are listed; resolve them, and verify again for the rest",
+            row.database
+        ));
+    }
 }
 
 fn verify_outbox(

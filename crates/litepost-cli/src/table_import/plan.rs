@@ -139,8 +139,13 @@ pub(crate) fn read(
 
 /// The error that lists the first of the rows' problems, escaped for a terminal.
 pub(crate) fn invalid_rows_error(mapping: &TableMapping, problems: &[String]) -> CommandError {
-    let escaped_problems: Vec<String> =
+    let mut escaped_problems: Vec<String> =
         problems.iter().take(LISTED_PROBLEMS_MAX).map(|problem| harmless(problem)).collect();
+    if problems.len() > LISTED_PROBLEMS_MAX {
+        let unlisted_count = problems.len() - LISTED_PROBLEMS_MAX;
+        escaped_problems.push(format!("and {unlisted_count} more, which are listed once these are corrected"));
+    }
+
     CommandError::user(
         format!(
             "{} has {}:\n  {}",

@@ -3,6 +3,21 @@
 use super::{TENANTS, tenants, words};
 
 #[test]
+fn verify_says_that_it_lists_only_the_first_findings_of_a_kind() {
+    let project = tenants();
+    let insert = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 300) \
+        INSERT INTO litepost_outbox (topic, payload) SELECT 't', '{}' FROM n";
+    project.execute(TENANTS[0], insert);
+    let connection = project.database(TENANTS[0]);
+    connection.set_db_config(rusqlite::config::DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, false).unwrap();
+
+    for (deleted, is_cut) in [("seq = 10", false), ("seq > 10 AND seq % 2 = 0", true)] {
+        connection.execute(&format!("DELETE FROM litepost_outbox WHERE {deleted}"), []).unwrap();
+        assert_eq!(project.bad(1, &["verify"]).contains("tenants/a.db: at most 100 findings of a kind"), is_cut);
+    }
+}
+
+#[test]
 fn a_list_says_when_it_is_cut_and_only_then() {
     let project = tenants();
     project.good(&["skip", "shop.audit", "--all"]);
