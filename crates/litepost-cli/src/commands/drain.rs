@@ -160,6 +160,10 @@ fn read_when_unlocked<T>(
     loop {
         match location.store().read(&read) {
             Err(StoreError::Locked { .. }) if !is_late() => {}
+            // This is a verdict: the outbox is not known to be drained.
+            Err(error @ StoreError::Busy { .. }) => {
+                return Err(CommandError::user(error.to_string(), error.hint()).about(location));
+            }
             read => return read.map_err(|error| CommandError::from(error).about(location)),
         }
     }
