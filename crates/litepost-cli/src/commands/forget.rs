@@ -158,7 +158,8 @@ fn describe(command: &ForgetCommand, gone: &ForgetReport) -> String {
     )
 }
 
-/// Fails if another destination of the configuration needs this one's state, unless `--reapply` is given.
+/// Fails if another destination of the configuration needs this one's state, unless `--reapply` is given. A reset only
+/// warns, because scripts rely on it.
 fn check_guards(
     command: &ForgetCommand,
     selection: &OutboxSelection,
@@ -167,8 +168,18 @@ fn check_guards(
     let (Some(config), Some(file), false) = (selection.settings(), &outbox.configured, command.reapply) else {
         return Ok(());
     };
-    check_moved_table(&command.destination, config, file)?;
-    check_successors(command, file, |successor| ledger_position(command, selection, outbox, successor))
+    let result = check_moved_table(&command.destination, config, file).and_then(|()| {
+        check_successors(command, file, |successor| ledger_position(command, selection, outbox, successor))
+    });
+
+    let is_reset = outbox.route(&command.destination).is_some();
+    match result {
+        Err(refusal) if is_reset => {
+            report::say(&format!("warning: {}: {}", outbox.location, refusal.message()));
+            Ok(())
+        }
+        result => result,
+    }
 }
 
 /// Fails if the table has moved between a `writer_class` and a built-in type, where no ledger prevents repeats.
