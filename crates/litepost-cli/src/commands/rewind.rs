@@ -258,7 +258,8 @@ impl Rewind<'_> {
             {
                 Err(NotDone::FailsEverywhere(failure))
             }
-            result => Ok(result?),
+            Err(failure) => Err(with_remedy_for_pruning(failure, outbox, &operation).into()),
+            Ok(()) => Ok(()),
         }
     }
 
@@ -294,6 +295,19 @@ impl Rewind<'_> {
                 "run `litepost check --connect` to test the destinations",
             ))),
         }
+    }
+}
+
+/// Replaces the hint of a refused `--lost` with the one that `status` gives, if lost events are pruned.
+fn with_remedy_for_pruning(failure: CommandError, outbox: &SelectedOutbox, operation: &Operation) -> CommandError {
+    let (Some(file), Operation::ReapplyLost { destination, lost, from: None }) = (&outbox.configured, operation) else {
+        return failure;
+    };
+    match (failure, remote::pruned_loss_remedy(file, destination, lost)) {
+        (CommandError::User { message, .. }, Ok(Some(remedy))) => {
+            CommandError::user(message, crate::hints::for_outbox(&harmless(&remedy), &outbox.location.to_string()))
+        }
+        (failure, _) => failure,
     }
 }
 

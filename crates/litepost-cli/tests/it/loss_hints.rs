@@ -92,6 +92,7 @@ fn the_rewind_after_pruning_starts_at_the_oldest_event() {
         assert_eq!(suggested(&report, "rewind"), REWIND);
     }
     assert!(project.litepost(&["verify", "--remote", "--json"]).says(REWIND));
+    assert_eq!(suggested(&project.bad(1, &["rewind", "shop.copy", "--lost"]), "rewind"), REWIND);
     project.bad(1, &["run", "--until-idle"]);
 
     let status = project.good(&["status"]);
@@ -109,7 +110,7 @@ fn the_rewind_after_pruning_starts_at_the_oldest_event() {
 fn a_pruned_table_of_a_db_dir_gets_no_rewind() {
     let project = shop("db_dir = 'data'");
     lose_second_order(&project);
-    for report in remote_reports(&project) {
+    for report in remote_reports(&project).into_iter().chain([project.bad(1, &["rewind", "shop.copy", "--lost"])]) {
         assert!(report.contains("events before 4 are pruned") && !report.contains("--to"), "{report}");
     }
     project.bad(1, &["run", "--until-idle"]);

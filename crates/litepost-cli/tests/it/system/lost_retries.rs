@@ -112,7 +112,7 @@ fn pruned_retries_are_left_out_only_on_request() {
     place.write("litepost.toml", config.replace("retain = '1h'", ""));
     place.good(&["prune"]);
     assert_stops(&place);
-    assert!(place.bad(1, &["rewind", "shop.copy", "--lost"]).contains("--to SEQ"));
+    assert!(place.bad(1, &["rewind", "shop.copy", "--lost"]).contains("--lost --to 5"));
     assert_eq!(recover(&place, &["--to", "5"]), "1 4 5");
 }
 
