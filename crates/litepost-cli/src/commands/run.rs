@@ -171,15 +171,7 @@ fn deliver(command: &RunCommand, others: OnRunningRelay) -> Result<(), CommandEr
         let asked = again::ReloadContext { path, any_file_system, config, monitoring, unrouted, registrar, watch };
         runtime.spawn(again::reload_when_asked(requests, asked, relay.reloader(), files));
     }
-    let stop = async {
-        if command.supervised {
-            supervised::stopped(command.timeout).await;
-        } else {
-            stopped(command.timeout).await;
-        }
-        tokio::spawn(stopping::report_running_calls());
-    };
-    let stop = runtime.block_on(writers::start_unless_stopped(writers, stop))?;
+    let stop = runtime.block_on(writers::start_unless_stopped(writers, stop_requested(command)))?;
     let _readiness = (!command.supervised).then(|| runtime.spawn(systemd::ready_in_time()));
     let (done, details) = if command.until_idle {
         runtime.block_on(relay.drain(stop))
@@ -195,6 +187,16 @@ fn deliver(command: &RunCommand, others: OnRunningRelay) -> Result<(), CommandEr
         None if command.until_idle => print_report(&done, &details, command),
         _ => Ok(()),
     }
+}
+
+/// Completes when the relay is to stop, and then logs the calls that it waits for.
+async fn stop_requested(command: &RunCommand) {
+    if command.supervised {
+        supervised::stopped(command.timeout).await;
+    } else {
+        stopped(command.timeout).await;
+    }
+    tokio::spawn(stopping::report_running_calls());
 }
 
 /// Listens for reload requests, and only then registers in the outboxes: an earlier SIGHUP would end the process.
