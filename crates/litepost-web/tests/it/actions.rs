@@ -285,7 +285,7 @@ async fn the_preview_of_a_replay_warns_that_it_waits_behind_held_events() {
     let base = served(admin(file, None, 60_000)).await;
 
     let (_, page) = get(&format!("{base}/dead/0/2")).await;
-    let (_, section) = page.split_once("action=\"/act/dead/replay\"").unwrap();
+    let (_, section) = page.split_once("act/dead/replay\"").unwrap();
     let (form, _) = section.split_once("</form>").unwrap();
     let request = Client::new().post(format!("{base}/act/dead/replay")).header("origin", &base);
     let preview = request.body(hidden_fields(form)).send().await.unwrap().text().await.unwrap();
