@@ -259,12 +259,14 @@ async fn audit(
     let AuditTail { entries, has_more } = AuditTail::read(&admin, query.file, &query.destination, limit).await?;
 
     let mut warnings = ListFilter::Destination(query.destination).warnings(&admin, query.file, entries.len()).await;
+    let mut response = json!({ "audit": entries });
     if has_more {
+        response["has_more"] = true.into();
         warnings.push(format!(
             "older entries are left out; raise limit to at most {LIMIT_MAX}, or run `litepost audit --limit N`"
         ));
     }
-    Ok(Json(with_warnings(json!({ "audit": entries, "has_more": has_more }), warnings)))
+    Ok(Json(with_warnings(response, warnings)))
 }
 
 /// Runs an operation. The JSON content type is required because a form on another site cannot send it.

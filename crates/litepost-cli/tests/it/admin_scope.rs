@@ -146,7 +146,7 @@ fn the_api_says_what_a_limit_leaves_out() {
 
     let newest_entry = get_json(&mut relay, "/api/audit?limit=1");
     assert_eq!((&newest_entry["audit"][0]["action"], &newest_entry["has_more"]), (&json!("discard"), &json!(true)));
-    assert_eq!(get_json(&mut relay, "/api/audit?limit=1000")["has_more"], false);
+    assert_eq!(get_json(&mut relay, "/api/audit?limit=1000")["has_more"], Value::Null);
 }
 
 #[test]
