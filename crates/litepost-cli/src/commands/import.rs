@@ -178,6 +178,7 @@ fn one(
     let mut done = FileReport { file: path.display().to_string(), ..FileReport::default() };
     if command.dry_run {
         done.findings = before.namespaces.iter().flat_map(|namespace| namespace.findings.clone()).collect();
+        done.left = predict_left(&before.namespaces, routes(command, path, outboxes));
         done.before = before.namespaces;
         return Ok(Some(done));
     }
@@ -208,6 +209,21 @@ fn one(
     let left = survey(&connection)?.unwrap_or(SqloutboxSurvey::default());
     done.left = left.namespaces.into_iter().filter(|n| n.pending + n.leftovers + n.dead > 0).collect();
     Ok(Some(done))
+}
+
+/// What an import would leave: the namespaces that are not selected, and dead letters that no destination takes.
+fn predict_left(
+    namespaces: &[NamespaceSurvey],
+    route_of: impl Fn(&str) -> Option<NamespaceRoute>,
+) -> Vec<NamespaceSurvey> {
+    let rest_of = |survey: &NamespaceSurvey| match route_of(&survey.namespace) {
+        None => survey.clone(),
+        Some(route) => {
+            let dead = if route.dead_to.is_empty() { survey.dead } else { 0 };
+            NamespaceSurvey { pending: 0, leftovers: 0, dead, ..survey.clone() }
+        }
+    };
+    namespaces.iter().map(rest_of).filter(|rest| rest.pending + rest.leftovers + rest.dead > 0).collect()
 }
 
 /// Dead letters belong to a destination, which the relay may not have seen yet.
@@ -290,7 +306,8 @@ fn print_report(report: &ImportReport) -> Result<(), CommandError> {
         for n in &file.left {
             let name = harmless(&n.namespace);
             out.line(format_args!(
-                "  left: {name}: {} pending, {} dead{}",
+                "  {}: {name}: {} pending, {} dead{}",
+                if report.dry_run { "would be left" } else { "left" },
                 n.pending,
                 n.dead,
                 if n.pending > 0 {
