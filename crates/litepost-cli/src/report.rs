@@ -52,6 +52,14 @@ pub(crate) fn findings(source: &ConfigSource, problems: &[ConfigProblem]) {
     }
 }
 
+/// Warns of the options that were given and have no effect, because `required` is absent. Each has its name and whether it was
+/// given. The parser accepts them beside an option that excludes `required`, and scripts may rely on that.
+pub(crate) fn unused_options(required: &str, options: &[(&str, bool)]) {
+    for (option, _) in options.iter().filter(|(_, is_given)| *is_given) {
+        say(&format!("warning: {option} has no effect without {required}"));
+    }
+}
+
 /// One line on stderr, with control and bidirectional characters escaped.
 pub(crate) fn say(text: &str) {
     write_line(&escape(text.trim_end()));

@@ -76,6 +76,7 @@ pub(crate) fn run(command: &DeadLetterCommand) -> Result<(), CommandError> {
     }
     let named = match command.action {
         DeadLetterSubcommand::List => {
+            crate::report::unused_options("show or replay", &[("--seq", command.seq.is_some())]);
             list(&mut out, &letters(&files, command.namespace.as_deref(), None)?)?;
             return out.flush();
         }

@@ -134,6 +134,9 @@ pub(crate) fn run(command: &EnqueueCommand) -> Result<(), CommandError> {
     if let Some(file) = &command.jsonl {
         return lines::run(command, &place, file);
     }
+    let line_options = [("--continue-on-error", command.continue_on_error), ("--atomic", command.atomic)];
+    crate::report::unused_options("--jsonl", &line_options);
+
     let mut event = command.event(&place)?;
     let telemetry = TelemetryGuard::start();
     let given = command.headers.iter().find(|(name, _)| name == TRACEPARENT).map(|(_, value)| value.as_str());

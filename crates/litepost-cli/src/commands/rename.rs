@@ -158,7 +158,9 @@ fn rename_in_outbox(
     }
 
     // A relay that was killed holds its lanes until its lease has run out.
-    operator = operator.outlast_leases(old_name).map_err(about)?;
+    if command.taking.wait.is_none() {
+        operator = operator.outlast_leases(old_name).map_err(about)?;
+    }
     let rename_future = rename(&mut operator, file, old_name, destination, audit.dry_run);
     // Blocks on the future in a temporary runtime.
     match operation_args::asking(rename_future)? {

@@ -30,6 +30,7 @@ use super::run_admin::AdminArgs;
 use crate::args::{SQLITE_ONLY, SecretArg, SourceOrTarget, SourceOrTargetParser};
 use crate::failure::CommandError;
 use crate::output::{self, BufferedStdout, harmless};
+use crate::report;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -206,6 +207,10 @@ pub(crate) fn run(command: &ReplicateCommand) -> Result<(), CommandError> {
         let message = "a postgres: URL does not name a SQLite file, which SOURCE must be";
         return Err(CommandError::user(message, format!("give the file first, and then the target; {SQLITE_ONLY}")));
     }
+
+    report::unused_options("--until-idle", &[("--timeout", command.timeout.is_some() && !command.until_idle)]);
+    report::unused_options("--cutover", &[("--sequence", !command.sequence.is_empty() && !command.cutover)]);
+    report::unused_options("--remove", &[("--purge", command.purge && !command.remove)]);
 
     if !command.remove_source.is_empty() {
         return names::remove_sources(command);

@@ -15,7 +15,7 @@ use litepost_relay::sinks;
 use self::format::{Migration, MigrationFormat};
 use crate::failure::CommandError;
 use crate::output::BufferedStdout;
-use crate::places;
+use crate::{places, report};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -64,6 +64,13 @@ fn plain_name(text: &str) -> Result<String, &'static str> {
 
 /// Prints it.
 pub(crate) fn run(command: &SchemaCommand) -> Result<(), CommandError> {
+    if command.target.is_none() {
+        report::unused_options("--target", &[("--drop", command.drop), ("--config", command.config.is_some())]);
+    }
+    if !command.postgres {
+        report::unused_options("--postgres", &[("--schema", command.namespace.is_some())]);
+    }
+
     let mut out = BufferedStdout::new();
     if let Some(name) = &command.target {
         let config = places::config(command.config.as_deref(), LoadPurpose::Look)?;

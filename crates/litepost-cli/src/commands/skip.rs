@@ -78,6 +78,7 @@ pub(crate) struct SkipCommand {
 /// Skips.
 pub(crate) fn run(command: &SkipCommand) -> Result<(), CommandError> {
     if command.lost {
+        crate::report::unused_options("--namespace", &[("--seq", command.seq.is_some())]);
         return accept_loss(command);
     }
     // `meant` finds the positions; until then, only their presence matters.

@@ -112,8 +112,10 @@ fn a_preview_names_its_scope_and_a_blank_key_resumes_nothing() {
 }
 
 #[test]
-fn a_replay_keeps_to_its_rate_however_it_selects() {
+fn a_replay_keeps_to_its_rate_or_is_refused() {
     let project = project_with_dead_letters(6);
+    let in_order = ["dead", "replay", "--rate", "10/s", "--in-order", "--destination", "shop.mail", "--key", "ann"];
+    assert!(project.bad(1, &in_order).contains("rate_limit"));
 
     for selection in [&["1", "2", "3"][..], &["--same-error-as", "4"]] {
         let started_at = Instant::now();

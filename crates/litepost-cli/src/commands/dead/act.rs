@@ -34,7 +34,7 @@ pub(super) struct ReplayCommand {
     /// Replay before the held events: the dead letters of --key or --topic, or else the one that holds each key at --destination
     #[arg(long, requires = "destination", conflicts_with = "same_error_as")]
     in_order: bool,
-    /// Maximum replay rate: 50, 50/s or 10/m
+    /// Maximum replay rate: 50, 50/s or 10/m; not with --in-order
     #[arg(long, value_name = "N", value_parser = rate)]
     rate: Option<f64>,
     #[command(flatten)]
@@ -142,6 +142,13 @@ impl ReplayProgress {
 }
 
 pub(super) fn replay(command: &ReplayCommand) -> Result<(), CommandError> {
+    if command.in_order && command.rate.is_some() {
+        return Err(CommandError::user(
+            "--rate cannot slow a replay in order, which releases a key's events at once",
+            "omit --rate, and set rate_limit on the destination if it needs one",
+        ));
+    }
+
     let mut replays = ReplayProgress {
         list: JsonList::new("replayed"),
         count: 0,
@@ -191,13 +198,6 @@ fn replay_in_order(
         (None, Some(topic)) => OperationScope::Topic(topic.clone()),
         (None, None) => OperationScope::Destination,
     };
-    if command.replays_all_held_keys() && command.rate.is_some() {
-        return Err(CommandError::user(
-            "--rate cannot slow a replay in order of all held keys",
-            "omit --rate, and set rate_limit on the destination if it needs one",
-        ));
-    }
-
     let operation = Operation::ReplayInOrder { destination: destination.into(), scope: scope.clone() };
     operation.validate()?;
     filters.check(selection)?;

@@ -190,7 +190,10 @@ fn select_files(command: &ReplicateCommand) -> Result<Vec<(PathBuf, Option<Strin
             let named_files = pattern.files().into_iter().map(|file| (Some(pattern.name_of(&file)), file)).collect();
             select::filter_by_source_flag(command, named_files, PathBuf::as_path)?
         }
-        None => vec![source.to_owned()],
+        None => {
+            require_source_name(command, source)?;
+            vec![source.to_owned()]
+        }
     };
     // There is a first file, because the filter fails if it selects none.
     select::require_source(&files[0], command.any_file_system)?;
@@ -198,6 +201,19 @@ fn select_files(command: &ReplicateCommand) -> Result<Vec<(PathBuf, Option<Strin
     let target_address = select::parse_target(command)?.map(|(_, address)| address);
     let name = select::full_replica_name(command, target_address.as_ref());
     Ok(files.into_iter().map(|file| (file, name.clone())).collect())
+}
+
+/// Fails if the file has replicas, and `--source` names another source.
+fn require_source_name(command: &ReplicateCommand, file: &Path) -> Result<(), CommandError> {
+    // The removal reports a file that cannot be read.
+    let summaries = replica::summaries(file).unwrap_or_default();
+    if summaries.is_empty() {
+        return Ok(());
+    }
+
+    let named_files =
+        summaries.into_iter().map(|summary| (summary.member.map(|member| member.tag.name), file.to_owned()));
+    select::filter_by_source_flag(command, named_files.collect(), PathBuf::as_path).map(drop)
 }
 
 /// The replicas to remove from `source`: the named one, or else its only one, if it has any.
