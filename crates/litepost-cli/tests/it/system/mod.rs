@@ -25,6 +25,7 @@ mod lost_retries;
 mod many_hands;
 mod mounted;
 pub(crate) mod moved;
+mod options;
 mod pooler;
 mod portable;
 mod rollouts;
