@@ -5,7 +5,7 @@
 mod relay;
 mod shapes;
 #[path = "../../tests/it/support.rs"]
-#[allow(dead_code, reason = "the tests ask for more of it")]
+#[allow(dead_code, unused_imports, reason = "the tests ask for more of it")]
 mod support;
 
 use shapes::Sizes;

@@ -112,10 +112,12 @@ fn a_preview_names_its_scope_and_a_blank_key_resumes_nothing() {
 }
 
 #[test]
-fn a_replay_keeps_to_its_rate_or_is_refused() {
+#[allow(clippy::disallowed_methods, reason = "a rate shows only in the elapsed time")]
+fn a_replay_keeps_to_its_rate_or_says_that_it_cannot() {
     let project = project_with_dead_letters(6);
-    let in_order = ["dead", "replay", "--rate", "10/s", "--in-order", "--destination", "shop.mail", "--key", "ann"];
-    assert!(project.bad(1, &in_order).contains("rate_limit"));
+    let in_order = ["dead", "replay", "--rate", "10/s", "--in-order", "--destination", "shop.mail", "--dry-run"];
+    assert!(project.bad(1, &in_order).starts_with("error: --rate cannot"));
+    assert!(project.bad(0, &[&in_order[..], &["--key", "ann"]].concat()).starts_with("warning: --rate cannot"));
 
     for selection in [&["1", "2", "3"][..], &["--same-error-as", "4"]] {
         let started_at = Instant::now();

@@ -22,7 +22,7 @@ use crate::listing::JsonList;
 use crate::operation_args::{AuditArgs, HandoverArgs};
 use crate::output::{self, BufferedStdout};
 use crate::places::{self, OutboxSelection, SelectedOutbox};
-use crate::store;
+use crate::{report, store};
 
 /// Deliver dead letters again, each to the destination that did not get it.
 #[derive(Debug, Args)]
@@ -143,10 +143,13 @@ impl ReplayProgress {
 
 pub(super) fn replay(command: &ReplayCommand) -> Result<(), CommandError> {
     if command.in_order && command.rate.is_some() {
-        return Err(CommandError::user(
-            "--rate cannot slow a replay in order, which releases a key's events at once",
-            "omit --rate, and set rate_limit on the destination if it needs one",
-        ));
+        let message = "--rate cannot slow a replay in order, which releases a key's events at once";
+        let hint = "omit --rate, and set rate_limit on the destination if it needs one";
+        if command.replays_all_held_keys() {
+            return Err(CommandError::user(message, hint));
+        }
+        // Scripts may give it with a key or a topic.
+        report::warning(message, hint);
     }
 
     let mut replays = ReplayProgress {
