@@ -170,7 +170,12 @@ fn a_held_key_without_pending_events_is_listed_by_its_own_name() {
     run(&place);
     let listed: serde_json::Value = serde_json::from_str(&place.good(&["blocked", "--json"])).unwrap();
     let rows = listed["events"].as_array().unwrap().iter().map(|row| (row["key"].as_str(), row["id"].as_str()));
-    assert_eq!(rows.collect::<Vec<_>>(), [(Some("b"), Some("")), (Some("a"), Some(""))]);
+    let holding_id = |key: &str| {
+        let sql = format!("SELECT id FROM litepost_dead WHERE key = '{key}' ORDER BY seq DESC");
+        place.column::<String>("shop.db", &sql).remove(0)
+    };
+    let ids = ["b", "a"].map(holding_id);
+    assert_eq!(rows.collect::<Vec<_>>(), [(Some("b"), Some(&*ids[0])), (Some("a"), Some(&*ids[1]))]);
 }
 
 mod system {
