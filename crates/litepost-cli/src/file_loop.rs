@@ -21,6 +21,8 @@ pub(crate) enum NotDone {
     Failed(CommandError),
     /// Every file would fail in this way, so no other is attempted.
     FailsEverywhere(CommandError),
+    /// A signal has asked the command to stop before this file.
+    Interrupted,
 }
 
 impl<E: Into<CommandError>> From<E> for NotDone {
@@ -83,6 +85,10 @@ pub(crate) fn run<'a>(
         let is_attempted = !(is_stopped || outbox.is_table() && stopped_folders.contains(&folder));
         let (state, error) = match is_attempted.then(|| work(outbox)) {
             None => (FileState::NotAttempted, None),
+            Some(Err(NotDone::Interrupted)) => {
+                is_stopped = true;
+                (FileState::NotAttempted, None)
+            }
             Some(Ok(())) => (FileState::Done, None),
             Some(Err(NotDone::Skipped(error))) => (FileState::Skipped, Some(error)),
             Some(Err(NotDone::Failed(error))) => {
@@ -102,7 +108,7 @@ pub(crate) fn run<'a>(
         state: FileState::Unreadable,
         error: Some(CommandError::user(file.error.to_string(), file.error.hint())),
     }));
-    FileResults { files, has_partial_work: false, hint: "resolve the errors above, then run this command again" }
+    FileResults { files, has_partial_work: false, hint: "resolve any error above, then run this command again" }
 }
 
 impl FileResults {
@@ -116,9 +122,9 @@ impl FileResults {
         Self { hint, ..self }
     }
 
-    /// Whether no file has failed.
+    /// Whether every file was attempted, and none has failed.
     pub(crate) fn is_complete(&self) -> bool {
-        self.count(FileState::Failed) == 0
+        self.count(FileState::Failed) + self.count(FileState::NotAttempted) == 0
     }
 
     /// The names of the files in which there was nothing to do.

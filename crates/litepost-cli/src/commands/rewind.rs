@@ -2,17 +2,21 @@
 
 mod per_file;
 
+use std::sync::atomic::Ordering;
+
 use clap::Args;
 use litepost_core::Seq;
 use litepost_relay::stores::OutboxLocation;
 use litepost_store::operations::{self, RewindReport, RewindTo};
+use serde_json::json;
 
 use self::per_file::Rewind;
 use crate::args::OutboxArgs;
 use crate::failure::CommandError;
+use crate::file_loop::{self, NotDone};
 use crate::operation_args::{AuditArgs, HandoverArgs};
 use crate::output::{self, ProgressLines, harmless};
-use crate::{event_name, file_loop, places, report, store};
+use crate::{event_name, places, report, stop, store};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -112,16 +116,24 @@ pub(crate) fn run(command: &RewindCommand) -> Result<(), CommandError> {
     let rewind = Rewind { command, selection: &selection, to, is_several: outboxes.len() > 1, is_routed };
     rewind.check_tables(&outboxes)?;
 
+    let is_repeatable = command.lost || command.hands.dry_run;
+    let stop_requested =
+        (rewind.is_several && !is_repeatable).then(|| stop::defer_first_request(STOP_NOTICE, DO_NOT_REPEAT));
+
     let mut done = Vec::new();
     let mut lines = ProgressLines::default();
     let results = file_loop::run(&selection, &outboxes, |outbox| {
+        // Once a table is rewound, its statements could undo those of the later tables unless they follow.
+        let may_stop = done.is_empty() || !outbox.is_table();
+        if may_stop && stop_requested.as_ref().is_some_and(|flag| flag.load(Ordering::Relaxed)) {
+            return Err(NotDone::Interrupted);
+        }
+
         rewind.run_in(outbox, |rewound| {
             if !command.json {
                 lines.print(describe(command, &rewound) + &output::outbox_suffix(&outbox.location, rewind.is_several));
             }
-            let mut entry = serde_json::json!(rewound);
-            entry["database"] = outbox.location.to_string().into();
-            done.push(entry);
+            done.push((outbox, rewound));
         })
     });
 
@@ -129,20 +141,32 @@ pub(crate) fn run(command: &RewindCommand) -> Result<(), CommandError> {
     if results.is_complete() && !done.is_empty() && !skipped.is_empty() {
         report::say(&format!("note: there is nothing to rewind in {}", skipped.join(", ")));
     }
-    let can_be_repeated = command.lost || command.hands.dry_run || done.is_empty();
-    let results = if can_be_repeated { results } else { results.with_hint(DO_NOT_REPEAT) };
+    let results = if is_repeatable || done.is_empty() { results } else { results.with_hint(DO_NOT_REPEAT) };
+    if results.is_complete() && !is_repeatable && !done.is_empty() && !selection.unreadable_beside(&outboxes).is_empty()
+    {
+        report::warning("the files that cannot be read were not rewound", DO_NOT_REPEAT);
+    }
+
     results.with_partial_work(!done.is_empty()).finish(|results| {
-        if command.json {
-            return output::json(
-                &results.add_to(serde_json::json!({ "dry_run": command.hands.dry_run, "rewound": done })),
-            );
+        if !command.json {
+            return lines.finish();
         }
-        lines.finish()
+        let entries = done.iter().map(|(outbox, rewound)| {
+            let mut entry = json!(rewound);
+            entry["database"] = outbox.location.to_string().into();
+            entry
+        });
+        output::json(
+            &results.add_to(json!({ "dry_run": command.hands.dry_run, "rewound": entries.collect::<Vec<_>>() })),
+        )
     })
 }
 
+const STOP_NOTICE: &str =
+    "stopping after this file, or after the last table of a db_dir; signal again to stop immediately";
+
 const DO_NOT_REPEAT: &str = "do not repeat this command, which would send the events of the files that are done once \
-    more; rewind each of the others with --database FILE, in the order above";
+    more; rewind each of the others with --database FILE, and tables in their order";
 
 fn describe(command: &RewindCommand, rewound: &RewindReport) -> String {
     format!(

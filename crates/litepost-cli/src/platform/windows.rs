@@ -166,6 +166,11 @@ pub(crate) fn mount_of(path: &Path) -> Option<MountedFileSystem> {
     is_network_share.then(|| MountedFileSystem { kind: NETWORK_SHARE.into(), at: prefix.as_os_str().into() })
 }
 
+/// Windows has no SIGHUP.
+pub(crate) fn ignores_hangup() -> bool {
+    false
+}
+
 /// Windows has no such limit.
 pub(crate) fn raise_descriptor_limit(_: Option<u64>) {}
 

@@ -180,7 +180,7 @@ fn describe_wait_for_turn(age_ms: i64) -> (String, Option<&'static str>, String)
 /// preference to one of a topic or key.
 fn describe_pauses(pauses: &[PauseRecord], destination: &str) -> (String, Option<&'static str>, String) {
     if let Some(pause) = pauses.iter().find(|pause| pause.is_unfinished_command()) {
-        return ("delivery is paused by an unfinished command".into(), None, pause.reason.clone().unwrap_or_default());
+        return ("delivery is paused by an unfinished command".into(), None, pause.finishing_step());
     }
 
     let main_pause = pauses.iter().min_by_key(|pause| pause.kind != "destination");

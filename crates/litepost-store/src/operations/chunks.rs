@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use litepost_core::Seq;
 
 use super::pause::find_pause;
-use super::types::UNFINISHED_COMMAND;
+use super::types::{UNFINISHED_COMMAND, unfinished_reason};
 use super::{OperationScope, Operator, PauseRecord};
 use crate::admin::AdminTx;
 use crate::{StoreError, clock};
@@ -79,7 +79,7 @@ pub(super) fn pause_while_unfinished(
     command: &str,
     is_unfinished: bool,
 ) -> Result<(), StoreError> {
-    let reason = Some(format!("if `{command}` was interrupted, run it again"));
+    let reason = Some(unfinished_reason(command));
     match find_pause(tx, destination, &OperationScope::Destination)? {
         None if is_unfinished => tx.save_pause(&PauseRecord {
             destination: destination.into(),

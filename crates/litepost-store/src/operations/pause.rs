@@ -55,7 +55,7 @@ impl Operator {
             let pause = find_pause(&*tx, destination, scope)?;
             if let Some(pause) = pause.clone().filter(PauseRecord::is_unfinished_command) {
                 return Err(refused(
-                    format!("{destination} is paused by an unfinished command; {}", pause.reason.unwrap_or_default()),
+                    format!("{destination} is paused by an unfinished command; {}", pause.finishing_step()),
                     "to keep its partial result instead, pause the destination yourself and then resume it",
                 ));
             }

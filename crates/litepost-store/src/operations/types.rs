@@ -71,6 +71,23 @@ impl PauseRecord {
     pub fn is_unfinished_command(&self) -> bool {
         self.actor == UNFINISHED_COMMAND
     }
+
+    /// How to finish the command that set this pause.
+    pub(crate) fn finishing_step(&self) -> String {
+        let reason = self.reason.clone().unwrap_or_default();
+        if reason != unfinished_reason("rewind") {
+            return reason;
+        }
+        // A repetition would send the events of the finished files once more.
+        format!(
+            "{reason}; if it had several files, do so with --database for this one, and for each that it did not reach"
+        )
+    }
+}
+
+/// The stored reason of the pause that `command` keeps while it is unfinished. It also identifies that pause.
+pub(super) fn unfinished_reason(command: &str) -> String {
+    format!("if `{command}` was interrupted, run it again")
 }
 
 /// How close a destination is to a position.

@@ -46,7 +46,7 @@ impl Rewind<'_> {
                     .reapply(self.command.reapply)
                     .check_rewind(destination, to)
                     .map_err(|error| nothing_rewound_error(error, &outbox.location))?,
-                Err(NotDone::Skipped(_)) => {}
+                Err(NotDone::Skipped(_) | NotDone::Interrupted) => {}
                 Err(NotDone::Failed(failure) | NotDone::FailsEverywhere(failure)) => return Err(failure),
             }
         }

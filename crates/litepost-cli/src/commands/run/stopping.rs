@@ -9,11 +9,8 @@ use litepost_relay::relay::running::running_calls;
 use super::systemd;
 use crate::failure::CommandError;
 use crate::platform::StopSignals;
+use crate::stop::REPEAT_WINDOW;
 use crate::{clock, output};
-
-/// Stop signals within this time are one request. Launchers such as npm and `uv run` forward a signal that their child
-/// also gets directly.
-pub(super) const REPEAT_WINDOW: Duration = Duration::from_secs(1);
 
 /// A stop that is over within this time needs no explanation.
 const FIRST_REPORT_AFTER: Duration = Duration::from_secs(1);

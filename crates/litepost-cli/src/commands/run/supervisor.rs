@@ -18,8 +18,8 @@ use rustix::process::{Pid, Signal, WaitOptions, getpgid, getpgrp, getpid, kill_p
 use signal_hook::iterator::SignalsInfo;
 use signal_hook::iterator::exfiltrator::WithRawSiginfo;
 
-use super::stopping::REPEAT_WINDOW;
 use crate::failure::CommandError;
+use crate::stop::REPEAT_WINDOW;
 use crate::{clock, platform, report, workdir};
 
 /// The longest that a slow relay delays the application's start.

@@ -75,6 +75,41 @@ fn a_failed_tenant_does_not_stop_the_others_and_the_hint_warns_against_a_repeat(
     assert_eq!(TENANTS.map(|file| count(&project, file, "litepost_cursor WHERE acked = 0")), [0, 1, 1]);
 }
 
+/// Runs a rewind, and sends it SIGINT while it waits for the write lock of `locked_file`.
+fn interrupt_at(project: &Project, line: &str, locked_file: &str) -> (Option<i32>, String) {
+    let application = project.database(locked_file);
+    application.execute_batch("BEGIN IMMEDIATE").unwrap();
+    let mut rewind = project.start(&words(line));
+    rewind.until_logged("rewound");
+    rewind.until_logged("waiting for");
+
+    rewind.signal("INT");
+    rewind.until_logged("signal again to stop immediately");
+    drop(application);
+    (rewind.wait().code(), rewind.log())
+}
+
+#[test]
+fn an_interrupted_rewind_finishes_every_table_of_a_db_dir() {
+    let project = tables("retain = '7d'");
+    for table in ["orders", "lines", "notes"] {
+        insert(&project, table);
+    }
+    assert_eq!(remote_rows(&project), [1, 1, 1]);
+
+    let (code, log) = interrupt_at(&project, REWIND, "data/lines.db");
+    assert_eq!((code, remote_rows(&project)), (Some(0), [2, 2, 2]), "{log}");
+}
+
+#[test]
+fn an_interrupted_rewind_of_tenants_lists_those_that_remain() {
+    let project = tenants();
+
+    let (code, log) = interrupt_at(&project, "rewind shop.audit --to 1h", TENANTS[1]);
+    assert!(code == Some(1) && log.contains("not attempted: tenants/c.db") && log.contains("do not repeat"), "{log}");
+    assert_eq!(TENANTS.map(|file| count(&project, file, "litepost_cursor WHERE acked = 0")), [1, 1, 0]);
+}
+
 #[test]
 fn lost_skips_intact_tables_asks_for_secrets_once_and_can_be_repeated() {
     let project = tables("retain = '7d'");
