@@ -1,5 +1,6 @@
 //! `litepost rewind`: delivers again from an event or a time on.
 
+mod overtaken;
 mod per_file;
 
 use std::sync::atomic::Ordering;
@@ -109,13 +110,18 @@ pub(crate) fn run(command: &RewindCommand) -> Result<(), CommandError> {
     match &files[..] {
         [file] => outboxes.retain(|outbox| outbox.location == *file),
         _ if matches!(to, Some(RewindTo::Seq(_))) => return Err(event_name::ambiguous_position_error()),
-        _ => selection.warn_of_missing_settings("the tables are rewound in the order of their names"),
+        _ if outboxes.iter().any(|outbox| outbox.configured.is_some()) => {}
+        _ => report::warning(
+            "no usable configuration serves these files, so they are rewound in the order of their names",
+            "for related tables, select the files with --config instead, so that parents go first",
+        ),
     }
 
     let is_routed = outboxes.iter().any(|outbox| outbox.route(name).is_some());
     let rewind = Rewind { command, selection: &selection, to, is_several: outboxes.len() > 1, is_routed };
     rewind.check_tables(&outboxes)?;
 
+    let delivered_tables = if command.lost { overtaken::read_positions(&outboxes, name) } else { Vec::new() };
     let is_repeatable = command.lost || command.hands.dry_run;
     let stop_requested =
         (rewind.is_several && !is_repeatable).then(|| stop::defer_first_request(STOP_NOTICE, DO_NOT_REPEAT));
@@ -136,6 +142,8 @@ pub(crate) fn run(command: &RewindCommand) -> Result<(), CommandError> {
             done.push((outbox, rewound));
         })
     });
+
+    overtaken::warn_of_newer_statements(&delivered_tables, &done);
 
     let skipped = results.skipped_files();
     if results.is_complete() && !done.is_empty() && !skipped.is_empty() {

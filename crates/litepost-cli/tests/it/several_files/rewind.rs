@@ -129,10 +129,41 @@ fn lost_skips_intact_tables_asks_for_secrets_once_and_can_be_repeated() {
 
     project.write("asked", "");
     let lost = ["rewind", "shop.copy", "--lost"];
-    assert_eq!(rewound_files(&project.json(&lost)), ["data/orders.db", "data/lines.db"]);
+    let answer = project.litepost(&[&lost[..], &["--json"]].concat());
+    assert_eq!(rewound_files(&answer.json()), ["data/orders.db", "data/lines.db"]);
+    assert!(!answer.says("warning"), "{answer:#?}");
     assert_eq!(project.read("asked"), "\n");
     assert!(project.bad(1, &lost).contains("no data loss was detected"));
     assert_eq!(remote_rows(&project), [0, 1, 1]);
+}
+
+#[test]
+fn lost_warns_of_a_later_table_that_has_delivered_newer_statements() {
+    let project = tables("retain = '7d'");
+    insert(&project, "orders");
+    assert_eq!(remote_rows(&project), [1, 0, 0]);
+    project.execute("remote.sqlite", &format!("VACUUM INTO '{}'", project.path("backup.sqlite").display()));
+    insert(&project, "orders");
+    assert_eq!(remote_rows(&project), [2, 0, 0]);
+
+    project.execute("remote.sqlite", "PRAGMA journal_mode = DELETE");
+    std::fs::copy(project.path("backup.sqlite"), project.path("remote.sqlite")).unwrap();
+    insert(&project, "lines");
+    assert_eq!(remote_rows(&project), [1, 1, 0]);
+
+    let warnings = project.bad(0, &["rewind", "shop.copy", "--lost"]);
+    assert!(warnings.contains("data/lines.db: events 1 to 1 are delivered, and are newer"), "{warnings}");
+}
+
+#[test]
+fn a_rewind_without_a_configuration_warns_of_its_order() {
+    let project = tables("retain = '7d'");
+    insert(&project, "orders");
+    let rewind = [&words(REWIND)[..], &["--db-dir", "data", "--dry-run"]].concat();
+    assert!(!project.bad(0, &rewind).contains("warning"));
+
+    std::fs::remove_file(project.path("litepost.toml")).unwrap();
+    assert!(project.bad(0, &rewind).contains("in the order of their names"));
 }
 
 #[test]
