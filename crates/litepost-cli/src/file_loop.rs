@@ -47,7 +47,7 @@ impl FileState {
     /// Its name in JSON, and in text.
     fn names(self) -> (&'static str, &'static str) {
         match self {
-            Self::Done => ("done", "done"),
+            Self::Done => ("done", "succeeded"),
             Self::Skipped => ("skipped", "nothing to do"),
             Self::Failed => ("failed", "failed"),
             Self::NotAttempted => ("not_attempted", "not attempted"),
@@ -136,7 +136,7 @@ impl FileResults {
     pub(crate) fn extent(&self) -> String {
         let file_count = self.files.len() - self.count(FileState::Skipped);
         let done_count = self.count(FileState::Done);
-        if self.is_complete() || self.files.len() == 1 {
+        if done_count == file_count || self.files.len() == 1 {
             String::new()
         } else {
             format!(" in {done_count} of {}", output::count(file_count, "file"))

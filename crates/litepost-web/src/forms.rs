@@ -211,7 +211,7 @@ fn preview(route: &OperationRoute, scope: &str, fields: &FormFields, answer: &Va
                 }
             }
             @if let Some(left_open) = answer["left_open"].as_i64() {
-                p { "This leaves " (format_count(left_open, "other dead letter")) " open (skipped earlier, or not selected)." }
+                p { "This leaves " (format_count(left_open, "other dead letter")) " open (skipped earlier, paused, in doubt, or not selected)." }
             }
             @if let Some(remaining) = answer["remaining"].as_i64() {
                 p class="notice warn" { "This is the most that one action covers. Repeat it for the other " (format_count(remaining, "dead letter")) "." }

@@ -78,7 +78,7 @@ pub(crate) fn pause(PauseCommand { flow: command }: &PauseCommand) -> Result<(),
         if new || !results.is_complete() {
             output::line(format_args!("{} {what}{}", command.hands.would("paused", "would pause"), results.extent()))
         } else {
-            output::line(format_args!("{what} was already paused"))
+            output::line(format_args!("{what} was already paused{}", results.extent()))
         }
     })
 }

@@ -121,8 +121,11 @@ fn a_total_says_how_many_files_it_covers() {
 
     let answer = project.litepost(&["pause", "shop.audit"]);
     assert_eq!(answer.stdout, "paused shop.audit in 2 of 3 files\n");
-    assert!(answer.stderr.contains("done: tenants/c.db, tenants/a.db"), "{answer:#?}");
+    assert!(answer.stderr.contains("succeeded: tenants/c.db, tenants/a.db"), "{answer:#?}");
     assert_eq!(project.litepost(&["pause", "shop.audit", "--json"]).json()["paused"], false);
+
+    damage(&project, TENANTS[1]);
+    assert_eq!(project.good(&["pause", "shop.audit"]), "shop.audit was already paused in 2 of 3 files\n");
 }
 
 #[test]

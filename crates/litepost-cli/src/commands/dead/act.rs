@@ -271,7 +271,7 @@ pub(super) fn print_left_open(out: &mut BufferedStdout, audit: &AuditArgs, count
         return Ok(());
     }
     out.line(crate::hints::complete(&format!(
-        "{} {} open (skipped earlier, or not selected); see `litepost dead list`",
+        "{} {} open (skipped earlier, paused, in doubt, or not selected); see `litepost dead list`",
         audit.would("left", "would leave"),
         output::count(count, "other dead letter"),
     )))
