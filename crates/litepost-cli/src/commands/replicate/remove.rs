@@ -185,15 +185,12 @@ fn select_files(command: &ReplicateCommand) -> Result<Vec<(PathBuf, Option<Strin
     };
 
     let working_directory = Path::new("");
-    let files = match PathPattern::new(working_directory, source) {
-        Some(pattern) => {
-            let named_files = pattern.files().into_iter().map(|file| (Some(pattern.name_of(&file)), file)).collect();
-            select::filter_by_source_flag(command, named_files, PathBuf::as_path)?
-        }
-        None => {
-            require_source_name(command, source)?;
-            vec![source.to_owned()]
-        }
+    let files = if let Some(pattern) = PathPattern::new(working_directory, source) {
+        let named_files = pattern.files().into_iter().map(|file| (Some(pattern.name_of(&file)), file)).collect();
+        select::filter_by_source_flag(command, named_files, PathBuf::as_path)?
+    } else {
+        require_source_name(command, source)?;
+        vec![source.to_owned()]
     };
     // There is a first file, because the filter fails if it selects none.
     select::require_source(&files[0], command.any_file_system)?;
