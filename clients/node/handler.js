@@ -1,8 +1,7 @@
 "use strict";
 // The errors that a function of a `handler` destination can throw, and the program that calls it.
 
-// Identifies the errors even if the application bundles its own copy of this module.
-const OUTCOME = Symbol.for("litepost.outcome");
+const { OUTCOME } = require("./lib/handler-result.js");
 
 const DAY_MS = 86_400_000;
 
@@ -36,7 +35,7 @@ class Retry extends Error {
 
 /** The relay's entry point. */
 function serve() {
-  return require("./lib/handler-host.js").serve((error) => error?.[OUTCOME]);
+  return require("./lib/handler-host.js").serve();
 }
 
 module.exports = { Permanent, Retry, Unavailable, serve };

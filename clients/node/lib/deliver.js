@@ -5,6 +5,7 @@
 const util = require("node:util");
 const { run } = require("./drivers.js");
 const { LitepostError } = require("./errors.js");
+const { checkResult, outcomeOf } = require("./handler-result.js");
 const { readEvents } = require("./testing.js");
 const { checkOptions, text } = require("./values.js");
 
@@ -89,9 +90,9 @@ async function deliver(db, handler, options = {}) {
       // An earlier call may have cancelled a scheduled event, or enqueued one that precedes it.
       if (at > 0 && Number(event.deliverAfter ?? 0) > Date.now()) break;
       try {
-        await handler(handlerEvent(event));
+        checkResult(await handler(handlerEvent(event)));
       } catch (error) {
-        if (Object(error)[Symbol.for("litepost.outcome")] === "permanent") await run(db, markDone(event.seq));
+        if (outcomeOf(error) === "permanent") await run(db, markDone(event.seq));
         throw error;
       }
       await run(db, markDone(event.seq));

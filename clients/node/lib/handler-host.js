@@ -9,6 +9,7 @@ const util = require("node:util");
 const { load } = require("./handler-loader.js");
 const { isConnectFailure } = require("./handler-outage.js");
 const { currentEvent, tagOutput } = require("./handler-output.js");
+const { checkResult, outcomeOf } = require("./handler-result.js");
 
 const PROTOCOL = 1;
 const REVISION = 2;
@@ -119,14 +120,11 @@ function killProcessGroup() {
   }
 }
 
-/** @typedef {(error: unknown) => string | undefined} OutcomeOf the outcome that an error asks for */
-
 /**
  * @param {any} error
- * @param {OutcomeOf} outcomeOf
  * @param {{ revision?: number, detect_outages?: boolean }} options the relay's
  */
-function failure(error, outcomeOf, { revision = 0, detect_outages: detectsOutages }) {
+function failure(error, { revision = 0, detect_outages: detectsOutages }) {
   const withTraceback = revision >= REVISION;
   const [why, outcome] = [describe(error), outcomeOf(error)];
   if (outcome === "unavailable") return { unavailable: why };
@@ -142,11 +140,8 @@ function failure(error, outcomeOf, { revision = 0, detect_outages: detectsOutage
   };
 }
 
-/**
- * Runs until stdin is closed. The relay decides how many calls run at once.
- * @param {OutcomeOf} outcomeOf
- */
-async function serve(outcomeOf) {
+/** Runs until stdin is closed. The relay decides how many calls run at once. */
+async function serve() {
   const write = takeStdout();
   const send = (/** @type {object} */ message) => write(`${JSON.stringify(message)}\n`);
   watchProcess();
@@ -177,12 +172,12 @@ async function serve(outcomeOf) {
     const call = async () => {
       try {
         const list = Array.from(events, (sent, at) => toEvent(sent, attempts?.[at] ?? attempt, signal));
-        await handler(attempts ? list : list[0]);
+        checkResult(await handler(attempts ? list : list[0]));
         // A function that knows of the abort may have returned without finishing its work.
         if (hasReadSignal) abort.signal.throwIfAborted();
         return { ok: true };
       } catch (error) {
-        return failure(error, outcomeOf, options);
+        return failure(error, options);
       }
     };
     open.set(batch, abort);

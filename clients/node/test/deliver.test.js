@@ -2,7 +2,7 @@
 
 const assert = require("node:assert/strict");
 const { test } = require("node:test");
-const { Permanent } = require("../handler.js");
+const { Permanent, Retry, Unavailable } = require("../handler.js");
 const { cancel, enqueue, migrate } = require("../index.js");
 const { deliver, reset } = require("../testing.js");
 const { drivers, open } = require("./support.js");
@@ -75,3 +75,19 @@ for (const driver of drivers) {
     await assert.rejects(app.run({ topics: "t" }), TypeError);
   });
 }
+
+test("deliver throws a returned error of ours, and ignores other results", async (t) => {
+  const app = await shop(t, drivers[0]);
+  await app.add("t", "a");
+  for (const error of [new Retry(0), new Unavailable("down"), new Permanent("never")]) {
+    await assert.rejects(
+      app.run({}, async () => error),
+      error,
+    );
+  }
+
+  for (const result of [new Error("ignored"), [new Permanent("ignored")], false, null]) {
+    await app.add("t", "b");
+    assert.deepEqual(await app.run({}, () => result), ["b"]);
+  }
+});

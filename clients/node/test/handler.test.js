@@ -58,6 +58,13 @@ function handleBatch(events) {
   events.forEach(handle);
   fs.appendFileSync("batches", events.map((event) => event.payload + event.attempt) + " ");
 }
+function returning(argument) {
+  const payloads = [argument].flat().map((event) => event.payload);
+  if (payloads.includes("permanent")) return new Permanent("never");
+  if (payloads.includes("retry")) return Promise.resolve(new Retry(0));
+  if (payloads.includes("down")) return new Unavailable("no mail server");
+  return payloads.includes("error") ? new Error("ignored") : [new Permanent("ignored")];
+}
 const call = (event) => fetch(event.payload);
 const arrived = [];
 async function meet(event) {
@@ -73,7 +80,7 @@ async function meet(event) {
 `;
 const MODULES = {
   "work.mjs": `import fs from "node:fs"; import child from "node:child_process";
-    import { Permanent, Retry, Unavailable } from "litepost/handler"; ${BODY} export { handle, handleAsync, handleBatch, meet, late, call };`,
+    import { Permanent, Retry, Unavailable } from "litepost/handler"; ${BODY} export { handle, handleAsync, handleBatch, meet, late, call, returning };`,
   "work.cjs": `const fs = require("node:fs"), child = require("node:child_process");
     const { Permanent, Retry, Unavailable } = require("litepost/handler"); ${BODY}
     module.exports = Object.freeze({ handle, handleAsync });`,
@@ -158,6 +165,19 @@ for (const handler of ["./work.mjs:handle", "./work.mjs:handleAsync", "work.cjs:
     assert.deepEqual(only("stray", "permanent", "print"), ["stray", "permanent", "print"]);
     assert.deepEqual(app.dead(), ["Permanent|permanent|1", "Error|max_attempts|2"]);
     for (const printed of ["imported", "raw", "child"]) assert.ok(output.includes(printed), output);
+  });
+}
+
+for (const batch of [false, true]) {
+  test(`with batch = ${batch}, a returned error of ours counts as thrown, and other results are ignored`, (t) => {
+    const events = ["list", "permanent", "retry", "error"].map((payload) => [payload, payload]);
+    const app = site(t, "./work.mjs:returning", events, `connection.batch = ${batch}`);
+    app.drain();
+    assert.deepEqual(app.dead(), ["Permanent|permanent|1", "retry_requested|max_attempts|2"]);
+
+    app.sql("INSERT INTO litepost_outbox (topic, payload) VALUES ('t', 'down')");
+    assert.match(app.drain(), /no mail server/);
+    assert.deepEqual(app.sql("SELECT sum(delivered) FROM litepost_cursor"), ["2"]);
   });
 }
 

@@ -20,6 +20,7 @@ from . import _migration
 from ._async_engine import accept_async_engine
 from ._database import Source, opened
 from ._greenlet import is_in_greenlet
+from ._handler_result import await_result, check_result
 from ._postgres import schema as postgres_schema
 from ._postgres.source import apply, is_postgres
 from ._postgres.steps import Steps, query
@@ -121,9 +122,9 @@ class Caller:
         self._loop: asyncio.AbstractEventLoop | None = None
 
     def call(self, event: Event) -> None:
-        """Raises what the handler raises."""
+        """Raises what the handler raises, or the error that it returns."""
         result = self._handler(event)
-        if inspect.isawaitable(result):
+        if check_result(result):
             self._wait(result)
 
     def close(self) -> None:
@@ -132,25 +133,22 @@ class Caller:
             self._loop.close()
 
     def _wait(self, result: Awaitable[object]) -> None:
-        async def wait() -> None:
-            await result
-
         if is_in_greenlet():
             # The handler may use the test's engine, whose connections belong to the test's event loop.
-            importlib.import_module("sqlalchemy.util").await_only(wait())
+            importlib.import_module("sqlalchemy.util").await_only(await_result(result))
             return
 
         is_in_loop = _has_running_loop()
         if "django.db" in sys.modules and not is_in_loop:
             # The async ORM then runs in this thread, whose connection has the test's transaction.
-            importlib.import_module("asgiref.sync").async_to_sync(wait)()
+            importlib.import_module("asgiref.sync").async_to_sync(await_result)(result)
             return
         self._loop = self._loop or asyncio.new_event_loop()
         if is_in_loop:
             with ThreadPoolExecutor(max_workers=1) as thread:
-                thread.submit(self._loop.run_until_complete, wait()).result()
+                thread.submit(self._loop.run_until_complete, await_result(result)).result()
         else:
-            self._loop.run_until_complete(wait())
+            self._loop.run_until_complete(await_result(result))
 
 
 def _has_running_loop() -> bool:

@@ -16,6 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from ._handler_fork import exit_if_child, handle_sigterm
+from ._handler_result import await_result, check_result
 from .handler import Event
 
 Argument = Event | list[Event]
@@ -86,7 +87,7 @@ class Function:
         self._reset_django()
         try:
             result = self._call_in_main_thread(event, cancellation)
-            if result is not None and inspect.isawaitable(result):
+            if check_result(result):
                 self.loop.run_until_complete(self._await(result, cancellation))
         finally:
             self._reset_django()
@@ -103,7 +104,7 @@ class Function:
             if errors:
                 # The thread may still refer to the list, which must not keep the call's frames alive.
                 raise errors.pop()
-        if not inspect.isawaitable(result):
+        if not check_result(result):
             return
         # As in Django's ASGI handler, each call gets its own thread for the ORM.
         own_thread: Any = self._django_db and importlib.import_module("asgiref.sync").ThreadSensitiveContext()
@@ -162,7 +163,7 @@ class Function:
         is_running = True
         try:
             cancellation.allow(lambda: self.loop.call_soon_threadsafe(lambda: is_running and task.cancel()))
-            await result
+            await await_result(result)
         finally:
             is_running = False
             cancellation.forbid()

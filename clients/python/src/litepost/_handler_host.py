@@ -31,6 +31,7 @@ from ._handler_function import Argument, Cancellation, Function
 from ._handler_garbage import GarbageCollector
 from ._handler_outage import is_connect_failure
 from ._handler_output import current_event
+from ._handler_result import await_result
 from .handler import Event, Permanent, Retry, Unavailable
 
 _PROTOCOL = 1
@@ -43,6 +44,7 @@ _CRASH_GRACE_S = 0.1
 _UNWATCHED_S = 0.02
 _MESSAGE_CHARS_MAX = 2000
 _TRACEBACK_CHARS_MAX = 7990
+_HOST_MODULES = (__name__, Function.__module__, await_result.__module__)
 _DEFAULTS = dataclasses.asdict(Event())
 _DECODER = json.JSONDecoder()
 # Read without parsing the line, which Python may be unable to do.
@@ -66,7 +68,7 @@ def _handler_frames(error: BaseException) -> TracebackType | None:
     """The traceback from the handler's first frame on."""
     start = frames = error.__traceback__
     while frames:
-        if frames.tb_frame.f_globals.get("__name__") in (__name__, Function.__module__) and frames.tb_next:
+        if frames.tb_frame.f_globals.get("__name__") in _HOST_MODULES and frames.tb_next:
             start = frames.tb_next
         frames = frames.tb_next
     return start

@@ -228,6 +228,39 @@ print(flaky.using(queue_name="mail").enqueue().id)
     assert sorted(finished) == [["FAILED", ["Permanent"]], ["SUCCESSFUL", []]]
 
 
+RETURNING = """
+async def job(name):
+    record("calls", name, await Order.objects.acount())
+    return Permanent("never") if name.endswith("late") else None
+
+@task
+def forward(name):
+    return Permanent("never") if name.endswith("early") else job(name)
+
+@task
+async def forward_async(name):
+    return forward.func(name)
+"""
+
+
+def test_a_returned_coroutine_runs_and_a_returned_error_fails_the_task(project):
+    project.append("shop/jobs.py", RETURNING)
+    code = """
+from shop.jobs import *
+for each in (forward, forward_async):
+    for ending in ("good", "early", "late"):
+        each.enqueue(f"{each.name} {ending}")
+"""
+    shell(project, code)
+    assert "2 delivered, 4 dead" in drain(project, runs=1)
+
+    for name in ("forward", "forward_async"):
+        assert all([f"{name} {ending}", 0] in lines(project, "calls") for ending in ("good", "late"))
+        states = [state for task, _, *state in lines(project, "signals") if task == name]
+        finished = sorted(state for state in states if state[0] not in ("READY", "RUNNING"))
+        assert finished == [["FAILED", ["Permanent"]], ["FAILED", ["Permanent"]], ["SUCCESSFUL", []]]
+
+
 def test_the_context_has_the_attempt_and_an_async_task_can_be_cancelled(project):
     code = """
 import asyncio, contextlib

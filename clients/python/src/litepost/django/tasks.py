@@ -22,6 +22,7 @@ from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.utils.module_loading import import_string
 from django.utils.timezone import get_default_timezone, is_naive, make_aware, make_naive, now
 
+from .._handler_result import await_result, check_result
 from ..event import make_id
 from ..handler import Event, Permanent
 from . import enqueue
@@ -92,13 +93,13 @@ class Backend(_BaseTaskBackend):
 def run(event: Event) -> Awaitable[None] | None:
     """The handler: ``connection.python = "litepost.django.tasks:run"``.
 
-    A sync task runs in the calling thread. For an async task, this returns an awaitable for the handler's event loop.
+    A sync task runs in the calling thread. For an async task, or one that returns a coroutine, this returns an
+    awaitable for the handler's event loop.
     """
     attempt = _Attempt(event)
     if inspect.iscoroutinefunction(attempt.function):
         return attempt.run_async()
-    attempt.run()
-    return None
+    return attempt.run()
 
 
 class _Attempt:
@@ -120,20 +121,26 @@ class _Attempt:
         # Django counts attempts by this list. The workers of earlier attempts are not recorded.
         self._result.worker_ids.extend([""] * (event.attempt - 1) + [_WORKER_ID])
 
-    def run(self) -> None:
+    def run(self) -> Awaitable[None] | None:
         self._start()
         try:
             value = self._call()
+            if check_result(value):
+                return self._finish(lambda: value)
         except BaseException as error:
             self._fail(error)
             raise
         self._succeed(value)
+        return None
 
     async def run_async(self) -> None:
         # Receivers may use the ORM, which refuses to run in an event loop.
         await sync_to_async(self._start)()
+        await self._finish(self._call)
+
+    async def _finish(self, get_awaitable: Callable[[], Awaitable[object]]) -> None:
         try:
-            value = await self._call()
+            value = await await_result(get_awaitable())
         except BaseException as error:
             await sync_to_async(self._fail)(error)
             raise
