@@ -24,7 +24,7 @@ from ._handler_result import await_result, check_result
 from ._postgres import schema as postgres_schema
 from ._postgres.source import apply, is_postgres
 from ._postgres.steps import Steps, query
-from ._sqlalchemy import is_engine_session
+from ._sqlalchemy import is_unchanged_engine_session
 from .errors import LitepostError
 from .handler import Event
 
@@ -84,8 +84,8 @@ def mark_done(database: Source, seq: int) -> None:
 
     with opened(database) as db:
         # A session that has only read has no transaction in SQLite, and beginning one would lock the next handler out.
-        # But a test that binds its session to a Connection will roll that back, and expects the record to go too.
-        joins_caller = db.joined and not is_engine_session(database)
+        # But a rollback of its unflushed changes, or of the Connection that it is bound to, must undo the record too.
+        joins_caller = db.joined and not is_unchanged_engine_session(database)
         with replace(db, joined=joins_caller).atomic():
             db.run("INSERT INTO main.litepost_meta (name, value) VALUES (?, ?)", values)
 

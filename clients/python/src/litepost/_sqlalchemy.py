@@ -17,8 +17,8 @@ from .errors import EnqueueError, LitepostError, NotMigrated
 __all__ = [
     "commits_each",
     "event_connection",
-    "is_engine_session",
     "is_postgres",
+    "is_unchanged_engine_session",
     "main_bind",
     "main_connection",
     "outlast_savepoint",
@@ -49,10 +49,12 @@ def is_postgres(bind: Any) -> bool:
     return bind.dialect.name == "postgresql"
 
 
-def is_engine_session(source: Any) -> bool:
-    """Whether this is a session that is bound to an Engine, and not to a Connection."""
+def is_unchanged_engine_session(source: Any) -> bool:
+    """Whether this is a session with nothing to flush that is bound to an Engine, and not to a Connection."""
     session = unscoped(source)
-    return hasattr(session, "get_bind") and not hasattr(main_bind(session), "exec_driver_sql")
+    if not hasattr(session, "get_bind") or hasattr(main_bind(session), "exec_driver_sql"):
+        return False
+    return not (session.new or session.dirty or session.deleted)
 
 
 def commits_each(driver: Any) -> bool:

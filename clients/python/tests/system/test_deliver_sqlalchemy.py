@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from sqlalchemy import create_engine, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-from sqlalchemy.orm import Session, scoped_session, sessionmaker
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session, sessionmaker
 
 import litepost
 from litepost import aio, testing
@@ -16,6 +16,17 @@ from test_postgres_enqueue import alchemy
 
 ADD_ORDER = text("INSERT INTO orders (total) VALUES (1)")
 COUNT_ORDERS = text("SELECT count(*) FROM orders")
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Order(Base):
+    __tablename__ = "orders"
+
+    id: Mapped[int] = mapped_column(primary_key=True)
+    total: Mapped[int]
 
 
 @pytest.fixture
@@ -47,6 +58,31 @@ def test_a_session_that_has_written_commits_nothing(engine):
         with Session(engine) as session:
             assert len(testing.deliver(session, lambda _: session.execute(ADD_ORDER))) == 2
             assert session.scalar(COUNT_ORDERS) == 2
+
+
+@pytest.mark.parametrize("open_session", [Session, lambda engine: scoped_session(sessionmaker(engine))])
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda session, _: session.add(Order(total=2)),
+        lambda _, order: setattr(order, "total", 2),
+        lambda session, order: session.delete(order),
+    ],
+    ids=["new", "changed", "deleted"],
+)
+def test_the_record_shares_the_transaction_of_unflushed_changes(engine, open_session, change):
+    with engine.begin() as connection:
+        connection.execute(ADD_ORDER)
+    session = open_session(engine)
+
+    for end_transaction, totals_are_kept in [(session.rollback, True), (session.commit, False)]:
+        order = session.get(Order, 1)
+        assert len(testing.deliver(session, lambda _, order=order: change(session, order))) == 2
+        end_transaction()
+        assert (session.scalars(text("SELECT total FROM orders")).all() == [1]) == totals_are_kept
+
+    session.close()
+    assert testing.deliver(engine, print) == []
 
 
 @pytest.mark.parametrize("wrap", [Session, lambda connection: connection])
