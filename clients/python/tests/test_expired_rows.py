@@ -2,9 +2,10 @@
 
 import asyncio
 import sys
+from typing import Annotated
 
 import pytest
-from pydantic import BaseModel
+from pydantic import BaseModel, PlainSerializer, computed_field, field_serializer, model_serializer
 from sqlalchemy import Column, String, create_engine, inspect, select, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session, defer, deferred, load_only
@@ -89,6 +90,81 @@ def test_a_reload_does_not_hide_that_no_transaction_is_open(session, member):
         litepost.enqueue(session, "t", member)
     with pytest.raises(litepost.NoTransaction):
         litepost.enqueue_many(session, [litepost.Event("t", member)])
+
+
+class Named(sqlmodel.SQLModel):
+    id: int = sqlmodel.Field(primary_key=True)
+    name: str
+
+
+class WithModelSerializer(Named, table=True):
+    @model_serializer
+    def public(self):
+        return {"public": self.name}
+
+
+class WithFieldSerializer(Named, table=True):
+    @field_serializer("name")
+    def upper(self, name):
+        return name.upper()
+
+
+class WithComputedField(Named, table=True):
+    @computed_field
+    def initial(self) -> str:
+        return self.name[0]
+
+
+class Bare(Named, table=True):
+    pass
+
+
+class Names(BaseModel):
+    rows: list[Annotated[Named, PlainSerializer(lambda row: row.name)]]
+
+
+class Envelope(BaseModel, extra="allow"):
+    rows: tuple[Named, ...]
+
+
+@pytest.mark.parametrize("is_batch", [False, True])
+@pytest.mark.parametrize(
+    ("model", "wrap", "expected"),
+    [
+        (WithModelSerializer, lambda row: row, {"public": "Ada"}),
+        (WithModelSerializer, lambda row: {"rows": [row]}, {"rows": [{"public": "Ada"}]}),
+        (WithFieldSerializer, lambda row: row, {"id": 1, "name": "ADA"}),
+        (WithComputedField, lambda row: row, {"id": 1, "name": "Ada", "initial": "A"}),
+        (Bare, lambda row: Names(rows=[row]), {"rows": ["Ada"]}),
+    ],
+)
+def test_a_serializer_may_begin_the_transaction(session, model, wrap, expected, is_batch):
+    model.__table__.create(session.get_bind())
+    row = model(id=1, name="Ada")
+    session.add(row)
+    session.commit()
+
+    if is_batch:
+        litepost.enqueue_many(session, [litepost.Event("t", wrap(row))])
+    else:
+        litepost.enqueue(session, "t", wrap(row))
+    session.commit()
+
+    assert [event.payload for event in testing.events(session)] == [expected]
+
+
+def test_a_serializer_that_reads_no_row_does_not_hide_that_no_transaction_is_open(session, member):
+    with pytest.raises(litepost.NoTransaction):
+        litepost.enqueue(session, "t", [WithFieldSerializer(id=1, name="Ada"), Names(rows=[]), member])
+
+
+def test_a_row_is_found_behind_a_plain_annotation_and_in_an_extra_field(session, member):
+    Bare.__table__.create(session.get_bind())
+    row = Bare(id=1, name="Ada")
+    session.add(row)
+    session.commit()
+
+    assert stored(session, Envelope(rows=(row,), extra=member)) == {"rows": [{"id": 1, "name": "Ada"}], "extra": ADA}
 
 
 def test_a_detached_row_is_refused_unless_it_is_excluded(session, member):

@@ -56,7 +56,7 @@ def enqueue(
     psycopg2 or Django, or a SQLAlchemy Connection or Session. Raises NoTransaction when none is open where that can be
     known.
     """
-    require_transaction_before_reload(conn)
+    require_transaction_before_reload(conn, payload)
     row = make_row(topic, payload, key, type, headers, version, dedup_key, source, deliver_after, expires_at, id)
     return write(runner(conn), row)
 
@@ -101,7 +101,7 @@ def enqueue_many(conn: Connection, events: Iterable[Event]) -> list[Enqueued]:
     # All of them become rows before the first is written: most mistakes cost nothing then.
     rows: list[Row] = []
     for event in events:
-        require_transaction_before_reload(conn)
+        require_transaction_before_reload(conn, event.payload)
         rows.append(event.row())
     return write_many(runner(conn), rows)
 

@@ -10,7 +10,7 @@ import sqlite3
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
-from ._expired_rows import has_expired_rows
+from ._expired_rows import has_expired_rows, serializes_own_rows
 from ._postgres import drivers
 from ._postgres.steps import Driver
 from ._sqlalchemy import commits_each, event_connection, is_postgres, outlast_savepoint, require_supported, unscoped
@@ -218,10 +218,15 @@ def _django(connection: Any) -> Runner | Driver:
     return Runner(insert, insert_returning, control, begun)
 
 
-def require_transaction_before_reload(connection: Any) -> None:
-    """Raises NoTransaction if reloading a payload's rows could begin one, which the caller would not commit."""
+def require_transaction_before_reload(connection: Any, payload: object) -> None:
+    """Raises NoTransaction if reloading a payload's rows could begin one, which the caller would not commit.
+
+    A row's serializer is the application's own code, so it may begin the transaction like any other read.
+    """
     session = unscoped(connection)
-    if hasattr(session, "identity_map") and not session.in_transaction() and has_expired_rows(session):
+    if not hasattr(session, "identity_map") or session.in_transaction():
+        return
+    if has_expired_rows(session) and not serializes_own_rows(payload, session):
         raise _no_session_transaction()
 
 
