@@ -3,6 +3,11 @@
 
 const { types } = require("node:util");
 
+const YEAR_2000_MS = 946_684_800_000;
+
+/** @type {Set<string>} The options that have had a warning in this process. */
+const warnedOptions = new Set();
+
 /**
  * The built-in kind of a value, such as "Object", "Map" or "Undefined".
  * @param {unknown} value
@@ -64,8 +69,26 @@ function integer(value) {
  */
 function time(value, what) {
   const ms = types.isDate(value) ? value.getTime() : value;
-  if (typeof ms === "number" && Number.isSafeInteger(ms)) return ms;
-  throw new TypeError(`${what} must be a valid Date, or integer milliseconds since the Unix epoch`);
+  if (typeof ms !== "number" || !Number.isSafeInteger(ms)) {
+    throw new TypeError(`${what} must be a valid Date, or integer milliseconds since the Unix epoch`);
+  }
+
+  if (typeof value === "number" && isBefore2000(value) && !warnedOptions.has(what)) {
+    warnedOptions.add(what);
+    const problem = `${what}: ${value} is a time before the year 2000, because a number counts from the Unix epoch`;
+    const example = `${what}: new Date(Date.now() + 3_600_000)`;
+    process.emitWarning(`${problem}; for an hour from now, write ${example}`, "LitepostWarning");
+  }
+  return ms;
+}
+
+/**
+ * The SQL contract reads 0 or less as no time, and the numbers from 1e9 to 1e11 as seconds, from 2001 on.
+ * @param {number} number
+ * @returns {boolean}
+ */
+function isBefore2000(number) {
+  return (number > 0 && number < 1e9) || (number >= 1e11 && number < YEAR_2000_MS);
 }
 
 /**

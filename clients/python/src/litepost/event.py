@@ -6,8 +6,10 @@ event may look like beyond its Python types is decided by the guards in the data
 
 from __future__ import annotations
 
+import inspect
 import os
 import time
+import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime, timedelta, timezone
@@ -82,6 +84,9 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
 # A random digit with the two bits of the UUID's variant set.
 _VARIANT = dict(zip("0123456789abcdef", "89ab" * 4, strict=True))
 _INT_MIN, _INT_MAX = -(2**63), 2**63 - 1
+_YEAR_2000_MS = 946_684_800_000
+# The SQL contract reads these numbers as seconds, from 2001 on.
+_SECONDS_MIN, _SECONDS_MAX = 10**9, 10**11 - 1
 
 
 class Enqueued(NamedTuple):
@@ -280,8 +285,23 @@ def _time(value: Any, what: str, now_ms: int) -> int:
         # Integer arithmetic: a float would round the millisecond.
         return (since.days * 86_400 + since.seconds) * 1000 + since.microseconds // 1000
     if isinstance(value, int) and not isinstance(value, bool):
+        if 0 < value < _YEAR_2000_MS and not _SECONDS_MIN <= value <= _SECONDS_MAX:
+            _warn_caller(
+                f"{what} is a time before the year 2000, because a number counts from the Unix epoch; "
+                f"for an hour from now, write {what}=timedelta(hours=1)"
+            )
         return _integer(value, what)
     raise TypeError(
         f"{what} must be a datetime with a time zone, a timedelta, or int milliseconds since the Unix epoch, "
         f"not {type(value).__name__}"
     )
+
+
+def _warn_caller(message: str) -> None:
+    """Attributes the warning to the first frame outside this package."""
+    frame = inspect.currentframe()
+    level = 1
+    while frame is not None and frame.f_globals.get("__name__", "").partition(".")[0] == "litepost":
+        frame = frame.f_back
+        level += 1
+    warnings.warn(message, stacklevel=level)
