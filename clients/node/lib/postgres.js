@@ -6,6 +6,7 @@ const fs = require("node:fs");
 const path = require("node:path");
 const { PRODUCER_OBJECTS, minProducerQuery, requireContract } = require("./compatibility.js");
 const { LitepostError, translate } = require("./errors.js");
+const otherSchemas = require("./other-schemas.js");
 const statements = require("./statement.js");
 const { integer } = require("./values.js");
 
@@ -205,7 +206,13 @@ async function write(client, operation, statement) {
     if (code === NO_ACTIVE_TRANSACTION) {
       throw new LitepostError("NoTransaction", `${operation} needs an open transaction`, hint, { cause });
     }
-    if (["42883", "42P01"].includes(code) && message.includes("litepost_") && operation === "enqueue") {
+    const lacksObject = ["42883", "42P01"].includes(code) && message.includes("litepost_");
+    if (lacksObject && ["enqueue", "cancel"].includes(operation)) {
+      // If the search fails, the first error is the one to report.
+      const outboxes = await inSavepoint(client, { text: otherSchemas.MISSED_OUTBOXES }).catch(() => []);
+      if (outboxes.length > 0) throw otherSchemas.producerError(outboxes, cause);
+    }
+    if (lacksObject && operation === "enqueue") {
       const install = "call migrate(db), or run `litepost migrate --database URL`";
       throw new LitepostError("NotMigrated", "no schema in search_path has litepost's tables", install, { cause });
     }
@@ -252,6 +259,11 @@ async function installedVersion(client, script) {
   let present = (await select(client, OBJECTS)).map((row) => row.name);
   const found = created(script).find((name) => present.includes(name));
   if (found === undefined) return null;
+  if (found === "litepost_outbox_insert") {
+    // The trigger belongs to an outbox later in search_path. A new one would take over its producers.
+    const outboxes = await select(client, otherSchemas.OUTBOXES);
+    if (outboxes.length > 0) throw otherSchemas.migrationError(outboxes);
+  }
   const hint = "run `litepost migrate --database URL` to repair litepost's tables, or rename an object of your own";
   if (!present.includes("litepost_schema")) {
     throw new LitepostError("ForeignObject", `the database has ${found} but no litepost_schema table`, hint);
@@ -311,6 +323,7 @@ async function migrate(db) {
       from = await installedVersion(db, script);
     }
     if ((from ?? 0) < VERSION) await db.query(script.slice(upgradeStart(script, from ?? 0)));
+    if (from === null) otherSchemas.warnOfSecondOutbox(await select(db, otherSchemas.OUTBOXES));
     await db.query(commit);
     return { from, to: Math.max(from ?? 0, VERSION) };
   } catch (error) {

@@ -148,3 +148,42 @@ test("a scheduled event is cancelled once format 1 is upgraded", async (t) => {
   await client.query("COMMIT");
   await assert.rejects(cancel(client, { id: "a" }), { code: "NoTransaction" });
 });
+
+test("errors and migrate name an outbox in another schema", async (t) => {
+  const { client: admin } = await open(t);
+  await admin.query("CREATE DATABASE two_schemas");
+  const connect = async (query = "") => {
+    const client = new Client(`postgres://test@${encodeURIComponent(server.host)}/two_schemas${query}`);
+    await client.connect();
+    t.after(() => client.end());
+    return client;
+  };
+  const warnings = t.mock.method(process, "emitWarning", () => {}).mock;
+  const quoted = (message) => /`(.*?)`/.exec(message)[1];
+
+  const client = await connect();
+  await client.query("BEGIN");
+  await assert.rejects(enqueue(client, "t", "x"), { code: "NotMigrated", hint: /^call migrate/ });
+  await client.query(`CREATE SCHEMA "Odd one"; SET LOCAL search_path = "Odd one"`);
+  await migrate(client);
+  await client.query("COMMIT; BEGIN");
+  assert.equal(warnings.callCount(), 0);
+
+  const errors = [await enqueue(client, "t", "x").catch(Object), await cancel(client, { id: "a" }).catch(Object)];
+  for (const error of errors) {
+    assert.equal(error.code, "NotMigrated");
+    assert.match(error.message, /but there is one in "Odd one"/);
+  }
+  await client.query(quoted(errors[0].hint));
+  await enqueue(client, "t", "found");
+  await assert.rejects(migrate(client), { code: "NotMigrated", message: /but there is one in "Odd one"/ });
+  await client.query("COMMIT; RESET search_path");
+
+  assert.deepEqual(await migrate(client), { from: null, to: 2 });
+  await migrate(client);
+  assert.equal(warnings.callCount(), 1);
+  const [message] = warnings.calls[0].arguments;
+  assert.match(message, /but there is one in "Odd one".*\?schema=Odd%20one/);
+  const other = await connect(quoted(message));
+  assert.deepEqual((await other.query("SELECT payload FROM litepost_outbox")).rows, [{ payload: "found" }]);
+});

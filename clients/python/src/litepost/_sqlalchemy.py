@@ -10,7 +10,7 @@ from contextlib import closing, contextmanager
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
-from ._postgres import drivers
+from ._postgres import drivers, other_schemas, steps
 from ._postgres.schema import IS_REACHABLE
 from .errors import EnqueueError, LitepostError, NotMigrated
 
@@ -101,6 +101,9 @@ def event_connection(session: Any) -> Any:
             return _connection(session, found[0])
         if found:
             raise _choose(EnqueueError("several databases of this session have an outbox"))
+    for bind in _distinct(written or _binds(session), ("postgresql",)):
+        if error := steps.run(drivers.sqlalchemy(_connection(session, bind)), other_schemas.producer_error()):
+            raise error
     if written:
         raise NotMigrated("no database that this session has changed has litepost tables")
     raise NotMigrated("no database of this session has litepost tables")

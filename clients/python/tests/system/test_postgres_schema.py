@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import io
 import os
+import re
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -93,6 +94,49 @@ def test_an_unusable_schema_is_reported(empty_postgres):
             conn.execute(change)
             with pytest.raises(error):
                 litepost.migrate(conn)
+
+
+def test_errors_name_an_outbox_in_another_schema(empty_postgres):
+    url = empty_postgres
+    sql(url, f'CREATE SCHEMA "Odd one"; SET search_path = "Odd one"; {litepost.ddl("postgres")}')
+    engine = sqlalchemy.create_engine(alchemy(url, "psycopg2"), poolclass=sqlalchemy.NullPool)
+
+    def hint(function, *args):
+        with pytest.raises(litepost.NotMigrated, match='but there is one in "Odd one"') as caught:
+            function(*args)
+        return re.search("`(.*?)`", caught.value.hint)[1]
+
+    async def enqueue_with_asyncpg():
+        async with asyncpg.create_pool(url, min_size=1) as pool, pool.acquire() as conn, conn.transaction():
+            await aio.enqueue(conn, "t", "x")
+
+    with psycopg.connect(url) as conn, Session(binds={sqlalchemy.table("orders"): engine}) as session:
+        session.begin()
+        (statement,) = {
+            hint(litepost.enqueue, conn, "t", "x"),
+            hint(litepost.cancel, conn, "id"),
+            hint(litepost.enqueue, session, "t", "x"),
+            hint(asyncio.run, enqueue_with_asyncpg()),
+        }
+        conn.execute(statement)
+        litepost.enqueue(conn, "t", "found")
+        assert conn.execute("SELECT current_schema()").fetchone() == ("public",)
+        hint(litepost.migrate, conn)
+
+    (option,) = {hint(function, url) for function in (litepost.require_current, testing.events, testing.reset)}
+    assert [event.payload for event in testing.events(url + option)] == ["found"]
+
+
+def test_migrate_names_other_outboxes_only_when_it_creates_one(empty_postgres, caplog):
+    url = empty_postgres
+    sql(url, "CREATE SCHEMA litepost")
+    litepost.migrate(f"{url}?options=-csearch_path%3Dlitepost")
+    assert caplog.messages == []
+
+    assert [litepost.migrate(url), litepost.migrate(url)] == [(None, 2), (2, 2)]
+    (message,) = caplog.messages
+    assert "but there is one in litepost" in message
+    assert "?schema=litepost" in message
 
 
 def test_no_error_shows_the_password(postgres):

@@ -6,12 +6,13 @@ handles the error and commits would silently lose the business rows.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 from weakref import WeakValueDictionary
 
 from ..errors import EventRefused, LitepostError, NotMigrated, cannot_cancel, from_guard
 from ..event import Enqueued, Row
-from . import drivers
+from . import drivers, other_schemas
 from .steps import Steps, T, arun, diagnosis, in_savepoint, query
 
 _ENQUEUE = (
@@ -48,6 +49,10 @@ def _translated(steps: Steps[T]) -> Steps[T]:
         ours = _translate(error)
         if ours is None:
             raise
+        if isinstance(ours, NotMigrated):
+            # If the search fails, the first error is the one to report.
+            with suppress(Exception):
+                ours = (yield from in_savepoint(other_schemas.producer_error())) or ours
         raise ours from error
 
 

@@ -11,6 +11,7 @@ from importlib.resources import files
 
 from .._compatibility import require_contract, require_known
 from ..errors import ForeignObject, SchemaDamaged, outbox_not_empty, relay_is_running
+from . import other_schemas
 from .enqueue import not_migrated
 from .steps import Steps, query
 
@@ -77,6 +78,9 @@ def installed() -> Steps[int | None]:
     ours = [name for name in _required(VERSION) if name in found]
     if not ours:
         return None
+    if ours == ["litepost_outbox_insert"]:
+        # The trigger belongs to an outbox later in search_path. A new one would take over its producers.
+        raise (yield from other_schemas.maintenance_error()) or ForeignObject(ours[0])
     if "litepost_schema" not in ours:
         raise ForeignObject(ours[0]) if len(ours) == 1 else SchemaDamaged("litepost_schema")
     if [row[0] for row in (yield from query(_SCHEMA_COLUMNS))] != ["version", "applied_at", "applied_by"]:
@@ -100,7 +104,7 @@ def installed() -> Steps[int | None]:
 def require_installed() -> Steps[int]:
     version = yield from installed()
     if version is None:
-        raise not_migrated()
+        raise (yield from other_schemas.maintenance_error()) or not_migrated()
     return version
 
 
@@ -118,6 +122,8 @@ def migrate(*, upgrade: bool = True) -> Steps[tuple[int | None, int]]:
         return before, before
     # As one statement, because some drivers accept no more.
     yield from query(f"DO $install$ BEGIN EXECUTE $script${script(before)}$script$; END $install$")
+    if before is None:
+        yield from other_schemas.warn_of_second_outbox()
     return before, VERSION
 
 
