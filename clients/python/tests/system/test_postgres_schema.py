@@ -139,6 +139,20 @@ def test_migrate_names_other_outboxes_only_when_it_creates_one(empty_postgres, c
     assert "?schema=litepost" in message
 
 
+def test_a_url_may_name_the_tls_mode_as_asyncpg_does(empty_postgres):
+    url = empty_postgres.replace("@", ":a?ssl=require&b@")
+    for options in ("ssl=disable", "ssl=allow&connect_timeout=60", "connect_timeout=60&ssl=prefer"):
+        assert litepost.migrate(alchemy(f"{url}?{options}", "asyncpg")).to_version == 2
+
+    # The server has no certificate that a client trusts.
+    for options in ("ssl=verify-ca", "ssl=verify-full", "ssl=verify_full"):
+        with pytest.raises(psycopg.OperationalError, match=r"SSL|certificate"):
+            litepost.migrate(f"{url}?{options}")
+    for options in ("ssl=sometimes", "ssl=require&sslmode=disable"):
+        with pytest.raises(ValueError, match="check its options"):
+            litepost.migrate(f"{url}?{options}")
+
+
 def test_no_error_shows_the_password(postgres):
     server = postgres.partition("@")[2].partition("/")[0]
     password = "hunter2"

@@ -16,6 +16,7 @@ from ..errors import LitepostError
 _SCHEME = re.compile(r"postgres(?:ql)?(?:\+\w+)?://", re.I)
 # With any other `@`, libpq takes a part of the password for the host or the port, and its errors show those.
 _UNAMBIGUOUS = re.compile(r"(?:[^@/]*@)?[^@]*")
+_ASYNCPG_TLS_MODE = re.compile(r"(?<=[?&])ssl=(disable|allow|prefer|require|verify[-_]ca|verify[-_]full)(?=&|$)")
 
 
 def is_url(name: object) -> bool:
@@ -29,8 +30,16 @@ def connect(url: str) -> Any:
     if _UNAMBIGUOUS.fullmatch(rest):
         # The message of a syntax error quotes the URL.
         with suppress(library.ProgrammingError, UnicodeError):
-            return library.connect(f"postgresql://{rest}")
+            return library.connect(f"postgresql://{_with_sslmode(rest)}")
     raise ValueError("invalid PostgreSQL URL; check its options, and percent-encode special characters in the password")
+
+
+def _with_sslmode(rest: str) -> str:
+    """Renames asyncpg's option ``ssl``. Beside ``sslmode`` it stays, and libpq refuses it."""
+    login, separator, address = rest.rpartition("@")
+    if not re.search("[?&]sslmode=", address):
+        address = _ASYNCPG_TLS_MODE.sub(lambda option: f"sslmode={option[1].replace('_', '-')}", address)
+    return login + separator + address
 
 
 def _library() -> Any:
