@@ -152,6 +152,13 @@ export function enqueue<Db extends SyncDatabase | LibsqlTransaction>(
   options?: EventOptions,
 ): Result<Db, Enqueued>;
 
+/** Validates an event and returns its INSERT for PostgreSQL, whose values are all strings. Run it once in your ORM's transaction. */
+export function insertStatement(
+  topic: string,
+  payload: Payload,
+  options: EventOptions & StatementOptions & { dialect: "postgres" },
+): Omit<InsertStatement, "args"> & { args: string[] };
+
 /** Validates an event and returns its INSERT, which you must run once in your ORM's transaction. */
 export function insertStatement(
   topic: string,
@@ -164,6 +171,11 @@ export function cancel<Db extends SyncDatabase | LibsqlTransaction | PgClient>(
   db: Db,
   event: Cancellation,
 ): Result<Db, boolean>;
+
+/** Returns the INSERT that cancels a scheduled event in PostgreSQL, whose values are all strings. */
+export function cancelStatement(
+  event: Cancellation & StatementOptions & { dialect: "postgres" },
+): Omit<InsertStatement, "args"> & { args: string[] };
 
 /** Returns the INSERT that cancels a scheduled event. It changes one row if it has cancelled anything. */
 export function cancelStatement(event: Cancellation & StatementOptions): InsertStatement;

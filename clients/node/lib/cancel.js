@@ -9,7 +9,8 @@ const values = require("./values.js");
 
 /** @typedef {import("../index.js").Cancellation} Cancellation */
 
-const INTO = "litepost_relay_cancel (id, topic, dedup_key) VALUES (?, ?, ?)";
+const TABLE = "litepost_relay_cancel (id, topic, dedup_key)";
+const INTO = `${TABLE} VALUES (?, ?, ?)`;
 const OPTIONS = ["id", "topic", "dedupKey"];
 
 /**
@@ -34,8 +35,14 @@ function columns(event) {
  * @returns {import("../index.js").InsertStatement}
  */
 function cancelStatement(event) {
-  const { prefix, rest } = target(event, OPTIONS);
-  return statement(`INSERT INTO ${prefix}${INTO}`, columns(/** @type {Cancellation} */ (rest)));
+  const { isPostgres, prefix, rest } = target(event, OPTIONS);
+  const args = columns(/** @type {Cancellation} */ (rest));
+  if (!isPostgres) return statement(`INSERT INTO ${prefix}${INTO}`, args);
+
+  // Prisma 8 cannot bind a null.
+  const expressions = args.map((value) => (value === null ? "NULL" : "?")).join(", ");
+  const strings = args.filter((value) => value !== null);
+  return statement(`INSERT INTO ${prefix}${TABLE} VALUES (${expressions})`, strings);
 }
 
 /**

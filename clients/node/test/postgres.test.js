@@ -5,7 +5,7 @@ const fs = require("node:fs");
 const path = require("node:path");
 const { test } = require("node:test");
 const { Client, Pool, types } = require("pg");
-const { cancel, enqueue, migrate } = require("litepost");
+const { cancel, cancelStatement, enqueue, migrate } = require("litepost");
 const { readEvents } = require("litepost/testing");
 const { server } = require("./postgres-server.js");
 
@@ -186,4 +186,18 @@ test("errors and migrate name an outbox in another schema", async (t) => {
   assert.match(message, /but there is one in "Odd one".*\?schema=Odd%20one/);
   const other = await connect(quoted(message));
   assert.deepEqual((await other.query("SELECT payload FROM litepost_outbox")).rows, [{ payload: "found" }]);
+});
+
+test("cancelStatement binds only strings, because Prisma 8 refuses a null", async (t) => {
+  const { client } = await open(t);
+  await migrate(client);
+  for (const event of [{ id: "a" }, { topic: "t", dedupKey: "k" }]) {
+    await client.query("BEGIN");
+    await enqueue(client, "t", "x", { id: "a", dedupKey: "k", deliverAfter: new Date("2100-01-01") });
+    const { strings, args } = cancelStatement({ ...event, dialect: "postgres" });
+    assert.deepEqual(args, Object.values(event));
+    const text = strings.reduce((head, part, index) => `${head}$${index}${part}`);
+    assert.equal((await client.query(text, args)).rowCount, 1);
+    await client.query("ROLLBACK");
+  }
 });

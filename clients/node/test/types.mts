@@ -2,7 +2,16 @@
 import type { DatabaseSync } from "node:sqlite";
 import type { Client, Transaction } from "@libsql/client";
 import type { Database } from "better-sqlite3";
-import { claim, type Enqueued, enqueue, insertStatement, LitepostError, type Migrated, migrate } from "litepost";
+import {
+  cancelStatement,
+  claim,
+  type Enqueued,
+  enqueue,
+  insertStatement,
+  LitepostError,
+  type Migrated,
+  migrate,
+} from "litepost";
 import { readEvents, reset } from "litepost/testing";
 import type { Client as PgClient, Pool, PoolClient } from "pg";
 
@@ -27,6 +36,8 @@ claim(pg, "s", "1") satisfies Promise<boolean>;
 readEvents(better)[0].key satisfies string | null;
 reset(client) satisfies Promise<void>;
 client.batch([insertStatement("t", "x")], "write");
+insertStatement("t", "x", { dialect: "postgres" }).args satisfies string[];
+cancelStatement({ id: "a", dialect: "postgres" }).args satisfies string[];
 new LitepostError("OutboxFull", "", "").code satisfies string;
 
 // @ts-expect-error A client is not a transaction.
