@@ -92,6 +92,20 @@ points! {
     OperateBeforeCommit = "operate.before-commit",
     /// What an operator does is committed.
     OperateAfterCommit = "operate.after-commit",
+    /// A cutover has made the source's tables read-only.
+    CutoverAfterFence = "cutover.after-fence",
+    /// A cutover has found the target equal to the source.
+    CutoverAfterComparison = "cutover.after-comparison",
+    /// The target has committed the handover of its tables.
+    CutoverAfterTables = "cutover.after-tables",
+    /// The inboxes are copied.
+    CutoverAfterInbox = "cutover.after-inbox",
+    /// The source's destinations are paused.
+    CutoverAfterPause = "cutover.after-pause",
+    /// The source's outbox is closed, and the target has not committed its rows.
+    CutoverAfterClosing = "cutover.after-closing",
+    /// The target has committed the outbox.
+    CutoverAfterMove = "cutover.after-move",
 }
 
 /// Whether the caller shall fail here as if what it does had failed. Ends the process or waits when armed so.

@@ -335,8 +335,10 @@ fn deed(chance: &mut SeededRng, producers: usize, relays: usize) -> FaultAction 
 }
 
 fn failpoint(chance: &mut SeededRng, relay: usize) -> FaultAction {
-    let all = litepost::failpoint::Failpoint::ALL;
-    let point = all[chance.one_of(all.len())].name();
+    // A relay runs no cutover.
+    let all = litepost::failpoint::Failpoint::ALL.iter().map(|point| point.name());
+    let names: Vec<&str> = all.filter(|name| !name.starts_with("cutover.")).collect();
+    let point = names[chance.one_of(names.len())];
     let deed = ["abort", "abort", "error", "delay"][chance.one_of(4)];
     FaultAction::Failpoint { relay, arm: format!("{point}:{}={deed}", 1 + chance.below(20)) }
 }

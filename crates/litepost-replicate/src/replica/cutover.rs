@@ -5,6 +5,7 @@
 use std::ops::ControlFlow;
 
 use litepost::connection::AccessMode;
+use litepost::failpoint::{self, Failpoint};
 use rusqlite::Connection;
 
 use super::log::LogReadOutcome;
@@ -54,9 +55,11 @@ impl Replication {
         if dry_run {
             omissions::require_all_tables_copied(self, &source)?;
         } else {
+            failpoint::pass(Failpoint::CutoverAfterFence, "cutting over")?;
             capture::refresh_triggers(&source)?;
             lease::catch_up(self, &source)?;
             verify::require_equal(self, &source)?;
+            failpoint::pass(Failpoint::CutoverAfterComparison, "cutting over")?;
             // Change capture must have no work left, or its events would be lost.
             changes::require_finished(&source)?;
         }

@@ -1,5 +1,6 @@
 //! `--cutover`: makes the target ready for the application, which must have stopped writing to the source.
 
+use litepost::failpoint::{self, Failpoint};
 use litepost_relay::config::ConfiguredReplica;
 use litepost_replicate::destination::CutoverReport;
 use serde::Serialize;
@@ -73,6 +74,7 @@ fn cut_over(command: &ReplicateCommand, replica: &ConfiguredReplica) -> Result<C
     let cut_over_tables = || -> Result<CutoverOutput, CommandError> {
         let CutoverReport { statements, mut untranslated, notes, unset_sequences, mut inboxes, .. } =
             replication.cutover(dry_run)?;
+        failpoint::pass(Failpoint::CutoverAfterTables, "cutting over")?;
         // Inboxes are copied only to PostgreSQL. Elsewhere they are among the parts that the target does not get.
         if replication.target().kind() != "postgres" {
             untranslated.extend(inboxes.drain(..).map(|inbox| format!("the inbox {inbox}: {MANUAL_INBOX_COPY_HINT}")));
@@ -81,6 +83,7 @@ fn cut_over(command: &ReplicateCommand, replica: &ConfiguredReplica) -> Result<C
         for inbox in inboxes.iter().filter(|_| !dry_run) {
             super::inbox::copy_markers(&replica.database, inbox, replication.target())?;
         }
+        failpoint::pass(Failpoint::CutoverAfterInbox, "cutting over")?;
         Ok(CutoverOutput { statements, untranslated, notes, unset_sequences, inboxes, ..CutoverOutput::default() })
     };
 
@@ -91,6 +94,7 @@ fn cut_over(command: &ReplicateCommand, replica: &ConfiguredReplica) -> Result<C
         if !dry_run {
             let replica_names = super::select::installed_replica_names(&replica.database)?;
             outbox_move.run(&replica_names)?;
+            failpoint::pass(Failpoint::CutoverAfterMove, "cutting over")?;
         }
         return Ok(CutoverOutput { moves_outbox: true, ..output });
     }

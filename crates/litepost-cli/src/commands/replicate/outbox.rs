@@ -9,6 +9,7 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use litepost::connection::{self, AccessMode};
 use litepost::export::{self, OutboxExport};
+use litepost::failpoint::{self, Failpoint};
 use litepost_core::Seq;
 use litepost_postgres::{OutboxImport, PostgresStore};
 use litepost_relay::stores::OutboxLocation;
@@ -117,6 +118,7 @@ impl<'a> OutboxMove<'a> {
     /// Copies the outbox's rows to the target, without the replicas' state and the cutover's own pauses. Closes the
     /// source before the target commits, so that both can never deliver.
     fn transfer_rows(&self, replica_names: &[String]) -> Result<(), StoreError> {
+        failpoint::pass(Failpoint::CutoverAfterPause, "moving the outbox")?;
         let mut source_connection = connection::open(self.source, AccessMode::ReadWrite)?;
         self.target.import(&self.origin, |import| {
             let export = OutboxExport::begin(&mut source_connection)?;
@@ -139,7 +141,8 @@ impl<'a> OutboxMove<'a> {
                 if table == "pause" && is_cutover_pause(&row) { Ok(()) } else { import.add(table, row) }
             })?;
             import.finish()?;
-            export.close()
+            export.close()?;
+            failpoint::pass(Failpoint::CutoverAfterClosing, "moving the outbox")
         })
     }
 }

@@ -39,6 +39,8 @@ enum Scene {
     Bridge,
     /// A command of the operator.
     Operator,
+    /// `litepost replicate --cutover`, in `system_replicate/interrupted_cutover.rs`.
+    Cutover,
 }
 
 fn scene(point: Failpoint) -> Scene {
@@ -70,6 +72,7 @@ fn scene(point: Failpoint) -> Scene {
         Failpoint::RemoteBeforeApply | Failpoint::RemoteAfterApply => Scene::Server,
         Failpoint::BridgeBeforeCommit | Failpoint::BridgeAfterCommit => Scene::Bridge,
         Failpoint::OperateBeforeCommit | Failpoint::OperateAfterCommit => Scene::Operator,
+        other if other.name().starts_with("cutover.") => Scene::Cutover,
         other => panic!("{} has no run", other.name()),
     }
 }
