@@ -80,9 +80,12 @@ pub(crate) struct StatusRow {
     /// The progress of a replica, summed over its files.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) replica: Option<ReplicaProgress>,
-    /// Whether it is a replica whose cutover has made the source's tables read-only.
+    /// Whether it is a replica whose cutover has finished.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) cut_over: bool,
+    /// Whether an unfinished cutover has stopped it: as its replica, or by closing its outbox.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) cutover_unfinished: bool,
 }
 
 impl StatusRow {
@@ -104,7 +107,8 @@ impl StatusRow {
     }
 
     fn add_replica(&mut self, location: &OutboxLocation, summary: &ReplicaSummary) {
-        self.cut_over = summary.is_cut_over;
+        self.cut_over = summary.is_cut_over && !summary.is_cutover_unfinished;
+        self.cutover_unfinished = summary.is_cutover_unfinished;
         if self.replica.is_none() || summary.progress.copying {
             self.phase = summary.phase();
         }
@@ -237,11 +241,20 @@ impl StatusCollector {
             return Ok(());
         }
         let Some(connection) = file.connection().map_err(|error| file.failure(error))? else { return Ok(()) };
+        let summaries = replica::summaries_of(connection).map_err(|error| file.failure(error))?;
+
         if litepost::export::is_closed(connection).unwrap_or(false) {
-            let outboxes = self.rows.iter_mut().filter_map(|row| row.outboxes.last_mut());
-            outboxes.filter(|outbox| outbox.location == file.location).for_each(|outbox| outbox.moved = true);
+            // The file is closed before PostgreSQL commits its events.
+            let is_unfinished = summaries.iter().any(|summary| summary.is_cutover_unfinished);
+            for row in &mut self.rows {
+                if let Some(outbox) = row.outboxes.last_mut().filter(|outbox| outbox.location == file.location) {
+                    outbox.moved = !is_unfinished;
+                    row.cutover_unfinished |= is_unfinished;
+                }
+            }
         }
-        for summary in replica::summaries_of(connection).map_err(|error| file.failure(error))? {
+
+        for summary in summaries {
             if let Some(row) = self.rows.iter_mut().find(|row| row.full_name() == summary.progress.destination) {
                 row.add_replica(&file.location, &summary);
             }

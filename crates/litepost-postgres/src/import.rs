@@ -41,6 +41,12 @@ impl PostgresStore {
         }
     }
 
+    /// Whether an outbox other than `origin` is in use here, so that there is no room for that one.
+    #[doc(hidden)]
+    pub fn is_occupied(&self, origin: &str) -> Result<bool, StoreError> {
+        Ok(read_import_state(&self.open_db()?, origin)?.is_none())
+    }
+
     /// Replaces this unused outbox with the rows that `fill` adds. It is committed when `fill` has returned. Does nothing if the
     /// outbox `origin` has already arrived.
     pub fn import(
@@ -76,16 +82,20 @@ impl PostgresStore {
     }
 }
 
-/// True if the outbox `origin` is here, and false if the outbox here is unused. Otherwise the query gives NULL, and
-/// this fails.
+/// True if the outbox `origin` is here, and false if the outbox here is unused. Otherwise fails.
 fn has_imported(db: &Db, origin: &str) -> Result<bool, StoreError> {
-    let sql = "SELECT CASE WHEN EXISTS (SELECT FROM litepost_meta WHERE name = 'origin' AND value = $1) THEN true \
-        WHEN seq = 0 AND NOT EXISTS (SELECT FROM litepost_outbox) \
-          AND NOT EXISTS (SELECT FROM litepost_cursor WHERE owner IS NOT NULL) THEN false END FROM litepost_head";
-    db.query_value(DOING, sql, &[&origin])?.ok_or_else(|| StoreError::Refused {
+    read_import_state(db, origin)?.ok_or_else(|| StoreError::Refused {
         message: "the target has an outbox that holds events, or that a relay is using".into(),
         way_out: "stop that relay, or move to a database or schema that has no outbox",
     })
+}
+
+/// As [`has_imported`], but `None` if another outbox is in use here.
+fn read_import_state(db: &Db, origin: &str) -> Result<Option<bool>, StoreError> {
+    let sql = "SELECT CASE WHEN EXISTS (SELECT FROM litepost_meta WHERE name = 'origin' AND value = $1) THEN true \
+        WHEN seq = 0 AND NOT EXISTS (SELECT FROM litepost_outbox) \
+          AND NOT EXISTS (SELECT FROM litepost_cursor WHERE owner IS NOT NULL) THEN false END FROM litepost_head";
+    db.query_value(DOING, sql, &[&origin])
 }
 
 /// An import in progress.

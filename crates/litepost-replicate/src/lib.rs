@@ -40,6 +40,8 @@ mod time_zones;
 pub use destination as target;
 pub use error::Error;
 pub use options::ReplicationOptions;
+#[doc(hidden)]
+pub use replica::{FENCED_DIFFERENCE_HINT, TargetRows};
 pub use replica::{
     MaxBacklog, OLD_SQLITE, PlannedTable, ReplicaBacklogs, ReplicaComparison, ReplicaProgress, ReplicaSummary,
     Replication, ReplicationPlan, Replicator, SchemaWatcher, SharedTableSource, TOPIC, TableComparison, TableSelection,

@@ -175,7 +175,7 @@ families! {
     fn replica(destination: &str) = "replica:{destination}", Destination, Stays, "JSON: a replica's options";
     fn replica_progress(destination: &str) = "replica_progress:{destination}", Destination, Stays, "JSON: the progress of a replica's copy";
     fn replica_fence(destination: &str) = "replica_fence:{destination}", Destination, Stays,
-        "Present once a replica's cutover has made the source's tables read-only";
+        "Present once a replica's cutover has made the source's tables read-only: `\"unfinished\"`, and after its last step `true`";
     fn replica_max_backlog(destination: &str) = "replica_max_backlog:{destination}", Destination, Stays, "JSON: a replica's `max_backlog`";
     fn replica_recopy(destination: &str) = "replica_recopy:{destination}", Destination, Stays,
         "JSON: why a replica must copy its tables again";

@@ -45,11 +45,8 @@ impl OutboxReading {
         let connection = connection::open(path, AccessMode::ReadOnly)?;
         let mut reading = SqliteStore::read_through(&connection, read_snapshot)?;
 
-        // Only a replica takes nothing but litepost's internal topics.
-        let has_replicas = outbox.routing.iter().any(|route| route.topics.is_internal());
-        if has_replicas {
-            reading.replicas = replica::summaries_of(&connection).unwrap_or_default();
-        }
+        // Also those of other processes, whose cutover concerns every destination.
+        reading.replicas = replica::summaries_of(&connection).unwrap_or_default();
         Ok(reading)
     }
 }

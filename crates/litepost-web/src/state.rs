@@ -99,6 +99,9 @@ pub(crate) struct OutboxStatus {
     /// The progress of this relay's replicas; absent when there are none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) replicas: Vec<ReplicaStatus>,
+    /// Whether a cutover of any of its replicas is unfinished; absent otherwise.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) cutover_unfinished: bool,
     /// Bytes of the -wal file.
     pub(crate) wal_bytes: u64,
     /// Bytes of the database file.
@@ -137,6 +140,7 @@ impl OutboxStatus {
         self.unregistered = reading.recorded.unregistered(now, holders);
         self.set_aside = Some(reading.set_aside.clone()).filter(|found| !found.is_empty());
         self.dead = reading.dead.clone().unwrap_or_default();
+        self.cutover_unfinished = reading.replicas.iter().any(|summary| summary.is_cutover_unfinished);
         for summary in reading.replicas.iter().filter(|summary| is_ours(&summary.progress.destination)) {
             let mut progress = summary.progress.clone();
             if progress.lag_ms > 0 {
@@ -145,7 +149,7 @@ impl OutboxStatus {
             let source = summary.member.as_ref().map(|member| member.tag.name.clone());
             self.replicas.push(ReplicaStatus {
                 phase: summary.phase(),
-                cut_over: summary.is_cut_over,
+                cut_over: summary.is_cut_over && !summary.is_cutover_unfinished,
                 source,
                 progress,
             });

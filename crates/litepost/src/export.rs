@@ -28,6 +28,9 @@ const CREATE_CLOSING_TRIGGERS: &str =
     CREATE TRIGGER IF NOT EXISTS main.litepost_moved_pauses BEFORE DELETE ON litepost_pause
     BEGIN SELECT RAISE(ABORT, 'litepost: this outbox has moved to PostgreSQL; deliver from there'); END";
 
+const DROP_CLOSING_TRIGGERS: &str =
+    "DROP TRIGGER IF EXISTS main.litepost_moved_events; DROP TRIGGER IF EXISTS main.litepost_moved_pauses";
+
 /// Whether the outbox was closed by a move.
 pub fn is_closed(connection: &Connection) -> Result<bool, StoreError> {
     let sql = "SELECT count(*) FROM main.sqlite_schema WHERE name = 'litepost_moved_events'";
@@ -91,6 +94,15 @@ impl<'a> OutboxExport<'a> {
     /// Closes the file, durably.
     pub fn close(self) -> Result<(), StoreError> {
         crate::schema::change_own(&self.0, CREATE_CLOSING_TRIGGERS).doing(DOING)?;
+        self.0.commit().doing(DOING)
+    }
+
+    /// Opens the file again, after a move that the other store is known not to have committed.
+    #[doc(hidden)]
+    pub fn abandon(self) -> Result<(), StoreError> {
+        if is_closed(&self.0)? {
+            crate::schema::change_own(&self.0, DROP_CLOSING_TRIGGERS).doing(DOING)?;
+        }
         self.0.commit().doing(DOING)
     }
 }

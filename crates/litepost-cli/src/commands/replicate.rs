@@ -130,6 +130,9 @@ pub(crate) struct ReplicateCommand {
     /// Make the source's tables read-only, catch up, compare, and add indexes, foreign keys and sequences; stop the application first
     #[arg(long, group = "action", help_heading = ACTIONS)]
     cutover: bool,
+    /// With --cutover: finish an interrupted cutover although the target differs, and keep what the application has written there
+    #[arg(long, requires = "cutover", conflicts_with_all = ["verify", "repair", "remove", "remove_source", "take_over", "until_idle", "new_selection"], help_heading = ACTIONS)]
+    keep_target: bool,
     /// With --cutover: continue a sequence that no column uses after TABLE.COLUMN or a number, or `keep` it; NAME may be * for all others; repeatable
     #[arg(long, value_name = "NAME=AFTER", value_parser = parse_sequence, requires = "cutover", help_heading = ACTIONS)]
     sequence: Vec<(String, String)>,

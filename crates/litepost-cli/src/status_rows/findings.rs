@@ -3,6 +3,7 @@
 //! Invariant: a command that changes events acts only on the files that its finding names.
 
 use litepost_core::Millis;
+use litepost_relay::replica::ReplicaSummary;
 use litepost_store::breaker::BreakerState;
 use litepost_store::browse::WaitingEvent;
 use litepost_store::health::{HealthFinding, HealthProblem, Severity};
@@ -87,7 +88,9 @@ fn describe_destination(row: &StatusRow) -> Vec<HealthFinding> {
 
     findings.extend(describe_cutover(row));
     // After a cutover, the remedies of these problems would fail or do nothing.
-    let is_cut_over = row.cut_over || (!row.outboxes.is_empty() && row.outboxes.iter().all(|outbox| outbox.moved));
+    let is_cut_over = row.cut_over
+        || row.cutover_unfinished
+        || (!row.outboxes.is_empty() && row.outboxes.iter().all(|outbox| outbox.moved));
     let problems = merged_problems.iter().filter(|problem| {
         !is_cut_over
             || !matches!(
@@ -257,11 +260,14 @@ fn describe_next_attempt(row: &StatusRow, destination: &str) -> Option<String> {
     Some(format!("; for {database}, delivery {}{other_files_clause}", hints::for_outbox(&remedy, database)))
 }
 
-/// Reports a replica that was cut over, or an outbox that a cutover has moved.
+/// Reports an unfinished cutover, a replica that was cut over, or an outbox that a cutover has moved.
 fn describe_cutover(row: &StatusRow) -> Option<HealthFinding> {
+    if row.cutover_unfinished {
+        return Some(ReplicaSummary::unfinished_cutover_finding(&row.outboxes.first()?.database));
+    }
     if row.cut_over {
         let database = &row.outboxes.first()?.database;
-        let next_step = "if --cutover did not finish, run it again; then delete the replica's service or configuration";
+        let next_step = "delete the replica's service or configuration";
         let summary = format!("the replica was cut over, so its tables in {database} are read-only");
         let mut finding = HealthFinding::warning("cut_over", summary, next_step.into());
         finding.severity = Severity::Notice;
@@ -269,7 +275,7 @@ fn describe_cutover(row: &StatusRow) -> Option<HealthFinding> {
     }
 
     let database = &row.outboxes.iter().find(|outbox| outbox.moved)?.database;
-    let next_step = "set `database` to the URL that the cutover was given; if --cutover did not finish, run it again";
+    let next_step = "set `database` to the URL that the cutover was given";
     Some(HealthFinding::warning("moved", format!("the outbox in {database} has moved to PostgreSQL"), next_step.into()))
 }
 

@@ -180,3 +180,74 @@ fn a_table_that_must_be_copied_again_is_not_a_difference() {
     replicate(&place, 0, &["--until-idle"]);
     replicate(&place, 0, &["--verify"]);
 }
+
+#[cfg(feature = "failpoints")]
+mod interrupted {
+    use super::*;
+
+    /// A replica whose cutover was killed after its comparison, and whose target has a new order since.
+    fn written_after_a_kill(extra_tables: &str) -> Place {
+        let place = site(&format!("{SHOP} {extra_tables}"));
+        replicate(&place, 0, &["--until-idle"]);
+        has(&replicate(&place, 1, &["--cutover", "--keep-target"]), &["none has begun"]);
+
+        let mut cutover = place.command(&["replicate", "app.db", "copy.db", "--cutover"]);
+        assert!(
+            !cutover.env("LITEPOST_FAILPOINT", "cutover.after-comparison=abort").output().unwrap().status.success()
+        );
+        execute(&place, "copy.db", "INSERT INTO orders VALUES (12, 1, 1)");
+        place
+    }
+
+    #[test]
+    fn every_hint_warns_of_a_repair_also_behind_a_released_fence() {
+        for record in ["'\"unfinished\"'", "'true'"] {
+            let place = written_after_a_kill("");
+            execute(
+                &place,
+                "app.db",
+                &format!("UPDATE litepost_meta SET value = {record} WHERE name GLOB 'replica_fence:*'"),
+            );
+            let status = || json(&place.good(&["status", "--database", "app.db", "--json"]))["destinations"][0].clone();
+            assert_eq!(status()["cut_over"] == true, record == "'true'");
+
+            for flags in [&["--verify"][..], &["--repair", "--dry-run"], &["--until-idle"], &["--cutover"]] {
+                has(&replicate(&place, 1, flags), &["--cutover --keep-target", "deletes or undoes everything"]);
+            }
+            has(
+                &replicate(&place, 0, &["--cutover", "--keep-target", "--dry-run"]),
+                &["0 missing, 0 changed, 1 extra"],
+            );
+            assert_eq!(status()["cutover_unfinished"], true);
+
+            has(&replicate(&place, 0, &["--cutover", "--keep-target"]), &["0 missing, 0 changed, 1 extra"]);
+            assert_eq!(status()["cut_over"], true);
+            assert_eq!(query(&place, "copy.db", "SELECT count(*) FROM orders"), "3");
+        }
+    }
+
+    #[test]
+    fn a_repeat_copies_no_table_over_the_applications_writes() {
+        let place = written_after_a_kill(KEYLESS);
+        execute(&place, "copy.db", "UPDATE log SET line = 'new'");
+        execute(&place, "app.db", "VACUUM");
+
+        has(&replicate(&place, 1, &["--verify"]), &["--cutover --keep-target"]);
+        has(&replicate(&place, 1, &["--cutover"]), &["must be copied again", "--cutover --keep-target"]);
+        has(&replicate(&place, 0, &["--cutover", "--keep-target"]), &["log: 1 missing, 0 changed, 1 extra"]);
+        assert_eq!(query(&place, "copy.db", "SELECT * FROM log"), "new");
+    }
+
+    #[test]
+    fn the_dashboard_of_any_relay_says_that_the_target_is_not_ready() {
+        let place = written_after_a_kill("");
+        place.configure(
+            "[app.shop]\ndatabase = 'app.db'\n[app.shop.sink.file]\ntype = 'file'\nconnection.path = 'out.jsonl'",
+        );
+        let mut relay = place.start(&["run", "--admin", "127.0.0.1:0"]);
+        has(&relay.get("/").1, &["the target is not ready", "repeat the same command"]);
+
+        replicate(&place, 0, &["--cutover", "--keep-target"]);
+        litepost_testkit::until("the warning has gone", || !relay.get("/").1.contains("the target is not ready"));
+    }
+}

@@ -11,6 +11,8 @@ mod configured;
 mod cutover;
 #[cfg(feature = "postgres")]
 mod frameworks;
+#[cfg(all(feature = "failpoints", feature = "postgres"))]
+mod interrupted_cutover;
 mod locks;
 #[cfg(feature = "postgres")]
 mod many;

@@ -1,10 +1,11 @@
 //! Hands a replica's tables over to the application.
 //!
-//! Invariant: the target is handed over only while it equals the source, whose tables are read-only by then.
+//! Invariants: the source's tables are read-only when the target is handed over. The target then equals the source, or
+//! the user has asked to keep its rows, and none is written.
 
 use std::ops::ControlFlow;
 
-use litepost::connection::AccessMode;
+use litepost::connection::{self, AccessMode};
 use litepost::failpoint::{self, Failpoint};
 use rusqlite::Connection;
 
@@ -14,11 +15,30 @@ use super::{Replication, capture, fence, history, lease, omissions, verify};
 use crate::destination::{CutoverReport, TargetPlan};
 use crate::{Error, changes};
 
+/// What a cutover does about the target's rows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TargetRows {
+    /// It applies the last changes, and fails unless the rows then equal the source's.
+    RequireEqual,
+    /// It writes no row, because the application may have run on the target since an interrupted cutover.
+    Keep,
+}
+
 impl Replication {
     /// Catches up, compares every row, and adds indexes, constraints and sequence values. The application must have stopped.
     ///
     /// From then on, the source refuses writes to the replica's tables, until the replica is removed.
     pub fn cutover(&self, dry_run: bool) -> Result<CutoverReport, Error> {
+        let report = self.cut_over_tables(TargetRows::RequireEqual, dry_run)?;
+        if !dry_run {
+            self.finish_cutover()?;
+        }
+        Ok(report)
+    }
+
+    /// As [`Replication::cutover`], but leaves the cutover unfinished, for a caller that has further steps.
+    #[doc(hidden)]
+    pub fn cut_over_tables(&self, rows: TargetRows, dry_run: bool) -> Result<CutoverReport, Error> {
         if self.shared_source.is_some() {
             return Err(Error::Refused {
                 message: "tables that many sources share cannot be cut over".to_owned(),
@@ -27,6 +47,14 @@ impl Replication {
         }
 
         let source = self.open_started_source(if dry_run { AccessMode::ReadOnly } else { AccessMode::ReadWrite })?;
+        let is_repeat = fence::is_source_read_only(&source, &self.destination)?;
+        if rows == TargetRows::Keep && !is_repeat {
+            return Err(Error::Refused {
+                message: "--keep-target finishes an interrupted cutover, and none has begun".to_owned(),
+                hint: "run the cutover without that option".to_owned(),
+            });
+        }
+
         fence::require_no_skipped_tables(&self.read_source_shape(&source)?.skipped)?;
         // Change capture must have no work left, or its events would be lost.
         changes::require_finished(&source)?;
@@ -40,55 +68,100 @@ impl Replication {
             target.plan(&shape.schema)?;
             target.require_sequences(&shape.schema.sequences(&source)?)?;
         }
+        if is_repeat && !dry_run {
+            self.prepare_repeat(&source, rows)?;
+        }
 
-        if dry_run {
-            self.hand_over_target(dry_run)
-        } else {
-            fence::with_read_only_source(self, &source, || self.hand_over_target(dry_run))
+        if dry_run || rows == TargetRows::Keep {
+            omissions::require_all_tables_copied(self, &source)?;
+            return self.hand_over_target(&source, rows, dry_run);
+        }
+        fence::with_read_only_source(self, &source, || {
+            self.require_equal_target(&source, is_repeat)?;
+            self.hand_over_target(&source, rows, dry_run)
+        })
+    }
+
+    /// Records that the last step of the cutover is done.
+    #[doc(hidden)]
+    pub fn finish_cutover(&self) -> Result<(), Error> {
+        fence::set_finished(&connection::open(&self.database, AccessMode::ReadWrite)?, &self.destination, true)
+    }
+
+    /// Marks a repeated cutover as unfinished if it has tables to hand over. Fails if catching up would empty a table that
+    /// the application may have written to since the interruption.
+    fn prepare_repeat(&self, source: &Connection, rows: TargetRows) -> Result<(), Error> {
+        capture::refresh_triggers(source)?;
+        let shape = self.read_source_shape(source)?;
+        let mut target = self.connect_target(source)?;
+        let state = ReplicaState::from_ledger(target.position()?.as_ref());
+        let plan = target.plan(&shape.schema)?;
+
+        let is_settled = |name: &str| plan.cut_over.iter().chain(&plan.histories).any(|settled| settled == name);
+        let remaining_tables: Vec<_> = shape.tables.iter().filter(|table| !is_settled(table.name())).collect();
+        if remaining_tables.is_empty() {
+            return Ok(());
+        }
+
+        // A finished cutover has tables left after `overwrite` has taken them back. An earlier release also recorded an
+        // interrupted cutover as finished.
+        let was_interrupted = fence::is_unfinished(source, &self.destination)?;
+        fence::set_finished(source, &self.destination, false)?;
+
+        let outdated_table = remaining_tables
+            .iter()
+            .find(|table| state.tables.contains_key(table.name()) && !state.has_complete_copy(table));
+        match outdated_table {
+            Some(table) if was_interrupted && rows == TargetRows::RequireEqual => Err(Error::Refused {
+                message: format!("table {} must be copied again, as after a migration or VACUUM", table.name()),
+                hint: verify::FENCED_DIFFERENCE_HINT.to_owned(),
+            }),
+            _ => Ok(()),
         }
     }
 
-    /// Checks that the target equals the source, adds its indexes, constraints and sequence values, and reports what
-    /// was not carried over. A dry run only reports.
-    fn hand_over_target(&self, dry_run: bool) -> Result<CutoverReport, Error> {
-        let source = self.open_started_source(if dry_run { AccessMode::ReadOnly } else { AccessMode::ReadWrite })?;
-        if dry_run {
-            omissions::require_all_tables_copied(self, &source)?;
-        } else {
-            failpoint::pass(Failpoint::CutoverAfterFence, "cutting over")?;
-            capture::refresh_triggers(&source)?;
-            lease::catch_up(self, &source)?;
-            verify::require_equal(self, &source)?;
-            failpoint::pass(Failpoint::CutoverAfterComparison, "cutting over")?;
-            // Change capture must have no work left, or its events would be lost.
-            changes::require_finished(&source)?;
-        }
+    /// Applies the last changes of the read-only source, and fails unless the target then equals it.
+    fn require_equal_target(&self, source: &Connection, is_repeat: bool) -> Result<(), Error> {
+        failpoint::pass(Failpoint::CutoverAfterFence, "cutting over")?;
 
-        let mut target = self.connect_target(&source)?;
+        capture::refresh_triggers(source)?;
+        lease::catch_up(self, source)?;
+        verify::require_equal(self, source, is_repeat)?;
+        failpoint::pass(Failpoint::CutoverAfterComparison, "cutting over")?;
+
+        // Change capture must have no work left, or its events would be lost.
+        changes::require_finished(source)
+    }
+
+    /// Adds the target's indexes, constraints and sequence values, and reports what was not carried over. A dry run only
+    /// reports.
+    fn hand_over_target(&self, source: &Connection, rows: TargetRows, dry_run: bool) -> Result<CutoverReport, Error> {
+        let must_be_current = !dry_run && rows == TargetRows::RequireEqual;
+        let mut target = self.connect_target(source)?;
         // Both return the ledger's position. `join` also lets this connection write, without fencing off a relay.
         let position = if dry_run { target.position()? } else { target.join()? };
         let state = ReplicaState::from_ledger(position.as_ref());
-        let mut shape = self.read_source_shape(&source)?;
+        let mut shape = self.read_source_shape(source)?;
         shape.schema.chosen_sequences.clone_from(&self.sequences);
         let plan = target.plan(&shape.schema)?;
         // Warn of migrations that the source has run since the first copy, and that the target's history lacks.
         let migration_notes =
-            history::missed_migration_notes(&source, &shape, target.as_mut(), &plan.histories, &state.histories)?;
-        if !dry_run {
-            self.require_unchanged(&source, &state, "stop the application, and run the cutover again")?;
+            history::missed_migration_notes(source, &shape, target.as_mut(), &plan.histories, &state.histories)?;
+        if must_be_current {
+            self.require_unchanged(source, &state, "stop the application, and run the cutover again")?;
         }
 
-        let omitted_objects = omissions::describe_omitted_objects(&source, &self.options, shape.schema.tables())?;
-        let inboxes = omissions::find_inbox_tables(&source)?;
-        let mut report = target.cutover(&shape.schema.sequences(&source)?, dry_run)?;
+        let omitted_objects = omissions::describe_omitted_objects(source, &self.options, shape.schema.tables())?;
+        let inboxes = omissions::find_inbox_tables(source)?;
+        let mut report = target.cutover(&shape.schema.sequences(source)?, dry_run)?;
         report.untranslated.extend(omitted_objects);
         report.notes.extend(migration_notes);
         if dry_run {
-            report.notes.extend(self.dry_run_warnings(&source, &plan, &state)?);
+            report.notes.extend(self.dry_run_warnings(source, &plan, &state)?);
         }
         // MySQL adds foreign keys without checking them.
         if self.target.kind() == "mysql" {
-            report.untranslated.extend(omissions::describe_foreign_key_violations(&source, shape.schema.tables()));
+            report.untranslated.extend(omissions::describe_foreign_key_violations(source, shape.schema.tables()));
         }
 
         // An inbox with litepost's prefix is not replicated. Another is copied like any table: MySQL never gives it an
@@ -106,7 +179,7 @@ impl Replication {
             }
         }
 
-        if !dry_run {
+        if must_be_current {
             // A final cutover is one that --overwrite cannot undo.
             let remedy = if report.is_final {
                 "drop the target's tables, replicate, and run the cutover again"
@@ -114,7 +187,7 @@ impl Replication {
                 "run --repair --overwrite, and run the cutover again"
             };
             let hint = format!("the target lacks these changes; stop the application, {remedy}");
-            self.require_unchanged(&source, &state, &hint)?;
+            self.require_unchanged(source, &state, &hint)?;
         }
         Ok(report)
     }

@@ -1,6 +1,7 @@
 //! Makes a replica's tables read-only in the source, so that no write is lost after the cutover.
 //!
-//! Invariant: the fence stands whenever the target may have been handed over. Only removing the replica lifts it then.
+//! Invariants: the fence stands whenever the target may have been handed over, and only removing the replica lifts it then.
+//! Its record is `"unfinished"` until the cutover's last step, and then `true`.
 
 use std::collections::BTreeSet;
 
@@ -11,6 +12,8 @@ use rusqlite::Connection;
 use super::{Replication, capture, lease, omissions, settings};
 use crate::Error;
 use crate::catalog::SkippedTable;
+
+const UNFINISHED_RECORD: &str = "unfinished";
 
 /// Fails if the target would lack one of the selected tables.
 pub(super) fn require_no_skipped_tables(skipped: &[SkippedTable]) -> Result<(), Error> {
@@ -75,16 +78,40 @@ pub(super) fn is_source_read_only(source: &Connection, destination: &str) -> Res
         && settings::get_text(source, &meta::replica_fence(destination))?.is_some())
 }
 
+/// Whether a cutover has made the tables read-only, and has not completed its last step.
+pub(super) fn is_unfinished(source: &Connection, destination: &str) -> Result<bool, Error> {
+    let record: Option<serde_json::Value> = settings::get_if_installed(source, &meta::replica_fence(destination))?;
+    Ok(record.is_some_and(|record| record != true))
+}
+
+/// Records whether the cutover is finished. A fence that was lifted meanwhile stays lifted.
+pub(super) fn set_finished(source: &Connection, destination: &str, is_finished: bool) -> Result<(), Error> {
+    let needs_update = |source: &Connection| -> Result<bool, Error> {
+        Ok(is_source_read_only(source, destination)? && is_unfinished(source, destination)? == is_finished)
+    };
+    if !needs_update(source)? {
+        return Ok(());
+    }
+
+    source.pragma_update(None, "synchronous", "FULL")?;
+    let tx = litepost::write_lock::begin(source)?;
+    if needs_update(&tx)? {
+        let record = if is_finished { serde_json::Value::Bool(true) } else { UNFINISHED_RECORD.into() };
+        settings::set(&tx, &meta::replica_fence(destination), &record)?;
+    }
+    Ok(tx.commit()?)
+}
+
 /// Stores whether the replica's tables are read-only, and adds or removes the triggers that refuse writes.
 fn set_source_read_only(source: &Connection, destination: &str, is_read_only: bool) -> Result<(), Error> {
     // The target's commit is durable, so this must be too.
     source.pragma_update(None, "synchronous", "FULL")?;
 
     let tx = litepost::write_lock::begin(source)?;
-    if is_read_only {
-        settings::set(&tx, &meta::replica_fence(destination), &true)?;
-    } else {
+    if !is_read_only {
         settings::delete(&tx, &meta::replica_fence(destination))?;
+    } else if !is_source_read_only(&tx, destination)? {
+        settings::set(&tx, &meta::replica_fence(destination), &UNFINISHED_RECORD)?;
     }
 
     let tables_to_recopy = BTreeSet::new();

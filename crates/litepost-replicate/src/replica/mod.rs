@@ -50,6 +50,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::backlog::{MaxBacklog, ReplicaBacklogs, stored_max_backlog};
 pub use self::capture::SchemaWatcher;
+pub use self::cutover::TargetRows;
 pub use self::fit::stored_rounding;
 use self::key::TextEncoding;
 pub use self::local_times::stored_time_zones;
@@ -60,7 +61,7 @@ pub use self::replicator::Replicator;
 use self::shape::SourceShape;
 use self::state::ReplicaState;
 pub use self::uninstall::{UninstallOutcome, plan_uninstall, uninstall};
-pub use self::verify::{ReplicaComparison, TableComparison};
+pub use self::verify::{FENCED_DIFFERENCE_HINT, ReplicaComparison, TableComparison};
 use crate::catalog::{self, SkippedTable};
 use crate::destination::{ReplicaOwner, ReplicaTarget, TargetAddress};
 use crate::table::Table;

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use litepost_core::Millis;
 use litepost_store::clock;
+use litepost_store::health::HealthFinding;
 use litepost_store::meta;
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
@@ -75,6 +76,8 @@ pub struct ReplicaSummary {
     pub member: Option<SharedTableSource>,
     /// Whether a cutover has made the source's tables read-only.
     pub is_cut_over: bool,
+    /// Whether that cutover is still running or was interrupted, so that the target is not ready for the application.
+    pub is_cutover_unfinished: bool,
     /// Whether its backlog was dropped, and it has not caught up since.
     pub needs_recopy: bool,
 }
@@ -84,11 +87,22 @@ impl ReplicaSummary {
     #[must_use]
     pub fn phase(&self) -> &'static str {
         match self {
+            Self { is_cutover_unfinished: true, .. } => "cutover unfinished",
             Self { is_cut_over: true, .. } => "cut over",
             Self { progress: ReplicaProgress { copying: true, .. }, .. } => "copying",
             Self { needs_recopy: true, .. } => "needs a new copy",
             _ => "following",
         }
+    }
+
+    /// What `status`, `doctor` and the dashboard say about an unfinished cutover of `database`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unfinished_cutover_finding(database: &str) -> HealthFinding {
+        let summary =
+            format!("the cutover of {database} is unfinished, so the target is not ready for the application");
+        let next_step = "unless the cutover is still running, repeat the same command, with --cutover";
+        HealthFinding::warning("cutover_unfinished", summary, next_step.to_owned())
     }
 }
 
@@ -98,6 +112,7 @@ pub fn summaries(connection: &Connection) -> Result<Vec<ReplicaSummary>, Error> 
         Ok(ReplicaSummary {
             member: member::load_shared_source(connection, &progress.destination)?,
             is_cut_over: fence::is_source_read_only(connection, &progress.destination)?,
+            is_cutover_unfinished: fence::is_unfinished(connection, &progress.destination)?,
             needs_recopy: backlog::pending_recopy(connection, &progress.destination)?.is_some(),
             progress,
         })

@@ -20,6 +20,11 @@ use crate::catalog::SkippedTable;
 use crate::destination::{NOT_COMPARED_SUFFIX, ReplicaTarget, RowDifference, UNCOPIED_HINT, UNCOPIED_REASON};
 use crate::table::{RowIdentity, RowKey};
 
+/// What to do about differences behind the fence of an earlier cutover, which may be the application's writes.
+pub const FENCED_DIFFERENCE_HINT: &str = "if the application has run on the target since the interrupted cutover, keep its \
+    writes with --cutover --keep-target; otherwise run --repair, which deletes or undoes everything written to the target, \
+    and cut over again";
+
 const PAGE_ROWS: usize = 5_000;
 const MAX_EXAMPLES: usize = 10;
 /// The most rows of a table that are compared in memory, after the cutover has taken its key from the target.
@@ -143,7 +148,8 @@ pub(super) fn compare(replication: &Replication, source: &Connection) -> Result<
 }
 
 /// Fails unless the tables that a cutover is about to hand over are equal. The source is fenced, and the target has caught up.
-pub(super) fn require_equal(replication: &Replication, source: &Connection) -> Result<(), Error> {
+/// `is_repeat` says that an earlier cutover has left the fence.
+pub(super) fn require_equal(replication: &Replication, source: &Connection, is_repeat: bool) -> Result<(), Error> {
     let (ReplicaComparison { tables, .. }, _) =
         ReplicaVerifier::compare_tables(replication, source, ComparisonScope::NotCutOver)?;
     let differing_tables = tables.iter().filter(|table| !table.is_equal() || table.pending > 0);
@@ -152,10 +158,14 @@ pub(super) fn require_equal(replication: &Replication, source: &Connection) -> R
         return Ok(());
     }
 
+    let remedy = if is_repeat {
+        FENCED_DIFFERENCE_HINT
+    } else {
+        "--repair replaces them with the source's, and deletes those that only the target has; then run the cutover again"
+    };
     Err(Error::Refused {
         message: format!("the target differs from the source in these tables: {}", names.join(", ")),
-        hint: "see the rows with --verify, replace them with the source's with --repair, and run the cutover again"
-            .to_owned(),
+        hint: format!("see the rows with --verify; {remedy}"),
     })
 }
 

@@ -2,6 +2,7 @@
 //!
 //! Invariant: the list is empty only if `/ready` succeeds and nothing is blocked, dead-lettered, paused or unrouted.
 
+use litepost_relay::replica::ReplicaSummary;
 use litepost_store::health::{HealthFinding, HealthProblem, Severity};
 use litepost_store::status::DestinationStatus;
 use maud::{Markup, html};
@@ -56,6 +57,12 @@ pub(super) fn outbox_problems(file_index: usize, outbox: &OutboxStatus, freshnes
             details: vec![render_with_commands(&clip_to(error, FACT_CHARACTERS_MAX))],
             action: None,
         });
+    }
+
+    if outbox.cutover_unfinished {
+        let finding = ReplicaSummary::unfinished_cutover_finding(&outbox.database);
+        let details = render_details(&finding);
+        problems.push(AttentionItem { impact: Impact::NoDelivery, title: finding.summary, details, action: None });
     }
 
     for destination in outbox.destinations() {

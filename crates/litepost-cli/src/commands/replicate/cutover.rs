@@ -1,14 +1,19 @@
 //! `--cutover`: makes the target ready for the application, which must have stopped writing to the source.
+//!
+//! Invariant: the cutover is recorded as finished only after its last step, so an interrupted one shows as unfinished.
+
+use std::collections::BTreeMap;
 
 use litepost::failpoint::{self, Failpoint};
 use litepost_relay::config::ConfiguredReplica;
 use litepost_replicate::destination::CutoverReport;
+use litepost_replicate::{ReplicaComparison, TargetRows};
 use serde::Serialize;
 
 use super::{ReplicateCommand, print_statements, replication_of, run_on_each, verify};
 use crate::failure::CommandError;
-use crate::output::{BufferedStdout, harmless};
-use crate::report;
+use crate::output::{BufferedStdout, count, harmless};
+use crate::{hints, report};
 
 const MANUAL_INBOX_COPY_HINT: &str =
     "copy its rows to an inbox in the target, or a consumer repeats messages that it has handled";
@@ -28,29 +33,51 @@ struct CutoverOutput {
     inboxes: Vec<String>,
     /// Whether the application's outbox moves with the tables.
     moves_outbox: bool,
+    /// Set if it stays in SQLite, because the target has an outbox of its own.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    remaining_outbox: Option<RemainingOutbox>,
+    /// With `--keep-target`, how the target's rows differ from the source's.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    kept_differences: Option<ReplicaComparison>,
     /// The tables that have changed in the target since an earlier cutover. They keep their rows.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     diverged: Vec<String>,
 }
 
-/// Cuts each replica over. Fails afterwards if a sequence still needs `--sequence`, or if the target has changed since
-/// an earlier cutover.
+/// An outbox that the cutover leaves in SQLite.
+#[derive(Serialize)]
+struct RemainingOutbox {
+    database: String,
+    /// The number of pending, scheduled and blocked events, by destination. The name is empty if there is no destination yet.
+    undelivered: BTreeMap<String, i64>,
+}
+
+impl CutoverOutput {
+    /// The source's outbox, if the cutover must wait for its events.
+    fn undrained_outbox(&self) -> Option<&RemainingOutbox> {
+        self.remaining_outbox.as_ref().filter(|outbox| !outbox.undelivered.is_empty())
+    }
+}
+
+/// Cuts each replica over. Fails afterwards if a sequence still needs `--sequence`, if events remain in SQLite, or if the
+/// target has changed since an earlier cutover and `--keep-target` does not accept that.
 pub(super) fn run(command: &ReplicateCommand, replicas: &[ConfiguredReplica]) -> Result<(), CommandError> {
-    let dry_run = command.dry_run;
-    let action = |replica: &ConfiguredReplica| {
-        let was_cut_over_before = litepost_replicate::is_fenced(&replica.database, &replica.name)?;
-        let output = cut_over(command, replica)?;
-        // The cutover itself does not compare the tables that are already the application's.
-        let diverged_tables = if was_cut_over_before { verify::find_diverged_tables(replica)? } else { Vec::new() };
-        let diverged = diverged_tables.into_iter().filter(|table| table.is_cut_over).map(|table| table.name).collect();
-        Ok(CutoverOutput { diverged, ..output })
-    };
-    let results =
-        run_on_each(command, replicas, action, |out, name, output| print_cutover(out, name, output, dry_run))?;
+    let results = run_on_each(
+        command,
+        replicas,
+        |replica| cut_over(command, replica),
+        |out, name, output| print_cutover(out, name, output, command.dry_run),
+    )?;
 
     // This report exists only to raise one error for the sequences of all replicas that still lack a value.
     let unset_sequences = results.iter().flat_map(|replica| replica.result.unset_sequences.clone()).collect();
     CutoverReport { unset_sequences, ..CutoverReport::default() }.require_sequences()?;
+
+    let undrained_outboxes: Vec<_> = results.iter().filter_map(|replica| replica.result.undrained_outbox()).collect();
+    if !undrained_outboxes.is_empty() {
+        undrained_outboxes.into_iter().for_each(report_undelivered_events);
+        return Err(CommandError::Finding);
+    }
 
     let diverged: Vec<&str> = results.iter().flat_map(|replica| &replica.result.diverged).map(String::as_str).collect();
     if diverged.is_empty() {
@@ -61,44 +88,137 @@ pub(super) fn run(command: &ReplicateCommand, replicas: &[ConfiguredReplica]) ->
             "these tables have changed in the target since an earlier cutover: {}",
             harmless(&diverged.join(", "))
         ),
-        "they keep their rows, which is right if the application runs on the target; --verify shows the differences",
+        "they keep their rows, which is right if the application runs on the target; --verify shows the differences, and \
+         --cutover --keep-target accepts them",
     );
     Err(CommandError::Finding)
 }
 
 /// All steps of one cutover, in order. Each can be repeated, so an interrupted cutover is simply run again.
 fn cut_over(command: &ReplicateCommand, replica: &ConfiguredReplica) -> Result<CutoverOutput, CommandError> {
-    let replication = replication_of(replica)?.clone().with_sequences(command.sequence.clone());
-    let dry_run = command.dry_run;
+    let was_fenced = litepost_replicate::is_fenced(&replica.database, &replica.name)?;
+    #[cfg(feature = "postgres")]
+    let mut output = cut_over_with_outbox(command, replica, was_fenced)?;
+    #[cfg(not(feature = "postgres"))]
+    let mut output = cut_over_tables(command, replica)?;
 
-    let cut_over_tables = || -> Result<CutoverOutput, CommandError> {
-        let CutoverReport { statements, mut untranslated, notes, unset_sequences, mut inboxes, .. } =
-            replication.cutover(dry_run)?;
-        failpoint::pass(Failpoint::CutoverAfterTables, "cutting over")?;
-        // Inboxes are copied only to PostgreSQL. Elsewhere they are among the parts that the target does not get.
-        if replication.target().kind() != "postgres" {
-            untranslated.extend(inboxes.drain(..).map(|inbox| format!("the inbox {inbox}: {MANUAL_INBOX_COPY_HINT}")));
+    if !command.dry_run && output.undrained_outbox().is_none() {
+        replication_of(replica)?.finish_cutover()?;
+    }
+
+    // The steps above do not compare the tables that are the application's.
+    if command.keep_target {
+        output.kept_differences = Some(replication_of(replica)?.verify()?);
+    } else if was_fenced {
+        let diverged_tables = verify::find_diverged_tables(replica)?.into_iter().filter(|table| table.is_cut_over);
+        output.diverged = diverged_tables.map(|table| table.name).collect();
+    }
+    Ok(output)
+}
+
+/// Hands the tables over, and copies the inboxes.
+fn cut_over_tables(command: &ReplicateCommand, replica: &ConfiguredReplica) -> Result<CutoverOutput, CommandError> {
+    let replication = replication_of(replica)?.clone().with_sequences(command.sequence.clone());
+    let rows = if command.keep_target { TargetRows::Keep } else { TargetRows::RequireEqual };
+    let CutoverReport { statements, mut untranslated, notes, unset_sequences, mut inboxes, .. } =
+        replication.cut_over_tables(rows, command.dry_run)?;
+    failpoint::pass(Failpoint::CutoverAfterTables, "cutting over")?;
+
+    // Inboxes are copied only to PostgreSQL. Elsewhere they are among the parts that the target does not get.
+    if replication.target().kind() != "postgres" {
+        untranslated.extend(inboxes.drain(..).map(|inbox| format!("the inbox {inbox}: {MANUAL_INBOX_COPY_HINT}")));
+    }
+    #[cfg(feature = "postgres")]
+    for inbox in inboxes.iter().filter(|_| !command.dry_run) {
+        super::inbox::copy_markers(&replica.database, inbox, replication.target())?;
+    }
+    failpoint::pass(Failpoint::CutoverAfterInbox, "cutting over")?;
+
+    Ok(CutoverOutput { statements, untranslated, notes, unset_sequences, inboxes, ..CutoverOutput::default() })
+}
+
+/// Hands the tables over, and then moves the outbox, or leaves it in SQLite if `--keep-target` permits that.
+#[cfg(feature = "postgres")]
+fn cut_over_with_outbox(
+    command: &ReplicateCommand,
+    replica: &ConfiguredReplica,
+    was_fenced: bool,
+) -> Result<CutoverOutput, CommandError> {
+    use litepost_relay::replica::{ReplicaSummary, summaries};
+    use litepost_relay::stores::OutboxLocation;
+
+    use super::outbox::{self, OutboxMove, OutboxPlan};
+
+    let source = &replica.database;
+    let replica_names = super::select::installed_replica_names(source)?;
+
+    match OutboxMove::plan(source, replication_of(replica)?.target())? {
+        OutboxPlan::NothingToMove => cut_over_tables(command, replica),
+        OutboxPlan::Move(outbox_move) => {
+            // Once the outbox has moved, a finished cutover has nothing to repeat, and nor has a removed replica.
+            let has_work_left = |summary: &ReplicaSummary| {
+                *summary.progress.destination == *replica.name
+                    && (summary.is_cutover_unfinished || !summary.is_cut_over)
+            };
+            let are_tables_done =
+                outbox_move.is_closed && !command.keep_target && !summaries(source)?.iter().any(has_work_left);
+            let output = if are_tables_done { CutoverOutput::default() } else { cut_over_tables(command, replica)? };
+
+            if !command.dry_run {
+                outbox_move.run(&replica_names)?;
+                failpoint::pass(Failpoint::CutoverAfterMove, "cutting over")?;
+            }
+            Ok(CutoverOutput { moves_outbox: true, ..output })
         }
-        #[cfg(feature = "postgres")]
-        for inbox in inboxes.iter().filter(|_| !dry_run) {
-            super::inbox::copy_markers(&replica.database, inbox, replication.target())?;
+        OutboxPlan::TargetOccupied(refusal) if !was_fenced => Err(refusal.into()),
+        OutboxPlan::TargetOccupied(refusal) if !command.keep_target => {
+            Err(outbox::occupied_after_fence_error(&refusal))
         }
-        failpoint::pass(Failpoint::CutoverAfterInbox, "cutting over")?;
-        Ok(CutoverOutput { statements, untranslated, notes, unset_sequences, inboxes, ..CutoverOutput::default() })
+        OutboxPlan::TargetOccupied(_) => {
+            let output = cut_over_tables(command, replica)?;
+            if !command.dry_run {
+                outbox::abandon_move(source)?;
+            }
+
+            let undelivered = crate::store::read(&OutboxLocation::File(source.clone()), |snapshot| {
+                outbox::count_undelivered(snapshot, &replica_names)
+            })?;
+            let remaining_outbox = Some(RemainingOutbox { database: source.display().to_string(), undelivered });
+            Ok(CutoverOutput { remaining_outbox, ..output })
+        }
+    }
+}
+
+/// Says which events keep the cutover from finishing, and how to deliver or skip them.
+fn report_undelivered_events(RemainingOutbox { database, undelivered }: &RemainingOutbox) {
+    let describe_count = |(destination, event_count): (&String, &i64)| {
+        let destination = if destination.is_empty() { "destinations that no relay has started" } else { destination };
+        format!("{} for {destination}", count(*event_count, "event"))
+    };
+    let counts: Vec<String> = undelivered.iter().map(describe_count).collect();
+
+    let skip_command =
+        |name: &String| hints::for_database(&format!("`litepost skip {} --all`", hints::quoted(name)), database);
+    let skip_commands: Vec<String> = undelivered.keys().filter(|name| !name.is_empty()).map(skip_command).collect();
+    let skip_advice = if skip_commands.is_empty() {
+        String::new()
+    } else {
+        let commands = skip_commands.join(" and ");
+        format!(
+            "; write those that remain, such as scheduled ones, again in PostgreSQL, and give them up here with {commands}"
+        )
     };
 
-    #[cfg(feature = "postgres")]
-    if let Some(outbox_move) = super::outbox::OutboxMove::plan(&replica.database, replication.target())? {
-        // A run that has closed the source's outbox had finished with the tables.
-        let output = if outbox_move.is_closed { CutoverOutput::default() } else { cut_over_tables()? };
-        if !dry_run {
-            let replica_names = super::select::installed_replica_names(&replica.database)?;
-            outbox_move.run(&replica_names)?;
-            failpoint::pass(Failpoint::CutoverAfterMove, "cutting over")?;
-        }
-        return Ok(CutoverOutput { moves_outbox: true, ..output });
-    }
-    cut_over_tables()
+    report::error(
+        &harmless(&format!(
+            "the cutover is unfinished, because {database} has pending, scheduled or blocked events: {}",
+            counts.join(", ")
+        )),
+        &harmless(&format!(
+            "deliver them before PostgreSQL's relay starts: with {database} as the app's `database` in the configuration, run \
+             `litepost run --until-idle`{skip_advice}; then repeat this command"
+        )),
+    );
 }
 
 /// Prints what a cutover did, or would do.
@@ -109,8 +229,12 @@ fn print_cutover(
     dry_run: bool,
 ) -> Result<(), CommandError> {
     if dry_run {
-        out.line(format_args!("{name} would catch up, and then run (nothing was changed):"))?;
+        let first_step = if output.kept_differences.is_some() { "keep the target's rows" } else { "catch up" };
+        out.line(format_args!("{name} would {first_step}, and then run (nothing was changed):"))?;
         print_statements(out, &output.statements)?;
+    }
+    if let Some(comparison) = &output.kept_differences {
+        verify::print_kept_differences(out, name, comparison)?;
     }
 
     output.untranslated.iter().try_for_each(|part| out.line(format_args!("{name}: left out: {}", harmless(part))))?;
@@ -123,14 +247,23 @@ fn print_cutover(
         let verb = if dry_run { "would move" } else { "moved" };
         out.line(format_args!("{name}: {verb} the outbox; the app's `database` must then be the target's URL"))?;
     }
+    if let Some(outbox) = &output.remaining_outbox {
+        out.line(format_args!(
+            "{name}: the target has an outbox of its own, so versions, deduplication keys, dead letters and unrouted events \
+             stay behind in {}; after the cutover, the app's `database` must be the target's URL",
+            harmless(&outbox.database)
+        ))?;
+    }
 
     if dry_run {
-        return Ok(());
+        Ok(())
+    } else if output.undrained_outbox().is_some() {
+        out.line(format_args!("{name}: handed the tables over, and set their sequences"))
+    } else if output.diverged.is_empty() {
+        out.line(format_args!(
+            "{name}: cut over; start the application on the target; the source's tables stay read-only"
+        ))
+    } else {
+        out.line(format_args!("{name}: finished the cutover's remaining steps"))
     }
-    if !output.diverged.is_empty() {
-        return out.line(format_args!("{name}: finished the cutover's remaining steps"));
-    }
-    out.line(format_args!(
-        "{name}: cut over; start the application on the target; the source's tables are read-only until --remove"
-    ))
 }

@@ -35,6 +35,9 @@ struct ReplicaRunReport {
     /// The tables that have changed in the target since a cutover.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     diverged: Vec<String>,
+    /// Whether no cutover has handed one of those tables to the application yet.
+    #[serde(skip)]
+    is_repairable: bool,
     #[serde(flatten)]
     drained: DrainOutcome,
     #[serde(flatten)]
@@ -207,8 +210,12 @@ fn prepare_replica(
         report::say("  hint: --verify and --cutover fail until such a table is left out with --exclude TABLE");
     }
 
-    let was_cut_over = litepost_replicate::is_fenced(&replica.database, name)?;
-    if was_cut_over {
+    let summaries = litepost_relay::replica::summaries(&replica.database)?;
+    let summary = summaries.iter().find(|summary| *summary.progress.destination == **name);
+    if summary.is_some_and(|summary| summary.is_cutover_unfinished) {
+        let finding = litepost_replicate::ReplicaSummary::unfinished_cutover_finding(&source.to_string());
+        report::warning(&finding.summary, &finding.next_step);
+    } else if summary.is_some_and(|summary| summary.is_cut_over) {
         report::say(&format!(
             "{name}: note: the replica was cut over; --overwrite copies only the tables with a new column or type"
         ));
@@ -303,9 +310,18 @@ fn report_outcomes(
         let diverged_tables =
             if is_caught_up && replica.source.is_none() { verify::find_diverged_tables(replica)? } else { Vec::new() };
         let up_to_date = is_caught_up && diverged_tables.is_empty();
+        let is_repairable = diverged_tables.iter().all(|table| !table.is_cut_over);
         let diverged = diverged_tables.into_iter().map(|table| table.name).collect();
         let database = replica.database.display().to_string();
-        Ok(ReplicaRunReport { replica: Arc::clone(&replica.name), database, up_to_date, diverged, drained, prepared })
+        Ok(ReplicaRunReport {
+            replica: Arc::clone(&replica.name),
+            database,
+            up_to_date,
+            diverged,
+            is_repairable,
+            drained,
+            prepared,
+        })
     };
 
     // Among many files, those that are up to date are only counted.
@@ -324,8 +340,12 @@ fn print_outcome(out: &mut BufferedStdout, name: &str, run_report: &ReplicaRunRe
     let (reason, hint) = match &run_report.drained {
         DrainOutcome::Everything if run_report.up_to_date => return out.line(format_args!("{name}: up to date")),
         DrainOutcome::Everything => {
-            let hint = "they keep their rows, which is right if the application runs on the target; to discard its writes, use \
-                --repair --overwrite, or after an earlier --overwrite, --remove the replica and use an empty database";
+            let hint = if run_report.is_repairable {
+                litepost_replicate::FENCED_DIFFERENCE_HINT
+            } else {
+                "they keep their rows, which is right if the application runs on the target; to discard its writes, use \
+                 --repair --overwrite, or after an earlier --overwrite, --remove the replica and use an empty database"
+            };
             let tables = harmless(&run_report.diverged.join(", "));
             (format!("these tables have changed in the target since the cutover: {tables}"), hint.to_owned())
         }

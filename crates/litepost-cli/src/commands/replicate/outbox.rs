@@ -1,8 +1,9 @@
 //! The part of `--cutover` that moves the outbox itself to a PostgreSQL target.
 //!
 //! Invariant: the source is closed before the target commits, so at no time can both deliver. A move that was interrupted in
-//! between is finished by the next run.
+//! between is finished by the next run, or abandoned if the target has begun an outbox of its own meanwhile.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -10,12 +11,13 @@ use futures_util::FutureExt as _;
 use litepost::connection::{self, AccessMode};
 use litepost::export::{self, OutboxExport};
 use litepost::failpoint::{self, Failpoint};
-use litepost_core::Seq;
+use litepost_core::{Event, REPLICATION_TOPIC, Seq};
 use litepost_postgres::{OutboxImport, PostgresStore};
 use litepost_relay::stores::OutboxLocation;
 use litepost_replicate::destination::TargetAddress;
 use litepost_replicate::{Error, changes};
-use litepost_store::operations::{AuditAttribution, OperationScope, Operator};
+use litepost_store::operations::{self, AuditAttribution, OperationScope, Operator};
+use litepost_store::snapshot::Snapshot;
 use litepost_store::transfer::TransferredRow;
 use litepost_store::{StoreError, StoredValue};
 
@@ -24,6 +26,15 @@ use crate::store;
 
 /// Marks the pauses that stop the source's relays. They are not moved.
 const PAUSE_REASON: &str = "the cutover moves the outbox to PostgreSQL";
+
+/// What can become of the source's outbox.
+pub(super) enum OutboxPlan<'a> {
+    /// The target is not PostgreSQL, or the application does not use the outbox.
+    NothingToMove,
+    Move(OutboxMove<'a>),
+    /// The target has an outbox of its own in use. This is its refusal.
+    TargetOccupied(StoreError),
+}
 
 /// A move that has passed its checks.
 pub(super) struct OutboxMove<'a> {
@@ -37,10 +48,9 @@ pub(super) struct OutboxMove<'a> {
 }
 
 impl<'a> OutboxMove<'a> {
-    /// Checks that the outbox can be moved, and changes nothing. `None` if the target is not PostgreSQL, or the
-    /// application does not use the outbox.
-    pub(super) fn plan(source: &'a Path, target: &TargetAddress) -> Result<Option<Self>, CommandError> {
-        let Some(target) = postgres_store_in(target) else { return Ok(None) };
+    /// Checks whether the outbox can be moved, and changes nothing.
+    pub(super) fn plan(source: &'a Path, target: &TargetAddress) -> Result<OutboxPlan<'a>, CommandError> {
+        let Some(target) = postgres_store_in(target) else { return Ok(OutboxPlan::NothingToMove) };
         let source_connection = connection::open(source, AccessMode::ReadOnly)?;
         // An earlier, possibly interrupted move may have closed the source.
         let is_closed = export::is_closed(&source_connection)?;
@@ -50,7 +60,7 @@ impl<'a> OutboxMove<'a> {
             changes::require_finished(&source_connection)?;
         }
         match export::has_events(&source_connection) {
-            Ok(false) | Err(StoreError::NotMigrated) => return Ok(None),
+            Ok(false) | Err(StoreError::NotMigrated) => return Ok(OutboxPlan::NothingToMove),
             result => result?,
         };
         let newest_seq = export::newest_event(&source_connection)?;
@@ -61,7 +71,11 @@ impl<'a> OutboxMove<'a> {
         if is_copy {
             return Err(StoreError::CopiedFile { path: source.to_owned() }.into());
         }
-        if target.has_imported(&identity.origin)? && !is_closed {
+        let has_imported = match target.has_imported(&identity.origin) {
+            Err(refusal) if is_occupied(&target, &identity.origin) => return Ok(OutboxPlan::TargetOccupied(refusal)),
+            result => result?,
+        };
+        if has_imported && !is_closed {
             return Err(CommandError::user(
                 "this outbox was moved to the target before, and was opened again afterwards",
                 "move it to a database or schema that has no outbox",
@@ -72,7 +86,7 @@ impl<'a> OutboxMove<'a> {
         export::each_row(&source_connection, &excluded_destinations, &mut |table, row| {
             OutboxImport::check(table, &row)
         })?;
-        Ok(Some(Self { source, target, origin: identity.origin, newest_seq, is_closed }))
+        Ok(OutboxPlan::Move(Self { source, target, origin: identity.origin, newest_seq, is_closed }))
     }
 
     /// Pauses the destinations, so that their relays save their progress, and moves the outbox. After a failure that leaves the
@@ -83,31 +97,21 @@ impl<'a> OutboxMove<'a> {
         let must_resume =
             move_result.is_err() && !export::is_closed(&connection::open(self.source, AccessMode::ReadOnly)?)?;
         if must_resume {
-            let mut operator = self.open_operator()?;
-            for pause in operator.read(|snapshot| snapshot.pauses())? {
-                if pause.reason.as_deref() == Some(PAUSE_REASON) {
-                    operator.resume(&pause.destination, &OperationScope::Destination)?;
-                }
-            }
+            resume_destinations(self.source)?;
         }
-        Ok(move_result?)
-    }
 
-    /// Opens the source for operator actions, which the audit log attributes to the cutover.
-    fn open_operator(&self) -> Result<Operator, StoreError> {
-        Operator::open(
-            &*OutboxLocation::File(self.source.into()).store(),
-            AuditAttribution { actor: "cutover".into(), reason: Some(PAUSE_REASON.into()) },
-        )
-        .map(|operator| operator.on_wait(crate::operation_args::report_wait))
+        match move_result {
+            Err(refusal) if is_occupied(&self.target, &self.origin) => Err(occupied_after_fence_error(&refusal)),
+            result => Ok(result?),
+        }
     }
 
     /// Pauses every destination except the replicas. Waits long enough for a dead relay's leases to expire.
     fn pause_destinations(&self, replica_names: &[String]) -> Result<(), StoreError> {
-        for cursor in self.open_operator()?.read(|snapshot| snapshot.cursors())? {
+        for cursor in open_operator(self.source)?.read(|snapshot| snapshot.cursors())? {
             // There is a cursor per lane, so lane 0 stands for its destination.
             if cursor.lane == 0 && !replica_names.contains(&cursor.destination) {
-                self.open_operator()?
+                open_operator(self.source)?
                     .outlast_leases(&cursor.destination)?
                     .pause(&cursor.destination, &OperationScope::Destination)?;
             }
@@ -145,6 +149,81 @@ impl<'a> OutboxMove<'a> {
             failpoint::pass(Failpoint::CutoverAfterClosing, "moving the outbox")
         })
     }
+}
+
+/// The error for a target whose own outbox came into use after the source became read-only.
+pub(super) fn occupied_after_fence_error(refusal: &StoreError) -> CommandError {
+    CommandError::user(
+        format!("the cutover cannot move the outbox, because {refusal}"),
+        "if only a relay has started there, stop it and repeat the command; if the application has written events there, \
+         finish with --cutover --keep-target",
+    )
+}
+
+/// Undoes what an interrupted move has done to the source, so that a relay can deliver its remaining events.
+pub(super) fn abandon_move(source: &Path) -> Result<(), StoreError> {
+    OutboxExport::begin(&mut connection::open(source, AccessMode::ReadWrite)?)?.abandon()?;
+    resume_destinations(source)
+}
+
+/// The number of pending, scheduled and blocked events of each destination that has some, except the replicas. Skipped and
+/// cancelled events do not count. If no relay has registered a destination yet, the events count under an empty name.
+pub(super) fn count_undelivered(
+    snapshot: &dyn Snapshot,
+    replica_names: &[String],
+) -> Result<BTreeMap<String, i64>, StoreError> {
+    let mut destinations = operations::destinations(snapshot)?;
+    destinations.retain(|name| !replica_names.contains(name));
+    if destinations.is_empty() {
+        destinations.push(String::new());
+    }
+
+    let mut counts = BTreeMap::new();
+    let log_head = operations::head(snapshot)?;
+    for name in destinations {
+        let mut pending_seqs = Vec::new();
+        // Every run of the cutover adds replication's own events.
+        let mut collect = |event: Event| pending_seqs.extend((&*event.topic != REPLICATION_TOPIC).then_some(event.seq));
+        if name.is_empty() {
+            snapshot.each_envelope(Seq::ZERO, log_head, &mut collect)?;
+        } else {
+            operations::each_pending(snapshot, &name, (Seq::ZERO, log_head), &mut |event| {
+                collect(event);
+                Ok(())
+            })?;
+        }
+
+        for seq in pending_seqs {
+            if !snapshot.is_skipped(&name, seq)? && snapshot.cancelled_at(seq)?.is_none() {
+                *counts.entry(name.clone()).or_default() += 1;
+            }
+        }
+    }
+    Ok(counts)
+}
+
+/// Ends the cutover's own pauses.
+fn resume_destinations(source: &Path) -> Result<(), StoreError> {
+    let mut operator = open_operator(source)?;
+    for pause in operator.read(|snapshot| snapshot.pauses())? {
+        if pause.reason.as_deref() == Some(PAUSE_REASON) {
+            operator.resume(&pause.destination, &OperationScope::Destination)?;
+        }
+    }
+    Ok(())
+}
+
+/// Opens the source for operator actions, which the audit log attributes to the cutover.
+fn open_operator(source: &Path) -> Result<Operator, StoreError> {
+    Operator::open(
+        &*OutboxLocation::File(source.into()).store(),
+        AuditAttribution { actor: "cutover".into(), reason: Some(PAUSE_REASON.into()) },
+    )
+    .map(|operator| operator.on_wait(crate::operation_args::report_wait))
+}
+
+fn is_occupied(target: &PostgresStore, origin: &str) -> bool {
+    matches!(target.is_occupied(origin), Ok(true))
 }
 
 /// The outbox store in the target's database; `None` unless that is PostgreSQL.

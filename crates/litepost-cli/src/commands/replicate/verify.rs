@@ -75,7 +75,11 @@ pub(super) fn run(command: &ReplicateCommand, replicas: &[ConfiguredReplica]) ->
         let is_behind = |report: &ComparisonReport| {
             report.comparison.is_stalled || !(report.comparison.is_equal() || report.repaired)
         };
-        let hint = if results.iter().any(|replica| is_behind(&replica.result)) {
+        let is_any_behind = results.iter().any(|replica| is_behind(&replica.result));
+        let hint = if is_any_behind && is_any_fenced(replicas)? {
+            // Catching up could copy a table again, over the application's writes.
+            "a cutover has begun; repeat it with --cutover"
+        } else if is_any_behind {
             "the replica is copying, stopped, paused or failing; catch up with --until-idle, or see `litepost status`"
         } else if results.iter().any(|replica| !replica.result.comparison.skipped.is_empty()) {
             "to go on without a table, replicate with --exclude TABLE"
@@ -86,18 +90,54 @@ pub(super) fn run(command: &ReplicateCommand, replicas: &[ConfiguredReplica]) ->
         return Err(CommandError::Finding);
     }
 
-    let hint = if results.iter().all(|replica| replica.result.comparison.is_repairable()) {
-        "run the command with --repair to correct it"
+    let hint = if !results.iter().all(|replica| replica.result.comparison.is_repairable()) {
+        "the application owns the target's tables since the cutover, so its writes are differences; if the cutover is \
+         unfinished, --cutover --keep-target finishes it"
+    } else if is_any_fenced(replicas)? {
+        litepost_replicate::FENCED_DIFFERENCE_HINT
     } else {
-        "the application owns the target's tables since the cutover, so its writes are differences"
+        "run the command with --repair to correct it"
     };
     report::error("the target differs from the source", hint);
     Err(CommandError::Finding)
 }
 
-/// Prints the tables that differ or were not compared, and then a line with the verdict.
-fn print_comparison(out: &mut BufferedStdout, name: &str, report: &ComparisonReport) -> Result<(), CommandError> {
-    let tables = &report.comparison.tables;
+/// Whether a cutover has begun, so that the application may have written to a target.
+fn is_any_fenced(replicas: &[ConfiguredReplica]) -> Result<bool, CommandError> {
+    // Tables that many sources share have no cutover.
+    for replica in replicas.iter().filter(|replica| replica.source.is_none()) {
+        if litepost_replicate::is_fenced(&replica.database, &replica.name)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Prints the differences that `--keep-target` accepts.
+pub(super) fn print_kept_differences(
+    out: &mut BufferedStdout,
+    name: &str,
+    comparison: &ReplicaComparison,
+) -> Result<(), CommandError> {
+    let was_repaired = false;
+    print_tables(out, comparison, was_repaired)?;
+
+    let sum = |count_of: fn(&TableComparison) -> u64| comparison.tables.iter().map(count_of).sum::<u64>();
+    out.line(format_args!(
+        "{name}: the target keeps its rows: {} missing, {} changed, {} extra",
+        sum(|table| table.missing),
+        sum(|table| table.changed),
+        sum(|table| table.extra)
+    ))
+}
+
+/// Prints the tables that differ or were not compared.
+fn print_tables(
+    out: &mut BufferedStdout,
+    comparison: &ReplicaComparison,
+    was_repaired: bool,
+) -> Result<(), CommandError> {
+    let tables = &comparison.tables;
     for table in tables.iter().filter(|table| count_differing_rows(table) > 0) {
         let TableComparison { missing, changed, extra, .. } = table;
         out.line(format_args!("{}: {missing} missing, {changed} changed, {extra} extra", harmless(&table.name)))?;
@@ -105,23 +145,30 @@ fn print_comparison(out: &mut BufferedStdout, name: &str, report: &ComparisonRep
     }
 
     for table in tables.iter().filter(|table| table.needs_copy) {
-        let state = match (report.repaired, table.is_cut_over) {
+        let state = match (was_repaired, table.is_cut_over) {
             (true, _) => "copied again",
             (false, true) => "not compared, because its definition has changed since the cutover",
             (false, false) => "not compared, because it must be copied first, as after a migration or VACUUM",
         };
         out.line(format_args!("{}: {state}", harmless(&table.name)))?;
     }
-    for table in &report.comparison.skipped {
+    for table in &comparison.skipped {
         out.line(format_args!("{}: not compared, because {}", harmless(&table.name), table.reason))?;
     }
 
     let pending_rows: u64 = tables.iter().map(|table| table.pending).sum();
     if pending_rows > 0 {
-        let state = if report.comparison.is_stalled { "are not being applied" } else { "were applied meanwhile" };
+        let state = if comparison.is_stalled { "are not being applied" } else { "were applied meanwhile" };
         out.line(format_args!("{} not compared, because of changes that {state}", count(pending_rows, "row")))?;
     }
+    Ok(())
+}
 
+/// Prints the tables that differ or were not compared, and then a line with the verdict.
+fn print_comparison(out: &mut BufferedStdout, name: &str, report: &ComparisonReport) -> Result<(), CommandError> {
+    print_tables(out, &report.comparison, report.repaired)?;
+
+    let tables = &report.comparison.tables;
     let difference_count: u64 = tables.iter().map(count_differing_rows).sum();
     let differences_text = count(difference_count, "difference");
     let verdict = match (report.equal, report.repaired) {

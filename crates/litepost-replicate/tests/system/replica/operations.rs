@@ -97,6 +97,14 @@ fn a_cutover_catches_up_first() {
 }
 
 #[test]
+fn a_cutover_is_recorded_as_finished_in_the_released_form() {
+    let (pair, _) = Pair::replicated(&tables());
+    pair.replication().cutover(false).unwrap();
+    let sql = "SELECT count(*) FROM litepost_meta WHERE name GLOB 'replica_fence:*' AND value = 'true'";
+    assert_eq!(number(&pair.app, sql), 1);
+}
+
+#[test]
 fn a_cutover_refuses_a_target_whose_rows_differ() {
     let (pair, _) = Pair::replicated(&tables());
     for damage in ["DELETE FROM t WHERE id = 3", "UPDATE t SET v = 'x' WHERE id = 4", "INSERT INTO t VALUES (99, 'y')"]
