@@ -9,6 +9,7 @@ mod closed_files;
 mod command;
 mod configured;
 mod cutover;
+mod damaged_index;
 #[cfg(feature = "postgres")]
 mod frameworks;
 #[cfg(all(feature = "failpoints", feature = "postgres"))]

@@ -11,7 +11,7 @@ use rusqlite::Connection;
 
 use super::log::LogReadOutcome;
 use super::state::ReplicaState;
-use super::{Replication, capture, fence, history, lease, omissions, verify};
+use super::{Replication, capture, fence, history, key_index, lease, omissions, verify};
 use crate::destination::{CutoverReport, TargetPlan};
 use crate::{Error, changes};
 
@@ -74,6 +74,7 @@ impl Replication {
 
         if dry_run || rows == TargetRows::Keep {
             omissions::require_all_tables_copied(self, &source)?;
+            key_index::require_intact(self, &source, is_repeat)?;
             return self.hand_over_target(&source, rows, dry_run);
         }
         fence::with_read_only_source(self, &source, || {
@@ -123,6 +124,7 @@ impl Replication {
     /// Applies the last changes of the read-only source, and fails unless the target then equals it.
     fn require_equal_target(&self, source: &Connection, is_repeat: bool) -> Result<(), Error> {
         failpoint::pass(Failpoint::CutoverAfterFence, "cutting over")?;
+        key_index::require_intact(self, source, is_repeat)?;
 
         capture::refresh_triggers(source)?;
         lease::catch_up(self, source)?;

@@ -11,6 +11,7 @@ mod fit;
 mod history;
 mod identity;
 mod key;
+mod key_index;
 mod lease;
 mod local_times;
 mod log;

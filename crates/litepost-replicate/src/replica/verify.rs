@@ -14,7 +14,7 @@ use super::log::{LogPosition, LogReadOutcome};
 use super::rows::{ReadBudget, TableReader};
 use super::shape::SourceShape;
 use super::state::ReplicaState;
-use super::{Replication, capture, key, lease, log, settings};
+use super::{Replication, capture, fence, key, key_index, lease, log, settings};
 use crate::Error;
 use crate::catalog::SkippedTable;
 use crate::destination::{NOT_COMPARED_SUFFIX, ReplicaTarget, RowDifference, UNCOPIED_HINT, UNCOPIED_REASON};
@@ -139,6 +139,7 @@ pub(super) fn compare(replication: &Replication, source: &Connection) -> Result<
     // The relay may have tables to copy after a schema change.
     lease::wait_for_relay(replication, source, replication.connect_target(source)?.as_mut())?;
 
+    key_index::require_intact(replication, source, fence::is_source_read_only(source, &replication.destination)?)?;
     let (mut comparison, mut verifier) = ReplicaVerifier::compare_tables(replication, source, ComparisonScope::All)?;
     if comparison.tables.iter().any(|table| table.pending > 0) {
         let has_caught_up = lease::wait_for_relay(replication, source, verifier.target.as_mut())?;
@@ -171,6 +172,7 @@ pub(super) fn require_equal(replication: &Replication, source: &Connection, is_r
 
 /// Compares both sides, and logs the keys that differ, so that catching up writes those rows. Returns the differences.
 pub(super) fn schedule_repair(replication: &Replication, source: &Connection) -> Result<ReplicaComparison, Error> {
+    key_index::require_intact(replication, source, fence::is_source_read_only(source, &replication.destination)?)?;
     let (comparison, verifier) = ReplicaVerifier::compare_tables(replication, source, ComparisonScope::All)?;
     if !comparison.is_repairable() {
         return Err(Error::Refused {
