@@ -22,13 +22,13 @@ pub enum Error {
     #[error("{}", .0.message)]
     Target(Unavailable),
     /// A value has no exact representation in its target column.
-    #[error("table {table}, key {key}, column {column}: {reason}")]
+    #[error("table {table}, key {key}{}: {reason}", column_clause(.column))]
     Unfit {
         /// The table.
         table: String,
         /// The primary key, as SQL literals.
         key: String,
-        /// The column.
+        /// The column; empty if the target has refused the row without showing which value is at fault.
         column: String,
         /// Why the value does not fit.
         reason: String,
@@ -57,11 +57,19 @@ impl Error {
             }
             Self::Source(_) | Self::Target(_) => "",
             Self::Spool(_) => "free some space in the temporary directory, or set TMPDIR",
+            Self::Unfit { column, .. } if column.is_empty() => {
+                "correct the row, or change what has refused it in the target, such as an index or the database's encoding; \
+                 replication then resumes"
+            }
             Self::Unfit { .. } => {
                 "correct the row, or change the column's type: in the target if the application created the table, otherwise \
-                 with --type or `types`; replication then resumes; --dry-run lists all such values"
+                 with --type or `types`; replication then resumes; --dry-run lists the values that do not fit their types"
             }
             Self::Refused { hint, .. } => hint,
         }
     }
+}
+
+fn column_clause(column: &str) -> String {
+    if column.is_empty() { String::new() } else { format!(", column {column}") }
 }

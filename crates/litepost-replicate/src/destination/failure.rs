@@ -6,6 +6,10 @@ use super::value::{Affinity, TypeKind};
 use super::writer::{ROW_TOO_BIG_CODE, WriteFailure};
 use crate::Error;
 
+/// PostgreSQL's codes for a value that is too long for an index, and for a character that the database's encoding lacks.
+/// Neither depends on the column's type.
+const ANY_TYPE_CODES: [&str; 2] = ["54000", "22P05"];
+
 /// Why an operation stopped. A failure of the target still has to be explained.
 pub(super) enum OperationFailure {
     Error(Error),
@@ -41,7 +45,7 @@ impl From<StepFault> for OperationFailure {
 }
 
 /// The columns to blame for a refused row, separated by commas: those that the server's error `context` names;
-/// otherwise those that can cause `code`, or the key.
+/// otherwise those that can cause `code`. Empty if nothing points to a column.
 pub(super) fn blamed_columns(layout: &TableLayout, code: &str, context: &str) -> String {
     // Each server quotes a column's name in its own way.
     let is_named_in_error = |name: &str| {
@@ -79,8 +83,13 @@ pub(super) fn blamed_columns(layout: &TableLayout, code: &str, context: &str) ->
     .or_else(|| {
         // Otherwise suspect the types whose values only the server can check.
         columns_where(&|target_column| target_column.codec.kind == TypeKind::Other || target_column.needs_round_trip())
+            .filter(|_| !ANY_TYPE_CODES.contains(&code))
     })
-    .or_else(|| columns_where(&|target_column| target_column.is_key))
+    .or_else(|| {
+        // MySQL names the primary key's index, and not its columns.
+        let is_key_at_fault = context.contains("PRIMARY'") || layout.target_columns.len() == 1;
+        columns_where(&|target_column| target_column.is_key && is_key_at_fault)
+    })
     .unwrap_or_default()
 }
 
