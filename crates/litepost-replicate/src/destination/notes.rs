@@ -23,10 +23,6 @@ pub(super) fn startup_notes(layouts: &ReplicaLayout, server: &ServerProfile, sch
         notes.push(format!(
             "tables that exist in the target keep their types and constraints: {adopted_count} of {table_count}"
         ));
-        let missing_tables = layouts.tables.values().filter(|layout| layout.existing_table.is_none());
-        notes.extend(
-            missing_tables.map(|layout| format!("table {} is not in the target's schema, and is added", layout.name)),
-        );
     }
 
     for layout in layouts.tables.values() {
@@ -50,6 +46,7 @@ pub(super) fn lasting_notes(layouts: &ReplicaLayout, server: &ServerProfile, sch
         }
     };
     let mut notes: Vec<String> = layouts.migration_tables.keys().map(migration_table_note).collect();
+    notes.extend(added_tables_note(layouts));
     notes.extend(
         layouts
             .obsolete_tables
@@ -81,6 +78,28 @@ pub(super) fn lasting_notes(layouts: &ReplicaLayout, server: &ServerProfile, sch
         }
     }
     notes
+}
+
+/// Lists the tables that litepost creates beside the application's own, because their types may not be those that the
+/// application would choose.
+fn added_tables_note(layouts: &ReplicaLayout) -> Option<String> {
+    let (added_tables, own_tables): (Vec<_>, Vec<_>) =
+        layouts.tables.values().partition(|layout| layout.is_created_by_litepost());
+    if added_tables.is_empty() || (own_tables.is_empty() && layouts.migration_tables.is_empty()) {
+        return None;
+    }
+
+    let names: Vec<&str> = added_tables.iter().map(|layout| layout.source.name.as_str()).collect();
+    let remedy = if added_tables.iter().all(|layout| layout.is_handed_over) {
+        "alter the columns in the target; --type TABLE.COLUMN=TYPE chooses them only before a cutover"
+    } else {
+        "replicate with --type TABLE.COLUMN=TYPE before the cutover"
+    };
+    Some(format!(
+        "tables that are not in the target's own schema are added, with types that litepost chooses: {}; if the \
+         application expects other types, {remedy}",
+        names.join(", ")
+    ))
 }
 
 /// Notes the names that differ in the target, and the columns that only one side has.
