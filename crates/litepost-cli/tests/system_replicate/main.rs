@@ -18,6 +18,8 @@ mod locks;
 #[cfg(feature = "postgres")]
 mod many;
 #[cfg(feature = "postgres")]
+mod move_advice;
+#[cfg(feature = "postgres")]
 mod moving;
 #[cfg(feature = "postgres")]
 mod ownership;

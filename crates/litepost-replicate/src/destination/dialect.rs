@@ -22,6 +22,8 @@ pub(super) struct ServerProfile {
     pub(super) dialect: Dialect,
     /// What precedes a table's name: PostgreSQL's quoted schema and a dot.
     pub(super) schema_prefix: String,
+    /// Whether that schema is `public`, although the URL does not name it.
+    pub(super) is_public_by_default: bool,
     /// Whether it is reached over Hrana, where each transaction is one request.
     pub(super) is_libsql: bool,
     pub(super) is_mariadb: bool,
@@ -41,6 +43,7 @@ impl ServerProfile {
         Self {
             dialect,
             schema_prefix: String::new(),
+            is_public_by_default: false,
             is_libsql: false,
             is_mariadb: false,
             ignores_table_name_case: dialect == Dialect::Sqlite,

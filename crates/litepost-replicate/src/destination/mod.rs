@@ -18,6 +18,7 @@ mod layout;
 mod ledger;
 mod leftovers;
 mod notes;
+mod other_schema;
 mod ownership;
 mod plan;
 mod replica;
@@ -173,6 +174,12 @@ pub trait ReplicaTarget: Send {
 
     /// Describes the values that were copied before their table or column was left out. Needs a plan, and may read whole tables.
     fn leftovers(&mut self) -> Result<Vec<String>, Error>;
+
+    /// A note if another schema seems to have the application's tables. Needs a plan.
+    #[doc(hidden)]
+    fn other_schema_note(&mut self) -> Result<Option<String>, Error> {
+        Ok(None)
+    }
 
     /// From the next plan on, reads times without an offset in these zones.
     fn set_time_zones(&mut self, time_zones: TimeZones);

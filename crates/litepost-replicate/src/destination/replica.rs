@@ -18,7 +18,7 @@ use super::{
     CompatibilityProblem, CutoverReport, MigrationHistory, NextRows, ReplicaOwner, ReplicaPosition, ReplicaSchema,
     ReplicaTarget, RowDifference, TargetPlan,
 };
-use super::{constraints, cutover, ddl, leftovers, notes, plan, refused, round_trip, scan, verify};
+use super::{constraints, cutover, ddl, leftovers, notes, other_schema, plan, refused, round_trip, scan, verify};
 use crate::table::{RowKey, SourceRow};
 use crate::{Error, TimeZones};
 
@@ -437,6 +437,10 @@ impl ReplicaTarget for SqlReplica {
             return Ok(shared::layout::unapplied_type_notes(&self.server, &self.layouts));
         }
         leftovers::find_leftovers(self.writer.session()?, &self.owner, &self.schema, &self.layouts)
+    }
+
+    fn other_schema_note(&mut self) -> Result<Option<String>, Error> {
+        Ok(other_schema::find_note(self.writer.session()?, &self.layouts)?)
     }
 
     fn set_time_zones(&mut self, time_zones: TimeZones) {

@@ -153,11 +153,12 @@ impl Replication {
             self.require_unchanged(source, &state, "stop the application, and run the cutover again")?;
         }
 
+        let other_schema_note = target.other_schema_note()?;
         let omitted_objects = omissions::describe_omitted_objects(source, &self.options, shape.schema.tables())?;
         let inboxes = omissions::find_inbox_tables(source)?;
         let mut report = target.cutover(&shape.schema.sequences(source)?, dry_run)?;
         report.untranslated.extend(omitted_objects);
-        report.notes.extend(migration_notes);
+        report.notes.extend(migration_notes.into_iter().chain(other_schema_note));
         if dry_run {
             report.notes.extend(self.dry_run_warnings(source, &plan, &state)?);
         }

@@ -245,6 +245,7 @@ impl Replication {
             .chain(target_plan.notes)
             .chain(local_time_notes)
             .chain(excluded_value_notes)
+            .chain(target.other_schema_note()?)
             .collect();
         Ok(ReplicationPlan {
             migrates_outbox,

@@ -224,6 +224,10 @@ impl Replicator {
             let source = &self.source.connection;
             let target = session.target.as_mut();
             self.report_notes(target, &plan)?;
+            let is_first_copy = session.state.tables.is_empty();
+            if is_first_copy && let Some(note) = target.other_schema_note()? {
+                self.replication.note(&note);
+            }
             // Record how the migration histories compare now, to notice later if only the source is migrated.
             session.needs_commit |= history::record_missing_baselines(
                 source,

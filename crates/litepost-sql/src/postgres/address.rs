@@ -56,6 +56,8 @@ pub struct PostgresAddress {
     pub(super) options: Option<String>,
     /// The settings in `options`.
     pub(super) settings: Vec<(String, String)>,
+    /// Whether the option `schema` was given, even as `public`.
+    pub(super) has_schema_option: bool,
     /// For each server.
     pub(super) connect_timeout: Option<Duration>,
 }
@@ -143,6 +145,7 @@ impl PostgresAddress {
 
         let mut options = unread_options.take_text("options")?;
         // Prisma's spelling of the search path.
+        let has_schema_option = unread_options.values.contains_key("schema");
         if let Some(schema) = unread_options.take_text("schema")?.filter(|schema| schema != "public") {
             let escaped_schema = litepost_store::quote::identifier(&schema).replace('\\', r"\\").replace(' ', r"\ ");
             options = Some(format!("{} -c search_path={escaped_schema}", options.unwrap_or_default()));
@@ -160,6 +163,7 @@ impl PostgresAddress {
             tls: take_tls_options(&mut unread_options, directory, is_direct_tls)?,
             settings: conninfo::parse_settings(options.as_deref().unwrap_or_default()),
             options,
+            has_schema_option,
             connect_timeout: unread_options.take_duration("connect_timeout", Duration::from_secs)?,
             config,
         };

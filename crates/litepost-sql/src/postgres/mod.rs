@@ -98,6 +98,13 @@ impl Database {
         }
         Ok(connection)
     }
+
+    /// Whether the address chooses one schema, and does not leave the choice to a search path.
+    #[doc(hidden)]
+    pub fn names_schema(&self) -> bool {
+        let search_path = self.address.settings.iter().rfind(|(name, _)| name == "search_path");
+        self.address.has_schema_option || search_path.is_some_and(|(_, schemas)| !schemas.contains(','))
+    }
 }
 
 impl OpenConnection {
