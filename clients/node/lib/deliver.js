@@ -48,7 +48,7 @@ async function pending(db, topics, now) {
   const [skipped, present] = [await run(db, done()), Date.now()];
   const due = (/** @type {StoredEvent} */ event) => Number(event.deliverAfter ?? 0);
   const hasExpired = (/** @type {StoredEvent} */ event) =>
-    event.expiresAt !== null && Number(event.expiresAt) <= Math.max(present, due(event));
+    Number(event.expiresAt) > 0 && Number(event.expiresAt) <= Math.max(present, due(event));
   return (await readEvents(db))
     .filter((event) => topics.test(event.topic) && !event.topic.startsWith("$litepost."))
     .filter((event) => !skipped.has(event.seq) && due(event) <= now && !hasExpired(event))

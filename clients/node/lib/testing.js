@@ -20,6 +20,18 @@ function parsed(payload) {
 }
 
 /**
+ * As in the SQL contract, a number's size gives its unit.
+ * @param {number} stored
+ * @returns {Date}
+ */
+function storedTime(stored) {
+  if (stored >= 1e9 && stored < 1e11) return new Date(stored * 1000);
+  if (stored >= 1.2e15 && stored < 4e15) return new Date(stored / 1e3);
+  if (stored >= 1.2e18 && stored < 4e18) return new Date(stored / 1e6);
+  return new Date(stored);
+}
+
+/**
  * @param {import("./drivers.js").Row} row
  * @returns {StoredEvent}
  */
@@ -37,8 +49,8 @@ function storedEvent(row) {
     dedupKey: row.dedup_key,
     source: row.source,
     createdAt: new Date(Number(row.created_at)),
-    deliverAfter: row.deliver_after === null ? null : new Date(Number(row.deliver_after)),
-    expiresAt: row.expires_at === null ? null : new Date(Number(row.expires_at)),
+    deliverAfter: row.deliver_after === null ? null : storedTime(Number(row.deliver_after)),
+    expiresAt: row.expires_at === null ? null : storedTime(Number(row.expires_at)),
     cancelled: Number(row.cancelled) === 1,
   };
 }

@@ -61,6 +61,19 @@ for (const driver of drivers) {
     assert.deepEqual(await app.run(), ["again"]);
   });
 
+  test(`${driver}: deliver reads a number in the unit that the relay infers`, async (t) => {
+    const app = await shop(t, driver);
+    for (const perSecond of [1, 1e6]) {
+      const inAnHour = (Math.floor(Date.now() / 1000) + 3600) * perSecond;
+      await app.add("t", "scheduled", { deliverAfter: inAnHour });
+      await app.add("t", "expiring", { expiresAt: inAnHour });
+      await app.add("t", "expired", { expiresAt: inAnHour - 7200 * perSecond });
+      await app.add("t", "lasting", { expiresAt: 0 });
+      assert.deepEqual(await app.run(), ["expiring", "lasting"]);
+      assert.deepEqual(await app.run({ now: new Date(Date.now() + 2 * HOUR) }), ["scheduled"]);
+    }
+  });
+
   test(`${driver}: deliver throws the handler's error, and only Permanent ends the event`, async (t) => {
     const app = await shop(t, driver);
     await app.add("t", "a");

@@ -6,6 +6,7 @@ import asyncio
 import os
 import subprocess
 import sys
+import time
 from datetime import datetime, timedelta, timezone
 
 import pytest
@@ -110,3 +111,14 @@ def test_a_handler_that_never_stops_enqueuing_is_reported(tx, monkeypatch):
     litepost.enqueue(tx, "t", "a")
     with pytest.raises(RuntimeError, match="keeps enqueuing"):
         run(tx, "t", lambda _: litepost.enqueue(tx, "t", "a"))
+
+
+@pytest.mark.parametrize("per_second", [1, 10**3, 10**6, 10**9])
+def test_a_number_is_read_in_the_unit_that_the_relay_infers(tx, per_second):
+    in_an_hour = (int(time.time()) + 3600) * per_second
+    litepost.enqueue(tx, "t", "scheduled", deliver_after=in_an_hour)
+    litepost.enqueue(tx, "t", "expiring", expires_at=in_an_hour)
+    litepost.enqueue(tx, "t", "expired", expires_at=in_an_hour - 7200 * per_second)
+    litepost.enqueue(tx, "t", "lasting", expires_at=0)
+    assert run(tx) == ["expiring", "lasting"]
+    assert run(tx, now=datetime.now(timezone.utc) + timedelta(hours=2)) == ["scheduled"]

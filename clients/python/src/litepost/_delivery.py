@@ -112,6 +112,18 @@ def _payload(stored: str | bytes) -> Any:
         return stored
 
 
+def to_millis(stored: int | None) -> int:
+    """A stored time in milliseconds, or 0 for none. As in the SQL contract, a number's size gives its unit."""
+    stored = stored or 0
+    if 10**9 <= stored < 10**11:
+        return stored * 1000
+    if 12 * 10**14 <= stored < 4 * 10**15:
+        return stored // 10**3
+    if 12 * 10**17 <= stored < 4 * 10**18:
+        return stored // 10**6
+    return stored
+
+
 class Caller:
     """Calls a handler to its end. The calls of an async handler share one event loop."""
 

@@ -141,7 +141,7 @@ def deliver(
                 return delivered
             for row in rows:
                 # An earlier call may have cancelled a scheduled event, or enqueued one that precedes it.
-                if row is not rows[0] and (row["deliver_after"] or 0) > time.time() * 1000:
+                if row is not rows[0] and _delivery.to_millis(row["deliver_after"]) > time.time() * 1000:
                     break
                 try:
                     caller.call(_delivery.handler_event(row))
@@ -162,11 +162,14 @@ def _pending(database: Source, topic: str, now: datetime | None) -> list[dict[st
     until = max(present, now.timestamp() * 1000 + 1) if now else present
 
     def sent_at(row: dict[str, Any]) -> float:
-        return max(present, row["deliver_after"] or 0)
+        return max(present, _delivery.to_millis(row["deliver_after"]))
+
+    def has_expired(row: dict[str, Any]) -> bool:
+        return 0 < _delivery.to_millis(row["expires_at"]) <= sent_at(row)
 
     rows = [row for row in _delivery.unhandled(database, _rows(database)) if _delivery.matches(topic, row["topic"])]
     due = [row for row in rows if sent_at(row) <= until]
-    return sorted((row for row in due if row["expires_at"] is None or row["expires_at"] > sent_at(row)), key=sent_at)
+    return sorted((row for row in due if not has_expired(row)), key=sent_at)
 
 
 def reset(database: Source | AsyncEngine, *, force: bool = False) -> None:
