@@ -17,6 +17,8 @@ const REVISION = 2;
 const GRACE_MS = 5000;
 // The same if calls are running. The relay has then crashed, and its successor is about to repeat them.
 const CRASH_GRACE_MS = 100;
+// How long file operations may delay a clean exit.
+const FLUSH_MS = 1000;
 const MESSAGE_CHARS_MAX = 2000;
 const TRACEBACK_CHARS_MAX = 7990;
 
@@ -111,6 +113,13 @@ function watchProcess() {
   });
 }
 
+/** `process.exit` would discard what the handler's file streams have not yet written. */
+async function finishFileOperations() {
+  const deadline = performance.now() + FLUSH_MS;
+  const isBusy = () => process.getActiveResourcesInfo().some((name) => name.startsWith("FSReq"));
+  while (isBusy() && performance.now() < deadline) await sleep(1);
+}
+
 /** Kills this process with its children, if it leads their group. */
 function killProcessGroup() {
   try {
@@ -191,6 +200,8 @@ async function serve() {
     // The children of these calls must not run beside their repetition.
     process.on("exit", killProcessGroup);
     await sleep(CRASH_GRACE_MS);
+  } else {
+    await finishFileOperations();
   }
   // The application may hold connections open.
   process.exit(0);

@@ -218,6 +218,18 @@ test("a late call is delivered unless it has read its signal, and its children e
   assert.ok(!fs.existsSync(commandLine) || !fs.readFileSync(commandLine).includes("sleep"));
 });
 
+test("a clean exit lets a file stream finish its writes", (t) => {
+  const app = site(t, "./report.cjs:write", [["a", "x"]]);
+  // The writes begin at the last moment, as on a slow disk.
+  fs.writeFileSync(
+    app.file("report.cjs"),
+    `const report = require("node:fs").createWriteStream("report");
+     exports.write = () => process.stdin.once("end", () => ["a", "b"].forEach((text) => report.write(text)));`,
+  );
+  app.drain();
+  assert.equal(fs.readFileSync(app.file("report"), "utf8"), "ab");
+});
+
 test("a handler can fork", (t) => {
   assert.match(site(t, "./work.mjs:handle", [["a", "fork"]]).drain(), /1 delivered, 0 dead/);
 });
