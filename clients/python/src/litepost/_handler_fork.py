@@ -8,6 +8,7 @@ import os
 import signal
 import sys
 import threading
+import weakref
 from collections.abc import Callable
 
 _HOST_PID = os.getpid()
@@ -35,6 +36,8 @@ def handle_sigterm(handler: Callable[[int, object], None]) -> None:
     if sys.platform == "win32":
         return
     forking = threading.local()
+    # Python frees the hooks only after it has emptied the modules. `gzip` could then not close the handler's files.
+    installed = weakref.ref(handler)
 
     # Python discards a signal that arrives before a child has run its hooks, and that of terminate() often does.
     def block() -> None:
@@ -44,7 +47,7 @@ def handle_sigterm(handler: Callable[[int, object], None]) -> None:
         signal.pthread_sigmask(signal.SIG_SETMASK, forking.mask)
 
     def restore() -> None:
-        if signal.getsignal(signal.SIGTERM) == handler:
+        if signal.getsignal(signal.SIGTERM) is installed():
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
         unblock()
 

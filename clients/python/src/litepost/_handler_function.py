@@ -16,6 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from ._handler_fork import exit_if_child, handle_sigterm
+from ._handler_loop import LoopRunner
 from ._handler_result import await_result, check_result
 from .handler import Event
 
@@ -64,6 +65,7 @@ class Function:
     def __init__(self, name: str) -> None:
         self.loop = asyncio.new_event_loop()
         asyncio.set_event_loop(self.loop)
+        self.runner = LoopRunner(self.loop)
         self._threads = ThreadPoolExecutor(max_workers=sys.maxsize, thread_name_prefix="handler")
         self._in_main_thread: Cancellation | None = None
         handle_sigterm(self._on_signal)
@@ -88,7 +90,7 @@ class Function:
         try:
             result = self._call_in_main_thread(event, cancellation)
             if check_result(result):
-                self.loop.run_until_complete(self._await(result, cancellation))
+                self.runner.complete(self._await(result, cancellation))
         finally:
             self._reset_django()
 

@@ -8,6 +8,7 @@ Invariant: the handler cannot reach the protocol through stdin or stdout; what i
 from __future__ import annotations
 
 import asyncio
+import atexit
 import base64
 import contextlib
 import dataclasses
@@ -18,6 +19,7 @@ import math
 import os
 import queue
 import re
+import select
 import sys
 import threading
 import time
@@ -29,6 +31,7 @@ from typing import IO, Any
 from . import _handler_fork, _handler_output
 from ._handler_function import Argument, Cancellation, Function
 from ._handler_garbage import GarbageCollector
+from ._handler_loop import LoopRunner
 from ._handler_outage import is_connect_failure
 from ._handler_output import current_event
 from ._handler_result import await_result
@@ -42,6 +45,8 @@ _GRACE_S = 5.0
 _CRASH_GRACE_S = 0.1
 # How long a call may run before a cancellation or the relay's end is noticed.
 _UNWATCHED_S = 0.02
+# How long to wait for the next call before running the event loop.
+_BRIEF_WAIT_S = 0.005
 _MESSAGE_CHARS_MAX = 2000
 _TRACEBACK_CHARS_MAX = 7990
 _HOST_MODULES = (__name__, Function.__module__, await_result.__module__)
@@ -137,6 +142,8 @@ class _Host:
         # Held by the thread that reads stdin.
         self._reading = threading.Lock()
         self._is_closed = False
+        # Ends the watching thread's pause.
+        self._must_watch = threading.Event()
         threading.Thread(target=self._watch_stdin, daemon=True).start()
 
     def send(self, message: dict[str, Any]) -> None:
@@ -144,16 +151,25 @@ class _Host:
 
     def serve(self, function: Function) -> None:
         """Runs one call at a time, until stdin is closed."""
+
+        def take(call: _Call | None) -> None:
+            self._calls.put(call)
+            function.runner.wake()
+
+        self._take = take
         self._send_ready()
-        for call in iter(self._next_call, None):
-            try:
-                function.call(_read_argument(call.line), call.cancellation)
-            except BaseException as error:  # Including SystemExit and CancelledError.
-                self._answer(call, error)
-            else:
-                self._answer(call, None)
-                continue
-            self.collector.collect_after_failure()
+        try:
+            while call := self._next_call(function.runner):
+                try:
+                    function.call(_read_argument(call.line), call.cancellation)
+                except BaseException as error:  # Including SystemExit and CancelledError.
+                    self._answer(call, error)
+                else:
+                    self._answer(call, None)
+                    continue
+                self.collector.collect_after_failure()
+        finally:
+            self._release_function()
 
     async def serve_concurrently(self, function: Function) -> None:
         """Runs each call in its own task, until stdin is closed."""
@@ -166,6 +182,8 @@ class _Host:
             tasks.add(task)
             task.add_done_callback(tasks.discard)
         await asyncio.gather(*tasks)
+        # Not after an error: calls that Python then frees would be answered as failed.
+        self._release_function()
 
     def kill_if_abandoned(self) -> None:
         """The children of an abandoned call must not run beside its repetition."""
@@ -180,6 +198,14 @@ class _Host:
             function.loop.call_soon(self.collector.collect_after_failure)
         else:
             self._answer(call, None)
+
+    def _release_function(self) -> None:
+        """Python never frees what the watching thread refers to, so the handler's files would lose their buffers."""
+        self._take = self._calls.put
+        if self._is_closed:
+            # That thread may still be passing on the end of stdin.
+            with self._reading:
+                pass
 
     def _send_line(self, line: bytes) -> None:
         self._out.write(line)
@@ -217,15 +243,29 @@ class _Host:
             traceback.print_exception(error)
         return outcome
 
-    def _next_call(self) -> _Call | None:
+    def _next_call(self, runner: LoopRunner) -> _Call | None:
         """Reads it in this thread if it can, because a handover between threads costs more than a short call."""
-        if self._reading.acquire(blocking=False):
+        needs_loop = runner.is_needed_between_calls()
+        if needs_loop:
+            runner.catch_up()
+
+        # If the watching thread is reading, it releases the lock when a call arrives.
+        if self._reading.acquire(timeout=_BRIEF_WAIT_S if needs_loop else 0):
             try:
-                if self._calls.empty():
+                if self._calls.empty() and (not needs_loop or self._has_input_soon()):
                     self._read_call()
             finally:
                 self._reading.release()
+
+        if needs_loop and self._calls.empty():
+            # The loop must not read stdin itself: if a task blocks it, the relay's end would go unnoticed.
+            self._must_watch.set()
+            runner.run_until(lambda: not self._calls.empty())
         return self._calls.get()
+
+    def _has_input_soon(self) -> bool:
+        """Misses input that is already buffered, and all on Windows. The watching thread then reads it."""
+        return sys.platform != "win32" and bool(select.select([self._source], [], [], _BRIEF_WAIT_S)[0])
 
     def _read_call(self) -> None:
         """Passes on the next call or the end of stdin, and any cancellations before it."""
@@ -247,10 +287,12 @@ class _Host:
             while True:
                 with self._reading:
                     self._read_call()
+                    # That request is served. If it stayed, this thread would read every later call too.
+                    self._must_watch.clear()
                 if self._is_closed:
                     return
                 if not self._options.get("concurrent"):
-                    time.sleep(_UNWATCHED_S)
+                    self._must_watch.wait(_UNWATCHED_S)
         finally:
             running = self._open.copy()
             self._is_abandoned = bool(running)
@@ -271,6 +313,9 @@ def main() -> int:
     options = json.loads(source.readline())["hello"]["options"]
     host = _Host(source, out, options)
     _handler_fork.release_in_children([source.fileno(), out.fileno()])
+    # Runs after the application's own exit functions, which may need the event loop and its tasks.
+    last_steps = contextlib.ExitStack()
+    atexit.register(last_steps.close)
     try:
         function = Function(options["handler"])
     except Exception as error:
@@ -284,11 +329,14 @@ def main() -> int:
             function.loop.run_until_complete(host.serve_concurrently(function))
         else:
             host.serve(function)
+        last_steps.callback(function.runner.close)
     finally:
         host.kill_if_abandoned()
         host.collector.close()
         # Frozen objects are not finalised at exit, so a module's open file would lose its buffer.
         gc.unfreeze()
+        # Without its collection at exit, Python may close a file before the buffer that writes to it.
+        gc.enable()
     return 0
 
 
