@@ -31,6 +31,12 @@ log = os.open("done", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
 def trivial(event):
     os.write(log, b"%.6f\\n" % time.time())
 
+async def trivial_async(event):
+    trivial(event)
+
+def trivial_mixed(event):
+    return trivial_async(event) if event.seq % 100 == 0 else trivial(event)
+
 async def waiting(event):
     await asyncio.sleep(0.25)
     trivial(event)
@@ -155,6 +161,11 @@ def main(*binaries: str) -> None:
     print(f"Huey on SQLite: {huey:.0f} a second")
     for each, found in zip(binaries, rates, strict=True):
         print(f"trivial handler, {each}: {found:.0f} a second ({found / huey:.1f} times Huey)")
+    for function, kind in [("trivial_async", "async"), ("trivial_mixed", "async once in 100 calls")]:
+        found = statistics.median(
+            handler_rate(binary, function, "concurrency = 4", jobs, jobs // 5) for _ in range(ROUNDS)
+        )
+        print(f"trivial handler, {kind}: {found:.0f} a second ({found / rates[0]:.2f} of the sync one)")
 
 
 if __name__ == "__main__":
