@@ -38,8 +38,9 @@ pub(crate) const HANDLER: SinkType = SinkType {
 /// How long a call waits for its turn to run alone before it is deferred, so that a stop is not delayed.
 const TURN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// An outage replaces only a process of this age, because importing an application is expensive.
-const MIN_AGE_FOR_RESTART: Duration = Duration::from_secs(30);
+/// From this attempt on, an event's failure is blamed on its process too. Consecutive failures of a process would not
+/// show a stale connection, because jobs that do not use it succeed in between.
+const MIN_ATTEMPT_FOR_RESTART: u32 = 3;
 
 /// Starts the program of the application's own `litepost` package.
 const NODE_HOST: &str = "import('litepost/handler').then(host => host.serve(), error => { \
@@ -322,9 +323,8 @@ impl HandlerSink {
                 Outcome::Rejected(Rejection { retry: RetryHint::Hold, ..rejection })
             }
             CallReply::Outcome(outcome) => {
-                // Replace the process, because the handler may connect to its service only when it is imported.
-                if matches!(outcome, Outcome::Unavailable(_)) && process.age() >= MIN_AGE_FOR_RESTART {
-                    process.retire();
+                if suggests_stale_connection(&outcome, argument) {
+                    self.pool.replace_stale(process);
                 }
                 outcome
             }
@@ -378,6 +378,18 @@ impl HandlerSink {
             }
         }
         outcomes
+    }
+}
+
+/// Whether a new process might succeed, because the handler may connect to its service only when it is imported.
+fn suggests_stale_connection(outcome: &Outcome, argument: CallArgument<'_>) -> bool {
+    match outcome {
+        Outcome::Unavailable(_) => true,
+        // This excludes `Permanent` and `Retry`, which the handler raises on purpose.
+        Outcome::Rejected(Rejection { retry: RetryHint::Policy, retry_after_ms: None, .. }) => {
+            argument.attempt().is_some_and(|attempt| attempt >= MIN_ATTEMPT_FOR_RESTART)
+        }
+        _ => false,
     }
 }
 

@@ -144,11 +144,13 @@ impl HandlerProcess {
         self.call_count.load(Ordering::Relaxed) > 1
     }
 
-    /// Makes the process take no new calls, and end after its running ones.
-    pub(super) fn retire(&self) {
-        if !self.is_retired.swap(true, Ordering::Relaxed) {
+    /// Makes the process take no new calls, and end after its running ones. Returns false if it was retired already.
+    pub(super) fn retire(&self) -> bool {
+        let was_in_service = !self.is_retired.swap(true, Ordering::Relaxed);
+        if was_in_service {
             self.send(HostRequest::Retire);
         }
+        was_in_service
     }
 
     /// Calls the handler, and cancels the call after `timeout`. Dropping the future kills the process.

@@ -22,6 +22,8 @@ use crate::sink::SinkContext;
 const IDLE_MS: u32 = 600_000;
 /// The same with `sleep`.
 const IDLE_WITH_SLEEP_MS: u32 = 10_000;
+/// Failures replace only a process of this age, because importing an application is expensive.
+const MIN_AGE_FOR_RESTART_MS: u32 = 30_000;
 /// How often a call that waits at the limit checks whether a process has ended or was retired.
 const CHECK_LIMIT_EVERY: Duration = Duration::from_millis(100);
 const LOG_LIMIT_EVERY_MS: i64 = 60_000;
@@ -296,6 +298,21 @@ impl ProcessPool {
             state.has_idle_reaper = true;
             runtime.spawn(reap_idle_processes(Arc::downgrade(self)));
         }
+    }
+
+    /// Retires a process whose connections may be stale, unless it is too young.
+    pub(super) fn replace_stale(&self, process: &HandlerProcess) {
+        let min_age = Duration::from_millis(timer_ms(MIN_AGE_FOR_RESTART_MS).into());
+        if process.age() < min_age || !process.retire() {
+            return;
+        }
+
+        // The idle processes may be stale too, and the event would spend an attempt on each of them.
+        self.lock_state().idle.retain(|(idle_process, _)| idle_process.age() < min_age);
+        tracing::info!(
+            destination = %self.spec.destination,
+            "replacing a handler's process after failures, in case its connections are stale; its running calls continue"
+        );
     }
 
     pub(super) fn is_usable(&self, process: &HandlerProcess) -> bool {

@@ -76,6 +76,17 @@ impl<'a> CallArgument<'a> {
             Self::List(events, _) => events,
         }
     }
+
+    /// The number of this attempt. A list of several events has none, because it is split if it fails.
+    pub(super) fn attempt(self) -> Option<u32> {
+        match self {
+            Self::Event(_, attempt) => Some(attempt),
+            Self::List([event], retries) => {
+                Some(retries.iter().find(|(seq, _)| *seq == event.seq).map_or(1, |(_, attempt)| *attempt))
+            }
+            Self::List(..) => None,
+        }
+    }
 }
 
 /// A batch for a handler host, which answers with a single outcome. With `attempts`, the function gets a list.

@@ -34,6 +34,7 @@ mod secrets_admin;
 mod sqloutbox_codes;
 mod sqloutbox_receipts;
 pub(crate) mod sqloutbox_surface;
+mod stale_handlers;
 #[cfg(feature = "otlp")]
 mod telemetry;
 mod torture;
