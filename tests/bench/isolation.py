@@ -38,6 +38,10 @@ TIMEOUT_S = 900
 URL = "postgres://postgres@127.0.0.1:{}/postgres"
 STATEMENTS = {"healthy": "INSERT INTO healthy (id) VALUES (?)", "failing": "INSERT INTO failing (missing) VALUES (?)"}
 HANDLER = """
+import time
+
+time.sleep({import_seconds})
+
 def run(event):
     if event.topic == "failing":
         raise ValueError("no total")
@@ -125,8 +129,8 @@ def webhook(_folder: Path) -> Generator[Destination]:
 
 
 @contextmanager
-def handler(folder: Path) -> Generator[Destination]:
-    (folder / "jobs.py").write_text(HANDLER)
+def handler(import_seconds: float, folder: Path) -> Generator[Destination]:
+    (folder / "jobs.py").write_text(HANDLER.format(import_seconds=import_seconds))
     done = folder / "done"
     done.touch()
     config = "[app.a.sink.d]\ntype = 'handler'\nconnection.python = 'jobs:run'"
@@ -226,6 +230,7 @@ def main() -> int:
     parser.add_argument("--only", choices=PARTS, action="append", help="run only this part")
     parser.add_argument("--seconds", type=int, default=60, help="duration of each load")
     parser.add_argument("--rate", type=int, default=10, help="healthy events per second")
+    parser.add_argument("--import-seconds", type=float, default=0, help="how long the handler's import takes")
     parser.add_argument("--keys", type=int, default=2_000, help="the smaller number of keys to block")
     parser.add_argument("--rounds", type=int, default=3, help="rounds of each part")
     parser.add_argument("--json", action="store_true", help="also print each target as JSON, for `cargo xtask bench`")
@@ -234,7 +239,11 @@ def main() -> int:
     targets: list[Target] = []
     with postgres(postgres_programs()) as port:
         distant_tables = partial(tables, port, start_delaying_proxy(port))
-        factories = {"postgres": distant_tables, "webhook": webhook, "handler": handler}
+        factories = {
+            "postgres": distant_tables,
+            "webhook": webhook,
+            "handler": partial(handler, options.import_seconds),
+        }
         for part in options.only or PARTS:
             if part == "blocking":
                 targets.append(measure_blocking(options, partial(tables, port, port)))
