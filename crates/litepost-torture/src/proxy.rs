@@ -170,7 +170,8 @@ pub(crate) fn through(url: &str, port: u16) -> Option<(String, (String, u16))> {
         Some((host, number)) if !number.contains(']') => (host, number.parse().ok()?),
         _ => (place, 5432),
     };
-    let checks = |query: &str| query.contains("sslmode=") && !query.contains("sslmode=disable");
+    let checks =
+        |query: &str| query.contains("sslmode=") && !query.contains("sslmode=disable") || query.contains("ssl=verify");
     if host.is_empty() || host.contains(['%', ',']) || checks(rest) || rest.contains("host=") {
         return None;
     }
@@ -200,6 +201,7 @@ mod tests {
             "postgres://a,b/x",
             "postgres://%2Ftmp/x",
             "postgres://h/?sslmode=require",
+            "postgres://h/?ssl=verify-full",
         ];
         assert!(past.iter().all(|url| led(url).is_none()));
     }

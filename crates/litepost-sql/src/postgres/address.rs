@@ -239,12 +239,8 @@ fn take_servers(unread_options: &mut UnreadOptions) -> Result<Vec<HostEntry>, St
     (0..server_count.max(1)).map(build_server).collect()
 }
 
-/// Removes and validates the TLS options. Relative file names start at `directory`.
-fn take_tls_options(
-    unread_options: &mut UnreadOptions,
-    directory: &Path,
-    is_direct_tls: bool,
-) -> Result<TlsOptions, String> {
+/// Removes the options that select a TLS mode. `ssl` is a mode for asyncpg, and a switch for other drivers.
+fn take_tls_mode(unread_options: &mut UnreadOptions) -> Result<Option<TlsMode>, String> {
     let modes = [
         ("disable", TlsMode::Disable),
         ("allow", TlsMode::Allow),
@@ -254,13 +250,28 @@ fn take_tls_options(
         ("verify-ca", TlsMode::VerifyCa),
         ("verify-full", TlsMode::VerifyFull),
     ];
-    let boolean_modes =
+    let asyncpg_spellings = [("verify_ca", TlsMode::VerifyCa), ("verify_full", TlsMode::VerifyFull)];
+    let switches =
         [("true", TlsMode::Require), ("1", TlsMode::Require), ("false", TlsMode::Prefer), ("0", TlsMode::Prefer)];
-    let mode = unread_options
-        .take_choice("sslmode", &modes)?
-        .or(unread_options.take_choice("ssl", &boolean_modes)?)
-        .or(unread_options.take_choice("requiressl", &boolean_modes)?);
 
+    let is_ssl_a_switch =
+        unread_options.values.get("ssl").is_some_and(|value| switches.iter().any(|(name, _)| name.as_bytes() == value));
+    let sslmode = unread_options.take_choice("sslmode", &modes)?;
+    let ssl = unread_options.take_choice("ssl", &[&modes[..], &asyncpg_spellings, &switches].concat())?;
+    let requiressl = unread_options.take_choice("requiressl", &switches)?;
+
+    // A mode overrides a switch. Of two modes the stricter one applies, so that neither is weakened unnoticed.
+    let mode = if is_ssl_a_switch { sslmode.or(ssl) } else { sslmode.max(ssl) };
+    Ok(mode.or(requiressl))
+}
+
+/// Removes and validates the TLS options. Relative file names start at `directory`.
+fn take_tls_options(
+    unread_options: &mut UnreadOptions,
+    directory: &Path,
+    is_direct_tls: bool,
+) -> Result<TlsOptions, String> {
+    let mode = take_tls_mode(unread_options)?;
     let root_cert = unread_options.take_text("sslrootcert")?;
     let uses_system_roots = root_cert.as_deref() == Some("system");
     let mode = match mode {
@@ -318,9 +329,29 @@ mod tests {
     }
 
     #[test]
+    fn ssl_takes_the_modes_of_sslmode() {
+        let mode_of = |query: &str| parse(&format!("postgres://u@h/d?{query}")).unwrap().tls.mode;
+        let modes = ["disable", "allow", "prefer", "require", "verify-ca", "verify-full"];
+        for (index, mode) in modes.iter().enumerate() {
+            let expected = mode_of(&format!("sslmode={mode}"));
+            assert_eq!(mode_of(&format!("ssl={mode}")), expected);
+            assert_eq!(mode_of(&format!("ssl={}", mode.replace('-', "_"))), expected);
+
+            for switch in ["ssl=true", "ssl=0", "requiressl=1"] {
+                assert_eq!(mode_of(&format!("sslmode={mode}&{switch}")), expected, "{switch}");
+            }
+            for weaker_mode in &modes[..index] {
+                assert_eq!(mode_of(&format!("ssl={mode}&sslmode={weaker_mode}")), expected);
+                assert_eq!(mode_of(&format!("ssl={weaker_mode}&sslmode={mode}")), expected);
+            }
+        }
+    }
+
+    #[test]
     fn a_bad_option_is_named_without_its_value() {
         for (query, named) in [
             ("sslmode=hunter2", "sslmode"),
+            ("ssl=hunter2", "`ssl`"),
             ("channel_binding=hunter2", "channel_binding"),
             ("sslpassword=hunter2", "sslpassword"),
             ("gssencmode=require", "gssencmode"),

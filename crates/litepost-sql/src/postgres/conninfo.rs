@@ -9,9 +9,11 @@ pub(super) type ConninfoOptions = BTreeMap<String, Vec<u8>>;
 
 /// Parses a URL or a `keyword=value` list.
 pub(super) fn parse(text: &str) -> Result<ConninfoOptions, String> {
-    match text.trim_start().strip_prefix("postgres://").or_else(|| text.trim_start().strip_prefix("postgresql://")) {
-        Some(after_scheme) => parse_url(after_scheme),
-        None => parse_keyword_list(text),
+    // SQLAlchemy adds its driver, as in `postgresql+asyncpg`.
+    let is_postgres = |scheme: &str| matches!(scheme.split('+').next(), Some("postgres" | "postgresql"));
+    match text.trim_start().split_once("://") {
+        Some((scheme, after_scheme)) if is_postgres(scheme) => parse_url(after_scheme),
+        _ => parse_keyword_list(text),
     }
 }
 
@@ -173,6 +175,7 @@ mod tests {
         for (text, expected) in [
             ("postgres://u:p%40s/s+%@h:1,[::1]:2,i/d%20b", "dbname=d b host=h,::1,i password=p@s/s+% port=1,2, user=u"),
             ("postgresql://h/d?user=a@b&port=7", "dbname=d host=h port=7 user=a@b"),
+            ("postgresql+asyncpg://h:7/d?ssl=require", "dbname=d host=h port=7 ssl=require"),
             ("postgres://u@/d?host=/run/pg", "dbname=d host=/run/pg user=u"),
             (r"host = h password='a \' b' host=i user=a\ b", "host=h,i password=a ' b user=a b"),
         ] {

@@ -28,7 +28,7 @@ pub(super) enum InboxConnection {
 pub(super) fn dialect(url: &str) -> Result<Dialect, CommandError> {
     let scheme = url.split_once(':').map_or("", |(scheme, _)| scheme);
     match scheme {
-        "postgres" | "postgresql" => Ok(Dialect::Postgres),
+        _ if matches!(scheme.split('+').next(), Some("postgres" | "postgresql")) => Ok(Dialect::Postgres),
         _ if litepost_relay::sinks::is_mysql_url(url) => Ok(Dialect::MySql),
         _ if scheme == "file" || scheme.split('+').next() == Some("sqlite") => Ok(Dialect::Sqlite),
         // libpq's keyword form.
