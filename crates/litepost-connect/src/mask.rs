@@ -166,7 +166,8 @@ fn is_word_char(c: char) -> bool {
 }
 
 /// Whether the value can be part of an unrelated word or number. It is then masked only where it stands alone.
-fn can_occur_by_chance(value: &str) -> bool {
+#[must_use]
+pub fn can_occur_by_chance(value: &str) -> bool {
     let consists_of = |class: fn(&u8) -> bool| value.as_bytes().iter().all(class);
     value.len() < 4 || value.len() < 12 && (consists_of(u8::is_ascii_lowercase) || consists_of(u8::is_ascii_digit))
 }

@@ -1,5 +1,6 @@
 //! Short and encoded secrets that a destination repeats are neither stored nor shown.
 
+use litepost_testkit::cli::Project;
 use litepost_testkit::until;
 
 use crate::daemon::{Daemon, log_of};
@@ -99,5 +100,51 @@ mod system {
                 assert!(!shown.contains("Zq") && !shown.contains("dTpwdw"), "{url}: {shown}");
             }
         }
+    }
+}
+
+/// The first error of `check` for a handler with `settings`, without the quoted line of the file.
+fn configuration_error(settings: &str, variables: &str) -> String {
+    let project = Project::with_config(&format!(
+        "[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.jobs]\ntype = 'handler'\n{settings}"
+    ));
+    project.write(".env", variables);
+    project.bad(1, &["check"]).lines().next().unwrap().to_owned()
+}
+
+#[test]
+fn a_variable_elsewhere_in_the_file_leaves_an_error_intact() {
+    let other_settings = [
+        "[app.shop.recurring.report]\ncron = '0 3 * * *'\ntopic = 't'\nenabled = '${WORD:-true}'",
+        "[app.shop.sink.other]\ntype = 'exec'\nconnection = { command = ['sh'], env = { A = '${WORD:-true}' } }",
+    ];
+    for mistake in ["connection.batch = 'yes'", "[app.shop.recurring.a]\ncron = '0 3 * * *'\ntopic = 't'\nenabled = 7"]
+    {
+        let settings = format!("connection.python = 'jobs:run'\n{mistake}");
+        let expected = configuration_error(&settings, "");
+        assert!(expected.contains("true or false"), "{expected}");
+
+        for other_setting in other_settings {
+            for variables in ["", "WORD=true", "WORD=false"] {
+                assert_eq!(configuration_error(&format!("{settings}\n{other_setting}"), variables), expected);
+            }
+        }
+    }
+}
+
+#[test]
+fn an_error_shows_no_secret_of_its_own_connection() {
+    for (settings, expected) in [
+        ("connection.python = '${SECRET}'", "${SECRET}"),
+        ("connection.python = '${UNSET:-${SECRET}}'", "${SECRET}"),
+        ("connection.python = '${UNSET:-hunter}'", "${UNSET:-***}"),
+        ("connection.python = '${cmd:echo hunter}'", "${cmd:echo ***}"),
+        ("connection.python = 'hunter'\nconnection.env.A = '${UNSET:-hunter}'", "${UNSET:-***}"),
+        ("connection.python = 'hunter'\nconnection.env.A = 'hunter'", "***"),
+        ("connection.batch = 'pg://u:hunter@${HOST}/d'", "pg://***@${HOST}/d"),
+    ] {
+        let error = configuration_error(settings, "SECRET=hunter\nHOST=jobs");
+        assert!(error.contains("app.shop.sink.jobs.connection."), "{error}");
+        assert!(error.ends_with(&format!("{expected:?}")) && !error.contains("hunter"), "{settings}: {error}");
     }
 }

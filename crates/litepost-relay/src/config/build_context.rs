@@ -8,8 +8,6 @@ use super::variables::VariableSources;
 pub(crate) struct BuildContext<'a> {
     /// Directory of the configuration file.
     pub(crate) folder: &'a Path,
-    /// Values that must not appear in messages, with their replacements.
-    pub(crate) masks: &'a [(String, String)],
     /// Ignore `connection`: its variables are not resolved.
     pub(crate) skip_connections: bool,
     /// The sources of the variables that handlers and writers get.

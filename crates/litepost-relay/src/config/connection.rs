@@ -7,11 +7,10 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 
 use super::build_context::BuildContext;
-use super::interpolate::mask;
 use super::keys::DeliveryKeys;
-use super::masked;
 use super::policy;
 use super::problem::{ConfigProblem, Span, quoted};
+use super::problem_masks::mask_connection_error;
 use super::reader::{TomlEntry, TomlValue, nearest, table_of};
 use super::rotation;
 use super::spec::{AppSpec, TargetSpec};
@@ -118,7 +117,7 @@ pub(crate) fn build(
         }
         Err(mut error) => {
             error.message = super::expressions::mask_error(&target.connection, &error.message);
-            problems.push(refused(&error, target, context.masks));
+            problems.push(refused(&error, target));
             None
         }
     }
@@ -259,9 +258,7 @@ fn place_of(entries: &[TomlEntry], key: &str) -> Option<Span> {
 }
 
 /// What a sink type said about the settings, at the key it named.
-pub(super) fn refused(error: &SinkConfigError, target: &TargetSpec, masks: &[(String, String)]) -> ConfigProblem {
-    let mut masks = masks.to_vec();
-    masked::literals(&target.connection, "target.connection", false, &mut masks);
+pub(super) fn refused(error: &SinkConfigError, target: &TargetSpec) -> ConfigProblem {
     let key = if error.key.is_empty() { target.path.clone() } else { format!("{}.{}", target.path, error.key) };
     let class = target.writer_class.as_ref().filter(|_| error.key == "writer_class");
     let span = class
@@ -269,7 +266,7 @@ pub(super) fn refused(error: &SinkConfigError, target: &TargetSpec, masks: &[(St
         .or_else(|| error.key.strip_prefix("connection.").and_then(|key| place_of(&target.connection, key)))
         .or_else(|| target.connection_span.clone())
         .or_else(|| target.span.clone());
-    ConfigProblem::error(&key, format!("{key}: {}", mask(&error.message, &masks))).at(span)
+    ConfigProblem::error(&key, format!("{key}: {}", mask_connection_error(&error.message, &target.connection))).at(span)
 }
 
 /// The target's own options for SQL destinations: only what somebody has said.

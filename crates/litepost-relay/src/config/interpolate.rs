@@ -163,18 +163,6 @@ fn variable(inner: &str, show: &str, resolver: &mut VariableResolver<'_>) -> Res
     }
 }
 
-/// Replaces resolved values in a message by the words of the file.
-pub(crate) fn mask(message: &str, masks: &[(String, String)]) -> String {
-    // The longest first: a password may contain a user's name.
-    let mut ordered: Vec<&(String, String)> = masks.iter().filter(|(value, _)| value.len() > 2).collect();
-    ordered.sort_by_key(|(value, _)| std::cmp::Reverse(value.len()));
-    ordered.into_iter().fold(message.to_owned(), |text, (value, shown)| {
-        // A library may have put it into quotes of its own.
-        let quoted = format!("{value:?}");
-        text.replace(value.as_str(), shown).replace(quoted.trim_matches('"'), shown)
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -209,11 +197,5 @@ mod tests {
         assert_eq!(resolve("${HOST").unwrap_err(), "a ${ is never closed");
         assert_eq!(resolve("${}").unwrap_err(), "${} is not a valid variable reference");
         assert_eq!(resolve("${A-B}").unwrap_err(), "${A-B} is not a valid variable reference");
-    }
-
-    #[test]
-    fn a_value_never_stands_in_a_message() {
-        let masks = vec![("hunter22".to_owned(), "${PASS}".to_owned()), ("hunt".to_owned(), "${USER}".to_owned())];
-        assert_eq!(mask("login as hunt:hunter22 failed", &masks), "login as ${USER}:${PASS} failed");
     }
 }

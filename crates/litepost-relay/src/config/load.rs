@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use super::admin::{self, AdminConfig};
 use super::files::OutboxFile;
-use super::interpolate::{VariableResolver, mask};
+use super::interpolate::VariableResolver;
 use super::problem::{ConfigError, ConfigProblem, ConfigSource, FINDINGS_MAX, Severity, folder_of};
 use super::reader::{self, TomlNode};
 use super::resolve::{self, App};
@@ -196,12 +196,12 @@ fn finish(
         if admin.as_ref().is_none_or(|admin| admin.freshness_ms.is_none()) {
             problems.extend(specs.iter().flat_map(super::traps::long_timeout_warnings));
         }
-        resolve::resolve(specs, &folder, masks, variables, purpose == LoadPurpose::Look, &mut problems)
+        resolve::resolve(specs, &folder, variables, purpose == LoadPurpose::Look, &mut problems)
     };
     problems.sort_by_key(|problem| problem.span.as_ref().map_or(usize::MAX, |span| span.start));
     few(&mut problems);
     for problem in &mut problems {
-        problem.message = mask(&problem.message, masks);
+        super::problem_masks::mask_problem(problem, root, masks);
     }
     if problems.iter().any(|problem| problem.severity == Severity::Error) {
         return Err(ConfigError::Invalid { source_file: source, problems });

@@ -30,6 +30,7 @@ mod policy;
 mod postgres;
 mod preview;
 mod problem;
+mod problem_masks;
 mod reader;
 mod receiver;
 mod recurring;

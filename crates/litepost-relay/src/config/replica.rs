@@ -170,7 +170,7 @@ pub(super) fn resolve(
             options: kinds::encode_options(database, &options, target),
             tables: std::collections::BTreeMap::new(),
         };
-        let report_error = |error| problems.push(connection::refused(&error, target, context.masks));
+        let report_error = |error| problems.push(connection::refused(&error, target));
         let (built_replication, base_factory) =
             kinds::build_replication(kind.name, &settings).map_err(report_error).ok()?;
 

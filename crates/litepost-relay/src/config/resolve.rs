@@ -116,7 +116,6 @@ impl std::fmt::Debug for App {
 pub(crate) fn resolve(
     mut specs: Vec<AppSpec>,
     folder: &Path,
-    masks: &[(String, String)],
     variables: &VariableSources,
     skip_connections: bool,
     problems: &mut Vec<ConfigProblem>,
@@ -142,7 +141,7 @@ pub(crate) fn resolve(
             }
         }
     }
-    let context = BuildContext { folder, masks, skip_connections, variables };
+    let context = BuildContext { folder, skip_connections, variables };
     let placed = apps_with_outbox_errors(problems);
     let apps: Vec<App> = specs.iter().filter_map(|spec| app(spec, &placed, &context, problems)).collect();
     super::postgres::check(&specs, problems);
