@@ -105,6 +105,7 @@ impl From<StoreError> for CommandError {
             | StoreError::NotADatabase { .. }
             | StoreError::DrainHeld { .. }
             | StoreError::NotMigrated
+            | StoreError::OutboxInOtherSchema { .. }
             | StoreError::SchemaOlder { .. }
             | StoreError::SchemaNewer { .. }
             | StoreError::ForeignObject { .. }

@@ -39,7 +39,7 @@ pub(crate) fn read_summary(
     });
     match result {
         Ok(aside) => Ok(Some(aside).filter(|aside| !aside.summary.is_empty())),
-        Err(StoreError::NotMigrated) => Ok(None),
+        Err(error) if error.is_not_migrated() => Ok(None),
         Err(error) => Err(file.failure(error)),
     }
 }

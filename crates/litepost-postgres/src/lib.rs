@@ -27,6 +27,7 @@ mod lanes;
 mod limits;
 mod lock;
 mod log;
+mod other_schemas;
 pub mod schema;
 mod sequencer;
 mod snapshot;

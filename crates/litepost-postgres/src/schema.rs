@@ -265,7 +265,7 @@ pub(crate) fn require_supported(db: &Db) -> Result<(), StoreError> {
     crate::visibility::require_all_rows_visible(db)?;
 
     let tx = db.begin_read_write(CHECKING)?;
-    let check_result = require_usable_state(inspect_schema(&tx)?).and_then(|()| require_own_producers(&tx));
+    let check_result = require_usable_state(&tx, inspect_schema(&tx)?).and_then(|()| require_own_producers(&tx));
     check_result.and(tx.commit())
 }
 
@@ -283,7 +283,7 @@ fn producer_version(db: &Db) -> Result<u32, StoreError> {
     let version = match inspect_schema(db)? {
         SchemaState::Newer(version) => version,
         SchemaState::Older(version) => return Ok(version),
-        state => return require_usable_state(state).map(|()| VERSION),
+        state => return require_usable_state(db, state).map(|()| VERSION),
     };
 
     // A newer schema records the oldest version whose producers it admits.
@@ -303,10 +303,10 @@ fn producer_version(db: &Db) -> Result<u32, StoreError> {
     missing.map_or(Ok(version), |name| Err(StoreError::SchemaDamaged { missing: name.to_owned() }))
 }
 
-fn require_usable_state(state: SchemaState) -> Result<(), StoreError> {
+fn require_usable_state(db: &Db, state: SchemaState) -> Result<(), StoreError> {
     match state {
         SchemaState::Current(_) | SchemaState::Older(_) => Ok(()),
-        SchemaState::Absent => Err(StoreError::NotMigrated),
+        SchemaState::Absent => Err(crate::other_schemas::absent_outbox_error(db)),
         SchemaState::Newer(found) => Err(StoreError::SchemaNewer { found, known: VERSION }),
         SchemaState::Foreign { object } => Err(StoreError::ForeignObject { object }),
         SchemaState::Damaged { missing } => Err(match missing.strip_prefix(STALE_LINK_PREFIX) {

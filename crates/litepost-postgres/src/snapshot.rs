@@ -47,7 +47,7 @@ impl StoreReader for PostgresReader {
 
         match schema::require_supported(db) {
             Ok(()) => Ok(Box::new(PostgresSnapshot::begin(db)?)),
-            Err(error) if error.is_transient() => Err(error),
+            Err(error) if error.is_transient() || matches!(error, StoreError::OutboxInOtherSchema { .. }) => Err(error),
             // A damaged schema is verified too. It may lack the table that `begin` locks.
             Err(_) => Ok(Box::new(PostgresSnapshot { tx: db.begin_read_only(DOING)? })),
         }

@@ -271,6 +271,12 @@ pub enum StoreError {
         /// The operation that failed.
         doing: &'static str,
     },
+    /// As [`StoreError::NotMigrated`], in a PostgreSQL database that has an outbox in another schema.
+    #[error("the database has no litepost tables in the URL's schema, but another schema has an outbox: {selectors}")]
+    OutboxInOtherSchema {
+        /// The URL parameters that select the other outboxes, such as `?schema=litepost`.
+        selectors: String,
+    },
 }
 
 impl StoreError {
@@ -287,6 +293,10 @@ impl StoreError {
                 "stop that process first; two daemons on one directory would deliver every event twice"
             }
             Self::NotMigrated => "run `litepost migrate`",
+            Self::OutboxInOtherSchema { .. } => {
+                "to use that outbox, add its parameter to litepost's database URL (with & if the URL has a ? already); \
+                 migrate only if you want a separate, empty outbox"
+            }
             Self::SchemaOlder { .. } => "stop the other litepost programs and run `litepost migrate`",
             Self::SchemaNewer { .. } => "upgrade litepost; the outbox cannot be downgraded",
             Self::ForeignObject { .. } => "rename that object, or use a separate database for litepost",
@@ -340,6 +350,11 @@ impl StoreError {
     /// The [hint](Self::hint) for an operation on `destination`, with that name in the commands that it suggests.
     pub fn hint_for(&self, destination: &str) -> String {
         Remedy::from_hint(self.hint()).map_or_else(|| self.hint().to_owned(), |remedy| remedy.hint_for(destination))
+    }
+
+    /// Whether the database, or its selected schema, has no litepost tables.
+    pub fn is_not_migrated(&self) -> bool {
+        matches!(self, Self::NotMigrated | Self::OutboxInOtherSchema { .. })
     }
 
     /// Whether the same call may succeed in a moment.

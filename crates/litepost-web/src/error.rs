@@ -86,6 +86,7 @@ impl From<StoreError> for ApiError {
             | StoreError::CopiedFile { .. }
             | StoreError::DrainHeld { .. }
             | StoreError::NotMigrated
+            | StoreError::OutboxInOtherSchema { .. }
             | StoreError::SchemaOlder { .. }
             | StoreError::SchemaNewer { .. } => StatusCode::CONFLICT,
             StoreError::BadSetting { .. } | StoreError::NotThere { .. } => StatusCode::BAD_REQUEST,

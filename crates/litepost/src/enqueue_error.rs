@@ -186,7 +186,10 @@ impl EnqueueError {
             Self::BadHeaders => "pass headers as name and value pairs",
             Self::Refused { .. } => "see docs/write-events/sql-contract.md for what each column accepts",
             Self::NoTransaction => "roll back and retry the whole business transaction",
-            Self::NotMigrated => "run `litepost migrate`, or litepost::schema::migrate",
+            Self::NotMigrated => {
+                "run `litepost migrate`, or litepost::schema::migrate; if the outbox is in another PostgreSQL schema, add \
+                 that to the connection's search_path instead"
+            }
             Self::CancelNotMigrated => "upgrade every relay, then run `litepost migrate`",
             Self::TooBig => "store the body elsewhere and send a reference to it",
             Self::DiskFull => "free disk space, then retry the whole business transaction",

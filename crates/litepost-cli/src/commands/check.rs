@@ -373,7 +373,9 @@ fn server_state(outbox: &OutboxLocation) -> &'static str {
     match outbox.store().read(|snapshot| Ok(snapshot.is_copy())) {
         Ok(false) => "ready",
         Ok(true) => "copied",
-        Err(litepost::StoreError::NotMigrated | litepost::StoreError::SchemaOlder { .. }) => "needs migrate",
+        Err(error) if error.is_not_migrated() || matches!(error, litepost::StoreError::SchemaOlder { .. }) => {
+            "needs migrate"
+        }
         Err(_) => "unreadable",
     }
 }

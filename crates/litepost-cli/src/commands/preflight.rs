@@ -92,6 +92,9 @@ fn check_schema(location: &OutboxLocation) -> PreflightRow {
                     | StoreError::SchemaOlder { .. }
                     | StoreError::SchemaDamaged { .. }),
                 ) => Ok((SchemaVerdict::NeedsMigration, format!("needs `litepost migrate`: {error}"))),
+                Err(error @ StoreError::OutboxInOtherSchema { .. }) => {
+                    Ok((SchemaVerdict::NeedsMigration, format!("{error}; {}", error.hint())))
+                }
                 Err(StoreError::Refused { message, way_out }) if way_out == StoreError::NotMigrated.hint() => {
                     Ok((SchemaVerdict::NeedsMigration, format!("needs `litepost migrate`: {message}")))
                 }

@@ -301,7 +301,9 @@ fn ready(path: &Path, may_be_missing: bool, waits: bool) -> Result<(), CommandEr
 /// Fails unless the relay can deliver from the outbox, or may wait for it.
 fn usable(path: &Path, looked: Result<(), StoreError>, waits: bool) -> Result<(), CommandError> {
     match looked {
-        Err(StoreError::Missing { .. } | StoreError::NotMigrated) if waits => Ok(()),
+        Err(StoreError::Missing { .. } | StoreError::NotMigrated | StoreError::OutboxInOtherSchema { .. }) if waits => {
+            Ok(())
+        }
         // A lock or a full disk passes; the relay tries again by itself.
         Err(error) if !error.is_transient() => Err(CommandError::from(error).about(path)),
         _ => Ok(()),

@@ -13,6 +13,7 @@ mod in_order;
 mod incidents;
 mod locked;
 mod moving;
+mod other_schemas;
 mod outcomes;
 mod recurring;
 mod relay;

@@ -3,7 +3,7 @@
 use litepost::{EnqueueError, NewEvent};
 use litepost_postgres::refusal;
 use litepost_relay::stores::PostgresOutbox;
-use litepost_store::StoreError;
+use litepost_store::{Store, StoreError};
 use tokio::runtime::{Builder, Runtime};
 use tokio_postgres::{Client, IsolationLevel};
 
@@ -22,10 +22,16 @@ pub(super) fn connect(outbox: &PostgresOutbox) -> Result<PostgresProducer, Comma
         .map_err(|error| CommandError::unexpected(format!("cannot start the async runtime: {error}"), "try again"))?;
 
     let client = runtime.block_on(outbox.connect());
-    Ok(PostgresProducer {
-        client: client.map_err(|reason| StoreError::Unavailable { doing: "connecting", reason })?,
-        runtime,
-    })
+    let client = client.map_err(|reason| StoreError::Unavailable { doing: "connecting", reason })?;
+
+    // A producer finds an outbox anywhere in its search path, so the store is asked only if there is none.
+    let is_missing = runtime.block_on(client.query_typed("SELECT WHERE to_regclass('litepost_outbox') IS NULL", &[]));
+    if is_missing.is_ok_and(|rows| !rows.is_empty())
+        && let Err(error @ StoreError::OutboxInOtherSchema { .. }) = (&outbox.store() as &dyn Store).read(|_| Ok(()))
+    {
+        return Err(error.into());
+    }
+    Ok(PostgresProducer { client, runtime })
 }
 
 impl Producer for PostgresProducer {

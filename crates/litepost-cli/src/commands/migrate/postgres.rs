@@ -4,7 +4,7 @@ use litepost::limits::ByteLimit;
 use litepost::schema::RepairReport;
 use litepost_postgres::{PostgresStore, SchemaState, schema};
 use litepost_relay::stores;
-use litepost_store::{Store as _, StoreError};
+use litepost_store::{Store, StoreError};
 
 use super::{MigrateOutput, PendingLimit};
 
@@ -16,6 +16,7 @@ pub(super) fn migrate(
 ) -> Result<MigrateOutput, StoreError> {
     let mut repair = RepairReport::default();
     match store.schema_state()? {
+        SchemaState::Absent => warn_of_other_outboxes(store),
         SchemaState::Damaged { missing } => repair.recreated.push(missing),
         SchemaState::Newer(version) => return Err(StoreError::SchemaNewer { found: version, known: schema::VERSION }),
         _ => {}
@@ -37,4 +38,15 @@ pub(super) fn migrate(
         changes: super::CaptureReport::default(),
         snapshots: Vec::new(),
     })
+}
+
+/// A second outbox may be intended. If it is not, it would look healthy while the application writes to the first.
+fn warn_of_other_outboxes(store: &PostgresStore) {
+    if let Err(StoreError::OutboxInOtherSchema { selectors }) = (store as &dyn Store).read(|_| Ok(())) {
+        crate::report::warning(
+            &format!("{}: creating a new outbox, although another schema has one: {selectors}", store.id()),
+            "if your application writes to that one, add its parameter to litepost's database URL (with & if the URL \
+             has a ? already)",
+        );
+    }
 }

@@ -32,7 +32,7 @@ pub(super) fn has_events(sources: &[SourceConfig], report: &RunReport) -> bool {
                 let status = file_status.destinations.iter().find(|status| status.destination == *destination.name);
                 status.map_or_else(|| !is_renamed(&destination.name), has_unserved_events)
             }),
-            Err(error) => !matches!(error, StoreError::Missing { .. } | StoreError::NotMigrated),
+            Err(error) => !matches!(error, StoreError::Missing { .. }) && !error.is_not_migrated(),
         }
     })
 }

@@ -24,7 +24,8 @@ pub(super) fn read_statuses(
             file.location.exists().then(|| file.read(|snapshot| recurring.outlook(Some(snapshot), now)));
         let status = match stored_status {
             // Without an outbox, the next occurrence follows from the schedule alone.
-            None | Some(Err(litepost::StoreError::NotMigrated)) => recurring.outlook(None, now),
+            None => recurring.outlook(None, now),
+            Some(Err(error)) if error.is_not_migrated() => recurring.outlook(None, now),
             Some(status) => status,
         };
         statuses.push(status.map_err(|error| file.failure(error))?);

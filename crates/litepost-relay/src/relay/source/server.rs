@@ -222,7 +222,7 @@ async fn watch_identity(
         match tokio::task::spawn_blocking(move || has_identity_changed()).await {
             Ok(Ok(true)) => break,
             // The outbox was dropped.
-            Ok(Err(StoreError::NotMigrated)) => {
+            Ok(Err(error)) if error.is_not_migrated() => {
                 replaced_token.cancel();
                 break;
             }

@@ -200,12 +200,14 @@ impl SourceTask {
     pub(super) fn handle_open_error(&mut self, error: &StoreError, logged_error: &mut String) {
         const WAITING: &str = "waiting for the database and its litepost tables to be created";
 
-        let is_not_created_yet = matches!(error, StoreError::Missing { .. } | StoreError::NotMigrated);
+        let is_not_created_yet = matches!(error, StoreError::Missing { .. }) || error.is_not_migrated();
         if is_not_created_yet {
             start_from_earliest(&mut self.destinations);
         }
 
-        let reason = if is_not_created_yet { WAITING.to_owned() } else { explain(error) };
+        // An outbox that appears in another schema during the wait is logged too.
+        let is_plain_wait = matches!(error, StoreError::Missing { .. } | StoreError::NotMigrated);
+        let reason = if is_plain_wait { WAITING.to_owned() } else { explain(error) };
         let is_expected = self.config.may_be_missing && matches!(error, StoreError::Missing { .. });
         if *logged_error == reason || is_expected {
             return;
