@@ -65,6 +65,8 @@ fn run() -> ExitCode {
     // Two TLS providers in one process make rustls panic, so ours is named before anything opens a connection; another
     // one cannot be there yet.
     let _ = rustls::crypto::ring::default_provider().install_default();
+    #[cfg(feature = "postgres")]
+    litepost_postgres::name_other_outboxes();
     let parser = help::command();
     let repeated_options = RepeatedOptions::find(&parser);
     let parsed = parser.try_get_matches().inspect(|matches| {

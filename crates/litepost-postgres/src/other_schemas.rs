@@ -2,7 +2,9 @@
 //!
 //! Invariant: each parameter that is shown selects its schema when it is added to the URL.
 
-use litepost_store::StoreError;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use litepost_store::{StoreError, quote};
 
 use crate::db::{Db, RowColumns as _};
 
@@ -14,8 +16,20 @@ const OTHER_OUTBOXES_SQL: &str = "SELECT nspname::text, has_schema_privilege(n.o
     FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
     WHERE relname = 'litepost_schema' AND nspname IS DISTINCT FROM current_schema() ORDER BY 2 DESC, 1";
 
+static NAMES_OTHER_OUTBOXES: AtomicBool = AtomicBool::new(false);
+
+/// Makes this process report [`StoreError::OutboxInOtherSchema`]. Only the CLI asks for that, because a program with a schema
+/// per tenant may match [`StoreError::NotMigrated`] to create a new tenant's outbox.
+pub fn name_other_outboxes() {
+    NAMES_OTHER_OUTBOXES.store(true, Ordering::Relaxed);
+}
+
 /// The error for a schema without litepost's tables.
 pub(crate) fn absent_outbox_error(db: &Db) -> StoreError {
+    if !NAMES_OTHER_OUTBOXES.load(Ordering::Relaxed) {
+        return StoreError::NotMigrated;
+    }
+
     match describe_other_outboxes(db) {
         Ok(selectors) if selectors.is_empty() => StoreError::NotMigrated,
         Ok(selectors) => StoreError::OutboxInOtherSchema { selectors },
@@ -43,10 +57,5 @@ fn url_parameter(schema: &str) -> String {
     if schema == "public" {
         return "?options=-csearch_path%3Dpublic".to_owned();
     }
-
-    let encode = |byte: u8| match byte {
-        b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'_' | b'-' => char::from(byte).to_string(),
-        _ => format!("%{byte:02X}"),
-    };
-    format!("?schema={}", schema.bytes().map(encode).collect::<String>())
+    format!("?schema={}", quote::url_value(schema))
 }

@@ -271,7 +271,8 @@ pub enum StoreError {
         /// The operation that failed.
         doing: &'static str,
     },
-    /// As [`StoreError::NotMigrated`], in a PostgreSQL database that has an outbox in another schema.
+    /// As [`StoreError::NotMigrated`], in a PostgreSQL database that has an outbox in another schema. Only the CLI gets it.
+    #[doc(hidden)]
     #[error("the database has no litepost tables in the URL's schema, but another schema has an outbox: {selectors}")]
     OutboxInOtherSchema {
         /// The URL parameters that select the other outboxes, such as `?schema=litepost`.
@@ -353,6 +354,7 @@ impl StoreError {
     }
 
     /// Whether the database, or its selected schema, has no litepost tables.
+    #[doc(hidden)]
     pub fn is_not_migrated(&self) -> bool {
         matches!(self, Self::NotMigrated | Self::OutboxInOtherSchema { .. })
     }

@@ -1,9 +1,20 @@
-//! Names and text inside SQL that litepost generates.
+//! Names and text inside the SQL and URLs that litepost generates.
 
 /// `name` as an identifier of SQLite or PostgreSQL.
 #[must_use]
 pub fn identifier(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
+}
+
+/// `text` as the value of a URL's parameter.
+#[doc(hidden)]
+#[must_use]
+pub fn url_value(text: &str) -> String {
+    let encode = |byte: u8| match byte {
+        b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'_' | b'-' => char::from(byte).to_string(),
+        _ => format!("%{byte:02X}"),
+    };
+    text.bytes().map(encode).collect()
 }
 
 /// `text` as a string literal in which a backslash has no meaning, as in SQLite.

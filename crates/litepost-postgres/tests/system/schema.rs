@@ -10,6 +10,14 @@ use crate::session::{Session, events, eventually};
 use crate::support::{Outbox, connect};
 
 #[test]
+fn a_new_tenants_schema_is_not_migrated_whatever_the_others_have() {
+    let server = Postgres::start_with(&["fsync=off"]);
+    server.psql(&format!("CREATE SCHEMA other; SET search_path = other; {}", litepost_postgres::schema::ddl()));
+    let store = PostgresStore::new("test", connect(&server.url()));
+    assert!(matches!(store.log().err(), Some(StoreError::NotMigrated)));
+}
+
+#[test]
 fn concurrent_migrations_through_a_pooler_install_once_and_repair() {
     let server = Postgres::start_pooled();
     let store = PostgresStore::new("test", connect(&server.url()));

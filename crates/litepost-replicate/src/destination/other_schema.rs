@@ -46,7 +46,7 @@ pub(super) fn find_note(session: &mut dyn TargetSession, layouts: &ReplicaLayout
         format!(
             "the schema {schema} has {match_count} of the {created_count} tables that litepost creates in public, and gets \
              no rows; if the application uses that schema, replicate to the URL with ?schema={} instead",
-            litepost_connect::uri::reference(&schema).replace('&', "%26")
+            litepost_store::quote::url_value(&schema)
         )
     }))
 }
