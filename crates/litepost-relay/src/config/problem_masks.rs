@@ -73,7 +73,9 @@ fn collect_concerned_substitutions(
 
     match &node.value {
         TomlValue::Array(items) => {
-            items.iter().for_each(|item| collect_concerned_substitutions(item, path, key, problem, masks));
+            for item in items {
+                collect_concerned_substitutions(item, path, key, problem, masks);
+            }
         }
         TomlValue::Table(entries) => {
             for (name, child) in entries.iter().filter_map(|entry| Some((&entry.key, entry.node.as_ref()?))) {
