@@ -203,3 +203,18 @@ fn events_that_no_relay_has_seen_keep_the_cutover_unfinished() {
     has(&answer.stderr, &["2 events for destinations that no relay has started"]);
     assert!(answer.code == 1 && !shop.is_shown_as_finished(), "{answer:#?}");
 }
+
+#[test]
+fn a_cutover_that_is_repeated_with_another_url_fills_that_target() {
+    let server = postgres();
+    let shop = MovingShop::replicated(&server, "wrong");
+    assert_eq!(shop.replicate(&["--cutover"]).code, 0);
+
+    server.psql("CREATE SCHEMA intended");
+    let name = shop
+        .project
+        .column::<String>("app.db", "SELECT destination FROM litepost_cursor WHERE destination GLOB 'replica.*'");
+    let url = shop.url.replace("=wrong", "=intended");
+    shop.project.good(&["replicate", "app.db", &url, "--name", &name[0], "--cutover"]);
+    assert_eq!(server.psql("INSERT INTO intended.orders (total) VALUES (0) RETURNING id"), "4");
+}

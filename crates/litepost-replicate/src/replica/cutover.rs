@@ -15,6 +15,9 @@ use super::{Replication, capture, fence, history, key_index, lease, omissions, v
 use crate::destination::{CutoverReport, TargetPlan};
 use crate::{Error, changes};
 
+const GOING_BACK_ADVICE: &str =
+    "; first undo this cutover, as in \"Going back\" in docs/replicate-tables/sqlite-to-postgresql.md";
+
 /// What a cutover does about the target's rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TargetRows {
@@ -153,7 +156,8 @@ impl Replication {
             self.require_unchanged(source, &state, "stop the application, and run the cutover again")?;
         }
 
-        let other_schema_note = target.other_schema_note()?;
+        let undo_step = if dry_run { "" } else { GOING_BACK_ADVICE };
+        let other_schema_note = target.other_schema_note()?.map(|note| note + undo_step);
         let omitted_objects = omissions::describe_omitted_objects(source, &self.options, shape.schema.tables())?;
         let inboxes = omissions::find_inbox_tables(source)?;
         let mut report = target.cutover(&shape.schema.sequences(source)?, dry_run)?;

@@ -144,7 +144,7 @@ fn cut_over_with_outbox(
     replica: &ConfiguredReplica,
     was_fenced: bool,
 ) -> Result<CutoverOutput, CommandError> {
-    use litepost_relay::replica::{ReplicaSummary, summaries};
+    use litepost_relay::replica::summaries;
     use litepost_relay::stores::OutboxLocation;
 
     use super::outbox::{self, OutboxMove, OutboxPlan};
@@ -155,13 +155,11 @@ fn cut_over_with_outbox(
     match OutboxMove::plan(source, replication_of(replica)?.target())? {
         OutboxPlan::NothingToMove => cut_over_tables(command, replica),
         OutboxPlan::Move(outbox_move) => {
-            // Once the outbox has moved, a finished cutover has nothing to repeat, and nor has a removed replica.
-            let has_work_left = |summary: &ReplicaSummary| {
-                *summary.progress.destination == *replica.name
-                    && (summary.is_cutover_unfinished || !summary.is_cut_over)
-            };
-            let are_tables_done =
-                outbox_move.is_closed && !command.keep_target && !summaries(source)?.iter().any(has_work_left);
+            // Once the outbox has arrived in this target, a finished cutover has no tables left. Nor has a removed replica.
+            let summary = summaries(source)?.into_iter().find(|summary| *summary.progress.destination == *replica.name);
+            let are_tables_done = summary.map_or(outbox_move.is_closed, |summary| {
+                outbox_move.has_arrived && summary.is_cut_over && !summary.is_cutover_unfinished
+            }) && !command.keep_target;
             let output = if are_tables_done { CutoverOutput::default() } else { cut_over_tables(command, replica)? };
 
             if !command.dry_run {

@@ -43,8 +43,10 @@ pub(super) struct OutboxMove<'a> {
     origin: String,
     /// The application's newest event before the tables caught up.
     newest_seq: Option<Seq>,
-    /// Whether an earlier run has closed the source, and so has finished with the tables.
+    /// Whether an earlier run has closed the source.
     pub(super) is_closed: bool,
+    /// Whether the target has committed that run's move.
+    pub(super) has_arrived: bool,
 }
 
 impl<'a> OutboxMove<'a> {
@@ -86,7 +88,14 @@ impl<'a> OutboxMove<'a> {
         export::each_row(&source_connection, &excluded_destinations, &mut |table, row| {
             OutboxImport::check(table, &row)
         })?;
-        Ok(OutboxPlan::Move(Self { source, target, origin: identity.origin, newest_seq, is_closed }))
+        Ok(OutboxPlan::Move(Self {
+            source,
+            target,
+            origin: identity.origin,
+            newest_seq,
+            is_closed,
+            has_arrived: has_imported,
+        }))
     }
 
     /// Pauses the destinations, so that their relays save their progress, and moves the outbox. After a failure that leaves the
