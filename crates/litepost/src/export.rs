@@ -39,11 +39,22 @@ pub fn is_closed(connection: &Connection) -> Result<bool, StoreError> {
 
 /// Fails if the outbox was closed by a move.
 pub fn require_open(connection: &Connection) -> Result<(), StoreError> {
-    if is_closed(connection)? {
-        let message = "this outbox has moved to PostgreSQL".into();
-        return Err(StoreError::Refused { message, way_out: "set `database` to the URL that the cutover was given" });
+    if !is_closed(connection)? {
+        return Ok(());
     }
-    Ok(())
+
+    // The file is closed before PostgreSQL commits its events. A finished cutover has the record `true`.
+    let sql = "SELECT EXISTS (SELECT 1 FROM main.litepost_meta WHERE instr(name, ?1) = 1 AND value <> 'true')";
+    let is_unfinished = connection.query_row(sql, [meta::replica_fence("")], |row| row.get(0)).doing(DOING)?;
+    let (message, way_out) = if is_unfinished {
+        (
+            "an unfinished cutover has closed this outbox, and PostgreSQL may not have its events yet",
+            "unless the cutover is still running, repeat it before you start the application or a relay on PostgreSQL",
+        )
+    } else {
+        ("this outbox has moved to PostgreSQL", "set `database` to the URL that the cutover was given")
+    };
+    Err(StoreError::Refused { message: message.into(), way_out })
 }
 
 /// Whether an application has ever written an event to the outbox.

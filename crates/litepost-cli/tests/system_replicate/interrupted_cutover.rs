@@ -148,6 +148,7 @@ fn kill_after_each_step(writes: TargetWrites) {
         assert!(!shop.is_shown_as_finished());
         let doctor = shop.project.litepost(&["doctor", "--database", "app.db"]);
         assert!(doctor.code == 1 && doctor.says("the target is not ready"), "{doctor:#?}");
+        assert!(!doctor.says("has moved"), "{doctor:#?}");
 
         shop.write_to_target(writes);
         let has_moved_outbox = shop.follow_hints();
