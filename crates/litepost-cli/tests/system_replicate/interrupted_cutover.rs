@@ -155,6 +155,9 @@ fn kill_after_each_step(writes: TargetWrites) {
         let was_outbox_occupied = writes == TargetWrites::RowsAndEvents && *step != Failpoint::CutoverAfterMove;
         assert_eq!(has_moved_outbox, !was_outbox_occupied);
 
+        let late_event = "INSERT INTO litepost_outbox (topic, payload) VALUES ('orders', 'late')";
+        assert!(shop.project.database("app.db").execute_batch(late_event).is_err());
+
         shop.target_sql("INSERT INTO orders (total) VALUES (0); INSERT INTO notes VALUES ('new')");
         let expected_orders = if writes == TargetWrites::Nothing { "1|10 2|20 3|30 4|0" } else { "1|11 3|30 7|70 8|0" };
         assert_eq!(shop.target_sql("SELECT * FROM orders ORDER BY id").replace('\n', " "), expected_orders);

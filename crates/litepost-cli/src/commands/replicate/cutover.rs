@@ -145,7 +145,6 @@ fn cut_over_with_outbox(
     was_fenced: bool,
 ) -> Result<CutoverOutput, CommandError> {
     use litepost_relay::replica::summaries;
-    use litepost_relay::stores::OutboxLocation;
 
     use super::outbox::{self, OutboxMove, OutboxPlan};
 
@@ -174,13 +173,7 @@ fn cut_over_with_outbox(
         }
         OutboxPlan::TargetOccupied(_) => {
             let output = cut_over_tables(command, replica)?;
-            if !command.dry_run {
-                outbox::abandon_move(source)?;
-            }
-
-            let undelivered = crate::store::read(&OutboxLocation::File(source.clone()), |snapshot| {
-                outbox::count_undelivered(snapshot, &replica_names)
-            })?;
+            let undelivered = outbox::leave_behind(source, &replica_names, command.dry_run)?;
             let remaining_outbox = Some(RemainingOutbox { database: source.display().to_string(), undelivered });
             Ok(CutoverOutput { remaining_outbox, ..output })
         }

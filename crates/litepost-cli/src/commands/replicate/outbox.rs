@@ -169,18 +169,35 @@ pub(super) fn occupied_after_fence_error(refusal: &StoreError) -> CommandError {
     )
 }
 
-/// Undoes what an interrupted move has done to the source, so that a relay can deliver its remaining events.
-pub(super) fn abandon_move(source: &Path) -> Result<(), StoreError> {
-    OutboxExport::begin(&mut connection::open(source, AccessMode::ReadWrite)?)?.abandon()?;
-    resume_destinations(source)
+/// Leaves the outbox in SQLite, and returns the number of its undelivered events by destination. While there are any, this
+/// undoes what an interrupted move has done, so that a relay can deliver them. Otherwise it closes the outbox, so that a
+/// forgotten producer fails.
+pub(super) fn leave_behind(
+    source: &Path,
+    replica_names: &[String],
+    dry_run: bool,
+) -> Result<BTreeMap<String, i64>, CommandError> {
+    let count =
+        || store::read(&OutboxLocation::File(source.into()), |snapshot| count_undelivered(snapshot, replica_names));
+    if dry_run {
+        return count();
+    }
+
+    let mut source_connection = connection::open(source, AccessMode::ReadWrite)?;
+    let export = OutboxExport::begin(&mut source_connection)?;
+    let undelivered = count()?;
+    if undelivered.is_empty() {
+        export.close()?;
+    } else {
+        export.abandon()?;
+        resume_destinations(source)?;
+    }
+    Ok(undelivered)
 }
 
 /// The number of pending, scheduled and blocked events of each destination that has some, except the replicas. Skipped and
 /// cancelled events do not count. If no relay has registered a destination yet, the events count under an empty name.
-pub(super) fn count_undelivered(
-    snapshot: &dyn Snapshot,
-    replica_names: &[String],
-) -> Result<BTreeMap<String, i64>, StoreError> {
+fn count_undelivered(snapshot: &dyn Snapshot, replica_names: &[String]) -> Result<BTreeMap<String, i64>, StoreError> {
     let mut destinations = operations::destinations(snapshot)?;
     destinations.retain(|name| !replica_names.contains(name));
     if destinations.is_empty() {
