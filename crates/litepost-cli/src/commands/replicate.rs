@@ -22,6 +22,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
+use litepost_core::UnavailableKind;
 use litepost_relay::config::ConfiguredReplica;
 use litepost_replicate::{Error, Replication, TimeZones};
 use serde::Serialize;
@@ -334,6 +335,10 @@ impl From<Error> for CommandError {
         let hint = error.hint().to_owned();
         match error {
             Error::Store(error) => error.into(),
+            Error::Target(outage) if outage.kind == UnavailableKind::Busy => Self::user(
+                message,
+                "repeat the command; if that fails too, stop the other process that uses the target",
+            ),
             Error::Target(_) if hint.is_empty() => Self::user(message, "check the target's address, login and state"),
             Error::Source(_) => Self::unexpected(message, "run `litepost doctor` to check the database"),
             _ => Self::user(message, hint),

@@ -267,7 +267,7 @@ fn describe_cutover(row: &StatusRow) -> Option<HealthFinding> {
     }
     if row.cut_over {
         let database = &row.outboxes.first()?.database;
-        let next_step = "delete the replica's service or configuration";
+        let next_step = "delete the replica's service or configuration; but if an earlier release's cutover was interrupted, repeat it first";
         let summary = format!("the replica was cut over, so its tables in {database} are read-only");
         let mut finding = HealthFinding::warning("cut_over", summary, next_step.into());
         finding.severity = Severity::Notice;
@@ -275,7 +275,7 @@ fn describe_cutover(row: &StatusRow) -> Option<HealthFinding> {
     }
 
     let database = &row.outboxes.iter().find(|outbox| outbox.moved)?.database;
-    let next_step = "set `database` to the URL that the cutover was given";
+    let next_step = "set `database` to the URL that the cutover was given; but if an earlier release's cutover was interrupted, repeat it first";
     Some(HealthFinding::warning("moved", format!("the outbox in {database} has moved to PostgreSQL"), next_step.into()))
 }
 

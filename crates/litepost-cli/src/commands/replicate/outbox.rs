@@ -164,8 +164,8 @@ impl<'a> OutboxMove<'a> {
 pub(super) fn occupied_after_fence_error(refusal: &StoreError) -> CommandError {
     CommandError::user(
         format!("the cutover cannot move the outbox, because {refusal}"),
-        "if only a relay has started there, stop it and repeat the command; if the application has written events there, \
-         finish with --cutover --keep-target",
+        "if the application has written events there, finish with --cutover --keep-target; if only a relay has started \
+         there, stop it and repeat the command; a relay that was killed must first be started and stopped again",
     )
 }
 

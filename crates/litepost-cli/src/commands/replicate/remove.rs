@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use litepost::connection::{self, AccessMode};
 use litepost::location::{PathPattern, real};
 use litepost_relay::config::LoadPurpose;
 use litepost_relay::replica;
@@ -140,6 +141,14 @@ fn warn_of_consequences(removal: &RemovalReport, dry_run: bool) {
     if removal.was_cut_over {
         let verb = if dry_run { "would accept" } else { "accepts" };
         report::say(&format!("note: {database} {verb} writes again, and the target will not get them"));
+        let is_outbox_closed = connection::open(&removal.database, AccessMode::ReadOnly)
+            .and_then(|source| litepost::export::is_closed(&source));
+        if is_outbox_closed.unwrap_or(false) {
+            report::warning(
+                &format!("the outbox in {database} still refuses events, because the cutover has closed it"),
+                "see \"Going back\" in docs/replicate-tables/sqlite-to-postgresql.md",
+            );
+        }
         // Nothing keeps `--overwrite` from deleting the target's newer rows any more.
         replicas::warn_of_lifted_fence(&removal.name);
     }
