@@ -40,7 +40,7 @@ fn commands_name_the_other_outbox_and_migrate_proceeds() {
         "pause shop.file",
         "prune",
     ] {
-        let answer = project.litepost(&Vec::from_iter(command.split(' ')));
+        let answer = project.litepost(&command.split(' ').collect::<Vec<_>>());
         assert!(answer.code == 1 && answer.says("?schema=litepost"), "{command}: {answer:#?}");
         assert!(!answer.says("`litepost migrate"), "{command}: {answer:#?}");
     }

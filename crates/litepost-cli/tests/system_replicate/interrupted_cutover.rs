@@ -101,7 +101,7 @@ impl<'a> MovingShop<'a> {
     fn is_shown_as_finished(&self) -> bool {
         let status = self.project.litepost(&["status"]);
         let is_finished = status.says("was cut over");
-        assert_ne!(is_finished, status.says("the target is not ready"), "{status:#?}");
+        assert_ne!(is_finished, status.says("the target is not ready"), "{}: {status:#?}", self.schema);
         assert!(is_finished || !status.says("has moved"), "{status:#?}");
         is_finished
     }
@@ -140,27 +140,26 @@ fn kill_after_each_step(writes: TargetWrites) {
     let server = postgres();
     let steps = Failpoint::ALL.iter().filter(|point| point.name().starts_with("cutover."));
 
-    for (index, step) in steps.enumerate() {
-        println!("killed at {}", step.name());
-        let shop = MovingShop::replicated(&server, &format!("shop_{index}"));
+    for step in steps {
+        let shop = MovingShop::replicated(&server, &step.name().replace(['.', '-'], "_"));
         shop.kill_cutover_at(*step);
 
         assert!(!shop.is_shown_as_finished());
         let doctor = shop.project.litepost(&["doctor", "--database", "app.db"]);
-        assert!(doctor.code == 1 && doctor.says("the target is not ready"), "{doctor:#?}");
-        assert!(!doctor.says("has moved"), "{doctor:#?}");
+        assert!(doctor.code == 1 && doctor.says("the target is not ready"), "{step:?}: {doctor:#?}");
+        assert!(!doctor.says("has moved"), "{step:?}: {doctor:#?}");
 
         shop.write_to_target(writes);
         let has_moved_outbox = shop.follow_hints();
         let was_outbox_occupied = writes == TargetWrites::RowsAndEvents && *step != Failpoint::CutoverAfterMove;
-        assert_eq!(has_moved_outbox, !was_outbox_occupied);
+        assert_eq!(has_moved_outbox, !was_outbox_occupied, "{step:?}");
 
         let late_event = "INSERT INTO litepost_outbox (topic, payload) VALUES ('orders', 'late')";
         assert!(shop.project.database("app.db").execute_batch(late_event).is_err());
 
         shop.target_sql("INSERT INTO orders (total) VALUES (0); INSERT INTO notes VALUES ('new')");
         let expected_orders = if writes == TargetWrites::Nothing { "1|10 2|20 3|30 4|0" } else { "1|11 3|30 7|70 8|0" };
-        assert_eq!(shop.target_sql("SELECT * FROM orders ORDER BY id").replace('\n', " "), expected_orders);
+        assert_eq!(shop.target_sql("SELECT * FROM orders ORDER BY id").replace('\n', " "), expected_orders, "{step:?}");
         assert_eq!(
             shop.target_sql("SELECT * FROM notes UNION ALL SELECT message_id FROM litepost_inbox"),
             "kept\nnew\nseen"
@@ -171,7 +170,7 @@ fn kill_after_each_step(writes: TargetWrites) {
         let payloads: Vec<_> =
             shop.project.json_lines("events.jsonl").iter().map(|event| event["payload"].clone()).collect();
         let event_count = if writes == TargetWrites::RowsAndEvents { 3 } else { 2 };
-        assert_eq!(payloads, ["delivered", "pending", "new"][..event_count]);
+        assert_eq!(payloads, ["delivered", "pending", "new"][..event_count], "{step:?}");
 
         // The scheduled event has either moved, or was skipped as the hint advised.
         let scheduled_in_target = shop.target_sql("SELECT count(*) FROM litepost_blocked WHERE state = 'scheduled'");
