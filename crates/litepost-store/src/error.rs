@@ -295,8 +295,8 @@ impl StoreError {
             }
             Self::NotMigrated => "run `litepost migrate`",
             Self::OutboxInOtherSchema { .. } => {
-                "to use that outbox, add its parameter to litepost's database URL (with & if the URL has a ? already); \
-                 migrate only if you want a separate, empty outbox"
+                "to use that outbox, append its parameter to `database` in litepost's configuration (with & if the URL has a ? \
+                 already), and not to a variable that the application shares; migrate only if you want a separate, empty outbox"
             }
             Self::SchemaOlder { .. } => "stop the other litepost programs and run `litepost migrate`",
             Self::SchemaNewer { .. } => "upgrade litepost; the outbox cannot be downgraded",

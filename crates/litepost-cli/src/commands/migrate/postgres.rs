@@ -45,8 +45,8 @@ fn warn_of_other_outboxes(store: &PostgresStore) {
     if let Err(StoreError::OutboxInOtherSchema { selectors }) = (store as &dyn Store).read(|_| Ok(())) {
         crate::report::warning(
             &format!("{}: creating a new outbox, although another schema has one: {selectors}", store.id()),
-            "if your application writes to that one, add its parameter to litepost's database URL (with & if the URL \
-             has a ? already)",
+            "if your application writes to that one, append its parameter to `database` in litepost's configuration (with & \
+             if the URL has a ? already), and not to a variable that the application shares",
         );
     }
 }
