@@ -28,7 +28,7 @@ const DRIVER_OPTIONS: [&str; 9] = [
     "keepalives_retries",
 ];
 /// Options without effect here: libpq's, then those that hosting consoles add for other client libraries.
-const IGNORED_OPTIONS: [&str; 13] = [
+const IGNORED_OPTIONS: [&str; 14] = [
     "client_encoding",
     "sslcompression",
     "krbsrvname",
@@ -39,6 +39,7 @@ const IGNORED_OPTIONS: [&str; 13] = [
     "pool_timeout",
     "pool_mode",
     "statement_cache_size",
+    "prepared_statement_cache_size",
     "supa",
     "workaround",
     "uselibpqcompat",
