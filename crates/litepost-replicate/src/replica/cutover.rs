@@ -42,6 +42,10 @@ impl Replication {
     /// As [`Replication::cutover`], but leaves the cutover unfinished, for a caller that has further steps.
     #[doc(hidden)]
     pub fn cut_over_tables(&self, rows: TargetRows, dry_run: bool) -> Result<CutoverReport, Error> {
+        lease::retry_beside_relay(self, || self.try_cut_over_tables(rows, dry_run))
+    }
+
+    fn try_cut_over_tables(&self, rows: TargetRows, dry_run: bool) -> Result<CutoverReport, Error> {
         if self.shared_source.is_some() {
             return Err(Error::Refused {
                 message: "tables that many sources share cannot be cut over".to_owned(),

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use litepost::connection::{self, AccessMode};
 use litepost_core::{Millis, UnavailableKind};
 use litepost_store::clock;
 use rusqlite::{Connection, OptionalExtension as _};
@@ -13,6 +14,9 @@ use crate::Error;
 use crate::destination::ReplicaTarget;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_ATTEMPTS: u32 = 3;
+/// Lets a relay record that it works again.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The token that a target is shown. Lease tokens start again when a destination is forgotten; its generation does not.
 pub(super) fn fencing_token(generation: i64, lease_token: i64) -> i64 {
@@ -47,6 +51,30 @@ pub(super) fn catch_up(replication: &Replication, source: &Connection) -> Result
         }
         std::thread::sleep(POLL_INTERVAL);
     }
+}
+
+/// Runs `work`, and again if it has lost a race with a relay. A relay that has just failed does not count as working, but
+/// takes the target back at its next attempt.
+pub(super) fn retry_beside_relay<T>(
+    replication: &Replication,
+    work: impl Fn() -> Result<T, Error>,
+) -> Result<T, Error> {
+    let has_relay = || -> Result<bool, Error> {
+        let sql = "SELECT 1 FROM main.litepost_cursor WHERE destination = ?1 AND coalesce(owner, holder) IS NOT NULL";
+        let source = connection::open(&replication.database, AccessMode::ReadOnly)?;
+        Ok(source.prepare(sql)?.exists([&replication.destination])?)
+    };
+
+    for _ in 1..MAX_ATTEMPTS {
+        match work() {
+            Err(Error::Target(outage)) if outage.kind == UnavailableKind::Busy && has_relay()? => {
+                replication.note(&format!("{}; trying again", outage.message));
+                std::thread::sleep(RETRY_DELAY);
+            }
+            result => return result,
+        }
+    }
+    work()
 }
 
 /// Waits while a running relay brings the target up to the present end of the source's log. Returns whether the target
