@@ -218,6 +218,7 @@ fn a_cutover_that_is_repeated_with_another_url_fills_that_target() {
         .project
         .column::<String>("app.db", "SELECT destination FROM litepost_cursor WHERE destination GLOB 'replica.*'");
     let url = shop.url.replace("=wrong", "=intended");
-    shop.project.good(&["replicate", "app.db", &url, "--name", &name[0], "--cutover"]);
+    let output = shop.project.good(&["replicate", "app.db", &url, "--name", &name[0], "--cutover"]);
+    has(&output, &["a relay there would deliver them too"]);
     assert_eq!(server.psql("INSERT INTO intended.orders (total) VALUES (0) RETURNING id"), "4");
 }

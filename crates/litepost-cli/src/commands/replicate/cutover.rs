@@ -18,6 +18,10 @@ use crate::{hints, report};
 const MANUAL_INBOX_COPY_HINT: &str =
     "copy its rows to an inbox in the target, or a consumer repeats messages that it has handled";
 
+#[cfg(feature = "postgres")]
+const SECOND_MOVE_NOTE: &str = "an earlier cutover has closed this outbox; if it moved the events to another database or \
+    schema, a relay there would deliver them too";
+
 /// What a cutover did, or would do.
 #[derive(Default, Serialize)]
 struct CutoverOutput {
@@ -156,10 +160,16 @@ fn cut_over_with_outbox(
         OutboxPlan::Move(outbox_move) => {
             // Once the outbox has arrived in this target, a finished cutover has no tables left. Nor has a removed replica.
             let summary = summaries(source)?.into_iter().find(|summary| *summary.progress.destination == *replica.name);
-            let are_tables_done = summary.map_or(outbox_move.is_closed, |summary| {
-                outbox_move.has_arrived && summary.is_cut_over && !summary.is_cutover_unfinished
-            }) && !command.keep_target;
-            let output = if are_tables_done { CutoverOutput::default() } else { cut_over_tables(command, replica)? };
+            let is_unfinished = summary.as_ref().is_some_and(|summary| summary.is_cutover_unfinished);
+            let is_finished_here = summary.map_or(outbox_move.is_closed, |summary| {
+                outbox_move.has_arrived && summary.is_cut_over && !is_unfinished
+            });
+            let are_tables_done = is_finished_here && !command.keep_target;
+            let mut output =
+                if are_tables_done { CutoverOutput::default() } else { cut_over_tables(command, replica)? };
+            if outbox_move.is_closed && !outbox_move.has_arrived && !is_unfinished {
+                output.notes.push(SECOND_MOVE_NOTE.to_owned());
+            }
 
             if !command.dry_run {
                 outbox_move.run(&replica_names)?;
