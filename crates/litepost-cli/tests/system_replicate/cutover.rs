@@ -181,6 +181,22 @@ fn a_table_that_must_be_copied_again_is_not_a_difference() {
     replicate(&place, 0, &["--verify"]);
 }
 
+#[test]
+fn a_lost_race_for_the_target_is_retried_only_beside_a_relay() {
+    let place = site(SHOP);
+    replicate(&place, 0, &["--until-idle"]);
+    // To the cutover, this looks as if another process had always written first.
+    execute(&place, "copy.db", "CREATE TRIGGER rival BEFORE UPDATE ON litepost_ledger BEGIN SELECT RAISE(IGNORE); END");
+
+    for (owner, is_retried) in [("NULL", false), ("'a relay that has just failed'", true)] {
+        execute(&place, "app.db", &format!("UPDATE litepost_cursor SET owner = {owner}, state = 'open'"));
+        let output = replicate(&place, 1, &["--cutover"]);
+        has(&output, &["another process has written", "repeat the command"]);
+        assert_eq!(output.contains("trying again"), is_retried, "{output}");
+        execute(&place, "app.db", "UPDATE users SET password = 'still writable'");
+    }
+}
+
 #[cfg(feature = "failpoints")]
 mod interrupted {
     use super::*;
