@@ -7,7 +7,7 @@ use litepost::contract::millis;
 use litepost_store::digest::RangeDigest;
 use litepost_store::postgres_settings::LIFT_TRANSACTION_TIMEOUT;
 use litepost_store::transfer::{TABLES, TransferredRow};
-use litepost_store::{StoreError, StoredValue};
+use litepost_store::{StoreError, StoredValue, meta};
 use serde_json::Value as Json;
 
 use crate::db::{Db, RowColumns as _};
@@ -172,6 +172,8 @@ impl OutboxImport<'_> {
     pub fn finish(&mut self) -> Result<(), StoreError> {
         self.write_buffered_rows()?;
         self.db.execute_batch(DOING, FINISH_IMPORT_SQL)?;
+        let sql = "INSERT INTO litepost_meta (name, value) VALUES ($1, '1') ON CONFLICT (name) DO NOTHING";
+        self.db.execute(DOING, sql, &[&meta::MOVED_FROM_SQLITE])?;
 
         // An event that was converted on the way has another hash.
         if self.needs_rehash {

@@ -110,6 +110,8 @@ families! {
     const REPLICA_CREATED_OUTBOX = "replica_created_outbox", Outbox, Stays, "Present if litepost's tables were created for a replica";
     const REPLICA_FILE_ID = "replica_file_id", Outbox, Stays,
         "JSON: a random id of this source, because clones of a template can share an origin";
+    const MOVED_FROM_SQLITE = "moved_from_sqlite", Outbox, Stays,
+        "In PostgreSQL, present if a cutover has brought the log, with the events of replicas that stayed behind";
     const IMPORT_FIRST = "import:first", Outbox, Moves, "The name of the first status-column table that was imported";
     const COMPAT_CONSUMER = "compat_consumer", Outbox, Moves, "Present if an application consumes the log through `litepost.compat`";
     ---

@@ -135,6 +135,26 @@ fn events_that_a_killed_relay_applied_are_not_applied_again_after_the_move() {
 }
 
 #[test]
+fn only_the_applications_own_events_are_unrouted_after_the_move() {
+    let (mut shop, mut app, target) = on_sqlite();
+    shop.configure(&warehouse(&shop, "warehouse", "'applied'"));
+    shop.good(&["run", "--until-idle"]);
+    shop.good(&["replicate", "shop.db", &target, "--until-idle"]);
+    (1..=3).for_each(|n| order(&mut app, n).unwrap());
+    app.execute_batch("INSERT INTO litepost_outbox (topic, payload) VALUES ('mail', '')").unwrap();
+    shop.good(&["replicate", "shop.db", &target, "--cutover"]);
+
+    shop.url = target;
+    shop.good(&["run", "--until-idle"]);
+    shop.good(&["prune", "--now"]);
+
+    let status = shop.good(&["status"]);
+    assert!(status.contains("no destination takes 1 event: mail (1);"), "{status}");
+    assert_applied(&shop, 3);
+    shop.good(&["verify"]);
+}
+
+#[test]
 fn going_back_applies_nothing_twice() {
     let (shop, mut app, _) = move_after_a_kill();
     app.execute_batch("DROP TRIGGER litepost_moved_events; DROP TRIGGER litepost_moved_pauses").unwrap();

@@ -79,7 +79,7 @@ struct UnroutedClassifier<'a> {
     history: RoutingHistory,
     /// See [`RoutingHistory::earliest_start`].
     earliest_delivery_start: Seq,
-    /// Caches [`RoutingHistory::always_routed_after`], for business events and for statements.
+    /// Caches [`Self::topic_routed_after`].
     routed_after_by_topic: HashMap<String, [Seq; 2]>,
     /// How far dead letters were read, and the positions of the last read.
     dead_letter_cache: (Seq, Vec<Seq>),
@@ -116,24 +116,31 @@ impl<'a> UnroutedClassifier<'a> {
     }
 
     /// The position after which every event of this topic and type is routed.
-    fn always_routed_after(&mut self, topic: &str, kind: &str) -> Seq {
-        // Replication's own events count as routed from the start of the log, even if their replica is gone.
-        if topic == REPLICATION_TOPIC && self.history.may_have_replica() {
-            return Seq::ZERO;
-        }
-
+    fn always_routed_after(&mut self, topic: &str, kind: &str) -> Result<Seq, StoreError> {
         if !self.routed_after_by_topic.contains_key(topic) {
-            let takes_topic = |filter: &DestinationFilter| filter.topics.matches(topic);
-            let events_routed_after =
-                self.history.always_routed_after(|filter| !filter.statements_only && takes_topic(filter));
-            let statements_routed_after = self.history.always_routed_after(takes_topic);
-            self.routed_after_by_topic.insert(topic.to_owned(), [events_routed_after, statements_routed_after]);
+            let routed_after = self.topic_routed_after(topic)?;
+            self.routed_after_by_topic.insert(topic.to_owned(), routed_after);
         }
 
         let [events_routed_after, statements_routed_after] = self.routed_after_by_topic[topic];
         // SQL destinations also execute events without a type.
         let is_statement = kind.is_empty() || kind == STATEMENT_KIND;
-        if is_statement { statements_routed_after } else { events_routed_after }
+        Ok(if is_statement { statements_routed_after } else { events_routed_after })
+    }
+
+    /// The positions after which a topic's business events and its statements are always routed.
+    fn topic_routed_after(&self, topic: &str) -> Result<[Seq; 2], StoreError> {
+        // Replication's own events count as routed from the start of the log, even if their replica is gone. A move to
+        // PostgreSQL leaves the replicas' routes behind.
+        if topic == REPLICATION_TOPIC
+            && (self.history.may_have_replica() || self.store.setting(meta::MOVED_FROM_SQLITE)?.is_some())
+        {
+            return Ok([Seq::ZERO; 2]);
+        }
+
+        let takes_topic = |filter: &DestinationFilter| filter.topics.matches(topic);
+        let takes_events = |filter: &DestinationFilter| !filter.statements_only && takes_topic(filter);
+        Ok([self.history.always_routed_after(takes_events), self.history.always_routed_after(takes_topic)])
     }
 
     /// The position up to which the events of a range are routed, judging by their distinct topics and types alone.
@@ -144,13 +151,17 @@ impl<'a> UnroutedClassifier<'a> {
             return Ok(None);
         };
 
-        let all_are_routed = kinds.iter().all(|(topic, kind)| self.always_routed_after(topic, kind) <= after_seq);
-        Ok(all_are_routed.then_some(last_listed_seq))
+        for (topic, kind) in &kinds {
+            if self.always_routed_after(topic, kind)? > after_seq {
+                return Ok(None);
+            }
+        }
+        Ok(Some(last_listed_seq))
     }
 
     /// Whether some destination took the event, or will. Calls must be in order of position.
     fn is_routed(&mut self, envelope: &dyn EventEnvelope) -> Result<bool, StoreError> {
-        if envelope.seq() > self.always_routed_after(&envelope.topic(), &envelope.kind()) {
+        if envelope.seq() > self.always_routed_after(&envelope.topic(), &envelope.kind())? {
             return Ok(true);
         }
 
