@@ -13,7 +13,7 @@ from typing import Any
 
 from ._handler_fork import exit_if_child
 
-# How long the loop may stand still during a backlog of sync calls. Running it more often slows short calls.
+# How long the loop may be paused during a backlog of sync calls. Running it more often slows short calls.
 _CATCH_UP_S = 0.05
 # How long cancelled tasks may delay the exit.
 _CLOSE_TIMEOUT_S = 1.0
