@@ -34,6 +34,10 @@ class SQLAlchemyConnection(Protocol):
         """Whether a transaction is open."""
         ...
 
+    def commit(self) -> None:
+        """Commits the transaction. That of the asynchronous class returns a coroutine, so it does not match."""
+        ...
+
     # The real signature's types are SQLAlchemy's own.
     @property
     def exec_driver_sql(self) -> Any:
@@ -56,6 +60,10 @@ class SQLAlchemySession(Protocol):
 
     def in_transaction(self) -> bool:
         """Whether a transaction is open."""
+        ...
+
+    def commit(self) -> None:
+        """Commits the transaction. That of the asynchronous class returns a coroutine, so it does not match."""
         ...
 
     @property
