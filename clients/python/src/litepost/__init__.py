@@ -8,6 +8,7 @@ application has, so no second SQLite ever opens the file in the same process.
 from . import aio
 from ._cancel import cancel
 from ._enqueue import enqueue, enqueue_many, enqueue_statement
+from ._jobs import Job, Jobs
 from .errors import (
     ArgumentRefused,
     DuplicateVersion,
@@ -37,6 +38,8 @@ __all__ = [
     "enqueue_statement",
     "cancel",
     "aio",
+    "Jobs",
+    "Job",
     "Enqueued",
     "Event",
     "statement_event",

@@ -18,6 +18,7 @@ from typing import Any
 from ._handler_fork import exit_if_child, handle_sigterm
 from ._handler_loop import LoopRunner
 from ._handler_result import await_result, check_result
+from ._jobs import Jobs, import_modules
 from .handler import Event
 
 Argument = Event | list[Event]
@@ -77,6 +78,9 @@ class Function:
         found: Any = importlib.import_module(module)
         for part in path.split("."):
             found = getattr(found, part)
+        self.is_jobs = isinstance(found, Jobs)
+        if self.is_jobs:
+            import_modules(found)
         # Raises TypeError unless it is callable with one argument.
         inspect.signature(found, follow_wrapped=False).bind(Event())
         if inspect.isgeneratorfunction(found) or inspect.isasyncgenfunction(found):

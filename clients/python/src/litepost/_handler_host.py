@@ -157,7 +157,7 @@ class _Host:
             function.runner.wake()
 
         self._take = take
-        self._send_ready()
+        self._send_ready(function)
         try:
             while call := self._next_call(function.runner):
                 try:
@@ -175,7 +175,7 @@ class _Host:
         """Runs each call in its own task, until stdin is closed."""
         calls: asyncio.Queue[_Call | None] = asyncio.Queue()
         self._take = lambda call: function.loop.call_soon_threadsafe(calls.put_nowait, call)
-        self._send_ready()
+        self._send_ready(function)
         tasks: set[asyncio.Task[None]] = set()
         while call := await calls.get():
             task = asyncio.create_task(self._run(function, call))
@@ -211,8 +211,11 @@ class _Host:
         self._out.write(line)
         self._out.flush()
 
-    def _send_ready(self) -> None:
-        self.send({"ready": {"protocol": _PROTOCOL, "revision": _REVISION, "takes_lists": True}})
+    def _send_ready(self, function: Function) -> None:
+        ready = {"protocol": _PROTOCOL, "revision": _REVISION, "takes_lists": True}
+        if function.is_jobs:
+            ready["jobs"] = True
+        self.send({"ready": ready})
 
     def _answer(self, call: _Call, error: BaseException | None) -> None:
         _handler_fork.exit_if_child(error)
