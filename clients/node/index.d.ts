@@ -1,3 +1,5 @@
+import type { Event } from "./handler.js";
+
 /** A better-sqlite3 `Database`, or a `DatabaseSync` of node:sqlite (Node.js 22.16 or later). */
 export type SyncDatabase = {
   exec(sql: string): unknown;
@@ -190,3 +192,65 @@ export function claim<Db extends SyncDatabase | LibsqlTransaction | PgClient>(
 
 /** The SQL script that creates the inbox table. It is safe to run again. */
 export function inboxSchema(options?: InboxSchemaOptions): string;
+
+/** The options of one job. A `dedupKey` is stored as `NAME:KEY`. */
+export type JobOptions = Pick<EventOptions, "key" | "dedupKey" | "deliverAfter" | "expiresAt" | "headers" | "id">;
+
+type Json = string | number | boolean | null | readonly Json[] | { readonly [key: string]: Json | undefined };
+
+/** `T`, with `never` in place of each part that JSON would change. */
+type JsonValues<T> = unknown extends T
+  ? T
+  : T extends Json | undefined
+    ? T
+    : T extends bigint | symbol | ((...args: never) => unknown) | { toJSON(): unknown }
+      ? never
+      : { [Key in keyof T]: JsonValues<T[Key]> };
+
+/** What follows a job's name: its arguments, which are optional if it needs none, and the options. */
+type JobCall<Job, Options> = Job extends (...parameters: infer Parameters) => unknown
+  ? Parameters extends []
+    ? [args?: Record<string, never>, options?: Options]
+    : undefined extends Parameters[0]
+      ? [args?: JsonValues<Parameters[0]>, options?: Options]
+      : [args: JsonValues<Parameters[0]>, options?: Options]
+  : never;
+
+/** A set of jobs. It is also their handler. */
+export interface Jobs<Functions> {
+  /** Runs an event's job. */
+  (event: Event): Promise<unknown>;
+
+  /** Writes a job in the open PostgreSQL transaction. It runs only if you commit. */
+  enqueue<Name extends keyof Functions & string>(
+    db: PgClient,
+    name: Name,
+    ...call: JobCall<Functions[Name], JobOptions>
+  ): Promise<PgEnqueued>;
+
+  /** Writes a job in the open transaction. It runs only if you commit. */
+  enqueue<Db extends SyncDatabase | LibsqlTransaction, Name extends keyof Functions & string>(
+    db: Db,
+    name: Name,
+    ...call: JobCall<Functions[Name], JobOptions>
+  ): Result<Db, Enqueued>;
+
+  /** Returns a job's INSERT for PostgreSQL, whose values are all strings. Run it once in your ORM's transaction. */
+  insertStatement<Name extends keyof Functions & string>(
+    name: Name,
+    args: JobCall<Functions[Name], never>[0],
+    options: JobOptions & StatementOptions & { dialect: "postgres" },
+  ): Omit<InsertStatement, "args"> & { args: string[] };
+
+  /** Returns a job's INSERT, which you must run once in your ORM's transaction. */
+  insertStatement<Name extends keyof Functions & string>(
+    name: Name,
+    ...call: JobCall<Functions[Name], JobOptions & StatementOptions>
+  ): InsertStatement;
+}
+
+/** Each key of `functions` is the name of a job, which gets its arguments and the event. The default topic is `jobs`. */
+export function defineJobs<Functions extends Record<string, (args: never, event: Event) => unknown>>(
+  functions: Functions,
+  settings?: { topic?: string },
+): Jobs<Functions>;

@@ -4,6 +4,7 @@ const { cancel, cancelStatement } = require("./lib/cancel.js");
 const { enqueue, insertStatement } = require("./lib/enqueue.js");
 const { LitepostError } = require("./lib/errors.js");
 const { claim, inboxSchema } = require("./lib/inbox.js");
+const { defineJobs } = require("./lib/jobs.js");
 const { migrate, tables } = require("./lib/migrate.js");
 
 module.exports = {
@@ -11,6 +12,7 @@ module.exports = {
   cancel,
   cancelStatement,
   claim,
+  defineJobs,
   enqueue,
   inboxSchema,
   insertStatement,

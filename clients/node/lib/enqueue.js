@@ -94,10 +94,20 @@ function sqliteStatement(row) {
  * @returns {Enqueued | Promise<Enqueued | import("../index.js").PgEnqueued>}
  */
 function enqueue(db, topic, payload, options) {
-  if (postgres.isPostgres(db)) return postgres.enqueue(db, () => eventRow(topic, payload, options));
+  return enqueueLazily(db, () => [topic, payload, options]);
+}
+
+/**
+ * With an asynchronous driver, an error in `makeEvent` rejects the promise and is not thrown.
+ * @param {unknown} db
+ * @param {() => Parameters<typeof eventRow>} makeEvent
+ * @returns {Enqueued | Promise<Enqueued | import("../index.js").PgEnqueued>}
+ */
+function enqueueLazily(db, makeEvent) {
+  if (postgres.isPostgres(db)) return postgres.enqueue(db, () => eventRow(...makeEvent()));
   /** @returns {import("./drivers.js").Steps<Enqueued>} */
   function* steps() {
-    const { sql, args } = sqliteStatement(eventRow(topic, payload, options));
+    const { sql, args } = sqliteStatement(eventRow(...makeEvent()));
     requireTransaction(db, "enqueue");
     const [row] = yield { sql: sql + RETURNING, args, reuse: true };
     if (row === undefined) return { duplicate: true, seq: null, id: null, version: null };
@@ -106,4 +116,4 @@ function enqueue(db, topic, payload, options) {
   return run(db, steps());
 }
 
-module.exports = { enqueue, insertStatement };
+module.exports = { enqueue, enqueueLazily, insertStatement };

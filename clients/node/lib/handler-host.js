@@ -10,6 +10,7 @@ const { load } = require("./handler-loader.js");
 const { isConnectFailure } = require("./handler-outage.js");
 const { currentEvent, tagOutput } = require("./handler-output.js");
 const { checkResult, outcomeOf } = require("./handler-result.js");
+const { IS_JOBS } = require("./jobs.js");
 
 const PROTOCOL = 1;
 const REVISION = 2;
@@ -163,8 +164,10 @@ async function serve() {
     console.error(describe(error));
     send({ error: `${name}: ${describe(error)}` });
   });
-  if (handler)
-    send({ ready: { protocol: PROTOCOL, revision: REVISION, confirms_late_calls: true, takes_lists: true } });
+  if (handler) {
+    const ready = { protocol: PROTOCOL, revision: REVISION, confirms_late_calls: true, takes_lists: true };
+    send({ ready: { ...ready, ...(handler[IS_JOBS] === true && { jobs: true }) } });
+  }
   /** @type {Map<number, AbortController>} */
   const open = new Map();
   for await (const { batch, attempt = 1, attempts, events, cancel } of incoming) {

@@ -1,0 +1,57 @@
+// Compiled, never run: the declarations accept a job's own name and arguments, and nothing else.
+import type { Transaction } from "@libsql/client";
+import type { Database } from "better-sqlite3";
+import { defineJobs, type Enqueued, type PgEnqueued } from "litepost";
+import { deliver } from "litepost/testing";
+import type { Pool, PoolClient } from "pg";
+
+declare const db: Database;
+declare const tx: Transaction;
+declare const pg: PoolClient;
+declare const pool: Pool;
+
+interface Line {
+  sku: string;
+  note?: string | null;
+}
+type Json = string | number | boolean | null | Json[] | { [key: string]: Json };
+
+const jobs = defineJobs({
+  async sendReceipt({ orderId }: { orderId: number }, event) {
+    event.id satisfies string;
+    jobs.enqueue(db, "cleanUp", {}, { key: orderId });
+  },
+  ship(_: { lines: readonly Line[]; carrier: "post" | "courier"; extra?: Json; other?: unknown }) {},
+  remind(_: { at: Date }) {},
+  cleanUp() {},
+  report(_: { days?: number } = {}) {},
+});
+
+jobs.enqueue(db, "sendReceipt", { orderId: 1 }, { key: 1, deliverAfter: new Date() }) satisfies Enqueued;
+jobs.enqueue(tx, "ship", { lines: [{ sku: "a" }], carrier: "post", extra: [{ a: 1 }] }) satisfies Promise<Enqueued>;
+jobs.enqueue(pg, "cleanUp") satisfies Promise<PgEnqueued>;
+jobs.enqueue(db, "report");
+jobs.insertStatement("sendReceipt", { orderId: 1 }).sql satisfies string;
+jobs.insertStatement("sendReceipt", { orderId: 1 }, { dialect: "postgres" }).args satisfies string[];
+deliver(db, jobs);
+
+// @ts-expect-error There is no such job.
+jobs.enqueue(db, "sendRecipe", { orderId: 1 });
+// @ts-expect-error There is no such job.
+jobs.insertStatement("sendRecipe", { orderId: 1 });
+// @ts-expect-error The id is a number.
+jobs.enqueue(db, "sendReceipt", { orderId: "1" });
+// @ts-expect-error The id is a number.
+jobs.insertStatement("sendReceipt", { orderId: "1" }, { dialect: "postgres" });
+// @ts-expect-error The arguments are missing.
+jobs.enqueue(pg, "sendReceipt");
+// @ts-expect-error The job has no such argument.
+jobs.enqueue(db, "sendReceipt", { orderId: 1, total: 2 });
+// @ts-expect-error The job has no arguments.
+jobs.enqueue(db, "cleanUp", { key: 1 });
+// @ts-expect-error A Date would arrive as a string.
+jobs.enqueue(db, "remind", { at: new Date() });
+// @ts-expect-error The type is the job's name.
+jobs.enqueue(db, "cleanUp", {}, { type: "other" });
+// @ts-expect-error A pool has no transaction.
+jobs.enqueue(pool, "cleanUp");
