@@ -41,13 +41,21 @@ async def waiting(event):
     await asyncio.sleep(0.25)
     trivial(event)
 """
+TYPED_JOBS = """
+import jobs as handlers, litepost
+jobs = litepost.Jobs()
+
+@jobs.job
+def trivial(order_id: int):
+    handlers.trivial(None)
+"""
 HUEY = """
 import jobs
 from huey import SqliteHuey
 huey = SqliteHuey(filename="huey.db", results=False)
 task = huey.task()(jobs.trivial)
 """
-INSERT = "INSERT INTO litepost_outbox (topic, key, payload) VALUES ('t', ?, '{}')"
+INSERT = "INSERT INTO litepost_outbox (topic, type, key, payload) VALUES ('t', 'trivial', ?, '{\"order_id\":1}')"
 
 
 @contextlib.contextmanager
@@ -55,6 +63,7 @@ def outbox(binary: str, sink: str) -> Generator[tuple[Path, sqlite3.Connection]]
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         (folder / "jobs.py").write_text(JOBS)
+        (folder / "typed_jobs.py").write_text(TYPED_JOBS)
         (folder / "litepost.toml").write_text(f"[app.a]\ndatabase = 'a.db'\n[app.a.sink.s]\n{sink}")
         with contextlib.closing(sqlite3.connect(folder / "a.db", timeout=30)) as connection:
             connection.execute("PRAGMA journal_mode = WAL")
@@ -91,7 +100,7 @@ def rate(folder: Path, events: int, skip: int, *command: str) -> float:
 
 
 def handler_rate(binary: str, function: str, keys: str, events: int, skip: int) -> float:
-    sink = f"type = 'handler'\nconnection.python = 'jobs:{function}'\n{keys}"
+    sink = f"type = 'handler'\nconnection.python = '{function}'\n{keys}"
     with outbox(binary, sink) as (folder, connection):
         with connection:
             connection.executemany(INSERT, [(str(key),) for key in range(events)])
@@ -147,13 +156,13 @@ def main(*binaries: str) -> None:
     binary = binaries[0]
     quick, beside_slow = p90_wait_ms(binary, 0.02), p90_wait_ms(binary, 4)
     print(f"p90 wait: {quick:.1f} ms, beside slow requests {beside_slow:.1f} ms ({beside_slow / quick:.2f})")
-    waiting = handler_rate(binary, "waiting", "concurrency = 64\nconnection.processes = 1", WAITING_JOBS, 64)
+    waiting = handler_rate(binary, "jobs:waiting", "concurrency = 64\nconnection.processes = 1", WAITING_JOBS, 64)
     print(f"async handler that waits 250 ms: {waiting:.0f} a second ({waiting / 256:.2f} of the ideal)")
     jobs = TRIVIAL_JOBS
     rounds = [
         [
             huey_rate(jobs // 10),
-            *[handler_rate(each, "trivial", "concurrency = 4", jobs, jobs // 5) for each in binaries],
+            *[handler_rate(each, "jobs:trivial", "concurrency = 4", jobs, jobs // 5) for each in binaries],
         ]
         for _ in range(ROUNDS)
     ]
@@ -161,11 +170,19 @@ def main(*binaries: str) -> None:
     print(f"Huey on SQLite: {huey:.0f} a second")
     for each, found in zip(binaries, rates, strict=True):
         print(f"trivial handler, {each}: {found:.0f} a second ({found / huey:.1f} times Huey)")
-    for function, kind in [("trivial_async", "async"), ("trivial_mixed", "async once in 100 calls")]:
+    for function, kind in [("jobs:trivial_async", "async"), ("jobs:trivial_mixed", "async once in 100 calls")]:
         found = statistics.median(
             handler_rate(binary, function, "concurrency = 4", jobs, jobs // 5) for _ in range(ROUNDS)
         )
         print(f"trivial handler, {kind}: {found:.0f} a second ({found / rates[0]:.2f} of the sync one)")
+
+    pairs = [
+        [handler_rate(binary, name, "concurrency = 4", jobs, jobs // 5) for name in ("typed_jobs:jobs", "jobs:trivial")]
+        for _ in range(ROUNDS)
+    ]
+    job_rate = statistics.median(job for job, _ in pairs)
+    ratio = statistics.median(job / handler for job, handler in pairs)
+    print(f"trivial job: {job_rate:.0f} a second ({ratio:.2f} of a bare handler)")
 
 
 if __name__ == "__main__":
