@@ -26,6 +26,7 @@ def send_receipt(order_id: UUID, *, copies: int = 1) -> str:
 
 
 @jobs.job(name="survey", topic="slow")
+@jobs.job
 async def send_survey(email: str) -> int:
     return len(email)
 
