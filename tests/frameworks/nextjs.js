@@ -86,7 +86,7 @@ async function followGuide(t) {
 
     await shell(app, "shop", `npx litepost enqueue --topic jobs --type remind --payload '{"email": "bob"}'`);
     await waitFor("unknown job remind");
-    app.write("shop/jobs/index.ts", `${block("nextjs", "jobs/index.ts")}jobs.set("remind", sendSurvey);\n`);
+    app.write("shop/jobs/index.ts", block("nextjs", "jobs/index.ts").replace("sendSurvey", "remind"));
     await shell(app, "shop", "NODE_ENV=production npx litepost reload");
     await waitFor("survey to bob");
   });

@@ -91,6 +91,6 @@ def test_the_guide(tmp_path, program):
         project.shell(BLOCKS["order"])
         wait_for("receipt from live to ada@example.com")
 
-        (tmp_path / "jobs.py").write_text(BLOCKS["jobs.py"] + "JOBS['send_reminder'] = send_survey\n")
+        (tmp_path / "jobs.py").write_text(BLOCKS["jobs.py"] + "jobs.job(name='send_reminder')(send_survey)\n")
         project.shell("uv run --no-sync litepost reload")
         wait_for("survey to bob@example.com")
