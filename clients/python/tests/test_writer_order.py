@@ -132,3 +132,19 @@ def test_an_outage_is_the_destinations_if_a_write_of_no_row_meets_it_too(writer,
     ((outcome,),) = converse(writer, {"database": str(path)}, [["parent"]])
 
     assert (outcome["unavailable"], outcome.get("code")) == ("ConnectionRefusedError: connection refused", code)
+
+
+def test_a_waiting_table_leaves_the_journal_to_other_relays(tmp_path, writer, db_dir, monkeypatch):
+    pauses = []
+
+    async def lock_as_another_relay(seconds):
+        lock_path = tmp_path / ".litepost-writer-a.r.state.lock"
+        with contextlib.closing(sqlite3.connect(lock_path, timeout=0, isolation_level=None)) as lock:
+            lock.execute("BEGIN IMMEDIATE")
+        pauses.append(seconds)
+
+    monkeypatch.setattr(asyncio, "sleep", lock_as_another_relay)
+
+    (outcomes,) = converse(writer, db_dir, [["child"]])
+
+    assert (kinds(outcomes), len(pauses)) == (["deferred"], 1)

@@ -6,7 +6,6 @@ has the row; a failure is believed only if every earlier one of its call is sett
 
 from __future__ import annotations
 
-import asyncio
 import math
 import re
 import time
@@ -122,6 +121,8 @@ class Delivery:
         self._context = Context(destination.ordering)
         self._repair = Repair(self._target, self._context)
         self._is_down = False
+        self.pause_s = 0.0
+        """How long to wait before answering, because every pending statement waits for an earlier table."""
 
     async def run(self) -> list[dict[str, Any]]:
         """One outcome per entry."""
@@ -146,7 +147,7 @@ class Delivery:
         order.end([part.entries for part in self._parts.values()])
         outcomes = [_OK if entry.done else entry.failure or self._otherwise(entry) for entry in self._entries]
         if is_idle and _DEFERRED in outcomes:
-            await asyncio.sleep(order.pause())
+            self.pause_s = order.pause()
         return outcomes
 
     async def _test_outage(self) -> bool:

@@ -109,4 +109,10 @@ class WriterServer:
             if topic := handover.lost_topic(entries):
                 return {"unavailable": f"the table {topic} has moved to another writer; reload the configuration"}
             handover.recall(entries)
-            return {"outcomes": await Delivery(destination, entries, finished_tables).run()}
+            delivery = Delivery(destination, entries, finished_tables)
+            outcomes = await delivery.run()
+
+        # Another relay may need the journal's lock to deliver the table that this batch waits for.
+        if delivery.pause_s:
+            await asyncio.sleep(delivery.pause_s)
+        return {"outcomes": outcomes}
