@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import json
 import sqlite3
 import time
@@ -129,9 +130,35 @@ def test_a_parent_in_another_relay_is_awaited_while_that_relay_lives(
 def test_an_outage_is_the_destinations_if_a_write_of_no_row_meets_it_too(writer, path, failing, code):
     writer.before = lambda statements: failing in statements[0][0] and refuse(statements)
 
-    ((outcome,),) = converse(writer, {"database": str(path)}, [["parent"]])
+    _, (outcome,) = converse(writer, {"database": str(path)}, [["parent"]] * 2)
 
     assert (outcome["unavailable"], outcome.get("code")) == ("ConnectionRefusedError: connection refused", code)
+
+
+@pytest.mark.parametrize("outage_calls", [0, 3, 4])
+@pytest.mark.parametrize("servers", [["down", "up"], ["down", "down", "up"]], ids=["one of two", "two of three"])
+def test_probes_leave_the_good_calls_of_a_balancer_to_the_statements(writer, path, servers, outage_calls):
+    turns = itertools.chain(["down"] * outage_calls, itertools.cycle(servers))
+    writer.before = lambda statements: next(turns) == "down" and refuse(statements)
+
+    answers = converse(writer, {"database": str(path)}, [TABLES] * 12)
+
+    assert answers[-1] == [OK, OK]
+    assert writer.db.execute("SELECT * FROM parent, child").fetchall() == [(1, 1)]
+
+    # The relay tries other statements out of turn after three failures in a row that a statement may have caused.
+    is_suspicious = ["unavailable" in outcome and "code" not in outcome for outcome, _ in answers]
+    assert not any(all(is_suspicious[start : start + 3]) for start in range(len(answers) - 2))
+
+
+def test_a_failure_after_a_delivery_is_not_probed(writer, path):
+    turns = itertools.cycle(["down", "up"])
+    writer.before = lambda statements: next(turns) == "down" and refuse(statements)
+
+    answers = converse(writer, {"database": str(path)}, [["parent"], ["parent"], ["child"], ["child"]])
+
+    assert [kinds(outcomes) for outcomes in answers] == [["unavailable"], ["ok"]] * 2
+    assert len(writer.calls) == 4
 
 
 def test_a_waiting_table_leaves_the_journal_to_other_relays(tmp_path, writer, db_dir, monkeypatch):

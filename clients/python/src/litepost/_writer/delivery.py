@@ -79,6 +79,8 @@ class Destination:
         """Whether the writer has raised for a statement that is not known yet."""
         self.probe = "SELECT 1"
         """Tests an outage for a statement that has no probe of its own."""
+        self.is_failing = False
+        """Whether an outage was met, and no statement or probe has been answered since."""
         self._warning = ""
 
     def warn_of_repeats(self, call: list[Entry]) -> None:
@@ -137,6 +139,8 @@ class Delivery:
             while (call := self._next_call()).entries:
                 is_idle, order.outage = False, ""
                 await self._make(call)
+                if any(entry.done or entry.failure for entry in call.entries):
+                    self._destination.is_failing = False
         except Outage as outage:
             self._numbers.after_outage()
             order.outage = str(outage)
@@ -151,12 +155,23 @@ class Delivery:
         return outcomes
 
     async def _test_outage(self) -> bool:
-        """Whether the outage affects every write. In a ``db_dir``, the relay tries no other table out of turn."""
+        """Whether a probe meets the outage too. In a ``db_dir``, the relay tries no other table out of turn."""
         if self._journal.has_db_dir:
             return False
 
+        # If every second call fails, a probe after the first failure would take each good call.
+        if not self._destination.is_failing:
+            self._destination.is_failing = True
+            return False
+
         probes = (entry.effect.probe for entry in self._entries if not entry.is_settled)
-        return await self._target.is_down(next(filter(None, probes), self._destination.probe))
+        probe = next(filter(None, probes), self._destination.probe)
+        if await self._target.is_down(probe):
+            return True
+
+        # If every third call succeeds, the probe has taken that one, which is no evidence against the statement.
+        self._destination.is_failing = False
+        return await self._target.is_down(probe)
 
     def _otherwise(self, entry: Entry) -> dict[str, Any]:
         outage = self._destination.order.outage
