@@ -20,6 +20,8 @@ from .._sql_tokens import tokenize
 __all__ = ["TursoWriter"]
 
 _TIMEOUT_S = 30
+# Each statement commits by itself, and the answer comes only after the last one.
+_TIMEOUT_PER_STATEMENT_S = 0.2
 
 
 class TursoWriter:
@@ -56,8 +58,14 @@ class TursoWriter:
         body = json.dumps({"requests": requests}).encode()
         request = urllib.request.Request(self._url, body, {"Content-Type": "application/json"})  # noqa: S310
         request.add_unredirected_header("Authorization", f"Bearer {self._token.strip()}")
-        with urllib.request.urlopen(request, timeout=_TIMEOUT_S) as response:  # noqa: S310 - the scheme is checked
+
+        timeout = _TIMEOUT_S + _TIMEOUT_PER_STATEMENT_S * sum(map(_count_statements, requests))
+        with urllib.request.urlopen(request, timeout=timeout) as response:  # noqa: S310 - the scheme is checked
             return json.load(response)["results"]
+
+
+def _count_statements(request: dict[str, Any]) -> int:
+    return int(request["type"] == "execute")
 
 
 def _statement(sql: str, args: Any) -> dict[str, Any]:
