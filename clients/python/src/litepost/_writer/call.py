@@ -195,6 +195,10 @@ class Call:
         is_equal = rival.effect.inserted.of(rival.args) == entry.effect.inserted.of(entry.args)
         return None if is_equal or self._exists(entry, keys) else rival
 
+    def spans_tables(self) -> bool:
+        """Whether the statements have several topics, or name several tables."""
+        return len({(entry.event["topic"], entry.effect.shape.name) for entry in self.entries}) > 1
+
     def changed_columns(self) -> Mapping[str, frozenset[str]]:
         """For each table, the columns that the call changes in existing rows."""
         changed: dict[str, frozenset[str]] = {}

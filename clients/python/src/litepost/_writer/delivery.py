@@ -263,11 +263,14 @@ class Delivery:
 
     async def _send(self, call: Call) -> None:
         sent, statements, destination = call.entries, _statements(call.entries), self._destination
+        # A trigger or a cascade may relate the tables. In a db_dir, the others do not wait for a rejected table.
+        stop_at_error = not self._journal.has_db_dir and call.spans_tables()
+
         self._note_updates(call)
         # The journal describes the state in case the answer never comes.
         self._journal.record(sent, sending=True)
         try:
-            results = await self._target.write(statements)
+            results = await self._target.write(statements, stop_at_error=stop_at_error)
         except Raised as error:
             results, is_known = [{"ok": False, "error": str(error), "code": "exception"}] * len(sent), False
             destination.is_searching |= not may_be_lost_answer(str(error))

@@ -64,6 +64,8 @@ _UNREACHABLE = re.compile(
 )
 _NETWORK_WORD = re.compile(r"timed?.?out|connect|reset|unavailable|unreachable|network|socket|\beof\b|\b5\d\d\b")
 _NETWORK_ERRORS = (ConnectionError, TimeoutError, asyncio.TimeoutError)
+# Compared by name, so that the hosts of other writers need not import `litepost.compat`.
+_TURSO_WRITER = ("litepost.compat._turso", "TursoWriter")
 _FAILING_QUERY = "SELECT 1 FROM litepost_expected_to_be_missing"
 # The columns of each unique key of a SQLite table. An expression has no name.
 _UNIQUE_KEYS = (
@@ -155,6 +157,8 @@ class Target:
 
     def __init__(self, writer: Any) -> None:
         self._writer = writer
+        # A subclass may override `write_batch`, which must not be bypassed.
+        self._can_stop_at_error = (type(writer).__module__, type(writer).__qualname__) == _TURSO_WRITER
         self._keys: dict[str, list[list[str]]] = {}
         self.answers_queries = False
         """Whether a SELECT has ever succeeded."""
@@ -186,11 +190,17 @@ class Target:
                 self.raises = False if result.get("ok") or not _is_outage(error_of(result)) else None
         return self.raises is not False
 
-    async def write(self, statements: list[Statement]) -> list[Result]:
-        """The results of the first statements: at least one, and no more than there are statements."""
+    async def write(self, statements: list[Statement], *, stop_at_error: bool = False) -> list[Result]:
+        """The results of the first statements: at least one, and no more than there are statements.
+
+        With ``stop_at_error``, the shipped ``TursoWriter`` executes nothing after a failure. Other writers ignore it.
+        """
         count = len(statements)
         try:
-            answer: Any = self._writer.write_batch(statements)
+            if stop_at_error and self._can_stop_at_error:
+                answer: Any = self._writer._write_until_error(statements)
+            else:
+                answer = self._writer.write_batch(statements)
             if inspect.isawaitable(answer):
                 answer = await answer
         except Exception as error:

@@ -22,6 +22,8 @@ __all__ = ["TursoWriter"]
 _TIMEOUT_S = 30
 # Each statement commits by itself, and the answer comes only after the last one.
 _TIMEOUT_PER_STATEMENT_S = 0.2
+# sqld parses every step of a batch before it runs any, and refuses the whole batch with one of these codes.
+_PARSE_ERRORS = ("SQL_PARSE_ERROR", "SQL_NO_STATEMENT", "SQL_MANY_STATEMENTS")
 
 
 class TursoWriter:
@@ -39,6 +41,21 @@ class TursoWriter:
             return []
         results = await asyncio.to_thread(self._execute, requests)
         return [_result(result) for result in results[: len(stmts)]]
+
+    async def _write_until_error(self, statements: list[tuple[str, list[Any]]]) -> list[dict[str, Any]]:
+        """As ``write_batch``, but executes nothing after a statement that fails. Only the writer's host calls it."""
+        steps: list[dict[str, Any]] = [{"stmt": _statement(sql, args)} for sql, args in statements]
+        for previous_index, step in enumerate(steps[1:]):
+            step["condition"] = {"type": "ok", "step": previous_index}
+
+        answer, *_ = await asyncio.to_thread(self._execute, [{"type": "batch", "batch": {"steps": steps}}])
+        if answer["type"] == "ok":
+            return _step_results(answer["response"]["result"])
+        if answer["error"].get("code") in _PARSE_ERRORS:
+            return [_failure(answer["error"])] * len(statements)
+
+        # Any of the steps may have been committed, which a failed result would deny.
+        raise RuntimeError(answer["error"]["message"])
 
     def _execute(self, requests: list[dict[str, Any]]) -> list[dict[str, Any]]:
         if self._closes:
@@ -65,6 +82,8 @@ class TursoWriter:
 
 
 def _count_statements(request: dict[str, Any]) -> int:
+    if request["type"] == "batch":
+        return len(request["batch"]["steps"])
     return int(request["type"] == "execute")
 
 
@@ -113,8 +132,26 @@ def _decode(value: dict[str, Any]) -> Any:
 
 
 def _result(result: dict[str, Any]) -> dict[str, Any]:
-    if result["type"] != "ok":
-        return {"ok": False, "rows_affected": 0, "error": result["error"]["message"]}
-    executed = result["response"]["result"]
+    return _success(result["response"]["result"]) if result["type"] == "ok" else _failure(result["error"])
+
+
+def _step_results(batch_result: dict[str, Any]) -> list[dict[str, Any]]:
+    """The results of the steps before the first one that was skipped."""
+    results: list[dict[str, Any]] = []
+    for executed, error in zip(batch_result["step_results"], batch_result["step_errors"], strict=True):
+        if error is not None:
+            results.append(_failure(error))
+        elif executed is not None:
+            results.append(_success(executed))
+        else:
+            break
+    return results
+
+
+def _success(executed: dict[str, Any]) -> dict[str, Any]:
     rows = [[_decode(value) for value in row] for row in executed.get("rows", ())]
     return {"ok": True, "rows_affected": executed.get("affected_row_count", 0), "rows": rows}
+
+
+def _failure(error: dict[str, Any]) -> dict[str, Any]:
+    return {"ok": False, "rows_affected": 0, "error": error["message"]}
