@@ -3,6 +3,7 @@
 //! Called by the lane loop. Invariant: delivered is what the expected stream itself has acknowledged with a sequence number,
 //! between two checks that found the same stream and consumers.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -24,6 +25,8 @@ use crate::sink::{Batch, Sink, SinkContext};
 
 /// For this long, the check after a batch also serves as the check before the next one.
 const CHECK_REUSE_MAX: Duration = Duration::from_millis(50);
+/// The code of an event that another stream has stored.
+const OTHER_STREAM: &str = "other_stream";
 
 /// One connection.
 pub(super) struct NatsSink {
@@ -31,6 +34,8 @@ pub(super) struct NatsSink {
     connected: ConnectedClient,
     stream: StreamStatus,
     checked_at: Instant,
+    /// The stream's subjects that have led to another stream, as the server's subject mappings can.
+    diverted_subjects: HashSet<String>,
     mapping: MessageEncoder,
     ordering: Ordering,
     /// Follows an event's id in its message id.
@@ -50,6 +55,7 @@ impl NatsSink {
             connected,
             stream,
             checked_at: clock::instant(),
+            diverted_subjects: HashSet::new(),
             mapping,
             ordering: of.ordering,
             sender: sender(of),
@@ -64,6 +70,7 @@ impl NatsSink {
         let now = stream::prepare_stream(&self.settings, &self.connected).await?;
         let earlier = std::mem::replace(&mut self.stream, now);
         self.checked_at = clock::instant();
+        self.diverted_subjects.retain(|subject| self.stream.takes_subject(subject));
         Ok(self.stream.continues(&earlier))
     }
 
@@ -71,7 +78,7 @@ impl NatsSink {
         if clock::instant().duration_since(self.checked_at) > CHECK_REUSE_MAX {
             self.check().await.map_err(Unavailable::unsent)?;
         }
-        if matches!(&self.stream, StreamStatus::NeedsInterest(interests) if interests.is_empty()) {
+        if matches!(&self.stream, StreamStatus::NeedsInterest { filters, .. } if filters.is_empty()) {
             let why =
                 "has interest retention and no consumer, so it would discard every event; create a durable consumer";
             return Err(self.stream_problem(why).unsent());
@@ -82,10 +89,33 @@ impl NatsSink {
             Ok(this.acknowledged(pending))
         };
         let outcomes = in_turn(batch, this.ordering, this.settings.width, begin).await;
+        self.update_diverted_subjects(batch, &outcomes);
         if outcomes.contains(&Outcome::Delivered) && !self.check().await? {
             return Err(self.stream_problem("was replaced or lost a consumer during a batch, which will be sent again"));
         }
         Ok(outcomes)
+    }
+
+    fn update_diverted_subjects(&mut self, batch: &Batch, outcomes: &[Outcome]) {
+        for (event, outcome) in batch.events.iter().zip(outcomes) {
+            match outcome {
+                Outcome::Rejected(rejection) if rejection.code == OTHER_STREAM => {
+                    self.diverted_subjects.extend(self.settings.subject.render(event));
+                }
+                Outcome::Delivered if !self.diverted_subjects.is_empty() => {
+                    if let Ok(subject) = self.settings.subject.render(event) {
+                        self.diverted_subjects.remove(&subject);
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Whether a message with `subject` is known to reach the configured stream.
+    fn reaches_own_stream(&self, subject: &str) -> bool {
+        // Once the API is closed, a change of the stream's subjects would go unnoticed.
+        self.connected.may_ask() && self.stream.takes_subject(subject) && !self.diverted_subjects.contains(subject)
     }
 
     fn stream_problem(&self, problem: &str) -> Unavailable {
@@ -130,7 +160,7 @@ impl NatsSink {
     fn message_id(&self, event: &EventRef, subject: &str) -> Result<String, Rejection> {
         // The stream compares it whatever the subject is: another destination's copy of the event is not this one's.
         let id = format!("{}@{}", event.id, self.sender);
-        let StreamStatus::NeedsInterest(interests) = &self.stream else { return Ok(id) };
+        let StreamStatus::NeedsInterest { filters: interests, .. } = &self.stream else { return Ok(id) };
         let why = "the stream has interest retention and no consumer for this subject, so it would discard the event";
         let interest = interests.iter().find(|interest| subjects_overlap(subject, &interest.filter));
         // The stream also remembers the id of a discarded message, and would call the copy for a new consumer a duplicate.
@@ -155,7 +185,10 @@ impl NatsSink {
             headers.insert(CONTENT_ENCODING, coding);
         }
         headers.insert(NATS_MESSAGE_ID, value(&self.message_id(event, &subject)?)?);
-        headers.insert(NATS_EXPECTED_STREAM, self.settings.stream.as_str());
+        // This header keeps the message out of other streams. It is stored too, so mirrors and republishing fail with it.
+        if !self.reaches_own_stream(&subject) {
+            headers.insert(NATS_EXPECTED_STREAM, self.settings.stream.as_str());
+        }
         Ok((subject, PublishMessage::build().payload(message.body).headers(headers)))
     }
 
@@ -172,7 +205,7 @@ impl NatsSink {
             }
             Ok(ack) if ack.stream == self.settings.stream => Outcome::Delivered,
             Ok(ack) => Outcome::Rejected(Rejection::hold(
-                "other_stream",
+                OTHER_STREAM,
                 format!("the message was stored in the stream {:?} instead of {:?}", ack.stream, self.settings.stream),
             )),
             Err(e) => self.failed(&e),

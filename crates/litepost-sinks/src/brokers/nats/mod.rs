@@ -2,7 +2,8 @@
 //!
 //! Lines travel side by side, up to `window` events waiting for their acknowledgements; events of one line go one after
 //! the other. Every message carries the event's id as `Nats-Msg-Id`, so that the stream itself drops what is sent again
-//! within its duplicate window, and `Nats-Expected-Stream`, so that a subject bound to another stream is noticed.
+//! within its duplicate window. Unless the stream is known to take its subject, it also carries `Nats-Expected-Stream`, so that
+//! no other stream stores it.
 
 mod connection;
 mod deliver;

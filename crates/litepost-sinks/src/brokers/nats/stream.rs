@@ -11,7 +11,7 @@ use litepost_core::{Unavailable, UnavailableKind};
 
 use super::Settings;
 use super::connection::{ConnectedClient, unavailable};
-use super::subjects::wildcard_pattern;
+use super::subjects::{subjects_overlap, wildcard_pattern};
 
 pub(super) enum StreamLookup {
     Stream(Box<Stream>),
@@ -70,21 +70,31 @@ pub(super) fn creation_obstacle(settings: &Settings, connected: &ConnectedClient
 /// What a connection knows about its stream.
 pub(super) enum StreamStatus {
     /// It stores every message that it acknowledges, as far as the API shows.
-    Stores { created: String },
+    Stores { created: String, subjects: Vec<String> },
     /// It discards a message that no consumer is interested in, and acknowledges it.
-    NeedsInterest(Vec<ConsumerFilter>),
+    NeedsInterest { filters: Vec<ConsumerFilter>, subjects: Vec<String> },
     /// Only an acknowledgement can show that it exists. The text explains a missing one.
     Unseen(String),
 }
 
 impl StreamStatus {
+    /// Whether the API shows that the stream takes `subject`. No other stream of its account and domain can then.
+    pub(super) fn takes_subject(&self, subject: &str) -> bool {
+        match self {
+            Self::Stores { subjects, .. } | Self::NeedsInterest { subjects, .. } => {
+                subjects.iter().any(|filter| subjects_overlap(subject, filter))
+            }
+            Self::Unseen(_) => false,
+        }
+    }
+
     /// Whether the stream has kept the messages that it acknowledged since `earlier`.
     pub(super) fn continues(&self, earlier: &Self) -> bool {
         match (self, earlier) {
             // A stream that was deleted and recreated has another creation time.
-            (Self::Stores { created }, Self::Stores { created: earlier_created }) => created == earlier_created,
+            (Self::Stores { created, .. }, Self::Stores { created: earlier_created, .. }) => created == earlier_created,
             // This stream keeps messages only for its consumers, so all of those must still exist.
-            (Self::NeedsInterest(filters), Self::NeedsInterest(earlier_filters)) => {
+            (Self::NeedsInterest { filters, .. }, Self::NeedsInterest { filters: earlier_filters, .. }) => {
                 earlier_filters.iter().all(|filter| filters.contains(filter))
             }
             // The API showed the stream neither time, so there is nothing to compare.
@@ -116,13 +126,19 @@ pub(super) async fn prepare_stream(
     connected: &ConnectedClient,
 ) -> Result<StreamStatus, Unavailable> {
     let name = &settings.stream;
-    let storing_status = |stream: &Stream| StreamStatus::Stores { created: stream.cached_info().created.to_string() };
+    let subjects_of = |stream: &Stream| stream.cached_info().config.subjects.clone();
+    let storing_status = |stream: &Stream| StreamStatus::Stores {
+        created: stream.cached_info().created.to_string(),
+        subjects: subjects_of(stream),
+    };
 
     Ok(match find_stream(settings, connected).await? {
         StreamLookup::Stream(stream) if stream.cached_info().config.retention == RetentionPolicy::Interest => {
             // Such a stream acknowledges and discards a message that matches no consumer's filter.
-            let filters = list_consumer_filters(settings, connected, &stream).await?;
-            filters.map_or_else(|| storing_status(&stream), StreamStatus::NeedsInterest)
+            match list_consumer_filters(settings, connected, &stream).await? {
+                Some(filters) => StreamStatus::NeedsInterest { filters, subjects: subjects_of(&stream) },
+                None => storing_status(&stream),
+            }
         }
         StreamLookup::Stream(stream) => storing_status(&stream),
         StreamLookup::Unknown(reason) => {

@@ -8,6 +8,7 @@ use litepost::NewEvent;
 use litepost_relay::relay::DrainOutcome;
 use litepost_testkit::conformance::{Desk, Duplicates, consume_with, judge};
 use litepost_testkit::servers::{Nats, free_port};
+use litepost_testkit::until;
 
 use super::nats::{CONSUMER, make_stream, manage};
 use crate::brokers::probe::{broken, weaker};
@@ -42,6 +43,66 @@ fn a_user_who_may_only_publish_delivers() {
     assert!(broken(&desk).is_empty() && weaker(&desk).contains("was not checked"));
     desk.drain_everything();
     assert_stored(&desk, &server.url());
+}
+
+#[test]
+fn a_mirror_and_a_stream_of_republished_messages_get_every_event() {
+    let server = Nats::start();
+    manage(
+        &server.url(),
+        "from nats.js.api import RePublish, StreamSource; \
+         await js.add_stream(name='AUDIT', subjects=['audit.>']); \
+         await js.add_stream(name='S', subjects=['t', 's.*'], republish=RePublish(src='s.*', dest='audit.$1')); \
+         await js.add_stream(name='MIRROR', mirror=StreamSource(name='S'))",
+    );
+    let mut desk = desk(&server.url(), "window = 10");
+
+    desk.write_many(20, 3);
+    desk.drain_everything();
+
+    for stream in ["AUDIT", "MIRROR"] {
+        until(stream, || consume_with(CONSUMER, &[&server.url(), stream]).len() == 20);
+    }
+}
+
+#[test]
+fn a_subject_that_moves_to_another_stream_under_a_running_relay_is_not_stored_there() {
+    let server = Nats::start();
+    make_stream(&server.url(), "S", "s.>");
+    let mut desk = desk(&server.url(), "window = 10");
+    let relay = desk.start();
+    desk.write_many(1, 1);
+    desk.until_settled();
+
+    manage(
+        &server.url(),
+        "await js.update_stream(name='S', subjects=['s.k1']); await js.add_stream(name='OTHER', subjects=['s.k0'])",
+    );
+    desk.write_many(1, 1);
+    until_refused_by_another_stream(&desk);
+    relay.stop();
+
+    manage(&server.url(), "assert (await js.stream_info('OTHER')).state.messages == 0");
+}
+
+#[test]
+fn another_stream_refuses_the_retries_of_a_subject_that_the_server_maps_to_it() {
+    let server = Nats::start_with("mappings { 's.k0': 'other.k0' }");
+    make_stream(&server.url(), "S", "s.>");
+    make_stream(&server.url(), "OTHER", "other.>");
+    let mut desk = desk(&server.url(), "window = 10");
+
+    desk.write_many(2, 2);
+    let relay = desk.start();
+    until_refused_by_another_stream(&desk);
+    relay.stop();
+
+    assert_eq!(desk.delivered(), 1);
+}
+
+fn until_refused_by_another_stream(desk: &Desk) {
+    let refusals = "SELECT count(*) FROM litepost_blocked WHERE error_code = '10060'";
+    desk.until("another stream refuses the event", |desk| desk.number(refusals) == 1);
 }
 
 #[test]
