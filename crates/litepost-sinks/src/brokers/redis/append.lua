@@ -2,9 +2,12 @@
 --
 -- ARGV[5] is MAXLEN or '', ARGV[6] is 1 for NOMKSTREAM.
 
--- The entry's fields and values are `count` arguments, starting at ARGV[from]. Returns 'ok', 'none' (no such stream), or an
--- error's text.
+-- The entry's fields and values are `count` arguments, starting at ARGV[from]. Returns 'ok', 'none' (no such stream),
+-- 'forbidden' (by the user's ACL), or an error's text. `key` is nil for a stream that the script may not declare (see acl.rs).
 local function append(key, from, count)
+  if not key then
+    return 'forbidden'
+  end
   local command = {'XADD', key}
   if ARGV[6] == '1' then
     command[#command + 1] = 'NOMKSTREAM'
@@ -23,7 +26,9 @@ local function append(key, from, count)
   if not added then
     return 'none'
   elseif type(added) == 'table' and added.err then
-    return added.err
+    -- An ACL's selector can allow the key to the script, but not to XADD. The text changed in Redis 7.2.
+    local is_forbidden = string.find(added.err, "can't access", 1, true) or string.find(added.err, 'permissions to access', 1, true)
+    return is_forbidden and 'forbidden' or added.err
   end
   return 'ok'
 end

@@ -22,6 +22,7 @@ use redis::cluster_routing::{Route, SingleNodeRoutingInfo, Slot, SlotAddr};
 use redis::{Cmd, Pipeline, RedisError, cmd};
 
 use super::Settings;
+use super::acl::{ForbiddenStreams, find_forbidden_streams};
 use super::connection::{self, LaneClaim, REMEMBER_MS, STATE};
 use super::deliver::{self, RUN_BYTES, RUN_EVENTS, StreamEntry};
 use super::limit::SizeLimitEstimate;
@@ -291,10 +292,19 @@ impl ClusterSink {
     ) -> Result<(i64, Vec<String>), Unavailable> {
         let state_key = slot_key(&self.context, tag);
         let mut expected_run_count = self.slots.get(&tag).map_or(0, |slot| slot.run_count);
+        let mut forbidden_streams = ForbiddenStreams::new();
 
         loop {
-            let command = self.build_slot_command(batch, tag, &state_key, expected_run_count, entries);
-            let reply = self.run_script(&state_key, command).await?;
+            let command =
+                self.build_slot_command(batch, tag, &state_key, expected_run_count, entries, &forbidden_streams);
+            let reply = match self.run_script(&state_key, command).await {
+                Err(outage) if forbidden_streams.is_empty() => {
+                    forbidden_streams = find_forbidden_streams(&self.connection, &state_key, entries, outage).await?;
+                    continue;
+                }
+                reply => reply?,
+            };
+
             match &reply[..] {
                 [status, run_count, entry_statuses @ ..] if status == "OK" && entry_statuses.len() == entries.len() => {
                     return Ok((run_count.parse().unwrap_or(expected_run_count), entry_statuses.to_vec()));
@@ -320,6 +330,7 @@ impl ClusterSink {
         state_key: &str,
         expected_run_count: i64,
         entries: &[StreamEntry<'_>],
+        forbidden_streams: &ForbiddenStreams<'_>,
     ) -> Cmd {
         let context = &self.context;
         let now_ms = clock::wall().0;
@@ -344,7 +355,7 @@ impl ClusterSink {
         let entries: Vec<&StreamEntry<'_>> = entries.iter().collect();
         let mut command = cmd("EVAL");
         command.arg(SLOT_SCRIPT);
-        deliver::push_script(&mut command, state_key, batch, &entries, |command| {
+        deliver::push_script(&mut command, state_key, batch, &entries, forbidden_streams, |command| {
             command.arg(context.token).arg(now_ms).arg(u8::from(is_in_order)).arg(lane_watermark);
             deliver::push_limits(command, &self.settings);
             command

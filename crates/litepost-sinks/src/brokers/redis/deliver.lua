@@ -2,11 +2,11 @@
 --
 -- KEYS[1] the lane's state (see open.lua), KEYS[2..] the streams of this batch
 -- ARGV    token, time (ms), 1 when in order, the position that must have been reached, MAXLEN or '', 1 for NOMKSTREAM;
---         then for each event: seq, id, line, which stream, how many fields and values follow, those
+--         then for each event: seq, id, line, which stream (-1 if forbidden), how many fields and values follow, those
 --
 -- In order, everything up to the remembered position is there already, and the first failure ends the batch: the
 -- position must never pass an event that is not there. Out of order, a failure ends its line only.
--- Answers {'FENCED', token}, or one word per event: 'ok', '-' (not tried), 'none' (no such stream), or an error's text.
+-- Answers {'FENCED', token}, or one word per event: 'ok', '-' (not tried), or another word of append.lua.
 local state, now, in_order = KEYS[1], ARGV[2], ARGV[3] == '1'
 local token = redis.call('HGET', state, 'token')
 if token ~= ARGV[1] then
@@ -30,7 +30,7 @@ while at <= #ARGV do
     if word ~= 'ok' then
       failed[line] = true
       -- What is no fault of the one stream is one of the server.
-      stopped = in_order or not (word == 'none' or string.find(word, 'WRONGTYPE', 1, true))
+      stopped = in_order or not (word == 'none' or word == 'forbidden' or string.find(word, 'WRONGTYPE', 1, true))
     elseif in_order then
       last, last_id = seq, id
     else

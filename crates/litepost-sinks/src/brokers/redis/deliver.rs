@@ -10,6 +10,7 @@ use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{AppliedEvents, EventRef, OrderingGroup, Outcome, Rejection, Seq, Unavailable, UnavailableKind};
 use redis::{Cmd, Pipeline, RedisError, Value};
 
+use super::acl::{ForbiddenStreams, find_forbidden_streams};
 use super::connection::{self, RedisSession};
 use super::{PAYLOAD, Settings};
 use crate::clock;
@@ -22,6 +23,8 @@ pub(super) const RUN_EVENTS: usize = 250;
 pub(super) const RUN_BYTES: usize = 4 << 20;
 /// Fields and values of an entry: what Lua can pass on in one call.
 const FIELDS_MAX: usize = 4_000;
+/// The stream number that selects none of a script's keys.
+const FORBIDDEN_STREAM_NUMBER: isize = -1;
 
 /// One connection.
 pub(super) struct RedisSink {
@@ -142,11 +145,20 @@ impl RedisSink {
         // Out of order, a run must know which lines have failed in the one before it.
         let together = if in_order { usize::MAX } else { 1 };
         let mut failed: Vec<usize> = Vec::new();
+        let mut forbidden_streams = ForbiddenStreams::new();
         for group in runs(entries).chunks(together) {
             let group: Vec<Vec<&StreamEntry<'_>>> =
                 group.iter().map(|run| run.iter().filter(|entry| !failed.contains(&entry.line)).collect()).collect();
             let group: Vec<Vec<&StreamEntry<'_>>> = group.into_iter().filter(|run| !run.is_empty()).collect();
-            let answers = self.run(batch, &group, in_order).await?;
+            let answers = match self.run(batch, &group, in_order, &forbidden_streams).await {
+                Err(outage) if forbidden_streams.is_empty() => {
+                    let RedisSession { connection, claim, .. } = &self.session;
+                    forbidden_streams = find_forbidden_streams(connection, &claim.state, entries, outage).await?;
+                    // The script recognises the events of the runs that were not refused.
+                    self.run(batch, &group, in_order, &forbidden_streams).await?
+                }
+                answers => answers?,
+            };
             for (entry, word) in group.iter().flatten().zip(&answers) {
                 outcomes[entry.at] = outcome(&self.settings.shown, word);
                 if outcomes[entry.at] != Outcome::Delivered {
@@ -199,11 +211,12 @@ impl RedisSink {
         batch: &Batch,
         runs: &[Vec<&StreamEntry<'_>>],
         in_order: bool,
+        forbidden_streams: &ForbiddenStreams<'_>,
     ) -> Result<Vec<String>, Unavailable> {
         let mut pipeline = Pipeline::with_capacity(runs.len() + 1);
         let mut reached = self.session.claim.reached;
         for run in runs {
-            pipeline.add_command(self.command(batch, run, in_order, reached));
+            pipeline.add_command(self.command(batch, run, in_order, reached, forbidden_streams));
             if let Some(last) = run.last() {
                 reached = batch.events[last.at].seq.0;
             }
@@ -227,10 +240,17 @@ impl RedisSink {
         waited.map(|()| words)
     }
 
-    fn command(&self, batch: &Batch, run: &[&StreamEntry<'_>], in_order: bool, reached: i64) -> Cmd {
+    fn command(
+        &self,
+        batch: &Batch,
+        run: &[&StreamEntry<'_>],
+        in_order: bool,
+        reached: i64,
+        forbidden_streams: &ForbiddenStreams<'_>,
+    ) -> Cmd {
         let mut command = redis::cmd("EVALSHA");
         command.arg(&self.session.script);
-        push_script(&mut command, &self.session.claim.state, batch, run, |command| {
+        push_script(&mut command, &self.session.claim.state, batch, run, forbidden_streams, |command| {
             command.arg(self.context.token).arg(clock::wall().0).arg(u8::from(in_order));
             command.arg(if in_order { reached } else { 0 });
             push_limits(command, &self.settings);
@@ -254,24 +274,29 @@ pub(super) fn push_script(
     state: &str,
     batch: &Batch,
     run: &[&StreamEntry<'_>],
+    forbidden_streams: &ForbiddenStreams<'_>,
     head: impl FnOnce(&mut Cmd),
 ) {
     let mut streams: Vec<&str> = Vec::new();
-    let numbers: Vec<usize> = run
+    let numbers: Vec<isize> = run
         .iter()
         .map(|entry| {
+            if forbidden_streams.contains(&*entry.stream) {
+                return FORBIDDEN_STREAM_NUMBER;
+            }
             let known = streams.iter().position(|stream| *stream == entry.stream);
-            known.unwrap_or_else(|| {
+            let index = known.unwrap_or_else(|| {
                 streams.push(&entry.stream);
                 streams.len() - 1
-            })
+            });
+            index.cast_signed() + 1
         })
         .collect();
     command.arg(1 + streams.len()).arg(state).arg(&streams);
     head(command);
     for (entry, number) in run.iter().zip(numbers) {
         let event = &batch.events[entry.at];
-        command.arg(event.seq.0).arg(&*event.id).arg(entry.line).arg(number + 1).arg(entry.words());
+        command.arg(event.seq.0).arg(&*event.id).arg(entry.line).arg(number).arg(entry.words());
         entry.push(command);
     }
 }
@@ -292,8 +317,10 @@ pub(super) fn outcome(shown: &str, word: &str) -> Outcome {
             "the stream does not exist; create it, or set create_stream = true",
         )),
         text if text.contains("WRONGTYPE") => Outcome::Rejected(Rejection::hold("WRONGTYPE", text)),
-        // One of the streams, and not the command.
-        text if text.contains("NOPERM") && text.contains("key") => Outcome::Rejected(Rejection::hold("NOPERM", text)),
+        "forbidden" => Outcome::Rejected(Rejection::hold(
+            "NOPERM",
+            "the user's ACL forbids the stream; allow reading and writing its key",
+        )),
         text => {
             let kind = if text.contains("NOPERM") { UnavailableKind::Denied } else { UnavailableKind::Server };
             Outcome::Unavailable(Unavailable::new(kind, format!("{shown}: {text}")))

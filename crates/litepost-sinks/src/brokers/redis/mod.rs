@@ -4,6 +4,7 @@
 //! recognised there, whatever was lost in between, and a relay with an older fencing token adds nothing. In a cluster this takes
 //! two steps: see cluster.rs. The server assigns the entries' ids.
 
+mod acl;
 mod cluster;
 mod connection;
 mod deliver;
