@@ -44,6 +44,15 @@ pub fn is_form(expression: &str) -> bool {
     tokens.iter().find(|token| !token.is_blank() && token.text != "(").is_some_and(|first| first.is("form_encode"))
 }
 
+/// Whether `expression` never names the column `location`.
+#[must_use]
+pub fn ignores_location(expression: &str) -> bool {
+    let is_column = |token: &Token<'_>| {
+        !token.is_blank() && token.text.trim_matches(['`', '[', ']']).eq_ignore_ascii_case("location")
+    };
+    lex(expression, Dialect::Sqlite).is_ok_and(|tokens| !tokens.iter().any(is_column))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

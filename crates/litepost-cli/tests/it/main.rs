@@ -51,6 +51,7 @@ mod readme_configs;
 mod receiver;
 mod recovery;
 mod recurring;
+mod redirects;
 mod release;
 mod reload;
 mod reload_discovery;

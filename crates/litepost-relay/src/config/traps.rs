@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use litepost_sinks::traps::{compares_quoted_boolean, is_form, placeholder_as_fallback};
+use litepost_sinks::traps::{compares_quoted_boolean, ignores_location, is_form, placeholder_as_fallback};
 use litepost_store::health::DEFAULT_FRESHNESS_MS;
 
 use super::problem::{ConfigProblem, Span};
@@ -35,6 +35,9 @@ pub(super) fn check(target: &TargetSpec, problems: &mut Vec<ConfigProblem>) {
         let relative_key = &key[path.len()..];
         let is_expression =
             is_webhook(target) && (relative_key.ends_with("].when") || relative_key.contains(".delivered_if."));
+        if is_expression {
+            problems.extend(unchecked_location_warning(&key, text, span.clone()));
+        }
         problems.extend(if is_expression {
             quoted_boolean_warning(&key, text, span)
         } else {
@@ -93,6 +96,18 @@ fn quoted_boolean_warning(key: &str, expression: &str, span: Option<Span>) -> Op
         )
         .at(span)
         .hint("remove the quotes, as in payload ->> 'paid' = true, unless the field is a string")
+    })
+}
+
+fn unchecked_location_warning(key: &str, expression: &str, span: Option<Span>) -> Option<ConfigProblem> {
+    let judges_redirect = key.ends_with(".delivered_if.302") || key.ends_with(".delivered_if.303");
+    (judges_redirect && ignores_location(expression)).then(|| {
+        ConfigProblem::advice(
+            key,
+            format!("{key} does not use `location`, so a redirect to a login page can count as delivered"),
+        )
+        .at(span)
+        .hint("test where the receiver redirects after it has acted, as in location LIKE '%/thanks%'")
     })
 }
 

@@ -181,7 +181,12 @@ async fn a_redirect_is_not_followed() {
     let DrainOutcome::Unavailable { error } = only(&report) else { panic!("{report:?}") };
     assert_eq!(
         *error,
-        format!("{} answered 302 Found (redirects are not followed; set url to the new address)", server.url())
+        format!(
+            "{} answered 302 Found with Location {} (redirects are not followed; set url to the new address, or \
+             delivered_if.302 if the receiver acts before it redirects)",
+            server.url(),
+            elsewhere.url()
+        )
     );
     assert!(elsewhere.seen().is_empty());
 }

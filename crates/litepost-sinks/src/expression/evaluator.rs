@@ -68,15 +68,19 @@ impl ExpressionEvaluator {
         })
     }
 
-    /// Whether `condition`, which is from [`EventExpression::of_response`], is true for a response.
+    /// Whether `condition`, which is from [`EventExpression::of_response`], is true for a response. For a 3xx status, it is
+    /// from [`EventExpression::of_redirect`].
     pub(crate) fn is_true_for_response(
         &self,
         setting_key: &str,
         condition: &EventExpression,
         status: u16,
         body: &str,
+        location: Option<&str>,
     ) -> Result<bool, Rejection> {
-        let row = [ValueRef::Integer(status.into()), body.into()];
+        let is_redirect = (300..400).contains(&status);
+        let row =
+            [ValueRef::Integer(status.into()), body.into()].into_iter().chain(is_redirect.then(|| location.into()));
         let read_result = |value: ValueRef<'_>| {
             to_bool(value, "check the field names; the API may have acted, so a replay can repeat the request")
         };

@@ -88,6 +88,13 @@ impl EventExpression {
         Self::compile(expression, &format!("FROM (SELECT {INTEGER_PARAMETER} AS status, {TEXT_PARAMETER} AS response)"))
     }
 
+    /// As [`EventExpression::of_response`], with the further column `location`.
+    pub(crate) fn of_redirect(expression: &str) -> Result<Self, String> {
+        let columns =
+            format!("{INTEGER_PARAMETER} AS status, {TEXT_PARAMETER} AS response, {TEXT_PARAMETER} AS location");
+        Self::compile(expression, &format!("FROM (SELECT {columns})"))
+    }
+
     /// Checks that `expression` is one scalar expression over the columns of `from_clause`, and builds its query.
     fn compile(expression: &str, from_clause: &str) -> Result<Self, String> {
         let tokens = lex(expression, Dialect::Sqlite).map_err(|error| error.to_string())?;

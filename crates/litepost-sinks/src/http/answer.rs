@@ -14,6 +14,8 @@ use reqwest::{Method, Response, StatusCode};
 
 use super::Endpoint;
 use super::addresses::RefusedHostError;
+use super::delivered_if::is_redirect_after_acting;
+use super::redirect::RedirectLocation;
 use super::route::{RequestRoute, RequestUrl};
 use crate::expression::run_evaluation;
 
@@ -39,12 +41,13 @@ pub(super) async fn outcome(
     mut response: Response,
 ) -> reqwest::Result<Outcome> {
     let (status, mut body) = (response.status(), Vec::new());
+    let location = RedirectLocation::of(&response, &route.target);
     let Some((key, condition)) = route.delivered_if.condition_for(status) else {
         let is_deleted = method == Method::DELETE && matches!(status, StatusCode::NOT_FOUND | StatusCode::GONE);
         let is_delivered = status.is_success() || is_deleted;
         // The status has already decided.
         let _ = read(&mut response, if is_delivered { DRAIN_MAX } else { ERROR_BODY_MAX }, &mut body).await;
-        let message = || describe(endpoint, &route.target, status, &body);
+        let message = || describe(endpoint, route, status, location.as_ref(), &body);
         return Ok(if is_delivered { Outcome::Delivered } else { refusal(endpoint, route, &response, message()) });
     };
     read(&mut response, JUDGED_BODY_MAX + 1, &mut body).await?;
@@ -54,8 +57,16 @@ pub(super) async fn outcome(
     } else {
         let (evaluator, condition, key) = (Arc::clone(&endpoint.routes.evaluator), Arc::clone(condition), key.clone());
         let may_block = condition.may_block(body.len());
-        let accepts =
-            move || evaluator.is_true_for_response(&key, &condition, status.as_u16(), &String::from_utf8_lossy(&body));
+        let header = location.as_ref().map(|location| location.header.clone());
+        let accepts = move || {
+            evaluator.is_true_for_response(
+                &key,
+                &condition,
+                status.as_u16(),
+                &String::from_utf8_lossy(&body),
+                header.as_deref(),
+            )
+        };
         run_evaluation(may_block, accepts).await
     };
     let rejection = match judged {
@@ -64,8 +75,8 @@ pub(super) async fn outcome(
         Err(rejection) => rejection,
     };
     // SQLite may quote the response.
-    let why = masked(endpoint, &rejection.message);
-    let message = format!("{} ({why})", describe(endpoint, &route.target, status, &start));
+    let why = masked(endpoint, location.as_ref(), &rejection.message);
+    let message = format!("{} ({why})", describe(endpoint, route, status, location.as_ref(), &start));
     Ok(if status.is_success() {
         Outcome::Rejected(Rejection { message, retry_after_ms: retry_after_ms(&response), ..rejection })
     } else {
@@ -131,18 +142,35 @@ fn classify(status: StatusCode, message: String, retry_after_ms: Option<i64>) ->
 }
 
 /// The start of a server's text, on one line and without secrets.
-fn masked(endpoint: &Endpoint, text: &str) -> String {
+fn masked(endpoint: &Endpoint, location: Option<&RedirectLocation>, text: &str) -> String {
     // Before the text is cut, which could leave the start of a secret.
-    let text = endpoint.secrets.mask(&mask::apply(&endpoint.destination, text));
+    let mut text = endpoint.secrets.mask(&mask::apply(&endpoint.destination, text));
+    if let Some(location) = location {
+        text = location.secrets.mask(&text);
+    }
     text.trim().chars().take(SHOWN_MAX).map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
 
-fn describe(endpoint: &Endpoint, target: &RequestUrl, status: StatusCode, body: &[u8]) -> String {
-    let mut message = format!("{} answered {status}", target.shown);
-    if status.is_redirection() {
-        message.push_str(" (redirects are not followed; set url to the new address)");
+fn describe(
+    endpoint: &Endpoint,
+    route: &RequestRoute,
+    status: StatusCode,
+    location: Option<&RedirectLocation>,
+    body: &[u8],
+) -> String {
+    let mut message = format!("{} answered {status}", route.target.shown);
+    if let Some(location) = location {
+        message = format!("{message} with Location {}", masked(endpoint, None, &location.display_url));
     }
-    let text = masked(endpoint, &String::from_utf8_lossy(body));
+    if status.is_redirection() && route.delivered_if.condition_for(status).is_none() {
+        let alternative = if is_redirect_after_acting(status) {
+            format!(", or delivered_if.{} if the receiver acts before it redirects", status.as_str())
+        } else {
+            String::new()
+        };
+        message = format!("{message} (redirects are not followed; set url to the new address{alternative})");
+    }
+    let text = masked(endpoint, location, &String::from_utf8_lossy(body));
     if !text.is_empty() {
         message.push_str(": ");
         message.push_str(&text);

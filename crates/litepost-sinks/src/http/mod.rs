@@ -11,6 +11,7 @@ mod delivered_if;
 mod inspect;
 mod limit;
 mod method;
+mod redirect;
 mod request;
 mod route;
 mod sign;
@@ -70,8 +71,8 @@ struct Connection {
     /// `POST`, `PUT`, `PATCH`, `DELETE` or `GET`, or a table of them by event type, which rejects events of other types.
     #[serde(default)]
     method: MethodSetting,
-    /// Table of SQLite expressions that [judge a response](../deliver-events/webhooks.md#judge-the-response), under the key `2xx` or a
-    /// 4xx status. True means delivered.
+    /// Table of SQLite expressions that [judge a response](../deliver-events/webhooks.md#judge-the-response), under the key `2xx`,
+    /// `302`, `303` or a 4xx status. True means delivered.
     #[serde(default)]
     delivered_if: DeliveredIfSetting,
     /// List of [requests](../deliver-events/webhooks.md#choose-the-request), each with an optional `when`, `method`, `path` and
