@@ -130,12 +130,13 @@ mod otlp {
 
     use std::time::Duration;
 
-    use opentelemetry::KeyValue;
     use opentelemetry::global;
     use opentelemetry::metrics::{Meter, MeterProvider as _};
+    use opentelemetry::{Key, KeyValue};
     use opentelemetry_otlp::{ExporterBuildError, MetricExporter, SpanExporter};
     use opentelemetry_sdk::Resource;
     use opentelemetry_sdk::metrics::SdkMeterProvider;
+    use opentelemetry_sdk::resource::{EnvResourceDetector, ResourceDetector as _};
     use opentelemetry_sdk::trace::SdkTracerProvider;
 
     use super::non_empty_variable;
@@ -175,11 +176,15 @@ mod otlp {
     }
 
     fn resource() -> Resource {
-        let builder = Resource::builder().with_attribute(KeyValue::new("service.version", env!("CARGO_PKG_VERSION")));
-        match non_empty_variable("OTEL_SERVICE_NAME") {
-            Some(_) => builder.build(),
-            None => builder.with_service_name("litepost").build(),
-        }
+        let version = KeyValue::new("service.version", env!("CARGO_PKG_VERSION"));
+        Resource::builder().with_attribute(version).with_service_name(service_name()).build()
+    }
+
+    /// `OTEL_SERVICE_NAME` ranks above `OTEL_RESOURCE_ATTRIBUTES`. The library's builder has them the other way round.
+    fn service_name() -> String {
+        let attribute = EnvResourceDetector::new().detect().get(&Key::from_static_str("service.name"));
+        let attribute = attribute.map(|name| name.to_string()).filter(|name| !name.is_empty());
+        non_empty_variable("OTEL_SERVICE_NAME").or(attribute).unwrap_or_else(|| "litepost".to_owned())
     }
 
     fn traces() -> Result<SdkTracerProvider, ExporterBuildError> {

@@ -188,6 +188,35 @@ fn the_figures_of_metrics_reach_the_collector_without_a_listener() {
 }
 
 #[test]
+fn spans_and_metrics_have_the_service_name_of_the_environment() {
+    let project = litepost_testkit::cli::Project::with_config(CONFIG);
+    project.good(&["migrate"]);
+    for (name, attributes, expected) in [
+        ("", "team=payments, service.name = shop-relay", "shop-relay"),
+        ("billing", "service.name=shop-relay", "billing"),
+        ("", "service.name=,my.service.name=shop-relay", "litepost"),
+    ] {
+        let collector = Collector::start();
+        let url = collector.url();
+        let variables = [
+            ("OTEL_EXPORTER_OTLP_ENDPOINT", &*url),
+            ("OTEL_SERVICE_NAME", name),
+            ("OTEL_RESOURCE_ATTRIBUTES", attributes),
+        ];
+
+        for arguments in [&enqueue(&[])[..], &["run", "--until-idle"]] {
+            assert!(project.command(arguments).envs(variables).output().unwrap().status.success());
+        }
+
+        let received = collector.received();
+        assert!(!received.spans.is_empty() && !received.metric_services.is_empty());
+        for service in received.spans.iter().map(|(service, _)| service).chain(&received.metric_services) {
+            assert_eq!(service, expected, "{attributes}");
+        }
+    }
+}
+
+#[test]
 fn a_collector_that_is_away_holds_nothing_up() {
     let place = shop();
     // Nobody listens on port 9, and nobody may.

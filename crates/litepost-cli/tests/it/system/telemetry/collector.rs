@@ -28,6 +28,8 @@ pub(super) struct Received {
     pub(super) spans: Vec<(String, Span)>,
     /// Metrics, as often as they were sent.
     pub(super) metrics: Vec<Metric>,
+    /// The name of the service that sent each group of metrics.
+    pub(super) metric_services: Vec<String>,
     /// Every body as it came, headers of the request before it.
     pub(super) raw: Vec<u8>,
     /// Bodies that are no such requests.
@@ -104,6 +106,7 @@ async fn metrics(State(shared): Shared, headers: HeaderMap, body: Bytes) -> Stat
     let Some(request) = decoded::<ExportMetricsServiceRequest>(&mut received, &headers, &body) else {
         return StatusCode::BAD_REQUEST;
     };
+    received.metric_services.extend(request.resource_metrics.iter().map(|group| service(group.resource.as_ref())));
     let groups = request.resource_metrics.into_iter().flat_map(|group| group.scope_metrics);
     received.metrics.extend(groups.flat_map(|scope| scope.metrics));
     StatusCode::OK
