@@ -37,6 +37,7 @@ mod inbox;
 mod incidents;
 mod init;
 mod input;
+mod job_ordering;
 mod key_effects;
 mod likely_mistakes;
 mod log_story;

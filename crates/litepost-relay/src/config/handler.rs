@@ -1,4 +1,4 @@
-//! The settings of a handler that come from outside its `connection`: its environment, workers and retry policy.
+//! The settings of a handler that come from outside its `connection`: its environment, workers, retry policy and ordering.
 //!
 //! Invariant: a warning names variables and files, and never a value.
 
@@ -46,6 +46,11 @@ pub(super) fn complete_settings(
     // A handler's failure to connect counts as an outage, unless the user has chosen how to retry.
     let has_default_retry = [&target.level, &app.level].iter().all(|level| level.retry == RetryKeys::default());
     settings.options.insert("detect_outages".into(), has_default_retry.into());
+
+    // A jobs object warns of the default ordering. Any explicit value shows that the user has chosen.
+    let mut levels = target.tables.iter().map(|table| &table.level).chain([&target.level, &app.level]);
+    let has_default_ordering = levels.all(|level| level.delivery.ordering.is_none());
+    settings.options.insert("has_default_ordering".into(), has_default_ordering.into());
 }
 
 /// One warning for each of the application's files in which `.env` overrides a value.

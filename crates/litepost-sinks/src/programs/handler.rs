@@ -96,12 +96,16 @@ struct HandlerOptions {
     /// Whether a failure to connect is an outage. It is not if the user has chosen how to retry.
     #[serde(default)]
     detect_outages: bool,
+    /// Whether `ordering` is unset at every level.
+    #[serde(default)]
+    has_default_ordering: bool,
 }
 
 /// Checks a handler's settings and builds its factory. Starts no process.
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
     let connection: Connection = settings::connection(settings)?;
-    let HandlerOptions { mut environment, workers, detect_outages } = settings::options(settings)?;
+    let HandlerOptions { mut environment, workers, detect_outages, has_default_ordering } =
+        settings::options(settings)?;
     // `processes` must be at least 1.
     let upper_bound = None;
     settings::within([("processes", connection.processes.unwrap_or(1) as u64, upper_bound)])?;
@@ -143,6 +147,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         shared_process_count: shared_process_count.unwrap_or(0),
         processes_max: processes,
         detect_outages,
+        has_default_ordering,
     });
     Ok(ExtraSettings::attach(Arc::new(Factory { pool }), |extra| {
         extra.program = Some(ProgramKind::Handler);
@@ -239,10 +244,7 @@ impl SinkFactory for Factory {
 
     /// Starts and closes a new process, because a running one would not show whether the present code can be imported.
     fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<InspectionFinding>, Unavailable>> {
-        Box::pin(async move {
-            self.pool.start_process(context).await?.close().await;
-            Ok(Vec::new())
-        })
+        Box::pin(self.pool.inspect(context))
     }
 
     fn close_shared(&self) -> BoxFuture<'_, ()> {

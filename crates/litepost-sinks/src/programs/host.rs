@@ -77,6 +77,8 @@ pub(super) struct HandlerProcess {
     pub(super) has_current_protocol: bool,
     /// See [`wire::ProgramCapabilities::takes_lists`].
     pub(super) takes_lists: bool,
+    /// See [`wire::ProgramCapabilities::runs_jobs`].
+    pub(super) runs_jobs: bool,
 }
 
 impl HandlerProcess {
@@ -87,8 +89,8 @@ impl HandlerProcess {
         let mut program = RunningProgram::start(launch, &context.destination)?;
         let process_group = program.id();
 
-        let wire::ProgramCapabilities { revision, confirms_late_calls, takes_lists, .. } =
-            program.hello(&wire::hello(launch, context)).await?;
+        let capabilities = program.hello(&wire::hello(launch, context)).await?;
+        let wire::ProgramCapabilities { revision, confirms_late_calls, takes_lists, .. } = capabilities;
         let has_current_protocol = revision >= wire::HANDLER_REVISION;
         let started_at = crate::clock::instant();
 
@@ -117,6 +119,7 @@ impl HandlerProcess {
             confirms_late_calls,
             has_current_protocol,
             takes_lists,
+            runs_jobs: capabilities.runs_jobs(),
         })
     }
 

@@ -4,12 +4,13 @@
 
 use std::collections::{HashSet, VecDeque};
 use std::num::NonZeroUsize;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use litepost_core::{InlineStr, Millis, Unavailable, UnavailableKind};
 use litepost_engine::clock;
+use litepost_engine::inspect::InspectionFinding;
 use litepost_engine::sink::ResourceSharing;
 use litepost_store::failpoint::timer_ms;
 use tokio::sync::{Semaphore, oneshot};
@@ -40,6 +41,8 @@ pub(super) struct PoolSpec {
     pub(super) processes_max: Option<usize>,
     /// Whether a failure to connect uses no attempt.
     pub(super) detect_outages: bool,
+    /// Whether the configuration leaves `ordering` unset.
+    pub(super) has_default_ordering: bool,
 }
 
 pub(super) struct ProcessPool {
@@ -53,6 +56,8 @@ pub(super) struct ProcessPool {
     interrupted_ids: Mutex<HashSet<InlineStr>>,
     /// Held during such a call.
     pub(super) solo_call_lock: tokio::sync::Mutex<()>,
+    /// Logs [`ProcessPool::ordering_warning`] once for all processes and files.
+    ordering_warning_once: Once,
 }
 
 #[derive(Default)]
@@ -123,14 +128,43 @@ impl ProcessPool {
             state: Mutex::default(),
             interrupted_ids: Mutex::default(),
             solo_call_lock: tokio::sync::Mutex::default(),
+            ordering_warning_once: Once::new(),
             spec,
         });
         pools.push(Arc::downgrade(&pool));
         pool
     }
 
-    /// Starts a process that belongs to the caller.
-    pub(super) async fn start_process(&self, context: &SinkContext) -> Result<HandlerProcess, Unavailable> {
+    /// Starts and closes a process, and reports what it shows about the settings.
+    pub(super) async fn inspect(&self, context: &SinkContext) -> Result<Vec<InspectionFinding>, Unavailable> {
+        let process = self.launch_process(context).await?;
+        let warning = self.ordering_warning(&process);
+        process.close().await;
+        Ok(Vec::from_iter(warning))
+    }
+
+    /// Jobs are usually independent, but the default ordering puts a topic's events without a key into one ordering group.
+    fn ordering_warning(&self, process: &HandlerProcess) -> Option<InspectionFinding> {
+        (process.runs_jobs && self.spec.has_default_ordering).then(|| {
+            InspectionFinding::weaker(
+                "`ordering` is not set, so jobs without a key wait behind a job that fails",
+                "set ordering = \"keyed\" for this sink, so that only jobs with the same key wait for each other",
+            )
+        })
+    }
+
+    /// Starts a process for calls, which belongs to the caller.
+    async fn start_process(&self, context: &SinkContext) -> Result<HandlerProcess, Unavailable> {
+        let process = self.launch_process(context).await?;
+        if let Some(InspectionFinding { message, hint, .. }) = self.ordering_warning(&process) {
+            let destination = &self.spec.destination;
+            self.ordering_warning_once.call_once(|| tracing::warn!(%destination, "{message}; {hint}"));
+        }
+        Ok(process)
+    }
+
+    /// Starts a process, and checks that it supports the settings.
+    async fn launch_process(&self, context: &SinkContext) -> Result<HandlerProcess, Unavailable> {
         let launch = &self.spec.launch;
         let process =
             HandlerProcess::start(launch, context).await.map_err(|outage| with_package_hint(launch, outage))?;

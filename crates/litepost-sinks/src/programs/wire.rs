@@ -160,6 +160,16 @@ pub(super) struct ProgramCapabilities {
     /// Whether it knows [`CallArgument::List`]. An older Node.js host would confirm a list after calling the function with its first event.
     #[serde(default)]
     pub(super) takes_lists: bool,
+    /// Any value is accepted, because a program may have a field of its own with this name.
+    #[serde(default)]
+    jobs: serde_json::Value,
+}
+
+impl ProgramCapabilities {
+    /// Whether the handler is a jobs object of a client package.
+    pub(super) fn runs_jobs(&self) -> bool {
+        self.jobs == true
+    }
 }
 
 /// Reads the answer to the first line. The error is the program's own, or what is wrong with its line.

@@ -1,0 +1,60 @@
+//! The warning for a jobs object whose sink has the default ordering.
+
+use litepost_testkit::cli::Project;
+
+const WARNING: &str = "jobs without a key wait behind a job that fails";
+
+/// Reports its argument as the field `jobs`, and confirms every call.
+const HOST: &str = r"
+import json, sys
+sys.stdin.readline()
+print(json.dumps({'ready': {'protocol': 1, 'jobs': json.loads(sys.argv[1])}}), flush=True)
+for call in map(json.loads, sys.stdin):
+    print(json.dumps({'batch': call['batch'], 'outcomes': [{'ok': True}]}), flush=True)
+";
+
+fn project(app_settings: &str, sink_settings: &str, jobs_field: &str, files: &[&str]) -> Project {
+    let project = Project::with_config(&format!(
+        "[app.shop]\n{app_settings}\n[app.shop.sink.jobs]\ntype = 'handler'\n\
+         connection.command = ['python3', 'host.py', '{jobs_field}']\n{sink_settings}"
+    ));
+    project.write("host.py", HOST);
+
+    for file in files {
+        project.good(&["migrate", "--database", file]);
+        for key in ["a", "b"] {
+            project.good(&["enqueue", "--database", file, "--topic", "jobs", "--key", key, "--payload", "{}"]);
+        }
+    }
+    project
+}
+
+/// Runs `check --connect` and a relay, which must succeed, and counts the warnings of each.
+fn warning_counts(project: &Project) -> [usize; 2] {
+    [["check", "--connect"], ["run", "--until-idle"]].map(|arguments| {
+        let answer = project.litepost(&arguments);
+        assert_eq!(answer.code, 0, "{answer:?}");
+        assert_eq!(answer.says(WARNING), answer.says("set ordering = "), "{answer:?}");
+        (answer.stdout + &answer.stderr).matches(WARNING).count()
+    })
+}
+
+#[test]
+fn jobs_with_the_default_ordering_get_one_warning_for_all_processes_and_files() {
+    let single_file = project("database = 'shop.db'", "concurrency = 2\nlanes = 2", "true", &["shop.db"]);
+    assert_eq!(warning_counts(&single_file), [1, 1]);
+
+    let pattern = project("database = 'shop-*.db'", "", "true", &["shop-a.db", "shop-b.db"]);
+    assert_eq!(warning_counts(&pattern), [1, 1]);
+}
+
+#[test]
+fn an_explicit_ordering_or_another_handler_gets_no_warning() {
+    for (app_setting, sink_setting, jobs_field) in
+        [("ordering = 'key'", "", "true"), ("", "ordering = 'keyed'", "true"), ("", "", "4")]
+    {
+        let project = project(&format!("database = 'shop.db'\n{app_setting}"), sink_setting, jobs_field, &["shop.db"]);
+
+        assert_eq!(warning_counts(&project), [0, 0], "{app_setting}{sink_setting}");
+    }
+}
