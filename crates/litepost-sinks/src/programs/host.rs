@@ -62,6 +62,7 @@ enum HostRequest {
     Kill,
 }
 
+#[allow(clippy::struct_excessive_bools, reason = "the capabilities of a program are independent")]
 pub(super) struct HandlerProcess {
     requests: mpsc::UnboundedSender<HostRequest>,
     task: JoinHandle<()>,

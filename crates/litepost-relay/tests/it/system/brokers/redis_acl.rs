@@ -39,7 +39,9 @@ fn assert_only_forbidden_keys_wait(nodes: &[Redis], owner: &Redis, rules: &[&str
     set_rules(nodes, rules);
     let mut desk = desk(owner);
     let mut expected: Vec<String> = (0..260).map(|number| number.to_string()).collect();
-    expected.iter().for_each(|payload| write(&mut desk, ALLOWED, "other", payload));
+    for payload in &expected {
+        write(&mut desk, ALLOWED, "other", payload);
+    }
     write(&mut desk, FORBIDDEN, "held", "first");
     write(&mut desk, ALLOWED, "held", "second");
     write(&mut desk, FORBIDDEN, "held", "third");
