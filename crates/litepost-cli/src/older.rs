@@ -101,7 +101,8 @@ impl OlderEventTotals {
             );
         }
         ConfigProblem::warning(key, format!("{destination} is a new destination and will receive {events}")).hint(
-            "to avoid that, set start = \"now\" or run `litepost rename OLD NEW` before a relay reads this configuration",
+            "do nothing if it should get them; otherwise set start = \"now\" or run `litepost rename OLD NEW` before a \
+             relay reads this configuration",
         )
     }
 }
