@@ -209,13 +209,13 @@ def looped():
 @pytest.mark.parametrize(
     ("hint", "value", "problem"),
     [
-        (None, uuid4(), "UUID would become str; annotate the parameter"),
+        (None, uuid4(), "UUID would become str; the annotation must name"),
         (None, Status.PAID, "Status would become str"),
         (dict[str, Any], {"at": date(2030, 1, 1)}, "date would become str"),
         (dict, {1: "a"}, "int would become str"),
         (list[int], (1, 2), "tuple would become list"),
         (UUID, str(uuid4()), "str would become UUID"),
-        (date, datetime(2030, 1, 1, 12), "does not fit its annotation"),
+        (date, datetime(2030, 1, 1, 12), "does not fit its annotation, datetime.date"),
         (Line, GiftLine(uuid4(), Decimal(1)), "GiftLine would become Line"),
         (Note, Note("a", hidden=uuid4()), "UUID would become str"),
         (Login, Login(password="hunter2"), "SecretStr changes in JSON"),
@@ -271,3 +271,38 @@ def test_other_producers_forms_are_restored(hint, stored, expected):
     _, jobs, received = job_with(hint)
     jobs(Event(type="work", payload={"item": json.loads(stored)}))
     assert received == [expected]
+
+
+class Order(pydantic.BaseModel):
+    customers: list[Customer]
+
+
+class OpenOrder(pydantic.BaseModel, extra="allow"):
+    pass
+
+
+CUSTOMER = {"customer_id": str(UUID(int=1)), "joined_on": "2030-01-01", "status": "paid"}
+
+
+@pytest.mark.parametrize(
+    ("hint", "stored"),
+    [
+        (Note, {"text": "a", "country": "DE"}),
+        (Customer, {**CUSTOMER, "country": "DE"}),
+        (Order, {"customers": [CUSTOMER, {**CUSTOMER, "country": "DE"}]}),
+    ],
+)
+def test_a_field_of_a_newer_release_is_not_dropped(hint, stored):
+    _, jobs, received = job_with(hint)
+    with pytest.raises(TypeError, match=f"'item' does not fit .* {hint.__name__} has no field 'country'"):
+        jobs(Event(type="work", payload={"item": stored}))
+    assert received == []
+
+
+@pytest.mark.parametrize(
+    ("hint", "stored"), [(Customer, {to_camel(name): item for name, item in CUSTOMER.items()}), (OpenOrder, CUSTOMER)]
+)
+def test_a_model_takes_its_aliases_and_the_extra_fields_that_it_allows(hint, stored):
+    _, jobs, received = job_with(hint)
+    jobs(Event(type="work", payload={"item": stored}))
+    assert received[0].model_dump(mode="json") == CUSTOMER

@@ -285,7 +285,7 @@ def test_a_job_of_another_release_is_retried_with_its_reason(site):
     (site.folder / "jobs.py").write_text(RELEASE)
     site.configure("ordering = 'keyed'", "retry = { first = '1ms', cap = '1ms', max_attempts = 2 }", function="jobs")
     problems = {
-        ("refund", "{}"): "unknown job 'refund' in the topic 'jobs'; this release has: block, echo",
+        ("refund", "{}"): "unknown job 'refund' in the topic 'jobs'; this handler has: block, echo",
         ("echo", "{}"): "echo: the event lacks 'total'",
         ("echo", '{"total": "1", "copies": 2}'): "echo: this release has no parameter 'copies'",
         ("echo", '{"total": "many"}'): "echo: the argument 'total' does not fit its annotation",

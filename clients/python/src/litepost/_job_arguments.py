@@ -17,7 +17,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 from uuid import UUID
 
-from ._job_values import find_change, find_orm_row, plain_hint, restore
+from ._job_values import UnknownField, find_change, find_orm_row, plain_hint, restore
 from ._json import dumps
 
 # Stands for an annotation that names a type which exists only for type checkers.
@@ -51,7 +51,8 @@ class Parameters:
         try:
             self._signature.bind(*args, **kwargs)
         except TypeError as error:
-            raise TypeError(f"{self._job_name}: {error}; pass the connection, and then the job's arguments") from None
+            usage = f"enqueue({', '.join(['conn', *self._named])}), with options such as key in using(...)"
+            raise TypeError(f"{self._job_name}: {error}; the call is {usage}") from None
 
         arguments = {**dict(zip(self._named, args, strict=False)), **kwargs}
         members = [f"{dumps(name)}:{self._dump(name, value)}" for name, value in arguments.items()]
@@ -99,7 +100,7 @@ class Parameters:
         restored_type = type(change.restored).__name__
         if given_type == restored_type:
             raise self._refusal(name, f"would not arrive equal: a value of type {given_type} changes in JSON")
-        advice = "annotate the parameter with its exact type"
+        advice = "the annotation must name the exact type of the value"
         if hint is _UNRESOLVED:
             advice = "its annotation cannot be resolved; import the type in the module, outside `if TYPE_CHECKING`"
         raise self._refusal(name, f"would not arrive equal: {given_type} would become {restored_type}; {advice}")
@@ -107,8 +108,11 @@ class Parameters:
     def _restore(self, name: str, value: Any) -> Any:
         try:
             return restore(value, self._hint(name))
+        except UnknownField as error:
+            raise self._refusal(name, f"does not fit its annotation: {error}") from None
         except Exception as error:  # Constructors and validators are the application's code.
-            raise self._refusal(name, f"does not fit its annotation ({type(error).__name__})") from error
+            annotation = inspect.formatannotation(self._hint(name))
+            raise self._refusal(name, f"does not fit its annotation, {annotation}") from error
 
     def _refusal(self, name: str, problem: str) -> TypeError:
         return TypeError(f"{self._job_name}: the argument {name!r} {problem}")

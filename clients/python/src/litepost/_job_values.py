@@ -31,6 +31,13 @@ class Change(NamedTuple):
     restored: object
 
 
+class UnknownField(Exception):
+    """A stored record has a field that its class lacks. The message names both."""
+
+    def __init__(self, kind: type, name: str) -> None:
+        super().__init__(f"{kind.__name__} has no field {name!r} in this release")
+
+
 def plain_hint(hint: Any) -> Any:
     """The type behind optionals, aliases and ``NewType``."""
     if isinstance(hint, typing.NewType):
@@ -89,7 +96,7 @@ def _restore_instance(value: Any, kind: Any) -> Any:
     if issubclass(kind, (UUID, Decimal)):
         return kind(str(value))
     if hasattr(kind, "model_validate_json"):
-        return _model_reader(kind)(json.dumps(value))
+        return _restore_model(value, kind)
     if dataclasses.is_dataclass(kind):
         return _restore_dataclass(_restore_fields(value, kind), kind)
     if hasattr(kind, "__required_keys__"):  # A TypedDict.
@@ -114,13 +121,39 @@ def _restore_fields(fields: dict[str, Any], kind: Any) -> dict[str, Any]:
 
 
 def _restore_dataclass(fields: dict[str, Any], kind: Any) -> Any:
-    late_names = [field.name for field in dataclasses.fields(kind) if not field.init and field.name in fields]
+    declared = {field.name: field for field in dataclasses.fields(kind)}
+    if unknown := fields.keys() - declared.keys():
+        raise UnknownField(kind, min(unknown))
+
+    late_names = [name for name in fields if not declared[name].init]
     record = kind(**{name: item for name, item in fields.items() if name not in late_names})
 
     for name in late_names:
         # The class may be frozen.
         object.__setattr__(record, name, fields[name])
     return record
+
+
+def _restore_model(value: Any, kind: Any) -> Any:
+    model = _model_reader(kind)(json.dumps(value))
+
+    # Pydantic ignores unknown fields, so after a rollback the job would run without a newer release's data.
+    unknown = _find_dropped_key(value, model.model_dump(mode="json"))
+    # Another producer may write aliases.
+    if unknown is not None and _find_dropped_key(value, model.model_dump(mode="json", by_alias=True)) is not None:
+        raise UnknownField(kind, unknown)
+    return model
+
+
+def _find_dropped_key(stored: Any, kept: Any) -> str | None:
+    """The first key, at any depth, that one JSON document has and the other lacks."""
+    if isinstance(stored, list) and isinstance(kept, list):
+        return _first(map(_find_dropped_key, cast("list[Any]", stored), cast("list[Any]", kept)))
+    if not isinstance(stored, dict) or not isinstance(kept, dict):
+        return None
+
+    items = cast("dict[str, Any]", stored).items()
+    return _first(_find_dropped_key(item, kept[key]) if key in kept else key for key, item in items)
 
 
 @lru_cache(maxsize=1024)

@@ -175,7 +175,7 @@ class Jobs:
         if job is None:
             # Not `Permanent`, because another release may know it.
             known = ", ".join(sorted(self._definitions)) or "none"
-            raise LookupError(f"unknown job {event.type!r} in the topic {event.topic!r}; this release has: {known}")
+            raise LookupError(f"unknown job {event.type!r} in the topic {event.topic!r}; this handler has: {known}")
 
         arguments = job.parameters.from_payload(event.payload)
         return job.function(event, **arguments) if job.takes_event else job.function(**arguments)
