@@ -221,19 +221,12 @@ export interface Jobs<Functions> {
   /** Runs an event's job. */
   (event: Event): Promise<unknown>;
 
-  /** Writes a job in the open PostgreSQL transaction. It runs only if you commit. */
-  enqueue<Name extends keyof Functions & string>(
-    db: PgClient,
-    name: Name,
-    ...call: JobCall<Functions[Name], JobOptions>
-  ): Promise<PgEnqueued>;
-
   /** Writes a job in the open transaction. It runs only if you commit. */
-  enqueue<Db extends SyncDatabase | LibsqlTransaction, Name extends keyof Functions & string>(
+  enqueue<Db extends SyncDatabase | LibsqlTransaction | PgClient, Name extends keyof Functions & string>(
     db: Db,
     name: Name,
     ...call: JobCall<Functions[Name], JobOptions>
-  ): Result<Db, Enqueued>;
+  ): Result<Db, Db extends PgClient ? PgEnqueued : Enqueued>;
 
   /** Returns a job's INSERT for PostgreSQL, whose values are all strings. Run it once in your ORM's transaction. */
   insertStatement<Name extends keyof Functions & string>(

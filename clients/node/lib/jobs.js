@@ -43,7 +43,7 @@ function defineJobs(functions, settings = {}) {
   checkOptions(settings, ["topic"]);
   const topic = text(settings.topic ?? "jobs", "topic");
   const table = jobTable(functions);
-  const known = `this release has: ${[...table.keys()].sort().join(", ") || "none"}`;
+  const known = `this handler has: ${[...table.keys()].sort().join(", ") || "none"}`;
 
   /** @param {Event} event */
   async function runJob(event) {

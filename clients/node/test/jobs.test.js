@@ -38,7 +38,7 @@ for (const driver of drivers) {
       await jobs.enqueue(tx, "sendReceipt", { orderId: 3 });
       await jobs.enqueue(tx, "sendRecipe", { orderId: 3 });
     });
-    await assert.rejects(failing, /TypeError: unknown job sendRecipe; this release has: giveUp, resend, sendReceipt/);
+    await assert.rejects(failing, /TypeError: unknown job sendRecipe; this handler has: giveUp, resend, sendReceipt/);
 
     await assert.rejects(deliver(app.db, jobs), Permanent);
     assert.deepEqual(calls, [
@@ -98,7 +98,7 @@ class Order {
 }
 const loop = [];
 loop.push(loop);
-const JSON_LEAVES = [null, true, 0, -0, 0.1, 1e21, 2 ** 53 + 2, 5e-324, "", 'é"\0\u2028😀', "2030-01-01T00:00:00Z"];
+const JSON_LEAVES = [null, true, 0, -0, 0.1, 1e21, 2 ** 53 + 2, 5e-324, "", 'é"\0\u2028\u{10348}', "2030-01-01T00:00:00Z"];
 const OTHER_LEAVES = [
   ...[new Date(0), new Order(), new Map(), new Set(), new URL("https://shop.example"), /a/, Buffer.from("a")],
   ...[1n, Number.NaN, -Infinity, Symbol("a"), nothing, "\ud800", Object("a"), new Error("a"), loop],
@@ -194,6 +194,6 @@ test("the relay runs jobs, retries those of another release, and names the order
 
   assert.deepEqual(v8.deserialize(fs.readFileSync(app.file("calls"))), [{ items: JSON_LEAVES }, 1]);
   const [unknown, misfit] = app.db.prepare("SELECT error FROM litepost_blocked ORDER BY seq").pluck().all();
-  assert.match(unknown, /unknown job toString in the topic jobs; this release has: record/);
+  assert.match(unknown, /unknown job toString in the topic jobs; this handler has: record/);
   assert.match(misfit, /record: the payload must be a JSON object/);
 });
