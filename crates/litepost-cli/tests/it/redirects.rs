@@ -36,7 +36,7 @@ fn delivered_if_judges_a_redirect_by_its_location() {
     for (status, location, expected_error) in [
         (302, Some("/thanks?id=7"), None),
         (303, None, None),
-        (302, Some("/login"), Some("/login: Redirecting to /login (`delivered_if.302` is false)")),
+        (302, Some("/login"), Some("Location /login: Redirecting to /login (`delivered_if.302` is false)")),
         (302, None, Some("the result is NULL")),
         (307, Some("/thanks?id=7"), Some("/thanks (redirects are not followed; set url to the new address)")),
     ] {
@@ -52,7 +52,7 @@ fn the_error_for_a_redirect_shows_its_location_without_secrets() {
     let header = "connection.headers.X-Key = 'hunter-c'";
     for (location, display_url) in [
         ("https://u:hunter-a@sso.example/in/hunter12345678?a=1&t=hunter-b#hunter-d", "https://sso.example/in/*** ("),
-        ("next/hunter-c?t=hunter-b", "/forms/*/next/*** ("),
+        ("next/hunter-c?t=hunter-b", "Location /forms/*/next/*** ("),
         ("http://[hunter-a", "Location *** ("),
     ] {
         let error = delivery_error(header, 303, Some(location)).unwrap();

@@ -107,7 +107,7 @@ fn unchecked_location_warning(key: &str, expression: &str, span: Option<Span>) -
             format!("{key} does not use `location`, so a redirect to a login page can count as delivered"),
         )
         .at(span)
-        .hint("test where the receiver redirects after it has acted, as in location LIKE '%/thanks%'")
+        .hint("match the start of the address to which the receiver redirects after it has acted, as in location LIKE '/thanks%'")
     })
 }
 

@@ -12,7 +12,8 @@ use super::route::RequestUrl;
 pub(super) struct RedirectLocation {
     /// The header as the receiver sent it.
     pub(super) header: String,
-    /// An absolute URL without the parts that may be secret. The sink's own masks are not applied yet.
+    /// The URL without the parts that may be secret, or only its path if the header is relative. The sink's own masks
+    /// are not applied yet.
     pub(super) display_url: String,
     /// Those parts, which the body of a redirect often repeats.
     pub(super) secrets: SecretMasks,
@@ -33,6 +34,13 @@ impl RedirectLocation {
 
         let mut secrets = hidden_parts(&url);
         secrets.add(url.fragment().unwrap_or_default(), HIDDEN);
-        Some(Self { header, display_url: without_secrets(&url), secrets })
+
+        // A user copies this into `delivered_if`, which compares it with the header.
+        let mut display_url = without_secrets(&url);
+        let has_host = header.starts_with("//") || Url::parse(&header).is_ok();
+        if !has_host && let Some(path) = display_url.strip_prefix(&url.origin().ascii_serialization()) {
+            display_url = path.to_owned();
+        }
+        Some(Self { header, display_url, secrets })
     }
 }
