@@ -218,7 +218,7 @@ def looped():
         (date, datetime(2030, 1, 1, 12), "does not fit its annotation, datetime.date"),
         (Line, GiftLine(uuid4(), Decimal(1)), "GiftLine would become Line"),
         (Note, Note("a", hidden=uuid4()), "UUID would become str"),
-        (Login, Login(password="hunter2"), "SecretStr changes in JSON"),
+        (Login, Login(password="hunter2"), "SecretStr changes"),
         ("OnlyForTypeCheckers", uuid4(), "outside `if TYPE_CHECKING`"),
         (int, None, "flush the session"),
         (float, float("nan"), "cannot be stored as JSON"),
@@ -294,7 +294,7 @@ CUSTOMER = {"customer_id": str(UUID(int=1)), "joined_on": "2030-01-01", "status"
 )
 def test_a_field_of_a_newer_release_is_not_dropped(hint, stored):
     _, jobs, received = job_with(hint)
-    with pytest.raises(TypeError, match=f"'item' does not fit .* {hint.__name__} has no field 'country'"):
+    with pytest.raises(TypeError, match=f"'item' does not fit .* the field 'country' in a {hint.__name__}"):
         jobs(Event(type="work", payload={"item": stored}))
     assert received == []
 

@@ -37,7 +37,10 @@ class Parameters:
                 raise TypeError(f"the job {job_name} has takes_event=True, so it needs a first parameter for the event")
             del parameters[0]
         if any(each.kind in (Parameter.POSITIONAL_ONLY, Parameter.VAR_POSITIONAL) for each in parameters):
-            raise TypeError(f"the job {job_name} cannot have `*args` or `/`, because arguments are stored by name")
+            raise TypeError(
+                f"the job {job_name} cannot have `*args` or `/`, because arguments are stored by name; "
+                "if a decorator wraps it, that needs functools.wraps"
+            )
 
         self._job_name = job_name
         self._signature = inspect.Signature(parameters)
@@ -99,8 +102,9 @@ class Parameters:
         given_type = type(change.given).__name__
         restored_type = type(change.restored).__name__
         if given_type == restored_type:
-            raise self._refusal(name, f"would not arrive equal: a value of type {given_type} changes in JSON")
-        advice = "the annotation must name the exact type of the value"
+            causes = "as a validator, `__post_init__` or a field that is not serialized can cause"
+            raise self._refusal(name, f"would not arrive equal: a value of type {given_type} changes, {causes}")
+        advice = "the annotation must name the value's exact type, and that must be one which jobs restore"
         if hint is _UNRESOLVED:
             advice = "its annotation cannot be resolved; import the type in the module, outside `if TYPE_CHECKING`"
         raise self._refusal(name, f"would not arrive equal: {given_type} would become {restored_type}; {advice}")

@@ -35,7 +35,7 @@ class UnknownField(Exception):
     """A stored record has a field that its class lacks. The message names both."""
 
     def __init__(self, kind: type, name: str) -> None:
-        super().__init__(f"{kind.__name__} has no field {name!r} in this release")
+        super().__init__(f"this release does not know the field {name!r} in a {kind.__name__}")
 
 
 def plain_hint(hint: Any) -> Any:
