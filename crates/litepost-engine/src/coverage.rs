@@ -36,6 +36,7 @@ struct DestinationTopics {
     topics: TopicFilter,
     takes_only_statements: bool,
     filters_by_headers: bool,
+    is_keyed: bool,
 }
 
 impl TopicCoverage {
@@ -57,6 +58,7 @@ impl TopicCoverage {
             takes_only_statements: destination.pipeline.statements_only,
             // Whether an event without headers would be excluded.
             filters_by_headers: !destination.pipeline.headers.matches(None),
+            is_keyed: destination.factory.extra_settings().is_keyed,
         });
 
         // Only the filters are used, and they do not depend on this flag.
@@ -77,6 +79,13 @@ impl TopicCoverage {
     /// The filter and the lane assignment of each destination.
     pub fn wanted(&self) -> Vec<(DestinationFilter, LaneAssignment)> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner).filters_and_assignments.clone()
+    }
+
+    /// Whether the destination has `ordering = "keyed"`, which its lane assignment does not show.
+    #[doc(hidden)]
+    pub fn is_keyed(&self, name: &str) -> bool {
+        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        state.destinations.iter().any(|destination| destination.is_keyed && destination.name == name)
     }
 
     /// Warns once about each topic that a lane passed over and no destination takes.

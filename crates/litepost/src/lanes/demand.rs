@@ -111,6 +111,16 @@ impl LaneStore {
         Ok(demand)
     }
 
+    /// Whether a whole topic waits for a retry, in a lane that the relay named `owner` can use.
+    #[doc(hidden)]
+    pub fn has_topic_in_backoff(&self, destination: &str, owner: &str) -> Result<bool, StoreError> {
+        let sql = "SELECT EXISTS (SELECT 1 FROM main.litepost_cursor AS c CROSS JOIN main.litepost_blocked AS b \
+                     ON b.destination = ?1 AND b.lane = c.lane AND b.line_kind = 'topic' AND b.state = 'backoff' \
+                     WHERE c.destination = ?1 AND c.state = 'closed' AND coalesce(c.owner, ?2) = ?2) \
+                 AND NOT EXISTS (SELECT 1 FROM main.litepost_pause WHERE destination = ?1 AND kind = 'destination')";
+        self.connection.required_row("checking for blocked topics", sql, [destination, owner], |row| row.get(0))
+    }
+
     /// The number of events in the log of a file that has a replica; 0 in any other file.
     #[doc(hidden)]
     pub fn replicated_log_rows(&self) -> Result<i64, StoreError> {

@@ -10,6 +10,7 @@ use litepost_engine::{LaneMemory, TopicCoverage, WriterHandle};
 use litepost_store::failpoint::timer_ms;
 use tokio_util::sync::CancellationToken;
 
+use super::probe::read_lane_demand;
 use super::turn_end::TurnEnd;
 use super::turns::{TurnLimits, TurnPermit};
 use crate::clock;
@@ -183,10 +184,9 @@ impl OpenFileMonitor {
         let resolves_copies = self.resolves_copies;
         let owner = self.owner.clone();
         let demand_query = reads_demand.then(|| {
-            let destinations = self.coverage.wanted();
             let (replica_names, _executes_statements) = self.coverage.of(REPLICATION_TOPIC);
             let lanes_in_backoff = self.lane_memory.waiting();
-            (destinations, replica_names, lanes_in_backoff)
+            (self.coverage.clone(), replica_names, lanes_in_backoff)
         });
         let lane_memory = self.lane_memory.clone();
 
@@ -195,10 +195,8 @@ impl OpenFileMonitor {
             let store = lanes.store();
             let now = clock::wall();
 
-            let demands = demand_query.and_then(|(destinations, replica_names, lanes_in_backoff)| {
-                // A postponed change of the lane assignment does not count as work.
-                let destinations = lane_memory.without_standby(store, destinations).ok()?;
-                let demand = store.demand_of(&destinations, &owner, now, &lanes_in_backoff).ok();
+            let demands = demand_query.and_then(|(coverage, replica_names, lanes_in_backoff)| {
+                let demand = read_lane_demand(store, &coverage, &lane_memory, &owner, &lanes_in_backoff).ok();
                 let replica_demand = store.demand(&replica_names, &owner, now).ok();
                 demand.zip(replica_demand)
             });

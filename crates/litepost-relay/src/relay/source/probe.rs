@@ -5,7 +5,9 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use litepost::lanes::LaneDemand;
+use litepost::StoreError;
+use litepost::lanes::{LaneDemand, LaneStore};
+use litepost_core::Ordering;
 use litepost_engine::{LaneMemory, TopicCoverage, warn_if_full};
 use litepost_replicate::changes::CaptureDeclaration;
 use litepost_replicate::{ReplicaBacklogs, SchemaWatcher};
@@ -83,10 +85,8 @@ impl ClosedFileProbe {
         let head = store.head().ok()?;
         self.lane_memory.refresh(store, head).ok()?;
 
-        // Neither a lane assignment that this relay is waiting to apply (standby) nor a lane in backoff counts as work.
-        let configured_destinations = self.coverage.wanted();
-        let destinations = self.lane_memory.without_standby(store, configured_destinations).ok()?;
-        let demand = store.demand_of(&destinations, &self.owner, clock::wall(), &self.lane_memory.waiting()).ok()?;
+        let lanes_in_backoff = self.lane_memory.waiting();
+        let demand = read_lane_demand(store, &self.coverage, &self.lane_memory, &self.owner, &lanes_in_backoff).ok()?;
         let lanes_have_work = demand.ready;
 
         // A file whose destination is paused or in backoff can fill up without being opened.
@@ -111,4 +111,25 @@ impl ClosedFileProbe {
         litepost_store::failpoint::delay_probe();
         Some(ClosedFileWork { demand, is_capture_outdated, needs_maintenance, connection_and_permit: None })
     }
+}
+
+/// The work that the file's lanes have for the relay named `owner`. Neither a lane assignment that this relay is waiting
+/// to apply (standby) nor a lane in backoff counts as work. Blocks.
+pub(super) fn read_lane_demand(
+    store: &LaneStore,
+    coverage: &TopicCoverage,
+    lane_memory: &LaneMemory,
+    owner: &str,
+    lanes_in_backoff: &[(Arc<str>, u32)],
+) -> Result<LaneDemand, StoreError> {
+    let destinations = lane_memory.without_standby(store, coverage.wanted())?;
+    let mut demand = store.demand_of(&destinations, owner, clock::wall(), lanes_in_backoff)?;
+
+    // With `ordering = "keyed"`, a topic is blocked only from an earlier setting. Its lane must release the events.
+    for (filter, assignment) in &destinations {
+        if !demand.ready && assignment.ordering == Ordering::Key && coverage.is_keyed(&filter.destination) {
+            demand.ready = store.has_topic_in_backoff(&filter.destination, owner)?;
+        }
+    }
+    Ok(demand)
 }
