@@ -98,7 +98,19 @@ class Order {
 }
 const loop = [];
 loop.push(loop);
-const JSON_LEAVES = [null, true, 0, -0, 0.1, 1e21, 2 ** 53 + 2, 5e-324, "", 'é"\0\u2028\u{10348}', "2030-01-01T00:00:00Z"];
+const JSON_LEAVES = [
+  null,
+  true,
+  0,
+  -0,
+  0.1,
+  1e21,
+  2 ** 53 + 2,
+  5e-324,
+  "",
+  'é"\0\u2028\u{10348}',
+  "2030-01-01T00:00:00Z",
+];
 const OTHER_LEAVES = [
   ...[new Date(0), new Order(), new Map(), new Set(), new URL("https://shop.example"), /a/, Buffer.from("a")],
   ...[1n, Number.NaN, -Infinity, Symbol("a"), nothing, "\ud800", Object("a"), new Error("a"), loop],
