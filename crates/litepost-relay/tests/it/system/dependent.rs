@@ -23,7 +23,8 @@ async fn children_wait_for_a_held_parent(target: Target, lanes: u32) {
     target.sql("ALTER TABLE parent ADD COLUMN added int");
     desk.until("nothing is held", |d| d.number("SELECT count(*) FROM litepost_blocked") == 0).await;
     relay.stop().await;
-    assert_eq!(target.rows("SELECT id FROM stock ORDER BY id"), "1 2 3 4 5 6");
+    let letters = desk.text("SELECT coalesce(group_concat(seq || ': ' || error, char(10)), '') FROM litepost_dead");
+    assert_eq!(target.rows("SELECT id FROM stock ORDER BY id"), "1 2 3 4 5 6", "dead letters:\n{letters}");
     assert_eq!(desk.text(dead), "1 9", "a wrong foreign key is still a dead letter");
     desk.verify();
 }

@@ -27,9 +27,11 @@ const WRITE_NOTHING: &str = "UPDATE litepost_ledger SET token = token WHERE 0";
 const RAISED: &str =
     "SELECT 1 FROM sqlite_master WHERE type = 'trigger' AND instr(sql, replace(?1, char(39), char(39, 39))) > 0";
 
-/// A server may put one prefix before SQLite's message.
+/// A server may put one prefix before SQLite's message. "no such column" is left out, because the value of a full-text
+/// query causes it too.
 fn is_about_missing_table(message: &str) -> bool {
-    message.split(": ").take(2).any(|part| part == "no such table")
+    let lacks_inserted_column = |part: &str| part.starts_with("table ") && part.contains(" has no column named ");
+    message.split(": ").take(2).any(|part| part == "no such table" || lacks_inserted_column(part))
 }
 
 pub(crate) struct HranaSession {
@@ -149,7 +151,7 @@ impl HranaSession {
             // The primary may have a fault of its own.
             RetryHint::Hold
         } else if rejection.code != proxied::CODE && is_about_missing_table(&rejection.message) {
-            // The table was created between the statement and the question.
+            // The table or its column was created between the statement and the question.
             RetryHint::Hold
         } else {
             RetryHint::Policy
