@@ -205,7 +205,7 @@ test("the relay runs jobs, retries those of another release, and names the order
   await assert.rejects(app.litepost("run", "--until-idle"), /1 delivered, 0 dead/);
 
   assert.deepEqual(v8.deserialize(fs.readFileSync(app.file("calls"))), [{ items: JSON_LEAVES }, 1]);
-  const [unknown, misfit] = app.db.prepare("SELECT error FROM litepost_blocked ORDER BY seq").pluck().all();
+  const [unknown, misfit] = app.db.prepare("SELECT error FROM litepost_blocked ORDER BY first_seq").pluck().all();
   assert.match(unknown, /unknown job toString in the topic jobs; this handler has: record/);
   assert.match(misfit, /record: the payload must be a JSON object/);
 });
