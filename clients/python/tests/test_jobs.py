@@ -310,3 +310,13 @@ def test_a_sink_that_takes_batches_pauses_and_loses_no_job(site):
 
     assert "remove connection.batch" in site.cli("run", "--until-idle")
     assert (site.delivered(), site.dead()) == (0, [])
+
+
+@pytest.mark.parametrize(("function", "is_warned"), [("jobs", True), ("note", False)])
+def test_only_a_jobs_object_is_warned_of_the_default_ordering(site, function, is_warned):
+    (site.folder / "jobs.py").write_text(RELEASE)
+    site.configure(function=function)
+
+    report = site.cli("check", "--connect")
+    assert "litepost.toml: good" in report
+    assert ('set ordering = "keyed"' in report) is is_warned
