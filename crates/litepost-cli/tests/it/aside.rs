@@ -1,52 +1,53 @@
 //! Events that wait long, events that no destination takes, and changes of routing: nothing is lost, repeated or reordered.
 
+use litepost_testkit::cli::Project;
 use litepost_testkit::until;
 use rusqlite::Connection;
 use serde_json::{Value, json};
 
 use crate::daemon::Daemon;
 use crate::recovery::{applied, run, shop, target};
-use crate::support::{Place, column};
+use crate::support::column;
 
 /// A rejected statement waits until the test makes it due.
 const WAITS: &str = "retry = { first = '1h', cap = '1h' }";
 const HOLDS: &str = "retry = { max_attempts = 1 }\non_dead = 'hold'";
 
 /// Configures the default retention and a SQLite destination that takes `tables`.
-pub(crate) fn route(place: &Place, keys: &str, tables: &[&str]) {
+pub(crate) fn route(project: &Project, keys: &str, tables: &[&str]) {
     let text = format!(
         "[app.shop]\ndatabase = 'shop.db'\n{keys}\n[app.shop.db.copy]\ntype = 'sqlite'\ntables = {tables:?}\n\
          connection = {{ path = 'copy.db' }}\n"
     );
-    place.write("litepost.toml", text);
+    project.write("litepost.toml", text);
 }
 
-fn routed(keys: &str, tables: &[&str]) -> Place {
-    let place = shop("");
-    route(&place, keys, tables);
-    place
+fn routed(keys: &str, tables: &[&str]) -> Project {
+    let project = shop("");
+    route(&project, keys, tables);
+    project
 }
 
 /// As [`routed`], with an outbox of format 1.
-pub(crate) fn routed_format_1(keys: &str, tables: &[&str]) -> Place {
-    let place = routed(keys, tables);
-    std::fs::remove_file(place.path("shop.db")).unwrap();
+pub(crate) fn routed_format_1(keys: &str, tables: &[&str]) -> Project {
+    let project = routed(keys, tables);
+    std::fs::remove_file(project.path("shop.db")).unwrap();
     let format_1 = litepost_testkit::FORMAT_1;
-    outbox(&place).execute_batch(&format!("PRAGMA journal_mode = WAL; {format_1}")).unwrap();
-    place
+    outbox(&project).execute_batch(&format!("PRAGMA journal_mode = WAL; {format_1}")).unwrap();
+    project
 }
 
-pub(crate) fn outbox(place: &Place) -> Connection {
-    Connection::open(place.path("shop.db")).unwrap()
+pub(crate) fn outbox(project: &Project) -> Connection {
+    Connection::open(project.path("shop.db")).unwrap()
 }
 
 /// Writes statements that record a number: topic, key, number.
-pub(crate) fn write(place: &Place, events: &[(&str, &str, i64)]) {
-    write_after(place, events, None);
+pub(crate) fn write(project: &Project, events: &[(&str, &str, i64)]) {
+    write_after(project, events, None);
 }
 
-fn write_after(place: &Place, events: &[(&str, &str, i64)], deliver_after: Option<i64>) {
-    let outbox = outbox(place);
+fn write_after(project: &Project, events: &[(&str, &str, i64)], deliver_after: Option<i64>) {
+    let outbox = outbox(project);
     for (topic, key, n) in events {
         let payload = json!({ "sql": "INSERT INTO applied (n) VALUES (?)", "args": [n] }).to_string();
         let insert =
@@ -55,40 +56,40 @@ fn write_after(place: &Place, events: &[(&str, &str, i64)], deliver_after: Optio
     }
 }
 
-fn seqs(place: &Place, table: &str) -> Vec<i64> {
-    column(&place.path("shop.db"), &format!("SELECT seq FROM litepost_{table} ORDER BY seq"))
+fn seqs(project: &Project, table: &str) -> Vec<i64> {
+    column(&project.path("shop.db"), &format!("SELECT seq FROM litepost_{table} ORDER BY seq"))
 }
 
 /// Delivers, prunes, and checks the file and the ledger.
-pub(crate) fn settle(place: &Place) {
-    run(place);
-    place.good(&["prune"]);
-    place.good(&["verify", "--remote"]);
+pub(crate) fn settle(project: &Project) {
+    run(project);
+    project.good(&["prune"]);
+    project.good(&["verify", "--remote"]);
 }
 
-pub(crate) fn repair(place: &Place) {
-    target(place, "DELETE FROM bad");
-    outbox(place).execute("UPDATE litepost_blocked SET next_attempt = 0", []).unwrap();
+pub(crate) fn repair(project: &Project) {
+    target(project, "DELETE FROM bad");
+    outbox(project).execute("UPDATE litepost_blocked SET next_attempt = 0", []).unwrap();
 }
 
 /// Topic and count of the unrouted events in `status --json`.
-fn unrouted(place: &Place) -> Vec<(String, i64)> {
-    let status: Value = serde_json::from_str(&place.good(&["status", "--json"])).unwrap();
+fn unrouted(project: &Project) -> Vec<(String, i64)> {
+    let status: Value = serde_json::from_str(&project.good(&["status", "--json"])).unwrap();
     let topics = status["set_aside"][0]["unrouted"].as_array().into_iter().flatten();
     topics.map(|topic| (topic["topic"].as_str().unwrap().into(), topic["events"].as_i64().unwrap())).collect()
 }
 
 #[test]
 fn a_topic_that_is_configured_already_needs_a_reload() {
-    let place = routed("", &["a"]);
-    write(&place, &[("a", "k", 1), ("b", "k", 2), ("c", "k", 3)]);
-    settle(&place);
-    let config = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
+    let project = routed("", &["a"]);
+    write(&project, &[("a", "k", 1), ("b", "k", 2), ("c", "k", 3)]);
+    settle(&project);
+    let config = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
     let added = "[app.shop.sink.new]\ntype = 'stdout'\ntopics = ['b']";
     for changed in [config.replace("[\"a\"]", "['a', 'b']"), config + added] {
-        place.write("litepost.toml", changed);
+        project.write("litepost.toml", changed);
         for command in ["status", "doctor"] {
-            let said = place.litepost(&[command]).stdout;
+            let said = project.litepost(&[command]).stdout;
             let (waiting, other) = said.split_once("1 event: c (1)").expect(&said);
             assert!(waiting.contains("b (1)") && waiting.contains("litepost reload"), "{said}");
             assert!(!waiting.contains("add the topics") && other.contains("add the topics"), "{said}");
@@ -98,49 +99,51 @@ fn a_topic_that_is_configured_already_needs_a_reload() {
 
 #[test]
 fn scheduled_and_blocked_events_do_not_stop_pruning() {
-    let place = routed(WAITS, &["a"]);
-    target(&place, "INSERT INTO bad VALUES (2)");
-    write_after(&place, &[("a", "later", 1)], Some(4_000_000_000_000));
-    write(&place, &[("a", "k", 2), ("a", "j", 3), ("a", "k", 4), ("a", "j", 5), ("a", "j", 6), ("a", "k", 7)]);
-    settle(&place);
-    assert_eq!((seqs(&place, "aside"), seqs(&place, "outbox")), (vec![1, 2, 4], vec![7]));
+    let project = routed(WAITS, &["a"]);
+    target(&project, "INSERT INTO bad VALUES (2)");
+    write_after(&project, &[("a", "later", 1)], Some(4_000_000_000_000));
+    write(&project, &[("a", "k", 2), ("a", "j", 3), ("a", "k", 4), ("a", "j", 5), ("a", "j", 6), ("a", "k", 7)]);
+    settle(&project);
+    assert_eq!((seqs(&project, "aside"), seqs(&project, "outbox")), (vec![1, 2, 4], vec![7]));
     // The ledger's watermark, 6, is pruned and lies after a blocked event.
-    repair(&place);
-    outbox(&place).execute("UPDATE litepost_blocked SET next_attempt = 4000000000000 WHERE first_seq = 1", []).unwrap();
-    settle(&place);
-    assert_eq!((applied(&place), seqs(&place, "aside")), ("3 5 6 2 4 7".into(), vec![1]));
-    let id: String = outbox(&place).query_row("SELECT id FROM litepost_aside", [], |row| row.get(0)).unwrap();
-    assert!(place.good(&["where", &id, "--json"]).contains("scheduled"));
-    place.good(&["skip", "shop.copy", "1"]);
-    settle(&place);
-    assert_eq!((seqs(&place, "aside"), seqs(&place, "dead")), (vec![], vec![1]));
+    repair(&project);
+    outbox(&project)
+        .execute("UPDATE litepost_blocked SET next_attempt = 4000000000000 WHERE first_seq = 1", [])
+        .unwrap();
+    settle(&project);
+    assert_eq!((applied(&project), seqs(&project, "aside")), ("3 5 6 2 4 7".into(), vec![1]));
+    let id: String = outbox(&project).query_row("SELECT id FROM litepost_aside", [], |row| row.get(0)).unwrap();
+    assert!(project.good(&["where", &id, "--json"]).contains("scheduled"));
+    project.good(&["skip", "shop.copy", "1"]);
+    settle(&project);
+    assert_eq!((seqs(&project, "aside"), seqs(&project, "dead")), (vec![], vec![1]));
 }
 
 #[test]
 fn a_rewind_keeps_the_events_that_are_set_aside() {
-    let place = routed(&format!("{WAITS}\nretain_rows = 2"), &["a"]);
-    target(&place, "INSERT INTO bad VALUES (1)");
-    write(&place, &[("a", "k", 1), ("a", "j", 2), ("a", "k", 3), ("a", "j", 4)]);
-    settle(&place);
-    place.good(&["rewind", "shop.copy", "--to", "3", "--reapply"]);
-    place.good(&["verify"]);
-    settle(&place);
-    repair(&place);
-    settle(&place);
-    assert_eq!(applied(&place), "2 4 4 1 3");
+    let project = routed(&format!("{WAITS}\nretain_rows = 2"), &["a"]);
+    target(&project, "INSERT INTO bad VALUES (1)");
+    write(&project, &[("a", "k", 1), ("a", "j", 2), ("a", "k", 3), ("a", "j", 4)]);
+    settle(&project);
+    project.good(&["rewind", "shop.copy", "--to", "3", "--reapply"]);
+    project.good(&["verify"]);
+    settle(&project);
+    repair(&project);
+    settle(&project);
+    assert_eq!(applied(&project), "2 4 4 1 3");
 }
 
 #[test]
 fn verify_finds_a_lost_event_that_was_set_aside() {
-    let place = routed(WAITS, &["a"]);
-    target(&place, "INSERT INTO bad VALUES (1)");
-    write(&place, &[("a", "k", 1), ("b", "k2", 2), ("a", "j", 3)]);
-    settle(&place);
-    let outbox = outbox(&place);
+    let project = routed(WAITS, &["a"]);
+    target(&project, "INSERT INTO bad VALUES (1)");
+    write(&project, &[("a", "k", 1), ("b", "k2", 2), ("a", "j", 3)]);
+    settle(&project);
+    let outbox = outbox(&project);
     assert!(outbox.execute("DELETE FROM litepost_aside", []).is_err());
     outbox.set_db_config(rusqlite::config::DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, false).unwrap();
     assert_eq!(outbox.execute("DELETE FROM litepost_aside", []), Ok(2));
-    let found = place.litepost(&["verify"]);
+    let found = project.litepost(&["verify"]);
     let text = format!("{}{}", found.stdout, found.stderr);
     assert!(found.code == 1 && text.contains("event 2 is missing") && text.contains("key \"k\""), "{found:?}");
 }
@@ -148,74 +151,74 @@ fn verify_finds_a_lost_event_that_was_set_aside() {
 /// The second destination passed the events while the first one still took them.
 #[test]
 fn blocked_events_follow_their_topic_to_another_destination() {
-    let place = shop("");
+    let project = shop("");
     let configure = |tables: &[&str], topics: &[&str]| {
-        route(&place, WAITS, tables);
-        let text = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
+        route(&project, WAITS, tables);
+        let text = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
         let sink = format!("[app.shop.sink.log]\ntype = 'file'\ntopics = {topics:?}\nconnection.path = 'log'\n");
-        place.write("litepost.toml", text + &sink);
+        project.write("litepost.toml", text + &sink);
     };
-    target(&place, "INSERT INTO bad VALUES (2)");
-    write(&place, &[("b", "k", 1), ("b", "k", 2), ("b", "k", 3), ("a", "j", 4)]);
+    target(&project, "INSERT INTO bad VALUES (2)");
+    write(&project, &[("b", "k", 1), ("b", "k", 2), ("b", "k", 3), ("a", "j", 4)]);
     for (tables, topics) in [(&["a", "b"], &["c"][..]), (&["a", "b"], &["b", "c"])] {
         configure(tables, topics);
-        settle(&place);
+        settle(&project);
     }
-    let _relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
+    let _relay = Daemon::start(&project, &["--admin", "127.0.0.1:0"], &[], None);
     configure(&["a"], &["b", "c"]);
-    place.good(&["reload"]);
+    project.good(&["reload"]);
     until("the file has the two", || {
-        std::fs::read_to_string(place.path("log")).unwrap_or_default().lines().count() == 2
+        std::fs::read_to_string(project.path("log")).unwrap_or_default().lines().count() == 2
     });
-    assert_eq!(applied(&place), "1 4");
-    place.good(&["verify"]);
+    assert_eq!(applied(&project), "1 4");
+    project.good(&["verify"]);
 }
 
 #[test]
 fn a_format_1_file_keeps_unrouted_events_in_the_log_until_it_is_migrated() {
-    let place = routed_format_1("", &["a"]);
-    write(&place, &[("a", "k", 1), ("b", "k", 2), ("a", "k", 3), ("b", "k", 4), ("a", "j", 5)]);
-    settle(&place);
-    assert_eq!((seqs(&place, "outbox"), unrouted(&place)), (vec![2, 3, 4, 5], vec![("b".into(), 2)]));
-    assert!(place.good(&["status"]).contains("litepost migrate"));
-    route(&place, "", &["a", "b"]);
-    write(&place, &[("b", "k", 6)]);
-    assert!(place.bad(1, &["run", "--until-idle"]).contains("run `litepost migrate`"));
-    let check = place.litepost(&["check", "--connect"]);
+    let project = routed_format_1("", &["a"]);
+    write(&project, &[("a", "k", 1), ("b", "k", 2), ("a", "k", 3), ("b", "k", 4), ("a", "j", 5)]);
+    settle(&project);
+    assert_eq!((seqs(&project, "outbox"), unrouted(&project)), (vec![2, 3, 4, 5], vec![("b".into(), 2)]));
+    assert!(project.good(&["status"]).contains("litepost migrate"));
+    route(&project, "", &["a", "b"]);
+    write(&project, &[("b", "k", 6)]);
+    assert!(project.bad(1, &["run", "--until-idle"]).contains("run `litepost migrate`"));
+    let check = project.litepost(&["check", "--connect"]);
     assert!(check.code == 1 && check.stdout.contains("cannot deliver them in order"), "{check:#?}");
-    assert_eq!(applied(&place), "1 3 5");
-    place.good(&["preflight"]);
-    assert_eq!(column(&place.path("shop.db"), "SELECT version FROM litepost_schema"), [1]);
-    assert!(place.good(&["migrate"]).contains("from schema version 1 to 3"));
-    settle(&place);
-    assert_eq!((applied(&place), unrouted(&place)), ("1 3 5 2 4 6".into(), vec![]));
+    assert_eq!(applied(&project), "1 3 5");
+    project.good(&["preflight"]);
+    assert_eq!(column(&project.path("shop.db"), "SELECT version FROM litepost_schema"), [1]);
+    assert!(project.good(&["migrate"]).contains("from schema version 1 to 3"));
+    settle(&project);
+    assert_eq!((applied(&project), unrouted(&project)), ("1 3 5 2 4 6".into(), vec![]));
 }
 
 #[test]
 fn a_format_1_file_takes_a_new_topic_once_its_unrouted_events_are_dropped() {
-    let place = routed_format_1("", &["a"]);
-    write(&place, &[("b", "k", 1), ("a", "k", 2)]);
-    settle(&place);
-    route(&place, "retain_unrouted = '0s'", &["a", "b"]);
-    write(&place, &[("b", "k", 3)]);
-    settle(&place);
-    route(&place, "", &["a", "b", "c"]);
-    write(&place, &[("c", "k", 4)]);
-    settle(&place);
-    assert_eq!(applied(&place), "2 3 4");
+    let project = routed_format_1("", &["a"]);
+    write(&project, &[("b", "k", 1), ("a", "k", 2)]);
+    settle(&project);
+    route(&project, "retain_unrouted = '0s'", &["a", "b"]);
+    write(&project, &[("b", "k", 3)]);
+    settle(&project);
+    route(&project, "", &["a", "b", "c"]);
+    write(&project, &[("c", "k", 4)]);
+    settle(&project);
+    assert_eq!(applied(&project), "2 3 4");
 }
 
 #[test]
 fn a_renamed_destination_keeps_its_routing_history() {
-    let place = routed("retain = '1h'", &["a"]);
-    write(&place, &[("b", "k", 1), ("a", "k", 2)]);
-    settle(&place);
-    route(&place, "retain = '1h'", &["b"]);
-    let text = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
-    place.write("litepost.toml", text.replace("db.copy]", "db.renamed]"));
-    place.good(&["rename", "shop.copy", "shop.renamed"]);
-    settle(&place);
-    assert_eq!((applied(&place), unrouted(&place)), ("2 1".into(), vec![]));
+    let project = routed("retain = '1h'", &["a"]);
+    write(&project, &[("b", "k", 1), ("a", "k", 2)]);
+    settle(&project);
+    route(&project, "retain = '1h'", &["b"]);
+    let text = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
+    project.write("litepost.toml", text.replace("db.copy]", "db.renamed]"));
+    project.good(&["rename", "shop.copy", "shop.renamed"]);
+    settle(&project);
+    assert_eq!((applied(&project), unrouted(&project)), ("2 1".into(), vec![]));
 }
 
 mod system {
@@ -224,58 +227,62 @@ mod system {
     #[test]
     fn unrouted_events_arrive_once_and_before_later_events_of_their_key() {
         for keys in ["", "lanes = 3", "ordering = 'strict'", "retain = '1h'"] {
-            let place = routed(keys, &["a"]);
-            write(&place, &[("b", "k", 1), ("a", "k", 2), ("b", "k", 3), ("a", "k", 4), ("b", "k", 5)]);
-            settle(&place);
-            assert_eq!((applied(&place), unrouted(&place)), ("2 4".into(), vec![("b".into(), 3)]), "{keys}");
-            write(&place, &[("b", "k", 6)]);
+            let project = routed(keys, &["a"]);
+            write(&project, &[("b", "k", 1), ("a", "k", 2), ("b", "k", 3), ("a", "k", 4), ("b", "k", 5)]);
+            settle(&project);
+            assert_eq!((applied(&project), unrouted(&project)), ("2 4".into(), vec![("b".into(), 3)]), "{keys}");
+            write(&project, &[("b", "k", 6)]);
             for tables in [&["a", "b"][..], &["a"], &["a", "b"]] {
-                route(&place, keys, tables);
-                settle(&place);
-                assert_eq!((applied(&place), unrouted(&place)), ("2 4 1 3 5 6".into(), vec![]), "{keys} {tables:?}");
+                route(&project, keys, tables);
+                settle(&project);
+                assert_eq!(
+                    (applied(&project), unrouted(&project)),
+                    ("2 4 1 3 5 6".into(), vec![]),
+                    "{keys} {tables:?}"
+                );
             }
         }
     }
 
     #[test]
     fn narrowing_keeps_blocked_events_and_the_counters() {
-        let place = routed(WAITS, &["a", "b"]);
-        target(&place, "INSERT INTO bad VALUES (2)");
-        write(&place, &[("b", "k", 1), ("b", "k", 2), ("a", "k", 3), ("b", "k", 4), ("a", "j", 5)]);
-        settle(&place);
-        route(&place, WAITS, &["a"]);
-        settle(&place);
-        assert_eq!((applied(&place), unrouted(&place)), ("1 5 3".into(), vec![("b".into(), 2)]));
-        repair(&place);
-        route(&place, &format!("{WAITS}\nlanes = 2"), &["a", "b"]);
-        settle(&place);
-        assert_eq!((applied(&place), unrouted(&place)), ("1 5 3 2 4".into(), vec![]));
+        let project = routed(WAITS, &["a", "b"]);
+        target(&project, "INSERT INTO bad VALUES (2)");
+        write(&project, &[("b", "k", 1), ("b", "k", 2), ("a", "k", 3), ("b", "k", 4), ("a", "j", 5)]);
+        settle(&project);
+        route(&project, WAITS, &["a"]);
+        settle(&project);
+        assert_eq!((applied(&project), unrouted(&project)), ("1 5 3".into(), vec![("b".into(), 2)]));
+        repair(&project);
+        route(&project, &format!("{WAITS}\nlanes = 2"), &["a", "b"]);
+        settle(&project);
+        assert_eq!((applied(&project), unrouted(&project)), ("1 5 3 2 4".into(), vec![]));
     }
 
     #[test]
     fn unrouted_events_are_dropped_only_by_their_retention() {
         for (keys, left) in [("", vec![]), ("retain_unrouted = 'never'", vec![1])] {
-            let place = routed(keys, &["a"]);
-            write(&place, &[("b", "k", 1), ("a", "k", 2)]);
-            settle(&place);
-            assert_eq!(seqs(&place, "aside"), [1]);
-            outbox(&place).execute("UPDATE litepost_unrouted SET since = since - 7 * 86400000", []).unwrap();
-            settle(&place);
-            assert_eq!(seqs(&place, "aside"), left);
-            assert_eq!(place.good(&["audit"]).contains("drop unrouted"), left.is_empty());
+            let project = routed(keys, &["a"]);
+            write(&project, &[("b", "k", 1), ("a", "k", 2)]);
+            settle(&project);
+            assert_eq!(seqs(&project, "aside"), [1]);
+            outbox(&project).execute("UPDATE litepost_unrouted SET since = since - 7 * 86400000", []).unwrap();
+            settle(&project);
+            assert_eq!(seqs(&project, "aside"), left);
+            assert_eq!(project.good(&["audit"]).contains("drop unrouted"), left.is_empty());
         }
-        let place = routed("retain_unrouted = '0s'", &["a"]);
-        write(&place, &[("b", "k", 1), ("a", "k", 2)]);
-        settle(&place);
-        assert_eq!((seqs(&place, "aside"), seqs(&place, "outbox"), unrouted(&place)), (vec![], vec![2], vec![]));
+        let project = routed("retain_unrouted = '0s'", &["a"]);
+        write(&project, &[("b", "k", 1), ("a", "k", 2)]);
+        settle(&project);
+        assert_eq!((seqs(&project, "aside"), seqs(&project, "outbox"), unrouted(&project)), (vec![], vec![2], vec![]));
     }
 
     #[test]
     fn a_running_relay_shows_unrouted_events_and_gives_them_to_every_new_destination() {
-        let place = routed("", &["a"]);
-        write(&place, &[("<b>", "k", 1), ("<b>", "k", 2), ("a", "k", 3)]);
-        let relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
-        until("they are set aside", || seqs(&place, "aside") == [1, 2]);
+        let project = routed("", &["a"]);
+        write(&project, &[("<b>", "k", 1), ("<b>", "k", 2), ("a", "k", 3)]);
+        let relay = Daemon::start(&project, &["--admin", "127.0.0.1:0"], &[], None);
+        until("they are set aside", || seqs(&project, "aside") == [1, 2]);
         assert!(
             relay
                 .get("/metrics")
@@ -283,32 +290,35 @@ mod system {
                 .any(|line| line.starts_with("litepost_unrouted_events{") && line.ends_with(" 2"))
         );
         assert!(relay.get("/").contains("&lt;b&gt;"));
-        assert!(place.good(&["status"]).contains("no destination takes 2 events: <b> (2); the first is deleted in "));
+        assert!(project.good(&["status"]).contains("no destination takes 2 events: <b> (2); the first is deleted in "));
         let sink = |name: &str, start: &str| {
             format!(
                 "[app.shop.sink.{name}]\ntype = 'file'\ntopics = ['<b>']\nstart = '{start}'\nconnection.path = '{name}'\n"
             )
         };
-        let before = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
-        place
+        let before = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
+        project
             .write("litepost.toml", before + &sink("one", "earliest") + &sink("two", "earliest") + &sink("new", "now"));
-        place.good(&["reload"]);
-        let lines = |name: &str| std::fs::read_to_string(place.path(name)).unwrap_or_default().lines().count();
+        project.good(&["reload"]);
+        let lines = |name: &str| std::fs::read_to_string(project.path(name)).unwrap_or_default().lines().count();
         until("both get them", || (lines("one"), lines("two")) == (2, 2));
-        assert_eq!((lines("new"), unrouted(&place)), (0, vec![]));
-        place.good(&["verify"]);
+        assert_eq!((lines("new"), unrouted(&project)), (0, vec![]));
+        project.good(&["verify"]);
     }
 
     #[test]
     fn a_held_key_is_replayed_in_order_after_pruning() {
-        for place in [routed(HOLDS, &["a"]), routed_format_1(HOLDS, &["a"])] {
-            target(&place, "INSERT INTO bad VALUES (1)");
-            write(&place, &[("a", "k", 1), ("a", "j", 2), ("b", "k", 0), ("a", "k", 3), ("a", "k", 4), ("a", "j", 5)]);
-            settle(&place);
-            repair(&place);
-            place.good(&["dead", "replay", "--destination", "shop.copy", "--key", "k", "--in-order"]);
-            settle(&place);
-            assert_eq!(applied(&place), "2 5 1 3 4");
+        for project in [routed(HOLDS, &["a"]), routed_format_1(HOLDS, &["a"])] {
+            target(&project, "INSERT INTO bad VALUES (1)");
+            write(
+                &project,
+                &[("a", "k", 1), ("a", "j", 2), ("b", "k", 0), ("a", "k", 3), ("a", "k", 4), ("a", "j", 5)],
+            );
+            settle(&project);
+            repair(&project);
+            project.good(&["dead", "replay", "--destination", "shop.copy", "--key", "k", "--in-order"]);
+            settle(&project);
+            assert_eq!(applied(&project), "2 5 1 3 4");
         }
     }
 }

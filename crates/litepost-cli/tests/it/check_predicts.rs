@@ -2,28 +2,28 @@
 
 use std::os::unix::fs::PermissionsExt;
 
+use litepost_testkit::cli::Project;
 use rusqlite::Connection;
 
 use crate::recovery::{applied, configure, run, shop, target, write};
-use crate::support::Place;
 
 /// Two events are delivered, one is pending, and the check passes.
-fn delivering() -> Place {
-    let place = shop("");
-    write(&place, &[("a", 1), ("b", 2)]);
-    run(&place);
-    write(&place, &[("c", 3)]);
-    place.good(&["check", "--connect"]);
-    place
+fn delivering() -> Project {
+    let project = shop("");
+    write(&project, &[("a", 1), ("b", 2)]);
+    run(&project);
+    write(&project, &[("c", 3)]);
+    project.good(&["check", "--connect"]);
+    project
 }
 
-fn outbox(place: &Place, sql: &str) {
-    Connection::open(place.path("shop.db")).unwrap().execute_batch(sql).unwrap();
+fn outbox(project: &Project, sql: &str) {
+    Connection::open(project.path("shop.db")).unwrap().execute_batch(sql).unwrap();
 }
 
 /// Deletes events as somebody would who goes around the trigger.
-fn delete(place: &Place, which: &str) {
-    let connection = Connection::open(place.path("shop.db")).unwrap();
+fn delete(project: &Project, which: &str) {
+    let connection = Connection::open(project.path("shop.db")).unwrap();
     let sql = "SELECT sql FROM sqlite_schema WHERE name = 'litepost_outbox_delete'";
     let trigger: String = connection.query_row(sql, [], |row| row.get(0)).unwrap();
     let script = format!("DROP TRIGGER litepost_outbox_delete; DELETE FROM litepost_outbox WHERE {which}; {trigger}");
@@ -31,88 +31,88 @@ fn delete(place: &Place, which: &str) {
 }
 
 #[track_caller]
-fn assert_both_fail(place: &Place, why: &str) {
-    let check = place.litepost(&["check", "--connect"]);
+fn assert_both_fail(project: &Project, why: &str) {
+    let check = project.litepost(&["check", "--connect"]);
     let says_why = check.stdout.lines().any(|line| line.contains("broken: ") && line.contains(why));
     assert!(check.code == 1 && says_why, "{why}: {check:#?}");
-    let before = applied(place);
-    let run = place.litepost(&["run", "--until-idle", "--timeout", "3"]);
+    let before = applied(project);
+    let run = project.litepost(&["run", "--until-idle", "--timeout", "3"]);
     assert_ne!(run.code, 0, "{why}: {run:#?}");
-    assert_eq!(applied(place), before, "{why}");
+    assert_eq!(applied(project), before, "{why}");
 }
 
 #[track_caller]
-fn assert_both_pass(place: &Place) {
-    place.good(&["check", "--connect"]);
-    place.good(&["run", "--until-idle"]);
-    place.good(&["check", "--connect"]);
+fn assert_both_pass(project: &Project) {
+    project.good(&["check", "--connect"]);
+    project.good(&["run", "--until-idle"]);
+    project.good(&["check", "--connect"]);
 }
 
 #[test]
 fn a_copied_database() {
-    let place = delivering();
-    place.good(&["backup", "--database", "shop.db", "backup.db"]);
+    let project = delivering();
+    project.good(&["backup", "--database", "shop.db", "backup.db"]);
     for name in ["shop.db-wal", "shop.db-shm"] {
-        let _ = std::fs::remove_file(place.path(name));
+        let _ = std::fs::remove_file(project.path(name));
     }
-    std::fs::rename(place.path("backup.db"), place.path("shop.db")).unwrap();
-    assert_both_fail(&place, "copy");
-    place.good(&["adopt", "--database", "shop.db"]);
-    assert_both_pass(&place);
+    std::fs::rename(project.path("backup.db"), project.path("shop.db")).unwrap();
+    assert_both_fail(&project, "copy");
+    project.good(&["adopt", "--database", "shop.db"]);
+    assert_both_pass(&project);
 }
 
 #[test]
 fn a_gap_in_the_log_until_it_is_accepted() {
-    let place = delivering();
-    write(&place, &[("d", 4)]);
-    delete(&place, "seq = 3");
-    assert_both_fail(&place, "events 3 to 3 are missing");
-    place.good(&["skip", "shop.copy", "--hole"]);
-    assert_both_pass(&place);
+    let project = delivering();
+    write(&project, &[("d", 4)]);
+    delete(&project, "seq = 3");
+    assert_both_fail(&project, "events 3 to 3 are missing");
+    project.good(&["skip", "shop.copy", "--hole"]);
+    assert_both_pass(&project);
 }
 
 #[test]
 fn a_log_that_ends_before_its_cursor() {
-    let place = delivering();
-    delete(&place, "seq > 1");
-    assert_both_fail(&place, "has settled event 2, but the log ends at 1");
+    let project = delivering();
+    delete(&project, "seq > 1");
+    assert_both_fail(&project, "has settled event 2, but the log ends at 1");
 }
 
 #[test]
 fn a_target_may_be_created_unless_it_has_confirmed_events() {
-    for (place, code) in [(shop(""), 0), (delivering(), 1)] {
-        let config = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
-        place.write("litepost.toml", config.replace("'copy.db'", "'new.db', create = true"));
-        let check = place.litepost(&["check", "--connect"]);
+    for (project, code) in [(shop(""), 0), (delivering(), 1)] {
+        let config = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
+        project.write("litepost.toml", config.replace("'copy.db'", "'new.db', create = true"));
+        let check = project.litepost(&["check", "--connect"]);
         assert_eq!(check.code, code, "{check:#?}");
     }
 }
 
 #[test]
 fn a_paused_destination() {
-    let place = delivering();
-    place.good(&["pause", "shop.copy"]);
-    assert_both_fail(&place, "shop.copy is paused");
+    let project = delivering();
+    project.good(&["pause", "shop.copy"]);
+    assert_both_fail(&project, "shop.copy is paused");
 }
 
 #[test]
 fn a_database_that_is_missing_or_has_no_tables_and_a_configuration_without_destinations() {
-    let place = shop("");
-    std::fs::remove_file(place.path("shop.db")).unwrap();
-    assert_both_fail(&place, "shop.db");
-    outbox(&place, "CREATE TABLE orders (id)");
-    assert_both_fail(&place, "litepost");
-    place.good(&["check"]);
-    place.good(&["migrate"]);
-    place.write("litepost.toml", "[app.shop]\ndatabase = 'shop.db'\n");
-    assert_both_fail(&place, "no destination");
+    let project = shop("");
+    std::fs::remove_file(project.path("shop.db")).unwrap();
+    assert_both_fail(&project, "shop.db");
+    outbox(&project, "CREATE TABLE orders (id)");
+    assert_both_fail(&project, "litepost");
+    project.good(&["check"]);
+    project.good(&["migrate"]);
+    project.write("litepost.toml", "[app.shop]\ndatabase = 'shop.db'\n");
+    assert_both_fail(&project, "no destination");
 }
 
 #[test]
 fn a_database_that_cannot_be_written() {
-    let place = delivering();
-    std::fs::set_permissions(place.path("shop.db"), PermissionsExt::from_mode(0o444)).unwrap();
-    let answer = place.unprivileged(&["check", "--connect"]);
+    let project = delivering();
+    std::fs::set_permissions(project.path("shop.db"), PermissionsExt::from_mode(0o444)).unwrap();
+    let answer = project.unprivileged(&["check", "--connect"]);
     assert!(answer.code == 1 && answer.stdout.contains("shop.db cannot be written"), "{answer:#?}");
 }
 
@@ -121,18 +121,18 @@ mod system {
 
     #[test]
     fn a_redis_that_has_lost_confirmed_events() {
-        let (place, server) = (Place::new(), litepost_testkit::servers::Redis::start());
+        let (project, server) = (Project::new(), litepost_testkit::servers::Redis::start());
         let sink = format!("type = 'redis'\nconnection = {{ url = '{}', stream = 'orders' }}", server.url());
-        place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.bus]\n{sink}\n"));
-        place.good(&["migrate"]);
+        project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.bus]\n{sink}\n"));
+        project.good(&["migrate"]);
         let enqueue = ["enqueue", "--topic", "orders", "--payload", "{}"];
-        place.good(&enqueue);
-        assert_both_pass(&place);
+        project.good(&enqueue);
+        assert_both_pass(&project);
         server.cli(&["FLUSHALL"]);
-        place.good(&enqueue);
-        let check = place.litepost(&["check", "--connect"]);
+        project.good(&enqueue);
+        let check = project.litepost(&["check", "--connect"]);
         assert!(check.code == 1 && check.stdout.contains("the server has lost data"), "{check:#?}");
-        place.bad(1, &["run", "--until-idle", "--timeout", "3"]);
+        project.bad(1, &["run", "--until-idle", "--timeout", "3"]);
         assert_eq!(server.cli(&["EXISTS", "orders"]), "0");
     }
 
@@ -145,25 +145,25 @@ mod system {
             ("UPDATE litepost_ledger SET lanes = 4", "written with lanes = 4"),
             ("INSERT INTO litepost_ledger SELECT * FROM later", "a newer lane assignment"),
         ] {
-            let place = delivering();
-            target(&place, "CREATE TABLE later AS SELECT * FROM litepost_ledger; UPDATE later SET generation = 5");
-            target(&place, change);
-            assert_both_fail(&place, why);
+            let project = delivering();
+            target(&project, "CREATE TABLE later AS SELECT * FROM litepost_ledger; UPDATE later SET generation = 5");
+            target(&project, change);
+            assert_both_fail(&project, why);
         }
     }
 
     #[test]
     fn a_change_of_lanes_is_no_obstacle_and_one_of_ordering_is_while_keys_are_blocked() {
-        let place = delivering();
+        let project = delivering();
         for keys in ["lanes = 3", "priority = ['urgent']", ""] {
-            configure(&place, keys);
-            assert_both_pass(&place);
+            configure(&project, keys);
+            assert_both_pass(&project);
         }
-        place.good(&["pause", "shop.copy", "--key", "d"]);
-        write(&place, &[("d", 4)]);
-        run(&place);
-        write(&place, &[("e", 5)]);
-        configure(&place, "ordering = 'strict'");
-        assert_both_fail(&place, "are blocked by a failed or paused event");
+        project.good(&["pause", "shop.copy", "--key", "d"]);
+        write(&project, &[("d", 4)]);
+        run(&project);
+        write(&project, &[("e", 5)]);
+        configure(&project, "ordering = 'strict'");
+        assert_both_fail(&project, "are blocked by a failed or paused event");
     }
 }

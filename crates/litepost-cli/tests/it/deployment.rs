@@ -2,122 +2,123 @@
 
 use std::collections::BTreeSet;
 
+use litepost_testkit::cli::Project;
 use litepost_testkit::until;
 use rusqlite::Connection;
 use serde_json::Value;
 
 use crate::daemon::{Daemon, log_of};
-use crate::support::{Place, column};
+use crate::support::column;
 
 const AUDIT: &str = "[app.shop.sink.audit]\ntype = 'file'\nconnection = { path = 'events.jsonl' }\n";
 
-fn shop(database: &str, rest: &str) -> Place {
-    let place = Place::new();
-    place.write("litepost.toml", format!("[app.shop]\ndatabase = '{database}'\n{rest}"));
-    place
+fn shop(database: &str, rest: &str) -> Project {
+    let project = Project::new();
+    project.write("litepost.toml", format!("[app.shop]\ndatabase = '{database}'\n{rest}"));
+    project
 }
 
-fn start(place: &Place) -> Daemon {
-    Daemon::start(place, &["--admin", "127.0.0.1:0"], &[], None)
+fn start(project: &Project) -> Daemon {
+    Daemon::start(project, &["--admin", "127.0.0.1:0"], &[], None)
 }
 
-fn create(place: &Place, file: &str, journal_mode: &str) {
-    let mut connection = Connection::open(place.path(file)).unwrap();
+fn create(project: &Project, file: &str, journal_mode: &str) {
+    let mut connection = Connection::open(project.path(file)).unwrap();
     connection.pragma_update(None, "journal_mode", journal_mode).unwrap();
     litepost::schema::migrate(&mut connection).unwrap();
 }
 
-fn execute(place: &Place, file: &str, sql: &str) {
-    Connection::open(place.path(file)).unwrap().execute_batch(sql).unwrap();
+fn execute(project: &Project, file: &str, sql: &str) {
+    Connection::open(project.path(file)).unwrap().execute_batch(sql).unwrap();
 }
 
-fn enqueue(place: &Place, file: &str, topic: &str) {
-    execute(place, file, &format!("INSERT INTO litepost_outbox (topic, payload) VALUES ('{topic}', '1')"));
+fn enqueue(project: &Project, file: &str, topic: &str) {
+    execute(project, file, &format!("INSERT INTO litepost_outbox (topic, payload) VALUES ('{topic}', '1')"));
 }
 
-fn delivered(place: &Place, field: &str) -> Vec<String> {
-    let text = std::fs::read_to_string(place.path("events.jsonl")).unwrap_or_default();
+fn delivered(project: &Project, field: &str) -> Vec<String> {
+    let text = std::fs::read_to_string(project.path("events.jsonl")).unwrap_or_default();
     let events = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
     events.map(|event| event[field].as_str().unwrap().to_owned()).collect()
 }
 
 #[test]
 fn run_waits_for_the_database_and_its_tables() {
-    let place = shop("shop.db", &format!("{AUDIT}start = 'now'"));
-    let _relay = start(&place);
-    until("the relay waits", || log_of(&place).contains("waiting for the database"));
-    assert!(!place.path("shop.db").exists());
-    execute(&place, "shop.db", "CREATE TABLE orders (id)");
-    place.good(&["migrate"]);
-    enqueue(&place, "shop.db", "first");
-    until("the event arrives", || delivered(&place, "topic") == ["first"]);
-    assert_eq!(log_of(&place).matches("waiting for the database").count(), 1);
+    let project = shop("shop.db", &format!("{AUDIT}start = 'now'"));
+    let _relay = start(&project);
+    until("the relay waits", || log_of(&project).contains("waiting for the database"));
+    assert!(!project.path("shop.db").exists());
+    execute(&project, "shop.db", "CREATE TABLE orders (id)");
+    project.good(&["migrate"]);
+    enqueue(&project, "shop.db", "first");
+    until("the event arrives", || delivered(&project, "topic") == ["first"]);
+    assert_eq!(log_of(&project).matches("waiting for the database").count(), 1);
 }
 
 #[cfg(unix)]
 #[test]
 fn run_follows_a_replaced_database_and_leaves_the_new_one_intact() {
     for (old_mode, deletes) in [("WAL", true), ("WAL", false), ("DELETE", true), ("DELETE", false)] {
-        let place = shop("shop.db", AUDIT);
-        create(&place, "shop.db", old_mode);
-        let _relay = start(&place);
-        enqueue(&place, "shop.db", "old");
-        until("the old event arrives", || delivered(&place, "topic") == ["old"]);
-        create(&place, "new.db", "WAL");
-        enqueue(&place, "new.db", "new");
+        let project = shop("shop.db", AUDIT);
+        create(&project, "shop.db", old_mode);
+        let _relay = start(&project);
+        enqueue(&project, "shop.db", "old");
+        until("the old event arrives", || delivered(&project, "topic") == ["old"]);
+        create(&project, "new.db", "WAL");
+        enqueue(&project, "new.db", "new");
         if deletes {
-            std::fs::remove_file(place.path("shop.db")).unwrap();
-            until("the relay waits", || log_of(&place).contains("waiting for the database"));
+            std::fs::remove_file(project.path("shop.db")).unwrap();
+            until("the relay waits", || log_of(&project).contains("waiting for the database"));
         }
-        std::fs::rename(place.path("new.db"), place.path("shop.db")).unwrap();
-        until("the new event arrives", || delivered(&place, "topic") == ["old", "new"]);
-        place.good(&["verify"]);
+        std::fs::rename(project.path("new.db"), project.path("shop.db")).unwrap();
+        until("the new event arrives", || delivered(&project, "topic") == ["old", "new"]);
+        project.good(&["verify"]);
     }
 }
 
 #[cfg(unix)]
 #[test]
 fn a_copy_that_replaces_the_database_is_refused_until_it_is_adopted() {
-    let place = shop("shop.db", AUDIT);
-    create(&place, "shop.db", "WAL");
-    let _relay = start(&place);
-    enqueue(&place, "shop.db", "old");
-    until("the event is settled", || column(&place.path("shop.db"), "SELECT acked FROM litepost_cursor") == [1]);
-    place.good(&["backup", "--database", "shop.db", "copy.db"]);
-    enqueue(&place, "copy.db", "copied");
-    std::fs::rename(place.path("copy.db"), place.path("shop.db")).unwrap();
-    until("the copy is refused", || log_of(&place).contains("litepost adopt"));
-    let check = place.litepost(&["check"]);
+    let project = shop("shop.db", AUDIT);
+    create(&project, "shop.db", "WAL");
+    let _relay = start(&project);
+    enqueue(&project, "shop.db", "old");
+    until("the event is settled", || column(&project.path("shop.db"), "SELECT acked FROM litepost_cursor") == [1]);
+    project.good(&["backup", "--database", "shop.db", "copy.db"]);
+    enqueue(&project, "copy.db", "copied");
+    std::fs::rename(project.path("copy.db"), project.path("shop.db")).unwrap();
+    until("the copy is refused", || log_of(&project).contains("litepost adopt"));
+    let check = project.litepost(&["check"]);
     assert!(check.code == 1 && !check.stdout.contains("good"), "{check:?}");
-    assert_eq!(delivered(&place, "topic"), ["old"]);
-    place.good(&["adopt", "--force", "--wait", "0"]);
-    until("the copy is delivered", || delivered(&place, "topic") == ["old", "copied"]);
+    assert_eq!(delivered(&project, "topic"), ["old"]);
+    project.good(&["adopt", "--force", "--wait", "0"]);
+    until("the copy is delivered", || delivered(&project, "topic") == ["old", "copied"]);
 }
 
 #[test]
 fn tenants_copied_from_one_template_have_separate_ledgers() {
     let copy = "[app.shop.db.copy]\ntype = 'sqlite'\ntables = ['t']\ninject_outbox_seq = false\n\
                 connection = { path = 'copy.sqlite' }\n";
-    let place = shop("tenant-?.db", copy);
-    create(&place, "template.db", "WAL");
-    execute(&place, "copy.sqlite", "CREATE TABLE t (n)");
+    let project = shop("tenant-?.db", copy);
+    create(&project, "template.db", "WAL");
+    execute(&project, "copy.sqlite", "CREATE TABLE t (n)");
     for n in 1..=2 {
         let file = format!("tenant-{n}.db");
-        std::fs::copy(place.path("template.db"), place.path(&file)).unwrap();
+        std::fs::copy(project.path("template.db"), project.path(&file)).unwrap();
         let statement = format!(r#"{{"sql": "INSERT INTO t VALUES ({n})", "args": []}}"#);
-        place.good(&["enqueue", "--database", &file, "--topic", "t", "--type", "sql", "--payload", &statement]);
+        project.good(&["enqueue", "--database", &file, "--topic", "t", "--type", "sql", "--payload", &statement]);
     }
-    place.good(&["run", "--until-idle"]);
-    assert_eq!(column(&place.path("copy.sqlite"), "SELECT n FROM t ORDER BY n"), [1, 2]);
-    place.good(&["verify"]);
+    project.good(&["run", "--until-idle"]);
+    assert_eq!(column(&project.path("copy.sqlite"), "SELECT n FROM t ORDER BY n"), [1, 2]);
+    project.good(&["verify"]);
 }
 
 #[test]
 fn lanes_share_one_heartbeat() {
-    let place = shop("shop.db", "lease = '3s'\n[app.shop.sink.none]\ntype = 'blackhole'\nlanes = 4\nconnection = {}");
-    create(&place, "shop.db", "WAL");
-    let _relay = start(&place);
-    let file = Connection::open(place.path("shop.db")).unwrap();
+    let project = shop("shop.db", "lease = '3s'\n[app.shop.sink.none]\ntype = 'blackhole'\nlanes = 4\nconnection = {}");
+    create(&project, "shop.db", "WAL");
+    let _relay = start(&project);
+    let file = Connection::open(project.path("shop.db")).unwrap();
     let number = |sql: &str| file.query_row(sql, [], |row| row.get::<_, i64>(0)).unwrap();
     let beats = || number("SELECT coalesce(min(beat), 0) FROM litepost_cursor");
     // Each commit appends the cursors' page to the WAL, so the frames count the commits.
@@ -132,23 +133,23 @@ fn lanes_share_one_heartbeat() {
 #[test]
 fn sqlite_urls_name_files_and_other_urls_are_refused() {
     let copy = "[app.shop.db.copy]\ntype = 'sqlite'\ntables = ['t']\nconnection = { path = 'URL', create = true }\n";
-    let place = shop("sqlite+aiosqlite:///data/shop.db", &copy.replace("URL", "file:./copy.db"));
-    place.good(&["migrate"]);
-    place.good(&["status", "--database", &format!("sqlite:///{}", place.path("data/shop.db").display())]);
-    place.good(&["run", "--until-idle"]);
-    assert!(place.path("copy.db").exists());
+    let project = shop("sqlite+aiosqlite:///data/shop.db", &copy.replace("URL", "file:./copy.db"));
+    project.good(&["migrate"]);
+    project.good(&["status", "--database", &format!("sqlite:///{}", project.path("data/shop.db").display())]);
+    project.good(&["run", "--until-idle"]);
+    assert!(project.path("copy.db").exists());
 
     let (url, server) = ("mysql://app:hunter2@localhost/shop", "postgres://app:hunter2@localhost/shop");
-    for (place, arguments) in [
+    for (project, arguments) in [
         (shop(url, AUDIT), &["migrate"][..]),
         (shop("shop.db", &copy.replace("URL", server)), &["check"]),
         (shop("shop.db", AUDIT), &["restore", "old.db", "--database", server]),
         (shop("shop.db", AUDIT), &["migrate", "--database", url]),
         (shop("shop.db", AUDIT), &["migrate", "--database", "tenants/*.db"]),
     ] {
-        let answer = place.litepost(arguments);
+        let answer = project.litepost(arguments);
         assert!(answer.code != 0 && !answer.stderr.contains("hunter2"), "{answer:?}");
-        assert_eq!(std::fs::read_dir(place.folder()).unwrap().count(), 1);
+        assert_eq!(std::fs::read_dir(project.folder()).unwrap().count(), 1);
     }
 }
 
@@ -163,30 +164,30 @@ mod system {
 
         const APP: u32 = 61_001;
         assert!(rustix::process::geteuid().is_root(), "this test changes users, so it must run as root");
-        let place = shop("data/shop.db", AUDIT);
+        let project = shop("data/shop.db", AUDIT);
         let chmod =
-            |name, mode| std::fs::set_permissions(place.path(name), std::fs::Permissions::from_mode(mode)).unwrap();
-        chown(place.folder(), Some(APP), Some(APP)).unwrap();
-        place.good(&["migrate"]);
-        place.good(&["status"]);
+            |name, mode| std::fs::set_permissions(project.path(name), std::fs::Permissions::from_mode(mode)).unwrap();
+        chown(project.folder(), Some(APP), Some(APP)).unwrap();
+        project.good(&["migrate"]);
+        project.good(&["status"]);
         for name in ["data", "data/shop.db", "data/shop.db-wal", "data/shop.db-shm"] {
-            assert_eq!(place.path(name).metadata().unwrap().uid(), APP, "{name}");
+            assert_eq!(project.path(name).metadata().unwrap().uid(), APP, "{name}");
         }
-        execute(&place, "data/shop.db", "CREATE TABLE orders (id)");
+        execute(&project, "data/shop.db", "CREATE TABLE orders (id)");
         chmod("", 0o775);
         chmod("data", 0o775);
-        let binary = place.path("litepost");
+        let binary = project.path("litepost");
         let built = env!("CARGO_BIN_EXE_litepost");
         std::fs::hard_link(built, &binary).or_else(|_| std::fs::copy(built, &binary).map(drop)).unwrap();
         let status = || {
             let mut command = std::process::Command::new(&binary);
             crate::support::Answer::of(
-                command.arg("status").current_dir(place.folder()).uid(APP + 1).gid(APP).output().unwrap(),
+                command.arg("status").current_dir(project.folder()).uid(APP + 1).gid(APP).output().unwrap(),
             )
         };
         let refused = status();
         assert!(refused.code == 1 && refused.stderr.contains("belongs to user 61001"), "{refused:?}");
-        assert!(!place.path("data/shop.db-shm").exists());
+        assert!(!project.path("data/shop.db-shm").exists());
         chmod("data/shop.db", 0o664);
         assert_eq!(status().code, 0);
     }
@@ -194,22 +195,22 @@ mod system {
     #[test]
     fn many_tenants_are_closed_while_idle_and_opened_for_new_and_due_events() {
         const TENANTS: usize = 24;
-        let place = shop("tenants/*", AUDIT);
-        place.write("tenants/broken", "not a database ".repeat(100));
-        let relay = start(&place);
+        let project = shop("tenants/*", AUDIT);
+        project.write("tenants/broken", "not a database ".repeat(100));
+        let relay = start(&project);
         let files: Vec<String> = (0..TENANTS).map(|n| format!("tenants/{n}.db")).collect();
         for file in &files {
-            create(&place, "new.db", "WAL");
-            enqueue(&place, "new.db", "first");
-            std::fs::rename(place.path("new.db"), place.path(file)).unwrap();
+            create(&project, "new.db", "WAL");
+            enqueue(&project, "new.db", "first");
+            std::fs::rename(project.path("new.db"), project.path(file)).unwrap();
         }
         until("every tenant is delivered", || {
-            delivered(&place, "source").iter().collect::<BTreeSet<_>>().len() == TENANTS
+            delivered(&project, "source").iter().collect::<BTreeSet<_>>().len() == TENANTS
         });
         let closed = "SELECT count(*) FROM litepost_cursor WHERE owner IS NULL AND holder IS NOT NULL";
-        until("every file is closed", || files.iter().all(|file| column(&place.path(file), closed) == [1]));
+        until("every file is closed", || files.iter().all(|file| column(&project.path(file), closed) == [1]));
 
-        let status = place.litepost(&["status", "--json"]);
+        let status = project.litepost(&["status", "--json"]);
         assert!(status.code == 1 && status.stderr.contains("broken"), "{status:?}");
         let row = &serde_json::from_str::<Value>(&status.stdout).unwrap()["destinations"][0];
         assert_eq!((&row["condition"], &row["delivered"]), (&"delivering".into(), &TENANTS.into()));
@@ -218,10 +219,10 @@ mod system {
 
         let later = "INSERT INTO litepost_outbox (topic, payload, deliver_after) \
                  VALUES ('due', '1', (unixepoch() + 6) * 1000)";
-        execute(&place, &files[0], later);
-        std::fs::remove_file(place.path(&files[1])).unwrap();
-        enqueue(&place, &files[2], "second");
-        until("both events arrive", || delivered(&place, "topic").len() == TENANTS + 2);
-        assert!(!place.path(&files[1]).exists());
+        execute(&project, &files[0], later);
+        std::fs::remove_file(project.path(&files[1])).unwrap();
+        enqueue(&project, &files[2], "second");
+        until("both events arrive", || delivered(&project, "topic").len() == TENANTS + 2);
+        assert!(!project.path(&files[1]).exists());
     }
 }

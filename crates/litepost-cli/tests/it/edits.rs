@@ -2,11 +2,12 @@
 
 use std::fmt::Write as _;
 
+use litepost_testkit::cli::Project;
 use litepost_testkit::until;
 use rusqlite::Connection;
 
 use crate::daemon::{Daemon, log_of};
-use crate::support::{Place, column};
+use crate::support::column;
 
 const ADMIN: [&str; 2] = ["--admin", "127.0.0.1:0"];
 
@@ -33,157 +34,157 @@ pub(crate) fn config(sinks: &str) -> String {
     text
 }
 
-pub(crate) fn shop(sinks: &str) -> Place {
-    let place = Place::new();
-    place.write("litepost.toml", config(sinks));
-    place.write("sink.py", SINK);
-    place.good(&["migrate"]);
-    place
+pub(crate) fn shop(sinks: &str) -> Project {
+    let project = Project::new();
+    project.write("litepost.toml", config(sinks));
+    project.write("sink.py", SINK);
+    project.good(&["migrate"]);
+    project
 }
 
-pub(crate) fn write(place: &Place, topics: &[&str]) {
-    let outbox = Connection::open(place.path("shop.db")).unwrap();
+pub(crate) fn write(project: &Project, topics: &[&str]) {
+    let outbox = Connection::open(project.path("shop.db")).unwrap();
     for topic in topics {
         outbox.execute("INSERT INTO litepost_outbox (topic, payload) VALUES (?, '{}')", [topic]).unwrap();
     }
 }
 
 /// The positions in a file, sorted.
-pub(crate) fn received(place: &Place, file: &str) -> Vec<i64> {
-    let text = std::fs::read_to_string(place.path(file)).unwrap_or_default();
+pub(crate) fn received(project: &Project, file: &str) -> Vec<i64> {
+    let text = std::fs::read_to_string(project.path(file)).unwrap_or_default();
     let mut found: Vec<i64> = text.lines().filter_map(|line| line.parse().ok()).collect();
     found.sort_unstable();
     found
 }
 
-fn run(place: &Place, sinks: &str) {
-    place.write("litepost.toml", config(sinks));
-    place.good(&["run", "--until-idle"]);
+fn run(project: &Project, sinks: &str) {
+    project.write("litepost.toml", config(sinks));
+    project.good(&["run", "--until-idle"]);
 }
 
-fn has_lanes(place: &Place, name: &str) -> bool {
-    column(&place.path("shop.db"), &format!("SELECT count(*) FROM litepost_cursor WHERE destination = 'shop.{name}'"))
+fn has_lanes(project: &Project, name: &str) -> bool {
+    column(&project.path("shop.db"), &format!("SELECT count(*) FROM litepost_cursor WHERE destination = 'shop.{name}'"))
         != [0]
 }
 
 #[test]
 fn a_renamed_sink_keeps_its_scheduled_events_and_dead_letters() {
-    let place = shop("old:out:*");
-    run(&place, "old:out:*");
-    write(&place, &["t"]);
-    place.good(&["skip", "shop.old", "1"]);
+    let project = shop("old:out:*");
+    run(&project, "old:out:*");
+    write(&project, &["t"]);
+    project.good(&["skip", "shop.old", "1"]);
     let later = "INSERT INTO litepost_outbox (topic, payload, deliver_after) VALUES ('t', '{}', 32503680000000)";
-    Connection::open(place.path("shop.db")).unwrap().execute(later, []).unwrap();
-    run(&place, "old:out:*");
-    run(&place, "new:out:*");
-    assert!(place.good(&["rename", "shop.old", "shop.new"]).contains("already renamed"));
+    Connection::open(project.path("shop.db")).unwrap().execute(later, []).unwrap();
+    run(&project, "old:out:*");
+    run(&project, "new:out:*");
+    assert!(project.good(&["rename", "shop.old", "shop.new"]).contains("already renamed"));
     let of_new = |table| format!("SELECT count(*) FROM litepost_{table} WHERE destination = 'shop.new'");
-    assert_eq!(["blocked", "dead"].map(|table| column(&place.path("shop.db"), &of_new(table))[0]), [1, 1]);
-    place.good(&["dead", "replay", "--all"]);
-    run(&place, "old:out:*");
-    assert_eq!(received(&place, "out"), [3]);
+    assert_eq!(["blocked", "dead"].map(|table| column(&project.path("shop.db"), &of_new(table))[0]), [1, 1]);
+    project.good(&["dead", "replay", "--all"]);
+    run(&project, "old:out:*");
+    assert_eq!(received(&project, "out"), [3]);
 }
 
 #[test]
 fn a_sink_that_was_last_run_by_a_release_can_be_split() {
-    let place = shop("tasks:out:t.*");
-    write(&place, &["t.a", "t.b"]);
-    run(&place, "tasks:out:t.*");
+    let project = shop("tasks:out:t.*");
+    write(&project, &["t.a", "t.b"]);
+    run(&project, "tasks:out:t.*");
     let strip = "UPDATE litepost_meta SET value = json_remove(value, '$[0].receiver') WHERE name LIKE 'routes:%'";
-    Connection::open(place.path("shop.db")).unwrap().execute(strip, []).unwrap();
-    run(&place, "tasks:out:t.a mail:out:t.b");
-    assert_eq!(received(&place, "out"), [1, 2]);
+    Connection::open(project.path("shop.db")).unwrap().execute(strip, []).unwrap();
+    run(&project, "tasks:out:t.a mail:out:t.b");
+    assert_eq!(received(&project, "out"), [1, 2]);
 }
 
 #[test]
 fn a_rename_and_a_split_wait_while_another_relay_serves_the_old_sink() {
     for sinks in ["new:out:a,b", "one:out:a two:out:b"] {
-        let place = shop("old:out:a,b");
-        write(&place, &["a", "b"]);
-        let mut old = Daemon::start(&place, &ADMIN, &[], None);
-        until("the old relay delivers", || received(&place, "out").len() == 2);
-        place.write("new.toml", config(&format!("{sinks} other:other:a")));
-        let _new = Daemon::start(&place, &["-c", "new.toml", ADMIN[0], ADMIN[1]], &[], None);
-        until("the new relay delivers its other sink", || received(&place, "other") == [1]);
-        write(&place, &["a", "b"]);
-        until("the old relay still delivers", || received(&place, "out").ends_with(&[3, 4]));
-        assert!(has_lanes(&place, "old") && !has_lanes(&place, "new"));
+        let project = shop("old:out:a,b");
+        write(&project, &["a", "b"]);
+        let mut old = Daemon::start(&project, &ADMIN, &[], None);
+        until("the old relay delivers", || received(&project, "out").len() == 2);
+        project.write("new.toml", config(&format!("{sinks} other:other:a")));
+        let _new = Daemon::start(&project, &["-c", "new.toml", ADMIN[0], ADMIN[1]], &[], None);
+        until("the new relay delivers its other sink", || received(&project, "other") == [1]);
+        write(&project, &["a", "b"]);
+        until("the old relay still delivers", || received(&project, "out").ends_with(&[3, 4]));
+        assert!(has_lanes(&project, "old") && !has_lanes(&project, "new"));
         crate::daemon::terminate(&old.child);
         old.child.wait().unwrap();
-        write(&place, &["a", "b"]);
-        until("the new relay takes over", || received(&place, "out").ends_with(&[5, 6]));
-        assert_eq!(received(&place, "out"), [1, 2, 3, 4, 5, 6]);
+        write(&project, &["a", "b"]);
+        until("the new relay takes over", || received(&project, "out").ends_with(&[5, 6]));
+        assert_eq!(received(&project, "out"), [1, 2, 3, 4, 5, 6]);
     }
 }
 
 #[test]
 fn a_running_relay_takes_back_a_sink_that_an_older_configuration_has_renamed() {
-    let place = shop("new:out:*");
-    write(&place, &["t"]);
-    let _relay = Daemon::start(&place, &ADMIN, &[], None);
-    until("the relay delivers", || received(&place, "out") == [1]);
-    place.good(&["pause", "shop.new"]);
-    place.write("old.toml", config("old:out:*"));
-    place.litepost(&["run", "--until-idle", "-c", "old.toml"]);
-    place.good(&["resume", "shop.old"]);
-    write(&place, &["t"]);
-    until("the relay delivers again", || received(&place, "out") == [1, 2]);
+    let project = shop("new:out:*");
+    write(&project, &["t"]);
+    let _relay = Daemon::start(&project, &ADMIN, &[], None);
+    until("the relay delivers", || received(&project, "out") == [1]);
+    project.good(&["pause", "shop.new"]);
+    project.write("old.toml", config("old:out:*"));
+    project.litepost(&["run", "--until-idle", "-c", "old.toml"]);
+    project.good(&["resume", "shop.old"]);
+    write(&project, &["t"]);
+    until("the relay delivers again", || received(&project, "out") == [1, 2]);
 }
 
 #[test]
 fn check_reload_and_the_log_count_the_older_events_of_another_receiver() {
-    let place = shop("old:out:a,b");
-    write(&place, &["a", "a", "a", "b", "c", "c"]);
-    let _relay = Daemon::start(&place, &ADMIN, &[], None);
-    until("the events are settled", || column(&place.path("shop.db"), "SELECT acked FROM litepost_cursor") == [6]);
-    place.write("litepost.toml", config("old:out:b,c new:elsewhere:a"));
-    let (checked, reloaded) = (place.litepost(&["check", "--strict"]), place.litepost(&["reload"]));
+    let project = shop("old:out:a,b");
+    write(&project, &["a", "a", "a", "b", "c", "c"]);
+    let _relay = Daemon::start(&project, &ADMIN, &[], None);
+    until("the events are settled", || column(&project.path("shop.db"), "SELECT acked FROM litepost_cursor") == [6]);
+    project.write("litepost.toml", config("old:out:b,c new:elsewhere:a"));
+    let (checked, reloaded) = (project.litepost(&["check", "--strict"]), project.litepost(&["reload"]));
     assert_eq!((checked.code, reloaded.code), (0, 0), "{checked:#?} {reloaded:#?}");
-    until("they arrive", || received(&place, "elsewhere") == [1, 2, 3] && received(&place, "out").len() == 6);
-    for text in [checked.stderr, reloaded.stderr, log_of(&place)] {
+    until("they arrive", || received(&project, "elsewhere") == [1, 2, 3] && received(&project, "out").len() == 6);
+    for text in [checked.stderr, reloaded.stderr, log_of(&project)] {
         assert!(text.contains("receive 3 older events") && text.contains("shop.old will receive 2 older"), "{text}");
     }
-    assert!(!place.litepost(&["check"]).says("older"));
+    assert!(!project.litepost(&["check"]).says("older"));
 }
 
 #[test]
 fn a_pending_replay_delays_a_new_topic_only_where_dead_letters_hold() {
     for (on_dead, code, expected) in [("continue", 0, &[2, 3][..]), ("hold", 1, &[])] {
         let configure = |topics: &str| config(&format!("s:out:{topics}")) + &format!("on_dead = '{on_dead}'\n");
-        let place = shop("s:out:a");
-        place.write("litepost.toml", configure("a"));
-        place.good(&["run", "--until-idle"]);
+        let project = shop("s:out:a");
+        project.write("litepost.toml", configure("a"));
+        project.good(&["run", "--until-idle"]);
         for topic in ["a", "b"] {
-            place.good(&["enqueue", "--topic", topic, "--key", "k", "--payload", "1"]);
+            project.good(&["enqueue", "--topic", topic, "--key", "k", "--payload", "1"]);
         }
-        place.good(&["skip", "shop.s", "1"]);
-        place.good(&["run", "--until-idle"]);
-        place.good(&["dead", "replay", "--all"]);
-        place.write("litepost.toml", configure("a,b"));
-        assert_eq!((place.litepost(&["run", "--until-idle"]).code, &*received(&place, "out")), (code, expected));
+        project.good(&["skip", "shop.s", "1"]);
+        project.good(&["run", "--until-idle"]);
+        project.good(&["dead", "replay", "--all"]);
+        project.write("litepost.toml", configure("a,b"));
+        assert_eq!((project.litepost(&["run", "--until-idle"]).code, &*received(&project, "out")), (code, expected));
     }
 }
 
 #[test]
 fn a_reload_follows_a_moved_link_unless_the_new_release_is_invalid() {
     for has_pwd in [true, false] {
-        let place = shop("s:out:*");
+        let project = shop("s:out:*");
         let valid = config("s:out:*").replace("shop.db", "../../shop.db");
-        let (current, mut run) = (place.path("current"), place.command(&["run", ADMIN[0], ADMIN[1]]));
+        let (current, mut run) = (project.path("current"), project.command(&["run", ADMIN[0], ADMIN[1]]));
         let deploy = |release: &str, config: &str| {
-            place.write(&format!("releases/{release}/litepost.toml"), config);
-            place.write(&format!("releases/{release}/sink.py"), SINK);
+            project.write(&format!("releases/{release}/litepost.toml"), config);
+            project.write(&format!("releases/{release}/sink.py"), SINK);
             let _ = std::fs::remove_file(&current);
             std::os::unix::fs::symlink(format!("releases/{release}"), &current).unwrap();
         };
         deploy("1", &valid);
         run.current_dir(&current).envs(has_pwd.then_some(("PWD", &current)));
-        let _relay = Daemon::spawn(&place, run, None);
+        let _relay = Daemon::spawn(&project, run, None);
         for (seq, (release, config, code, serving)) in (1..).zip([("2", "[app", 1, "1"), ("3", &valid, 0, "3")]) {
             deploy(release, config);
-            assert_eq!(place.litepost(&["reload"]).code, code, "{}", log_of(&place));
-            write(&place, &["t"]);
-            until("that release delivers", || received(&place, &format!("releases/{serving}/out")) == [seq]);
+            assert_eq!(project.litepost(&["reload"]).code, code, "{}", log_of(&project));
+            write(&project, &["t"]);
+            until("that release delivers", || received(&project, &format!("releases/{serving}/out")) == [seq]);
         }
     }
 }
@@ -246,22 +247,22 @@ mod system {
             "tasks:out:t.*",
         ];
         for variables in [&[][..], &[("LITEPOST_CLOSE_IDLE", "1")]] {
-            let place = shop("tasks:out:t.*");
-            write(&place, &["t.a", "t.b"]);
-            let _relay = Daemon::start(&place, &ADMIN, variables, None);
-            until("the first events arrive", || received(&place, "out").len() == 2);
+            let project = shop("tasks:out:t.*");
+            write(&project, &["t.a", "t.b"]);
+            let _relay = Daemon::start(&project, &ADMIN, variables, None);
+            until("the first events arrive", || received(&project, "out").len() == 2);
             for (round, sinks) in (2..).zip(edits) {
-                place.write("litepost.toml", config(sinks));
-                let (checked, reloaded) = (place.litepost(&["check"]), place.litepost(&["reload"]));
+                project.write("litepost.toml", config(sinks));
+                let (checked, reloaded) = (project.litepost(&["check"]), project.litepost(&["reload"]));
                 assert!(
                     reloaded.code == 0 && !reloaded.says("older") && !checked.says("older"),
                     "{checked:#?} {reloaded:#?}"
                 );
-                write(&place, &["t.a", "t.b"]);
-                until("the new events arrive", || received(&place, "out").ends_with(&[round * 2 - 1, round * 2]));
-                assert_eq!(received(&place, "out"), (1..=round * 2).collect::<Vec<_>>(), "{sinks}");
+                write(&project, &["t.a", "t.b"]);
+                until("the new events arrive", || received(&project, "out").ends_with(&[round * 2 - 1, round * 2]));
+                assert_eq!(received(&project, "out"), (1..=round * 2).collect::<Vec<_>>(), "{sinks}");
             }
-            assert!(!has_lanes(&place, "jobs") && !has_lanes(&place, "one"));
+            assert!(!has_lanes(&project, "jobs") && !has_lanes(&project, "one"));
         }
     }
 }

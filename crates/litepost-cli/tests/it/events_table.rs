@@ -2,26 +2,27 @@
 
 use std::path::Path;
 
+use litepost_testkit::cli::Project;
 use rusqlite::types::Value;
 use rusqlite::{Connection, params};
 
 use crate::crash::target::Target;
-use crate::support::{Place, column};
+use crate::support::column;
 
 /// A name that needs quoting everywhere.
 const TABLE: &str = "Ev\"en`ts; --?";
 
 struct Site {
-    place: Place,
+    project: Project,
     target: Target,
 }
 
 impl Site {
     fn new(start: fn(&Path) -> Target) -> Self {
-        let place = Place::new();
-        let target = start(place.folder());
-        place.good(&["migrate", "--database", "shop.db"]);
-        let site = Self { place, target };
+        let project = Project::new();
+        let target = start(project.folder());
+        project.good(&["migrate", "--database", "shop.db"]);
+        let site = Self { project, target };
         site.configure(TABLE, "");
         site
     }
@@ -32,11 +33,11 @@ impl Site {
              topics = ['orders.*']\nbatch_size = 20\nretry = {{ first = '5ms', cap = '20ms', max_attempts = 1 }}\n{keys}\n{}",
             self.target.config()
         );
-        self.place.write("litepost.toml", config);
+        self.project.write("litepost.toml", config);
     }
 
     fn enqueue(&self, payloads: impl IntoIterator<Item = Value>) {
-        let mut outbox = Connection::open(self.place.path("shop.db")).unwrap();
+        let mut outbox = Connection::open(self.project.path("shop.db")).unwrap();
         let tx = outbox.transaction().unwrap();
         for payload in payloads {
             let sql = "INSERT INTO litepost_outbox (topic, type, payload) VALUES ('orders.eu', 'Placed', ?1)";
@@ -61,19 +62,19 @@ impl Site {
 
     /// Delivers everything, and returns the relay's log and summary.
     fn run(&self) -> String {
-        self.place.bad(0, &["run", "--until-idle"])
+        self.project.bad(0, &["run", "--until-idle"])
     }
 
     /// All output of a command that must fail.
     fn refused(&self, arguments: &[&str]) -> String {
-        let answer = self.place.litepost(arguments);
+        let answer = self.project.litepost(arguments);
         assert_ne!(answer.code, 0, "{answer:?}");
         answer.stdout + &answer.stderr
     }
 
     fn failed_events(&self) -> i64 {
         let sql = "SELECT (SELECT count(*) FROM litepost_dead) + (SELECT count(*) FROM litepost_blocked)";
-        column(&self.place.path("shop.db"), sql)[0]
+        column(&self.project.path("shop.db"), sql)[0]
     }
 }
 
@@ -98,13 +99,13 @@ fn unusable_tables_cost_no_attempt(site: &Site) {
 }
 
 fn keeps_every_column(site: &Site) {
-    let outbox = Connection::open(site.place.path("shop.db")).unwrap();
+    let outbox = Connection::open(site.project.path("shop.db")).unwrap();
     let insert = "INSERT INTO litepost_outbox (id, topic, key, type, payload, headers, version, source, created_at)
         VALUES (?1, ?2, '007', 'Placed', '{\"total\": 4999}', '{\"a\": \"\\u0000\"}', 1, 'web', 1767225600120)";
     outbox.execute(insert, params!["e1", "orders.eu"]).unwrap();
     outbox.execute(insert, params!["e2", "other"]).unwrap();
     unusable_tables_cost_no_attempt(site);
-    let report = site.place.good(&["check", "--connect"]);
+    let report = site.project.good(&["check", "--connect"]);
     assert!(report.contains(&format!("the events table {TABLE} (origin, epoch, seq,")), "{report}");
     assert!(site.run().contains("1 delivered, 0 dead"));
     let (total, time) = match site.target {
@@ -158,20 +159,20 @@ fn replays_a_dead_letter_into_an_extended_table(site: &Site) {
     site.target
         .execute(&site.sql("DELETE FROM @; ALTER TABLE @ ADD note BIGINT; CREATE UNIQUE INDEX one ON @ (epoch)"));
     site.enqueue([text("1"), text("2")]);
-    site.place.litepost(&["run", "--until-idle"]);
+    site.project.litepost(&["run", "--until-idle"]);
     assert_eq!((site.count().as_str(), site.failed_events()), ("1 1", 1));
     let on = if matches!(site.target, Target::MariaDb(_)) { " ON @" } else { "" };
     site.target.execute(&site.sql(&format!("DROP INDEX one{on}")));
-    site.place.good(&["dead", "replay", "1"]);
+    site.project.good(&["dead", "replay", "1"]);
     site.run();
     assert_eq!(site.count(), "2 2");
 }
 
 fn recreates_a_table_that_is_renamed_while_running(site: &Site) {
-    let mut relay = site.place.command(&["run"]).stderr(std::process::Stdio::null()).spawn().unwrap();
+    let mut relay = site.project.command(&["run"]).stderr(std::process::Stdio::null()).spawn().unwrap();
     let delivered = || {
         column(
-            &site.place.path("shop.db"),
+            &site.project.path("shop.db"),
             "SELECT max(seq) - (SELECT acked FROM litepost_cursor) + (SELECT count(*) FROM litepost_blocked) FROM litepost_outbox",
         )[0] == 0
     };
@@ -200,10 +201,10 @@ fn repeats_nothing_after_a_crash(site: &Site) {
     } else {
         "remote.after-apply=abort"
     };
-    let crashed = site.place.command(&["run"]).env("LITEPOST_FAILPOINT", point).output().unwrap();
+    let crashed = site.project.command(&["run"]).env("LITEPOST_FAILPOINT", point).output().unwrap();
     assert_eq!(crashed.status.code(), None, "{crashed:?}");
     assert!(!["0 0", "300 300"].contains(&site.count().as_str()));
-    site.place.good(&["run", "--until-idle"]);
+    site.project.good(&["run", "--until-idle"]);
     assert_eq!(site.count(), "300 300");
 }
 
@@ -215,14 +216,14 @@ fn stores_events(start: fn(&Path) -> Target) {
     recreates_a_table_that_is_renamed_while_running(&site);
     #[cfg(feature = "failpoints")]
     repeats_nothing_after_a_crash(&site);
-    site.place.good(&["verify", "--remote"]);
+    site.project.good(&["verify", "--remote"]);
 }
 
 #[test]
 fn a_statement_is_executed_by_one_destination_and_stored_by_the_other() {
     let site = Site::new(Target::sqlite);
     let connection = site.target.config();
-    site.place.write(
+    site.project.write(
         "litepost.toml",
         format!(
             "[app.shop]\ndatabase = 'shop.db'\n[app.shop.db.copy]\ntables = ['journal']\n{connection}\
@@ -230,7 +231,17 @@ fn a_statement_is_executed_by_one_destination_and_stored_by_the_other() {
         ),
     );
     let payload = r#"{"sql": "INSERT INTO journal VALUES (1, 2)", "args": []}"#;
-    site.place.good(&["enqueue", "--database", "shop.db", "--topic", "journal", "--type", "sql", "--payload", payload]);
+    site.project.good(&[
+        "enqueue",
+        "--database",
+        "shop.db",
+        "--topic",
+        "journal",
+        "--type",
+        "sql",
+        "--payload",
+        payload,
+    ]);
     site.run();
     assert_eq!(site.target.journal(), ["1|2"]);
     assert_eq!(site.query("SELECT payload_json FROM events"), [payload]);
@@ -275,8 +286,8 @@ mod system {
             [("events", "events cannot be created"), ("journal", "the user lacks INSERT on journal")]
         {
             site.configure(table, "");
-            let config = std::fs::read_to_string(site.place.path("litepost.toml")).unwrap();
-            site.place.write("litepost.toml", config.replace("//postgres", "//guest"));
+            let config = std::fs::read_to_string(site.project.path("litepost.toml")).unwrap();
+            site.project.write("litepost.toml", config.replace("//postgres", "//guest"));
             let output = site.refused(&["check", "--connect"]);
             assert!(output.contains(expected), "{output}");
         }

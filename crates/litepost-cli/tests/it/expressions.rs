@@ -1,26 +1,27 @@
 //! `where`, `body`, requests that depend on the event, and their preview.
 
+use litepost_testkit::cli::Project;
 use litepost_testkit::until;
 use serde_json::{Value, json};
 
 use crate::daemon::Daemon;
 use crate::receiver::Receiver;
-use crate::support::{Place, column};
+use crate::support::column;
 
 pub(crate) const FILE: &str = "type = 'file'\nconnection.path = 'out.jsonl'";
 const LARGE: &str = "where = \"payload ->> 'total' > 100\"";
 const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 
-pub(crate) fn configure(place: &Place, keys: &[&str]) {
+pub(crate) fn configure(project: &Project, keys: &[&str]) {
     let app = "[app.shop]\ndatabase = 'shop.db'\nretain = '1d'";
-    place.write("litepost.toml", format!("{app}\n[app.shop.sink.out]\n{}\n", keys.join("\n")));
+    project.write("litepost.toml", format!("{app}\n[app.shop.sink.out]\n{}\n", keys.join("\n")));
 }
 
-pub(crate) fn shop(keys: &[&str]) -> Place {
-    let place = Place::new();
-    configure(&place, keys);
-    place.good(&["migrate", "--database", "shop.db"]);
-    place
+pub(crate) fn shop(keys: &[&str]) -> Project {
+    let project = Project::new();
+    configure(&project, keys);
+    project.good(&["migrate", "--database", "shop.db"]);
+    project
 }
 
 pub(crate) fn hook(receiver: &Receiver, path: &str) -> String {
@@ -29,30 +30,30 @@ pub(crate) fn hook(receiver: &Receiver, path: &str) -> String {
 }
 
 /// `rows` is a query or a VALUES clause for key, type and payload.
-pub(crate) fn insert(place: &Place, rows: &str) {
+pub(crate) fn insert(project: &Project, rows: &str) {
     let sql = format!(
         "INSERT INTO litepost_outbox (topic, headers, key, type, payload) \
          SELECT 'orders', json_object('Content-Type', 'text/x-order'), * FROM ({rows})"
     );
-    rusqlite::Connection::open(place.path("shop.db")).unwrap().execute(&sql, []).unwrap();
+    rusqlite::Connection::open(project.path("shop.db")).unwrap().execute(&sql, []).unwrap();
 }
 
 /// Event `n` has the key `n % 7`, and the total that `total` computes from `n`.
-pub(crate) fn insert_series(place: &Place, last: i64, total: &str) {
+pub(crate) fn insert_series(project: &Project, last: i64, total: &str) {
     let series = format!("WITH RECURSIVE s(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM s WHERE n < {last})");
-    insert(place, &format!("{series} SELECT n % 7, '', json_object('total', {total}) FROM s"));
+    insert(project, &format!("{series} SELECT n % 7, '', json_object('total', {total}) FROM s"));
 }
 
-fn numbers(place: &Place, sql: &str) -> Vec<i64> {
-    column(&place.path("shop.db"), sql)
+fn numbers(project: &Project, sql: &str) -> Vec<i64> {
+    column(&project.path("shop.db"), sql)
 }
 
 fn lines(text: &str) -> Vec<Value> {
     text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
-fn written(place: &Place) -> Value {
-    let text = std::fs::read_to_string(place.path("out.jsonl")).unwrap();
+fn written(project: &Project) -> Value {
+    let text = std::fs::read_to_string(project.path("out.jsonl")).unwrap();
     lines(&text).iter().map(|line| line["payload"].clone()).collect()
 }
 
@@ -73,36 +74,36 @@ fn accepting() -> Receiver {
 #[test]
 fn left_out_events_need_no_connection_and_are_pruned_with_their_record() {
     let receiver = Receiver::start(|_| (503, String::new()));
-    let place = shop(&[&hook(&receiver, "/"), LARGE, "rate_limit = 1"]);
-    let config = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
-    place.write("litepost.toml", config.replace("retain = '1d'", ""));
+    let project = shop(&[&hook(&receiver, "/"), LARGE, "rate_limit = 1"]);
+    let config = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
+    project.write("litepost.toml", config.replace("retain = '1d'", ""));
     for events in [5_000, 1] {
-        insert_series(&place, events, "0");
-        assert!(place.litepost(&["run", "--until-idle"]).says("0 delivered, 0 dead"));
-        place.good(&["prune"]);
+        insert_series(&project, events, "0");
+        assert!(project.litepost(&["run", "--until-idle"]).says("0 delivered, 0 dead"));
+        project.good(&["prune"]);
     }
     assert_eq!(receiver.count(""), 0);
-    assert_eq!(numbers(&place, "SELECT seq FROM litepost_outbox UNION ALL SELECT seq FROM litepost_aside"), [5_001]);
-    assert_eq!(numbers(&place, "SELECT count(*) FROM litepost_meta WHERE name GLOB 'left_out:*'"), [1]);
+    assert_eq!(numbers(&project, "SELECT seq FROM litepost_outbox UNION ALL SELECT seq FROM litepost_aside"), [5_001]);
+    assert_eq!(numbers(&project, "SELECT count(*) FROM litepost_meta WHERE name GLOB 'left_out:*'"), [1]);
 }
 
 #[test]
 fn a_replay_uses_the_corrected_expression() {
-    let place = shop(&[FILE, "body = \"payload ->> 'totl'\""]);
-    insert_series(&place, 1, "500");
-    assert!(place.litepost(&["run", "--until-idle"]).says("0 delivered, 1 dead"));
-    configure(&place, &[FILE, "body = \"payload ->> 'total'\""]);
-    place.good(&["dead", "replay", "--all"]);
-    place.good(&["run", "--until-idle"]);
-    assert_eq!(written(&place), json!([500]));
+    let project = shop(&[FILE, "body = \"payload ->> 'totl'\""]);
+    insert_series(&project, 1, "500");
+    assert!(project.litepost(&["run", "--until-idle"]).says("0 delivered, 1 dead"));
+    configure(&project, &[FILE, "body = \"payload ->> 'total'\""]);
+    project.good(&["dead", "replay", "--all"]);
+    project.good(&["run", "--until-idle"]);
+    assert_eq!(written(&project), json!([500]));
 }
 
 #[test]
 fn check_names_the_line_of_a_mistake() {
     let receiver = accepting();
     let (constant, templated) = (hook(&receiver, "/"), hook(&receiver, "/{key}"));
-    let place = shop(&[FILE]);
-    place.write(".env", "TOKEN=\"it's3cret'\"\n");
+    let project = shop(&[FILE]);
+    project.write(".env", "TOKEN=\"it's3cret'\"\n");
     for (mistake, others, message) in [
         ("where = 'total > 1'", FILE, "no such column: total"),
         ("body = 'json_object(\"id\", id)'", FILE, "double quotes"),
@@ -111,8 +112,8 @@ fn check_names_the_line_of_a_mistake() {
         ("connection.batch = 'array'", &templated, "without placeholders"),
         ("connection.batch = 'array'\nconnection.method = { a = 'PUT' }", &constant, "one method"),
     ] {
-        configure(&place, &[mistake, others]);
-        let answer = place.litepost(&["check"]);
+        configure(&project, &[mistake, others]);
+        let answer = project.litepost(&["check"]);
         assert!(answer.code == 1 && answer.says("litepost.toml:5:") && answer.says(message), "{answer:?}");
         assert!(!answer.says("s3cret"), "{answer:?}");
     }
@@ -124,15 +125,16 @@ fn the_url_and_the_method_follow_the_event() {
     let receiver = Receiver::start(move |request| (status(request).unwrap_or(200), String::new()));
     let methods = "connection.method = { saved = 'put', deleted = 'DELETE' }\nconnection.parallel = 1";
     let retry = "retry = { first = '1000h', cap = '1000h' }";
-    let place = shop(&[&hook(&receiver, "/c/{key}?v={payload.v.n|0}"), methods, retry, "body = \"payload -> 'row'\""]);
+    let project =
+        shop(&[&hook(&receiver, "/c/{key}?v={payload.v.n|0}"), methods, retry, "body = \"payload -> 'row'\""]);
     insert(
-        &place,
+        &project,
         r#"VALUES ('404', 'deleted', '{}'), ('410', 'deleted', '{}'), ('410', 'saved', '{"row":1}'),
             ('410', 'saved', '{"row":2}'), ('..', 'deleted', '{}'), ('b', 'other', '{}'),
             ('a/b? ', 'saved', '{"row":{},"v":{"n":"1&x"}}')"#,
     );
-    let _relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
-    until("the last event is settled", || numbers(&place, "SELECT delivered FROM litepost_cursor") == [3]);
+    let _relay = Daemon::start(&project, &["--admin", "127.0.0.1:0"], &[], None);
+    until("the last event is settled", || numbers(&project, "SELECT delivered FROM litepost_cursor") == [3]);
     let expected = ["DELETE /c/404?v=0 ", "DELETE /c/410?v=0 ", "PUT /c/410?v=0 1", "PUT /c/a%2Fb%3F%20?v=1%26x {}"];
     assert_eq!(summary(&receiver), expected);
     let requests = receiver.requests();
@@ -140,16 +142,19 @@ fn the_url_and_the_method_follow_the_event() {
         !requests[0].contains("content-") && requests[3].contains("content-type: application/json\r"),
         "{requests:?}"
     );
-    assert_eq!(numbers(&place, "SELECT waiting FROM litepost_blocked WHERE error_code = '410' AND attempts = 0"), [2]);
-    assert_eq!(numbers(&place, "SELECT seq FROM litepost_dead ORDER BY error_code"), [6, 5]);
+    assert_eq!(
+        numbers(&project, "SELECT waiting FROM litepost_blocked WHERE error_code = '410' AND attempts = 0"),
+        [2]
+    );
+    assert_eq!(numbers(&project, "SELECT seq FROM litepost_dead ORDER BY error_code"), [6, 5]);
 }
 
 #[test]
 fn a_body_that_is_not_json_cannot_corrupt_a_batch() {
     let receiver = accepting();
-    let place = shop(&[&hook(&receiver, "/"), "connection.batch = 'ndjson'", "body = 'payload'"]);
-    insert(&place, "VALUES ('a', '', '[\n1]'), ('a', '', '2\n3'), ('a', '', '4')");
-    assert!(place.litepost(&["run", "--until-idle"]).says("2 delivered, 1 dead"));
+    let project = shop(&[&hook(&receiver, "/"), "connection.batch = 'ndjson'", "body = 'payload'"]);
+    insert(&project, "VALUES ('a', '', '[\n1]'), ('a', '', '2\n3'), ('a', '', '4')");
+    assert!(project.litepost(&["run", "--until-idle"]).says("2 delivered, 1 dead"));
     assert_eq!(summary(&receiver), ["POST / [ 1]\n", "POST / 4\n"]);
 }
 
@@ -158,12 +163,12 @@ fn the_body_is_encrypted_and_claimed_and_the_url_sees_the_original() {
     let receiver = accepting();
     let encryption = format!("connection.encryption = {{ key = 'a', keys.a = '{KEY}' }}");
     let claim = "connection.claim_check = { folder = 'claims', above_bytes = 1000 }";
-    let place = shop(&[&hook(&receiver, "/{payload.total}"), &encryption, claim, "body = 'hex(zeroblob(1000))'"]);
-    insert_series(&place, 1, "500");
-    std::fs::create_dir(place.path("claims")).unwrap();
-    assert!(place.good(&["tail", "--preview", "shop.out"]).contains("claim_check"));
-    assert_eq!(place.path("claims").read_dir().unwrap().count(), 0);
-    place.good(&["run", "--until-idle"]);
+    let project = shop(&[&hook(&receiver, "/{payload.total}"), &encryption, claim, "body = 'hex(zeroblob(1000))'"]);
+    insert_series(&project, 1, "500");
+    std::fs::create_dir(project.path("claims")).unwrap();
+    assert!(project.good(&["tail", "--preview", "shop.out"]).contains("claim_check"));
+    assert_eq!(project.path("claims").read_dir().unwrap().count(), 0);
+    project.good(&["run", "--until-idle"]);
     assert_eq!(receiver.count("POST /500 "), 1);
     let reference = &lines(body(&receiver.requests()[0]))[0]["claim_check"];
     assert!(
@@ -178,20 +183,21 @@ fn the_preview_is_the_request_without_its_secrets() {
     let sink = hook(&receiver, "/${HOOK}/{key}?token=s3cret-query").replace("//", "//me:s3cret-login@");
     let headers = "connection.headers = { X-Account = 's3cret-header', X-Api-Key = 's3cret-{key}' }";
     let signing = format!("connection.signing_secrets = ['whsec_{KEY}']");
-    let place = shop(&[&sink, headers, &signing, LARGE, "topics = ['orders']", "body = \"json_array(key, '${PIN}')\""]);
-    insert_series(&place, 3, "nullif(n, 1) * 50");
-    place.good(&["enqueue", "--topic", "other", "--payload", "{}"]);
-    place.write(".env", "HOOK=s3cret-path\nPIN=s3cret-pin\n");
+    let project =
+        shop(&[&sink, headers, &signing, LARGE, "topics = ['orders']", "body = \"json_array(key, '${PIN}')\""]);
+    insert_series(&project, 3, "nullif(n, 1) * 50");
+    project.good(&["enqueue", "--topic", "other", "--payload", "{}"]);
+    project.write(".env", "HOOK=s3cret-path\nPIN=s3cret-pin\n");
 
-    let text = place.good(&["tail", "--preview", "shop.out"]);
+    let text = project.good(&["tail", "--preview", "shop.out"]);
     assert!(text.contains("event 2: left out") && !text.contains("s3cret") && !text.contains("v1,"), "{text}");
-    let all = lines(&place.good(&["tail", "--preview", "shop.out", "--json"]));
+    let all = lines(&project.good(&["tail", "--preview", "shop.out", "--json"]));
     assert_eq!(all.iter().map(|one| &one["action"]).collect::<Vec<_>>(), ["reject", "leave_out", "send"]);
     assert_eq!(all[2]["target"], format!("POST http://{}/${{HOOK}}/3?***", receiver.address));
     assert_eq!(all[2]["body"], r#"["3","${PIN}"]"#);
-    assert!(place.bad(1, &["tail", "--preview", "shop.typo"]).contains("shop.out"));
+    assert!(project.bad(1, &["tail", "--preview", "shop.typo"]).contains("shop.out"));
 
-    place.litepost(&["run", "--until-idle"]);
+    project.litepost(&["run", "--until-idle"]);
     assert_eq!(summary(&receiver), [r#"POST /s3cret-path/3?token=s3cret-query ["3","s3cret-pin"]"#]);
     for (name, value) in all[2]["headers"].as_object().unwrap() {
         let value = value.as_str().filter(|value| *value != "***" && name != "webhook-timestamp").unwrap_or_default();
@@ -207,47 +213,47 @@ mod system {
         for batch in [None, Some(""), Some("connection.batch = 'array'"), Some("connection.batch = 'ndjson'")] {
             let receiver = accepting();
             let sink = batch.map_or(FILE.to_owned(), |batch| format!("{}\n{batch}", hook(&receiver, "/")));
-            let place =
+            let project =
                 shop(&[&sink, LARGE, "body = 'iif(seq % 41, seq, json(topic))'", "lanes = 2", "batch_size = 30"]);
-            insert_series(&place, 200, "iif(n % 37, n * n % 211, NULL)");
-            place.litepost(&["run", "--until-idle"]);
+            insert_series(&project, 200, "iif(n % 37, n * n % 211, NULL)");
+            project.litepost(&["run", "--until-idle"]);
 
             let bodies = receiver.requests().iter().map(|request| body(request)).collect::<Vec<_>>().join(" ");
-            let text = if batch.is_some() { bodies } else { written(&place).to_string() };
+            let text = if batch.is_some() { bodies } else { written(&project).to_string() };
             let mut got: Vec<i64> =
                 text.split(|c: char| !c.is_ascii_digit()).filter_map(|word| word.parse().ok()).collect();
             got.sort_by_key(|seq| seq % 7);
-            let select = |rest: &str| numbers(&place, &format!("SELECT seq FROM litepost_outbox WHERE {rest}"));
+            let select = |rest: &str| numbers(&project, &format!("SELECT seq FROM litepost_outbox WHERE {rest}"));
             assert_eq!(got, select("payload ->> 'total' > 100 AND seq % 41 ORDER BY key, seq"), "{sink}");
-            let dead = numbers(&place, "SELECT seq FROM litepost_dead WHERE error_code = 'expression' ORDER BY seq");
+            let dead = numbers(&project, "SELECT seq FROM litepost_dead WHERE error_code = 'expression' ORDER BY seq");
             assert_eq!(dead, select("seq % 37 = 0 OR (payload ->> 'total' > 100 AND seq % 41 = 0)"));
             assert_eq!(
-                numbers(&place, "SELECT sum(delivered) FROM litepost_cursor"),
+                numbers(&project, "SELECT sum(delivered) FROM litepost_cursor"),
                 [i64::try_from(got.len()).unwrap()]
             );
-            place.good(&["verify"]);
+            project.good(&["verify"]);
         }
     }
 
     #[test]
     fn a_changed_where_applies_from_then_on_and_the_history_stays_true() {
-        let place = shop(&[FILE, LARGE, "body = 'seq'"]);
-        insert_series(&place, 3, "n * 50");
-        assert!(place.litepost(&["run", "--until-idle"]).says("1 delivered, 0 dead"));
-        let _relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
-        configure(&place, &[FILE, "body = 'seq'"]);
-        place.good(&["reload"]);
-        insert_series(&place, 1, "0");
-        place.good(&["drain", "shop.out"]);
-        assert_eq!(written(&place), json!([3, 4]));
-        let left_out = || ["1", "2", "3", "4"].map(|seq| place.good(&["where", seq]).contains("left out"));
+        let project = shop(&[FILE, LARGE, "body = 'seq'"]);
+        insert_series(&project, 3, "n * 50");
+        assert!(project.litepost(&["run", "--until-idle"]).says("1 delivered, 0 dead"));
+        let _relay = Daemon::start(&project, &["--admin", "127.0.0.1:0"], &[], None);
+        configure(&project, &[FILE, "body = 'seq'"]);
+        project.good(&["reload"]);
+        insert_series(&project, 1, "0");
+        project.good(&["drain", "shop.out"]);
+        assert_eq!(written(&project), json!([3, 4]));
+        let left_out = || ["1", "2", "3", "4"].map(|seq| project.good(&["where", seq]).contains("left out"));
         assert_eq!(left_out(), [true, true, false, false]);
-        assert!(!place.good(&["where", "1", "--json"]).contains("delivered"));
-        assert!(!place.good(&["status"]).contains("no destination takes"));
+        assert!(!project.good(&["where", "1", "--json"]).contains("delivered"));
+        assert!(!project.good(&["status"]).contains("no destination takes"));
 
-        place.good(&["rewind", "shop.out", "--to", "2"]);
-        place.good(&["drain", "shop.out"]);
-        assert_eq!((left_out(), &written(&place)[2]), ([true, false, false, false], &json!(2)));
+        project.good(&["rewind", "shop.out", "--to", "2"]);
+        project.good(&["drain", "shop.out"]);
+        assert_eq!((left_out(), &written(&project)[2]), ([true, false, false, false], &json!(2)));
     }
 
     /// The relay dies after the sink has taken a batch, and starts again with other expressions.
@@ -259,25 +265,25 @@ mod system {
         const AFTER: [&str; 3] = ["", "where = 'seq > 1'\nbody = 'random()'", "body = \"payload ->> 'totl'\""];
 
         /// `received` lists the positions at the destination.
-        fn check(sink: &str, received: impl Fn(&Place) -> Vec<i64>) {
+        fn check(sink: &str, received: impl Fn(&Project) -> Vec<i64>) {
             for (before, after) in BEFORE.into_iter().flat_map(|before| AFTER.map(|after| (before, after))) {
-                let place = shop(&[sink, before]);
-                insert(&place, "SELECT 'one key', '', '{}' FROM json_each('[1, 2, 3, 4]')");
-                let mut relay = place.command(&["run", "--until-idle"]);
+                let project = shop(&[sink, before]);
+                insert(&project, "SELECT 'one key', '', '{}' FROM json_each('[1, 2, 3, 4]')");
+                let mut relay = project.command(&["run", "--until-idle"]);
                 assert_eq!(
                     relay.env("LITEPOST_FAILPOINT", "deliver.after=abort").output().unwrap().status.code(),
                     None
                 );
-                configure(&place, &[sink, after]);
-                place.litepost(&["run", "--until-idle"]);
+                configure(&project, &[sink, after]);
+                project.litepost(&["run", "--until-idle"]);
 
-                let received = received(&place);
+                let received = received(&project);
                 assert!(received.is_sorted(), "{before}, then {after}: {received:?}");
-                let dead = numbers(&place, "SELECT seq FROM litepost_dead");
-                assert_eq!(numbers(&place, "SELECT acked FROM litepost_cursor"), [4]);
+                let dead = numbers(&project, "SELECT seq FROM litepost_dead");
+                assert_eq!(numbers(&project, "SELECT acked FROM litepost_cursor"), [4]);
                 for seq in 1..=4 {
                     let copies = received.iter().chain(&dead).filter(|found| **found == seq).count();
-                    let is_left_out = || place.good(&["where", &seq.to_string()]).contains("left out");
+                    let is_left_out = || project.good(&["where", &seq.to_string()]).contains("left out");
                     assert!(
                         copies == 1 || (copies == 0 && is_left_out()),
                         "{before}, then {after}: {received:?} {dead:?}"
@@ -288,8 +294,8 @@ mod system {
 
         #[test]
         fn a_file_gets_no_event_twice_or_out_of_order() {
-            check(FILE, |place| {
-                let text = std::fs::read_to_string(place.path("out.jsonl")).unwrap();
+            check(FILE, |project| {
+                let text = std::fs::read_to_string(project.path("out.jsonl")).unwrap();
                 lines(&text).iter().map(|line| line["seq"].as_i64().unwrap()).collect()
             });
         }
@@ -302,16 +308,16 @@ mod system {
                 for after in ["", "where = 'seq > 2030'"] {
                     let receiver = accepting();
                     let sink = format!("{}\n{batch}", hook(&receiver, "/"));
-                    let place = shop(&[&sink, body_is_seq, "where = 'seq > 2030 AND seq % 3'"]);
-                    insert_series(&place, 2_030, "0");
-                    place.good(&["run", "--until-idle"]);
-                    insert_series(&place, 70, "0");
-                    let mut relay = place.command(&["run", "--until-idle"]);
+                    let project = shop(&[&sink, body_is_seq, "where = 'seq > 2030 AND seq % 3'"]);
+                    insert_series(&project, 2_030, "0");
+                    project.good(&["run", "--until-idle"]);
+                    insert_series(&project, 70, "0");
+                    let mut relay = project.command(&["run", "--until-idle"]);
                     relay.env("LITEPOST_FAILPOINT", format!("deliver.after:{crash_at}=abort"));
                     assert_eq!(relay.output().unwrap().status.code(), None);
-                    insert_series(&place, 3, "0");
-                    configure(&place, &[&sink, body_is_seq, after]);
-                    place.good(&["run", "--until-idle"]);
+                    insert_series(&project, 3, "0");
+                    configure(&project, &[&sink, body_is_seq, after]);
+                    project.good(&["run", "--until-idle"]);
 
                     // The crash can cut a request off.
                     let requests = receiver.requests();
@@ -324,7 +330,7 @@ mod system {
                     assert!(firsts.is_sorted_by_key(|seq| (seq % 7, *seq)), "{batch}, then {after}: {firsts:?}");
                     let missing: Vec<_> = (2_031..=2_103).filter(|seq| !seen.contains(seq)).collect();
                     assert!(missing.iter().all(|seq| seq % 3 == 0 && *seq <= 2_100), "{missing:?}");
-                    assert!(place.good(&["where", &missing[0].to_string()]).contains("left out"));
+                    assert!(project.good(&["where", &missing[0].to_string()]).contains("left out"));
                 }
             }
         }

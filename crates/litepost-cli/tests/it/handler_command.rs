@@ -1,6 +1,8 @@
 //! A handler that is any program which speaks the exec protocol.
 
-use crate::support::{Place, column};
+use litepost_testkit::cli::Project;
+
+use crate::support::column;
 
 /// Records each call, and acts on the event's type.
 const WORKER: &str = r"
@@ -20,20 +22,22 @@ for call in map(json.loads, sys.stdin):
     print(json.dumps({'batch': call['batch'], 'outcomes': [outcome]}), flush=True)
 ";
 
-fn shop(settings: &str, jobs: &[&str]) -> Place {
-    let place = Place::new();
+fn shop(settings: &str, jobs: &[&str]) -> Project {
+    let project = Project::new();
     let sink = "type = 'handler'\nordering = 'keyed'\nconnection.command = ['python3', 'worker.py']";
-    place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.jobs]\n{sink}\n{settings}"));
-    place.write("worker.py", WORKER);
-    place.good(&["migrate", "--database", "shop.db"]);
+    project
+        .write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.jobs]\n{sink}\n{settings}"));
+    project.write("worker.py", WORKER);
+    project.good(&["migrate", "--database", "shop.db"]);
     for job in jobs {
-        place.good(&["enqueue", "--database", "shop.db", "--topic", "jobs", "--type", job, "--payload", "{}"]);
+        project.good(&["enqueue", "--database", "shop.db", "--topic", "jobs", "--type", job, "--payload", "{}"]);
     }
-    place
+    project
 }
 
-fn calls(place: &Place) -> Vec<String> {
-    let mut calls: Vec<_> = std::fs::read_to_string(place.path("calls")).unwrap().lines().map(str::to_owned).collect();
+fn calls(project: &Project) -> Vec<String> {
+    let mut calls: Vec<_> =
+        std::fs::read_to_string(project.path("calls")).unwrap().lines().map(str::to_owned).collect();
     calls.sort();
     calls
 }
@@ -41,22 +45,22 @@ fn calls(place: &Place) -> Vec<String> {
 #[test]
 fn an_exit_or_a_timeout_costs_only_its_own_event_an_attempt() {
     let settings = "concurrency = 2\ntimeout = '3s'\nretry = { first = '1ms', max_attempts = 2 }";
-    let place = shop(settings, &["hang", "a", "crash", "b"]);
+    let project = shop(settings, &["hang", "a", "crash", "b"]);
     let dead =
-        || column(&place.path("shop.db"), "SELECT seq FROM litepost_dead WHERE error_code IN ('timeout', 'exited')");
+        || column(&project.path("shop.db"), "SELECT seq FROM litepost_dead WHERE error_code IN ('timeout', 'exited')");
     litepost_testkit::until("both jobs are dead letters", || {
-        place.litepost(&["run", "--until-idle"]);
+        project.litepost(&["run", "--until-idle"]);
         dead().len() == 2
     });
-    assert_eq!(calls(&place), ["a 1", "b 1", "crash 1", "crash 2", "hang 1", "hang 2"]);
+    assert_eq!(calls(&project), ["a 1", "b 1", "crash 1", "crash 2", "hang 1", "hang 2"]);
 }
 
 #[test]
 fn a_failed_connection_uses_an_attempt_only_if_the_retries_are_configured() {
     for (settings, attempts) in [("", 0), ("retry = { first = '10m' }", 1)] {
-        let place = shop(settings, &["refused"]);
-        place.litepost(&["run", "--until-idle"]);
-        assert_eq!(column(&place.path("shop.db"), "SELECT attempts FROM litepost_blocked"), [attempts]);
+        let project = shop(settings, &["refused"]);
+        project.litepost(&["run", "--until-idle"]);
+        assert_eq!(column(&project.path("shop.db"), "SELECT attempts FROM litepost_blocked"), [attempts]);
     }
 }
 
@@ -70,10 +74,10 @@ fn the_keys_of_functions_are_refused() {
 
 #[test]
 fn a_crash_of_the_relay_ends_the_running_call() {
-    let place = shop("", &["hang"]);
-    let relay = crate::daemon::Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
+    let project = shop("", &["hang"]);
+    let relay = crate::daemon::Daemon::start(&project, &["--admin", "127.0.0.1:0"], &[], None);
     let is_running = || {
-        let Ok(id) = std::fs::read_to_string(place.path("hanging")) else { return false };
+        let Ok(id) = std::fs::read_to_string(project.path("hanging")) else { return false };
         std::fs::read(format!("/proc/{id}/cmdline")).is_ok_and(|line| !id.is_empty() && !line.is_empty())
     };
     litepost_testkit::until("the call has begun", is_running);
@@ -84,9 +88,9 @@ fn a_crash_of_the_relay_ends_the_running_call() {
 #[test]
 fn a_plain_script_is_told_to_speak_the_protocol() {
     for (script, has_hint) in [("pass", true), ("print('backing up')", true), ("print({})", true), ("exit(1)", false)] {
-        let place = shop("", &["backup"]);
-        place.write("worker.py", script);
-        let answer = place.litepost(&["run", "--until-idle"]);
+        let project = shop("", &["backup"]);
+        project.write("worker.py", script);
+        let answer = project.litepost(&["run", "--until-idle"]);
         let hint = "must speak the exec protocol, and will be started again";
         assert_eq!((answer.code, answer.says(hint)), (1, has_hint), "{answer:#?}");
     }
@@ -95,21 +99,21 @@ fn a_plain_script_is_told_to_speak_the_protocol() {
 #[test]
 fn a_slow_start_names_the_timeout() {
     for database in ["shop.db", "sho*.db"] {
-        let place = shop("timeout = '200ms'", &["a"]);
-        place.write("worker.py", "import time; time.sleep(600)");
-        place.write(
+        let project = shop("timeout = '200ms'", &["a"]);
+        project.write("worker.py", "import time; time.sleep(600)");
+        project.write(
             "litepost.toml",
-            std::fs::read_to_string(place.path("litepost.toml")).unwrap().replace("shop.db", database),
+            std::fs::read_to_string(project.path("litepost.toml")).unwrap().replace("shop.db", database),
         );
-        let answer = place.litepost(&["run", "--until-idle"]);
+        let answer = project.litepost(&["run", "--until-idle"]);
         assert!(answer.says("did not start within 200ms; raise `timeout`"), "{answer:#?}");
     }
 }
 
 #[test]
 fn check_advises_freshness_for_a_long_timeout() {
-    let place = shop("", &[]);
-    rusqlite::Connection::open(place.path("shop.db")).unwrap().execute_batch("PRAGMA journal_mode = WAL").unwrap();
+    let project = shop("", &[]);
+    rusqlite::Connection::open(project.path("shop.db")).unwrap().execute_batch("PRAGMA journal_mode = WAL").unwrap();
     for (app, sink, is_advised) in [
         ("", "timeout = '301s'", true),
         ("timeout = '1h'", "", true),
@@ -119,8 +123,8 @@ fn check_advises_freshness_for_a_long_timeout() {
         ("", "timeout = '1h'\n[admin]\nlisten = '127.0.0.1:0'\nfreshness = '2h'", false),
     ] {
         let handler = "[app.shop.sink.jobs]\ntype = 'handler'\nconnection.command = ['true']";
-        place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{app}\n{handler}\n{sink}"));
-        let answer = place.litepost(&["check", "--strict"]);
+        project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{app}\n{handler}\n{sink}"));
+        let answer = project.litepost(&["check", "--strict"]);
         assert_eq!((answer.code, answer.says("set `freshness`")), (0, is_advised), "{answer:#?}");
     }
 }

@@ -1,18 +1,23 @@
 //! Every surface reports the same health for an outbox in SQLite.
 
+use litepost_testkit::cli::Project;
 use litepost_testkit::until;
 
 use crate::incidents::{Expected, INCIDENTS, Site};
-use crate::support::{Place, column};
+use crate::support::column;
 
 /// Runs `test` with an outbox in `data/shop.db`.
-fn with_site(place: &Place, test: impl FnOnce(&Site<'_>)) {
-    std::fs::create_dir_all(place.path("data")).unwrap();
-    place.good(&["migrate", "--create", "--database", "data/shop.db"]);
+fn with_site(project: &Project, test: impl FnOnce(&Site<'_>)) {
+    std::fs::create_dir_all(project.path("data")).unwrap();
+    project.good(&["migrate", "--create", "--database", "data/shop.db"]);
     let configure = |text: &str| {
-        place.write("litepost.toml", format!("[app.shop]\ndatabase = 'data/shop.db'\n{text}"));
+        project.write("litepost.toml", format!("[app.shop]\ndatabase = 'data/shop.db'\n{text}"));
     };
-    test(&Site { command: &|arguments| place.command(arguments), configure: &configure, directory: place.folder() });
+    test(&Site {
+        command: &|arguments| project.command(arguments),
+        configure: &configure,
+        directory: project.folder(),
+    });
 }
 
 mod system {
@@ -21,10 +26,10 @@ mod system {
     #[cfg(target_os = "linux")]
     #[test]
     fn every_surface_reports_a_full_disk() {
-        let place = Place::new();
-        let disk = place.path("data");
+        let project = Project::new();
+        let disk = project.path("data");
         let Some(_mounted) = crate::system::full_disk::SmallDisk::mount(&disk, "4m") else { return };
-        with_site(&place, |site| {
+        with_site(&project, |site| {
             // Frequent renewals would use up the reserve, and an expired lease is another problem.
             site.prepare("lease = '5m'");
             let (relay, database) = (site.relay(), disk.join("shop.db"));
@@ -54,22 +59,22 @@ mod system {
     #[test]
     fn every_surface_reports_each_incident() {
         for incident in &INCIDENTS {
-            with_site(&Place::new(), |site| incident.check(site));
+            with_site(&Project::new(), |site| incident.check(site));
         }
     }
 
     #[test]
     fn every_surface_reports_a_copied_database() {
-        let place = Place::new();
-        with_site(&place, |site| {
+        let project = Project::new();
+        with_site(&project, |site| {
             site.prepare("");
             site.insert(1);
             site.good(&["run", "--until-idle"]);
             site.insert(2);
-            std::fs::rename(place.path("data"), place.path("original")).unwrap();
-            std::fs::create_dir(place.path("data")).unwrap();
-            let original = rusqlite::Connection::open(place.path("original/shop.db")).unwrap();
-            original.execute("VACUUM INTO ?1", [place.path("data/shop.db").to_str()]).unwrap();
+            std::fs::rename(project.path("data"), project.path("original")).unwrap();
+            std::fs::create_dir(project.path("data")).unwrap();
+            let original = rusqlite::Connection::open(project.path("original/shop.db")).unwrap();
+            original.execute("VACUUM INTO ?1", [project.path("data/shop.db").to_str()]).unwrap();
             let expected = Expected {
                 condition: "stopped",
                 problems: &["copied"],

@@ -2,28 +2,28 @@
 
 use std::io::{Read as _, Write as _};
 
+use litepost_testkit::cli::Project;
 use serde_json::{Value, json};
 
 use crate::daemon::Daemon;
 use crate::expressions::{FILE, configure, hook, insert, insert_series, shop, summary};
 use crate::receiver::Receiver;
-use crate::support::Place;
 
 /// One attempt in each run.
 const RETRY: &str = "retry = { first = '1000h', cap = '1000h' }";
 
-fn status(place: &Place) -> Value {
-    serde_json::from_str::<Value>(&place.good(&["status", "--json"])).unwrap()["destinations"][0].take()
+fn status(project: &Project) -> Value {
+    serde_json::from_str::<Value>(&project.good(&["status", "--json"])).unwrap()["destinations"][0].take()
 }
 
 /// What became of the only event.
-fn fate(place: &Place) -> &'static str {
-    place.litepost(&["run", "--until-idle"]);
-    let (found, attempts) = (status(place), "SELECT coalesce(max(attempts), 0) FROM litepost_blocked");
+fn fate(project: &Project) -> &'static str {
+    project.litepost(&["run", "--until-idle"]);
+    let (found, attempts) = (status(project), "SELECT coalesce(max(attempts), 0) FROM litepost_blocked");
     match (found["delivered"].as_i64(), found["dead"].as_i64(), found["condition"].as_str()) {
         (Some(1), ..) => "delivered",
         (_, Some(1), _) => "dead",
-        _ if crate::support::column(&place.path("shop.db"), attempts) == [1] => "attempt",
+        _ if crate::support::column(&project.path("shop.db"), attempts) == [1] => "attempt",
         _ => "pending",
     }
 }
@@ -49,9 +49,9 @@ fn delivered_if_judges_only_the_statuses_that_it_lists() {
     ] {
         let answer = body.to_owned();
         let receiver = Receiver::start(move |_| (code, answer.clone()));
-        let place = shop(&[&hook(&receiver, "/{key}"), &format!("connection.method = '{method}'"), rules, RETRY]);
-        insert_series(&place, 1, "1");
-        assert_eq!((fate(&place), receiver.count("")), (expected, 1), "{method} {code} {body:.40}");
+        let project = shop(&[&hook(&receiver, "/{key}"), &format!("connection.method = '{method}'"), rules, RETRY]);
+        insert_series(&project, 1, "1");
+        assert_eq!((fate(&project), receiver.count("")), (expected, 1), "{method} {code} {body:.40}");
     }
 }
 
@@ -66,9 +66,9 @@ fn a_body_that_breaks_off_is_no_response() {
             let _ = client.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 99\r\n\r\nfine so far");
         }
     });
-    let place = shop(&[&sink, "connection.delivered_if.2xx = \"response NOT LIKE '%error%'\"", RETRY]);
-    insert_series(&place, 1, "1");
-    assert_eq!(fate(&place), "pending");
+    let project = shop(&[&sink, "connection.delivered_if.2xx = \"response NOT LIKE '%error%'\"", RETRY]);
+    insert_series(&project, 1, "1");
+    assert_eq!(fate(&project), "pending");
 }
 
 #[test]
@@ -79,10 +79,10 @@ fn a_refused_batch_is_resent_singly_and_only_the_start_of_its_answer_is_stored()
     });
     let connection = "connection.batch = 'array'\nconnection.headers.Authorization = 'Bearer t0ken-of-the-api'\n\
         connection.delivered_if.2xx = \"response NOT LIKE 'error%'\"";
-    let place = shop(&[&hook(&receiver, "/"), connection, "max_attempts = 1"]);
-    insert_series(&place, 5, "n");
-    assert!(place.litepost(&["run", "--until-idle"]).says("4 delivered, 1 dead"));
-    let dead = place.good(&["dead", "list", "--json"]);
+    let project = shop(&[&hook(&receiver, "/"), connection, "max_attempts = 1"]);
+    insert_series(&project, 5, "n");
+    assert!(project.litepost(&["run", "--until-idle"]).says("4 delivered, 1 dead"));
+    let dead = project.good(&["dead", "list", "--json"]);
     assert!(dead.contains("error for") && !dead.contains("t0ken") && !dead.contains(&"y".repeat(300)), "{dead}");
 }
 
@@ -92,27 +92,27 @@ fn the_first_matching_request_applies_to_the_original_event() {
     let requests = "connection.delivered_if.2xx = 'response = 1'\nconnection.requests = [\
         { when = \"type = 'deleted' OR NOT payload ->> 'public'\", method = 'DELETE', path = '/{key}', delivered_if.404 = '1' },\
         { when = \"type = 'saved'\", method = 'PUT', path = '/{key}?t=${TOKEN}' }, { when = \"type = 'ping'\" }]";
-    let place = shop(&[&hook(&receiver, "/posts/"), "ordering = 'strict'\nbody = \"payload -> 'row'\"", requests]);
-    place.write(".env", "TOKEN=s3cretly\n");
+    let project = shop(&[&hook(&receiver, "/posts/"), "ordering = 'strict'\nbody = \"payload -> 'row'\"", requests]);
+    project.write(".env", "TOKEN=s3cretly\n");
     insert(
-        &place,
+        &project,
         r#"VALUES ('a/b', 'saved', '{"public":true,"row":1}'), ('a/b', 'saved', '{"public":false}'),
             ('c', 'deleted', '{}'), ('d', 'saved', '{"row":2}'), ('e', 'other', '{"public":true,"row":3}'),
             ('f', 'ping', '{"public":true,"row":4}')"#,
     );
-    let preview = place.good(&["tail", "--preview", "shop.out"]);
+    let preview = project.good(&["tail", "--preview", "shop.out"]);
     assert!(preview.contains("event 2: DELETE") && !preview.contains("s3cretly"), "{preview}");
-    assert!(place.litepost(&["run", "--until-idle"]).says("4 delivered, 2 dead"));
+    assert!(project.litepost(&["run", "--until-idle"]).says("4 delivered, 2 dead"));
     let sent = ["PUT /posts/a%2Fb?t=s3cretly 1", "DELETE /posts/a%2Fb ", "DELETE /posts/c ", "POST /posts/ 4"];
     assert_eq!(summary(&receiver), sent);
-    let dead = place.good(&["dead", "list", "--json"]);
+    let dead = project.good(&["dead", "list", "--json"]);
     assert!(dead.contains("`when` failed: the result is NULL") && dead.contains("no entry of connection.requests"));
 }
 
 #[test]
 fn check_refuses_mistakes_at_their_line() {
     let receiver = Receiver::start(|_| (200, String::new()));
-    let place = shop(&[FILE]);
+    let project = shop(&[FILE]);
     for (mistake, path, message) in [
         ("connection.delivered_if.500 = '1'", "/", "use 2xx, or one status"),
         ("connection.delivered_if.201 = '1'", "/", "use 2xx, or one status"),
@@ -124,19 +124,19 @@ fn check_refuses_mistakes_at_their_line() {
         ("connection.batch = 'array'\nconnection.requests = [{}]", "/", "cannot be combined"),
         ("body = \"form_encode('a', 1, 'b')\"", "/", "wrong number of arguments"),
     ] {
-        configure(&place, &[mistake, &hook(&receiver, path)]);
-        let answer = place.litepost(&["check"]);
+        configure(&project, &[mistake, &hook(&receiver, path)]);
+        let answer = project.litepost(&["check"]);
         assert!(answer.code == 1 && answer.says("litepost.toml:5:") && answer.says(message), "{answer:?}");
     }
-    configure(&place, &[&hook(&receiver, "/?a=1"), "connection.requests = [{ path = '/x' }]"]);
-    assert!(place.bad(1, &["check"]).contains("cannot have a query"));
+    configure(&project, &[&hook(&receiver, "/?a=1"), "connection.requests = [{ path = '/x' }]"]);
+    assert!(project.bad(1, &["check"]).contains("cannot have a query"));
 }
 
 #[test]
 fn check_warns_of_traps_and_passes_with_strict() {
     let receiver = Receiver::start(|_| (200, String::new()));
-    let place = shop(&[FILE]);
-    rusqlite::Connection::open(place.path("shop.db")).unwrap().execute_batch("PRAGMA journal_mode = WAL").unwrap();
+    let project = shop(&[FILE]);
+    rusqlite::Connection::open(project.path("shop.db")).unwrap().execute_batch("PRAGMA journal_mode = WAL").unwrap();
     let reads_404 = "connection.delivered_if.404 = '1'";
     for (settings, warning) in [
         (&["connection.method = { gone = 'delete' }"][..], Some("after any 404")),
@@ -158,8 +158,8 @@ fn check_warns_of_traps_and_passes_with_strict() {
         (&["connection.requests = [{ path = '/{payload.a|payload.b}' }]"], Some("is no placeholder")),
         (&["connection.headers.X-Id = '{key|id}'"], Some("is no placeholder")),
     ] {
-        configure(&place, &[&hook(&receiver, "/"), &settings.join("\n")]);
-        let answer = place.litepost(&["check", "--strict"]);
+        configure(&project, &[&hook(&receiver, "/"), &settings.join("\n")]);
+        let answer = project.litepost(&["check", "--strict"]);
         assert_eq!((answer.code, answer.says("warning")), (0, warning.is_some()), "{answer:?}");
         assert!(warning.is_none_or(|text| answer.says(text)), "{answer:?}");
     }
@@ -167,19 +167,19 @@ fn check_warns_of_traps_and_passes_with_strict() {
 
 #[test]
 fn left_out_events_are_counted_once_and_keep_their_total_through_a_rename() {
-    let place = shop(&[FILE, "where = \"payload ->> 'total' > 100\""]);
-    insert_series(&place, 110, "n");
-    assert!(place.litepost(&["run", "--until-idle"]).says("shop.out: 10 delivered, 0 dead, 100 left out\n"));
-    insert_series(&place, 1, "500");
-    assert!(place.litepost(&["run", "--until-idle"]).says("shop.out: 1 delivered, 0 dead\n"));
+    let project = shop(&[FILE, "where = \"payload ->> 'total' > 100\""]);
+    insert_series(&project, 110, "n");
+    assert!(project.litepost(&["run", "--until-idle"]).says("shop.out: 10 delivered, 0 dead, 100 left out\n"));
+    insert_series(&project, 1, "500");
+    assert!(project.litepost(&["run", "--until-idle"]).says("shop.out: 1 delivered, 0 dead\n"));
 
-    let config = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
-    place.write("litepost.toml", config.replace("sink.out", "sink.renamed"));
-    insert_series(&place, 3, "n");
-    assert!(place.litepost(&["run", "--until-idle"]).says("0 delivered, 0 dead, 3 left out\n"));
-    assert_eq!(status(&place)["left_out"], json!(103));
-    assert!(place.good(&["status"]).contains("LEFT OUT"));
-    let metrics = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None).get("/metrics");
+    let config = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
+    project.write("litepost.toml", config.replace("sink.out", "sink.renamed"));
+    insert_series(&project, 3, "n");
+    assert!(project.litepost(&["run", "--until-idle"]).says("0 delivered, 0 dead, 3 left out\n"));
+    assert_eq!(status(&project)["left_out"], json!(103));
+    assert!(project.good(&["status"]).contains("LEFT OUT"));
+    let metrics = Daemon::start(&project, &["--admin", "127.0.0.1:0"], &[], None).get("/metrics");
     assert!(metrics.contains("litepost_events_total{destination=\"shop.renamed\",outcome=\"left_out\"} 103\n"));
 }
 
@@ -203,18 +203,18 @@ mod system {
             (version_1, "connection.tls_root_cert = 'cert.pem'", "X.509 version 1"),
             (format!("{ca} {leaf}"), "", "self-signed, or its CA is not trusted"),
         ] {
-            let place = shop(&[FILE]);
+            let project = shop(&[FILE]);
             assert!(
-                Command::new("sh").args(["-c", &make]).current_dir(place.folder()).output().unwrap().status.success()
+                Command::new("sh").args(["-c", &make]).current_dir(project.folder()).output().unwrap().status.success()
             );
             let mut server = Command::new("openssl");
             server.args("s_server -www -cert cert.pem -key key.pem -accept 127.0.0.1:0".split(' '));
-            let mut server = server.current_dir(place.folder()).stdout(Stdio::piped()).spawn().unwrap();
+            let mut server = server.current_dir(project.folder()).stdout(Stdio::piped()).spawn().unwrap();
             let mut lines = BufReader::new(server.stdout.take().unwrap()).lines().map(Result::unwrap);
             let address = lines.find_map(|line| Some(line.strip_prefix("ACCEPT ")?.to_owned())).unwrap();
             let url = format!("connection.url = 'https://{address}/'\nconnection.allow_private_addresses = true");
-            configure(&place, &["type = 'webhook'", &url, root]);
-            let answer = place.litepost(&["check", "--connect", "--json"]);
+            configure(&project, &["type = 'webhook'", &url, root]);
+            let answer = project.litepost(&["check", "--connect", "--json"]);
             server.kill().and_then(|()| server.wait()).unwrap();
             assert!(answer.code == 1 && answer.says(words), "{answer:?}");
         }
@@ -223,49 +223,49 @@ mod system {
 
 #[test]
 fn check_notes_a_request_that_drops_the_rule_for_2xx() {
-    let place = Place::new();
+    let project = Project::new();
     for (own, is_noted) in [("", false), ("delivered_if.404 = 'true'", true), ("delivered_if.2xx = 'true'", false)] {
         let sink = "type = 'http'\nconnection.url = 'https://api.example'\nconnection.delivered_if.2xx = 'response'";
         let request = format!("[[app.shop.sink.api.connection.requests]]\n{own}");
-        place.write(
+        project.write(
             "litepost.toml",
             format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.api]\n{sink}\n{request}"),
         );
-        assert_eq!(place.litepost(&["check"]).says("any 2xx counts as delivered"), is_noted, "{own}");
+        assert_eq!(project.litepost(&["check"]).says("any 2xx counts as delivered"), is_noted, "{own}");
     }
 }
 
 #[test]
 fn check_warns_of_requests_that_never_apply() {
-    let (place, entry) = (Place::new(), "[[app.shop.sink.api.connection.requests]]");
+    let (project, entry) = (Project::new(), "[[app.shop.sink.api.connection.requests]]");
     for (first, is_noted) in [("", true), ("when = 'key IS NULL'", false)] {
         let sink = format!("type = 'http'\nconnection.url = 'https://api.example'\n{entry}\n{first}\n{entry}");
-        place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.api]\n{sink}"));
-        assert_eq!(place.litepost(&["check"]).says("has no `when`"), is_noted, "{first}");
+        project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.api]\n{sink}"));
+        assert_eq!(project.litepost(&["check"]).says("has no `when`"), is_noted, "{first}");
     }
 }
 
 #[test]
 fn a_response_without_the_field_gets_no_advice_to_repeat_it() {
     let receiver = Receiver::start(|_| (200, r#"{"id": "cus_1"}"#.into()));
-    let place = shop(&[&hook(&receiver, "/"), "connection.delivered_if.2xx = \"response ->> 'ok'\""]);
-    insert_series(&place, 1, "1");
-    assert_eq!(fate(&place), "dead");
-    let dead = place.good(&["dead", "list", "--json"]);
+    let project = shop(&[&hook(&receiver, "/"), "connection.delivered_if.2xx = \"response ->> 'ok'\""]);
+    insert_series(&project, 1, "1");
+    assert_eq!(fate(&project), "dead");
+    let dead = project.good(&["dead", "list", "--json"]);
     assert!(dead.contains("the API may have acted") && !dead.contains("IS TRUE"), "{dead}");
 }
 
 #[test]
 fn an_error_in_a_requests_expression_shows_no_part_of_a_variable() {
-    let (receiver, place) = (Receiver::start(|_| (200, String::new())), shop(&[FILE]));
-    place.write(".env", "TOKEN=f3a9c1d2-b76e-c455\n");
+    let (receiver, project) = (Receiver::start(|_| (200, String::new())), shop(&[FILE]));
+    project.write(".env", "TOKEN=f3a9c1d2-b76e-c455\n");
     for mistake in [
         "connection.requests = [{ when = 'key = ${TOKEN}' }]",
         "connection.requests = [{ delivered_if.404 = 'response = x${TOKEN}' }]",
         "connection.delivered_if.2xx = 'response = ${TOKEN}'",
     ] {
-        configure(&place, &[&hook(&receiver, "/"), mistake]);
-        let said = place.bad(1, &["check"]);
+        configure(&project, &[&hook(&receiver, "/"), mistake]);
+        let said = project.bad(1, &["check"]);
         assert!(said.contains("no such column") && !said.contains("f3a9c1d2"), "{said}");
     }
 }

@@ -2,26 +2,27 @@
 
 use std::time::Duration;
 
+use litepost_testkit::cli::Project;
 use litepost_testkit::until;
 use rusqlite::Connection;
 
 use crate::daemon::{Daemon, log_of};
-use crate::support::{Place, column};
+use crate::support::column;
 
-fn configure(place: &Place, keys: &str, destinations: &str) {
-    place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\nlease = '1s'\n{keys}\n{destinations}"));
+fn configure(project: &Project, keys: &str, destinations: &str) {
+    project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\nlease = '1s'\n{keys}\n{destinations}"));
 }
 
-fn start(place: &Place) -> Daemon {
-    Daemon::start(place, &["--admin", "127.0.0.1:0"], &[("LITEPOST_SHORT_TIMERS", "1")], None)
+fn start(project: &Project) -> Daemon {
+    Daemon::start(project, &["--admin", "127.0.0.1:0"], &[("LITEPOST_SHORT_TIMERS", "1")], None)
 }
 
 #[test]
 fn a_db_dir_cannot_sleep() {
-    let place = Place::new();
+    let project = Project::new();
     let copy = "[app.shop.db.copy]\ntype = 'sqlite'\ntables = ['t']\nconnection = { path = 'copy.db' }";
-    place.write("litepost.toml", format!("[app.shop]\ndb_dir = 'data'\nsleep = '1h'\n{copy}"));
-    let answer = place.litepost(&["check"]);
+    project.write("litepost.toml", format!("[app.shop]\ndb_dir = 'data'\nsleep = '1h'\n{copy}"));
+    let answer = project.litepost(&["check"]);
     assert!(answer.code == 1 && answer.says("does not apply to a db_dir"), "{answer:#?}");
 }
 
@@ -33,21 +34,21 @@ mod system {
 
     #[test]
     fn checks_of_a_sql_server_back_off_and_the_next_delivery_notices_a_restore() {
-        let (place, server) = (Place::new(), Postgres::start());
+        let (project, server) = (Project::new(), Postgres::start());
         let restore = || server.psql("CREATE DATABASE copy TEMPLATE postgres");
         server.psql("CREATE TABLE t (n int)");
         restore();
         let url = format!("{}copy", server.url().trim_end_matches("postgres"));
         configure(
-            &place,
+            &project,
             "",
             &format!("[app.shop.db.copy]\ntype = 'postgres'\ntables = ['t']\nconnection.url = '{url}'"),
         );
-        place.good(&["migrate"]);
+        project.good(&["migrate"]);
         let statement = r#"{"sql": "INSERT INTO t VALUES (1)", "args": []}"#;
-        let enqueue = || place.good(&["enqueue", "--topic", "t", "--type", "sql", "--payload", statement]);
+        let enqueue = || project.good(&["enqueue", "--topic", "t", "--type", "sql", "--payload", statement]);
         enqueue();
-        let _relay = start(&place);
+        let _relay = start(&project);
         let sessions =
             || server.psql("SELECT sessions FROM pg_stat_database WHERE datname = 'copy'").parse::<u32>().unwrap();
         until("the idle relay checks the ledger", || sessions() >= 2);
@@ -58,21 +59,21 @@ mod system {
 
         server.psql("DROP DATABASE copy WITH (FORCE)");
         restore();
-        assert!(place.litepost(&["verify", "--remote"]).code == 1);
+        assert!(project.litepost(&["verify", "--remote"]).code == 1);
         enqueue();
-        until("the destination stops", || log_of(&place).contains("has lost data"));
+        until("the destination stops", || log_of(&project).contains("has lost data"));
     }
 
     #[test]
     fn sleep_closes_an_idle_file_until_it_has_work() {
         const SINK: &str = "[app.shop.sink.none]\ntype = 'blackhole'\nconnection = {}";
         for journal_mode in ["WAL", "DELETE"] {
-            let place = Place::new();
-            configure(&place, "sleep = '1s'", SINK);
-            let application = Connection::open(place.path("shop.db")).unwrap();
+            let project = Project::new();
+            configure(&project, "sleep = '1s'", SINK);
+            let application = Connection::open(project.path("shop.db")).unwrap();
             application.pragma_update(None, "journal_mode", journal_mode).unwrap();
-            place.good(&["migrate"]);
-            let relay = start(&place);
+            project.good(&["migrate"]);
+            let relay = start(&project);
             let number = |sql: &str| application.query_row(sql, [], |row| row.get::<_, i64>(0)).unwrap();
             let sleeps_after = |events: i64| {
                 let sql = format!(
@@ -88,16 +89,16 @@ mod system {
             application.execute_batch("CREATE TABLE orders (id)").unwrap();
             // Only gives a relay that writes the time to do so.
             std::thread::sleep(Duration::from_secs(2));
-            assert!(relay.get("/ready").contains("200 OK") && place.good(&["status"]).contains("delivering"));
-            assert_eq!(number("PRAGMA data_version"), version, "{journal_mode}: {}", log_of(&place));
+            assert!(relay.get("/ready").contains("200 OK") && project.good(&["status"]).contains("delivering"));
+            assert_eq!(number("PRAGMA data_version"), version, "{journal_mode}: {}", log_of(&project));
 
             let later = "INSERT INTO litepost_outbox (topic, payload, deliver_after) VALUES ('t', '2', (unixepoch() + 4) * 1000)";
             application.execute_batch(later).unwrap();
             sleeps_after(2);
 
-            configure(&place, "", SINK);
-            place.good(&["reload"]);
-            let beat = || column(&place.path("shop.db"), "SELECT beat FROM litepost_cursor")[0];
+            configure(&project, "", SINK);
+            project.good(&["reload"]);
+            let beat = || column(&project.path("shop.db"), "SELECT beat FROM litepost_cursor")[0];
             let before = beat();
             until("the relay stays awake without the key", || beat() > before + 6);
         }

@@ -1,38 +1,38 @@
 //! After `litepost import`, the application's writes succeed, and each new row is forwarded or reported.
 
+use litepost_testkit::cli::Project;
 use rusqlite::Connection;
 use serde_json::{Value, json};
 
 use crate::import_table::{IMPORT, application, delivered, number};
-use crate::support::Place;
 
 const TABLE: &str = "CREATE TABLE outbox (n INTEGER PRIMARY KEY, event_id DEFAULT (hex(randomblob(8)) || 'x'), \
     topic DEFAULT 't', key DEFAULT 'k', payload DEFAULT '{}', headers, aggregate_version, deliver_after, \
     status DEFAULT 'pending', attempts DEFAULT 0, last_error, locked_by, note)";
 
-fn taken_over(tables: &str) -> (Place, Connection) {
-    let (place, app) = application("app.db", tables);
-    place.good(&IMPORT);
+fn taken_over(tables: &str) -> (Project, Connection) {
+    let (project, app) = application("app.db", tables);
+    project.good(&IMPORT);
     app.execute_batch("PRAGMA trusted_schema = OFF; PRAGMA recursive_triggers = ON").unwrap();
-    (place, app)
+    (project, app)
 }
 
-fn set_limit(place: &Place, setting: &str) {
-    let config = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
-    place.write("litepost.toml", config.replace("[app.shop]", &format!("[app.shop]\n{setting}")));
-    place.good(&["migrate"]);
+fn set_limit(project: &Project, setting: &str) {
+    let config = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
+    project.write("litepost.toml", config.replace("[app.shop]", &format!("[app.shop]\n{setting}")));
+    project.good(&["migrate"]);
 }
 
 /// Asserts that the checks report `words`, and runs the command that they suggest.
-fn repair(place: &Place, words: &str, flags: &[&str]) {
+fn repair(project: &Project, words: &str, flags: &[&str]) {
     for (check, code) in [("status", 0), ("doctor", 1), ("verify", 1)] {
-        let answer = place.litepost(&[check]);
+        let answer = project.litepost(&[check]);
         assert!(answer.code == code && answer.says(words), "{answer:#?}");
     }
-    let status: Value = serde_json::from_str(&place.good(&["status", "--json"])).unwrap();
+    let status: Value = serde_json::from_str(&project.good(&["status", "--json"])).unwrap();
     let command = status["unimported"][0]["command"].as_str().unwrap();
-    place.good(&[&command.split(' ').skip(1).collect::<Vec<_>>(), flags].concat());
-    assert!(!place.good(&["status"]).contains("import"));
+    project.good(&[&command.split(' ').skip(1).collect::<Vec<_>>(), flags].concat());
+    assert!(!project.good(&["status"]).contains("import"));
 }
 
 #[test]
@@ -43,49 +43,49 @@ fn version_0_and_empty_headers_are_delivered_from_the_backlog_and_from_new_rows(
              VALUES ('{key}', 0, 'null'), ('{key}', 1, '[]'), ('{key}', 2, '')"
         )
     };
-    let (place, app) = taken_over(&format!("{TABLE}; {}", rows("old")));
+    let (project, app) = taken_over(&format!("{TABLE}; {}", rows("old")));
     app.execute_batch(&rows("new")).unwrap();
     let expected = json!([["old", null], ["old", 1], ["old", 2], ["new", null], ["new", 1], ["new", 2]]);
-    assert_eq!(delivered(&place, &["key", "version"]), expected);
+    assert_eq!(delivered(&project, &["key", "version"]), expected);
 }
 
 #[test]
 fn a_row_is_forwarded_once_when_an_update_completes_it() {
     let fill = "CREATE TRIGGER fill AFTER INSERT ON outbox WHEN NEW.note = 'fill' \
         BEGIN UPDATE outbox SET payload = 'filled' WHERE n = NEW.n; END";
-    let (place, app) = taken_over(&format!("{TABLE}; {fill}"));
+    let (project, app) = taken_over(&format!("{TABLE}; {fill}"));
     let filled = "INSERT INTO outbox (event_id, payload, note) VALUES";
     app.execute_batch(&format!(
         "INSERT INTO outbox (event_id, payload) VALUES ('a', NULL); UPDATE outbox SET payload = 'late'; \
          {filled} ('b', NULL, 'fill'); DROP TRIGGER fill; {fill}; {filled} ('c', 'early', 'fill')"
     ))
     .unwrap();
-    assert_eq!(delivered(&place, &["id"]), json!([["a"], ["b"], ["c"]]));
+    assert_eq!(delivered(&project, &["id"]), json!([["a"], ["b"], ["c"]]));
 }
 
 #[test]
 fn an_orm_can_save_a_row_again_and_the_old_publisher_cannot_claim_it() {
     for outbox in ["app.db", "other.db"] {
-        let (place, app) = application(outbox, TABLE);
-        place.good(&IMPORT);
+        let (project, app) = application(outbox, TABLE);
+        project.good(&IMPORT);
         app.execute_batch("INSERT INTO outbox (event_id) VALUES ('a')").unwrap();
         for _ in 0..2 {
             assert_eq!(app.execute("UPDATE outbox SET payload = '{}', status = 'pending', note = 'x'", []), Ok(1));
             for claim in ["status = 'publishing'", "locked_by = 'old'", "attempts = 1, deliver_after = '2999-01-01'"] {
                 assert_eq!(app.execute(&format!("UPDATE outbox SET {claim} WHERE status = 'pending'"), []), Ok(0));
             }
-            place.good(&IMPORT);
+            project.good(&IMPORT);
         }
-        assert_eq!(delivered(&place, &["id"]), json!([["a"]]));
+        assert_eq!(delivered(&project, &["id"]), json!([["a"]]));
     }
 }
 
 #[test]
 fn a_constraint_that_refuses_the_mark_leaves_the_row_and_a_trigger_that_does_stops_the_import() {
-    let (place, app) = taken_over(&TABLE.replace("note)", "note CHECK (note IS NULL OR status <> 'published'))"));
+    let (project, app) = taken_over(&TABLE.replace("note)", "note CHECK (note IS NULL OR status <> 'published'))"));
     app.execute_batch("INSERT INTO outbox (note) VALUES ('x'), (NULL)").unwrap();
     assert_eq!(number(&app, "SELECT count(*) FROM litepost_outbox"), 1);
-    assert!(place.litepost(&["doctor"]).says("1 row that is not imported"));
+    assert!(project.litepost(&["doctor"]).says("1 row that is not imported"));
 
     let states = "INSERT INTO outbox (status) VALUES ('published'); CREATE TRIGGER states BEFORE UPDATE ON outbox \
         WHEN OLD.status <> NEW.status AND 'publishing' NOT IN (OLD.status, NEW.status) BEGIN SELECT RAISE(ABORT, 'no'); END";
@@ -95,51 +95,51 @@ fn a_constraint_that_refuses_the_mark_leaves_the_row_and_a_trigger_that_does_sto
         format!("{listed}; CREATE TABLE outbox (id, topic, payload, status REFERENCES states)"),
         "CREATE TABLE outbox (id TEXT, topic TEXT, payload TEXT, status INTEGER) STRICT".to_owned(),
     ] {
-        let (place, app) = application("app.db", &tables);
-        assert!(place.bad(1, &IMPORT).contains("cannot mark"), "{tables}");
+        let (project, app) = application("app.db", &tables);
+        assert!(project.bad(1, &IMPORT).contains("cannot mark"), "{tables}");
         assert_eq!(number(&app, "SELECT count(*) FROM sqlite_schema WHERE name GLOB 'litepost_import*'"), 0);
     }
 }
 
 #[test]
 fn an_unknown_status_is_reported() {
-    let (place, app) = application("app.db", &TABLE.replace("'pending'", "'NEW'"));
-    assert!(place.litepost(&IMPORT).says("warning: new rows have the unknown status \"NEW\""));
+    let (project, app) = application("app.db", &TABLE.replace("'pending'", "'NEW'"));
+    assert!(project.litepost(&IMPORT).says("warning: new rows have the unknown status \"NEW\""));
     app.execute_batch(
         "INSERT INTO outbox (event_id, aggregate_version) VALUES ('a', 1); \
          INSERT INTO outbox (event_id, aggregate_version, status) VALUES ('b', 2, 'pending')",
     )
     .unwrap();
-    repair(&place, "1 row that is not imported (the status 'NEW' is unknown)", &["--pending", "NEW"]);
+    repair(&project, "1 row that is not imported (the status 'NEW' is unknown)", &["--pending", "NEW"]);
     app.execute_batch("INSERT INTO outbox (event_id) VALUES ('c')").unwrap();
-    assert_eq!(delivered(&place, &["id", "version"]), json!([["b", 2], ["a", 3], ["c", null]]));
+    assert_eq!(delivered(&project, &["id", "version"]), json!([["b", 2], ["a", 3], ["c", null]]));
 }
 
 #[test]
 fn a_status_that_is_listed_as_published_can_still_become_pending() {
-    let (place, app) =
+    let (project, app) =
         application("app.db", &format!("{TABLE}; INSERT INTO outbox (event_id, status) VALUES ('a', 'draft')"));
-    place.good(&[&IMPORT[..], &["--published", "published,draft"]].concat());
+    project.good(&[&IMPORT[..], &["--published", "published,draft"]].concat());
     app.execute_batch("UPDATE outbox SET status = 'pending'").unwrap();
-    assert_eq!(delivered(&place, &["id"]), json!([["a"]]));
+    assert_eq!(delivered(&project, &["id"]), json!([["a"]]));
 }
 
 #[test]
 fn a_renamed_table_is_checked_and_imported_under_its_new_name() {
-    let (place, app) = taken_over(TABLE);
+    let (project, app) = taken_over(TABLE);
     app.execute_batch("ALTER TABLE outbox RENAME TO events; INSERT INTO events (status) VALUES ('cancelled')").unwrap();
-    repair(&place, "events has 1 row", &["--published", "published,cancelled"]);
+    repair(&project, "events has 1 row", &["--published", "published,cancelled"]);
     app.execute_batch("INSERT INTO events (event_id) VALUES ('a')").unwrap();
-    assert_eq!(delivered(&place, &["id"]), json!([["a"]]));
+    assert_eq!(delivered(&project, &["id"]), json!([["a"]]));
 }
 
 #[test]
 fn new_rows_in_another_file_are_reported() {
-    let (place, app) = application("other.db", TABLE);
-    place.good(&IMPORT);
+    let (project, app) = application("other.db", TABLE);
+    project.good(&IMPORT);
     app.execute_batch("INSERT INTO outbox (event_id) VALUES ('a')").unwrap();
-    repair(&place, "outbox has 1 row that is not imported", &[]);
-    assert_eq!(delivered(&place, &["id"]), json!([["a"]]));
+    repair(&project, "outbox has 1 row that is not imported", &[]);
+    assert_eq!(delivered(&project, &["id"]), json!([["a"]]));
 }
 
 #[test]
@@ -170,12 +170,12 @@ fn a_due_time_is_read_with_any_usual_offset() {
 
 #[test]
 fn a_guessed_due_time_that_is_unreadable_or_the_creation_time_delays_nothing() {
-    let (place, _app) = taken_over(
+    let (project, _app) = taken_over(
         "CREATE TABLE outbox (id, topic, payload, status, created_at, run_at); INSERT INTO outbox VALUES \
          ('a', 't', '', 'pending', '2020-01-01', 'soon'), \
          ('b', 't', '', 'pending', datetime('now', '2 hours'), datetime('now', '2 hours'))",
     );
-    assert_eq!(delivered(&place, &["id"]), json!([["a"], ["b"]]));
+    assert_eq!(delivered(&project, &["id"]), json!([["a"], ["b"]]));
 }
 
 mod system {
@@ -186,8 +186,8 @@ mod system {
         let values = "NULL | 0 | 1 | -1 | 2.5 | 1e999 | 9223372036854775806 | 9223372036854775807 | '' | 'text' | 'null' | '[]' \
         | '[1]' | '{}' | '{a: 1}' | '{\"a\":}' | '{\"a\":[1]}' | '$litepost.rows' | '1' || char(0) || '\"' | x'' | x'ff00' \
         | CAST(x'7b2280223a317d' AS TEXT) | zeroblob(2000) | '{\"a\":\"' || hex(zeroblob(1000)) || '\"}'";
-        let (place, app) = taken_over(TABLE);
-        set_limit(&place, "max_payload_bytes = '1KiB'\nmax_header_bytes = '1KiB'");
+        let (project, app) = taken_over(TABLE);
+        set_limit(&project, "max_payload_bytes = '1KiB'\nmax_header_bytes = '1KiB'");
         app.execute_batch("BEGIN").unwrap();
         for column in ["event_id", "topic", "key", "payload", "headers", "aggregate_version", "deliver_after", "status"]
         {
@@ -205,7 +205,7 @@ mod system {
         app.execute_batch("COMMIT").unwrap();
         let events = number(&app, "SELECT count(*) FROM litepost_outbox");
         assert_eq!(events, number(&app, "SELECT count(*) FROM outbox WHERE status = 'published'"));
-        let status: Value = serde_json::from_str(&place.good(&["status", "--json"])).unwrap();
+        let status: Value = serde_json::from_str(&project.good(&["status", "--json"])).unwrap();
         assert_eq!(status["unimported"][0]["rows"], number(&app, "SELECT count(*) FROM outbox") - events);
         assert!(events > 300, "{events}");
     }
@@ -213,20 +213,20 @@ mod system {
     #[test]
     fn rows_wait_in_order_while_the_outbox_is_full() {
         for limit in ["max_pending = 2", "max_pending_bytes = '2KiB'"] {
-            let (place, app) = taken_over(TABLE);
-            set_limit(&place, limit);
+            let (project, app) = taken_over(TABLE);
+            set_limit(&project, limit);
             let write = |id: &str, bytes: i64| {
                 app.execute("INSERT INTO outbox (event_id, payload) VALUES (?, zeroblob(?))", (id, bytes)).unwrap();
             };
             for (id, bytes) in [("a", 1024), ("b", 1024), ("c", 1)] {
                 write(id, bytes);
             }
-            place.good(&["run", "--until-idle"]);
+            project.good(&["run", "--until-idle"]);
             write("d", 1);
-            repair(&place, "outbox has 2 rows that are not imported", &[]);
-            place.good(&["run", "--until-idle"]);
+            repair(&project, "outbox has 2 rows that are not imported", &[]);
+            project.good(&["run", "--until-idle"]);
             write("e", 1);
-            assert_eq!(delivered(&place, &["id"]), json!([["a"], ["b"], ["c"], ["d"], ["e"]]), "{limit}");
+            assert_eq!(delivered(&project, &["id"]), json!([["a"], ["b"], ["c"], ["d"], ["e"]]), "{limit}");
         }
     }
 
@@ -237,27 +237,27 @@ mod system {
             format!("ALTER TABLE outbox RENAME TO old; {TABLE}"),
             "DROP TRIGGER litepost_import_outbox_forward".to_owned(),
         ] {
-            let (place, app) = taken_over(TABLE);
+            let (project, app) = taken_over(TABLE);
             app.execute_batch(&migration).unwrap();
-            assert!(place.good(&["status"]).contains("outbox has lost the triggers"));
-            place.good(&["verify"]);
+            assert!(project.good(&["status"]).contains("outbox has lost the triggers"));
+            project.good(&["verify"]);
             app.execute_batch("INSERT INTO outbox (event_id) VALUES ('a')").unwrap();
-            repair(&place, "outbox has lost the triggers of its import and has 1 row", &[]);
+            repair(&project, "outbox has lost the triggers of its import and has 1 row", &[]);
             app.execute_batch("INSERT INTO outbox (event_id) VALUES ('b'); DROP TABLE outbox").unwrap();
-            assert_eq!(delivered(&place, &["id"]), json!([["a"], ["b"]]));
+            assert_eq!(delivered(&project, &["id"]), json!([["a"], ["b"]]));
         }
     }
 
     #[test]
     fn the_events_of_a_replica_do_not_push_a_write_over_the_limit() {
         for limit in 6..9 {
-            let (place, app) = taken_over(TABLE);
-            place.good(&["replicate", "app.db", "copy.db", "--until-idle"]);
-            set_limit(&place, &format!("max_pending = {limit}"));
+            let (project, app) = taken_over(TABLE);
+            project.good(&["replicate", "app.db", "copy.db", "--until-idle"]);
+            set_limit(&project, &format!("max_pending = {limit}"));
             for _ in 0..limit {
                 app.execute_batch("INSERT INTO outbox DEFAULT VALUES").unwrap();
             }
-            assert!(place.good(&["status"]).contains("not imported"));
+            assert!(project.good(&["status"]).contains("not imported"));
         }
     }
 }

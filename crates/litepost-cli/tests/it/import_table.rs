@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use litepost_testkit::cli::Project;
 use litepost_testkit::until_transient;
 use rusqlite::Connection;
 use serde_json::{Value, json};
 
 use crate::daemon::Daemon;
-use crate::support::Place;
 
 const TABLE: &str = "CREATE TABLE OutboxEvents (EventID TEXT PRIMARY KEY, AggregateType TEXT, AggregateID TEXT, \
     AggregateVersion INTEGER, EventType TEXT DEFAULT 'Changed', Payload TEXT DEFAULT '{}', Status TEXT DEFAULT 'pending', \
@@ -18,16 +18,16 @@ const INSERT: &str = "INSERT INTO OutboxEvents (AggregateType, EventID, Aggregat
 pub(crate) const IMPORT: [&str; 3] = ["import", "--from", "app.db"];
 
 /// An application in `app.db`, whose outbox is to be in `outbox`.
-pub(crate) fn application(outbox: &str, tables: &str) -> (Place, Connection) {
-    let place = Place::new();
+pub(crate) fn application(outbox: &str, tables: &str) -> (Project, Connection) {
+    let project = Project::new();
     let sink = "[app.shop.sink.out]\ntype = 'file'\nconnection = { path = 'out.jsonl' }";
-    place.write("litepost.toml", format!("[app.shop]\ndatabase = '{outbox}'\n{sink}"));
-    let app = Connection::open(place.path("app.db")).unwrap();
+    project.write("litepost.toml", format!("[app.shop]\ndatabase = '{outbox}'\n{sink}"));
+    let app = Connection::open(project.path("app.db")).unwrap();
     app.execute_batch(&format!("PRAGMA journal_mode = WAL; PRAGMA busy_timeout = 60000; {tables}")).unwrap();
     if outbox != "app.db" {
-        place.good(&["migrate"]);
+        project.good(&["migrate"]);
     }
-    (place, app)
+    (project, app)
 }
 
 fn insert(app: &Connection, rows: &[(&str, &str, i64, &str)]) {
@@ -47,10 +47,10 @@ pub(crate) fn number(app: &Connection, sql: &str) -> i64 {
 }
 
 /// Delivers, verifies, and returns the given fields of every delivered event.
-pub(crate) fn delivered(place: &Place, fields: &[&str]) -> Value {
-    place.good(&["run", "--until-idle"]);
-    place.good(&["verify"]);
-    let lines = std::fs::read_to_string(place.path("out.jsonl")).unwrap_or_default();
+pub(crate) fn delivered(project: &Project, fields: &[&str]) -> Value {
+    project.good(&["run", "--until-idle"]);
+    project.good(&["verify"]);
+    let lines = std::fs::read_to_string(project.path("out.jsonl")).unwrap_or_default();
     let events = lines.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
     events.map(|event| fields.iter().map(|field| event[field].clone()).collect::<Value>()).collect()
 }
@@ -58,45 +58,46 @@ pub(crate) fn delivered(place: &Place, fields: &[&str]) -> Value {
 #[test]
 fn events_keep_their_ids_order_and_versions_and_failed_ones_can_be_replayed() {
     for outbox in ["app.db", "other.db"] {
-        let (place, app) = application(outbox, TABLE);
+        let (project, app) = application(outbox, TABLE);
         insert(&app, &[("f", "1", 1, "published"), ("e", "1", 2, "published"), ("b", "3", 1, "failed")]);
         insert(&app, &[("c", "2", 2, "pending"), ("d", "2", 1, "publishing"), ("a", "2", 3, "published")]);
         app.execute_batch("UPDATE OutboxEvents SET LastError = 'refused', AttemptCount = 10 WHERE EventID = 'b'")
             .unwrap();
         let counts = |flags: &[&str]| {
-            let report: Value = serde_json::from_str(&place.good(&[&IMPORT[..], &["--json"], flags].concat())).unwrap();
+            let report: Value =
+                serde_json::from_str(&project.good(&[&IMPORT[..], &["--json"], flags].concat())).unwrap();
             ["pending", "failed", "imported", "dead"].map(|name| report["table"][name].as_i64().unwrap())
         };
         assert_eq!([counts(&["--dry-run"]), counts(&[]), counts(&[])], [[2, 1, 0, 0], [2, 1, 2, 1], [0; 4]]);
-        let outbox = Connection::open(place.path(outbox)).unwrap();
+        let outbox = Connection::open(project.path(outbox)).unwrap();
         for key in ["1", "2", "3"] {
             enqueue(&outbox, key, key);
         }
-        assert!(place.good(&["dead", "list"]).contains("refused"));
-        place.good(&["dead", "replay", "--all"]);
+        assert!(project.good(&["dead", "list"]).contains("refused"));
+        project.good(&["dead", "replay", "--all"]);
         let expected = json!([["d", 1], ["c", 2], ["1", 3], ["2", 4], ["3", 2], ["b", 1]]);
-        assert_eq!(delivered(&place, &["id", "version"]), expected);
+        assert_eq!(delivered(&project, &["id", "version"]), expected);
         assert_eq!(number(&app, "SELECT count(*) FROM OutboxEvents WHERE Status = 'published'"), 6);
     }
 }
 
 #[test]
 fn old_and_new_code_write_side_by_side_and_the_old_publisher_gets_nothing() {
-    let (place, app) = application("app.db", TABLE);
+    let (project, app) = application("app.db", TABLE);
     insert(&app, &[("a", "1", 1, "publishing")]);
-    place.good(&IMPORT);
+    project.good(&IMPORT);
     let requeue = "UPDATE OutboxEvents SET Status = 'pending' WHERE EventID = 'a'";
     app.execute(requeue, []).unwrap();
     assert_eq!(number(&app, "SELECT count(*) FROM OutboxEvents WHERE Status <> 'published'"), 0);
     insert(&app, &[("b", "1", 2, "pending")]);
     enqueue(&app, "c", "1");
-    place.good(&IMPORT);
+    project.good(&IMPORT);
     insert(&app, &[("d", "1", 3, "pending")]);
     enqueue(&app, "e", "1");
     assert_eq!(app.execute("UPDATE OutboxEvents SET Status = 'publishing' WHERE Status = 'pending'", []), Ok(0));
     app.execute_batch("DROP TABLE OutboxEvents").unwrap();
     assert_eq!(number(&app, "SELECT count(*) FROM sqlite_schema WHERE name GLOB 'litepost_import*'"), 0);
-    assert_eq!(delivered(&place, &["id", "version"]), json!([["a", 1], ["b", 2], ["c", 3], ["d", 4], ["e", 5]]));
+    assert_eq!(delivered(&project, &["id", "version"]), json!([["a", 1], ["b", 2], ["c", 3], ["d", 4], ["e", 5]]));
 }
 
 #[test]
@@ -111,14 +112,14 @@ fn other_tables_are_read_through_a_mapping() {
         (by_status, &["--column", "status=step", "--pending", "0,1", "--published", "2"], 1_767_225_603_000),
     ];
     for (table, flags, last_time) in cases {
-        let (place, app) = application("app.db", table);
+        let (project, app) = application("app.db", table);
         let common = ["--topic", "it's", "--column", "id=n,key=ref,payload=body,created_at=at"];
         for _ in 0..2 {
-            place.good(&[&IMPORT[..], &common, flags].concat());
+            project.good(&[&IMPORT[..], &common, flags].concat());
         }
         assert_eq!(number(&app, "SELECT count(*) FROM litepost_outbox WHERE payload = x'ff00'"), 1);
         let expected = json!([["9", "it's", "7", 1_767_225_602_500_i64], ["10", "it's", "7", last_time]]);
-        assert_eq!(delivered(&place, &["id", "topic", "key", "created_at"]), expected);
+        assert_eq!(delivered(&project, &["id", "topic", "key", "created_at"]), expected);
     }
 }
 
@@ -134,11 +135,11 @@ fn a_row_that_cannot_be_imported_is_named_and_nothing_changes() {
         ("AggregateVersion = 2.5", "has a version that is not"),
         ("CreatedAt = 'yesterday'", "has an unreadable created_at"),
     ] {
-        let (place, app) = application("app.db", TABLE);
+        let (project, app) = application("app.db", TABLE);
         insert(&app, &[("a", "1", 1, "pending"), ("b", "1", 2, "pending")]);
         app.execute(&format!("UPDATE OutboxEvents SET {change} WHERE EventID = 'b'"), []).unwrap();
         let before = number(&app, "PRAGMA data_version");
-        let error = place.bad(1, &IMPORT);
+        let error = project.bad(1, &IMPORT);
         assert!(error.contains(&format!("row \"b\" {message}")), "{error}");
         assert_eq!(number(&app, "PRAGMA data_version"), before);
     }
@@ -146,36 +147,36 @@ fn a_row_that_cannot_be_imported_is_named_and_nothing_changes() {
 
 #[test]
 fn an_import_that_would_reorder_or_strand_events_is_refused() {
-    let (place, app) = application("app.db", TABLE);
+    let (project, app) = application("app.db", TABLE);
     insert(&app, &[("a", "1", 1, "failed"), ("b", "1", 2, "pending")]);
-    let config = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
+    let config = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
     for (keys, message) in
         [("topics = ['other']", "no configured destination"), ("on_dead = 'hold'", "must not overtake")]
     {
-        place.write("litepost.toml", format!("{config}\n{keys}"));
-        assert!(place.bad(1, &IMPORT).contains(message));
+        project.write("litepost.toml", format!("{config}\n{keys}"));
+        assert!(project.bad(1, &IMPORT).contains(message));
     }
-    place.write("litepost.toml", config);
-    place.good(&["migrate"]);
+    project.write("litepost.toml", config);
+    project.good(&["migrate"]);
     enqueue(&app, "early", "1");
     enqueue(&app, "too", "1");
-    assert!(place.bad(1, &IMPORT).contains("litepost already has version 2"));
+    assert!(project.bad(1, &IMPORT).contains("litepost already has version 2"));
 
-    let (place, app) =
+    let (project, app) =
         application("app.db", "CREATE TABLE outbox (id, topic, payload, status CHECK (status IN ('pending', 'sent')))");
     for _ in 0..2 {
-        assert!(place.bad(1, &IMPORT).contains("--published"));
+        assert!(project.bad(1, &IMPORT).contains("--published"));
         app.execute("INSERT INTO outbox VALUES (random(), 't', 'p', 'pending')", []).unwrap();
     }
 }
 
 #[test]
 fn an_import_that_recognises_nothing_fails() {
-    let (place, app) = application("app.db", "CREATE TABLE orders (id)");
-    assert!(place.bad(1, &IMPORT).contains("neither a sqloutbox queue nor an outbox table"));
-    assert!(place.bad(1, &["import", "--from", "."]).contains("no sqloutbox queue"));
+    let (project, app) = application("app.db", "CREATE TABLE orders (id)");
+    assert!(project.bad(1, &IMPORT).contains("neither a sqloutbox queue nor an outbox table"));
+    assert!(project.bad(1, &["import", "--from", "."]).contains("no sqloutbox queue"));
     app.execute_batch("CREATE TABLE outbox (id, body)").unwrap();
-    assert!(place.bad(1, &IMPORT).contains("--column payload=COLUMN"));
+    assert!(project.bad(1, &IMPORT).contains("--column payload=COLUMN"));
 }
 
 #[test]
@@ -183,16 +184,16 @@ fn a_batch_that_reached_another_file_but_was_not_marked_is_not_copied_again() {
     // The deferred constraint fails the source's commit, which comes after the outbox's.
     let trap = "CREATE TABLE parent (id PRIMARY KEY); CREATE TABLE child (id REFERENCES parent DEFERRABLE INITIALLY DEFERRED); \
         CREATE TRIGGER trap AFTER UPDATE ON OutboxEvents BEGIN INSERT INTO child VALUES (1); END";
-    let (place, app) = application("other.db", &format!("{TABLE}; {trap}"));
+    let (project, app) = application("other.db", &format!("{TABLE}; {trap}"));
     insert(&app, &[("a", "1", 1, "pending"), ("b", "2", 1, "failed"), ("c", "1", 2, "pending")]);
-    assert_ne!(place.litepost(&IMPORT).code, 0);
-    let outbox = Connection::open(place.path("other.db")).unwrap();
+    assert_ne!(project.litepost(&IMPORT).code, 0);
+    let outbox = Connection::open(project.path("other.db")).unwrap();
     assert_eq!(number(&outbox, "SELECT count(*) FROM litepost_outbox"), 2);
     assert_eq!(app.execute("UPDATE OutboxEvents SET Status = 'publishing' WHERE Status = 'pending'", []), Ok(0));
     app.execute_batch("DROP TRIGGER trap").unwrap();
     insert(&app, &[("d", "1", 3, "pending")]);
-    place.good(&IMPORT);
-    assert_eq!(delivered(&place, &["id"]), json!([["a"], ["c"], ["d"]]));
+    project.good(&IMPORT);
+    assert_eq!(delivered(&project, &["id"]), json!([["a"], ["c"], ["d"]]));
     assert_eq!(number(&outbox, "SELECT count(*) FROM litepost_dead"), 1);
 }
 
@@ -202,16 +203,16 @@ const IMPORT_JOBS: [&str; 5] = ["import", "--from", "app.db", "--table", "jobs"]
 #[test]
 fn integer_ids_that_are_reused_or_shared_lose_no_event() {
     for outbox in ["app.db", "other.db"] {
-        let (place, app) = application(outbox, &format!("{JOBS}; {}", JOBS.replace("jobs", "mails")));
+        let (project, app) = application(outbox, &format!("{JOBS}; {}", JOBS.replace("jobs", "mails")));
         app.execute_batch("INSERT INTO jobs (payload) VALUES ('a'), ('b'); INSERT INTO mails (payload) VALUES ('e')")
             .unwrap();
-        place.good(&IMPORT_JOBS);
+        project.good(&IMPORT_JOBS);
         let reuse =
             r#"DELETE FROM jobs; INSERT INTO jobs (payload, headers) VALUES ('c', ' { } '), ('d', '{"x":"y"}')"#;
         app.execute_batch(reuse).unwrap();
-        place.good(&IMPORT_JOBS);
-        place.good(&["import", "--from", "app.db", "--table", "mails"]);
-        let events = delivered(&place, &["id", "headers"]);
+        project.good(&IMPORT_JOBS);
+        project.good(&["import", "--from", "app.db", "--table", "mails"]);
+        let events = delivered(&project, &["id", "headers"]);
         let events = events.as_array().unwrap();
         let ids: std::collections::BTreeSet<_> = events.iter().map(|event| event[0].as_str()).collect();
         assert_eq!((ids.len(), &events[0][0], &events[1][0]), (5, &json!("1"), &json!("2")), "{events:?}");
@@ -225,11 +226,11 @@ fn an_interrupted_import_is_reported_and_its_repeat_keeps_the_ids() {
     let rows = "WITH RECURSIVE s(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM s WHERE n < 300) \
         INSERT INTO jobs (payload) SELECT n FROM s; \
         CREATE TRIGGER trap AFTER UPDATE ON jobs WHEN NEW.id = 300 BEGIN SELECT RAISE(ABORT, 'trap'); END";
-    let (place, app) = application("app.db", &format!("{JOBS}; {rows}"));
-    assert_ne!(place.litepost(&[&IMPORT_JOBS[..], &["--topic", "orders"]].concat()).code, 0);
+    let (project, app) = application("app.db", &format!("{JOBS}; {rows}"));
+    assert_ne!(project.litepost(&[&IMPORT_JOBS[..], &["--topic", "orders"]].concat()).code, 0);
     let command = "litepost import --from app.db --table=jobs --topic=orders";
     for (check, code) in [("status", 0), ("verify", 1), ("doctor", 1)] {
-        let answer = place.litepost(&[check]);
+        let answer = project.litepost(&[check]);
         assert!(
             answer.code == code && answer.says("jobs has 50 rows that are not") && answer.says(command),
             "{answer:#?}"
@@ -239,10 +240,10 @@ fn an_interrupted_import_is_reported_and_its_repeat_keeps_the_ids() {
         "DROP TRIGGER trap; DELETE FROM jobs WHERE id = 300; INSERT INTO jobs (payload) VALUES ('reuse')",
     )
     .unwrap();
-    place.good(&command.split(' ').skip(1).collect::<Vec<_>>());
+    project.good(&command.split(' ').skip(1).collect::<Vec<_>>());
     assert_eq!(number(&app, "SELECT count(*) FROM litepost_outbox WHERE id = payload"), 299);
     assert_eq!(number(&app, "SELECT count(*) FROM litepost_outbox WHERE id GLOB '300-*'"), 1);
-    place.good(&["verify"]);
+    project.good(&["verify"]);
 }
 
 #[test]
@@ -255,10 +256,10 @@ fn published_at_keeps_the_format_of_its_column() {
         ("REAL", "2461041.5", "published_at BETWEEN 2.4e6 AND 2.5e6"),
         ("INTEGER", "1", "published_at = 1"),
     ] {
-        let (place, app) = application("app.db", &JOBS.replace("TEXT", declared));
+        let (project, app) = application("app.db", &JOBS.replace("TEXT", declared));
         app.execute_batch(&format!("INSERT INTO jobs (payload, published_at) VALUES ('a', {example}), ('b', NULL)"))
             .unwrap();
-        place.good(&IMPORT_JOBS);
+        project.good(&IMPORT_JOBS);
         app.execute_batch("INSERT INTO jobs (payload) VALUES ('c')").unwrap();
         assert_eq!(number(&app, &format!("SELECT count(*) FROM jobs WHERE {expected}")), 3, "{declared} {example}");
     }
@@ -266,13 +267,13 @@ fn published_at_keeps_the_format_of_its_column() {
 
 #[test]
 fn a_draft_is_forwarded_when_it_becomes_pending_and_a_new_failed_row_is_reported() {
-    let (place, app) = application("app.db", TABLE);
-    place.good(&IMPORT);
+    let (project, app) = application("app.db", TABLE);
+    project.good(&IMPORT);
     insert(&app, &[("a", "1", 1, "draft")]);
     app.execute_batch("UPDATE OutboxEvents SET Status = 'pending'").unwrap();
-    assert_eq!(delivered(&place, &["id"]), json!([["a"]]));
+    assert_eq!(delivered(&project, &["id"]), json!([["a"]]));
     insert(&app, &[("b", "2", 1, "failed")]);
-    assert!(place.litepost(&["verify"]).says("1 row that is not imported"));
+    assert!(project.litepost(&["verify"]).says("1 row that is not imported"));
 }
 
 mod system {
@@ -282,18 +283,18 @@ mod system {
     fn killed_imports_beside_a_writer_and_a_relay_deliver_every_row_once_and_in_order() {
         const BACKLOG: i64 = 2_000;
         for outbox in ["app.db", "other.db"] {
-            let (place, app) = application(outbox, TABLE);
+            let (project, app) = application(outbox, TABLE);
             let rows = format!(
                 "WITH RECURSIVE s(n) AS (SELECT ?1 UNION ALL SELECT n + 1 FROM s WHERE n < ?2) \
              {INSERT} SELECT 'Order', hex(randomblob(8)), n % 7, 1 + n / 7, 'pending' FROM s"
             );
             app.execute(&rows, [0, BACKLOG - 1]).unwrap();
-            place.good(&["migrate"]);
-            let mut relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
+            project.good(&["migrate"]);
+            let mut relay = Daemon::start(&project, &["--admin", "127.0.0.1:0"], &[], None);
             let stop = AtomicBool::new(false);
             let written = std::thread::scope(|scope| {
                 let writer = scope.spawn(|| {
-                    let app = Connection::open(place.path("app.db")).unwrap();
+                    let app = Connection::open(project.path("app.db")).unwrap();
                     app.execute_batch("PRAGMA busy_timeout = 60000").unwrap();
                     let mut n = BACKLOG;
                     // The limit ends the thread if the test has failed.
@@ -305,23 +306,23 @@ mod system {
                     n
                 });
                 for goal in [1, 500, 1_000, BACKLOG] {
-                    let mut import = place.command(&IMPORT).stdout(Stdio::null()).spawn().unwrap();
+                    let mut import = project.command(&IMPORT).stdout(Stdio::null()).spawn().unwrap();
                     until_transient("rows are imported", || {
                         number(&app, "SELECT count(PublishedAt) FROM OutboxEvents") >= goal
                     });
                     import.kill().unwrap();
                     import.wait().unwrap();
                 }
-                place.good(&IMPORT);
+                project.good(&IMPORT);
                 stop.store(true, Ordering::Relaxed);
                 writer.join().unwrap()
             });
             if outbox != "app.db" {
-                place.good(&IMPORT);
+                project.good(&IMPORT);
             }
             crate::daemon::terminate(&relay.child);
             assert!(relay.child.wait().unwrap().success());
-            let (events, mut versions) = (delivered(&place, &["key", "version"]), BTreeMap::new());
+            let (events, mut versions) = (delivered(&project, &["key", "version"]), BTreeMap::new());
             for event in events.as_array().unwrap() {
                 let version = versions.entry(event[0].to_string()).or_insert(0);
                 *version += 1;
@@ -334,22 +335,22 @@ mod system {
     #[test]
     fn rows_beyond_a_limit_are_refused_before_anything_changes() {
         for (limit, value) in [("max_pending", "2"), ("max_pending_bytes", "'2KiB'"), ("max_payload_bytes", "'1KiB'")] {
-            let (place, app) = application("app.db", JOBS);
-            let config = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
+            let (project, app) = application("app.db", JOBS);
+            let config = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
             let set = |value: &str| {
-                place.write("litepost.toml", config.replace("[app.shop]", &format!("[app.shop]\n{limit} = {value}")));
-                place.good(&["migrate"]);
+                project.write("litepost.toml", config.replace("[app.shop]", &format!("[app.shop]\n{limit} = {value}")));
+                project.good(&["migrate"]);
             };
             set(value);
             app.execute_batch("INSERT INTO jobs (payload) VALUES (zeroblob(3000)), ('b'), ('c')").unwrap();
             let before = number(&app, "PRAGMA data_version");
             for flags in [&["--dry-run"][..], &[]] {
-                let error = place.bad(1, &[&IMPORT_JOBS[..], flags].concat());
+                let error = project.bad(1, &[&IMPORT_JOBS[..], flags].concat());
                 assert!(error.contains(&format!("{limit} is")), "{error}");
             }
             assert_eq!(number(&app, "PRAGMA data_version"), before);
             set(if limit == "max_pending" { "3" } else { "'4KiB'" });
-            place.good(&IMPORT_JOBS);
+            project.good(&IMPORT_JOBS);
         }
     }
 }

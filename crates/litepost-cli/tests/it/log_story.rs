@@ -2,13 +2,14 @@
 
 use std::fmt::Write as _;
 
+use litepost_testkit::cli::Project;
 use litepost_testkit::http::{HttpServer, Reply};
 use litepost_testkit::servers::{MariaDb, Postgres};
 use litepost_testkit::until;
 use serde_json::{Value, json};
 
 use crate::daemon::{Daemon, log_of, terminate};
-use crate::support::{Place, column};
+use crate::support::column;
 
 /// A handler that raises an error which quotes the payload.
 const PROGRAM: &str = "\
@@ -16,22 +17,22 @@ def refuse(event):
     raise ValueError(f'cannot mail {event.payload}')
 ";
 
-fn shop(destination: &str, events: usize) -> Place {
-    let place = Place::new();
-    place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.out]\n{destination}"));
-    place.good(&["migrate", "--create", "--database", "shop.db"]);
+fn shop(destination: &str, events: usize) -> Project {
+    let project = Project::new();
+    project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.out]\n{destination}"));
+    project.good(&["migrate", "--create", "--database", "shop.db"]);
     let mut lines = String::new();
     for n in 0..events {
         writeln!(lines, r#"{{"topic":"mails","key":"k{n}","id":"id-{n}","payload":"private-{n}@example.com"}}"#)
             .unwrap();
     }
-    place.write("events.jsonl", lines);
-    place.good(&["enqueue", "--jsonl", "events.jsonl"]);
-    place
+    project.write("events.jsonl", lines);
+    project.good(&["enqueue", "--jsonl", "events.jsonl"]);
+    project
 }
 
-fn lines(place: &Place, message: &str) -> Vec<Value> {
-    let log = log_of(place);
+fn lines(project: &Project, message: &str) -> Vec<Value> {
+    let log = log_of(project);
     let lines = log.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
     lines.filter(|line| line["message"].as_str().is_some_and(|text| text.contains(message))).collect()
 }
@@ -39,38 +40,38 @@ fn lines(place: &Place, message: &str) -> Vec<Value> {
 #[test]
 fn an_outage_is_logged_when_it_begins_and_when_it_ends() {
     // The destination's directory cannot be created while a file has its name.
-    let place = shop("type = 'file'\nconnection.path = 'out/events.jsonl'", 3);
-    place.write("out", "");
-    let _relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
-    until("the outage is logged", || !lines(&place, "destination unavailable").is_empty());
-    std::fs::remove_file(place.path("out")).unwrap();
-    std::fs::create_dir_all(place.path("out")).unwrap();
-    until("its end is logged", || !lines(&place, "destination available again").is_empty());
-    let [began, ended] = ["destination unavailable", "available again"].map(|message| lines(&place, message));
-    assert_eq!([began.len(), ended.len()], [1, 1], "{}", log_of(&place));
+    let project = shop("type = 'file'\nconnection.path = 'out/events.jsonl'", 3);
+    project.write("out", "");
+    let _relay = Daemon::start(&project, &["--admin", "127.0.0.1:0"], &[], None);
+    until("the outage is logged", || !lines(&project, "destination unavailable").is_empty());
+    std::fs::remove_file(project.path("out")).unwrap();
+    std::fs::create_dir_all(project.path("out")).unwrap();
+    until("its end is logged", || !lines(&project, "destination available again").is_empty());
+    let [began, ended] = ["destination unavailable", "available again"].map(|message| lines(&project, message));
+    assert_eq!([began.len(), ended.len()], [1, 1], "{}", log_of(&project));
     assert!(began[0]["error"].as_str().unwrap().contains("events.jsonl") && ended[0]["destination"] == "shop.out");
 }
 
 const VALUES: [&str; 4] = ["Zoe", "73914", "zoe@example.org", "0482"];
 
 /// Delivers `payloads`, whose errors contain `message`. No value may be logged at any level, but each is stored.
-fn assert_values_are_not_logged(place: &Place, destination: &str, payloads: [Value; 4], message: &str) {
-    place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{destination}\nmax_attempts = 1"));
-    place.good(&["migrate", "--create", "--database", "shop.db"]);
+fn assert_values_are_not_logged(project: &Project, destination: &str, payloads: [Value; 4], message: &str) {
+    project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{destination}\nmax_attempts = 1"));
+    project.good(&["migrate", "--create", "--database", "shop.db"]);
     for payload in payloads {
         let kind = if payload["sql"].is_string() { "sql" } else { "Registered" };
-        place.good(&["enqueue", "--topic", "t", "--type", kind, "--payload", &payload.to_string()]);
+        project.good(&["enqueue", "--topic", "t", "--type", kind, "--payload", &payload.to_string()]);
     }
     let client = concat!(env!("CARGO_MANIFEST_DIR"), "/../../clients/python/src");
     let variables = [("PYTHONPATH", client), ("LOG_LEVEL", "trace")];
-    let _relay = Daemon::start(place, &["--admin", "127.0.0.1:0"], &variables, None);
-    until("all are dead letters", || lines(place, "became a dead letter").len() == VALUES.len());
-    for line in lines(place, "became a dead letter") {
+    let _relay = Daemon::start(project, &["--admin", "127.0.0.1:0"], &variables, None);
+    until("all are dead letters", || lines(project, "became a dead letter").len() == VALUES.len());
+    for line in lines(project, "became a dead letter") {
         assert!(line["error"].as_str().unwrap().contains(message), "{line}");
     }
-    let stored = place.good(&["dead", "list", "--json"]);
+    let stored = project.good(&["dead", "list", "--json"]);
     assert!(VALUES.iter().all(|value| stored.contains(&format!("<{value}>"))), "{stored}");
-    let log = log_of(place);
+    let log = log_of(project);
     // A number may also be part of a time or an id.
     let leaks = |line: &&str| VALUES.iter().any(|value| line.contains(&format!("<{value}>")));
     assert_eq!(log.lines().filter(leaks).collect::<Vec<_>>(), [""; 0]);
@@ -85,12 +86,12 @@ fn values_that_a_webhook_or_a_handler_quotes_are_not_logged() {
     let connection = format!("{{ url = '{}', allow_private_addresses = true }}", server.url("/hook"));
     let all = VALUES.map(|_| json!({ "all": payloads }));
     let webhook = format!("[app.shop.sink.out]\ntype = 'http'\nconnection = {connection}");
-    assert_values_are_not_logged(&Place::new(), &webhook, all, "answered 422");
+    assert_values_are_not_logged(&Project::new(), &webhook, all, "answered 422");
 
-    let place = Place::new();
-    place.write("mails.py", "def refuse(event):\n    raise ValueError('refused <%s>' % event.payload['v'])");
+    let project = Project::new();
+    project.write("mails.py", "def refuse(event):\n    raise ValueError('refused <%s>' % event.payload['v'])");
     let handler = "[app.shop.sink.out]\ntype = 'handler'\nconnection.python = 'mails:refuse'";
-    assert_values_are_not_logged(&place, handler, payloads, "refused");
+    assert_values_are_not_logged(&project, handler, payloads, "refused");
 }
 
 #[test]
@@ -107,11 +108,11 @@ mod system {
 
     #[test]
     fn values_that_postgres_mariadb_or_sqlite_quote_are_not_logged() {
-        let (postgres, maria, place) = (Postgres::start(), MariaDb::start(), Place::new());
+        let (postgres, maria, project) = (Postgres::start(), MariaDb::start(), Project::new());
         postgres.psql("CREATE TABLE t (n integer)");
         maria.sql("CREATE TABLE t (n integer)");
-        rusqlite::Connection::open(place.path("copy.db")).unwrap().execute_batch("CREATE TABLE t (n)").unwrap();
-        let sqlite = format!("path = '{}'", place.path("copy.db").display());
+        rusqlite::Connection::open(project.path("copy.db")).unwrap().execute_batch("CREATE TABLE t (n)").unwrap();
+        let sqlite = format!("path = '{}'", project.path("copy.db").display());
         for (kind, connection, value, message) in [
             (
                 "postgres",
@@ -125,18 +126,18 @@ mod system {
             let destination = format!("[app.shop.db.out]\ntype = '{kind}'\ntables = ['t']\nconnection.{connection}");
             let sql = format!("INSERT INTO t VALUES ({value})");
             let payloads = VALUES.map(|value| json!({ "sql": sql, "args": [format!("<{value}>")] }));
-            assert_values_are_not_logged(&Place::new(), &destination, payloads, message);
+            assert_values_are_not_logged(&Project::new(), &destination, payloads, message);
         }
     }
 
     #[test]
     fn each_failure_is_logged_or_counted_once() {
         const EVENTS: usize = 50;
-        let place = shop("type = 'handler'\nmax_attempts = 2\nconnection.python = 'mails:refuse'", EVENTS);
-        place.write("mails.py", PROGRAM);
+        let project = shop("type = 'handler'\nmax_attempts = 2\nconnection.python = 'mails:refuse'", EVENTS);
+        project.write("mails.py", PROGRAM);
         let client = concat!(env!("CARGO_MANIFEST_DIR"), "/../../clients/python/src");
-        let mut relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[("PYTHONPATH", client)], None);
-        let dead = || column(&place.path("shop.db"), "SELECT count(*) FROM litepost_dead");
+        let mut relay = Daemon::start(&project, &["--admin", "127.0.0.1:0"], &[("PYTHONPATH", client)], None);
+        let dead = || column(&project.path("shop.db"), "SELECT count(*) FROM litepost_dead");
         until("all are dead letters", || dead() == [i64::try_from(EVENTS).unwrap()]);
         terminate(&relay.child);
         relay.child.wait().unwrap();
@@ -145,7 +146,7 @@ mod system {
             ("WARN", "event rejected", "more events were rejected"),
             ("ERROR", "became a dead letter", "more events became dead letters"),
         ] {
-            let (each, rest) = (lines(&place, each), lines(&place, rest));
+            let (each, rest) = (lines(&project, each), lines(&project, rest));
             for line in &each {
                 assert_eq!([&line["level"], &line["destination"]], [level, "shop.out"], "{line}");
                 assert_eq!(line["event_id"], format!("id-{}", line["seq"].as_i64().unwrap() - 1), "{line}");
@@ -153,9 +154,17 @@ mod system {
                 assert!(line["traceback"].as_str().unwrap().contains("in refuse"), "{line}");
             }
             let counted: u64 = rest.iter().map(|line| line["count"].as_u64().unwrap()).sum();
-            assert!(!each.is_empty() && each.len() + usize::try_from(counted).unwrap() <= EVENTS, "{}", log_of(&place));
-            assert!(level == "WARN" || each.len() + usize::try_from(counted).unwrap() == EVENTS, "{}", log_of(&place));
+            assert!(
+                !each.is_empty() && each.len() + usize::try_from(counted).unwrap() <= EVENTS,
+                "{}",
+                log_of(&project)
+            );
+            assert!(
+                level == "WARN" || each.len() + usize::try_from(counted).unwrap() == EVENTS,
+                "{}",
+                log_of(&project)
+            );
         }
-        assert!(!log_of(&place).contains("private-"), "{}", log_of(&place));
+        assert!(!log_of(&project).contains("private-"), "{}", log_of(&project));
     }
 }

@@ -1,61 +1,62 @@
 //! Short and encoded secrets that a destination repeats are neither stored nor shown.
 
-use litepost_testkit::cli::Project;
+use litepost_testkit::cli::{Answer, Project};
 use litepost_testkit::until;
 
 use crate::daemon::{Daemon, log_of};
 use crate::receiver::Receiver;
-use crate::support::{Answer, Place, column};
+use crate::support::column;
 
-fn shop(section: &str) -> Place {
-    let place = Place::new();
-    place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\nmax_attempts = 1\n{section}\n"));
-    place.good(&["migrate", "--database", "shop.db"]);
-    place.good(&["enqueue", "--database", "shop.db", "--topic", "t", "--payload", "1"]);
-    place
+fn shop(section: &str) -> Project {
+    let project = Project::new();
+    project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\nmax_attempts = 1\n{section}\n"));
+    project.good(&["migrate", "--database", "shop.db"]);
+    project.good(&["enqueue", "--database", "shop.db", "--topic", "t", "--payload", "1"]);
+    project
 }
 
-fn webhook(url: &str) -> Place {
+fn webhook(url: &str) -> Project {
     shop(&format!(
         "[app.shop.sink.out]\ntype = 'webhook'\nconnection = {{ url = '{url}', allow_private_addresses = true }}"
     ))
 }
 
 /// The output of a run and of the commands that show its errors.
-fn output(place: &Place) -> String {
+fn output(project: &Project) -> String {
     let commands = [&["check", "--connect"][..], &["run", "--until-idle"], &["status"], &["dead", "export"]];
-    let answers = commands.map(|arguments| Answer::of(place.command(arguments).output().unwrap()));
+    let answers = commands.map(|arguments| Answer::of(project.command(arguments).output().unwrap()));
     answers.map(|answer| answer.stdout + &answer.stderr).concat()
 }
 
 #[test]
 fn a_secret_that_a_program_prints_is_masked() {
     let connection = "{ command = ['sh', '-c', 'echo denied for $KEY >&2; exit 3'], env = { KEY = '${TOKEN}' } }";
-    let place = shop(&format!("[app.shop.sink.out]\ntype = 'exec'\nconnection = {connection}"));
-    place.write(".env", "TOKEN=Zq\n");
-    let shown = output(&place);
+    let project = shop(&format!("[app.shop.sink.out]\ntype = 'exec'\nconnection = {connection}"));
+    project.write(".env", "TOKEN=Zq\n");
+    let shown = output(&project);
     assert!(shown.contains("denied for ${TOKEN}") && !shown.contains("Zq"), "{shown}");
 }
 
 #[test]
 fn a_rotated_secret_is_masked() {
     let server = Receiver::start(|head| (if head.contains("/old") { 401 } else { 400 }, head.to_owned()));
-    let place = webhook(&format!("http://{}/${{file:token}}", server.address));
-    place.write("token", "old");
-    let _relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
+    let project = webhook(&format!("http://{}/${{file:token}}", server.address));
+    project.write("token", "old");
+    let _relay = Daemon::start(&project, &["--admin", "127.0.0.1:0"], &[], None);
     until("the old one is refused", || server.count("POST /old") > 0);
-    place.write("next", "Zq");
-    std::fs::rename(place.path("next"), place.path("token")).unwrap();
-    until("the event is dead", || column(&place.path("shop.db"), "SELECT count(*) FROM litepost_dead") == [1]);
-    let shown = place.good(&["dead", "export"]) + &log_of(&place);
+    project.write("next", "Zq");
+    std::fs::rename(project.path("next"), project.path("token")).unwrap();
+    until("the event is dead", || column(&project.path("shop.db"), "SELECT count(*) FROM litepost_dead") == [1]);
+    let shown = project.good(&["dead", "export"]) + &log_of(&project);
     assert!(shown.contains("POST /***") && !shown.contains("Zq"), "{shown}");
 }
 
 #[test]
 fn a_malformed_database_url_is_refused_without_its_password() {
-    let place = Place::new();
+    let project = Project::new();
     for url in ["postgres//app:Zq7X@db/shop", "postgress:/app:Zq7X@db/shop", "app:Zq7X@db"] {
-        place.write("litepost.toml", format!("[app.shop]\ndatabase = '{url}'\n[app.shop.sink.out]\ntype = 'stdout'\n"));
+        project
+            .write("litepost.toml", format!("[app.shop]\ndatabase = '{url}'\n[app.shop.sink.out]\ntype = 'stdout'\n"));
         for arguments in [
             &["migrate", "--create", "--database", url][..],
             &["check"],
@@ -63,7 +64,7 @@ fn a_malformed_database_url_is_refused_without_its_password() {
             &["status", url],
             &["run", "-c", url],
         ] {
-            let answer = place.litepost(arguments);
+            let answer = project.litepost(arguments);
             assert!(answer.code != 0 && !answer.says("Zq7X"), "{answer:?}");
         }
     }
@@ -74,8 +75,8 @@ fn a_malformed_database_url_is_refused_without_its_password() {
         ("mysql", "mysql://app:1?Zq7X@db/shop"),
         ("mysql", "mysql://app:a Zq7X@db:x/shop"),
     ] {
-        let place = shop(&format!("[app.shop.db.out]\ntype = '{kind}'\ntables = ['t']\nconnection.url = '{url}'"));
-        let answer = place.litepost(&["check"]);
+        let project = shop(&format!("[app.shop.db.out]\ntype = '{kind}'\ntables = ['t']\nconnection.url = '{url}'"));
+        let answer = project.litepost(&["check"]);
         assert!(answer.code == 1 && !answer.says("Zq7X"), "{answer:?}");
     }
 }
@@ -92,9 +93,9 @@ mod system {
             });
             let address = &server.address;
             for url in [format!("http://u:pw@{address}/bot${{TOKEN}}/x"), "${URL}".to_owned()] {
-                let place = webhook(&url);
-                place.write(".env", format!("TOKEN=Zq\nURL=http://u:pw@{address}/Zq/x?a=b\n"));
-                let shown = output(&place);
+                let project = webhook(&url);
+                project.write(".env", format!("TOKEN=Zq\nURL=http://u:pw@{address}/Zq/x?a=b\n"));
+                let shown = output(&project);
                 assert!(shown.contains("debug page"), "{shown}");
                 // The second is `u:pw` in base64.
                 assert!(!shown.contains("Zq") && !shown.contains("dTpwdw"), "{url}: {shown}");

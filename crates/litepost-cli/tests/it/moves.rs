@@ -1,52 +1,53 @@
 //! `start = "continue"`, sinks that a rollback has removed, and staging copies.
 
+use litepost_testkit::cli::Project;
 use litepost_testkit::until;
 
 use crate::daemon::{Daemon, log_of};
 use crate::edits::{config, received, shop, write};
-use crate::support::{Place, column};
+use crate::support::column;
 
 const CONTINUE: &str = "retain = '1d'\nstart = 'continue'";
 
 /// `app` replaces the app's `retain`.
-fn configure(place: &Place, app: &str, sinks: &str) {
-    place.write("litepost.toml", config(sinks).replace("retain = '1d'", app));
+fn configure(project: &Project, app: &str, sinks: &str) {
+    project.write("litepost.toml", config(sinks).replace("retain = '1d'", app));
 }
 
-fn run(place: &Place, app: &str, sinks: &str) {
-    configure(place, app, sinks);
-    place.litepost(&["run", "--until-idle"]);
+fn run(project: &Project, app: &str, sinks: &str) {
+    configure(project, app, sinks);
+    project.litepost(&["run", "--until-idle"]);
 }
 
 #[test]
 fn a_successor_gets_what_any_giver_has_pending_and_a_sink_beside_it_gets_everything() {
-    let (place, before) = (shop("audit:audit:a"), "audit:audit:a one:one:a,b two:two:a,b");
-    write(&place, &["a", "a"]);
-    run(&place, CONTINUE, before);
-    place.good(&["pause", "shop.two"]);
-    write(&place, &["a"]);
-    run(&place, CONTINUE, before);
+    let (project, before) = (shop("audit:audit:a"), "audit:audit:a one:one:a,b two:two:a,b");
+    write(&project, &["a", "a"]);
+    run(&project, CONTINUE, before);
+    project.good(&["pause", "shop.two"]);
+    write(&project, &["a"]);
+    run(&project, CONTINUE, before);
     let after = "audit:audit:a one:one:b two:two:b heir:heir:a";
-    write(&place, &["a"]);
-    run(&place, CONTINUE, after);
-    assert_eq!([received(&place, "one"), received(&place, "heir")], [&[1, 2, 3][..], &[3, 4]]);
+    write(&project, &["a"]);
+    run(&project, CONTINUE, after);
+    assert_eq!([received(&project, "one"), received(&project, "heir")], [&[1, 2, 3][..], &[3, 4]]);
 
-    run(&place, CONTINUE, &format!("{after} beside:beside:a"));
-    assert_eq!([received(&place, "audit"), received(&place, "beside")], [[1, 2, 3, 4]; 2]);
-    place.good(&["verify"]);
+    run(&project, CONTINUE, &format!("{after} beside:beside:a"));
+    assert_eq!([received(&project, "audit"), received(&project, "beside")], [[1, 2, 3, 4]; 2]);
+    project.good(&["verify"]);
 }
 
 #[test]
 fn a_sink_beside_a_successor_gets_everything_whenever_events_came_during_a_rollback() {
     let (before, after) = ("old:old:a,b", "old:old:b new:new:a");
     for steps_with_events in 1..16_u32 {
-        let place = shop(before);
+        let project = shop(before);
         for (step, sinks) in [before, after, before, after].into_iter().enumerate() {
-            write(&place, &["a"][..usize::from(steps_with_events >> step & 1 == 1)]);
-            run(&place, CONTINUE, sinks);
+            write(&project, &["a"][..usize::from(steps_with_events >> step & 1 == 1)]);
+            run(&project, CONTINUE, sinks);
         }
-        run(&place, CONTINUE, &format!("{after} beside:beside:a"));
-        let count = |sink| received(&place, sink).len();
+        run(&project, CONTINUE, &format!("{after} beside:beside:a"));
+        let count = |sink| received(&project, sink).len();
         let all = steps_with_events.count_ones() as usize;
         assert_eq!([count("old") + count("new"), count("beside")], [all; 2], "{steps_with_events:04b}");
     }
@@ -54,21 +55,21 @@ fn a_sink_beside_a_successor_gets_everything_whenever_events_came_during_a_rollb
 
 #[test]
 fn a_topic_can_move_in_two_edits() {
-    let place = shop("old:old:a,b");
-    write(&place, &["a", "a"]);
-    run(&place, CONTINUE, "audit:audit:a old:old:a,b");
-    run(&place, CONTINUE, "audit:audit:a old:old:b");
-    write(&place, &["a"]);
-    run(&place, CONTINUE, "audit:audit:a old:old:b new:new:a");
-    assert_eq!(received(&place, "new"), [3]);
+    let project = shop("old:old:a,b");
+    write(&project, &["a", "a"]);
+    run(&project, CONTINUE, "audit:audit:a old:old:a,b");
+    run(&project, CONTINUE, "audit:audit:a old:old:b");
+    write(&project, &["a"]);
+    run(&project, CONTINUE, "audit:audit:a old:old:b new:new:a");
+    assert_eq!(received(&project, "new"), [3]);
 }
 
 #[test]
 fn check_advises_continue_only_for_a_sink_that_takes_a_topic_over() {
-    let place = shop("old:old:a,b");
-    rusqlite::Connection::open(place.path("shop.db")).unwrap().execute_batch("PRAGMA journal_mode = WAL").unwrap();
-    write(&place, &["a", "b"]);
-    run(&place, "retain = '1d'", "old:old:a,b");
+    let project = shop("old:old:a,b");
+    rusqlite::Connection::open(project.path("shop.db")).unwrap().execute_batch("PRAGMA journal_mode = WAL").unwrap();
+    write(&project, &["a", "b"]);
+    run(&project, "retain = '1d'", "old:old:a,b");
     for (sinks, start, is_advised) in [
         ("old:old:b new:new:a", "", true),
         ("old:old:b new:new:a", "start = 'now'", true),
@@ -77,8 +78,8 @@ fn check_advises_continue_only_for_a_sink_that_takes_a_topic_over() {
         ("old:old:b new:old:a", "", false),
         ("old:old:a,b new:new:a", "", false),
     ] {
-        place.write("litepost.toml", config(sinks) + start);
-        let answer = place.litepost(&["check", "--strict"]);
+        project.write("litepost.toml", config(sinks) + start);
+        let answer = project.litepost(&["check", "--strict"]);
         assert_eq!((answer.code, answer.says("start = \"continue\" in [app.shop]")), (0, is_advised), "{answer:?}");
     }
 }
@@ -86,22 +87,22 @@ fn check_advises_continue_only_for_a_sink_that_takes_a_topic_over() {
 #[test]
 fn a_removed_sink_holds_the_log_only_from_its_own_first_event() {
     for (topics, cursor) in [("sms", 3), ("sms*", 1)] {
-        let (place, all) = (shop("mail:mail:mail"), format!("mail:mail:mail sms:sms:{topics}"));
-        let number = |sql| column(&place.path("shop.db"), sql)[0];
-        write(&place, &["sms"]);
-        run(&place, "", &all);
-        write(&place, &["mail", "mail", "sms", "mail"]);
-        configure(&place, "", "mail:mail:mail");
-        let relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
-        until("the relay warns", || log_of(&place).contains("shop.sms is not in the configuration"));
+        let (project, all) = (shop("mail:mail:mail"), format!("mail:mail:mail sms:sms:{topics}"));
+        let number = |sql| column(&project.path("shop.db"), sql)[0];
+        write(&project, &["sms"]);
+        run(&project, "", &all);
+        write(&project, &["mail", "mail", "sms", "mail"]);
+        configure(&project, "", "mail:mail:mail");
+        let relay = Daemon::start(&project, &["--admin", "127.0.0.1:0"], &[], None);
+        until("the relay warns", || log_of(&project).contains("shop.sms is not in the configuration"));
         assert_eq!(number("SELECT acked FROM litepost_cursor WHERE destination = 'shop.sms'"), cursor);
         until("passed events are pruned", || number("SELECT min(seq) FROM litepost_outbox") > cursor);
         assert!(relay.get("/ready").starts_with("HTTP/1.1 200"));
         drop(relay);
 
-        run(&place, "", &all);
-        assert_eq!(received(&place, "sms"), [1, 4]);
-        place.good(&["verify"]);
+        run(&project, "", &all);
+        assert_eq!(received(&project, "sms"), [1, 4]);
+        project.good(&["verify"]);
     }
 }
 

@@ -1,25 +1,26 @@
 //! Operator commands on the files of a pattern.
 
+use litepost_testkit::cli::Project;
 use serde_json::{Value, json};
 
-use crate::support::{Place, column};
+use crate::support::column;
 
 const ADOPT: [&str; 3] = ["adopt", "--database", "tenants/*.db"];
 
 /// Tenants that a relay has delivered from. Each has a pending event, whose id is its name.
-fn tenants(names: &[&str]) -> Place {
-    let place = Place::new();
-    std::fs::create_dir(place.path("tenants")).unwrap();
+fn tenants(names: &[&str]) -> Project {
+    let project = Project::new();
+    std::fs::create_dir(project.path("tenants")).unwrap();
     let sink = "[app.shop.sink.audit]\ntype = 'file'\nconnection.path = 'events.jsonl'";
-    place.write("litepost.toml", format!("[app.shop]\ndatabase = 'tenants/*.db'\n{sink}"));
+    project.write("litepost.toml", format!("[app.shop]\ndatabase = 'tenants/*.db'\n{sink}"));
     for name in names {
-        place.good(&["migrate", "--database", &file(name)]);
+        project.good(&["migrate", "--database", &file(name)]);
     }
-    place.good(&["run", "--until-idle"]);
+    project.good(&["run", "--until-idle"]);
     for name in names {
-        place.good(&["enqueue", "--database", &file(name), "--topic", "t", "--id", name, "--payload", "{}"]);
+        project.good(&["enqueue", "--database", &file(name), "--topic", "t", "--id", name, "--payload", "{}"]);
     }
-    place
+    project
 }
 
 fn file(name: &str) -> String {
@@ -27,14 +28,14 @@ fn file(name: &str) -> String {
 }
 
 /// Makes `to` a copy of `from`, which may be the same tenant.
-fn copy(place: &Place, from: &str, to: &str) {
-    place.good(&["backup", "--database", &file(from), "copy.db"]);
-    std::fs::rename(place.path("copy.db"), place.path(&file(to))).unwrap();
+fn copy(project: &Project, from: &str, to: &str) {
+    project.good(&["backup", "--database", &file(from), "copy.db"]);
+    std::fs::rename(project.path("copy.db"), project.path(&file(to))).unwrap();
 }
 
-fn delivered(place: &Place) -> Vec<String> {
-    place.litepost(&["run", "--until-idle"]);
-    let lines = std::fs::read_to_string(place.path("events.jsonl")).unwrap();
+fn delivered(project: &Project) -> Vec<String> {
+    project.litepost(&["run", "--until-idle"]);
+    let lines = std::fs::read_to_string(project.path("events.jsonl")).unwrap();
     let id = |line| serde_json::from_str::<Value>(line).unwrap()["id"].as_str().unwrap().to_owned();
     let mut ids: Vec<String> = lines.lines().map(id).collect();
     ids.sort();
@@ -43,36 +44,37 @@ fn delivered(place: &Place) -> Vec<String> {
 
 #[test]
 fn adopt_takes_each_copy_and_leaves_the_other_matches() {
-    let place = tenants(&["a", "b", "original"]);
-    copy(&place, "a", "a");
-    copy(&place, "b", "b");
-    place.write(&file("empty"), "");
-    rusqlite::Connection::open(place.path(&file("new"))).unwrap().execute_batch("CREATE TABLE t (n)").unwrap();
-    let epoch = |name| column(&place.path(&file(name)), "SELECT value + 0 FROM litepost_meta WHERE name = 'epoch'")[0];
+    let project = tenants(&["a", "b", "original"]);
+    copy(&project, "a", "a");
+    copy(&project, "b", "b");
+    project.write(&file("empty"), "");
+    rusqlite::Connection::open(project.path(&file("new"))).unwrap().execute_batch("CREATE TABLE t (n)").unwrap();
+    let epoch =
+        |name| column(&project.path(&file(name)), "SELECT value + 0 FROM litepost_meta WHERE name = 'epoch'")[0];
 
     for several in [&["adopt"][..], &["adopt", "--database", "tenants"]] {
-        assert!(place.bad(1, several).contains("`litepost adopt --database 'tenants/*.db'`"));
+        assert!(project.bad(1, several).contains("`litepost adopt --database 'tenants/*.db'`"));
     }
-    assert!(place.bad(1, &[&ADOPT[..], &["--in-place"]].concat()).contains("one file"));
-    assert!(place.bad(1, &["adopt", "--database", "absent/*.db"]).contains("no file matches"));
-    assert!(place.good(&[&ADOPT[..], &["--dry-run"]].concat()).contains("2 would be adopted"));
+    assert!(project.bad(1, &[&ADOPT[..], &["--in-place"]].concat()).contains("one file"));
+    assert!(project.bad(1, &["adopt", "--database", "absent/*.db"]).contains("no file matches"));
+    assert!(project.good(&[&ADOPT[..], &["--dry-run"]].concat()).contains("2 would be adopted"));
     assert_eq!(["a", "b", "original"].map(epoch), [1, 1, 1]);
 
-    assert!(place.good(&ADOPT).ends_with("5 files: 2 adopted, 0 skipped, 3 not detected as a copy\n"));
-    assert!(place.good(&ADOPT).contains("0 adopted"));
+    assert!(project.good(&ADOPT).ends_with("5 files: 2 adopted, 0 skipped, 3 not detected as a copy\n"));
+    assert!(project.good(&ADOPT).contains("0 adopted"));
     assert_eq!(["a", "b", "original"].map(epoch), [2, 2, 1]);
-    assert_eq!(delivered(&place), ["a", "b", "original"]);
+    assert_eq!(delivered(&project), ["a", "b", "original"]);
 }
 
 #[test]
 fn adopt_skips_a_copy_whose_origin_another_match_has_and_continues_after_an_error() {
-    let place = tenants(&["kept", "moved", "z"]);
+    let project = tenants(&["kept", "moved", "z"]);
     for (from, to) in [("kept", "beside-kept"), ("moved", "beside-moved"), ("moved", "moved"), ("z", "z")] {
-        copy(&place, from, to);
+        copy(&project, from, to);
     }
-    place.write(&file("damaged"), [b'x'; 4_096]);
+    project.write(&file("damaged"), [b'x'; 4_096]);
 
-    let answer = place.litepost(&[&ADOPT[..], &["--json"]].concat());
+    let answer = project.litepost(&[&ADOPT[..], &["--json"]].concat());
     let report: Value = serde_json::from_str(&answer.stdout).unwrap();
     assert_eq!(answer.code, 1);
     assert_eq!(report["skipped"], json!(["damaged", "beside-kept", "beside-moved", "moved"].map(file)));
@@ -80,22 +82,22 @@ fn adopt_skips_a_copy_whose_origin_another_match_has_and_continues_after_an_erro
     for (copy, other) in [("beside-kept", "kept"), ("beside-moved", "moved"), ("moved", "beside-moved")] {
         assert!(answer.says(&format!("{} was not adopted, because {} has", file(copy), file(other))), "{answer:#?}");
     }
-    assert_eq!(delivered(&place), ["kept", "z"]);
+    assert_eq!(delivered(&project), ["kept", "z"]);
 
     for name in ["damaged", "beside-kept", "beside-moved"] {
-        std::fs::remove_file(place.path(&file(name))).unwrap();
+        std::fs::remove_file(project.path(&file(name))).unwrap();
     }
-    place.good(&ADOPT);
-    assert_eq!(delivered(&place), ["kept", "moved", "z"]);
+    project.good(&ADOPT);
+    assert_eq!(delivered(&project), ["kept", "moved", "z"]);
 }
 
 #[test]
 fn pause_says_that_later_files_of_a_pattern_are_not_paused() {
     const NOTE: &str = "files of tenants/*.db that are created later are not paused";
-    let place = tenants(&["a"]);
-    assert!(!place.litepost(&["pause", "shop.audit", "--database", &file("a")]).says(NOTE));
-    assert!(place.litepost(&["pause", "shop.audit"]).says(NOTE));
-    place.good(&["migrate", "--database", &file("later")]);
-    place.good(&["enqueue", "--database", &file("later"), "--topic", "t", "--id", "later", "--payload", "{}"]);
-    assert_eq!(delivered(&place), ["later"]);
+    let project = tenants(&["a"]);
+    assert!(!project.litepost(&["pause", "shop.audit", "--database", &file("a")]).says(NOTE));
+    assert!(project.litepost(&["pause", "shop.audit"]).says(NOTE));
+    project.good(&["migrate", "--database", &file("later")]);
+    project.good(&["enqueue", "--database", &file("later"), "--topic", "t", "--id", "later", "--payload", "{}"]);
+    assert_eq!(delivered(&project), ["later"]);
 }

@@ -3,61 +3,60 @@
 use std::process::Command;
 
 use jiff::Timestamp;
+use litepost_testkit::cli::{Answer, Project};
 use serde_json::{Value, json};
-
-use crate::support::{Answer, Place};
 
 const SINK: &str = "[app.shop.sink.log]\ntype = 'file'\nconnection.path = 'events.jsonl'";
 
-fn configure(place: &Place, app: &str, cron: &str) {
+fn configure(project: &Project, app: &str, cron: &str) {
     let report =
         "time_zone = 'Europe/Berlin'\ntopic = 'tasks'\ntype = 'Report'\npayload = { args = [7], day = 2038-01-02 }";
     let recurring = format!("[app.shop.recurring.report]\ncron = '{cron}'\n{report}");
-    place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{app}\n{SINK}\n{recurring}"));
+    project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{app}\n{SINK}\n{recurring}"));
 }
 
-fn shop(app: &str, cron: &str) -> Place {
-    let place = Place::new();
-    configure(&place, app, cron);
-    rusqlite::Connection::open(place.path("shop.db")).unwrap().execute_batch("PRAGMA journal_mode = WAL").unwrap();
-    place.good(&["migrate"]);
-    place
+fn shop(app: &str, cron: &str) -> Project {
+    let project = Project::new();
+    configure(&project, app, cron);
+    rusqlite::Connection::open(project.path("shop.db")).unwrap().execute_batch("PRAGMA journal_mode = WAL").unwrap();
+    project.good(&["migrate"]);
+    project
 }
 
-fn set_clock(place: &Place, time: &str) {
+fn set_clock(project: &Project, time: &str) {
     let wanted: Timestamp = format!("2038-{time}Z").parse().unwrap();
-    place.write("next", (wanted.as_millisecond() - litepost_store::clock::wall().0).to_string());
-    std::fs::rename(place.path("next"), place.path("clock")).unwrap();
+    project.write("next", (wanted.as_millisecond() - litepost_store::clock::wall().0).to_string());
+    std::fs::rename(project.path("next"), project.path("clock")).unwrap();
 }
 
-fn command(place: &Place, arguments: &[&str]) -> Command {
-    let mut command = place.command(arguments);
-    command.env("LITEPOST_CLOCK", place.path("clock"));
+fn command(project: &Project, arguments: &[&str]) -> Command {
+    let mut command = project.command(arguments);
+    command.env("LITEPOST_CLOCK", project.path("clock"));
     command
 }
 
-fn at(place: &Place, time: &str, arguments: &[&str]) -> Answer {
-    set_clock(place, time);
-    Answer::of(command(place, arguments).output().unwrap())
+fn at(project: &Project, time: &str, arguments: &[&str]) -> Answer {
+    set_clock(project, time);
+    Answer::of(command(project, arguments).output().unwrap())
 }
 
-fn drain(place: &Place, time: &str) -> Answer {
-    at(place, time, &["run", "--until-idle"])
+fn drain(project: &Project, time: &str) -> Answer {
+    at(project, time, &["run", "--until-idle"])
 }
 
-fn events(place: &Place) -> Vec<Value> {
-    let text = std::fs::read_to_string(place.path("events.jsonl")).unwrap_or_default();
+fn events(project: &Project) -> Vec<Value> {
+    let text = std::fs::read_to_string(project.path("events.jsonl")).unwrap_or_default();
     let events = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
     events.filter(|event| event["type"] == "Report").collect()
 }
 
-fn occurrences(place: &Place) -> Vec<String> {
-    events(place).iter().map(|event| event["headers"]["occurrence"].as_str().unwrap()[5..16].to_owned()).collect()
+fn occurrences(project: &Project) -> Vec<String> {
+    events(project).iter().map(|event| event["headers"]["occurrence"].as_str().unwrap()[5..16].to_owned()).collect()
 }
 
 #[test]
 fn each_run_enqueues_the_latest_occurrence_once_and_an_edit_enqueues_none() {
-    let (place, mut expected) = (shop("", "30 2 * * *"), Vec::new());
+    let (project, mut expected) = (shop("", "30 2 * * *"), Vec::new());
     for (cron, time, occurrence) in [
         ("30 2 * * *", "03-26T12:00", None),
         ("30 2 * * *", "03-27T01:40", Some("03-27T01:30")),
@@ -70,61 +69,61 @@ fn each_run_enqueues_the_latest_occurrence_once_and_an_edit_enqueues_none() {
         ("0 9 * * *", "11-02T12:00", None),
         ("0 9 * * *", "11-03T08:10", Some("11-03T08:00")),
     ] {
-        configure(&place, "", cron);
-        assert_eq!(drain(&place, time).code, 0);
+        configure(&project, "", cron);
+        assert_eq!(drain(&project, time).code, 0);
         expected.extend(occurrence);
-        assert_eq!(occurrences(&place), expected, "{cron} at {time}");
+        assert_eq!(occurrences(&project), expected, "{cron} at {time}");
     }
-    let event = &events(&place)[0];
+    let event = &events(&project)[0];
     assert_eq!(
         json!([event["topic"], event["key"], event["payload"], event["headers"]]),
         json!(["tasks", "report", { "args": [7], "day": "2038-01-02" }, { "occurrence": "2038-03-27T01:30:00Z" }])
     );
-    assert!(at(&place, "11-03T09:00", &["status"]).says("2038-11-04T08:00:00Z\n"));
-    assert!(at(&place, "11-06T09:00", &["status"]).says("2038-11-06T08:00:00Z (due)"));
+    assert!(at(&project, "11-03T09:00", &["status"]).says("2038-11-04T08:00:00Z\n"));
+    assert!(at(&project, "11-06T09:00", &["status"]).says("2038-11-06T08:00:00Z (due)"));
     for (time, is_warned) in [("11-02T09:00", false), ("11-02T07:00", true)] {
-        assert_eq!(drain(&place, time).says("a new name starts afresh"), is_warned);
-        assert_eq!(at(&place, time, &["status", "--json"]).says("a new name starts afresh"), is_warned);
+        assert_eq!(drain(&project, time).says("a new name starts afresh"), is_warned);
+        assert_eq!(at(&project, time, &["status", "--json"]).says("a new name starts afresh"), is_warned);
     }
 }
 
 #[test]
 fn a_copy_enqueues_nothing_until_it_is_adopted_and_then_repeats_the_id() {
-    let (place, copy) = (shop("", "0 9 * * *"), Place::new());
-    drain(&place, "01-01T00:00");
-    place.good(&["backup", "--database", "shop.db", copy.path("shop.db").to_str().unwrap()]);
+    let (project, copy) = (shop("", "0 9 * * *"), Project::new());
+    drain(&project, "01-01T00:00");
+    project.good(&["backup", "--database", "shop.db", copy.path("shop.db").to_str().unwrap()]);
     configure(&copy, "", "0 9 * * *");
-    drain(&place, "01-01T12:00");
+    drain(&project, "01-01T12:00");
     assert_ne!(drain(&copy, "01-01T12:00").code, 0);
     assert!(crate::support::column(&copy.path("shop.db"), "SELECT seq FROM litepost_outbox").is_empty());
     copy.good(&["adopt"]);
     drain(&copy, "01-01T13:00");
-    assert_eq!(events(&copy)[0]["id"], events(&place)[0]["id"]);
+    assert_eq!(events(&copy)[0]["id"], events(&project)[0]["id"]);
 }
 
 #[test]
 fn a_full_outbox_delays_the_occurrence_and_fails_the_run() {
-    let place = shop("max_pending = 1", "0 9 * * *");
-    drain(&place, "01-01T00:00");
-    place.good(&["pause", "shop.log"]);
-    place.good(&["enqueue", "--database", "shop.db", "--topic", "other", "--payload", "{}"]);
-    let answer = drain(&place, "01-01T12:00");
+    let project = shop("max_pending = 1", "0 9 * * *");
+    drain(&project, "01-01T00:00");
+    project.good(&["pause", "shop.log"]);
+    project.good(&["enqueue", "--database", "shop.db", "--topic", "other", "--payload", "{}"]);
+    let answer = drain(&project, "01-01T12:00");
     assert!(answer.code == 1 && answer.says("the outbox is full"), "{answer:?}");
-    place.good(&["resume", "shop.log"]);
-    assert_eq!((drain(&place, "01-01T13:00").code, occurrences(&place)), (0, vec!["01-01T08:00".to_owned()]));
+    project.good(&["resume", "shop.log"]);
+    assert_eq!((drain(&project, "01-01T13:00").code, occurrences(&project)), (0, vec!["01-01T08:00".to_owned()]));
 }
 
 #[test]
 fn the_drain_of_a_supervisor_enqueues_nothing() {
-    let place = shop("", "0 9 * * *");
-    drain(&place, "01-01T00:00");
-    let answer = at(&place, "01-01T12:00", &["run", "--supervised", "--until-idle", "--timeout", "60s"]);
-    assert_eq!((answer.code, events(&place)), (0, vec![]), "{answer:?}");
+    let project = shop("", "0 9 * * *");
+    drain(&project, "01-01T00:00");
+    let answer = at(&project, "01-01T12:00", &["run", "--supervised", "--until-idle", "--timeout", "60s"]);
+    assert_eq!((answer.code, events(&project)), (0, vec![]), "{answer:?}");
 }
 
 #[test]
 fn mistakes_are_refused() {
-    let (place, good) = (Place::new(), "cron = '@daily'\ntopic = 't'");
+    let (project, good) = (Project::new(), "cron = '@daily'\ntopic = 't'");
     for (outbox, keys, error) in [
         ("db_dir = 'data'", good, "cannot be used with db_dir"),
         ("database = '*.db'", good, "cannot be used with a pattern"),
@@ -137,20 +136,23 @@ fn mistakes_are_refused() {
         ("database = 'a.db'", &format!("{good}\ntime_zone = 'Berlin'"), "is not a time zone"),
         ("database = 'a.db'", &format!("{good}\npayload = {{ n = nan }}"), "that JSON can hold"),
     ] {
-        place.write("litepost.toml", format!("[app.shop]\n{outbox}\n{SINK}\n[app.shop.recurring.r]\n{keys}"));
-        let said = place.bad(1, &["check"]);
+        project.write("litepost.toml", format!("[app.shop]\n{outbox}\n{SINK}\n[app.shop.recurring.r]\n{keys}"));
+        let said = project.bad(1, &["check"]);
         assert!(said.contains(error), "{said}");
     }
-    place.write(
+    project.write(
         "litepost.toml",
         format!("[app.shop]\ndatabase = 'a.db'\n{SINK}\ntopics = ['u']\n[app.shop.recurring.r]\n{good}"),
     );
-    assert!(place.litepost(&["check"]).says("no destination takes the topic of app.shop.recurring.r"));
+    assert!(project.litepost(&["check"]).says("no destination takes the topic of app.shop.recurring.r"));
 }
 
 /// Appends lines to the configuration, which ends with the recurring event's table.
-fn append(place: &Place, lines: &str) {
-    place.write("litepost.toml", format!("{}\n{lines}", std::fs::read_to_string(place.path("litepost.toml")).unwrap()));
+fn append(project: &Project, lines: &str) {
+    project.write(
+        "litepost.toml",
+        format!("{}\n{lines}", std::fs::read_to_string(project.path("litepost.toml")).unwrap()),
+    );
 }
 
 #[test]
@@ -161,16 +163,16 @@ fn wait_for_makes_up_for_an_outage_of_its_destination_with_one_occurrence() {
         (&["shop.log", "--key", "report"], &["01-01T08:00", "01-04T09:00"]),
         (&["shop.other"], &["01-01T08:00", "01-03T09:00", "01-04T09:00"]),
     ] {
-        let place = shop("", "0 9 * * *");
-        append(&place, WAIT);
-        drain(&place, "01-01T00:00");
-        place.good(&[&["pause"], pause].concat());
-        drain(&place, "01-01T12:00");
-        configure(&place, "", "0 10 * * *");
-        append(&place, WAIT);
-        drain(&place, "01-02T12:00");
-        drain(&place, "01-03T12:00");
-        let status = at(&place, "01-03T13:00", &["status"]);
+        let project = shop("", "0 9 * * *");
+        append(&project, WAIT);
+        drain(&project, "01-01T00:00");
+        project.good(&[&["pause"], pause].concat());
+        drain(&project, "01-01T12:00");
+        configure(&project, "", "0 10 * * *");
+        append(&project, WAIT);
+        drain(&project, "01-02T12:00");
+        drain(&project, "01-03T12:00");
+        let status = at(&project, "01-03T13:00", &["status"]);
         let last = expected[expected.len() - 2];
         assert!(status.says(&format!("shop.report: the last occurrence was 2038-{last}")), "{status:?}");
         assert_eq!(
@@ -178,41 +180,41 @@ fn wait_for_makes_up_for_an_outage_of_its_destination_with_one_occurrence() {
             pause[0] == "shop.log",
             "{status:?}"
         );
-        place.good(&[&["resume"], pause].concat());
-        assert_eq!(drain(&place, "01-04T12:00").code, 0);
-        assert_eq!(occurrences(&place), expected, "{pause:?}");
+        project.good(&[&["resume"], pause].concat());
+        assert_eq!(drain(&project, "01-04T12:00").code, 0);
+        assert_eq!(occurrences(&project), expected, "{pause:?}");
     }
 }
 
 #[test]
 fn wait_for_names_a_destination_that_takes_the_topic() {
     for (name, error) in [("nobody", "no such destination"), ("other", "does not take the topic")] {
-        let place = shop("", "@daily");
-        append(&place, &format!("wait_for = '{name}'\n[app.shop.sink.other]\ntype = 'stdout'\ntopics = ['other']"));
-        let said = place.bad(1, &["check"]);
+        let project = shop("", "@daily");
+        append(&project, &format!("wait_for = '{name}'\n[app.shop.sink.other]\ntype = 'stdout'\ntopics = ['other']"));
+        let said = project.bad(1, &["check"]);
         assert!(said.contains(error) && said.contains("write \"log\""), "{said}");
     }
 }
 
 #[test]
 fn a_disabled_schedule_writes_nothing_and_catches_up_once() {
-    let place = shop("", "0 9 * * *");
-    drain(&place, "01-01T00:00");
-    configure(&place, "", "0 10 * * *");
-    append(&place, "enabled = '${RUN_SCHEDULES:-true}'");
-    place.write(".env", "RUN_SCHEDULES=false");
-    assert_eq!((drain(&place, "01-03T12:00").code, events(&place)), (0, vec![]));
-    assert!(place.good(&["status"]).contains("disabled"));
-    configure(&place, "", "0 9 * * *");
-    drain(&place, "01-03T13:00");
-    assert_eq!(occurrences(&place), ["01-03T08:00"]);
+    let project = shop("", "0 9 * * *");
+    drain(&project, "01-01T00:00");
+    configure(&project, "", "0 10 * * *");
+    append(&project, "enabled = '${RUN_SCHEDULES:-true}'");
+    project.write(".env", "RUN_SCHEDULES=false");
+    assert_eq!((drain(&project, "01-03T12:00").code, events(&project)), (0, vec![]));
+    assert!(project.good(&["status"]).contains("disabled"));
+    configure(&project, "", "0 9 * * *");
+    drain(&project, "01-03T13:00");
+    assert_eq!(occurrences(&project), ["01-03T08:00"]);
 }
 
 #[test]
 fn an_independent_copy_skips_the_originals_due_occurrence() {
-    let (place, copy) = (shop("", "0 9 * * *"), Place::new());
-    drain(&place, "01-01T00:00");
-    place.good(&["backup", "--database", "shop.db", copy.path("shop.db").to_str().unwrap()]);
+    let (project, copy) = (shop("", "0 9 * * *"), Project::new());
+    drain(&project, "01-01T00:00");
+    project.good(&["backup", "--database", "shop.db", copy.path("shop.db").to_str().unwrap()]);
     configure(&copy, "on_copy = 'new'", "0 9 * * *");
     drain(&copy, "01-05T12:00");
     drain(&copy, "01-06T12:00");
@@ -221,7 +223,7 @@ fn an_independent_copy_skips_the_originals_due_occurrence() {
 
 #[test]
 fn a_pasted_expression_gets_advice() {
-    let place = shop("", "@daily");
+    let project = shop("", "@daily");
     for (cron, code, advice) in [
         ("0 6 */2 * MON", 0, Some("+MON")),
         ("0 0 6 1-7 * */7", 0, Some("1-31/2")),
@@ -233,8 +235,8 @@ fn a_pasted_expression_gets_advice() {
         ("0 9 * *", 1, Some("five fields")),
         ("CRON_TZ=Europe/Berlin 0 9 * * *", 1, Some("set `time_zone`")),
     ] {
-        configure(&place, "", cron);
-        let answer = place.litepost(&["check", "--strict"]);
+        configure(&project, "", cron);
+        let answer = project.litepost(&["check", "--strict"]);
         assert!(
             answer.code == code && advice.map_or(!answer.says("warning"), |text| answer.says(text)),
             "{cron}: {answer:?}"
@@ -251,14 +253,14 @@ mod system {
 
     #[test]
     fn a_waiting_schedule_is_logged_once_and_its_gauge_is_in_the_past() {
-        let place = shop("", "0 9 * * *");
-        append(&place, "wait_for = 'log'");
-        drain(&place, "01-01T00:00");
-        place.good(&["pause", "shop.log"]);
-        drain(&place, "01-01T12:00");
-        set_clock(&place, "01-03T12:00");
-        let relay = Daemon::spawn(&place, command(&place, &["run", "--admin", "127.0.0.1:0"]), None);
-        let logged = |text| crate::daemon::log_of(&place).matches(text).count();
+        let project = shop("", "0 9 * * *");
+        append(&project, "wait_for = 'log'");
+        drain(&project, "01-01T00:00");
+        project.good(&["pause", "shop.log"]);
+        drain(&project, "01-01T12:00");
+        set_clock(&project, "01-03T12:00");
+        let relay = Daemon::spawn(&project, command(&project, &["run", "--admin", "127.0.0.1:0"]), None);
+        let logged = |text| crate::daemon::log_of(&project).matches(text).count();
         let gauge = || {
             let name = "litepost_recurring_next_timestamp_seconds{recurring=\"shop.report\"} ";
             let seconds =
@@ -267,26 +269,26 @@ mod system {
         };
         until("the schedule waits", || logged("waits for its last occurrence") > 0);
         assert_eq!(gauge().unwrap(), "2038-01-03T08:00:00Z");
-        place.good(&["resume", "shop.log"]);
+        project.good(&["resume", "shop.log"]);
         until("it continues", || {
-            occurrences(&place) == ["01-01T08:00", "01-03T08:00"] && logged("enqueued a recurring") == 1
+            occurrences(&project) == ["01-01T08:00", "01-03T08:00"] && logged("enqueued a recurring") == 1
         });
         assert_eq!((gauge().unwrap().as_str(), logged("waits for its last occurrence")), ("2038-01-04T08:00:00Z", 1));
-        place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{SINK}"));
-        place.good(&["reload"]);
+        project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{SINK}"));
+        project.good(&["reload"]);
         assert_eq!(gauge(), None);
     }
 
     #[test]
     fn run_now_is_refused_by_a_full_outbox_and_by_a_copy() {
-        let (place, copy) = (shop("max_pending = 1", "0 0 29 2 *"), Place::new());
-        place.good(&["run", "--until-idle"]);
-        place.good(&["backup", "--database", "shop.db", copy.path("shop.db").to_str().unwrap()]);
+        let (project, copy) = (shop("max_pending = 1", "0 0 29 2 *"), Project::new());
+        project.good(&["run", "--until-idle"]);
+        project.good(&["backup", "--database", "shop.db", copy.path("shop.db").to_str().unwrap()]);
         configure(&copy, "", "0 0 29 2 *");
-        place.good(&["pause", "shop.log"]);
-        place.good(&["enqueue", "--topic", "other", "--payload", "{}"]);
-        for (place, error) in [(&place, "the outbox is full"), (&copy, "the outbox is a copy")] {
-            let relay = Daemon::start(place, &["--admin", "127.0.0.1:0"], &[], None);
+        project.good(&["pause", "shop.log"]);
+        project.good(&["enqueue", "--topic", "other", "--payload", "{}"]);
+        for (project, error) in [(&project, "the outbox is full"), (&copy, "the outbox is a copy")] {
+            let relay = Daemon::start(project, &["--admin", "127.0.0.1:0"], &[], None);
             for body in [r#"{"name": "report"}"#, r#"{"name": "shop.report", "dry_run": true}"#] {
                 let url = format!("http://{}/api/recurring/run", relay.address);
                 let answer = Answer::of(
@@ -294,24 +296,24 @@ mod system {
                 );
                 assert!(answer.says(error), "{answer:?}");
             }
-            assert!(!place.good(&["audit"]).contains("run recurring"));
+            assert!(!project.good(&["audit"]).contains("run recurring"));
         }
     }
 
     #[test]
     fn a_reload_adds_a_name_and_its_occurrence_ends_sleep() {
-        let place = shop("sleep = '1h'", "0 9 * * *");
-        place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\nsleep = '1h'\n{SINK}"));
-        set_clock(&place, "01-01T00:00");
-        let _relay = Daemon::spawn(&place, command(&place, &["run", "--admin", "127.0.0.1:0"]), None);
-        let count = |sql| column(&place.path("shop.db"), sql)[0];
-        configure(&place, "sleep = '1h'", "0 9 * * *");
-        assert!(!place.good(&["reload"]).contains("restarted"));
+        let project = shop("sleep = '1h'", "0 9 * * *");
+        project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\nsleep = '1h'\n{SINK}"));
+        set_clock(&project, "01-01T00:00");
+        let _relay = Daemon::spawn(&project, command(&project, &["run", "--admin", "127.0.0.1:0"]), None);
+        let count = |sql| column(&project.path("shop.db"), sql)[0];
+        configure(&project, "sleep = '1h'", "0 9 * * *");
+        assert!(!project.good(&["reload"]).contains("restarted"));
         until("the name is stored", || {
             count("SELECT count(*) FROM litepost_meta WHERE name = 'recurring:report'") == 1
         });
         until("the relay sleeps", || count("SELECT count(*) FROM litepost_cursor WHERE owner IS NULL") == 1);
-        set_clock(&place, "01-01T08:00");
-        until("the occurrence is delivered", || occurrences(&place) == ["01-01T08:00"]);
+        set_clock(&project, "01-01T08:00");
+        until("the occurrence is delivered", || occurrences(&project) == ["01-01T08:00"]);
     }
 }

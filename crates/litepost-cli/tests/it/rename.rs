@@ -1,13 +1,14 @@
 //! `litepost rename`, from the relay's hint to the audit trail.
 
+use litepost_testkit::cli::Project;
 use rusqlite::Connection;
 
-use crate::support::{Place, column};
+use crate::support::column;
 
 const CONFIG: &str = "my shop.toml";
 
-fn configure(place: &Place, app: &str, name: &str) {
-    place.write(
+fn configure(project: &Project, app: &str, name: &str) {
+    project.write(
         CONFIG,
         format!(
             "[app.{app}]\ndatabase = 'shop.db'\nretain = '7d'\n[app.{app}.db.{name}]\ntype = 'sqlite'\ntables = ['t']\n\
@@ -22,18 +23,18 @@ fn with_config<'a>(arguments: &[&'a str]) -> Vec<&'a str> {
 
 #[test]
 fn reload_finds_the_relay_that_lost_its_lanes_to_a_rename() {
-    let place = crate::recovery::shop("");
-    crate::recovery::write(&place, &[("k", 1)]);
-    let _relay = crate::daemon::Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
-    let delivered = || column(&place.path("shop.db"), "SELECT coalesce(sum(delivered), 0) FROM litepost_cursor")[0];
+    let project = crate::recovery::shop("");
+    crate::recovery::write(&project, &[("k", 1)]);
+    let _relay = crate::daemon::Daemon::start(&project, &["--admin", "127.0.0.1:0"], &[], None);
+    let delivered = || column(&project.path("shop.db"), "SELECT coalesce(sum(delivered), 0) FROM litepost_cursor")[0];
     litepost_testkit::until("the first is delivered", || delivered() == 1);
-    let text = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
-    place.write("litepost.toml", text.replace("db.copy]", "db.renamed]"));
-    place.good(&["rename", "shop.copy", "shop.renamed"]);
-    assert!(place.good(&["reload"]).contains("started: shop.renamed"));
-    crate::recovery::write(&place, &[("k", 2)]);
+    let text = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
+    project.write("litepost.toml", text.replace("db.copy]", "db.renamed]"));
+    project.good(&["rename", "shop.copy", "shop.renamed"]);
+    assert!(project.good(&["reload"]).contains("started: shop.renamed"));
+    crate::recovery::write(&project, &[("k", 2)]);
     litepost_testkit::until("the second is delivered", || delivered() == 2);
-    assert_eq!(crate::recovery::applied(&place), "1 2");
+    assert_eq!(crate::recovery::applied(&project), "1 2");
 }
 
 mod system {
@@ -41,30 +42,30 @@ mod system {
 
     #[test]
     fn the_printed_command_moves_everything_and_can_be_repeated() {
-        let place = Place::new();
-        let good = |arguments: &[&str]| place.good(&with_config(arguments));
-        let bad = |arguments: &[&str]| place.bad(1, &with_config(arguments));
-        let target = Connection::open(place.path("wh.db")).unwrap();
+        let project = Project::new();
+        let good = |arguments: &[&str]| project.good(&with_config(arguments));
+        let bad = |arguments: &[&str]| project.bad(1, &with_config(arguments));
+        let target = Connection::open(project.path("wh.db")).unwrap();
         target.execute_batch("CREATE TABLE t (n CHECK (n < 50)); INSERT INTO t VALUES (0)").unwrap();
-        let balance = || column(&place.path("wh.db"), "SELECT n FROM t")[0];
-        configure(&place, "shop", "wh");
-        place.good(&["migrate", "--database", "shop.db"]);
-        let outbox = Connection::open(place.path("shop.db")).unwrap();
+        let balance = || column(&project.path("wh.db"), "SELECT n FROM t")[0];
+        configure(&project, "shop", "wh");
+        project.good(&["migrate", "--database", "shop.db"]);
+        let outbox = Connection::open(project.path("shop.db")).unwrap();
         for amount in [1, 100, 1_000] {
             let sql = "INSERT INTO litepost_outbox (topic, type, payload) VALUES ('t', 'sql', ?1)";
             outbox.execute(sql, [format!(r#"{{"sql": "UPDATE t SET n = n + {amount}"}}"#)]).unwrap();
         }
-        place.litepost(&with_config(&["run", "--until-idle"]));
+        project.litepost(&with_config(&["run", "--until-idle"]));
         // A replay is pending under the old name, and one dead letter is open.
         good(&["dead", "replay", "1"]);
         target.execute_batch("DROP TABLE t; CREATE TABLE t (n); INSERT INTO t VALUES (1)").unwrap();
         assert!(bad(&["rename", "shop.wh", "shop.warehouse"]).contains("has no destination shop.warehouse"));
 
-        configure(&place, "shop", "warehouse");
-        let stopped = place.litepost(&with_config(&["run", "--until-idle"]));
+        configure(&project, "shop", "warehouse");
+        let stopped = project.litepost(&with_config(&["run", "--until-idle"]));
         let said = format!("{}{}", stopped.stdout, stopped.stderr);
         let hint = said.split('`').find(|part| part.starts_with("litepost rename")).expect(&said);
-        let checked = place.litepost(&with_config(&["check", "--connect"]));
+        let checked = project.litepost(&with_config(&["check", "--connect"]));
         assert!(checked.code == 1 && checked.stdout.contains(hint), "{checked:#?}");
         assert!(good(&["rename", "shop.wh", "shop.warehouse", "--dry-run"]).starts_with("would rename"));
         assert!(bad(&["rename", "shop.typo", "shop.warehouse"]).contains("knows shop.typo"));
@@ -75,7 +76,7 @@ mod system {
             assert!(output.stdout.starts_with(expected.as_bytes()), "{output:?}");
         }
 
-        configure(&place, "store", "warehouse");
+        configure(&project, "store", "warehouse");
         good(&["rename", "shop", "store"]);
         good(&["run", "--until-idle"]);
         assert_eq!(balance(), 101, "the replay has followed both renames");
@@ -84,6 +85,9 @@ mod system {
         assert_eq!(balance(), 1_101);
         good(&["verify", "--remote"]);
         assert!(!good(&["status"]).contains("shop.w"));
-        assert_eq!(column(&place.path("shop.db"), "SELECT count(*) FROM litepost_audit WHERE action = 'rename'"), [2]);
+        assert_eq!(
+            column(&project.path("shop.db"), "SELECT count(*) FROM litepost_audit WHERE action = 'rename'"),
+            [2]
+        );
     }
 }

@@ -1,63 +1,64 @@
 //! `litepost migrate` repairs what schema tools do to litepost's tables, and `litepost schema` prints their migrations.
 
+use litepost_testkit::cli::Project;
 use rusqlite::Connection;
 use serde_json::Value;
 
-use crate::support::{Place, column};
+use crate::support::column;
 
 const CONFIG: &str = "[app.shop]\ndatabase = 'shop.db'\nmax_pending = 1000\n\
     [app.shop.db.copy]\ntype = 'sqlite'\ntables = ['t']\nmax_attempts = 1\nconnection = { path = 'copy.db' }\n";
 
-fn outbox(place: &Place) -> Connection {
-    Connection::open(place.path("shop.db")).unwrap()
+fn outbox(project: &Project) -> Connection {
+    Connection::open(project.path("shop.db")).unwrap()
 }
 
 /// An event that inserts `n` at the destination, which rejects 0.
-fn enqueue(place: &Place, topic: &str, n: i64, deliver_after: Option<i64>) {
+fn enqueue(project: &Project, topic: &str, n: i64, deliver_after: Option<i64>) {
     let sql = "INSERT INTO litepost_outbox (topic, key, type, payload, version, deliver_after) \
                VALUES (?1, ?2, 'sql', json_object('sql', 'INSERT INTO t VALUES (' || ?2 || ')'), 1, ?3)";
-    outbox(place).execute(sql, (topic, n, deliver_after)).unwrap();
+    outbox(project).execute(sql, (topic, n, deliver_after)).unwrap();
 }
 
-fn deliver(place: &Place) {
+fn deliver(project: &Project) {
     // A dead letter makes the status 1.
-    place.litepost(&["run", "--until-idle"]);
+    project.litepost(&["run", "--until-idle"]);
 }
 
 /// Delivered events 1 to 3, a dead letter, a scheduled event 50, an unrouted event 60, and the pending event 4.
-fn used(format_1: bool, config: &str) -> Place {
-    let place = Place::new();
-    place.write("litepost.toml", config);
-    Connection::open(place.path("copy.db")).unwrap().execute_batch("CREATE TABLE t (n CHECK (n > 0))").unwrap();
+fn used(format_1: bool, config: &str) -> Project {
+    let project = Project::new();
+    project.write("litepost.toml", config);
+    Connection::open(project.path("copy.db")).unwrap().execute_batch("CREATE TABLE t (n CHECK (n > 0))").unwrap();
     if format_1 {
-        outbox(&place).execute_batch(&format!("PRAGMA journal_mode = WAL; {}", litepost_testkit::FORMAT_1)).unwrap();
+        outbox(&project).execute_batch(&format!("PRAGMA journal_mode = WAL; {}", litepost_testkit::FORMAT_1)).unwrap();
     } else {
-        place.good(&["migrate"]);
+        project.good(&["migrate"]);
     }
-    deliver(&place);
-    enqueue(&place, "t", 1, None);
-    enqueue(&place, "t", 50, Some(i64::MAX / 2));
-    enqueue(&place, "other", 60, None);
+    deliver(&project);
+    enqueue(&project, "t", 1, None);
+    enqueue(&project, "t", 50, Some(i64::MAX / 2));
+    enqueue(&project, "other", 60, None);
     for n in [0, 2, 3] {
-        enqueue(&place, "t", n, None);
+        enqueue(&project, "t", n, None);
     }
-    deliver(&place);
-    place.good(&["prune"]);
-    enqueue(&place, "t", 4, None);
-    place
+    deliver(&project);
+    project.good(&["prune"]);
+    enqueue(&project, "t", 4, None);
+    project
 }
 
-fn repair(place: &Place) -> Value {
-    serde_json::from_str::<Value>(&place.good(&["migrate", "--json"])).unwrap()["databases"][0]["repair"].clone()
+fn repair(project: &Project) -> Value {
+    serde_json::from_str::<Value>(&project.good(&["migrate", "--json"])).unwrap()["databases"][0]["repair"].clone()
 }
 
-fn applied(place: &Place) -> Vec<i64> {
-    column(&place.path("copy.db"), "SELECT n FROM t ORDER BY n")
+fn applied(project: &Project) -> Vec<i64> {
+    column(&project.path("copy.db"), "SELECT n FROM t ORDER BY n")
 }
 
 /// Drops or empties each object with a probability of one in `odds`. Returns the objects' names.
-fn damage(place: &Place, seed: u64, odds: u64) -> Vec<String> {
-    let connection = outbox(place);
+fn damage(project: &Project, seed: u64, odds: u64) -> Vec<String> {
+    let connection = outbox(project);
     let objects: Vec<(String, String)> = connection
         .prepare("SELECT type, name FROM sqlite_schema WHERE name GLOB 'litepost_*' ORDER BY type DESC, name")
         .unwrap()
@@ -91,28 +92,28 @@ mod extended {
 
 fn repair_random_damage(seeds: std::ops::Range<u64>) {
     for seed in seeds {
-        let place = used(seed % 4 == 3, CONFIG);
-        let damaged = damage(&place, seed, [2, 4, 8][usize::try_from(seed % 3).unwrap()]);
+        let project = used(seed % 4 == 3, CONFIG);
+        let damaged = damage(&project, seed, [2, 4, 8][usize::try_from(seed % 3).unwrap()]);
         let lost = |table: &str| damaged.iter().any(|name| name == table);
-        let report = repair(&place);
+        let report = repair(&project);
         let context = format!("seed {seed}: {damaged:?}: {report:#}");
         let verify = || {
-            let answer = place.litepost(&["verify"]);
+            let answer = project.litepost(&["verify"]);
             assert!(answer.stdout.contains("good"), "{context}\n{answer:#?}");
         };
         verify();
-        assert_eq!(repair(&place), Value::Null, "{context}");
+        assert_eq!(repair(&project), Value::Null, "{context}");
         for n in 100..110 {
-            enqueue(&place, "t", n, None);
+            enqueue(&project, "t", n, None);
         }
         // The ledger has passed the dead letter, which the log offers again if the outbox has lost its progress.
-        if place.litepost(&["run", "--until-idle"]).says("run `litepost adopt`") {
+        if project.litepost(&["run", "--until-idle"]).says("run `litepost adopt`") {
             assert!(lost("litepost_blocked") || lost("litepost_cursor"), "{context}");
-            place.good(&["adopt"]);
-            deliver(&place);
+            project.good(&["adopt"]);
+            deliver(&project);
         }
         verify();
-        let mut applied = applied(&place);
+        let mut applied = applied(&project);
         let count = applied.len();
         applied.dedup();
         assert!(count == applied.len() || context.contains("applied twice"), "{context}");
@@ -121,68 +122,68 @@ fn repair_random_damage(seeds: std::ops::Range<u64>) {
         if !lost("litepost_outbox") && !lost("litepost_aside") {
             let stored = "SELECT DISTINCT CAST(key AS INTEGER) AS n FROM (SELECT key FROM litepost_outbox \
                           UNION SELECT key FROM litepost_aside UNION SELECT key FROM litepost_dead) WHERE n = 50";
-            assert_eq!(column(&place.path("shop.db"), stored), [50], "{context}");
+            assert_eq!(column(&project.path("shop.db"), stored), [50], "{context}");
         }
     }
 }
 
 #[test]
 fn a_log_that_was_recreated_and_refilled_is_delivered_from_its_first_event() {
-    let place = used(false, &CONFIG.replace("max_pending", "retain = 'never'\nmax_pending"));
-    let connection = outbox(&place);
+    let project = used(false, &CONFIG.replace("max_pending", "retain = 'never'\nmax_pending"));
+    let connection = outbox(&project);
     let table: String =
         connection.query_row("SELECT sql FROM sqlite_schema WHERE name = 'litepost_outbox'", [], |r| r.get(0)).unwrap();
     connection.execute_batch(&format!("DROP TABLE litepost_outbox; {table}")).unwrap();
-    (100..110).for_each(|n| enqueue(&place, "t", n, None));
-    assert!(place.bad(2, &["run", "--until-idle"]).contains("litepost migrate"));
-    let report = place.good(&["migrate"]);
+    (100..110).for_each(|n| enqueue(&project, "t", n, None));
+    assert!(project.bad(2, &["run", "--until-idle"]).contains("litepost migrate"));
+    let report = project.good(&["migrate"]);
     assert!(report.contains("shop.db: repaired") && report.contains("  lost: the log"), "{report}");
-    deliver(&place);
-    assert_eq!(applied(&place), (1..=3).chain(100..110).collect::<Vec<_>>());
+    deliver(&project);
+    assert_eq!(applied(&project), (1..=3).chain(100..110).collect::<Vec<_>>());
 }
 
 #[test]
 fn the_relay_stops_for_a_log_that_was_emptied_and_refilled() {
-    let place = used(false, CONFIG);
-    let connection = outbox(&place);
+    let project = used(false, CONFIG);
+    let connection = outbox(&project);
     connection.set_db_config(rusqlite::config::DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, false).unwrap();
     connection.execute("DELETE FROM litepost_outbox", []).unwrap();
-    (100..110).for_each(|n| enqueue(&place, "t", n, None));
+    (100..110).for_each(|n| enqueue(&project, "t", n, None));
     for command in [&["run", "--until-idle"][..], &["prune"]] {
-        let ended = place.litepost(command);
+        let ended = project.litepost(command);
         assert!(ended.code != 0 && ended.says("litepost migrate"), "{ended:?}");
     }
-    assert!(place.good(&["migrate"]).contains("  lost: the log"));
-    deliver(&place);
-    assert_eq!(applied(&place), (1..=3).chain(100..110).collect::<Vec<_>>());
+    assert!(project.good(&["migrate"]).contains("  lost: the log"));
+    deliver(&project);
+    assert_eq!(applied(&project), (1..=3).chain(100..110).collect::<Vec<_>>());
 }
 
 #[test]
 fn set_aside_events_survive_a_lost_log() {
-    let place = used(false, CONFIG);
-    outbox(&place).execute_batch("DROP TABLE litepost_outbox").unwrap();
-    repair(&place);
-    deliver(&place);
-    let path = place.path("shop.db");
+    let project = used(false, CONFIG);
+    outbox(&project).execute_batch("DROP TABLE litepost_outbox").unwrap();
+    repair(&project);
+    deliver(&project);
+    let path = project.path("shop.db");
     assert_eq!(column(&path, "SELECT waiting FROM litepost_blocked WHERE state = 'scheduled'"), [1]);
     assert_eq!(column(&path, "SELECT count(*) FROM litepost_unrouted"), [1]);
 }
 
 #[test]
 fn a_lost_cursor_does_not_skip_pending_events_of_a_destination_that_started_now() {
-    let place = used(false, &CONFIG.replace("max_attempts", "start = 'now'\nmax_attempts"));
-    outbox(&place).execute_batch("DELETE FROM litepost_cursor").unwrap();
-    assert_eq!(repair(&place)["lost"][0]["table"], "litepost_cursor");
-    deliver(&place);
-    assert_eq!(applied(&place), [1, 2, 3, 4]);
+    let project = used(false, &CONFIG.replace("max_attempts", "start = 'now'\nmax_attempts"));
+    outbox(&project).execute_batch("DELETE FROM litepost_cursor").unwrap();
+    assert_eq!(repair(&project)["lost"][0]["table"], "litepost_cursor");
+    deliver(&project);
+    assert_eq!(applied(&project), [1, 2, 3, 4]);
 }
 
 #[test]
 fn the_sql_formats_run_inside_a_transaction() {
     for format in ["sql", "json", "drizzle", "prisma", "goose"] {
-        let place = Place::new();
-        let file = place.good(&["schema", "--format", format]);
-        let mut connection = outbox(&place);
+        let project = Project::new();
+        let file = project.good(&["schema", "--format", format]);
+        let mut connection = outbox(&project);
         let tx = connection.transaction().unwrap();
         let statements: Vec<String> = match format {
             "json" => serde_json::from_str(&file).unwrap(),
@@ -196,35 +197,35 @@ fn the_sql_formats_run_inside_a_transaction() {
             tx.execute(&statement, []).unwrap();
         }
         tx.commit().unwrap();
-        assert!(place.good(&["migrate", "--database", "shop.db"]).contains("already up to date"), "{format}");
+        assert!(project.good(&["migrate", "--database", "shop.db"]).contains("already up to date"), "{format}");
     }
 }
 
 #[test]
 fn a_new_origin_applies_no_statement_twice() {
     for lost_progress in ["DELETE FROM litepost_cursor", "UPDATE litepost_cursor SET acked = 0, delivered = 0"] {
-        let place = Place::new();
-        place.write("litepost.toml", CONFIG.replace("max_pending = 1000", "retain = '1h'"));
-        Connection::open(place.path("copy.db")).unwrap().execute_batch("CREATE TABLE t (n)").unwrap();
-        place.good(&["migrate"]);
-        (1..=3).for_each(|n| enqueue(&place, "t", n, None));
-        deliver(&place);
-        enqueue(&place, "t", 4, None);
-        outbox(&place).execute_batch(&format!("DELETE FROM litepost_meta; {lost_progress}")).unwrap();
-        repair(&place);
-        deliver(&place);
-        assert_eq!(applied(&place), [1, 2, 3, 4], "{lost_progress}");
+        let project = Project::new();
+        project.write("litepost.toml", CONFIG.replace("max_pending = 1000", "retain = '1h'"));
+        Connection::open(project.path("copy.db")).unwrap().execute_batch("CREATE TABLE t (n)").unwrap();
+        project.good(&["migrate"]);
+        (1..=3).for_each(|n| enqueue(&project, "t", n, None));
+        deliver(&project);
+        enqueue(&project, "t", 4, None);
+        outbox(&project).execute_batch(&format!("DELETE FROM litepost_meta; {lost_progress}")).unwrap();
+        repair(&project);
+        deliver(&project);
+        assert_eq!(applied(&project), [1, 2, 3, 4], "{lost_progress}");
         let doubtful = "SELECT seq FROM litepost_dead WHERE error_code = 'may_be_applied' ORDER BY seq";
-        assert_eq!(column(&place.path("shop.db"), doubtful), [1, 2], "the ledger has the hash of 3");
+        assert_eq!(column(&project.path("shop.db"), doubtful), [1, 2], "the ledger has the hash of 3");
     }
 }
 
 #[test]
 fn an_event_that_a_repair_makes_a_dead_letter_is_delivered_only_by_its_replay() {
-    let place = Place::new();
-    place.write("litepost.toml", CONFIG.replace("max_attempts = 1", "retry = { first = '1h', cap = '1h' }"));
-    place.good(&["migrate"]);
-    let target = Connection::open(place.path("copy.db")).unwrap();
+    let project = Project::new();
+    project.write("litepost.toml", CONFIG.replace("max_attempts = 1", "retry = { first = '1h', cap = '1h' }"));
+    project.good(&["migrate"]);
+    let target = Connection::open(project.path("copy.db")).unwrap();
     target.execute_batch("CREATE TABLE t (n CHECK (n > 0))").unwrap();
     let zero = [
         "enqueue",
@@ -237,33 +238,33 @@ fn an_event_that_a_repair_makes_a_dead_letter_is_delivered_only_by_its_replay() 
         "--payload",
         r#"{"sql":"INSERT INTO t VALUES (0)"}"#,
     ];
-    place.good(&zero);
-    deliver(&place);
-    place.good(&zero);
+    project.good(&zero);
+    deliver(&project);
+    project.good(&zero);
     target.execute_batch("DROP TABLE t; CREATE TABLE t (n)").unwrap();
-    outbox(&place).execute_batch("DELETE FROM litepost_cursor").unwrap();
-    repair(&place);
-    deliver(&place);
-    place.good(&["dead", "replay", "--error-code", "state_lost"]);
-    deliver(&place);
-    assert_eq!(applied(&place), [0, 0]);
-    place.good(&["verify"]);
+    outbox(&project).execute_batch("DELETE FROM litepost_cursor").unwrap();
+    repair(&project);
+    deliver(&project);
+    project.good(&["dead", "replay", "--error-code", "state_lost"]);
+    deliver(&project);
+    assert_eq!(applied(&project), [0, 0]);
+    project.good(&["verify"]);
 }
 
 #[test]
 fn a_new_origin_applies_no_held_statement_twice() {
     use crate::recovery::{HOLD, applied, run, shop, write};
-    let place = shop(HOLD);
-    write(&place, &[("k", 1), ("k", 2), ("k", 3)]);
-    run(&place);
-    outbox(&place).execute_batch("DELETE FROM litepost_meta; DELETE FROM litepost_cursor").unwrap();
-    repair(&place);
+    let project = shop(HOLD);
+    write(&project, &[("k", 1), ("k", 2), ("k", 3)]);
+    run(&project);
+    outbox(&project).execute_batch("DELETE FROM litepost_meta; DELETE FROM litepost_cursor").unwrap();
+    repair(&project);
     for _ in 0..3 {
-        run(&place);
-        place.litepost(&["resume", "shop.copy", "--key", "k"]);
+        run(&project);
+        project.litepost(&["resume", "shop.copy", "--key", "k"]);
     }
-    assert_eq!(applied(&place), "1 2 3");
-    assert_eq!(column(&place.path("shop.db"), "SELECT seq FROM litepost_dead ORDER BY seq"), [1, 2]);
+    assert_eq!(applied(&project), "1 2 3");
+    assert_eq!(column(&project.path("shop.db"), "SELECT seq FROM litepost_dead ORDER BY seq"), [1, 2]);
 }
 
 mod system {
@@ -279,27 +280,27 @@ mod system {
     fn a_lost_lane_assignment_applies_no_statement_twice() {
         use crate::recovery::{applied, configure, run, shop, write};
         for changes in [&["lanes = 2"][..], &["ordering = 'strict'"], &["lanes = 2", "lanes = 3"]] {
-            let place = shop("");
-            write(&place, &[("a", 1)]);
-            run(&place);
-            write(&place, &[("a", 2), ("b", 3), ("c", 4)]);
-            crate::system::moved::crash(&place);
-            place.good(&["pause", "shop.copy"]);
-            configure(&place, changes[0]);
-            run(&place);
-            write(&place, &[("a", 5)]);
-            outbox(&place).execute_batch("DROP TABLE litepost_split").unwrap();
-            let report = repair(&place).to_string();
-            configure(&place, changes[changes.len() - 1]);
-            place.good(&["resume", "shop.copy"]);
-            run(&place);
-            assert_eq!(applied(&place), "1 2 3 4", "{changes:?}");
+            let project = shop("");
+            write(&project, &[("a", 1)]);
+            run(&project);
+            write(&project, &[("a", 2), ("b", 3), ("c", 4)]);
+            crate::system::moved::crash(&project);
+            project.good(&["pause", "shop.copy"]);
+            configure(&project, changes[0]);
+            run(&project);
+            write(&project, &[("a", 5)]);
+            outbox(&project).execute_batch("DROP TABLE litepost_split").unwrap();
+            let report = repair(&project).to_string();
+            configure(&project, changes[changes.len() - 1]);
+            project.good(&["resume", "shop.copy"]);
+            run(&project);
+            assert_eq!(applied(&project), "1 2 3 4", "{changes:?}");
             let doubtful = "SELECT seq FROM litepost_dead WHERE error_code = 'may_be_applied' ORDER BY seq";
-            assert_eq!(column(&place.path("shop.db"), doubtful), [2, 3], "the ledger has the hash of 4");
+            assert_eq!(column(&project.path("shop.db"), doubtful), [2, 3], "the ledger has the hash of 4");
             assert!(report.contains("become dead letters"), "{report}");
-            place.good(&["dead", "discard", "--destination", "shop.copy"]);
-            run(&place);
-            assert_eq!(applied(&place), "1 2 3 4 5", "{changes:?}");
+            project.good(&["dead", "discard", "--destination", "shop.copy"]);
+            run(&project);
+            assert_eq!(applied(&project), "1 2 3 4 5", "{changes:?}");
         }
     }
 }

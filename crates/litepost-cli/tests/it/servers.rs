@@ -1,6 +1,6 @@
 //! Jobs on several servers: their ordering, and a server whose handler cannot start.
 
-use crate::support::Place;
+use litepost_testkit::cli::Project;
 
 fn config(database: &str, settings: &str) -> String {
     format!(
@@ -10,17 +10,17 @@ fn config(database: &str, settings: &str) -> String {
 
 #[test]
 fn check_notes_that_keyless_events_of_a_keyed_sink_stay_in_one_lane() {
-    let place = Place::new();
-    rusqlite::Connection::open(place.path("shop.db")).unwrap().execute_batch("PRAGMA journal_mode = WAL").unwrap();
-    place.good(&["migrate", "--database", "shop.db"]);
+    let project = Project::new();
+    rusqlite::Connection::open(project.path("shop.db")).unwrap().execute_batch("PRAGMA journal_mode = WAL").unwrap();
+    project.good(&["migrate", "--database", "shop.db"]);
     for (settings, is_noted) in [
         ("ordering = 'keyed'\nlanes = 3", true),
         ("ordering = 'keyed'\npriority = ['alarms']", false),
         ("ordering = 'none'\nlanes = 3", false),
     ] {
-        place.write("litepost.toml", config("shop.db", settings));
+        project.write("litepost.toml", config("shop.db", settings));
         for arguments in [&["check", "--strict"][..], &["check", "--strict", "--json"]] {
-            let said = place.good(arguments);
+            let said = project.good(arguments);
             assert_eq!(said.contains("without a key stay in one lane per topic"), is_noted, "{said}");
         }
     }
@@ -42,11 +42,11 @@ mod system {
     const BROKEN: &str = "import a_missing_package";
 
     /// The outbox, and the files that the jobs write.
-    struct Shop(Place);
+    struct Shop(Project);
 
     impl Shop {
         fn new() -> Self {
-            let shop = Self(Place::new());
+            let shop = Self(Project::new());
             shop.connect().execute_batch("PRAGMA journal_mode = WAL").unwrap();
             shop.0.good(&["migrate", "--database", "shop.db"]);
             shop
@@ -72,8 +72,8 @@ mod system {
             ran
         }
 
-        fn install(&self, code: &str, settings: &str) -> Place {
-            let server = Place::new();
+        fn install(&self, code: &str, settings: &str) -> Project {
+            let server = Project::new();
             server.write("jobs.py", code);
             let client = litepost_testkit::release::path("clients/python/src");
             let (client, shared) = (client.display(), self.0.folder().display());
@@ -86,7 +86,7 @@ mod system {
         }
     }
 
-    fn start(server: &Place) -> Daemon {
+    fn start(server: &Project) -> Daemon {
         Daemon::start(server, &["--admin", "127.0.0.1:0"], &[], None)
     }
 

@@ -17,12 +17,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use litepost_testkit::cli::Project;
 use litepost_testkit::until;
 use rusqlite::Connection;
 use serde_json::Value;
 
 use crate::daemon::Daemon;
-use crate::support::Place;
 
 const TENANTS: usize = 20;
 
@@ -88,11 +88,11 @@ impl Hook {
 }
 
 /// Tenant files in WAL mode. Their application connects for each transaction.
-struct Tenants(Place);
+struct Tenants(Project);
 
 impl Tenants {
     fn new(settings: &str) -> Self {
-        let tenants = Self(Place::new());
+        let tenants = Self(Project::new());
         tenants.configure(settings);
         std::fs::create_dir(tenants.0.path("tenants")).unwrap();
         let template = Connection::open(tenants.0.path("template.db")).unwrap();

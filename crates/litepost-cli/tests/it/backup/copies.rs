@@ -1,5 +1,6 @@
 //! `on_copy`, and the clones of an image.
 
+use litepost_testkit::cli::Project;
 use litepost_testkit::until;
 use rusqlite::Connection;
 
@@ -7,126 +8,126 @@ use super::epochs::restore_in_place;
 use super::ledger::{back_up, uncertain};
 use crate::daemon::Daemon;
 use crate::recovery::{applied, run, shop, write};
-use crate::support::{Place, column};
+use crate::support::column;
 
-fn on_copy(place: &Place, word: &str) {
-    let config = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
-    place.write("litepost.toml", config.replace("retain", &format!("on_copy = '{word}'\nretain")));
+fn on_copy(project: &Project, word: &str) {
+    let config = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
+    project.write("litepost.toml", config.replace("retain", &format!("on_copy = '{word}'\nretain")));
 }
 
 /// Restores as another tool would, without an adoption. The old file stays, so that its inode is not used again.
-fn replace_file(place: &Place, number: i64) {
-    std::fs::rename(place.path("shop.db"), place.path(&format!("old{number}.db"))).unwrap();
+fn replace_file(project: &Project, number: i64) {
+    std::fs::rename(project.path("shop.db"), project.path(&format!("old{number}.db"))).unwrap();
     for suffix in ["-wal", "-shm"] {
-        let _ = std::fs::remove_file(place.path(&format!("shop.db{suffix}")));
+        let _ = std::fs::remove_file(project.path(&format!("shop.db{suffix}")));
     }
-    std::fs::copy(place.path("backup.db"), place.path("shop.db")).unwrap();
+    std::fs::copy(project.path("backup.db"), project.path("shop.db")).unwrap();
 }
 
 /// The backup has 2 and 3 pending, which the destination has applied since, with 4.
-fn backed_up(word: &str) -> Place {
-    let place = shop("lanes = 2");
-    on_copy(&place, word);
-    write(&place, &[("a", 1)]);
-    run(&place);
-    write(&place, &[("a", 2), ("a", 3)]);
-    back_up(&place);
-    write(&place, &[("a", 4)]);
-    run(&place);
-    place
+fn backed_up(word: &str) -> Project {
+    let project = shop("lanes = 2");
+    on_copy(&project, word);
+    write(&project, &[("a", 1)]);
+    run(&project);
+    write(&project, &[("a", 2), ("a", 3)]);
+    back_up(&project);
+    write(&project, &[("a", 4)]);
+    run(&project);
+    project
 }
 
 /// Another machine with a copy of `file`, which delivers to the same destination.
-fn clone_of(place: &Place, file: &str) -> Place {
-    let (clone, config) = (Place::new(), std::fs::read_to_string(place.path("litepost.toml")).unwrap());
-    clone.write("litepost.toml", config.replace("'copy.db'", &format!("'{}'", place.path("copy.db").display())));
-    std::fs::copy(place.path(file), clone.path("shop.db")).unwrap();
+fn clone_of(project: &Project, file: &str) -> Project {
+    let (clone, config) = (Project::new(), std::fs::read_to_string(project.path("litepost.toml")).unwrap());
+    clone.write("litepost.toml", config.replace("'copy.db'", &format!("'{}'", project.path("copy.db").display())));
+    std::fs::copy(project.path(file), clone.path("shop.db")).unwrap();
     clone
 }
 
 #[test]
 fn continue_adopts_a_restore_in_place_that_loses_an_adoption() {
-    let place = backed_up("continue");
+    let project = backed_up("continue");
     for n in [5, 6] {
-        restore_in_place(&place);
-        write(&place, &[("a", n)]);
-        place.good(&["run", "--until-idle"]);
+        restore_in_place(&project);
+        write(&project, &[("a", n)]);
+        project.good(&["run", "--until-idle"]);
     }
-    assert_eq!((applied(&place), uncertain(&place)), ("1 2 3 4 5 6".into(), String::new()));
+    assert_eq!((applied(&project), uncertain(&project)), ("1 2 3 4 5 6".into(), String::new()));
 }
 
 #[test]
 fn continue_leaves_an_outbox_stopped_once_a_later_copy_has_taken_over() {
-    let place = shop("");
-    on_copy(&place, "continue");
-    write(&place, &[("a", 1)]);
-    run(&place);
-    write(&place, &[("a", 2)]);
-    back_up(&place);
-    let clone = clone_of(&place, "backup.db");
+    let project = shop("");
+    on_copy(&project, "continue");
+    write(&project, &[("a", 1)]);
+    run(&project);
+    write(&project, &[("a", 2)]);
+    back_up(&project);
+    let clone = clone_of(&project, "backup.db");
     clone.good(&["run", "--until-idle"]);
-    write(&place, &[("a", 3)]);
+    write(&project, &[("a", 3)]);
     for _ in 0..2 {
-        assert!(place.litepost(&["run", "--until-idle"]).says("[stop: later_copy]"));
+        assert!(project.litepost(&["run", "--until-idle"]).says("[stop: later_copy]"));
     }
     write(&clone, &[("a", 4)]);
     clone.good(&["run", "--until-idle"]);
-    assert_eq!(applied(&place), "1 2 4");
+    assert_eq!(applied(&project), "1 2 4");
 }
 
 #[cfg(unix)]
 #[test]
 fn new_is_settled_before_the_application_starts() {
-    let place = backed_up("new");
-    let staging = clone_of(&place, "backup.db");
+    let project = backed_up("new");
+    let staging = clone_of(&project, "backup.db");
     let payload = r#"{"sql":"INSERT INTO applied (n) VALUES (5)"}"#;
     let enqueue = ["enqueue", "--database", "shop.db", "--topic", "applied", "--type", "sql", "--payload", payload];
     staging.good(&[&["run", "--", env!("CARGO_BIN_EXE_litepost")], &enqueue[..]].concat());
-    assert_eq!(applied(&place), "1 2 3 4 5");
+    assert_eq!(applied(&project), "1 2 3 4 5");
 }
 
 #[test]
 fn a_backup_with_events_from_before_the_first_relay_stays_the_same_outbox() {
     for was_earlier_release in [false, true] {
-        let place = shop("");
-        write(&place, &[("a", 1), ("a", 2)]);
-        back_up(&place);
+        let project = shop("");
+        write(&project, &[("a", 1), ("a", 2)]);
+        back_up(&project);
         if was_earlier_release {
             // It kept the origin, as this one does where a destination is registered.
             let cursor = "INSERT INTO litepost_cursor (destination, lane, lanes, start_after, acked, updated_at) \
                 VALUES ('shop.copy', 0, 1, 0, 0, 0)";
-            Connection::open(place.path("shop.db")).unwrap().execute_batch(cursor).unwrap();
+            Connection::open(project.path("shop.db")).unwrap().execute_batch(cursor).unwrap();
         }
-        run(&place);
-        replace_file(&place, 0);
-        write(&place, &[("a", 3)]);
-        run(&place);
-        assert_eq!((applied(&place), uncertain(&place)), ("1 2 3".into(), String::new()), "{was_earlier_release}");
+        run(&project);
+        replace_file(&project, 0);
+        write(&project, &[("a", 3)]);
+        run(&project);
+        assert_eq!((applied(&project), uncertain(&project)), ("1 2 3".into(), String::new()), "{was_earlier_release}");
     }
 }
 
 #[test]
 fn check_says_that_a_restored_destination_needs_retain() {
-    let place = shop("");
-    assert!(!place.good(&["check"]).contains("retain"));
-    let config = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
-    place.write("litepost.toml", config.replace("retain = '1h'", ""));
-    assert!(place.good(&["check"]).contains("a restored shop.copy cannot be filled again; set retain"));
+    let project = shop("");
+    assert!(!project.good(&["check"]).contains("retain"));
+    let config = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
+    project.write("litepost.toml", config.replace("retain = '1h'", ""));
+    assert!(project.good(&["check"]).contains("a restored shop.copy cannot be filled again; set retain"));
 }
 
 #[test]
 fn a_running_relay_adopts_the_backup_of_an_earlier_file_that_is_restored_in_place() {
-    let place = backed_up("continue");
-    replace_file(&place, 0);
-    write(&place, &[("a", 5)]);
-    run(&place);
-    let _relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
-    write(&place, &[("a", 6)]);
-    until("it delivers", || applied(&place).ends_with('6'));
-    restore_in_place(&place);
-    write(&place, &[("a", 7)]);
-    until("it continues", || applied(&place).ends_with('7'));
-    assert_eq!((applied(&place), uncertain(&place)), ("1 2 3 4 5 6 7".into(), String::new()));
+    let project = backed_up("continue");
+    replace_file(&project, 0);
+    write(&project, &[("a", 5)]);
+    run(&project);
+    let _relay = Daemon::start(&project, &["--admin", "127.0.0.1:0"], &[], None);
+    write(&project, &[("a", 6)]);
+    until("it delivers", || applied(&project).ends_with('6'));
+    restore_in_place(&project);
+    write(&project, &[("a", 7)]);
+    until("it continues", || applied(&project).ends_with('7'));
+    assert_eq!((applied(&project), uncertain(&project)), ("1 2 3 4 5 6 7".into(), String::new()));
 }
 
 mod system {
@@ -134,40 +135,40 @@ mod system {
 
     #[test]
     fn continue_adopts_each_restore_of_one_backup() {
-        let place = backed_up("continue");
+        let project = backed_up("continue");
         for n in 5..=8 {
             if n % 2 == 0 {
-                restore_in_place(&place);
+                restore_in_place(&project);
             } else {
-                replace_file(&place, n);
+                replace_file(&project, n);
             }
-            write(&place, &[("a", n)]);
-            place.good(&["check", "--connect"]);
-            place.good(&["run", "--until-idle"]);
-            place.good(&["verify", "--remote"]);
+            write(&project, &[("a", n)]);
+            project.good(&["check", "--connect"]);
+            project.good(&["run", "--until-idle"]);
+            project.good(&["verify", "--remote"]);
         }
-        assert_eq!((applied(&place), uncertain(&place)), ("1 2 3 4 5 6 7 8".into(), String::new()));
+        assert_eq!((applied(&project), uncertain(&project)), ("1 2 3 4 5 6 7 8".into(), String::new()));
     }
 
     #[test]
     fn stop_is_the_default_and_one_adoption_passes_the_epochs_of_other_copies() {
-        let place = backed_up("stop");
+        let project = backed_up("stop");
         for n in 5..=7 {
-            replace_file(&place, n);
-            assert!(place.litepost(&["run", "--until-idle"]).says("is a copy of the outbox"));
-            place.good(&["adopt"]);
-            write(&place, &[("a", n)]);
-            place.good(&["verify", "--remote"]);
-            place.good(&["run", "--until-idle"]);
+            replace_file(&project, n);
+            assert!(project.litepost(&["run", "--until-idle"]).says("is a copy of the outbox"));
+            project.good(&["adopt"]);
+            write(&project, &[("a", n)]);
+            project.good(&["verify", "--remote"]);
+            project.good(&["run", "--until-idle"]);
         }
-        assert_eq!((applied(&place), uncertain(&place)), ("1 2 3 4 5 6 7".into(), String::new()));
+        assert_eq!((applied(&project), uncertain(&project)), ("1 2 3 4 5 6 7".into(), String::new()));
     }
 
     #[test]
     fn new_skips_what_is_pending_and_shares_nothing_with_the_original() {
         for name in ["copy", "staging"] {
-            let place = backed_up("new");
-            let staging = clone_of(&place, "backup.db");
+            let project = backed_up("new");
+            let staging = clone_of(&project, "backup.db");
             let config = std::fs::read_to_string(staging.path("litepost.toml")).unwrap();
             staging.write("litepost.toml", config.replace("db.copy", &format!("db.{name}")));
             let ran = staging.litepost(&["run", "--until-idle"]);
@@ -178,12 +179,12 @@ mod system {
             // A destination that the original lacks gets none of its events, so it has nothing to skip.
             assert_eq!(column(&staging.path("shop.db"), &skipped), if name == "copy" { &[2, 3][..] } else { &[] });
             write(&staging, &[("a", 5)]);
-            write(&place, &[("a", 6)]);
-            for outbox in [&staging, &place] {
+            write(&project, &[("a", 6)]);
+            for outbox in [&staging, &project] {
                 run(outbox);
                 outbox.good(&["verify", "--remote"]);
             }
-            assert_eq!(applied(&place), "1 2 3 4 5 6");
+            assert_eq!(applied(&project), "1 2 3 4 5 6");
         }
     }
 

@@ -1,27 +1,27 @@
 //! A replay in order takes only what was asked for. The number 9 is always a statement that an operator has skipped.
 
+use litepost_testkit::cli::Project;
 use rusqlite::Connection;
 use serde_json::Value;
 
 use super::{REPLAY, holding, statement};
 use crate::aside::{outbox, route, settle, write};
 use crate::recovery::{HOLD, applied, run, target};
-use crate::support::Place;
 use crate::system::moved::move_b;
 
 /// Skips 9 (dead letter 1) and delivers 4. Then 1 (dead letter 2) holds 3, and the destination is repaired.
-fn held_after_skip(settings: &str, keys: [&str; 4]) -> Place {
-    let place = holding();
-    route(&place, &format!("{HOLD}\n{settings}"), &["a", "b"]);
-    run(&place);
-    write(&place, &[("a", keys[0], 9), ("a", keys[1], 4), ("a", keys[2], 1), ("a", keys[3], 3)]);
-    place.good(&["skip", "shop.copy", "1"]);
-    run(&place);
-    target(&place, "DELETE FROM bad");
-    place
+fn held_after_skip(settings: &str, keys: [&str; 4]) -> Project {
+    let project = holding();
+    route(&project, &format!("{HOLD}\n{settings}"), &["a", "b"]);
+    run(&project);
+    write(&project, &[("a", keys[0], 9), ("a", keys[1], 4), ("a", keys[2], 1), ("a", keys[3], 3)]);
+    project.good(&["skip", "shop.copy", "1"]);
+    run(&project);
+    target(&project, "DELETE FROM bad");
+    project
 }
 
-fn held_key() -> Place {
+fn held_key() -> Project {
     held_after_skip("", ["k"; 4])
 }
 
@@ -35,156 +35,156 @@ fn hint_in(text: &str) -> Vec<&str> {
     command.unwrap_or_else(|| panic!("no hint: {text}")).split(' ').skip(1).collect()
 }
 
-fn deliver(place: &Place) -> String {
-    settle(place);
-    applied(place)
+fn deliver(project: &Project) -> String {
+    settle(project);
+    applied(project)
 }
 
 #[test]
 fn an_earlier_skipped_event_is_left_out_and_counted() {
-    let place = held_key();
-    let preview: Value = serde_json::from_str(&place.good(&replay_with("--dry-run --json"))).unwrap();
+    let project = held_key();
+    let preview: Value = serde_json::from_str(&project.good(&replay_with("--dry-run --json"))).unwrap();
     assert_eq!(preview["left_open"], 1);
 
-    assert!(place.good(&REPLAY).contains("left 1 other dead letter open"));
-    assert_eq!(deliver(&place), "4 1 3");
+    assert!(project.good(&REPLAY).contains("left 1 other dead letter open"));
+    assert_eq!(deliver(&project), "4 1 3");
 }
 
 #[test]
 fn a_skipped_event_is_replayed_if_it_is_named() {
-    let place = held_key();
-    place.good(&replay_with("2 1"));
-    assert_eq!(deliver(&place), "4 9 1 3");
+    let project = held_key();
+    project.good(&replay_with("2 1"));
+    assert_eq!(deliver(&project), "4 9 1 3");
 }
 
 #[test]
 fn an_edit_takes_a_skipped_event_only_if_it_edits_it() {
     for (dead_id, expected) in [("1", "4 7 1 3"), ("2", "4 7 3")] {
-        let place = held_key();
-        let output = place.good(&["dead", "edit", dead_id, "--in-order", "--payload", &statement(7)]);
-        assert_eq!(deliver(&place), expected);
+        let project = held_key();
+        let output = project.good(&["dead", "edit", dead_id, "--in-order", "--payload", &statement(7)]);
+        assert_eq!(deliver(&project), expected);
         assert_eq!(output.contains("left 1 other dead letter open"), dead_id == "2", "{output}");
     }
 }
 
 #[test]
 fn every_filter_narrows_the_replay_and_none_may_omit_the_holding_letter() {
-    let place = held_key();
+    let project = held_key();
     let distinguish = "UPDATE litepost_dead SET reason = 'permanent', topic = 'b', type = 'old', error_code = 'old', dead_at = 1 \
         WHERE dead_id = 1; UPDATE litepost_dead SET error_code = 'new' WHERE dead_id = 2";
-    outbox(&place).execute_batch(distinguish).unwrap();
+    outbox(&project).execute_batch(distinguish).unwrap();
 
     for selection in ["2", "--why max_attempts", "--topic a", "--type sql", "--error-code new", "--since 1d"] {
-        let output = place.good(&replay_with(&format!("{selection} --dry-run")));
+        let output = project.good(&replay_with(&format!("{selection} --dry-run")));
         assert!(output.contains("dead letter 2 ") && !output.contains("dead letter 1 "), "{selection}: {output}");
     }
     for selection in ["1", "--why permanent", "--topic b", "--type old", "--error-code old", "--until 1d"] {
-        assert!(place.bad(1, &replay_with(selection)).contains("dead letter 2 holds"), "{selection}");
+        assert!(project.bad(1, &replay_with(selection)).contains("dead letter 2 holds"), "{selection}");
     }
 
-    assert!(place.bad(1, &replay_with("2 77")).contains("there is no dead letter 77"));
-    assert!(place.bad(1, &replay_with("--why typo")).contains("unknown reason"));
-    assert!(place.bad(1, &replay_with("--why expired")).contains("the open ones are not selected"));
+    assert!(project.bad(1, &replay_with("2 77")).contains("there is no dead letter 77"));
+    assert!(project.bad(1, &replay_with("--why typo")).contains("unknown reason"));
+    assert!(project.bad(1, &replay_with("--why expired")).contains("the open ones are not selected"));
 }
 
 #[test]
 fn a_key_that_is_not_held_honours_the_selection() {
-    let place = held_key();
-    place.good(&["resume", "shop.copy", "--key", "k"]);
-    place.good(&replay_with("2"));
-    assert_eq!(deliver(&place), "4 3 1");
+    let project = held_key();
+    project.good(&["resume", "shop.copy", "--key", "k"]);
+    project.good(&replay_with("2"));
+    assert_eq!(deliver(&project), "4 3 1");
 }
 
 #[test]
 fn the_hint_replays_only_the_holding_event_however_often_it_is_pasted() {
     for (settings, keys) in [("", ["k"; 4]), ("ordering = 'strict'", ["h", "i", "j", "k"])] {
-        let place = held_after_skip(settings, keys);
-        let status = place.good(&["status"]);
-        place.good(&hint_in(&status));
-        assert_eq!(deliver(&place), "4 1 3");
+        let project = held_after_skip(settings, keys);
+        let status = project.good(&["status"]);
+        project.good(&hint_in(&status));
+        assert_eq!(deliver(&project), "4 1 3");
 
-        assert!(place.bad(1, &hint_in(&status)).contains("already replayed"));
+        assert!(project.bad(1, &hint_in(&status)).contains("already replayed"));
     }
 }
 
 #[test]
 fn the_hint_avoids_an_event_id_that_would_be_misread() {
-    let place = held_key();
+    let project = held_key();
     for (event_id, argument) in [("new", "new"), ("1", "2"), ("-x", "2"), ("a `b`", "2"), ("old", "2")] {
-        outbox(&place).execute("UPDATE litepost_dead SET id = iif(dead_id = 2, ?, 'old')", [event_id]).unwrap();
-        assert_eq!(hint_in(&place.good(&["status"]))[2], argument);
+        outbox(&project).execute("UPDATE litepost_dead SET id = iif(dead_id = 2, ?, 'old')", [event_id]).unwrap();
+        assert_eq!(hint_in(&project.good(&["status"]))[2], argument);
     }
 }
 
 #[test]
 fn a_skipped_event_does_not_take_the_place_of_a_discarded_holding_letter() {
-    let place = held_key();
-    place.good(&["dead", "discard", "2"]);
-    assert!(!place.good(&["status"]).contains("--in-order"));
-    place.bad(1, &REPLAY);
+    let project = held_key();
+    project.good(&["dead", "discard", "2"]);
+    assert!(!project.good(&["status"]).contains("--in-order"));
+    project.bad(1, &REPLAY);
 
-    place.good(&replay_with("--why skipped"));
-    assert_eq!(deliver(&place), "4 9 3");
+    project.good(&replay_with("--why skipped"));
+    assert_eq!(deliver(&project), "4 9 3");
 }
 
 #[test]
 fn a_key_of_a_strict_topic_does_not_release_it_without_the_holding_letter() {
-    let place = held_after_skip("ordering = 'strict'", ["k", "h", "i", "j"]);
-    assert!(place.bad(1, &replay_with("1")).contains("dead letter 2 holds"));
+    let project = held_after_skip("ordering = 'strict'", ["k", "h", "i", "j"]);
+    assert!(project.bad(1, &replay_with("1")).contains("dead letter 2 holds"));
 
-    place.good(&replay_with("1 2"));
-    assert_eq!(deliver(&place), "4 9 1 3");
+    project.good(&replay_with("1 2"));
+    assert_eq!(deliver(&project), "4 9 1 3");
 }
 
 #[test]
 fn dead_letters_in_doubt_hold_their_key_together() {
-    let place = held_key();
+    let project = held_key();
     let code = litepost_core::pipeline::OperatorDecisions::MAY_BE_APPLIED;
-    outbox(&place).execute("UPDATE litepost_dead SET reason = 'permanent', error_code = ?", [code]).unwrap();
-    assert!(place.bad(1, &replay_with("2")).contains("dead letter 1 holds"));
+    outbox(&project).execute("UPDATE litepost_dead SET reason = 'permanent', error_code = ?", [code]).unwrap();
+    assert!(project.bad(1, &replay_with("2")).contains("dead letter 1 holds"));
 }
 
 #[test]
 fn the_hint_of_a_waiting_move_names_the_holding_event() {
-    let place = held_key();
-    outbox(&place).execute("UPDATE litepost_dead SET id = 'holder' WHERE dead_id = 2", []).unwrap();
-    move_b(&place, HOLD, "copy.db");
+    let project = held_key();
+    outbox(&project).execute("UPDATE litepost_dead SET id = 'holder' WHERE dead_id = 2", []).unwrap();
+    move_b(&project, HOLD, "copy.db");
 
-    let answer = place.litepost(&["run", "--until-idle"]);
+    let answer = project.litepost(&["run", "--until-idle"]);
     assert!(answer.says("`litepost dead replay holder --in-order --destination shop.copy --key=k`"), "{answer:?}");
 }
 
 /// Two files have the same key and event ids, and have skipped 9. In the second, 1 holds 3.
-fn two_files() -> Place {
-    let place = holding();
-    let config = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
-    place.write("litepost.toml", config.replace("shop.db'", "tenant-*.db'"));
+fn two_files() -> Project {
+    let project = holding();
+    let config = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
+    project.write("litepost.toml", config.replace("shop.db'", "tenant-*.db'"));
     let files = [("tenant-a.db", &[9][..]), ("tenant-b.db", &[9, 1, 3])];
     for (file, _) in files {
-        place.good(&["migrate", "--database", file]);
+        project.good(&["migrate", "--database", file]);
     }
-    run(&place);
+    run(&project);
 
     let insert = "INSERT INTO litepost_outbox (id, topic, key, type, payload) VALUES (?, 'a', 'k', 'sql', ?)";
     for (file, numbers) in files {
-        let connection = Connection::open(place.path(file)).unwrap();
+        let connection = Connection::open(project.path(file)).unwrap();
         for (index, &number) in numbers.iter().enumerate() {
             let event_id = if index == numbers.len() / 2 { "shared".into() } else { format!("event-{index}") };
             connection.execute(insert, (event_id, statement(number))).unwrap();
         }
-        place.good(&["skip", "shop.copy", "1", "--database", file]);
+        project.good(&["skip", "shop.copy", "1", "--database", file]);
     }
-    run(&place);
-    target(&place, "DELETE FROM bad");
-    place
+    run(&project);
+    target(&project, "DELETE FROM bad");
+    project
 }
 
 #[test]
 fn a_filter_is_checked_in_every_file_before_one_is_changed() {
-    let place = two_files();
-    assert!(place.bad(1, &replay_with("--why skipped")).contains("dead letter 2 holds"));
+    let project = two_files();
+    assert!(project.bad(1, &replay_with("--why skipped")).contains("dead letter 2 holds"));
 
-    place.good(&replay_with("--why max_attempts"));
-    run(&place);
-    assert_eq!(applied(&place), "1 3");
+    project.good(&replay_with("--why max_attempts"));
+    run(&project);
+    assert_eq!(applied(&project), "1 3");
 }

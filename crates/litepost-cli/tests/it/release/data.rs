@@ -1,11 +1,11 @@
 //! Files written by a release open with the current code, and delivery finishes with nothing lost or repeated.
 
+use litepost_testkit::cli::Project;
 use litepost_testkit::release::{path, sha256};
 use rusqlite::Connection;
 use serde_json::{Value, json};
 
 use super::{execute, format_1};
-use crate::support::Place;
 
 #[test]
 fn published_migrations_and_fixtures_are_unchanged() {
@@ -16,43 +16,43 @@ fn published_migrations_and_fixtures_are_unchanged() {
     }
 }
 
-pub(super) fn text(place: &Place, database: &str, sql: &str) -> String {
-    Connection::open(place.path(database)).unwrap().query_row(sql, [], |row| row.get(0)).unwrap()
+pub(super) fn text(project: &Project, database: &str, sql: &str) -> String {
+    Connection::open(project.path(database)).unwrap().query_row(sql, [], |row| row.get(0)).unwrap()
 }
 
 /// The values that the SQL target holds for an item, in the order they were applied.
-pub(super) fn stock(place: &Place, item: &str) -> String {
+pub(super) fn stock(project: &Project, item: &str) -> String {
     let rows = format!("SELECT n FROM stock WHERE item = '{item}' ORDER BY rowid");
-    text(place, "warehouse.db", &format!("SELECT coalesce(group_concat(n), '') FROM ({rows})"))
+    text(project, "warehouse.db", &format!("SELECT coalesce(group_concat(n), '') FROM ({rows})"))
 }
 
 /// The file destination's events of a topic, in order.
-pub(super) fn lines(place: &Place, topic: &str) -> Vec<Value> {
-    let text = std::fs::read_to_string(place.path("events.jsonl")).unwrap();
+pub(super) fn lines(project: &Project, topic: &str) -> Vec<Value> {
+    let text = std::fs::read_to_string(project.path("events.jsonl")).unwrap();
     let events = text.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
     events.filter(|event| event["topic"] == topic).collect()
 }
 
-pub(super) fn ids(place: &Place, topic: &str) -> Vec<Value> {
-    lines(place, topic).iter().map(|event| event["id"].clone()).collect()
+pub(super) fn ids(project: &Project, topic: &str) -> Vec<Value> {
+    lines(project, topic).iter().map(|event| event["id"].clone()).collect()
 }
 
 /// The exit status is 1 while paused events remain.
-pub(super) fn deliver(place: &Place) {
-    let answer = place.litepost(&["run", "--until-idle"]);
+pub(super) fn deliver(project: &Project) {
+    let answer = project.litepost(&["run", "--until-idle"]);
     assert!(answer.code <= 1 && answer.stderr.contains(" delivered, "), "{answer:#?}");
 }
 
-fn finish_delivery(place: &Place) {
-    place.good(&["verify"]);
-    execute(place, "warehouse.db", "DELETE FROM closed");
-    deliver(place);
+fn finish_delivery(project: &Project) {
+    project.good(&["verify"]);
+    execute(project, "warehouse.db", "DELETE FROM closed");
+    deliver(project);
     // `order-3` and bolt 3 had been delivered after the cursor was last saved.
-    assert_eq!(ids(place, "orders"), ["order-1", "order-2", "order-3", "order-4", "binary"]);
-    assert_eq!([stock(place, "bolt"), stock(place, "blocked"), stock(place, "dead")], ["1,2,3,4", "1,2", ""]);
-    assert_eq!(ids(place, "reminders"), ["due"]);
-    assert_eq!(ids(place, "emails"), [""; 0], "the topic is paused");
-    let orders = lines(place, "orders");
+    assert_eq!(ids(project, "orders"), ["order-1", "order-2", "order-3", "order-4", "binary"]);
+    assert_eq!([stock(project, "bolt"), stock(project, "blocked"), stock(project, "dead")], ["1,2,3,4", "1,2", ""]);
+    assert_eq!(ids(project, "reminders"), ["due"]);
+    assert_eq!(ids(project, "emails"), [""; 0], "the topic is paused");
+    let orders = lines(project, "orders");
     let paid = json!({
         "id": "order-4", "seq": 14, "topic": "orders", "key": "501", "type": "OrderPaid", "version": 4, "source": "till",
         "payload": { "n": "order-4" }, "headers": { "tenant": "a" },
@@ -62,41 +62,43 @@ fn finish_delivery(place: &Place) {
     }
     assert_eq!(orders[4]["payload_base64"], "AP8=");
 
-    place.good(&["prune", "--now"]);
-    place.good(&["resume", "shop.audit", "--topic", "emails"]);
-    place.good(&["dead", "replay", "--all"]);
+    project.good(&["prune", "--now"]);
+    project.good(&["resume", "shop.audit", "--topic", "emails"]);
+    project.good(&["dead", "replay", "--all"]);
     let version = |n| ["enqueue", "--topic", "orders", "--key", "501", "--payload", "{}", "--aggregate-version", n];
-    assert!(place.bad(1, &version("4")).contains("version"));
-    assert!(place.good(&version("next")).contains("version 5"));
-    deliver(place);
-    assert_eq!(ids(place, "emails"), ["email-1", "email-2"]);
-    assert_eq!([stock(place, "bolt"), stock(place, "blocked"), stock(place, "dead")], ["1,2,3,4", "1,2", "1"]);
-    assert_eq!((ids(place, "orders").len(), ids(place, "reminders").len()), (6, 1));
-    assert!(place.good(&["where", "future"]).contains("2200-01-01"), "the event is still scheduled");
-    assert!(place.good(&["audit"]).contains("maintenance"));
-    place.good(&["verify", "--remote"]);
+    assert!(project.bad(1, &version("4")).contains("version"));
+    assert!(project.good(&version("next")).contains("version 5"));
+    deliver(project);
+    assert_eq!(ids(project, "emails"), ["email-1", "email-2"]);
+    assert_eq!([stock(project, "bolt"), stock(project, "blocked"), stock(project, "dead")], ["1,2,3,4", "1,2", "1"]);
+    assert_eq!((ids(project, "orders").len(), ids(project, "reminders").len()), (6, 1));
+    assert!(project.good(&["where", "future"]).contains("2200-01-01"), "the event is still scheduled");
+    assert!(project.good(&["audit"]).contains("maintenance"));
+    project.good(&["verify", "--remote"]);
 }
 
 #[test]
 fn format_1_is_delivered_without_a_migration() {
-    let place = format_1();
-    let schema = || text(&place, "shop.db", "SELECT group_concat(sql) FROM sqlite_schema WHERE name LIKE 'litepost%'");
+    let project = format_1();
+    let schema =
+        || text(&project, "shop.db", "SELECT group_concat(sql) FROM sqlite_schema WHERE name LIKE 'litepost%'");
     let before = schema();
-    finish_delivery(&place);
+    finish_delivery(&project);
     assert_eq!(schema(), before, "released producers may still be writing to this file");
 }
 
 #[test]
 fn format_1_is_delivered_after_migrate() {
-    let place = format_1();
-    place.good(&["migrate"]);
-    finish_delivery(&place);
+    let project = format_1();
+    project.good(&["migrate"]);
+    finish_delivery(&project);
 }
 
 #[test]
 fn a_format_1_inbox_keeps_its_claims() {
-    let place = format_1();
-    let claim = |id| place.litepost(&["inbox", "claim", "--url", "sqlite:consumer.db", "--scope", "mail", "--id", id]);
+    let project = format_1();
+    let claim =
+        |id| project.litepost(&["inbox", "claim", "--url", "sqlite:consumer.db", "--scope", "mail", "--id", id]);
     let answers = ["order-1", "order-2", "order-3", "order-3"].map(|id| claim(id).stdout);
     assert_eq!(answers, ["duplicate\n", "duplicate\n", "first\n", "duplicate\n"]);
 }

@@ -2,48 +2,48 @@
 //!
 //! `tests/release/record-0.1.4.sh` shows what each installation holds. Those in PostgreSQL are opened in `system.rs`.
 
+use litepost_testkit::cli::Project;
 use serde_json::Value;
 
 use super::installation;
-use crate::support::Place;
 
 /// Delivers at this time in March 2026, and returns all reports so far.
 #[cfg(feature = "failpoints")]
-pub(super) fn reports_at(place: &Place, time: &str) -> Vec<Value> {
+pub(super) fn reports_at(project: &Project, time: &str) -> Vec<Value> {
     let wanted: jiff::Timestamp = format!("2026-03-{time}Z").parse().unwrap();
-    let clock = place.write("clock", (wanted.as_millisecond() - litepost_store::clock::wall().0).to_string());
-    let output = place.command(&["run", "--until-idle"]).env("LITEPOST_CLOCK", clock).output().unwrap();
+    let clock = project.write("clock", (wanted.as_millisecond() - litepost_store::clock::wall().0).to_string());
+    let output = project.command(&["run", "--until-idle"]).env("LITEPOST_CLOCK", clock).output().unwrap();
     assert!(output.status.success(), "{output:?}");
-    super::data::lines(place, "tasks")
+    super::data::lines(project, "tasks")
 }
 
 /// The stored time prevents a repeat, and shows that an occurrence was missed. A schedule that started afresh would not catch up.
 #[cfg(feature = "failpoints")]
-pub(super) fn check_recurring(install: impl Fn() -> Place) {
+pub(super) fn check_recurring(install: impl Fn() -> Project) {
     for (time, days) in [("02T13:00", &[1, 2][..]), ("05T12:00", &[1, 2, 5])] {
-        let place = install();
+        let project = install();
         let found: Vec<_> =
-            reports_at(&place, time).iter().map(|event| event["headers"]["occurrence"].clone()).collect();
+            reports_at(&project, time).iter().map(|event| event["headers"]["occurrence"].clone()).collect();
         assert_eq!(found, days.iter().map(|day| format!("2026-03-0{day}T01:30:00Z")).collect::<Vec<_>>());
-        place.good(&["verify"]);
+        project.good(&["verify"]);
     }
 }
 
 /// Each event reaches exactly one sink, whether the move stays or is rolled back.
-pub(super) fn check_moved_topic(install: impl Fn() -> Place) {
+pub(super) fn check_moved_topic(install: impl Fn() -> Project) {
     for (config, expected) in [
         ("litepost.toml", ["email-1 order-1 order-2", "email-2 email-3 reminder"]),
         ("before.toml", ["email-1 email-3 order-1 order-2 reminder", "email-2"]),
     ] {
-        let place = install();
-        place.good(&["run", "--until-idle", "--config", config]);
-        assert_eq!(["events.jsonl", "mail.jsonl"].map(|file| sorted_ids(&place, file)), expected, "{config}");
+        let project = install();
+        project.good(&["run", "--until-idle", "--config", config]);
+        assert_eq!(["events.jsonl", "mail.jsonl"].map(|file| sorted_ids(&project, file)), expected, "{config}");
     }
 }
 
-fn sorted_ids(place: &Place, file: &str) -> String {
+fn sorted_ids(project: &Project, file: &str) -> String {
     let id = |line| serde_json::from_str::<Value>(line).unwrap()["id"].as_str().unwrap().to_owned();
-    let text = std::fs::read_to_string(place.path(file)).unwrap();
+    let text = std::fs::read_to_string(project.path(file)).unwrap();
     let mut ids: Vec<_> = text.lines().map(id).collect();
     ids.sort();
     ids.join(" ")
@@ -58,10 +58,10 @@ fn a_recurring_event_continues_from_its_stored_time() {
 #[cfg(feature = "failpoints")]
 #[test]
 fn an_occurrence_that_is_enqueued_again_gets_the_id_that_the_release_gave_it() {
-    let place = installation("0.1.4/sqlite-recurring");
+    let project = installation("0.1.4/sqlite-recurring");
     let rewind = "UPDATE litepost_meta SET value = json_set(value, '$.time', 0) WHERE name = 'recurring:report'";
-    super::execute(&place, "shop.db", rewind);
-    let reports = reports_at(&place, "02T13:00");
+    super::execute(&project, "shop.db", rewind);
+    let reports = reports_at(&project, "02T13:00");
     assert_eq!((reports.len(), &reports[2]["id"]), (3, &reports[1]["id"]));
 }
 

@@ -3,51 +3,52 @@
 //! `tests/release/record-0.1.3.sh` shows what each installation holds. Receivers, time zones and shared tables are in `system.rs`.
 
 use litepost_core::{DeliveryStop, StopReason};
+use litepost_testkit::cli::Project;
 
 use super::data::{deliver, ids, text};
 use super::third::{Sqlite, Warehouse};
 use super::{installation, mark};
-use crate::support::{Place, column};
+use crate::support::column;
 
 const RECORDS: &str = "0.1.3/TYPE-records";
 const UNBLOCK: &str = "INSERT INTO items VALUES ('blocked')";
 
 /// Delivery continues, and after a restore of the outbox the records show which of its pending events were applied.
 pub(super) fn check_records(warehouse: &impl Warehouse) {
-    let place = warehouse.install(RECORDS, "warehouse");
-    assert_eq!(warehouse.rows(&place), "bolt1 bolt2 bolt3 late1");
-    warehouse.execute(&place, UNBLOCK);
-    place.good(&["run", "--until-idle"]);
-    assert_eq!(warehouse.rows(&place), "blocked1 bolt1 bolt2 bolt3 bolt4 late1");
-    place.good(&["verify", "--remote"]);
+    let project = warehouse.install(RECORDS, "warehouse");
+    assert_eq!(warehouse.rows(&project), "bolt1 bolt2 bolt3 late1");
+    warehouse.execute(&project, UNBLOCK);
+    project.good(&["run", "--until-idle"]);
+    assert_eq!(warehouse.rows(&project), "blocked1 bolt1 bolt2 bolt3 bolt4 late1");
+    project.good(&["verify", "--remote"]);
 
     for has_records in [true, false] {
-        let place = warehouse.install(RECORDS, "warehouse");
-        warehouse.execute(&place, UNBLOCK);
+        let project = warehouse.install(RECORDS, "warehouse");
+        warehouse.execute(&project, UNBLOCK);
         if !has_records {
-            warehouse.execute(&place, "DELETE FROM litepost_relay_applied");
+            warehouse.execute(&project, "DELETE FROM litepost_relay_applied");
         }
-        std::fs::copy(place.path("shop-backup.db"), place.path("shop.db")).unwrap();
-        mark(&place.path("shop.db"));
-        place.good(&["adopt", "--in-place"]);
-        deliver(&place);
-        let in_doubt = column(&place.path("shop.db"), "SELECT count(*) FROM litepost_dead")[0];
+        std::fs::copy(project.path("shop-backup.db"), project.path("shop.db")).unwrap();
+        mark(&project.path("shop.db"));
+        project.good(&["adopt", "--in-place"]);
+        deliver(&project);
+        let in_doubt = column(&project.path("shop.db"), "SELECT count(*) FROM litepost_dead")[0];
         let rows = if has_records { "blocked1 bolt1 bolt2 bolt3 late1" } else { "bolt1 bolt2 bolt3 late1" };
-        assert_eq!((warehouse.rows(&place).as_str(), in_doubt == 0), (rows, has_records));
+        assert_eq!((warehouse.rows(&project).as_str(), in_doubt == 0), (rows, has_records));
     }
 }
 
 /// Finishes the delivery of the script's `left_out` installation without its `where`, in either store.
-pub(super) fn finish_left_out(place: &Place) {
-    let config = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
-    place.write("litepost.toml", config.replace("where =", "# where ="));
-    assert_eq!(ids(place, "orders"), ["large-1", "large-2"]);
-    place.good(&["run", "--until-idle"]);
-    assert_eq!(ids(place, "orders"), ["large-1", "large-2", "small-3", "large-3"]);
+pub(super) fn finish_left_out(project: &Project) {
+    let config = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
+    project.write("litepost.toml", config.replace("where =", "# where ="));
+    assert_eq!(ids(project, "orders"), ["large-1", "large-2"]);
+    project.good(&["run", "--until-idle"]);
+    assert_eq!(ids(project, "orders"), ["large-1", "large-2", "small-3", "large-3"]);
     let left_out =
-        ["small-1", "large-1", "small-2", "small-3"].map(|id| place.good(&["where", id]).contains("left out"));
+        ["small-1", "large-1", "small-2", "small-3"].map(|id| project.good(&["where", id]).contains("left out"));
     assert_eq!(left_out, [true, false, true, false]);
-    place.good(&["verify"]);
+    project.good(&["verify"]);
 }
 
 #[test]
@@ -71,14 +72,14 @@ fn a_stored_stop_keeps_its_reason_and_ends_with_its_command() {
             "blocked1 bolt1 bolt2 bolt3 bolt4 late1",
         ),
     ] {
-        let place = installation(&format!("0.1.3/{name}"));
-        let stored = text(&place, "shop.db", "SELECT state_error FROM litepost_cursor");
+        let project = installation(&format!("0.1.3/{name}"));
+        let stored = text(&project, "shop.db", "SELECT state_error FROM litepost_cursor");
         let stop = DeliveryStop::read(&stored).unwrap();
         assert!(stop.reason == reason && !stop.cause.contains("[stop"), "{stop:?}");
-        assert!(place.litepost(&["status"]).says(command.split(" --").next().unwrap()));
-        Sqlite.execute(&place, "INSERT OR IGNORE INTO items VALUES ('blocked'), ('late')");
-        place.good(&command.split(' ').collect::<Vec<_>>());
-        place.good(&["run", "--until-idle"]);
-        assert_eq!(Sqlite.rows(&place), rows, "{name}");
+        assert!(project.litepost(&["status"]).says(command.split(" --").next().unwrap()));
+        Sqlite.execute(&project, "INSERT OR IGNORE INTO items VALUES ('blocked'), ('late')");
+        project.good(&command.split(' ').collect::<Vec<_>>());
+        project.good(&["run", "--until-idle"]);
+        assert_eq!(Sqlite.rows(&project), rows, "{name}");
     }
 }

@@ -4,22 +4,23 @@ use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
+use litepost_testkit::cli::Project;
 use litepost_testkit::release::assert_kept;
 use litepost_testkit::{Patience, until};
 use serde_json::Value;
 
 use super::{fields, format_1, installation, scenarios};
 use crate::daemon::Daemon;
-use crate::support::{Place, column};
+use crate::support::column;
 
 /// A relay that has delivered what it can. The blocked key was tried again and is still refused.
-fn relay(place: &Place) -> Daemon {
-    let config = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
+fn relay(project: &Project) -> Daemon {
+    let config = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
     // No further attempt falls into the test, and a lost lease is noticed soon.
     let config = config.replace("first = \"2m\"", "first = \"300d\", cap = \"300d\"");
-    place.write("litepost.toml", config.replace("[app.shop]\n", "[app.shop]\nlease = \"5s\"\n"));
-    let daemon = Daemon::start(place, &["--admin", "127.0.0.1:0"], &[], None);
-    let number = |sql| column(&place.path("shop.db"), sql)[0];
+    project.write("litepost.toml", config.replace("[app.shop]\n", "[app.shop]\nlease = \"5s\"\n"));
+    let daemon = Daemon::start(project, &["--admin", "127.0.0.1:0"], &[], None);
+    let number = |sql| column(&project.path("shop.db"), sql)[0];
     until("the pending events are delivered", || {
         number("SELECT sum(delivered) FROM litepost_cursor") == 10
             && number("SELECT max(attempts) FROM litepost_blocked") == 2
@@ -28,9 +29,9 @@ fn relay(place: &Place) -> Daemon {
 }
 
 /// A relay on an installation that has nothing left to deliver.
-fn idle_relay(place: &Place) -> Daemon {
-    assert!(place.litepost(&["run", "--until-idle"]).code <= 1);
-    Daemon::start(place, &["--admin", "127.0.0.1:0"], &[], None)
+fn idle_relay(project: &Project) -> Daemon {
+    assert!(project.litepost(&["run", "--until-idle"]).code <= 1);
+    Daemon::start(project, &["--admin", "127.0.0.1:0"], &[], None)
 }
 
 fn post(daemon: &Daemon, path: &str, body: &str) -> String {
@@ -75,8 +76,8 @@ mod system {
     fn released_routes_remain() {
         let mut names = BTreeSet::new();
         for scenario in scenarios("http-requests.txt") {
-            let place = scenario.place();
-            let daemon = if scenario.fixture.is_none() { relay(&place) } else { idle_relay(&place) };
+            let project = scenario.project();
+            let daemon = if scenario.fixture.is_none() { relay(&project) } else { idle_relay(&project) };
             for step in scenario.steps {
                 let words: Vec<&str> = step.splitn(4, ' ').collect();
                 let (status, method, path) = (words[0], words[1], words[2]);
@@ -102,12 +103,12 @@ mod system {
 
     #[test]
     fn released_metrics_remain() {
-        let place = format_1();
-        let daemon = relay(&place);
+        let project = format_1();
+        let daemon = relay(&project);
         // A new commit has to be synced before it is delivered, and then another relay takes the lanes over.
-        place.good(&["enqueue", "--topic", "orders", "--payload", "{}"]);
+        project.good(&["enqueue", "--topic", "orders", "--payload", "{}"]);
         until("a sync is measured", || daemon.get("/metrics").contains("litepost_fsync_seconds_count"));
-        crate::release::execute(&place, "shop.db", "UPDATE litepost_cursor SET token = token + 1, owner = 'another'");
+        crate::release::execute(&project, "shop.db", "UPDATE litepost_cursor SET token = token + 1, owner = 'another'");
         let (mut names, patience) = (BTreeSet::new(), Patience::new());
         while !names.contains("litepost_lease_takeovers_total") && patience.is_left() {
             std::thread::sleep(std::time::Duration::from_millis(100));

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use litepost_testkit::cli::{Answer, Project};
 use litepost_testkit::release::{assert_kept, path};
 use serde_json::Value;
 
 use super::{fields, scenarios};
-use crate::support::{Answer, Place};
 
 /// Adds every key and enumerated value of a JSON Schema, such as `.app.*.sink.*(file).connection.path`.
 fn keys(root: &Value, schema: &Value, path: &str, names: &mut BTreeSet<String>) {
@@ -33,12 +33,12 @@ fn keys(root: &Value, schema: &Value, path: &str, names: &mut BTreeSet<String>) 
 }
 
 /// Runs the steps of a scenario, and adds the fields that they print.
-pub(super) fn json_fields(place: &Place, steps: &[String], names: &mut BTreeSet<String>) {
+pub(super) fn json_fields(project: &Project, steps: &[String], names: &mut BTreeSet<String>) {
     for step in steps {
         let (label, script) = step.split_once(": ").unwrap();
         let script = format!("litepost() {{ \"$LITEPOST\" \"$@\"; }}; {script}");
         let mut shell = std::process::Command::new("sh");
-        shell.args(["-c", &script]).current_dir(place.folder()).env_clear().env("PATH", "/usr/bin:/bin");
+        shell.args(["-c", &script]).current_dir(project.folder()).env_clear().env("PATH", "/usr/bin:/bin");
         shell.env("RELEASE", path("tests/release"));
         let answer = Answer::of(shell.env("LITEPOST", env!("CARGO_BIN_EXE_litepost")).output().unwrap());
         // Status 1 is a finding, which several steps provoke.
@@ -66,7 +66,7 @@ mod system {
     fn released_json_fields_remain() {
         let mut names = BTreeSet::new();
         for scenario in scenarios("json-commands.txt") {
-            json_fields(&scenario.place(), &scenario.steps, &mut names);
+            json_fields(&scenario.project(), &scenario.steps, &mut names);
         }
         assert_kept("json", &names);
     }

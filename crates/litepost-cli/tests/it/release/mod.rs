@@ -18,22 +18,21 @@ use std::process::Command;
 use std::time::UNIX_EPOCH;
 
 use litepost_store::meta::{FAMILIES, MetaRowFamily};
+use litepost_testkit::cli::Project;
 use litepost_testkit::release::path;
 use rusqlite::Connection;
 use serde_json::Value;
 
-use crate::support::Place;
-
 /// An installation as the first release left it. `tests/release/record-format-1.sh` shows what it holds.
-fn format_1() -> Place {
+fn format_1() -> Project {
     installation("format-1")
 }
 
 /// A copy of a directory in `tests/release/`.
-fn installation(name: &str) -> Place {
-    let place = Place::new();
-    restore(&path(&format!("tests/release/{name}")), place.folder());
-    place
+fn installation(name: &str) -> Project {
+    let project = Project::new();
+    restore(&path(&format!("tests/release/{name}")), project.folder());
+    project
 }
 
 fn restore(from: &Path, to: &Path) {
@@ -69,8 +68,8 @@ fn mark(database: &Path) {
     }
 }
 
-fn execute(place: &Place, database: &str, sql: &str) {
-    Connection::open(place.path(database)).unwrap().execute_batch(sql).unwrap();
+fn execute(project: &Project, database: &str, sql: &str) {
+    Connection::open(project.path(database)).unwrap().execute_batch(sql).unwrap();
 }
 
 /// Adds the path of every field in `value`, such as `status .files[].path`.
@@ -96,7 +95,7 @@ struct Scenario {
 }
 
 impl Scenario {
-    fn place(&self) -> Place {
+    fn project(&self) -> Project {
         self.fixture.as_deref().map_or_else(format_1, installation)
     }
 }

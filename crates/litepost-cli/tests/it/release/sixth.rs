@@ -2,31 +2,31 @@
 //!
 //! `tests/release/record-0.1.5.sh` shows what each installation holds. The one in PostgreSQL is opened in `system.rs`.
 
+use litepost_testkit::cli::Project;
 use serde_json::{Value, json};
 
 use super::fifth::reports_at;
 use super::installation;
-use crate::support::Place;
 
 /// Without the stored position, the run at the paused sink would enqueue the report of 4 March.
-pub(super) fn check_wait_for(place: &Place) {
-    let status: Value = serde_json::from_str(&place.good(&["status", "--json"])).unwrap();
+pub(super) fn check_wait_for(project: &Project) {
+    let status: Value = serde_json::from_str(&project.good(&["status", "--json"])).unwrap();
     let report = &status["recurring"][0];
     assert_eq!(report["last_at"], milliseconds("2026-03-02T01:30Z"));
     assert_eq!(report["waiting_for"], json!({ "destination": "shop.audit", "seq": 2 }));
 
     let offset_ms = milliseconds("2026-03-04T12:00Z") - litepost_store::clock::wall().0;
-    let clock = place.write("clock", offset_ms.to_string());
-    let output = place.command(&["run", "--until-idle"]).env("LITEPOST_CLOCK", clock).output().unwrap();
+    let clock = project.write("clock", offset_ms.to_string());
+    let output = project.command(&["run", "--until-idle"]).env("LITEPOST_CLOCK", clock).output().unwrap();
     assert_eq!(output.status.code(), Some(1), "{output:?}");
 
     // The first run may end once it has delivered the pending report.
-    place.good(&["resume", "shop.audit"]);
-    reports_at(place, "05T12:00");
-    let reports = reports_at(place, "05T13:00");
+    project.good(&["resume", "shop.audit"]);
+    reports_at(project, "05T12:00");
+    let reports = reports_at(project, "05T13:00");
     let occurrences: Vec<_> = reports.iter().map(|event| event["headers"]["occurrence"].clone()).collect();
     assert_eq!(occurrences, [1, 2, 5].map(|day| format!("2026-03-0{day}T01:30:00Z")));
-    place.good(&["verify"]);
+    project.good(&["verify"]);
 }
 
 fn milliseconds(time: &str) -> i64 {

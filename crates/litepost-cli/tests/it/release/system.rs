@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use litepost_testkit::cli::Project;
 use litepost_testkit::release::{assert_kept, path};
 use litepost_testkit::servers::{MariaDb, Postgres};
 
@@ -10,40 +11,40 @@ use super::interfaces::json_fields;
 use super::second::finish_outbox;
 use super::third::{Warehouse, check_history, finish_cancelled};
 use super::{execute, installation, scenarios};
-use crate::support::{Place, column};
+use crate::support::column;
 
 /// An installation whose dump is restored into `server`, in place of what was there.
-fn in_postgres(server: &Postgres, name: &str, dump: &str) -> Place {
-    let place = installation(name);
+fn in_postgres(server: &Postgres, name: &str, dump: &str) -> Project {
+    let project = installation(name);
     server.psql("DROP SCHEMA public CASCADE; CREATE SCHEMA public");
-    server.psql(&format!("\\i {}", place.path(dump).display()));
-    place.write(".env", format!("DATABASE_URL={}\n", server.url()));
-    place
+    server.psql(&format!("\\i {}", project.path(dump).display()));
+    project.write(".env", format!("DATABASE_URL={}\n", server.url()));
+    project
 }
 
-fn postgres_outbox(server: &Postgres) -> Place {
+fn postgres_outbox(server: &Postgres) -> Project {
     outbox_in_postgres(server, "0.1.1/postgres-outbox")
 }
 
-fn outbox_in_postgres(server: &Postgres, name: &str) -> Place {
-    let place = in_postgres(server, name, "outbox.sql");
+fn outbox_in_postgres(server: &Postgres, name: &str) -> Project {
+    let project = in_postgres(server, name, "outbox.sql");
     // An upgrade keeps the database and a test restores it, so give it the mark that the release would have written.
     server.psql("UPDATE litepost_meta SET value = litepost_mark() WHERE name = 'file_mark'");
-    place
+    project
 }
 
 #[test]
 fn a_postgres_outbox_with_several_partitions_is_delivered() {
     let server = Postgres::start_with(&["fsync=off"]);
     for migrates in [false, true] {
-        let place = postgres_outbox(&server);
+        let project = postgres_outbox(&server);
         let stored = "SELECT (SELECT count(DISTINCT tableoid) > 1 FROM litepost_log_data), \
                       (SELECT count(*) FROM litepost_aside), (SELECT count(*) FROM litepost_outbox)";
         assert_eq!(server.psql(stored), "t|10|3");
         if migrates {
-            place.good(&["migrate"]);
+            project.good(&["migrate"]);
         }
-        finish_outbox(&place);
+        finish_outbox(&project);
     }
 }
 
@@ -51,7 +52,7 @@ fn a_postgres_outbox_with_several_partitions_is_delivered() {
 fn released_json_fields_remain_in_postgres() {
     let (server, mut names) = (Postgres::start_with(&["fsync=off"]), BTreeSet::new());
     for scenario in scenarios("json-commands-postgres.txt") {
-        let place = scenario.fixture.as_deref().map_or_else(
+        let project = scenario.fixture.as_deref().map_or_else(
             || postgres_outbox(&server),
             |name| {
                 if path(&format!("tests/release/{name}/target.sql")).exists() {
@@ -61,36 +62,36 @@ fn released_json_fields_remain_in_postgres() {
                 installation(name)
             },
         );
-        place.write("url", server.url());
-        json_fields(&place, &scenario.steps, &mut names);
+        project.write("url", server.url());
+        json_fields(&project, &scenario.steps, &mut names);
     }
     assert_kept("json-postgres", &names);
 }
 
 /// bolt 2, nut 2 and late 1 were applied after the cursor was last saved. The key `blocked` waits for its item.
-fn finish_ledger(place: &Place, sql: impl Fn(&str) -> String) {
+fn finish_ledger(project: &Project, sql: impl Fn(&str) -> String) {
     let rows = || sql(ROWS).replace('\n', " ");
     assert_eq!(rows(), "bolt1 bolt2 late1 nut1 nut2");
     sql("INSERT INTO items VALUES ('blocked')");
-    place.good(&["run", "--until-idle"]);
+    project.good(&["run", "--until-idle"]);
     assert_eq!(rows(), "blocked1 blocked2 bolt1 bolt2 bolt3 late1 nut1 nut2 nut3");
-    place.good(&["verify", "--remote"]);
+    project.good(&["verify", "--remote"]);
 }
 
 #[test]
 fn a_postgres_ledger_prevents_repeats() {
     let server = Postgres::start_with(&["fsync=off"]);
-    let place = in_postgres(&server, "0.1.1/postgres-ledger", "warehouse.sql");
-    finish_ledger(&place, |sql| server.psql(sql));
+    let project = in_postgres(&server, "0.1.1/postgres-ledger", "warehouse.sql");
+    finish_ledger(&project, |sql| server.psql(sql));
     assert_eq!(server.psql("SELECT string_agg(n::text, ' ' ORDER BY outbox_seq) FROM numbered"), "1 2 3");
 }
 
 #[test]
 fn a_mysql_ledger_prevents_repeats() {
-    let (server, place) = (MariaDb::start(), installation("0.1.1/mysql-ledger"));
-    server.sql(&std::fs::read_to_string(place.path("warehouse.sql")).unwrap());
-    place.write(".env", format!("DATABASE_URL={}\n", server.url()));
-    finish_ledger(&place, |sql| server.sql(sql));
+    let (server, project) = (MariaDb::start(), installation("0.1.1/mysql-ledger"));
+    server.sql(&std::fs::read_to_string(project.path("warehouse.sql")).unwrap());
+    project.write(".env", format!("DATABASE_URL={}\n", server.url()));
+    finish_ledger(&project, |sql| server.sql(sql));
 }
 
 #[test]
@@ -101,10 +102,10 @@ fn a_newer_schema_with_the_same_contract_admits_only_enqueue() {
     let (file, postgres) = (installation("0.1.1/sqlite-outbox"), postgres_outbox(&server));
     execute(&file, "shop.db", migration);
     server.psql(migration);
-    for place in [file, postgres] {
-        place.good(&["enqueue", "--topic", "orders", "--payload", "{}"]);
+    for project in [file, postgres] {
+        project.good(&["enqueue", "--topic", "orders", "--payload", "{}"]);
         for command in [&["migrate"][..], &["run", "--until-idle"], &["pause", "shop.audit"], &["prune", "--now"]] {
-            assert!(place.bad(1, command).contains("schema version 99"), "{command:?}");
+            assert!(project.bad(1, command).contains("schema version 99"), "{command:?}");
         }
     }
 }
@@ -113,11 +114,11 @@ fn a_newer_schema_with_the_same_contract_admits_only_enqueue() {
 fn a_postgres_outbox_of_format_2_is_delivered() {
     let server = Postgres::start_with(&["fsync=off"]);
     for migrates in [false, true] {
-        let place = outbox_in_postgres(&server, "0.1.2/postgres-outbox");
+        let project = outbox_in_postgres(&server, "0.1.2/postgres-outbox");
         if migrates {
-            place.good(&["migrate"]);
+            project.good(&["migrate"]);
         }
-        finish_outbox(&place);
+        finish_outbox(&project);
     }
     finish_cancelled(&outbox_in_postgres(&server, "0.1.2/postgres-cancelled"));
 }
@@ -125,33 +126,33 @@ fn a_postgres_outbox_of_format_2_is_delivered() {
 const ROWS: &str = "SELECT concat(item, n) FROM stock ORDER BY item, id";
 
 impl Warehouse for Postgres {
-    fn install(&self, name: &str, backup: &str) -> Place {
+    fn install(&self, name: &str, backup: &str) -> Project {
         in_postgres(self, &name.replace("TYPE", "postgres"), &format!("{backup}.sql"))
     }
 
-    fn execute(&self, _: &Place, sql: &str) {
+    fn execute(&self, _: &Project, sql: &str) {
         self.psql(sql);
     }
 
-    fn rows(&self, _: &Place) -> String {
+    fn rows(&self, _: &Project) -> String {
         self.psql(ROWS).replace('\n', " ")
     }
 }
 
 impl Warehouse for MariaDb {
-    fn install(&self, name: &str, backup: &str) -> Place {
-        let place = installation(&name.replace("TYPE", "mysql"));
+    fn install(&self, name: &str, backup: &str) -> Project {
+        let project = installation(&name.replace("TYPE", "mysql"));
         self.sql("DROP DATABASE litepost; CREATE DATABASE litepost CHARACTER SET utf8mb4");
-        self.sql(&std::fs::read_to_string(place.path(&format!("{backup}.sql"))).unwrap());
-        place.write(".env", format!("DATABASE_URL={}\n", self.url()));
-        place
+        self.sql(&std::fs::read_to_string(project.path(&format!("{backup}.sql"))).unwrap());
+        project.write(".env", format!("DATABASE_URL={}\n", self.url()));
+        project
     }
 
-    fn execute(&self, _: &Place, sql: &str) {
+    fn execute(&self, _: &Project, sql: &str) {
         self.sql(sql);
     }
 
-    fn rows(&self, _: &Place) -> String {
+    fn rows(&self, _: &Project) -> String {
         self.sql(ROWS).replace('\n', " ")
     }
 }
@@ -185,15 +186,15 @@ fn left_out_events_stay_left_out_in_postgres() {
 /// A sink whose hash differed would start as a new one, beside the cursor of its old name.
 #[test]
 fn sinks_of_every_type_are_recognised_under_new_names() {
-    let place = installation("0.1.3/receivers");
-    let config = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
-    place.write("litepost.toml", config.replace("sink.old_", "sink.new_"));
-    let delivered = place.good(&["run", "--until-idle"]);
+    let project = installation("0.1.3/receivers");
+    let config = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
+    project.write("litepost.toml", config.replace("sink.old_", "sink.new_"));
+    let delivered = project.good(&["run", "--until-idle"]);
     let ids = ["order-1", "email-1", "email-2", "order-2", "email-3"].map(|id| delivered.matches(id).count() > 0);
     assert_eq!(ids, [false, false, false, true, true], "{delivered}");
     let cursors = |name| {
         column(
-            &place.path("shop.db"),
+            &project.path("shop.db"),
             &format!("SELECT count(*) FROM litepost_cursor WHERE destination GLOB 'shop.{name}_*'"),
         )
     };
@@ -203,10 +204,10 @@ fn sinks_of_every_type_are_recognised_under_new_names() {
 #[test]
 fn a_replica_keeps_its_time_zones_and_its_copy() {
     let server = Postgres::start_with(&["fsync=off"]);
-    let place = in_postgres(&server, "0.1.3/time-zones", "target.sql");
+    let project = in_postgres(&server, "0.1.3/time-zones", "target.sql");
     // Another copy of the table would undo this.
     server.psql("UPDATE visits SET note = 'kept'");
-    place.good(&["replicate", "shop.db", &server.url(), "--name", "shop.copy", "--until-idle"]);
+    project.good(&["replicate", "shop.db", &server.url(), "--name", "shop.copy", "--until-idle"]);
     let visits = "SELECT local AT TIME ZONE 'UTC', created AT TIME ZONE 'UTC', note FROM visits ORDER BY id";
     assert_eq!(
         server.psql(visits),
@@ -217,21 +218,21 @@ fn a_replica_keeps_its_time_zones_and_its_copy() {
 #[test]
 fn sources_keep_their_rows_and_names_in_shared_tables() {
     let server = Postgres::start_with(&["fsync=off"]);
-    let place = in_postgres(&server, "0.1.3/shared", "target.sql");
+    let project = in_postgres(&server, "0.1.3/shared", "target.sql");
     let rows = || server.psql("SELECT * FROM orders ORDER BY tenant, id").replace('\n', " ");
     // Another copy of the sources would undo this.
     server.psql("UPDATE orders SET total = 41 WHERE id = 1");
-    execute(&place, "tenants/acme.db", "UPDATE orders SET currency = 'USD' WHERE id = 2");
-    place.good(&["replicate", "--until-idle"]);
+    execute(&project, "tenants/acme.db", "UPDATE orders SET currency = 'USD' WHERE id = 2");
+    project.good(&["replicate", "--until-idle"]);
     let expected = "acme.db|1|41|EUR acme.db|2|50|USD bolt.db|1|41| bolt.db|3|60|";
     assert_eq!(rows(), expected);
 
-    let refusal = place.bad(1, &["replicate", "device.db", &server.url(), "--name", "shop.device", "--until-idle"]);
+    let refusal = project.bad(1, &["replicate", "device.db", &server.url(), "--name", "shop.device", "--until-idle"]);
     assert!(refusal.contains("pump-17") && refusal.contains("removed"), "{refusal}");
     assert_eq!(rows(), expected);
 
     server.psql("UPDATE orders SET total = 40 WHERE id = 1");
-    place.good(&["replicate", "--verify"]);
+    project.good(&["replicate", "--verify"]);
 }
 
 #[cfg(feature = "failpoints")]

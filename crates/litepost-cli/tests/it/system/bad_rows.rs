@@ -1,8 +1,9 @@
 //! An application with a `db_dir` is deployed before its destination's migration. It inserts an order, and then marks it paid.
 
+use litepost_testkit::cli::Project;
 use litepost_testkit::servers::{MariaDb, Postgres};
 
-use crate::support::{Place, column};
+use crate::support::column;
 
 const ORDER: &str = "SELECT concat(status, '|', paid) FROM orders";
 
@@ -11,31 +12,31 @@ fn table(method: &str) -> String {
 }
 
 /// Enqueues both statements, and tries to deliver them.
-fn deploy(kind: &str, url: &str, keys: &str) -> Place {
-    let place = Place::new();
+fn deploy(kind: &str, url: &str, keys: &str) -> Project {
+    let project = Project::new();
     let destination = format!("type = '{kind}'\ntables = ['orders']\nconnection.url = '{url}'\n{keys}");
-    place.write("litepost.toml", format!("[app.shop]\ndb_dir = 'q'\n[app.shop.db.copy]\n{destination}"));
-    place.good(&["migrate"]);
+    project.write("litepost.toml", format!("[app.shop]\ndb_dir = 'q'\n[app.shop.db.copy]\n{destination}"));
+    project.good(&["migrate"]);
     for payload in [
         r#"{"sql": "INSERT INTO orders (id, method, status) VALUES (?, ?, 'new')", "args": [2, "wallet"]}"#,
         r#"{"sql": "UPDATE orders SET status = 'paid', paid = paid + ? WHERE id = ?", "args": [4999, 2]}"#,
     ] {
-        place.good(&["enqueue", "--topic", "orders", "--type", "sql", "--payload", payload]);
+        project.good(&["enqueue", "--topic", "orders", "--type", "sql", "--payload", payload]);
     }
-    place.litepost(&["run", "--until-idle"]);
-    place
+    project.litepost(&["run", "--until-idle"]);
+    project
 }
 
-fn dead_letters(place: &Place) -> i64 {
-    column(&place.path("q/orders.db"), "SELECT count(*) FROM litepost_dead")[0]
+fn dead_letters(project: &Project) -> i64 {
+    column(&project.path("q/orders.db"), "SELECT count(*) FROM litepost_dead")[0]
 }
 
-fn check_refused_value(place: &Place, migration: &str, sql: impl Fn(&str) -> String) {
-    assert_eq!(dead_letters(place), 0);
-    assert!(place.litepost(&["status"]).says("litepost skip"));
+fn check_refused_value(project: &Project, migration: &str, sql: impl Fn(&str) -> String) {
+    assert_eq!(dead_letters(project), 0);
+    assert!(project.litepost(&["status"]).says("litepost skip"));
     sql(migration);
-    place.good(&["retry", "shop.copy"]);
-    place.good(&["run", "--until-idle"]);
+    project.good(&["retry", "shop.copy"]);
+    project.good(&["run", "--until-idle"]);
     assert_eq!(sql(ORDER), "paid|4999");
 }
 
@@ -60,10 +61,10 @@ fn a_value_that_mysql_refuses_blocks_its_table() {
 fn a_held_table_gets_its_later_statements_after_a_replay_in_order() {
     let server = Postgres::start();
     server.psql(&table("text CONSTRAINT known CHECK (method = 'card')"));
-    let place = deploy("postgres", &server.url(), "on_dead = 'hold'");
-    assert_eq!(dead_letters(&place), 1);
+    let project = deploy("postgres", &server.url(), "on_dead = 'hold'");
+    assert_eq!(dead_letters(&project), 1);
     server.psql("ALTER TABLE orders DROP CONSTRAINT known");
-    place.good(&["dead", "replay", "--destination", "shop.copy", "--topic", "orders", "--in-order"]);
-    place.good(&["run", "--until-idle"]);
+    project.good(&["dead", "replay", "--destination", "shop.copy", "--topic", "orders", "--in-order"]);
+    project.good(&["run", "--until-idle"]);
     assert_eq!(server.psql(ORDER), "paid|4999");
 }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::support::Place;
+use litepost_testkit::cli::Project;
 
 #[test]
 fn every_broken_configuration_says_what_is_wrong_and_where() {
@@ -15,9 +15,9 @@ fn every_broken_configuration_says_what_is_wrong_and_where() {
     names.sort();
     assert!(names.len() >= 40, "only {} configurations", names.len());
     for name in names {
-        let place = Place::new();
-        place.write("litepost.toml", std::fs::read(folder.join(format!("{name}.toml"))).unwrap());
-        let answer = place.litepost(&["check"]);
+        let project = Project::new();
+        project.write("litepost.toml", std::fs::read(folder.join(format!("{name}.toml"))).unwrap());
+        let answer = project.litepost(&["check"]);
         // A warning alone is no reason to refuse the start.
         let expected = i32::from(!name.starts_with("warning_"));
         assert_eq!(answer.code, expected, "{name}: {answer:#?}");

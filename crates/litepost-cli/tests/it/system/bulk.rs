@@ -1,46 +1,47 @@
 //! Operator commands over many events: dry runs only read, and an interrupted command can be run again.
 
+use litepost_testkit::cli::Project;
 use rusqlite::Connection;
 use serde_json::Value;
 
-use crate::support::{Place, column};
+use crate::support::column;
 
 const CONFIG: &str = "[app.shop]\ndatabase = 'shop.db'\nretain = 'never'\n\
     [app.shop.sink.audit]\ntype = 'file'\nconnection = { path = 'events.jsonl' }\n";
 
-fn enqueue(place: &Place, events: i64, expires_at: Option<i64>) {
+fn enqueue(project: &Project, events: i64, expires_at: Option<i64>) {
     let sql = "INSERT INTO litepost_outbox (topic, key, payload, expires_at) \
         WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ?1) \
         SELECT 'orders', 'k' || (i % 7), '{}', ?2 FROM n";
-    Connection::open(place.path("shop.db")).unwrap().execute(sql, (events, expires_at)).unwrap();
+    Connection::open(project.path("shop.db")).unwrap().execute(sql, (events, expires_at)).unwrap();
 }
 
-fn with_dead_letters(letters: i64) -> Place {
-    let place = Place::new();
-    place.write("litepost.toml", CONFIG);
-    place.good(&["migrate"]);
-    enqueue(&place, letters, Some(1_700_000_000_000));
-    place.good(&["run", "--until-idle"]);
-    place
+fn with_dead_letters(letters: i64) -> Project {
+    let project = Project::new();
+    project.write("litepost.toml", CONFIG);
+    project.good(&["migrate"]);
+    enqueue(&project, letters, Some(1_700_000_000_000));
+    project.good(&["run", "--until-idle"]);
+    project
 }
 
 fn words(command: &str) -> Vec<&str> {
     command.split(' ').chain(["--database", "shop.db"]).collect()
 }
 
-fn json(place: &Place, command: &str) -> Value {
-    serde_json::from_str(&place.good(&words(&format!("{command} --json")))).unwrap()
+fn json(project: &Project, command: &str) -> Value {
+    serde_json::from_str(&project.good(&words(&format!("{command} --json")))).unwrap()
 }
 
-fn number(place: &Place, query: &str) -> i64 {
-    column(&place.path("shop.db"), &format!("SELECT {query}"))[0]
+fn number(project: &Project, query: &str) -> i64 {
+    column(&project.path("shop.db"), &format!("SELECT {query}"))[0]
 }
 
 #[test]
 fn a_dry_run_takes_no_write_lock_and_predicts_the_result() {
-    let place = with_dead_letters(1_500);
-    enqueue(&place, 20, None);
-    let producer = Connection::open(place.path("shop.db")).unwrap();
+    let project = with_dead_letters(1_500);
+    enqueue(&project, 20, None);
+    let producer = Connection::open(project.path("shop.db")).unwrap();
     for command in [
         "pause shop.audit --key k1",
         "resume shop.audit --key k1",
@@ -58,25 +59,25 @@ fn a_dry_run_takes_no_write_lock_and_predicts_the_result() {
         "forget shop.audit",
     ] {
         producer.execute_batch("BEGIN IMMEDIATE").unwrap();
-        let mut predicted = json(&place, &format!("{command} --dry-run"));
+        let mut predicted = json(&project, &format!("{command} --dry-run"));
         producer.execute_batch("COMMIT").unwrap();
         predicted["dry_run"] = false.into();
-        assert_eq!(predicted, json(&place, command), "{command}");
-        place.good(&words("verify"));
+        assert_eq!(predicted, json(&project, command), "{command}");
+        project.good(&words("verify"));
     }
 }
 
 #[test]
 fn a_long_replay_keeps_the_order_of_the_log_and_lists_every_dead_letter() {
-    let place = with_dead_letters(10_500);
-    let file = Connection::open(place.path("shop.db")).unwrap();
+    let project = with_dead_letters(10_500);
+    let file = Connection::open(project.path("shop.db")).unwrap();
     file.execute_batch("UPDATE litepost_dead SET dead_id = 50000 - dead_id").unwrap();
-    let answer = json(&place, "dead replay --all");
+    let answer = json(&project, "dead replay --all");
     let replayed = answer["replayed"].as_array().unwrap();
     assert!(replayed.iter().map(|one| one["seq"].as_i64().unwrap()).eq(1..=10_500));
     assert_eq!(answer["put_back"], false);
-    assert_eq!(number(&place, "count(*) FROM litepost_dead WHERE replayed_as = seq + 10500"), 10_500);
-    assert_eq!(number(&place, "sum(json_array_length(detail, '$.letters')) FROM litepost_audit"), 10_500);
+    assert_eq!(number(&project, "count(*) FROM litepost_dead WHERE replayed_as = seq + 10500"), 10_500);
+    assert_eq!(number(&project, "sum(json_array_length(detail, '$.letters')) FROM litepost_audit"), 10_500);
 }
 
 #[cfg(feature = "failpoints")]
@@ -87,60 +88,70 @@ mod interrupted {
 
     /// Kills `command` before and after a commit, then finishes it. `done` counts its work. A slow trigger on `change`
     /// keeps chunks small on any machine.
-    fn kill_and_finish(place: &Place, command: &str, change: &str, done: &str) {
-        let file = Connection::open(place.path("shop.db")).unwrap();
+    fn kill_and_finish(project: &Project, command: &str, change: &str, done: &str) {
+        let file = Connection::open(project.path("shop.db")).unwrap();
         file.execute_batch(&format!("CREATE TRIGGER slow AFTER {change} BEGIN SELECT length(randomblob(200000)); END"))
             .unwrap();
         for point in ["operate.before-commit:2=abort", "operate.after-commit:2=abort"] {
-            let output = place.command(&words(command)).env("LITEPOST_FAILPOINT", point).output().unwrap();
+            let output = project.command(&words(command)).env("LITEPOST_FAILPOINT", point).output().unwrap();
             assert_eq!(output.status.code(), None, "{command} was not killed: {output:?}");
-            assert!((1..LETTERS).contains(&number(place, done)), "{command} is partly done");
-            place.good(&words("verify"));
+            assert!((1..LETTERS).contains(&number(project, done)), "{command} is partly done");
+            project.good(&words("verify"));
         }
         let holds_delivery = !command.starts_with("dead");
-        assert_eq!(number(place, "count(*) FROM litepost_pause"), i64::from(holds_delivery), "{command}");
+        assert_eq!(number(project, "count(*) FROM litepost_pause"), i64::from(holds_delivery), "{command}");
         if holds_delivery {
             let advice = format!("if `{}` was interrupted, run it again", words(command)[0]);
-            assert!(place.litepost(&["status"]).stdout.contains(&advice), "{command}");
-            assert!(place.bad(1, &["resume", "shop.audit"]).contains("unfinished command"), "{command}");
+            assert!(project.litepost(&["status"]).stdout.contains(&advice), "{command}");
+            assert!(project.bad(1, &["resume", "shop.audit"]).contains("unfinished command"), "{command}");
         }
         file.execute_batch("DROP TRIGGER slow").unwrap();
-        place.good(&words(command));
-        assert_eq!((number(place, done), number(place, "count(*) FROM litepost_pause")), (LETTERS, 0), "{command}");
-        place.good(&words("verify"));
+        project.good(&words(command));
+        assert_eq!((number(project, done), number(project, "count(*) FROM litepost_pause")), (LETTERS, 0), "{command}");
+        project.good(&words("verify"));
     }
 
     #[test]
     fn replay_and_purge_finish_without_repeats() {
-        let place = with_dead_letters(LETTERS);
-        kill_and_finish(&place, "dead replay --all", "UPDATE ON litepost_dead", "count(only_for) FROM litepost_outbox");
-        kill_and_finish(&place, "dead purge --older-than 0s", "DELETE ON litepost_dead", "purged FROM litepost_cursor");
-        place.good(&["run", "--until-idle"]);
-        assert_eq!(number(&place, "delivered FROM litepost_cursor"), LETTERS);
+        let project = with_dead_letters(LETTERS);
+        kill_and_finish(
+            &project,
+            "dead replay --all",
+            "UPDATE ON litepost_dead",
+            "count(only_for) FROM litepost_outbox",
+        );
+        kill_and_finish(
+            &project,
+            "dead purge --older-than 0s",
+            "DELETE ON litepost_dead",
+            "purged FROM litepost_cursor",
+        );
+        project.good(&["run", "--until-idle"]);
+        assert_eq!(number(&project, "delivered FROM litepost_cursor"), LETTERS);
     }
 
     #[test]
     fn discard_and_forget_finish() {
-        let place = with_dead_letters(LETTERS);
+        let project = with_dead_letters(LETTERS);
         kill_and_finish(
-            &place,
+            &project,
             "dead discard --all",
             "UPDATE ON litepost_dead",
             "count(discarded_at) FROM litepost_dead",
         );
-        kill_and_finish(&place, "forget shop.audit", "DELETE ON litepost_dead", "1000 - count(*) FROM litepost_dead");
-        assert_eq!(number(&place, "count(*) FROM litepost_cursor"), 0);
+        kill_and_finish(&project, "forget shop.audit", "DELETE ON litepost_dead", "1000 - count(*) FROM litepost_dead");
+        assert_eq!(number(&project, "count(*) FROM litepost_cursor"), 0);
     }
 
     #[test]
     fn rewind_and_skip_finish() {
-        let place = with_dead_letters(LETTERS);
+        let project = with_dead_letters(LETTERS);
         let resolved = "count(replayed_at) FROM litepost_dead";
-        kill_and_finish(&place, "rewind shop.audit --to 1", "UPDATE ON litepost_dead", resolved);
-        assert_eq!(number(&place, "again FROM litepost_tally"), LETTERS);
-        kill_and_finish(&place, "skip shop.audit --all", "INSERT ON litepost_skip", "count(*) FROM litepost_skip");
-        place.good(&["run", "--until-idle"]);
-        assert_eq!(number(&place, "count(*) FROM litepost_dead WHERE replayed_at IS NULL"), LETTERS);
-        place.good(&words("verify"));
+        kill_and_finish(&project, "rewind shop.audit --to 1", "UPDATE ON litepost_dead", resolved);
+        assert_eq!(number(&project, "again FROM litepost_tally"), LETTERS);
+        kill_and_finish(&project, "skip shop.audit --all", "INSERT ON litepost_skip", "count(*) FROM litepost_skip");
+        project.good(&["run", "--until-idle"]);
+        assert_eq!(number(&project, "count(*) FROM litepost_dead WHERE replayed_at IS NULL"), LETTERS);
+        project.good(&words("verify"));
     }
 }

@@ -4,12 +4,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
+use litepost_testkit::cli::Project;
 use litepost_testkit::http::HttpServer;
 use litepost_testkit::until;
 use rusqlite::{Connection, ErrorCode};
 
 use crate::daemon::{Daemon, log_of};
-use crate::support::{Place, column};
+use crate::support::column;
 
 /// A file system that only this test sees.
 pub(crate) struct SmallDisk(PathBuf);
@@ -49,7 +50,7 @@ struct Shop {
     application: Application,
     webhook: HttpServer,
     _disk: SmallDisk,
-    place: Place,
+    project: Project,
 }
 
 /// Numbers its events from 0.
@@ -94,70 +95,72 @@ impl Application {
 
 impl Shop {
     fn open(journal_mode: &str, keys: &str) -> Option<Self> {
-        let place = Place::new();
-        let disk = SmallDisk::mount(&place.path("data"), "20m")?;
+        let project = Project::new();
+        let disk = SmallDisk::mount(&project.path("data"), "20m")?;
         let mut webhook = HttpServer::start();
         webhook.kill();
         let sink = format!("connection = {{ url = '{}', allow_private_addresses = true }}", webhook.url("/ready"));
         let app = format!("[app.shop]\ndatabase = '{DATABASE}'\nlease = '1s'\n{keys}");
-        place.write("litepost.toml", format!("{app}\n[app.shop.sink.hook]\ntype = 'http'\n{sink}\n"));
-        let connection = Connection::open(place.path(DATABASE)).unwrap();
+        project.write("litepost.toml", format!("{app}\n[app.shop.sink.hook]\ntype = 'http'\n{sink}\n"));
+        let connection = Connection::open(project.path(DATABASE)).unwrap();
         connection.busy_timeout(std::time::Duration::from_secs(120)).unwrap();
         connection.pragma_update(None, "journal_mode", journal_mode).unwrap();
-        place.good(&["migrate"]);
-        Some(Self { application: Application { connection, accepted: 0 }, webhook, _disk: disk, place })
+        project.good(&["migrate"]);
+        Some(Self { application: Application { connection, accepted: 0 }, webhook, _disk: disk, project })
     }
 
     fn assert_delivered(&self) {
         let accepted = self.application.accepted;
-        until("every accepted event is settled", || settled(&self.place) == accepted);
+        until("every accepted event is settled", || settled(&self.project) == accepted);
         let number = |body: &[u8]| String::from_utf8_lossy(body).split('#').nth(1).unwrap().parse::<usize>().unwrap();
         let arrived: Vec<_> = self.webhook.taken().iter().map(|request| number(&request.body)).collect();
         assert_eq!(arrived, (0..accepted).collect::<Vec<_>>());
     }
 }
 
-fn number(place: &Place, sql: &str) -> usize {
-    column(&place.path(DATABASE), sql).first().map_or(0, |number| usize::try_from(*number).unwrap())
+fn number(project: &Project, sql: &str) -> usize {
+    column(&project.path(DATABASE), sql).first().map_or(0, |number| usize::try_from(*number).unwrap())
 }
 
-fn settled(place: &Place) -> usize {
-    number(place, "SELECT acked FROM litepost_cursor")
+fn settled(project: &Project) -> usize {
+    number(project, "SELECT acked FROM litepost_cursor")
 }
 
-fn reports_full_disk(place: &Place) -> bool {
-    place.litepost(&["status", "--json"]).says("disk_full")
+fn reports_full_disk(project: &Project) -> bool {
+    project.litepost(&["status", "--json"]).says("disk_full")
 }
 
-fn reserved(place: &Place) -> u64 {
-    place.path("data/.litepost-reserve").metadata().map_or(0, |found| found.len())
+fn reserved(project: &Project) -> u64 {
+    project.path("data/.litepost-reserve").metadata().map_or(0, |found| found.len())
 }
 
 fn drains(journal_mode: &str, is_relay_first: bool) {
     let Some(mut shop) = Shop::open(journal_mode, "") else { return };
-    let Shop { application, webhook, place, .. } = &mut shop;
-    let start = || Daemon::start(place, &["--admin", "127.0.0.1:0"], &[], None);
-    let (first, reserve) = (is_relay_first.then(start), reserved(place));
+    let Shop { application, webhook, project, .. } = &mut shop;
+    let start = || Daemon::start(project, &["--admin", "127.0.0.1:0"], &[], None);
+    let (first, reserve) = (is_relay_first.then(start), reserved(project));
     application.fill();
     let _relay = first.unwrap_or_else(start);
     application.keep_trying(|| {
-        until("the full disk is reported", || reports_full_disk(place) && log_of(place).contains("the disk is full"));
-        let beat = || number(place, "SELECT beat FROM litepost_cursor");
+        until("the full disk is reported", || {
+            reports_full_disk(project) && log_of(project).contains("the disk is full")
+        });
+        let beat = || number(project, "SELECT beat FROM litepost_cursor");
         let before = beat();
         until("the lease is renewed on the full disk", || beat() > before + 6);
-        until("the reserve is whole", || reserved(place) + 64_000 > reserve);
-        let backlog = number(place, "SELECT max(seq) FROM litepost_outbox");
+        until("the reserve is whole", || reserved(project) + 64_000 > reserve);
+        let backlog = number(project, "SELECT max(seq) FROM litepost_outbox");
         webhook.start_again();
-        until("the backlog is delivered", || settled(place) >= backlog);
+        until("the backlog is delivered", || settled(project) >= backlog);
     });
     shop.assert_delivered();
-    until("the disk has room", || !reports_full_disk(&shop.place));
+    until("the disk has room", || !reports_full_disk(&shop.project));
     let more = shop.application.accepted + 200;
     until("the application writes again", || {
         (0..20).all(|_| shop.application.write()) && shop.application.accepted >= more
     });
     shop.assert_delivered();
-    shop.place.good(&["verify"]);
+    shop.project.good(&["verify"]);
 }
 
 #[test]
@@ -185,13 +188,13 @@ fn retain_holds_on_a_full_disk_until_an_operator_prunes() {
     let Some(mut shop) = Shop::open("WAL", "retain = '1h'") else { return };
     shop.application.fill();
     shop.webhook.start_again();
-    shop.place.good(&["run", "--until-idle"]);
+    shop.project.good(&["run", "--until-idle"]);
     shop.application.fill();
-    shop.place.good(&["run", "--until-idle"]);
+    shop.project.good(&["run", "--until-idle"]);
     shop.assert_delivered();
-    assert_eq!(number(&shop.place, "SELECT count(*) FROM litepost_outbox"), shop.application.accepted);
-    shop.place.good(&["prune", "--now"]);
-    assert!((0..50).all(|_| shop.application.write()) && !reports_full_disk(&shop.place));
+    assert_eq!(number(&shop.project, "SELECT count(*) FROM litepost_outbox"), shop.application.accepted);
+    shop.project.good(&["prune", "--now"]);
+    assert!((0..50).all(|_| shop.application.write()) && !reports_full_disk(&shop.project));
 }
 
 #[test]
@@ -200,20 +203,20 @@ fn a_closed_database_is_delivered_when_another_file_has_filled_the_disk() {
     assert!((0..50).all(|_| shop.application.write()));
     // Closing deletes the -wal and the -shm, which the relay must create again.
     shop.application.connection = Connection::open_in_memory().unwrap();
-    std::fs::write(shop.place.path("data/log"), vec![0; 20 << 20]).unwrap_err();
+    std::fs::write(shop.project.path("data/log"), vec![0; 20 << 20]).unwrap_err();
     shop.webhook.start_again();
-    shop.place.good(&["run", "--until-idle"]);
+    shop.project.good(&["run", "--until-idle"]);
     shop.assert_delivered();
 }
 
 #[test]
 fn the_reserve_is_synced_when_it_has_grown_and_only_then() {
-    let Some(Shop { place, .. }) = &Shop::open("WAL", "") else { return };
-    std::fs::remove_file(place.path("data/.litepost-reserve")).unwrap();
+    let Some(Shop { project, .. }) = &Shop::open("WAL", "") else { return };
+    std::fs::remove_file(project.path("data/.litepost-reserve")).unwrap();
     let is_synced = || {
         let mut strace = Command::new("strace");
         strace.args(["-f", "-y", "-e", "trace=fsync,fdatasync", env!("CARGO_BIN_EXE_litepost"), "run", "--until-idle"]);
-        let output = strace.current_dir(place.path("")).output().expect("this test needs strace");
+        let output = strace.current_dir(project.path("")).output().expect("this test needs strace");
         assert!(output.status.success(), "{output:?}");
         String::from_utf8_lossy(&output.stderr).contains(".litepost-reserve>")
     };

@@ -1,186 +1,187 @@
 //! Moves of a table that would lose or repeat statements are refused, and succeed once the hint is followed.
 
+use litepost_testkit::cli::Project;
+
 use crate::aside::{outbox, route, routed_format_1, settle, write};
 use crate::recovery::{applied, run, shop};
-use crate::support::Place;
 use crate::system::moved::{KEYS, before, move_b, numbers};
 
 /// Two SQL destinations on one database, and optionally a file that takes every event.
-fn configure(place: &Place, keys: &str, copy: &[&str], second: &[&str], sink: bool) {
-    route(place, keys, copy);
-    let text = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
+fn configure(project: &Project, keys: &str, copy: &[&str], second: &[&str], sink: bool) {
+    route(project, keys, copy);
+    let text = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
     let second = format!("[app.shop.db.second]\ntype = 'sqlite'\ntables = {second:?}\nconnection.path = 'copy.db'\n");
     let sink = if sink { "[app.shop.sink.all]\ntype = 'file'\nconnection.path = 'all.jsonl'\n" } else { "" };
-    place.write("litepost.toml", text + &second + sink);
+    project.write("litepost.toml", text + &second + sink);
 }
 
 /// `shop.copy` is past the events 2 and 4 of `b`, which are pending for `shop.second`.
-fn fall_behind(place: &Place, keys: &str, sink: bool) {
-    configure(place, keys, &["a"], &["b", "c"], sink);
-    write(place, &[("b", "k", 1)]);
-    run(place);
-    place.good(&["pause", "shop.second"]);
-    write(place, &[("b", "k", 2), ("a", "k", 3), ("b", "k", 4), ("a", "k", 5)]);
-    run(place);
-    place.good(&["resume", "shop.second"]);
-    assert_eq!(applied(place), "1 3 5");
+fn fall_behind(project: &Project, keys: &str, sink: bool) {
+    configure(project, keys, &["a"], &["b", "c"], sink);
+    write(project, &[("b", "k", 1)]);
+    run(project);
+    project.good(&["pause", "shop.second"]);
+    write(project, &[("b", "k", 2), ("a", "k", 3), ("b", "k", 4), ("a", "k", 5)]);
+    run(project);
+    project.good(&["resume", "shop.second"]);
+    assert_eq!(applied(project), "1 3 5");
 }
 
 /// Moves `b` to `shop.copy`. The new destination is paused during the first run, and the log is pruned.
-fn move_while_paused(place: &Place, keys: &str, sink: bool) {
-    configure(place, keys, &["a", "b"], &["c"], sink);
-    place.good(&["pause", "shop.copy"]);
-    run(place);
-    place.good(&["prune"]);
-    place.good(&["resume", "shop.copy"]);
+fn move_while_paused(project: &Project, keys: &str, sink: bool) {
+    configure(project, keys, &["a", "b"], &["c"], sink);
+    project.good(&["pause", "shop.copy"]);
+    run(project);
+    project.good(&["prune"]);
+    project.good(&["resume", "shop.copy"]);
 }
 
 #[test]
 fn a_move_waits_for_a_paused_ledger_and_says_why() {
-    let place = shop("");
-    fall_behind(&place, "", true);
-    place.good(&["pause", "shop.second"]);
-    configure(&place, "", &["a", "b"], &["c"], true);
-    write(&place, &[("b", "k", 6)]);
-    assert_eq!(place.litepost(&["run", "--until-idle"]).code, 1);
-    assert!(place.litepost(&["status"]).says("the change waits until shop.second has been resumed"));
-    assert_eq!(applied(&place), "1 3 5");
-    place.good(&["resume", "shop.second"]);
-    settle(&place);
-    assert_eq!(applied(&place), "1 3 5 2 4 6");
+    let project = shop("");
+    fall_behind(&project, "", true);
+    project.good(&["pause", "shop.second"]);
+    configure(&project, "", &["a", "b"], &["c"], true);
+    write(&project, &[("b", "k", 6)]);
+    assert_eq!(project.litepost(&["run", "--until-idle"]).code, 1);
+    assert!(project.litepost(&["status"]).says("the change waits until shop.second has been resumed"));
+    assert_eq!(applied(&project), "1 3 5");
+    project.good(&["resume", "shop.second"]);
+    settle(&project);
+    assert_eq!(applied(&project), "1 3 5 2 4 6");
 }
 
 #[test]
 fn forget_is_refused_while_a_replay_is_pending() {
-    let (place, keys) = (shop(""), "retry = { max_attempts = 1 }");
-    configure(&place, keys, &["a"], &["b"], false);
-    crate::recovery::target(&place, "INSERT INTO bad VALUES (1)");
-    write(&place, &[("b", "k", 1)]);
-    run(&place);
-    route(&place, keys, &["a", "b"]);
-    place.good(&["dead", "replay", "--destination", "shop.second"]);
-    run(&place);
-    assert!(place.bad(1, &["forget", "shop.second"]).contains("event 2 is a replayed dead letter"));
-    place.good(&["skip", "shop.second", "2"]);
-    place.good(&["forget", "shop.second"]);
+    let (project, keys) = (shop(""), "retry = { max_attempts = 1 }");
+    configure(&project, keys, &["a"], &["b"], false);
+    crate::recovery::target(&project, "INSERT INTO bad VALUES (1)");
+    write(&project, &[("b", "k", 1)]);
+    run(&project);
+    route(&project, keys, &["a", "b"]);
+    project.good(&["dead", "replay", "--destination", "shop.second"]);
+    run(&project);
+    assert!(project.bad(1, &["forget", "shop.second"]).contains("event 2 is a replayed dead letter"));
+    project.good(&["skip", "shop.second", "2"]);
+    project.good(&["forget", "shop.second"]);
 }
 
 #[test]
 fn a_moved_backlog_is_kept_although_unrouted_events_are_dropped() {
     for sink in [false, true] {
-        let (place, keys) = (shop(""), "retain_unrouted = '0s'");
-        fall_behind(&place, keys, sink);
-        move_while_paused(&place, keys, sink);
-        settle(&place);
-        assert_eq!(applied(&place), "1 3 5 2 4", "sink: {sink}");
+        let (project, keys) = (shop(""), "retain_unrouted = '0s'");
+        fall_behind(&project, keys, sink);
+        move_while_paused(&project, keys, sink);
+        settle(&project);
+        assert_eq!(applied(&project), "1 3 5 2 4", "sink: {sink}");
     }
 }
 
 #[test]
 fn format_1_keeps_a_moved_backlog_until_it_is_migrated() {
-    let place = routed_format_1("", &["a"]);
-    fall_behind(&place, "", true);
-    move_while_paused(&place, "", true);
-    assert!(place.bad(1, &["run", "--until-idle"]).contains("litepost migrate"));
-    place.good(&["migrate"]);
-    settle(&place);
-    assert_eq!(applied(&place), "1 3 5 2 4");
+    let project = routed_format_1("", &["a"]);
+    fall_behind(&project, "", true);
+    move_while_paused(&project, "", true);
+    assert!(project.bad(1, &["run", "--until-idle"]).contains("litepost migrate"));
+    project.good(&["migrate"]);
+    settle(&project);
+    assert_eq!(applied(&project), "1 3 5 2 4");
 }
 
 #[test]
 fn a_backlog_moves_in_the_first_run_after_an_upgrade() {
-    let place = shop("");
-    fall_behind(&place, "", true);
-    outbox(&place).execute("DELETE FROM litepost_meta WHERE name GLOB 'route*'", []).unwrap();
-    configure(&place, "", &["a", "b"], &["c"], true);
-    write(&place, &[("b", "k", 6)]);
-    settle(&place);
-    assert_eq!(applied(&place), "1 3 5 2 4 6");
+    let project = shop("");
+    fall_behind(&project, "", true);
+    outbox(&project).execute("DELETE FROM litepost_meta WHERE name GLOB 'route*'", []).unwrap();
+    configure(&project, "", &["a", "b"], &["c"], true);
+    write(&project, &[("b", "k", 6)]);
+    settle(&project);
+    assert_eq!(applied(&project), "1 3 5 2 4 6");
 }
 
 #[test]
 #[cfg(feature = "failpoints")]
 fn forget_waits_until_the_successor_has_caught_up() {
-    let place = shop("");
-    move_b(&place, KEYS, "copy.db");
-    write(&place, &[("a", "k", 1)]);
-    settle(&place);
-    place.good(&["pause", "shop.copy"]);
-    write(&place, &[("b", "k", 2)]);
-    crate::system::moved::crash(&place);
-    place.good(&["resume", "shop.copy"]);
-    route(&place, KEYS, &["a", "b"]);
-    let refusal = || place.bad(1, &["forget", "shop.second"]);
+    let project = shop("");
+    move_b(&project, KEYS, "copy.db");
+    write(&project, &[("a", "k", 1)]);
+    settle(&project);
+    project.good(&["pause", "shop.copy"]);
+    write(&project, &[("b", "k", 2)]);
+    crate::system::moved::crash(&project);
+    project.good(&["resume", "shop.copy"]);
+    route(&project, KEYS, &["a", "b"]);
+    let refusal = || project.bad(1, &["forget", "shop.second"]);
     assert!(["shop.copy has not caught up", "let the relay deliver"].iter().all(|part| refusal().contains(part)));
     let stop = "UPDATE litepost_cursor SET state = 'stalled', state_error = 'event 9 is missing'";
-    outbox(&place).execute_batch(stop).unwrap();
+    outbox(&project).execute_batch(stop).unwrap();
     assert!(refusal().contains("event 9 is missing") && !refusal().contains("let the relay deliver"), "{}", refusal());
-    settle(&place);
-    place.good(&["forget", "shop.second"]);
-    settle(&place);
-    assert_eq!(applied(&place), "1 2");
+    settle(&project);
+    project.good(&["forget", "shop.second"]);
+    settle(&project);
+    assert_eq!(applied(&project), "1 2");
 }
 
 #[test]
 fn a_table_moves_again_after_its_first_destination_was_forgotten() {
     for (third, keeps_copy) in [("third", true), ("second", true), ("third", false)] {
-        let place = shop("");
-        configure(&place, KEYS, &["a"], &["b"], false);
-        write(&place, &[("a", "j", 0)]);
-        settle(&place);
-        write(&place, &[("b", "k", 1)]);
-        settle(&place);
-        route(&place, KEYS, &["a", "b"]);
+        let project = shop("");
+        configure(&project, KEYS, &["a"], &["b"], false);
+        write(&project, &[("a", "j", 0)]);
+        settle(&project);
+        write(&project, &[("b", "k", 1)]);
+        settle(&project);
+        route(&project, KEYS, &["a", "b"]);
         if keeps_copy {
-            write(&place, &[("b", "k", 2)]);
+            write(&project, &[("b", "k", 2)]);
         }
-        settle(&place);
-        place.good(&["forget", "shop.second"]);
+        settle(&project);
+        project.good(&["forget", "shop.second"]);
 
-        configure(&place, KEYS, &["a"], &["b"], false);
-        let text = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
+        configure(&project, KEYS, &["a"], &["b"], false);
+        let text = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
         let text = text.replace("db.second", &format!("db.{third}"));
-        place.write(
+        project.write(
             "litepost.toml",
             if keeps_copy { text } else { text.replace("db.copy", "db.other").replace(r#"["a"]"#, r#"["c"]"#) },
         );
         if !keeps_copy {
-            assert!(place.bad(1, &["forget", "shop.copy"]).contains("has not caught up"));
+            assert!(project.bad(1, &["forget", "shop.copy"]).contains("has not caught up"));
             continue;
         }
-        write(&place, &[("b", "k", 3)]);
-        settle(&place);
-        assert_eq!(applied(&place), "0 1 2 3", "{third}");
+        write(&project, &[("b", "k", 3)]);
+        settle(&project);
+        assert_eq!(applied(&project), "0 1 2 3", "{third}");
     }
 }
 
 /// Configures `NAME:DATABASE:TABLES`, with one letter per table.
-fn configure_all(place: &Place, destinations: &str) {
+fn configure_all(project: &Project, destinations: &str) {
     let one = |text: &str| {
         let [name, database, tables] = text.split(':').collect::<Vec<_>>()[..] else { panic!("{text}") };
         let tables: Vec<String> = tables.chars().map(String::from).collect();
         format!("[app.shop.db.{name}]\ntype = 'sqlite'\ntables = {tables:?}\nconnection.path = '{database}.db'\n")
     };
     let destinations: String = destinations.split(' ').map(one).collect();
-    place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{KEYS}\n{destinations}"));
+    project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{KEYS}\n{destinations}"));
 }
 
 /// Each step is `forget NAME …`, a configuration that is only written (`!`), or one that also delivers the next number.
 fn after_steps(steps: &[&str]) -> [Vec<i64>; 2] {
-    let (place, mut next) = (shop(""), 1..);
-    std::fs::copy(place.path("copy.db"), place.path("other.db")).unwrap();
+    let (project, mut next) = (shop(""), 1..);
+    std::fs::copy(project.path("copy.db"), project.path("other.db")).unwrap();
     for step in steps {
         if step.starts_with("forget") {
-            place.good(&step.split(' ').collect::<Vec<_>>());
+            project.good(&step.split(' ').collect::<Vec<_>>());
         } else if let Some(configuration) = step.strip_prefix('!') {
-            configure_all(&place, configuration);
+            configure_all(&project, configuration);
         } else {
-            configure_all(&place, step);
-            write(&place, &[("t", "k", next.next().unwrap())]);
-            settle(&place);
+            configure_all(&project, step);
+            write(&project, &[("t", "k", next.next().unwrap())]);
+            settle(&project);
         }
     }
-    ["copy.db", "other.db"].map(|database| numbers(&place, database))
+    ["copy.db", "other.db"].map(|database| numbers(&project, database))
 }
 
 #[test]
@@ -194,36 +195,36 @@ fn a_reused_name_has_nothing_of_the_forgotten_destination() {
 
 #[test]
 fn a_rename_cannot_replace_the_ledger_of_a_forgotten_destination() {
-    let place = shop("");
-    configure_all(&place, "x:copy:t y:copy:u");
-    write(&place, &[("t", "k", 1), ("u", "k", 2)]);
-    settle(&place);
-    configure_all(&place, "y:copy:ut");
-    settle(&place);
-    place.good(&["forget", "shop.x"]);
-    configure_all(&place, "x:copy:ut");
-    assert!(place.bad(1, &["rename", "shop.y", "shop.x"]).contains("name of a forgotten destination"));
-    configure_all(&place, "y:copy:u z:copy:t");
-    settle(&place);
-    assert_eq!(numbers(&place, "copy.db").len(), 2);
+    let project = shop("");
+    configure_all(&project, "x:copy:t y:copy:u");
+    write(&project, &[("t", "k", 1), ("u", "k", 2)]);
+    settle(&project);
+    configure_all(&project, "y:copy:ut");
+    settle(&project);
+    project.good(&["forget", "shop.x"]);
+    configure_all(&project, "x:copy:ut");
+    assert!(project.bad(1, &["rename", "shop.y", "shop.x"]).contains("name of a forgotten destination"));
+    configure_all(&project, "y:copy:u z:copy:t");
+    settle(&project);
+    assert_eq!(numbers(&project, "copy.db").len(), 2);
 }
 
 #[test]
 fn a_successor_does_not_call_a_skipped_dead_letter_delivered() {
-    let place = shop("");
-    configure_all(&place, "x:copy:tu");
-    run(&place);
-    write(&place, &[("t", "k", 1), ("t", "j", 2)]);
-    place.good(&["skip", "shop.x", "1"]);
-    settle(&place);
+    let project = shop("");
+    configure_all(&project, "x:copy:tu");
+    run(&project);
+    write(&project, &[("t", "k", 1), ("t", "j", 2)]);
+    project.good(&["skip", "shop.x", "1"]);
+    settle(&project);
     for (before, after) in [("x:copy:u", "y:copy:t"), ("x:copy:u y:copy:v", "z:copy:t")] {
-        configure_all(&place, &format!("{before} {after}"));
-        run(&place);
+        configure_all(&project, &format!("{before} {after}"));
+        run(&project);
         let name = format!("shop.{}", &after[..1]);
-        assert!(place.litepost(&["where", "1"]).says(&format!("{name}: became a dead letter")));
-        assert!(place.litepost(&["where", "2"]).says(&format!("{name}: delivered")));
+        assert!(project.litepost(&["where", "1"]).says(&format!("{name}: became a dead letter")));
+        assert!(project.litepost(&["where", "2"]).says(&format!("{name}: delivered")));
     }
-    assert_eq!(numbers(&place, "copy.db"), [2]);
+    assert_eq!(numbers(&project, "copy.db"), [2]);
 }
 
 #[test]
@@ -235,32 +236,32 @@ fn forget_reapplies_after_an_earlier_move() {
 
 #[test]
 fn a_topic_with_a_pending_replay_waits_before_it_moves_from_a_sink_that_holds() {
-    let place = shop("");
+    let project = shop("");
     let configure = |name: &str| {
         let on_dead = if name == "old" { "hold" } else { "continue" };
         let sink =
             format!("[app.shop.sink.{name}]\ntype = 'file'\non_dead = '{on_dead}'\nconnection.path = '{name}.jsonl'\n");
-        place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{sink}"));
+        project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{sink}"));
     };
     configure("old");
-    run(&place);
-    write(&place, &[("b", "k", 1)]);
-    place.good(&["skip", "shop.old", "1"]);
-    run(&place);
-    place.good(&["dead", "replay", "--destination", "shop.old"]);
-    write(&place, &[("b", "k", 2)]);
+    run(&project);
+    write(&project, &[("b", "k", 1)]);
+    project.good(&["skip", "shop.old", "1"]);
+    run(&project);
+    project.good(&["dead", "replay", "--destination", "shop.old"]);
+    write(&project, &[("b", "k", 2)]);
     configure("new");
-    assert_eq!(place.litepost(&["run", "--until-idle"]).code, 1);
-    assert!(place.litepost(&["status"]).says("event 2 is a replay that shop.old must receive"));
-    place.good(&["skip", "shop.old", "2"]);
-    run(&place);
-    assert!(std::fs::read_to_string(place.path("new.jsonl")).unwrap().contains(r#""seq":3"#));
+    assert_eq!(project.litepost(&["run", "--until-idle"]).code, 1);
+    assert!(project.litepost(&["status"]).says("event 2 is a replay that shop.old must receive"));
+    project.good(&["skip", "shop.old", "2"]);
+    run(&project);
+    assert!(std::fs::read_to_string(project.path("new.jsonl")).unwrap().contains(r#""seq":3"#));
 }
 
 #[test]
 fn a_topic_with_a_held_key_waits_before_it_moves_between_sinks() {
     for (before, after) in [("'a', 'b'", "'a'"), ("'b*'", "'a'"), ("'b'", "")] {
-        let place = shop("");
+        let project = shop("");
         let configure = |old: &str, new: &str| {
             let sink = |(name, topics): (&str, &str)| {
                 format!(
@@ -269,24 +270,24 @@ fn a_topic_with_a_held_key_waits_before_it_moves_between_sinks() {
             };
             let sinks: String =
                 [("old", old), ("new", new)].into_iter().filter(|s| !s.1.is_empty()).map(sink).collect();
-            place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{sinks}"));
+            project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{sinks}"));
         };
         configure(before, "'c'");
-        run(&place);
-        place.good(&["pause", "shop.old", "--key", "k"]);
-        write(&place, &[("b", "k", 1)]);
-        place.litepost(&["run", "--until-idle"]);
+        run(&project);
+        project.good(&["pause", "shop.old", "--key", "k"]);
+        write(&project, &[("b", "k", 1)]);
+        project.litepost(&["run", "--until-idle"]);
         // A file rejects nothing, so the pause is turned into a hold.
-        outbox(&place)
+        outbox(&project)
             .execute_batch("DELETE FROM litepost_pause; UPDATE litepost_blocked SET error_code = 'x'")
             .unwrap();
         configure(after, "'b', 'c'");
-        let lines = || std::fs::read_to_string(place.path("new.jsonl")).unwrap_or_default().lines().count();
-        assert_eq!((place.litepost(&["run", "--until-idle"]).code, lines()), (1, 0), "{before}");
-        assert!(place.litepost(&["status"]).says("behind a dead letter, and moving"), "{before}");
-        assert!(place.litepost(&["status"]).says("litepost resume shop.old --key=k"), "{before}");
-        place.good(&["resume", "shop.old", "--key=k"]);
-        litepost_testkit::until("the topic has moved", || place.litepost(&["run", "--until-idle"]).code == 0);
+        let lines = || std::fs::read_to_string(project.path("new.jsonl")).unwrap_or_default().lines().count();
+        assert_eq!((project.litepost(&["run", "--until-idle"]).code, lines()), (1, 0), "{before}");
+        assert!(project.litepost(&["status"]).says("behind a dead letter, and moving"), "{before}");
+        assert!(project.litepost(&["status"]).says("litepost resume shop.old --key=k"), "{before}");
+        project.good(&["resume", "shop.old", "--key=k"]);
+        litepost_testkit::until("the topic has moved", || project.litepost(&["run", "--until-idle"]).code == 0);
         assert_eq!(lines(), 1, "{before}");
     }
 }
@@ -294,20 +295,20 @@ fn a_topic_with_a_held_key_waits_before_it_moves_between_sinks() {
 #[test]
 fn forget_is_refused_only_for_a_successor_on_the_same_database() {
     for (database, expected) in [("copy.db", vec![1, 1]), ("other.db", vec![1])] {
-        let place = before(KEYS);
-        std::fs::copy(place.path("copy.db"), place.path("other.db")).unwrap();
-        write(&place, &[("b", "k", 1)]);
-        settle(&place);
-        let text = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
-        place.write("litepost.toml", text.replace("db.copy", "db.new").replace("copy.db", database));
+        let project = before(KEYS);
+        std::fs::copy(project.path("copy.db"), project.path("other.db")).unwrap();
+        write(&project, &[("b", "k", 1)]);
+        settle(&project);
+        let text = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
+        project.write("litepost.toml", text.replace("db.copy", "db.new").replace("copy.db", database));
         if database == "copy.db" {
-            assert!(place.bad(1, &["forget", "shop.copy"]).contains("--reapply"));
-            place.good(&["forget", "shop.copy", "--reapply"]);
+            assert!(project.bad(1, &["forget", "shop.copy"]).contains("--reapply"));
+            project.good(&["forget", "shop.copy", "--reapply"]);
         } else {
-            place.good(&["forget", "shop.copy"]);
+            project.good(&["forget", "shop.copy"]);
         }
-        settle(&place);
-        assert_eq!(numbers(&place, database), expected);
+        settle(&project);
+        assert_eq!(numbers(&project, database), expected);
     }
 }
 
@@ -315,26 +316,26 @@ fn forget_is_refused_only_for_a_successor_on_the_same_database() {
 #[test]
 #[cfg(feature = "failpoints")]
 fn an_event_found_unrouted_after_the_filter_changed_repeats_nothing() {
-    let place = shop("");
-    configure(&place, KEYS, &["a"], &["c"], false);
-    run(&place);
-    place.good(&["pause", "shop.second"]);
-    write(&place, &[("b", "k", 1), ("a", "k", 2)]);
-    outbox(&place).execute("DELETE FROM litepost_meta WHERE name GLOB 'routes:shop.second*'", []).unwrap();
-    crate::system::moved::crash(&place);
-    assert_eq!(applied(&place), "2");
+    let project = shop("");
+    configure(&project, KEYS, &["a"], &["c"], false);
+    run(&project);
+    project.good(&["pause", "shop.second"]);
+    write(&project, &[("b", "k", 1), ("a", "k", 2)]);
+    outbox(&project).execute("DELETE FROM litepost_meta WHERE name GLOB 'routes:shop.second*'", []).unwrap();
+    crate::system::moved::crash(&project);
+    assert_eq!(applied(&project), "2");
 
-    configure(&place, KEYS, &["a", "b"], &["c"], false);
-    let mut relay = place.command(&["run", "--until-idle"]);
+    configure(&project, KEYS, &["a", "b"], &["c"], false);
+    let mut relay = project.command(&["run", "--until-idle"]);
     assert_eq!(relay.env("LITEPOST_FAILPOINT", "settle.before-commit=abort").output().unwrap().status.code(), None);
     // As after an error or a handover, which release the lease.
-    outbox(&place).execute("UPDATE litepost_cursor SET owner = NULL, holder = NULL", []).unwrap();
-    place.good(&["pause", "shop.copy"]);
-    place.good(&["resume", "shop.second"]);
-    run(&place);
-    place.good(&["resume", "shop.copy"]);
-    settle(&place);
-    assert_eq!(applied(&place), "2 1");
+    outbox(&project).execute("UPDATE litepost_cursor SET owner = NULL, holder = NULL", []).unwrap();
+    project.good(&["pause", "shop.copy"]);
+    project.good(&["resume", "shop.second"]);
+    run(&project);
+    project.good(&["resume", "shop.copy"]);
+    settle(&project);
+    assert_eq!(applied(&project), "2 1");
 }
 
 #[test]
@@ -344,36 +345,36 @@ fn an_unrouted_event_is_pending_while_a_destination_may_gain_it() {
         format!("[app.shop.sink.{name}]\ntype = 'file'\ntopics = [{topics}]\nconnection.path = '{name}.jsonl'\n")
     };
     for (name, sinks) in [("new", sink("old", "'a'") + &sink("new", "'b'")), ("old", sink("old", "'a', 'b'"))] {
-        let place = shop("");
+        let project = shop("");
         let configure =
-            |sinks: &str| place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{sinks}"));
+            |sinks: &str| project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{sinks}"));
         configure(&sink("old", "'a'"));
-        write(&place, &[("b", "k", 1), ("a", "k", 2)]);
-        run(&place);
-        place.good(&["prune"]);
+        write(&project, &[("b", "k", 1), ("a", "k", 2)]);
+        run(&project);
+        project.good(&["prune"]);
         configure(&sinks);
         if name == "new" {
-            let mut relay = place.command(&["run", "--until-idle"]);
+            let mut relay = project.command(&["run", "--until-idle"]);
             relay.env("LITEPOST_FAILPOINT", "register.after-commit=abort").output().unwrap();
         }
-        let found = place.good(&["where", "1"]);
+        let found = project.good(&["where", "1"]);
         assert!(found.contains(&format!("shop.{name}: pending")), "{found}");
-        run(&place);
-        assert!(std::fs::read_to_string(place.path(&format!("{name}.jsonl"))).unwrap().contains(r#""topic":"b""#));
+        run(&project);
+        assert!(std::fs::read_to_string(project.path(&format!("{name}.jsonl"))).unwrap().contains(r#""topic":"b""#));
     }
 }
 
 #[test]
 fn superseded_statements_hold_no_key() {
-    let place = shop("");
-    write(&place, &[("b", "k", 1), ("b", "k", 2)]);
-    route(&place, "retain = '1h'\nstart = 'now'", &["a", "b"]);
-    run(&place);
-    write(&place, &[("b", "k", 3)]);
-    run(&place);
-    configure(&place, "retain = '1h'\non_dead = 'hold'", &["a"], &["b"], false);
-    write(&place, &[("b", "k", 4)]);
-    run(&place);
-    assert_eq!(applied(&place), "3 4");
-    assert_eq!(place.good(&["dead", "list", "--json"]).matches("\"superseded\"").count(), 2);
+    let project = shop("");
+    write(&project, &[("b", "k", 1), ("b", "k", 2)]);
+    route(&project, "retain = '1h'\nstart = 'now'", &["a", "b"]);
+    run(&project);
+    write(&project, &[("b", "k", 3)]);
+    run(&project);
+    configure(&project, "retain = '1h'\non_dead = 'hold'", &["a"], &["b"], false);
+    write(&project, &[("b", "k", 4)]);
+    run(&project);
+    assert_eq!(applied(&project), "3 4");
+    assert_eq!(project.good(&["dead", "list", "--json"]).matches("\"superseded\"").count(), 2);
 }

@@ -1,28 +1,27 @@
 //! What hosted services need from the process environment: trusted certificates and AWS profiles.
 
+use litepost_testkit::cli::{Answer, Project};
 use litepost_testkit::http::{HttpServer, Reply};
 use litepost_testkit::servers::Kafka;
 use litepost_testkit::tls::Certificate;
 use litepost_testkit::tls_front;
 
-use crate::support::{Answer, Place};
-
-fn configure(place: &Place, kind: &str, connection: &str) {
+fn configure(project: &Project, kind: &str, connection: &str) {
     let sink = format!("type = '{kind}'\ntopics = ['orders']\nconnection = {{ {connection} }}");
-    place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.out]\n{sink}\n"));
+    project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.out]\n{sink}\n"));
 }
 
-fn place_with_an_event() -> Place {
-    let place = Place::new();
-    place.good(&["migrate", "--database", "shop.db"]);
-    place.good(&["enqueue", "--database", "shop.db", "--topic", "orders", "--payload", "{\"order\": 1}"]);
-    place
+fn place_with_an_event() -> Project {
+    let project = Project::new();
+    project.good(&["migrate", "--database", "shop.db"]);
+    project.good(&["enqueue", "--database", "shop.db", "--topic", "orders", "--payload", "{\"order\": 1}"]);
+    project
 }
 
-/// The AWS SDK reads the place's own files and never asks the instance metadata service.
-fn litepost(place: &Place, arguments: &[&str], variables: &[(&str, &str)]) -> Answer {
-    let mut command = place.command(arguments);
-    command.env("HOME", place.folder()).env("AWS_EC2_METADATA_DISABLED", "true").envs(variables.iter().copied());
+/// The AWS SDK reads the project's own files and never asks the instance metadata service.
+fn litepost(project: &Project, arguments: &[&str], variables: &[(&str, &str)]) -> Answer {
+    let mut command = project.command(arguments);
+    command.env("HOME", project.folder()).env("AWS_EC2_METADATA_DISABLED", "true").envs(variables.iter().copied());
     Answer::of(command.output().unwrap())
 }
 
@@ -31,15 +30,15 @@ const RUN: &[&str] = &["run", "--until-idle"];
 
 #[test]
 fn a_webhook_trusts_ssl_cert_file() {
-    let (place, server, certificate) = (place_with_an_event(), HttpServer::start(), Certificate::new());
+    let (project, server, certificate) = (place_with_an_event(), HttpServer::start(), Certificate::new());
     let port = tls_front::front(&certificate, server.port());
-    configure(&place, "webhook", &format!("url = 'https://127.0.0.1:{port}/', allow_private_addresses = true"));
-    let untrusted = litepost(&place, CHECK, &[]);
+    configure(&project, "webhook", &format!("url = 'https://127.0.0.1:{port}/', allow_private_addresses = true"));
+    let untrusted = litepost(&project, CHECK, &[]);
     assert!(untrusted.code == 1 && untrusted.stdout.contains("certificate"), "{untrusted:#?}");
     let file = certificate.cert().display().to_string();
     server.answer_next([Reply::status(204)]);
     for arguments in [CHECK, RUN] {
-        let answer = litepost(&place, arguments, &[("SSL_CERT_FILE", &file)]);
+        let answer = litepost(&project, arguments, &[("SSL_CERT_FILE", &file)]);
         assert_eq!(answer.code, 0, "{answer:#?}");
     }
     assert_eq!(server.taken().len(), 1);
@@ -47,12 +46,12 @@ fn a_webhook_trusts_ssl_cert_file() {
 
 #[test]
 fn kafka_trusts_ssl_cert_file() {
-    let (place, mut server, certificate) = (place_with_an_event(), Kafka::start(), Certificate::new());
+    let (project, mut server, certificate) = (place_with_an_event(), Kafka::start(), Certificate::new());
     let port = tls_front::front(&certificate, server.port());
     server.advertise(port);
     let settings = "settings = { 'allow.auto.create.topics' = 'true' }";
-    configure(&place, "kafka", &format!("brokers = 'SSL://127.0.0.1:{port}', {settings}"));
-    let answer = litepost(&place, CHECK, &[("SSL_CERT_FILE", &certificate.cert().display().to_string())]);
+    configure(&project, "kafka", &format!("brokers = 'SSL://127.0.0.1:{port}', {settings}"));
+    let answer = litepost(&project, CHECK, &[("SSL_CERT_FILE", &certificate.cert().display().to_string())]);
     assert!(answer.code == 0 && answer.stdout.contains("creates the topic orders"), "{answer:#?}");
 }
 
@@ -63,20 +62,20 @@ mod extended {
     /// The server is a stand-in: the test reads which key signed each request.
     #[test]
     fn aws_profiles_supply_the_credentials_and_the_region() {
-        let (place, server) = (place_with_an_event(), HttpServer::start());
-        std::fs::create_dir(place.path(".aws")).unwrap();
+        let (project, server) = (place_with_an_event(), HttpServer::start());
+        std::fs::create_dir(project.path(".aws")).unwrap();
         let key = |name: &str| format!("[{name}]\naws_access_key_id = KEY-{name}\naws_secret_access_key = s3cret\n");
-        place.write(".aws/credentials", key("default") + &key("shop"));
-        place.write("process.json", r#"{"Version": 1, "AccessKeyId": "KEY-process", "SecretAccessKey": "s3cret"}"#);
+        project.write(".aws/credentials", key("default") + &key("shop"));
+        project.write("process.json", r#"{"Version": 1, "AccessKeyId": "KEY-process", "SecretAccessKey": "s3cret"}"#);
         let config = "[default]\nregion = eu-west-1\n[profile shop]\nregion = eu-north-1\n\
                   [profile process]\nregion = us-west-2\ncredential_process = cat process.json\n";
-        place.write(".aws/config", config);
+        project.write(".aws/config", config);
         let endpoint = format!("http://127.0.0.1:{}", server.port());
         let queue = format!("queue_url = '{endpoint}/1/orders.fifo', endpoint = '{endpoint}'");
         let environment = [("AWS_ACCESS_KEY_ID", "KEY-environment"), ("AWS_SECRET_ACCESS_KEY", "s3cret")];
         let signed_by = |arguments: &[&str], variables: &[(&str, &str)]| {
             server.answer_next([Reply { headers: vec![("etag", "\"1\"")], body: "{}".into(), ..Reply::status(200) }]);
-            let answer = litepost(&place, arguments, variables);
+            let answer = litepost(&project, arguments, variables);
             assert_eq!(answer.code, 0, "{answer:#?}");
             server.taken().pop().unwrap().headers["authorization"].to_str().unwrap().to_owned()
         };
@@ -86,16 +85,16 @@ mod extended {
             ("", &environment, "KEY-environment", "eu-west-1"),
             (", profile = 'process'", &environment, "KEY-process", "us-west-2"),
         ] {
-            configure(&place, "sqs", &format!("{queue}{keys}"));
+            configure(&project, "sqs", &format!("{queue}{keys}"));
             let signature = signed_by(CHECK, variables);
             assert!(signature.contains(&format!("Credential={key}/")) && signature.contains(region), "{signature}");
         }
-        configure(&place, "sqs", &format!("{queue}, region = 'eu-west-1', profile = 'absent'"));
-        let answer = litepost(&place, CHECK, &[]);
+        configure(&project, "sqs", &format!("{queue}, region = 'eu-west-1', profile = 'absent'"));
+        let answer = litepost(&project, CHECK, &[]);
         assert!(answer.code == 1 && answer.stdout.contains("no AWS credentials"), "{answer:#?}");
 
         let bucket = format!("bucket = 'b', endpoint = '{endpoint}', region = 'eu-west-1', profile = 'shop'");
-        configure(&place, "stdout", &format!("claim_check = {{ above_bytes = 1, s3 = {{ {bucket} }} }}"));
+        configure(&project, "stdout", &format!("claim_check = {{ above_bytes = 1, s3 = {{ {bucket} }} }}"));
         assert!(signed_by(RUN, &[]).contains("Credential=KEY-shop/"));
     }
 }

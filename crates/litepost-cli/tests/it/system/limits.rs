@@ -3,24 +3,25 @@
 use std::process::Command;
 
 use litepost::{EnqueueError, NewEvent};
+use litepost_testkit::cli::{Answer, Project};
 use rusqlite::Connection;
 
-use crate::support::{Answer, Place, column};
+use crate::support::column;
 
-fn configure(place: &Place, limits: &str) {
+fn configure(project: &Project, limits: &str) {
     let sink = "[app.shop.sink.audit]\ntype = 'file'\nconnection = { path = 'events.jsonl' }";
-    place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\nretain = 'never'\n{limits}\n{sink}\n"));
+    project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\nretain = 'never'\n{limits}\n{sink}\n"));
 }
 
-fn migrated(limits: &str) -> Place {
-    let place = Place::new();
-    configure(&place, limits);
-    place.good(&["migrate"]);
-    place
+fn migrated(limits: &str) -> Project {
+    let project = Project::new();
+    configure(&project, limits);
+    project.good(&["migrate"]);
+    project
 }
 
-fn enqueue(place: &Place, event: &NewEvent) -> Result<(), EnqueueError> {
-    let mut connection = Connection::open(place.path("shop.db")).unwrap();
+fn enqueue(project: &Project, event: &NewEvent) -> Result<(), EnqueueError> {
+    let mut connection = Connection::open(project.path("shop.db")).unwrap();
     connection.pragma_update(None, "trusted_schema", false).unwrap();
     let tx = connection.transaction().unwrap();
     let result = litepost::enqueue(&tx, event).map(drop);
@@ -33,11 +34,11 @@ fn sized(bytes: usize) -> NewEvent {
 }
 
 /// Runs a command with at most 384 MiB of data.
-fn capped(place: &Place, arguments: &[&str]) -> Answer {
-    capped_at(384, place, arguments)
+fn capped(project: &Project, arguments: &[&str]) -> Answer {
+    capped_at(384, project, arguments)
 }
 
-fn capped_at(mebibytes: u32, place: &Place, arguments: &[&str]) -> Answer {
+fn capped_at(mebibytes: u32, project: &Project, arguments: &[&str]) -> Answer {
     let mut command = Command::new("sh");
     command
         .args([
@@ -46,104 +47,105 @@ fn capped_at(mebibytes: u32, place: &Place, arguments: &[&str]) -> Answer {
             env!("CARGO_BIN_EXE_litepost"),
         ])
         .args(arguments);
-    Answer::of(command.current_dir(place.folder()).output().unwrap())
+    Answer::of(command.current_dir(project.folder()).output().unwrap())
 }
 
 #[test]
 fn endless_input_is_refused_within_a_memory_cap() {
-    let place = migrated("");
+    let project = migrated("");
     for (arguments, limit) in [
         (&["enqueue", "--topic", "t", "--payload-file", "/dev/zero"][..], "max_payload_bytes"),
         (&["check", "--config", "/dev/zero"], "LITEPOST_MAX_CONFIG_BYTES"),
     ] {
-        let answer = capped(&place, arguments);
+        let answer = capped(&project, arguments);
         assert!(answer.code == 1 && answer.stderr.contains(limit), "{answer:?}");
     }
 }
 
 #[test]
 fn the_size_of_a_configuration_can_be_raised() {
-    let place = Place::new();
-    configure(&place, &"#".repeat(1 << 20));
-    let check = |limit| Answer::of(place.command(&["check"]).env("LITEPOST_MAX_CONFIG_BYTES", limit).output().unwrap());
+    let project = Project::new();
+    configure(&project, &"#".repeat(1 << 20));
+    let check =
+        |limit| Answer::of(project.command(&["check"]).env("LITEPOST_MAX_CONFIG_BYTES", limit).output().unwrap());
     assert_eq!((check("").code, check("2MiB").code), (1, 0));
     assert!(check("lots").stderr.contains("LITEPOST_MAX_CONFIG_BYTES must be a size"));
 }
 
 #[test]
 fn payloads_and_headers_are_limited_in_bytes() {
-    let refusal = |place: &Place, event: NewEvent| enqueue(place, &event).unwrap_err().to_string();
+    let refusal = |project: &Project, event: NewEvent| enqueue(project, &event).unwrap_err().to_string();
     let with_header = |bytes| sized(2).header("h", "x".repeat(bytes));
-    let place = migrated("");
-    assert!(refusal(&place, NewEvent::new("t", vec![0_u8; (64 << 20) + 1])).contains("max_payload_bytes"));
-    assert!(refusal(&place, with_header(1 << 20)).contains("max_header_bytes"));
-    configure(&place, "max_payload_bytes = '2KiB'\nmax_header_bytes = 'never'");
-    place.good(&["run", "--until-idle"]);
-    enqueue(&place, &sized(2_048)).unwrap();
-    enqueue(&place, &with_header(1 << 20)).unwrap();
-    assert!(refusal(&place, sized(2_050)).contains("max_payload_bytes"));
-    assert_eq!(column(&place.path("shop.db"), "SELECT seq FROM litepost_outbox"), [1, 2]);
+    let project = migrated("");
+    assert!(refusal(&project, NewEvent::new("t", vec![0_u8; (64 << 20) + 1])).contains("max_payload_bytes"));
+    assert!(refusal(&project, with_header(1 << 20)).contains("max_header_bytes"));
+    configure(&project, "max_payload_bytes = '2KiB'\nmax_header_bytes = 'never'");
+    project.good(&["run", "--until-idle"]);
+    enqueue(&project, &sized(2_048)).unwrap();
+    enqueue(&project, &with_header(1 << 20)).unwrap();
+    assert!(refusal(&project, sized(2_050)).contains("max_payload_bytes"));
+    assert_eq!(column(&project.path("shop.db"), "SELECT seq FROM litepost_outbox"), [1, 2]);
 }
 
 #[test]
 fn pending_bytes_count_the_earlier_backlog_and_are_freed_by_delivery() {
-    let place = migrated("");
-    let totals = || column(&place.path("shop.db"), "SELECT count(*) FROM litepost_meta WHERE name GLOB 'bytes:*'")[0];
-    let accepted = || (0..50).take_while(|_| enqueue(&place, &sized(1_000)).is_ok()).count();
-    enqueue(&place, &sized(3_000).dedup_key("first")).unwrap();
-    configure(&place, "max_pending_bytes = 10000");
-    place.good(&["migrate"]);
+    let project = migrated("");
+    let totals = || column(&project.path("shop.db"), "SELECT count(*) FROM litepost_meta WHERE name GLOB 'bytes:*'")[0];
+    let accepted = || (0..50).take_while(|_| enqueue(&project, &sized(1_000)).is_ok()).count();
+    enqueue(&project, &sized(3_000).dedup_key("first")).unwrap();
+    configure(&project, "max_pending_bytes = 10000");
+    project.good(&["migrate"]);
     assert_eq!(accepted(), 7);
-    assert_eq!(enqueue(&place, &sized(2)), Err(EnqueueError::FullOfBytes { max_pending_bytes: 10_000 }));
-    enqueue(&place, &sized(3_000).dedup_key("first")).unwrap();
+    assert_eq!(enqueue(&project, &sized(2)), Err(EnqueueError::FullOfBytes { max_pending_bytes: 10_000 }));
+    enqueue(&project, &sized(3_000).dedup_key("first")).unwrap();
     for _ in 0..2 {
-        place.good(&["run", "--until-idle"]);
+        project.good(&["run", "--until-idle"]);
         assert_eq!((accepted(), totals()), (10, 11));
     }
-    configure(&place, "max_pending_bytes = 12000");
-    place.good(&["migrate"]);
+    configure(&project, "max_pending_bytes = 12000");
+    project.good(&["migrate"]);
     assert_eq!(accepted(), 2);
-    place.good(&["verify"]);
-    configure(&place, "max_pending_bytes = 'never'");
-    place.good(&["migrate"]);
+    project.good(&["verify"]);
+    configure(&project, "max_pending_bytes = 'never'");
+    project.good(&["migrate"]);
     assert_eq!((accepted(), totals()), (50, 0));
 }
 
 #[test]
 fn stored_events_stay_deliverable_however_large_or_deep() {
-    let place = migrated("");
+    let project = migrated("");
     let nested = |depth: usize| format!("{}1{}", "{\"a\":".repeat(depth), "}".repeat(depth));
     let sql = "INSERT INTO litepost_outbox (topic, payload, headers, expires_at) VALUES ('t', ?1, ?2, 1700000000000)";
-    Connection::open(place.path("shop.db")).unwrap().execute(sql, [nested(200_000), nested(900)]).unwrap();
-    configure(&place, "max_payload_bytes = 1024\nmax_header_bytes = 1024");
-    place.good(&["run", "--until-idle"]);
+    Connection::open(project.path("shop.db")).unwrap().execute(sql, [nested(200_000), nested(900)]).unwrap();
+    configure(&project, "max_payload_bytes = 1024\nmax_header_bytes = 1024");
+    project.good(&["run", "--until-idle"]);
     for command in ["dead list", "dead show 1", "dead show 1 --json", "dead export", "dead replay --all"] {
-        let answer = capped(&place, &command.split(' ').collect::<Vec<_>>());
+        let answer = capped(&project, &command.split(' ').collect::<Vec<_>>());
         assert_eq!(answer.code, 0, "{command}: {}", answer.stderr);
     }
-    place.good(&["run", "--until-idle"]);
-    assert!(std::fs::read_to_string(place.path("events.jsonl")).unwrap().contains(&nested(200_000)));
-    place.good(&["verify"]);
+    project.good(&["run", "--until-idle"]);
+    assert!(std::fs::read_to_string(project.path("events.jsonl")).unwrap().contains(&nested(200_000)));
+    project.good(&["verify"]);
 }
 
 #[test]
 fn large_events_are_imported_and_listed_within_a_memory_cap() {
-    let place = migrated("");
+    let project = migrated("");
     let payloads = format!(r#"{{"topic":"t","expires_at":1700000000000,"payload":"{}"}}"#, "x".repeat(1 << 20)) + "\n";
     // Parsed, these headers are eighty times as large.
     let headers =
         format!(r#"{{"topic":"t","payload":1,"headers":{{"a":[{}1]}}}}"#, r#"{"a":1},"#.repeat(10_000)) + "\n";
-    place.write("in.jsonl", payloads.repeat(130) + &headers.repeat(30));
-    let answer = capped_at(128, &place, &["enqueue", "--jsonl", "in.jsonl"]);
+    project.write("in.jsonl", payloads.repeat(130) + &headers.repeat(30));
+    let answer = capped_at(128, &project, &["enqueue", "--jsonl", "in.jsonl"]);
     assert_eq!(answer.stdout, "160 events written\n", "{}", answer.stderr);
-    place.litepost(&["run", "--until-idle"]);
-    let answer = capped_at(128, &place, &["dead-letter", "list"]);
+    project.litepost(&["run", "--until-idle"]);
+    let answer = capped_at(128, &project, &["dead-letter", "list"]);
     assert_eq!(answer.stdout.lines().count(), 130, "{}", answer.stderr);
 }
 
 #[test]
 fn oversized_lines_are_refused_before_they_are_parsed() {
-    let place = migrated("max_payload_bytes = '1MiB'");
+    let project = migrated("max_payload_bytes = '1MiB'");
     let list = format!("[{}1]", "1,".repeat(4 << 20));
     for (fields, error) in [
         (format!(r#""payload":1,"headers":{{"a":{list}}}"#), "max_header_bytes"),
@@ -152,24 +154,24 @@ fn oversized_lines_are_refused_before_they_are_parsed() {
         (format!(r#""payload":1,"key":{list}"#), "key must be"),
         (format!(r#""payload":1,"expires_at":{list}"#), "a time must be"),
     ] {
-        place.write("in.jsonl", format!("{{\"topic\":\"t\",{fields}}}\n"));
+        project.write("in.jsonl", format!("{{\"topic\":\"t\",{fields}}}\n"));
         for mode in ["--atomic", "--continue-on-error"] {
-            let answer = capped_at(128, &place, &["enqueue", "-d", "shop.db", "--jsonl", "in.jsonl", mode]);
+            let answer = capped_at(128, &project, &["enqueue", "-d", "shop.db", "--jsonl", "in.jsonl", mode]);
             assert!(answer.code == 1 && answer.stderr.contains(error), "{error}: {answer:?}");
         }
     }
-    let answer = capped_at(128, &place, &["enqueue", "--jsonl", "/dev/zero"]);
+    let answer = capped_at(128, &project, &["enqueue", "--jsonl", "/dev/zero"]);
     assert!(answer.code == 1 && answer.stderr.contains("does not fit in memory"), "{answer:?}");
 }
 
 #[test]
 fn a_line_is_limited_by_its_stored_size() {
-    let place = migrated("max_payload_bytes = 1024\nmax_header_bytes = 2048");
+    let project = migrated("max_payload_bytes = 1024\nmax_header_bytes = 2048");
     let escaped = |bytes| "\\u0041".repeat(bytes);
     let line = |payload, header| {
         format!(r#"{{"topic":"t","payload":"{}","headers":{{ "a" : "{}" }}}}"#, escaped(payload), escaped(header))
     };
-    place.write("in.jsonl", [line(1_024, 2_040), line(1_025, 1), line(1, 2_041)].join("\n"));
-    let answer = place.litepost(&["enqueue", "--jsonl", "in.jsonl", "--continue-on-error"]);
+    project.write("in.jsonl", [line(1_024, 2_040), line(1_025, 1), line(1, 2_041)].join("\n"));
+    let answer = project.litepost(&["enqueue", "--jsonl", "in.jsonl", "--continue-on-error"]);
     assert_eq!(answer.stdout, "1 event written, 2 bad lines skipped\n", "{answer:?}");
 }

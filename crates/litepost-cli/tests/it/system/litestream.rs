@@ -5,11 +5,12 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use litepost_testkit::cli::Project;
 use litepost_testkit::servers::Postgres;
 use litepost_testkit::until;
 use rusqlite::Connection;
 
-use crate::support::{Place, column};
+use crate::support::column;
 
 const KEYS: i64 = 7;
 
@@ -36,21 +37,21 @@ fn conda_litestream() -> Option<PathBuf> {
 
 /// Uses the default settings, except with 0.5.10. Its checkpoints can drop a concurrent commit from the backup, and its
 /// snapshots can include commits past their position, so neither may run under load.
-fn configure_litestream(place: &Place) {
+fn configure_litestream(project: &Project) {
     let defaults = "dbs:\n  - path: shop.db\n    replica:\n      type: file\n      path: replica\n";
     if conda_litestream().is_none() {
-        place.write("litestream.yml", defaults);
+        project.write("litestream.yml", defaults);
         return;
     }
     let no_checkpoints = "    min-checkpoint-page-count: 1000000\n    checkpoint-interval: 0s\n";
-    place.write("litestream.yml", format!("{defaults}{no_checkpoints}"));
-    let snapshot = litestream(place, &["replicate", "-once", "-force-snapshot"]).output().unwrap();
+    project.write("litestream.yml", format!("{defaults}{no_checkpoints}"));
+    let snapshot = litestream(project, &["replicate", "-once", "-force-snapshot"]).output().unwrap();
     assert!(snapshot.status.success(), "{snapshot:?}");
 }
 
-fn litestream(place: &Place, arguments: &[&str]) -> Command {
+fn litestream(project: &Project, arguments: &[&str]) -> Command {
     let mut command = Command::new(conda_litestream().unwrap_or_else(|| PathBuf::from("litestream")));
-    command.current_dir(place.folder()).arg(arguments[0]).args(["-config", "litestream.yml"]).args(&arguments[1..]);
+    command.current_dir(project.folder()).arg(arguments[0]).args(["-config", "litestream.yml"]).args(&arguments[1..]);
     command
 }
 
@@ -68,25 +69,27 @@ fn write(application: &Connection, n: i64) {
 }
 
 fn restore_after_each_kill(rounds: i64) {
-    let (place, server) = (Place::new(), Postgres::start_with(&["fsync=off"]));
+    let (project, server) = (Project::new(), Postgres::start_with(&["fsync=off"]));
     server.psql("CREATE TABLE applied (position serial, key bigint, n bigint)");
     let destination =
         format!("type = 'postgres'\ntables = ['applied']\nlanes = 2\nconnection.url = '{}'", server.url());
-    place.write(
+    project.write(
         "litepost.toml",
         format!("[app.shop]\ndatabase = 'shop.db'\non_copy = 'continue'\n[app.shop.db.copy]\n{destination}\n"),
     );
-    let open = || Connection::open(place.path("shop.db")).unwrap();
+    let open = || Connection::open(project.path("shop.db")).unwrap();
     open().execute_batch("PRAGMA journal_mode = WAL; CREATE TABLE written (n INTEGER PRIMARY KEY)").unwrap();
-    place.good(&["migrate"]);
-    configure_litestream(&place);
+    project.good(&["migrate"]);
+    configure_litestream(&project);
 
     let mut n = 0;
     for round in 0..rounds {
-        let replicator = Process::start(&mut litestream(&place, &["replicate"]));
-        until("there is a backup", || place.path("replica/ltx/0").read_dir().is_ok_and(|mut files| files.any(is_ltx)));
+        let replicator = Process::start(&mut litestream(&project, &["replicate"]));
+        until("there is a backup", || {
+            project.path("replica/ltx/0").read_dir().is_ok_and(|mut files| files.any(is_ltx))
+        });
         let (application, first) = (open(), n + 1);
-        let relay = Process::start(&mut place.command(&["run"]));
+        let relay = Process::start(&mut project.command(&["run"]));
         let mut load = |events| {
             for _ in 0..events {
                 n += 1;
@@ -102,15 +105,15 @@ fn restore_after_each_kill(rounds: i64) {
         drop((relay, replicator, application));
 
         for name in ["shop.db", "shop.db-wal", "shop.db-shm"] {
-            let _ = std::fs::remove_file(place.path(name));
+            let _ = std::fs::remove_file(project.path(name));
         }
-        let _ = std::fs::remove_dir_all(place.path(".shop.db-litestream"));
-        let restored = litestream(&place, &["restore", "shop.db"]).output().unwrap();
+        let _ = std::fs::remove_dir_all(project.path(".shop.db-litestream"));
+        let restored = litestream(&project, &["restore", "shop.db"]).output().unwrap();
         assert!(restored.status.success(), "{restored:?}");
-        let verified = place.litepost(&["verify"]);
+        let verified = project.litepost(&["verify"]);
         assert_eq!(verified.code, 0, "the backup of round {round} is inconsistent: {verified:?}");
     }
-    until("the last backup is delivered", || place.litepost(&["run", "--until-idle"]).code == 0);
+    until("the last backup is delivered", || project.litepost(&["run", "--until-idle"]).code == 0);
 
     let (mut applied, mut last) = (BTreeSet::new(), BTreeMap::new());
     for row in server.psql("SELECT key, n FROM applied ORDER BY position").lines() {
@@ -118,11 +121,11 @@ fn restore_after_each_kill(rounds: i64) {
         assert!(applied.insert(n), "{n} was applied twice");
         assert!(last.insert(key, n) < Some(n), "{n} was applied out of order");
     }
-    let survived = BTreeSet::from_iter(column(&place.path("shop.db"), "SELECT n FROM written"));
+    let survived = BTreeSet::from_iter(column(&project.path("shop.db"), "SELECT n FROM written"));
     assert_eq!(survived.difference(&applied).next(), None, "a statement of the backup is missing");
     assert!(applied.len() > survived.len(), "no backup was behind the destination");
-    assert_eq!(column(&place.path("shop.db"), "SELECT count(*) FROM litepost_dead"), [0]);
-    place.good(&["verify", "--remote"]);
+    assert_eq!(column(&project.path("shop.db"), "SELECT count(*) FROM litepost_dead"), [0]);
+    project.good(&["verify", "--remote"]);
 }
 
 fn is_ltx(file: std::io::Result<std::fs::DirEntry>) -> bool {

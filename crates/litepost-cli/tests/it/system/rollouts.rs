@@ -1,10 +1,10 @@
 //! Releases with different configurations run side by side, and are rolled back.
 
+use litepost_testkit::cli::Project;
 use litepost_testkit::until;
 use rusqlite::Connection;
 
 use crate::daemon::{Daemon, log_of, terminate};
-use crate::support::Place;
 
 /// Appends each event's key to the file `$1`. Rejects events while `$1.down` exists.
 const WORKER: &str = r#"test -e broken && exit 1
@@ -16,11 +16,11 @@ while read -r call; do
 done"#;
 
 /// The outbox, and the files of the receivers.
-struct Shop(Place);
+struct Shop(Project);
 
 impl Shop {
     fn new() -> Self {
-        let shop = Self(Place::new());
+        let shop = Self(Project::new());
         shop.connect().execute_batch("PRAGMA journal_mode = WAL").unwrap();
         shop.0.good(&["migrate", "--database", "shop.db"]);
         shop
@@ -37,8 +37,8 @@ impl Shop {
     }
 
     /// A release's directory. Each sink has a name, a receiver and settings.
-    fn release(&self, settings: &str, sinks: &[(&str, &str, &str)]) -> Place {
-        let (release, shared) = (Place::new(), self.0.folder().display());
+    fn release(&self, settings: &str, sinks: &[(&str, &str, &str)]) -> Project {
+        let (release, shared) = (Project::new(), self.0.folder().display());
         let sink = |(name, receiver, settings): &(&str, &str, &str)| {
             format!(
                 "[app.shop.sink.{name}]\ntype = 'handler'\n{settings}\nconnection.command = ['sh', 'worker.sh', '{shared}/{receiver}']"
@@ -84,7 +84,7 @@ const BOTH: (&str, &str, &str) = ("tasks", "jobs", "topics = ['mail', 'exports']
 const MAIL: (&str, &str, &str) = ("tasks", "jobs", "topics = ['mail']");
 const EXPORTS: (&str, &str, &str) = ("exports", "jobs", "topics = ['exports']");
 
-fn start(release: &Place) -> Daemon {
+fn start(release: &Project) -> Daemon {
     Daemon::start(release, &["--admin", "127.0.0.1:0"], &[], None)
 }
 
@@ -94,7 +94,7 @@ fn stop(mut relay: Daemon) {
 }
 
 #[track_caller]
-fn wait_for_log(release: &Place, text: &str) {
+fn wait_for_log(release: &Project, text: &str) {
     until(text, || log_of(release).contains(text));
 }
 

@@ -6,20 +6,20 @@ use std::sync::atomic::AtomicBool;
 
 use super::*;
 
-fn outbox_without_wal(hook: &Hook, flags: &[&str]) -> Place {
-    let place = Place::new();
-    place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{}", hook.sink));
-    place.good(&["migrate"]);
-    Connection::open(place.path("shop.db")).unwrap().execute_batch("PRAGMA journal_mode = DELETE").unwrap();
-    place.good(&[&["enqueue", "--topic", "t", "--id", "late", "--payload", "{}"], flags].concat());
-    place
+fn outbox_without_wal(hook: &Hook, flags: &[&str]) -> Project {
+    let project = Project::new();
+    project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{}", hook.sink));
+    project.good(&["migrate"]);
+    Connection::open(project.path("shop.db")).unwrap().execute_batch("PRAGMA journal_mode = DELETE").unwrap();
+    project.good(&[&["enqueue", "--topic", "t", "--id", "late", "--payload", "{}"], flags].concat());
+    project
 }
 
 /// Each check takes three seconds, so the second one lasts from four to seven seconds after the turn.
 fn deliver_with_slow_checks(hook: &Hook, flags: &[&str]) {
-    let place = outbox_without_wal(hook, flags);
+    let project = outbox_without_wal(hook, flags);
     let variables = [("LITEPOST_CLOSE_IDLE", "1"), ("LITEPOST_SLOW_PROBES", "1")];
-    let _relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &variables, None);
+    let _relay = Daemon::start(&project, &["--admin", "127.0.0.1:0"], &variables, None);
     hook.wait_for("late");
 }
 
@@ -43,17 +43,17 @@ fn a_scheduled_event_that_falls_due_during_a_check_is_sent() {
 fn a_scheduled_event_is_sent_after_the_clock_jumps_past_its_time() {
     let hook = Hook::start(|_| 200);
     let due = jiff::Timestamp::from_millisecond(litepost_store::clock::wall().0 + 1_800_000).unwrap();
-    let place = outbox_without_wal(&hook, &["--deliver-after", &due.to_string()]);
+    let project = outbox_without_wal(&hook, &["--deliver-after", &due.to_string()]);
     let variables = [("LITEPOST_CLOSE_IDLE", "1"), ("LITEPOST_CLOCK", "clock")];
-    let _relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &variables, None);
+    let _relay = Daemon::start(&project, &["--admin", "127.0.0.1:0"], &variables, None);
 
-    let outbox = Connection::open(place.path("shop.db")).unwrap();
+    let outbox = Connection::open(project.path("shop.db")).unwrap();
     let closed_lanes = "SELECT 1 FROM litepost_cursor WHERE owner IS NULL AND holder IS NOT NULL";
     until("the file is closed", || outbox.query_row(closed_lanes, [], |_| Ok(())).is_ok());
     // The check that follows a second after the turn would notice the jump anyway.
     std::thread::sleep(Duration::from_secs(3));
     assert_eq!(hook.requests("late"), 0);
 
-    place.write("clock", "3600000");
+    project.write("clock", "3600000");
     hook.wait_for("late");
 }
