@@ -19,6 +19,7 @@ const OTHER_BINARY: &str = "LITEPOST_TEST_BINARY";
 pub struct Project {
     folder: tempfile::TempDir,
     variables: Vec<(OsString, OsString)>,
+    secret: Option<&'static str>,
 }
 
 /// The result of a command.
@@ -37,7 +38,7 @@ impl Project {
     #[allow(clippy::new_without_default, reason = "a new folder is no default")]
     pub fn new() -> Self {
         let close_idle = std::env::vars_os().filter(|(name, _)| name == "LITEPOST_CLOSE_IDLE");
-        Self { folder: tempfile::tempdir().unwrap(), variables: close_idle.collect() }
+        Self { folder: tempfile::tempdir().unwrap(), variables: close_idle.collect(), secret: None }
     }
 
     /// A folder whose `litepost.toml` is `config`.
@@ -55,6 +56,11 @@ impl Project {
     /// Adds a variable to the environment of all later commands.
     pub fn set_variable(&mut self, name: &str, value: impl Into<OsString>) {
         self.variables.push((name.into(), value.into()));
+    }
+
+    /// Fails the test if an [`Answer`] of this project shows `secret`, or a log or response that is read from its relays.
+    pub fn forbid_in_output(&mut self, secret: &'static str) {
+        self.secret = Some(secret);
     }
 
     /// The folder.
@@ -129,14 +135,22 @@ impl Project {
         command
     }
 
+    #[track_caller]
+    fn answer(&self, command: &mut Command) -> Answer {
+        let answer = Answer::of(command.output().unwrap());
+        assert!(!self.secret.is_some_and(|secret| answer.says(secret)), "the secret is shown: {answer:#?}");
+        answer
+    }
+
     /// Runs a command to its end.
+    #[track_caller]
     pub fn litepost(&self, arguments: &[&str]) -> Answer {
-        Answer::of(self.command(arguments).output().unwrap())
+        self.answer(&mut self.command(arguments))
     }
 
     /// Runs a [script](Project::shell) to its end.
     pub fn script(&self, script: &str) -> Answer {
-        Answer::of(self.shell(script).output().unwrap())
+        self.answer(&mut self.shell(script))
     }
 
     /// Runs a command as a user who is subject to file permissions: the current one, or `nobody` instead of root.
@@ -154,7 +168,7 @@ impl Project {
             std::fs::hard_link(binary(), &program).or_else(|_| std::fs::copy(binary(), &program).map(drop)).unwrap();
         }
 
-        Answer::of(self.program(program).args(arguments).env_clear().uid(NOBODY).gid(NOBODY).output().unwrap())
+        self.answer(self.program(program).args(arguments).env_clear().uid(NOBODY).gid(NOBODY))
     }
 
     /// Runs a command that must succeed, and returns its standard output.
@@ -181,7 +195,9 @@ impl Project {
 
     /// Starts a command in the background.
     pub fn start(&self, arguments: &[&str]) -> Relay {
-        Relay::spawn(self.command(arguments))
+        let mut relay = Relay::spawn(self.command(arguments));
+        relay.secret = self.secret;
+        relay
     }
 
     /// Starts `litepost run` with an admin listener on a free port, and waits until it listens.

@@ -15,6 +15,8 @@ pub struct Relay {
     child: Child,
     log: tempfile::NamedTempFile,
     leads_group: bool,
+    /// What neither its log nor a response may show.
+    pub(super) secret: Option<&'static str>,
 }
 
 impl Relay {
@@ -23,7 +25,7 @@ impl Relay {
         let log = tempfile::NamedTempFile::new().unwrap();
         let log_file = || log.as_file().try_clone().unwrap();
         let child = command.stdin(Stdio::null()).stdout(log_file()).stderr(log_file()).spawn().unwrap();
-        Self { child, log, leads_group: false }
+        Self { child, log, leads_group: false, secret: None }
     }
 
     /// Starts `command` in a process group of its own, as a shell would. The whole group is killed at the end.
@@ -41,7 +43,13 @@ impl Relay {
 
     /// What the process has printed so far.
     pub fn log(&self) -> String {
-        String::from_utf8_lossy(&std::fs::read(self.log.path()).unwrap()).into_owned()
+        let log = String::from_utf8_lossy(&std::fs::read(self.log.path()).unwrap()).into_owned();
+        self.assert_no_secret(&log);
+        log
+    }
+
+    fn assert_no_secret(&self, text: &str) {
+        assert!(!self.secret.is_some_and(|secret| text.contains(secret)), "the secret is shown: {text}");
     }
 
     /// The lines of the log that are JSON.
@@ -130,6 +138,7 @@ impl Relay {
 
         let mut response = String::new();
         socket.read_to_string(&mut response).unwrap();
+        self.assert_no_secret(&response);
         let (head, body) = response.split_once("\r\n\r\n").unwrap();
         (head.split(' ').nth(1).unwrap().parse().unwrap(), body.to_owned())
     }
