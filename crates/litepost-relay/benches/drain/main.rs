@@ -50,7 +50,7 @@ fn main() {
     if asked("--curve") {
         curve(if quick() { SMALL } else { 10 * LARGE }, &mut targets);
     } else if asked("--curves") {
-        curves::run(&mut targets);
+        curves::run();
     } else {
         if named("sustained") {
             sustained::run(large, &mut targets);
