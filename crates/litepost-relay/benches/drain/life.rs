@@ -34,7 +34,7 @@ pub(crate) fn beside_peers() {
     header();
     line("litepost", events, litepost(events));
     line(BARE, events, bare(events));
-    line("the article's table and claim loop", events, Article::as_written(0).life(events));
+    line("status-column outbox", events, Article::as_written(0).life(events));
     line("the same, its index in the order of its query", events, Article::mended(0).life(events));
     for (name, peer) in peers::LIVES {
         let theirs = peers::life(peer, events);

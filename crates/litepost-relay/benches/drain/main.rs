@@ -127,7 +127,7 @@ fn side_by_side(backlog: i64, targets: &mut Targets) {
     let [mut durable, mut volatile, mut claims, mut mended_claims] = [
         "litepost, durable reads",
         "litepost, durable_reads = false",
-        "the article's claim loop",
+        "status-column outbox",
         "the same, its index in the order of its query",
     ]
     .map(Line::new);
@@ -146,7 +146,7 @@ fn side_by_side(backlog: i64, targets: &mut Targets) {
         targets.rounds_at_most(format!("drain, receipts written, bytes per event, {backlog}"), 12.0, &durable.bytes);
     }
     let times = durable.rate.over(&mended_claims.rate);
-    targets.rounds_at_least(format!("drain / the article's loop with its index mended, {backlog}"), 10.0, &times);
+    targets.rounds_at_least(format!("drain / status-column outbox, index in query order, {backlog}"), 10.0, &times);
 }
 
 /// litepost beside the peers.

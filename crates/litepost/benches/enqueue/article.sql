@@ -1,4 +1,4 @@
--- The article's outbox as written: a status column, and the indexes its claim and cleaning queries want.
+-- The status-column outbox, with the indexes for its claim and cleanup queries.
 CREATE TABLE OutboxEvents (
   EventID TEXT PRIMARY KEY,
   AggregateType TEXT NOT NULL,

@@ -16,7 +16,7 @@ pub(crate) const BARE: &str = "bare INSERT, BEGIN and COMMIT";
 pub(crate) const AUTOCOMMIT: &str = "bare INSERT by itself";
 pub(crate) const ENQUEUE: &str = "litepost::enqueue, BEGIN and COMMIT";
 pub(crate) const OUTBOX: &str = "litepost Outbox::enqueue";
-pub(crate) const ARTICLE: &str = "the article's table and indexes";
+pub(crate) const ARTICLE: &str = "status-column outbox";
 
 const BARE_TABLE: &str = "CREATE TABLE events (id INTEGER PRIMARY KEY, payload TEXT NOT NULL)";
 const BARE_INSERT: &str = "INSERT INTO events (payload) VALUES (?1)";

@@ -84,7 +84,7 @@ fn one_backlog(backlog: i64, with_peers: bool, targets: &mut Targets) {
     let name = |ratio: &str| format!("{ratio}, p50, backlog {backlog}");
     targets.rounds_at_most(name("enqueue / bare INSERT, both in a transaction"), 1.3, &ours.over(bare));
     targets.rounds_at_most(name("Outbox::enqueue / bare INSERT by itself"), 1.3, &dedicated.over(alone));
-    targets.rounds_at_least(name("the article's table / enqueue"), 1.5, &article.over(ours));
+    targets.rounds_at_least(name("status-column outbox / enqueue"), 1.5, &article.over(ours));
     for mut peer in peers {
         let wal = peer.wal_bytes();
         print(peer.name, backlog, &mut peer.samples, wal);
