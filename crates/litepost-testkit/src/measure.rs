@@ -80,13 +80,6 @@ impl Samples {
         self.nanos.is_empty()
     }
 
-    /// The mean, in microseconds; 0 without samples.
-    #[must_use]
-    #[allow(clippy::cast_precision_loss, reason = "far below 2^53")]
-    pub fn mean_us(&self) -> f64 {
-        self.nanos.iter().map(|nanos| *nanos as f64).sum::<f64>() / 1000.0 / self.nanos.len().max(1) as f64
-    }
-
     /// The value that `percent` of the samples do not exceed, in microseconds; 0 without samples.
     #[allow(clippy::cast_precision_loss, clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a rank")]
     pub fn percentile_us(&mut self, percent: f64) -> f64 {
