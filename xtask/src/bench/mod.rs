@@ -18,7 +18,7 @@ use crate::{Finding, clock, peers, setup};
 /// Options of `cargo xtask bench`.
 #[derive(clap::Args)]
 pub struct Args {
-    /// Which bench; all of them when left out
+    /// Which bench; all that --list names when left out
     area: Option<String>,
     /// Fewer rows and rounds: shows that the benches work, not what they measure
     #[arg(long)]
