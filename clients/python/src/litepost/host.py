@@ -131,7 +131,7 @@ async def _serve(pipes: _Pipes, dotted: str, hello: dict[str, Any]) -> int:
         writer = _construct(found, dotted, options)
     except Exception as error:
         traceback.print_exc()
-        # `litepost runservice` looks for these words.
+        # This prefix is part of the protocol: the relay reads it as the kind of the error.
         verdict = "invalid writer_class " if is_mistake(error, imported=found is not None) else ""
         pipes.send({"error": f"{verdict}{dotted}: {type(error).__name__}: {error}"})
         return 1

@@ -135,6 +135,7 @@ CONSTRUCTOR = "class W:\n    def __init__(self):\n        {}\n    async def writ
         ("class W(", "bad:W", "SyntaxError"),
         ("open('settings.ini')", "bad:W", "FileNotFoundError"),
         ("raise SystemExit(3)", "bad:W", "status 3"),
+        ("raise SystemExit('the writer cannot start: no licence')", "bad:W", "no licence"),
         ("class W: ...", "bad:W", "has no write_batch"),
         ("class W:\n    def __init__(self, url): ...", "bad:W", "'url'"),
         (CONSTRUCTOR.format("import absent"), "bad:W", "No module named 'absent'"),

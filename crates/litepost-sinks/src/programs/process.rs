@@ -36,6 +36,7 @@ pub(super) struct RunningProgram {
     stdout: BufReader<ChildStdout>,
     last_words: Arc<Mutex<String>>,
     has_greeted: bool,
+    is_writer: bool,
 }
 
 impl RunningProgram {
@@ -63,14 +64,28 @@ impl RunningProgram {
         };
         let last_words = Arc::new(Mutex::new(String::new()));
         tokio::spawn(log(stderr, Arc::clone(destination), Arc::clone(&last_words)));
-        Ok(Self { name, child, stdin: Some(stdin), stdout: BufReader::new(stdout), last_words, has_greeted: false })
+        Ok(Self {
+            name,
+            child,
+            stdin: Some(stdin),
+            stdout: BufReader::new(stdout),
+            last_words,
+            has_greeted: false,
+            is_writer: launch.statements,
+        })
     }
 
-    /// Says hello and waits for the program to be ready.
+    /// Says hello and waits for the program to be ready. A writer that runs, but reports an outage, fails with
+    /// [`UnavailableKind::Server`], as it would in a call. Every other failure is [`UnavailableKind::Connect`].
     pub(super) async fn hello(&mut self, line: &[u8]) -> Result<wire::ProgramCapabilities, Unavailable> {
         let answer = self.ask(line).await?;
         self.has_greeted = true;
-        wire::ready(&answer).map_err(|why| Unavailable::new(UnavailableKind::Connect, self.blame(&why)))
+
+        wire::ready(&answer).map_err(|error| {
+            let is_writer_outage = self.is_writer && matches!(error, wire::StartError::Reported(_));
+            let kind = if is_writer_outage { UnavailableKind::Server } else { UnavailableKind::Connect };
+            Unavailable::new(kind, self.blame(&error.to_string()))
+        })
     }
 
     /// Writes a line and reads one. Both at once: a program may answer before it has read everything.

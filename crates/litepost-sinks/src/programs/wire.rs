@@ -4,6 +4,7 @@
 //! per event of that very batch, or an error that says what was wrong with it.
 
 use std::collections::HashMap;
+use std::fmt;
 use std::io::Write as _;
 
 use litepost_core::{EventRef, Outcome, Rejection, RetryHint, Seq, TRACEBACK_MARK, Unavailable, UnavailableKind};
@@ -21,6 +22,8 @@ pub(super) const PROTOCOL_HINT: &str = "it must speak the exec protocol, and wil
 /// The handler hosts' extension of the protocol: attempt numbers, tracebacks, cancellations and concurrent calls. Each side
 /// uses it only if the other one has named it in the first exchange.
 pub(super) const HANDLER_REVISION: u32 = 2;
+/// How the Python host marks [`StartError::InvalidWriter`]. Released hosts send this prefix, and released relays refuse a further field.
+const INVALID_WRITER_TAG: &str = "invalid writer_class ";
 /// So much of a wrong line is shown, and of what is wrong with it: either can be as long as the program likes.
 const SHOWN_CHARS: usize = 200;
 
@@ -172,18 +175,44 @@ impl ProgramCapabilities {
     }
 }
 
-/// Reads the answer to the first line. The error is the program's own, or what is wrong with its line.
-pub(super) fn ready(line: &[u8]) -> Result<ProgramCapabilities, String> {
+/// Why a program has not answered the first line with `ready`.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum StartError {
+    /// What is wrong with its answer.
+    Protocol(String),
+    /// The Python host's error for a `writer_class` that no retry can load.
+    InvalidWriter(String),
+    /// Any other error that the program reports, such as an outage of its database.
+    Reported(String),
+}
+
+impl fmt::Display for StartError {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Protocol(reason) => formatter.write_str(reason),
+            Self::InvalidWriter(error) | Self::Reported(error) => write!(formatter, "cannot start: {error}"),
+        }
+    }
+}
+
+/// Reads the answer to the first line.
+pub(super) fn ready(line: &[u8]) -> Result<ProgramCapabilities, StartError> {
     let greeting: ProgramGreeting = serde_json::from_slice(line).map_err(|error| {
-        format!("replied to the hello with {}: {}; {PROTOCOL_HINT}", shown(line), cut(&error.to_string()))
+        let reason = cut(&error.to_string());
+        StartError::Protocol(format!("replied to the hello with {}: {reason}; {PROTOCOL_HINT}", shown(line)))
     })?;
     match greeting {
-        ProgramGreeting { error: Some(error), .. } => Err(format!("cannot start: {error}")),
+        ProgramGreeting { error: Some(error), .. } if error.starts_with(INVALID_WRITER_TAG) => {
+            Err(StartError::InvalidWriter(error))
+        }
+        ProgramGreeting { error: Some(error), .. } => Err(StartError::Reported(error)),
         ProgramGreeting { ready: Some(ready @ ProgramCapabilities { protocol: PROTOCOL, .. }), .. } => Ok(ready),
         ProgramGreeting { ready: Some(ProgramCapabilities { protocol, .. }), .. } => {
-            Err(format!("uses protocol version {protocol}, expected {PROTOCOL}"))
+            Err(StartError::Protocol(format!("uses protocol version {protocol}, expected {PROTOCOL}")))
         }
-        ProgramGreeting { .. } => Err(format!("replied to the hello with {}; {PROTOCOL_HINT}", shown(line))),
+        ProgramGreeting { .. } => {
+            Err(StartError::Protocol(format!("replied to the hello with {}; {PROTOCOL_HINT}", shown(line))))
+        }
     }
 }
 
@@ -333,10 +362,9 @@ pub fn feed(line: &[u8], count: usize) {
     if let Err(why) = reply(line) {
         short(&why);
     }
-    match ready(line) {
-        // What the program itself says of its start is shortened where it is kept.
-        Err(why) if !why.starts_with("cannot start: ") => short(&why),
-        _ => {}
+    // What the program itself says of its start is shortened where it is kept.
+    if let Err(StartError::Protocol(why)) = ready(line) {
+        short(&why);
     }
 }
 
@@ -376,9 +404,12 @@ mod tests {
     #[test]
     fn a_program_of_another_version_is_not_spoken_to() {
         assert_eq!(ready(br#"{"ready":{"protocol":1}}"#).unwrap().revision, 0);
-        assert!(ready(br#"{"ready":{"protocol":2}}"#).unwrap_err().contains("version 2"));
-        assert_eq!(ready(br#"{"error":"no module named x"}"#).unwrap_err(), "cannot start: no module named x");
-        assert!(ready(b"usage: deliver [-h]").unwrap_err().contains("\"usage: deliver [-h]\""));
+        assert!(ready(br#"{"ready":{"protocol":2}}"#).unwrap_err().to_string().contains("version 2"));
+        assert_eq!(
+            ready(br#"{"error":"no module named x"}"#).unwrap_err().to_string(),
+            "cannot start: no module named x"
+        );
+        assert!(ready(b"usage: deliver [-h]").unwrap_err().to_string().contains("\"usage: deliver [-h]\""));
     }
 
     proptest::proptest! {

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use litepost_core::UnavailableKind;
 use litepost_relay::config::{Config, Destination};
 use tokio::task::JoinSet;
 
@@ -65,18 +66,12 @@ async fn start_writer(writer: Destination) -> Result<(), String> {
 
     match tokio::time::timeout(START_TIMEOUT, writer.factory.connect(&sink_context)).await {
         Ok(Ok(_)) => {}
-        Ok(Err(outage)) if is_configuration_error(&outage.message) => {
-            return Err(format!("{destination}: {}", outage.message));
-        }
-        Ok(Err(outage)) => {
+        Ok(Err(outage)) if outage.kind == UnavailableKind::Server => {
             tracing::warn!(%destination, error = %outage.message, "the writer is unavailable and will be retried");
         }
+        // The Python process did not run at all, or has found the class to be invalid.
+        Ok(Err(failure)) => return Err(format!("{destination}: {}", failure.message)),
         Err(_) => tracing::warn!(%destination, "the writer is slow to start; continuing without waiting for it"),
     }
     Ok(())
-}
-
-/// Whether `message` says that the writer's Python process did not run at all, or has found the class to be invalid.
-fn is_configuration_error(message: &str) -> bool {
-    message.split_once(" cannot start: ").is_none_or(|(_, reason)| reason.starts_with("invalid writer_class "))
 }
