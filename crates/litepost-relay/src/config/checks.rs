@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use super::keys::{ConfiguredValue, DeliveryKeys, KeyScope, RetryKeys};
 use super::policy::{DeliveryPolicy, FilePolicy};
-use super::problem::{ConfigProblem, Span, quoted};
+use super::problem::{ConfigProblem, ProblemKind, Span, quoted};
 use super::reader::{TomlValue, nearest};
 use super::spec::{AppSpec, TargetSpec};
 use super::values::InjectOutboxSeq;
@@ -315,7 +315,7 @@ pub(crate) fn targets_apart(specs: &[AppSpec], folder: &Path, problems: &mut Vec
             problems.push(
                 ConfigProblem::error(&key, format!("{} writes into an outbox file", target.path))
                     .at(node.span.clone())
-                    .label(if among { "files in db_dir are outbox files" } else { "this is an outbox file" })
+                    .with_kind(if among { ProblemKind::TargetIsTableFile } else { ProblemKind::TargetIsOutbox })
                     .hint("choose a different path for the destination"),
             );
         }

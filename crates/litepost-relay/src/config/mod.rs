@@ -70,7 +70,7 @@ pub use load::{Config, FILE_NAMES, LoadPurpose};
 pub use policy::{BatchingPolicy, DeliveryPolicy, FilePolicy};
 #[doc(hidden)]
 pub use preview::preview;
-pub use problem::{ConfigError, ConfigProblem, ConfigSource, Severity, Span, one_line};
+pub use problem::{ConfigError, ConfigProblem, ConfigSource, ProblemKind, Severity, Span, one_line};
 pub use reference::reference;
 pub use replica::{ConfiguredReplica, replica_types};
 pub use resolve::{App, AppOutbox, ConfiguredTable, Destination};

@@ -51,20 +51,54 @@ pub struct ConfigProblem {
     pub hint: Option<String>,
 }
 
-/// Marks a [`ConfigProblem::advice`]. Programs build the struct with literals, so it can get no field for that.
-const ADVICE_LABEL: &str = "valid, but may be a mistake";
+/// The problems that a caller treats differently from others.
+///
+/// Programs build a [`ConfigProblem`] with literals, so it can get no field for its kind. Each kind has its own label instead.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[doc(hidden)]
+#[non_exhaustive]
+pub enum ProblemKind {
+    /// A setting that may be intended.
+    Advice,
+    /// A destination's path is that of an outbox.
+    TargetIsOutbox,
+    /// A destination's path is that of a table's file in a `db_dir`.
+    TargetIsTableFile,
+}
+
+impl ProblemKind {
+    fn label(self) -> &'static str {
+        match self {
+            Self::Advice => "valid, but may be a mistake",
+            Self::TargetIsOutbox => "this is an outbox file",
+            Self::TargetIsTableFile => "files in db_dir are outbox files",
+        }
+    }
+}
 
 impl ConfigProblem {
     /// A warning about a setting that may be intended.
     pub(super) fn advice(key: &str, message: String) -> Self {
-        Self::warning(key, message).label(ADVICE_LABEL)
+        Self::warning(key, message).with_kind(ProblemKind::Advice)
+    }
+
+    /// Sets its kind, and with that its label.
+    pub(super) fn with_kind(self, kind: ProblemKind) -> Self {
+        self.label(kind.label())
+    }
+
+    /// Whether it is of that kind.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_kind(&self, kind: ProblemKind) -> bool {
+        self.label == kind.label()
     }
 
     /// Whether it is a warning that must pass `check --strict`.
     #[doc(hidden)]
     #[must_use]
     pub fn is_advice(&self) -> bool {
-        self.label == ADVICE_LABEL
+        self.has_kind(ProblemKind::Advice)
     }
 
     /// An error about `key`.

@@ -5,7 +5,7 @@
 use std::path::Path;
 
 use litepost_relay::config::{
-    App, AppBuilder, AppOptions as _, Config, ConfigBuilder, ConfigError, LoadPurpose, is_pattern,
+    App, AppBuilder, AppOptions as _, Config, ConfigBuilder, ConfigError, LoadPurpose, ProblemKind, is_pattern,
 };
 use litepost_relay::config::{
     ConfiguredReplica, ConversionOptions as _, ReplicaBuilder, ReplicaOptions as _, SourceOptions as _,
@@ -379,8 +379,11 @@ fn format_as_flags(options: &ReplicationOptions) -> String {
 fn to_flag_error(error: ConfigError) -> CommandError {
     let ConfigError::Invalid { problems, .. } = &error else { return error.into() };
     let Some(problem) = problems.first() else { return error.into() };
-    let hint = problem.hint.as_deref().unwrap_or("see `litepost replicate --help`");
+    if problem.has_kind(ProblemKind::TargetIsOutbox) {
+        return CommandError::user("the target is the source", "give another database as the target");
+    }
 
+    let hint = problem.hint.as_deref().unwrap_or("see `litepost replicate --help`");
     let flag = match problem.key.rsplit('.').next() {
         Some("tables") => "--tables",
         Some("exclude") => "--exclude",
@@ -390,9 +393,6 @@ fn to_flag_error(error: ConfigError) -> CommandError {
         Some("overwrite") => "--overwrite",
         Some("drop_removed") => "--drop-removed",
         Some("max_backlog") => "--max-backlog",
-        Some("path" | "url") if problem.message.contains("outbox file") => {
-            return CommandError::user("the target is the source", "give another database as the target");
-        }
         Some("path" | "url" | "type") => "TARGET",
         _ => return CommandError::user("--name is not valid", "give NAME or APP.NAME, in letters, digits, _ and -"),
     };
