@@ -50,9 +50,10 @@ Examples:
   litepost run --admin 127.0.0.1:8765      with a dashboard, /metrics, /live and /ready
   litepost run -- gunicorn shop.wsgi       run the application too, and drain when it exits
 
-With --until-idle, the exit status is 0 if every event that is due was delivered or dead-lettered,
-and 1 if some remain: a destination is unreachable, a key is blocked or held, or another relay holds
-a lane. They stay pending. Events that are scheduled for later do not count.
+With --until-idle, the relay waits neither for retries nor for scheduled events. The exit status is
+1 if a destination is unavailable, paused or stopped, a key is blocked or held, or another relay
+holds a lane. Those events stay pending. It is 0 if every event that is due was delivered or
+dead-lettered.
 
 With -- COMMAND, signals are forwarded to the application, and the exit status is the application's.
 It is 2 if the relay fails meanwhile, and 126 or 127 if the command cannot be started.";
@@ -76,7 +77,7 @@ pub(crate) struct RunCommand {
     /// Allow a network file system, where SQLite's locks are unreliable; safe only if no other machine opens the file
     #[arg(long)]
     any_file_system: bool,
-    /// With --until-idle: stop after this many seconds at the latest
+    /// With --until-idle: start no more deliveries after this many seconds
     #[arg(long, value_name = "SECONDS", requires = "until_idle", value_parser = crate::flags::parse_seconds)]
     timeout: Option<Duration>,
     /// With --until-idle: print the result as JSON
