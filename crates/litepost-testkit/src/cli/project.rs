@@ -187,6 +187,14 @@ impl Project {
         answer.stderr
     }
 
+    /// Runs a command that must exit with `code`, and returns its standard output followed by its standard error.
+    #[track_caller]
+    pub fn output(&self, code: i32, arguments: &[&str]) -> String {
+        let answer = self.litepost(arguments);
+        assert_eq!(answer.code, code, "{arguments:?}: {answer:#?}");
+        answer.stdout + &answer.stderr
+    }
+
     /// Runs a command with `--json`. It must succeed.
     #[track_caller]
     pub fn json(&self, arguments: &[&str]) -> Value {
@@ -195,7 +203,11 @@ impl Project {
 
     /// Starts a command in the background.
     pub fn start(&self, arguments: &[&str]) -> Relay {
-        let mut relay = Relay::spawn(self.command(arguments));
+        self.spawn(self.command(arguments))
+    }
+
+    fn spawn(&self, command: Command) -> Relay {
+        let mut relay = Relay::spawn(command);
         relay.secret = self.secret;
         relay
     }
@@ -203,9 +215,15 @@ impl Project {
     /// Starts `litepost run` with an admin listener on a free port, and waits until it listens.
     #[track_caller]
     pub fn relay(&self) -> Relay {
-        let mut relay = self.start(&["run", "--admin", "127.0.0.1:0"]);
-        relay.address();
-        relay
+        self.relay_with(&[])
+    }
+
+    /// As [`Project::relay`], with `variables` in the environment of this process only.
+    #[track_caller]
+    pub fn relay_with(&self, variables: &[(&str, &str)]) -> Relay {
+        let mut command = self.command(&["run", "--admin", "127.0.0.1:0"]);
+        command.envs(variables.iter().copied());
+        self.spawn(command).listening()
     }
 }
 

@@ -64,7 +64,7 @@ impl Relay {
 
     /// Waits until `holds`. Fails with `what` if the process ends first, or after two minutes.
     #[track_caller]
-    pub fn until(&mut self, what: &str, mut holds: impl FnMut(&Self) -> bool) {
+    pub fn until(&mut self, what: &str, mut holds: impl FnMut(&mut Self) -> bool) {
         let patience = Patience::new();
         loop {
             // Read first, because the process may fulfil the condition as it ends.
@@ -109,6 +109,21 @@ impl Relay {
     pub fn stop(&mut self, signal: &str) -> Option<i32> {
         self.signal(signal);
         self.wait().code()
+    }
+
+    /// Stops it with SIGTERM once it handles that signal, which a relay does a moment after it listens.
+    #[track_caller]
+    pub fn terminate(&mut self) -> Option<i32> {
+        self.until("the process handles SIGTERM", |relay| handles_sigterm(relay.id()));
+        self.stop("TERM")
+    }
+
+    /// Returns it once its admin listener has an [address](Relay::address).
+    #[must_use]
+    #[track_caller]
+    pub fn listening(mut self) -> Self {
+        self.address();
+        self
     }
 
     /// The host and port of the admin listener. Waits until they are logged, which needs the level `info`.
@@ -157,6 +172,13 @@ impl Drop for Relay {
             let _ = std::io::stderr().write_all(&std::fs::read(self.log.path()).unwrap_or_default());
         }
     }
+}
+
+fn handles_sigterm(process_id: u32) -> bool {
+    const SIGTERM_BIT: u64 = 1 << 14;
+    let status = std::fs::read_to_string(format!("/proc/{process_id}/status")).unwrap_or_default();
+    let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:"));
+    caught.is_some_and(|mask| u64::from_str_radix(mask.trim(), 16).unwrap() & SIGTERM_BIT != 0)
 }
 
 fn send(signal: &str, target: &str) -> bool {
