@@ -1,13 +1,11 @@
 //! `litepost run -- COMMAND`: the application's signals and exit status, and the delivery of its last events.
 
-use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::os::unix::process::ExitStatusExt as _;
+use std::process::Command;
 
-use litepost_testkit::cli::{Answer, Project};
+use litepost_testkit::cli::{Answer, Project, Relay};
 use litepost_testkit::until;
-use rustix::process::{Pid, Signal, kill_process, kill_process_group};
-
-use crate::daemon::log_of;
+use rustix::process::{Pid, Signal, kill_process};
 
 const LITEPOST: &str = env!("CARGO_BIN_EXE_litepost");
 const CONFIG: &str = "[app.shop]\ndatabase = 'shop.db'\n\
@@ -17,8 +15,7 @@ const SERVE: &str = "touch started; while :; do sleep 0.02; done";
 
 /// A configuration without its database, and `script` as the application `app.sh`.
 fn project_with_application(script: &str) -> Project {
-    let project = Project::new();
-    project.write("litepost.toml", CONFIG);
+    let project = Project::with_config(CONFIG);
     let functions =
         format!("litepost() {{ '{LITEPOST}' \"$@\"; }}\nemit() {{ litepost enqueue --topic t --payload \"$1\" >&2; }}");
     project.write("app.sh", format!("{functions}\n{script}\n"));
@@ -33,57 +30,25 @@ fn migrated(script: &str) -> Project {
 
 const RUN: [&str; 4] = ["run", "--", "sh", "app.sh"];
 
-fn read(project: &Project, name: &str) -> String {
-    std::fs::read_to_string(project.path(name)).unwrap_or_default()
-}
-
 fn delivered(project: &Project) -> Vec<i64> {
-    let payload = |line| serde_json::from_str::<serde_json::Value>(line).ok()?["payload"].as_i64();
-    read(project, "events.jsonl").lines().filter_map(payload).collect()
+    project.json_lines("events.jsonl").iter().filter_map(|event| event["payload"].as_i64()).collect()
 }
 
-/// The supervisor, in a process group that is killed when the test ends.
-struct Running(Child);
-
-impl Running {
-    fn start(project: &Project, mut command: Command) -> Self {
-        let log = std::fs::File::create(project.path("relay.log")).unwrap();
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).process_group(0);
-        let mut running = Self(command.spawn().unwrap());
-        until("the application starts", || {
-            assert!(running.0.try_wait().unwrap().is_none(), "{}", log_of(project));
-            project.path("started").exists()
-        });
-        running
-    }
-
-    fn pid(&self) -> Pid {
-        Pid::from_child(&self.0)
-    }
-
-    fn send(&self, signal: Signal) {
-        kill_process(self.pid(), signal).unwrap();
-    }
-
-    /// The relay is the first child.
-    fn relay(&self) -> Pid {
-        let children = std::fs::read_to_string(format!("/proc/{0}/task/{0}/children", self.0.id())).unwrap();
-        Pid::from_raw(children.split(' ').next().unwrap().parse().unwrap()).unwrap()
-    }
-
-    fn wait(&mut self) -> ExitStatus {
-        until("the supervisor exits", || self.0.try_wait().unwrap().is_some());
-        self.0.wait().unwrap()
-    }
+/// Starts the supervisor, and waits until its application has started.
+fn supervise(project: &Project, command: Command) -> Relay {
+    let mut supervisor = Relay::spawn_group(command);
+    supervisor.until("the application starts", |_| project.path("started").exists());
+    supervisor
 }
 
-impl Drop for Running {
-    fn drop(&mut self) {
-        if let Ok(None) = self.0.try_wait() {
-            let _ = kill_process_group(self.pid(), Signal::KILL);
-            let _ = self.0.wait();
-        }
-    }
+fn children(supervisor: &Relay) -> Vec<Pid> {
+    let ids = std::fs::read_to_string(format!("/proc/{0}/task/{0}/children", supervisor.id())).unwrap();
+    ids.split_whitespace().map(|id| Pid::from_raw(id.parse().unwrap()).unwrap()).collect()
+}
+
+/// The relay is the first child.
+fn relay_of(supervisor: &Relay) -> Pid {
+    children(supervisor)[0]
 }
 
 #[test]
@@ -142,7 +107,7 @@ fn ctrl_c_reaches_the_application_once_and_the_relay_keeps_delivering() {
     terminal.args(["-c", TERMINAL, LITEPOST]).args(RUN).current_dir(project.folder()).env("LOG_LEVEL", "error");
     let answer = Answer::of(terminal.output().unwrap());
     assert_eq!(
-        (answer.code, read(&project, "signals").as_str(), delivered(&project)),
+        (answer.code, project.read("signals").as_str(), delivered(&project)),
         (5, "INT\n", vec![1]),
         "{answer:?}"
     );
@@ -151,16 +116,16 @@ fn ctrl_c_reaches_the_application_once_and_the_relay_keeps_delivering() {
 #[test]
 fn a_relay_that_fails_stops_the_application_and_the_status_is_2() {
     let project = migrated(&format!("trap 'emit 1; exit 0' TERM; {SERVE}"));
-    let mut running = Running::start(&project, project.command(&RUN));
-    kill_process(running.relay(), Signal::KILL).unwrap();
-    assert_eq!((running.wait().code(), delivered(&project)), (Some(2), vec![1]), "{}", log_of(&project));
-    assert!(log_of(&project).contains("the relay has failed"));
+    let mut supervisor = supervise(&project, project.command(&RUN));
+    kill_process(relay_of(&supervisor), Signal::KILL).unwrap();
+    assert_eq!((supervisor.wait().code(), delivered(&project)), (Some(2), vec![1]), "{}", supervisor.log());
+    assert!(supervisor.log().contains("the relay has failed"));
 }
 
 #[test]
 fn a_relay_that_cannot_start_keeps_the_application_from_starting() {
     let project = project_with_application("touch started");
-    project.write("litepost.toml", CONFIG.replace("'file'", "'fiel'"));
+    project.configure(&CONFIG.replace("'file'", "'fiel'"));
     let stderr = project.bad(1, &RUN);
     assert!(stderr.contains("fiel") && stderr.contains("the application was not started"), "{stderr}");
     for flag in ["--until-idle", "--json", "--timeout=1"] {
@@ -179,9 +144,9 @@ fn a_command_that_cannot_start_has_the_status_that_a_shell_gives_it() {
 #[test]
 fn a_killed_supervisor_leaves_no_relay() {
     let project = migrated("touch started; while test -e started; do sleep 0.02; done");
-    let running = Running::start(&project, project.command(&RUN));
-    let stat = format!("/proc/{}/stat", running.relay().as_raw_pid());
-    running.send(Signal::KILL);
+    let supervisor = supervise(&project, project.command(&RUN));
+    let stat = format!("/proc/{}/stat", relay_of(&supervisor).as_raw_pid());
+    supervisor.signal("KILL");
     until("the relay exits", || std::fs::read_to_string(&stat).map_or(true, |stat| stat.contains(") Z ")));
 }
 
@@ -208,35 +173,33 @@ fn a_paused_destination_without_events_is_no_incomplete_drain() {
 fn the_drain_skips_a_destination_that_another_relay_serves_under_any_name() {
     let project = migrated("emit 2; touch started");
     let config = format!("{CONFIG}lease = '1h'\n");
-    project.write("litepost.toml", &config);
+    project.configure(&config);
     project.good(&["enqueue", "--topic", "t", "--payload", "1"]);
-    let _other = crate::daemon::Daemon::start(&project, &["--admin", "127.0.0.1:0"], &[], None);
-    until("the other relay delivers", || delivered(&project) == [1]);
+    let mut other = project.relay();
+    other.until("the other relay delivers", |_| delivered(&project) == [1]);
     for (name, events) in [("audit", 2), ("renamed", 3)] {
         project.write("second.toml", config.replace("audit", name));
-        let mut second =
-            project.command(&["run", "-c", "second.toml", "--drain-timeout", "7200", "--", "sh", "app.sh"]);
-        second.stderr(std::fs::File::create(project.path("second.log")).unwrap()).process_group(0);
-        assert_eq!(Running(second.spawn().unwrap()).wait().code(), Some(0));
-        assert!(!read(&project, "second.log").contains("incomplete"), "{}", read(&project, "second.log"));
-        until("the other relay delivers", || delivered(&project).len() == events);
+        let arguments = ["run", "-c", "second.toml", "--drain-timeout", "7200", "--", "sh", "app.sh"];
+        let mut second = Relay::spawn_group(project.command(&arguments));
+        assert_eq!(second.wait().code(), Some(0));
+        assert!(!second.log().contains("incomplete"), "{}", second.log());
+        other.until("the other relay delivers", |_| delivered(&project).len() == events);
     }
 }
 
 #[test]
 fn a_repeated_signal_ends_a_shutdown_that_hangs() {
     let project = migrated("touch started; while test ! -e hung; do sleep 0.02; done; exit 6");
-    let mut running = Running::start(&project, project.command(&RUN));
-    kill_process(running.relay(), Signal::STOP).unwrap();
-    let children = format!("/proc/{0}/task/{0}/children", running.0.id());
+    let mut supervisor = supervise(&project, project.command(&RUN));
+    kill_process(relay_of(&supervisor), Signal::STOP).unwrap();
     project.write("hung", "");
-    until("the application exits", || std::fs::read_to_string(&children).unwrap().split_whitespace().count() == 1);
+    supervisor.until("the application exits", |supervisor| children(supervisor).len() == 1);
     until("the supervisor exits", || {
-        running.send(Signal::TERM);
-        running.0.try_wait().unwrap().is_some()
+        supervisor.signal("TERM");
+        !supervisor.is_running()
     });
-    assert_eq!(running.wait().code(), Some(6));
-    assert!(log_of(&project).contains("the drain is incomplete"));
+    assert_eq!(supervisor.wait().code(), Some(6));
+    assert!(supervisor.log().contains("the drain is incomplete"));
 }
 
 mod system {
@@ -264,18 +227,18 @@ mod system {
         // The test runner may have been started with SIGHUP ignored.
         let mut command = Command::new("env");
         command.args(["--default-signal", LITEPOST]).args(RUN).current_dir(project.folder());
-        let mut running = Running::start(&project, command);
-        for (count, signal) in (1..).zip([Signal::HUP, Signal::USR1, Signal::USR2, Signal::INT, Signal::QUIT]) {
-            running.send(signal);
-            until("the signal arrives", || read(&project, "signals").lines().count() == count);
+        let mut supervisor = supervise(&project, command);
+        for (count, signal) in (1..).zip(["HUP", "USR1", "USR2", "INT", "QUIT"]) {
+            supervisor.signal(signal);
+            supervisor.until("the signal arrives", |_| project.read("signals").lines().count() == count);
         }
-        until("the relay delivers beside the application", || delivered(&project) == [1]);
+        supervisor.until("the relay delivers beside the application", |_| delivered(&project) == [1]);
 
         project.good(&["reload"]);
-        let refusal = project.bad(1, &["reload", "--pid", &running.0.id().to_string()]);
+        let refusal = project.bad(1, &["reload", "--pid", &supervisor.id().to_string()]);
         assert!(refusal.contains("is not litepost's relay"), "{refusal}");
-        running.send(Signal::TERM);
-        assert_eq!((running.wait().code(), delivered(&project)), (Some(0), vec![1, 2]), "{}", log_of(&project));
-        assert_eq!(read(&project, "signals"), "HUP\nUSR1\nUSR2\nINT\nQUIT\n");
+        supervisor.signal("TERM");
+        assert_eq!((supervisor.wait().code(), delivered(&project)), (Some(0), vec![1, 2]), "{}", supervisor.log());
+        assert_eq!(project.read("signals"), "HUP\nUSR1\nUSR2\nINT\nQUIT\n");
     }
 }

@@ -2,33 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
-use litepost_testkit::cli::Project;
+use litepost_testkit::cli::{Project, Relay};
 use litepost_testkit::servers::Postgres;
 use litepost_testkit::until;
 use rusqlite::Connection;
 
-use crate::support::column;
-
 const KEYS: i64 = 7;
-
-/// Killed without warning when it is dropped.
-struct Process(Child);
-
-impl Process {
-    fn start(command: &mut Command) -> Self {
-        Self(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 fn conda_litestream() -> Option<PathBuf> {
     let own = std::env::current_exe().unwrap();
@@ -73,23 +55,22 @@ fn restore_after_each_kill(rounds: i64) {
     server.psql("CREATE TABLE applied (position serial, key bigint, n bigint)");
     let destination =
         format!("type = 'postgres'\ntables = ['applied']\nlanes = 2\nconnection.url = '{}'", server.url());
-    project.write(
-        "litepost.toml",
-        format!("[app.shop]\ndatabase = 'shop.db'\non_copy = 'continue'\n[app.shop.db.copy]\n{destination}\n"),
-    );
-    let open = || Connection::open(project.path("shop.db")).unwrap();
+    project.configure(&format!(
+        "[app.shop]\ndatabase = 'shop.db'\non_copy = 'continue'\n[app.shop.db.copy]\n{destination}\n"
+    ));
+    let open = || project.database("shop.db");
     open().execute_batch("PRAGMA journal_mode = WAL; CREATE TABLE written (n INTEGER PRIMARY KEY)").unwrap();
     project.good(&["migrate"]);
     configure_litestream(&project);
 
     let mut n = 0;
     for round in 0..rounds {
-        let replicator = Process::start(&mut litestream(&project, &["replicate"]));
-        until("there is a backup", || {
+        let mut replicator = Relay::spawn(litestream(&project, &["replicate"]));
+        replicator.until("there is a backup", |_| {
             project.path("replica/ltx/0").read_dir().is_ok_and(|mut files| files.any(is_ltx))
         });
         let (application, first) = (open(), n + 1);
-        let relay = Process::start(&mut project.command(&["run"]));
+        let mut relay = project.start(&["run"]);
         let mut load = |events| {
             for _ in 0..events {
                 n += 1;
@@ -97,11 +78,12 @@ fn restore_after_each_kill(rounds: i64) {
                 std::thread::sleep(Duration::from_millis(3));
             }
         };
-        until("the relay delivers again", || {
+        relay.until("the relay delivers again", |_| {
             load(20);
             server.psql(&format!("SELECT EXISTS (SELECT FROM applied WHERE n >= {first})")) == "t"
         });
         load(round * 137 % 400);
+        // Both are killed without warning.
         drop((relay, replicator, application));
 
         for name in ["shop.db", "shop.db-wal", "shop.db-shm"] {
@@ -121,10 +103,10 @@ fn restore_after_each_kill(rounds: i64) {
         assert!(applied.insert(n), "{n} was applied twice");
         assert!(last.insert(key, n) < Some(n), "{n} was applied out of order");
     }
-    let survived = BTreeSet::from_iter(column(&project.path("shop.db"), "SELECT n FROM written"));
+    let survived = BTreeSet::from_iter(project.column::<i64>("shop.db", "SELECT n FROM written"));
     assert_eq!(survived.difference(&applied).next(), None, "a statement of the backup is missing");
     assert!(applied.len() > survived.len(), "no backup was behind the destination");
-    assert_eq!(column(&project.path("shop.db"), "SELECT count(*) FROM litepost_dead"), [0]);
+    assert_eq!(project.column::<i64>("shop.db", "SELECT count(*) FROM litepost_dead"), [0]);
     project.good(&["verify", "--remote"]);
 }
 

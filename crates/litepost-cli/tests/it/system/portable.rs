@@ -1,25 +1,15 @@
 //! The fallbacks for systems without `/proc` or inotify, run in Linux namespaces that have neither.
 
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 
 use litepost::lanes::HolderInfo;
 use litepost::{NewEvent, enqueue};
-use litepost_testkit::cli::Project;
-use litepost_testkit::until;
+use litepost_testkit::cli::{Project, Relay};
 use rusqlite::Connection;
 use serde_json::Value as Json;
 
 /// The limit and the mount apply only inside the new user and mount namespaces.
 const BARE: &str = "echo 0 >/proc/sys/user/max_inotify_instances; mount -t tmpfs none /proc; exec \"$0\" \"$@\"";
-
-struct Relay(Child);
-
-impl Drop for Relay {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 fn bare(project: &Project, arguments: &[&str]) -> Command {
     let mut command = Command::new("unshare");
@@ -28,41 +18,37 @@ fn bare(project: &Project, arguments: &[&str]) -> Command {
     command
 }
 
-fn shop() -> (Project, Connection) {
-    let project = Project::new();
-    project.write(
-        "litepost.toml",
+fn project_with_audit_file() -> (Project, Connection) {
+    let project = Project::with_config(
         "[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.audit]\ntype = 'file'\nconnection = { path = 'audit.jsonl' }\n",
     );
     project.good(&["migrate", "--database", "shop.db"]);
-    let connection = Connection::open(project.path("shop.db")).unwrap();
+    let connection = project.database("shop.db");
     (project, connection)
 }
 
 fn delivered(project: &Project) -> Vec<i64> {
-    let text = std::fs::read_to_string(project.path("audit.jsonl")).unwrap_or_default();
-    text.lines().filter_map(|line| serde_json::from_str::<Json>(line).ok()?["seq"].as_i64()).collect()
+    project.json_lines("audit.jsonl").iter().filter_map(|event| event["seq"].as_i64()).collect()
 }
 
 #[test]
 fn a_relay_polls_for_commits_and_takes_over_after_the_lease_expires() {
-    let (project, mut connection) = shop();
+    let (project, mut connection) = project_with_audit_file();
     let mut written = 0;
     for _ in 0..2 {
-        let log = std::fs::File::create(project.path("relay.log")).unwrap();
-        let relay = Relay(bare(&project, &["run"]).stdout(Stdio::null()).stderr(log).spawn().unwrap());
+        let mut relay = Relay::spawn(bare(&project, &["run"]));
         // The second event is committed while the relay is idle.
         for _ in 0..2 {
             let tx = connection.transaction_with_behavior(rusqlite::TransactionBehavior::Immediate).unwrap();
             enqueue(&tx, &NewEvent::new("orders", "placed")).unwrap();
             tx.commit().unwrap();
             written += 1;
-            until("the event is delivered", || delivered(&project).len() >= written);
+            relay.until("the event is delivered", |_| delivered(&project).len() >= written);
         }
         let holder: String = connection.query_row("SELECT holder FROM litepost_cursor", [], |row| row.get(0)).unwrap();
         let holder = HolderInfo::of(&holder).unwrap();
-        assert_eq!((holder.pid, holder.boot), (relay.0.id(), None));
-        let log = std::fs::read_to_string(project.path("relay.log")).unwrap();
+        assert_eq!((holder.pid, holder.boot), (relay.id(), None));
+        let log = relay.log();
         assert!(log.contains("500ms"), "the relay warns that it polls: {log}");
     }
     assert_eq!(delivered(&project), [1, 2, 3, 4]);
@@ -70,7 +56,7 @@ fn a_relay_polls_for_commits_and_takes_over_after_the_lease_expires() {
 
 #[test]
 fn doctor_reports_the_checks_that_it_cannot_make() {
-    let (project, _connection) = shop();
+    let (project, _connection) = project_with_audit_file();
     let output = bare(&project, &["doctor", "--json"]).output().unwrap();
     let report: Json = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
     let found = |name: &str| report["checks"].as_array().unwrap().iter().find(|check| check["check"] == name);
