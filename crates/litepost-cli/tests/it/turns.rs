@@ -17,12 +17,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use litepost_testkit::cli::Project;
+use litepost_testkit::cli::{Project, Relay};
 use litepost_testkit::until;
 use rusqlite::Connection;
 use serde_json::Value;
-
-use crate::daemon::Daemon;
 
 const TENANTS: usize = 20;
 
@@ -95,7 +93,7 @@ impl Tenants {
         let tenants = Self(Project::new());
         tenants.configure(settings);
         std::fs::create_dir(tenants.0.path("tenants")).unwrap();
-        let template = Connection::open(tenants.0.path("template.db")).unwrap();
+        let template = tenants.0.database("template.db");
         template.execute_batch("PRAGMA journal_mode = WAL; CREATE TABLE orders (note)").unwrap();
         tenants.0.good(&["migrate", "--database", "template.db"]);
         drop(template);
@@ -104,7 +102,7 @@ impl Tenants {
     }
 
     fn configure(&self, settings: &str) {
-        self.0.write("litepost.toml", format!("[app.shop]\ndatabase = 'tenants/*.db'\n{settings}"));
+        self.0.configure(&format!("[app.shop]\ndatabase = 'tenants/*.db'\n{settings}"));
     }
 
     fn path(&self, tenant: usize) -> PathBuf {
@@ -117,9 +115,7 @@ impl Tenants {
     }
 
     fn connect(&self, tenant: usize) -> Connection {
-        let connection = Connection::open(self.path(tenant)).unwrap();
-        connection.busy_timeout(Duration::from_secs(60)).unwrap();
-        connection
+        self.0.database(&format!("tenants/{tenant}.db"))
     }
 
     fn send(&self, tenant: usize, key: &str, id: &str) {
@@ -140,8 +136,8 @@ impl Tenants {
     }
 
     /// Starts a relay, and waits for the first turn of each file.
-    fn start(&self, variables: &[(&str, &str)]) -> Daemon {
-        let relay = Daemon::start(&self.0, &["--admin", "127.0.0.1:0"], variables, None);
+    fn start(&self, variables: &[(&str, &str)]) -> Relay {
+        let relay = self.0.relay_with(variables);
         (0..TENANTS).for_each(|tenant| self.wait_until_closed(tenant, "true"));
         relay
     }
@@ -169,11 +165,11 @@ fn a_message_about_one_file_names_it() {
     assert!(said.contains("tenants/7.db: shop.hook: 0 delivered, 1 dead"), "{said}");
 
     tenants.send(8, "k", "down");
-    let relay = tenants.start(&[]);
-    until("/ready names the file", || relay.get("/ready").contains("shop.hook (tenants/8.db): "));
-    assert!(relay.get("/").contains("shop.hook (tenants/7.db): the destination has 1 dead letter"));
-    assert!(relay.get("/dead").contains("tenants/7.db</a>: 1 dead letter"));
-    assert!(!crate::daemon::log_of(&tenants.0).contains("\"delivering\""));
+    let mut relay = tenants.start(&[]);
+    relay.until("/ready names the file", |relay| relay.get("/ready").1.contains("shop.hook (tenants/8.db): "));
+    assert!(relay.get("/").1.contains("shop.hook (tenants/7.db): the destination has 1 dead letter"));
+    assert!(relay.get("/dead").1.contains("tenants/7.db</a>: 1 dead letter"));
+    assert!(!relay.log().contains("\"delivering\""));
 }
 
 #[test]
@@ -193,14 +189,16 @@ fn all_files_share_the_connection_to_a_webhook() {
 fn turns_that_follow_a_pruning_leave_their_events_until_cleanup_every() {
     let hook = Hook::start(|_| 200);
     let tenants = Tenants::new(&format!("cleanup_every = 4\n{}", hook.sink));
-    let _relay = tenants.start(&[("LITEPOST_CLOSE_IDLE", "1")]);
+    let mut relay = tenants.start(&[("LITEPOST_CLOSE_IDLE", "1")]);
     let receipts = || tenants.number(0, "SELECT count(*) FROM litepost_receipt");
     for sent in 1..=4 {
         assert_eq!(receipts(), 0);
         tenants.send(0, "k", &sent.to_string());
         tenants.wait_until_closed(0, &format!("delivered = {sent}"));
     }
-    until("the events are pruned", || receipts() > 0 && tenants.number(0, "SELECT count(*) FROM litepost_outbox") == 1);
+    relay.until("the events are pruned", |_| {
+        receipts() > 0 && tenants.number(0, "SELECT count(*) FROM litepost_outbox") == 1
+    });
 }
 
 mod system {
@@ -241,8 +239,7 @@ mod system {
         tenants.0.good(&["retry", "shop.hook"]);
         until("all events arrive", || hook.taken().len() >= sent.len());
         for relay in &mut relays {
-            crate::daemon::terminate(&relay.child);
-            assert!(relay.child.wait().unwrap().success());
+            assert_eq!(relay.terminate(), Some(0));
         }
         let mut taken = hook.taken();
         taken.sort_by_key(|id| tenant_of(id));

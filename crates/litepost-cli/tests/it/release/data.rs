@@ -2,10 +2,9 @@
 
 use litepost_testkit::cli::Project;
 use litepost_testkit::release::{path, sha256};
-use rusqlite::Connection;
 use serde_json::{Value, json};
 
-use super::{execute, format_1};
+use super::format_1;
 
 #[test]
 fn published_migrations_and_fixtures_are_unchanged() {
@@ -17,7 +16,7 @@ fn published_migrations_and_fixtures_are_unchanged() {
 }
 
 pub(super) fn text(project: &Project, database: &str, sql: &str) -> String {
-    Connection::open(project.path(database)).unwrap().query_row(sql, [], |row| row.get(0)).unwrap()
+    project.database(database).query_row(sql, [], |row| row.get(0)).unwrap()
 }
 
 /// The values that the SQL target holds for an item, in the order they were applied.
@@ -28,9 +27,7 @@ pub(super) fn stock(project: &Project, item: &str) -> String {
 
 /// The file destination's events of a topic, in order.
 pub(super) fn lines(project: &Project, topic: &str) -> Vec<Value> {
-    let text = std::fs::read_to_string(project.path("events.jsonl")).unwrap();
-    let events = text.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
-    events.filter(|event| event["topic"] == topic).collect()
+    project.json_lines("events.jsonl").into_iter().filter(|event| event["topic"] == topic).collect()
 }
 
 pub(super) fn ids(project: &Project, topic: &str) -> Vec<Value> {
@@ -45,7 +42,7 @@ pub(super) fn deliver(project: &Project) {
 
 fn finish_delivery(project: &Project) {
     project.good(&["verify"]);
-    execute(project, "warehouse.db", "DELETE FROM closed");
+    project.execute("warehouse.db", "DELETE FROM closed");
     deliver(project);
     // `order-3` and bolt 3 had been delivered after the cursor was last saved.
     assert_eq!(ids(project, "orders"), ["order-1", "order-2", "order-3", "order-4", "binary"]);

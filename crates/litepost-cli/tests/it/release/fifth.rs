@@ -42,9 +42,8 @@ pub(super) fn check_moved_topic(install: impl Fn() -> Project) {
 }
 
 fn sorted_ids(project: &Project, file: &str) -> String {
-    let id = |line| serde_json::from_str::<Value>(line).unwrap()["id"].as_str().unwrap().to_owned();
-    let text = std::fs::read_to_string(project.path(file)).unwrap();
-    let mut ids: Vec<_> = text.lines().map(id).collect();
+    let id = |event: &Value| event["id"].as_str().unwrap().to_owned();
+    let mut ids: Vec<_> = project.json_lines(file).iter().map(id).collect();
     ids.sort();
     ids.join(" ")
 }
@@ -60,7 +59,7 @@ fn a_recurring_event_continues_from_its_stored_time() {
 fn an_occurrence_that_is_enqueued_again_gets_the_id_that_the_release_gave_it() {
     let project = installation("0.1.4/sqlite-recurring");
     let rewind = "UPDATE litepost_meta SET value = json_set(value, '$.time', 0) WHERE name = 'recurring:report'";
-    super::execute(&project, "shop.db", rewind);
+    project.execute("shop.db", rewind);
     let reports = reports_at(&project, "02T13:00");
     assert_eq!((reports.len(), &reports[2]["id"]), (3, &reports[1]["id"]));
 }

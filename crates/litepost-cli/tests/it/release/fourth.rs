@@ -8,7 +8,6 @@ use litepost_testkit::cli::Project;
 use super::data::{deliver, ids, text};
 use super::third::{Sqlite, Warehouse};
 use super::{installation, mark};
-use crate::support::column;
 
 const RECORDS: &str = "0.1.3/TYPE-records";
 const UNBLOCK: &str = "INSERT INTO items VALUES ('blocked')";
@@ -32,7 +31,7 @@ pub(super) fn check_records(warehouse: &impl Warehouse) {
         mark(&project.path("shop.db"));
         project.good(&["adopt", "--in-place"]);
         deliver(&project);
-        let in_doubt = column(&project.path("shop.db"), "SELECT count(*) FROM litepost_dead")[0];
+        let in_doubt = project.column::<i64>("shop.db", "SELECT count(*) FROM litepost_dead")[0];
         let rows = if has_records { "blocked1 bolt1 bolt2 bolt3 late1" } else { "bolt1 bolt2 bolt3 late1" };
         assert_eq!((warehouse.rows(&project).as_str(), in_doubt == 0), (rows, has_records));
     }
@@ -40,8 +39,8 @@ pub(super) fn check_records(warehouse: &impl Warehouse) {
 
 /// Finishes the delivery of the script's `left_out` installation without its `where`, in either store.
 pub(super) fn finish_left_out(project: &Project) {
-    let config = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
-    project.write("litepost.toml", config.replace("where =", "# where ="));
+    let config = project.read("litepost.toml");
+    project.configure(&config.replace("where =", "# where ="));
     assert_eq!(ids(project, "orders"), ["large-1", "large-2"]);
     project.good(&["run", "--until-idle"]);
     assert_eq!(ids(project, "orders"), ["large-1", "large-2", "small-3", "large-3"]);

@@ -36,11 +36,7 @@ fn keys(root: &Value, schema: &Value, path: &str, names: &mut BTreeSet<String>) 
 pub(super) fn json_fields(project: &Project, steps: &[String], names: &mut BTreeSet<String>) {
     for step in steps {
         let (label, script) = step.split_once(": ").unwrap();
-        let script = format!("litepost() {{ \"$LITEPOST\" \"$@\"; }}; {script}");
-        let mut shell = std::process::Command::new("sh");
-        shell.args(["-c", &script]).current_dir(project.folder()).env_clear().env("PATH", "/usr/bin:/bin");
-        shell.env("RELEASE", path("tests/release"));
-        let answer = Answer::of(shell.env("LITEPOST", env!("CARGO_BIN_EXE_litepost")).output().unwrap());
+        let answer = Answer::of(project.shell(script).env("RELEASE", path("tests/release")).output().unwrap());
         // Status 1 is a finding, which several steps provoke.
         assert!(answer.code <= 1 && !answer.stdout.is_empty(), "{step}: {answer:#?}");
         for value in serde_json::Deserializer::from_str(&answer.stdout).into_iter() {

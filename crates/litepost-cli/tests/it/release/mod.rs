@@ -68,10 +68,6 @@ fn mark(database: &Path) {
     }
 }
 
-fn execute(project: &Project, database: &str, sql: &str) {
-    Connection::open(project.path(database)).unwrap().execute_batch(sql).unwrap();
-}
-
 /// Adds the path of every field in `value`, such as `status .files[].path`.
 fn fields(value: &Value, path: &str, names: &mut BTreeSet<String>) {
     match value {

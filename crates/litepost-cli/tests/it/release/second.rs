@@ -7,8 +7,7 @@ use litepost_testkit::cli::{Answer, Project};
 use serde_json::{Value, json};
 
 use super::data::{deliver, ids, lines, stock, text};
-use super::{execute, installation};
-use crate::support::column;
+use super::installation;
 
 const RELEASES: [&str; 3] = ["0.1.1", "0.1.2", "0.1.3"];
 
@@ -16,7 +15,7 @@ const RELEASES: [&str; 3] = ["0.1.1", "0.1.2", "0.1.3"];
 pub(super) fn finish_outbox(project: &Project) {
     let topics = |topics: &[&str]| -> Vec<Vec<Value>> { topics.iter().map(|topic| ids(project, topic)).collect() };
     project.good(&["verify"]);
-    execute(project, "warehouse.db", "DELETE FROM closed");
+    project.execute("warehouse.db", "DELETE FROM closed");
     deliver(project);
     // `order-3` and bolt 3 had been delivered after the cursor was last saved.
     assert_eq!(ids(project, "orders"), ["order-1", "order-2", "order-3", "order-4", "binary"]);
@@ -41,8 +40,8 @@ pub(super) fn finish_outbox(project: &Project) {
         project.good(&["resume", "shop.audit", "--topic", topic]);
     }
     project.good(&["dead", "replay", "--destination", "shop.stock", "--key", "held", "--in-order"]);
-    let config = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
-    project.write("litepost.toml", config.replace(r#""refunds""#, r#""refunds", "coupons", "invoices""#));
+    let config = project.read("litepost.toml");
+    project.configure(&config.replace(r#""refunds""#, r#""refunds", "coupons", "invoices""#));
     deliver(project);
     assert_eq!(
         topics(&["emails", "refunds", "coupons", "invoices"]),
@@ -80,9 +79,9 @@ fn events_set_aside_are_delivered() {
 fn change_triggers_keep_capturing() {
     for release in RELEASES {
         let project = installation(&format!("{release}/changes"));
-        execute(&project, "shop.db", "INSERT INTO orders VALUES (2, 1.5)");
+        project.execute("shop.db", "INSERT INTO orders VALUES (2, 1.5)");
         project.good(&["run", "--until-idle"]);
-        execute(&project, "shop.db", "DELETE FROM orders WHERE id = 1; DELETE FROM users");
+        project.execute("shop.db", "DELETE FROM orders WHERE id = 1; DELETE FROM users");
         project.good(&["run", "--until-idle"]);
         let changes = |topic| -> Value {
             let change = |event: &Value| json!(["op", "before", "after"].map(|field| &event["payload"][field]));
@@ -111,10 +110,10 @@ mod system {
     fn a_replica_resumes_its_first_copy() {
         for release in RELEASES {
             let project = installation(&format!("{release}/replica"));
-            assert_eq!(column(&project.path("copy.db"), "SELECT count(*) FROM files"), [12]);
+            assert_eq!(project.column::<i64>("copy.db", "SELECT count(*) FROM files"), [12]);
             // The released triggers log this change. The destination's own change shows whether its rows are copied again.
-            execute(&project, "shop.db", "UPDATE files SET content = x'01' WHERE id = 4");
-            execute(&project, "copy.db", "UPDATE files SET name = 'kept' WHERE id = 1");
+            project.execute("shop.db", "UPDATE files SET content = x'01' WHERE id = 4");
+            project.execute("copy.db", "UPDATE files SET name = 'kept' WHERE id = 1");
             project.good(&["run", "--until-idle"]);
             let names = "SELECT group_concat(name, ' ') FROM (SELECT name FROM files ORDER BY id)";
             assert_eq!(text(&project, "copy.db", names), "kept renamed f4 f5 f6 f7 f8 f9 f10 f11 f12 f13 f15");
@@ -124,9 +123,9 @@ mod system {
                 text(&project, "copy.db", "SELECT group_concat(name) FROM pragma_table_info('users')"),
                 "name,visits"
             );
-            execute(&project, "copy.db", "UPDATE files SET name = 'f1' WHERE id = 1");
+            project.execute("copy.db", "UPDATE files SET name = 'f1' WHERE id = 1");
             project.good(&["replicate", "--config", "litepost.toml", "--verify"]);
-            let source = rusqlite::Connection::open(project.path("shop.db")).unwrap();
+            let source = project.database("shop.db");
             let (SchemaState::Older(format) | SchemaState::Current(format)) =
                 litepost::schema::version(&source).unwrap()
             else {
@@ -141,7 +140,7 @@ mod system {
     fn a_new_replica_gets_the_released_state_tables() {
         for release in RELEASES {
             let (released, project) = (installation(&format!("{release}/replica")), Project::new());
-            execute(&project, "shop.db", "CREATE TABLE orders (id INTEGER PRIMARY KEY)");
+            project.execute("shop.db", "CREATE TABLE orders (id INTEGER PRIMARY KEY)");
             project.good(&["replicate", "shop.db", "copy.db", "--until-idle"]);
             let sql = "SELECT group_concat(sql) FROM (SELECT sql FROM sqlite_schema WHERE name GLOB 'litepost*' ORDER BY name)";
             assert_eq!(text(&project, "copy.db", sql), text(&released, "copy.db", sql));

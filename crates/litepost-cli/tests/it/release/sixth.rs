@@ -3,14 +3,14 @@
 //! `tests/release/record-0.1.5.sh` shows what each installation holds. The one in PostgreSQL is opened in `system.rs`.
 
 use litepost_testkit::cli::Project;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::fifth::reports_at;
 use super::installation;
 
 /// Without the stored position, the run at the paused sink would enqueue the report of 4 March.
 pub(super) fn check_wait_for(project: &Project) {
-    let status: Value = serde_json::from_str(&project.good(&["status", "--json"])).unwrap();
+    let status = project.json(&["status"]);
     let report = &status["recurring"][0];
     assert_eq!(report["last_at"], milliseconds("2026-03-02T01:30Z"));
     assert_eq!(report["waiting_for"], json!({ "destination": "shop.audit", "seq": 2 }));

@@ -10,8 +10,7 @@ use super::fourth::{check_records, finish_left_out};
 use super::interfaces::json_fields;
 use super::second::finish_outbox;
 use super::third::{Warehouse, check_history, finish_cancelled};
-use super::{execute, installation, scenarios};
-use crate::support::column;
+use super::{installation, scenarios};
 
 /// An installation whose dump is restored into `server`, in place of what was there.
 fn in_postgres(server: &Postgres, name: &str, dump: &str) -> Project {
@@ -89,7 +88,7 @@ fn a_postgres_ledger_prevents_repeats() {
 #[test]
 fn a_mysql_ledger_prevents_repeats() {
     let (server, project) = (MariaDb::start(), installation("0.1.1/mysql-ledger"));
-    server.sql(&std::fs::read_to_string(project.path("warehouse.sql")).unwrap());
+    server.sql(&project.read("warehouse.sql"));
     project.write(".env", format!("DATABASE_URL={}\n", server.url()));
     finish_ledger(&project, |sql| server.sql(sql));
 }
@@ -100,7 +99,7 @@ fn a_newer_schema_with_the_same_contract_admits_only_enqueue() {
                      INSERT INTO litepost_meta VALUES ('min_producer_version_99', '1')";
     let server = Postgres::start_with(&["fsync=off"]);
     let (file, postgres) = (installation("0.1.1/sqlite-outbox"), postgres_outbox(&server));
-    execute(&file, "shop.db", migration);
+    file.execute("shop.db", migration);
     server.psql(migration);
     for project in [file, postgres] {
         project.good(&["enqueue", "--topic", "orders", "--payload", "{}"]);
@@ -143,7 +142,7 @@ impl Warehouse for MariaDb {
     fn install(&self, name: &str, backup: &str) -> Project {
         let project = installation(&name.replace("TYPE", "mysql"));
         self.sql("DROP DATABASE litepost; CREATE DATABASE litepost CHARACTER SET utf8mb4");
-        self.sql(&std::fs::read_to_string(project.path(&format!("{backup}.sql"))).unwrap());
+        self.sql(&project.read(&format!("{backup}.sql")));
         project.write(".env", format!("DATABASE_URL={}\n", self.url()));
         project
     }
@@ -187,14 +186,14 @@ fn left_out_events_stay_left_out_in_postgres() {
 #[test]
 fn sinks_of_every_type_are_recognised_under_new_names() {
     let project = installation("0.1.3/receivers");
-    let config = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
-    project.write("litepost.toml", config.replace("sink.old_", "sink.new_"));
+    let config = project.read("litepost.toml");
+    project.configure(&config.replace("sink.old_", "sink.new_"));
     let delivered = project.good(&["run", "--until-idle"]);
     let ids = ["order-1", "email-1", "email-2", "order-2", "email-3"].map(|id| delivered.matches(id).count() > 0);
     assert_eq!(ids, [false, false, false, true, true], "{delivered}");
     let cursors = |name| {
-        column(
-            &project.path("shop.db"),
+        project.column::<i64>(
+            "shop.db",
             &format!("SELECT count(*) FROM litepost_cursor WHERE destination GLOB 'shop.{name}_*'"),
         )
     };
@@ -222,7 +221,7 @@ fn sources_keep_their_rows_and_names_in_shared_tables() {
     let rows = || server.psql("SELECT * FROM orders ORDER BY tenant, id").replace('\n', " ");
     // Another copy of the sources would undo this.
     server.psql("UPDATE orders SET total = 41 WHERE id = 1");
-    execute(&project, "tenants/acme.db", "UPDATE orders SET currency = 'USD' WHERE id = 2");
+    project.execute("tenants/acme.db", "UPDATE orders SET currency = 'USD' WHERE id = 2");
     project.good(&["replicate", "--until-idle"]);
     let expected = "acme.db|1|41|EUR acme.db|2|50|USD bolt.db|1|41| bolt.db|3|60|";
     assert_eq!(rows(), expected);

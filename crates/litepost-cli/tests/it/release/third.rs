@@ -5,7 +5,7 @@
 use litepost_testkit::cli::Project;
 
 use super::data::{deliver, ids, text};
-use super::{execute, installation, mark};
+use super::{installation, mark};
 
 const ALL_ROWS: &str = "blocked1 blocked2 bolt1 bolt2 bolt3 bolt4 late1";
 
@@ -49,7 +49,7 @@ pub(super) fn check_history(warehouse: &impl Warehouse) {
         std::fs::copy(project.path("shop-backup.db"), project.path("shop.db")).unwrap();
         // Otherwise it gets its origin now, and has no adoption to miss.
         if was_opened_by_a_relay {
-            execute(&project, "shop.db", "INSERT INTO litepost_meta VALUES ('file_mark', '')");
+            project.execute("shop.db", "INSERT INTO litepost_meta VALUES ('file_mark', '')");
             mark(&project.path("shop.db"));
             assert!(project.bad(1, &["run", "--until-idle"]).contains("litepost adopt"));
             project.good(&["adopt", "--in-place"]);
@@ -80,7 +80,7 @@ impl Warehouse for Sqlite {
     }
 
     fn execute(&self, project: &Project, sql: &str) {
-        execute(project, "warehouse.db", sql);
+        project.execute("warehouse.db", sql);
     }
 
     fn rows(&self, project: &Project) -> String {

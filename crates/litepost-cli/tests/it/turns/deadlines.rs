@@ -7,10 +7,9 @@ use std::sync::atomic::AtomicBool;
 use super::*;
 
 fn outbox_without_wal(hook: &Hook, flags: &[&str]) -> Project {
-    let project = Project::new();
-    project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{}", hook.sink));
+    let project = Project::with_config(&format!("[app.shop]\ndatabase = 'shop.db'\n{}", hook.sink));
     project.good(&["migrate"]);
-    Connection::open(project.path("shop.db")).unwrap().execute_batch("PRAGMA journal_mode = DELETE").unwrap();
+    project.execute("shop.db", "PRAGMA journal_mode = DELETE");
     project.good(&[&["enqueue", "--topic", "t", "--id", "late", "--payload", "{}"], flags].concat());
     project
 }
@@ -19,7 +18,7 @@ fn outbox_without_wal(hook: &Hook, flags: &[&str]) -> Project {
 fn deliver_with_slow_checks(hook: &Hook, flags: &[&str]) {
     let project = outbox_without_wal(hook, flags);
     let variables = [("LITEPOST_CLOSE_IDLE", "1"), ("LITEPOST_SLOW_PROBES", "1")];
-    let _relay = Daemon::start(&project, &["--admin", "127.0.0.1:0"], &variables, None);
+    let _relay = project.relay_with(&variables);
     hook.wait_for("late");
 }
 
@@ -45,11 +44,11 @@ fn a_scheduled_event_is_sent_after_the_clock_jumps_past_its_time() {
     let due = jiff::Timestamp::from_millisecond(litepost_store::clock::wall().0 + 1_800_000).unwrap();
     let project = outbox_without_wal(&hook, &["--deliver-after", &due.to_string()]);
     let variables = [("LITEPOST_CLOSE_IDLE", "1"), ("LITEPOST_CLOCK", "clock")];
-    let _relay = Daemon::start(&project, &["--admin", "127.0.0.1:0"], &variables, None);
+    let mut relay = project.relay_with(&variables);
 
-    let outbox = Connection::open(project.path("shop.db")).unwrap();
+    let outbox = project.database("shop.db");
     let closed_lanes = "SELECT 1 FROM litepost_cursor WHERE owner IS NULL AND holder IS NOT NULL";
-    until("the file is closed", || outbox.query_row(closed_lanes, [], |_| Ok(())).is_ok());
+    relay.until("the file is closed", |_| outbox.query_row(closed_lanes, [], |_| Ok(())).is_ok());
     // The check that follows a second after the turn would notice the jump anyway.
     std::thread::sleep(Duration::from_secs(3));
     assert_eq!(hook.requests("late"), 0);

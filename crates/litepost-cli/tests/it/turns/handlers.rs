@@ -2,7 +2,6 @@
 
 mod system {
     use super::super::*;
-    use crate::daemon::terminate;
 
     const SINK: &str = "[app.shop.sink.job]\ntype = 'handler'\nconnection.python = 'job:run'\n";
 
@@ -23,17 +22,17 @@ mod system {
             "    import time\n    print('working')\n    while not os.path.exists('go'):\n        time.sleep(0.05)\n";
         tenants.0.write("job.py", handler("old") + wait);
         let client = litepost_testkit::release::path("clients/python/src");
-        let _relay = tenants.start(&[("PYTHONPATH", client.to_str().unwrap()), ("PYTHONDONTWRITEBYTECODE", "1")]);
-        let calls = || std::fs::read_to_string(tenants.0.path("calls")).unwrap_or_default();
+        let mut relay = tenants.start(&[("PYTHONPATH", client.to_str().unwrap()), ("PYTHONDONTWRITEBYTECODE", "1")]);
+        let calls = || tenants.0.read("calls");
         (0..TENANTS).for_each(|tenant| tenants.send(tenant, "k", "e"));
-        until("two jobs run", || calls().lines().count() >= 2);
-        until("the wait is logged", || crate::daemon::log_of(&tenants.0).contains("a call waits for a process"));
+        relay.until("two jobs run", |_| calls().lines().count() >= 2);
+        relay.until_logged("a call waits for a process");
         tenants.0.write("job.py", handler("new"));
         tenants.0.good(&["reload"]);
-        until("the others run beside them", || calls().lines().count() == TENANTS);
+        relay.until("the others run beside them", |_| calls().lines().count() == TENANTS);
         tenants.0.write("go", "");
         (0..TENANTS).for_each(|tenant| tenants.wait_until_closed(tenant, "delivered = 1"));
-        let (calls, log) = (calls(), crate::daemon::log_of(&tenants.0));
+        let (calls, log) = (calls(), relay.log());
         assert!(
             calls.matches("old").count() == 2 && calls.lines().collect::<std::collections::HashSet<_>>().len() <= 4,
             "{calls}"
@@ -53,11 +52,10 @@ mod system {
             let client = litepost_testkit::release::path("clients/python/src");
             let mut relay =
                 tenants.start(&[("PYTHONPATH", client.to_str().unwrap()), ("PYTHONDONTWRITEBYTECODE", "1")]);
-            let read = |name| std::fs::read_to_string(tenants.0.path(name)).unwrap_or_default();
             let call = |tenant: usize| {
                 tenants.send(tenant, "k", "e");
                 tenants.wait_until_closed(tenant, "delivered = 1");
-                read("calls").lines().last().unwrap().to_owned()
+                tenants.0.read("calls").lines().last().unwrap().to_owned()
             };
             let first = call(0);
             assert_eq!([call(1), call(2)], [&*first; 2], "{setting}");
@@ -75,9 +73,8 @@ mod system {
             let last = call(5);
             assert!(last.starts_with("retried") && call(6) == last, "{setting}");
 
-            terminate(&relay.child);
-            assert!(relay.child.wait().unwrap().success());
-            assert!(read("ended").lines().any(|pid| last.ends_with(&format!(" {pid}"))), "{setting}");
+            assert_eq!(relay.terminate(), Some(0));
+            assert!(tenants.0.read("ended").lines().any(|pid| last.ends_with(&format!(" {pid}"))), "{setting}");
         }
     }
 }

@@ -3,12 +3,11 @@
 use litepost::lanes::HolderInfo;
 
 use super::*;
-use crate::daemon::log_of;
 
 const SINK: &str = "[app.shop.sink.hook]\ntype = 'blackhole'\n";
 
 fn status(tenants: &Tenants) -> Value {
-    serde_json::from_str::<Value>(&tenants.0.good(&["status", "--json"])).unwrap()["destinations"][0].take()
+    tenants.0.json(&["status"])["destinations"][0].take()
 }
 
 /// The level and text of each of `doctor`'s findings about delivery.
@@ -47,18 +46,19 @@ fn a_file_is_named_when_a_due_event_outwaits_the_lease() {
 #[test]
 fn an_outage_is_only_a_notice_until_the_closed_file_has_an_event() {
     let tenants = Tenants::new(&Hook::start(|_| 503).sink);
-    let relay = tenants.start(&[]);
-    let is_alerting = || relay.get("/metrics").contains("state{destination=\"shop.hook\",state=\"open\"} 1");
+    let mut relay = tenants.start(&[]);
+    let is_alerting =
+        |relay: &mut Relay| relay.get("/metrics").1.contains("state{destination=\"shop.hook\",state=\"open\"} 1");
 
     tenants.connect(3).execute_batch("UPDATE litepost_cursor SET state = 'open', state_error = 'refused'").unwrap();
     let idle = status(&tenants);
     assert_eq!([&idle["condition"], &idle["state"]], ["delivering", "open"]);
     assert_eq!([&idle["problems"][0]["kind"], &idle["problems"][0]["severity"]], ["past_outage", "notice"]);
-    assert!(!is_alerting());
+    assert!(!is_alerting(&mut relay));
 
     tenants.send(3, "k", "refused");
     assert_eq!(status(&tenants)["condition"], "unavailable");
-    until("the metric alerts", is_alerting);
+    relay.until("the metric alerts", is_alerting);
 }
 
 #[test]
@@ -71,21 +71,21 @@ fn another_relays_outage_is_shown_until_the_webhook_answers() {
         200
     });
     let tenants = Tenants::new(&hook.sink);
-    let _relay = tenants.start(&[]);
+    let mut relay = tenants.start(&[]);
 
     tenants.connect(3).execute_batch("UPDATE litepost_cursor SET state = 'open', state_error = 'no answer'").unwrap();
     tenants.send(3, "k", "slow");
-    until("the request hangs", || requests.load(Ordering::SeqCst) > 0);
+    relay.until("the request hangs", |_| requests.load(Ordering::SeqCst) > 0);
     assert_eq!(status(&tenants)["condition"], "unavailable");
 
     requests.store(0, Ordering::SeqCst);
-    until("the outage has ended", || status(&tenants)["state"] == "closed");
+    relay.until("the outage has ended", |_| status(&tenants)["state"] == "closed");
 }
 
 #[test]
 fn a_file_that_fills_up_while_it_is_closed_is_reported() {
     let tenants = Tenants::new(&format!("max_pending = 2\n{SINK}"));
-    let _relay = tenants.start(&[]);
+    let mut relay = tenants.start(&[]);
     tenants.0.good(&["pause", "shop.hook", "--database", "tenants/7.db"]);
 
     tenants.send(7, "k", "first");
@@ -95,5 +95,5 @@ fn a_file_that_fills_up_while_it_is_closed_is_reported() {
     let names_file = |line: &str| line.contains("the outbox is full") && line.contains("tenants/7.db");
     assert!(tenants.0.good(&["status"]).lines().any(names_file));
     assert!(doctor(&tenants).lines().any(|line| line.starts_with("warning") && names_file(line)));
-    until("it is logged", || log_of(&tenants.0).lines().any(names_file));
+    relay.until("it is logged", |relay| relay.log().lines().any(names_file));
 }

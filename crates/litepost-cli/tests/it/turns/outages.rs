@@ -9,9 +9,9 @@ fn a_pause_outlasts_other_destinations_and_new_files_but_not_retry_or_new_settin
     let hook = Hook::start(|id| if id.starts_with("refused") { 503 } else { 200 });
     let audit = "[app.shop.sink.audit]\ntype = 'file'\nconnection.path = 'audit.jsonl'\n";
     let tenants = Tenants::new(&format!("{audit}{}", hook.sink));
-    let _relay = tenants.start(&[]);
-    let pauses_after = |requests| {
-        until("the event is sent", || hook.requests("refused") >= requests);
+    let mut relay = tenants.start(&[]);
+    let mut pauses_after = |requests| {
+        relay.until("the event is sent", |_| hook.requests("refused") >= requests);
         tenants.wait_until_closed(0, "(state = 'open' OR destination = 'shop.audit')");
     };
     let opens_for_audit = |events: i64| {
@@ -41,13 +41,13 @@ fn a_pause_outlasts_other_destinations_and_new_files_but_not_retry_or_new_settin
 fn an_event_that_always_fails_holds_up_only_its_own_key() {
     let hook = Hook::start(|id| if id == "bad" { 500 } else { 200 });
     let tenants = Tenants::new(&hook.sink);
-    let _relay = tenants.start(&[]);
+    let mut relay = tenants.start(&[]);
     tenants.send(0, "a", "bad");
-    until("it has failed in several turns", || hook.requests("bad") >= 4);
+    relay.until("it has failed in several turns", |_| hook.requests("bad") >= 4);
     tenants.send(0, "a", "behind");
     tenants.send(0, "b", "other");
     hook.wait_for("other");
-    until("it is set aside", || tenants.number(0, "SELECT count(*) FROM litepost_blocked") == 1);
+    relay.until("it is set aside", |_| tenants.number(0, "SELECT count(*) FROM litepost_blocked") == 1);
     assert_eq!(hook.taken(), ["other"]);
 }
 
@@ -67,17 +67,17 @@ fn at_most_four_files_retry_at_once() {
         200
     });
     let tenants = Tenants::new(&format!("{}timeout = '5m'", hook.sink));
-    let _relay = tenants.start(&[]);
+    let mut relay = tenants.start(&[]);
     for tenant in 1..TENANTS {
         tenants.send(tenant, "k", &tenant.to_string());
-        until("the first attempt fails", || hook.requests(&tenant.to_string()) == 1);
+        relay.until("the first attempt fails", |_| hook.requests(&tenant.to_string()) == 1);
     }
-    until("files retry", || held.load(Ordering::Relaxed) >= 4);
+    relay.until("files retry", |_| held.load(Ordering::Relaxed) >= 4);
     tenants.send(0, "k", "healthy");
     hook.wait_for("healthy");
     assert_eq!(held.load(Ordering::Relaxed), 4);
     is_down.store(false, Ordering::Relaxed);
-    until("all events arrive", || hook.taken().len() == TENANTS);
+    relay.until("all events arrive", |_| hook.taken().len() == TENANTS);
 }
 
 #[test]
@@ -91,13 +91,13 @@ fn a_single_timeout_is_logged_although_other_events_succeed() {
         200
     });
     let tenants = Tenants::new(&format!("{}timeout = '2s'", hook.sink));
-    let _relay = tenants.start(&[]);
+    let mut relay = tenants.start(&[]);
 
     tenants.send(0, "a", "slow");
-    until("it is sent", || attempts.load(Ordering::Relaxed) > 0);
+    relay.until("it is sent", |_| attempts.load(Ordering::Relaxed) > 0);
     tenants.send(0, "b", "quick");
     hook.wait_for("slow");
 
     let names_event = |line: &str| line.contains("WARN") && line.contains("\"slow\"");
-    until("it is logged", || crate::daemon::log_of(&tenants.0).lines().any(names_event));
+    relay.until("it is logged", |relay| relay.log().lines().any(names_event));
 }
