@@ -1,18 +1,14 @@
 //! `on_copy`, and the clones of an image.
 
 use litepost_testkit::cli::Project;
-use litepost_testkit::until;
-use rusqlite::Connection;
 
 use super::epochs::restore_in_place;
 use super::ledger::{back_up, uncertain};
-use crate::daemon::Daemon;
-use crate::recovery::{applied, run, shop, write};
-use crate::support::column;
+use crate::recovery::{self, applied, run, write};
 
 fn on_copy(project: &Project, word: &str) {
-    let config = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
-    project.write("litepost.toml", config.replace("retain", &format!("on_copy = '{word}'\nretain")));
+    let config = project.read("litepost.toml");
+    project.configure(&config.replace("retain", &format!("on_copy = '{word}'\nretain")));
 }
 
 /// Restores as another tool would, without an adoption. The old file stays, so that its inode is not used again.
@@ -26,7 +22,7 @@ fn replace_file(project: &Project, number: i64) {
 
 /// The backup has 2 and 3 pending, which the destination has applied since, with 4.
 fn backed_up(word: &str) -> Project {
-    let project = shop("lanes = 2");
+    let project = recovery::shop("lanes = 2");
     on_copy(&project, word);
     write(&project, &[("a", 1)]);
     run(&project);
@@ -39,8 +35,8 @@ fn backed_up(word: &str) -> Project {
 
 /// Another machine with a copy of `file`, which delivers to the same destination.
 fn clone_of(project: &Project, file: &str) -> Project {
-    let (clone, config) = (Project::new(), std::fs::read_to_string(project.path("litepost.toml")).unwrap());
-    clone.write("litepost.toml", config.replace("'copy.db'", &format!("'{}'", project.path("copy.db").display())));
+    let (clone, config) = (Project::new(), project.read("litepost.toml"));
+    clone.configure(&config.replace("'copy.db'", &format!("'{}'", project.path("copy.db").display())));
     std::fs::copy(project.path(file), clone.path("shop.db")).unwrap();
     clone
 }
@@ -58,7 +54,7 @@ fn continue_adopts_a_restore_in_place_that_loses_an_adoption() {
 
 #[test]
 fn continue_leaves_an_outbox_stopped_once_a_later_copy_has_taken_over() {
-    let project = shop("");
+    let project = recovery::shop("");
     on_copy(&project, "continue");
     write(&project, &[("a", 1)]);
     run(&project);
@@ -89,14 +85,14 @@ fn new_is_settled_before_the_application_starts() {
 #[test]
 fn a_backup_with_events_from_before_the_first_relay_stays_the_same_outbox() {
     for was_earlier_release in [false, true] {
-        let project = shop("");
+        let project = recovery::shop("");
         write(&project, &[("a", 1), ("a", 2)]);
         back_up(&project);
         if was_earlier_release {
             // It kept the origin, as this one does where a destination is registered.
             let cursor = "INSERT INTO litepost_cursor (destination, lane, lanes, start_after, acked, updated_at) \
                 VALUES ('shop.copy', 0, 1, 0, 0, 0)";
-            Connection::open(project.path("shop.db")).unwrap().execute_batch(cursor).unwrap();
+            project.execute("shop.db", cursor);
         }
         run(&project);
         replace_file(&project, 0);
@@ -108,10 +104,10 @@ fn a_backup_with_events_from_before_the_first_relay_stays_the_same_outbox() {
 
 #[test]
 fn check_says_that_a_restored_destination_needs_retain() {
-    let project = shop("");
+    let project = recovery::shop("");
     assert!(!project.good(&["check"]).contains("retain"));
-    let config = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
-    project.write("litepost.toml", config.replace("retain = '1h'", ""));
+    let config = project.read("litepost.toml");
+    project.configure(&config.replace("retain = '1h'", ""));
     assert!(project.good(&["check"]).contains("a restored shop.copy cannot be filled again; set retain"));
 }
 
@@ -121,12 +117,12 @@ fn a_running_relay_adopts_the_backup_of_an_earlier_file_that_is_restored_in_plac
     replace_file(&project, 0);
     write(&project, &[("a", 5)]);
     run(&project);
-    let _relay = Daemon::start(&project, &["--admin", "127.0.0.1:0"], &[], None);
+    let mut relay = project.relay();
     write(&project, &[("a", 6)]);
-    until("it delivers", || applied(&project).ends_with('6'));
+    relay.until("it delivers", |_| applied(&project).ends_with('6'));
     restore_in_place(&project);
     write(&project, &[("a", 7)]);
-    until("it continues", || applied(&project).ends_with('7'));
+    relay.until("it continues", |_| applied(&project).ends_with('7'));
     assert_eq!((applied(&project), uncertain(&project)), ("1 2 3 4 5 6 7".into(), String::new()));
 }
 
@@ -169,15 +165,15 @@ mod system {
         for name in ["copy", "staging"] {
             let project = backed_up("new");
             let staging = clone_of(&project, "backup.db");
-            let config = std::fs::read_to_string(staging.path("litepost.toml")).unwrap();
-            staging.write("litepost.toml", config.replace("db.copy", &format!("db.{name}")));
+            let config = staging.read("litepost.toml");
+            staging.configure(&config.replace("db.copy", &format!("db.{name}")));
             let ran = staging.litepost(&["run", "--until-idle"]);
             assert!(ran.says("independent outbox") && ran.says("\"skipped\":2"), "{ran:#?}");
             let skipped = format!(
                 "SELECT seq FROM litepost_dead WHERE reason = 'skipped' AND destination = 'shop.{name}' ORDER BY seq"
             );
             // A destination that the original lacks gets none of its events, so it has nothing to skip.
-            assert_eq!(column(&staging.path("shop.db"), &skipped), if name == "copy" { &[2, 3][..] } else { &[] });
+            assert_eq!(staging.column::<i64>("shop.db", &skipped), if name == "copy" { &[2, 3][..] } else { &[] });
             write(&staging, &[("a", 5)]);
             write(&project, &[("a", 6)]);
             for outbox in [&staging, &project] {
@@ -190,7 +186,7 @@ mod system {
 
     #[test]
     fn clones_of_an_empty_image_are_independent() {
-        let image = shop("");
+        let image = recovery::shop("");
         back_up(&image);
         let devices = [(); 4].map(|()| clone_of(&image, "backup.db"));
         // Two of them start their relay before their application.
@@ -202,7 +198,7 @@ mod system {
         }
         assert_eq!(applied(&image), "0 1 2 3 4 5 6 7");
         assert_eq!(
-            column(&image.path("copy.db"), "SELECT count(DISTINCT substr(origin, 1, 12)) FROM litepost_ledger"),
+            image.column::<i64>("copy.db", "SELECT count(DISTINCT substr(origin, 1, 12)) FROM litepost_ledger"),
             [4]
         );
     }

@@ -1,14 +1,13 @@
 //! A SQL destination whose ledger records an adoption that the outbox does not know.
 
 use litepost_testkit::cli::Project;
-use rusqlite::Connection;
 
 use super::ledger::uncertain;
-use crate::recovery::{applied, run, shop, target, write};
+use crate::recovery::{self, applied, run, target, write};
 
 /// A backup in which event 1 is delivered and `pending` is not.
 fn backed_up(keys: &str, pending: &[(&str, i64)]) -> Project {
-    let project = shop(keys);
+    let project = recovery::shop(keys);
     write(&project, &[("a", 1)]);
     run(&project);
     write(&project, pending);
@@ -17,13 +16,13 @@ fn backed_up(keys: &str, pending: &[(&str, i64)]) -> Project {
 }
 
 pub(super) fn restore_in_place(project: &Project) {
-    let mut outbox = Connection::open(project.path("shop.db")).unwrap();
+    let mut outbox = project.database("shop.db");
     outbox.restore("main", project.path("backup.db"), None::<fn(rusqlite::backup::Progress)>).unwrap();
 }
 
 /// Adopts a copy of the backup, and delivers the statement `n` from it. Returns its configuration.
 fn deliver_from_clone(project: &Project, n: i64) -> &'static str {
-    let config = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
+    let config = project.read("litepost.toml");
     project.write("clone.toml", config.replace("'shop.db'", "'clone.db'"));
     project.good(&["restore", "backup.db", "--database", "clone.db"]);
     write_to_clone(project, n);
@@ -45,7 +44,7 @@ fn stops_until_adopted(project: &Project, epoch: i64) {
     assert_eq!(applied(project), before);
     // The adoption does not depend on the wording of the stop.
     let reworded = "UPDATE litepost_cursor SET state_error = 'stopped'";
-    Connection::open(project.path("shop.db")).unwrap().execute_batch(reworded).unwrap();
+    project.execute("shop.db", reworded);
     assert!(project.good(&["adopt"]).contains(&format!("was adopted as epoch {epoch}")));
     run(project);
     project.good(&["verify", "--remote"]);
@@ -82,7 +81,7 @@ fn an_idle_epoch_of_a_newer_backup_does_not_make_an_older_one_skip_events() {
 
 #[test]
 fn an_original_and_its_clone_both_continue_if_they_share_only_dead_letters() {
-    let project = shop("retry = { max_attempts = 1 }");
+    let project = recovery::shop("retry = { max_attempts = 1 }");
     target(&project, "INSERT INTO bad VALUES (1)");
     write(&project, &[("a", 1), ("b", 2)]);
     run(&project);

@@ -1,11 +1,12 @@
 //! A ledger whose watermark has passed events, with or without a record of them: none is skipped, and none is repeated.
 
 use litepost_testkit::cli::Project;
-use rusqlite::Connection;
 use rusqlite::config::DbConfig;
 
 use super::epochs::restore_in_place;
-use super::ledger::{WAITS, back_up, released_after_the_backup, replay_all, restore, retry, shop, uncertain};
+use super::ledger::{
+    WAITS, assert_state, back_up, project_with_old_ledger, released_after_the_backup, replay_all, restore, retry,
+};
 use crate::recovery::{applied, configure, run, target, write};
 
 const ONCE: &str = "retry = { max_attempts = 1 }";
@@ -23,12 +24,12 @@ fn backed_up_by_0_1_1(project: &Project) {
 }
 
 fn in_backup(project: &Project, sql: &str) {
-    Connection::open(project.path("backup.db")).unwrap().execute_batch(sql).unwrap();
+    project.execute("backup.db", sql);
 }
 
 /// Makes the backup and its events two days older.
 pub(super) fn age_backup(project: &Project) {
-    let backup = Connection::open(project.path("backup.db")).unwrap();
+    let backup = project.database("backup.db");
     backup.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, false).unwrap();
     let older = "UPDATE litepost_cursor SET updated_at = updated_at - 2 * 86400000;
         UPDATE litepost_outbox SET created_at = created_at - 2 * 86400000";
@@ -43,14 +44,9 @@ fn under_one_lease(project: &Project) {
     target(project, "UPDATE litepost_ledger SET token = 1");
 }
 
-#[track_caller]
-fn assert_state(project: &Project, expected: (&str, &str)) {
-    assert_eq!((&*applied(project), &*uncertain(project)), expected);
-}
-
 /// A backup in which events 2 to 4 are pending, and a destination that has refused 2 and applied the others since.
 fn passed_after_the_backup(keys: &str) -> Project {
-    let project = shop(keys);
+    let project = project_with_old_ledger(keys);
     write(&project, &[("a", 1)]);
     run(&project);
     write(&project, &[("b", 2), ("c", 3), ("c", 4)]);
@@ -71,7 +67,7 @@ fn an_event_that_was_passed_after_the_backup_is_delivered() {
 
 #[test]
 fn a_ledger_without_passed_events_proves_all_that_it_has_applied() {
-    let project = shop("lanes = 2");
+    let project = project_with_old_ledger("lanes = 2");
     run(&project);
     write(&project, &[("a", 1), ("b", 2), ("c", 3), ("d", 4), ("e", 5), ("f", 6)]);
     back_up(&project);
@@ -84,7 +80,7 @@ fn a_ledger_without_passed_events_proves_all_that_it_has_applied() {
 
 #[test]
 fn a_restore_in_place_to_before_the_upgrade_stops_the_destination() {
-    let project = shop(ONCE);
+    let project = project_with_old_ledger(ONCE);
     target(&project, "INSERT INTO bad VALUES (2)");
     write(&project, &[("a", 1)]);
     run(&project);
@@ -106,7 +102,7 @@ fn a_restore_in_place_to_before_the_upgrade_stops_the_destination() {
 
 #[test]
 fn an_upgrade_continues_if_both_versions_are_killed_before_they_save() {
-    let project = shop(ONCE);
+    let project = project_with_old_ledger(ONCE);
     write(&project, &[("a", 1)]);
     run(&project);
     for (event, is_old) in [(2, true), (4, false)] {
@@ -152,7 +148,7 @@ fn a_key_that_is_blocked_again_in_place_repeats_nothing_under_a_later_relay() {
 
 #[test]
 fn a_pending_event_whose_retry_version_0_1_1_may_have_forgotten_becomes_a_dead_letter() {
-    let project = shop(WAITS);
+    let project = project_with_old_ledger(WAITS);
     write(&project, &[("a", 1)]);
     run(&project);
     write(&project, &[("b", 2)]);
@@ -199,7 +195,7 @@ mod system {
 
     #[test]
     fn an_event_that_was_passed_before_a_restore_in_place_is_not_skipped_by_a_later_relay() {
-        let project = shop(ONCE);
+        let project = project_with_old_ledger(ONCE);
         run(&project);
         write(&project, &[("a", 1), ("b", 2), ("c", 3)]);
         back_up(&project);
@@ -238,7 +234,7 @@ mod system {
     #[test]
     fn an_upgrade_continues_if_version_0_1_1_delivered_under_the_last_lease() {
         for before_start in ["nothing", "retry", "lanes", "a command of 0.1.1"] {
-            let project = shop(ONCE);
+            let project = project_with_old_ledger(ONCE);
             write(&project, &[("a", 1)]);
             run(&project);
             write(&project, &[("b", 2), ("c", 3)]);
@@ -247,7 +243,7 @@ mod system {
             applied_by_0_1_1(&project, 1);
             under_one_lease(&project);
             backed_up_by_0_1_1(&project);
-            let copy = Connection::open(project.path("copy.db")).unwrap();
+            let copy = project.database("copy.db");
             let at: i64 = copy.query_row("SELECT updated_at FROM litepost_ledger", [], |row| row.get(0)).unwrap();
             in_backup(&project, &format!("{HELD}, renewed_at = {at} - 100"));
             if before_start == "a command of 0.1.1" {
@@ -282,7 +278,7 @@ mod system {
     fn an_adoption_that_loses_nothing_delivers_what_version_0_1_1_has_passed() {
         // From 3 on, as after a return to that version.
         for first in [1, 3] {
-            let project = shop(WAITS);
+            let project = project_with_old_ledger(WAITS);
             target(&project, "INSERT INTO bad VALUES (1), (3), (4)");
             write(&project, &[("a", 1), ("b", 2), ("c", 3), ("d", 4), ("b", 5)]);
             run(&project);

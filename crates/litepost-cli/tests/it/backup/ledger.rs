@@ -1,7 +1,6 @@
 //! A restored outbox and a SQL destination without records that has moved on: no statement is applied twice unless an operator asks for it.
 
 use litepost_testkit::cli::Project;
-use rusqlite::Connection;
 
 use crate::recovery::{self, HOLD, applied, run, target, write};
 
@@ -10,7 +9,7 @@ pub(super) const WAITS: &str = "retry = { first = '1h', cap = '1h' }";
 pub(super) const NO_RECORDS: &str = "retain_ledger = '0s'";
 
 /// Its ledger is like that of version 0.1.2.
-pub(super) fn shop(keys: &str) -> Project {
+pub(super) fn project_with_old_ledger(keys: &str) -> Project {
     recovery::shop(&format!("{keys}\n{NO_RECORDS}"))
 }
 
@@ -26,7 +25,7 @@ pub(super) fn restore(project: &Project) {
 pub(super) fn uncertain(project: &Project) -> String {
     let sql = "SELECT coalesce(group_concat(seq, ' '), '') FROM litepost_dead \
         WHERE error_code = 'may_be_applied' AND replayed_at IS NULL AND discarded_at IS NULL";
-    Connection::open(project.path("shop.db")).unwrap().query_row(sql, [], |row| row.get(0)).unwrap()
+    project.database("shop.db").query_row(sql, [], |row| row.get(0)).unwrap()
 }
 
 pub(super) fn replay_all(project: &Project) {
@@ -36,7 +35,7 @@ pub(super) fn replay_all(project: &Project) {
 
 /// A backup in which event 1 blocks the key `a`, and a destination that has applied it since.
 pub(super) fn released_after_the_backup() -> Project {
-    let project = shop(WAITS);
+    let project = project_with_old_ledger(WAITS);
     target(&project, "INSERT INTO bad VALUES (1)");
     write(&project, &[("a", 1), ("b", 2)]);
     run(&project);
@@ -46,6 +45,11 @@ pub(super) fn released_after_the_backup() -> Project {
     project
 }
 
+#[track_caller]
+pub(super) fn assert_state(project: &Project, expected: (&str, &str)) {
+    assert_eq!((&*applied(project), &*uncertain(project)), expected);
+}
+
 pub(super) fn retry(project: &Project) {
     project.good(&["retry", "shop.copy"]);
     run(project);
@@ -53,7 +57,7 @@ pub(super) fn retry(project: &Project) {
 
 #[test]
 fn a_backup_from_before_the_first_run_repeats_nothing() {
-    let project = shop(HOLD);
+    let project = project_with_old_ledger(HOLD);
     write(&project, &[("a", 1)]);
     back_up(&project);
     write(&project, &[("a", 2)]);
@@ -86,7 +90,7 @@ fn a_key_that_is_blocked_in_the_backup_skips_what_was_applied_after_its_release(
 
 #[test]
 fn a_retry_that_the_ledger_has_forgotten_becomes_a_dead_letter() {
-    let project = shop(WAITS);
+    let project = project_with_old_ledger(WAITS);
     target(&project, "INSERT INTO bad VALUES (1), (2)");
     write(&project, &[("a", 1), ("b", 2), ("c", 3)]);
     run(&project);
@@ -113,7 +117,7 @@ fn a_retry_that_version_0_1_1_may_have_forgotten_becomes_a_dead_letter() {
 
 #[test]
 fn a_dead_letter_that_may_have_been_replayed_after_the_backup_needs_a_second_replay() {
-    let project = shop("retry = { max_attempts = 1 }");
+    let project = project_with_old_ledger("retry = { max_attempts = 1 }");
     target(&project, "INSERT INTO bad VALUES (1), (2)");
     write(&project, &[("a", 1), ("b", 2), ("c", 3)]);
     run(&project);
@@ -130,7 +134,7 @@ fn a_dead_letter_that_may_have_been_replayed_after_the_backup_needs_a_second_rep
 
 #[test]
 fn an_adoption_that_loses_nothing_keeps_blocked_events_and_dead_letters_deliverable() {
-    let project = shop(WAITS);
+    let project = project_with_old_ledger(WAITS);
     target(&project, "INSERT INTO bad VALUES (1), (2)");
     write(&project, &[("a", 1), ("b", 2), ("c", 3)]);
     run(&project);
@@ -148,7 +152,7 @@ mod system {
 
     #[test]
     fn pending_events_become_dead_letters_if_the_ledger_is_ahead_of_the_backup() {
-        let project = shop("");
+        let project = project_with_old_ledger("");
         write(&project, &[("a", 1)]);
         run(&project);
         write(&project, &[("a", 2), ("b", 3)]);

@@ -1,16 +1,14 @@
 //! A ledger's records settle the events that a restored outbox has pending. Without them, those events hold their keys.
 
 use litepost_testkit::cli::Project;
-use rusqlite::Connection;
 
 use super::epochs::restore_in_place;
-use super::ledger::{NO_RECORDS, WAITS, back_up, restore, retry, uncertain};
-use crate::recovery::{applied, configure, run, shop, target, write};
-use crate::support::column;
+use super::ledger::{NO_RECORDS, WAITS, assert_state, back_up, restore, retry};
+use crate::recovery::{self, configure, run, target, write};
 
 /// The backup has 2 to 4 pending. The destination has applied them, and 5 and 6.
 fn ahead_of_the_backup(keys: &str) -> Project {
-    let project = shop(keys);
+    let project = recovery::shop(keys);
     write(&project, &[("a", 1)]);
     run(&project);
     write(&project, &[("a", 2), ("b", 3), ("a", 4)]);
@@ -20,13 +18,8 @@ fn ahead_of_the_backup(keys: &str) -> Project {
     project
 }
 
-#[track_caller]
-fn assert_state(project: &Project, expected: (&str, &str)) {
-    assert_eq!((&*applied(project), &*uncertain(project)), expected);
-}
-
 fn count(project: &Project, table: &str) -> i64 {
-    column(&project.path("copy.db"), &format!("SELECT count(*) FROM {table}"))[0]
+    project.column::<i64>("copy.db", &format!("SELECT count(*) FROM {table}"))[0]
 }
 
 /// Makes the ledger and the lane's horizon three days older.
@@ -35,7 +28,7 @@ fn age(project: &Project) {
     target(project, &format!("UPDATE litepost_relay_applied {older}"));
     target(project, &format!("UPDATE litepost_ledger_event {older} WHERE applied_at BETWEEN 1 AND 1e15"));
     let sql = "UPDATE litepost_meta SET value = json_set(value, '$.sampled_at', 1) WHERE name GLOB 'ledger_horizon:*'";
-    Connection::open(project.path("shop.db")).unwrap().execute_batch(sql).unwrap();
+    project.execute("shop.db", sql);
 }
 
 #[test]
@@ -50,7 +43,7 @@ fn events_that_are_written_before_the_adoption_are_told_from_the_lost_ones() {
 
 #[test]
 fn an_event_that_was_replayed_after_the_backup_is_not_applied_again() {
-    let project = shop("retry = { max_attempts = 1 }");
+    let project = recovery::shop("retry = { max_attempts = 1 }");
     write(&project, &[("a", 1), ("b", 2), ("c", 3)]);
     back_up(&project);
     target(&project, "INSERT INTO bad VALUES (1), (2)");
@@ -67,7 +60,7 @@ fn an_event_that_was_replayed_after_the_backup_is_not_applied_again() {
 
 #[test]
 fn a_second_event_with_the_same_id_and_payload_is_applied() {
-    let project = shop("");
+    let project = recovery::shop("");
     let payload = r#"{"sql":"INSERT INTO applied (n) VALUES (1)"}"#;
     let twin =
         ["enqueue", "--database", "shop.db", "--topic", "applied", "--type", "sql", "--id", "x", "--payload", payload];
@@ -85,8 +78,8 @@ fn a_second_event_with_the_same_id_and_payload_is_applied() {
 #[test]
 fn a_rename_moves_the_records() {
     let project = ahead_of_the_backup("");
-    let config = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
-    project.write("litepost.toml", config.replace("db.copy", "db.warehouse"));
+    let config = project.read("litepost.toml");
+    project.configure(&config.replace("db.copy", "db.warehouse"));
     project.good(&["rename", "shop.copy", "shop.warehouse"]);
     assert_eq!(count(&project, "litepost_relay_applied WHERE destination = 'shop.warehouse'"), 2);
     assert_eq!(count(&project, "litepost_relay_applied"), 2);
@@ -94,7 +87,7 @@ fn a_rename_moves_the_records() {
 
 #[test]
 fn a_break_in_the_records_leaves_doubt_about_what_they_lack() {
-    let project = shop("");
+    let project = recovery::shop("");
     write(&project, &[("a", 1), ("b", 2)]);
     run(&project);
     write(&project, &[("a", 3), ("b", 4)]);
@@ -111,7 +104,7 @@ fn a_break_in_the_records_leaves_doubt_about_what_they_lack() {
 
 #[test]
 fn a_destination_without_the_table_delivers_and_check_prints_its_ddl() {
-    let project = shop("auto_schema = false");
+    let project = recovery::shop("auto_schema = false");
     let ddl = project.good(&["schema", "--target", "shop.copy"]);
     target(&project, &format!("{ddl}; DROP TABLE litepost_relay_applied"));
     write(&project, &[("a", 1)]);
@@ -123,7 +116,7 @@ fn a_destination_without_the_table_delivers_and_check_prints_its_ddl() {
 
 /// Events 1 and 2 are blocked in the backup. They were applied since, and the ledger has forgotten that.
 fn forgotten_since_the_backup() -> Project {
-    let project = shop(WAITS);
+    let project = recovery::shop(WAITS);
     target(&project, "INSERT INTO bad VALUES (1), (2)");
     write(&project, &[("a", 1), ("b", 2), ("c", 3)]);
     run(&project);
@@ -141,7 +134,7 @@ fn forgotten_since_the_backup() -> Project {
 
 #[test]
 fn a_dead_letter_that_is_put_back_before_forgotten_events_is_no_restore() {
-    let project = shop("retry = { max_attempts = 1 }\non_dead = 'hold'");
+    let project = recovery::shop("retry = { max_attempts = 1 }\non_dead = 'hold'");
     target(&project, "INSERT INTO bad VALUES (1)");
     run(&project);
     write(&project, &[("a", 1), ("b", 2), ("b", 3)]);
@@ -157,7 +150,7 @@ fn a_dead_letter_that_is_put_back_before_forgotten_events_is_no_restore() {
     );
     let sql =
         "UPDATE litepost_meta SET value = json_set(value, '$.forgettable.lane', 3) WHERE name GLOB 'ledger_horizon:*'";
-    Connection::open(project.path("shop.db")).unwrap().execute_batch(sql).unwrap();
+    project.execute("shop.db", sql);
     project.good(&["dead", "replay", "--destination", "shop.copy", "--key", "a", "--in-order"]);
     run(&project);
     assert_state(&project, ("2 3 1", ""));
@@ -169,7 +162,7 @@ fn a_held_key_without_pending_events_is_listed_by_its_own_name() {
     restore(&project);
     write(&project, &[("c", 7), ("c", 8)]);
     run(&project);
-    let listed: serde_json::Value = serde_json::from_str(&project.good(&["blocked", "--json"])).unwrap();
+    let listed = project.json(&["blocked"]);
     let rows = listed["events"].as_array().unwrap().iter().map(|row| (row["key"].as_str(), row["id"].as_str()));
     let holding_id = |key: &str| {
         let sql = format!("SELECT id FROM litepost_dead WHERE key = '{key}' ORDER BY seq DESC");

@@ -3,8 +3,6 @@
 use litepost_testkit::cli::Project;
 use litepost_testkit::servers::{MariaDb, Postgres};
 
-use crate::support::column;
-
 const ORDER: &str = "SELECT concat(status, '|', paid) FROM orders";
 
 fn table(method: &str) -> String {
@@ -15,7 +13,7 @@ fn table(method: &str) -> String {
 fn deploy(kind: &str, url: &str, keys: &str) -> Project {
     let project = Project::new();
     let destination = format!("type = '{kind}'\ntables = ['orders']\nconnection.url = '{url}'\n{keys}");
-    project.write("litepost.toml", format!("[app.shop]\ndb_dir = 'q'\n[app.shop.db.copy]\n{destination}"));
+    project.configure(&format!("[app.shop]\ndb_dir = 'q'\n[app.shop.db.copy]\n{destination}"));
     project.good(&["migrate"]);
     for payload in [
         r#"{"sql": "INSERT INTO orders (id, method, status) VALUES (?, ?, 'new')", "args": [2, "wallet"]}"#,
@@ -28,7 +26,7 @@ fn deploy(kind: &str, url: &str, keys: &str) -> Project {
 }
 
 fn dead_letters(project: &Project) -> i64 {
-    column(&project.path("q/orders.db"), "SELECT count(*) FROM litepost_dead")[0]
+    project.column::<i64>("q/orders.db", "SELECT count(*) FROM litepost_dead")[0]
 }
 
 fn check_refused_value(project: &Project, migration: &str, sql: impl Fn(&str) -> String) {

@@ -1,10 +1,7 @@
 //! Operator commands over many events: dry runs only read, and an interrupted command can be run again.
 
 use litepost_testkit::cli::Project;
-use rusqlite::Connection;
 use serde_json::Value;
-
-use crate::support::column;
 
 const CONFIG: &str = "[app.shop]\ndatabase = 'shop.db'\nretain = 'never'\n\
     [app.shop.sink.audit]\ntype = 'file'\nconnection = { path = 'events.jsonl' }\n";
@@ -13,12 +10,11 @@ fn enqueue(project: &Project, events: i64, expires_at: Option<i64>) {
     let sql = "INSERT INTO litepost_outbox (topic, key, payload, expires_at) \
         WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ?1) \
         SELECT 'orders', 'k' || (i % 7), '{}', ?2 FROM n";
-    Connection::open(project.path("shop.db")).unwrap().execute(sql, (events, expires_at)).unwrap();
+    project.database("shop.db").execute(sql, (events, expires_at)).unwrap();
 }
 
 fn with_dead_letters(letters: i64) -> Project {
-    let project = Project::new();
-    project.write("litepost.toml", CONFIG);
+    let project = Project::with_config(CONFIG);
     project.good(&["migrate"]);
     enqueue(&project, letters, Some(1_700_000_000_000));
     project.good(&["run", "--until-idle"]);
@@ -30,18 +26,18 @@ fn words(command: &str) -> Vec<&str> {
 }
 
 fn json(project: &Project, command: &str) -> Value {
-    serde_json::from_str(&project.good(&words(&format!("{command} --json")))).unwrap()
+    project.json(&words(command))
 }
 
 fn number(project: &Project, query: &str) -> i64 {
-    column(&project.path("shop.db"), &format!("SELECT {query}"))[0]
+    project.column::<i64>("shop.db", &format!("SELECT {query}"))[0]
 }
 
 #[test]
 fn a_dry_run_takes_no_write_lock_and_predicts_the_result() {
     let project = with_dead_letters(1_500);
     enqueue(&project, 20, None);
-    let producer = Connection::open(project.path("shop.db")).unwrap();
+    let producer = project.database("shop.db");
     for command in [
         "pause shop.audit --key k1",
         "resume shop.audit --key k1",
@@ -70,7 +66,7 @@ fn a_dry_run_takes_no_write_lock_and_predicts_the_result() {
 #[test]
 fn a_long_replay_keeps_the_order_of_the_log_and_lists_every_dead_letter() {
     let project = with_dead_letters(10_500);
-    let file = Connection::open(project.path("shop.db")).unwrap();
+    let file = project.database("shop.db");
     file.execute_batch("UPDATE litepost_dead SET dead_id = 50000 - dead_id").unwrap();
     let answer = json(&project, "dead replay --all");
     let replayed = answer["replayed"].as_array().unwrap();
@@ -89,7 +85,7 @@ mod interrupted {
     /// Kills `command` before and after a commit, then finishes it. `done` counts its work. A slow trigger on `change`
     /// keeps chunks small on any machine.
     fn kill_and_finish(project: &Project, command: &str, change: &str, done: &str) {
-        let file = Connection::open(project.path("shop.db")).unwrap();
+        let file = project.database("shop.db");
         file.execute_batch(&format!("CREATE TRIGGER slow AFTER {change} BEGIN SELECT length(randomblob(200000)); END"))
             .unwrap();
         for point in ["operate.before-commit:2=abort", "operate.after-commit:2=abort"] {

@@ -21,7 +21,7 @@ exec chroot --userspec="$ACCOUNT" --groups= "$ROOT" env -i -C "$WORKING_DIR" /li
 
 /// The service as Compose reads it when no variable is set.
 fn service(project: &Project) -> Value {
-    let text = std::fs::read_to_string(project.path("relay/compose.yaml")).unwrap();
+    let text = project.read("relay/compose.yaml");
     assert!(!text.replace("$$", "").contains('$'), "{text}");
     serde_yaml_ng::from_str::<Value>(&text.replace("$$", "$")).unwrap()["services"]["litepost"].take()
 }

@@ -23,12 +23,10 @@ fn on_terminal(project: &Project, arguments: &str) -> String {
     String::from_utf8(script.output().unwrap().stdout).unwrap()
 }
 
-fn shop(sink: &str) -> Project {
-    let project = Project::new();
-    project.write(
-        "litepost.toml",
-        format!("[app.shop]\ndatabase = 'shop.db'\nretain = '1d'\nmax_attempts = 1\n[app.shop.sink.out]\n{sink}\n"),
-    );
+fn project_with_hostile_event(sink: &str) -> Project {
+    let project = Project::with_config(&format!(
+        "[app.shop]\ndatabase = 'shop.db'\nretain = '1d'\nmax_attempts = 1\n[app.shop.sink.out]\n{sink}\n"
+    ));
     project.good(&["migrate"]);
     project.good(&["enqueue", "--topic", "t", "--key", HOSTILE, "--payload", "[\"\u{202e}\"]"]);
     project
@@ -37,7 +35,7 @@ fn shop(sink: &str) -> Project {
 #[test]
 fn events_errors_and_arguments_are_escaped() {
     let server = Receiver::start(|_| (400, HOSTILE.to_owned()));
-    let project = shop(&format!(
+    let project = project_with_hostile_event(&format!(
         "type = 'http'\nconnection = {{ url = 'http://{}', allow_private_addresses = true }}",
         server.address
     ));
@@ -57,7 +55,8 @@ fn events_errors_and_arguments_are_escaped() {
 
 #[test]
 fn the_log_is_escaped_in_both_formats() {
-    let project = shop("type = 'exec'\nconnection.command = ['sh', '-c', 'cat words >&2; exit 3']");
+    let project =
+        project_with_hostile_event("type = 'exec'\nconnection.command = ['sh', '-c', 'cat words >&2; exit 3']");
     project.write("words", format!("{HOSTILE}\n"));
     assert_escaped(&on_terminal(&project, "run --until-idle"));
     assert_escaped(&project.litepost(&["run", "--until-idle"]).stderr);
@@ -65,5 +64,5 @@ fn the_log_is_escaped_in_both_formats() {
 
 #[test]
 fn the_stdout_destination_is_escaped_on_a_terminal() {
-    assert_escaped(&on_terminal(&shop("type = 'stdout'"), "run --until-idle"));
+    assert_escaped(&on_terminal(&project_with_hostile_event("type = 'stdout'"), "run --until-idle"));
 }

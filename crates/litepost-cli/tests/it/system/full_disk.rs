@@ -9,9 +9,6 @@ use litepost_testkit::http::HttpServer;
 use litepost_testkit::until;
 use rusqlite::{Connection, ErrorCode};
 
-use crate::daemon::{Daemon, log_of};
-use crate::support::column;
-
 /// A file system that only this test sees.
 pub(crate) struct SmallDisk(PathBuf);
 
@@ -101,8 +98,8 @@ impl Shop {
         webhook.kill();
         let sink = format!("connection = {{ url = '{}', allow_private_addresses = true }}", webhook.url("/ready"));
         let app = format!("[app.shop]\ndatabase = '{DATABASE}'\nlease = '1s'\n{keys}");
-        project.write("litepost.toml", format!("{app}\n[app.shop.sink.hook]\ntype = 'http'\n{sink}\n"));
-        let connection = Connection::open(project.path(DATABASE)).unwrap();
+        project.configure(&format!("{app}\n[app.shop.sink.hook]\ntype = 'http'\n{sink}\n"));
+        let connection = project.database(DATABASE);
         connection.busy_timeout(std::time::Duration::from_secs(120)).unwrap();
         connection.pragma_update(None, "journal_mode", journal_mode).unwrap();
         project.good(&["migrate"]);
@@ -119,7 +116,7 @@ impl Shop {
 }
 
 fn number(project: &Project, sql: &str) -> usize {
-    column(&project.path(DATABASE), sql).first().map_or(0, |number| usize::try_from(*number).unwrap())
+    project.column::<i64>(DATABASE, sql).first().map_or(0, |number| usize::try_from(*number).unwrap())
 }
 
 fn settled(project: &Project) -> usize {
@@ -137,21 +134,21 @@ fn reserved(project: &Project) -> u64 {
 fn drains(journal_mode: &str, is_relay_first: bool) {
     let Some(mut shop) = Shop::open(journal_mode, "") else { return };
     let Shop { application, webhook, project, .. } = &mut shop;
-    let start = || Daemon::start(project, &["--admin", "127.0.0.1:0"], &[], None);
+    let start = || project.relay();
     let (first, reserve) = (is_relay_first.then(start), reserved(project));
     application.fill();
-    let _relay = first.unwrap_or_else(start);
+    let mut relay = first.unwrap_or_else(start);
     application.keep_trying(|| {
-        until("the full disk is reported", || {
-            reports_full_disk(project) && log_of(project).contains("the disk is full")
+        relay.until("the full disk is reported", |relay| {
+            reports_full_disk(project) && relay.log().contains("the disk is full")
         });
         let beat = || number(project, "SELECT beat FROM litepost_cursor");
         let before = beat();
-        until("the lease is renewed on the full disk", || beat() > before + 6);
-        until("the reserve is whole", || reserved(project) + 64_000 > reserve);
+        relay.until("the lease is renewed on the full disk", |_| beat() > before + 6);
+        relay.until("the reserve is whole", |_| reserved(project) + 64_000 > reserve);
         let backlog = number(project, "SELECT max(seq) FROM litepost_outbox");
         webhook.start_again();
-        until("the backlog is delivered", || settled(project) >= backlog);
+        relay.until("the backlog is delivered", |_| settled(project) >= backlog);
     });
     shop.assert_delivered();
     until("the disk has room", || !reports_full_disk(&shop.project));

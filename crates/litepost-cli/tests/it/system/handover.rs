@@ -3,16 +3,16 @@
 use litepost_testkit::cli::Project;
 
 use crate::aside::{outbox, route, routed_format_1, settle, write};
-use crate::recovery::{applied, run, shop};
+use crate::recovery::{self, applied, run};
 use crate::system::moved::{KEYS, before, move_b, numbers};
 
 /// Two SQL destinations on one database, and optionally a file that takes every event.
 fn configure(project: &Project, keys: &str, copy: &[&str], second: &[&str], sink: bool) {
     route(project, keys, copy);
-    let text = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
+    let text = project.read("litepost.toml");
     let second = format!("[app.shop.db.second]\ntype = 'sqlite'\ntables = {second:?}\nconnection.path = 'copy.db'\n");
     let sink = if sink { "[app.shop.sink.all]\ntype = 'file'\nconnection.path = 'all.jsonl'\n" } else { "" };
-    project.write("litepost.toml", text + &second + sink);
+    project.configure(&(text + &second + sink));
 }
 
 /// `shop.copy` is past the events 2 and 4 of `b`, which are pending for `shop.second`.
@@ -38,7 +38,7 @@ fn move_while_paused(project: &Project, keys: &str, sink: bool) {
 
 #[test]
 fn a_move_waits_for_a_paused_ledger_and_says_why() {
-    let project = shop("");
+    let project = recovery::shop("");
     fall_behind(&project, "", true);
     project.good(&["pause", "shop.second"]);
     configure(&project, "", &["a", "b"], &["c"], true);
@@ -53,9 +53,9 @@ fn a_move_waits_for_a_paused_ledger_and_says_why() {
 
 #[test]
 fn forget_is_refused_while_a_replay_is_pending() {
-    let (project, keys) = (shop(""), "retry = { max_attempts = 1 }");
+    let (project, keys) = (recovery::shop(""), "retry = { max_attempts = 1 }");
     configure(&project, keys, &["a"], &["b"], false);
-    crate::recovery::target(&project, "INSERT INTO bad VALUES (1)");
+    recovery::target(&project, "INSERT INTO bad VALUES (1)");
     write(&project, &[("b", "k", 1)]);
     run(&project);
     route(&project, keys, &["a", "b"]);
@@ -69,7 +69,7 @@ fn forget_is_refused_while_a_replay_is_pending() {
 #[test]
 fn a_moved_backlog_is_kept_although_unrouted_events_are_dropped() {
     for sink in [false, true] {
-        let (project, keys) = (shop(""), "retain_unrouted = '0s'");
+        let (project, keys) = (recovery::shop(""), "retain_unrouted = '0s'");
         fall_behind(&project, keys, sink);
         move_while_paused(&project, keys, sink);
         settle(&project);
@@ -90,7 +90,7 @@ fn format_1_keeps_a_moved_backlog_until_it_is_migrated() {
 
 #[test]
 fn a_backlog_moves_in_the_first_run_after_an_upgrade() {
-    let project = shop("");
+    let project = recovery::shop("");
     fall_behind(&project, "", true);
     outbox(&project).execute("DELETE FROM litepost_meta WHERE name GLOB 'route*'", []).unwrap();
     configure(&project, "", &["a", "b"], &["c"], true);
@@ -102,7 +102,7 @@ fn a_backlog_moves_in_the_first_run_after_an_upgrade() {
 #[test]
 #[cfg(feature = "failpoints")]
 fn forget_waits_until_the_successor_has_caught_up() {
-    let project = shop("");
+    let project = recovery::shop("");
     move_b(&project, KEYS, "copy.db");
     write(&project, &[("a", "k", 1)]);
     settle(&project);
@@ -125,7 +125,7 @@ fn forget_waits_until_the_successor_has_caught_up() {
 #[test]
 fn a_table_moves_again_after_its_first_destination_was_forgotten() {
     for (third, keeps_copy) in [("third", true), ("second", true), ("third", false)] {
-        let project = shop("");
+        let project = recovery::shop("");
         configure(&project, KEYS, &["a"], &["b"], false);
         write(&project, &[("a", "j", 0)]);
         settle(&project);
@@ -139,12 +139,13 @@ fn a_table_moves_again_after_its_first_destination_was_forgotten() {
         project.good(&["forget", "shop.second"]);
 
         configure(&project, KEYS, &["a"], &["b"], false);
-        let text = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
+        let text = project.read("litepost.toml");
         let text = text.replace("db.second", &format!("db.{third}"));
-        project.write(
-            "litepost.toml",
-            if keeps_copy { text } else { text.replace("db.copy", "db.other").replace(r#"["a"]"#, r#"["c"]"#) },
-        );
+        project.configure(&if keeps_copy {
+            text
+        } else {
+            text.replace("db.copy", "db.other").replace(r#"["a"]"#, r#"["c"]"#)
+        });
         if !keeps_copy {
             assert!(project.bad(1, &["forget", "shop.copy"]).contains("has not caught up"));
             continue;
@@ -163,12 +164,12 @@ fn configure_all(project: &Project, destinations: &str) {
         format!("[app.shop.db.{name}]\ntype = 'sqlite'\ntables = {tables:?}\nconnection.path = '{database}.db'\n")
     };
     let destinations: String = destinations.split(' ').map(one).collect();
-    project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{KEYS}\n{destinations}"));
+    project.configure(&format!("[app.shop]\ndatabase = 'shop.db'\n{KEYS}\n{destinations}"));
 }
 
 /// Each step is `forget NAME …`, a configuration that is only written (`!`), or one that also delivers the next number.
 fn after_steps(steps: &[&str]) -> [Vec<i64>; 2] {
-    let (project, mut next) = (shop(""), 1..);
+    let (project, mut next) = (recovery::shop(""), 1..);
     std::fs::copy(project.path("copy.db"), project.path("other.db")).unwrap();
     for step in steps {
         if step.starts_with("forget") {
@@ -195,7 +196,7 @@ fn a_reused_name_has_nothing_of_the_forgotten_destination() {
 
 #[test]
 fn a_rename_cannot_replace_the_ledger_of_a_forgotten_destination() {
-    let project = shop("");
+    let project = recovery::shop("");
     configure_all(&project, "x:copy:t y:copy:u");
     write(&project, &[("t", "k", 1), ("u", "k", 2)]);
     settle(&project);
@@ -211,7 +212,7 @@ fn a_rename_cannot_replace_the_ledger_of_a_forgotten_destination() {
 
 #[test]
 fn a_successor_does_not_call_a_skipped_dead_letter_delivered() {
-    let project = shop("");
+    let project = recovery::shop("");
     configure_all(&project, "x:copy:tu");
     run(&project);
     write(&project, &[("t", "k", 1), ("t", "j", 2)]);
@@ -236,12 +237,12 @@ fn forget_reapplies_after_an_earlier_move() {
 
 #[test]
 fn a_topic_with_a_pending_replay_waits_before_it_moves_from_a_sink_that_holds() {
-    let project = shop("");
+    let project = recovery::shop("");
     let configure = |name: &str| {
         let on_dead = if name == "old" { "hold" } else { "continue" };
         let sink =
             format!("[app.shop.sink.{name}]\ntype = 'file'\non_dead = '{on_dead}'\nconnection.path = '{name}.jsonl'\n");
-        project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{sink}"));
+        project.configure(&format!("[app.shop]\ndatabase = 'shop.db'\n{sink}"));
     };
     configure("old");
     run(&project);
@@ -255,13 +256,13 @@ fn a_topic_with_a_pending_replay_waits_before_it_moves_from_a_sink_that_holds() 
     assert!(project.litepost(&["status"]).says("event 2 is a replay that shop.old must receive"));
     project.good(&["skip", "shop.old", "2"]);
     run(&project);
-    assert!(std::fs::read_to_string(project.path("new.jsonl")).unwrap().contains(r#""seq":3"#));
+    assert!(project.read("new.jsonl").contains(r#""seq":3"#));
 }
 
 #[test]
 fn a_topic_with_a_held_key_waits_before_it_moves_between_sinks() {
     for (before, after) in [("'a', 'b'", "'a'"), ("'b*'", "'a'"), ("'b'", "")] {
-        let project = shop("");
+        let project = recovery::shop("");
         let configure = |old: &str, new: &str| {
             let sink = |(name, topics): (&str, &str)| {
                 format!(
@@ -270,7 +271,7 @@ fn a_topic_with_a_held_key_waits_before_it_moves_between_sinks() {
             };
             let sinks: String =
                 [("old", old), ("new", new)].into_iter().filter(|s| !s.1.is_empty()).map(sink).collect();
-            project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{sinks}"));
+            project.configure(&format!("[app.shop]\ndatabase = 'shop.db'\n{sinks}"));
         };
         configure(before, "'c'");
         run(&project);
@@ -282,7 +283,7 @@ fn a_topic_with_a_held_key_waits_before_it_moves_between_sinks() {
             .execute_batch("DELETE FROM litepost_pause; UPDATE litepost_blocked SET error_code = 'x'")
             .unwrap();
         configure(after, "'b', 'c'");
-        let lines = || std::fs::read_to_string(project.path("new.jsonl")).unwrap_or_default().lines().count();
+        let lines = || project.read("new.jsonl").lines().count();
         assert_eq!((project.litepost(&["run", "--until-idle"]).code, lines()), (1, 0), "{before}");
         assert!(project.litepost(&["status"]).says("behind a dead letter, and moving"), "{before}");
         assert!(project.litepost(&["status"]).says("litepost resume shop.old --key=k"), "{before}");
@@ -299,8 +300,8 @@ fn forget_is_refused_only_for_a_successor_on_the_same_database() {
         std::fs::copy(project.path("copy.db"), project.path("other.db")).unwrap();
         write(&project, &[("b", "k", 1)]);
         settle(&project);
-        let text = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
-        project.write("litepost.toml", text.replace("db.copy", "db.new").replace("copy.db", database));
+        let text = project.read("litepost.toml");
+        project.configure(&text.replace("db.copy", "db.new").replace("copy.db", database));
         if database == "copy.db" {
             assert!(project.bad(1, &["forget", "shop.copy"]).contains("--reapply"));
             project.good(&["forget", "shop.copy", "--reapply"]);
@@ -316,7 +317,7 @@ fn forget_is_refused_only_for_a_successor_on_the_same_database() {
 #[test]
 #[cfg(feature = "failpoints")]
 fn an_event_found_unrouted_after_the_filter_changed_repeats_nothing() {
-    let project = shop("");
+    let project = recovery::shop("");
     configure(&project, KEYS, &["a"], &["c"], false);
     run(&project);
     project.good(&["pause", "shop.second"]);
@@ -345,9 +346,8 @@ fn an_unrouted_event_is_pending_while_a_destination_may_gain_it() {
         format!("[app.shop.sink.{name}]\ntype = 'file'\ntopics = [{topics}]\nconnection.path = '{name}.jsonl'\n")
     };
     for (name, sinks) in [("new", sink("old", "'a'") + &sink("new", "'b'")), ("old", sink("old", "'a', 'b'"))] {
-        let project = shop("");
-        let configure =
-            |sinks: &str| project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{sinks}"));
+        let project = recovery::shop("");
+        let configure = |sinks: &str| project.configure(&format!("[app.shop]\ndatabase = 'shop.db'\n{sinks}"));
         configure(&sink("old", "'a'"));
         write(&project, &[("b", "k", 1), ("a", "k", 2)]);
         run(&project);
@@ -360,13 +360,13 @@ fn an_unrouted_event_is_pending_while_a_destination_may_gain_it() {
         let found = project.good(&["where", "1"]);
         assert!(found.contains(&format!("shop.{name}: pending")), "{found}");
         run(&project);
-        assert!(std::fs::read_to_string(project.path(&format!("{name}.jsonl"))).unwrap().contains(r#""topic":"b""#));
+        assert!(project.read(&format!("{name}.jsonl")).contains(r#""topic":"b""#));
     }
 }
 
 #[test]
 fn superseded_statements_hold_no_key() {
-    let project = shop("");
+    let project = recovery::shop("");
     write(&project, &[("b", "k", 1), ("b", "k", 2)]);
     route(&project, "retain = '1h'\nstart = 'now'", &["a", "b"]);
     run(&project);

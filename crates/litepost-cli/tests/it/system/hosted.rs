@@ -8,10 +8,10 @@ use litepost_testkit::tls_front;
 
 fn configure(project: &Project, kind: &str, connection: &str) {
     let sink = format!("type = '{kind}'\ntopics = ['orders']\nconnection = {{ {connection} }}");
-    project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.out]\n{sink}\n"));
+    project.configure(&format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.out]\n{sink}\n"));
 }
 
-fn place_with_an_event() -> Project {
+fn project_with_event() -> Project {
     let project = Project::new();
     project.good(&["migrate", "--database", "shop.db"]);
     project.good(&["enqueue", "--database", "shop.db", "--topic", "orders", "--payload", "{\"order\": 1}"]);
@@ -30,7 +30,7 @@ const RUN: &[&str] = &["run", "--until-idle"];
 
 #[test]
 fn a_webhook_trusts_ssl_cert_file() {
-    let (project, server, certificate) = (place_with_an_event(), HttpServer::start(), Certificate::new());
+    let (project, server, certificate) = (project_with_event(), HttpServer::start(), Certificate::new());
     let port = tls_front::front(&certificate, server.port());
     configure(&project, "webhook", &format!("url = 'https://127.0.0.1:{port}/', allow_private_addresses = true"));
     let untrusted = litepost(&project, CHECK, &[]);
@@ -46,7 +46,7 @@ fn a_webhook_trusts_ssl_cert_file() {
 
 #[test]
 fn kafka_trusts_ssl_cert_file() {
-    let (project, mut server, certificate) = (place_with_an_event(), Kafka::start(), Certificate::new());
+    let (project, mut server, certificate) = (project_with_event(), Kafka::start(), Certificate::new());
     let port = tls_front::front(&certificate, server.port());
     server.advertise(port);
     let settings = "settings = { 'allow.auto.create.topics' = 'true' }";
@@ -62,7 +62,7 @@ mod extended {
     /// The server is a stand-in: the test reads which key signed each request.
     #[test]
     fn aws_profiles_supply_the_credentials_and_the_region() {
-        let (project, server) = (place_with_an_event(), HttpServer::start());
+        let (project, server) = (project_with_event(), HttpServer::start());
         std::fs::create_dir(project.path(".aws")).unwrap();
         let key = |name: &str| format!("[{name}]\naws_access_key_id = KEY-{name}\naws_secret_access_key = s3cret\n");
         project.write(".aws/credentials", key("default") + &key("shop"));

@@ -4,13 +4,10 @@ use std::process::Command;
 
 use litepost::{EnqueueError, NewEvent};
 use litepost_testkit::cli::{Answer, Project};
-use rusqlite::Connection;
-
-use crate::support::column;
 
 fn configure(project: &Project, limits: &str) {
     let sink = "[app.shop.sink.audit]\ntype = 'file'\nconnection = { path = 'events.jsonl' }";
-    project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\nretain = 'never'\n{limits}\n{sink}\n"));
+    project.configure(&format!("[app.shop]\ndatabase = 'shop.db'\nretain = 'never'\n{limits}\n{sink}\n"));
 }
 
 fn migrated(limits: &str) -> Project {
@@ -21,7 +18,7 @@ fn migrated(limits: &str) -> Project {
 }
 
 fn enqueue(project: &Project, event: &NewEvent) -> Result<(), EnqueueError> {
-    let mut connection = Connection::open(project.path("shop.db")).unwrap();
+    let mut connection = project.database("shop.db");
     connection.pragma_update(None, "trusted_schema", false).unwrap();
     let tx = connection.transaction().unwrap();
     let result = litepost::enqueue(&tx, event).map(drop);
@@ -84,13 +81,13 @@ fn payloads_and_headers_are_limited_in_bytes() {
     enqueue(&project, &sized(2_048)).unwrap();
     enqueue(&project, &with_header(1 << 20)).unwrap();
     assert!(refusal(&project, sized(2_050)).contains("max_payload_bytes"));
-    assert_eq!(column(&project.path("shop.db"), "SELECT seq FROM litepost_outbox"), [1, 2]);
+    assert_eq!(project.column::<i64>("shop.db", "SELECT seq FROM litepost_outbox"), [1, 2]);
 }
 
 #[test]
 fn pending_bytes_count_the_earlier_backlog_and_are_freed_by_delivery() {
     let project = migrated("");
-    let totals = || column(&project.path("shop.db"), "SELECT count(*) FROM litepost_meta WHERE name GLOB 'bytes:*'")[0];
+    let totals = || project.column::<i64>("shop.db", "SELECT count(*) FROM litepost_meta WHERE name GLOB 'bytes:*'")[0];
     let accepted = || (0..50).take_while(|_| enqueue(&project, &sized(1_000)).is_ok()).count();
     enqueue(&project, &sized(3_000).dedup_key("first")).unwrap();
     configure(&project, "max_pending_bytes = 10000");
@@ -116,7 +113,7 @@ fn stored_events_stay_deliverable_however_large_or_deep() {
     let project = migrated("");
     let nested = |depth: usize| format!("{}1{}", "{\"a\":".repeat(depth), "}".repeat(depth));
     let sql = "INSERT INTO litepost_outbox (topic, payload, headers, expires_at) VALUES ('t', ?1, ?2, 1700000000000)";
-    Connection::open(project.path("shop.db")).unwrap().execute(sql, [nested(200_000), nested(900)]).unwrap();
+    project.database("shop.db").execute(sql, [nested(200_000), nested(900)]).unwrap();
     configure(&project, "max_payload_bytes = 1024\nmax_header_bytes = 1024");
     project.good(&["run", "--until-idle"]);
     for command in ["dead list", "dead show 1", "dead show 1 --json", "dead export", "dead replay --all"] {
@@ -124,7 +121,7 @@ fn stored_events_stay_deliverable_however_large_or_deep() {
         assert_eq!(answer.code, 0, "{command}: {}", answer.stderr);
     }
     project.good(&["run", "--until-idle"]);
-    assert!(std::fs::read_to_string(project.path("events.jsonl")).unwrap().contains(&nested(200_000)));
+    assert!(project.read("events.jsonl").contains(&nested(200_000)));
     project.good(&["verify"]);
 }
 

@@ -1,21 +1,17 @@
 //! logrotate runs beside a relay, or between a crash inside a batch and the restart.
 
-use std::process::Command;
-
 use litepost_testkit::cli::Project;
 
 const EVENTS: usize = 6;
 
 /// The events are pending, and are sent in batches of two.
 fn pending() -> Project {
-    let project = Project::new();
-    project.write(
-        "litepost.toml",
+    let project = Project::with_config(
         "[app.shop]\ndatabase = 'shop.db'\nlease = '1s'\nretain = '1h'\nbatch_size = 2\n\
          [app.shop.sink.out]\ntype = 'file'\nconnection.path = 'out.jsonl'\n",
     );
     project.good(&["migrate", "--database", "shop.db"]);
-    let outbox = rusqlite::Connection::open(project.path("shop.db")).unwrap();
+    let outbox = project.database("shop.db");
     for n in 0..EVENTS {
         outbox.execute("INSERT INTO litepost_outbox (topic, payload) VALUES ('t', ?)", [n.to_string()]).unwrap();
     }
@@ -25,7 +21,7 @@ fn pending() -> Project {
 /// A relay has crashed at `failpoint`.
 fn crashed(failpoint: &str) -> Project {
     let project = pending();
-    let outbox = rusqlite::Connection::open(project.path("shop.db")).unwrap();
+    let outbox = project.database("shop.db");
     let mut relay = project.command(&["run", "--until-idle"]);
     let status = relay.env("LITEPOST_FAILPOINT", format!("{failpoint}=abort")).output().unwrap().status;
     assert_eq!(status.code(), None, "{failpoint} was not reached");
@@ -34,9 +30,9 @@ fn crashed(failpoint: &str) -> Project {
 }
 
 fn shell(project: &Project, line: &str) -> String {
-    let output = Command::new("sh").args(["-c", line]).current_dir(project.folder()).output().unwrap();
-    assert!(output.status.success(), "{line}: {output:?}");
-    String::from_utf8(output.stdout).unwrap()
+    let answer = project.script(line);
+    assert_eq!(answer.code, 0, "{line}: {answer:?}");
+    answer.stdout
 }
 
 fn rotate(project: &Project, options: &str) {

@@ -1,11 +1,8 @@
 //! A SQL destination that has lost data stops, whatever happens to the outbox, and can be recovered.
 
 use litepost_testkit::cli::Project;
-use litepost_testkit::until;
 
-use crate::daemon::{Daemon, log_of};
-use crate::recovery::{applied, configure, run, shop, write};
-use crate::support::column;
+use crate::recovery::{self, applied, configure, run, write};
 
 pub(crate) fn copy(project: &Project, from: &str, to: &str) {
     std::fs::copy(project.path(from), project.path(to)).unwrap();
@@ -13,7 +10,7 @@ pub(crate) fn copy(project: &Project, from: &str, to: &str) {
 
 /// The destination has confirmed 1 to 3, and has only 1. Event 4 is pending.
 fn restored() -> Project {
-    let project = shop("");
+    let project = recovery::shop("");
     copy(&project, "copy.db", "empty.db");
     write(&project, &[("a", 1)]);
     run(&project);
@@ -56,13 +53,13 @@ fn adoptions_do_not_hide_a_loss() {
 #[test]
 fn a_backup_from_before_a_rename_lacks_only_the_later_events() {
     for (is_complete, expected) in [(false, "1 2 3"), (true, "1 3")] {
-        let project = shop("");
+        let project = recovery::shop("");
         write(&project, &[("a", 1)]);
         run(&project);
         copy(&project, "copy.db", "backup.db");
         for (from, to) in [("copy", "second"), ("second", "third")] {
-            let config = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
-            project.write("litepost.toml", config.replace(&format!("db.{from}]"), &format!("db.{to}]")));
+            let config = project.read("litepost.toml");
+            project.configure(&config.replace(&format!("db.{from}]"), &format!("db.{to}]")));
             project.good(&["rename", &format!("shop.{from}"), &format!("shop.{to}")]);
         }
         if !is_complete {
@@ -83,18 +80,18 @@ fn a_backup_from_before_a_rename_lacks_only_the_later_events() {
 
 #[test]
 fn a_backup_from_before_a_rename_is_refused_once_the_old_name_is_in_use_again() {
-    let project = shop("");
+    let project = recovery::shop("");
     write(&project, &[("a", 1), ("a", 2)]);
     let other = r#"{"sql":"INSERT INTO applied (n) VALUES (9)","args":[]}"#;
     project.good(&["enqueue", "--topic", "other", "--type", "sql", "--payload", other]);
     write(&project, &[("a", 3)]);
     run(&project);
     copy(&project, "copy.db", "backup.db");
-    let config = std::fs::read_to_string(project.path("litepost.toml")).unwrap().replace("db.copy]", "db.second]");
-    project.write("litepost.toml", &config);
+    let config = project.read("litepost.toml").replace("db.copy]", "db.second]");
+    project.configure(&config);
     project.good(&["rename", "shop.copy", "shop.second"]);
     let reuse = "[app.shop.db.copy]\ntype = 'sqlite'\ntables = ['other']\nconnection.path = 'copy.db'\n";
-    project.write("litepost.toml", format!("{config}{reuse}"));
+    project.configure(&format!("{config}{reuse}"));
     run(&project);
     assert_eq!(applied(&project), "1 2 3 9");
     copy(&project, "backup.db", "copy.db");
@@ -105,13 +102,13 @@ fn a_backup_from_before_a_rename_is_refused_once_the_old_name_is_in_use_again() 
 
 #[test]
 fn a_destination_that_took_over_a_name_does_not_trust_the_restored_rows_of_its_earlier_owner() {
-    let project = shop("");
+    let project = recovery::shop("");
     let configure = |first: &str, second: &str| {
         let one = |name, table| {
             format!("[app.shop.db.{name}]\ntype = 'sqlite'\ntables = ['{table}']\nconnection.path = 'copy.db'\n")
         };
         let both = [one(first, "applied"), one(second, "other")].concat();
-        project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\nretain = '1h'\n{both}"));
+        project.configure(&format!("[app.shop]\ndatabase = 'shop.db'\nretain = '1h'\n{both}"));
     };
     configure("a", "b");
     run(&project);
@@ -148,9 +145,9 @@ fn an_accepted_loss_skips_nothing_because_of_the_rows_of_a_names_earlier_owner()
         format!("[app.shop.db.{name}]\ntype = 'sqlite'\ntables = ['{table}']\nconnection.path = 'copy.db'\n")
     };
     for (is_forgotten, is_adopted) in [(false, false), (true, false), (false, true)] {
-        let project = shop("");
+        let project = recovery::shop("");
         let configure = |destinations: String| {
-            project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\nretain = '1h'\n{destinations}"));
+            project.configure(&format!("[app.shop]\ndatabase = 'shop.db'\nretain = '1h'\n{destinations}"));
         };
         let enqueue = |n: i64| {
             let payload = format!(r#"{{"sql":"INSERT INTO applied (n) VALUES ({n})"}}"#);
@@ -174,7 +171,7 @@ fn an_accepted_loss_skips_nothing_because_of_the_rows_of_a_names_earlier_owner()
             enqueue(4);
             run(&project);
             enqueue(5);
-            project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{}", one("b", "other")));
+            project.configure(&format!("[app.shop]\ndatabase = 'shop.db'\n{}", one("b", "other")));
             project.good(&["prune"]);
         }
         let kept = if is_forgotten { String::new() } else { one("x", "applied") };
@@ -214,11 +211,11 @@ fn an_adopted_outbox_delivers_to_an_empty_database_unless_it_was_stopped() {
 fn nothing_is_pruned_while_the_destination_is_stopped() {
     let project = restored();
     assert_stops(&project);
-    let config = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
-    project.write("litepost.toml", config.replace("retain = '1h'", ""));
+    let config = project.read("litepost.toml");
+    project.configure(&config.replace("retain = '1h'", ""));
     let oldest = || {
         project.good(&["prune"]);
-        column(&project.path("shop.db"), "SELECT min(seq) FROM litepost_outbox")
+        project.column::<i64>("shop.db", "SELECT min(seq) FROM litepost_outbox")
     };
     assert_eq!(oldest(), [1]);
     project.good(&["rewind", "shop.copy", "--lost"]);
@@ -232,7 +229,7 @@ fn is_possibly_lost(project: &Project, event: &str) -> bool {
 
 #[test]
 fn a_loss_outlasts_an_outage_and_a_change_of_lanes_until_the_data_is_back() {
-    let project = shop("");
+    let project = recovery::shop("");
     write(&project, &[("a", 1)]);
     run(&project);
     copy(&project, "copy.db", "backup.db");
@@ -251,8 +248,8 @@ fn a_loss_outlasts_an_outage_and_a_change_of_lanes_until_the_data_is_back() {
         assert!(status.says("has lost data, and is now unavailable") && status.says("does not exist"), "{status:#?}");
         assert!(project.litepost(&["status", "--json"]).says("\"stopped\""));
     }
-    let config = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
-    project.write("litepost.toml", config.replace("retain = '1h'", ""));
+    let config = project.read("litepost.toml");
+    project.configure(&config.replace("retain = '1h'", ""));
     project.good(&["prune"]);
     assert!(is_possibly_lost(&project, "2"), "it is still in the log");
 
@@ -275,7 +272,7 @@ fn only_the_events_that_a_rewind_applies_again_are_delivered() {
 
 #[test]
 fn pending_counts_the_lost_events_under_any_number_of_lanes() {
-    let project = shop("lanes = 4");
+    let project = recovery::shop("lanes = 4");
     let keys = ["a", "b", "c", "d", "e", "f"];
     write(&project, &keys.map(|key| (key, 1)));
     run(&project);
@@ -289,9 +286,7 @@ fn pending_counts_the_lost_events_under_any_number_of_lanes() {
     let pending = ["lanes = 4", "lanes = 8", "lanes = 2"].map(|lanes| {
         configure(&project, lanes);
         project.litepost(&["run", "--until-idle"]);
-        let status = project.litepost(&["status", "--json"]).stdout;
-        let status: serde_json::Value = serde_json::from_str(&status).unwrap();
-        status["destinations"][0]["pending"].clone()
+        project.litepost(&["status", "--json"]).json()["destinations"][0]["pending"].clone()
     });
     assert_eq!(pending, [4, 4, 4]);
 }
@@ -299,24 +294,24 @@ fn pending_counts_the_lost_events_under_any_number_of_lanes() {
 #[cfg(unix)]
 #[test]
 fn nothing_is_acknowledged_to_a_file_that_was_replaced() {
-    let project = shop("");
-    crate::recovery::target(&project, "PRAGMA journal_mode = WAL");
+    let project = recovery::shop("");
+    recovery::target(&project, "PRAGMA journal_mode = WAL");
     copy(&project, "copy.db", "backup.db");
-    let _relay = Daemon::start(&project, &["--admin", "127.0.0.1:0"], &[], None);
+    let mut relay = project.relay();
     write(&project, &[("a", 1)]);
     project.good(&["drain", "shop.copy"]);
     for name in ["copy.db", "copy.db-wal", "copy.db-shm"] {
         std::fs::remove_file(project.path(name)).unwrap();
     }
     write(&project, &[("a", 2)]);
-    let acked = || column(&project.path("shop.db"), "SELECT acked FROM litepost_cursor");
-    let is_failing = || column(&project.path("shop.db"), "SELECT state <> 'closed' FROM litepost_cursor") == [1];
-    until("the event is sent", || is_failing() || acked() == [2]);
+    let acked = || project.column::<i64>("shop.db", "SELECT acked FROM litepost_cursor");
+    let is_failing = || project.column::<i64>("shop.db", "SELECT state <> 'closed' FROM litepost_cursor") == [1];
+    relay.until("the event is sent", |_| is_failing() || acked() == [2]);
     assert_eq!(acked(), [1]);
     let timed_out = project.litepost(&["drain", "shop.copy", "--timeout", "0"]);
     assert!(timed_out.says("copy.db"), "{timed_out:#?}");
     std::fs::rename(project.path("backup.db"), project.path("copy.db")).unwrap();
-    until("the loss is found", || log_of(&project).contains("has lost data"));
+    relay.until_logged("has lost data");
 }
 
 #[test]
@@ -339,7 +334,7 @@ fn a_skip_records_only_a_loss_that_has_happened() {
 fn redis() -> (Project, litepost_testkit::servers::Redis) {
     let (project, server) = (Project::new(), litepost_testkit::servers::Redis::start());
     let sink = format!("type = 'redis'\nconnection.url = '{}'", server.url());
-    project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.bus]\n{sink}\n"));
+    project.configure(&format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.bus]\n{sink}\n"));
     project.good(&["migrate"]);
     project.good(&ENQUEUE);
     project.good(&["run", "--until-idle"]);
@@ -416,7 +411,7 @@ fn verify_asks_each_node_of_a_redis_cluster() {
     let (project, cluster) = (Project::new(), litepost_testkit::servers::RedisCluster::start());
     let sink = format!("type = 'redis'\nconnection.url = '{}'", cluster.nodes[0].url());
     let config = format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.bus]\n{sink}\n");
-    project.write("litepost.toml", &config);
+    project.configure(&config);
     project.good(&["migrate"]);
     for topic in ["k0", "k1", "k2", "k3", "k4", "k5"] {
         project.good(&["enqueue", "--topic", topic, "--payload", "{}"]);
@@ -429,7 +424,7 @@ fn verify_asks_each_node_of_a_redis_cluster() {
         let found = project.litepost(&command);
         assert!(found.code == 1 && found.says("has lost data"), "{found:#?}");
     }
-    project.write("litepost.toml", config + "connection.on_loss = 'continue'");
+    project.configure(&(config + "connection.on_loss = 'continue'"));
     project.good(&["run", "--until-idle"]);
     project.good(&["verify", "--remote"]);
     assert!(is_possibly_lost(&project, "6"));
@@ -439,8 +434,8 @@ fn verify_asks_each_node_of_a_redis_cluster() {
 fn a_loss_that_the_configuration_accepts_is_reported() {
     for loss in [&["FLUSHALL"][..], &["EVAL", ROLL_BACK, "0"]] {
         let (project, server) = redis();
-        let config = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
-        project.write("litepost.toml", config + "connection.on_loss = 'continue'");
+        let config = project.read("litepost.toml");
+        project.configure(&(config + "connection.on_loss = 'continue'"));
         server.cli(loss);
         for (command, code) in [(["drain", "shop.bus"], 0), (["verify", "--remote"], 1)] {
             let answer = project.litepost(&command);
@@ -459,11 +454,11 @@ fn a_loss_that_the_configuration_accepts_is_reported() {
 #[test]
 fn a_flush_is_not_blamed_on_the_outbox() {
     let (project, server) = redis();
-    let _relay = Daemon::start(&project, &["--admin", "127.0.0.1:0"], &[], None);
+    let mut relay = project.relay();
     project.good(&ENQUEUE);
     project.good(&["drain", "shop.bus"]);
     server.cli(&["FLUSHALL"]);
     project.good(&ENQUEUE);
-    until("the loss is found", || log_of(&project).contains("has lost data"));
-    assert!(!log_of(&project).contains("fencing token"), "{}", log_of(&project));
+    relay.until_logged("has lost data");
+    assert!(!relay.log().contains("fencing token"), "{}", relay.log());
 }

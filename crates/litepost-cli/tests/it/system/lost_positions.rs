@@ -1,7 +1,6 @@
 //! A restored ledger lacks the rows of the present lanes. Each lane continues from its own position, or the recovery is refused.
 
-use crate::recovery::{applied, configure, run, shop, target, write};
-use crate::support::column;
+use crate::recovery::{self, applied, configure, run, target, write};
 use crate::system::lost_data::{adopt, copy};
 
 #[test]
@@ -15,7 +14,7 @@ fn a_backup_from_before_an_adoption_is_recovered_exactly_or_refused() {
         (1, "3 adopt", false),
     ];
     for (lanes, changes, is_recovered) in cases {
-        let project = shop(&format!("lanes = {lanes}"));
+        let project = recovery::shop(&format!("lanes = {lanes}"));
         let mut written = 0;
         let mut deliver = || {
             write(&project, &[("a", written + 1), ("b", written + 2), ("c", written + 3), ("d", written + 4)]);
@@ -37,18 +36,18 @@ fn a_backup_from_before_an_adoption_is_recovered_exactly_or_refused() {
         let rewound = project.litepost(&["rewind", "shop.copy", "--lost"]);
         let ended = project.litepost(&["run", "--until-idle"]);
         let expected: Vec<i64> = (1..=if is_recovered { written } else { 4 }).collect();
-        assert_eq!(column(&project.path("copy.db"), "SELECT n FROM applied ORDER BY n"), expected, "{lanes} {changes}");
+        assert_eq!(project.column::<i64>("copy.db", "SELECT n FROM applied ORDER BY n"), expected, "{lanes} {changes}");
         assert_eq!((rewound.code == 0, ended.code == 0), (is_recovered, is_recovered), "{rewound:?} {ended:?}");
     }
 }
 
 #[test]
 fn a_lane_that_had_not_connected_at_the_backup_is_recovered_from_its_start() {
-    let project = shop("lanes = 2");
+    let project = recovery::shop("lanes = 2");
     write(&project, &[("a", 1), ("b", 2)]);
     run(&project);
     assert_eq!(
-        column(&project.path("copy.db"), "SELECT seq FROM litepost_ledger ORDER BY seq"),
+        project.column::<i64>("copy.db", "SELECT seq FROM litepost_ledger ORDER BY seq"),
         [1, 2],
         "one per lane"
     );
@@ -64,7 +63,7 @@ fn a_lane_that_had_not_connected_at_the_backup_is_recovered_from_its_start() {
 #[test]
 fn an_even_older_backup_is_recovered_after_one_from_before_an_adoption() {
     for (lanes, runs_between) in [(1, false), (3, false), (3, true)] {
-        let project = shop("");
+        let project = recovery::shop("");
         let mut n = 0;
         for backup in ["older.db", "newer.db"] {
             write(&project, &[("a", n + 1), ("b", n + 2), ("c", n + 3), ("d", n + 4)]);
@@ -85,14 +84,14 @@ fn an_even_older_backup_is_recovered_after_one_from_before_an_adoption() {
         assert_eq!(project.litepost(&["verify", "--remote"]).code, 1, "{lanes} {runs_between}");
         project.good(&["rewind", "shop.copy", "--lost"]);
         project.good(&["run", "--until-idle"]);
-        let applied = column(&project.path("copy.db"), "SELECT n FROM applied ORDER BY n");
+        let applied = project.column::<i64>("copy.db", "SELECT n FROM applied ORDER BY n");
         assert_eq!(applied, (1..=9).collect::<Vec<_>>(), "{lanes} {runs_between}");
     }
 }
 
 #[test]
 fn a_position_in_a_history_that_the_outbox_has_lost_hides_no_loss() {
-    let project = shop("");
+    let project = recovery::shop("");
     write(&project, &[("a", 1)]);
     run(&project);
     project.good(&["backup", "--database", "shop.db", "outbox.db"]);
@@ -111,7 +110,7 @@ fn a_position_in_a_history_that_the_outbox_has_lost_hides_no_loss() {
 #[test]
 fn a_row_that_began_before_a_blocked_event_is_no_position_to_recover_from() {
     let waits = "retry = { first = '1h', cap = '1h' }";
-    let project = shop(&format!("lanes = 2\n{waits}"));
+    let project = recovery::shop(&format!("lanes = 2\n{waits}"));
     target(&project, "INSERT INTO bad VALUES (1)");
     write(&project, &[("a", 1), ("b", 2), ("b", 3)]);
     run(&project);

@@ -1,18 +1,11 @@
 //! A restored SQL destination has lost events that were applied out of log order. It stops, and gets each of them once.
 
 use litepost_testkit::cli::Project;
-use litepost_testkit::until;
-use rusqlite::Connection;
 
-use crate::daemon::{Daemon, log_of};
-use crate::recovery::{applied, configure, run, shop, target, write};
-use crate::support::column;
+use crate::recovery::{self, applied, configure, run, target, write};
+use crate::system::lost_data::copy;
 
 const WAITS: &str = "retry = { first = '1h', cap = '1h' }";
-
-fn copy(project: &Project, from: &str, to: &str) {
-    std::fs::copy(project.path(from), project.path(to)).unwrap();
-}
 
 fn retry(project: &Project) {
     project.good(&["retry", "shop.copy"]);
@@ -35,7 +28,7 @@ fn recover(project: &Project, flags: &[&str]) -> String {
 
 /// Events 2 and 3 are blocked when `backup.db` is made, and are applied afterwards.
 fn retried_after_the_backup() -> Project {
-    let project = shop(WAITS);
+    let project = recovery::shop(WAITS);
     target(&project, "INSERT INTO bad VALUES (2)");
     write(&project, &[("a", 1), ("b", 2), ("b", 3), ("a", 4)]);
     run(&project);
@@ -82,7 +75,7 @@ fn they_are_recovered_together_with_later_events_as_often_as_they_are_lost() {
 
 #[test]
 fn a_retry_that_the_ledger_has_forgotten_is_not_repeated() {
-    let project = shop(WAITS);
+    let project = recovery::shop(WAITS);
     target(&project, "INSERT INTO bad VALUES (2)");
     write(&project, &[("a", 1), ("b", 2), ("b", 3)]);
     run(&project);
@@ -109,8 +102,8 @@ fn an_accepted_loss_is_reported() {
 #[test]
 fn pruned_retries_are_left_out_only_on_request() {
     let project = restored();
-    let config = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
-    project.write("litepost.toml", config.replace("retain = '1h'", ""));
+    let config = project.read("litepost.toml");
+    project.configure(&config.replace("retain = '1h'", ""));
     project.good(&["prune"]);
     assert_stops(&project);
     assert!(project.bad(1, &["rewind", "shop.copy", "--lost"]).contains("--lost --to 5"));
@@ -120,18 +113,18 @@ fn pruned_retries_are_left_out_only_on_request() {
 #[test]
 fn an_idle_relay_notices_the_loss() {
     let project = retried_after_the_backup();
-    let token = || column(&project.path("copy.db"), "SELECT token FROM litepost_ledger");
+    let token = || project.column::<i64>("copy.db", "SELECT token FROM litepost_ledger");
     let before = token();
-    let _relay = Daemon::start(&project, &["--admin", "127.0.0.1:0"], &[("LITEPOST_SHORT_TIMERS", "1")], None);
-    until("it has connected", || token() != before);
+    let mut relay = project.relay_with(&[("LITEPOST_SHORT_TIMERS", "1")]);
+    relay.until("it has connected", |_| token() != before);
     target(&project, "DELETE FROM litepost_ledger_event WHERE seq > 0 OR applied_at = 9223372036854775807");
-    until("the destination stops", || log_of(&project).contains("has lost data"));
+    relay.until_logged("has lost data");
 }
 
 #[test]
 #[cfg(feature = "failpoints")]
 fn a_retry_that_committed_just_before_a_crash_is_covered() {
-    let project = shop(WAITS);
+    let project = recovery::shop(WAITS);
     target(&project, "INSERT INTO bad VALUES (1)");
     write(&project, &[("a", 1), ("b", 2)]);
     run(&project);
@@ -148,7 +141,7 @@ fn a_retry_that_committed_just_before_a_crash_is_covered() {
 
 /// Removes what version 0.1.1 would not have written to the outbox and to `ledgers`.
 fn as_if_by_0_1_1(project: &Project, ledgers: &[&str]) {
-    let execute = |file, sql| Connection::open(project.path(file)).unwrap().execute_batch(sql).unwrap();
+    let execute = |file, sql| project.execute(file, sql);
     execute("shop.db", "DELETE FROM litepost_meta WHERE name GLOB 'out_of_order*'");
     for ledger in ledgers {
         execute(
@@ -197,7 +190,7 @@ fn a_backup_that_lacks_only_retries_of_0_1_1_stops_the_destination() {
 
 #[test]
 fn an_upgraded_ledger_and_an_empty_one_are_recovered_without_a_position() {
-    let project = shop(WAITS);
+    let project = recovery::shop(WAITS);
     copy(&project, "copy.db", "empty.db");
     write(&project, &[("a", 1)]);
     run(&project);
@@ -218,16 +211,15 @@ fn an_upgraded_ledger_and_an_empty_one_are_recovered_without_a_position() {
 
 #[test]
 fn a_gained_event_is_recovered_without_the_later_events_of_its_key() {
-    let project = shop("lanes = 2");
+    let project = recovery::shop("lanes = 2");
     let gained = r#"{"sql":"INSERT INTO applied (n) VALUES (1)"}"#;
     project.good(&["enqueue", "--topic", "other", "--key", "k", "--type", "sql", "--payload", gained]);
     write(&project, &[("k", 2)]);
     run(&project);
     copy(&project, "copy.db", "backup.db");
-    let config =
-        std::fs::read_to_string(project.path("litepost.toml")).unwrap().replace("['applied']", "['applied', 'other']");
+    let config = project.read("litepost.toml").replace("['applied']", "['applied', 'other']");
     for (lanes, n) in [("lanes = 2", 3), ("lanes = 3", 4)] {
-        project.write("litepost.toml", config.replace("lanes = 2", lanes));
+        project.configure(&config.replace("lanes = 2", lanes));
         write(&project, &[("k", n)]);
         run(&project);
     }
@@ -249,7 +241,7 @@ fn the_given_position_may_follow_the_log() {
 #[test]
 fn events_that_a_restored_outbox_has_skipped_as_applied_are_missed_when_they_are_lost() {
     for is_retried in [true, false] {
-        let project = shop(WAITS);
+        let project = recovery::shop(WAITS);
         copy(&project, "copy.db", "empty.db");
         target(&project, "INSERT INTO bad VALUES (1)");
         write(&project, &[("b", 1), ("a", 2)]);
@@ -284,7 +276,7 @@ fn events_that_a_restored_outbox_has_skipped_as_applied_are_missed_when_they_are
 #[test]
 fn a_backup_that_a_recovery_has_superseded_is_not_taken_for_complete() {
     for is_retried_first in [true, false] {
-        let project = shop(WAITS);
+        let project = recovery::shop(WAITS);
         write(&project, &[("b", 1)]);
         run(&project);
         copy(&project, "copy.db", "first.db");
@@ -311,7 +303,7 @@ fn a_backup_that_a_recovery_has_superseded_is_not_taken_for_complete() {
 #[test]
 fn a_new_database_is_not_said_to_have_the_retries_of_the_old_one() {
     for (events, last) in [(&[("b", 2)][..], "1"), (&[("a", 1), ("b", 2)], "2")] {
-        let project = shop(WAITS);
+        let project = recovery::shop(WAITS);
         copy(&project, "copy.db", "empty.db");
         target(&project, "INSERT INTO bad VALUES (2)");
         write(&project, events);

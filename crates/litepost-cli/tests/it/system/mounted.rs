@@ -3,12 +3,9 @@
 use std::io::Read as _;
 use std::process::{Command, Stdio};
 
-use litepost_testkit::cli::{Answer, Project};
-use litepost_testkit::until;
+use litepost_testkit::cli::{Answer, Project, Relay};
 use rusqlite::Connection;
 use rusqlite::config::DbConfig;
-
-use crate::daemon::{Daemon, log_of, terminate};
 
 const MOUNT: &str = "mount --bind ../shop.db shop.db; exec \"$0\" \"$@\"";
 const CONFIG: &str =
@@ -18,12 +15,11 @@ const ALLOW: &str = "LITEPOST_ALLOW_FILE_MOUNT";
 const HINT: &str = "mount the database's directory";
 
 /// A database with one pending event, and a directory for the container.
-fn shop() -> Project {
-    let project = Project::new();
-    project.write("litepost.toml", CONFIG);
+fn project_with_container() -> Project {
+    let project = Project::with_config(CONFIG);
     project.write("container/litepost.toml", CONFIG);
     project.write("container/shop.db", "");
-    let application = Connection::open(project.path("shop.db")).unwrap();
+    let application = project.database("shop.db");
     application.execute_batch("PRAGMA journal_mode = WAL; CREATE TABLE orders (note)").unwrap();
     project.good(&["migrate"]);
     project.good(&ENQUEUE);
@@ -48,26 +44,21 @@ fn answer(project: &Project, arguments: &[&str]) -> Answer {
 }
 
 fn delivered(project: &Project) -> usize {
-    std::fs::read_to_string(project.path("container/audit.jsonl")).unwrap_or_default().lines().count()
+    project.read("container/audit.jsonl").lines().count()
 }
 
 /// A relay that is allowed in the container and has delivered the first event, and so has written to its WAL.
-fn relay(project: &Project) -> Daemon {
+fn relay(project: &Project) -> Relay {
     let mut command = contained(project, &["run", "--admin=127.0.0.1:0"]);
     command.env(ALLOW, "1");
-    let relay = Daemon::spawn(project, command, None);
-    until("the first event is delivered", || delivered(project) == 1);
+    let mut relay = Relay::spawn(command).listening();
+    relay.until("the first event is delivered", |_| delivered(project) == 1);
     relay
-}
-
-fn stop(mut relay: Daemon) {
-    terminate(&relay.child);
-    relay.child.wait().unwrap();
 }
 
 /// The application outside the container, after it has written 300 orders.
 fn ordering(project: &Project) -> Connection {
-    let application = Connection::open(project.path("shop.db")).unwrap();
+    let application = project.database("shop.db");
     let orders = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 300)
         INSERT INTO orders SELECT zeroblob(500) FROM n";
     application.execute_batch(orders).unwrap();
@@ -75,7 +66,7 @@ fn ordering(project: &Project) -> Connection {
 }
 
 fn assert_intact(project: &Project) {
-    let application = Connection::open(project.path("shop.db")).unwrap();
+    let application = project.database("shop.db");
     let sql =
         "SELECT (SELECT count(*) FROM orders), (SELECT count(*) FROM litepost_cursor), * FROM pragma_integrity_check";
     let found = application.query_row(sql, [], |row| <(i64, i64, String)>::try_from(row));
@@ -84,7 +75,7 @@ fn assert_intact(project: &Project) {
 
 #[test]
 fn every_command_refuses_although_the_application_has_disconnected() {
-    let project = shop();
+    let project = project_with_container();
     // Like an application that was killed, it leaves its commits in its -wal.
     let application = ordering(&project);
     application.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).unwrap();
@@ -109,13 +100,13 @@ fn every_command_refuses_although_the_application_has_disconnected() {
 
 #[test]
 fn a_relay_stops_for_an_application_that_connects_later() {
-    let project = shop();
-    let relay = relay(&project);
+    let project = project_with_container();
+    let mut relay = relay(&project);
     let application = ordering(&project);
-    until("the relay refuses the database", || log_of(&project).contains("cannot be used"));
-    until("the relay is not ready", || relay.get("/ready").starts_with("HTTP/1.1 503"));
+    relay.until_logged("cannot be used");
+    relay.until("the relay is not ready", |relay| relay.get("/ready").0 == 503);
     drop(application);
-    stop(relay);
+    relay.terminate();
     let restarted = Answer::of(contained(&project, &["run", "--until-idle"]).env(ALLOW, "1").output().unwrap());
     assert!(restarted.code == 1 && restarted.says(HINT), "{restarted:#?}");
     assert_intact(&project);
@@ -123,19 +114,19 @@ fn a_relay_stops_for_an_application_that_connects_later() {
 
 #[test]
 fn a_relay_stops_when_a_brief_connection_switches_to_wal_mode() {
-    let project = shop();
-    let switch = |mode| Connection::open(project.path("shop.db")).unwrap().pragma_update(None, "journal_mode", mode);
+    let project = project_with_container();
+    let switch = |mode| project.database("shop.db").pragma_update(None, "journal_mode", mode);
     switch("DELETE").unwrap();
     assert!(answer(&project, &["doctor"]).says("mounted without its directory"));
-    let _relay = Daemon::spawn(&project, contained(&project, &["run", "--admin=127.0.0.1:0"]), None);
-    until("the first event is delivered", || delivered(&project) == 1);
-    until("the mode is changed", || switch("WAL").is_ok());
-    until("the relay refuses the database", || log_of(&project).contains("cannot be used"));
+    let mut relay = Relay::spawn(contained(&project, &["run", "--admin=127.0.0.1:0"])).listening();
+    relay.until("the first event is delivered", |_| delivered(&project) == 1);
+    relay.until("the mode is changed", |_| switch("WAL").is_ok());
+    relay.until_logged("cannot be used");
 }
 
 #[test]
 fn a_mounted_wal_and_shm_are_used_until_the_application_deletes_them() {
-    let project = shop();
+    let project = project_with_container();
     let application = ordering(&project);
     application.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).unwrap();
     drop(application);
@@ -147,19 +138,19 @@ fn a_mounted_wal_and_shm_are_used_until_the_application_deletes_them() {
 
 #[test]
 fn programs_in_the_same_container_keep_working() {
-    let project = shop();
-    let relay = relay(&project);
+    let project = project_with_container();
+    let mut relay = relay(&project);
     for events in 2..=4 {
         assert_eq!(answer(&project, &ENQUEUE).code, 0);
-        until("the event is delivered", || delivered(&project) == events);
+        relay.until("the event is delivered", |_| delivered(&project) == events);
     }
     assert_eq!(answer(&project, &["status"]).code, 0);
-    stop(relay);
+    relay.terminate();
 }
 
 #[test]
 fn a_relay_outside_refuses_a_database_that_is_in_use_in_the_container() {
-    let project = shop();
+    let project = project_with_container();
     let _inside = relay(&project);
     let refused = project.litepost(&["run", "--until-idle"]);
     assert!(refused.code == 1 && refused.says(HINT), "{refused:#?}");
@@ -167,7 +158,7 @@ fn a_relay_outside_refuses_a_database_that_is_in_use_in_the_container() {
 
 #[test]
 fn a_recorded_conflict_stays_until_an_operator_removes_it() {
-    let project = shop();
+    let project = project_with_container();
     let marker = project.write("shop.db-wal-conflict", "");
     for arguments in [&["status"][..], &["doctor"], &["run", "--until-idle"]] {
         let answer = project.litepost(arguments);
@@ -185,7 +176,7 @@ fn a_relay_outside_refuses_a_database_that_an_idle_container_can_write_without_i
         ("mount --bind .. .", 0),
         ("mount --bind ../shop.db ../shop.db", 0),
     ] {
-        let project = shop();
+        let project = project_with_container();
         let mut container = in_namespace(&project, &format!("{mounts}; echo mounted; exec cat"));
         let mut container = container.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         container.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
@@ -198,7 +189,7 @@ fn a_relay_outside_refuses_a_database_that_an_idle_container_can_write_without_i
 
 /// Has the lock of a script that waits for `locking_mode = EXCLUSIVE`: one on the database, and none on the -shm.
 fn waiting_script(project: &Project) -> Connection {
-    let script = Connection::open(project.path("shop.db")).unwrap();
+    let script = project.database("shop.db");
     script.busy_timeout(std::time::Duration::ZERO).unwrap();
     script.execute_batch("PRAGMA locking_mode = EXCLUSIVE; DELETE FROM orders").unwrap_err();
     script
@@ -207,12 +198,12 @@ fn waiting_script(project: &Project) -> Connection {
 #[test]
 fn a_lock_is_a_conflict_only_if_its_holder_may_have_another_wal() {
     for doubt in ["none", "a second link", "a deleted -wal", "an unseen holder"] {
-        let project = shop();
+        let project = project_with_container();
         let flags = if doubt == "an unseen holder" { "--pid --kill-child --mount-proc" } else { "" };
         let command = in_namespace(&project, &format!("cd ..; exec unshare {flags} \"$0\" run --admin=127.0.0.1:0"));
-        let _relay = Daemon::spawn(&project, command, None);
-        let lines = || std::fs::read_to_string(project.path("audit.jsonl")).unwrap_or_default().lines().count();
-        until("the first event is delivered", || lines() == 1);
+        let mut relay = Relay::spawn(command).listening();
+        let lines = || project.read("audit.jsonl").lines().count();
+        relay.until("the first event is delivered", |_| lines() == 1);
         let (script, marker) = (waiting_script(&project), project.path("shop.db-wal-conflict"));
         match doubt {
             "a second link" => std::fs::hard_link(project.path("shop.db"), project.path("link.db")).unwrap(),
@@ -225,18 +216,18 @@ fn a_lock_is_a_conflict_only_if_its_holder_may_have_another_wal() {
             drop(script);
             assert!(!marker.exists());
             project.good(&ENQUEUE);
-            until("the second event is delivered", || lines() == 2);
+            relay.until("the second event is delivered", |_| lines() == 2);
         } else {
-            until(doubt, || marker.exists());
+            relay.until(doubt, |_| marker.exists());
         }
     }
 }
 
 #[test]
 fn a_harmless_lock_refuses_a_command_only_while_it_is_held() {
-    let project = shop();
-    let relay = Daemon::start(&project, &["--admin=127.0.0.1:0"], &[], None);
-    until("the relay has written to the -wal", || project.path("audit.jsonl").exists());
+    let project = project_with_container();
+    let mut relay = project.relay();
+    relay.until("the relay has written to the -wal", |_| project.path("audit.jsonl").exists());
     let script = waiting_script(&project);
     drop(relay);
     assert!(project.bad(1, &ENQUEUE).contains("different -wal"));

@@ -1,18 +1,16 @@
 //! A table moves between SQL destinations, also after a crash: each statement is applied once per database.
 
 use litepost_testkit::cli::Project;
-use litepost_testkit::until;
 
 use crate::aside::{outbox, repair, route, settle, write};
-use crate::daemon::Daemon;
-use crate::recovery::{applied, run, shop, target};
-use crate::support::column;
+use crate::recovery::{self, applied, run, target};
+use crate::system::lost_data::copy;
 
 pub(crate) const KEYS: &str = "retain = '1h'\nretry = { first = '1h', cap = '1h' }";
 
 /// `shop.copy` takes the tables `a` and `b`.
 pub(crate) fn before(keys: &str) -> Project {
-    let project = shop("");
+    let project = recovery::shop("");
     route(&project, keys, &["a", "b"]);
     project
 }
@@ -20,17 +18,13 @@ pub(crate) fn before(keys: &str) -> Project {
 /// `shop.copy` keeps `a`, and `shop.second` takes `b` into `database`.
 pub(crate) fn move_b(project: &Project, keys: &str, database: &str) {
     route(project, keys, &["a"]);
-    let text = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
+    let text = project.read("litepost.toml");
     let second = format!("[app.shop.db.second]\ntype = 'sqlite'\ntables = ['b']\nconnection.path = '{database}'\n");
-    project.write("litepost.toml", text + &second);
+    project.configure(&(text + &second));
 }
 
 pub(crate) fn numbers(project: &Project, database: &str) -> Vec<i64> {
-    column(&project.path(database), "SELECT n FROM applied ORDER BY n")
-}
-
-fn copy(project: &Project, from: &str, to: &str) {
-    std::fs::copy(project.path(from), project.path(to)).unwrap();
+    project.column(database, "SELECT n FROM applied ORDER BY n")
 }
 
 /// Kills a relay after its first batch is committed and before its cursor is saved.
@@ -80,16 +74,16 @@ fn another_database_gets_what_it_lacks() {
 #[test]
 fn a_reload_moves_a_table_while_events_arrive() {
     let project = before(KEYS);
-    let _relay = Daemon::start(&project, &["--admin", "127.0.0.1:0"], &[], None);
+    let mut relay = project.relay();
     write(&project, &[("b", "k", 0)]);
-    until("the first is applied", || applied(&project) == "0");
+    relay.until("the first is applied", |_| applied(&project) == "0");
     move_b(&project, KEYS, "copy.db");
     std::thread::scope(|scope| {
         scope.spawn(|| (1..200).for_each(|n| write(&project, &[("b", "k", n)])));
         project.good(&["reload"]);
     });
     let cursor = "SELECT coalesce(min(acked), 0) FROM litepost_cursor WHERE destination = 'shop.second'";
-    until("all are settled", || column(&project.path("shop.db"), cursor) == [200]);
+    relay.until("all are settled", |_| project.column::<i64>("shop.db", cursor) == [200]);
     assert_eq!(numbers(&project, "copy.db"), (0..200).collect::<Vec<i64>>());
 }
 
@@ -104,7 +98,7 @@ fn a_table_moves_in_the_first_run_after_an_upgrade() {
     move_b(&project, KEYS, "copy.db");
     settle(&project);
     assert_eq!(applied(&project), "1 2 3 4");
-    assert_eq!(column(&project.path("shop.db"), "SELECT count(*) FROM litepost_unrouted"), [0]);
+    assert_eq!(project.column::<i64>("shop.db", "SELECT count(*) FROM litepost_unrouted"), [0]);
 }
 
 #[test]
@@ -143,7 +137,7 @@ fn a_table_moves_after_a_crash() {
 #[test]
 #[cfg(feature = "failpoints")]
 fn a_table_added_after_a_crash_repeats_nothing() {
-    let project = shop("");
+    let project = recovery::shop("");
     route(&project, KEYS, &["a"]);
     write(&project, &[("b", "k", 1), ("a", "k", 2)]);
     settle(&project);
@@ -159,7 +153,7 @@ fn a_table_added_after_a_crash_repeats_nothing() {
 #[test]
 #[cfg(feature = "failpoints")]
 fn a_table_added_after_a_crash_loses_nothing() {
-    let project = shop("");
+    let project = recovery::shop("");
     route(&project, KEYS, &["a"]);
     write(&project, &[("a", "k", 1), ("b", "k", 2), ("a", "k", 3)]);
     crash(&project);
@@ -171,17 +165,17 @@ fn a_table_added_after_a_crash_loses_nothing() {
 
 #[cfg(feature = "failpoints")]
 fn edit(project: &Project, from: &str, to: &str) {
-    let text = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
+    let text = project.read("litepost.toml");
     assert!(text.contains(from), "{text}");
-    project.write("litepost.toml", text.replace(from, to));
+    project.configure(&text.replace(from, to));
 }
 
 /// A crash leaves `b` unrouted between two delivered events of `a`; then `b` is added.
 #[cfg(feature = "failpoints")]
 fn add_a_topic_after_a_crash(sink: &str) -> Project {
-    let project = shop("");
+    let project = recovery::shop("");
     let text = format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.out]\ntopics = ['a']\n{sink}\n");
-    project.write("litepost.toml", text);
+    project.configure(&text);
     for (topic, n) in [("a", "1"), ("b", "2"), ("a", "3")] {
         project.good(&["enqueue", "--database", "shop.db", "--topic", topic, "--key", "k", "--payload", n]);
     }
@@ -198,15 +192,14 @@ fn add_a_topic_after_a_crash(sink: &str) -> Project {
 #[cfg(feature = "failpoints")]
 fn a_file_gets_a_topic_added_after_a_crash() {
     let project = add_a_topic_after_a_crash("type = 'file'\nconnection.path = 'out.jsonl'");
-    let lines = std::fs::read_to_string(project.path("out.jsonl")).unwrap();
-    let topic = |line| serde_json::from_str::<serde_json::Value>(line).unwrap()["topic"].clone();
-    assert_eq!(lines.lines().map(topic).collect::<Vec<_>>(), ["a", "a", "b"]);
+    let topics: Vec<_> = project.json_lines("out.jsonl").iter().map(|event| event["topic"].clone()).collect();
+    assert_eq!(topics, ["a", "a", "b"]);
 }
 
 #[test]
 #[cfg(feature = "failpoints")]
 fn restarts_while_the_ledger_is_unreachable_lose_and_repeat_nothing() {
-    let project = shop("");
+    let project = recovery::shop("");
     route(&project, KEYS, &["a"]);
     write(&project, &[("a", "k", 1), ("b", "k", 2), ("a", "k", 3)]);
     crash(&project);
@@ -242,7 +235,7 @@ fn lanes_and_tables_change_together_after_a_crash() {
 
 /// `shop.copy` takes `a` and is paused, while `shop.second` takes `b` into the same database.
 fn lagging() -> Project {
-    let project = shop("");
+    let project = recovery::shop("");
     move_b(&project, KEYS, "copy.db");
     write(&project, &[("a", "k", 1), ("b", "k", 2)]);
     settle(&project);
@@ -303,7 +296,7 @@ fn a_table_removed_after_a_crash_and_an_upgrade_repeats_nothing() {
 #[test]
 fn a_destination_that_is_ahead_takes_the_backlog_of_a_removed_one() {
     for (lanes, forget) in [(1, false), (3, false), (1, true)] {
-        let (project, keys) = (shop(""), format!("{KEYS}\nlanes = {lanes}"));
+        let (project, keys) = (recovery::shop(""), format!("{KEYS}\nlanes = {lanes}"));
         move_b(&project, &keys, "copy.db");
         target(&project, "INSERT INTO bad VALUES (2)");
         write(&project, &[("b", "k", 1), ("b", "k", 2), ("b", "j", 3)]);
@@ -319,27 +312,27 @@ fn a_destination_that_is_ahead_takes_the_backlog_of_a_removed_one() {
             project.good(&["forget", "shop.second", "--reapply"]);
         }
         project.good(&["run", "--until-idle"]);
-        let of_key = column(&project.path("copy.db"), "SELECT n FROM applied WHERE n IN (1, 2, 4, 7) ORDER BY at");
+        let of_key = project.column::<i64>("copy.db", "SELECT n FROM applied WHERE n IN (1, 2, 4, 7) ORDER BY at");
         assert_eq!(of_key, [1, 2, 4, 7], "{lanes} lanes, forget: {forget}");
         if !forget {
             project.good(&["forget", "shop.second"]);
         }
         settle(&project);
         assert_eq!(numbers(&project, "copy.db"), [1, 2, 3, 4, 5, 6, 7], "{lanes} lanes, forget: {forget}");
-        assert_eq!(column(&project.path("shop.db"), "SELECT count(*) FROM litepost_unrouted WHERE NOT taken"), [0]);
+        assert_eq!(project.column::<i64>("shop.db", "SELECT count(*) FROM litepost_unrouted WHERE NOT taken"), [0]);
     }
 }
 
 #[test]
 fn a_table_with_its_own_file_moves_to_another_destination() {
-    let project = shop("");
+    let project = recovery::shop("");
     let configure = |one: &str, two: &str| {
         let sqlite = "type = 'sqlite'\nconnection.path = 'copy.db'";
         let text = format!(
             "[app.shop]\ndb_dir = 'data'\n[app.shop.db.one]\n{sqlite}\ntables = {one}\n\
              [app.shop.db.two]\n{sqlite}\ntables = {two}\n"
         );
-        project.write("litepost.toml", text);
+        project.configure(&text);
     };
     let enqueue = |table: &str, n: i64| {
         let file = format!("data/{table}.db");
@@ -372,15 +365,15 @@ fn a_table_with_its_own_file_moves_to_another_destination() {
 fn a_destination_that_is_ahead_takes_a_backlog_that_a_sink_also_received() {
     // The destination that is paused applies the move last.
     for last in ["shop.copy", "shop.second"] {
-        let project = shop("");
+        let project = recovery::shop("");
         let configure = |copy: &[&str], second: &[&str]| {
             route(&project, "retain = '0s'", copy);
-            let text = std::fs::read_to_string(project.path("litepost.toml")).unwrap();
+            let text = project.read("litepost.toml");
             let others = format!(
                 "[app.shop.db.second]\ntype = 'sqlite'\ntables = {second:?}\nconnection.path = 'copy.db'\n\
                  [app.shop.sink.all]\ntype = 'file'\nconnection.path = 'all.jsonl'\n"
             );
-            project.write("litepost.toml", text + &others);
+            project.configure(&(text + &others));
         };
         configure(&["a"], &["b", "c"]);
         write(&project, &[("b", "k", 1)]);
@@ -416,7 +409,7 @@ fn a_skipped_statement_stays_skipped() {
     settle(&project);
     assert_eq!(numbers(&project, "copy.db"), [2, 4]);
     let dead = "SELECT seq FROM litepost_dead WHERE reason = 'skipped' AND destination = 'shop.second' ORDER BY seq";
-    assert_eq!(column(&project.path("shop.db"), dead), [1, 3]);
+    assert_eq!(project.column::<i64>("shop.db", dead), [1, 3]);
 }
 
 #[test]
@@ -443,11 +436,11 @@ fn redis_gets_a_topic_added_after_a_crash() {
 #[test]
 #[cfg(feature = "failpoints")]
 fn a_topic_that_moves_to_a_lagging_redis_destination_repeats_nothing() {
-    let (project, server) = (shop(""), litepost_testkit::servers::Redis::start());
+    let (project, server) = (recovery::shop(""), litepost_testkit::servers::Redis::start());
     let redis = format!("type = 'redis'\nconnection.url = '{}'", server.url());
     let sinks =
         format!("[app.shop.sink.one]\ntopics = ['a', 'b']\n{redis}\n[app.shop.sink.two]\ntopics = ['c']\n{redis}");
-    project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{sinks}\n"));
+    project.configure(&format!("[app.shop]\ndatabase = 'shop.db'\n{sinks}\n"));
     let enqueue = |n| project.good(&["enqueue", "--topic", "b", "--key", "k", "--payload", n]);
     project.good(&["run", "--until-idle"]);
     project.good(&["pause", "shop.two"]);

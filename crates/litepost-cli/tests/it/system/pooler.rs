@@ -2,7 +2,6 @@
 
 use litepost_testkit::cli::Project;
 use litepost_testkit::servers::{PgBouncer, Postgres};
-use rusqlite::Connection;
 
 #[test]
 fn no_command_leaves_session_state_in_the_pool() {
@@ -13,16 +12,13 @@ fn no_command_leaves_session_state_in_the_pool() {
         "CREATE TABLE stock (id bigint); {}",
         project.good(&["inbox", "schema", "--dialect", "postgres"])
     ));
-    project.write(
-        "litepost.toml",
-        format!(
+    project.configure(&format!(
             "[app.shop]\ndatabase = 'shop.db'\n[app.shop.db.copy]\ntype = 'postgres'\ntables = ['stock']\nconnection.url = '{url}'\n"
-        ),
-    );
+        ));
     project.good(&["migrate", "--database", "shop.db"]);
     let event = r#"INSERT INTO litepost_outbox (topic, type, payload)
         VALUES ('stock', 'sql', '{"sql": "INSERT INTO stock VALUES (?)", "args": [7]}')"#;
-    Connection::open(project.path("shop.db")).unwrap().execute(event, []).unwrap();
+    project.execute("shop.db", event);
     let keywords =
         format!("host=127.0.0.1 port={} user=postgres sslmode=allow target_session_attrs=primary", pooler.port());
     for command in [

@@ -1,10 +1,8 @@
 //! Releases with different configurations run side by side, and are rolled back.
 
-use litepost_testkit::cli::Project;
+use litepost_testkit::cli::{Project, Relay};
 use litepost_testkit::until;
 use rusqlite::Connection;
-
-use crate::daemon::{Daemon, log_of, terminate};
 
 /// Appends each event's key to the file `$1`. Rejects events while `$1.down` exists.
 const WORKER: &str = r#"test -e broken && exit 1
@@ -27,9 +25,7 @@ impl Shop {
     }
 
     fn connect(&self) -> Connection {
-        let connection = Connection::open(self.0.path("shop.db")).unwrap();
-        connection.busy_timeout(std::time::Duration::from_secs(60)).unwrap();
-        connection
+        self.0.database("shop.db")
     }
 
     fn number(&self, sql: &str) -> i64 {
@@ -46,10 +42,7 @@ impl Shop {
         };
         let sinks = sinks.iter().map(sink).collect::<Vec<_>>().join("\n");
         let common = "start = 'continue'\nretry = { first = '1s', cap = '1s', max_attempts = 1000 }";
-        release.write(
-            "litepost.toml",
-            format!("[app.shop]\ndatabase = '{shared}/shop.db'\n{common}\n{settings}\n{sinks}"),
-        );
+        release.configure(&format!("[app.shop]\ndatabase = '{shared}/shop.db'\n{common}\n{settings}\n{sinks}"));
         release.write("worker.sh", WORKER);
         release
     }
@@ -65,7 +58,7 @@ impl Shop {
     /// Waits until the receiver `jobs` has each key below `end` once.
     #[track_caller]
     fn expect(&self, end: u32) {
-        let read = || std::fs::read_to_string(self.0.path("jobs")).unwrap_or_default();
+        let read = || self.0.read("jobs");
         until("the jobs have run", || read().lines().count() >= end as usize);
         let mut keys: Vec<u32> = read().lines().map(|key| key.parse().unwrap()).collect();
         keys.sort_unstable();
@@ -84,18 +77,8 @@ const BOTH: (&str, &str, &str) = ("tasks", "jobs", "topics = ['mail', 'exports']
 const MAIL: (&str, &str, &str) = ("tasks", "jobs", "topics = ['mail']");
 const EXPORTS: (&str, &str, &str) = ("exports", "jobs", "topics = ['exports']");
 
-fn start(release: &Project) -> Daemon {
-    Daemon::start(release, &["--admin", "127.0.0.1:0"], &[], None)
-}
-
-fn stop(mut relay: Daemon) {
-    terminate(&relay.child);
-    assert!(relay.child.wait().unwrap().success());
-}
-
-#[track_caller]
-fn wait_for_log(release: &Project, text: &str) {
-    until(text, || log_of(release).contains(text));
+fn stop(mut relay: Relay) {
+    assert_eq!(relay.terminate(), Some(0));
 }
 
 #[test]
@@ -115,17 +98,17 @@ fn a_move_repeats_nothing_that_is_pending_only_at_another_receiver() {
 fn a_release_that_moves_a_topic_asks_for_no_lane() {
     let shop = Shop::new();
     let relay_release = shop.release("lanes = 3", &[BOTH]);
-    let relay = start(&relay_release);
+    let relay = relay_release.relay();
     shop.wait_for_lanes(3);
     shop.send("mail", 0..12);
     shop.expect(12);
     let releases = ["lanes = 3", "lanes = 2"]
         .map(|lanes| shop.release(lanes, &[MAIL, ("exports", "jobs", "topics = ['exports']\nlanes = 1")]));
-    let _canaries = releases.each_ref().map(start);
-    until("the move waits", || releases.iter().any(|release| log_of(release).contains("the change waits")));
+    let canaries = releases.each_ref().map(Project::relay);
+    until("the move waits", || canaries.iter().any(|canary| canary.log().contains("the change waits")));
     shop.send("mail", 12..24);
     shop.expect(24);
-    assert!(!log_of(&relay_release).contains("handover requested"));
+    assert!(!relay.log().contains("handover requested"));
     stop(relay);
     shop.send("exports", 24..30);
     shop.expect(30);
@@ -136,7 +119,7 @@ const STOPPED_LANES: &str = "SELECT count(*) FROM litepost_meta WHERE value GLOB
 const CHANGES: &str = "SELECT count(*) FROM litepost_audit WHERE action = 'change lanes'";
 
 /// Kills a relay whose exit nobody can see, as in another container.
-fn kill_unseen(shop: &Shop, relay: Daemon, destination: &str) {
+fn kill_unseen(shop: &Shop, relay: Relay, destination: &str) {
     shop.connect()
         .execute("UPDATE litepost_cursor SET holder = 'unseen' WHERE destination = ?1", [destination])
         .unwrap();
@@ -150,14 +133,14 @@ fn a_relay_takes_its_lanes_back_from_a_withdrawn_release() {
     {
         let shop = Shop::new();
         let [old, new] = ["lanes = 2", settings].map(|settings| shop.release(settings, &[MAIL]));
-        let _relay = start(&old);
+        let mut relay = old.relay();
         shop.wait_for_lanes(2);
-        let canary = start(&new);
-        wait_for_log(&new, "wait until the running calls have finished");
-        wait_for_log(&old, STANDING_BY);
+        let mut canary = new.relay();
+        canary.until_logged("wait until the running calls have finished");
+        relay.until_logged(STANDING_BY);
         shop.wait_for_lanes(lanes);
         shop.send("mail", 0..6);
-        until("the jobs are saved", || shop.number("SELECT min(acked) FROM litepost_cursor") == 6);
+        relay.until("the jobs are saved", |_| shop.number("SELECT min(acked) FROM litepost_cursor") == 6);
         if is_killed {
             kill_unseen(&shop, canary, "shop.tasks");
         } else {
@@ -176,12 +159,12 @@ fn a_relay_takes_its_lanes_back_from_a_withdrawn_release() {
 fn neither_a_drain_nor_a_broken_release_changes_the_lanes_of_a_live_relay() {
     let shop = Shop::new();
     let [live, other] = ["lanes = 2", "lanes = 3"].map(|settings| shop.release(settings, &[MAIL]));
-    let _relay = start(&live);
+    let _relay = live.relay();
     shop.wait_for_lanes(2);
     assert_eq!(other.litepost(&["run", "--until-idle"]).code, 1);
     other.write("broken", "");
-    let _broken = start(&other);
-    wait_for_log(&other, STANDING_BY);
+    let mut broken = other.relay();
+    broken.until_logged(STANDING_BY);
     shop.send("mail", 0..6);
     shop.expect(6);
     assert_eq!(shop.number(CHANGES), 0);
@@ -193,11 +176,11 @@ fn neither_a_drain_nor_a_broken_release_changes_the_lanes_of_a_live_relay() {
 fn a_refused_ordering_is_applied_when_the_old_relay_has_stopped() {
     let shop = Shop::new();
     let [old, new] = ["", "ordering = 'strict'"].map(|settings| shop.release(settings, &[MAIL]));
-    let (down, relay) = (shop.0.write("jobs.down", ""), start(&old));
+    let (down, relay) = (shop.0.write("jobs.down", ""), old.relay());
     shop.send("mail", 0..1);
     until("the job has failed", || shop.number("SELECT count(*) FROM litepost_blocked") == 1);
-    let _next = start(&new);
-    wait_for_log(&new, "cannot reassign lanes");
+    let mut next = new.relay();
+    next.until_logged("cannot reassign lanes");
     std::fs::remove_file(down).unwrap();
     shop.expect(1);
     stop(relay);
@@ -217,17 +200,17 @@ fn a_blocked_key_stops_neither_the_rollout_of_a_priority_nor_its_rollback() {
         down
     };
 
-    let _old_relay = start(&old);
+    let mut old_relay = old.relay();
     let down = block(0);
-    let new_relay = start(&new);
-    wait_for_log(&new, "the old order still applies");
-    assert!(!log_of(&old).contains("handover requested"));
+    let mut new_relay = new.relay();
+    new_relay.until_logged("the old order still applies");
+    assert!(!old_relay.log().contains("handover requested"));
     std::fs::remove_file(down).unwrap();
     shop.wait_for_lanes(2);
 
     let down = block(1);
     stop(new_relay);
-    wait_for_log(&old, "the old order still applies");
+    old_relay.until_logged("the old order still applies");
     shop.wait_for_lanes(2);
     std::fs::remove_file(down).unwrap();
     shop.wait_for_lanes(1);
@@ -241,11 +224,11 @@ fn a_blocked_key_stops_neither_the_rollout_of_a_priority_nor_its_rollback() {
 fn a_standby_leaves_a_paused_or_forgotten_destination_alone() {
     let shop = Shop::new();
     let [old, new] = ["", "lanes = 2"].map(|settings| shop.release(settings, &[MAIL]));
-    let _relay = start(&old);
+    let mut relay = old.relay();
     shop.wait_for_lanes(1);
     old.good(&["pause", "shop.tasks"]);
     new.litepost(&["run", "--until-idle"]);
-    wait_for_log(&old, STANDING_BY);
+    relay.until_logged(STANDING_BY);
     // Longer than a standby waits.
     std::thread::sleep(std::time::Duration::from_secs(7));
     assert_eq!(shop.number(CHANGES), 1);
@@ -253,9 +236,9 @@ fn a_standby_leaves_a_paused_or_forgotten_destination_alone() {
     assert_eq!(shop.number("SELECT count(*) FROM litepost_cursor"), 1);
 
     new.litepost(&["run", "--until-idle"]);
-    until("it stands by again", || log_of(&old).matches(STANDING_BY).count() == 2);
+    relay.until("it stands by again", |relay| relay.log().matches(STANDING_BY).count() == 2);
     shop.release("", &[("audit", "audit", "")]).good(&["forget", "shop.tasks"]);
-    wait_for_log(&old, "it was forgotten");
+    relay.until_logged("it was forgotten");
     assert_eq!(shop.number("SELECT count(*) FROM litepost_cursor"), 0);
 }
 
@@ -265,13 +248,13 @@ fn a_removed_sink_keeps_its_cursor_while_a_move_is_unfinished() {
     let sms = ("sms", "sms", "topics = ['sms']");
     shop.release("", &[BOTH, sms]).good(&["run", "--until-idle"]);
     let [old, new] = [&[BOTH][..], &[MAIL, EXPORTS]].map(|sinks| shop.release("cleanup_every = 1", sinks));
-    let relay = start(&old);
+    let mut relay = old.relay();
     shop.wait_for_lanes(1);
-    let _canary = start(&new);
-    until("the move has begun", || shop.number(STOPPED_LANES) > 0);
+    let _canary = new.relay();
+    relay.until("the move has begun", |_| shop.number(STOPPED_LANES) > 0);
     shop.send("mail", 0..6);
     shop.expect(6);
-    until("housekeeping has run", || shop.number("SELECT count(*) FROM litepost_receipt") > 0);
+    relay.until("housekeeping has run", |_| shop.number("SELECT count(*) FROM litepost_receipt") > 0);
     let cursor = || shop.number("SELECT acked FROM litepost_cursor WHERE destination = 'shop.sms'");
     assert_eq!(cursor(), 0);
     stop(relay);
@@ -282,16 +265,16 @@ fn a_removed_sink_keeps_its_cursor_while_a_move_is_unfinished() {
 fn a_killed_releases_sink_does_not_stop_pruning_and_keeps_its_events() {
     let shop = Shop::new();
     let [old, new] = [&[MAIL][..], &[MAIL, EXPORTS]].map(|sinks| shop.release("lease = '6s'", sinks));
-    let canary = start(&new);
+    let mut canary = new.relay();
     shop.send("exports", 0..1);
-    until("the job is saved", || shop.number("SELECT count(*) FROM litepost_cursor WHERE acked = 1") == 2);
+    canary.until("the job is saved", |_| shop.number("SELECT count(*) FROM litepost_cursor WHERE acked = 1") == 2);
     kill_unseen(&shop, canary, "shop.exports");
     shop.send("mail", 1..9);
     shop.send("exports", 9..10);
     shop.send("mail", 10..12);
-    let relay = start(&old);
-    wait_for_log(&old, "keeps delivered events from being pruned");
-    until("the mail before the export is pruned", || shop.number("SELECT count(*) FROM litepost_outbox") == 3);
+    let mut relay = old.relay();
+    relay.until_logged("keeps delivered events from being pruned");
+    relay.until("the mail before the export is pruned", |_| shop.number("SELECT count(*) FROM litepost_outbox") == 3);
     stop(relay);
     new.good(&["run", "--until-idle"]);
     shop.expect(12);
@@ -301,14 +284,14 @@ fn a_killed_releases_sink_does_not_stop_pruning_and_keeps_its_events() {
 fn a_withdrawn_move_does_not_stop_pruning_and_can_be_repeated() {
     let shop = Shop::new();
     let [old, new] = [&[BOTH][..], &[MAIL, EXPORTS]].map(|sinks| shop.release("", sinks));
-    let relay = start(&old);
+    let mut relay = old.relay();
     shop.send("exports", 0..1);
     shop.expect(1);
-    let canary = start(&new);
-    until("the move has begun", || shop.number(STOPPED_LANES) > 0);
+    let canary = new.relay();
+    relay.until("the move has begun", |_| shop.number(STOPPED_LANES) > 0);
     stop(canary);
     shop.send("exports", 1..9);
-    until("the log is pruned", || shop.number("SELECT count(*) FROM litepost_outbox") == 1);
+    relay.until("the log is pruned", |_| shop.number("SELECT count(*) FROM litepost_outbox") == 1);
     stop(relay);
     shop.send("exports", 9..12);
     new.good(&["run", "--until-idle"]);

@@ -131,7 +131,7 @@ impl Shop {
 }
 
 fn read_ids(project: &Project, name: &str) -> Vec<String> {
-    std::fs::read_to_string(project.path(name)).unwrap_or_default().lines().map(str::to_owned).collect()
+    project.read(name).lines().map(str::to_owned).collect()
 }
 
 /// Runs the scenarios at once, because they mostly wait.

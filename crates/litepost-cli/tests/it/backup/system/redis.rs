@@ -11,10 +11,10 @@ const ONCE: &str = "retry = { max_attempts = 1 }";
 
 fn configure(project: &Project, server: &Redis, keys: &str) {
     let sink = format!("type = 'redis'\n{keys}\nconnection.url = '{}'", server.url());
-    project.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.bus]\n{sink}\n"));
+    project.configure(&format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.bus]\n{sink}\n"));
 }
 
-fn shop(keys: &str) -> (Project, Redis) {
+fn project_with_redis(keys: &str) -> (Project, Redis) {
     let (project, server) = (Project::new(), Redis::start());
     configure(&project, &server, keys);
     project.good(&["migrate"]);
@@ -41,7 +41,7 @@ fn run_without_b(project: &Project, server: &Redis) {
 
 /// Redis has refused event 2 and added 1 and 3. The outbox is restored to when all were pending.
 fn passed_after_the_backup() -> (Project, Redis) {
-    let (project, server) = shop(ONCE);
+    let (project, server) = project_with_redis(ONCE);
     write(&project, &["a", "b", "c"]);
     back_up(&project);
     run_without_b(&project, &server);
@@ -76,7 +76,7 @@ fn a_passed_event_is_delivered_by_new_lanes() {
 
 #[test]
 fn a_key_that_is_blocked_again_repeats_nothing() {
-    let (project, server) = shop(WAITS);
+    let (project, server) = project_with_redis(WAITS);
     write(&project, &["b", "a"]);
     run_without_b(&project, &server);
     back_up(&project);
@@ -97,7 +97,7 @@ fn a_key_that_is_blocked_again_repeats_nothing() {
 
 #[test]
 fn an_event_that_was_passed_as_unrouted_is_delivered_when_its_topic_is_added() {
-    let (project, server) = shop("topics = ['a', 'c']");
+    let (project, server) = project_with_redis("topics = ['a', 'c']");
     write(&project, &["a", "b", "c"]);
     run(&project);
     configure(&project, &server, "");
